@@ -1,4 +1,4 @@
-"""An incident: something that the reader of a cluster's disks should hear of first."""
+"""Incidents: the notable events, such as outages and mass deletes, that a report on a cluster's disks lists first."""
 
 from __future__ import annotations
 
@@ -25,12 +25,13 @@ _RANKS: dict[IncidentKind, int] = {
 
 @dataclass(frozen=True)
 class Incident:
-    """One incident. `title` and `text` are sentences without and with a full stop.
+    """One notable event, such as an outage or a mass delete. `title` is a sentence without a full stop, and `text` has
+    full sentences.
 
-    It lasted at least from `since_ms` to `until_ms`, and lies between `earliest_ms` and `latest_ms`. A time that no disk
-    tells is None. `ongoing` means that the disks show no end. `doubt` says what else could explain the disks, and is empty
-    if they prove the incident. `keys` counts destroyed values, and `undo` is the command that saves them. `finding` is
-    the kind of the verdict's finding behind a fault.
+    The incident lasted at least from `since_ms` to `until_ms`, and happened between `earliest_ms` and `latest_ms`. A
+    time that no disk shows is None. `ongoing` means that the disks show no end. `doubt` says what else could explain
+    the evidence, and is empty if the disks prove the incident. `keys` counts the destroyed values, and `undo` is the
+    command that saves them. For a fault, `finding` is the kind of the verdict's finding.
     """
 
     kind: IncidentKind
@@ -53,10 +54,11 @@ class Incident:
 
 
 def rank_incidents(incidents: Iterable[Incident]) -> tuple[Incident, ...]:
-    """Sort the worst first: by kind, then those without an end, then by keys or duration.
+    """Return the incidents sorted worst first: by kind, then ongoing before ended, then by number of keys or by
+    duration.
 
-    Among outages, those of shard groups come first, since clients rarely notice one of the controllers. Then come the
-    proven ones.
+    Among outages, two criteria come right after the kind. Those of shard groups come first, since clients rarely notice
+    an outage of the controllers. Then proven outages come before doubtful ones.
     """
 
     def rank(one: Incident) -> tuple[int, bool, bool, bool, int]:
@@ -73,7 +75,8 @@ def rank_incidents(incidents: Iterable[Incident]) -> tuple[Incident, ...]:
 
 
 def distinct_incidents(incidents: Sequence[Incident]) -> list[Incident]:
-    """Return the incidents to show to people. Peers that ended together are left out if outages already name them all."""
+    """Return the incidents to show to people. An "ended-together" incident is left out if the outages at that time
+    already name all its peers."""
 
     def is_repetition(joint: Incident) -> bool:
         since_ms, until_ms = joint.earliest_ms or 0, joint.latest_ms or inf

@@ -1,4 +1,5 @@
-"""The check that the right disks are there: each member once, in its own directory, and of this cluster."""
+"""The check that the right disks are present: one for each member, in that member's directory, and from this
+cluster."""
 
 from __future__ import annotations
 
@@ -24,8 +25,13 @@ Owned = Sequence[tuple[InspectedDisk, DiskOwner]]
 
 
 class OldDisk(NamedTuple):
-    """A disk that is no member's. It was "replaced" or "removed", as `who` says; is that of a controller from before a
-    `renewal`; or only has the name of a disk that was set `aside`."""
+    """A disk that does not belong to a current member. `why` gives the reason:
+
+    * "replaced": its peer has a newer disk.
+    * "removed": its peer has left the group. `who` is the label of the disk that shows this.
+    * "renewal": it is a controller's disk from before a renewal.
+    * "aside": only its directory's name shows that it was set aside.
+    """
 
     disk: InspectedDisk
     why: Literal["replaced", "removed", "renewal", "aside"]
@@ -34,9 +40,10 @@ class OldDisk(NamedTuple):
 
 @dataclass
 class ClassifiedDisks:
-    """The disks sorted into the groups of one cluster, and what is wrong with the others.
+    """The disks of one cluster sorted into groups, with the findings about disks that do not fit.
 
-    `twins` and `forks` are by group. `forks` has the first fork that a twin shows.
+    `twins` has the extra copies of members' disks, by gid. `forks` has, by gid, the first fork that such a copy
+    reveals.
     """
 
     cluster: str | None = None
@@ -76,7 +83,8 @@ def classify_disks(disks: Sequence[InspectedDisk], scope: InspectScope) -> Class
 
 
 def _main_cluster(owned: Owned, in_manifest: str | None) -> str | None:
-    """Choose the cluster to judge: that of `cluster.toml` if a disk belongs to it, or else that of most disks."""
+    """Return the id of the cluster to judge: the one in `cluster.toml` if any disk belongs to it, or else the one that
+    most disks belong to."""
     counts = Counter(owner.cluster for _, owner in owned)
     if in_manifest in counts:
         return in_manifest
@@ -92,7 +100,7 @@ def _form_groups(members: ClassifiedDisks, in_use: Owned) -> None:
         members.groups[gid] = ReplicaGroup(gid, [chosen[key] for key in sorted(chosen) if key[0] == gid])
     for disk, owner in in_use:
         member = chosen[owner.gid, owner.peer]
-        # The owner includes the incarnation, so an earlier disk of the same peer is no twin.
+        # The owner includes the incarnation, so an earlier disk of the same peer is not a twin.
         is_twin = member is not disk and member.owner == owner
         if is_twin:
             members.twins.setdefault(owner.gid, []).append(disk)
@@ -102,7 +110,8 @@ def _form_groups(members: ClassifiedDisks, in_use: Owned) -> None:
 
 
 def _rank_disk(disk: InspectedDisk, owner: DiskOwner) -> tuple[int, bool, tuple[int, int]]:
-    """Rank a disk among those of its peer: by incarnation, then by having the peer's name, then by its log."""
+    """Return the sort key for choosing among one peer's disks: the incarnation, then whether the directory has the
+    peer's name, then the end of the log. The greatest key wins."""
     # A disk without a readable log has no `shape`, and ranks like an empty one.
     log_end = disk.facts.shape.last if disk.facts and disk.facts.shape else (0, 0)
     return owner.incarnation, disk.label == owner.name, log_end
@@ -119,7 +128,7 @@ def _fork_of_duplicate(twin: InspectedDisk, gid: int, in_use: Owned) -> Finding 
 
 
 def _foreign_disks(owned: Owned, main: str | None, in_manifest: str | None) -> Iterator[Finding]:
-    """Report disks of several clusters, or of another cluster than `cluster.toml` names."""
+    """Report it if the disks belong to several clusters, or to a different cluster from the one in `cluster.toml`."""
     by_cluster: dict[str, list[InspectedDisk]] = {}
     for disk, owner in owned:
         by_cluster.setdefault(owner.cluster, []).append(disk)
@@ -135,7 +144,7 @@ def _foreign_disks(owned: Owned, main: str | None, in_manifest: str | None) -> I
 
 
 def _duplicate_disks(owned: Owned, forked: Container[int]) -> Iterator[Finding]:
-    """Report each further copy of a disk. The one that has its peer's name counts as the original."""
+    """Report each extra copy of a disk. The copy whose directory has the peer's name counts as the original."""
     originals: dict[DiskOwner, InspectedDisk] = {}
     for disk, owner in sorted(owned, key=lambda pair: pair[0].label != pair[1].name):
         original = originals.setdefault(owner, disk)
@@ -147,7 +156,7 @@ def _duplicate_disks(owned: Owned, forked: Container[int]) -> Iterator[Finding]:
 def _choose_between_copies(
     original: InspectedDisk, copy: InspectedDisk, owner: DiskOwner, *, is_forked: bool
 ) -> tuple[tuple[str, ...], str]:
-    """Decide which of two copies has to move. Return the suspects and the advice."""
+    """Decide which of two copies of a disk must be moved away. Return (the labels of the suspects, the advice)."""
     original_is_home = original.label == owner.name
     suspects = (copy.label,) if original_is_home else (original.label, copy.label)
     if is_forked:  # even the older copy may have writes that the newer one lacks
@@ -171,8 +180,8 @@ def _misplaced_disks(owned: Owned, lost: Sequence[Path]) -> Iterator[Finding]:
     at_home = {owner for disk, owner in owned if disk.place.name == owner.name}
     for disk, owner in owned:
         home = disk.place.parent / owner.name
-        # A copy may have any name but another peer's, unless its own peer looks for its directory in vain.
-        # If the peer has its disk at home, this is either that one, or a copy that `_duplicate_disks` reports.
+        # A copy may have any name except another peer's, unless its own peer's directory is missing. If that directory
+        # holds the peer's disk, `disk` is either that disk or a copy, which `_duplicate_disks` reports.
         if (split_name(disk.place.name) or home in lost) and owner not in at_home:
             yield member_findings.misplaced_disk(disk, owner, home)
 
@@ -183,15 +192,16 @@ def _misplaced_disks(owned: Owned, lost: Sequence[Path]) -> Iterator[Finding]:
 def _find_old_disks(
     ours: Owned, aside: Sequence[InspectedDisk], cluster: str | None, folders: Sequence[ClusterFolder]
 ) -> tuple[dict[Path, OldDisk], dict[Path, Finding]]:
-    """Return the old disks, and for each replaced one the fault to report if it is in the way."""
+    """Return two dicts by path: the disks that no current member uses, and for each replaced disk the fault to report
+    if its peer would start on it."""
     # A disk that was set aside takes part if it is of this cluster, so that it can get a more exact reason than its name.
     owned = [*ours, *((disk, disk.owner) for disk in aside if disk.owner and disk.owner.cluster == cluster)]
     renewed = {old.disk.place: old for old in _superseded_controller_disks(owned)}
-    # Disks from before a renewal know nothing of the present controllers, so their memberships are ignored.
+    # Disks from before a renewal know nothing of the current controllers, so their memberships are ignored.
     since_renewal = [(disk, owner) for disk, owner in owned if disk.place not in renewed]
     refusals = dict(_replaced_disks(owned, _newest_incarnations(since_renewal, folders, cluster)))
 
-    # Of several reasons for one disk, the last one stays.
+    # If a disk has several reasons, the last one wins.
     reasons = [OldDisk(disk, "aside") for disk in aside]
     reasons += [OldDisk(disk, "replaced") for disk, _ in owned if disk.place in refusals]
     reasons += _removed_peer_disks(since_renewal)
@@ -202,7 +212,8 @@ def _find_old_disks(
 def _newest_incarnations(
     owned: Owned, folders: Sequence[ClusterFolder], cluster: str | None
 ) -> dict[str, tuple[int, str]]:
-    """Return the greatest known incarnation for each peer's name, with the source that says so."""
+    """Map each peer's name to its highest known incarnation and the source of that number (`cluster.toml` or a disk's
+    log)."""
     claims: list[tuple[str, int, str]] = []
     # Another cluster's file has the same names for other peers.
     if all(folder.cluster == cluster for folder in folders):
@@ -218,7 +229,7 @@ def _newest_incarnations(
 
 
 def _replaced_disks(owned: Owned, newest: Mapping[str, tuple[int, str]]) -> Iterator[tuple[Path, Finding]]:
-    """Yield the place and the fault of each undamaged disk whose peer has a greater incarnation by now."""
+    """Yield (path, fault) for each undamaged disk whose peer has a higher incarnation in `newest`."""
     for disk, owner in owned:
         own = owner.incarnation
         number, source = newest.get(owner.name, (0, ""))
@@ -230,7 +241,7 @@ def _replaced_disks(owned: Owned, newest: Mapping[str, tuple[int, str]]) -> Iter
 
 
 def _removed_peer_disks(owned: Owned) -> Iterator[OldDisk]:
-    """Yield the disks of the peers whose removal some disk of their group has committed."""
+    """Yield the disks of removed peers. A peer counts as removed if any disk of its group has committed the removal."""
     for disk, owner in owned:
         for witness, its_owner in owned:
             if its_owner.gid == owner.gid and witness.facts and witness.facts.has_removed(owner.peer):
@@ -246,8 +257,8 @@ def _superseded_controller_disks(owned: Owned) -> Iterator[OldDisk]:
     """
     controllers = [(disk, owner) for disk, owner in owned if owner.gid == 0]
     memberships = [_voter_incarnations(disk) for disk, _ in controllers]
-    # Each renewal raises all incarnations, so the present membership is the one whose lowest is the greatest.
-    # If no disk names any voters, nothing is below the default, and no disk counts as old.
+    # Each renewal raises all incarnations, so the current membership is the one whose lowest is the greatest. If no
+    # disk names any voters, nothing is below the default, and no disk counts as old.
     present = max(filter(None, memberships), key=min, default=[0])
     for (disk, owner), voters in zip(controllers, memberships, strict=True):
         # Its own incarnation is not enough: a controller that was removed earlier may have a greater one than the new ones.
@@ -264,9 +275,9 @@ def _voter_incarnations(disk: InspectedDisk) -> list[int]:
 
 
 def _would_start_on_old_disk(old: InspectedDisk, owner: DiskOwner, in_use: Owned, scope: InspectScope) -> bool:
-    """Tell whether the peer would start on this old disk.
+    """Return whether the peer would start on the replaced disk `old`.
 
-    A peer that has moved to another machine leaves behind a disk with its name, which is not in the way.
+    A peer that has moved to another machine leaves behind a disk with its name, and that disk does no harm.
     """
     newer = [disk for disk, its in in_use if its.name == owner.name]
     # Without a newer disk, this is all that the peer has. With one, a directory of another name is never started.
@@ -286,7 +297,8 @@ def absent_members(
     groups: Mapping[int, ReplicaGroup],
     known: CommittedConfig | None,
 ) -> Iterator[Finding]:
-    """Report the members without a disk: as lost if they belong in a directory that was given, otherwise as not seen."""
+    """Report the members whose disk was not found: as lost if it should be in one of the given directories, otherwise
+    as not seen."""
     # `known` is None if no controller can be read. A retired group was given up, so its disks are not missed.
     retired = known.stage.retired if known else frozenset()
     configured = known.stage.groups if known else {}
@@ -309,10 +321,11 @@ def absent_members(
             path, name, groups.get(gid_in(name)), sizes.get(gid_in(name), 0), whole=whole is not None
         )
 
-    # Every cluster has controllers, even if nothing at hand names them. But only a disk of a shard group shows that this is
-    # a cluster: an unreadable place may be anything, and a folder of `shardkv.open` counts as group 0 itself.
+    # Every cluster has controllers, even if nothing that was read names them. But only a disk of a shard group shows
+    # that this is a cluster: an unreadable place may be anything, and a folder of `shardkv.open` counts as group 0
+    # itself.
     lacks_controllers = bool(groups) and 0 not in groups
-    # One that is at hand but unreadable, or lost, has a finding of its own.
+    # A controller that is unreadable or lost has a finding of its own.
     controllers_unseen = lacks_controllers and not any(gid_in(name) == 0 for name in (*present, *lost.values()))
     if unseen or controllers_unseen:
         yield member_findings.peers_not_seen(unseen, controllers=controllers_unseen)
@@ -321,7 +334,8 @@ def absent_members(
 def _group_sizes(
     groups: Mapping[int, ReplicaGroup], configured: Mapping[int, int], retired: Container[int]
 ) -> dict[int, int]:
-    """Return how many voters each group in use has: by its own disks, or else by the configuration."""
+    """Return the number of voters of each group that is not retired, by gid. It comes from the group's own disks, or
+    else from the configuration."""
     sizes = {gid: group.size for gid, group in groups.items()}
     for gid, size in configured.items():
         sizes[gid] = sizes.get(gid) or size  # it is 0 if none of the group's disks names the voters
@@ -329,7 +343,8 @@ def _group_sizes(
 
 
 def _present_names(disks: Sequence[InspectedDisk], groups: Mapping[int, ReplicaGroup]) -> set[str]:
-    """Return the names of directories and of owners: an unreadable disk has no owner, and a copy may have any name."""
+    """Return every name under which a disk was found: directory names, labels and owners' names. Both kinds are needed,
+    because an unreadable disk has no owner, and a copy may have any name."""
     names = {disk.label for disk in disks} | {disk.place.name for disk in disks}
     for group in groups.values():
         names |= {disk.owner.name for disk in group.disks if disk.owner}
@@ -337,8 +352,10 @@ def _present_names(disks: Sequence[InspectedDisk], groups: Mapping[int, ReplicaG
 
 
 def _expected_names(gid: int, size: int, groups: Mapping[int, ReplicaGroup], scope: InspectScope) -> list[str]:
-    """Name the voters of a group, from the best source that knows any."""
-    # `needed` are the voters by the group's own logs, except those that an open change adds or removes.
+    """Return the names of the voters of group `gid`, from the first source that lists any: the group's logs,
+    `cluster.toml`, the settings files, or peers 0 to `size` - 1."""
+    # `stable_voters` are the voters according to the group's own logs, except those that an open change adds or
+    # removes.
     if gid in groups and groups[gid].stable_voters:
         return [peer_name(gid, peer) for peer in sorted(groups[gid].stable_voters)]
     if in_manifests := [name for folder in scope.folders for name in folder.incarnations if gid_in(name) == gid]:
@@ -355,15 +372,15 @@ def _lost_directories(
     missing: Container[str],
     retired: Container[int],
 ) -> dict[Path, str]:
-    """Return the voters' directories that are empty or that a file names in vain, each with its peer's name."""
-    # `scope.lost` are empty, or named in vain by `cluster.toml`. That is no loss if the disk is at hand in another place.
+    """Map each voter's directory that is empty, or is missing although a file names it, to that voter's name."""
+    # `scope.lost` are empty, or missing although `cluster.toml` names them. The disk may have been found elsewhere.
     lost = {
         path: path.name
         for path in scope.lost
         if path.name not in present and gid_in(path.name) not in retired and _may_vote(path.name, groups)
     }
-    # `scope.expected` are named in vain by settings files, which may be outdated. Several files may name one peer, which
-    # is reported once.
+    # `scope.expected` are missing although settings files name them, and those files may be outdated. Several files may
+    # name one peer, which is reported once.
     for path, (name, incarnation) in scope.expected.items():
         if name in missing and name not in lost.values() and _may_vote(name, groups, incarnation):
             lost[path] = name
@@ -371,7 +388,8 @@ def _lost_directories(
 
 
 def _may_vote(name: str, groups: Mapping[int, ReplicaGroup], incarnation: int | None = None) -> bool:
-    """Tell whether to believe a file that names a voter. The disks may show it as removed, replaced or a learner."""
+    """Return whether the peer `name`, which a file lists, may still be a voter. False if its group's disks show that it
+    is removed or a learner, or that its `incarnation` was replaced."""
     gid, peer = split_name(name) or (-1, -1)
     # No disk names the voters, so nothing contradicts the file.
     if gid not in groups or not groups[gid].stable_voters:
@@ -382,27 +400,29 @@ def _may_vote(name: str, groups: Mapping[int, ReplicaGroup], incarnation: int | 
 
 
 def recreated_disks(group: ReplicaGroup) -> Iterator[Finding]:
-    """Report the new disks of members that the group knows with another disk."""
-    # `later` is the last reading of each log: a running peer may have finished forming since the first.
+    """Report each member that was started on a new, empty disk although its group was bootstrapped with another disk of
+    that member."""
+    # `reread_logs` has the last reading of each log: a running peer may have finished forming since the first.
     refused = [(log, witness) for log in group.reread_logs if (witness := _peer_refusing_disk(log, group))]
     refused_labels = {log.label for log, _ in refused}
-    # A refused disk has no damage, but is no part of the majority that a replacement needs.
+    # A refused disk has no damage, but does not count toward the majority that a replacement needs.
     intact = [label for label in group.intact_voters if label not in refused_labels]
     for log, witness in refused:
         yield member_findings.recreated_disk(group, log, witness.label, intact)
 
 
 def _peer_refusing_disk(log: PeerLog, group: ReplicaGroup) -> PeerLog | None:
-    """Find a peer that has bootstrapped the group without this disk, by the rule of `membership.next_disk_ids`."""
+    """Return the log of a peer that bootstrapped the group without the new disk `log`, or None. The rule is that of
+    `membership.next_disk_ids`."""
     peer = log.shape.peer
     ids = log.facts.disk_ids
-    # A new disk stays "forming" until its group accepts it. A peer of an older release tells no ids.
+    # A new disk stays "forming" until its group accepts it. A peer of an older release reports no ids.
     if log.facts.mode != "forming" or peer not in ids:
         return None
     for other in group.logs:
         if other.disk is log.disk:
             continue
-        # Only a forming peer tells ids. One that tells none for this peer does not contradict it.
+        # Only a forming peer reports ids. Reporting none for this peer is not a contradiction.
         knows_another_disk = other.facts.disk_ids.get(peer, ids[peer]) != ids[peer]
         # No peer finishes forming before all have the ids of all disks, and this disk has only its own.
         formed_without_it = other.facts.mode != "forming" and len(ids) == 1

@@ -68,7 +68,7 @@ def keep_newer_advice(old: InspectedDisk, new: InspectedDisk, owner: DiskOwner) 
 
 
 def misplaced_disk(disk: InspectedDisk, owner: DiskOwner, home: Path) -> Finding:
-    """Report a disk that belongs at `home`."""
+    """Report a disk that is in the wrong directory. `home` is the directory in which its peer expects it."""
     advice = f"If it is that peer's newest directory, move it to {home}. Inspect again before you start it."
     text = f"it has the disk of {owner.name}"
     return Finding("fault", "misplaced", str(disk.place), text, (disk.label,), (), BY_HAND, advice)
@@ -93,8 +93,8 @@ def replaced_disk(
 
 
 def lost_disk(path: Path, name: str, group: ReplicaGroup | None, size: int, *, whole: bool) -> Finding:
-    """Report the empty or missing directory of a voter. `size` is 0 if the number of voters is unknown. `whole`: it
-    belongs in a whole cluster."""
+    """Report the empty or missing directory of the voter `name`. `size` is the group's number of voters, or 0 if that
+    is unknown. `whole` says whether the directory belongs in a folder that holds a whole cluster."""
     text = f"the directory of {name} is {'empty' if path.is_dir() else 'missing'}"
     left = [] if group is None else group.intact_voters
     voters = f" has {pluralize(size, 'voter')}" if size else ""
@@ -108,7 +108,8 @@ def lost_disk(path: Path, name: str, group: ReplicaGroup | None, size: int, *, w
 
 
 def peers_not_seen(names: Sequence[str], *, controllers: bool) -> Finding:
-    """Report peers that may be intact elsewhere."""
+    """Report that the disks of the peers `names` were not given, and may be intact elsewhere. With `controllers`, the
+    same holds for the controllers."""
     unseen = [join_words(names)] if names else []
     if controllers:
         unseen.append("the controllers")
@@ -118,7 +119,8 @@ def peers_not_seen(names: Sequence[str], *, controllers: bool) -> Finding:
 
 
 def recreated_disk(group: ReplicaGroup, log: PeerLog, witness: str, intact: Sequence[str]) -> Finding:
-    """Report a new disk that stands in for a member's lost one."""
+    """Report that a member's disk is missing, and that the member was started on a new, empty disk, which its group
+    refuses. `witness` is the peer that proves it."""
     text = f"the disk of {peer_name(group.gid, log.shape.peer)} is missing: this is a new one, which its group refuses"
     evidence = (f"{witness} has bootstrapped the group without this disk",)
     cause = "the peer was started with `serve --new` after its directory was lost, or while its disk was not mounted"

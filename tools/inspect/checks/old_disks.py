@@ -1,4 +1,5 @@
-"""What the disks of replaced and removed peers could add to an answer about keys, which is given without them."""
+"""Finds the writes that exist only on the disks of replaced and removed peers. Queries about keys do not read those
+disks, so their answers may lack these writes."""
 
 from __future__ import annotations
 
@@ -15,7 +16,7 @@ from shardkv.tools.inspect.messages.commit_proof import LogShape
 from shardkv.tools.inspect.text.formatting import Row
 
 KEYS_MAX = 100_000
-"""If an old disk alone has writes to more keys than this, they are not kept in memory, and count as unknown."""
+"""The most key changes to keep in memory for one old disk. If its unshared writes have more, they count as unknown."""
 
 
 class UnsharedWrite(NamedTuple):
@@ -27,10 +28,10 @@ class UnsharedWrite(NamedTuple):
 
 
 class OldDiskWrites(NamedTuple):
-    """An old disk of group `gid`, which is None if it is unknown.
+    """The result of comparing the disk of a replaced or removed peer with its group `gid` (None if unknown).
 
-    `unshared` is None if the disk could not be compared with its group. `extends_past`: it has the entries just before
-    the oldest one that the group still keeps.
+    `unshared` lists the writes that only the old disk has, and is None if the comparison was not possible.
+    `extends_past` is true if the disk has the entries just before the oldest one that the group still keeps.
     """
 
     place: Path
@@ -40,7 +41,8 @@ class OldDiskWrites(NamedTuple):
 
 
 def compare_old_disk(place: Path, peers: PeerCache) -> OldDiskWrites:
-    """Compare a disk that was set aside with the `peers` of its group."""
+    """Compare the set-aside disk at `place` with the current `peers` of its group, and return the writes that only that
+    disk has."""
     # The shape needs no state/, and a disk is often replaced for damage there.
     survey = ask_or_empty("shape", place)
     named = split_name(place.name.partition(".")[0]) or split_name(place.parent.name)
@@ -70,7 +72,8 @@ def _is_empty(place: Path) -> bool:
 
 
 def _last_shared_index(place: Path, old: LogShape, group: GroupHistory, kept_from: int) -> int:
-    """Return an index up to which the group has had the entries of an old disk. It keeps its own from `kept_from` on."""
+    """Return an index up to which the old disk at `place` has the same entries as its group, or 0 if that cannot be
+    shown. `kept_from` is the oldest index that the group still keeps."""
     newest = max(group.shapes.values(), key=lambda log: log.last)
     # Positions show how far the logs can be equal. They do not show that for entries that the group has compacted.
     end = old.last.index if newest.holds(old.last) is not False else old.last_common_index(newest)
@@ -82,7 +85,7 @@ def _last_shared_index(place: Path, old: LogShape, group: GroupHistory, kept_fro
     own = dict(zip(edges, sums.get(place, {}).get("sums", ()), strict=False))
     compared = False
     for name, log in group.shapes.items():
-        # The uncommitted end of an older log may have been overruled.
+        # The uncommitted end of an older log may have been overwritten by a later leader.
         last = log.last.index if log is newest else group.commitment().committed_through(log)
         for index, checksum in zip(edges, sums.get(group.places[name], {}).get("sums", ()), strict=False):
             if index > last or checksum is None or own.get(index) is None:
@@ -90,7 +93,7 @@ def _last_shared_index(place: Path, old: LogShape, group: GroupHistory, kept_fro
             if checksum != own[index]:
                 return index - 1 if index > edges[0] and own.get(index - 1) is not None else 0
             compared |= index == end
-    # Entries from before the group's oldest one are outside of every answer, which says where it begins.
+    # No answer covers entries before the group's oldest one, and every answer says where it begins.
     is_earlier = end < kept_from
     # A disk that has compacted everything, and keeps no past, has only its position to show.
     has_only_position = end == old.first.index and newest.holds(old.first)
@@ -98,7 +101,8 @@ def _last_shared_index(place: Path, old: LogShape, group: GroupHistory, kept_fro
 
 
 def _writes_between(place: Path, after: int, last: int, shards: int | None) -> list[UnsharedWrite] | None:
-    """Replay some entries of an old disk, and return their writes. Return None if not all of them can be told."""
+    """Replay the entries of the old disk at `place` from `after` + 1 to `last`, and return their writes. Return None if
+    some cannot be read, or if they have more than `KEYS_MAX` key changes."""
     writes = []
     count = 0
     question: Row = {"shards": shards, "names": {}, "prefix": "", "key": None, "around": None, "values_of": []}

@@ -1,4 +1,4 @@
-"""The checks of one peer: its damage, why it ended, and how it stands in its group."""
+"""The checks of one peer: damage on its disk, why its last run ended, and how its log compares with its group's."""
 
 from __future__ import annotations
 
@@ -30,10 +30,11 @@ from shardkv.tools.inspect.timeline.peer_runs import PeerRun
 
 
 def damage_findings(disk: InspectedDisk, group: ReplicaGroup | None, whole: bool) -> Iterator[Finding]:
-    """Report what `verify` has found in one directory, with all damage as one finding. `whole`: it is in a whole cluster."""
+    """Report the problems that `verify` has found in one directory. All damage goes into one finding. `whole` says
+    whether the directory is in a folder that holds a whole cluster."""
     place = str(disk.place)
     damages = disk.damage
-    # These are a half-installed snapshot, or an empty state behind a compacted log. The peer mends both when it runs.
+    # These are a half-installed snapshot, or an empty state behind a compacted log. The peer repairs both when it runs.
     left_by_crash = [text for text in disk.problems if text not in damages]
     yield from (Finding("note", "needs-snapshot", place, text) for text in left_by_crash)
     yield from _cut_entry_notes(disk, group)
@@ -52,7 +53,8 @@ def damage_findings(disk: InspectedDisk, group: ReplicaGroup | None, whole: bool
 
 
 def _undamaged_disk_warnings(disk: InspectedDisk) -> Iterator[Finding]:
-    """Report why a disk without damage may still not be fine."""
+    """Report what may be wrong or unchecked on a disk without damage: a rescued copy, a peer of an older release, or a
+    user's own state machine."""
     # A peer makes such a copy if its files are deleted, moved or replaced while it runs.
     if (copy := rescued_copy(disk.place)) is not None:
         if is_marked(copy):  # the copy is the peer's newest disk, and not the files that were read
@@ -60,7 +62,7 @@ def _undamaged_disk_warnings(disk: InspectedDisk) -> Iterator[Finding]:
         else:
             yield peer_findings.unread_rescued_copy(disk, copy)
     if disk.facts is None:
-        # Only a running peer of an older release tells neither damage nor facts.
+        # Only a running peer of an older release reports neither damage nor facts.
         yield peer_findings.older_release(disk)
     elif disk.facts.own_machine:
         # The state of a user's own state machine is checked only by its checksums.
@@ -68,7 +70,7 @@ def _undamaged_disk_warnings(disk: InspectedDisk) -> Iterator[Finding]:
 
 
 def _cut_entry_notes(disk: InspectedDisk, group: ReplicaGroup | None) -> Iterator[Finding]:
-    """Name each file in which a repair has saved entries."""
+    """Report each file in which a repair has saved the entries that it cut off the log."""
     # A peer whose log was cut is recovering until a leader has filled it, and only then a voter again.
     caught_up = disk.facts is not None and disk.facts.mode == "voter" and not disk.damage
     for file in cut_files(disk.place):
@@ -78,7 +80,8 @@ def _cut_entry_notes(disk: InspectedDisk, group: ReplicaGroup | None) -> Iterato
 
 
 def _are_cut_entries_unreplicated(disk: InspectedDisk, group: ReplicaGroup) -> bool:
-    """Tell whether the peer still lacks entries that may be committed, and that no log of its group has."""
+    """Return whether entries that a repair cut off this disk's log may be committed, although no log of its group has
+    them."""
     if disk.facts is None or disk.facts.mode != "recovering":
         return False
     # `counts` leaves out recovering and forming peers, whose logs may lack anything.
@@ -89,7 +92,8 @@ def _are_cut_entries_unreplicated(disk: InspectedDisk, group: ReplicaGroup) -> b
 
 
 def _missing_databases(disk: InspectedDisk) -> list[str]:
-    """Return the databases of a peer that have no file, if that is why it cannot be opened."""
+    """Return the names of the databases ("log", "state") whose data file is missing, for a peer's disk that could not
+    be opened. Otherwise return an empty list."""
     folders = [name for name in ("log", "state") if is_folder(disk.place / name)]
     # A directory that has lost both databases is still known by a peer's name, server-GID-PEER.
     is_peer = folders or (split_name(disk.place.name) and is_folder(disk.place))
@@ -104,7 +108,7 @@ def _missing_databases(disk: InspectedDisk) -> list[str]:
 
 
 def _choose_advice(disk: InspectedDisk, group: ReplicaGroup | None, kind: Kind, whole: bool) -> str:
-    """Choose the advice for a damaged disk, by where else its data may be."""
+    """Return the advice for a damaged disk, which depends on where else its data may still exist."""
     has_peer_name = split_name(canonical_peer_path(disk.place).name) is not None
     # The peer saved this copy when its files were deleted or replaced, so it may have everything.
     if copy := rescued_copy(disk.place):
@@ -141,7 +145,8 @@ def _choose_advice(disk: InspectedDisk, group: ReplicaGroup | None, kind: Kind, 
 
 
 def _is_controller(disk: InspectedDisk) -> bool:
-    """Tell by its owner, or by its name if it is unreadable, whether a disk is that of a controller."""
+    """Return whether `disk` is a controller's, judging by its stored owner, or by its directory's name if it is
+    unreadable."""
     if disk.owner is not None:
         # A folder of `shardkv.open` has group 0 too, and a cluster id of zeros.
         return disk.owner.gid == 0 and any(bytes.fromhex(disk.owner.cluster))
@@ -167,7 +172,7 @@ def _choose_advice_in_group(disk: InspectedDisk, group: ReplicaGroup, kind: Kind
 
 
 def is_only_state_damaged(disk: InspectedDisk) -> bool:
-    """Tell whether a disk is damaged, but its log is not."""
+    """Return whether the disk's state/ is damaged, missing or too old, while its log is intact."""
     if gone := _missing_databases(disk):
         return gone == ["state"]
     return bool(disk.damage) and all(disk.kind_of(text) in ("state", "old-state") for text in disk.damage)
@@ -183,7 +188,7 @@ def usable_voters(group: ReplicaGroup) -> list[str]:
 
 
 def _needs_snapshot(log: PeerLog) -> bool:
-    """Tell whether a peer needs a snapshot from another one."""
+    """Return whether the peer cannot rebuild its state from its own log, and so needs a snapshot from another peer."""
     # The entries up to `base` are compacted, so the log cannot bring an older or unusable state up to date.
     if log.facts.applied is not None:
         return log.facts.applied.index < log.facts.base
@@ -204,7 +209,10 @@ def no_state_left(group: ReplicaGroup) -> Iterator[Finding]:
 
 
 def event_log_findings(disk: InspectedDisk, words: EventLogSummary | None) -> Iterator[Finding]:
-    """Report why a peer died, and whether its disk is older than its log of events, which must have been read first."""
+    """Report the error that ended a peer, and a disk that is older than the peer's event log shows.
+
+    `words` is the summary of the event log, or None if there is none. It must have been read before the disk.
+    """
     facts = disk.facts
     place = canonical_peer_path(disk.place)
     death_is_logged = words is not None and words.dead
@@ -217,7 +225,7 @@ def event_log_findings(disk: InspectedDisk, words: EventLogSummary | None) -> It
         return
     if words.unreadable:
         yield peer_findings.unreadable_events(disk, words)
-    # A running peer has got over that error, even if its log of events shows no later start.
+    # A running peer has recovered from that error, even if its log of events shows no later start.
     runs_again = facts is not None and facts.running
     if death_is_logged and not runs_again:
         yield peer_findings.died(disk, place, words)
@@ -227,7 +235,7 @@ def event_log_findings(disk: InspectedDisk, words: EventLogSummary | None) -> It
 
 
 def _older_than_event_log(disk: InspectedDisk, words: EventLogSummary) -> Iterator[Finding]:
-    """Report an undamaged disk that would vote, and has forgotten a start or a term."""
+    """Report an undamaged voter's disk that has forgotten a start or a term which its event log records."""
     facts = disk.facts
     # Without a log there are no numbers to compare, and a damaged disk has its own finding.
     if facts is None or facts.shape is None or disk.damage:
@@ -257,19 +265,21 @@ def missing_event_logs(
 
 
 def stale_disk_starts(group: ReplicaGroup, words: Mapping[Path, EventLogSummary | None]) -> Iterator[Finding]:
-    """Report peers that have run on an old copy. The disk has gone on since, so only their logs of events still show it.
+    """Report the peers that were at some time started on an old copy of their disk. The disk has been written to since,
+    so only the event logs in `words` still show it.
 
-    A relapse that is `ahead` is in doubt: it may have been a new disk whose first start was not logged.
+    Such a start is uncertain if it is marked `ahead`: the disk may have been a new one whose first start was not
+    logged.
     """
     relapsed = [(disk, events) for disk in group.disks if (events := words[disk.place]) and events.relapses]
-    # No peer can have filled another, so writes are lost.
+    # All were down at once, so none could catch up from another, and writes are lost.
     if together := _simultaneous_stale_starts(relapsed, group.size):
         yield peer_findings.all_on_stale_disks(
             group, together, in_doubt=any(relapse.ahead for _, _, relapse in together)
         )
         return
-    # A majority may have elected a leader before one of them was filled again. The disks agree either way.
-    # A size of 0 means that no disk names the voters.
+    # A majority may have elected a leader before any of them had caught up. The disks agree either way. A size of 0
+    # means that no disk names the voters.
     if group.size and 2 * len(relapsed) > group.size:
         certain = sum(_has_certain_stale_start(events) for _, events in relapsed)
         suspects = tuple(disk.label for disk, _ in relapsed)
@@ -285,7 +295,8 @@ def _has_certain_stale_start(events: EventLogSummary) -> bool:
 def _simultaneous_stale_starts(
     relapsed: Sequence[tuple[InspectedDisk, EventLogSummary]], size: int
 ) -> list[tuple[InspectedDisk, EventLogSummary, StaleDiskStart]]:
-    """Return the latest relapses before which all `size` peers were down at one moment, if there are any."""
+    """Return the latest starts on old copies before which all `size` peers were down at the same moment, or an empty
+    list."""
     starts = [(disk, events, relapse) for disk, events in relapsed for relapse in events.relapses]
     # A peer was down from `since_ms` to its start at `time_ms`. If such intervals overlap, they do so at the end of one.
     for moment in sorted((relapse.time_ms for _, _, relapse in starts), reverse=True):
@@ -316,9 +327,10 @@ def crash_notes(
 
 
 def allow_for_live_copy(fault: Finding, groups: Iterable[ReplicaGroup]) -> Finding:
-    """Add a harmless explanation to a rollback if none of its suspects has stopped in good order.
+    """Return `fault`, with a hint added if it is a rollback and none of its suspects stopped cleanly: the disks may
+    just be copies of running peers, taken at different times.
 
-    A copy of a running peer looks like a crashed one, and lacks what the later copies have. Nothing tells them apart.
+    A copy of a running peer cannot be distinguished from a crashed peer, and lacks what later copies have.
     """
     unstopped = {log.label for group in groups for log in group.logs if _ended_uncleanly(log)}
     if fault.kind in ("rolled-back", "old-group") and fault.advice and unstopped >= set(fault.suspects):
@@ -327,7 +339,8 @@ def allow_for_live_copy(fault: Finding, groups: Iterable[ReplicaGroup]) -> Findi
 
 
 def notes(group: ReplicaGroup) -> Iterator[Finding]:
-    """Report what is normal after crashes, but may answer a question."""
+    """Yield the notes about a group's peers: conditions that are normal after crashes but may explain something, such
+    as lagging logs, repairs, learners and pending membership changes."""
     for log in group.logs:
         for kind, text in (*_describe_replica_status(log, group), *_describe_journal_trouble(log)):
             yield Finding("note", kind, str(log.disk.place), text)
@@ -335,13 +348,13 @@ def notes(group: ReplicaGroup) -> Iterator[Finding]:
 
 
 def _learner_notes(group: ReplicaGroup) -> Iterator[Finding]:
-    """Report each learner, or the change of it that is not known to be committed."""
+    """Report each learner. If its addition, promotion or removal is not known to be committed, report that instead."""
     # None of the group's logs can be read.
     if (newest := group.newest) is None:
         return
     logs = {log.shape.peer: log for log in group.logs}
     at_stored_commit = dict(max(group.logs, key=lambda log: log.shape.commit).facts.learners)
-    # A peer of an older release does not tell the learners at the end of its log.
+    # A peer of an older release does not report the learners at the end of its log.
     latest = at_stored_commit if newest.facts.last_learners is None else dict(newest.facts.last_learners)
     committed = latest if _is_membership_committed(group, newest) else at_stored_commit
     for peer in sorted(latest | committed):
@@ -350,7 +363,7 @@ def _learner_notes(group: ReplicaGroup) -> Iterator[Finding]:
             yield peer_findings.learner(group, name, logs.get(peer))
         elif peer in latest:
             yield peer_findings.pending_member_change(group, newest, "addition", name)
-        # It is no learner at the end of the log, so it has either become a voter or left.
+        # It is not a learner at the end of the log, so it has either become a voter or left.
         elif peer in dict(newest.shape.voters):
             yield peer_findings.pending_member_change(group, newest, "promotion", name)
         else:
@@ -366,14 +379,16 @@ def _pending_removals(group: ReplicaGroup) -> Iterator[Finding]:
 
 
 def _is_membership_committed(group: ReplicaGroup, log: PeerLog) -> bool:
-    """Tell whether a log's last change of members is committed. The stored commit index lags, so all logs are asked."""
-    # A peer of an older release does not tell the index. Then its whole log must be committed.
+    """Return whether the last membership change in `log` is committed. All logs of the group are consulted, because a
+    peer's stored commit index lags."""
+    # A peer of an older release does not report the index. Then its whole log must be committed.
     at = log.facts.members_at
     return group.commitment.committed_through(log.shape) >= (log.shape.last.index if at is None else at)
 
 
 def _describe_replica_status(log: PeerLog, group: ReplicaGroup) -> Iterator[tuple[Kind, str]]:
-    """Say why a peer does not vote, and how the end of its log differs from what is committed."""
+    """Yield (kind, text) notes that say why the peer does not vote, and how the end of its log differs from what is
+    committed."""
     shape = log.shape
     commitment = group.commitment
     # A forming peer is new, and waits for all members to answer. A recovering one waits for entries that it has lost.
@@ -394,7 +409,8 @@ def _describe_replica_status(log: PeerLog, group: ReplicaGroup) -> Iterator[tupl
 
 
 def _describe_journal_trouble(log: PeerLog) -> Iterator[tuple[Kind, str]]:
-    """Say what trouble the journal has recorded since the peer's last start."""
+    """Yield a (kind, text) note for the disk space shortage, and for each repair and rollback, that the journal records
+    since the peer's last start."""
     last_run = [line for line in log.facts.journal if line.boot == log.facts.boot]
     if about_space := [line for line in last_run if line.name in ("no space", "space again")]:
         # The last line says whether the shortage is over.

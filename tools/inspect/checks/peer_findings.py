@@ -50,7 +50,8 @@ def damaged(disk: InspectedDisk, kind: Kind, cause: str, advice: str) -> Finding
 
 
 def kind_and_cause(problem: Problem, gone: list[str]) -> tuple[Kind, str]:
-    """Name a problem for programs, and its likely cause for people. `gone` are the databases without a file."""
+    """Return the finding's kind and the text of the likely cause for a `problem` from `verify`. `gone` names the
+    databases whose file is missing."""
     if gone:
         return (
             "missing",
@@ -64,15 +65,16 @@ def kind_and_cause(problem: Problem, gone: list[str]) -> tuple[Kind, str]:
 
 
 def salvage_command(disk: InspectedDisk, *, state_only: bool) -> str:
-    """Name the command that gets at what is left on a disk."""
+    """Return a sentence that recommends the command for reading what is left on a damaged disk. `state_only` means that
+    the disk has no log."""
     if state_only:  # which `repair` refuses
         return f"`{command('shardkv inspect scan', disk.place)}` shows the keys that are readable."
     return f"`{command('shardkv inspect repair', disk.place, 'NEW')}` copies what is readable."
 
 
 def sole_copy_advice(disk: InspectedDisk, *, is_controller: bool, state_only: bool) -> str:
-    """Name the way that loses least if no other peer has the data of a damaged disk."""
-    if is_controller:  # the shard groups can tell what matters of it
+    """Return the advice that loses the least data, for a damaged disk whose data no other peer has."""
+    if is_controller:  # the data that matters can be rebuilt from the shard groups
         return f"If you have its newest files, put them back. Otherwise {new_controllers_advice(disk.place)}"
     gid = disk.owner.gid if disk.owner else gid_in(canonical_peer_path(disk.place).name)
     return f"First see what is left here: {salvage_command(disk, state_only=state_only)} {recover_group_advice(gid)}"
@@ -96,13 +98,13 @@ def unread_rescued_copy(disk: InspectedDisk, copy: Path) -> Finding:
 
 
 def corrupt_undo_log(disk: InspectedDisk, text: str) -> Finding:
-    """Report damage in the recent past."""
+    """Report damage in past/, the peer's record of its recent writes."""
     advice = "The peer does not need past/, and its group's other peers may have that history."
     return Finding("note", "unreadable", str(disk.place / "past"), text, advice=advice)
 
 
 def older_release(disk: InspectedDisk) -> Finding:
-    """Report a running peer that cannot tell its facts."""
+    """Report a running peer whose release is too old to report all the facts that the checks need."""
     text = "it runs an older release, which tells only its damage and its committed entries"
     advice = "Give its directory instead of its address."
     return Finding("unchecked", "not-compared", str(disk.place), text, advice=advice)
@@ -115,7 +117,8 @@ def custom_state_machine(disk: InspectedDisk) -> Finding:
 
 
 def cut_entries(disk: InspectedDisk, file: Path, *, caught_up: bool, only_copy: bool) -> Finding:
-    """Report a file in which a repair has saved entries."""
+    """Report a `file` in which a repair saved the entries that it cut off the log. `caught_up` says that the peer has
+    since caught up, and `only_copy` that no log that was read has those entries."""
     if caught_up:
         worth = "The peer has caught up with a leader since, and does not need the file."
     else:
@@ -130,7 +133,7 @@ def cut_entries(disk: InspectedDisk, file: Path, *, caught_up: bool, only_copy: 
 
 
 def no_state(group: ReplicaGroup, stateless: Sequence[str]) -> Finding:
-    """Report a group that has lost all its states."""
+    """Report a group in which no peer has a usable state, so that the compacted entries are lost."""
     text = "no peer has a state that its log continues: what was compacted is lost"
     cause = "state/ was lost on all peers"
     otherwise = recover_group_advice(group.gid) if group.gid else new_controllers_advice(group.disks[0].place)
@@ -144,7 +147,8 @@ UNLESS_NEW_DISKS = ", unless they were new disks whose first start is not in the
 
 
 def failed_commit(disk: InspectedDisk, databases: Sequence[str], *, in_folder: bool) -> Finding:
-    """Report databases whose last commit has failed. `in_folder`: they are those of `shardkv.open`."""
+    """Report the `databases` whose last commit failed. `in_folder` says that they belong to an embedded store
+    (`shardkv.open`)."""
     from shardkv.store.data_file import FAILED_FILE  # which imports LMDB
 
     text = f"it ended with an error: a commit to {join_words(f'{name}/' for name in databases)} failed"
@@ -175,7 +179,7 @@ def died(disk: InspectedDisk, place: Path, words: EventLogSummary) -> Finding:
 
 
 def forgotten_starts(disk: InspectedDisk, starts: int, words: EventLogSummary) -> Finding:
-    """Report a disk that knows fewer starts than the log of events."""
+    """Report a rolled-back disk that records only `starts` starts, fewer than the peer's event log."""
     text = f"it went back in time: its disk knows only {pluralize(starts, 'start')} of {words.boot}"
     return replica_findings.peer_rolled_back(disk, text, _last_start(words))
 
@@ -249,7 +253,7 @@ def crashed(labels: Sequence[str], places: int) -> Finding:
 
 
 def add_live_copy_hint(fault: Finding) -> Finding:
-    """Add to a fault that its suspects may only be copies of running peers."""
+    """Return `fault` with a hint that its suspects may just be copies of running peers, taken at different times."""
     cause = f"{fault.cause}. Or nothing is lost, and these are copies of running peers from different moments"
     advice = f"{fault.advice} If they are such copies, inspect the cluster itself, or copy it while it is stopped."
     return replace(fault, cause=cause, advice=advice)
@@ -283,19 +287,21 @@ def pending_member_change(group: ReplicaGroup, newest: PeerLog, change: str, nam
 
 
 def describe_recovering(recover_to: LogId) -> str:
-    """Say what a recovering peer waits for."""
+    """Return the text for a recovering peer, which does not vote until its log reaches `recover_to` (`ZERO` if it does
+    not know how much it has lost)."""
     if recover_to == ZERO:
         return "it went back in time and knows it: it does not vote until its group has filled it again"
     return f"it does not vote until it has the entries up to {format_position(recover_to)}"
 
 
 def describe_lag(last: LogId, committed: LogId) -> str:
-    """Say that a log lacks committed entries."""
+    """Return the text for a log that ends at `last`, although the group has committed the entry `committed`."""
     return f"it is behind: its log ends at {format_position(last)}, and {format_position(committed)} is committed"
 
 
 def describe_uncommitted_tail(first: int, last: int, *, is_doomed: bool) -> tuple[Kind, str]:
-    """Describe the entries at the end of a log that are not known to be committed."""
+    """Return (kind, text) for the entries `first` to `last` at the end of a log, which are not known to be committed.
+    `is_doomed` means that they never can be."""
     entries = f"entries {first} to {last} are" if first < last else f"entry {first} is"
     if is_doomed:
         return (

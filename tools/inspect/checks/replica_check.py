@@ -1,14 +1,14 @@
-"""What is wrong with the peers of one group together, although each directory may be fine by itself.
+"""The checks that compare the peers of one group, and find faults that no single directory shows.
 
-**The rule**: a fault is something that no crash, partition or repair can leave. Each check has a sentence of Raft behind
-it that holds at every moment:
+**The rule**: a fault is something that no crash, partition or repair can leave. Each check rests on a Raft invariant
+that holds at every moment:
 
 * What a peer has stored as committed is on a majority, and in the log of every leader of a later term.
 * A term that had a leader is stored by a majority, and by that leader. It has only one leader.
 * A peer has stored a term before it asks for votes in it.
 * Two entries with one position are equal, and so are two states with one position.
 
-A peer that knows what it has lost is recovering and does not vote, so it is no suspect.
+A peer that knows what it has lost is recovering and does not vote, so it is not a suspect.
 
 Running peers are read at different moments, and one may lack something only because it was read early. So a check takes
 what has happened from `group.logs`, the first reading, and what a peer lacks from `group.reread_logs`, the second.
@@ -33,7 +33,7 @@ from shardkv.tools.inspect.messages.disk_facts import InspectedDisk, JournalLine
 
 
 def compare_replicas(group: ReplicaGroup) -> Iterator[Finding]:
-    """Yield the faults of a group, with at most one fork."""
+    """Compare the peers of `group`, and yield its faults. All signs of a fork are merged into one finding."""
     forks = list(_different_entries(group)) or list(_different_histories(group))
     forks += [*_two_leaders(group), *_journaled_forks(group)]
     if forks:  # they are signs of one event, which would also explain different states
@@ -51,7 +51,7 @@ def compare_replicas(group: ReplicaGroup) -> Iterator[Finding]:
 
 
 def group_lost_entries_of(group: ReplicaGroup, old: InspectedDisk) -> bool:
-    """Tell whether a disk that is no member has a committed entry that the group has lost."""
+    """Return whether `old`, a disk that no member uses, has a committed entry that `group` has lost."""
     shape = old.facts.shape if old.facts else None
     # Without a readable log it proves nothing, and a new peer commits entry 1 by itself.
     if shape is None or shape.commit <= 1:
@@ -76,13 +76,13 @@ def group_lost_entries_of(group: ReplicaGroup, old: InspectedDisk) -> bool:
 
 
 def _stored_commits(group: ReplicaGroup) -> list[tuple[LogId, PeerLog]]:
-    """Return the position that each peer has stored as committed, the greatest first."""
+    """Return (position, log) for the last entry that each peer has stored as committed, highest position first."""
     commits = [(log.shape.position(log.shape.commit) or ZERO, log) for log in group.logs]
     return sorted(commits, key=lambda commit: commit[0], reverse=True)
 
 
 def _is_recovering_entry(log: PeerLog, at: LogId) -> bool:
-    """Tell whether the peer may have had this entry, and will not vote until it has it again."""
+    """Return whether the peer may have lost the entry `at`, and will not vote until it has that entry again."""
     facts = log.facts
     if facts.mode == "recovering":
         # ZERO: it went back in time, and does not know how much it has lost. `highest` is how far its log has reached.
@@ -92,7 +92,8 @@ def _is_recovering_entry(log: PeerLog, at: LogId) -> bool:
 
 
 def _lost_entries(group: ReplicaGroup) -> Iterator[Finding]:
-    """Report the greatest stored commit that is no longer on a majority."""
+    """Report the highest entry that some peer has stored as committed, but that a majority of the voters does not
+    hold."""
     for at, witness in _stored_commits(group):
         # `holds` is None if the entry is compacted, which proves no loss.
         lacking = [
@@ -107,7 +108,8 @@ def _lost_entries(group: ReplicaGroup) -> Iterator[Finding]:
 
 
 def _proven_terms(group: ReplicaGroup, log: PeerLog) -> Iterator[tuple[int, str]]:
-    """Yield the terms that a peer must have stored, as a leader or a candidate, each with its proof."""
+    """Yield (term, evidence) for each term in which the group's disks show the peer of `log` as a leader or a
+    candidate. The peer must have stored these terms."""
     peer = log.shape.peer
     journal = log.facts.journal
     # A disk that replaces a lost one need not reach a term in which the old one was only a candidate.
@@ -126,7 +128,7 @@ def _proven_terms(group: ReplicaGroup, log: PeerLog) -> Iterator[tuple[int, str]
 
 
 def _forgotten_terms(group: ReplicaGroup) -> Iterator[Finding]:
-    """Report each peer that would vote, and is in an earlier term than it has been in."""
+    """Report each voting peer whose stored term is lower than a term that it has provably been in."""
     for log in group.reread_logs:
         term, proof = max(_proven_terms(group, log), default=(0, ""))
         if log.shape.counts and term > log.shape.term:
@@ -134,7 +136,8 @@ def _forgotten_terms(group: ReplicaGroup) -> Iterator[Finding]:
 
 
 def _forgotten_election(group: ReplicaGroup) -> Iterator[Finding]:
-    """Report if no majority has stored the term of the newest entry, although one has elected its leader."""
+    """Report it if no majority has stored the term of the group's newest entry, although a majority must have elected
+    that term's leader."""
     if (witness := group.newest) is None:
         return
     lacking = [log for log in group.reread_logs if log.shape.counts and log.shape.term < witness.shape.last.term]
@@ -143,7 +146,8 @@ def _forgotten_election(group: ReplicaGroup) -> Iterator[Finding]:
 
 
 def revise_rollback_advice(group: ReplicaGroup, findings: Sequence[Finding]) -> list[Finding]:
-    """Return the findings, without the advice to replace a rolled-back peer if the group has no majority to do that."""
+    """Return `findings`. If the group has no healthy majority that could replace a rolled-back peer, the advice to
+    replace that peer is changed."""
     places = {str(disk.place) for disk in group.disks}
     rolled_back = {finding.place for finding in findings if finding.kind == "rolled-back"} & places
     unfit = rolled_back | {str(disk.place) for disk in group.disks if disk.damage}
@@ -180,7 +184,8 @@ def have_forked(one: PeerLog, other: PeerLog) -> bool:
 
 
 def fork_between(one: InspectedDisk, other: InspectedDisk) -> Finding | None:
-    """Look for a fork between two disks that `compare_replicas` does not see together, because one is a twin."""
+    """Return a finding if the disks `one` and `other` of a group have forked, or else None. This is for an extra copy
+    of a member's disk, which `compare_replicas` does not see."""
     assert one.owner is not None
     pair = ReplicaGroup(one.owner.gid, (one, other))
     fork = next(_different_entries(pair), None)
@@ -190,7 +195,8 @@ def fork_between(one: InspectedDisk, other: InspectedDisk) -> Finding | None:
 
 
 def _fork_finding(group: ReplicaGroup, involved: Sequence[str], sign: replica_findings.ForkEvidence) -> Finding:
-    """Choose the suspects for a sign of a fork. The peers that are `involved` in it need not be those that went back."""
+    """Return the finding for the fork that `sign` shows, and choose its suspects. `involved` are the labels of the
+    peers in that evidence, which need not be the peers that were rolled back."""
     culprits = dict(_restarts_in_old_term(group))
     if culprits:
         suspects = tuple(culprits)
@@ -220,7 +226,8 @@ def _restarts_in_old_term(group: ReplicaGroup) -> Iterator[tuple[str, str]]:
 
 
 def _start_in_older_term(log: PeerLog, election: JournalLine) -> JournalLine | None:
-    """Find the peer's first start after an election at which it was still in an earlier term."""
+    """Return the journal line of the peer's first start after `election` at which the peer was still in an earlier
+    term, or None."""
     after = [line for line in log.facts.journal if line.time_ms >= election.time_ms]
     return next((line for line in after if line.name == "start" and line.term < election.term), None)
 
@@ -232,7 +239,8 @@ def _chose_other_leader(log: PeerLog, term: int, leader: PeerLog) -> bool:
 
 
 def _leaders_of(group: ReplicaGroup) -> dict[int, dict[int, str]]:
-    """Map each term to its leaders, and each of those to the source that says so."""
+    """Return {term: {leader: source}} for all leaders that the group's journals and logs record. `source` names the
+    journal or log."""
     leaders: dict[int, dict[int, str]] = {}
     for log in group.logs:
         for line in log.facts.journal:
@@ -280,7 +288,8 @@ def _different_histories(group: ReplicaGroup) -> Iterator[Finding]:
 
 
 def _different_entries(group: ReplicaGroup) -> Iterator[Finding]:
-    """Report the first index at which two peers differ and must not, and the peers that differ from most."""
+    """Report the first index at which peers hold different entries where Raft requires equal ones, and name the peers
+    that differ from the largest agreeing set."""
     if not group.history.conflicts:
         return
     index = group.history.conflicts[0][0]

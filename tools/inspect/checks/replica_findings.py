@@ -23,7 +23,8 @@ FORK = "a peer voted after it had forgotten a vote or entries, as it does on an 
 def lost_entries(
     group: ReplicaGroup, at: LogId, witness: PeerLog, lacking: Sequence[PeerLog], suspects: Sequence[PeerLog]
 ) -> Finding:
-    """Report that the entries up to `at`, which `witness` has committed, are on no majority."""
+    """Report that the entries up to `at`, which `witness` has committed, are missing from too many voters (`lacking`)
+    to be on a majority."""
     names = [log.label for log in lacking]
     holders = [log.label for log in group.logs if log.shape.holds(at)]
     first = 1 + max(witness.shape.last_common_index(log.shape) for log in lacking)
@@ -63,7 +64,7 @@ def forgotten_term(disk: InspectedDisk, stored: int, reached: int, *evidence: st
 
 
 def peer_rolled_back(disk: InspectedDisk, text: str, *evidence: str) -> Finding:
-    """Report a peer that is proved to be older than it once was."""
+    """Report a peer whose disk has provably been rolled back to an earlier state."""
     advice = (
         f"Do not start {disk.label}: it would vote, and has forgotten what it promised. Move it elsewhere, and put its "
         f"newest directory back. If that is lost, start the other peers and run {replace_disk_command(disk)}. "
@@ -73,7 +74,7 @@ def peer_rolled_back(disk: InspectedDisk, text: str, *evidence: str) -> Finding:
 
 
 def advice_without_majority(group: ReplicaGroup, sound: Sequence[str]) -> str:
-    """Advise on a rolled-back peer that the `sound` peers are too few to replace."""
+    """Return the advice for a rolled-back peer when the healthy peers (`sound`) are too few to replace it."""
     advice = (
         "Move it elsewhere, and put its newest directory back. If that is lost, too few peers are left to replace it"
     )
@@ -108,18 +109,20 @@ def _proof_by_commit(witness: PeerLog, at: LogId) -> str:
 
 
 def proof_by_entry(witness: PeerLog, term: int) -> str:
-    """Cite the entry which shows that a peer has led a term."""
+    """Return a line of evidence that a peer led `term`: the log of `witness` has that leader's first entry."""
     return f"the log of {witness.label} has the first entry that it wrote as the leader of term {term}"
 
 
 def proof_by_journal(witness: PeerLog, line: JournalLine) -> str:
-    """Cite a line "follow" or "vote", which shows that the peer in it has been in a term."""
+    """Return a line of evidence that a peer has been in a term: `witness` followed it or voted for it, according to the
+    journal `line`."""
     deed = "followed" if line.name == "follow" else "voted for"
     return f"{witness.label} {deed} it in term {line.term}, at {format_time(line.time_ms)}"
 
 
 def proof_by_restart(log: PeerLog, start: JournalLine, leader: PeerLog, term: int) -> str:
-    """Cite the start after which a peer voted in a term that already had a leader."""
+    """Return a line of evidence that the peer of `log` started in an old term after `leader` was elected in `term`, and
+    then voted in `term`."""
     when = f"at {format_time(start.time_ms)}, after {leader.label} was elected in term {term}"
     return f"{log.label} started in term {start.term} {when}, and then voted in term {term}"
 
@@ -137,7 +140,8 @@ class ForkEvidence(NamedTuple):
 def forked_group(
     group: ReplicaGroup, sign: ForkEvidence, suspects: tuple[str, ...], proofs: Iterable[str], witness: PeerLog | None
 ) -> Finding:
-    """Report a fork. `proofs` point to the suspects, and the advice shows the writes of `witness`."""
+    """Report a fork. `proofs` are lines of evidence against the `suspects`. The advice includes a command that lists
+    the writes in the log `witness`."""
     evidence = (*sign.evidence, *proofs)
     return Finding("fault", "forked", group.place, sign.text, suspects, evidence, FORK, _rescue_advice(group, witness))
 
@@ -161,7 +165,8 @@ def _rescue_advice(group: ReplicaGroup, log: PeerLog | None) -> str:
 
 
 def contradicting_logs(one: InspectedDisk, other: InspectedDisk) -> ForkEvidence:
-    """Describe a fork of which only the two disks are known."""
+    """Return the evidence of a fork where nothing more is known than that the logs of two disks contradict each
+    other."""
     return ForkEvidence(f"the logs of {one.label} and {other.label} contradict each other")
 
 
@@ -172,13 +177,14 @@ def two_leaders(term: int, leaders: Mapping[int, str]) -> ForkEvidence:
 
 
 def journaled_fork(log: PeerLog, line: JournalLine) -> ForkEvidence:
-    """Describe a journal's line "forked"."""
+    """Return the evidence of a fork that a peer noticed itself, and recorded in the journal `line`."""
     text = f"{log.label} has seen its group contradict its own history: writes may be lost"
     return ForkEvidence(text, (f"its journal says so at {format_time(line.time_ms)}, in term {line.term}",))
 
 
 def different_commits(witness: PeerLog, at: LogId, log: PeerLog, theirs: LogId) -> ForkEvidence:
-    """Describe that `witness` has committed `at`, and `log` has committed `theirs` without it."""
+    """Return the evidence that `witness` has committed `at`, while `log` lacks that entry and has committed
+    `theirs`."""
     evidence = (
         _proof_by_commit(witness, at),
         log.describe_log_end(),
@@ -188,7 +194,8 @@ def different_commits(witness: PeerLog, at: LogId, log: PeerLog, theirs: LogId) 
 
 
 def leader_without_entry(witness: PeerLog, at: LogId, log: PeerLog) -> ForkEvidence:
-    """Describe that the last leader of `log` lacked the entry that `witness` had committed."""
+    """Return the evidence that the leader who wrote the last entry of `log` lacked the entry `at`, which `witness` had
+    committed."""
     text = f"the leader of term {log.shape.last.term} was elected without the committed entry {format_position(at)}"
     return ForkEvidence(text, (_proof_by_commit(witness, at), log.describe_log_end()))
 
@@ -208,7 +215,8 @@ def different_entries(
 def diverged_states(
     group: ReplicaGroup, at: LogId, by_hash: Mapping[str, Sequence[PeerLog]], suspects: Iterable[PeerLog]
 ) -> Finding:
-    """Report different states at one position."""
+    """Report peers that have applied the same entries up to `at`, but have different states. `by_hash` groups them by
+    state hash."""
     names = tuple(log.label for log in suspects)
     evidence = []
     for state_hash, logs in by_hash.items():
