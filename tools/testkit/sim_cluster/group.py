@@ -187,7 +187,7 @@ class SimGroup:
         self._unserved: set[int] = set()
         """Real peers for which `service` has not been called since they opened their disk."""
         self._controllers: Sequence[str] = ()
-        """The controllers' addresses, which this group's peers pass on to clients."""
+        """The controllers' addresses, as this group's peers know and report them."""
         self.names = {i: server_name(gid, i) for i in range(peers)}
         self._membership = Membership(tuple(Member(i, i + 1) for i in range(peers)), level=level)
         self._incarnations = {m.id: m.incarnation for m in self._membership.voters}
@@ -362,7 +362,8 @@ class SimGroup:
         unused, died = [machine], partial(self._die, peer)
 
         def opened(replica: RaftReplica, machine: StateMachine, damage: str) -> None:
-            replica.node.comparison.heal &= self._compare  # or it would repair what the checks are to find
+            # Healing would repair the very divergence that the checks look for.
+            replica.node.comparison.heal &= self._compare
             if damage:
                 self._died.append((peer, StoreError(damage)))
             self._repaired += [(peer, note) for note in replica._repaired]
@@ -467,7 +468,7 @@ class SimGroup:
             self.crash(peer)
 
     def _on_host_start(self, peer: int) -> None:
-        """A peer that has lost its disks waits for its replacement."""
+        """Start `peer` because its host has started, unless it has lost its disks: then it must wait to be replaced."""
         if peer in self.names and (self.names[peer], "log") in self._world._disks:
             self.start(peer)
 
@@ -510,8 +511,11 @@ class SimGroup:
         return Formation(node, disk_ids, ask)
 
     async def _replace(self, peer: int, within_s: float = 20.0, *, is_lost: bool = True) -> bool:
-        """Let the group admit a replacement of a peer, and start that one. Returns False if that takes too long. Then the
-        peer stays down. It loses its disks at once if it `is_lost`, and otherwise when the group has agreed."""
+        """Have the group admit a replacement for `peer`, and start the replacement on empty disks.
+
+        Return False if that takes longer than `within_s`; the peer then stays down. With `is_lost` the old disks are
+        deleted at once, and otherwise only when the group has agreed.
+        """
         if is_lost:
             self._lose_disks(peer)
         tried = self._incarnations if is_lost else dict(self._incarnations)
@@ -532,7 +536,7 @@ class SimGroup:
         return False
 
     def _add(self, peer: int, at: LogId) -> None:
-        """Start a peer that the group has taken as a learner at this position."""
+        """Start the new `peer`, which the group has admitted as a learner at log position `at`."""
         self.names[peer], self._incarnations[peer] = server_name(self._gid, peer), 1
         self._start_replacement(peer, at)
 
@@ -559,7 +563,7 @@ class SimGroup:
                         peer.nursery = None
                     nursery.cancel_scope.cancel()
         except* StoreError as errors:
-            if peer.host.alive:  # the last step of a dead peer reaches nothing, so it may fail
+            if peer.host.alive:  # ignore the error of a dead peer: its disks are fenced, so its last step may fail
                 peer.died(leaves(errors)[0])
 
     def _catching_store_errors(
@@ -604,7 +608,7 @@ class SimGroup:
         return GroupClient(self)
 
     def leaders(self) -> list[int]:
-        """The peers that believe that they lead."""
+        """Return the numbers of the running peers that believe they are the leader."""
         return [i for i, peer in sorted(self.peers.items()) if peer.node.is_leader()]
 
     async def wait_leader(self, within_s: float = 10.0) -> int:
@@ -624,7 +628,8 @@ class SimGroup:
 
 
 ON_READY: list[Callable[[SimWorld, Callable[[], list[SimGroup]]], None]] = []
-"""Called when `start_group` or `start_cluster` returns. This is how a sweep finds the groups of a test."""
+"""Callbacks that get the world and a function that lists its groups, just before `start_group` or `start_cluster`
+returns. This is how a sweep finds the groups of a test."""
 
 
 def start_group(

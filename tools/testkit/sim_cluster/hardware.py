@@ -1,4 +1,4 @@
-"""The disks and clocks of a simulated peer. In a world with TCP the real peer gets them
+"""The disks and clocks of a simulated peer. In a world with TCP, the production peer runs on them too
 (`shardkv.tools.testkit.sim_cluster.real_peer`)."""
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from shardkv.tools.testkit.sim_cluster.world import SimWorld
 
 
 def empty_state(machine: StateMachine) -> MemoryDisk:
-    """A new `state/`."""
+    """Return a new, empty `state/` database with the tables of `machine`."""
     disk = MemoryDisk(state_tables(machine.tables))
     with MemoryEngine(disk).write() as txn:
         fill_state(txn)
@@ -42,8 +42,11 @@ def empty_state(machine: StateMachine) -> MemoryDisk:
 
 
 class _SimDatabases(OpenDatabases):
-    """A simulated database is deleted or replaced when its entry in the world's disks is. Its copy is kept there too, as
-    the kind `rescued/log` or `rescued/state`, and fails while the disk has no room for it."""
+    """`OpenDatabases` on simulated disks.
+
+    A database counts as deleted or replaced when its entry in the world's disks is. Its rescued copy is kept there too,
+    as the kind `rescued/log` or `rescued/state`. Copying fails while the disk has no room for it.
+    """
 
     def __init__(self, directory: Path, world: SimWorld, host: str, disk: PeerDisk) -> None:
         super().__init__(directory, ())
@@ -91,8 +94,11 @@ def _copy_with_free_space(engine: Engine) -> MemoryEngine:
 
 
 class SimHardware(Hardware):
-    """That of one host, from its start to its end. The world's `watch` checks its core as one of the group `watched`, unless
-    that is None. `died` ends the host because of an error."""
+    """The simulated disks and clocks of one host, from its start until it crashes or stops.
+
+    The world's invariant monitor checks its Raft core as a member of group `watched`, unless that is None. `died` is
+    called to end the host because of an error.
+    """
 
     def __init__(
         self,
@@ -104,7 +110,7 @@ class SimHardware(Hardware):
     ) -> None:
         self.clock, self.wall_ms = world._clock(host.name), partial(world._wall_ms, host.name)
         self.writers: dict[str, SimWriter] = {}
-        """The latest ones, by their names."""
+        """The most recently created writers, by database name ("log" or "state")."""
         self._world = world
         self._host = host
         self._watched = watched
@@ -122,7 +128,7 @@ class SimHardware(Hardware):
 
     def _trial_start(self, log: Engine, state: Engine) -> InitialState:
         """Run the real recovery on a copy of a running peer's disks."""
-        # A trap or a sweep would take this start for the peer's own.
+        # Remove the failpoint observers, or a trap or a sweep would mistake this trial for a real start of the peer.
         observers, OBSERVERS[:] = OBSERVERS[:], []
         try:
             return recover(_copy_with_free_space(log), _copy_with_free_space(state), self.wall_ms())
@@ -143,7 +149,8 @@ class SimHardware(Hardware):
         config_after: ConfigAfter | None = None,
         alone: bool = False,
     ) -> PeerDisk:
-        """Open the disks that the world has for this host. Without a `directory` the peer has no small files."""
+        """Open and recover this host's simulated disks, as a peer does at startup. Without a `directory` the peer has
+        no small files next to its databases."""
         disks, name = self._world._disks, self._host.name
         log = MemoryEngine(disks[name, "log"])
 

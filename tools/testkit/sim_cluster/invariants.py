@@ -44,20 +44,23 @@ from shardkv.tools.testkit.sim_cluster.election_causes import ElectionCauseCheck
 
 
 class InvariantMonitor:
-    """Watches all cores of a world. `steps` counts the calls. `marks` counts rare events in the cores. With
-    `invariants=False` it counts, but checks nothing."""
+    """The checker of Raft's invariants for all cores of a world.
+
+    `steps` counts the calls of cores, and `marks` the rare events in them. With `invariants=False` it counts, but
+    checks nothing.
+    """
 
     def __init__(self, *, invariants: bool = True) -> None:
         self.invariants = invariants
         self.groups: dict[int, GroupWitness] = {}
         self.cores: list[tuple[int, MonitoredCore]] = []
         self.latest: dict[tuple[int, PeerId], MonitoredCore] = {}
-        """For each peer, its core that runs, or that ran last."""
+        """The current or most recent core of each peer, by (gid, peer)."""
         self.promised: dict[tuple[int, PeerId], int] = {}
-        """For each peer, the latest term in which it promised something. It may not forget that term when it
-        restarts."""
+        """For each (gid, peer), the latest term in which the peer voted or acknowledged entries. A restart must not
+        take it back to an earlier term."""
         self.lost: set[tuple[int, int]] = set()
-        """The groups and terms in which a peer has counted the leader as lost."""
+        """The (gid, term) pairs in which some peer has declared the leader dead."""
         self.steps = 0
         self.on_role: Callable[[int, PeerId, str, int], None] | None = None
         """Called with (group, peer, role, term) when a role or a term changes."""
@@ -65,7 +68,8 @@ class InvariantMonitor:
     def core_factory(
         self, gid: int, disk: MemoryDisk, clock: Callable[[], float]
     ) -> Callable[[PeerId, RaftConfig, InitialState, Random, float], RaftCore]:
-        """Returns a function that creates the watched cores of one peer. `clock` is the clock of its node."""
+        """Return a function that creates monitored Raft cores for one peer of group `gid`. `disk` is the peer's log,
+        and `clock` the clock of its node."""
         witness = self.groups.setdefault(gid, GroupWitness())
 
         def make(me: PeerId, config: RaftConfig, initial: InitialState, rng: Random, now: float) -> RaftCore:
@@ -86,22 +90,24 @@ class InvariantMonitor:
         return found
 
     def forget(self, gid: int, peer: PeerId) -> None:
-        """The peer has lost its disk, and gets a replacement that knows nothing. What its group has committed still
-        holds."""
+        """Forget the promises of `peer`, which has lost its disk and is replaced by an empty one. What its group has
+        committed must still hold."""
         self.promised.pop((gid, peer), None)
         self.note_disk_emptied(gid, peer)
 
     def note_disk_rollback(self, gid: int, peer: PeerId, acknowledged: LogId) -> None:
-        """The peer's disk is an old copy now. It has forgotten its promises, and may find that out until `mark_caught_up`."""
+        """Record that the disk of `peer` was rolled back to an old copy, so that the peer has forgotten its promises.
+        The peer may detect the rollback until `mark_caught_up` is called."""
         self.forget(gid, peer)
         self.groups[gid].put_back[peer] = acknowledged
 
     def mark_caught_up(self, gid: int, peer: PeerId) -> None:
-        """The peer that was put back has everything again."""
+        """Record that `peer`, whose disk was rolled back, has caught up again."""
         del self.groups[gid].put_back[peer]
 
     def note_disk_emptied(self, gid: int, peer: PeerId) -> None:
-        """The disk of a peer is empty now. Its promises still hold."""
+        """Record that the disk of `peer` was emptied. Unlike `forget`, this keeps holding the peer to its earlier
+        promises."""
         if gid in self.groups:
             self.groups[gid].forget(peer)
 
@@ -129,12 +135,12 @@ def _decode_log_base(record: bytes) -> LogId:
 
 @lru_cache(maxsize=256)
 def _decode_entry_term(key: bytes, record: bytes) -> int:
-    """The term of an entry."""
+    """Return the term of the log entry that is stored as `record` under `key`."""
     return unpack_entry(loads(open_record("entries", key, record))).term
 
 
 class MonitoredCore(RaftCore):
-    """A core that is checked after each call."""
+    """A Raft core whose invariants are checked after each call."""
 
     def __init__(
         self,
@@ -202,7 +208,8 @@ class MonitoredCore(RaftCore):
                 self._check_new_term(envelope.message)
 
     def _check_new_term(self, cause: Message) -> None:
-        """Check that a follower would confirm no entry that it has compared only with the leader of an older term."""
+        """Check, after the message `cause` has raised the term, that a follower would not acknowledge entries that it
+        has matched only against an earlier leader's log."""
         role = self.state.role
         compared = cause.prev.index + len(cause.entries) if isinstance(cause, AppendEntries) else 0
         if isinstance(role, Follower) and role.match > compared:
@@ -273,7 +280,8 @@ class MonitoredCore(RaftCore):
             self.check_log_on_disk()
 
     def drop_state(self) -> bool:
-        """See `RaftCore.drop_state`. The group may depend on a peer that has all committed entries."""
+        """See `RaftCore.drop_state`. Raise `InvariantBroken` if the peer has all committed entries, because its group
+        may depend on them."""
         state, committed = self.state, self._witness.committed
         if self._watch.invariants and committed and not state.needs_snapshot:
             last = committed[max(committed)]
@@ -295,20 +303,23 @@ class MonitoredCore(RaftCore):
         return effects
 
     def _lease_left_s(self) -> float:
-        """A leader that reads by no lease is checked as if it did, unless a peer has lost it: nothing else may shorten
-        the wait of its followers."""
+        """Return how many seconds of this leader's lease remain; 0 or less means none.
+
+        A leader that does not use lease reads is checked as if it did, unless a peer has declared it dead in this term:
+        nothing else may shorten its followers' election timeouts.
+        """
         if not self.state.uses_lease and (self._gid, self.state.term) in self._watch.lost:
             return 0.0
         config, left_s = self.state.config, self.lease_until() - self._clock()
         if self.state.uses_lease:
             return left_s
-        # Its followers may have shorter time-outs than its own, or have had them before a restart.
+        # Its followers may have shorter timeouts than its own, or may have had them before a restart.
         group = [one.state.config.election_min_s for gid, one in self._watch.cores if gid == self._gid]
         return left_s - (config.election_min_s - min(group, default=config.election_min_s)) * (1 - config.clock_drift)
 
     def _check_lease(self) -> None:
-        """While a leader has a lease, nobody else may be elected in a later term, the leader may not have asked
-        anybody to take over, and it must have applied everything that earlier leaders acknowledged."""
+        """Check the rules for a leader that holds a lease: no later term has a leader, it has not asked another peer to
+        take over, and it has applied everything that earlier leaders acknowledged."""
         state, role = self.state, self.state.role
         if not isinstance(role, Leader):
             return
@@ -322,8 +333,8 @@ class MonitoredCore(RaftCore):
             raise InvariantBroken(f"peer {state.me} (term {state.term}) has a lease, but {wrong}")
 
     def _check_leases_of_others(self) -> None:
-        """When a leader is elected, no older leader may still have a lease by its own clock. This also holds for a
-        dead one: the peers that voted did not know that it was dead."""
+        """Check, when this peer is elected, that no earlier leader still has a lease by its own clock. That includes a
+        dead leader, because the voters could not know that it was dead."""
         for (gid, peer), other in self._watch.latest.items():
             left_s = other._lease_left_s()
             if gid == self._gid and other.state.term < self.state.term and left_s > 0:
@@ -335,7 +346,8 @@ class MonitoredCore(RaftCore):
     # --- promises against the disk ---------------------------------------------------------------------------------
 
     def _check_promise(self, envelope: Envelope) -> None:
-        """A promise in a message must still be true after a power cut at this moment, so it must be on the disk."""
+        """Check that the vote or acknowledgement in the outgoing `envelope` is already on disk, so that it would
+        survive a power cut at this moment."""
         message, term = envelope.message, self.state.term
         if message.term != term:
             return
@@ -356,7 +368,7 @@ class MonitoredCore(RaftCore):
                 pass
 
     def _check_saved(self, end: int) -> None:
-        """A save up to `end` may leave no later entry on the disk."""
+        """Check that the disk has no log entry beyond index `end`, where the save that just finished ends."""
         entries = self._disk.tables["entries"]
         if not entries.keys:
             return
@@ -366,8 +378,11 @@ class MonitoredCore(RaftCore):
             raise InvariantBroken(f"peer {self.state.me}: entry {left} is on the disk behind a save up to {end}")
 
     def _check_durable(self, index: int, message: Message) -> None:
-        """The term, and the entry at `index`, must be on the disk as the core has them. The entries before it were
-        checked when they were promised, and `check_step` makes sure that they stay."""
+        """Check that the current term and the entry at `index` are on disk as the core has them, since `message`
+        acknowledges them.
+
+        Earlier entries were checked when they were acknowledged, and `check_step` makes sure that they stay.
+        """
         self._record_promised_term()
         self._require(self._stored_hard_state().term >= self.state.term, message)
         log = self.state.log
@@ -380,7 +395,7 @@ class MonitoredCore(RaftCore):
         self._require(record is not None and _decode_entry_term(key, record) == log.term_at(index), message)
 
     def check_log_on_disk(self) -> None:
-        """All entries that the core counts as durable must be on the disk."""
+        """Check that all entries that the core counts as durable are on disk."""
         log, stable = self.state.log, self.state.durability.stable
         if self.state.installing is not None:
             return  # the disk is already ahead of the core
@@ -399,7 +414,7 @@ class MonitoredCore(RaftCore):
                 raise InvariantBroken(f"peer {self.state.me} counts {at} as durable, its disk has no such entry")
 
     def _record_promised_term(self) -> None:
-        if self.state.mode is not Mode.FORMING:  # the messages of a peer that forms say that they do not count
+        if self.state.mode is not Mode.FORMING:  # a bootstrapping peer marks its messages as not binding
             self._watch.promised[self._gid, self.state.me] = self.state.term
 
     def _stored_hard_state(self) -> HardState:

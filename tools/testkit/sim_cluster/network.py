@@ -6,7 +6,8 @@ they arrive. `crash` cuts off a host immediately: everything on its way to or fr
 its tasks still do reaches the network. A restart creates a new `SimHost` with the same name.
 
 Peers see a crash as a killed process: their connections to it break, and their new dials are refused. After a power
-cut, or behind a cut link, they see only silence. Connections can also break, and dials be refused, while a host lives.
+cut, or behind a cut link, they see only silence. Connections can also break, and dials can be refused, while a host is
+still up.
 
 It differs from TCP in two ways, like the labs' network. If a request or reply is lost, the call fails immediately
 (unless the conditions are `silent`). If a connection is cut, calls fail as unreachable, where TCP would let them time
@@ -64,7 +65,7 @@ class NetConditions:
     reply_reorder: float = 0.0
     """Share of replies that are delayed by 0.2 s to 2.2 s in addition, as in the labs."""
     slow_reader: float = 0.0
-    """Share of reads whose caller has no room for the reply yet (`Request.postpone`)."""
+    """Share of reads that are postponed because the caller has no room for the reply yet (`Request.postpone`)."""
     unreachable_s: tuple[float, float] = (0.0005, 0.1)
     """How long a call to an unreachable server takes to fail."""
     broken_s: tuple[float, float] = (0.0005, 0.1)
@@ -87,7 +88,7 @@ class SimHost:
     def __init__(self, name: str) -> None:
         self.name = name
         self.role = Role.PEER
-        """The role of its calls."""
+        """The access role with which this host makes its calls."""
         self.sinks: dict[tuple[int, int], EnvelopeSink] = {}
         self.requests: RequestSink | None = None
         self.resume_request: Callable[[Callable[[], None]], None] = lambda again: again()
@@ -98,14 +99,18 @@ class SimHost:
         self._alive = True
         self._open: dict[_Call, None] = {}  # calls that its handler has and has not answered, in order
         self.connected: dict[SimTransport, None] = {}
-        """The peers that have a connection to it, in order."""
+        """The transports of the peers that have a connection to this host, as an ordered set."""
         self._powered: bool | None = None
-        """Set it before a crash. False is a power cut: no system is left to close connections, or to refuse dials. True is
-        a killed process. So is None, but with TCP only half of the time."""
+        """Whether the machine keeps its power in the next crash; set it before the crash.
+
+        False is a power cut: no kernel is left to close connections or refuse dials. True is a killed process. None is
+        also a killed process, except with TCP, where it is either with equal probability.
+        """
         self._resumed: trio.Event | None = None
         self._crash_peer: Callable[[], None] = lambda: None
         self._start_peer: Callable[[], None] = lambda: None
-        """How its group ends the peer on it, and starts it again."""
+        """The callback with which the host's group restarts the peer on it. `_crash_peer` is the one that ends the
+        peer."""
         self._held: deque[Callable[[], None]] = deque()
 
     def serve(self, gid: int, requests: RequestSink) -> None:
@@ -114,7 +119,7 @@ class SimHost:
 
     @property
     def alive(self) -> bool:
-        """Whether it can send and receive. It cannot become alive again."""
+        """Whether the host can send and receive. Once False, it stays False: a restart creates a new host."""
         return self._alive
 
     @alive.setter
@@ -125,7 +130,8 @@ class SimHost:
             self.died()
 
     def died(self) -> None:
-        """Called once, when it is cut off for good. Calls that it has not answered fail, and its connections break."""
+        """Fail the host's unanswered calls and, unless it lost power, break its connections. Called once, when `alive`
+        becomes False."""
         opened, self._open = self._open, {}
         for call in opened:
             call.server_died()
@@ -134,16 +140,16 @@ class SimHost:
 
     @property
     def paused(self) -> bool:
-        """Whether it is paused: everything that arrives waits."""
+        """Whether the host is paused, so that everything that arrives is held until it resumes."""
         return self._resumed is not None
 
     def pause(self) -> None:
-        """Pause it, as SIGSTOP does: everything that arrives waits. Its own tasks must wait for `resumed`."""
+        """Pause the host, as SIGSTOP does: everything that arrives is held. Its own tasks must await `resumed`."""
         if self._resumed is None:
             self._resumed = trio.Event()
 
     def resume(self) -> None:
-        """Go on, and deliver what has arrived, in order."""
+        """End the pause, and deliver what has arrived meanwhile, in order."""
         if self._resumed is not None:
             self._resumed.set()
             self._resumed = None
@@ -156,23 +162,23 @@ class SimHost:
             await self._resumed.wait()
 
     def hold(self, act: Callable[[], None]) -> bool:
-        """Returns whether the host is paused. If it is, `act` is called when it goes on."""
+        """Return whether the host is paused. If so, queue `act` to be called when it resumes."""
         if self._resumed is not None:
             self._held.append(act)
         return self._resumed is not None
 
     def took(self, call: _Call) -> None:
-        """The host's handler has received the call."""
+        """Record that the host's handler has received `call`, which stays open until it is answered."""
         self.received += 1
         self._open[call] = None
 
     def answered(self, call: _Call) -> None:
-        """The host's handler has replied."""
+        """Record that the host's handler has replied to `call`."""
         self._open.pop(call, None)
 
 
 class SimRequest:
-    """See `Request`."""
+    """A `Request` that has arrived over the simulated network."""
 
     __slots__ = ("_answer", "_caller", "_postpone", "args", "method")
 
@@ -223,7 +229,7 @@ class SimNetwork:
     """All hosts of a simulated world. Create it inside `run_virtual`, and run `pump` in a task."""
 
     _real = False
-    """Whether its hosts have sockets and files, so that peers are the real ones."""
+    """Whether the hosts have simulated sockets and files, so that they run the complete production peer."""
 
     def __init__(self, rng: Random, conditions: NetConditions = RELIABLE) -> None:
         self.rng = rng
@@ -239,13 +245,14 @@ class SimNetwork:
         """Called for each delivery: ("message" | "request" | "reply", time, source, target, its bytes)."""
         self._blocked = CutLinks()
         self._named: set[str] = set()
-        """The hosts that cuts have named. They may be made later."""
+        """The host names that cuts have mentioned, kept to report misspelled ones. Such a host may be created later."""
         self._rejected: list[tuple[str, str]] = []
-        """Between these peers, by (source, target), a firewall refuses dials. A link is here once for each such fault."""
+        """The links, as (source, target), on which a firewall refuses dials. A link is listed once for each active
+        fault."""
         self._token = ""
-        """What `shardkv.connect` needs, if it can reach these hosts."""
+        """The token to pass to `shardkv.connect`, or "" if that cannot reach these hosts."""
         self._frames: dict[tuple[str, str], tuple[float, float, bool]] = {}
-        # What several peers get, or answer, is encoded and decoded once: nobody can change a message.
+        # Messages are immutable, so one that several peers send or receive is encoded and decoded only once.
         self.encoded = lru_cache(maxsize=64)(encode_message_bytes)
         self.decoded = lru_cache(maxsize=64)(_decode)
         clock = trio.lowlevel.current_clock()
@@ -262,11 +269,11 @@ class SimNetwork:
         return host
 
     def _address(self, name: str) -> str:
-        """What callers write for the peer on this host."""
+        """Return the address at which callers reach the peer on host `name`."""
         return name
 
     def _host_and_client_names(self) -> tuple[list[str], list[str]]:
-        """The names of all hosts, and of those that are no peers."""
+        """Return two sorted lists: the names of all hosts, and the names of the hosts that are not peers."""
         names = sorted(self.hosts)
         return names, [name for name in names if not name.startswith("server")]
 
@@ -278,15 +285,15 @@ class SimNetwork:
             host.alive = False
 
     def _break(self, source: str, target: str) -> None:
-        """Break the connection that one peer has made to another, although both live."""
+        """Break the connection from peer `source` to peer `target`, while both stay up."""
         for transport in self.hosts[target].connected:
             if transport.host is self.hosts[source]:
                 transport.disconnected(target)
 
     @contextmanager
     def _firewall_rejecting(self, sources: Sequence[str], target: str) -> Iterator[None]:
-        """While the block runs, a firewall rejects what these peers send to the target: their connections break, and
-        their dials are refused. They still hear the target."""
+        """While the block runs, reject what the peers `sources` send to `target`, as a firewall would: their
+        connections break, and their dials are refused. They still receive from `target`."""
         for source in sources:
             self._rejected.append((source, target))
             self._break(source, target)
@@ -325,7 +332,8 @@ class SimNetwork:
             self._blocked.isolated[name] = frozenset(hosts)
 
     def _without_effect(self) -> Iterator[str]:
-        """The faults of a test that did less than it may believe."""
+        """Yield a message for each of the test's cuts that did less than intended, for example because it names an
+        unknown host."""
         for name in sorted(self._named - self.hosts.keys(), key=str):
             yield f"a cut had no effect: no host is called {name!r}; there are {', '.join(self.hosts)}"
         yield from self._blocked.leaks.values()
@@ -335,11 +343,11 @@ class SimNetwork:
         self._blocked.mend(self._blocked.of_host(name))
 
     def heal(self) -> None:
-        """No cuts."""
+        """Remove all cuts."""
         self._blocked.clear()
 
     def reaches(self, source: str, target: str) -> bool:
-        """Whether a message would arrive now."""
+        """Return whether the link from `source` to `target` is open, that is, not cut."""
         return not self._blocked or self._blocked.passes(source, target)
 
     def conditions_of(self, source: str, target: str) -> NetConditions:
@@ -369,11 +377,12 @@ class SimNetwork:
     # --- handles -------------------------------------------------------------------------------------------------
 
     def transport(self, host: SimHost, gid: int, names: dict[int, str]) -> SimTransport:
-        """The peer side of a host; `names` gives each peer's host."""
+        """Create the transport through which the peer on `host` talks to its group. `names` maps peer numbers to host
+        names."""
         return SimTransport(self, host, gid, names)
 
     def rpc(self, host: SimHost) -> SimRpcClient:
-        """The calling side of a host."""
+        """Create an RPC client whose calls leave from `host`."""
         return SimRpcClient(self, host)
 
 
@@ -382,7 +391,7 @@ def _decode(data: bytes) -> Message:
 
 
 class SimTransport:
-    """See `Transport`."""
+    """The `Transport` that carries one peer's Raft messages over the simulated network."""
 
     def __init__(self, net: SimNetwork, host: SimHost, gid: int, names: dict[int, str]) -> None:
         self.net = net
@@ -428,7 +437,7 @@ class SimTransport:
             net.later(net.delay(source, target, reply=not request), lambda: self._arrive(aimed, sender, to, data))
 
     def disconnected(self, name: str) -> None:
-        """Its connection to this host breaks. It notices that a little later."""
+        """Break this peer's connection to host `name`. The peer notices after a short random delay."""
         broken_s = self.net.conditions_of(name, self.host.name).broken_s
         self.net.later(self.net.rng.uniform(*broken_s), lambda: self._on_connection_broken(name))
 
@@ -443,7 +452,8 @@ class SimTransport:
                 self._dial(peer, name, 0)
 
     def _dial(self, peer: int, name: str, failures: int) -> None:
-        """Dial again, with the pauses of `TcpTransport`. Only a refusal has an effect: messages need no connection here."""
+        """Redial `peer` on host `name`, with the backoff that `TcpTransport` uses after `failures` failed attempts.
+        Only a refused dial has an effect, because simulated messages need no connection."""
         net, source = self.net, self.host.name
         rng = sub_rng(failures, "dial", source, name, net.clock.now)
         pause_s = BACKOFF_S[0] * 2 ** (failures - 1) * rng.uniform(0.5, 1.0) if failures else 0.0
@@ -493,7 +503,7 @@ class SimRpcClient:
         keep: bool = False,
     ) -> Any:
         """See `RpcClient.call`. As in the labs, a lost request or reply fails immediately. On a crashed host the call
-        never returns: a client that has not been cancelled yet would only try again for ever."""
+        never returns: a client that has not been cancelled yet would only retry forever."""
         await self.host.resumed()
         if not self.host.alive:
             await trio.sleep_forever()
@@ -526,7 +536,7 @@ class SimRpcClient:
 
 
 class _Call:
-    """One call, from its sending to its end."""
+    """One simulated RPC, from sending the request until its reply or failure."""
 
     def __init__(self, client: SimRpcClient, address: str, gid: int | None, data: bytes) -> None:
         self.net = client.net
@@ -598,7 +608,7 @@ class _Call:
         server.requests([SimRequest(method, args, lambda body: self._reply(server, body), self.host, postpone)])
 
     def server_died(self) -> None:
-        """The server crashed while it had the request."""
+        """Fail the call after a short delay, because the server crashed while handling it."""
         broken_s = self.net.conditions_of(self.address, self.host.name).broken_s
         self._fail("its server died", sent=True, after_s=self.net.rng.uniform(*broken_s))
 

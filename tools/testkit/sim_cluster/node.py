@@ -54,17 +54,17 @@ class SimNode(Node):
         self._wake_at(self._world.now() + max(self.due() - self.clock(), 0.0002))
 
     def _wake_at(self, at: float) -> None:
-        """Wake up at this time, or earlier: an earlier timer stays."""
+        """Schedule a wakeup for virtual time `at`, unless an earlier one is already scheduled."""
         if at < self._timer - 1e-9:
             self._timer = at
             self._world.net.later(at - self._world.now(), lambda: self._on_timer(at))
 
     def _on_timer(self, at: float) -> None:
         if at != self._timer:
-            return  # there was an earlier timer
+            return  # an earlier timer has superseded this one
         self._timer = float("inf")
         idle = not self.has_work and self.maintenance.due is None and not self._host.paused
         if idle and self.clock() < self.due():
-            self._schedule_wakeup()  # it was put off, like an election after each heartbeat
+            self._schedule_wakeup()  # the deadline has moved, as an election's does after each heartbeat
         else:
             self._schedule_turn()

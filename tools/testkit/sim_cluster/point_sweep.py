@@ -24,7 +24,8 @@ MOST_CRASHES = 100
 MOST_FAILURES = 20
 
 Target = str | int
-"""A pattern for names of peers, which crash one at a time; or the number of a group, whose peers crash together."""
+"""The peers that a sweep crashes: a name pattern, whose peers crash one at a time, or a gid, whose peers crash
+together."""
 
 
 class PlannedCrash(NamedTuple):
@@ -40,18 +41,18 @@ class PlannedCrash(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> PlannedCrash:
-        """The opposite of `str`."""
+        """Parse `text` in the format that `str` produces: "peer:point:occurrence", optionally followed by ":group"."""
         peer, point, occurrence, *group = text.split(":")
         return cls(peer, point, int(occurrence), bool(group))
 
     def describe(self) -> str:
-        """For reports."""
+        """Return the crash as a phrase for test reports."""
         who = f"the whole group crashes when {self.peer} is" if self.whole_group else f"{self.peer} crashes"
         return f"{who} at {self.point}, occurrence {self.occurrence}"
 
 
 class PointVisit(NamedTuple):
-    """A peer has reached a point."""
+    """The record of one time that a peer reached a named point."""
 
     peer: str
     point: str
@@ -73,11 +74,11 @@ class PointSweepRun:
         self.seed: int | None = None
         """None until the test starts a cluster."""
         self.visits: list[PointVisit] = []
-        """Up to the crash."""
+        """The points that peers have reached in this run, in order, up to the crash."""
         self.preparation = 0
-        """So many of the visits came before `sweep_from_here`."""
+        """How many of `visits` came before the last call of `sweep_from_here`."""
         self.still_down: Callable[[], list[int]] = list
-        """The crashed peers that nobody has started again."""
+        """A function that returns the peers that the sweep has crashed and that have not been restarted."""
         self._counts: Counter[tuple[str, str]] = Counter()
         self._crashed = False
 
@@ -124,7 +125,7 @@ class PointSweepRun:
             group.start(*peers)
 
     def missed(self) -> str:
-        """Why this run did not try its crash. Empty if it did."""
+        """Return a message that says why this run did not reach its planned crash, or "" if it did or has none."""
         if self.crash is None:
             return ""
         if self._expected and not (self._crashed and self.visits == self._expected[: len(self.visits)]):
@@ -149,7 +150,7 @@ class PointSweep:
     most_failures: int | None = MOST_FAILURES
     failures: list[tuple[PointSweepRun, RunOutcome]] = field(default_factory=list)
     problem: str = ""
-    """Why the sweep fails, whatever the test says."""
+    """Why the sweep itself fails, regardless of the test's assertions, or "" if it does not."""
     first: RunOutcome = field(default_factory=RunOutcome)
     """How the run without a crash ended."""
     _found: list[PlannedCrash] = field(default_factory=list)
@@ -160,7 +161,8 @@ class PointSweep:
     _stopped: bool = False
 
     def run(self, test: Callable[[PointSweepRun], RunOutcome]) -> None:
-        """`test` runs the test once, inside `PointSweepRun.watching`."""
+        """Run the sweep: call `test` once without a crash, and then once for each chosen crash. Each call of `test`
+        must run the test inside `PointSweepRun.watching`."""
         self.first = test(first := PointSweepRun())
         if self.first.stops:
             self.problem = f"The sweep was stopped in its first run, which has no crash: {self.first.error}"
@@ -198,7 +200,8 @@ class PointSweep:
             self._not_restarted += 1
 
     def _why_unmatched(self, visits: Sequence[PointVisit]) -> str:
-        """A target or a pattern that selects nothing is a mistake, even if the others select something."""
+        """Return an error message if a target or a point pattern matches none of `visits`, or else "". That is a
+        mistake even if the others match."""
         for target in self.targets:
             if not _select_crashes(visits, [target], ["*"]):
                 busy = ", ".join(sorted({visit.peer for visit in visits})) or "none"
@@ -216,7 +219,7 @@ class PointSweep:
 
     @property
     def is_sample(self) -> bool:
-        """Whether `most` leaves crashes out."""
+        """Whether more crashes were found than the limit `most` allows, so that only a sample is tried."""
         return self.most is not None and self.most < len(self._found)
 
     def summary(self) -> str:
@@ -258,7 +261,7 @@ def _format_target(target: Target) -> str:
 def _select_crashes(
     visits: Sequence[PointVisit], targets: Sequence[Target], points: Sequence[str]
 ) -> list[PlannedCrash]:
-    """The crashes that these targets and patterns select, in the order of time."""
+    """Return a planned crash for each of `visits` that matches `targets` and the patterns `points`, in time order."""
     chosen = (
         PlannedCrash(visit.peer, visit.point, visit.occurrence, isinstance(target, int))
         for visit in visits
@@ -270,7 +273,8 @@ def _select_crashes(
 
 
 def _sample_crashes(crashes: list[PlannedCrash], most: int | None, seed: int) -> list[PlannedCrash]:
-    """At most so many, in their order. The points take turns, so a rare point is not crowded out by a frequent one."""
+    """Return a random sample of at most `most` of `crashes`, in their original order. Points are sampled round-robin,
+    so that a frequent point does not crowd out a rare one."""
     turns: Counter[str] = Counter()
     turn_of = {}
     for crash in sub_rng(seed, "cluster sweep").sample(crashes, len(crashes)):

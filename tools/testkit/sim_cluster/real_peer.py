@@ -1,8 +1,8 @@
-"""The peer that ships, on a simulated host.
+"""The complete production peer, run on a simulated host.
 
-In a world with TCP a peer is what `shardkv serve` runs: the host, the replica, and all their tasks. It gets `SimHardware` in
-place of LMDB and the clocks. Its sockets and its small files (`forked`, `tokens`, `addresses` and so on) are those of its
-simulated machine, so a power cut may take what was not synced.
+In a world with TCP a peer is what `shardkv serve` runs: the host, the replica, and all their tasks. It gets
+`SimHardware` in place of LMDB and the clocks. Its sockets and its small files (`forked`, `tokens`, `addresses` and so
+on) are those of its simulated machine, so a power cut may lose what was not synced.
 """
 
 from __future__ import annotations
@@ -34,18 +34,19 @@ from shardkv.wire.methods import Methods
 
 class _SimHostedMachine(HostedMachine):
     def for_client(self, reply: bytes) -> Any:
-        """The client would take anything but bytes for an error, and send the command again and again."""
+        """Return `reply` as it is if it is bytes, and otherwise wrapped as a success. The client would mistake a bare
+        value of another type for an error, and retry forever."""
         return reply if type(reply) is bytes else [int(Code.OK), reply]
 
 
 class _FailFastReplica(RaftReplica):
     def failed(self, text: str, error: BaseException) -> None:
-        """A real peer lives on after a request has met a bug. A simulation must fail."""
+        """Re-raise `error`. A real peer keeps running after a request hits a bug, but a simulation must fail."""
         raise error
 
 
 def clear_peer_files(directory: Path) -> None:
-    """Remove the small files of a peer whose disk is new."""
+    """Delete all files in a peer's `directory` (such as `tokens` and `addresses`), because its disk is new."""
     if files := sorted(directory.iterdir()):
         for file in files:
             file.unlink()
@@ -64,10 +65,11 @@ def start_real_peer(
     opened: Callable[[RaftReplica, StateMachine, str], None],
     ended: Callable[[BaseException | None], None],
 ) -> None:
-    """Start the process of a peer. Its disk is open on return; raises `StoreError` if it is refused.
+    """Start a production peer on the host `on`. Its disk is open on return; raises `StoreError` if the disk is refused.
 
-    `opened` gets each of its replicas, with the state machine and the damage that has ended the one before. `ended` gets the
-    error with which the process ends by itself, or None. Each replica after the first is made inside of `reopening`.
+    `opened` is called with each replica that the process creates, its state machine, and the damage that ended the
+    previous replica. `ended` is called when the process ends by itself, with the error or None. Each replica after the
+    first is created inside `reopening`.
     """
 
     def make(**after: Any) -> RaftReplica:
@@ -92,7 +94,7 @@ def start_real_peer(
             on._crash_peer()
         except* StoreError as errors:
             error = leaves(errors)[0]
-        if on.alive:  # the last step of a dead peer reaches nothing, so it may fail
+        if on.alive:  # ignore the error of a dead peer: its disks are fenced, so its last step may fail
             on._powered = True
             ended(error)
 

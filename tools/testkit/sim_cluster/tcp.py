@@ -37,12 +37,14 @@ ACCESS = Access({token.verifier: role for role, token in TOKENS.items() if role 
 
 @lru_cache
 def _link_conditions(delay_s: tuple[float, float], loss: float, bytes_per_s: float) -> LinkConditions:
-    """What TCP makes of it. A lost packet costs at least 0.2 s here, so fewer get lost."""
+    """Convert the conditions of a message link into those of a TCP link. `loss` is scaled down, because each lost
+    packet costs at least 0.2 s here."""
     return LinkConditions(latency_s=delay_s, bytes_per_s=bytes_per_s, loss=loss / 20, split=0.3)
 
 
 class PeerMachine(Host):
-    """The machine of a host. It tells its peer what happens to it, unless the peer is the cause."""
+    """The `World` host behind a `TcpHost`. It passes its crashes, pauses and starts on to its peer, unless the peer
+    caused them."""
 
     peer: TcpHost | None = None
     lost_folder = False
@@ -50,7 +52,8 @@ class PeerMachine(Host):
 
     @contextmanager
     def syncing_state(self) -> Iterator[bool]:
-        """While one of the two follows the other. Gives False if that is under way already."""
+        """Guard a block that copies a change of run state between this machine and its peer, in either direction. Yield
+        False if such a block is already running, so that the change is not echoed back."""
         before, self._agreeing = self._agreeing, True
         try:
             yield not before
@@ -58,12 +61,12 @@ class PeerMachine(Host):
             self._agreeing = before
 
     def start(self) -> None:
-        """See `Host.start`. That would make a deleted folder again."""
+        """See `Host.start`. Check for a deleted folder first, because starting recreates it."""
         self.detect_deleted_folder()
         super().start()
 
     def detect_deleted_folder(self) -> None:
-        """Note it if the test has deleted the folder of a peer's host."""
+        """Set `lost_folder` if the test has deleted the folder of this peer's host."""
         with unpatched():
             self.lost_folder |= self.peer is not None and not self.folder.exists()
 
@@ -74,21 +77,23 @@ class PeerMachine(Host):
                 self.peer.mirror_run_state(state)
 
     def _watch_module_state(self, program: partial[Any]) -> None:
-        """Our programs keep nothing in modules, and looking for it takes long."""
+        """Skip the search for state in module variables: shardkv's own programs keep none, and the search is slow."""
 
 
 class TcpHost(SimHost):
-    """A host with its machine, from one start to its end. It crashes without a word, or the system closes its connections."""
+    """A `SimHost` that runs on a machine of a `World`, for one boot. A crash is either a silent power cut, or a kill
+    after which the kernel closes its connections."""
 
     def __init__(self, name: str, machine: Host, rng: Random) -> None:
         super().__init__(name)
         self.machine = machine
         self.stop = trio.Event()
-        """Tells the peer on it to end in good order."""
+        """The event that tells the peer on this host to shut down gracefully."""
         self._rng = rng
 
     def mirror_run_state(self, state: str) -> None:
-        """Its machine is "up", "paused", "killed" or "off" now."""
+        """Pause, crash, resume or start the peer to match its machine's new `state`: "up", "paused", "killed" or
+        "off"."""
         if state == "paused":
             super().pause()
         elif state != "up":
@@ -99,7 +104,7 @@ class TcpHost(SimHost):
             self._start_peer()
 
     def run(self, program: Callable[[], Awaitable[Any]]) -> None:
-        """Run a program there until the host dies."""
+        """Run `program` in the background on this host's machine, until the host dies."""
         if not self.machine._system.on_asyncio:
             self.machine._world._spawn(self._run, program)
         elif self.machine._process is not None and not active.dying:
@@ -114,7 +119,7 @@ class TcpHost(SimHost):
             with suppress(HostCrashed):
                 await self.machine.run(unless_dead)
         except Exception as error:  # tidy: raises it again
-            # It ends the whole world, and its traceback does not say whose it was.
+            # The error ends the whole world, and its traceback does not name the host, so report the host first.
             cluster_world: Any = self.machine._world._guest
             if cluster_world is not None:
                 cluster_world._on_bug(self.name, error)
@@ -132,7 +137,7 @@ class TcpHost(SimHost):
                 (self.machine.kill if powered else self.machine.crash)()
 
     def pause(self) -> None:
-        """See `SimHost.pause`. Who sends to it fills its buffers."""
+        """See `SimHost.pause`. Data that is sent to the paused host fills its socket buffers."""
         super().pause()
         self.machine.pause()
 
@@ -143,7 +148,8 @@ class TcpHost(SimHost):
 
 
 class TcpCaller:
-    """See `RpcClient`. Its calls leave from its host, whoever makes them; on a dead host they never return."""
+    """An `RpcClient` over simulated TCP. Its calls leave from `host`, whichever task makes them; on a dead host they
+    never return."""
 
     def __init__(self, host: TcpHost) -> None:
         self._host = host
@@ -215,16 +221,17 @@ def _with_port(address: str) -> str:
 
 
 class TcpNetwork(SimNetwork):
-    """See `SimNetwork`. Cuts and conditions are set here, and hold for `wire`."""
+    """A `SimNetwork` over the simulated TCP of the `World` `wire`. Cuts and conditions that are set here apply to that
+    world."""
 
     _real = True
 
     def __init__(self, wire: World, rng: Random, conditions: NetConditions = RELIABLE) -> None:
         super().__init__(rng, conditions)
-        self.pump = trio.lowlevel.checkpoint  # the wire has one
+        self.pump = trio.lowlevel.checkpoint  # the `World` runs its own pump
         self.wire = wire
         self._bandwidths: dict[tuple[str, str], float] = {}
-        """The bytes a second of the links that have a limit."""
+        """The bandwidth in bytes per second of each link that has a limit, by (source, target)."""
         self._blocked = wire.net._blocked
         wire.net._adjust = self._conditions_with_delay
 
@@ -275,7 +282,8 @@ class TcpNetwork(SimNetwork):
                 end.fail(errno.ECONNRESET)
 
     def _read_slowly(self, host: TcpHost) -> None:
-        """Let a client's side of the network rest now and then, if the conditions say so. Replies have to wait for it."""
+        """Pause a client's machine for a moment, with the probability `slow_reader`, so that replies back up. This
+        reschedules itself until `host` dies."""
         if not host.alive:
             return
         rests = not host.paused and self.rng.random() < self.conditions.slow_reader

@@ -39,14 +39,15 @@ WALL_MS = 1_800_000_000_000
 """The wall time at virtual time 0, in ms."""
 
 JUST_BEFORE = 1 - 1e-9
-"""At this share of its time limit, the tasks of a test are looked at: at the limit they are cancelled."""
+"""The share of a test's time limit at which its waiting tasks are recorded for the report. At the limit itself they are
+cancelled."""
 
 NOTES_SHOWN = 20
 """How many notes the report of a failed test shows."""
 
 
 class CrashedDuringStart(BaseException):
-    """A peer has crashed in the middle of its start."""
+    """The exception that aborts a peer's startup code when the peer is crashed in the middle of it."""
 
 
 class SimWorld:
@@ -61,7 +62,7 @@ class SimWorld:
         self._disk_conditions = disk
         self._disks: dict[tuple[str, str], MemoryDisk] = {}
         self._cut_entries: dict[str, list[Sequence[Entry]]] = {}
-        """By host: what each repair has cut from its log (`shardkv.peer.cut_entries`)."""
+        """For each host, the entries that each repair has cut from its log (`shardkv.peer.cut_entries`)."""
         self._pasts: dict[str, MemoryFiles] = {}
         self._past_bytes = PAST_BYTES
         self._clocks: dict[str, Callable[[], float]] = {}
@@ -74,18 +75,19 @@ class SimWorld:
         """Whether a peer processes each message as soon as it arrives, like a real peer. Otherwise it first collects
         all messages that arrive at the same time."""
         self._watch: InvariantMonitor | None = None
-        """Checks each step of each peer that starts from now on."""
+        """The monitor that checks each step of every peer started after it is set, or None for no checks."""
         self._audit: AuditResults | None = None
-        """Gets the result of each restart from now on. Without it, no restart is audited."""
+        """The collector of audit results for peer restarts. If it is None, restarts are not audited."""
         self._story: list[tuple[float, str]] = []
-        """The notes, with their times."""
+        """The lines that `note` has added, each with its virtual time."""
         self._boots: dict[str, int] = {}
         self._starting: str | None = None
-        """The peer whose start is running now."""
+        """The name of the peer whose startup code is currently running, or None."""
         self._on_prepared: Callable[[], None] = lambda: None
         """See `SimCluster.sweep_from_here`."""
         self._on_bug: Callable[[str, Exception], None] = lambda host, error: None
-        """It is told of an error that a program on a host has not caught, before that ends the world."""
+        """A callback that gets the host name and any uncaught exception of a program on it, before that exception ends
+        the world."""
         self._after_start: list[Callable[[], None]] = []
         self._down: dict[str, str] = {}
         """Why peers are down, by their names."""
@@ -155,8 +157,8 @@ class SimWorld:
 
     @contextmanager
     def _starting_peer(self, name: str) -> Iterator[None]:
-        """Around the start of a peer, which a crash at one of its points may end
-        (`shardkv.tools.testkit.sim_cluster.crash_points`)."""
+        """Mark the block as the start of peer `name`. A crash at a named point ends the block early, without an
+        exception (`shardkv.tools.testkit.sim_cluster.crash_points`)."""
         self._faults.report_mistakes(self._changed_copies(name))
         before, self._starting = self._starting, name
         try:
@@ -170,7 +172,8 @@ class SimWorld:
 
     @contextmanager
     def _reopening(self, name: str) -> Iterator[None]:
-        """Mark a start inside of a peer's running process. A crash at one of its points raises `CrashedDuringStart`."""
+        """Mark the block as peer `name` reopening its disk inside its running process. A crash at a named point there
+        raises `CrashedDuringStart`."""
         before, self._starting = self._starting, name
         try:
             yield
@@ -180,23 +183,24 @@ class SimWorld:
                 self.net.later(0.0, self._after_start.pop())
 
     def _after_crash(self, delay_s: float, act: Callable[[], None]) -> None:
-        """Call `act` after a delay. With 0, that is as soon as the code of a peer that crashes now is off the stack."""
+        """Call `act` after `delay_s`. With 0, call it as soon as the code of the crashing peer is off the stack."""
         if delay_s or self._starting is None:
             self.net.later(delay_s, act)
         else:
             self._after_start.append(act)
 
     def _format_down_peers(self, limit_s: float) -> list[str]:
-        """How the report of a failed test begins."""
+        """Return the first lines of a failed test's report: the peers that are down, and a hint if `limit_s` ran out
+        and a client had no deadline."""
         hint = "cluster.client() has no deadline here, so its calls wait for ever: give it `deadline_s`"
         return format_down_peers(self._down) + ([hint] if self._has_patient_client and self.now() >= limit_s else [])
 
     def _check_faults(self) -> None:
-        """At the end of a test: tell it of its faults that had no effect."""
+        """Report, at the end of a test, its misused faults and those that had no effect."""
         self._faults.report_mistakes([*self._faults.take_unreported_mistakes(), *self.net._without_effect()])
 
     def _disk(self, name: str, kind: str, tables: tuple[str, ...]) -> tuple[MemoryDisk, bool]:
-        """The disk of a host, and whether it is new. A disk survives its host."""
+        """Return the `kind` database of host `name`, and whether this call has created it. A disk outlives its host."""
         known = self._disks.get((name, kind))
         if known is not None:
             return known, False
@@ -206,7 +210,7 @@ class SimWorld:
     def _writer(
         self, host: SimHost, kind: str, disk: MemoryDisk | MemoryEngine, on_fatal: Callable[[BaseException], Any]
     ) -> SimWriter:
-        """A writer for this disk, for as long as the host lives."""
+        """Create a writer for `disk`, for this boot of `host`."""
         rng = self.rng("disk", host.name, kind, self._boots[host.name])
         return SimWriter(
             disk if isinstance(disk, MemoryEngine) else MemoryEngine(disk),
@@ -305,7 +309,7 @@ class Simulation:
         error: BaseException
         try:
             return simulate(watched, seed=self.seed, net=net, disk=disk, limit_s=self.limit_s)
-        except trio.TooSlowError:  # the world's own limit: one from the test would come in a group
+        except trio.TooSlowError:  # the world's own limit: the test's would arrive in an exception group
             error = hangs.time_limit_error(self.limit_s, places)
         except BaseExceptionGroup as group:
             errors = leaves(group)
@@ -313,7 +317,8 @@ class Simulation:
         raise error
 
     def _story(self) -> list[str]:
-        """How far the last run came, and its last notes. Equal traces mean equal runs."""
+        """Return report lines about the last run: peers that are down, the last notes, the time reached and the trace
+        hash. Equal traces mean equal runs."""
         if self._world is None:
             return [f"seed {self.seed}: no simulation was run"]
         trace, notes = self._world._trace, self._world._story

@@ -25,12 +25,12 @@ from shardkv.tools.testkit.world import Host, LinkConditions, World
 from shardkv.tools.testkit.world.base.current import host_or_none, this_host
 
 LOSS = 0.1
-"""The share of packets that the fault `loss` of a cluster loses, like that of a world."""
+"""The share of packets that a cluster's fault `loss` drops. It is the same as for a world's fault `loss`."""
 
 
 class NetworkAdapter(TcpNetwork):
-    """See `TcpNetwork`. Only peers have hosts of their own: a client is on the host that makes it. Cuts go through the
-    world, which reports them and knows all hosts."""
+    """The `TcpNetwork` of a cluster inside a user's `World`. Only peers have hosts of their own: a client is on the
+    host that creates it. Cuts go through the world, which reports them and knows all hosts."""
 
     def __init__(self, wire: World, rng: Random) -> None:
         super().__init__(wire, rng)
@@ -76,7 +76,7 @@ class NetworkAdapter(TcpNetwork):
 
 
 class WorldAdapter(SimWorld):
-    """What the groups of a cluster see of a `World`."""
+    """A `SimWorld` backed by a `World`, so that simulated groups can run among that world's hosts."""
 
     def __init__(self, wire: World) -> None:
         assert wire._simulation.nursery is not None
@@ -113,7 +113,8 @@ class WorldAdapter(SimWorld):
 
 
 def sim_world_of(world: SimWorld | World) -> SimWorld:
-    """The world in which groups are started. Call it while it runs."""
+    """Return the `SimWorld` in which to start groups: `world` itself, or the adapter of a `World`. Raises
+    `RuntimeError` if that `World` is not currently running."""
     if not isinstance(world, World):
         return world
     if (host := host_or_none()) is None or host.simulation is not world._simulation:
