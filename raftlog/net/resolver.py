@@ -1,7 +1,7 @@
 """Host names: DNS lookups, and a TCP connection to the first of a host's addresses that answers.
 
-**The rule**: a slow or failing name server does not make a peer unreachable whose address is known. A lookup runs in a task
-of its own, so its answer is kept even if nobody waits for it any more.
+**The rule**: a peer whose address is already known stays reachable when the name server is slow or failing. A lookup
+runs in a task of its own, so its answer is kept even if nobody waits for it any more.
 """
 
 from __future__ import annotations
@@ -20,25 +20,28 @@ LOOKUP_S = 30.0
 FALLBACK_S = 0.1
 """If a lookup has taken this long, callers use the last answer."""
 NEXT_ADDRESS_S = 0.25
-"""If a connection to one address of a host takes longer, the next address is tried beside it (RFC 8305)."""
+"""How long to wait for a connection to one of a host's addresses before trying the next address in parallel (RFC
+8305)."""
 _NO_ADDRESS = (socket.EAI_NONAME, getattr(socket, "EAI_NODATA", socket.EAI_NONAME))
 
 
 @dataclass
 class _CachedLookup:
-    """What is known of a host name. `done` exists while a lookup runs."""
+    """The cached DNS result for one host name. `done` is None unless a lookup is running."""
 
     ips: Sequence[str] = ()
     done: trio.Event | None = None
     began: float = 0.0
     failure: str = ""
     is_unknown: bool = False
-    """The lookup has found no such name. That erases no address: glibc also says so in an outage, if it asks another source
-    after DNS. The handshake notices if the address belongs to another peer by now."""
+    """Whether the failed lookup reported that the name does not exist. Known addresses are kept anyway, because glibc
+    also reports this during an outage if it consults another source after DNS. The handshake notices if an address has
+    passed to another peer."""
 
 
 class Resolver:
-    """The lookups of one client or peer: at most one at a time for each name. `start_soon` starts their tasks."""
+    """A caching DNS resolver for one client or peer. It runs at most one lookup per name at a time, in a task started
+    with `start_soon`."""
 
     def __init__(self, start_soon: Callable[[Callable[[], Awaitable[None]]], None]) -> None:
         self._start_soon = start_soon
@@ -96,7 +99,8 @@ async def _look_up(host: str, name: _CachedLookup, done: trio.Event) -> None:
 
 
 async def connect_to_any(ips: Sequence[str], port: int) -> trio.SocketStream:
-    """Connect to the first address that answers. Raises `OSError`. Trio does this only with a lookup of its own."""
+    """Connect to the first address that answers. Raises `OSError`. Trio offers this only together with its own DNS
+    lookup."""
     if len(ips) == 1:
         return await trio.open_tcp_stream(ips[0], port)
     streams: list[trio.SocketStream] = []

@@ -65,8 +65,8 @@ async def _next_frame(stream: Stream, deframer: Deframer) -> bytes | None:
 
 @dataclass
 class ServerHandshake:
-    """The handshakes of one port. `answer` decides whether a caller with this role is let in, and says why not.
-    `TcpServer` describes the other fields."""
+    """The server's side of the handshakes on one port. The callback `answer` decides whether to admit a caller with a
+    given role, and returns the status and the reason for a refusal. `TcpServer` describes the other fields."""
 
     cluster: bytes
     access: Access | None
@@ -78,7 +78,8 @@ class ServerHandshake:
     answer: Callable[[Hello, Role], tuple[HandshakeStatus, str]]
 
     async def negotiate_tls(self, raw: trio.SocketStream, newcomer: PendingConnection) -> Stream:
-        """Return the connection, encrypted if the caller wants that. Its first byte says so."""
+        """Return a TLS stream if the caller's first byte starts a TLS handshake, or else `raw`. Raises `FrameError` if
+        TLS is required but not used, or if its handshake fails."""
         first_bytes = await raw.socket.recv(NAME_WITHIN_BYTES, MSG_PEEK)
         if first_bytes.startswith(FIRST_BYTE):
             return await self._begin_tls(raw, newcomer, token_id_from_sni(first_bytes))

@@ -17,21 +17,23 @@ from shardkv.raftlog.net.frames import (
 
 @dataclass(frozen=True, slots=True)
 class ServerLimits:
-    """Limits of one port, in bytes and seconds. The names `outstanding` and `unread` are for limits at which a client
-    has to wait: the server reads nothing more from it until it is below them."""
+    """The limits of one port, in bytes and seconds. Most fields named `outstanding` or `unread` apply backpressure: the
+    server reads nothing more from a client until it is below them."""
 
     handshake_s: float = 5.0
     """How long a new connection may take to prove who it is."""
     frame_bytes_max: int = MAX_FRAME_BYTES
-    """The longest frame of a client, and so its longest request. It can only be lowered. Peers have the default."""
+    """The maximum size of a client's frame, and therefore of a request. It can only be lowered, and peers always use
+    the default."""
     frame_requests_max: int = BATCH_ITEMS
-    """The same for the number of requests in a frame. Clients learn both limits in the handshake."""
+    """The maximum number of requests in a client's frame. Clients learn this and `frame_bytes_max` in the handshake."""
     clients_of_token_max: int = 768
     """The most clients with the same token."""
     turn_ms: int = 1
     """How long the server works for one token before others have their turn. See `Quota`."""
     turn_requests: int = 64
-    """How many requests of one token it takes in that turn. With fewer, others wait less and a busy token gets less done."""
+    """How many requests the server takes from one token in one turn. With fewer, others wait less and a busy token gets
+    less done."""
     turn_bytes: int = 8 << 20
     """While other tokens are served, a token with this many bytes of unanswered requests waits."""
     clients_max: int = 896
@@ -41,15 +43,17 @@ class ServerLimits:
     """The most connections, of clients and peers. Each further one closes a connection that has not proved a
     token (see `pending_connections`). Most systems allow a process 1024 open files."""
     outstanding_max: int = 1024
-    """Unanswered requests of one client."""
+    """The number of unanswered requests at which the server stops reading from a client."""
     outstanding_bytes_max: int = 8 << 20
-    """Bytes of the unanswered requests of one client."""
+    """The size of a client's unanswered requests at which the server stops reading from that client."""
     outstanding_all_max: int = 64 << 20
-    """Bytes of the unanswered requests of all clients. Every client may always have one request."""
+    """The total size of all clients' unanswered requests at which the server stops reading. Every client may always
+    have one request."""
     unread_pause_bytes: int = 4 << 20
-    """Bytes of replies that one client has not read."""
+    """The size of a client's unread replies at which the server stops reading from that client."""
     unread_all_max: int = 32 << 20
-    """Bytes of replies that all clients together have not read. A client with less than `LARGE_BYTES` need not wait."""
+    """The total size of all clients' unread replies at which the server stops reading, except from clients with less
+    than `LARGE_BYTES` unread."""
     unread_bytes_max: int = 64 << 20
     """A client with more unread replies is disconnected. This is higher than the limit at which it waits, because
     requests that were already read are still answered. All clients together may have this plus `unread_all_max`. Above

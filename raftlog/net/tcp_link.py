@@ -41,11 +41,11 @@ RECEIVE_BYTES = 64 << 10
 ITEM_OVERHEAD_BYTES = 64
 """How many bytes an item counts in a queue in addition to its own, so that many small items reach the limit too."""
 QUIET_S = 10.0
-"""The same problem is reported at most once in this time."""
+"""The rate limiter's window: the same problem is reported at most once within this time."""
 TROUBLES_MAX = 16
-"""The most problems that are reported in this time, so that strangers cannot fill the log."""
+"""The maximum number of problems reported within `QUIET_S`, so that strangers cannot flood the log."""
 TROUBLE_CHARS = 1000
-"""Longer reports are cut off."""
+"""The length at which the report of a problem is truncated."""
 
 
 class HandshakeRefused(OSError):
@@ -72,9 +72,12 @@ def tune(stream: trio.SocketStream, silence_s: float) -> None:
 
 
 async def receive(stream: Stream, missing: int = 0) -> bytes:
-    """Read as `stream.receive_some` does, but wait first, which suits a server. Trio tries to read before it waits. But
-    after a message, the next one has seldom come yet, and the vain attempt costs more than the read. If more than
-    `RECEIVE_BYTES` of a frame are `missing`, they may come at once."""
+    """Read from `stream` like `receive_some`, but wait for data before trying to read.
+
+    Trio tries to read first. On a server the next message has rarely arrived yet, and the failed attempt costs more
+    than the read. `missing` is how many bytes the current frame still lacks: without TLS, that many may be read at
+    once, even above `RECEIVE_BYTES`.
+    """
     if isinstance(stream, TlsStream):
         return await stream.receive_some(RECEIVE_BYTES)
     handle = stream.socket.fileno()
@@ -91,9 +94,9 @@ async def receive(stream: Stream, missing: int = 0) -> bytes:
 CUT_POLL_S = 0.02
 
 CUT_RULES: list[Callable[[str, bool], float]] = []
-"""The faults of a test. They say by how many seconds the data that this process sends to an address is late, or with True
-the data that it gets from there. `inf` is a cut. Only the peers of a test have one, and each applies it to the connections
-that it has dialled."""
+"""The network faults that a test injects. Each rule takes an address and `inbound`, and returns the delay in seconds
+for data sent to that address, or received from it if `inbound` is True. `inf` means that the link is cut. Only peers in
+a test have a rule, and each peer applies it to the connections that it dialled."""
 
 
 def link_delay_s(address: Address | str, *, inbound: bool = False) -> float:
@@ -175,8 +178,8 @@ async def _shake_hands(stream: Stream, hello: Hello, token: Token | None) -> Wel
 
 
 class ClientHandshake:
-    """What the caller sends in a handshake. `certificate` is the hash of the server's certificate, if the connection
-    is encrypted."""
+    """The caller's side of a handshake, without I/O. `certificate` is the hash of the server's certificate, if the
+    connection is encrypted."""
 
     def __init__(self, hello: Hello, token: Token | None, certificate: bytes = b"") -> None:
         self._token = token
@@ -276,8 +279,9 @@ class Outbox:
         self._wrote()
 
     async def write_to(self, stream: Stream, wrote: Callable[[], None] = lambda: None) -> None:
-        """Write what `flush` cannot, for ever. `wrote` is called after each write, also those of `flush`. Raises
-        `trio.BrokenResourceError`. If it is cancelled, close the connection: an item may have been written in part."""
+        """Write whatever `flush` leaves to `stream`, until cancelled. `wrote` is called after each write, including
+        those of `flush`. Raises `trio.BrokenResourceError`. If it is cancelled, close the connection: an item may have
+        been written in part."""
         raw, self._seal = (stream.raw, stream.seal) if isinstance(stream, TlsStream) else (stream, None)
         self._stream, self._wrote = raw, wrote
         while True:

@@ -58,20 +58,22 @@ from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
 T = TypeVar("T")
 
 PASS_REQUESTS = 4096
-"""The most requests of all clients together that are taken in one pass of the loop ..."""
+"""The number of requests taken in one pass of the event loop, divided among all clients (but see
+`CLIENT_PASS_REQUESTS`)."""
 CLIENT_PASS_REQUESTS = 64
-"""... but each client may have this many."""
+"""The minimum share of `PASS_REQUESTS` that each client gets, however many clients there are."""
 PASS_S = 0.04
-"""After the server has taken requests for so long, the messages of peers and the timers come first."""
+"""How long the server takes client requests in one pass of the event loop before it yields to peer messages and
+timers."""
 SHARED_BYTES = 16 << 10
-"""While other tokens are served too, about this many bytes of requests are handled at a stretch."""
+"""The approximate size of a batch of requests while other tokens are being served too."""
 ITEM_BYTES = 48
-"""About how much memory a key in a request's list takes, beside its own bytes."""
+"""The approximate memory that a key in a request's list takes in addition to its own bytes."""
 OTHERS_S = 5.0
-"""For how long a client counts as one of those who also want to be served."""
+"""How long quotas stay in force after the server has switched from serving one token to serving another."""
 AT_WORK_S = 0.2
-"""The shortest time between two signs that the server is at work. They are sent when a request of `LARGE_BYTES` is
-answered, or long messages move to a peer."""
+"""The minimum time between two keepalives that tell clients that the server is still working. They are sent when a
+request of at least `LARGE_BYTES` is answered, or while long messages are being sent to a peer."""
 UNKNOWN_TOKEN = "this cluster does not know the token (SHARDKV_TOKEN, or admin.token in the cluster's directory)"
 NO_TOKEN = (
     "this cluster wants a token: set SHARDKV_TOKEN. The first token is in the file admin.token in the cluster's directory, "
@@ -80,7 +82,7 @@ NO_TOKEN = (
 
 
 class _LoopPassBudget:
-    """The time that all clients together have had since everything else had its turn. See `PASS_S`."""
+    """The time spent on all clients' requests in the current pass of the event loop. It is limited to `PASS_S`."""
 
     def __init__(self) -> None:
         self.spent_s = 0.0
@@ -111,9 +113,9 @@ class TcpServer:
     functions ends `serve`, and with it the peer.
 
     `access` has the tokens that callers must prove. Without it, everybody may do everything. `refusal(sender, request)`
-    says why the requests or the replies of a peer are not taken (`shardkv.raftlog.incarnations`). A server without
-    `envelopes` refuses all peers. With a `certificate`, callers can use TLS. `encrypt` says who must: everybody
-    (True), callers on other machines (None), or nobody (False). Peers must offer `level()`, the level of the group.
+    says why a peer's requests or replies are rejected (`shardkv.raftlog.incarnations`). A server without `envelopes`
+    refuses all peers. With a `certificate`, callers can use TLS. `encrypt` says who must: everybody (True), callers on
+    other machines (None), or nobody (False). Peers must offer `level()`, the level of the group.
     """
 
     def __init__(
@@ -140,11 +142,13 @@ class TcpServer:
         self.on_moving: Callable[[int], None] = lambda peer: None
         """See `Transport.on_moving`."""
         self.is_stranger: Callable[[int, int], bool] = lambda peer, incarnation: False
-        """Whether this peer belongs to another group of the same name."""
+        """A callback that says whether the given peer and incarnation belong to a different group with the same gid."""
         self.members: Callable[[], object] = object
-        """While this returns equal values, the answers of `refusal`, `is_stranger` and `level` stay the same."""
+        """A callback that returns a value standing for the current membership. The answers of `refusal`, `is_stranger`
+        and `level` don't change as long as that value doesn't."""
         self.on_bug: Callable[[Exception], str] | None = None
-        """Gets a bug in decoding requests, and returns why the connection is closed. Without it, `serve` raises."""
+        """Called with an unexpected exception from decoding requests, and returns the reason for closing that
+        connection. If it is None, `serve` raises the exception."""
         self.clients = 0
         self.connections = 0
         self.counts = PortCounts()
@@ -242,7 +246,7 @@ class TcpServer:
                     client.send_keepalive(sign if client.arrivals else WORKING)
 
     def status(self) -> dict[str, Any]:
-        """Return the key `port` of PEER_STATUS (`shardkv.peer.status`)."""
+        """Return the port's statistics, which PEER_STATUS reports under the key `port` (`shardkv.peer.status`)."""
         counts = self.counts
         return {
             "connections": self.connections,
@@ -274,7 +278,8 @@ class TcpServer:
     def _track_partial_request(self, client: ClientConnection, wanted: int, *, another: bool) -> None:
         """Count a client's incomplete request of `wanted` bytes, and enforce `arriving_s` and `arriving_bytes_max`.
 
-        `another` says that the request before it is complete."""
+        `another` says that the client's previous request has just been completed.
+        """
         if another and self._arriving.pop(client, None) is not None:
             client.set_deadline(math.inf)
         # Only a request that is longer than one read can hold much memory while it arrives.
@@ -318,7 +323,8 @@ class TcpServer:
             self._troubles(f"the connection of {who} is closed: {error}", str(error))
 
     def _make_room(self) -> bool:
-        """Above the limit, close a connection that has not proved a token. False if there is none."""
+        """If the connection limit is exceeded, close one unauthenticated connection. Return False if that is needed but
+        there is none."""
         if self.connections <= self._limits.connections_max:
             return True
         self.counts.cut["connections"] += 1
@@ -396,7 +402,7 @@ class TcpServer:
         return ""
 
     async def _serve_peer(self, stream: Stream, deframer: Deframer, hello: Hello) -> None:
-        """Pass on a peer's messages, and give it signs of life. Raises `FrameError` to close the connection."""
+        """Pass on a peer's messages, and send it keepalives. Raises `FrameError` to close the connection."""
         assert self._envelopes is not None
         checked_members: object = None
         takes_replies = False
@@ -428,10 +434,10 @@ class TcpServer:
 
             now = trio.current_time()
             in_a_frame = deframer.has_partial_frame
-            if in_a_frame:  # heartbeats wait behind a long message, so its bytes must show that the sender lives
+            if in_a_frame:  # heartbeats wait behind a long message, so its bytes must show that the sender is alive
                 self.on_moving(hello.sender)
-            # A sender that has asked for signs gets ALIVE regularly, and MOVING while a frame takes long to arrive. So it
-            # does not take a slow connection for a dead one.
+            # A sender that asked for keepalives gets ALIVE regularly, and MOVING while a frame takes long to arrive. So
+            # it does not take a slow connection for a dead one.
             is_slow = arrivals.are_slow(now, in_a_frame)
             if hello.signs and (is_slow or now >= next_sign_at):
                 next_sign_at = now + SIGN_S
@@ -506,7 +512,7 @@ class TcpServer:
         batches = self._decode_batches(client, deframer, data, serves_others)
         while True:
             if serves_others:
-                # While it waits for its token's turn, it gets signs of life, so that its calls do not time out.
+                # While it waits for its token's turn, it gets keepalives, so that its calls do not time out.
                 client.queued = True
                 await client.share.wait(lambda: trio.current_time() < self._others_until)
                 client.queued = False
@@ -539,8 +545,8 @@ class TcpServer:
             await trio.lowlevel.checkpoint()
 
     def _serves_other_tokens(self, client: ClientConnection) -> bool:
-        """Note that this client is served. Return whether clients with another token were served a moment ago. Peers do not
-        count."""
+        """Record that `client` is being served, and return whether clients with another token were served recently
+        (`OTHERS_S`). Peers do not count."""
         if client.role is Role.PEER:
             return False
         now = trio.current_time()
@@ -553,8 +559,9 @@ class TcpServer:
     def _decode_batches(
         self, client: ClientConnection, deframer: Deframer, data: bytes, others: bool
     ) -> Iterator[tuple[list[TcpRequest], bool]]:
-        """Yield the requests in `data`, in batches, and whether there are more. The last batch may be empty. If there are
-        `others`, a batch takes about a millisecond. Raises `CodecError`."""
+        """Yield the requests that `data` completes, as pairs of a batch and whether more batches follow. The last batch
+        may be empty. If `others` is true, other tokens are being served, and a batch is limited to about a millisecond
+        of work. Raises `CodecError`."""
         now = client.heard_at = trio.current_time()
         bodies = deframer.feed(data)
         self._track_partial_request(client, deframer.wanted, another=bool(bodies))

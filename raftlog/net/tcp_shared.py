@@ -1,14 +1,15 @@
 """Connections that a Trio loop lends to callers in other threads.
 
-`SharedRpcClient` is a `TcpRpcClient`: its loop dials, shakes hands, and makes calls as usual. But a connection without calls
-is free. A caller in another thread may take it, write a request and read the reply, without waking the loop. Such a call is a
-`DirectCall`. If its reply is late, the loop gets the connection, and takes the call over (`DirectCall.resume`).
+`SharedRpcClient` is a `TcpRpcClient`: its loop dials, shakes hands, and makes calls as usual. But a connection without
+calls is free. A caller in another thread may take it, write a request and read the reply, without waking the loop. Such
+a call is a `DirectCall`. If its reply is late, the loop gets the connection, and takes the call over
+(`DirectCall.resume`).
 
 **The rules**:
 
 * A connection has one holder at a time, and only the holder uses it. There is no lock.
-* Nobody waits for a holder, who may be paused for any time. Who finds no free connection lets the loop make the call, and the
-  loop can always have one.
+* Nobody waits for a holder, which may be paused indefinitely. If no connection is free, the caller hands the call to
+  the loop, which can always get a connection.
 * Ctrl-C may come at any point. If it comes while bytes are half sent or half read, the connection ends.
 """
 
@@ -31,19 +32,22 @@ from shardkv.raftlog.net.tcp_link import RECEIVE_BYTES
 from shardkv.raftlog.net.tls import Stream, TlsStream
 
 LENT_MAX = 3
-"""So many connections to a peer may be lent. One more is only for the loop."""
+"""The maximum number of connections to one peer that may be lent to other threads. One more is reserved for the
+loop."""
 FULL_S = 5.0
-"""If a peer takes no further connection, the loop needs those that there are. For so long, none is lent."""
+"""How long lending is suspended after a further connection to a peer could not be opened, because the loop then needs
+the existing ones."""
 REST_S = 1.0
-"""The loop does not watch a connection that it does not hold, until direct calls have paused for this long."""
+"""How long direct calls must have paused before the loop resumes watching a connection that it does not hold."""
 CLOSED = "the connection was closed"
 
 Peer = tuple[str, int | None]
-"""An address and a group."""
+"""A server's address and its gid."""
 
 
 class DirectCall:
-    """A call that is made outside the loop. It has a `wire` just before its caller takes that."""
+    """A call that a thread makes on a borrowed connection, outside the loop. `wire` is set just before the thread tries
+    to take that connection."""
 
     __slots__ = ("answered", "began", "body", "number", "peer", "request", "sent", "until", "wait_s", "wire")
 
@@ -56,17 +60,18 @@ class DirectCall:
         self.sent = self.answered = False
 
     def prepare(self, method: int, args: list[Any], wait_s: float, until: float) -> int:
-        """See `Call.prepare` in `shardkv.client.drivers`."""
+        """Encode the request, store its timeouts, and return its size. See `Call.prepare` in
+        `shardkv.client.drivers`."""
         self.request, self.wait_s, self.until = encode_request(self.number, method, args), wait_s, until
         return len(self.request)
 
     @property
     def give_up_time(self) -> float:
-        """When its caller stops waiting."""
+        """The time at which the calling thread stops waiting for the reply."""
         return min(self.began + self.wait_s, self.until)
 
     def drop(self) -> None:
-        """Give up the reply. Any thread may call this."""
+        """Abandon the call, so that its reply is ignored. Any thread may call this."""
         if (wire := self.wire) is not None:
             wire.guests.pop(self.number, None)
             if wire.is_held_by(wire.rpc):
@@ -87,9 +92,11 @@ class DirectCall:
 
 
 class SharedConnection:
-    """An open connection. Its holder is a caller or, for the loop, `rpc`. `guests` have no reply yet.
+    """An open connection that the loop and other threads take turns holding. The holder is a caller, or `rpc` for the
+    loop. `guests` are the direct calls that have no reply yet.
 
-    Invariant: unless the loop holds it, `connection` has no calls. While it is free, it has no guests either.
+    Invariant: unless the loop is the holder, `connection` has no calls. While there is no holder, `guests` is empty
+    too.
     """
 
     def __init__(self, rpc: SharedRpcClient, connection: _Connection, stream: Stream) -> None:
@@ -102,14 +109,14 @@ class SharedConnection:
         self.why = ""
         """Why the connection has ended; "" while it is open."""
         self.is_hung_up = False
-        """Whether it has ended because the peer has closed it."""
+        """Whether the connection ended because the peer closed it."""
         self.rest = bytearray()
-        """What the socket has not taken yet. The loop sends it."""
+        """The bytes that the socket has not accepted yet. The loop sends them."""
         self.holder: dict[None, object] = {None: rpc}
         """The holder, if any, under the key None. It is a dictionary because `setdefault` is atomic."""
         self._tls = stream if isinstance(stream, TlsStream) else None
         self._is_torn = False
-        """Work with the bytes has begun and not ended. If the next one finds that, the last was interrupted."""
+        """True during a read or write. If the next operation finds it set, the previous one was interrupted."""
         self._is_over = False
         self._visited = False
         self._wanted = trio.Event()
@@ -125,7 +132,8 @@ class SharedConnection:
         return self.holder.get(None) is holder
 
     def give_back(self, holder: object) -> None:
-        """Free it, or leave it to the loop if there is more to do. It may be called again."""
+        """Release the connection from `holder`: free it, or hand it to the loop if work remains. Calling this twice is
+        harmless."""
         if self.holder.get(None) is holder:
             self._visited = True
             if self.guests or self.rest or self.why or self._is_torn:
@@ -139,19 +147,20 @@ class SharedConnection:
     # --- for its holder ----------------------------------------------------------------------------------------------
 
     def send(self, guests: Sequence[DirectCall]) -> None:
-        """Send their requests in one write, unless the connection has ended."""
+        """Send the requests of the direct calls `guests` in one write, unless the connection has ended."""
         self._run_guarded(self._send, guests)
 
     def read(self) -> list[DirectCall] | None:
         """Return the direct calls whose replies have arrived. None if there was nothing to read.
 
-        Read before a write is sent. The server may have closed the connection while nobody watched it, and a write that is
-        not sent has surely no effect."""
+        Call this before sending a write request. The server may have closed the connection while nobody was watching,
+        and a write that was never sent is known to have had no effect.
+        """
         answered: list[DirectCall] | None = self._run_guarded(self._read)
         return answered
 
     def _run_guarded(self, work: Callable[..., Any], *args: Any) -> Any:
-        """Return the result of `work`, or None if the connection has ended. Any error ends it."""
+        """Return the result of `work`, or None if the connection has ended. Any error ends the connection."""
         if self.why or self._is_torn:
             self.why = self.why or "a call was interrupted while it used the connection"
             return None
@@ -220,7 +229,8 @@ class SharedConnection:
         self.connection.wake.set()
 
     def free_if_idle(self) -> None:
-        """Let callers have it, if the loop holds it and needs it no more."""
+        """Free the connection for other threads if the loop holds it and has no work left on it. If it has ended,
+        cancel its tasks instead."""
         if self.is_held_by(self.rpc):
             if self.why or self._is_torn or self.connection.closed:
                 self.connection.scope.cancel()
@@ -228,7 +238,8 @@ class SharedConnection:
                 del self.holder[None]
 
     async def keep_sending(self) -> None:
-        """Send the requests of the loop, and the `rest`."""
+        """Send the loop's requests and the leftover bytes in `rest` whenever the loop holds the connection, until
+        cancelled."""
         while True:
             self.connection.wake = trio.Event()
             if self.is_held_by(self.rpc):
@@ -249,7 +260,8 @@ class SharedConnection:
                 self._write(batch)
 
     async def keep_reading(self) -> None:
-        """Watch the socket, unless direct calls use it: each of their replies would wake this thread."""
+        """Read from the socket until cancelled. Stop watching it while direct calls are using it, or each of their
+        replies would wake the loop's thread."""
         while True:
             await trio.lowlevel.wait_readable(self.socket)
             if self.is_held_by(self.rpc) or (not self._visited and self.take(self.rpc)):
@@ -264,9 +276,10 @@ class SharedConnection:
                     await self._wanted.wait()
 
     def close(self) -> None:
-        """End the connection. Only a holder closes the socket: its number is given to the next file that is opened."""
+        """Shut the connection down. Only its holder closes the socket, because the file descriptor is reused by the
+        next file that is opened."""
         self.why = self.why or self.connection.why or "the client is closed"
-        with suppress(OSError):  # this wakes who waits at the socket, or at a copy of it
+        with suppress(OSError):  # this wakes whoever is waiting on the socket or on a copy of it
             self.socket.shutdown(socket.SHUT_RDWR)
         self._is_over = True
         if self.take(self.rpc):
@@ -274,14 +287,16 @@ class SharedConnection:
 
 
 class SharedRpcClient(TcpRpcClient):
-    """A `TcpRpcClient` that lends its connections. It dials a further one when a caller has found none free."""
+    """A `TcpRpcClient` that lends its connections to other threads. It dials an additional connection after a caller
+    has found none free."""
 
     wires: dict[Peer, tuple[SharedConnection, ...]]
-    """The open connections, the oldest first."""
+    """The open connections to each peer, oldest first."""
     now: Callable[[], float]
-    """The clock of the loop, for any thread."""
+    """A function that reads the loop's clock from any thread."""
     soon: Callable[[Callable[[], object]], object]
-    """Makes a call in the loop, for any thread and without a lock. Set it before a connection is lent."""
+    """A lock-free function that schedules a callback in the loop from any thread. Set it before a connection is
+    lent."""
     copies: set[socket.socket]
     """Copies of the sockets, which callers have made for an event loop of their own."""
 
@@ -295,11 +310,12 @@ class SharedRpcClient(TcpRpcClient):
     # --- for any thread ----------------------------------------------------------------------------------------------
 
     def may_lend(self, peer: Peer) -> bool:
-        """See `FULL_S`."""
+        """Return whether connections to `peer` may be lent, which is false for `FULL_S` after a further one could not
+        be opened."""
         return peer not in self._full_until or self._full_until[peer] < self.now()
 
     def find_free_connection(self, peer: Peer) -> SharedConnection | None:
-        """Return a connection that a caller may try to `take`."""
+        """Return a free connection to `peer` that the caller may try to `take`, or None if there is none to lend."""
         if (wires := self.wires.get(peer)) and self.may_lend(peer):
             for wire in wires[:LENT_MAX]:
                 if not wire.holder:
@@ -308,7 +324,7 @@ class SharedRpcClient(TcpRpcClient):
         return None
 
     def let_go(self) -> None:
-        """See `TcpRpcClient.let_go`. The loop is not in this process."""
+        """Abandon the inherited sockets in a forked child, where the loop does not run. See `TcpRpcClient.let_go`."""
         if self._manager is not None:
             wires, self.wires = [wire for some in self.wires.values() for wire in some], {}
             for wire in wires:
@@ -346,7 +362,9 @@ class SharedRpcClient(TcpRpcClient):
     def _client_id_for(self, connection: _Connection) -> bytes:
         """Return the id for `Hello.client`.
 
-        A first connection gets a new id. The peer may still count one that was given up, and take this for a spare."""
+        A first connection gets a new id. Otherwise a peer that still counts an abandoned connection would mistake the
+        new one for a spare.
+        """
         peer = connection.address, connection.gid
         if all(wire.why or wire.connection.closed for wire in self.wires.get(peer, ())):
             self._ids[peer] = os.urandom(8)
@@ -356,7 +374,8 @@ class SharedRpcClient(TcpRpcClient):
         return [*super()._all_connections(), *(wire.connection for wires in self.wires.values() for wire in wires)]
 
     def is_moving(self, address: str, gid: int | None) -> bool:
-        """See `TcpRpcClient.is_moving`. All connections to a peer share the link."""
+        """Return whether bytes are being transferred on any connection to this peer, since they all share one link. See
+        `TcpRpcClient.is_moving`."""
         return any(wire.connection.is_moving(self.now()) for wire in self.wires.get((address, gid), ()))
 
     async def _reply(self, connection: _Connection, number: int, call: _Call, timeout_s: float) -> Any:

@@ -35,7 +35,7 @@ T = TypeVar("T")
 FIRST_BYTE = b"\x16"
 """The first byte of a TLS connection. The first frame of a plain one is too short to begin with it."""
 NAME_WITHIN_BYTES = 1 << 10
-"""The `server_name` is looked for in so many bytes."""
+"""How many bytes at the start of a connection are searched for the `server_name` (SNI)."""
 READ_BYTES = 64 << 10
 RETRY_S = 5.0
 """Files that could not be used are read again after this time. For example, a certificate may not be valid yet."""
@@ -62,9 +62,9 @@ class TlsStream(trio.abc.AsyncResource):
         self.socket = raw.socket
         self.certificate = certificate
         self.allowed_bytes = math.inf
-        """If more than this arrives from now on, the connection is broken."""
+        """How many more bytes may arrive before the connection is treated as broken."""
         self.read_raw: Callable[[], Awaitable[bytes]] = partial(raw.receive_some, READ_BYTES)
-        """Reads what has come on the connection below."""
+        """The function that reads ciphertext from the underlying connection."""
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         server = context.protocol is ssl.PROTOCOL_TLS_SERVER
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=server, server_hostname=name)
@@ -116,7 +116,8 @@ class TlsStream(trio.abc.AsyncResource):
         return self._outgoing.read()
 
     def unseal(self, data: bytes) -> bytes:
-        """Decrypt what somebody else has read from the socket, as far as it is whole. Raises `trio.BrokenResourceError`."""
+        """Decrypt `data`, which the caller has read from the socket itself, and return the plaintext of the complete
+        records. Raises `trio.BrokenResourceError`."""
         self._incoming.write(data)
         pieces, has_ended = self._decrypted(READ_BYTES)
         if has_ended and not pieces:
@@ -124,7 +125,7 @@ class TlsStream(trio.abc.AsyncResource):
         return b"".join(pieces)
 
     def _decrypted(self, max_bytes: int) -> tuple[list[bytes], bool]:
-        """Return what has arrived, and whether the other side has said that this is the end."""
+        """Return the plaintext that can be decrypted so far, and whether the other side has closed the TLS session."""
         pieces: list[bytes] = []
         try:
             while self._incoming.pending or self._tls.pending():
@@ -157,8 +158,11 @@ Stream = trio.SocketStream | TlsStream
 
 
 class _ReloadingFiles(Generic[T]):
-    """What `read` makes of some files. It is called again when one has changed. If that fails, the last result is used,
-    `problem` says why, and it is tried again after `RETRY_S`. Only the first call raises `ValueError`."""
+    """The cached result of `read`, which is called again when one of the files in `paths` changes.
+
+    If a reload fails, the last good result stays in use, `problem` says why, and the reload is retried after `RETRY_S`.
+    Only the constructor raises `ValueError`.
+    """
 
     def __init__(self, paths: Sequence[Path], read: Callable[[], T]) -> None:
         self._paths = paths
@@ -194,7 +198,7 @@ class _LoadedCertificate(NamedTuple):
     file: str
     """The name of the file with the certificate that expires first."""
     caller: ssl.SSLContext
-    """What a caller with the same authority uses."""
+    """The TLS context that a caller with the same certificate authority would use."""
 
 
 class Certificate:
@@ -209,17 +213,18 @@ class Certificate:
         self._ca = ca
 
     def serve(self, raw: trio.SocketStream) -> TlsStream:
-        """Encrypt a connection that somebody made to this server."""
+        """Wrap the accepted connection `raw` in a server-side `TlsStream`. This does not do the handshake."""
         served = self._served.current()
         return TlsStream(raw, served.context, served.hash)
 
     @property
     def problem(self) -> str:
-        """Why newer files were not used for the last connection; "" if there are none."""
+        """Why the changed certificate files could not be loaded, or "" if there is no such problem."""
         return self._served.problem
 
     def rejection(self) -> str:
-        """Say why callers with the authority no longer accept the certificate; "" if they do."""
+        """Return why callers that verify the certificate against the authority would reject it, or "" if they would
+        accept it."""
         served = self._served.current()
         caller = served.caller
         if self.problem:  # the old certificate stays, but callers take a new authority at once
@@ -262,7 +267,8 @@ def _load_certificate(cert: Path, key: Path | None, ca: Path | None) -> _LoadedC
 
 
 def _why_unusable(cert: Path, key: Path, certificates: int, error: ssl.SSLError) -> str:
-    """Say why OpenSSL takes no certificate and key from these files, although `cert` has some certificates."""
+    """Explain why OpenSSL could not load a certificate and key from `cert` and `key`. `certificates` is the number of
+    certificates in `cert`."""
     if error.reason in (None, "PEM_LIB"):  # it has found nothing that it can read as a key
         return f"{key} has no key that fits the certificate, or the key needs a password{_skipped_block_hint(key)}"
     if error.reason not in _OTHER_KEY:
@@ -309,8 +315,8 @@ def _pem_text(path: Path) -> str:
 
 
 def _expires_s(certificate: bytes) -> int:
-    """Return when a certificate expires, in unix seconds (RFC 5280, section 4.1). `ssl` tells this only after a
-    handshake."""
+    """Return when a certificate expires, in unix seconds (RFC 5280, section 4.1). The `ssl` module reveals this only
+    after a handshake."""
     try:
         fields = _split_der(_split_der(_split_der(certificate)[0])[0])
         validity = fields[4 if len(fields[0]) == 3 and fields[0][:2] == b"\2\1" else 3]  # version 1 is left out

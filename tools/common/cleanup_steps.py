@@ -1,6 +1,8 @@
-"""Tell a test's cleanup from its other steps. A `finally` often ends the very fault that has made the test fail.
+"""Helpers that distinguish a test's cleanup steps from its other steps. This matters because a `finally` block often
+ends the very fault that made the test fail.
 
-The mark is kept on the error, because a reference to the error would keep the frames of a passing test alive.
+The number of earlier steps is stored on the exception, because a reference to the error would keep the frames of a
+passing test alive.
 """
 
 from __future__ import annotations
@@ -14,13 +16,14 @@ _MARKS = "_shardkv_steps_before"
 
 
 def note_next_step(steps: Sized) -> None:
-    """Call this before a step is appended to `steps`. If an error is on its way, remember how many came before it."""
+    """If an exception is being handled, record on it how many `steps` came before it. Call this before appending a
+    step."""
     if (error := sys.exception()) is not None:
         note_error(steps, error)
 
 
 def note_error(steps: Sized, error: BaseException) -> None:
-    """Remember how many steps came before this error, unless that is known already."""
+    """Record on `error` how many `steps` came before it, unless that is already recorded."""
     for leaf in _leaves(error):  # a group may be unwrapped or split on its way
         vars(leaf).setdefault(_MARKS, {}).setdefault(id(steps), len(steps))
 

@@ -16,7 +16,7 @@ from itertools import combinations
 from random import Random
 
 Link = tuple[str, str]
-"""From the first host to the second."""
+"""A directed network link: the names of the source host and the target host."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,14 +28,15 @@ class Hosts:
     """All hosts: the peers of all groups, and the clients."""
     clients: Sequence[str] = ()
     group: Sequence[str] = ()
-    """All peers of the group that the cut is about, also those that are down."""
+    """All peers of the group that the cut targets, including those that are down."""
     peer: str = ""
-    """One of them, which the cut is about. Best a leader: a leader that is cut off does the most harm."""
+    """The peer of `group` that the cut targets. Prefer the leader, because cutting it off does the most harm."""
 
 
 @dataclass(frozen=True, slots=True)
 class Cut:
-    """A kind of cut. `draw` chooses its links. The set can be empty, for example in a group of one peer."""
+    """A kind of network partition. `what` describes it, and `draw` randomly chooses the links to cut. That set can be
+    empty, for example in a group of one peer."""
 
     name: str
     what: str
@@ -43,7 +44,7 @@ class Cut:
 
 
 def between(some: Iterable[str], others: Iterable[str]) -> set[Link]:
-    """All links between a host of the one side and a host of the other, in both directions."""
+    """Return all links between a host in `some` and a host in `others`, in both directions."""
     others = list(others)
     return {link for a in some for b in others if a != b for link in ((a, b), (b, a))}
 
@@ -54,12 +55,13 @@ class CutLinks(set[Link]):
     def __init__(self, links: Iterable[Link] = ()) -> None:
         super().__init__(links)
         self.isolated: dict[str, frozenset[str]] = {}
-        """The hosts that are cut off from all, each with the hosts that existed then."""
+        """For each isolated host, the hosts that existed when it was isolated."""
         self.leaks: dict[str, str] = {}
-        """A warning for each of them that a later host has reached."""
+        """A warning for each isolated host that was reached by a host created after the isolation."""
 
     def passes(self, source: str, target: str) -> bool:
-        """Whether a packet gets through."""
+        """Return whether a packet from `source` reaches `target`. Record a warning in `leaks` if it reaches an isolated
+        host."""
         if (source, target) in self:
             return False
         if target in self.isolated and source != target and source not in self.isolated[target]:
@@ -72,7 +74,7 @@ class CutLinks(set[Link]):
         self.mend(set(self))
 
     def cut(self, links: Iterable[Link]) -> set[Link]:
-        """Cut these links. Returns those that were open."""
+        """Cut `links`, and return those that were not cut already."""
         new = set(links) - self
         self.update(new)
         return new
@@ -85,19 +87,19 @@ class CutLinks(set[Link]):
         return closed
 
     def of_host(self, name: str) -> set[Link]:
-        """Those from and to one host."""
+        """Return the cut links from or to the host `name`."""
         return {link for link in self if name in link}
 
 
 def links_across(sides: Iterable[Iterable[str]]) -> set[Link]:
-    """All links between hosts of different sides."""
+    """Return all links between hosts on different `sides`."""
     parts = [list(side) for side in sides]
     return {link for one, other in combinations(parts, 2) for link in between(one, other)}
 
 
 def partition_links(sides: Iterable[Iterable[str]], everybody: Iterable[str], others: str) -> set[Link]:
-    """The links that `partition` cuts in both simulated networks. A host that is on no side keeps all of its links if
-    `others` is "connected", and loses all if it is "cut"."""
+    """Return the links that `partition` cuts in both simulated networks. A host that is on no side keeps all of its
+    links if `others` is "connected", and loses all if it is "cut"."""
     if others not in ("connected", "cut"):
         raise ValueError(f'others is "connected" or "cut", not {others!r}')
     parts = [list(side) for side in sides]
@@ -119,7 +121,7 @@ def _ring(hosts: Hosts, rng: Random) -> set[Link]:
     names = list(hosts.group)
     if len(names) == 3:
         return between(names[:1], names[1:2])
-    reach = (len(names) // 2 + 1) // 2  # with so many neighbours on each side a peer reaches a majority
+    reach = (len(names) // 2 + 1) // 2  # with this many neighbours on each side a peer reaches a majority
     near = {(a, names[(i + n) % len(names)]) for i, a in enumerate(names) for n in range(-reach, reach + 1)}
     return between(names, names) - near
 
@@ -152,15 +154,16 @@ CLIENTS = Cut(
 )
 
 CUTS = {cut.name: cut for cut in (ISOLATE, MINORITY, RING, ONE_WAY, SPLIT, CLIENTS)}
-"""All kinds, by name."""
+"""All kinds of cuts, by name."""
 
 
 def describe(links: Iterable[Link]) -> str:
-    """A cut in words: "a | b, c" if neither side can reach the other, "a cannot reach b, c" if only b and c can reach a."""
+    """Describe the cut `links` in words: "a | b, c" if neither side can reach the other, "a cannot reach b, c" if only
+    b and c can reach a."""
     targets: dict[str, set[str]] = {}
     for source, target in links:
         targets.setdefault(source, set()).add(target)
-    sides: dict[tuple[str, ...], list[str]] = {}  # by whom they do not reach: the hosts of which that is true
+    sides: dict[tuple[str, ...], list[str]] = {}  # the sources, grouped by the targets that they cannot reach
     for source in sorted(targets):
         sides.setdefault(tuple(sorted(targets[source])), []).append(source)
     texts = []

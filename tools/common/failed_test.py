@@ -1,21 +1,22 @@
-"""The steps and the error of a failed test. Passing tests import this module too, so it must not import the pages."""
+"""The steps and the error of a failed test. Passing tests import this module too, so it must not import the modules
+that render HTML pages."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
 HEADLINE_MAX = 190
-"""So many characters fill two lines of the header."""
+"""The maximum length of a failure page's headline, which fills two lines of the header."""
 
 
 @dataclass(frozen=True)
 class Step:
-    """One call of a test, at the time when it began. `source` is its place, such as "test_a.py:12", if that is known.
+    """One call that a test made, with its start time. `source` is its location, such as "test_a.py:12", if known.
 
-    `depth` is 0 for the test's own call, 1 for an episode of a churn, and 2 for a call that an episode makes. A fault of a
-    link, a disk or a paused process has the time `until_ms` at which the test ended it, which may be after the test's end.
-    With `is_swept`, it is the crash that a sweep has added to this run, and with `is_cleanup` the test took
-    it after its error was raised.
+    `depth` is 0 for the test's own call, 1 for an episode of a churn, and 2 for a call that an episode makes. For a
+    link fault, a disk fault or a paused process, `until_ms` is when the test ended the fault, which may be after the
+    test's end. `is_swept` marks the crash that a sweep added to this run, and `is_cleanup` marks a step taken after the
+    test's error was raised.
     """
 
     time_ms: float
@@ -28,7 +29,7 @@ class Step:
     is_cleanup: bool = False
 
     def describe(self) -> str:
-        """Return the call with its place."""
+        """Return the call's text with its source location."""
         return f"{self.text} ({self.source})" if self.source not in self.text else self.text
 
 
@@ -50,7 +51,8 @@ class FailedTest:
     raised_at: str = ""
 
     def headline(self) -> str:
-        """Return the message's first line, with the error's class if that says more than that the test has failed."""
+        """Return the first line of the error message, shortened. The exception's class is prefixed unless it is a plain
+        assertion failure with a message."""
         first = self.message.strip().partition("\n")[0]
         first = first.removesuffix(":")
         if not first or self.error not in ("AssertionError", "Failed"):
@@ -59,5 +61,5 @@ class FailedTest:
 
 
 def shortened(text: str, most: int = HEADLINE_MAX) -> str:
-    """Cut a text to at most so many characters."""
+    """Truncate `text` to at most `most` characters, ending with "..." if it was longer."""
     return text if len(text) <= most else f"{text[: most - 3]}..."

@@ -6,12 +6,12 @@ import sys
 from typing import NoReturn
 
 NEGATIVE, USAGE, UNREACHABLE, MAYBE = 1, 2, 3, 4
-"""The exit codes that all commands share: a negative result; wrong options or a wrong file; it cannot be opened, reached
-or done in time; the outcome of a write is unknown."""
+"""The exit codes that all commands share: 1 for a negative result, 2 for bad options or a bad file, 3 if something
+could not be opened, reached or done in time, and 4 if the outcome of a write is unknown."""
 
 
 class Failure(Exception):
-    """Ends a command with one line on standard error and an exit code."""
+    """An error that ends a command with one line on standard error and an exit code."""
 
     def __init__(self, text: str, code: int) -> None:
         self.message = " ".join(text.split())
@@ -20,10 +20,10 @@ class Failure(Exception):
 
 
 def fail(text: str, code: int) -> NoReturn:
-    """End the command with a line and an exit code."""
+    """End the command with the message `text` and the exit code `code`, by raising `Failure`."""
     raise Failure(text, code)
 
 
 def warn(line: str) -> None:
-    """One line on standard error."""
+    """Print `line` to standard error, prefixed with "shardkv: "."""
     print(f"shardkv: {line}", file=sys.stderr, flush=True)

@@ -9,7 +9,7 @@ from shardkv.tools.common.failed_test import FailedTest, Step, shortened
 from shardkv.tools.common.page import BAD, Axis, Card, Lane, Lanes, Page, Span, SpanKind
 
 STEPS_MAX = 100
-"""The list beside the chart has the last steps, this many."""
+"""How many of the test's last steps are listed beside the chart."""
 EVENTS_TAB = "Events"
 BEFORE_CLEANUP = "the error has been raised, and the test's cleanup begins"
 STEP_KINDS = (
@@ -20,12 +20,12 @@ STEP_KINDS = (
 
 @dataclass(frozen=True)
 class FailureMoment:
-    """When a test has gone wrong, which can be before it raised its error.
+    """The moment at which a test went wrong, which can be before it raised its error.
 
-    `what` says what has failed then, and is empty if the moment is simply the test's end.
-    `faults` are those in force that no step shows, and `about_faults` replaces all that the page would say of faults.
-    `groups` and `lanes` are flagged on the chart, and `since_ms` is the first time that is worth showing.
-    `headline` replaces the error's own.
+    `what` says what failed at that moment, and is empty if the moment is simply the test's end. `faults` are active
+    faults that no step shows, and `about_faults` replaces the page's whole description of faults. `groups` and `lanes`
+    are flagged on the chart, and `since_ms` is the earliest time worth showing. `headline` replaces the headline taken
+    from the error.
     """
 
     time_ms: float
@@ -43,7 +43,8 @@ def _place(axis: Axis, time_ms: float) -> float:
 
 
 def _with_ends(steps: Sequence[Step], depth: int, axis: Axis) -> Iterator[tuple[Step, float, float]]:
-    """Yield each step of this depth with its places on the axis. It lasts until the next step that is no part of it."""
+    """Yield each step of the given `depth` with its start and end on `axis`. A step ends where the next step that is
+    not nested in it begins."""
     outer = [step for step in steps if step.depth <= depth]
     ends = [*(_place(axis, step.time_ms) for step in outer[1:]), axis.end]
     for step, end in zip(outer, ends, strict=False):
@@ -52,7 +53,7 @@ def _with_ends(steps: Sequence[Step], depth: int, axis: Axis) -> Iterator[tuple[
 
 
 def _short_source(step: Step, main_file: str) -> str:
-    """Return "line 12" for a step in the test's own file, and the whole place for another."""
+    """Return "line 12" for a step in the test's own file, and the full location for any other step."""
     file, _, number = step.source.rpartition(":")
     return f"line {number}" if file and file == main_file else step.source
 
@@ -79,7 +80,8 @@ def step_lanes(steps: Sequence[Step], axis: Axis) -> Iterator[Lane]:
 
 
 def step_cards(steps: Sequence[Step], axis: Axis, failed: Step | None = None) -> dict[str, Sequence[Card]]:
-    """Return the cards of the steps and episodes under their heading. An episode that has `failed` is marked."""
+    """Return a heading mapped to the cards of the last steps and churn episodes. The episode `failed` is
+    highlighted."""
     main_file, cards = _main_file(steps), []
     for number, (step, begin, end) in enumerate(_with_ends(steps, 0, axis), 1):
         when = _short_source(step, main_file) or f"{number}."
@@ -156,7 +158,7 @@ def _failure_card(test: FailedTest, steps: Sequence[Step], moment: FailureMoment
     begin = _place(axis, moment.since_ms)
     if step and episode:
         begin = max(begin, at - 3 * (axis.end - _place(axis, step.time_ms)))
-    # A little room, so that a step at the very beginning does not lie on the edge.
+    # A little room, so that a step at the very beginning is not drawn on the edge.
     begin = max(begin - (axis.end - begin) / 20, 0.0)
     who_failed = f"{moment.what}." if moment.groups else ""
     return Card(

@@ -15,19 +15,19 @@ SAME = (
     ("snapshot", "leave-behind"),
     *((cut, f"partition-{cut}") for cut in CUTS),
 )
-"""The name of a fault, and the other one that it also has."""
+"""Pairs of a fault's name and its alias."""
 OF_CONNECTIONS = ("reset", "silent-links", "clogged-links", "unreachable", "dns-error")
 """A test that asks for the kind of fault "connections" gets these faults."""
 
 
 def resolve_alias(name: str, known: Collection[str]) -> str:
-    """The one of `known` that stands for the same fault. If there is none, `name` itself."""
+    """Return the name in `known` for the same fault as `name`, or `name` itself if there is none."""
     return next((other for same in SAME if name in same for other in same if other in known), name)
 
 
 def resolve_fault_kinds(kinds: Iterable[str], known: Collection[str]) -> tuple[str, ...]:
-    """The faults that a user has named, by their names in `known`. As in `chaos`, "partition" stands for all cuts.
-    "connections" stands for the faults of connections, and "all" for all that are known. Raises `ValueError`."""
+    """Translate the user's fault names `kinds` into their names in `known`. As in `chaos`, "partition" stands for all
+    cuts. "connections" stands for the faults of connections, and "all" for all that are known. Raises `ValueError`."""
     groups: dict[str, Iterable[str]] = {"partition": CUTS, "connections": OF_CONNECTIONS, "all": known}
     found: list[str] = []
     for kind in [kinds] if isinstance(kinds, str) else kinds:

@@ -20,7 +20,7 @@ _scan = _DECODER.scan_once  # type: ignore[attr-defined]  # `raw_decode` without
 
 
 def text_fields(name: str, data: bytes) -> dict[str, str]:
-    """Bytes for JSON: `{name: text}`, or `{name_base64: ...}` if they are not UTF-8."""
+    """Represent `data` for JSON: return `{name: text}`, or `{name_base64: ...}` if it is not UTF-8."""
     try:
         return {name: data.decode()}
     except UnicodeDecodeError:
@@ -28,7 +28,7 @@ def text_fields(name: str, data: bytes) -> dict[str, str]:
 
 
 def json_row(key: bytes, value: bytes, version: int, expires_ms: int | None = None) -> dict[str, Any]:
-    """The object for one key. `expires_ms` is None or 0 if the key does not expire."""
+    """Return the JSON object for one key. `expires_ms` is None or 0 if the key does not expire."""
     row = {**text_fields("key", key), "version": version, **text_fields("value", value)}
     if expires_ms:
         row["expires_ms"] = expires_ms
@@ -36,7 +36,8 @@ def json_row(key: bytes, value: bytes, version: int, expires_ms: int | None = No
 
 
 def parse_row(line: str) -> tuple[bytes, bytes, int | None]:
-    """The key, value and `expires_ms` in one line. Raises `BadText`, also for an unknown field, whose data would be lost."""
+    """Parse a JSON line into its key, value and `expires_ms`. Raises `BadText` if it is invalid, including for an
+    unknown field, whose data would be lost."""
     try:  # the usual row, in less than half the time
         pairs, end = _scan(line, 0)
         count, expires_ms = len(pairs), None
@@ -81,7 +82,7 @@ def _row_of(pairs: Any) -> tuple[bytes, bytes, int | None]:
 
 
 def from_base64(name: str, text: str) -> bytes:
-    """Decode the field `name`. Raises `BadText`."""
+    """Decode the base64 `text`. Raises `BadText`, whose message names the field `name`."""
     try:
         return a2b_base64(text, strict_mode=True)
     except ValueError:
