@@ -1,4 +1,5 @@
-"""Who a peer is and where it stands: `inspect info`, and the summary that begins the answers of `event_trace`."""
+"""A peer's identity and the positions of its log and state: the query behind `inspect info`, and the summary with which
+the results of `event_trace` begin."""
 
 from __future__ import annotations
 
@@ -36,7 +37,7 @@ from shardkv.tools.inspect.messages.peer_starts import starts_in_journal
 from shardkv.tools.inspect.text.formatting import Row, format_numbered, pluralize
 
 WRONG_MAX = 10
-"""How many damaged records are named."""
+"""The maximum number of damaged records that `inspect info` lists by name."""
 
 KEYS = (
     *("name", "directory", "running", "cluster", "gid", "peer", "incarnation", "format", "engine", "store", "boot"),
@@ -46,20 +47,21 @@ KEYS = (
     *("config", "config_committed", "shards", "records", "records_wrong", "checksums", "recovers", "past"),
     *("starts", "stopped_cleanly", "servers"),
 )
-"""The keys of `info --json`, in their order. Then come the sizes of log and state."""
+"""The keys of `info --json`, in their order. The sizes of the log and state databases follow them."""
 
 
 def info(directory: Path) -> Row:
-    """Return what `inspect info` shows, with `KEYS`.
+    """Return the object that `inspect info` shows for the peer in `directory`. It has all of `KEYS`.
 
-    What a peer of its kind does not have is null. Positions are [term, index].
+    Fields that do not apply to this kind of peer are null. Positions are [term, index].
 
-    `highest` is the greatest position that was ever stored in log/, and `hard_copies` how many of the two copies of
-    the hard state can be read. `state_hash` is stored with the state, `state_hash_now` is computed from it. `config`
-    is the configuration in the stored state, `config_committed` the one after the log up to the durable commit.
-    `without_state` says why state/ cannot be used; then nothing else is known of it. So does `without_log` for log/.
-    The sizes are those of the map, of what is used of it, and of what is free again in that. `first` and `last` are
-    entries that can be read. For "recovers", see `predict_recovery`, and for `past`, see `_undo_log_info`.
+    `highest` is the greatest position that was ever stored in log/, and `hard_copies` is how many of the two copies of
+    the hard state can be read. `state_hash` is stored with the state, and `state_hash_now` is computed from it.
+    `config` is the configuration in the stored state, and `config_committed` the one after applying the log up to the
+    durable commit index. `without_state` says why state/ cannot be used, in which case nothing else is reported about
+    the state; `without_log` does the same for log/. Each database has three sizes: its memory map, the used part of the
+    map, and the freed pages within that part. `first` and `last` are the outermost readable entries. For `recovers`,
+    see `predict_recovery`, and for `past`, see `_undo_log_info`.
     """
     with open_either(directory) as peer:
         wrong = list(damaged_records(peer))
@@ -92,7 +94,8 @@ def info(directory: Path) -> Row:
 
 
 def starts(directory: Path) -> list[Row]:
-    """Return each `Start` in a peer's journal. Raises `NothingToRead` for a kvsrv, and `StoreError`."""
+    """Return each `Start` of the peer that its journal records, as a dict. Raises `NothingToRead` for a kvsrv, and
+    `StoreError`."""
     with open_log(directory) as peer:
         return _start_rows(_read_journal(peer))
 
@@ -113,7 +116,8 @@ def summary_with_shard_count(directory: Path) -> Row:
 
 
 def peer_summary(peer: OpenPeer) -> Row:
-    """Return the peer's identity, and the positions of its log and its state. Those of a kvsrv are 0."""
+    """Return the peer's identity, its membership, and the positions of its log and its state. For a kvsrv, the
+    positions are 0."""
     stamp = peer.stamp
     row: Row = {
         "name": peer.name,
@@ -143,7 +147,7 @@ def peer_summary(peer: OpenPeer) -> Row:
             row |= {"applied": list(applied), "slot": read_slot(view.meta), "state_hash": state_hash.hex()}
             if applied_members.voters:  # an empty state has no membership, and then that of the log's base counts
                 members = applied_members
-    # These are the members that `peer add` has brought, with the address in each request. Null if there are none.
+    # These are the members that `peer add` has added, with the address in each request. Null if there are none.
     row["additions"] = [[one.id, one.address] for one in members.additions] or None
     return row | {"membership": [list(m) for m in members.voters], "learners": [list(m) for m in members.learners]}
 
@@ -180,7 +184,10 @@ def _state_info(peer: OpenPeer) -> Row:
 
 
 def _group_addresses(peer: OpenPeer) -> list[tuple[int, list[str]]] | None:
-    """Return each group's peers, as last reported to this controller. A configuration names those at the group's join."""
+    """Return (gid, addresses) for each group, as last reported to this controller, or None if its state cannot be read.
+
+    A group that has reported none gets the addresses in the configuration, which date from its join.
+    """
     from shardkv.ctrler.config_store import CURRENT, addresses_key, unpack_config, unpack_group  # which loads Trio
 
     with suppress(StoreError, CodecError), open_state_view(peer, through_log="log" in peer.engines) as now:
@@ -193,8 +200,8 @@ def _group_addresses(peer: OpenPeer) -> list[tuple[int, list[str]]] | None:
 
 
 def _undo_log_info(peer: OpenPeer) -> Row:
-    """Return {first, time_ms, bytes}: the position and the time of the earliest state in the peer's window, and the size of
-    past/.
+    """Return {first, time_ms, bytes}: the position and the time of the earliest state in the peer's undo window, and
+    the size of past/.
 
     The time is null if no command comes before that state.
     """
@@ -206,9 +213,9 @@ def _undo_log_info(peer: OpenPeer) -> Row:
 
 
 def committed_configuration(peer: OpenPeer) -> Row:
-    """Return the configuration of a controller as of its durable commit.
+    """Return a controller's configuration after applying its log up to the durable commit index.
 
-    If its log does not continue its state, return the stored one.
+    If the log is damaged or does not continue the stored state, return the configuration in the stored state.
     """
     shards = shard_count(peer)
     with suppress(CorruptLog, CorruptRecord), open_state_view(peer, through_log="log" in peer.engines) as now:
@@ -218,7 +225,8 @@ def committed_configuration(peer: OpenPeer) -> Row:
 
 
 def configuration_at(now: StateView, shards: int | None) -> Row:
-    """Return {num, next, json} of a controller's state."""
+    """Return {num, next, json} for the controller state `now`: the number of the current configuration, the number of
+    an unfinished change, and the configuration as JSON."""
     from shardkv.ctrler.service import configuration  # which imports all of a peer
 
     found = configuration(now.txn, shards or NSHARDS)
@@ -230,13 +238,14 @@ def configuration_at(now: StateView, shards: int | None) -> Row:
 
 
 def predict_recovery(peer: OpenPeer, head: Row) -> Row:
-    """Work out what the peer would have after a start, from its own disk.
+    """Predict what state the peer would recover from its own disk if it were started. `head` is its `peer_summary`.
 
-    The result is {text, snapshot, entries, later, later_text, contradiction}. `head` is its `peer_summary`.
+    The result is {text, snapshot, entries, later, later_text, contradiction}.
 
-    It takes the stored state, which is as of the index `snapshot`, and applies the `entries` that it knows to be
-    committed. Its log has `later` more, whose fate it learns from its group; `later_text` says what they would change.
-    Numbers that are not known are null. `contradiction` is true if log/ and state/ do not fit together.
+    A start takes the stored state, which is as of the index `snapshot`, and applies the `entries` entries that are
+    known to be committed. The log has `later` more, and the peer learns from its group whether those are committed;
+    `later_text` says what they would change. Unknown numbers are null. `contradiction` is true if log/ and state/ are
+    inconsistent.
     """
     row: Row = {
         "text": "",

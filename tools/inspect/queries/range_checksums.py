@@ -1,4 +1,5 @@
-"""Checksums of a peer's entries, by which `GroupHistory` compares recent pasts without decoding them."""
+"""Checksums over ranges of a peer's entries, which `GroupHistory` uses to compare the recent pasts of peers without
+decoding them."""
 
 from __future__ import annotations
 
@@ -19,9 +20,11 @@ from shardkv.tools.inspect.text.formatting import Row
 
 
 def range_checksums(directory: Path, edges: list[int], log_only: bool = False) -> Row:
-    """Return {sums}: the CRC of the entries from each index of `edges` to before the next one.
+    """Return {sums}: one CRC for each range of entries between two consecutive indexes of `edges` (the upper one is
+    exclusive).
 
-    It is null unless the peer has them all. With `log_only`, neither state/ nor the recent past is needed or read.
+    A CRC is null if the peer lacks any entry of its range. With `log_only`, only the log is read, and neither state/
+    nor the recent past is needed.
     """
     counts, crcs = [0] * (len(edges) + 1), [0] * (len(edges) + 1)
     with (open_log if log_only else open_peer)(directory) as peer:
@@ -45,7 +48,8 @@ def _logged_ranges(peer: OpenPeer, edges: list[int]) -> Iterator[tuple[int, int,
 
 
 def _encoded_ranges(peer: OpenPeer, edges: list[int]) -> Iterator[tuple[int, int, bytes]]:
-    """Yield (first index, count, CBOR) of entries with no edge between them, the newest first."""
+    """Yield (first index, number of entries, their CBOR) for runs of entries from the log and the recent past, newest
+    first. No run crosses an index in `edges`."""
     with peer.view() as view:
         assert view.log is not None
         stored = checkpoint(view.state, view.machine.tables)
@@ -76,7 +80,8 @@ def _encoded_ranges(peer: OpenPeer, edges: list[int]) -> Iterator[tuple[int, int
 
 
 def _parse_cbor_array_head(frame: bytes) -> tuple[int, int]:
-    """Return the length of the head of a frame's CBOR array, and its number of entries."""
+    """Return the size in bytes of the CBOR array header at the start of `frame`, and the number of items in the
+    array."""
     if frame[0] < 0x98:  # a count below 24 is part of the first byte
         return 1, frame[0] - 0x80
     # After 0x98 the count has one byte, and after 0x99 two. No frame has more entries (`peer.past.FRAME_ITEMS`).

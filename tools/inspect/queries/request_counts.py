@@ -22,10 +22,10 @@ _OTHER_WRITES = encoded_prefixes(lambda kind: kind.cls in (Delete, Transact))
 
 
 def count_requests(directory: Path, first: int, last: int, tick_ms: int) -> Iterator[Row]:
-    """Yield the fields of `write_activity.TimeBucket` for each `tick_ms` in which the entries `first` to `last` have a
-    request.
+    """Count the keys that the entries `first` to `last` ask to write or delete, in time buckets of `tick_ms`.
 
-    Entries that cannot be read are left out. Raises `StoreError`.
+    Yield the fields of `write_activity.TimeBucket` for each bucket that has such a request. Entries that cannot be read
+    are left out. Raises `StoreError`.
     """
     with open_log(directory) as peer:
         source = EntrySource(peer, first)

@@ -1,8 +1,8 @@
-"""What a peer's past did to each shard: the states that it went through, and the writes between them.
+"""The history of each shard on one peer: the states that the shard went through, and the writes between them.
 
-A *stretch* is a time in which the group held a shard, and each state of the shard is known. It begins with an install, or
-with a stored state. It ends when the shard is deleted, at a gap in the past, or with the log. `lost_writes.search`
-compares them.
+A *segment* is a period in which the group held a shard and every state of the shard is known. It begins with an install
+or with a stored state. It ends when the shard is deleted, at a gap in the history, or at the end of the log.
+`lost_writes.search` compares segments.
 """
 
 from __future__ import annotations
@@ -43,14 +43,17 @@ from shardkv.wire.protocol import (
 from shardkv.wire.protocol import Step as TransactionStep
 
 PAGE_BYTES = 1 << 20
-"""An object with rows ends after about so many bytes."""
+"""The approximate size at which a page of rows, or a batch of objects, is ended and yielded."""
 
 _OBJECT_BYTES = 256
 _WHOLE = (State.SERVING, State.FROZEN)
 
 
 def shard_history(directory: Path, shards: int | None, only: list[int] | None = None) -> Iterator[Row]:
-    """Yield the objects of `_history_segments`, many at a time as {batch}. `only` limits them to these shards."""
+    """Yield the history of the shards of the peer in `directory`, as {batch: objects of `_history_segments`}.
+
+    `shards` is the number of shards, if it is known. If `only` is given, only those shards are reported.
+    """
     batch, size = [], 0
     for row in _history_segments(directory, shards, None if only is None else set(only)):
         batch.append(row)
@@ -64,19 +67,21 @@ def shard_history(directory: Path, shards: int | None, only: list[int] | None = 
 
 
 def _history_segments(directory: Path, shards: int | None, only: set[int] | None) -> Iterator[Row]:
-    """Yield the stretches of a shard group's peer, with its whole log applied. An object with `shard` is one of:
+    """Replay the whole log of a shard group's peer, and yield objects that describe the segments of its shards. An
+    object with `shard` is one of:
 
-    * {begin, installed}: a stretch begins at this point. A point is [index, changes, hash, removed].
-    * {rows}: some of the keys there, each as [key, version, value, expires_ms], with key and value in hex.
-    * {point, rows, time_ms, by}: an operation has led to this point, and written these keys. A deleted one has the value
-      null, and the version that it had. A key that has expired was not written.
-    * {spared}: an operation has asked to delete these keys, and has not done it.
-    * {end}: the stretch ends. It has the fields of `database.SegmentEnd`.
+    * {begin, installed}: a segment begins at this point. A point is [index, changes, hash, removed].
+    * {rows}: some of the keys at that point, each as [key, version, value, expires_ms], with key and value in hex.
+    * {point, rows, time_ms, by}: an operation has led to this point, and written these keys. A deleted key has the
+      value null, and the version that it had. An expiry does not count as a write.
+    * {spared}: an operation asked to delete these keys, but did not delete them.
+    * {end}: the segment ends. It has the fields of `database.SegmentEnd`.
 
-    An entry gives {index, digest} instead. If the state before it is gone, it also has `time_ms`, `_possible_writes`
-    and `_possibly_deleted_shards`.
+    Each log entry yields {index, digest}. If the state before the entry is unknown, the object also has `time_ms`,
+    `hints` (from `_possible_writes`) and `left` (from `_possibly_deleted_shards`).
 
-    The last one is {damage}: the limits of `FullReplay`, if damage is among them. Raises `StoreError`.
+    The last object is {damage}: the limits of `FullReplay` if damage is among them, and otherwise empty. Raises
+    `StoreError`.
     """
     with open_peer(directory) as peer:
         past = FullReplay(peer, shard_count(peer, shards))
@@ -102,9 +107,10 @@ def _history_segments(directory: Path, shards: int | None, only: set[int] | None
 
 
 def shard_change_counts(directory: Path, shards: int) -> Row:
-    """Return {changes}: [shard, its count of changes] for each shard that a recovery could take from here.
+    """Return {changes}: [shard, number of changes] for each shard that this peer has a complete copy of, so that a
+    recovery could use it.
 
-    Raises `StoreError`.
+    The peer's whole log is applied first. Raises `StoreError`.
     """
     with (
         open_peer(directory) as peer,
@@ -120,10 +126,11 @@ def _entry_row(entry: Entry) -> Row:
 
 
 def _possible_writes(entry: Entry, shards: int, directory: Path) -> Iterator[list[object]]:
-    """Yield what an entry may have done, as [shard, key, num, operation, value, author].
+    """Yield the possible effects of an entry that cannot be replayed, each as [shard, key, num, operation, value,
+    author].
 
-    It may have written a key, or begun to serve a shard under the change `num`. `operation` is the same for its repeats.
-    `value` is the CRC of a put without a condition.
+    The entry may have written `key`, or made the group serve `shard` under configuration `num`. `operation` identifies
+    the request, and is the same for its retries. `value` is the CRC of the value of an unconditional put.
     """
     for operation, command, _ in operations_of(entry):
         if isinstance(command, Install | Keep):
@@ -161,14 +168,18 @@ def _possibly_deleted_keys(command: Command | TransactionStep | None) -> set[str
 
 
 class _OpenSegments:
-    """The stretches that have begun and not ended, each with the last record of its shard."""
+    """The segments of shard history that have begun and not yet ended, each with the latest record of its shard."""
 
     def __init__(self, directory: Path, only: set[int] | None) -> None:
         self._directory, self._only = directory, only
         self._open: dict[int, ShardRecord] = {}
 
     def resume_from(self, player: Replayer) -> Iterator[Row]:
-        """Continue the stretches that have led to the player's state. End the others, and begin new ones there."""
+        """Bring the open segments in line with the state of `player`, from which the replay continues.
+
+        A segment whose shard has the same record there stays open, and any other ends with a gap. A new segment begins
+        for each complete shard that has none.
+        """
         for shard, record in enumerate(player.machine.records(player.view, slice(None))):
             if shard in self._open and self._open[shard]._replace(incarnation=0) != record._replace(incarnation=0):
                 yield self._end(shard, "gap")
@@ -176,11 +187,14 @@ class _OpenSegments:
                 yield from self._begin(player, shard, record, installed=False)
 
     def end_all(self, how: str) -> list[Row]:
-        """End all open stretches."""
+        """End all open segments with the reason `how`, and return their {end} objects."""
         return [self._end(shard, how) for shard in list(self._open)]
 
     def replay_entry(self, player: Replayer, entry: Entry) -> Iterator[Row]:
-        """Apply an entry. A write is what changes a row, so a duplicate or a put whose condition fails is none."""
+        """Apply `entry`, and yield the objects for its writes and for the segments that it begins or ends.
+
+        Only an operation that changes a row counts as a write, so a duplicate or a put whose condition fails does not.
+        """
         count = player.machine.shard_count(player.view)
         for operation in player.begin_entry(entry):
             command = decoded_operation(operation).command
@@ -198,7 +212,7 @@ class _OpenSegments:
                 old = self._open.get(shard)
                 # A shard in any other state is still arriving, or is gone.
                 is_whole = record.state in _WHOLE
-                # A shard that another change has brought is another copy, with a stretch of its own.
+                # A shard that arrived under another configuration is another copy, with a segment of its own.
                 if old is None or not is_whole or arrival_config_num(record) != arrival_config_num(old):
                     if old is not None:
                         yield self._end(shard, "revoked" if isinstance(command, Revoke) else "deleted")
@@ -253,7 +267,7 @@ def _written_rows(applied: AppliedOperation, time_ms: int) -> list[list[object]]
     for key, old, new in applied.rows():
         if new is not None and new != old:
             found.append(_key_row(key, new))
-        # A row that is gone because its time was over has expired. No client has deleted it.
+        # A row that is gone because its ttl ran out has expired. No client has deleted it.
         elif new is None and old is not None and not 0 < old.expires_ms <= time_ms:
             found.append([key.hex(), old.version, None, 0])
     return found

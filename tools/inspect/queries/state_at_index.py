@@ -1,4 +1,4 @@
-"""Apply a peer's log again: to show its state at any index.
+"""The query behind `inspect replay`: it replays a peer's log to compute the state at any index.
 
 The log can be applied to one of these states:
 
@@ -6,8 +6,8 @@ The log can be applied to one of these states:
 * that of an export, which the user names or the peer has kept;
 * the stored state of the peer, for the entries after it. For compacted ones, `FullReplay` finds a state.
 
-With the first two, the state is built in a temporary directory from nothing but the entries. If it is then equal to
-the stored state, that one is right. The two are compared at the index of the stored state: their hashes, and row by
+With the first two, the state is built in a temporary directory from nothing but the entries. If it equals the stored
+state, the stored state is verified. The two are compared at the index of the stored state: their hashes, and row by
 row.
 """
 
@@ -63,13 +63,17 @@ from shardkv.tools.inspect.text.fixed_phrases import STORED_STATE
 from shardkv.tools.inspect.text.formatting import Row, format_bytes, format_position
 
 DIFFERENCES_MAX = 10
-"""How many differences between two states are shown."""
+"""The maximum number of differences between the replayed and the stored state that are shown."""
 
 
 @dataclass(frozen=True)
 class ReplayTarget:
-    """What to replay. `to` is an index, or "applied" or "commit" for the positions on disk. Other peers have shown
-    that the entries up to `committed` are committed."""
+    """The index to replay to, and the options of the replay.
+
+    `to` is an index, or "applied" or "commit" for those positions on disk. `export` is an export file to start from,
+    and `shards` the number of shards. `uncommitted` allows an index that is not known to be committed. Other peers have
+    shown that the entries up to `committed` are committed.
+    """
 
     to: str
     export: Path | None = None
@@ -80,7 +84,8 @@ class ReplayTarget:
 
 @dataclass(frozen=True)
 class _ReplayedState:
-    """A player at the wanted index. `first` is the index that it started from, `text` says what from."""
+    """The result of a replay: `player` is at the target index. `first` is the index at which the replay began, and
+    `text` describes that starting state."""
 
     here: PeerExtent
     player: Replayer
@@ -100,10 +105,10 @@ def replay(
     in_hex: bool,
     committed: int = 0,
 ) -> Iterator[Row]:
-    """Yield the state at an index.
+    """Replay the log of the peer in `directory` up to the index `to`, and yield the resulting state.
 
-    First comes a summary, then the `key` if one is given, then the rows that begin with `prefix`. Both are in hex.
-    `ReplayTarget` explains the first four options and `committed`.
+    Yield a summary first, then the row of `key` if one is given, then the rows whose keys begin with `prefix`. `key`
+    and `prefix` are in hex. `ReplayTarget` explains `to`, `export`, `shards`, `uncommitted` and `committed`.
     """
     target = ReplayTarget(to, None if export is None else Path(export), shards, uncommitted, committed)
     with open_peer(directory) as peer, open_replayed_state(peer, target) as (then, summary):
@@ -116,17 +121,17 @@ def replay(
 
 @contextmanager
 def open_replayed_state(peer: OpenPeer, target: ReplayTarget) -> Iterator[tuple[StateView, Row]]:
-    """Yield the state at the wanted index, and its summary.
+    """Replay the log of `peer` up to `target`, and yield a view of the resulting state together with its summary.
 
-    Raises `NothingToRead` if the index cannot be reached, or is not committed and `uncommitted` is false.
+    Raises `NothingToRead` if the index cannot be reached, or if it is not committed and `target.uncommitted` is false.
     """
     here = read_extent(peer)
     target = replace(target, shards=shard_count(peer, target.shards))
     index = _resolve_index(target, here)
     # While a snapshot is replacing the log, the old entries up to its index may differ from those that led to it.
     is_replaced = here.replaced and index <= here.stored.index
-    # The log must have all entries from 1 to `index`. `_resolve_index` lets that of the stored state pass even beyond
-    # its end.
+    # The log must have all entries from 1 to `index`. `_resolve_index` accepts the stored state's index even if it is
+    # beyond the end of the log.
     log_suffices = here.base.index == 0 and index <= here.last and not is_replaced
     if target.export is None and not log_suffices:
         target = replace(target, export=_export_to_check_with(peer, here, index))
@@ -161,9 +166,11 @@ def open_replayed_state(peer: OpenPeer, target: ReplayTarget) -> Iterator[tuple[
 
 
 def _export_to_check_with(peer: OpenPeer, here: PeerExtent, index: int) -> Path | None:
-    """Return the newest kept export from which the log leads to `index`, if that is the index of the stored state.
+    """Return the newest kept export from which the log can be replayed up to `index`, in order to verify the stored
+    state.
 
-    Without it, the stored state would just be compared with itself.
+    Return None if there is no such export, or if `index` is not the stored state's index. Without an export, the stored
+    state would just be compared with itself.
     """
     from shardkv.peer.exports import kept_exports  # which loads Trio
 
@@ -177,7 +184,7 @@ def _export_to_check_with(peer: OpenPeer, here: PeerExtent, index: int) -> Path 
 
 @contextmanager
 def _replay_from_history(peer: OpenPeer, target: ReplayTarget) -> Iterator[_ReplayedState]:
-    """Reach a state before the stored one, from the kept past or the kept exports."""
+    """Compute a state that is older than the stored state, from the peer's recent past or its kept exports."""
     here = read_extent(peer)
     to = _resolve_index(target, here)
     earliest = None
@@ -209,7 +216,8 @@ def _replay_from_history(peer: OpenPeer, target: ReplayTarget) -> Iterator[_Repl
 
 
 def _resolve_index(target: ReplayTarget, here: PeerExtent) -> int:
-    """Return the wanted index. Raises `NothingToRead` if the log does not have it, or it is not committed and must be."""
+    """Return `target.to` as a number. Raises `NothingToRead` if that index is beyond the log, or is uncommitted
+    although `target` does not allow that."""
     committed = max(here.committed, target.committed)
     known = {"applied": here.stored.index, "commit": committed}
     to = known[target.to] if target.to in known else int(target.to)
@@ -225,7 +233,7 @@ def _resolve_index(target: ReplayTarget, here: PeerExtent) -> int:
 
 @contextmanager
 def _replay_from_start(peer: OpenPeer, target: ReplayTarget) -> Iterator[_ReplayedState]:
-    """Reach the wanted index from the target's export, or else from an empty state."""
+    """Replay up to the target index, starting from `target.export`, or from an empty state if there is no export."""
     here = read_extent(peer)
     to = _resolve_index(target, here)
     logs = [(peer.log, to)]  # each with the last index to take from it
@@ -261,7 +269,10 @@ def _replay_from_start(peer: OpenPeer, target: ReplayTarget) -> Iterator[_Replay
 
 
 def _apply_log_through(peer: OpenPeer, shards: int | None, player: Replayer, log: LmdbEngine, last: int) -> None:
-    """Apply `log` up to `last`. Raise `CorruptLog` at a gap, or `NothingToRead` if the running peer has just caused it."""
+    """Apply the entries of `log` up to index `last` to `player`.
+
+    At a missing entry, raise `NothingToRead` if the running peer has just compacted it, and otherwise `CorruptLog`.
+    """
     for entry in readable_entries(log, player.at.index + 1, last):
         if not isinstance(entry, Entry):
             break
@@ -275,7 +286,8 @@ def _apply_log_through(peer: OpenPeer, shards: int | None, player: Replayer, log
 
 @contextmanager
 def _replay_from_stored(peer: OpenPeer, target: ReplayTarget) -> Iterator[_ReplayedState]:
-    """Reach the wanted index from the stored state and the log after it, both as of one moment."""
+    """Replay up to the target index, starting from the stored state. The state and the log are read in one consistent
+    view."""
     with peer.view(target.shards) as view:
         assert view.log is not None
         here = extent_in_view(view)
@@ -337,7 +349,8 @@ def _compare_with_stored(peer: OpenPeer, here: PeerExtent, player: Replayer, fro
 
 
 def differences(machine: VersionedMachine, replayed: ReadTxn, stored: ReadTxn) -> Iterator[str]:
-    """Yield where the shards of two states of one group differ. In which scope their rows are does not matter."""
+    """Yield a sentence for each difference between the shards of the states `replayed` and `stored`. The key prefix
+    (scope) under which a shard's rows are stored is ignored."""
     for shard in range(machine.shard_count(replayed)):
         a, b = machine.record(replayed, shard), machine.record(stored, shard)
         # A shard's incarnation selects the scope, which is the prefix under which its rows are stored.
@@ -358,7 +371,11 @@ def differences(machine: VersionedMachine, replayed: ReadTxn, stored: ReadTxn) -
 def _differing_rows(
     table: str, views: tuple[ReadTxn, ReadTxn], scopes: tuple[bytes, bytes]
 ) -> Iterator[tuple[bytes, bytes | None, bytes | None]]:
-    """Yield (key without its scope, its payload in each view) where they differ, in order of the keys."""
+    """Yield (key, payload in the first view, payload in the second) for each row of `table` that differs between
+    `views`, in key order.
+
+    The key is given without its prefix from `scopes`. A missing row has the payload None.
+    """
     streams = [view.scan(table, scope, prefix_stop(scope)) for view, scope in zip(views, scopes, strict=True)]
     heads = [next(stream, None) for stream in streams]
     while True:

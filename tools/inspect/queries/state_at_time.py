@@ -1,4 +1,5 @@
-"""One peer's part of a question about a point in time. `shardkv.tools.inspect.messages.time_query` explains the answers."""
+"""The per-peer queries behind `--at`, which reads a cluster as of a point in time.
+`shardkv.tools.inspect.messages.time_query` describes their results."""
 
 from __future__ import annotations
 
@@ -32,7 +33,11 @@ from shardkv.tools.inspect.text.formatting import Row
 
 
 def disk_end(directory: Path) -> Row:
-    """Return a `DiskEnd`. Without state/, the log still helps to prove what is committed."""
+    """Return how far the disk in `directory` reaches, in log position, time and configuration number, as the fields of
+    `DiskEnd`.
+
+    It works without state/ too, because the log alone helps to prove what is committed.
+    """
     with open_log(directory) as peer:
         shape, gid = log_shape(peer), peer.stamp.gid
         nums: dict[int, int] = {}
@@ -56,7 +61,11 @@ def disk_end(directory: Path) -> Row:
 
 
 def controllers_at(directory: Path, at_ms: int | None) -> Row:
-    """Return the fields of `ControllersAt`. The state has the history of configurations, so this needs no window."""
+    """Return the configuration that was in force at `at_ms` (the newest if that is None), as the fields of
+    `ControllersAt`.
+
+    The controller's state holds the history of configurations, so no undo window is needed.
+    """
     with open_peer(directory) as peer, peer.view() as view, open_overlay_replayer(view, to_the_end=True) as player:
         value = partial(controller_record, view.machine, player.view)
         # The cluster has no configuration yet, so all fields keep their defaults.
@@ -90,7 +99,8 @@ def controllers_at(directory: Path, at_ms: int | None) -> Row:
 
 
 def shard_handovers(directory: Path, shards: int, last: int) -> Iterator[Row]:
-    """Yield each freeze and install in the window up to index `last`, as a `Move`. Some may have had no effect."""
+    """Yield each freeze and install of a shard in the peer's undo window, up to index `last`, as the fields of a
+    `Move`. Some may have had no effect."""
     with open_peer(directory) as peer, open_window(peer, shards) as window:
         for entry in window.entries(window.first.index + 1, last):
             for move in events_of(entry):
@@ -108,9 +118,11 @@ def group_at(
     file: str,
     index: int | None = None,
 ) -> Row:
-    """Return a `GroupAt` for the time `at_ms`, or for an `index`.
+    """Read a group's shards as of the time `at_ms`, or as of `index` if that is given, and return the fields of a
+    `GroupAt`.
 
-    The rows in `keys`, a `KeyRange` in hex, are appended to `file`. Entries after `committed` count only `with_undecided`.
+    The rows in `keys`, a `KeyRange` in hex, are appended to `file`. Entries after the index `committed` are applied
+    only if `with_undecided` is true.
     """
     wanted = KeyRange(bytes.fromhex(keys[0]), None if keys[1] is None else bytes.fromhex(keys[1]), keys[2])
     with open_peer(directory) as peer, open_window(peer, shards) as window:
@@ -127,7 +139,8 @@ def group_at(
 
 
 def _position_at_time(window: UndoWindow, at_ms: int, committed: int, with_undecided: bool) -> GroupAt:
-    """Find the last entry up to `at_ms`. If the window begins later, return only its earliest time."""
+    """Return a `GroupAt` with the index of the last entry at or before `at_ms`. If `window` begins after that time, the
+    result has its `earliest_ms` instead."""
     reach = extent_in_view(window.view)
     # The caller knows from other peers what is committed, but this disk may know more.
     committed = max(committed, reach.committed)

@@ -1,7 +1,7 @@
-"""Counts of the keys that each operation in a peer's window has created, overwritten and removed.
+"""Counts of the keys that each operation in a peer's undo window has created, overwritten and removed.
 
-The counts come from a replay, which compares the rows before and after each operation. So an operation that was refused, or
-was a client's retry, counts nothing. `shardkv.tools.inspect.history.write_runs` groups the answers into runs.
+The counts come from a replay, which compares the rows before and after each operation. So a refused operation or a
+client's retry counts as nothing. `shardkv.tools.inspect.history.write_runs` groups the results into runs.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from shardkv.tools.inspect.text.formatting import Row
 from shardkv.wire.protocol import Delete, DeleteStep, KeyCommand, SetStep, Transact, encoded_prefixes
 
 PAGE_ROWS = 1000
-"""An object of the answer ends after about this many rows."""
+"""The approximate number of rows in each object that `write_counts` yields."""
 
 (_TRANSACTION,) = encoded_prefixes(lambda kind: kind.cls is Transact)
 
@@ -47,20 +47,22 @@ def write_counts(
     progress: bool = False,
     values_of: list[int] | None = None,
 ) -> Iterator[Row]:
-    """Count by a replay the keys with `prefix` that each operation after the index `after`, up to `last`, has changed.
+    """Replay the entries after the index `after` up to `last`, and count the keys with `prefix` that each operation has
+    changed.
 
-    Yield {rows}. A row has the fields of `write_runs.LoggedWrite` up to `to_key`, and ends with the token and the index.
-    Last comes {start, start_ms, end, restored}: the index and the time (None if unknown) after which the count began,
-    the index at which it ended, and whether it began with a restore.
+    Yield {rows}. A row has the fields of `write_runs.LoggedWrite` up to `to_key`, and ends with the token and the
+    index. The final object is {start, start_ms, end, restored}: the index and the time (None if unknown) after which
+    the count began, the index at which it ended, and whether it began with a restore.
 
-    With `key`, each row also says what happened to that key. `prefix` and `key` are in hex. If `shards` is None, their
-    number is found on the disk. `names` has the names of tokens by their ids. `around`, a first and a last time in ms, asks
-    for a quick look at the batches and deletes between them, which may leave out other writes. With `progress`, also yield
-    those reports. Raises `StoreError`.
+    With `key`, each row also says what happened to that key. `prefix` and `key` are in hex. If `shards` is None, the
+    number of shards is read from the disk. `names` maps token ids to names. `around` is a first and a last time in ms;
+    it asks for a quick scan of the batches and deletes in that period, which may leave out other writes. With
+    `progress`, progress reports are yielded too. Raises `StoreError`.
 
-    With `values_of`, a list of clients, each row has four more items after `to_key`: the shard, the change that has brought
-    it here, the operation's number in its entry, and [key, old, whether it exists now] for each changed key. `old` is
-    [version, value, expires_ms by the group's clock or 0], or None if the key was missing or the client is another one.
+    With `values_of`, a list of clients, each row has four more items after `to_key`: the shard, the number of the
+    configuration that brought the shard to this group, the operation's position in its entry, and [key, old, whether it
+    exists now] for each changed key. `old` is [version, value, expires_ms by the group's clock or 0], or None if the
+    key was missing or the client is not in `values_of`.
     """
     wanted = bytes.fromhex(prefix)
     watched = None if key is None else bytes.fromhex(key)
@@ -68,8 +70,8 @@ def write_counts(
     with open_peer(directory) as peer, open_spilling_window(peer, shards) as window, ExitStack() as stack:
         start = max(after, _replay_start_index(window, after, around))
         times = (entry.time_ms for entry in window.entries(start + 1, last) if entry.time_ms)
-        # The time matters only if the window begins later than the caller has asked for, and a quick look does not claim to
-        # be complete. If the first state has no time, that of the next entry stands in.
+        # The time matters only if the window begins later than the caller has asked for, and a quick scan does not
+        # claim to be complete. If the first state has no time, that of the next entry stands in.
         follows_restore = start == RESTORED_AT.index and window.first == RESTORED_AT  # nobody could write earlier
         start_ms = 0 if start == after or around or follows_restore else window.time_ms or next(times, None)
         end = start
@@ -82,20 +84,21 @@ def write_counts(
             end = entry.index
             if progress:
                 yield from progress_reports(end - start, last - start)
-            # The replay begins as late as it can. An entry without the prefix in its bytes names no wanted key, and a quick
-            # look begins only at a delete or a transaction.
+            # The replay begins as late as it can. An entry without the prefix in its bytes names no wanted key, and a
+            # quick scan begins only at a delete or a transaction.
             if not term and (wanted not in entry.data or (around and not _may_be_mass_write(entry))):
                 continue
             term = term or entry.term
             # Both raise if this entry cannot be replayed.
             require_shard_count(peer, shards, entry)
             check_level(entry)
-            # The caller must know of elections, because the pause that one causes does not end a load. A term's first entry
-            # has no time, so the next one that has a time marks it.
+            # The caller must be told about elections, because the pause that one causes does not end a load. A term's
+            # first entry has no time, so the next one that has a time marks it.
             if entry.time_ms and term < entry.term:
                 term = entry.term
                 rows.append([entry.time_ms, "election", True, 0, "", 0, 0, 0, 0, "", "", "", "", entry.index])
-            # The other entries change no wanted key. `replay.state_before` makes up for them when it needs a later state.
+            # The other entries change no wanted key. `replay.state_before` catches up on them when it needs a later
+            # state.
             if wanted in entry.data:
                 replay = replay or stack.enter_context(_replay_from(window, entry.index, last))
                 rows += _count_entry(replay.state_before(entry.index), entry, wanted, watched, author, values_of)
@@ -103,14 +106,15 @@ def write_counts(
                 yield {"rows": rows}
                 rows = []
         yield {"rows": rows}
-        # The caller asks the next peer for what follows `end`. A quick look has left out the rest on purpose.
+        # The caller asks the next peer for what follows `end`. A quick scan has left out the rest on purpose.
         yield {"start": start, "start_ms": start_ms, "end": last if around else end, "restored": follows_restore}
 
 
 def put_batch_times(directory: Path, after: int, since_ms: int, until_ms: int) -> Iterator[Row]:
-    """Yield {client, time_ms} for the batches of puts between two times and after an index, without a replay.
+    """Yield {client, time_ms} for each batch of puts that was logged between `since_ms` and `until_ms`, and after the
+    index `after`. Nothing is replayed.
 
-    Raise `StoreError` if an entry cannot be read.
+    Raises `StoreError` if an entry cannot be read.
     """
     with open_peer(directory) as peer, open_spilling_window(peer, None) as window:
         for entry in window.entries(_replay_start_index(window, after, None) + 1, extent_in_view(window.view).last):
@@ -219,14 +223,15 @@ def _apply_and_count(
 
 
 def _writable_keys(command: KeyCommand) -> Iterable[bytes]:
-    """Return the keys that `command` may write, each once. Those that a flat transaction only checks do not count."""
+    """Return the distinct keys that `command` may write. For a transaction without nesting or an else branch, keys that
+    appear only in its checks are left out."""
     if isinstance(command, Transact) and not command.otherwise and Transact not in map(type, command.steps):
         return {step.key for step in command.steps}
     return keys_in(command)
 
 
 def write_kind(command: KeyCommand) -> tuple[str, bool]:
-    """Return the kind of a write, and whether it is a batch as of `put_many`, `delete_many` or `shardkv load`.
+    """Return the kind of a write, and whether it is a batch, such as `put_many`, `delete_many` and `shardkv load` send.
 
     The kinds are "put", "load" (a batch of puts), "delete" and "transaction".
     """

@@ -1,16 +1,16 @@
-"""Verdicts and timelines as text and as pages.
+"""The rendering of verdicts and timelines, as terminal text and as HTML pages.
 
 For a terminal:
 
-    verdict_text    puts a verdict into words, which the page uses too
+    verdict_text    formats a verdict as text, which the page uses too
     timeline_text   lists the events
     stats_text      lays out `inspect log --stats`
 
 For a browser:
 
-    verdict_page    builds the whole page. Begin to read here
+    verdict_page    builds the whole page. Start reading here
     timeline_page   draws the peers over time, the logs and the owners of shards
-    incident_cards  words the incidents, failures and changes beside the chart
+    incident_cards  lists the incidents, failures and changes beside the chart
     crash_table     lists the crashes and recoveries
     log_excerpt     chooses and reads the entries that the page lists
     log_browser     packs the entries for the script in `log_browser.js`

@@ -1,4 +1,5 @@
-"""The page's table of crashes: when each one was, who took over, and how the peer recovered."""
+"""The table of crashes on the HTML page: when each crash happened, which peer took over, and how the crashed peer
+recovered."""
 
 from __future__ import annotations
 
@@ -12,11 +13,12 @@ from shardkv.tools.inspect.timeline.event import Event
 from shardkv.tools.inspect.timeline.merge_events import ENDS_LEADERSHIP
 
 CRASHES_MAX = 20
-"""The table has so many crashes, the last ones."""
+"""The maximum number of crashes in the table. The most recent ones are shown."""
 
 
 class Crashes:
-    """The crashes among all events, which are in order."""
+    """The crashes in an ordered list of timeline events, with the surrounding events that are needed to describe each
+    crash."""
 
     def __init__(self, found: Sequence[Event]) -> None:
         self.events = [event for event in found if event.kind == "crash" and event.boot]
@@ -26,7 +28,8 @@ class Crashes:
             self._runs[event.peer, event.boot].append(event)
 
     def describe_crash(self, crash: Event) -> list[str]:
-        """Return when a crash was, the peer's last role, and its recovery."""
+        """Return three texts about `crash`: when it happened, the peer's last known role, and how the peer
+        recovered."""
         run, later = (self._runs[crash.peer, (crash.boot or 0) + step] for step in (0, 1))
         recovery = list(_describe_recovery(later))
         new_disk = self._runs[crash.peer.removesuffix(REPLACED), 1]
@@ -39,7 +42,7 @@ class Crashes:
 
 
 def crash_table(found: Sequence[Event]) -> Grid:
-    """Build the table from all events, which are in order."""
+    """Build the table of crashes and recoveries from the ordered timeline events `found`."""
     crashes = Crashes(found)
     title = "Crashes and recoveries"
     if len(crashes.events) > CRASHES_MAX:
@@ -79,7 +82,8 @@ def _describe_last_role(crash: Event, run: Sequence[Event], found: Sequence[Even
 
 
 def _describe_recovery(run: Sequence[Event]) -> Iterator[str]:
-    """Tell the run after a crash, until the peer has caught up or leads."""
+    """Yield a line for each recovery step in `run`, the events of the start that followed a crash, until the peer has
+    caught up or become leader."""
     for event in run:
         is_done = event.kind in ("caught-up", "recovered", "leader")
         if is_done or event.kind in ("start", "truncation", "snapshot"):

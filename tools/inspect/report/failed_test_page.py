@@ -1,4 +1,4 @@
-"""Find the moment at which a cluster's test has gone wrong, for its page."""
+"""The moment at which a cluster test went wrong, for the HTML page about the failed test."""
 
 from __future__ import annotations
 
@@ -14,7 +14,11 @@ from shardkv.tools.inspect.timeline.scenario_events import is_teardown, peer_of_
 
 
 def failure_moment(record: ScenarioRecord, events: Sequence[Event]) -> FailureMoment:
-    """Return the time of the check that the test's error is about, or else that of the error. `events` are merged."""
+    """Return the moment at which the test in `record` failed, and which peers were down then.
+
+    That is the time of the failed check that caused the test's error, or else the time of the error itself. `events` is
+    the merged timeline.
+    """
     causes = sorted((check for check in record.checks if check.is_cause), key=lambda check: check.time_ms)
     of_peers = [(check, parts[0]) for check in causes if (parts := split_name(check.who))]
     moment = FailureMoment(record.raised_ms, since_ms=record.ready_ms)
@@ -24,7 +28,7 @@ def failure_moment(record: ScenarioRecord, events: Sequence[Event]) -> FailureMo
         check, gid = of_peers[0]
         what = f"{check.who} {check.text.partition(':')[0]}"
         moment = replace(moment, time_ms=check.time_ms, what=what, groups=[group_name(gid)], lanes=[check.who])
-        # The error itself is then a traceback, or does not say whose it is.
+        # The error itself is then a traceback, or does not name the peer.
         if any((known.peer, known.time_ms, known.how) == (check.who, check.time_ms, ERROR) for known in record.exits):
             moment = replace(moment, headline=f"{check.who} {check.text}")
     elif causes:  # the operations contradict each other only when the last one has ended
@@ -35,7 +39,8 @@ def failure_moment(record: ScenarioRecord, events: Sequence[Event]) -> FailureMo
 def _down_peers(
     record: ScenarioRecord, events: Sequence[Event], time_ms: float, failed: Sequence[str]
 ) -> Iterator[str]:
-    """Describe the peers that were down at this time, except those that have `failed`. One reason is named only once."""
+    """Yield sentences that name the peers that were down at `time_ms`, except those in `failed`. Peers that were down
+    for the same reason share a sentence."""
     # In a simulation, the cleanup can start or stop a peer within the millisecond of the error.
     cleanup = {(step.text, step.time_ms) for step in record.steps if step.is_cleanup}
     calls = {"crash": "kill"}

@@ -1,4 +1,5 @@
-"""What the page lists beside its chart: the incidents, the other failures, and the changes."""
+"""The cards that the HTML page lists beside its chart: incidents, lesser failures, and changes of configuration or
+membership."""
 
 from __future__ import annotations
 
@@ -20,7 +21,7 @@ from shardkv.tools.inspect.timeline.event import Event
 from shardkv.tools.inspect.timeline.event_reasons import NO_MAJORITY
 
 LISTED_MAX = 100
-"""A list has so many cards, the last ones."""
+"""The maximum number of cards in a list of lesser failures or of changes. The most recent ones are shown."""
 FORK_TAB = "Fork"
 _TONES = {"mass-delete": "warn", "mass-overwrite": "warn", "lost-contact": "warn", "ended-together": ""}
 _LABELS = {
@@ -43,8 +44,11 @@ _ALONE = "stepped down, because it was cut off or its followers were down"
 
 @dataclass(frozen=True)
 class CardBuilder:
-    """A maker of cards for the chart with this `axis`. `fork_times` has, by group, the first and the last time of the
-    committed entries at a fork. `paths` stand for the cluster in commands."""
+    """A builder of the cards beside the chart whose time axis is `axis`.
+
+    `fork_times` maps a group to the first and the last time of the committed entries at its fork. `paths` are the
+    directories to put into suggested commands.
+    """
 
     axis: Axis
     events: Sequence[Event]
@@ -53,7 +57,8 @@ class CardBuilder:
     paths: Sequence[Path]
 
     def _chart_span(self, since_ms: int | None, until_ms: int | None) -> tuple[float, float]:
-        """Return two places on the chart. An unknown time is at its edge."""
+        """Convert a time range to two positions on the chart, in seconds from its start. An unknown time maps to the
+        edge of the chart."""
         zero_ms, end = self.axis.zero_ms, self.axis.end
         since, until = (min(max((ms - zero_ms) / 1000, 0.0), end) for ms in (since_ms or 0, until_ms or inf))
         return since, until
@@ -61,7 +66,7 @@ class CardBuilder:
     # --- incidents ---------------------------------------------------------------------------------------------------
 
     def incident(self, one: Incident) -> Card:
-        """Describe an incident."""
+        """Build the card for the incident `one`."""
         since_ms, until_ms = (one.since_ms, one.until_ms) if one.since_ms else self._date_from_entries(one)
         when, label = "no disk says when", _LABELS[one.kind]
         if since_ms:
@@ -100,7 +105,8 @@ class CardBuilder:
         return self.fork_times.get(one.groups[0]) if one.finding == "forked" and one.groups else None
 
     def _date_from_entries(self, one: Incident) -> tuple[int | None, int | None]:
-        """Find the time of an incident that the verdict's own reading does not date."""
+        """Return the start and end time of an incident that the verdict could not date, using the events, the
+        configurations or the fork's entries. An unknown time is None."""
         if one.finding == "died":
             ends = [event for event in self.events if event.peer in one.peers and event.kind in ("crash", "error")]
             if ends and not ends[-1].is_interval:
@@ -131,7 +137,8 @@ class CardBuilder:
     # --- the lesser cards --------------------------------------------------------------------------------------------
 
     def other_card_sections(self, incidents: Sequence[Incident]) -> dict[str, Sequence[Card]]:
-        """Return the cards that are no incidents, under their headings."""
+        """Return the cards for lesser failures and for changes, keyed by the heading of their section. Failures that
+        belong to one of `incidents` are left out."""
         failures = [*self._crash_cards(incidents), *self._deposed_leader_cards(incidents)]
         found: dict[str, Sequence[Card]] = {}
         for noun, cards in (("lesser failure", failures), ("change", list(self._change_cards()))):
@@ -165,7 +172,8 @@ class CardBuilder:
                 )
 
     def _deposed_leader_cards(self, incidents: Sequence[Incident]) -> Iterator[Card]:
-        """Explain the leaders that lost their group while their process lived."""
+        """Yield a card for each leader that was deposed, paused or cut off from its majority while its process stayed
+        alive."""
         fates: dict[tuple[str, int], tuple[Event, str]] = {}
         for event in self.events:
             key = event.peer, event.term

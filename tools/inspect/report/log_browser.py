@@ -1,4 +1,5 @@
-"""The log browser of the page: its data. The files of the same name beside it have its markup, style and script.
+"""The data for the log browser on the HTML page. Its markup, style and script are in the files of the same name beside
+this module.
 
 The data is compressed JSON, and the script puts it into the page only as text, so no key or value can become markup.
 """
@@ -32,7 +33,8 @@ STORY = {
     "journal": "journal",
     **{kind: kind for kind in ("start", "stop", "crash", "error", "snapshot", "pause", "deposed", "request")},
 }
-"""The kinds of events that stand between the entries, and their names there."""
+"""The kinds of timeline events that the log browser shows between log entries, each mapped to the name that its script
+uses."""
 NOT_BY_KEY = "a filter by key does not find the key's expiries and moves; `shardkv inspect history` shows them"
 
 
@@ -44,7 +46,8 @@ def log_browser(
     incidents: Sequence[Incident],
     paths: Sequence[Path],
 ) -> Widget | None:
-    """Return the browser, or None if no peer has a log. `paths` stand for the cluster in commands."""
+    """Build the log browser widget for the HTML page, or return None if no peer has a log. `paths` are the directories
+    to put into suggested commands."""
     logs = [trace for trace in traces if trace.head.last.index]
     if not logs:
         return None
@@ -68,13 +71,14 @@ def log_browser(
 
 
 def _encode_events(events: Sequence[Event]) -> Iterator[list[object]]:
-    """Encode the events as the page's script reads them. What several peers did at once is one row."""
+    """Yield the events as rows for the page's script. Identical events of several peers at the same time are merged
+    into one row."""
     peers: dict[tuple[int, int, int, str, str], list[str]] = defaultdict(list)
     for event in events:
         # The script places events between the entries by their time, and 0 means that it is unknown.
         if event.kind in STORY and event.time_ms:
             text = f"records: {event.text}" if event.kind == "journal" else event.text
-            if event.kind == "crash" and event.is_interval:  # the row stands at a time at which the peer still ran
+            if event.kind == "crash" and event.is_interval:  # the row is placed at a time at which the peer still ran
                 text = f"is last seen here; it {text}"
             peers[event.time_ms, event.gid, event.term, STORY[event.kind], text].append(event.peer)
     for (*fields, text), names in peers.items():
@@ -83,7 +87,8 @@ def _encode_events(events: Sequence[Event]) -> Iterator[list[object]]:
 
 
 def _incident_markers(incidents: Sequence[Incident]) -> Iterator[list[object]]:
-    """Yield a row like that of an event for the beginning of each incident, and for the end of a long one."""
+    """Yield marker rows, in the format of `_encode_events`, for the start of each incident and for the end of an
+    incident that lasted some time."""
     for rank, one in enumerate(incidents, 1):
         if one.since_ms and one.groups:
             yield [one.since_ms, one.groups[0], 0, "incident", f"Incident {rank}: {one.title}"]
@@ -92,9 +97,10 @@ def _incident_markers(incidents: Sequence[Incident]) -> Iterator[list[object]]:
 
 
 def _encode_disk(trace: PeerTrace, traces: Sequence[PeerTrace]) -> Row:
-    """Describe a disk for the script.
+    """Describe the disk of `trace` for the page's script.
 
-    Disks with the same `log` can have the same entries. `members` are [from which index, voters].
+    Disks with the same `log` value belong to the same history, so they can share entries. `members` lists [first index,
+    voters] for each membership.
     """
     head = trace.head
     changes = [

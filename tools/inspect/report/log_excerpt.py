@@ -1,4 +1,4 @@
-"""Choose and read the entries that the page lists: the newest ones, and those around each incident."""
+"""The selection of log entries that the HTML page lists: the newest entries, and those around each incident."""
 
 from __future__ import annotations
 
@@ -19,22 +19,26 @@ from shardkv.tools.inspect.history.write_activity import TICK_MS, WriteActivity
 from shardkv.tools.inspect.text.formatting import PAGE_VALUE_BYTES, Row, format_ranges
 
 NEWEST = 10_000
-"""The page has at least so many of the newest operations. A transaction counts once for each of its keys."""
+"""The number of the cluster's newest operations that the page aims to include. A transaction counts once for each of
+its keys."""
 CHARS_MAX = 32 << 20
-"""The shard groups share this much JSON for them."""
+"""The budget, in characters of JSON, that the shard groups share for their newest entries."""
 AROUND = 20
-"""So many entries are listed on each side of the tick in which an incident begins or ends."""
+"""The number of entries listed on each side of the time bucket in which an incident begins or ends."""
 WINDOWS_MAX = 24
-"""The most ranges of older entries, the worst incidents' first. Each needs a replay of its own."""
+"""The maximum number of ranges of older entries that are listed; the worst incidents come first. Each range needs a
+replay of its own."""
 TEXT_MAX = 1000
-"""The words of an operation are cut after so many characters."""
+"""The number of characters after which the description of an operation is truncated."""
 
 
 @dataclass
 class Excerpt:
-    """Entries as the JSON that the page's script reads, each group's in order, out of `total`.
+    """The log entries selected for the page, out of `total` entries. Each is a JSON string for the page's script, and
+    each group's entries are in order.
 
-    `limits` say what is left out. `fork_times` has the first and the last time of the committed entries at a fork.
+    `limits` are sentences that say what is left out. `fork_times` maps a group to the first and the last time of the
+    committed entries at its fork.
     """
 
     entries: list[str] = field(default_factory=list)
@@ -51,7 +55,8 @@ def read_excerpt(
     incidents: Sequence[Incident],
     hidden: Row,
 ) -> Excerpt:
-    """Read the entries. `hidden` are the options of `dump_log.dump_log` that redact values, if any."""
+    """Read the newest log entries and those around incidents, forks and gaps. `hidden` holds the options of
+    `dump_log.dump_log` that redact values, if any."""
     found = Excerpt()
     # The last index is 0 if a peer has never had an entry, like a single configuration server.
     names = {trace.place: trace.name for trace in traces if trace.head.last.index}
@@ -85,7 +90,8 @@ def read_excerpt(
 
 
 def _tail_lengths(activity: WriteActivity) -> int:
-    """Return how many operations of each group include the cluster's `NEWEST`."""
+    """Return how many operations to read from the end of each group's log so that the cluster's `NEWEST` newest
+    operations are all included."""
     groups = (
         [(tick.time_ms, gid, tick.written + tick.deleted) for tick in ticks[-NEWEST:]]
         for gid, ticks in activity.ticks.items()
@@ -101,7 +107,8 @@ def _tail_lengths(activity: WriteActivity) -> int:
 def _ranges_around_incidents(
     incidents: Sequence[Incident], activity: WriteActivity, faults: Iterable[tuple[int, int]]
 ) -> Iterator[tuple[int, int, int]]:
-    """Yield (group, first index, last index) around each (group, index) in `faults`, and both ends of each incident."""
+    """Yield the ranges (group, first index, last index) that surround each (group, index) in `faults`, and the start
+    and the end of each incident."""
     yield from ((gid, index - AROUND, index + AROUND) for gid, index in faults)
     for one in incidents:
         for gid in one.groups:
@@ -112,7 +119,12 @@ def _ranges_around_incidents(
 
 
 def _merge_ranges(wanted: Iterable[tuple[int, int, int]], firsts: dict[int, int]) -> list[tuple[int, int, int]]:
-    """Cut off what is listed anyway, from each group's index in `firsts` on, and join the ranges that touch."""
+    """Return the first `WINDOWS_MAX` ranges (group, first, last) of `wanted`, sorted, with overlapping and nearby
+    ranges merged.
+
+    Each range is first clipped to end before its group's index in `firsts`, because the entries from there on are
+    listed anyway.
+    """
     cut = ((gid, max(first, 1), min(last, firsts.get(gid, 0) - 1)) for gid, first, last in wanted)
     joined: list[tuple[int, int, int]] = []
     for gid, first, last in sorted([one for one in dict.fromkeys(cut) if one[1] <= one[2]][:WINDOWS_MAX]):
@@ -133,7 +145,8 @@ def _omission_notes(totals: Counter[int], newest: Sequence[Row], older: Sequence
 
 
 def _encode_entry(row: Row) -> Row:
-    """Encode an entry as the page's script reads it. `side` names its peers if it dates one side of a fork."""
+    """Encode an entry as JSON `text` for the page's script. `side` lists the entry's peers if its time can date one
+    side of a fork, and is empty otherwise."""
     fields = (row[name] for name in ("gid", "index", "term", "time_ms", "fate", "forked", "peers"))
     text = json.dumps([*fields, list(_encode_operations(row))], separators=(",", ":"))
     side = row["peers"] if row["forked"] and row["time_ms"] and row["fate"] != "no" else ()
@@ -141,7 +154,8 @@ def _encode_entry(row: Row) -> Row:
 
 
 def _newest_entries(rows: Iterable[Row], chars: int) -> list[Row]:
-    """Return the newest entries, with at most `chars` characters for each group."""
+    """Return the newest of `rows`, in their original order, keeping at most `chars` characters of text for each
+    group."""
     kept: dict[int, deque[tuple[int, Row]]] = defaultdict(deque)
     sizes: Counter[int] = Counter()
     for number, row in enumerate(rows):
@@ -169,6 +183,7 @@ def _encode_operations(row: Row) -> Iterator[list[object]]:
 
 
 def _keys_from_legacy_row(part: Row) -> list[str]:
-    """Collect an operation's keys from the form jsonl, in which a running peer of 0.6.0 answers."""
+    """Return the keys of an operation that is in the jsonl format, which is how a running peer of release 0.6.0
+    replies."""
     inner = (one for name in ("checks", "steps", "otherwise") for one in part.get(name, ()))
     return [part["key"]] if "key" in part else sorted({key for one in inner for key in _keys_from_legacy_row(one)})
