@@ -72,7 +72,7 @@ class FileCall(NamedTuple):
     thread: int
     position: int
     point: WritePoint | None = None
-    """Set for a buffered write, which is no system call."""
+    """Set only for a buffered write, which is not a system call."""
 
     def __str__(self) -> str:
         path = self.path if self.path.isprintable() else repr(self.path)
@@ -160,7 +160,8 @@ class Injector:
             self._writes = BufferedWrites(self._folder, marks, point)
 
     def coverage_gaps(self) -> list[str]:
-        """In the forked process, after `run`, say which buffered writes got no point."""
+        """Return remarks on the buffered writes that were not tried as interrupt points. Call this in the fork, after
+        `run`."""
         return self._writes.remarks() if self._writes else []
 
     def run(self, function: Callable[[], object], runner: asyncio.Runner | None) -> tuple[str, list[str]]:
@@ -200,9 +201,9 @@ class Injector:
         return self._ours.fileno() if self._listener < 0 else self._listener
 
     def serve(self, pid: int, position: int) -> None:
-        """In the test's process, answer one intercepted system call of the program under test: let it proceed, or inject
-        the fault. `pid` is the leader of the program's process group, and `position` is the present length of the recorded
-        trace of the program's system calls, by which the call is found in that trace later."""
+        """In the test's process, answer one intercepted system call of the program under test: let it proceed, or
+        inject the fault. `pid` is the leader of the program's process group, and `position` is the current length of
+        the recorded trace of the program's system calls, by which the call is found in that trace later."""
         if self._listener < 0:
             (self._listener,) = socket.recv_fds(self._ours, 1, 1, socket.MSG_CMSG_CLOEXEC)[1]  # type: ignore[attr-defined, unused-ignore]
             self._stack.callback(os.close, self._listener)
@@ -234,10 +235,10 @@ class Injector:
         return FileCall(verb, os.path.relpath(path, self._folder), needs_space, size_bytes, request.thread, position)
 
     def _record_and_inject(self, request: InterceptedCall, call: FileCall, pid: int) -> int | None:
-        """Record an intercepted system call on a file, and inject the fault if this is the call chosen for it. `request` is
-        the blocked call, `call` describes it, and `pid` is the program's process group, which an interrupt is sent to.
-        Return the result that the program shall see (a byte count or a negative errno), or None to let the kernel carry out
-        the call."""
+        """Record an intercepted system call on a file, and inject the fault if this is the call chosen for it.
+        `request` is the blocked call, `call` describes it, and `pid` is the program's process group, which an interrupt
+        is sent to. Return the result that the program should see (a byte count or a negative errno), or None to let the
+        kernel carry out the call."""
         if call.point:
             self.write_points.append(call.point)
             if self.fault and not self.struck:  # a run with a fault announces only the chosen point
@@ -271,7 +272,8 @@ class Injector:
 
 
 def _announced_write(request: InterceptedCall, position: int) -> FileCall | None:
-    """Return the buffered write that an intercepted write to /dev/null announces, if it does."""
+    """Return the buffered write that an intercepted write to /dev/null announces, or None if it is not an
+    announcement."""
     _, address, size_bytes, *_ = request.arguments
     if request.read_memory(address, min(size_bytes, len(ANNOUNCEMENT))) != ANNOUNCEMENT:
         return None

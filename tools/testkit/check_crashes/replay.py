@@ -1,6 +1,7 @@
-"""Plays a recording into the disk of `testkit.world`, which lists the states of each point. No I/O.
+"""Replay of a recording into the disk model of `testkit.world`, which lists the states that a crash can leave. No I/O.
 
-A copy of the disk for each point would need memory by the square of the calls. So the recording is played again instead.
+Keeping a copy of the disk for each crash point would need memory quadratic in the number of calls. So the recording is
+replayed again whenever an earlier point is needed.
 """
 
 from __future__ import annotations
@@ -40,7 +41,11 @@ class Acknowledged(NamedTuple):
 
 
 def crash_points(watcher: TraceParser) -> list[int]:
-    """The numbers of the steps before which the power is cut. The end comes first; then the source lines take turns."""
+    """Return the indexes of the steps before which the power is cut, in the order in which to try them.
+
+    The end of the recording comes first. The other points alternate between source lines, so that a short sample covers
+    many lines.
+    """
     steps = watcher.steps
     first = steps.index(next(step for step in steps if step.action == tape.Mark(READY))) + 1
     cuts = [at for at in range(first, len(steps)) if _is_sync_or_ack(steps[at]) or _is_change(steps[at])]
@@ -57,14 +62,21 @@ def _is_change(step: tape.Step) -> bool:
 
 
 def _is_sync_or_ack(step: tape.Step) -> bool:
-    """A change only adds states. So it is enough to list all before a sync ends, and before a promise."""
+    """Return whether `step` completes a sync or a synced write, or is a mark such as an acknowledgement.
+
+    A change only adds to the possible crash states, so it is enough to list all states just before these steps.
+    """
     if step.moment is tape.BEGIN:
         return isinstance(step.action, tape.Mark)
     return isinstance(step.action, tape.Sync) or (isinstance(step.action, tape.Write) and step.action.synced)
 
 
 class Replay:
-    """The disk after the first `cut` steps. It adds to `gaps` what it leaves out."""
+    """The modelled disk after the first `cut` steps of a recording.
+
+    `owed` is what the program has acknowledged so far. Descriptions of the cases that the model does not try are added
+    to `gaps`.
+    """
 
     def __init__(self, watcher: TraceParser, owed: Acknowledged, gaps: set[str]) -> None:
         self.parser, self.owed, self.cut, self._gaps = watcher, owed, 0, gaps
@@ -82,7 +94,7 @@ class Replay:
         self._half: list[tuple[int, str, int | None]] = []
 
     def advance_to(self, cut: int) -> Replay:
-        """Only forwards."""
+        """Apply the steps up to, but not including, the index `cut`, and return self. A replay cannot go backwards."""
         for step in self.parser.steps[self.cut : cut]:
             self._apply_step(step)
         self.cut, self._unsynced = cut, UnsyncedChanges(self._names)
@@ -129,7 +141,7 @@ class Replay:
         self._log.add(text if text.isprintable() else repr(text), self.parser.lines.get(step.call))
 
     def add_remark(self, text: str) -> None:
-        """Insert a line of text into the report's list of file calls, at the present position. It is shown even if many
+        """Insert a line of text into the report's list of file calls, at the current position. It is shown even if many
         calls follow."""
         self._remarks += [*self._log.lines(), f"      {text}"]
         self._log = CallLog()
@@ -180,7 +192,10 @@ class Replay:
         self._log.note_name_change(self._names.count)
 
     def _sync(self, node: Node, covers: Callable[[int], bool]) -> None:
-        """A sync does not cover what another thread did while it ran."""
+        """Make the pending changes of `node` durable, but only those whose call number satisfies `covers`.
+
+        An fsync does not cover the changes that another thread made while it was running.
+        """
         if isinstance(node, Directory):
             self._names.sync(node, but={one for one in node.pending if not covers(self._name_calls[one])})
         elif isinstance(node, File):
@@ -197,7 +212,8 @@ class Replay:
             self._apply(node, late)
 
     def states(self) -> Iterator[Any]:
-        """Those of this point, always in the same order. None is the one in which nothing is lost."""
+        """Yield the states that a power cut can leave at this point, always in the same order. None means that nothing
+        is lost."""
         if self.cut < len(self.parser.steps) and not _is_sync_or_ack(self.parser.steps[self.cut]):
             yield None
             return
@@ -206,7 +222,7 @@ class Replay:
         self._gaps.update([] if states.exact else [TOO_MUCH])
 
     def tree(self, state: DiskState | None = None) -> Tree:
-        """What this state leaves."""
+        """Return the files that are left in the crash state `state`. With None, nothing is lost."""
         files = self._unsynced.surviving_content(state) if state else {}
         names = {node: dict(node.durable) for node in self._unsynced.nodes if isinstance(node, Directory)}
         for at, changes in enumerate(self._unsynced.calls):
@@ -227,7 +243,8 @@ class Replay:
         return tree
 
     def explain(self, state: DiskState | None) -> tuple[int, list[str]]:
-        """How many calls this state has lost, and the calls until the cut, for people."""
+        """Return the number of calls that `state` loses, and the report's lines for the file calls up to the power
+        cut."""
         left = self._unsynced.surviving_content(state) if state else {}
         was = {file: copy(file) for file in left}
         for file, (size_bytes, pages) in left.items():
@@ -263,7 +280,8 @@ class KillReplay(Replay):
             yield from range(PAGE_BYTES - write.offset % PAGE_BYTES, len(write.data), PAGE_BYTES)
 
     def tree(self, state: Any = None) -> Tree:
-        """What this state leaves."""
+        """Return the files that a kill leaves. `state` is the number of bytes that the next write has stored, or
+        None."""
         tree = super().tree()
         if state and (write := self._next_write()):
             for path, (old, inode, mode, _) in tree.items():

@@ -1,4 +1,5 @@
-"""The run of all sweeps of one `check_crashes` with a folder, with its summary and its report of failures."""
+"""The top-level loop of `check_crashes` with a folder: it runs each sweep, and writes the summary or the failure
+report."""
 
 from __future__ import annotations
 
@@ -48,7 +49,8 @@ def run_sweeps(trial: CrashTest, kinds: tuple[str, ...]) -> str:
 
 
 def _stop_report(trial: CrashTest, sweeps: dict[str, BaseSweep], unfinished: list[BaseSweep]) -> StopReport:
-    """Report what the sweeps have found until Ctrl-C or a timeout. The first `unfinished` one was running."""
+    """Return a report of what the sweeps had found when Ctrl-C or a timeout stopped them. `unfinished[0]` was
+    running."""
     if unfinished:
         unfinished[0].note_interruption()
     lines = ["check_crashes was stopped:"]

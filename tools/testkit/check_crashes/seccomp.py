@@ -1,7 +1,7 @@
 """Interception of a fork's file calls, which the test then answers (`man 2 seccomp_unotify`).
 
-strace can inject errors too, but it counts the calls of each thread apart, cannot select a folder, and cannot cut a write
-short. A seccomp filter needs no privileges, and all threads and children inherit it.
+strace can inject errors too, but it counts the calls of each thread separately, cannot select a folder, and cannot cut
+a write short. A seccomp filter needs no privileges, and all threads and children inherit it.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 OWN_FILE_SYSTEM = "check_crashes treats the folder as a file system of its own"
-"""The text of the false EXDEV."""
+"""The message of the `EXDEV` error that `check_crashes` injects for a rename into or out of the folder."""
 CROSSED = (
     "A rename into or out of the folder failed with EXDEV, as it does only between two file systems. Create temporary "
     "files beside their target. If the program always has one file system, let `setup` point TMPDIR and "
@@ -21,7 +21,8 @@ WITHDRAWN = (
 
 
 def explain_side_effect(error: BaseException) -> str:
-    """Return the explanation that fits `error` or an exception that has led to it, or ""."""
+    """Return an explanation if `check_crashes` itself may have caused `error` or an exception that led to it, or else
+    ""."""
     errors = [error]
     for one in errors:
         if isinstance(one, OSError) and one.strerror is OWN_FILE_SYSTEM:

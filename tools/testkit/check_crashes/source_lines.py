@@ -1,7 +1,8 @@
-"""Puts the source lines that made file calls into the trace, so the calls of C libraries and children have a line too.
+"""Marks in the trace that say which source line made each file call, including the calls of C libraries and children.
 
-Each mark stops the program for strace, so a line gets one only if it has made a call. To learn that without a system call,
-the fork maps the trace: the file is filled with zeros at first, and strace writes each call there before the call returns.
+Each mark stops the program for strace, so a line is marked only if it has made a call. To find that out without a
+system call, the fork maps the trace file into memory. The file is filled with zeros at first, and strace writes each
+call into it before the call returns.
 """
 
 from __future__ import annotations
@@ -22,7 +23,8 @@ from shardkv.tools.testkit.world.base.user_code import SourceLine, is_installed,
 
 
 def is_user_code(space: dict[str, Any], file: str) -> bool:
-    """Whether code with these globals is the user's."""
+    """Return whether the code in `file`, whose globals are `space`, is the user's: not Python's, a tool's or an
+    installed package's."""
     return not (is_stdlib_or_tool(space.get("__name__") or "", file) or is_installed(file))
 
 
@@ -33,7 +35,7 @@ def _is_traced(module: str, file: str) -> bool:
 
 
 def _is_harness_file(file: str) -> bool:
-    return file.startswith(OUR_FILES) and file != f"{OUR_FILES}buffered.py"  # whose hooks the program calls
+    return file.startswith(OUR_FILES) and file != f"{OUR_FILES}buffered.py"  # the program itself calls those hooks
 
 
 def source_line(frame: FrameType | None, number: int) -> str:
@@ -53,12 +55,14 @@ def source_line(frame: FrameType | None, number: int) -> str:
 
 
 def mark_lines(trace: Path, marks: int, mark: Callable[[str], None]) -> None:
-    """Mark lines from now on, in this thread and in new ones. `mark` writes to the descriptor `marks`.
+    """Start marking source lines in the file `trace`, in this thread and in threads that start later.
 
-    A mark is a position in the trace and a line: the thread's calls from that position on were made by that line."""
+    `mark` writes a mark to the descriptor `marks`. A mark consists of a position in the trace and a source line, and
+    means that this line made the thread's calls from that position on.
+    """
     with trace.open("rb") as file:
         view = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
-    # A mark is no call, or two threads would mark each other's marks.
+    # A mark must not count as a call, or two threads would keep marking each other's marks.
     is_a_call = re.compile(rb"(?m)^\d+ +(?!write\(%d,|mmap\(.*%s)\w+\(" % (marks, ANONYMOUS))
     by_profile = sys.gettrace() is not None  # coverage or a debugger has the more exact hook
     install, frontier = sys.setprofile if by_profile else sys.settrace, 0

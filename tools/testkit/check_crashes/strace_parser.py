@@ -1,4 +1,5 @@
-"""Reads the trace of a fork: `powercut`'s parser, with source lines, symbolic links and inherited descriptors."""
+"""The parser for a fork's strace output. It extends that of `powercut` by source lines, symlinks and inherited
+descriptors."""
 
 from __future__ import annotations
 
@@ -26,13 +27,17 @@ from shardkv.tools.testkit.powercut.recording import (
 )
 
 INHERITED, LINE, READY, ACKNOWLEDGED, RETURNED, BUFFERED, NOTE, EXITING = "ILRAEBNX"
-"""The first character of a mark. After `READY`, the program is crashed. After `EXITING`, its `atexit` handlers run."""
+"""The first character of each kind of mark. Faults are injected only after `READY`. `EXITING` comes before the
+program's `atexit` handlers run."""
 ANONYMOUS = b"MAP_ANONYMOUS"
 """The flag of an `mmap` that has no file. Python makes such calls whenever its stack grows."""
 
 
 def open_files_mark() -> str:
-    """What the fork has open. The test cannot tell, because libraries close descriptors when a process forks."""
+    """Return the mark that lists the descriptors that this fork has open.
+
+    The test's process cannot list them itself, because libraries close descriptors when a process forks.
+    """
     return INHERITED + json.dumps(
         [(number, path, os.get_inheritable(number)) for number, path in open_descriptors().items()]
     )
@@ -73,20 +78,23 @@ def _with_mode(actions: list[Action], mode: int | None) -> list[Action]:
 
 
 class TraceParser(_RecordingBuilder):
-    """The fork writes its marks to the descriptor `marks`."""
+    """A parser that turns the strace output of one fork into steps for the disk model.
+
+    `before` is the contents of `folder` at the start, and `marks` is the descriptor to which the fork writes its marks.
+    """
 
     also: tuple[str, ...] = ("sendto", "sendmsg", "umask", "chmod", "fchmod", "fchmodat", "fchmodat2")
 
     def __init__(self, folder: Path, before: Tree, marks: int) -> None:
         super().__init__(str(folder), None, _Process(str(folder), {marks: _OpenFile(marks=True)}, umask=_umask()))
         self.lines: dict[int, str] = {}
-        """By call."""
+        """The source line that made each system call, by the call's number."""
         self.positions: dict[int, int] = {}
         """The offset at which each system call begins in the trace file, by the call's number."""
         self.threads: set[int] = set()
-        """Those that have made steps since `READY`."""
+        """The ids of the threads that have added steps to the recording since the mark `READY`."""
         self.notes: dict[str, None] = {}
-        """What the report of a failure should explain, since `READY`."""
+        """The hints for a failure report that the fork has sent since the mark `READY`, as an ordered set."""
         self._escapes: list[str] = []
         self._before_exit: tuple[set[str], list[str]] | None = None  # `outside` and `_escapes` at `EXITING`
         self._marked: dict[int, list[tuple[int, str]]] = {0: []}  # positions and lines, by thread; 0 has those of all
@@ -113,7 +121,7 @@ class TraceParser(_RecordingBuilder):
         return actions
 
     def read(self, trace: Path) -> None:
-        """Raises `BadTrace`."""
+        """Parse the strace output in the file `trace` into `steps`. Raises `BadTrace` if it cannot be modelled."""
         threads = {}
         for begins, call in self._in_real_order(parse_syscalls(_lines(trace, self.positions))):
             count = len(self.steps)
@@ -138,8 +146,11 @@ class TraceParser(_RecordingBuilder):
         return ""
 
     def _in_real_order(self, moments: Iterator[tuple[bool, Syscall]]) -> Iterator[tuple[bool, Syscall]]:
-        """A trace does not tell which of two overlapping appends came first, but the file does. So a write begins just
-        before its end, after those whose bytes are before its own."""
+        """Yield `moments` with overlapping writes in the order in which they really took effect.
+
+        The trace does not show which of two overlapping appends came first, but the file does. So a write's beginning
+        is moved to just before its end, after the writes whose bytes precede its own.
+        """
         waiting: list[Syscall] = []
         for begins, call in moments:
             if begins and call.name in ("write", "writev") and self._file_of(call).node:
@@ -164,11 +175,13 @@ class TraceParser(_RecordingBuilder):
         return True
 
     def _changes_mapped_file(self, action: Action) -> bool:
-        """The states of `SHARED_FILES` would only crowd out others."""
+        """Return whether `action` changes a memory-mapped file of `SHARED_FILES`, whose crash states would only crowd
+        out others."""
         return isinstance(action, Write | Resize) and action.file in self._mapped
 
     def outside_changes(self) -> list[str]:
-        """What the program has changed outside of the folder. Temporary files that are gone again do not count."""
+        """Describe each change that the program has made outside of the folder. Temporary files that were deleted do
+        not count."""
         return self._format_outside_changes(*(self._before_exit or (self.outside, self._escapes)))
 
     def changes_outside_at_exit(self) -> bool:
@@ -252,7 +265,10 @@ class TraceParser(_RecordingBuilder):
 
 
 class CheckTraceParser(TraceParser):
-    """What a check looks at. It is not crashed, so it may do what the model lacks."""
+    """A trace parser that finds out which files the user's check looks at.
+
+    No faults are injected into a check, so it may make calls that the disk model does not support.
+    """
 
     also = (*TraceParser.also, "%file")
 
@@ -262,7 +278,8 @@ class CheckTraceParser(TraceParser):
         self.opened: set[str] = set()
 
     def read(self, trace: Path) -> None:
-        """Failed calls count too: a check may look for a file that is not there."""
+        """Parse `trace`, and set `has_looked` and `opened`. Failed calls count too, since a check may look for a
+        missing file."""
         for begins, call in parse_syscalls(_lines(trace, {}), failed=True):
             with suppress(BadTrace):
                 if call.result >= 0:

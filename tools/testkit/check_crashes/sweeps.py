@@ -1,4 +1,4 @@
-"""The sweep of each kind of fault.
+"""One sweep class for each kind of fault. A sweep tries its fault at many points of the program, and checks the files.
 
 Each sweep may try `runs` states of the files, and as many again for faults during the program's recovery.
 """
@@ -108,7 +108,7 @@ class BaseSweep(ABC):
         self._is_sample |= self._recoveries < len(self._passed)
 
     def note_interruption(self) -> None:
-        """Let the summary say that Ctrl-C or a timeout has ended this sweep."""
+        """Record for the summary that Ctrl-C or a timeout has ended this sweep early."""
         self._gaps.add(f"the remaining {self.unit}s")
 
     def _record_failure(self, failed: FailedState) -> None:
@@ -122,7 +122,7 @@ class BaseSweep(ABC):
 
     @property
     def is_exhaustive(self) -> bool:
-        """Return whether the sweep has tried every possible fault, and not only a sample or a part."""
+        """Whether the sweep has tried every possible fault, and not only a sample or a part."""
         return not self._is_sample and not self._gaps
 
     def summary(self, remarks: list[str]) -> str:
@@ -257,7 +257,10 @@ class FaultSweep(BaseSweep):
                 self._passed.append(partial(_stored_state, state, _format_calls(struck, line)))
 
     def _planned_line(self, run: RecordedRun, struck: RecordedRun, fault: FileCallFault) -> str:
-        """Return the source line of `fault` in `run`. If `struck` took another course, note that gap and return ""."""
+        """Return the source line of the call that `fault` targets in the fault-free recording `run`.
+
+        If the faulted run `struck` made different calls up to that point, record that for the summary and return "".
+        """
         if fault.point:
             return fault.point.line
         assert run.injector and struck.injector
@@ -317,7 +320,7 @@ class FaultSweep(BaseSweep):
 
 
 class InterruptSweep(FaultSweep):
-    """Interrupts at system calls, and then at buffered writes. These get only the runs that the system calls leave."""
+    """A sweep of SIGINT, first at system calls and then, with the runs that are left over, at buffered writes."""
 
     def __init__(self, trial: CrashTest, kind: str, progress: ProgressLine) -> None:
         super().__init__(trial, kind, progress)
@@ -333,7 +336,7 @@ class InterruptSweep(FaultSweep):
             self._writing_recoveries.append((run, earlier))
 
     def run(self, action: RecordedRun) -> None:
-        """See `BaseSweep`."""
+        """Run the sweep over the system calls of `action`, and then spend the remaining runs on its buffered writes."""
         __tracebackhide__ = True
         super().run(action)
         runs, known_states = self.trial.runs, len(self._passed)

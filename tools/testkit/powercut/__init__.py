@@ -1,4 +1,4 @@
-"""Power cuts: which states one may leave of a program's files, and whether somebody's check accepts them all.
+"""Power-cut tests: list the states in which a power cut can leave a program's files, and run a check on each.
 
 program      records any program and checks its files: `shardkv powercut`
 recording    runs a program under strace, and reads what it did

@@ -1,18 +1,19 @@
-"""Tries the states that a power cut may leave: chooses them, makes their files, and has each one checked.
+"""A power-cut campaign: choose crash states from a recording, write out their files, and run a check on each.
 
-A state is named by the step of the recording at which the power was cut, and by what survived of all that was not synced:
+A state is named by the step at which the power was cut (the *cut*), and by which unsynced changes survived:
 
     all          everything that was written so far, as after a mere kill
     none         only what was synced
-    lost N       everything but one thing: sector, length or change of names N of those that were not synced
-    only N       nothing but that one
-    torn N       everything, but of the write in progress only its first N sectors
+    lost N       everything except unsynced unit N (a sector, a file's length, or a change of names)
+    only N       of the unsynced units, only unit N
+    torn N       everything, but only the first N sectors of the write in progress
     short N      everything, but one file has a length between its durable and its newest one
-    mixed N      a version of each thing by chance: any order of the writes between two syncs
-    every N      combination N of the versions of all things; tried last, and only if all combinations fit into the limit
+    mixed N      a random version of each unit, which covers any order of the writes between two syncs
+    every N      combination N of the versions of all units; tried last, and only if all combinations fit into the limit
 
-All kinds but the first are tried where most is at stake: before a sync ends, while a write is in progress, when the
-program tells somebody something, and at its end. A seed decides the order of the states. Equal states are checked once.
+All kinds but the first are tried only at the riskiest moments: just before a sync ends, while a write is in progress,
+when the program prints or sends something, and at its end. A seed decides the order of the states. Equal states are
+checked once.
 """
 
 from __future__ import annotations
@@ -52,12 +53,15 @@ from shardkv.tools.testkit.powercut.disk import (
 from shardkv.tools.testkit.powercut.rules import ONE_SIDED
 
 PATIENCE_S = 60.0
-"""A state that is not recovered after so long is a finding too."""
+"""The timeout for checking one state. A check that takes longer counts as a failure."""
 
 
 @dataclass(frozen=True, slots=True)
 class CheckTask:
-    """A state to recover, and what was owed by then. `told` is called with what is wrong, from any thread."""
+    """A crash state to check: its files (`tree`), and what the program had promised before the cut (`owed`).
+
+    `told` is called from a worker thread with the list of problems, which is empty if the check passes.
+    """
 
     tree: Tree
     owed: dict[str, Any]
@@ -65,20 +69,23 @@ class CheckTask:
 
 
 class StateChecker(Protocol):
-    """Looks at states, one after another. Each job has one of its own."""
+    """A checker of crash states, which is given one state at a time. Each worker thread has its own."""
 
     def find_problems(self, root: Path, owed: dict[str, Any]) -> list[str]:
-        """What is wrong with the files in `root`, one line each. `owed` is what a `PromiseTracker` said. The files may be
-        changed."""
+        """Return one line for each problem with the files in `root`, or an empty list. The checker may modify the
+        files.
+
+        `owed` is what the program had promised before the cut, as reported by a `PromiseTracker`.
+        """
         ...
 
     def close(self) -> None:
-        """There are no more states."""
+        """Release the checker's resources after the last state."""
         ...
 
 
 class CheckerPool:
-    """Recovers states as they are handed over; at most a few wait. Made by `open_checker_pool`."""
+    """Worker threads that write out and check crash states from a short queue. Create it with `open_checker_pool`."""
 
     def __init__(self, make_check: Callable[[], StateChecker], folder: Path, name: str, jobs: int) -> None:
         self._tasks: queue.Queue[CheckTask | None] = queue.Queue(2 * jobs)
@@ -91,7 +98,7 @@ class CheckerPool:
             self._threads.append(thread)
 
     def put(self, task: CheckTask) -> None:
-        """Hand over a state; waits for room."""
+        """Queue `task` for checking. This blocks while the queue is full."""
         self._tasks.put(task)
 
     def _run_worker(self, check: StateChecker, root: Path) -> None:
@@ -107,7 +114,7 @@ class CheckerPool:
         check.close()
 
     def close(self) -> None:
-        """Wait for all of them. Raises what failed."""
+        """Wait until the workers have finished. If one of them raised an exception, raise it here."""
         for _ in self._threads:
             self._tasks.put(None)
         for thread in self._threads:
@@ -117,14 +124,20 @@ class CheckerPool:
 
 
 def scratch_folder() -> str | None:
-    """Where states are written: in memory, where there is such a place, for the syncs of a recovery ask nothing here."""
+    """Return "/dev/shm" if it is writable, or else None for the default temporary folder.
+
+    Crash states are written there because the fsyncs of a recovery cost nothing in memory.
+    """
     memory = Path("/dev/shm")
     return str(memory) if memory.is_dir() and os.access(memory, os.W_OK) else None
 
 
 @contextmanager
 def open_checker_pool(make_check: Callable[[], StateChecker], name: str, jobs: int) -> Iterator[CheckerPool]:
-    """`name` is that of the recorded directory. On leaving the block all that was handed over has been checked."""
+    """Yield a `CheckerPool` with `jobs` workers, and wait for all queued checks at the end of the block.
+
+    Each state is written to a temporary folder called `name`, which is the name of the recorded directory.
+    """
     with tempfile.TemporaryDirectory(prefix="powercut-", dir=scratch_folder()) as folder:
         working = CheckerPool(make_check, Path(folder), name, jobs)
         try:
@@ -134,16 +147,16 @@ def open_checker_pool(make_check: Callable[[], StateChecker], name: str, jobs: i
 
 
 MIXED_PER_CUT = 8
-"""So many states by chance for each moment."""
+"""The number of random ("mixed") states to try at each cut."""
 PREFIXES_PER_TURN = 6
-"""See `prioritize_states`."""
+"""How many states of the kind "all" `prioritize_states` takes for every one state of each other kind."""
 
 _NAME = re.compile(r"(\d+):(all|none|lost|only|torn|short|mixed|every)(?::(\d+))?")
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class CrashState:
-    """One crash state: after `cut` steps of the recording, of this kind, number `number` of it."""
+    """The name of one crash state: the power is cut after `cut` steps, and `kind` and `number` select what is lost."""
 
     cut: int
     kind: str
@@ -154,7 +167,7 @@ class CrashState:
 
     @classmethod
     def parse(cls, text: str) -> CrashState:
-        """The inverse of `str`. `ValueError` says what is wrong."""
+        """Parse a name such as "12:lost:3", as `str` writes it. Raises `ValueError` if it is malformed."""
         found = _NAME.fullmatch(text)
         if found is None:
             raise ValueError(
@@ -163,7 +176,11 @@ class CrashState:
         return cls(int(found[1]), found[2], int(found[3] or 0))
 
     def surviving_versions(self, disk: Disk, recording: Recording, seed: int) -> Choice:
-        """The versions that survive, for a disk as of `cut`. `ValueError` if there is no such state."""
+        """Return which version of each unsynced unit survives in this state. `disk` must have been replayed up to
+        `cut`.
+
+        Raises `ValueError` if there is no such state.
+        """
         atoms = disk.loss_units()
         if self.kind in ("lost", "only") and not self.number < len(atoms):
             raise ValueError(f"{self}: only {len(atoms)} things were not durable then")
@@ -199,7 +216,7 @@ def _intermediate_lengths(disk: Disk) -> list[Choice]:
 
 
 def _is_crash_point(step: Step) -> bool:
-    """What may be found, or is owed, is different from here on."""
+    """Return whether `step` changes what a crash can leave on the disk, or what the program has promised."""
     match step.action:
         case Sync():
             return step.moment is END
@@ -214,15 +231,15 @@ def _is_crash_point(step: Step) -> bool:
 
 
 def _is_barrier(step: Step) -> bool:
-    """It makes something durable."""
+    """Return whether `step` makes data durable: it is the end of a sync or of a synced write."""
     return step.moment is END and isinstance(step.action, Sync | Write) and _is_crash_point(step)
 
 
 def exhaustive_cuts(recording: Recording, most: int) -> dict[int, int]:
-    """The cuts that together have every state, each with its number of combinations. Empty if those are more than `most`.
+    """Return the cuts that together cover every possible crash state, each with its number of states.
 
-    A write only adds to the states that are possible. So it is enough to cut before each step that makes something durable
-    or tells somebody something, and at the end.
+    The result is empty if there are more than `most` states in total. A write only adds to the possible states, so it
+    is enough to cut before each step that makes data durable or sends output, and at the end.
     """
     disk, found, total = Disk(), {}, 0
     for at, step in enumerate((*recording.steps, None)):
@@ -239,7 +256,7 @@ def exhaustive_cuts(recording: Recording, most: int) -> dict[int, int]:
 
 
 def model_gaps(recording: Recording) -> list[str]:
-    """What the model leaves out of this recording."""
+    """Return descriptions of the crash states of `recording` that the disk model does not try."""
     disk = Disk()
     for step in recording.steps[: recording.before]:
         disk.apply_step(step)
@@ -252,7 +269,8 @@ def model_gaps(recording: Recording) -> list[str]:
 
 
 def candidate_states(recording: Recording) -> Iterator[CrashState]:
-    """Every state that is worth a look, in the order of the recording."""
+    """Yield the crash states that are worth checking, in the order of the recording. The kind "every" is not
+    included."""
     disk = Disk()
     for step in recording.steps[: recording.before]:
         disk.apply_step(step)
@@ -273,7 +291,7 @@ def candidate_states(recording: Recording) -> Iterator[CrashState]:
 
 
 def _lossy_states_at(cut: int, disk: Disk) -> Iterator[CrashState]:
-    """What a crash may leave at this moment beside everything."""
+    """Yield the states at `cut` in which some unsynced data is lost. `disk` must have been replayed up to `cut`."""
     count = len(disk.loss_units())
     if not count:
         return
@@ -288,9 +306,14 @@ def _lossy_states_at(cut: int, disk: Disk) -> Iterator[CrashState]:
 def prioritize_states(
     recording: Recording, seed: int, stakes: Mapping[str, Sequence[int]] | None = None
 ) -> list[CrashState]:
-    """All candidates, those to be looked at first in front: by turns one of each kind, but `PREFIXES_PER_TURN` prefixes, as
-    the seed draws them. So a campaign that is long enough has every prefix, and a short one has some of each. `stakes` are
-    the cuts at which something more is owed, by what: of each one comes in every turn, too, with all and with nothing."""
+    """Return all candidate states in the order in which to check them, shuffled by `seed`.
+
+    Each round takes one state of each kind, but `PREFIXES_PER_TURN` of the kind "all" (a prefix of the recording). So a
+    long campaign covers every prefix, and a short one has some of each kind.
+
+    `stakes` lists, for each kind of promise, the cuts at which the program makes it. Each round also takes one "all" or
+    "none" state from each of those lists.
+    """
     kinds: dict[str, list[CrashState]] = {}
     for one in candidate_states(recording):
         kinds.setdefault(one.kind, []).append(one)
@@ -307,22 +330,23 @@ def prioritize_states(
 
 
 SHOWN = 6
-"""So many of the things that were lost are told by name."""
+"""The maximum number of lost units that a failure report names."""
 
 
 class PromiseTracker(Protocol):
-    """Reads the recording along, and knows what the program owes."""
+    """An observer that follows a recording step by step, and tracks what the program has promised, such as acknowledged
+    writes."""
 
     def apply_step(self, step: Step) -> None:
-        """See one step."""
+        """Update the tracked promises with the next step of the recording."""
         ...
 
     def owed(self) -> dict[str, Any]:
-        """What the check of a state must know: what the program has told others so far. As JSON."""
+        """Return what the program has promised so far, as JSON data. It is passed to the check of a crash state."""
         ...
 
     def covered(self) -> dict[str, int]:
-        """How often the recorded program did what, for people."""
+        """Return counts of what the recorded program has done, keyed by a description for the report."""
         ...
 
 
@@ -336,12 +360,16 @@ class RecordedProgram:
     make_witness: Callable[[], PromiseTracker]
     make_check: Callable[[], StateChecker]
     gaps: tuple[str, ...] = ()
-    """What the recording leaves out."""
+    """Descriptions of what the recording does not capture, for the report."""
 
 
 @dataclass(frozen=True, slots=True)
 class StateFailure:
-    """A state that was not recovered as it must be."""
+    """A crash state that has failed its check.
+
+    `wrong` lists the problems, `owed` is what the program had promised, and `lost` describes the lost data. `kept` is
+    the path of a saved copy of the files, or "".
+    """
 
     state: str
     wrong: list[str]
@@ -352,10 +380,16 @@ class StateFailure:
 
 @dataclass(slots=True)
 class CampaignReport:
-    """How a campaign went. `candidates` counts the states there are, by kind, and `looked` those that were made; many are
-    equal. `distinct` counts them by their contents (`kinds`: the same by the kind that was first), `recovered` also by what
-    was owed. `covered` is what the program did. `points` counts the cuts that were looked at. It is `complete` if every state
-    of the model was tried, and there are no `gaps`."""
+    """The results of a power-cut campaign.
+
+    `candidates` counts the possible states by kind, and `looked` counts those that were built, many of which are equal.
+    `distinct` is the number of states with different contents, and `kinds` splits that number by the kind that produced
+    the contents first. `recovered` is the number of checks that were run: equal contents are checked again if the
+    promises differ.
+
+    `covered` counts what the program did, and `points` counts the cuts that were tried. `complete` is true if every
+    state of the model was tried and there are no `gaps`.
+    """
 
     target: str
     seed: int
@@ -373,7 +407,7 @@ class CampaignReport:
     gaps: list[str] = field(default_factory=list)
 
     def as_json(self) -> dict[str, Any]:
-        """For `--json`."""
+        """Return the report as a dict, for `--json`."""
         return asdict(self)
 
 
@@ -386,8 +420,11 @@ def run_campaign(
     keep: Path | None = None,
     told: Callable[[int], None] = lambda distinct: None,
 ) -> CampaignReport:
-    """Recover `states` different states, or as many as there are. A failed state's files are kept below `keep`. `told` hears
-    how many there were so far."""
+    """Check about `states` distinct crash states of `recorded`, or all if there are fewer, and return the report.
+
+    The files of each failed state are saved below `keep`. `told` is a progress callback, which receives the number of
+    distinct states so far.
+    """
     began = monotonic()
     recording = recorded.recording
     covered, stakes = _scan_recording(recorded)
@@ -413,7 +450,10 @@ def run_campaign(
 
 
 def _scan_recording(recorded: RecordedProgram) -> tuple[dict[str, int], dict[str, list[int]]]:
-    """What the program did, and the cuts at which something new is owed, by what, or something was marked, by its words."""
+    """Return the counts of what the program did, and the cuts at which it made new promises.
+
+    The cuts are grouped by the name of the promise that changed or, for a mark, by its text without a trailing number.
+    """
     witness = recorded.make_witness()
     before = witness.owed()
     stakes: dict[str, list[int]] = {}
@@ -435,7 +475,7 @@ def _count_by_kind(states: Sequence[CrashState]) -> dict[str, int]:
 
 
 class _Batch:
-    """States in the order of the recording, so that it is walked through once."""
+    """One pass over the recording, which builds a sorted batch of crash states and queues them for checking."""
 
     def __init__(
         self,
@@ -462,7 +502,10 @@ class _Batch:
         contents: set[str],
         told: Callable[[], None],
     ) -> None:
-        """Hand over those that were not seen yet."""
+        """Build each state of `batch`, which must be sorted by cut, and queue it for checking unless it is in `seen`.
+
+        This updates `seen` and `contents` (the digests of the files), and calls `told` after each queued state.
+        """
         kinds = Counter(self.report.kinds)
         self.report.looked = dict(sorted((Counter(self.report.looked) + Counter(_count_by_kind(batch))).items()))
         for state in batch:
@@ -502,7 +545,7 @@ class _Batch:
         return told
 
     def _format_losses(self, choice: Choice) -> list[str]:
-        """What did not survive, in words."""
+        """Describe the unsynced units that are lost with `choice`, naming at most `SHOWN` of them."""
         paths, atoms = self.disk.paths(), self.disk.loss_units()
         gone = [atom for atom in atoms if choice.get(atom, atoms[atom]) < atoms[atom]]
         words = [self.disk.describe_loss(atom, paths) for atom in gone[:SHOWN]]

@@ -1,14 +1,15 @@
-"""The model of a disk: what a power cut may leave of what a program has written. Pure values, without any I/O but that of
-`Tree`.
+"""The disk model: what a power cut can leave of the data that a program has written. Only `Tree` and `make_link` do
+I/O.
 
-A `Recording` is what a program did to the files in one folder, as a list of steps. A system call has two steps. `BEGIN` is
-when the program asked the kernel. From then on a power cut may leave the write on the disk, or some of its sectors. `END` is
-when the call returned. Only then is a write surely before a later sync, and only then is a sync done. What a program tells
-others (a `Mark`, bytes to a socket) may be known from `BEGIN` on.
+A `Recording` is what a program did to the files in one folder, as a list of steps. A system call has two steps. `BEGIN`
+is when the program made the call. From then on, a power cut may leave the write, or some of its sectors, on the disk.
+`END` is when the call returned. Only then is a write certain to precede a later sync, and only then is a sync complete.
+The program's output (a `Mark`, or bytes to a socket) may be seen by others from `BEGIN` on.
 
 docs/reference/disk-model.md has the rules.
 
-A `LossUnit` is one thing that may be found in an older version. A `Choice` says which version of each is on the disk.
+A *node* is the number of a file or directory, like an inode. A `LossUnit` is the smallest piece that a crash can revert
+to an older version. A `Choice` says which version of each unit is on the disk.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ SOCKET = "\0socket"
 
 
 class CallPhase(Enum):
-    """Which end of a call."""
+    """Whether a step is the beginning or the end of its system call."""
 
     BEGIN = auto()
     END = auto()
@@ -50,7 +51,7 @@ BEGIN, END = CallPhase.BEGIN, CallPhase.END
 
 @dataclass(frozen=True, slots=True)
 class NewNode:
-    """A file or directory that did not exist. It has no name yet. With a `target`, it is a symbolic link."""
+    """The creation of a file or directory, which has no name yet. With a `target`, it is a symbolic link."""
 
     node: int
     is_directory: bool
@@ -68,7 +69,8 @@ class Chmod:
 
 @dataclass(frozen=True, slots=True)
 class Write:
-    """Bytes of a file. `synced`: its descriptor is O_DSYNC or O_SYNC, so these bytes are durable at the end of the call."""
+    """A write of `data` to a file. `synced` is true for O_DSYNC or O_SYNC, which make the bytes durable when the call
+    returns."""
 
     file: int
     offset: int
@@ -78,7 +80,7 @@ class Write:
 
 @dataclass(frozen=True, slots=True)
 class Resize:
-    """A file's length is set: cut off, or grown by zeros."""
+    """A change of a file's length, which truncates the file or extends it with zeros."""
 
     file: int
     size_bytes: int
@@ -86,7 +88,10 @@ class Resize:
 
 @dataclass(frozen=True, slots=True)
 class NameChanges:
-    """Names in a directory come to mean a node, or nothing; all of one call together, or none."""
+    """The changes that one system call makes to the entries of a directory. A crash keeps all of them or none.
+
+    `names` pairs each name with the node that it then refers to, or with None if the name is removed.
+    """
 
     directory: int
     names: tuple[tuple[str, int | None], ...]
@@ -96,21 +101,22 @@ class NameChanges:
 
 @dataclass(frozen=True, slots=True)
 class Sync:
-    """All of a file's bytes and its length, or all names in a directory, are made durable."""
+    """An fsync, which makes a file's contents and length, or a directory's entries, durable."""
 
     node: int
 
 
 @dataclass(frozen=True, slots=True)
 class Mark:
-    """The recorded program wrote this line to its standard output, or to its file of marks. It may end with a newline."""
+    """Text that the recorded program wrote to its standard output or to its marks file. It may end with a newline."""
 
     text: str
 
 
 @dataclass(frozen=True, slots=True)
 class SocketData:
-    """Bytes on a connection, out or in; no bytes: it is new under this number."""
+    """Bytes that the program sent (`out`) or received on a socket. Empty `data` announces a new connection with this
+    number."""
 
     socket: int
     out: bool
@@ -122,7 +128,7 @@ Action = NewNode | Chmod | Write | Resize | NameChanges | Sync | Mark | SocketDa
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """One moment of one call. Both moments of a call have its number."""
+    """The beginning or the end of one system call. Both steps of a call have the same number `call`."""
 
     call: int
     moment: CallPhase
@@ -131,14 +137,16 @@ class Step:
 
 @dataclass(frozen=True, slots=True)
 class Recording:
-    """All steps. `root` is the name of the folder that was recorded. The first `before` steps make what was there before the
-    program began."""
+    """Everything that a program did to the files in one folder, as a sequence of steps.
+
+    `root` is the folder's name. The first `before` steps create the files that existed before the program started.
+    """
 
     root: str
     steps: tuple[Step, ...]
     before: int = 0
     outside: tuple[str, ...] = ()
-    """The paths outside of the folder that the program has written. They may be gone again."""
+    """The paths outside of the folder that the program has written to. Some may have been deleted since."""
 
 
 ZEROS = bytes(SECTOR_BYTES)
@@ -146,8 +154,11 @@ ZEROS = bytes(SECTOR_BYTES)
 
 @dataclass(frozen=True, slots=True, order=True)
 class LossUnit:
-    """Something of a node that a crash may leave in an older version: `sector` N of a file, `size`, or call N of the `names`
-    in a directory."""
+    """The smallest part of a file or directory that a crash can revert to an older version.
+
+    `kind` is "sector" (sector `number` of a file), "size" (a file's length), or "names" (unsynced change `number` of a
+    directory).
+    """
 
     node: int
     kind: str
@@ -158,12 +169,16 @@ class LossUnit:
 
 
 Choice = Mapping[LossUnit, int]
-"""Which version of a unit is found: 0 is the durable one. What is not named is the newest."""
+"""The version of each unit that survives a crash. 0 is the durable version, and a unit that is not listed has its
+newest."""
 
 
 @dataclass(slots=True)
 class File:
-    """`durable` holds the sectors that are durable, `pending` all versions since, each with the call that wrote it."""
+    """A modelled file. `durable` and `size_bytes` are its synced sectors and length.
+
+    `pending` and `sizes` list the unsynced versions of each sector and of the length, each with the call that wrote it.
+    """
 
     durable: dict[int, bytes] = field(default_factory=dict)
     size_bytes: int = 0
@@ -171,17 +186,18 @@ class File:
     sizes: list[tuple[int, int]] = field(default_factory=list)
 
     def newest_sector(self, sector: int) -> bytes:
-        """What a reader sees now."""
+        """Return the current contents of `sector`, including unsynced writes."""
         versions = self.pending.get(sector)
         return versions[-1][1] if versions else self.durable.get(sector, ZEROS)
 
     @property
     def newest_size_bytes(self) -> int:
-        """The length that a reader sees now."""
+        """The current length of the file, including unsynced changes."""
         return self.sizes[-1][1] if self.sizes else self.size_bytes
 
     def combination_counts(self, most: int) -> list[int]:
-        """For each version of the length, how many combinations the sectors within it have, up to `most`."""
+        """For each possible length of the file, return how many combinations of sector versions it has, capped at
+        `most`."""
         sectors = sorted(self.pending)
         products = [1]
         for sector in sectors:
@@ -192,7 +208,8 @@ class File:
 
 @dataclass(slots=True)
 class Directory:
-    """`durable` are the names that are, `pending` the calls since."""
+    """A modelled directory: its synced entries (`durable`), and the unsynced changes with their call numbers
+    (`pending`)."""
 
     durable: dict[str, int] = field(default_factory=dict)
     pending: list[tuple[int, NameChanges]] = field(default_factory=list)
@@ -207,15 +224,16 @@ class Contents(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Tree:
-    """What is found after a crash: the contents of each file by its path, a link's target, or None for a directory."""
+    """The contents of a folder. `entries` maps each path to a file's contents, a link's target, or None for a
+    directory."""
 
     entries: Mapping[str, Contents | str | None]
     hard_links: Mapping[str, str] = field(default_factory=dict, compare=False)
-    """The first name of a file with hard links, by each further name. Only a tree made by `read` has it."""
+    """For each additional name of a hard-linked file, its first name. Only `Tree.read` fills this in."""
 
     @property
     def digest(self) -> str:
-        """Equal for equal contents."""
+        """A hash of the paths and contents, which is equal for equal trees."""
         found = hashlib.blake2b(digest_size=16)
         for path in sorted(self.entries):
             file = self.entries[path]
@@ -228,7 +246,7 @@ class Tree:
 
     @classmethod
     def read(cls, folder: Path) -> Tree:
-        """What is in a folder now. Named pipes and devices are left out."""
+        """Read the current contents of `folder`. Named pipes and devices are skipped."""
         entries: dict[str, Contents | str | None] = {}
         first, hard_links = dict[int, str](), {}
         for path in sorted(folder.rglob("*"), key=str):
@@ -247,7 +265,8 @@ class Tree:
         return cls(entries, hard_links)
 
     def write(self, folder: Path) -> None:
-        """Make it in a folder that is not there. Zeros at the end of a file take no room."""
+        """Create `folder`, which must not exist, and write the tree into it. Trailing zeros of a file are written as a
+        hole."""
         folder.mkdir(parents=True)
         for path in sorted(self.entries):
             file = self.entries[path]
@@ -272,7 +291,7 @@ def make_link(path: Path, target: str) -> None:
 
 
 class Disk:
-    """A disk as of a step of a recording."""
+    """The modelled disk at one step of a recording: what is durable, and which changes a power cut could still lose."""
 
     def __init__(self) -> None:
         self.files: dict[int, File] = {}
@@ -280,14 +299,15 @@ class Disk:
         self.links: dict[int, str] = {}
         self.gaps: set[str] = set()
         self.unsynced_targets: set[int] = set()
-        """See `rules`."""
+        """The directories that received a rename whose source directory has been synced, but that are not synced
+        themselves."""
         self._running: dict[int, Action] = {}
         self._covered: dict[int, frozenset[int]] = {}
 
     # --- what happens ------------------------------------------------------------------------------------------------
 
     def apply_step(self, step: Step) -> None:
-        """Let one step of the recording happen."""
+        """Update the disk with the next step of the recording."""
         if step.moment is BEGIN:
             self._running[step.call] = step.action
             self._begin(step.call, step.action)
@@ -311,7 +331,7 @@ class Disk:
             case NameChanges():
                 self.directories[action.directory].pending.append((call, action))
             case Sync():
-                self._covered[call] = frozenset(self._running)  # those that run beside it are not covered by it
+                self._covered[call] = frozenset(self._running)  # the sync does not cover calls that are still running
             case _:
                 pass
 
@@ -386,7 +406,8 @@ class Disk:
     # --- what a crash leaves -----------------------------------------------------------------------------------------
 
     def loss_units(self) -> dict[LossUnit, int]:
-        """What may be found in an older version now, with the number of the newest. In a fixed order."""
+        """Return each unit that has unsynced changes, with the number of its newest version. The order is
+        deterministic."""
         found: dict[LossUnit, int] = {}
         for node, file in self.files.items():
             found.update({LossUnit(node, "sector", at): len(file.pending[at]) for at in sorted(file.pending)})
@@ -398,12 +419,12 @@ class Disk:
         return found
 
     def count(self, most: int) -> int:
-        """How many states `combination` has, up to `most`. Sectors beyond a file's end make no difference."""
+        """Return the number of possible crash states, capped at `most`. Sectors beyond a file's end are ignored."""
         names = sum(atom.kind == "names" for atom in self.loss_units())
         return min(prod(sum(file.combination_counts(most)) for file in self.files.values()) << names, most)
 
     def combination(self, number: int) -> Choice:
-        """The state with this number, from 0."""
+        """Return the versions that survive in crash state `number`, which counts from 0 to below `count`."""
         choice = {}
         for node, file in self.files.items():
             number, own = divmod(number, sum(counts := file.combination_counts(number + 1)))
@@ -417,7 +438,10 @@ class Disk:
         return choice | {atom: number >> at & 1 for at, atom in enumerate(names)}
 
     def _name_change_unit(self, node: int, at: int) -> LossUnit:
-        """A rename between two directories is one unit, that of the older directory."""
+        """Return the loss unit for unsynced change `at` of the directory `node`.
+
+        A rename between two directories is a single unit, which belongs to the directory that was created first.
+        """
         call, names = self.directories[node].pending[at]
         if names.other is None or names.other > node:
             return LossUnit(node, "names", at)
@@ -425,7 +449,8 @@ class Disk:
         return LossUnit(names.other, "names", calls.index(call))
 
     def units_of_call(self, call: int) -> dict[LossUnit, int]:
-        """The units that a call has written, each with the version before it."""
+        """Return the unsynced sectors that the system call `call` has written, each with its version before that
+        write."""
         found: dict[LossUnit, int] = {}
         for node, file in self.files.items():
             for sector, versions in file.pending.items():
@@ -435,7 +460,7 @@ class Disk:
         return dict(sorted(found.items()))
 
     def surviving_tree(self, choice: Choice) -> Tree:
-        """The state with these versions."""
+        """Return the files that a crash leaves if the versions in `choice` survive."""
         return Tree(dict(self._walk("", ROOT, choice)))
 
     def _walk(self, prefix: str, node: int, choice: Choice) -> Iterator[tuple[str, Contents | str | None]]:
@@ -472,7 +497,8 @@ class Disk:
         return Contents(bytes(data.rstrip(b"\0")), size)
 
     def describe_loss(self, atom: LossUnit, paths: Mapping[int, str]) -> str:
-        """What is lost if a unit is found in an older version, for people. `paths` are those of `paths`."""
+        """Describe the unit `atom` for a report of what a crash has lost. `paths` is the result of the method
+        `paths`."""
         if atom.kind != "names":
             return f"{paths.get(atom.node, 'a file without a name')}: {atom}"
         _, change = self.directories[atom.node].pending[atom.number]
@@ -482,7 +508,7 @@ class Disk:
         return " and ".join([*new, *old])
 
     def paths(self) -> dict[int, str]:
-        """The path of each node that has one, as a reader sees it now."""
+        """Return the current path of each node that has a name, including unsynced renames."""
         found: dict[int, str] = {}
 
         def walk(prefix: str, node: int) -> None:

@@ -1,8 +1,8 @@
-"""Any program under power cuts: record it, and run a check on the files that each cut may leave.
+"""Power-cut tests of any program: record it, and run a check command on the files that each power cut can leave.
 
-The program runs in a copy of its folder, so that the files of the user stay as they are. What it prints is what it promises:
-the check gets, on its standard input, what the program had printed before the power was cut. If a line says that a document
-is saved, the check can insist on it.
+The program runs in a copy of its folder, so the user's files are not changed. Its output counts as its promises: the
+check receives, on its standard input, what the program had printed before the power was cut. If a line says that a
+document is saved, the check can insist on that.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ from shardkv.tools.testkit.powercut.disk import BEGIN, Disk, Mark, NameChanges, 
 from shardkv.tools.testkit.powercut.recording import SHARED_FILES, BadTrace, read_recording, record
 
 FILES_BYTES_MAX = 16 << 20
-"""How much the folder of a program may hold. All of it is written once for each state."""
+"""The maximum size of a tested program's folder, all of which is written out for each crash state."""
 MOST_NAMED = 5
 
 
 class CheckFails(Exception):
-    """The check does not accept what the program left, though there was no power cut."""
+    """Raised if the check rejects the files that the program left even without a power cut."""
 
 
 class OutputTracker:
@@ -37,16 +37,16 @@ class OutputTracker:
         self._text = ""
 
     def apply_step(self, step: Step) -> None:
-        """See `PromiseTracker`."""
+        """Append the text that `step` prints, if any."""
         if step.moment is BEGIN and isinstance(step.action, Mark):
             self._text += step.action.text
 
     def owed(self) -> dict[str, Any]:
-        """`printed` is the text."""
+        """Return the program's output so far, under the key "printed"."""
         return {"printed": self._text}
 
     def covered(self) -> dict[str, int]:
-        """See `PromiseTracker`."""
+        """Return the number of lines that the program has printed, for the report."""
         return {"lines printed": self._text.count("\n")}
 
 
@@ -58,7 +58,8 @@ class CommandCheck:
         self._command = command
 
     def find_problems(self, root: Path, owed: dict[str, Any]) -> list[str]:
-        """See `StateChecker`."""
+        """Run the command in `root`, with the program's output as its input. Return a line if it fails or times out, or
+        else []."""
         try:
             done = subprocess.run(
                 self._command,
@@ -76,14 +77,15 @@ class CommandCheck:
         return [said or f"exit code {done.returncode}"] if done.returncode else []
 
     def close(self) -> None:
-        """See `StateChecker`."""
+        """Do nothing, because this checker keeps no resources between states."""
 
 
 def record_program(program: Sequence[str], check: Sequence[str], seed: int) -> RecordedProgram:
-    """Run a program in a copy of the current folder, and return what it did, with `check` as the judge of its files.
+    """Run `program` under strace in a copy of the current folder. Return the recording, with the command `check` as its
+    checker.
 
-    Raises `FileNotFoundError` if strace or one of the programs is missing, `BadTrace` if the program fails or does something
-    that cannot be recorded, and `CheckFails`.
+    Raises `FileNotFoundError` if strace or one of the programs is missing, `BadTrace` if the program fails or does
+    something that cannot be recorded, and `CheckFails` if the check fails without a power cut.
     """
     program, check, folder = _resolve_command(program), _resolve_command(check), Path.cwd()
     with tempfile.TemporaryDirectory(prefix="powercut-") as working:
@@ -121,7 +123,7 @@ def format_paths(paths: Sequence[str]) -> str:
 
 
 def _describe_recreated_folders(folder: Path, root: Path) -> tuple[str, ...]:
-    """Return the gap for folders that the program had to create, because its copy `root` lacked them."""
+    """Return a "not tried" remark if the program created folders that were left out of its copy `root`, or else ()."""
     paths = [path for path in skipped_folders(folder) if os.path.lexists(root / path)]
     return (
         (f"the old files in {format_paths(paths)}, which the program uses, but which were not copied",) if paths else ()
@@ -129,7 +131,10 @@ def _describe_recreated_folders(folder: Path, root: Path) -> tuple[str, ...]:
 
 
 def _describe_outside_writes(recording: Recording) -> tuple[str, ...]:
-    """The gap for real files that the program has written. Temporary files are gone by now, and pipes hold no data."""
+    """Return a "not tried" remark if the program wrote to files outside of its folder, or else ().
+
+    Only paths that still exist count, so temporary files and pipes are ignored.
+    """
     paths = [path for path in recording.outside if Path(path).is_file() or Path(path).is_dir()]
     gap = f"the loss of {format_paths(paths)}, which the program changed outside of its copy (use relative paths)"
     return (gap,) if paths else ()
@@ -163,7 +168,7 @@ def _check_without_cut(recorded: RecordedProgram, root: Path) -> None:
 
 
 def _resolve_command(command: Sequence[str]) -> list[str]:
-    """The command with the full path of its program, so that it can run in another folder."""
+    """Return `command` with the absolute path of its program, so that it can run in another folder."""
     place = shutil.which(command[0])
     if place is None:
         raise FileNotFoundError(f"there is no program {command[0]!r}")
@@ -171,7 +176,8 @@ def _resolve_command(command: Sequence[str]) -> list[str]:
 
 
 def _environment(root: Path) -> dict[str, str]:
-    """Return the variables for a command in `root`. Python writes each line at once, and no files of its own."""
+    """Return the environment for a command that runs in `root`. It turns off Python's output buffering and bytecode
+    files."""
     return {**os.environ, "PWD": str(root.absolute()), "PYTHONUNBUFFERED": "1", "PYTHONDONTWRITEBYTECODE": "1"}
 
 
@@ -196,7 +202,8 @@ def _copy(folder: Path, root: Path) -> None:
 
 
 def _walk(folder: Path) -> Iterator[tuple[str, set[str], list[str]]]:
-    """Yield each folder that is copied, with the folders in it that are not, and the names of its files."""
+    """Walk `folder` without its tool folders. Yield each directory, the names of its skipped subfolders, and its file
+    names."""
     for place, folders, names in os.walk(folder):
         left_out = _tool_folders(place, folders)
         folders[:] = [name for name in folders if name not in left_out]
@@ -209,7 +216,8 @@ def _files(folder: Path) -> Iterator[Path]:
 
 
 def _tool_folders(place: str, names: list[str]) -> set[str]:
-    """Folders that belong to tools, such as `.git` and virtual environments."""
+    """Return those of `names` in the directory `place` that are not copied: hidden folders, `__pycache__` and
+    virtualenvs."""
     folders = [name for name in names if Path(place, name).is_dir()]
     return {
         name

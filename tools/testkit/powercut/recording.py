@@ -1,13 +1,14 @@
-"""Records what a program does to its files: runs it under strace, and turns the trace into a `Recording`.
+"""The recorder of a program's file operations: it runs the program under strace, and turns the trace into a
+`Recording`.
 
-All processes of the program are followed, with what each of their descriptors stands for. What the model of a disk
-does not have is refused with a `BadTrace`, not passed over: files that are written through memory or by `splice`,
-renames out of the folder, new symbolic links. Some calls are answered with ENOSYS, so that the program writes in the usual
-way instead: see `REFUSED`.
+It follows all of the program's processes, and tracks the file that each descriptor refers to. Operations that the disk
+model does not support raise `BadTrace` and are never ignored: writes through a memory map or `splice`, renames out of
+the folder, and new symbolic links. The calls in `REFUSED` are made to fail with ENOSYS, so that the program falls back
+to ordinary writes.
 
-A line of the trace is `PID name(arguments) = result`. If another thread came between, it has two halves: `PID name(arguments
-<unfinished ...>` and `PID <... name resumed>rest) = result`. All strings are in hex (`-xx`), so that no argument has a comma,
-a quote or a parenthesis of its own.
+A line of the trace is `PID name(arguments) = result`. If another thread's call came in between, it has two halves:
+`PID name(arguments <unfinished ...>` and `PID <... name resumed>rest) = result`. All strings are in hex (`-xx`), so
+that no argument contains a comma, a quote or a parenthesis.
 """
 
 from __future__ import annotations
@@ -66,12 +67,13 @@ _QUOTED = re.compile(r'"([^"]*)"')
 
 
 class BadTrace(Exception):
-    """The trace cannot be understood, or the program did what is not modelled; one line says what."""
+    """Raised, with a one-line reason, if a trace cannot be parsed or the program did something that is not modelled."""
 
 
 @dataclass(slots=True)
 class Syscall:
-    """A system call. `result` is negative for a failed one. Where it begins and ends is where it stands in the trace."""
+    """One system call from a trace. `number` is the index of the line on which it begins, and `result` is negative if
+    it failed."""
 
     number: int
     thread: int
@@ -80,15 +82,15 @@ class Syscall:
     result: int
 
     def descriptor(self) -> int:
-        """The first argument."""
+        """Return the first argument as a file descriptor."""
         return int(self.arguments.partition(",")[0], 0)
 
     def strings(self) -> list[bytes]:
-        """All strings among the arguments, in order."""
+        """Return all string arguments, decoded from hex, in order."""
         return [_unhex(text) for text in _QUOTED.findall(self.arguments)]
 
     def numbers_after_strings(self) -> list[int]:
-        """The numbers behind the last string or list."""
+        """Return the numeric arguments that follow the last string or list."""
         rest = re.split(r'["\]]', self.arguments)[-1]
         return [int(text, 0) for text in re.findall(r"(?<![\w])-?\d\w*", rest)]
 
@@ -101,8 +103,11 @@ def _unhex(text: str) -> bytes:
 
 
 def parse_syscalls(lines: Iterable[str], *, failed: bool = False) -> Iterator[tuple[bool, Syscall]]:
-    """(whether it begins, the call), each successful call twice. Those that failed or never ended are left out; a call that
-    began and did not end when the recording ended is told as begun. With `failed`, failed calls are told too."""
+    """Parse strace's output, and yield `(True, call)` where a call begins and `(False, call)` where it ends.
+
+    Failed calls are skipped unless `failed` is true. Calls that never ended are skipped too, except that for an
+    unfinished write the beginning is yielded.
+    """
     waiting: dict[str, tuple[int, str, str]] = {}
     told: list[tuple[bool, int]] = []
     found: dict[int, Syscall] = {}
@@ -139,7 +144,7 @@ def parse_syscalls(lines: Iterable[str], *, failed: bool = False) -> Iterator[tu
 
 
 SHARED_FILES = ("lock.mdb", "-shm")
-"""Ends of the names of files that LMDB and SQLite write through memory. After a crash they make them anew."""
+"""The name suffixes of the files that LMDB and SQLite write through a memory map, and recreate after a crash."""
 
 _STANDARD_OUTPUT = 1
 _DESCRIPTOR = re.compile(r"/proc/(self|thread-self|\d+)/fd/(\d+)")
@@ -149,7 +154,10 @@ _READS = frozenset({"read", "readv", "recvfrom", "recvmsg"})
 def strace_command(
     trace: Path, command: Sequence[str] | int, *, sockets: bool = False, also: Sequence[str] = ()
 ) -> list[str]:
-    """What runs `command`, or attaches to that process, and writes its trace. Raises `FileNotFoundError` without strace."""
+    """Return the strace command line that runs `command`, or attaches to it if it is a pid, and writes to `trace`.
+
+    `also` names additional system calls to trace. Raises `FileNotFoundError` if strace is not installed.
+    """
     strace = shutil.which("strace")
     if strace is None:
         raise FileNotFoundError("strace is not installed: it records the system calls (Debian: apt-get install strace)")
@@ -169,8 +177,11 @@ def record(
     cwd: Path | None = None,
     env: Mapping[str, str] | None = None,
 ) -> None:
-    """Run `command` to its end, with its system calls written to `trace`. Raises `BadTrace` with its last words if it fails,
-    and `FileNotFoundError` without strace."""
+    """Run `command` under strace until it exits, and write its system calls to `trace`.
+
+    Raises `BadTrace` if it times out or fails (with the last line of its stderr), and `FileNotFoundError` without
+    strace.
+    """
     strace = strace_command(trace, command)
     try:
         ended = subprocess.run(
@@ -184,9 +195,12 @@ def record(
 
 
 def read_recording(trace: Path, root: Path, marks: Path | None = None, before: Tree | None = None) -> Recording:
-    """The steps of a trace. `root` is the directory, under the name that the program used. Without `marks`, a file, the marks
-    are what the program wrote to its standard output. With `before`, the program began in `root`, and this was in it. Raises
-    `BadTrace`."""
+    """Parse the strace output in the file `trace` into a `Recording` of the directory `root`. Raises `BadTrace`.
+
+    `root` must be spelled as the program used it. The marks are what the program wrote to the file `marks`, or to its
+    standard output if that is None. If `before` is given, it is the initial contents of `root`, and the program was
+    started in that directory.
+    """
     with trace.open(encoding="ascii") as lines:
         return parse_recording(lines, root, marks, before)
 
@@ -194,7 +208,7 @@ def read_recording(trace: Path, root: Path, marks: Path | None = None, before: T
 def parse_recording(
     lines: Iterable[str], root: Path, marks: Path | None = None, before: Tree | None = None
 ) -> Recording:
-    """See `read_recording`."""
+    """Parse `lines` of strace output into a `Recording`. The other arguments are those of `read_recording`."""
     first = _Process(str(Path.cwd() if before is None else root))
     if marks is None:
         first.files[_STANDARD_OUTPUT] = _OpenFile(marks=True)
@@ -209,7 +223,8 @@ def parse_recording(
 
 @dataclass(slots=True)
 class _OpenFile:
-    """An open file: a node under the directory, the marks, a socket, or anything else (none of them)."""
+    """What a descriptor refers to: a file in the recorded folder (`node`), the marks file, a socket, or something
+    else."""
 
     node: int | None = None
     path: str = ""
@@ -222,8 +237,11 @@ class _OpenFile:
 
 @dataclass(slots=True)
 class _Process:
-    """A process with all its threads: its working directory, what its descriptors stand for, and which of them end when it
-    runs another program."""
+    """A traced process, shared by all its threads.
+
+    `folder` is its working directory, `files` has its open descriptors, and `private` lists those that are
+    close-on-exec.
+    """
 
     folder: str
     files: dict[int, _OpenFile] = field(default_factory=dict)
@@ -231,11 +249,11 @@ class _Process:
     umask: int = 0
 
     def fork(self) -> _Process:
-        """Another process, which has the same files open."""
+        """Return a child process that shares this process's open files."""
         return _Process(self.folder, dict(self.files), set(self.private), self.umask)
 
     def set(self, descriptor: int, opened: _OpenFile | None, private: bool) -> None:
-        """From now on the descriptor stands for this. None: for something that is not followed."""
+        """Make `descriptor` refer to `opened`, or stop tracking it if that is None. `private` means close-on-exec."""
         self.close(descriptor)
         if opened is not None:
             self.files[descriptor] = opened
@@ -243,7 +261,7 @@ class _Process:
                 self.private.add(descriptor)
 
     def close(self, descriptor: int) -> None:
-        """The descriptor is free again."""
+        """Forget `descriptor`, if it is tracked."""
         self.files.pop(descriptor, None)
         self.private.discard(descriptor)
 
@@ -282,7 +300,7 @@ class _RecordingBuilder:
     def __init__(self, root: str, marks: str | None, first: _Process) -> None:
         self.steps: list[Step] = []
         self.outside: set[str] = set()
-        self.outside_folders: set[str] = set()  # made, or have lost a name that the program has not made
+        self.outside_folders: set[str] = set()  # created, or had an entry removed that the program did not create
         self._created: set[str] = set()
         self._root = root
         self._marks = marks
@@ -325,8 +343,11 @@ class _RecordingBuilder:
             self.steps += [Step(number, BEGIN, action), Step(number, END, action)]
 
     def add_call(self, begins: bool, call: Syscall) -> None:
-        """One moment of a call. Effects stand at its begin, but for what is only known at its end: what was read, and new
-        descriptors."""
+        """Process the beginning (if `begins`) or the end of the system call `call`, and append its steps.
+
+        A call takes effect at its beginning. The exceptions are data that is read and new descriptors, which are known
+        only at its end.
+        """
         self._process = self._processes.setdefault(call.thread, self._first)
         if begins == (call.name not in _READS):
             self._note_outside(call)
@@ -368,7 +389,11 @@ class _RecordingBuilder:
             self.outside_folders.add(folder)
 
     def end(self) -> None:
-        """The program has ended. Some programs make a symbolic link only to see whether that works."""
+        """Finish the recording after the program has exited, and drop the steps of files that never got a name.
+
+        New symbolic links are refused only here, because some programs create one briefly just to see whether that
+        works.
+        """
         for path in sorted(filter(self._is_inside, self._links)):
             self._node(path)
         for node in self._unnamed:  # no crash leaves a file that never got a name
@@ -399,7 +424,8 @@ class _RecordingBuilder:
     # --- names -------------------------------------------------------------------------------------------------------
 
     def _path(self, call: Syscall, which: int = 0) -> str:
-        """Argument `which` that is a path, made absolute, with symbolic links followed as the call follows them."""
+        """Return path argument number `which` of `call` as an absolute path, following symbolic links as that call
+        does."""
         text, base, folder = os.fsdecode(call.strings()[which]), call.arguments.partition(", ")[0], self._process.folder
         if base.isdigit() and not text:  # AT_EMPTY_PATH
             return f"/proc/self/fd/{base}"
