@@ -1,4 +1,4 @@
-"""The disks of one group, and what they say together about its voters."""
+"""The disks of one Raft group, and the group's voters as those disks record them."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from shardkv.tools.inspect.text.formatting import format_position, format_time
 
 
 class PeerLog(NamedTuple):
-    """A disk with its facts as of one moment."""
+    """A disk whose log can be read, with the `facts` and the log's `shape` from one reading."""
 
     disk: InspectedDisk
     facts: DiskFacts
@@ -22,11 +22,11 @@ class PeerLog(NamedTuple):
 
     @property
     def label(self) -> str:
-        """Its name for people."""
+        """The disk's name in messages."""
         return self.disk.label
 
     def describe_log_end(self) -> str:
-        """Say where its log ends, and when it last wrote to its journal."""
+        """Return a line of evidence with the peer's term, the end of its log, and the time of its last journal line."""
         seen = f"; its journal ends at {format_time(self.facts.journal[-1].time_ms)}" if self.facts.journal else ""
         return (
             f"{self.label} is in term {self.shape.term}, and its log ends at {format_position(self.shape.last)}{seen}"
@@ -35,24 +35,26 @@ class PeerLog(NamedTuple):
 
 @dataclass(frozen=True)
 class ReplicaGroup:
-    """The disks of a group's members that are at hand, one for each peer."""
+    """The available disks of a group's members, one for each peer."""
 
     gid: int
     disks: Sequence[InspectedDisk]
 
     @property
     def place(self) -> str:
-        """Its name as the place of a finding."""
+        """The text "group N", used as the `place` of findings about the whole group."""
         return f"group {self.gid}"
 
     @cached_property
     def logs(self) -> list[PeerLog]:
-        """The logs at the first reading, which show what has happened: see `InspectedDisk`."""
+        """The logs as of the first reading, which prove what has happened. Running peers are read twice: see
+        `InspectedDisk`."""
         return [PeerLog(disk, disk.facts, disk.facts.shape) for disk in self.disks if disk.facts and disk.facts.shape]
 
     @property
     def reread_logs(self) -> list[PeerLog]:
-        """The logs at the last reading, which show what a peer lacks."""
+        """The logs as of the last reading. Only these can prove that a peer lacks something, since a running peer may
+        have caught up after the first reading."""
         return [PeerLog(disk, disk.later, disk.later.shape) for disk in self.disks if disk.later and disk.later.shape]
 
     @property
@@ -67,8 +69,8 @@ class ReplicaGroup:
 
     @cached_property
     def voter_sets(self) -> list[frozenset[int]]:
-        """The voters as they are known to be committed, and those at the end of the newest log. They differ while a change
-        of the members is open. Empty if no disk says it."""
+        """The last committed set of voters, followed by the set at the end of the newest log. The two differ during a
+        membership change. Empty if no disk records the voters."""
         agreed = max((log for log in self.logs if log.facts.members), key=lambda log: log.shape.commit, default=None)
         newest = max((log for log in self.logs if log.shape.voters), key=lambda log: log.shape.last, default=None)
         electorates = []
@@ -80,12 +82,13 @@ class ReplicaGroup:
 
     @property
     def voters(self) -> frozenset[int]:
-        """The voters that are known to be committed."""
+        """The voters of the last membership that is known to be committed. Empty if no disk records them."""
         return self.voter_sets[0] if self.voter_sets else frozenset()
 
     @property
     def stable_voters(self) -> frozenset[int]:
-        """The voters that no open change adds or removes. The stored commit index lags, so such a change may be over."""
+        """The voters that no pending membership change adds or removes. The stored commit index lags, so a change that
+        looks pending may be complete."""
         return frozenset.intersection(*self.voter_sets) if self.voter_sets else frozenset()
 
     @property
@@ -99,29 +102,30 @@ class ReplicaGroup:
 
     @property
     def size(self) -> int:
-        """How many voters it has; 0 if no disk says it."""
+        """The number of voters, or 0 if no disk records them."""
         return len(self.voters)
 
     def is_non_voter(self, peer: int) -> bool:
-        """Tell whether the voters are known, and this peer is none of them."""
+        """Return whether `peer` is known not to be a voter. False if the voters are unknown."""
         return bool(self.voters) and peer not in self.voters
 
     def lacks_majority_without(self, logs: Sequence[PeerLog]) -> bool:
-        """Tell whether the voters without these peers are no majority, before an open change and after it."""
+        """Return whether the other voters are short of a majority if the peers of `logs` are left out. During a
+        membership change, that must hold for both sets of voters. False if `logs` is empty."""
         peers = {log.shape.peer for log in logs}
         return bool(peers) and all(2 * len(voters - peers) <= len(voters) for voters in self.voter_sets)
 
     @property
     def fault_tolerance(self) -> int:
-        """How many voters may lack what a majority has."""
+        """The number of voters that can fail while a majority remains. -1 if the voters are unknown."""
         return (self.size - 1) // 2
 
     @cached_property
     def history(self) -> GroupHistory:
-        """What their logs and kept pasts say together."""
+        """The group's history, joined from the logs and recent pasts on its disks."""
         return GroupHistory.of(self.gid, self.disks)
 
     @property
     def commitment(self) -> CommitProof:
-        """What is committed."""
+        """The proof, from all logs together, of which entries are committed."""
         return self.history.commitment()

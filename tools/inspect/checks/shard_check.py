@@ -1,9 +1,9 @@
 """The check of the groups against the configuration, and against each other.
 
-It finds a whole group that went back in time, which its own peers cannot show. **The rule**: a change posts its number
-before any group hears of it, and comes into force only after its groups have committed their steps. What is in a stored
-state has happened. What a group *may* have done is in the states and logs of its peers, if so many of them are at hand
-that one belongs to each majority.
+It detects a rollback of a whole group, which that group's own peers cannot reveal. **The rule**: the controllers record
+a change's number before any group hears of the change, and the change takes effect only after the groups have committed
+their steps. Whatever is in a stored state has happened. Everything that a group *may* have done is in the states and
+logs of its peers, provided that enough of them were read to overlap every majority.
 """
 
 from __future__ import annotations
@@ -19,7 +19,8 @@ from shardkv.tools.inspect.messages.disk_facts import ControllerRecords, DiskFac
 
 
 class CommittedConfig(NamedTuple):
-    """The controllers' records as of their last entry that is certainly committed, and the moves up to there."""
+    """The controllers' records (`stage`) as of their last entry that is certainly committed. `changes` has the shard
+    moves up to there, as (change, shard, old gid, new gid)."""
 
     stage: ControllerRecords
     changes: tuple[tuple[int, int, int, int], ...]
@@ -41,7 +42,8 @@ def committed_config(controllers: ReplicaGroup | None) -> CommittedConfig | None
 
 
 def read_quorum(group: ReplicaGroup) -> list[DiskFacts]:
-    """Return peers of which at least one has everything that the group has committed, or none if too few are at hand."""
+    """Return the facts of the group's peers that have a usable state, if they include enough voters to overlap every
+    majority. At least one of them then has each committed entry. Otherwise return an empty list."""
     # `later` is the last reading of a disk. A usable state gives `shards` in a shard group, and `stages` in a controller.
     with_state = [
         disk.later for disk in group.disks if disk.later and (disk.later.shards is not None or disk.later.stages)
@@ -52,8 +54,8 @@ def read_quorum(group: ReplicaGroup) -> list[DiskFacts]:
         for facts in with_state
         if facts.mode == "voter" and not (facts.shape and group.is_non_voter(facts.shape.peer))
     ]
-    # `fault_tolerance` is the largest minority. Of more voters than that, one belongs to each majority. It is -1 if no
-    # disk names the voters, as with a kvsrv, and then one peer is still needed.
+    # `fault_tolerance` is the largest minority. Any larger set of voters overlaps every majority. It is -1 if no disk
+    # names the voters, as with a kvsrv, and then one peer is still needed.
     return with_state if len(voting) > max(group.fault_tolerance, 0) else []
 
 
@@ -67,7 +69,8 @@ def _stored_shards(group: ReplicaGroup) -> Mapping[int, ShardFacts]:
 
 
 def last_change_reached(peers: list[DiskFacts], shard: int) -> tuple[int, bool]:
-    """Return the last change in which the group may have done a step for a shard, and whether that is more than copying."""
+    """Return (change number, is past copying) for the latest move step of `shard` in the states or logs of `peers`. The
+    flag is false if the shard is only being copied in. Returns (0, False) if there is no step."""
     # `shards` are from the stored state, and `moves` from the entries after it. A "staging" shard is still being copied.
     records = [record for facts in peers if (record := (facts.shards or {}).get(shard))]
     steps = [facts.moves[shard] for facts in peers if shard in facts.moves]
@@ -77,9 +80,11 @@ def last_change_reached(peers: list[DiskFacts], shard: int) -> tuple[int, bool]:
 def shard_check(
     groups: Mapping[int, ReplicaGroup], known: CommittedConfig | None, *, has_restore: bool = False
 ) -> Iterator[Finding]:
-    """Yield a fault for each group, the controllers included, that is older than the others.
+    """Yield a fault for each group, including the controllers, whose disks are older than the other groups show they
+    must be.
 
-    `has_restore`: cluster.toml names an unfinished restore, of which the controllers may not have heard yet."""
+    `has_restore` says that cluster.toml records an unfinished restore, of which the controllers may not have heard yet.
+    """
     # Group 0 is the controllers, which have no shards.
     shards = {gid: _stored_shards(group) for gid, group in groups.items() if gid != 0}
     is_restoring = known is not None and (known.stage.due == "restore" or (has_restore and not known.stage.posted))
@@ -94,7 +99,8 @@ def shard_check(
 
 
 def _missed_steps(group: ReplicaGroup, required: Mapping[int, RequiredMoveStep]) -> list[tuple[int, RequiredMoveStep]]:
-    """Return each (shard, step) that the group must have done, and of which it has no trace."""
+    """Return (shard, step) for each `required` move step that is missing from the group's disks. Empty if too few disks
+    were read to prove that."""
     peers = read_quorum(group)
     if not peers:
         return []  # the peers at hand may only lag
@@ -106,17 +112,19 @@ def _missed_steps(group: ReplicaGroup, required: Mapping[int, RequiredMoveStep])
 
 
 def knows_shard(peers: list[DiskFacts], shard: int) -> bool:
-    """Tell whether a peer has a trace of a shard. A migrated group has none of those that it gave away before."""
+    """Return whether the state or the log of any of `peers` mentions `shard`. A group that was migrated from an older
+    format has no record of the shards that it gave away before the migration."""
     return any(shard in (facts.shards or {}) or shard in facts.moves for facts in peers)
 
 
 def _possibly_committed_records(controllers: ReplicaGroup) -> list[ControllerRecords]:
-    """Return all records that the controllers may have committed, or none if too few are at hand to know."""
+    """Return all versions of their records that the controllers may have committed, or an empty list if too few
+    controllers were read to know."""
     return [stage for facts in read_quorum(controllers) for stage in facts.stages or ()]
 
 
 def _stale_controllers(controllers: ReplicaGroup, shards: Mapping[int, Mapping[int, ShardFacts]]) -> Iterator[Finding]:
-    """Report controllers that have not posted a change of which a group has done a step."""
+    """Report it if a shard group has done a step of a change that the controllers have no record of."""
     if not (stages := _possibly_committed_records(controllers)):
         return
     posted = max(stage.posted for stage in stages)
@@ -178,7 +186,8 @@ def shards_left_frozen(group: ReplicaGroup, known: CommittedConfig) -> set[int]:
 
 
 def has_a_stray_copy(group: ReplicaGroup, known: CommittedConfig) -> bool:
-    """Tell whether the group may have served a shard that the configurations did not leave to it, or had one revoked."""
+    """Return whether the group may have served a shard that the configurations assign to another group, outside an
+    ordinary move, or has had its copy of a shard revoked by `--accept-loss`."""
     peers = [log.facts for log in group.logs]
     handed_over = {(shard, num) for num, shard, source, _ in known.changes if source == group.gid}
     for shard, owner in enumerate(known.stage.owners):
@@ -211,7 +220,7 @@ def change_notes(groups: Mapping[int, ReplicaGroup], known: CommittedConfig | No
 
 
 def _change_progress(groups: Mapping[int, ReplicaGroup], num: int) -> dict[tuple[int, str], list[int]]:
-    """Return the shards whose last stored step is of change `num`, by group and state."""
+    """Return the shards whose last stored move step belongs to change `num`, keyed by (gid, shard state)."""
     shards: dict[tuple[int, str], list[int]] = {}
     for gid, group in sorted(groups.items()):
         for shard, record in _stored_shards(group).items():

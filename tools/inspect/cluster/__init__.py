@@ -13,7 +13,7 @@ Finding and asking the places:
     older_releases  adapts questions and answers to running peers of older releases
     reading_order   decides which replica of a group is read first
 
-What single peers say:
+Reading individual peers:
 
     collect_facts   verifies each place, or only reads its facts
     peer_traces     reads traces, for the timeline and for comparisons
@@ -21,7 +21,7 @@ What single peers say:
     known_ends      collects what is known, outside a peer's disk, of the ends of its runs
     scenario_record reads what a failed test has recorded beside the disks
 
-What several peers say together:
+Combining several peers:
 
     peer_cache      remembers what the peers of one command have answered
     sibling_peers   adds to one peer what the directories beside it know

@@ -1,4 +1,4 @@
-"""Ask several places about their disks, and keep the answers as values."""
+"""Reads the facts of several peers' disks, with or without verifying them, into `InspectedDisk` values."""
 
 from __future__ import annotations
 
@@ -15,20 +15,21 @@ from shardkv.tools.inspect.messages.entry_digests import Digests
 from shardkv.tools.inspect.text.formatting import Row
 
 Progress = Callable[[int, int], None]
-"""Gets how much is done, and of how much."""
+"""A callback that receives (units done, total units)."""
 STEPS = 100
-"""The progress that one place makes."""
+"""The number of progress units that one disk counts for."""
 
 
 def short_labels(places: Sequence[Path]) -> dict[Path, str]:
-    """Return the shortest name that tells each place from the others."""
+    """Return a label for each of `places`: its last path component if that is unique, and otherwise its full path."""
     names = {place: place.name or str(place) for place in places}
     uses = Counter(names.values())
     return {place: name if uses[name] == 1 else str(place) for place, name in names.items()}
 
 
 def verify_disks(places: Sequence[Path], progress: Progress) -> list[InspectedDisk]:
-    """Verify each place, and get its facts."""
+    """Verify the disk of each of `places` (directories or addresses), and return its problems and facts, in the same
+    order."""
     labels = short_labels(places)
     disks: list[InspectedDisk] = []
     while rest := places[len(disks) :]:
@@ -39,7 +40,7 @@ def verify_disks(places: Sequence[Path], progress: Progress) -> list[InspectedDi
         try:
             # "all" adds the digests of the entries, which take time and only serve to compare peers.
             for answer in ask("verify", *batch, compared="all" if len(places) > 1 else "alone"):
-                # Only the first part of the digests has an index. They begin anew if a running peer is checked again.
+                # Only the first part of the digests has an index. They start over if a running peer is checked again.
                 if answer.get("first") is not None:
                     digests = Digests()
                 if "digests" in answer:
@@ -63,7 +64,7 @@ def verify_disks(places: Sequence[Path], progress: Progress) -> list[InspectedDi
                 disks.append(InspectedDisk(failed, labels[failed], [error.why], error.exit_code != UNREACHABLE))
     for disk in disks:
         # A damaged disk has given no facts. But beside other disks, its log may be the only proof of a loss. A place
-        # with neither facts nor problems is a running peer of an older release, which cannot tell any.
+        # with neither facts nor problems is a running peer of an older release, which cannot report facts.
         if disk.facts is None and disk.problems and len(disks) > 1:
             disk.owner, disk.facts = _read_owner_and_facts(disk, with_state=False)
         # Until `refresh_facts` renews it, the first reading is also the latest.
@@ -82,14 +83,16 @@ def _disk_from_report(place: Path, label: str, answer: Row, digests: Digests) ->
 
 
 def _problem_kind_from_text(text: str) -> Problem:
-    """Classify a finding of a running peer before 0.6.0, which tells no kinds. It runs, so its log/ and state/ fit."""
+    """Classify a finding by its text, for a running peer older than 0.6.0, which reports no kinds. Since the peer runs,
+    its log/ and state/ are known to match."""
     if text.endswith(("when the peer runs", "the next start does it")):  # tidy: the words of those releases
         return "crash"
     return "state" if text.startswith(("state/", "shard ", "the state ")) else "log"  # tidy: the same
 
 
 def read_disk_facts(places: Sequence[Path]) -> list[InspectedDisk]:
-    """Get the facts of each place, without verifying it. A place that cannot be read has none."""
+    """Read the facts of each of `places` without verifying the disk. `facts` is None for a place that cannot be
+    read."""
     disks = [InspectedDisk(place, label, []) for place, label in short_labels(places).items()]
     answers = ask_each_or_empty("survey", places, with_state=True)
     for disk in disks:
@@ -100,7 +103,8 @@ def read_disk_facts(places: Sequence[Path]) -> list[InspectedDisk]:
 
 
 def refresh_facts(disks: Iterable[InspectedDisk]) -> None:
-    """Renew `InspectedDisk.later`. A place that cannot be read now, or has another disk, is not known to lack anything."""
+    """Read the facts of `disks` again, into `InspectedDisk.later`. That becomes None if the place cannot be read this
+    time, or holds a different disk, so that no check concludes that it lacks anything."""
     for disk in disks:
         owner, facts = _read_owner_and_facts(disk, with_state=not disk.damage) if disk.facts else (None, None)
         disk.later = facts if owner == disk.owner else None

@@ -1,4 +1,4 @@
-"""What the paths on a command line stand for: which places to read, and which peers ought to be there."""
+"""Expands the paths on a command line into the peers to read, and works out which expected peers are missing."""
 
 from __future__ import annotations
 
@@ -19,16 +19,16 @@ from shardkv.tools.cluster.files.claim import INSIDE, REMOVED, REPLACED
 from shardkv.user_files import read_toml, without_secrets
 
 DEPTH = 2
-"""How far below a directory the folders of machines are looked for."""
+"""How many levels below a given directory to search for folders that each hold one machine's peers."""
 
 
 @dataclass(frozen=True)
 class ClusterFolder:
-    """A directory with those of peers in it, and what its `cluster.toml` says.
+    """A directory that contains peers' directories, and the contents of its `cluster.toml`.
 
-    `whole`: all peers of the cluster belong here; a machine of a larger cluster has only its own. `incarnations` has the
-    peers that must exist, by name, and `removed` the groups that no longer run. `unreadable` says why the file cannot
-    be used.
+    `whole` is true if all peers of the cluster belong here, and false for one machine's folder in a larger cluster.
+    `incarnations` maps the name of each peer that must exist to its incarnation. `removed` has the groups that no
+    longer run. `unreadable` says why the file cannot be used.
     """
 
     path: Path
@@ -43,22 +43,23 @@ class ClusterFolder:
     unstarted: tuple[int, ...] = ()
     """See `shardkv.tools.cluster.remote.unfinished.Situation`."""
     unfilled: frozenset[int] = frozenset()
-    """The shard groups whose directories are still being created, for the keys of `source`."""
+    """The shard groups whose directories are still being created and filled with the keys from `source`."""
 
     @property
     def local(self) -> bool:
-        """Whether `shardkv up` runs it."""
+        """Whether this is the directory of a local cluster, which `shardkv up` runs."""
         return self.whole and self.cluster is not None
 
 
 @dataclass(frozen=True)
 class InspectScope:
-    """What the `given` paths stand for.
+    """The peers and folders that were found under the `given` paths.
 
-    `places` are to be read. `lost` are directories of peers that are empty, or that `cluster.toml` names in vain.
-    `aside` are old disks of replaced and removed peers. `beside` are folders with more peers in a cluster's directory,
-    which are not read. `expected` are the directories that the settings on a machine name in vain, with the peer and
-    incarnation that they are for.
+    * `places` are the peers to read.
+    * `lost` are peer directories that are empty, or that `cluster.toml` names but that do not exist.
+    * `aside` are the old disks of replaced and removed peers.
+    * `beside` are subfolders of a cluster's directory that hold more peers, and are not read.
+    * `expected` maps each missing directory that a settings file names to (peer name, incarnation).
     """
 
     places: tuple[Path, ...]
@@ -70,18 +71,19 @@ class InspectScope:
     given: tuple[Path, ...] = ()
 
     def fill_dir_in_advice(self, advice: str) -> str:
-        """Replace a DIR that ends a command with the paths. After `--dir` it stays if no `cluster.toml` is at hand."""
+        """Return `advice` with the placeholder DIR at the end of each command replaced by the given paths. `--dir DIR`
+        gets the folder that has a `cluster.toml`, and stays as it is if there is none."""
         home = command("", dir=next((folder.path for folder in self.folders if folder.cluster), "DIR"))
         paths = command("", *self.given)
         return re.sub(r"(--dir)? DIR`", lambda found: f"{home}`" if found[1] else f" {paths}`", advice)
 
 
 def discover_peers(paths: Iterable[Path]) -> InspectScope:
-    """Find the places that paths stand for.
+    """Expand `paths` into the peers to read.
 
-    The directory of a cluster becomes those of its peers, and so does one with a folder for each machine. A peer's
-    settings file, which `server-*` matches too, becomes the directory beside it. Other paths stay as they are, so that
-    the command complains about them.
+    A cluster's directory expands to its peers' directories, and so does a directory with one folder for each machine. A
+    peer's settings file, which `server-*` matches too, becomes the directory beside it. Other paths stay as they are,
+    so that the command complains about them.
     """
     given = tuple(dict.fromkeys(paths))
     search = _ScopeBuilder()
@@ -92,7 +94,7 @@ def discover_peers(paths: Iterable[Path]) -> InspectScope:
 
 @dataclass
 class _ScopeBuilder:
-    """The parts of a `InspectScope`, while they are collected. `places` is an ordered set."""
+    """The parts of an `InspectScope` while they are being collected. `places` is used as an ordered set."""
 
     places: dict[Path, None] = field(default_factory=dict)
     folders: list[ClusterFolder] = field(default_factory=list)
@@ -101,7 +103,7 @@ class _ScopeBuilder:
     beside: list[Path] = field(default_factory=list)
 
     def add(self, path: Path) -> None:
-        """Add what one given path stands for."""
+        """Add the peers and folders found at one command-line `path`."""
         peers = _peers_in(path)
         machines = [] if _is_peer(path) else list(_find_machine_folders(path, DEPTH))
         # A `cluster.toml` alone is enough: all directories of its peers may be lost.
@@ -129,7 +131,7 @@ class _ScopeBuilder:
             self.places[path] = None
 
     def _filter_old_and_lost(self, peers: list[Path], folders: list[ClusterFolder]) -> list[Path]:
-        """Note the old and the lost disks of a cluster, and return the other `peers`."""
+        """Record a cluster's old disks in `aside` and its lost disks in `lost`, and return the remaining `peers`."""
         peers = [peer for peer in peers if not any(_is_being_created(peer, folder) for folder in folders)]
         self.aside += [peer for peer in peers if peer.name.endswith((REPLACED, REMOVED))]
         lost = set(filter(_is_empty, peers))
@@ -137,12 +139,13 @@ class _ScopeBuilder:
             lost.update(_absent_peer_directories(folder))
         self.lost += sorted(lost.difference(self.aside))
         present = [peer for peer in peers if peer not in self.aside and peer not in self.lost]
-        for peer in present:  # an old disk may also lie inside its successor's directory
+        for peer in present:  # an old disk may also be inside its successor's directory
             self.aside += filter(_is_peer, (peer / INSIDE, *sorted(peer.glob(f"*{REPLACED}"))))
         return present
 
     def scope(self, given: tuple[Path, ...]) -> InspectScope:
-        """Return the result. What one path has left aside or beside is not listed so if another path has it read."""
+        """Return the finished scope. A directory that one path put in `aside` or `beside` is dropped from there if
+        another path causes it to be read."""
         read = {os.path.realpath(folder.path) for folder in self.folders}
         read |= {os.path.realpath(place.parent) for place in self.places}
         return InspectScope(
@@ -158,7 +161,8 @@ class _ScopeBuilder:
 
 
 def _peers_in(path: Path) -> list[Path]:
-    """List the peers' directories in a folder. A copy that a peer has rescued counts only if given by its own path."""
+    """List the peer directories in the folder `path`. Rescued copies are left out: they count only if their own path is
+    given."""
     children = [] if _is_peer(path) else _children(path)
     # The name alone is enough, so that an emptied directory is found, and reported as lost.
     return [
@@ -167,7 +171,8 @@ def _peers_in(path: Path) -> list[Path]:
 
 
 def _find_machine_folders(path: Path, depth: int) -> Iterator[Path]:
-    """Yield the folders below `path` that have directories or settings of peers, or the cluster's file."""
+    """Yield the folders up to `depth` levels below `path` that contain peer directories, peers' settings files or a
+    `cluster.toml`."""
     for folder in _children(path) if depth else ():
         if is_folder(folder) and not _is_peer(folder) and not _has_peer_name(folder):
             is_one = _peers_in(folder) or _settings_in(folder) or os.access(folder / MANIFEST_FILE, os.F_OK)
@@ -185,9 +190,9 @@ def _settings_in(folder: Path) -> list[str]:
 
 
 class _PeerSettings(NamedTuple):
-    """What a peer's settings file says.
+    """The parts of a peer's settings file that discovery needs.
 
-    `is_alone`: the folder has no settings of its group's other peers, or, for a group of one, of any other peer.
+    `is_alone` is true if the folder has no settings of the group's other peers (for a group of one, of any other peer).
     """
 
     name: str
@@ -213,7 +218,8 @@ def _read_settings(folder: Path) -> list[_PeerSettings]:
 
 
 def _missing_by_settings(folder: ClusterFolder) -> Iterator[tuple[Path, tuple[str, int]]]:
-    """Yield the directories that the settings on a machine name in vain, each with its peer and incarnation."""
+    """Yield (directory, (peer name, incarnation)) for each data directory that is missing although a settings file in
+    `folder` names it, and its peer appears to run on this machine."""
     peers = _read_settings(folder.path)
     # A machine may have the settings of all peers. So a file counts only if it is alone, or if several peers of one
     # group have their data here, and the same host.
@@ -229,13 +235,15 @@ def _missing_by_settings(folder: ClusterFolder) -> Iterator[tuple[Path, tuple[st
 
 
 def has_settings(place: Path) -> bool:
-    """Return whether a peer's directory lies beside its settings, and so is no mere copy."""
+    """Return whether the peer's settings file is next to its directory `place`, which shows that the directory is not
+    just a copy."""
     place = canonical_peer_path(place)
     return os.access(settings_file(place.parent, place.name), os.F_OK)
 
 
 def is_run_by_serve(place: Path) -> bool:
-    """Return whether a peer's directory lies beside its settings, in a cluster that `shardkv up` does not run."""
+    """Return whether the peer at `place` is started with `shardkv serve`: its settings file is next to it, and
+    `shardkv up` does not run its cluster."""
     return has_settings(place) and not _describe_folder(canonical_peer_path(place).parent, []).local
 
 
@@ -248,13 +256,15 @@ def start_command(place: Path) -> str:
 
 
 def replace_command(place: Path, name: str) -> str:
-    """Say how to give the peer `name` a new disk in this directory."""
+    """Return the command, or commands, that give the peer `name` a new disk in the directory `place`, as text for
+    advice."""
     replace = f"`{command('shardkv peer replace', name, dir=place.parent)}`"
     return replace + (f", then {start_command(place)}" if is_run_by_serve(place) else "")
 
 
 def _deduplicate(places: list[Path]) -> tuple[Path, ...]:
-    """Drop links to a listed place, and other spellings. Two peers' names for one directory both stay: that is a fault."""
+    """Return `places` without symlinks to, and other spellings of, a listed directory. If one directory appears under
+    two peers' names, both stay, because that is a fault to report."""
     real = {place: os.path.realpath(place) for place in places}
     named = {real[place] for place in places if split_name(place.name)}
     found: dict[tuple[str, object], Path] = {}
@@ -266,13 +276,14 @@ def _deduplicate(places: list[Path]) -> tuple[Path, ...]:
 
 
 def canonical_peer_path(place: Path) -> Path:
-    """Return the directory of a peer under the peer's name, if it was given as `.` or by a link."""
+    """Return the real path of `place` if only that ends in a peer's name, as for `.` or a symlink. Otherwise return
+    `place`."""
     real = Path(os.path.realpath(place))
     return real if split_name(real.name) and not split_name(place.name) else place
 
 
 def is_folder(path: Path) -> bool:
-    """Return `path.is_dir()`, but False for what this user may not look at."""
+    """Return `path.is_dir()`, but return False instead of raising if this user lacks permission."""
     return os.access(f"{path}/", os.F_OK)
 
 
@@ -300,7 +311,8 @@ def _is_empty(path: Path) -> bool:
 
 
 def _is_being_created(peer: Path, folder: ClusterFolder) -> bool:
-    """Return whether a peer has never had a log/, and so has lost nothing. A restore may write its state for long."""
+    """Return whether the directory `peer` is still being created and has no log/ yet, so that it must not count as
+    lost. A restore can take a long time to write the state."""
     numbers = split_name(peer.name)
     is_unfilled = peer.parent == folder.path and numbers is not None and numbers[0] in folder.unfilled
     return is_unfilled and not is_folder(peer / "log")
@@ -311,7 +323,8 @@ def _absent_peer_directories(folder: ClusterFolder) -> Iterator[Path]:
 
 
 def _describe_folder(path: Path, inside: list[Path]) -> ClusterFolder:
-    """Describe a folder by its `cluster.toml`, or else by the peers `inside`.
+    """Build the `ClusterFolder` for `path` from its `cluster.toml`, or without that file from the peer directories
+    `inside` it.
 
     The file is read without the secrets beside it, which only the cluster's own user may read.
     """
@@ -325,7 +338,7 @@ def _describe_folder(path: Path, inside: list[Path]) -> ClusterFolder:
     except OSError as error:
         return ClusterFolder(path, whole=False, unreadable=error.strerror or str(error))
     except (ValueError, KeyError, TypeError, AttributeError) as error:
-        # It is no TOML, or `_from_manifest` has met a missing key or a value of the wrong type.
+        # It is not TOML, or `_from_manifest` has met a missing key or a value of the wrong type.
         why = f"it is not the file of a cluster ({type(error).__name__}: {without_secrets(str(error))})"
         return ClusterFolder(path, whole=False, unreadable=why)
 

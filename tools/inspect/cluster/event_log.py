@@ -1,4 +1,5 @@
-"""What a peer's own log of events says (`logs/NAME.jsonl`): how far it had come, and why it ended."""
+"""Summarizes a peer's event log (`logs/NAME.jsonl`): its last start and term, its fatal errors, and its starts on old
+copies of its disk."""
 
 from __future__ import annotations
 
@@ -17,7 +18,7 @@ from shardkv.tools.inspect.messages.disk_facts import InspectedDisk
 from shardkv.tools.inspect.text.formatting import Row
 
 TAIL_BYTES = 4 << 20
-"""Only the end of a log is read."""
+"""How much of the end of an event log is read. The rest is ignored."""
 TRACEBACK = "Traceback (most recent call last):"
 SURVIVED = ("Exception ignored", "Exception in thread")
 """Python prints one of these before the traceback of an exception that does not end the process."""
@@ -26,9 +27,12 @@ TEXT_MAX = 500
 
 @dataclass(frozen=True)
 class FatalExit:
-    """A process that ended with an error. `time_ms` is that of the error if it `is_exact`, and otherwise that of the last
-    event before it. `ran`: it had read its disk, so the journal has this start. `launched_ms` is the time of the process's
-    first event, or 0 if that is not in the part of the log that was read."""
+    """A peer process that ended with an error.
+
+    `time_ms` is the time of the error if `is_exact`, and otherwise that of the last event before the error. `ran` is
+    true if the process had read its disk, so that the journal records this start. `launched_ms` is the time of the
+    process's first event, or 0 if that is not in the part of the log that was read.
+    """
 
     time_ms: int
     why: str
@@ -39,9 +43,13 @@ class FatalExit:
 
 @dataclass(frozen=True)
 class StaleDiskStart:
-    """A start as a voter, at `time_ms`, on an older disk than the start before had left. `since_ms` is the time of the last
-    event of that one. `ahead`: it found a later entry than that start did. It may be a copy from that run, or a new
-    disk that has run in between with its events elsewhere. `ignore_disk_replacements` clears it where the disk can tell."""
+    """A start of a voter, at `time_ms`, on a disk that is older than the one its previous run left behind.
+
+    `since_ms` is the time of the previous run's last event. `ahead` is true if this start found a later log entry than
+    the previous start did. The disk may then be a copy made during the previous run, or a new disk that has run in
+    between and logged its events elsewhere. `ignore_disk_replacements` clears `ahead` where the disk's journal rules
+    out a new disk.
+    """
 
     since_ms: int
     time_ms: int
@@ -51,10 +59,12 @@ class StaleDiskStart:
 
 @dataclass(frozen=True)
 class EventLogSummary:
-    """The summary of a peer's log of events.
+    """The summary of a peer's event log.
 
-    `boot` and `term` were on the disk at the latest start that read it, at `time_ms`; `term` rises if the peer has led
-    since. `deaths` are in their order. `dead`: nothing came after the last one. `unreadable` says why nothing is known.
+    `boot` (the number of starts) and `term` are what the peer found on its disk at its latest start, at `time_ms`.
+    `term` is higher if the peer has been the leader since. `deaths` are the fatal errors, oldest first, and `dead` is
+    true if no event follows the last of them. `relapses` are the starts on old copies of the disk. `unreadable` says
+    why the file could not be read.
     """
 
     file: Path
@@ -68,7 +78,8 @@ class EventLogSummary:
 
 
 def read_event_log(directory: Path) -> EventLogSummary | None:
-    """Read the log of events of the peer with this directory. Return None if its cluster's directory has none."""
+    """Read the event log of the peer whose data is in `directory`. Return None if the cluster's directory has no event
+    log for that peer."""
     directory = canonical_peer_path(directory)
     if split_name(directory.name) is None:
         return None
@@ -86,10 +97,11 @@ def read_event_log(directory: Path) -> EventLogSummary | None:
 def ignore_disk_replacements(
     words: Mapping[Path, EventLogSummary | None], disks: Iterable[InspectedDisk]
 ) -> dict[Path, EventLogSummary | None]:
-    """Remove from `words` what looks like a relapse, but is only the change to a new disk.
+    """Return a copy of the event log summaries `words` without the apparent rollbacks that were really a change to a
+    new disk.
 
-    A new disk counts its starts from 1 again, and its first start may be missing in the log of events. Its journal says
-    when that was, until the line is too old.
+    A new disk counts its starts from 1 again, and its first start may be missing from the event log. The disk's journal
+    has the time of that start, until the line is dropped for its age.
     """
     found = dict(words)
     for disk in disks:
@@ -105,14 +117,15 @@ def ignore_disk_replacements(
 
 def _stale_starts_on_disk(relapses: Iterable[StaleDiskStart], first_ms: int | None) -> Iterator[StaleDiskStart]:
     for one in relapses:
-        if first_ms is None or first_ms > one.time_ms:  # the present disk cannot tell
+        if first_ms is None or first_ms > one.time_ms:  # the current disk's journal does not cover this start
             yield one
         elif first_ms <= one.since_ms:
             yield replace(one, ahead=False)
 
 
 def _summarize_events(file: Path, lines: list[str]) -> EventLogSummary:
-    """Go through the events of a peer's starts. Each reports "imported" first, and "recovered" when it has read its disk."""
+    """Build the summary from the `lines` of an event log. Each process logs "imported" first, and "recovered" when it
+    has read its disk."""
     boot = term = began_ms = time_ms = alive_ms = launched_ms = 0
     dead = running = False
     last_entry: list[int] = []
@@ -135,7 +148,8 @@ def _summarize_events(file: Path, lines: list[str]) -> EventLogSummary:
 
         # The added event has no time, and a damaged line may have none.
         time_ms = _int_field(event, "time") or time_ms
-        # Wrong settings end a new process before it reports "imported". That is no error of the one that was killed before.
+        # Wrong settings end a new process before it reports "imported". That error does not belong to the process that
+        # was killed before.
         if kind == "imported" or (kind == "error" and (dead or event.get("exit") == USAGE)):
             launched_ms = time_ms
             running = False
@@ -159,14 +173,15 @@ def _summarize_events(file: Path, lines: list[str]) -> EventLogSummary:
             alive_ms = time_ms
         if kind in ("error", "stopped"):
             running = False
-        # The added event is no sign of life.
+        # The added event does not show that the peer is alive.
         if kind != "end":
             dead = kind == "error"
     return EventLogSummary(file, boot, term, began_ms, tuple(deaths), dead, tuple(relapses))
 
 
 def _has_fatal_traceback(lines: Sequence[str]) -> bool:
-    """Tell whether these lines of plain text have a traceback that Python does not mark as survived."""
+    """Return whether `lines` contain a traceback that ended the process, that is, one not introduced by a prefix in
+    `SURVIVED`."""
     is_survived = False
     for before, line in pairwise(["", *lines]):
         # After an empty line comes a chained exception, which shares the fate of the one before.
@@ -178,7 +193,8 @@ def _has_fatal_traceback(lines: Sequence[str]) -> bool:
 
 
 def _stale_disk_evidence(start: Row, boot: int, term: int) -> str:
-    """Say what shows that a start found an old disk, or "". A new disk counts from 1, and a recovering one does not vote."""
+    """Return the evidence that the "recovered" event `start` found an older disk than the previous `boot` and `term`
+    imply, or "". A new disk (first start) and a peer that does not vote are exempt."""
     now, found = _int_field(start, "boot"), _int_field(start, "term")
     if start.get("mode") != "voter" or now <= 1:
         return ""

@@ -1,5 +1,5 @@
-"""The history of one group, joined from the logs and kept pasts of its peers: who has which entries, which of them are
-committed, where they fork, and which are missing."""
+"""The history of one group, joined from its peers' logs and recent pasts: which peer has which entries, which entries
+are committed, where the logs fork, and which entries are missing."""
 
 from __future__ import annotations
 
@@ -27,17 +27,20 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 BEFORE, AFTER = 2, 20
-"""How many entries before a fork are read, and from it on."""
+"""How many entries are shown before a fork, and how many from the fork onward."""
 LAST_ONES = 64
-"""So many entries nearly always include a command, whose time makes it unique to one history."""
+"""How many of their last entries two logs are compared in. This many nearly always include a command, whose timestamp
+makes it unique to one history."""
 KEPT = 0
-"""In place of the term of a `EntryRange` that only the kept past has. Its entries were applied, so they are committed."""
+"""The placeholder term of an `EntryRange` that exists only in the recent past. Those entries were applied, so they are
+committed."""
 
 _LINE = re.compile(r"^ *(\d+) .*", re.MULTILINE)
 
 
 class ForkSide(NamedTuple):
-    """Logs with the same entry at a fork, its term, and the lines of the first log around it, by index."""
+    """One side of a fork: the `names` of the peers that have the same entry there, and that entry's `term`. `lines` has
+    the first peer's formatted entries around the fork, by index."""
 
     names: tuple[str, ...]
     term: int
@@ -52,7 +55,7 @@ class Fork(NamedTuple):
 
 
 class EntryRange(NamedTuple):
-    """Consecutive entries of one term that just these logs have."""
+    """The entries `first` to `last`, all of one `term`, which exactly the peers in `names` have."""
 
     first: int
     last: int
@@ -61,7 +64,8 @@ class EntryRange(NamedTuple):
 
 
 def count_later_renewals(head: PeerSummary, heads: Iterable[PeerSummary]) -> int:
-    """Count how often this controller was renewed later. Renewed ones begin a new log, which is no fork."""
+    """Return how many renewals of the controllers `heads` show after the disk `head`, or 0 if it is not a controller's.
+    Renewed controllers begin a new log, which is not a fork."""
     same = {one.incarnation for one in heads if one.gid == head.gid == 0 and one.peer == head.peer}
     later = [incarnation for incarnation in same if incarnation > head.incarnation]
     if not later:
@@ -72,15 +76,17 @@ def count_later_renewals(head: PeerSummary, heads: Iterable[PeerSummary]) -> int
 
 
 def first_kept_index(kept: Row, log: LogShape) -> int:
-    """Return the index of the oldest entry that a peer has. `kept` is its answer to the verb of that name."""
+    """Return the index of the oldest entry in a peer's recent past or log. `kept` is the peer's answer to the "kept"
+    query."""
     # A peer that has compacted everything, and has no recent past, answers with the empty range 1..0.
     return int(kept["first"]) if kept.get("last") else log.first.index + 1
 
 
 class GroupHistory:
-    """The history of group `gid`, from its `places` by name. What cannot be read is left out.
+    """The combined history of group `gid`, read from `places` (by peer name). Peers that cannot be read are left out.
 
-    Without `shapes`, it asks for them when they are needed, and keeps those of this `cluster` (in hex).
+    If `shapes` is None, the logs' shapes are requested when first needed, and only those from `cluster` (an id in hex)
+    are kept.
     """
 
     def __init__(
@@ -91,7 +97,7 @@ class GroupHistory:
         self._kept: dict[str, tuple[int, int]] | None = None
         self.traces: dict[str, PeerTrace] = {}
         self.read: dict[str, tuple[int, Digests]] = {}
-        """Of the peers whose entries were read: the last committed index, and the digests."""
+        """For each peer whose entries were read, by name: (last committed index, digests of its entries)."""
         self._unread: set[str] = set()
         # Peers give no checksums over the network.
         directories = [place for place in places.values() if not is_address(place)]
@@ -99,7 +105,8 @@ class GroupHistory:
 
     @classmethod
     def of(cls, gid: int, disks: Sequence[InspectedDisk]) -> GroupHistory:
-        """Build a history from disks, by their labels. A peer before 0.5.0 may tell only the digests of committed entries."""
+        """Build a history from inspected `disks`, named by their labels. A peer older than 0.5.0 may report only the
+        digests of its committed entries."""
         found = cls("", gid, {disk.label: disk.place for disk in disks}, {})
         for disk in disks:
             commit = 0 if disk.problems else disk.digests.last
@@ -111,7 +118,8 @@ class GroupHistory:
 
     @classmethod
     def from_traces(cls, gid: int, traces: Mapping[str, PeerTrace], *, compared: bool = False) -> GroupHistory:
-        """Build a history from traces, by name. It finds forks if they were read to be `compared`."""
+        """Build a history from `traces`, by peer name. Pass `compared` if they were read for a comparison: the recent
+        pasts are then compared too, so that forks are found."""
         shapes = {name: one.head.shape for name, one in traces.items() if one.head.shape}
         found = cls("", gid, {name: one.place for name, one in traces.items()}, shapes)
         found.traces = dict(traces)
@@ -120,9 +128,8 @@ class GroupHistory:
         return found
 
     def _compare_compacted(self, kept: Mapping[str, tuple[int, int]]) -> None:
-        """Compare the compacted entries (first, last) of these peers. They are many, so decode them only if checksums
-        differ.
-        """
+        """Compare the peers' compacted entries, whose ranges `kept` gives as (first, last) by peer name. There are many
+        such entries, so they are decoded into `traces` and `read` only if their checksums differ."""
         # Peers give no checksums over the network.
         local = [name for name in kept if not is_address(self.places[name])]
         last_kept = max((last for _, last in kept.values()), default=0)
@@ -151,7 +158,7 @@ class GroupHistory:
                     self.read[name] = committed, trace.digests
 
     def uncompared_warnings(self) -> list[str]:
-        """Return a limit for each peer that the comparison of pasts has left out."""
+        """Return a warning for each peer whose recent past could not be read, and so was not compared."""
         return [f"the recent past of {name} could not be read, so it was not compared" for name in sorted(self._unread)]
 
     def _checksums(self, name: str, edges: tuple[int, ...]) -> list[int | None]:
@@ -159,18 +166,19 @@ class GroupHistory:
 
     @cached_property
     def retained_ranges(self) -> dict[str, Row]:
-        """How far back each peer reaches: its answer to the verb "kept", which is empty if it gives none."""
+        """The range of entries that each peer still keeps, by name: its answer to the "kept" query, or {} if it gave
+        none."""
         answers = ask_each_or_empty("kept", self.places.values())
         return {name: answers[place] for name, place in self.places.items()}
 
     def _checksums_differ(self, names: Iterable[str], edges: Sequence[int]) -> bool:
         sums = zip_longest(*(self._checksums(name, tuple(edges)) for name in names))
-        # A peer that lacks some entries of a range gives None for it, which is no disagreement.
+        # A peer that lacks some entries of a range gives None for it, which is not a disagreement.
         return any(len({*some} - {None}) > 1 for some in sums)
 
     @property
     def shapes(self) -> dict[str, LogShape]:
-        """The logs that can be read, and are of this group."""
+        """The shape of each log that can be read and belongs to this group, by peer name."""
         if self._shapes is None:
             self._shapes = {}
             answers = ask_each_or_empty("shape", self.places.values())
@@ -185,7 +193,8 @@ class GroupHistory:
         return next((log for name, log in self.shapes.items() if self.places[name] == place), None)
 
     def unread_majority_warning(self) -> Iterator[str]:
-        """Yield a limit if the voters that were not read are a majority, which can commit alone."""
+        """Yield a warning if the voters that were not read form a majority, and so may have committed entries on their
+        own."""
         if not self.shapes:
             return
         voters = dict(max(self.shapes.values(), key=lambda shape: shape.last).voters)
@@ -197,13 +206,14 @@ class GroupHistory:
             yield f"the newest writes of group {self.gid}: only {read} of {len(voters)} voters were read"
 
     def commitment(self, *names: str) -> CommitProof:
-        """Return what these logs prove together, by default all."""
+        """Return the proof of which entries are committed, based on the logs of the peers `names` (by default all)."""
         if names not in self._proofs:
             self._proofs[names] = CommitProof(log for name, log in self.shapes.items() if not names or name in names)
         return self._proofs[names]
 
     def committed_by_now(self, log: LogShape) -> int:
-        """Return the last index of a log that is certainly committed. Running peers are asked again if that may help."""
+        """Return the last index of `log` that is certainly committed. If later entries are in doubt and a peer is
+        running, the peers are asked again."""
         committed = self.commitment().committed_through(log)
         if committed < log.last.index and any(shape.running for shape in self.shapes.values()):
             later = GroupHistory(self._cluster, self.gid, self.places)
@@ -211,10 +221,11 @@ class GroupHistory:
         return committed
 
     def diverged(self, *, by_checksums: bool = True) -> Iterator[tuple[str, str]]:
-        """Yield the pairs of disks whose last committed entries differ.
+        """Yield the pairs of peer names whose disks hold different committed entries at the end of their common
+        committed range.
 
-        Terms alone do not show that: copies of a group that ran apart count the same terms. So only a caller that has
-        compared the entries itself can do without checksums.
+        Equal terms do not prove equal entries: copies of a group that ran separately use the same term numbers. So pass
+        `by_checksums=False` only if the entries have already been compared.
         """
         for pair in combinations(self.shapes, 2):
             index = min(self.commitment().committed_through(self.shapes[name]) for name in pair)
@@ -228,7 +239,8 @@ class GroupHistory:
 
     @cached_property
     def conflicts(self) -> list[tuple[int, str, str]]:
-        """(index, peer, peer) in order: where two first differ in committed entries, or within a term."""
+        """A sorted list of (index, peer, peer): for each pair of peers, the first index at which they differ in a
+        committed entry, or in entries of the same term."""
         if self._kept is None:  # nobody has read the logs either
             self._kept = {
                 name: (self.retained_ranges[name].get("first", 1), log.commit) for name, log in self.shapes.items()
@@ -254,9 +266,10 @@ class GroupHistory:
 
     @staticmethod
     def join(items: Iterable[T], key: Callable[[T], tuple[Any, ...]], rank: Callable[[T], int]) -> list[T]:
-        """Merge what several peers say of their entries. Keep for each `key` the first item with the highest `rank`.
+        """Merge the `items` that several peers report about their entries, and return them sorted. Of the items with
+        the same `key`, keep the first one that has the highest `rank`.
 
-        A key begins with the index, and all but its last part give the order.
+        A key begins with the entry's index. The result is sorted by the key without its last part.
         """
         found: dict[tuple[Any, ...], T] = {}
         for item in items:
@@ -266,7 +279,9 @@ class GroupHistory:
 
     @cached_property
     def entry_events(self) -> list[tuple[EntryEvent, Committed]]:
-        """What the entries say, and whether they are committed. Not each log knows what is new in a membership."""
+        """The events in all peers' entries (such as elections and membership changes), without duplicates, each with
+        its commit status. Not every log can show what a membership entry changed, so a version that does is preferred.
+        """
         said = [
             ((one.index, one.term, repr(one)), one, one.index <= trace.durable_commit)
             for trace in self.traces.values()
@@ -281,11 +296,12 @@ class GroupHistory:
 
     @property
     def leaders(self) -> dict[int, int]:
-        """The leader of each term whose first entry is at hand."""
+        """The leader of each term whose first entry is available, by term."""
         return {told.term: told.leader for told, _ in self.entry_events if isinstance(told, Elected)}
 
     def comparison_table(self, cuts: Iterable[int] = ()) -> Iterator[tuple[int, int, list[EntryRange]]]:
-        """Yield all indexes in ranges: (first, last, the different entries there). Each of `cuts` begins a range."""
+        """Split all indexes into ranges in which nothing changes, and yield (first, last, sides) for each. `sides` has
+        one `EntryRange` for each different version of those entries. Each index in `cuts` also begins a range."""
         traces = self.traces
         # `kept` are the runs of the recent past, if it was decoded, and `runs` those of the log.
         runs_by_peer = {name: [*trace.kept, *trace.runs] for name, trace in traces.items()}
@@ -302,7 +318,8 @@ class GroupHistory:
             yield first, end - 1, [EntryRange(first, end - 1, term, tuple(names)) for (term, _), names in sides.items()]
 
     def _range_boundaries(self) -> set[int]:
-        """Return the indexes at which a peer's run or recent past begins or has ended, or two peers part or agree again."""
+        """Return the indexes at which a new range must begin: where a peer's run of one term or its recent past begins
+        or has ended, and where two peers begin to differ or to agree again."""
         edges: set[int] = set()
         for trace in self.traces.values():
             edges.update((trace.first, trace.base + 1))
@@ -314,7 +331,7 @@ class GroupHistory:
 
     @cached_property
     def runs(self) -> list[EntryRange]:
-        """All entries that some peer has, in order of the indexes."""
+        """All entries that any peer has, as ranges in index order. After a fork, ranges overlap."""
         runs: list[EntryRange] = []
         for first, last, sides in self.comparison_table():
             keepers = tuple(name for name, trace in self.traces.items() if trace.first <= first <= trace.base)
@@ -339,11 +356,13 @@ class GroupHistory:
 
     @property
     def is_linear(self) -> bool:
-        """Whether traces that were read to be compared are whole, and have only one entry at each index."""
+        """Whether no log is damaged, every recent past could be compared, and no two peers have different entries at an
+        index. Meaningful only for traces that were read for comparison."""
         return not (self._fork_sides or self._unread or any(trace.gaps for trace in self.traces.values()))
 
     def gaps(self, *, damaged: bool = True) -> list[str]:
-        """Return limits for the entries that no peer has: the compacted ones and, if asked, the `damaged` ones."""
+        """Return warnings about the entries that no peer has because they are compacted and, with `damaged`, because
+        they cannot be read."""
         compacted = max((one.base for one in self.traces.values()), default=0)
         problems = {name: one.problem for name, one in self.traces.items()}
         spans = [run[:2] for run in self.runs if damaged or run.first <= compacted]
@@ -359,9 +378,10 @@ class GroupHistory:
             yield Fork(sides[0].first, tuple(found))
 
     def commit_status(self, run: EntryRange, index: int) -> Row:
-        """Return {fate, forked} for an entry of a run: whether it is committed, and whether it lies after a fork.
+        """Return {"fate", "forked"} for the entry at `index` in `run`. "fate" says whether it is committed ("yes", "no"
+        or "unknown"), and "forked" whether it comes after a fork.
 
-        A tail that was never committed is forked, but does not make the group's own log so.
+        An uncommitted tail that lost to other entries counts as forked, but the winning entries do not.
         """
         # Pasts whose checksums differ are decoded, and their runs have real terms. So no rival of a KEPT run is known.
         if run.term == KEPT:
@@ -395,7 +415,8 @@ class GroupHistory:
         return {"fate": fate, "forked": forked}
 
     def _side_commit_status(self, sides: Sequence[EntryRange], side: EntryRange) -> Committed:
-        """Return whether a side of a fork is committed. A compacted side was, though no log proves it any more."""
+        """Return whether `side`, one of the `sides` of a fork, is committed: "yes", "no" or "unknown". A side that some
+        peer has compacted is committed, although no log can prove that any more."""
         compacted = [one for one in sides if any(one.first <= self.traces[name].base for name in one.names)]
         fate = "yes" if side in compacted else self.commitment().commit_status((side.term, side.first))
         # Only one entry can be committed at an index, so the rival of a compacted side has lost.
@@ -409,7 +430,8 @@ def group_histories(traces: Sequence[PeerTrace]) -> dict[int, GroupHistory]:
 
 
 def describe_gaps(gid: int, spans: Iterable[tuple[int, int]], compacted: int, problems: Mapping[str, str]) -> list[str]:
-    """Say what a group lacks whose peers have these ranges of entries. `problems` are those of their pasts, by name."""
+    """Return a warning for each range of the group's entries that no (first, last) in `spans` covers. `compacted` is
+    the highest compacted index, and `problems` has each peer's problem with its recent past, by name."""
     why = "".join(f"; {name}: {problem}" for name, problem in problems.items() if problem)
     gaps = []
     done = 0

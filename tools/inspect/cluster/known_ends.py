@@ -1,4 +1,5 @@
-"""What files outside a peer's disk say about the ends of its runs. `timeline.peer_runs` matches them to the runs."""
+"""Evidence from outside a peer's disk (its event log, a failed test's record) of how its processes ended.
+`timeline.peer_runs` matches it to the peer's runs."""
 
 from __future__ import annotations
 
@@ -32,7 +33,8 @@ class KnownEnd:
 
 
 def known_ends(place: Path, events: EventLogSummary | None) -> list[KnownEnd]:
-    """Return the known ends of the peer in the directory `place`, whose log of events says `events`."""
+    """Return the recorded ends of the processes of the peer at `place`: the fatal errors in its event log summary
+    `events`, and the ends that a failed test has recorded."""
     deaths = events.deaths if events else ()
     logged = [KnownEnd("error", one.time_ms, one.why, one.is_exact, one.launched_ms, one.ran) for one in deaths]
     return [*logged, *_recorded_ends(canonical_peer_path(place))]

@@ -1,8 +1,8 @@
-"""The table of `diff`: a group's history, range by range.
+"""The table of `inspect diff`: a comparison of a group's logs, range by range.
 
-Two logs may differ where the entries are not committed: a peer may be behind, and a leader that was cut off leaves entries
-that no other peer has. A difference is *fatal* if it is a `consistency_rules.log_contradiction`. `checks.replica_check`
-has the rules that need more than one index.
+Two logs may differ where the entries are not committed: a peer may be behind, and a leader that was cut off leaves
+entries that no other peer has. A difference is *fatal* if it is a `consistency_rules.log_contradiction`.
+`checks.replica_check` has the rules that need more than one index.
 """
 
 from __future__ import annotations
@@ -20,7 +20,8 @@ from shardkv.tools.inspect.messages.commit_proof import CommitProof, Committed
 from shardkv.tools.inspect.messages.json_lines import TRIES_MAX, MembersChanged
 
 Version = tuple[int, EntryRange | None]
-"""A term and its entries. They are None at a log's base: its entry is compacted, and only the term is known."""
+"""One peer's version of some entries: (term, range). The range is None at the log's base, where the entry is compacted
+and only its term is known."""
 
 
 @dataclass
@@ -94,7 +95,8 @@ def _append_range(ranges: list[R], found: R) -> None:
 
 
 def _trace_after_restart(trace: PeerTrace) -> PeerTrace:
-    """Return a trace as the next start leaves it: that finishes installing a snapshot, and drops a log that misses it."""
+    """Return `trace` as the peer's next start would leave it. That start finishes installing a pending snapshot, and
+    drops the log if the log lacks the snapshot's last entry."""
     term, index = applied = trace.head.applied
     if not trace.head.is_installing_snapshot:
         return trace
@@ -104,7 +106,8 @@ def _trace_after_restart(trace: PeerTrace) -> PeerTrace:
 
 
 def compare_logs(history: GroupHistory, known: CommitProof) -> tuple[list[DiffRange], list[MergedRange], DiffSummary]:
-    """Return the ranges, the log that a majority has (up to its first "short" range), and the summary."""
+    """Compare the logs in `history`. Return the ranges of the diff table, the merged log that a majority has (up to its
+    first "short" range), and the summary. `known` proves which entries are committed."""
     history.traces = {name: _trace_after_restart(log) for name, log in history.traces.items()}
     logs = history.traces
     lasts = {name: _last_index(log) for name, log in logs.items()}
@@ -133,7 +136,8 @@ def compare_logs(history: GroupHistory, known: CommitProof) -> tuple[list[DiffRa
 
 
 def _duplicate_disks(logs: dict[str, PeerTrace]) -> list[list[str]]:
-    """Pair the first directory of each disk with each further copy of it."""
+    """Return a pair of names [first copy, further copy] for each directory that holds the same disk as an earlier
+    one."""
     firsts = {_disk_identity(log): name for name, log in reversed(logs.items())}
     return [[firsts[_disk_identity(log)], name] for name, log in logs.items() if firsts[_disk_identity(log)] != name]
 
@@ -156,7 +160,8 @@ def _merged_range(
     logs: Mapping[str, PeerTrace],
     known: CommitProof,
 ) -> tuple[MergedRange, list[list[int]]]:
-    """Choose the best supported side of a range for the merged log. Also return the voters from there on."""
+    """Return the range of the merged log for the diff `line`, using the best supported of its `sides`, and the voters
+    from there on."""
     options = [_rate_side_support(side, voters, logs, known) for side in sides]
     nothing = MergedRange(line.first, line.last, 0, "short", [], len(voters)), voters
     best, voters = max(options, key=lambda option: (_RANKS[option[0].state], len(option[0].by)), default=nothing)
@@ -200,7 +205,7 @@ def _compare_range(
     terms = {name: term for name, (term, _) in versions.items()}
     line = DiffRange(first, last, "agree", terms, [*missing, *gaps], compacted, [])
     broken_rule = ""
-    # Two sides may have one term, and a compacted entry has a term but is no side. So both are checked.
+    # Two sides may have one term, and a compacted entry has a term but is not a side. So both are checked.
     if len(sides) > 1 or len(set(terms.values())) > 1:
         line.state = "conflict"
         line.diverged = _diverged_peers(versions)
@@ -225,7 +230,8 @@ def _compare_range(
 def _why_lacking(
     index: int, logs: Mapping[str, PeerTrace], lasts: Mapping[str, int]
 ) -> tuple[list[str], list[str], dict[str, str]]:
-    """Sort logs that lack an entry into those that end before it, have compacted it, or have a gap (with its text)."""
+    """Classify the `logs` that lack the entry at `index`. Return the names of those that end before it, the names of
+    those that have compacted it, and {name: description} for those with a gap there."""
     missing, compacted, gaps = [], [], {}
     for name, log in logs.items():
         has_later_entries = index < lasts[name]
@@ -241,7 +247,8 @@ def _why_lacking(
 
 
 def _committed_by_term(log: PeerTrace, index: int) -> float:
-    """Return a term by which this entry was committed. The state of a running peer was read later than its term."""
+    """Return a term in or before which the entry at `index` was committed, or infinity if none is known. A running
+    peer's state was read later than its term, so for such a peer only the stored commit index counts."""
     # `commit` is stored with the term, whereas `durable_commit` also counts what the state has applied. Infinity: no
     # term is known.
     return log.head.term if index <= (log.head.commit if log.head.running else log.durable_commit) else math.inf
@@ -252,7 +259,8 @@ def _is_same_version(a: Version, b: Version) -> bool:
 
 
 def _diverged_peers(versions: dict[str, Version]) -> list[str]:
-    """Return the peers that differ from more than half of them."""
+    """Return the peers whose version differs from the one that more than half of them have. Empty if there is no such
+    version."""
     for version in versions.values():
         others = [label for label, other in versions.items() if not _is_same_version(version, other)]
         if 2 * len(others) < len(versions):
@@ -261,9 +269,10 @@ def _diverged_peers(versions: dict[str, Version]) -> list[str]:
 
 
 def _broken_rule(versions: dict[str, Version], committed: dict[str, float]) -> str:
-    """Name the rule that these versions break, or return "" if one of them is only an uncommitted tail.
+    """Return a description of the Raft rule that these conflicting `versions` break, or "" if the conflict is only an
+    uncommitted tail.
 
-    `committed` has a term by which each peer's entry was committed.
+    `committed` has, for each peer that has committed its entry, a term in or before which that happened.
     """
     for (one, a), (other, b) in permutations(versions.items(), 2):
         if not _is_same_version(a, b) and (
@@ -283,7 +292,8 @@ _RANKS = {"short": 0, "quorum": 1, "committed": 2}
 def _rate_side_support(
     side: EntryRange, voters: list[list[int]], logs: Mapping[str, PeerTrace], known: CommitProof
 ) -> tuple[MergedRange, list[list[int]]]:
-    """Rate the support for one side, given the `voters` before it. Also return the voters from there on."""
+    """Return a `MergedRange` that says how well one version of some entries (`side`) is supported: "committed",
+    "quorum" or "short". Also return the voters from there on, given the `voters` before it."""
     # A membership counts from its own entry on, where `_range_boundaries` begins a range. Any log of the side has that entry.
     memberships = (entry for entry in logs[side.names[0]].told if isinstance(entry, MembersChanged))
     voters = next((entry.voters for entry in memberships if entry.index == side.first), voters)
@@ -291,7 +301,7 @@ def _rate_side_support(
     # One peer that has stored the commit (`durable_commit`) is proof enough, so no majority is needed.
     if committed_by := [name for name in peers.values() if logs[name].durable_commit >= side.first]:
         return MergedRange(side.first, side.last, side.term, "committed", committed_by, len(voters), "yes"), voters
-    # Learners and replaced disks count for no majority.
+    # Learners and replaced disks do not count toward a majority.
     voting = [name for identity, name in peers.items() if list(identity) in voters]
     state = "quorum" if len(voting) > len(voters) // 2 else "short"
     # A majority alone does not prove a commit (figure 8 of the Raft paper).

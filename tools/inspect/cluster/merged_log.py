@@ -1,7 +1,7 @@
-"""One log for a cluster: each entry that some disk has, once.
+"""The merged log of a cluster, which lists each entry on any of its disks once.
 
-The order within a group is that of its log, whatever the clocks say. Times only decide which group goes on. Each group's
-entries wait in a temporary file, so only the readers of one group run at a time.
+The order within a group is that of its log, whatever the clocks say. Timestamps only decide how the groups are
+interleaved. Each group's entries wait in a temporary file, so only the readers of one group run at a time.
 """
 
 from __future__ import annotations
@@ -37,13 +37,16 @@ from shardkv.tools.inspect.messages.peer_summary import PeerSummary
 from shardkv.tools.inspect.text.formatting import Row, no_log_message
 
 ALL_ENTRIES: Row = {"first": 0, **dict.fromkeys(("last", "tail", "key", "prefix", "shard", "shards"))}
-"""The options that `ClusterLog.entries` needs, without any condition."""
+"""Options for `ClusterLog.entries` that select every entry."""
 
 
 class ClusterLog:
-    """The logs at these places, or those of group `gid`. What cannot be read goes to `report`, and `worst` becomes its exit
-    code. `limits` fills with what the disks no longer have, and `totals` with the number of entries of each group. Raises
-    `Failure` for several clusters. `peers` has the answers that the places have given already."""
+    """The merged logs of the peers at `places`, or only of those in group `gid`.
+
+    Each read error is passed to `report`, and `worst` keeps the highest exit code. While entries are read, `limits`
+    collects warnings about entries that the disks no longer have, and `totals` counts each group's entries. `peers` can
+    supply answers that are already cached. Raises `Failure` if the peers belong to several clusters.
+    """
 
     def __init__(
         self,
@@ -65,15 +68,16 @@ class ClusterLog:
             fail(f"there is no peer of group {gid} here", USAGE)
         self.limits: list[str] = []
         self.histories: dict[int, GroupHistory] = {}
-        """Of each group that was read. Of renewed controllers it is the latest one."""
+        """The history of each group that was read, by gid. For renewed controllers, that of the latest generation."""
 
     def entries(self, form: str, wanted: Row, condense: Callable[[Row], Row] = dict) -> Iterator[Row]:
-        """Yield the objects of `dump_log.dump_log` in the form jsonl, brief or page, with gid, peers, fate and forked.
+        """Yield the merged entries as objects of `dump_log.dump_log` in the `form` "jsonl", "brief" or "page", with the
+        keys gid, peers, fate and forked added.
 
-        `wanted` are its options, without `limit`. With `tail`, each group gives at least its last so many entries.
-        `condense` replaces each object before it waits in a file, which saves time. It must keep `time_ms`.
-        With `line_form` among the options, the readers turn most entries into objects of `log_table.cluster_log_line`
-        at once.
+        `wanted` has the options of `dump_log`, without `limit`. With `tail`, each group yields at least its last `tail`
+        entries. `condense` shrinks each object before it is written to a temporary file, which saves time. It must keep
+        `time_ms`. If `wanted` has `line_form`, the reader processes format most entries themselves, as objects of
+        `log_table.cluster_log_line`.
         """
         groups = self._groups_to_read(wanted)
         # `_complete_options` needs a readable peer, and there may be none.
@@ -95,7 +99,8 @@ class ClusterLog:
             yield from map(itemgetter(1), merge(*timed_logs, key=itemgetter(0)))
 
     def _groups_to_read(self, wanted: Row) -> dict[tuple[int, int], dict[Path, PeerSummary]]:
-        """Return the peers by group and generation. That is 0, or -n for controllers that were renewed n times since."""
+        """Return the summaries of the peers to read, keyed by (gid, generation). The generation is 0, or -n for
+        controller disks that are n renewals old."""
         groups: dict[tuple[int, int], dict[Path, PeerSummary]] = {}
         for place, head in self._heads.items():
             if self._gid in (None, head.gid):
@@ -103,12 +108,13 @@ class ClusterLog:
                 groups.setdefault((head.gid, generation), {})[place] = head
         if all(wanted[name] is None for name in ("key", "prefix", "shard")):
             return groups
-        # The controllers' records are no keys of the cluster, so they are searched only if there is nothing else.
+        # The controllers' records are not keys of the cluster, so they are searched only if there is nothing else.
         shard_groups = {(gid, generation): heads for (gid, generation), heads in groups.items() if gid}
         return shard_groups or groups
 
     def _complete_options(self, wanted: Row) -> Row:
-        """Add to the options what a peer cannot know alone: the number of shards, and the names of tokens."""
+        """Return `wanted` with the options added that a single peer cannot know: the number of shards and the names of
+        the tokens."""
         controllers = [place for place, head in self._heads.items() if head.gid == 0]
         any_head = next(iter(self._heads.values()))
         # A shard group stores the number with its first shard. A controller's heading has it only from a settings file.
@@ -224,7 +230,8 @@ def _compare_replicas(gid: int, logs: Mapping[str, Path], problems: dict[Path, U
 
 
 def _assign_ranges_to_peers(history: GroupHistory) -> list[tuple[str, list[EntryRange]]]:
-    """Decide which peer reads which consecutive runs. The newest come first."""
+    """Decide which peer to read each range of `history` from. Return (peer name, consecutive ranges) pairs, newest
+    entries first."""
     held = {  # without terms, because entries that were never committed are listed too
         name: ReplicaCoverage(trace.head.last.index, first=trace.first, has_state=not trace.head.without_state)
         for name, trace in sorted(history.traces.items())
@@ -243,7 +250,8 @@ def _assign_ranges_to_peers(history: GroupHistory) -> list[tuple[str, list[Entry
 
 
 def _committed_ranges(history: GroupHistory, share: Sequence[EntryRange]) -> Row:
-    """Return {gid, runs}: [first, last, peers] for the entries of a share that are committed and before any fork."""
+    """Return {"gid", "runs"}, where "runs" lists (first, last, peer names) for the leading entries of `share` that are
+    committed and precede any fork."""
     runs: list[tuple[int, int, tuple[str, ...]]] = []
     for run in share:
         first, last = run.first, _last_committed_unforked(history, run)
@@ -265,7 +273,8 @@ def _last_committed_unforked(history: GroupHistory, run: EntryRange) -> int:
 
 
 def _tail_weight(row: Row) -> int:
-    """Return how much an entry counts for `tail`: in the form page, once for each key."""
+    """Return how much the entry `row` counts toward the `tail` limit: in the "page" form its number of keys, and
+    otherwise 1."""
     # The reader counts its tail in the same way, so that large batches cannot overfill the page.
     return sum(len(one.get("keys", ())) for one in row.get("operations", ())) or 1
 
@@ -287,7 +296,8 @@ def _read_spool(file: IO[bytes]) -> Iterator[Row]:
 
 
 def _with_merge_times(rows: Iterable[Row]) -> Iterator[tuple[int, Row]]:
-    """Yield each entry with the time by which it is merged. One without a time takes that of the next."""
+    """Yield (sort time, entry) for each of `rows`. An entry without a timestamp takes that of the next entry that has
+    one, or 0 if there is none."""
     waiting: list[Row] = []
     for row in rows:
         waiting.append(row)

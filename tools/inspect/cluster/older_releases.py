@@ -1,4 +1,4 @@
-"""Questions and answers of older releases. A running peer answers with the code of its own release."""
+"""Adapts queries and answers for running peers of older releases, which answer with their own release's code."""
 
 from __future__ import annotations
 
@@ -7,16 +7,16 @@ from shardkv.tools.inspect.text.formatting import Row, escape_unprintable
 NEWER_OPTIONS = {
     "log": ("outcomes", "shards", "prefix", "by", "authors", "names", "kept"),
 }
-"""Options on which old peers fail. They are sent only if they are used."""
+"""By query, the options that make peers of older releases fail. They are sent only if they are set."""
 
 
 def adapt_options(verb: str, options: Row) -> Row:
-    """Return the options to send."""
+    """Return `options` without the unset ones that a peer of an older release would reject for `verb`."""
     return {name: value for name, value in options.items() if value or name not in NEWER_OPTIONS.get(verb, ())}
 
 
 def upgrade_answer(verb: str, row: Row) -> Row:
-    """Bring one object of an answer into today's form."""
+    """Convert one `row` of an older peer's answer to `verb` into the current format."""
     if verb == "history" and "present" in row:
         return {"limits": ["a peer from before version 0.5.0 does not say what it lacks"], "damaged": False, **row}
     for operation in row.get("operations", [row]):

@@ -1,4 +1,5 @@
-"""The peers of one command, and what they have answered. `checks.doubts` adds what is in doubt about them."""
+"""A cache of the peers' answers for the duration of one command. `checks.doubts` extends it with the reasons to doubt
+those answers."""
 
 from __future__ import annotations
 
@@ -17,9 +18,11 @@ from shardkv.tools.inspect.messages.peer_summary import PeerSummary
 
 
 class PeerCache:
-    """The places of a scope. Each question is asked once, when it is first needed, and of all directories together.
+    """The cached answers of the peers in `scope`. Each query is sent once, when it is first needed, to all directories
+    together.
 
-    `heads` has the places that can be read, and `errors` the others. With `cluster`, peers of others are left out.
+    `heads` has the summary of each peer that can be read, and `errors` the error of each other peer. With `cluster`,
+    peers of other clusters are left out.
     """
 
     def __init__(self, scope: InspectScope, cluster: str | None = None) -> None:
@@ -35,7 +38,7 @@ class PeerCache:
                 self.heads[place] = PeerSummary.from_row(answer)
         self.gids = sorted({head.gid for head in self.heads.values()})
         self.agreeing: set[int] = set()
-        """The groups of which a question has compared all entries that two disks share, and found them equal."""
+        """The groups whose disks a query has already compared in all shared entries, and found equal."""
         self._groups: dict[int, GroupHistory] = {}
 
     def places_of(self, gid: int) -> list[Path]:
@@ -44,11 +47,11 @@ class PeerCache:
 
     @cached_property
     def disks(self) -> dict[Path, InspectedDisk]:
-        """The survey of each readable place."""
+        """The facts of each readable peer, by place. The disks are not verified."""
         return {disk.place: disk for disk in read_disk_facts(list(self.heads))}
 
     def group(self, gid: int) -> GroupHistory:
-        """Return the history of one of `gids`, with the most up-to-date log first."""
+        """Return the history of group `gid`, which must be in `gids`. Its most up-to-date log comes first."""
         if gid not in self._groups:
             heads = {place: self.heads[place] for place in self.places_of(gid)}
             order = reading_order(
@@ -57,25 +60,28 @@ class PeerCache:
             places = {label: place for place, label in short_labels(order).items()}
             facts = {label: self.disks[place].facts for label, place in places.items()}
             shapes = {label: one.shape for label, one in facts.items() if one and one.shape and not one.running}
-            # A running peer is asked as late as possible, and one whose survey has failed may still tell its shape.
+            # A running peer is asked as late as possible, and one whose survey has failed may still report its shape.
             known = shapes if len(shapes) == len(places) else None
             self._groups[gid] = GroupHistory(heads[order[0]].cluster, gid, places, known)
         return self._groups[gid]
 
     def is_renewed_since(self, place: Path) -> bool:
-        """Return whether this is the disk of a controller whose successors have begun a new log."""
+        """Return whether `place` holds a controller's disk from before a renewal, after which the new controllers began
+        a new log."""
         return count_later_renewals(self.heads[place], self.heads.values()) > 0
 
     @cached_property
     def shards(self) -> int | None:
-        """The cluster's number of shards, None if no peer at hand or beside them says it."""
+        """The cluster's number of shards, or None if neither the given peers nor their sibling directories record
+        it."""
         # A shard group stores the number with its first shard. A controller's heading has it only from a settings file.
         counts = (head.shard_count for head in self.heads.values() if head.gid)
         return next(filter(None, counts), None) or self._any_peer.shards
 
     @cached_property
     def token_names(self) -> dict[str, str]:
-        """The names of tokens by id in hex, from the controllers at hand, or else from those beside the peers."""
+        """The names of the tokens by id in hex, from the given controllers, or else from the controllers in sibling
+        directories."""
         if controllers := self.places_of(0):
             return token_names_of(controllers, self.heads[controllers[0]].cluster)
         return self._any_peer.token_names
@@ -86,12 +92,12 @@ class PeerCache:
         return PeerWithSiblings(max(self.heads or self.errors))
 
     def peer(self, place: Path) -> PeerWithSiblings:
-        """Return one of the readable peers, with the answers that are known already."""
+        """Return a `PeerWithSiblings` for the readable peer at `place` that reuses this cache's answers."""
         return _CachedPeer(place, self)
 
 
 class _CachedPeer(PeerWithSiblings):
-    """A peer that takes from `PeerCache` what it would otherwise ask those beside it."""
+    """A `PeerWithSiblings` that takes its answers from a `PeerCache` instead of querying the sibling directories."""
 
     def __init__(self, place: Path, peers: PeerCache) -> None:
         head = peers.heads[place]
