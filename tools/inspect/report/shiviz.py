@@ -1,9 +1,11 @@
-"""What provably came before what, as a log for the viewer ShiViz: events with vector clocks.
+"""An export of a cluster's events with vector clocks, in the log format of the ShiViz viewer. It shows which events
+provably happened before which.
 
-Each peer is a host. Its events are those of its journal, in their order, and then which entries its log has now. The
-edges between hosts do not use wall clocks. There is one only where an event must have come first:
+Each peer is a ShiViz host. Its events are those of its journal, in order, followed by the entries that its log
+currently holds. The edges between hosts do not rely on wall clocks. There is an edge only where one event must have
+come first:
 
-* a candidate asks before it gets a vote;
+* a candidate asks for votes before it gets a vote;
 * a vote comes before the leadership that needed it, unless another voter may have given the deciding vote;
 * a leader leads before others follow it, and appends its entries before they are in other logs;
 * a configuration is posted before its shards are frozen, a shard is frozen before it is installed elsewhere, and all
@@ -29,12 +31,13 @@ from shardkv.tools.inspect.timeline.merge_events import ENDS_LEADERSHIP
 from shardkv.tools.inspect.timeline.peer_runs import DiskRecord, find_runs
 
 PARSER = r"(?<host>\S+) (?<clock>\{.*\})\n(?<event>.*)"
-"""The first line: the regular expression by which ShiViz reads the rest."""
+"""The regular expression with which ShiViz parses the events. It is the first line of the file."""
 
 
 @dataclass(eq=False)
 class HostEvent:
-    """An event of a host. `after` are events of any host that came before it."""
+    """One event on a ShiViz host (a peer): a node of the happens-before graph. `after` lists the events, on any host,
+    that this event directly follows."""
 
     host: str
     text: str
@@ -46,7 +49,8 @@ class HostEvent:
 
 
 def shiviz_lines(groups: Collection[GroupHistory]) -> Iterator[str]:
-    """Yield the lines of the file. Raises `Failure` as `order_with_vector_clocks`."""
+    """Yield the lines of the ShiViz log for `groups`. Raises `Failure` if the journals and logs contradict each
+    other."""
     yield PARSER
     yield ""
     for node in order_with_vector_clocks(causal_graph(groups)):
@@ -55,7 +59,8 @@ def shiviz_lines(groups: Collection[GroupHistory]) -> Iterator[str]:
 
 
 def causal_graph(groups: Collection[GroupHistory]) -> list[HostEvent]:
-    """Return all events with their edges, by host."""
+    """Return the happens-before graph of `groups`: all events, grouped by host, with their edges in
+    `HostEvent.after`."""
     hosts = {name: _peer_events(trace, group) for group in groups for name, trace in group.traces.items()}
     for group in groups:
         _add_election_edges(list(group.traces.values()), hosts)
@@ -83,7 +88,8 @@ def _add_election_edges(group: Sequence[PeerTrace], hosts: dict[str, list[HostEv
     gid = group[0].gid
     for trace in group:
         for node in hosts[trace.name]:
-            # Whom it has voted for, or follows. That peer's journal may be missing or too short: then there is no edge.
+            # The peer that it voted for, or follows. That peer's journal may be missing or too short: then there is no
+            # edge.
             other = "" if node.other is None else peer_name(gid, node.other)
             if node.kind == "vote":
                 asked = first.get((other, "candidate", node.term))
@@ -100,10 +106,10 @@ def _add_election_edges(group: Sequence[PeerTrace], hosts: dict[str, list[HostEv
 def _needed_votes(
     leader: HostEvent, trace: PeerTrace, group: Sequence[PeerTrace], hosts: dict[str, list[HostEvent]]
 ) -> list[HostEvent]:
-    """Return the votes without which this leader had no majority.
+    """Return the vote events without which `leader` would have had no majority, or [] if no vote was certainly needed.
 
-    A voter may have voted for it too if its journal is missing, no longer reaches back to the term, or is that of another
-    disk. Then no other vote was certainly needed.
+    A voter may also have voted for it if the voter's journal is missing, does not reach back to the term, or belongs to
+    another disk. If such a vote would leave one to spare, no vote counts as needed.
     """
     voters = _voters_before(leader.term, trace, group)
     votes: list[HostEvent] = []
@@ -115,7 +121,8 @@ def _needed_votes(
             continue
         nodes = hosts[by_peer[peer].name] if peer in by_peer else []
         its_votes = [node for node in nodes if (node.kind, node.term, node.other) == vote_for_leader]
-        # A full journal drops its oldest lines. That of a new disk begins in a low term, but lacks the old disk's votes.
+        # A full journal drops its oldest lines. A new disk's journal begins in a low term, but lacks the old disk's
+        # votes.
         would_show_vote = nodes and nodes[0].term < leader.term and by_peer[peer].head.incarnation == incarnation
         votes += its_votes
         if not its_votes and not would_show_vote:
@@ -141,7 +148,8 @@ def _voters_before(term: int, trace: PeerTrace, group: Sequence[PeerTrace]) -> l
 
 
 def _append_to_term(hosts: dict[str, list[HostEvent]], host: str, term: int, node: HostEvent) -> bool:
-    """Insert an event at the end of its leader's term. False if the journal does not have this leadership."""
+    """Insert `node` into the events of `host`, at the end of its leadership in `term`. Return False if the host's
+    journal does not record that leadership."""
     nodes = hosts.get(host, [])
     at = next((i for i, n in enumerate(nodes) if n.kind == "leader" and n.term == term), None)
     if at is None:
@@ -191,9 +199,10 @@ def _add_shard_moves(groups: Collection[GroupHistory], hosts: dict[str, list[Hos
 def _insert_steps(
     groups: Collection[GroupHistory], hosts: dict[str, list[HostEvent]]
 ) -> dict[tuple[str, int, int], HostEvent]:
-    """Insert the first committed entry of each step at its leader. Return the events by (step, shard, change).
+    """Add an event for the first committed entry of each step of a configuration change, on the host of the leader that
+    appended it.
 
-    The steps of the controllers have the shard 0.
+    Return the events by (step, shard, configuration number). The controllers' steps are listed under shard 0.
     """
     steps: dict[tuple[str, int, int, int], HostEvent] = {}
     for group in groups:
@@ -225,13 +234,14 @@ _EARLIER: dict[str, tuple[str, ...]] = {
     "delete": ("freeze", "current"),
     "keep": ("next",),
 }
-"""Which steps of a change come before a step: those of the same shard, or of the configuration."""
+"""For each step of a configuration change, the steps that must come before it: steps of the same shard, or of the
+configuration as a whole."""
 
 
 def order_with_vector_clocks(nodes: Sequence[HostEvent]) -> list[HostEvent]:
-    """Return the events in an order that keeps all edges, with their vector clocks.
+    """Return `nodes` in topological order, and fill in their vector clocks.
 
-    Raises `Failure` if there is none: then the journals and logs contradict each other.
+    Raises `Failure` if the graph has a cycle, which means that the journals and logs contradict each other.
     """
     try:
         found = list(TopologicalSorter({node: node.after for node in nodes}).static_order())

@@ -1,4 +1,4 @@
-"""Lay out the summary of `inspect log --stats` for a terminal."""
+"""The terminal layout of the summary that `inspect log --stats` prints."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _TABLES = (  # the key in the summary, the title, what is counted, and what rank
 
 
 def stats_lines(summary: Row) -> Iterator[str]:
-    """Yield the lines of a `LogStats.summary` with its `limits`."""
+    """Yield the lines of text for `summary`, which is the result of `LogStats.summary` with a `limits` field added."""
     entries = pluralize(summary["entries"], "entry", "entries")
     yield f"-- {pluralize(summary['operations'], 'operation')} in {entries} of {summary['bytes']:,} bytes"
     if not summary["entries"]:

@@ -1,4 +1,5 @@
-"""The timeline as a page: every peer over time, the logs, who owned which shard, and all events."""
+"""The timeline as an HTML page: a chart of every peer over time, the logs, which group owned which shard, and a table
+of all events."""
 
 from __future__ import annotations
 
@@ -52,20 +53,21 @@ from shardkv.tools.inspect.timeline.event_reasons import NO_MAJORITY
 from shardkv.tools.inspect.timeline.scenario_events import FAILED_CHECK, NO_GROUP, STEP, TEST, WIPE, was_started_again
 
 CONFIGS_MAX = 50
-"""Only the last configurations have a lane, this many."""
+"""The maximum number of configurations that get a lane in the chart of shard owners. The most recent ones are shown."""
 OPEN_END = 0.08
-"""A crash without a later start gets at least this share of the chart, so that its open interval can be seen."""
+"""The minimum fraction of the timeline that is drawn after a crash with no later start, so that the crash's open-ended
+bar is visible."""
 NOTICE_S = 1.0
-"""A follower that runs usually notices within this time that its leader has stepped down."""
+"""The time within which a running follower usually notices that its leader has stepped down."""
 COUNTS_MAX = 50_000
-"""The chart has at most so many counts of writes. In a long run, each stands for a longer time."""
+"""The maximum number of time buckets of write counts in the chart. In a long run, each bucket covers a longer time."""
 ROLE_AFTER = {
     **dict.fromkeys(("leader",), "leader"),
     **dict.fromkeys(("candidate", "pre-candidate"), "candidate"),
     **dict.fromkeys(("start", "follow", "step-down"), "follower"),
     **dict.fromkeys(("stop", "crash", "deposed"), ""),
 }
-"""What a peer is after an event."""
+"""A peer's Raft role after each kind of event. "" means that no role is drawn."""
 SIGNS = (
     SpanKind("start", "starts", "sign", sign="►", minor=True),
     SpanKind("stop", "stops in good order", "sign", sign="■", minor=True),
@@ -95,7 +97,7 @@ KINDS = (
     *STEP_KINDS,
 )
 FAILS = "fails"
-"""The kind of the row for a test's error."""
+"""The event kind of the row that shows a failed test's error in the table of events."""
 SIDES = (3, 4, 6, 7)
 """The colours of the sides of a fork."""
 FATES = {"yes": "committed", "no": "never committed", "unknown": "not known to be committed"}
@@ -119,10 +121,10 @@ def page(
     activity: WriteActivity | None = None,
     record: ScenarioRecord | None = None,
 ) -> Page:
-    """Build the page, without a verdict.
+    """Build the timeline page, without a verdict, from the peers' `traces` and the events `found`.
 
-    Events without a time are only in the list. `old` are further disks, whose events are among those `found`. `forks` are
-    those of each group. If there is a `record`, its events are merged into those `found` already.
+    Events without a time appear only in the table. `old` are the traces of old disks, whose events are also in `found`.
+    `forks` maps each group to its forks. If a test's `record` is given, its events must already be merged into `found`.
     """
     traces = sorted([*traces, *old], key=lambda trace: (trace.gid, trace.head.peer))
     shown = [event for event in found if event.time_ms]
@@ -158,7 +160,8 @@ def page(
 
 
 def _fault_spans(record: ScenarioRecord, peer: str, axis: Axis) -> Iterator[Span]:
-    """Yield the times in which a test has isolated or paused a peer, which that peer's journal may not show."""
+    """Yield a span for each period in which the test isolated or paused `peer`. The peer's own journal may not show
+    these."""
     for step in record.steps:
         if step.until_ms and step.text in (f"isolate {peer}", f"pause {peer}"):
             # A fault that the cleanup has ended is drawn up to the error.
@@ -179,7 +182,7 @@ def _title(traces: Sequence[PeerTrace], begin: int, end: int) -> str:
 
 
 def _time_range(found: Sequence[Event], traces: Sequence[PeerTrace]) -> tuple[int, int]:
-    """Return the first and the last time of an event or an entry."""
+    """Return the earliest and the latest time of any event or log entry, in ms."""
     shown = [event for event in found if event.time_ms]
     runs = [run for trace in traces for run in (*trace.kept, *trace.runs) if run["from_ms"]]
     begin = min([*(event.time_ms for event in shown), *(run["from_ms"] for run in runs)], default=0)
@@ -187,8 +190,11 @@ def _time_range(found: Sequence[Event], traces: Sequence[PeerTrace]) -> tuple[in
 
 
 def time_axis(found: Sequence[Event], traces: Sequence[PeerTrace], record: ScenarioRecord | None = None) -> Axis:
-    """Return the chart's axis. It ends with the test of the `record`, or else has room for the last crash that no start
-    follows."""
+    """Return the time axis of the chart.
+
+    With a test's `record`, the axis ends where the test ended, unless the cluster was started again later. Otherwise it
+    ends at the last event or entry, with extra room for a crash that no start follows if no peer is running.
+    """
     begin, end = _time_range(found, traces)
     if record and not was_started_again(found, record):
         return Axis(0.0, max(record.end_ms - begin, 1) / 1000, unit="s", zero_ms=begin, is_virtual=record.is_virtual)
@@ -213,7 +219,8 @@ def _write_rates(activity: WriteActivity, begin: int) -> Rates:
 
 
 def _uncounted_writes_note(activity: WriteActivity | None) -> str:
-    """Say where an empty chart does not mean that nothing was written."""
+    """Return a note that says where writes could not be counted, so that an empty chart there is not read as "no
+    writes". It is "" if there is no such place."""
     if activity is None:
         return ""
     sentences = [f"{escape_unprintable(limit[0].upper() + limit[1:])}." for limit in activity.limits]
@@ -225,7 +232,8 @@ def _uncounted_writes_note(activity: WriteActivity | None) -> str:
 
 
 def _charted_events(events: Sequence[Event]) -> Iterator[Event]:
-    """Yield the events that have a place in the chart. An entry goes to the lane of the disk that has led its term."""
+    """Yield the events that can be placed in the chart. An event that comes from a log entry is assigned to the disk
+    that led the entry's term."""
     elections = {(event.gid, event.term): event for event in events if event.kind == "leader"}
     for event in events:
         # If the term's election is unknown, the event keeps its own peer.
@@ -251,13 +259,13 @@ def _crash_summary(found: Sequence[Event], traces: Sequence[PeerTrace]) -> str:
 
 
 def _config_lanes(configs: Sequence[Configuration], begin: int, end: float) -> Iterator[Lane]:
-    """Yield a lane that shows which configuration was in force, and on top of that when shards moved."""
+    """Yield a lane that shows when each configuration was in force, with the periods of shard moves drawn over it."""
 
     def at(time_ms: int | None) -> float:
         # None: it still lasts. A configuration may be older than the first event, at which the chart begins.
         return end if time_ms is None else max(time_ms - begin, 0) / 1000
 
-    # One that is only posted has no such time.
+    # A configuration that is only posted has no such time.
     in_force = [config for config in configs if config.in_force_ms]
     ends_ms = [successor.in_force_ms for successor in in_force[1:]]
     spans = [
@@ -281,7 +289,7 @@ def _config_lanes(configs: Sequence[Configuration], begin: int, end: float) -> I
 def _peer_lanes(
     traces: Sequence[PeerTrace], configs: Sequence[Configuration], shown: Sequence[Event], begin: int, end: float
 ) -> Iterator[Lane]:
-    """Yield a lane for each disk, and for each peer that is known only to the others."""
+    """Yield a lane for each disk, and for each peer whose disk was not read but whom a log or a configuration names."""
     events: dict[str, list[Event]] = {trace.name: [] for trace in traces}
     for event in shown:
         # An event may name a peer whose disk was not read.
@@ -302,8 +310,9 @@ def _peer_lanes(
 
 
 def _unread_peer_lanes(gid: int, group: Sequence[PeerTrace], members: Mapping[str, bool], end: float) -> Iterator[Lane]:
-    """Yield a lane for each present or former member whose disk was not read."""
-    # An old disk is named after its directory. That of a removed peer stands for it, that of a replaced one does not.
+    """Yield a lane for each current or former member of the group whose disk was not read."""
+    # An old disk is named after its directory. A removed peer's old disk represents that peer, but a replaced disk does
+    # not.
     with_disk = {trace.name for trace in group} | _removed_peer_names(group, members)
     for name in sorted(members.keys() - with_disk):
         kind, text = ("gone", "is lost, or not at hand") if members[name] else ("removed", "was removed")
@@ -311,7 +320,8 @@ def _unread_peer_lanes(gid: int, group: Sequence[PeerTrace], members: Mapping[st
 
 
 def _members(group: Sequence[PeerTrace]) -> dict[str, bool]:
-    """Return each peer that a log of the group names, and whether it is a member at the end of the newest one."""
+    """Map the name of each peer that any log of the group lists as a member to whether it is still a member at the end
+    of the newest log."""
     found: dict[str, bool] = {}
     for trace in sorted(group, key=lambda trace: trace.head.last):
         told = ((one.index, [*one.voters, *one.learners]) for one in trace.told if isinstance(one, MembersChanged))
@@ -327,7 +337,10 @@ def _removed_peer_names(group: Sequence[PeerTrace], members: Mapping[str, bool])
 
 
 def _lifetime_spans(events: Sequence[Event], deserted: Mapping[int, int], begin: int, end: float) -> list[Span]:
-    """Return the spans of one disk's lane. `deserted` has, by term, when its leader stepped down for lack of a majority."""
+    """Return the bars and markers for one disk's lane, from its `events`.
+
+    `deserted` maps a term to the time at which its leader stepped down for lack of a majority.
+    """
 
     def at(time_ms: int | None) -> float:
         return end if time_ms is None else (time_ms - begin) / 1000
@@ -349,15 +362,15 @@ def _lifetime_spans(events: Sequence[Event], deserted: Mapping[int, int], begin:
             if not role_changes or role_changes[-1][1:] != role:  # a peer without a majority asks again and again
                 role_changes.append((since, *role))
         # Being deposed lasts until the peer learns of it, so it is a bar. A step-down has a sign only if the leader has
-        # missed its majority. A crash whose time is known is no interval, and gets a plain sign.
+        # missed its majority. A crash whose time is known is not an interval, and gets a plain sign.
         if event.kind == "deposed":
             bars.append(Span("deposed", since, until, event.text, (event.cause or "deposed").replace("-", " ")))
         elif event.cause == NO_MAJORITY:
             if stops.get(event.boot, inf) - event.time_ms > IN_TURN_MS:  # or else its whole group was being stopped
                 marks.append(Span(NO_MAJORITY, since, None, event.text))
         elif event.kind == "crash" and event.is_interval:
-            # A crash leaves no record. It probably lies between the last sign of life and when the peer was missed or
-            # started again. Its sign is where it was noticed, since any earlier time would be a guess.
+            # A crash leaves no record. It probably happened between the last sign of life and when the peer was missed
+            # or started again. Its sign is where it was noticed, since any earlier time would be a guess.
             missed = at(event.likely_until_ms or event.until_ms)
             bars.append(Span("unknown", since, missed, "may still run, or have crashed: that is unknown", "no record"))
             # It is set if another peer has missed this one.
@@ -384,7 +397,8 @@ def _lifetime_spans(events: Sequence[Event], deserted: Mapping[int, int], begin:
 def _silences(
     role_changes: Sequence[tuple[float, str, int]], deserted: Mapping[int, float], end: float
 ) -> list[tuple[float, float, int]]:
-    """Return from when to when, and in which term, a peer seems to follow a leader that has stepped down."""
+    """Return (start, end, term) for each period in which a peer still appears to follow a leader that has stepped down,
+    so that the peer may have been paused."""
     silences = []
     for (since, role, term), (until, _, _) in pairwise([*role_changes, (end, "", 0)]):
         if role == "follower" and since < deserted.get(term, inf) < until - NOTICE_S:
@@ -393,7 +407,7 @@ def _silences(
 
 
 def _draw_logs(groups: Mapping[int, GroupHistory], forks: Mapping[int, Sequence[Fork]]) -> Lanes:
-    """Draw each log beside the longest one of its group."""
+    """Return the chart "Logs on disk", with a lane for each peer's log, scaled to the longest log of its group."""
     lanes = []
     for trace in (trace for group in groups.values() for trace in group.traces.values()):
         most = max(one.head.last.index for one in groups[trace.gid].traces.values())
@@ -414,7 +428,8 @@ def _draw_logs(groups: Mapping[int, GroupHistory], forks: Mapping[int, Sequence[
 
 
 def _mark_forks(trace: PeerTrace, forks: Sequence[Fork], most: int, known: CommitProof) -> Iterator[Span]:
-    """Mark the forks in one log. It keeps the colours of its terms if all other sides are tails that never counted."""
+    """Yield the spans that mark the forks in the log of `trace`. Its side of a fork gets a colour of its own, unless
+    all other sides were never committed."""
     for fork in forks:
         for number, side in enumerate(fork.sides):
             if trace.name in side.names:
@@ -430,7 +445,7 @@ def _fork_side_name(number: int) -> str:
 
 
 def _fork_table(group: GroupHistory, fork: Fork) -> Grid:
-    """Tabulate the entries of each side, from a little before the fork."""
+    """Return a table that shows the entries of each side of `fork` side by side, starting a little before the fork."""
     known = group.commitment()
     heads = [
         f"{_fork_side_name(number)}: {', '.join(side.names)} ({FATES[known.commit_status((side.term, fork.at))]})"
@@ -467,13 +482,14 @@ def _draw_shard_owners(configs: Sequence[Configuration]) -> Lanes:
 
 
 def _event_table(events: Sequence[Event], axis: Axis, record: ScenarioRecord | None) -> Grid:
-    """List the events. A failed test's steps are among them with their places, and its error is the last one."""
+    """Return the table of all events. For a failed test, it also has the test's steps with their source locations, and
+    the test's error."""
     failure = record.failure if record else None
     sources = {(round(step.time_ms), step.text): step.describe() for step in record.steps} if record else {}
     if record and failure:
         end = Event(record.raised_ms, TEST, NO_GROUP, FAILS, 0, failure.headline())
         events = sorted([*events, end], key=Event.sort_time)
-    else:  # the demo tells its steps afterwards, so they have no exact times
+    else:  # the demo reports its steps afterwards, so they have no exact times
         events = [event for event in events if event.kind != STEP]
     clock = "virtual" if axis.is_virtual else "UTC"
     grid = Grid(EVENTS_TAB, [f"time ({clock})", "peer", "event", "term", "what happened"], 5)

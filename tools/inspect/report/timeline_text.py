@@ -9,7 +9,7 @@ from shardkv.tools.inspect.text.formatting import escape_unprintable, format_tim
 from shardkv.tools.inspect.timeline.merge_events import Event
 
 NAME_MAX = 20
-"""A longer name of a peer does not widen the column."""
+"""The maximum width of the column of peer names. A longer name does not widen the column."""
 TEXT_MIN = 20
 
 

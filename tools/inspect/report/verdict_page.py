@@ -1,4 +1,5 @@
-"""The whole page: what it reads beyond the verdict, and how its parts come together."""
+"""The complete HTML page about a cluster's disks. This module reads what the page needs beyond the verdict, and
+assembles its parts."""
 
 from __future__ import annotations
 
@@ -41,7 +42,8 @@ from shardkv.tools.inspect.timeline.scenario_events import merge_scenario
 
 
 def traces_of(verdict: Verdict) -> list[PeerTrace]:
-    """Read a trace of each peer of the verdict's cluster that can be read. The verdict says why another one cannot."""
+    """Read a trace of each readable peer of the verdict's cluster. Unreadable peers are skipped, because the verdict
+    already reports them."""
     found: dict[tuple[int, int], PeerTrace] = {}
     cluster = verdict.cluster
     for trace in readable_traces(Path(peer.place) for peer in verdict.peers):
@@ -54,8 +56,10 @@ def traces_of(verdict: Verdict) -> list[PeerTrace]:
 
 
 class Report:
-    """A verdict, completed by a look at all entries. `verdict` also has the mass writes among its incidents, and `limits`
-    say where some may have been missed."""
+    """A verdict, extended by a scan of all log entries for mass writes, from which the HTML page is built.
+
+    `verdict` has those mass writes among its incidents, and `limits` says where some may have been missed.
+    """
 
     def __init__(self, verdict: Verdict, traces: Sequence[PeerTrace]) -> None:
         self._traces, self._groups = traces, group_histories(traces)
@@ -75,10 +79,11 @@ class Report:
     def page(
         self, *, redact: bool = False, record: ScenarioRecord | None = None, hide: Callable[[str], str] = str
     ) -> Page:
-        """Build the page, with what a test has recorded: by default the record beside the disks, if there is one.
+        """Build the HTML page. `record` is what a test has recorded. It defaults to the record stored beside the disks,
+        if there is one and `redact` is false.
 
-        `redact` replaces each value by a salted hash. `hide` removes secrets from the text of an entry, which the page
-        has only in packed form.
+        `redact` replaces each value by a salted hash. `hide` removes secrets from the text of each entry, which has to
+        happen here because the page holds the entries in compressed form.
         """
         # A test's message and code may quote values.
         if record is None and len(self._paths) == 1 and not redact:
@@ -147,7 +152,7 @@ class Report:
 
 
 def _incident_headline(incidents: Sequence[Incident]) -> str:
-    """Name the worst incident, and the worst of another kind."""
+    """Return the page's headline: the title of the worst incident, and that of the worst incident of another kind."""
     if not incidents:
         return "No incident was found on these disks."
     first = incidents[0]
@@ -160,7 +165,8 @@ def _incident_headline(incidents: Sequence[Incident]) -> str:
 
 
 def _command_paths(places: Sequence[Path]) -> list[Path]:
-    """Return the shortest arguments that stand for these places in a command."""
+    """Return the paths to put into suggested commands for `places`: their common parent or grandparent directory if
+    they have one, and otherwise the places themselves."""
     if len(places) > 1 and all(place.is_dir() for place in places):
         for depth in (0, 1):  # a cluster's directory has the peers, or a folder for each machine
             if len(folders := {(place.parent, place.parent.parent)[depth] for place in places}) == 1:
@@ -175,6 +181,7 @@ def verdict_page(
     *,
     redact: bool = False,
 ) -> Page:
-    """Read a `Report`, and build its page."""
+    """Build the HTML page for `verdict` and `traces`, through a `Report`. `redact` replaces each value by a salted
+    hash."""
     progress(0, 1)
     return Report(verdict, traces).page(redact=redact)

@@ -1,4 +1,4 @@
-"""A verdict in words, for the terminal and for the page."""
+"""The text of a verdict, for the terminal and for the HTML page."""
 
 from __future__ import annotations
 
@@ -21,7 +21,8 @@ _RESERVATIONS = {
 
 
 def headline(verdict: Verdict) -> str:
-    """Word the result in one line: the faults, then what has no service, what is unfinished, and what was given up."""
+    """Return the verdict's one-line summary: the result, then any unfinished operation, unserved shards and accepted
+    data loss."""
     kinds = {finding.kind for finding in verdict.findings}
     sentences = [_format_result(verdict, kinds)]
     # "unfinished" is a step of an operator's procedure, and a fault once it is due. An "unfinished-change" of the
@@ -36,7 +37,8 @@ def headline(verdict: Verdict) -> str:
 
 
 def _format_result(verdict: Verdict, kinds: Container[str]) -> str:
-    """Word the result, claiming no more than was checked. `kinds` are those of the findings."""
+    """Return the sentence that states the verdict's result, claiming no more than was checked. `kinds` are the kinds of
+    its findings."""
     if verdict.result == "faulty":
         faults = pluralize(sum(finding.severity == "fault" for finding in verdict.findings), "fault")
         # A fault may point to no particular directory.
@@ -45,7 +47,7 @@ def _format_result(verdict: Verdict, kinds: Container[str]) -> str:
         # A place that could not be read has no group.
         any_read = any(peer.gid is not None for peer in verdict.peers)
         return "Not everything was checked. What was seen shows no fault." if any_read else "Nothing could be checked."
-    if "accepted-loss" in kinds:  # it is no fault, but "no loss" would be false
+    if "accepted-loss" in kinds:  # it is not a fault, but "no loss" would be false
         return "No fault."
     # Only damage in past/ gets here. Anything else that is unreadable makes the result partial or faulty.
     if "unreadable" in kinds:
@@ -67,7 +69,7 @@ def short_headline(verdict: Verdict) -> tuple[str, bool | None]:
 
 
 def describe_coverage(verdict: Verdict) -> str:
-    """Say which places were read, and which of their entries were not compared."""
+    """Return sentences that say which peers were read, and which of their entries were not compared."""
     # A place that could not be read has no group.
     read = [peer for peer in verdict.peers if peer.gid is not None]
     # A folder of `shardkv.open` has neither a cluster nor a log (`last`). Several folders are counted like peers.
@@ -80,7 +82,7 @@ def describe_coverage(verdict: Verdict) -> str:
         text += f" of {noun} {join_words(groups)}"
     if verdict.cluster:
         text += f", cluster {verdict.cluster[:8]}"
-    if verdict.configuration is not None:  # only a controller's disk tells it
+    if verdict.configuration is not None:  # only a controller's disk records it
         text += f". Configuration {verdict.configuration} is in force"
     return f"{text}." + "".join(f" In {gap}." for gap in verdict.gaps)
 
@@ -95,7 +97,7 @@ def peer_table_row(peer: InspectedPeer, verdict: Verdict) -> tuple[str, ...]:
 
 
 def finding_title(found: Finding, verdict: Verdict) -> str:
-    """Return the finding with its place."""
+    """Return the text of the finding `found`, prefixed with the peer or directory that it concerns."""
     names = {peer.place: peer.name for peer in verdict.peers}
     # A missing directory may not be among the peers, but its name is the peer's.
     place = names.get(found.place) or (Path(found.place).name if found.kind == "missing" else found.place)
@@ -113,7 +115,8 @@ def finding_details(found: Finding) -> Iterator[tuple[str, str]]:
 
 
 def _format_crash_counts(counts: dict[str, int]) -> str:
-    """Say how many crashes the journals record. The peers are named if they are few."""
+    """Return a sentence that says how many crashes the journals record. `counts` is by peer name, and the peers are
+    named if there are only a few."""
     named = f": {join_words(f'{count} of {name}' for name, count in counts.items())}" if counts else ""
     who = named if len(counts) <= NAMED_MAX else f" on {len(counts)} peers"
     return f"The journals record {pluralize(sum(counts.values()), 'crash', 'crashes')}{who}."
@@ -138,13 +141,18 @@ def _incident_lines(verdict: Verdict) -> Iterator[str]:
 
 
 def unseen_outage_warning(verdict: Verdict) -> list[str]:
-    """Warn if peers run: paused ones write nothing, and the others record a missing leader only after some seconds."""
+    """Return a list with a warning that an ongoing outage may not be on the disks yet, or [] if no peer with a log is
+    running.
+
+    Paused peers write nothing, and the others record a missing leader only after some seconds.
+    """
     is_running = any(peer.running and peer.last for peer in verdict.peers)
     return ["An outage that still goes on may not be on the disks yet: see `shardkv status`."] if is_running else []
 
 
 def verdict_lines(verdict: Verdict, further: str | None = None) -> Iterator[str]:
-    """Yield the whole verdict, for a terminal. `further` is the command that looks for mass writes, if this one has not."""
+    """Yield the whole verdict as lines for a terminal. If mass writes were not searched for, `further` is the command
+    to suggest for that."""
     yield headline(verdict)
     yield from _incident_lines(verdict)
     yield from unseen_outage_warning(verdict)
@@ -153,7 +161,7 @@ def verdict_lines(verdict: Verdict, further: str | None = None) -> Iterator[str]
     needs_space = True
     for finding in verdict.findings:
         its_details = list(finding_details(finding))
-        if needs_space or its_details:  # only findings of a single line stand together
+        if needs_space or its_details:  # only one-line findings are printed without a blank line between them
             yield ""
         yield f"{HEADS[finding.severity]}  {finding_title(finding, verdict)}"
         yield from (f"  {word + ':':<14}{text}" for word, text in its_details)

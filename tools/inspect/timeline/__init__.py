@@ -3,6 +3,6 @@
 merge_events    puts the events of all peers in one order, and lists the configurations
 event           defines an event of the timeline, and its filter
 journal_events  turns the lines of a journal into events
-event_reasons   words the journal lines that say why something happened
+event_reasons   describes the journal lines that say why something happened
 peer_runs       works out when and how each run of a peer ended
 """

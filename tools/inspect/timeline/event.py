@@ -1,4 +1,4 @@
-"""An event of the timeline, and the filter that selects some."""
+"""The `Event` type of the timeline, and a filter that selects events by group and time."""
 
 from __future__ import annotations
 
@@ -13,7 +13,8 @@ from shardkv.tools.inspect.timeline.peer_runs import PeerRun
 
 @dataclass(frozen=True)
 class Event:
-    """One event. `shardkv.disks.Event` explains the fields, which are the keys of `timeline --json`. Three are no keys."""
+    """One event of the timeline. `shardkv.disks.Event` explains the fields, which are the keys of `timeline --json`,
+    except for `order_ms`, `is_interval` and `run`."""
 
     time_ms: int
     peer: str
@@ -26,29 +27,33 @@ class Event:
     until_ms: int | None = None
     boot: int | None = None
     order_ms: int = 0
-    """No key: where the event stands among the others, if its time is unknown or before that of its cause."""
+    """The time to sort the event by, if its own time is unknown or earlier than that of its cause; otherwise 0. It is
+    not in the JSON output."""
     start: Start | None = None
     cause: str | None = None
     likely_until_ms: int | None = None
     last_index: int | None = None
     is_interval: bool = False
-    """No key: the event has lasted from `time_ms` on, or has happened at an unknown time after it."""
+    """Whether the event spans a period from `time_ms` on, or happened at an unknown time after `time_ms`. It is not in
+    the JSON output."""
     run: PeerRun | None = field(default=None, compare=False, repr=False)
-    """No key: the run that this event ends, unless its journal has a line for the end."""
+    """The run of the peer's process that this event ends, if the journal has no "stop" line for that run. It is not in
+    the JSON output."""
 
     def sort_time(self) -> int:
         """Return the time by which events are sorted."""
         return self.order_ms or self.time_ms
 
     def as_json(self) -> Row:
-        """Return the keys whose values are known."""
+        """Return the event as an object for `timeline --json`, without the fields that are None."""
         fields = asdict(replace(self, run=None))
         del fields["order_ms"], fields["is_interval"]
         return {key: value for key, value in fields.items() if value is not None}
 
 
 def filter_events(found: Iterable[Event], since_ms: int | None, until_ms: int | None, gid: int | None) -> list[Event]:
-    """Return the events of a group that may lie in a range of time. None stands for no condition."""
+    """Return the events of group `gid` that may fall between `since_ms` and `until_ms`. An argument that is None sets
+    no condition. Clock events are kept whatever their time."""
 
     def is_in_range(event: Event) -> bool:
         # A time of 0 is unknown. An interval without an end, such as a crash without a restart, is still open.
@@ -61,5 +66,6 @@ def filter_events(found: Iterable[Event], since_ms: int | None, until_ms: int | 
 
 
 def last_event_time(found: Iterable[Event]) -> int:
-    """Return the last time that the events name, or 0."""
+    """Return the latest time of any of the events, counting the likely end of a crash interval too, or 0 if there are
+    no events."""
     return max((max(event.sort_time(), event.likely_until_ms or 0) for event in found), default=0)

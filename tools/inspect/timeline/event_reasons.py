@@ -1,6 +1,6 @@
-"""Put into words the journal lines that say why something happened (`shardkv.raftlog.journal_lines`).
+"""Descriptions of the journal lines that record why something happened (see `shardkv.raftlog.journal_lines`).
 
-Releases before 0.9.0 have not written these lines. So a missing line proves nothing, and no reason is ever guessed.
+Releases before 0.9.0 did not write these lines. So a missing line proves nothing, and a reason is never guessed.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ _CAUSES = {
     Cause.START.value: ("start", "a start, it has known no leader since"),
 }
 EXPLAINING = {*_CAUSES, NO_MAJORITY_HEARD}
-"""The lines that are no events of their own, but a part of the event that they explain."""
+"""The names of the journal lines that give the reason for another event, and so do not become events themselves."""
 NO_MAJORITY = "no-majority"
-"""The `cause` of a step-down for which too few followers answered."""
+"""The `cause` of a leader's step-down when too few followers answered it."""
 
 
 class Reason(NamedTuple):
@@ -36,13 +36,15 @@ class Reason(NamedTuple):
 
 
 def parse_line_numbers(name: str, form: str) -> tuple[int, ...]:
-    """Return the numbers in the name of a journal line, or none unless it has this `form`, with a {} for each."""
+    """Parse the journal line name `name` against the template `form`, which has a {} for each number. Return the
+    numbers, or () if it does not match."""
     found = re.fullmatch(form.replace("{}", "([0-9]{1,19})"), name)
     return tuple(map(int, found.groups())) if found else ()
 
 
 def election_reasons(journal: Sequence[Row], me: int) -> dict[tuple[int, int], Reason]:
-    """Return why peer `me` has started each election, as far as its journal says, by (number of the start, term)."""
+    """Return the reason for each election that peer `me` started, as far as its `journal` records one, keyed by (boot
+    number, term)."""
     found = {}
     for line in journal:
         if line["name"] in _CAUSES:
@@ -58,7 +60,7 @@ def election_reasons(journal: Sequence[Row], me: int) -> dict[tuple[int, int], R
 def step_down_reason(before: Row | None, *, was_paused: bool) -> Reason:
     """Return why a leader has stepped down, or an empty `Reason` if that is not known.
 
-    `before` is the preceding line of its journal. `was_paused`: its process had not been running until just before.
+    `before` is the preceding line of its journal. `was_paused` means that its process had just resumed from a pause.
     """
     if was_paused:
         return Reason("paused", ", after its pause")

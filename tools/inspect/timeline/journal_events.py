@@ -31,7 +31,8 @@ from shardkv.tools.inspect.timeline.event_reasons import (
 from shardkv.tools.inspect.timeline.peer_runs import DiskRecord, PeerRun, StrayError
 
 AT_ONCE_MS = 100
-"""A leader that steps down within this time of another event has done so because of that event."""
+"""The time within which a leader's step-down counts as an immediate reaction to another event, such as the end of a
+pause."""
 _WORDS = {
     "start": "starts, number {boot}",
     "stop": "stops cleanly",
@@ -56,7 +57,7 @@ def journal_events(gid: int, runs: Iterable[PeerRun]) -> Iterator[Event]:
 
 
 def stray_error_event(gid: int, stray: StrayError) -> Event:
-    """Describe a logged error that is not the end of a run."""
+    """Return the timeline event for a logged error that does not end any run in the peer's journal."""
     if stray.survived:
         words = "logs an error, and goes on"
     else:
@@ -65,7 +66,7 @@ def stray_error_event(gid: int, stray: StrayError) -> Event:
 
 
 def _end_event(gid: int, run: PeerRun) -> Event:
-    """Describe the end of a run whose journal has no line "stop"."""
+    """Return the crash or stop event for the end of a run whose journal has no "stop" line."""
     last, restart_ms = run.lines[-1], None if run.restart_ms == inf else int(run.restart_ms)
     kind = "crash" if run.has_crashed else "stop"
     event = Event(run.alive_ms, run.disk.name, gid, kind, last.term, "", boot=last.boot, run=run)
@@ -91,7 +92,8 @@ def _end_event(gid: int, run: PeerRun) -> Event:
 
 
 def _run_events(gid: int, disk: DiskRecord, run: Sequence[Row]) -> Iterator[Event]:
-    """Yield the events of one start, each with what the lines around it add."""
+    """Yield the events for the journal lines of one run of a peer. Details from neighbouring lines, such as reasons,
+    are merged into each event."""
     elections = election_reasons(run, disk.peer)
     is_candidate = False
     resumed_ms = -AT_ONCE_MS  # no pause yet
@@ -137,7 +139,7 @@ def _belongs_to_another_event(name: str) -> bool:
 
 
 def _line_event(gid: int, peer: str, line: Row) -> Event:
-    """Return what a line says by itself. An unknown line is shown as it is."""
+    """Return the event for one journal line, without details from other lines. An unknown line is shown unchanged."""
     name, time_ms = line["name"], line["time_ms"]
     kind = name if name in _WORDS else "journal"
     text = _WORDS.get(name, "{name} in term {term}").format_map(line)
@@ -162,7 +164,8 @@ def _with_reason(event: Event, reason: Reason) -> Event:
 
 
 def _snapshot_event(event: Event, before: Sequence[Row]) -> Event:
-    """Describe an installed snapshot by the lines `before` it."""
+    """Return `event` as a snapshot installation, with the index and the replaced entries taken from the journal lines
+    `before` it."""
     text, index = "has installed a snapshot of the state, which its leader sent", None
     for line in before:
         if numbers := parse_line_numbers(line["name"], SNAPSHOT_AT):

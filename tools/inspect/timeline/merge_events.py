@@ -1,20 +1,20 @@
-"""What happened in a cluster: the events of all peers in one order, and each configuration with the steps of its
+"""A cluster's timeline: the events of all peers merged into one order, and each configuration with the steps of its
 moves.
 
 Events come from the journals and logs of the peers, and are sorted by wall time. Each peer has its own clock. If the
-events prove that a clock went back, or differs from another one, that is an event too, since it makes the order
-wrong. The entries of a group stay in the order of its log. Some have no time, such as the one that makes a learner a voter:
-they stand where the log has them, without one.
+events prove that a clock went back, or differs from another clock, that becomes an event too, since it makes the order
+wrong. The entries of a group stay in log order. Some entries have no time, such as the one that promotes a learner to a
+voter: they are placed by their position in the log, and shown without a time.
 
-A crash writes nothing. It is found at the next start if no stop was recorded before, or because the peer does
-not run now. So it has only an interval (`peer_runs`). If the peer ended with an error, its
-own log of events has the time and the reason.
+A crash writes nothing. It is detected at the next start, if no stop was recorded before it, or because the peer is not
+running. So a crash has only a time interval (see `peer_runs`). If the peer ended with an error, its own event log has
+the time and the reason.
 
-An entry makes an event only if it changed something. A step that a controller repeated is shown once, and a put of
+An entry becomes an event only if it changed something. A step that a controller repeated is shown once, and a put of
 the configuration that lost its race is not shown.
 
-Configurations come from the entries of the controllers. Where these are gone, the controllers' state still has the
-old configurations, with less exact times. The steps of a move come from the logs of the shard groups.
+Configurations come from the controllers' log entries. Where those are gone, the controllers' state still has the old
+configurations, with less exact times. The steps of a move come from the logs of the shard groups.
 """
 
 from __future__ import annotations
@@ -49,7 +49,8 @@ from shardkv.tools.inspect.timeline.peer_runs import DiskRecord, find_runs
 
 
 def timeline_events(traces: Sequence[PeerTrace], old: Sequence[PeerTrace] = ()) -> list[Event]:
-    """Return all events, in order. The entries of `old` disks make no events: they may be of another history."""
+    """Return the events of all `traces` in timeline order. Of the `old` disks only the journals are used, because their
+    entries may belong to another history."""
     groups = group_histories(traces)
     found: list[Event] = []
     for group, disks in _disks_by_raft_group(groups, old):
@@ -68,18 +69,22 @@ def timeline_events(traces: Sequence[PeerTrace], old: Sequence[PeerTrace] = ()) 
 
 
 def _restarts_at_once(crash: Event) -> bool:
-    """Return whether the next start is in the same millisecond, as it can be in a simulation."""
+    """Return whether the peer started again in the same millisecond as `crash`, which can happen in a simulation."""
     return crash.sort_time() == (crash.until_ms if crash.run is None else crash.run.restart_ms)
 
 
 def _disks_by_raft_group(
     groups: Mapping[int, GroupHistory], old: Sequence[PeerTrace]
 ) -> Iterator[tuple[GroupHistory | None, list[PeerTrace]]]:
-    """Yield each set of disks whose terms are those of one Raft group, with that group if it is a present one."""
+    """Group the disks by Raft group, and yield (history, disks) for each. Old disks from before a renewal of the group
+    form a group of their own.
+
+    The history is None if the disks do not belong to one of the current `groups`.
+    """
     disks = {(gid, 0): list(group.traces.values()) for gid, group in groups.items()}
     heads = [trace.head for some in (*disks.values(), old) for trace in some]
     for trace in old:
-        # Renewed controllers count their terms anew. A removed one has no later disk, but its fellow members have.
+        # Renewed controllers start their terms again. A removed controller has no later disk, but the other members do.
         members = [replace(trace.head, peer=peer, incarnation=disk) for peer, disk in trace.head.membership]
         renewals = max(count_later_renewals(head, heads) for head in (trace.head, *members))
         disks.setdefault((trace.gid, renewals), []).append(trace)
@@ -91,8 +96,11 @@ _ELECTION_STEPS = {"candidate": 1, "vote": 2, "leader": 3, "follow": 4}
 
 
 def _merged_journals(disks: Sequence[PeerTrace]) -> list[Event]:
-    """Return the events of a group's journals. Each peer's keep their order, and no step of an election comes before its
-    cause. That order remains among the events of one millisecond."""
+    """Merge the journal events of one group's `disks`, so that each peer's events keep their order and no step of an
+    election comes before its cause.
+
+    The later sort by time preserves this order among events of the same millisecond.
+    """
     records = {DiskRecord.of_trace(disk): disk.gid for disk in disks}
     runs = find_runs(list(records))
     staged: list[tuple[tuple[int, int], Event]] = []
@@ -108,8 +116,11 @@ def _election_stage(event: Event) -> tuple[int, int]:
 
 
 def _add_entry_events(journals: Sequence[Event], entries: Sequence[Event]) -> list[Event]:
-    """Add the events of entries. An election that only an entry shows goes before its followers, and before the crash that
-    has kept it out of the leader's journal."""
+    """Return the journal events `journals` combined with the events from log `entries`.
+
+    An election that only an entry records is placed before its followers' events, and before the crash that kept it out
+    of the leader's journal.
+    """
     found = list(journals)
     for elected in (event for event in entries if event.kind == "leader"):
         for number, event in enumerate(found):
@@ -121,7 +132,8 @@ def _add_entry_events(journals: Sequence[Event], entries: Sequence[Event]) -> li
 
 
 def _with_configurations(group: GroupHistory, journals: Sequence[Event]) -> list[Event]:
-    """Say which configuration each controller had when it had caught up, if the entries at hand show that."""
+    """Return `journals`, with each "caught-up" event of a controller extended by the configuration that it had then, if
+    the available entries show that."""
     # A configuration comes into force when its put of the record `current` is committed.
     in_force = [put for put, committed in _config_writes(group) if (put.record, committed) == ("current", "yes")]
     # A gap may hide a later configuration, so then only the entries that no peer has lost to compaction count.
@@ -136,12 +148,16 @@ def _with_configurations(group: GroupHistory, journals: Sequence[Event]) -> list
 
 
 ENDS_LEADERSHIP = ("follow", "step-down", "start", "stop", "crash", "candidate", "pre-candidate")
-"""After an event of one of these kinds, its peer does not lead."""
+"""The kinds of events after which a peer is not the leader."""
 
 
 def _deposed_leader_events(group: Sequence[Event]) -> Iterator[Event]:
-    """Find the leaders of one group that still ran when a successor was elected, and did not notice it. Unexplained, they
-    look like second leaders. `group` has each peer's events in the order of its journal."""
+    """Yield a "deposed" event for each leader that was still running when its successor was elected, and did not notice
+    at once.
+
+    Without that event, the group would seem to have two leaders. `group` has one group's events, with each peer's in
+    journal order.
+    """
     by_peer: dict[str, list[Event]] = {}
     elections: list[tuple[Event, int]] = []  # each with the position of its peer's next event
     for event in group:
@@ -179,7 +195,11 @@ _WHY_UNAWARE = {
 
 
 def _why_leader_was_unaware(since_elected: Iterable[Event], successor: Event) -> tuple[str | None, Event | None]:
-    """Find in a leader's events why it has missed the election of its successor, and the event that ends this."""
+    """Return why a leader missed the election `successor` ("paused", "cut-off", or None if unknown), and the event that
+    ends its leadership (None if there is none).
+
+    `since_elected` are the leader's events after its own election.
+    """
     cause = None
     for event in since_elected:
         # It has learned of the new term, or the run in which it led is over.
@@ -190,13 +210,15 @@ def _why_leader_was_unaware(since_elected: Iterable[Event], successor: Event) ->
             cause = "paused"
         elif event.cause == NO_MAJORITY and cause is None:
             cause = "cut-off"
-        elif event.kind in ENDS_LEADERSHIP and cause != "cut-off":  # one that is cut off campaigns, and learns nothing
+        # A peer that is cut off campaigns, and learns nothing.
+        elif event.kind in ENDS_LEADERSHIP and cause != "cut-off":
             return cause, event
     return cause, None
 
 
 def _unlogged_config_events(groups: Mapping[int, GroupHistory], end_ms: int) -> Iterator[Event]:
-    """Yield what no entry says of the configurations: only the controllers' state has it, or it did not happen."""
+    """Yield the configuration events that no log entry provides: steps that only the controllers' state records, and
+    changes that never finished."""
     # `_entry_events` has an event for each of these puts, also for one that is not committed.
     logged_in_force = {put.num for put, _ in _config_writes(groups[0]) if put.record == "current"}
     for config in configurations(groups):
@@ -205,13 +227,13 @@ def _unlogged_config_events(groups: Mapping[int, GroupHistory], end_ms: int) -> 
 
 
 def _unlogged_steps(config: Configuration, logged_in_force: set[int], end_ms: int) -> Iterator[tuple[int, str, str]]:
-    """Yield (time, kind, text) for the steps of a change that `_entry_events` does not show. Undated ones stand at
-    `end_ms`."""
+    """Yield (time, kind, text) for the steps of a change that `_entry_events` does not show. Steps without a time are
+    placed at `end_ms`."""
     num = config.num
     # A rebuild, a recovery or a restore has made it, and `_describe_entry` has no event for the record of that.
     if config.repair:
         yield config.posted_ms or end_ms, config.repair, f"configuration {num}: {config.note}"
-    # With the source "log", the entry that posted it is at hand, and is an event already.
+    # With the source "log", the entry that posted it is available, and is an event already.
     if config.posted_ms and config.source != "log":
         yield config.posted_ms, "config", f"configuration {num} is posted: {_format_shard_owners(config.shards)}"
     if config.cancelled and config.cancelled_ms is None:  # only its entry would date a cancellation
@@ -224,7 +246,8 @@ def _unlogged_steps(config: Configuration, logged_in_force: set[int], end_ms: in
 
 
 def _unknown_leader_name(group: GroupHistory) -> str:
-    """Name who did something in a group, if no disk names the leader of that time."""
+    """Return the name to show for an event of `group` when no disk says who led at the time: "group-N", or the server's
+    name for a kvsrv."""
     # A kvsrv is a single server without elections, so it has done everything itself.
     return next((name for name, one in group.traces.items() if one.head.store == "kvsrv"), f"group-{group.gid}")
 
@@ -232,9 +255,10 @@ def _unknown_leader_name(group: GroupHistory) -> str:
 # --- clocks ----------------------------------------------------------------------------------------------------------
 
 STEP_MS = 1000
-"""Smaller differences between clocks are ignored."""
+"""The clock difference, or backward jump of a clock, up to which no clock event is reported."""
 LATE_VOTE_MS = 10_000
-"""How long after an election a peer may still vote in it."""
+"""How long after an election was won a peer may still cast its vote in it. Only a later vote counts as evidence of
+clock skew."""
 
 
 def _clock_skew_events(group: Sequence[PeerTrace]) -> Iterator[Event]:
@@ -254,7 +278,7 @@ def _clock_skew_events(group: Sequence[PeerTrace]) -> Iterator[Event]:
 
 
 def _clock_differences(group: Sequence[PeerTrace]) -> Iterator[tuple[str, str, int, int, int]]:
-    """Yield what pairs of events in a certain order prove about clocks.
+    """Yield lower bounds on the clock skew between peers, from pairs of events whose true order is known.
 
     Each item is (peer whose clock is ahead, peer whose clock is behind, by at least how many ms, when, term).
     """
@@ -283,7 +307,8 @@ def _clock_differences(group: Sequence[PeerTrace]) -> Iterator[tuple[str, str, i
 
 
 def _entry_events(group: GroupHistory, disks: Sequence[PeerTrace], journals: Sequence[Event]) -> Iterator[Event]:
-    """Yield the events in a group's entries, each once. They belong to the leader that appended the entry."""
+    """Yield the timeline events for a group's log entries, without repeats. Each is attributed to the leader that
+    appended the entry."""
     gid = group.gid
     # In both kinds of event, `other` is the number of the leader.
     led = {event.term: event.other for event in journals if event.kind == "leader"}
@@ -303,7 +328,7 @@ def _entry_events(group: GroupHistory, disks: Sequence[PeerTrace], journals: Seq
         leader = leaders.get(entry.term)
         name = _unknown_leader_name(group) if leader is None else peer_name(gid, leader)
         doubt = "" if isinstance(entry, Elected) else _DOUBTS[committed]  # an election is a fact without a commit
-        # A promotion's entry has no time, so it stands where its learner had caught up.
+        # A promotion's entry has no time, so it is placed where its learner had caught up.
         order_ms = promotions.get((entry.term, entry.index), 0)
         yield Event(entry.time_ms, name, gid, kind, entry.term, text + doubt, index=entry.index, order_ms=order_ms)
 
