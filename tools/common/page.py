@@ -1,6 +1,6 @@
 """One frame for all HTML pages and SVG charts of shardkv.
 
-A page says *what* it shows, in the words of this module. The files `page*` beside it say how that looks and acts.
+The classes of this module describe *what* a page shows. The `page*` files next to it define its look and behaviour.
 
     Page         a headline, a verdict, incidents, a chart over time, and the other blocks in tabs
     Card         an incident, or a lesser item beside it, with its place on the chart and its details
@@ -10,9 +10,8 @@ A page says *what* it shows, in the words of this module. The files `page*` besi
     Bars, Lines  charts; `svg` writes them as a file of their own
 
 A page is one file and loads nothing from elsewhere. The template engine escapes every value. Without JavaScript, all
-panes stand below each other, and the selection, the rates and the entries of logs are missing.
-A page stays usable with 10,000 events: spans that are too narrow to be
-seen alone are drawn as one, and of a long list the last rows are shown.
+panes are stacked vertically, and the selection, the rates and the entries of logs are missing. A page stays usable with
+10,000 events: spans that are too narrow to be seen alone are drawn as one, and a long list shows only its last rows.
 """
 
 from __future__ import annotations
@@ -30,28 +29,28 @@ if TYPE_CHECKING:
     from jinja2 import Template
 
 SPANS_MAX = 4000
-"""How many spans a block of lanes draws, about."""
+"""The approximate maximum number of spans drawn in one block of lanes. Above it, narrow spans are merged."""
 ROWS_MAX = 2000
-"""How many rows of a table a page has: the last ones."""
+"""The maximum number of table rows on a page. A longer table shows its last rows."""
 UNFOLDED = 5
 """How many incidents a page shows before it folds the rest."""
 COLOURS = (
     *("#5a5fcf", "#1f8a80", "#3b66c4", "#b0720a", "#8a46bd"),
     *("#3a8540", "#c23f78", "#8a5a3c", "#3a7ca8", "#75791c"),
 )
-"""Of terms, groups and series, by number. White text is readable on each."""
+"""The palette for terms, groups and series, indexed by their number. White text is readable on every colour."""
 Colour = int | str
-"""A number, or one of these, which differ between light and dark pages:"""
+"""An index into `COLOURS`, or one of the names below, whose colours differ between the light and the dark theme."""
 BAD, QUIET, INK, LEAD, CALM = "bad", "quiet", "ink", "lead", "calm"
 
 
 def _css_colour(colour: Colour) -> str:
-    """In the words of CSS."""
+    """Return the CSS value for `colour`."""
     return COLOURS[colour % len(COLOURS)] if isinstance(colour, int) else f"var(--{colour})"
 
 
 def number(value: float) -> str:
-    """With three digits: 0.123, 45.6, 7.89k, 1.2M."""
+    """Format `value` with three significant digits: 0.123, 45.6, 7.89k, 1.2M."""
     for scale, suffix in ((1e6, "M"), (1e3, "k")):
         if abs(value) >= scale:
             return f"{value / scale:.3g}{suffix}"
@@ -70,8 +69,11 @@ def _format_utc(zero_ms: int, after_s: float) -> str:
 
 @dataclass(frozen=True)
 class Axis:
-    """Maps values to places between 0 and 1. `unit` is "s" for times, or the name of what is counted ("shard").
-    With `zero_ms`, the wall time of the value 0, times are shown in UTC. `is_virtual`: a simulation has invented them."""
+    """A chart axis, which maps values to positions between 0 and 1.
+
+    `unit` is "s" for times, or the name of what is counted ("shard"). If `zero_ms`, the wall time of the value 0, is
+    set, times are shown in UTC. `is_virtual` says that the times come from a simulated clock.
+    """
 
     begin: float
     end: float
@@ -82,7 +84,8 @@ class Axis:
 
     @classmethod
     def over(cls, values: Iterable[float], log: bool = False, room: float = 1.0) -> Axis:
-        """From 0, or from the least value if it is logarithmic, to the greatest value times `room`."""
+        """Create an axis that covers `values`. It runs from 0 (from the smallest positive value if `log`) to the
+        largest value times `room`."""
         known = [value for value in values if math.isfinite(value) and (value > 0 or not log)]
         return cls(min(known, default=0.1) if log else 0.0, room * (max(known, default=1.0) or 1.0), log)
 
@@ -90,12 +93,13 @@ class Axis:
         return math.log10(max(value, self.begin)) if self.log else value
 
     def at(self, value: float) -> float:
-        """The place of a value. Values outside the axis are at its ends."""
+        """Return the position of `value` on the axis, clamped to the range from 0 to 1."""
         low, high = self._scaled(self.begin), self._scaled(self.end)
         return min(max((self._scaled(value) - low) / ((high - low) or 1.0), 0.0), 1.0)
 
     def ticks(self, most: int = 10) -> list[tuple[float, str]]:
-        """Round values: place and text."""
+        """Return the position and the label of each tick mark. Ticks are at round values, about `most` of them at most
+        on a linear axis."""
         if self.log:
             powers = range(math.ceil(math.log10(self.begin) - 1e-9), math.floor(math.log10(self.end) + 1e-9) + 1)
             return [(self.at(10.0**power), number(10.0**power)) for power in powers]
@@ -132,11 +136,11 @@ class Axis:
 
 
 class SpanKind(NamedTuple):
-    """What a span stands for. `means` is its line in the legend.
+    """A kind of span, and how it is drawn. `means` is its text in the legend.
 
-    `look` is one of block, half, faint and dashed (a bar), thin and dotted (a line along the lane), over and under (one
-    at its edge), line (an upright one) and sign (the character `sign`). With `told`, it is listed for a selected moment.
-    The legend folds the `minor` ones away.
+    `look` is one of block, half, faint and dashed (a bar), thin and dotted (a line along the lane), over and under (a
+    line at the lane's edge), line (a vertical line) and sign (the character `sign`). If `told` is set, such spans are
+    listed when the reader selects a moment. The legend folds away the `minor` kinds.
     """
 
     name: str
@@ -149,10 +153,10 @@ class SpanKind(NamedTuple):
 
 
 class Span(NamedTuple):
-    """Something in a lane, from `begin` to `end` on the axis, or at one point if there is no end.
+    """An interval in a lane, from `begin` to `end` on the axis, or a single point if `end` is None.
 
-    `text` continues the name of the lane: "server-1-0" "leads in term 2 (0.2 to 3.1 s)". The page shows it when
-    somebody points at the span; the list for a moment leaves out the parentheses. `label` stands in the span if there is
+    `text` continues the name of the lane: "server-1-0" "leads in term 2 (0.2 to 3.1 s)". The page shows it as the
+    span's tooltip; the list for a moment leaves out the parentheses. `label` is written inside the span if there is
     room. `colour` replaces the kind's, for example by the number of a term.
     """
 
@@ -165,13 +169,14 @@ class Span(NamedTuple):
 
     @property
     def until(self) -> float:
-        """The end, also of a point."""
+        """The span's `end`, or its `begin` if it is a single point."""
         return self.begin if self.end is None else self.end
 
 
 class Lane(NamedTuple):
-    """A row with spans or a chart. `group` is the heading over neighbouring lanes of one group. With `apart`, spans
-    that overlap are drawn below each other. `entries`: it shows a log, and its right edge is at this index."""
+    """One row of a `Lanes` block, with spans or a chart. `group` is the heading that neighbouring lanes share. With
+    `apart`, overlapping spans are stacked. If `entries` is set, the lane shows a log, and its right edge is at that log
+    index."""
 
     name: str
     spans: Sequence[Span] = ()
@@ -182,7 +187,8 @@ class Lane(NamedTuple):
 
 
 class Rates(NamedTuple):
-    """For each group of lanes, (n, keys written, keys deleted) in the n-th `step` after `begin` on the axis."""
+    """The write rates of each group of lanes. `counts` holds (n, keys written, keys deleted) for the n-th interval of
+    length `step` after `begin` on the axis."""
 
     begin: float
     step: float
@@ -206,13 +212,13 @@ class Lanes:
     tab: str = ""
 
     def legend(self) -> list[tuple[SpanKind, str]]:
-        """The kinds that occur here, with their colours."""
+        """Return the span kinds that occur in these lanes, each with its CSS colour."""
         there = {span.kind for lane in self.lanes for span in lane.spans}
         there |= {name for lane in self.lanes if lane.chart for name in lane.chart.series}
         return [(kind, _css_colour(kind.colour)) for kind in self.kinds if kind.name in there]
 
     def rows(self) -> Iterator[dict[str, Any]]:
-        """Every lane as the template draws it."""
+        """Yield the template's data for each lane, merging narrow spans if there are more than `SPANS_MAX`."""
         kinds = {kind.name: kind for kind in self.kinds}
         width = (self.axis.end - self.axis.begin) / SPANS_MAX
         drawn = [lane.spans for lane in self.lanes]
@@ -232,7 +238,7 @@ class Lanes:
             }
 
     def groups(self) -> list[tuple[str, list[dict[str, Any]]]]:
-        """The `rows` under their headings."""
+        """Return the result of `rows`, grouped under the lanes' headings."""
         return [(name, list(rows)) for name, rows in groupby(self.rows(), lambda row: row["lane"].group)]
 
     def _style(self, span: Span, kind: SpanKind, level: int) -> str:
@@ -245,7 +251,7 @@ class Lanes:
 
 
 def _merge_narrow_spans(spans: Sequence[Span], width: float) -> list[Span]:
-    """Neighbours of one kind become one span if together they are not wider than this."""
+    """Merge neighbouring spans of the same kind that together are no wider than `width`."""
     groups: list[list[Span]] = []
     open_: dict[str, list[Span]] = {}
     for span in spans:
@@ -265,7 +271,7 @@ def _merge_spans(group: list[Span]) -> Span:
 
 
 def _stack_levels(spans: Sequence[Span]) -> list[int]:
-    """For each span the first row of its lane that is free."""
+    """Return, for each span, the first level within its lane at which it overlaps no earlier span."""
     free: list[float] = []
     levels = []
     for span in spans:
@@ -286,8 +292,9 @@ _DOES = {"leader": "leads", "candidate": "asks for votes", "follower": "follows"
 
 
 def role_spans(changes: Iterable[tuple[float, str, int]], end: float, zero_ms: int = 0) -> Iterator[Span]:
-    """What a peer was from when to when, in the kinds `ROLES`. A change is (time, role, term), with the role "" when
-    the peer goes down. `end` is where the lane ends. For `zero_ms` see `Axis`."""
+    """Yield a span (of a kind in `ROLES`) for each period in which a peer had one Raft role. Each of `changes` is
+    (time, role, term), where the role "" means that the peer went down. `end` is where the lane ends. For `zero_ms`,
+    see `Axis`."""
     for (begin, role, term), (until, _, _) in pairwise([*changes, (end, "", 0)]):
         if role:
             when = " to ".join(_format_utc(zero_ms, at)[11:] if zero_ms else f"{at:.3f}" for at in (begin, until))
@@ -298,7 +305,7 @@ def role_spans(changes: Iterable[tuple[float, str, int]], end: float, zero_ms: i
 
 
 def group_name(gid: int) -> str:
-    """For the lanes of a group's peers."""
+    """Return the heading for the lanes of a group's peers: "Group N", or "Controllers" for group 0."""
     return f"Group {gid}" if gid else "Controllers"
 
 
@@ -306,7 +313,8 @@ def group_name(gid: int) -> str:
 
 
 class Row(NamedTuple):
-    """`at`: its time on the axis of the timed lanes. `bad`: it tells of something bad. `group`: that of its lane."""
+    """One row of a `Grid`. `at` is its time on the page's chart, `bad` marks a row that reports a problem, and `group`
+    is the heading of the lanes that it belongs to."""
 
     cells: tuple[str, ...]
     at: float | None = None
@@ -326,16 +334,16 @@ class Grid:
     tab: str = ""
 
     def add(self, *cells: str, at: float | None = None, bad: bool = False, group: str = "") -> None:
-        """One more row."""
+        """Append a row with one cell for each column. `Row` describes the other arguments."""
         assert len(cells) == len(self.columns), f"{len(cells)} cells for {len(self.columns)} columns: {cells}"
         self.rows.append(Row(cells, at, bad, group))
 
     def shown(self) -> list[Row]:
-        """The rows that a page has."""
+        """Return the rows that appear on a page: the last `ROWS_MAX`."""
         return self.rows[-ROWS_MAX:]
 
     def markdown(self) -> str:
-        """As in the docs."""
+        """Render the table as Markdown, with the numeric columns aligned right."""
         rule = ["---" if at < self.words else "---:" for at in range(len(self.columns))]
         lines = [self.columns, rule, *(row.cells for row in self.rows)]
         return "\n".join("| " + " | ".join(cell.replace("|", "\\|") for cell in line) + " |" for line in lines)
@@ -348,7 +356,8 @@ class Grid:
 
 @dataclass(frozen=True)
 class Bars:
-    """For each label the values of some series, drawn from 0. `missing` stands where a value is None."""
+    """A horizontal bar chart. Each of `rows` is a label with one value per series. The text `missing` is shown for a
+    value of None."""
 
     form: ClassVar[str] = "chart"
     title: str
@@ -358,7 +367,7 @@ class Bars:
     missing: str = "n/a"
 
     def drawn(self) -> dict[str, Any]:
-        """As the template draws it. The longest bar leaves room for its number."""
+        """Return the layout that the template draws. The longest bar leaves room for its number."""
         axis = Axis.over(value for _, row in self.rows for value in row if value is not None)
         labels, bars, y = [], [], 0
         for label, row in self.rows:
@@ -373,8 +382,9 @@ class Bars:
 
 @dataclass(frozen=True)
 class Lines:
-    """For each series points (x, y), joined in their order. The axes are called `x` and `y` and begin at 0, unless
-    they are logarithmic. `filled`: areas down to 0, each in front of the one before."""
+    """A line chart. Each series is a list of (x, y) points, joined in order. `x` and `y` are the names of the axes,
+    which begin at 0 unless they are logarithmic. With `filled`, the series are drawn as areas, each in front of the
+    previous one."""
 
     form: ClassVar[str] = "chart"
     title: str
@@ -387,7 +397,8 @@ class Lines:
     height: int = 240
 
     def drawn(self, across: Axis | None = None, kinds: Mapping[str, SpanKind] | None = None) -> dict[str, Any]:
-        """As the template draws it. In a lane, the axis and the colours are those of the lanes."""
+        """Return the layout that the template draws. A chart inside a lane takes its x axis (`across`) and its colours
+        (`kinds`) from the lanes."""
         height = self.height
         points = [point for found in self.series.values() for point in found]
         up = Axis.over([y for _, y in points], self.log_y, room=1.15)
@@ -417,14 +428,15 @@ Chart = Bars | Lines
 
 
 def _titled_chart(chart: Chart) -> dict[str, Any]:
-    """A chart with its title and its legend, and the height of both in a file."""
+    """Return the template's data for `chart` in an SVG file: its title, its legend, its layout, and the height of title
+    and legend."""
     names = list(chart.series) if len(chart.series) > 1 else []
     legend = [(name, _css_colour(at + 2)) for at, name in enumerate(names)]
     return {"title": chart.title, "legend": legend, "drawn": chart.drawn(), "top": 26 + 16 * math.ceil(len(names) / 2)}
 
 
 def svg(charts: Sequence[Chart]) -> str:
-    """Charts below each other as one SVG file."""
+    """Render `charts`, stacked vertically, as the text of one SVG file."""
     text = _template().render(charts=[_titled_chart(chart) for chart in charts])
     return "".join(f"{line}\n" for line in text.splitlines() if line.strip())
 
@@ -445,7 +457,7 @@ Block = Lanes | Grid | Chart | Widget
 
 
 class Note(NamedTuple):
-    """A part of the verdict: a word, a sentence, and details that have a word each."""
+    """One part of a page's verdict: a short heading, a sentence, and details as (label, text) pairs."""
 
     head: str
     text: str
@@ -454,11 +466,13 @@ class Note(NamedTuple):
 
 
 class Card(NamedTuple):
-    """Something to select beside the chart. `tone` is "bad", "warn" or empty, and a `doubt` makes it dashed.
+    """An incident or other item that the reader can select beside the chart. `tone` is "bad", "warn" or empty, and a
+    `doubt` draws it dashed.
 
-    On the chart's axis, it is known to cover `during`, and lies `within` wider bounds. It is drawn across its `groups`
-    with its `label`. Selecting it flags its `lanes`, opens its `tab`, and shows its `details`, `excerpts` and
-    `commands`, each with a caption. With a `view`, it also zooms the chart to that range.
+    On the chart's axis, `during` is the range that it certainly covers, and `within` the wider range that it may cover.
+    It is drawn across its `groups` with its `label`. Selecting it flags its `lanes`, opens its `tab`, and shows its
+    `details`, `excerpts` and `commands`, each with a caption. With a `view`, selecting it also zooms the chart to that
+    range.
     """
 
     title: str
@@ -478,19 +492,19 @@ class Card(NamedTuple):
     view: tuple[float, float] | None = None
 
     def for_script(self) -> dict[str, Any]:
-        """What the script needs to draw and select it."""
+        """Return the fields that the page's JavaScript needs to draw and select this card."""
         names = ("tone", "during", "within", "label", "groups", "lanes", "tab", "view")
         return {name: getattr(self, name) for name in names} | {"doubt": bool(self.doubt)}
 
 
 @dataclass
 class Page:
-    """A whole page. `verdict` says how it went; `bad` makes it red, and None neither red nor green. `findings` is a list of
-    what is wrong, and `notes` and `doubts` say more. `subject` stands before the verdict, and the first line of `text`
-    below it.
+    """A whole page. `verdict` says how it went; `bad` makes it red, and None neither red nor green. `findings` is a
+    list of what is wrong, and `notes` and `doubts` say more. `subject` is shown before the verdict, and the first line
+    of `text` below it.
 
-    The `incidents` are ranked, and `lists` has lesser cards by heading. A block is in the tab that it names, or else in one
-    with its title. Without timed lanes, a page has no panes and no cards, and its blocks stand below each other.
+    The `incidents` are ranked, and `lists` has lesser cards by heading. A block is in the tab that it names, or else in
+    one with its title. Without timed lanes, a page has no panes and no cards, and its blocks are stacked vertically.
     """
 
     title: str
@@ -508,7 +522,7 @@ class Page:
     incidents_heading: str = ""
 
     def html(self) -> str:
-        """The file."""
+        """Render the page as one self-contained HTML document."""
         main = next((block for block in self.blocks if isinstance(block, Lanes) and block.timed), None)
         tabs: dict[str, list[Block]] = {}
         for block in self.blocks:
@@ -531,7 +545,7 @@ def _read_asset(name: str) -> str:
 
 @cache
 def _template() -> Template:
-    """Loaded when the first page is made, because most commands make none."""
+    """Load the Jinja template. This is deferred until the first page is rendered, because most commands render none."""
     from jinja2 import Environment, StrictUndefined
 
     environment = Environment(autoescape=True, undefined=StrictUndefined, trim_blocks=True, lstrip_blocks=True)

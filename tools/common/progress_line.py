@@ -1,6 +1,6 @@
 """One line on the terminal that counts the runs of a long test.
 
-The line stands below the cursor, which stays where it was. So a test runner can continue its own line afterwards.
+The line is drawn below the cursor, which stays where it was. So a test runner can continue its own line afterwards.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from contextlib import suppress
 from typing import Self
 
 QUIET_S = 3.0
-"""Work that ends sooner shows nothing."""
+"""How long the work must have run before the progress line appears."""
 REDRAW_S = 0.2
 ERASE = "\x1b[J"
 """Clears the screen from the cursor on."""
@@ -30,10 +30,12 @@ def _write_to_stderr(text: str) -> None:
 
 
 class ProgressLine:
-    """The progress of the work called `title`, which has `total` runs if that is known. A `with` block erases it."""
+    """A terminal line that shows the progress of the work called `title`. `total` is the number of runs, if known.
+    Leaving its `with` block erases the line."""
 
     write: Callable[[str], None] = staticmethod(_write_to_stderr)
-    """It writes only to a terminal. The pytest plugin replaces it, because pytest captures stderr."""
+    """The output function, which by default writes to stderr only if that is a terminal. The pytest plugin replaces it,
+    because pytest captures stderr."""
 
     def __init__(self, title: str, total: int | None = None) -> None:
         self._title = "".join(letter if letter.isascii() and letter.isprintable() else "?" for letter in title)

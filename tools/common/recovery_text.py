@@ -1,10 +1,11 @@
-"""Where a recovery took each shard from: `shardkv recover` writes it, the controllers store it, `inspect lost` reads it.
+"""The text that records where a recovery took each shard from: `shardkv recover` writes it, the controllers store it,
+`inspect lost` reads it.
 
     shards 0, 2 from server-1-0 up to entry 3:17; shard 4 from the backup of 2026-01-02 03:04:05 UTC
 
 **The rule**: these words are on disk, so they never change. A part names at most 20 shards, and a long text is cut off.
 
-`BegunRecovery` is what `status` and `inspect` know of one that has not finished.
+`BegunRecovery` is what `status` and `inspect` know about an unfinished recovery.
 """
 
 from __future__ import annotations
@@ -30,12 +31,12 @@ _PART = re.compile(
 
 
 def peer_source(gid: int, peer: int, last: LogId) -> str:
-    """The name of a surviving peer's copy."""
+    """Return the source name for the copy on a surviving peer whose log ends at `last`."""
     return f"server-{gid}-{peer} up to entry {last.term}:{last.index}"
 
 
 def backup_source(began_ms: int) -> str:
-    """The name of a backup. More words may follow."""
+    """Return the source name for a backup that began at the wall time `began_ms`. Callers may append more words."""
     return time.strftime("the backup of %Y-%m-%d %H:%M:%S UTC", time.gmtime(min(began_ms / 1000, 1e11)))
 
 
@@ -46,8 +47,8 @@ def format_shard_source(shards: Collection[int], source: str) -> str:
 
 
 class ShardOrigin(NamedTuple):
-    """A shard came from a log of group `gid` up to `last`, from a backup, or from no copy. With none of these, the text
-    does not tell."""
+    """Where a recovered shard came from: the log of group `gid` up to `last`, the backup of the time `backup_ms`, or no
+    copy (`is_empty`). If no field is set, the recovery's text does not say."""
 
     gid: int | None = None
     last: LogId | None = None
@@ -56,23 +57,25 @@ class ShardOrigin(NamedTuple):
 
 
 def may_include_shard(text: str, shard: int) -> bool:
-    """Whether the shard is among those that were recovered, or may be among the unnamed ones."""
+    """Return whether the recovery's `text` names `shard` as recovered from a survivor, a backup or no copy, or could
+    include it in "and N more"."""
     return any(one["more"] or str(shard) in one["shards"].split(", ") for one in _PART.finditer(text))
 
 
 def named_shards(text: str) -> list[int]:
-    """The shards whose sources the text names."""
+    """Return the shards that the recovery's `text` names as coming from a survivor, a backup or no copy."""
     return [int(shard) for one in _PART.finditer(text) for shard in one["shards"].split(", ")]
 
 
 def shards_from_live_groups(text: str) -> list[int]:
-    """The named shards that came from a living group."""
+    """Return the shards that the recovery's `text` names as coming from a group that was still running."""
     parts = re.findall(r"shards? ([\d, ]+?)(?: and \d+ more)? from group ", text)
     return [int(shard) for one in parts for shard in one.split(", ")]
 
 
 def source_of(text: str, shard: int) -> ShardOrigin | None:
-    """None if the shard was not recovered, or came from a living group."""
+    """Return where `shard` came from according to the recovery's `text`, or None if it was not recovered or came from a
+    running group."""
     found = next((one for one in _PART.finditer(text) if str(shard) in one["shards"].split(", ")), None)
     if found is None:
         if _MORE + _FROM not in text:
@@ -98,5 +101,5 @@ class BegunRecovery(NamedTuple):
 
     @classmethod
     def of(cls, asked: RecoveryRequest) -> BegunRecovery:
-        """From the controllers' record."""
+        """Summarize the request that the controllers have stored."""
         return cls(asked.id.hex(), str(asked), asked.lost, asked.targets, len(asked.sources), asked.empty)

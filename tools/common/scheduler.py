@@ -36,7 +36,7 @@ PRIVATE_NAMES = (
     "_run.Deadlines.remove",
     "_run.Runner.deadlines",
 )
-"""What the simulators use below `trio._core`."""
+"""The private names under `trio._core` that the simulators use."""
 
 
 class UnknownTrio(RuntimeError):

@@ -12,7 +12,7 @@ LOOK_S = 0.5
 
 
 def pool(jobs: int | None, *, tasks_per_child: int | None = None) -> ProcessPoolExecutor:
-    """A pool of new Python processes, one for each core by default."""
+    """Create a pool of `jobs` new Python processes, by default one per core, that exit when this process does."""
     return ProcessPoolExecutor(
         jobs or os.cpu_count() or 1,
         mp_context=get_context("spawn"),
@@ -23,8 +23,8 @@ def pool(jobs: int | None, *, tasks_per_child: int | None = None) -> ProcessPool
 
 
 def exit_with_parent(parent: int) -> None:
-    """Let this process end when it is no longer a child of `parent`. Otherwise a worker would wait for work for ever
-    if its pool was killed: the worker itself keeps the other end of its pipe open."""
+    """Let this process end when it is no longer a child of `parent`. Otherwise a worker would wait for work forever if
+    its pool was killed: the worker itself keeps the other end of its pipe open."""
     Thread(target=_watch_parent, args=(parent,), daemon=True).start()
 
 

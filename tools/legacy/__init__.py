@@ -1,4 +1,5 @@
-"""What keeps the programs of the first release, b7a370e, working. `docs/reference/older-versions.md` has the exceptions.
+"""The compatibility layer that keeps programs written for the first release, b7a370e, working.
+`docs/reference/older-versions.md` has the exceptions.
 
 Nothing here warns, and no help or tutorial shows it. New code uses none of it.
 

@@ -1,4 +1,5 @@
-"""What old programs used for real processes: plans of chaos, layouts, and clients of their own state machine."""
+"""The first release's classes for tests with real processes: chaos plans, layouts, and clients of a user's state
+machine."""
 
 from __future__ import annotations
 
@@ -34,14 +35,15 @@ class Layout(cluster.Layout):
 
 
 class TcpRpcClient(tcp_client.TcpRpcClient):
-    """Finds its token as `shardkv.connect` does."""
+    """A `TcpRpcClient` that finds its token by itself, as `shardkv.connect` does."""
 
     def __init__(self, cluster_id: bytes = b"", routes: Mapping[str, str] | None = None) -> None:
         super().__init__(cluster_id, routes, find_token())
 
 
 class MachineClient(CommandClient):
-    """Unlike today's, it does not count its commands: an old workload tells the meter itself."""
+    """The first release's client of a user's state machine. It does not count its commands, because old workloads
+    report them to the meter themselves."""
 
     def __init__(self, rpc: RpcClient, client: LoadClient) -> None:
         super().__init__(rpc, client.addresses, client.rng)
@@ -49,6 +51,6 @@ class MachineClient(CommandClient):
 
 @asynccontextmanager
 async def connect_machine(client: LoadClient) -> AsyncIterator[MachineClient]:
-    """`LoadClient.connect_machine`."""
+    """Open a `MachineClient` for `client`. This is the old form of `LoadClient.connect_machine`."""
     async with TcpRpcClient(routes=client.routes) as rpc:
         yield MachineClient(rpc, client)

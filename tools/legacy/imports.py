@@ -65,11 +65,12 @@ NAMES = {
     "tools.proxy": {"WayCount": "tools.proxy:LinkCount"},
     "tools.sim.world": {"World": "tools.testkit.sim_cluster.world:SimWorld"},
 }
-"""By old module: its names that today's module lacks or uses for something else, and where they are in `shardkv`."""
+"""For each old module, the names that today's module lacks or uses for something else, and where they are in
+`shardkv`."""
 
 
 def todays_name(old: str) -> str:
-    """The module that has the members of an old one."""
+    """Return the full name of the current module that corresponds to the old module `old`."""
     for package, today in MOVED_PACKAGES.items():
         if f"{old}.".startswith(f"{package}."):
             return f"shardkv.{today}{old.removeprefix(package)}"
@@ -83,7 +84,8 @@ class OldImports(MetaPathFinder, Loader):
     def find_spec(
         self, fullname: str, path: Sequence[str] | None = None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        """See `MetaPathFinder`."""
+        """Return a spec for the old module `fullname`, or None if it is not an old module or the user's project has its
+        own module of that name."""
         top, dot, _ = fullname.partition(".")
         if top not in TOP or (dot and getattr(sys.modules.get(top), "__loader__", None) is not self):
             return None
@@ -101,7 +103,7 @@ class OldImports(MetaPathFinder, Loader):
         return spec
 
     def exec_module(self, module: ModuleType) -> None:
-        """See `Loader`."""
+        """Fill `module` with the members of the corresponding current module, and with its old names from `NAMES`."""
         today = import_module(todays_name(module.__name__))
         for name, value in vars(today).items():
             if not name.startswith("__") and not (hasattr(today, "__path__") and isinstance(value, ModuleType)):

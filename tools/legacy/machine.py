@@ -12,7 +12,7 @@ from shardkv.store.engine import ReadTxn, WriteTxn
 
 
 class StateMachine(Protocol):
-    """The old contract. Only `apply` and `stamp` differ from today's."""
+    """The first release's interface for state machines. Only `apply` and `stamp` differ from the current one."""
 
     tables: tuple[str, ...]
 
@@ -36,7 +36,8 @@ class StateMachine(Protocol):
 
 
 def adapted(machine: Any) -> today.StateMachine:
-    """A state machine of either contract, with today's."""
+    """Return `machine` with the current state machine interface, wrapping it in an adapter if it implements the old
+    one."""
     found: today.StateMachine = machine
     try:
         inspect.signature(machine.apply).bind("txn", "command", "at", "tick")
@@ -46,14 +47,16 @@ def adapted(machine: Any) -> today.StateMachine:
 
 
 class _Adapter(today.StateMachine):
-    """Calls only what the old contract had: the machine may use a name like `weight` for something else."""
+    """A wrapper that gives an old state machine the current interface. It calls only methods of the old interface,
+    because the machine may use a name like `weight` for something else."""
 
     def __init__(self, old: StateMachine) -> None:
         self._old = old
         self.tables = old.tables
 
     def __getattr__(self, name: str) -> Any:
-        """Tests reach their own members through `group.peers[0].machine`."""
+        """Forward other attributes to the wrapped machine, so that tests can reach them through
+        `group.peers[0].machine`."""
         return getattr(object.__getattribute__(self, "_old"), name)
 
     def apply(self, txn: WriteTxn, command: bytes, at: AppliedAt, tick: int | None) -> bytes:
@@ -77,11 +80,12 @@ class _Adapter(today.StateMachine):
 
 
 OLD_SUBMIT = 1
-"""The method of an old simulated client. Its `once` returns the whole outcome, of which today's replies have only a part."""
+"""The RPC method number that an old simulated client uses. That client's `once` returns the whole outcome, while
+current replies carry only part of it."""
 
 
 def old_reply(outcome: OperationOutcome) -> list[Any]:
-    """The reply to `OLD_SUBMIT`."""
+    """Encode `outcome` as the reply to an `OLD_SUBMIT` request."""
     match outcome:
         case Applied(reply, at):
             return [0, reply, *at]
@@ -94,6 +98,6 @@ def old_reply(outcome: OperationOutcome) -> list[Any]:
 
 
 def old_outcome(reply: list[Any]) -> OperationOutcome:
-    """The reverse of `old_reply`."""
+    """Decode the reply to an `OLD_SUBMIT` request. This is the inverse of `old_reply`."""
     kind, value, *at = reply
     return Applied(value, LogId(*at)) if at else {1: NotLeader, 2: NotTaken, 3: Unknown}[kind](value)

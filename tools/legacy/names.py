@@ -32,7 +32,7 @@ LOCAL_CLUSTER = (
     *("address", "manifest", "process", "settings", "processes", "routes", "tell"),
     *("locked", "prepare", "start_one", "wait_leaders", "leader_of"),
 )
-"""A `ProcessCluster` was a `LocalCluster`, with these members."""
+"""The members that `ProcessCluster` inherited from `LocalCluster` in the first release."""
 
 MEMBERS: dict[str, dict[str, Callable[[Any], Any]]] = {
     "Layout": {"retain_bases": lambda layout: layout.keep_exports},
@@ -51,7 +51,7 @@ MEMBERS: dict[str, dict[str, Callable[[Any], Any]]] = {
         "controller_clerk": lambda cluster: cluster.controller_client,
     },
 }
-"""By the name of a class: its old members, and how to get each from an object."""
+"""For each class name, its old members, each with a function that computes it from an instance."""
 
 
 def with_old_members(cls: C) -> C:
@@ -71,7 +71,7 @@ def with_old_members(cls: C) -> C:
 
 
 def layout_fields(fields: Mapping[str, Any]) -> dict[str, Any]:
-    """The arguments of a `Layout`, with today's names."""
+    """Return the keyword arguments `fields` of a `Layout`, with old names replaced by current ones."""
     found = dict(fields)
     if "retain_bases" in found:
         found["keep_exports"] = found.pop("retain_bases")
@@ -85,14 +85,14 @@ FAULTS = {
     "partition-leader": "partition-isolate",
     "partition-halves": "partition-minority",
 }
-"""Of `shardkv chaos --faults`."""
+"""The old fault names of `shardkv chaos --faults`, mapped to the current ones."""
 
 FAILPOINTS = {"image.": "snapshot.", "purge.": "compact.", "start.mend.": "start.repair."}
-"""The beginnings of their names."""
+"""The old prefixes of failpoint names, mapped to the current ones."""
 
 
 def failpoint_setting(text: str) -> str:
-    """NAME=ACTION, with today's name."""
+    """Return the failpoint setting `text` (NAME=ACTION) with an old name replaced by the current one."""
     for old, new in FAILPOINTS.items():
         if text.strip().startswith(old):
             return text.replace(old, new, 1)
@@ -107,11 +107,11 @@ KEYS = {
     "history": {"told_from": "start"},
     "replay": {"base": "start"},
 }
-"""By command: the old keys of its JSON, and today's keys with the same values."""
+"""For each command, the old keys of its JSON output, mapped to the current keys with the same values."""
 
 
 def with_old_keys(command: str, row: Row) -> Row:
-    """An object that this command prints, with the old keys too."""
+    """Return the JSON object `row` that `command` prints, with the old keys added."""
     found = row | {old: row[new] for old, new in KEYS.get(command, {}).items() if new in row}
     if command == "status" and "scrub" in row:
         found["scrub"] = {**row["scrub"], "mended": row["scrub"]["repaired"]}
@@ -126,6 +126,6 @@ def with_old_keys(command: str, row: Row) -> Row:
 
 
 def legacy_options(option: str) -> tuple[str, ...]:
-    """The options that give a child process the old import names, if this process has them. `option` is "-m" for Python,
-    before its own "-m", and "-p" for pytest."""
+    """Return the options that give a child process the old import names, if this process has them. `option` is "-m" for
+    Python, before its own "-m", and "-p" for pytest."""
     return (option, "shardkv.legacy") if "shardkv.legacy" in sys.modules else ()

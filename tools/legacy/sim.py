@@ -23,25 +23,26 @@ _FAULTS = {
     "pause": faults.FAULTS["pause"],
     "loss": faults.FAULTS["loss"],
 }
-"""No faults of disks: an old test does not expect them."""
+"""The faults of `trouble`, by their old names. There are no disk faults, because old tests do not expect them."""
 
 
 def make_group(
     world: SimWorld, machine: Callable[[], Any], peers: int = 3, *, gid: int = 1, **options: Any
 ) -> SimGroup:
-    """`start_group`, for a state machine of either contract."""
+    """Call `start_group` for a state machine with either the old or the current interface."""
     return start_group(world, lambda: adapted(machine()), peers, gid=gid, **options)
 
 
 async def make_cluster(
     world: SimWorld, *, groups: int = 2, controllers: int = 3, replicas: int = 3, shards: int = 12
 ) -> SimCluster:
-    """`start_cluster`."""
+    """Call `start_cluster`, with the first release's argument names and defaults."""
     return await start_cluster(world, ctrl_peers=controllers, groups=groups, replicas=replicas, shards=shards)
 
 
 class GroupClient(client.GroupClient):
-    """Its `once` returns the outcome, where today's returns the reply or raises."""
+    """The first release's client of a simulated group. Its `once` returns an outcome, while the current one returns the
+    reply or raises."""
 
     def __init__(self, group: SimGroup) -> None:
         super().__init__(group)
@@ -52,7 +53,7 @@ class GroupClient(client.GroupClient):
         return old_outcome(reply) if self._method == OLD_SUBMIT else super()._decode_reply(reply)
 
     async def once(self, command: bytes) -> OperationOutcome:  # type: ignore[override]
-        """`Applied`, `NotLeader`, `NotTaken` or `Unknown`."""
+        """Send `command` once to one peer, and return `Applied`, `NotLeader`, `NotTaken` or `Unknown`."""
         return await self._try_one_peer(plain(command))
 
 
@@ -64,20 +65,21 @@ async def trouble(
     every_s: float = 0.5,
     lasts_s: float = 1.0,
 ) -> dict[str, int]:
-    """`inject_faults` with the old kinds. Returns how many there were of each."""
+    """Inject faults into `group` for `seconds`, like `inject_faults` but with the old `kinds`. Return how many of each
+    kind were injected."""
     return await faults.inject([group], seconds, _FAULTS, list(kinds), every_s, lasts_s)
 
 
 async def settle(group: SimGroup, within_s: float = 30.0) -> None:
-    """`settle`, whose first argument has another name today."""
+    """Call the current `settle`. This wrapper keeps the old name of its first argument."""
     await checks.settle(group, within_s)
 
 
 def check_group(group: SimGroup, *, rows: bool = True) -> None:
-    """`check_peers`."""
+    """Run `check_peers` on `group`, under the first release's name."""
     checks.check_peers(group, rows=rows)
 
 
 def check_cluster(cluster: SimCluster) -> None:
-    """`check_peers`."""
+    """Run `check_peers` with `rows=False` on `cluster`, under the first release's name."""
     checks.check_peers(cluster, rows=False)

@@ -6,8 +6,9 @@ That release put keys into other shards, so all groups are migrated together:
    enough peers to meet every majority, it has all acknowledged writes. Apply all of it by the rules of that release.
    The stored commit index is no limit: it lags behind what was acknowledged.
 2. **Of each shard, take the newest complete copy.** During a move that is the frozen one, until the target serves it.
-3. **Write new peers**, with each key in its present shard. A change of the configuration that was running is finished.
-   The peers get new incarnations, so no old directory fits their settings. Sessions end: old clients cannot connect.
+3. **Write new peers**, with each key in the shard that it belongs to today. A change of the configuration that was
+   running is finished. The peers get new incarnations, so no old directory fits their settings. Sessions end: old
+   clients cannot connect.
 4. **Verify** each new peer, and compare its counts and hashes with those that the old groups kept.
 
 The rows are streamed. Only the sessions, and the effects of entries that the old state lacks, are in memory.
@@ -52,14 +53,14 @@ from shardkv.tools.migration.old_settings import (
 )
 
 KEPT = "before-upgrade"
-"""Where the original stays, in the cluster's directory."""
+"""The folder inside the cluster's directory in which the original data is kept after the migration."""
 ANSWER_S = 1.0
-"""How long an address may take to show that a peer listens there."""
+"""The connect timeout when probing whether an old peer still listens at an address."""
 
 
 def migrate(folder: Path, tell: Tell, *, accept_loss: bool = False) -> list[str]:
     """Migrate the cluster in `folder`, or finish a migration that was interrupted. Returns the result, as lines for
-    people. With `accept_loss`, it takes what there is when acknowledged writes may be missing. Raises `ClusterError`,
+    people. With `accept_loss`, it proceeds even if acknowledged writes may be missing. Raises `ClusterError`,
     `SettingsError`, `StoreError` and `OSError`; the original is never lost."""
     folder = folder.resolve()
     with LocalCluster(folder).locked(), ExitStack() as stack:
@@ -83,7 +84,8 @@ def _is_committed(folder: Path) -> bool:
 
 
 def _keep_stopped(stack: ExitStack, folder: Path) -> None:
-    """Raises `ClusterError` if a peer runs. Otherwise none can start before `stack` ends."""
+    """Lock the peers' directories so that no peer can start until `stack` is closed. Raises `ClusterError` if one is
+    running."""
     for directory in peer_paths(folder):
         running = is_locked(pid_file(folder, directory.name))
         for path in (directory / "log", directory / "state"):
@@ -97,7 +99,8 @@ def _keep_stopped(stack: ExitStack, folder: Path) -> None:
 
 
 def _refuse_listening(folder: Path, manifest: Manifest) -> None:
-    """The directories may be copies from other machines, where the peers go on taking writes."""
+    """Raise `ClusterError` if anything listens at a peer's address. The directories may be copies from other machines,
+    where the peers are still accepting writes."""
     for address, name in known_addresses(folder, manifest).items():
         with suppress(OSError), socket.create_connection(address, ANSWER_S):
             raise ClusterError(
@@ -107,7 +110,8 @@ def _refuse_listening(folder: Path, manifest: Manifest) -> None:
 
 
 def _refuse_data_elsewhere(folder: Path, directories: list[Path]) -> None:
-    """Only the directories in `folder` are read. A peer that has used another one may have newer writes there."""
+    """Raise `ClusterError` if a peer's settings point to data outside `directories`. The migration would not read it,
+    and it may have newer writes."""
     gathered = {directory.resolve() for directory in directories}  # several machines may use the same path
     for name, data in data_directories(folder).items():
         if data.resolve() not in gathered and any((data / part).exists() for part in ("log", "state")):
@@ -150,7 +154,8 @@ def _prepare(folder: Path, tell: Tell, accept_loss: bool) -> None:
 
 
 def _check_folder(folder: Path, manifest: Manifest | None, directories: list[Path]) -> None:
-    """Raises `ClusterError` unless this is the one place for the whole cluster, and all its peers are old and stopped."""
+    """Raise `ClusterError` unless `folder` holds the whole cluster, and all its peers are stopped and in the old
+    format."""
     for directory in directories:
         state = directory / "state"
         if not is_old_peer(directory) and state.is_dir() and not structure_findings(state):
@@ -188,7 +193,7 @@ def _next_steps(folder: Path, manifest: Manifest) -> Iterator[str]:
 
 
 def _commit(folder: Path) -> None:
-    """Take the old directories out of use, and copy the old files. Then make the one rename that decides."""
+    """Take the old directories out of use, and copy the old files. Then commit the migration with a single rename."""
     work, old = folder / WORK, folder / WORK / "old"
     for path in (folder / MANIFEST_FILE, *peer_paths(folder, ".toml")):
         if path.exists():
@@ -224,7 +229,7 @@ def _make_links_absolute(folder: Path, moved: list[Path]) -> list[str]:
 
 
 def _roll_back(folder: Path) -> None:
-    """Go back from a migration that was not decided."""
+    """Undo a migration that was begun but not committed, if there is one."""
     work, old = folder / WORK, folder / WORK / "old"
     if not work.exists() or _is_committed(folder):
         return
@@ -245,7 +250,8 @@ def _put_in_place(folder: Path) -> list[str]:
 
 
 def _move(paths: list[Path], folder: Path) -> None:
-    """Move into a folder, durably. It replaces files, but no directory that has something in it."""
+    """Move `paths` into `folder` and fsync the directories. Existing files are replaced, but non-empty directories are
+    not."""
     for path in paths:
         path.rename(folder / path.name)
         sync_directory(folder)

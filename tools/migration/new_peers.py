@@ -35,13 +35,13 @@ from shardkv.wire.protocol import Install
 from shardkv.wire.shard_copy import EMPTY_SUMMARY
 
 BATCH_BYTES = 4 << 20
-"""About so much is written to a peer in one transaction."""
+"""The approximate amount of data written to a peer in one transaction."""
 TELL_S = 2.0
-"""How often the copy says how far it is."""
+"""The interval between progress messages while keys are copied."""
 
 
 class _NewPeer:
-    """Creates a peer, and fills its state as if a snapshot had brought it."""
+    """A newly created peer whose state is filled directly, as if it had received a snapshot."""
 
     def __init__(self, stack: ExitStack, settings: PeerSettings) -> None:
         self._settings = settings
@@ -55,14 +55,15 @@ class _NewPeer:
         self._state = engine if self._kvsrv else storage.SlotEngine(engine, self._machine.tables, 0)
 
     def create_owned_shards(self, config: ShardConfig) -> None:
-        """Give it the shards that its group owns, empty."""
+        """Install an empty copy of each shard that `config` assigns to this peer's group."""
         with self._state.write() as txn:
             for shard in config.shards_of(self._settings.gid):
                 reply = self._machine.control(txn, Install(shard, config.num, EMPTY_SUMMARY), AppliedAt(ZERO))
                 assert reply == [Code.OK], reply
 
     def add(self, rows: Mapping[int, list[Row]]) -> None:
-        """Add rows, by shard. A shard's number of changes must reach its highest version, or a version would come twice."""
+        """Store `rows`, which are grouped by shard. Raise each shard's change counter to its highest key version, so
+        that no version is issued twice."""
         with self._state.write() as txn:
             for shard, some in rows.items():
                 contents = ShardContents(shard, self._machine.record(txn, shard))
@@ -72,7 +73,8 @@ class _NewPeer:
                 self._machine.put_record(txn, shard, contents.record())
 
     def finish(self) -> None:
-        """Compact the log. If it began at entry 1, a peer that loses its state would build an empty one from it."""
+        """Compact the log and mark the state as applied up to its end. If the log began at entry 1, a peer that lost
+        its state would rebuild an empty one from it."""
         if self._kvsrv:
             return
         settings = self._settings
@@ -140,7 +142,8 @@ def write_peers(new: Path, manifest: Manifest, old: OldCluster, tell: Tell) -> N
 
 
 def verify(new: Path, manifest: Manifest, wanted: Totals, tell: Tell) -> None:
-    """Read all that was written. Raises `ClusterError` unless it has exactly the rows that the old groups counted."""
+    """Read back the peers in the folder `new`. Raise `ClusterError` unless they are intact and their row count and hash
+    equal `wanted`."""
     groups: dict[int, set[Totals]] = {}
     for gid in manifest.groups:
         for name in manifest.names(gid):

@@ -36,7 +36,7 @@ _DAMAGE = (StoreError, CodecError, struct.error, OSError)
 
 @dataclass
 class _OldLog:
-    """A log without damage. `complete`: it has all that its peer has ever acknowledged."""
+    """An old peer's undamaged log. `complete` says that it has every entry that the peer ever acknowledged."""
 
     txn: ReadTxn
     base: LogId
@@ -45,13 +45,13 @@ class _OldLog:
     complete: bool
 
     def has_position(self, at: LogId) -> bool:
-        """Whether it has this position, and so all entries after it."""
+        """Return whether `at` is the log's base or one of its entries, so that the log can be replayed from there."""
         return at == self.base or any(one.id == at for one in storage.read_entries(self.txn, at.index, at.index))
 
 
 @dataclass
 class _OldPeer:
-    """What can be read of a peer's directory. `trouble` says what cannot."""
+    """The readable parts of an old peer's directory. `trouble` describes what could not be read."""
 
     name: str
     stamp: Stamp | None = None
@@ -59,13 +59,13 @@ class _OldPeer:
     state: ReadTxn | None = None
     applied: LogId = ZERO
     membership: Membership = storage.EMPTY
-    """As of `applied`. That of a kvsrv is the server alone."""
+    """The group's membership as of `applied`. For a kvsrv, it is that server alone."""
     kvsrv: bool = False
     trouble: str = ""
 
 
 def read_peer(stack: ExitStack, directory: Path, cluster: bytes | None) -> _OldPeer:
-    """Open what can be read of a peer, until `stack` ends."""
+    """Open the readable parts of the old peer in `directory`. They stay open until `stack` is closed."""
     peer = _OldPeer(directory.name)
     gid, number = split_name(directory.name) or (0, 0)
 
@@ -122,7 +122,8 @@ def _read_log(txn: ReadTxn) -> _OldLog:
 
 
 class _OldGroup(NamedTuple):
-    """A group at the end of its newest log. `doubt` says why acknowledged writes may be missing, "" if none can be."""
+    """An old group's state after its newest log has been applied. `doubt` says why acknowledged writes may be missing,
+    and is "" if none can be."""
 
     shards: Mapping[int, OldShard]
     size: int
@@ -130,7 +131,8 @@ class _OldGroup(NamedTuple):
 
 
 def _read_group(gid: int, peers: list[_OldPeer], shards: int | None) -> _OldGroup:
-    """The state may come from another peer than the log: it has only committed entries, and those are equal."""
+    """Rebuild a group's state by replaying its newest usable log on a stored state. The two may come from different
+    peers, because a state holds only committed entries, which are the same everywhere."""
     logs = [peer.log for peer in peers if peer.log is not None]
     states = [peer for peer in peers if peer.state is not None]
     ways: list[tuple[LogId, _OldPeer, _OldLog | None]] = [(peer.applied, peer, None) for peer in states]
@@ -156,7 +158,8 @@ def _read_group(gid: int, peers: list[_OldPeer], shards: int | None) -> _OldGrou
 
 
 def _why_writes_may_be_lost(gid: int, peers: list[_OldPeer], voters: tuple[Member, ...], end: LogId) -> str:
-    """Each acknowledged write is in the logs of a majority. So the logs of half the voters are enough."""
+    """Return why the group may lack acknowledged writes, or "" if it cannot. Every acknowledged write is in a majority
+    of the logs, so the logs of half the voters are enough."""
     troubles = {peer_name(gid, member.id): "it is missing" for member in voters}
     sound = 0
     for peer in peers:
@@ -184,8 +187,8 @@ def _why_writes_may_be_lost(gid: int, peers: list[_OldPeer], voters: tuple[Membe
 
 @dataclass
 class OldCluster:
-    """What is to be migrated. `history` ends with the configuration that it gets, and is empty if it has none.
-    `doubts` say why acknowledged writes may be missing."""
+    """The contents of the old cluster that will be migrated. `history` ends with the configuration that the new cluster
+    starts with, and is empty if there is none. `doubts` say why acknowledged writes may be missing."""
 
     sizes: dict[int, int]
     store: str
@@ -196,12 +199,13 @@ class OldCluster:
 
     @property
     def totals(self) -> Totals:
-        """Of all its keys."""
+        """The row count and hash of all the cluster's keys."""
         return Totals.of(copy.totals for copy in self.copies)
 
 
 def read_cluster(stack: ExitStack, directories: list[Path], manifest: Manifest | None, tell: Tell) -> OldCluster:
-    """Read these peers. Their rows can be read until `stack` ends. Raises `ClusterError`."""
+    """Read the old peers in `directories`, and choose the newest copy of each shard. The rows can be read until `stack`
+    is closed. Raises `ClusterError`."""
     peers = _read_peers(stack, directories, manifest, tell)
     tell("reading group 0")
     groups = {0: _read_group(0, peers[0], None)}
@@ -265,7 +269,8 @@ def _group_sizes(groups: Mapping[int, _OldGroup], configs: list[ShardConfig]) ->
 
 
 def _count_shards(peers: Mapping[int, list[_OldPeer]], configs: list[ShardConfig], manifest: Manifest | None) -> int:
-    """The data counts before the settings. It is never guessed: with a wrong number, keys would be left out."""
+    """Return the cluster's number of shards, preferring the stored data to the manifest. Raise `ClusterError` rather
+    than guess, because a wrong number would leave keys out."""
     counts = {len(config.shards): "the configuration" for config in configs}
     for peer in (peer for gid, some in peers.items() if gid for peer in some):
         with suppress(*_DAMAGE):
@@ -290,7 +295,8 @@ def _parse_configuration(text: str | bytes) -> ShardConfig:
 
 
 def _read_configurations(store: OldShard) -> tuple[list[PastConfig], list[PastConfig]]:
-    """Those that have been in force, and the one that a running change leads to, if there is one."""
+    """Return two lists from the controllers' `store`: the configurations that have taken effect, and the target of a
+    running change, if any."""
     records = {key.decode(): array(loads_stored(row[8:]))[1:] for key, row in store.rows()}
     current = _parse_configuration(records["current"][0]).num if "current" in records else 0
     pasts = [
@@ -307,8 +313,8 @@ def _read_configurations(store: OldShard) -> tuple[list[PastConfig], list[PastCo
 
 
 def _newest_copy(number: int, groups: Mapping[int, _OldGroup], configs: list[ShardConfig]) -> tuple[OldShard, bool]:
-    """The copy of a shard to take, and whether it is surely the newest: exports may be from different times. `configs`
-    are the current one, and the next one if a change was running."""
+    """Return the copy of shard `number` to migrate, and whether it is certainly the newest, since exports may date from
+    different times. `configs` holds the current configuration, and the next one if a change was running."""
     copies = {gid: group.shards[number] for gid, group in groups.items() if gid and number in group.shards}
     whole = [gid for gid, copy in copies.items() if copy.state in (SERVING, FROZEN)]
     owners = [config.shards[number] for config in configs]

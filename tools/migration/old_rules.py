@@ -29,7 +29,8 @@ _PUT, _DELETE, _FREEZE, _CHUNK, _INSTALL, _DELETE_SHARD, _KEEP = 1, 2, 16, 17, 1
 _SESSIONS_MAX, _WINDOW = 4096, 128
 _KEY_BYTES, _VALUE_BYTES = 400, 1 << 20
 _RECORD = struct.Struct(">BB6s8sQQ16s")
-"""Of a shard: version, state, num, incarnation, rows, size, hash. Then the position, or where it went."""
+"""The fixed part of an old shard record: version, state, num, incarnation, rows, size, hash. It is followed by the copy
+position of a staging shard, or the target of a frozen one."""
 
 
 class Totals(NamedTuple):
@@ -40,7 +41,7 @@ class Totals(NamedTuple):
 
     @classmethod
     def of(cls, parts: Iterable[tuple[int, int]]) -> Totals:
-        """The sum of some totals."""
+        """Add up (row count, hash) pairs."""
         rows = total = 0
         for more, its_hash in parts:
             rows, total = rows + more, (total + its_hash) % HASH_MODULUS
@@ -48,7 +49,7 @@ class Totals(NamedTuple):
 
 
 def old_shard_of(key: bytes, shards: int) -> int:
-    """The shard that a key had: FNV-1a with 32 bits."""
+    """Return the shard of `key` in the first release, which hashed keys with 32-bit FNV-1a."""
     found = 0x811C9DC5
     for byte in key:
         found = (found ^ byte) * 0x01000193 & 0xFFFFFFFF
@@ -56,7 +57,7 @@ def old_shard_of(key: bytes, shards: int) -> int:
 
 
 def checked_shards(shards: int) -> int:
-    """The number of shards. Raises `ClusterError` if only the first release can have so many."""
+    """Return `shards` unchanged, or raise `ClusterError` if it exceeds `MAX_SHARDS`, as the first release allowed."""
     if shards > MAX_SHARDS:
         raise ClusterError(
             f"the cluster has {shards} shards, and one with more than {MAX_SHARDS} cannot be migrated. Nothing was "
@@ -99,23 +100,23 @@ class OldShard:
     horizon: int = 0
     sessions: dict[int, _Session] = field(default_factory=dict)
     arrived: Totals = field(default_factory=Totals)
-    """Of the sessions as they were added. An install checks it."""
+    """The count and hash of the sessions as they were added, which an install command verifies."""
 
     def rows(self) -> Iterator[Row]:
-        """All rows, in the order of the keys."""
+        """Iterate over all rows in key order."""
         found = () if self.stored is None else self.stored.scan("rows", self.scope, prefix_stop(self.scope))
         stored = ((key[len(self.scope) :], payload) for key, payload in found)
         written = sorted((key, payload) for key, payload in self.changed.items() if payload is not None)
         return heapq.merge((row for row in stored if row[0] not in self.changed), written)
 
     def get(self, key: bytes) -> bytes | None:
-        """The row of a key."""
+        """Return the stored version and value of `key`, or None if it does not exist."""
         if key in self.changed or self.stored is None:
             return self.changed.get(key)
         return self.stored.get("rows", self.scope + key)
 
     def set(self, key: bytes, new: bytes | None) -> None:
-        """Store or delete a row."""
+        """Store `new` as the row of `key`, or delete the row if `new` is None, and update `totals`."""
         rows = ((1, new), (-1, self.get(key)))
         self.totals = Totals.of([self.totals, *((n, n * row_hash(key, row)) for n, row in rows if row is not None)])
         self.changed[key] = new
@@ -137,7 +138,8 @@ class OldShard:
                 self.add_session(position[1:], payload)
 
     def admits(self, op: Operation) -> bool:
-        """Whether an operation is new. If so, its session remembers it."""
+        """Return whether `op` is new and should be applied, rather than a duplicate or outside its session's window. If
+        so, record it in the session."""
         known = self.sessions.get(op.client)
         session = known or _Session(0, self.horizon)
         acked_below = max(session.acked_below, op.acked_below)
@@ -153,9 +155,12 @@ class OldShard:
 
 
 class OldMachine:
-    """The state of an old group, to which entries can be applied. `shards` is their number, None for the controllers:
-    they have one, which never moves. Without `state`, it begins empty. Raises `StoreError` if the state is damaged.
-    It also takes shards beyond that number, so that the caller sees if the number is wrong."""
+    """The first release's state machine for one group, to which log entries can be applied.
+
+    `shards` is the number of shards, or None for the controllers, which have one shard that never moves. Shards beyond
+    that number are accepted, so that the caller can see if it is wrong. Without `state`, the machine starts empty.
+    Raises `StoreError` if the state is damaged.
+    """
 
     def __init__(self, state: ReadTxn | None, shards: int | None) -> None:
         self._count = shards
@@ -165,7 +170,7 @@ class OldMachine:
                 self.shards[int.from_bytes(key)] = _stored_shard(state, key, payload)
 
     def apply(self, op: Operation) -> None:
-        """Apply an operation. One that is no valid command has no effect."""
+        """Apply an operation. An invalid command has no effect."""
         try:
             command = loads(op.command)
         except CodecError:
@@ -228,7 +233,8 @@ class OldMachine:
 
 
 def _stored_shard(state: ReadTxn, key: bytes, payload: bytes) -> OldShard:
-    """Reads all its rows and sessions, and raises `StoreError` unless they are what its record says."""
+    """Load an old shard from its record. Read all its rows and sessions, and raise `StoreError` unless they match the
+    record."""
     _, kind, num, incarnation, rows, _, digest = _RECORD.unpack_from(payload)
     if kind == DELETED:
         return OldShard(DELETED, int.from_bytes(num))

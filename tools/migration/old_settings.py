@@ -30,13 +30,14 @@ from shardkv.tools.migration.old_rules import (
 
 
 def peer_paths(folder: Path, suffix: str = "") -> list[Path]:
-    """The directories in `folder` that are named as peers; with ".toml", their files."""
+    """Return the paths in `folder` that are named after peers: their directories, or their settings files if `suffix`
+    is ".toml"."""
     return sorted(path for path in folder.glob(PEER_PATTERN) if path.suffix == suffix and split_name(path.stem))
 
 
 def read_old_manifest(folder: Path) -> Manifest | None:
-    """The old `cluster.toml` as a new one, None if there is none. It may be a new one already, if the settings were
-    upgraded before the data was here. Then its tokens stay."""
+    """Read the old `cluster.toml` as a current `Manifest`, or return None if there is none. If the settings were
+    already upgraded before the data was gathered here, their tokens are kept."""
     files = peer_paths(folder, ".toml")
     if not (folder / MANIFEST_FILE).exists():
         if files:
@@ -83,7 +84,7 @@ def _addresses_in(file: TomlTable) -> dict[int, Address]:
 
 
 def known_addresses(folder: Path, manifest: Manifest) -> dict[Address, str]:
-    """Wherever the settings say that a peer may listen, with the peer's name."""
+    """Return every address at which the settings say that a peer may listen, mapped to the peer's name."""
     found: dict[Address, str] = {}
     for path in () if manifest.local else peer_paths(folder, ".toml"):
         file = TomlTable.read(path)
@@ -99,7 +100,7 @@ def known_addresses(folder: Path, manifest: Manifest) -> dict[Address, str]:
 
 
 def data_directories(folder: Path) -> dict[str, Path]:
-    """By the name of a peer: the directory that its file names."""
+    """Return the data directory that each peer's settings file names, by peer name."""
     return {path.stem: folder / TomlTable.read(path).text("data") for path in peer_paths(folder, ".toml")}
 
 
@@ -108,7 +109,8 @@ def _read_keep_exports(found: TomlTable, default: int) -> int:
 
 
 def with_groups_from_data(manifest: Manifest | None, old: OldCluster) -> Manifest:
-    """The manifest with all groups of the data. Imported peers without settings become a new cluster on this machine."""
+    """Return `manifest` extended with every group found in the old data. If `manifest` is None, as for imported peers,
+    create one for a new local cluster."""
     manifest = manifest or Manifest(new_cluster_id(), store=old.store)
     used = {parse_address(at)[1] for group in manifest.groups.values() for at in group.addresses}
     for gid, size in old.sizes.items():
@@ -126,7 +128,8 @@ def with_groups_from_data(manifest: Manifest | None, old: OldCluster) -> Manifes
 
 
 def peer_settings(manifest: Manifest, folder: Path, gid: int, peer: int) -> PeerSettings:
-    """With what the operator has written into the old file. `up` writes the files of its peers itself."""
+    """Return a peer's new settings, keeping what the operator wrote in its old file. A local cluster's old files are
+    ignored, because `up` generates them."""
     settings = manifest.settings(folder, gid, peer)
     path = settings_file(folder, settings.name)
     if manifest.local or not path.exists():

@@ -38,8 +38,9 @@ from shardkv.wire.shard_copy import first_count
 
 
 class ShardCopy(NamedTuple):
-    """One shard of a source. `changes` is its count of changes, which never falls: the copy with the highest is the last
-    one. It is -1 if it cannot be compared. `arrived` is the change that has brought it, if the source serves it."""
+    """One shard in a recovery source. `changes` is the shard's change counter, which never decreases, so the copy with
+    the highest is the newest; it is -1 if it cannot be compared. If the source serves the shard, `arrived` is the
+    number of the configuration that brought it there."""
 
     changes: int
     arrived: int = 0
@@ -47,11 +48,11 @@ class ShardCopy(NamedTuple):
 
 @dataclass(frozen=True)
 class RecoverySource:
-    """Where shards can come from. `name` and `loss` are for people: what it is, and what it may lack. `highest` is the
-    highest number of a change that it shows. `keys` reads and checks some of its shards. `digest` identifies its
-    contents, wherever they are stored.
+    """A place from which shards can be recovered: a surviving peer's directory, or a backup.
 
-    A survivor also has the group and the position of its last entry.
+    `name` and `loss` are texts for the operator: what the source is, and what it may lack. `highest` is the highest
+    configuration number seen in it. `keys` reads and verifies the given shards. `digest` identifies the contents,
+    wherever they are stored. Only a survivor has `gid` and `last`, the position of its last log entry.
     """
 
     name: str
@@ -65,14 +66,16 @@ class RecoverySource:
 
 
 def config_number_in(changes: int) -> int:
-    """The number of the last change that has lifted a shard's count of changes (`shardkv.wire.shard_copy.first_count`)."""
+    """Return the number of the configuration that last raised a shard's change counter, given that counter
+    (`shardkv.wire.shard_copy.first_count`)."""
     return changes // (first_count(3) - first_count(2))
 
 
 def survivor_source(
     stack: ExitStack, gid: int, peer: int, view: PeerView, wall_ms: Callable[[], int]
 ) -> RecoverySource:
-    """The shards in a view of a peer, with its whole log applied. Valid until `stack` is closed. Raises `StoreError`."""
+    """Build a recovery source from a surviving peer's `view`, with its whole log applied. It is valid until `stack` is
+    closed. Raises `StoreError`."""
     assert view.log is not None, "a peer of a shard group has a log"
     time_ms = read_time(view.meta)
     player = stack.enter_context(open_overlay_replayer(view))
@@ -118,7 +121,8 @@ def _checked_shards(keys: StoredShards, wanted: Iterable[int], shards: int, name
 
 
 class TargetCluster(NamedTuple):
-    """What a source must fit: the cluster's id and its number of shards, and the groups that are lost."""
+    """The cluster being recovered, against which sources are checked: its id, its number of shards, and its lost
+    groups."""
 
     id: bytes
     shards: int
@@ -128,8 +132,8 @@ class TargetCluster(NamedTuple):
 def open_sources(
     stack: ExitStack, paths: Sequence[Path], cluster: TargetCluster, wall_ms: Callable[[], int]
 ) -> list[RecoverySource]:
-    """Read directories of peers and backups. Of the survivors of one group only the one with the latest log is returned, as
-    Raft would have elected it. Raises `Failure`, `StoreError` and `OSError`."""
+    """Open the peer directories and backups in `paths` as recovery sources. Of several survivors of one group, return
+    only the one with the newest log, which Raft would have elected. Raises `Failure`, `StoreError` and `OSError`."""
     found = [
         (_open_directory_source if path.is_dir() else _open_backup_source)(stack, path, cluster, wall_ms)
         for path in dict.fromkeys(paths)

@@ -20,8 +20,9 @@ def back_up_disks(
     without: Collection[int] = (),
     progress: Progress = no_progress,
 ) -> tuple[Totals, list[str]]:
-    """Write the state at a time, or at the end of the disks, to the new `file`. Also returns warnings. Raises as `cluster_at`
-    and `NewBackup`."""
+    """Write a backup of the peer directories `paths` to the new `file`, as of the time `at_ms`, or of their latest
+    state if that is None. Return the backup's totals and a list of warnings. Raises the same errors as `cluster_at` and
+    `NewBackup`."""
     with new_backup(file) as new, cluster_at(paths, at_ms, KeyRange(), for_backup=True, without=without) as found:
         writer = CheckingWriter(new.stream, found.header)
         for shard in range(found.header.shards):

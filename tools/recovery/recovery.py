@@ -1,8 +1,8 @@
 """One recovery, from the operator's side: choose the last copy of each shard, retire the lost groups, and copy.
 
-**The rule**: `plan` changes nothing. `carry_out` keeps nothing of its own: after an interruption, a new plan goes on with the
-shards that are not served yet. It goes on only with its own request: that is the stored one, or without a record the one
-whose sources the history names.
+**The rule**: `plan` changes nothing. `carry_out` keeps no state of its own: after an interruption, a new plan resumes
+with the shards that are not served yet. It resumes only the same request, which it recognizes by the stored record or,
+if there is none, by the sources that the history names.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ from shardkv.wire.codes import Code, error
 from shardkv.wire.replies import Holdings
 
 DEADLINE_S = 60.0
-"""How long a recovery may get no further."""
+"""How long a recovery may go without progress before it gives up."""
 LOOK_S = 0.1
 
 EMPTY = RecoverySource(NO_COPY, "ALL THEIR KEYS", {}, 0, lambda shards: NoKeys())
@@ -62,10 +62,13 @@ class NoMember(Refused):
 
 @dataclass
 class Plan:
-    """Where each shard of the lost groups comes from. `held` is {shard: member} for those whose last copy is at a member.
-    `arrived` are the moves of the running change that a source shows as finished. `back` is {shard: member} for its other
-    moves to a lost group, which may have served them. `posted` is the configuration of this recovery, if it runs already.
-    `changes` has the count of changes of each copy that is taken."""
+    """Where each shard of the lost groups will come from.
+
+    `held` maps a shard to the running group that has its newest copy. `arrived` lists the moves of the running change
+    that a source shows as finished. `back` maps the shard of each other move to a lost group, which may already have
+    served it, to the old owner that gets it back. `posted` is this recovery's configuration, if it is already running.
+    `changes` has the change counter of each chosen copy.
+    """
 
     sources: dict[int, RecoverySource] = field(default_factory=dict)
     held: dict[int, int] = field(default_factory=dict)
@@ -76,12 +79,13 @@ class Plan:
     changes: dict[int, int] = field(default_factory=dict)
 
     def by_source(self) -> list[tuple[RecoverySource, list[int]]]:
-        """Each source that is used, with its shards."""
+        """Return each source that the plan uses, with the shards taken from it."""
         used = {id(source): source for source in self.sources.values()}.values()
         return [(source, [shard for shard, its in self.sources.items() if its is source]) for source in used]
 
     def lines(self) -> list[tuple[str, str]]:
-        """What comes from where, as the controllers store it, and for people what may be lost by that."""
+        """Return a pair for each source: which shards come from it, worded as the controllers store it, and what may be
+        lost as a result."""
         found = [(format_shard_source(shards, one.name), one.loss) for one, shards in self.by_source()]
         kept = self.held | self.back
         for gid in sorted(set(kept.values())) if self.posted is None else ():
@@ -110,7 +114,7 @@ class _RelayedGroup:
     async def call(
         self, method: int, args: list[Any], *, deadline_s: float | None, attempt_s: float = ATTEMPT_S
     ) -> list[Any]:
-        """Only commands are passed on."""
+        """Refuse the call, because the controllers relay only commands."""
         return error(Code.REFUSED, "it is at another level than the controllers")
 
     async def command(self, command: bytes, *, deadline_s: float | None, attempt_s: float = ATTEMPT_S) -> list[Any]:
@@ -119,8 +123,9 @@ class _RelayedGroup:
 
 
 class Recovery:
-    """The recovery of the groups `lost`. Shards that none of the `sources` has begin `empty`, or stop it. `targets` are
-    the groups that the operator has named to get the shards. A lost group gets `silence_s` to show that it is back."""
+    """The recovery of the groups `lost` from `sources`. A shard that no source has starts without keys if `empty` is
+    set, and otherwise stops the recovery. `targets` are the groups that the operator chose to receive the shards. A
+    lost group has `silence_s` to answer before it is given up."""
 
     def __init__(
         self,
@@ -143,19 +148,20 @@ class Recovery:
         in_order = sorted(sources, key=lambda one: b"" if ShardCopy(-1) in one.shards.values() else one.digest)
         named = tuple((source.digest, source.name) for source in in_order)
         self._asked = RecoveryRequest(b"", tuple(self._lost), tuple(sorted(targets)), named, empty)
-        """It has an id once it is sent to be stored."""
+        """This recovery's request. It gets an id when it is sent to the controllers to be stored."""
         self._recorded: RecordedRecovery | None = None
         self._since = 0
-        """The first change that the first plan has not seen the end of."""
+        """The number of the first change that had not finished when the first plan was made."""
         self._held: Collection[int] = ()
-        """The shards of which this run has seen the last copy at a member, before the change was posted."""
+        """The shards whose newest copy this run saw in a running group before the change was posted."""
         self.stage = ""
-        """What holds if it stops now, for people. Empty while it has changed nothing."""
+        """A message for the operator about the state that the cluster is left in if the recovery stops now. It is empty
+        while nothing has been changed."""
         self._silence_s = silence_s
         self._deadline_s = deadline_s
         self._tell = tell
         self._num = 0
-        """That of the change, once it is posted."""
+        """The number of the recovery's configuration change, once it is posted."""
         self._until = 0.0
 
     # --- to plan -----------------------------------------------------------------------------------------------------
@@ -172,7 +178,8 @@ class Recovery:
         current, following = routing.current, routing.next
         if not current.num:
             raise Refused("the controllers have no configuration: run `shardkv ctrl rebuild` first")
-        # `addresses` has the members. A recovered group is none any more, but stays `retired`, so a rerun may name it.
+        # `addresses` has the members. A recovered group is no longer a member, but stays `retired`, so a rerun may name
+        # it.
         if strangers := lost - routing.addresses.keys() - retired:
             raise NoMember(min(strangers))
         # A run plans several times. The first value stays, so that `_require_own_request` notices a change that ends in
@@ -208,7 +215,7 @@ class Recovery:
         # `made` was read after `routing`, and may have a later change.
         num = None if routing.next is None else routing.next.num
         running = [repair for repair in self._recoveries_among(made) if repair.num == num]
-        # A rerun may also name groups that an earlier change has recovered, which are no members any more.
+        # A rerun may also name groups that an earlier change has recovered, which are no longer members.
         if running and set(running[0].lost) != set(self._lost) & routing.current.groups.keys():
             raise Refused(
                 f"a recovery of {format_numbers('group', running[0].lost)} runs: name these, or run `shardkv ctrl cancel`"
@@ -230,8 +237,8 @@ class Recovery:
                 targets = record.asked.targets
             if not record.asked.is_same_recovery(self._asked._replace(targets=targets)):
                 raise OtherRecovery(record.asked, done=record.done)
-        # All are this request by now. There is none if it is not stored yet, was cancelled, or the feature level stores
-        # none.
+        # All remaining records match this request. There is none if it is not stored yet, was cancelled, or the feature
+        # level stores none.
         own_record = records[0] if records else None
         self._require_own_history(made, own_record, done=done)
 
@@ -255,7 +262,8 @@ class Recovery:
                 raise Refused(f"another request came first. Change {repair.num} is the {repair.text}{advice}")
 
     def _has_sources_of(self, text: str) -> bool:
-        """Whether this request would take each shard that a `Repair` names from the same copy."""
+        """Return whether this request would take each shard named in a `Repair`'s `text` from the source that the text
+        names."""
         if len(text) >= api.TEXT_MAX:  # its last part may be cut off
             text = text.rpartition(";")[0]
         # `shards_from_live_groups` lists the shards that the repair took from a living member. Only a survivor has a `gid`.
@@ -326,9 +334,9 @@ class Recovery:
     async def carry_out(
         self, plan: Plan, new_groups: Addresses, last_check: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
     ) -> ShardConfig:
-        """Do what the operator has agreed to. The shards go to `new_groups`, or without any to the other members.
-        `last_check` may raise just before the groups are retired. Returns the configuration afterwards. Raises `Refused`,
-        `Unavailable`, `Maybe`, and as `RecoverySource.keys`."""
+        """Execute the `plan` that the operator has agreed to. The shards go to `new_groups`, or without any to the
+        other members. `last_check` may raise just before the groups are retired. Returns the configuration afterwards.
+        Raises `Refused`, `Unavailable`, `Maybe`, and whatever `RecoverySource.keys` raises."""
         self._tell("checking the keys")
         keys: dict[int, OldShards] = {}
         for source, shards in plan.by_source():
@@ -356,7 +364,8 @@ class Recovery:
         return routing.current
 
     async def _retire_lost_groups(self, agreed: Plan, last_check: Callable[[], Awaitable[None]]) -> None:
-        """The first step that cannot be undone. The question and the reading of the keys may have taken hours."""
+        """Retire the lost groups, which is the first irreversible step. Plan and check again first, because the
+        confirmation prompt and reading the keys may have taken hours."""
         level = await api.cluster_level(self._client)
         if (plan := await self.plan()) is None or plan.posted:
             return
@@ -372,7 +381,8 @@ class Recovery:
         return self._recorded.asked.id if self._recorded else self._client.request_id()
 
     async def _require_silent(self, gid: int) -> None:
-        """The controllers ask: they may reach a group that the operator's machine does not."""
+        """Raise `Refused` if the lost group `gid` answers and has shards. The question goes through the controllers,
+        which may reach a group that the operator's machine cannot."""
         if await has_shards(_RelayedGroup(self._client, gid), self._silence_s):
             raise Refused(f"group {gid} answers, and has shards, so it was not given up: see `shardkv status`")
 
@@ -384,9 +394,11 @@ class Recovery:
         raise Maybe(f"{what} after {self._deadline_s:g} s")
 
     async def _plan_again(self, agreed: Plan) -> Plan:
-        """The plan when the running change has ended. It may have taken shards from the lost groups, or left them some.
+        """Wait for the running change to end, and return a new plan. The change may have taken shards from the lost
+        groups, or left them some.
 
-        That change may also be this very recovery: a command that was killed may have asked for it just before."""
+        That change may also be this very recovery: a command that was killed may have asked for it just before.
+        """
         lost, runs = self._lost, "another change still runs"
         routing = await self._wait(lambda now: now.next is None or now.next.groups.keys().isdisjoint(lost), runs)
         plan = await self.plan() or Plan()
@@ -443,7 +455,8 @@ class Recovery:
     # --- as `StoredChange` -------------------------------------------------------------------------------------------
 
     async def check(self, group: ShardGroup) -> None:
-        """Raises `ChangeOver`, and `Unavailable` at the deadline."""
+        """Raise `ChangeOver` if the recovery's change has finished or was cancelled, and `Unavailable` if copying to
+        `group` has stalled until the deadline."""
         status = await self._client.status(deadline_s=self._deadline_s)
         if status["current"] >= self._num or status["cancelled"]:
             raise ChangeOver(f"change {self._num} is over")
@@ -453,15 +466,15 @@ class Recovery:
             )
 
     async def record_install(self, shard: int) -> None:
-        """The controllers have recorded all of them."""
+        """Do nothing, because the controllers have already recorded the installs of all shards."""
 
     async def target_is_silent(self, shard: int, why: str) -> None:
-        """Wait for it."""
+        """Do nothing, so that the mover keeps waiting for the unresponsive target group."""
 
 
 def _newest_holder(shard: int, members: dict[int, Holdings], posted: ShardConfig | None) -> tuple[int, int]:
-    """The member with the last copy of a shard, and its count of changes; (0, 0) if there is none. While the recovery runs,
-    only the shard's new group counts."""
+    """Return the gid of the running group with the newest copy of `shard` and that copy's change counter, or (0, 0) if
+    there is none. Once the recovery is `posted`, only the shard's new group counts."""
     copies = [
         (record.changes, gid)
         for gid, found in members.items()
