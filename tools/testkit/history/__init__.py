@@ -1,9 +1,9 @@
-"""The history checker, which decides whether an object can have given the answers that its clients recorded.
+"""The history checker, which decides whether a correct object could have given the answers that its clients recorded.
 
-A *history* is a record of operations with their times and results. A *model* says what the object does if operations come
-one at a time. An operation is *known* if it certainly happened, if only as a refusal, and *unknown* if it may or may not have
-taken effect. Unknown operations with the same effect form a *class*. A *conflict* is a small part of a history whose answers
-contradict each other.
+A *history* is a record of operations with their times and results. A *model* says what the object does if operations
+come one at a time. An operation is *known* if it certainly happened, if only as a refusal, and *unknown* if it may or
+may not have taken effect. Unknown operations with the same effect form a *class*. A *conflict* is a small part of a
+history whose answers contradict each other.
 
     history                defines operations, records them, and has their file format
     history_file           reads a file in any supported format

@@ -1,4 +1,4 @@
-"""A parser for what Clojure prints: EDN, and the forms beside it that Jepsen's errors contain, such as `#"regex"` and
+"""A parser for what Clojure prints: EDN, and the non-EDN forms that Jepsen's errors contain, such as `#"regex"` and
 `#object[...]`. Libraries for EDN refuse those.
 
 Keywords become text without the colon, vectors and lists become tuples. Tags and metadata are ignored.
@@ -28,11 +28,11 @@ INTEGER, DECIMAL = re.compile(r"[+-]?\d+N?"), re.compile(r"[+-]?\d+(\.\d*)?([eE]
 RATIO = re.compile(r"[+-]?\d+/[1-9]\d*")
 CONSTANTS = {"nil": None, "true": True, "false": False, "##Inf": float("inf"), "##-Inf": -float("inf")}
 DISCARD = object()
-"""The marker before a value that is left out."""
+"""The parser's marker for `#_` or `^`, which means that the next value is to be dropped."""
 
 
 def read_edn(text: str) -> Iterator[Any]:
-    """Read all values of a text. Raises `BadHistory`, which names the line."""
+    """Yield each top-level value of the EDN `text`. Raises `BadHistory`, with the line number, if it is malformed."""
     place = 0
     outer: list[tuple[str, list[Any]]] = []  # of each open collection: its opening token, and the items before it
     items: list[Any] = []  # of the innermost open collection, or of the top level
@@ -58,7 +58,7 @@ def read_edn(text: str) -> Iterator[Any]:
                     items = before
                 case "discard":  # `#_` comments out the next value, and `^` makes it metadata
                     items.append(DISCARD)
-                case "printed":  # no EDN, so it stays text
+                case "printed":  # not EDN, so it stays text
                     _append_unless_discarded(items, word)
                 case "text" | "atom":
                     _append_unless_discarded(items, _parse_atom(word))

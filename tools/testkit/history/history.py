@@ -1,7 +1,8 @@
-"""Histories: what clients asked, when, and what they were told.
+"""Histories: records of the operations that clients sent, with their times and results.
 
-`docs/reference/history-format.md` describes the file format of `shardkv check`: one JSON object per line. `OPERATION` and
-`KEY_VALUE` are its fields. `shardkv.tools.testkit.history.history_file` reads a whole file, also one of Jepsen.
+`docs/reference/history-format.md` describes the file format of `shardkv check`: one JSON object per line. `OPERATION`
+and `KEY_VALUE` are its fields. `shardkv.tools.testkit.history.history_file` reads a whole file, in this format or in
+Jepsen's.
 
 The rules of keys with versions: a missing key has version 0. The first put gives it any version that is greater than
 all that the key ever had, and each further put adds 1.
@@ -19,11 +20,11 @@ from typing import Any, Final
 
 FOREVER = float("inf")
 OPS = ("get", "put", "delete")
-"""The operations on keys with versions."""
+"""The names of the operations of a key/value store with versions."""
 RESULTS = ("ok", "no key", "mismatch", "maybe", "failed")
-"""Their results."""
+"""The possible results of a get, put or delete."""
 OTHER_RESULTS = ("ok", "refused", "maybe", "failed")
-"""The results of all other operations."""
+"""The possible results of any operation other than get, put and delete."""
 
 
 class NotTold(Enum):
@@ -195,7 +196,8 @@ class History:
         )
 
     def settle(self, number: int, happened: bool, version: int | None = None) -> None:
-        """Record what the servers' logs tell of an unknown outcome: whether it took effect, and with which version."""
+        """Record what the servers' logs show about an unknown outcome: whether it took effect, and with which
+        version."""
         self._ops[number] = replace(self._ops[number], happened=happened, now=version)
 
     def __getitem__(self, number: int) -> Op:
@@ -213,9 +215,9 @@ class History:
 # --- the file format ------------------------------------------------------------------------------------------------
 
 OPERATION = frozenset(("client", "op", "key", "key_hex", "value", "start", "end", "result", "happened", "answer"))
-"""The fields of an operation."""
+"""The JSON fields that a history file allows for an operation other than get, put and delete."""
 KEY_VALUE = (OPERATION | {"value_hex", "version", "now"}) - {"answer"}
-"""The fields of a "get", "put" or "delete"."""
+"""The JSON fields that a history file allows for a get, put or delete."""
 DEPTH_MAX = 100
 """How deeply lists and maps may be nested."""
 TOO_DEEP = f"lists and maps are nested more than {DEPTH_MAX} deep"
@@ -233,7 +235,7 @@ DECODER = json.JSONDecoder(object_pairs_hook=_reject_duplicate_fields)
 
 
 def check_depth(value: Any) -> None:
-    """Raise `BadHistory` if a value of JSON is nested too deeply."""
+    """Raise `BadHistory` if the decoded JSON `value` is nested more than `DEPTH_MAX` levels deep."""
     inner = [value]
     for _ in range(DEPTH_MAX + 1):
         containers = [item for item in inner if isinstance(item, dict | list)]
@@ -287,14 +289,18 @@ def _to_json_value(value: Any) -> Any:
 
 
 def check_operation_name(name: object, ops: tuple[str, ...]) -> str:
-    """Return `name`. Raises `BadHistory` if it is no text, or not one of `ops`. Empty `ops` allow every name."""
+    """Return `name`. Raises `BadHistory` if it is not a string, or not one of `ops`. An empty `ops` allows every
+    name."""
     if not isinstance(name, str) or (ops and name not in ops):
         raise BadHistory(f"op is one of {', '.join(ops) or 'your names'} for this model, not {name!r:.40}")
     return name
 
 
 def parse_op(row: dict[str, Any], ops: tuple[str, ...]) -> Op:
-    """Parse an object of the file format. Raises `ValueError` if it is invalid, or if a field would not be checked."""
+    """Parse `row`, one JSON object of a history file, as an operation whose name is one of `ops`.
+
+    Raises `ValueError` if it is invalid, or if it has a field that the checker would silently ignore.
+    """
     kind = check_operation_name(row.get("op"), ops)
     unknown = sorted(set(row) - (KEY_VALUE if kind in OPS else OPERATION))
     if unknown:
@@ -364,7 +370,8 @@ def _check_outcome(row: dict[str, Any], kind: str, result: str, end: float) -> N
 
 
 def _check_unused_fields(row: dict[str, Any], kind: str, result: str, filled: set[str]) -> None:
-    """Raise `BadHistory` if a get or delete has `filled` a field that the checker would ignore."""
+    """Raise `BadHistory` if a get or delete sets a field that the checker would ignore. `filled` names the non-empty
+    fields."""
     # A version that only repeats `now` is checked there.
     if kind == "get" and "version" in filled and row["version"] != row.get("now"):
         raise BadHistory("a get has no condition, so version would not be checked: put what it found into now")

@@ -28,7 +28,7 @@ from shardkv.tools.testkit.history.search import Model
 from shardkv.user_files import text_lines
 
 BYTES_MAX = 1 << 30
-"""The size of a history, also after it is unpacked."""
+"""The maximum size of a history file, both before and after decompression."""
 TOO_LARGE = "a history has at most 1 GiB: divide it by keys"
 JSON = re.compile(r'\s*(\[\s*)?\{\s*"')
 EDN = re.compile(r"\s*([;#^(]|\[\s*[\]{#;^]|\{\s*[^\s\"}])")
@@ -37,14 +37,16 @@ SPACE = re.compile(r"[\s,]*")
 
 
 class ParsedHistory(NamedTuple):
-    """The operations of a file, and a line for each thing in it that was not used."""
+    """The operations read from a history file, and `notes` for the user about the parts of the file that are not
+    checked."""
 
     ops: list[Op]
     notes: list[str]
 
 
 def read_history_text(file: IO[bytes]) -> str:
-    """Read a file's text, unpacking gzip. Raises `BadHistory` if it is too large, `BadText` and `OSError`."""
+    """Return the text of `file`, decompressing gzip if needed. Raises `BadHistory` if it is too large, `BadText` or
+    `OSError`."""
     return "\n".join(text_lines(BytesIO(_read_decompressed(file)), BYTES_MAX, BYTES_MAX))
 
 
@@ -73,7 +75,10 @@ def _read_limited(file: IO[bytes] | gzip.GzipFile) -> bytes:
 
 
 def parse_history(text: str, model: Model, *, by_key: bool = False) -> ParsedHistory:
-    """Read our format or Jepsen's, as JSON or EDN. Raises `BadHistory`."""
+    """Parse `text` as a history for `model`, in shardkv's format or in Jepsen's (JSON or EDN). Raises `BadHistory`.
+
+    With `by_key`, each value of a Jepsen event is a pair [KEY, VALUE].
+    """
     # JSON is tested first, because `EDN` also matches an array of objects.
     if not JSON.match(text):
         if EDN.match(text):
@@ -131,7 +136,10 @@ def _format_names(names: set[str]) -> str:
 
 
 def _json_rows(text: str) -> Iterator[tuple[str, dict[str, Any]]]:
-    """Yield each object after its location in words. An object may take one line or several, or be in an array."""
+    """Yield `(location, object)` for each JSON object in `text`, where the location is a phrase such as "line 3".
+
+    An object may take one line or several, or be an item of an array.
+    """
     end = counted_until = 0
     line = 1
     # `SPACE` always matches, if only the empty text. Its test is for the type checker.

@@ -1,5 +1,8 @@
-"""A history as a page: who asked what when, the value that a key must have had meanwhile, and the answers that no
-order of the operations explains."""
+"""The HTML page for a checked history.
+
+It draws each client's operations on a timeline, the value that the key must have had at each time, and the answers that
+no order of the operations explains.
+"""
 
 from __future__ import annotations
 
@@ -11,10 +14,10 @@ from shardkv.tools.testkit.history.history import FOREVER, NOT_TOLD, OPS, Op, fo
 from shardkv.tools.testkit.history.search import KeyVerdict, Verdict, format_headline, format_reasons
 
 AROUND = 60
-"""How many operations of a key are drawn, around the failure."""
+"""The maximum number of a key's operations that are drawn around the failure."""
 KEYS_SHOWN = 5
 LONGEST = 240
-"""The longest text of an operation that is shown completely."""
+"""The length above which an operation's text is shortened."""
 OPERATIONS = (
     SpanKind("get", "a get", colour=2),
     SpanKind("put", "a put", colour=5),
@@ -35,7 +38,8 @@ MEANING = {
 
 
 def render_history(history: Sequence[Op], verdict: Verdict, title: str = "history") -> str:
-    """Return the page as HTML. If the history is linearizable, it shows the keys with most operations."""
+    """Return the HTML page for `history` and its `verdict`. It shows the keys that failed or, if none did, the busiest
+    keys."""
     keys = verdict.failed or sorted(verdict.keys, key=lambda key: -key.ops)
     shown = keys[:KEYS_SHOWN]
     text = (
@@ -81,7 +85,8 @@ def _operations_table(lanes: Lanes, tab: str) -> Grid:
 
 
 def _wrong_operations_table(key: KeyVerdict) -> Iterator[Grid]:
-    """Yield a table of what the lanes mark as wrong, because a short operation has no room for its label."""
+    """Yield a table of the operations that the chart marks as wrong, if there are any. A short bar has no room for its
+    label."""
     grid = Grid("The operations that are wrong", ["operation", "why"], 2)
     for op in sorted({*key.conflict[:AROUND], *key.stuck[:AROUND]}, key=lambda op: (op.start, op.client)):
         why = "no order explains this answer" if op in key.stuck else "it is in the smallest part that is wrong"
@@ -91,9 +96,11 @@ def _wrong_operations_table(key: KeyVerdict) -> Iterator[Grid]:
 
 
 def operation_span(op: Op, end: float, wrong: str = "", number: int | None = None) -> Span:
-    """Draw an operation in its client's lane, which ends at `end`.
+    """Return the bar that shows `op` in its client's lane. An operation without an answer extends to `end`, the end of
+    the chart.
 
-    `number` is its place in the order, if it has one. `wrong` is the kind of its span if it is a part of what is wrong.
+    `number` is its position in the order that was found, if it has one. `wrong` is "wrong" or "conflict" to highlight
+    it as part of a violation.
     """
     done = op.op if op.op in OPS else "done"
     kind = wrong or {"ok": done, "maybe": "maybe", "failed": "failed"}.get(op.result, "refused")
@@ -105,7 +112,8 @@ def operation_span(op: Op, end: float, wrong: str = "", number: int | None = Non
 
 
 def key_lanes(history: Sequence[Op], key: KeyVerdict) -> Lanes:
-    """Draw the operations of one key, under the values that the longest order found gives to it."""
+    """Return the timeline for one key: a lane for each client, below a lane with the key's values in the longest order
+    found."""
     ops = sorted((op for op in history if op.key == key.key), key=lambda op: op.start)
     near = _ops_around_failure(ops, key)
     # The wrong operations are drawn even outside of the window. `stuck` are those that could not come next.
@@ -149,8 +157,10 @@ def _caption(key: KeyVerdict, shown: int, total: int) -> str:
 
 
 def _value_spans(key: KeyVerdict, end: float) -> Iterator[Span]:
-    """Draw the values of the key, up to the answer that has no explanation. Each operation takes effect as early as the
-    order lets it."""
+    """Yield a bar for each successive value of the key, up to the first answer that cannot be explained.
+
+    Each operation is drawn as taking effect as early as the order allows.
+    """
     model = key.model
     state = model._initial_state(key.key)
     at = since = 0.0

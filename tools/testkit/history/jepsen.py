@@ -26,11 +26,12 @@ from shardkv.tools.testkit.history.models import is_built_in_model
 from shardkv.tools.testkit.history.search import Model
 
 EVENTS = {"invoke": "", "ok": "ok", "fail": "failed", "info": "maybe"}
-"""The types of events, and the results that they stand for."""
+"""For each `:type` of a Jepsen event, the result that it gives the operation."""
 USED = frozenset(("type", "f", "value", "process", "time", "key", "index", "error", "exception", "node"))
-"""The fields that are read, and those that are known to say nothing about an answer."""
+"""The fields of an event that are either read or known to be irrelevant. Any other field is reported as unused."""
 OURS = frozenset(("answer", "result", "version", "now", "happened"))
-"""The fields that give an outcome in our own format. An event with one of them would be checked only in part."""
+"""The fields that hold an outcome in shardkv's own format. An `:ok` event with one is refused, because it would be
+ignored."""
 
 Event = dict[Any, Any]
 
@@ -50,20 +51,24 @@ def _without_nemesis(forms: Iterable[Any]) -> list[tuple[int, Event]]:
 
 
 class EventConverter:
-    """The operations in these events, or lists of events. `model` says how they are called. With `by_key` each value is
-    [KEY, VALUE], as `jepsen.independent` writes it. Raises `BadHistory`."""
+    """A converter of Jepsen events into operations, which the constructor leaves in `ops`. It raises `BadHistory`.
+
+    `forms` are events, or lists of events. `model` defines the valid operation names. With `by_key`, each value is
+    [KEY, VALUE], as `jepsen.independent` writes it.
+    """
 
     def __init__(self, forms: Iterable[Any], model: Model, *, by_key: bool = False) -> None:
         self.ops: list[Op] = []
         """The operations, in the order of the file."""
         self.left_out: set[str] = set()
-        """The processes that are no clients, besides the nemesis."""
+        """The names of the processes whose events were skipped because they are not clients. The nemesis is not
+        listed."""
         self.unused: set[str] = set()
-        """The fields that were not looked at."""
+        """The names of the events' fields that the conversion has ignored."""
         self._model = model
         self._by_key = by_key
         self._running: dict[str, int] = {}
-        """By client: the index in `ops` of the operation that it has begun."""
+        """For each client with an unfinished operation, the index of that operation in `ops`."""
         self._clients = _UniqueNames()
         self._keys = _UniqueNames()
         self._values = _UniqueNames()
@@ -76,7 +81,7 @@ class EventConverter:
                 raise BadHistory(f"event {number}: {error}") from error
 
     def _add_event(self, event: Event, time: float) -> None:
-        """Begin or end an operation, unless the event is not a client's."""
+        """Begin or end an operation with `event`. Events of processes that are not clients are skipped."""
         # Events without a process count as one client's.
         process = to_hashable(event.get("process", 0))
         client = self._clients.name_for(process)
@@ -183,14 +188,14 @@ class EventConverter:
 
 
 class _UniqueNames:
-    """Unique texts for values, so that 1 and "1" stay two keys."""
+    """A mapping of values to distinct strings, so that the number 1 and the string "1" remain different keys."""
 
     def __init__(self) -> None:
         self._names: dict[tuple[type, Any], str] = {}
         self._invoke_argument: set[str] = set()
 
     def name_for(self, value: Any) -> str:
-        """Return the text of a value, which is the same each time."""
+        """Return the string that stands for `value`. The same value always gets the same string."""
         if (name := self._names.get((type(value), value))) is None:
             name = value if isinstance(value, str) else format_value(value)
             while name in self._invoke_argument:
@@ -201,7 +206,10 @@ class _UniqueNames:
 
 
 def _event_times(events: Sequence[Event]) -> Iterator[float]:
-    """Yield the events' times in seconds. Their order breaks ties, and replaces all times if one event has none."""
+    """Yield each event's time in seconds. Ties are broken by file order if the file is sorted by time.
+
+    If any event lacks a valid time, all events get their position in the file as their time.
+    """
     times: list[Any] = [event.get("time") for event in events]
     # Jepsen counts nanoseconds. The bound excludes NaN, infinity and integers that no float can hold.
     if not all(type(time) in (int, float) and abs(time) < 1e30 for time in times):

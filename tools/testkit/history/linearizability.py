@@ -1,9 +1,10 @@
-"""`judge` and `check_history`, which work with any model, and the model of shardkv: keys with values and versions.
+"""The linearizability checks `judge` and `check_history`, and their default model: shardkv's keys with values and
+versions.
 
 These rules make the search for versioned keys faster, beside those in `search`:
 
-* If somebody has read a value that only one operation wrote, that operation did happen, before the read ended, and
-  with the version that the read showed. If the logs tell the version of an operation, it is a normal write that may
+* If somebody has read a value that only one operation wrote, that operation did happen, before the read ended, and with
+  the version that the read showed. If the servers' logs show the version of an operation, it is a normal write that may
   happen at any time after its start.
 * All values that nobody has read count as the same.
 * If all versions are known, an unknown operation is tried only when the next known operation needs it: a higher
@@ -139,7 +140,7 @@ def _why_get_ignored(op: Op) -> str:
 
 
 def _why_no_put(op: Op) -> str:
-    """Return why an operation with an unknown name cannot count as a put, or ""."""
+    """Return why `op`, whose name is not get, put or delete, cannot be treated as a put. Return "" if it can."""
     if op.value is None:
         return f"{op.op!r} counts as a put, but has no value to write: use get, put and delete, or another model"
     if op.op.lower() in ("get", "read"):
@@ -170,16 +171,18 @@ def judge(history: Iterable[Op], model: Model | None = None, *, steps_max: int =
 
 
 class State(NamedTuple):
-    """The state of a key: its value, or None if it is missing, and its version. Of a missing key this is the last
-    version that it had, or 0. Versions never come back: the next put gives the key any greater one. As long as nobody
-    was told which one, `exact` is False, and `version` is the lowest possible one."""
+    """The state of one key: its value (None if the key is missing) and its version.
+
+    For a missing key, `version` is the last version that it had, or 0. Versions are never reused, and the next put
+    gives the key any greater one. Until a reply reveals which, `exact` is False and `version` is a lower bound.
+    """
 
     value: bytes | None
     version: int
     exact: bool = True
 
     def may_be(self, version: int | None) -> bool:
-        """Return whether the key is there and may have this version. None means any version."""
+        """Return whether the key exists and could have `version`. None matches any version."""
         if self.value is None or version is None:
             return self.value is not None
         return version == self.version or (not self.exact and version > self.version)
@@ -208,50 +211,44 @@ class VersionedModel(Model):
         }
 
     def _has_answer(self, op: Op) -> bool:
-        """See `Model`. A put without versions is always possible."""
+        """Return whether the outcome of `op` could be wrong. A successful put that names no version is always
+        possible."""
         if op.result == "ok" and op.op == "put":
             return op.version is not None or op.now is not None
         return op.result not in ("maybe", "failed")
 
     def _initial_state(self, key: bytes) -> State:
-        """See `Model`."""
         found: State = self.initial.get(key, MISSING)
         return found
 
     def _apply_known(self, state: State, op: Op) -> State | Impossible:
-        """See `Model`."""
         return apply_known_op(state, op, self._jumps)
 
     def _apply_unknown(self, state: State, op: Op) -> State | Impossible:
-        """See `Model`."""
         return apply_write(state, op, self._jumps)
 
     def _equivalence_key(self, op: Op) -> Hashable:
-        """See `Model`."""
         return op.op, op.version, op.value
 
     def _revealed_state(self, op: Op) -> State | Impossible:
-        """See `Model`."""
         if op.op == "delete":
             return State(None, op.now or 0)
         return State(op.value, 1, exact=False) if op.now is None else State(op.value, op.now)
 
     def _with_initial_state(self, key: bytes, state: State) -> Model:
-        """See `Model`."""
         return super()._with_initial_state(key, {key: state})
 
     def _format_state(self, state: State) -> str:
-        """See `Model`."""
         if state.value is None:
             return "missing"
         return format_value(state.value) + (f", version {state.version}" if state.exact else "")
 
     def _new_search(self, key: bytes, ops: Sequence[Op], steps_max: int) -> Search:
-        """See `Model`."""
         return VersionedSearch(self, key, ops, steps_max, self._jumps)
 
     def _classify_ops(self, ops: Sequence[Op]) -> ClassifiedOps:
-        """See `Model`."""
+        """Divide `ops` into those that certainly happened and those that may have, using what gets have read to settle
+        unknown puts."""
         reads, writers = self._uses_of_values(ops)
         known: list[KnownOp] = []
         unknown: dict[Hashable, list[Op]] = defaultdict(list)
@@ -283,7 +280,10 @@ class VersionedModel(Model):
         return ClassifiedOps.sorted_by_start(known, unknown.values())
 
     def _uses_of_values(self, ops: Sequence[Op]) -> tuple[dict[bytes | None, list[Op]], dict[bytes | None, int]]:
-        """Return, by value, the gets that read it and how many may have written it. The initial state counts as a writer."""
+        """Return two dicts by value: the gets that read the value, and the number of its possible writers.
+
+        The initial state counts as a writer.
+        """
         reads: dict[bytes | None, list[Op]] = defaultdict(list)
         writers: dict[bytes | None, int] = defaultdict(int)
         for op in ops:
@@ -303,7 +303,8 @@ def _is_put(op: Op) -> bool:
 
 
 def _with_inferred_version(put: Op, read: list[Op], jumps: bool) -> Op:
-    """Add the version that a put gave, if its condition or a read tells it."""
+    """Return `put` with the version that it produced, if its reply, its condition or one of the gets in `read` reveals
+    that."""
     # A put with version 0 creates the key, which may then get any greater version.
     told = [put.now, put.version + 1 if put.version and not jumps else None, *(get.now for get in read)]
     return replace(put, now=next((version for version in told if version is not None), None))
@@ -357,13 +358,14 @@ def apply_write(state: State, op: Op, jumps: bool = False) -> State | Impossible
 
 @dataclass(slots=True)
 class _NeededStates:
-    """What would make the next known operation possible: a missing key, or one of these versions."""
+    """The states in which one of the next known operations would be possible: a missing key (`gone`), or one of
+    `versions`."""
 
     gone: bool = False
     versions: list[int] = field(default_factory=list)
 
     def add(self, state: State, op: Op) -> None:
-        """Add what this operation needs."""
+        """Add the state that the known operation `op` needs, given that the key is currently in `state`."""
         if op.result == "no key":
             self.gone = True
         elif op.result == "mismatch" or op.op == "delete":
@@ -377,49 +379,62 @@ class _NeededStates:
             self.versions.append(op.now - 1)
 
     def is_helped_by(self, state: State, op: Op) -> bool:
-        """Return whether an unknown operation would help. After a delete, a put can give any version."""
+        """Return whether applying the unknown operation `op` to `state` could lead toward one of the needed states.
+
+        A delete can also help to reach a higher version, because the put after it can give any greater version.
+        """
         higher = any(version > state.version for version in self.versions)
         return higher or (self.gone if op.op == "delete" else state.value is None)
 
 
 class VersionedSearch(Search):
-    """A search that is faster because versions count the writes."""
+    """The linearizability search for a versioned key. It uses versions, which count the writes, to skip useless
+    orders."""
 
     def __init__(self, model: Model, key: bytes, ops: Sequence[Op], steps_max: int, jumps: bool = False) -> None:
         super().__init__(model, key, ops, steps_max)
         self.jumps = jumps
         known = [entry.op for entry in self.known]
         self.read = {op.value for op in known if op.op == "get"}
-        """The values that somebody has read."""
+        """The values that the known gets have returned."""
         puts = [op for op in known if _is_put(op) and op.result == "ok"]
         versions_are_known = all(op.now is not None for op in puts)
         samples = [ops[0] for ops in self.classes]  # all of a class have the same effect
         # `_NeededStates` looks only at versions, so it would miss a put that is needed for its value.
         self.lazy = versions_are_known and all(op.value not in self.read for op in samples)
-        """Whether the versions of all writes are known, so that unknown operations can be put off."""
+        """Whether unknown operations can be postponed until a known one needs them.
+
+        That requires that every successful put has a known version, and that no get has read the value of an unknown
+        put.
+        """
         self.deletes = any(op.op == "delete" for ops in (known, *self.classes) for op in ops)
-        """Without deletes, a missing key never comes back. Then the search need not remember which unknown writes that need
-        a missing key did happen. It never does for those that need a version: versions only grow."""
+        """Whether the history has any delete.
+
+        Without one, a key that exists never goes missing again, so the search need not remember which unknown writes
+        that require a missing key have happened. It never needs to for writes that require a version, because versions
+        only grow.
+        """
         self.delete_versions = [op.version for op in samples if op.op == "delete" and op.version is not None]
         """The versions that unknown deletes expect."""
         self.by_version: dict[int | None, list[int]] = defaultdict(list)
-        """The numbers of the classes, by the version that they expect."""
+        """The indexes in `classes` of the groups of unknown operations, by the version that their condition expects."""
         for number, op in enumerate(samples):
             self.by_version[op.version].append(number)
 
     def step(self, state: State, op: Op) -> State | Impossible:
-        """See `Search`."""
+        """Return the state after the known operation `op`, with an unread value replaced by `OPAQUE`, or
+        `IMPOSSIBLE`."""
         after = apply_known_op(state, op, self.jumps)
         # An unchanged state has no new value to replace.
         return after if after is IMPOSSIBLE or after is state else self._mask_unread_value(after)
 
     def relevant_counts(self, counts: tuple[int, ...]) -> tuple[int, ...]:
-        """See `Search`."""
+        """Return the `counts` of only those classes of unknown operations whose condition could hold more than once."""
         counted = (*self.by_version.get(None, ()), *(self.by_version.get(0, ()) if self.deletes else ()))
         return tuple(counts[number] for number in counted)
 
     def next_unknown_ops(self, place: SearchFrame) -> list[tuple[Op, Node]]:
-        """See `Search`."""
+        """Return the unknown operations that are worth trying next at `place`, each with the node to which it leads."""
         low, bits, counts, state = place.node
         wanted = _NeededStates()
         for index in self.next_known_ops(low, bits)[0]:
@@ -441,7 +456,7 @@ class VersionedSearch(Search):
         return options
 
     def _applicable_classes(self, state: State) -> list[int]:
-        """Return the numbers of the classes whose condition may hold."""
+        """Return the indexes of the classes of unknown operations whose version condition may hold in `state`."""
         # None is no condition, and 0 needs a missing key. A version that is not exact may also be any higher one.
         found = [*self.by_version.get(None, ()), *self.by_version.get(0 if state.value is None else state.version, ())]
         if not state.exact:

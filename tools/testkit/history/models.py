@@ -1,8 +1,8 @@
-"""The models of common objects: a register, a counter, a set, a queue and a lock. `MODELS` has all of them by name, with
-those for keys with versions and for transactions.
+"""The models of common objects: a register, a counter, a set, a queue and a lock. `MODELS` has all of them by name,
+with those for keys with versions and for transactions.
 
-Each says in `apply` what the object does. The rest of a class only makes the search faster: it finds out from the answers
-when an operation must have happened.
+Each class defines the object's behaviour in `apply`. The rest of a class only makes the search faster: it finds out
+from the answers when an operation must have happened.
 """
 
 from __future__ import annotations
@@ -22,7 +22,8 @@ from shardkv.tools.testkit.history.transactions import AppendModel
 
 
 def _null_as_unknown(op: Op) -> Op:
-    """Treat the answer null as not known, for an operation that cannot return null."""
+    """Return `op` with an answer of None replaced by `NOT_TOLD`. This is for operations that cannot really return
+    null."""
     return replace(op, answer=NOT_TOLD) if op.answer is None else op
 
 
@@ -34,14 +35,15 @@ def _check_no_answer(op: Op) -> Op:
 
 
 def _check_answer_type(op: Op, kinds: tuple[type, ...], words: str) -> Op:
-    """Return `op`. Raises `ValueError` if its answer is of none of the `kinds`, which `words` describe."""
+    """Return `op`. Raises `ValueError` if it succeeded with an answer of a type outside `kinds`, which `words`
+    describes."""
     if op.result == "ok" and op.answer not in (NOT_TOLD, None) and not isinstance(op.answer, kinds):
         raise ValueError(f"the answer of {op.op} is {words}, not {op.answer!r:.40}")
     return op
 
 
 class RegisterModel(Model):
-    """A value. "write" replaces it, "read" returns it. "cas" takes [old, new]: it writes the new value if the present
+    """A value. "write" replaces it, "read" returns it. "cas" takes [old, new]: it writes the new value if the current
     one is the old one, and is refused otherwise."""
 
     ops = ("read", "write", "cas")
@@ -49,7 +51,8 @@ class RegisterModel(Model):
     any_client = True
 
     def apply(self, state: Any, op: Op) -> tuple[Any, Any] | None:
-        """See `Model`."""
+        """Apply a read, write or cas to the value `state`. Return the new value and the answer, or None if a cas is
+        refused."""
         if op.op == "read":
             return state, state
         if op.op == "write":
@@ -58,7 +61,6 @@ class RegisterModel(Model):
         return (new, True) if state == old else None
 
     def _normalize_file_op(self, op: Op) -> Op:
-        """See `Model`."""
         if op.op == "write":
             return _check_no_answer(op)
         if op.op == "cas":
@@ -66,19 +68,18 @@ class RegisterModel(Model):
         return op
 
     def _has_answer(self, op: Op) -> bool:
-        """See `Model`."""
         if op.result == "ok" and op.op != "read":
             return op.op == "cas"
         return super()._has_answer(op)
 
     def _revealed_state(self, op: Op) -> Any:
-        """See `Model`."""
         if op.op == "read":
             return IMPOSSIBLE if op.answer is NOT_TOLD else op.answer
         return op.value if op.op == "write" else op.value[1]
 
     def _classify_ops(self, ops: Sequence[Op]) -> ClassifiedOps:
-        """See `Model`. Settle the unknown writes by whether somebody has seen their values."""
+        """Divide `ops` into known and unknown ones. An unknown write did happen if a value that only it wrote has been
+        seen."""
         writers, first_seen = self._uses_of_values(ops)
         # A refused cas shows that the register had another value than expected, but not which.
         any_refused = any(op.result == "refused" or (op.op == "cas" and op.answer is False) for op in ops)
@@ -100,9 +101,11 @@ class RegisterModel(Model):
         return ClassifiedOps.sorted_by_start([*known, *others.known], others.unknown)
 
     def _uses_of_values(self, ops: Sequence[Op]) -> tuple[Counter[Any], dict[Any, float]]:
-        """Return, by value, how many may have written it, and by when somebody had seen it.
+        """Return two mappings by value: the number of its possible writers, and the time by which a client had first
+        seen it.
 
-        That time is `FOREVER` if the value only may have been seen. The initial state counts as a writer.
+        That time is `FOREVER` if it is not certain that, or when, the value was seen. The initial state counts as a
+        writer.
         """
         first_seen: dict[Any, float] = {self.initial: FOREVER}
         writers = Counter([self.initial])
@@ -133,20 +136,18 @@ class CounterModel(Model):
     any_client = True
 
     def apply(self, state: int, op: Op) -> tuple[int, int]:
-        """See `Model`."""
+        """Apply an add or a read to the number `state`. Return the resulting number twice: as the new state and as the
+        answer."""
         after = state if op.op == "read" else state + (1 if op.value is None else op.value)
         return after, after
 
     def _normalize_file_op(self, op: Op) -> Op:
-        """See `Model`."""
         return _check_answer_type(op if op.op == "read" else _null_as_unknown(op), (Real,), "a number")
 
     def _revealed_state(self, op: Op) -> Any:
-        """See `Model`."""
         return IMPOSSIBLE if op.answer is NOT_TOLD else op.answer
 
     def _commutes(self, ops: Sequence[Op]) -> bool:
-        """See `Model`."""
         return True
 
 
@@ -162,7 +163,8 @@ class SetModel(Model):
     def __init__(self, initial: Iterable[Any] = ()) -> None:
         super().__init__()
         self._bits: dict[Any, int] = {}
-        """A state is an integer, with one bit for each member. This is much faster than a frozenset."""
+        """The bit number of each member. A state is an integer with one bit per member, which is much faster than a
+        frozenset."""
         self.initial = self._to_bitmask(to_hashable(initial))
 
     def _member_bit(self, member: Any) -> int:
@@ -176,7 +178,7 @@ class SetModel(Model):
         return int.from_bytes(found, "little")
 
     def apply(self, state: int, op: Op) -> tuple[int, Any]:
-        """See `Model`."""
+        """Apply `op` to the set whose members are the bits of `state`. Return the new state and the answer."""
         if op.op == "read":
             return state, state
         bit = self._member_bit(op.value)
@@ -188,21 +190,19 @@ class SetModel(Model):
         return state & ~bit, there
 
     def _normalize_file_op(self, op: Op) -> Op:
-        """See `Model`."""
         if op.op == "read":
             return _check_answer_type(op, (tuple, frozenset), "a list of members")
         return op if op.op == "contains" else _null_as_unknown(op)
 
     def _revealed_state(self, op: Op) -> Any:
-        """See `Model`."""
         return self._to_bitmask(op.answer or ()) if op.op == "read" and op.answer is not NOT_TOLD else IMPOSSIBLE
 
     def _commutes(self, ops: Sequence[Op]) -> bool:
-        """See `Model`."""
         return all(op.op != "remove" for op in ops)
 
     def _classify_ops(self, ops: Sequence[Op]) -> ClassifiedOps:
-        """See `Model`. If somebody has seen a member that only one operation added, that operation happened before."""
+        """Divide `ops` into known and unknown ones. An unknown add did happen if a read shows a member that only it
+        added."""
         adds = Counter(op.value for op in ops if op.op == "add")
         pairs, first_seen = self._encode_reads(ops)
         known: list[KnownOp] = []
@@ -225,9 +225,10 @@ class SetModel(Model):
         return ClassifiedOps.sorted_by_start([*known, *others.known], others.unknown)
 
     def _encode_reads(self, ops: Sequence[Op]) -> tuple[list[tuple[Op, Op]], dict[int, float]]:
-        """Turn the answers of reads into states.
+        """Convert the answers of reads from lists of members to bit masks.
 
-        Return (encoded, original) for each operation, and by the number of a member the end of the first read that showed it.
+        Return an `(encoded, original)` pair for each operation, and a dict that maps a member's bit number to the end
+        time of the first read that showed it.
         """
         seen = 0
         first_seen: dict[int, float] = {}
@@ -246,7 +247,6 @@ class SetModel(Model):
         return pairs, first_seen
 
     def _format_state(self, state: int) -> str:
-        """See `Model`."""
         there = set(_set_bit_indexes(state))
         return format_value(frozenset(member for member, number in self._bits.items() if number in there))
 
@@ -269,29 +269,29 @@ class QueueModel(Model):
     any_client = True
 
     def apply(self, state: tuple[Any, ...], op: Op) -> tuple[tuple[Any, ...], Any]:
-        """See `Model`."""
+        """Apply an enqueue or a dequeue to the tuple `state`. Return the new state and the answer."""
         if op.op == "enqueue":
             return (*state, op.value), None
         return (state[1:], state[0]) if state else (state, None)
 
     def _normalize_file_op(self, op: Op) -> Op:
-        """See `Model`."""
         return _check_no_answer(op) if op.op == "enqueue" else op
 
     def _has_answer(self, op: Op) -> bool:
-        """See `Model`."""
         return (op.op == "dequeue" or op.result != "ok") and super()._has_answer(op)
 
     def _partition_value(self, op: Op) -> Any:
-        """See `Model`."""
         if _dequeues_unknown_value(op) or _enqueues_null(op):
             return IMPOSSIBLE
         value = op.value if op.op == "enqueue" else op.answer
         return NOT_TOLD if value in self.initial else value
 
     def _classify_ops(self, ops: Sequence[Op]) -> ClassifiedOps:
-        """See `Model`. Each value leaves the queue as it came: if one left before another one, it also came before
-        it. Without this the search would notice a wrong order of two values only when they leave."""
+        """Divide `ops` into known and unknown ones, and narrow the times of the enqueues by the order of the dequeues.
+
+        If one value was dequeued before another, it was also enqueued before it. Without this rule, the search would
+        notice a wrong order of two values only when they are dequeued.
+        """
         if None in self.initial or any(map(_enqueues_null, ops)):
             return super()._classify_ops(ops)  # the rules below take the answer null for an empty queue
         # Initial values count too: an enqueue of the same value is then not its only source.
@@ -317,8 +317,8 @@ class QueueModel(Model):
 class QueuedInterval(NamedTuple):
     """The time that a unique value spent in the queue.
 
-    `came` is its enqueue as the search uses it, and `told` as it was recorded. `out_start` and `out_end` are the times of
-    its dequeue, or `FOREVER` if it has none.
+    `came` is its enqueue as the search uses it, and `told` is the same enqueue as it was recorded. `out_start` and
+    `out_end` are the times of its dequeue, or `FOREVER` if it has none.
     """
 
     came: Op
@@ -339,7 +339,11 @@ def _enqueues_null(op: Op) -> bool:
 def _known_enqueues(
     plain: ClassifiedOps, added: Counter[Any], removed_by: Mapping[Any, Op]
 ) -> tuple[list[QueuedInterval], list[KnownOp]]:
-    """Divide the known enqueues into those whose stay is known, and the others."""
+    """Divide the known enqueues into those for which it is known when (or that never) their value was dequeued, and the
+    others.
+
+    `added` counts the sources of each value, and `removed_by` maps each unique value to its dequeue.
+    """
     has_unknown_dequeue = any(ops[0].op == "dequeue" for ops in plain.unknown)
     may_leave_unseen = has_unknown_dequeue or any(_dequeues_unknown_value(one.op) for one in plain.known)
     stays: list[QueuedInterval] = []
@@ -361,7 +365,11 @@ def _known_enqueues(
 def _unknown_enqueues(
     ops: Sequence[Op], added: Counter[Any], removed_by: Mapping[Any, Op]
 ) -> tuple[list[QueuedInterval], list[list[Op]]]:
-    """Divide the unknown enqueues into stays that a dequeue proves, and classes that the search must try."""
+    """Sort out the enqueues whose outcome is unknown.
+
+    Return a `QueuedInterval` for each one that a dequeue proves to have happened, and the groups of equivalent enqueues
+    that the search must still try.
+    """
     stays: list[QueuedInterval] = []
     classes: list[list[Op]] = []
     unseen: list[Op] = []
@@ -384,7 +392,11 @@ def _unknown_enqueues(
 
 
 def _narrow_enqueue_times(stays: Sequence[QueuedInterval]) -> Iterator[KnownOp]:
-    """Narrow the times of the enqueues: each came after all that left before it, and before all that left after it."""
+    """Yield the enqueues of `stays` with their time spans narrowed by the FIFO rule.
+
+    A value was enqueued after all values that were dequeued before it, and before all values that were dequeued after
+    it.
+    """
     deadlines = _enqueue_deadlines(stays)
     first_out_first = sorted(stays, key=lambda stay: stay.out_end)
     latest_start = [*accumulate((stay.came.start for stay in first_out_first), max)]
@@ -416,10 +428,10 @@ def _enqueue_deadlines(stays: Sequence[QueuedInterval]) -> dict[Op, float]:
 def _dequeues_possible(
     stays: Sequence[QueuedInterval], added: Mapping[Any, int], left: Mapping[Any, Op]
 ) -> Callable[[Op], bool]:
-    """Return a test of whether a dequeue is possible by itself.
+    """Return a quick test that is False for a dequeue that is impossible in any order of the operations.
 
-    Somebody must have enqueued its value before, and nobody else may have got it. If it found the queue empty, no value
-    may have been there all the time.
+    A dequeued value must have been enqueued in time, and a unique value must not have been dequeued twice. A dequeue
+    cannot find the queue empty if some value was in it during the whole call.
     """
     came = {stay.told.value: stay.came for stay in stays}
     there = sorted((stay.came.end, stay.out_start) for stay in stays)
@@ -441,7 +453,7 @@ def _dequeues_possible(
 
 
 class Held(NamedTuple):
-    """The state of a lock: who holds it, and the greatest token that somebody got."""
+    """The state of a lock: its owner (None if it is free), and the greatest fencing token that has been handed out."""
 
     owner: Any = None
     token: float = -FOREVER
@@ -462,24 +474,24 @@ class LockModel(Model):
         self.initial = Held(owner)
 
     def apply(self, state: Held, op: Op) -> tuple[Held, Any] | None:
-        """See `Model`."""
+        """Apply an acquire or a release to `state`. Return the new state and True, or None if the lock refuses the
+        operation."""
         owner = op.client if op.value is None else op.value
         if op.op == "acquire":
             return (Held(owner, state.token), True) if state.owner is None else None
         return (Held(None, state.token), True) if state.owner == owner else None
 
     def _unchecked_detail(self, op: Op) -> str:
-        """See `Model`. Digits as text may be a fencing token, or only a name."""
+        """Name a detail of `op` that is not checked, or return "". A string of digits may be a fencing token or only a
+        name."""
         if op.op == "acquire" and isinstance(op.answer, str) and op.answer.isdecimal():
             return "fencing tokens that are text and no number"
         return super()._unchecked_detail(op)
 
     def _has_answer(self, op: Op) -> bool:
-        """See `Model`."""
         return op.result in ("ok", "refused")
 
     def _apply_known(self, state: Held, op: Op) -> Any:
-        """See `Model`."""
         after = self._apply_unknown(state, op)
         refused = op.result == "refused" or op.answer is False
         if refused or after is IMPOSSIBLE:
@@ -489,13 +501,11 @@ class LockModel(Model):
         return Held(after.owner, op.answer) if op.answer > state.token else IMPOSSIBLE
 
     def _revealed_state(self, op: Op) -> Held | Impossible:
-        """See `Model`."""
         if op.answer is False:
             return IMPOSSIBLE
         return Held() if op.op == "release" else Held(op.client if op.value is None else op.value)
 
     def _format_state(self, state: Held) -> str:
-        """See `Model`."""
         return "free" if state.owner is None else format_value(state.owner)
 
 

@@ -1,4 +1,4 @@
-"""The search for one order of all operations that explains every answer.
+"""The linearizability search: it looks for an order of all operations that explains every answer.
 
 It is the algorithm of Wing and Gong in the form of Lowe (2017), for any `Model`. It looks at one key after another. It
 remembers each combination of finished operations and state that it has seen, and never tries one twice.
@@ -6,7 +6,7 @@ remembers each combination of finished operations and state that it has seen, an
 Operations with an unknown outcome make this slow: each may or may not have happened. These rules keep it fast, and do
 not change the result:
 
-* If an operation that never changes the state is possible now, it comes now.
+* If an operation that never changes the state is possible at the current position, it is applied at once.
 * Of several known operations that have the same effect and whose answers say nothing, the one that ended first comes
   first. Unknown ones that have the same effect are tried in the order of their start.
 * Unknown operations are tried last. If there is no solution after some of them, there is none after more of them.
@@ -37,7 +37,7 @@ class Impossible(Enum):
 
 
 IMPOSSIBLE: Final = Impossible.IMPOSSIBLE
-"""The result in place of a state if the operation cannot have had its answer."""
+"""The value returned in place of a new state if an operation cannot have given its recorded answer in the old state."""
 
 
 # --- the verdict -----------------------------------------------------------------------------------------------------
@@ -80,7 +80,7 @@ class Verdict:
 
     @property
     def rule(self) -> str:
-        """What the history should be."""
+        """The name of the property that was checked, such as "linearizable"."""
         return self.keys[0].model._rule if self.keys else Model._rule
 
     @property
@@ -102,7 +102,7 @@ class Verdict:
 
 
 def format_headline(key: KeyVerdict) -> str:
-    """Say in one line what is wrong with a key."""
+    """Return a one-line summary of why the check of `key` has failed."""
     if key.why:
         return f"not {key.model._rule}: {key.why[0]}"
     name = f"key {format_value(key.key)}: " if key.key else ""
@@ -110,7 +110,7 @@ def format_headline(key: KeyVerdict) -> str:
 
 
 def format_reasons(key: KeyVerdict) -> Iterator[str]:
-    """Yield the lines that explain the headline."""
+    """Yield the lines that explain the failed verdict `key` in detail, below its `format_headline`."""
     yield from key.why[1:]
     if not key.why:
         yield from (f"last explained: {op}" for op in key.order[-3:])
@@ -125,14 +125,15 @@ def format_reasons(key: KeyVerdict) -> Iterator[str]:
 SHOWN = 20
 """How many operations of a conflict are printed."""
 EXPLAINED = 3
-"""The number of illegal keys for which a conflict is searched."""
+"""The maximum number of keys with a violation for which a minimal conflict is searched."""
 
 
 # --- models ----------------------------------------------------------------------------------------------------------
 
 
 class Model:
-    """What an object does if operations come one after another. The judges compare it with what clients were told.
+    """What an object does if operations come one after another. The checker compares it with the answers that clients
+    recorded.
 
     For an object of your own, write a subclass with `initial` and `apply`. States must be hashable, so use tuples and
     frozensets. Each key of a history is an object of its own, and starts with `initial`.
@@ -148,7 +149,8 @@ class Model:
     """Whether it makes no difference which client does an operation. The search is faster then."""
     _rule = "linearizable"
     _without_value: tuple[str, ...] = ()
-    """The operations that take nothing and return something."""
+    """The names of the operations that take no argument and are called for their result, such as a read or a
+    dequeue."""
 
     def __init__(self, initial: Any = NOT_TOLD) -> None:
         if initial is not NOT_TOLD:
@@ -176,7 +178,7 @@ class Model:
         return Verdict(found)
 
     def _has_answer(self, op: Op) -> bool:
-        """Return whether the outcome of an operation says something that could be wrong."""
+        """Return whether the recorded outcome of `op` contains any information that the check could find wrong."""
         if op.result in ("maybe", "failed"):
             return bool(op.happened) and op.answer not in (NOT_TOLD, None)
         return op.result != "ok" or op.answer is not NOT_TOLD or (op.op == "get" and isinstance(op.value, bytes))
@@ -192,7 +194,7 @@ class Model:
             return "the answers of operations whose result is maybe or failed"
         return ""
 
-    # What the search needs. The judges of this package make it faster by overriding these.
+    # What the search needs. The models of this package make it faster by overriding these.
 
     def _initial_state(self, key: bytes) -> Any:
         """Return the initial state of a key."""
@@ -219,9 +221,10 @@ class Model:
         return after if answer_fits and op.result in ("ok", "no key") else IMPOSSIBLE
 
     def _read_matches(self, state: Any, op: Op, answer: Any) -> bool:
-        """Return whether a "get", which has what it returned in `value`, got `answer`.
+        """Return whether the value that the get `op` has read, which is in `op.value`, matches the model's `answer`.
 
-        A model may also compare that by itself: then it answers nothing, and refuses another value.
+        A model may instead do that comparison itself in `apply`. It then returns None or True as the answer, and
+        refuses a wrong value.
         """
         if answer is None or answer is True:
             # Try a wrong value. If the model accepts that too, it compares nothing, and `answer` is its real answer.
@@ -243,14 +246,15 @@ class Model:
         return False
 
     def _revealed_state(self, op: Op) -> Any:
-        """Return the state right after an operation, if its answer shows all of it, or else `IMPOSSIBLE`."""
+        """Return the state just after `op` if `op` and its answer determine it completely, or else `IMPOSSIBLE`."""
         return IMPOSSIBLE
 
     def _partition_value(self, op: Op) -> Any:
-        """Return the value that `op` concerns, if the object's values do not influence each other.
+        """Return the value that `op` concerns, for objects whose values do not influence each other, such as a queue.
 
-        A possible history stays possible without all operations of one value. `NOT_TOLD` marks an operation that must stay.
-        `IMPOSSIBLE` marks one that may concern any value, so that none can be left out.
+        A valid history of such an object stays valid if all operations on one value are removed, which helps to
+        minimize a conflict. `NOT_TOLD` marks an operation that must be kept. `IMPOSSIBLE` marks one that may concern
+        any value, so that no value can be removed.
         """
         return NOT_TOLD
 
@@ -280,13 +284,17 @@ class Model:
         return Search(self, key, ops, steps_max)
 
     def _format_state(self, state: Any) -> str:
-        """Describe a state, for pictures."""
+        """Return `state` as text for the HTML report."""
         return format_value(state)
 
 
 class KnownOp(NamedTuple):
-    """An operation that did happen: as the search uses it, perhaps with a narrower time, and as it was told. If it would have
-    to end before it begins, it is impossible. If several may come next, the search begins with the lowest `rank`."""
+    """An operation that certainly happened.
+
+    `op` is the form that the search uses, whose time span may have been narrowed. If it ends before it begins, the
+    history is impossible. `told` is the operation as it was recorded. If several may come next, the search tries the
+    lowest `rank` first.
+    """
 
     op: Op
     told: Op
@@ -294,8 +302,10 @@ class KnownOp(NamedTuple):
 
 
 class ClassifiedOps(NamedTuple):
-    """The operations of a key: those that did happen, and classes of unknown ones that have the same effect. All are
-    ordered by their start."""
+    """The operations on one key, sorted by start time: those that certainly happened, and those that may have happened.
+
+    The latter are grouped into classes of operations with the same effect.
+    """
 
     known: list[KnownOp]
     unknown: list[list[Op]]
@@ -320,9 +330,13 @@ how many operations of each class have happened, the state)."""
 
 @dataclass(slots=True)
 class SearchFrame:
-    """A position on the stack, with what may come next; the most promising is the last. `until` is the time by which one
-    of the known operations must have happened. `blocked`: one of them is impossible now. `complete`: the options have the
-    unknown operations, too, or need not have them."""
+    """One entry of the search's stack: a position (`node`) and the operations still to try from there, the most
+    promising last.
+
+    `until` is the time by which one of the next known operations must have happened. `blocked` says that one of those
+    is impossible in this state. `complete` says that the unknown operations have been added to `options`, or need not
+    be.
+    """
 
     node: Node
     options: list[tuple[Op, Node]]
@@ -332,7 +346,8 @@ class SearchFrame:
 
 
 class Search:
-    """A depth-first search with a stack of its own."""
+    """A depth-first search for a valid order of the operations on one key. It uses an explicit stack instead of
+    recursion."""
 
     def __init__(self, model: Model, key: bytes, ops: Sequence[Op], steps_max: int) -> None:
         self.model = model
@@ -341,8 +356,10 @@ class Search:
         self.starts = [one.op.start for one in self.known]
         self.ends = [one.op.end for one in self.known]
         self.silent = [one.op.op in model.reads or one.op.result != "ok" for one in self.known]
-        """Whether an operation has no effect, whenever it happens: it reads, or was refused. (It may still show something
-        about the state that was not known.)"""
+        """For each known operation, whether it cannot change the object, because it is a read or was refused.
+
+        It may still reveal something about the state that was not known.
+        """
         self.left = steps_max
         self.steps_max = steps_max
         self.seen: dict[tuple[int, int, Any], list[tuple[int, ...]]] = {}
@@ -350,7 +367,8 @@ class Search:
         self.ranked = any(one.rank for one in self.known)
 
     def run(self) -> KeyVerdict:
-        """Search until all operations are explained, or nothing is left to try."""
+        """Search until a valid order is found, all orders have failed, or the steps are used up. Return the key's
+        verdict."""
         total = len(self.known)
         impossible = [known.told for known in self.known if known.op.start > known.op.end]  # see `KnownOp`
         if impossible:
@@ -393,11 +411,12 @@ class Search:
         return self._verdict("illegal", best_path, best_node)
 
     def step(self, state: Any, op: Op) -> Any:
-        """See `Model._apply_known`."""
+        """Return the state after the known operation `op`, or `IMPOSSIBLE` if its answer does not fit `state`."""
         return self.model._apply_known(state, op)
 
     def relevant_counts(self, counts: tuple[int, ...]) -> tuple[int, ...]:
-        """Return the counts of unknown operations that make a difference for the rest of the search."""
+        """Return those `counts` of applied unknown operations that matter for the rest of the search. Here that is all
+        of them."""
         return counts
 
     def frame_for(self, node: Node) -> SearchFrame:
@@ -451,7 +470,8 @@ class Search:
         return self._drop_equivalent_ops(found) if len(found) > 1 else found, until
 
     def _drop_equivalent_ops(self, found: list[int]) -> list[int]:
-        """Of operations that have the same effect and whose answers say nothing, keep the one that ended first."""
+        """Filter the indexes `found`: of operations with the same effect and no informative answer, keep the one that
+        ended first."""
         first: dict[Hashable, int] = {}
         for index in found:
             op = self.known[index].op
@@ -496,15 +516,16 @@ def _mark_done(low: int, bits: int, index: int) -> tuple[int, int]:
 
 TRY_STEPS = 20_000
 CONFLICT_STEPS = 200_000
-"""How many steps one try may take, and all tries for a key together: about a second."""
+"""The maximum number of search steps for minimizing the conflict of one key (about a second). One try gets
+`TRY_STEPS`."""
 
 
 class ConflictMinimizer:
-    """The search for few operations of one key whose answers contradict each other.
+    """A search for a small set of operations on one key whose answers contradict each other.
 
-    It begins with a late operation whose answer shows the whole state, and leaves out what had ended before. Then it takes
-    back what single answers say: such an operation may have happened at any time after its start, or never. If the history
-    is still impossible, the answer is not a part of the conflict.
+    It picks a late operation whose answer shows the whole state (the *anchor*), and drops everything that had ended
+    before it. Then it discards answers one by one, treating each such operation as if it may have happened at any time
+    after its start, or never. If the history is still impossible, that answer is not part of the conflict.
     """
 
     def __init__(self, model: Model, key: bytes, ops: Sequence[Op]) -> None:
@@ -569,7 +590,11 @@ class ConflictMinimizer:
         return tuple(op for op in only(kept) if op.result != "maybe" or op.happened)
 
     def _minimize_answers(self, model: Model, before: list[Op], ops: list[Op]) -> tuple[Op, ...]:
-        """Return as few of `ops` as stay wrong when the other answers are taken back. `before` are further unknown ones."""
+        """Return a minimal subset of `ops` whose answers are still contradictory when the answers of the others are
+        discarded.
+
+        `before` are additional operations with an unknown outcome.
+        """
         # What the servers' logs tell of an unknown outcome (`happened`) is a fact too.
         facts = [op for op in ops if op.result != "maybe" or op.happened is not None]
         weak = before + [op for op in ops if op.result == "maybe" and op.happened is None]
@@ -584,14 +609,17 @@ class ConflictMinimizer:
         return tuple(minimize_failing(facts, is_wrong))
 
     def _without_answer(self, op: Op) -> Op | None:
-        """Take back the answer of `op`, which makes it unknown. Return None if it cannot have had an effect."""
+        """Return `op` with its answer discarded and its outcome unknown, or None if it cannot have had an effect."""
         # The other results are refusals. "failed" is an answer like "ok": without it, the operation may have happened.
         if op.op in self.model.reads or op.result not in ("ok", "maybe", "failed"):
             return None
         return replace(op, version=None, end=FOREVER, result="maybe", answer=NOT_TOLD, now=None, happened=None)
 
     def _is_unexplainable(self, model: Model, weak: list[Op], facts: list[Op]) -> bool:
-        """Return whether `facts` have no explanation, whatever the `weak` operations did. Out of steps, return False."""
+        """Return whether no order explains the operations `facts`, whatever the unknown operations `weak` did.
+
+        Return False if the search runs out of steps.
+        """
         if self.left <= 0:
             return False
         found = model._new_search(self.key, weak + facts, min(self.left, TRY_STEPS)).run()
@@ -601,7 +629,8 @@ class ConflictMinimizer:
 
 
 def minimize_failing(items: list[T], is_wrong: Callable[[list[T]], bool]) -> list[T]:
-    """Leave out as many items as possible, first many at once, then single ones. The rest is still wrong."""
+    """Return a minimal sublist of `items` for which `is_wrong` is still true. Large chunks are removed first, then
+    single items."""
     part = (len(items) + 1) // 2
     while part:
         before, begin = len(items), 0

@@ -480,7 +480,8 @@ class _RecordingBuilder:
         return path.startswith(self._root + "/")
 
     def _node(self, path: str) -> int:
-        """The file or directory at a path under the root."""
+        """Return the node of the file or directory at `path`, which is below the recorded folder. Raises `BadTrace` if
+        it is unknown."""
         if path in self._links:
             raise BadTrace(f"{path} is a symbolic link that the program has made: that is not modelled")
         if path not in self._paths:
@@ -488,7 +489,8 @@ class _RecordingBuilder:
         return self._paths[path]
 
     def _parent(self, path: str) -> tuple[int, str] | None:
-        """(directory, name) of a path under the root; None outside."""
+        """Return the node of the parent directory of `path` and the last part of its name, or None outside of the
+        recorded folder."""
         if not self._is_inside(path):
             return None
         parent, _, name = path.rpartition("/")
@@ -569,7 +571,7 @@ class _RecordingBuilder:
             self._paths[new + path.removeprefix(old)] = self._paths.pop(path)
 
     def _rename_in_processes(self, old: str, new: str) -> None:
-        """Let the open files and the current folders of all processes follow a rename."""
+        """Update the paths of all processes' open files and working directories after a rename from `old` to `new`."""
         # Several descriptors may share one open file.
         open_files = {id(opened): opened for process in self._all_processes() for opened in process.files.values()}
         for opened in open_files.values():
@@ -586,7 +588,8 @@ class _RecordingBuilder:
         return list({id(process): process for process in self._processes.values()}.values())
 
     def _two_paths(self, call: Syscall) -> tuple[str, str]:
-        """The two paths of a rename or link. Each may have a directory of its own."""
+        """Return the absolute source and target paths of a rename or link call. Each may be relative to its own
+        directory descriptor."""
         # Only renameat, renameat2 and linkat have a directory's descriptor before each path.
         if "at" not in call.name:
             return self._path(call, 0), self._path(call, 1)

@@ -1,7 +1,8 @@
 """The rules that both disk models share: `disk` here, and `shardkv.tools.testkit.world.disk`. See
 docs/reference/disk-model.md.
 
-A gap names states that a model leaves out. A report with a gap never says "all".
+A *gap* is a description of crash states that a model does not try. A report with a gap never claims to have tried "all"
+states.
 """
 
 from __future__ import annotations
@@ -13,25 +14,34 @@ T = TypeVar("T")
 
 SECTOR_BYTES = 512
 MOST_TEARS = 512
-"""At about so many places a file that has grown in one call is cut off, at most."""
+"""Roughly the maximum number of intermediate lengths that are tried for a file that has grown in one call."""
 
 ONE_SIDED = "the loss of a rename between two folders of which only the source was synced (sync the target, too)"
 TOO_MUCH = "some states of very many or very large unsynced changes"
 
 
 def torn_lengths(before_bytes: int, after_bytes: int) -> range:
-    """Where a file can end while it grows from one length to the other."""
+    """Return the sector boundaries at which a crash can cut off a file that is growing from `before_bytes` to
+    `after_bytes`."""
     return range((before_bytes // SECTOR_BYTES + 1) * SECTOR_BYTES, after_bytes, SECTOR_BYTES)
 
 
 def lengths_to_try(before_bytes: int, after_bytes: int) -> tuple[list[int], bool]:
-    """The new lengths to try for one call, and whether they are all. If not, that is the gap `TOO_MUCH`."""
+    """Return the file lengths to try for a call that changes the length from `before_bytes` to `after_bytes`.
+
+    The second result is False if there are more than `MOST_TEARS` possible lengths. The caller then reports the gap
+    `TOO_MUCH`.
+    """
     ends = torn_lengths(before_bytes, after_bytes)
     return [*ends[:: max(len(ends) // MOST_TEARS, 1)], after_bytes], len(ends) <= MOST_TEARS
 
 
 def calls_made_durable(synced: Collection[int], newest_first: Iterable[tuple[int, Set[Hashable]]]) -> set[int]:
-    """The synced calls, and the earlier ones about the same names. Each pending call comes with its names."""
+    """Return the directory changes that an fsync makes durable: the calls `synced`, and earlier calls that touch the
+    same names.
+
+    `newest_first` lists each unsynced call's number with the names that it touches.
+    """
     stored, names = set(synced), set[Hashable]()
     for call, about in newest_first:
         if call in stored or about & names:
@@ -41,8 +51,11 @@ def calls_made_durable(synced: Collection[int], newest_first: Iterable[tuple[int
 
 
 def unsynced_targets(before: set[T], synced: T, targets: Iterable[T]) -> set[T]:
-    """The directories that lack a sync after that of one whose calls have put names into `targets`.
+    """Return the directories that still need an fsync to complete a rename, after the directory `synced` has been
+    synced.
 
-    If there are any when the program does anything but sync, or ends, that is the gap `ONE_SIDED`.
+    `before` is the previous result, and `targets` are the directories into which files were renamed from `synced`. If
+    the set is not empty when the program does anything but sync, or when it ends, the caller reports the gap
+    `ONE_SIDED`.
     """
     return before.union(targets) - {synced}
