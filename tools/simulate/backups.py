@@ -1,9 +1,11 @@
-"""An operator who makes backups while everything else happens, and restores one of them twice at the end.
+"""A simulated operator who takes backups during the faults, and restores one of them twice at the end.
 
-A backup must have each shard as of one moment after its start. Its keys also go into the history, as gets that took as
-long as the backup. A restored cluster has another shape, loses peers while it is filled, and must have the backup's keys.
-No version that it gives out may have been given out before, by the original or by the first restore.
-The first restore goes through Raft, and the second writes the peers' states before they start.
+A backup must hold each shard as of one moment after the backup started. Its keys also go into the history, as gets that
+last as long as the backup.
+
+A restored cluster has its own number of shards and peers, loses a peer while it is filled, and must end up with the
+backup's keys. It must never issue a version that the original cluster or the first restore has issued. The first
+restore goes through Raft; the second writes the peers' state to their disks before they start.
 """
 
 from __future__ import annotations
@@ -42,22 +44,23 @@ from shardkv.wire.limits import MAX_PAGE_BYTES
 SHARE = 0.2
 """The probability that a seed has backups."""
 _STREAM = 24476
-"""With this one, no seed has backups that a test or the table of planted bugs keeps for another purpose."""
+"""A salt for the draw in `has_backups`. It is chosen so that seeds that tests or the table of planted bugs rely on get
+no backups."""
 EVERY_S = 2.0
-"""The mean pause between two of them."""
+"""The mean pause between two backups, in seconds."""
 
 
 class BackupBroken(AssertionError):
-    """A backup, or a cluster that was restored from it, is not what was promised."""
+    """The error for a backup, or a cluster restored from one, that breaks the guarantees of backups."""
 
 
 def has_backups(seed: int) -> bool:
-    """Whether this seed has them."""
+    """Return whether the run of `seed` takes backups."""
     return sub_rng(seed, "trait", "backups", _STREAM).random() < SHARE
 
 
 class CompletedBackup(NamedTuple):
-    """A backup that was finished: when it began, its file, and its rows."""
+    """A finished backup: the virtual time at which it began, the bytes of its file, and its rows by key."""
 
     began: float
     data: bytes
@@ -65,7 +68,7 @@ class CompletedBackup(NamedTuple):
 
 
 class BackupOperator:
-    """The backups of one world."""
+    """The simulated operator who takes, checks and restores the backups of one world."""
 
     def __init__(self, nemesis: Nemesis, history: History, ledger: Ledger) -> None:
         self._nemesis = nemesis
@@ -80,7 +83,7 @@ class BackupOperator:
         self._chosen = CompletedBackup(0.0, b"", {})
         self._small_page = max(shape.page_bytes, shape.rows * (shape.value_bytes + 50) // 4)
         self._highest = 0
-        """Of the versions that restored clusters have given out."""
+        """The highest version that a restored cluster has issued so far."""
 
     def _wall_ms(self) -> int:
         return SINCE_MS + int(self._world.now() * 1000)
@@ -88,7 +91,7 @@ class BackupOperator:
     # --- backups -----------------------------------------------------------------------------------------------------
 
     async def run_during_faults(self) -> None:
-        """One after another, for ever. Some give up."""
+        """Take backups at random intervals until cancelled. A backup that misses its deadline is abandoned."""
         while True:
             await trio.sleep(self._rng.expovariate(1 / EVERY_S))
             with suppress(Unavailable):
@@ -116,24 +119,27 @@ class BackupOperator:
             self._history.end(number, trio.current_time(), "ok" if row else "no key", value=value, version=version)
 
     def check(self) -> None:
-        """When the clients are done: raise `BackupBroken` unless each shard of each backup is as of one moment."""
+        """Raise `BackupBroken` unless each shard of each backup is as of one moment. Call this after the clients have
+        finished."""
         for taken in self._taken:
             check_point_in_time(taken, self._history.ops, self._shape.shards)
 
     # --- restores ----------------------------------------------------------------------------------------------------
 
     async def choose(self) -> None:
-        """Choose the backup to restore. If the faults have let none finish, a new one."""
+        """Choose a random backup to restore. If the faults let none finish, take one first."""
         while not self._taken:
             with suppress(Unavailable):
                 await self.take_backup()
         self._chosen = self._rng.choice(self._taken)
 
     async def restore(self, name: str) -> None:
-        """Restore the chosen backup into a new cluster, use that, and end it. Raises `BackupBroken`."""
+        """Restore the chosen backup into a new cluster, check its keys and versions, and shut it down. `name` is the
+        suffix of its host names. Raises `BackupBroken`."""
         taken, cluster = self._chosen, self._new_cluster(name)
         with closing(Spool(BackupReader(BytesIO(taken.data), "a backup"), cluster._shards, self._wall_ms)) as keys:
             floor = floor_for(keys.totals.header.num, keys.totals.changes, self._wall_ms())
+            # The second restore tests the other way in: the state is written to the disks before the peers start.
             if self._has_restored:
                 self._write_disks(cluster, keys, floor)
             self._has_restored = True
@@ -142,7 +148,8 @@ class BackupOperator:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(_crash_one_peer, cluster, self._world.rng("restore", name))
                 with trio.move_on_after(self._rng.expovariate(1 / (0.2 + 5 * self._shape.disk.commit_s[1]))):
-                    await self._install_backup(cluster, keys, floor)  # it is killed, and run again
+                    # Interrupted at a random time: a restore must be repeatable.
+                    await self._install_backup(cluster, keys, floor)
                 await self._install_backup(cluster, keys, floor)
         await self._check_restored_cluster(cluster, taken)
         for group in cluster._raft_groups():
@@ -159,11 +166,13 @@ class BackupOperator:
             service=True,
             config=shape.raft,
         )
+        # Share the counter, because a client host with a name that is in use would cut off the old one.
         cluster._hosts = self._nemesis.cluster._hosts
         for gid in range(1, rng.choice((2, 3))):
             cluster.group(gid)
         for group in cluster._raft_groups():
             group.names = {peer: f"{host}-{name}" for peer, host in group.names.items()}
+            # The invariant monitor tells groups apart by gid, and the original cluster has the same gids.
             group._watched, group._controllers = False, cluster.store._addresses
         return cluster
 
@@ -197,6 +206,7 @@ class BackupOperator:
         found = {row.key: (row.version, row.value) async for row in kv.scan()}
         for key in sorted(found.keys() | taken.rows.keys()):
             row = taken.rows.get(key)
+            # A key with an expiry time may be missing, because it may have expired since the backup.
             if row is None or found.get(key, row[:2] if row.expires_ms else None) != row[:2]:
                 raise BackupBroken(f"{key!r} is {found.get(key)!r:.60} after a restore, and {row!r:.60} in the backup")
         highest = max([self._highest, *self._ledger.effects.values()])
@@ -218,8 +228,11 @@ async def _crash_one_peer(cluster: SimCluster, rng: Random) -> None:
 
 
 def check_point_in_time(taken: CompletedBackup, ops: Sequence[Op], shards: int) -> None:
-    """The moment of a shard is after the backup began, after each put that it shows began, and before each put that it
-    lacks ended. Raises `BackupBroken` if there is no such moment."""
+    """Check that each shard in the backup `taken` is a snapshot of one moment, given the clients' operations `ops`.
+
+    That moment must be after the backup began, after the start of each put that the backup contains, and before the end
+    of each put that it lacks. Raises `BackupBroken` if there is no such moment.
+    """
     puts = [op for op in ops if (op.op, op.result) == ("put", "ok") and op.now and op.key in taken.rows]
     after: dict[int, Op] = {}
     for op in sorted(puts, key=lambda op: op.start):

@@ -1,6 +1,6 @@
-"""Play many seeds in several processes, and add up the results.
+"""Run many seeds in several processes, and add up the results.
 
-`python -m shardkv.tools.simulate.campaign SEED` plays one seed and prints the hash of its trace. This is how traces are
+`python -m shardkv.tools.simulate.campaign SEED` runs one seed and prints the hash of its trace. This is how traces are
 compared between processes with different hash seeds.
 """
 
@@ -20,13 +20,13 @@ from shardkv.tools.common.workers import exit_with_parent, pool
 from shardkv.tools.simulate.run import PASSED, SeedOutcome, run_seed
 
 COMPARE_EVERY = 25
-"""One of so many seeds is played again in a process with another PYTHONHASHSEED. The traces must be equal."""
+"""One seed in this many is run again in a process with another PYTHONHASHSEED. The traces must be equal."""
 
 
 @dataclass
 class CampaignReport:
-    """The result of a campaign. Times are in seconds. `marks` counts events, and `seeds_with` the seeds in which they
-    happened."""
+    """The totals of a run of many seeds. Times are in seconds. `marks` counts how often each event happened, and
+    `seeds_with` in how many seeds it did."""
 
     seeds: int = 0
     passed: int = 0
@@ -68,10 +68,11 @@ def campaign(
     compare_every: int = COMPARE_EVERY,
     told: Callable[[SeedOutcome], None] = lambda outcome: None,
 ) -> CampaignReport:
-    """Play all seeds, but stop at the time `until` (of `time.monotonic`), or when `stop_at` of them have failed.
+    """Run all `seeds` and return the totals. Stop early at the time `until` (of `time.monotonic`), or when `stop_at`
+    seeds have failed. `told` is called with each outcome.
 
-    `jobs` seeds are played at the same time, in processes of this machine or by `executor`. Each of its workers must be a
-    process that plays one seed at a time. The executor stays open.
+    `jobs` seeds run at the same time, in processes of this machine or on `executor`. Each of its workers must be a
+    process that runs one seed at a time. The executor stays open.
     """
     report = CampaignReport()
     began = time.monotonic()
@@ -84,6 +85,7 @@ def campaign(
             return late or (stop_at is not None and len(report.failures) >= stop_at)
 
         while not over():
+            # `seeds` may be endless, so submit only enough to keep every worker busy.
             while len(running) < 2 * jobs and (seed := next(seeds, None)) is not None:
                 running.add(workers.submit(work, seed))
             if not running:
@@ -92,6 +94,7 @@ def campaign(
             for outcome in sorted((future.result() for future in done), key=lambda found: found.seed):
                 report.add(outcome)
                 told(outcome)
+                # A remainder of 1 includes the first seed, so that even a short campaign checks determinism.
                 if compare_every and report.seeds % compare_every == 1:
                     _compare_traces(outcome, report)
         wait([future for future in running if not future.cancel()])
@@ -107,7 +110,7 @@ def _compare_traces(outcome: SeedOutcome, report: CampaignReport) -> None:
 
 
 def trace_in_subprocess(seed: int, hash_seed: int) -> str:
-    """Play a seed in another process with this PYTHONHASHSEED, and return the hash of its trace."""
+    """Run `seed` in a new process with PYTHONHASHSEED set to `hash_seed`, and return the hash of its trace."""
     return subprocess.run(
         [sys.executable, "-m", "shardkv.tools.simulate.campaign", str(seed)],
         env={**os.environ, "PYTHONHASHSEED": str(hash_seed)},

@@ -1,11 +1,11 @@
-"""The clock of a time limit stands still while a peer catches up as fast as its world allows.
+"""Extend a time limit while a peer is catching up as fast as its world allows.
 
-Some worlds send or save one entry at a time, and never compact. There a peer that is new, or was away, needs one commit for
-each entry of a long log. No fixed limit is right for that: a phase may add one peer, or three.
+Some worlds send or save one entry at a time, and never compact. There a peer that is new, or was down, needs one commit
+for each entry of a long log. No fixed limit is right for that: a phase may add one peer, or three.
 
-**The rule**: only work that is done earns time. An entry counts once for each peer, when it is on that peer's disk, and only
-if it was committed before the limit began. So a peer that is stuck, is slower than it must be, or never reaches the end of
-a growing log still runs out of time.
+**The rule**: only completed work earns time. An entry counts once for each peer, when it is on that peer's disk, and
+only if it was committed before the limit began. So a peer that is stuck, is needlessly slow, or never reaches the end
+of a growing log still runs out of time.
 """
 
 from __future__ import annotations
@@ -23,7 +23,8 @@ POLL_S = 1.0
 
 @contextmanager
 def extend_deadlines_for_catch_up(nemesis: Nemesis, limits: Sequence[trio.CancelScope]) -> Iterator[None]:
-    """While the block runs, put off the deadlines of `limits` by the time that peers spend on old entries."""
+    """While the block runs, postpone the deadlines of `limits` by the time that peers spend saving entries that were
+    committed before the block."""
     disk, later = nemesis.shape.disk, nemesis.world.net.later
     entry_s = disk.commit_s[1] + disk.announce_s[1] + 2 * RELIABLE.delay_s[1]
     old = {
@@ -43,6 +44,7 @@ def extend_deadlines_for_catch_up(nemesis: Nemesis, limits: Sequence[trio.Cancel
                 had = saved.setdefault(peer.host, has)
                 most, saved[peer.host] = max(most, has - had), max(has, had)
         for limit in limits:
+            # Peers catch up in parallel, so only the busiest counts, and never for more than the time that has passed.
             limit.deadline += min(most * entry_s, POLL_S)
         later(POLL_S, look)
 

@@ -1,5 +1,7 @@
-"""Clients that read and write a few keys, and record the answers. No value is written twice. A crowd of other clients
-comes once."""
+"""Simulated clients that read and write a few keys, and record the answers. They never write the same value twice.
+
+There is also a crowd of clients that write once each, and a fuzz client that sends random requests.
+"""
 
 from __future__ import annotations
 
@@ -37,27 +39,29 @@ from shardkv.wire.protocol import (
 )
 
 FUZZ_PAUSE_S = 0.05
-"""Between two calls of a fuzz client, on average."""
+"""The mean pause between two calls of a fuzz client, in seconds."""
 
 Call = Callable[[], Awaitable[int]]
 
 
 def key_name(number: int) -> bytes:
-    """The name of a key."""
+    """Return the key with this `number`, such as b"k3"."""
     return b"k%d" % number
 
 
 def unique_value(shape: SimParameters, client: str, number: int) -> bytes:
-    """The value that a client writes with this operation. It is unique, and as long as the values of this world."""
+    """Return the unique value that `client` writes in its operation `number`, padded to the world's `value_bytes`."""
     return f"{client}:{number}".encode().ljust(shape.value_bytes, b".")
 
 
 async def run_one_shot_clients(client: Client, shape: SimParameters, rng: Random) -> None:
-    """Many clients write once, all within two seconds, and never come back."""
+    """After a random delay, let `shape.crowd` new clients each write once within two seconds. Each leaves a session
+    behind, which puts pressure on the shards' session limit."""
 
     async def one(number: int) -> None:
         await trio.sleep(rng.uniform(0, 2))
         with suppress(KvError):
+            # A new `Client` has a session of its own.
             await Client(client._router).put(f"crowd{number % 20}", b"from %d" % number, deadline_s=shape.deadline_s)
 
     await trio.sleep(rng.uniform(1, 10))
@@ -67,7 +71,8 @@ async def run_one_shot_clients(client: Client, shape: SimParameters, rng: Random
 
 
 METHODS = [one for one in Method if one not in (Method.PEER_MEMBERS, Method.PEER_ADD, Method.PEER_REMOVE)]
-"""What a fuzz client calls. A method more would change what every seed with one does."""
+"""The RPC methods that a fuzz client draws from. Adding one would change the run of every seed that has a fuzz
+client."""
 
 
 class RightsBroken(AssertionError):
@@ -75,8 +80,11 @@ class RightsBroken(AssertionError):
 
 
 class FuzzClient:
-    """A client that sends anything to anybody. It must not end a peer, nor change what others see. What it is allowed to
-    write are keys that nobody else uses. `role` is what its token gives; NOBODY if the cluster knows no token of it."""
+    """A client that sends random requests to random peers. They must not crash a peer, or change what other clients
+    see.
+
+    It writes only keys that nobody else uses. `role` is the role of its token, or NOBODY if it has no valid token.
+    """
 
     def __init__(
         self, rpc: RpcClient, groups: Mapping[int, Sequence[str]], rng: Random, role: Role, pause: float
@@ -89,7 +97,7 @@ class FuzzClient:
         self.calls = 0
 
     async def run(self) -> None:
-        """One call after another, for ever. Raises `RightsBroken`."""
+        """Send random calls until cancelled. Raises `RightsBroken` if a forbidden call is not denied."""
         while True:
             await trio.sleep(self.rng.expovariate(1 / self._pause_s))
             self.calls += 1
@@ -100,8 +108,11 @@ class FuzzClient:
                 self.check_denied(gid, method, args, loads(body) if type(body) is bytes else body)
 
     def check_denied(self, gid: int, method: int, args: list[Any], body: Any) -> None:
-        """Without a token every call must be denied, and with one every call about the keys of group 0. Even "no such
-        key" would tell too much. And no write may move a shard."""
+        """Raise `RightsBroken` if the reply `body` shows that a forbidden call was not denied.
+
+        Without a token, every call is forbidden. With one, every call about the keys of group 0 is: even "no such key"
+        would reveal too much. And a command that moves shards must never be accepted as a write.
+        """
         forbidden = self.role is Role.NOBODY or (gid == 0 and method < CONTROL_METHODS.start)
         if forbidden and body[0] != Code.DENIED:
             raise RightsBroken(f"group {gid} answered method {method} for the role {self.role.name}: {body!r:.80}")
@@ -109,7 +120,7 @@ class FuzzClient:
             raise RightsBroken(f"group {gid} took a command that moves shards as a write: {loads(args[4])}")
 
     def random_call(self) -> tuple[int, list[Any]]:
-        """A method and its arguments, some of which make sense."""
+        """Return a random method number and arguments for it, which are sometimes valid and sometimes not."""
         rng = self.rng
         method = rng.choice((Method.WRITE, Method.WRITE, *METHODS, *range(32, 48), 99))
         shard = rng.choice((0, 1, self.random_number()))
@@ -136,7 +147,7 @@ class FuzzClient:
         return int(method), args
 
     def random_command(self) -> bytes:
-        """An operation, sometimes with a wrong byte."""
+        """Return a random encoded command. One in ten has a flipped bit."""
         rng = self.rng
         key, num, shard = b"liar%d" % rng.randrange(9), rng.choice((1, 2, 9, MAX_NUM)), rng.randrange(2)
         data = bytearray(
@@ -159,18 +170,19 @@ class FuzzClient:
         return bytes(data)
 
     def random_number(self) -> int:
-        """One at a limit, or a usual one."""
+        """Return a random integer that is either small or at a 32-bit or 64-bit boundary."""
         return self.rng.choice((0, 1, 2, 1000, 1 << 31, (1 << 63) - 1, (1 << 64) - 1))
 
     def random_value(self) -> Any:
-        """Any value that CBOR knows."""
+        """Return a random value of one of CBOR's types, as a junk argument."""
         return self.rng.choice(
             (None, True, -1, 0.5, b"", b"x" * 500, "text", [], [[[]]], {"a": 1}, self.random_number())
         )
 
 
 class RandomClient:
-    """One client. It remembers the versions that it has seen, so that its conditional writes often succeed."""
+    """A client that does random operations and records them in `history`. It remembers the versions that it has seen,
+    so that its conditional writes often succeed."""
 
     def __init__(
         self,
@@ -191,7 +203,7 @@ class RandomClient:
         self._seen: dict[bytes, int] = {}
 
     async def run(self) -> None:
-        """Do one operation after another, for ever."""
+        """Do random operations, with random pauses between them, until cancelled."""
         while True:
             await trio.sleep(self.rng.expovariate(1 / self.shape.think_s))
             await self.run_one_operation()
@@ -217,7 +229,7 @@ class RandomClient:
             await self.delete(key, version)
 
     async def get(self, key: bytes) -> bool:
-        """Read a key. Returns whether there was an answer."""
+        """Read `key`, and record the result. Return False if the cluster was unavailable."""
         number = self.history.begin(self.name, "get", key, trio.current_time())
         try:
             value, version = await self.client.get(key, deadline_s=self.shape.deadline_s)
@@ -233,7 +245,7 @@ class RandomClient:
         return True
 
     async def get_many(self, keys: Sequence[bytes]) -> None:
-        """In the history each key counts as a get that took as long as the whole call."""
+        """Read `keys` in one call. The history records one get for each key, lasting as long as the whole call."""
         numbers = {key: self.history.begin(self.name, "get", key, trio.current_time()) for key in keys}
         for key, found in (await self.client.get_many(keys, deadline_s=self.shape.deadline_s)).items():
             if isinstance(found, NoKey):
@@ -248,7 +260,8 @@ class RandomClient:
                 self._record_end(numbers[key], "ok", value=found.value, version=found.version)
 
     async def put_many(self, keys: Sequence[bytes]) -> None:
-        """In the history each key counts as a put that took as long as the whole call."""
+        """Write a unique value to each of `keys` in one call. The history records one put for each key, lasting as long
+        as the whole call."""
         values = {key: unique_value(self.shape, f"{self.name}/{key.decode()}", self.ops) for key in keys}
         now = trio.current_time()
         numbers = {key: self.history.begin(self.name, "put", key, now, value=values[key], version=None) for key in keys}
@@ -270,6 +283,7 @@ class RandomClient:
         numbers = {key: self.history.begin(self.name, "get", key, trio.current_time()) for key in keys}
         found: dict[bytes, tuple[bytes, int]] = {}
         scan = self.client.scan(prefix="k", deadline_s=self.shape.deadline_s)
+        # Tiny pages make even a scan of a few keys take several requests.
         scan._page_rows = self.rng.choice((1, 2, 1000))
         while True:
             try:
@@ -279,7 +293,7 @@ class RandomClient:
                 break
             except Unavailable:
                 if self.rng.random() < 0.7:
-                    continue  # it continues where it stopped
+                    continue  # a scan resumes where it stopped
                 for number in numbers.values():
                     self._record_end(number, "failed")
                 return
@@ -292,14 +306,16 @@ class RandomClient:
                 self._record_end(number, "no key")
 
     async def put(self, key: bytes, value: bytes, version: int | None) -> bool:
-        """Write a key. Returns whether there was an answer."""
+        """Write `key`, conditional on `version` unless that is None, and record the result. Return False if the outcome
+        is unknown, or the cluster was unavailable or refused the write."""
         number = self.history.begin(self.name, "put", key, trio.current_time(), value=value, version=version)
         return await self._write(
             number, key, lambda: self.client.put(key, value, version, deadline_s=self.shape.deadline_s)
         )
 
     async def delete(self, key: bytes, version: int | None) -> bool:
-        """Delete a key. Returns whether there was an answer."""
+        """Delete `key`, conditional on `version` unless that is None, and record the result. Return False if the
+        outcome is unknown, or the cluster was unavailable or refused the delete."""
         number = self.history.begin(self.name, "delete", key, trio.current_time(), version=version)
         deadline_s = self.shape.deadline_s
         return await self._write(

@@ -1,5 +1,5 @@
-"""Changes of the configuration, while everything else happens. Several controllers join groups, let them leave, and
-move shards, all at once. Some of them crash or are cut off in the middle."""
+"""Random configuration changes during the faults. Several controllers add groups, remove them and move shards, all at
+once. Some of them crash or are cut off in the middle."""
 
 from __future__ import annotations
 
@@ -23,14 +23,16 @@ CANCELS, CANCEL_WITHIN_S = 0.4, 6.0
 
 
 class ChangeReply(NamedTuple):
-    """What the controllers have said about a request: the number of its configuration, or 0 if there will be none."""
+    """The controllers' answer to a change request: the number of the resulting configuration, or 0 if the request will
+    never take effect."""
 
     request: bytes
     num: int
 
 
 class ConfigChangeApi(Protocol):
-    """Who carries out a change: a controller on a host of its own, or the controller peers."""
+    """The interface for changing the configuration, either through a controller on a client's host or through the
+    controller peers."""
 
     async def config(self) -> ShardConfig:
         """The current configuration."""
@@ -50,7 +52,7 @@ class ConfigChangeApi(Protocol):
 
 
 class ClientSideController:
-    """A controller on the host of a client, as in the labs."""
+    """A `ConfigChangeApi` that uses a controller on a client's host, as in the labs."""
 
     def __init__(self, cluster: SimCluster, controller: Controller) -> None:
         self._cluster, self._controller = cluster, controller
@@ -73,8 +75,11 @@ class ClientSideController:
 
 
 class RemoteController:
-    """The controller peers, as in production. Some changes are cancelled while their caller waits, and requests that were
-    refused come again later. `answers` gets what the callers were told."""
+    """A `ConfigChangeApi` that asks the controller peers, as in production.
+
+    Some changes are cancelled while their caller waits, and refused requests are sent again later. Each reply is
+    appended to `answers`.
+    """
 
     def __init__(self, cluster: SimCluster, rng: Random, answers: list[ChangeReply]) -> None:
         self._cluster, self._rng, self._answers = cluster, rng, answers
@@ -110,9 +115,11 @@ class RemoteController:
                 failed = error
             nursery.cancel_scope.cancel()
         late, self._late = self._late, None
+        # A change that was cancelled after it was posted has started, so it does not count as one that never happened.
         if isinstance(failed, Refused) and not is_cancelled_after_post(str(failed)):
             self._answers.append(ChangeReply(request, 0))
             self._late = send
+        # Resend the previous refused request, like a delayed duplicate. It must never take effect.
         if late is not None:
             with suppress(KvError):
                 await late()
@@ -126,8 +133,8 @@ class RemoteController:
 
 
 class RandomReconfigurer:
-    """Asks for one change after another. If the host of its controller crashes, it continues with a new controller on
-    another host."""
+    """A simulated operator who requests one random configuration change after another. If its controller's host
+    crashes, it continues with a new controller on another host."""
 
     def __init__(self, cluster: SimCluster, shape: SimParameters, rng: Random) -> None:
         self.cluster = cluster
@@ -136,12 +143,12 @@ class RandomReconfigurer:
         self.done: dict[str, int] = {}
         self.answers: list[ChangeReply] = []
         self.gone: set[int] = set()
-        """Groups that are down for good. No change asks for them."""
+        """The gids of groups that are permanently down. They are never asked to join."""
         self.controller: SimController | None = None
         self._scope = trio.CancelScope()
 
     async def run(self) -> None:
-        """Ask for changes, for ever."""
+        """Request random changes until cancelled."""
         while True:
             self._scope = trio.CancelScope()
             with self._scope:
@@ -189,5 +196,5 @@ class RandomReconfigurer:
             self.count_change(kind)
 
     def count_change(self, what: str) -> None:
-        """Count a change."""
+        """Add one to the count of the outcome `what` in `done`."""
         self.done[what] = self.done.get(what, 0) + 1

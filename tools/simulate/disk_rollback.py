@@ -1,8 +1,9 @@
-"""A simulated peer that is rolled back to an old copy of its disks (`shardkv.raftlog.rollback`).
+"""Roll a simulated peer back to an old copy of its disks, and check that this is detected (`shardkv.raftlog.rollback`).
 
-An old copy that votes before there is proof can lose writes, and nothing promises otherwise. But other faults go on, and
-may end the leader that has the proof. So until the peer has saved that it went back, it hears only this leader, and if
-the leader goes, the peer gets its real disks back. From then on anything may happen to the group.
+A rolled-back peer that votes before the rollback is detected can lose writes, and shardkv does not promise otherwise.
+But other faults go on, and may kill the leader that can prove the rollback. So the peer hears only that leader until it
+has recorded the rollback on disk, and if the leader is lost first, the peer gets its real disks back. After that, any
+fault may hit the group.
 """
 
 from __future__ import annotations
@@ -19,14 +20,14 @@ from shardkv.tools.simulate.nemesis import Nemesis
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
 
 ANSWERS_MAX = 30
-"""A peer must know that it went back before its leader has heard it in so many heartbeat times. Each time the leader
-sends a check, and no link loses more than half of them."""
+"""In how many heartbeat intervals the leader may hear from a rolled-back peer before the peer must have detected the
+rollback. The leader sends a check in each, and no link loses more than half of them."""
 
 Disks = dict[tuple[str, str], MemoryDisk]
 
 
 class DiskRollback:
-    """A copy of the disks of one peer, as they are now."""
+    """A copy of one peer's disks, taken when this object is created, to which `roll_back` later resets the peer."""
 
     def __init__(self, nemesis: Nemesis, group: SimGroup, peer: int) -> None:
         self._nemesis = nemesis
@@ -44,7 +45,8 @@ class DiskRollback:
             return read_hard(txn)
 
     def _leader(self) -> CoreState | None:
-        """The peer's leader, if it knows all that the peer has acknowledged."""
+        """Return the core state of the peer's leader if that leader knows of everything that the peer has acknowledged,
+        and so can prove a rollback. Otherwise return None."""
         peers = self._group.peers
         if self._peer not in peers:
             return None
@@ -57,8 +59,12 @@ class DiskRollback:
         return leader if leader.role.progress[self._peer].acknowledged == state.highest else None
 
     async def roll_back(self) -> bool:
-        """Start the peer from the copy. True when it has saved that it went back, or has everything again. False if it
-        has its real disks. Raises `InvariantBroken` if nobody notices."""
+        """Restart the peer from the old copy, and wait until the rollback is detected.
+
+        Return True once the peer has recorded the rollback on disk, or has caught up. Return False if the attempt was
+        skipped or abandoned; the peer then has its real disks. Raises `InvariantBroken` if the rollback goes
+        undetected.
+        """
         with trio.move_on_after(2.0):
             await self._world._until(lambda: self._leader() is not None, 0.003)
         leader, watch = self._leader(), self._world._watch
@@ -66,6 +72,7 @@ class DiskRollback:
             return False
         acknowledged = self._group.peers[self._peer].node.core.state.highest
         old = self._hard_state(self._copy)
+        # There is something to detect only if the copy would vote, and lacks an entry that the peer has acknowledged.
         if old.mode is not Mode.VOTER or old.highest >= acknowledged:
             return False
         real, noticed = self._disks(), False
@@ -73,6 +80,7 @@ class DiskRollback:
         watch.note_disk_rollback(self._group._gid, self._peer, acknowledged)
         self._swap_disks(self._copy)
         try:
+            # Until the rollback is detected, the peer could help to elect a leader that lacks committed entries.
             with self._world.cut(between([self._name], others)):
                 self._nemesis.start(self._group, self._peer)
                 noticed = await self._wait_until_detected(leader, acknowledged)
@@ -89,7 +97,8 @@ class DiskRollback:
         self._world._disks.update(disks)
 
     async def _wait_until_detected(self, leader: CoreState, acknowledged: LogId) -> bool:
-        """Wait until the peer's disk shows it. False if the leader goes before."""
+        """Wait until the peer's disk shows that it is recovering, or has caught up to `acknowledged`, and return True.
+        Return False if `leader` crashes or steps down first."""
         role = leader.role
         assert isinstance(role, Leader)
         progress = role.progress[self._peer]
@@ -114,6 +123,7 @@ class DiskRollback:
         return saved()
 
     def mark_caught_up(self) -> None:
-        """From now on the peer may not believe that it went back."""
+        """Tell the invariant monitor that the peer has caught up. From now on it is an error if the peer detects a
+        rollback."""
         assert self._world._watch is not None
         self._world._watch.mark_caught_up(self._group._gid, self._peer)

@@ -1,8 +1,9 @@
 """All faults of the simulation.
 
-To add one, write a function with `@fault(name, weight)` above it. It gets the nemesis, which knows whom a fault may
-hit, random numbers of its own, and about how many seconds to last. It causes the fault, waits, and ends it. It
-returns whether the fault happened. Seeds that do not get the new fault stay as they were.
+To add one, write a function with `@register_fault(name, weight)` above it. Its arguments are the nemesis (which knows
+which peers a fault may hit), its own random generator, and roughly how many seconds the fault should last. It causes
+the fault, waits, and ends it. It returns whether the fault happened. Seeds that do not get the new fault stay as they
+were.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ from shardkv.tools.testkit.sim_cluster.tcp import TcpNetwork
 from shardkv.tools.testkit.sim_cluster.world import sub_rng
 
 SHARE = 0.35
-"""The probability that a seed has a certain fault. Some bugs show only if other faults do not happen."""
+"""The probability that a given kind of fault is enabled in a seed. Some bugs show only when other faults are absent."""
 
 FAULTS: dict[str, SimFault] = {}
 """All faults, by name."""
@@ -45,7 +46,7 @@ FaultAction = Callable[[Nemesis, Random, float], Awaitable[bool]]
 
 
 def register_fault(name: str, weight: float, *, tcp: bool = False) -> Callable[[FaultAction], FaultAction]:
-    """Add the function below to `FAULTS`. See `SimFault`."""
+    """Return a decorator that adds a function to `FAULTS` under `name`. See `SimFault` for `weight` and `tcp`."""
 
     def enter(act: FaultAction) -> FaultAction:
         assert name not in FAULTS, name
@@ -56,7 +57,7 @@ def register_fault(name: str, weight: float, *, tcp: bool = False) -> Callable[[
 
 
 def draw_faults(seed: int) -> list[SimFault]:
-    """The faults of a seed. Some are more frequent than usual."""
+    """Return the kinds of fault that are enabled in `seed`, each with its weight randomly halved, kept or doubled."""
     found, tcp = [], draw_parameters(seed).tcp
     for one in FAULTS.values():
         rng = sub_rng(seed, "has fault", one.name)
@@ -69,7 +70,8 @@ def draw_faults(seed: int) -> list[SimFault]:
 
 
 async def crash(nemesis: Nemesis, rng: Random, seconds: float, peers: list[PeerOf]) -> bool:
-    """Crash these peers. If group 0 is a single server, it sometimes crashes, too."""
+    """Crash `peers`, and restart them after `seconds`. If group 0 is a single server, it sometimes crashes too. Return
+    whether the fault counts as having happened."""
     store = nemesis.cluster.store
     server = isinstance(store, SimKvServer) and rng.random() < 0.3
     if server:
@@ -77,6 +79,7 @@ async def crash(nemesis: Nemesis, rng: Random, seconds: float, peers: list[PeerO
     for group, peer in peers:
         group.crash(peer)
     await trio.sleep(seconds)
+    # x
     if nemesis.resting:
         return True
     if server:
@@ -88,13 +91,13 @@ async def crash(nemesis: Nemesis, rng: Random, seconds: float, peers: list[PeerO
 
 @register_fault("crash one", 3.0)
 async def crash_one(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
-    """Crash any peer."""
+    """Crash a random peer."""
     return await crash(nemesis, rng, seconds, nemesis.random_peers(rng))
 
 
 @register_fault("crash a leader", 3.0)
 async def crash_a_leader(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
-    """Crash the leader of any group."""
+    """Crash the leader of a random group."""
     return await crash(nemesis, rng, seconds, nemesis.leader(rng))
 
 
@@ -109,7 +112,7 @@ async def cut_the_power(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
 
 @register_fault("restart with the other lease setting", 1.0)
 async def toggle_lease_reads(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
-    """Crash a peer, often a leader. From its next start on it reads by a lease if it did not, or the other way round."""
+    """Crash a peer, often a leader, and restart it with the opposite setting of lease reads."""
     peers = nemesis.leader(rng) if rng.random() < 0.5 else nemesis.random_peers(rng)
     for group, peer in peers:
         group._other_lease ^= {peer}
@@ -152,7 +155,7 @@ async def crash_new_leaders(nemesis: Nemesis, rng: Random, seconds: float) -> bo
 
 
 def _claimed_leaders(group: SimGroup) -> set[tuple[int, int]]:
-    """The peers that believe that they lead, with their terms."""
+    """Return (peer, term) for each peer of `group` that believes it is the leader."""
     return {(peer, group.peers[peer].node.core.state.term) for peer in group.leaders()}
 
 
@@ -169,6 +172,7 @@ async def crash_at_a_commit(nemesis: Nemesis, rng: Random, seconds: float) -> bo
 
     def struck(peer: int, step: str) -> None:
         alive = group.peers.get(peer)
+        # Skip half of an install's commits, or the crash would always come at the first of the three.
         if alive is None or (installs and (alive.node.core.state.installing is None or rng.random() < 0.5)):
             return
         died.append(peer)
@@ -179,6 +183,7 @@ async def crash_at_a_commit(nemesis: Nemesis, rng: Random, seconds: float) -> bo
     for peer, writer in writers:
         writer.trap = partial(struck, peer)
     try:
+        # Snapshots are installed far more rarely than entries are committed, so wait longer for one.
         with trio.move_on_after(seconds + (5.0 if installs else 1.0)):
             await one_died.wait()
     finally:
@@ -204,13 +209,13 @@ async def pause(nemesis: Nemesis, seconds: float, peers: list[PeerOf]) -> bool:
 
 @register_fault("pause", 2.0)
 async def pause_one(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
-    """Pause any peer."""
+    """Pause a random peer."""
     return await pause(nemesis, seconds, nemesis.random_peers(rng))
 
 
 @register_fault("pause a leader", 2.0)
 async def pause_a_leader(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
-    """Pause the leader of any group."""
+    """Pause the leader of a random group."""
     return await pause(nemesis, seconds, nemesis.leader(rng))
 
 
@@ -227,6 +232,7 @@ async def pause_in_heartbeat_round(nemesis: Nemesis, rng: Random, seconds: float
 
         with trio.move_on_after(2 * group._config.heartbeat_s) as waiting:
             await nemesis.world._until(asked, 0.001)
+        # The leader may have sent nothing in time, or another fault may have crashed it meanwhile.
         if not waiting.cancelled_caught and peer in group.peers:
             pause_s = group._config.election_max_s - rng.uniform(1.0, 1.2) * group._config.heartbeat_s
             return await pause(nemesis, pause_s, [(group, peer)])
@@ -235,7 +241,8 @@ async def pause_in_heartbeat_round(nemesis: Nemesis, rng: Random, seconds: float
 
 @register_fault("set a wall clock", 1.0)
 async def set_a_wall_clock(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
-    """Change the wall clock of any host for good. Nothing may depend on wall clocks."""
+    """Set the wall clock of a random host permanently wrong, by up to about a year. Safety must not depend on wall
+    clocks."""
     name = rng.choice(sorted(nemesis.world.net.hosts))
     nemesis.world.wall_offsets_s[name] = rng.uniform(-3e7, 3e7)
     return True
@@ -252,14 +259,15 @@ async def isolate_a_leader(nemesis: Nemesis, rng: Random, seconds: float) -> boo
 
 
 def _some_followers(group: SimGroup, leader: int, rng: Random) -> list[str]:
-    """The hosts of the leader's running followers: of all, or of any number."""
+    """Return the host names of the running followers of `leader`: all of them half of the time, and otherwise a random
+    subset."""
     names = [group.names[peer] for peer in sorted(group.peers) if peer != leader]
     return names if rng.random() < 0.5 else rng.sample(names, rng.randint(0, len(names)))
 
 
 @register_fault("break connections to a leader", 1.5)
 async def break_connections(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
-    """The leader lives, and answers new dials."""
+    """Break some followers' connections to a leader, which stays up and accepts their new dials."""
     for group, leader in nemesis.leader(rng):
         names = _some_followers(group, leader, rng)
         for name in names:
@@ -270,8 +278,8 @@ async def break_connections(nemesis: Nemesis, rng: Random, seconds: float) -> bo
 
 @register_fault("refuse dials to a leader", 2.0)
 async def refuse_dials(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
-    """A firewall rejects followers. To them the leader looks killed, but it lives, and clients reach it. The simulated
-    sockets have no firewall."""
+    """Let a firewall reject some followers' connections to a leader. To them it looks killed, but it is up, and clients
+    reach it. This does nothing over TCP, because the simulated sockets have no firewall."""
     for group, leader in [] if nemesis.shape.tcp else nemesis.leader(rng):
         names, target = _some_followers(group, leader, rng), group.names[leader]
         troubles = [(name, f"its dials to {target} are refused") for name in names]
@@ -286,6 +294,7 @@ async def partition_leader_into_minority(nemesis: Nemesis, rng: Random, seconds:
     """Cut a leader and a minority of its group off from the rest. The rest may elect another leader."""
     for group, peer in nemesis.leader(rng):
         links = MINORITY.draw(group._hosts(peer), rng)
+        # The cut must last long enough for the other side to elect a leader.
         return await nemesis.cut(seconds + 2 * group._config.election_max_s, links)
     return False
 
@@ -314,7 +323,8 @@ async def isolate_leader_past_compaction(nemesis: Nemesis, rng: Random, seconds:
 
 
 async def _compact_to_current_term(nemesis: Nemesis, node: Node) -> bool:
-    """Compact a leader's log as far as possible. Returns whether it now begins with the leader's own term, or later."""
+    """Compact the log of the leader `node` as far as possible. Return whether the compacted part includes the first
+    entry of its term."""
     with nemesis.compacting(node):
         node.maintenance.compact()  # this compacts what is on disk already
         await trio.sleep(0.02)
@@ -361,7 +371,7 @@ async def ring_partition(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
 
 @register_fault("one-way cut", 2.0)
 async def one_way_cut(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
-    """A peer does not hear its group, or its group does not hear it."""
+    """Cut a random peer's links in one direction: it does not hear its group, or its group does not hear it."""
     group = nemesis.group(rng)
     peer = rng.choice(list(group.names))
     return await nemesis.cut(seconds, ONE_WAY.draw(group._hosts(peer), rng))
@@ -378,7 +388,7 @@ async def cut_a_group(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
 
 @register_fault("bad link", 2.0)
 async def bad_link(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
-    """One link loses and delays many messages, in one direction or both."""
+    """Make one link between two peers lose and delay many messages, in one direction or both."""
     net, names = nemesis.world.net, list(nemesis.group(rng).names.values())
     if len(names) < 2:
         return False
@@ -394,7 +404,7 @@ async def bad_link(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
 
 
 def _choose_peer_links(nemesis: Nemesis, rng: Random) -> tuple[TcpNetwork, list[Link]]:
-    """The links to a peer, from it, or both. Often it is a leader."""
+    """Choose a peer, often a leader, and return the network and the links to that peer, from it, or both."""
     net, peers = nemesis.world.net, nemesis.leader(rng) if rng.random() < 0.6 else nemesis.random_peers(rng)
     assert isinstance(net, TcpNetwork)
     names, ends = [group.names[peer] for group, peer in peers], rng.choice(((0,), (1,), (0, 1)))
@@ -403,7 +413,7 @@ def _choose_peer_links(nemesis: Nemesis, rng: Random) -> tuple[TcpNetwork, list[
 
 @register_fault("narrow links", 1.5, tcp=True)
 async def throttle_links(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
-    """Bytes wait in the queues of links with little bandwidth."""
+    """Limit the bandwidth of one peer's links, so that bytes queue up on them."""
     net, links = _choose_peer_links(nemesis, rng)
     net._bandwidths.update(dict.fromkeys(links, rng.choice((5_000, 50_000, 250_000))))
     try:
@@ -416,7 +426,7 @@ async def throttle_links(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
 
 @register_fault("swallowing connections", 0.7, tcp=True)
 async def blackhole_connections(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
-    """Connections pass nothing on, as behind a proxy that hangs. In the end it closes all that it has."""
+    """Make one peer's connections silently drop all data, as behind a hung proxy. At the end, reset all of them."""
     net, links = _choose_peer_links(nemesis, rng)
     for link in links:
         net.wire.net._blackhole(*link)
@@ -434,11 +444,12 @@ async def blackhole_connections(nemesis: Nemesis, rng: Random, seconds: float) -
 async def bad_disk(
     nemesis: Nemesis, rng: Random, seconds: float, text: str, *, stall: float = 0.0, error: float = 0.0
 ) -> bool:
-    """Make the disk of one peer bad, often of a leader. `stall` and `error` are the shares of commits that stall or
-    fail. If all stall, the disk hangs."""
+    """Degrade the disk of one peer, often a leader, for `seconds`. `stall` and `error` are the shares of commits that
+    stall or fail; if all stall, the disk hangs. `text` labels the fault in the timeline."""
     peers = nemesis.leader(rng) if rng.random() < 0.5 else nemesis.random_peers(rng)
     writers = [writer for group, peer in peers for writer in (group.peers[peer].log, group.peers[peer].state)]
     for writer in writers:
+        # A hang must outlast the 5 s of `storage_stall_s`, after which a peer ends itself.
         stall_s = (6.0, 9.0) if stall == 1.0 else (0.05, 1.0)
         writer.conditions = replace(writer.conditions, stall=stall, error=error, stall_s=stall_s)
     with nemesis.recording_fault("disk", [(group.names[peer], text) for group, peer in peers]):
@@ -450,19 +461,19 @@ async def bad_disk(
 
 @register_fault("disk stalls", 2.0)
 async def disk_stalls(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
-    """Some commits take up to a second."""
+    """Make some commits of one peer take up to a second longer."""
     return await bad_disk(nemesis, rng, seconds, "the disk stalls", stall=0.2)
 
 
 @register_fault("disk hangs", 0.4)
 async def disk_hangs(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
-    """The disk hangs for so long that the peer ends itself."""
+    """Make one peer's disk hang for so long that the peer ends itself."""
     return await bad_disk(nemesis, rng, seconds, "the disk hangs", stall=1.0)
 
 
 @register_fault("slow state", 0.7, tcp=True)
 async def slow_state_commits(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
-    """The commits of a leader's state/ take seconds. Those of its log do not."""
+    """Make the commits of a leader's `state/` take seconds, while its log keeps its usual speed."""
     slow = [group.peers[peer] for group, peer in nemesis.leader(rng)]
     for alive in slow:
         alive.state.conditions = replace(alive.state.conditions, stall=1.0, stall_s=(2.0, 4.0))
@@ -475,19 +486,21 @@ async def slow_state_commits(nemesis: Nemesis, rng: Random, seconds: float) -> b
 
 @register_fault("disk errors", 1.0)
 async def disk_errors(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
-    """Some commits fail, which ends the peer."""
+    """Make some commits of one peer fail, which ends the peer."""
     return await bad_disk(nemesis, rng, seconds, "the disk fails", error=0.2)
 
 
 @register_fault("no space", 0.7)
 async def no_space(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
-    """The disk of a leader is nearly full, or those of a majority. Often another program takes the rest."""
+    """Make the disk of a leader, or the disks of a majority, nearly full. Half of the time another program then takes
+    the remaining space."""
     peers = nemesis.random_majority(rng) if rng.random() < 0.5 else nemesis.leader(rng)
     if (
         peers and rng.random() < 0.5
-    ):  # first nobody hears the group, so that it refuses repeated writes that it has already applied
+    ):  # drop the replies first, so that clients retry applied writes while the disk is full
         answers = {(name, client) for name in peers[0][0].names.values() for client in nemesis.clients()}
         await nemesis.cut(rng.uniform(0.1, 0.5), answers)
+    # Another fault may have crashed some of them during the cut.
     full = [group.peers[peer] for group, peer in peers if peer in group.peers]
     taken = rng.random() < 0.5
     for alive in full:
@@ -503,7 +516,8 @@ async def no_space(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
 
 
 def flip_a_bit(disk: MemoryDisk, rng: Random, *, often_the_last: bool = False) -> str | None:
-    """Flip a bit in a random record. Returns the name of its table, or None if there are no records."""
+    """Flip a bit in a random record of `disk`. Return the name of its table, or None if there are no records.
+    `often_the_last` favours a table's last record."""
     tables = [name for name, table in sorted(disk.tables.items()) if table.keys]
     if not tables:
         return None
@@ -520,6 +534,7 @@ async def corrupt_a_record(nemesis: Nemesis, rng: Random, seconds: float) -> boo
     for group, peer in nemesis.random_peers(rng):
         name = group.names[peer]
         disks = [disk for (host, _), disk in sorted(nemesis.world._disks.items()) if host == name]
+        # The group must keep a majority of sound peers, or acknowledged writes could really be lost.
         if not nemesis.has_quorum_without(group, name) or flip_a_bit(rng.choice(disks), rng) is None:
             return False
         nemesis.lost.add(name)
@@ -533,7 +548,8 @@ async def corrupt_a_record(nemesis: Nemesis, rng: Random, seconds: float) -> boo
 
 @register_fault("lose a disk", 0.5)
 async def lose_a_disk(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
-    """Crash a peer and lose its disk. It has forgotten its promises, so it must not start again."""
+    """Crash a peer and delete its disk. It has forgotten its votes and entries, so its attempt to restart must be
+    refused."""
     for group, peer in nemesis.random_peers(rng):
         name = group.names[peer]
         if nemesis.is_lost_or_damaged(name) or not nemesis.has_quorum_without(group, name):
@@ -550,7 +566,8 @@ async def lose_a_disk(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
 
 @register_fault("make a new peer on an emptied disk", 1.0)
 async def make_a_new_peer_on_an_emptied_disk(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
-    """Crash a peer, lose its disk, and run `serve --new`. Its group knows the peer, so it must end."""
+    """Crash a peer, delete its disk, and start it as `serve --new` does. Its group already knows the peer, so the new
+    one must exit."""
     for group, peer in nemesis.random_peers(rng):
         name = group.names[peer]
         if nemesis.is_lost_or_damaged(name) or not nemesis.has_quorum_without(group, name):
@@ -558,6 +575,7 @@ async def make_a_new_peer_on_an_emptied_disk(nemesis: Nemesis, rng: Random, seco
         nemesis.lost.add(name)
         group.crash(peer)
         await trio.sleep(seconds)
+        # Once the faults are over, only the last phase starts peers.
         if not nemesis.resting:
             group._start_new(peer)
         return True
@@ -580,7 +598,8 @@ def _choose_peer_to_damage(nemesis: Nemesis, rng: Random) -> PeerOf | None:
 
 @register_fault("heal a record", 2.0)
 async def corrupt_and_repair_record(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
-    """Flip a bit. The peer finds it in a check of its disk, at a start, or when it reads the record."""
+    """Flip a bit on a peer's disk, and wait until the peer is repaired. It finds the damage in a scrub, at a restart,
+    or when it reads the record."""
     chosen = _choose_peer_to_damage(nemesis, rng)
     if chosen is None:
         return False
@@ -619,6 +638,7 @@ async def corrupt_entry_of_bare_majority(nemesis: Nemesis, group: SimGroup, peer
         if keys := log.tables["entries"].keys:
             log.corrupt("entries", keys[-1])
     nemesis.start(group, peer)
+    # Keep the old leader down for several election timeouts, so that the others have the chance to elect wrongly.
     await trio.sleep(seconds + 4 * group._config.election_max_s)
     for leader in leaders:
         nemesis.start(group, leader)
@@ -626,8 +646,8 @@ async def corrupt_entry_of_bare_majority(nemesis: Nemesis, group: SimGroup, peer
 
 
 def _passes_scrub(group: SimGroup, peer: int) -> bool:
-    """Check the whole disk of a peer. Returns whether everything was in order. A peer whose state is damaged ends,
-    and starts again."""
+    """Scrub the whole disk of `peer`, and return True if the peer is up and no damage was found. A peer whose state is
+    damaged exits and restarts."""
     alive = group.peers.get(peer)
     if alive is None:
         return False
@@ -658,12 +678,14 @@ async def _wait_until_repaired(nemesis: Nemesis, group: SimGroup, peer: int) -> 
 
 @register_fault("replace a disk", 1.0)
 async def replace_a_disk(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
-    """Lose a disk, and let the group admit a replacement. If nobody can do that in time, the peer is lost."""
+    """Delete a peer's disk, and have its group admit a replacement. If the group cannot do so in time, the peer counts
+    as lost."""
     chosen = _choose_peer_to_damage(nemesis, rng)
     if chosen is None:
         return False
     group, peer = chosen
     name = group.names[peer]
+    # Keep other faults from restarting the peer before it is replaced.
     nemesis.away.add(name)
     group.crash(peer)
     await trio.sleep(seconds)
@@ -683,7 +705,7 @@ async def roll_back_a_disk(nemesis: Nemesis, rng: Random, seconds: float) -> boo
     if chosen is None:
         return False
     group, peer = chosen
-    if peer in group.leaders():  # so that it no longer leads, and its copy has entries that are never committed
+    if peer in group.leaders():  # depose it first, so that its copy has entries that never commit
         await nemesis.cut(3 * group._config.election_max_s, between([group.names[peer]], group.names.values()))
     copy = DiskRollback(nemesis, group, peer)
     await trio.sleep(0.2 + seconds)
@@ -721,7 +743,7 @@ async def compact(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
 
 
 def _controllers(nemesis: Nemesis) -> dict[str, RandomReconfigurer]:
-    """The running controllers on hosts of clients, by host."""
+    """Return the reconfigurers whose controller is running on a client's host, by host name."""
     controllers = [(changer.controller, changer) for changer in nemesis.changers]
     return {found.host.name: changer for found, changer in controllers if found is not None and found.host.alive}
 
@@ -775,8 +797,8 @@ async def cancel_a_change(nemesis: Nemesis, rng: Random, seconds: float) -> bool
 
 @register_fault("a group dies for good", 1.0)
 async def lose_a_group(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
-    """Lose a whole group for good, while it gets its first shards, or after it has left and before it has deleted its
-    shards. It owns nothing, so no key is lost."""
+    """Permanently kill a whole group, either while it receives its first shards, or after it has left but before it has
+    deleted its shards. It owns no shard then, so no key is lost."""
     state = rng.choice((State.STAGING, State.FROZEN))
 
     def found() -> list[SimGroup]:
@@ -796,7 +818,8 @@ async def lose_a_group(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
 
 
 def _serves_no_shards(nemesis: Nemesis, group: SimGroup, state: State) -> bool:
-    """Whether a group has shards in this state, but serves none, also according to the current configuration."""
+    """Return whether `group` can be lost safely: it has a shard in `state`, serves none, and is not in the current
+    configuration. Also return False if it has a down or damaged peer, or is the last shard group."""
     store, peers = nemesis.cluster.store, list(group.peers.values())
     if group._gid == 0 or not isinstance(store, SimGroup) or not store.peers or len(peers) < len(group.names):
         return False
@@ -805,7 +828,7 @@ def _serves_no_shards(nemesis: Nemesis, group: SimGroup, state: State) -> bool:
     states: set[State] = set()
     for peer in peers:
         states |= nemesis.shard_states(peer)
-        if State.SERVING in states:  # most groups do: then the other peers need not be asked
+        if State.SERVING in states:  # the usual case, so skip the other peers
             return False
     if state not in states:
         return False
@@ -813,6 +836,6 @@ def _serves_no_shards(nemesis: Nemesis, group: SimGroup, state: State) -> bool:
         read_routing(peer.machine, peer.node.view, nemesis.shape.shards)
         for peer in store.peers.values()
         if isinstance(peer.machine, VersionedMachine)
-        and not nemesis.is_lost_or_damaged(peer.host.name)  # it may be damaged just there
+        and not nemesis.is_lost_or_damaged(peer.host.name)  # the damage may be in these very records
     ]
     return bool(known) and group._gid not in max(known, key=lambda routing: routing.current.num).current.groups

@@ -24,15 +24,17 @@ from shardkv.tools.testkit.history.watch_and_lock_checks import (
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 
 LOCK_S = (1.0, 3.0)
-"""The times of a lock, if its holder does not renew it."""
+"""The two TTLs, in seconds, that the workload's locks choose from."""
 VISITORS = 3
-"""How many watchers come and go."""
+"""How many watchers there are that repeatedly connect, read a few changes and stop."""
 
 
 class FeatureWorkload:
-    """The clients of one world. With `clocks_agree`, no clock of the world is wrong. Only then nothing expires early.
-    With `floods`, one of them makes thousands of changes that nobody watches. See
-    `SimParameters.extra_client_pause_factor` for `pause`."""
+    """The clients of one world that exercise counters, transactions, expiry, watches and locks.
+
+    `clocks_agree` says that no clock in the world is wrong; only then is early expiry an error. With `floods`, one
+    client makes thousands of changes that nobody watches. For `pause`, see `SimParameters.extra_client_pause_factor`.
+    """
 
     def __init__(
         self, cluster: SimCluster, rng: Random, deadline_s: float, clocks_agree: bool, floods: bool, pause: float
@@ -53,7 +55,7 @@ class FeatureWorkload:
         return self._cluster.client(deadline_s=self._deadline_s)
 
     async def run(self) -> None:
-        """Work until cancelled."""
+        """Run all of the workload's clients until cancelled."""
         async with trio.open_nursery() as nursery:
             work_of_two = (self._add_to_counter, self._swap_value, self._hold_lock)
             for work in (
@@ -68,6 +70,7 @@ class FeatureWorkload:
             if self._floods:
                 nursery.start_soon(self._overflow_watch_history, self._client())
             kv = self._client()
+            # Two tasks compete through one `Lock` object, unlike those of `_hold_lock`.
             share = partial(self._hold_shared_lock, kv.lock("{r}lock", ttl=LOCK_S[1], deadline_s=10))
             for _ in range(2):
                 nursery.start_soon(self._repeat, share, kv)
@@ -82,7 +85,7 @@ class FeatureWorkload:
 
     async def _add_to_counter(self, kv: Client) -> None:
         amount = self._rng.randint(1, 9)
-        self._perhaps_added += amount  # it stays, if this is cancelled
+        self._perhaps_added += amount  # stays counted if the call is cancelled or its outcome is unknown
         try:
             await kv.add("{r}sum", amount)
             self._added += amount
@@ -94,7 +97,7 @@ class FeatureWorkload:
         self._perhaps_added -= amount
 
     async def _exercise_atomic_pair(self, kv: Client) -> None:
-        """Two keys that are always written together are always equal."""
+        """Write or delete two keys in one transaction, read both in another, and check that they are equal."""
         value = b"%d" % self._rng.getrandbits(40)
         if self._rng.random() < 0.5:
             await kv.txn(txn.put("{r}one", value), txn.put("{r}two", value))
@@ -104,14 +107,16 @@ class FeatureWorkload:
         require((one and one.value) == (two and two.value), f"half a transaction: {one} and {two}")
 
     async def _swap_value(self, kv: Client) -> None:
-        """Each value is replaced once, so it is returned once. The replies are too long for the row of a session."""
+        """Swap in a unique value with `get_and_put`, and check that no old value is returned twice. The values are
+        large, so that the replies do not fit into a session's row."""
         before = await kv.get_and_put("{r}long", b"%d" % self._rng.getrandbits(60) + bytes(2_000))
         if before is not None:
             require(before.value not in self._returned, f"{before.value[:20]!r} was replaced twice")
             self._returned.add(before.value)
 
     async def _exercise_expiry(self, kv: Client) -> None:
-        """A key that has expired never comes back. The value is unique, and nobody else writes the key."""
+        """Write a key with a TTL, and poll it to check that it never comes back after expiring, nor expires early while
+        clocks agree. The value is unique, and no other client writes the key."""
         value, ttl = b"%d" % self._rng.getrandbits(60), self._rng.choice((0.5, 1.0, 3.0))
         began = trio.current_time()
         await kv.put("{r}expires", value, ttl=ttl)
@@ -121,7 +126,7 @@ class FeatureWorkload:
             asked = trio.current_time()
             row = await kv.get("{r}expires", default=None)
             if row is not None and row.value != value:
-                return  # an earlier put, whose outcome was unknown
+                return  # an earlier put with an unknown outcome has taken effect late
             if row is not None:
                 require(not gone, f"{value!r} has expired, and is there again")
                 continue
@@ -133,14 +138,16 @@ class FeatureWorkload:
         await replace_watched_key(kv, self._rng)
 
     async def _overflow_watch_history(self, kv: Client) -> None:
-        """Twice only: in a long world, floods would take more processor time than everything else."""
+        """Flood the shard with writes that overflow its watch history. Do so only twice, because in a long run floods
+        would take more CPU time than everything else."""
         for _ in range(2):
             await trio.sleep(self._rng.uniform(1, 7))
             with suppress(KvError):
                 await overflow_watch_history(kv)
 
     async def _watch_briefly(self, kv: Client) -> None:
-        """A watcher takes a few changes and stops, also within the present state. Later it goes on at its position."""
+        """Let a watcher read a few changes and stop, possibly in the middle of the initial listing of keys. A later
+        call resumes it from its position."""
         await trio.sleep(self._rng.uniform(1, 4))
         if len(self._visitors) < VISITORS:
             self._visitors.append(MirroringWatcher())
@@ -160,13 +167,15 @@ class FeatureWorkload:
         await self._holders.hold(kv, lock, self._rng.uniform(0, 0.5))
 
     async def check(self) -> None:
-        """After the faults: compare what is stored with what the clients know. Returns when the watch has caught up."""
+        """Compare the stored data with what the clients were told, after the faults have ended. Return when all
+        watchers have caught up."""
         kv = self._client()
         found = await kv.get("{r}sum", default=None, deadline_s=None)
         total = 0 if found is None else int(found.value)
         most = self._added + self._perhaps_added
         require(self._added <= total <= most, f"the sum is {total}, not {self._added}..{most}")
         self._holders.check()
+        # The key must expire in the end. If it does not, the phase runs out of time.
         while await kv.get("{r}expires", default=None, deadline_s=None) is not None:
             await trio.sleep(0.2)
         for visitor in self._visitors:
@@ -176,5 +185,5 @@ class FeatureWorkload:
 
     @property
     def watch_resets(self) -> int:
-        """How many resets all watchers have got."""
+        """The total number of resets that the watchers have received."""
         return sum(watcher.resets for watcher in (self._watcher, *self._visitors))

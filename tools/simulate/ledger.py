@@ -39,14 +39,17 @@ from shardkv.wire.protocol import (
 )
 
 RIGHT_VALUE = b"the right value"
+"""A marker value that the source of a move corrupts in the pages it sends, while `Ledger.wrong_pages` is set."""
 
 
 class LedgerBroken(AssertionError):
-    """Something happened that must never happen. The text says what."""
+    """The error for a violated rule of the `Ledger`, such as a put that took effect twice or a shard with two
+    owners."""
 
 
 class Ledger:
-    """The record of one world. With `strict=False` it records, but checks nothing."""
+    """An independent record of the writes and shard owners in one world, which checks each new event against the
+    earlier ones. With `strict=False` it records, but checks nothing."""
 
     def __init__(self, *, exactly_once: bool, strict: bool) -> None:
         self.exactly_once = exactly_once
@@ -64,11 +67,12 @@ class Ledger:
         self.move_levels: dict[tuple[int, int], dict[int, int]] = {}
         """(shard, change) -> the level at which each group has frozen or installed it."""
         self.copies: set[tuple[int, bytes]] = set()
-        """(group, scope) of each copy of a shard that was begun with `wrong_pages`."""
+        """The (group, scope) of each copy of a shard that received pages while `wrong_pages` was set."""
         self.wrong_pages = False
         """While this is set, the sources of moves send another value instead of `RIGHT_VALUE`."""
         self.least_page = 0
-        """The sources of moves send pages of this many bytes if they are asked for smaller ones."""
+        """The minimum page size in bytes that the source of a move uses, even if it is asked for less. 0 means no
+        minimum."""
         self.damaged: set[tuple[int, int]] = set()
         """(shard, change) of the moves that were sent a wrong value."""
         self.live_chunks: dict[tuple[int, int, bytes, bytes], bool] = {}
@@ -76,7 +80,7 @@ class Ledger:
         self.moved: set[tuple[int, int]] = set()
         """(shard, change) of the shards that were installed with keys."""
         self.other_moves: list[str] = []
-        """The `shard_move_labels` of phases that have a ledger of their own."""
+        """The `shard_move_labels` of phases that have a ledger of their own, to be counted together with this one's."""
         self.replicas = 0
         self._first: dict[int, tuple[int, int]] = {}
         """For each group, the highest log index that one of its peers has applied, and which peer was the first."""
@@ -86,7 +90,8 @@ class Ledger:
             raise LedgerBroken(text)
 
     def record_write(self, gid: int, at: LogId, key: bytes, value: bytes, version: int) -> None:
-        """A peer has applied a put that took effect."""
+        """Record that a peer has applied a successful put. Check that all peers gave it the same version and, with
+        `exactly_once`, that it did not take effect before."""
         where = (gid, at.index, key, value)
         known = self.effects.get(where)
         self._require(known in (None, version), f"group {gid}, entry {at}: {key!r} got version {known} and {version}")
@@ -99,33 +104,38 @@ class Ledger:
             self._require(not self.exactly_once or before == version, again)
 
     def check_group_time(self, gid: int, applied: AppliedAt, before_ms: int) -> None:
-        """A peer has applied a command. The group's time is the same on all peers, and never runs back."""
+        """Check the group's time at a command that a peer has applied: it must be the same on all peers, and not
+        earlier than `before_ms`."""
         index, time_ms = applied.position.index, applied.time_ms
         known = self.times.setdefault((gid, index), time_ms)
         self._require(known == time_ms, f"group {gid}, entry {index}: the time is {known} and {time_ms}")
         self._require(before_ms <= time_ms, f"group {gid}, entry {index}: time falls from {before_ms} to {time_ms}")
 
     def check_feature_level(self, gid: int, applied: AppliedAt, before: int) -> None:
-        """A peer has applied a command. The level never falls."""
+        """Check that the feature level of a command that a peer has applied is not below the previous level
+        `before`."""
         where = f"group {gid}, entry {applied.position.index}"
         self._require(before <= applied.level, f"{where}: the level falls from {before} to {applied.level}")
 
     def record_handover(self, gid: int, shard: int, num: int, level: int) -> None:
-        """A group at this level has frozen or installed a shard for change `num`. Source and target have one level."""
+        """Record that group `gid` has frozen or installed `shard` for change `num` at feature level `level`. Check that
+        source and target used the same level."""
         levels = self.move_levels.setdefault((shard, num), {})
         levels.setdefault(gid, level)
         self._require(len({*levels.values()}) == 1, f"change {num} moves shard {shard} between levels: {levels}")
 
     def shard_move_labels(self) -> Counter[str]:
-        """How the shards with keys were moved."""
+        """Count the moves of non-empty shards by method: frozen, live, or live with patches."""
         kinds = dict.fromkeys(self.moved, "move: frozen")
         for (shard, num, _, _), patched in sorted(self.live_chunks.items(), key=lambda item: item[1]):
             kinds[shard, num] = "move: live, with patches" if patched else "move: live"
         return Counter([*kinds.values(), *self.other_moves])
 
     def record_ownership(self, gid: int, at: LogId, replica: int, served: Callable[[], set[int]]) -> None:
-        """A peer has applied a command that may change the owner of a shard. `served` returns the shards that the
-        group serves now. Only the first peer that applies an entry counts."""
+        """Record which shards group `gid` serves after a command that may change owners, and check that no shard has
+        two. `served` returns those shards. Only the first peer that applies an entry counts."""
+        # A lagging peer would report owners that are long out of date. The first peer may report an index again,
+        # because one entry can hold several commands.
         if (at.index, replica) != self._first.get(gid) and at.index <= self._first.get(gid, (0, 0))[0]:
             return
         self._first[gid] = (at.index, replica)
@@ -157,7 +167,8 @@ class RecordingMachine(GroupMachine):
         self._level = 0
 
     def unwatched(self) -> GroupMachine:
-        """A new machine for the same group, for entries that may never be committed."""
+        """Return a plain `GroupMachine` that records nothing in the ledger, for applying entries that may never be
+        committed."""
         return GroupMachine(self._shards)
 
     def apply(self, txn: WriteTxn, command: bytes, at: AppliedAt, tick: int | None) -> bytes:
@@ -187,7 +198,11 @@ class RecordingMachine(GroupMachine):
         return reply
 
     def _check_copy(self, txn: ReadTxn, command: Any, body: list[Any]) -> None:
-        """A copy that is refused and made again would hide a bug. So would a later write to a wrong row."""
+        """Check the reply `body` to a `command` that copies a shard: an install may fail its checksum only if the copy
+        was corrupted on purpose, and an installed shard must be consistent.
+
+        This is checked at once, because a repeated copy, or a later write to the wrong row, would hide the bug.
+        """
         ledger = self._ledger
         if isinstance(command, LiveChunk) and body[0] == Code.OK:
             ledger.live_chunks[command.shard, command.num, command.after, command.reached] = bool(command.patches)
@@ -202,7 +217,8 @@ class RecordingMachine(GroupMachine):
             ledger._require(not wrong, f"{where}: installed {wrong}")
 
     def _record_batch(self, at: LogId, command: Transact, body: list[Any]) -> None:
-        """Record the puts of a transaction from `put_many`. Only the keys of the history, "k...", never get a value twice."""
+        """Record the puts of a transaction that `put_many` sent. Only the history's keys ("k...") are recorded, because
+        only their values are unique."""
         puts = [step for step in command.steps if isinstance(step, SetStep) and step.key.startswith(b"k")]
         if body[0] == Code.OK and not command.checks and len(command.steps) == len(puts):
             for step, version in zip(puts, body[1][1:], strict=True):
@@ -217,7 +233,7 @@ class RecordingMachine(GroupMachine):
     def read_live(
         self, txn: ReadTxn, shard: int, num: int, after: bytes, max_bytes: int, rows_first: bool
     ) -> list[Any]:
-        """As `read_shard`."""
+        """See `GroupMachine.read_live`. The page may be enlarged or corrupted, as in `read_shard`."""
         return self._maybe_corrupt_page(
             super().read_live(txn, shard, num, after, self._page_bytes(max_bytes), rows_first), shard, num
         )
@@ -238,7 +254,8 @@ def served_shards(machine: VersionedMachine, txn: ReadTxn) -> set[int]:
 
 
 def state_inconsistencies(machine: VersionedMachine, view: ReadTxn) -> Iterator[str]:
-    """All differences between the rows of a peer and what its records say about them."""
+    """Yield a message for each way in which a peer's rows, expiry index or sessions disagree with its shard records and
+    counters."""
     for shard in range(machine.shard_count(view)):
         yield from _shard_inconsistencies(machine, view, shard)
 
@@ -252,6 +269,7 @@ def _shard_inconsistencies(machine: VersionedMachine, view: ReadTxn, shard: int)
     total = sum(versioned.row_hash(key, payload) for key, payload in rows) % versioned.HASH_MODULUS
     if (len(rows), total) != (record.rows, record.hash):
         yield f"shard {shard}: {len(rows)} rows, its record says {record.rows}, or others"
+    # The top bit of a row's first byte marks a row that expires.
     expiring = {versioned.expiry_key(scope, key, payload) for key, payload in rows if payload[0] & 0x80}
     indexed = {key for key, _ in view.scan(versioned.EXPIRY, scope, prefix_stop(scope))}
     if expiring != indexed:

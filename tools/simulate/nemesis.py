@@ -25,7 +25,7 @@ from shardkv.tools.testkit.sim_cluster.group import SimGroup, SimPeer
 from shardkv.tools.testkit.sim_cluster.world import SimWorld
 
 PeerOf = tuple[SimGroup, int]
-"""A peer of a group, running or not."""
+"""A peer as (group, peer number), whether it is running or not."""
 
 USUAL_WEIGHT = 23.0
 """The average sum of the weights of a seed's faults. With this sum, a fault happens every `SimParameters.fault_every_s`
@@ -34,9 +34,11 @@ seconds."""
 
 @dataclass(frozen=True, slots=True)
 class SimFault:
-    """A kind of fault. `weight` says how often it happens, compared with others. `act(nemesis, rng, seconds)` causes
-    it, lets it last for about so long, and ends it. It returns whether the fault happened at all. With `tcp`, only
-    seeds over TCP have it."""
+    """A kind of fault. `weight` says how often it happens, compared with others.
+
+    `act(nemesis, rng, seconds)` causes the fault, lets it last for about `seconds`, ends it, and returns whether it
+    happened at all. With `tcp`, it is enabled only in seeds that run over TCP.
+    """
 
     name: str
     weight: float
@@ -46,7 +48,7 @@ class SimFault:
 
 @dataclass(frozen=True, slots=True)
 class PeerFaultSpan:
-    """What a fault did to one peer, for the picture. `kind` is "pause", "disk" or "cut"."""
+    """The time during which a fault affected one peer, for the timeline. `kind` is "pause", "disk" or "cut"."""
 
     peer: str
     kind: str
@@ -56,7 +58,8 @@ class PeerFaultSpan:
 
 
 class Nemesis:
-    """Injects the faults of one world. Faults use its public methods."""
+    """The fault injector of one world. The fault functions use its public methods to choose victims and restart
+    them."""
 
     def __init__(
         self,
@@ -78,9 +81,9 @@ class Nemesis:
         self.damaged: set[str] = set()
         """Peers with damaged disks. They should repair themselves, and it is not yet known that they have."""
         self.away: set[str] = set()
-        """Those of them that have no disk yet."""
+        """The damaged peers that are waiting for a replacement disk, and must not be started yet."""
         self.gone: set[int] = set()
-        """Groups that are lost for good. They had no shards."""
+        """The gids of groups that are permanently lost. They owned no shards."""
         self.troubles: list[PeerFaultSpan] = []
         self.resting = False
         """Whether the faults are over. From then on, only the last phase of the run starts peers."""
@@ -101,6 +104,7 @@ class Nemesis:
         while True:
             await trio.sleep(rng.expovariate(rate))
             number += 1
+            # Each occurrence has its own generator, so that its draws do not shift the times of later ones.
             own = self.world.rng("fault", fault.name, number)
             nursery.start_soon(self._inject_once, fault, own, rng.expovariate(1 / self.shape.fault_s))
 
@@ -125,13 +129,15 @@ class Nemesis:
         self.marks[name] = self.marks.get(name, 0) + 1
 
     def record_event(self, name: str) -> None:
-        """Count an event that was not drawn as a fault, and show it among them in the run's story."""
+        """Count an event that was not drawn as a fault, and add it to the trace so that it is shown among the
+        faults."""
         self.world._trace.add("fault", self.world.now(), name, "0.000")
         self.count_event(name)
 
     @contextmanager
     def recording_fault(self, kind: str, peers: Iterable[tuple[str, str]]) -> Iterator[None]:
-        """While the block runs, these peers have this trouble. `peers` are pairs of a name and a text."""
+        """Record the block as a fault of `kind` for the timeline. `peers` has a (peer name, description) pair for each
+        affected peer."""
         begin = self.world.now()
         try:
             yield
@@ -162,12 +168,13 @@ class Nemesis:
         return {machine.record(peer.node.view, shard).state for shard in range(machine.shard_count(peer.node.view))}
 
     def leader(self, rng: Random) -> list[PeerOf]:
-        """The leader of a random group, if it has one."""
+        """Return the leader of a random group as a list of one, or an empty list if that group has no leader."""
         group = self.group(rng)
         return [(group, peer) for peer in group.leaders()[:1]]
 
     def random_majority(self, rng: Random) -> list[PeerOf]:
-        """Enough peers of a random group to be a majority."""
+        """Return a majority of a random group, chosen from its running peers. If too few are running, return them
+        all."""
         group = self.group(rng)
         return self.random_peers(rng, group._membership.quorum, group)
 
@@ -182,13 +189,17 @@ class Nemesis:
         return name in self.lost or name in self.damaged
 
     def has_quorum_without(self, group: SimGroup, name: str) -> bool:
-        """Whether the group has a majority of good peers without this one."""
+        """Return whether `group` still has a majority of peers that are neither lost nor damaged, not counting the peer
+        `name`."""
         gone = {other for other in group.names.values() if self.is_lost_or_damaged(other)} | {name}
         return len(group.names) - len(gone) >= group._membership.quorum
 
     def start(self, group: SimGroup, peer: int, *, although_lost: bool = False) -> bool:
-        """Start a peer from its disk. Returns whether the disk was refused. A lost peer may try with `although_lost`:
-        it runs until somebody reads the damaged record, but nothing may depend on it."""
+        """Start `peer` from its disk, and return True only if the disk was refused.
+
+        Do nothing if the faults are over, or if the peer is running, lost or waiting for a disk. With `although_lost` a
+        lost peer may try: it runs until its damaged record is read, but nothing may depend on it.
+        """
         name = group.names[peer]
         away = name in self.away or (name in self.lost and not although_lost)
         if self.resting or peer in group.peers or away:
@@ -225,7 +236,8 @@ class Nemesis:
 
 
 def describe_cuts(cuts: set[Link]) -> list[tuple[str, str]]:
-    """For each peer in these cuts: whom it cannot reach, and who cannot reach it."""
+    """Return (peer name, description) for each peer in `cuts`, saying which hosts it cannot reach and which cannot
+    reach it."""
     found = []
     for peer in sorted({name for cut in cuts for name in cut if name.startswith("server")}):
         to = sorted(target for source, target in cuts if source == peer)

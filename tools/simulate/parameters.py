@@ -22,15 +22,17 @@ from shardkv.tools.testkit.sim_cluster.network import NetConditions
 from shardkv.tools.testkit.sim_cluster.world import sub_rng
 
 SLOWEST_S = 0.45
-"""The longest usual time of a commit. With slower disks the last phase would not end in time."""
+"""The longest time that a commit takes without a fault. With slower disks the last phase would not end in time."""
 
 EVENTS, TCP_EVENTS = 10_000, 7_000
-"""The first phase of a usual world ends after so many events of its trace. Over TCP each costs about twice as much."""
+"""How many trace events end the fault phase of an ordinary world, without and with TCP. Over TCP an event costs about
+twice as much CPU time."""
 LONG_SHARE, LONG_TIMES = 0.1, 4
-"""So many worlds may have so many times as much: some bugs need a long story."""
+"""The share of worlds that get a higher event limit, and the factor by which it is higher. Some bugs need a long
+run."""
 
 Streams = Callable[[str], Random]
-"""The random numbers of a property, by its name."""
+"""A function that returns the random generator for a property, given the property's name."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,8 +48,8 @@ class SimParameters:
     """Whether the peers of group 0 are the controllers. Otherwise controllers run on hosts of clients, as in the
     labs."""
     store_sessions: bool
-    """Without sessions, a controller on the host of a client does not know whether a put had an effect if its reply
-    is lost."""
+    """Whether a controller on a client's host uses sessions. Without them, it does not know whether a put took effect
+    if the reply is lost."""
     groups: int
     """The number of shard groups. At first group 1 has all shards."""
     replicas: int
@@ -70,48 +72,52 @@ class SimParameters:
     recipes: bool
     """Whether there are clients that use counters, transactions, expiry, watches and locks."""
     value_bytes: int
-    """The shortest length of a value."""
+    """The length in bytes to which values are padded."""
     rows: int
-    """How many more rows there are, which nobody uses."""
+    """How many extra rows are stored as ballast. No client writes them later."""
     crowd: int
-    """How many clients come once, within two seconds. Usually a shard cannot remember them all."""
+    """How many extra clients write once each, all within two seconds. A shard usually cannot keep sessions for all of
+    them."""
     lease_reads: bool
     mixed_timeouts: bool
-    """Whether peers start with longer time-outs than `raft` now and then. Those read by no lease."""
+    """Whether peers sometimes start with longer timeouts than `raft`. Such peers do not use lease reads."""
     changers: int
-    """How many ask for changes of the configuration at the same time."""
+    """How many simulated operators request configuration changes at the same time."""
     change_every_s: float
     think_s: float
     """The mean pause between two operations of a client."""
     deadline_s: float
     drift: float
-    """By how much monotonic clocks run too fast or too slow, at most, as a share."""
+    """The largest fraction by which a monotonic clock runs fast or slow."""
     wall_clocks_apart: bool
     fault_every_s: float
     """The usual time between two faults. `nemesis.py` uses it."""
     fault_s: float
     """The mean length of a fault."""
     events: float
-    """The faults end after so many events at the latest. Otherwise the busiest worlds would take the time of ten others."""
+    """The number of trace events after which the faults end at the latest. Without it, the busiest worlds would take as
+    long as ten others."""
     turns_at_once: bool
     """Whether a peer processes each message as soon as it arrives, like real peers."""
     returning: bool
     """Whether a peer comes back after the last fault, while clients write."""
     small_disk: bool
-    """Whether its disk has no room for two copies of the state."""
+    """Whether the disk of the returning peer is too small for two copies of the state."""
     full_leaders: bool
     """Whether the leaders are short of space after the last fault, while other peers have room."""
     forming: bool
-    """Whether each peer created its own disk."""
+    """Whether each peer creates its own disk, as with `serve --new`. Otherwise a group's disks are created together."""
     liar: Role
-    """What a client may do that sends anything to anybody. A second one has no token. NOBODY: there is neither."""
+    """The role of a fuzz client, which sends random requests to random peers. A second fuzz client has no token. NOBODY
+    means that there is neither."""
     wrong_addresses: bool
-    """Whether the list of each group contains an address of another group."""
+    """Whether each group's address list also contains an address of another group."""
     upgrade: bool
     """Whether the cluster begins at `old_level`, and is upgraded during the faults."""
     old_level: int
     tcp: bool
-    """Whether the peers are the real ones, on simulated sockets. Then group 0 are controllers, as in production."""
+    """Whether complete production peers run on simulated sockets. Then the peers of group 0 are the controllers, as in
+    production."""
     net: NetConditions
     disk: DiskConditions
     raft: RaftConfig
@@ -124,8 +130,8 @@ class SimParameters:
 
     @property
     def extra_client_pause_factor(self) -> float:
-        """Fuzz and feature clients pause so many times as long as usual. Over TCP they would leave few of the
-        `events` to the faults."""
+        """The factor by which fuzz and feature clients lengthen their pauses. Over TCP they would otherwise use up most
+        of `events`, and leave few for the faults."""
         return 3.0 if self.tcp else 1.0
 
     @property
@@ -145,7 +151,8 @@ class SimParameters:
 
 
 def coverage_labels(shape: SimParameters) -> list[str]:
-    """The properties of a world, except its faults, for the counts of a campaign."""
+    """Return a label for each notable property of the world `shape`, except its faults. A campaign counts these
+    labels."""
     net = shape.net
     found = {
         "loss": net.request_loss > 0 or net.reply_loss > 0,
@@ -206,6 +213,7 @@ def draw_parameters(seed: int) -> SimParameters:
 
 
 def _draw_from_streams(seed: int, of: Streams, *, tcp: bool) -> SimParameters:
+    # Over TCP, group 0 must be the controller peers, as in production.
     store = "kvsrv" if of("store").random() < 0.12 and not tcp else "kvraft"
     sessions = of("sessions").random() < 0.75
     deletes = of("deletes").random() < 0.4
@@ -228,13 +236,15 @@ def _draw_from_streams(seed: int, of: Streams, *, tcp: bool) -> SimParameters:
         keys=of("keys").choice((1, 2, 4, 8)),
         sessions=sessions,
         sessions_max=of("most sessions").choice((2, 3, 50, 4096)),
+        # Resending a conditional write without a session is safe only if nobody deletes keys.
         resend=not sessions and not deletes and of("resend").random() < 0.5,
         deletes=deletes,
         lease_reads=of("leases").random() < 0.4,
-        mixed_timeouts=of("time-outs 234").random() < 0.1,  # this stream spares the seeds that tests name
+        mixed_timeouts=of("time-outs 234").random() < 0.1,  # this name leaves the seeds that tests pin unchanged
         changers=4 if hurry else of("changers").choice((0, 1, 1, 1, 2, 2, 3)),
         change_every_s=0.15 if hurry else of("pace of changes").choice((0.5, 1.5, 1.5)),
         think_s=of("think time").choice((0.02, 0.1, 0.2)),
+        # On a slow disk, a shorter deadline would leave calls no time to succeed.
         deadline_s=max(of("deadline").choice((0.5, 2.0, 5.0)), 4 * disk.commit_s[1]),
         scans=of("scans").random() < 0.4,
         many=of("many keys").random() < 0.25,
@@ -265,7 +275,8 @@ def _draw_from_streams(seed: int, of: Streams, *, tcp: bool) -> SimParameters:
 
 
 def _scale_down_for_tcp(shape: SimParameters) -> SimParameters:
-    """A peer and a call cost several times as much there, so the largest clusters and loads are left to other seeds."""
+    """Return `shape` with a smaller cluster and load. Over TCP, peers and calls cost several times as much, so the
+    largest cases are left to other seeds."""
     return replace(
         shape,
         controllers=3,
@@ -303,7 +314,9 @@ def _draw_network(of: Streams) -> NetConditions:
 
 
 def _draw_disk(of: Streams, election_min_s: float) -> DiskConditions:
-    """In most worlds two commits fit into the shortest election timeout. In some, a single one can take longer."""
+    """Draw the disk's speed. In most worlds two commits fit into the shortest election timeout; in some, a single
+    commit can take longer."""
+    # 0.0034 s is two commits at the usual speed, each with its announcement.
     slow = min(of("slow disks").choice((1, 1, 10, 40, 100)), election_min_s / 0.0034)
     if of("disks slower than elections").random() < 0.08:
         slow = min(of("how much slower").uniform(0.7, 1.4) * election_min_s, SLOWEST_S) / 0.0012
@@ -313,7 +326,8 @@ def _draw_disk(of: Streams, election_min_s: float) -> DiskConditions:
 
 
 def _draw_raft_config(of: Streams) -> RaftConfig:
-    """Small limits split what usually fits into one message or one save."""
+    """Draw Raft's timeouts and limits. The limits are sometimes tiny, to split what usually fits into one message or
+    one save."""
     heartbeat = of("heartbeat").choice((0.05, 0.1, 0.1, 0.2))
     shortest = heartbeat * of("shortest election").choice((2, 3, 4))
     return RaftConfig(

@@ -1,4 +1,4 @@
-"""The last phases of a seed: scripted situations, or *drills*, that random faults hardly ever bring about.
+"""The last phases of a seed: scripted scenarios, or *drills*, that random faults hardly ever produce.
 
 `order` says in which order the phases come, and which worlds have them. Some use the seed's cluster:
 

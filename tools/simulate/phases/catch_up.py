@@ -30,19 +30,22 @@ from shardkv.wire.protocol import Put, encode_command
 PAUSE_S = 0.004
 """The pause between two writes, in seconds."""
 DELAY_S = (0.025, 0.035)
-"""How long messages to and from the peer take. A snapshot needs two of them, and a few commits."""
+"""The range of delays of messages to and from the returning peer. A snapshot takes two such delays and a few
+commits."""
 STATE_COMMIT_S = (0.025, 0.035)
-"""Of the peer's `state/`. So the clients write more during a snapshot than a log keeps in memory."""
+"""The range of commit times of the returning peer's `state/`. It is so slow that clients write more during a snapshot
+than a log keeps in memory."""
 LOG_BYTES = 4_000
 RESERVE_BYTES = 100
 CAUGHT_UP = 16
-"""With this delay, a peer is always about so many entries behind."""
+"""How many entries the peer may lag and still count as caught up. With `DELAY_S`, it always lags by about this many."""
 WRITE = encode_command(Put(b"no such key", bytes(200), 1 << 40))
 """A command that fails, because no key has this version. It only leaves an entry in the log."""
 
 
 class CatchUpPhase:
-    """One peer that returns. Its group has a majority without it."""
+    """The phase in which one peer that is down restarts and must catch up under write load. Its group has a majority
+    without it."""
 
     def __init__(self, world: SimWorld, group: SimGroup, peer: int, *, small_disk: bool) -> None:
         self.world = world
@@ -55,6 +58,7 @@ class CatchUpPhase:
         self._prepare()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._write)
+            # Wait until the leader has compacted well past the peer's log, so that the peer needs a snapshot.
             while self._leader_log_start() <= self._last_stored_entry() + 2 * CAUGHT_UP:
                 await trio.sleep(PAUSE_S)
             if self.small_disk:
@@ -69,7 +73,7 @@ class CatchUpPhase:
             await self._send_stale_snapshot_request()
 
     async def _send_stale_snapshot_request(self) -> None:
-        """An old reply of the peer, which asks for a snapshot, reaches the leader just after a write."""
+        """Send the leader a stale reply in which the peer asks for a snapshot, timed to arrive just after a write."""
         self.world.net.links.clear()
         await trio.sleep(4 * DELAY_S[1])
         written = trio.Event()
@@ -83,7 +87,7 @@ class CatchUpPhase:
         await trio.sleep(self.group._config.heartbeat_s)
 
     def _prepare(self) -> None:
-        """Set the limits and the disks of this group so that the numbers above are right."""
+        """Set the group's limits, disks and links to the values that this module's constants assume."""
         group, usual = self.group, RaftConfig()
         sizes = {name: getattr(usual, name) for name in ("window_messages", "window_bytes", "append_bytes_max")}
         group._config = replace(group._config, effects_bytes_max=usual.effects_bytes_max, **sizes)
@@ -108,22 +112,23 @@ class CatchUpPhase:
         return max((self.group.peers[peer].node.core.state.sendable_after for peer in self.group.leaders()), default=0)
 
     def _last_stored_entry(self) -> int:
-        """The last entry on the disk of the peer."""
+        """Return the index of the last log entry on the peer's disk, or 0 if there is none."""
         with MemoryEngine(self.world._disks[self.group.names[self.peer], "log"]).read() as txn:
             found = txn.last("entries")
         return int.from_bytes(found[0], "big") if found else 0
 
     def _shrink_disk(self) -> None:
-        """Shrink the peer's disk to about one and a half states, but leave room for what its own log makes of its
-        state. The peer applies that log when it starts. A real peer has its reserve for this."""
+        """Shrink the peer's disk to about one and a half times the size of the state. Leave enough room to apply its
+        own log, which it does at startup; a real peer has its reserve for that."""
         states = [alive.node.rsm.live.size_bytes(alive.machine.tables) for alive in self.group.peers.values()]
         disk = self.world._disks[self.group.names[self.peer], "state"]
         usual = max(disk.used_bytes, disk.tables["meta"].size_bytes + max(states)) + max(states) // 2
         disk.capacity_bytes = max(usual, self._peak_state_bytes()) + RESERVE_BYTES
 
     def _peak_state_bytes(self) -> int:
-        """The most that the peer's state takes while it applies its own log, measured on copies of its disks. It can
-        be far more than any state takes now: the log may bring a shard that the group has given away since."""
+        """Return the largest size that the peer's state reaches while it applies its own log, measured on copies of its
+        disks. That can far exceed any current state: the log may install a shard that the group has since given away.
+        """
         log, state = (self.world._disks[self.group.names[self.peer], kind].copy() for kind in ("log", "state"))
         log.capacity_bytes = state.capacity_bytes = MAP_SIZE_BYTES
         peak = state.used_bytes

@@ -1,7 +1,7 @@
 """The last phase of some worlds: the controllers are lost, often in the middle of a move, and new ones are rebuilt.
 
-Meanwhile the clients go on, the network is as bad as in the first phase, and leaders crash. Then the old controllers come
-back, count their numbers up beyond those of the new ones, and try to move shards.
+Meanwhile the clients go on, the network is as bad as in the first phase, and leaders crash. Then the old controllers
+come back, raise their configuration number above that of the new ones, and try to move shards.
 """
 
 from __future__ import annotations
@@ -51,15 +51,16 @@ class RebuildBroken(AssertionError):
 
 
 def has_rebuild(shape: SimParameters) -> bool:
-    """Whether a world ends with one. Not if a disk may be nearly full."""
+    """Return whether the world `shape` ends with a rebuild of the controllers. It never does if a disk may be nearly
+    full."""
     return not shape.ends_nearly_full and sub_rng(shape.seed, "trait", "rebuild").random() < SHARE
 
 
 def with_new_controllers(
     cluster: SimCluster, name: str = "new", *, renewed: bool = False, level: int = LEVEL
 ) -> SimCluster:
-    """The same groups with three new, empty controller peers on other hosts, which run. If `renewed`, they know that
-    they are from `shardkv ctrl renew`; otherwise they only have empty disks."""
+    """Return a copy of `cluster` with the same groups, and three empty controller peers that are started on new hosts.
+    With `renewed` they know that they come from `shardkv ctrl renew`; otherwise they just have empty disks."""
     new = copy(cluster)
     new._service, new._listed, new._renewed = True, {}, renewed
     store = new.store = SimGroup(
@@ -72,13 +73,14 @@ def with_new_controllers(
 
 
 def group_addresses(cluster: SimCluster) -> dict[int, dict[str, str]]:
-    """All groups, as an operator names them for a rebuild."""
+    """Return each group's addresses by peer name, as an operator would list them for a rebuild."""
     groups = cluster._groups.items()
     return {gid: dict(zip(server_names(gid, len(one.names)), one._addresses, strict=True)) for gid, one in groups}
 
 
 class RebuildPhase:
-    """Plays the phase, in a cluster that works. Call the three steps in order. They raise `RebuildBroken`."""
+    """The phase in which the controllers of a working cluster are lost and rebuilt. Call `rebuild`,
+    `revive_old_controllers` and `use_new_controllers` in that order. They raise `RebuildBroken`."""
 
     def __init__(self, nemesis: Nemesis, clients: Sequence[RandomClient], rng: Random) -> None:
         self._nemesis = nemesis
@@ -90,7 +92,8 @@ class RebuildPhase:
         self._were_up: list[int] = []
 
     async def rebuild(self, on_loss: Callable[[], None]) -> None:
-        """Lose the controllers, and rebuild them. The move before the loss can take long, if clients overload slow disks."""
+        """Crash the controllers, call `on_loss`, and rebuild them on new hosts. The move that is started before the
+        crash can take long if clients overload slow disks."""
         controller = self._old._controller().controller
         config = (await controller.init_controller()).current
         async with trio.open_nursery() as nursery:
@@ -102,7 +105,7 @@ class RebuildPhase:
             await self._check_join_refused(config)
             self._world.net.conditions = self._nemesis.shape.net
             nursery.start_soon(self._crash_leaders)
-            if self._rng.random() < 0.3:  # they race with the rebuild
+            if self._rng.random() < 0.3:  # the old controllers come back early, and race with the rebuild
                 self._old.store.start(*self._were_up)
             await self._retry_rebuild()
             nursery.cancel_scope.cancel()
@@ -113,7 +116,8 @@ class RebuildPhase:
         self._nemesis.record_event(MID_MOVE if mid_move else REBUILT)
 
     async def _lose_controllers(self, controller: Controller, config: ShardConfig) -> bool:
-        """Returns whether a shard was on its way."""
+        """Crash all controllers, usually in the middle of a move that this starts. Return whether a shard was still
+        moving."""
         shard = self._rng.randrange(len(config.shards))
         others = [gid for gid in self._alive if gid != config.shards[shard]]
         async with trio.open_nursery() as nursery:
@@ -122,6 +126,7 @@ class RebuildPhase:
                 nursery.start_soon(self._move_or_join, controller, config, shard, gid, nursery.cancel_scope)
                 wanted = self._rng.choice(({State.STAGING}, {State.FROZEN}, {State.FROZEN}, set()))
                 await self._world._until(lambda: bool(self._shard_states() & (wanted or {State.FROZEN})), 0.002)
+                # An empty `wanted` stands for a random moment shortly after the freeze.
                 await trio.sleep(0 if wanted else self._rng.uniform(0, 0.1))
             nursery.cancel_scope.cancel()
         store = self._old.store
@@ -144,13 +149,15 @@ class RebuildPhase:
         return {state for leader in leaders for state in self._nemesis.shard_states(leader)}
 
     async def _check_join_refused(self, config: ShardConfig) -> None:
-        """An operator who forgets the rebuild must not get a cluster of empty shards. Each group's peers have called."""
+        """Check that the new, empty controllers refuse a first configuration once each group has contacted them. An
+        operator who forgets the rebuild must not get a cluster of empty shards."""
         for gid in self._alive:
             group = self._old.group(gid)
             await group.wait_leader(float("inf"))
             await self._accepted_token_lists(group, self._new)
         gid = self._rng.choice(self._alive)
-        # On slow disks the leader that has heard them may be replaced. And a group with all shards hides nothing.
+        # Skip the check on slow disks, where the controllers' leader that heard the groups may have been replaced. Also
+        # skip it for a group that has all shards, because its join would hide no data.
         calm = self._nemesis.shape.disk.commit_s[1] < self._nemesis.shape.raft.election_min_s / 10
         if calm and len(await self._served_shards(gid)) < len(config.shards):
             with suppress(Refused):
@@ -158,7 +165,8 @@ class RebuildPhase:
                 raise RebuildBroken(f"empty controllers let group {gid} join, after {config}")
 
     async def _accepted_token_lists(self, group: SimGroup, of: SimCluster) -> list[Any]:
-        """The lists of tokens that a group's leader takes from these controllers: one, or none."""
+        """Let the leader of `group` ask the controllers of the cluster `of` for tokens, and return the token lists that
+        it accepts: one, or none. Raises `RebuildBroken` if it accepts those of empty controllers."""
         peer = await group.wait_leader(float("inf"))
         past = read_own_past(group.view(peer))
         controllers = ControllerCaller(self._world.net.rpc(of._client_host()), of.store._addresses, rng=self._rng)
@@ -180,7 +188,8 @@ class RebuildPhase:
                 group.start(peer)
 
     async def _retry_rebuild(self) -> None:
-        """Some operators lose patience, and run the command again."""
+        """Run the rebuild until it succeeds. The first attempt may have a very short deadline, like an impatient
+        operator who interrupts the command and repeats it."""
         client, lost = self._new.controller_client(), sorted(self._nemesis.gone)
         patience_s = self._rng.choice((0.05, 0.3, 60.0))
         while True:
@@ -188,6 +197,7 @@ class RebuildPhase:
                 await rebuild(client, group_addresses(self._old), lost, patience_s)
                 return
             except Refused as refusal:
+                # With crashing leaders and a bad network, a group may well not answer. Any other refusal is a bug.
                 if not is_no_answer_refusal(str(refusal)):
                     raise RebuildBroken(f"the rebuild is refused: {refusal}") from refusal
             except KvError:
@@ -213,7 +223,8 @@ class RebuildPhase:
         return served_shards(peer.machine, peer.node.view)
 
     async def revive_old_controllers(self) -> None:
-        """They get a higher number than the new ones, as after many changes that moved nothing. Nobody may obey them."""
+        """Restart the old controllers, and check that no client or group obeys them. They first get a higher
+        configuration number than the new ones, as after many changes that moved nothing."""
         config = await self._wait_until_config_served()
         rpc = self._world.net.rpc(self._old._client_host())
         kv = make_client(rpc, self._new.store._addresses, self._rng, deadline_s=None)
@@ -251,7 +262,7 @@ class RebuildPhase:
         return any(served) or bool(self._shard_states() & {State.STAGING, State.FROZEN})
 
     async def use_new_controllers(self) -> None:
-        """The new controllers move a shard, and the clients use them from now on."""
+        """Let the new controllers make one change, and switch the clients over to them."""
         self._old.store.crash()
         control = self._new.controller_client()
         config = await control.query(deadline_s=None)

@@ -1,7 +1,7 @@
-"""Clients that run for long beside an operator, and know what their keys must hold.
+"""Long-running clients that work while an operator does, and know what their keys must hold.
 
-Each key has one program, which counts it up by conditional writes. So a read can be judged alone, also after a recovery has
-made the versions jump, which the checker of histories would not understand.
+Each key is a counter that one client increments with conditional writes. So each read can be checked on its own, even
+after a recovery has made the versions jump, which the linearizability checker would not understand.
 """
 
 from __future__ import annotations
@@ -26,12 +26,14 @@ DEADLINE_S = 2.0
 
 
 class WriteLost(AssertionError):
-    """A key lacks a write that was acknowledged, has one that nobody has sent, or has got a version twice."""
+    """The error for a counter that lacks an acknowledged write, has a value that was never sent, or has reused a
+    version."""
 
 
 @dataclass(slots=True)
 class CheckedCounter:
-    """A key. `count` and `version` are the last ones that anybody was told, and `sent` the highest count that was sent."""
+    """A key that holds a counter, with the bounds that each read must respect. `count` and `version` are the latest
+    acknowledged ones, and `sent` is the highest count that was sent."""
 
     key: str
     count: int = 0
@@ -39,7 +41,9 @@ class CheckedCounter:
     sent: int = 0
 
     async def read(self, kv: Client) -> tuple[int, int]:
-        """The count and the version. Raises `WriteLost` and `KvError`."""
+        """Read the counter, check it against its bounds, and return (count, version). Raises `WriteLost` or
+        `KvError`."""
+        # Take the lower bound before the call: a write that is acknowledged during the read need not be visible.
         least = self.count
         try:
             value, version = await kv.get(self.key)
@@ -51,7 +55,7 @@ class CheckedCounter:
         return int(value), version
 
     async def increment(self, kv: Client) -> None:
-        """Raises `WriteLost` and `KvError`."""
+        """Read the counter, and add one with a conditional write. Raises `WriteLost` or `KvError`."""
         count, version = await self.read(kv)
         self.sent = max(self.sent, count + 1)
         self._record_reply(count + 1, await kv.put(self.key, b"%d" % (count + 1), version))
@@ -64,7 +68,7 @@ class CheckedCounter:
 
 
 def connect(cluster: SimCluster, controllers: Sequence[str], rng: Random) -> Client:
-    """A client on a new host, in a world with TCP, that was given these addresses."""
+    """Return a client on a new host that knows only the addresses `controllers`. The world must use TCP."""
     rpc = cluster._world.net.rpc(cluster._client_host("program"))
     kv = make_client(rpc, controllers, rng, deadline_s=DEADLINE_S)
     kv._use(Runtime.with_driver(kv, FirstAttemptDriver(rpc)))  # type: ignore[arg-type]
@@ -72,7 +76,7 @@ def connect(cluster: SimCluster, controllers: Sequence[str], rng: Random) -> Cli
 
 
 class CounterClient:
-    """Counts its keys up. Give it another `kv` to restart it."""
+    """A client that keeps incrementing its own counters. Assign a new `kv` to simulate its restart."""
 
     def __init__(self, name: str, kv: Client, rng: Random) -> None:
         self.name = name
@@ -87,14 +91,14 @@ class CounterClient:
         return {*caller.addresses, *(address for _, address in router.peers())}
 
     async def run(self) -> None:
-        """Work until cancelled."""
+        """Increment random counters until cancelled, ignoring failed calls."""
         while True:
             await trio.sleep(self._rng.uniform(0, 2 * THINK_S))
             with suppress(KvError):
                 await self._rng.choice(self.counters).increment(self.kv)
 
     async def write_all(self) -> None:
-        """Return when each key has been written."""
+        """Increment each counter, retrying until the write is acknowledged."""
         for counter in self.counters:
             while True:
                 with suppress(KvError):

@@ -37,7 +37,8 @@ POLL_S = 0.05
 
 
 def recovery_source(group: SimGroup, peer: int, shards: int, stack: ExitStack) -> RecoverySource:
-    """What `shardkv recover` gets from a copy of a peer's disk as it is now. Valid until `stack` is closed."""
+    """Return what `shardkv recover` would read from a copy of the current disk of `peer`. The result is valid until
+    `stack` is closed."""
     world, machine, name = group._world, GroupMachine(shards), group.names[peer]
     log, meta = (stack.enter_context(MemoryEngine(world._disks[name, kind].copy()).read()) for kind in ("log", "state"))
     state = SlotReadTxn(meta, {"meta": "meta", **{table: f"{table}@{read_slot(meta)}" for table in machine.tables}})
@@ -45,7 +46,8 @@ def recovery_source(group: SimGroup, peer: int, shards: int, stack: ExitStack) -
 
 
 class Deployment:
-    """A new cluster in the world of `beside`. `cluster` has the controllers of today, and all groups that there have been."""
+    """A cluster of real peers in the same world as `beside`, with the operator's record of its machines. `cluster` has
+    the current controllers, and every shard group that has ever existed."""
 
     def __init__(
         self, beside: SimCluster, rng: Random, cluster: SimCluster | None = None, first_machine: int = 1
@@ -66,7 +68,7 @@ class Deployment:
 
     @property
     def controllers(self) -> SimGroup:
-        """Those of today."""
+        """The current group of controllers."""
         return self.cluster.group(0)
 
     def live_gids(self) -> list[int]:
@@ -74,11 +76,11 @@ class Deployment:
         return sorted(self.cluster._groups.keys() - self.lost)
 
     def controller_client(self) -> ControllerClient:
-        """What a command has that the operator runs now."""
+        """Return a new client of the current controllers, like the one that an operator's command would create."""
         return ControllerClient(self._rpc, self.controllers._addresses, self._rng)
 
     def addresses(self, gids: Sequence[int]) -> dict[int, dict[str, str]]:
-        """As in `cluster.toml`."""
+        """Return the addresses of the groups `gids`, by gid and peer name, as `cluster.toml` lists them."""
         groups = map(self.cluster.group, gids)
         return {g._gid: dict(zip((peer_name(g._gid, n) for n in g.names), g._addresses, strict=True)) for g in groups}
 
@@ -89,19 +91,19 @@ class Deployment:
 
     def _assign_hosts(self, group: SimGroup) -> SimGroup:
         group.names = {peer: self._new_host_name(group._gid, peer) for peer in group.names}
-        group._watched = False  # the first cluster of the world has had the same numbers
+        group._watched = False  # the world's first cluster used the same gids
         group._controllers = self.controllers._addresses
         return group
 
     def add_group(self) -> int:
-        """Start a group with the next number, and return that."""
+        """Start a new group with the next free gid, and return that gid."""
         gid = len(self.cluster._groups) + 1
         self._assign_hosts(self.cluster.group(gid)).start()
         return gid
 
     def replace_controllers(self, kept: int, least: int = 0) -> None:
-        """The controllers are lost: start new ones, of which so many have old addresses. Their incarnations are `least` or
-        greater. The other peers get their list."""
+        """Crash the controllers, and start three new ones, of which `kept` reuse an old address. Their incarnations are
+        `least` or greater. If the addresses have changed, restart the other groups with the new list."""
         cluster, old = self.cluster, self.controllers
         old.crash()
         new = cluster.store = self._assign_hosts(
@@ -125,9 +127,10 @@ class Deployment:
                 group.start(*up)
 
     def boot(self, group: SimGroup, peers: Sequence[int]) -> None:
-        """Old machines are switched on, and their service manager starts what they have."""
+        """Start `peers` of an old `group` from their disks, as a service manager does when old machines are switched
+        on. Ignore a peer that refuses to start."""
         for peer in peers:
-            with suppress(CannotOpen):  # it knows that it was given up
+            with suppress(CannotOpen):  # the peer knows that it was retired
                 group.start(peer)
 
     # --- members -----------------------------------------------------------------------------------------------------
@@ -138,15 +141,16 @@ class Deployment:
             reply = await caller.call(method, list(args), deadline_s=None, late_s=1.0)
             if code_in(reply) is Code.OK:
                 return reply
+            # Too few reachable peers is a passing state, so retry. Any other refusal is a bug.
             if TOO_FEW not in reason_in(reply):
                 raise MembersBroken(f"group {group._gid} refuses {method.name} {args}: {reason_in(reply)}")
             await trio.sleep(0.1)
 
     async def replace_oldest_peer(self, group: SimGroup, like: int | None = None) -> str:
-        """Add a peer on a new machine, and then remove the oldest. It gets the incarnation of the member `like`, or else of
-        that one. Returns the new address."""
+        """Add a peer on a new machine to `group`, remove the oldest peer, and return the new address. The new peer gets
+        the incarnation of the member `like`, or by default that of the oldest."""
         oldest, peer = min(group.names), max(group.names) + 1
-        incarnation = group._incarnations[oldest if like is None else like]  # it must be near to that of a member
+        incarnation = group._incarnations[oldest if like is None else like]  # it must be close to a member's
         reply = await self._call_group(group, Method.PEER_ADD, peer, incarnation)
         group.names[peer], group._incarnations[peer] = self._new_host_name(group._gid, peer), incarnation
         group._controllers = group._controllers if group._gid else group._addresses
