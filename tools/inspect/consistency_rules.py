@@ -11,14 +11,16 @@ from shardkv.tools.inspect.messages.disk_facts import ShardFacts
 def log_contradiction(
     term: int, committed_by: float | None, other_term: int, other_committed: bool
 ) -> Literal["both committed", "one term", "later leader"] | None:
-    """Return why no crash explains that another log differs from an entry of `term`.
+    """Return which Raft rule is broken if one log has an entry of `term` and another has a different entry, of
+    `other_term`.
 
-    Return None if one of the two is only an uncommitted tail. `committed_by` is a term by which the entry was committed, or
-    None if its peer has not stored that it is.
+    Return None if one of the two can be just an uncommitted tail. `committed_by` is a term in or before which the first
+    entry was committed, or None if its peer has not stored it as committed. `other_committed` says whether the other
+    entry is committed.
 
-    Only one entry is committed at an index (section 5.4.3 of the Raft paper). A term has one leader, which appends one entry
-    at an index (5.3). The leaders of all terms after a commit have the entry (5.4); a later term than the entry's own is not
-    enough (figure 8).
+    Only one entry is committed at an index (section 5.4.3 of the Raft paper). A term has one leader, which appends one
+    entry at an index (5.3). The leaders of all terms after a commit have the entry (5.4); a later term than the entry's
+    own is not enough (figure 8).
     """
     if committed_by is not None and other_committed:
         return "both committed"
@@ -28,8 +30,11 @@ def log_contradiction(
 
 
 class RequiredMoveStep(NamedTuple):
-    """The last step that a group must have done for a shard: change `num` gave it the shard (`gains`), or took it. The proof
-    is that group `served_by` serves the shard; if that is 0, that the change is in force."""
+    """The latest step of a shard move that a group must have done: change `num` gave the group the shard (`gains`) or
+    took the shard away.
+
+    The proof is that group `served_by` serves the shard or, if `served_by` is 0, that the change has taken effect.
+    """
 
     num: int
     gains: bool
@@ -38,8 +43,8 @@ class RequiredMoveStep(NamedTuple):
     def is_missed(self, reached: tuple[int, bool], had_it: bool) -> bool:
         """Return whether the group lacks this step.
 
-        `reached` is the last change with a step in the group, and whether that was more than copying. A step that takes a
-        shard counts only if the group `had_it`.
+        `reached` is the group's latest step for the shard, as (change number, is past copying). A step that takes the
+        shard away is required only if the group ever had the shard (`had_it`).
         """
         return reached < (self.num, True) and (self.gains or had_it)
 
@@ -50,8 +55,8 @@ def required_move_steps(
     """Return the last step that each group must have done, by group and shard.
 
     A step of a change begins only when the one before it is committed. `changes` has (change, shard, old group, new
-    group) for each move, oldest first. `current` is the change in force (None without controllers), and `happened` has the
-    shards of each group.
+    group) for each move, oldest first. `current` is the change in force (None without controllers), and `happened` has
+    the stored record of each shard, by group.
     """
     steps: dict[int, dict[int, RequiredMoveStep]] = {}
     owners: dict[int, int] = {}
@@ -64,8 +69,8 @@ def required_move_steps(
     # A group serves a shard only after the old owner has frozen it. That proves steps of changes that are not in force yet.
     for gid, held in happened.items():
         for shard, record in held.items():
-            # `brought_by` is the change that installed the shard. One up to `current` proves nothing here: after a change
-            # that was cancelled with `--accept-loss`, its target may still serve a shard in vain.
+            # `brought_by` is the change that installed the shard. One up to `current` proves nothing here: after a
+            # change that was cancelled with `--accept-loss`, its target may still serve a shard that it does not own.
             is_ahead_of_controllers = record.state == "serving" and record.brought_by > (current or 0)
             if not is_ahead_of_controllers:
                 continue

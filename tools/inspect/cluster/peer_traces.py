@@ -1,4 +1,5 @@
-"""Read what the journals and logs of peers say about the past. `timeline.merge_events` puts it in order."""
+"""Reads peers' *traces*: the events that their journals and logs record. `timeline.merge_events` puts those in
+order."""
 
 from __future__ import annotations
 
@@ -27,8 +28,13 @@ from shardkv.tools.inspect.text.formatting import Row, escape_unprintable
 
 @dataclass
 class PeerTrace:
-    """What one peer knows about the past: its summary, and the objects of its trace by type. `told` are those
-    of log entries. It has the compacted entries from index `first` on, and `problem` says why not more."""
+    """The history that one peer's disk records: its summary (`head`), and the rows of its trace, sorted into lists by
+    type.
+
+    `told` has the events found in log entries. `runs` has the log's ranges of entries of one term, and `kept` those of
+    the recent past. The peer has entries, including compacted ones, from index `first` on. `problem` says why its
+    recent past reaches no further back.
+    """
 
     head: PeerSummary
     journal: list[Row] = field(default_factory=list)
@@ -47,7 +53,8 @@ class PeerTrace:
 
     @property
     def origin(self) -> int:
-        """The index after which the entries of its group begin: 0, unless it shows that a restore has made the group."""
+        """The index just before the group's first entry: 0, unless the trace shows that the group was created by a
+        restore."""
         return RESTORED_AT.index if self.past_reaches_restore or self.head.base == RESTORED_AT else 0
 
     @property
@@ -57,7 +64,6 @@ class PeerTrace:
 
     @property
     def gid(self) -> int:
-        """Its group."""
         return self.head.gid
 
     @property
@@ -72,9 +78,11 @@ class PeerTrace:
 
 
 def read_trace(place: Path, others: Iterable[PeerTrace] = (), compared: str = "") -> PeerTrace:
-    """Read a peer's trace. To save time, leave out compacted entries that one of the `others` has.
+    """Read the trace of the peer at `place`. To save time, leave out the compacted entries that one of the `others`
+    already has.
 
-    With `compared`, the trace has only entries and their digests: those of the "log", or "all". Raises `Unreadable`.
+    If `compared` is set, the trace has only entries and their digests: with "log" those of the log, and with "all"
+    those of the recent past too. Raises `Unreadable`.
     """
     # A running peer may be of an older release, which knows neither option.
     if is_address(place):
@@ -85,7 +93,8 @@ def read_trace(place: Path, others: Iterable[PeerTrace] = (), compared: str = ""
 
 
 def _known_ranges(others: Iterable[PeerTrace]) -> list[tuple[int, int, int]]:
-    """Return (group, first, last) of the entries that a further trace may leave out."""
+    """Return (gid, first, last) for each range of committed entries that `others` already cover, and that the next
+    trace may therefore leave out."""
     # Another trace stands in only if no entry of it is damaged, and if it has not left out its own past: it has compacted
     # entries (`kept`), or begins at entry 1.
     with_whole_past = (other for other in others if not other.gaps and (other.kept or other.first == other.origin + 1))
@@ -99,8 +108,8 @@ def _parse_trace(place: Path, answers: Iterator[Row], compared: str = "") -> Pee
     trace.first = head.base.index + 1 if head.first is None else head.first.index
     # The digests are read after the shape. In between, a running peer may replace uncommitted entries.
     trace.digests.read_later = True
-    # A comparison needs only the entries.
-    # The log of events is found by the directory's name. If that is not this peer's, neither are the events.
+    # A comparison needs only the entries. The event log is found by the directory's name. If the directory is named
+    # after another peer, so is the event log.
     if not compared and place.name == trace.name:
         trace.known_ends = known_ends(place, read_event_log(place))
     _fill_trace(trace, answers)
@@ -135,7 +144,7 @@ def _fill_trace(trace: PeerTrace, answers: Iterable[Row]) -> None:
 def _read_digest_rows(place: Path) -> Iterator[Row]:
     """Ask a running peer for its digests in the form that all releases know, and yield them as objects of a trace."""
     answers = ask("sketch", place)
-    # The heading of a sketch has no shape, and a peer of an older release cannot tell one.
+    # The heading of a sketch has no shape, and a peer of an older release cannot report one.
     yield next(answers) | ({"shape": shape} if (shape := ask_or_empty("shape", place).get("shape")) else {})
     for batch in answers:
         # A row is (index, term, digest, kind, voters), or (first, last, text, "gap", None). Within a run, the index
@@ -157,7 +166,8 @@ def _read_digest_rows(place: Path) -> Iterator[Row]:
 def _read_in_batches(
     places: Sequence[Path], report: Callable[[Unreadable], None] | None = None
 ) -> tuple[list[PeerTrace], int]:
-    """Do what `read_each` does with `read_trace`, but let one process read consecutive directories."""
+    """Return the traces of the readable `places` and the worst exit code, as `read_each(read_trace, ...)` would, but
+    read consecutive directories in one process."""
     traces: list[PeerTrace] = []
     done = worst = 0
     while rest := places[done:]:
@@ -180,9 +190,10 @@ def readable_traces(places: Iterable[Path]) -> list[PeerTrace]:
 
 
 def read_traces(places: Sequence[Path]) -> tuple[list[PeerTrace], int]:
-    """Return the traces in order of group and peer, and an exit code as `reader_client.read_each` does.
+    """Return the traces of the readable `places`, sorted by group and peer, and the worst exit code (0 if all is well).
+    Unreadable places and damaged entries are reported as warnings.
 
-    Raises `Failure` if the places are of several clusters, or two of them are one peer.
+    Raises `Failure` if the places belong to several clusters, or if two of them are the same peer.
     """
     traces, worst = _read_in_batches(places)
     check_same_cluster([trace.head for trace in traces], USAGE)
@@ -207,7 +218,8 @@ def check_same_cluster(heads: Sequence[PeerSummary], code: int) -> None:
 
 
 def old_disk_traces(old: Iterable[PeerTrace], traces: Sequence[PeerTrace]) -> list[PeerTrace]:
-    """Return the traces of old disks, each named after its directory. Skip those of another cluster, with a warning."""
+    """Return the traces `old` of set-aside disks, each renamed after its directory. Skip, with a warning, those from a
+    different cluster than `traces`."""
     found, names = [], {trace.name for trace in traces}
     for trace in old:
         if any(trace.head.cluster != other.head.cluster for other in traces):

@@ -14,17 +14,18 @@ from shardkv.tools.inspect.text.formatting import Row
 
 
 def traces_if_logs_agree(places: Mapping[str, Path]) -> dict[str, PeerTrace]:
-    """Return traces that say only which entries each place has, by name.
+    """If the logs at `places` are intact and agree, return a minimal trace for each, by name, which says only which
+    entries the peer has.
 
-    Return none if a log is damaged, if two have different entries at an index, or if a place is an address. The caller must
-    then decode the logs, which also explains what is wrong.
+    Return {} if a log is damaged, if two logs have different entries at an index, or if a place is an address. The
+    caller must then decode the logs, which also explains what is wrong.
     """
     if any(map(is_address, places.values())):
         return {}
     try:
         with closing(ask("skim", *places.values())) as answer:
             traces = {name: _trace_from_fingerprints(place, answer) for name, place in places.items()}
-            next(answer, None)  # only at its end it says whether all of it could be read
+            next(answer, None)  # a read error is raised only at the end of the answer
     except Unreadable:
         return {}
     pairs = combinations((trace.digests for trace in traces.values()), 2)

@@ -1,4 +1,5 @@
-"""Questions about a peer's disk, without opening a file of it.
+"""Sends queries about a peer's disk to a separate reader process, so that this process opens none of the peer's
+databases.
 
 LMDB trusts the file that it maps, so a damaged file can kill the process that reads it. `ask` therefore forks another
 process for each question: `shardkv.tools.inspect.verbs` for a directory, `shardkv.tools.inspect.cluster.remote` for a
@@ -31,11 +32,13 @@ from shardkv.tools.inspect.text.formatting import Row
 
 _DATABASES = ("log", "state")
 PIPE_BYTES = 1 << 20
-"""How much a process may write before it is read. So several can work while their answers are read in turn."""
+"""The size of the pipe from a reader process. It is large so that several readers can keep working while their answers
+are read in turn."""
 READERS_MAX = 4
-"""The most processes that read one log."""
+"""The maximum number of processes that read one log in parallel."""
 ALONE = 50_000
-"""A log with at most this many entries is read by one process. To start another one takes as long as to read them."""
+"""A log with at most this many entries is read by a single process, because starting another takes as long as reading
+them."""
 
 _ADDRESS = re.compile(r"[^/\s]+:\d{1,5}")
 
@@ -43,8 +46,11 @@ T = TypeVar("T")
 
 
 class Unreadable(Failure):
-    """A place cannot be read. The message is a complete line; `why` is the same without the place. The exit code is 3
-    if there is nothing to read or the reader has trouble of its own, 1 if its contents are wrong."""
+    """A peer's directory or address cannot be read.
+
+    The message is a complete line, and `why` is the same without the place. The exit code is 1 if the contents are
+    damaged, and 3 if there is nothing to read or the reader itself has failed.
+    """
 
     def __init__(self, place: str | Path, why: str, code: int = NEGATIVE) -> None:
         super().__init__(why if str(place) in why else f"{place}: {why}", code)
@@ -52,12 +58,13 @@ class Unreadable(Failure):
 
 
 def is_address(place: str | Path) -> bool:
-    """Return whether a place is the address of a running peer. A directory of that name goes first."""
+    """Return whether `place` is the HOST:PORT of a running peer. An existing path of that name takes precedence."""
     return _ADDRESS.fullmatch(str(place)) is not None and not Path(place).exists()
 
 
 def ask(verb: str, *places: str | Path, **options: Any) -> Generator[Row, None, None]:
-    """Yield the objects that answer a verb of `shardkv.tools.inspect.verbs`. Raises `Unreadable`, also after some."""
+    """Run the query `verb` of `shardkv.tools.inspect.verbs` on `places` in a new process, and yield the rows of its
+    answer. Raises `Unreadable`, possibly after some rows."""
     need_linux_or_macos("reading a peer's disk")
     words = [verb, json.dumps(older_releases.adapt_options(verb, options)), *map(str, places)]
     # The last place may be a file that is yet to be written, with a name such as `backup-04:30`.
@@ -107,8 +114,8 @@ def ask(verb: str, *places: str | Path, **options: Any) -> Generator[Row, None, 
             ):
                 raise Unreadable(place, PeerStarted(Path(place)).message, UNREACHABLE)
         raise Unreadable(places[0], *explain_signal(-code))
-    # A process that fails in good order writes an "error" line, which was raised above. So this is a crash, and the
-    # last line of its traceback says why. Exempting UNREACHABLE is only defensive: it always comes with such a line.
+    # A process that fails cleanly writes an "error" line, which was raised above. So this is a crash, and the last line
+    # of its traceback says why. Exempting UNREACHABLE is only defensive: it always comes with such a line.
     if code not in (0, UNREACHABLE) or not line_is_whole:
         raise Unreadable(places[0], *explain_traceback(complaints[-1] if complaints else f"exit code {code}"))
     if cut_off:
@@ -116,7 +123,8 @@ def ask(verb: str, *places: str | Path, **options: Any) -> Generator[Row, None, 
 
 
 def ask_or_empty(verb: str, place: Path, **options: Any) -> Row:
-    """Return an answer of one object. Empty if the place cannot be read, which is reported when its entries are."""
+    """Run a query whose answer is a single row, and return that row. Return {} if `place` cannot be read: that error is
+    reported when its entries are read."""
     with suppress(Unreadable):
         (found,) = ask(verb, place, **options)
         return found
@@ -124,12 +132,13 @@ def ask_or_empty(verb: str, place: Path, **options: Any) -> Row:
 
 
 def ask_each(verb: str, places: Iterable[Path], **options: Any) -> dict[Path, Row | Unreadable]:
-    """Return each place's answer of one object, or its error. One process reads all directories, unless it fails."""
+    """Run a single-row query on each of `places`, and return the row or the `Unreadable` error for each. One process
+    reads all directories. If it fails, the rest are asked one by one."""
     places = list(places)
     answers: dict[Path, Row | Unreadable] = {}
     directories = [place for place in places if not is_address(place)]
     if len(directories) > 1:
-        with suppress(Unreadable):  # those that are left are asked one by one, which shows who is to blame
+        with suppress(Unreadable):  # the rest are asked one by one, which shows which has failed
             for number, row in enumerate(ask("each", *directories, questions={verb: options})):
                 answers[directories[number]] = row[verb]
     for place in places:
@@ -142,7 +151,7 @@ def ask_each(verb: str, places: Iterable[Path], **options: Any) -> dict[Path, Ro
 
 
 def ask_each_or_empty(verb: str, places: Iterable[Path], **options: Any) -> dict[Path, Row]:
-    """Return what `ask_or_empty` returns for each place."""
+    """Run a single-row query on each of `places`, and return the row for each, or {} if the place cannot be read."""
     answers = ask_each(verb, places, **options)
     return {place: {} if isinstance(answer, Unreadable) else answer for place, answer in answers.items()}
 
@@ -187,13 +196,14 @@ def peer_info(place: Path) -> Row:
 
 
 def log_lines(place: Path, form: str = "table", **wanted: Any) -> Iterator[Row]:
-    """Yield the entries of a log as text, block by block. Raises `Unreadable`, also after some blocks.
+    """Yield the entries of a log as text, block by block. Raises `Unreadable`, possibly after some blocks.
 
     A block is {text, counts (by kind), through (an index), first, last (of the whole log)}. `form` is table, jsonl or
     diag, or count for no text. `wanted` are fields of `dump_log.EntryFilter`.
 
-    Several processes read a long log, each its share of the blocks. The first one says how many are useful. The others
-    are started when their first block is due, so the first lines appear as soon as with one process.
+    Several processes read a long log, each its share of the blocks. The first process decides how many are worth
+    starting. The others are started when their first block is due, so the first lines appear as soon as with one
+    process.
     """
     # A limit and a tail count entries over the whole log, which a reader of one share cannot do.
     # For an address, each reader would be one more process on the running peer's machine.
@@ -209,7 +219,7 @@ def log_lines(place: Path, form: str = "table", **wanted: Any) -> Iterator[Row]:
         readers = heading.pop("readers")
         for turn in count():
             if turn == len(answers) < readers:  # the first turn of a further reader
-                # All must divide the same range, also if the log grows meanwhile.
+                # All must divide the same range, even if the log grows meanwhile.
                 start(readers=readers, reader=turn, within=[heading["first"], heading["last"]])
             while (block := next(answers[turn % readers], None)) is not None:
                 yield block | heading
@@ -219,5 +229,5 @@ def log_lines(place: Path, form: str = "table", **wanted: Any) -> Iterator[Row]:
             if block is None:
                 break
         for answer in answers:
-            for _ in answer:  # only at its end it says whether all of it could be read
+            for _ in answer:  # a read error is raised only at the end of an answer
                 pass

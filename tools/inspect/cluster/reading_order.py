@@ -9,9 +9,10 @@ T = TypeVar("T")
 
 
 class ReplicaCoverage(NamedTuple):
-    """What a replica has. A question leaves out the fields that do not matter to it.
+    """The entries and the state that a replica has, for ranking it. Callers omit the fields that do not matter to them.
 
-    `first` and `last` are the indexes of its entries, with those of its recent past. `term` is that of the last one.
+    `first` and `last` are the indexes of its entries, including those in its recent past. `term` is the term of the
+    last entry.
     """
 
     last: int
@@ -21,10 +22,10 @@ class ReplicaCoverage(NamedTuple):
 
 
 def reading_order(replicas: Mapping[T, ReplicaCoverage]) -> list[T]:
-    """Sort replicas, the most useful one first. Equal ones keep their order.
+    """Return the keys of `replicas`, the most useful replica first. Equal ones keep their order.
 
-    Only a replica with a state knows outcomes, and the one that reaches back furthest knows the most. Among those, the most
-    up-to-date log wins, as in an election.
+    Only a replica with a state knows outcomes, and the one that reaches back furthest knows the most. Among those, the
+    most up-to-date log wins, as in an election.
     """
 
     def rank(replica: T) -> tuple[bool, int, int, int]:

@@ -26,7 +26,7 @@ TIMEOUT_S = 10.0
 
 
 class ViewRefused(Exception):
-    """The peer does not show its disk."""
+    """The running peer refused a request to inspect its disk, or sent a malformed reply."""
 
 
 async def _call(rpc: RpcClient, address: str, what: str, argument: Any) -> list[Any]:
@@ -37,7 +37,8 @@ async def _call(rpc: RpcClient, address: str, what: str, argument: Any) -> list[
 
 
 async def relay_answer(words: list[str], address: str) -> int:
-    """Write the answer to standard output. Returns the exit code. Raises `NetworkError`, `ViewRefused`."""
+    """Have the peer at `address` run the query `words`, and copy its answer to standard output. Return the exit code.
+    Raises `NetworkError` or `ViewRefused`."""
     async with TcpRpcClient(token=find_token()) as rpc:
         (number,) = await _call(rpc, address, "open", words)
         code: int | None = None
@@ -53,7 +54,8 @@ async def relay_answer(words: list[str], address: str) -> int:
 
 
 def main(arguments: list[str]) -> int:
-    """Do what the arguments say. Returns the exit code."""
+    """Relay one query, given as the `arguments` VERB OPTIONS HOST:PORT, and return the exit code. Failures are written
+    as an error row."""
     *words, address = arguments
     try:
         return trio.run(relay_answer, words, address)
@@ -64,7 +66,7 @@ def main(arguments: list[str]) -> int:
         code = write_error(str(leaves(group)[0]), NOTHING)
     except* (NetworkError, OSError) as group:
         code = write_error(f"{address} does not answer: {leaves(group)[0]}", NOTHING)
-    except* ValueError as group:  # SHARDKV_TOKEN is no token
+    except* ValueError as group:  # SHARDKV_TOKEN is not a valid token
         code = write_error(str(leaves(group)[0]), NOTHING)
     except* ViewRefused as group:
         code = write_error(f"{address}: {leaves(group)[0]}", NOTHING)

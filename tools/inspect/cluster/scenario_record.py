@@ -25,9 +25,11 @@ ORDERED, PLANNED, ERROR, UNEXPLAINED = "ordered", "planned", "error", "unexplain
 
 @dataclass(frozen=True)
 class KnownExit:
-    """The end of a peer's process, which a test knows better than the disk does. `why` continues "is down: ".
+    """The end of a peer's process as the test recorded it, which is more exact than what the disk shows.
 
-    `how` is `ORDERED`, `PLANNED`, `ERROR` or `UNEXPLAINED`. `source` is the place of the step that has ordered it."""
+    `why` is worded to follow "is down: ". `how` is `ORDERED`, `PLANNED`, `ERROR` or `UNEXPLAINED`. `source` is the
+    source location of the test step that ordered it.
+    """
 
     time_ms: int
     peer: str
@@ -38,7 +40,8 @@ class KnownExit:
 
 @dataclass(frozen=True)
 class FailedCheck:
-    """Something wrong that a peer or a client has met. With `is_cause`, the test's error is about it."""
+    """A problem that a peer or a client (`who`) ran into during the test. `is_cause` is true if the test failed because
+    of it."""
 
     time_ms: int
     who: str
@@ -87,7 +90,8 @@ def read_record(folder: Path) -> ScenarioRecord | None:
 
 @lru_cache(maxsize=4)
 def _read_file(file: Path, modified_ns: int) -> ScenarioRecord | None:
-    """Parse a record. `modified_ns` keeps the cache from returning an older one."""
+    """Parse the record in `file`, or return None if it is invalid. `modified_ns` is only part of the cache key, so that
+    a changed file is read again."""
     try:
         record: ScenarioRecord = _checked(ScenarioRecord, json.loads(read_text(file, RECORD_BYTES)))
     except (ValueError, TypeError, KeyError, RecursionError):

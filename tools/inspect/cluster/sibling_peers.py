@@ -1,4 +1,5 @@
-"""What the sibling peers of a directory add to it: the number of shards, the names of tokens, and later commits.
+"""Supplements one peer with what the peer directories next to it know: the number of shards, the names of tokens, and
+which later entries are committed.
 
 The peers are read by other processes, so a damaged one does no harm.
 """
@@ -34,7 +35,7 @@ from shardkv.tools.inspect.text.formatting import Row
 
 
 def read_peer_summary(place: Path) -> PeerSummary:
-    """Return what `peer_info.summary_with_shard_count` says of a peer. Raises `Unreadable`."""
+    """Read the summary of the peer at `place` (see `peer_info.summary_with_shard_count`). Raises `Unreadable`."""
     (found,) = ask("heading", place)
     return PeerSummary.from_row(found)
 
@@ -49,10 +50,10 @@ def token_names_of(controllers: Iterable[Path], cluster: str) -> dict[str, str]:
 
 @dataclass
 class PeerWithSiblings:
-    """A peer and those beside it.
+    """One peer, supplemented with what the peer directories next to it (its *siblings*) know.
 
-    Each question is asked once, and what cannot be read adds nothing. `group` is its group's history, if the caller has
-    that already.
+    Answers are cached, and siblings that cannot be read are ignored. `group` is the history of the peer's group, if the
+    caller already has it.
     """
 
     place: Path
@@ -60,21 +61,21 @@ class PeerWithSiblings:
 
     @cached_property
     def summary(self) -> PeerSummary | None:
-        """The peer's heading."""
+        """The peer's summary, or None if the peer cannot be read."""
         with suppress(Unreadable):
             return read_peer_summary(self.place)
         return None
 
     @cached_property
     def siblings(self) -> dict[Path, int]:
-        """The other directories of peers, each with the group that its name says."""
+        """The other peer directories in the same folder, each with the gid in its name."""
         own = Path(os.path.normpath(self.place.absolute()))  # a link stays among the directories beside it
         found = [] if is_address(self.place) else peer_directories(own.parent)
         return {path: name[0] for path in found if path != own and (name := split_name(path.name))}
 
     @cached_property
     def shards(self) -> int | None:
-        """The cluster's number of shards, None if no peer at hand says it."""
+        """The cluster's number of shards, or None if neither the peer nor a sibling records it."""
         if self.summary is None:
             return None
         if self.summary.shard_count is not None:
@@ -89,7 +90,7 @@ class PeerWithSiblings:
 
     @cached_property
     def token_names(self) -> dict[str, str]:
-        """The names of the tokens that the logs of the controllers have, by id in hex."""
+        """The names of the tokens in the logs of the sibling controllers, by id in hex."""
         controllers = [path for path, gid in self.siblings.items() if gid == 0]
         return token_names_of(controllers, self.summary.cluster) if self.summary else {}
 
@@ -115,7 +116,8 @@ class PeerWithSiblings:
 
     @property
     def tail_is_lost(self) -> bool:
-        """Whether the entries after `committed` can never be committed: the group has gone on with others."""
+        """Whether the peer's entries after `committed` can never be committed, because the group has continued with
+        different entries."""
         own = self._group_history.shape_at(self.place)
         at = own.position(self.committed + 1) if own else None
         return at is not None and self._group_history.commitment().commit_status(at) == "no"
@@ -125,9 +127,10 @@ class PeerWithSiblings:
         return "yes" if index <= self.stored_commit else self._group_history.commitment().commit_status((term, index))
 
     def query_options(self, shards: int | None, *, through_log: bool = False) -> Row:
-        """Return the options `shards` and `committed` for a question, adding only what the peer does not know itself.
+        """Return the options `shards` and `committed` for a query to this peer, filled in from its siblings where the
+        peer does not know them itself.
 
-        `shards` is what the user has given.
+        `shards` is the number that the user gave, or None. `committed` is added only with `through_log`.
         """
         if self.summary is not None and shards is None and self.summary.gid and self.summary.shard_count is None:
             shards = self.shards
@@ -135,8 +138,9 @@ class PeerWithSiblings:
         return {"shards": shards, **({"committed": self.committed} if more else {})}
 
     def log_range_options(self, first: int) -> tuple[Row, list[str]]:
-        """Return the options of `dump_log.dump_log` for the entries from `first` on (0: the log only), and what is
-        missing."""
+        """Return (options, warnings) for listing the entries from index `first` on. 0 means the log only, without the
+        recent past. The options are for `dump_log.dump_log`, and the warnings name the entries that the listing will
+        lack."""
         if self.summary is None or max(first, 1) > (base := self.summary.base.index):
             return {}, []
         if self.summary.base == RESTORED_AT:  # its log has all entries that there ever were
@@ -158,14 +162,15 @@ class PeerWithSiblings:
 
 
 def unknown_author_warning(by: str | None, names: Mapping[str, str]) -> Iterator[str]:
-    """Yield a limit if `log --by` gives a token's name that the controllers do not know."""
+    """Yield a warning if `by`, the argument of `log --by`, is a token name that is not among the known `names`."""
     name = (by or "").removeprefix("token ")
     if name not in ("", "operator", "peer", "unknown", *names.values()) and not re.search(r" |^[0-9a-f]{16}$", name):
         yield f"no controller at hand knows a token {name!r}: if it was revoked, its writes are listed under its id"
 
 
 def last_entry_time(paths: Iterable[Path]) -> int:
-    """Return the time of the last entry at these places, or in these clusters. 0 if none has a time."""
+    """Return the time in ms of the latest log entry in the peers or clusters at `paths`, or 0 if no entry has a
+    time."""
     scope = discover_peers(paths)
     return max(map(_last_entry_time_of, (*scope.places, *scope.aside)), default=0)
 

@@ -1,4 +1,4 @@
-"""New files and directories that are made from a peer's.
+"""Creates exports, copies and repaired directories from a peer's directory.
 
 The modules run in the process that reads:
 

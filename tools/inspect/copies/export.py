@@ -1,9 +1,9 @@
-"""Save a peer's directory to a file, and create directories: from such a file, or as a copy.
+"""Export a peer's directory to a file, import such a file into a new directory, or copy a peer's directory.
 
-All three read one view of the peer, so the result is as of one moment. A running peer goes on meanwhile, but its
-files grow, because it cannot reuse pages. Records are checked by their checksums, and not interpreted. A new
-directory is filled under a temporary name, verified and synced, and only then renamed: after a crash there is
-nothing under its name.
+An export or a copy reads one view of the peer, so the result is as of one moment. A running peer goes on meanwhile, but
+its files grow, because it cannot reuse pages. Records are checked by their checksums, and not interpreted. A new
+directory is filled under a temporary name, verified and synced, and only then renamed: after a crash there is nothing
+under its name.
 
 An export is one file, written and read as a stream. docs/reference/disk-format.md has its format.
 
@@ -65,7 +65,8 @@ VERSION = 2
 """The newest format of exports. It differs from format 1 only in that a stamp may have a format above 2. Version 0.1.0
 would import such data with a lower stamp. An export that does not need it has format 1."""
 ITEMS_MAX = 4096
-"""The most items of CBOR in a frame, and in a record of `_CBOR_TABLES`. Decoded, an item may take 70 times its length."""
+"""The maximum number of CBOR items in a frame, and in a record of `_CBOR_TABLES`. It bounds memory: a decoded item may
+take 70 times its encoded length."""
 _CBOR_TABLES = ("meta", "entries", "journal", "group")
 _STAMP_TYPES = (str, bytes, int, int, int, str, int, int)
 
@@ -109,8 +110,8 @@ class ExportWriter(FrameWriter):
 class ExportReader(FrameReader):
     """A reader of an export from a stream.
 
-    `stamps` are known at once, and `tables` ([kind, name] each) after `records` has ended. Keep nothing of an export before
-    that: `records` raises `BadFile` at the first thing that is wrong.
+    `stamps` is available at once, and `tables` (a [kind, name] each) after `records` is exhausted. Don't keep any of
+    the export's data before then: `records` raises `BadFile` when it reaches the first error.
     """
 
     def __init__(self, stream: IO[bytes], name: str) -> None:
@@ -201,7 +202,8 @@ BATCH_BYTES = 8 << 20
 """How much is written in one transaction."""
 
 UNFINISHED = ".shardkv-unfinished" + TEMPORARY_SUFFIX
-"""What has this after its name is removed without a question. So it must be no name that people give."""
+"""The suffix of a directory that is still being filled. Such a directory is deleted without asking, so no user should
+ever choose this suffix."""
 
 Record = tuple[str, bytes, bytes]
 """Table, key, payload."""
@@ -211,11 +213,11 @@ Record = tuple[str, bytes, bytes]
 def new_directory(
     path: Path, *, check: bool = True, admit: Callable[[Path], None] = lambda made: None, like: Path | None = None
 ) -> Iterator[Path]:
-    """Yield a directory to fill.
+    """Yield a temporary directory to fill. If the block succeeds, verify it (with `check`), sync it, and rename it to
+    `path`. After an error nothing is left.
 
-    Without an error it is then verified, synced, and renamed to `path`; after an error nothing is left. Raises `CannotOpen`
-    if `path` exists, or what was written is not fine. `admit` gets the verified directory before it has its name, and may
-    refuse it. For `like`, see `inheriting_owner`.
+    Raises `CannotOpen` if `path` exists, or if verification finds damage. `admit` is called with the verified directory
+    before the rename, and may raise to reject it. For `like`, see `inheriting_owner`.
     """
     check_path_unused(path)
     try:
@@ -258,9 +260,11 @@ def make_environment(
     records: Iterable[Record],
     finish: Callable[[WriteTxn], None] | None = None,
 ) -> int:
-    """Create `directory`/<kind> with these records, which come table by table and in the order of their keys. The
-    stamp keeps its format, unless that is no longer written; stamps among the records are ignored. `finish` gets the
-    last transaction. Returns how many records there are."""
+    """Create the LMDB environment `directory`/<kind of `stamp`>, fill it with `records`, and return their number.
+
+    The records must come table by table, in key order. Stamps among them are ignored. `stamp` keeps its format version,
+    unless that version is too old to be written. `finish` is called with a final write transaction.
+    """
     path = directory / stamp.kind
     ours = replace(stamp, engine="lmdb", generation=GENERATION, version=max(stamp.version, PLAIN_VERSION))
     LmdbEngine.create(path, tables, ours, lambda txn: None)
@@ -342,8 +346,9 @@ def export_peer(directory: Path, file: Path) -> Row:
 def import_peer(
     file: Path, directory: Path, cluster: bytes | None = None, admit: Callable[[Path], None] = lambda made: None
 ) -> Row:
-    """Create `directory` from an export, as a peer of `cluster`, or of its own one. Returns {directory, records}. See
-    `new_directory` for `admit`. Raises `NothingToRead`, `BadFile`, `StoreError`; then there is no directory."""
+    """Create `directory` from the export `file`, as a peer of `cluster` (None keeps the export's cluster). Return
+    {directory, records}. See `new_directory` for `admit`. Raises `NothingToRead`, `BadFile` or `StoreError`, and then
+    leaves no directory."""
     old = _is_old_export(file)
     with _open_export(file) as stream:
         reader = ExportReader(stream, str(file))
@@ -374,7 +379,8 @@ def is_export(file: Path) -> bool:
 
 
 def count_records(file: Path) -> int:
-    """Check the frames of an export. Only an import checks what is in its records. Raises as `ExportReader`."""
+    """Check the frames of the export `file`, and return its number of records. Their contents are checked only by an
+    import. Raises the same errors as `ExportReader`."""
     with _open_export(file) as stream:
         return sum(1 for _ in ExportReader(stream, str(file)).records())
 
@@ -443,9 +449,10 @@ OF_FOLDER = (
 
 
 def restore_peer(file: Path, directory: Path) -> Row:
-    """Create `directory` from an export, as a peer of the new cluster in its folder. Returns {directory, records,
-    cluster}. Raises `NothingToRead`, `StoreError`; then there is no directory. A peer of the first release stays as it was,
-    until `shardkv upgrade` makes a cluster of its folder. A folder of `shardkv.open` stays a folder."""
+    """Create `directory` from the export `file`, as a peer of a new cluster that lives in the parent of `directory`.
+    Returns {directory, records, cluster}. Raises `NothingToRead`, `StoreError`; then there is no directory. A peer of
+    the first release stays as it was, until `shardkv upgrade` makes a cluster of its folder. A folder of `shardkv.open`
+    stays a folder."""
     with _open_export(file) as stream:
         stamp = ExportReader(stream, str(file)).stamps[0]
     # A folder of `shardkv.open` has a cluster id of zeros.
@@ -511,9 +518,10 @@ def _check_stopped(folder: Path, manifest: Manifest) -> None:
 
 
 def _manifest_after_import_check(file: Path, manifest: Manifest, stamp: Stamp, made: Path) -> Manifest:
-    """Return the manifest of a cluster that waits for its floor.
+    """Check that the new peer in `made` is consistent with the peers already imported beside it, and return `manifest`
+    with the origin from which the first `up` computes the version floor.
 
-    Raises `CannotOpen` unless the new peer in `made` fits the others in its folder.
+    Raises `CannotOpen` if the peers are not consistent.
     """
     peers = {gid: [made.parent / name for name in manifest.names(gid)] for gid in manifest.groups}
     # The manifest also names members that are not imported yet. The new peer still has its temporary name.
@@ -534,14 +542,15 @@ def _manifest_after_import_check(file: Path, manifest: Manifest, stamp: Stamp, m
 
 
 def _manifest_with_peer(manifest: Manifest, folder: Path, peer: OpenPeer, view: PeerView) -> Manifest:
-    """Return the manifest with the group of this peer, as the peer knows it."""
+    """Return `manifest` with the group of the imported `peer` added or extended by the members that this peer knows.
+    New members get free local ports."""
     from shardkv.tools.cluster.processes import free_ports  # which loads Trio
 
     gid, number = peer.stamp.gid, peer.stamp.peer
     members = _membership(view, peer.stamp)
     # Without `created`, `shardkv up` would try to make new directories for the group.
     group = manifest.groups.get(gid) or GroupSpec((), (), created=True)
-    # Exports of one group may differ about its members. Those that were imported stay, and those of this one come.
+    # Exports of one group may differ about its members. Keep the members already listed, and add this export's.
     known = {**dict(members.voters), **dict(members.learners), **group.incarnation_by_peer}
     # A member that this peer knows as removed stays only if its directory was imported.
     known = {

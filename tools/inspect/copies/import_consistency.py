@@ -1,8 +1,8 @@
-"""Whether imported peers fit together. Exports of running peers are from different moments. If a shard has moved in
-between, no group may have it, or two.
+"""The check that imported peers are consistent with each other. Exports of running peers are from different moments. If
+a shard has moved in between, it may end up in no group, or in two.
 
-Each log is played to its end. Of the peers of a group, the one with the newest log shows what *may have happened*. The one
-with the oldest log that can still win an election shows what the group *certainly has*.
+Each log is replayed to its end. Of the peers of a group, the one with the newest log shows what *may have happened*.
+The one with the oldest log that can still win an election shows what the group *certainly has*.
 
 Whatever may have happened, the other groups must certainly have the steps before it
 (`consistency_rules.required_move_steps`). The disks of a cluster that was stopped or killed always pass.
@@ -28,8 +28,8 @@ Groups = Mapping[int, Mapping[int, ShardFacts]]
 class ConsistencyResult(NamedTuple):
     """The result of comparing imported peers.
 
-    `why` is "" if the peers fit together. `num` is the last change that the controllers know of, and `shards` how many
-    there are; 0 if they do not say.
+    `why` describes the first inconsistency, and is "" if there is none. `num` is the last change that the controllers
+    know of, and `shards` is the cluster's number of shards. Both are 0 if the controllers' records are not available.
     """
 
     why: str
@@ -43,7 +43,8 @@ class _ImportedPeer(NamedTuple):
 
 
 def compare_imported_peers(directories: Mapping[int, Sequence[Path]]) -> ConsistencyResult:
-    """Compare these stopped peers, which are by gid. Raises `StoreError` and `CodecError`."""
+    """Check whether the stopped peers in `directories` (by gid) are consistent with each other. Raises `StoreError` or
+    `CodecError`."""
     ends = {gid: _newest_and_oldest_electable(paths) for gid, paths in directories.items()}
     # Group 0 are the controllers. Their `stages` say which change is posted and which in force, the latest last.
     # `_newest_and_oldest_electable` returns no controller without them, so they are tested below only for their type.
@@ -79,7 +80,7 @@ def _newest_and_oldest_electable(directories: Sequence[Path]) -> tuple[_Imported
     # A group may be in the manifest without any directory, as after an interrupted import.
     shape = peers[-1].facts.shape if peers else None
     quorum = 1 if shape is None else len(shape.voters) // 2 + 1
-    # A recovering or forming peer counts for no majority.
+    # A recovering or forming peer does not count toward a majority.
     voters = [peer for peer in peers if peer.facts.shape is None or peer.facts.shape.counts]
     # A candidate needs a quorum of logs that are no newer than its own.
     # With fewer voters than that, the slice is empty.

@@ -7,8 +7,8 @@ Some damage loses nothing, and is repaired at once:
                   snapshot if the beginning of the log is compacted
 
 Everything else needs `unsafe`, because any stored entry may be committed. The new peer is then *recovering*: it does
-not vote until it has the entries up to `recover_to` again. The first of these ways is taken that gives a sound
-directory:
+not vote until it has the entries up to `recover_to` again. The first of these methods that yields an intact directory
+is used:
 
     cut           the state is intact: the log is cut off before its first damaged entry
     replay        the log is intact from entry 1 on: the new state is empty, and the log fills it
@@ -16,8 +16,8 @@ directory:
 
 Term and vote are never made up. If they cannot be read, the peer cannot be repaired. `recover_to` is the last entry
 that was there. If its term cannot be read, it gets the term of the hard state. If the end of the log is unknown, it
-gets a later term than any that this peer has seen: the leader of such a term was elected without this peer's vote. A peer
-that went back in time keeps [0, 0], and goes on waiting for its leader to name the position.
+gets a later term than any that this peer has seen: the leader of such a term was elected without this peer's vote. A
+peer that went back in time keeps [0, 0], and goes on waiting for its leader to name the position.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ from shardkv.tools.inspect.text.formatting import Row, format_position
 
 SUMMARY_FILE = "repair.json"
 SAFE = ("whole", "drop-state")
-"""The ways that lose nothing."""
+"""The repair methods that lose no data, and so do not need `--unsafe`."""
 BAD = (StoreError, CodecError)
 
 T = TypeVar("T")
@@ -76,7 +76,7 @@ T = TypeVar("T")
 
 @dataclass
 class DamagedEnvironment:
-    """One environment of the damaged peer. `bad`: what cannot be read, by table."""
+    """A copy of one LMDB environment (log/ or state/) of the damaged peer. `bad` lists the damage found, by table."""
 
     kind: str
     engine: LmdbEngine
@@ -118,8 +118,12 @@ class RepairPlan:
 
 
 def repair_peer(directory: Path, new: Path, unsafe: bool) -> Row:
-    """Create `new`. Returns what was done, as in `new`/repair.json. Raises `CannotOpen` if nothing can be repaired, or
-    only with `unsafe`; then there is no `new`."""
+    """Create the directory `new` from what is readable in the damaged peer's `directory`, and return the summary that
+    is also saved as `new`/repair.json.
+
+    Raises `CannotOpen`, and leaves no `new`, if the peer cannot be repaired, or if the repair may lose entries and
+    `unsafe` is false.
+    """
     paths = environments(directory)
     if "log" not in paths:
         raise CannotOpen(f"{directory} has no log, and so no group to get its data from: restore a copy")
@@ -177,14 +181,15 @@ def _stamp_of(copy: Path, path: Path) -> Stamp | None:
         with closing(LmdbEngine.open_readonly(copy, ("meta",))) as probe, probe.read() as txn:
             return read_stamp(txn, str(path))
     except TooNew as newer:
-        # A newer format is no damage, and must not be repaired away. The user does not know the copy's path.
+        # A newer format is not damage, and must not be repaired away. The user does not know the copy's path.
         raise TooNew(str(newer).replace(str(copy), str(path))) from newer
     except BAD:
         return None
 
 
 def _open_environment_copies(stack: ExitStack, paths: dict[str, Path], beside: Path) -> dict[str, DamagedEnvironment]:
-    """Open both environments as copies that are as long as their meta pages say."""
+    """Copy log/ and state/ to temporary directories in `beside`, and open the copies. A truncated file is padded to the
+    size that its meta pages give."""
     with inheriting_owner(*reversed(beside.parents), beside):
         beside.mkdir(0o700, parents=True, exist_ok=True)
     engines: dict[str, LmdbEngine] = {}
@@ -270,7 +275,8 @@ def _survey_damage(directory: Path, halves: dict[str, DamagedEnvironment]) -> Da
 
 
 def _scan_table(half: DamagedEnvironment, table: str, survey: DamageSurvey) -> None:
-    """Read every record of a table. Notes what is damaged, and for the log how far its entries are good."""
+    """Read every record of `table`, and record the damage in `half`. For the log's entries, also record in `survey` how
+    far they are intact."""
     is_log = table == "entries"
     survey.good = survey.base[0] if is_log and survey.base else survey.good
     bad: list[str] = []
@@ -279,7 +285,7 @@ def _scan_table(half: DamagedEnvironment, table: str, survey: DamageSurvey) -> N
             if is_log:
                 problem = _survey_entry(survey, key, payload)
             elif (half.kind, table, key) == ("log", "meta", b"clock"):
-                continue  # it promises nothing, and the leader tells the time again
+                continue  # Raft does not depend on it, and the leader sends the time again
             else:
                 problem = "its checksum is wrong" if payload is None else ""
             if problem:
@@ -355,7 +361,8 @@ def _candidate_plans(
 
 
 def _recovery_target(survey: DamageSurvey, *, is_broken: bool) -> LogId:
-    """Return the position that the peer must reach before it votes. `is_broken`: its log cannot be read to the end."""
+    """Return the log position that the repaired peer must reach before it votes again. `is_broken` says that its log
+    cannot be read to the end."""
     hard = survey.hard
     if went_back(hard):  # only its leader can name the position
         return ZERO
@@ -461,7 +468,7 @@ def _finish_log(txn: WriteTxn, plan: RepairPlan, survey: DamageSurvey, summary: 
 
 
 def _kept_state(half: DamagedEnvironment) -> Iterator[Record]:
-    """Yield the records of the table meta and the slot in use.
+    """Yield the intact records of the state's "meta" table and of the tables in the active slot.
 
     The other slot has at most a part of a snapshot, which is sent again.
     """

@@ -6,8 +6,7 @@ damaged LMDB file can kill the process that maps it. The code changes no file of
 
 A peer has a *log* of entries, a *stored state* that is the result of the entries up to some index, and a *recent past*,
 which is an undo log of that state. The *window* is the range of entries for which the state before and after can be
-computed. To *replay* is to apply entries to a copy of a state, in order to see what they did. A *player* is a
-`Replayer`.
+computed. To *replay* is to apply entries to a copy of a state, in order to see what they did. A `Replayer` does that.
 
 These modules give access to the files. Each builds on those above it:
 
