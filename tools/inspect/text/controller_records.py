@@ -1,4 +1,4 @@
-"""Put the controllers' stored records into words. `shardkv.ctrler.config_store` has their formats."""
+"""Readable descriptions of the controllers' stored records. `shardkv.ctrler.config_store` defines their formats."""
 
 from __future__ import annotations
 
@@ -10,7 +10,8 @@ from shardkv.tools.inspect.text.formatting import escape_unprintable, format_num
 
 
 def shard_owner_lines(config: ShardConfig) -> Iterator[str]:
-    """Yield which shards each group has. The servers in a configuration are left out: they are those at the group's join."""
+    """Yield a line for each group of `config` that lists its shards. The configuration's server addresses are left out,
+    because they date from the group's join."""
     for gid in sorted(config.groups):
         shards = config.shards_of(gid)
         yield f"group {gid} has {format_numbered('shard', shards) if shards else 'no shard'}"

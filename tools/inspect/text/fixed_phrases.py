@@ -1,25 +1,28 @@
-"""Words in the answers of the process that reads, on which the process that prints acts.
+"""Phrases that the reading process puts into its results, and that the printing process looks for.
 
-**The rule**: they never change, because the answer may come from a running peer of another release.
+**The rule**: they never change, because a result may come from a running peer of another release.
 """
 
 from __future__ import annotations
 
 STORED_STATE = "the stored state"
-"""How `start` begins if a replay has checked nothing before that state."""
+"""The phrase with which a replay's `start` field begins if the replay started from the stored state, and so verified
+nothing before it."""
 OPERATOR = "the operator"
 _TOKEN = "token "
 
 
 def format_token_author(id_hex: str, name: str | None = None) -> str:
-    """Return the `by` of an operation that was sent with a token."""
+    """Return the author text (the field `by`) for an operation that was sent with a token: "token NAME", or a phrase
+    with the token's id if `name` is unknown."""
     return f"{_TOKEN}{name}" if name else f"a {_TOKEN}with the id {id_hex}"
 
 
 def is_token_or_operator(by: str) -> bool:
-    """Return whether `by` names a caller, and not a peer or nobody."""
+    """Return whether the author text `by` names a client with a token or the operator, as opposed to a peer or an
+    unknown sender."""
     return _TOKEN in by or by == OPERATOR
 
 
 OWN_MACHINE = "state/ belongs to a state machine of your own, whose records `inspect` does not understand"
-"""The `without_state` of such a peer. It is no damage."""
+"""The `without_state` message of a peer that runs a user's own state machine. It does not indicate damage."""

@@ -11,10 +11,10 @@ from functools import lru_cache
 from typing import Any
 
 Row = dict[str, Any]
-"""An object of an answer, as `--json` prints it."""
+"""One JSON object in the result of a query, as `--json` prints it."""
 DAY_MS = 86_400_000
 PAGE_VALUE_BYTES = 1000
-"""How much of a value the log browser has."""
+"""The number of bytes of a value that the log browser shows."""
 CLIENT_DIGITS = 16
 """How many hex digits a client's number has."""
 
@@ -70,7 +70,8 @@ def format_bytes(data: bytes, longest: int = 64) -> str:
 
 
 def no_log_message(directory: str, cluster: bytes) -> str:
-    """Say why a store never had a log. A folder belongs to no cluster."""
+    """Return the message that explains why `directory` has no log: it is a kvsrv, or an embedded store if `cluster` is
+    all zeros."""
     what = "belongs to a kvsrv" if any(cluster) else "is a folder of `shardkv.open`"
     return f"{directory} {what}, which has no log"
 
@@ -81,7 +82,8 @@ def is_text(data: bytes) -> bool:
 
 
 def escape_unprintable(text: str) -> str:
-    """Escape unprintable characters, so that a terminal obeys nothing in a text from a disk."""
+    """Escape the unprintable characters in `text`, so that text from a disk cannot send control sequences to the
+    terminal."""
     if text.isprintable():
         return text
     return "".join(one if one.isprintable() else one.encode("unicode_escape").decode() for one in text)
@@ -106,9 +108,10 @@ _ESCAPES = str.maketrans({"\n": "\\n", "\r": "\\r", "\t": "\\t", "\\": "\\\\", "
 
 
 def quote_bytes(data: bytes, longest: int = 64) -> str:
-    """Show a key or a value among other words: as `format_bytes`, but in a shell's quotes unless it is a single word.
+    """Format a key or a value for use inside a sentence: like `format_bytes`, but shell-quoted unless it is a single
+    word.
 
-    Text that looks like binary data in hex is in quotes too, and text with line breaks or tabs is escaped, as in $'...'.
+    Text that looks like binary data in hex is quoted too, and text with line breaks or tabs is escaped, as in $'...'.
     """
     text = format_bytes(data, longest)
     if text.startswith("0x") and (lines := _text_with_breaks(data, longest)):
@@ -139,13 +142,14 @@ def format_multiline(data: bytes, longest: int) -> str:
 
 
 def unhex_multiline_text(text: str, size: int) -> str:
-    """Rewrite what `format_bytes` made of a whole value of `size` bytes, so that text with line breaks is quoted, not
-    in hex."""
+    """Reformat `text`, the output of `format_bytes` for a whole value of `size` bytes, so that a value with line breaks
+    is shown as quoted text and not in hex."""
     return quote_bytes(bytes.fromhex(text[2:]), size) if text.startswith("0x") and len(text) == 2 + 2 * size else text
 
 
 def parse_displayed_key(typed: bytes) -> bytes:
-    """Return the binary key that `format_bytes` turns into this text, or else the text itself."""
+    """Return the binary key that `format_bytes` would display as `typed` ("0x..."). If there is no such key, return
+    `typed` unchanged."""
     if re.fullmatch(rb"0x(?:[0-9a-f]{2})+", typed):
         key = bytes.fromhex(typed[2:].decode())
         return key if format_bytes(key, len(key)).encode() == typed else typed

@@ -334,9 +334,9 @@ def _entry_events(group: GroupHistory, disks: Sequence[PeerTrace], journals: Seq
 
 
 def _described_entries(group: GroupHistory) -> Iterator[tuple[EntryEvent, Committed, tuple[str, str]]]:
-    """Yield the entries that make an event, each with its kind and text.
+    """Yield (entry, commit status, (kind, text)) for each entry of `group` that becomes a timeline event.
 
-    Committed ones come first, so that of a repeated step the one that took effect is shown.
+    Committed entries come first, so that if a step was repeated, the repeat that took effect is the one shown.
     """
     entries = [(entry, committed) for entry, committed in group.entry_events if not isinstance(entry, ConfigRecord)]
     last_next: ConfigRecord | None = None
@@ -353,22 +353,25 @@ def _described_entries(group: GroupHistory) -> Iterator[tuple[EntryEvent, Commit
 
 
 def _learner_promotions(group: GroupHistory, disks: Sequence[PeerTrace]) -> Iterator[tuple[tuple[int, int], int]]:
-    """Yield the term and index of each entry that makes a learner a voter, and when that learner was ready for it."""
-    # An entry that can never be committed is no predecessor of the next membership.
+    """Yield ((term, index), time) for each entry that promotes a learner to a voter. The time is when that learner had
+    caught up."""
+    # An entry that can never be committed does not count as the predecessor of the next membership.
     changes = (told for told, committed in group.entry_events if isinstance(told, MembersChanged) and committed != "no")
     for (before, change), disk in product(pairwise(changes), disks):
         member = [disk.head.peer, disk.head.incarnation]
         if member in before.learners and member in change.voters:
-            # A learner writes this line when it has caught up. One of a later term cannot have led to this entry.
+            # A learner writes this line when it has caught up. A line from a later term cannot have led to this entry.
             ready = (line for line in disk.journal if line["name"] == "recovered" and line["term"] <= change.term)
             if line := next(ready, None):
                 yield (change.term, change.index), line["time_ms"]
 
 
 def _in_log_order(group: Sequence[PeerTrace], entries: Iterable[Event], journals: Sequence[Event]) -> list[Event]:
-    """Place each event after the earlier entries, and after the election of its term.
+    """Return the events of `entries` in log order, each with an `order_ms` that places it after the earlier entries and
+    after the election of its term.
 
-    One without a time stands as early as that allows; if no journal has the election, at the first time in its term.
+    An event without a time is placed as early as that allows, or, if no journal has the election, at the first known
+    time in its term.
     """
     first_times = _term_start_times(group, journals)
     elected = _election_times(journals)
@@ -393,7 +396,10 @@ def _term_start_times(group: Sequence[PeerTrace], journals: Sequence[Event]) -> 
 
 
 def _election_times(journals: Sequence[Event]) -> dict[int, int]:
-    """Return when the leader of each term was elected. Without its own line, the last step before it is followed counts."""
+    """Return the time at which the leader of each term was elected.
+
+    If the leader's own journal line is missing, use the last step of the election before a peer follows that leader.
+    """
     times: dict[int, int] = {}
     decided: set[int] = set()
     for event in sorted(journals, key=Event.sort_time):
@@ -409,10 +415,10 @@ _DOUBTS = {"yes": "", "unknown": " (not known to be committed)", "no": " (not co
 
 
 def _config_writes(group: GroupHistory) -> Iterator[tuple[ConfigRecord, Committed]]:
-    """Yield the puts of the controllers' records, without those that were refused.
+    """Yield (put, commit status) for each put of a controller record in `group`, except those that were refused.
 
-    A put names the version that its controller has read, and versions only grow. So it is refused if a committed one
-    before it names that version or a later one.
+    A put names the version that its controller has read, and versions only grow. So a put is refused if an earlier
+    committed put names that version or a later one.
     """
     named_so_far: dict[tuple[str, int], int] = {}
     for put, committed in group.entry_events:
@@ -458,11 +464,14 @@ CANCELS = {
     "accept_loss": "by an operator, who accepts that writes are lost",
     "silence": "a group did not accept its new shards, or has lost its old ones",
 }
-"""Why a change is cancelled, by the names of `config_store.Cancel`."""
+"""The description of each reason for cancelling a configuration change, keyed by the names in `config_store.Cancel`."""
 
 
 def _describe_config_write(told: ConfigRecord, before: ConfigRecord | None) -> tuple[str, str] | None:
-    """Return the kind and text of the event that a write of the controllers makes. `before` is the last write of `next`."""
+    """Return the kind and text of the timeline event for a write of a controller record, or None if it makes no event.
+
+    `before` is the previous committed write of the record `next`.
+    """
     num = told.num
     # If this change's earlier writes are compacted, `before` is missing or of another change, and says nothing of it.
     asked, installs = (before.shards, before.installs) if before and before.num == num else ([], [])
@@ -501,7 +510,8 @@ def _format_shard_owners(shards: Iterable[int]) -> str:
 
 
 def configurations(groups: Mapping[int, GroupHistory]) -> list[Configuration]:
-    """Return all configurations that the controllers know, by number."""
+    """Return all configurations that the controllers' logs and states record, in order of their numbers, each with its
+    shard moves."""
     # Group 0 is the controllers.
     if 0 not in groups:
         return []
@@ -516,7 +526,7 @@ def configurations(groups: Mapping[int, GroupHistory]) -> list[Configuration]:
 
 
 def _add_logged_changes(configs: dict[int, Configuration], controllers: GroupHistory) -> None:
-    """Add what the controllers' entries say, which is more exact than their states."""
+    """Update `configs` from the controllers' log entries, which are more exact than their stored states."""
     writes = [(record, committed) for record, committed in _config_writes(controllers) if committed != "no"]
     # Committed writes come first, because the first post of a number counts.
     for record, committed in sorted(writes, key=lambda write: write[1] != "yes"):
@@ -528,7 +538,8 @@ def _add_logged_changes(configs: dict[int, Configuration], controllers: GroupHis
 
 
 def _add_stored_next_config(configs: dict[int, Configuration], traces: Sequence[PeerTrace]) -> None:
-    """Fill in what the record `next` in each controller's state says. Its entries may be compacted."""
+    """Update `configs` from the record `next` in each controller's stored state, because the entries that wrote it may
+    be compacted."""
     for trace in traces:
         for state in trace.current:
             if state.get("next"):  # there is none before the first change
@@ -550,7 +561,8 @@ def _add_repairs(configs: Mapping[int, Configuration], controllers: GroupHistory
 
 
 def _add_moves(configs: Mapping[int, Configuration], groups: Mapping[int, GroupHistory]) -> None:
-    """List the moves of each configuration whose predecessor is known."""
+    """Fill in the `moves` of each configuration in `configs` whose predecessor is known, with the times of their
+    steps."""
     steps = _committed_steps(groups)
     for num, config in configs.items():
         # Configuration 1 is the first, and needs no predecessor.
@@ -566,7 +578,7 @@ def _add_moves(configs: Mapping[int, Configuration], groups: Mapping[int, GroupH
             at_target = steps.get((target, shard, num), {})
             install = at_target.get("install")
             in_order = at_source.get("freeze"), at_target.get("chunk"), install, at_source.get("delete")
-            # A step has no known time if its entry is not at hand, or has the time 0.
+            # A step has no known time if its entry is not available, or has the time 0.
             times = (None if step is None else step.time_ms or None for step in in_order)
             move = ShardMove(shard, source, target, *times)
             move.rows = None if install is None else install.rows
@@ -574,7 +586,8 @@ def _add_moves(configs: Mapping[int, Configuration], groups: Mapping[int, GroupH
 
 
 def _committed_steps(groups: Mapping[int, GroupHistory]) -> dict[tuple[int, int, int], dict[str, Move]]:
-    """Return the steps of moves by (group, shard, change) and name. Of a repeated step, the first one counts."""
+    """Return the committed steps of shard moves, keyed by (group, shard, configuration number) and then by step name.
+    If a step was repeated, the first is kept."""
     steps: dict[tuple[int, int, int], dict[str, Move]] = {}
     for gid, group in groups.items():
         for entry, committed in group.entry_events:
@@ -598,7 +611,8 @@ def _stored_configs(traces: Sequence[PeerTrace]) -> Iterator[Configuration]:
 
 
 def _add_posted_config(record: ConfigRecord, configs: dict[int, Configuration], committed: bool) -> None:
-    """Add a write of `next`: the post of a change, or a later step of it. The log may begin after the post."""
+    """Update `configs` for a write of the record `next`, which either posts a change or records a later step of it. The
+    log may begin after the post."""
     config = configs.setdefault(record.num, configuration_of(record, committed))
     # `next` is written again to allow installs, and to cancel the change. A repair may allow installs in its post already,
     # which then passes for a later step: the time of its post comes from the record, and not from the entry.
@@ -623,7 +637,7 @@ def _add_posted_config(record: ConfigRecord, configs: dict[int, Configuration], 
 
 
 def _add_current_config(record: ConfigRecord, known: Configuration) -> None:
-    """Add a committed write of `current`, which ends a change."""
+    """Update the configuration `known` for a committed write of the record `current`, which puts it in force."""
     known.in_force_ms = record.time_ms or known.in_force_ms
     known.finished = True
     known.stayed = known.stayed or _unmoved_shards(known.shards, record.shards)

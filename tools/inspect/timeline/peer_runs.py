@@ -1,13 +1,13 @@
-"""Work out each *run* of a peer: when it started, and when and how it ended.
+"""The *runs* of each peer: when its process started, and when and how it ended.
 
 The timeline, the verdict and the incidents all take their runs from `find_runs`.
 
-A crash writes nothing, so its time is an interval. That begins at the peer's last *sign of life*, and ends at its next
-start. A sign of life is a line of its journal, an entry that it has created or stored, a heartbeat that it has sent or
-answered, or the start of a peer that has then followed it.
+A crash writes nothing, so its time is only known as an interval, from the peer's last *sign of life* to its next start.
+A sign of life is a line of its journal, an entry that it has created or stored, a heartbeat that it has sent or
+answered, or the start of a peer that then followed it.
 
-**The rule**: silence proves no death, since a peer may be paused or cut off. So a lost connection or an election gives only
-a *likely* end of the interval.
+**The rule**: silence does not prove a crash, since a peer may be paused or cut off. So a lost connection or an election
+gives only a *likely* end of the interval.
 """
 
 from __future__ import annotations
@@ -26,14 +26,16 @@ from shardkv.tools.inspect.messages.disk_facts import JournalLine
 from shardkv.tools.inspect.timeline.event_reasons import parse_line_numbers
 
 DETECTION_MS = round(1000 * RaftConfig().idle_heartbeat_s) + 2 * ELECTION_MOST_MS
-"""A running follower misses its leader within this time, whatever its settings."""
+"""The longest time that a running follower takes to notice that its leader is gone, whatever its settings."""
 EXIT_MS = 1000
-"""A peer exits within this time of logging a fatal error. One whose journal goes on for longer has survived the error."""
+"""The longest time that a peer takes to exit after logging a fatal error. If its journal continues for longer, the peer
+has survived the error."""
 
 
 @dataclass(frozen=True, eq=False)
 class DiskRecord:
-    """What is known of one disk's runs. `name` is its name for people, and `running` says that a peer has it open."""
+    """The evidence on one disk from which its peer's runs are worked out. `name` is the disk's display name, and
+    `running` says that a peer has it open."""
 
     name: str
     peer: int
@@ -41,12 +43,12 @@ class DiskRecord:
     running: bool
     journal: Sequence[JournalLine]
     entry_times: Mapping[int, int]
-    """By term: the time of the last entry on this disk."""
+    """The time of the last entry of each term on this disk, keyed by term."""
     known_ends: Sequence[KnownEnd] = ()
 
     @classmethod
     def of_trace(cls, trace: PeerTrace) -> DiskRecord:
-        """Take the record from a trace."""
+        """Build the record of a disk from its `trace`."""
         journal = [JournalLine(*(row[key] for key in JournalLine._fields)) for row in trace.journal]
         entry_times: dict[int, int] = {}
         for entries in (*trace.kept, *trace.runs):
@@ -56,7 +58,8 @@ class DiskRecord:
 
 
 class MissedContact(NamedTuple):
-    """When another peer has missed a peer, and in which way."""
+    """A time at which another peer noticed that a peer was gone. `words` describes how it noticed, such as by a failed
+    connection."""
 
     time_ms: int
     words: str
@@ -64,63 +67,70 @@ class MissedContact(NamedTuple):
 
 @dataclass(frozen=True, eq=False)
 class PeerRun:
-    """A peer from one start to its end. Times are wall times in ms, and infinite if there is none."""
+    """One run of a peer's process, from a start to its end. Times are wall times in ms, and infinite if the event has
+    not happened."""
 
     disk: DiskRecord
     lines: Sequence[JournalLine]
     restart_ms: float
-    """The next start on its disk."""
+    """The time of the next start on the same disk."""
     ending: Literal["running", "stop", "unknown", "error", "kill", "teardown"]
-    """How it ended. The last three are those of its `known_end`."""
+    """How the run ended. "error", "kill" and "teardown" come from `known_end`."""
     alive_ms: int
-    """Its last sign of life on any disk."""
+    """The time of the run's last sign of life on any disk."""
     known_end: KnownEnd | None = None
     estimated_alive_ms: int = 0
-    """Of a leader before 0.10.0, whose followers recorded no heartbeats: until when it probably ran."""
+    """An estimate of the last time at which the peer ran. It is only for a leader of a release before 0.10.0, whose
+    followers recorded no heartbeats."""
     missed: MissedContact | None = None
-    """The first time after its signs of life that another peer could not dial it, or began an election to succeed it."""
+    """The first occasion after the run's last sign of life on which another peer failed to connect to it, or began an
+    election to replace it."""
     unreachable_ms: float = inf
-    """The first time after its signs of life that another peer could not dial it."""
+    """The first time after the run's last sign of life at which another peer failed to connect to it."""
 
     @property
     def started_ms(self) -> int:
-        """When it started, or the time of its oldest line if the journal has dropped the start."""
+        """The time at which the run started, or the time of its oldest line if the journal has dropped the start."""
         return self.lines[0].time_ms
 
     @property
     def is_up(self) -> bool:
-        """Whether it runs now, or ran when its test ended and was not started again."""
+        """Whether the peer is still running, or was running when its test ended and was not started again."""
         return self.ending == "running" or (self.ending == "teardown" and self.restart_ms == inf)
 
     @property
     def has_stopped(self) -> bool:
-        """Whether it ended on purpose: in good order, or with its test."""
+        """Whether the run ended on purpose: by a clean stop, or by its test's teardown."""
         return self.ending in ("stop", "teardown") and not self.is_up
 
     @property
     def has_crashed(self) -> bool:
-        """Whether it ended by accident, for a known or an unknown reason. Its last lines may then be lost."""
+        """Whether the run ended by an error, by a kill, or for an unknown reason. Its last journal lines may then be
+        lost."""
         return self.ending in ("unknown", "error", "kill")
 
     @property
     def is_end_exact(self) -> bool:
-        """Whether it is known to have ended at `alive_ms`."""
+        """Whether the exact time of the run's end is known. That time is then `alive_ms`."""
         return self.ending == "stop" or (self.known_end is not None and self.known_end.is_exact)
 
     @property
     def ended_by_ms(self) -> float:
-        """The earliest time at which it had certainly ended."""
+        """The earliest time by which the run had certainly ended."""
         return self.alive_ms if self.is_end_exact else self.restart_ms
 
     @property
     def error(self) -> str:
-        """The error with which it ended, or ""."""
+        """The text of the error that ended the run, or "" if it did not end with an error."""
         return self.known_end.text if self.known_end and self.ending == "error" else ""
 
 
 class StrayError(NamedTuple):
-    """A logged error that ended no run in the journals. Unless the peer `survived` it, it ended a process that had not
-    started yet, or whose journal is lost."""
+    """A logged error that does not end any run in the journals.
+
+    Either the peer `survived` the error, or the error ended a process that had not finished starting, or whose journal
+    is lost.
+    """
 
     disk: DiskRecord
     error: KnownEnd
@@ -128,7 +138,7 @@ class StrayError(NamedTuple):
 
 
 class GroupRuns(NamedTuple):
-    """The runs of each disk in their order, and the errors that ended none of them."""
+    """The result of `find_runs`: the runs of each disk in order, and the logged errors that do not end any run."""
 
     by_disk: Mapping[DiskRecord, Sequence[PeerRun]]
     stray_errors: Sequence[StrayError]
@@ -154,7 +164,7 @@ def find_runs(disks: Sequence[DiskRecord]) -> GroupRuns:
 
 
 def _split_at_starts(disk: DiskRecord) -> Iterator[PeerRun]:
-    """Yield a disk's runs with what that disk alone says about them."""
+    """Split the journal of `disk` into runs at its "start" lines, without using evidence from other disks."""
     journal = disk.journal
     starts = [at for at, line in enumerate(journal) if line.name == "start" or not at]
     for first, following in zip(starts, [*starts[1:], None], strict=False):
@@ -173,7 +183,8 @@ def _split_at_starts(disk: DiskRecord) -> Iterator[PeerRun]:
 
 
 def _run_that_had(end: KnownEnd, runs: Iterable[PeerRun]) -> PeerRun | None:
-    """Find the run of the process that `end` is about: the last one that started between its launch and its end."""
+    """Return the run to which the known end `end` belongs: the last of `runs` that started between that process's
+    launch and its end, or None."""
 
     def is_its_run(run: PeerRun) -> bool:
         # A peer can be killed and started again within one simulated millisecond. The kill is then of the earlier run.
@@ -203,27 +214,29 @@ _HEARTBEAT, _ANSWER = (form.partition("{")[0] for form in (LAST_HEARTBEAT, LAST_
 
 
 class _LifeEvidence:
-    """What the `disks` of one group say about each other's lives."""
+    """The evidence that the `disks` of one group hold about when the other peers were alive, and when they were found
+    to be gone."""
 
     def __init__(self, disks: Sequence[DiskRecord]) -> None:
         self._disks = disks
         self._led_until: dict[int, int] = defaultdict(int)
-        """By term: the last time at which its leader is known to have run."""
+        """For each term, the last time at which its leader is known to have been running."""
         self._answers: dict[tuple[int | None, int], list[tuple[int, int]]] = defaultdict(list)
-        """By peer and incarnation: the time of a leader's line, and the sign of life in it."""
+        """For each (peer, incarnation), the heartbeats that a leader recorded it as answering: (time of the leader's
+        journal line, time at which the heartbeat was sent)."""
         self._failed_dials: dict[int | None, list[MissedContact]] = defaultdict(list)
         self._successions: dict[int | None, list[MissedContact]] = defaultdict(list)
         self._given_up: dict[int, int] = {}
-        """By term: when the first follower has stopped waiting for its leader."""
+        """For each term, the time at which the first follower stopped waiting for its leader."""
         self._heartbeats_from = inf
-        """The first term of which a last heartbeat is recorded."""
+        """The first term for which a follower has recorded its leader's last heartbeat."""
         for disk in disks:
             for term, time_ms in disk.entry_times.items():
                 self._led_until[term] = max(self._led_until[term], time_ms)
             self._read_journal(disk)
 
     def _read_journal(self, disk: DiskRecord) -> None:
-        """Collect what one journal says about the lives of other peers."""
+        """Collect the evidence in the journal of `disk` about when other peers were alive or gone."""
         followed = None
         started_ms = 0
         for time_ms, boot, name, term, peer in disk.journal:
@@ -253,7 +266,8 @@ class _LifeEvidence:
                 self._answers[peer, numbers[0]].append((time_ms, numbers[1]))
 
     def dated(self, run: PeerRun) -> PeerRun:
-        """Narrow down the end of a run that has crashed. Return any other run as it is."""
+        """Return `run` with the time of its crash narrowed down by the evidence of all disks. A run that did not crash
+        is returned unchanged."""
         if not run.has_crashed:
             return run
         disk = run.disk
@@ -284,6 +298,7 @@ class _LifeEvidence:
         return max((self._given_up.get(term, 0) - DETECTION_MS for term in terms), default=0)
 
     def _replaced_at(self, disk: DiskRecord) -> float:
-        """Return the first time on a later disk of this peer. What others say of the peer after that is not about `disk`."""
+        """Return the time at which a later disk of the same peer was first used, or infinity. Evidence about the peer
+        after that time does not concern `disk`."""
         later = (one for one in self._disks if one.peer == disk.peer and one.incarnation > disk.incarnation)
         return min((float(one.journal[0].time_ms) for one in later if one.journal), default=inf)

@@ -11,13 +11,13 @@ from shardkv.tools.inspect.timeline.event import Event
 from shardkv.tools.inspect.timeline.peer_runs import EXIT_MS, PeerRun
 
 TEST = "the test"
-"""Who takes the steps."""
+"""The name that the timeline's peer column shows for the steps of a test."""
 NO_GROUP = -1
-"""The `gid` of a step, and of a client's event."""
+"""The `gid` of events that belong to no group: a test's steps and clients' events."""
 STEP, FAILED_CHECK, WIPE = "step", "failed-check", "wipe"
-"""The kinds of events that only a record has."""
+"""The kinds of events that come only from a test's record, and not from a disk."""
 UNORDERED = "unordered"
-"""The `cause` of a crash that the record knows, and that no step has caused at once."""
+"""The `cause` of a crash that the test's record knows about, but that no step of the test directly caused."""
 
 
 def merge_scenario(disk_events: Sequence[Event], record: ScenarioRecord) -> list[Event]:
@@ -37,17 +37,17 @@ def merge_scenario(disk_events: Sequence[Event], record: ScenarioRecord) -> list
 
 
 def was_started_again(events: Sequence[Event], record: ScenarioRecord) -> bool:
-    """Return whether somebody has used the cluster after the test."""
+    """Return whether any peer was started after the test in `record` had ended."""
     return any(event.kind == "start" and event.time_ms > record.end_ms for event in events)
 
 
 def is_teardown(event: Event) -> bool:
-    """Return whether an event only says that a peer still ran when its test ended."""
+    """Return whether `event` is just the end of a peer that was still running when its test was torn down."""
     return event.run is not None and event.run.ending == "teardown"
 
 
 def peer_of_disk(name: str) -> str:
-    """Return the peer's name in that of its disk, which has a suffix if it was replaced or removed."""
+    """Return the peer name in the disk name `name`, by removing the suffix that a replaced or removed disk has."""
     return name.partition(".")[0]
 
 
@@ -57,7 +57,8 @@ def _record_event(time_ms: int, who: str, kind: str, text: str) -> Event:
 
 
 def _explain_crashes(events: list[Event], exits: Sequence[KnownExit]) -> None:
-    """Say why a peer has ended without an order, and add the exits that no disk shows."""
+    """Update `events` in place from the `exits` that the test recorded: give each unplanned crash its time and reason,
+    and add the exits that no disk shows."""
     unmatched: dict[str, list[tuple[int, PeerRun]]] = {}
     for index, event in enumerate(events):
         if event.kind == "crash" and event.run is not None:

@@ -1,4 +1,4 @@
-"""The old values that some runs of writes have destroyed (`inspect undo`).
+"""`inspect undo`: the recovery of the old values that some runs of writes have overwritten or deleted.
 
 plan           decides for each key of some runs whether its old value can be restored
 old_names      finds the token that a run name of 0.11.0 stands for

@@ -1,7 +1,7 @@
-"""Which token a run name of 0.11.0 stands for.
+"""The resolution of run names in the format of release 0.11.0, which have no token, to names with a token.
 
-That release named a run without a session by the client 0 alone, although each token had runs of its own. The name's two
-times are those of the run's first and last write, so the log shows whose run it was.
+That release named a run without a session by the client 0 alone, although each token had runs of its own. The two times
+in a name are those of the run's first and last write, so the log shows which token made the run.
 """
 
 from __future__ import annotations
@@ -17,9 +17,10 @@ from shardkv.tools.inspect.history.writers import Writer
 
 
 class Meaning(NamedTuple):
-    """The `names` with tokens that a given name stands for. Unless it `is_certain`, it stands for only one of them.
+    """The full run `names`, with tokens, that one name given by the user resolves to.
 
-    There are no `names` if the disks do not show whose run it was.
+    If `is_certain` is false, the given name is ambiguous: it means only one of `names`. `names` is empty if the disks
+    do not show which token made the run.
     """
 
     names: Sequence[RunName]
@@ -27,9 +28,9 @@ class Meaning(NamedTuple):
 
 
 class OldNameResolver:
-    """A `WriteObserver` that finds the writers of the names without a token.
+    """A `WriteObserver` that works out which token's run is meant by each run name that has no token.
 
-    It must see the writes to all keys, because the `prefix` of the undo may hide those at a name's two times.
+    It must see the writes to all keys, because the undo's `prefix` may hide the writes at a name's first and last time.
     """
 
     def __init__(self, names: Sequence[RunName], prefix: bytes, since_ms: int, until_ms: float) -> None:
@@ -38,15 +39,17 @@ class OldNameResolver:
         self._prefix, self._since_ms, self._until_ms = prefix.hex(), since_ms, until_ms
         old = [name for name in self._given if name.writer.lacks_token]
         self._ends: dict[RunName, dict[Writer, set[int]]] = {name: {} for name in old}
-        """For each writer that a name covers, at which of the name's two times it has written."""
+        """For each name without a token, and each writer that it covers: which of the name's two times that writer
+        wrote at."""
         self._selected: dict[RunName, dict[Writer, set[int]]] = {name: {} for name in old}
-        """The times of its writes that the undo's filters select."""
+        """For each name without a token, and each writer that it covers: the times of the writes that the undo's
+        filters select."""
 
     def on_group_read(self, group: GroupHistory, after_ms: int | None) -> None:
-        """Ignore it: the undo reads the groups again, and names their gaps."""
+        """Do nothing, because the undo reads the groups again and reports their gaps itself."""
 
     def on_write(self, run: WriteRun, write: LoggedWrite) -> None:
-        """See `WriteObserver`."""
+        """Record `write` as evidence for each name without a token that covers it."""
         for name in self._ends:
             # The kind of a put's run depends on the prefix for which it was listed.
             if not name.covers(run, write.time_ms) and not name.covers(WriteRun.starting_at(write), write.time_ms):
@@ -57,7 +60,7 @@ class OldNameResolver:
                 self._selected[name].setdefault(run.writer, set()).add(write.time_ms)
 
     def meanings(self) -> Mapping[RunName, Meaning]:
-        """Return the meaning of each given name, after all writes were seen."""
+        """Return the full names that each given name resolves to. Call this after all writes have been observed."""
         candidates = {name: self._candidates(name) for name in self._given}
         # Runs of several tokens can have one name. Whoever gives it once for each of them means them all.
         certain = [one for name, names in candidates.items() if len(names) <= self._given[name] for one in names]
@@ -68,7 +71,10 @@ class OldNameResolver:
         return meanings
 
     def _candidates(self, name: RunName) -> list[RunName]:
-        """Return the name with each writer that fits its two times best. If it covers no write, return it as it is."""
+        """Return a copy of `name` for each writer whose writes best match the name's first and last time.
+
+        Return [`name`] if it covers no write, and [] if it covers writes but none at either time.
+        """
         ends = self._ends.get(name, {})
         best = max(map(len, ends.values()), default=0)
         if ends and not best:

@@ -1,7 +1,8 @@
-"""The exact undo of some runs of writes: for each of their keys, the row to load, or why there is none.
+"""The plan for undoing some runs of writes: for each key that they changed, the old row to load, or the reason why
+there is none.
 
-**The rule**: a key is saved only if the disks show the runs' first write to it, and no other write after that one.
-On request, only their writes after the last other one count.
+**The rule**: a key's old value is saved only if the disks show the runs' first write to the key, and no write by anyone
+else after it. With `include_overwritten`, only the runs' writes after the last such other write are undone.
 """
 
 from __future__ import annotations
@@ -40,8 +41,8 @@ Outcome = Literal["saved", "changed", "overwritten", "created", "expired", "abse
 class UndoRequest(NamedTuple):
     """What to undo: the named runs' writes to keys with `prefix`, from `since_ms` up to and including `until_ms`.
 
-    `now_ms` is when it was asked. With `include_overwritten`, a key that the runs wrote again after another write is
-    saved as that write left it.
+    `now_ms` is the time of the request. With `include_overwritten`, a key that the runs wrote again after another write
+    is saved as that write left it.
     """
 
     names: Sequence[RunName]
@@ -53,9 +54,10 @@ class UndoRequest(NamedTuple):
 
 
 class KeyUndo(NamedTuple):
-    """What the undo does about one key. A saved key has its `old` row.
+    """The undo's decision about one key. If the `outcome` is "saved", `old` is the row to restore.
 
-    A changed or overwritten key has the last `other` write. `is_own`: the runs wrote the old row, before `since_ms`.
+    If it is "changed" or "overwritten", `other` is the last write to the key that is not being undone. `is_own` means
+    that the named runs themselves wrote the old row, before `since_ms`.
     """
 
     key: bytes
@@ -67,7 +69,8 @@ class KeyUndo(NamedTuple):
 
 @contextmanager
 def plan_undo(directory: Path, request: UndoRequest, shards: int | None, progress: Progress) -> Iterator[UndoPlan]:
-    """Read the disks in a directory, and open the undo. Raises `Failure`."""
+    """Read the disks in `directory`, and yield the `UndoPlan` for `request`. The plan is valid only inside the `with`
+    block. Raises `Failure`."""
     resolver = OldNameResolver(request.names, request.prefix, request.since_ms, request.until_ms)
     if any(name.writer.lacks_token for name in request.names):
         list_recent_writes(directory, b"", shards, watcher=resolver)
@@ -83,11 +86,12 @@ def plan_undo(directory: Path, request: UndoRequest, shards: int | None, progres
 
 
 class UndoPlan:
-    """The undo of `runs`. Creating it raises `Failure` if there is nothing to undo, or no old value can be proven.
+    """The plan for undoing `runs`. The constructor raises `Failure` if there is nothing to undo, or if no old value can
+    be proven.
 
-    `gaps` say why writes of the runs may be missing from it, and `limits` what else is not known. Other writes were seen
-    up to `seen_until_ms`. `requests` counts the writes that are undone. `other_parts` are runs that may belong to the same
-    accident (see `related_runs`), and `names_of_parts` names them.
+    `gaps` say why some writes of the runs may be missing from the plan, and `limits` say what else is unknown. Other
+    clients' writes were seen up to `seen_until_ms`. `requests` counts the write requests that are undone. `other_parts`
+    are runs that may belong to the same accident (see `related_runs`), and `names_of_parts` are their names.
     """
 
     def __init__(
@@ -126,15 +130,16 @@ class UndoPlan:
         self.seen_until_ms = min(map(self._seen_until_ms, owners & writes.groups.keys() or writes.groups))
 
     def outcomes(self) -> Iterator[KeyUndo]:
-        """Yield each key that the runs have changed, in order."""
+        """Yield the decision for each key that the runs have changed, in key order."""
         for key, writes in self._writes.by_key():
             if any(write.chosen for write in writes):
                 yield self._decide_key(key, writes)
 
     def _refuse_strays(self) -> None:
-        """Raise `Failure` if a name of 0.11.0, read as that release did, would revert the writes of another token.
+        """Raise `Failure` if a run name without a token, interpreted as release 0.11.0 did, would also revert another
+        token's writes.
 
-        Otherwise the strays only count as other writes.
+        Otherwise such stray writes (see `KeyWrite`) just count as writes by someone else.
         """
         reverted: set[WriteRun] = set()
         for key, writes in self._writes.by_key() if self._writes.has_strays else ():
@@ -169,7 +174,8 @@ class UndoPlan:
         return f"{why}. In its place, give {listed(meant)}. Only if the others were a mistake too, add {listed(others)}"
 
     def _limits_of_keys(self, disks: AvailableDisks, *, lacks_past: bool) -> list[str]:
-        """Return the doubts about single writes, if those are of the runs or have changed their keys."""
+        """Return warnings about uncommitted writes, and about writes that only an old disk has, where they may belong
+        to the runs or touch the runs' keys."""
         unshared = [write for old in disks.old_disks for write in old.unshared or ()]
         unshared_keys = {key for write in unshared for key in write.keys}
         contested: set[bytes] = set()
@@ -200,7 +206,7 @@ class UndoPlan:
                 yield f"whether one program made all of {RunName.of(run)}: {SHARED_RUN}"
 
     def _decide_key(self, key: bytes, writes: Sequence[KeyWrite]) -> KeyUndo:
-        """Decide about a key by all its writes."""
+        """Decide whether the old value of `key` can be restored, given all its `writes`, oldest first."""
         start = next(number for number, write in enumerate(writes) if write.chosen)
         if others := [number for number in range(start, len(writes)) if not writes[number].chosen]:
             other, start = writes[others[-1]], others[-1] + 1
@@ -221,7 +227,8 @@ class UndoPlan:
         return KeyUndo(key, "saved", old, is_own=start > 0 and writes[start - 1].run in self._named)
 
     def _covers_first_write(self, gid: int) -> bool:
-        """Return whether a group has one history, which is known from before the first write that is to be undone."""
+        """Return whether group `gid` is not forked, and its known history starts before the first write that is to be
+        undone."""
         after_ms = self._writes.known_after_ms.get(gid)
         # 0 is the group's beginning, which is also before the entries of old releases, whose time is 0.
         return after_ms is not None and (after_ms == 0 or after_ms < self._start_ms) and gid not in self._forked
@@ -254,7 +261,8 @@ class UndoPlan:
         return not self._is_minority(gid) and any(shape.running for shape in self._writes.groups[gid].shapes.values())
 
     def _needed_until_ms(self, gid: int) -> int:
-        """Return the time that a group's disks must reach, to have all its writes of the runs."""
+        """Return the time up to which the disks of group `gid` must reach in order to hold all of the runs' writes to
+        that group."""
         last_ms = max(name.last_ms for name in self._request.names)
         # The names may be from this very disk, so only a pause shows that the runs have ended.
         if self._is_minority(gid):
@@ -316,7 +324,7 @@ class UndoPlan:
 
 
 def _in_force_since(known: Sequence[Configuration], time_ms: float) -> list[Configuration]:
-    """Return the configurations whose groups may have served shards at or after a time."""
+    """Return the configurations of `known` that may have been in force at or after `time_ms`."""
     return [
         config
         for config, successor in zip_longest(known, known[1:])

@@ -1,4 +1,5 @@
-"""The recent writes of a cluster, sorted by key. They wait in a temporary database, because they need not fit in memory."""
+"""A cluster's recent writes, sorted by key. They are kept in a temporary SQLite database, because they may not fit in
+memory."""
 
 from __future__ import annotations
 
@@ -28,13 +29,14 @@ WHERE key IN (SELECT key FROM writes WHERE chosen OR stray) ORDER BY key, arrive
 
 
 class KeyWrite(NamedTuple):
-    """A write that has changed a key. It is `chosen` if it is to be undone.
+    """One write that changed a key. `chosen` means that it is to be undone.
 
-    It is a `stray` if a name of 0.11.0 covers it, but no given name is known to stand for its token. `committed` is
-    false if the disks do not prove that.
+    `stray` means that a run name in the format of 0.11.0 (without a token) covers the write, but no given name is known
+    to mean the write's token. `committed` is false unless the disks prove that the write is committed.
 
-    `arrived` is the change that brought the shard to group `gid`. `remains` is false if the key was deleted. `old` is a
-    number for `KeyWrites.old_row`, or None if the key was missing or the write is neither chosen nor a stray.
+    `arrived` is the number of the configuration that brought the shard to group `gid`. `remains` is false if the write
+    deleted the key. `old` is a row id for `KeyWrites.old_row`, or None if the key was missing or the write is neither
+    chosen nor a stray.
     """
 
     run: WriteRun
@@ -50,22 +52,25 @@ class KeyWrite(NamedTuple):
 
 
 class KeyWrites:
-    """A `WriteObserver` that chooses the writes of some runs between two times. `meanings` has the given names.
+    """A `WriteObserver` that stores writes in a temporary database, and marks those of the named runs between
+    `since_ms` and `until_ms` as chosen for the undo.
 
-    Raises `sqlite3.OperationalError` without room.
+    `meanings` maps each name that the user gave to the full names that it resolves to. Raises
+    `sqlite3.OperationalError` if the disk is full.
     """
 
     def __init__(self, meanings: Mapping[RunName, Meaning], since_ms: int, until_ms: float) -> None:
         self.names = [name for meaning in meanings.values() for name in meaning.names]
-        """The names that the given ones stand for."""
+        """The full run names that the user's names resolve to."""
         self.unresolved = [name for name, meaning in meanings.items() if not meaning.names]
-        """The given names whose token the disks do not show."""
+        """The user's names whose token could not be determined from the disks."""
         self.named: set[WriteRun] = set()
-        """The runs in which one of `names` covers a write, also outside of the two times."""
+        """The runs that have a write covered by one of `names`, even outside the period from `since_ms` to
+        `until_ms`."""
         self.seen: set[RunName] = set()
-        """The given names that cover any write."""
+        """The user's names that cover at least one write."""
         self.spans: dict[WriteRun, tuple[int, int]] = {}
-        """The times of each run's first and last write between the two times."""
+        """The times of each run's first and last write between `since_ms` and `until_ms`."""
         self.requests: Counter[WriteRun] = Counter()
         """The number of each run's chosen writes."""
         self.has_strays = False
@@ -79,11 +84,11 @@ class KeyWrites:
         self._db.executescript(_TABLES)
 
     def on_group_read(self, group: GroupHistory, after_ms: int | None) -> None:
-        """See `WriteObserver`."""
+        """Record `group`, and the time `after_ms` after which its writes are known."""
         self.groups[group.gid], self.known_after_ms[group.gid] = group, after_ms
 
     def on_write(self, run: WriteRun, write: LoggedWrite) -> None:
-        """See `WriteObserver`."""
+        """Store a row in the database for each key that `write` changed."""
         self.last_write_ms[write.gid] = max(write.time_ms, self.last_write_ms.get(write.gid, 0))
         chosen, stray = self._choose(run, write.time_ms)
         shard, arrived, operation, changes = write.changes
@@ -107,7 +112,8 @@ class KeyWrites:
         self._db.executemany("INSERT INTO writes VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", rows)
 
     def _choose(self, run: WriteRun, time_ms: int) -> tuple[bool, bool]:
-        """Count a write, and return whether it is chosen, and whether it is a stray."""
+        """Update the statistics for a write of `run` at `time_ms`, and return whether it is (chosen, stray), as
+        `KeyWrite` defines them."""
         covering = {name: meaning for name, meaning in self._meanings.items() if name.covers(run, time_ms)}
         standing_for = [
             meaning for meaning in covering.values() if any(one.covers(run, time_ms) for one in meaning.names)
@@ -130,7 +136,7 @@ class KeyWrites:
         return self._db.execute("INSERT INTO old_rows VALUES (?, ?, ?)", row).lastrowid
 
     def old_row(self, number: int) -> StoredRow:
-        """Return the row that a write has replaced. Its expiry is wall time."""
+        """Return the old row that is stored under `number`, which is a `KeyWrite.old`. Its expiry is a wall time."""
         return StoredRow(*self._db.execute("SELECT * FROM old_rows WHERE rowid = ?", (number,)).fetchone())
 
     def by_key(self) -> Iterator[tuple[bytes, list[KeyWrite]]]:

@@ -1,6 +1,7 @@
-"""The shards without service, and the steps that wait for the operator.
+"""The verdict's findings about shards that are not served, and about steps that the operator still has to take.
 
-The steps come from `shardkv.tools.cluster.remote.unfinished`, as for `status`. Here its `Situation` is built from disks.
+The steps come from `shardkv.tools.cluster.remote.unfinished`, as they do for `status`. Here its `Situation` is built
+from disks.
 """
 
 from __future__ import annotations
@@ -31,14 +32,17 @@ def add_next_steps(
     known: CommittedConfig | None,
     earlier: Sequence[Finding],
 ) -> list[Finding]:
-    """Return the `earlier` findings, then a fault for each step that is due, and notes for the rest. `disks` include those
-    of retired groups."""
+    """Return the `earlier` findings with revised advice, followed by findings for unfinished operator steps, unserved
+    shards and an old feature level.
+
+    A step that is due is a fault, and any other step is a note. `disks` includes the disks of retired groups.
+    """
     now = _cluster_situation(disks, scope, members, known, earlier)
     steps = [
         Finding("fault" if step.is_due else "note", "unfinished", TOGETHER, step.text, advice=step.advice)
         for step in unfinished(now)
     ]
-    # Each of them was made from one group, and could not know that others are lost too.
+    # Each of them was made from one group, and could not take into account that other groups are lost too.
     revised = [replace(one, advice=exclude_lost_groups(one.advice, lost_groups_for_rebuild(now))) for one in earlier]
     return [*revised, *steps, *_unserved_findings(now, members, known), *_old_feature_level(now)]
 
@@ -50,7 +54,8 @@ def _cluster_situation(
     known: CommittedConfig | None,
     earlier: Sequence[Finding],
 ) -> Situation:
-    """Describe the cluster by its disks, and add what `cluster.toml` and the controllers say, if they are at hand."""
+    """Build the cluster's `Situation` from its disks, and from `cluster.toml` and the controllers' records if those are
+    available."""
     # An unreadable disk has no owner. No step can use it, nor a foreign, damaged or replaced one.
     ours = [(disk, disk.owner) for disk in disks if disk.owner and disk.owner.cluster == members.cluster]
     refused = {finding.place for finding in earlier if finding.kind == "replaced"}
@@ -98,7 +103,7 @@ def _running_disks(owned: Owned) -> Owned:
 
 
 def _with_controller_records(now: Situation, stage: ControllerRecords, usable: Owned) -> Situation:
-    """Add what the controllers have committed."""
+    """Return `now`, updated from the records that the controllers have committed."""
     # Controllers with an outdated configuration count as lost. Those without any are new, and wait for a rebuild.
     are_outdated = now.has_a_past and stage.current != 0
     return replace(
@@ -116,7 +121,8 @@ def _with_controller_records(now: Situation, stage: ControllerRecords, usable: O
 
 
 def _are_unstarted_controllers(incarnations: Sequence[int], ours: Owned, *, are_down: bool) -> bool:
-    """Tell whether a renewal has made these controllers, and no disk at hand suggests that they have run."""
+    """Return whether the controllers with these `incarnations` were created by `ctrl renew`, and no available disk
+    suggests that they have run."""
     from shardkv.ctrler.first_change import is_renewed  # which loads most of a peer
 
     shapes = [disk.facts.shape for disk, owner in ours if owner.gid == 0 and disk.facts]
@@ -131,7 +137,8 @@ def _are_unstarted_controllers(incarnations: Sequence[int], ours: Owned, *, are_
 
 
 def _with_unstarted_controllers(now: Situation, incarnations: Sequence[int], usable: Owned) -> Situation:
-    """Count the controllers as down, and leave out the disks of their predecessors, which have the same names."""
+    """Return `now` with the controllers marked as down, and without the disks of their predecessors, which have the
+    same names."""
     new = {owner.name for _, owner in usable if owner.incarnation in incarnations}
     on_disk = {name: place for name, place in now.on_disk.items() if gid_in(name) != 0 or name in new}
     return replace(now, unstarted=incarnations, down=now.down | {0}, on_disk=on_disk)
@@ -168,15 +175,17 @@ def _lost_logs(members: ClassifiedDisks, earlier: Sequence[Finding]) -> set[str]
             # Each disk of a group has an owner: that test is for the type checker.
             if disk.label in lost and disk.owner:
                 lost.remove(disk.label)  # a suspect is a directory, which need not have its peer's name
-                if not is_only_state_damaged(disk):  # with an intact log, the peer has all its promises
+                # With an intact log, the peer still has its vote and all that it acknowledged.
+                if not is_only_state_damaged(disk):
                     lost.add(disk.owner.name)
     return lost
 
 
 def _blocking_recovering_voters(members: ClassifiedDisks) -> Iterator[str]:
-    """Yield the names of the recovering voters of each group whose other voters are no majority."""
+    """Yield the names of the recovering voters of each group that has no majority without them."""
     for group in members.groups.values():
-        # They do not vote until a leader has filled them, and without them none is elected. A learner has no vote anyway.
+        # They do not vote until a leader has filled them, and without them no leader is elected. A learner has no vote
+        # anyway.
         recovering = [
             log for log in group.logs if log.facts.mode == "recovering" and not group.is_non_voter(log.shape.peer)
         ]
@@ -186,19 +195,22 @@ def _blocking_recovering_voters(members: ClassifiedDisks) -> Iterator[str]:
 
 
 def _has_certain_members(group: ReplicaGroup) -> bool:
-    """Tell whether the logs of all members are at hand, so that none can know of other voters."""
+    """Return whether the logs of all members of `group` were read, so that no unread log can know of other voters. A
+    group with a single voter gives False."""
     newest = group.newest
     # A log that was cut may name much older members, so a lone voter is not believed.
     if newest is None or group.size <= 1:
         return False
-    # Even a learner may know of a promotion that the others lack. A peer of an older release tells no `last_learners`.
+    # Even a learner may know of a promotion that the others lack. A peer of an older release does not report
+    # `last_learners`.
     learners = {peer for peer, _ in newest.facts.last_learners or ()}
     # `voter_sets` are the voters before and after an open change of members.
     return learners.union(*group.voter_sets) <= {log.shape.peer for log in group.logs}
 
 
 def _unserved_findings(now: Situation, members: ClassifiedDisks, known: CommittedConfig | None) -> Iterator[Finding]:
-    """Report what would have no service if all peers were started."""
+    """Yield findings for the shards, and for the controllers, that would be unavailable even if all peers were
+    started."""
     if known is not None:  # only the controllers know which group has which shard
         for outage, shards in _unserved_shards(now, members, known).items():
             yield cluster_findings.unserved_shards(shards, outage)

@@ -1,7 +1,9 @@
-"""The disks that no longer count, and the losses that the operator has accepted.
+"""The verdict's checks of old disks, which no longer belong to a member, and of the data losses that the operator has
+accepted.
 
-**The rule**: an old disk is a note, whatever is wrong with it. What it has and the cluster lacks is an accepted loss if the
-cluster knows that the disk was given up. If it does not know that, the cluster has gone back behind it, which is a fault.
+**The rule**: an old disk gives only a note, whatever is wrong with it. Data that it has and the cluster lacks is an
+accepted loss if the cluster knows that the disk was given up. Otherwise the cluster has been rolled back to before that
+disk, which is a fault.
 """
 
 from __future__ import annotations
@@ -22,14 +24,16 @@ from shardkv.tools.inspect.verdict import old_disk_findings
 
 
 def gid_of(disk: InspectedDisk, cluster: str | None) -> int | None:
-    """Return a disk's group by the name of its directory, or else by its owner if that is of this cluster."""
+    """Return the gid of `disk`, from its directory name, or else from its owner if that belongs to `cluster`. Return
+    None if neither gives one."""
     if (name := split_name(disk.place.name)) is not None:
         return name[0]
     return disk.owner.gid if disk.owner and disk.owner.cluster == cluster else None
 
 
 def old_disk_notes(members: ClassifiedDisks, faults: Sequence[Finding]) -> Iterator[Finding]:
-    """Yield a finding for each old disk. A group that has one of the `faults` gets no second one."""
+    """Yield a finding for each old disk: a note, or a fault if the disk shows that its group was rolled back. A group
+    that already has one of `faults` gets no second fault."""
     faulty = {fault.place for fault in faults}
     for old in members.old:
         behind = _rolled_back_group(old, members)
@@ -50,13 +54,13 @@ def _group_of(old: OldDisk, members: ClassifiedDisks) -> ReplicaGroup | None:
 
 
 def _rolled_back_group(old: OldDisk, members: ClassifiedDisks) -> ReplicaGroup | None:
-    """Return the group of an old disk, if it has lost something that the disk has."""
+    """Return the group of the old disk `old` if that group has lost entries that the disk has, and otherwise None."""
     group = _group_of(old, members)
     return group if group is not None and group_lost_entries_of(group, old.disk) else None
 
 
 def _is_replaced_or_removed(old: OldDisk, group: ReplicaGroup) -> bool:
-    """Tell whether a member knows that the disk was replaced or removed."""
+    """Return whether any member of `group` knows that the disk `old` was replaced or removed."""
     owner = old.disk.owner
     assert owner is not None
     # A replacement shows in the successor's own disk, or in the voters that any member has committed.
@@ -69,7 +73,7 @@ def _is_replaced_or_removed(old: OldDisk, group: ReplicaGroup) -> bool:
 def retired_group_notes(
     known: CommittedConfig | None, disks: Sequence[InspectedDisk], cluster: str | None
 ) -> Iterator[Finding]:
-    """Yield a note for each retired group. `disks` are theirs."""
+    """Yield a note for each retired group. `disks` are the disks of those groups."""
     # Only the controllers know which groups are retired, and none of them could be read.
     if known is None:
         return
@@ -86,7 +90,8 @@ def accepted_loss(
     retired: Sequence[InspectedDisk],
     faults: Sequence[Finding],
 ) -> Iterator[Finding]:
-    """Report what the operator has given up, with the number of lost keys. `retired` are the disks of retired groups."""
+    """Yield a note about the data loss that the operator has accepted, if there is one, with the number of lost keys.
+    `retired` are the disks of retired groups."""
     # `known` is None if no controller can be read. Then only the old disks can show an accepted loss.
     gids = _former_shard_owners(members, known, retired) if known else set()
     abandoned = []
@@ -95,7 +100,7 @@ def accepted_loss(
         if (group := _rolled_back_group(old, members)) is not None and _is_replaced_or_removed(old, group):
             abandoned.append(old.disk)
             gids.add(group.gid)
-    # What a group has lost by a fault, nobody has accepted.
+    # A loss that a fault has caused does not count as accepted.
     faulty = {fault.place for fault in faults}
     gids -= {gid for gid, group in members.groups.items() if group.place in faulty}
 

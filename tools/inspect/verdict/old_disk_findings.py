@@ -1,4 +1,4 @@
-"""The wording of what `old_disk_check` finds."""
+"""The messages for the findings of `old_disk_check`."""
 
 from __future__ import annotations
 
@@ -22,7 +22,8 @@ WHAT = {
 
 
 class LostKeys(NamedTuple):
-    """The number of keys with lost writes, the groups whose disks have those, and the limits of the search."""
+    """The result of counting lost keys: their `total`, the groups whose disks still hold the lost writes (`holders`),
+    and what the search could not cover (`limits`)."""
 
     total: int
     holders: set[int]
@@ -30,7 +31,8 @@ class LostKeys(NamedTuple):
 
 
 def disk_set_aside(old: OldDisk, *, is_ahead: bool, is_compared: bool) -> Finding:
-    """Report an old disk, and how it compares with its group."""
+    """Return a note about the old disk `old`. `is_ahead` means that it has committed entries that its group lacks, and
+    `is_compared` that it was compared with its group."""
     disk = old.disk
     what = WHAT[old.why].format(name=disk.owner and disk.owner.name, who=old.who)
     if is_ahead:
@@ -43,7 +45,7 @@ def disk_set_aside(old: OldDisk, *, is_ahead: bool, is_compared: bool) -> Findin
 
 
 def group_rolled_back(group: ReplicaGroup, disk: InspectedDisk) -> Finding:
-    """Report a group that has gone back behind an old disk."""
+    """Return the fault that `group` has lost committed entries that the old `disk` still has."""
     text = f"{disk.label} has committed entries that the group has lost"
     evidence = (
         f"{disk.label} is no member, but none of the members knows that",
@@ -54,7 +56,7 @@ def group_rolled_back(group: ReplicaGroup, disk: InspectedDisk) -> Finding:
 
 
 def retired_group(gid: int, disks: Sequence[InspectedDisk], *, awaits_recovery: bool) -> Finding:
-    """Report a retired group, and what is left of its disks."""
+    """Return a note that group `gid` was given up, which says which of its `disks` are intact."""
     intact = [disk.label for disk in disks if not disk.damage]
     text = f"it was given up; intact: {join_words(intact) or 'no peer at hand'}"
     evidence = tuple(f"{disk.label}: {disk.damage[0]}" for disk in disks if disk.damage)
@@ -63,7 +65,8 @@ def retired_group(gid: int, disks: Sequence[InspectedDisk], *, awaits_recovery: 
 
 
 def loss_accepting_actions(stage: ControllerRecords | None, abandoned: Sequence[InspectedDisk]) -> list[str]:
-    """Name the recorded acts by which the operator has accepted a loss."""
+    """Return a phrase for each recorded action by which the operator accepted a loss: a recovery, `--accept-loss`, or
+    giving up one of the `abandoned` disks."""
     changes = []
     if stage is not None:
         changes = [f"the recovery in change {num}" for kind, num, _ in stage.repairs if kind == "recovery"]
@@ -73,7 +76,8 @@ def loss_accepting_actions(stage: ControllerRecords | None, abandoned: Sequence[
 
 
 def accepted_loss(deeds: Sequence[str], keys: LostKeys, *, over_network: bool) -> Finding:
-    """Report an accepted loss, and its size if that is known."""
+    """Return the note that the operator accepted a loss by the actions `deeds`, with the number of lost keys if that is
+    known."""
     text = f"a loss was accepted by {join_words(deeds) or 'giving up a copy of a shard'}: "
     if keys.total:
         holders = format_numbered("group", keys.holders)

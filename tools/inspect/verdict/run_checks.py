@@ -1,6 +1,7 @@
 """The verdict, which `shardkv inspect DIR` and `verify` print. `_run_checks` lists its checks in their order.
 
-**The rule**: "fine" means that every peer's log and state was checked. What could not be is a finding too.
+**The rule**: "fine" means that every peer's log and state was checked. Anything that could not be checked becomes a
+finding too.
 """
 
 from __future__ import annotations
@@ -31,16 +32,16 @@ from shardkv.tools.inspect.verdict import old_disk_check
 from shardkv.tools.inspect.verdict.next_steps import add_next_steps
 
 NO_CLUSTER = bytes(16).hex()
-"""The cluster id of a folder of `shardkv.open`."""
+"""The cluster id of an embedded store (`shardkv.open`), which belongs to no cluster: all zeros."""
 
 
 @dataclass(frozen=True)
 class _CheckInputs:
-    """Everything that was read, sorted for the checks."""
+    """Everything that was read from the disks, classified for the checks."""
 
     scope: InspectScope
     words: Mapping[Path, EventLogSummary | None]
-    """What the log of events says, for each place."""
+    """The summary of each place's event log, or None if it has none."""
     members: ClassifiedDisks
     known: CommittedConfig | None
     all_disks: list[InspectedDisk]
@@ -58,15 +59,16 @@ class _CheckInputs:
 
 
 def judge(paths: Iterable[Path], progress: Progress = lambda done, total: None) -> Verdict:
-    """Judge directories of clusters, peers or folders, and addresses of running peers.
+    """Run all checks on `paths`, and return the verdict. A path is the directory of a cluster, a peer or an embedded
+    store, or the address of a running peer.
 
-    What cannot be read is a finding, not an error.
+    Anything that cannot be read becomes a finding, not an exception.
     """
     return _judge_scope(discover_peers(paths), progress)[0]
 
 
 def _judge_scope(scope: InspectScope, progress: Progress) -> tuple[Verdict, list[InspectedDisk]]:
-    """Return the verdict, and the disks that still count."""
+    """Run all checks on `scope`. Return the verdict, and the disks that are neither old nor retired."""
     reading = _read_inputs(scope, progress)
     return _make_verdict(reading, _run_checks(reading)), reading.disks
 
@@ -101,9 +103,9 @@ def _run_checks(reading: _CheckInputs) -> list[Finding]:
     for group in reading.groups:
         findings = revise_rollback_advice(group, findings)
 
-    # 4. Say where the cluster stands. `_unchecked_notes` must know whether anything is wrong so far. `_with_next_steps` reads
-    # from the faults which groups are down.
-    # The notes that merely name an old disk ("set-aside") wait for step 5.
+    # 4. Describe the state of the cluster. `_unchecked_notes` must know whether anything is wrong so far.
+    # `_with_next_steps` reads from the faults which groups are down. The notes that merely name an old disk
+    # ("set-aside") wait for step 5.
     findings += (finding for finding in about_old_disks if finding.kind != "set-aside")
     findings += _unchecked_notes(scope, members, findings)
     findings += shard_check.change_notes(members.groups, known)
@@ -119,8 +121,9 @@ def _run_checks(reading: _CheckInputs) -> list[Finding]:
 
 
 def _read_inputs(scope: InspectScope, progress: Progress) -> _CheckInputs:
-    """Read all places, and set apart the disks that no longer count."""
-    # First: a disk is never older than what its log says.
+    """Read the disks and event logs of all places in `scope`, and separate the old disks and those of retired groups
+    from the rest."""
+    # The event logs are read first, so that no disk is older than what its event log says.
     words = {place: read_event_log(place) for place in scope.places}
     all_disks = verify_disks([*scope.places, *scope.aside], progress)
     words = ignore_disk_replacements(words, all_disks)
@@ -145,7 +148,8 @@ def _read_inputs(scope: InspectScope, progress: Progress) -> _CheckInputs:
 
 
 def _confirmed_mismatches(reading: _CheckInputs) -> list[Finding]:
-    """Compare the disks, and do so again after a second reading if they mismatch while a peer runs."""
+    """Return the faults that a comparison of the disks finds. If there are any while a peer is running, read the disks
+    again and repeat the comparison."""
     mismatches = list(_mismatches(reading))
     if mismatches and any(disk.facts and disk.facts.running for disk in reading.disks):
         refresh_facts(reading.disks)  # a running peer may lack something only because it was read early
@@ -154,7 +158,7 @@ def _confirmed_mismatches(reading: _CheckInputs) -> list[Finding]:
 
 
 def _mismatches(reading: _CheckInputs) -> Iterator[Finding]:
-    """Yield the faults that only several disks together show: within each group, then between the groups."""
+    """Yield the faults that show only when disks are compared: first within each group, then between the groups."""
     members = reading.members
     for group in members.groups.values():
         yield from _with_fork_of_duplicate(list(compare_replicas(group)), members.forks.get(group.gid))
@@ -165,7 +169,8 @@ def _mismatches(reading: _CheckInputs) -> Iterator[Finding]:
 
 
 def _with_fork_of_duplicate(faults: list[Finding], fork: Finding | None) -> list[Finding]:
-    """Add a fork that only a twin shows to the faults of its group."""
+    """Return a group's `faults` with `fork` added, unless they already report a fork. `fork` is a fork that only a
+    duplicate disk of a peer shows, or None."""
     if fork is None or any(fault.kind == "forked" for fault in faults):  # one report of a fork is enough
         return faults
     # The group's other faults advise starting the peers in turn. After a fork it is too late for that.
@@ -186,7 +191,7 @@ def _event_log_findings(
     words: Mapping[Path, EventLogSummary | None],
     mismatches: Iterable[Finding],
 ) -> Iterator[Finding]:
-    """Yield what the peers' logs of events add to the mismatches."""
+    """Yield the findings from the peers' event logs, except those that `mismatches` already cover."""
     reported = {fault.place for fault in mismatches}
     for disk in disks:
         for finding in peer_check.event_log_findings(disk, words[disk.place]):
@@ -198,10 +203,11 @@ def _event_log_findings(
 
 
 def _stale_starts_of_duplicates(reading: _CheckInputs) -> Iterator[Finding]:
-    """Yield a fault for each group whose twins were all started on old copies."""
+    """Yield a fault for each group whose duplicate disks (`twins`) show that their peers were all started on old
+    copies."""
     for gid, twins in reading.members.twins.items():
         for finding in peer_check.stale_disk_starts(ReplicaGroup(gid, twins), reading.words):
-            # The lesser findings are about single peers or a majority, and twins are no members.
+            # The lesser findings are about single peers or a majority, and duplicate disks are not members.
             if finding.severity == "fault":
                 yield finding
 
@@ -255,8 +261,8 @@ def _make_verdict(reading: _CheckInputs, findings: Sequence[Finding]) -> Verdict
 
 
 def _uncompared_ranges(group: ReplicaGroup) -> Iterator[str]:
-    """Say which entries of a group could not be compared."""
-    # A single log is compared with nothing, so its compacted entries are no gap.
+    """Yield sentences that say which entries of `group` could not be compared between its peers."""
+    # A single log is compared with nothing, so its compacted entries do not count as a gap.
     if len(group.logs) > 1 and (last := max(map(_last_unavailable_index, group.logs))):
         yield cluster_findings.compacted_gap(group, last)
     if not any(disk.problems for disk in group.disks):  # otherwise a finding says so
@@ -264,7 +270,8 @@ def _uncompared_ranges(group: ReplicaGroup) -> Iterator[str]:
 
 
 def _last_unavailable_index(log: PeerLog) -> int:
-    """Return the last index that a peer cannot offer for a comparison, or 0."""
+    """Return the highest index that is compacted and cannot be read from this peer for a comparison, or 0 if there is
+    none."""
     if log.shape.first == RESTORED_AT:  # there never were entries before it
         return 0
     # The entries up to `base` are compacted. `kept` is the range of those that the peer still has in its recent past, which
@@ -288,7 +295,7 @@ def _inspected_peer(disk: InspectedDisk, reading: _CheckInputs) -> InspectedPeer
     running, shape = (disk.facts.running, disk.facts.shape) if disk.facts else (None, None)
     if shape is None:  # its log is unreadable, or it is a kvsrv or a folder, which have none
         return InspectedPeer(disk.label, str(disk.place), gid, peer, running)
-    # What the group has committed says nothing of a twin or an old disk, which may be of another history.
+    # What the group has committed says nothing about a duplicate or an old disk, which may be of another history.
     if group is not None and any(member is disk for member in group.disks):
         committed = group.commitment.committed_through(shape)
     else:
@@ -302,7 +309,8 @@ def _inspected_peer(disk: InspectedDisk, reading: _CheckInputs) -> InspectedPeer
 
 
 def compare_group(places: Sequence[Path]) -> tuple[ReplicaGroup, list[Finding]]:
-    """Read the peers of one group, and find the faults between them that need no look at each record."""
+    """Read the peers of one group at `places`. Return the group, and the faults between its peers that can be found
+    without comparing every record."""
     words = {place: read_event_log(place) for place in places}
     disks = read_disk_facts(places)
     words = ignore_disk_replacements(words, disks)
@@ -318,10 +326,10 @@ def compare_group(places: Sequence[Path]) -> tuple[ReplicaGroup, list[Finding]]:
 def verify_places(
     paths: Iterable[Path], progress: Progress = lambda done, total: None
 ) -> tuple[list[Row], tuple[str, ...]]:
-    """Return the verdict as rows by place, and `Verdict.gaps`.
+    """Run all checks on `paths`, and return the result for `verify`: a row for each place, and `Verdict.gaps`.
 
-    There is a row {place, findings, opened, unchecked} for each place that was read, then for each other one with a fault.
-    `findings` are the texts of all damage and of all losses. `opened` is false if there was nothing to read.
+    There is a row {place, findings, opened, unchecked} for each place that was read, then for each other place with a
+    fault. `findings` are the texts of all damage and of all losses. `opened` is false if there was nothing to read.
     """
     verdict, disks = _judge_scope(discover_peers(paths), progress)
     rows: dict[str, Row] = {
@@ -340,10 +348,11 @@ def verify_places(
 
 def _concerns_verify(finding: Finding) -> bool:
     if finding.severity == "note":
-        return finding.kind == "unreadable"  # a corrupt past/ is no fault, but it was not checked
+        return finding.kind == "unreadable"  # a corrupt past/ is not a fault, but it was not checked
     return finding.kind != "died"  # an exit with an error is neither damage nor a loss
 
 
 def findings(paths: Iterable[Path]) -> dict[str, list[str]]:
-    """Return what is wrong, by place."""
+    """Verify `paths`, and return the texts of all damage and losses, keyed by place. Places without any are left
+    out."""
     return {row["place"]: row["findings"] for row in verify_places(paths)[0] if row["findings"]}
