@@ -1,4 +1,5 @@
-"""What an entry says of leaders, members, moves and configurations. `read_facts` and `event_trace` share it."""
+"""Extracts the events in a log entry: elections, membership changes, shard moves and configurations. Used by
+`read_facts` and `event_trace`."""
 
 from __future__ import annotations
 
@@ -40,23 +41,25 @@ from shardkv.wire.protocol import (
 PAST = config_key(0)[: -len("0" * 15)].encode()
 """The prefix of the keys under which the controllers keep old configurations."""
 PROBE = "probe"
-"""The step of a chunk without rows, which only asks how much has arrived. Also of the later pages of a live copy."""
+"""The name of the move step for a chunk without rows, which only asks how much of the shard has arrived. The later
+pages of a live copy get this name too."""
 COPYING = (PROBE, "chunk", "note")
-"""The steps that hand nothing over."""
+"""The move steps that only copy a shard, and do not change which group serves it."""
 
 _EVENT_PREFIXES = encoded_prefixes(lambda kind: issubclass(kind.cls, Control | ListShards))
 _ANY_PREFIX = re.compile(b"|".join(map(re.escape, _EVENT_PREFIXES)))
 _POSITIONS = {prefix[at]: at + 1 for prefix in _EVENT_PREFIXES for at in (0, 1)}
 _TO_POSITION = bytes(_POSITIONS.get(byte, 0) for byte in range(256))
-"""Turns a prefix's first byte into 1, and its second into 2. No byte is both: in CBOR they begin an array and a number."""
+"""A table for `bytes.translate` that maps the first byte of an event command's prefix to 1, its second byte to 2, and
+all others to 0. No byte can be both: in CBOR the first begins an array, and the second a number."""
 _STEP_NAMES = {InstallChunk: "chunk", LiveChunk: "chunk", DeleteShard: "delete"}
 
 
 def events_of(entry: Entry, *, controller: bool = False) -> list[EntryEvent]:
     """Return the events in an entry.
 
-    What cannot be decoded had no effect, and gives none. A shard group's entry with only clients' commands is not decoded
-    at all.
+    An operation that cannot be decoded had no effect, and gives no event. A shard group's entry with only clients'
+    commands is not decoded at all.
     """
     found: list[EntryEvent] = []
     if entry.kind is EntryKind.COMMAND and not controller and not _may_have_events(entry.data):
@@ -90,7 +93,8 @@ def _shard_group_events(data: bytes) -> Iterator[EntryEvent]:
             yield Move("install", shard, num, rows=summary.rows)
         case InstallChunk(shard, num, _, b""):
             yield Move(PROBE, shard, num)
-        case LiveChunk(shard, num, after) if after:  # it must not pass for the first rows, if those are compacted
+        # It must not be mistaken for the first rows, if those are compacted.
+        case LiveChunk(shard, num, after) if after:
             yield Move(PROBE, shard, num)
         case _ if isinstance(command, Control):
             yield Move(_STEP_NAMES.get(type(command), type(command).__name__.lower()), command.shard, command.num)
@@ -106,7 +110,8 @@ def _controller_events(operation: Operation) -> Iterator[EntryEvent]:
 
 
 def controller_record_event(key: bytes, value: bytes) -> EntryEvent | None:
-    """Decode a record of the controllers, from a put or a state, to its event if it has one. Raises `CodecError`."""
+    """Return the event that a controllers' record (`key` and `value`, from a put or from the state) represents, or None
+    if it represents none. Raises `CodecError`."""
     if key == REPAIRS.encode():
         return Repaired([[one.kind, one.num, one.text] for one in unpack_repairs(value).made])
     if key == CURRENT.encode():

@@ -1,4 +1,4 @@
-"""An entry as an object, with the keys of `inspect log --json`, and in the diagnostic notation of CBOR."""
+"""Converts a log entry to the JSON object of `inspect log --json`, or to CBOR diagnostic notation."""
 
 from __future__ import annotations
 
@@ -32,14 +32,18 @@ COMMAND_NAMES = {kind: kind.__name__.lower() for kind in get_args(Command)}
 
 @dataclass(frozen=True)
 class DisplayStyle:
-    """How to show entries. `raw` shows the data in hex, not decoded. `in_hex` shows keys and values in hex, complete.
-    `salt` (hex) shows each key and value as a salted hash and its length. `machine` is MODULE:CLASS of the state machine
-    whose commands these are, None for our own. `brief` leaves out tokens and the fields of commands, which a table does not
-    show. With `exact`, only the fields are in hex, and not the words. With `keep_keys`, the `salt` hides only the values
-    in the words.
+    """Options for displaying log entries.
 
-    Keys get their shard only with the number of `shards`. The values of a `controller` are records of the configuration.
-    `author` words the token of each operation. For `members`, see `EntryFormatter`.
+    * `raw` shows an entry's data in hex, undecoded.
+    * `in_hex` shows keys and values in full, in hex. With `exact`, that applies only to the JSON fields, not to the
+      text.
+    * `salt` (hex) replaces each key and value with a salted hash and its length. With `keep_keys`, the text keeps its
+      keys.
+    * `machine` is MODULE:CLASS of a user's state machine that describes the commands, or None for the built-in one.
+    * `brief` leaves out tokens and the commands' fields, which a table does not show.
+    * `shards` is the number of shards. Without it, the shard of a key is not shown.
+    * `controller` says that the values are the controllers' configuration records.
+    * `author` turns an operation's token into its author's name. For `members`, see `EntryFormatter`.
     """
 
     raw: bool = False
@@ -70,7 +74,7 @@ PLAIN = DisplayStyle()
 
 
 class DecodedOperation(NamedTuple):
-    """An operation with its command. If that cannot be decoded, `why` says so."""
+    """An operation with its decoded command. If decoding fails, `command` is None and `why` gives the reason."""
 
     operation: Operation
     command: Command | None
@@ -101,7 +105,7 @@ def keys_in(command: Command | None) -> list[bytes]:
 
 
 def hide_token_verifiers(entry: Entry, style: DisplayStyle) -> Entry:
-    """Return the entry with the verifiers of tokens hidden."""
+    """Return `entry` with the verifiers of access tokens masked. Only the controllers' command entries are changed."""
     if not style.controller or entry.kind is not EntryKind.COMMAND:
         return entry
     data = entry.data
@@ -113,7 +117,7 @@ def hide_token_verifiers(entry: Entry, style: DisplayStyle) -> Entry:
 
 
 def entry_heading(entry: Entry) -> Row:
-    """Return what every object of an entry begins with."""
+    """Return the fields that the JSON object of every entry has: index, term, kind, time_ms and bytes."""
     return {
         "index": entry.id.index,
         "term": entry.id.term,
@@ -124,7 +128,8 @@ def entry_heading(entry: Entry) -> Row:
 
 
 def describe_entry(entry: Entry, style: DisplayStyle, narrator: EntryFormatter) -> Row:
-    """Return an entry as an object. It has `text`, or `operations` that have it."""
+    """Return the JSON object for `entry`. It has either a `text` or `operations` that each have one. In the raw style
+    it has only `data` in hex instead."""
     entry = hide_token_verifiers(entry, style)
     row = entry_heading(entry)
     if style.raw:
@@ -196,15 +201,15 @@ def _add_fields(row: Row, command: Command, style: DisplayStyle) -> None:
     for field, value in zip(command._fields, command, strict=True):
         # `to_json_value` would return None and numbers unchanged, so the call is saved.
         row[field] = value if value is None or type(value) is int else to_json_value(value, style)
-    # A controller's value is a record in CBOR. Its fields say more than its bytes, unless those are wanted in hex or must
-    # be hidden. A value that is no CBOR stays as it is.
+    # A controller's value is a record in CBOR. Its fields say more than its bytes, unless those are wanted in hex or
+    # must be hidden. A value that is not CBOR stays as it is.
     if style.controller and isinstance(command, Put) and not style.in_hex and style.salt is None:
         with suppress(CodecError):
             row["value"] = to_json_value(loads(command.value), style)
 
 
 def _describe_txn_part(part: Any, style: DisplayStyle) -> Row:
-    """Describe a check or a step of a transaction, without the fields that say nothing."""
+    """Return the JSON object for a check or a step of a transaction, without its unset fields."""
     if isinstance(part, Transact):
         inside = zip(part._fields, part, strict=True)
         return {

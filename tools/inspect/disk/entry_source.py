@@ -1,4 +1,4 @@
-"""A peer's part of its group's history: the entries of its log, and before them the compacted ones of its kept past."""
+"""All the entries that one peer has: the compacted ones in its recent past, followed by those in its log."""
 
 from __future__ import annotations
 
@@ -28,9 +28,11 @@ if TYPE_CHECKING:
 
 
 class EntrySource:
-    """The entries `low` to `high`. The kept past is loaded as far as the index `back_to`, and not at all for None. Unless it
-    is there `to_read`, it only counts for `available_range`. No transaction stays open, so a slow reader pins no pages
-    of a peer."""
+    """A reader of one peer's entries from index `low` to `high`, taken from its recent past and its log.
+
+    The recent past is loaded back to the index `back_to`, or not at all if that is None. With `to_read` false, it is
+    only used for `available_range`. No transaction stays open, so a slow reader does not pin a running peer's pages.
+    """
 
     def __init__(
         self, peer: OpenPeer, back_to: int | None = 1, window: UndoWindow | None = None, *, to_read: bool = True
@@ -63,9 +65,11 @@ class EntrySource:
                 self._window, self._joint, self.low, self.high = window, base + 1, start + 1, max(self.high, base)
 
     def available_range(self) -> Row:
-        """Return {first, last, problem}: the range of its entries, and why it may lack some that the peer had kept, or "".
+        """Return {first, last, problem}: the range of the available entries, and why some that the peer had kept may be
+        missing ("" if there is no such reason).
 
-        It also has `restored` if the kept past begins with the state that a restore has written."""
+        The result also has `restored` if the recent past begins with the state that a restore has written.
+        """
         problem = ""
         if self._kept_to and not self.low == 1 <= self.high:
             from shardkv.tools.inspect.disk.undo_window import undo_log_damage
@@ -78,7 +82,7 @@ class EntrySource:
         return chain(self.compacted(self.high), self.log_entries())
 
     def compacted(self, last: int) -> Iterator[Entry | Gap]:
-        """Yield the entries up to `last` that only the kept past has."""
+        """Yield the entries up to index `last` that are only in the recent past."""
         return self.forwards(self.low, min(last, self._kept_to) if self._window else 0)
 
     def log_entries(self) -> Iterator[Entry | Gap]:
@@ -116,6 +120,7 @@ class EntrySource:
 
 
 def retained_range(directory: Path) -> Row:
-    """Return the `available_range` of a peer's log and kept past."""
+    """Return the range of entries in the log and the recent past of the peer in `directory`, as
+    `EntrySource.available_range` does."""
     with open_log(directory) as peer:
         return EntrySource(peer, to_read=False).available_range()

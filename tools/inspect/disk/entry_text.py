@@ -1,6 +1,6 @@
-"""Log entries in words. `EntryFormatter.lines` is the one function for it: the log, the history and the pages all use it.
+"""Formats log entries as readable text. The log, the history and the HTML pages all use `EntryFormatter.lines`.
 
-The first word of a line is a kind that `inspect log --kind` takes. A command or a step that has no words here is
+The first word of a line is a kind that `inspect log --kind` takes. A command or a step without its own wording here is
 shown with its name and its fields.
 """
 
@@ -75,14 +75,15 @@ _EXPIRE_IF = {
 ROW = b"\0"
 """The first byte of a row's name in a chunk of a shard."""
 LISTED_KEYS = 3
-"""The history of a key names the others in a transaction of at most so many keys."""
+"""In the history of one key, a transaction's other keys are named if it has at most this many keys."""
 
 
 class EntryFormatter:
-    """A translator of one log's entries into words.
+    """A formatter that turns the entries of one log into readable text.
 
-    `controller`: the log is the controllers'. Give it their entries in order: it then says only what is new in each record.
-    `show` turns keys and values into text. `members` is `format_member_change` for this log. `hide` replaces only the values.
+    Set `controller` for the controllers' log, and then pass the entries in order: each record is described by what has
+    changed in it. `show` turns keys and values into text, and `hide` replaces only the values. `members` is
+    `format_member_change`, bound to this log.
     """
 
     def __init__(
@@ -141,9 +142,9 @@ class EntryFormatter:
         return _format_move(command) or self._format_fields(command)
 
     def format_for_key(self, command: Command | None, key: bytes) -> str | None:
-        """Say what a transaction or a live page does to one key.
+        """Describe what a transaction, or a chunk of a live shard copy, does to `key`.
 
-        Return None if the words of the whole command say that well.
+        Return None if the description of the whole command is good enough.
         """
         return (
             _format_live_row(command, key)
@@ -152,7 +153,8 @@ class EntryFormatter:
         )
 
     def format_for_keys(self, command: Command | None, wanted: Callable[[bytes], bool]) -> str | None:
-        """Describe a transaction that also has other keys, with the wanted ones first: the line may be cut.
+        """Describe a transaction that has both `wanted` keys and others. The wanted keys come first, because the line
+        may be truncated.
 
         Return None for any other command.
         """
@@ -185,8 +187,8 @@ class EntryFormatter:
     def _format_lock(self, command: Transact) -> str:
         """Describe one of the three transactions of `shardkv.Lock`, or return "".
 
-        The log does not mark them: they are known by their shape. Another transaction may have that shape too, so the words
-        leave out nothing that it writes or checks.
+        The log does not mark them: they are known by their shape. Another transaction may have that shape too, so the
+        text leaves out nothing that it writes or checks.
         """
         if len(command.keys) > 1:
             return ""
@@ -249,7 +251,8 @@ class EntryFormatter:
 
 
 def format_member_change(before: Callable[[int], Membership | None], gid: int, entry: Entry) -> str:
-    """Say what a membership changes: "server-1-3 added as a learner". Return "" if the one before it is not known."""
+    """Describe what the membership `entry` of group `gid` changes, such as "server-1-3 added as a learner".
+    `before(index)` returns the previous membership. Return "" if that is unknown."""
     with suppress(StoreError, CodecError):
         if old := before(entry.index):
             new = members_in(entry)
@@ -268,8 +271,8 @@ def _format_peer_change(peer: int, old: Membership, new: Membership) -> str:
     role = "a voter" if new.is_voter(peer) else "a learner"
     added = new.addition_of(peer)
     added_before = old.addition_of(peer)
-    # From level 8 on, `peer add` leaves a record with the address, at first without a disk. A new record with a disk is no
-    # addition: it is about the disk of a learner that had no record.
+    # From level 8 on, `peer add` leaves a record with the address, at first without a disk. A new record with a disk is
+    # not an addition: it is about the disk of a learner that had no record.
     if added and not added.disk and not added_before:
         return f"added as {role} at {added.address}"
     # Without a record, the address is not known.
@@ -286,7 +289,8 @@ def _format_peer_change(peer: int, old: Membership, new: Membership) -> str:
 
 
 def _is_conditional_batch(command: Transact) -> bool:
-    """Return whether it only bundles too many one-key transactions to list, as `load --keep-existing` does."""
+    """Return whether `command` is just a bundle of more than `LISTED_KEYS` one-key transactions, as
+    `load --keep-existing` sends."""
     return (
         not (command.checks or command.otherwise)
         and len(command.keys) > LISTED_KEYS
@@ -386,7 +390,8 @@ def _format_group(gid: int) -> str:
 
 
 class _ControllerRecordFormatter:
-    """Words for the records of `shardkv.ctrler.config_store`. It remembers what they held before."""
+    """A formatter for the records of `shardkv.ctrler.config_store`. It remembers their previous contents, so as to
+    describe only what has changed."""
 
     def __init__(self) -> None:
         from shardkv.ctrler import config_store, first_change, repairs  # which loads Trio
@@ -513,7 +518,8 @@ _REFUSALS = {
 
 
 def format_outcome(command: Command | None, outcome: Row) -> str:
-    """Say what became of a command. `outcome` has effect, code and fields, as in `inspect history --json`."""
+    """Describe the result of `command`, such as "done" or "refused: no such key". `outcome` has effect, code and
+    fields, as in `inspect history --json`."""
     code, fields = outcome["code"], outcome["fields"]
     if outcome["effect"] == "duplicate":
         return "a repeat, no effect"
@@ -530,7 +536,8 @@ def format_outcome(command: Command | None, outcome: Row) -> str:
 
 
 def outcome_for_keys(command: Command | None, outcome: Row | None, wanted: Callable[[bytes], bool]) -> Row | None:
-    """Return the outcome, with a text that is about the steps that `EntryFormatter.format_for_keys` shows."""
+    """Return `outcome`. For a batch of one-key transactions, its text is narrowed to the `wanted` keys, to match
+    `EntryFormatter.format_for_keys`."""
     # Only in a conditional batch can one key be written and another one not. Which ones, the reply in `fields` says, if the
     # outcome is known and has one.
     if not (outcome and outcome["fields"] and isinstance(command, Transact) and _is_conditional_batch(command)):
@@ -587,5 +594,5 @@ def steps_done(command: Transact, reply: list[Any]) -> Iterator[tuple[Step, Any]
 
 
 def has_written(command: Transact, reply: list[Any]) -> bool:
-    """Return whether a step of the transaction has written, by its reply."""
+    """Return whether any step of the transaction `command` wrote something, judging by its `reply`."""
     return any(STEPS[type(step)].writes(result) for step, result in steps_done(command, reply))

@@ -1,4 +1,5 @@
-"""A replay that computes only the states that somebody asks for. docs/internals/inspect-reader.md says why that is exact."""
+"""A replay of the log that computes only the states that the caller asks for. docs/internals/inspect-reader.md explains
+why the result is exact."""
 
 from __future__ import annotations
 
@@ -16,7 +17,7 @@ from shardkv.tools.inspect.disk.undo_window import UndoWindow
 from shardkv.wire.protocol import Command, Expire, Freeze, KeyCommand
 
 UNDO_SPEEDUP = 8
-"""Undoing the writes of an entry is at least about so many times as fast as replaying it."""
+"""A rough lower bound on how many times faster it is to undo an entry's writes than to replay the entry."""
 
 
 class NeedsAllShards(Exception):
@@ -24,9 +25,10 @@ class NeedsAllShards(Exception):
 
 
 class Replay:
-    """The states before consecutive entries, from that of `player` on. It applies each entry that its caller does not.
+    """A replay of consecutive entries that gives the state before each, starting from the state of `player`. It applies
+    each entry that the caller has not applied itself.
 
-    With a `shard`, it leaves out the clients' writes to all others, and may raise `NeedsAllShards`.
+    With `shard`, it skips the clients' writes to all other shards, and may raise `NeedsAllShards`.
     """
 
     def __init__(self, player: Replayer, shard: int | None = None) -> None:
@@ -37,7 +39,8 @@ class Replay:
         """The position of the last entry that was passed."""
 
     def state_before(self, index: int) -> Replayer:
-        """Return a player with the state before the next entry, which has this index. The caller may apply it there."""
+        """Return a replayer with the state before the next entry, whose index is `index`. The caller may apply that
+        entry to it."""
         return self._player
 
     def advance_past(self, entry: Entry) -> None:
@@ -47,7 +50,8 @@ class Replay:
         self.at = entry.id
 
     def apply_operation(self, operation: Operation, command: Command | None) -> None:
-        """Apply an operation of the player's present entry, as far as the wanted shard needs it."""
+        """Apply one operation of the current entry, unless it is a client's command for a shard that is skipped. Raises
+        `NeedsAllShards` if its effect may depend on skipped writes."""
         player = self._player
         if self._shard is None:
             player.apply_operation(operation)
@@ -76,10 +80,11 @@ class Replay:
 
 
 class SkippingReplay(Replay):
-    """A `Replay` that applies no entry until a later state is wanted. Call `close` at the end.
+    """A `Replay` that applies no entry until a later state is requested. Call `close` at the end.
 
-    It then restores the last flushed state of the `window` before that one, if this is faster. It reads the remaining
-    entries again with `entries(first)`. So `state_before` takes any later index, and `advance_past` only checks an entry.
+    On such a request it jumps to the last flushed state of `window` before the requested one, if that is faster. It
+    reads the remaining entries again with `entries(first)`. So `state_before` accepts any later index, and
+    `advance_past` only validates an entry.
     """
 
     def __init__(
@@ -91,7 +96,8 @@ class SkippingReplay(Replay):
         self._stack = ExitStack()
 
     def state_before(self, index: int) -> Replayer:
-        """Return a player with the state before this entry. Earlier players become invalid. Raises `StoreError`."""
+        """Return a replayer with the state before the entry at `index`. Replayers returned earlier become invalid.
+        Raises `StoreError`."""
         if flushed := self._checkpoint_to_skip_to(self._player.at.index, index - 1):
             self._player.close()
             self.close()
@@ -125,5 +131,5 @@ class SkippingReplay(Replay):
         return flushed if flushed <= wanted and pays(flushed) else None
 
     def close(self) -> None:
-        """Close the player that was restored last."""
+        """Close the replayer that was restored last."""
         self._stack.close()

@@ -1,4 +1,5 @@
-"""What an operation did in a replay. The log, the histories, the page and `inspect lost` all get it from `apply`."""
+"""Replays one operation and reports its effects. The log, the histories, the HTML page and `inspect lost` all use
+`apply` for that."""
 
 from __future__ import annotations
 
@@ -18,10 +19,11 @@ from shardkv.wire.replies import ok_fields
 
 
 class AppliedOperation(NamedTuple):
-    """An operation after its replay. `by_session` is as of `Replayer.effect_of_session`.
+    """The result of replaying one operation. `by_session` is the result of `Replayer.effect_of_session`.
 
-    A client's command has its `shard` and that one's `scope`. `payloads` has each key that it names, with the encoded row
-    before and after it, or None. A row may have expired.
+    For a client's command, `shard` is its shard and `scope` the prefix of that shard's rows. `payloads` has (key,
+    encoded row before, encoded row after) for each key that the command names, with None for a missing row. A row may
+    have expired.
     """
 
     command: Command | None
@@ -39,7 +41,8 @@ class AppliedOperation(NamedTuple):
             yield key, before, None if new is None else decode_row(self.scope, key, new)
 
     def outcome(self) -> Row:
-        """Return {effect, code, fields, tick, told_by, text}."""
+        """Return the operation's outcome as in `inspect history --json`: {effect, code, fields, tick, told_by,
+        text}."""
         command, changed = self.command, self.has_changed
         reply = reply_row(self.reply, 1 if command is None else ok_fields(command))
         if changed and isinstance(command, KeyCommand):  # the change may only be that it has found a key expired
@@ -54,9 +57,10 @@ class AppliedOperation(NamedTuple):
 def apply(
     player: Replayer, operation: Operation, command: Command | None, *, rows_only: bool = False
 ) -> AppliedOperation:
-    """Apply an operation of the player's present entry. `command` is None if it cannot be decoded.
+    """Apply one `operation` of the replayer's current entry, and return its effects. `command` is the decoded command,
+    or None if it cannot be decoded.
 
-    `rows_only` saves asking its session, so the caller must not use the `outcome`.
+    `rows_only` skips the session lookup, so the caller must not use the result's `outcome`.
     """
     by_session = None if rows_only else player.effect_of_session(operation)
     if not (keys := keys_in(command)):

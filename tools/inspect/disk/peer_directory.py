@@ -7,7 +7,7 @@ checks that they belong to one peer, and gives consistent views of them.
 
 A running peer is read through LMDB's table of readers. Of a stopped one no byte changes: see `stopped_peer_guard`.
 
-Only a process that may die opens peers: see `verbs`.
+Peers are opened only in a separate reader process, whose death does no harm: see `verbs`.
 """
 
 from __future__ import annotations
@@ -51,10 +51,11 @@ from shardkv.tools.inspect.text.formatting import no_log_message
 PROBLEMS_MAX = 10
 """How many problems of one file are shown. One flipped bit can cause hundreds."""
 FILLED_BYTES_MAX = 1 << 40
-"""A file that lacks more was not cut off: the number of its last page is damaged."""
+"""The most that a truncated file is padded by. A file that seems to lack more was not truncated: its last page number
+is damaged."""
 VIEWS_MAX = 20
-"""How often to try for a view of both environments without a commit of the peer between them. Then one with such a
-commit is taken."""
+"""How many times to try to begin reading log/ and state/ without the peer committing in between. After that, such a
+commit is accepted."""
 
 
 class NothingToRead(CannotOpen):
@@ -77,7 +78,7 @@ def environments(directory: Path) -> dict[str, Path]:
 
 
 def _environment_paths(directory: Path) -> dict[str, Path]:
-    """Return the paths of `environments`, including those that are missing."""
+    """Return what `environments` returns, without checking that the paths exist."""
     if not directory.is_dir():
         if not directory.exists():
             raise NothingToRead(f"{directory} does not exist")
@@ -135,7 +136,8 @@ def _check_lock_writable(path: Path) -> None:
 def structure_findings(path: Path) -> list[str]:
     """List what is wrong with the pages of an environment.
 
-    The list is empty for one that a peer uses, because its file changes meanwhile: see `live_structure_findings`.
+    The list is empty if a peer is running on it, because the file changes during the check: see
+    `live_structure_findings`.
     """
     with guard_against_start([path]) as stopped:
         return _truncate_findings(path, _page_problems(path)) if stopped else []
@@ -186,9 +188,11 @@ class MixedPeerDatabases(StoreError):
 
 @dataclass(frozen=True)
 class PeerView:
-    """Both environments at one moment. `log` is None for a kvsrv, and if it cannot be used.
-    `state` shows the slot of state/ that is in use,
-    with the names that the machine gives its tables. `meta` shows all of state/."""
+    """Read transactions on a peer's log/ and state/, begun at the same moment.
+
+    `log` is None for a kvsrv, or if log/ cannot be used. `state` shows the active slot of state/, under the table names
+    that `machine` uses. `meta` shows all of state/.
+    """
 
     log: ReadTxn | None
     meta: ReadTxn
@@ -198,9 +202,12 @@ class PeerView:
 
 @dataclass(frozen=True)
 class OpenPeer:
-    """The opened environments and their stamps. `running`: a peer has them open for writing. `without_state`: why
-    state/ cannot be used, "" if it can; `without_log` likewise. `cut`: why only
-    a part of an environment can be read."""
+    """A peer's opened LMDB environments (`engines`) and their `stamps`, by kind.
+
+    `running` is true if a peer has them open for writing. `without_state` and `without_log` say why state/ or log/
+    cannot be used, and are "" if it can. `cut` describes the damage if a file is truncated, so that only part of it can
+    be read.
+    """
 
     directory: Path
     stamps: dict[str, Stamp]
@@ -212,7 +219,7 @@ class OpenPeer:
 
     @property
     def is_kvsrv(self) -> bool:
-        """Whether it has never had a log."""
+        """Whether this is a store that never had a log: a kvsrv or an embedded store."""
         return "log" not in self.engines and not self.without_log
 
     @property
@@ -221,7 +228,8 @@ class OpenPeer:
         return self.without_state == OWN_MACHINE
 
     def warning(self) -> dict[str, str]:
-        """Return a key for an answer (see `verbs`): `cut_off` if a part of its file is gone, else `warning` if log/ is."""
+        """Return the extra key to add to an answer (see `verbs`): {"cut_off": text} if a file is truncated, or else
+        {"warning": text} if log/ cannot be used, or else {}."""
         lacks = [self.without_log and f"this answer is without log/: {self.without_log}", self.cut]
         return {"cut_off" if self.cut else "warning": "; ".join(filter(None, lacks))} if any(lacks) else {}
 
@@ -241,7 +249,8 @@ class OpenPeer:
 
     @property
     def is_controller(self) -> bool:
-        """Whether its keys are records of the configuration. A folder of `shardkv.open` belongs to no cluster."""
+        """Whether the peer is a controller: it is in group 0, and is not an embedded store of `shardkv.open`, which
+        belongs to no cluster."""
         return self.stamp.gid == 0 and self.stamp.cluster != bytes(len(self.stamp.cluster))
 
     @property
@@ -274,7 +283,8 @@ class OpenPeer:
             yield PeerView(log, meta, state, machine)
 
     def begin_reads(self, stack: ExitStack) -> tuple[ReadTxn | None, ReadTxn]:
-        """Begin to read log/ and state/ at one moment, until `stack` is closed."""
+        """Begin read transactions on log/ and state/ at the same moment, and return them in that order. The first is
+        None without a log. They stay open until `stack` is closed."""
         state = self.engines["state"]
         if "log" not in self.engines:
             return None, stack.enter_context(state.read())
@@ -302,9 +312,10 @@ def tables_of(stamp: Stamp, *, with_log: bool) -> tuple[str, ...]:
 
 
 def _custom_machine_tables(path: Path) -> tuple[str, ...]:
-    """Return the tables of a state/ that belongs to a user's state machine, or else none.
+    """Return the table names of the state/ at `path` if it belongs to a user's state machine, or else ().
 
-    Each table exists in two slots. Damage to a name would break such a pair, so it does not pass for another machine.
+    Each table exists in two slots. A damaged name would break such a pair, so damage is not mistaken for a user's
+    machine.
     """
     # There is a set of names for each of the last two commits, as far as they can be read.
     names = max(table_names(path), key=len, default=set())
@@ -324,22 +335,27 @@ def stamp_mismatch(stamps: Mapping[str, Stamp]) -> str:
 
 
 def open_peer(directory: Path, *, mixed: bool = False) -> AbstractContextManager[OpenPeer]:
-    """Open a peer's directory. Raises `StoreError`, also for two peers' databases (`MixedPeerDatabases`) or a user's
-    state machine, unless `mixed` allows those. At the end of the block it may raise `stopped_peer_guard.PeerStarted`."""
+    """Open both environments of the peer in `directory`, as a context manager.
+
+    Raises `StoreError` if either cannot be used. Unless `mixed` is set, that includes environments of two different
+    peers (`MixedPeerDatabases`) and a user's state machine. At the end of the block it may raise
+    `stopped_peer_guard.PeerStarted`.
+    """
     return _open(directory, ("log", "state"), mixed=mixed)
 
 
 def open_log(directory: Path, *, cut: bool = False) -> AbstractContextManager[OpenPeer]:
     """Open a peer of which only log/ is needed.
 
-    Unlike with `open_peer`, state/ may be missing, damaged or of another state machine. With `cut`, a log/ that is cut off
-    is opened too, if enough is left of it. The caller must pass on `OpenPeer.warning`.
+    Unlike with `open_peer`, state/ may be missing, damaged or of another state machine. With `cut`, a truncated log/ is
+    opened too, if enough of it is left. The caller must pass on `OpenPeer.warning`.
     """
     return _open(directory, ("log",), cut=cut)
 
 
 def open_state(directory: Path) -> AbstractContextManager[OpenPeer]:
-    """Open a peer of which only state/ is needed, even if that is cut off. The caller must pass on `OpenPeer.warning`."""
+    """Open a peer when only its state/ is needed, even if that file is truncated. The caller must pass on
+    `OpenPeer.warning`."""
     return _open(directory, ("state",), cut=True)
 
 
@@ -350,7 +366,8 @@ def open_either(directory: Path) -> AbstractContextManager[OpenPeer]:
 
 @contextmanager
 def _open(directory: Path, needed: tuple[str, ...], *, mixed: bool = False, cut: bool = False) -> Iterator[OpenPeer]:
-    """Open both environments. Raise the error of one that is `needed`, and note that of another in the result."""
+    """Open both environments. An error in one of the `needed` kinds is raised. An error in another is recorded in
+    `without_log` or `without_state` of the result."""
     paths = _environment_paths(directory)
     with guard_against_start(paths.values()) as stopped, ExitStack() as stack:
         engines: dict[str, LmdbEngine] = {}
@@ -368,7 +385,8 @@ def _open(directory: Path, needed: tuple[str, ...], *, mixed: bool = False, cut:
                     )
                 first_cut = first_cut or cut_text
             except (StoreError, CodecError) as error:
-                # A newer format and the reader's own shortage must not pass for damage of one environment.
+                # A newer format, or the reader's own lack of resources, must not be reported as damage of one
+                # environment.
                 if kind in needed or isinstance(error, TooNew) or is_resource_error(error):
                     raise
                 errors[kind] = error
@@ -396,7 +414,7 @@ def _errors_as_damage(cause: str) -> Iterator[None]:
     try:
         yield
     except StoreError as error:
-        # These two mean that there is nothing to read. They are no damage, and have another exit code.
+        # These two mean that there is nothing to read. They are not damage, and have another exit code.
         if cause and not isinstance(error, NothingToRead | FormatMismatch):
             # These two say which record is lost, so their text is kept.
             lost = f"{error}. " if isinstance(error, CorruptLog | CorruptRecord) else ""
@@ -405,10 +423,11 @@ def _errors_as_damage(cause: str) -> Iterator[None]:
 
 
 def _safe_path_to_open(stack: ExitStack, path: Path, *, stopped: bool, cut: bool) -> tuple[Path, str]:
-    """Return the path that LMDB may open, and what is wrong with it.
+    """Return a path that LMDB can safely open for the environment at `path`, and a description of its truncation ("" if
+    nothing is lost).
 
-    For a stopped peer whose file is too short, that is a copy which is filled up with zeros. To read a missing page in the
-    file itself would kill the process.
+    For a stopped peer whose file is too short, the path is that of a temporary copy padded with zeros. Reading a
+    missing page of the file itself would kill the process.
     """
     if not stopped:  # its file changes meanwhile, so a plain copy would not be consistent
         _check_lock_writable(path)

@@ -1,7 +1,7 @@
-"""What one peer's disk says about its group and its cluster, for those who put several peers together.
+"""Reads the *facts* of one peer's disk: what the checks need in order to compare it with other peers.
 
-The answer is small whatever the length of the log: the shape of the log, the journal, and where the shards and the
-configuration stand. `disk_facts.DiskFacts` has its keys.
+The answer is small whatever the length of the log: the shape of the log, the journal, and the state of the shards and
+of the configuration. `disk_facts.DiskFacts` has its keys.
 """
 
 from __future__ import annotations
@@ -57,15 +57,18 @@ from shardkv.tools.inspect.text.formatting import Row
 
 
 class UnappliedEntries:
-    """What the entries after the stored state say. `members` are the memberships, by index. `moves` has for each shard
-    the number of the last change with a step here, and whether that was more than a part of a copy."""
+    """The membership changes and shard moves in the log entries after the stored state.
+
+    `members` has the memberships by index. `moves` maps each shard to (number of the last change with a step here,
+    whether that step went beyond copying).
+    """
 
     def __init__(self) -> None:
         self.members: dict[int, Membership] = {}
         self.moves: dict[int, tuple[int, bool]] = {}
 
     def add_entry(self, entry: Entry) -> None:
-        """Look at the next entry."""
+        """Record the membership or the shard moves in `entry`, the next entry of the log."""
         if entry.kind is EntryKind.MEMBERSHIP:
             self.members[entry.index] = members_in(entry)
         for move in events_of(entry):
@@ -94,7 +97,8 @@ def log_shape(peer: OpenPeer) -> LogShape:
 
 
 def read_facts(directory: Path, with_state: bool = True) -> Row:
-    """Read the facts of a peer; only those of its log if state/ cannot be used. Raises `StoreError` and `CodecError`."""
+    """Read the facts of the peer in `directory`. If `with_state` is false or state/ cannot be used, a peer with a log
+    gives only the log's facts. Raises `StoreError` or `CodecError`."""
     with open_log(directory) as peer:
         if "log" not in peer.engines:
             with peer.view() as view:
@@ -124,7 +128,8 @@ def peer_facts(peer: OpenPeer, view: PeerView, unapplied: UnappliedEntries | Non
 
 
 def custom_machine_facts(peer: OpenPeer, log: ReadTxn, meta: ReadTxn, unapplied: UnappliedEntries | None) -> Row:
-    """Return the facts of a peer with a user's state machine: those of its log, and where its state stands."""
+    """Return the facts of a peer with a user's state machine: those of its log, and the last position that its state
+    has applied."""
     applied, members, _ = read_applied(meta)
     return (
         _identity(peer)
@@ -144,7 +149,8 @@ def _identity(peer: OpenPeer) -> Row:
 
 
 def _failed_commit_databases(peer: OpenPeer) -> Iterator[str]:
-    """Yield the databases whose last commit has failed. The file that says so stays when the peer goes on."""
+    """Yield the databases ("log", "state") whose last commit failed. The marker file survives a restart of the peer, so
+    an outdated marker is ignored."""
     for kind, engine in peer.engines.items():
         if (number := failed_commit(engine.path)) is None or number < (last := engine.info().last_txnid):
             continue
@@ -198,7 +204,8 @@ def _log_facts(
 def _shape_and_members(
     peer: OpenPeer, log: ReadTxn, stored: tuple[LogId, Membership], unapplied: UnappliedEntries | None
 ) -> tuple[LogShape, Membership, Membership, UnappliedEntries]:
-    """Return the shape, the memberships at its commit index and at its end, and what follows the stored state."""
+    """Return the log's shape, the membership at its commit index, the membership at its end, and the summary of the
+    entries after the stored state."""
     hard = read_hard(log)
     intent = read_intent(log)
     applied = stored[0]
@@ -229,7 +236,7 @@ def _shape_and_members(
     latest = [members, *unapplied.members.values()][-1]
     # Only the stamp says which disk this is. A replaced one may have the entry that names its successor.
     incarnation = peer.stamp.incarnation
-    # A recovering or forming peer counts for no majority.
+    # A recovering or forming peer does not count toward a majority.
     counts = hard.mode is Mode.VOTER
     result = LogShape(peer.stamp.peer, incarnation, hard.term, commit, first, ends, latest.voters, counts, peer.running)
     return result, agreed, latest, unapplied
@@ -291,10 +298,10 @@ def shards_in(machine: VersionedMachine, state: ReadTxn) -> Iterator[tuple[int, 
 
 
 def _configurations(view: PeerView, applied: LogId, renewed: bool) -> Row:
-    """Return {stages, changes} of a controller.
+    """Return a controller's {stages, changes}.
 
-    There is a stage for the stored state, and for each later entry that changes it, committed or not. See also
-    `_shard_moves`.
+    "stages" has a version of the controllers' records for the stored state, and for each later entry that changes them,
+    committed or not. "changes" has the result of `_shard_moves`.
     """
     with open_overlay_replayer(view) as player:
         value = partial(controller_record, view.machine, player.view)
@@ -356,10 +363,10 @@ def _decode_controller_records(records: tuple[bytes | None, ...], renewed: bool)
 def _shard_moves(
     owners: Iterator[tuple[int, tuple[int, ...]]], repairs: Repairs
 ) -> Iterator[tuple[int, int, int, int]]:
-    """Yield (number of the change, shard, old group, new group) for each move.
+    """Yield (change number, shard, old group, new group) for each move between the configurations in `owners`.
 
-    A shard that is where it was in the oldest of these configurations counts as given by change 1: whichever did it, its
-    number is not lower. So does one that a rebuild or a recovery has given: it may have been there before.
+    The assignments in the oldest of those configurations are attributed to change 1, since the real number cannot be
+    lower. So are those made by a rebuild or a recovery, because the group may have had the shard before.
     """
     before: tuple[int, ...] = ()
     for num, shards in owners:

@@ -1,4 +1,4 @@
-"""Read on past damaged records: all that can be read, and in between what cannot."""
+"""Reads log entries past damaged records: it yields every readable entry, and a `Gap` for each unreadable range."""
 
 from __future__ import annotations
 
@@ -20,7 +20,8 @@ BATCH_BYTES = 4 << 20
 
 
 class Gap(NamedTuple):
-    """The entries first..last cannot be shown. `damage` is false if a running peer has compacted them meanwhile."""
+    """A range of entries, `first` to `last`, that cannot be read. `damage` is false if a running peer has just
+    compacted them."""
 
     first: int
     last: int
@@ -29,7 +30,7 @@ class Gap(NamedTuple):
 
     @property
     def text(self) -> str:
-        """The gap in words."""
+        """A message that names the entries, and says why they cannot be read."""
         which = f"entry {self.first}" if self.first == self.last else f"entries {self.first}..{self.last}"
         return f"{which} cannot be read: {self.why}"
 
@@ -93,7 +94,7 @@ def members_in(entry: Entry) -> Membership:
 
 
 def leader_in(entry: Entry) -> list[int]:
-    """Return the peer that has appended a noop, and the number of its start. Raises `CodecError`."""
+    """Return [peer, start number] of the leader that appended the no-op `entry`. Raises `CodecError`."""
     return array(loads(entry.data), 2)
 
 
@@ -113,7 +114,7 @@ def members_before(engine: Engine, index: int) -> Membership | None:
 
 
 def read_batch(txn: ReadTxn, expected: int, last: int) -> list[Entry | Gap]:
-    """Read one batch of `readable_entries`, from the index `expected` on."""
+    """Read one batch for `readable_entries`: the entries and gaps from index `expected` up to at most `last`."""
     batch: list[Entry | Gap] = []
     size = 0
     try:
@@ -127,7 +128,7 @@ def read_batch(txn: ReadTxn, expected: int, last: int) -> list[Entry | Gap]:
                 compacted = read_base(txn)[0].index >= index - 1 and index_range(txn)[0] == index
                 why = "compacted just now" if compacted else "missing from the log"
                 batch.append(Gap(expected, min(index - 1, last), why, not compacted))
-            # After a gap, the next entry may lie beyond the range.
+            # After a gap, the next entry may be beyond the range.
             if index <= last:
                 batch.append(entry)
             expected = index + 1
@@ -152,13 +153,13 @@ def entries_backwards(engine: Engine, first: int, last: int) -> Iterator[Entry |
 
 
 def digest(entry: Entry) -> bytes:
-    """Return eight bytes that are equal for two copies of one entry."""
+    """Return an 8-byte hash of `entry`, for comparing entries between peers."""
     head = b"%d %d %d %d %d " % (entry.id.term, entry.id.index, entry.kind, entry.level, entry.time_ms)
     return blake2b(head + entry.data, digest_size=8).digest()
 
 
 class DamageSkippingTxn:
-    """A view whose forward scans go on after a damaged record. `skipped` has the errors."""
+    """A wrapper of a read transaction whose forward scans skip damaged records. `skipped` collects their errors."""
 
     def __init__(self, txn: ReadTxn) -> None:
         self._txn = txn

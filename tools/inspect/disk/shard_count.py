@@ -1,4 +1,5 @@
-"""How many shards a peer's cluster has. A group's log does not say it, and its state only after the first shard."""
+"""Finds the number of shards of a peer's cluster. A group's log does not record it, and its state does only once it has
+received a shard."""
 
 from __future__ import annotations
 
@@ -14,14 +15,15 @@ from shardkv.user_files import read_toml
 
 
 class ShardsUnknown(NothingToRead):
-    """The answer depends on the number of shards, and nothing at hand says it."""
+    """The answer depends on the number of shards, which neither the peer's state nor a settings file records."""
 
     def __init__(self) -> None:
         super().__init__("neither its state nor a settings file beside it has the number of shards: give --shards")
 
 
 def shard_count(peer: OpenPeer, given: int | None = None) -> int | None:
-    """Return the number of shards: the `given` one, the state's, that in the settings beside the directory, or else None."""
+    """Return the cluster's number of shards from the first source that has it: `given`, the peer's state, or a settings
+    file next to its directory. Return None if none has it."""
     if given is not None:
         return given
     if peer.stamp.gid and not peer.without_state:
