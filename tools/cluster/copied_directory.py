@@ -1,7 +1,8 @@
-"""Notice that the directory of a cluster of `shardkv up` is a copy, and that the cluster runs from another one.
+"""Checks that detect when the directory of a `shardkv up` cluster is a copy, and the cluster is running from another
+directory.
 
-A copy has the same addresses and secrets. A command would change the running cluster and the files of the copy, or start a
-peer from an old disk among the running ones.
+A copy has the same addresses and secrets. A command would change the running cluster and the files of the copy, or
+start a peer from an old disk among the running ones.
 """
 
 from __future__ import annotations
@@ -22,8 +23,8 @@ ANSWER_S = 2.0
 
 
 async def running_elsewhere(cluster: LocalCluster, *, without_data: bool = False) -> dict[str, str]:
-    """The addresses, by name, of the peers that answer although nobody uses their data in this directory. Those
-    `without_data` here count only if that is asked for, and if no peer at all runs from here."""
+    """Return the address, by name, of each peer that answers although no process uses its data in this directory. Peers
+    that have no data here are included only with `without_data`, and only if no peer at all runs from here."""
     manifest = read_manifest(cluster.folder)
     if manifest is None or not manifest.local:
         return {}
@@ -44,7 +45,8 @@ async def running_elsewhere(cluster: LocalCluster, *, without_data: bool = False
 
 
 def _is_idle(cluster: LocalCluster, name: str) -> bool:
-    """A peer that `shardkv serve` runs has no locked pid file, but owns its databases."""
+    """Return whether no process runs the peer `name` from this directory. The databases are checked too, because a peer
+    started with `shardkv serve` has no locked pid file."""
     directory = cluster.folder / name
     try:
         if cluster.process(name).is_running():
@@ -55,7 +57,7 @@ def _is_idle(cluster: LocalCluster, name: str) -> bool:
 
 
 def format_copy_warning(cluster: LocalCluster, elsewhere: dict[str, str]) -> str:
-    """One line about a result of `running_elsewhere` that is not empty."""
+    """Return a one-line warning for `elsewhere`, a non-empty result of `running_elsewhere`."""
     name, address = next(iter(elsewhere.items()))
     return (
         f"{cluster.folder}: {name} runs at {address} from another copy of this directory: name that one with --dir, or "
@@ -64,7 +66,7 @@ def format_copy_warning(cluster: LocalCluster, elsewhere: dict[str, str]) -> str
 
 
 async def refuse_copy(cluster: LocalCluster, *, only_calls: bool = False) -> None:
-    """Raise `ClusterError` if a peer runs from another copy of the directory. For a command that `only_calls` peers, a
-    folder without their data is no copy: it says where the cluster is."""
+    """Raise `ClusterError` if a peer runs from another copy of the directory. With `only_calls`, for commands that only
+    send requests, a folder without the peers' data does not count as a copy: it just says where the cluster is."""
     if elsewhere := await running_elsewhere(cluster, without_data=not only_calls):
         raise ClusterError(format_copy_warning(cluster, elsewhere))

@@ -32,21 +32,23 @@ FILE, LOCK = f"{RUN_FOLDER}/cuts", f"{RUN_FOLDER}/cuts.lock"
 DISK_ERROR = "disk_error"
 """The event that a peer logs when the test's fault makes one of its commits fail."""
 LONG_FLUSH_S = 0.08
-"""A long log has long flushes. Only then can a compaction overtake the flush that it should have waited for."""
+"""The extra time that each flush takes under `DiskFaults.has_long_log`. Only with slow flushes can a compaction
+overtake the flush that it should have waited for."""
 _CHUNK_BYTES = 1 << 14
 
 
 class Cuts(NamedTuple):
-    """The faults of the links between peers: the names of the isolated peers, and of those on each side of the partition.
-    `delays` has a source, a target and the seconds that messages between them are late; `inf` is a one-way cut."""
+    """The network faults between peers. `isolated` names the isolated peers, and `sides` the peers on each side of the
+    partition. Each of `delays` is (source, target, seconds of delay), where `inf` is a one-way cut."""
 
     isolated: Sequence[str] = ()
     sides: Sequence[Sequence[str]] = ()
     delays: Sequence[tuple[str, str, float]] = ()
 
     def delay_s(self, source: str, target: str) -> float:
-        """How late a message arrives, or `inf` if it never does. A peer that is on no side reaches all that are not
-        isolated. Of several delays of one link the last counts, unless one of them is a cut."""
+        """Return the delay of a message from `source` to `target`, or `inf` if it never arrives. A peer on no side
+        reaches every peer that is not isolated. If a link has several delays, the last one applies, unless one of them
+        is a cut."""
         is_alone = source in self.isolated or target in self.isolated
         if source != target and (is_alone or sum(source in side or target in side for side in self.sides) == 2):
             return inf
@@ -54,7 +56,7 @@ class Cuts(NamedTuple):
         return inf if inf in delays else delays[-1]
 
     def separate(self, one: str, other: str) -> bool:
-        """Whether the link between two peers is cut in at least one direction."""
+        """Return whether the link between two peers is cut in at least one direction."""
         return inf in (self.delay_s(one, other), self.delay_s(other, one))
 
 
@@ -71,7 +73,7 @@ class DiskFaults(NamedTuple):
     has_long_log: bool = False
 
     def limits(self, usual: NodeLimits) -> NodeLimits:
-        """Return the limits of a node with this disk."""
+        """Return the node's `usual` limits, lowered to force compactions if `has_long_log` is set."""
         return replace(usual, log_bytes=1, keep_bytes=1) if self.has_long_log else usual
 
     def flush_delay_s(self) -> float:
@@ -80,12 +82,13 @@ class DiskFaults(NamedTuple):
 
 
 class CutFile:
-    """The test's side. The peers in `folder` that start before `close` obey it."""
+    """The test's writer of the fault file. Peers in `folder` that start before `close` obey that file."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._silent: dict[str, str] = {}
-        """The pid files of the peers whose power was cut. A new start changes the file, and so ends the silence."""
+        """The contents of the pid file of each peer whose power was cut. A restart changes that file, which ends the
+        peer's isolation."""
         (folder / RUN_FOLDER).mkdir(exist_ok=True)
         self._lock = take_lock(folder / LOCK)
 
@@ -137,7 +140,8 @@ def _parse_faults(contents: bytes) -> _Faults:
 
 
 def obey_cuts(folder: Path, me: str, report: Callable[[dict[str, Any]], None]) -> bool:
-    """The peer's side. Returns whether a test has asked for it. `report` logs an event."""
+    """Make this process, the peer `me`, obey the fault file in `folder` if a test holds its lock. Return whether a test
+    does. `report` logs an event."""
 
     path = str(folder / FILE)
     usual_limits: dict[Node, NodeLimits] = {}

@@ -29,7 +29,8 @@ Tell = Callable[[str], None]
 
 @contextmanager
 def if_interrupted(fate: Callable[[], str]) -> Iterator[None]:
-    """Give a Ctrl-C in this block the text that says what becomes of the command's change."""
+    """Attach the message `fate()`, which says what becomes of the command's change, to a `KeyboardInterrupt` in this
+    block that has no message yet."""
     try:
         yield
     except (KeyboardInterrupt, BaseExceptionGroup) as error:  # tidy: Ctrl-C goes on, with a text

@@ -1,4 +1,4 @@
-"""The controllers' records, as a restore writes them: `PatientStore`."""
+"""`PatientStore`, through which a restore writes the controllers' records. It waits if they are short of disk space."""
 
 from __future__ import annotations
 

@@ -17,11 +17,11 @@ class PortLocks:
 
     def __init__(self) -> None:
         self._descriptors: dict[int, int] = {}
-        """The socket of each port."""
+        """The file descriptor of the UDP socket that locks each port."""
         weakref.finalize(self, _close, self._descriptors)
 
     def take(self, port: int) -> bool:
-        """Lock a port. Return False if it is locked already, also by this owner."""
+        """Lock a port. Return False if it is locked already, even by this owner."""
         try:
             with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as lock:
                 lock.bind(("127.0.0.1", port))

@@ -25,8 +25,8 @@ from shardkv.tools.testkit.history.search import (
 
 
 def judge_by_old_rule(ops: Sequence[Op], model: VersionedModel, today: Verdict, steps_max: int) -> Verdict:
-    """Judge all keys by the old rule, until one is illegal. `today` is the verdict of `model`. The keys that failed there
-    come first: most histories that fail by one rule fail by both."""
+    """Check the history `ops` key by key under the old version rule, and stop at the first illegal key. `today` is the
+    verdict of `model`. Its failed keys are checked first, because most histories that fail one rule fail both."""
     old = OldVersionedModel()
     old.initial = model.initial
     by_key: dict[bytes, list[Op]] = defaultdict(list)
@@ -41,10 +41,10 @@ def judge_by_old_rule(ops: Sequence[Op], model: VersionedModel, today: Verdict, 
 
 
 class OldVersionedModel(VersionedModel):
-    """Keys whose versions begin again after a delete."""
+    """The first release's model of a key, whose version restarts at 1 after a delete."""
 
     def _apply_known(self, state: State, op: Op) -> State | Impossible:
-        """See `Model`."""
+        """Return the state after `op`, or `IMPOSSIBLE` if its recorded result does not fit `state`."""
         if op.op == "get" and op.result != "no key":
             right = state.version > 0 and state.value == op.value and op.now in (None, state.version)
             return state if right else IMPOSSIBLE
@@ -58,7 +58,7 @@ class OldVersionedModel(VersionedModel):
         return state if right else IMPOSSIBLE
 
     def _apply_unknown(self, state: State, op: Op) -> State | Impossible:
-        """See `Model`."""
+        """Return the state after the write `op` takes effect, or `IMPOSSIBLE` if it cannot take effect in `state`."""
         if op.version not in (None, state.version):
             return IMPOSSIBLE
         if op.op == "delete":
@@ -66,7 +66,8 @@ class OldVersionedModel(VersionedModel):
         return State(op.value, state.version + 1)
 
     def _classify_ops(self, ops: Sequence[Op]) -> ClassifiedOps:
-        """See `Model`. A put that needs a missing key gives version 1."""
+        """Classify `ops` as the base class does, and fill in version 1 as the result of a successful put that required
+        a missing key."""
         found = super()._classify_ops(ops)
         for number, one in enumerate(found.known):
             if (one.op.op, one.op.result, one.op.version, one.op.now) == ("put", "ok", 0, None):
@@ -74,7 +75,7 @@ class OldVersionedModel(VersionedModel):
         return found
 
     def _new_search(self, key: bytes, ops: Sequence[Op], steps_max: int) -> Search:
-        """See `Model`."""
+        """Create the linearizability search for one key under the old version rule."""
         return _OldSearch(self, key, ops, steps_max)
 
 
@@ -84,11 +85,13 @@ class _OldSearch(VersionedSearch):
         return IMPOSSIBLE if after is IMPOSSIBLE else self._mask_unread_value(after)
 
     def relevant_counts(self, counts: tuple[int, ...]) -> tuple[int, ...]:
-        """After a delete, a write that needs a version is possible again."""
+        """Keep all `counts` if there are deletes, because a delete can make a conditional write possible again."""
         return counts if self.deletes else super().relevant_counts(counts)
 
     def next_unknown_ops(self, place: SearchFrame) -> list[tuple[Op, Node]]:
-        """If all versions are known: a put only if the next operation needs a higher version, a delete if a lower one."""
+        """Return the operations of unknown outcome that may be tried next, each with the node that it leads to. If all
+        versions are known, a put is tried only if a next operation needs a higher version, and a delete only if one
+        needs a lower version."""
         low, bits, counts, state = place.node
         wanted = [_needs(state, self.known[index].op) for index in self.next_known_ops(low, bits)[0]]
         versions = [version for version in wanted if version is not None]
@@ -108,7 +111,7 @@ class _OldSearch(VersionedSearch):
 
 
 def _needs(state: State, op: Op) -> int | None:
-    """A version that would make a known operation possible."""
+    """Return a version at which the completed operation `op` would be possible, or None if it does not reveal one."""
     if op.result == "no key":
         return 0
     if op.result == "mismatch":

@@ -10,11 +10,13 @@ from shardkv.places import CA_FILE
 
 
 def certificate_files(names: Iterable[str], authority: tuple[bytes, bytes] | None = None) -> dict[str, str]:
-    """A new certificate authority, and a certificate for each of these peers. They never expire. Returns the texts of the
-    files `ca.crt`, `ca.key`, `NAME.crt` and `NAME.key`. Raises `ImportError` without the package `cryptography`.
+    """Generate a certificate authority and a certificate for each peer in `names`, none of which expire. Return the
+    texts of `ca.crt`, `ca.key`, `NAME.crt` and `NAME.key` by file name. Raises `ImportError` without the package
+    `cryptography`.
 
-    An `authority` that exists is given as the texts of `ca.crt` and `ca.key`. Then only the peers' files are returned, and
-    `ValueError` or `TypeError` is raised if it cannot be used."""
+    To use an existing authority, pass the contents of `ca.crt` and `ca.key` as `authority`. Then only the peers' files
+    are returned, and `ValueError` or `TypeError` is raised if the authority cannot be used.
+    """
     from datetime import datetime
 
     from cryptography import x509
@@ -46,7 +48,8 @@ def certificate_files(names: Iterable[str], authority: tuple[bytes, bytes] | Non
 
 
 def _load_authority(certificates: bytes, key: bytes) -> tuple[Any, Any]:
-    """The name and the key of an authority. While it is being changed, `ca.crt` has two."""
+    """Return the subject name and the private key of the authority in `certificates` that matches `key`. During a
+    rotation, `ca.crt` holds two authorities."""
     from cryptography import x509
     from cryptography.hazmat.primitives.serialization import load_pem_private_key
 

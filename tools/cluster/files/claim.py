@@ -1,4 +1,4 @@
-"""Make a folder the directory of a cluster, without harm to what is in it."""
+"""Checks and setup for turning a folder into a cluster's directory without harming the files already in it."""
 
 from __future__ import annotations
 
@@ -25,25 +25,25 @@ from shardkv.tools.common.failure import warn
 from shardkv.user_files import TOKEN_FILE_BYTES, read_text
 
 REPLACED = ".replaced"
-"""`shardkv peer replace` keeps the old directory of a peer under its name with this ending."""
+"""The suffix that `shardkv peer replace` appends to a peer's old directory."""
 REMOVED = ".removed"
-"""So does `shardkv peer remove`."""
+"""The suffix that `shardkv peer remove` appends to a removed peer's directory."""
 INSIDE = "replaced"
-"""The old data is in this directory inside the peer's own, if that cannot be renamed."""
+"""The subfolder of a peer's directory that receives the old data if the directory itself cannot be renamed."""
 IGNORE_FILE = ".gitignore"
 OWN_NAMES = (
     *(IGNORE_FILE, MANIFEST_FILE, SECRET_FILE, TOKEN_FILE, CA_FILE, "ca.key", PEER_PATTERN),
     *(LOCK_FILE, LOGS_FOLDER, RUN_FOLDER, WORK, "before-upgrade*", ".*.new"),
 )
-"""Patterns for all that commands put into a cluster's directory."""
+"""Glob patterns for everything that commands put into a cluster's directory."""
 SECRET_NAMES = (SECRET_FILE, TOKEN_FILE, "ca.key", PEER_PATTERN)
 COPY_NAMES = (*(f"{mark}{name.rstrip('*')}*" for name in SECRET_NAMES for mark in ("", "[.#]")), "*.token")
 """Patterns for the copies of secrets that editors and people leave there."""
 
 
 def other_owner_hint(directory: Path) -> str:
-    """Return an ending for a sentence if a database in this directory, of a peer or a store, is closed to this user because
-    it belongs to another one. Otherwise return ""."""
+    """Return a hint to append to an error message if a database in `directory` is inaccessible because another user
+    owns it. Otherwise return ""."""
     for place in (directory / "log", directory / "state"):
         if os.path.lexists(place) and not os.access(place, os.R_OK | os.W_OK | os.X_OK, effective_ids=True):
             return wrong_owner_hint(PermissionError(errno.EACCES, "", place))
@@ -67,8 +67,9 @@ def refuse_other_data(folder: Path) -> None:
 
 
 def check_found_files(folder: Path) -> None:
-    """Before `up` makes a cluster: look at the files that it would take as its own, such as those of another cluster's
-    client. Raises `SettingsError` if no peer could start with them."""
+    """Check the existing token and CA files in `folder` that `up` would adopt for a new cluster, such as those of
+    another cluster's client. Warn about adopted tokens, and raise `SettingsError` if no peer could start with these
+    files."""
     if os.path.lexists(folder / CA_FILE):
         raise SettingsError(f"{folder / CA_FILE} exists, but no cluster: move it away, or name another --dir")
     for name, role in ((SECRET_FILE, "secret"), (TOKEN_FILE, "operator's token")):
@@ -79,7 +80,7 @@ def check_found_files(folder: Path) -> None:
 
 
 def other_files(folder: Path) -> list[str]:
-    """The names of what is in the folder and is not a cluster's. Hidden files do not count."""
+    """Return the names in `folder` that do not belong to a cluster, ignoring hidden files."""
     names = names_in_use(folder) if folder.is_dir() else ()
     return [name for name in names if not any(fnmatchcase(name, pattern) for pattern in (*OWN_NAMES, ".*"))]
 
@@ -97,7 +98,7 @@ def ignore_in_git(folder: Path, *, quietly: bool = False) -> None:
 
 
 def _ignores_secrets(ignore_file: Path) -> bool:
-    """Whether it has a pattern for each kind of file with a secret."""
+    """Return whether `ignore_file` has a pattern for every kind of file that holds a secret."""
     patterns = [os.fsdecode(line).strip().removeprefix("/") for line in ignore_file.read_bytes().splitlines()]
     names = (SECRET_FILE, TOKEN_FILE, "ca.key", "server-0-0.toml", "server-0-0.key")
     return all(any(fnmatchcase(name, pattern) for pattern in patterns) for name in names)

@@ -73,7 +73,7 @@ class GroupSpec:
     created: bool = False
     active: bool = True
     numbers: tuple[int, ...] = ()
-    """Their numbers. Empty means 0, 1 and so on."""
+    """The peers' numbers, or an empty tuple if they are 0, 1 and so on."""
 
     def __post_init__(self) -> None:
         if self.numbers == tuple(range(len(self.addresses))):
@@ -86,22 +86,22 @@ class GroupSpec:
 
     @property
     def address_by_peer(self) -> dict[int, str]:
-        """The address of each."""
+        """Each peer's address, by peer number."""
         return dict(zip(self.peers, self.addresses, strict=True))
 
     @property
     def incarnation_by_peer(self) -> dict[int, int]:
-        """The incarnation of each."""
+        """Each peer's incarnation, by peer number."""
         return dict(zip(self.peers, self.incarnations, strict=True))
 
     def with_incarnation(self, peer: int, incarnation: int) -> GroupSpec:
-        """A copy in which this peer, if it is there, has another disk."""
+        """Return a copy in which `peer`, if it is in the group, has this `incarnation`."""
         known = self.incarnation_by_peer
         return replace(self, incarnations=tuple(incarnation if one == peer else known[one] for one in self.peers))
 
     @classmethod
     def fresh(cls, addresses: tuple[str, ...]) -> GroupSpec:
-        """A group that has not been created yet, with new incarnations."""
+        """Return the spec of a group that has not been created yet, with random incarnations."""
         # The rest of the range is for later disks, whose incarnations must be greater.
         return cls(addresses, tuple(1 + secrets.randbelow(MAX_JSON_INTEGER // 4) for _ in addresses))
 
@@ -120,21 +120,23 @@ class Manifest(Tuning):
     lease_reads: bool = False
     keep_exports: int = 0
     redis: int = 0
-    """Where the first peer of group 1 answers Redis' clients on this machine; 0: nowhere. The next peers have the next ports,
-    and the next groups begin 10 ports later. So peers from number 10 on get none."""
+    """The local port on which the first peer of group 1 serves Redis clients, or 0 for none. Further peers use the
+    following ports, and each further group begins 10 ports later, so peers numbered 10 or higher get none."""
     source: str = ""
-    """Names the keys that the cluster begins with (`shardkv.tools.cluster.old_keys`). "" if it begins
-    empty, or has them all."""
+    """The identifier of the data that a new cluster is still being filled from (`shardkv.tools.cluster.old_keys`). It
+    is "" if the cluster starts empty or already has all of that data."""
     secret: Token | None = field(default_factory=new_token)
-    """What the peers prove to each other; None where only commands are run."""
+    """The cluster's secret, with which peers authenticate to each other. It is None on a machine that only runs
+    commands."""
     token: Token | None = field(default_factory=operators_token)
-    """The operator's."""
+    """The operator's token."""
     token_is_own: bool = field(default=True, compare=False)
-    """False if this user has no `admin.token`. Then `token` is the one in SHARDKV_TOKEN, and is only for calls."""
+    """Whether `token` came from `admin.token`. If not, it is the one in SHARDKV_TOKEN, and may be used only for
+    calls."""
 
     @property
     def origin(self) -> Origin:
-        """What `source` says."""
+        """The parsed form of `source`."""
         return Origin.parse(self.source)
 
     @property
@@ -143,20 +145,20 @@ class Manifest(Tuning):
         return self.groups[0].addresses
 
     def names(self, gid: int | None = None) -> list[str]:
-        """The names of all peers, or of the peers of one group, in order."""
+        """Return the names of the peers of group `gid` in order, or of all peers if it is None."""
         return list(self.addresses(gid))
 
     def addresses(self, gid: int | None = None) -> dict[str, str]:
-        """The addresses of these peers, by name."""
+        """Return the address of each peer of group `gid` by name, or of all peers if it is None."""
         gids = sorted(self.groups) if gid is None else [gid]
         return {peer_name(g, peer): address for g in gids for peer, address in self.groups[g].address_by_peer.items()}
 
     def with_group(self, gid: int, group: GroupSpec) -> Manifest:
-        """A copy in which this group is added or replaced."""
+        """Return a copy in which group `gid` is added or replaced."""
         return replace(self, groups=dict(sorted({**self.groups, gid: group}.items())))
 
     def settings(self, folder: Path, gid: int, peer: int) -> PeerSettings:
-        """The settings of one peer, whose data is in `folder`. Raises `SettingsError` if a token is missing."""
+        """Return the settings of one peer, whose data is in `folder`. Raises `SettingsError` if a token is missing."""
         if self.secret is None or self.token is None or not self.token_is_own:
             missing = SECRET_FILE if self.secret is None else TOKEN_FILE
             why = "cannot be read: run this as its owner" if (folder / missing).exists() else "is missing: put it back"
@@ -189,13 +191,14 @@ class Manifest(Tuning):
         routes: Mapping[str, Mapping[str, str]] | None = None,
         overrule: Container[str] = (),
     ) -> list[str]:
-        """Write the files of a group's peers, or bring them up to date. `routes` are by the peers' names.
+        """Write the files of a group's peers, or bring them up to date. `routes` is keyed by peer name.
 
-        Comments stay, and so do all keys that the manifest does not give. Of `OPTIONAL_KEYS`, the operator's own values stay
-        too, except those in `overrule`. Returns a line for each other value that was replaced. Raises `SettingsError` for a
-        file with a mistake, and leaves it as it is.
+        Comments are kept, and so are all keys that the manifest does not set. Values that the operator has set for
+        `OPTIONAL_KEYS` are kept too, except for the keys in `overrule`. Returns a line for each other value that was
+        replaced. Raises `SettingsError` for a file with a mistake, and leaves it as it is.
 
-        `up` creates the directories itself, so its files name no level, and version 0.1.0 can still read them."""
+        `up` creates the directories itself, so its files name no level, and version 0.1.0 can still read them.
+        """
         replaced = []
         for peer in self.groups[gid].peers:
             settings = self.settings(folder, gid, peer)
@@ -207,12 +210,12 @@ class Manifest(Tuning):
 
 
 def new_cluster_id() -> bytes:
-    """A random cluster id."""
+    """Generate a random cluster id."""
     return secrets.token_bytes(CLUSTER_ID_BYTES)
 
 
 def read_manifest(folder: Path) -> Manifest | None:
-    """The manifest of the cluster in `folder`, None if there is none. Raises `SettingsError`."""
+    """Read the manifest of the cluster in `folder`, or return None if there is none. Raises `SettingsError`."""
     path = folder / MANIFEST_FILE
     if not path.exists() and not (folder / WORK).exists():
         for directory in (folder.absolute(), *sorted(folder.glob(PEER_PATTERN))):
@@ -243,7 +246,7 @@ def read_manifest(folder: Path) -> Manifest | None:
 
 
 def need_manifest(folder: Path) -> Manifest:
-    """The manifest of the cluster in `folder`. Raises `SettingsError` if there is none."""
+    """Read the manifest of the cluster in `folder`. Raises `SettingsError` if there is none."""
     manifest = read_manifest(folder)
     if manifest is None:
         advice = "start one with `shardkv up`, or name another --dir"
@@ -267,7 +270,7 @@ class ManifestCache:
         self._last: tuple[list[object], Manifest] | None = None
 
     def read(self) -> Manifest:
-        """Return the present manifest. Raises `SettingsError`."""
+        """Return the current manifest. Raises `SettingsError`."""
         inputs, last = self._cache_key(), self._last
         if last is not None and last[0] == inputs:
             return last[1]
@@ -278,7 +281,8 @@ class ManifestCache:
         return manifest
 
     def _cache_key(self) -> list[object]:
-        """Return all that `read_manifest` depends on. A file's times are too coarse to show each change."""
+        """Return all that `read_manifest` depends on. It uses the files' contents, because timestamps are too coarse to
+        show every change."""
         return [os.environ.get("SHARDKV_TOKEN"), os.environ.get("SHARDKV_CA"), *map(_contents_or_errno, self._paths)]
 
 

@@ -1,4 +1,5 @@
-"""What may be done to a peer's directory. It may be a link or a mount point, and have files that are not the peer's."""
+"""Checks on a peer's data directory, and moving its data aside. The directory may be a symlink or a mount point, and
+may hold files that are not the peer's."""
 
 from __future__ import annotations
 
@@ -46,7 +47,7 @@ OWN_NAMES = (
     RESCUE_MARKER_FILE,
     "cut-entries",
 )
-"""What a peer has in its directory, without the suffixes that some of these get. The log comes first."""
+"""The names of the files and folders that a peer creates in its directory, without suffixes. The log comes first."""
 
 
 def refuse_foreign(settings: PeerSettings) -> None:
@@ -68,7 +69,8 @@ def refuse_foreign(settings: PeerSettings) -> None:
 
 
 def is_empty(directory: Path) -> bool:
-    """Whether it is missing, or has only what a new file system has, and a log/ that was not finished."""
+    """Return whether `directory` holds no peer data: it is missing, or has only what a new file system has and an
+    unfinished log/."""
     return not directory.exists() or set(names_in_use(directory)) <= {f"log{TEMPORARY_SUFFIX}"}
 
 
@@ -85,7 +87,8 @@ def single_process_lock(directory: Path) -> Iterator[None]:
 
 
 def require_database(settings: PeerSettings) -> None:
-    """For a directory that is not empty: raise `CannotOpen`, naming what it has, if the peer's database is missing."""
+    """Raise `CannotOpen`, listing the directory's contents, if the peer's database is missing. Call this only for a
+    directory that is not empty."""
     directory, database = settings.directory, "state" if settings.is_kvsrv else "log"
     if not (directory / database).is_dir():
         names = ["files in lost+found" if name == "lost+found" else repr(name) for name in names_in_use(directory)]
@@ -100,7 +103,7 @@ def require_database(settings: PeerSettings) -> None:
 
 
 def own_incarnation(settings: PeerSettings) -> int | None:
-    """That of the disk in the peer's directory. None if there is none of this peer that can be read."""
+    """Return the incarnation stored in the peer's directory, or None if it holds no readable data of this peer."""
     stamp = _read_stamp(settings.directory / "log") or _read_stamp(settings.directory / "state")
     if stamp is None or (stamp.cluster, stamp.gid, stamp.peer) != (settings.cluster, settings.gid, settings.peer):
         return None
@@ -108,10 +111,12 @@ def own_incarnation(settings: PeerSettings) -> int | None:
 
 
 def with_disk_incarnation(settings: PeerSettings) -> PeerSettings:
-    """The settings with the incarnation of the peer's directory: its file may be a copy from before the disk was made.
+    """Return `settings` with the incarnation found in the peer's directory, since the settings file may be older than
+    the disk.
 
-    A file gets a greater incarnation only when the disks before it are given up. Then this raises `CannotOpen`, as
-    for the file of another shard group with the same number."""
+    Raises `CannotOpen` if the file has the higher incarnation, which means that this disk was given up, or if the file
+    belongs to another shard group with the same number.
+    """
     own = own_incarnation(settings)
     if own is None or own == settings.incarnation:
         return settings
@@ -122,8 +127,8 @@ def with_disk_incarnation(settings: PeerSettings) -> PeerSettings:
 
 
 def refuse_existing(settings: PeerSettings) -> None:
-    """Before a first start: raise `CannotOpen` if the peer has a disk already. Nothing is set aside, for the file may be the
-    old one of the two."""
+    """Raise `CannotOpen` if a peer that is about to start for the first time already has data. The data is not moved
+    aside, because it may be the settings file that is outdated."""
     own = own_incarnation(settings)
     if own is not None and abs(own - settings.incarnation) >= NEAR:
         raise CannotOpen(_incarnation_mismatch_text(settings, own))
@@ -144,7 +149,7 @@ def _incarnation_mismatch_text(settings: PeerSettings, own: int) -> str:
 
 
 def _read_stamp(database: Path) -> Stamp | None:
-    """None if it is missing or damaged."""
+    """Return the stamp of `database`, or None if the database is missing or damaged."""
     with suppress(StoreError, OSError):
         if database.is_dir():
             with closing(LmdbEngine.open_readonly(database, ("meta",), lock=False)) as engine, engine.read() as txn:
@@ -153,8 +158,8 @@ def _read_stamp(database: Path) -> Stamp | None:
 
 
 def set_aside_path(directory: Path) -> Path:
-    """Where `set_aside` keeps the old data: beside the directory, or in it if the directory itself must stay. Raises
-    `CannotOpen` if something else than older data is there."""
+    """Return where `set_aside` keeps the old data: next to `directory`, or inside it if the directory itself must stay.
+    Raises `CannotOpen` if anything other than older peer data is already there."""
     stays = directory.is_symlink() or is_mount_point(directory) or not _has_only_own_entries(directory)
     stays = stays or not os.access(directory.parent, os.W_OK)
     if not stays and os.geteuid() == 0 and directory.exists():  # a new directory would have another owner
@@ -186,7 +191,8 @@ def set_aside(directory: Path) -> None:
 
 
 def rotate_old_copies(place: Path) -> None:
-    """Free this name for newer data: NAME.replaced becomes NAME.1.replaced, then NAME.2.replaced. Lists all such copies."""
+    """Free the path `place` for newer data by renaming NAME.replaced to NAME.1.replaced, NAME.2.replaced and so on.
+    Then warn about each such copy."""
     if not place.exists():
         return
     name, dot, ending = place.name.rpartition(".")

@@ -1,5 +1,5 @@
-"""The file of a peer. It contains nothing that the peer learns while it runs, so it can be copied or written again at any
-time. `setting_table` has its keys."""
+"""Reading and writing a peer's TOML settings file. The file contains nothing that the peer learns while it runs, so it
+can be copied or written again at any time. `setting_table` has its keys."""
 
 from __future__ import annotations
 
@@ -27,17 +27,18 @@ from shardkv.tools.cluster.files.toml_file import SettingsError, TomlTable, form
 from shardkv.user_files import read_toml, without_secrets
 
 FORMAT = 1
-"""Of `cluster.toml`, and of a peer's file without a level."""
+"""The format number of `cluster.toml`, and of a peer's file that names no feature level."""
 LEVEL_FORMAT = 2
-"""Of a peer's file with a level."""
+"""The format number of a peer's file that names a feature level."""
 FOLLOWS = "kept up to date by shardkv; remove this comment to set your own"
-"""The comment on those of `OPTIONAL_KEYS` that `up` has written."""
+"""The comment that marks a value of `OPTIONAL_KEYS` as written by `up` rather than by the operator."""
 OPTIONAL_KEYS = tuple(row.key for row in KEYS[FileKind.PEER] if row.follows)
-"""What `up` writes into a peer's file, unless the operator has written something else."""
+"""The keys that `up` keeps up to date in a peer's file, unless the operator has set another value."""
 
 
 def read_file(path: Path, newest: int) -> TomlTable:
-    """A file of either kind. Raises `SettingsError` if it has another format."""
+    """Read a peer's file or `cluster.toml`. Raises `SettingsError` if its format is above `newest` or from the first
+    release, or if an upgrade of its folder is unfinished."""
     if (path.parent / WORK).exists():
         from shardkv.shell import command  # `get` and `put` load this module
 
@@ -69,7 +70,8 @@ def read_settings(path: Path) -> PeerSettings:
 def settings_of(
     found: TomlTable, values: dict[str, Any], peers: dict[int, Address], incarnations: dict[int, int]
 ) -> PeerSettings:
-    """The settings with the `values` that were read from `found`. Raises `SettingsError` if they do not fit together."""
+    """Build and validate a peer's settings from the `values` that were read from the table `found`. Raises
+    `SettingsError` if they are inconsistent."""
     if len(set(peers.values())) != len(peers):
         raise found.key_error("peers", "two peers have the same address")
     values["listen"] = values["listen"] or peers[values["peer"]]
@@ -114,7 +116,7 @@ def _check_settings(settings: PeerSettings, found: TomlTable) -> None:
 
 
 def settings_text(settings: PeerSettings, base: Path) -> str:
-    """The text of a peer's file that will be stored in the folder `base`."""
+    """Return the text of a peer's file that will be stored in the folder `base`."""
     return toml_text(_toml_values(settings, base))
 
 
@@ -134,9 +136,9 @@ def _toml_values(settings: PeerSettings, base: Path) -> dict[str, Any]:
 
 
 def write_peer_settings(folder: Path, settings: PeerSettings, base: Path) -> None:
-    """Write a peer's file into `folder`, durably. Of a file that is there, only the values that differ are changed. Only its
-    owner may read it: it has the cluster's secret. `base` is the folder in which the file will be used. Raises
-    `SettingsError` if the file that is there has a mistake."""
+    """Write a peer's file into `folder`, durably. In an existing file, only the values that differ are changed. Only
+    the owner may read the file, because it holds the cluster's secret. `base` is the folder in which the file will be
+    used. Raises `SettingsError` if the file that is there has a mistake."""
     path = settings_file(folder, settings.name)
     if not path.exists():
         write_durably(path, settings_text(settings, base), secret=True)
@@ -180,7 +182,8 @@ def update_from_manifest(path: Path, settings: PeerSettings, overrule: Container
 
 
 def _read_own_settings(path: Path, settings: PeerSettings, *, local: bool) -> PeerSettings:
-    """What is in the file now. Raises `SettingsError` unless it is understood, and is that of this peer."""
+    """Read the existing peer file at `path`. Raises `SettingsError` if it is invalid or belongs to another peer than
+    `settings`."""
     way_out = "correct the file, or remove it to get a new one"
     try:
         old = read_settings(path)

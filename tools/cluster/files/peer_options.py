@@ -1,7 +1,8 @@
-"""The settings of a peer from the options of `shardkv serve` and their variables. They are the same for a whole group.
+"""The settings of a peer from the options of `shardkv serve` and their environment variables. All peers of a group can
+use the same options.
 
-`setting_table` has the rows, and checks the values as those of a file. Only variables that have a row are read: Kubernetes
-sets others that begin alike, for each service.
+`setting_table` has the rows, and checks the values as those of a file. Only variables that have a row are read:
+Kubernetes sets others with the same prefix for each service.
 """
 
 from __future__ import annotations
@@ -41,18 +42,19 @@ from shardkv.user_files import TOKEN_FILE_BYTES, read_text, without_secrets
 
 PEER_NUMBER = re.compile(r"^\s*([0-9]{1,9})=")
 EVERYBODY = 0o004
-"""A secret's file may be read by its group: that is how a pod's user gets a file that root owns."""
+"""The permission bit that causes a warning about a secret's file. Group access is allowed, because that is how a pod's
+user reads a file that root owns."""
 
 
 class _OptionTable(TomlTable):
-    """Paths are relative to the current directory."""
+    """The options of `serve`, presented as a TOML table. Paths are relative to the current directory."""
 
     def key_error(self, key: str, why: str) -> SettingsError:
-        """See `TomlTable`."""
+        """Return an error that names the option and the environment variable for `key`."""
         return SettingsError(f"{option_name(key)} (or {variable_name(key)}): {why}")
 
     def table(self, key: str) -> TomlTable:
-        """Its errors name the option."""
+        """Return the KEY=VALUE pairs of the option `key` as a table whose errors name that option."""
         return _KeyValueTable(self.path, self._value(key), key)
 
 
@@ -60,15 +62,16 @@ class _KeyValueTable(_OptionTable):
     """The KEY=VALUE pairs of the option `prefix`."""
 
     def key_error(self, key: str, why: str) -> SettingsError:
-        """See `TomlTable`."""
+        """Return an error that names the option and the offending `key` within it."""
         return super().key_error(self.prefix, f"{without_secrets(key)}: {why}")
 
 
 def read_options(
     given: Mapping[str, str], variables: Mapping[str, str], host_name: str
 ) -> tuple[PeerSettings, list[str]]:
-    """The settings, and warnings about their files. `given` has the options by their keys; they override the variables. An
-    empty text counts as none. Raises `SettingsError`."""
+    """Build a peer's settings from command-line options and environment `variables`, and return them with warnings
+    about the secret files' permissions. `given` has the options by key, and overrides the variables. An empty text
+    counts as unset. Raises `SettingsError`."""
     found = _OptionTable(Path("options"), {})
     texts = {row.key: given.get(row.key, variables.get(variable_name(row.key), "")) for row in KEYS[FileKind.OPTIONS]}
     for row in KEYS[FileKind.OPTIONS]:
@@ -100,7 +103,8 @@ def read_options(
 
 
 def _parse_peer_list(found: _OptionTable, text: str, addresses: Sequence[str]) -> dict[int, Address]:
-    """The peers, in the order of `text`. A peer's number is its position, unless `N=` gives it another."""
+    """Return each peer's address by number, in the order of `text`. A peer's number is its position, unless `N=` gives
+    it another."""
     if len(addresses) > MAX_GROUP_PEERS:
         raise found.key_error("peers", f"{len(addresses)} peers, at most {MAX_GROUP_PEERS} are allowed")
     peers: dict[int, Address] = {}
@@ -113,7 +117,8 @@ def _parse_peer_list(found: _OptionTable, text: str, addresses: Sequence[str]) -
 
 
 def _own_number(found: _OptionTable, peer: int | None, numbers: Sequence[int], host_name: str) -> int:
-    """The host's name ends with a position in the list: Kubernetes reuses those, but a group never reuses a number."""
+    """Return this peer's number: `peer` if given, or else the number at the position in `numbers` that the host name
+    ends with. The suffix is a position because Kubernetes reuses suffixes, while a group never reuses a peer number."""
     if peer is None:
         if not (ending := re.search(r"-([0-9]{1,9})$", host_name.partition(".")[0])):
             raise found.key_error(
@@ -127,7 +132,8 @@ def _own_number(found: _OptionTable, peer: int | None, numbers: Sequence[int], h
 
 
 def _parse_option_value(row: Setting, text: str) -> Any:
-    """The value that a file would have. What has no such form stays a text, which the row refuses."""
+    """Convert an option's `text` to the value that a settings file would hold. Text that cannot be converted is
+    returned as it is, for `row` to reject."""
     if row.kind is BOOLEAN:
         return {"true": True, "1": True, "false": False, "0": False}.get(text.lower(), text)
     if row.key in ("peers", "controllers"):  # a controller may get the same text for both
@@ -145,7 +151,8 @@ def _int_or_text(text: str) -> int | str:
 
 
 def _first_incarnation(values: Mapping[str, Any], peer: int) -> int:
-    """All peers of a group must come to the same one. It is small, so those of `ctrl renew` are greater."""
+    """Derive the initial incarnation of `peer` from the cluster id and the gid, so that all peers compute the same one.
+    It is small, so that those of `ctrl renew` are higher."""
     return 1 + int.from_bytes(sha256(values["cluster"] + b"%d/%d" % (values["gid"], peer)).digest()[:6])
 
 

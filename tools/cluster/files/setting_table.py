@@ -1,9 +1,11 @@
 """The table of settings: one row for each key of a peer's file and of `cluster.toml`, and for each option of `serve`.
 
-Reading, writing, the checks of a `Layout`, and the options of `up`, `init` and `serve` come from the rows. Only `format`,
-`[peers]` and `[groups]` have none. To add a setting for a whole cluster, add a row to `TUNING`, and a field to `Tuning`.
+Reading, writing, the checks of a `Layout`, and the options of `up`, `init` and `serve` come from the rows. Only
+`format`, `[peers]` and `[groups]` have none. To add a setting for a whole cluster, add a row to `TUNING`, and a field
+to `Tuning`.
 
-**The rule**: earlier releases refuse a key that they do not know. So a new key is not written with its default.
+**The rule**: earlier releases refuse a key that they do not know. So a new key is not written while it has its default
+value.
 """
 
 from __future__ import annotations
@@ -30,7 +32,7 @@ MAX_EXPORTS = 10_000
 MAX_PORT = 65_535
 MAX_GID = MAX_PEER = (1 << 31) - 1
 MAX_JSON_INTEGER = (1 << 53) - 1
-"""JavaScript and jq round greater numbers, so new incarnations stay below it."""
+"""The largest integer that JavaScript and jq do not round. New incarnations stay below it."""
 MAX_INCARNATION = (1 << 63) - 1
 """The largest integer of TOML."""
 
@@ -40,17 +42,17 @@ MAX_INCARNATION = (1 << 63) - 1
 
 @dataclass(frozen=True)
 class ValueKind:
-    """How a value is checked, and how it is written."""
+    """The type of a setting's value: how it is read and validated, and how it is written."""
 
     read: Callable[[TomlTable, str], Any]
     write: Callable[[Any, Path], Any] = lambda value, folder: value
-    """From a value and the folder of the file to what TOML can hold."""
+    """A function that converts a value to its TOML form, given the folder of the file."""
     allowed: range | tuple[str, ...] | None = None
-    """All values of an integer or of a choice."""
+    """The permitted values of an integer or a choice, or None for other kinds."""
 
 
 def integer(least: int, most: int) -> ValueKind:
-    """An integer from `least` to `most`."""
+    """Return the value kind for integers from `least` to `most`."""
     return ValueKind(lambda table, key: table.integer(key, least, most), allowed=range(least, most + 1))
 
 
@@ -63,7 +65,7 @@ def _hex(length: int) -> ValueKind:
 
 
 def _relative_if_inside(path: Path, folder: Path) -> str:
-    """Relative to `folder` if it is in there."""
+    """Return `path` as text, relative to `folder` if it is inside that folder."""
     return str(path.relative_to(folder) if path.is_relative_to(folder) else path)
 
 
@@ -99,7 +101,7 @@ _DIRECTORY = ValueKind(lambda table, key: Path(os.path.realpath(table.directory(
 
 
 class FileKind(Enum):
-    """The kinds of files."""
+    """The places that settings are read from: a peer's file, the manifest, or the options of `serve`."""
 
     PEER = "the file of a peer"
     MANIFEST = "cluster.toml"
@@ -111,7 +113,7 @@ REQUIRED: Any = object()
 
 @dataclass(frozen=True)
 class Setting:
-    """A key of a file."""
+    """One row of the settings table: a key, the kind of its value, its default, and its command-line options."""
 
     key: str
     kind: ValueKind
@@ -119,25 +121,26 @@ class Setting:
     always: tuple[FileKind, ...] = ()
     """The files into which even the default is written."""
     follows: bool = False
-    """`up` keeps it up to date in a peer's file, unless the operator has written another value there."""
+    """Whether `up` keeps this key up to date in a peer's file, unless the operator has set another value there."""
     up: str | None = None
     init: str | None = None
     serve: str | None = None
-    """The help of its option in each of these commands. None: there is no such option."""
+    """The help text of this setting's option in `serve`, or None if it has no such option. `up` and `init` are the same
+    for those commands."""
     usual: Any = None
     """The default of the option, if the key is required."""
     field: str = ""
-    """Its name in `PeerSettings` or `Manifest`, if that is not the key."""
+    """The attribute's name in `PeerSettings` or `Manifest`, if it differs from the key."""
     old_key: str = ""
-    """Its name in an earlier release."""
+    """The key's name in an earlier release, which is still accepted."""
 
     @property
     def name(self) -> str:
-        """Of its field."""
+        """The name of this setting's attribute in `PeerSettings` or `Manifest`."""
         return self.field or self.key
 
     def read(self, table: TomlTable) -> Any:
-        """Its value in a file. Raises `SettingsError`."""
+        """Return this setting's value in `table`, or its default if it is absent. Raises `SettingsError`."""
         if self.default is REQUIRED or self.key in table:
             return self.kind.read(table, self.key)
         return self.kind.read(table, self.old_key) if self.old_key and self.old_key in table else self.default
@@ -209,10 +212,10 @@ TUNING = (
         init="Bytes of its recent past that each peer keeps for `inspect`; 0 for none.",
     ),
 )
-"""What is chosen for a whole cluster, and may differ for a single peer."""
+"""The settings that are chosen for a whole cluster, but that a single peer may override."""
 
 CLUSTER_WIDE = (_SHARDS, _STORE, *TUNING)
-"""What goes from an option to the `Layout`, from there to the `Manifest`, and from there to each peer."""
+"""The settings that pass from a command's options to the `Layout`, then to the `Manifest`, and then to each peer."""
 
 KEYS = {
     FileKind.PEER: (
@@ -291,7 +294,8 @@ KEYS = {
 
 
 def read_fields(file: FileKind, table: TomlTable) -> dict[str, Any]:
-    """The values in a file, by the names of their fields. Raises `SettingsError`."""
+    """Read all settings of this kind of `file` from `table`, and return them by attribute name. Raises
+    `SettingsError`."""
     values = {row.name: row.read(table) for row in KEYS[file]}
     check_relations(table)
     return values
@@ -304,7 +308,8 @@ def check_relations(table: TomlTable) -> None:
 
 
 def _find_conflict(values: Mapping[str, Any], named: Callable[[str], str]) -> tuple[str, str] | None:
-    """A setting that does not fit the others, and why."""
+    """Return the name of a setting in `values` that conflicts with the others and the reason, or None. `named` turns a
+    key into the name to show."""
     election, heartbeat, name = values["election_timeout_ms"], values["heartbeat_ms"], named("election_timeout_ms")
     if values["lease_reads"] and election != ELECTION_MS:
         why = "a follower with a shorter timeout could elect another leader during the lease"
@@ -315,7 +320,8 @@ def _find_conflict(values: Mapping[str, Any], named: Callable[[str], str]) -> tu
 
 
 def written_values(file: FileKind, source: object, folder: Path) -> dict[str, Any]:
-    """What a file in `folder` says about the fields of `source`, by key."""
+    """Return the TOML values, by key, that a `file` in `folder` stores for the attributes of `source`. Defaults are
+    left out, unless the setting is always written."""
     values = fields_of(source, KEYS[file])
     return {
         row.key: row.kind.write(values[row.name], folder)
@@ -325,22 +331,22 @@ def written_values(file: FileKind, source: object, folder: Path) -> dict[str, An
 
 
 def fields_of(source: object, rows: Iterable[Setting] = CLUSTER_WIDE) -> dict[str, Any]:
-    """The values that `source` has for these rows, by the names of their fields."""
+    """Return the attributes of `source` that `rows` describe, by attribute name."""
     return {row.name: getattr(source, row.name) for row in rows}
 
 
 def option_name(key: str) -> str:
-    """`--lease-reads` for `lease_reads`."""
+    """Return the command-line option for `key`, such as `--lease-reads` for `lease_reads`."""
     return f"--{key.replace('_', '-')}"
 
 
 def variable_name(key: str) -> str:
-    """The variable that stands for an option of `serve`."""
+    """Return the environment variable for the `serve` option `key`."""
     return f"SHARDKV_{key.upper()}"
 
 
 def option_error_text(values: Mapping[str, Any]) -> str:
-    """One line about what is wrong with the values for `TUNING`, which were given as options. "" if nothing is."""
+    """Validate the `TUNING` options in `values`, and return a one-line error, or "" if they are valid."""
     values = {row.key: values.get(row.key, row.default) for row in TUNING}
     for row in TUNING:
         allowed, value = row.kind.allowed, values[row.key]

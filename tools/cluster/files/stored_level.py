@@ -18,13 +18,15 @@ from shardkv.store.stamp import Stamp, read_stamp
 
 
 def stamped_level(directory: Path) -> int:
-    """The highest level of which the peer has stored something. Its group may not have committed it."""
+    """Return the highest feature level at which the peer has stored anything. Its group may not have committed that
+    level."""
     return level_of(max(stamp.version for stamp in _read_stamps(directory)))
 
 
 def committed_level(directory: Path, cluster: bytes, name: str) -> int | None:
-    """The level that the peer knows its group to have. None if the directory belongs to another peer: the peers of several
-    machines may use the same path. Then nothing but its first stamp is read."""
+    """Return the feature level that the peer knows its group to have committed. Return None, after reading only the
+    first stamp, if `directory` does not belong to the peer `name` of `cluster`: peers on different machines may use the
+    same path."""
     stamp = next(_read_stamps(directory))
     if (stamp.cluster, peer_name(stamp.gid, stamp.peer)) != (cluster, name):
         return None
@@ -43,7 +45,7 @@ def is_log_compacted(directory: Path) -> bool:
 
 
 def _read_stamps(directory: Path) -> Iterator[Stamp]:
-    """That of log/, if there is one, then that of state/."""
+    """Yield the stamp of log/, if there is one, and then the stamp of state/."""
     refuse_old_peer(directory)
     for kind in ("log", "state") if (directory / "log").is_dir() else ("state",):
         with _read_txn(directory / kind, ("meta",)) as txn:

@@ -19,7 +19,7 @@ from shardkv.user_files import TOKEN_FILE_BYTES, read_text, user_path
 
 
 def new_token(encrypt: bool | None = None) -> Token:
-    """A random one."""
+    """Generate a random token."""
     return Token(secrets.token_bytes(TOKEN_BYTES), encrypt)
 
 
@@ -31,8 +31,8 @@ def _token_from_environment() -> Token | None:
 
 
 def operators_token() -> Token:
-    """For a new cluster: the one in SHARDKV_TOKEN, else a random one. Raises `SettingsError` for a text that is none.
-    Whether there is TLS is the new cluster's matter."""
+    """Return the operator's token for a new cluster: the one in SHARDKV_TOKEN, or else a random one. Its TLS prefix is
+    dropped, because the new cluster decides about TLS. Raises `SettingsError` if the variable is not a valid token."""
     return replace(_token_from_environment() or new_token(), encrypt=None)
 
 
@@ -41,8 +41,8 @@ _shared: set[bytes] = set()
 
 
 def share_token() -> None:
-    """Give all clusters that this process and its children make from now on the same operator's token, so that a client of
-    them need not be told which one it is."""
+    """Give all clusters that this process and its children make from now on the same operator's token, so that a client
+    of them need not be told which one it is. This sets SHARDKV_TOKEN, unless it is set already."""
     if not os.environ.get("SHARDKV_TOKEN"):
         token = new_token()
         _shared.add(token.secret)
@@ -50,13 +50,13 @@ def share_token() -> None:
 
 
 def path_if_exists(folder: Path, name: str) -> Path | None:
-    """The whole path of a file in `folder`. None if it does not exist."""
+    """Return the absolute path of the file `name` in `folder`, or None if it does not exist."""
     return folder.resolve() / name if (folder / name).exists() else None
 
 
 def read_token(path: Path, ca: str | None = None) -> Token | None:
-    """The token in a file of a cluster's directory, None if there is no such file. While the secret changes, its file has
-    two: then this is the first. Raises `SettingsError`."""
+    """Read the token from a file in a cluster's directory, or return None if the file does not exist. During a rotation
+    the secret's file has two tokens, and the first is returned. Raises `SettingsError`."""
     if not path.exists():
         return None
     with as_settings_errors(path):
@@ -67,7 +67,8 @@ def read_token(path: Path, ca: str | None = None) -> Token | None:
 
 
 def _token_if_readable(path: Path, ca: str | None = None) -> Token | None:
-    """As `read_token`, but also None if the file is another user's. Who has a token needs no other secret."""
+    """Like `read_token`, but also return None if permission is denied. A user with one token does not need the
+    other."""
     try:
         return read_token(path, ca)
     except SettingsError as error:
@@ -84,8 +85,8 @@ def _with_authority(token: Token | None, folder: Path, ca: str | None) -> Token 
 
 
 def read_tokens(folder: Path) -> tuple[Token | None, Token | None, bool]:
-    """The cluster's secret, the operator's token, and whether that is from `folder`, and not from SHARDKV_TOKEN. Raises
-    `SettingsError`."""
+    """Return the cluster's secret, the operator's token, and whether that token came from `folder` rather than from
+    SHARDKV_TOKEN. Raises `SettingsError`."""
     ca = os.environ.get("SHARDKV_CA")
     own = _token_if_readable(folder / TOKEN_FILE, ca)
     return (
@@ -96,7 +97,7 @@ def read_tokens(folder: Path) -> tuple[Token | None, Token | None, bool]:
 
 
 def write_tokens(folder: Path, secret: Token | None, token: Token | None) -> None:
-    """Store the cluster's secret and the operator's token, unless there is one already."""
+    """Store the cluster's secret and the operator's token, each unless its file exists already."""
     if secret is not None and not (folder / SECRET_FILE).exists():
         write_durably(folder / SECRET_FILE, secret.text + "\n", secret=True)
     if token is not None and not (folder / TOKEN_FILE).exists():

@@ -1,4 +1,4 @@
-"""Change values in a TOML file that people edit, too. Their comments, order and spelling stay."""
+"""An editor for TOML files that people also edit by hand. It preserves their comments, order and formatting."""
 
 from __future__ import annotations
 
@@ -17,9 +17,11 @@ from shardkv.user_files import TOML_BYTES, parse_toml, read_text
 
 
 class TomlEdit:
-    """A file while it is changed. If it does not exist, it begins with the values `new`. Raises `SettingsError`.
+    """A pending edit of one TOML file. If the file does not exist, it starts with the values `new`. Raises
+    `SettingsError`.
 
-    tomlkit is slow to load, so it is used only for a file with something to keep."""
+    tomlkit is slow to import, so it is used only if there are comments or formatting to preserve.
+    """
 
     def __init__(self, path: Path, new: Mapping[str, Any] | None = None) -> None:
         self._path = path
@@ -39,14 +41,15 @@ class TomlEdit:
         return self._document
 
     def comment(self, key: str) -> str:
-        """The comment at the end of the key's line."""
+        """Return the comment at the end of the line of `key`, or "" if there is none."""
         if key not in self.values or (self._is_plain and self._document is None):
             return ""
         trivia = getattr(self._parsed().item(key), "trivia", None)  # a table in several pieces has none
         return "" if trivia is None else str(trivia.comment).lstrip("#").strip()
 
     def set(self, key: str, value: Any, comment: str = "") -> None:
-        """Give a key at the top this value; None removes it. It gets the `comment` if it has none."""
+        """Set the top-level `key` to `value`, or remove it if `value` is None. Add `comment` unless the key already has
+        one."""
         comment = comment if value is not None and not self.comment(key) else ""
         if self.values.get(key) == value and not comment:
             return
@@ -82,7 +85,8 @@ def _plain_text(values: Mapping[str, Any]) -> str | None:
 
 
 def _edit_value(table: Any, key: str, old: Any, new: Any) -> None:
-    """Change as little as possible."""
+    """Change `table[key]` from `old` to `new` with the smallest edit, so that the formatting of unchanged parts
+    survives."""
     if new is None:
         del table[key]
     elif isinstance(old, dict) and isinstance(new, dict):

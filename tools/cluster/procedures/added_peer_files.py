@@ -1,4 +1,5 @@
-"""The files of peers that come later to a cluster of `shardkv init`, and `shardkv group add` for such a cluster."""
+"""The settings and certificates of peers that are added to a cluster made by `shardkv init`, and `shardkv group add`
+for such a cluster."""
 
 from __future__ import annotations
 
@@ -38,7 +39,7 @@ CA_KEY = "ca.key"
 
 
 def check_addresses_free(manifest: Manifest, addresses: Sequence[str], others: Iterable[str] = ()) -> None:
-    """Raises `WrongCall` if one of these addresses is there twice, or is another peer's."""
+    """Raise `WrongCall` if one of `addresses` is repeated, belongs to a peer in `manifest`, or is in `others`."""
     used = [*others, *(address for group in manifest.groups.values() for address in group.addresses)]
     for address in addresses:
         if address in used:
@@ -47,8 +48,8 @@ def check_addresses_free(manifest: Manifest, addresses: Sequence[str], others: I
 
 
 def certificates_for(folder: Path, manifest: Manifest, addresses: Mapping[str, str]) -> dict[str, str]:
-    """The certificates and keys that these new peers still need, by the names of their files. Nothing is written. Raises
-    `WrongCall` if they cannot be made."""
+    """Generate the certificates and keys that the new peers in `addresses` still lack, and return their texts by file
+    name. Nothing is written. Raises `WrongCall` if they are needed but cannot be made."""
     names = [name for name in addresses if not (folder / f"{name}.crt").exists()]
     if not (folder / CA_FILE).exists():
         encrypt = manifest.secret is not None and manifest.secret.encrypt
@@ -70,14 +71,15 @@ def certificates_for(folder: Path, manifest: Manifest, addresses: Mapping[str, s
 
 
 def write_certificates(folder: Path, files: Mapping[str, str]) -> None:
-    """Keys come first: a certificate that is there counts as done."""
+    """Write `files` (name to text) into `folder`. Keys are written first, because a peer whose certificate exists
+    counts as done."""
     for name in sorted(files, key=lambda name: name.endswith(".crt")):
         write_durably(folder / name, files[name], secret=True)
 
 
 def new_peer_settings(folder: Path, manifest: Manifest, gid: int, peer: int) -> PeerSettings:
-    """The settings of a peer that is still to be made: those of its file if that is here, otherwise the cluster's. Raises
-    `WrongCall` and `SettingsError`."""
+    """Return the settings of a peer that is yet to be created: from its file in `folder` if that exists, or else from
+    the manifest. Raises `WrongCall` and `SettingsError`."""
     file = settings_file(folder, peer_name(gid, peer))
     if not file.exists():
         return manifest.settings(folder, gid, peer)
@@ -90,15 +92,18 @@ def new_peer_settings(folder: Path, manifest: Manifest, gid: int, peer: int) -> 
 def write_new_peer_settings(
     folder: Path, manifest: Manifest, gid: int, peer: int, level: int, *, added: bool = False
 ) -> Path:
-    """Write the file with which `serve --new` makes a peer. One that is there may be from another try, or of an earlier peer
-    with this name: only the operator's own settings stay. `level` is the group's, so the release that it runs can read it."""
+    """Write the settings file with which `serve --new` creates a peer, and return its path.
+
+    An existing file may be from an earlier attempt or an earlier peer of this name, so only the operator's own settings
+    are kept. `level` is the group's feature level, so that the release that the group runs can read the file.
+    """
     settings = with_group(new_peer_settings(folder, manifest, gid, peer), manifest.groups[gid])
     write_peer_settings(folder, replace(settings, controllers=manifest.controllers, level=level, added=added), folder)
     return settings_file(folder, settings.name)
 
 
 def with_group(settings: PeerSettings, group: GroupSpec) -> PeerSettings:
-    """The settings with these members. The peer is one of them."""
+    """Return `settings` with the addresses and incarnations of `group`, which must include this peer."""
     peers = {peer: parse_address(address) for peer, address in group.address_by_peer.items()}
     listen = settings.listen if peers[settings.peer] == settings.peers[settings.peer] else peers[settings.peer]
     controllers = settings.controllers if settings.gid or peers == settings.peers else group.addresses
@@ -111,8 +116,9 @@ def with_group(settings: PeerSettings, group: GroupSpec) -> PeerSettings:
 
 
 async def refuse_if_ever_configured(folder: Path, joining: int) -> None:
-    """Before a first configuration with this group: raise `Refused` if the cluster in `folder` has had one, or waits
-    for its first keys. Controllers that have just started may not have heard of the other groups yet."""
+    """Raise `Refused` if the cluster in `folder` has ever had a configuration, or is waiting for its initial keys. Call
+    this before group `joining` makes a first configuration, because controllers that have just started may not have
+    heard of the other groups yet."""
     manifest = need_manifest(folder)
     refuse_half_restored(manifest)
     if manifest.origin.kind == "folder":
@@ -173,8 +179,11 @@ async def _refuse_taken_gid(
 
 
 def _write_group(folder: Path, manifest: Manifest, gid: int, addresses: tuple[str, ...]) -> Manifest:
-    """The manifest is written first: all files of a group must have the same incarnations, also after a second try. It
-    begins at the first level, and the controllers raise it when it joins."""
+    """Write the manifest entry, certificates and settings files of the new group `gid`, and return the new manifest.
+
+    The manifest is written first, so that all the files have the same incarnations even after a retry. The group starts
+    at the first feature level, and the controllers raise that when it joins.
+    """
     known = manifest.groups.get(gid)
     if known is None and not addresses:
         raise WrongCall(f"--address is missing: where will the peers of group {gid} listen?")

@@ -1,8 +1,8 @@
 """`shardkv restore` for clusters of real processes. `shardkv.tools.backup` has the parts.
 
-While a restore is unfinished, the controllers know the backup and the floor. So the next attempt goes on with the same ones,
-from any copy of the files, and no group joins meanwhile. `cluster.toml` names them, too: for `up`, which must know before
-the controllers run, and for clusters below level 6.
+While a restore is unfinished, the controllers know the backup and the floor. So the next attempt resumes with the same
+backup and floor, from any copy of the files, and no group joins meanwhile. `cluster.toml` names them, too: for `up`,
+which must know before the controllers run, and for clusters below level 6.
 """
 
 from __future__ import annotations
@@ -49,8 +49,8 @@ NOT_NEW = "a group has joined this cluster, and a restore is for a new one: noth
 
 
 class Restore(KeySource):
-    """The keys of a backup, as the `source` of a `Layout`. `manifest` is that of the cluster, if it exists. With
-    `tokens`, the cluster gets those of the backup. Raises `Refused` and `WrongCall`."""
+    """The keys of a backup, as the `source` of a `Layout`. `manifest` is the target cluster's, if it exists. With
+    `tokens`, the backup's tokens are restored too. Raises `Refused` and `WrongCall`."""
 
     def __init__(
         self,
@@ -67,11 +67,12 @@ class Restore(KeySource):
         self.shards = keys.shards
         self.resume("" if manifest is None else manifest.source)
         self.grants = totals.header.tokens if tokens else ()
-        """After `fill`, without those whose name the cluster had for another token."""
+        """The tokens to restore. `fill` removes those whose name the cluster already uses for another token."""
         self._deadline_s = deadline_s
 
     def resume(self, source: str) -> None:
-        """Take the floor of the restore that has begun under this name, if it is of the same backup. Otherwise a new one."""
+        """Reuse the version floor of the unfinished restore that `source` names, if it is of the same backup. Otherwise
+        compute a new floor."""
         totals, above = self._keys.totals, self._above
         origin, name = Origin.parse(source), totals.digest.hex()
         has_begun = (origin.kind, origin.name) == ("restore", name)
@@ -81,7 +82,8 @@ class Restore(KeySource):
         self.hash = str(Origin("restore", name, self.floor))
 
     def create_group(self, peers: Sequence[PeerSettings], groups: Groups) -> None:
-        """See `KeySource`. `fill` then finds these shards installed. Raises `ClusterError`."""
+        """Create the directories of one group's `peers` with the backup's keys, so that `fill` finds these shards
+        installed. Raises `ClusterError`."""
         if peers[0].level != LEVEL:  # an earlier release has begun this cluster
             return
         gid = peers[0].gid
@@ -95,7 +97,8 @@ class Restore(KeySource):
             ) from error
 
     async def announce(self, rpc: RpcClient, manifest: Manifest, groups: Groups, level: int) -> Groups:
-        """`restore.announce_restore`, if the level of the controllers allows it. Raises `ClusterError` and `Refused`."""
+        """Record the restore at the controllers (`restore.announce_restore`) if their `level` supports that, and return
+        the groups to restore into. Raises `ClusterError` and `Refused`."""
         if level < features.DUE_WORK:
             return groups
         controller = in_process_controller(rpc, manifest, waits_for_space=True)
@@ -106,7 +109,8 @@ class Restore(KeySource):
     async def fill(
         self, rpc: RpcClient, manifest: Manifest, groups: Groups, level: int, tell: Callable[[str], None]
     ) -> None:
-        """See `KeySource`. Raises `Unavailable` and `Refused`."""
+        """Install the backup's shards in `groups`, restore its tokens if asked, and publish the first configuration.
+        Raises `Unavailable` and `Refused`."""
         _need_level(level)
         groups = await self.announce(rpc, manifest, groups, level)
         config = first_config(self.shards, groups, min_config_number(self.floor))
