@@ -1,5 +1,5 @@
-"""The command `shardkv`, a module per topic.
+"""The `shardkv` command line, with one module per topic.
 
-Nothing is loaded before it is needed: `main` knows the names of the commands and the modules they are in. What the
-commands share (where the cluster is, how errors end them, what is printed where) is in `common`.
+A module is imported only when one of its commands runs: `main` has just the names of the commands and of their modules.
+`common` has what the commands share: finding the cluster, turning errors into exit codes, and printing.
 """

@@ -36,7 +36,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 @dataclass(frozen=True)
 class OutputOptions:
-    """How a report is shown."""
+    """The output options of a benchmark command: JSON, Markdown tables, and the file for the charts."""
 
     as_json: bool
     markdown: bool
@@ -54,7 +54,8 @@ def bench() -> None:
 
 
 def bench_options(command: F) -> F:
-    """`--quick`, `--full`, `--dir`, `--picture`, `--markdown`, `--json`: of every benchmark."""
+    """Add the options that every benchmark has to `command`: `--quick`, `--full`, `--dir`, `--picture`, `--markdown`
+    and `--json`."""
     command = json_option(command)
     command = click.option("--markdown", is_flag=True, help="Print Markdown tables.")(command)
     command = click.option(
@@ -73,8 +74,11 @@ def bench_options(command: F) -> F:
 
 
 def run_in_temp_folder(parent: Path | None, work: Callable[[Path], Awaitable[Report]]) -> Report:
-    """Do the work in a temporary directory; its errors end the command. Told to end, it ends its processes first: whoever
-    limits its time finds no cluster left."""
+    """Run `work` in a new temporary directory under `parent`, and return its report. An error ends the command.
+
+    SIGTERM is handled like Ctrl-C, so that the benchmark stops its processes first, and an external timeout leaves no
+    cluster behind.
+    """
     interrupt_on_sigterm()
     folder = Path(tempfile.mkdtemp(prefix="shardkv-bench-", dir=parent))
     try:
@@ -84,7 +88,8 @@ def run_in_temp_folder(parent: Path | None, work: Callable[[Path], Awaitable[Rep
 
 
 def print_report(report: Report, output: OutputOptions, grids: Sequence[Grid], charts: Sequence[Chart]) -> None:
-    """The report as JSON, or as tables under a line about the machine and one about its disk; the pictures in their file."""
+    """Print `report` as JSON, or as the tables `grids` below a line about the machine and a line about its disk. Write
+    `charts` to the picture file, if one was asked for."""
     if output.picture is not None:
         from shardkv.tools.bench.page import page
         from shardkv.tools.common.page import svg
@@ -109,7 +114,7 @@ def print_report(report: Report, output: OutputOptions, grids: Sequence[Grid], c
 
 
 def print_grid(grid: Grid, markdown: bool) -> None:
-    """One table."""
+    """Print `grid` as a Markdown table if `markdown` is true, and otherwise as a terminal table."""
     if markdown:
         click.echo(f"\n{grid.title}\n\n{grid.markdown()}")
         return
@@ -124,7 +129,7 @@ def print_grid(grid: Grid, markdown: bool) -> None:
 
 
 def parse_numbers(context: click.Context, parameter: click.Parameter, text: str | None) -> tuple[int, ...]:
-    """`1,8,64` as numbers."""
+    """Parse an option's comma-separated list of non-negative integers, such as `1,8,64`. This is a click callback."""
     try:
         found = tuple(int(word) for word in text.split(",")) if text else ()
     except ValueError:
@@ -135,7 +140,8 @@ def parse_numbers(context: click.Context, parameter: click.Parameter, text: str 
 
 
 def name_list_parser(allowed: Sequence[str]) -> Callable[..., tuple[str, ...]]:
-    """`put,get` as names out of `allowed`."""
+    """Return a click callback that parses a comma-separated list of names, such as `put,get`, and rejects names that
+    are not in `allowed`."""
 
     def read(context: click.Context, parameter: click.Parameter, text: str | None) -> tuple[str, ...]:
         found = tuple(text.split(",")) if text else ()
@@ -345,6 +351,7 @@ def scale(
 
 
 def need_ascending(keys: tuple[int, ...]) -> None:
-    """Numbers of keys are reached one after the other."""
+    """Fail unless the key counts in `keys` are positive and strictly ascending, because each measurement builds on the
+    data of the one before."""
     if any(later <= earlier for earlier, later in pairwise((0, *keys))):
         fail("--keys must ascend from 1 on: the data of one is kept for the next", USAGE)

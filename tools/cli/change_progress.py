@@ -1,4 +1,4 @@
-"""How the commands show a running change of the configuration, from the controllers' status."""
+"""The text that shows the progress of a running configuration change, built from the controllers' status."""
 
 from __future__ import annotations
 
@@ -8,7 +8,8 @@ BAR_WIDTH = 20
 
 
 def shard_lines(status: dict[str, Any]) -> list[str]:
-    """For each shard that moves: its phase, its bytes, and the step that it waits for. Before 0.7.0 there are only steps."""
+    """Return a line for each moving shard in `status`, with its phase, the bytes copied, and the step that it is
+    waiting for. Controllers before 0.7.0 report only the steps."""
     parts: dict[int, list[str]] = {}
     for shard, phase, copied, size, *_ in status.get("copies", ()):
         parts[shard] = [f"{phase}, {_megabytes(copied, size)} copied"]
@@ -18,7 +19,8 @@ def shard_lines(status: dict[str, Any]) -> list[str]:
 
 
 def progress_bar(status: dict[str, Any]) -> str:
-    """One line for all shards whose move has begun; empty if there is none."""
+    """Return a one-line progress bar for the bytes copied of all shards whose move has begun, or "" if there are no
+    bytes to show."""
     copies, (moved, moved_bytes) = status.get("copies", ()), status.get("moved", (0, 0))
     copied, size = (moved_bytes + sum(row[column] for row in copies) for column in (2, 3))
     if not size:

@@ -1,4 +1,4 @@
-"""`shardkv check`: whether a recorded history is what its model allows."""
+"""`shardkv check`, which checks a recorded history of operations against a data model."""
 
 from __future__ import annotations
 
@@ -106,7 +106,11 @@ def check(
 
 
 def _fail_without_answers(history: Path, ops: list[Op], *, is_own: bool) -> None:
-    """End the command: a history without answers is always right. Only a user's own model may refuse any operation."""
+    """Fail for a history in which no operation has an answer, because such a history always passes.
+
+    Only warn if the model is the user's own (`is_own`) and some operations succeeded, because such a model may also
+    reject an operation that has no answer.
+    """
     done = sum(op.result == "ok" for op in ops)
     if is_own and done:
         warn(f"warning: no operation has an answer. It was only checked that the model allows {done} operations")
@@ -152,7 +156,8 @@ def _print_verdict(verdict: Verdict, ops: list[Op], model: Model, answers: int, 
 
 
 def _legacy_verdict(ops: list[Op], model: Any, today: Verdict, steps: int) -> Verdict:
-    """The verdict by the first release's rule for versions if that is "ok", and otherwise today's."""
+    """Check the history again under the first release's rule for versions. Return that verdict, with a warning, if it
+    is "ok", and otherwise the verdict `today`."""
     from shardkv.tools.legacy.versions import judge_by_old_rule
 
     old = judge_by_old_rule(ops, model, today, steps)
@@ -166,7 +171,8 @@ def _legacy_verdict(ops: list[Op], model: Any, today: Verdict, steps: int) -> Ve
 
 
 def _read_history(history: Path, model: Model, by_key: bool) -> list[Op]:
-    """The operations of the file."""
+    """Read and parse the operations in the file `history`, or in standard input for "-". Fail if it is unreadable or
+    invalid."""
     from shardkv.tools.testkit.history.history import BadHistory
     from shardkv.tools.testkit.history.history_file import parse_history, read_history_text
     from shardkv.user_files import BadText
@@ -184,7 +190,8 @@ def _read_history(history: Path, model: Model, by_key: bool) -> list[Op]:
 
 
 def model_of(name: str, initial: str | None, options: dict[str, Any]) -> Model:
-    """The model of this name, or of this MODULE:CLASS."""
+    """Create the model that `--model` names: a built-in `name`, or MODULE:CLASS. `initial` is its initial state as
+    JSON, and `options` go to its constructor."""
     from shardkv.tools.testkit.history.models import MODELS
     from shardkv.tools.testkit.history.search import Model
 

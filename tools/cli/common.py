@@ -1,12 +1,15 @@
-"""What the commands share: exit codes, errors in one line, where the cluster is, what is printed where.
+"""What the commands share: exit codes, one-line error messages, the options that locate the cluster, and output
+helpers.
 
-Exit codes of every command: 0 done; 1 negative result (no such key, another version, problems found, a failed run); 2
-wrong options or a wrong file; 3 it cannot be opened, reached or done in time; 4 the outcome of a write is unknown.
+The exit codes of every command are: 0 done; 1 negative result (no such key, another version, problems found, a failed
+run); 2 wrong options or a wrong file; 3 something cannot be opened, reached or done in time; 4 the outcome of a write
+is unknown.
 
-A command need not catch errors: `LazyGroup` tells those of `one_line_errors` in one line. `parameters` and `streams` say what
-else all commands get.
+A command need not catch errors: `LazyGroup` prints each error that `one_line_errors` knows as one line. `parameters`
+and `streams` describe the other behaviour that all commands share.
 
-Results go to standard output, everything else to standard error, and progress only if that is a terminal.
+Results go to standard output, and everything else to standard error. Progress is shown only if standard error is a
+terminal.
 """
 
 from __future__ import annotations
@@ -42,20 +45,23 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 
 class _ClickFailure(click.ClickException):
-    """A `Failure` as click knows it."""
+    """A `Failure` wrapped as a click exception, so that click prints its message and exits with its code."""
 
     def __init__(self, failure: Failure) -> None:
         super().__init__(add_cluster_options(failure.message))
-        self.exit_code = failure.exit_code  # type: ignore[misc]  # of each failure its own
+        self.exit_code = failure.exit_code  # type: ignore[misc]  # each failure has its own
 
     def show(self, file: Any = None) -> None:
-        """Write the line."""
+        """Print the message as one line, to `file` or else to standard error."""
         click.echo(f"shardkv: {self.message}", file=file, err=file is None)
 
 
 @contextmanager
 def one_line_errors() -> Iterator[None]:
-    """Turn every error that can be told in a line into a `Failure` with its exit code; also out of a group of tasks."""
+    """Convert each expected error in the block into a `Failure` with a one-line message and an exit code.
+
+    For an exception group, its first leaf decides. Unexpected errors, which are bugs, propagate unchanged.
+    """
     try:
         yield
     except (Exception, BaseExceptionGroup) as error:  # tidy: to look into groups; the unknown goes on
@@ -70,7 +76,7 @@ def one_line_errors() -> Iterator[None]:
 
 
 def _exit_code(error: BaseException) -> int | None:
-    """None for a defect."""
+    """Return the exit code for an expected `error`, or None if it is unexpected and so indicates a bug."""
     if isinstance(error, OSError | MemoryError):  # then nothing more may be imported
         return UNREACHABLE
     match error:  # everyday results, for which nothing needs to be loaded
@@ -96,7 +102,7 @@ def _exit_code(error: BaseException) -> int | None:
 
 
 def _error_text(error: BaseException) -> str:
-    """What went wrong, for people."""
+    """Return the message to show the user for `error`."""
     if isinstance(error, Maybe):
         return str(error).replace("only with version=", "only with --version")
     if isinstance(error, OSError) and error.filename is not None and error.strerror:
@@ -110,8 +116,12 @@ def _error_text(error: BaseException) -> str:
 
 
 def run(work: Callable[[], Awaitable[T]], *, blocks: bool = True) -> T:
-    """Run `work` in an event loop; its errors end the command. If it never `blocks` for long, Ctrl-C waits for its next
-    `await`. That is safer: in the middle of Trio's own code, Ctrl-C can cause an internal error."""
+    """Run `work` in a Trio event loop, and return its result. Expected errors become a `Failure`, which ends the
+    command.
+
+    Pass `blocks=False` if `work` never blocks for long: Ctrl-C then takes effect only at its next `await`. That is
+    safer, because Ctrl-C in the middle of Trio's own code can cause an internal error.
+    """
     import trio
 
     with one_line_errors():
@@ -128,7 +138,8 @@ def refuse_copied_folder(folder: Path, *, only_calls: bool = False) -> None:
 
 
 def import_object(option: str, name: str) -> Any:
-    """What MODULE:NAME is, given with this option. The module may be in the current directory."""
+    """Import and return the object that `name`, of the form MODULE:NAME, refers to. The module may be in the current
+    directory. `option` is named in the error message."""
     module, _, attribute = name.partition(":")
     sys.path.insert(0, str(Path.cwd()))
     try:
@@ -140,8 +151,11 @@ def import_object(option: str, name: str) -> Any:
 
 
 def interrupt_on_sigterm() -> None:
-    """From now on SIGTERM does what Ctrl-C does: the command ends what it has started first. A script's background
-    command has SIGINT ignored, and would take no notice of either."""
+    """Make SIGTERM act like Ctrl-C from here on, so that the command first stops whatever it has started.
+
+    This also restores the SIGINT handler, because a script's background command starts with SIGINT ignored, and would
+    react to neither signal.
+    """
     signal.signal(signal.SIGINT, signal.default_int_handler)
     signal.signal(signal.SIGTERM, lambda number, frame: signal.raise_signal(signal.SIGINT))
 
@@ -150,7 +164,7 @@ class FullHelpGroup(click.Group):
     """A group of commands whose `--help` shows the whole first sentence of each, not only what fits on one line."""
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """The list in `--help`."""
+        """Write the list of commands for `--help`, each with its whole first sentence."""
         commands = [(name, self.get_command(ctx, name)) for name in self.list_commands(ctx)]
         with formatter.section("Commands"):
             formatter.write_dl([(name, one.get_short_help_str(200)) for name, one in commands if one is not None])
@@ -161,8 +175,11 @@ Sections = Mapping[str, Mapping[str, tuple[str, str]]]
 
 
 class LazyGroup(click.Group):
-    """A group whose commands are loaded when they are used. `--help` shows them in sections, and loads none. The
-    modules in the table are named as in a relative import from `package`, without the first dot."""
+    """A click group that imports a command's module only when the command is used. `--help` lists the commands in
+    `sections`, without importing any.
+
+    The module names in `sections` are relative to `package`, and are written without the leading dot.
+    """
 
     def __init__(self, *arguments: Any, package: str, sections: Sections, **options: Any) -> None:
         super().__init__(*arguments, **options)
@@ -171,7 +188,7 @@ class LazyGroup(click.Group):
         self._places = {name: place for commands in sections.values() for name, (place, _) in commands.items()}
 
     def invoke(self, ctx: click.Context) -> Any:
-        """Run a command. Whoever runs click then shows its `Failure`."""
+        """Run the command, and convert its expected errors into a click exception, which click prints as one line."""
         try:
             with one_line_errors():
                 return super().invoke(ctx)
@@ -181,18 +198,19 @@ class LazyGroup(click.Group):
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        """Click suggests only commands that are loaded."""
+        """Look up the command in `args`. For an unknown name, suggest from all commands, since click itself would
+        suggest only loaded ones."""
         try:
             return super().resolve_command(ctx, args)
         except click.exceptions.NoSuchCommand as error:
             raise click.exceptions.NoSuchCommand(args[0], possibilities=self._places, ctx=ctx) from error
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        """The names, in the order of the table."""
+        """Return the names of the commands, in the order of `sections`."""
         return list(self._places)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        """Load a command; None if there is none of that name."""
+        """Import and return the command `cmd_name`, or return None if there is no such command."""
         if cmd_name not in self._places:
             return None
         module, _, function = self._places[cmd_name].partition(":")
@@ -202,7 +220,7 @@ class LazyGroup(click.Group):
         return command
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """The lists in `--help`."""
+        """Write the commands for `--help`, section by section, without importing them."""
         width = max(map(len, self._places))  # the same column in all sections
         for title, commands in self.sections.items():
             with formatter.section(title):
@@ -213,7 +231,7 @@ class LazyGroup(click.Group):
 
 
 def dir_option(command: F) -> F:
-    """`--dir`, the cluster's directory."""
+    """Add the option `--dir`, the cluster's directory, to `command`."""
     return click.option(
         "--dir",
         "folder",
@@ -225,12 +243,12 @@ def dir_option(command: F) -> F:
 
 
 def json_option(command: F) -> F:
-    """`--json`, results for programs."""
+    """Add the flag `--json`, for machine-readable output, to `command`."""
     return click.option("--json", "as_json", is_flag=True, help="Print JSON, one object per line.")(command)
 
 
 def client_options(command: F) -> F:
-    """`--dir`, `--connect`, `--deadline` and `--json`: of commands that talk to a cluster."""
+    """Add the options of a command that talks to a cluster: `--dir`, `--connect`, `--deadline` and `--json`."""
     command = click.option(
         "--deadline",
         type=click.FloatRange(min=0, min_open=True),
@@ -242,7 +260,7 @@ def client_options(command: F) -> F:
 
 
 def location_options(command: F) -> F:
-    """`--dir` and `--connect`: where the cluster is."""
+    """Add the options `--dir` and `--connect`, which say where the cluster is, to `command`."""
     command = click.option(
         "--connect",
         "connect",
@@ -263,7 +281,8 @@ def _token(folder: Path | None) -> Token | None:
 
 
 async def _why_silent(cluster: RunningCluster, source: str) -> str:
-    """Say why no peer answers, or return "" if one does. `source` is `Manifest.source`."""
+    """Return a message that explains why no peer of `cluster` answers, or "" if a peer does answer. `source` is
+    `Manifest.source`."""
     from shardkv.raftlog.net.base import Denied
     from shardkv.tools.cluster.remote.unfinished import unfinished_copy
 
@@ -275,8 +294,10 @@ async def _why_silent(cluster: RunningCluster, source: str) -> str:
 
 
 def known_peers(folder: Path | None, connect: str | None) -> KnownPeers:
-    """What `--dir` and `--connect` say of the cluster. `folder` may be None only with `connect`. Ends the command if it is
-    a cluster of `shardkv up` that does not run."""
+    """Return the peer addresses and the token of the cluster that `--dir` (`folder`) or `--connect` (`connect`) names.
+
+    `folder` may be None only if `connect` is given. Fail if the cluster was made by `shardkv up` and is not running.
+    """
     from dataclasses import replace
 
     from shardkv.raftlog.net.address import address_list
@@ -303,7 +324,8 @@ def known_peers(folder: Path | None, connect: str | None) -> KnownPeers:
 
 
 def with_cluster(known: KnownPeers, work: Callable[[RunningCluster], Awaitable[T]], *, blocks: bool = True) -> T:
-    """`run` for work on a running cluster."""
+    """Connect to the cluster `known`, run `work` on it in an event loop, and return its result. See `run` for errors
+    and `blocks`."""
     from shardkv.tools.cluster.remote.running import open_cluster
 
     async def opened() -> T:
@@ -317,19 +339,20 @@ def with_cluster(known: KnownPeers, work: Callable[[RunningCluster], Awaitable[T
 
 
 def print_json(value: Any) -> None:
-    """One object on one line."""
+    """Print `value` as one line of JSON on standard output. Bytes are written in hex."""
     click.echo(json.dumps(value, default=lambda other: other.hex() if isinstance(other, bytes) else str(other)))
 
 
 def print_progress(line: str) -> None:
-    """A step that a person waits for; nothing if nobody looks."""
+    """Print a progress message on standard error, but only if that is a terminal."""
     if sys.stderr.isatty():
         click.echo(f"  {line}", err=True)
 
 
 @contextmanager
 def status_line(*, enabled: bool = True) -> Iterator[Callable[[str], None]]:
-    """Gives a function that shows progress in one line of a terminal. The line is erased at the end."""
+    """Yield a function that shows a text in one continually overwritten line on standard error, if that is a terminal.
+    The line is erased at the end."""
 
     def show(text: str) -> None:
         if enabled and sys.stderr.isatty():
@@ -345,7 +368,7 @@ yes_option = click.option("--yes", is_flag=True, help="Do not ask for confirmati
 
 
 def confirm(question: str, *, yes: bool) -> None:
-    """Return if the operator agrees. Otherwise the command ends."""
+    """Ask `question`, and fail unless the operator types "yes". With `yes`, do not ask."""
     if not yes:
         click.echo(f"{question} Type yes: ", nl=False, err=True)
         if sys.stdin is None or sys.stdin.readline().strip().lower() != "yes":
@@ -353,7 +376,7 @@ def confirm(question: str, *, yes: bool) -> None:
 
 
 def printable(data: bytes) -> str:
-    """Bytes in one line without tabs: as they are if they are printable text, with escapes otherwise."""
+    """Return `data` as one line of text without tabs. Unprintable bytes and backslashes are shown as hex escapes."""
     text = data.decode(errors="surrogateescape")
     if text.isprintable() and "\\" not in text:
         return text
@@ -366,16 +389,17 @@ def printable(data: bytes) -> str:
 
 
 def argument_bytes(text: str) -> bytes:
-    """The bytes of an argument, as the shell gave them."""
+    """Return the command-line argument `text` as the bytes that the shell passed."""
     return os.fsencode(text)
 
 
 def key_of(text: str) -> str | bytes:
-    """A key from an argument: as text if it is one, so that messages show it so."""
+    """Convert the command-line argument `text` to a key. It stays a `str` if it is printable, so that messages show it
+    as text, and otherwise becomes bytes."""
     allow_key_in_errors(text)
     return text if text.isprintable() else argument_bytes(text)
 
 
 def print_table(table: Any) -> None:
-    """A `rich` table; as wide as it likes where nobody looks at a terminal."""
+    """Print a `rich` table on standard output. If that is not a terminal, the table may be up to 200 columns wide."""
     rich_console(sys.stdout, None if sys.stdout.isatty() else 200).print(table)

@@ -1,4 +1,4 @@
-"""`shardkv ctrl`: the shard configuration."""
+"""`shardkv ctrl`: the commands that show and change the shard configuration."""
 
 from __future__ import annotations
 
@@ -38,13 +38,14 @@ T = TypeVar("T")
 CHANGE_DEADLINE_S = 60.0
 QUERY_DEADLINE_S = 10.0
 SILENT_S = 2.0
-"""If a group takes longer than this for a step of a change, the command says so."""
+"""How long a group may take for a step of a change before the command warns that it is waiting for that group."""
 SHOW_S = 0.5
-"""How often the progress bar is drawn."""
+"""The interval at which the progress bar is redrawn."""
 
 
 def ask_controllers(folder: Path, connect: str | None, work: Callable[[ControllerClient], Awaitable[T]]) -> T:
-    """The result of `work` with a client of the controllers."""
+    """Connect to the controllers of the cluster that `folder` or `connect` names, and return the result of
+    `work(client)`."""
     return with_cluster(known_peers(folder, connect), lambda cluster: work(cluster.controllers), blocks=False)
 
 
@@ -188,7 +189,7 @@ def _run_change(
     deadline: float | None,
     as_json: bool,
 ) -> None:
-    """Carry out a change, and print the number of the configuration that it made."""
+    """Carry out the configuration change that `goal` builds, and print the number of the resulting configuration."""
 
     async def work(client: ControllerClient) -> int:
         import trio
@@ -222,8 +223,8 @@ def _run_change(
 
 
 async def _show_progress(client: ControllerClient) -> None:
-    """While a change runs, say which groups it waits for: their peers may not have been started. A terminal also gets a
-    progress bar."""
+    """Until cancelled, warn about each group that the running change is waiting for, since its peers may not have been
+    started. On a terminal, also draw a progress bar."""
     from shutil import get_terminal_size
 
     import trio

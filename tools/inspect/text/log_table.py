@@ -1,7 +1,8 @@
-"""Entries as a table for people: one operation a line, with a line for the date wherever the day changes.
+"""The table in which log entries are shown: one operation per line, with a date line wherever the day changes.
 
-The process that reads makes the lines (`LogTable`). A tab in them separates the words of an operation from what follows
-them. The process that prints replaces it, and makes the lines fit its terminal (`TerminalFilter`).
+The process that reads the disk formats the lines (`LogTable`). In each line, a tab separates the description of the
+operation from its annotations. The process that prints replaces the tab, and fits the lines to its terminal
+(`TerminalFilter`).
 """
 
 from __future__ import annotations
@@ -26,7 +27,8 @@ _DATE = re.compile(r"-- (?<=^-- )(\d{4}-\d\d-\d\d)\n", re.MULTILINE)  # with ^ f
 
 
 class LogTable:
-    """A formatter of entries that remembers the day of the last one."""
+    """A formatter of log entries as table lines. It remembers the day of the last entry, so that it can insert a date
+    line when the day changes."""
 
     def __init__(self) -> None:
         self._day = ""
@@ -49,7 +51,10 @@ class LogTable:
 
 
 def cluster_log_line(form: str, row: Row) -> Row:
-    """Reduce an entry of a cluster's log to {index, term, kind, time_ms, line}. `form` is table, count or a JSON form."""
+    """Reduce `row`, an entry of a cluster's log, to {index, term, kind, time_ms, line}.
+
+    `line` is the entry's table text if `form` is "table", empty if it is "count", and otherwise the entry's JSON.
+    """
     line = ""
     if form == "table":
         for operation in row.get("operations", ()):
@@ -69,9 +74,9 @@ def _fork_and_commit_marks(row: Row) -> str:
 
 
 def operation_text(operation: Row) -> str:
-    """Put an operation into words.
+    """Return the table text for `operation`: its description, then a tab and its annotations.
 
-    After a tab come its outcome and its author if they were asked for, its shard and its session.
+    The annotations are its outcome and its author if they were asked for, its commit status, its shard and its session.
     """
     after = []
     if "outcome" in operation:
@@ -90,9 +95,9 @@ def operation_text(operation: Row) -> str:
 
 
 class TerminalFilter:
-    """A filter that prepares lines for standard output.
+    """A filter that prepares the lines of a `LogTable` for standard output.
 
-    Only a terminal gets them cut, and not if they must stay `whole`. For `fold`, see `fit_to_width`.
+    Lines are fitted to the width only if the output is a terminal and `whole` is false. For `fold`, see `fit_to_width`.
     """
 
     def __init__(self, *, whole: bool = False, fold: bool = False) -> None:
@@ -101,7 +106,8 @@ class TerminalFilter:
         self._day = ""
 
     def text(self, lines: str) -> str:
-        """Prepare lines of a `LogTable`, without a date that was shown already."""
+        """Return `lines` ready to print: without repeated date lines, with the tabs replaced, and fitted to the
+        terminal's width if that applies."""
         lines = _DATE.sub(self._date_if_new, lines)
         if self._width is None:
             return lines.replace("\t", "  ")
@@ -113,15 +119,15 @@ class TerminalFilter:
 
 
 def fit_to_width(line: str, width: int, *, fold: bool = False) -> str:
-    """Fit a line into one or more of at most `width` columns.
+    """Fit a table line into one or more lines of at most `width` columns.
 
-    Only the words of an operation are cut. To make room, its shard, its session and the usual author are dropped, unless
-    `fold` keeps them. The rest goes to the next line.
+    To make room, the shard, the session and "by the operator" are dropped, unless `fold` is true. If it is still too
+    long, the annotations move to the next line. Only the operation's description is ever truncated.
     """
     from rich.cells import cell_len, set_cell_size
 
     words, _, after = line.partition("\t")
-    if line.startswith("--"):  # a remark, and no operation
+    if line.startswith("--"):  # a remark, not an operation
         # On a tiny screen, the minimum leaves room for some words after each "-- ".
         return "\n".join(wrap(line, max(width, 20), subsequent_indent="-- ", break_on_hyphens=False))
     parts = [part for part in after.split("  ") if part]

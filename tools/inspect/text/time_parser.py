@@ -1,4 +1,4 @@
-"""The one parser of the times that users give: to --at, --since and --until, and in Python."""
+"""The parser for all times that users give, whether to --at, --since and --until or to the Python API."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ _AGO = re.compile(r"(\d+(?:\.\d+)?) ?(s|m|min|h|d)(?: ago)?")
 
 
 def parse_time(value: str | float | datetime, end_ms: Callable[[], int] = int, *, bound: bool = False) -> int | None:
-    """Return milliseconds since 1970, or None for `END`.
+    """Parse `value` as a time, and return milliseconds since 1970, or None for "end". Raises `ValueError`.
 
-    A time of day is on the day of `end_ms()`, and a datetime without a zone is local, as everywhere in Python. Raises
-    `ValueError`.
+    A bare time of day is placed on the day of `end_ms()`. A `datetime` without a zone is local time, as everywhere in
+    Python.
 
-    A moment is rounded down, and must be a date after 1970. A `bound` of a range is rounded to the nearest millisecond,
-    and may be any number.
+    The result is rounded down, and must be a date after 1970. With `bound`, which is for the ends of a range, it is
+    rounded to the nearest millisecond and may be any number.
     """
     if value == END:
         return None
