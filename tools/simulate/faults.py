@@ -79,7 +79,7 @@ async def crash(nemesis: Nemesis, rng: Random, seconds: float, peers: list[PeerO
     for group, peer in peers:
         group.crash(peer)
     await trio.sleep(seconds)
-    # x
+    # If the faults have ended meanwhile, leave the peers down: the last phase decides which ones start.
     if nemesis.resting:
         return True
     if server:

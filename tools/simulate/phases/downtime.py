@@ -1,6 +1,8 @@
-"""The last phase of some worlds: the wall clocks of a group are corrected, and then it is down or suspended for a while.
+"""The last phase of some worlds: the wall clocks of a group are corrected, and then it is down or suspended for a
+while.
 
-No key may expire early by that, and none may be read after its time, also not by the reads that wait for the group.
+That must not make a key expire early. And no key may be read after it has expired, not even by a read that was waiting
+for the group to return.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ from shardkv.tools.testkit.sim_cluster.world import sub_rng
 
 RESTART, SUSPEND = "clocks are corrected before a full restart", "a group is suspended"
 SHARE = 0.5
-"""The probability that a seed has one of them."""
+"""The probability that a seed has a downtime, either a restart or a suspension."""
 
 LONG, BRIEF = b"{time}long", b"{time}brief"
 LONG_S = 1000.0
@@ -32,13 +34,14 @@ class TimeBroken(AssertionError):
 
 
 def choose_downtime(seed: int) -> str:
-    """What happens in this seed: `RESTART`, `SUSPEND` or ""."""
+    """Return the kind of downtime that `seed` has: `RESTART`, `SUSPEND`, or "" for none."""
     rng = sub_rng(seed, "trait", "downtime")
     return rng.choice((RESTART, RESTART, SUSPEND)) if rng.random() < SHARE else ""
 
 
 class DowntimePhase:
-    """Plays the phase, in a cluster that works."""
+    """The phase that steps a group's wall clocks, takes the group down, and checks that keys still expire on time. The
+    cluster must be working."""
 
     def __init__(self, nemesis: Nemesis, controller: Controller, rng: Random) -> None:
         self._nemesis = nemesis
@@ -48,12 +51,14 @@ class DowntimePhase:
         self._kv = nemesis.cluster.client()
         shape = nemesis.shape
         self._speed = (1 + DRIFT) / (1 - shape.drift)
-        """A group's time may run so much faster or slower than the world's."""
+        """The largest factor by which a group's time may run faster or slower than the world's."""
         self._slack_s = 1 + 4 * shape.disk.commit_s[1]
-        """What a peer may lose when it stores the time, and when it tells it to a candidate."""
+        """The tolerance in seconds for time that a peer loses when it stores the group's time, and when it passes it to
+        a candidate."""
 
     async def run(self, what: str) -> None:
-        """Raises `TimeBroken`."""
+        """Write a long-lived and a short-lived key, cause the downtime `what`, and check that only the short-lived key
+        has expired, and that the other has the right TTL left. Raises `TimeBroken`."""
         config = (await self._controller.init_controller()).current
         group = self._nemesis.cluster.group(config.shards[shard_of(LONG, len(config.shards))])
         long_began, long_ended = await self._put_expiring(LONG, LONG_S)
@@ -62,6 +67,7 @@ class DowntimePhase:
         _, brief_ended = await self._put_expiring(BRIEF, brief_s)
         away_s = brief_s * self._speed + self._slack_s + self._rng.uniform(0, 3)
         async with trio.open_nursery() as nursery:
+            # The group stays away 0.2 s longer, so that the reads are already waiting when it returns.
             nursery.start_soon(self._restart if what == RESTART else self._suspend, group, away_s + 0.2)
             await trio.sleep(away_s)
             for _ in range(READERS):
@@ -77,15 +83,17 @@ class DowntimePhase:
         self._nemesis.record_event(what)
 
     async def _put_expiring(self, key: bytes, ttl_s: float) -> tuple[float, float]:
-        """Write a key that expires. Returns two times between which that happened."""
+        """Write `key` with the TTL `ttl_s`, and return the virtual times just before and just after the successful
+        put."""
         while True:
             began = self._world.now()
-            with suppress(Maybe):  # where shards remember few sessions
+            with suppress(Maybe):  # possible where shards keep only a few sessions
                 await self._kv.put(key, b"", ttl=ttl_s)
                 return began, self._world.now()
 
     async def _step_wall_clocks(self, group: SimGroup) -> None:
-        """Set all wall clocks, most of them alike, and wait until an idle peer has noticed."""
+        """Step the wall clocks of all peers of `group`, most of them to the same offset, and wait until even an idle
+        peer has noticed."""
         right_s = self._rng.choice((0.0, 3600.0, -3600.0, 3e7))
         for name in group.names.values():
             self._world.wall_offsets_s[name] = right_s if self._rng.random() < 0.8 else self._rng.uniform(-3e7, 3e7)
@@ -98,7 +106,8 @@ class DowntimePhase:
         group.start(*up)
 
     async def _suspend(self, group: SimGroup, seconds: float) -> None:
-        """Messages that were under way wait for the peers, as in their sockets."""
+        """Pause all peers of `group` for `seconds`. Messages in flight wait for them, as they would in socket
+        buffers."""
         hosts = [peer.host for peer in group.peers.values()]
         for host in hosts:
             host.pause()

@@ -1,7 +1,7 @@
-"""Drills: rare events that random faults hardly ever bring about. Some worlds end with one.
+"""Drills: scripted scenarios that random faults hardly ever produce. Some worlds end with one.
 
-A drill begins when the cluster works again, with whatever the faults have left of it. It returns whether it was possible
-in this world.
+A drill begins when the cluster works again, with whatever the faults have left of it. It returns whether it was
+possible in this world.
 """
 
 from __future__ import annotations
@@ -25,13 +25,15 @@ from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
 
 WRONG_PAGES_S = 3.0
-"""For how long a source goes on sending wrong pages after the first copy was refused."""
+"""How long a source keeps sending corrupt pages after the first copy was refused."""
 COPIES_MAX = 12
-"""More copies in this time are too many. A controller that pauses makes four, and two may be at work."""
+"""The most copies of a shard that are allowed during `WRONG_PAGES_S`. A controller that backs off makes four, and two
+controllers may be working."""
 
 
 async def create_key(cluster: SimCluster, key: str) -> None:
-    """Write a key once. Where shards remember few sessions, the first attempt may end with `Maybe`."""
+    """Write `RIGHT_VALUE` to the new `key`, and retry until it is there. Where shards keep few sessions, an attempt may
+    end with `Maybe`."""
     client = cluster.client()
     while not await has_key(cluster, key):
         with suppress(Maybe, VersionMismatch):
@@ -39,7 +41,7 @@ async def create_key(cluster: SimCluster, key: str) -> None:
 
 
 async def has_key(cluster: SimCluster, key: str) -> bool:
-    """Whether the key is as `create_key` has written it."""
+    """Return whether `key` exists and has the value that `create_key` writes."""
     try:
         return (await cluster.client().get(key)).value == RIGHT_VALUE
     except NoKey:
@@ -56,7 +58,8 @@ def has_shard(group: SimGroup, shard: int, state: State) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class DrillContext:
-    """What a drill works with. `alive` are the shard groups that are not lost."""
+    """The cluster, controller, ledger and random generator that a drill uses. `alive` lists the gids of the shard
+    groups that are not lost."""
 
     cluster: SimCluster
     controller: Controller
@@ -65,8 +68,9 @@ class DrillContext:
     rng: Random
 
     async def prepare_move(self) -> tuple[int, int] | None:
-        """A shard that has a row, and a group that it can move to. None if there is no such group."""
-        config = (await self.controller.init_controller()).current  # a dead controller's change may have come late
+        """Write the key "drill", and return its shard and the gid of a group to which that shard can move. Return None
+        if there is no such group."""
+        config = (await self.controller.init_controller()).current  # a dead controller's change may have arrived late
         shard = shard_of(b"drill", len(config.shards))
         targets = [gid for gid in self.alive if gid in config.groups and gid != config.shards[shard]]
         if not targets:
@@ -76,13 +80,15 @@ class DrillContext:
 
 
 async def send_corrupt_pages(scene: DrillContext) -> bool:
-    """The source of a shard sends wrong rows for a while. The target must refuse them, and the controller must pause."""
+    """Move a shard while its source sends corrupt rows for a while. The target must refuse them, and the controller
+    must back off between copies. Return False if no move is possible."""
     move, ledger = await scene.prepare_move(), scene.ledger
     if move is None:
         return False
     ledger.wrong_pages = True
     async with trio.open_nursery() as nursery:
         nursery.start_soon(scene.controller.move, *move)
+        # A second copy shows that the first was refused.
         while len(ledger.copies) < 2:
             await trio.sleep(0.05)
         await trio.sleep(WRONG_PAGES_S)
@@ -93,7 +99,8 @@ async def send_corrupt_pages(scene: DrillContext) -> bool:
 
 
 async def cancel_a_waiting_change(scene: DrillContext) -> bool:
-    """A change waits for a group that is down. Another controller cancels it, and the first one must notice."""
+    """Start a move to a group that is down, and cancel it from another controller, which the first one must notice.
+    Return False if no move is possible."""
     move = await scene.prepare_move()
     if move is None:
         return False
@@ -128,7 +135,7 @@ async def start_cloned_cluster(scene: DrillContext) -> bool:
     new = old._start_copy("restored")
     for group in new._raft_groups():
         await group.wait_leader(float("inf"))
-    with suppress(KvError):  # its controllers do not know yet where its groups are
+    with suppress(KvError):  # its controllers still have the old cluster's addresses
         await new.client(deadline_s=1.0).put("drill restored", RIGHT_VALUE, 0)
     controller = new._controller().controller
     for gid, group in new._groups.items():
@@ -144,8 +151,8 @@ async def start_cloned_cluster(scene: DrillContext) -> bool:
 
 
 async def stop_source_before_cleanup(scene: DrillContext) -> bool:
-    """A group is switched off before it has deleted a shard that has moved away. Then the shard moves again, and the
-    second group must delete it."""
+    """Move a shard, and crash its old group before that has deleted its copy. Then move the shard again: the second
+    group must still delete its own copy. Return False if there are not three suitable groups."""
     config = (await scene.controller.init_controller()).current
     shard = scene.rng.randrange(len(config.shards))
     others = [gid for gid in scene.alive if gid in config.groups and gid != config.shards[shard]]
@@ -170,7 +177,7 @@ async def stop_source_before_cleanup(scene: DrillContext) -> bool:
 Drill = Callable[[DrillContext], Awaitable[bool]]
 
 THREE_GROUPS: dict[str, Drill] = {"a source is switched off before it has deleted": stop_source_before_cleanup}
-"""The drills that need three groups. Few worlds have them, so all of those get one if they have no other drill."""
+"""The drills that need three groups. Few worlds have three, so each of them gets such a drill if it has no other."""
 
 DRILLS: dict[str, Drill] = {
     "a shard is copied with wrong pages": send_corrupt_pages,

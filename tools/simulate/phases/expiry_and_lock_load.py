@@ -28,16 +28,17 @@ from shardkv.tools.testkit.sim_cluster.world import SimWorld, sub_rng
 
 FIRST_GID = 75
 BATCH, BATCHES = 2000, 4
-"""A cache is filled by so many calls of `put_many`, with so many keys each."""
+"""The number of keys in each `put_many` that fills the cache, and the number of such calls."""
 SLOWER_DISK = DiskConditions(commit_s=(0.03, 0.04))
-"""Work takes no virtual time. With fast disks the whole cache would be filled before the second EXPIRE is due."""
+"""The disk for the mass expiry. Computation takes no virtual time, so with fast disks the whole cache would be filled
+before the second EXPIRE is due."""
 LOST_WAITERS_S = 2.2
-"""All waiters that are gone may delay the others by this much."""
+"""The longest total time for which waiters that were cut off may leave the lock unused."""
 TURNS = 3
 
 
 class LoadBroken(AssertionError):
-    """Expired rows pile up, or a lock is unfair or stays unused."""
+    """The error for expired rows that pile up, or a lock that is unfair or stays unused."""
 
 
 def _require(holds: bool, text: str) -> None:
@@ -57,7 +58,8 @@ def expired_row_count(group: SimGroup, peer: int) -> int:
 
 
 async def _mass_expiry(cluster: SimCluster, group: SimGroup, rng: Random) -> None:
-    """One client fills a cache as fast as it can. Meanwhile the lock of a dead holder expires."""
+    """Fill a cache with keys that expire at once, and check that expired rows do not pile up. The lock of a dead holder
+    expires meanwhile, and its waiter must get it promptly."""
     cache, leader = cluster.client(), await group.wait_leader(inf)
     state, name = group.peers[leader].node.core.state, f"job{rng.randrange(100)}"
     term, ttl_s = state.term, rng.uniform(0.02, 0.2)
@@ -83,7 +85,8 @@ async def _mass_expiry(cluster: SimCluster, group: SimGroup, rng: Random) -> Non
 
 
 async def _contended_lock(cluster: SimCluster, group: SimGroup, rng: Random) -> None:
-    """Clients at different distances queue for a lock, and ask again after each turn. Some are cut off or cancelled first."""
+    """Queue clients with different network delays for one lock, and check that they get it in order and without long
+    gaps. Each queues again after its turn. Some are cut off or cancelled while they wait."""
     net = cluster._world.net
     fates = ["stays"] * rng.randint(3, 5) + rng.choices(("is cut off", "is cancelled"), k=rng.randint(0, 4))
     rng.shuffle(fates)
@@ -94,7 +97,7 @@ async def _contended_lock(cluster: SimCluster, group: SimGroup, rng: Random) -> 
             for _ in range(TURNS):
                 async with kv.lock("busy", ttl=30):
                     turns.append((number, trio.current_time()))
-                    await trio.sleep(0.05)  # by then the last holder has its new place
+                    await trio.sleep(0.05)  # long enough for the previous holder to queue again
         if len(turns) == TURNS * fates.count("stays"):
             nursery.cancel_scope.cancel()
 
@@ -104,7 +107,7 @@ async def _contended_lock(cluster: SimCluster, group: SimGroup, rng: Random) -> 
             if rng.random() < 0.4:
                 net.links.update({(host.name, peer): far for peer in group.names.values()})
             kv = cluster.client(host)
-            with suppress(LockHeld):  # such a call goes past the queue, so only the key keeps it out
+            with suppress(LockHeld):  # with no deadline to wait, it bypasses the queue: only the key stops it
                 await kv.lock("busy", ttl=30, deadline_s=0).acquire()
                 raise LoadBroken("a client got a lock that another one holds")
             nursery.start_soon(work, number, kv, scope)
@@ -126,27 +129,30 @@ LOADS: dict[str, tuple[Callable[[SimCluster, SimGroup, Random], Awaitable[None]]
     MASS_EXPIRY: (_mass_expiry, 0.1),
     BUSY_LOCK: (_contended_lock, 0.4),
 }
-"""Each with the probability that a world has it."""
+"""Each load by name: its function, and the probability that a world has it."""
 
 
 def choose_loads(shape: SimParameters) -> list[str]:
-    """The loads of a world. Worlds over TCP cost enough without one."""
+    """Return the names of the loads that the world `shape` runs. Worlds over TCP get none, because they are expensive
+    enough already."""
     drawn = [what for what, (_, share) in LOADS.items() if sub_rng(shape.seed, "trait", what).random() < share]
     return [] if shape.tcp else drawn
 
 
 async def run_load(world: SimWorld, what: str, hosts: count[int]) -> None:
-    """Play a load, in a world whose network is reliable. `hosts` numbers its clients. Raises `LoadBroken`."""
+    """Run the load named `what` on a new cluster. The network of `world` must be reliable. `hosts` is the counter that
+    numbers client hosts. Raises `LoadBroken`."""
     rng, gid = world.rng(what), FIRST_GID + list(LOADS).index(what)
     world._disk_conditions = SLOWER_DISK if what == MASS_EXPIRY else DiskConditions()
     cluster = SimCluster(world, store="kvsrv", replicas=rng.choice((1, 3)), shards=rng.choice((1, 4, 12)))
     cluster._hosts = hosts
+    # The usual name belongs to a host of the world's main cluster.
     cluster.store.names = {0: f"{cluster.store.names[0]}-of-{gid}"}
     cluster.store.start()
     group = cluster.start_group(gid)
     await cluster._controller().controller.init_config({gid: cluster._servers(gid)})
     try:
         await LOADS[what][0](cluster, group, rng)
-    finally:  # a dead peer is also why a load does not end
+    finally:  # if a peer died, report that rather than the timeout that it caused
         for _, error in group._died:
             raise error

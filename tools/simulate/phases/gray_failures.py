@@ -28,17 +28,18 @@ from shardkv.tools.testkit.sim_cluster.world import SimWorld, sub_rng
 
 FIRST_GID = 90
 MOST_TIMES = 1.3
-"""A slow link may carry so many times the data."""
+"""The most bytes that a slow link may carry, as a multiple of the payload."""
 SHORT_LOG = NodeLimits(log_bytes=100_000, keep_bytes=0, behind_bytes=0, flush_idle_s=0.05)
 LITTLE_PENDING = NodeLimits(flush_bytes=20_000, pending_bytes=60_000)
 
 
 class ProgressBroken(AssertionError):
-    """A group has taken slow for lost or silent for alive, or has not gone on with the peers that were well."""
+    """The error for a group that mistook a slow peer for a dead one or a silent connection for a working one, or that
+    made no progress with its healthy peers."""
 
 
 class DrillGroup:
-    """A new group, and a client of it."""
+    """A new Raft group of three or five peers for one drill, with a client `kv`."""
 
     def __init__(self, world: SimWorld, gid: int, rng: Random, limits: NodeLimits) -> None:
         self.world, self.rng = world, rng
@@ -50,7 +51,8 @@ class DrillGroup:
         self.kv = make_group_client(world.net.rpc(self.client), self.group._addresses, rng, gid=gid, deadline_s=None)
 
     async def leader_and_followers(self) -> tuple[int, list[int]]:
-        """The leader, and the other peers that are up, in any order. All have a write of this leader."""
+        """Write a key, wait until all running peers have applied it, and return the leader and the other running peers
+        in random order."""
         await self.kv.put("small", b"")
         await self.wait_caught_up()
         leader = await self.group.wait_leader(float("inf"))
@@ -58,16 +60,16 @@ class DrillGroup:
         return leader, self.rng.sample(others, len(others))
 
     async def wait_caught_up(self) -> None:
-        """Wait until all peers that are up have applied the same."""
+        """Wait until all running peers have applied the log up to the same entry."""
         peers = self.group.peers
         await self.world._until(lambda: len({peer.node.rsm.applied for peer in peers.values()}) == 1, 0.05)
 
     def term(self) -> int:
-        """The highest of its peers."""
+        """Return the highest term of any running peer."""
         return max(peer.node.core.state.term for peer in self.group.peers.values())
 
     def links(self) -> list[tuple[str, str]]:
-        """All between the peers and the client."""
+        """Return all (source, target) links among the peers and the client."""
         return list(permutations([*self.group.names.values(), self.client.name], 2))
 
     def tcp(self) -> TcpNetwork:
@@ -85,7 +87,8 @@ class DrillGroup:
 
     @asynccontextmanager
     async def time_limit(self, limit_s: float, what: str) -> AsyncIterator[None]:
-        """The block must end in this time, and no call in it may fail."""
+        """Raise `ProgressBroken`, with `what` as its message, if the block takes longer than `limit_s` or a call in it
+        fails."""
         try:
             with trio.fail_after(limit_s):
                 yield
@@ -94,12 +97,17 @@ class DrillGroup:
 
 
 async def _throttled_links(stage: DrillGroup) -> None:
-    """One item takes longer than any time-out, or many small ones do together. The group is busy or idle before."""
+    """Check that writes, a scan and filling a new peer finish over narrow links, without an election and without much
+    data being resent.
+
+    Either one item takes longer than any timeout, or many small ones do together. The group is busy or idle beforehand.
+    """
     rng, kv, group, net = stage.rng, stage.kv, stage.group, stage.tcp()
     bytes_per_s, count = rng.choice((125_000, 250_000)), rng.choice((1, 2, 4, 100))
     data = {f"k{number}": rng.randbytes(4 * bytes_per_s // count) for number in range(count)}
 
     async def write() -> None:
+        # Many small items add up to a long transfer only if they are sent together.
         if count > 4 or rng.random() < 0.3:
             await kv.put_many(data, check=True)
         else:
@@ -117,6 +125,7 @@ async def _throttled_links(stage: DrillGroup) -> None:
 
     _, others = await stage.leader_and_followers()
     term, size = stage.term(), 4 * bytes_per_s
+    # Sometimes the client or one follower keeps its full bandwidth. "" spares nobody.
     spared = rng.choice(("", "", stage.client.name, group.names[others[0]]))
     net._bandwidths.update({link: bytes_per_s for link in stage.links() if spared not in link})
     for what, work in (("writes", write), ("a scan", scan), ("a new peer", fill)):
@@ -133,7 +142,8 @@ async def _throttled_links(stage: DrillGroup) -> None:
 
 
 async def _blackholed_connections(stage: DrillGroup) -> None:
-    """All connections, or those to or from the leader. No kernel notices it."""
+    """Make connections silently drop all data, and check that a write still reaches all peers, exactly once. This hits
+    all connections, or those to or from the leader, and no kernel notices."""
     leader, _ = await stage.leader_and_followers()
     version = (await stage.kv.get("small")).version
     end = stage.rng.choice((None, 0, 1))
@@ -147,11 +157,13 @@ async def _blackholed_connections(stage: DrillGroup) -> None:
 
 
 async def _two_snapshots(stage: DrillGroup) -> None:
-    """The learner's disk is slow, and no majority can do without the voter."""
+    """Check that a voter gets a snapshot while a learner with a slow disk is still receiving one. Other peers crash, so
+    that no write can commit without that voter."""
     group = stage.group
     leader, (away, *others) = await stage.leader_and_followers()
     group.crash(away)
     for number in range(4):
+        # This exceeds `SHORT_LOG`, so the crashed voter and the learner will both need a snapshot.
         await stage.kv.put(f"k{number}", bytes(270_000))
     await trio.sleep(0.5)
     learner = await stage.add_learner()
@@ -167,7 +179,11 @@ async def _two_snapshots(stage: DrillGroup) -> None:
 
 
 async def _short_of_space(stage: DrillGroup) -> None:
-    """First it leads. Then so many others die that no majority can do without it, and one of them comes back."""
+    """Check a group in which one peer is short of disk space.
+
+    It starts as the leader, and must hand over. Then others crash until every majority needs it, so that puts must be
+    refused and deletes accepted. When one of them returns, puts must work again.
+    """
     group, kv = stage.group, stage.kv
     short, _ = await stage.leader_and_followers()
     group.peers[short].node.no_space = True
@@ -189,7 +205,8 @@ async def _short_of_space(stage: DrillGroup) -> None:
 
 
 async def _slow_state_commits(stage: DrillGroup) -> None:
-    """Its log is as fast as ever. In a group of five, a follower has the same trouble."""
+    """Check that writes go on when the leader's `state/` is very slow while its log is not: it must hand over. In a
+    group of five, one follower is just as slow, so not every successor will do."""
     leader, others = await stage.leader_and_followers()
     for peer in [leader, *others][: len(stage.group.names) // 2]:
         stage.group.peers[peer].state.conditions = DiskConditions(commit_s=(20.0, 25.0))
@@ -210,24 +227,25 @@ OVER_TCP: dict[str, tuple[Drill, NodeLimits]] = {
     "connections swallow their bytes": (_blackholed_connections, NodeLimits()),
 }
 SHARE, TCP_SHARE = 0.3, 0.5
-"""The probability of each, in a world in which it is possible."""
+"""The probability that a world has a given drill: for those that run anywhere, and for those that need TCP."""
 
 
 def choose_gray_failures(shape: SimParameters) -> list[str]:
-    """The drills of a world."""
+    """Return the names of the gray-failure drills that the world `shape` runs."""
     shares = dict.fromkeys(ANYWHERE, SHARE) | dict.fromkeys(OVER_TCP if shape.tcp else (), TCP_SHARE)
     return [what for what, share in shares.items() if sub_rng(shape.seed, "trait", what).random() < share]
 
 
 async def run_gray_failure(world: SimWorld, what: str) -> None:
-    """Play a drill, in a world whose network is reliable. Raises `ProgressBroken`, and what has ended a peer."""
+    """Run the drill named `what` on a new group. The network of `world` must be reliable. Raises `ProgressBroken`, or
+    any error that ended a peer."""
     drills = ANYWHERE | OVER_TCP
     drill, limits = drills[what]
     await run_on_new_group(world, FIRST_GID + list(drills).index(what), what, drill, limits)
 
 
 async def run_on_new_group(world: SimWorld, gid: int, what: str, drill: Drill, limits: NodeLimits) -> None:
-    """Run one scripted fault scenario: start a new group `gid` with fast disks, play `drill` on it, and end the group.
+    """Run one scripted fault scenario: start a new group `gid` with fast disks, run `drill` on it, and end the group.
     `what` is the drill's name, from which its random choices are seeded."""
     disks, world._disk_conditions = world._disk_conditions, DiskConditions()
     stage = DrillGroup(world, gid, world.rng(what), limits)

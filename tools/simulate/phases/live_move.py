@@ -1,7 +1,7 @@
 """A last phase: a shard of many pages moves while clients change its keys in every way, and peers crash.
 
-It has two groups of its own, because the shards of most worlds have only a few keys. The ledger checks each install: the
-digests must be equal at the first try, and the expiry index must fit the rows.
+It has two groups of its own, because the shards of most worlds have only a few keys. The ledger checks each install:
+the digests must be equal at the first try, and the expiry index must match the rows.
 """
 
 from __future__ import annotations
@@ -34,11 +34,11 @@ GIDS = (9001, 9002)
 KEYS = 40
 PAGE_BYTES = 300
 WRITES = 60
-"""The writer stops after so many transactions, which keeps the phase cheap."""
+"""The number of transactions after which the writer stops, which keeps the phase cheap."""
 
 
 class _DuplicatingCaller(GroupCaller):
-    """Some commands arrive once more, after later ones."""
+    """A `GroupCaller` that sometimes resends one of its recent commands before a new one, like a delayed duplicate."""
 
     _sent: tuple[bytes, ...] = ()
 
@@ -51,7 +51,8 @@ class _DuplicatingCaller(GroupCaller):
 
 
 class LiveMovePhase:
-    """The source, the target, and one or two controllers. It is also their `StoredChange`: nobody cancels."""
+    """The phase that moves one shard between two new groups under writes and crashes, with one or two controllers at a
+    time. It also serves as their `StoredChange`, which does nothing because nobody cancels."""
 
     def __init__(self, world: SimWorld, rng: Random, count: Callable[[str], None], *, strict: bool = True) -> None:
         self._world, self._rng, self._count = world, rng, count
@@ -70,7 +71,7 @@ class LiveMovePhase:
         return [_DuplicatingCaller(rpc, group._gid, group._addresses, rng=self._rng) for group in self._groups]
 
     async def run(self) -> None:
-        """Fill the shard, and move it. Raises what has ended a peer."""
+        """Fill the shard, and move it. Re-raise any error that ended a peer."""
         disks, self._world._disk_conditions = self._world._disk_conditions, DiskConditions()
         for group in self._groups:
             group.start()
@@ -97,7 +98,7 @@ class LiveMovePhase:
                 nursery.start_soon(self._move, "rival")
             with trio.move_on_after(self._rng.uniform(0.05, 0.3)):  # this controller crashes
                 await self._move("first")
-            if self._rng.random() < 0.4:  # all notes are lost
+            if self._rng.random() < 0.4:  # restart the whole source, which loses the move's in-memory notes
                 await trio.sleep(0.1)
                 self._groups[0].crash()
                 self._groups[0].start()
@@ -119,6 +120,7 @@ class LiveMovePhase:
         return self._rng.choice([*steps, DeleteStep(key), DeleteStep(b"%02d" % (KEYS - 1))])
 
     async def _write(self, source: GroupCaller) -> None:
+        # Start only when the copy has begun, so that the limited number of writes overlaps with it.
         await self._world._until(lambda: bool(self._ledger.live_chunks), 0.01)
         count = self._rng.choice((1, 3, 3, 20))
         for _ in range(WRITES):
@@ -127,6 +129,7 @@ class LiveMovePhase:
 
     async def _crash_leaders(self) -> None:
         for _ in range(self._rng.randrange(4)):
+            # Wait for copied pages rather than for time, so that each crash hits a copy in progress.
             chunks = len(self._ledger.live_chunks) + self._rng.randrange(1, 8)
             while len(self._ledger.live_chunks) < chunks:
                 await trio.sleep(0.01)

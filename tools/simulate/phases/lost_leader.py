@@ -1,10 +1,12 @@
-"""The last phase of some worlds: connections to a leader break, and at last it is lost (`shardkv.raftlog.failover`).
+"""The last phase of some worlds: connections to a leader break, and finally the leader is lost
+(`shardkv.raftlog.failover`).
 
-A leader that answers new dials must stay, and so must one that only a minority cannot dial. A killed leader without a lease
-must be replaced without a time-out. That nobody is elected during a lease is checked by
-`shardkv.tools.testkit.sim_cluster.invariants`.
+A leader that answers new dials must stay, and so must one that only a minority cannot dial. A killed leader without a
+lease must be replaced without waiting for an election timeout. `shardkv.tools.testkit.sim_cluster.invariants` checks
+that nobody is elected during a lease.
 
-The phase has a group of its own, in which only some peers read by leases. The other groups have only a bare majority left.
+The phase has a group of its own, in which only some peers use lease reads. The other groups have only a bare majority
+left.
 """
 
 from __future__ import annotations
@@ -27,7 +29,8 @@ SHARE = 0.5
 GID = 99
 LEADERS = 2
 BREAKS = 4
-"""So many leaders are lost one after another, and the connections to each break so often before."""
+"""How many times the connections to each leader break before it is lost. `LEADERS` leaders are lost, one after
+another."""
 
 
 class FailoverBroken(AssertionError):
@@ -35,12 +38,13 @@ class FailoverBroken(AssertionError):
 
 
 def has_lost_leader_phase(seed: int) -> bool:
-    """Whether this seed has the phase."""
+    """Return whether the run of `seed` includes `LostLeaderPhase`."""
     return sub_rng(seed, "trait", "lost leader").random() < SHARE
 
 
 class LostLeaderPhase:
-    """Plays the phase, in a world whose network is reliable. Nobody writes, so slow disks cause no election."""
+    """The phase that checks that a leader is replaced quickly when it is lost, but not when only connections break. The
+    network must be reliable. Nobody writes, so slow disks cause no election."""
 
     def __init__(self, world: SimWorld, config: RaftConfig, rng: Random, mixes_timeouts: bool = False) -> None:
         self._world = world
@@ -50,12 +54,14 @@ class LostLeaderPhase:
         group._mixes_timeouts = mixes_timeouts
         self._config = group._slowest_config
         self._leader = 0
+        # The simulated sockets have no firewall.
         self._can_reject = not isinstance(world.net, TcpNetwork)
         self._noticed_s = world.net.conditions.broken_s[1] + 10 * world.net.conditions.delay_s[1]
-        """By then all peers have noticed a broken connection, have dialled again, and have told each other."""
+        """The time in which all peers notice a broken connection, redial, and tell each other."""
 
     def steps(self) -> Iterator[tuple[str, Callable[[], Awaitable[None]]]]:
-        """What is to be done in turn, each with the words for its end. A step raises `FailoverBroken`."""
+        """Yield the phase's steps in order, each as (what is true when it ends, async function). A step may raise
+        `FailoverBroken`."""
         for _ in range(LEADERS):
             yield "the last group has a leader", self._start
             for _ in range(BREAKS):
@@ -86,7 +92,7 @@ class LostLeaderPhase:
         return [name for peer, name in self._group.names.items() if peer != self._leader]
 
     async def _wait_random_time(self) -> None:
-        """Let the group be busy or idle, at any moment between two heartbeats."""
+        """Wait until a random moment between two heartbeats, with the group either busy or idle."""
         config = self._config
         if self._rng.random() < 0.3:
             await trio.sleep(config.idle_after_s + config.heartbeat_s)
@@ -116,19 +122,24 @@ class LostLeaderPhase:
             raise FailoverBroken(f"{self._group.names[self._leader]} was replaced after a minority had lost it")
 
     async def _lose_leader(self) -> None:
-        """Kill the leader, or let a firewall reject all its followers while it lives. Then the election may come late:
-        each heartbeat ends the loss, until the leader steps down for want of answers."""
+        """Kill the leader, or let a firewall reject all its followers while it stays up, and wait for a new leader.
+
+        With the firewall the election may come late: each heartbeat shows the followers that the leader is alive, until
+        it steps down for lack of replies.
+        """
         await self._wait_random_time()
         group, term = self._group, self._term()
         name, peer = group.names[self._leader], group.peers[self._leader]
         rejected = self._followers() if self._can_reject and self._rng.random() < 0.5 else []
         with self._world.net._firewall_rejecting(rejected, name):
             if not rejected:
+                # A kill, not a power cut: the followers must see their connections close.
                 peer.host._powered = True
                 group.crash(self._leader)
             within_s = self._noticed_s + self._config.heartbeat_s
             with trio.move_on_after(within_s):
                 await self._world._until(lambda: self._term() > term, 0.005)
+            # The followers of a leader with a lease must wait for their election timeout.
             if self._term() == term and not rejected and not peer.node.lease_reads:
                 raise FailoverBroken(f"{name} uses no lease and was killed, but no election began in {within_s:.2f} s")
             while await group.wait_leader(float("inf")) == self._leader:

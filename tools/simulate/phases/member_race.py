@@ -38,12 +38,12 @@ Command = Callable[[MemberChange, GroupMembers], Awaitable[object]]
 
 
 class MemberRace:
-    """Plays the phase, on a group of its own."""
+    """The phase in which two operators race to add and remove the same peer, on a group of its own."""
 
     def __init__(self, world: SimWorld, rng: Random) -> None:
         self._world, self._rng = world, rng
         self._group = group = SimGroup(world, GID, rng.choice((2, 3)), KvMachine, level=LEVEL)
-        group._watched = False  # the watch knows one disk of each peer
+        group._watched = False  # the invariant monitor assumes one disk per peer
         self._peer = len(group.names)
         self._known = KnownPeers(
             group._addresses, {GID: dict(enumerate(group._addresses))}, CLUSTER, TOKENS[Role.ADMIN]
@@ -55,10 +55,11 @@ class MemberRace:
         self._added: set[str] = set()
         """The addresses for which `peer add` has succeeded."""
         self._disks: dict[int, LogId] = {}
-        """By incarnation: up to where each admitted disk must recover."""
+        """For each admitted disk, by incarnation: the log position up to which it must recover."""
 
     def steps(self) -> Iterator[tuple[str, Callable[[], Awaitable[None]]]]:
-        """What is to be done in turn, each with the words for its end. A step raises `MembersBroken`."""
+        """Yield the phase's steps in order, each as (what is true when it ends, async function). A step may raise
+        `MembersBroken`."""
         yield "two operators have added one peer", self._race_adds
         yield "two disks of one learner are admitted", self._race_first_starts
         if self._rng.random() < 0.7:
@@ -80,7 +81,8 @@ class MemberRace:
                 return await desk.machine.run(run)
 
     async def _race_commands(self, *commands: Command) -> Membership:
-        """Run the commands at once, with a write and a crash. Returns the committed members afterwards."""
+        """Run the two `commands` concurrently, together with a write and perhaps a crash of the leader. Return the
+        committed membership afterwards."""
         group = self._group
         async with trio.open_nursery() as nursery:
             for desk, command in zip(self._desks, commands, strict=True):
@@ -95,7 +97,7 @@ class MemberRace:
         return await self._write()
 
     async def _write(self) -> Membership:
-        """Returns the committed members afterwards."""
+        """Increment a counter, check that no earlier increment was lost, and return the committed membership."""
         self._writes += 1
         if (count := await self._kv.add("writes", 1)) != self._writes:
             raise MembersBroken(f"group {GID} has {count} of {self._writes} acknowledged writes")
@@ -116,14 +118,17 @@ class MemberRace:
         self._group.start()
         await self._write()
         members = await self._race_commands(
-            partial(self._peer_add, "a"), partial(self._peer_add, self._rng.choice("abb"))
+            # The letter picks the address: the second operator usually asks for a different one.
+            partial(self._peer_add, "a"),
+            partial(self._peer_add, self._rng.choice("abb")),
         )
         self._require_one_success()
         if members.awaited != {self._peer: min(self._added)}:
             raise MembersBroken(f"`peer add` has succeeded for {min(self._added)}, but the group has {members}")
 
     async def _race_first_starts(self) -> None:
-        """Both make a first start with the same settings file."""
+        """Let both operators do the new peer's first start from the same settings file. Check that the two disks get
+        different incarnations, and that the group keeps the higher one."""
         peer, address, written = self._peer, parse_address(min(self._added)), dict((await self._write()).learners)
         settings = PeerSettings(CLUSTER, GID, peer, Path(), address, {peer: address}, written)
 
@@ -144,6 +149,7 @@ class MemberRace:
         group._start_replacement(peer, self._disks[incarnation])
 
     async def _start_both_incarnations(self) -> None:
+        # Start the superseded disk first: it must never become a voter.
         self._boot_incarnation(min(self._disks))
         await trio.sleep(1.5)
         if (await self._write()).is_voter(self._peer):

@@ -1,7 +1,8 @@
 """A last phase of some seeds: an operator adds and removes peers of one group, while clients work and faults go on.
 
-Removed peers keep running, as if nobody had told them. Then come drills for what random faults hardly ever bring about. They
-aim at the rules of `shardkv.raftlog.member_rules`. Each step of each peer is checked as before, and so is what clients saw.
+Removed peers keep running, as if nobody had told them. Then come drills for what random faults hardly ever produce.
+They aim at the rules of `shardkv.raftlog.member_rules`. Each step of each peer is checked as before, and so is what
+clients saw.
 """
 
 from __future__ import annotations
@@ -33,9 +34,9 @@ from shardkv.wire.protocol import Method
 from shardkv.wire.replies import code_in, reason_in
 
 SHARE = 0.8
-"""Of the worlds in which it is possible, which are a third of all."""
+"""The probability of this phase in a world that allows it. About a third of all worlds do."""
 FAULTS_S = 8.0
-"""For how long members change during faults."""
+"""How long members are changed while faults are injected."""
 MOST_VOTERS = 5
 POLL_S = 0.02
 
@@ -60,7 +61,8 @@ class MembersBroken(AssertionError):
 
 
 def has_member_changes(shape: SimParameters) -> bool:
-    """Whether the members change in this world. They do not if a disk may be nearly full, or after a rebuild."""
+    """Return whether the world `shape` has the membership phase. It never does if a disk may be nearly full, or after a
+    rebuild."""
     possible = not (shape.ends_nearly_full or has_rebuild(shape))
     return possible and sub_rng(shape.seed, "trait", "members").random() < SHARE
 
@@ -76,7 +78,8 @@ def changeable_groups(nemesis: Nemesis) -> list[SimGroup]:
 
 
 class MembershipPhase:
-    """The operator of one group."""
+    """The phase in which a simulated operator adds and removes peers of one group, under faults and in scripted
+    drills."""
 
     def __init__(self, nemesis: Nemesis, group: SimGroup, clients: Sequence[RandomClient], rng: Random) -> None:
         self._nemesis = nemesis
@@ -90,7 +93,7 @@ class MembershipPhase:
         self._next_id = max(group.names) + 1
 
     def steps(self) -> list[tuple[str, Callable[[], Awaitable[None]]]]:
-        """What is to be done, in order, each with what is true afterwards."""
+        """Return the phase's steps in order, each as (what is true when it ends, async function)."""
         drills: list[tuple[str, Callable[[], Awaitable[None]]]] = [
             ("a peer that does not know of its promotion has voted", self._drill_missed_promotion),
             ("a peer that was away follows a leader that is new to it", self._drill_unknown_leader),
@@ -112,7 +115,7 @@ class MembershipPhase:
         return await caller.call(method, list(args), deadline_s=None, late_s=1.0)
 
     async def _add_learner(self, *, start: bool = True) -> int:
-        """Returns the number of the new learner."""
+        """Add a learner to the group, start it unless `start` is False, and return its peer number."""
         group, peer = self._group, self._next_id
         reply = await self._call_group(Method.PEER_ADD, peer, 1)
         if code_in(reply) is not Code.OK:
@@ -131,7 +134,8 @@ class MembershipPhase:
         return peer
 
     async def _remove(self, peer: int) -> None:
-        """Faults may leave too few voters for a while."""
+        """Remove `peer` from the group. Retry while the group refuses because faults have left too few voters
+        working."""
         while code_in(reply := await self._call_group(Method.PEER_REMOVE, peer)) is not Code.OK:
             if TOO_FEW not in reason_in(reply):
                 raise MembersBroken(f"group {self._group._gid} does not remove peer {peer}: {reason_in(reply)}")
@@ -141,12 +145,13 @@ class MembershipPhase:
         await self._report_addresses()
 
     async def _report_addresses(self) -> None:
-        """What real peers do themselves (`shardkv.peer.address_report`)."""
+        """Publish the group's current addresses, as real peers do by themselves (`shardkv.peer.address_report`)."""
         group = self._group
         addresses = {group.names[peer]: group._address_of(peer) or "" for peer in sorted(self._members)}
         if not group._gid:
             for other in self._nemesis.groups():
                 other._controllers = tuple(addresses.values())
+        # The controllers' own addresses are not reported, and real peers report theirs themselves.
         if not group._gid or self._world.net._real:
             return None
         while True:
@@ -158,7 +163,7 @@ class MembershipPhase:
 
     async def _change_at_random(self) -> None:
         rng, size = self._rng, len(self._members)
-        if rng.random() < 0.2:  # the operator thinks again
+        if rng.random() < 0.2:  # the operator adds a learner, and then decides against it
             await self._remove(await self._add_learner(start=rng.random() < 0.5))
         elif size == 1 or (size < MOST_VOTERS and rng.random() < 0.5):
             await self._add_voter()
@@ -169,7 +174,7 @@ class MembershipPhase:
     # --- the phases --------------------------------------------------------------------------------------------------
 
     def _raft_states(self) -> list[CoreState]:
-        """Of the members that are up."""
+        """Return the Raft states of the running members, leaving out removed peers."""
         return [peer.node.core.state for number, peer in sorted(self._group.peers.items()) if number in self._members]
 
     async def _until(self, holds: Callable[[], bool], every_s: float = POLL_S) -> None:
@@ -217,6 +222,7 @@ class MembershipPhase:
         outer, group = self._nemesis, self._group
         faults = [FAULTS[name] for name in self._rng.sample(KINDS, len(KINDS) // 2)]
         nemesis = Nemesis(self._world, outer.cluster, outer.shape, [], faults)
+        # Marking the other groups as gone aims all faults at this one.
         nemesis.gone = {other._gid for other in outer.cluster._raft_groups() if other is not group}
         nemesis.lost, nemesis.marks, nemesis.troubles = outer.lost | outer.damaged, outer.marks, outer.troubles
         self._world.net.conditions = outer.shape.net
@@ -237,7 +243,8 @@ class MembershipPhase:
         await self._wait_for_agreement()
 
     async def _let_removed_peers_campaign(self) -> None:
-        """The removed peers ask for votes in a much later term, as a leader's successor does."""
+        """Let the removed peers request votes in a much later term, as after a leadership transfer. Check that no
+        member adopts that term, and then shut them down."""
         group = self._group
         members = await self._wait_for_agreement()
         term = max(state.term for state in self._raft_states()) + 1000
@@ -260,7 +267,8 @@ class MembershipPhase:
         await self._wait_for_agreement()
 
     async def _drill_missed_promotion(self) -> None:
-        """A learner crashes before it hears that it is a voter. Then no majority can be had without it."""
+        """Crash a learner before it hears of its promotion to voter, and check that a leader is still elected when
+        every majority needs its vote."""
         group, peer = self._group, await self._add_learner()
         await self._until(lambda: any(state.membership.is_voter(peer) for state in self._raft_states()), 0.001)
         group.crash(peer)
@@ -271,6 +279,7 @@ class MembershipPhase:
 
         with trio.move_on_after(10.0):  # a leader that needs this peer steps down, and may not have told everybody
             await self._until(stored)
+        # Restart the peers with the newest logs: just enough of them to be a majority together with `peer`.
         others = sorted(self._raft_states(), key=lambda state: state.log.last, reverse=True)
         group.crash(*self._members)
         group.start(peer, *(state.me for state in others[: len(self._members) // 2]))
@@ -280,7 +289,8 @@ class MembershipPhase:
         self._nemesis.record_event("a promotion is missed")
 
     async def _drill_unknown_leader(self) -> None:
-        """A peer is down while another one is added and becomes the leader."""
+        """Keep a peer down while a new one is added and becomes the leader, and check that it follows that leader when
+        it returns."""
         group = self._group
         await self._grow_to_three_members()
         away = self._rng.choice(sorted(self._members))
@@ -296,9 +306,11 @@ class MembershipPhase:
         self._nemesis.record_event("a new peer leads one that was away")
 
     async def _drill_bare_majority(self) -> None:
-        """Just so many peers are down that the group cannot do without any other."""
+        """Crash peers until only a bare majority is left, and check that the group refuses to remove one of the running
+        peers."""
         group = self._group
         await self._grow_to_three_members()
+        # Removing a voter from an even number lowers the quorum too, so the drill needs an odd number.
         if len(self._members) % 2 == 0:
             await self._remove(max(self._members))
         await self._wait_for_agreement()

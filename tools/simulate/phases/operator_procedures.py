@@ -1,10 +1,11 @@
-"""The very last phase of some worlds: an operator's procedures meet each other, on a new cluster of real peers.
+"""The very last phase of some worlds: an operator's procedures overlap, on a new cluster of real peers.
 
-Programs write all the time. In each round shards move and a group exchanges a peer, and in the middle of that something
-happens: controllers or groups are lost, and are rebuilt and recovered; old machines boot again; a second group gets a number
-that is in use. A recovery is given the copy with the longest log, so no acknowledged write may ever be lost.
+Clients write all the time. In each round, shards move and a group replaces a peer, and an accident happens in the
+middle: controllers or groups are lost, and are rebuilt and recovered; old machines boot again; or a second group takes
+a gid that is in use. A recovery is given the copy with the longest log, so no acknowledged write may ever be lost.
 
-A write to old machines is lost only if their peers *and* the client miss the news. So each side has a check of its own.
+A write to old machines is lost only if both their peers *and* the client fail to learn that they were given up. So each
+side has a check of its own.
 """
 
 from __future__ import annotations
@@ -40,29 +41,32 @@ from shardkv.tools.testkit.sim_cluster.network import RELIABLE
 from shardkv.tools.testkit.sim_cluster.world import sub_rng
 
 SHARE = 0.5
-"""Of the worlds with real peers."""
+"""The probability of this phase in a world with real peers."""
 ROUNDS = 3
 PEER_HEARS_S = 10.0
-"""By then a peer of a group that was given up has ended, if it can reach a controller that knows: six seconds, after
-those that a dial needs which began during a cut."""
+"""The time within which a peer of an abandoned group must exit, if it can reach a controller that knows of that. It
+allows six seconds, plus the time to finish a dial that began during a cut."""
 CLIENT_HEARS_S = 2 * FRESH_S + 3.0
-"""By then a client that works knows a new peer: the peer reports itself, and the client looks every `FRESH_S`."""
+"""The time within which an active client must learn of a new peer: the peer reports itself, and the client refreshes
+every `FRESH_S`."""
 
 CONTROLLERS, GROUPS, BOTH = "the controllers are lost", "groups are lost", "groups are lost with the controllers"
 TWIN, RETURN, NOTHING = "a second group takes a number", "old machines boot again", "a peer is exchanged in peace"
 
 
 class OperationBroken(AssertionError):
-    """A procedure is refused for no reason, or the cluster has believed somebody that it must not."""
+    """The error for an operator's procedure that is refused for no reason, or a cluster that trusts a peer or
+    controller that it must not."""
 
 
 def has_procedures_phase(shape: SimParameters) -> bool:
-    """Whether a world ends with them."""
+    """Return whether the world `shape` ends with `ProceduresPhase`. Only worlds over TCP can."""
     return shape.tcp and sub_rng(shape.seed, "trait", "operations").random() < SHARE
 
 
 class ProceduresPhase:
-    """Plays the phase. It ends the cluster of `nemesis`, and puts its own in that place."""
+    """The phase in which an operator handles several rounds of accidents while clients write. Creating it crashes the
+    cluster of `nemesis`, and replaces it with a new one."""
 
     def __init__(self, nemesis: Nemesis, rng: Random) -> None:
         self._nemesis = nemesis
@@ -81,7 +85,7 @@ class ProceduresPhase:
         self._twins: list[SimGroup] = []
 
     def steps(self) -> Iterator[tuple[str, Callable[[], Awaitable[None]]]]:
-        """What is to be done in turn, each with what is true afterwards."""
+        """Yield the phase's steps in order, each as (what is true when it ends, async function)."""
         with self._stack:
             yield "a cluster for the operator's procedures is set up", self._set_up
             for what in self._rounds:
@@ -129,6 +133,7 @@ class ProceduresPhase:
             await trio.sleep(rng.uniform(0, 1.5))
             if lost or renewed:
                 moving.cancel()
+                # The replacement can never finish if its own group is about to be lost.
                 if changed._gid in lost or (renewed and not changed._gid):
                     exchanging.cancel()
                 await self._lose_and_recover(lost, renewed)
@@ -150,7 +155,8 @@ class ProceduresPhase:
                 await trio.sleep(rng.uniform(0, 0.3))
 
     async def _replace_peer(self, group: SimGroup, scope: trio.CancelScope, peace: bool) -> None:
-        """In `peace` the programs must learn of the new peer, although none of their calls needs to fail."""
+        """Replace the oldest peer of `group`, unless `scope` is cancelled. With `peace` (nothing is lost in this
+        round), check that the clients learn of the new peer even if none of their calls fails."""
         with scope:
             await trio.sleep(self._rng.uniform(0, 1))
             address = await self._site.replace_oldest_peer(group)
@@ -161,16 +167,19 @@ class ProceduresPhase:
                 while not all(address in program.known_addresses() for program in self._programs[:2]):
                     await trio.sleep(0.2)
                 return
+            # Clients need not know the peers of a group that is outside the configuration.
             if not group._gid or group._gid in (await self._site.controller_client().query(deadline_s=None)).groups:
                 raise OperationBroken(f"a program that works has not heard of {address} in {CLIENT_HEARS_S:g} s")
 
     async def _start_duplicate_group(self) -> None:
-        """It goes on running, also through later rounds."""
+        """Start a second group with a gid that is in use, and check that the controllers refuse it. It keeps running
+        through later rounds."""
         site = self._site
         while (routing := await site.controller_client().routing(deadline_s=None)).next is not None:
             await trio.sleep(POLL_S)
         gid = self._rng.choice(routing.current.shards)
-        # One peer has a name that the real group lacks, so no address of that group replaces it at empty controllers.
+        # Give the duplicate a peer number that the real group lacks. If empty controllers accept its address, no report
+        # of the real group will then overwrite it and hide the bug.
         peers = max(site.cluster.group(gid).names) + 2
         twin = start_duplicate_group(site.cluster, gid, f"twin{len(self._twins)}", peers)
         self._twins.append(twin)
@@ -211,19 +220,22 @@ class ProceduresPhase:
         return [peer for peer, name in sorted(group.names.items()) if (name, "state") in self._world._disks]
 
     def _can_find_controllers(self, program: CounterClient) -> bool:
-        """Whether it knows anybody who knows the controllers. Otherwise the operator has to restart it."""
+        """Return whether the client `program` knows the address of a current controller or of a peer in a live group.
+        If not, the operator has to restart it."""
         site, known = self._site, program.known_addresses()
         return any(known & set(site.cluster.group(gid)._addresses) for gid in (0, *site.live_gids()))
 
     def _wipe_abandoned_groups(self) -> None:
-        """As the manual says: a rebuild forgets that they were given up."""
+        """Shut down the abandoned shard groups for good, as the manual demands before a rebuild: rebuilt controllers do
+        not know that those groups were given up."""
         for group, _ in self._site.old:
             if group._gid:
                 group.crash()
         self._site.old = [(group, peers) for group, peers in self._site.old if not group._gid]
 
     async def _check_join_refused(self, gid: int) -> None:
-        """The operator forgets the rebuild."""
+        """Check that renewed controllers refuse a first configuration with group `gid`, as when the operator forgets
+        the rebuild."""
         with suppress(Refused):
             await self._site.controller_client().init({gid: self._site.cluster._servers(gid)}, deadline_s=None)
             raise OperationBroken(f"renewed controllers let group {gid} join, and all keys look missing")
@@ -236,19 +248,22 @@ class ProceduresPhase:
                 await api.rebuild(site.controller_client(), groups, sorted(site.lost), patience_s)
                 return
             except Refused as refusal:
+                # On a bad network a group may well not answer. Any other refusal is a bug.
                 if not is_no_answer_refusal(str(refusal)):
                     raise OperationBroken(f"the rebuild is refused: {refusal}") from refusal
             except KvError:
                 continue
 
     async def _recover_lost_groups(self) -> None:
-        """Until the controllers name no lost group. The command is sometimes killed, and run again."""
+        """Run the recovery until the configuration contains no lost group. The command is sometimes interrupted and run
+        again."""
         site, rng = self._site, self._rng
         while True:
             routing = await site.controller_client().routing(deadline_s=None)
             if not (lost := self._lost_groups_in(routing)):
                 return
             others = routing.current.groups.keys() - site.lost
+            # A spare group for the recovered shards. It is needed if no other group is left, and optional otherwise.
             to = [gid for gid in site.live_gids() if gid not in routing.current.groups][:1]
             copies = [self._copies[gid] for gid in lost]
             recovery = Recovery(
@@ -266,7 +281,7 @@ class ProceduresPhase:
                 except Refused as refusal:
                     if isinstance(refusal, NoMember):  # right only if that group's leave has ended meanwhile
                         is_right = refusal.gid not in self._lost_groups_in(await site.controller_client().routing())
-                    else:  # an operator has only the message, too
+                    else:  # match the text, which is all that an operator has too
                         is_right = any(words in str(refusal) for words in ("again", "does not answer"))
                     if not is_right:
                         raise OperationBroken(f"the recovery of {lost} is refused: {refusal}") from refusal
@@ -278,7 +293,10 @@ class ProceduresPhase:
     # --- old machines ------------------------------------------------------------------------------------------------
 
     async def _boot_old_machines(self) -> None:
-        """They all go on running. At first the old groups hear only the old controllers, so a program must save itself."""
+        """Boot the old machines, and check that they do no harm and that abandoned peers exit.
+
+        At first the old groups are cut off from the current controllers, so a new client has to avoid them by itself.
+        """
         site, rng = self._site, self._rng
         present = site.controllers._addresses
         given_up = [group for group, _ in site.old if group._gid]
@@ -306,10 +324,11 @@ class ProceduresPhase:
     # --- the checks after each step ----------------------------------------------------------------------------------
 
     async def _check_all_clients_work(self) -> None:
-        """Each program writes its keys, and a new client finds them all."""
+        """Check that the long-running clients can write all their keys, that a new client reads them all, and that no
+        peer has died."""
         site = self._site
         await self._recover_lost_groups()  # a join of a group that was then lost may have waited at the controllers
-        if self._twins:  # a program that is sent to one would wait for ever, and hide the cause
+        if self._twins:  # a program that is sent to one would hang, which hides the cause
             await self._check_no_twin_is_listed()
         for program in self._programs[:2]:
             await program.write_all()

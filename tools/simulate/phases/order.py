@@ -35,16 +35,17 @@ from shardkv.tools.testkit.sim_cluster.world import SimWorld
 
 DRILL_SHARE = 0.7
 SLOW_COMMIT_S, SLOW_PAGE_BYTES = 0.1, 300
-"""On slower disks, the pages of a drill have at least this size. A drill may copy a shard twice, and with one record in
-each page that takes more commits than a step has time for."""
+"""On disks whose commits can take longer than `SLOW_COMMIT_S`, a drill's pages have at least `SLOW_PAGE_BYTES`. A drill
+may copy a shard twice, and with one record in each page that takes more commits than a step has time for."""
 
 Steps = Iterator[tuple[str, Callable[[], Awaitable[None]]]]
-"""What is to be done in turn, each with what is true afterwards. Each step has a time limit of its own."""
+"""The steps of a phase in order, each as (what is true when it ends, async function). Each step has its own time
+limit."""
 
 
 @dataclass(frozen=True, slots=True)
 class PhaseContext:
-    """What a run has when its faults are over."""
+    """The parts of a run that the phases use after the faults have ended."""
 
     nemesis: Nemesis
     clients: Sequence[RandomClient]
@@ -52,7 +53,8 @@ class PhaseContext:
     backups: BackupOperator | None
     use_every_key: Callable[[], Awaitable[None]]
     restart_limit: Callable[[], None]
-    """For a step that first prepares a fault of its own: the time to recover counts from that fault."""
+    """A function that restarts the current step's time limit. A step that first prepares a fault calls it, so that the
+    time to recover counts from that fault."""
 
 
 Phase = Callable[[PhaseContext], Steps]
@@ -105,7 +107,8 @@ def _restores(calm: PhaseContext) -> Steps:
 
 
 def _rebuild(calm: PhaseContext) -> Steps:
-    """Not in a world with `_operations`, which rebuilds controllers and changes members itself."""
+    """Yield the steps of the controller rebuild, if the world has one. Worlds with `_operations` skip it, because that
+    phase rebuilds controllers itself."""
     if controller_rebuild.has_rebuild(calm.nemesis.shape) and not operator_procedures.has_procedures_phase(
         calm.nemesis.shape
     ):
@@ -135,8 +138,8 @@ def _lost_leader(calm: PhaseContext) -> Steps:
 
 
 async def _run_with_old_peers_paused(world: SimWorld, drill: Callable[[], Awaitable[None]]) -> None:
-    """All earlier peers are paused for good: their heartbeats would cost more than the drill. So a later phase needs a
-    cluster of its own."""
+    """Pause all existing peers for good, and run `drill`. Their heartbeats would cost more CPU time than the drill
+    itself. Every later phase therefore needs a cluster of its own."""
     await trio.sleep(0.001)  # a peer that was started in this moment has no tasks yet that a pause could hold
     for name, host in world.net.hosts.items():
         if name.startswith("server") and host.alive and not host.paused:
@@ -145,6 +148,7 @@ async def _run_with_old_peers_paused(world: SimWorld, drill: Callable[[], Awaita
 
 
 def _half_working(calm: PhaseContext) -> Steps:
+    """Yield a step for each of the world's drills from `gray_failures`."""
     world = calm.nemesis.world
     for what in gray_failures.choose_gray_failures(calm.nemesis.shape):
         yield (
@@ -155,6 +159,7 @@ def _half_working(calm: PhaseContext) -> Steps:
 
 
 def _bad_moment(calm: PhaseContext) -> Steps:
+    """Yield the step for the world's race from `races`, if it has one."""
     world, hosts = calm.nemesis.world, calm.nemesis.cluster._hosts
     if what := races.choose_race(calm.nemesis.shape):
         drill = partial(races.run_race, world, what, hosts, strict=calm.ledger.strict)
@@ -163,6 +168,7 @@ def _bad_moment(calm: PhaseContext) -> Steps:
 
 
 def _everyday(calm: PhaseContext) -> Steps:
+    """Yield a step for each of the world's loads from `expiry_and_lock_load`."""
     world, hosts = calm.nemesis.world, calm.nemesis.cluster._hosts
     for what in expiry_and_lock_load.choose_loads(calm.nemesis.shape):
         yield (
@@ -191,11 +197,13 @@ def _member_race(calm: PhaseContext) -> Steps:
     world = calm.nemesis.world
     if calm.nemesis.shape.tcp:
         for number, (what, step) in enumerate(member_race.MemberRace(world, world.rng("member race")).steps()):
+            # Pause only before the first step. Later, that would pause this phase's own group too.
             yield what, step if number else partial(_run_with_old_peers_paused, world, step)
         calm.nemesis.record_event(member_race.PHASE)
 
 
 def _comebacks(calm: PhaseContext) -> Steps:
+    """Yield a step for each of the world's drills from `peer_recovery`."""
     world = calm.nemesis.world
     for what in peer_recovery.choose_recovery_drills(calm.nemesis.shape):
         yield (
@@ -221,10 +229,11 @@ PHASES: tuple[Phase, ...] = (
     _member_race,
     _comebacks,
 )
-"""In this order."""
+"""The phases that follow the faults, in the order in which they run."""
 
 COSTLY_PHASES = frozenset((_drill, _downtime, _outages, _rebuild, _members))
-"""The phases that cost most in the busiest worlds. None begins once the world has had twice its `Shape.events`."""
+"""The phases that cost most in the busiest worlds. They are skipped once the world has had twice its
+`SimParameters.events`."""
 
 
 def phases_until(last: str) -> tuple[Phase, ...]:
@@ -242,4 +251,4 @@ def _operations(calm: PhaseContext) -> Steps:
 
 
 FINAL_PHASES: tuple[Phase, ...] = (_operations,)
-"""The phases that end the cluster, and therefore come when it has been judged."""
+"""The phases that destroy the world's cluster, and therefore run only after it has been checked."""

@@ -1,4 +1,4 @@
-"""The last phases of some worlds: what a client must live through, while its group is well.
+"""The last phases of some worlds: outages that a client must survive while its own group is healthy.
 
 * The only controller that it was given is gone.
 * All controllers are down, and its group loses its leader.
@@ -31,13 +31,13 @@ ONE_CONTROLLER = "the only controller that a client was given is gone"
 NO_CONTROLLERS = "a group loses its leader while all controllers are down"
 AGED = "a new client writes to a shard that has forgotten sessions"
 SHARE = 0.5
-"""The probability of each, in a world in which it is possible."""
+"""The probability of each outage, in a world that allows it."""
 
 KEY, LOCK = b"{outage}key", b"{outage}lock"
 AWAY_S = (0.1, 2.0, SILENT_S + STEP_S + 1)
-"""How long the leader is down. After the longest time, the requests of a watch have given up once."""
+"""The choices for how long the leader stays down. The longest makes the requests of a watch time out once."""
 AGED_SESSIONS_MAX = 50
-"""Shards that remember more sessions are not aged: that would take too long."""
+"""The largest session limit for which the `AGED` outage runs. Overflowing a larger one would take too long."""
 
 
 class ClientBroken(AssertionError):
@@ -45,7 +45,7 @@ class ClientBroken(AssertionError):
 
 
 def choose_outages(shape: SimParameters) -> list[str]:
-    """The phases of a world. There are none if a disk may be nearly full."""
+    """Return the names of the outages that the world `shape` runs. There are none if a disk may be nearly full."""
     possible = {ONE_CONTROLLER: shape.service, NO_CONTROLLERS: True, AGED: shape.sessions_max <= AGED_SESSIONS_MAX}
     if shape.ends_nearly_full:
         return []
@@ -53,7 +53,8 @@ def choose_outages(shape: SimParameters) -> list[str]:
 
 
 class OutagePhase:
-    """Plays the phases, in a cluster that works. No call has a deadline: one that hangs keeps its phase from ending."""
+    """The phase that checks that clients survive an outage in a working cluster. No call has a deadline, so a call that
+    hangs makes the phase run out of time."""
 
     def __init__(self, nemesis: Nemesis, controller: Controller, rng: Random) -> None:
         self._nemesis = nemesis
@@ -63,7 +64,7 @@ class OutagePhase:
         self._rng = rng
 
     async def run(self, what: str) -> None:
-        """Raises `ClientBroken`, and the errors of calls."""
+        """Run the outage named `what`. Raises `ClientBroken`, or the error of a client's call."""
         phases: dict[str, Callable[[], Awaitable[bool]]] = {
             ONE_CONTROLLER: self._lose_only_known_controller,
             NO_CONTROLLERS: self._lose_all_controllers,
@@ -73,7 +74,11 @@ class OutagePhase:
             self._nemesis.record_event(what)
 
     async def _lose_only_known_controller(self) -> bool:
-        """It is the leader, because any other one would name the leader."""
+        """Give a client the address of only the controllers' leader, crash that leader, and check that the client finds
+        another controller. Return False if no spare controller can be started.
+
+        It must be the leader, because any other controller would tell the client the leader's address.
+        """
         group = self._cluster.group(0)
         spare = [
             peer
@@ -82,6 +87,7 @@ class OutagePhase:
         ]
         if not spare:
             return False
+        # Only a bare majority may be running, so start one more controller before the leader is crashed.
         group.start(spare[0])
         commit = group.peers[await group.wait_leader(float("inf"))].node.core.state.commit
         state = group.peers[spare[0]].node.core.state
@@ -90,7 +96,7 @@ class OutagePhase:
         rpc = self._world.net.rpc(self._cluster._client_host())
         kv = make_client(rpc, [group.names[given]], self._rng, deadline_s=None)
         await kv.get(KEY, default=None)
-        await trio.sleep(0.1)  # no call waits for the addresses
+        await trio.sleep(0.1)  # the client fetches the other addresses in the background
         group.crash(given)
         await kv._router.refresh()
         return True
@@ -127,7 +133,8 @@ class OutagePhase:
             await kv.put(KEY, b"after", lock=lock)
 
     async def _start_controllers_if_moving(self, group: SimGroup, shard: int, controllers: list[int]) -> None:
-        """A change that was asked for long ago may have begun after all. Only the controllers can finish it."""
+        """Check every 5 s whether `shard` has stopped being served by `group`, and if so start `controllers`. A change
+        that was requested long ago may have begun after all, and only the controllers can finish it."""
 
         def is_moving() -> bool:
             return any(
@@ -144,10 +151,11 @@ class OutagePhase:
     async def _overflow_sessions(self) -> bool:
         router, net = self._cluster.client()._router, self._world.net
         visitors = [Client(router, deadline_s=None) for _ in range(self._nemesis.shape.sessions_max + 1)]
-        while visitors:  # they may push each other out; no value is written twice
+        while visitors:  # they may evict each other's sessions; each retry writes a new value
             ended = await call_each(visitors, lambda kv: kv.put(KEY, self._rng.randbytes(8)))
             visitors = [kv for kv, outcome in ended.items() if isinstance(outcome, Maybe)]
         host = self._cluster._client_host()
+        # Delay the replies for so long that the client sends its first write twice.
         for name in net.hosts:
             net.links[name, host.name] = replace(net.conditions, delay_s=(2 * FIRST_LATE_S, 3 * FIRST_LATE_S))
         try:

@@ -80,7 +80,7 @@ async def _crash_while_healing(stage: DrillGroup) -> None:
         await stage.world._until(lambda: bool(group.leaders()), 0.01)
     group.crash(*doomed)
     await trio.sleep(STEP_DOWN_S)
-    if group.peers[damaged].node.core.state.mode is Mode.RECOVERING:  # then it is one failure too many
+    if group.peers[damaged].node.core.state.mode is Mode.RECOVERING:  # not yet healed, so there is no majority
         group.start()
     async with stage.time_limit(20, "a majority with a healed peer has not answered a get"):
         await stage.kv.get("small")
@@ -111,6 +111,7 @@ async def _deleted_files(stage: DrillGroup) -> None:
             else:
                 disks[place] = archive[place]
         await stage.world._until(lambda: peer not in group.peers, 0.05)
+        # This exit is expected. Any error left in `_died` fails the drill.
         group._died[:] = [(who, why) for who, why in group._died if who != peer or not isinstance(why, StoreError)]
         await trio.sleep(rng.uniform(0.0, 1.0))
         group.start(peer)
@@ -133,7 +134,7 @@ DRILLS: dict[str, Drill] = {
     "files of running peers are deleted": _deleted_files,
 }
 SHARE = 0.5
-"""A simulation includes each drill that is possible in it with this probability."""
+"""The probability that a simulation includes a given drill, if that drill is possible in it."""
 
 
 def choose_recovery_drills(shape: SimParameters) -> list[str]:
