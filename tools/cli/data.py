@@ -1,5 +1,5 @@
-"""`shardkv get | put | add | delete | scan | watch`: read and write keys, of a cluster or of a folder that
-`shardkv.open` has made."""
+"""`shardkv get`, `put`, `add`, `delete`, `scan` and `watch`: the commands that read and write keys, in a cluster or in
+an embedded store (`shardkv.open`)."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 DEADLINE_S = 10.0
 DELETE_KEYS = 8192
-"""`delete --prefix` collects this many keys before it deletes them."""
+"""The number of keys that `delete --prefix` collects before it deletes them as a batch."""
 _VERSION = click.option(
     "--version",
     type=click.IntRange(min=0),
@@ -48,19 +48,22 @@ T = TypeVar("T")
 
 
 def has_store(folder: Path) -> bool:
-    """Whether the folder has a database. A folder that is only named `state` is somebody else's."""
+    """Return whether `folder` holds an embedded store: a directory `state` with an LMDB file in it. A `state` directory
+    without one belongs to something else."""
     return any((folder / "state").glob("*.mdb"))
 
 
 def with_client(folder: Path, connect: str | None, deadline: float | None, work: Callable[[Client], Awaitable[T]]) -> T:
-    """Run `work` with a client of the cluster, or of the store in the folder."""
+    """Run `work` with a `Client`, and return its result. The client opens the embedded store in `folder` if there is
+    one and `connect` is None, and otherwise connects to the cluster."""
     if connect is None and has_store(folder):
 
         async def here() -> T:
             import shardkv
             from shardkv.store.multi_process import why_not_shareable
 
-            shared = not why_not_shareable(folder / "state")  # so that a command keeps no sharing program out
+            # So that the command does not lock out programs that share the store.
+            shared = not why_not_shareable(folder / "state")
             async with shardkv.open(folder, deadline_s=deadline or DEADLINE_S, shared=shared) as kv:
                 return await work(kv)
 
@@ -91,12 +94,12 @@ def _report_key_write(as_json: bool, key: str, fields: dict[str, int], text: str
 
 
 def wall_ms() -> int:
-    """The clock of `expires_ms`."""
+    """Return the wall time in milliseconds since 1970, which is the clock that `expires_ms` uses."""
     return time.time_ns() // 1_000_000
 
 
 def print_row(row: Row, as_json: bool) -> None:
-    """One line of `scan`."""
+    """Print `row` as one line of the output of `scan`: as JSON, or as key, version and value separated by tabs."""
     if as_json:
         from shardkv.tools.common.json_rows import json_row
 
@@ -106,7 +109,10 @@ def print_row(row: Row, as_json: bool) -> None:
 
 
 def report_write(as_json: bool, fields: dict[str, Any], text: str) -> None:
-    """Print the result of a write. If that fails, the exit code must not say that nothing was written."""
+    """Print the result of a successful write: `fields` as JSON, or else `text`.
+
+    If printing fails, exit with the code `MAYBE`, because the exit code must not suggest that nothing was written.
+    """
     try:
         print_json(fields) if as_json else click.echo(text)
     except OutputLost as error:
@@ -235,7 +241,8 @@ def delete(
 
 
 def _delete_prefix(prefix: bytes, folder: Path, connect: str | None, deadline: float | None) -> int:
-    """Returns how many keys were deleted. A failure says that, too."""
+    """Delete all keys that begin with `prefix`, in batches, and return how many were deleted. If it fails or is
+    interrupted, the message gives the count so far."""
     from shardkv.client.many import write_many
     from shardkv.tools.cli.undo_budget import UndoBudget
     from shardkv.wire.protocol import DeleteStep

@@ -164,8 +164,11 @@ def _print_result(outcome: DemoResult, peers: int, disk: Path) -> None:
 
 
 def _replace_last_copy(disk: Path, peers: int) -> Path:
-    """Move the copy of the killed peer's disk to where the last run with as many controllers left its copy, so that copies
-    do not pile up. Returns the new path. Raises `OSError`."""
+    """Move `disk`, the copy of the killed peer's directory, to a fixed place, and return the new path. Raises
+    `OSError`.
+
+    It replaces the copy from the last run with the same number of controllers (`peers`), so that copies do not pile up.
+    """
     copies = Path(tempfile.gettempdir(), f"shardkv-demo-{os.getuid()}")
     copies.mkdir(mode=0o700, exist_ok=True)
     found = copies.lstat()
@@ -177,7 +180,8 @@ def _replace_last_copy(disk: Path, peers: int) -> Path:
 
 
 def _shardkv_command() -> list[str]:
-    """Return the words that start this installation from the user's shell. After `make demo`, it is not on the PATH."""
+    """Return the command line that runs this installation of shardkv from the user's shell. After `make demo`,
+    `shardkv` is not on the PATH."""
     script, on_path = Path(sys.executable).with_name("shardkv"), shutil.which("shardkv")
     if on_path is not None and Path(on_path).resolve() in (script.resolve(), Path(sys.argv[0]).resolve()):
         return ["shardkv"]

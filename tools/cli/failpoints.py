@@ -1,4 +1,5 @@
-"""`shardkv failpoints`: named places at which a peer dies, waits or fails."""
+"""`shardkv failpoints`, which lists and arms a running peer's failpoints: named points in the code at which it can be
+made to exit, sleep or fail."""
 
 from __future__ import annotations
 

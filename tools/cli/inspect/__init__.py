@@ -1,1 +1,2 @@
-"""The commands of `shardkv inspect`. They print what `shardkv.tools.inspect` has read; `commands` has their table."""
+"""The subcommands of `shardkv inspect`. They print what `shardkv.tools.inspect` reads from the disks; `commands` has
+the table of all of them."""

@@ -1,4 +1,4 @@
-"""What `shardkv inspect info` and `diff` do for backups."""
+"""The implementation of `shardkv inspect info` and `inspect diff` for backup files."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from shardkv.tools.inspect.text.formatting import Row, escape_unprintable, forma
 
 
 def backup_info(file: Path, as_json: bool) -> int:
-    """Check a whole backup, print what it has, and return the exit code."""
+    """Verify the whole backup `file`, print a summary of its contents, and return the exit code."""
     try:
         with open_backup(file) as reader:
             totals = reader.verify()

@@ -1,8 +1,8 @@
-"""The command `shardkv inspect`: the table of its commands, and the arguments and options that several of them have.
+"""The command `shardkv inspect`: the table of its subcommands, and the arguments and options that several of them
+share.
 
-The commands are in the other modules of this folder. Each of them asks another
-process about the disk (`reader_client`) and prints the answer. To add a command, write it there and give it a line in
-`SECTIONS`.
+The subcommands are in the other modules of this folder. Each has a separate process read the disk (`reader_client`),
+and prints the result. To add a subcommand, write it there and give it a line in `SECTIONS`.
 """
 
 from __future__ import annotations
@@ -60,14 +60,15 @@ SECTIONS = {
         "repair": ("file_commands:repair", "Copy what is readable in a damaged directory."),
     },
 }
-"""What `shardkv inspect --help` lists, see `cli.common.Sections`."""
+"""The subcommands of `shardkv inspect`, grouped as `--help` lists them. `cli.common.Sections` describes the format."""
 
 
 class _InspectGroup(LazyGroup):
-    """Without a command it gives the verdict."""
+    """The click group of `shardkv inspect`, which runs `verdict` when it is given a path instead of a subcommand."""
 
     def invoke(self, ctx: click.Context) -> Any:
-        """Explain --dir, which most commands outside of `inspect` have."""
+        """Run the subcommand. If it is given `--dir`, which most commands outside of `inspect` accept, explain that the
+        directory is an argument here."""
         try:
             return super().invoke(ctx)
         except click.NoSuchOption as error:
@@ -77,7 +78,11 @@ class _InspectGroup(LazyGroup):
             raise click.UsageError(f"No such option '--dir': {advice}", error.ctx) from None
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """A first word that is no command is a place if it exists or looks like one. Otherwise it is a mistyped command."""
+        """Parse `args`, inserting the subcommand `verdict` if they name no subcommand.
+
+        A first word that is not a subcommand counts as a path or address if it exists or looks like one. Otherwise it
+        is reported as a mistyped subcommand.
+        """
         verbs = self.list_commands(ctx)
         if not args or args[0] in (*verbs, *ctx.help_option_names, "--") or ctx.resilient_parsing:
             return super().parse_args(ctx, args)
@@ -128,7 +133,7 @@ REDACT = click.option(
 
 
 def print_rows(rows: Iterable[Row], as_json: bool, text: Callable[[Row], str]) -> None:
-    """Print an answer, as JSON or as the text of each object."""
+    """Print each of `rows`, as a line of JSON if `as_json` is true, and otherwise as `text(row)`."""
     for row in rows:
         if as_json:
             print_json(row)
@@ -137,7 +142,8 @@ def print_rows(rows: Iterable[Row], as_json: bool, text: Callable[[Row], str]) -
 
 
 def key_hex(key: str, in_hex: bool) -> str:
-    """A key from the command line, in hex. `in_hex`: it is given in hex. Raises `UsageError`."""
+    """Return the command-line argument `key` as a hex string. `in_hex` means that the user gave it in hex. Raises
+    `UsageError` if it is invalid or too long."""
     from shardkv.wire.limits import MAX_KEY_BYTES
 
     try:
@@ -150,8 +156,11 @@ def key_hex(key: str, in_hex: bool) -> str:
 
 
 def path_arguments(command: Callable[..., None]) -> Callable[..., None]:
-    """The arguments DIR... and the option --connect. `command` gets a list, `directories`: the paths as they were given,
-    and the addresses of the running peers."""
+    """Add the arguments DIR... and the option --connect to `command`.
+
+    `command` receives the list `directories`: the paths as they were given, followed by the addresses of the running
+    peers that --connect finds.
+    """
 
     @click.argument("directories", nargs=-1, type=click.Path(path_type=Path), metavar="DIR...")
     @click.option(
@@ -176,7 +185,8 @@ def path_arguments(command: Callable[..., None]) -> Callable[..., None]:
 
 
 def peer_arguments(command: Callable[..., None]) -> Callable[..., None]:
-    """As `path_arguments`, but the directory of a cluster becomes those of its peers. What is left out is named on stderr."""
+    """Add DIR... and --connect to `command` like `path_arguments`, but expand a cluster's directory into the
+    directories of its peers. Skipped directories are named on standard error."""
 
     @path_arguments
     @wraps(command)
@@ -187,7 +197,12 @@ def peer_arguments(command: Callable[..., None]) -> Callable[..., None]:
 
 
 def expand_to_peers(given: list[Path], *, reads_old: bool = False) -> list[Path]:
-    """See `peer_arguments`. `reads_old`: the caller reads the disks of removed and replaced peers itself."""
+    """Return the paths in `given`, with each cluster directory replaced by its peers' directories. Warn about
+    directories that are missing or skipped.
+
+    `reads_old` means that the caller reads the disks of removed and replaced peers itself, so that they need no
+    warning.
+    """
     scope = discover_peers(given)
     for path in scope.lost:
         warn(f"{path} is missing or empty: this answer is without it")
@@ -196,13 +211,14 @@ def expand_to_peers(given: list[Path], *, reads_old: bool = False) -> list[Path]
 
 
 def warn_of_unread(unread: Sequence[Path]) -> None:
-    """Name the directories below the given ones that an answer leaves out."""
+    """Warn that the directories `unread`, which are below the given ones, were not read."""
     if unread:
         warn(f"not read, unless you name them: {', '.join(map(str, unread))}")
 
 
 def peer_caveats(peer: PeerWithSiblings, last: int | None = None) -> list[str]:
-    """Return the sentences of `doubts.doubts_of_peer`."""
+    """Return warnings about why the answer of `peer` alone may mislead, from `doubts.doubts_of_peer`. A peer without
+    siblings gets none."""
     if not peer.siblings:
         return []
     from shardkv.tools.inspect.checks.doubts import doubts_of_peer, format_doubts  # which takes long to load
@@ -211,7 +227,7 @@ def peer_caveats(peer: PeerWithSiblings, last: int | None = None) -> list[str]:
 
 
 def write_page(file: Path, html: str) -> None:
-    """Raises `Failure`."""
+    """Write `html` to `file`, which only its owner may read. Raises `Failure` if it cannot be written."""
     try:
         write_private(file, html)
     except OSError as error:
@@ -220,8 +236,8 @@ def write_page(file: Path, html: str) -> None:
 
 @contextmanager
 def progress_bar(what: str) -> Iterator[Callable[[int, int], None]]:
-    """Shows what is done, and of how much. Nothing is shown if standard error is not a terminal. Print nothing
-    meanwhile."""
+    """Yield a callback `(done, total)` that updates a progress bar labelled `what`. The bar is shown only if standard
+    error is a terminal. Print nothing inside the block."""
     if not sys.stderr.isatty():
         yield lambda done, total: None
         return
@@ -239,7 +255,8 @@ def progress_bar(what: str) -> Iterator[Callable[[int, int], None]]:
 
 
 async def _peer_addresses(cluster: RunningCluster) -> tuple[list[Path], bool]:
-    """The peers that --connect means, and whether the controllers have confirmed that no group is missing."""
+    """Return the addresses of the peers that --connect refers to, and whether the controllers have confirmed that no
+    group is missing."""
     try:
         rows, complete = await cluster.serving_peers(with_seeds=True), True
     except Unavailable as error:

@@ -1,4 +1,5 @@
-"""`shardkv inspect export | import | copy | repair`: new files and directories from those of a peer."""
+"""`shardkv inspect export`, `import`, `copy` and `repair`: the commands that create a new file or directory from a
+peer's data."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""`shardkv inspect diff | config-history | timeline | shiviz`: the peers of a cluster side by side."""
+"""`shardkv inspect diff`, `config-history`, `timeline` and `shiviz`: the commands that compare or merge the disks of
+several peers."""
 
 from __future__ import annotations
 
@@ -122,7 +123,11 @@ def _is_backup(path: Path) -> bool:
 
 
 def _read_group_history(directories: Sequence[Path], gid: int | None) -> tuple[GroupHistory, int]:
-    """The history of one group's peers, and the worst exit code of peers that cannot be read."""
+    """Read the logs of one group's peers in `directories`, for `diff`. Return their history, and the worst exit code
+    among the peers that cannot be read.
+
+    `gid` selects the group. Fail if there are several groups to choose from, or fewer than two logs.
+    """
     found, worst = read_each(lambda place: (place, read_peer_summary(place)), directories)
     heads = [(place, head) for place, head in found if gid in (None, head.gid)]
     for head in (head for _, head in heads if head.store == "kvsrv"):
@@ -207,7 +212,8 @@ def _diff_summary_lines(done: DiffSummary, history: GroupHistory) -> Iterator[st
 def _read_traces_or_exit(
     given: Sequence[Path], gid: int | None = None, *, reads_old: bool = False
 ) -> tuple[list[PeerTrace], dict[int, GroupHistory], int]:
-    """As `read_traces`, with the history of each group. Ends the program if no peer can be read."""
+    """Read the traces of the peers in `given`, and warn about gaps. Return the traces, the history of each group, and
+    the worst exit code. Exit if no peer can be read."""
     traces, worst = read_traces(expand_to_peers(list(given), reads_old=reads_old))
     if not traces:
         sys.exit(worst)

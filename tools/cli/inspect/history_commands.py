@@ -40,7 +40,8 @@ if TYPE_CHECKING:
     from shardkv.tools.inspect.history.related_runs import RunsAroundKey
 
 SAVE = " > before.part && mv before.part before.jsonl"
-"""The end of a saving command. A rerun fails once the past has expired, and must not destroy the file."""
+"""The shell suffix that redirects a command's output to before.jsonl through a temporary file. A rerun fails once the
+history has expired, and must not destroy the saved file."""
 
 HOW_TO_UNDO = """\
 -- To undo a run, paste its `inspect undo` command, which only saves a file. Then run `shardkv load undo.jsonl`.
@@ -131,7 +132,8 @@ def history(
 
 
 class _RunFilter(NamedTuple):
-    """The runs that the user has asked for. None is no condition."""
+    """The conditions --since, --until and --group, which select runs of writes. A field that is None sets no
+    condition."""
 
     since_ms: int | None
     until_ms: int | None
@@ -194,7 +196,7 @@ def _show_recent_writes(
                 [*run_heading(run, in_hex), *_shared_lines(run), *_undo_lines(run, undo_command(run, source, prefix))]
             )
         )
-        # Only for a prefix that the user has chosen: that of a run's keys may be the whole store.
+        # Only for a prefix that the user has chosen: the common prefix of a run's keys may cover the whole store.
         if prefix and (saving := _save_keys_command(run, source, prefix)):
             click.echo(f"    {_format_whole_prefix(prefix, in_hex)}\n{saving}")
     if any(run.lowest != run.highest for run in found.runs):
@@ -262,7 +264,8 @@ def _shared_lines(run: WriteRun) -> Iterator[str]:
 
 
 def describe_parts(parts: Sequence[WriteRun]) -> str:
-    """Introduce the command that also undoes the other parts of a run (see `related_runs`)."""
+    """Return the sentences that introduce the command which also undoes `parts`, the neighbouring runs of the same
+    client or token (see `related_runs`)."""
     who = "The same token" if any(is_shared_client(run.client) for run in parts) else "The same client"
     first_ms, last_ms = min(run.first_ms for run in parts), max(run.last_ms for run in parts)
     return (
@@ -297,7 +300,8 @@ def _completeness_lines(found: RunList) -> Iterator[str]:
 
 
 def format_key(key: bytes, in_hex: bool, longest: int = 64) -> str:
-    """Show a key among other words."""
+    """Format `key` for use inside a sentence: in hex if `in_hex` is true, and otherwise as `quote_bytes` does, cut
+    after `longest` bytes."""
     return key.hex() if in_hex else quote_bytes(key, longest)
 
 
@@ -371,7 +375,8 @@ def _show_key_history(directory: Path, question: KeyQuery, as_json: bool) -> boo
 
 
 def _accident_lines(around: RunsAroundKey, writes: RunList, directory: Path, in_hex: bool) -> Iterator[str]:
-    """Yield the runs that have damaged the key with their undo commands, and those that may belong to them."""
+    """Yield lines about the runs that overwrote or deleted the key, with their undo commands, and about other runs that
+    may belong to the same accident."""
     from shardkv.tools.inspect.history.related_runs import names_of_parts
 
     for run in around.suspects:

@@ -1,4 +1,5 @@
-"""`shardkv inspect log --stats`: who and what fills the log of a cluster or of a peer."""
+"""`shardkv inspect log --stats`: statistics on which authors, operations and keys fill the log of a cluster or of a
+peer."""
 
 from __future__ import annotations
 
@@ -47,7 +48,8 @@ def _key_text(key: bytes, *, as_json: bool) -> str:
 
 
 def _add_cluster(stats: LogStats, directory: Path, gid: int | None, wanted: Row) -> tuple[int, list[str]]:
-    """Count a cluster's entries. Return the exit code, and what may be missing."""
+    """Add the entries of the cluster in `directory` to `stats`. Return the exit code, and sentences that say what may
+    be missing."""
     disks = AvailableDisks(discover_peers([directory]))
     limits: list[str] = []
     places = [*expand_to_peers([directory], reads_old=True), *disks.scope.aside]
@@ -63,7 +65,7 @@ def _add_cluster(stats: LogStats, directory: Path, gid: int | None, wanted: Row)
 
 
 def _add_peer(stats: LogStats, peer: PeerWithSiblings, wanted: Row) -> tuple[int, list[str]]:
-    """Count a peer's entries, as `_add_cluster` does."""
+    """Add the entries of `peer` to `stats`. Return the exit code, and sentences that say what may be missing."""
     reach, limits = peer.log_range_options(wanted["first"])
     limits += unknown_author_warning(wanted["by"], peer.token_names)
     try:

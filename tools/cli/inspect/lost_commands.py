@@ -1,4 +1,4 @@
-"""`shardkv inspect lost`: the committed writes that some disk holds, and the cluster has lost."""
+"""`shardkv inspect lost`, which lists the committed writes that the cluster has lost but some disk still holds."""
 
 from __future__ import annotations
 
