@@ -1,4 +1,5 @@
-"""A `UndoWindow` for replaying a peer's whole past in bounded memory. What exceeds the bound goes to temporary files."""
+"""An `UndoWindow` for replaying a peer's whole past in bounded memory. What exceeds the bound goes to temporary
+files."""
 
 from __future__ import annotations
 
@@ -37,10 +38,10 @@ def open_spilling_window(peer: OpenPeer, shards: int | None) -> Iterator[UndoWin
 
 
 class SpillingWindow(UndoWindow):
-    """A `UndoWindow` that keeps bulky data on disk.
+    """An `UndoWindow` that keeps bulky data on disk.
 
-    The pieces that it has read go to a temporary file. A replay's changes go to a temporary database when they grow large.
-    `stack` closes and deletes both.
+    The flush records that it has read from past/ go to a temporary file. A replay's changes go to a temporary database
+    when they grow large. `stack` closes and deletes both.
     """
 
     def __init__(self, peer: OpenPeer, view: PeerView, shards: int | None, stack: ExitStack) -> None:
@@ -70,14 +71,14 @@ class SpillingWindow(UndoWindow):
             yield from self._load_piece(piece).rows()
 
     def _overlay(self, state: Readable) -> Overlay:
-        self._database.close()  # that of the previous player
+        self._database.close()  # that of the previous replayer
         self._changes = _ChangesOnDisk(state)
         return Overlay(self._changes)
 
     def limit_memory(self, state: WriteTxn) -> None:
         """Move a replay's changes to the temporary database if they exceed `MEMORY_BYTES`.
 
-        Call it between entries, with the player's view.
+        Call it between entries, with the replayer's view.
         """
         assert isinstance(state, Overlay) and self._changes is not None
         if state.size_bytes <= MEMORY_BYTES:

@@ -1,4 +1,4 @@
-"""What a peer's state holds: keys with their values, and the clients' sessions.
+"""Reads the keys and the clients' sessions in a peer's state, and replays log entries on top of that state.
 
 The stored state is older than the log. `open_state_view` returns it as it is, or with the committed rest of the log
 applied. A `Replayer` does that the way a peer does, but the effects stay in memory or go to a directory of our own.
@@ -48,9 +48,9 @@ from shardkv.wire.limits import MAX_KEY_BYTES
 from shardkv.wire.replies import decode_reply
 
 OVERLAY_BYTES_MAX = 256 << 20
-"""The most effects that are kept in memory if there is no directory for them."""
+"""The maximum size of the changes that a bounded `Replayer` without a `spill` engine keeps in memory."""
 SPILL_BYTES = 16 << 20
-"""More effects than this go to the directory if there is one."""
+"""A `Replayer` with a `spill` engine writes its changes there once they exceed this size."""
 HELD = (State.STAGING, State.SERVING, State.FROZEN)
 """The states of a shard that has rows and sessions in this group. Clients get answers only while it is serving."""
 
@@ -59,7 +59,7 @@ HELD = (State.STAGING, State.SERVING, State.FROZEN)
 
 
 class SingleTxnEngine:
-    """One read transaction in the role of an engine, for an overlay over it."""
+    """An adapter that presents one open read transaction as an engine, so that an `Overlay` can be built on it."""
 
     def __init__(self, txn: ReadTxn, tables: Sequence[str]) -> None:
         self._txn = txn
@@ -72,7 +72,8 @@ class SingleTxnEngine:
 
 
 def check_applicable(entry: Entry, at: LogId) -> None:
-    """Raise `StoreError` unless this program can apply the entry to the state at this position."""
+    """Raise `StoreError` unless `entry` directly follows the position `at`, and this release supports its feature
+    level."""
     if entry.id.index != at.index + 1 or entry.id.term < at.term:
         raise CorruptLog(
             f"log/entries, record {entry.id.index} ({format_position(entry.id)}) follows {format_position(at)}"
@@ -81,11 +82,11 @@ def check_applicable(entry: Entry, at: LogId) -> None:
 
 
 class Replayer:
-    """A state to which entries are applied as a peer applies them.
+    """Applies log entries to a state in the same way as a peer does, without changing the peer's files.
 
-    `at` is the position of the last one, and `time_ms` the group's time there. The effects stay in memory, or with `spill`
-    go to that engine, which is also the one that is read. Unless it is `bounded`, the caller limits how much is applied.
-    Call `close` at the end.
+    `at` is the position of the last entry applied, and `time_ms` the group's time there. The changes stay in memory, or
+    are written to `spill`, which must then also be the engine that is read. If `bounded` is false, the caller must
+    limit the memory used. Call `close` at the end.
     """
 
     def __init__(
@@ -112,8 +113,8 @@ class Replayer:
         return self._overlay
 
     def begin_entry(self, entry: Entry) -> list[Operation]:
-        """Begin the next entry. Returns its operations, for `apply_operation`. Raises `CorruptLog` if it is not the
-        next one."""
+        """Begin to apply `entry`, and return its operations for `apply_operation`. Raises `CorruptLog` if it is not the
+        next entry."""
         check_applicable(entry, self.at)
         self.at, self._level = entry.id, entry.level
         if entry.kind is not EntryKind.COMMAND:
@@ -128,7 +129,7 @@ class Replayer:
         """Apply one operation of the entry at `at`. Returns the encoded reply.
 
         The view shows its rows at once, but its shard's record and its session only after `flush`. The machine holds
-        the record until then, so settle before another player uses that machine.
+        the record until then, so call `flush` before another replayer uses that machine.
         """
         return self._sessions.apply(operation, AppliedAt(self.at, self.time_ms, self._level))
 
@@ -146,7 +147,8 @@ class Replayer:
         return payloads
 
     def effect_of_session(self, operation: Operation) -> str | None:
-        """Return what its session would do with an operation: "duplicate", "refused", or None to let it pass."""
+        """Return how the client's session would treat `operation`: "duplicate", "refused", or None if it would be
+        applied."""
         verdict = self._sessions.verdict(operation)
         if verdict is None:
             return None
@@ -160,8 +162,8 @@ class Replayer:
         self._sessions.settle()
 
     def flush(self) -> None:
-        """Write the sessions, and limit the memory that is used. Call it between entries. Raises `StoreError` if there is
-        too much and no `spill`."""
+        """Write the pending session updates, and spill the changes if they are large. Call it between entries. Raises
+        `StoreError` if a bounded replayer without `spill` exceeds `OVERLAY_BYTES_MAX`."""
         self._sessions.settle()
         if self._spill is None:
             if self._bounded and self._overlay.size_bytes > OVERLAY_BYTES_MAX:
@@ -180,7 +182,8 @@ class Replayer:
         self.flush()
 
     def catch_up(self, log: ReadTxn | None, last: int | None = None) -> Iterator[Entry]:
-        """Apply the entries after `at`, up to index `last`, if the log continues the state. Yields each afterwards."""
+        """Apply the entries of `log` after `at`, up to index `last`, and yield each after applying it. Do nothing if
+        the log does not continue the state."""
         if log is not None and (last is None or last > self.at.index) and log_continues_state(log, self.at):
             for entry in read_entries(log, self.at.index + 1, last):
                 self.apply_entry(entry)
@@ -193,7 +196,8 @@ class Replayer:
 
 @contextmanager
 def open_overlay_replayer(view: PeerView, *, to_the_end: bool = False) -> Iterator[Replayer]:
-    """Open a player over a view of a peer's state. Its effects stay in memory. `to_the_end`: it has applied the whole log."""
+    """Open a `Replayer` on the state in `view`, with its changes kept in memory. With `to_the_end`, first apply the
+    whole log."""
     engine = SingleTxnEngine(view.state, ("meta", *view.machine.tables))
     applied = ZERO if view.log is None else read_applied(view.meta)[0]  # a kvsrv has no log
     with closing(Replayer(view.machine, engine, applied)) as player:
@@ -226,9 +230,12 @@ def log_continues_state(log: ReadTxn, applied: LogId) -> bool:
 
 @dataclass(frozen=True)
 class StateView:
-    """A state to look at. `at` is the position that it is as of, and `stored` that of the state on disk; both are
-    None for a kvsrv. `through_log`: the entries between them were applied in memory. `last` is where the
-    log ends. Without `shards_known`, the machine's number of shards is not the cluster's, and the state has no shard."""
+    """A read-only view of a peer's state at one log position.
+
+    `at` is that position, and `stored` the position of the state on disk. Both are None for a kvsrv. `through_log` says
+    that the entries between them were applied in memory. `last` is the log's last index. If `shards_known` is false,
+    the machine's number of shards is only a default, and the state holds no shard.
+    """
 
     peer: str
     is_controller: bool
@@ -241,7 +248,7 @@ class StateView:
     shards_known: bool = True
 
     def heading(self) -> Row:
-        """Return whose state it is, and as of when."""
+        """Return the first row of an answer: the peer's name, and the log positions that the state corresponds to."""
         at, stored = (None if one is None else list(one) for one in (self.at, self.stored))
         return {"peer": self.peer, "at": at, "through_log": self.through_log, "stored": stored, "last": self.last}
 
@@ -289,10 +296,10 @@ def controller_record(machine: VersionedMachine, txn: ReadTxn, key: str) -> byte
 
 
 def get(directory: Path, key: str, in_hex: bool, exact: bool = False, **options: Any) -> Row:
-    """Look up a key that is given in hex.
+    """Look up `key` (in hex) in the state of the peer in `directory`.
 
-    The result has the fields of `StateView.heading` and `resolve_key_row`, or with `exact` of `key_row`. `options` are
-    those of `open_state_view`.
+    The result has the fields of `StateView.heading` and of `resolve_key_row`, or with `exact` those of `key_row`.
+    `options` are passed to `open_state_view`.
     """
     with open_state(directory) as peer, open_state_view(peer, **options) as now:
         row = (key_row if exact else resolve_key_row)(now, bytes.fromhex(key), in_hex)
@@ -300,7 +307,8 @@ def get(directory: Path, key: str, in_hex: bool, exact: bool = False, **options:
 
 
 def scan(directory: Path, through_log: bool, shards: int | None, committed: int = 0, **bounds: Any) -> Iterator[Row]:
-    """Yield the heading, then `scan_rows`, which explains `bounds`."""
+    """List the keys of the peer in `directory`: yield the state's heading, and then the rows of `scan_rows`, which gets
+    `bounds`."""
     with (
         open_state(directory) as peer,
         open_state_view(peer, through_log=through_log, shards=shards, committed=committed) as now,
@@ -315,7 +323,8 @@ def key_text(key: bytes, in_hex: bool) -> str:
 
 
 def resolve_key_row(now: StateView, key: bytes, in_hex: bool) -> Row:
-    """Return the `key_row` of a key. If it is missing, but a binary key is shown like it, return that one's."""
+    """Return the `key_row` of `key`. If that key is missing, but a binary key exists that is displayed as this text
+    (such as "0xff"), return the row of the binary key."""
     row = key_row(now, key, in_hex)
     other = row if row["found"] or in_hex else key_row(now, parse_displayed_key(key), in_hex)
     return other if other["found"] else row
@@ -381,13 +390,15 @@ def scan_rows(
 
 
 def _resolve_prefix(now: StateView, typed: str) -> str:
-    """Return the binary prefix that is shown like this text, unless a key begins with the text. Both are in hex."""
+    """Return the prefix that the user meant by `typed`: the text itself if any key begins with it, and otherwise the
+    binary prefix that is displayed as this text. Both are in hex."""
     meant = parse_displayed_key(bytes.fromhex(typed)).hex()
     return typed if meant == typed or "key" in next(scan_rows(now, typed, limit=1, in_hex=True)) else meant
 
 
 def _resolve_bound(now: StateView, typed: str) -> str:
-    """Return the binary key that is shown like this text, if the state has it and not the text. Both are in hex."""
+    """Return the range bound that the user meant by `typed`: the binary key that is displayed as this text if only that
+    key exists, and otherwise the text itself. Both are in hex."""
 
     def has(key: str) -> bool:
         return next(scan_rows(now, key, limit=1, in_hex=True)).get("key") == key
@@ -490,9 +501,10 @@ def _session_row(key: bytes, payload: bytes) -> Row:
 
 
 def reply_row(body: bytes | int, fields: int = 1) -> Row:
-    """Describe a reply that a session remembers, or the length of a long one.
+    """Return {code, fields, tick} for a reply that a session has stored. `body` is the encoded reply, or just the
+    length of a long one.
 
-    `fields` is how many fields an OK has: those to a client's commands have one.
+    `fields` is the number of fields in an OK reply, which is 1 for a client's commands.
     """
     if isinstance(body, int):
         return {"code": "OK", "fields": [f"{body} bytes" if body else "no longer kept"], "tick": None}

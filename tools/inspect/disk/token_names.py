@@ -1,4 +1,4 @@
-"""From the token in a log entry (`Operation.token`) to words, and what is shown instead of a verifier."""
+"""Turns the token in a log entry (`Operation.token`) into its author's name, and masks token verifiers for display."""
 
 from __future__ import annotations
 
@@ -42,10 +42,10 @@ def token_name(token: bytes | None, directory: Path, earlier: Mapping[str, str] 
 
 
 def without_verifiers(value: bytes) -> bytes:
-    """Return a record of the controllers as it may be shown.
+    """Return the controllers' record `value` in a form that is safe to display.
 
-    In a list of tokens, each verifier becomes a text of the same length with the token's id: who has a verifier can pose as
-    a server.
+    In a list of tokens, each verifier is replaced by a text of the same length with the token's id, because anyone who
+    has a verifier can impersonate a server.
     """
     from shardkv.ctrler.config_store import unpack_grants  # which loads Trio
 

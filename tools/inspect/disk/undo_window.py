@@ -1,8 +1,8 @@
 """A peer's undo window: the part of its history in which the state before and after each entry can be computed.
 
-It ends with the log. It reaches back from the stored state as far as the pieces in past/ do (`shardkv.peer.past_format`),
-or to the very beginning while the log has its first entry. Pieces are read only as far back as needed, and the `kinds`
-of their frames that the caller needs stay in memory.
+The window ends where the log ends. It reaches back from the stored state as far as the flush records (*pieces*) in
+past/ do (see `shardkv.peer.past_format`), or to the very beginning while the log still has its first entry. Pieces are
+read only as far back as needed, and the `kinds` of their frames that the caller needs stay in memory.
 """
 
 from __future__ import annotations
@@ -35,7 +35,8 @@ def open_window(peer: OpenPeer, shards: int | None = None, kinds: Iterable[Kind]
 
 
 def undo_log_damage(directory: Path) -> str:
-    """Return what is wrong with a peer's past/, or "". It is no fault: past/ is never synced, so a power cut can cause it."""
+    """Return a description of the damage in the past/ of the peer in `directory`, or "". Such damage is not a fault:
+    past/ is never synced, so a power cut can cause it."""
     try:
         count = len(list(corrupt_files(DiskFiles(directory / FOLDER))))
     except OSError as error:
@@ -44,7 +45,7 @@ def undo_log_damage(directory: Path) -> str:
 
 
 class UndoWindow:
-    """A peer's window, usable while the `view` is open.
+    """The range of a peer's history in which the state at any index can be restored. It is usable while `view` is open.
 
     Whether an entry after the stored state is committed is for the caller to check.
     """
@@ -86,10 +87,12 @@ class UndoWindow:
         return Overlay(state)
 
     def limit_memory(self, state: WriteTxn) -> None:
-        """Do nothing, unless a subclass spills to disk. Call it between entries with the view of a player."""
+        """Do nothing here: `SpillingWindow` overrides it to move changes to disk. Call it between entries, with a
+        replayer's view."""
 
     def _pieces_to_undo(self, index: int) -> list[FlushRecord]:
-        """Return the pieces to undo for a state at or before this index, or else all that there are."""
+        """Return the flush records, newest first, that must be undone to reach a state at or before `index`. Return all
+        of them if none reaches back that far."""
         while self._checkpoint_before(self._pieces).at.index > index and (piece := next(self._older, None)):
             self._pieces.append(piece)
         return [piece for piece in self._pieces if piece.after.at.index > index]
@@ -98,11 +101,13 @@ class UndoWindow:
         return pieces[-1].before if pieces else self._stored
 
     def checkpoint_for_index(self, index: int) -> LogId:
-        """Return the last flushed state up to this index that can be restored, or else the earliest one."""
+        """Return the position of the last restorable flushed state at or before `index`. If there is none, return that
+        of the earliest restorable state."""
         return self._checkpoint_before(self._pieces_to_undo(index)).at
 
     def checkpoint_for_time(self, time_ms: int) -> Checkpoint:
-        """Return the last flushed state up to this group time that can be restored, or else the earliest one."""
+        """Return the last restorable flushed state at or before the group time `time_ms`. If there is none, return the
+        earliest restorable state."""
         while not 0 < self._checkpoint_before(self._pieces).time_ms <= time_ms and (piece := next(self._older, None)):
             self._pieces.append(piece)
         return self._checkpoint_before([piece for piece in self._pieces if not 0 < piece.after.time_ms <= time_ms])
@@ -118,7 +123,7 @@ class UndoWindow:
         return 0 if self._base == ZERO else self._checkpoint_before(self._pieces_to_undo(0)).time_ms
 
     def entries(self, first: int, last: int) -> Iterator[Entry]:
-        """Yield the entries first..last, also compacted ones.
+        """Yield the entries `first` to `last`, including compacted ones.
 
         They end early if the log does. Raises `NothingToRead` if the first one is gone, and `StoreError` for damage.
         """
@@ -135,7 +140,7 @@ class UndoWindow:
             yield entry
 
     def kept_entries(self, first: int, last: int) -> Iterator[Entry]:
-        """Yield the `entries` from past/ alone.
+        """Yield the entries `first` to `last` as `entries` does, but only from past/.
 
         They end at the stored state. Once `checkpoint_for_index` has read that far back, this needs no open view.
         """
@@ -148,7 +153,7 @@ class UndoWindow:
 
     @contextmanager
     def replayer_at(self, index: int) -> Iterator[Replayer]:
-        """Open a player with the state after this entry.
+        """Open a `Replayer` with the state after the entry at `index`.
 
         Raises `NothingToRead` outside the window, and `StoreError` for damage.
         """

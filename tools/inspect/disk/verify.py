@@ -1,8 +1,9 @@
 """Check everything that can be checked about one peer's directory.
 
-Nothing found means: all pages and records of the files are intact. log/ and state/ belong to one peer. The log has no
-gaps, its terms never decrease, and its end is not lost. base <= applied <= last and commit <= last, with terms that
-fit. The stored hash is that of the stored state, and the counts of each shard are those of its rows and sessions.
+If nothing is found, all of the following holds. All pages and records of the files are intact. log/ and state/ belong
+to one peer. The log has no gaps, its terms never decrease, and its end is not lost. base <= applied <= last and commit
+<= last, with terms that fit. The stored hash is that of the stored state, and the counts of each shard are those of its
+rows and sessions.
 
 `verdict` then compares the peers, with the digests of their entries and the facts (`read_facts`) that come from here.
 """
@@ -63,18 +64,19 @@ from shardkv.wire.protocol import Revoke, encoded_prefixes
 DIGESTS_BYTES = 1 << 16
 """Digests are passed on in parts of this size."""
 TRIES = 3
-"""How often a running peer is checked. Damage on its disk is there each time. What only looks wrong because the peer
-was writing is not."""
+"""The maximum number of times that a running peer is checked. Real damage shows every time, whereas a finding caused by
+a concurrent write goes away."""
 (REVOKE,) = encoded_prefixes(lambda kind: kind.cls is Revoke)
 
 
 @dataclass
 class VerifyReport:
-    """What is wrong with a directory. `opened` is false if there is nothing to read, or only the format of another
-    version. `log_missing`: the reason is that log/ is gone.
+    """The result of verifying one peer's directory.
 
-    `owner` is [cluster, group, peer, incarnation], and None if the directory could not be read that far. `digests`
-    are those of the entries from index `first` on. If `first` is None, they continue those that were told before.
+    `opened` is false if there is nothing to read, or only data in another version's format. `log_missing` says that the
+    reason is a missing log/. `owner` is (cluster, group, peer, incarnation), or None if the directory could not be read
+    that far. `digests` are those of the entries from index `first` on. If `first` is None, they continue the digests
+    that were sent before.
     """
 
     findings: list[str] = field(default_factory=list)
@@ -85,7 +87,7 @@ class VerifyReport:
     facts: Row | None = None
     log_missing: bool = False
     kinds: dict[str, Problem] = field(default_factory=dict)
-    """Those of the findings. One that is not here is of the kind `log`."""
+    """The kind of each finding, by its text. A finding that is not listed is of the kind "log"."""
     revokes: bool = False
 
     def add(self, kind: Problem, texts: Iterable[str]) -> None:
@@ -96,12 +98,13 @@ class VerifyReport:
 
 
 Compared = bool | Literal["all", "alone"]
-"""What is wanted besides the findings. "alone": the facts. "all": also the digests of all entries, in parts. True is what
-a command from before 0.5.0 may ask for: the digests of the committed entries, at the end."""
+"""What a verification returns besides the findings. False: nothing. "alone": the facts. "all": the facts, and the
+digests of all entries, in parts. True, which a command older than 0.5.0 may send: the digests of the committed entries,
+at the end."""
 
 
 class _Progress:
-    """A count of the records of a peer that are checked. `tell` gets {done, total} now and then."""
+    """A counter of the records checked so far. Each update is passed to `tell` as {done, total}."""
 
     def __init__(self, peer: OpenPeer, tell: Callable[[Row], object]) -> None:
         self.tell = tell
@@ -117,7 +120,8 @@ class _Progress:
 
 
 def verify(*directories: Path, compared: Compared) -> Iterator[Row]:
-    """Yield the fields of `VerifyReport` for each directory, after any number of {done, total} and {first, digests}."""
+    """Verify each of `directories`, and yield the fields of its `VerifyReport`. Before each report, any number of
+    {done, total} and {first, digests} rows are written to the output."""
     for directory in directories:
         report = verify_peer(directory, write_object, compared=compared)
         yield {**vars(report), "digests": report.digests.hex()}
@@ -217,9 +221,10 @@ def record_count(peer: OpenPeer) -> int:
 def damaged_records(
     peer: OpenPeer, told: Callable[[int], object] = lambda count: None, only: str = ""
 ) -> Iterator[str]:
-    """Name the records that fail their check, and what they were.
+    """Yield a message for each record of `peer` that fails its check, saying what the record held.
 
-    All records are read: a damaged one does not hide others. `only` names one database.
+    All records are read: a damaged one does not hide others. `only` restricts this to "log" or "state". `told` receives
+    progress, as numbers of records.
     """
     for kind, engine in peer.engines.items():
         for table in engine.tables if only in ("", kind) else ():
@@ -228,7 +233,7 @@ def damaged_records(
 
 
 def record_name(kind: str, table: str, key: bytes) -> str:
-    """Name a record for people."""
+    """Return a record's name for messages, such as "log/entries, record 7"."""
     number = int.from_bytes(key, "big") if table in ("entries", "journal") else format_bytes(key, MAX_KEY_BYTES)
     return f"{kind}/{table}, record {number}"
 
@@ -269,8 +274,8 @@ def _check_log(
     digests = bytearray()
     unapplied = UnappliedEntries()
     last = base
-    # What the log has at the applied index, and at the end that the hard state remembers.
-    # A compacted end is no fault. A state from before the base is one, so the base does not stand in for that.
+    # What the log has at the applied index, and at the end that the hard state remembers. A compacted end is not a
+    # fault, so the base stands in for it. A state from before the base is a fault.
     at_applied = base if base.index == applied.index else None
     at_end = base if hard.log_end.index <= base.index else None
     # See `Compared`. An applied entry is committed even if the stored commit index lags.
@@ -325,7 +330,8 @@ def _revokes_a_shard(entry: Entry) -> bool:
 
 
 def _undo_log_facts(directory: Path, view: PeerView, revokes: bool) -> Row:
-    """Return `kept`, the range of compacted entries that are still on disk, and `revokes`, now also for the recent past.
+    """Return the facts about the recent past: `kept`, the range of compacted entries that are still on disk; `revokes`,
+    extended to those entries; and `past_reaches_restore`.
 
     Damage ends the search, and `undo_log_damage` reports it.
     """

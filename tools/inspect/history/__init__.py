@@ -7,7 +7,7 @@ One key:
 
 All keys. A *run* is one client's writes of one kind, without a long pause:
 
-    writers          says who counts as one client
+    writers          defines which writes count as one client's
     write_runs       lists all recent writes as runs (`inspect history DIR`)
     recent_writes    adds to that list what it may lack
     write_run_names  names a run, and builds the command that undoes it

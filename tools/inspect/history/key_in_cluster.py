@@ -1,9 +1,9 @@
 """The history of a key in a peer or in a whole cluster, put together from the answers of `key_operations.history`.
 
-In a cluster, all peers are asked of each group that has had the key's shard: one may have entries that the others have
-compacted, or never got. Entries that several have are replayed only once, unless a log is damaged or forked.
-The groups' operations are put in order by the numbers of the changes that moved the shard,
-so clocks that differ do not mix them up.
+In a cluster, every peer of each group that has had the key's shard is asked, because one peer may have entries that the
+others have compacted or never received. Entries that several peers have are replayed only once, unless a log is damaged
+or forked. The groups' operations are put in order by the numbers of the changes that moved the shard, so clocks that
+differ do not mix them up.
 """
 
 from __future__ import annotations
@@ -42,8 +42,8 @@ _NO_OUTCOME, _FROM_SESSION, _REPLAYED = range(3)
 def key_history(path: Path, question: KeyQuery, progress: Progress = no_progress) -> KeyHistory:
     """Read a key's history from the directory of a cluster or a peer, or from an address. Raises `Failure`.
 
-    If there is nothing on the key, but on a binary one that is shown like it, return that one's history. If there are
-    both, a limit says so.
+    If the key has no history, but a binary key that is displayed as the same text has one, return that history. If both
+    have one, a warning in `limits` says so.
     """
     scope = discover_peers([path])
     disks = AvailableDisks(scope) if scope.folders else None
@@ -71,7 +71,8 @@ def _has_the_key(found: KeyHistory) -> bool:
 
 
 def relevant_operations(operations: Iterable[Row]) -> Iterator[Row]:
-    """Yield the operations on the key, and the steps that hand its shard over since the key may have existed."""
+    """Yield the `operations` on the key, and the successful steps that hand its shard over, except those from before
+    the key existed."""
     begun = False
     for row in operations:
         outcome = row["outcome"] or {}
@@ -146,7 +147,8 @@ def _add_doubts(answer: KeyHistory, doubts: Iterable[Doubt]) -> None:
 
 
 def _has_read_all_fork_sides(history: GroupHistory, answers: Mapping[Path, KeyHistory]) -> bool:
-    """Return whether each peer was replayed from before a fork on. Then `_merge_replicas` knows if it concerns the key."""
+    """Return whether the group has a fork, and every peer was replayed from before it. `_merge_replicas` can then tell
+    whether the fork affects the key."""
     if len(answers) < len(history.places) or not history.conflicts:
         return False
     # Only an equal entry before the first difference shows that the fork did not begin among compacted ones.
@@ -162,7 +164,7 @@ def _has_had_the_shard(answer: KeyHistory) -> bool:
 
 
 def _merge_groups(owner: KeyHistory, holders: Sequence[KeyHistory], errors: Sequence[Unreadable]) -> KeyHistory:
-    """Join the histories of the groups that have had the shard. The key's present state is that of `owner`."""
+    """Join the histories of the groups that have had the shard. The key's current state is taken from `owner`."""
     all_limits = [error.message for error in errors]
     for group in holders:
         all_limits += group.limits
@@ -176,7 +178,8 @@ def _merge_groups(owner: KeyHistory, holders: Sequence[KeyHistory], errors: Sequ
 
 
 def _may_be_in_a_mass_write(operations: Sequence[Row], groups: Iterable[GroupHistory]) -> bool:
-    """Return whether a delete, a batch or a shared client has touched the key. A batch of one key is sent as a single put."""
+    """Return whether one of the key's `operations` may be part of a mass write: a delete, a batch, a write by a shared
+    client, or a put close to a load by the same client. A load sends a batch of one key as a single put."""
     if any(map(_is_delete_or_batch, operations)):
         return True
     puts = (row for row in operations if row["command"] in ("put", "transact"))
@@ -191,7 +194,8 @@ def _is_delete_or_batch(operation: Row) -> bool:
 
 
 def _reorder_live_copies(operations: list[Row]) -> None:
-    """Move each live copy before the writes with a later time. Such a copy runs while the old group still writes."""
+    """Move each live-copy step in `operations` ahead of the writes that have a later time, in place. Such a copy runs
+    while the old group still accepts writes."""
     copies = [(position, row) for position, row in enumerate(operations) if row["command"] == "livechunk"]
     for position, copy in copies:
         carried = _version_after(copy)
@@ -215,7 +219,7 @@ def _drop_repeated_expiries(operations: Iterable[Row]) -> Iterator[Row]:
     for row in operations:
         if not (expired and row["command"] == "expire"):
             yield row
-        if "num" not in row:  # no step of a move
+        if "num" not in row:  # not a step of a move
             # A key can expire again only after a new write, or if its first expiry was not committed.
             may_have_written = _certainty_rank(row) < _REPLAYED or bool(row["outcome"]["version_after"])
             expired = row["committed"] if row["command"] == "expire" else expired and not may_have_written
@@ -227,7 +231,8 @@ def _latest_key_state(found: KeyHistory) -> Row:
 
 
 def _ownership_rank(found: KeyHistory) -> tuple[bool, int, bool]:
-    """Rank a group, highest the key's last known owner. A copy that is still arriving does not count."""
+    """Return a sort key for a group's answer that is highest for the key's last known owner. A copy that is still
+    arriving does not count as ownership."""
     state, num = _latest_key_state(found)["state"], _latest_key_state(found)["num"]
     # During a move, the frozen source and the serving target have the same number.
     return state in ("serving", "frozen"), num, state == "serving"
@@ -240,7 +245,8 @@ def _query_replicas(
     errors: list[Unreadable],
     progress: Progress,
 ) -> dict[Path, KeyHistory]:
-    """Ask the peers of a group. Those that cannot be read add to `errors`."""
+    """Ask the peers of one group for the key's history, and return the answers by place. Errors of unreadable peers are
+    appended to `errors`."""
     answers: dict[Path, KeyHistory] = {}
     # A peer may borrow from an earlier answer (`twin`) only if no log is damaged or forked. That check reads all logs,
     # so it waits until there is an answer to borrow from.
@@ -268,7 +274,8 @@ def _query_replicas(
 def _best_reusable_answer(
     history: GroupHistory, place: Path, head: PeerSummary, answers: Mapping[Path, KeyHistory]
 ) -> KeyHistory | None:
-    """Return the answer that saves the peer at `place` the most work, among those whose logs continue its own."""
+    """Return the earlier answer whose outcomes save the peer at `place` the most replay work, or None. Only replicas
+    whose logs contain this peer's log qualify."""
     own = history.shape_at(place)
     log_fits_state = own is not None and head.base <= head.applied and own.position(head.applied.index) == head.applied
     if not log_fits_state:  # only its own replay says what is wrong
@@ -286,7 +293,7 @@ def _best_reusable_answer(
 def _merge_replicas(
     history: GroupHistory, heads: Mapping[Path, PeerSummary], by_place: Mapping[Path, KeyHistory]
 ) -> KeyHistory:
-    """Return what the peers of a group know together."""
+    """Merge the key histories `by_place` of one group's peers into one history."""
     answers = list(by_place.values())
     # A current peer has all that was stored when the command began, and all that another one has compacted since. Running
     # peers go on, so by what is stored now, the last one read would be the only current one.
@@ -307,7 +314,8 @@ def _merge_replicas(
 
 
 def _group_caveats(answers: Sequence[KeyHistory], stored: int) -> list[str]:
-    """Return the peers' limits that matter for their group. A peer is current if its log reaches the index `stored`."""
+    """Return the peers' warnings that still apply to the group as a whole. A peer counts as up to date if its log
+    reaches the index `stored`."""
     current = [answer for answer in answers if answer.head["last"] >= stored]
     one_lacks_nothing = any(not answer.limits for answer in current)
     # What a peer lacks matters only if no other one has it, so one of those that are up to date speaks for the group.
@@ -354,7 +362,8 @@ def _with_sort_keys(group: KeyHistory) -> Iterator[tuple[tuple[int, int, int], R
 
 
 def _annotate_recoveries(known: Sequence[Configuration], operations: Sequence[Row], shard: int) -> Iterator[str]:
-    """Say at its install that the shard came with a recovery. Yields a limit for each: it may have undone what is shown."""
+    """For each recovery that moved `shard`, add a note to the text of its install in `operations`, and yield a warning
+    that the recovery may have undone earlier writes."""
     for before, config in pairwise(known):
         if config.repair == "recovery" and before.shards[shard] != config.shards[shard]:
             for row in operations:

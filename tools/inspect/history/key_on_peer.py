@@ -25,10 +25,13 @@ class KeyQuery:
 
 @dataclass
 class KeyHistory:
-    """An answer, as the objects of `inspect history --json`. `present` is the key in the stored state, and `now` after all
-    entries that are certainly committed, None if that cannot be computed. `limits` say what is not known, and `damaged`
-    that damage is among the reasons. Of one peer, `unknown` counts the entries that it cannot replay. Of a cluster,
-    `writes` has the runs of writes to all keys, or none if no mass write can have touched the key."""
+    """The history of one key, as the objects of `inspect history --json`.
+
+    `present` is the key in the stored state. `now` is the key after all entries that are certainly committed, or None
+    if that cannot be computed. `limits` are warnings about what is not known, and `damaged` says that damage is among
+    the reasons. For one peer, `unknown` counts the entries that it cannot replay. For a cluster, `writes` has the runs
+    of writes to all keys, and is empty if no mass write can have touched this key.
+    """
 
     head: Row
     operations: list[Row]
@@ -39,7 +42,7 @@ class KeyHistory:
     unknown: int = 0
     writes: RunList | None = None
     replays_from: int = 0
-    """Of one peer: the index from which it knows every outcome."""
+    """For one peer, the index from which it knows the outcome of every operation."""
     is_borrowed: bool = False
     """Whether some entries of a peer were not replayed, because another peer has the same ones."""
 
@@ -56,9 +59,11 @@ def peer_history(
     twin: KeyHistory | None = None,
     progress: Progress = no_progress,
 ) -> KeyHistory:
-    """Ask a peer. `label` takes the place of its name, if that does not tell it from a copy.
+    """Ask one `peer` for the history of a key. `label` replaces the peer's name where that would not distinguish it
+    from a copy.
 
-    `twin` is the answer of a replica whose log continues this peer's. What that one has replayed is not replayed again.
+    `twin` is the answer of a replica whose log contains this peer's. Entries that the replica has replayed are not
+    replayed again.
     """
     options = {"key": question.key.hex(), "in_hex": question.in_hex, **peer.query_options(question.shards)}
     export = None if question.export is None else str(question.export)
@@ -82,9 +87,9 @@ def peer_history(
 
     # The stored commit index lags. The peers beside it may prove more, even beyond the entries in this answer.
     head["commit"] = max(head["commit"], min(peer.committed, head["last"]))
-    unknown = end.get("unknown", head["first"] - 1)  # a peer before 0.7.0 does not tell
+    unknown = end.get("unknown", head["first"] - 1)  # not sent before 0.7.0
     history = KeyHistory(head, rows, end["present"], now, end["limits"], end["damaged"], unknown)
-    # An older peer does not tell this either. Then no replica relies on its replay.
+    # An older peer does not report this either. Then no replica relies on its replay.
     history.replays_from = end.get("replays_from", head["last"] + 1)
     if twin and end["stopped_at"]:
         _complete_from_replica(history, twin, end["stopped_at"])
@@ -102,7 +107,8 @@ def _complete_operations(operations: list[Row], peer: PeerWithSiblings, name: st
 
 
 def _complete_from_replica(history: KeyHistory, twin: KeyHistory, stopped_at: int) -> None:
-    """Complete a history whose replay has stopped at an index with what its twin has from there on."""
+    """Complete `history`, whose replay stopped at the index `stopped_at`, with the operations that the replica's answer
+    `twin` has from there on."""
     head = history.head
     history.operations += [row for row in twin.operations if stopped_at <= row["index"] <= head["last"]]
     head["last"] = min(head["last"], twin.head["last"])  # a running peer has gone on meanwhile

@@ -1,4 +1,4 @@
-"""Sum up who and what fills a log (`inspect log --stats`)."""
+"""Statistics of a log's contents by kind, author, key prefix and key (`inspect log --stats`)."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from shardkv.tools.inspect.history.write_rate import WriteRate
 from shardkv.tools.inspect.text.formatting import Row, parse_displayed_key
 
 TOP = 10
-"""The length of each list but that of the kinds."""
+"""The number of rows in each ranking, except that of the operation kinds, which is complete."""
 NAMES_MAX = 100_000
-"""A tally counts so many different names exactly."""
+"""The number of distinct names up to which a `Tally` counts exactly."""
 
 _SEGMENT = re.compile(rb"[^0-9A-Za-z\x80-\xff]*+[0-9A-Za-z\x80-\xff]++.", re.DOTALL)
 """The first word of a key, and the separator after it."""
@@ -25,7 +25,8 @@ Name = TypeVar("Name", str, bytes)
 
 @dataclass(slots=True)
 class _NameTotals:
-    """What was counted for a name. Before that, it may have had a weight of up to `forgotten`."""
+    """The operations and bytes counted for one name. `forgotten` bounds the weight that the name may have had before an
+    eviction."""
 
     forgotten: int
     operations: int = 0
@@ -33,7 +34,8 @@ class _NameTotals:
 
 
 class Tally(Generic[Name]):
-    """Operations and bytes by name. `weight` says which of the two ranks the names.
+    """A bounded counter of operations and bytes by name. `weight` ("operations" or "bytes") says which of the two ranks
+    the names.
 
     When it is full, it forgets its lighter half, as in lossy counting. So no sum is too high, and no weight is too low
     by more than `error`.
@@ -69,7 +71,7 @@ class Tally(Generic[Name]):
 
 
 class LogStats:
-    """The sums of some entries. Keys are grouped by their first word after `prefix`."""
+    """An accumulator of statistics over log entries. Keys are grouped by their first word after `prefix`."""
 
     def __init__(self, prefix: bytes) -> None:
         self._prefix = prefix
@@ -80,7 +82,7 @@ class LogStats:
         self._largest: list[tuple[int, int, Row]] = []  # a heap; of equal entries, the earlier ones stay
 
     def add(self, entry: Row) -> None:
-        """Count an object of `ClusterLog.entries` in the form sizes."""
+        """Count one `entry`, a row of `ClusterLog.entries` in the "sizes" form."""
         totals, operations = self._totals, entry["sizes"]
         totals["entries"] += 1
         totals["bytes"] += entry["bytes"]

@@ -10,7 +10,7 @@ from shardkv.tools.inspect.messages.time_query import KeyRange, format_iso_time
 from shardkv.tools.inspect.text.formatting import format_numbered
 
 SINGLE_DELETES = 100
-"""So many are a mass delete even without a batch."""
+"""The number of single deletes from which a run counts as a mass delete, even though it has no batch."""
 
 
 @dataclass(frozen=True)
@@ -29,13 +29,13 @@ class MassWrite:
 
     @classmethod
     def of(cls, run: WriteRun) -> MassWrite:
-        """Describe a run as a mass write."""
+        """Build a `MassWrite` from `run`."""
         client, groups = f"{run.client:016x}", sorted(run.groups)
         return cls(run.kind, client, run.named, run.prefix.hex(), groups, run.first_ms, run.last_ms, run.whole)
 
     @property
     def before(self) -> str:
-        """The last time before it, for --at."""
+        """The ISO time 1 ms before the mass write began, for use with `--at`."""
         return format_iso_time(self.first_ms - 1)
 
     @property
@@ -53,7 +53,8 @@ def _is_mass_write(run: WriteRun) -> bool:
 
 
 def mass_runs_of_key(runs: Iterable[WriteRun]) -> list[WriteRun]:
-    """Return the mass writes that destroyed a value of the key that was asked about, or else those that created it."""
+    """Return the mass writes among `runs` that destroyed a value of the queried key, or if there are none, those that
+    created the key."""
     own = [run for run in runs if run.to_key and _is_mass_write(run)]
     return [run for run in own if "destroyed" in run.to_key] or own
 

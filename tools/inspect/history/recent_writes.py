@@ -1,4 +1,4 @@
-"""The list of all recent writes in a cluster or a peer, with what it lacks."""
+"""Lists all recent writes in a cluster or a peer, with warnings about what the list may lack."""
 
 from __future__ import annotations
 
@@ -35,7 +35,8 @@ def list_recent_writes(
     shards, or None to find it on the disk. `disks` are those of `path`, if the caller has them. Raises `Failure` if no
     group that stores keys can be read there.
 
-    The limits lack the doubts about single writes, which only some answers depend on: see `limits_of_list`.
+    The result's `limits` omit the warnings about individual writes, which matter only to some answers: see
+    `limits_of_list`.
     """
     disks = disks or AvailableDisks(discover_peers([path]))
     heads, errors = disks.heads, list(disks.errors.values())
@@ -63,7 +64,9 @@ def list_recent_writes(
 def limits_of_list(
     listing: RunList, disks: AvailableDisks, prefix: bytes, is_selected: Callable[[int], bool]
 ) -> list[str]:
-    """Return the doubts about single writes that could change the runs in `listing`. `is_selected` gets a write's time."""
+    """Return the warnings about individual writes that could change the runs in `listing`: writes that may be
+    uncommitted, and writes to `prefix` that only an old disk has. `is_selected(time_ms)` says whether a write at that
+    time matters."""
 
     def matters(write: UnsharedWrite) -> bool:
         return is_selected(write.time_ms) and any(key.startswith(prefix) for key in write.keys)
@@ -101,7 +104,8 @@ def write_runs_on_disks(
 
 
 def shard_groups(disks: AvailableDisks) -> Groups:
-    """Return the history of each shard group at hand, and None for the other owners in the last configuration."""
+    """Return the history of each readable shard group, by gid. Other groups that own shards in the last configuration
+    map to None."""
     owners = disks.configurations[-1].shards if disks.configurations else ()
     # As an owner, 0 means that no group has the shard. As a peer's group, it is the controllers.
     return {gid: disks.group(gid) if gid in disks.gids else None for gid in (*owners, *disks.gids) if gid}

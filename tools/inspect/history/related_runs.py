@@ -1,7 +1,7 @@
-"""The runs that may belong to the same accident as a given one.
+"""Finds the runs of writes that may belong to the same accident, such as a mistaken bulk delete, as a given run.
 
-A *part* is a run that only a pause, or the Redis port, has separated from the given one: the same client did the same kind
-of work. The log cannot show whether that work was a mistake too, so parts are offered, and never undone unasked.
+A *part* is a run that only a pause, or the Redis port, has separated from the given one: the same client did the same
+kind of work. The log cannot show whether that work was a mistake too, so parts are offered, and never undone unasked.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ LATEST_RUNS = 2
 SMALL_RUNS_MAX = 20
 """Of the related runs that consist of single writes, a key's history shows only this many."""
 NAMES_MAX = 10
-"""A command for more parts than this uses one name for a series of them, if it can."""
+"""If an undo command would name more runs than this, it uses one name for each series of them where possible."""
 
 
 def other_parts(given: Sequence[WriteRun], runs: Sequence[WriteRun]) -> list[WriteRun]:
@@ -67,7 +67,8 @@ def _reaches_into(run: WriteRun, prefix: bytes) -> bool:
 
 
 def _chained_to(given: Sequence[WriteRun], candidates: Iterable[WriteRun]) -> set[WriteRun]:
-    """Return the given runs, and the candidates that lead to one of them without a pause of over `ACCIDENT_PAUSE_MS`."""
+    """Return the `given` runs, and the `candidates` that are linked to one of them by a chain of runs with no pause
+    longer than `ACCIDENT_PAUSE_MS`."""
     chains: list[set[WriteRun]] = []
     end_ms = 0
     for run in sorted({*given, *candidates}, key=attrgetter("first_ms")):
@@ -79,7 +80,8 @@ def _chained_to(given: Sequence[WriteRun], candidates: Iterable[WriteRun]) -> se
 
 
 def names_of_parts(parts: Sequence[WriteRun], runs: Sequence[WriteRun]) -> list[RunName]:
-    """Return names for some of the `runs`. They cover no other run."""
+    """Return run names for an undo command that select `parts` and none of the other `runs`. Many parts are merged into
+    one name for each kind and writer, if that selects nothing else."""
     names = list(map(RunName.of, parts))
     if len(names) <= NAMES_MAX:
         return names
@@ -95,11 +97,12 @@ def names_of_parts(parts: Sequence[WriteRun], runs: Sequence[WriteRun]) -> list[
 
 
 class RunsAroundKey(NamedTuple):
-    """What a key's history says about the runs of writes.
+    """The runs of writes to show in a key's history.
 
-    `suspects` have written the key, and get an undo command each; the latest comes first. `parts` has the other parts of
-    each. `related` are further runs that may belong to the same accident, without the `hidden` smallest of those.
-    `mass_writes` are the mass writes of the key. `prefix` is the range of keys in which the rest can be looked up.
+    `suspects` have written the key, and get an undo command each; the latest comes first. `parts` has the other parts
+    of each. `related` are further runs that may belong to the same accident, and `hidden` counts the small ones that
+    were left out. `mass_writes` are the mass writes of the key. `prefix` is the range of keys in which the rest can be
+    looked up.
     """
 
     suspects: list[WriteRun]
@@ -111,7 +114,8 @@ class RunsAroundKey(NamedTuple):
 
 
 def runs_around_key(runs: Sequence[WriteRun], key: bytes) -> RunsAroundKey:
-    """Choose what to show in the history of `key`, for which the runs must have been listed."""
+    """Choose which of `runs` to show in the history of `key`. The runs must have been listed for that key, so that
+    their `to_key` is set."""
     # `to_key` has what a run did to the key: "created", or "destroyed" if it overwrote or removed it.
     wrote = [run for run in runs if run.to_key]
     mass_writes = mass_runs_of_key(wrote)
@@ -136,7 +140,7 @@ def runs_around_key(runs: Sequence[WriteRun], key: bytes) -> RunsAroundKey:
     rest = (run for run in small if run not in shown)
     shown |= {*nsmallest(SMALL_RUNS_MAX - len(shown), rest, key=lambda run: _distance_ms(run, anchors))}
     # `commonprefix` is typed to return "" for an empty list. `ranges` is never empty, so `or` is for the type checker.
-    prefix = commonprefix([*ranges]) or b""  # noqa: RUF071  # keys are no paths
+    prefix = commonprefix([*ranges]) or b""  # noqa: RUF071  # keys are not paths
     related = [run for run in related if run.is_batch or run in shown]
     return RunsAroundKey(suspects, parts, related, len(small) - len(shown), mass_writes, prefix)
 

@@ -13,7 +13,8 @@ TICK_MS = 100
 
 
 class BulkRequests(NamedTuple):
-    """A client's requests of the `kind` "delete" or "load" in one tick. Its `token` and the keys' bounds are in hex."""
+    """One client's bulk requests of the `kind` "delete" or "load" in one time bucket. `token` and the key bounds
+    `lowest` and `highest` are in hex."""
 
     kind: str
     client: int
@@ -24,7 +25,8 @@ class BulkRequests(NamedTuple):
 
 
 class TimeBucket(NamedTuple):
-    """How many keys the requests named in the `TICK_MS` from `time_ms` on. `last` is the index of their last entry."""
+    """The numbers of keys that requests wrote and deleted in the `TICK_MS` from `time_ms` on. They count the keys
+    named, whatever the outcome. `last` is the index of the bucket's last entry."""
 
     time_ms: int
     last: int
@@ -35,8 +37,8 @@ class TimeBucket(NamedTuple):
 
 @dataclass
 class WriteActivity:
-    """The ticks with requests, by group. `compacted` are the groups whose first entries are gone, and `limits` say what
-    else was not counted."""
+    """The write requests of all shard groups over time. `ticks` has each group's non-empty time buckets. `compacted`
+    are the groups whose first entries are gone, and `limits` say what else was not counted."""
 
     ticks: dict[int, list[TimeBucket]] = field(default_factory=dict)
     compacted: set[int] = field(default_factory=set)
@@ -44,7 +46,8 @@ class WriteActivity:
 
 
 def read_activity(groups: Mapping[int, GroupHistory]) -> WriteActivity:
-    """Count the requests in groups whose traces were read. Each index counts once."""
+    """Count the write requests of the shard groups in `groups`, whose traces must have been read. Each log index counts
+    once."""
     found = WriteActivity()
     for gid, group in groups.items():
         if gid and group.shapes:
@@ -59,7 +62,7 @@ def _read_group(group: GroupHistory, found: WriteActivity) -> None:
     done, problem = 0, ""
     for trace in sorted(traces, key=lambda one: (bool(one.gaps), one.first, -one.head.last.index)):
         shape = group.shapes[trace.name]
-        # The uncommitted end of an older log may have been overruled.
+        # The uncommitted end of an older log may have been overwritten by a later leader.
         last = newest.index if shape.last == newest else group.commitment().committed_through(shape)
         if last <= done:
             continue

@@ -15,9 +15,10 @@ SECOND_MS = 1000
 
 
 class WriteRate:
-    """The times of some entries with their numbers of writes, in 16 bytes each.
+    """A record of each entry's time and number of writes (16 bytes per entry), for finding the peak rate and the
+    longest pause.
 
-    They may come in any order, as after a fork, so they are kept in sorted runs. Usually there is one.
+    The entries may come in any order, as after a fork, so they are kept in sorted runs. Usually there is one.
     """
 
     def __init__(self) -> None:
@@ -51,7 +52,8 @@ class WriteRate:
         return {"writes": most, "from_ms": from_ms} if most else None
 
     def longest_gap(self) -> Row | None:
-        """Return {from_ms, to_ms} for the first longest time between two entries, or None if there are fewer."""
+        """Return {from_ms, to_ms} of the longest pause between two entries (the first, if several are equal), or None
+        if there are fewer than two entries."""
         gaps = pairwise(time_ms for time_ms, _ in self._by_time())
         longest = max(gaps, key=lambda gap: gap[1] - gap[0], default=None)
         return None if longest is None else {"from_ms": longest[0], "to_ms": longest[1]}
