@@ -10,10 +10,12 @@ decides who does the work, so nothing breaks if two controllers work at the same
 
 A usual change passes through these modules, in this order:
 
-    api             defines the requests on the network, and `ControllerClient`
+    api             has `ControllerClient`, which sends the requests
+    methods         defines the requests on the network, and checks their arguments
     request_types   has a named tuple for each request
-    service         answers the requests, and runs the process of a controller
+    service         answers the requests
     change_queue    holds the changes that wait for their turn, without I/O
+    leader_loop     carries out the waiting changes one after another, and starts the cleanup
     controller      does the five steps: post, move, record, put in force, clean up. Begin to read here
     attempt         moves all shards of a change: a usual, a first or a cancelled one, or a repair
     moves           handles one shard, which is copied, created empty, or returned to its old group
@@ -38,6 +40,7 @@ They use these modules:
 
 The remaining modules do other work:
 
+    process         creates the directory of a controller peer, and runs the peer
     first_change    refuses a first configuration if the cluster has had one before
     start_config    works out which configuration a starting peer has recovered, for its journal
     upgrade         raises the cluster's feature level

@@ -1,151 +1,56 @@
-"""The requests that the controllers answer, and the client that sends them.
+"""`ControllerClient`, which sends requests to the controllers, and the types of their replies.
 
-The methods have the numbers 32 to 63, and the controller that leads answers them. The table shows what is sent over the
-network; `shardkv.ctrler.request_types` explains each argument. `num` is the number of a configuration, and `gid` of a group.
-
-    method   arguments                                 fields of the OK reply
-    QUERY    [num | null]                              see `shardkv.client.router`
-    INIT     [request, [[gid, [address ...]] ...]]     [num]    the first configuration: these groups own all shards
-    JOIN     [request, [[gid, [address ...]] ...]]     [num]
-    LEAVE    [request, [gid ...]]                      [num]
-    MOVE     [request, shard, gid]                     [num]
-    STATUS   []                                        [{current next cancelled cleaned left trouble steps waiting}]
-    HISTORY  [first, last | null]                      [[[num, config JSON, request, begun ms, in force ms] ...]]
-    REPORT   [gid, {peer name: address}]               []       the addresses of a group's peers
-    MEMBERS  [gid, {peer name: address}, peers, next]  []       as REPORT; other peers below `next` were removed
-    CANCEL   [request | num, accept loss]              [num]    cancel this change, unless it has ended;
-                                                                `num` is 0 if it had not begun
-    REQUEST  [request]                                 [state, num, why]    what became of it (`RequestState`)
-    FORGET   [gid]                                     []       the group is gone forever: stop cleaning up there
-    TOKENS   []                                        [[[name, verifier, role, made ms] ...]]    `shardkv.peer.tokens`
-    GRANT    [name, verifier, role]                    []       accept a token; REFUSED if the name is taken
-    WITHDRAW [name]                                    []       refuse a token from now on
-    UPGRADE  [request, level]                          [num]    raise the level of the controllers, then of all groups
-                                                                of configuration `num`. It waits its turn like a change
-    STANDING see `shardkv.peer.standing`
-    REBUILD  [request, peers, [lost gid ...]]          [num]    `shardkv.ctrler.rebuild`
-    REPAIRS  []                                        [[[kind, after, num, [gid ...], text] ...], [retired gid ...]]
-    RETIRE   [[gid ...], [[shard, num] ...], asked?]   []       `shardkv.ctrler.recovery`, like the next two
-    RECOVER  [request, [gid ...], peers, highest, [[shard, gid] ...], text]    [num]    see `RecoveryOrder`
-    PASS_ON  [gid, command]                            the group's reply
-    OVERVIEW []                                        [due, source, peers, [gid ...]]    see `Overview`
-
-`peers` is [[gid, {peer name: address}] ...], and `asked` is a `RecoveryRequest`.
-
-In STATUS, `cleaned` is the last change whose old copies are deleted, `left` is {gid: shards to clean up there},
-`steps` is [[shard, step, gid, age in seconds] ...], and `waiting` are the requests of the changes that wait. Since 0.7.0
-there are also `copies`, [[shard, phase, bytes copied, bytes] ...], `moved`, [shards, bytes], and the count `fallbacks`.
-Since 0.8.0 there are `recoveries`, a list of `RecordedRecovery`.
-
-A `request` is a random id. It makes a change safe to repeat: the controllers answer with the recorded outcome. The
-reply MAYBE means "ask again". If a change waits for another one and its client disappears, or does not ask again in
-time, the change is dropped.
+The functions at the end make the calls that only our own commands need, such as a rebuild. `shardkv.ctrler.methods` shows
+what each request and reply looks like on the network.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from enum import IntEnum, StrEnum
+from enum import StrEnum
 from random import Random, SystemRandom
-from typing import Any, NamedTuple, get_args
+from typing import Any, NamedTuple
 
 import trio
 
 from shardkv.client.controller_caller import ControllerCaller
 from shardkv.client.group_caller import ATTEMPT_S, LongWaitWarnings
-from shardkv.client.router import MEMBERS as MEMBERS_METHOD
-from shardkv.client.router import QUERY as QUERY_METHOD
 from shardkv.client.router import QUERY_FIELDS, Routing, routing_of
-from shardkv.client.router import REPORT as REPORT_METHOD
-from shardkv.client.router import STANDING as STANDING_METHOD
-from shardkv.client.router import TOKENS as TOKENS_METHOD
-from shardkv.config import MAX_GID, MAX_NAME_BYTES, MAX_NUM, MAX_SERVERS, ShardConfig
+from shardkv.config import MAX_NUM, ShardConfig
+from shardkv.ctrler.methods import (
+    METHODS,
+    Control,
+    checked_gid,
+    checked_peers,
+    checked_recovery_request,
+    checked_request,
+    checked_text,
+)
 from shardkv.ctrler.request_types import (
     Addresses,
-    CancelChange,
-    ChangeRequest,
-    DirectRequest,
-    ForgetGroup,
-    GetHistory,
-    GetOverview,
-    GetRequestState,
-    GetStanding,
-    GetStatus,
-    GrantToken,
-    Init,
-    Join,
-    Leave,
-    ListRepairs,
-    ListTokens,
-    MoveShard,
-    PassOn,
-    Query,
-    RebuildConfig,
-    Recover,
     RecoveryOrder,
     RecoveryRequest,
-    ReportAddresses,
-    ReportMembers,
-    RetireGroups,
-    Upgrade,
-    WithdrawToken,
 )
 from shardkv.errors import Maybe, NoKey, Refused
-from shardkv.peer.tokens import Grant, checked_grant, grants_of
+from shardkv.peer.tokens import Grant, grants_of
 from shardkv.raftlog.codec import CodecError, array, shown
 from shardkv.raftlog.net.access import Role, Token
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.shell import command
 from shardkv.wire.codes import Code
-from shardkv.wire.limits import checked_int, checked_level, checked_shard
-from shardkv.wire.methods import METHODS as GROUP_METHODS
+from shardkv.wire.limits import checked_int
 from shardkv.wire.methods import (
-    Arguments,
     Dispatch,
-    Methods,
-    MethodSpec,
-    ignore_args,
-    list_of,
-    of_type,
-    positional_args,
 )
-from shardkv.wire.protocol import Method, number, optional
+from shardkv.wire.protocol import Method
 from shardkv.wire.replies import Reply, decode_reply, level_in, number_of, reason_of
 
 REQUEST_BYTES = 16
 """The length of the request ids that the client makes."""
 
 
-# --- the calls -------------------------------------------------------------------------------------------------------
-
-
-class Control(IntEnum):
-    """The numbers of the controllers' methods on the network."""
-
-    QUERY = QUERY_METHOD
-    INIT = 33
-    JOIN = 34
-    LEAVE = 35
-    MOVE = 36
-    STATUS = 37
-    HISTORY = 38
-    REPORT = REPORT_METHOD
-    CANCEL = 40
-    REQUEST = 41
-    FORGET = 42
-    TOKENS = TOKENS_METHOD
-    GRANT = 44
-    WITHDRAW = 45
-    UPGRADE = 46
-    MEMBERS = MEMBERS_METHOD
-    STANDING = STANDING_METHOD
-    REBUILD = 55
-    REPAIRS = 56
-    RETIRE = 57
-    RECOVER = 58
-    PASS_ON = 59
-    OVERVIEW = 60
+# --- the replies -----------------------------------------------------------------------------------------------------
 
 
 class RequestState(StrEnum):
@@ -161,60 +66,6 @@ class RequestState(StrEnum):
     """The change was cancelled or refused. The reply to the client also gives the reason."""
     UNKNOWN = "unknown"
     """The controllers know no change for this request. Either they dropped it, or it has not reached them yet."""
-
-
-def checked_request(value: Any) -> bytes:
-    """Return `value` if it is a valid request id, which is at most 64 bytes. Raises `CodecError` otherwise."""
-    if type(value) is not bytes or len(value) > 64:
-        raise CodecError(f"not a request id: {shown(value)}")
-    return value
-
-
-def checked_gid(value: Any) -> int:
-    """Return `value` if it is a valid number of a shard group, from 1 to `MAX_GID`. Raises `CodecError` otherwise."""
-    return checked_int(value, 1, MAX_GID, "a group")
-
-
-def checked_groups(value: Any) -> dict[int, tuple[str, ...]]:
-    """Decode `[[gid, [address, ...]], ...]` to {gid: addresses}.
-
-    Raises `CodecError` if the list is malformed or empty, or if a group has no address or too many.
-    """
-    groups: dict[int, tuple[str, ...]] = {}
-    for item in array(value):
-        gid, addresses = array(item, 2)
-        servers = tuple(array(addresses))
-        if not 0 < len(servers) <= MAX_SERVERS or any(type(a) is not str or len(a) > MAX_NAME_BYTES for a in servers):
-            raise CodecError(f"group {gid!r:.20} needs 1..{MAX_SERVERS} addresses, not {shown(addresses)}")
-        groups[checked_gid(gid)] = servers
-    if not groups:
-        raise CodecError("no group is named")
-    return groups
-
-
-def checked_gids(value: Any) -> list[int]:
-    """Return `value` as a list of group numbers. Raises `CodecError` if the list is empty or has an invalid number."""
-    gids = [checked_gid(gid) for gid in array(value)]
-    if not gids:
-        raise CodecError("no group is named")
-    return gids
-
-
-def checked_names(value: Any) -> dict[str, str]:
-    """Return `value` if it is one group's {peer name: address}.
-
-    Raises `CodecError` for another type, too many peers, or a text that is too long.
-    """
-    if type(value) is not dict or len(value) > MAX_SERVERS:
-        raise CodecError(f"not the addresses of a group: {shown(value)}")
-    for item in (*value.keys(), *value.values()):
-        if type(item) is not str or len(item) > MAX_NAME_BYTES:
-            raise CodecError(f"not a name or an address: {shown(item)}")
-    return value
-
-
-TEXT_MAX = 2000
-"""The number of characters to which the history cuts the description of a recovery."""
 
 
 class Repair(NamedTuple):
@@ -259,132 +110,13 @@ class Overview(NamedTuple):
     """The members that still lack an identity (`shardkv.ctrler.identities`)."""
 
 
-def _checked_text(value: Any) -> str:
-    if type(value) is not str or len(value) > 2 * TEXT_MAX or not value.isprintable():
-        raise CodecError(f"not a line of text: {shown(value)}")
-    return value
-
-
 def checked_repair(value: Any) -> Repair:
     """Decode `[kind, after, num, [lost gid, ...], text]`. Raises `CodecError` if it is malformed."""
     kind, after, num, lost, text = array(value, 5)
     numbers = (checked_int(field, 0, MAX_NUM, "a number") for field in (after, num))
     return Repair(
-        _checked_text(kind), next(numbers), next(numbers), tuple(map(checked_gid, array(lost))), _checked_text(text)
+        checked_text(kind), next(numbers), next(numbers), tuple(map(checked_gid, array(lost))), checked_text(text)
     )
-
-
-def checked_recovery_request(value: Any) -> RecoveryRequest:
-    """Decode a recovery request from an array. Raises `CodecError` if it is malformed or its id is empty."""
-    request, lost, targets, sources, empty = array(value, 5)
-    if not checked_request(request) or type(empty) is not bool:
-        raise CodecError(f"not the request of a recovery: {shown(value)}")
-    pairs = (array(pair, 2) for pair in array(sources))
-    named = tuple((checked_request(digest), _checked_text(name)) for digest, name in pairs)
-    return RecoveryRequest(request, tuple(checked_gids(lost)), tuple(map(checked_gid, array(targets))), named, empty)
-
-
-def _retire_fields(args: list[Any]) -> list[Any]:
-    """Check RETIRE's arguments, and return the fields of `RetireGroups`. Earlier releases omit the last one."""
-    gids, arrived, *asked = array(args, 3 if args[2:] else 2)
-    return [checked_gids(gids), checked_moves(arrived), checked_recovery_request(asked[0]) if asked else None]
-
-
-def checked_peers(value: Any) -> dict[int, dict[str, str]]:
-    """Decode `[[gid, {peer name: address}], ...]`, which may be empty. Raises `CodecError` if it is malformed."""
-    pairs = (array(pair, 2) for pair in array(value))
-    return {checked_gid(gid): checked_names(names) for gid, names in pairs}
-
-
-def checked_moves(value: Any) -> frozenset[tuple[int, int]]:
-    """Decode `[[shard, number of the change that moved it], ...]`. Raises `CodecError` if it is malformed."""
-    pairs = (array(pair, 2) for pair in array(value))
-    return frozenset((checked_shard(shard), checked_int(num, 1, MAX_NUM, "a number")) for shard, num in pairs)
-
-
-def _recover_fields(args: list[Any]) -> list[Any]:
-    """Check RECOVER's arguments, and return the fields of `Recover`."""
-    request, lost, peers, highest, held, text = array(args, 6)
-    pairs = (array(pair, 2) for pair in array(held))
-    owners = {checked_shard(shard): checked_gid(gid) for shard, gid in pairs}
-    highest = checked_int(highest, 0, MAX_NUM, "a number")
-    order = RecoveryOrder(checked_gids(lost), checked_peers(peers), highest, owners, _checked_text(text)[:TEXT_MAX])
-    return [checked_request(request), order]
-
-
-def _standing_fields(args: list[Any]) -> list[Any]:
-    """Check STANDING's arguments, and return the fields of `GetStanding`. Drop the addresses of a controller.
-
-    Wrong arguments raise `Refused`, not `CodecError`. A `CodecError` would become the reply BAD_REQUEST, from which peers
-    conclude that the controllers run an earlier release.
-    """
-    try:
-        gid, names = array(args, 2)
-        is_shard_group = checked_int(gid, 0, MAX_GID, "a group") != 0
-        return [gid, checked_names(names) if is_shard_group and names is not None else None]
-    except CodecError as problem:
-        raise Refused(str(problem)) from problem
-
-
-def _checked_cancel_target(value: Any) -> int | bytes:
-    return value if type(value) is int else checked_request(value)
-
-
-def _token_name(value: Any) -> str:
-    if type(value) is not str:
-        raise Refused(f"there is no token {shown(value)}")
-    return value
-
-
-def _method_row(role: Role, kind: Callable[..., ChangeRequest | DirectRequest], fields: Arguments) -> MethodSpec:
-    """Make a row of `METHODS` for callers with at least this `role`.
-
-    `fields` checks the arguments from the network. Its values become a tuple of type `kind`, the handler's only argument.
-    """
-    way = Dispatch.CHANGE if kind in get_args(ChangeRequest) else Dispatch.CONTROL
-    return MethodSpec(role, way, lambda args: [kind(*fields(args))])
-
-
-_CONFIG = number(0, 1 << 48, "a configuration")
-_PEER = number(0, MAX_GID, "a peer")
-
-METHODS: Methods = {
-    # The records of the controllers contain the verifiers of tokens. So only peers may make the calls of a shard group.
-    **{
-        method: row if row.way in (Dispatch.PEER, Dispatch.MEMBERS) else row._replace(role=Role.PEER)
-        for method, row in GROUP_METHODS.items()
-    },
-    Control.QUERY: _method_row(Role.READ, Query, positional_args(optional(_CONFIG))),
-    Control.STATUS: _method_row(Role.READ, GetStatus, positional_args()),
-    Control.HISTORY: _method_row(Role.READ, GetHistory, positional_args(_CONFIG, optional(_CONFIG))),
-    Control.REQUEST: _method_row(Role.READ, GetRequestState, positional_args(checked_request)),
-    Control.REPAIRS: _method_row(Role.READ, ListRepairs, ignore_args),
-    Control.OVERVIEW: _method_row(Role.READ, GetOverview, positional_args()),
-    Control.CANCEL: _method_row(
-        Role.ADMIN, CancelChange, positional_args(_checked_cancel_target, lambda accept_loss: accept_loss is True)
-    ),
-    Control.FORGET: _method_row(Role.ADMIN, ForgetGroup, positional_args(checked_gid)),
-    Control.TOKENS: _method_row(Role.ADMIN, ListTokens, ignore_args),
-    Control.GRANT: _method_row(Role.ADMIN, GrantToken, lambda args: [checked_grant([*array(args, 3), 0])]),
-    Control.WITHDRAW: _method_row(Role.ADMIN, WithdrawToken, positional_args(_token_name)),
-    Control.RETIRE: _method_row(Role.ADMIN, RetireGroups, _retire_fields),
-    Control.PASS_ON: _method_row(Role.ADMIN, PassOn, positional_args(checked_gid, of_type(bytes, "a command"))),
-    Control.REPORT: _method_row(Role.PEER, ReportAddresses, positional_args(checked_gid, checked_names)),
-    Control.MEMBERS: _method_row(
-        Role.PEER, ReportMembers, positional_args(checked_gid, checked_names, list_of(_PEER), _PEER)
-    ),
-    Control.STANDING: _method_row(Role.PEER, GetStanding, _standing_fields),
-    Control.INIT: _method_row(Role.ADMIN, Init, positional_args(checked_request, checked_groups)),
-    Control.JOIN: _method_row(Role.ADMIN, Join, positional_args(checked_request, checked_groups)),
-    Control.LEAVE: _method_row(Role.ADMIN, Leave, positional_args(checked_request, checked_gids)),
-    Control.MOVE: _method_row(Role.ADMIN, MoveShard, positional_args(checked_request, checked_shard, checked_gid)),
-    Control.UPGRADE: _method_row(Role.ADMIN, Upgrade, positional_args(checked_request, checked_level)),
-    Control.REBUILD: _method_row(
-        Role.ADMIN, RebuildConfig, positional_args(checked_request, checked_peers, list_of(checked_gid))
-    ),
-    Control.RECOVER: _method_row(Role.ADMIN, Recover, _recover_fields),
-}
-"""The methods of a controller peer: the role that each needs, how it is served, and its checks (`shardkv.wire.methods`)."""
 
 
 # --- the client ------------------------------------------------------------------------------------------------------
@@ -708,7 +440,7 @@ async def overview(client: ControllerClient, deadline_s: float | None = DEADLINE
         raise Refused(reason_of(reply))
     pending, source, peers, without_identity = reply.fields
     gids = tuple(map(checked_gid, array(without_identity)))
-    return Overview(_checked_text(pending), _checked_text(source), checked_peers(peers), gids)
+    return Overview(checked_text(pending), checked_text(source), checked_peers(peers), gids)
 
 
 async def retire(

@@ -3,7 +3,7 @@
 A client repeats its request until it gets a reply, so many calls can ask for one change. The queue keeps them together, and
 all of them get the same reply. The queue exists only in memory: after a failover, the clients ask the new leader.
 
-This module does no I/O and has no clock. `shardkv.ctrler.service` passes in the time, and sends the replies.
+This module does no I/O and has no clock. `service` and `leader_loop` pass in the time, and send the replies.
 """
 
 from __future__ import annotations

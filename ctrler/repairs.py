@@ -19,9 +19,10 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from shardkv.config import ShardConfig
-from shardkv.ctrler.api import Repair, checked_gid, checked_moves, checked_recovery_request, checked_repair
+from shardkv.ctrler.api import Repair, checked_repair
 from shardkv.ctrler.config_store import FORMAT, unpack_record
 from shardkv.ctrler.groups import ANSWER_MAX_S, ShardGroup
+from shardkv.ctrler.methods import checked_gid, checked_moves, checked_recovery_request
 from shardkv.ctrler.request_types import RecoveryRequest
 from shardkv.errors import Refused
 from shardkv.raftlog.codec import array, dumps, loads_stored

@@ -1,8 +1,7 @@
-"""The `Controller` on the network: the answers to requests, and the process of a controller peer.
+"""The `Controller` on the network: the answers to requests.
 
-Each peer of group 0 has a `ControllerService`, and the one that leads the group does the work. It first finishes the change
-that the previous leader left unfinished, if there is one. Then it carries out the queued changes one after another. Between
-changes, and while a change waits, it *cleans up*: it deletes moved shards at their old groups.
+Each peer of group 0 has a `ControllerService`, and the one that leads the group does the work. It answers direct requests
+at once, and queues the changes for `shardkv.ctrler.leader_loop`, which it runs for as long as it leads.
 
 **The rule**: a controller can stop anywhere. If it loses leadership during a change, it drops the work and replies MAYBE,
 which means "ask again". The next leader continues from the stored records. The request id of a change makes it safe to ask
@@ -15,17 +14,15 @@ from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from random import SystemRandom
 from typing import Any, assert_never
 
 import trio
 
 from shardkv.client.controller_caller import digest_of
-from shardkv.client.group_caller import GroupCaller
 from shardkv.client.router import Routing, encode_routing
 from shardkv.config import MAX_SERVERS, ShardConfig
-from shardkv.ctrler.api import METHODS, RequestState
-from shardkv.ctrler.change_queue import ChangeQueue, QueuedChange, QueueFull
+from shardkv.ctrler.api import RequestState
+from shardkv.ctrler.change_queue import QueuedChange, QueueFull
 from shardkv.ctrler.config_store import (
     CURRENT,
     NEXT,
@@ -41,12 +38,9 @@ from shardkv.ctrler.config_store import (
 from shardkv.ctrler.controller import Controller, NotRunning
 from shardkv.ctrler.copy_progress import Phase
 from shardkv.ctrler.directory import GroupOf
-from shardkv.ctrler.fan_out import with_each
-from shardkv.ctrler.first_change import PENDING_WORK_TEXT, RESTORING, is_renewed, unpack_restoring
-from shardkv.ctrler.groups import ANSWER_S
-from shardkv.ctrler.move_types import UnexpectedReply
-from shardkv.ctrler.rebuild import Rebuild
-from shardkv.ctrler.recovery import pass_on, recorded_recoveries, recover, retire
+from shardkv.ctrler.first_change import PENDING_WORK_TEXT, RESTORING, unpack_restoring
+from shardkv.ctrler.leader_loop import REPLACED, LeaderLoop
+from shardkv.ctrler.recovery import pass_on, recorded_recoveries, retire
 from shardkv.ctrler.refusals import CANCELLED_EARLY
 from shardkv.ctrler.repairs import REPAIRS, Repairs, unpack_repairs
 from shardkv.ctrler.request_types import (
@@ -60,62 +54,36 @@ from shardkv.ctrler.request_types import (
     GetStanding,
     GetStatus,
     GrantToken,
-    Init,
-    Join,
-    Leave,
     ListRepairs,
     ListTokens,
-    MoveShard,
     PassOn,
     Query,
-    RebuildConfig,
-    Recover,
     ReportAddresses,
     ReportMembers,
     RetireGroups,
-    Upgrade,
     WithdrawToken,
 )
-from shardkv.ctrler.start_config import config_after
 from shardkv.ctrler.tokens import change_tokens, read_tokens
-from shardkv.ctrler.upgrade import GROUP_S, raise_cluster
-from shardkv.errors import KvError, Maybe, NoKey, Refused, leaves
-from shardkv.failures import Log, log_or_reraise
+from shardkv.errors import Maybe, Refused
+from shardkv.failures import Log
 from shardkv.machine.kv_machine import KvMachine, VersionedMachine
 from shardkv.peer.calls import Call, refuse_unknown
-from shardkv.peer.hardware import Hardware
-from shardkv.peer.host import host
-from shardkv.peer.kvsrv_replica import KvsrvReplica, create_kvsrv
-from shardkv.peer.raft_replica import RaftReplica, create_peer, run_replicas
-from shardkv.peer.replica import Event, Replica, wall_ms
-from shardkv.peer.server import GroupServer
-from shardkv.peer.settings import PeerSettings
+from shardkv.peer.replica import Replica
 from shardkv.peer.standing import StoredHistory
 from shardkv.peer.tokens import Grant
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.levels import Level
 from shardkv.raftlog.machine import NotLeader, ReplicatedStateMachine, Unknown
 from shardkv.raftlog.net.access import Role
-from shardkv.raftlog.net.base import RpcClient
 from shardkv.raftlog.node import Node
-from shardkv.raftlog.types import LogId
 from shardkv.store.engine import ReadTxn
-from shardkv.wire.codes import Code, bad_request, error
+from shardkv.wire.codes import Code, error
 from shardkv.wire.limits import MAX_PAGE_BYTES, checked_int
 from shardkv.wire.protocol import Method
-from shardkv.wire.replies import OK_FIELDS, decode_reply, number_of, reason_of, versioned_of
+from shardkv.wire.replies import OK_FIELDS, decode_reply, versioned_of
 
-CLEAN_S = 2.0
-"""The first pause before an incomplete cleanup is tried again."""
-CLEAN_MAX_S = 10.0
-"""The limit up to which that pause doubles. After a cancel, a shard may stay frozen until the next try."""
-IDLE_S = 10.0
-"""The interval at which an idle leader looks for an unfinished change that another controller has posted."""
 SERVING_MAX = 16
 """The most direct requests of one token in progress; further ones must try later. Administrators have no limit."""
-
-REPLACED = "another controller leads now; ask again"
-_FINISH, _CLEAN, _IDENTIFY = "finish a change", "clean up", "give identities"
 
 
 def _read_record(machine: VersionedMachine, view: ReadTxn, key: str) -> bytes | None:
@@ -142,6 +110,21 @@ def read_routing(machine: VersionedMachine, view: ReadTxn, shards: int, cluster:
         stored = None if gid in repairs.retired else record(addresses_key(gid))
         addresses[gid] = tuple(unpack_group(stored, cluster)[0].values())
     return Routing(current, following, addresses, repairs.epoch if current.num else 0)
+
+
+def configuration(view: ReadTxn, shards: int) -> dict[str, Any]:
+    """Describe the configuration in a view of the controllers' store, for logs and for `shardkv inspect`.
+
+    The result has the keys `num`, `json` (the configuration as text) and `next` (the number of the running change, or
+    None). If the records are damaged, this raises nothing, and the key `damaged` says why. Such a peer still starts, but
+    refuses requests.
+    """
+    try:
+        routing = read_routing(KvMachine(), view, shards)
+    except CodecError as problem:
+        return {"num": None, "next": None, "json": "", "damaged": str(problem)}
+    following = None if routing.next is None else routing.next.num
+    return {"num": routing.current.num, "next": following, "json": routing.current.to_json()}
 
 
 # --- the service -----------------------------------------------------------------------------------------------------
@@ -200,22 +183,22 @@ class ControllerService:
         )
         self._level = level
         self._to_leader = not_leader
-        self._wall_ms, self._on_event, self._log = wall_ms, on_event, log
-        self._queue: ChangeQueue[Call] = ChangeQueue(is_gone=lambda call: call.request.gone)
-        self._wake = trio.Event()
-        """The end of the leader's idle wait: a change was queued, or a group has reported its addresses."""
-        self._reported = trio.Event()
-        """The event of a group's report, at which the cleanup beside a running change tries again at once."""
+        self._wall_ms = wall_ms
+        self._loop = LeaderLoop(
+            self.controller,
+            level,
+            used_groups=self._used_groups,
+            callers=self._callers,
+            wall_ms=wall_ms,
+            on_event=on_event,
+            log=log,
+        )
+        self._queue = self._loop.queue
         self._reporting: set[int] = set()
         """The groups whose report is being stored right now."""
-        self._pause_s = CLEAN_S
         self._tasks: trio.Nursery | None = None
         self._serving: Counter[bytes] = Counter()
         """The number of requests that tasks are answering, by access token."""
-        self._state_is_current = False
-        """Whether this peer leads and has applied all earlier leaders' writes. Frequent requests then need no majority."""
-        self._bugs: dict[str, str] = {}
-        """The leader's jobs, such as "clean up", whose last run had an internal error, with that error."""
 
     # --- requests ----------------------------------------------------------------------------------------------------
 
@@ -235,11 +218,11 @@ class ControllerService:
         if isinstance(request, Query) and request.num is None:
             # Without a number it asks for the current configuration, as every client does. That needs no task.
             self._query(call)
-        elif isinstance(request, ListTokens) and self._state_is_current:
+        elif isinstance(request, ListTokens) and self._loop.state_is_current:
             # Every peer asks for the tokens every two seconds. If a majority had to confirm each of these reads, the
             # controllers would never be idle. A leader that was replaced may give an old list for a second or two.
             call.read(self.group, self._tokens_reply, call.reply, anywhere=True)
-        elif isinstance(request, GetStanding) and (self._state_is_current or self._is_retired(request.gid)):
+        elif isinstance(request, GetStanding) and (self._loop.state_is_current or self._is_retired(request.gid)):
             # As frequent as the tokens. A retirement is never undone, so even a stale peer may report it.
             call.read(self.group, partial(self._standing_reply, request), call.reply, anywhere=True)
         elif isinstance(request, GetStanding) and isinstance(self.group, Node) and not self.group.is_leader():
@@ -307,7 +290,7 @@ class ControllerService:
 
     def broken(self) -> str:
         """Describe the leader's jobs whose last run failed because of a bug, for the health report. Return "" if none did."""
-        return "; ".join(f"it cannot {work}: {why}" for work, why in self._bugs.items())
+        return self._loop.describe_bugs()
 
     def _standing_reply(self, request: GetStanding, view: ReadTxn) -> list[Any]:
         """Make the reply to STANDING (`shardkv.peer.standing`) from this view.
@@ -364,13 +347,7 @@ class ControllerService:
         if added.displaced is not None:
             added.displaced.reply(error(Code.MAYBE, "it was asked for again since"))
         if added.is_new:
-            self._wake.set()
-
-    def _finish_queued(self, queued: QueuedChange[Call], reply: list[Any]) -> None:
-        """Remove a change that has run or was cancelled from the queue, and reply to all its calls."""
-        self._queue.finish(queued)
-        for call in queued.calls:
-            call.reply(reply)
+            self._loop.wake()
 
     async def _serve(self, request: DirectRequest, call: Call) -> None:
         """Answer a direct request, and send the reply to `call`.
@@ -380,13 +357,13 @@ class ControllerService:
         """
         reply = error(Code.MAYBE, REPLACED)
         try:
-            reply = await self._guarded(partial(self._answer, request), call)
+            reply = await self._loop.guarded(partial(self._answer, request), call)
         finally:
             call.reply(reply)
             self._serving[call.request.token] -= 1
 
     async def _answer(self, request: DirectRequest) -> list[Any]:
-        """Do what a direct request asks for, and return the reply. `_guarded` turns exceptions into replies."""
+        """Do what a direct request asks for, and return the reply. `guarded` turns exceptions into replies."""
         controller = self.controller
         match request:
             case Query(num):
@@ -442,9 +419,7 @@ class ControllerService:
             await self.controller.directory.report(gid, names)
         finally:
             self._reporting.remove(gid)
-        self._pause_s = CLEAN_S  # the group is back, so clean up soon
-        self._reported.set()
-        self._wake.set()
+        self._loop.note_group_report()
         return [int(Code.OK)]
 
     async def _store_member_report(self, report: ReportMembers) -> None:
@@ -460,7 +435,9 @@ class ControllerService:
             return peer < report.next_peer and peer not in report.members
 
         directory = self.controller.directory
-        await directory.report(report.gid, report.addresses, newest=not self._state_is_current, removed=was_removed)
+        await directory.report(
+            report.gid, report.addresses, newest=not self._loop.state_is_current, removed=was_removed
+        )
 
     async def _overview(self) -> list[Any]:
         """Return the reply to OVERVIEW. `shardkv.ctrler.api.Overview` describes the fields."""
@@ -530,7 +507,7 @@ class ControllerService:
             await self.controller.records.refuse(queued.request.request_id, CANCELLED_EARLY)
             reply = error(Code.REFUSED, CANCELLED_EARLY)
         finally:
-            self._finish_queued(queued, reply)
+            self._loop.finish_queued(queued, reply)
 
     async def _request_state(self, request_id: bytes) -> tuple[str, int, str]:
         """Return a change's `RequestState`, its number (0 if it has none), and the reason if it was cancelled."""
@@ -545,7 +522,7 @@ class ControllerService:
         return RequestState.WAITS if waits else RequestState.UNKNOWN, 0, ""
 
     async def _status(self) -> dict[str, Any]:
-        """Collect the reply to STATUS. The docstring of `shardkv.ctrler.api` describes the keys."""
+        """Collect the reply to STATUS. The docstring of `shardkv.ctrler.methods` describes the keys."""
         status = await self.controller.status()
         pending = "" if status.next else PENDING_WORK_TEXT.get(await self.controller.pending_rebuild_or_restore(), "")
         now = trio.current_time()
@@ -571,41 +548,6 @@ class ControllerService:
             "waiting": self._queue.waiting_ids(trio.current_time()),
         }
 
-    async def _guarded(self, work: Callable[[], Any], what: Call | str) -> list[Any]:
-        """Run `work`, and return its reply. If it raises an exception, return the matching error reply instead.
-
-        `what` is the client's call, or the name of one of the leader's own jobs, such as "clean up". An exception that
-        comes from a bug is logged, and fails only this work. If it ended the peer, a stored change that triggers the bug
-        would end each controller that takes it up.
-        """
-        replies: list[list[Any]] = []  # an exception group can run several handlers; the first reply counts
-        bug = ""
-        try:
-            replies.append(await work())
-        except* CodecError as problems:
-            replies.append(bad_request(leaves(problems)[0]))
-        except* Refused as refusals:
-            replies.append(error(Code.REFUSED, str(leaves(refusals)[0])))
-        except* NoKey:
-            # For example, a query names a configuration that the history lacks.
-            replies.append(error(Code.NO_KEY))
-        except* (KvError, UnexpectedReply) as others:
-            # The work may be partly done, and a repeat continues it.
-            replies.append(error(Code.MAYBE, str(leaves(others)[0])))
-        except* Exception as bugs:  # noqa: BLE001  # tidy: `log_or_reraise` raises those that must end the peer
-            # A bug goes first, so that no expected error hides it.
-            if isinstance(what, str):
-                bug = log_or_reraise(bugs, what, self._log)
-                replies.insert(0, error(Code.MAYBE, bug))
-            else:
-                replies.insert(0, what.failure(bugs))
-        if isinstance(what, str):  # `broken` reports a job until it has run without a bug
-            if bug:
-                self._bugs[what] = bug
-            else:
-                self._bugs.pop(what, None)
-        return replies[0]
-
     # --- the work of the leader --------------------------------------------------------------------------------------
 
     async def run(self) -> None:
@@ -613,15 +555,16 @@ class ControllerService:
         while True:
             if not self.group.is_leader():
                 self._drop_queue()
-                self._bugs.clear()
+                self._loop.forget_bugs()
                 await self.group.role_change()
                 continue
             async with trio.open_nursery() as nursery:
                 self._tasks = nursery
-                nursery.start_soon(self._lead)
+                nursery.start_soon(self._loop.run)
                 while self.group.is_leader():
                     await self.group.role_change()
-                self._state_is_current, self._tasks = False, None
+                self._loop.state_is_current = False
+                self._tasks = None
                 nursery.cancel_scope.cancel()
 
     def _drop_queue(self) -> None:
@@ -629,115 +572,6 @@ class ControllerService:
             reply = self._not_leader(self.group.leader())
             for call in queued.calls:
                 call.reply(reply)
-
-    async def _lead(self) -> None:
-        """Finish the previous leader's change. Then run queued changes, and clean up when none waits, until cancelled."""
-        current: int | None = await self._finish_running()
-        self._state_is_current = True
-        while True:
-            while (queued := self._queue.start_next()) is not None:
-                if not self._queue.is_wanted(queued, trio.current_time()):
-                    self._finish_queued(queued, error(Code.MAYBE, "nobody had asked for it for a while; ask again"))
-                elif not await self._change(queued):
-                    await self._finish_running()
-                current = None
-            clean = await self._guarded(partial(self._clean, current), _CLEAN) == [Code.OK, True]
-            await self._guarded(partial(self._identify, ANSWER_S), _IDENTIFY)
-            self._wake = trio.Event()
-            if not self._queue.has_waiting:
-                with trio.move_on_after(IDLE_S if clean else self._pause_s):
-                    await self._wake.wait()
-            if not self._queue.has_waiting:
-                current = await self._finish_running()
-
-    async def _finish_running(self) -> int:
-        """Finish the running change, if any, and retry until that succeeds. Return the number then in force."""
-        last_logged = ""
-        while (reply := decode_reply(await self._with_cleanup(self._init, _FINISH), 1)).code is not Code.OK:
-            if reason_of(reply) != last_logged:
-                last_logged = reason_of(reply)
-                self._on_event({"event": "trouble", "text": f"controller: {last_logged}"})
-            await trio.sleep(CLEAN_S / 4)
-        return number_of(reply)
-
-    async def _with_cleanup(self, work: Callable[[], Any], what: Call | str) -> list[Any]:
-        """Run `work` as `_guarded` does, and keep cleaning up meanwhile.
-
-        `work` may wait for hours, and a group that comes back must get its tasks soon.
-        """
-
-        async def clean() -> None:
-            while True:
-                with trio.move_on_after(self._pause_s):
-                    await self._reported.wait()
-                self._reported = trio.Event()
-                await self._guarded(partial(self._clean, None), _CLEAN)
-
-        self._reported = trio.Event()
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(clean)
-            reply = await self._guarded(work, what)
-            nursery.cancel_scope.cancel()
-        return reply
-
-    async def _init(self) -> list[Any]:
-        return [int(Code.OK), (await self.controller.init_controller()).current.num]
-
-    async def _identify(self, deadline_s: float) -> list[Any]:
-        """Give an identity to each member that lacks one, within `deadline_s`, and return an OK reply.
-
-        A group usually gets it with its first shard, so this is needed only after an upgrade, a rebuild or a restore.
-        """
-        if gids := await self.controller.directory.groups_without_identity():
-            await with_each(gids, lambda gid: self.controller.directory.identify(gid, deadline_s))
-        return [int(Code.OK)]
-
-    async def _clean(self, current: int | None) -> list[Any]:
-        clean = await self.controller.cleaner.clean(current)
-        self._pause_s = CLEAN_S if clean else min(2 * self._pause_s, CLEAN_MAX_S)
-        return [int(Code.OK), clean]
-
-    async def _change(self, queued: QueuedChange[Call]) -> bool:
-        """Carry out a queued change, and reply to all its calls. If the work is interrupted, tell them to ask again.
-
-        Returns False if the outcome is unknown, so that the caller must look for an unfinished change.
-        """
-        reply = error(Code.MAYBE, REPLACED)
-        try:
-            reply = await self._with_cleanup(partial(self._carry_out, queued.request), queued.calls[0])
-        finally:
-            self._finish_queued(queued, reply)
-        sent = decode_reply(reply, 1)
-        if sent.code is Code.OK:  # the client does not wait for the cleanup
-            await self._guarded(partial(self.controller.cleaner.clean, number_of(sent), after_change=True), _CLEAN)
-        return sent.code is not Code.MAYBE
-
-    async def _carry_out(self, request: ChangeRequest) -> list[Any]:
-        """Make a change, and return the OK reply with the number then in force. `_guarded` turns exceptions into replies."""
-        controller = self.controller
-        match request:
-            case Init(request_id, groups):
-                num = await controller.init_config(groups, request_id)
-            case Join(request_id, groups):
-                num = await controller.join(groups, request_id)
-            case Leave(request_id, gids):
-                num = await controller.leave(gids, request_id)
-            case MoveShard(request_id, shard, gid):
-                num = await controller.move(shard, gid, request_id)
-            case Upgrade(level=level):
-                current = (await controller.init_controller()).current
-                await raise_cluster(self._level, await controller.directory.groups(current), level)
-                return [*await self._identify(GROUP_S), current.num]
-            case RebuildConfig(request_id, named, lost):
-                rebuild = Rebuild(controller, named, self._used_groups, lost, self._level, self._callers)
-                num = await rebuild.run(request_id, self._wall_ms())
-                await self._guarded(partial(self._identify, ANSWER_S), _IDENTIFY)
-            case Recover(request_id, order):
-                num = await recover(controller, order, request_id, self._level.committed())
-            case _:
-                assert_never(request)
-        self._on_event({"event": "config", "num": num})
-        return [int(Code.OK), num]
 
 
 def _grant_token(granted: Grant, grants: dict[str, Grant]) -> None:
@@ -750,78 +584,3 @@ def _grant_token(granted: Grant, grants: dict[str, Grant]) -> None:
 def _withdraw_token(name: str, grants: dict[str, Grant]) -> None:
     if grants.pop(name, None) is None:
         raise Refused(f"there is no token {name!r:.80}")
-
-
-# --- the process -----------------------------------------------------------------------------------------------------
-
-
-def create_controller(settings: PeerSettings, recover_to: LogId | None = None, *, forming: bool = False) -> None:
-    """Create the data directory of a new controller peer. Raises `CannotOpen` if it exists already.
-
-    By default the peer can vote at once, which is only safe if its whole group is created together. With `forming`, it
-    can vote only when the other peers have agreed. With `recover_to`, it replaces a peer whose disk is lost, and
-    `recover_to` is the log position at which the group has accepted it. A single controller without Raft ignores both
-    arguments.
-    """
-    if settings.is_kvsrv:
-        create_kvsrv(settings, KvMachine())
-    else:
-        create_peer(settings, KvMachine(), recover_to, forming=forming)
-
-
-def configuration(view: ReadTxn, shards: int) -> dict[str, Any]:
-    """Describe the configuration in a view of the controllers' store, for logs and for `shardkv inspect`.
-
-    The result has the keys `num`, `json` (the configuration as text) and `next` (the number of the running change, or
-    None). If the records are damaged, this raises nothing, and the key `damaged` says why. Such a peer still starts, but
-    refuses requests.
-    """
-    try:
-        routing = read_routing(KvMachine(), view, shards)
-    except CodecError as problem:
-        return {"num": None, "next": None, "json": "", "damaged": str(problem)}
-    following = None if routing.next is None else routing.next.num
-    return {"num": routing.current.num, "next": following, "json": routing.current.to_json()}
-
-
-def group_clients(rpc: RpcClient) -> Callable[[int, tuple[str, ...]], GroupCaller]:
-    """Return a `GroupOf` that reuses its clients, so that each remembers which peer leads its group."""
-    known: dict[tuple[int, tuple[str, ...]], GroupCaller] = {}
-    rng = SystemRandom()
-
-    def group_of(gid: int, addresses: tuple[str, ...]) -> GroupCaller:
-        key = (gid, addresses)
-        if key not in known:
-            known[key] = GroupCaller(rpc, gid, addresses, rng=rng)
-        return known[key]
-
-    return group_of
-
-
-async def run_controller(
-    settings: PeerSettings, *, on_event: Callable[[Event], None], stop: trio.Event, hardware: Hardware | None = None
-) -> None:
-    """Run a controller peer until `stop` is set. `on_event` gets the events for its log; tests may simulate `hardware`."""
-
-    def make_service(replica: Replica, server: GroupServer) -> ControllerService:
-        return ControllerService(
-            replica.node,
-            replica.machine,
-            group_clients(replica.rpc),
-            server.not_leader,
-            nonce=SystemRandom().randbytes(12),
-            shards=settings.shards,
-            cluster=settings.cluster,
-            wall_ms=wall_ms,
-            level=replica.level,
-            on_event=on_event,
-            log=replica.failed,
-            renewed=any(map(is_renewed, settings.incarnations.values())),
-            replica=replica,
-        )
-
-    kind = KvsrvReplica if settings.is_kvsrv else partial(RaftReplica, hardware=hardware, config_after=config_after)
-    await run_replicas(
-        lambda **after: kind(settings, KvMachine(), on_event, partial(configuration, shards=settings.shards), **after),
-        lambda replica: host(replica, stop, make_service, METHODS),
-    )

@@ -64,7 +64,9 @@ The state machine:
     machine         the contract between the log and a state machine
     hooks           three optional additions to that contract, for our own machines
     observer        the hooks through which a test follows a node's promises and writes
-    rsm             applies committed entries, writes their effects to state/, and compacts the log
+    backlog         queues the committed entries, and applies as many as a turn has time for
+    rsm             applies committed entries, and writes their effects to state/
+    maintenance     decides when to flush, and compacts the log
     sessions        makes a repeated operation take effect only once
     authors         says who has sent an operation
 

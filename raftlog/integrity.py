@@ -28,10 +28,11 @@ import trio
 from shardkv.raftlog.codec import dumps
 from shardkv.raftlog.core import RaftCore
 from shardkv.raftlog.group_clock import ALWAYS, StoreThreshold
+from shardkv.raftlog.maintenance import Maintenance
 from shardkv.raftlog.messages import Envelope, StateHash
 from shardkv.raftlog.net.base import Transport
 from shardkv.raftlog.node_time import NodeTime
-from shardkv.raftlog.rsm import Maintenance, Rsm
+from shardkv.raftlog.rsm import Rsm
 from shardkv.raftlog.storage import HARD_COPY, LOG_TABLES, append_entries, format_of, index_key, write_base
 from shardkv.raftlog.types import ZERO, LogId, Membership, Mode, PeerId
 from shardkv.store.engine import CorruptRecord, EngineFenced, StoreError, Writer, WriteTxn

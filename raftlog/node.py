@@ -5,8 +5,8 @@ what clients have submitted as few entries, starts a heartbeat round for new rea
 the core's effects until there are none.
 
 `Node` runs the turns, and a `TimedEvent` wakes it. It holds an object for each side job: `shardkv.raftlog.reads` answers
-the reads, `shardkv.raftlog.node_time` keeps the group's time, `shardkv.raftlog.node_snapshots` handles snapshots, and
-`shardkv.raftlog.rsm` applies entries and compacts the log.
+the reads, `shardkv.raftlog.node_time` keeps the group's time, `shardkv.raftlog.node_snapshots` handles snapshots,
+`shardkv.raftlog.rsm` applies entries, and `shardkv.raftlog.maintenance` compacts the log.
 
 **The rule of this module**: a turn never waits, except for a commit that a fast disk does at once (`_carry_out_all`). Time
 passes only when all waiting messages are processed. Otherwise a pause of this process would look like a silent leader.
@@ -27,6 +27,7 @@ from typing import Any, TypeVar
 import trio
 
 from shardkv.raftlog import features
+from shardkv.raftlog.backlog import Backlog
 from shardkv.raftlog.core import RaftCore
 from shardkv.raftlog.group_clock import ALWAYS, WITH_A_COMMIT
 from shardkv.raftlog.integrity import NodeComparison
@@ -41,6 +42,7 @@ from shardkv.raftlog.machine import (
     Unknown,
     encode_operations,
 )
+from shardkv.raftlog.maintenance import Maintenance
 from shardkv.raftlog.messages import (
     AppendEntries,
     Envelope,
@@ -56,7 +58,7 @@ from shardkv.raftlog.node_time import NodeTime
 from shardkv.raftlog.observer import Observer
 from shardkv.raftlog.reads import NodeReads
 from shardkv.raftlog.rollback import FORKED
-from shardkv.raftlog.rsm import Backlog, Maintenance, Rsm
+from shardkv.raftlog.rsm import Rsm
 from shardkv.raftlog.state import NOTHING, Effects, EntriesWanted, JournalEvent, Leader, Save
 from shardkv.raftlog.storage import (
     CorruptLog,

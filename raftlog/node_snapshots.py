@@ -11,9 +11,9 @@ from typing import Any, Protocol
 
 import trio
 
+from shardkv.raftlog.backlog import Backlog
 from shardkv.raftlog.journal_lines import SNAPSHOT_AT, SNAPSHOT_REPLACES
 from shardkv.raftlog.messages import Envelope, SnapshotChunk, SnapshotReply, SnapshotSpace
-from shardkv.raftlog.rsm import Backlog
 from shardkv.raftlog.snapshot import SendingNode, SnapshotName, SnapshotReceiver, SnapshotSender
 from shardkv.raftlog.storage import JournalRecord
 from shardkv.raftlog.types import LogId, Membership, PeerId

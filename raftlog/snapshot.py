@@ -42,10 +42,11 @@ from shardkv.raftlog.codec import CodecError, array, dumps, encode_head, loads
 from shardkv.raftlog.core import RaftCore
 from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.machine import StateMachine
+from shardkv.raftlog.maintenance import Maintenance
 from shardkv.raftlog.messages import Envelope, SnapshotChunk, SnapshotReply, SnapshotSpace
 from shardkv.raftlog.net.base import Transport
 from shardkv.raftlog.observer import Observer
-from shardkv.raftlog.rsm import Maintenance, Rsm
+from shardkv.raftlog.rsm import Rsm
 from shardkv.raftlog.state import Leader
 from shardkv.raftlog.storage import (
     JournalRecord,

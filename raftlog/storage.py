@@ -8,7 +8,7 @@ encodes the payloads, and the store adds a checksum to each.
 * *A save* has the hard state, the truncation and the new entries (`write_save`).
 * *Effects in state/* are written with `applied`.
 * *The base* moves in the transaction that compacts the log, and never beyond the `applied` that is durable in state/.
-  A start does not need the entries at or below it (`shardkv.raftlog.rsm` says who does).
+  A start does not need the entries at or below it (`shardkv.raftlog.maintenance` says who does).
 * *The stamp* of a database has the format of the highest level that was ever stored in it (`mark_level`).
 * *The installation of a snapshot* changes both databases, so it has steps: (0) `write_intent`, (1) `write_slot_switch`,
   (2) `write_reset`, (3) acknowledge the snapshot.

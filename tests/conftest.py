@@ -16,7 +16,7 @@ import trio
 
 from shardkv.compiled import libraries
 from shardkv.tools.cluster.files.settings import share_token
-from shardkv.tools.cluster.local import Layout
+from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.processes import PORTS_VARIABLE
 from shardkv.tools.pytest_plugin.items import real_or_sim_case
 from shardkv.tools.pytest_plugin.sweep import SUMMARY

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from shardkv.tools.cluster.local import Layout
+from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.processes import child_environment, open_pidfd
 from tests.support.clusters import running_cluster
 from tests.support.forks import ROOT, SCRIPT

@@ -38,7 +38,8 @@ import trio
 from shardkv.raftlog.net.address import parse_address
 from shardkv.raftlog.net.frames import MAX_FRAME_BYTES, Deframer, FrameError, HandshakeStatus, decode_welcome
 from shardkv.raftlog.net.tcp_link import RECEIVE_BYTES
-from shardkv.tools.cluster.local import Layout, LocalCluster
+from shardkv.tools.cluster.layout import Layout
+from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.common.cuts import Link
 from shardkv.tools.legacy.names import with_old_members
 

@@ -398,7 +398,7 @@ def _arm_failpoints(failpoints: str, report: EventWriter) -> str:
 def _peer_kind(settings: PeerSettings) -> tuple[RunPeer, Callable[[PeerSettings], None]]:
     """How to run a peer of these settings, and how to create its directory."""
     if settings.gid == 0:
-        from shardkv.ctrler.service import create_controller, run_controller
+        from shardkv.ctrler.process import create_controller, run_controller
 
         return run_controller, partial(_create_directory, create_controller)
     from shardkv.peer.host import run_peer

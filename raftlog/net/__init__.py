@@ -17,7 +17,8 @@ Both sides use these modules:
 
 The caller's side:
 
-    tcp_client           keeps the connections to other peers, and makes calls
+    tcp_transport        keeps a peer's connections to the other peers, and sends its messages
+    tcp_client           makes a client's calls
     tcp_shared           lends a client's connections to other threads
     resolver             looks up host names, and remembers the answers
 

@@ -1,5 +1,5 @@
-"""The network interface that peers and clients use. `tcp_client` and `tcp_server` implement it with TCP, `SimNetwork`
-in simulations, and both pass the same tests.
+"""The network interface that peers and clients use. `tcp_transport`, `tcp_client` and `tcp_server` implement it with
+TCP, `SimNetwork` in simulations, and both pass the same tests.
 
 Peers send each other messages, which may be lost (`Transport`). Clients make calls and get replies, many at a time on
 one connection (`RpcClient`, `RequestSink`). Messages, requests and replies move in batches, and no request starts a

@@ -25,7 +25,9 @@ from shardkv.version import VERSION
 MODULES = (
     "store/overlay.py",
     "store/records.py",
+    "raftlog/backlog.py",
     "raftlog/codec.py",
+    "raftlog/maintenance.py",
     "raftlog/net/frames.py",
     "raftlog/rsm.py",
     "raftlog/sessions.py",

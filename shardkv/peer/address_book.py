@@ -23,7 +23,7 @@ from shardkv.raftlog.codec import CodecError, array, dumps, loads_stored
 from shardkv.raftlog.member_rules import is_stranger
 from shardkv.raftlog.net.address import address_text, parse_address
 from shardkv.raftlog.net.base import RpcClient
-from shardkv.raftlog.net.tcp_client import TcpTransport
+from shardkv.raftlog.net.tcp_transport import TcpTransport
 from shardkv.raftlog.state import CoreState
 from shardkv.store.directory import inheriting_owner
 from shardkv.wire.methods import checked_address

@@ -43,8 +43,8 @@ from shardkv.raftlog.membership import (
     refuse_if_outgrown,
 )
 from shardkv.raftlog.net.base import CallFailed, RequestSink
-from shardkv.raftlog.net.tcp_client import TcpTransport
 from shardkv.raftlog.net.tcp_server import TcpServer
+from shardkv.raftlog.net.tcp_transport import TcpTransport
 from shardkv.raftlog.node import Node
 from shardkv.raftlog.recovery import ConfigAfter
 from shardkv.raftlog.storage import LOG_TABLES, fill_log, fill_log_recovering, fill_state, read_applied, state_tables

@@ -16,7 +16,8 @@ The commands:
 
     commands             those on named keys, as actions
     scripts              the scripts of known libraries, as actions
-    multi                MULTI, EXEC and WATCH
+    multi                a connection's queued commands and watched keys
+    compound_commands    EVAL, EVALSHA, WATCH and EXEC: how the server carries out a script or a transaction
     calls                those that need several calls, such as KEYS, SCAN and FLUSHDB
     patterns             the patterns of KEYS and SCAN
     connection_commands  PING, CLIENT and others that need no key

@@ -47,7 +47,6 @@ from shardkv.redis import multi
 from shardkv.redis.actions import (
     ANY,
     SYNTAX,
-    TOO_MANY_STEPS,
     Action,
     CommandSpec,
     QueuedCommand,
@@ -63,6 +62,7 @@ from shardkv.redis.actions import (
 )
 from shardkv.redis.calls import KeyCalls
 from shardkv.redis.commands import key_commands
+from shardkv.redis.compound_commands import eval_script, evalsha, exec_queued, watch
 from shardkv.redis.connection import (
     READABLE,
     TOGETHER,
@@ -81,13 +81,12 @@ from shardkv.redis.connection_commands import (
     script_command,
     set_name,
 )
-from shardkv.redis.databases import in_database, prefix_of
+from shardkv.redis.databases import in_database
 from shardkv.redis.jobs import STEPS_TOGETHER, Job, ReplyTooLarge
 from shardkv.redis.protocol import COMMAND_BYTES, TOO_LONG, encode
-from shardkv.redis.scripts import EXTEND, SCRIPTS, known_script_sha
 from shardkv.wire.codes import Code
-from shardkv.wire.limits import MAX_PAGE_ROWS, MAX_STEPS
-from shardkv.wire.protocol import Check, Method, Put, Step, Transact, encode_command
+from shardkv.wire.limits import MAX_PAGE_ROWS
+from shardkv.wire.protocol import Method, Put, Step, Transact, encode_command
 from shardkv.wire.replies import (
     OK_FIELDS,
     KeyRead,
@@ -425,14 +424,14 @@ class RedisServer:
         # The three kinds: commands on named keys, those on all keys (KEYS, SCAN, FLUSHDB), and the rest.
         entry = self._actions.get(name) or self._calls.table.get(name) or self._others.get(name)
         if entry is None:
-            self._check_role(connection, Role.READ)  # a client without a token gets NOAUTH instead
+            self.check_role(connection, Role.READ)  # a client without a token gets NOAUTH instead
             # The error quotes only the beginning, since a command may have megabytes.
             shown = " ".join(f"'{word[:128].decode('latin-1')}'" for word in words[:8])
             raise RedisError(f"ERR unknown command '{name.decode('latin-1'):.128}', with args beginning with: {shown}")
-        self._check_role(connection, entry.role)
+        self.check_role(connection, entry.role)
         entry.check(name, words)
         is_in_multi = connection.queued is not None
-        # Not queued here: what controls the transaction or ends the connection, a script (`_evalsha` queues its action), and
+        # Not queued here: what controls the transaction or ends the connection, a script (`evalsha` queues its action), and
         # `TOO_LONG`, whose error must abort the transaction.
         if is_in_multi and name not in _NOT_QUEUED:
             # Commands on all keys need several calls, so they cannot be in one transaction. AUTH and HELLO may change the
@@ -441,13 +440,13 @@ class RedisServer:
                 raise RedisError(f"ERR {name.decode()} is not possible between MULTI and EXEC")
             return multi.queue(connection, QueuedCommand(entry.do, words, name in self._actions))
         if name in self._actions:
-            return self._start_action(connection, entry.do(*words))
+            return self.start_action(connection, entry.do(*words))
         if name in self._calls.table:
             call = partial(entry.do, database=connection.database)
-            return self._call_large(connection, words, call, connection.client, *words)
+            return self.start_large_call(connection, words, call, connection.client, *words)
         return entry.do(connection, *words)
 
-    def _check_role(self, connection: Connection, needed: Role) -> None:
+    def check_role(self, connection: Connection, needed: Role) -> None:
         """Raise `RedisError` if the client's token does not give this role, or not any more."""
         if self._access is not None and needed:  # `Role.NOBODY` is 0: AUTH, HELLO and QUIT need no token
             found = self._access.find(connection.token)
@@ -457,7 +456,8 @@ class RedisServer:
                 why = f"this command needs the role {needed.name.lower()}, and the token gives {found[1].name.lower()}"
                 raise RedisError(f"NOPERM {why}")
 
-    def _start_action(self, connection: Connection, action: Action) -> None:
+    def start_action(self, connection: Connection, action: Action) -> None:
+        """Begin an action, together with those of the same kind that the client has sent after it."""
         actions = [in_database(action, connection.database)]
         # More commands have come. `busy` tells `begin` that a bug from here on may have lost some of them.
         if connection.reader.waiting:
@@ -494,7 +494,7 @@ class RedisServer:
         if entry is None:
             return None
         try:
-            self._check_role(connection, entry.role)
+            self.check_role(connection, entry.role)
             entry.check(name, words[1:])
             action: Action = entry.do(*words[1:])
         except RedisError:
@@ -587,11 +587,11 @@ class RedisServer:
         else:
             self._answer(connection, actions, replies)
 
-    def _call_large(self, connection: Connection, words: Sequence[bytes], *call: Any) -> None:
-        """Do as `_call` does, for a command on many keys. It keeps `words` while it waits for its turn."""
-        self._call(connection, self._shares[connection.token].run, size_of(words), *call)
+    def start_large_call(self, connection: Connection, words: Sequence[bytes], *call: Any) -> None:
+        """Do as `start_call` does, for a command on many keys. It keeps `words` while it waits for its turn."""
+        self.start_call(connection, self._shares[connection.token].run, size_of(words), *call)
 
-    def _call(self, connection: Connection, call: Callable[..., Awaitable[Any]], *args: Any) -> None:
+    def start_call(self, connection: Connection, call: Callable[..., Awaitable[Any]], *args: Any) -> None:
         """Begin a command that needs several calls."""
         connection.busy = True
         self._start(connection, self._finish, connection, call, args)
@@ -624,14 +624,12 @@ class RedisServer:
             b"CONFIG": CommandSpec(config_command, 1, ANY, read),
             b"INFO": CommandSpec(self._info, 0, ANY, read),
             b"SCRIPT": CommandSpec(script_command, 1, ANY, read),
-            b"EVAL": CommandSpec(
-                lambda caller, text, *words: self._evalsha(caller, known_script_sha(text), *words), 2, ANY, write
-            ),
-            b"EVALSHA": CommandSpec(self._evalsha, 2, ANY, write),
+            b"EVAL": CommandSpec(partial(eval_script, self, self._calls), 2, ANY, write),
+            b"EVALSHA": CommandSpec(partial(evalsha, self, self._calls), 2, ANY, write),
             b"MULTI": CommandSpec(multi.begin, 0, 0, read),
-            b"EXEC": CommandSpec(self._exec, 0, ANY, read),
+            b"EXEC": CommandSpec(partial(exec_queued, self), 0, ANY, read),
             b"DISCARD": CommandSpec(multi.discard, 0, 0, read),
-            b"WATCH": CommandSpec(self._watch, 1, ANY, read),
+            b"WATCH": CommandSpec(partial(watch, self), 1, ANY, read),
             b"UNWATCH": CommandSpec(multi.unwatch, 0, 0, read),
             TOO_LONG: CommandSpec(reject_too_long, 0, 0, read),
         }
@@ -686,7 +684,7 @@ class RedisServer:
                 del rest[:2]
             else:
                 raise RedisError(SYNTAX)
-        self._check_role(connection, Role.READ)
+        self.check_role(connection, Role.READ)
         connection.protocol = protocol
         about: dict[bytes, Any] = {
             b"server": b"redis",
@@ -707,52 +705,6 @@ class RedisServer:
             b"# Server\r\nredis_version:%b\r\nredis_mode:standalone\r\nos:Linux\r\narch_bits:64\r\nprocess_id:%d\r\n"
             b"# Clients\r\nconnected_clients:%d\r\n# Replication\r\nrole:master\r\n# Cluster\r\ncluster_enabled:0\r\n"
         ) % (VERSION, os.getpid(), len(self._open))
-
-    # --- scripts and transactions --------------------------------------------------------------------------------------
-
-    def _evalsha(self, connection: Connection, digest: bytes, count: bytes, *words: bytes) -> Any:
-        """Do EVALSHA sha1 number-of-keys key ... argument ..."""
-        script = SCRIPTS.get(digest.lower())
-        if script is None:
-            raise RedisError("NOSCRIPT No matching script. Please use EVAL.")
-        if parse_integer(count) != 1:
-            raise RedisError("ERR this script has one key")
-        script.check(b"EVALSHA", words)
-        if connection.queued is not None:
-            return multi.queue(connection, QueuedCommand(script.do, words, on_keys=True))
-        if script is EXTEND:
-            key = prefix_of(connection.database) + words[0]
-            return self._call(connection, self._calls.extend, connection.client, key, *words[1:])
-        return self._start_action(connection, script.do(*words))
-
-    def _watch(self, connection: Connection, *keys: bytes) -> None:
-        if connection.queued is not None:
-            raise RedisError("ERR WATCH inside MULTI is not allowed")
-        self._call_large(connection, keys, multi.watch, connection, keys)
-
-    def _exec(self, connection: Connection, *words: bytes) -> Any:
-        """Do the commands since MULTI as one transaction, if no watched key has changed."""
-        commands, watched = multi.end(connection, words)
-        actions = multi.actions_of(connection, commands)
-        checks = tuple(Check(key, version) for key, version in watched.items())
-        command = Transact(checks, tuple(step for action in actions for step in action.steps))
-        if not (checks or command.steps):  # no key is involved, so no group need be asked
-            return build_replies(actions, [])
-        if len(checks) + len(command.steps) > MAX_STEPS:  # no group would take it
-            raise RedisError(TOO_MANY_STEPS)
-        with suppress(RedisError):  # the token may only read
-            self._check_role(connection, Role.WRITE)
-            return self._call(connection, multi.execute, connection.client, actions, command)
-        # A transaction is an entry of the log, also if it only reads. A reader must not cause one, so it gets a GET_MANY,
-        # which can neither write (`read` is None) nor tell when keys expire. An action without steps, such as PING, needs
-        # no key.
-        if any(action.read is None or action.needs_ttl for action in actions if action.steps):
-            raise RedisError(
-                "NOPERM in MULTI, the role read can neither write nor ask when a key expires. Ask without MULTI"
-            )
-        keys = [*watched, *(step.key for step in command.steps)]
-        versions = list(watched.values())
-        return self._call_large(connection, keys, multi.execute_reads, connection.client, actions, keys, versions)
 
 
 _NOT_QUEUED = (b"MULTI", b"EXEC", b"DISCARD", b"WATCH", b"EVAL", b"EVALSHA", b"QUIT", TOO_LONG)

@@ -95,7 +95,7 @@ class Turn(IntEnum):
 
 
 CONTROL_METHODS = range(32, 64)
-"""The calls of the controllers, which `shardkv.ctrler.api` defines."""
+"""The calls of the controllers, which `shardkv.ctrler.methods` defines."""
 
 VERSION = 1
 

@@ -3,7 +3,7 @@
 `decode_reply` checks the code and the number of fields. The caller looks at the code, and then lets one of the `..._of`
 functions make a value of the fields. The `..._deadline_after` functions look into a reply that is still a plain array.
 The calls of the controllers have their decoders beside their formats, in `shardkv.client.router` and
-`shardkv.ctrler.api`.
+`shardkv.ctrler.methods`.
 
 **The rule**: only a decoder reads a reply by position. It returns what its type says, or raises `CodecError`.
 

@@ -2,7 +2,7 @@
 
 import trio
 
-from shardkv.ctrler.api import METHODS, Control
+from shardkv.ctrler.methods import METHODS, Control
 from shardkv.ctrler.service import ControllerService
 from shardkv.peer.calls import Checker
 from shardkv.raftlog.net.access import Role

@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 import trio
 
-from shardkv.ctrler.api import Control
+from shardkv.ctrler.methods import Control
 from shardkv.errors import Refused
 from shardkv.raftlog.net.access import Role, Token
 from shardkv.tools.testkit.sim_cluster.cluster import start_cluster

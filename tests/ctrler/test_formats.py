@@ -7,9 +7,10 @@ import pytest
 
 from shardkv.config import MAX_NAME_BYTES, MAX_SERVERS, ShardConfig
 from shardkv.ctrler import api
-from shardkv.ctrler.api import METHODS, TEXT_MAX, Control, ControllerClient
+from shardkv.ctrler.api import ControllerClient
 from shardkv.ctrler.config_store import FORMAT, unpack_config, unpack_group, unpack_outcome
 from shardkv.ctrler.first_change import unpack_restoring
+from shardkv.ctrler.methods import METHODS, TEXT_MAX, Control
 from shardkv.errors import Maybe, Refused
 from shardkv.raftlog.codec import CodecError, dumps
 from shardkv.wire.codes import Code, error

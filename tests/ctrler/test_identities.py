@@ -11,6 +11,7 @@ import trio
 
 from shardkv.ctrler import api
 from shardkv.ctrler.first_change import is_renewed, pack_restoring, renewed_incarnation
+from shardkv.ctrler.methods import Control
 from shardkv.errors import Refused
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.shards import State
@@ -184,7 +185,7 @@ def test_renewed_controllers_want_a_rebuild_from_all_groups_that_work_and_then_k
         assert (await api.overview(control)).pending_work == "rebuild" and "ctrl rebuild" in (await control.status())[
             "trouble"
         ]
-        await control._group.call(api.Control.STANDING, [2, group_addresses(old)[2]], deadline_s=5)  # as its peers do
+        await control._group.call(Control.STANDING, [2, group_addresses(old)[2]], deadline_s=5)  # as its peers do
         assert (await api.overview(control)).peers == {2: group_addresses(old)[2]}
         with pytest.raises(Refused, match="group 2 answers, and has shards: leave out --lost 2"):
             await api.rebuild(control, group_addresses(old), [2])

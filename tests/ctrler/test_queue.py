@@ -7,12 +7,14 @@ import pytest
 import trio
 
 from shardkv.config import MAX_SERVERS
-from shardkv.ctrler.api import METHODS, Control, Repair
+from shardkv.ctrler.api import Repair
 from shardkv.ctrler.change_queue import REPEATS_MAX, WANTED_S
 from shardkv.ctrler.config_store import CURRENT, TOKENS
 from shardkv.ctrler.first_change import RESTORING, pack_restoring
+from shardkv.ctrler.leader_loop import CLEAN_MAX_S, IDLE_S
+from shardkv.ctrler.methods import METHODS, Control
 from shardkv.ctrler.repairs import RECOVERY, REPAIRS
-from shardkv.ctrler.service import CLEAN_MAX_S, IDLE_S, SERVING_MAX, configuration
+from shardkv.ctrler.service import SERVING_MAX, configuration
 from shardkv.peer.calls import Checker
 from shardkv.raftlog import features
 from shardkv.raftlog.machine import Unknown

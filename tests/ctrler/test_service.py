@@ -10,8 +10,8 @@ import trio
 
 from shardkv.client.api import make_group_client
 from shardkv.ctrler import api
-from shardkv.ctrler.api import Control
 from shardkv.ctrler.config_store import CURRENT
+from shardkv.ctrler.methods import Control
 from shardkv.ctrler.service import SERVING_MAX, configuration
 from shardkv.errors import KvError, Maybe, NoKey, Refused
 from shardkv.raftlog.codec import dumps

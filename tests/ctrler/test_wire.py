@@ -11,8 +11,9 @@ import pytest
 import trio
 
 from shardkv.ctrler import api, directory
-from shardkv.ctrler.api import Control, ControllerClient
+from shardkv.ctrler.api import ControllerClient
 from shardkv.ctrler.config_store import LocalStore
+from shardkv.ctrler.methods import Control
 from shardkv.ctrler.request_types import RecoveryOrder, RecoveryRequest
 from shardkv.errors import NoKey, Refused
 from shardkv.raftlog.codec import dumps, loads

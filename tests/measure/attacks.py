@@ -54,8 +54,9 @@ from shardkv.raftlog.net.frames import (
 from shardkv.raftlog.net.tcp_link import CONNECT_S, HandshakeRefused, dial
 from shardkv.raftlog.net.tls import server_name
 from shardkv.redis.protocol import encode
+from shardkv.tools.cluster import Layout
 from shardkv.tools.cluster.files.settings import certificate_files, new_token, read_settings, write_manifest
-from shardkv.tools.cluster.local import Layout, LocalCluster
+from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.remote.peer_calls import controller_client, network, peer_status
 from shardkv.wire.protocol import AppendStep, GetStep, Method, Put, Transact, encode_command
 

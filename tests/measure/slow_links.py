@@ -27,8 +27,9 @@ import trio
 import shardkv
 from shardkv.tools.backup.file import Header
 from shardkv.tools.backup.take import ClusterBackup
+from shardkv.tools.cluster import Layout
 from shardkv.tools.cluster.files.settings import share_token
-from shardkv.tools.cluster.local import Layout, LocalCluster
+from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.procedures import members
 from shardkv.tools.cluster.processes import free_ports
 from shardkv.tools.cluster.remote.peer_calls import controller_client, network

@@ -20,7 +20,7 @@ from shardkv.tools.bench.recovery import restart_group
 from shardkv.tools.bench.scale import FIXED_KEYS, peer_sizes
 from shardkv.tools.bench.system import our_system
 from shardkv.tools.bench.workload import BASE, Workload
-from shardkv.tools.cluster.local import Layout
+from shardkv.tools.cluster import Layout
 
 MINUTES = 60
 PUTS_PER_S = 500.0

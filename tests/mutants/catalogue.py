@@ -180,9 +180,9 @@ MACHINES = (
         "WATCH and TTL are open in group 0, so a reader gets the verifiers of all tokens",
         (
             Edit(
-                "shardkv.ctrler.api",
+                "shardkv.ctrler.methods",
                 "(Dispatch.PEER, Dispatch.MEMBERS)",
-                "(Dispatch.PEER, Dispatch.MEMBERS, Dispatch.WATCH) or method == Method.TTL",
+                "(Dispatch.PEER, Dispatch.MEMBERS, Dispatch.WATCH) or method.name == 'TTL'",
             ),
         ),
     ),

@@ -20,7 +20,9 @@ LINKS = (
         "a peer keeps a connection that gives no sign of life",
         (
             Edit(
-                "shardkv.raftlog.net.tcp_client", "silence.wait() if welcome.signs else", "silence.wait() if False else"
+                "shardkv.raftlog.net.tcp_transport",
+                "silence.wait() if welcome.signs else",
+                "silence.wait() if False else",
             ),
         ),
     ),

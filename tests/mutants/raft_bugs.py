@@ -363,17 +363,17 @@ RAFT = (
         "the log is compacted up to what is applied, as soon as it is, though its effects are not on the disk",
         (
             Edit(
-                "shardkv.raftlog.rsm",
+                "shardkv.raftlog.maintenance",
                 "        index = node.rsm.flushed.index\n",
                 "        index = node.rsm.applied.index\n",
             ),
             Edit(
-                "shardkv.raftlog.rsm",
+                "shardkv.raftlog.maintenance",
                 "        if not (rsm.pending or rsm.background_due or rsm.overlay.size_bytes):",
                 "        self.compact()\n        if not (rsm.pending or rsm.background_due or rsm.overlay.size_bytes):",
             ),
             Edit(
-                "shardkv.raftlog.rsm",
+                "shardkv.raftlog.maintenance",
                 "now >= self.due or (over and rsm.pending):",
                 "now >= self.due or over is None:",
             ),

@@ -42,7 +42,7 @@ RESTART_BUGS = [
     Mutant(
         "resume",
         "a new leader does not finish a begun change",
-        (Edit("shardkv.ctrler.service", "self.controller.init_controller()", "self.controller.read_state()"),),
+        (Edit("shardkv.ctrler.leader_loop", "self.controller.init_controller()", "self.controller.read_state()"),),
     ),
 ]
 """A few plain restarts show these."""

@@ -8,6 +8,7 @@ import trio
 from shardkv.raftlog import features, member_rules
 from shardkv.raftlog import rsm as rsm_module
 from shardkv.raftlog.authors import leader_operation
+from shardkv.raftlog.backlog import BACKLOG_S
 from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.machine import (
     Alarm,
@@ -20,6 +21,7 @@ from shardkv.raftlog.machine import (
     encode_operations,
     plain,
 )
+from shardkv.raftlog.maintenance import BACKGROUND_S
 from shardkv.raftlog.messages import (
     AppendEntries,
     AppendReply,
@@ -35,7 +37,7 @@ from shardkv.raftlog.messages import (
 )
 from shardkv.raftlog.node import GATHER_S, REPEATS_FROM_ENTRIES, StorageStalled
 from shardkv.raftlog.node_time import ALARM_AGAIN_MS
-from shardkv.raftlog.rsm import BACKGROUND_S, BACKLOG_S, REPEATS_KEPT, InFlightOperations
+from shardkv.raftlog.rsm import REPEATS_KEPT, InFlightOperations
 from shardkv.raftlog.storage import index_key, read_clock
 from shardkv.raftlog.submissions import in_batches
 from shardkv.raftlog.types import LEVEL, LogId, Member, Mode, Shortage
@@ -430,7 +432,7 @@ async def test_a_follower_with_a_long_backlog_takes_no_entries_but_answers_heart
     if long == "time":
         peer.spent_s = BACKLOG_S + 0.01
     else:
-        monkeypatch.setattr(rsm_module, "BACKLOG_BYTES", 64)
+        monkeypatch.setattr("shardkv.raftlog.backlog.BACKLOG_BYTES", 64)
     await peer.hear(1, Heartbeat(1, 0))
     await peer.append(b"d")
     assert peer.state.log.last.index == 4 and peer.sent(HeartbeatReply)

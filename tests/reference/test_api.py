@@ -6,7 +6,7 @@ from dataclasses import asdict
 
 import pytest
 
-from shardkv.tools.cluster.local import Layout
+from shardkv.tools.cluster.layout import Layout
 from tests.reference.pages import PAGES, api_source
 
 subjects = pytest.mark.parametrize("subject", ["client", "disks", "tests"])

@@ -9,7 +9,8 @@ from pathlib import Path
 import click
 import pytest
 
-from shardkv.ctrler import api
+from shardkv.ctrler.methods import METHODS as CONTROLLER_METHODS
+from shardkv.ctrler.methods import Control
 from shardkv.raftlog.net.frames import PROTOCOLS, HandshakeStatus
 from shardkv.raftlog.net.server_limits import ServerLimits
 from shardkv.raftlog.types import LEVEL, EntryKind
@@ -181,11 +182,15 @@ def test_the_protocol_has_each_answer_code_command_and_method() -> None:
     assert numbered("Calls") == Code.__members__
     assert numbered("Commands") == Tag.__members__
     assert numbered("Calls of a shard group") | numbered("Calls about a peer") == Method.__members__
-    assert numbered("Calls of the controllers") == api.Control.__members__
+    assert numbered("Calls of the controllers") == Control.__members__
 
 
 def test_the_protocol_has_the_role_of_each_method() -> None:
-    tables = {"Calls of a shard group": METHODS, "Calls about a peer": METHODS, "Calls of the controllers": api.METHODS}
+    tables = {
+        "Calls of a shard group": METHODS,
+        "Calls about a peer": METHODS,
+        "Calls of the controllers": CONTROLLER_METHODS,
+    }
     for heading, methods in tables.items():
         for number, name, role, *_ in rows("protocol.md", heading):
             assert role == methods[int(number)].role.name.lower(), name

@@ -16,7 +16,7 @@ from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.stamp import FORMAT_VERSION, Stamp, raise_stamp
 from shardkv.tools.cli.main import cli
 from shardkv.tools.cluster.files.settings import read_settings, settings_text, write_manifest
-from shardkv.tools.cluster.local import Layout
+from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.processes import serve_command
 from shardkv.tools.inspect.copies import export
 

@@ -6,7 +6,7 @@ import pytest
 
 from shardkv.places import MANIFEST_FILE, peer_directories, peer_name, read_contact, settings_file, split_name
 from shardkv.tools.cluster.files.settings import write_manifest
-from shardkv.tools.cluster.local import Layout
+from shardkv.tools.cluster.layout import Layout
 
 
 def test_a_client_reads_what_the_commands_wrote_also_with_keys_of_a_later_release(tmp_path):

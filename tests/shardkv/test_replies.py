@@ -12,7 +12,8 @@ import trio
 from shardkv import txn
 from shardkv.client.api import make_client, make_group_client
 from shardkv.config import ShardConfig
-from shardkv.ctrler.api import Control, ControllerClient
+from shardkv.ctrler.api import ControllerClient
+from shardkv.ctrler.methods import Control
 from shardkv.errors import Maybe, Refused, VersionMismatch
 from shardkv.raftlog.codec import CodecError
 from shardkv.redis.calls import KeyCalls

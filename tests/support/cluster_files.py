@@ -11,7 +11,8 @@ from pathlib import Path
 from click.testing import CliRunner, Result
 
 from shardkv.tools.cli.main import cli
-from shardkv.tools.cluster.local import Layout, LocalCluster
+from shardkv.tools.cluster.layout import Layout
+from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.processes import child_environment, free_ports, serve_command
 
 SMALL = Layout(ctrl_peers=1, groups=1, replicas=2)

@@ -11,7 +11,8 @@ import trio
 import shardkv
 from shardkv.ctrler.api import ControllerClient
 from shardkv.raftlog.net.base import RpcClient
-from shardkv.tools.cluster.local import Layout, LocalCluster
+from shardkv.tools.cluster.layout import Layout
+from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.remote.peer_calls import controller_client, network
 
 

@@ -9,7 +9,7 @@ import trio.testing
 
 from shardkv.client.router import QUERY, Routing, encode_routing
 from shardkv.config import ShardConfig
-from shardkv.ctrler.api import Control
+from shardkv.ctrler.methods import Control
 from shardkv.peer.members import GroupMembers
 from shardkv.peer.status import PeerStatus
 from shardkv.raftlog.net.base import CallFailed, Denied, WrongServer

@@ -11,9 +11,10 @@ import pytest
 import trio
 
 from shardkv.client.api import Client
-from shardkv.ctrler.api import Control, ControllerClient
+from shardkv.ctrler.api import ControllerClient
 from shardkv.ctrler.controller import Controller
 from shardkv.ctrler.groups import ShardGroup
+from shardkv.ctrler.methods import Control
 from shardkv.ctrler.move_calls import MoveCalls
 from shardkv.errors import KvError, Refused
 from shardkv.machine.group_machine import GroupMachine

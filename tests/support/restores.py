@@ -13,7 +13,8 @@ from shardkv.raftlog.storage import SlotEngine, read_base
 from shardkv.raftlog.types import RESTORED_AT, LogId
 from shardkv.tools.backup.spool import Spool
 from shardkv.tools.cluster.files.settings import read_manifest
-from shardkv.tools.cluster.local import Layout, LocalCluster
+from shardkv.tools.cluster.layout import Layout
+from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.procedures.backups import Restore
 from shardkv.tools.inspect.disk.peer_directory import open_peer
 from shardkv.tools.inspect.disk.stored_state import open_overlay_replayer

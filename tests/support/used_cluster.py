@@ -34,7 +34,8 @@ from shardkv.peer.status import PeerStatus
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.tools.cluster import processes
 from shardkv.tools.cluster.files.token_files import share_token
-from shardkv.tools.cluster.local import Layout, LocalCluster
+from shardkv.tools.cluster.layout import Layout
+from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.procedures.members import add_peer, remove_peer
 from shardkv.tools.cluster.remote.peer_calls import peer_statuses
 from tests.support.clusters import clients

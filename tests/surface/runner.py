@@ -23,7 +23,7 @@ from tests.support.forks import SCRIPT
 from tests.surface.names import commands
 
 LIMIT_S = 200.0
-PRELOADED = ("rich.console", "rich.table", "shardkv.ctrler.service", "shardkv.testing", "shardkv.tools.inspect.verbs")
+PRELOADED = ("rich.console", "rich.table", "shardkv.ctrler.process", "shardkv.testing", "shardkv.tools.inspect.verbs")
 """What many commands import only when they run."""
 
 TABLES = re.compile(

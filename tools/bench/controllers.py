@@ -39,7 +39,8 @@ from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.tools.bench.report import Report, ReportBuilder, Tell, format_median, quantile, summarize_rounds
 from shardkv.tools.cluster.errors import ClusterError
 from shardkv.tools.cluster.files.settings import share_token
-from shardkv.tools.cluster.local import Layout, LocalCluster
+from shardkv.tools.cluster.layout import Layout
+from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.processes import ProcessError
 from shardkv.tools.cluster.remote.peer_calls import controller_client, network, peer_statuses
 from shardkv.tools.common.cuts import between

@@ -26,7 +26,7 @@ import trio
 from shardkv.tools.bench.report import Report, ReportBuilder, Tell, format_median, median, spread_text, summarize_rounds
 from shardkv.tools.bench.system import Sample, System, our_system
 from shardkv.tools.bench.workload import LoadPoint, Plan
-from shardkv.tools.cluster.local import Layout
+from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.common.page import Bars, Chart, Grid
 
 REPLICAS = 3

@@ -54,7 +54,7 @@ from shardkv.tools.bench.report import (
 )
 from shardkv.tools.bench.system import OurSystem, our_system
 from shardkv.tools.bench.workload import KEYS_MAX, Workload, key_of
-from shardkv.tools.cluster.local import Layout
+from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.remote.peer_calls import controller_client, network
 from shardkv.tools.common.page import Bars, Chart, Grid, Lines
 

@@ -35,7 +35,7 @@ from shardkv.tools.bench.report import (
 from shardkv.tools.bench.system import BARRIERS, OurSystem, our_system
 from shardkv.tools.bench.workload import BASE, LoadPoint, Workload
 from shardkv.tools.bench.workload import Plan as KvPlan
-from shardkv.tools.cluster.local import Layout
+from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.common.page import Bars, Chart, Grid, Lines
 
 PARTS = ("groups", "idle", "growth")

@@ -21,7 +21,8 @@ from shardkv.tools.bench.generator import BenchError, CombinedResult, run_jobs
 from shardkv.tools.bench.report import Histogram, Usage, cpu_between, usages
 from shardkv.tools.bench.workload import OPERATIONS, Job, Workload
 from shardkv.tools.cluster.files.settings import share_token
-from shardkv.tools.cluster.local import Layout, LocalCluster
+from shardkv.tools.cluster.layout import Layout
+from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.remote.peer_calls import network, peer_statuses
 
 LOAD = "load"

@@ -22,7 +22,8 @@ from shardkv.tools.chaos.arena import Arena, NotConverged
 from shardkv.tools.chaos.places import Place, PowerLossDisk, SmallDisk
 from shardkv.tools.chaos.system import Member, System
 from shardkv.tools.cluster.files.settings import Manifest, share_token
-from shardkv.tools.cluster.local import Layout, LocalCluster
+from shardkv.tools.cluster.layout import Layout
+from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.processes import child_environment
 from shardkv.tools.cluster.remote import peer_calls
 from shardkv.tools.inspect.cluster import reader_client

@@ -12,7 +12,7 @@ from pathlib import Path
 from shardkv.raftlog.machine import StateMachine
 from shardkv.tools.chaos.cluster import ChaosCluster, ShardkvSystem
 from shardkv.tools.chaos.places import Place
-from shardkv.tools.cluster.local import Layout
+from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.testkit.state_machines.machine_cluster import LocalMachineCluster, compare_state_hashes
 
 

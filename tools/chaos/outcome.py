@@ -16,7 +16,7 @@ from shardkv.tools.chaos.moments import Moment
 from shardkv.tools.chaos.nemesis import FaultInterval, Tally
 from shardkv.tools.chaos.places import Place
 from shardkv.tools.chaos.system import System
-from shardkv.tools.cluster.local import Layout
+from shardkv.tools.cluster.layout import Layout
 from shardkv.user_files import read_text
 
 PASSED, VIOLATION, NO_CONVERGENCE = "passed", "violation", "no convergence"

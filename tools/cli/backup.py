@@ -350,7 +350,8 @@ def _restore_into_cluster(
 ) -> tuple[Spool, int, list[str]]:
     """Returns the keys, the floor, and the lines about tokens and TLS."""
     from shardkv.tools.cluster.files.settings import read_manifest
-    from shardkv.tools.cluster.local import Layout, LocalCluster
+    from shardkv.tools.cluster.layout import Layout
+    from shardkv.tools.cluster.local import LocalCluster
     from shardkv.tools.cluster.old_keys import access_lines
     from shardkv.tools.cluster.procedures.backups import Restore, restore_served
 

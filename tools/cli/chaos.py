@@ -143,7 +143,7 @@ def _build_plan(
     from secrets import randbelow
 
     from shardkv.tools.chaos.outcome import ChaosPlan
-    from shardkv.tools.cluster.local import Layout
+    from shardkv.tools.cluster.layout import Layout
 
     peers, groups, replicas = sizes
     return ChaosPlan(

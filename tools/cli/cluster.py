@@ -88,7 +88,7 @@ def up(
     --json: started [name], running [name], troubles {name: text}.
     """
     load_peer_program()
-    from shardkv.tools.cluster.local import Layout
+    from shardkv.tools.cluster.layout import Layout
     from shardkv.tools.cluster.old_keys import access_lines
 
     with one_line_errors():

@@ -6,6 +6,7 @@ fork_server, processes  start peers, find them again, send them signals
 port_locks              keep other clusters off the ports of a test's peers
 old_keys                a cluster that begins with the keys of an embedded store, a backup or exports
 remote/                 a running cluster, as seen over the network
+layout                  `Layout`: what a new cluster consists of
 local                   `LocalCluster`: start, stop and change a cluster on this machine
 copied_directory        notice a copied directory
 traps                   make a peer crash at a named point
@@ -19,11 +20,11 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from shardkv.tools.cluster.local import Layout as Layout
+    from shardkv.tools.cluster.layout import Layout as Layout
 
 
 def __getattr__(name: str) -> Any:
     """`Layout` is public under this name. It is loaded late: a peer needs only the settings."""
     if name != "Layout":
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return import_module("shardkv.tools.cluster.local").Layout
+    return import_module("shardkv.tools.cluster.layout").Layout

@@ -27,7 +27,7 @@ import trio
 
 from shardkv.errors import Maybe, Unavailable
 from shardkv.failures import FAILED
-from shardkv.peer.settings import PeerSettings, Tuning
+from shardkv.peer.settings import PeerSettings
 from shardkv.peer.status import PeerStatus
 from shardkv.peer.tokens import FILE as STORED_TOKENS
 from shardkv.places import (
@@ -52,19 +52,18 @@ from shardkv.systems import need_linux
 from shardkv.tools.cluster.errors import ClusterError, DirectoryBusy, Tell, TooFewPeers, WrongCall
 from shardkv.tools.cluster.files.claim import check_found_files, ignore_in_git, other_owner_hint, refuse_other_data
 from shardkv.tools.cluster.files.manifest import ManifestCache
-from shardkv.tools.cluster.files.setting_table import TUNING, fields_of, option_error_text, option_name
+from shardkv.tools.cluster.files.setting_table import TUNING, fields_of
 from shardkv.tools.cluster.files.settings import (
-    MAX_GROUP_PEERS,
     GroupSpec,
     Manifest,
     need_manifest,
-    new_cluster_id,
     read_manifest,
     read_settings,
     write_manifest,
 )
 from shardkv.tools.cluster.files.toml_file import SettingsError
 from shardkv.tools.cluster.fork_server import PEER_MODULES, fork_server
+from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.old_keys import Exports, KeySource
 from shardkv.tools.cluster.port_locks import PortLocks
 from shardkv.tools.cluster.processes import (
@@ -99,71 +98,6 @@ from shardkv.tools.cluster.remote.running import open_cluster
 from shardkv.tools.cluster.remote.tokens import wait_for_tokens
 from shardkv.tools.cluster.remote.unfinished import Situation, unfinished, unfinished_copy
 from shardkv.tools.common.failure import warn
-from shardkv.tools.legacy.names import with_old_members
-
-# --- what a new cluster consists of ----------------------------------------------------------------------------------
-
-
-MAX_GROUPS = 1000
-"""The most shard groups that `up` creates at once."""
-
-
-@with_old_members
-@dataclass(frozen=True)
-class Layout(Tuning):
-    """What a new cluster consists of: `ctrl_peers` controllers, and `groups` shard groups of `replicas` peers.
-
-    With `join`, all groups share the shards from the beginning. Otherwise group 1 owns all, and the others wait. Each
-    peer keeps `keep_exports` exports. `redis` is the first port for Redis' clients, 0 for none. (An existing cluster can
-    get one later.) With a `source`, the cluster begins with its keys.
-    """
-
-    ctrl_peers: int = 3
-    groups: int = 2
-    replicas: int = 3
-    store: str = "kvraft"
-    shards: int = 12
-    join: bool = True
-    lease_reads: bool = False
-    keep_exports: int = 0
-    redis: int = 0
-    source: KeySource | None = None
-
-    def __post_init__(self) -> None:
-        for name, most in (("ctrl_peers", MAX_GROUP_PEERS), ("replicas", MAX_GROUP_PEERS), ("groups", MAX_GROUPS)):
-            if not 1 <= getattr(self, name) <= most:
-                raise WrongCall(f"{option_name(name)} {getattr(self, name)}: it must be 1..{most}")
-        if wrong := option_error_text(fields_of(self)):
-            raise WrongCall(wrong)
-        if self.store == "kvsrv" and self.ctrl_peers != 1:
-            raise WrongCall(f"--ctrl-peers {self.ctrl_peers}: a kvsrv is one server")
-
-    def local_manifest(self) -> Manifest:
-        """The manifest of a new cluster with free ports of this machine. Nothing is created yet."""
-        return self._local_manifest(None)
-
-    def _local_manifest(self, locks: PortLocks | None) -> Manifest:
-        sizes = {0: self.ctrl_peers, **dict.fromkeys(range(1, self.groups + 1), self.replicas)}
-        ports = iter(free_ports(sum(sizes.values()), locks=locks))
-        groups = {
-            gid: GroupSpec.fresh(tuple(f"127.0.0.1:{next(ports)}" for _ in range(size))) for gid, size in sizes.items()
-        }
-        return Manifest(
-            new_cluster_id(),
-            groups,
-            join=self.join,
-            redis=self.redis,
-            source=self.source_hash,
-            **fields_of(self),
-        )
-
-    @property
-    def source_hash(self) -> str:
-        """See `Manifest.source`."""
-        return "" if self.source is None else self.source.hash
-
-
-# --- the cluster -----------------------------------------------------------------------------------------------------
 
 USABLE_S = 60.0
 """How long the start of a cluster may take until it can be used."""
@@ -430,7 +364,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
 
     def _create_data(self, manifest: Manifest, gid: int, level: int) -> None:
         """Create the directories of a group that has never run. If some exist, they are from an `up` that was killed."""
-        from shardkv.ctrler.service import create_controller
+        from shardkv.ctrler.process import create_controller
         from shardkv.peer.raft_replica import create_peer
 
         for settings in self._new_peers(manifest, gid, level):

@@ -96,7 +96,7 @@ def in_process_controller(rpc: RpcClient, manifest: Manifest, *, waits_for_space
     from shardkv.client.api import make_group_client
     from shardkv.ctrler.config_store import RemoteStore
     from shardkv.ctrler.controller import Controller
-    from shardkv.ctrler.service import group_clients
+    from shardkv.ctrler.process import group_clients
     from shardkv.peer.replica import wall_ms
     from shardkv.tools.cluster.patient_store import PatientStore
 

@@ -42,7 +42,8 @@ from shardkv.peer.admin import STATUS_S
 from shardkv.places import peer_directories
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.tools.cluster.files.settings import share_token
-from shardkv.tools.cluster.local import Layout, LocalCluster
+from shardkv.tools.cluster.layout import Layout
+from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.remote.peer_calls import controller_client, network, peer_statuses
 from shardkv.tools.common.failed_test import Step
 from shardkv.tools.common.page import Card

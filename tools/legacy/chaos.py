@@ -14,7 +14,7 @@ from shardkv.raftlog.net.base import RpcClient
 from shardkv.tools.chaos.load import LoadClient
 from shardkv.tools.chaos.outcome import ChaosPlan
 from shardkv.tools.chaos.system import System
-from shardkv.tools.cluster import local as cluster
+from shardkv.tools.cluster import layout
 from shardkv.tools.legacy.names import layout_fields
 from shardkv.tools.testkit.state_machines.client import CommandClient
 
@@ -27,7 +27,7 @@ class Plan(ChaosPlan):
     system: type[System] | None = field(default=None, kw_only=True)
 
 
-class Layout(cluster.Layout):
+class Layout(layout.Layout):
     """A `Layout` that also takes `retain_bases`."""
 
     def __init__(self, *values: Any, **fields: Any) -> None:

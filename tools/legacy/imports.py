@@ -49,6 +49,7 @@ NAMES = {
     "raftlog.net.tcp": {
         "Address": "raftlog.net.address:Address",
         "TcpRpcClient": "tools.legacy.chaos:TcpRpcClient",
+        "TcpTransport": "raftlog.net.tcp_transport:TcpTransport",
         "parse_address": "raftlog.net.address:parse_address",
     },
     "tools.chaos.load": {"Client": "tools.chaos.load:LoadClient"},

@@ -11,7 +11,7 @@ from pathlib import Path
 from shardkv.config import ShardConfig, shard_of
 from shardkv.ctrler import config_store
 from shardkv.ctrler.api import PastConfig
-from shardkv.ctrler.service import create_controller
+from shardkv.ctrler.process import create_controller
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.kv_machine import KvMachine, VersionedMachine, kvsrv_tables
 from shardkv.machine.versioned import ShardContents, encode_row

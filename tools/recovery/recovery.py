@@ -22,6 +22,7 @@ from shardkv.ctrler.api import ControllerClient, RecordedRecovery, Repair
 from shardkv.ctrler.config_store import Change
 from shardkv.ctrler.fan_out import with_each
 from shardkv.ctrler.groups import ShardGroup
+from shardkv.ctrler.methods import TEXT_MAX
 from shardkv.ctrler.move_types import ChangeOver, Move, UnexpectedReply
 from shardkv.ctrler.moves import Mover
 from shardkv.ctrler.rebuild import LOST_S, fetch_holdings, format_numbers, has_shards, require_repair_level
@@ -264,7 +265,7 @@ class Recovery:
     def _has_sources_of(self, text: str) -> bool:
         """Return whether this request would take each shard named in a `Repair`'s `text` from the source that the text
         names."""
-        if len(text) >= api.TEXT_MAX:  # its last part may be cut off
+        if len(text) >= TEXT_MAX:  # its last part may be cut off
             text = text.rpartition(";")[0]
         # `shards_from_live_groups` lists the shards that the repair took from a living member. Only a survivor has a `gid`.
         if any(self._best_source(n).gid for n in shards_from_live_groups(text) if n not in self._held):
@@ -410,7 +411,7 @@ class Recovery:
 
     async def _post_change(self, plan: Plan, new_groups: Addresses) -> ShardConfig:
         """Ask for the change, and return its configuration as soon as it is posted."""
-        text = "; ".join(what for what, _ in plan.lines())[: api.TEXT_MAX]
+        text = "; ".join(what for what, _ in plan.lines())[:TEXT_MAX]
         order = RecoveryOrder(self._lost, new_groups, plan.highest, plan.held, text)
         try:
             async with trio.open_nursery() as nursery:

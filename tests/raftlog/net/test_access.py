@@ -33,9 +33,10 @@ from shardkv.raftlog.net.frames import (
     decode_welcome,
     frame,
 )
-from shardkv.raftlog.net.tcp_client import TcpRpcClient, TcpTransport
+from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.net.tcp_link import ClientHandshake
 from shardkv.raftlog.net.tcp_server import NO_TOKEN, TcpServer
+from shardkv.raftlog.net.tcp_transport import TcpTransport
 
 PEER, USER, STRANGER = (Token(bytes([number]) * 32) for number in range(3))
 CLUSTER = b"one cluster"

@@ -28,9 +28,10 @@ from shardkv.raftlog.net.frames import (
     encode_request,
 )
 from shardkv.raftlog.net.keepalive import SILENT, SILENT_ROUNDS
-from shardkv.raftlog.net.tcp_client import TcpRpcClient, TcpTransport
+from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.net.tcp_link import dial
 from shardkv.raftlog.net.tcp_server import TcpServer
+from shardkv.raftlog.net.tcp_transport import TcpTransport
 from shardkv.tools.testkit.sim_cluster.tcp import ACCESS, TOKENS
 from shardkv.tools.testkit.world import LinkConditions, World
 from tests.raftlog.net.worlds import CLUSTER, GID, Inbox, Requests

@@ -8,7 +8,7 @@ import trio
 from shardkv.raftlog.messages import Envelope, Heartbeat
 from shardkv.raftlog.net.address import parse_address
 from shardkv.raftlog.net.base import REDIALS_TOLD, Transport
-from shardkv.raftlog.net.tcp_client import TcpTransport
+from shardkv.raftlog.net.tcp_transport import TcpTransport
 from shardkv.tools.proxy import open_proxy
 from tests.raftlog.net.worlds import Inbox, SimWorld, TcpWorld, World, play, play_tcp
 from tests.support.peers import record_link_events

@@ -10,8 +10,9 @@ import trio
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.net.base import CallFailed, Unresolved
 from shardkv.raftlog.net.resolver import FALLBACK_S, LOOKUP_S, Resolver, connect_to_any
-from shardkv.raftlog.net.tcp_client import TcpRpcClient, TcpTransport
+from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.net.tcp_server import TcpServer
+from shardkv.raftlog.net.tcp_transport import TcpTransport
 from shardkv.tools.testkit.sim_cluster.tcp import ACCESS, TOKENS
 from shardkv.tools.testkit.world.net.dns import SimResolver
 from tests.raftlog.net.worlds import CLUSTER, GID, Inbox

@@ -25,8 +25,9 @@ from shardkv.raftlog.net.access import Access, Role, Token
 from shardkv.raftlog.net.address import Address
 from shardkv.raftlog.net.base import EnvelopeSink, Request, RequestSink, RpcClient, Transport
 from shardkv.raftlog.net.server_limits import ServerLimits
-from shardkv.raftlog.net.tcp_client import TcpRpcClient, TcpTransport
+from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.net.tcp_server import TcpServer
+from shardkv.raftlog.net.tcp_transport import TcpTransport
 from shardkv.raftlog.net.tls import Certificate
 from shardkv.raftlog.types import Member, Membership
 from shardkv.tools.cluster.files.settings import certificate_files

@@ -8,11 +8,11 @@ from pathlib import Path
 import trio
 import trio.testing
 
-from shardkv.ctrler.service import create_controller, run_controller
+from shardkv.ctrler.process import create_controller, run_controller
 from shardkv.errors import leaves
 from shardkv.store.engine import StoreError
 from shardkv.tools import serve
-from shardkv.tools.cluster.local import Layout
+from shardkv.tools.cluster.layout import Layout
 from tests.support.waiting import LIMIT_S, eventually
 
 

@@ -13,8 +13,8 @@ from unittest.mock import patch
 
 import trio
 
-from shardkv.ctrler.api import Control
-from shardkv.ctrler.service import create_controller, run_controller
+from shardkv.ctrler.methods import Control
+from shardkv.ctrler.process import create_controller, run_controller
 from shardkv.peer.host import host, run_peer
 from shardkv.peer.raft_replica import RaftReplica, create_peer
 from shardkv.peer.settings import PeerSettings

@@ -15,7 +15,7 @@ import trio
 import shardkv
 from shardkv.config import shard_of
 from shardkv.ctrler.api import ControllerClient
-from shardkv.ctrler.service import create_controller, run_controller
+from shardkv.ctrler.process import create_controller, run_controller
 from shardkv.errors import leaves
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.kv_machine import KvMachine

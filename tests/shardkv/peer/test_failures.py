@@ -14,7 +14,7 @@ import trio
 
 import shardkv
 from shardkv.client.api import find_token
-from shardkv.ctrler.api import Control
+from shardkv.ctrler.methods import Control
 from shardkv.failures import FAILED
 from shardkv.machine import versioned
 from shardkv.machine.kv_machine import KvMachine

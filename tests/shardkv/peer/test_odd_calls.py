@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 import trio
 
-from shardkv.ctrler import api
-from shardkv.ctrler.api import Control
+from shardkv.ctrler.methods import METHODS as CONTROLLER_METHODS
+from shardkv.ctrler.methods import Control
 from shardkv.embedded.connection import Connection
 from shardkv.failures import FAILED
 from shardkv.machine.group_machine import GroupMachine
@@ -55,7 +55,7 @@ def odd_commands(rng: Random) -> Iterator[Odd]:
 
 async def send(peer: Peer, method: int, odd: Odd, role: Role, *, named: bool = True) -> None:
     """Make one call, and check its reply."""
-    methods = api.METHODS if named and not peer.settings.gid else METHODS
+    methods = CONTROLLER_METHODS if named and not peer.settings.gid else METHODS
     row, what = methods.get(method), f"method {method} with {odd.args!r:.300} as {role.name}"
     denied = role < (Role.ADMIN if row is None else row.role)
     if method == Method.PEER_SHUTDOWN and not denied:
@@ -75,7 +75,7 @@ async def send(peer: Peer, method: int, odd: Odd, role: Role, *, named: bool = T
 
 async def send_methods(peer: Peer, group: Peer, methods: list[int], rng: Random) -> None:
     """Each role makes some calls of each kind. Those that may make them share the rest."""
-    rows, right = METHODS if peer.settings.gid else api.METHODS, examples(group.address)
+    rows, right = METHODS if peer.settings.gid else CONTROLLER_METHODS, examples(group.address)
     with failed_requests() as failed:
         for method in methods:
             allowed = [role for role in TOKENS if method not in rows or role >= rows[method].role]
@@ -91,19 +91,19 @@ async def send_methods(peer: Peer, group: Peer, methods: list[int], rng: Random)
 
 def test_each_method_has_a_row_and_each_of_them_and_each_command_an_example() -> None:
     assert set(METHODS) == set(Method)
-    assert set(api.METHODS) == {*Method, *Control} == set(examples(""))
+    assert set(CONTROLLER_METHODS) == {*Method, *Control} == set(examples(""))
     assert set(COMMANDS) == set(Tag)
     _, steps, otherwise = COMMANDS[Tag.TRANSACT]
     assert {step[0] for step in (*steps, *otherwise)} == {kind.code for kind in STEPS.values()}
     for method, right in examples("").items():
         for args in right:
-            api.METHODS[method].arguments(args)
+            CONTROLLER_METHODS[method].arguments(args)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("kind", "seed"), [("group", 1), ("controller", 2), ("kvsrv", 3)])
 async def test_a_peer_outlives_odd_arguments(kind: str, seed: int, tmp_path: Path) -> None:
-    rng, methods = Random(seed), sorted(api.METHODS)
+    rng, methods = Random(seed), sorted(CONTROLLER_METHODS)
     rng.shuffle(methods)
     async with running("group", tmp_path) as group:
         if kind == "group":

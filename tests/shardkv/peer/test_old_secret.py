@@ -6,10 +6,10 @@ from functools import partial
 import pytest
 import trio
 
-from shardkv.ctrler.service import create_controller, run_controller
+from shardkv.ctrler.process import create_controller, run_controller
 from shardkv.peer.host import run_peer
 from shardkv.peer.raft_replica import create_peer
-from shardkv.tools.cluster.local import Layout
+from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.remote.peer_calls import network, peer_statuses
 from tests.support.waiting import LIMIT_S, eventually
 

@@ -20,7 +20,7 @@ from shardkv.peer.output import QueuedStream
 from shardkv.peer.replica import FATAL_EXIT
 from shardkv.store.failpoints import EXIT_CODE
 from shardkv.tools.cluster.files.settings import write_peer_settings
-from shardkv.tools.cluster.local import Layout
+from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.processes import child_environment
 from tests.support.waiting import LIMIT_S
 

@@ -20,7 +20,7 @@ import trio
 import trio.testing
 
 import shardkv
-from shardkv.ctrler.service import run_controller
+from shardkv.ctrler.process import run_controller
 from shardkv.peer import disk, open_databases, rescue
 from shardkv.peer.open_databases import OpenDatabases
 from shardkv.peer.put_back import find_disk
@@ -37,7 +37,7 @@ from shardkv.tools import serve
 from shardkv.tools.cli import status as status_command
 from shardkv.tools.cluster import local
 from shardkv.tools.cluster.errors import WrongCall
-from shardkv.tools.cluster.local import Layout
+from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.procedures.replacement import replace_peer
 from shardkv.tools.cluster.processes import ProcessError, child_environment, is_locked
 from shardkv.tools.cluster.remote import peer_calls

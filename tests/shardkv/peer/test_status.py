@@ -3,9 +3,9 @@
 import pytest
 import trio
 
-from shardkv.ctrler.service import create_controller, run_controller
+from shardkv.ctrler.process import create_controller, run_controller
 from shardkv.peer.status import BEFORE_LEVELS, HostStatus, PeerStatus, PortStatus, decode_status
-from shardkv.tools.cluster.local import Layout
+from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.remote.peer_calls import network, shut_down
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Method

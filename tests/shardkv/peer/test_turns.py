@@ -12,10 +12,10 @@ import trio
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.peer.host import host
 from shardkv.peer.raft_replica import RaftReplica, create_peer
+from shardkv.raftlog.backlog import BACKLOG_S
 from shardkv.raftlog.machine import Operation
 from shardkv.raftlog.net import access
 from shardkv.raftlog.node import GATHER_BYTES, GATHER_S
-from shardkv.raftlog.rsm import BACKLOG_S
 from shardkv.raftlog.sessions import Sessions
 from shardkv.raftlog.types import LogId, RaftRole
 from shardkv.tools.testkit.sim_cluster.disk import DiskConditions

@@ -30,7 +30,8 @@ from shardkv.tools.backup.restore import announce_restore
 from shardkv.tools.backup.spool import Spool
 from shardkv.tools.cluster.errors import ClusterError
 from shardkv.tools.cluster.files.settings import read_manifest, write_manifest
-from shardkv.tools.cluster.local import Layout, LocalCluster
+from shardkv.tools.cluster.layout import Layout
+from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.old_keys import Exports, in_process_controller
 from shardkv.tools.cluster.procedures.backups import Restore
 from shardkv.tools.cluster.processes import free_ports

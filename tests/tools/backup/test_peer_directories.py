@@ -20,6 +20,7 @@ from shardkv.tools.backup.spool import Spool
 from shardkv.tools.cli.main import cli
 from shardkv.tools.cluster import local
 from shardkv.tools.cluster.errors import ClusterError, DirectoryBusy
+from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.procedures import backups
 from shardkv.tools.cluster.procedures.backups import Restore
 from shardkv.tools.inspect.disk.peer_directory import open_peer
@@ -214,5 +215,5 @@ def test_files_and_links_of_the_user_stay(tmp_path):
 def test_the_advice_to_delete_an_unfinished_restore_has_its_whole_path(tmp_path):
     cluster = prepare(tmp_path, replicas=1)
     with pytest.raises(ClusterError) as refused:
-        cluster.prepare(local.Layout())
+        cluster.prepare(Layout())
     assert f"delete {tmp_path} and" in str(refused.value)

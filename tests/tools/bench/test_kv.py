@@ -20,7 +20,7 @@ from shardkv.tools.bench.report import Report
 from shardkv.tools.bench.system import our_system
 from shardkv.tools.bench.workload import LoadPoint, Plan, Workload
 from shardkv.tools.cli.main import cli
-from shardkv.tools.cluster.local import Layout
+from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.processes import child_environment, is_locked
 from shardkv.tools.cluster.remote.peer_calls import network
 from shardkv.wire.protocol import Method

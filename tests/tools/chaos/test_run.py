@@ -23,7 +23,7 @@ from shardkv.tools.chaos.page import page
 from shardkv.tools.chaos.places import PowerLossDisk
 from shardkv.tools.chaos.run import run_chaos
 from shardkv.tools.cli.main import cli
-from shardkv.tools.cluster.local import Layout
+from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.inspect.verdict.run_checks import findings as findings_in
 from tests.support.histories import read_history
 from tests.tools.inspect.small_peer import make_peer

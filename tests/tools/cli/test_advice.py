@@ -14,7 +14,8 @@ from click.testing import CliRunner
 from shardkv.tools.cli import cluster as cluster_commands
 from shardkv.tools.cli.main import cli
 from shardkv.tools.cluster.files.settings import share_token, write_manifest
-from shardkv.tools.cluster.local import Layout, LocalCluster
+from shardkv.tools.cluster.layout import Layout
+from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.processes import free_ports
 from shardkv.tools.cluster.remote.running import open_cluster
 from shardkv.tools.cluster.remote.unfinished import unfinished

@@ -69,7 +69,7 @@ def test_help_lists_every_command_without_loading_it() -> None:
 
 @pytest.mark.medium
 def test_a_peer_loads_no_command_line_and_nothing_for_show() -> None:
-    code = "import sys, shardkv.tools.serve, shardkv.peer.host, shardkv.ctrler.service; print(*sys.modules)"
+    code = "import sys, shardkv.tools.serve, shardkv.peer.host, shardkv.ctrler.process; print(*sys.modules)"
     done = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True, check=True)
     loaded = {name.partition(".")[0] for name in done.stdout.split()}
     assert not loaded & {"click", "rich", "argparse", "httpx", "pytest", "hypothesis"}

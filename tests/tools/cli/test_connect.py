@@ -14,7 +14,7 @@ import pytest
 import shardkv
 from shardkv.tools.cli.main import cli
 from shardkv.tools.cluster.files.settings import need_manifest, write_manifest
-from shardkv.tools.cluster.local import Layout
+from shardkv.tools.cluster.layout import Layout
 from tests.support.cli import call
 from tests.support.waiting import until
 

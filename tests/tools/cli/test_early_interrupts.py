@@ -11,7 +11,7 @@ import pytest
 
 from shardkv.tools.cluster.files.settings import write_peer_settings
 from shardkv.tools.cluster.fork_server import PEER_MODULES, ForkServer, StartRequest
-from shardkv.tools.cluster.local import Layout
+from shardkv.tools.cluster.layout import Layout
 
 pytestmark = [pytest.mark.real_starts, pytest.mark.process, pytest.mark.slow]
 
@@ -42,11 +42,11 @@ def interrupted_at(module: str, folder: Path, *words: str, **options: object) ->
     [
         ((SCRIPT, "serve"), "typing"),
         ((SCRIPT, "serve"), "shardkv.tools.cluster.files.setting_table"),
-        ((SCRIPT, "serve"), "shardkv.ctrler.service"),
+        ((SCRIPT, "serve"), "shardkv.ctrler.process"),
         (("-m", "shardkv", "serve"), "typing"),
         (("-m", "shardkv.tools.cli.main", "serve"), "typing"),
         (("-m", "shardkv.tools.serve"), "typing"),
-        (("-m", "shardkv.tools.serve"), "shardkv.ctrler.service"),
+        (("-m", "shardkv.tools.serve"), "shardkv.ctrler.process"),
         (("-m", "shardkv.tools.chaos.clocked_peer", "clock", "shardkv.tools.serve"), "typing"),
         (("-m", "shardkv.tools.testkit.state_machines.machine_peer", "a:B"), "shardkv.wire.codes"),
     ],

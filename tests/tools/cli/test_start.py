@@ -15,7 +15,8 @@ from shardkv.tools.cluster.files.manifest import WORK, ManifestCache
 from shardkv.tools.cluster.files.settings import need_manifest, write_manifest
 from shardkv.tools.cluster.files.token_files import new_token
 from shardkv.tools.cluster.files.toml_file import SettingsError
-from shardkv.tools.cluster.local import Layout, LocalCluster
+from shardkv.tools.cluster.layout import Layout
+from shardkv.tools.cluster.local import LocalCluster
 
 pytestmark = pytest.mark.real_starts
 
@@ -89,7 +90,7 @@ def loaded_by(module: str) -> set[str]:
 @pytest.mark.medium
 @pytest.mark.process
 def test_a_controller_loads_what_an_emergency_needs_but_no_client_of_keys() -> None:
-    modules = loaded_by("shardkv.ctrler.service")
+    modules = loaded_by("shardkv.ctrler.process")
     assert modules >= {"shardkv.peer.rescue", "shardkv.store.rescue", "shardkv.peer.cut_entries", "shardkv.shell"}
     assert not modules & {"shardkv.client.api", "shardkv.redis.server"}
 

@@ -43,7 +43,7 @@ PEER_MODULES = (
     "shardkv.tools.serve",
     "shardkv.tools.cluster.files.peer_options",
     "shardkv.tools.cluster.procedures.empty_peer",
-    "shardkv.ctrler.service",
+    "shardkv.ctrler.process",
     "shardkv.tools.cli.cluster",
     "shardkv.tools.cli.status",
     "shardkv.tools.cluster.procedures.members",

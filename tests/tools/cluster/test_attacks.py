@@ -14,7 +14,8 @@ from click.testing import CliRunner, Result
 from shardkv.raftlog.net.access import Role, Token
 from shardkv.raftlog.net.frames import ConnectionKind, Deframer, Hello, decode_welcome
 from shardkv.tools.cli.main import cli
-from shardkv.tools.cluster.local import Layout, LocalCluster
+from shardkv.tools.cluster.layout import Layout
+from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.remote.peer_calls import network, peer_status
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Freeze, Method, Put, encode_command

@@ -25,7 +25,8 @@ from shardkv.tools.cluster.files.settings import (
     write_manifest,
 )
 from shardkv.tools.cluster.files.toml_file import SettingsError
-from shardkv.tools.cluster.local import Layout, LocalCluster, UpReport
+from shardkv.tools.cluster.layout import Layout
+from shardkv.tools.cluster.local import LocalCluster, UpReport
 from shardkv.tools.cluster.processes import PORTS, LockHeld, PeerProcess, free_ports, is_locked, take_lock, write_pid
 from tests.support.systems import before_each_sync
 
@@ -173,7 +174,7 @@ def test_a_first_up_that_was_killed_is_finished_by_the_next(
 
     with monkeypatch.context() as patch:
         patch.setattr("shardkv.peer.raft_replica.create_peer", create_some)
-        patch.setattr("shardkv.ctrler.service.create_peer", create_some)
+        patch.setattr("shardkv.ctrler.process.create_peer", create_some)
         with cluster.locked(), pytest.raises(Killed):
             cluster.prepare(SMALL)
     cut_short = cluster.manifest

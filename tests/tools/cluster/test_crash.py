@@ -17,7 +17,8 @@ from shardkv.raftlog.machine import decode_operations
 from shardkv.raftlog.storage import LOG_TABLES, read_entries
 from shardkv.raftlog.types import EntryKind
 from shardkv.store.lmdb_engine import LmdbEngine
-from shardkv.tools.cluster.local import Layout, LocalCluster
+from shardkv.tools.cluster.layout import Layout
+from shardkv.tools.cluster.local import LocalCluster
 from shardkv.wire.protocol import Put, decode_command
 from tests.support.clusters import check_values, clients, running_cluster, spread_puts
 

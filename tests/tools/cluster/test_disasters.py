@@ -15,7 +15,7 @@ import pytest
 import trio
 
 import shardkv
-from shardkv.tools.cluster.local import Layout
+from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.processes import child_environment
 from tests.support.clusters import clients, controller_addresses, running_cluster
 from tests.support.disasters import DEADLINE_S, KILLED_AFTER_ONE_SHARD, CheckedLoad

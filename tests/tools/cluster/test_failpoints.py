@@ -19,7 +19,8 @@ from shardkv.raftlog.storage import LOG_TABLES
 from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
 from shardkv.store.failpoints import EXIT_CODE, FAILPOINTS
 from shardkv.store.lmdb_engine import LmdbEngine
-from shardkv.tools.cluster.local import Layout, LocalCluster
+from shardkv.tools.cluster.layout import Layout
+from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.remote.peer_calls import failpoints, group_levels, peer_statuses
 from shardkv.tools.inspect.cluster.reader_client import peer_info
 from shardkv.tools.inspect.verdict.run_checks import findings

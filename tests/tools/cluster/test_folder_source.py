@@ -24,7 +24,8 @@ from shardkv.tools.backup.restore import Installer
 from shardkv.tools.backup.source import ShardSource, checked_rows
 from shardkv.tools.cli.lock import GRACE
 from shardkv.tools.cluster.errors import ClusterError
-from shardkv.tools.cluster.local import Layout, LocalCluster
+from shardkv.tools.cluster.layout import Layout
+from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.procedures.added_peer_files import refuse_if_ever_configured
 from shardkv.tools.cluster.procedures.folder_source import open_source
 from shardkv.tools.cluster.remote.peer_calls import controller_client, network

@@ -4,7 +4,7 @@ import pytest
 import trio
 
 from shardkv.errors import Maybe, Unavailable
-from shardkv.tools.cluster.local import Layout
+from shardkv.tools.cluster.layout import Layout
 from tests.support.clusters import check_values, clients, running_cluster, spread_puts
 from tests.support.small_disks import MIB, disk_filler, small_disk
 

@@ -9,7 +9,8 @@ import trio
 
 import shardkv
 from shardkv.tools.cluster.errors import ClusterError
-from shardkv.tools.cluster.local import Layout, LocalCluster
+from shardkv.tools.cluster.layout import Layout
+from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.remote.peer_calls import controller_client, network
 
 pytestmark = pytest.mark.process

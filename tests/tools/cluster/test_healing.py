@@ -15,7 +15,8 @@ from shardkv.machine.group_machine import GroupMachine
 from shardkv.raftlog.storage import HARD_COPY, LOG_TABLES
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.cluster.errors import ClusterError, WrongCall
-from shardkv.tools.cluster.local import Layout, LocalCluster
+from shardkv.tools.cluster.layout import Layout
+from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.procedures.replacement import replace_peer
 from shardkv.tools.cluster.processes import ProcessError
 from shardkv.tools.inspect.verdict.run_checks import findings

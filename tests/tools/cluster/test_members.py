@@ -22,7 +22,8 @@ from shardkv.peer.members import find_members
 from shardkv.peer.raft_replica import create_peer
 from shardkv.tools.cluster.errors import ClusterError
 from shardkv.tools.cluster.files.settings import share_token
-from shardkv.tools.cluster.local import Layout, LocalCluster, UpReport
+from shardkv.tools.cluster.layout import Layout
+from shardkv.tools.cluster.local import LocalCluster, UpReport
 from shardkv.tools.cluster.procedures import replacement
 from shardkv.tools.cluster.procedures.member_change import MemberChange
 from shardkv.tools.cluster.procedures.members import _warning_if_stopped, add_peer, remove_peer

@@ -19,7 +19,8 @@ from shardkv.raftlog.types import LEVEL, NEAR
 from shardkv.store.engine import CannotOpen
 from shardkv.tools.cluster.files.peer_directory import refuse_existing, with_disk_incarnation
 from shardkv.tools.cluster.files.settings import need_manifest, read_settings
-from shardkv.tools.cluster.local import Layout, LocalCluster
+from shardkv.tools.cluster.layout import Layout
+from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.procedures.renewal import note_repair, renew_controllers
 from shardkv.tools.cluster.processes import child_environment, free_ports, serve_command
 from shardkv.tools.cluster.remote.peer_calls import controller_client, network, peer_status

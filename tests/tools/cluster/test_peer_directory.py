@@ -12,7 +12,8 @@ from shardkv.peer.host import run_peer
 from shardkv.peer.raft_replica import create_peer
 from shardkv.store.engine import CannotOpen, FormatMismatch
 from shardkv.tools.cluster.files.peer_directory import refuse_foreign, set_aside
-from shardkv.tools.cluster.local import Layout, LocalCluster
+from shardkv.tools.cluster.layout import Layout
+from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.processes import free_ports, has_data
 from tests.support.cli import call, file_names
 

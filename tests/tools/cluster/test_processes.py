@@ -28,7 +28,8 @@ from shardkv.raftlog.storage import LOG_TABLES
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.stamp import KEY
 from shardkv.tools.cli.main import cli
-from shardkv.tools.cluster.local import Layout, LocalCluster
+from shardkv.tools.cluster.layout import Layout
+from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.remote.peer_calls import failpoints, network
 from shardkv.tools.demos.demo import DemoRun, run_demo, write_page
 from shardkv.tools.demos.demo import spread_puts as demo_spread

@@ -21,7 +21,8 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 import shardkv
-from shardkv.tools.cluster.local import Layout, LocalCluster
+from shardkv.tools.cluster.layout import Layout
+from shardkv.tools.cluster.local import LocalCluster
 from tests.shardkv.redis.differential import compare, real_redis
 from tests.support.pages import ROOT, Shell, code_blocks, commands
 from tests.support.redis_port import redis_port

@@ -11,7 +11,8 @@ from click.testing import CliRunner
 
 import shardkv
 from shardkv.tools.cli.inspect.commands import inspect
-from shardkv.tools.cluster.local import Layout, LocalCluster
+from shardkv.tools.cluster.layout import Layout
+from shardkv.tools.cluster.local import LocalCluster
 
 pytestmark = pytest.mark.process
 

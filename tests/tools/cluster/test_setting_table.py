@@ -8,7 +8,7 @@ from shardkv.raftlog.net.access import Token
 from shardkv.tools.cluster.files.peer_file import FOLLOWS, read_settings, settings_text
 from shardkv.tools.cluster.files.setting_table import CLUSTER_WIDE, REQUIRED, TUNING
 from shardkv.tools.cluster.files.settings import GroupSpec, Manifest, read_manifest, write_manifest
-from shardkv.tools.cluster.local import Layout
+from shardkv.tools.cluster.layout import Layout
 
 GROUPS = {0: GroupSpec(("127.0.0.1:1",), (5,)), 1: GroupSpec(("[::1]:3",), (6,), True, False, (2,))}
 PLAIN = Manifest(bytes(16), GROUPS, secret=Token(b"\x11" * 32), token=Token(b"\x22" * 32))

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 from click.testing import CliRunner
 
-from shardkv.ctrler.service import create_controller
+from shardkv.ctrler.process import create_controller
 from shardkv.peer.raft_replica import create_peer
 from shardkv.places import settings_file
 from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
@@ -15,7 +15,7 @@ from shardkv.store.engine import StoreError
 from shardkv.tools.cli.main import cli
 from shardkv.tools.cluster.files.settings import need_manifest, settings_text, write_manifest
 from shardkv.tools.cluster.files.stored_level import committed_level, stamped_level
-from shardkv.tools.cluster.local import Layout
+from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.procedures.rolling_upgrade import stored_level
 
 

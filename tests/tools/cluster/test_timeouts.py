@@ -21,7 +21,8 @@ from shardkv.tools.cli.main import cli
 from shardkv.tools.cluster.errors import WrongCall
 from shardkv.tools.cluster.files.settings import need_manifest, read_settings
 from shardkv.tools.cluster.files.toml_file import SettingsError
-from shardkv.tools.cluster.local import Layout, LocalCluster, UpReport
+from shardkv.tools.cluster.layout import Layout
+from shardkv.tools.cluster.local import LocalCluster, UpReport
 from shardkv.tools.cluster.procedures.added_peer_files import _write_group
 from shardkv.tools.cluster.procedures.members import add_peer
 from shardkv.tools.cluster.procedures.renewal import renew_controllers

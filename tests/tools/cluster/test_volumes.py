@@ -17,7 +17,7 @@ from shardkv.store.directory import inheriting_owner, make_directory, take_owner
 from shardkv.tools.backup.folder import must_be_empty
 from shardkv.tools.cluster.files.claim import other_files
 from shardkv.tools.cluster.files.peer_directory import is_empty, set_aside
-from shardkv.tools.cluster.local import Layout
+from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.processes import has_data
 from tests.support.cli import call
 

@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 import trio
 
-from shardkv.tools.cluster.local import Layout, LocalCluster
+from shardkv.tools.cluster.layout import Layout
+from shardkv.tools.cluster.local import LocalCluster
 from tests.support.clusters import clients
 from tests.tools.installed import made_once
 

@@ -13,7 +13,7 @@ from click.testing import CliRunner, Result
 
 from shardkv.peer.exports import kept_exports
 from shardkv.tools.cli.inspect.commands import inspect
-from shardkv.tools.cluster.local import Layout
+from shardkv.tools.cluster.layout import Layout
 from tests.support.clusters import clients, running_cluster
 
 pytestmark = [pytest.mark.process, pytest.mark.system]

@@ -22,7 +22,8 @@ import shardkv
 from shardkv.config import shard_of
 from shardkv.places import lost_majority_advice
 from shardkv.raftlog.net.address import parse_address
-from shardkv.tools.cluster.local import Layout, LocalCluster
+from shardkv.tools.cluster.layout import Layout
+from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.processes import PeerProcess, child_environment
 from shardkv.tools.cluster.remote.unfinished import Situation, unfinished
 from shardkv.tools.inspect.checks.peer_findings import no_state

@@ -17,7 +17,8 @@ import trio
 from click.testing import CliRunner, Result
 
 from shardkv.tools.cli.inspect.commands import inspect
-from shardkv.tools.cluster.local import Layout, LocalCluster
+from shardkv.tools.cluster.layout import Layout
+from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.processes import open_pidfd
 from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask, is_address
 from tests.support.clusters import clients, running_cluster

@@ -6,7 +6,7 @@ import json
 import pytest
 import trio
 
-from shardkv.ctrler.api import METHODS, Control
+from shardkv.ctrler.methods import METHODS, Control
 from shardkv.peer.change_authors import CHANGES
 from shardkv.raftlog.journal_lines import COMPACTED_OFTEN, NO_MAJORITY_HEARD, PAUSED, Cause
 from shardkv.testing import ProcessCluster

@@ -12,7 +12,8 @@ from shardkv.raftlog.machine import decode_operations
 from shardkv.raftlog.net.access import Role, Token, token_id
 from shardkv.raftlog.storage import read_entries
 from shardkv.raftlog.types import EntryKind
-from shardkv.tools.cluster.local import Layout, LocalCluster
+from shardkv.tools.cluster.layout import Layout
+from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.inspect.disk.peer_directory import open_log
 from shardkv.tools.inspect.disk.token_names import token_name
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster

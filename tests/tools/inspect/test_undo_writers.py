@@ -14,7 +14,8 @@ import trio
 
 import shardkv
 from shardkv.raftlog.net.access import Token, token_id
-from shardkv.tools.cluster.local import Layout, LocalCluster
+from shardkv.tools.cluster.layout import Layout
+from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.inspect.cluster import reader_client
 from shardkv.tools.inspect.history.write_run_names import RunName
 from shardkv.tools.inspect.history.writers import Writer

@@ -6,7 +6,8 @@ import pytest
 import trio
 
 import shardkv
-from shardkv.tools.cluster.local import Layout, LocalCluster
+from shardkv.tools.cluster.layout import Layout
+from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.common.cuts import between
 from shardkv.tools.proxy import CUT, behind_proxy
 

@@ -8,8 +8,8 @@ import pytest
 import trio
 
 from shardkv.config import ShardConfig
+from shardkv.ctrler.leader_loop import LeaderLoop
 from shardkv.ctrler.records import Records
-from shardkv.ctrler.service import ControllerService
 from shardkv.testing import ClusterError, start_cluster
 from shardkv.tools.testkit.harness import workload
 from shardkv.tools.testkit.harness.shard_mover import MoveRequest
@@ -45,10 +45,10 @@ async def test_restarts_joins_leaves_and_settle_work_among_the_moves(shardkv_bot
 
 
 async def test_a_change_that_no_leader_resumes_fails(world, monkeypatch):
-    async def only_read(service):
-        return [0, (await service.controller.read_state()).current.num]
+    async def only_read(loop):
+        return [0, (await loop.controller.read_state()).current.num]
 
-    monkeypatch.setattr(ControllerService, "_init", only_read)
+    monkeypatch.setattr(LeaderLoop, "_init", only_read)
     cluster = await start_cluster(world, **SMALL)
     with pytest.raises(AssertionError, match=r"change 2 has begun, but did not end .* All peers run"):
         async with cluster.workload(reconfigure=True, limit_s=5):

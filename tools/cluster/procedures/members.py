@@ -213,7 +213,7 @@ async def _add_remote_peer(change: _MemberAndFileChange, found: GroupMembers, ad
 
 
 async def _add_local_peer(change: _MemberAndFileChange, found: GroupMembers, address: str) -> GroupMembers:
-    from shardkv.ctrler.service import create_controller
+    from shardkv.ctrler.process import create_controller
     from shardkv.peer.raft_replica import create_peer
 
     cluster, name, own = change.cluster, change.name, {change.peer: address}

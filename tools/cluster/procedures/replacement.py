@@ -205,7 +205,7 @@ async def negotiate_incarnation(
 
 
 def _create_new_disk(cluster: LocalCluster, manifest: Manifest | None, settings: PeerSettings, at: LogId) -> None:
-    from shardkv.ctrler.service import create_controller
+    from shardkv.ctrler.process import create_controller
     from shardkv.peer.raft_replica import create_peer
 
     folder, gid = cluster.folder, settings.gid

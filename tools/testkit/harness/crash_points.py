@@ -19,7 +19,7 @@ REMOVED = "the test removed it from its group"
 
 def crash_point_descriptions() -> dict[str, str]:
     """Return the description of every named crash point, by the point's name and in alphabetical order."""
-    import_module("shardkv.ctrler.service")  # which loads all of a peer
+    import_module("shardkv.ctrler.process")  # which loads all of a peer
     return {name: FAILPOINTS[name].what for name in sorted(FAILPOINTS)}
 
 

@@ -37,7 +37,8 @@ from shardkv.tools.cluster.files.claim import REMOVED as REMOVED_SUFFIX
 from shardkv.tools.cluster.files.peer_file import write_peer_settings
 from shardkv.tools.cluster.files.settings import share_token
 from shardkv.tools.cluster.fork_server import fork_server
-from shardkv.tools.cluster.local import END_S, USABLE_S, Layout, LocalCluster, UpReport
+from shardkv.tools.cluster.layout import Layout
+from shardkv.tools.cluster.local import END_S, USABLE_S, LocalCluster, UpReport
 from shardkv.tools.cluster.port_locks import PortLocks
 from shardkv.tools.cluster.procedures.members import add_peer, remove_peer
 from shardkv.tools.cluster.procedures.replacement import replace_peer

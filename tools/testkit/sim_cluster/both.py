@@ -18,7 +18,7 @@ import trio
 from shardkv.config import NSHARDS
 from shardkv.shell import command
 from shardkv.tools.cluster.errors import WrongCall
-from shardkv.tools.cluster.local import Layout
+from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.inspect.cluster.scenario_record import ScenarioRecord
 from shardkv.tools.testkit.harness.await_checks import AwaitCheckedCluster
 from shardkv.tools.testkit.harness.cluster import Cluster

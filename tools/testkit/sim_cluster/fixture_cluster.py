@@ -15,7 +15,7 @@ import trio
 from shardkv.errors import leaves
 from shardkv.places import split_name
 from shardkv.store.errors import StoreError
-from shardkv.tools.cluster.local import Layout
+from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.testkit.harness.await_checks import AwaitCheckedCluster
 from shardkv.tools.testkit.harness.crash_points import KILLED, POWER_CUT, STOPPED
 from shardkv.tools.testkit.harness.fault_log import FaultLog

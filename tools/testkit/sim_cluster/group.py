@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 import trio
 
 from shardkv.config import NSHARDS
-from shardkv.ctrler.api import METHODS as CONTROLLERS_METHODS
+from shardkv.ctrler.methods import METHODS as CONTROLLERS_METHODS
 from shardkv.ctrler.start_config import config_after
 from shardkv.errors import leaves
 from shardkv.machine.group_machine import GroupMachine

@@ -41,7 +41,7 @@ from shardkv.raftlog.net.base import (
     WrongServer,
 )
 from shardkv.raftlog.net.frames import MAX_ITEM_BYTES, encode_message_bytes, encode_reply, encode_request
-from shardkv.raftlog.net.tcp_client import BACKOFF_S
+from shardkv.raftlog.net.tcp_transport import BACKOFF_S
 from shardkv.tools.common.cuts import CutLinks, between, partition_links
 from shardkv.tools.testkit.world.base.seeds import sub_rng
 from shardkv.tools.testkit.world.base.virtual_time import VirtualClock

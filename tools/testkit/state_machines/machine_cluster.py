@@ -22,7 +22,8 @@ from shardkv.raftlog.net.base import RpcClient
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.tools.cluster.errors import ClusterError
 from shardkv.tools.cluster.files.settings import GroupSpec, Manifest, new_cluster_id
-from shardkv.tools.cluster.local import Layout, LocalCluster
+from shardkv.tools.cluster.layout import Layout
+from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.processes import ROOT, PeerProcess, free_ports
 from shardkv.tools.cluster.remote.peer_calls import peer_statuses
 from shardkv.tools.legacy.names import legacy_options

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 import trio
 
-from shardkv.raftlog import election, node, recovery, rsm, snapshot, storage
+from shardkv.raftlog import election, maintenance, node, recovery, rsm, snapshot, storage
 from shardkv.raftlog.core import RaftCore
 from shardkv.raftlog.state import CoreState
 from shardkv.raftlog.types import ZERO, LogId
@@ -66,8 +66,11 @@ def other_rows(txn, table, rows, put=storage.SlotWriteTxn._put_rows, **more):
         ((node, "write_save", one_copy), "save.done, it would not have two equal copies"),
         ((rsm, "write_time", lambda *_: None), "flush.done, its state's time would be 0 ms"),
         ((storage.SlotWriteTxn, "_put_rows", other_rows), "flush.done, state/ would lack the last change of row"),
-        ((rsm, "write_compaction", compaction_without_members), r"compact.done, its members at entry \d+ would be"),
-        ((rsm, "write_compaction", compaction_without_base), "compact.done, its start would .*repair the disk"),
+        (
+            (maintenance, "write_compaction", compaction_without_members),
+            r"compact.done, its members at entry \d+ would be",
+        ),
+        ((maintenance, "write_compaction", compaction_without_base), "compact.done, its start would .*repair the disk"),
         (
             (snapshot, "write_slot_switch", lambda *args: storage.write_slot_switch(*args[:-1])),
             "snapshot.flip.done, its state's time",

@@ -8,7 +8,7 @@ from typing import Any
 
 import trio
 
-from shardkv.ctrler.service import run_controller
+from shardkv.ctrler.process import run_controller
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.peer.disk import PeerDisk

@@ -1,0 +1,82 @@
+"""The process of a controller peer: creating its data directory, and running it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from random import SystemRandom
+
+import trio
+
+from shardkv.client.group_caller import GroupCaller
+from shardkv.ctrler.first_change import is_renewed
+from shardkv.ctrler.methods import METHODS
+from shardkv.ctrler.service import ControllerService, configuration
+from shardkv.ctrler.start_config import config_after
+from shardkv.machine.kv_machine import KvMachine
+from shardkv.peer.hardware import Hardware
+from shardkv.peer.host import host
+from shardkv.peer.kvsrv_replica import KvsrvReplica, create_kvsrv
+from shardkv.peer.raft_replica import RaftReplica, create_peer, run_replicas
+from shardkv.peer.replica import Event, Replica, wall_ms
+from shardkv.peer.server import GroupServer
+from shardkv.peer.settings import PeerSettings
+from shardkv.raftlog.net.base import RpcClient
+from shardkv.raftlog.types import LogId
+
+
+def create_controller(settings: PeerSettings, recover_to: LogId | None = None, *, forming: bool = False) -> None:
+    """Create the data directory of a new controller peer. Raises `CannotOpen` if it exists already.
+
+    By default the peer can vote at once, which is only safe if its whole group is created together. With `forming`, it
+    can vote only when the other peers have agreed. With `recover_to`, it replaces a peer whose disk is lost, and
+    `recover_to` is the log position at which the group has accepted it. A single controller without Raft ignores both
+    arguments.
+    """
+    if settings.is_kvsrv:
+        create_kvsrv(settings, KvMachine())
+    else:
+        create_peer(settings, KvMachine(), recover_to, forming=forming)
+
+
+def group_clients(rpc: RpcClient) -> Callable[[int, tuple[str, ...]], GroupCaller]:
+    """Return a `GroupOf` that reuses its clients, so that each remembers which peer leads its group."""
+    known: dict[tuple[int, tuple[str, ...]], GroupCaller] = {}
+    rng = SystemRandom()
+
+    def group_of(gid: int, addresses: tuple[str, ...]) -> GroupCaller:
+        key = (gid, addresses)
+        if key not in known:
+            known[key] = GroupCaller(rpc, gid, addresses, rng=rng)
+        return known[key]
+
+    return group_of
+
+
+async def run_controller(
+    settings: PeerSettings, *, on_event: Callable[[Event], None], stop: trio.Event, hardware: Hardware | None = None
+) -> None:
+    """Run a controller peer until `stop` is set. `on_event` gets the events for its log; tests may simulate `hardware`."""
+
+    def make_service(replica: Replica, server: GroupServer) -> ControllerService:
+        return ControllerService(
+            replica.node,
+            replica.machine,
+            group_clients(replica.rpc),
+            server.not_leader,
+            nonce=SystemRandom().randbytes(12),
+            shards=settings.shards,
+            cluster=settings.cluster,
+            wall_ms=wall_ms,
+            level=replica.level,
+            on_event=on_event,
+            log=replica.failed,
+            renewed=any(map(is_renewed, settings.incarnations.values())),
+            replica=replica,
+        )
+
+    kind = KvsrvReplica if settings.is_kvsrv else partial(RaftReplica, hardware=hardware, config_after=config_after)
+    await run_replicas(
+        lambda **after: kind(settings, KvMachine(), on_event, partial(configuration, shards=settings.shards), **after),
+        lambda replica: host(replica, stop, make_service, METHODS),
+    )
