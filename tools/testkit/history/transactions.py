@@ -1,27 +1,28 @@
-"""The judge for transactions that append to lists, and read them.
+"""The isolation checker for transactions that append to lists and read them.
 
-A list shows the order in which its elements were appended. So one read tells who wrote before whom, and the transactions
-form a graph. This is the idea of Elle (Kingsbury and Alvaro, 2020). Its edges:
+A list shows the order in which its elements were appended. So a single read reveals which transaction wrote before
+which, and the transactions form a dependency graph. This is the idea of Elle (Kingsbury and Alvaro, 2020). The kinds of
+edge from A to B are:
 
-    ww    the one appended to a list before the other
-    wr    the one appended what the other read
-    rw    the one read a list without what the other appended
-    rt    the one ended before the other began
+    ww    A appended to a list before B did
+    wr    A appended something that B read
+    rw    A read a list without seeing what B appended
+    rt    A ended before B began
 
-A cycle in this graph has no explanation. Its edges say what is wrong, in Adya's words:
+No serial order explains a cycle in this graph. The anomalies have Adya's names:
 
-    G0          only ww: two transactions wrote in each other's middle
-    G1a         somebody read what an aborted transaction had appended
-    G1b         somebody read what a transaction had appended before it was done
-    G1c         ww and wr: information flows in a circle
-    G-single    with one rw: for example a lost update, or a read that saw one half of a transaction
-    G2          with several rw: for example write skew
+    G0          a cycle of only ww: the writes of two transactions are interleaved
+    G1a         a read saw what an aborted transaction had appended
+    G1b         a read saw an intermediate state of another transaction
+    G1c         a cycle of ww and wr: information flows in a circle
+    G-single    a cycle with one rw: for example a lost update, or a read that saw half of a transaction
+    G2          a cycle with several rw: for example write skew
 
-Snapshot isolation allows only cycles in which two rw follow each other (Cerone and Gotsman, 2016). So at this level a G2 is
-looked at again, and is "G-nonadjacent" if it has another cycle: for example a long fork.
+Snapshot isolation allows only cycles with two consecutive rw edges (Cerone and Gotsman, 2016). So at that level a G2 is
+examined again, and is "G-nonadjacent" if its transactions also form a cycle without such a pair, as in a long fork.
 
-If the cycle needs an rt edge, the name ends in "-realtime". A transaction with an unknown outcome counts if somebody has
-read what it appended.
+If the cycle needs an rt edge, the name ends in "-realtime". A transaction with an unknown outcome counts as committed
+if a read has seen what it appended.
 """
 
 from __future__ import annotations
@@ -40,9 +41,10 @@ FORBIDDEN = {
     "snapshot isolation": ("G0", "G1a", "G1b", "G1c", "G-single", "G-nonadjacent"),
     "serializable": ("G0", "G1a", "G1b", "G1c", "G-single", "G2"),
 }
-"""The anomalies that each level of isolation forbids. "strict serializable" forbids all, also those in real time."""
+"""The anomalies that each isolation level forbids. "strict serializable" is not listed: it forbids all, including
+real-time ones."""
 NEVER = ("internal", "impossible read")
-"""Anomalies that no level allows. With these the graph would make no sense."""
+"""The anomalies that no isolation level allows. If one occurs, the dependency graph is meaningless and is not built."""
 
 CYCLES = (
     ("G0", "ww", ("ww",)),
@@ -50,10 +52,11 @@ CYCLES = (
     ("G-single", "rw", ("ww", "wr")),
     ("G2", "rw", ("ww", "wr", "rw")),
 )
-"""The name of the anomaly, the kind of one edge of the cycle, and the kinds of all others."""
+"""The kinds of cycle to look for, worst first: the anomaly's name, the kind of one required edge, and the kinds allowed
+for the rest."""
 
 REPORTED = 10
-"""How many anomalies a verdict has at most."""
+"""The maximum number of anomalies in a verdict."""
 VISITED_MAX = 2_000_000
 """How many edges the search for short cycles may follow."""
 
@@ -76,7 +79,10 @@ class ListRead(NamedTuple):
 
 
 class Edge(NamedTuple):
-    """An edge to a node that comes later. `key` is the list that shows it. An edge that leaves a moment has no `kind`."""
+    """An edge of the dependency graph to the later node `to`. `key` is the list that proves the dependency.
+
+    An edge that leaves a helper node (a *moment*) has an empty `kind`.
+    """
 
     to: int
     kind: str = ""
@@ -84,7 +90,8 @@ class Edge(NamedTuple):
 
 
 class Anomaly(NamedTuple):
-    """Something that no order explains. The sentences in `why` refer to the transactions in `ops` as 1, 2, and so on."""
+    """An isolation violation, such as "G1c". The sentences in `why` refer to the transactions in `ops` as 1, 2, and so
+    on."""
 
     name: str
     ops: tuple[Op, ...]
@@ -112,11 +119,10 @@ class AppendModel(Model):
         self._rule = isolation
 
     def _has_answer(self, op: Op) -> bool:
-        """See `Model`. Only reads show an order."""
+        """Return whether the transaction `op` has a read with a known result. Only reads reveal an order."""
         return any(step.found is not None for step in parse_steps(op))
 
     def _normalize_file_op(self, op: Op) -> Op:
-        """See `Model`."""
         if op.result != "ok" or not op.value:
             return op  # only a success has an answer, and a file may give the steps in the answer alone
         asked = parse_steps(replace(op, answer=op.value))  # as an answer, so that `parse_steps` keeps the reads
@@ -130,7 +136,6 @@ class AppendModel(Model):
         return op
 
     def _unchecked_detail(self, op: Op) -> str:
-        """See `Model`."""
         return (
             "the keys of transactions: lists of one name are the same list" if op.key else super()._unchecked_detail(op)
         )
@@ -153,7 +158,11 @@ def _appends(steps: Iterable[Step]) -> list[Step]:
 
 
 def _with_logged_outcome(op: Op) -> Op:
-    """Apply the outcome that the server's log has shown. If `op` did happen, then at any time after its start."""
+    """Return `op` with an unknown outcome replaced by what the servers' logs show (`op.happened`), if they show
+    anything.
+
+    An operation that did happen may have done so at any time after its start.
+    """
     if op.result != "maybe" or op.happened is None:
         return op
     return replace(op, result="ok", end=FOREVER) if op.happened else replace(op, result="failed")
@@ -178,22 +187,23 @@ def parse_steps(op: Op) -> list[Step]:
 
 
 class _Transactions:
-    """The transactions of a history, and what each must have seen of the others."""
+    """The parsed transactions of a history, with indexes of who appended and who read each element."""
 
     def __init__(self, ops: Sequence[Op], initial: Mapping[Any, tuple[Any, ...]]) -> None:
         self.ops = ops
         self.steps = [parse_steps(op) for op in ops]
         self.initial = initial
         self.longest: dict[Any, tuple[Any, ...]] = dict(initial)
-        """The longest value of each list that somebody read."""
+        """For each list, the longest value that any transaction has read, or else its initial value."""
         self.reader: dict[Any, int] = {}
-        """Who read that."""
+        """For each list, the number of the transaction that read its value in `longest`."""
         self.writer: dict[tuple[Any, Any], int] = {}
-        """By list and element: who appended it."""
+        """For each (list, element), the number of the transaction that appended it."""
         self.last: dict[tuple[int, Any], Any] = {}
-        """By transaction and list: the last element that it appended."""
+        """For each (transaction number, list), the last element that the transaction appended to the list."""
         self.previous: dict[tuple[Any, Any], Any] = {}
-        """By list and element: what its transaction had appended to the list just before, if anything."""
+        """For each (list, element), the element that the same transaction had appended to that list just before, if
+        any."""
         for number, steps in enumerate(self.steps):
             for step in steps:
                 if step.found is None:
@@ -210,7 +220,7 @@ class _Transactions:
         self.reads = [read for number in range(len(ops)) for read in self._reads(number)]
 
     def _reads(self, number: int) -> Iterator[ListRead]:
-        """Yield what a transaction read, and how much of it others had appended."""
+        """Yield a `ListRead` for each read of transaction `number`."""
         own: dict[Any, int] = defaultdict(int)
         for key, _, found in self.steps[number]:
             if found is None:
@@ -219,7 +229,8 @@ class _Transactions:
                 yield ListRead(number, key, found, len(found) - own[key])
 
     def anomalies(self, isolation: str) -> Iterator[Anomaly]:
-        """Yield the anomalies. Cycles are searched only if each read is possible by itself."""
+        """Yield the anomalies of the history. Cycles are searched for only if no single read is impossible on its
+        own."""
         wrong = list(self._internal_anomalies(repeatable=isolation not in ("read uncommitted", "read committed")))
         if not wrong:
             wrong += [one for read in self.reads for one in self._read_anomalies(*read)]
@@ -229,9 +240,10 @@ class _Transactions:
             yield from graph.anomalies(snapshots=isolation == "snapshot isolation")
 
     def _internal_anomalies(self, *, repeatable: bool) -> Iterator[Anomaly]:
-        """Find transactions that do not see what they did themselves.
+        """Yield an anomaly for each transaction whose reads contradict its own appends.
 
-        If reads are `repeatable`, all reads of a list in one transaction must show the same of the others.
+        If `repeatable`, all reads of a list within one transaction must also show the same appends of other
+        transactions.
         """
         for op, steps in zip(self.ops, self.steps, strict=True):
             known: dict[Any, tuple[Any, ...]] = {}
@@ -254,7 +266,11 @@ class _Transactions:
                 known[key] = max(known.get(key, ()), others, key=len)
 
     def _read_anomalies(self, number: int, key: Any, found: tuple[Any, ...], others: int) -> Iterator[Anomaly]:
-        """Yield what is wrong with one read in any order of the transactions, and update `longest` and `reader`."""
+        """Yield the anomalies of one read that no order of the transactions could explain, and update `longest` and
+        `reader`.
+
+        The arguments are the fields of a `ListRead`.
+        """
         op = self.ops[number]
         longest = self.longest.get(key, ())
         # A list only grows from its initial value, so of any two reads one is a prefix of the other. A read that
@@ -301,10 +317,11 @@ class _Transactions:
 
 
 class _DependencyGraph:
-    """The graph of which transaction comes before which.
+    """The graph of which transaction must come before which.
 
-    The nodes below `len(ops)` are the transactions. The others are *moments*: after all reads of a list, or after the end of
-    a transaction. A moment saves an edge from each transaction before it to each one after it.
+    The nodes below `len(ops)` are the transactions. The others are helper nodes called *moments*: the point after all
+    reads of a list, or after the end of a transaction. A moment replaces the many edges from each transaction before it
+    to each one after it.
     """
 
     def __init__(self, transactions: _Transactions, *, realtime: bool) -> None:
@@ -318,11 +335,13 @@ class _DependencyGraph:
         # Whatever its result, a transaction took effect if somebody has read what it appended.
         happened |= {number for (key, element), number in self.writer.items() if element in shown.get(key, ())}
         self.later: dict[Any, dict[int, None]] = defaultdict(dict)
-        """By list: who appended elements that nobody read. They come after those that were read."""
+        """For each list, the transactions that appended elements which no read has seen. They come after all elements
+        that were read."""
         self.unread: dict[int, list[Any]] = defaultdict(list)
-        """By transaction: the lists for which it is in `later`."""
+        """For each transaction, the lists to which it appended an element that no read has seen."""
         self.moments: dict[Any, int] = {}
-        """By list: the moment after all its reads, which leads to everybody in `later`."""
+        """For each list with unread appends, the helper node that comes after all its reads and before its transactions
+        in `later`."""
         self._add_unread_appends(happened, shown)
         self._add_dependencies(transactions.reads)
         # Only strict serializability cares when transactions ran.
@@ -354,9 +373,11 @@ class _DependencyGraph:
             self._add_edge_to_next("rw", reader, key, others)
 
     def _add_edge_to_next(self, kind: str, source: int, key: Any, length: int) -> None:
-        """Add an edge to whoever else appended the next element after the first `length` ones.
+        """Add an edge from `source` to the transaction that appended the element after the first `length` of the list
+        `key`.
 
-        If nobody has read that far, `source` comes before all others in `later`.
+        If no read has seen that far, `source` gets edges to all other transactions in `later`. No edge leads back to
+        `source` itself.
         """
         if length < len(self.longest.get(key, ())):
             writer = self.writer.get((key, self.longest[key][length]))
@@ -390,9 +411,9 @@ class _DependencyGraph:
     # --- cycles -------------------------------------------------------------------------------------------------------
 
     def anomalies(self, *, snapshots: bool) -> Iterator[Anomaly]:
-        """Yield the worst anomaly, with a short cycle, of each group of transactions that all come before each other.
+        """Yield the worst anomaly, with a short cycle, for each strongly connected component of the graph.
 
-        With `snapshots`, it is a G2 only if snapshot isolation allows all cycles of the group.
+        With `snapshots`, an anomaly stays a G2 only if snapshot isolation allows all cycles of its component.
         """
         for group in _strongly_connected_components(self.edges, {"", "ww", "wr", "rw", "rt"}):
             name, edges = self._worst_anomaly(group)
@@ -412,9 +433,10 @@ class _DependencyGraph:
         raise AssertionError("a group without a cycle")
 
     def _cycle_without_adjacent_rw(self, group: set[int]) -> list[tuple[int, Edge]]:
-        """Return a cycle in which no rw edge follows another one, or an empty list.
+        """Return a cycle within `group` that has no two consecutive rw edges, or an empty list.
 
-        It is searched in a graph that has each node twice: the odd one is reached by rw, and is not left by it.
+        The search uses a graph with two copies of each node. The odd copy is the one reached by an rw edge, and has no
+        outgoing rw edges.
         """
         nodes = sorted(group)
         doubled = self._doubled_graph(nodes)
@@ -446,10 +468,10 @@ class _DependencyGraph:
         return doubled
 
     def _snapshot_isolation_edges(self, number: int) -> Iterator[Edge]:
-        """Yield the edges of a node, and those that snapshot isolation implies.
+        """Yield the edges of the node `number`, and the additional "conflict" edges that snapshot isolation implies.
 
-        With snapshots, two that append to the same list do not overlap. So the one that did not see the other was the first,
-        as with ww, even if no read shows the order of their elements.
+        Under snapshot isolation, two transactions that append to the same list cannot overlap. So the one that did not
+        see the other came first, as with a ww edge, even if no read shows the order of their elements.
         """
         for edge in self.edges[number]:
             if edge.kind == "rw":
@@ -460,9 +482,10 @@ class _DependencyGraph:
         yield from self.edges[number]
 
     def _find_cycle(self, first: str, others: set[str], group: set[int]) -> list[tuple[int, Edge]]:
-        """Return a short cycle with one edge of the kind `first` and else only `others`, or an empty list.
+        """Return a short cycle in `group` with one edge of the kind `first` and the rest of the kinds `others`, or an
+        empty list.
 
-        A cycle has an edge that goes back in time, so the search begins with those that go back farthest.
+        Every cycle has an edge that goes back in time, so the search starts with the edges that go back farthest.
         """
         begins = [
             (self._end_time(edge.to) - self.ops[number].start, number, edge)
@@ -487,7 +510,8 @@ class _DependencyGraph:
         return best
 
     def _end_time(self, number: int) -> float:
-        """Return when a transaction ended, or the first of those that come after a list's moment."""
+        """Return the end time of the transaction `number`. For a list's helper node, return the earliest end of its
+        successors."""
         if number < len(self.ops):
             return self.ops[number].end
         return min(self.ops[edge.to].end for edge in self.edges[number])
@@ -527,7 +551,7 @@ class _DependencyGraph:
         return None
 
     def _without_helper_nodes(self, cycle: list[tuple[int, Edge]]) -> list[tuple[int, Edge]]:
-        """Return the cycle without its moments, from the transaction that began first."""
+        """Return `cycle` without its helper nodes, rotated to start with the transaction that began first."""
         found: list[tuple[int, Edge]] = []
         for number, edge in cycle:  # the first is a transaction
             if number < len(self.ops):
@@ -589,7 +613,7 @@ def _strongly_connected_components(
 
 
 def _shortest_cycle(graph: Sequence[Sequence[Edge]], begin: int) -> list[tuple[int, Edge]]:
-    """Return a shortest cycle through a node that is on one: its edges, each with the node that it leaves."""
+    """Return a shortest cycle through the node `begin`, which must be on one, as a list of (source node, edge)."""
     came: dict[int, tuple[int, Edge]] = {}
     waiting = deque([begin])
     while begin not in came:
@@ -619,7 +643,8 @@ def _to_simple_cycle(walk: list[tuple[int, Edge]]) -> list[tuple[int, Edge]]:
 
 
 def _describe_edge(edge: Edge, one: int, other: int) -> str:
-    """Say what an edge means for two transactions, by their places in the cycle."""
+    """Return a sentence that explains `edge`, and calls its source and target transactions by the numbers `one` and
+    `other`."""
     match edge.kind:
         case "ww":
             return f"{other} appended to list {edge.key} after {one}"

@@ -1,4 +1,5 @@
-"""Clients that check watches and locks, for the simulation and for `shardkv chaos`. They use only the calls that users have.
+"""Clients that check watches and locks, for the simulation and for `shardkv chaos`. They use only the public client
+calls.
 
 All their keys are in one shard. The watched ones begin with `PREFIX`.
 """
@@ -23,17 +24,20 @@ FLOOD_KEYS = 250
 
 
 class RecipeBroken(AssertionError):
-    """Something happened that must never happen. The text says what."""
+    """Raised when a watch or a lock has violated one of its guarantees."""
 
 
 def require(holds: bool, text: str) -> None:
-    """Raise `RecipeBroken` unless this holds."""
+    """Raise `RecipeBroken` with the message `text` unless `holds` is true."""
     if not holds:
         raise RecipeBroken(text)
 
 
 async def replace_watched_key(kv: Client, rng: Random) -> None:
-    """Replace the only key that begins with `ITEM` by one that never existed. So no later write hides a missed delete."""
+    """Replace the one key that begins with `ITEM` by a new random key, in one transaction.
+
+    Keys are never reused, so a later write cannot hide a delete that a watch has missed.
+    """
     head, new = await kv.get(PREFIX + b"head", default=None), ITEM + b"%d" % rng.getrandbits(60)
     old = [] if head is None else [txn.delete(head.value)]
     unchanged = txn.check(PREFIX + b"head", version=0 if head is None else head.version)
@@ -41,7 +45,8 @@ async def replace_watched_key(kv: Client, rng: Random) -> None:
 
 
 async def overflow_watch_history(kv: Client) -> None:
-    """Make more changes than a peer remembers, of keys that nobody watches. That takes ten log entries."""
+    """Write and delete more unwatched keys than a peer's history of recent changes holds. That takes ten log
+    entries."""
     keys = [b"f%s%d" % (PREFIX, number) for number in range(FLOOD_KEYS)]
     for _ in range(RECENT_KEYS // (2 * FLOOD_KEYS) + 1):
         await kv.txn(*[txn.put(key, b"") for key in keys])
@@ -49,7 +54,8 @@ async def overflow_watch_history(kv: Client) -> None:
 
 
 class MirroringWatcher:
-    """A client that keeps a copy of the watched keys, and the position after each change."""
+    """A test client that mirrors the watched keys in `copy` from a watch's changes, and remembers the watch's
+    position."""
 
     def __init__(self) -> None:
         self.copy: dict[bytes, bytes] = {}
@@ -60,12 +66,13 @@ class MirroringWatcher:
         self._before_reset: dict[int, int] = {}
 
     def connect(self, kv: Client) -> None:
-        """Go on at the kept position, as a new process would."""
+        """Open a new watch on `kv` that resumes at the saved position, as a restarted process would."""
         self._watch = kv.watch(prefix=PREFIX, after=self.position)
         self._from_the_start, self._before_reset = not self.position, {}
 
     async def step(self) -> None:
-        """Take one change."""
+        """Wait for the watch's next change, and apply it to the copy. Raises `RecipeBroken` if the watch was reset
+        needlessly."""
         assert self._watch is not None
         change = await anext(self._watch)
         if change.reset:
@@ -88,14 +95,14 @@ class MirroringWatcher:
             self.copy[change.key] = change.value
 
     async def catch_up(self, kv: Client) -> None:
-        """Return when the copy is what is stored."""
+        """Apply changes until the copy equals what a scan of the watched keys returns."""
         while {row.key: row.value async for row in kv.scan(prefix=PREFIX, deadline_s=None)} != self.copy:
             with trio.move_on_after(0.5):
                 while True:
                     await self.step()
 
     async def follow(self, rng: Random) -> None:
-        """Take changes for ever, now and then slowly."""
+        """Apply changes forever, with occasional random pauses. Raises `RecipeBroken` if the watch misses a delete."""
         while True:
             await self.step()
             # Within one answer the new item may come before the delete of the old one.
@@ -106,22 +113,27 @@ class MirroringWatcher:
 
 
 def _change_numbers(position: str) -> dict[int, int]:
-    """Return the change number of each shard, or {} while the present state is not complete."""
+    """Parse a watch's `position` into each shard's change number. Return {} while the watch is still loading the
+    current state."""
     numbers = {int(shard): int(number) for shard, number in (item.split(":") for item in position.split(",") if item)}
     return {} if (1 << 64) - 1 in numbers.values() else numbers
 
 
 class LockHolders:
-    """The holders of one lock. With `clocks_agree`, no peer's clock is wrong; only then does the lock never expire early."""
+    """A checker of mutual exclusion and fencing tokens for the clients of one lock.
+
+    `clocks_agree` says that no peer's clock is wrong. Only then can the lock not expire early, so only then are two
+    holders an error.
+    """
 
     def __init__(self, clocks_agree: bool) -> None:
         self._clocks_agree = clocks_agree
         self._inside: list[Lock] = []
         self._tokens: dict[int, int] = {}
-        """The version of each write under the lock, and the token of its holder."""
+        """For the version of each write under the lock, the fencing token of the holder that made it."""
 
     async def hold(self, kv: Client, lock: Lock, seconds: float) -> None:
-        """Take the lock, wait, and write under it. Raises the errors of these calls."""
+        """Acquire `lock`, wait for `seconds`, and write a key under it. Errors of the client's calls are passed on."""
         async with lock:
             token = lock.token
             require(token > 0 and not lock.lost, "a block was entered without the lock")
