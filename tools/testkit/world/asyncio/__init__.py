@@ -1,4 +1,4 @@
-"""Hosts with `backend="asyncio"`. Of a host they get its `System` and its `Ports`.
+"""Support for simulated hosts with `backend="asyncio"`. These modules use only a host's `System` and `Ports`.
 
 process    runs the loop in one Trio task, and ends it
 loop       the event loop that programs see

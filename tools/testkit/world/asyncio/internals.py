@@ -1,4 +1,5 @@
-"""Every use of asyncio's private names. The first asyncio host imports this module, which then checks that they exist."""
+"""All of the simulator's uses of asyncio's private names. The first asyncio host imports this module, which checks that
+they exist."""
 
 from __future__ import annotations
 
@@ -20,7 +21,8 @@ _SKIPPED = SimpleNamespace(_cancelled=True)
 
 
 class _ReadyQueue(deque[Any]):
-    """The loop's queue of callbacks. Those that the loop is about to run are moved to `due` instead."""
+    """A replacement for the loop's queue of ready callbacks. When the loop pops one to run it, it is moved to
+    `loop.due` instead."""
 
     def __init__(self, loop: SteppedLoop) -> None:
         self._loop = loop
@@ -36,7 +38,8 @@ class _ReadyQueue(deque[Any]):
 
 
 class SteppedLoop(BaseSelectorEventLoop):
-    """asyncio's selector loop, with its own transports and timers. Its owner runs the callbacks, one at a time."""
+    """asyncio's selector loop, with the real transports and timers, changed so that its owner runs the callbacks one at
+    a time."""
 
     def __init__(self, selector: selectors.BaseSelector) -> None:
         super().__init__(selector)
@@ -45,16 +48,21 @@ class SteppedLoop(BaseSelectorEventLoop):
         """The callbacks of this iteration that have not run yet."""
 
     def _do_nothing(self) -> None:
-        """No other thread has to wake the loop, so it needs no self-pipe, whose sends would be crash points. And a loop
-        that has ended ignores callbacks: the test may still set an event for which a dead task has waited."""
+        """Do nothing, in place of several private methods of asyncio's loop.
+
+        No other thread has to wake the loop, so it needs no self-pipe, whose sends would be crash points. And a closed
+        loop must ignore callbacks without raising, because the test may still set an event for which a dead task was
+        waiting.
+        """
 
     _make_self_pipe = _write_to_self = _check_closed = __del__ = _do_nothing
 
     def on_scheduled(self, callback: object, context: Context) -> None:
-        """Called for each callback that becomes ready."""
+        """React to a `callback` that has become ready to run. This is a hook for subclasses."""
 
     def begin_iteration(self: Any) -> None:
-        """Poll the selector, and fill `due`."""
+        """Poll the selector and the timers once, and put the callbacks that are ready into `due` without running
+        them."""
         self._run_once()
 
     def abandon(self: Any) -> None:
@@ -69,18 +77,18 @@ class SteppedLoop(BaseSelectorEventLoop):
 
 
 def unpack_handle(handle: Any) -> tuple[object, Context, Callable[[], None]]:
-    """Its callback, its context, and the function that runs it."""
+    """Return the callback of an `asyncio.Handle`, its context, and the function that runs it."""
     return handle._callback, handle._context, handle._run
 
 
 def set_running_loop(loop: asyncio.AbstractEventLoop | None) -> None:
-    """What `asyncio.get_running_loop` returns."""
+    """Set the loop that `asyncio.get_running_loop` returns. None means that no loop is running."""
     asyncio._set_running_loop(loop)
 
 
 @contextmanager
 def no_running_loop() -> Iterator[None]:
-    """Code in the block finds no loop, as in another thread."""
+    """Hide the running asyncio loop during the block, as if the code ran in another thread."""
     loop = asyncio._get_running_loop()
     set_running_loop(None)
     try:
@@ -91,7 +99,7 @@ def no_running_loop() -> Iterator[None]:
 
 @contextmanager
 def as_current_task(task: asyncio.Task[Any]) -> Iterator[None]:
-    """In the block, `asyncio.current_task` returns this task."""
+    """Make `asyncio.current_task` return `task` during the block."""
     asyncio._enter_task(task.get_loop(), task)
     try:
         yield
@@ -100,7 +108,7 @@ def as_current_task(task: asyncio.Task[Any]) -> Iterator[None]:
 
 
 def has_unretrieved_error(task: asyncio.Task[Any]) -> bool:
-    """Whether the task has failed, and nobody has retrieved its exception."""
+    """Return whether `task` has failed with an exception that has not been retrieved yet."""
     return bool(task._log_traceback)
 
 
@@ -112,7 +120,10 @@ def peek_exception(task: Any) -> BaseException:
 
 
 def executor_settings(executor: Any) -> tuple[int, Callable[[], object]]:
-    """Of a `ThreadPoolExecutor`: how many threads it may have, and what a new one calls first."""
+    """Return a `ThreadPoolExecutor`'s maximum number of threads, and a function that runs its initializer.
+
+    Raises `RuntimeError` if the executor has been shut down.
+    """
     if executor._shutdown:
         raise RuntimeError("cannot schedule new futures after shutdown")
     if hasattr(executor, "_create_worker_context"):  # since Python 3.14

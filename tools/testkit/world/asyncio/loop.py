@@ -31,27 +31,32 @@ from shardkv.tools.testkit.world.net.ports import Ports
 Args = TypeVarTuple("Args")
 
 THREADS = 32
-"""The size of the default pool. Python's depends on the number of CPUs, and a seed must not."""
+"""The size of the default thread pool. Python's own depends on the number of CPUs, which must not influence a seeded
+run."""
 
 
 class _SeededFutureMixin:
-    """What our tasks and futures add to asyncio's."""
+    """The additions to asyncio's tasks and futures in a world: a hash that comes from the seed, and tracking of eager
+    tasks."""
 
     __hash__ = seeded_hash
 
     def add_done_callback(self: Any, callback: Any, /, *, context: Context | None = None) -> None:
-        """The loop does not see the first step of an eager task. It learns of the task here, when that waits."""
+        """Add `callback` as asyncio does, and tell the loop about the task that is waiting, if there is one.
+
+        The loop does not see the first step of an eager task, so this is where it learns of that task.
+        """
         context = copy_context() if context is None else context
         self.get_loop().note_task(callback, context)
         asyncio.Future.add_done_callback(self, callback, context=context)
 
 
 class Task(_SeededFutureMixin, asyncio.Task[Any]):
-    """See `asyncio.Task`."""
+    """An `asyncio.Task` whose hash comes from the world's seed, so that sets of tasks have a reproducible order."""
 
 
 class Future(_SeededFutureMixin, asyncio.Future[Any]):
-    """See `asyncio.Future`."""
+    """An `asyncio.Future` whose hash comes from the world's seed, so that sets of futures have a reproducible order."""
 
 
 def _refusing_method(what: str, instead: str) -> Any:
@@ -63,7 +68,7 @@ def _refusing_method(what: str, instead: str) -> Any:
 
 
 class Loop(internals.SteppedLoop):
-    """Of one host, from a start to the next crash."""
+    """The simulated asyncio event loop of one host. It lasts from a start of the host to its next crash."""
 
     def __init__(self, host: System, life: int, threads: trio.Nursery) -> None:
         self.host, self._threads = host, threads
@@ -71,18 +76,21 @@ class Loop(internals.SteppedLoop):
         self.selector = Selector(host.part(Ports).net._sockets, self.rng, self._wake)
         super().__init__(self.selector)
         self.sleep: trio.CancelScope | None = None
-        """Around the wait for the next callback."""
+        """The cancel scope in which the idle loop waits, or None if it is not waiting. Cancelling it wakes the loop."""
         self.has_new_work = False
         """Whether the loop was given a callback or a timer while it waited. Otherwise a socket has woken it."""
         self.pools: WeakKeyDictionary[ThreadPoolExecutor, SimThreadPool] = WeakKeyDictionary()
         self.generators: WeakKeyDictionary[AsyncGenerator[Any, Any], None] = WeakKeyDictionary()
         self.contexts: dict[asyncio.Task[Any], Context] = {}
-        """Of the tasks that have not ended, oldest first. So the garbage collector ends none on another host's turn."""
+        """The context of each unfinished task, oldest first.
+
+        Holding these references keeps the garbage collector from finalizing a task while another host is running.
+        """
         self._failed: WeakKeyDictionary[asyncio.Task[Any], None] = WeakKeyDictionary()
         self._is_quiet = False
         self._executor = ThreadPoolExecutor(THREADS)
         self._ties: tuple[float, dict[float, float]] = -inf, {}
-        """A moment, and for each delay the latest deadline that `call_later` has given out then."""
+        """The time of the last `call_later`, and for each delay the latest deadline that was assigned at that time."""
         loops[self] = None
 
     # --- for programs: see `asyncio.AbstractEventLoop` ---------------------------------------------------------------
@@ -93,30 +101,34 @@ class Loop(internals.SteppedLoop):
     connect_read_pipe = connect_write_pipe = _refusing_method("a pipe in asyncio", "use socket.socketpair")
 
     def is_running(self) -> bool:
-        """Also between two turns of the host."""
+        """Return True until the loop is closed, even while another host is running."""
         return not self.is_closed()
 
     def time(self) -> float:
-        """The host's clock, whoever asks."""
+        """Return the monotonic time of this loop's host, even if the caller is on another host."""
         return self.host.monotonic_s()
 
     def add_signal_handler(self, sig: Any, callback: Any, *args: *Args) -> None:
-        """A simulated host gets no signals."""
+        """Do nothing, because a simulated host receives no signals."""
 
     def remove_signal_handler(self, sig: Any) -> bool:
-        """There is none."""
+        """Return False, because no signal handler is ever installed."""
         return False
 
     def create_future(self) -> asyncio.Future[Any]:
-        """Its hash comes from the seed."""
+        """Return a new future whose hash comes from the world's seed."""
         return Future(loop=self)
 
     def create_task(self, coro: Any, **options: Any) -> asyncio.Task[Any]:
-        """Its hash comes from the seed, unless the program has a task factory."""
+        """Start `coro` as a task. Its hash comes from the world's seed, unless the program has set a task factory."""
         return super().create_task(coro, **options) if self.get_task_factory() else Task(coro, loop=self, **options)
 
     def call_later(self, delay: float, callback: Any, *args: *Args, context: Any = None) -> asyncio.TimerHandle:
-        """Timers with equal delays keep their order, as they do where the clock advances between two calls."""
+        """Schedule `callback` after `delay` seconds.
+
+        Timers with equal delays fire in the order in which they were set, as they do on a real clock, which advances
+        between the calls.
+        """
         if self._ties[0] != self.time():
             self._ties = self.time(), {}
         now, latest = self._ties
@@ -124,13 +136,14 @@ class Loop(internals.SteppedLoop):
         return self.call_at(latest[delay], callback, *args, context=context)
 
     def call_at(self, when: float, callback: Any, *args: *Args, context: Any = None) -> asyncio.TimerHandle:
-        """The test may call it while the loop sleeps."""
+        """Schedule `callback` for the time `when`, and wake the loop, because the test may call this while the loop is
+        asleep."""
         self.has_new_work = True
         self._wake()
         return super().call_at(when, callback, *args, context=context)
 
     def set_default_executor(self, executor: Any) -> None:
-        """Only its size and its initializer are used."""
+        """Set the default executor. Its jobs run in simulated threads, which use only its size and its initializer."""
         self._executor = executor
 
     def run_in_executor(self, executor: Any, func: Any, *args: *Args) -> asyncio.Future[Any]:
@@ -145,7 +158,7 @@ class Loop(internals.SteppedLoop):
         return future
 
     async def shutdown_default_executor(self, timeout: float | None = None) -> None:
-        """Wait for its jobs. It takes no new ones."""
+        """Shut down the default executor and wait for its jobs. After `timeout` seconds, warn and return."""
         self._executor.shutdown(wait=False)
         pool, began_s = self.pools.get(self._executor), self.time()
         while pool is not None and pool.working:
@@ -155,7 +168,7 @@ class Loop(internals.SteppedLoop):
             await asyncio.sleep(0.01)
 
     async def shutdown_asyncgens(self) -> None:
-        """Close those that have begun on this loop."""
+        """Close all asynchronous generators that were started on this loop."""
         for error in await asyncio.gather(*(each.aclose() for each in list(self.generators)), return_exceptions=True):
             if isinstance(error, Exception):
                 self.call_exception_handler({"message": "closing an async generator has failed", "exception": error})
@@ -166,7 +179,8 @@ class Loop(internals.SteppedLoop):
             Context().run(self.host.in_context, self._threads.start_soon, work, *args)
 
     async def run_on_trio(self, work: Callable[[], Awaitable[Any]], /) -> Any:
-        """In a task of this loop: await a function of Trio in such a thread."""
+        """Run the Trio function `work` in a simulated thread, and return its result. Await this from a task of this
+        loop."""
 
         async def thread() -> None:
             with scope:
@@ -182,7 +196,8 @@ class Loop(internals.SteppedLoop):
             scope.cancel()
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
-        """What asyncio only logs is also in the world's report."""
+        """Handle an error as asyncio does, and also record it for the world's report. Errors of a host that is going
+        down are ignored."""
         if self._is_quiet or (active.dying and active.loop is self):
             return
         if (error := context.get("exception")) is not None:
@@ -196,7 +211,7 @@ class Loop(internals.SteppedLoop):
             self.sleep.cancel()
 
     def on_scheduled(self, callback: object, context: Context) -> None:
-        """See `SteppedLoop`."""
+        """Wake the loop because `callback` has become ready, and remember the task that it belongs to."""
         self.note_task(callback, context)
         self.has_new_work = True
         self._wake()
@@ -207,12 +222,12 @@ class Loop(internals.SteppedLoop):
             self.contexts.setdefault(task, context)
 
     def tasks(self) -> list[asyncio.Task[Any]]:
-        """Those that have not ended, oldest first."""
+        """Return the loop's unfinished tasks, oldest first."""
         alive = asyncio.all_tasks(self)
         return [*(task for task in self.contexts if task in alive), *(alive - self.contexts.keys())]
 
     def run_next(self) -> None:
-        """Run one of the callbacks that are due."""
+        """Run the first callback in `due`, unless it was cancelled."""
         if (handle := self.due.popleft()).cancelled():
             return
         callback, context, run = internals.unpack_handle(handle)
@@ -230,7 +245,7 @@ class Loop(internals.SteppedLoop):
 
     @contextmanager
     def running(self) -> Iterator[None]:
-        """Code in the block finds this loop, and no Trio."""
+        """Make this the running asyncio loop during the block, and hide Trio from the code in it."""
         library, hooks = sniffio.thread_local.name, sys.get_asyncgen_hooks()
         sniffio.thread_local.name, active.loop = "asyncio", self
         sys.set_asyncgen_hooks(self.generators.setdefault, self._close_generator)
@@ -247,7 +262,11 @@ class Loop(internals.SteppedLoop):
         self.call_soon(lambda: self.create_task(generator.aclose()))
 
     def report_last_errors(self) -> None:
-        """The process ends. asyncio has not logged the failed tasks to which the program still has a reference."""
+        """Record the errors of failed tasks that were never retrieved, and ignore later errors. Call this when the
+        process ends.
+
+        asyncio has not logged those errors if the program still has a reference to the task.
+        """
         for task in () if self._is_quiet else list(self._failed):
             if internals.has_unretrieved_error(task) and (error := task.exception()) is not None:
                 self._report_task_error(error, task)

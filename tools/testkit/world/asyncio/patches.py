@@ -44,11 +44,15 @@ def add_backend_hint(error: BaseException) -> None:
 
 
 _hashes: dict[int, tuple[int, object]] = {}
-"""By the id of an object: its hash, and the weak reference that removes the entry."""
+"""For the id of each object that has a seeded hash: that hash, and a weak reference whose callback removes the
+entry."""
 
 
 def seeded_hash(self: object) -> int:
-    """A hash that is no address. So sets of tasks and connections have the same order in each process."""
+    """Return a hash for an object that comes from the world's seed instead of its address.
+
+    This is used as `__hash__`, so that sets of tasks and connections have the same order in every run.
+    """
     if (key := id(self)) not in _hashes:
         if host_or_none() is None or not type(self).__weakrefoffset__:
             return object.__hash__(self)
@@ -63,7 +67,7 @@ for _class in (asyncio.StreamWriter, asyncio.Queue, asyncio.Event, asyncio.BaseP
 
 
 def _dispatch_by_backend(real: Callable[..., Any], stand_in: Callable[..., Any]) -> Callable[..., Any]:
-    """A function that is `stand_in` on asyncio hosts, and `real` everywhere else."""
+    """Return a function that calls `stand_in` on asyncio hosts, and `real` everywhere else."""
 
     def either(*args: Any, **options: Any) -> Any:
         __tracebackhide__ = True
@@ -89,7 +93,8 @@ def _refuse_other_loop(what: str, /, *args: object, **options: object) -> NoRetu
 
 
 def _as_completed(fs: Any, *, timeout: float | None = None, real: Any = asyncio.as_completed) -> Any:
-    """asyncio starts the coroutines in the order of their addresses. Here the seed chooses the order."""
+    """Call `asyncio.as_completed`, but start the coroutines in an order chosen by the seed instead of by their
+    addresses."""
     loop: Any = active.loop
     if loop is not None and not asyncio.isfuture(fs) and not asyncio.iscoroutine(fs):
         loop.rng.shuffle(awaitables := list(dict.fromkeys(fs)))
@@ -98,7 +103,10 @@ def _as_completed(fs: Any, *, timeout: float | None = None, real: Any = asyncio.
 
 
 def _record_logged_error(logger: logging.Logger, record: logging.LogRecord, real: Any = logging.Logger.handle) -> None:
-    """Keep logged exceptions for the report. asyncio's own are there already."""
+    """Handle a log `record` as usual, and record its exception for the world's report if it comes from an asyncio host.
+
+    The records of the logger "asyncio" are skipped, because the loop has recorded those errors already.
+    """
     if (host := host_or_none()) is not None and host.on_asyncio:
         if active.dying or host.simulation.is_ending:
             return  # servers such as uvicorn also log the exceptions with which a world ends their tasks
@@ -109,12 +117,15 @@ def _record_logged_error(logger: logging.Logger, record: logging.LogRecord, real
 
 
 loops: weakref.WeakKeyDictionary[Any, None] = weakref.WeakKeyDictionary()
-"""Those of the hosts, oldest first."""
+"""The event loops of all asyncio hosts, oldest first, as a weak ordered set."""
 _real_shutdown = ThreadPoolExecutor.shutdown
 
 
 def _shutdown_executor(executor: ThreadPoolExecutor, wait: bool = True, *, cancel_futures: bool = False) -> None:
-    """Its jobs are in a `SimThreadPool` of the caller's host. The test reaches those of all hosts."""
+    """Shut down `executor` and the `SimThreadPool` that holds its jobs. This replaces `ThreadPoolExecutor.shutdown`.
+
+    A call from a host affects only that host's pool. A call from the test affects the pools of all hosts.
+    """
     __tracebackhide__ = True
     _real_shutdown(executor, wait, cancel_futures=cancel_futures)
     for loop in [] if active.dying else list(loops):
@@ -146,7 +157,10 @@ _patch_on_asyncio(trio.lowlevel.in_trio_run, lambda: active.loop is None)
 
 
 def _anyio_patches(module: Any) -> Iterator[AttributePatch]:
-    """It has threads of its own, in which FastAPI runs handlers without `async`."""
+    """Yield the patches that send anyio's thread calls to simulated threads.
+
+    anyio has worker threads of its own, in which FastAPI runs handlers that are not `async`.
+    """
     if (backend := getattr(module, "AsyncIOBackend", None)) is None:  # before anyio 4; its threads are refused
         return
     threads = ThreadPoolExecutor(1_000_000)  # only anyio's limiter counts

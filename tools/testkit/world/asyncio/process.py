@@ -27,15 +27,21 @@ from shardkv.tools.testkit.world.base.tasks import MOST_AWAITS, Unending, as_dea
 T = TypeVar("T")
 
 SPINS, SPINS_S = 100, 0.001
-"""So many iterations without a wait take this long. Programs poll with `sleep(0)`, and so does anyio when it cancels."""
+"""The virtual time that passes for every `SPINS` loop iterations without a wait.
+
+Without it, time would never advance for programs that poll with `sleep(0)`, as anyio also does when it cancels.
+"""
 LATE_S = 0.001
 """The event loop may notice a ready socket this many seconds late, if a timer is due by then."""
 MOST_SPINS = 1_000_000
-"""After so many iterations without a wait, the world is ended."""
+"""The number of loop iterations without a wait after which the world fails with a busy-loop error."""
 
 
 class LoopProcess:
-    """Of one host, from a start to the next crash. `ends_turn` says when the loop must not run its next callback yet."""
+    """The driver of one host's asyncio loop, from a start of the host to its next crash.
+
+    `ends_turn` returns True when the loop must yield to Trio before it runs its next callback.
+    """
 
     loop: Loop
 
@@ -43,7 +49,8 @@ class LoopProcess:
         self._host, self._life, self._ends_turn = host, life, ends_turn
         self._lateness = host.simulation.rng("lateness", host.name, life)
         self._scope = trio.CancelScope(shield=True)
-        """When the world ends, the loop and its threads go on until the cancelled tasks have ended."""
+        """A shield that keeps the loop and its threads running when the world ends, until the cancelled tasks have
+        finished."""
 
     async def run_loop(self, programs: trio.Nursery) -> None:
         """Run the loop until the host goes down, or the nursery of its programs is cancelled."""
@@ -59,7 +66,8 @@ class LoopProcess:
             self._finalize_after_crash(collect=not active.dying)  # after a crash, the host does that
 
     async def run(self, program: Callable[..., Awaitable[T]], *args: Any) -> T:
-        """In a Trio task of the host: run a program as a task of the loop."""
+        """Run `program(*args)` as a task of the asyncio loop, and return its result. Await this from a Trio task of the
+        host."""
         __tracebackhide__ = True
         over, results = trio.Event(), list[Outcome[T]]()
 
@@ -79,7 +87,10 @@ class LoopProcess:
         return results.pop().unwrap()
 
     async def run_or_fail(self, program: Callable[[], Awaitable[object]]) -> None:
-        """Its exception ends the world at once. A nursery would wait for the loop's other tasks, which may never end."""
+        """Run `program` on the loop, and end the world at once if it raises an exception.
+
+        Raising it into a nursery would wait for the loop's other tasks, which may never end.
+        """
         __tracebackhide__ = True
         try:
             await self.run(program)
@@ -145,14 +156,19 @@ class LoopProcess:
             raise
 
     async def _shut_down(self, cancelled: list[asyncio.Task[Any]]) -> None:
-        """As at the end of `asyncio.run`."""
+        """Wait for the `cancelled` tasks, close async generators and wait for the thread pools, as `asyncio.run` does
+        at its end."""
         await asyncio.gather(*cancelled, return_exceptions=True)
         await self.loop.shutdown_asyncgens()
         while any(pool.working for pool in self.loop.pools.values()):
             await asyncio.sleep(0.01)
 
     def _finalize_after_crash(self, *, collect: bool) -> None:
-        """Run all `finally` blocks now, while they can change nothing. The garbage collector would run them on any host."""
+        """Run the `finally` blocks of all remaining tasks now, while they can have no effects, and close the loop.
+
+        Otherwise the garbage collector would run them later, possibly while another host is running. With `collect`,
+        garbage is collected too.
+        """
         loop = self.loop
         loop.report_last_errors()
         with as_dead_host():
@@ -181,7 +197,8 @@ class LoopProcess:
 
 
 def _unwind(coroutine: Any) -> bool:
-    """Whatever it awaits raises `HostDown`. Returns whether it has ended."""
+    """Throw `HostDown` into `coroutine` at each await until it ends. Return False if it still runs after `MOST_AWAITS`
+    tries."""
     with suppress(BaseException):  # tidy: however it ended, it is dead
         for _ in range(MOST_AWAITS):
             coroutine.throw(HostDown())

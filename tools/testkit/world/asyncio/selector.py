@@ -1,4 +1,4 @@
-"""What an asyncio loop on a simulated host has in place of `epoll`."""
+"""The selector that an asyncio loop on a simulated host uses instead of `epoll`."""
 
 from __future__ import annotations
 
@@ -15,18 +15,22 @@ from shardkv.tools.testkit.world.net.waiting import Waitable
 
 
 class Selector(SelectSelector):
-    """It never waits. It keeps the loop's timeout in `timeout_s`, and calls `wake` when a socket may be ready."""
+    """A selector for simulated sockets that never blocks.
+
+    It saves the loop's timeout in `timeout_s` for the caller to wait, and calls `wake` when a socket may have become
+    ready.
+    """
 
     def __init__(self, sockets: dict[int, Socket], rng: Random, wake: Callable[[], None]) -> None:
         super().__init__()
         self._sockets, self._rng, self._wake = sockets, rng, wake
         self._watched: dict[int, Waitable] = {}
         self._candidates: dict[int, None] = {}
-        """Only these descriptors can be ready. So idle connections cost nothing."""
+        """The descriptors that may be ready. `select` looks only at these, so idle connections cost nothing."""
         self.timeout_s: float | None = None
 
     def register(self, fileobj: Any, events: int, data: Any = None) -> SelectorKey:
-        """See `selectors`."""
+        """Watch the simulated socket `fileobj` for `events`. A real file or socket raises `NotSimulated`."""
         key = super().register(fileobj, events, data)
         if key.fd not in self._sockets:
             super().unregister(fileobj)
@@ -39,7 +43,7 @@ class Selector(SelectSelector):
         return key
 
     def unregister(self, fileobj: Any) -> SelectorKey:
-        """See `selectors`."""
+        """Stop watching the socket `fileobj`, and return its key."""
         key = super().unregister(fileobj)
         self._watched.pop(key.fd).watchers.pop(key.fd, None)
         self._candidates.pop(key.fd, None)
@@ -50,7 +54,7 @@ class Selector(SelectSelector):
         self._wake()
 
     def select(self, timeout: float | None = None) -> list[tuple[SelectorKey, int]]:
-        """The sockets that are ready. `epoll` promises no order, so the seed chooses one."""
+        """Return the ready sockets at once, in an order chosen by the seed, because `epoll` promises no order."""
         self.timeout_s, ready = timeout, []
         for fd in list(self._candidates):
             key, waits = self.get_key(fd), self._watched[fd]

@@ -21,12 +21,15 @@ from shardkv.tools.testkit.world.base.current import host_or_none, this_host
 from shardkv.tools.testkit.world.base.system import System
 
 HANDOVER_S = (0.00005, 0.001)
-"""How long it takes until a function begins, and again until the loop has its result. Without that time no packet could
-arrive in between, and races would stay hidden."""
+"""The range of the delay before a thread starts a job, and again before the loop gets its result.
+
+Without these delays no packet could arrive in between, and races would stay hidden.
+"""
 
 
 class _Once(partial[Any]):
-    """A function that its thread or a waiting `shutdown` runs, whichever comes first. Both get the result."""
+    """A job that runs only once: in its thread or in a waiting `shutdown`, whichever calls it first. Both get the
+    result."""
 
     is_running = False
     result: Outcome[Any] | None = None
@@ -42,32 +45,37 @@ class _Once(partial[Any]):
 
 
 class SimThreadPool:
-    """In place of one `ThreadPoolExecutor`. `start` starts a Trio task on the host."""
+    """The simulated replacement for one `ThreadPoolExecutor`. `start` starts a Trio task on the host, which acts as a
+    thread."""
 
     def __init__(self, size: int, initializer: Callable[[], object], start: Callable[..., None], rng: Random) -> None:
         self._size, self._start, self._rng = size, start, rng
         self._initializer, self._is_new = _Once(initializer), True
-        """It runs only once, because all these threads share their `threading.local`."""
+        """Whether no job has started yet. The initializer runs only once, because all simulated threads share their
+        `threading.local`."""
         self._jobs: deque[tuple[_Once, asyncio.Future[Any]]] = deque()
         self._taken: dict[_Once, asyncio.Future[Any]] = {}
         self.working = 0
 
     def submit(self, function: Callable[[], Any], future: asyncio.Future[Any]) -> None:
-        """Once a thread has taken the function, it runs even if the future is cancelled."""
+        """Queue `function`, whose result goes to `future`. Once a thread has taken the job, it runs even if the future
+        is cancelled."""
         self._jobs.append((_Once(function), future))
         if self.working < self._size:
             self.working += 1
             self._start(self._run_worker)
 
     def cancel_queued(self) -> None:
-        """Threads that are just starting still get a job each."""
+        """Cancel the queued jobs, except for one for each thread that is just starting."""
         for _, future in list(self._jobs)[self.working - len(self._taken) :]:
             future.cancel()
 
     def join(self, host: System) -> None:
-        """The caller blocks, and nothing can run beside it. So it does the unfinished jobs, and then their time passes.
+        """Finish all pending jobs of the pool on `host`, as `shutdown(wait=True)` does.
 
-        The test itself does not wait, because it cannot block while another host runs. The jobs then go on.
+        Nothing else can run while the caller blocks. So the caller runs the jobs itself, and is then charged the
+        virtual time that they take. A call from the test returns at once and leaves the jobs running, because the test
+        cannot block while another host runs.
         """
         __tracebackhide__ = True
         jobs = [*self._taken.items(), *((job, future) for job, future in self._jobs if not future.cancelled())]

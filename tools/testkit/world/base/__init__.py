@@ -1,4 +1,4 @@
-"""What all parts of the simulator stand on.
+"""The foundation of the simulator, which all its other parts use: tasks, virtual time, randomness and patching.
 
 system             `System` and `Simulation`: what every part knows of a host and of a world
 current            on which host the running code is; the simulator's errors

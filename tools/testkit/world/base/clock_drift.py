@@ -1,7 +1,8 @@
-"""Clocks of hosts that run too fast or too slow, and with them the time-outs of Trio.
+"""Host clocks that run too fast or too slow, including their effect on Trio's timeouts.
 
-Trio has one clock for all tasks of a run, and one heap of deadlines. Once a host has a clock of its own, both are replaced
-here: a task gets its host's time, and its deadlines are converted to the world's time when they are registered.
+Trio has one clock for all tasks of a run, and one heap of deadlines. Once a host has a clock of its own, both are
+replaced here: a task gets its host's time, and its deadlines are converted to the world's time when they are
+registered.
 """
 
 from __future__ import annotations
@@ -17,7 +18,8 @@ from shardkv.tools.testkit.world.base.system import System
 
 
 class DriftingClock:
-    """A clock that runs at another speed than the world's from a certain moment on."""
+    """A host clock that shows `own_s` at the world time `world_s`, and from then on runs at `speed` times the world's
+    rate."""
 
     def __init__(self, world_s: float, own_s: float, speed: float) -> None:
         self._world_s = world_s
@@ -25,11 +27,14 @@ class DriftingClock:
         self._speed = speed
 
     def to_host_time(self, world_s: float) -> float:
-        """What this clock says at a time of the world."""
+        """Return the time that this clock shows at the world time `world_s`."""
         return self._own_s + (world_s - self._world_s) * self._speed
 
     def to_world_time(self, own_s: float) -> float:
-        """When this clock says that. Never earlier: a task that woke before its deadline could wait for it for ever."""
+        """Return the world time at which this clock shows `own_s`.
+
+        The result is never rounded down, because a task that woke just before its deadline could wait for it forever.
+        """
         world_s = self._world_s + (own_s - self._own_s) / self._speed
         step_s = ulp(world_s)
         while self.to_host_time(world_s) < own_s:
@@ -38,7 +43,7 @@ class DriftingClock:
 
 
 def _host_of_scope(status: CancelStatus | None) -> System | None:
-    """Whose tasks are in a cancel scope."""
+    """Return the host whose tasks run in the cancel scope with this Trio `status`, or None if there is none."""
     if status is None:
         return None
     for task in status._tasks:
@@ -47,9 +52,10 @@ def _host_of_scope(status: CancelStatus | None) -> System | None:
 
 
 class HostDeadlines(Deadlines):
-    """See Trio's class. An entry is (time of the world, number, scope, deadline as the scope has it, host).
+    """A replacement for Trio's heap of deadlines that converts each host's deadlines to world time.
 
-    An entry whose scope has another deadline by now is void.
+    An entry is (world time, sequence number, cancel scope, deadline in host time, host). It is stale if its scope's
+    deadline has changed since.
     """
 
     def __init__(self, before: Deadlines) -> None:
@@ -66,14 +72,14 @@ class HostDeadlines(Deadlines):
         heappush(self._heap, (at, self._number, scope, deadline, host))
 
     def add(self, deadline: float, cancel_scope: CancelScope) -> None:
-        """See Trio's class."""
+        """Register the `deadline` of `cancel_scope`, which is in the time of the calling host."""
         self._push(deadline, cancel_scope, HOST.get())
 
     def remove(self, deadline: float, cancel_scope: CancelScope) -> None:
-        """Its entry is void now."""
+        """Do nothing. The entry is recognized as stale and dropped when it reaches the top of the heap."""
 
     def next_deadline(self) -> float:
-        """In the world's time."""
+        """Return the earliest pending deadline in world time, or infinity if there is none."""
         while self._heap:
             at, _, scope, deadline, _ = self._heap[0]
             if deadline == scope._registered_deadline:
@@ -82,7 +88,7 @@ class HostDeadlines(Deadlines):
         return float("inf")
 
     def expire(self, now: float) -> bool:
-        """See Trio's class."""
+        """Cancel the scopes whose deadlines have passed at the world time `now`. Return whether there were any."""
         did_something = False
         while self._heap and self._heap[0][0] <= now:
             _, _, scope, deadline, _ = heappop(self._heap)
@@ -92,7 +98,7 @@ class HostDeadlines(Deadlines):
         return did_something
 
     def speed_changed(self, host: System) -> None:
-        """The deadlines of this host come at other times now."""
+        """Recompute the world times of the pending deadlines after the clock speed of `host` has changed."""
         entries, self._heap = self._heap, []
         for _, _, scope, deadline, owner in sorted(entries, key=lambda entry: entry[1]):
             if deadline == scope._registered_deadline:
@@ -101,7 +107,8 @@ class HostDeadlines(Deadlines):
 
 
 def set_speed(host: System, speed: float) -> None:
-    """From now on all clocks of the host run at this speed. Call it while the world runs."""
+    """Make all clocks of `host` run at `speed` times the world's rate from now on. Call this only while the world
+    runs."""
     runner, clock = GLOBAL_RUN_CONTEXT.runner, host.simulation.clock
     if not isinstance(runner.deadlines, HostDeadlines):
         runner.deadlines = HostDeadlines(runner.deadlines)

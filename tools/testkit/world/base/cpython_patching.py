@@ -1,11 +1,12 @@
-"""All that a world writes into CPython's objects. Mainly: a function of C code calls one of ours, and stays the same object.
+"""All writes of a world into CPython's internal structures, mainly to redirect a built-in function to a Python function
+in place.
 
-Replacing a name such as `time.monotonic` misses everybody who has the function already: a default argument, a class
-attribute, a `partial`, a compiled module. And replacing a class such as `datetime` breaks all code that looks at types. So
-the function objects themselves are changed, with `ctypes`, and changed back.
+Rebinding a name such as `time.monotonic` misses all code that already holds the function: a default argument, a class
+attribute, a `partial`, a compiled module. And replacing a class such as `datetime` breaks code that checks types. So
+the function objects themselves are modified with `ctypes`, and restored afterwards.
 
-CPython calls a built-in function as `code(self, args, kwargs)`. With `PyObject_Call` as the code and our function as `self`,
-that is an ordinary call: exceptions pass, and no code of ours has to be compiled.
+CPython calls a built-in function as `code(self, args, kwargs)`. With `PyObject_Call` as the code and our function as
+`self`, that is an ordinary call: exceptions propagate, and no C code has to be compiled.
 """
 
 from __future__ import annotations
@@ -23,9 +24,10 @@ from typing import Any
 from shardkv.tools.testkit.world.base.current import NotSimulated
 
 TAKES_TUPLE_AND_DICT = 0x1 | 0x2
-"""METH_VARARGS and METH_KEYWORDS."""
+"""CPython's flags `METH_VARARGS | METH_KEYWORDS`, for a C function that takes a tuple of arguments and a dict of
+keywords."""
 ANY_BUFFER = 0x11C
-"""PyBUF_FULL_RO."""
+"""CPython's flag `PyBUF_FULL_RO`, which requests a read-only view of any kind of buffer."""
 
 
 class _PyMethodDef(ctypes.Structure):
@@ -35,13 +37,16 @@ class _PyMethodDef(ctypes.Structure):
 
 
 class _PyCFunctionObject(ctypes.Structure):
-    """CPython's `PyCFunctionObject`, behind the header that all objects have."""
+    """The fields of CPython's `PyCFunctionObject` that follow the common object header."""
 
     _fields_ = tuple((name, c_void_p) for name in ("definition", "owner", "module", "weak", "vectorcall"))
 
 
 def _c_api_function(name: str, result: Any, *arguments: Any) -> Any:
-    """A function of CPython. Not the attribute of `pythonapi`, whose types all users of `ctypes` share."""
+    """Return a `ctypes` wrapper for the C API function `name`, with these result and argument types.
+
+    It is a new wrapper, because the types of the attributes of `ctypes.pythonapi` are shared by all users of `ctypes`.
+    """
     return ctypes.PYFUNCTYPE(result, *arguments)((name, ctypes.pythonapi))
 
 
@@ -54,18 +59,22 @@ _release_buffer = _c_api_function("PyBuffer_Release", None, c_void_p)
 _CALL = ctypes.cast(_c_api_function("PyObject_Call", None), c_void_p).value
 
 _definitions: dict[int, _PyMethodDef] = {}
-"""Ours, by the address of the real one. They are kept for ever: another thread may be in a call when a world ends."""
+"""The replacement `PyMethodDef` for the address of each real one.
+
+They are never freed, because another thread may be inside a call when a world ends.
+"""
 
 
 def _function_struct(function: Any) -> _PyCFunctionObject:
-    """The inside of a built-in function."""
+    """Return a writable view of the C fields of the built-in `function`. Raises `NotSimulated` if it is not a
+    built-in."""
     if type(function) is not BuiltinFunctionType:
         raise NotSimulated(f"a simulated world cannot replace {function!r}: it is no built-in function")
     return _PyCFunctionObject.from_address(id(function) + object.__basicsize__)
 
 
 def _type_pointer(thing: object) -> c_void_p:
-    """The end of the header that all objects have."""
+    """Return a writable view of the `ob_type` pointer of `thing`, which is the last field of the object header."""
     return c_void_p.from_address(id(thing) + object.__basicsize__ - ctypes.sizeof(c_void_p))
 
 
@@ -79,13 +88,13 @@ if not (  # the one check of the layout: without it, nothing is written
 
 
 def copy_builtin(function: Any) -> Any:
-    """Another object for a built-in function, which goes on doing the real thing."""
+    """Return a copy of the built-in `function` that keeps its real behaviour while the original is redirected."""
     fields = _function_struct(function)
     return _new_function(fields.definition, fields.owner, fields.module)
 
 
 class BuiltinRedirect:
-    """Inside of `with`, a call of the built-in `function` is a call of `target`."""
+    """A context manager during which every call of the built-in `function`, through any reference, goes to `target`."""
 
     def __init__(self, function: Any, target: Callable[..., Any]) -> None:
         self._function = function  # its memory must stay
@@ -112,7 +121,7 @@ class BuiltinRedirect:
 
 
 def set_in_class(cls: type, name: str, value: Any) -> None:
-    """`setattr` for a class of C code."""
+    """Set the attribute `name` of a class that is implemented in C, for which `setattr` would fail."""
     (space,) = gc.get_referents(vars(cls))
     space[name] = value
     _type_modified(cls)
@@ -120,7 +129,7 @@ def set_in_class(cls: type, name: str, value: Any) -> None:
 
 @contextmanager
 def with_metaclass(cls: type, metaclass: type) -> Iterator[None]:
-    """Inside of the block, a class of C code is an instance of this subclass of `type`."""
+    """Give the C class `cls` the metaclass `metaclass` for the duration of the block."""
     field = _type_pointer(cls)
     before, field.value = field.value, id(metaclass)
     try:
@@ -130,7 +139,7 @@ def with_metaclass(cls: type, metaclass: type) -> Iterator[None]:
 
 
 def address_of(buffer: Any) -> int:
-    """Where the bytes of a `memoryview` or the like are. They are not read."""
+    """Return the memory address of the bytes of `buffer`, such as a `memoryview`, without reading them."""
     view = (c_void_p * 16)()  # room for a `Py_buffer`, which begins with the address
     _get_buffer(buffer, view, ANY_BUFFER)
     address = int(view[0] or 0)
@@ -139,10 +148,11 @@ def address_of(buffer: Any) -> int:
 
 
 class BoundMethodFinder:
-    """Finds the objects that were made by expressions like `datetime.now`, and are kept somewhere.
+    """A finder of the bound built-in class methods, such as `datetime.now`, to which some code has kept a reference.
 
-    Looking at all objects takes longer than a small world. So only the young ones are looked at, unless the garbage
-    collector has made any old since the last time.
+    It finds the methods called `names` of `base` and its subclasses. Scanning all objects takes longer than a small
+    world. So only the young generations are scanned, unless the garbage collector has promoted objects to the oldest
+    since the last scan.
     """
 
     def __init__(self, base: type, names: tuple[str, ...]) -> None:
@@ -153,7 +163,7 @@ class BoundMethodFinder:
 
     @contextmanager
     def find_all(self) -> Iterator[list[Any]]:
-        """All that there are. The block must not make new ones."""
+        """Yield a list of all such bound methods that currently exist. The block must not create new ones."""
         # Not `[*a, *b]`: that list is made first, so it would contain itself, and keep all young objects alive.
         objects = gc.get_objects(0) + gc.get_objects(1) + [known() for known in self._known]
         if self._collections != _gc_counts():

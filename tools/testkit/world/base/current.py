@@ -1,6 +1,7 @@
-"""Which world is running, and on which of its hosts the running code is.
+"""The state that says which world is running and which host the current code belongs to, and the simulator's
+exceptions.
 
-A task belongs to a host, and so do the tasks that it starts: a context variable says which.
+A task belongs to a host, and so do the tasks that it starts. The context variable `HOST` records which.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ if TYPE_CHECKING:
 
 HOST: ContextVar[System | None] = ContextVar("simulated_host", default=None)
 DEBUGGER = ("pydevd", "_pydev", "debugpy")
-"""How the names of its modules begin."""
+"""The name prefixes of the modules of the debuggers of PyCharm and VS Code."""
 ON_ASYNCIO = {
     "trio.to_thread.run_sync": "asyncio.to_thread",
     "trio.sleep": "asyncio.sleep",
@@ -32,26 +33,28 @@ ON_ASYNCIO = {
     "trio.SocketStream": "asyncio's streams",
     "Trio's events and channels": "asyncio's events and queues",
 }
-"""What a refusal recommends on an asyncio host."""
+"""For each Trio feature that an error message may recommend, the asyncio equivalent to name on an asyncio host."""
 
 
 class _ActiveWorld:
-    """The world of this process, while it runs, and the thread that runs it."""
+    """The process-wide state of the running world, such as the thread that runs it. `world` is None outside of a
+    world."""
 
     world: Simulation | None = None
     thread = 0
     loop: EventLoop | None = None
-    """The asyncio loop whose callbacks run now."""
+    """The asyncio loop whose callbacks are currently running, if any."""
     hidden_task: trio.lowlevel.Task | None = None
-    """The Trio task that runs them."""
+    """The Trio task that is running the callbacks of an asyncio loop, and is hidden from Trio meanwhile."""
     dying = False
-    """The running task is one of a dead host, which Python still lets do its `finally` blocks."""
+    """Whether the running code belongs to a crashed host, and is only executing its `finally` blocks."""
     unswept = 0
     """How many worlds with hosts have run outside of a sweep."""
 
     def __init__(self) -> None:
         self.summaries: deque[tuple[str, bool]] = deque(maxlen=100_000)
-        """What each `check_crashes` has tried, and whether that was all and passed. The pytest plugin takes them out."""
+        """For each call of `check_crashes`: its summary, and whether it was exhaustive and passed. The pytest plugin
+        consumes them."""
 
 
 active = _ActiveWorld()
@@ -62,9 +65,9 @@ class NotSimulated(RuntimeError):
     """The program did something that a simulated world cannot contain. The message says what to do instead."""
 
     _is_doubt = False
-    """In a world that is not strict, it would be only a warning."""
+    """Whether this error would be only a warning in a world that is not strict."""
     _is_about_memory = False
-    """The doubt is about what a program keeps in its modules."""
+    """Whether this error is about state in the program's modules, which survives a simulated restart."""
 
 
 class HostCrashed(Exception):
@@ -72,19 +75,23 @@ class HostCrashed(Exception):
 
 
 class HostDown(BaseException):
-    """The host of this task is dead. Raised at whatever the task waits for; nobody outside of it ever sees this."""
+    """Raised at every await of a task whose host has crashed, to unwind it. It never propagates out of that host."""
 
     def __new__(cls) -> HostDown:
         return super().__new__(cls if active.loop is None else _LoopDown)
 
 
 class _LoopDown(HostDown, SystemExit):
-    """The same on asyncio, whose transports catch every other exception: the line after a fatal `write` would still run."""
+    """The `HostDown` for asyncio hosts.
+
+    It is also a `SystemExit`, because asyncio's transports catch every other exception, and the line after a fatal
+    `write` would then still run.
+    """
 
 
 def host_or_none() -> System | None:
-    """The host that the running code is on. None outside of a world, in threads that have nothing to do with it, and for
-    a debugger."""
+    """Return the host that the running code belongs to. Return None outside of a world, in another thread, or in a
+    debugger."""
     world = active.world
     if world is None or _this_thread() != active.thread or ("pydevd" in sys.modules and _is_called_by_debugger()):
         return None
@@ -92,9 +99,14 @@ def host_or_none() -> System | None:
 
 
 def _is_called_by_debugger() -> bool:
-    """At a breakpoint it waits, reads clocks and starts threads, all on top of the program's stack."""
+    """Return whether a debugger's code is on the call stack.
+
+    At a breakpoint, a debugger waits, reads clocks and starts threads on top of the program's stack, and needs the real
+    functions for that.
+    """
     frame: FrameType | None = sys._getframe(1)
-    while frame is not None and frame.f_code.co_name != "unrolled_run":  # Trio's loop: above it is who runs the world
+    # Trio's loop; its callers are outside of the world.
+    while frame is not None and frame.f_code.co_name != "unrolled_run":
         if str(frame.f_globals.get("__name__")).startswith(DEBUGGER):
             return True
         frame = frame.f_back
@@ -102,7 +114,10 @@ def _is_called_by_debugger() -> bool:
 
 
 def this_host() -> System:
-    """The host that the running code is on. Raises `HostDown` for a dead one: no `finally` block reaches the network."""
+    """Return the host that the running code belongs to. Raises `NotSimulated` outside of a world.
+
+    Raises `HostDown` if the host has crashed, so that none of its `finally` blocks can reach the network.
+    """
     if active.dying:
         raise HostDown
     host = host_or_none()
@@ -113,7 +128,7 @@ def this_host() -> System:
 
 @contextmanager
 def unpatched() -> Iterator[None]:
-    """Inside of the block the stand-ins do nothing of their own."""
+    """Suspend the simulation during the block, so that the patched functions call the real ones."""
     world, active.world = active.world, None
     try:
         yield
@@ -122,7 +137,10 @@ def unpatched() -> Iterator[None]:
 
 
 def refuse(what: str, instead: str) -> NotSimulated:
-    """The error for something that cannot be simulated. It also ends the world, for the program may catch it."""
+    """Return a `NotSimulated` error that says `what` is not possible, with the advice `instead`.
+
+    This also fails the running world with that error, because the program might catch it.
+    """
     if (host := host_or_none()) is not None and host.on_asyncio:
         for name, other in ON_ASYNCIO.items():
             instead = instead.replace(name, other)
@@ -133,5 +151,5 @@ def refuse(what: str, instead: str) -> NotSimulated:
 
 
 def raise_os_error(code: int) -> NoReturn:
-    """Raise the `OSError` that a system call would raise with this number."""
+    """Raise the `OSError` that a system call raises for the errno `code`."""
     raise OSError(code, os.strerror(code))

@@ -1,4 +1,4 @@
-"""Why a simulated crash may lose less than a real one. Each reason is a warning, and in a strict world a failure."""
+"""Warnings that a simulated crash may lose less than a real one would. In a strict world, each is a failure."""
 
 from __future__ import annotations
 
@@ -14,7 +14,8 @@ MOST_NAMED = 3
 
 
 class FidelityWarning(NamedTuple):
-    """One reason."""
+    """One warning that the simulation is too lenient. `is_about_memory` is true if it is about state in the program's
+    modules."""
 
     text: str
     is_about_memory: bool = False
@@ -22,20 +23,25 @@ class FidelityWarning(NamedTuple):
 
 @dataclass
 class FidelityWarnings:
-    """About one host. The dictionaries without values are sets that keep their order."""
+    """The observations about one host from which its warnings and its part of a failure report are made.
+
+    The dicts whose values are None serve as ordered sets.
+    """
 
     modules: ModuleState = field(default_factory=ModuleState)
     written: dict[str, None] = field(default_factory=dict)
-    """The files outside of its folder that its programs have changed."""
+    """The files outside of the host's folder that its programs have changed."""
     not_told: dict[str, None] = field(default_factory=dict)
-    """Those of them that no warning has named yet."""
+    """The files in `written` that no warning has named yet."""
     read: dict[str, None] = field(default_factory=dict)
     shared: dict[str, str] = field(default_factory=dict)
-    """Files outside that it has used, each with another host that has written it."""
+    """Each file outside of the host's folder that it has used and that another host has written, with that host's
+    name."""
     unsynced: dict[str, None] = field(default_factory=dict)
-    """Databases that do not sync each commit."""
+    """The databases that the host has used which do not sync each commit."""
     unhandled: dict[str, tuple[float, str, int]] = field(default_factory=dict)
-    """The exceptions that asyncio only logs, by class and line: the time and text of the first, and their number."""
+    """The unhandled exceptions that asyncio only logs. For each class and source line: the time and the message of the
+    first one, and their count."""
     logged: dict[str, tuple[float, str, int]] = field(default_factory=dict)
     """The exceptions that a program on asyncio has caught and logged as errors. For each class and source line: the time
     and the message of the first one, and their count."""
@@ -52,7 +58,8 @@ class FidelityWarnings:
         known[kind] = *min(old, new)[:2], old[2] + 1
 
     def at_kill(self, host: str) -> Iterator[FidelityWarning]:
-        """What is wrong when its programs end."""
+        """Yield the warnings that apply when the host named `host` is killed: module variables that a real restart
+        would reset."""
         if names := self.modules.changed_variables():
             yield FidelityWarning(
                 f"{host} has gone down, but what its program keeps in {_format_first_names(names)} is still there: "
@@ -61,7 +68,7 @@ class FidelityWarnings:
             )
 
     def at_crash(self, host: str) -> Iterator[FidelityWarning]:
-        """What is wrong when its power fails."""
+        """Yield the warnings that apply when the host named `host` loses power, including those of `at_kill`."""
         files, databases = sorted(self.not_told), list(self.unsynced)
         self.not_told.clear()
         self.unsynced.clear()
@@ -77,14 +84,16 @@ class FidelityWarnings:
         yield from self.at_kill(host)
 
     def at_end(self, host: str) -> Iterator[FidelityWarning]:
-        """What is wrong when the world ends."""
+        """Yield a warning at the end of the world if the host named `host` has used a real file that another host has
+        written."""
         for path, other in list(self.shared.items())[:1]:
             yield FidelityWarning(
                 f"{host} has used {path}, which {other} has written, outside of its folder: real hosts share no files"
             )
 
     def report(self, host: str) -> Iterator[str]:
-        """Lines for the report of a failure."""
+        """Yield the lines of a failure report about the host named `host`: its unhandled errors and its use of real
+        files."""
         for what, errors in (("had an unhandled", self.unhandled), ("logged the exception", self.logged)):
             for kind, (at_s, text, count) in sorted(errors.items(), key=lambda item: item[1]):
                 when = f"{f'{count} times, first ' if count > 1 else ''}after {at_s:.4f} s"

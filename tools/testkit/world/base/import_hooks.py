@@ -1,4 +1,5 @@
-"""Change libraries during a world without importing them: most programs do not use them, and some import them late."""
+"""Patching of third-party libraries during a world without importing them, since most programs never use them or import
+them late."""
 
 from __future__ import annotations
 
@@ -12,13 +13,13 @@ from typing import Any
 from shardkv.tools.testkit.world.base.patches import setattr_with_undo
 
 AttributePatch = tuple[Any, str, Any]
-"""A class or module, the name of an attribute, and its stand-in."""
+"""One patch: a class or module, the name of an attribute, and the value that replaces it."""
 ModulePatches = dict[str, Callable[[Any], Iterable[AttributePatch]]]
-"""By the name of a module: a function that gets the module."""
+"""For each module name, a function that takes the imported module and returns the patches to apply."""
 
 
 class _PatchingFinder:
-    """See `sys.meta_path`."""
+    """An import hook for `sys.meta_path` that patches the modules in `changes` right after they are imported."""
 
     def __init__(self, changes: ModulePatches, undo: ExitStack) -> None:
         self._changes, self._undo = changes, undo
@@ -47,7 +48,8 @@ class _PatchingFinder:
 
 @contextmanager
 def patch_on_import(changes: ModulePatches) -> Iterator[None]:
-    """Until the block ends, these modules are changed: at once, or as soon as they are imported."""
+    """Patch the modules in `changes` until the block ends: at once if they are loaded, and otherwise when they are
+    imported."""
     with ExitStack() as undo:
         sys.meta_path.insert(0, finder := _PatchingFinder(changes, undo))
         undo.callback(sys.meta_path.remove, finder)

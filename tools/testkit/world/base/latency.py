@@ -1,9 +1,10 @@
-"""The time that a host spends in syncs and threads.
+"""The virtual time that a host spends in fsyncs and threads.
 
-A sync is done at once, but the host gets its next turn only when the time for it has passed.
+A sync takes effect at once, but the host's tasks do not run again until its duration has passed.
 
-That alone would hide an answer that is sent before its sync: the sync is done when the answer arrives. So a host that syncs
-behind a send is often held up between the two. That can happen to any process, so it hurts no correct program.
+That alone would hide the bug of replying before the sync, because the sync would always be done by the time the reply
+arrives. So a host that syncs right after a send is often stalled between the two. Any real process can be stalled like
+that, so it harms no correct program.
 """
 
 from __future__ import annotations
@@ -18,28 +19,31 @@ from shardkv.tools.testkit.world.base import tasks
 from shardkv.tools.testkit.world.base.virtual_time import VirtualClock
 
 SYNC_S = (0.0002, 0.002)
-"""How long a sync takes."""
+"""The range of the duration of an fsync."""
 SLOWER_S = (0.01, 0.2)
-"""How much longer it takes on a slow disk."""
+"""The range of the extra time that an fsync takes on a slow disk."""
 HELD_UP_S = (0.002, 0.006)
-"""How long a host may be held up between a send and a sync. With the usual latency the packet arrives meanwhile."""
+"""The range of a host's stall between a send and a sync. With the default latency, the packet arrives during the
+stall."""
 HOLD_UPS = 2
-"""How often that happens before the host has to sync behind a send again. So other programs are hardly slowed down."""
+"""How many stalls a host gets until it next syncs right after a send. The limit keeps other programs from being slowed
+down."""
 
 
 class HostLatency:
-    """Of one host."""
+    """The simulated delays of one host: how long its fsyncs and threads take, and until when it is busy."""
 
     def __init__(self, clock: VirtualClock, rng: Random) -> None:
         self._clock, self._rng = clock, rng
         self.syncs = 0
         self.slow: bool | None = None
         self.busy_until_s = 0.0
-        """Before this time its tasks get no turn."""
+        """The world time before which none of the host's tasks may run."""
         self.in_thread = False
-        """A function runs that the program gave to `trio.to_thread.run_sync`."""
+        """Whether the running code is in a simulated thread, such as a function passed to `trio.to_thread.run_sync`."""
         self.asleep_s = 0.0
-        """How far a function in `trio.to_thread.run_sync` has slept ahead of the world."""
+        """How long the running simulated thread has slept or blocked so far. Its clock is ahead of the world's by this
+        much."""
         self._waiting: list[tuple[trio.lowlevel.Task, Any]] = []
         self._sent_s = -1.0
         self._hold_ups = HOLD_UPS
@@ -48,14 +52,14 @@ class HostLatency:
         self._thread_function = ""
 
     def after_send(self) -> None:
-        """A program that uses files has given a packet to the network."""
+        """Record that a program that uses files has sent a packet, and possibly stall the host before it can sync."""
         if self._hold_ups and self._rng.random() < 0.5:
             self._hold_ups -= 1
             self._stay_busy_for(self._rng.uniform(*HELD_UP_S))
         self._sent_s = max(self._clock.now, self.busy_until_s)
 
     def note_sync(self) -> None:
-        """A program has synced. That takes time."""
+        """Count an fsync, and charge its duration to the running simulated thread, or else to the whole host."""
         self.syncs += 1
         if self._clock.now <= self._sent_s + SYNC_S[0]:
             self._hold_ups = HOLD_UPS
@@ -67,11 +71,15 @@ class HostLatency:
             self._stay_busy_for(seconds)
 
     def next_sync_s(self) -> float:
-        """How long the next sync takes."""
+        """Return a random duration for the next fsync."""
         return self._rng.uniform(*SYNC_S) + (self._rng.uniform(*SLOWER_S) if self.slow else 0.0)
 
     def thread_start_delay_s(self, function: Any) -> float:
-        """How long it takes until a thread begins. For one that syncs, other tasks must be able to come first."""
+        """Return the delay before a thread starts to run `function`.
+
+        It is 0 unless the function is known to sync. Then it may be a random stall, so that other tasks can get ahead
+        of the sync.
+        """
         return (
             self._rng.choice((0.0, self._rng.uniform(*HELD_UP_S))) if function_name(function) in self._syncing else 0.0
         )
@@ -81,7 +89,7 @@ class HostLatency:
         self._thread_function = function_name(function)
 
     def wait_until(self, end_s: float) -> None:
-        """The running code blocks until then: its thread, or else the whole host."""
+        """Block the running simulated thread, or else the whole host, until the world time `end_s`."""
         if self.in_thread:
             self.asleep_s = max(self.asleep_s, end_s - self._clock.now)
         else:
@@ -91,7 +99,7 @@ class HostLatency:
         self.busy_until_s = max(self._clock.now, self.busy_until_s) + seconds
 
     def defer_task(self, task: trio.lowlevel.Task) -> None:
-        """Trio is about to give a task of the host a turn, but the host is busy."""
+        """Skip the step of `task` that Trio is about to run, and reschedule it for when the host is no longer busy."""
         tasks.skip_turn(task, partial(self._park_task, task))
 
     def _park_task(self, task: trio.lowlevel.Task, told: Any) -> None:
@@ -100,7 +108,7 @@ class HostLatency:
         self._waiting.append((task, told))
 
     def end(self) -> None:
-        """The programs have ended."""
+        """Clear the host's busy time and wake its deferred tasks, because its programs have ended."""
         self.busy_until_s = 0.0
         self._wake()
 

@@ -1,8 +1,10 @@
-"""What a host's programs keep in their modules. A real restart would lose it, and a simulated one cannot.
+"""Detection of state that a host's programs keep in their modules. A real restart would lose it, but a simulated one
+cannot.
 
-The search begins at a program, and follows the names in its code: to functions, classes, and the variables of modules and
-classes. Libraries are passed through only for the functions that they hold, such as the handlers of a web application. Each
-variable that is found gets a fingerprint when the program starts, and another one when it has ended.
+The search starts at a program's function, and follows the names in its code to functions, classes, and the variables of
+modules and classes. Library objects are traversed only to find the functions that they hold, such as the handlers of a
+web application. Each variable that is found gets a fingerprint when the program starts, and another one when it has
+ended.
 """
 
 from __future__ import annotations
@@ -25,11 +27,14 @@ from typing import Any, NamedTuple
 from shardkv.tools.testkit.world.base.user_code import is_installed, is_stdlib_or_tool
 
 MOST_PASSED = 20_000
-"""How many objects are looked at for the functions that they hold."""
+"""The maximum number of objects that the search traverses to find the functions that they hold."""
 MOST_COMPARED = 100_000
-"""How many objects make a fingerprint. Of the containers beyond that, only the lengths count."""
+"""The maximum number of objects in one fingerprint. Beyond that, only the lengths of containers are compared."""
 SHARED_FROM = 200
-"""The objects of a larger fingerprint count only for the first variable that reaches them. In an ORM, all variables do."""
+"""The size of a fingerprint above which its objects count only for the first variable that reaches them.
+
+In an ORM, every variable reaches the same large graph of objects.
+"""
 ATOMS = frozenset({int, float, complex, bool, str, bytes, type(None)})
 CONTAINERS = (list, tuple, set, frozenset, deque)
 HOLDERS = ("types", "collections", "queue", "argparse", "weakref", "_thread")
@@ -37,25 +42,27 @@ HOLDERS = ("types", "collections", "queue", "argparse", "weakref", "_thread")
 
 
 class _Variable(NamedTuple):
-    """Where it is, and its fingerprint at the start."""
+    """A watched variable: its namespace, its name, and its fingerprint when the program started (`first`)."""
 
     space: Mapping[str, Any]
     name: str
     first: int
     search: int
-    """The number of the search that has found it."""
+    """The number of the call of `ModuleState.watch` that found this variable."""
 
 
 _Shared = dict[int, tuple[int, Any]]
-"""By the id of an object: a number, and the object."""
+"""The objects that an earlier large fingerprint has already covered. For each one's id: a sequence number, and the
+object."""
 
 
 class _CodeNames(NamedTuple):
-    """The names in a function, and in the functions inside of it."""
+    """The names that a function and its nested functions use: globals (`variables`), `others`, and those that they
+    assign to."""
 
     variables: set[str]
     others: set[str]
-    """Of attributes and imported modules."""
+    """The names of attributes and of imported modules."""
     assigned: set[str]
 
 
@@ -74,7 +81,10 @@ def _names_in_code(code: CodeType) -> _CodeNames:
 
 
 def _write_marker(thing: Any) -> Any:
-    """What tells that a file or database was written which a module opened when it was imported."""
+    """Return a value that changes when the open file, SQLite connection or LMDB environment `thing` is written to.
+
+    Return None for any other object. This detects writes through handles that a module opened when it was imported.
+    """
     packages = {base.__module__.partition(".")[0] for base in type(thing).__mro__}
     with suppress(Exception):  # tidy: it is closed, and each library has its own error for that
         if "_io" in packages and isinstance(thing.name, str) and thing.writable() and Path(thing.name).is_file():
@@ -87,26 +97,28 @@ def _write_marker(thing: Any) -> Any:
 
 
 class ModuleState:
-    """Of one host."""
+    """A watcher of the module-level variables that one host's programs can reach, which reports those that have
+    changed."""
 
     def __init__(self) -> None:
         self._packages: set[str] = set()
-        """Those of the programs. They count as the user's own, even if they are installed."""
+        """The packages in which the programs are defined. They count as user code even if they are installed."""
         self._variables: dict[str, _Variable] = {}
         self._may_appear: dict[frozenset[str], dict[str, tuple[Mapping[str, Any], set[str]]]] = {}
-        """For the attributes that some code assigns: each module and class, with the names that it had then."""
+        """The data for detecting new attributes. For each set of attribute names that the programs assign: each
+        module's or class's namespace, with the names that it had at the start."""
         self._told: set[str] = set()
         self.caches: list[Any] = []
         """The functions with `functools.cache` that the programs may call."""
         self.is_on = True
         self.work = 0
-        """How many objects it has looked at."""
+        """The number of objects that the searches and fingerprints have visited so far."""
         self._searches = 0
         self._shared: _Shared = {}
         self.restart()
 
     def restart(self) -> None:
-        """Search anew from now on: more modules may have been imported."""
+        """Make the next search start from scratch, because more modules may have been imported."""
         self._followed: set[CodeType | type] = set()
         self._spaces: dict[str, Mapping[str, Any]] = {}
         self._globals: dict[str, set[str]] = {}
@@ -118,7 +130,8 @@ class ModuleState:
         self._looked_at: set[str] = set()
 
     def changed_variables(self) -> list[str]:
-        """The variables that have changed since a program started. Each is named once."""
+        """Return the names of the watched variables that have changed since a program started. No name is returned
+        twice."""
         shared: defaultdict[int, _Shared] = defaultdict(dict)
         changed = {
             label
@@ -145,7 +158,8 @@ class ModuleState:
     # --- the search ------------------------------------------------------------------------------------------------------
 
     def watch(self, program: partial[Any]) -> Collection[Any]:
-        """Watch the state that a program can reach, before it starts. Return the objects that the search has passed."""
+        """Take fingerprints of the variables that `program` can reach, before it starts. Return the objects that were
+        traversed."""
         if not self.is_on:
             return ()
         self._searches += 1
@@ -217,7 +231,10 @@ class ModuleState:
             yield from (*cls.__bases__, *vars(cls).values())
 
     def _new_variables(self, program: partial[Any]) -> Iterator[Any]:
-        """The values of the variables that the code so far may mean, and of those that the program was given."""
+        """Start watching the variables that the code found so far may use, or whose values were passed to `program`.
+
+        Yield the value of each variable that the search has not visited yet.
+        """
         given = [getattr(each, "__self__", each) for each in (program.func, *program.args)]
         objects = {id(each) for each in given if type(each) not in ATOMS and type(each) not in (list, dict, set)}
         for owner, space in list(self._spaces.items()):
@@ -266,7 +283,8 @@ class ModuleState:
         return hash(tuple(marks))
 
     def _summary_and_children(self, thing: Any) -> tuple[Any, Iterable[Any]]:
-        """What is compared of an object itself, and the objects in it."""
+        """Return the value that represents `thing` itself in a fingerprint, and the objects inside it that must be
+        included too."""
         kind = type(thing)
         if issubclass(kind, dict):
             return dict.__len__(thing), (part for item in dict.items(thing) for part in item)
@@ -291,7 +309,10 @@ class ModuleState:
         return (id(thing), _write_marker(thing)), ()
 
     def _mutable_cached_results(self, function: Any) -> Iterator[Any]:
-        """The results that `functools.cache` holds, if they can change. Numbers and texts would be the same again."""
+        """Yield the mutable results in the cache of the user's `functools.cache` function `function`.
+
+        Immutable results such as numbers and strings are skipped, because a restart would compute the same ones again.
+        """
         if not self._is_user_module(getattr(function, "__module__", None)):
             return
         parts = [part for part in gc.get_referents(function) if part is not vars(function)]

@@ -1,9 +1,10 @@
 """The patches that, inside of a world, replace the real clocks, randomness, sockets, threads and processes.
 
-Each stand-in looks who calls: programs on a simulated host get simulated things, everybody else (another thread, or code
-that has kept a name after the world has ended) gets the real ones. While a world runs, the stand-ins replace the real
-functions in all loaded modules, also where a module has imported one by name (`from os import read`). Clocks
-(`time_calls`), name resolution and `os.urandom` are changed in place instead, and no class is replaced.
+A *stand-in* is a function that replaces a real one. It checks its caller: programs on a simulated host get the
+simulated behaviour, and all other code (another thread, or code that has kept a reference after the world has ended)
+gets the real one. While a world runs, the stand-ins replace the real functions in all loaded modules, including where a
+module has imported one by name (`from os import read`). Clocks (`time_calls`), name resolution and `os.urandom` are
+changed in place instead, and no class is replaced.
 """
 
 from __future__ import annotations
@@ -38,11 +39,15 @@ from shardkv.tools.testkit.world.base.user_code import SIMULATOR
 OnHost = Callable[..., Any]
 
 REPLACED: dict[int, tuple[Any, Any]] = {}
-"""By the real thing's id: the real thing, and its stand-in."""
+"""The functions that a world replaces in all modules. For the id of each real function: that function, and its
+stand-in."""
 
 
 def patch_function(real: Any, part: type = System) -> Callable[[OnHost], OnHost]:
-    """The function below replaces `real` for programs on a host. Its first argument is this part of the host."""
+    """Return a decorator that registers a function as the replacement of `real` for programs on a simulated host.
+
+    The replacement gets an extra first argument: the calling host's component of the class `part`.
+    """
 
     def decorate(on_host: OnHost) -> OnHost:
         @functools.wraps(real)
@@ -61,8 +66,12 @@ REDIRECTS: list[BuiltinRedirect] = []
 
 
 def intercept(function: Any, on_host: OnHost, part: type = System) -> None:
-    """A built-in function calls `on_host(host, real, ...)` for programs on a host, whatever name they have for it. `real`
-    does what the function does elsewhere."""
+    """Register `on_host` to handle calls of the built-in `function` from a simulated host, through whatever reference
+    they are made.
+
+    It is called as `on_host(host, real, ...)`, where `host` is the host's component of the class `part`, and `real` is
+    the unpatched function.
+    """
     if not isinstance(function, BuiltinFunctionType):  # somebody has replaced it before us
         patch_function(function, part)(lambda host, *args, **kwargs: on_host(host, function, *args, **kwargs))
         return
@@ -80,7 +89,8 @@ _REPLACED_IN_CLASSES: list[tuple[type, str, Any]] = []
 
 
 def patch_class_attribute(cls: type, name: str, stand_in: Any) -> None:
-    """A class of Python code has this attribute while a world runs, and stays the class that it is."""
+    """Register `stand_in` as the attribute `name` of the Python class `cls` while a world runs. The class itself is not
+    replaced."""
     _REPLACED_IN_CLASSES.append((cls, name, stand_in))
 
 
@@ -117,7 +127,8 @@ async def _run_sync(
     abandon_on_cancel: bool = False,
     limiter: trio.CapacityLimiter | None = None,
 ) -> Any:
-    """Run the function at once. It takes the time that it sleeps."""
+    """Simulate `trio.to_thread.run_sync`: call `sync_fn` without a real thread, and then wait for the virtual time that
+    it blocked."""
     await trio.lowlevel.checkpoint_if_cancelled()
     limiter = limiter or trio.to_thread.current_default_thread_limiter()
     thread = object()
@@ -168,7 +179,10 @@ async def _wait_until_idle(host: System, cushion: float = 0.0) -> None:
 
 
 def refusing_stub(real: Callable[..., Any], what: str, instead: str) -> Callable[..., Any]:
-    """A stand-in that raises `NotSimulated` on a host."""
+    """Return a wrapper of `real` that raises `NotSimulated` on a simulated host, and calls `real` elsewhere.
+
+    The error says that `what` is not possible, and gives the advice `instead`.
+    """
 
     @functools.wraps(real)
     def stand_in(*args: Any, **kwargs: Any) -> Any:
@@ -205,21 +219,24 @@ ATTRIBUTES: tuple[tuple[Any, str, Any], ...] = (
     (uuid, "_generate_time_safe", None),
     *((uuid, name, None) for name in vars(uuid) if name.startswith("_last_")),
 )
-"""What is replaced in one place: the owner, the attribute's name, the stand-in."""
+"""The attributes that a world replaces only in their owner, and not in all modules, as (owner, name, replacement)."""
 
 
 # --- replacing -----------------------------------------------------------------------------------------------------------
 
 _names: dict[str, tuple[ModuleType, list[str]]] = {}
-"""For each module that was looked at: which of its names mean something that is replaced."""
+"""A cache for each scanned module, by name: the module, and those of its globals that refer to a replaced function."""
 _modules: list[object] = []
-"""The values of `sys.modules` for which `_places` was made."""
+"""The contents of `sys.modules` when `_places` was last computed."""
 _places: list[tuple[ModuleType, str]] = []
-"""The names of `_names` in those modules."""
+"""The (module, global name) pairs, in all of `_modules`, that refer to a replaced function."""
 
 
 def _swap_in_modules(table: dict[int, Any]) -> None:
-    """In all modules. Each world does this twice, and most modules have nothing to replace."""
+    """In all loaded modules, replace each global whose id is a key of `table` by the value there.
+
+    The locations are cached, because each world does this twice, and most modules have nothing to replace.
+    """
     modules = list(sys.modules.values())
     # A sweep runs thousands of worlds with the same modules, and this comparison needs no loop in Python.
     if len(modules) != len(_modules) or any(map(operator.is_not, modules, _modules)):
@@ -234,7 +251,7 @@ def _references_to_swap(table: dict[int, Any]) -> Iterator[tuple[ModuleType, str
     for name, module in list(sys.modules.items()):
         known = _names.get(name)
         if known is None or known[0] is not module:
-            if not isinstance(module, ModuleType) or name.startswith(SIMULATOR):  # which keeps the real things
+            if not isinstance(module, ModuleType) or name.startswith(SIMULATOR):  # it keeps the real functions
                 continue
             known = _names[name] = (module, [key for key, value in list(vars(module).items()) if id(value) in table])
         for key in known[1]:
@@ -242,8 +259,11 @@ def _references_to_swap(table: dict[int, Any]) -> Iterator[tuple[ModuleType, str
 
 
 def _rehash_os_supports() -> None:
-    """A function that is changed in place has another hash, and a stand-in is another object. Programs look for both in
-    these sets, and take other ways if they are missing."""
+    """Rebuild `os.supports_fd` and the similar sets, so that they contain the functions as they are currently patched.
+
+    A function that is changed in place has a different hash, and a stand-in is a different object. Programs look them
+    up in these sets, and take other code paths if they are missing.
+    """
     stand_ins = {id(stand_in) for _, stand_in in REPLACED.values()}
     for functions in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks, os.supports_effective_ids):
         real = [function for function in functions if id(function) not in stand_ins]
@@ -270,7 +290,7 @@ def _patch_objects() -> Iterator[None]:
 
 @contextmanager
 def apply_patches() -> Iterator[None]:
-    """All stand-ins are in place, until the block ends."""
+    """Install all registered stand-ins for the duration of the block, and restore the real functions afterwards."""
     there = {key: stand_in for key, (_, stand_in) in REPLACED.items()}
     back = {id(stand_in): real for real, stand_in in REPLACED.values()}
     kept = [(owner, name, getattr(owner, name)) for owner, name, _ in ATTRIBUTES]

@@ -1,4 +1,4 @@
-"""What all parts of the simulator know of a world and of a host."""
+"""`Simulation` and `System`: the core state of a world and of a host, which all parts of the simulator share."""
 
 from __future__ import annotations
 
@@ -28,22 +28,23 @@ WALL_S = 1_800_000_000.0
 
 @dataclass(eq=False, repr=False)
 class Simulation:
-    """What the hosts of a world share: time, chance, the report, and the end."""
+    """The state that all hosts of a world share: the clock, the trace, random generators, notes for the report, and
+    fatal errors."""
 
     clock: VirtualClock
     trace: Trace
     rng: Callable[..., Random]
     note: Callable[[str], None]
     here: System = field(init=False)
-    """The test's own host."""
+    """The host on which the test function itself runs."""
     nursery: trio.Nursery | None = None
     errors: list[BaseException] = field(default_factory=list)
     threads: ThreadWatcher | None = None
-    """Only in a sweep of pauses."""
+    """The hook that can pause simulated threads. It is None except in a sweep of pauses."""
 
     @property
     def is_ending(self) -> bool:
-        """Whether all its tasks are cancelled."""
+        """Whether the world is shutting down, so that all its tasks have been cancelled."""
         return self.nursery is not None and self.nursery.cancel_scope.cancel_called
 
     def fail(self, error: BaseException) -> None:
@@ -54,29 +55,31 @@ class Simulation:
 
 
 class ThreadWatcher(Protocol):
-    """What may pause a thread: `sweeps.thread_points.ThreadPoints`."""
+    """A hook around the calls in simulated threads, which may pause one. `sweeps.thread_points.ThreadPoints` implements
+    it."""
 
     async def before_call(self, host: System, name: str, *, can_be_abandoned: bool) -> None:
-        """Offer the point before a thread calls the function `name`. Wait only if the pause strikes there."""
+        """Register a sweep point just before a thread of `host` calls the function `name`, and wait if this run pauses
+        there."""
 
     def after_call(self, host: System) -> None:
-        """Note that this function has ended."""
+        """Record that the function which a thread of `host` was running has ended."""
 
 
 class PowerSwitch(Protocol):
-    """The switches of a host, as a test sees them."""
+    """The interface for crashing, killing and starting a host, for the modules that cannot import `Host`."""
 
     up: bool
     paused: bool
 
     def crash(self) -> None:
-        """Cut the power."""
+        """Cut the host's power, which can lose unsynced writes."""
 
     def kill(self) -> None:
-        """End its programs."""
+        """Kill the host's programs. Unsynced writes are kept."""
 
     def start(self) -> None:
-        """Switch it on, and start its programs."""
+        """Switch the host on, and start its programs."""
 
 
 class EventLoop(Protocol):
@@ -85,17 +88,18 @@ class EventLoop(Protocol):
     host: System
 
     def tasks(self) -> list[Any]:
-        """Those that have not ended."""
+        """Return the loop's unfinished asyncio tasks."""
 
     def unretrieved_errors(self) -> list[tuple[BaseException, float]]:
         """Return the errors of failed tasks that nobody has awaited so far, each with the time of the failure."""
 
     async def run_on_trio(self, work: Callable[[], Awaitable[Any]], /) -> Any:
-        """Await a function of Trio in one of them."""
+        """Run the Trio function `work` and return its result. Await this from a task of this asyncio loop."""
 
 
 class System:
-    """The tasks, clocks and chance of one host. Each task and each stand-in knows its host by this object."""
+    """The core state of one host: its tasks, clocks and random generator. Tasks and patched functions identify their
+    host by it."""
 
     def __init__(self, simulation: Simulation, name: str, number: int, power: PowerSwitch) -> None:
         self.simulation, self.name, self.number, self.power = simulation, name, number, power
@@ -103,41 +107,43 @@ class System:
         self.pace = HostLatency(simulation.clock, simulation.rng("moments", name))
         self.doubts = FidelityWarnings()
         self.speed: DriftingClock | None = None
-        """Its clocks, if they do not run as fast as the world's."""
+        """The host's own clock if its speed has been set, or None if it follows the world's clock."""
         self.wall_offset_s = 0.0
         self.root: trio.lowlevel.Task | None = None
         self.generators: WeakKeyDictionary[object, None] = WeakKeyDictionary()
-        """The asynchronous ones that its programs have begun."""
+        """The asynchronous generators that the host's programs have started, as a weak set."""
         self.has_programs = False
-        """Whether a start runs any."""
+        """Whether the host has any program to run when it starts."""
         self.current_folder = ""
         self.has_current_folder = True
-        """Whether its programs may use relative paths. That costs a system call whenever it is their turn."""
+        """Whether the host's programs may use relative paths. That costs a change of directory whenever the host gets
+        to run."""
         self.on_asyncio = False
         self.loop: EventLoop | None = None
         self.after_a_step: list[Callable[[], None]] = []
         """In a sweep, these are called after each turn of a Trio task, and after each callback of the asyncio loop."""
         self.parts: dict[type, Any] = {System: self}
-        """What the folders above keep for this host, by its class."""
+        """The host's components from the higher layers, such as its ports and its files, by their class."""
 
     def part(self, kind: type[T]) -> T:
-        """One of its `parts`."""
+        """Return the host's component of the class `kind`."""
         found: T = self.parts[kind]
         return found
 
     def in_context(self, act: Callable[..., None], *args: Any) -> None:
-        """Start a task that belongs to this host, whoever calls."""
+        """Call `act(*args)` in a copy of the current context in which this is the current host, so that new tasks
+        belong to it."""
         context = contextvars.copy_context()
         context.run(HOST.set, self)
         context.run(act, *args)
 
     def monotonic_s(self) -> float:
-        """What `time.monotonic` says there."""
+        """Return the value of `time.monotonic` on this host."""
         now = self.simulation.clock.now
         if self.pace.busy_until_s > now and HOST.get() is self:  # the program has just synced
             now = self.pace.busy_until_s
         return (now if self.speed is None else self.speed.to_host_time(now)) + self.pace.asleep_s
 
     def wall_s(self) -> float:
-        """What `time.time` says there."""
+        """Return the value of `time.time` on this host."""
         return WALL_S + self.wall_offset_s + self.monotonic_s()

@@ -1,7 +1,8 @@
-"""Stop, continue and end the tasks of a host from outside, as signals do it to a process.
+"""Pausing, resuming and killing the tasks of a host from outside, as signals do to a process.
 
-Trio has no such thing: a task can only be cancelled, and then it runs on as long as it likes. Here an object takes the
-place of the task's coroutine. Trio goes on to call it, and it decides whether the program gets a turn.
+Trio cannot do that: a task can only be cancelled, and may then keep running for as long as it likes. So a proxy
+replaces the task's coroutine. Trio keeps calling the proxy, which decides whether the program gets a *turn* (one step
+of a task, up to its next await).
 """
 
 from __future__ import annotations
@@ -22,7 +23,8 @@ from outcome import Error, Value
 from shardkv.tools.testkit.world.base.current import HOST, HostDown, active
 
 MOST_AWAITS = 1000
-"""How often a task that is ended may wait for something in its `finally` blocks before we give up on it."""
+"""How many times a task that is being killed may await something in its `finally` blocks before the simulator gives
+up."""
 MOST_ROUNDS = 10_000
 ACQUIRES = {
     acquire.__code__
@@ -31,11 +33,11 @@ ACQUIRES = {
 
 
 class Unending(RuntimeError):
-    """A task of a dead host catches everything that is raised and goes on."""
+    """Raised if a task of a crashed host cannot be ended, because it catches every exception and keeps running."""
 
 
 def task_tree(root: trio.lowlevel.Task) -> Iterator[trio.lowlevel.Task]:
-    """A task and all tasks below it."""
+    """Yield the Trio task `root` and all its descendants."""
     yield root
     for nursery in root.child_nurseries:
         for task in nursery.child_tasks:
@@ -44,7 +46,8 @@ def task_tree(root: trio.lowlevel.Task) -> Iterator[trio.lowlevel.Task]:
 
 @contextmanager
 def hide_current_task() -> Iterator[None]:
-    """In the block Trio knows of no running task, so its waits raise `RuntimeError`. They would corrupt the task."""
+    """Hide the running Trio task during the block, so that Trio's waits raise `RuntimeError` instead of corrupting that
+    task."""
     state = trio._core._run.GLOBAL_RUN_CONTEXT
     task = active.hidden_task = state.task
     del state.task
@@ -59,7 +62,7 @@ def _current_task() -> trio.lowlevel.Task:
 
 
 def is_running_under(root: trio.lowlevel.Task | None) -> bool:
-    """Whether the running task is below this one."""
+    """Return whether the running task is `root` or one of its descendants."""
     task = _current_task()
     while task is not root and task.parent_nursery is not None:
         task = task.parent_nursery.parent_task
@@ -67,7 +70,8 @@ def is_running_under(root: trio.lowlevel.Task | None) -> bool:
 
 
 def _sleep_message() -> Any:
-    """What a coroutine says to Trio to sleep until somebody reschedules its task, whatever is cancelled meanwhile."""
+    """Return the message that a coroutine yields to Trio in order to sleep until it is rescheduled, ignoring
+    cancellation."""
     waits = trio.lowlevel.wait_task_rescheduled(lambda _: trio.lowlevel.Abort.FAILED)
     message = waits.send(None)
     waits.close()
@@ -75,7 +79,7 @@ def _sleep_message() -> Any:
 
 
 def _replace_coroutine(task: trio.lowlevel.Task, coro: Any) -> None:
-    """From now on Trio gives the task's turns to another object, also one that is due already."""
+    """Make Trio drive `coro` instead of the coroutine of `task`, including for a step that is already scheduled."""
     due = task._next_send_fn is not None
     task.coro = coro
     if due:
@@ -83,7 +87,10 @@ def _replace_coroutine(task: trio.lowlevel.Task, coro: Any) -> None:
 
 
 def skip_turn(task: trio.lowlevel.Task, keep: Callable[[Any], None]) -> None:
-    """The turn that is about to begin does nothing. `keep` gets what the task was to be told, and has to reschedule it."""
+    """Make the step of `task` that Trio is about to run put the task to sleep instead. A dying task is left alone.
+
+    `keep` receives the outcome that Trio was about to send to the task, and must reschedule the task with it later.
+    """
 
     def turn(told: Any) -> Any:
         keep(told)
@@ -94,17 +101,18 @@ def skip_turn(task: trio.lowlevel.Task, keep: Callable[[Any], None]) -> None:
 
 
 class _CoroutineProxy:
-    """Stands where a task has its coroutine."""
+    """The base class of the objects that replace a Trio task's coroutine. `coro` is the real coroutine."""
 
     coro: Any
 
     def __getattr__(self, name: str) -> Any:
-        """Trio looks at the coroutine's state, as when it hands a lock to the task."""
+        """Forward to the real coroutine, whose state Trio inspects, for example when it hands a lock to the task."""
         return getattr(self.coro, name)
 
 
 class _PausedCoroutine(_CoroutineProxy):
-    """A stopped task: it gets no turns. What it was to be told next is told when it continues."""
+    """The coroutine proxy of a paused task. It holds back the outcome that Trio sends, and delivers it when the task
+    resumes."""
 
     def __init__(self, task: trio.lowlevel.Task) -> None:
         self.task = task
@@ -114,39 +122,44 @@ class _PausedCoroutine(_CoroutineProxy):
         _replace_coroutine(task, self)
 
     def send(self, told: Any) -> Any:
-        """Trio gives the task a turn."""
+        """Save the outcome `told` that Trio sends to the task, and put the task to sleep without running it."""
         self.asleep, self._missed = True, told
         return _sleep_message()
 
     def release(self) -> None:
-        """Let the task continue."""
+        """Resume the task: restore its real coroutine, and reschedule it if it has missed a step."""
         _replace_coroutine(self.task, self.coro)
         if self.asleep:
             self.wake()
 
     def wake(self) -> None:
-        """Give it the turn that it has missed."""
+        """Reschedule the task with the outcome that was held back while it was paused."""
         self.asleep = False
         trio.lowlevel.reschedule(self.task, self._missed)
 
 
 class _DyingCoroutine(_CoroutineProxy):
-    """A task that ends as soon as Trio gives it a turn: whatever it waits for raises `HostDown`. Only for tasks below it
-    it has to wait, because Trio's nurseries do."""
+    """The coroutine proxy of a task whose host has crashed. At its next step, every await in the task raises
+    `HostDown`.
+
+    The task still has to wait for its child tasks, because Trio's nurseries do.
+    """
 
     def __init__(self, task: trio.lowlevel.Task, remains: list[object], *, is_root: bool) -> None:
         self.task = task
         self.held = task.coro if isinstance(task.coro, _PausedCoroutine) else None
-        """If it was stopped, it may sleep until somebody reschedules it."""
+        """The task's `_PausedCoroutine` if it was paused, in which case it may be asleep until it is rescheduled."""
         self.remains = remains
         self.coro = self.held.coro if self.held else task.coro
         self._is_root = is_root
         self._too_late: list[HostDown] = []
-        """Raised in waits that had succeeded."""
+        """The `HostDown` exceptions that were raised in awaits which had already succeeded, and so may have acquired a
+        lock."""
         _replace_coroutine(task, self)
 
     def send(self, told: Any) -> Any:
-        """Trio gives the task a turn."""
+        """Unwind the task instead of running its next step. Return a message for Trio if it has to wait before it can
+        end."""
         active.dying = True
         try:
             if inspect.getcoroutinestate(self.coro) == inspect.CORO_CREATED:
@@ -162,7 +175,11 @@ class _DyingCoroutine(_CoroutineProxy):
         raise HostDown
 
     def _unwind(self, *, succeeded: bool) -> Any:
-        """Returns what to say to Trio if the task has to wait, and None if it has ended."""
+        """Raise `HostDown` at each await until the coroutine ends, and return None. If it has to wait, return the
+        message for Trio.
+
+        `succeeded` says that the await at which it is suspended had completed successfully.
+        """
         for _ in range(MOST_AWAITS):
             try:
                 message = self.coro.send(self._host_down_outcome(succeeded))
@@ -188,13 +205,18 @@ class _DyingCoroutine(_CoroutineProxy):
 
 
 def _abort_wait(message: Any) -> bool:
-    """End a wait that has just begun, so that nobody will wake the task for it. False if somebody still will."""
+    """Abort the wait for which a coroutine has just yielded `message`. Return False if the task will still be woken for
+    it."""
     return not hasattr(message, "abort_func") or message.abort_func(_raise_host_down) is trio.lowlevel.Abort.SUCCEEDED
 
 
 def _release_acquired(down: HostDown) -> None:
-    """If this came out of an `acquire` of Trio that had succeeded, no `async with` has released what it took. The next
-    program may need it: the test's objects outlive a crash, and all hosts share the limiter of threads."""
+    """Release the Trio lock, semaphore or limiter whose successful `acquire` was interrupted by the exception `down`,
+    if any.
+
+    No `async with` releases it in that case, and the next program may need it: the test's objects outlive a crash, and
+    all hosts share the thread limiter.
+    """
     for (frame, _), (called, _) in pairwise(traceback.walk_tb(down.__traceback__)):
         if frame.f_code in ACQUIRES and called.f_code.co_name != "checkpoint_if_cancelled":
             names = frame.f_locals
@@ -206,10 +228,11 @@ def _release_acquired(down: HostDown) -> None:
 
 
 class _SpawnWatcher(trio.abc.Instrument):
-    """What a dead program starts in a `finally` block is dead before its first turn."""
+    """A Trio instrument that kills the tasks which a crashed program starts in a `finally` block, before their first
+    step."""
 
     def task_spawned(self, task: trio.lowlevel.Task) -> None:
-        """See `trio.abc.Instrument`."""
+        """Mark the new `task` as dying if its parent task is dying."""
         if task.parent_nursery is not None and isinstance(
             parent := task.parent_nursery.parent_task.coro, _DyingCoroutine
         ):
@@ -231,7 +254,11 @@ def watch_spawns() -> None:
 
 
 def _close_generators(remains: list[object]) -> None:
-    """Otherwise Trio would do it later, in a task that belongs to no host and so is not dead."""
+    """Close the asynchronous generators in `remains`, which belong to a crashed host.
+
+    Otherwise Trio would close them later, in a task that belongs to no host, where their `finally` blocks could have
+    effects.
+    """
     for generator in filter(inspect.isasyncgen, remains):
         closing: Any = generator.aclose()
         with suppress(BaseException):  # tidy: however it ended, it is dead
@@ -242,23 +269,24 @@ def _close_generators(remains: list[object]) -> None:
 
 
 def pause_tree(root: trio.lowlevel.Task) -> None:
-    """Stop a task and all below it."""
+    """Pause the task `root` and all its descendants."""
     for task in list(task_tree(root)):
         _PausedCoroutine(task)
 
 
 def resume_tree(root: trio.lowlevel.Task) -> None:
-    """Let a task and all below it continue."""
+    """Resume the paused task `root` and all its descendants."""
     for task in list(task_tree(root)):
         if isinstance(task.coro, _PausedCoroutine):
             task.coro.release()
 
 
 def mark_tree_dead(root: trio.lowlevel.Task, remains: list[object]) -> None:
-    """A task and all below it do nothing more for the program: their next turn is their end. `unwind_tree` gives it to them.
+    """Mark `root` and its descendants as dying, so that their next step ends them. `unwind_tree` then makes them take
+    that step.
 
-    `remains` has the program's asynchronous generators, and gets the exceptions that the tasks end with, which hold the
-    program's objects.
+    `remains` holds the program's asynchronous generators. The exceptions with which the tasks end are added to it,
+    because they keep the program's objects alive.
     """
     for task in list(task_tree(root)):
         if not isinstance(task.coro, _DyingCoroutine):
@@ -268,8 +296,10 @@ def mark_tree_dead(root: trio.lowlevel.Task, remains: list[object]) -> None:
 
 
 async def unwind_tree(root: trio.lowlevel.Task, remains: list[object], collect: bool) -> None:
-    """End a dead task and all below it. In virtual time this takes no time. With `collect`, the objects that they leave
-    in cycles go at once, too."""
+    """End the dying task `root` and all its descendants. This takes no virtual time.
+
+    With `collect`, the garbage collector also frees the reference cycles that they leave behind.
+    """
     parent = root.parent_nursery
     assert parent is not None
     for _ in range(MOST_ROUNDS):
@@ -292,7 +322,10 @@ async def unwind_tree(root: trio.lowlevel.Task, remains: list[object], collect: 
 
 @contextmanager
 def as_dead_host() -> Iterator[None]:
-    """No `finally` block or `__del__` that runs in the block changes anything, or warns of what a crash has left open."""
+    """Run the block as code of a crashed host.
+
+    A `finally` block or `__del__` that runs in it has no effects, and warnings about unclosed resources are suppressed.
+    """
     dying, active.dying = active.dying, True
     try:
         with warnings.catch_warnings(action="ignore"):
@@ -303,7 +336,7 @@ def as_dead_host() -> Iterator[None]:
 
 @contextmanager
 def silence_dead_finalizers() -> Iterator[None]:
-    """Inside of the block, Python does not print what the `__del__` of a dead program raises."""
+    """Suppress, during the block, Python's messages about exceptions in the `__del__` methods of crashed programs."""
     hook = sys.unraisablehook
     sys.unraisablehook = lambda unraisable: None if active.dying else hook(unraisable)
     try:

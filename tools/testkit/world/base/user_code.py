@@ -1,4 +1,4 @@
-"""Which code is that of the program under test, and which is Python's, a library's or ours."""
+"""Helpers that tell the code of the program under test apart from that of Python, libraries and the simulator."""
 
 from __future__ import annotations
 
@@ -12,17 +12,18 @@ from typing import NamedTuple
 SIMULATOR = "shardkv.tools.testkit.world"
 STANDARD = (f"{sysconfig.get_path('stdlib')}/", "<frozen ")
 TOOLS = (__name__.partition(".")[0], "trio", "outcome", "anyio", "pytest", "_pytest", "hypothesis")
-"""Packages that run a program, and are no part of it."""
+"""The packages that run a program under test, and are not part of it."""
 
 
 def is_installed(file: str) -> bool:
-    """Whether a file belongs to a package that pip or the system has installed."""
+    """Return whether `file` belongs to a package that pip or the system has installed."""
     return "/site-packages/" in file or "/dist-packages/" in file
 
 
 @cache
 def is_stdlib_or_tool(module: str, file: str) -> bool:
-    """Whether a module is Python's own, or one of `TOOLS`."""
+    """Return whether the module named `module`, with the source `file`, is in the standard library or in one of
+    `TOOLS`."""
     return module.partition(".")[0] in TOOLS or (file.startswith(STANDARD) and not is_installed(file))
 
 
@@ -37,18 +38,21 @@ class SourceLine(NamedTuple):
 
 
 def calling_line(frame: FrameType | None) -> SourceLine | None:
-    """The program's line that has led to this frame. If it has none, that of a library."""
+    """Return the innermost line of the user's program in the call stack of `frame`, or else that of a library, or
+    None."""
     return first_user_line(_callers(frame))
 
 
 def _callers(frame: FrameType | None) -> Iterator[tuple[FrameType, int]]:
-    while frame is not None and frame.f_code.co_name != "unrolled_run":  # Trio's loop: above it is who runs the world
+    # Trio's loop; its callers are outside of the world.
+    while frame is not None and frame.f_code.co_name != "unrolled_run":
         yield frame, frame.f_lineno
         frame = frame.f_back
 
 
 def first_user_line(frames: Iterable[tuple[FrameType, int]]) -> SourceLine | None:
-    """The first of these lines that is the program's. If there is none, the first of a library."""
+    """Return the first of `frames` that is in the user's program, or else the first in a third-party library, or
+    None."""
     library = None
     for frame, number in frames:
         code = frame.f_code
