@@ -1,20 +1,22 @@
-"""What a peer without a settings file does if its directory is empty. From that alone a new peer and one that has lost its
-disk look the same, so it asks the others, and waits (`shardkv.peer.waiting`) until one of these holds:
+"""What a peer without a settings file does if its directory is empty. An empty directory looks the same for a new peer
+and for one that has lost its disk, so it asks the others, and waits (`shardkv.peer.waiting`) until one of these holds:
 
-* **It founds its group**, if `found` is set, and *every* other member answers that it is empty too, or has only just made
-  its disk. A shard group also needs the word of the controllers that its number is free. A controller must not be called by a
-  group that has had shards, unless `ctrl renew` has chosen its incarnation. Then it is forming, as after `serve --new`.
+* **It founds its group**, if `found` is set, and *every* other member answers that it is empty too, or has only just
+  made its disk. A shard group also needs the controllers' confirmation that its number is free. A controller must not
+  have been contacted by a group that has had shards, unless `ctrl renew` has chosen its incarnation. Then it is
+  forming, as after `serve --new`.
 * **It heals**, if `heal` is set, and a majority without it has accepted a new incarnation, as for `peer replace`.
 * **It joins**, if `peer add` has made it a learner. It never adds itself.
 
-Before each it must reach itself at its own address. Or a copy of a peer's options would take its place when it restarts.
+In each case it must first reach itself at its own address. Otherwise a second process with the same options could take
+a peer's place while that peer restarts.
 
-**The rule**: nothing here lets a peer vote. That is left to `shardkv.raftlog.membership`. The questions only keep `found`, if
-it was left on, from making a disk that the group would refuse, or an empty group in the place of a lost one. They cannot
-tell lost controllers from new ones while no shard group calls.
+**The rule**: nothing here lets a peer vote. That is left to `shardkv.raftlog.membership`. The questions only keep
+`found`, if it was left on, from making a disk that the group would refuse, or an empty group in the place of a lost
+one. They cannot tell lost controllers from new ones while no shard group calls.
 
-Nothing is written before the answer, and then log/ comes first, in one step. So a peer that is killed is empty, and begins
-again, or has a disk.
+Nothing is written before the answer, and then log/ comes first, in one step. So a peer that is killed is empty, and
+begins again, or has a disk.
 """
 
 from __future__ import annotations
@@ -55,9 +57,9 @@ from shardkv.wire.protocol import Method
 AGAIN_S = 0.5
 """The pause between two rounds of questions."""
 HEAL_S = 10.0
-"""How long one try to heal or to join may take."""
+"""The timeout of one attempt to heal or to join."""
 HEARD_S = 2.5 * ASK_S
-"""Within this time, new controllers have heard of every group that runs and has had shards."""
+"""How long new controllers need to hear from every running group that has had shards."""
 
 NEW, FORMED, FORMING = "is new", "has data", "has begun to form the group with an earlier disk of this peer"
 HEALS = "it heals as soon as a majority of its group without it agrees"
@@ -65,11 +67,11 @@ FILLED = "files were put into its directory while it waited: start it again when
 
 
 class _MustWait(Exception):
-    """Why the peer gets no disk now."""
+    """The empty peer may not create its disk yet. The message says why."""
 
 
 class _ReplacementPending(_MustWait):
-    """Its group has not agreed yet."""
+    """The peer's group has not accepted its new incarnation yet."""
 
 
 class _AddressUnreachable(_MustWait):
@@ -77,8 +79,8 @@ class _AddressUnreachable(_MustWait):
 
 
 async def make_disk(settings: PeerSettings, on_event: Callable[[Event], None], stop: trio.Event) -> bool:
-    """Give an empty peer its disk as soon as it may have one. False if `stop` was set before. Raises `CannotListen`,
-    `OSError` and `StoreError`."""
+    """Wait until the empty peer may create its data, and create it. Return False if `stop` was set first. Raises
+    `CannotListen`, `OSError` and `StoreError`."""
     make_directory(settings.directory)
     if not os.access(settings.directory, os.W_OK):  # now, before the group is asked
         raise CannotOpen(f"{settings.directory}: this user may not write there")
@@ -99,8 +101,9 @@ async def make_disk(settings: PeerSettings, on_event: Callable[[Event], None], s
 async def wait_for_disk(
     settings: PeerSettings, on_event: Callable[[Event], None], still_empty: Callable[[], bool] = lambda: True
 ) -> tuple[PeerSettings, LogId | None]:
-    """Wait until the empty peer may have a disk. Returns the settings for it, and the position up to which it must recover.
-    Without a position it must be forming. Its ports are closed again on return. Raises `CannotListen`."""
+    """Wait until the empty peer may have a disk. Returns the settings for it, and the position up to which it must
+    recover. The position is None if the peer is bootstrapping a new group. The ports that it opens while waiting are
+    closed on return. Raises `CannotListen`."""
     waiting = Waiting(settings, on_event)
     async with network(settings.cluster, settings.secret) as rpc, trio.open_nursery() as ports:
         await waiting.open(ports)
@@ -156,7 +159,8 @@ async def _require_own_address(
 
 
 async def _ask_others(rpc: RpcClient, settings: PeerSettings) -> dict[int, str]:
-    """Ask all other members at once. Return how each is, in words."""
+    """Query all other members concurrently, and return a description of each one's state by peer number, such as `NEW`
+    or `FORMED`."""
     states: dict[int, str] = {}
 
     async def ask(peer: int) -> None:
@@ -202,7 +206,8 @@ async def _require_free_number(rpc: RpcClient, settings: PeerSettings) -> None:
 
 
 async def _require_no_history(waiting: Waiting) -> None:
-    """New controllers with the old incarnations would take an old disk that comes back for one of their own."""
+    """Raise `_MustWait` if a group that has had shards contacts this controller within `HEARD_S`. New controllers with
+    the old incarnations would mistake a returning old disk for one of their own."""
     if waiting.group_with_shards is None:
         waiting.set_reason(f"it listens for {HEARD_S:g} s whether a group has had shards")
         await trio.sleep(HEARD_S)
@@ -211,7 +216,8 @@ async def _require_no_history(waiting: Waiting) -> None:
 
 
 def _require_startable_incarnation(settings: PeerSettings, incarnation: int) -> None:
-    """Otherwise the peer could not start from its new disk."""
+    """Raise `_MustWait` unless `settings` allow `incarnation`, because the peer could not start from its new disk
+    otherwise."""
     if not settings.may_have(incarnation):
         raise _MustWait("its group was not made with these --incarnations")
 
@@ -258,8 +264,9 @@ async def _replace_lost_disk(rpc: RpcClient, settings: PeerSettings, waiting: Wa
 
 
 async def join_first(settings: PeerSettings, on_event: Callable[[Event], None]) -> None:
-    """Beside a running peer of a shard group: if it leads, give the group all shards of a cluster that has never had a
-    configuration. Returns when there is one, or when the group has had shards."""
+    """Create the cluster's first configuration, with all shards in this peer's group, once this peer is the group's
+    leader. Run this alongside a peer of a shard group. Return as soon as a configuration exists, or if the group has
+    had shards."""
     own, addresses = settings.address_of(settings.peer) or "", [address_text(at) for at in settings.peers.values()]
     from_when, told = float("inf"), ""
     async with network(settings.cluster, settings.secret) as rpc:

@@ -1,12 +1,14 @@
 """Fill a new cluster with the keys of a folder that `shardkv.open` has made: `shardkv up --from FOLDER`.
 
-The folder plays the source of a change in which each shard moves to its first group (`shardkv.ctrler.moves`). It has
-the number of the first configuration. When the controllers make that configuration, they find its shards installed.
-So the keys keep their versions, their expiry and the numbers of their changes. For several shards they are sorted in a
-temporary file (`shardkv.tools.backup.sorter`), when they are first wanted. `up` has it on the disk of the new cluster.
+The folder acts as the source of a change in which each shard moves to its first group (`shardkv.ctrler.moves`). It has
+the number of the first configuration. When the controllers make that configuration, they find its shards installed. So
+the keys keep their versions, their expiry and the numbers of their changes. For several shards they are sorted in a
+temporary file (`shardkv.tools.backup.sorter`), when they are first wanted. `up` puts that file on the new cluster's
+disk.
 
 **The rule**: all this can be repeated until everything is copied, but only with the same keys. So `cluster.toml` has
-their hash until then."""
+their hash until then.
+"""
 
 from __future__ import annotations
 
@@ -49,10 +51,11 @@ from shardkv.wire.shard_copy import Summary
 
 
 class FolderSource(KeySource):
-    """The keys of a folder, in the shards of a cluster: `OldShards` for a `ShardSource`."""
+    """The keys of an embedded store, split into the shards of a new cluster. It serves as the `OldShards` of a
+    `ShardSource`."""
 
     def __init__(self, view: ReadTxn, sorter: Sorter) -> None:
-        """`sorter` is empty, and has as many shards as the cluster."""
+        """Read the store through `view`. `sorter` must be empty, and have as many shards as the cluster."""
         self.shards = sorter.shards
         self._view = view
         self._sorter = sorter
@@ -69,7 +72,8 @@ class FolderSource(KeySource):
 
     @cached_property
     def _sort_into_shards(self) -> Sorter:
-        """Checks and counts all rows. A single shard is in order in the folder, so it is not stored. Raises `StoreError`."""
+        """The sorter, after all rows have been verified, counted and sorted into shards. With a single shard the rows
+        are already in order, so they are only counted. Raises `StoreError`."""
         sorter, after = self._sorter, b""
         while entries := self._folder_page(after, MAX_PAGE_BYTES).entries:
             try:
@@ -85,14 +89,15 @@ class FolderSource(KeySource):
         return sorter
 
     def check(self) -> None:
-        """See `KeySource`. Raises `StoreError`."""
+        """Read and verify all of the store's keys. Raises `StoreError` if they are damaged."""
         self.summary(0)
 
     async def fill(
         self, rpc: RpcClient, manifest: Manifest, groups: Groups, level: int, tell: Callable[[str], None]
     ) -> None:
-        """See `KeySource`. Waits for groups that do not answer. A restored folder needs a first configuration whose number
-        fits its floor. Raises `StoreError`, `ClusterError` and `Unavailable`."""
+        """Install the store's keys in `groups`, waiting for groups that do not answer. If the store was itself
+        restored, also publish a first configuration whose number fits its version floor. Raises `StoreError`,
+        `ClusterError` and `Unavailable`."""
         config = first_config(self.shards, groups, min_config_number(self._record.changes) if self._record.floor else 1)
         targets = {gid: GroupCaller(rpc, gid, addresses, rng=SystemRandom()) for gid, addresses in groups.items()}
         await Installer(config, level).install_all(ShardSource(self, None), targets, tell)
@@ -104,9 +109,12 @@ class FolderSource(KeySource):
             await self._check_after_join(targets, config_now, level)
 
     async def _check_after_join(self, targets: Mapping[int, GroupCaller], config: ShardConfig, level: int) -> None:
-        """A join from elsewhere has created the shards that it did not find. They have the number of the copy, so the
-        `Installer` has taken them for finished. Raises `ClusterError` if a shard with keys is certainly not the copy.
-        Otherwise it warns: after enough writes, a created shard looks like a copied one."""
+        """Check for lost keys after somebody else has joined a group during the copy.
+
+        Such a join creates the missing shards empty, with the copy's configuration number, so the `Installer` takes
+        them for finished. Raise `ClusterError` if a shard that should have keys is certainly not the copy. Otherwise
+        warn, because after enough writes a created shard looks like a copied one.
+        """
         text = "a group has joined during the copy"
         if level >= features.REPAIRS:
             held = {
@@ -127,7 +135,7 @@ class FolderSource(KeySource):
         warn(f"{text}, so keys may be missing. Compare them with the folder")
 
     def _has_keys(self, shard: int) -> bool:
-        """Whether a key of this shard has not expired."""
+        """Return whether `shard` has at least one key that has not expired."""
         now_ms, after = self.summary(shard).time_ms, b""
         while entries := self.page(shard, after, MAX_PAGE_BYTES).entries:
             rows, _, after = checked_page(entries, after, shard, self.shards)
@@ -136,7 +144,7 @@ class FolderSource(KeySource):
         return False
 
     def summary(self, shard: int) -> Summary:
-        """See `OldShards`."""
+        """Return the totals of `shard`, with the store's change counter, time and version floor. See `OldShards`."""
         summary = self._sort_into_shards.summary(shard)
         record, since_ms = self._record, int((time.monotonic() - self._opened) * 1000)
         return summary._replace(
@@ -147,7 +155,7 @@ class FolderSource(KeySource):
         )
 
     def page(self, shard: int, after: bytes, max_bytes: int) -> Page:
-        """See `OldShards`."""
+        """Return the next page of `shard`'s rows after the position `after`. See `OldShards`."""
         return (
             self._folder_page(after, max_bytes)
             if self.shards == 1
@@ -157,9 +165,12 @@ class FolderSource(KeySource):
 
 @contextmanager
 def open_source(folder: Path, shards: int, cluster: Path | None = None) -> Iterator[FolderSource]:
-    """Open a folder for a cluster with so many shards. Nobody else can write to it meanwhile. Raises `Refused` if it
-    is no store, `Unavailable` if it is in use, and `StoreError`. The temporary file is in the folder `cluster`, which must
-    exist when keys are read."""
+    """Open the embedded store in `folder` as the key source for a cluster with `shards` shards. Nobody else can write
+    to it meanwhile.
+
+    The temporary sort file goes into the folder `cluster`, which must exist by the time keys are read. Raises `Refused`
+    if `folder` is not a store, `Unavailable` if it is in use, and `StoreError`.
+    """
     if not is_store(folder):
         raise Refused(f"{folder} is not a folder that shardkv.open has made")
     engine = open_folder(folder)

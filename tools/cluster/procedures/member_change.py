@@ -1,6 +1,7 @@
 """What `shardkv peer add` and `peer remove` ask of a group. It needs no files, so the simulator runs it too.
 
-**The rule**: the leader decides, at the moment of the change. What a peer has told before only chooses the request.
+**The rule**: the leader decides, at the moment of the change. What a peer reported earlier is used only to choose the
+request.
 """
 
 from __future__ import annotations
@@ -29,13 +30,14 @@ from shardkv.wire.protocol import Method
 AGREE_S = 30.0
 """How long a group may take to commit a change."""
 CONFIRM_S = 5.0
-"""How long it may take to confirm that a peer is a voter already."""
+"""How long a group may take to confirm that a peer is already a voter."""
 ASK_AGAIN_S = 0.05
 GO_ON = "see `shardkv status`, or run this command again"
 
 
 class MemberChange:
-    """A change of one peer. Its methods raise `ClusterError`, and `Refused` if the group does not allow it."""
+    """The addition or removal of one peer. Its methods raise `ClusterError`, and `Refused` if the group does not allow
+    the change."""
 
     def __init__(self, remote: RunningCluster, gid: int, peer: int, tell: Tell, warn: Tell) -> None:
         self.remote, self.gid, self.peer, self.name = remote, gid, peer, peer_name(gid, peer)
@@ -45,7 +47,7 @@ class MemberChange:
 
     @contextmanager
     def explain_interruption(self) -> Iterator[None]:
-        """Ctrl-C and timeouts in this block say what becomes of the change."""
+        """Add `fate`, which says what becomes of the change, to a Ctrl-C or an `Unavailable` error in this block."""
         try:
             with if_interrupted(lambda: self.fate):
                 yield
@@ -53,7 +55,7 @@ class MemberChange:
             raise ClusterError(f"{error}; {self.fate}") from error
 
     async def members(self, since: int = 0) -> GroupMembers:
-        """The members as of this index, or later."""
+        """Return the group's committed members, waiting until its commit index is at least `since`."""
         listed = self.remote.known.listed[self.gid].values()
         with trio.move_on_after(AGREE_S):
             while True:
@@ -101,17 +103,19 @@ class MemberChange:
         return self.require_member(found)
 
     def require_member(self, found: GroupMembers) -> GroupMembers:
-        """`found`, if it has the peer."""
+        """Return `found`, or raise `ClusterError` if this peer is no longer among those members."""
         if self.peer not in found.membership.peers:
             raise ClusterError(f"{self.name} was removed meanwhile")
         return found
 
     async def admit(self, found: GroupMembers, settings: PeerSettings) -> tuple[PeerSettings, LogId]:
-        """See `admit_disk`."""
+        """Ask the group to accept the new peer's disk. Return the peer's settings and the log position up to which it
+        must recover (see `admit_disk`)."""
         return await admit_disk(self.remote.rpc, settings, list(found.addresses.values()), AGREE_S)
 
     async def wait_until_voter(self, found: GroupMembers, check: Callable[[], None] = lambda: None) -> None:
-        """There is no time limit: a large state takes long. `check` raises if waiting is of no use."""
+        """Wait until the new peer has caught up and is a voter. There is no timeout, because a large state takes a long
+        time. `check` is called before each poll, and should raise if waiting is pointless."""
         self._tell(f"{self.name} catches up; it becomes a voter also if this command is ended")
         self.fate = f"the change continues, and {self.name} votes when it has caught up: {GO_ON}"
         while not (members := found.membership).is_voter(self.peer):
@@ -139,8 +143,8 @@ class MemberChange:
 
 
 def refuse_if_quorum_needs(group: GroupHealth, peer: int) -> None:
-    """Raise `Refused` if the group works only with this peer. The leader checks that too, and at the last moment. But it
-    also counts a voter that answers and is far behind, or has diverged."""
+    """Raise `Refused` if `group` would have no working majority without `peer`. The leader checks this too, at the
+    moment of the change, but it also counts voters that answer while they are far behind or have diverged."""
     staying = group.voters - {peer}
     if group.leader is None or peer not in group.working or not staying or group.survives(removed=peer) >= 0:
         return

@@ -48,13 +48,15 @@ from shardkv.tools.cluster.remote.peer_calls import network, peer_statuses
 from shardkv.tools.cluster.remote.running import open_cluster
 
 ASK_S = 3.0
-"""How long the old controllers get to show that they work."""
+"""How long to wait for the old controllers to answer before they count as not working."""
 MARGIN = 2 * NEAR
-"""No old controller's incarnation is near to a new one's, whatever `peer add` and `peer replace` did on other machines."""
+"""The minimum gap between the old and the new incarnations. It keeps them from counting as near each other, whatever
+`peer add` and `peer replace` did on other machines."""
 
 
 def are_controllers_lost(cluster: LocalCluster) -> bool:
-    """Whether `shardkv up` runs this cluster, and at most half of its controllers have their data."""
+    """Return whether this is a published `shardkv up` cluster in which at most half of the controllers have their data,
+    or whose renewal is unfinished."""
     manifest = cluster.manifest
     there = sum(has_data(cluster.folder / name) for name in manifest.names(0))
     return (
@@ -85,9 +87,9 @@ async def renew_controllers(
     addresses: Sequence[str] = (),
     last_check: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint,
 ) -> list[Path]:
-    """Make new controllers, at these `addresses` or at the old ones. In a cluster of `up` they run afterwards. Otherwise the
-    result has the settings files that were changed. `last_check` runs under the directory's lock, before anything is
-    changed. Raises `ClusterError` and `SettingsError`."""
+    """Make new controllers, at these `addresses` or at the old ones. In a `shardkv up` cluster, also start them and
+    return an empty list. Otherwise return the settings files that were changed. `last_check` runs under the directory's
+    lock, before anything is changed. Raises `ClusterError` and `SettingsError`."""
     with cluster.locked(there=True):
         await last_check()
         manifest = cluster.manifest
@@ -101,8 +103,8 @@ async def renew_controllers(
 
 
 def _with_new_incarnations(old: GroupSpec, known: Collection[int] = ()) -> GroupSpec:
-    """The group with incarnations above its own and above `known`. They are drawn from a wide range, because the file may be
-    from before another renewal, which has drawn from the same one."""
+    """Return `old` with new incarnations, above its own and above `known`. They are drawn from a wide range, because
+    the file may predate another renewal that drew from the same range."""
     last = max((*old.incarnations, *known))
     # Take only a part of the range, because later renewals need still greater incarnations.
     room = (MAX_JSON_INTEGER - last) // 4
@@ -115,7 +117,7 @@ def _with_new_incarnations(old: GroupSpec, known: Collection[int] = ()) -> Group
 
 
 def _level_in_directories(directories: Iterable[Path]) -> int:
-    """The highest level that one of these directories shows."""
+    """Return the highest feature level stored in any of the readable `directories`."""
     level = FIRST_LEVEL
     for directory in directories:
         with suppress(StoreError, OSError):  # lost and damaged disks are the reason for a renewal
@@ -139,7 +141,7 @@ async def _renew_local(cluster: LocalCluster, manifest: Manifest) -> None:
 
 
 async def start_controllers(cluster: LocalCluster) -> None:
-    """Start those of a cluster of `up` that do not run, and wait until they have a leader."""
+    """Start the controllers of a `shardkv up` cluster that are not running, and wait until they have a leader."""
     report = UpReport()
     async with cluster._wait_for_lock():
         for name in cluster.manifest.names(0):
@@ -148,7 +150,7 @@ async def start_controllers(cluster: LocalCluster) -> None:
 
 
 def _check_directories(controllers: Sequence[PeerSettings]) -> None:
-    """Raise now if one of them could not be set aside."""
+    """Raise `CannotOpen` early if the directory of one of the `controllers` could not be set aside."""
     for settings in controllers:
         refuse_foreign(settings)
         set_aside_path(settings.directory)
@@ -208,7 +210,8 @@ def _level_of_peers(peers: Sequence[PeerSettings], without_file: Collection[str]
 
 
 def _controllers_at(manifest: Manifest, addresses: tuple[str, ...], named: Collection[tuple[str, ...]]) -> GroupSpec:
-    """The controllers at `addresses`, or where they were. `named` has what the living peers say about that."""
+    """Return the controllers' group at the new `addresses`, or at the old ones if none are given. `named` holds the
+    controller addresses that the running peers report. Raises `WrongCall` if these do not fit together."""
     old = manifest.groups[0]
     if not addresses:
         # Without living peers, only the file is known. Otherwise one that knows all of its addresses confirms it.
@@ -232,7 +235,8 @@ def _controllers_at(manifest: Manifest, addresses: tuple[str, ...], named: Colle
 
 
 async def _require_stopped(manifest: Manifest, here: Sequence[PeerSettings], addresses: Collection[str]) -> None:
-    """Raise `WrongCall` if a controller uses one of these directories, or answers at one of these or of the old addresses."""
+    """Raise `WrongCall` if, after a short wait, a controller still uses a directory of `here`, or answers at
+    `addresses` or at the addresses in `manifest`."""
     asked, until = {at: at for at in (*manifest.controllers, *addresses)}, trio.current_time() + END_S
     async with network(manifest.cluster, manifest.token) as rpc:
         while True:

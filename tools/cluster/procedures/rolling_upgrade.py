@@ -2,7 +2,7 @@
 
 This module makes sure that every member offers the level. The controllers do the rest (`shardkv.ctrler.upgrade`).
 
-**The rule**: it keeps nothing of its own, so it can be killed and run again.
+**The rule**: it keeps no state of its own, so it can be killed and run again.
 """
 
 from __future__ import annotations
@@ -43,9 +43,8 @@ class NotUpgraded(Exception):
 
 
 async def raise_level(cluster: RunningCluster, tell: Callable[[str], None]) -> UpgradeResult:
-    """Raise the cluster to the level of this program. Its members are the controllers and
-    the groups of the configuration. Raises `NotUpgraded`, `Refused` if the controllers do not begin, and
-    `Unavailable` if they do not answer."""
+    """Raise the controllers and all groups of the configuration to this program's feature level. Raises `NotUpgraded`,
+    `Refused` if the controllers do not begin, and `Unavailable` if they do not answer."""
     rows = await cluster.serving_peers()
     levels = group_levels(rows)
     if levels.get(0, 0) >= LEVEL and (old := [row for row in running(rows) if row["level_max"] < LEVEL]):
@@ -78,7 +77,8 @@ async def raise_level(cluster: RunningCluster, tell: Callable[[str], None]) -> U
 
 
 def _blocking_peers_text(rows: Sequence[PeerRow]) -> str:
-    """The peers that are not known to offer the level, and why; "" if there are none."""
+    """Describe the peers in `rows` that are not known to support this program's feature level, with the reasons. Return
+    "" if there are none."""
     names: dict[str, list[str]] = {}
     for row in rows:
         if row["denied"]:
@@ -95,11 +95,13 @@ class StoredLevel(NamedTuple):
 
     level: int
     by_settings: tuple[int, ...]
-    """The groups for which no data shows it. Their settings only say with which level they were meant to begin."""
+    """The groups whose level is known only from their settings, not from data. Settings say only which level a group
+    was meant to start with."""
 
 
 def stored_level(folder: Path, manifest: Manifest) -> StoredLevel:
-    """Read the level without asking a peer. Raises `StoreError` and `SettingsError`."""
+    """Read the cluster's feature level from the files in `folder`, without asking a peer. Raises `StoreError` and
+    `SettingsError`."""
     groups = {
         gid: [_level_of_peer(folder, manifest.cluster, name) for name in manifest.names(gid)]
         for gid, group in manifest.groups.items()
@@ -116,7 +118,8 @@ class _PeerLevel(NamedTuple):
 
 
 def _level_of_peer(folder: Path, cluster: bytes, name: str) -> _PeerLevel:
-    """By the peer's own data, where its settings say or else in `folder`. Without any, by its settings."""
+    """Return the feature level of the peer `name` from its data, which is looked for where its settings point and then
+    in `folder`. If there is no data, use the level in its settings."""
     file, directories, level = settings_file(folder, name), [folder / name], FIRST_LEVEL
     if file.exists():
         settings = read_settings(file)

@@ -31,7 +31,8 @@ class Dropped(Maybe):
 
 
 class Goal(NamedTuple):
-    """What an operator wants for group `gid`. `ask` takes `request` and `deadline_s`. A join has `addresses`."""
+    """The configuration change that an operator wants for group `gid`. `holds_in` says whether a configuration fulfils
+    it. `ask` requests it, and takes `request` and `deadline_s`. Only a join has `addresses`."""
 
     client: ControllerClient
     gid: int
@@ -41,27 +42,29 @@ class Goal(NamedTuple):
 
 
 def join_goal(client: ControllerClient, gid: int, addresses: Sequence[str]) -> Goal:
-    """The group is a member. If there is no configuration yet, it makes the first one."""
+    """Return the goal that group `gid` is a member. If there is no configuration yet, its request creates the first
+    one."""
     return Goal(client, gid, lambda config: gid in config.groups, partial(client.join, {gid: addresses}), addresses)
 
 
 def leave_goal(client: ControllerClient, gid: int) -> Goal:
-    """The group is no member."""
+    """Return the goal that group `gid` is not a member."""
     return Goal(client, gid, lambda config: gid not in config.groups, partial(client.leave, [gid]))
 
 
 def move_goal(client: ControllerClient, shard: int, gid: int) -> Goal:
-    """The group owns the shard."""
+    """Return the goal that group `gid` owns `shard`."""
     return Goal(client, gid, lambda config: gid in config.shards[shard : shard + 1], partial(client.move, shard, gid))
 
 
 def is_reached(goal: Goal, routing: Routing) -> bool:
-    """Whether the goal holds now, and however the running change ends."""
+    """Return whether `goal` holds in the current configuration, and also in the next one if a change is running."""
     return goal.holds_in(routing.current) and (routing.next is None or goal.holds_in(routing.next))
 
 
 async def reach_goal(goal: Goal, deadline_s: float = CHANGE_DEADLINE_S) -> None:
-    """Return when the goal `is_reached`, whoever has asked for it. May be repeated. Raises as `carry_out`."""
+    """Request the change for `goal` if necessary, and wait until it `is_reached`, whoever asked for it. This is safe to
+    repeat. Raises the same errors as `carry_out`."""
     if is_reached(goal, await goal.client.routing(deadline_s=deadline_s)):
         return
     try:
@@ -74,8 +77,9 @@ async def reach_goal(goal: Goal, deadline_s: float = CHANGE_DEADLINE_S) -> None:
 
 
 async def finish_rebalancing(client: ControllerClient, gid: int, deadline_s: float = CHANGE_DEADLINE_S) -> None:
-    """Give a member its share of the shards, if a cancelled change has left it with fewer. Each shard moves in a change of
-    its own, which may take `deadline_s`. May be repeated, and run twice at once. Raises as `carry_out`."""
+    """Give a member its share of the shards, if a cancelled change has left it with fewer. Each shard moves in a change
+    of its own, which may take `deadline_s`. This is safe to repeat or to run concurrently. Raises the same errors as
+    `carry_out`."""
     try:
         config = await client.query(deadline_s=deadline_s)
         if await was_rebalance_cancelled(client, gid, config, deadline_s):
@@ -89,8 +93,8 @@ async def finish_rebalancing(client: ControllerClient, gid: int, deadline_s: flo
 
 
 async def was_rebalance_cancelled(client: ControllerClient, gid: int, config: ShardConfig, deadline_s: float) -> bool:
-    """Tell whether a member has had less than its share of the shards ever since a cancelled join or leave, up to `config`.
-    It is False if an operator has moved the shards away on purpose."""
+    """Return whether group `gid` has had less than its share of the shards ever since a cancelled join or leave, up to
+    `config`. It is False if an operator has moved the shards away on purpose."""
     if not _lacks_shards(config, gid):
         return False
     history = await client.history(1, config.num, deadline_s=deadline_s)
@@ -134,7 +138,7 @@ async def carry_out(goal: Goal, deadline_s: float = CHANGE_DEADLINE_S) -> int:
 
 
 async def _running_change_for(goal: Goal, deadline_s: float) -> int:
-    """The number of the running change if it leads to the goal, otherwise 0."""
+    """Return the number of the running change if it leads to `goal`, or else 0."""
     routing = await goal.client.routing(deadline_s=deadline_s)
     if routing.next is None or goal.holds_in(routing.current) or not goal.holds_in(routing.next):
         return 0

@@ -1,7 +1,8 @@
-"""What the answers of a cluster's peers mean: who is not doing its part, and how many more failures a group survives.
+"""The interpretation of the peers' status reports: which peers have problems, and how many more failures each group can
+survive.
 
-Nothing here asks anybody; `shardkv.tools.cluster.remote.survey` does. Peers of earlier releases tell less, so
-each rule also works from the keys that all releases have.
+This module makes no calls; `shardkv.tools.cluster.remote.survey` does. Peers of earlier releases report less, so each
+rule also works from the keys that all releases have.
 
 **The rule**: a voter counts only if it answers, follows the group's leader, and is nearly caught up.
 """
@@ -18,29 +19,31 @@ from shardkv.tools.cluster.remote.peer_calls import AnsweredRow, PeerRow, runnin
 from shardkv.tools.cluster.remote.unfinished import OperatorStep
 
 STILL_COUNTS = frozenset({Problem.UNHEALTHY, Problem.NO_CONTROLLERS, Problem.REFUSING})
-"""With these a peer still votes, and stores what its leader sends."""
+"""The problems with which a peer still votes and stores what its leader sends."""
 ABSENT = frozenset({Problem.DEAD, Problem.SILENT, Problem.PAUSED, Problem.EMPTY, Problem.RESCUING})
-"""The peer has not told its status. Each is also a `state` of its row."""
+"""The problems of a peer that has not reported its status. Each is also a possible `state` of its row."""
 NOT_REMOVED = (
     "the newest log does not have it as a member, but no peer knows that its removal is committed: keep its files"
 )
-"""Until then the removal may be truncated, and the peer may even lead."""
+"""The message for a peer whose removal is in the newest log but not known to be committed. The removal may still be
+truncated, and the peer may even be the leader."""
 
 
 @dataclass(frozen=True)
 class GroupHealth:
-    """How a group is."""
+    """The health of one Raft group: its members, its leader, and each peer's problems."""
 
     gid: int
     rows: Sequence[PeerRow]
-    """Its members, and the peers that are known but whose removal is committed. Those have the state `removed`."""
+    """The status rows of the group's members, and of known peers whose removal is committed. The latter have the state
+    `removed`."""
     voters: frozenset[int]
-    """As the newest log has them. Raft goes by that, committed or not."""
+    """The numbers of the voters according to the newest log, which is what Raft uses, committed or not."""
     learners: frozenset[int]
     leader: AnsweredRow | None
-    """None if the group cannot serve: nobody leads, or no majority answers."""
+    """The leader's row, or None if the group cannot serve because it has no leader or no majority answers."""
     problems: dict[int, dict[Problem, str]]
-    """By peer, each with its words for people. These are "" if the peer's row says it all."""
+    """Each peer's problems, with a message for each. The message is "" if the peer's row already says everything."""
 
     @property
     def members(self) -> list[PeerRow]:
@@ -54,52 +57,55 @@ class GroupHealth:
 
     @property
     def working(self) -> frozenset[int]:
-        """The voters that count."""
+        """The voters that count toward a majority: those with no problems other than `STILL_COUNTS`."""
         return frozenset(peer for peer in self.voters if self.problems[peer].keys() <= STILL_COUNTS)
 
     @property
     def is_down(self) -> bool:
-        """Whether no majority answers, and not because of a refusal."""
+        """Whether no majority of the voters answers, and no handshake was refused."""
         return not self.refused and not _is_majority(running(self.rows), self.voters)
 
     @property
     def blocking(self) -> list[str]:
-        """The names of the recovering voters, if all members answer and the other voters are too few to elect the leader
-        that would heal them. An absent member may be the only one that has all writes, or knows of its own promotion."""
+        """The names of the recovering voters that prevent an election, because the other voters are too few to elect
+        the leader that would heal them. It is empty unless all members answer: an absent member may be the only one
+        that has all writes, or that knows of its own promotion."""
         answering = running(self.members)
         names = [row["name"] for row in answering if row["peer"] in self.voters and row["mode"] == "recovering"]
         is_stuck = self.leader is None and failures_survived(len(self.voters), len(self.voters) - len(names)) < 0
         return names if is_stuck and len(answering) == len(self.members) and len(self.voters) > 1 else []
 
     def needs_one_of(self, names: Container[str]) -> bool:
-        """Whether the voters without these peers are no majority."""
+        """Return whether the voters other than the peers in `names` are too few for a majority."""
         others = sum(row["peer"] in self.voters and row["name"] not in names for row in self.members)
         return failures_survived(len(self.voters), others) < 0
 
     def is_stateless(self, lost: Container[str]) -> bool:
-        """Whether its peers wait for a snapshot that none can send. The `lost` ones cannot start, and so cannot help."""
+        """Return whether the group's peers are waiting for a snapshot that none of them can send. The peers named in
+        `lost` cannot start, so they cannot help."""
         waiting = {row["name"] for row in running(self.members) if row.get("needs_snapshot")}
         return bool(waiting) and all(row["name"] in waiting or row["name"] in lost for row in self.members)
 
     def survives(self, *, stopped: int | None = None, removed: int | None = None) -> int:
-        """How many more voters may fail before the group has no working majority; below 0 if it has none. With `stopped`
-        or `removed`: the same after that peer has stopped, or has left the group."""
+        """Return how many more voters may fail before the group loses its working majority, or a negative number if it
+        has none. Assume that the peer `stopped` has stopped, and that the peer `removed` has left the group."""
         return failures_survived(len(self.voters - {removed}), len(self.working - {stopped, removed}))
 
     def may_settle(self) -> bool:
-        """Whether something is wrong that a moment may put right, such as an election."""
+        """Return whether the group has a problem that may go away by itself shortly, such as a running election."""
         if self.leader is None and _is_majority(running(self.rows), self.voters):
             return True
         return any(found.keys() - ABSENT for found in self.problems.values())
 
 
 def reported_members(rows: Iterable[PeerRow], listed: Iterable[int]) -> list[Member] | None:
-    """A group's members, as its leader knows them, or else the peer with the most recent log. None if no peer tells them.
-    (A leader of an earlier release does not, but its group cannot change its members either.) The last change may not be
-    committed.
+    """Return a group's members according to its leader, or else to the peer with the newest log. The last membership
+    change may be uncommitted. Return None if no peer reports them, as in an earlier release, whose groups cannot change
+    members anyway.
 
-    The log of a recovering peer may have been cut back to much older members. If that is the most recent one, the peers
-    that are `listed` elsewhere count as voters too."""
+    A recovering peer's log may have been cut back to a much older membership. If that log is the newest, the peers in
+    `listed` count as voters too.
+    """
 
     def recency(row: AnsweredRow) -> tuple[int, ...]:
         return row["last"][0], row["role"] == "leader", row["last"][1], row["mode"] != "recovering"
@@ -117,8 +123,8 @@ def _is_majority(rows: Iterable[AnsweredRow], voters: frozenset[int]) -> bool:
 
 
 def judge_group(gid: int, rows: Sequence[PeerRow], goal: int | None = None) -> GroupHealth:
-    """`rows` must have each member that `reported_members` names. A peer is behind if it has not applied the index `goal`; by
-    default that is the leader's commit index."""
+    """Work out a group's health from the status `rows`, which must include each member that `reported_members` names. A
+    peer is behind if it has not applied the index `goal`, by default the leader's commit index."""
     members = [row for row in rows if row["state"] != "removed"]
     listed = [row["peer"] for row in members]
     told = reported_members(rows, listed) or [Member(peer, True, None) for peer in listed]
@@ -139,7 +145,7 @@ def judge_group(gid: int, rows: Sequence[PeerRow], goal: int | None = None) -> G
 
 
 def _own_problems(row: AnsweredRow, group: Sequence[AnsweredRow], voters: int) -> Iterator[tuple[Problem, str]]:
-    """What is wrong with a peer, whoever leads."""
+    """Yield each problem of the peer `row` that does not depend on the leader, with its message."""
     if any(other["level"] > row["level_max"] for other in group):
         yield Problem.TOO_OLD, "its group refuses it: restart it with a newer version"
     hashes = Counter(other["state_hash"] for other in group if other["applied"] == row["applied"])
@@ -161,7 +167,8 @@ def _own_problems(row: AnsweredRow, group: Sequence[AnsweredRow], voters: int) -
 
 
 def _follower_problems(row: AnsweredRow, leader: AnsweredRow, goal: int) -> Iterator[tuple[Problem, str]]:
-    """What is wrong between a peer and its leader. Each of the two may be the only one that knows."""
+    """Yield the problem between the peer `row` and its `leader`, if any, with its message. Both statuses are checked,
+    because only one side may have noticed."""
     seen = {one.peer: one.problem for one in (Follower(*told[:3]) for told in leader.get("followers", ()))}
     problem = seen.get(row["peer"])
     word = "refused" if "refusal" in row or "refusal" in leader else "cut off"
@@ -180,10 +187,13 @@ def _follower_problems(row: AnsweredRow, leader: AnsweredRow, goal: int) -> Iter
 
 
 def unserved_shards(routing: Routing, groups: dict[int, GroupHealth]) -> dict[int, int]:
-    """The shards that nobody serves, each with its owner. While a change runs, the next owner may serve a shard.
+    """Return the shards that no group serves, each mapped to its owner. While a change is running, the next owner may
+    serve a shard.
 
-    A new cluster has no shards until its first group joins. But if a group has some then, the controllers have lost the
-    configuration, and no client finds them. Their owner is that group."""
+    A new cluster has no shards until its first group joins. If a group serves shards although there is no
+    configuration, the controllers have lost it and no client can find those shards, so they are returned with that
+    group as their owner.
+    """
     served = {
         (shard, gid)
         for gid, group in groups.items()
@@ -202,29 +212,30 @@ def unserved_shards(routing: Routing, groups: dict[int, GroupHealth]) -> dict[in
 
 @dataclass(frozen=True)
 class Health:
-    """How a cluster is."""
+    """The health of a whole cluster, as `shardkv status` reports it."""
 
     groups: dict[int, GroupHealth]
     routing: Routing | None
-    """None if the controllers have not told it. Then the shards were not checked."""
+    """The controllers' routing information, or None if they did not provide it. In that case the shards were not
+    checked."""
     unserved: dict[int, int]
-    """See `unserved_shards`."""
+    """The shards that no group serves, each mapped to its owner (see `unserved_shards`)."""
     unused: frozenset[int] = frozenset()
     """Groups that only a file names: they are not in the configuration, and nobody expects them to run."""
     steps: Sequence[OperatorStep] = ()
-    """What is unfinished."""
+    """The unfinished operations, each with what the operator should do about it."""
     empty: dict[str, str] = field(default_factory=dict)
-    """Why each peer that is empty or rescuing waits, by its name."""
+    """The reason why each empty or rescuing peer is waiting, by peer name."""
     unreadable: dict[int, str] = field(default_factory=dict)
-    """Those of the `unserved` shards that a group serves, but that a client cannot read; with its error."""
+    """The client's error for each shard in `unserved` that a group serves but a client cannot read."""
     unresolved: dict[str, str] = field(default_factory=dict)
-    """By address: why its DNS lookup has failed."""
+    """The DNS error for each address whose lookup failed."""
     errors: Mapping[str, str] = field(default_factory=dict)
     """See `Situation.errors`."""
 
     @property
     def rows(self) -> list[PeerRow]:
-        """Of all groups, in order."""
+        """The status rows of all groups' peers, in order."""
         return [row for group in self.groups.values() for row in group.rows]
 
     @property
@@ -233,17 +244,18 @@ class Health:
         return [group for gid, group in self.groups.items() if gid not in self.unused]
 
     def is_fine(self) -> bool:
-        """Every shard is served, every peer does its part, and nothing waits for the operator."""
+        """Return whether every shard is served, no peer has a problem, and nothing is waiting for the operator."""
         works = all(group.leader is not None and not any(group.problems.values()) for group in self.used)
         return works and self.routing is not None and not (self.unserved or any(step.is_due for step in self.steps))
 
     def election_s(self) -> float:
-        """How much longer than usual an election may take, by the peers' settings: two of the longest time-outs. That also
-        covers the time in which a restarted peer does not vote."""
+        """Return how much longer than usual an election may take with the peers' settings: twice the longest randomized
+        timeout. That also covers the time in which a restarted peer does not vote."""
         return 4 * max((row.get("election_timeout_ms", 0) for row in running(self.rows)), default=0) / 1000
 
     def may_settle(self) -> bool:
-        """See `GroupHealth.may_settle`. A shard may be moving, and a peer that was given up may be about to end."""
+        """Return whether a problem may go away by itself shortly: an election may be running, a shard may be moving, or
+        a peer that was given up may be about to exit."""
         if any(step.kind == "returned" for step in self.steps):
             return True
         asked = [0] if self.routing is None else self.unserved.values()

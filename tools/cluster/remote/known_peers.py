@@ -1,4 +1,5 @@
-"""What a command knows of a cluster before it asks anybody. `get` and `put` need no more, so this module loads little."""
+"""What a command knows about a cluster before it contacts any peer. `get` and `put` need nothing more, so this module
+has few imports."""
 
 from __future__ import annotations
 
@@ -26,7 +27,7 @@ class KnownPeers:
     local: bool = False
     """Whether `shardkv up` runs the cluster. Then the file is never out of date."""
     pids: Mapping[str, int | None] = field(default_factory=dict)
-    """By name, for the peers that `shardkv up` runs here. None if there is no such process."""
+    """The process id of each peer that `shardkv up` runs here, by name. It is None for a peer that is not running."""
     paused: frozenset[str] = frozenset()
     """The addresses of paused processes. Asking them would only use up the timeout."""
     elsewhere: frozenset[str] = frozenset()
@@ -34,14 +35,15 @@ class KnownPeers:
 
     @classmethod
     def of(cls, manifest: Manifest) -> KnownPeers:
-        """The peers in `cluster.toml`, with the operator's token."""
+        """Create the known peers from a manifest (`cluster.toml`), with the operator's token."""
         listed = {gid: group.address_by_peer for gid, group in sorted(manifest.groups.items())}
         retired = frozenset(gid for gid, group in manifest.groups.items() if not group.active)
         return cls((), listed, manifest.cluster, manifest.token, retired, manifest.local)
 
     @property
     def contacts(self) -> tuple[str, ...]:
-        """The addresses from which a client finds the controllers. Retired groups are left out: they may name old ones."""
+        """The addresses from which a client finds the controllers. Retired groups are left out: they may point to old
+        controllers."""
         contacts = Contacts(self.seeds or self.listed[0].values())
         gids = sorted(self.listed.keys() - self.retired - {0})
         contacts.others = [(gid, address) for gid in gids for address in self.listed[gid].values()]

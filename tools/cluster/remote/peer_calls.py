@@ -29,11 +29,12 @@ TOKEN_S = 6.0
 PROBE_S = 2.0
 """How long a peer may take to report its state. It may be in another region, and a first call takes several round trips."""
 POLL_S = 0.5
-"""The same for a caller that asks again through the same client, whose connection goes on being made."""
+"""The shorter status timeout for a caller that polls through the same client, which keeps connecting between the
+calls."""
 
 
 class _BaseRow(TypedDict):
-    """What is known of a peer without its answer."""
+    """The fields of a peer's status row that are known even if the peer does not answer."""
 
     name: str
     gid: int
@@ -43,17 +44,17 @@ class _BaseRow(TypedDict):
     """running, empty, rescuing, paused, dead, silent or removed."""
     pid: int | None
     denied: str | None
-    """Why the handshake has failed."""
+    """Why the handshake was refused, or None if it was not."""
 
 
 @final
 class SilentRow(_BaseRow):
-    """A peer that has not answered."""
+    """The status row of a peer that has not answered."""
 
 
 @final
 class AnsweredRow(_BaseRow, PeerStatus):
-    """A peer with its answer."""
+    """The status row of a peer that has answered, including the fields of its `PeerStatus`."""
 
 
 PeerRow = SilentRow | AnsweredRow
@@ -61,7 +62,8 @@ PeerRow = SilentRow | AnsweredRow
 
 
 def peer_row(gid: int, peer: int, address: str, status: PeerStatus | None, denied: str | None) -> PeerRow:
-    """The row of a peer whose process is not known: it is running or silent."""
+    """Build the status row of a peer whose process is unknown. Its state is "running" if there is a `status`, and
+    otherwise "silent"."""
     name, state = peer_name(gid, peer), "silent" if status is None else "running"
     seen: SilentRow = {
         "name": name,
@@ -76,24 +78,26 @@ def peer_row(gid: int, peer: int, address: str, status: PeerStatus | None, denie
 
 
 def with_absent_shards(shards: Sequence[list[Any]]) -> list[list[Any]]:
-    """A peer's `shards` with those that it has left out. It always tells the last one."""
+    """Return a peer's reported `shards` with an "absent" row for each shard that it left out. A peer always reports the
+    last shard."""
     told = {row[0]: row for row in shards}
     return [told.get(shard) or [shard, "absent", 0, None, 0, 0, 0, 0] for shard in range(max(told, default=-1) + 1)]
 
 
 def state_word(row: Mapping[str, Any]) -> str:
-    """The `state` of a peer for people. Programs find a refusal in `denied`."""
+    """Return the word that shows a peer's `state` to people, which is "refused" for a silent peer with a refused
+    handshake. Programs read `denied` instead."""
     return "refused" if row.get("denied") and row["state"] == "silent" else str(row["state"])
 
 
 def running(rows: Iterable[PeerRow]) -> list[AnsweredRow]:
-    """The rows of the peers that run and answer."""
+    """Return the rows of the peers that are running and have answered."""
     return [row for row in rows if "role" in row and row["state"] == "running"]
 
 
 @asynccontextmanager
 async def network(cluster: bytes, token: Token | None) -> AsyncIterator[RpcClient]:
-    """An RPC client over TCP for the peers of one cluster, with what `token` allows."""
+    """Open a TCP RPC client for the peers of the cluster with the id `cluster`, authenticated with `token`."""
     from shardkv.raftlog.net.tcp_client import TcpRpcClient
 
     async with TcpRpcClient(cluster, token=token) as rpc:
@@ -101,7 +105,7 @@ async def network(cluster: bytes, token: Token | None) -> AsyncIterator[RpcClien
 
 
 def controller_client(rpc: RpcClient, controllers: Sequence[str]) -> ControllerClient:
-    """The client of the controllers."""
+    """Create a client for the controllers at the addresses `controllers`."""
     from shardkv.ctrler.api import ControllerClient
 
     return ControllerClient(rpc, controllers)
@@ -114,7 +118,8 @@ class _PeerIsEmpty(CallFailed):
 
 
 async def _ask(rpc: RpcClient, address: str, method: Method, timeout_s: float, *args: Any) -> Any:
-    """The reply without its code. Raises `CallFailed`, also if the peer refuses."""
+    """Call `method` on the peer at `address`, and return the reply without its status code. Raises `CallFailed`, even
+    if the peer answers with a refusal."""
     body = await rpc.call(address, int(method), [*args], timeout_s=timeout_s)
     if (empty := empty_peer_in(body)) is not None:
         raise _PeerIsEmpty(empty)
@@ -126,14 +131,15 @@ async def _ask(rpc: RpcClient, address: str, method: Method, timeout_s: float, *
 
 
 async def peer_status(rpc: RpcClient, address: str, timeout_s: float = PROBE_S) -> PeerStatus | None:
-    """The state of a peer. None if it does not answer, or refuses the token."""
+    """Fetch the status of the peer at `address`. Return None if it does not answer, or rejects the token."""
     with suppress(CallFailed):
         return await _status(rpc, address, timeout_s)
     return None
 
 
 async def why_rescuing(rpc: RpcClient, address: str) -> str:
-    """What a peer says while it saves its deleted files (`shardkv.peer.rescue`). Empty for any other peer."""
+    """Return the message of the peer at `address` if it is saving its deleted files (`shardkv.peer.rescue`), or else
+    ""."""
     try:
         await _status(rpc, address, PROBE_S)
     except CallFailed as failed:
@@ -147,7 +153,8 @@ async def _status(rpc: RpcClient, address: str, timeout_s: float, *, held: bool 
 
 
 async def wait_until_token_accepted(token: Token, addresses: Iterable[str]) -> None:
-    """Until the peers at these addresses accept a new token, at most `TOKEN_S`. Those that do not answer are left out."""
+    """Wait, at most `TOKEN_S`, until the peers at `addresses` accept the new `token`. Peers that do not answer are
+    skipped."""
     with trio.move_on_after(TOKEN_S):
         async with network(b"", token) as rpc:
             for address in addresses:
@@ -175,10 +182,12 @@ async def peer_statuses(
     held: bool = False,
     unresolved: dict[str, str] | None = None,
 ) -> dict[str, PeerStatus]:
-    """The state of each peer that answers, by name. If a handshake is refused, by either side, the reason is
-    put into `denied`. Raises `Denied` if that happens and no peer answers. A peer without a disk counts as one that does
-    not; what it says is put into `empty`. Failed DNS lookups are put into `unresolved`.
-    With `held`, a peer may leave out absent shards (`with_absent_shards`)."""
+    """Fetch the status of all peers in `addresses` concurrently, and return those that answer, by name.
+
+    The reason for a handshake that either side refused is put into `denied`. If that happens and no peer answers,
+    `Denied` is raised. A peer without a disk counts as not answering, and its reply is put into `empty`. Failed DNS
+    lookups are put into `unresolved`. With `held`, a peer may leave out absent shards (see `with_absent_shards`).
+    """
     found: dict[str, PeerStatus] = {}
     reasons = {} if denied is None else denied
 
@@ -203,8 +212,7 @@ async def peer_statuses(
 
 
 def group_levels(rows: Sequence[PeerRow]) -> dict[int, int]:
-    """The level of each group of which a peer answers, from the rows of a cluster's status. That of group 0 is the
-    cluster's."""
+    """Return the feature level of each group that has an answering peer in `rows`. Group 0's level is the cluster's."""
     answering = running(rows)
     return {
         gid: max(row["level"] for row in answering if row["gid"] == gid) for gid in {row["gid"] for row in answering}
@@ -212,7 +220,8 @@ def group_levels(rows: Sequence[PeerRow]) -> dict[int, int]:
 
 
 async def leader_among(rpc: RpcClient, addresses: Mapping[str, str], timeout_s: float = PROBE_S) -> str | None:
-    """The name of a group's leader, as its peers report it. Peers that answer at another peer's address do not count."""
+    """Return the name of the leader among the peers in `addresses`, or None if none claims to lead. A peer that answers
+    at another peer's address does not count."""
     statuses = await peer_statuses(rpc, addresses, timeout_s)
     leading = {n: status for n, status in statuses.items() if (status["role"], status["name"]) == ("leader", n)}
     # If two peers think that they lead, the one with the later term does.
@@ -220,8 +229,8 @@ async def leader_among(rpc: RpcClient, addresses: Mapping[str, str], timeout_s: 
 
 
 async def failpoints(rpc: RpcClient, address: str, specs: Sequence[str], timeout_s: float = 2.0) -> list[list[Any]]:
-    """Set some failpoints, and list all: [name, what, spec, how often reached] each. Raises `CallFailed`, and
-    `Refused` if a spec is wrong or the peer was not started for this."""
+    """Set the failpoints `specs` on the peer at `address`, and return all its failpoints: [name, what, spec, how often
+    reached] each. Raises `CallFailed`, and `Refused` if a spec is wrong or the peer was not started for this."""
     body = await rpc.call(address, int(Method.PEER_FAILPOINTS), list(specs), timeout_s=timeout_s)
     if not isinstance(body, list) or len(body) != 2:
         raise CallFailed(f"{address} answered {body!r:.100}", sent=True)

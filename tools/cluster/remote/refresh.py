@@ -21,8 +21,8 @@ if TYPE_CHECKING:
 
 
 async def current_addresses(manifest: Manifest, gid: int) -> tuple[str, ...]:
-    """The addresses of a group of the file, for its join. The controllers are not asked: they may know another group
-    with this number."""
+    """Return the current addresses of group `gid` for its join, by asking the peers listed in `manifest`. The
+    controllers are not asked, because they may know another group with this number."""
     listed = manifest.groups[gid]
     async with network(manifest.cluster, manifest.token) as rpc:
         found = await find_members(rpc, gid, listed.addresses)
@@ -30,8 +30,9 @@ async def current_addresses(manifest: Manifest, gid: int) -> tuple[str, ...]:
 
 
 def merge_members(found: GroupMembers, listed: Mapping[int, str], own: Mapping[int, str] | None = None) -> GroupSpec:
-    """The group with these members. Addresses in `own` count before the group's, and those in `listed` after them. A member
-    is left out if it has no address, or only one that is another's now."""
+    """Return a group spec with the members `found`. An address in `own` takes precedence over the group's, which takes
+    precedence over one in `listed`. A member is left out if it has no address, or only one that another member now has.
+    """
     members, own = found.membership, own or {}
     addresses = {**listed, **found.addresses, **own}
     best_last = sorted(addresses.keys() & members.peers, key=lambda peer: (peer in own, peer in found.reached))
@@ -41,7 +42,8 @@ def merge_members(found: GroupMembers, listed: Mapping[int, str], own: Mapping[i
 
 
 def refuse_unlisted(folder: Path, manifest: Manifest, gid: int) -> None:
-    """Before a group is made: raise `SettingsError` if the folder shows that there is one which `cluster.toml` lacks."""
+    """Raise `SettingsError` if `folder` has files of a group `gid` that `cluster.toml` does not list. Call this before
+    creating a group."""
     if gid not in manifest.groups:
         for path in sorted(folder.glob(f"{PEER_PREFIX}{gid}-*")):
             if path.suffix == ".toml" or (path / "log").exists():
@@ -52,8 +54,9 @@ def refuse_unlisted(folder: Path, manifest: Manifest, gid: int) -> None:
 
 
 async def refresh_manifest(folder: Path) -> Routing | None:
-    """Write the groups of the configuration and their members into `cluster.toml`. Returns what the controllers have said.
-    None if they are silent, or if `shardkv up` runs the cluster: that has one file. The caller must hold the lock."""
+    """Update `cluster.toml` with the configuration's groups and their members, and return the controllers' routing.
+    Return None if the controllers do not answer, or for a `shardkv up` cluster, whose only manifest is never stale. The
+    caller must hold the directory's lock."""
     manifest = need_manifest(folder)
     if manifest.local:
         return None

@@ -29,7 +29,8 @@ CONTROLLERS_S = 5.0
 
 @asynccontextmanager
 async def open_cluster(where: KnownPeers | Manifest) -> AsyncIterator[RunningCluster]:
-    """The cluster over TCP. Nothing is sent before the first question."""
+    """Open a TCP client for the cluster that `where` describes, and yield it as a `RunningCluster`. Nothing is sent
+    before the first query."""
     async with network(where.cluster, where.token) as rpc:
         yield RunningCluster(rpc, KnownPeers.of(where) if isinstance(where, Manifest) else where)
 
@@ -47,14 +48,15 @@ class RunningCluster:
         return ControllerClient(self.rpc, self.known.contacts)
 
     async def search(self, only: int | None = None, *, quick: bool = False) -> PeerSearch:
-        """A finished `PeerSearch`."""
+        """Search for the cluster's peers, and return the finished `PeerSearch`. `only` restricts the search to one
+        gid."""
         search = PeerSearch(self.rpc, self.known, quick=quick)
         await search.run(only)
         return search
 
     async def members(self, gid: int) -> GroupMembers | None:
-        """The committed members of a group; None if no peer tells them. The rest of the cluster is asked only if the group's
-        listed addresses lead to no majority."""
+        """Return the committed members of group `gid`, or None if no peer reports them. The rest of the cluster is
+        asked only if the group's listed addresses lead to no majority."""
         found = await find_members(self.rpc, gid, self.known.listed.get(gid, {}).values())
         if found is not None and 2 * len(found.reached & {*found.membership.voting}) > len(found.membership.voting):
             return found
@@ -64,14 +66,16 @@ class RunningCluster:
         return await find_members(self.rpc, gid, there)
 
     async def peers(self) -> list[PeerRow]:
-        """The members of all groups that can be found, each with its state. Raises as `PeerSearch.require_answer`."""
+        """Return the status rows of the members of all groups that can be found. Raises the errors of
+        `PeerSearch.require_answer`."""
         found = await self.search()
         found.require_answer()
         return [row for gid in found.gids for row in found.rows(gid) if row["state"] != "removed"]
 
     async def serving_peers(self, *, with_seeds: bool = False) -> list[PeerRow]:
-        """As `peers`, for the controllers and the groups of the configuration. No group is missing: if the controllers do not
-        answer, it raises `Unavailable` with the reason. `with_seeds` adds the groups of the seeds."""
+        """Like `peers`, but only for the controllers and the groups of the configuration, plus the seeds' groups if
+        `with_seeds` is set. Raises `Unavailable` rather than leave out a group, for example if the controllers do not
+        answer."""
         gids = {0, *(await self.controllers.routing(deadline_s=CONTROLLERS_S)).addresses}
         rows = await self.peers()
         gids |= {row["gid"] for row in rows if with_seeds and row["address"] in self.known.seeds}
@@ -80,15 +84,15 @@ class RunningCluster:
         return [row for row in rows if row["gid"] in gids]
 
     async def addresses(self) -> dict[str, str]:
-        """The address of each peer, by name. A silent peer is left out if another one answers at its address."""
+        """Return the address of each peer, by name. A silent peer is left out if another one answers at its address."""
         found = await self.search()
         rows = [row for gid in found.gids for row in found.rows(gid) if row["address"]]
         taken = {row["address"] for row in rows if "role" in row}
         return {row["name"]: row["address"] for row in rows if "role" in row or row["address"] not in taken}
 
     async def stop(self, addresses: Mapping[str, str]) -> list[str]:
-        """Ask these peers to end. Returns the names of those that have accepted; they may still take a moment. Raises
-        `ClusterError` if one has refused."""
+        """Ask the peers in `addresses` to shut down. Returns the names of those that have accepted; they may still take
+        a moment. Raises `ClusterError` if one has refused."""
         left = {name: address for name, address in addresses.items() if not await shut_down(self.rpc, address)}
         why: dict[str, str] = {}
         with suppress(Denied):
