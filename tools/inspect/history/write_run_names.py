@@ -18,7 +18,7 @@ SHARED_RUN = (
     "the log cannot tell apart a token's Redis connections, or its clients without a session. "
     "To undo only a part, give the undo --since, --until or --prefix"
 )
-"""What is said about a run that `is_shared`."""
+"""The warning that is shown for a run that may be the work of several programs (`WriteRun.is_shared`)."""
 
 _NAME = re.compile(rf"(put|load|delete|transaction)-({WRITER_PATTERN})-([0-9]{{1,14}})\+([0-9]{{1,14}})")
 
@@ -26,7 +26,8 @@ _NAME = re.compile(rf"(put|load|delete|transaction)-({WRITER_PATTERN})-([0-9]{{1
 class RunName(NamedTuple):
     """A writer's writes of one kind between two times, written as KIND-WRITER-FIRST_MS+DURATION_MS.
 
-    Unlike a number in the list, it means the same writes after the run has grown, or older runs have left the disks.
+    Unlike a position in the list of runs, the name still means the same writes after the run has grown, or older runs
+    have left the disks.
     """
 
     kind: str
@@ -36,12 +37,12 @@ class RunName(NamedTuple):
 
     @classmethod
     def of(cls, run: WriteRun) -> RunName:
-        """Name a run as it is now."""
+        """Return the name for the writes that `run` has so far."""
         return cls(run.kind, run.writer, run.first_ms, run.last_ms)
 
     @classmethod
     def parse(cls, text: str) -> RunName:
-        """Read a name as it is printed. Raises `ValueError`."""
+        """Parse a run's name in its printed form. Raises `ValueError`."""
         if not (found := _NAME.fullmatch(text)):
             raise ValueError(f"{text!r:.80} is not the name of a run, such as put-49cb75d3b2adbea1-1769860800250+12")
         kind, writer, first_ms, duration_ms = found.groups()
@@ -51,7 +52,7 @@ class RunName(NamedTuple):
         return f"{self.kind}-{self.writer}-{self.first_ms}+{self.last_ms - self.first_ms}"
 
     def covers(self, run: WriteRun, time_ms: int) -> bool:
-        """Return whether the name includes what `run` wrote at this time."""
+        """Return whether this name includes the write that `run` made at `time_ms`."""
         # A put during a load of its client is part of that load, even if a prefix hides the batches around it.
         has_kind = run.kind == self.kind or (run.kind, self.kind) == ("put", "load")
         # A name of 0.11.0 has no token. `undo.old_names` finds the one that it stands for.

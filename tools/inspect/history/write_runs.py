@@ -1,4 +1,4 @@
-"""All writes in the recent past of some groups, as runs.
+"""Lists all recent writes of some groups as *runs*: one client's writes of one kind, without a long pause.
 
 Each write is in exactly one run, so the pauses decide only how the writes are shown. The operations wait in temporary
 files, and memory holds only the runs.
@@ -28,27 +28,30 @@ from shardkv.tools.inspect.text.formatting import Row
 from shardkv.wire.limits import is_shared_client
 
 PAUSE_MS = 10_000
-"""A longer pause ends a run. It is a client's default deadline."""
+"""The longest pause within one run of writes. It equals a client's default deadline."""
 LOAD_PAUSE_MS = 3000
-"""A longer pause ends a load, unless there was an election. It is shorter because applications write batches all the time."""
+"""The longest pause within one load, unless there was an election. It is shorter than `PAUSE_MS` because applications
+write batches all the time."""
 BESIDE_MS = 1000
-"""A batch of one key is sent as a single put. So a put belongs to a load of its client if it is this close to the load."""
+"""A single put counts as part of a load by the same client if it is this close to the load, because a batch of one key
+is sent as a single put."""
 
 _TIME = attrgetter("time_ms")
 
 Groups = Mapping[int, GroupHistory | None]
-"""The shard groups by their number. None stands for a group of which no peer is at hand."""
+"""The history of each shard group, by gid. None stands for a group none of whose peers was read."""
 
 
 class LoggedWrite(NamedTuple):
-    """An operation in the log of group `gid` that has created, overwritten or removed keys.
+    """An operation in the log of group `gid` that created, overwrote or removed keys.
 
-    `lowest` and `highest` bound those keys, in hex. `named` also counts the keys that it has left unchanged. `by` names
-    the access token of its `client` in words, and `token` is as in `Writer`. `is_committed`: the disks prove that.
+    `lowest` and `highest` bound those keys, in hex. `named` also counts the keys that the operation left unchanged.
+    `by` is the display name of the `client`'s access token, and `token` is as in `Writer`. `is_committed` says that the
+    disks prove the commit.
 
-    `kind` is "put", "load" (a batch of puts), "delete" or "transaction". The kind "election" is no write, but marks the
-    beginning of a term. `to_key` is what it did to the key that was asked about: "created", "destroyed" (overwritten or
-    removed) or "" (nothing). Only a `WriteObserver` gets `changes`, which `write_counts.write_counts` describes.
+    `kind` is "put", "load" (a batch of puts), "delete" or "transaction". The kind "election" is not a write, but marks
+    the beginning of a term. `to_key` is the effect on the queried key: "created", "destroyed" (overwritten or removed)
+    or "" (none). `changes` is filled in only for a `WriteObserver`: see `write_counts.write_counts`.
     """
 
     time_ms: int
@@ -72,16 +75,18 @@ class LoggedWrite(NamedTuple):
 
     @property
     def writer(self) -> Writer:
-        """Who has sent it."""
+        """The client, or else the token, that sent this write."""
         return Writer.of(self.client, self.token)
 
 
 @dataclass(slots=True, eq=False)
 class WriteRun:
-    """A run, with the totals and ranges of its `LoggedWrite`s. A key counts each time that it is written.
+    """One writer's consecutive writes of one kind, with the totals and ranges of those `LoggedWrite`s. A key counts
+    each time that it is written.
 
-    `whole`: the history of all groups is known far enough back to show that the run did not begin earlier. `requests`
-    counts its writes. `uncommitted` are the groups in which it has writes that are not known to be committed.
+    `whole` is true if the history of all groups reaches far enough back to show that the run did not begin earlier.
+    `requests` counts its writes. `uncommitted` are the groups in which it has writes that are not known to be
+    committed.
     """
 
     kind: str
@@ -105,13 +110,14 @@ class WriteRun:
 
     @classmethod
     def starting_at(cls, write: LoggedWrite) -> WriteRun:
-        """Return an empty run, to which this write is to be added first."""
+        """Return an empty run with the writer, kind, time and key range of `write`. The caller must still `add` that
+        write."""
         times, keys = (write.time_ms, write.time_ms), (write.lowest, write.highest)
         return cls(write.kind, write.is_batch, write.client, write.by, *times, *keys, token=write.token)
 
     @property
     def writer(self) -> Writer:
-        """Who has sent its writes."""
+        """The client, or else the token, that sent the run's writes."""
         return Writer.of(self.client, self.token)
 
     @property
@@ -135,7 +141,7 @@ class WriteRun:
             self.to_key.add(write.to_key)
 
     def overlaps(self, since_ms: int | None, until_ms: int | None) -> bool:
-        """Return whether the run was under way at some moment between two times. None is no bound."""
+        """Return whether the run was under way at some moment between two times. None means unbounded."""
         return (since_ms is None or since_ms <= self.last_ms) and (until_ms is None or self.first_ms <= until_ms)
 
     @property
@@ -168,11 +174,11 @@ class RunList:
     restored: set[int] = field(default_factory=set)
 
     def commit_limits(self, runs: Iterable[WriteRun]) -> list[str]:
-        """Return the limits of an answer that depends on these runs, if some of their writes may not be committed."""
+        """Return a warning for each group in which `runs` have writes that are not known to be committed."""
         return self.commit_limits_in({gid for run in runs for gid in run.uncommitted})
 
     def commit_limits_in(self, gids: Iterable[int]) -> list[str]:
-        """Return the limits of an answer that depends on the uncommitted ends of these groups."""
+        """Return a warning for each of the groups `gids` that entries which may be uncommitted were counted."""
         return [
             f"whether group {gid} committed its entries after {self.committed[gid]}: they are counted"
             for gid in sorted(gids)
@@ -180,15 +186,18 @@ class RunList:
 
 
 class WriteObserver(Protocol):
-    """A caller of `list_runs` that needs each write with its keys, and the values that some `clients` have replaced."""
+    """The callbacks of a caller of `list_runs` that needs each individual write with its keys. For the writes of
+    `clients`, it also gets the values that they replaced."""
 
     clients: list[int]
 
     def on_group_read(self, group: GroupHistory, after_ms: int | None) -> None:
-        """Learn that no write of a group is missing between this time and its last entry that could be read."""
+        """Receive notice that `group` has been read. No write is missing between `after_ms` and its last readable
+        entry. None means that there is no such time."""
 
     def on_write(self, run: WriteRun, write: LoggedWrite) -> None:
-        """Learn of a write. The writes come in no useful order, and the run may still grow."""
+        """Receive one `write` and the `run` that it belongs to. The writes come in no useful order, and the run may
+        still grow."""
 
 
 def list_runs(
@@ -306,14 +315,14 @@ def _peers_to_read(group: GroupHistory, *, whole_past: bool = True) -> Iterator[
     for name in reading_order(held):
         shape = shapes[name]
         is_newest = all(other.last <= shape.last for other in shapes.values())
-        # The uncommitted end of an older log may have been overruled.
+        # The uncommitted end of an older log may have been overwritten by a later leader.
         yield group.places[name], shape.last.index if is_newest else group.commitment().committed_through(shape)
 
 
 def may_belong_to_a_load(groups: Iterable[GroupHistory], puts: Sequence[tuple[int, int]]) -> bool:
     """Return whether one of these single puts, given as (client, time in ms), is close to a batch of its client.
 
-    If none is, `list_runs` adds none to a load. Finding that out needs no replay.
+    If the result is False, `list_runs` would add none of them to a load. This check needs no replay.
     """
     if not puts:
         return False
@@ -341,7 +350,7 @@ def _read_spooled_writes(file: IO[str], gid: int, listing: RunList) -> Iterator[
     at = LoggedWrite._fields.index("gid")
     for line in file:
         for row in json.loads(line):
-            # A running peer of 0.11.0 tells neither token nor index, so any write may be in the uncommitted end.
+            # A running peer of 0.11.0 reports neither token nor index, so any write may be in the uncommitted end.
             if not isinstance(row[-1], int):
                 row.extend((None, listing.last_read[gid]))
             *changes, token, index = row[at:]
@@ -350,7 +359,7 @@ def _read_spooled_writes(file: IO[str], gid: int, listing: RunList) -> Iterator[
 
 def _series(writes: LoggedWrite | WriteRun) -> tuple[Writer, str]:
     """Return what the writes of a run have in common, besides their kind."""
-    # A running peer of 0.11.0 tells only the name of the token.
+    # A running peer of 0.11.0 reports only the name of the token.
     return writes.writer, writes.by if writes.writer.lacks_token else ""
 
 

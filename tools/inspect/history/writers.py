@@ -1,4 +1,5 @@
-"""Who has sent a write, as far as the log can tell. This one identity groups writes into runs, and names the runs."""
+"""The sender of a write, as far as the log can tell. This identity is used both to group writes into runs and to name
+the runs."""
 
 from __future__ import annotations
 
@@ -18,10 +19,12 @@ _WORDS = {
 
 
 class Writer(NamedTuple):
-    """A `client` with a session, or else (client 0) all who write without a session and with one `token`.
+    """The sender of a write: a `client` with a session, or (if `client` is 0) everyone who writes with one `token` and
+    without a session.
 
     `token` is `Operation.token` in hex, and empty if the log names none. It is None if the client's id is enough. For
-    client 0, None means that the token was not told: by a run name of 0.11.0, or by a running peer of that release.
+    client 0, None means that the token is unknown, because the source is a run name or a running peer of release
+    0.11.0.
     """
 
     client: int

@@ -1,4 +1,5 @@
-"""Collect the incidents that a verdict's own reading shows. `unusual_writes` adds those that need the entries."""
+"""Collects the incidents that show in the journals and findings that the verdict has already read. `unusual_writes`
+adds those that require reading log entries."""
 
 from __future__ import annotations
 
@@ -92,7 +93,8 @@ def _unserved_shard_incidents(findings: Sequence[Finding]) -> Iterator[Incident]
 
 
 def _disk_full_incidents(group: GroupJournals) -> Iterator[Incident]:
-    """Yield the times in which too many voters were short of disk space for the group to accept a put."""
+    """Yield an incident for each period in which so many voters were short of disk space that the group could not
+    accept a put."""
     changes: list[tuple[float, bool, str]] = []
     for run in group.runs:
         lines = [line for line in run.lines if line.name in ("no space", "space again")]
@@ -121,7 +123,8 @@ def _disk_full_incidents(group: GroupJournals) -> Iterator[Incident]:
 
 
 def _isolated_leader_incidents(group: GroupJournals, findings: Sequence[Finding]) -> Iterator[Incident]:
-    """Yield the leaders that were deposed after a timeout, and still have entries that will be dropped."""
+    """Yield an incident for each leader that was deposed after an election timeout, and still has entries that will be
+    dropped."""
     doomed = {finding.place for finding in findings if finding.kind == "uncommitted"}
     for log in (log for log in group.voters if str(log.disk.place) in doomed):
         last = log.shape.last

@@ -1,8 +1,8 @@
 """Find the times in which a group could commit nothing. `outages` makes incidents of the long ones.
 
 Only a leader commits, and one without a majority soon steps down. So an outage is the *gap* between the end of one
-leadership and the next election, or a pause of the leader. That needs no count of the disks that were down, which a replaced
-disk or a change of members would falsify.
+leadership and the next election, or a pause of the leader. That needs no count of the disks that were down, and such a
+count would be wrong after a disk replacement or a membership change.
 
 **The rule**: silence proves nothing, since an idle group writes nothing, and a crash loses the last lines of a journal.
 """
@@ -25,7 +25,7 @@ from shardkv.tools.inspect.timeline.event_reasons import parse_line_numbers
 from shardkv.tools.inspect.timeline.peer_runs import DETECTION_MS
 
 LONG_MS = 2000
-"""A shorter gap is an ordinary election."""
+"""The shortest gap in commits that counts as an outage. A shorter one is an ordinary election."""
 FIRST_COMMIT_MS = 500
 """The time that is allowed for a leader's first commit, after a majority follows it."""
 
@@ -39,7 +39,8 @@ class _OutageStart(NamedTuple):
 
 
 class CommitGap(NamedTuple):
-    """A time without commits. The times are as in `Incident`, and `end` says what ended it."""
+    """A period in which a group committed nothing. It lasted at least from `onset` to `until_ms`, and at most from
+    `earliest_ms` to `latest_ms`. `end` describes what ended it, and is "" if nothing did."""
 
     onset: _OutageStart
     until_ms: float
@@ -88,7 +89,8 @@ def commit_gaps(group: GroupJournals, end_ms: int) -> Iterator[CommitGap]:
 
 
 def _vanished_leader_ms(term: TermRecord, number: int) -> float:
-    """Return the last sign of life of a leader that has vanished. Return infinity if it still leads, or ended its lead."""
+    """Return when the leader of term `number` was last known to be alive, if it crashed while leading or its journal is
+    missing. Otherwise, or if no such time is known, return infinity."""
     if term.run is None:
         return term.heartbeat_ms or inf
     last = term.lines[-1]
@@ -97,7 +99,8 @@ def _vanished_leader_ms(term: TermRecord, number: int) -> float:
 
 
 def _are_adjacent_terms(group: GroupJournals, number: int, following: int) -> bool:
-    """Tell whether no leader can have committed unseen between two terms. 0 stands for the end of the journals."""
+    """Return whether the disks prove that no unknown leader committed anything between the terms `number` and
+    `following`. A `following` of 0 stands for the end of the journals."""
     if following == number + 1 or any(
         log.shape.first.term <= number < following <= log.shape.last.term for log in group.logs
     ):
@@ -108,7 +111,8 @@ def _are_adjacent_terms(group: GroupJournals, number: int, following: int) -> bo
 
 
 def _first_commit_bounds(group: GroupJournals, number: int) -> tuple[float, float, str]:
-    """Return the earliest and the latest time of a term's first commit, and the election in words."""
+    """Return the earliest and the latest possible time of the first commit in term `number`, and a sentence about that
+    term's election."""
     term = group.terms[number]
     followed = sorted(term.followed.values())
     votes = [time_ms for peer, time_ms in term.votes if peer == term.leader]
@@ -132,7 +136,7 @@ def _pauses(term: TermRecord) -> Iterator[tuple[int, int]]:
 
 
 def _served_until(group: GroupJournals, number: int) -> float:
-    """Return a time before which the outage after this term cannot have begun."""
+    """Return the earliest time at which the outage after term `number` can have begun, or 0 if nothing is known."""
     term = group.terms[number]
     led_ms = term.lines[-1].time_ms if term.lines else 0
     if term.run and term.lines[-1] is term.run.lines[-1]:
@@ -151,7 +155,8 @@ def _served_until(group: GroupJournals, number: int) -> float:
 
 
 def _leader_step_down(term: TermRecord, number: int) -> _OutageStart:
-    """Find the end of a leadership in the leader's own journal."""
+    """Return when the leader of term `number` stopped leading, according to its own journal. The time is infinity if
+    the journal does not show that."""
     if term.run is None:
         return _OutageStart(inf)
     last, who = term.lines[-1], f"{term.run.disk.name}, the leader of term {number},"
@@ -168,9 +173,10 @@ def _leader_step_down(term: TermRecord, number: int) -> _OutageStart:
 
 
 def _last_follower_loss(group: GroupJournals, number: int, *, trusts_crashes: bool) -> _OutageStart:
-    """Find when the last follower has left a term's leader for good.
+    """Return when the leader of term `number` lost its last follower for good. The time is infinity if the journals do
+    not show that.
 
-    With `trusts_crashes`, a peer that has crashed counts as gone once another one asks for votes in vain.
+    With `trusts_crashes`, a crashed peer counts as gone as soon as another peer asks for votes without success.
     """
     term = group.terms[number]
     followers = [
@@ -202,7 +208,8 @@ def _last_follower_loss(group: GroupJournals, number: int, *, trusts_crashes: bo
 
 
 def _follower_absence(group: GroupJournals, log: PeerLog, number: int, trusts_crashes: bool) -> tuple[float, float]:
-    """Return since when a peer has not followed the leader of a term, and since when it has asked for votes."""
+    """Return the time from which the peer of `log` did not follow the leader of term `number`, and the time from which
+    it asked for votes. Each is infinity if unknown."""
     journal = group.in_term_order[log.label]
     after = bisect_right(journal, number, key=attrgetter("term"))
     since_ms = asked_ms = inf

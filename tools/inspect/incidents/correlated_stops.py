@@ -1,4 +1,5 @@
-"""Find peers that ended together: in an orderly shutdown of the cluster, which is no incident, or without a stop."""
+"""Finds peers that ended at about the same time: in a clean shutdown of the cluster, which is not an incident, or by
+crashing."""
 
 from __future__ import annotations
 
@@ -16,7 +17,7 @@ from shardkv.tools.inspect.timeline.peer_runs import DETECTION_MS, PeerRun
 IN_TURN_MS = 10_000
 """Peers that are stopped or started at most this far apart belong to one shutdown or start of the cluster."""
 TOGETHER_MS = 1000
-"""Peers that are missed at most this far apart have ended together."""
+"""Peers whose absence is noticed at most this far apart count as having crashed together."""
 
 T = TypeVar("T")
 
@@ -42,7 +43,8 @@ def _latest_run_finder(group: GroupJournals) -> Callable[[float], list[PeerRun]]
 
 
 def cluster_shutdowns(groups: Sequence[GroupJournals]) -> list[tuple[float, float]]:
-    """Return when each orderly stop of all `groups` began, and when they had had the time to elect leaders again."""
+    """Return (start, end) in ms for each clean shutdown of all `groups`. The end is when the restarted groups have had
+    time to elect leaders, or infinity if they were not restarted."""
     found = set()
     finders = [_latest_run_finder(group) for group in groups]
     for stop_ms in {run.alive_ms for group in groups for run in group.runs if run.has_stopped}:
@@ -75,7 +77,7 @@ def _crash_of_run(group: GroupJournals, run: PeerRun) -> _Crash:
 
 
 def correlated_crashes(groups: Sequence[GroupJournals]) -> Iterator[Incident]:
-    """Yield the crashes that may have one cause."""
+    """Yield an incident for each set of peers that crashed at about the same time, and so may have a common cause."""
     members = {label for group in groups for label in group.group.labels}
     crashes = {_crash_of_run(group, run) for group in groups for run in group.runs if run.has_crashed}
     # A last run that ended with an error is a fault of the verdict, and so an incident of its own.
@@ -105,7 +107,8 @@ def _crashes_overlap(crashes: Sequence[_Crash]) -> bool:
 
 
 def _whole_group_crashes(group: GroupJournals) -> Iterator[list[_Crash]]:
-    """Yield the crashes before each restart that may have found no other peer of the group running."""
+    """Yield a list of crashes for each time that the whole group may have been down: the crashes before a restart that
+    may have found no other peer running."""
     latest_at = _latest_run_finder(group)
     for start_ms in sorted({run.restart_ms for run in group.runs if run.has_crashed} - {inf}):
         runs = latest_at(start_ms - 1)

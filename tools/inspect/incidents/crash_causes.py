@@ -1,4 +1,4 @@
-"""Put into words why some runs have ended."""
+"""Describes why peers' processes crashed, for the `cause` of an incident."""
 
 from __future__ import annotations
 
@@ -15,7 +15,8 @@ ERRORS_MAX = 3
 
 
 def crash_cause(runs: Iterable[PeerRun]) -> str:
-    """Say why those of the `runs` ended that have crashed, and quote their errors. Return "" if none has crashed."""
+    """Return a text that says why the crashed ones among `runs` ended, quoting their errors. Return "" if none has
+    crashed."""
     similar_errors: dict[str, list[PeerRun]] = defaultdict(list)
     others: dict[str, set[str]] = defaultdict(set)
     for run in sorted(runs, key=lambda run: (run.alive_ms, run.disk.name)):

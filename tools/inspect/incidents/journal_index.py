@@ -24,19 +24,19 @@ class TermRecord:
 
     leader: int | None = None
     run: PeerRun | None = None
-    """The run of its leader, if a journal has the election."""
+    """The leader's process run, or None if no journal records its election."""
     lines: list[JournalLine] = field(default_factory=list)
-    """The lines of that run, from the election up to the one that ends the leadership."""
+    """The leader's journal lines from its election up to the line that ends its leadership."""
     followed: dict[int, int] = field(default_factory=dict)
     """When each peer first followed its leader."""
     votes: list[tuple[int | None, int]] = field(default_factory=list)
-    """For whom each vote was, and when. A candidate votes for itself."""
+    """A (candidate, time) pair for each vote in this term, including each candidate's vote for itself."""
     causes: dict[int | None, str] = field(default_factory=dict)
     """Why each candidate began the election."""
     heartbeat_ms: int = 0
-    """The last time at which a follower knew its leader to run."""
+    """The latest time at which a follower knew that the leader was running."""
     answers: dict[int | None, int] = field(default_factory=dict)
-    """The last heartbeat that each follower answered before it became unreachable."""
+    """For each follower that became unreachable, the time of the last heartbeat that it answered."""
 
 
 class GroupJournals:
@@ -47,14 +47,15 @@ class GroupJournals:
         self.logs = [log for log in (*group.logs, *old) if log.facts.journal]
         self.voters = [log for log in group.logs if log.facts.journal and log.shape.peer in group.voters]
         self.blocking = group.fault_tolerance + 1
-        """Without so many voters, the group has no majority."""
+        """The number of voters whose absence leaves the group without a majority."""
         self.runs_of = {log.label: runs[log.disk.place] for log in self.logs}
         self.runs = [run for its_runs in self.runs_of.values() for run in its_runs]
         self.in_term_order = {
             log.label: [line for line in log.facts.journal if line.term and not line.name.startswith(_HEARTBEAT)]
             for log in self.logs
         }
-        """Each journal without a new disk's lines of term 0, and without last heartbeats, which may be of an older term."""
+        """Each peer's journal, by label, without the lines that break the order of terms: a new disk's lines of term 0,
+        and the lines about a last heartbeat."""
         self.terms: dict[int, TermRecord] = defaultdict(TermRecord)
         for run in self.runs:
             self._index_run(run)
@@ -92,7 +93,8 @@ class GroupJournals:
 
 
 def ends_leaderless(run: PeerRun) -> bool:
-    """Tell whether a run last recorded that it had no leader. It would have written its journal again if it had found one."""
+    """Return whether the last thing that `run` recorded about leadership is that it had no leader. It would have
+    written its journal again if it had found one."""
     for line in reversed(run.lines):
         if line.name == LEADERLESS:
             return True
@@ -107,5 +109,5 @@ def known_time_or_none(time_ms: float) -> int | None:
 
 
 def group_title(gid: int) -> str:
-    """Name a group at the beginning of a sentence."""
+    """Return "Group N", or "The controllers" for group 0, to begin a sentence."""
     return f"Group {gid}" if gid else "The controllers"

@@ -1,7 +1,8 @@
-"""Describe the long gaps between a group's commits (`commit_gaps`) as outages: their length, their peers and their cause.
+"""Describe the long gaps between a group's commits (`commit_gaps`) as outages: their length, their peers and their
+cause.
 
-A crash writes nothing. If too many voters crash, nobody is left to record when the outage began. It then has only an upper
-bound, which reaches back to their last signs of life.
+A crash writes nothing. If too many voters crash, nobody is left to record when the outage began. It then has only an
+upper bound, which reaches back to the last time that they were known to be alive.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from shardkv.tools.inspect.text.formatting import format_duration, format_time
 from shardkv.tools.inspect.timeline.peer_runs import DETECTION_MS, PeerRun
 
 ClusterState = Literal["running", "torn down", "down"]
-"""Whether some peer runs now, or else ran until a test's teardown."""
+""""running" if any peer is running, "torn down" if peers ran until a test's teardown, and otherwise "down"."""
 
 _ADVICE = (
     "If the verdict has a fault in this group, follow its advice. Otherwise start the peers that are down, and see "
@@ -34,7 +35,8 @@ _ADVICE = (
 
 
 def cluster_state(groups: Iterable[GroupJournals]) -> ClusterState:
-    """Say how the last runs of these groups stand."""
+    """Return whether any peer of `groups` is still "running", or they were "torn down" at the end of a test, or all are
+    "down"."""
     endings = {run.ending for group in groups for run in group.runs if run.is_up}
     if "running" in endings:
         return "running"
@@ -72,7 +74,8 @@ def find_outages(
 def _pending_shutdowns(
     group: GroupJournals, gap: CommitGap, shutdowns: Sequence[tuple[float, float]]
 ) -> Sequence[tuple[float, float]]:
-    """Leave out the shutdowns after which the group had a leader that then vanished. They do not excuse that."""
+    """Return the `shutdowns` that may explain `gap`. A shutdown is left out if the group had a leader after it that
+    then vanished."""
     if gap.last_seen_ms == inf:
         return shutdowns
     started_ms = max((run.started_ms for run in group.runs if run.started_ms <= gap.last_seen_ms), default=0)
@@ -90,7 +93,8 @@ def _spans_outside(shutdowns: Sequence[tuple[float, float]], gap: CommitGap) -> 
 
 
 def _is_down_at_the_end(group: GroupJournals, gap: CommitGap, last_runs: Sequence[PeerRun]) -> bool:
-    """Tell whether the last leader has no successor, or too many voters are down or have no leader."""
+    """Return whether the group is without a working leader when its journals end: its last leader has no successor, or
+    too many voters are down or have no leader."""
     leaderless = {run.disk.peer for run in last_runs if run.is_up and ends_leaderless(run)}
     return gap.leader in leaderless or len(leaderless) + sum(not run.is_up for run in last_runs) >= group.blocking
 
@@ -167,13 +171,14 @@ def _describe_peers(group: GroupJournals, down: Sequence[PeerRun]) -> str:
 
 
 def _describe_cause(group: GroupJournals, down: Sequence[PeerRun], earlier: Sequence[PeerRun] = ()) -> str:
-    """`earlier` runs have a part in the cause too, but their peers may be back, so they explain no missing answer."""
+    """Return the text for an outage's cause, from how the runs `down` ended. The `earlier` runs contributed too, but
+    their peers may be back, so they do not count as missing voters."""
     ended = list(dict.fromkeys([*down, *earlier]))
     causes = [crash_cause(ended)]
     if stopped := _names(run for run in ended if run.has_stopped):
         causes.append(f"{join_words(stopped)} got stopped")
     if _count_peers(down) < group.blocking:
-        # These look alike on a disk. So do a peer whose disk is not at hand, and one that died without being missed.
+        # These look alike on a disk. So do a peer whose disk was not read, and one that died without being missed.
         who = "other peers" if down else "peers"
         causes.append(f"{who} did not answer, and no disk says why: they may have been paused, cut off or down")
     return "; ".join(filter(None, causes))
@@ -222,7 +227,8 @@ def _proven_outage(group: GroupJournals, gap: CommitGap, since_ms: int, until_ms
 def _unproven_outage(
     group: GroupJournals, gap: CommitGap, shutdowns: Sequence[tuple[float, float]]
 ) -> Iterator[Incident]:
-    """Yield the outage of a group whose voters crashed without a witness, and came back."""
+    """Yield the possible outage of a group whose voters crashed while no peer was left to record it, and later came
+    back. Only an upper bound on its length is known."""
     stop_ms = min((stop_ms for stop_ms, _ in shutdowns), default=inf)
     until_ms = min(stop_ms, gap.until_ms)
     if not gap.end or until_ms - gap.last_seen_ms < LONG_MS:

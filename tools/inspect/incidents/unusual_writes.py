@@ -39,17 +39,20 @@ from shardkv.tools.inspect.incidents.correlated_stops import split_at_pauses
 from shardkv.tools.inspect.text.formatting import format_duration, format_numbered, format_time, pluralize, quote_bytes
 
 KEYS_MIN = 100
-"""Fewer destroyed values are no incident."""
+"""The smallest number of deleted or overwritten values that counts as an incident."""
 HABIT = 4
-"""What is done so many times is usual."""
+"""The number of repetitions from which a pattern of writes counts as routine."""
 STEADY_MS, SLOW_MS = 5000, 30_000
-"""A shorter burst is never steady. One that lasts `SLOW_MS` without `KEYS_MIN` keys a second always is."""
+"""A burst shorter than `STEADY_MS` never counts as steady work. One that lasts `SLOW_MS`, with fewer than `KEYS_MIN`
+keys per second, does."""
 PACE_MS = 500
-"""A bulk command does not wait so long between its requests."""
+"""A pause between requests of at least this length suggests paced application work: a bulk command does not wait that
+long."""
 SPIKE = 10
-"""A second stands out from steady work if it has so many times the usual keys."""
+"""A second counts as a spike if it has at least this many times the burst's median number of keys."""
 REPLAYS_MAX = 4
-"""Each replay must first restore an old state, so close suspects share one."""
+"""The maximum number of replays for one list of suspect bursts. Each replay must first restore an old state, so bursts
+that are close in time share one."""
 SAMPLE_KEYS = 200
 """The sample of a burst of steady deletes has this many keys."""
 
@@ -61,28 +64,30 @@ def _top_prefix(key_hex: str) -> bytes:
 
 
 class _Burst:
-    """Requests of one kind and writer, each with the time of its tick, and what the replay has shown of them."""
+    """One writer's deletes or loads up to a pause, as (time, requests) pairs, and what a replay has shown about their
+    effects."""
 
     def __init__(self, requests: Sequence[tuple[int, BulkRequests]], whole: _Burst | None = None) -> None:
         self.requests = requests
         self.whole = whole
-        """The burst in which this is a spike."""
+        """The enclosing burst if this one is a spike within it, or else None."""
         self.kind, client, self.token = requests[0][1][:3]
         self.writer = Writer.of(client, self.token)
         self.first_ms, self.last_ms = requests[0][0], requests[-1][0] + TICK_MS - 1
         self.keys = sum(one.keys for _, one in requests)
         bounds = [bytes.fromhex(key) for _, one in requests for key in (one.lowest, one.highest)]
-        self.range = trim_to_separator(commonprefix(bounds) or b"")  # noqa: RUF071  # keys are no paths
+        self.range = trim_to_separator(commonprefix(bounds) or b"")  # noqa: RUF071  # keys are not paths
         self.run: WriteRun | None = None
         self.first_keys: Counter[str] = Counter()
         self.created: Counter[tuple[int, bytes]] = Counter()
-        """By time and top prefix: the keys that anybody has created in its range."""
+        """The number of keys that any client created in this burst's key range, by (time, top prefix)."""
         self.removed: Counter[bytes | None] = Counter()
-        """By top prefix: the keys that it has removed. None stands for the requests that span several."""
+        """The number of keys that this burst removed, by top prefix. None stands for requests that span several
+        prefixes."""
 
     @cached_property
     def spikes(self) -> list[_Burst]:
-        """Its parts with far more keys a second than the rest. A spike has none of its own."""
+        """The parts of this burst with far more keys per second than the rest. A spike has no spikes of its own."""
         seconds: Counter[int] = Counter()
         for time_ms, one in self.requests:
             seconds[time_ms // 1000] += one.keys
@@ -98,7 +103,8 @@ class _Burst:
         ]
 
     def is_steady(self, whole_ms: int | None) -> bool:
-        """Tell whether it is paced, slow, or fills most of `whole_ms`: the time in which the cluster has had writes."""
+        """Return whether the burst looks like steady application work: it is paced, or slow, or a load that fills most
+        of `whole_ms`, the time span of all the cluster's writes."""
         lasted_ms = self.last_ms - self.first_ms
         times = sorted({time_ms for time_ms, _ in self.requests})
         if lasted_ms < STEADY_MS or len(times) < HABIT:
@@ -115,7 +121,7 @@ class _Burst:
         margin_ms = BESIDE_MS if write.kind != run.kind else 0
         if not self.first_ms - margin_ms <= write.time_ms <= self.last_ms + margin_ms:
             return
-        # A running peer of 0.11.0 does not tell the replay's tokens.
+        # A running peer of 0.11.0 does not report tokens in a replay.
         is_own = run.writer == self.writer or (run.writer.lacks_token and not self.writer.client)
         if is_own and run.kind == self.kind:
             self.run = self.run or replace(WriteRun.starting_at(write), kind=run.kind, is_batch=run.is_batch)
@@ -130,7 +136,8 @@ class _Burst:
                 self.created[write.time_ms, prefix] += min(count, write.created)
 
     def is_queue(self) -> bool:
-        """Tell whether the replay has shown that about as many keys were created as it deleted, prefix by prefix."""
+        """Return whether these deletes look like a queue being consumed: the replay has shown that, prefix by prefix,
+        about as many keys were created as were deleted."""
         if self.kind != "delete" or (run := self.run) is None:
             return False
         created: Counter[bytes | None] = Counter()
@@ -154,7 +161,8 @@ class _Burst:
         return not self.range or len(set(map(_top_prefix, rests))) > 1
 
     def sample(self, written: Mapping[int, int]) -> _Burst | None:
-        """Return the part to judge first, if this burst is long and may serve a queue. `written` counts puts by tick."""
+        """Return a late part of this burst to replay first, if the burst is long and may be consuming a queue.
+        Otherwise return None. `written` counts the written keys by time bucket."""
         beside = {ms: keys for ms, keys in written.items() if keys and self.first_ms <= ms <= self.last_ms}
         if self.keys < HABIT * SAMPLE_KEYS or 2 * sum(beside.values()) < self.keys:
             return None
@@ -174,7 +182,8 @@ class _Burst:
         return _Burst(requests[::-1]) if elsewhere < KEYS_MIN else None
 
     def destructive_run(self) -> WriteRun | None:
-        """Return its writes, unless they destroyed little, served a queue, or wrote the same keys again and again."""
+        """Return the burst's writes as a run if they look like an accident. Return None if they destroyed few values,
+        consumed a queue, rewrote the same keys repeatedly, or are a spike in a burst that is itself reported."""
         if (run := self.run) is None or run.destroyed < KEYS_MIN:
             return None
         if self.whole and self.whole.destructive_run():  # which includes this spike
@@ -203,7 +212,8 @@ def _suspect_bursts(activity: WriteActivity) -> list[_Burst]:
 
 
 def _is_routine(burst: _Burst, run: WriteRun, accidents: Mapping[_Burst, WriteRun]) -> bool:
-    """Tell whether about as much was destroyed several times: in the same keys, or by this writer under one prefix."""
+    """Return whether `run` is routine work: at least `HABIT` of the `accidents` destroyed about as many values, in the
+    same keys or by the same writer under the same prefix."""
 
     def first_like_it(belongs: Callable[[_Burst, WriteRun], bool]) -> list[WriteRun]:
         found = (its for other, its in accidents.items() if other.kind == burst.kind and belongs(other, its))
@@ -220,7 +230,7 @@ def _is_routine(burst: _Burst, run: WriteRun, accidents: Mapping[_Burst, WriteRu
 
 
 class _BurstObserver:
-    """A `write_runs.WriteObserver` that shows each write to the suspects of its second."""
+    """A `write_runs.WriteObserver` that passes each replayed write to the suspect bursts that are near it in time."""
 
     def __init__(self, suspects: Sequence[_Burst]) -> None:
         self.clients: list[int] = []
@@ -230,10 +240,10 @@ class _BurstObserver:
                 self._suspects[second].append(one)
 
     def on_group_read(self, group: GroupHistory, after_ms: int | None) -> None:
-        """Ignore it: `WriteActivity` has told what is compacted."""
+        """Do nothing: `WriteActivity` already says which groups are compacted."""
 
     def on_write(self, run: WriteRun, write: LoggedWrite) -> None:
-        """Pass a write on."""
+        """Count `write` in each suspect burst that is near it in time."""
         for suspect in self._suspects.get(write.time_ms // 1000, ()):
             suspect.count_write(run, write)
 
@@ -241,7 +251,8 @@ class _BurstObserver:
 def mass_write_incidents(
     peers: PeerCache, groups: Mapping[int, GroupHistory], activity: WriteActivity, directory: Path
 ) -> tuple[list[Incident], list[str]]:
-    """Return the incidents, and what the search may have missed. `directory` is the cluster's, for the undo command."""
+    """Return the incidents for unusual mass deletes and overwrites, and warnings about what the search may have missed.
+    `directory` is the cluster's directory, for the undo command."""
     if not (suspects := _suspect_bursts(activity)):
         return [], []
     written_groups = {gid: groups[gid] for gid, ticks in activity.ticks.items() if ticks}

@@ -1,1 +1,1 @@
-"""The modules of `Finding` and `LostWrite` until 0.10.0, to which pickles refer."""
+"""Compatibility modules that keep old pickles loadable: `Finding` and `LostWrite` were defined here until 0.10.0."""

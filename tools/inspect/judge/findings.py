@@ -1,3 +1,3 @@
-"""The module of `Finding` in old pickles."""
+"""The former location of `Finding`, kept so that old pickles can be loaded."""
 
 from shardkv.tools.inspect.checks.findings import *  # noqa: F403
