@@ -1,6 +1,8 @@
-"""What a command that changes something says when it ends early. `parameters` applies it to every command.
+"""The messages that tell the user what state an interrupted command has left behind. `parameters` applies them to every
+command.
 
-A procedure that knows more, as `shardkv.tools.cluster.remote.changes` does, gives its `KeyboardInterrupt` a text.
+A procedure that knows more, as `shardkv.tools.cluster.remote.changes` does, puts its own message into its
+`KeyboardInterrupt`.
 """
 
 from __future__ import annotations
@@ -24,4 +26,5 @@ _TEXTS = {
 WHAT_GOES_ON = {name: text for names, text in _TEXTS.items() for name in names}
 
 ALSO_AT_TIMEOUTS = ("token add", "token remove", "ctrl forget", "restore")
-"""Their calls raise `Unavailable` at the deadline, which does not say what was done."""
+"""The commands whose interruption message is also shown after a timeout, because the `Unavailable` that their calls
+raise does not say what was done."""

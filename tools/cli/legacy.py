@@ -1,4 +1,4 @@
-"""Old options and commands of `shardkv`."""
+"""Backward compatibility for the options and commands of earlier releases of `shardkv`."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from shardkv.tools.common.failure import UNREACHABLE, fail
 # --- options ---------------------------------------------------------------------------------------------------------
 
 OPTIONS = {"--keep-exports": "--retain-bases", "--export": "--base"}
-"""Today's names, and the old ones."""
+"""The old name of each renamed option, keyed by its current name."""
 
 
 class RenamedOption(click.Option):
-    """An option that also takes its old name. Help and errors show only today's."""
+    """A click option that also accepts its old name. Help and errors show only the current name."""
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
@@ -27,21 +27,24 @@ class RenamedOption(click.Option):
         self.opts = [*self.opts, OPTIONS[self.opts[0]]]
 
     def get_help_record(self, ctx: click.Context) -> tuple[str, str] | None:
-        """See `click.Option`."""
+        """Return the option's entry for `--help`, without its old name."""
         return click.Option.get_help_record(self._shown, ctx)
 
     def get_error_hint(self, ctx: click.Context | None) -> str:
-        """See `click.Option`."""
+        """Return the option's name for error messages, without its old name."""
         return click.Option.get_error_hint(self._shown, ctx)
 
 
 FIRST = click.option("--first", "old_first", type=click.IntRange(0), hidden=True)
-"""Of `inspect log`, which passes its options to `log_options`."""
+"""The hidden option `--first` of `inspect log`, an old name of `--from`. `log_options` translates it."""
 
 
 def log_options(options: dict[str, Any]) -> dict[str, Any]:
-    """The options of `inspect log` in today's form. `--last` was an index, and is a number of entries since 68f5d17. It is an
-    index in the calls that this release refused: with `--first`, and `--last 0`."""
+    """Translate old uses of the `options` of `inspect log` into their current form.
+
+    `--last` was an index before commit 68f5d17, and is a number of entries since then. It is still read as an index in
+    the calls that were otherwise invalid after that commit: together with `--first`, and as `--last 0`.
+    """
     found = dict(options)
     first = found.pop("old_first")
     if first is not None:
@@ -58,19 +61,21 @@ BUGS = {
     "purge-past-the-durable-applied": "compaction-past-the-durable-applied",
     "purge-without-its-base": "compaction-without-its-base",
 }
-"""The old names of planted bugs, and today's."""
+"""The current name of each renamed planted bug, keyed by its old name."""
 
 TARGETS = ("store", "peer")
-"""What `shardkv powercut` recorded."""
+"""The targets that the old `shardkv powercut` command could record."""
 
 
 class WithOldCommands(LazyGroup):
-    """Also has `mutants`, `scenarios` and `powercut store|peer`. They test shardkv itself, so their code is in `tests/`."""
+    """A command group that also accepts the old commands `mutants`, `scenarios` and `powercut store|peer`. They test
+    shardkv itself, so it runs their code from `tests/`."""
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        """See `click.Group`."""
+        """Resolve an old test command to a command that runs its program in `tests/`, and any other command as
+        usual."""
         name, *words = args
         test_args: list[str] | None = None
         if name in ("mutants", "scenarios"):
@@ -83,7 +88,8 @@ class WithOldCommands(LazyGroup):
 
 
 def _old_powercut(words: list[str]) -> list[str] | None:
-    """The words for `tests.powercut`, if these are a call of the old command. Without any words it is today's."""
+    """Return the arguments for `tests.powercut` if `words` are a call of the old `powercut` command, and None if they
+    are for the current one or are empty."""
     values = ("--seed", "--states", "--jobs", "--plant", "--keep", "--recording", "--state")
     targets = click.Argument(["targets"], nargs=-1, type=click.Choice(TARGETS))
     parameters = [targets, click.Option(["--json"], is_flag=True), *(click.Option([name]) for name in values)]
@@ -97,7 +103,8 @@ def _old_powercut(words: list[str]) -> list[str] | None:
 
 
 def _run_tests(name: str, words: list[str]) -> None:
-    """Become the program of that name in `tests/`."""
+    """Replace this process with `python -m tests.NAME`, passing on `words` with old bug names translated. Fail if this
+    is not a source checkout."""
     from shardkv.tools.cluster.fork_server import ROOT, child_environment
 
     if not (ROOT / "tests" / name / "__main__.py").exists():

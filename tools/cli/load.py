@@ -38,7 +38,8 @@ from shardkv.user_files import BadText
 
 
 def _parse_encoding(context: click.Context, option: click.Parameter, name: str | None) -> str | None:
-    """None for Unicode, whose forms the reader tells apart."""
+    """Validate the value of `--encoding`, which must extend ASCII, and return it. Return None if it is unset or a
+    Unicode encoding, which the reader detects by itself."""
     try:
         if name is None or codecs.lookup(name).name.startswith(("utf-8", "utf-16", "utf-32")):
             return None
@@ -129,12 +130,14 @@ def load(
 
 
 def _print_key_note(key: bytes, what: str) -> None:
-    """Use standard error, because programs take each line of standard output for a stored row."""
+    """Print the note `what` about `key` on standard error, because programs treat each line of standard output as a
+    stored row."""
     click.echo(f"{what}: {printable(key)}", err=True)
 
 
 def _open_input(file: str) -> AbstractContextManager[BinaryIO]:
-    """Without a buffer: its lock would block the exit while a thread waits for a silent pipe."""
+    """Open `file`, or standard input for "-", for unbuffered binary reading. A buffer's lock would block the exit while
+    a thread waits on an idle pipe."""
     if file != "-":
         return Path(file).open("rb", buffering=0)
     return nullcontext(getattr(sys.stdin.buffer, "raw", sys.stdin.buffer))
@@ -142,7 +145,7 @@ def _open_input(file: str) -> AbstractContextManager[BinaryIO]:
 
 @contextmanager
 def _print_notes_at_end(notes: InputWarnings) -> Iterator[None]:
-    """Also after a failure, because rows may have been written."""
+    """Print the warnings in `notes` when the block ends, even after a failure, because rows may have been written."""
     try:
         yield
     finally:
@@ -153,7 +156,7 @@ def _print_notes_at_end(notes: InputWarnings) -> Iterator[None]:
 def _check_and_count(
     stream: BinaryIO, read: Callable[[InputWarnings], Iterator[list[InputRow]]], show: Callable[[str], None]
 ) -> int:
-    """Check a file, print its warnings, rewind it, and return the number of its rows."""
+    """Validate all rows of the seekable `stream`, print its warnings, rewind it, and return the number of rows."""
     start, notes = stream.tell(), InputWarnings()
 
     def from_start() -> Iterator[list[InputRow]]:

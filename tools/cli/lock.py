@@ -1,4 +1,5 @@
-"""`shardkv lock`: run a command under a lock, so that it runs only once at a time, on all machines together."""
+"""`shardkv lock`: run a command while holding a distributed lock, so that only one such command runs at a time across
+all machines."""
 
 from __future__ import annotations
 
@@ -25,18 +26,20 @@ if TYPE_CHECKING:
     from shardkv.client.api import Client
 
 TRY_S = 1.0
-"""The shortest time to wait for a lock, unless it is tried only once: the cluster must have time to answer."""
+"""The minimum timeout for acquiring the lock, which gives the cluster time to answer. It does not apply to `--wait 0`,
+which tries once."""
 GRACE = 1 / 12
-"""When the lock is lost, the command has this part of the lock's time to end. Then it is killed, just before somebody
-else can get the lock (`shardkv.client.lock.SURE`)."""
+"""The fraction of the lock's ttl that the command gets to exit after the lock is lost. It is then killed, just before
+someone else can acquire the lock (see `shardkv.client.lock.SURE`)."""
 LOOK_S = 0.02
-"""How often to look whether the command has ended."""
+"""The interval for polling whether the command has exited after SIGTERM."""
 PASSED_ON = (signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGINT, signal.SIGQUIT)
 BY_KEY = (signal.SIGINT, signal.SIGQUIT)
-"""A terminal sends these to the command, too."""
+"""The signals that a terminal generates from the keyboard. It sends them to the child command too, so they need no
+forwarding there."""
 CANNOT_RUN, NOT_FOUND = 126, 127
 """Exit codes for a command that did not start. Shells use the same."""
-_DIE_WITH_PARENT = 1  # PR_SET_PDEATHSIG of prctl(2)
+_DIE_WITH_PARENT = 1  # the prctl(2) option that signals a child when its parent dies
 
 
 @click.command()
@@ -111,7 +114,10 @@ def lock(
 
 
 async def _run(command: Sequence[str], environment: dict[str, str], grace_s: float) -> int:
-    """Run a command. Returns its exit code. If this is cancelled, the command has `grace_s` to end."""
+    """Run `command` as a child process, forward signals to it, and return its exit code as a shell would.
+
+    If this task is cancelled, the child gets SIGTERM, and SIGKILL after `grace_s`.
+    """
     # Without a terminal, the command leads a process group. So signals also reach the processes that it has started.
     alone = not sys.stdin.isatty()
     prctl = ctypes.CDLL(None).prctl
@@ -130,7 +136,8 @@ async def _run(command: Sequence[str], environment: dict[str, str], grace_s: flo
             return NOT_FOUND if isinstance(error, FileNotFoundError) else CANNOT_RUN
 
         def send(number: int) -> bool:
-            """False if nobody is there any more."""
+            """Send signal `number` to the child, or to its process group. Return False if no such process exists any
+            more."""
             child.poll()
             try:
                 (os.killpg if alone else os.kill)(child.pid, number)

@@ -1,14 +1,14 @@
-"""What holds for the arguments and options of all commands. `common.LazyGroup` applies it to each command that it loads, so
-a new command needs to do nothing.
+"""The rules for the arguments and options of all commands. `common.LazyGroup` applies them to each command that it
+loads, so a new command gets them automatically.
 
-* A path may begin with `~`, also in a variable. An empty one is refused.
+* A path may begin with `~`, even in an environment variable. An empty path is refused.
 * `-` is the standard stream where a file has `allow_dash`, and otherwise refused unless that file exists.
   `./-` is always a file.
-* At Ctrl-C a command says what goes on (`interruptions`).
-* A number is never `nan`, and that of a group, a shard or a configuration fits into a request.
-* `--dir` on the command line beats SHARDKV_CONNECT.
+* On Ctrl-C, a command says what state it has left behind (`interruptions`).
+* A number is never `nan`, and the number of a group, a shard or a configuration is below 2**63.
+* `--dir` on the command line overrides SHARDKV_CONNECT.
 * Advice in an error names the cluster that the command was for (`add_cluster_options`).
-* A page is never written over an input, or over a file that is no page.
+* An HTML or SVG output never overwrites an input, or a file that is not HTML or SVG.
 """
 
 from __future__ import annotations
@@ -37,14 +37,15 @@ PAGE_SUFFIXES = (".html", ".htm", ".svg")
 _ADVICE = (
     r"(?<!of )`(shardkv (?:(status|upgrade|token|ctrl(?! re[nb]))|ctrl|up|down|peer|group|restore|recover)\b[^`]*)`"
 )
-"""A command that takes --dir. The second group matches if --connect will do: `ctrl renew`, `ctrl rebuild` and `recover`
-use `cluster.toml`."""
+"""The pattern for a suggested command, in backticks, that takes --dir. Its second group matches if the command also
+accepts --connect; `ctrl renew`, `ctrl rebuild` and `recover` need `cluster.toml`."""
 
 _done: WeakSet[click.Command] = WeakSet()
 
 
 def apply_rules(command: click.Command) -> None:
-    """Make the command obey the rules, and those below it that are loaded. May be repeated."""
+    """Apply this module's rules to `command` and to its loaded subcommands. Calling it again for the same command does
+    nothing."""
     if command in _done:
         return
     _done.add(command)
@@ -61,7 +62,7 @@ def apply_rules(command: click.Command) -> None:
 class _UserPath(click.Path):
     def __init__(self, plain: click.Path) -> None:
         vars(self).update(vars(plain))
-        self.readable = False  # that is no wrong call: the command tells it, with exit code 3
+        self.readable = False  # an unreadable file is not a usage error: the command reports it, with exit code 3
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         if value == "":
@@ -115,8 +116,12 @@ def _explain_interruption(name: str, error: KeyboardInterrupt | Failure) -> None
 
 
 def add_cluster_options(text: str) -> str:
-    """Add the running command's --dir and --connect to the commands between backticks. Peers and libraries give advice
-    without knowing them, and pasted like that it would go to ./shardkv-data."""
+    """Return `text` with the running command's --dir and --connect added to each `shardkv` command that it suggests in
+    backticks.
+
+    Peers and libraries give advice without knowing these options, and a command pasted without them would act on
+    ./shardkv-data.
+    """
     context = click.get_current_context()
     context = context.meta.get(__name__, context)
     connect, source = context.params.get("connect"), context.get_parameter_source("folder")
@@ -134,8 +139,11 @@ def add_cluster_options(text: str) -> str:
 
 
 def _dir_overrides_connect(context: click.Context) -> bool:
-    """Whether `--dir` was typed, and `--connect` comes from its variable. A directory with only a token names no cluster: it
-    says where the token for that address is."""
+    """Return whether `--dir` was given on the command line and should override a `--connect` that comes from
+    SHARDKV_CONNECT.
+
+    A directory that holds only a token does not override it: it just supplies the token for that address.
+    """
     sources = context.get_parameter_source("folder"), context.get_parameter_source("connect")
     if sources != (ParameterSource.COMMANDLINE, ParameterSource.ENVIRONMENT):
         return False
@@ -144,7 +152,11 @@ def _dir_overrides_connect(context: click.Context) -> bool:
 
 
 def _check_page_path(option: str, page: Path, others: dict[str, Any]) -> None:
-    """Before the work begins, which may take long."""
+    """Fail if the output file `page` is in a missing folder, is one of the input files in `others`, or would overwrite
+    a file that is not HTML or SVG.
+
+    This runs before the command's work, which may take long.
+    """
     if not page.parent.is_dir():
         fail(f"{option} {page} cannot be written: there is no folder {page.parent}", USAGE)
     if not page.is_file():

@@ -22,9 +22,10 @@ if TYPE_CHECKING:
     from shardkv.tools.testkit.powercut.campaign import CampaignReport, RecordedProgram
 
 WITHIN_REACH = 100_000
-"""So many states can be checked in an hour or two."""
+"""The number of crash states that can be checked in an hour or two. An exhaustive run is suggested only up to this
+size."""
 SHOWN = 3
-"""How many failures are shown to a person. Each of them says something else."""
+"""The maximum number of failures that the text output shows. Only failures with different messages are shown."""
 
 
 @click.command()
@@ -90,7 +91,8 @@ def powercut(
 
 
 def progress_printer(wanted: int) -> Any:
-    """A function that tells a person at a terminal now and then how many states were tried."""
+    """Return a callback that prints the number of states tried so far on a terminal, about once per tenth of the
+    `wanted` states."""
     step = max(1, wanted // 10)
     before = [0]
 
@@ -142,8 +144,11 @@ def _print_report(recorded: RecordedProgram, report: CampaignReport, check: str,
 
 
 def failure_lines(failures: Sequence[Mapping[str, Any]], owed: str, again: str) -> Iterator[str]:
-    """The first failures for a person. `owed` is the title of what was promised, `again` the field with the command that
-    shows the failure again."""
+    """Yield the lines that describe the first few distinct `failures`.
+
+    `owed` is the label for what the program had promised before the cut, and `again` is the name of the field with the
+    command that reproduces a failure.
+    """
     different: dict[str, Mapping[str, Any]] = {}
     for failure in failures:
         different.setdefault(failure["wrong"][0], failure)

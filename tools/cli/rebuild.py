@@ -1,4 +1,5 @@
-"""`shardkv ctrl rebuild` and `shardkv ctrl renew`: when the controllers have lost their majority."""
+"""`shardkv ctrl rebuild` and `shardkv ctrl renew`: the commands that replace the controllers after they have lost their
+majority."""
 
 from __future__ import annotations
 
@@ -86,7 +87,12 @@ def rebuild(lost: tuple[int, ...], folder: Path, connect: str | None, deadline: 
 
 
 async def _prepare(folder: Path) -> Addresses:
-    """Returns the groups of cluster.toml. The controllers of a cluster of `up` run afterwards."""
+    """Prepare the cluster in `folder` for a rebuild, and return the addresses of its active shard groups from
+    cluster.toml.
+
+    In a cluster of `shardkv up`, this renews the controllers if they are lost, and otherwise starts them if any of the
+    cluster's peers is running.
+    """
     from shardkv.tools.cluster.copied_directory import refuse_copy
     from shardkv.tools.cluster.local import LocalCluster
     from shardkv.tools.cluster.old_keys import refuse_half_restored

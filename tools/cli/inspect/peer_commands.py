@@ -1,4 +1,5 @@
-"""`shardkv inspect info | log | follow`: a peer as a whole, and its log."""
+"""`shardkv inspect info`, `log` and `follow`: the commands that show a peer's overall condition, and the log of a peer
+or a cluster."""
 
 from __future__ import annotations
 
@@ -43,6 +44,8 @@ from shardkv.tools.inspect.text.log_table import HEADER, LogTable, TerminalFilte
 from shardkv.wire.protocol import Command
 
 KINDS = [*(kind.name.lower() for kind in EntryKind), *(kind.__name__.lower() for kind in get_args(Command))]
+"""The choices of `inspect log --kind`: the kinds of entries, the kinds of commands in them, and the other words that a
+log line may begin with."""
 KINDS += ["copy", "drop", "lock", "renew", "unlock", "change", "addresses", "tokens", "repairs"]
 """The kinds of entries, those of the commands in them, and the other words that a line of the log may begin with."""
 FORMS = ("table", "jsonl", "json", "diag")
@@ -55,23 +58,21 @@ FORMS = ("table", "jsonl", "json", "diag")
 @path_arguments
 @json_option
 def info(directories: list[Path], as_json: bool) -> None:
-    """Show what a peer would recover from its disk, then term, vote, positions in its log, configuration or shards, sizes.
+    """Show what a peer would recover from its disk, then term, vote, positions in its log, configuration or shards,
+    sizes.
 
     For a backup file, it checks the file, and shows its source, time, number of keys and access tokens.
 
-    \b
-    Example: shardkv inspect info shardkv-data/server-0-0
-    --json: one object per peer: name directory running cluster gid peer incarnation format engine store boot term
-    vote mode recover_to highest hard_copies commit base first last applied membership learners additions intent slot
-    state_hash state_hash_now without_state without_log config config_committed shards records records_wrong
-    checksums recovers {text snapshot entries later later_text contradiction} past {first time_ms bytes} starts [{number
-    time_ms clean snapshot replayed last repaired configuration_num unfinished_change snapshots_received text}]
-    stopped_cleanly servers [[gid, [name]]] (as last reported to a controller)
-    and, of log and state, _used_address_space _free_bytes _read_map_bytes _map_percent _txnid _readers.
-    Exit code 1 if a record is damaged, if log/ and state/ do not fit together,
-    or if one of them cannot be used (without_log or without_state says why).
-    For a backup: backup cluster began_ms configuration_num controllers groups replicas shard_count missing_shards keys
-    file_bytes tokens [name].
+    \b Example: shardkv inspect info shardkv-data/server-0-0 --json: one object per peer: name directory running cluster
+    gid peer incarnation format engine store boot term vote mode recover_to highest hard_copies commit base first last
+    applied membership learners additions intent slot state_hash state_hash_now without_state without_log config
+    config_committed shards records records_wrong checksums recovers {text snapshot entries later later_text
+    contradiction} past {first time_ms bytes} starts [{number time_ms clean snapshot replayed last repaired
+    configuration_num unfinished_change snapshots_received text}] stopped_cleanly servers [[gid, [name]]] (as last
+    reported to a controller) and, of log and state, _used_bytes _free_bytes _map_bytes _map_percent _txnid _readers.
+    Exit code 1 if a record is damaged, if log/ and state/ do not fit together, or if one of them cannot be used
+    (without_log or without_state says why). For a backup: backup cluster began_ms configuration_num controllers groups
+    replicas shard_count missing_shards keys file_bytes tokens [name].
     """
     worst = 0
     if any(map(os.path.isfile, directories)):  # these modules take long to load
@@ -135,7 +136,8 @@ def _describe_peer_kind(found: Row) -> str:
 
 
 def _overview_lines(found: Row) -> Iterator[str]:
-    """What the peer is, how it is doing, and what its last start recovered."""
+    """Yield the opening lines of `inspect info`: what kind of peer it is, whether it runs or is damaged, and what its
+    last start recovered."""
     what = _describe_peer_kind(found)
     ended = {True: "It was stopped cleanly", False: "It has crashed or was killed", None: "It does not run"}
     yield f"{found['name']} is {what}. {'It runs' if found['running'] else ended[found.get('stopped_cleanly')]}."
@@ -176,13 +178,15 @@ def _info_lines(key: str, value: Any) -> list[str]:
 
 
 class _UnparsedTime(click.types.StringParamType):
-    """It is parsed later, when the disks are known."""
+    """The click type of a time option. It leaves the value as a string, because a time can be parsed only once the
+    disks are known."""
 
     name = "time"
 
 
 def _parse_session(context: click.Context, parameter: click.Parameter, value: str | None) -> Row:
-    """The conditions of `dump_log.EntryFilter` on a session."""
+    """Parse the value of `--session` (CLIENT or CLIENT#SEQ) into the `session` and `client` conditions of
+    `dump_log.EntryFilter`. This is a click callback."""
     if value is None:
         return {}
     client, seq = parse_session_label(value)
@@ -335,18 +339,20 @@ _IN_TRANSACTIONS = {
 
 
 def _filter_options(options: Row, directory: Path) -> Row:
-    """The options for the reader."""
+    """Convert the command-line `options` of `inspect log` into the options of `dump_log`: resolve the times, and encode
+    the key and the prefix in hex."""
     found = log_options(options)
     found |= found.pop("session")
     for name in ("since", "until"):
         found[f"{name}_ms"] = resolve_time_option(f"--{name}", found[f"{name}_ms"], [directory], bound=True)
     keys = {name: key_hex(found[name], found["in_hex"]) for name in ("key", "prefix") if found[name]}
-    # An empty prefix is no condition.
+    # An empty prefix sets no condition.
     return found | {"prefix": None} | keys
 
 
 def _print_peer_log(peer: PeerWithSiblings, form: str, wanted: Row, counts: Counter[str]) -> list[str]:
-    """Returns the limits of the answer."""
+    """Print the entries of the log of `peer` that match `wanted`, and add them to `counts` by kind. Return the warnings
+    about what the listing may lack."""
     known, gaps = peer.log_range_options(wanted["first"])
     wanted, limits = wanted | known | peer.query_options(wanted["shards"]), list[str]()
     if wanted["by"] is not None:
@@ -432,7 +438,8 @@ def _count_blocks(blocks: Iterable[Row], counts: Counter[str], progress: Callabl
 
 
 def _table_lines(blocks: Iterable[Row], peer: PeerWithSiblings, screen: TerminalFilter) -> Iterator[str]:
-    """The heading, the lines, and which of them may not be committed."""
+    """Yield the text of a peer's log table: the heading, the lines of `blocks`, and a closing remark if some entries
+    are not known to be committed."""
     last, begun = 0, False
     for block in blocks:
         if block["text"] and not begun:
@@ -455,8 +462,8 @@ def _table_lines(blocks: Iterable[Row], peer: PeerWithSiblings, screen: Terminal
 
 
 def _write_blocks(blocks: Iterable[str], form: str) -> None:
-    """Write the lines to standard output. With the form "json" they are one array, also if the log ends with an
-    error."""
+    """Write the text `blocks` to standard output. If `form` is "json", their lines form one JSON array, which is closed
+    even if reading the log fails."""
     written = False
     if form == "json":
         click.echo("[")

@@ -1,4 +1,5 @@
-"""What `shardkv inspect get` and `scan` do with --at, or for a backup."""
+"""The implementation of `shardkv inspect get` and `scan` for a whole cluster at a point in time (--at), and for a
+backup file."""
 
 from __future__ import annotations
 
@@ -21,7 +22,10 @@ from shardkv.tools.inspect.text.formatting import pluralize, quote_bytes
 
 @contextmanager
 def _open_cluster_at(paths: Sequence[Path], at: str | None, keys: KeyRange, shards: int | None) -> Iterator[ClusterAt]:
-    """Afterwards it prints the notes and limits, and exits if there is a limit."""
+    """Yield the keys in the range `keys` of the cluster or backup in `paths`, as of the time `at`.
+
+    When the block ends, print the notes and limits, and exit with `UNREACHABLE` if the answer may be incomplete.
+    """
     with cluster_at(paths, resolve_time_option("--at", at, paths), keys, shards=shards) as found:
         yield found
     sys.stdout.flush()
@@ -45,7 +49,8 @@ def _key_json(row: KeyAt) -> str:
 
 
 def get_at(paths: Sequence[Path], at: str | None, key: bytes, shards: int | None, in_hex: bool, as_json: bool) -> None:
-    """Print one key."""
+    """Print `key` as it was at the time `at` in the cluster or backup in `paths`. Exit with `NEGATIVE` if it did not
+    exist."""
     with _open_cluster_at(paths, at, KeyRange(key, key + b"\0"), shards) as found:
         row, when = next(found.rows(), None), f"as of {format_iso_time(found.header.began_ms)}"
         if row is None:
@@ -67,7 +72,7 @@ def sizes_at(
     shards: int | None,
     show: Callable[[Iterator[tuple[bytes, int]]], None],
 ) -> None:
-    """Pass each key of a range to `show`, with the length of its value."""
+    """Call `show` with an iterator of (key, length of its value) for the range `keys`, as of the time `at`."""
     with _open_cluster_at(paths, at, keys, shards) as found:
         show((row.key, len(row.value)) for row in found.rows())
 
@@ -81,7 +86,8 @@ def scan_at(
     in_hex: bool,
     as_json: bool,
 ) -> None:
-    """Print the keys of a range. With `as_json`, standard output has nothing but rows."""
+    """Print up to `limit` keys of the range `keys`, with their values as of the time `at`. With `as_json`, standard
+    output has nothing but rows."""
     with _open_cluster_at(paths, at, keys, shards) as found:
         rows, count = found.rows(), 0
         for row in islice(rows, limit and min(limit, sys.maxsize)):

@@ -1,4 +1,5 @@
-"""What `shardkv inspect scan --sizes` reads from a peer, and what it prints."""
+"""The implementation of `shardkv inspect scan --sizes`: reading the sizes of a peer's values, and printing the largest
+key prefixes."""
 
 from __future__ import annotations
 
@@ -13,7 +14,8 @@ from shardkv.tools.inspect.point_in_time.prefix_sizes import prefix_sizes
 from shardkv.tools.inspect.text.formatting import Row, quote_bytes
 
 PAGE_ROWS = 50_000
-"""A peer's rows are asked for in pages, because each answer waits in a temporary file with its values."""
+"""The number of rows requested from a peer at a time. They are paged because each result, values included, is buffered
+in a temporary file."""
 
 _WILDCARDS = {"anything": "*", "digit": "[0-9]*", "nothing": ""}
 
@@ -21,7 +23,11 @@ _WILDCARDS = {"anything": "*", "digit": "[0-9]*", "nothing": ""}
 def peer_value_lengths(
     scan: Callable[..., Iterable[Row]], start: str | None, others: list[Row]
 ) -> Iterator[tuple[bytes, int]]:
-    """Yield each key of a peer's `scan` in hex, with its value's length. `others` gets the objects that are no rows."""
+    """Yield (key, length of its value) for each row that `scan` returns from `start` on, page by page. `scan` must
+    return its keys in hex.
+
+    The objects that are not rows, such as each page's heading and end, are appended to `others`.
+    """
     while start is not None:
         for row in scan(start=start, limit=PAGE_ROWS):
             if "key" in row:
@@ -32,7 +38,8 @@ def peer_value_lengths(
 
 
 def show_sizes(rows: Iterable[tuple[bytes, int]], prefix: bytes, limit: int, in_hex: bool, as_json: bool) -> None:
-    """Print the largest parts below a prefix, and the total."""
+    """Group the (key, value length) pairs `rows` by the next part of the key after `prefix`, and print the `limit`
+    largest groups and the total."""
     found = prefix_sizes(rows, prefix, min(limit, sys.maxsize))
     if as_json:
         for part in found.largest:

@@ -1,4 +1,5 @@
-"""`shardkv inspect get | scan | sessions | replay`: a peer's state, now and at other indexes of its log."""
+"""`shardkv inspect get`, `scan`, `sessions` and `replay`: the commands that show a peer's state, as stored or at
+another index of its log."""
 
 from __future__ import annotations
 
@@ -37,7 +38,7 @@ from shardkv.tools.inspect.text.time_parser import END, FORMS
 from shardkv.tools.legacy.names import with_old_keys
 
 SHORT = 64
-"""The most characters of a value in a line of several values."""
+"""The number of characters after which a value is truncated in a listing."""
 
 SHARDS = click.option(
     "--shards",
@@ -62,10 +63,10 @@ EXPORT = click.option(
 
 
 class LogIndexType(click.IntRange):
-    """An index. It may be given as a position, TERM:INDEX."""
+    """The click type of a log index. It also accepts a position, TERM:INDEX, and ignores the term."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        """See `click.ParamType`."""
+        """Strip any "TERM:" from `value`, and convert the rest to an integer in range."""
         index: Any = _without_term(value) if isinstance(value, str) else value
         return super().convert(index, param, ctx)
 
@@ -75,13 +76,15 @@ def _without_term(position: str) -> str:
 
 
 def parse_session_label(session: str) -> tuple[str, str]:
-    """The client and the sequence number in a session as the log shows it, such as [27077d#1]."""
+    """Split a session label as the log shows it, such as [27077d#1], into the client and the sequence number. The
+    second is "" if it is missing."""
     client, _, seq = session.strip("[]").lower().partition("#")
     return client, seq
 
 
 def _query_state(verb: str, directory: Path, shards: int | None, **options: Any) -> Iterable[Row]:
-    """The answer about a state, with what the peers beside it know."""
+    """Run the state query `verb` on the peer in `directory`, using what its sibling peers know, and yield the results.
+    Afterwards, except for a replay, print the caveats about this peer."""
     peer = PeerWithSiblings(directory)
     yield from ask(
         verb, directory, **options, **peer.query_options(shards, through_log=options.get("through_log", True))
@@ -92,7 +95,7 @@ def _query_state(verb: str, directory: Path, shards: int | None, **options: Any)
 
 
 def _show_all(rows: Iterable[Row], as_json: bool, text: Callable[[Row], str]) -> None:
-    """As `print_rows`. Ends the program if the answer has left out damaged records."""
+    """Print `rows` like `print_rows`. If damaged records were left out, warn, and exit with `NEGATIVE` at the end."""
     wrong = None
     for row in rows:
         print_rows([row], as_json, text)
@@ -107,7 +110,8 @@ def _skipped_records_text(wrong: list[str]) -> str:
 
 
 def state_heading(row: Row) -> str:
-    """The beginning of an answer: which state it shows."""
+    """Return the heading of a state query's result, which says at which log position the state is, and how many later
+    entries it lacks."""
     if row["at"] is None:
         return "the present state"
     (term, index), stored = row["at"], row["stored"]
@@ -129,12 +133,16 @@ def _shorten(value: Any) -> str:
 
 
 def _peers_in(path: Path) -> list[Path]:
-    """The peers in a cluster's directory. Any other place has none."""
+    """Return the peer directories in `path` if that is a cluster's directory, and otherwise []."""
     return peer_directories(path) if is_folder(path) and not is_folder(path / "state") else []
 
 
 def _is_for_a_cluster(paths: tuple[Path, ...], at: str | None) -> bool:
-    """Otherwise the question is for one peer. Raises `Failure` if it is for neither."""
+    """Return True if `get` or `scan` is to read a whole cluster (--at is given) or a backup file, and False if it is to
+    read one peer.
+
+    Raises `Failure` for a cluster's directory, or several directories, without --at.
+    """
     if at is not None:
         return True
     if len(paths) > 1:
@@ -185,7 +193,8 @@ def get(
 
 
 def key_line(row: Row) -> str:
-    """A key without its value."""
+    """Return the line that describes the key in `row` without its value: its version, size, expiry and shard, or that
+    there is no such key."""
     where = f"shard {row['shard']}, {row['state']} at num {row['num']}"
     if row["shard"] is None:
         where = "this state has no shard"
@@ -203,7 +212,7 @@ def _format_expiry(row: Row) -> str:
 
 
 def key_text(row: Row) -> str:
-    """A key, and its complete value on the next line if it is there."""
+    """Return the `key_line` of `row`, followed by the complete value on the next line if the key was found."""
     value = (
         unhex_multiline_text(row["value"], row["bytes"]) if isinstance(row["value"], str) else json.dumps(row["value"])
     )
@@ -297,7 +306,8 @@ def _sizes_of_peer(
 
 
 def row_line(row: Row, complete: bool) -> str:
-    """One object of `scan`. `complete`: values are not cut."""
+    """Return the text for one object of the result of `scan`: its heading, a row, or its closing count. With
+    `complete`, values are not truncated."""
     if "at" in row:
         return state_heading(row)
     if "shown" in row:

@@ -1,4 +1,4 @@
-"""The options that take a time."""
+"""The parsing of the `inspect` options that take a time, such as --at, --since and --until."""
 
 from __future__ import annotations
 
@@ -14,8 +14,13 @@ from shardkv.tools.inspect.text.time_parser import LAST_MS, parse_time
 def resolve_time_option(
     option: str, text: str | None, paths: Sequence[Path], *, bound: bool = False, last_event_ms: int = 0
 ) -> int | None:
-    """As `parse_time`, for the disks at these paths, and None for no text. It shows the moment on standard error. Raises
-    `Failure`. A timeline gives its `last_event_ms` as the end, which may be long after the last entry."""
+    """Parse `text`, the value of `option`, to ms since 1970 as `parse_time` does, and print the resulting time on
+    standard error.
+
+    Return None if `text` is None, or if it is "end" and not a `bound`. The end is the time of the last entry on the
+    disks in `paths`, unless `last_event_ms` is given: a timeline's last event may be long after the last entry. Raises
+    `Failure` for an invalid time.
+    """
 
     def end_ms() -> int:
         return last_event_ms or last_entry_time(paths)

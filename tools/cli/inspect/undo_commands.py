@@ -32,7 +32,7 @@ from shardkv.tools.inspect.text.time_parser import FORMS
 from shardkv.tools.inspect.undo.plan import KeyUndo, Outcome, UndoPlan, UndoRequest, plan_undo
 
 NAMED = 100
-"""The text names this many keys for each reason."""
+"""The maximum number of skipped keys that the text output names for each reason."""
 
 _REASONS: dict[Outcome, str] = {
     "changed": "changed since by another write. If that is part of the accident, add the name of its run",
@@ -148,8 +148,12 @@ def _command_for_all_parts(
 
 
 def _save_old_values(found: UndoPlan, file: Path) -> None:
-    """Write all saved rows or none, so that only the user can read them. Raises `Failure`."""
-    # It may be from an earlier try, when the disks still had everything.
+    """Write the old rows that the plan `found` restores to `file`, atomically and readable only by the user.
+
+    Raises `Failure` if the file cannot be written, or if an incomplete or empty undo would replace a file that is not
+    empty.
+    """
+    # The existing file may be from an earlier try, when the disks still had everything.
     if (found.gaps or not found.counts["saved"]) and file.exists() and file.stat().st_size:
         why = f"may be incomplete ({'; '.join(found.gaps)})" if found.gaps else "has no key to restore"
         fail(

@@ -1,4 +1,5 @@
-"""`shardkv inspect DIR` and `shardkv inspect verify`: the verdict, and its faults by place."""
+"""`shardkv inspect DIR`, which prints the verdict, and `shardkv inspect verify`, which lists the verdict's faults by
+place."""
 
 from __future__ import annotations
 
@@ -94,7 +95,8 @@ def _as_json(found: Verdict, further: str | None, *, is_plain: bool) -> Row:
 
 
 def _wrap_line(line: str) -> str:
-    """In a terminal, long lines are broken between words, but not inside a command."""
+    """Wrap `line` to the width of the terminal, breaking between words but not inside a command. If the output is not a
+    terminal, return it unchanged."""
     if not sys.stdout.isatty():
         return line
     width, indent = max(shutil.get_terminal_size().columns, 40), " " * (16 if line.startswith(" ") else 2)
@@ -102,7 +104,8 @@ def _wrap_line(line: str) -> str:
 
 
 def _verify_file(file: Path) -> Row:
-    """As a row of `verify_places`. `fine` has the words for a good one."""
+    """Verify a backup or export `file`, and return a row like those of `verify_places`. For an intact file, the extra
+    field `fine` has the message to print."""
     from shardkv.store.engine import FormatMismatch
     from shardkv.tools.backup.file import is_backup, open_backup
     from shardkv.tools.backup.frames import BadFile
@@ -123,7 +126,11 @@ def _verify_file(file: Path) -> Row:
 
 
 def _exit_code(found: Verdict, directories: list[Path]) -> int:
-    """Who names single peers does not ask about the others."""
+    """Return the exit code for the verdict `found`: `NEGATIVE` for a fault, `UNREACHABLE` if something was not checked,
+    and otherwise 0.
+
+    If `directories` are single peers and not a cluster, the peers that were not seen do not count as unchecked.
+    """
     if found.result == "faulty":
         return NEGATIVE
     asked = [one for one in found.findings if one.kind != "not-seen" or discover_peers(directories).folders]
@@ -167,7 +174,11 @@ def verify(directories: list[Path], as_json: bool) -> None:
 
 
 def _is_listed(report: Row, given: list[Path]) -> bool:
-    """Return whether a place gets a result. One that is merely unchecked would look fine, so it must have been given."""
+    """Return whether the place of `report` gets a result in the output of `verify`.
+
+    A place that was not fully checked and has no findings would look fine, so it is listed only if it is among the
+    paths `given`.
+    """
     return bool(report["findings"]) or not report["unchecked"] or Path(report["place"]) in given
 
 
