@@ -52,13 +52,15 @@ SAFETY_S = 15.0
 SAFETY_MAX_S = 300.0
 OPERATIONS = 200
 CONVERGE_S = 40.0
-"""How long it may take until everything works again ..."""
+"""The basic time limit in virtual seconds for each step after the faults. See also `COMMITS`."""
 COMMITS = 200
-"""... plus the time of so many commits. Shards move in small pages, and on slow disks each page takes 0.4 s."""
+"""How many commit times are added to `CONVERGE_S`. Shards move in small pages, and on slow disks each page takes 0.4
+s."""
 VIRTUAL_MAX_S = 600.0
-"""All phases together may take this long. No limit counts the time in `shardkv.tools.simulate.catch_up_deadlines`."""
+"""The limit in virtual seconds for all phases together; `FINAL_PHASES` get as much again. No limit counts the time
+granted by `shardkv.tools.simulate.catch_up_deadlines`."""
 CPU_MAX_S = 300.0
-"""If a seed needs more CPU time than this, its virtual time has stopped, and it would never end."""
+"""The CPU time limit of one seed. A seed that needs more has stopped advancing virtual time, and would never end."""
 
 PASSED, VIOLATION, NO_CONVERGENCE, CRASH = "passed", "violation", "no convergence", "crash"
 
@@ -111,8 +113,8 @@ def run_seed(
 
 @contextmanager
 def _cpu_time_limit(cpu_s: float) -> Iterator[None]:
-    """Cancel the block after so much CPU time, and raise `NoConvergence`. There is no limit if this is not the main
-    thread, which alone gets signals."""
+    """Cancel the block after `cpu_s` seconds of CPU time, and raise `NoConvergence`. Outside the main thread there is
+    no limit, because only that thread receives signals."""
     if threading.current_thread() is not threading.main_thread():
         yield
         return
@@ -122,7 +124,7 @@ def _cpu_time_limit(cpu_s: float) -> Iterator[None]:
 
     def over(number: int, frame: object) -> None:
         if scope.cancel_called:
-            raise late  # it did not even reach a checkpoint
+            raise late  # second signal: the code never reached a checkpoint to be cancelled at
         soon(scope.cancel)
 
     before = signal.signal(signal.SIGPROF, over)
@@ -138,7 +140,8 @@ def _cpu_time_limit(cpu_s: float) -> Iterator[None]:
 
 
 def record_failure(outcome: SeedOutcome, error: BaseException) -> None:
-    """Turn the exception of a run into its result."""
+    """Store in `outcome` the verdict and message for the exception `error` that ended a run. Of several exceptions, a
+    failed assertion takes priority."""
     errors = leaves(error)
     worst = next((e for e in errors if isinstance(e, AssertionError)), errors[0])
     outcome.text = f"{type(worst).__name__}: {worst}"
@@ -157,7 +160,7 @@ def record_failure(outcome: SeedOutcome, error: BaseException) -> None:
 
 
 class SeedRun:
-    """One run, with all its parts."""
+    """The run of one seed, with its cluster, clients, nemesis and checkers."""
 
     def __init__(
         self, world: SimWorld, outcome: SeedOutcome, invariants: bool, story: Callable[[SeedRun], None] | None = None
@@ -233,7 +236,8 @@ class SeedRun:
     # --- the phases -----------------------------------------------------------------------------------------------
 
     async def run(self, phases: Sequence[Phase] = PHASES, afterwards: Sequence[Phase] = FINAL_PHASES) -> None:
-        """Play the run, with these last phases. Raises an exception if something is wrong."""
+        """Run the faults, the recovery and `phases`, check the logs and the history, and then run the phases
+        `afterwards`. Raise an exception if a check fails."""
         self.world._disk_conditions = self.shape.disk
         self.world._turns_at_once = self.shape.turns_at_once
         missing = None
@@ -244,9 +248,10 @@ class SeedRun:
                 await self._run_liveness_phase()
                 await self._run_last_phases(phases)
                 self._check_end()
+                # The final phases run a new cluster, and get a time budget of their own.
                 self._whole_limit.deadline += VIRTUAL_MAX_S
                 await self._run_last_phases(afterwards)
-        except* trio.TooSlowError:  # also from a wait for a leader, which has a limit of its own
+        except* trio.TooSlowError:  # `wait_leader` raises this too, at its own limit
             missing = self._no_convergence_error(f"at {self.world.now():.0f} virtual s")
         finally:
             self._record_statistics()
@@ -262,6 +267,7 @@ class SeedRun:
             row = b".".rjust(max(20, self.shape.value_bytes), b".")
             found = await cluster.client(own_controller=True).put_many({f"row{n}": row for n in range(self.shape.rows)})
             assert all(isinstance(version, int) for version in found.values()), found
+        # The network becomes unreliable only after the setup.
         self.world.net.conditions = self.shape.net
         for number in range(self.shape.clients):
             client = cluster.client(sessions=self.shape.sessions, resend=self.shape.resend)
@@ -274,8 +280,11 @@ class SeedRun:
         self.world._trace.add("client", self.world.now(), client, text)
 
     async def _run_safety_phase(self) -> None:
-        """The first phase: faults, changes and clients at the same time, for a certain time and number of operations, or
-        until the world has had its `SimParameters.events`."""
+        """Run the first phase, with faults, configuration changes and clients all at once.
+
+        It ends when both `SAFETY_S` and `OPERATIONS` are reached, or earlier after `SimParameters.events` trace events,
+        or after `SAFETY_MAX_S`.
+        """
         began, trace = self.world.now(), self.world._trace
         most = trace.count + self.shape.events
         self._awaited = "the first phase is over"
@@ -313,7 +322,7 @@ class SeedRun:
         )
 
     async def _compare_replicas(self) -> None:
-        """Compare the states of peers that have applied the same entries, again and again."""
+        """Periodically compare the state hashes of peers that have applied the same entries, until cancelled."""
         hashed: dict[SimHost, LogId] = {}
         while True:
             await trio.sleep(0.21)
@@ -325,7 +334,8 @@ class SeedRun:
                         self.ledger.check_state_hash(group._gid, rsm.applied, rsm.state_hash())
 
     async def _run_liveness_phase(self) -> None:
-        """The second phase: repair a random majority of each group, and let the rest be down."""
+        """Run the second phase: end the faults, keep only a random majority of each group running, and check that the
+        cluster works again in time."""
         rng = self.world.rng("liveness")
         self.nemesis.resting = True
         self.world.net.heal()
@@ -400,7 +410,8 @@ class SeedRun:
         self._step_limit.deadline = trio.current_time() + self._step_s
 
     def _no_convergence_error(self, when: str) -> NoConvergence:
-        """Says what the run waits for, which groups have no leader, and which peers have ended by themselves."""
+        """Return an error that says what the run was waiting for at the time `when`, which groups have no leader, and
+        which peers have died."""
         parts = [f"{when} it is not so that {self._awaited}"]
         for group in self.nemesis.groups():
             if group._leader_with_quorum() is None:
@@ -413,20 +424,26 @@ class SeedRun:
         return NoConvergence("; ".join([*parts, f"died: {died[:3]}"]))
 
     def _max_uncommitted(self) -> int:
-        """The most entries that wait in a group. Some worlds save one at a time, while their clients go on writing."""
+        """Return the largest number of uncommitted entries on any peer. It can be large, because some worlds save one
+        entry at a time while clients keep writing."""
         cores = [peer.node.core.state for group in self.nemesis.groups() for peer in group.peers.values()]
         return max(core.log.last.index - core.commit for core in cores)
 
     async def _wait_for_leaders(self) -> None:
-        """Each group has one. In some worlds it is short of space then, and another peer must take over, or writes would be
-        refused for good; but only if those that run are a majority without it. Otherwise that would be right."""
+        """Wait until each group has a leader. In worlds with `full_leaders`, then make that leader short of space, so
+        that another peer must take over.
+
+        That is done only if the other running peers are a majority. Otherwise it would be right to refuse writes
+        forever.
+        """
         for group in self.nemesis.groups():
             node = group.peers[await group.wait_leader(CONVERGE_S + 1)].node
             if self.shape.full_leaders and len(group.peers) > group._membership.quorum:
                 node.no_space = True
 
     async def _finish_pending_change(self, controller: Controller) -> None:
-        """The controller peers finish it themselves; without them a controller that comes new does."""
+        """Wait until no configuration change is running. Controller peers finish it by themselves; in other worlds the
+        new `controller` does."""
         client = self.cluster.controller_client()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._cancel_stuck_changes)
@@ -443,8 +460,11 @@ class SeedRun:
             nursery.cancel_scope.cancel()
 
     async def _finish_upgrade(self) -> None:
-        """An upgrade waits for the running change. One that was asked for during the faults may be posted only now, and may
-        wait for a group that is down for good."""
+        """Finish the upgrade, and meanwhile cancel changes that are stuck on a lost group.
+
+        An upgrade waits for the running change. A change that was requested during the faults may be posted only now,
+        and may wait for a group that is permanently down.
+        """
 
         async def operator() -> None:
             while True:
@@ -472,7 +492,8 @@ class SeedRun:
                 del steps[0]
 
     async def _wait_for_shard_cleanup(self, controller: Controller) -> None:
-        """What moved away is deleted at every group that lives, whatever became of others."""
+        """Wait until every surviving group has deleted its frozen and half-copied shards, even if other groups are
+        lost."""
         for group in self.cluster._groups.values():
             while group._gid not in self.nemesis.gone:
                 leader = group.peers[await group.wait_leader(CONVERGE_S + 1)]
@@ -483,7 +504,7 @@ class SeedRun:
                 await trio.sleep(0.1)
 
     async def _ensure_one_group(self, controller: Controller) -> None:
-        """If two controllers remove one group each, there may be no group left. Then add one."""
+        """Join a group if the configuration has none. That can happen when two controllers each remove one."""
         gid = min(self.cluster._groups.keys() - self.nemesis.gone)
         while True:
             with suppress(KvError):
@@ -499,8 +520,11 @@ class SeedRun:
             self.nemesis.record_event("a peer returned under load")
 
     async def _wait_until_keys_served(self, controller: Controller) -> None:
-        """Until each client has read and written each key. After a cancelled change the source of a shard may not know yet
-        that it keeps it. Controller peers tell it when they clean up; in the other worlds this controller does it."""
+        """Wait until each client has read and written each key.
+
+        After a cancelled change, a shard's source may not know yet that it keeps the shard. Controller peers tell it
+        when they clean up; in other worlds `controller` does.
+        """
         async with trio.open_nursery() as nursery:
             if not self.shape.service:
                 nursery.start_soon(self._clean_up, controller)
@@ -525,8 +549,8 @@ class SeedRun:
     # --- the verdict ----------------------------------------------------------------------------------------------
 
     async def _check_configurations(self, controller: Controller) -> None:
-        """The history has no gap, each configuration follows from the one before, and callers were told the truth about
-        their changes."""
+        """Check that the history of configurations has no gap, that each follows from the one before, and that callers
+        were told the truth about their changes."""
         current, _ = await controller.current()
         pasts = await controller.history(1, current.num)
         history = [past.config for past in pasts]
@@ -557,7 +581,8 @@ class SeedRun:
             raise HistoryBroken(self.verdict)
 
     def resolved_history(self) -> list[Op]:
-        """The history. Where the outcome of a write is unknown, the state machines tell it. Deletes leave no trace."""
+        """Return the clients' history, with each put of unknown outcome resolved from the ledger. Deletes stay unknown,
+        because the ledger does not record them."""
         for number, op in enumerate(self.history.ops):
             if op.op == "put" and op.result == "maybe" and op.value is not None:
                 version = self.ledger.versions.get((op.key, op.value))
@@ -590,8 +615,8 @@ class ConfigurationsBroken(AssertionError):
 
 
 def is_valid_successor(before: ShardConfig, after: ShardConfig) -> bool:
-    """Whether one join, leave or move leads from one configuration to the next. A cancelled change may have done a
-    part of it."""
+    """Return whether one join, leave or move leads from `before` to `after`. A cancelled change may have been carried
+    out only in part."""
     joined = {gid: names for gid, names in after.groups.items() if gid not in before.groups}
     left = [gid for gid in before.groups if gid not in after.groups]
     stay = [shard for shard, gid in enumerate(after.shards) if gid == before.shards[shard]]
@@ -599,6 +624,7 @@ def is_valid_successor(before: ShardConfig, after: ShardConfig) -> bool:
         moved = len(after.shards) - len(stay)
         if moved <= 1:
             return after.groups == before.groups and after.num == before.num + 1
+        # Several shards moved, but no group joined or left: this can only be a leave that was cancelled halfway.
         left = sorted({gid for gid, now in zip(before.shards, after.shards, strict=True) if gid != now})
     if (joined and left) or len(left) > 1:
         return False
@@ -607,8 +633,8 @@ def is_valid_successor(before: ShardConfig, after: ShardConfig) -> bool:
 
 
 def wrong_addresses(cluster: SimCluster, rng: Random) -> dict[int, tuple[str, ...]]:
-    """Lists of addresses in which one belongs to a peer of another group. The others are enough, because each peer
-    knows its leader."""
+    """Return address lists by gid in which one address is replaced by that of a peer of another group. The remaining
+    addresses suffice, because each peer knows its leader."""
     listed = {}
     for gid, group in cluster._groups.items():
         strangers = [name for other in cluster._groups.values() if other is not group for name in other._addresses]
@@ -620,11 +646,12 @@ def wrong_addresses(cluster: SimCluster, rng: Random) -> dict[int, tuple[str, ..
 
 
 def random_wall_offset_s(rng: Random) -> float:
-    """By how much a wall clock is wrong: not at all, a little, a year, or it was never set (1970)."""
+    """Draw the error of a wall clock in seconds: none, a few seconds, up to a year, or a clock that was never set
+    (1970)."""
     return rng.choice((0.0, rng.uniform(-5, 5), rng.uniform(-3e7, 3e7), -2e9))
 
 
 def drifting_clock(rng: Random, most: float, now: Callable[[], float]) -> Callable[[], float]:
-    """A clock with an offset, which runs too fast or too slow by up to `most`."""
+    """Return a clock based on `now` that has a random offset, and runs fast or slow by up to the fraction `most`."""
     speed, offset = 1 + rng.uniform(-most, most), rng.uniform(0, 1000)
     return lambda: offset + speed * now()

@@ -1,4 +1,4 @@
-"""The timeline of a seed: what happened, line by line, and as a page."""
+"""The timeline of one seed's run, as lines of text and as an HTML page."""
 
 from __future__ import annotations
 
@@ -22,18 +22,20 @@ KINDS = (
 
 
 class SeedTimeline:
-    """Collects what happens in one run; `attach` is given to `run_seed`."""
+    """A collector of the events of one run. Pass its `attach` to `run_seed` as `story`. `on_line` is called with each
+    event's line as it happens."""
 
     def __init__(self, on_line: Callable[[str], None] | None = None) -> None:
         self._on_line = on_line
         self._run: SeedRun | None = None
         self._lines: list[tuple[float, str]] = []
         self._changes: dict[str, list[tuple[float, str, int]]] = defaultdict(list)
-        """Of each peer, as `role_spans` takes them."""
+        """Each peer's role changes as (time, role, term), the form that `role_spans` takes. The role "" marks a
+        crash."""
         self._faults: list[Span] = []
 
     def attach(self, run: SeedRun) -> None:
-        """Watch this run."""
+        """Start recording the events of `run`."""
         self._run = run
         run.world._trace.log = self._record_event
         run.watch.on_role = self._record_role
@@ -49,6 +51,7 @@ class SeedTimeline:
             before.append((now, "follower" if kind == "start" else "", before[-1][2] if before else 0))
             self._add_line(now, f"{source} {kind}s" if kind == "start" else f"{source} crashes")
         elif kind == "fault":
+            # In a fault's trace event, `source` is the fault's name and `target` its duration.
             self._faults.append(Span("fault", now, now + float(target), f"for {target} s", source))
             self._add_line(now, f"fault: {source}, for {target} s")
         elif kind == "client":
@@ -64,7 +67,7 @@ class SeedTimeline:
     # --- the page -------------------------------------------------------------------------------------------------
 
     def html(self, outcome: SeedOutcome) -> str:
-        """The page, as text."""
+        """Return the HTML of the timeline page for the finished run, whose result is `outcome`."""
         assert self._run is not None
         axis = Axis(0.0, max(outcome.virtual_s, 1.0), unit="s")
         ops, failed = self._run.history.ops, self._run.verdict.failed
@@ -75,7 +78,7 @@ class SeedTimeline:
         lanes += self._peer_lanes(axis.end)
         for client in sorted({op.client for op in ops}):
             own = [op for op in ops if op.client == client]
-            ends = [*(op.start for op in own[1:]), axis.end]  # of an operation without an answer: until it goes on
+            ends = [*(op.start for op in own[1:]), axis.end]  # an unanswered operation is drawn until the next one
             spans = [operation_span(op, end, wrong.get(op, "")) for op, end in zip(own, ends, strict=True)]
             lanes.append(Lane(client, spans, "Clients"))
         events = Grid("Events", ["time, s", "what happened"], 2)

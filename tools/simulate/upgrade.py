@@ -1,4 +1,4 @@
-"""An operator who raises the level of the cluster, while everything else happens."""
+"""A simulated operator who raises the cluster's feature level during the faults."""
 
 from __future__ import annotations
 
@@ -15,19 +15,24 @@ from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 
 
 class UpgradeBroken(AssertionError):
-    """The controllers have said that the cluster is upgraded, and it is not."""
+    """The error for an upgrade that the controllers reported as finished, although a group is still at an older
+    level."""
 
 
 class UpgradeOperator:
-    """The upgrade of one cluster."""
+    """The simulated operator who upgrades one cluster, and checks the result."""
 
     def __init__(self, cluster: SimCluster, nemesis: Nemesis) -> None:
         self._cluster = cluster
         self._nemesis = nemesis
 
     async def run_during_faults(self, rng: Random, within_s: float) -> None:
-        """Ask at a random moment, and perhaps not wait for the end. Half of the operators try again until it is done; after
-        the others, groups may stay behind until a shard moves."""
+        """Request the upgrade at a random time within half of `within_s`, sometimes with too short a deadline to see it
+        finish.
+
+        Half of the operators retry until it succeeds. The others give up, and groups may then stay at the old level
+        until a shard moves.
+        """
         client, persistent = self._cluster.controller_client(), rng.random() < 0.5
         while True:
             await trio.sleep(rng.uniform(0, within_s / 2))
@@ -39,7 +44,8 @@ class UpgradeOperator:
                 return
 
     async def finish(self) -> None:
-        """Ask until it is done, and look at the groups. One that is down for good would hold it up."""
+        """Repeat the upgrade until it succeeds, and raise `UpgradeBroken` if a group is not at the new level. Return at
+        once if the configuration contains a lost group, which would block the upgrade."""
         client = self._cluster.controller_client()
         while True:
             with suppress(KvError):
@@ -47,6 +53,7 @@ class UpgradeOperator:
                 if self._nemesis.gone & before.groups.keys():
                     return
                 await upgrade(client, LEVEL)
+                # If the configuration has changed meanwhile, `before` may list groups that the upgrade did not cover.
                 if await client.query() == before:
                     break
             await trio.sleep(0.5)

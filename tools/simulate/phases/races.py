@@ -1,6 +1,8 @@
-"""Drills of races: a usual event comes at the worst moment. Random faults hit these races once in hundreds of seeds.
+"""Drills for races, in which an ordinary event comes at the worst moment. Random faults hit these races only once in
+hundreds of seeds.
 
-A drill has a small cluster of its own, without controller peers: those would finish a change before its moment has come.
+Each drill has a small cluster of its own. It has no controller peers, because they would finish a change before the
+drill reaches the critical moment.
 """
 
 from __future__ import annotations
@@ -50,7 +52,8 @@ from shardkv.wire.protocol import Freeze, Method, Put, encode_command
 from shardkv.wire.replies import Versioned, code_in
 
 GIDS = 71, 72, 73
-"""No other group of a world has these numbers, so its `watch` can check these, too."""
+"""The gids of a drill's groups. No other group in a world uses them, so the world's invariant monitor can check these
+groups too."""
 TTL_S = 1.0
 WAITING = 3
 
@@ -62,7 +65,7 @@ async def _prepare_move(scene: DrillContext) -> tuple[int, int]:
 
 
 async def _group_leader_follower(scene: DrillContext) -> tuple[SimGroup, int, int]:
-    """The group that has the drill's keys, its leader, and a follower."""
+    """Return the group that owns the drill's keys, its leader, and a random follower."""
     config, _ = await scene.controller.current()
     group = scene.cluster.group(config.shards[config.shard_of("drill")])
     leader = await group.wait_leader(float("inf"))
@@ -75,7 +78,8 @@ def _new_nemesis(scene: DrillContext) -> Nemesis:
 
 
 async def cancel_after_the_install(scene: DrillContext) -> None:
-    """A controller dies when the target serves a shard, and its change is cancelled. The source must not serve it again."""
+    """Kill a controller as soon as the target of its move serves the shard, and then cancel the change. Check that the
+    source does not serve the shard again."""
     move = await _prepare_move(scene)
     first, target = scene.cluster._controller(), scene.cluster.group(move[1])
     async with trio.open_nursery() as nursery:
@@ -91,8 +95,11 @@ async def cancel_after_the_install(scene: DrillContext) -> None:
 
 
 class _DelayedConfigStore:
-    """A `ConfigStore` whose first post of a change lasts until `meanwhile` is done. If the post `arrives`, its reply is
-    late. Otherwise it is lost, and a client without a session sends it again."""
+    """A `ConfigStore` that stalls the first write of a pending change (its *post*) until `meanwhile` has finished.
+
+    With `arrives`, the post takes effect first, and only its reply is late. Otherwise it is lost, and is sent again as
+    by a client without a session.
+    """
 
     def __init__(self, store: ConfigStore, meanwhile: Callable[[], Awaitable[None]], *, arrives: bool) -> None:
         self._store = store
@@ -121,12 +128,16 @@ class _DelayedConfigStore:
 
 
 async def race_two_controllers(scene: DrillContext, *, arrives: bool) -> None:
-    """While a controller posts a move, another one moves the shard there and back. If the post has arrived, the groups
-    must refuse the late steps of the first. If not, it must notice that, and post again."""
+    """Stall one controller's post of a move, while another controller moves the shard there and back.
+
+    With `arrives`, the post has taken effect, and the groups must refuse the first controller's late steps. Otherwise
+    it was lost, and the first controller must notice that and post again.
+    """
     shard, target = await _prepare_move(scene)
     source = (await scene.controller.current())[0].shards[shard]
 
     async def there_and_back() -> None:
+        # If the post has arrived, the other controller finishes that move itself before it moves the shard back.
         if not arrives:
             await scene.controller.move(shard, target)
         await scene.controller.move(shard, source)
@@ -142,7 +153,8 @@ async def race_two_controllers(scene: DrillContext, *, arrives: bool) -> None:
 
 
 async def move_before_an_expiry(scene: DrillContext) -> None:
-    """A key moves, and nobody writes it again. It must expire at its new group."""
+    """Move a shard with a key that has a TTL, and check that the key expires at its new group without any further
+    write."""
     move, kv = await _prepare_move(scene), scene.cluster.client()
     await kv.put("{drill}expires", b"", ttl=TTL_S)
     await scene.controller.move(*move)
@@ -154,7 +166,8 @@ async def move_before_an_expiry(scene: DrillContext) -> None:
 
 
 async def resume_watch_after_overflow(scene: DrillContext) -> None:
-    """While a watcher is away, a key changes, and then more others than a peer remembers. It must learn of that key."""
+    """Change a watched key while the watcher is disconnected, and then more other keys than a peer's watch history
+    holds. Check that the resumed watcher still learns of the change."""
     kv, watcher = scene.cluster.client(), MirroringWatcher()
     for flooded in (False, True):
         await replace_watched_key(kv, scene.rng)
@@ -165,7 +178,8 @@ async def resume_watch_after_overflow(scene: DrillContext) -> None:
 
 
 async def snapshot_before_a_flush(scene: DrillContext) -> None:
-    """A follower gets a snapshot while its last write is only in memory. Nothing of that may get into the new state."""
+    """Make a follower install a snapshot while its last applied write is only in memory. Check that nothing of that
+    unflushed write leaks into the new state."""
     cluster = scene.cluster
     group, number, other = await _group_leader_follower(scene)
     leader, follower = group.peers[number].node, group.peers[other]
@@ -176,6 +190,7 @@ async def snapshot_before_a_flush(scene: DrillContext) -> None:
         await group._world._until(lambda: node.rsm.applied.index >= commit, 0.01)
 
     await caught_up()
+    # Put off the follower's next flush, so that the next write stays in its memory.
     node.limits = replace(node.limits, flush_idle_s=60.0)
     node.maintenance.due = None
     await create_key(cluster, "{drill}before")
@@ -183,6 +198,7 @@ async def snapshot_before_a_flush(scene: DrillContext) -> None:
     with group._world.cut(between([follower.host.name], group.names.values())):
         leader.limits = replace(leader.limits, log_bytes=1, keep_bytes=0)
         await create_key(cluster, "{drill}after")
+        # Keep the cut until the leader has compacted past the follower's log, which forces a snapshot.
         while leader.core.state.sendable_after <= node.core.state.log.last.index:
             await trio.sleep(0.05)
     await caught_up()
@@ -191,7 +207,8 @@ async def snapshot_before_a_flush(scene: DrillContext) -> None:
 
 
 async def roll_back_past_a_write(scene: DrillContext) -> None:
-    """A follower starts from a copy of its disks that lacks a write. It must notice that, and be filled again."""
+    """Restart a follower from a copy of its disks that lacks an acknowledged write. Check that it detects the rollback
+    and catches up."""
     group, _, peer = await _group_leader_follower(scene)
     copy = DiskRollback(_new_nemesis(scene), group, peer)
     await create_key(scene.cluster, "drill")
@@ -202,7 +219,8 @@ async def roll_back_past_a_write(scene: DrillContext) -> None:
 
 
 async def damage_the_only_copy(scene: DrillContext) -> None:
-    """Only the leader and one follower have a write. The leader crashes, and the follower's entry is damaged."""
+    """Let only the leader and one follower store a write, then crash the leader and corrupt the follower's entry. Check
+    that the write is not lost."""
     group, _, peer = await _group_leader_follower(scene)
     await create_key(scene.cluster, "{drill}before")
     async with trio.open_nursery() as nursery:
@@ -213,7 +231,8 @@ async def damage_the_only_copy(scene: DrillContext) -> None:
 
 
 async def send_freeze_as_client(scene: DrillContext) -> None:
-    """A client sends the freeze that the next change would send, to the leader that would take it. It must be refused."""
+    """Send, as an ordinary client write, exactly the freeze command that the next change would send. Check that the
+    source group refuses it."""
     shard, target = await _prepare_move(scene)
     config, _ = await scene.controller.current()
     source, host = scene.cluster.group(config.shards[shard]), scene.cluster._client_host()
@@ -227,7 +246,8 @@ async def send_freeze_as_client(scene: DrillContext) -> None:
 
 
 async def write_before_the_last_leave(scene: DrillContext) -> None:
-    """All groups are empty when they are to leave, but a key is written before the change is posted. It must stay."""
+    """Ask all groups to leave while they are empty, but write a key just before the change is posted. Check that a
+    group stays, and keeps the key."""
     slow = scene.cluster._controller().controller
     slow.records.store = _DelayedConfigStore(
         slow.records.store, partial(create_key, scene.cluster, "drill"), arrives=False
@@ -239,7 +259,8 @@ async def write_before_the_last_leave(scene: DrillContext) -> None:
 
 
 async def lose_a_reply_before_a_move(scene: DrillContext) -> None:
-    """The source adds to a counter, and its reply is lost. The client sends it again to the target, which must know it."""
+    """Drop the reply to an increment, and move the counter's shard. Check that the target recognizes the client's
+    retry, and does not add again."""
     shard, target = await _prepare_move(scene)
     source = scene.cluster.group((await scene.controller.current())[0].shards[shard])
     host = scene.cluster._client_host()
@@ -258,7 +279,8 @@ async def lose_a_reply_before_a_move(scene: DrillContext) -> None:
 
 
 async def overwrite_waiting_writes(scene: DrillContext) -> None:
-    """Writes wait at a leader that is cut off. The next leader puts others in their place, whose replies are not theirs."""
+    """Submit writes to a leader that is cut off, and let the next leader overwrite their log entries. Check that the
+    lost writes do not get the replies of the entries that replaced them."""
     group, old, _ = await _group_leader_follower(scene)
     node = group.peers[old].node
     outcomes: list[OperationOutcome] = []
@@ -275,7 +297,8 @@ async def overwrite_waiting_writes(scene: DrillContext) -> None:
 
 
 async def read_at_a_new_leader(scene: DrillContext) -> None:
-    """A leader is cut off when only it knows that a write is committed. The next one is asked before it knows that, too."""
+    """Cut off a leader when only it knows that a write is committed, and read from the next leader before that knows it
+    too. Check that the read sees the write."""
     group, old, _ = await _group_leader_follower(scene)
     await create_key(scene.cluster, "{drill}before")
     world, written = group._world, trio.Event()
@@ -290,6 +313,7 @@ async def read_at_a_new_leader(scene: DrillContext) -> None:
         await world._until(lambda: bool({*group.leaders()} - {old}), 0.001)
         new = max({*group.leaders()} - {old})
         for peer in group.peers.values():
+            # Slow logs delay the new leader's first commit, so that the read arrives before it.
             peer.log.conditions = DiskConditions(commit_s=(0.05, 0.05))
         rpc = world.net.rpc(scene.cluster._client_host())
         caller = GroupCaller(rpc, group._gid, [group._addresses[new]], rng=scene.rng)
@@ -306,7 +330,7 @@ THREE_PEERS: dict[str, Race] = {
     "waiting writes are overwritten": overwrite_waiting_writes,
     "a new leader is asked at once": read_at_a_new_leader,
 }
-"""The drills that need groups of three."""
+"""The races that need groups of three peers, by name."""
 
 RACES: dict[str, Race] = {
     "a change is cancelled after its install": cancel_after_the_install,
@@ -325,12 +349,14 @@ RACES: dict[str, Race] = {
 
 
 def choose_race(shape: SimParameters) -> str:
-    """The drill of a world, or "". Worlds over TCP cost enough without one."""
+    """Return the name of the race that the world `shape` runs. Worlds over TCP get "", because they are expensive
+    enough already."""
     return "" if shape.tcp else sub_rng(shape.seed, "trait", "bad moment").choice(list(RACES))
 
 
 async def run_race(world: SimWorld, what: str, hosts: count[int], *, strict: bool = True) -> None:
-    """Play a drill, in a world whose network is reliable. `hosts` numbers its clients. See `Ledger` for `strict`."""
+    """Run the race named `what` on a new cluster. The network of `world` must be reliable. `hosts` is the counter that
+    numbers client hosts. See `Ledger` for `strict`."""
     rng, ledger = world.rng("bad moment"), Ledger(exactly_once=True, strict=strict)
     world._disk_conditions = DiskConditions()
     cluster = SimCluster(
@@ -343,6 +369,7 @@ async def run_race(world: SimWorld, what: str, hosts: count[int], *, strict: boo
     )
     cluster._hosts = hosts
     gids = list(GIDS[: 3 if what in THREE_GROUPS else 2])
+    # The usual name belongs to a host of the world's main cluster.
     cluster.store.names = {0: f"{cluster.store.names[0]}-moment"}
     cluster.store.start()
     for gid in gids:
@@ -351,7 +378,7 @@ async def run_race(world: SimWorld, what: str, hosts: count[int], *, strict: boo
     await controller.init_config({gid: cluster._servers(gid) for gid in gids})
     try:
         played = await RACES[what](DrillContext(cluster, controller, ledger, gids, rng))
-    finally:  # a dead peer is also why a drill does not end
+    finally:  # if a peer died, report that rather than the timeout that it caused
         for group in cluster._raft_groups():
             for _, error in group._died:
                 raise error

@@ -1,7 +1,7 @@
 """Two operators run the real procedures at once, with equal and with different inputs. They interrupt and repeat them.
 
-**The check**: after each success its effect holds, unless a later change has undone it, and no write is lost beyond what the
-command has announced. A drill has a small cluster of its own, whose leading controller crashes now and then.
+**The check**: after each success its effect holds, unless a later change has undone it, and no write is lost except
+those that the command warned of. A drill has a small cluster of its own, whose leading controller crashes now and then.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ SHARDS = 6
 KEYS = [next(key for n in count() if shard_of(key := b"k%d" % n, SHARDS) == shard) for shard in range(SHARDS)]
 
 Copy = tuple[RecoverySource | None, bytes | None]
-"""A source and the value of its keys. Two Nones stand for `--empty`."""
+"""A disk copy to recover from, and the value that its keys have. (None, None) stands for `recover --empty`."""
 
 
 class FalseReport(AssertionError):
@@ -39,17 +39,18 @@ class FalseReport(AssertionError):
 
 
 def choose_operator_drill(seed: int) -> str:
-    """That of a world, or "" if it has none."""
+    """Return the name of the two-operator drill that `seed` runs, or "" if it has none."""
     return sub_rng(seed, "trait", "two operators").choice((RECOVERIES, GROUPS, ""))
 
 
 class TwoOperators:
-    """Plays one drill in the world of `beside`."""
+    """A drill in which two operators run commands at once, on a new cluster in the same world as `beside`."""
 
     def __init__(self, beside: SimCluster) -> None:
         world = self._world = beside._world
         self._rng = world.rng("two operators")
         world._disk_conditions = DiskConditions()
+        # Sometimes use the last feature level at which the controllers do not record requests.
         level = self._rng.choice((features.RECORDED_REQUESTS - 1, LEVEL, LEVEL, LEVEL))
         cluster = SimCluster(world, replicas=1, shards=SHARDS, service=True, level=level)
         self._site = Deployment(beside, self._rng, cluster, first_machine=1000)
@@ -57,11 +58,12 @@ class TwoOperators:
         self._written = b""
         self._cancelled = False
         self._successes: list[tuple[str, Goal, int, int]] = []
-        """Each with the last change that was posted before it, and the last one in force after it."""
+        """The commands that reported success, each as ("joined" or "left", goal, the last change posted before the
+        command, the change in force after it)."""
         self._dropped: list[bytes] = []
 
     async def run(self, what: str) -> None:
-        """Raises `FalseReport` and `WriteLost`."""
+        """Start the cluster, and run the drill named `what`. Raises `FalseReport` or `WriteLost`."""
         site = self._site
         gids = [site.add_group() for _ in range(2)]
         await site.controller_client().init({gid: site.cluster._servers(gid) for gid in gids}, deadline_s=None)
@@ -97,11 +99,12 @@ class TwoOperators:
 
         await write_and_copy()
         group.crash()
-        with suppress(Refused):  # the other operator starts the group while this one reads the question
+        with suppress(Refused):  # the group comes back while this operator reads the prompt
             await self._recover(rng.choice(copies), write_and_copy)
         group.crash()
         await self._run_concurrently(*(partial(self._try_to_recover, rng.choice(copies)) for _ in range(2)))
-        if 2 in (await self._site.controller_client().query(deadline_s=None)).groups:  # nobody may be stuck
+        # A cancel must clear any half-finished recovery.
+        if 2 in (await self._site.controller_client().query(deadline_s=None)).groups:
             await self._cancel()
             await self._until_no_change_runs()
         for copy in rng.sample(copies, len(copies)):
@@ -159,7 +162,7 @@ class TwoOperators:
             raise FalseReport(f"change {late[0]} was carried out, although its command has called it dropped")
 
     async def _stall_changes(self) -> None:
-        """Changes wait for a group that is down."""
+        """Crash group 1 for a moment, so that changes have to wait for it."""
         group = self._site.cluster.group(1)
         await trio.sleep(self._rng.uniform(0, 0.5))
         group.crash()
@@ -188,5 +191,5 @@ class TwoOperators:
 
 
 async def run_operator_drill(beside: SimCluster, what: str) -> None:
-    """Start a cluster, and play this drill on it."""
+    """Run the drill named `what` on a new cluster in the same world as `beside`."""
     await TwoOperators(beside).run(what)
