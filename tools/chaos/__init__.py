@@ -1,8 +1,8 @@
-"""Chaos: inject faults into real processes while clients use them, then check what the clients saw and what is on the disks.
-`shardkv chaos` is the command.
+"""Chaos: inject faults into real processes while clients use them, then check what the clients saw and what is on the
+disks. `shardkv chaos` is the command.
 
-    run          a whole run
-    outcome      its plan, its verdict and its numbers
+    run          runs a whole chaos test
+    outcome      a run's plan, verdict and statistics
     load         what the clients do
     faults       all faults, from the modules `*_faults`; `fault` is their type, and `nemesis` schedules them
     arena        the running system, and what faults can do to it

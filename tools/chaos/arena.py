@@ -1,6 +1,7 @@
 """The running system, and what faults can do to its processes and its network.
 
-The arena remembers which members a fault may have killed. If any other member ends, that is a finding.
+The arena remembers which members a fault may have killed. If any other member exits, that is a *finding*: a problem
+that fails the run.
 """
 
 from __future__ import annotations
@@ -24,12 +25,13 @@ CLIENT = "client"
 CONVERGED_S = 40.0
 """How long the system may take to recover after a fault."""
 STOPPED_S = 15.0
-"""How long a member may take to end in good order. Then it is killed."""
+"""How long a member may take to shut down gracefully before it is killed."""
 ASK_S = 0.05
 
 
 class FaultSkipped(Exception):
-    """The fault could not happen. It does not count."""
+    """The exception by which a fault reports that it could not be injected. Such an attempt is not counted as a
+    fault."""
 
 
 class NotConverged(Exception):
@@ -37,13 +39,18 @@ class NotConverged(Exception):
 
 
 def is_unexpected_exit(member: Member, expected: bool) -> bool:
-    """Whether it is a finding that a member has ended. `expected`: a fault may have killed it."""
+    """Return whether the exit of `member` is a finding, which by default it is unless `expected` says that a fault may
+    have killed it."""
     return not expected
 
 
 @dataclass
 class Arena:
-    """A running system. `dead` are the members that a fault may have killed. `tell` gets a line for each event."""
+    """The running system under test, with the methods by which faults kill, stop, start and query its members.
+
+    `dead` names the members that a fault may have killed. `findings` collects the problems that fail the run. `tell` is
+    called with a line of text for each event.
+    """
 
     system: System
     folder: Path
@@ -51,7 +58,8 @@ class Arena:
     rng: Random
     places: Mapping[str, Place]
     is_finding: Callable[[Member, bool], bool] = is_unexpected_exit
-    """See `is_unexpected_exit`."""
+    """A function that decides whether a member's exit is a finding, given the member and whether a fault may have
+    killed it."""
     tell: Callable[[str], None] = lambda line: None
     findings: list[str] = field(default_factory=list)
     dead: set[str] = field(default_factory=set)
@@ -76,28 +84,31 @@ class Arena:
         return [member.name for member in self.members(gid)]
 
     def member(self, name: str) -> Member:
-        """The member of this name."""
+        """Return the member called `name`."""
         return next(member for member in self.system.members if member.name == name)
 
     def process(self, name: str) -> Process:
-        """The process of a member."""
+        """Return the process of the member called `name`."""
         return self.member(name).process
 
     def busy(self) -> list[str]:
-        """Running members that write often: those of groups above 0, if there are any."""
+        """Return the names of the running members that write often: those outside group 0, or all running members if
+        there are no such ones."""
         running = [member for member in self.system.members if member.process.is_running()]
         return [member.name for member in running if member.group] or [member.name for member in running]
 
     def placed(self, kind: type[Place], gid: int | None = None) -> list[str]:
-        """The members whose data is in this kind of place."""
+        """Return the names of the members, of group `gid` or of all groups, whose data is on a `Place` of type
+        `kind`."""
         return [name for name in self.names(gid) if isinstance(self.places.get(name), kind)]
 
     def measured(self, what: str, value_s: float) -> None:
-        """Record a measurement."""
+        """Append the measurement `value_s` to the metric named `what`."""
         self.metrics.setdefault(what, []).append(value_s)
 
     async def leader(self, gid: int, *, but: str = "") -> str | None:
-        """The leader of a group. None if there is none, or if nobody says so. `but` is not asked."""
+        """Return the name of the leader of group `gid`, asking its running members except `but`. Return None if they
+        report no leader among themselves, or if asking fails."""
         members = [member for member in self.members(gid) if member.name != but and member.process.is_running()]
         try:
             found = await call(self.system.leader, members)
@@ -106,7 +117,8 @@ class Arena:
         return found.name if found in members else None
 
     async def some_leader(self, gid: int, limit_s: float = 5.0) -> str:
-        """The leader of a group. If there is none after `limit_s`, or if the system has none, any of its members."""
+        """Return the name of the leader of group `gid`. Fall back to a random member if no leader appears within
+        `limit_s`, or if the system cannot report leaders."""
         with trio.move_on_after(limit_s if self.has_leaders else 0):
             while (found := await self.leader(gid)) is None:
                 await trio.sleep(ASK_S)
@@ -115,7 +127,7 @@ class Arena:
 
     @property
     def has_leaders(self) -> bool:
-        """Whether the system can say who leads."""
+        """Whether the system can report its leaders, that is, whether it overrides `System.leader`."""
         return type(self.system).leader is not System.leader
 
     # --- processes ---------------------------------------------------------------------------------------------------
@@ -140,7 +152,8 @@ class Arena:
         self.dead.difference_update(member.name for member in down)
 
     async def stop(self, name: str) -> None:
-        """Let a member end in good order. If it takes too long, it is killed. Raises `ProcessError` if it does not run."""
+        """Shut the member `name` down gracefully, and kill it if that takes longer than `STOPPED_S`. Raises
+        `ProcessError` if it is not running."""
         member = self.member(name)
         if not member.process.is_running():
             raise ProcessError(f"{name} does not run")
@@ -151,16 +164,18 @@ class Arena:
             await self.kill([name])
 
     async def start_dead(self) -> None:
-        """Start all members that are down. If no fault has killed one, that is a finding."""
+        """Start all members that are down. Record a finding for each one that no fault may have killed."""
         down = [name for name in self.names() if not self.process(name).is_running()]
         self._report_unexpected_exits(down)
         for name in down:
+            # Remove the filler first, because a member may be unable to start on a full disk.
             if isinstance(place := self.places.get(name), SmallDisk):
                 place.empty()
         await self.start(down)
 
     def look_at_the_ended(self) -> None:
-        """After the end of the system: record a finding for each member that ended in another way than it should."""
+        """Check the exit codes after the system has been shut down, and record a finding for each member that exited
+        unexpectedly."""
         asked = (None, 0, -signal.SIGTERM, -signal.SIGKILL)
         self._report_unexpected_exits([name for name in self.names() if self.process(name).exit_code() not in asked])
 
@@ -172,12 +187,13 @@ class Arena:
                 self.findings.append(f"{name} ended by itself, exit code {code}: {words}")
 
     def signal(self, name: str, number: signal.Signals) -> None:
-        """Send a signal."""
+        """Send the signal `number` to the member `name`."""
         self._hit.add(name)
         self.process(name).signal(number)
 
     async def wait_dead(self, name: str, limit_s: float) -> bool:
-        """Wait until a member has ended, which is expected. Returns whether it has."""
+        """Mark the member `name` as expected to die, wait up to `limit_s` for its exit, and return whether it has
+        exited."""
         self.dead.add(name)
         return await self.process(name).wait_ended(limit_s)
 
@@ -188,6 +204,7 @@ class Arena:
         waits_for = "it is not ready"
         with trio.move_on_after(limit_s):
             while True:
+                # Do this in every round, because a member may die of a fault only some time later.
                 await self.start_dead()
                 waits_for = await self._why_not_ready()
                 if not waits_for:

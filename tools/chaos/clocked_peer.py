@@ -25,7 +25,7 @@ SEEN_S = 0.1
 
 
 class OffsetClock:
-    """A wall clock with an offset to the machine's."""
+    """A wall clock that adds the offset in `file` to the machine's. It rereads the file at most every `SEEN_S`."""
 
     def __init__(self, file: Path) -> None:
         self.file = file
@@ -48,10 +48,12 @@ class OffsetClock:
 
 
 def main(words: list[str]) -> int:
-    """Run the program, and return its exit code."""
+    """Patch the wall clock, run a module's `main`, and return its exit code. `words` are the clock file, the module's
+    name, and its arguments."""
     file, module, *rest = words
     clock = OffsetClock(Path(file))
     time.time_ns, time.time = clock.time_ns, clock.time
+    # Import only after patching, so that `from time import time` gets the patched function too.
     run: Callable[[list[str]], int] = import_module(module).main
     return run(rest)
 

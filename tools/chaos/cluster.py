@@ -33,13 +33,14 @@ from shardkv.tools.proxy import Proxy, behind_proxy
 
 STARTED_S = 30.0
 BEHIND = 500
-"""A peer that is more entries behind than this has not caught up yet."""
+"""How many entries a peer may lag behind its group and still count as caught up."""
 DEFECT, STORAGE = 1, 3
 """The exit codes for an internal error, and for a disk that cannot be used."""
 
 
 class ChaosCluster(LocalCluster):
-    """A cluster whose peers have their data in places that `place_of` chooses."""
+    """A local cluster whose peers keep their data on special disks. `place_of(name, peer number, group size)` returns
+    each peer's `Place`."""
 
     def __init__(self, folder: Path, place_of: Callable[[str, int, int], Place]) -> None:
         super().__init__(folder)
@@ -47,11 +48,11 @@ class ChaosCluster(LocalCluster):
         self._place_of = place_of
 
     def group_sizes(self, layout: Layout) -> dict[int, int]:
-        """How many peers each group will have."""
+        """Return the number of peers of each group in `layout`, by gid."""
         return {0: layout.ctrl_peers, **dict.fromkeys(range(1, layout.groups + 1), layout.replicas)}
 
     async def mount(self, layout: Layout) -> None:
-        """Prepare the place of each peer."""
+        """Create and mount the `Place` (data directory) of each peer in `layout`."""
         self.folder.mkdir(parents=True, exist_ok=True)
         for gid, size in self.group_sizes(layout).items():
             for peer in range(size):
@@ -91,11 +92,11 @@ class ShardkvSystem(System):
             await process.wait_event("listening", STARTED_S)
 
     async def stop(self, member: Member) -> None:
-        """Let a peer hand over leadership and end."""
+        """Shut the peer `member` down gracefully, so that it hands over leadership first."""
         await self.cluster.stop(member.name)
 
     async def leader(self, members: Sequence[Member]) -> Member | None:
-        """The leader in the highest term."""
+        """Return the one of `members` that claims to lead in the highest term, or None if none does."""
         addresses = {member.name: self.cluster.address(member.name) for member in members}
         statuses = await peer_calls.peer_statuses(self.rpc, addresses, 0.3)
         leading = [
@@ -104,8 +105,8 @@ class ShardkvSystem(System):
         return max(leading, key=lambda member: statuses[member.name]["term"], default=None)
 
     async def ready(self) -> bool:
-        """Whether all peers answer and have caught up, and each group has a leader that its peers follow. Raises
-        `NotConverged`, which says what is missing."""
+        """Return True if all peers answer, have caught up and have space, and each group agrees on a leader. Otherwise
+        raise `NotConverged`, which says what is missing."""
         statuses = await peer_calls.peer_statuses(self.rpc, self.cluster.addresses(), 1.0)
         self.snapshots |= {
             (name, status["boot"]): status["snapshots"] for name, status in statuses.items() if status["boot"]
@@ -126,8 +127,8 @@ class ShardkvSystem(System):
         return True
 
     async def check(self) -> list[str]:
-        """End the peers, and check what is on their disks with the tools of `shardkv inspect`."""
-        wrong = await self.cluster.damage()  # no fault damages synced data
+        """Stop the peers, check their disks with the tools of `shardkv inspect`, and return a line for each problem."""
+        wrong = await self.cluster.damage()  # any damage is a finding, because no fault corrupts synced data
         await self.cluster.down()
         self.checked, found = await trio.to_thread.run_sync(judge_directories, self.cluster)
         return wrong + found
@@ -143,7 +144,8 @@ class ShardkvSystem(System):
         return True
 
     async def has_reached_failpoint(self, name: str, place: str, timeout_s: float = 2.0) -> bool:
-        """Whether a peer has reached a failpoint. True if it does not answer."""
+        """Return whether the peer `name` has reached the failpoint `place`. A peer that does not answer within
+        `timeout_s`, or refuses, counts as having reached it."""
         try:
             rows = await peer_calls.failpoints(self.rpc, self.cluster.address(name), [], timeout_s)
         except (CallFailed, Refused):
@@ -152,13 +154,14 @@ class ShardkvSystem(System):
 
 
 def as_shardkv_system(arena: Arena) -> ShardkvSystem:
-    """The cluster in an arena whose system is shardkv."""
+    """Return the system of `arena`, asserting that it is a `ShardkvSystem`."""
     assert isinstance(arena.system, ShardkvSystem), "the fault is for shardkv only"
     return arena.system
 
 
 async def clear_failpoints(arena: Arena, name: str, *places: str) -> None:
-    """Remove failpoints of a peer. If it does not confirm that, it is killed: they could take effect much later."""
+    """Turn off the failpoints `places` of the peer `name`. Kill the peer if it does not confirm, because they could
+    otherwise trigger much later."""
     off = [f"{place}=off" for place in places]
     if arena.process(name).is_running() and not await as_shardkv_system(arena).set_failpoints(name, *off):
         await arena.kill([name])
@@ -177,8 +180,8 @@ async def open_cluster(
     disks: tuple[type[Place], ...] | None = None,
 ) -> AsyncIterator[Arena]:
     """Start a cluster in an empty folder, behind a proxy and with failpoints. The peers get the kinds of places in
-    `disks` in turn; the default is normal, small and forgetful ones. At the end of the block the processes are
-    killed, and all places become normal directories."""
+    `disks` in turn; the default is a normal directory, a small disk and a power-loss disk, as far as this machine
+    supports them. At the end of the block the processes are killed, and all places become normal directories."""
     offset = rng.randrange(3)
     here: list[type[Place]] = [Place, *(kind for kind in (SmallDisk, PowerLossDisk) if not kind.missing())]
 
@@ -209,8 +212,9 @@ def _new_arena(system: ShardkvSystem, proxy: Proxy, rng: Random) -> Arena:
     def is_finding(member: Member, expected: bool) -> bool:
         code = member.process.exit_code()
         if code == STORAGE and StorageStalled.WORDS in member.process.last_words():
-            arena.measured("peers ended since a disk hung", 1)  # they must do this, also if only the machine is slow
+            arena.measured("peers ended since a disk hung", 1)  # correct, even if the machine was merely slow
             return False
+        # An internal error is a bug even in a peer that a fault was allowed to kill.
         return code == DEFECT or not expected
 
     arena = Arena(system, system.cluster.folder, proxy, rng, system.cluster.places, is_finding)
@@ -221,6 +225,7 @@ def _prepare_environments(cluster: ChaosCluster) -> None:
     """Give all peers failpoints, and wall clocks of their own."""
     for name in cluster.manifest.names():
         process = cluster.process(name)
+        # An empty value enables failpoints without setting any.
         process.environment["SHARDKV_FAILPOINTS"] = ""
         set_clock(cluster.folder, name, 0)
         clock = str(clock_file(cluster.folder, name))
@@ -228,7 +233,7 @@ def _prepare_environments(cluster: ChaosCluster) -> None:
 
 
 def is_first_peer(name: str) -> bool:
-    """Whether this is the first peer of its group."""
+    """Return whether `name` is the name of peer 0 of a group."""
     numbers = split_name(name)
     return numbers is not None and numbers[1] == 0
 
@@ -239,17 +244,18 @@ def clock_file(folder: Path, name: str) -> Path:
 
 
 def set_clock(folder: Path, name: str, offset_s: int) -> None:
-    """Make the wall clock of a peer wrong by so many seconds."""
+    """Offset the wall clock of the peer `name` by `offset_s` seconds, by writing its clock file under `folder`."""
     path = clock_file(folder, name)
     path.parent.mkdir(parents=True, exist_ok=True)
+    # Replace the file atomically, because the peer may read it at any moment.
     beside = path.with_suffix(".new")
     beside.write_text(f"{offset_s:+d}\n", encoding="ascii")
     beside.replace(path)
 
 
 def judge_directories(cluster: LocalCluster) -> tuple[str, list[str]]:
-    """Check the disks of peers that have ended, with the tools of `shardkv inspect`. Returns what was compared, in words, and
-    what is wrong."""
+    """Check the disks of the stopped peers of `cluster` with the tools of `shardkv inspect`. Return a summary of what
+    was checked, and a line for each problem."""
     manifest = cluster.manifest
     directories = [cluster.folder / name for name in manifest.names()]
     wrong = [
@@ -272,7 +278,8 @@ def judge_directories(cluster: LocalCluster) -> tuple[str, list[str]]:
 
 
 def saw_log_fork(directory: Path) -> bool:
-    """Whether the peer's journal says so. A peer does not end because of it, and a later snapshot hides it from the logs."""
+    """Return whether the journal in a peer's `directory` records a fork of the log. Only the journal shows it reliably:
+    the peer keeps running, and a later snapshot hides the fork from the logs."""
     with suppress(reader_client.Unreadable):  # `inspect verify` reports that
         return any(row["name"] == FORKED for row in read_trace(directory).journal)
     return False

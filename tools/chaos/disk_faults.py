@@ -21,9 +21,9 @@ from shardkv.tools.chaos.fault import ChaosFault, FaultKind
 from shardkv.tools.chaos.places import PowerLossDisk, SmallDisk
 
 STRUCK_S = 4.0
-"""How long a fault waits until a peer reaches its next system call or step."""
+"""How long a fault waits for a peer to reach the chosen system call or failpoint."""
 GONE_S = 10.0
-"""A peer whose disk hangs must have ended after this time, which is twice its own limit."""
+"""The time within which a peer whose disk hangs must exit. It is twice the peer's own limit."""
 CALLS = ("fdatasync", "pwrite64", "write", "read", "epoll_wait", "futex")
 STEPS = ("save.begin", "save.commit", "save.done", "flush.begin", "flush.commit", "flush.done", "reply")
 
@@ -46,7 +46,8 @@ async def disk_full(arena: Arena, rng: Random) -> AsyncIterator[str]:
 
 @asynccontextmanager
 async def lost_writes(arena: Arena, rng: Random) -> AsyncIterator[str]:
-    """A power cut: kill peers, and let their disks lose writes that were not synced, all of them or a random half."""
+    """Simulate a power cut: kill some peers, and make their disks lose all unsynced writes, or a random half of
+    them."""
     names = arena.placed(PowerLossDisk)
     if not names:
         raise FaultSkipped("no peer is on a disk that forgets")
@@ -66,9 +67,11 @@ async def lost_writes(arena: Arena, rng: Random) -> AsyncIterator[str]:
 async def hung_disk(arena: Arena, rng: Random) -> AsyncIterator[str]:
     """Let the commits of a leader hang. Another peer must take over soon, and the hanging one must end itself. Both
     times are measured."""
+    # Prefer a group that keeps a majority without the hung peer, so that another can take over.
     gid = rng.choice([gid for gid in arena.gids if len(arena.names(gid)) > 2] or arena.gids)
     name = await arena.some_leader(gid)
     arena.dead.add(name)
+    # A call that failed may still have armed the failpoint, so clear it before giving up.
     if not await as_shardkv_system(arena).set_failpoints(name, "save.commit=sleep:30"):
         await clear_failpoints(arena, name, "save.commit")
         raise FaultSkipped(f"{name} could not be armed")
@@ -79,15 +82,15 @@ async def hung_disk(arena: Arena, rng: Random) -> AsyncIterator[str]:
 
 
 class _HungPeer:
-    """A peer that hangs at its next save. In an idle group that may take a while, so all times are measured from that
-    save."""
+    """The measurements on a peer that is armed to hang at its next save. In an idle group that save may take a while to
+    come, so all times are measured from it."""
 
     def __init__(self, arena: Arena, name: str) -> None:
         self._arena = arena
         self._name = name
         self._armed = trio.current_time()
         self._begun = self._armed
-        """The last time at which it was known not to hang yet."""
+        """The last time at which the peer was known not to be hanging yet."""
         self._hangs = False
 
     async def _poll_hang(self, timeout_s: float) -> None:
@@ -114,7 +117,8 @@ class _HungPeer:
                 nursery.cancel_scope.cancel()
 
     async def measure_exit(self) -> None:
-        """Measure how long it takes until the peer has ended itself. If it does not, that is a finding."""
+        """Wait until the hung peer exits by itself, and record how long that took. Record a finding if it takes longer
+        than `GONE_S`. Raises `FaultSkipped` if the peer never saves."""
         arena, name = self._arena, self._name
         while not await arena.wait_dead(name, 0.2):
             await self._poll_hang(1.0)
@@ -147,11 +151,12 @@ async def slow_disk(arena: Arena, rng: Random) -> AsyncIterator[str]:
 
 @asynccontextmanager
 async def kill_at_failpoint(arena: Arena, rng: Random) -> AsyncIterator[str]:
-    """End a peer at a certain step: by SIGKILL, by its own exit, or by a failed commit."""
+    """End a peer at a random failpoint: by SIGKILL, by its own exit, or by a failed commit."""
     name = _choose_peer(rng, arena.busy())
     step = rng.choice(STEPS)
     action = rng.choice(("kill", "exit", "error") if step != "reply" else ("kill", "exit"))
     nth = rng.randint(1, 5) if step.startswith("save") else 1
+    # Use a shard group's leader, because that is the peer that answers clients' writes.
     if step == "reply":
         name = await arena.some_leader(rng.choice(arena.gids[1:] or arena.gids))
     arena.dead.add(name)
@@ -174,11 +179,12 @@ async def kill_at_syscall(arena: Arena, rng: Random) -> AsyncIterator[str]:
 
 @asynccontextmanager
 async def disk_error(arena: Arena, rng: Random) -> AsyncIterator[str]:
-    """Let a system call of a peer on its disk fail with EIO or ENOSPC. The peer must end, and must not try again."""
+    """Make one of a peer's writes or syncs fail with EIO or ENOSPC. The peer must exit rather than retry."""
     name, call = _choose_peer(rng, arena.busy()), rng.choice(("fdatasync", "pwrite64"))
     error, nth = rng.choice(("EIO", "ENOSPC")), rng.randint(1, 10)
     async with _inject_with_strace(arena, name, call, f"error={error}:when={nth}") as trace:
         if not await arena.wait_dead(name, STRUCK_S):
+            # The peer is still alive: that is a finding only if strace really made a call fail.
             if "(INJECTED)" in trace.read_text(encoding="utf-8", errors="replace"):
                 arena.findings.append(f"{name}: {error} from {call}, and it is still there after {STRUCK_S:.0f} s")
             raise FaultSkipped(f"{name} made fewer than {nth} calls of {call}")
@@ -187,8 +193,8 @@ async def disk_error(arena: Arena, rng: Random) -> AsyncIterator[str]:
 
 @asynccontextmanager
 async def _inject_with_strace(arena: Arena, name: str, call: str, how: str) -> AsyncIterator[Path]:
-    """Attach strace to a peer, and let it change one of the peer's calls. The file lists the calls that strace has
-    seen."""
+    """Attach strace to the peer `name` for the block, and inject `how` (in strace's syntax) into its system call
+    `call`. Yield the file in which strace logs those calls."""
     pid = arena.process(name).pid()
     if pid is None:
         raise FaultSkipped(f"{name} does not run")

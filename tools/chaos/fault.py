@@ -1,7 +1,7 @@
-"""What a fault for real processes is.
+"""The type that describes a fault for real processes.
 
-A fault is an asynchronous context manager. It causes the harm when it is entered, and undoes it when it is left.
-Killed peers stay down until all faults of the step are over, and are then started again.
+A fault is an asynchronous context manager. It causes the harm when it is entered, and undoes it when it is left. Killed
+peers stay down until all faults of the step are over, and are then started again.
 """
 
 from __future__ import annotations
@@ -33,14 +33,20 @@ class FaultKind(Enum):
 PAIRED = (FaultKind.KILL, FaultKind.PARTITION, FaultKind.DISK)
 
 InjectFault = Callable[[Arena, Random], AbstractAsyncContextManager[str]]
-"""Starts a fault. The context manager gives a text that says whom it has hit, and how."""
+"""A function that returns a fault's context manager. Entering that injects the fault, and yields a text that says which
+members it hit and how."""
 
 
 @dataclass(frozen=True)
 class ChaosFault:
-    """A fault. `missing` says why it is not possible on this machine, or "". It lasts for a random time from
-    `last_s`, in seconds. `sharded` faults need controllers and shard groups, `bulk` faults need large writes, and `own`
-    faults something else that only peers of shardkv have. `place` is where the data of a member must be."""
+    """The definition of one fault for real processes.
+
+    `what` describes it, `strike` injects it, and `needs` names what it requires of the machine. `missing()` returns why
+    it is impossible on this machine, or "". It lasts for a random number of seconds in the range `last_s`.
+
+    `sharded` faults need controllers and shard groups, `bulk` faults need large writes, and `own` faults need something
+    else that only shardkv's peers have. `place` is the kind of disk that a member's data must be on.
+    """
 
     name: str
     kind: FaultKind
@@ -56,5 +62,5 @@ class ChaosFault:
 
     @property
     def needs_shardkv(self) -> bool:
-        """Whether it cannot happen to the members of somebody's `System`."""
+        """Whether the fault works only on shardkv's own peers, and not on the members of a user's `System`."""
         return self.own or self.sharded or self.bulk

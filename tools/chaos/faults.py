@@ -23,7 +23,7 @@ from shardkv.tools.legacy import names as old_names
 
 
 def all_faults() -> list[ChaosFault]:
-    """All faults, by kind."""
+    """Return all faults: those of processes, the network, disks and configuration changes, in that order."""
 
     return [*PROCESS_FAULTS, *NETWORK_FAULTS, *DISK_FAULTS, *CHANGE_FAULTS]
 
@@ -33,7 +33,8 @@ class UnknownFault(ValueError):
 
 
 def parse_fault_names(text: str | None) -> list[ChaosFault]:
-    """The faults in a list of names or kinds, separated by commas. None means all. Raises `UnknownFault`."""
+    """Return the faults that `text` selects, as a comma-separated list of fault names or kinds. None selects all.
+    Raises `UnknownFault`."""
     every = all_faults()
     if text is None:
         return every

@@ -1,7 +1,7 @@
 """Mount the power-loss file system: `python -m shardkv.tools.chaos.forgetful_mount MOUNT STORE`. It runs until it
 is unmounted.
 
-To make it forget, first kill the programs that have its files open. Then set the attribute `user.forget` of the
+To simulate a power cut, first kill the programs that have its files open. Then set the attribute `user.forget` of the
 mounted directory to "SHARE:SEED". Each block that was not synced is lost with that probability. The attribute
 `user.lost` is the number of blocks lost so far.
 
@@ -39,7 +39,7 @@ class FuseOperations(mfusepy.Operations):  # type: ignore[misc]  # it has no typ
         return {**{name: getattr(found, name) for name in names}, **times}
 
     def readdir(self, path: str, fh: int) -> list[str]:
-        """The names in a directory."""
+        """Return the names in the directory `path`, including "." and ".."."""
         return [".", "..", *os.listdir(self.files.live_path(path))]  # noqa: PTH208
 
     def open(self, path: str, flags: int) -> int:
@@ -72,11 +72,11 @@ class FuseOperations(mfusepy.Operations):  # type: ignore[misc]  # it has no typ
         return 0
 
     def fsyncdir(self, path: str, datasync: int, fh: int) -> int:
-        """Names are durable at once."""
+        """Do nothing: in this file system, changes to directories are durable at once."""
         return 0
 
     def release(self, path: str, fh: int) -> int:
-        """The last program has closed the file."""
+        """Close the backing file descriptor `fh`, because its last user has closed the file."""
         os.close(fh)
         return 0
 
@@ -106,18 +106,19 @@ class FuseOperations(mfusepy.Operations):  # type: ignore[misc]  # it has no typ
         return 0
 
     def statfs(self, path: str) -> dict[str, int]:
-        """The numbers of the disk below."""
+        """Return the statvfs(3) fields of the underlying disk."""
         found = os.statvfs(self.files.live)
         return {name: getattr(found, name) for name in dir(found) if name.startswith("f_") and name != "f_fsid"}
 
     def getxattr(self, path: str, name: str, position: int = 0) -> bytes:
-        """Return how many blocks were lost so far."""
+        """Return the number of blocks lost so far, as the attribute `user.lost`. There is no other attribute."""
         if name == "user.lost":
             return str(self.files.lost).encode()
         raise mfusepy.FuseOSError(errno.ENODATA)
 
     def setxattr(self, path: str, name: str, value: bytes, options: int, position: int = 0) -> int:
-        """Forget what was not synced."""
+        """Simulate a power cut when `user.forget` is set to "SHARE:SEED": drop that share of the unsynced blocks. Other
+        attributes are refused."""
         if name != "user.forget":
             raise mfusepy.FuseOSError(errno.ENOTSUP)
         share, _, seed = bytes(value).decode().partition(":")
@@ -126,7 +127,8 @@ class FuseOperations(mfusepy.Operations):  # type: ignore[misc]  # it has no typ
 
 
 def main(target: str, store: str) -> None:
-    """Serve the files in `store` at `target`. The kernel may not cache anything, or it would not see the losses."""
+    """Serve the files in `store` at `target`. The kernel must not cache attributes or names, or it would hide the
+    losses."""
     served = FuseOperations(PowerLossFiles(Path(store)))
     mfusepy.FUSE(served, target, foreground=True, nothreads=True, attr_timeout=0, entry_timeout=0)
 

@@ -1,4 +1,5 @@
-"""Faults of links that are not cut: they are slow, lose messages, have little bandwidth, or swallow all bytes."""
+"""Faults that degrade links without cutting them: delay, loss, low bandwidth, or connections that silently drop all
+data."""
 
 from __future__ import annotations
 
@@ -33,7 +34,7 @@ def slow_links(arena: Arena, rng: Random) -> AbstractAsyncContextManager[str]:
 
 
 def lossy_links(arena: Arena, rng: Random) -> AbstractAsyncContextManager[str]:
-    """Lose some messages, and let others overtake."""
+    """Drop some messages on all links, and reorder others."""
     loss = rng.uniform(0.05, 0.3)
     return _degrade_all_links(arena, Conditions(loss=loss, delay_s=(0.0, rng.uniform(0.0, 0.03)), reordered=True))
 
@@ -46,13 +47,17 @@ def throttled_links(arena: Arena, rng: Random) -> AbstractAsyncContextManager[st
 
 @asynccontextmanager
 async def blackholed_links(arena: Arena, rng: Random) -> AsyncIterator[str]:
-    """Let all open connections swallow their bytes, or those to or from a leader. A client that has such a connection must
-    still read, for which the peers need new ones, too. Then the proxy closes the rest, or later faults would meet them."""
+    """Make open connections silently drop all data: all of them, or those to or from one leader.
+
+    A client that has such a connection must still be able to read, which needs new connections between the peers too.
+    At the end all links are reset, so that later faults do not run into dead connections.
+    """
     proxy, controllers = arena.proxy, list(as_shardkv_system(arena).cluster.addresses(0).values())
     async with shardkv.connect(controllers, routes=await proxy.join(CLIENT), deadline_s=CONVERGED_S) as kv:
         try:
             await kv.get(KEY, default=None)
         except KvError as error:
+            # This first read only opens the connections that the fault will silence.
             raise FaultSkipped(f"the client could not begin: {error}") from error
         leader, end = await arena.some_leader(kv._router.owner(KEY)), rng.choice((None, 0, 1))
         text = "all connections" if end is None else f"{('from', 'to')[end]} {leader}"

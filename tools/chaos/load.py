@@ -6,7 +6,7 @@ A `Workload` says what the clients do, and judges the result. There are four of 
 * `ModelWorkload`: the operations of a `System` that is not a key/value store, such as a counter or a queue.
 * `WatchLockWorkload`: a watcher that keeps a copy, and holders of a lock, beside the clients of `KvWorkload`.
 * `BulkWriteWorkload`: a steady stream of large writes beside the other clients. It makes the peers compact their logs,
-  so that a follower that was away needs a snapshot.
+  so that a follower that was down needs a snapshot.
 """
 
 from __future__ import annotations
@@ -72,19 +72,20 @@ class Meter:
         return trio.current_time() - self.start
 
     def second(self, at: float) -> Second:
-        """The counts of the second that contains this time."""
+        """Return the counters for the second that contains `at`, in seconds since the run began."""
         while len(self.seconds) <= int(at):
             self.seconds.append(Second())
         return self.seconds[int(at)]
 
     def begin(self, client: str) -> float:
-        """A client starts an operation. It may have only one at a time. Returns the time."""
+        """Record that `client` starts an operation, and return the seconds since the run began. A client may have only
+        one operation open."""
         self._open[client] = self.now()
         return self._open[client]
 
     def end(self, client: str, *, write: bool, answered: bool) -> float:
-        """The operation of a client has ended. `write` is for writes that had an effect, `answered` is False if the
-        outcome is unknown. Returns the time."""
+        """Record that the operation of `client` has ended, and return the seconds since the run began. `write` is True
+        for a write that took effect. `answered` is False if the operation failed or its outcome is unknown."""
         begun, now = self._open.pop(client), self.now()
         second = self.second(now)
         if not answered:
@@ -121,8 +122,8 @@ class LoadClient:
 
     @property
     def is_reader(self) -> bool:
-        """Whether it is the client that only reads at one member of a `System`. Each member needs one: at a member that is
-        cut off, all other clients soon wait for a write, and so never see its old values."""
+        """Whether this client only reads, from one fixed member of a `System`. Each member needs such a client: when a
+        member is cut off, its other clients soon block in a write, and so never see its stale values."""
         return self.system is not None and 1 <= self.number <= len(self.system.members)
 
     def connect(self, **options: Any) -> AbstractAsyncContextManager[shardkv.Client]:
@@ -192,10 +193,10 @@ class MachineClient(CommandClient):
 
 Kv = shardkv.Client | SystemClient
 Versions = dict[bytes, int | None]
-"""The version that a client last saw of each key."""
+"""The version of each key that a client last saw."""
 
 FINAL_S = 30.0
-"""How long a read of each key may take at the end."""
+"""The time limit for the final read of each key, and for a watcher's final catch-up."""
 SHOWN = 20
 """How many wrong keys the findings name at most."""
 
@@ -211,7 +212,7 @@ class KvWorkloadOptions:
     keys: int = 16
     """How many keys are used at a time."""
     generation_s: float = 20.0
-    """After this time all clients change to new keys. The values of the old ones must stay."""
+    """How often all clients switch to a new set of keys. The old keys must keep their values."""
     think_s: float = 0.02
     deadline_s: float = 10.0
 
@@ -228,20 +229,21 @@ class _Operation:
 
 
 class HistoryWorkload(Workload):
-    """Records all operations, and has the whole history judged at the end. `file` gets a line for each operation."""
+    """A workload that records all operations, and has the checker judge the whole history at the end. If `file` is
+    given, each operation is also written to it as a line."""
 
     def __init__(
         self, shape: KvWorkloadOptions | None = None, file: TextIO | None = None, model: Model | None = None
     ) -> None:
         self.shape = shape or KvWorkloadOptions()
         self.verdict: Verdict | None = None
-        """The checker's, after `judge`."""
+        """The checker's verdict on the history, or None before `judge` has run."""
         self._verdict_lines: list[str] = []
         self._file = file
         self._model = model
         self._recorder = History()
         self._answered_by: dict[tuple[str, float], str] = {}
-        """Of a `System`: the member that an operation went to, by its client and start."""
+        """With a `System`, the name of the member that each operation was sent to, by (client, start time)."""
 
     def history(self) -> Sequence[Op]:
         """See `Workload`."""
@@ -266,7 +268,8 @@ class HistoryWorkload(Workload):
                     print(to_line(op), file=self._file)
 
     async def _judge_history(self) -> list[str]:
-        """Ask the checker. If it cannot decide, that counts as wrong, too."""
+        """Run the checker on the history, and return a line for each problem. A history that it cannot decide counts as
+        a problem, and so does one without any successful operation."""
         self.verdict = await trio.to_thread.run_sync(judge, self._recorder.ops, self._model)
         wrong: list[str] = []
         if failed := [key.key.decode() for key in self.verdict.failed]:
@@ -312,7 +315,8 @@ class KvWorkload(HistoryWorkload):
         return _Operation("delete", key, lambda: _write_result(kv.delete(key, version)), None, version)
 
     async def _run_operation(self, client: LoadClient, kv: Kv, asked: _Operation, seen: Versions) -> str:
-        """Do it and record it; how it came out, in the words of the history."""
+        """Run the operation `asked`, record it, and return its result as the history names it, such as "ok" or
+        "maybe"."""
         begun = client.meter.begin(client.name)
         number = self._recorder.begin(client.name, asked.op, asked.key, begun, value=asked.value, version=asked.version)
         result, found, version = "failed", None, None
@@ -361,7 +365,7 @@ async def _write_result(call: Awaitable[int | None]) -> tuple[bytes | None, int 
 
 
 class ModelWorkload(HistoryWorkload):
-    """Calls the operations of a `System` that has a `model`, with random values."""
+    """A workload that calls the operations of a `System` that has a `model`, with random values."""
 
     def __init__(self, system: type[System], file: TextIO | None = None) -> None:
         super().__init__(None, file, system.model)
@@ -386,6 +390,7 @@ class ModelWorkload(HistoryWorkload):
         try:
             answer = await server.call(name, key.decode(), *values)
         except Maybe as error:
+            # An error of such a type is a bug in the user's client code, not an effect of a fault.
             if isinstance(error.__cause__, MISTAKES):
                 raise error.__cause__ from None
             result = "maybe"
@@ -409,7 +414,8 @@ class ModelWorkload(HistoryWorkload):
 
 
 def default_workload(system: type[System] | None, file: TextIO | None = None) -> HistoryWorkload:
-    """What the clients do if the user has no workload."""
+    """Return the workload for a run in which the user gives none: `ModelWorkload` if `system` has a model, and
+    otherwise `KvWorkload`."""
     return KvWorkload(file=file) if system is None or system.model is None else ModelWorkload(system, file)
 
 
@@ -422,11 +428,12 @@ class WatchLockWorkload:
 
     def __init__(self) -> None:
         self.watcher = MirroringWatcher()
+        # Faults may change the peers' wall clocks, so a lock may expire early.
         self._holders = LockHolders(clocks_agree=False)
         self._wrong: list[str] = []
 
     async def work(self, client: LoadClient) -> None:
-        """Work forever, or until something is wrong."""
+        """Run the watcher, the writers and the lock holders until cancelled, or until a check fails."""
         rng = client.rng
 
         async def again_and_again(pause_s: float, work: Callable[[], Awaitable[None]]) -> None:
@@ -448,7 +455,8 @@ class WatchLockWorkload:
             self._wrong += map(str, leaves(group))
 
     async def judge(self, client: LoadClient) -> list[str]:
-        """Let the watcher go on at its position until it has what is stored. Return what is wrong, one line each."""
+        """Check the lock holders' records, and resume the watcher until its copy matches the stored data. Return a line
+        for each problem."""
         async with client.connect() as kv:
             try:
                 self._holders.check()
@@ -464,14 +472,14 @@ class WatchLockWorkload:
 
 VALUE_BYTES = 64 << 10
 KEYS = 256
-"""How many values there are."""
+"""How many keys the bulk writers cycle through."""
 WRITERS = 8
 READ_S = 30.0
 """How long a read of each value may take at the end."""
 
 
 class BulkWriteWorkload:
-    """Writes so many bytes per second, or as many as the cluster can take."""
+    """A stream of large writes at `bytes_per_s`, or as fast as the cluster can take them if that is less."""
 
     def __init__(self, bytes_per_s: float) -> None:
         self.written_bytes = 0
@@ -491,9 +499,10 @@ class BulkWriteWorkload:
         async with client.connect() as kv:
             while True:
                 number += 1
+                # `KEYS` is a multiple of `WRITERS`, so no two writers share a key.
                 key = (number * WRITERS + writer) % KEYS
                 possible = self._possible.setdefault(key, set())
-                possible.add(number)  # already now: a write that is cancelled may take effect
+                possible.add(number)  # before the put: a cancelled write may still take effect
                 try:
                     await kv.put(b"bulk-%d" % key, (b"%d:" % number).ljust(VALUE_BYTES, b"."))
                     self._possible[key] = {number}
@@ -502,6 +511,7 @@ class BulkWriteWorkload:
                     pass
                 except KvError:
                     possible.discard(number)  # this write had no effect
+                # After an outage, make up for at most one second of missed writes.
                 due = max(due + self._pause_s, trio.current_time() - 1.0)
                 await trio.sleep_until(due)
 

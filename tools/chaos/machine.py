@@ -17,7 +17,7 @@ from shardkv.tools.testkit.state_machines.machine_cluster import LocalMachineClu
 
 
 class MachineCluster(LocalMachineCluster, ChaosCluster):
-    """One group, whose peers run `machine`."""
+    """A `ChaosCluster` with a single group, whose peers run the user's state machine `machine`."""
 
     def __init__(self, folder: Path, place_of: Callable[[str, int, int], Place], machine: type[StateMachine]) -> None:
         super().__init__(folder, place_of)
@@ -29,7 +29,7 @@ class MachineCluster(LocalMachineCluster, ChaosCluster):
 
 
 class MachineSystem(ShardkvSystem):
-    """A cluster that runs somebody's own state machine."""
+    """The `System` for a cluster that runs a user's own state machine."""
 
     async def check(self) -> list[str]:
         """Wait until all peers have applied the same commands, and compare their state hashes. Then end them."""

@@ -1,4 +1,4 @@
-"""Where to look after a violation: when it happened, the faults of that time, and the members that they hit."""
+"""Where to look after a violation: when it happened, which faults were active then, and which members they hit."""
 
 from __future__ import annotations
 
@@ -15,7 +15,8 @@ STEPS_SHOWN = 5
 
 @dataclass(frozen=True)
 class Moment:
-    """A finding, and between which times it came about. `answered_by` are the members that gave the answers, if known."""
+    """A finding `what`, and the window of time in which it arose. `answered_by` names the members that gave the answers
+    involved, if known."""
 
     what: str
     from_s: float
@@ -23,12 +24,13 @@ class Moment:
     answered_by: tuple[str, ...] = ()
 
     def steps(self, bands: Sequence[FaultInterval]) -> list[FaultInterval]:
-        """The steps of that time, with their recovery. If there was none, the last one before it."""
+        """Return the fault steps among `bands` that overlap this window, counting their recovery time. If none does,
+        return the last one before the window, if any."""
         before = [band for band in bands if band.begun <= self.to_s and (band.text or not band.missed)]
         return [band for band in before if band.back >= self.from_s] or before[-1:]
 
     def as_json(self, bands: Sequence[FaultInterval]) -> dict[str, Any]:
-        """An item of `where` in the report."""
+        """Return this window, with its faults and members, as an item of `where` in the JSON report."""
         steps = self.steps(bands)
         return {
             "what": self.what,
@@ -40,7 +42,7 @@ class Moment:
         }
 
     def lines(self, bands: Sequence[FaultInterval]) -> Iterator[str]:
-        """The same in words."""
+        """Yield the lines that describe this window and its faults in the text report."""
         by = f", answered by {', '.join(self.answered_by)}" if self.answered_by else ""
         yield f"where to look, from {self.from_s:.2f} to {self.to_s:.2f} s{by}: {self.what}"
         steps = self.steps(bands)
@@ -56,7 +58,8 @@ class Moment:
 
 
 def locate_violations(verdict: Verdict, answered_by: Mapping[tuple[str, float], str]) -> Iterator[Moment]:
-    """One for each of the first wrong keys. `answered_by` has the member of an operation, by its client and start."""
+    """Yield a `Moment` for each of the first `EXPLAINED` keys that are not linearizable. `answered_by` maps (client,
+    start time) to the member that answered."""
     for key in [key for key in verdict.failed if key.verdict == "illegal"][:EXPLAINED]:
         if ops := key.conflict or (*key.order[-1:], *key.stuck):
             members = {answered_by.get((op.client, op.start), "") for op in ops} - {""}
