@@ -19,7 +19,8 @@ ANSWER_S = 10.0
 
 
 class ProcessTrap:
-    """A failpoint of one peer, also of its next starts. The peer's log of events says whether it has struck."""
+    """A failpoint that kills one real peer, and that stays set across its restarts. The peer's event log shows whether
+    it has fired."""
 
     def __init__(self, process: PeerProcess, point: str, occurrence: int) -> None:
         self.process = process
@@ -28,19 +29,21 @@ class ProcessTrap:
         self._since = process.log_file.stat().st_size if process.log_file.exists() else 0
 
     def has_struck(self) -> bool:
-        """See `shardkv.tools.testkit.harness.crash_points.CrashTrap`."""
+        """Return whether the failpoint has fired since this trap was created."""
         events = self.process.events(self._since)
         return any(event.get("event") == "failpoint" and event.get("point") == self.point for event in events)
 
 
 def fatal_failpoint(process: PeerProcess) -> str:
-    """The failpoint that has ended the latest start of a peer, or is ending it now. Empty if there is none."""
+    """Return the name of the failpoint that has ended the peer's latest start, or is ending it now, or "" if there is
+    none."""
     return str((process.event("failpoint") or {}).get("point", ""))
 
 
 @asynccontextmanager
 async def armed_trap(local: LocalCluster, trap: ProcessTrap, traps: list[ProcessTrap]) -> AsyncIterator[ProcessTrap]:
-    """While the block runs, the peer has the failpoint, and it is in `traps` for the next start. Raises `ClusterError`."""
+    """Set the failpoint `trap` on its peer for the duration of the block, and keep it in `traps` so that a restart sets
+    it too. Raises `ClusterError`."""
     traps.append(trap)
     try:
         await _send_failpoint(local, trap.process, trap.setting)
@@ -57,7 +60,7 @@ async def armed_trap(local: LocalCluster, trap: ProcessTrap, traps: list[Process
 
 
 async def _send_failpoint(local: LocalCluster, process: PeerProcess, setting: str) -> None:
-    """Give a peer a setting, unless it is down, or ends meanwhile."""
+    """Send the failpoint `setting` to the peer, unless it is down or exits meanwhile. Raises `ClusterError`."""
     manifest, fails = local.manifest, f"{process.name} cannot take the failpoint {setting}"
     if process.is_paused():
         raise ClusterError(f"{fails}: it is paused")

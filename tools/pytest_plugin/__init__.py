@@ -45,7 +45,8 @@ pytest_plugins = (
 
 
 def __dir__() -> list[str]:
-    """The fixtures can be imported from here, but pytest must not find them here: `add_fixtures` chooses among them."""
+    """Hide the fixtures from pytest's discovery, because `add_fixtures` chooses which of them to register. They can
+    still be imported from here."""
     return [name for name in globals() if name not in FIXTURES]
 
 
@@ -61,7 +62,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 @pytest.hookimpl(hookwrapper=True)
 def pytest_load_initial_conftests(early_config: pytest.Config, args: list[str]) -> Generator[None, Any, None]:
-    """Add the options when the project has added its own."""
+    """Add the plugin's options after the project's first conftest.py files have added theirs."""
     use_installed_bytecode(early_config)  # before a conftest.py imports shardkv
     if (options := options_of(early_config)) is not None:
         options.hide_values_from_pytest(args)
@@ -109,7 +110,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 
 @pytest.hookimpl(hookwrapper=True)
 def pytest_runtest_call(item: pytest.Item) -> Generator[None, Any, None]:
-    """Note when the test's function runs."""
+    """Set `ItemState.is_in_call` while the test function runs."""
     if (state := state_if_any(item)) is not None:
         state.is_in_call = True
     yield

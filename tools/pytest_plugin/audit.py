@@ -14,7 +14,8 @@ if TYPE_CHECKING:
     from shardkv.tools.testkit.audit.results import AuditResults
 
 RESTARTS = "shardkv_restarts"
-"""The attribute of a test's last report with its counts. Unlike the test's state, a report comes back from xdist."""
+"""The attribute of a test's last report that holds its counts of audited restarts. Unlike the test's state, a report
+comes back from xdist workers."""
 
 
 def _audit_results(item: pytest.Item) -> list[AuditResults]:

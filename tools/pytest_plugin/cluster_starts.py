@@ -21,7 +21,7 @@ class _Names(NamedTuple):
     read: set[str]
     called: set[str]
     entered: set[str]
-    """Those whose result it enters as a context manager, outside its nested functions."""
+    """The names that the function calls and enters as context managers, outside its nested functions."""
 
 
 def cluster_starters(functions: Mapping[str, Iterable[Any]], run_in_trio: Collection[str]) -> set[str]:

@@ -68,13 +68,14 @@ def pytest_runtest_protocol(item: pytest.Item) -> None:
 
 
 def _has_duplicate_markers(item: pytest.Item) -> bool:
-    """Whether two markers stand in one place. A test's own marker overrides that of its class or module, as usual."""
+    """Return whether the same node has two `sim_cluster_sweep` markers. A test's own marker may still override that of
+    its class or module."""
     closest, *others = (node for node, _ in item.iter_markers_with_node("sim_cluster_sweep"))
     return closest in others
 
 
 def _parse_marker(marker: Any) -> PointSweep | None:
-    """None if the marker has wrong arguments."""
+    """Build the sweep that `marker` describes, or return None if its arguments are invalid."""
     from shardkv.tools.testkit.sim_cluster.point_sweep import MOST_CRASHES, PointSweep
 
     points, most = marker.kwargs.get("points", "*"), marker.kwargs.get("most", MOST_CRASHES)
@@ -125,7 +126,8 @@ def _run_sweep(item: pytest.Item, sweep: PointSweep) -> SweepVerdict:
 
 
 def _failure_lines(item: pytest.Item, sweep: PointSweep) -> list[str]:
-    """Each error once, with its first crash."""
+    """Return report lines that show each distinct error once, with the first crash that caused it and a command to
+    reproduce it."""
     by_error: dict[str, list[PointSweepRun]] = {}
     for run, ending in sweep.failures:
         by_error.setdefault(ending.error, []).append(run)
@@ -141,7 +143,8 @@ def _failure_lines(item: pytest.Item, sweep: PointSweep) -> list[str]:
 
 @pytest.hookimpl(hookwrapper=True)
 def pytest_runtest_call(item: pytest.Item) -> Generator[None, Any, None]:
-    """Let the run watch the test's clusters."""
+    """Attach the current sweep run to the test's clusters while the test runs, and fail the sweep if the run missed its
+    crash."""
     if (state := state_if_any(item)) is None or (run := state.cluster_run) is None:
         yield
         return

@@ -33,12 +33,14 @@ MESSAGE_MAX = 6000
 EXCERPT_LINES = 3
 LINE_MAX = 200
 PART_DIGITS = 8
-"""So many digits of a secret in a row are hidden. pytest shortens a long value to a dozen characters at each end."""
+"""The number of consecutive digits of a token that count as a leak and are redacted. pytest shortens a long value to a
+dozen characters at each end."""
 
 
 class Secrets:
-    """The tokens of a test's clusters. Real peers may also have issued others, so with them, everything that looks like a
-    token counts as one. Those in the error's `message` are then also recognized in parts."""
+    """A redactor for the tokens of a test's clusters. If there are real clusters (`folders`), they may have issued
+    further tokens, so everything that looks like a token is redacted. Fragments of the tokens in the error's `message`
+    are then redacted too."""
 
     def __init__(self, folders: Sequence[Path], message: str) -> None:
         texts = []
@@ -73,8 +75,8 @@ def _parts(digits: str) -> Iterator[str]:
 def prepare_page(
     item: pytest.Item, call: Any, report: pytest.TestReport, subjects: Sequence[PageSubject]
 ) -> Callable[[], str]:
-    """Write a record beside the disks of each cluster. Return the function that draws the page, which keeps no cluster or
-    world in memory. Of several clusters, it shows the one to which the test has last done something."""
+    """Write a record beside the disks of each cluster. Return the function that draws the page, which keeps no cluster
+    or world in memory. If there are several clusters, the page shows the one that the test acted on last."""
     clusters = [cluster for subject in subjects if (cluster := subject.cluster()) is not None]
     error = call.excinfo.value if call.excinfo is not None else None
     errors = [] if error is None else _chain_to_first_leaf(error)
@@ -163,7 +165,8 @@ def _last_in_test(item: pytest.Item, frames: Sequence[tuple[FrameType, int]]) ->
 
 
 def _is_worth_naming(frame: FrameType) -> bool:
-    """Return whether a frame that has raised is the place of the trouble, and not only a check that reports it."""
+    """Return whether the `frame` that raised an error is the source of the problem, rather than library code that only
+    reports it."""
     module = str(frame.f_globals.get("__name__"))
     ours = __name__.partition(".")[0]
     return not module.startswith(("_pytest.", "trio.", f"{ours}.tools.", f"{ours}.client.", f"{ours}.errors"))
@@ -174,7 +177,7 @@ def _place(frame: tuple[FrameType, int]) -> str:
 
 
 def _excerpt(frame: FrameType, number: int) -> str:
-    """Return the lines of a function up to this one, numbered."""
+    """Return the last few source lines of the frame's function up to line `number`, with line numbers."""
     numbers = range(max(number - EXCERPT_LINES + 1, frame.f_code.co_firstlineno), number + 1)
     code = dedent("\n".join(linecache.getline(frame.f_code.co_filename, at).rstrip()[:LINE_MAX] for at in numbers))
     return "\n".join(

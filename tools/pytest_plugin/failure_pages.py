@@ -28,17 +28,19 @@ from shardkv.tools.pytest_plugin.options import option_value
 FOLDER = "shardkv-pages"
 SECTION = "shardkv page"
 PAGES_MAX = 20
-"""One bug can fail hundreds of tests, and each page takes about half a second."""
+"""The maximum number of pages per pytest run. One bug can fail hundreds of tests, and each page takes about half a
+second."""
 LIMIT_S = 20.0
 """How long one page may take."""
 PAGE = "shardkv_page"
-"""The attribute of a report with its page: a dict with the `key` of its test function, and the `html` or a `problem`. It has
-neither if the process has drawn a page for that function already."""
+"""The report attribute that carries the page: a dict with the `key` of its test function, and the `html` or a
+`problem`. It has neither if the process has drawn a page for that function already."""
 _PLUGIN = "shardkv-failure-pages"
 
 
 class _TooSlow(BaseException):
-    """The time for a page is over. It is no `Exception`, so that no reader of disks takes it for damage."""
+    """Rendering a page has timed out. This is not an `Exception`, so that the code that reads disks does not mistake it
+    for damage."""
 
 
 def add_failure_pages(config: pytest.Config) -> None:

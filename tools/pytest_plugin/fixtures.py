@@ -173,7 +173,7 @@ def _cluster_remarks(cluster_world: Any) -> list[str]:
 
 
 def _peers_down(world: World) -> list[str]:
-    """Of a simulated cluster in the world, if it has one."""
+    """Return report lines about the peers that are down in the world's simulated cluster, if it has one."""
     cluster_world: Any = world._guest
     return [] if cluster_world is None else cluster_world._format_down_peers(world.limit_s)
 
@@ -199,8 +199,8 @@ def _check_trio() -> None:
 
 
 def add_fixtures(manager: pytest.PytestPluginManager) -> None:
-    """Register those whose names are free. Of two plugins' fixtures pytest takes the later one, so ours must not be there
-    if a plugin before us has the name. Later plugins and conftest.py files override ours anyway."""
+    """Register each of our fixtures whose name is not taken. pytest prefers the later plugin's fixture, so ours would
+    otherwise shadow that of an earlier plugin. Later plugins and conftest.py files override ours anyway."""
     taken = {
         fixture
         for name, plugin in manager.list_name_plugin()
@@ -213,7 +213,7 @@ def add_fixtures(manager: pytest.PytestPluginManager) -> None:
 
 
 def _fixtures_of(plugin: object) -> Iterator[str]:
-    """The names of a plugin's fixtures. No code of the plugin runs."""
+    """Yield the names of a `plugin`'s fixtures, without running any of its code."""
     if isinstance(plugin, ModuleType):
         spaces: list[Any] = [] if plugin.__name__.startswith("_pytest.") else [plugin]
     else:

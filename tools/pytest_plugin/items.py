@@ -30,22 +30,22 @@ if TYPE_CHECKING:
 
 FIXTURES_MODULE = "shardkv.tools.pytest_plugin.fixtures"
 HASH_SEED = os.environ.get("PYTHONHASHSEED", "").replace("random", "")
-"""What decides the order of sets in this process. Empty if that is chance."""
+"""This process's PYTHONHASHSEED, which determines the order of sets. It is empty if the seed is random."""
 
 
 @dataclass
 class SweepVerdict:
-    """What the report of the last run of a sweep has to say."""
+    """The result of a sweep, which is added to the report of its last run."""
 
     summary: str = "no point was tried"
     problem: str = ""
-    """It makes the test fail, also one that is expected to."""
+    """A problem with the sweep itself, or "". It fails the test, even one that is marked as expected to fail."""
     failures: Sequence[str] = ()
     fails_in: str = ""
-    """The phase in which the last run has failed before."""
+    """The pytest phase in which the run that is repeated last failed during the sweep, or ""."""
     causes: Sequence[FailureCause] = ()
     may_hang: bool = False
-    """A timeout has ended the run without a fault. It strikes only once, so that run must not be repeated."""
+    """Whether a timeout ended the fault-free run. A timeout fires only once, so that run must not be repeated."""
 
 
 class PageSubject(NamedTuple):
@@ -53,58 +53,63 @@ class PageSubject(NamedTuple):
 
     seed: int
     cluster: Callable[[], tuple[Path, ScenarioRecord, Sized] | None] = lambda: None
-    """It returns the directory of the disks, the record and the lines of the fault log, or None if no cluster was started."""
+    """A function that returns the directory of the disks, the scenario record and the fault log's lines, or None if no
+    cluster was started."""
     interrupted_at: Callable[[], list[tuple[FrameType, int]]] = list
-    """It returns the frames in which the test waited when an error elsewhere ended it."""
+    """A function that returns the frames in which the test was waiting when an error elsewhere ended it."""
     world: World | None = None
     sweep_run: SweepRun | None = None
 
 
 @dataclass
 class ItemState:
-    """It is an attribute of the test, because pytest 6 has no stash."""
+    """The plugin's state for one test. It is stored as an attribute of the pytest item, because pytest 6 has no
+    stash."""
 
     notes: list[Callable[[], list[str]]] = field(default_factory=list)
     """Functions that give further lines for the report of the test. They are called only if it fails."""
     audits: list[Callable[[], AuditResults | None]] = field(default_factory=list)
-    """Functions that give the audited restarts of each of its clusters, or None if that was not started."""
+    """For each of the test's clusters, a function that returns its audit results, or None if the cluster was not
+    started."""
     restarts: Counter[tuple[str, str]] = field(default_factory=Counter)
-    """The restarts of all its runs, counted by how far they were audited, and why not further; also `AuditResults.checks`."""
+    """The number of restarts in all the test's runs, keyed by how far they were audited and why not further. It also
+    includes `AuditResults.checks`."""
     remarks: list[Callable[[], list[str]]] = field(default_factory=list)
-    """Functions that give the remarks about each of its clusters, for pytest's summary."""
+    """For each of the test's clusters, a function that returns its remarks for pytest's summary."""
     page_subjects: list[PageSubject] = field(default_factory=list)
     is_in_call: bool = False
-    """Whether its function runs now. A report that is made meanwhile is that of a subtest."""
+    """Whether the test function is running. A report that is made meanwhile belongs to a subtest."""
     world: World | None = None
-    """Its simulated network, when it has been made."""
+    """The test's simulated world, once it has been created."""
     factory: ClusterFactory | None = None
-    """Its fixture `shardkv_both`."""
+    """The value of the test's `shardkv_both` fixture."""
     plan: tuple[Plan, float] | None = None
-    """The faults and the limit with which it is to be run, instead of its own."""
+    """A fault plan and a time limit that override the test's own in the next run."""
     play: SweepRun | None = None
-    """Where it is to crash, if it has the marker `sim_sweep`."""
+    """The current run of the sweep, which says where to inject the fault, if the test has the marker `sim_sweep`."""
     cluster_run: PointSweepRun | None = None
-    """Where its cluster is to crash, if it has the marker `sim_cluster_sweep`."""
+    """The current run of the sweep, which says where the cluster crashes, if the test has the marker
+    `sim_cluster_sweep`."""
     verdict: SweepVerdict | None = None
     swept_faults: list[str] = field(default_factory=list)
-    """The first faults on disks that an unreported run of its sweep has left."""
+    """The disk faults found after the first unreported sweep run that left any."""
     reported: bool = True
-    """False in the runs of a sweep but the last."""
+    """Whether pytest reports the current run. It is False in all runs of a sweep but the last."""
 
 
 def state_of(item: pytest.Item) -> ItemState:
-    """The state of a test that uses the plugin. The first call makes it."""
+    """Return the plugin's state for the test `item`, creating it on first use."""
     found: ItemState = vars(item).setdefault("_shardkv_state", ItemState())
     return found
 
 
 def state_if_any(item: pytest.Item) -> ItemState | None:
-    """None for a test that has not used the plugin."""
+    """Return the plugin's state for the test `item`, or None if the test has not used the plugin."""
     return vars(item).get("_shardkv_state")
 
 
 def is_plugin_fixture(fixturedef: Any) -> bool:
-    """Whether a fixture is the plugin's, and not another one of the same name."""
+    """Return whether `fixturedef` is one of this plugin's fixtures, rather than another of the same name."""
     return getattr(fixturedef.func, "__module__", None) == FIXTURES_MODULE
 
 
@@ -116,14 +121,15 @@ class RealOrSimCase(NamedTuple):
 
 
 def real_or_sim_case(item: object) -> RealOrSimCase:
-    """Its `kind` is empty for a test without `shardkv_both`."""
+    """Return which `shardkv_both` case the test `item` is. The result's `kind` is empty if the test does not use that
+    fixture."""
     found = getattr(getattr(item, "callspec", None), "params", {}).get("shardkv_both")
     return found if isinstance(found, RealOrSimCase) else RealOrSimCase("")
 
 
 def uses_fixture(item: object, name: str, *, by_name: bool = False) -> bool:
-    """Whether a test gets our fixture of this name, also through one that overrides it and asks for it. The simulated half
-    of `shardkv_both` has a `world`, although not `by_name`."""
+    """Return whether the test `item` uses this plugin's fixture `name`, directly or through an overriding fixture that
+    requests it. The simulated half of `shardkv_both` counts as using `world`, unless `by_name` is set."""
     if name == "world" and not by_name and real_or_sim_case(item).kind == "sim":
         return True
     if name not in getattr(item, "fixturenames", ()):
@@ -137,7 +143,7 @@ def uses_fixture(item: object, name: str, *, by_name: bool = False) -> bool:
 
 
 def both_fixture_error(item: Any) -> str:
-    """Why this test cannot have the fixture. Empty if it can."""
+    """Return why the test `item` cannot use `shardkv_both`, or "" if it can."""
     if not real_or_sim_case(item).kind:
         return "shardkv_both must be an argument of the test or of a fixture: `getfixturevalue` comes too late"
     if not any(map(item.config.pluginmanager.hasplugin, ("trio", "pytest_trio.plugin"))):
@@ -155,7 +161,7 @@ def both_fixture_error(item: Any) -> str:
 
 
 def is_simulated(item: object) -> bool:
-    """Whether a test has a seed of ours."""
+    """Return whether the test `item` is a simulated test, which takes its seed from this plugin."""
     if kind := real_or_sim_case(item).kind:
         return kind == "sim"
     names = ("shardkv_seed", "shardkv_sim", "world")
@@ -163,12 +169,13 @@ def is_simulated(item: object) -> bool:
 
 
 def file_of(item: Any) -> Path:
-    """The file of a test. pytest 6 has another name for it."""
+    """Return the path of the test's file. pytest 6 has another name for that attribute."""
     return Path(item.path if hasattr(item, "path") else item.fspath)
 
 
 def time_limit_of(item: pytest.Item) -> float:
-    """How much virtual time a test may take, in seconds."""
+    """Return the test's limit of virtual time in seconds: from `--sim-limit`, its `sim_limit` marker, or the
+    default."""
     if (limit := option_value(item.config, "--sim-limit")) is not None:
         return float(limit)
     marker = item.get_closest_marker("sim_limit")
@@ -176,18 +183,21 @@ def time_limit_of(item: pytest.Item) -> float:
 
 
 def format_repro_hint(item: pytest.Item, seed: int) -> str:
-    """The end of a report: the command that repeats the test, and what else that may take."""
+    """Return the end of a failure report: the command that reproduces the test, and a hint about PYTHONHASHSEED if that
+    is not set."""
     advice = "If it does not repeat, set PYTHONHASHSEED, for example to 0, and try the seeds again: it orders sets."
     return repro_command(item, seed) + ("" if HASH_SEED else f"\n{advice}")
 
 
 def repro_command(item: pytest.Item, seed: int, points: str = "") -> str:
-    """The same command for a shell, perhaps with other crash points."""
+    """Return the shell command that reruns the test with `seed`. `points`, if given, is its value for
+    `--sim-points`."""
     return (f"PYTHONHASHSEED={HASH_SEED} " if HASH_SEED else "") + shell.command(repro_argv(item, seed, points))
 
 
 def repro_argv(item: pytest.Item, seed: int, points: str = "") -> list[str]:
-    """What repeats a test with its seed, from the directory in which pytest was started."""
+    """Return the command-line arguments that rerun the test with `seed`, from the directory in which pytest was
+    started."""
     config = item.config
     path = os.path.relpath(file_of(item), config.invocation_params.dir)
     path = f"./{path}" if path.startswith(("-", "@")) else path  # or pytest reads it as an option, or a file of options
@@ -209,12 +219,12 @@ def repro_argv(item: pytest.Item, seed: int, points: str = "") -> list[str]:
 
 
 def seed_id(seed: int) -> str:
-    """The part of a test's name that tells its seed."""
+    """Return the part of a test's id that names its seed, such as "seed=3"."""
     return f"seed={seed}"
 
 
 def without_seed(name: str, seed: int) -> str:
-    """The name that a test has when there is only one seed: then the seed is not a part of it."""
+    """Return the test `name` without the part for `seed`, which is its name when only one seed is run."""
     ours = seed_id(seed)
     for with_it, without in ((f"[{ours}]", ""), (f"[{ours}-", "["), (f"-{ours}]", "]"), (f"-{ours}-", "-")):
         if with_it in name:

@@ -1,7 +1,8 @@
-"""The plugin's options. pytest has one list of names for all, and a name that is there twice stops it. So ours give way.
+"""The plugin's options. pytest has one namespace for all options, and aborts on a duplicate name, so ours give way to
+those of others.
 
-They are added after the first conftest.py files are loaded, and only under names that are free. Whoever adds one of these
-names later gets it too: ours is removed first. Each option has a second name, `--shardkv-...`, for such projects.
+They are added after the first conftest.py files are loaded, and only under names that are free. Whoever adds one of
+these names later gets it too: ours is removed first. Each option has a second name, `--shardkv-...`, for such projects.
 
 pytest has no public way to list or remove options. All private names for that are in this module, and are the same from
 pytest 6.2 to 9.2 unless a comment says otherwise.
@@ -110,7 +111,8 @@ OPTIONS: dict[str, dict[str, Any]] = {
 
 
 def fallback_name(option: str) -> str:
-    """The name that also works where a project has an option of the first name."""
+    """Return the `--shardkv-...` name of `option`, which works even if the project has its own option of the usual
+    name."""
     return f"--shardkv-{option.removeprefix('--')}"
 
 
@@ -119,7 +121,8 @@ NAMES = {name: option for option in OPTIONS for name in (option, fallback_name(o
 
 
 class PluginOptions:
-    """The names that are ours in one run of pytest."""
+    """The plugin's command-line options in one run of pytest. It gives up a name if the project or another plugin uses
+    it."""
 
     def __init__(self, config: pytest.Config, parser: Any) -> None:
         self._config = config
@@ -129,10 +132,10 @@ class PluginOptions:
         self._held: dict[str, Any] = {}
         """pytest's object for each of our names."""
         self._kept: dict[str, Any] = {}
-        """What was given under names that were removed afterwards."""
+        """The values that were given under names that the plugin later gave up."""
 
     def value(self, option: str) -> Any:
-        """What was given under one of the option's names, or its default."""
+        """Return the value given for `option` under either of its names, or its default."""
         default = OPTIONS[option].get("default")
         for name in (fallback_name(option), option):
             if (found := self._value_under(name)) != default:
@@ -145,12 +148,13 @@ class PluginOptions:
         return self._kept.get(name, default) if found == default else found
 
     def name(self, option: str) -> str:
-        """How a user of this project writes the option."""
+        """Return the name under which `option` is available in this project: its usual name, or else its fallback
+        name."""
         return option if option in self._held else fallback_name(option)
 
     def hide_values_from_pytest(self, args: Sequence[str]) -> None:
-        """pytest does not know our options yet when it looks for the first conftest.py files. Keep it from taking their
-        values for paths."""
+        """Keep pytest from mistaking the values of our options in `args` for test paths. It does not know our options
+        yet when it looks for the first conftest.py files."""
         names, _ = self._taken_names()
         rest: list[str] = []
         for arg in map(str, args):
@@ -180,7 +184,7 @@ class PluginOptions:
         return [self._parser._anonymous, *self._parser._groups]
 
     def _taken_names(self) -> tuple[set[str], set[str]]:
-        """The names of all options, and of the attributes of `config.option` in which their values are stored."""
+        """Return the names of all registered options, and the attributes of `config.option` that hold their values."""
         options = [option for group in self._groups() for option in group.options]
         return {name for option in options for name in option.names()}, {option.dest for option in options}
 
@@ -229,7 +233,8 @@ def _dest(name: str) -> str:
 
 
 def _may_be_test_path(arg: str) -> bool:
-    """The project may have a flag of this name: then the next word is no value."""
+    """Return whether `arg` looks like a test path or an option rather than a value. The project may have a valueless
+    flag with the name of one of our options."""
     path = arg.partition("::")[0]
     try:
         return path.startswith("-") or path.endswith(".py") or Path(path).is_dir()
@@ -250,12 +255,13 @@ def add_options(parser: pytest.Parser) -> None:
 
 
 def options_of(config: pytest.Config) -> PluginOptions | None:
-    """None if the options were added in the usual way."""
+    """Return this run's `PluginOptions`, or None if the options were added in pytest's usual way."""
     return getattr(config, "_shardkv_options", None)
 
 
 def option_value(config: pytest.Config, option: str) -> Any:
-    """The value of our option. `config.getoption` may return that of the project's."""
+    """Return the value of the plugin's `option`. Use this instead of `config.getoption`, which may return the project's
+    option of the same name."""
     if (options := options_of(config)) is not None:
         return options.value(option)
     found = config.getoption(fallback_name(option))
@@ -263,19 +269,20 @@ def option_value(config: pytest.Config, option: str) -> Any:
 
 
 def option_name(config: pytest.Config, option: str) -> str:
-    """The name of our option in this project."""
+    """Return the name under which the plugin's `option` is available in this project."""
     return option if (options := options_of(config)) is None else options.name(option)
 
 
 def seeds_of(config: pytest.Config) -> range:
-    """The seeds of this run."""
+    """Return the seeds that `--sim-seed` or `--sim-seeds` selects for this pytest run."""
     one = option_value(config, "--sim-seed")
     chosen: range = option_value(config, "--sim-seeds") if one is None else range(one, one + 1)
     return chosen
 
 
 def seeds_to_run(metafunc: pytest.Metafunc) -> list[int]:
-    """The seeds that each get a case of this test. Empty if there is only one, or if the test chooses its seeds itself."""
+    """Return the seeds with which to parametrize this test. The list is empty if there is only one seed, or if the test
+    chooses its own."""
     test, seeds = metafunc.definition, list(seeds_of(metafunc.config))
     has_own = any("shardkv_seed" in str(mark.args[:1]) for mark in test.iter_markers("parametrize"))
     return [] if len(seeds) == 1 or has_own or test.get_closest_marker("sim_world") else seeds

@@ -59,7 +59,7 @@ class _SessionProgress:
 
     def __init__(self) -> None:
         self._untried: dict[str, int] = {}
-        """The seed of each test that has one of several, by its node id, until that test has ended."""
+        """The seed of each unfinished test that runs with several seeds, by node id."""
         self._total = 0
         self._failed: set[str] = set()
         self._line = ProgressLine("seeds")
@@ -99,13 +99,13 @@ class _SessionProgress:
 
     @pytest.hookimpl(hookwrapper=True)
     def pytest_runtest_logstart(self) -> Generator[None, Any, None]:
-        """Let pytest name the test."""
+        """Erase the progress line while pytest prints the test's name."""
         with self._line_erased():
             yield
 
     @pytest.hookimpl(hookwrapper=True)
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> Generator[None, Any, None]:
-        """Let pytest show the result, and note a failure."""
+        """Erase the progress line while pytest prints the result, and record a failure."""
         if report.failed:
             self._failed.add(report.nodeid)
         with self._line_erased():
@@ -113,7 +113,7 @@ class _SessionProgress:
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_exception_interact(self) -> None:
-        """Make room for the debugger of `--pdb`."""
+        """Erase the progress line before the debugger of `--pdb` starts."""
         self._line.erase()
 
     @pytest.hookimpl(tryfirst=True)

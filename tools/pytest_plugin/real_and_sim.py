@@ -29,12 +29,12 @@ REMARKS = "shardkv_remarks"
 """The remarks about a test are stored in this attribute of its pytest report. Unlike the test's state, the report also
 comes back from other processes, as with xdist."""
 FIXTURE_REMARKS = "shardkv_fixture_remarks"
-"""Likewise for the fixtures that have not run: pairs of a fixture's place and its remark. An `autouse` fixture reaches many
-tests, so the summary prints each pair only once."""
+"""The report attribute for remarks about fixtures that did not run, as pairs of the fixture's source location and its
+remark. An `autouse` fixture reaches many tests, so the summary prints each pair only once."""
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    """One real test, and a simulated one for each seed."""
+    """Parametrize a `shardkv_both` test into one real case, and one simulated case for each seed."""
     if uses_fixture(metafunc.definition, "shardkv_both"):
         simulated = {f"sim-{seed_id(seed)}": RealOrSimCase("sim", seed) for seed in seeds_to_run(metafunc)}
         halves = {"real": RealOrSimCase("real"), **(simulated or {"sim": RealOrSimCase("sim")})}
@@ -42,7 +42,8 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 
 
 def pytest_itemcollected(item: Any) -> None:
-    """pytest-trio takes the first marker that has `run`."""
+    """Give a `shardkv_both` test a `trio` marker with our run function. It goes first, because pytest-trio uses the
+    first marker that has `run`."""
     if real_or_sim_case(item).kind and not both_fixture_error(item):
         item.add_marker(pytest.mark.trio(run=partial(_run_real_or_simulated, item)), append=False)
 
@@ -143,7 +144,8 @@ def _run_real_or_simulated(item: Any, main: Any, *, clock: Any, instruments: Any
 
 
 def _record_missing_await(missed: list[str], show: Any, text: Any, kind: Any, file: str, line: int, *more: Any) -> None:
-    """Note a coroutine that is dropped in the line of its call. Elsewhere, it may be garbage of another test."""
+    """Show a warning, and add it to `missed` if it is about a never-awaited coroutine that was dropped on the line of
+    its call. One that was dropped elsewhere may be another test's garbage."""
     call = re.match(r"coroutine '.*?(\w+)' was never awaited", str(text))  # tidy: Python's words
     if call and f"{call[1]}(" in linecache.getline(file, line):
         missed.append(f"{call[1]}() had no effect: it needs `await` ({file}:{line})")

@@ -30,12 +30,13 @@ from shardkv.tools.cluster.remote.peer_calls import (
 )
 
 ROUTING_S = 2.0
-"""How long the controllers may take to tell the configuration. They get twice as long if that may include an election."""
+"""How long the controllers may take to return the configuration. They get twice as long if that may include an
+election."""
 
 
 class ControllerView(NamedTuple):
-    """What the controllers say, and the client that has reached them. `groups` has the addresses of all shard groups that
-    they know, also of those outside the configuration."""
+    """The controllers' view of the cluster, and the client that reached them. `groups` has the addresses of all shard
+    groups that they know, including those outside the configuration."""
 
     client: api.ControllerClient
     routing: Routing
@@ -44,40 +45,41 @@ class ControllerView(NamedTuple):
 
 
 async def fetch_controller_view(client: api.ControllerClient, deadline_s: float) -> ControllerView:
-    """Ask the controllers. Raises `Unavailable`."""
+    """Fetch the routing and the overview from the controllers. Raises `Unavailable`."""
     routing, overview = await client.routing(deadline_s=deadline_s), await api.overview(client, deadline_s)
     known = {gid: tuple(peers.values()) for gid, peers in overview.peers.items()} | dict(routing.addresses)
     return ControllerView(client, routing, overview, {gid: there for gid, there in known.items() if gid})
 
 
 class PeerSearch:
-    """Asks every peer once, and keeps the answers. A `quick` search is for a caller that repeats it: it waits for no
-    election, and peers may leave out absent shards."""
+    """One search for a cluster's peers, which asks each address once and keeps the answers. A `quick` search is for
+    callers that poll: it does not wait for an election, and lets peers leave out absent shards."""
 
     def __init__(self, rpc: RpcClient, known: KnownPeers, *, quick: bool) -> None:
         self._rpc, self._known, self._quick = rpc, known, quick
         self.told: ControllerView | None = None
-        """None if the controllers have no leader."""
+        """The controllers' view of the cluster, or None if they have no leader or did not answer."""
         self.gids: list[int] = []
-        """All groups that anybody names."""
+        """The numbers of all groups that a file, a peer or the controllers have mentioned."""
         self._asked = {*known.paused, *known.elsewhere}
         self._denied: dict[str, str] = {}
         self.unresolved: dict[str, str] = {}
-        """By address: why its DNS lookup has failed."""
+        """The DNS error for each address whose lookup failed."""
         self.answers: dict[int, dict[int, tuple[str, PeerStatus]]] = {}
-        """By group and number, as the peers name themselves; each with the address where it has answered."""
+        """The address and the status of each peer that answered, by the gid and the peer number that it reported."""
         self._named: dict[int, Sequence[str]] = {}
-        """The addresses of each group, as the controllers know them; theirs, as another peer knows them."""
+        """The addresses of each shard group according to the controllers, and of group 0 according to another peer."""
         self._cluster: str | None = None
         self.old: dict[str, PeerStatus] = {}
-        """By address: the controllers in whose place newer ones answer."""
+        """The statuses of outdated controllers that still answer although they were renewed, by address."""
         self.empty: dict[tuple[int, int], tuple[str, EmptyPeer]] = {}
-        """The peers without a disk, each with the address where it has said so."""
+        """The address and the reply of each peer that has no disk, by (gid, peer number)."""
         self._committed: dict[tuple[int, str], GroupMembers | None] = {}
-        """By group and address, for `_most_committed_peer`. None if that peer has not told them."""
+        """The committed members that a peer reported, by (gid, address), or None if it reported none. See
+        `_most_committed_peer`."""
 
     async def run(self, only: int | None) -> None:
-        """Find the controllers, and then the members of all groups, or `only` of one."""
+        """Find the controllers, and then the members of group `only`, or of all groups if that is None."""
         known = self._known
         await self._ask([*(address for group in known.listed.values() for address in group.values()), *known.seeds])
         await self._find_controllers()
@@ -86,7 +88,8 @@ class PeerSearch:
         await self._find_members(self.gids if only is None else [only])
 
     def require_answer(self) -> None:
-        """If no peer has answered: raise `Denied` if one has refused, else `Unavailable` unless a file lists peers."""
+        """Raise if no peer has answered: `Denied` if one refused the handshake, or else `Unavailable`, unless a file
+        lists peers."""
         if not (self.answers or self.empty) and self._denied:
             raise Denied(next(iter(self._denied.values())))
         if not self.gids:
@@ -95,7 +98,8 @@ class PeerSearch:
             )
 
     async def _ask(self, addresses: Iterable[str]) -> bool:
-        """Ask at those that are new. Returns whether there were any."""
+        """Fetch the status from each of `addresses` that has not been asked yet. Return whether there was any such
+        address."""
         new = {address: address for address in addresses if address not in self._asked}
         self._asked.update(new)
         denied: dict[str, str] = {}
@@ -118,7 +122,8 @@ class PeerSearch:
         return bool(new)
 
     def _record_status(self, address: str, status: PeerStatus) -> None:
-        """Renewed controllers have the names of the old ones, and greater incarnations."""
+        """Store a peer's answer. Renewed controllers reuse the old names, so if two share a name, keep the higher
+        incarnation and put the other into `old`."""
         answers = self.answers.setdefault(status["gid"], {})
         known = answers.setdefault(status["peer"], (address, status))
         if not status["gid"] and known[1]["incarnation"] != status["incarnation"]:
@@ -152,7 +157,8 @@ class PeerSearch:
             pass
 
     async def _ask_committed(self, gids: Sequence[int]) -> bool:
-        """A status has the members at the end of a log. Ask for the committed ones, too. Returns whether any were missing."""
+        """Fetch the committed members of the groups `gids`, because a status has only the members at the end of a log.
+        Return whether any peer had to be asked."""
 
         async def ask(at: tuple[int, str]) -> None:
             self._committed[at] = (await members_at(self._rpc, at[0], [at[1]], PROBE_S)).get(at[1])
@@ -164,14 +170,16 @@ class PeerSearch:
         return bool(new)
 
     def _most_committed_peer(self, gid: int) -> tuple[int, str]:
-        """The group, and the address of its peer that has committed the most; "" if none tells members."""
+        """Return `gid` and the address of its peer with the highest commit index. The address is "" if no peer reports
+        members."""
         telling = [
             (one["commit"], address) for address, one in self.answers.get(gid, {}).values() if one.get("members")
         ]
         return gid, max(telling, default=(0, ""))[1]
 
     def _remaining_peers(self, gid: int) -> dict[int, str]:
-        """The committed members, and the peers that answer and are not known to be removed. With their addresses."""
+        """Return the addresses, by peer number, of the committed members and of the answering peers that are not known
+        to be removed."""
         answers, agreed = self.answers[gid], self._committed.get(self._most_committed_peer(gid))
         if agreed is None:
             return {peer: address for peer, (address, _) in answers.items()}
@@ -192,8 +200,8 @@ class PeerSearch:
         return [*hints, *filter(None, missing.values()), *self._named.get(gid, ())] if missing else []
 
     def _members(self, gid: int) -> dict[int, str]:
-        """The members of a group, each with its most likely address. If no peer tells them, they are those of the file,
-        or as many as the controllers have addresses."""
+        """Return the most likely address of each member of group `gid`. If no peer reports the members, use those in
+        the file, or else one for each address that the controllers know."""
         listed = self._known.listed.get(gid, {})
         answered = [peer_row(gid, peer, *answer, None) for peer, answer in self.answers.get(gid, {}).items()]
         if (told := reported_members(answered, [*listed, *(row["peer"] for row in answered)])) is not None:
@@ -204,7 +212,7 @@ class PeerSearch:
         return dict(listed or enumerate(self._named.get(gid, ()))) | heard
 
     def rows(self, gid: int) -> list[PeerRow]:
-        """The members of a group, and its removed peers that still answer."""
+        """Return the status rows of the members of group `gid`, and of its removed peers that still answer."""
         known, members, answers = self._known, self._members(gid), self.answers.get(gid, {})
         rows = []
         for peer in sorted({*members, *answers}):

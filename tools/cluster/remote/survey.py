@@ -1,6 +1,7 @@
-"""How a running cluster is, for `shardkv status`. `shardkv.tools.cluster.remote.health` says what the peers' answers mean.
+"""The health survey of a running cluster, for `shardkv status`. `shardkv.tools.cluster.remote.health` says what the
+peers' answers mean.
 
-If something is wrong that a moment may put right, such as an election, a move or a lag, everybody is asked again, for
+If a problem may be transient, such as an election, a shard move or a lag, all peers are polled again for up to
 `PATIENCE_S`. At the end a client reads each shard, as a program would.
 """
 
@@ -30,20 +31,21 @@ from shardkv.tools.cluster.remote.unfinished import OperatorStep, Situation, gid
 from shardkv.tools.common.recovery_text import BegunRecovery
 
 AGAIN_S = 0.1
-"""The first pause between two rounds. Each further one is twice as long, up to half of `PROBE_S`."""
+"""The pause between the first two polls. It doubles after each poll, up to half of `PROBE_S`."""
 
 
 async def survey(cluster: RunningCluster, situation: Situation) -> Health:
-    """How the cluster is. `situation` is what its directory shows. Raises as `PeerSearch.require_answer`."""
+    """Poll the cluster and return its health. `situation` is what its directory shows. Raises the errors of
+    `PeerSearch.require_answer`."""
     health = await _poll_until_settled(cluster, situation)
     found = [row["address"] for row in health.groups[0].members if row["address"]]
     return await _probe_shard_reads(cluster.rpc, found if cluster.known.seeds else cluster.known.contacts, health)
 
 
 async def left_to_do(cluster: RunningCluster, situation: Situation, *, is_up: bool) -> list[OperatorStep]:
-    """What is unfinished after `shardkv up`. If the cluster `is_up`, all groups lead. It asks only the controllers,
-    unless they do not answer."""
-    with suppress(KvError):  # then the directory must do
+    """Return the steps that are left for the operator after `shardkv up`. `is_up` says that every group has a leader.
+    Only the controllers are asked, unless they do not answer."""
+    with suppress(KvError):  # then only the directory's information is used
         if 0 not in situation.down:
             situation = await _with_controller_view(
                 situation, await fetch_controller_view(cluster.controllers, ROUTING_S)
@@ -60,8 +62,9 @@ async def left_to_do(cluster: RunningCluster, situation: Situation, *, is_up: bo
 
 
 async def survey_group(cluster: RunningCluster, gid: int) -> GroupHealth:
-    """How one group is; `GroupHealth.survives` says whether it can do without a peer. It waits for no other group. Raises
-    `Unavailable` if neither the directory nor the controllers know the group."""
+    """Return the health of group `gid`, without waiting for other groups to settle. `GroupHealth.survives` then says
+    whether it can do without a peer. Raises `Unavailable` if neither the directory nor the controllers know the group.
+    """
     groups = (await _poll_until_settled(cluster, Situation(), gid)).groups
     if gid not in groups:
         raise Unavailable(f"no peer of group {gid} is known")
@@ -69,8 +72,9 @@ async def survey_group(cluster: RunningCluster, gid: int) -> GroupHealth:
 
 
 async def _probe_shard_reads(rpc: RpcClient, controllers: Sequence[str], health: Health) -> Health:
-    """Add the shards that a new client with these `controllers` cannot read, though a group serves them. Peers are found in
-    more ways than a client has: it knows only the addresses that the controllers tell."""
+    """Read each served shard with a new client of these `controllers`, and return `health` with the unreadable ones
+    added. A shard can be served and still unreadable, because a client knows only the addresses that the controllers
+    give it."""
     routing = health.routing
     if routing is None or not routing.current.num:
         return health
@@ -102,7 +106,7 @@ async def _probe_shard_reads(rpc: RpcClient, controllers: Sequence[str], health:
 
 
 async def _with_controller_view(situation: Situation, told: ControllerView) -> Situation:
-    """Add what the controllers know. Raises `Unavailable`."""
+    """Return `situation` extended with what the controllers know. Raises `Unavailable`."""
     made, retired = await api.repairs(told.client, ROUTING_S)
     status = await told.client.status(deadline_s=ROUTING_S) if retired & told.routing.addresses.keys() else {}
     return replace(
@@ -118,8 +122,12 @@ async def _with_controller_view(situation: Situation, told: ControllerView) -> S
 
 
 async def _poll_until_settled(cluster: RunningCluster, situation: Situation, only: int | None = None) -> Health:
-    """Ask until nothing is wrong that may pass, or for `PATIENCE_S`. Followers get that long to reach the first commit index
-    that their leader tells. A shard is not served if it was not in any round."""
+    """Poll the cluster until no transient problem is left, or for about `PATIENCE_S`, and return its health. With
+    `only`, wait just for that group.
+
+    Followers get that long to reach the first commit index that their leader reported. A shard counts as unserved only
+    if it was unserved in every poll.
+    """
     goals: dict[int, int] = {}
     unserved: set[int] | None = None
     until, longer_s, pause_s = trio.current_time() + PATIENCE_S, 0.0, AGAIN_S
@@ -142,7 +150,8 @@ async def _poll_until_settled(cluster: RunningCluster, situation: Situation, onl
 
 
 async def _poll_once(cluster: RunningCluster, situation: Situation, goals: Mapping[int, int]) -> Health:
-    """Ask every peer once."""
+    """Ask every peer once, and return the cluster's health. `goals` has, by gid, the log index that followers must have
+    applied."""
     found, retired = await cluster.search(quick=True), cluster.known.retired
     found.require_answer()
     routing, situation = None, replace(situation, members=frozenset())
@@ -163,9 +172,11 @@ async def _poll_once(cluster: RunningCluster, situation: Situation, goals: Mappi
 def _complete_situation(
     told: Situation, health: Health, retired: frozenset[int], old: Mapping[str, PeerStatus]
 ) -> Situation:
-    """Add what the peers show to what the directory and the controllers have `told`.
+    """Return the situation that the directory and the controllers describe, extended with what the peers' statuses in
+    `health` show.
 
-    `retired` are the groups that the directory lists as given up. `old` has the replaced controllers that answer, by address.
+    `retired` are the groups that the directory lists as given up. `old` has the replaced controllers that answer, by
+    address.
     """
     # The controllers (group 0) are always needed. A given-up group matters as long as the configuration still has it.
     wanted = {
@@ -189,7 +200,7 @@ def _with_group_states(told: Situation, health: Health, groups: Mapping[int, Gro
         told,
         groups=frozenset(groups),
         leading=frozenset(gid for gid, group in groups.items() if group.leader is not None),
-        # Starting is no advice for a group that may be lost, was given up, or was left out by a rebuild.
+        # Don't advise starting a group that may be lost, was given up, or was left out by a rebuild.
         stopped=frozenset(with_dead_peers - told.down - stateless - told.retired - told.left_out),
         # Starting peers does not help a group that recovering voters block, or that has no state, even a local one.
         down=maybe_lost | set(map(gid_in, blocking)) | stateless,

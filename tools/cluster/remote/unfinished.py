@@ -1,9 +1,11 @@
-"""What in a cluster waits for its operator, and which commands come next. `status`, `up` and `inspect` all say it from here.
+"""Advice for the operator: what is unfinished in a cluster, and which commands to run next. `status`, `up` and
+`inspect` all take their advice from here.
 
-Each of them fills a `Situation` with what it can see: from the peers that answer, from the directory, or from the disks.
+Each of them fills a `Situation` with what it can see: from the peers that answer, from the directory, or from the
+disks.
 
-**The rule**: the commands can be run as they are, in their order. Only a word in capitals must be replaced. None has `--yes`,
-and none that gives something up comes without its condition.
+**The rule**: the commands can be run as they are, in their order. Only a word in capitals must be replaced. None has
+`--yes`, and none that gives something up comes without its condition.
 """
 
 from __future__ import annotations
@@ -23,65 +25,69 @@ NEW_ADDRESS = "HOST:PORT"
 
 @dataclass(frozen=True)
 class Situation:
-    """What is known of a cluster. Groups are named by their numbers, and the controllers are group 0."""
+    """Everything known about a cluster that the advice for its operator depends on. Groups are identified by gid, and
+    the controllers are group 0."""
 
     folder: Path | None = None
     local: bool = False
-    """Whether `shardkv up` runs it."""
+    """Whether `shardkv up` runs the cluster."""
     source: str = ""
-    """See `Manifest.source`."""
+    """The data that a new cluster is still being filled from, or "" (see `Manifest.source`)."""
     has_a_past: bool = False
-    """Whether it has had a configuration, by its file or by the shards of a group."""
+    """Whether the cluster has ever had a configuration, judging by its manifest or by a group's shards."""
     num: int | None = None
-    """That of the configuration; None if the controllers have not told it."""
+    """The number of the current configuration, or None if the controllers have not reported it."""
     due: str = ""
-    """See `shardkv.ctrler.first_change`."""
+    """The work that must come before the first configuration, such as "restore" or "rebuild", or "" (see
+    `shardkv.ctrler.first_change`)."""
     members: frozenset[int] = frozenset()
-    """Of the configuration, and of the next one."""
+    """The gids in the current configuration and in the next one."""
     left_out: frozenset[int] = frozenset()
     retired: frozenset[int] = frozenset()
-    """See `shardkv.ctrler.repairs`."""
+    """The groups that were given up for good (see `shardkv.ctrler.repairs`)."""
     recoveries: Sequence[BegunRecovery] = ()
     nameless: Sequence[int] = ()
-    """See `shardkv.ctrler.api.Overview`."""
+    """The groups that have no identity yet (see `shardkv.ctrler.api.Overview`)."""
     groups: frozenset[int] = frozenset()
-    """Those that should run, members or not."""
+    """The groups that should be running, whether or not they are in the configuration."""
     highest: int = 0
-    """The highest number of a group in `cluster.toml`."""
+    """The highest gid in `cluster.toml`."""
     leading: frozenset[int] = frozenset()
     stopped: frozenset[int] = frozenset()
     """The groups that `shardkv up` would start."""
     foreign: str = ""
-    """The end of a sentence that says whose files a peer has, if this user cannot start the peer from them."""
+    """A hint to append to the advice if this user cannot start a peer because its files belong to somebody else, or
+    ""."""
     down: frozenset[int] = frozenset()
-    """Those without a majority, perhaps for good."""
+    """The groups that have no majority, perhaps permanently."""
     blocking: frozenset[str] = frozenset()
     """The recovering voters of groups whose other voters are no majority. These groups are `down` for good."""
     stateless: frozenset[int] = frozenset()
     """The groups in which each peer waits for a snapshot that none can send. These are `down` for good."""
     lost: frozenset[str] = frozenset()
-    """The peers of `shardkv up` that cannot start, because their log is gone, or the state of a kvsrv."""
+    """The `shardkv up` peers that cannot start because their log (for a kvsrv, its state) is gone."""
     with_state: frozenset[str] = frozenset()
-    """Those of them that still have their state."""
+    """The `lost` peers that still have their state."""
     has_kvsrv: bool = False
-    """Whether its controller is a kvsrv."""
+    """Whether the cluster's controller is a kvsrv."""
     errors: Mapping[str, str] = field(default_factory=dict)
-    """The errors with which others of its peers have ended, by name. Their causes may be gone by now."""
+    """The error with which each peer that is not `lost` has exited, by name. The cause may be gone by now."""
     refused: frozenset[str] = frozenset()
-    """Those of them that ended before they had recovered their disks, which may be damaged."""
+    """The peers in `errors` that exited before they had recovered their disks, which may be damaged."""
     dead: frozenset[str] = frozenset()
-    """Its peers that do not run, in groups that work without them."""
+    """The `shardkv up` peers that are not running, in groups that work without them."""
     unresolved: frozenset[int] = frozenset()
     """The groups that are `down`, and have a member whose DNS lookup has failed."""
     is_unseen: bool = False
     """Whether the DNS lookups of all peers have failed."""
     controllers: Mapping[str, str] = field(default_factory=dict)
-    """Their addresses, by name."""
+    """The controllers' addresses, by name."""
     unstarted: Sequence[int] = ()
-    """Their incarnations, unless the file or a peer shows that they have run."""
+    """The controllers' incarnations, or empty if the manifest or a peer shows that they have run."""
     running: frozenset[str] = frozenset()
     on_disk: Mapping[str, Path] = field(default_factory=dict)
-    """The peers that answer, and those whose directories are at hand."""
+    """The directory of each peer whose data is available on this machine, by name. (`running` has the peers that
+    answer.)"""
     empty: frozenset[str] = frozenset()
     """The peers that wait with an empty directory (`shardkv.tools.cluster.procedures.empty_peer`). They have no
     settings files."""
@@ -92,12 +98,13 @@ class Situation:
     returned: Mapping[str, str] = field(default_factory=dict)
     """The names of peers that answer though they were given up, by their addresses."""
     levels: Mapping[int, int] = field(default_factory=dict)
-    """Those of the controllers and the members, as far as they are known."""
+    """The feature levels of the controllers and the member groups, by gid, as far as they are known."""
 
 
 class OperatorStep(NamedTuple):
-    """Something unfinished. `kind` is a word for programs. `text` ends before the `commands`, if there are any. Unless it
-    `is_due`, it is only advice: the trouble may pass, or is told in another way."""
+    """One piece of advice for the operator. `kind` identifies it for programs, and `text` leads up to the `commands`,
+    if there are any. If `is_due` is False, no action is required: the problem may pass, or is reported in another way.
+    """
 
     kind: str
     text: str
@@ -106,7 +113,7 @@ class OperatorStep(NamedTuple):
 
     @property
     def advice(self) -> str:
-        """The commands, in one line."""
+        """The step's commands, joined into one line."""
         return ", then ".join(f"`{one}`" for one in self.commands)
 
     def __str__(self) -> str:
@@ -239,7 +246,8 @@ def _empty_peer_steps(now: Situation) -> Iterator[OperatorStep]:
 
 
 def _initial_data_advice(now: Situation) -> OperatorStep | None:
-    """Once the controllers have a configuration, only the one file of a cluster of `up` can know of more to do."""
+    """Advise how to finish an interrupted restore or `up --from`, or return None if there is none. Once the controllers
+    have a configuration, `source` is trusted only in a `shardkv up` cluster, which has a single manifest."""
     kind = Origin.parse(now.source).kind if now.local or now.num == 0 else ""
     if now.due == "restore" or kind == "restore":
         text = "the restore was interrupted, or still runs. Finish it with the same backup"
@@ -257,8 +265,8 @@ def unfinished_copy(source: str) -> str:
 
 
 def _renewed_start_advice(now: Situation) -> OperatorStep | None:
-    """None unless `ctrl renew` has just made the controllers. The rebuild may have been run from another copy of the files,
-    so the text also covers controllers that have run."""
+    """Advise how to start the controllers that `ctrl renew` has just made, or return None if there are none. The text
+    also covers controllers that have already run, because the rebuild may have used another copy of the files."""
     if not now.unstarted:
         return None
     from shardkv.ctrler.first_change import is_renewed  # it loads most of a peer
@@ -280,7 +288,8 @@ def _renewed_start_advice(now: Situation) -> OperatorStep | None:
 
 
 def _renewal_step(now: Situation) -> OperatorStep:
-    """A survivor keeps its address. By that, old machines that come back, and clients, find the new controllers."""
+    """Advise `shardkv ctrl renew` for controllers without a majority. A surviving controller keeps its address, so that
+    clients and returning machines can find the new controllers."""
     blocked = _why_blocked(now, 0)
     text = blocked or "the controllers have no majority. If their peers can start from their own disks, start them"
     text += ". "
@@ -399,7 +408,8 @@ def _why_blocked(now: Situation, gid: int) -> str:
 
 
 def _recovery_target(now: Situation) -> tuple[int, list[str]]:
-    """The group that takes the shards if no member is left, and the command that makes it."""
+    """Return the gid of the group that should take the shards when no member is left, and the commands needed to add
+    that group."""
     # A group that is neither a member nor given up saves adding one.
     if spare := now.groups - now.members - now.retired - {0}:
         # Prefer a group with a leader, which need not be started first.
@@ -419,7 +429,7 @@ def _peers_of(gids: frozenset[int] | set[int], names: set[str]) -> list[str]:
 
 
 def gid_in(name: str) -> int:
-    """The group of the peer with this name. -1 if it is no such name."""
+    """Return the gid in the peer name `name`, or -1 if it is not a peer name."""
     return (split_name(name) or (-1,))[0]
 
 
