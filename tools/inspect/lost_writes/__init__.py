@@ -6,7 +6,8 @@
     database      keeps the replayed states of shards in a temporary database
     lineage       compares the histories of one shard
 
-A *stretch* (`HistorySegment`) is a time in which a group held a shard, and each of its states is known. A *point*
-(`ShardCheckpoint`) is one of those states, a *cell* (`KeyState`) is one key in it, and a *hint* (`PossibleWrite`) is an
-operation that could not be replayed. The *line* (`Mainline`) is the history that the cluster serves.
+A *segment* (`HistorySegment`) is a period in which a group held a shard, and for which one disk shows every state of
+the shard. A *checkpoint* (`ShardCheckpoint`) is one of those states, and a `KeyState` is one key in it. A *hint*
+(`PossibleWrite`) is an operation that could not be replayed. The *mainline* (`Mainline`) is the history that the
+cluster serves.
 """

@@ -1,7 +1,7 @@
-"""The answers of `queries.shard_history` for several disks, in a temporary SQLite database.
+"""A temporary SQLite database of the shards' replayed histories (from `queries.shard_history`) on several disks.
 
-They have all keys and values of each disk, so they do not fit in memory. The file is in TMPDIR or /var/tmp. It has no name,
-so it is gone when the process ends.
+The histories include all keys and values of each disk, so they do not fit in memory. The file is in TMPDIR or /var/tmp.
+It has no name, so it is gone when the process ends.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from shardkv.tools.inspect.messages.disk_facts import InspectedDisk
 from shardkv.tools.inspect.text.formatting import Row
 
 LAST = 1 << 62
-"""Above the number of each step."""
+"""A number greater than any step, index or change count, for use as an open upper bound."""
 
 _TABLES = """
 PRAGMA journal_mode = OFF; PRAGMA temp_store = FILE; PRAGMA cache_size = -8192;
@@ -34,7 +34,8 @@ _POINT = "SELECT step, idx, changes, hash, removed FROM points"
 
 
 class ShardCheckpoint(NamedTuple):
-    """A state of a shard, after so many steps of its stretch, at the log's index `at`. The rest is from `ShardRecord`."""
+    """The state of a shard after `step` steps of its history segment, at the log index `at`. The other fields are from
+    its `ShardRecord`."""
 
     step: int
     at: int
@@ -44,7 +45,8 @@ class ShardCheckpoint(NamedTuple):
 
 
 class KeyState(NamedTuple):
-    """A key since a step. At step 0 it is not known who wrote it, and when. `value` is None if it is missing."""
+    """The state of a key as written by step `step` of a history segment. `value` is None if the key is missing. At step
+    0, the segment's initial state, the author and the time are unknown."""
 
     step: int = 0
     version: int = 0
@@ -54,12 +56,14 @@ class KeyState(NamedTuple):
     value: bytes | None = None
 
     def same(self, other: KeyState) -> bool:
-        """Return whether both are one state of the key. A backup moves times of expiry, so they are not compared."""
+        """Return whether `other` has the same value and version, or both are missing. Expiry times are not compared,
+        because a backup shifts them."""
         return self.value == other.value and (self.value is None or self.version == other.version)
 
 
 class PossibleWrite(NamedTuple):
-    """An operation that may have written a key. See `shard_history._possible_writes`."""
+    """An operation that may have written a key, in an entry that cannot be replayed. `crc` is the checksum of the value
+    that it would store, if known. See `shard_history._possible_writes`."""
 
     time_ms: int
     author: str
@@ -67,9 +71,10 @@ class PossibleWrite(NamedTuple):
 
 
 class SegmentEnd(NamedTuple):
-    """The end of a stretch.
+    """How a history segment ends.
 
-    `how` is "held" (it ends with the log), "gap", "deleted" or "revoked". The rest is from the shard's last record.
+    `how` is "held" (the group still has the shard at the end of the log), "gap", "deleted" or "revoked". The other
+    fields are from the shard's last record.
     """
 
     how: str = "gap"
@@ -83,10 +88,12 @@ class SegmentEnd(NamedTuple):
 
 @dataclass(eq=False)
 class HistorySegment:
-    """A time in which a group held a shard, and each of its states is known (see `queries.shard_history`).
+    """A period in which group `gid` held `shard`, and for which `disk` shows every state of the shard (see
+    `queries.shard_history`).
 
-    It has `steps` steps, of which the first `committed` are committed; -1 if not even its beginning is. `log` is the
-    number of its disk. The entries after the index `hinted`, up to its beginning, have left hints.
+    It has `steps` changes, of which the first `committed` are committed. `committed` is -1 if not even the initial
+    state is. `log` is the disk's number in the database. For the entries after index `hinted`, up to the segment's
+    beginning, only the possible writes are known.
     """
 
     number: int
@@ -102,9 +109,10 @@ class HistorySegment:
 
 
 class UnreplayedWrites(NamedTuple):
-    """Writes to a shard in the entries first..last, from whose time no state of the shard is left.
+    """Writes to a shard in the entries `first` to `last` that cannot be replayed, because no state of the shard from
+    that time is left.
 
-    The log then deletes the shard under the change `num`.
+    Later in the same log, change `num` deletes or revokes the shard.
     """
 
     disk: InspectedDisk
@@ -117,14 +125,16 @@ class UnreplayedWrites(NamedTuple):
 
 
 class _UnreplayedTracker:
-    """The writes that no stretch has followed. `spans` has their first and last entry for each shard."""
+    """A tracker of the writes in one log that no history segment covers. `spans` has the first and last index of such
+    entries, by shard."""
 
     def __init__(self) -> None:
         self.spans: dict[int, tuple[int, int]] = {}
         self._ended: dict[tuple[int, int], tuple[int, int]] = {}  # a change tries to delete before it revokes
 
     def add_entry(self, row: Row) -> Iterator[tuple[int, int, bool, int, int]]:
-        """Take an entry with hints. Yields the last fields of an `UnreplayedWrites` for each span that it ends."""
+        """Process the `row` of an entry that could not be replayed. For each span of writes whose shard this entry
+        removes, yield (shard, change number, revoked, first index, last index)."""
         for shard in {hint[0] for hint in row["hints"] if hint[1] is not None}:
             self.spans[shard] = self.spans.get(shard, (row["index"],))[0], row["index"]
         for shard, num, revoked in row["left"]:
@@ -134,7 +144,8 @@ class _UnreplayedTracker:
 
 
 class SegmentDatabase:
-    """The stretches of all disks. Its methods raise `sqlite3.OperationalError` if the temporary file has no room."""
+    """The history segments of all disks, with their checkpoints and keys. Its methods raise `sqlite3.OperationalError`
+    if there is no room for the temporary file."""
 
     def __init__(self) -> None:
         self.stretches: list[HistorySegment] = []
@@ -145,8 +156,12 @@ class SegmentDatabase:
         self._db.executescript(_TABLES)
 
     def add(self, disk: InspectedDisk, gid: int, committed: int, answer: Iterable[Row]) -> list[str]:
-        """Keep a disk's answer. Its log is committed up to this index. Returns the damage that it names. If the answer
-        raises, nothing of it is used: half a stretch would look like keys that were deleted."""
+        """Store `answer`, the replayed history of `disk`, whose log is committed up to index `committed`. Return the
+        damage that the answer reports.
+
+        If iterating over `answer` raises, none of its segments is used: half a segment would look as if keys had been
+        deleted.
+        """
         log = next(self._numbers)
         added: list[HistorySegment] = []
         last: dict[int, HistorySegment] = {}
@@ -176,7 +191,8 @@ class SegmentDatabase:
         return damage
 
     def _store_possible_writes(self, log: int, row: Row) -> None:
-        """Store the hints of an entry. Of the repeats of an operation, only the first one counts."""
+        """Store the possible writes of the entry `row`. If an operation is repeated, only its first occurrence is
+        kept."""
         hints = ((log, row["index"], row["time_ms"], shard, _bytes(key), *rest) for shard, key, *rest in row["hints"])
         self._db.executemany("INSERT OR IGNORE INTO hints VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)", hints)
 
@@ -205,12 +221,14 @@ class SegmentDatabase:
         return self._db.execute(query, (*bounds, *values)).fetchall()
 
     def served_from(self, stretch: HistorySegment, num: int) -> int | None:
-        """Return the index before a stretch's beginning at which its group began to serve the shard under this change."""
+        """Return the log index, before the beginning of `stretch`, at which its group began to serve the shard under
+        change `num`. Return None if the available entries do not show it."""
         found: int | None = self._query_possible_writes("min(idx)", stretch, "key IS NULL AND num = ?", num)[0][0]
         return found
 
     def possible_writes(self, stretch: HistorySegment, key: bytes, after: int) -> list[PossibleWrite]:
-        """Return a key's last two hints between an index and the stretch's beginning, the last one first."""
+        """Return the last two operations that may have written `key` between the index `after` and the beginning of
+        `stretch`, newest first."""
         found = self._query_possible_writes(
             "time_ms, author, crc", stretch, "key = ? AND idx > ? ORDER BY rowid DESC LIMIT 2", key, after
         )
@@ -224,7 +242,7 @@ class SegmentDatabase:
         return None if found is None else ShardCheckpoint(*found)
 
     def checkpoint(self, stretch: HistorySegment, step: int) -> ShardCheckpoint:
-        """Return the point after this step."""
+        """Return the checkpoint of `stretch` after `step`, or its last one if `step` is beyond its end."""
         found = self._last_checkpoint(stretch, "step <= ?", step)
         assert found is not None, "each stretch has step 0"
         return found
@@ -232,13 +250,15 @@ class SegmentDatabase:
     def last_checkpoint_until(
         self, stretch: HistorySegment, *, index: int = LAST, changes: int = LAST
     ) -> ShardCheckpoint | None:
-        """Return the last point that is not beyond this index and this count of changes."""
+        """Return the last checkpoint of `stretch` whose log index is at most `index` and whose change count is at most
+        `changes`, or None."""
         return self._last_checkpoint(stretch, "idx <= ? AND changes <= ?", index, changes)
 
     def last_checkpoint_with_hash(
         self, stretch: HistorySegment, digest: str, least: int, most: int
     ) -> ShardCheckpoint | None:
-        """Return the last point with this hash, and a count of changes in this range."""
+        """Return the last checkpoint of `stretch` with the hash `digest` and a change count from `least` to `most`, or
+        None."""
         query = f"{_POINT} INDEXED BY by_hash WHERE hash = ? AND stretch = ? AND changes BETWEEN ? AND ?"
         found = self._db.execute(f"{query} ORDER BY step DESC LIMIT 1", (digest, stretch.number, least, most))
         return next((ShardCheckpoint(*point) for point in found), None)
@@ -246,7 +266,8 @@ class SegmentDatabase:
     def last_shared_checkpoint(
         self, stretch: HistorySegment, other: HistorySegment, until: int
     ) -> tuple[int, int] | None:
-        """Find the last point of `stretch` that `other` reaches by step `until`. Return its step in each of them."""
+        """Find the last checkpoint of `stretch` that `other` also reaches by its step `until`. Return (step in
+        `stretch`, step in `other`), or None."""
         found: tuple[int, int] | None = self._db.execute(
             "SELECT a.step, b.step FROM points a CROSS JOIN points b INDEXED BY by_hash "
             "ON (b.hash, b.stretch, b.changes) = (a.hash, ?, a.changes) "
@@ -258,7 +279,7 @@ class SegmentDatabase:
     # --- keys --------------------------------------------------------------------------------------------------------
 
     def key_state(self, stretch: HistorySegment, key: bytes, step: int) -> KeyState:
-        """Return a key's state after a step. One that has expired keeps its last value here."""
+        """Return the state of `key` after `step` of `stretch`. An expired key keeps its last value here."""
         found = self._db.execute(
             "SELECT step, version, expires_ms, time_ms, author, value FROM cells "
             "WHERE stretch = ? AND key = ? AND step <= ? ORDER BY step DESC LIMIT 1",
@@ -267,12 +288,13 @@ class SegmentDatabase:
         return KeyState() if found is None else KeyState(*found)
 
     def has_had(self, stretch: HistorySegment, key: bytes, cell: KeyState, until: int) -> bool:
-        """Return whether the key had this value and version at some step up to `until`."""
+        """Return whether `key` had the value and version of `cell` at some step of `stretch` up to `until`."""
         query = "SELECT 1 FROM cells WHERE stretch = ? AND key = ? AND step <= ? AND version = ? AND value = ?"
         return self._db.execute(query, (stretch.number, key, until, cell.version, cell.value)).fetchone() is not None
 
     def had_noop_delete(self, stretch: HistorySegment, key: bytes, first: int, last: int) -> bool:
-        """Return whether a delete of the key had no effect, right after one of these steps."""
+        """Return whether a delete of `key` had no effect right after one of the steps `first` to `last` of
+        `stretch`."""
         query = "SELECT 1 FROM spared WHERE stretch = ? AND key = ? AND step BETWEEN ? AND ?"
         return self._db.execute(query, (stretch.number, key, first, last)).fetchone() is not None
 
@@ -281,7 +303,8 @@ class SegmentDatabase:
         return self._db.execute("SELECT step, key FROM cells WHERE stretch = ? ORDER BY step", (stretch.number,))
 
     def keys(self, *parts: tuple[HistorySegment, int, int]) -> Iterator[bytes]:
-        """Yield each key once that is written in these (stretch, first step, last step). Step 0 writes all that it has."""
+        """Yield, once each, the keys that are written in `parts`, which are (segment, first step, last step). Step 0
+        counts as writing every key of the initial state."""
         query = " UNION ".join(
             ["SELECT DISTINCT key FROM cells WHERE stretch = ? AND step BETWEEN ? AND ?"] * len(parts)
         )
@@ -291,11 +314,12 @@ class SegmentDatabase:
     # --- results -----------------------------------------------------------------------------------------------------
 
     def add_result(self, pile: str, key: bytes, stretch: HistorySegment, since: str) -> None:
-        """Add a key of a stretch to the list of results named `pile`. `since` is a `lineage.Since`, or `UNSURE`."""
+        """Add `key` of the segment `stretch` to the result list named `pile`. `since` is a `lineage.Since`, or
+        `UNSURE`."""
         self._db.execute("INSERT INTO piles VALUES (?, ?, ?, ?)", (pile, key, stretch.number, since))
 
     def results(self, pile: str) -> Iterator[tuple[bytes, HistorySegment, str]]:
-        """Yield what `add_result` has put on a pile, in order of the keys."""
+        """Yield (key, segment, since) for each item of the result list named `pile`, in key order."""
         by_number = {stretch.number: stretch for stretch in self.stretches}
         found = self._db.execute("SELECT key, stretch, since FROM piles WHERE pile = ? ORDER BY key", (pile,))
         return ((key, by_number[number], since) for key, number, since in found)

@@ -1,4 +1,5 @@
-"""The answers of `queries.move_summary`, as values."""
+"""The *outline* of a disk: its shard moves and its final shard records, which `queries.move_summary` reads without a
+full replay."""
 
 from __future__ import annotations
 
@@ -31,10 +32,11 @@ class ShardAtLogEnd(NamedTuple):
 
 @dataclass(frozen=True)
 class DiskOutline:
-    """The summary of a disk that has the entries `first` to `last`, and the states from `replays_from` on.
+    """A summary of a shard group's disk: its move `steps`, and its shards' records at the end of the log (`copies`).
 
-    `first_command` is the index of its first command, and `time_ms` the time of its last; both are 0 if it has none.
-    `has_exports`: its exports may reach further back.
+    The disk has the entries `first` to `last`, and can restore the states from index `replays_from` on. `first_command`
+    is the index of its first command, and `time_ms` the time of its last. Both are 0 if it has none. `has_exports` says
+    that it has export files, which may reach further back.
     """
 
     first: int

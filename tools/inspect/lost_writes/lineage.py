@@ -1,17 +1,22 @@
-"""The history of a shard that the cluster serves, and what another stretch of that shard has beyond it.
+"""Compares the history of a shard that the cluster serves with the histories on other disks, to find the writes that
+only those have.
 
-A shard's count of changes and its hash name a state of it, on any disk and in any group. So the histories on all disks form a
-tree. The *line* is the way through it to the present state, as far back as it is known without a gap. A stretch that shares
-a point with the line is easy: what it writes after the last such point is lost. For the others, snapshots have cut the
-past. Then the entries before a stored state still tell which keys nobody has touched, and the states are compared. That rests
-on the rules of `shardkv.machine.versioned`: no version comes back, a removal has a number above the version that it removes,
-and a write after a recovery gets a version above the floor.
+A shard's count of changes and its hash identify a state of the shard, on any disk and in any group. So the histories on
+all disks form a tree. The *mainline* is the path through that tree to the current state, as far back as it is known
+without a gap. Another history leaves the mainline at its *fork point*.
 
-A *stretch* is a time in which a group held the shard, and each of its states, or *points*, is known from one disk. Step 0 is
-its first state, and each further *step* a change. A *cell* is a key's state, with the step that wrote it. A *hint* is an
-operation that may have written a key, in an entry before the stretch that cannot be replayed.
+A segment that shares a checkpoint with the mainline is easy: whatever it writes after the last shared checkpoint is
+lost. For the others, snapshots have cut off the past. Then the entries before a stored state still show which keys
+nobody has touched, and the states are compared. That rests on the rules of `shardkv.machine.versioned`: no version is
+reused, a removal has a number above the version that it removes, and a write after a recovery gets a version above the
+floor.
 
-**The rule**: "lost" and "not written since" are said only with a proof. All else is `UNSURE` or "unknown".
+A *segment* is a period in which a group held the shard, and for which one disk shows each of its states, or
+*checkpoints*. Step 0 is its first state, and each further *step* is one change. A *hint* is an operation that may have
+written a key, in an entry before the segment that cannot be replayed. The count of changes *jumps* at a recovery or a
+cancelled move.
+
+**The rule**: "lost" and "not written since" are reported only with a proof. Everything else is `UNSURE` or "unknown".
 """
 
 from __future__ import annotations
@@ -33,15 +38,19 @@ from shardkv.wire.shard_copy import first_count, is_continuous
 
 Since = Literal["yes", "no", "unknown"]
 UNSURE = "unsure"
-"""In the place of a `Since`: the key differs, and it is not known whether a write is lost."""
+"""The result used instead of a `Since` when a key differs from the mainline, but it is not known whether a write was
+lost."""
 
 Place = tuple[int, int]
-"""On a line: the number of a part, and a step of that part."""
+"""A position on a `Mainline`: (index into its `parts`, step within that part)."""
 
 
 class RecoverySource(NamedTuple):
-    """What the controllers say of the recovery `num` of a shard: its copy had the log of the lost group up to `last`, or was
-    a backup that began at `backup_ms`. `at_hand`: that very log is among the disks."""
+    """The source from which the recovery in change `num` took a shard, according to the controllers.
+
+    It was either a copy with the lost group's log up to index `last`, or a backup that began at `backup_ms`. `at_hand`
+    says that this very log is among the disks that were read.
+    """
 
     num: int
     last: int | None = None
@@ -50,7 +59,8 @@ class RecoverySource(NamedTuple):
 
 
 class Mainline:
-    """The history that leads to the end of `owner`. `parts` are stretches, oldest first, each with its last step on it."""
+    """The history of a shard that leads to the end of the segment `owner`. `parts` are its segments, oldest first, each
+    with its last step that belongs to this history."""
 
     def __init__(self, ledger: SegmentDatabase, owner: HistorySegment, others: Sequence[HistorySegment]) -> None:
         self.ledger, self.owner = ledger, owner
@@ -61,7 +71,8 @@ class Mainline:
             self.first = ledger.checkpoint(earlier[0], 0)
 
     def _find_predecessor(self, others: Sequence[HistorySegment]) -> tuple[HistorySegment, int] | None:
-        """Find a stretch that leads to the first point, and the step at which it gets there."""
+        """Return the segment among `others` that leads to the mainline's first checkpoint, and the step at which it
+        gets there, or None."""
         first, ledger = self.first, self.ledger
         used = {part for part, _ in self.parts}
         unused = [stretch for stretch in others if stretch not in used]
@@ -85,18 +96,20 @@ class Mainline:
 
     @property
     def begins_at_recovery(self) -> bool:
-        """Whether nothing was written between a recovery or a cancelled move and the first point."""
+        """Whether the mainline's first checkpoint is the state right after a recovery or a cancelled move, with no
+        write in between."""
         return self.is_recovery_count(self.first.changes)
 
     def is_recovery_count(self, count: int) -> bool:
-        """Return whether a recovery or a cancelled move has set this count."""
+        """Return whether `count` is a change count that a recovery or a cancelled move has given to the shard."""
         # A shard from an old copy counts on from its floor, which may be any number. Other jumps go to a `first_count`.
-        # 0 is no jump: every shard begins there, and it is also the floor of one that has none.
+        # 0 is not a jump: every shard begins there, and it is also the floor of one that has none.
         floors = (stretch.end.floor for stretch, _ in self.parts)
         return count > 0 and (count in floors or not is_continuous(count - 1, count))
 
     def merge_base(self, stretch: HistorySegment) -> tuple[int, Place] | None:
-        """Return the last step of a stretch that is on the line, and its place there."""
+        """Return the last step of `stretch` that is also on the mainline, and its position there. Return None if they
+        share no state."""
         for number, (part, until) in reversed(list(enumerate(self.parts))):
             if (
                 shared := (until, until)
@@ -107,27 +120,30 @@ class Mainline:
         return None
 
     def position_at_count(self, changes: int) -> Place:
-        """Return the last place with at most this count of changes, or else the first one."""
+        """Return the last position on the mainline whose change count is at most `changes`, or else the first
+        position."""
         for number, (part, until) in reversed(list(enumerate(self.parts))):
             if point := self.ledger.last_checkpoint_until(part, changes=changes):
                 return number, min(point.step, until)
         return 0, 0
 
     def key_state(self, key: bytes, place: Place) -> KeyState:
-        """Return a key's state at a place."""
+        """Return the state of `key` at the position `place` of the mainline."""
         return self.ledger.key_state(self.parts[place[0]][0], key, place[1])
 
     def current_state(self, key: bytes) -> KeyState:
-        """Return a key's state as clients see it."""
+        """Return the committed state of `key` at the end of the mainline, as clients see it. An expired key counts as
+        missing."""
         found = self.ledger.key_state(self.owner, key, max(self.owner.committed, 0))
         return KeyState() if found.value is None or has_expired(found, self.owner) else found
 
     def has_had(self, key: bytes, cell: KeyState) -> bool:
-        """Return whether this state of a key is on the line."""
+        """Return whether `key` ever had the value and version of `cell` on the mainline."""
         return any(self.ledger.has_had(part, key, cell, until) for part, until in self.parts)
 
     def written_after(self, key: bytes, place: Place) -> Since:
-        """Return whether the line writes a key after a place: "unknown" if no such write is known to be committed."""
+        """Return whether the mainline writes `key` after `place`: "yes", "no", or "unknown" if it does, but no such
+        write is known to be committed."""
         found: Since = "no"
         for number, (part, until) in list(enumerate(self.parts))[place[0] :]:
             after = place[1] if number == place[0] else 0
@@ -138,7 +154,7 @@ class Mainline:
         return found
 
     def had_noop_delete_after(self, key: bytes, place: Place) -> bool:
-        """Return whether a client has asked in vain to delete a key, at this place or later."""
+        """Return whether the mainline has a delete of `key` that had no effect, at `place` or later."""
         return any(
             self.ledger.had_noop_delete(part, key, place[1] if number == place[0] else 0, until)
             for number, (part, until) in list(enumerate(self.parts))[place[0] :]
@@ -146,26 +162,30 @@ class Mainline:
 
 
 def has_expired(cell: KeyState, stretch: HistorySegment) -> bool:
-    """Return whether a key's time was over at the end of its stretch."""
+    """Return whether the key state `cell` had expired by the end of the segment `stretch`."""
     return 0 < cell.expires_ms <= stretch.end.time_ms
 
 
 def has_recovery_between(before: int, after: int) -> bool:
-    """Return whether a recovery or a cancelled move lies between two counts of a shard's changes."""
+    """Return whether a recovery or a cancelled move happened between the change counts `before` and `after` of a
+    shard."""
     return before < after and not is_continuous(before, after)
 
 
 def _has_put(hints: Sequence[PossibleWrite], cell: KeyState) -> bool:
-    """Return whether the last of these operations has certainly written this value."""
+    """Return whether the newest of the possible writes `hints` is a put of the value in `cell`, judging by its
+    checksum."""
     return bool(hints) and cell.value is not None and hints[0].crc == crc32(cell.value)
 
 
 class Branch:
-    """A stretch beside a line, and where their ways part. `origin` is given if its group was given up.
+    """A history segment compared with the mainline `line`: the point at which the two fork, and the keys lost since.
+    `origin` is given if the segment's group was given up.
 
-    On its side, `cut` is the last step that is not known to be off the line, -1 if even its beginning is off. `_after` is the
-    very index of the parting in its log. On the line, `_place` is the parting, or the nearest known place, and `_line_after`
-    the index if it comes before the line's beginning. Both indexes are None if they are not known.
+    On the segment's side, `cut` is the last step that is not known to be off the mainline, or -1 if even its beginning
+    is off. `_after` is the exact index of the fork point in its log. On the mainline, `_place` is the fork point or the
+    nearest known position, and `_line_after` is the fork point's index if it comes before the mainline's beginning.
+    Each index is None if it is not known.
     """
 
     def __init__(self, line: Mainline, stretch: HistorySegment, origin: RecoverySource | None = None) -> None:
@@ -197,7 +217,8 @@ class Branch:
 
     @property
     def _ending_change(self) -> int:
-        """The change that would have ended this stretch: its recovery, or the one that brought it, by being cancelled."""
+        """The number of the change that would have ended this segment: its recovery, or else the move that brought the
+        shard here, if that was cancelled."""
         return self.stretch.end.brought_by if self._origin is None else self._origin.num
 
     def _step_at(self, index: int) -> int:
@@ -205,9 +226,9 @@ class Branch:
         return -1 if point is None else point.step
 
     def _find_fork_by_logs(self) -> bool:
-        """Find the parting by comparing logs, and return whether that worked.
+        """Locate the fork point by comparing log entries, and return whether that succeeded.
 
-        It needs a part of the line that is the same copy of the shard on another disk.
+        It requires a part of the mainline that is the same copy of the shard, on another disk.
         """
         stretch, ledger = self.stretch, self._ledger
         copy = stretch.gid, stretch.end.brought_by
@@ -227,7 +248,8 @@ class Branch:
         return True
 
     def _find_fork_by_counts(self) -> None:
-        """Narrow the parting down by the counts of changes, if neither a shared point nor a log shows it."""
+        """Narrow down the fork point by the shard's change counts, when neither a shared checkpoint nor the logs show
+        it."""
         stretch, first = self.stretch, self.line.first
         # The line is known from `first` on, and shares no point with this stretch. So any with a higher count is off it.
         if self.last.changes > first.changes:
@@ -260,9 +282,10 @@ class Branch:
                 self.cut = min(self.cut, self._last_step_like_the_backup())
 
     def _last_step_like_the_backup(self) -> int:
-        """Return the last step with the keys that the line begins with, or else the very last step.
+        """Return the segment's last step at which its keys equal those that the mainline begins with, or else its very
+        last step.
 
-        A backup moves times of expiry, so its hash may match no point.
+        Keys are compared because a backup shifts expiry times, so its hash may match no checkpoint.
         """
         stretch, ledger, part = self.stretch, self._ledger, self.line.parts[0][0]
 
@@ -281,11 +304,12 @@ class Branch:
         return found
 
     def precedes(self, other: Branch) -> bool:
-        """Return whether the cluster had given this branch up when the other one began."""
+        """Return whether the cluster had already abandoned this branch when the branch `other` began."""
         return has_recovery_between(self.last.changes, other.first.changes)
 
     def lost_keys(self) -> Iterator[tuple[bytes, str]]:
-        """Yield each key whose last committed state here is lost, with a `Since`, or may be, with `UNSURE`."""
+        """Yield (key, result) for each key whose last committed state on this branch is or may be lost. The result is a
+        `Since` (whether the mainline has written the key since) for a proven loss, and otherwise `UNSURE`."""
         stretch, keys = self.stretch, self._ledger.keys
         if self._met or (self._after is not None and self.cut >= 0):
             yield from (
@@ -299,11 +323,12 @@ class Branch:
                 yield key, self._written_since_fork(key) if lost else UNSURE
 
     def key_state(self, key: bytes) -> KeyState:
-        """Return the last committed state of a key here."""
+        """Return the last committed state of `key` on this branch."""
         return self._ledger.key_state(self.stretch, key, self.stretch.committed)
 
     def lost_key_state(self, key: bytes) -> KeyState:
-        """Return the `cell` of a lost key, with its author and time also if only hints show them."""
+        """Return the last committed state of the lost `key` on this branch. If it was not replayed, take its author and
+        time from the possible writes, where they identify it."""
         cell = self.key_state(key)
         # A replayed write has its author and time. A key of the stored state, at step 0, has neither.
         if cell.step:
@@ -315,13 +340,14 @@ class Branch:
         return cell._replace(time_ms=hints[0].time_ms, author=hints[0].author) if is_known else cell
 
     def _possible_writes(self, key: bytes) -> list[PossibleWrite] | None:
-        """Return the operations here on a key between the parting and the beginning. None if not all entries are left."""
+        """Return this branch's possible writes to `key` between the fork point and the segment's beginning. Return None
+        if not all of those entries are available."""
         if self._after is None or self._after < self.stretch.hinted:
             return None
         return self._ledger.possible_writes(self.stretch, key, self._after)
 
     def _is_lost_by_versions(self, key: bytes) -> bool:
-        """Return whether the versions alone show that the line never had this state of a key."""
+        """Return whether the versions alone prove that the mainline never had this branch's state of `key`."""
         ours = self.key_state(key)
         # A missing key has no version to compare, and an expired one is rightly gone.
         if ours.value is None or has_expired(ours, self.stretch) or self.line.has_had(key, ours):
@@ -333,11 +359,12 @@ class Branch:
         return ours.version >= (removed if theirs.value is None else theirs.version)
 
     def _is_lost(self, key: bytes) -> bool | None:
-        """Decide whether a key is lost, if the state at the parting is not known. None if nothing proves it either way."""
+        """Return whether this branch's state of `key` is lost, for the case that the state at the fork point is
+        unknown. Return None if nothing proves it either way."""
         ours = self.key_state(key)
         theirs = self.line.key_state(key, self._place)
         hints = self._possible_writes(key)
-        # Step 0 is no write: it is the state with which the stretch begins.
+        # Step 0 is not a write: it is the state with which the stretch begins.
         written_off_the_line = ours.step > max(self.cut, 0)
         if written_off_the_line or self._is_lost_by_versions(key):
             return True
@@ -356,7 +383,8 @@ class Branch:
     def _is_difference_a_loss(
         self, key: bytes, ours: KeyState, theirs: KeyState, hints: list[PossibleWrite] | None
     ) -> bool | None:
-        """Decide whether a key differs from the line because of a write here. None if nothing proves it either way."""
+        """Return whether `key` differs from the mainline (`ours` against `theirs`) because of a write on this branch.
+        Return None if nothing proves it either way."""
         line_left_it_alone = self._is_untouched(key)
         # A delete here would have removed the key's version at the parting. If that is unknown, it was at least 1.
         lowest_version = theirs.version if line_left_it_alone else 1
@@ -379,7 +407,7 @@ class Branch:
         return None
 
     def _written_since_fork(self, key: bytes) -> Since:
-        """Decide whether the line has written a lost key since the parting."""
+        """Return whether the mainline has written the lost `key` since the fork point: "yes", "no" or "unknown"."""
         after = self.line.written_after(key, self._place)
         if after != "no":
             return after
@@ -394,8 +422,8 @@ class Branch:
             return (
                 "yes" if theirs_is_newer or _has_put(self._mainline_possible_writes(key) or (), theirs) else "unknown"
             )
-        # `had_noop_delete_after` sees deletes in vain from `_place` on. Before it, a hint that left the key missing may
-        # be one.
+        # `had_noop_delete_after` sees deletes without effect from `_place` on. Before it, a hint that left the key
+        # missing may be one.
         if self.line.had_noop_delete_after(key, self._place) or (
             theirs.value is None and self._mainline_possible_writes(key)
         ):
@@ -406,14 +434,15 @@ class Branch:
         return "no"
 
     def _mainline_possible_writes(self, key: bytes) -> list[PossibleWrite] | None:
-        """Return the line's operations on a key between the parting and its beginning. None if not all entries are left."""
+        """Return the mainline's possible writes to `key` between the fork point and the mainline's beginning. Return
+        None if not all of those entries are available."""
         part = self.line.parts[0][0]
         if self._line_after is None or self._line_after < part.hinted:
             return None
         return self._ledger.possible_writes(part, key, self._line_after)
 
     def _is_untouched(self, key: bytes) -> bool:
-        """Return whether the line has certainly not written a key between the parting and `_place`."""
+        """Return whether the mainline has certainly not written `key` between the fork point and `_place`."""
         line, first = self.line, self.line.first
         # `_place` is the parting itself, so nothing lies between them.
         if self._at_parting:

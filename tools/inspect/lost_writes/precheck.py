@@ -1,6 +1,8 @@
-"""What outlines prove without a replay: that a disk holds only the past of its group, and that a shard has one history.
+"""A cheap first pass of the search for lost writes. It uses the disks' outlines to rule out shards that have only one
+history, without a replay.
 
-A replay of every write on every disk takes minutes, and most shards have had no accident. `search` replays only the others.
+A replay of every write on every disk takes minutes, and most shards have had no accident. `search` replays only the
+others.
 
 **The rule**: anything unusual makes a shard suspect. That costs only time, because the replay then decides.
 """
@@ -18,7 +20,8 @@ from shardkv.tools.inspect.messages.disk_facts import JournalLine
 
 
 class OutlinedDisk(NamedTuple):
-    """A disk of a group. `is_side`: it stands for the group. `is_past`: that disk's history includes all of this one's."""
+    """The outline of one disk of group `gid`. `is_side` says that this disk represents the group's current state.
+    `is_past` says that the representative disk's history includes all of this disk's."""
 
     gid: int
     outline: DiskOutline
@@ -27,10 +30,10 @@ class OutlinedDisk(NamedTuple):
 
 
 def was_running_at(journal: Sequence[JournalLine], time_ms: int) -> bool:
-    """Return whether a journal shows its peer running from before this time until after it.
+    """Return whether `journal` shows that its peer ran without a restart from before `time_ms` until after it.
 
-    A disk that was put back to an earlier copy has no such run. The caller must know that the disk has later entries,
-    so its last run has lasted long enough.
+    A disk that was rolled back to an earlier copy has no such run. The caller must know that the disk has later
+    entries, so that its last run has lasted long enough.
     """
     before = [line for line in journal if line.time_ms < time_ms]
     after = [line for line in journal if line.time_ms > time_ms]
@@ -82,7 +85,8 @@ def _has_unbroken_ownership(copies: list[tuple[OutlinedDisk, ShardAtLogEnd]], st
 
 
 def _moves_lead_to(last: tuple[int, int], arrivals: set[tuple[int, int]], departures: set[tuple[int, int]]) -> bool:
-    """Return whether a shard's moves form one chain that ends with the arrival `last`. Each pair is (group, change)."""
+    """Return whether a shard's `arrivals` and `departures` form one unbroken chain of moves that ends with the arrival
+    `last`. Each is a (gid, change number) pair."""
     chain = sorted(arrivals, key=lambda arrival: arrival[1])
     handovers = {(gid, num) for (gid, _), (_, num) in pairwise(chain)}
     # Only the departure from the holder before the first known arrival may be left over.

@@ -1,11 +1,13 @@
-"""The lost writes: keys whose committed state some disk holds, and the cluster has lost. `shardkv inspect lost` prints them.
+"""The lost writes: keys whose committed state some disk holds, and the cluster has lost. `shardkv inspect lost` prints
+them.
 
 `precheck` finds the shards that may have lost anything. For those,
 `queries.shard_history` replays each disk, `database` keeps the answers, and `lineage` compares them shard by shard.
 This module decides which disks are the cluster, and puts the results together.
 
-**The cluster's side** of a group is the least log that its members could elect. Raft says that this log has all that is
-committed, so a group without an accident has lost nothing, whatever its peers lag behind.
+**The cluster's side** of a group, the log that represents it, is the least up-to-date log that its members could elect.
+Raft says that this log has all that is committed, so a group without an accident has lost nothing, however far its
+peers lag behind.
 """
 
 from __future__ import annotations
@@ -68,13 +70,14 @@ class LostWrite:
     author: str | None
     """Who wrote it, in words. None if only a snapshot has the write."""
     time_ms: int | None
-    """When, in ms since 1970. None if only a snapshot has the write."""
+    """When it was written, in ms since 1970. None if only a snapshot has the write."""
     written_since: Since
     """Whether the cluster has written or deleted the key since the histories parted: ``"yes"``, ``"no"`` or ``"unknown"``."""
     current_value: bytes | None
     """What the cluster has instead. None if the key is missing."""
     current_version: int
-    """Its version there, 0 if it is missing. With this as `version=`, a put or a delete overwrites no later value."""
+    """The key's current version in the cluster, or 0 if it is missing. Pass it as `version=` to a put or a delete, so
+    as not to overwrite a later value."""
     shard: int
     """The key's shard."""
     gid: int
@@ -88,15 +91,17 @@ class LostWrites:
     """What `shardkv inspect lost` lists. Nothing is lost only if `writes` and `limits` are both empty."""
 
     writes: Collection[LostWrite]
-    """In order of the keys. They are in a temporary file, not in memory."""
+    """The lost writes, in key order. They are kept in a temporary file, not in memory."""
     kept: Collection[LostWrite]
-    """While the members of a group are forked: what only the cluster's side has, and would be lost with the other side."""
+    """While the members of a group are forked, the writes that only the cluster's side has. They would be lost if the
+    other side took over."""
     limits: tuple[str, ...]
-    """Where the knowledge ends, in sentences."""
+    """Warnings, as sentences, about what the search could not check or decide."""
 
 
 def lost_writes(paths: Iterable[Path], progress: Progress = lambda done, total: None) -> LostWrites:
-    """Find the lost writes in directories of clusters and peers. What cannot be read is a limit.
+    """Find the lost writes in directories of clusters and peers. Whatever cannot be read is listed in the result's
+    `limits`.
 
     Raises `Failure` if nothing can be read, or without temporary space.
     """
@@ -107,7 +112,8 @@ def lost_writes(paths: Iterable[Path], progress: Progress = lambda done, total: 
 
 
 def _representative_log(group: ReplicaGroup) -> tuple[PeerLog | None, bool]:
-    """Return the log that stands for a group, and whether enough voters are at hand to be sure of it."""
+    """Return the log that represents the current state of `group` (None if there is none), and whether a majority of
+    the voters was read and agrees with it."""
     # No disk names the voters if there is none, or only replacements that are still empty.
     if not group.voters:
         return None, False
@@ -130,7 +136,8 @@ def _representative_log(group: ReplicaGroup) -> tuple[PeerLog | None, bool]:
 
 
 class _LostWriteSearch:
-    """One search for lost writes. Creating it surveys the disks and chooses the cluster's sides, and `run` compares."""
+    """One search for lost writes. The constructor reads the disks' facts and chooses the log that represents each
+    group, and `run` does the comparison."""
 
     def __init__(self, scope: InspectScope) -> None:
         self.ledger = SegmentDatabase()
@@ -142,7 +149,7 @@ class _LostWriteSearch:
             verdict = command("shardkv inspect verdict", scope.given[0])
             fail(f"{scope.given[0]}: no directory of a peer can be read, see `{verdict}`", UNREACHABLE)
 
-        # An old disk that is given by its own path is not `aside`, but still no member.
+        # An old disk that is given by its own path is not `aside`, but is still not a member.
         in_use = [
             disk for disk in disks if disk.place not in scope.aside and disk.place.suffix not in (REPLACED, REMOVED)
         ]
@@ -160,19 +167,20 @@ class _LostWriteSearch:
         self.logs = {log.disk.place: log for log in self._logs(disks)}
         self.sides: dict[int, InspectedDisk] = {}
         self.sure: set[int] = set()
-        """The groups whose side a majority confirms."""
+        """The groups whose representative log is confirmed by a majority."""
         self._choose_representatives()
         for disk in filter(self._may_miss_cut_entries, disks):
             self.limits += map(format_omitted_note, cut_files(disk.place))
 
         self.outlines: dict[Path, DiskOutline] = {}
         self.past: set[Path] = set()
-        """The disks whose history the side of their group continues."""
+        """The disks whose whole history is also that of their group's representative log."""
         self.twins: dict[Path, list[InspectedDisk]] = {}
-        """For a disk that is replayed, those that need not be."""
+        """For each disk that is replayed, the equivalent disks that therefore need no replay."""
 
     def _may_miss_cut_entries(self, disk: InspectedDisk) -> bool:
-        """Tell whether entries that a repair has cut from this log may be committed, and yet in no log at hand."""
+        """Return whether entries that a repair has cut off this disk's log may be committed, and yet be in no log that
+        was read."""
         # An unreadable disk rules nothing out.
         if disk.owner is None or disk.facts is None:
             return True
@@ -180,7 +188,8 @@ class _LostWriteSearch:
         return disk.owner.gid != 0 and disk.facts.mode == "recovering" and disk.owner.gid not in self.sure
 
     def _directories_in_use(self, disks: Sequence[InspectedDisk], scope: InspectScope) -> list[InspectedDisk]:
-        """Keep, of several directories of one peer, the first with the peer's name: that one is in use, however old."""
+        """Return `disks`, keeping only one of several directories of the same peer: the first that has the peer's name.
+        That one is in use, however old it is."""
         homes: dict[object, InspectedDisk] = {}  # by cluster, group and peer, whatever the incarnation
         for disk in disks:
             # Neither an unreadable disk nor one under another name is a home. They stay, unless their peer has one.
@@ -215,7 +224,8 @@ class _LostWriteSearch:
                 yield PeerLog(disk, disk.facts, disk.facts.shape)
 
     def _choose_representatives(self) -> None:
-        """Fill `sides` and `sure`, and add a limit for each group of which too little is at hand."""
+        """Choose the disk that represents each group (`sides`), and fill in `sure`. Add a warning for each group of
+        which too few disks were read."""
         if self.stage is None:
             self.limits.append("no controller can be read, so it is not known which groups there are")
         # `targets` are the groups of an unfinished change, which may already serve shards.
@@ -235,9 +245,9 @@ class _LostWriteSearch:
             self.limits += _retired_group_caveats(self.members.groups.get(gid, ReplicaGroup(gid, ())))
 
     def _rollback_caveats(self, shown: Collection[int]) -> Iterator[str]:
-        """Yield a limit for each group that may have lost writes which are on no disk at hand.
+        """Yield a warning for each group that may have lost writes which are on none of the disks that were read.
 
-        `shown` are the groups of which lost writes are listed.
+        `shown` are the groups for which lost writes are already listed.
         """
         named_groups: set[int | None] = {0}  # controllers store no keys
         # Listed writes already account for a mismatch between a group's disks.
@@ -293,7 +303,7 @@ class _LostWriteSearch:
         return group is not None and any(disk is one.disk for disk in group.disks)
 
     def _is_ancestor_log(self, log: PeerLog) -> bool:
-        """Return whether the side of its group provably continues the history of a log."""
+        """Return whether the representative log of its group provably contains the history of `log`."""
         side = self.sides.get(_gid(log.disk))
         # A disk has no outline if a part of it cannot be read, and then nothing is proved.
         if side is None or not {side.place, log.disk.place} <= self.outlines.keys():
@@ -304,7 +314,7 @@ class _LostWriteSearch:
         present = self.logs[side.place]
         if have_forked(log, present):
             return False
-        # A member's uncommitted tail is no loss. That of another disk may have been committed.
+        # A member's uncommitted tail is not a loss. That of another disk may have been committed.
         through = min(self._commit_index(log), ours.last) if self._is_member(log) else ours.last
         if (proved := self._is_prefix_of(log.disk, side, through)) is not None:
             return proved
@@ -323,11 +333,11 @@ class _LostWriteSearch:
             and not have_forked(other, present)
             and not group.is_non_voter(other.shape.peer)
         )
-        # If it is no member and the group does not know that it left, the group may have gone back behind it.
+        # If it is not a member and the group does not know that it left, the group may have gone back behind it.
         return (has_left or self._is_member(log)) and 2 * witnesses > group.size
 
     def _is_prefix_of(self, one: InspectedDisk, other: InspectedDisk, through: int) -> bool | None:
-        """Return whether one history, up to an index, is the beginning of the other one.
+        """Return whether the history of the disk `one`, up to index `through`, is a prefix of the history of `other`.
 
         Return None if they share too few entries to tell: only commands are unique, because they have a time.
         """
@@ -342,7 +352,8 @@ class _LostWriteSearch:
         return True if equal and (begins_later.first == 1 or 0 < begins_later.first_command <= equal) else None
 
     def _is_repaired(self, shard: int) -> bool:
-        """Return whether the shard may have gone on from an older copy."""
+        """Return whether `shard` may have continued from an older copy, after a recovery or a rebuild of the
+        controllers."""
         # Without controllers, no repair can be ruled out. An `epoch` above 0 shows that they were rebuilt.
         return self.stage is None or bool(self.stage.epoch) or any(self._recovery_counts(shard))
 
@@ -360,9 +371,10 @@ class _LostWriteSearch:
     def _without_redundant_logs(self, logs: list[PeerLog]) -> list[PeerLog]:
         """Return the logs that must be replayed, and note the others in `twins`.
 
-        The peers of a group mostly end with the same entry. Then the one that reaches back furthest tells all.
+        The peers of a group mostly end with the same entry. Then only the one that reaches back furthest needs a
+        replay.
         """
-        # A side gives the cluster's present state. A disk without an outline cannot be shown to equal another.
+        # A side gives the cluster's current state. A disk without an outline cannot be shown to equal another.
         needed = {
             log.disk.place: log
             for log in logs
@@ -389,14 +401,16 @@ class _LostWriteSearch:
         return reaches and bool(self._is_prefix_of(other.disk, one.disk, theirs.last))
 
     def holders(self, stretch: HistorySegment) -> list[str]:
-        """Return the labels of the disks that have a stretch."""
+        """Return the labels of the disks that hold the history segment `stretch`: its own disk, and equivalent disks
+        that were not replayed."""
         # A twin may reach less far back, and so lack a stretch that has ended before its first entry.
         end = LAST if stretch.end.how == "held" else self.ledger.checkpoint(stretch, LAST).at
         twins = (disk for disk in self.twins.get(stretch.disk.place, ()) if self.outlines[disk.place].first <= end)
         return [disk.label for disk in (stretch.disk, *twins)]
 
     def _unreplayed_caveats(self) -> Iterator[str]:
-        """Yield a limit for writes that no disk can replay, unless their shard has left in an ordinary move."""
+        """Yield a warning for each range of writes that no disk can replay, unless their shard has since left the group
+        in an ordinary move."""
         for span in self.ledger.unreplayed:
             stretches = [stretch for stretch in self.ledger.stretches if stretch.shard == span.shard]
             # Another disk of the group may have followed the same copy past these writes, up to the same move.
@@ -424,7 +438,8 @@ class _LostWriteSearch:
                 )
 
     def _was_handed_on(self, stretch: HistorySegment) -> bool:
-        """Return whether the group went on from a stretch as the shard's owner, and no repair has taken the shard back."""
+        """Return whether the segment `stretch` is an ordinary part of the shard's past: the controllers gave the shard
+        to its group, the group's history includes its disk's, and no repair has taken the shard back."""
         controllers = self.members.groups.get(0, ReplicaGroup(0, ())).disks
         owned = {(num, shard, gid) for disk in controllers if disk.facts for num, shard, _, gid in disk.facts.changes}
         return (
@@ -459,7 +474,8 @@ class _LostWriteSearch:
     def _compare_segments(
         self, stretches: list[HistorySegment], lost: _LostWriteCollection, kept: _LostWriteCollection
     ) -> bool:
-        """Compare the stretches of one shard, and fill the piles. Return False if that needs an owner, and there is none."""
+        """Compare the history segments of one shard, and add the results to `lost` and `kept`. Return False if the
+        comparison is impossible because no group that was read serves the shard."""
         # A stretch is "held" if the group still has the shard at the end of that log.
         held = [stretch for stretch in stretches if stretch.end.how == "held" and self._is_representative(stretch.disk)]
         owner = max(held, key=self._ownership_rank, default=None)
@@ -503,7 +519,7 @@ class _LostWriteSearch:
         return stretch.end.how != "held" and self.ledger.checkpoint(stretch, LAST).hash == "0" * 32
 
     def _is_doubtful(self, branch: Branch) -> bool:
-        """Return whether anything speaks against taking a branch for the past of the line."""
+        """Return whether there is any reason to doubt that `branch` is just an earlier part of the mainline."""
         stretch = branch.stretch
         # A former owner would have frozen the shard, an outside disk may be of another history, and a recovery or a
         # cancelled move (a jump) may have left writes behind.
@@ -514,7 +530,7 @@ class _LostWriteSearch:
         return serves_beside_owner or is_stranger or (branch.jumped and not self._was_handed_on(stretch))
 
     def _note_undecided_writes(self, branch: Branch) -> None:
-        """Add a limit if a branch ends with writes that may have been committed, and that the cluster may lack."""
+        """Add a warning if `branch` ends with writes that may have been committed, and that the cluster may lack."""
         stretch = branch.stretch
         may_be_lost = branch.is_off or stretch.gid in self.retired or self._may_have_committed_tail(branch)
         first_undecided = max(stretch.committed, branch.cut) + 1
@@ -525,23 +541,26 @@ class _LostWriteSearch:
             )
 
     def _recovery_counts(self, shard: int) -> Iterator[int]:
-        """Yield the counts of changes that recoveries may have given to a shard."""
+        """Yield the change count that `shard` would have started from after each recovery that may have included it."""
         for kind, num, text in self.stage.repairs if self.stage else ():
             if kind == "recovery" and may_include_shard(text, shard):
                 yield first_count(num)
 
     def _may_have_committed_tail(self, branch: Branch) -> bool:
-        """Return whether a disk that is no member has a tail which its group may have committed."""
+        """Return whether `branch` is on a disk that is not a current member's, and whose last entry its group may have
+        committed."""
         last = self.logs[branch.stretch.disk.place].shape.last
         return not self._is_member(branch.stretch) and self._commitment(branch.stretch.gid).commit_status(last) != "no"
 
     def _ownership_rank(self, stretch: HistorySegment) -> tuple[int, int, bool]:
-        """Rank a copy, highest the one that counts. After `--accept-loss` two have one number; the right one has jumped."""
+        """Return a sort key for copies of a shard that is highest for the copy that the cluster uses. After
+        `--accept-loss` two copies have the same change number, and the right one has the higher change count."""
         # During a move, the frozen source and the serving target can be equal in number and count.
         return stretch.end.num, self.ledger.checkpoint(stretch, LAST).changes, not stretch.end.frozen
 
     def _recovery_source(self, stretch: HistorySegment) -> RecoverySource | None:
-        """Return the first recovery of the shard after this stretch, if its group was given up."""
+        """Return the source of the first recovery of the shard after the segment `stretch`, if the segment's group was
+        given up. Otherwise return None."""
         # A frozen copy may have gone on at another group, so a later recovery does not show where it parted from the line.
         if not self.stage or stretch.gid not in self.retired or stretch.end.frozen:
             return None
@@ -563,7 +582,7 @@ class _LostWriteSearch:
 
 
 def _retired_group_caveats(group: ReplicaGroup) -> Iterator[str]:
-    """Yield limits if a group that was given up may have committed more than its disks at hand show."""
+    """Yield warnings if a group that was given up may have committed more than its available disks show."""
     # A recovering or forming peer (not `counts`) may lack what it has acknowledged.
     at_hand = {log.shape.peer for log in group.logs if log.shape.counts}
     if not group.logs:
@@ -586,7 +605,7 @@ def _shard(stretch: HistorySegment) -> int:
 
 
 class _LostWriteCollection(Collection[LostWrite]):
-    """The keys that the branches have named, as one list."""
+    """The lost writes of all branches as one collection, which is read from the temporary database in key order."""
 
     def __init__(self, search: _LostWriteSearch, name: str) -> None:
         self._search, self._ledger, self._name = search, search.ledger, name
@@ -594,10 +613,10 @@ class _LostWriteCollection(Collection[LostWrite]):
         self._later: dict[HistorySegment, list[Branch]] = {}
 
     def add(self, branch: Branch, *, doubtful: bool, again: bool = False) -> None:
-        """Add the keys that a branch has lost.
+        """Add the keys that `branch` has lost.
 
-        Without `doubtful`, a branch that nothing is known of is taken for the past of the line. `again`: the shard has
-        had another loss since, which may have taken later writes with it.
+        Undecided keys are added only if the branch is known to be off the mainline, or is `doubtful`. `again` says that
+        the shard has had another loss since, which may have taken later writes with it.
         """
         self._branches[branch.stretch] = branch
         for key, word in branch.lost_keys():
@@ -642,7 +661,8 @@ class _LostWriteCollection(Collection[LostWrite]):
                 yield write
 
     def doubts(self) -> Iterator[str]:
-        """Yield a limit for each disk with keys that could not be decided."""
+        """Yield a warning for each disk with keys that differ from the cluster's, where it is unknown whether a write
+        was lost."""
         counts: Counter[str] = Counter()
         examples: dict[str, bytes] = {}
         for key, said in self._by_key():
@@ -677,7 +697,7 @@ class _LostWriteCollection(Collection[LostWrite]):
                 yield key, last
 
     def _continuing_branches(self, branch: Branch) -> list[Branch]:
-        """Return the branches that continue this one, off the line."""
+        """Return the other branches that continue the history of `branch`, and are off the mainline too."""
         stretch, end, logs = branch.stretch, branch.last, self._search.logs
 
         def follows(other: Branch) -> bool:
@@ -697,7 +717,8 @@ class _LostWriteCollection(Collection[LostWrite]):
         return self._later[stretch]
 
     def _make_lost_write(self, key: bytes, said: Sequence[tuple[Branch, str]]) -> LostWrite | None:
-        """Describe the lost state of a key that these branches share. Return None if the key is missing on both sides."""
+        """Return the `LostWrite` for the state of `key` that the branches in `said` share. Return None if the key is
+        missing both there and in the cluster."""
         # Prefer a branch that knows when the key was written, and so by whom.
         branch = max((branch for branch, _ in said), key=lambda branch: branch.lost_key_state(key).time_ms or 0)
         stretch = branch.stretch
@@ -731,7 +752,8 @@ def _has_same_state(key: bytes, branch: Branch, later: Branch) -> bool:
 
 
 def _expired_between(key: bytes, branch: Branch, later: Branch) -> bool:
-    """Return whether a key has expired on one branch, and the other one begins after that, without it."""
+    """Return whether `key` had expired by the end of `branch`, and the branch `later` begins after that, without the
+    key."""
     return (
         is_continuous(branch.last.changes, later.first.changes)
         and later.key_state(key) == KeyState()
