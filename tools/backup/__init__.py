@@ -1,4 +1,5 @@
-"""Backups: the keys of a cluster or a folder in one file, and the way from there into shards.
+"""Backup and restore: writing all keys of a cluster or an embedded store to one file, and loading such a file into
+shards.
 
 folder            back up a folder, and restore one
 restore           give a new cluster its shards and its first configuration

@@ -1,9 +1,11 @@
-"""The state and the log with which each peer of a restored group begins.
+"""The initial state and log of each peer of a restored group.
 
-They are what a snapshot at `RESTORED_AT` leaves: a state that has the shards, and an empty log that begins after it. So a new
-member, or a peer that has lost its state, gets a snapshot, and never replays a log that lacks the keys.
+They look like the result of a snapshot at `RESTORED_AT`: a state that has the shards, and an empty log that begins
+after it. So a new member, or a peer that has lost its state, gets a snapshot, and never replays a log that lacks the
+keys.
 
-**The rule**: all peers of a group get copies of one state. A second one would have other times, and so another hash.
+**The rule**: all peers of a group get copies of one state. A state that was written separately would have other
+timestamps, and so another hash.
 """
 
 from __future__ import annotations
@@ -30,13 +32,15 @@ from shardkv.wire.protocol import Install, InstallChunk
 from shardkv.wire.shard_copy import split_entries, with_floor
 
 COMMIT_BYTES = 8 << 20
-"""A transaction takes this many bytes of rows. LMDB keeps its pages in memory."""
+"""The number of bytes of rows after which a transaction is committed. LMDB keeps a transaction's pages in memory until
+then."""
 ROW_BYTES = 64
-"""What a row counts beside its key and value, in a database or in memory."""
+"""The estimated overhead of a row beyond its key and value, in a database or in memory."""
 
 
 class _AppendingTxn(SlotWriteTxn):
-    """Shards and their keys come in order. If LMDB knows that, it does not search, and fills its pages."""
+    """A write transaction that stores rows in LMDB's append mode, which skips the search and fills each page. Shards
+    and keys must be written in order."""
 
     def _put_rows(self, table: str, rows: Sequence[tuple[bytes, bytes]], *, append: bool = False) -> None:
         super()._put_rows(table, rows, append=True)
@@ -44,7 +48,11 @@ class _AppendingTxn(SlotWriteTxn):
 
 @dataclass(frozen=True)
 class FirstState:
-    """The state of a group that serves the `owned` ones of a cluster's `shards`. They must be in ascending order."""
+    """The initial state of a restored group, which can be written to a database and verified.
+
+    The group serves the shards `owned` (in ascending order) out of the cluster's `shards`, with the rows in `keys`. New
+    versions begin above `floor`.
+    """
 
     keys: OldShards
     shards: int
@@ -59,10 +67,13 @@ class FirstState:
         return sum((4 if one.time_ms else 2) * (one.size + one.rows * ROW_BYTES) for one in summaries)
 
     def write(self, engine: Engine, membership: Membership, wait_for_space: Callable[[], None] = lambda: None) -> None:
-        """Fill an empty state/. It counts only after `verify`. Raises `StoreError`.
+        """Write this state into the empty database `engine`. It must not be used before `verify` has passed. Raises
+        `StoreError`.
 
-        The commands of a move begin and install each shard. The rows between them are stored as by a chunk, but without
-        its checks and hashes: the backup's reader has done those, and `verify` finds any change since."""
+        Each shard is begun and installed with the commands of a move. In between, its rows are stored as a chunk would
+        store them, but without a chunk's checks and hashes: the backup's reader has done those, and `verify` finds any
+        change since.
+        """
         machine, num = GroupMachine(self.shards), min_config_number(self.floor)
         slot = SlotEngine(engine, machine.tables, 0)
 
@@ -89,7 +100,8 @@ class FirstState:
             write_slot_switch(txn, 0, RESTORED_AT, membership, machine.state_hash(txn), self.wall_ms())
 
     def _pages(self, staged: Mapping[int, ShardRecord]) -> Iterator[tuple[bytes, Rows]]:
-        """Yield the rows of all shards, a page at a time, each with its scope."""
+        """Yield (scope, rows) for each page of the shards in `staged`. The scope is the key prefix under which the
+        shard's rows are stored."""
         for shard, record in staged.items():
             after = b""
             try:
@@ -102,7 +114,7 @@ class FirstState:
                 raise StoreError(f"the keys of shard {shard} have changed in their temporary file") from error
 
     def _store_some(self, txn: WriteTxn, pages: Iterator[tuple[bytes, Rows]]) -> bool:
-        """Store the rows of one transaction. Return False if none is left."""
+        """Store rows from `pages` in `txn`, up to about `COMMIT_BYTES`. Return False if `pages` is exhausted."""
         size = 0
         for scope, rows in pages:
             store_rows(txn, scope, rows)
@@ -143,7 +155,7 @@ class FirstState:
 
 
 def fill_restored_log(txn: WriteTxn, membership: Membership) -> None:
-    """Fill the empty log/ of a peer that has a `FirstState`, and may vote at once."""
+    """Initialize the empty log/ of a restored peer to match its `FirstState`, so that the peer may vote at once."""
     fill_log(txn, membership)
     write_hard(txn, HardState(term=RESTORED_AT.term, commit=RESTORED_AT.index))
     write_reset(txn, RESTORED_AT, membership)

@@ -1,10 +1,13 @@
-"""The floor of versions for a cluster or a folder that is made from an old copy.
+"""The version floor of a cluster or an embedded store that is restored from an old copy: the number above which its new
+versions begin.
 
-The original has gone on since the copy was made, and the copy may have been restored before. Neither can be asked. But:
+The floor must be above all versions that were ever given out. But the original has continued since the copy was made,
+and the copy may have been restored before, and neither can be asked. Two facts make up for that:
 
-* A shard's numbers stay below `first_count` of the next configuration. So the floor skips `MARGIN` configurations or more.
-* No shard makes a million changes a second. So the floor adds the time in microseconds, and a later restore is above all
-  that an earlier one has counted since.
+* A shard's numbers stay below `first_count` of the next configuration. So the floor skips `MARGIN` configurations or
+  more.
+* No shard makes a million changes a second. So the floor adds the time in microseconds, which puts a later restore
+  above all versions that an earlier restore has given out since.
 
 The new cluster's configurations begin at `min_config_number(floor)`, so the first point holds there, too.
 """
@@ -16,16 +19,22 @@ from shardkv.errors import Refused
 from shardkv.wire.shard_copy import first_count
 
 MARGIN = 250
-"""A rebuild and a recovery skip 100 numbers each."""
+"""The minimum number of configuration numbers that the floor skips. For comparison, a rebuild and a recovery skip 100
+numbers each."""
 SINCE_MS = 1_735_689_600_000
-"""2025 began then. Microseconds since 1970 would use up a fifth of the 53 bits that JSON's readers keep exactly."""
+"""The start of 2025, from which the floor counts microseconds. Counting from 1970 would use up a fifth of the 53-bit
+range that JSON readers keep exact."""
 
 _BLOCK = first_count(3) - first_count(2)
 
 
 def floor_for(num: int, changes: int, wall_ms: int, above: int = 0) -> int:
-    """The floor for a copy that was made at configuration `num`, and whose shards had at most so many `changes`. `above` is
-    a version that was given out since. It counts like them: higher ones may have followed it. Raises `Refused`."""
+    """Return the version floor for restoring, at the time `wall_ms`, a copy that was made at configuration `num`.
+
+    `changes` is the highest count of changes of any shard in the copy. `above` is a version that is known to have been
+    given out since. It is treated like `changes`, because higher versions may have followed it. Raises `Refused` if the
+    clock is before 2025, or if the floor would be too high.
+    """
     if wall_ms < SINCE_MS:
         raise Refused("this machine's clock shows a year before 2025: set it, because new versions depend on it")
     # Rounded, so that copies of one cluster nearly always have the same base, and the clock orders their restores.
@@ -37,11 +46,15 @@ def floor_for(num: int, changes: int, wall_ms: int, above: int = 0) -> int:
 
 
 def floor_after(num: int, wall_ms: int) -> int:
-    """The floor for shards that change `num` brings back. Controllers that were rebuilt twice may reach the same number by
-    `floor_for`. Then the clock orders the two, in the first half of that number's counts."""
+    """Return the version floor for shards that are recovered by configuration `num` at the time `wall_ms`.
+
+    Controllers that were rebuilt twice may reach the same `num` through `floor_for`. So the floor includes a part from
+    the clock that orders the two, within the first half of that configuration's range of versions.
+    """
     return first_count(num) + 1000 * (wall_ms - SINCE_MS) % _BLOCK // 2
 
 
 def min_config_number(count: int) -> int:
-    """The lowest number of a configuration under which a shard with this count has room for 2^40 more changes."""
+    """Return the lowest configuration number under which a shard whose count of changes is `count` has room for 2^40
+    more changes."""
     return count // _BLOCK + 1

@@ -1,4 +1,5 @@
-"""The backup of a folder of `shardkv.open`, and a new folder from any backup."""
+"""The backup of an embedded store (a folder of `shardkv.open`), and the restore of any backup into a new embedded
+store."""
 
 from __future__ import annotations
 
@@ -32,16 +33,22 @@ from shardkv.tools.backup.target import Target, new_backup
 from shardkv.wire.limits import MAX_PAGE_BYTES
 
 UNFINISHED = "state.restoring"
-"""The database is in here while it is filled. It stays after a failure, because `shardkv.open` refuses a folder that has only
-this, and would take an empty one for a new store."""
+"""The name of the directory that holds the database while a restore fills it.
+
+It is left behind after a failure, because `shardkv.open` refuses a folder that has only this directory, but would treat
+an empty folder as a new store.
+"""
 BATCH_BYTES = 8 << 20
 ROW_BYTES = 256
-"""What a row counts for a batch, beside its own bytes."""
+"""The overhead that each row adds to the size of a batch, beyond its own bytes."""
 
 
 def back_up_folder(folder: Path, file: Target, progress: Progress = no_progress) -> Totals:
-    """Write a folder to the new `file`. A program may have the folder open. Raises `Refused`, `StoreError`, and as
-    `NewBackup`."""
+    """Back up the embedded store in `folder` to the new `file`, and return the backup's totals. A program may have the
+    store open meanwhile.
+
+    Raises `Refused`, `StoreError`, and what `NewBackup` raises.
+    """
     if not is_store(folder):
         raise Refused(f"{folder} is not a folder that shardkv.open has made")
     state = folder / STATE
@@ -54,8 +61,11 @@ def back_up_folder(folder: Path, file: Target, progress: Progress = no_progress)
 
 @contextmanager
 def _read_last_commit(state: Path) -> Iterator[ReadTxn]:
-    """Read a store's database. Raise `Refused`, also instead of another error, if a writer may have overwritten what this
-    block has read."""
+    """Yield a read transaction on the database in `state`.
+
+    If a writer may have overwritten what the block has read, raise `Refused` at its end, even in place of another
+    error.
+    """
     open_it = partial(LmdbEngine.open_readonly, state, kvsrv_tables(KvMachine()), growing=True)
     guard = ReadGuard(state, lock=True)
     try:
@@ -69,7 +79,8 @@ def _read_last_commit(state: Path) -> Iterator[ReadTxn]:
 
 
 def _write_backup(view: ReadTxn, stream: IO[bytes], now_ms: int, progress: Progress = no_progress) -> bytes:
-    """Write the backup of a folder from a view of its database, and return its digest. Raises `BadFile`."""
+    """Write a backup of the embedded store's database `view` to `stream`, and return the backup's digest. Raises
+    `BadFile`."""
     machine = KvMachine()
     record = machine.record(view, 0)
     writer = CheckingWriter(stream, Header(b"", 1, 0, now_ms))
@@ -84,7 +95,8 @@ def _write_backup(view: ReadTxn, stream: IO[bytes], now_ms: int, progress: Progr
 
 
 def must_be_empty(folder: Path) -> None:
-    """Raise `Refused` unless a restore may make a store here."""
+    """Raise `Refused` unless a restore may create a store in `folder`: it must be missing or empty, apart from hidden
+    files and an unfinished restore."""
     if not folder.exists():
         return
     if not folder.is_dir():
@@ -94,8 +106,10 @@ def must_be_empty(folder: Path) -> None:
 
 
 def restore_folder(keys: OldShards, folder: Path, floor: int, progress: Progress = no_progress) -> None:
-    """Make a store with the keys of shard 0. After a crash there is none, and this can be repeated. Raises `Refused`,
-    `StoreError`, `OSError`."""
+    """Create an embedded store in `folder` with the rows of shard 0 of `keys`. Its new versions begin above `floor`.
+
+    A crash leaves no partial store, and the call can then be repeated. Raises `Refused`, `StoreError` and `OSError`.
+    """
     make_directory(folder)
     unfinished, tables = folder / UNFINISHED, kvsrv_tables(KvMachine())
     path = unfinished / STATE
@@ -131,7 +145,8 @@ def _fill_store(engine: LmdbEngine, keys: OldShards, floor: int, progress: Progr
 
 
 def _store_next_batch(txn: WriteTxn, contents: ShardContents, pages: Iterator[Rows]) -> bool:
-    """False if there are no more rows."""
+    """Store rows from `pages` in `txn`, up to about `BATCH_BYTES`, and add them to `contents`. Return False if `pages`
+    is exhausted."""
     size = 0
     for rows in pages:
         store_rows(txn, contents.scope, rows)

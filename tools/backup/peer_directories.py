@@ -1,10 +1,10 @@
 """Create the directories of a restored group, with the keys already in each state/.
 
-One state is written, and the other peers get copies of its file. All lie under a temporary name until they are synced and
-read back. Then they get their name, and last each peer gets its log/.
+One state is written, and the other peers get copies of its file. All of them have a temporary name until they are
+synced and read back. Then they are renamed to state/, and finally each peer gets its log/.
 
-**The rule**: only temporary names are ever deleted. So a state/ is complete, and after a crash it is the source of the copies
-that are missing. The caller must hold the cluster's lock, and no peer of the group may have run.
+**The rule**: only temporary names are ever deleted. So a state/ is complete, and after a crash it is the source of the
+copies that are missing. The caller must hold the cluster's lock, and no peer of the group may have run.
 """
 
 from __future__ import annotations
@@ -36,16 +36,19 @@ from shardkv.tools.common.failure import warn
 
 UNFINISHED = "state.restoring"
 BLOCK_BYTES = 4 << 20
-"""Large, because the copying thread must wait for the interpreter after each call."""
+"""The block size for copying a state's file. It is large because the copying thread must wait for the GIL after each
+call."""
 SPACE_POLL_S = 0.1
 _TABLES = state_tables(GroupMachine().tables)
 
 
 def create_restored_group(peers: Sequence[PeerSettings], state: FirstState, deadline_s: float) -> None:
-    """Create what is missing of these directories, durably. Raises `StoreError` and `OSError`; then call it again.
+    """Durably create the state/ and log/ of each of `peers` from `state`, skipping those that exist already.
 
-    Each wait for disk space may take `deadline_s`. Nothing is created if an earlier release has begun the group with
-    empty peers. They get their keys through Raft."""
+    Raises `StoreError` and `OSError`, after which it can be called again. Each wait for disk space may take up to
+    `deadline_s`. Nothing is created if an earlier release has begun the group with empty peers, which get their keys
+    through Raft.
+    """
     for peer in peers:
         _remove_unfinished(peer)
     done = [peer for peer in peers if (peer.directory / "state").exists()]
@@ -73,7 +76,8 @@ def _remove_unfinished(peer: PeerSettings) -> None:
 
 
 def _is_restored(peer: PeerSettings, state: FirstState) -> bool:
-    """Verify the state/ of an earlier attempt. Return False if it is that of an empty peer."""
+    """Verify the state/ that an earlier attempt left for `peer`, and return True. Return False if it belongs to a peer
+    that was created empty. Raises `StoreError` if it is damaged."""
     map_size(0, peer.map_bytes)  # raises for a wrong setting, which is no reason to give up the state
     try:
         with closing(LmdbEngine.open(peer.directory / "state", _TABLES, peer.stamp("state"))) as engine:
@@ -106,7 +110,11 @@ def _create_states(peers: Sequence[PeerSettings], source: Path | None, state: Fi
 
 
 def _wait_for_space(path: Path, deadline_s: float, cancelled: Event) -> None:
-    """Wait while a peer would refuse puts, because other programs may need the rest of the disk. Raises `StoreError`."""
+    """Wait until the disk of `path` has the free space below which a peer would refuse puts, because other programs may
+    need the rest of the disk.
+
+    Raises `StoreError` after `deadline_s`, or when `cancelled` is set.
+    """
     if disk_free(path) >= DISK_RESERVE_BYTES:
         return
     warn(f"{path.parent} is short of disk space: the restore waits up to {deadline_s:g} s for more")
@@ -117,7 +125,8 @@ def _wait_for_space(path: Path, deadline_s: float, cancelled: Event) -> None:
 
 
 def _copy_and_verify(source: Path, targets: Sequence[Path], state: FirstState, deadline_s: float) -> None:
-    """Compare the source with the backup's hashes, while a thread makes the copies and compares them with the source."""
+    """Verify the state in `source` against the backup's hashes, while a thread copies its file to `targets` and
+    compares the copies with the original."""
     with (source / DATA_FILE).open("rb") as file:
         drop_from_cache(file.fileno())  # read it from the disk
     for target in targets:

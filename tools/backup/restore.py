@@ -1,7 +1,8 @@
-"""Give a new cluster its shards and its first configuration, from outside. All calls need the cluster's secret.
+"""The installation of a new cluster's shards and first configuration, by a process outside the cluster. All calls need
+the cluster's secret.
 
-The shards are installed first, under the number of that configuration. Clients find nothing until it is in force, so they
-see all keys or none.
+The shards are installed first, under the number of that configuration. Clients find nothing until it is in force, so
+they see all keys or none.
 
 **The rule**: everything here can be repeated, with the same keys and the same floor.
 """
@@ -43,24 +44,29 @@ from shardkv.wire.protocol import RaiseFloor, encode_command
 from shardkv.wire.replies import decode_reply, reason_of
 
 RESTORED = "restore"
-"""The kind of its `Repair`."""
+"""The `Repair.kind` with which the controllers record a restore."""
 LOOK_S = 0.05
 AT_ONCE = 8
-"""How many shards are copied at the same time. Each takes about 6 MB of memory."""
+"""The number of shards that are copied concurrently. Each takes about 6 MB of memory."""
 
 Groups = Mapping[int, Sequence[str]]
 """The addresses of groups, by gid."""
 
 
 def first_config(shards: int, groups: Groups, num: int) -> ShardConfig:
-    """The configuration in which these groups share the shards."""
+    """Return the first configuration of a restored cluster, with the number `num`, in which `groups` divide the
+    `shards` shards among them."""
     names = {gid: server_names(gid, len(addresses)) for gid, addresses in groups.items()}
     return replace(ShardConfig.initial(shards).join(names), num=num)
 
 
 class Installer:
-    """Installs the shards of a first configuration. It is the `StoredChange` of its own `Mover`: nobody else knows of
-    this change, so nobody ends or cancels it. A step may take `deadline_s`."""
+    """An installer of the shards of a first configuration into their groups. Each step of an install may take up to
+    `deadline_s`.
+
+    It acts as the `StoredChange` of its own `Mover`. No controller knows about this change, so none can end or cancel
+    it.
+    """
 
     def __init__(
         self, config: ShardConfig, level: int = LEVEL, deadline_s: float = inf, page_bytes: int = MAX_PAGE_BYTES
@@ -70,11 +76,12 @@ class Installer:
         self._steps: dict[int, MoveStep] = {}
         self._tell: Callable[[str], None] = lambda line: None
         self._short: set[int] = set()
-        """The groups that have said that they have no space."""
+        """The groups that have reported that they are out of disk space."""
         self._mover = Mover(Change(config), self, self._record_step, trio.current_time, page_bytes, level)
 
     async def install(self, shard: int, source: ShardGroup, target: ShardGroup) -> None:
-        """One shard. Raises `Unavailable`, and `Refused` if the target has another past."""
+        """Copy `shard` from `source` to the group `target`, and install it there. Raises `Unavailable`, and `Refused`
+        if the target is not a new group."""
         try:
             await self._mover.move(Move(shard, source, target))
         except (ChangeOver, UnexpectedReply) as error:
@@ -83,7 +90,8 @@ class Installer:
     async def install_all(
         self, source: ShardGroup, targets: Mapping[int, ShardGroup], tell: Callable[[str], None] = lambda line: None
     ) -> None:
-        """All shards, some at a time. `tell` gets a line for each. Raises as `install`."""
+        """Install every shard from `source` at its group in `targets`, several at a time. `tell` receives a progress
+        line for each shard. Raises what `install` raises."""
         waiting, self._tell = enumerate(self._config.shards), tell
 
         async def work() -> None:
@@ -111,7 +119,8 @@ class Installer:
                 self._tell(f"group {step.gid} is short of disk space: the copy waits until there is more")
 
     async def check(self, group: ShardGroup) -> None:
-        """See `StoredChange`. Raises `Unavailable` at the deadline."""
+        """Raise `Unavailable` if any step has reported a problem, or has taken longer than the deadline. This
+        implements `StoredChange.check`."""
         for step in self._steps.values():
             if step.trouble:
                 raise Unavailable(step.trouble)
@@ -121,16 +130,19 @@ class Installer:
                 )
 
     async def record_install(self, shard: int) -> None:
-        """Nothing to record: the change can be repeated."""
+        """Do nothing: an install need not be recorded, because the whole change can be repeated."""
 
     async def target_is_silent(self, shard: int, why: str) -> None:
-        """Wait for it."""
+        """Do nothing, so that the move keeps waiting for a target that does not answer."""
 
 
 async def announce_restore(controller: Controller, source: str, groups: Groups) -> Groups:
-    """Before anything is installed: let the controllers know that this restore is due, so that they refuse a join. It needs
-    `features.DUE_WORK`. Returns the groups with which it has begun. Raises `Refused` if `groups` lack one: two would get
-    the same shard."""
+    """Record at the controllers that a restore from `source` has begun, so that they refuse a join. Call this before
+    installing anything. It needs `features.DUE_WORK`.
+
+    Return the groups with which the restore first began. Raises `Refused` if `groups` lacks one of those, because two
+    groups would then get the same shard.
+    """
     while True:
         value, version = await controller.records.get(RESTORING)
         begun, gids = unpack_restoring(value)
@@ -148,8 +160,11 @@ async def announce_restore(controller: Controller, source: str, groups: Groups) 
 async def publish_config(
     controller: Controller, config: ShardConfig, groups: Groups, wall_ms: Callable[[], int], begun: str = ""
 ) -> None:
-    """Put a first configuration in force whose shards are installed. `begun` is when their backup began, if they are
-    from one. Raises `Refused` if there is another configuration."""
+    """Put `config`, a first configuration whose shards are installed, in force.
+
+    `begun` is the time of the backup as text, or "" if the shards are not from a backup. Raises `Refused` if the
+    cluster already has another configuration.
+    """
     for gid, addresses in groups.items():
         if set(addresses) != set(
             (await controller.directory.addresses(gid)).values()
@@ -166,7 +181,8 @@ async def publish_config(
 
 
 async def raise_version_floor(group: ShardGroup, floor: int) -> None:
-    """Raise the floor of the shards that a group has now. Raises `Refused`, and may wait for ever."""
+    """Raise the version floor of the shards that `group` currently holds to `floor`. Raises `Refused`. There is no
+    timeout, so it may wait forever."""
     reply = decode_reply(await group.command(encode_command(RaiseFloor(floor)), deadline_s=None), 0)
     if reply.code is not Code.OK:
         raise Refused(f"group {group.gid} does not take its floor of versions: {reason_of(reply)}")
@@ -175,8 +191,11 @@ async def raise_version_floor(group: ShardGroup, floor: int) -> None:
 async def end_import(
     controller: Controller, groups: Sequence[ShardGroup], exported: int, floor: int, wall_ms: Callable[[], int]
 ) -> None:
-    """Give the configuration a number that fits the groups' floor. `exported` is the last change in the exports. Waits for a
-    change that runs. Raises `Refused`."""
+    """Finish an import from exports: skip to a configuration number that fits `floor`, and raise the floor of each of
+    `groups`.
+
+    `exported` is the number of the last change in the exports. It waits for a running change to end. Raises `Refused`.
+    """
     state = await controller.read_state()
     if exported and not state.current.num and state.running is None:
         raise Refused("the controllers are not the imported ones: run `shardkv ctrl rebuild`, then `shardkv up` again")
@@ -191,8 +210,11 @@ async def end_import(
 async def _skip_to_config_number(
     controller: Controller, num: int, make: Callable[[ShardConfig], ShardConfig], text: str, wall_ms: Callable[[], int]
 ) -> None:
-    """Make a repair that moves nothing (`shardkv.ctrler.repairs`), and put it in force. The cluster's controllers would
-    finish it, too, but only when they next look."""
+    """Put the configuration `make(current)` in force under the number `num`, as a repair that moves no shards (see
+    `shardkv.ctrler.repairs`). `text` describes the repair.
+
+    The cluster's controllers would finish the change too, but only at their next poll.
+    """
     store = controller.records.store
     while (state := await controller.read_state()).current.num < num:
         change = state.running

@@ -1,4 +1,4 @@
-"""`shardkv recover`: when a shard group has lost its majority."""
+"""`shardkv recover`, which recovers the shards of a shard group that has permanently lost its majority."""
 
 from __future__ import annotations
 
@@ -104,7 +104,7 @@ def recover(
 
 @dataclass(frozen=True)
 class _RecoverOptions:
-    """The arguments. `folder` is None with --connect."""
+    """The command-line arguments of `shardkv recover`. `folder` is None if --connect was given."""
 
     lost: Sequence[int]
     paths: Sequence[Path]
@@ -157,14 +157,14 @@ async def _recover(order: _RecoverOptions, remote: RunningCluster, stack: ExitSt
 
     with _report_stage_on_interrupt(recovery):
         losses = _confirm_plan(order, plan, warnings)
-        check_still_stopped()  # a survivor that has run meanwhile must not be read any more
+        check_still_stopped()  # a surviving peer that was started meanwhile must not be read any more
         new_groups = {} if plan.posted is not None else await _prepare_targets(order, routing)
         return await recovery.carry_out(plan, new_groups, last_check), losses
 
 
 @contextmanager
 def _report_stage_on_interrupt(recovery: Recovery) -> Iterator[None]:
-    """At a deadline or Ctrl-C, say how far the recovery has come."""
+    """If the block ends with a timeout or Ctrl-C, re-raise it with a message that says how far `recovery` has got."""
     try:
         yield
     except (Maybe, Unavailable, KeyboardInterrupt, BaseExceptionGroup) as error:  # tidy: it goes on, with a text
@@ -211,7 +211,8 @@ def _check_targets(
 
 
 def _confirm_plan(order: _RecoverOptions, plan: Plan, warnings: Sequence[str]) -> list[str]:
-    """Say what will be done, and ask. Returns what may be lost."""
+    """Print what the recovery `plan` will do, and ask for confirmation. Return the descriptions of what may be lost,
+    followed by `warnings`."""
     groups = f"group {' and '.join(map(str, order.lost))}"
     losses = [f"{what}. May be lost: {loss}" for what, loss in plan.lines()]
     head = "A recovery runs already. These shards are left" if plan.posted else f"The shards of {groups} come back"
@@ -228,7 +229,11 @@ def _confirm_plan(order: _RecoverOptions, plan: Plan, warnings: Sequence[str]) -
 
 
 async def _prepare_targets(order: _RecoverOptions, routing: Routing) -> Addresses:
-    """The groups of --to, with the addresses of new ones. In a cluster of `up` these are made and started."""
+    """Return the groups of --to, each with its peers' addresses if it is not in the configuration yet, and otherwise
+    with none.
+
+    In a cluster of `shardkv up`, such new groups are created and started here.
+    """
     from shardkv.tools.cluster.local import USABLE_S, LocalCluster
 
     found: dict[int, dict[str, str]] = {gid: {} for gid in order.targets}

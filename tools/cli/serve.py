@@ -1,4 +1,4 @@
-"""`shardkv init` and `shardkv serve`: peers that live on several machines."""
+"""`shardkv init` and `shardkv serve`: the commands that set up and run peers on several machines."""
 
 from __future__ import annotations
 
@@ -36,7 +36,8 @@ Command = Callable[..., None]
 
 
 def setting_options(help_of: Callable[[Setting], str | None]) -> Callable[[Command], Command]:
-    """Give a command an option for each setting of a whole cluster that has a help."""
+    """Return a decorator that adds a click option for each cluster-wide setting. `help_of` gives a setting's help text,
+    or None to leave the setting out."""
 
     def decorate(command: Command) -> Command:
         for row in reversed(CLUSTER_WIDE):
@@ -52,7 +53,8 @@ def _click_option_args(row: Setting) -> dict[str, Any]:
         return {"is_flag": True}
     default, allowed = row.usual if row.default is REQUIRED else row.default, row.kind.allowed
     assert allowed is not None, "an option is a flag, an integer or a choice"
-    if option_name(row.key) in OPTIONS:  # its range was offered without an end; `Layout` refuses what is above
+    # It was released without an upper limit; `Layout` rejects values that are too high.
+    if option_name(row.key) in OPTIONS:
         return {"cls": RenamedOption, "default": default, "type": click.IntRange(0), "metavar": "N"}
     kind = click.IntRange(allowed[0], allowed[-1]) if isinstance(allowed, range) else click.Choice(allowed)
     return {"default": default, "type": kind, "show_default": True}
@@ -147,7 +149,7 @@ def init(
 
 
 def _write_cluster_files(folder: Path, manifest: Manifest, certificates: dict[str, str]) -> None:
-    """Write all files of a new cluster. It overwrites nothing."""
+    """Write all files of a new cluster into `folder`. Fail rather than overwrite any file."""
     from shardkv.tools.cluster.files.claim import ignore_in_git, refuse_other_data
     from shardkv.tools.cluster.files.settings import write_manifest
     from shardkv.tools.cluster.files.toml_file import write_durably
@@ -184,7 +186,8 @@ def _certificates(names: list[str]) -> dict[str, str]:
 
 
 def checked_addresses(option: str, texts: str) -> tuple[str, ...]:
-    """The addresses of one group, from an option."""
+    """Parse `texts`, the comma-separated addresses of one group's peers. Fail with a message that names `option` if
+    they are invalid or too many."""
     from shardkv.raftlog.net.address import address_list
 
     try:
@@ -197,7 +200,10 @@ def checked_addresses(option: str, texts: str) -> tuple[str, ...]:
 
 
 def _peer_options(command: Command) -> Command:
-    """They are texts here. The table checks them, as it does their variables."""
+    """Add an option to `command` for each setting of a peer that runs without a settings file.
+
+    The values stay strings here. The table of settings validates them, as it does the equivalent environment variables.
+    """
     for row in reversed(KEYS[FileKind.OPTIONS]):
         allowed = row.kind.allowed
         if allowed is None:

@@ -1,4 +1,4 @@
-"""`shardkv simulate`: whole clusters with faults, in virtual time."""
+"""`shardkv simulate`, which runs deterministic simulations of whole clusters with faults, in virtual time."""
 
 from __future__ import annotations
 
@@ -95,7 +95,8 @@ def simulate(
 
 
 def _check_trio() -> None:
-    """End the command with one line if this release of Trio cannot be simulated. Otherwise every seed would crash."""
+    """Fail with a one-line message if the installed release of Trio cannot be simulated. Otherwise every seed would
+    crash."""
     from shardkv.tools.common.scheduler import PRIVATE_NAMES, UnknownTrio, check_private_names
 
     try:

@@ -1,4 +1,4 @@
-"""`shardkv status`: how each peer and each group is."""
+"""`shardkv status`, which shows the health of each peer and each group."""
 
 from __future__ import annotations
 
@@ -25,9 +25,9 @@ if TYPE_CHECKING:
     from shardkv.tools.cluster.remote.peer_calls import PeerRow
 
 WARN_DAYS = 30
-"""So long before a certificate expires, `status` says so."""
+"""How many days before a certificate expires `status` starts to warn about it."""
 SHARDS_SHOWN = 12
-"""So many shards are named in a line."""
+"""The maximum number of unserved shards that one line lists by number."""
 
 
 @click.command()
@@ -70,7 +70,8 @@ def status(connect: str | None, folder: Path, as_json: bool) -> None:
 
 
 def _json_objects(health: Health) -> Iterator[str]:
-    """The output for programs. Each peer's object also has what is known of its group."""
+    """Yield the lines of `status --json`: one JSON object per peer, which also has some fields about the peer's
+    group."""
     from shardkv.tools.cluster.remote.peer_calls import with_absent_shards
 
     for gid, group in health.groups.items():
@@ -86,7 +87,8 @@ def _json_objects(health: Health) -> Iterator[str]:
 
 
 def _text_lines(health: Health) -> Iterator[str]:
-    """The output for people, 80 columns wide: a line per peer, what is wrong with it below, and a line per group."""
+    """Yield the text output of `status`, 80 columns wide: a line per peer with its problems below it, a line per group,
+    the state of the shards, and the next steps."""
     from shardkv.tools.cluster.remote.peer_calls import state_word
 
     yield f"{'peer':<12} {'state':<7} {'role':<9} {'term':>5} {'applied':>10}  {'version':<7}  address"
@@ -119,7 +121,8 @@ def _text_lines(health: Health) -> Iterator[str]:
 
 
 def _wrap_shell_command(command: str) -> str:
-    """Long commands are continued before an option, but never inside of quotes."""
+    """Format `command` with a "$" prompt. A long command is wrapped with backslashes before an option, but never inside
+    quotes."""
     lines = ["  $"]
     for part in re.findall(r"\S(?:\\.|'[^']*'|(?! --(?:ctrl|from|to|lost|dir|connect|address) ).)*", command):
         if len(lines[-1]) + len(part) > 77 and lines != ["  $"]:
@@ -141,7 +144,7 @@ def _group_text(group: GroupHealth, unused: bool) -> str:
 
 
 def _shard_texts(health: Health) -> Iterator[str]:
-    """Say which shards are not served, and why."""
+    """Yield lines that say whether all shards are served, and otherwise which are not and why."""
     routing = health.routing
     if routing is None:
         yield "shards: not checked, the controllers did not return the configuration. There may be more groups"
@@ -192,7 +195,8 @@ def _states_at_leaders(health: Health) -> dict[tuple[int, int], str]:
 
 
 def _why_the_owner_does_not_serve(gid: int, state: str) -> str:
-    """Name the way out for shards that no change moves, by their `state` at their owner's leader."""
+    """Return the explanation and the remedy for shards that group `gid` owns but does not serve, although they are not
+    moving. `state` is their state at the group's leader."""
     text = f"group {gid} owns them, but does not serve them"
     if state == "frozen":
         return (
@@ -209,7 +213,7 @@ def _why_the_owner_does_not_serve(gid: int, state: str) -> str:
 
 
 def _level_text(rows: list[PeerRow]) -> str:
-    """The cluster's level, and whether there is more to do."""
+    """Return the line that gives the cluster's feature level, and says whether an upgrade is unfinished or possible."""
     from shardkv.tools.cluster.remote.peer_calls import group_levels
 
     levels = group_levels(rows)
@@ -224,7 +228,8 @@ def _level_text(rows: list[PeerRow]) -> str:
 
 
 def _warnings(row: PeerRow) -> Iterator[str]:
-    """What is wrong with a peer, or will be soon."""
+    """Yield warnings about the peer in `row`: bad health, refused connections, leftover files, and certificate
+    problems, including a coming expiry."""
     if "role" in row and row["health"] != "ok":
         yield row["health"]
     if denied := row["denied"]:

@@ -1,10 +1,12 @@
-"""The standard streams of every command. Whatever they are connected to, and whatever is printed, no command crashes.
+"""Safe standard streams for every command: no command crashes, whatever the streams are connected to and whatever is
+printed.
 
-* Control characters in text are shown as escapes, so a key or a file name cannot give orders to the terminal. Bytes,
-  which `shardkv get` prints, stay as they are.
+* Control characters in text are shown as escapes, so a key or a file name cannot send control sequences to the
+  terminal. Bytes, which `shardkv get` prints, stay as they are.
 * A character that the terminal's encoding lacks is shown as an escape.
-* Standard error never shows a token, or a part of one, that is in an argument or in a variable of ours.
-* If standard output is full or closed, writing raises `OutputLost`. If standard error is, nothing happens.
+* Standard error never shows a token, or a part of one, that is in an argument or in a SHARDKV_ environment variable.
+* If standard output is full or closed, writing raises `OutputLost`. If standard error is full or closed, its output is
+  dropped.
 """
 
 from __future__ import annotations
@@ -32,7 +34,10 @@ _NEW_STATUS_LINE = "\r\x1b[K"
 
 
 class OutputLost(OSError):
-    """Standard output cannot be written. It has no `errno`: for a broken pipe, click and rich would exit with 1."""
+    """The error raised when standard output cannot be written.
+
+    It deliberately has no `errno`: for a broken pipe, click and rich would catch the error and exit with 1.
+    """
 
     def __init__(self, cause: OSError) -> None:
         why = "it is closed" if cause.errno == errno.EBADF else cause.strerror
@@ -41,14 +46,19 @@ class OutputLost(OSError):
 
 
 def escaped(text: str) -> str:
-    """With escapes for all control characters but tab and line break. They are also valid inside a string of JSON."""
+    """Return `text` with each control character, except tab and newline, replaced by a Unicode escape. These escapes
+    are also valid inside a JSON string."""
     if text.isascii() and not text.encode().translate(None, _PLAIN):  # many times faster than the search
         return text
     return _CONTROL.sub(lambda found: f"\\u{ord(found[0]):04x}", text)
 
 
 class _FailOnceOutput(io.FileIO):
-    """Raises only once, so that what is left in the buffer does not fail again when the process exits."""
+    """A raw output file that raises `OutputLost` for the first failed write to standard output, and ignores all other
+    write errors.
+
+    It raises only once, so that flushing the rest of the buffer at exit does not fail again.
+    """
 
     is_lost = False
 
@@ -65,7 +75,7 @@ class _FailOnceOutput(io.FileIO):
 class _SanitizingWriter(io.TextIOWrapper):
     unescaped: TextIO
     secrets = ""
-    """Hex digits that are not shown."""
+    """The hex digits of the tokens that must be hidden in the output, separated by spaces."""
 
     def write(self, text: str, /) -> int:
         if not isinstance(text, str):  # click tries bytes, to learn what kind of stream this is
@@ -88,7 +98,8 @@ def _guarded_stream(old: Any, number: int) -> _SanitizingWriter:
 
 
 def guard_streams() -> None:
-    """Replace the streams of this process, unless somebody else has done so."""
+    """Replace standard output and standard error with guarded streams that follow this module's rules. A stream that
+    other code has already replaced is left alone."""
     for number in range(3):
         try:
             os.fstat(number)
@@ -105,29 +116,36 @@ def guard_streams() -> None:
 
 
 def _given_tokens() -> str:
-    """Whatever looks like a token in the arguments and the variables, unless a file or a folder has that name.
-    Errors repeat wrong values, also those of click and of Python."""
+    """Return everything that looks like a token in the command-line arguments and the SHARDKV_ variables, separated by
+    spaces, unless it is the name of an existing path.
+
+    These must be hidden because error messages, including click's and Python's, quote wrong values.
+    """
     words = [*sys.argv[1:], *(value for name, value in os.environ.items() if name.startswith("SHARDKV_"))]
     found = ((word[: one.end()], one[0]) for word in words for one in LIKE_A_TOKEN.finditer(word))
     return " ".join(digits.lower() for path, digits in found if not os.path.lexists(path))
 
 
 def allow_key_in_errors(argument: str) -> None:
-    """Let errors show an argument that is a key, such as a SHA-256. It stays hidden if it is also known as a token."""
+    """Allow error messages to show `argument`, a key that may look like a token (such as a SHA-256). It stays hidden if
+    it was also given as a token."""
     if isinstance(sys.stderr, _SanitizingWriter):
         for digits in LIKE_A_TOKEN.findall(argument):
             sys.stderr.secrets = sys.stderr.secrets.replace(digits.lower(), "", 1)
 
 
 def hide_token(token: str) -> None:
-    """Errors must not show this token, which may come from a file."""
+    """Hide `token` in everything that is written to standard error from here on. This is for a token that was not in an
+    argument, such as one from a file."""
     if isinstance(sys.stderr, _SanitizingWriter):
         sys.stderr.secrets += f" {token.lower()}"
 
 
 def others_may_read_output() -> bool:
-    """Whether standard output is a file with the permission for all users to read it. False if standard error goes there,
-    too: a warning would spoil what a program reads from that file."""
+    """Return whether standard output is a regular file that all users may read.
+
+    Return False if standard error goes to the same file, because a warning would corrupt the output.
+    """
     try:
         out, errors = (os.fstat(stream.fileno()) for stream in (sys.stdout, sys.stderr))
     except OSError:  # it is in memory
@@ -136,7 +154,8 @@ def others_may_read_output() -> bool:
 
 
 def rich_console(stream: TextIO, width: int | None = None) -> Console:
-    """For tables and progress bars. It may move the cursor, but takes nothing in a text as markup or as an order."""
+    """Return a `rich` console on `stream`, for tables and progress bars. It may move the cursor itself, but escapes
+    control characters in text and interprets no markup."""
     from rich.console import Console
     from rich.segment import Segment
 

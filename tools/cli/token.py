@@ -1,4 +1,4 @@
-"""`shardkv token`: who may use a cluster, and how."""
+"""`shardkv token`: the commands that create, list and revoke a cluster's authentication tokens."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 ROLES = ("read", "write", "admin")
 CONTROLLERS_S = 10.0
-"""How long the controllers may take."""
+"""The default timeout for a call to the controllers."""
 
 
 @click.group(cls=FullHelpGroup)

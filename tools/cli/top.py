@@ -1,7 +1,7 @@
 """`shardkv top`: a dashboard of a running cluster.
 
-It takes a `Sample` of the cluster again and again. A `Frame` is what is shown: the last sample, with rates since the
-one before.
+It takes a `Sample` of the cluster at a fixed interval. Each screen update shows a `Frame`: the latest sample, with
+rates since the previous sample.
 """
 
 from __future__ import annotations
@@ -33,7 +33,8 @@ if TYPE_CHECKING:
 
 
 CHANGE_DEADLINE_S = 0.5
-"""How long to wait for the controllers. Without a majority of them the cluster is still shown."""
+"""The timeout for asking the controllers about a running change. The cluster is still shown if they have no
+majority."""
 
 SHOWN = (
     "name",
@@ -48,7 +49,7 @@ SHOWN = (
     "no_space",
     "boot",
 )
-"""The keys of a peer's status that `Frame` contains as they are."""
+"""The fields of a peer's status that are copied unchanged into a `Frame`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,26 +64,26 @@ class Sample:
 
 @dataclass(frozen=True, slots=True)
 class Frame:
-    """What is shown.
+    """The data for one screen of the dashboard.
 
-    For each peer: its status, `commit`, `applied`, `behind` (how many committed entries it has not applied),
-    `entries_per_s` and `requests_per_s`. The rates are None if the peer was not in the sample before. For each group:
-    its leader's name, `entries_per_s`, its shards.
+    For each peer it has its status, `commit`, `applied`, `behind` (how many committed entries it has not applied),
+    `entries_per_s` and `requests_per_s`. The rates are None if the peer did not answer in the previous sample, or has
+    restarted since. For each group it has the leader's name, `entries_per_s` and the shards.
     """
 
     peers: list[dict[str, Any]]
     groups: list[dict[str, Any]]
     change: dict[str, Any] | None = field(default=None)
     refused: dict[str, str] = field(default_factory=dict)
-    """The reason, by the name of each peer whose handshake was refused."""
+    """The reason for each refused handshake, keyed by the peer's name."""
 
     def as_json(self) -> dict[str, Any]:
-        """The frame as an object for `--json`."""
+        """Return the frame as an object for `--json`."""
         return {"peers": self.peers, "groups": self.groups, "change": self.change}
 
 
 async def take_sample(cluster: LocalCluster) -> Sample:
-    """Ask all peers and the controllers, at the same time."""
+    """Query the status of all peers and of the controllers concurrently, and return it as a `Sample`."""
     found: list[Any] = [None, None]
 
     async def peers() -> None:
@@ -101,7 +102,8 @@ async def take_sample(cluster: LocalCluster) -> Sample:
 
 
 def build_frame(before: Sample | None, now: Sample) -> Frame:
-    """What to show of `now`. The rates are since `before`, which must be a sample of the same cluster."""
+    """Build the `Frame` for the sample `now`. Its rates are measured since `before`, which must be a sample of the same
+    cluster, or None."""
     old = {row["name"]: row for row in before.peers} if before is not None else {}
     seconds = now.at - before.at if before is not None else 0.0
     committed: dict[int, int] = {}
@@ -204,7 +206,8 @@ async def _run_dashboard(cluster: Any, every: float, count: int | None, as_json:
 
 
 def render_frame(found: Frame) -> Group:
-    """A frame for the terminal: a table of the peers, a line for each group, and the running change."""
+    """Render the frame `found` for the terminal: a table of the peers, a line for each group, and the running
+    change."""
     from rich.console import Group
     from rich.table import Table
     from rich.text import Text

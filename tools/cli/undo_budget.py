@@ -1,4 +1,5 @@
-"""The warning of `delete --prefix` that its deletes push the time before them out of the recent past."""
+"""The warning that `delete --prefix` gives when it deletes so much that a group's recent past cannot hold it all, so
+that an undo may need a backup."""
 
 from __future__ import annotations
 
@@ -12,15 +13,18 @@ from shardkv.tools.cluster.remote.peer_calls import peer_statuses
 from shardkv.tools.common.failure import warn
 
 ROW_BYTES = 32
-"""What the past needs for a deleted row, about, besides its value and twice its key."""
+"""The approximate space that a deleted row takes in the recent past, in addition to its value and twice its key."""
 ASK_BYTES = 64 << 10
-"""For less than this, no group is asked for its budget."""
+"""The number of bytes to delete in a group below which that group is not asked for the size limit of its recent
+past."""
 SHARE = 0.75
-"""The past is dropped in whole files, and also holds other writes. So only this much of it is counted on."""
+"""The fraction of the recent past's size limit that is assumed to be available for the deletes. The past is dropped in
+whole files, and also holds other writes."""
 
 
 class UndoBudget:
-    """Counts the rows that are about to be deleted, and warns once for each group."""
+    """A tally of the bytes that are about to be deleted in each group. It warns, once per group, when they may not fit
+    in that group's recent past."""
 
     def __init__(self, router: Router) -> None:
         self._router = router
@@ -28,7 +32,8 @@ class UndoBudget:
         self._budgets: dict[int, float] = {}
 
     async def count(self, key: bytes, value: bytes) -> None:
-        """One more row."""
+        """Add the row (`key`, `value`), which is about to be deleted, to its group's tally, and warn if the tally
+        exceeds the budget."""
         gid = self._router.owner(key)
         self._sizes[gid] += 2 * len(key) + len(value) + ROW_BYTES
         if self._sizes[gid] < ASK_BYTES:
@@ -43,7 +48,8 @@ class UndoBudget:
             self._budgets[gid] = float("inf")
 
     async def _budget_for(self, key: bytes) -> int:
-        """The largest in its group, or the default if no peer tells."""
+        """Return the size limit of the recent past in the group that owns `key`: the largest that any of its peers
+        reports, or the default if none does."""
         group, budgets = self._router.known(key)[1], []
         with suppress(KvError):
             found = await peer_statuses(self._router.rpc, {at: at for at in group.addresses}) if group else {}

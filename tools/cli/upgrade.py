@@ -59,7 +59,10 @@ def upgrade(connect: str | None, folder: Path, accept_loss: bool, as_json: bool)
 
 
 def _raise_level(connect: str | None, folder: Path) -> tuple[int, bool]:
-    """Returns the level, and whether it has risen."""
+    """Raise the running cluster's feature level. Return the resulting level, and whether it was raised.
+
+    If the cluster does not answer, but its files show that it is at the newest level already, return that level.
+    """
     from shardkv.raftlog.net.base import was_turned_away
     from shardkv.raftlog.types import LEVEL
     from shardkv.tools.cluster.files.settings import need_manifest
@@ -88,7 +91,10 @@ def _raise_level(connect: str | None, folder: Path) -> tuple[int, bool]:
 
 
 def _migrate(folder: Path, accept_loss: bool) -> list[str]:
-    """It can take long, and happens once: so its steps are also shown where nobody looks at a terminal."""
+    """Migrate the first-release cluster in `folder`, and return the lines of the report.
+
+    Its steps are printed even if standard error is not a terminal, because it can take long and happens only once.
+    """
     from shardkv.tools.migration import migrate
 
     return migrate(folder, lambda step: click.echo(f"  {step}", err=True), accept_loss=accept_loss)
