@@ -1,4 +1,8 @@
-"""Random faults. They are drawn before the first one happens: so a fault can be left out, and the others stay as they are."""
+"""Random faults for a world: drawing them, injecting them, and shrinking a failing plan.
+
+All faults are drawn before the first one happens, so that one can be left out without changing the others. A *strike*
+is one occasion on which a crash or a kill takes a host down.
+"""
 
 from __future__ import annotations
 
@@ -22,38 +26,46 @@ if TYPE_CHECKING:
     from shardkv.tools.testkit.world.world import World
 
 SHORTEST_S = 0.1
-"""Faults are not made shorter than this when a smaller world is looked for."""
+"""The shortest duration to which a fault is reduced when a failing plan is shrunk."""
 AT_A_MOMENT = 0.8
-"""The share of crashes and kills that wait for a file call or a send. The others come at any time."""
+"""The fraction of crashes and kills that wait for a crash point: a file call or a send. The others strike at their
+scheduled time."""
 TWICE = 0.25
-"""The share of them that strike again while the program starts."""
+"""The fraction of crashes and kills of a host with files that strike a second time while its program is restarting."""
 SEND_PATIENCE_S = 0.05
-"""How long they wait for that, and for a send of a host without files."""
+"""The short timeout for a crash that waits for a crash point, as during a restart, or for a send of a host that has no
+files."""
 DOWN = ("crash", "kill")
 MOST_STRIKES = 8
-"""How often one crash or kill takes a host down, if faults overlap."""
+"""The maximum number of times that one crash or kill fault takes a host down, if faults overlap."""
 PATIENCE_S = (0.5, 2.0)
-"""How long each strike waits for its moment. A client may need a second to ask again."""
+"""The range of how long each repeated crash or kill waits for a crash point. A client may need a second to retry."""
 RESTART_S = (0.001, 0.02)
-"""How long the host is down each time."""
+"""The range of how long a host stays down between repeated crashes or kills."""
 STAYS_DOWN = 0.03
-"""How likely it is down for the rest of the fault instead."""
+"""The probability that, after a repeated crash or kill, the host stays down for the rest of the fault instead of
+restarting."""
 ALL_AGAIN = 0.8
-"""How likely hosts that have lost their power together do so again, at each strike."""
+"""The probability that a repeated crash again hits all hosts that first lost their power together, instead of only
+one."""
 PROMISES = (1, 2, 2, 3)
-"""At which send behind a sync a strike comes. Always the first would never let an exchange get far."""
+"""The choices for how many times a host may sync and then send before it is crashed.
+
+Always crashing at the first such send would never let an exchange get far.
+"""
 IN_A_SYNC = ("in fsync", "in fdatasync")
 AT_A_PACKET = 0.3
 """A random fault that waits for a packet breaks the connection of each packet with this probability."""
 
 Aim = Callable[[str, float], float]
-"""How likely a strike is at a moment, given its name and weight."""
+"""A function that takes the name and the weight of a crash point, and returns the probability of crashing there."""
 FaultStarter = Callable[["World", str, Random], Callable[[], None]]
-"""Makes the fault happen to the host, or to all; returns what ends it."""
+"""A function that starts a fault, given the world, the name of the target host and a random generator. It returns a
+function that ends the fault."""
 
 
 class Fault(NamedTuple):
-    """One fault: its kind, the host that it is about, and when it begins and ends."""
+    """One planned fault: its kind, the name of its target host, and when it begins and ends."""
 
     kind: str
     host: str
@@ -189,9 +201,10 @@ FAULTS: dict[str, FaultStarter] = {
     "slow": _slow_network,
     **{name: partial(_partition, cut) for name, cut in CUTS.items()},
 }
-"""All kinds, by name. `docs/reference/faults.md` says what each of them does."""
+"""The function that starts each kind of fault, by name. `docs/reference/faults.md` describes the kinds."""
 USUAL = tuple(FAULTS)
-"""Those that happen unless the test names others. New kinds never join them, or old tests would change."""
+"""The kinds of fault that are injected unless the test names others. Never add a kind, or existing seeded tests would
+change."""
 OF_DISKS: dict[str, FaultStarter] = {"slow-disk": _slow_disk, "disk-full": _disk_full, "disk-error": _disk_error}
 FAULTS |= OF_DISKS
 FAULTS |= {kind: partial(_break_connections, kind) for kind in ("reset", "silent-links", "clogged-links")}
@@ -207,7 +220,11 @@ def draw_faults(
     every_s: float,
     lasts_s: float,
 ) -> Iterator[Fault]:
-    """One fault after another, for so many seconds. Times are in whole milliseconds, so that people can write them down."""
+    """Yield random faults that follow each other without overlap, for `seconds` from `begin_s`.
+
+    `every_s` is the mean pause between faults, and `lasts_s` their mean duration. Times are whole milliseconds, so that
+    they are easy to copy into a test.
+    """
     at_s = begin_s
     while (at_s := round(at_s + max(rng.expovariate(1 / every_s), 0.001), 3)) < begin_s + seconds:
         end_s = round(min(at_s + rng.expovariate(1 / lasts_s), begin_s + seconds), 3)
@@ -224,8 +241,11 @@ def draw_overlapping(
     every_s: float,
     lasts_s: float,
 ) -> Iterator[Fault]:
-    """Faults that do not wait for each other, and more that strike during each. Crashes with the same beginning are one
-    power cut."""
+    """Return random faults that may overlap, each with further faults that begin while it lasts. The arguments are as
+    for `draw_faults`.
+
+    Crashes with the same start time are one power cut of several hosts.
+    """
     faults: list[Fault] = []
     downs, at_s, until_s = [kind for kind in DOWN if kind in kinds], begin_s, begin_s + seconds
 
@@ -239,7 +259,7 @@ def draw_overlapping(
         during_s, other = at_s + rng.random() * first_s, rng.choice(kinds)
         if "crash" in downs and rng.random() < 0.5:
             add("crash", dict.fromkeys(hosts), during_s, length_s)
-            # In a ring majorities still form, but not all hosts know the same: so it matters what a restart forgets.
+            # In a ring, majorities still form but hosts know different things, so what a restart forgets matters.
             other = "ring" if "ring" in kinds and rng.random() < 0.75 else other
         elif downs:
             add(rng.choice(downs), [rng.choice(hosts)], during_s, length_s)
@@ -249,7 +269,8 @@ def draw_overlapping(
 
 
 def _separate_conflicts(faults: Iterable[Fault]) -> Iterator[Fault]:
-    """Of two faults that change the same thing, the first ends before the second begins."""
+    """Return `faults` in order of time, shortened or dropped so that two faults that change the same setting never
+    overlap."""
     kept: list[Fault] = []
     next_s: dict[tuple[str, str], float] = {}
     for fault in sorted(faults, key=lambda fault: fault.begin_s, reverse=True):
@@ -266,8 +287,10 @@ def _separate_conflicts(faults: Iterable[Fault]) -> Iterator[Fault]:
 
 
 async def inject(world: World, faults: Iterable[Fault], *, overlapping: Sequence[str] = ()) -> None:
-    """Have them happen. All have ended when this returns, also if it is cancelled. `overlapping` has the kinds that the
-    test allows, if its faults overlap."""
+    """Inject `faults` into `world` at their planned times. All have ended when this returns, even if it is cancelled.
+
+    `overlapping` has the kinds that the test allows if its faults may overlap, and is empty otherwise.
+    """
     together: dict[tuple[str, float], list[Host]] = {}
     async with trio.open_nursery() as nursery:
         for fault in faults:
@@ -293,8 +316,11 @@ async def _run_fault(world: World, fault: Fault) -> None:
 
 
 async def _crash_or_kill(world: World, fault: Fault, rng: Random) -> None:
-    """A crash or a kill. Mostly it waits for a moment at which it does harm, in the first half of its time. Now and then a
-    host with files starts early and goes down again, for what a program does at its start must be safe, too."""
+    """Carry out the crash or kill `fault`, and restart the host at its end.
+
+    Usually it waits for a crash point, for up to half of the fault's duration. Sometimes a host with files is restarted
+    early and taken down again, because a program's recovery must be crash-safe too.
+    """
     host, length_s = world.net.hosts[fault.host], fault.end_s - fault.begin_s
     moments, strike = host._moments, partial(FAULTS[fault.kind], world, fault.host, rng)
     patience_s = length_s / 2 if moments.uses_files else min(length_s / 2, SEND_PATIENCE_S) * moments.has_sent
@@ -310,8 +336,12 @@ async def _crash_or_kill(world: World, fault: Fault, rng: Random) -> None:
 
 
 async def _crash_or_kill_repeatedly(world: World, fault: Fault, group: list[Host], kinds: Sequence[str]) -> None:
-    """A crash or a kill among faults that overlap. The host is back before the others have missed it, and goes down again:
-    so what it has forgotten still matters. A kill leaves data that is not synced, and a power cut follows to take it."""
+    """Carry out the crash or kill `fault` in a run with overlapping faults, by taking the host down several times.
+
+    The host restarts before the others have noticed, so what it has forgotten still matters. If `kinds` allows both,
+    kills and power cuts alternate: a kill leaves unsynced data, which the next power cut can lose. `group` has the
+    hosts that go down together.
+    """
     await trio.sleep_until(fault.begin_s)
     host, kind, before = world.net.hosts[fault.host], fault.kind, ""
     rng = world.rng("fault", kind, fault.begin_s, host.name)
@@ -340,17 +370,21 @@ async def _crash_or_kill_repeatedly(world: World, fault: Fault, group: list[Host
 
 
 def _choose_crash_target(kind: str, before: str, rng: Random) -> Aim | None:
-    """Where a strike does the most harm, if the last one was of the kind `before`. None: at any moment."""
+    """Return an `Aim` that picks the most harmful crash point for a strike of this `kind`, after one of the kind
+    `before`.
+
+    None means that any crash point will do.
+    """
     if rng.random() >= AT_A_MOMENT:
         return None
-    if (before, kind) == ("kill", "crash"):  # it tells somebody what it has found
+    if (before, kind) == ("kill", "crash"):  # crash once it has reported data that may be unsynced
         return lambda what, weight: what == AFTER_A_SEND
-    if kind == "kill" and rng.random() < 0.75:  # it has written, and not synced
+    if kind == "kill" and rng.random() < 0.75:  # kill it between a write and its sync
         return lambda what, weight: 0.5 * (what in IN_A_SYNC)
     synced, left = False, rng.choice(PROMISES)
 
     def at_a_promise(what: str, weight: float) -> float:
-        """It has stored something, and says so."""
+        """Return True once the host has synced and then sent a packet the chosen number of times."""
         nonlocal synced, left
         left -= synced and what == AFTER_A_SEND
         synced = what in IN_A_SYNC or (synced and what != AFTER_A_SEND)
@@ -362,7 +396,8 @@ def _choose_crash_target(kind: str, before: str, rng: Random) -> Aim | None:
 async def _inject_at_next_point(
     host: Host, strike: Callable[[], object], rng: Random, patience_s: float, aim: Aim | None = None
 ) -> None:
-    """Strike at one of the host's next moments, or when the patience is over."""
+    """Call `strike` at one of the next crash points of `host`, which `aim` may choose, or after `patience_s` at the
+    latest."""
     if host._running and patience_s > 0:
         with trio.move_on_after(patience_s):
             await host._moments.inject_at_next_point(strike, rng, aim)
@@ -374,14 +409,15 @@ async def _inject_at_next_point(
 
 
 class Plan(NamedTuple):
-    """The random faults of a world, instead of those that its seed would draw, and the hosts that it leaves switched off."""
+    """An explicit list of faults for a world, to use instead of those that its seed would draw, and the hosts to leave
+    switched `off`."""
 
     faults: tuple[Fault, ...]
     off: tuple[str, ...] = ()
 
 
 def _simpler_plans(plan: Plan, hosts: Sequence[str]) -> Iterator[Plan]:
-    """Plans that are a little simpler, the greatest steps first."""
+    """Yield variants of `plan` with fewer faults, fewer hosts or shorter faults, the largest reductions first."""
     faults, off = plan
     yield Plan((), off)
     for kind in sorted({fault.kind for fault in faults}):
@@ -400,10 +436,11 @@ def _simpler_plans(plan: Plan, hosts: Sequence[str]) -> Iterator[Plan]:
 
 
 def shrink_plan(plan: Plan, hosts: Sequence[str], fails: Callable[[Plan], bool]) -> Plan:
-    """Leave out kinds of faults, hosts and single faults, and make faults shorter, as long as `fails` says that it still
-    fails. `plan` does. No single step makes the result any smaller.
+    """Return a minimal variant of the failing `plan` for which `fails` is still true.
 
-    A host stays on if the test fails without it even when there is no fault: that would be another failure."""
+    It drops kinds of faults, hosts and single faults, and shortens faults, until no single step helps. A host stays on
+    if the test fails without it even when there is no fault, because that would be a different failure.
+    """
     known = {plan}
     while True:
         for simpler in _simpler_plans(plan, hosts):

@@ -13,43 +13,50 @@ NEVER = float("inf")
 
 
 def run_virtual(main: Callable[[], Awaitable[T]], clock: VirtualClock | None = None) -> T:
-    """Like `trio.run`, but in virtual time."""
+    """Run `main` as `trio.run` does, but in virtual time, and return its result."""
     clock = clock or VirtualClock()
     return trio.run(main, clock=clock, instruments=[clock])
 
 
 class VirtualClock(trio.abc.Clock, trio.abc.Instrument):
-    """The clock of `run_virtual`. Events that need no task are given to `later`, and one task, `pump`, runs them.
-    While no other task can run, `pump` goes from event to event without Trio's scheduler, which would take as much
-    time again.
+    """A Trio clock for virtual time, with a queue of timed events.
 
-    **The rule**: `_quiet_until` is the next deadline of a task if no task was scheduled since Trio was idle, and else
-    0.
+    Events that need no task of their own are scheduled with `later`, and a single task, `pump`, runs them. While no
+    other task can run, `pump` goes from event to event without Trio's scheduler, which would double the cost.
+
+    **The rule**: `_quiet_until` is the next deadline of any task if no task has been scheduled since Trio was last
+    idle. Otherwise it is 0.
     """
 
     is_virtual = True
-    """Tells code that does not import the simulator, such as a lock, that the machine's clocks mean nothing here."""
+    """A flag for code that does not import the simulator, such as the client's locks: real clocks are meaningless
+    here."""
 
     def __init__(self) -> None:
         self.now = 0.0
         self._events: list[tuple[float, int, Callable[[], None]]] = []
         self._count = 0
         self._asleep: trio.lowlevel.Task | None = None
-        """The task that runs `pump`, while it waits."""
+        """The task that runs `pump` while that task is waiting, or else None."""
         self._quiet_until = 0.0
         self._waiting_for_rest: list[trio.lowlevel.Task] = []
 
     # --- what Trio asks and tells ----------------------------------------------------------------------------------
 
     def start_clock(self) -> None:
-        """See `trio.abc.Clock`."""
+        """Do nothing. Trio calls this at the start of a run, and virtual time needs no setup."""
 
     def current_time(self) -> float:
-        """See `trio.abc.Clock`."""
+        """Return the current virtual time in seconds."""
         return self.now
 
     def deadline_to_sleep_time(self, deadline: float) -> float:
-        """Trio calls this when no task can run. Then time jumps to the next event."""
+        """Advance virtual time to Trio's next `deadline` or to the next event, whichever is earlier. Return the real
+        seconds to sleep.
+
+        Trio calls this when no task can run. The result is 0, or infinity if nothing is pending. Tasks in
+        `wait_until_idle` are woken first, without advancing the time.
+        """
         if self._waiting_for_rest:
             tasks, self._waiting_for_rest = self._waiting_for_rest, []
             for task in tasks:
@@ -67,13 +74,14 @@ class VirtualClock(trio.abc.Clock, trio.abc.Instrument):
         return 0.0
 
     def task_scheduled(self, task: trio.lowlevel.Task) -> None:
-        """See `trio.abc.Instrument`."""
+        """Note that a task has become runnable, so that `pump` does not advance the time before that task has run."""
         self._quiet_until = 0.0
 
     # --- events ------------------------------------------------------------------------------------------------------
 
     def later(self, delay_s: float, act: Callable[[], None]) -> None:
-        """Call `act` after this much virtual time. Events with equal times run in the order of these calls."""
+        """Schedule a call of `act` after `delay_s` virtual seconds. Events with equal times run in the order in which
+        they were scheduled."""
         self._count += 1
         due = self.now + delay_s
         heapq.heappush(self._events, (due, self._count, act))
@@ -81,7 +89,8 @@ class VirtualClock(trio.abc.Clock, trio.abc.Instrument):
             self._wake()
 
     async def pump(self) -> None:
-        """Run all events, for ever. An exception from an event ends it."""
+        """Run the scheduled events as they become due, forever. An exception from an event is passed on and ends the
+        loop."""
         events = self._events
         while True:
             while events and events[0][0] <= self.now:

@@ -1,4 +1,5 @@
-"""The file calls of a host since its last power cut, and which of them the next one loses. For the report of a sweep."""
+"""A log of a host's file calls since its last power cut, in which a sweep's report marks the calls that a crash has
+lost."""
 
 from __future__ import annotations
 
@@ -13,7 +14,7 @@ from shardkv.tools.testkit.world.disk.model import File
 
 MOST_CALLS = 10_000
 SHOWN = 25
-"""The report has so many of the last calls, and before them so many of the lost ones."""
+"""How many of the latest calls a report shows. It also shows up to this many lost calls from before those."""
 
 
 @dataclass
@@ -22,18 +23,18 @@ class _LoggedCall:
     text: str
     line: SourceLine | str | None
     name_call: int = 0
-    """Its number in `DirectoryTree`, if it has changed a name."""
+    """The call's number in `DirectoryTree` if it changed a directory entry, or else 0."""
     file: File | None = None
-    """The file that it has changed, until that is synced."""
+    """The file that the call has changed. It is reset to None when that file is synced."""
     offset: int = 0
     data: bytes = b""
     old_size: int | None = None
-    """If it has set the length: the one before."""
+    """The file's previous length if the call has resized it, or else None."""
     fate: str = ""
 
 
 class CallLog:
-    """Of one disk."""
+    """The recent file calls on one disk, for failure reports."""
 
     def __init__(self) -> None:
         self._calls: deque[_LoggedCall] = deque(maxlen=MOST_CALLS)
@@ -41,22 +42,25 @@ class CallLog:
         self._count = self.lost = 0
 
     def add(self, text: str, line: SourceLine | str | None) -> None:
-        """A program makes a call. The next three methods say what it has done."""
+        """Log a file call with the description `text`, made at the source line `line`. The `note_` methods then add its
+        effects."""
         self._count += 1
         self._calls.append(_LoggedCall(self._count, text, line))
 
     def note_name_change(self, name_call: int) -> None:
-        """It has changed a name."""
+        """Record that the latest logged call has changed a directory entry. `name_call` is its number in
+        `DirectoryTree`."""
         self._calls[-1].name_call = name_call
 
     def note_write(self, file: File, offset: int, data: bytes) -> None:
-        """It has written."""
+        """Record that the latest logged call has written `data` to `file` at `offset`."""
         call = self._note_unsynced(file)
         call.offset, call.data = offset, data
         call.text += f" ({len(data)} byte{'s' if len(data) != 1 else ''} at {offset})"
 
     def note_resize(self, file: File, size_bytes: int) -> None:
-        """It is about to set the length."""
+        """Record that the latest logged call sets the length of `file` to `size_bytes`. Call this before the file is
+        resized."""
         if size_bytes != file.size_bytes:
             call = self._note_unsynced(file)
             call.old_size = file.size_bytes
@@ -68,12 +72,16 @@ class CallLog:
         return call
 
     def note_sync(self, file: File) -> None:
-        """The changes of this file cannot be lost any more."""
+        """Record that `file` was synced, so that its logged changes cannot be lost any more."""
         for call in self._unsynced.pop(file, ()):
             call.file, call.data = None, b""
 
     def mark_lost_calls(self, lost_names: Collection[int], was: Mapping[File, File]) -> None:
-        """Mark the calls that a crash has lost. `was` has the files that it has changed, as they were."""
+        """Label the logged calls that a crash has lost or torn, and count them in `lost`.
+
+        `lost_names` has the numbers of the lost directory changes. `was` maps each file that the crash has changed to a
+        copy from before the crash.
+        """
         kept: set[tuple[File, int]] = set()
         for call in reversed(self._calls):
             call.fate = ""
@@ -84,7 +92,7 @@ class CallLog:
         self.lost = sum(bool(call.fate) for call in self._calls)
 
     def lines(self) -> list[str]:
-        """For people."""
+        """Format the latest calls, and the lost ones before them, as lines for a report."""
         calls = list(self._calls)
         shown = [call for call in calls[:-SHOWN] if call.fate][-SHOWN:] + calls[-SHOWN:]
         width, lines, last = max((len(call.text) for call in shown), default=0), [], 0

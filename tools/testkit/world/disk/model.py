@@ -1,9 +1,10 @@
-"""The disk of a simulated host: what programs see now, and what a crash may leave of it. No I/O.
+"""The disk model of a simulated host: what programs currently see, and what a crash may leave of it. No I/O.
 
-docs/reference/disk-model.md has the rules. This model runs beside a program for as long as it likes, so it keeps only what is
-not durable yet, and draws one state; `states` lists them all.
+docs/reference/disk-model.md has the rules. The model must follow a program for any length of time, so it keeps old
+versions only of data that is not durable yet. At a crash it picks one state at random; the module `states` lists them
+all.
 
-A sync can fail. As on Linux, the pages count as written then: no later sync stores them, unless they are changed again.
+A sync can fail. As on Linux, the pages then count as written: no later sync stores them, unless they are changed again.
 """
 
 from __future__ import annotations
@@ -18,16 +19,20 @@ from shardkv.tools.testkit.powercut.rules import SECTOR_BYTES, calls_made_durabl
 
 PAGE_BYTES = 4096
 VERSIONS = 8
-"""How many older versions of a page or of a length are kept: the durable one, and the latest."""
+"""The maximum number of older versions that are kept of a page or of a file's length: the durable one, and the most
+recent ones."""
 SWEPT_VERSIONS = 128
-"""The same in a sweep."""
+"""The value that replaces `VERSIONS`, the limit on the older versions kept of a page or a length, during a sweep."""
 TORN_PAGES = 64
-"""If more pages of a file are not synced, each is lost or kept as a whole."""
+"""The most unsynced pages that a file may have for a crash to tear them by sector. With more, each page is lost or kept
+whole."""
 TEARS = 8
-"""How often a file that is to be torn is drawn again, if all or nothing of it was left."""
+"""How many times the crash state of a file that should be torn is redrawn, if it came out as all kept or all lost."""
 REPLACED_PAGES = 4096
-"""How much is kept of files that have lost their names. Beyond that the oldest of these calls become durable, but never the
-last two."""
+"""The maximum number of pages kept of files that were deleted or replaced without a directory sync.
+
+Beyond that, the oldest of those calls are made durable, but never the last two.
+"""
 ALL, NOTHING, A_PART = HOW_MUCH = ("all", "nothing", "a part")
 LOSSES = {
     "lost": (NOTHING, NOTHING),
@@ -36,29 +41,33 @@ LOSSES = {
     "torn2": (A_PART, A_PART),
     "torn3": (A_PART, ""),
 }
-"""Crashes with a fixed name: how much they leave of the names that are not synced, and of the bytes. With the last one,
-each of several files has its own luck."""
+"""The named kinds of crash. For each: how much it keeps of the unsynced directory changes, and of the unsynced bytes.
+
+The "" of the last one means that this is chosen at random for each file.
+"""
 
 
 @dataclass(eq=False)
 class File:
-    """A regular file. A page ends early, or is missing, where it has only zeros."""
+    """A regular file in the disk model. Trailing zeros of a page, and pages with only zeros, need not be stored."""
 
     pages: dict[int, bytes] = field(default_factory=dict)
     size_bytes: int = 0
     trusted: bool = False
-    """A database writes it, in C. All that it holds is durable, and `pages` says nothing."""
+    """Whether a database library writes this file from C. Its contents then count as durable, and `pages` is not kept
+    up to date."""
     mode: int = 0o644
     time_s: float = 0.0
-    """With `mode`: what it had when it lost a name."""
+    """The file's modification time when one of its names was removed. With `mode`, it is restored if a crash brings the
+    name back."""
     most_versions: int = VERSIONS
     forgot: bool = False
-    """Since its last sync it has had more versions than that."""
+    """Whether old versions have been dropped since the last sync, because there were more than `most_versions`."""
     _older: dict[int, list[bytes]] = field(default_factory=dict)
     """The earlier versions of the pages that are not synced. The first is the durable one."""
     _sizes: list[int] = field(default_factory=list)
     _failed: dict[int, list[bytes]] = field(default_factory=dict)
-    """The same for the pages whose sync has failed."""
+    """The earlier versions of the pages whose sync has failed. The first is the durable one."""
 
     def _keep_version(self, versions: list[bytes] | list[int], version: bytes | int) -> None:
         versions.append(version)  # type: ignore[arg-type]
@@ -67,7 +76,8 @@ class File:
             self.forgot = True
 
     def read(self, begin: int, end: int) -> bytes:
-        """Return a range of bytes within one page, as far as the file reaches."""
+        """Return the bytes from `begin` to `end`, which must be within one page. The result stops at the end of the
+        file."""
         (number, at), count = divmod(begin, PAGE_BYTES), max(min(end, self.size_bytes) - begin, 0)
         return self.pages.get(number, b"")[at : at + count].ljust(count, b"\0")
 
@@ -79,7 +89,8 @@ class File:
         self.pages[number] = page
 
     def write(self, offset: int, data: bytes, *, synced: bool = False) -> None:
-        """With `synced`, as with O_DSYNC, these bytes are durable, and no others."""
+        """Write `data` at `offset`. With `synced`, as with O_DSYNC, these bytes become durable at once, but no others
+        do."""
         end = offset + len(data)
         for number in range(offset // PAGE_BYTES, -(-end // PAGE_BYTES)):
             at = max(offset - number * PAGE_BYTES, 0)
@@ -95,7 +106,7 @@ class File:
             self._sizes = [max(size, end) for size in self._sizes]
 
     def resize(self, size_bytes: int) -> None:
-        """Cut it off, or let it grow by zeros."""
+        """Truncate the file to `size_bytes`, or extend it with zeros."""
         if size_bytes < self.size_bytes:
             for number, page in list(self.pages.items()):
                 if len(page) > (kept := max(size_bytes - number * PAGE_BYTES, 0)):
@@ -105,27 +116,32 @@ class File:
             self.size_bytes = size_bytes
 
     def sync(self) -> None:
-        """Its bytes and its length are durable."""
+        """Make the file's contents and length durable, except for the pages whose earlier sync has failed."""
         self._older.clear()
         self._sizes.clear()
         self.forgot = self.forgot and bool(self._failed)
 
     def is_synced(self) -> bool:
-        """Whether a crash leaves it as it is."""
+        """Return whether the file has no unsynced changes, so that a crash would leave it as it is."""
         return not (self._older or self._sizes or self._failed)
 
     def fail_to_sync(self) -> None:
-        """The pages stay readable, and are not written again."""
+        """Model a failed fsync: the unsynced pages stay readable, but later syncs do not store them unless they are
+        written again."""
         self._failed.update(self._older)
         self._older.clear()
 
     def unsynced(self) -> tuple[dict[int, list[bytes]], list[int]]:
-        """The earlier versions of the pages that are not durable, and all its lengths. The durable ones come first."""
+        """Return the earlier versions of each page that is not durable, and all lengths since the last sync. The
+        durable ones come first."""
         return {**self._failed, **self._older}, [*self._sizes, self.size_bytes]
 
     def crash(self, rng: Random, how: str = "", left: tuple[int, dict[int, bytes]] | None = None) -> list[int] | None:
-        """Keep all, nothing or a part of what is not durable: by chance, unless `how` says it, or `left` has the length
-        and the pages. Returns the pages that differ now; None if nothing does."""
+        """Apply a power cut to the file, which keeps all, nothing or a part of its unsynced changes.
+
+        The amount is random unless `how` names one of `HOW_MUCH`, or `left` gives the surviving length and pages.
+        Return the numbers of the pages that have changed, or None if neither a page nor the length has.
+        """
         older, sizes = self.unsynced()
         self._failed.clear()
         self.sync()
@@ -146,7 +162,8 @@ class File:
     def _draw_crash_state(
         self, older: dict[int, list[bytes]], sizes: list[int], rng: Random, how: str
     ) -> tuple[int, dict[int, bytes]]:
-        """Its length and those pages, as a crash may leave them."""
+        """Return a length and contents of the unsynced pages that a crash may leave: the durable ones if `how` is
+        `NOTHING`, or else random ones."""
         size_bytes = sizes[0] if how == NOTHING else _draw_size(sizes, rng)
         only_shorter = how == A_PART and size_bytes < sizes[-1] and rng.random() < 0.5
         pages = {}
@@ -178,7 +195,8 @@ def _tear_page(versions: list[bytes], rng: Random) -> bytes:
 
 
 def _draw_size(sizes: list[int], rng: Random) -> int:
-    """One of these, or the end of a sector on the way to it."""
+    """Return a random length for a crashed file: one of its successive `sizes`, or a sector boundary that it passed
+    while growing."""
     at = rng.randrange(len(sizes))
     on_the_way = torn_lengths(sizes[at - 1], sizes[at]) if at else ()
     return rng.choice(on_the_way) if on_the_way and rng.random() < 0.5 else sizes[at]
@@ -186,14 +204,18 @@ def _draw_size(sizes: list[int], rng: Random) -> int:
 
 @dataclass(eq=False)
 class Symlink:
-    """A symbolic link. It is there whole, or not at all."""
+    """A symbolic link in the disk model. A crash keeps or loses it as a whole."""
 
     target: str
 
 
 @dataclass(eq=False)
 class Directory:
-    """`names` is what programs see. `pending` has the numbers of the calls that lead there from `durable`."""
+    """A directory in the disk model.
+
+    `names` has the entries that programs see, and `durable` has the synced ones. `pending` has the numbers of the
+    unsynced calls that make up the difference.
+    """
 
     names: dict[str, Node] = field(default_factory=dict)
     durable: dict[str, Node] = field(default_factory=dict)
@@ -205,14 +227,14 @@ Node = File | Symlink | Directory
 
 
 class NameChange(NamedTuple):
-    """A name comes to mean a node, or nothing."""
+    """A change of one directory entry: `name` in `directory` is set to `node`, or is removed if that is None."""
 
     directory: Directory
     name: str
     node: Node | None
 
     def apply(self, names: dict[str, Node]) -> None:
-        """To the names of its directory."""
+        """Apply this change to `names`, the current or the durable entries of its directory."""
         if self.node is None:
             names.pop(self.name, None)
         else:
@@ -220,24 +242,28 @@ class NameChange(NamedTuple):
 
 
 class DirectoryTree:
-    """All directories of a disk. The changes of one call are durable together, or not at all."""
+    """All directories of a modelled disk, with their unsynced changes. A crash keeps all changes of one call, or
+    none."""
 
     def __init__(self) -> None:
         self.root = Directory()
         self.pending: dict[int, tuple[NameChange, ...]] = {}
-        """The calls that are not durable, by their numbers."""
+        """The changes of each call that is not durable yet, by the call's number."""
         self.count = 0
         self.unsynced_targets: set[Directory] = set()
         """Directories with a new name that is durable only because the source of its rename was synced."""
         self._forgotten: set[Directory] = set()
         self._replaced: deque[tuple[int, int]] = deque()
-        """Calls that took a name from a file, each with its number of pages."""
+        """The calls that have deleted or replaced a file, oldest first, as (call number, pages of that file)."""
         self._replaced_pages = 0
         self._moves = NameChange(Directory(), "", None)
-        """A part of each call that moves a directory. It keeps them in order, so that none ends up inside of itself."""
+        """A dummy change that is added to each call that moves a directory.
+
+        It makes a crash keep those calls in order, so that no directory ends up inside itself.
+        """
 
     def change(self, *changes: NameChange) -> None:
-        """One call."""
+        """Apply `changes` as one atomic call, such as a rename. The call is not durable until it is synced."""
         if isinstance(changes[-1].node, Directory) and changes[0].directory is not changes[-1].directory:
             changes = (self._moves, *changes)
         self.count += 1
@@ -257,11 +283,15 @@ class DirectoryTree:
 
     @property
     def has_dropped_history(self) -> bool:
-        """Whether a call counts as durable only because of `REPLACED_PAGES`."""
+        """Whether some call was made durable only because of the limit `REPLACED_PAGES`, so that some crash states are
+        missed."""
         return bool(self._forgotten)
 
     def sync(self, directory: Directory, name: str | None = None, but: Collection[int] = ()) -> None:
-        """All names of a directory are durable, or this one. `but` has the calls that came too late for that."""
+        """Make the changes to the entries of `directory` durable, or only those to `name`.
+
+        `but` has the numbers of calls that came too late for this sync to cover them.
+        """
         calls = [call for call in directory.pending if call not in but]
         if name is None:
             self._forgotten.discard(directory)
@@ -272,13 +302,13 @@ class DirectoryTree:
         )
 
     def sync_all(self) -> None:
-        """All names are durable."""
+        """Make all pending changes of all directories durable."""
         self._make_durable(list(self.pending))
         self.unsynced_targets.clear()
         self._forgotten.clear()
 
     def is_synced(self, directory: Directory, name: str) -> bool:
-        """Whether a crash leaves this name as it is."""
+        """Return whether the entry `name` in `directory` has no unsynced change."""
         return not any(self._touches_name(call, directory, name) for call in directory.pending)
 
     def _touches_name(self, call: int, directory: Directory, name: str) -> bool:
@@ -300,8 +330,11 @@ class DirectoryTree:
                 change.directory.pending.pop(call, None)
 
     def crash(self, rng: Random, how: str = "", losing: Collection[int] = ()) -> set[int]:
-        """Keep all, none or some of the calls that are not durable: by chance, unless `how` says it. Those at the positions
-        `losing` are lost in any case. Returns the numbers of the lost calls."""
+        """Apply a power cut, which keeps all, none or some of the unsynced calls. Return the numbers of the lost calls.
+
+        The amount is random unless `how` names one of `HOW_MUCH`. The calls at the positions `losing` in `pending` are
+        always lost.
+        """
         self._forgotten.clear()
         lost_calls = set()
         how = (how or rng.choice(HOW_MUCH)) if self.pending else ALL
@@ -321,7 +354,8 @@ class DirectoryTree:
         return lost_calls
 
     def walk(self, directory: Directory | None = None, prefix: str = "") -> Iterator[tuple[str, Node]]:
-        """All that programs see, with its paths. A directory comes before what is in it."""
+        """Yield (path, node) for everything that programs currently see below `directory`, or the root. Parents come
+        first."""
         for name, node in sorted((directory or self.root).names.items()):
             yield prefix + name, node
             if isinstance(node, Directory):

@@ -1,7 +1,7 @@
-"""Every state that a power cut can leave of a disk, by the rules in `model`. No I/O.
+"""Enumeration of every state in which a power cut can leave a disk, by the rules in `model`. No I/O.
 
-A `DiskState` consists of positions, not of objects or bytes. So the states that one run of a test has listed can be
-produced in its later runs.
+A `DiskState` consists of indexes, not of objects or bytes. So a state that was listed in one run of a test can be
+reproduced in a later run.
 """
 
 from __future__ import annotations
@@ -15,25 +15,28 @@ from shardkv.tools.testkit.powercut.rules import SECTOR_BYTES, lengths_to_try
 from shardkv.tools.testkit.world.disk.model import PAGE_BYTES, TORN_PAGES, Directory, DirectoryTree, File, Node
 
 MOST_REPEATS = 20_000
-"""The search gives up after so many combinations in a row that give no new state."""
+"""The number of consecutive combinations without a new state after which the enumeration gives up."""
 
 
 class FileState(NamedTuple):
-    """Which of its possible lengths a file has, and which version of each unsynced block. 0 is the durable one."""
+    """The crash state of one file: the index of its length, and the index of each unsynced block's version. 0 is the
+    durable one."""
 
     length: int
     versions: tuple[int, ...]
 
 
 class DiskState(NamedTuple):
-    """Which unsynced calls about names are lost, and what is left of each unsynced file, by its number."""
+    """The crash state of a disk: the positions of the unsynced directory changes that are lost, and each unsynced
+    file's state by node number."""
 
     lost: frozenset[int]
     files: dict[int, FileState]
 
 
 class _UnsyncedFile:
-    """The possible lengths of a file, and the versions of its blocks. A block is a sector, or a page if there are many."""
+    """The lengths and block versions that a crash can leave of one file. A block is a sector, or a page if many pages
+    are unsynced."""
 
     def __init__(self, file: File) -> None:
         older, sizes = file.unsynced()
@@ -52,13 +55,14 @@ class _UnsyncedFile:
         return self.pages[page][version][at : at + size_bytes].ljust(size_bytes, b"\0")
 
     def equal_versions(self, start: int, size_bytes: int) -> tuple[int, ...]:
-        """For each version of these bytes, the latest one that is equal to it."""
+        """For each version of the `size_bytes` bytes at `start`, return the index of the latest version with the same
+        contents."""
         found = [self._read(start, version, size_bytes) for version in range(len(self.pages[start // PAGE_BYTES]))]
         latest = {data: version for version, data in enumerate(found)}
         return tuple(latest[data] for data in found)
 
     def surviving_content(self, state: FileState) -> tuple[int, dict[int, bytes]]:
-        """Its length and its unsynced pages."""
+        """Return the file's length and the contents of its unsynced pages in the crash state `state`."""
         size_bytes, pages = self.lengths[state.length], dict.fromkeys(self.pages, b"")
         for start, version in zip(self.starts, state.versions, strict=True):
             if start < size_bytes:
@@ -67,12 +71,12 @@ class _UnsyncedFile:
 
 
 class UnsyncedChanges:
-    """What is not durable on a disk at this moment."""
+    """The files and directory changes of a disk that are not durable at one moment, and that a power cut could lose."""
 
     def __init__(self, names: DirectoryTree) -> None:
         self.calls = list(names.pending.values())
         self.nodes: dict[Node, int] = {names.root: 0}
-        """All that can have a name after a crash, each with a number."""
+        """A number for each file, link and directory that could have a name after a crash."""
         directories = [names.root]
         for directory in directories:
             changes = (change for call in directory.pending for change in names.pending[call])
@@ -82,23 +86,25 @@ class UnsyncedChanges:
                     directories += [node] if isinstance(node, Directory) else []
         self.files = {one: _UnsyncedFile(one) for one in self.nodes if isinstance(one, File) and not one.is_synced()}
         self.exact = not names.has_dropped_history and all(file.exact for file in self.files.values())
-        """False if there is so much that the model has left states out."""
+        """False if there are so many unsynced changes that the model omits some crash states."""
 
     def shape(self) -> int:
-        """Equal for two disks if the states of one fit the other."""
+        """Return a hash of the structure of the unsynced changes. If two disks have the same, a `DiskState` of one
+        applies to the other."""
         files = (
             (self.nodes[node], len(file.lengths), *map(len, file.pages.values())) for node, file in self.files.items()
         )
         return hash((len(self.calls), *files))
 
     def surviving_content(self, state: DiskState) -> dict[File, tuple[int, dict[int, bytes]]]:
-        """The length and the unsynced pages of the files that the state names."""
+        """Return the surviving length and unsynced pages of each file that `state` has an entry for."""
         chosen = ((node, state.files.get(self.nodes[node])) for node in self.files)
         return {node: self.files[node].surviving_content(left) for node, left in chosen if left is not None}
 
 
 class _FileStates:
-    """The states of one file. It holds none of its bytes: a sweep keeps such an object for each point."""
+    """The crash states of one file. It stores none of the file's bytes, because a sweep keeps such an object for each
+    crash point."""
 
     def __init__(self, file: _UnsyncedFile) -> None:
         self._lengths, self._starts, block = file.lengths, file.starts, file.block_bytes
@@ -113,39 +119,41 @@ class _FileStates:
         self.changed = [block for block, equals in enumerate(self._whole) if len(set(equals)) > 1]
 
     def _versions_within(self, size: int) -> list[tuple[int, ...]]:
-        """`equal_versions` of each block that begins within this length."""
+        """Return the result of `equal_versions` for each unsynced block that begins within the first `size` bytes."""
         blocks = zip(self._starts, self._whole, strict=True)
         return [self._tails.get((start, size), equals) for start, equals in blocks if start < size]
 
     def key(self, state: FileState) -> tuple[int, ...]:
-        """Equal for states with equal bytes."""
+        """Return a key for `state` that is equal for states which leave the same file contents."""
         size = self._lengths[state.length]
         return size, *(
             equals[version] for equals, version in zip(self._versions_within(size), state.versions, strict=False)
         )
 
     def all_states(self) -> Iterator[FileState]:
-        """Each once."""
+        """Yield each crash state of the file with distinct contents once."""
         for size, length in {size: length for length, size in enumerate(self._lengths)}.items():
             for versions in product(*(sorted(set(equals), reverse=True) for equals in self._versions_within(size))):
                 yield FileState(length, versions + self.kept.versions[len(versions) :])
 
     def with_one_block(self, block: int, usual: FileState, other: FileState) -> FileState:
-        """The new length, with one block as in `other`, and the rest as in `usual`."""
+        """Return the state with the newest length, in which `block` is as in `other` and all other blocks are as in
+        `usual`."""
         versions = (*usual.versions[:block], other.versions[block], *usual.versions[block + 1 :])
         return FileState(self.kept.length, versions)
 
     def random_state(self, rng: Random) -> FileState:
-        """One by chance."""
+        """Return a random crash state of the file."""
         share, newest = rng.choice((0.0, 0.5, 0.9)), (self.kept.length, *self.kept.versions)
         length, *versions = (last if rng.random() < share else rng.randint(0, last) for last in newest)
         return FileState(length, tuple(versions))
 
 
 class DiskStates:
-    """Iterates over the distinct states of a disk. `rng` changes only their order.
+    """An iterable over the distinct crash states of a disk. `rng` changes only their order.
 
-    First come all lost and all kept. Then those in which only one thing is lost, or only one is kept. Then all others.
+    First come the states with everything lost and everything kept, then those with only one change lost or only one
+    kept, and then all others.
     """
 
     def __init__(self, disk: UnsyncedChanges, rng: Random) -> None:
@@ -157,7 +165,7 @@ class DiskStates:
             for call in disk.calls
         ]
         self._needs: list[set[int]] = []
-        """For each call, the earlier ones without which it cannot be kept."""
+        """For each unsynced directory change, the earlier ones that must also survive if it does."""
         latest: dict[tuple[Directory, str], int] = {}
         for at, call in enumerate(disk.calls):
             self._needs.append({latest[change[:2]] for change in call if change[:2] in latest})
@@ -197,8 +205,9 @@ class DiskStates:
                 return
 
     def coarse_states(self) -> Iterator[tuple[str, DiskState]]:
-        """Yield the states in which no file is torn, and at most one file or one call about names differs from the rest:
-        all lost, all kept, each file lost, and each call lost or kept alone. They have the same names as in `__iter__`.
+        """Yield the states in which no file is torn, and at most one file or one directory change differs from the
+        rest: all lost, all kept, each file lost, and each call lost or kept alone. They have the same names as in
+        `__iter__`.
 
         Their number does not depend on the sizes of the files.
         """
@@ -217,7 +226,8 @@ class DiskStates:
                 return
 
     def _with_dependents(self, calls: Iterable[int]) -> frozenset[int]:
-        """Return `calls`, and the calls that need them."""
+        """Return the positions of the directory changes that are lost if `calls` are lost: these, and all that depend
+        on them."""
         lost = set(calls)
         for at, needs in enumerate(self._needs):
             if needs & lost:
@@ -225,7 +235,8 @@ class DiskStates:
         return frozenset(lost)
 
     def _lost_if_keeping(self, calls: Iterable[int]) -> frozenset[int]:
-        """All calls but these, and those that they need."""
+        """Return the positions of the directory changes that are lost if only `calls` and the changes that they depend
+        on are kept."""
         kept = set(calls)
         for at in reversed(range(len(self._needs))):
             if at in kept:
@@ -233,7 +244,11 @@ class DiskStates:
         return frozenset(range(len(self._needs))) - kept
 
     def _surviving_names(self, lost: frozenset[int]) -> frozenset[tuple[int, str, int]]:
-        """The names that are left, as directory, name and node. Files that no crash changes are left out."""
+        """Return the directory entries that remain if the changes `lost` are lost, as (directory number, name, node
+        number).
+
+        Files that no crash can change are omitted.
+        """
         names: dict[int, dict[str, int | None]] = {where: dict(found) for where, found in self._durable.items()}
         for at, call in enumerate(self._calls):
             for where, name, node in () if at in lost else call:
@@ -251,7 +266,10 @@ class DiskStates:
         return tree, *(self._files[at].key(state.files[at]) for at in self._files_in(tree))
 
     def _single_change_states(self) -> Iterator[DiskState]:
-        """The kinds take turns, so that the sectors of a large file do not crowd out the names."""
+        """Yield the states in which only one change is lost, or only one is kept.
+
+        The kinds of change alternate, so that the sectors of a large file do not crowd out the directory changes.
+        """
         lost, kept, files = self._lost, self._kept, self._files
         calls = range(len(self._calls))[::-1]
         blocks = [(at, block) for at, file in files.items() for block in file.changed]
@@ -299,7 +317,10 @@ class DiskStates:
                 waiting.append((at + 1, lost))
 
     def _file_combinations(self, files: list[int]) -> Iterator[dict[int, FileState]]:
-        """All combinations. `itertools.product` would first list the states of each file, which can be billions."""
+        """Lazily yield every combination of crash states of the `files`.
+
+        `itertools.product` would first list the states of each file, of which there can be billions.
+        """
         if len(files) > 1:
             half = len(files) // 2
             yield from (
