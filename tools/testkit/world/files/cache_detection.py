@@ -1,4 +1,7 @@
-"""What a check has read in its folder. Memory outlives a simulated crash, so a cache may have answered it instead."""
+"""Detection of checks that get their data from an in-memory cache instead of the disk.
+
+Memory survives a simulated crash, so such a check could pass whatever the crash has left in the files.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,8 @@ STORES = frozenset({"STORE_ATTR", "STORE_SUBSCR", "STORE_GLOBAL"})
 
 
 def can_cache(*codes: CodeType) -> bool:
-    """Whether this code can read a file and store something. A check of existence cannot."""
+    """Return whether these code objects both call a file-reading function and store a value, and so could cache a
+    file's contents."""
     reads = any(READS.intersection(code.co_names) for code in codes)
     return reads and any(step.opname in STORES for code in codes for step in dis.get_instructions(code))
 
@@ -92,32 +96,36 @@ class MemorySnapshot(ModuleState):
 
 @dataclass
 class ReadLog:
-    """Of one run."""
+    """A record of which files the user's check has opened or only looked up during one run."""
 
     counts: Counter[str] = field(default_factory=Counter)
     opened: set[str] = field(default_factory=set)
     asked: set[str] = field(default_factory=set)
-    """The files with contents that had a `stat`."""
+    """The non-empty files on which the check has called `stat`."""
     opens_elsewhere: bool = False
     loaders: dict[SourceLine, object] = field(default_factory=dict)
-    """The functions that can read a file, but returned before any was opened, with their results."""
+    """The result of each function that could read a file but returned before any file was opened, by the line of its
+    return."""
     suspects: set[SourceLine] = field(default_factory=set)
     """The source lines of the check's loading functions that use an object which `setup` or the action has changed. Only
     they can answer from the action's memory instead of the disk."""
 
     def add(self, path: str, *, opens: bool, has_contents: bool) -> None:
-        """The check looks at this path."""
+        """Record that the check has opened `path` (if `opens`), or has otherwise looked it up."""
         self.counts[path] += 1
         if opens or has_contents:
             (self.opened if opens else self.asked).add(path)
 
     def unread_files(self) -> set[str]:
-        """The files with a `stat` that were not opened."""
+        """Return the non-empty files on which the check has called `stat`, but which it never opened."""
         return self.asked - self.opened
 
     @contextmanager
     def trace_loaders(self, before: MemorySnapshot, now: MemorySnapshot) -> Iterator[None]:
-        """Fill `loaders` and `suspects`, unless a profiler is at work. `before` is from before `setup`."""
+        """Profile the block to fill `loaders` and `suspects`, unless another profiler is active.
+
+        `before` is a snapshot from before `setup`, and `now` is one from before the check.
+        """
 
         def note(frame: FrameType, event: str, result: object) -> None:
             if self.opened or self.opens_elsewhere:
@@ -146,7 +154,8 @@ class ReadLog:
         return {line: result for line, result in self.loaders.items() if line in self.suspects}
 
     def find_cache(self, folder: Path) -> str:
-        """Names a suspect that has returned the contents of a file which nobody opened."""
+        """Return a message if a suspect function has returned the contents of a file in `folder` that was never opened,
+        or else ""."""
         for line, result in self.suspect_results().items():
             for path in sorted(self.unread_files()) if isinstance(result, bytes | str | dict | list) and result else ():
                 with unpatched(), suppress(OSError, ValueError):

@@ -1,7 +1,7 @@
-"""Crash points: the moments at which a crash does the most harm.
+"""Crash points: the moments in a program, such as file calls and sends, at which a crash does the most harm.
 
-Python cannot be stopped inside of a call that does not await. So a random crash waits for such a moment, and happens
-inside of the call.
+Another task cannot interrupt Python code that does not await. So a pending crash waits until the program reaches such a
+point, and is then injected from inside that call.
 """
 
 from __future__ import annotations
@@ -24,28 +24,32 @@ if TYPE_CHECKING:
     from shardkv.tools.testkit.world.files.host_files import CrashSweeper, HostFiles
 
 CHANCES = (0.3, 0.15, 0.05)
-"""How likely a crash is at each moment. Small ones reach the end of a long row of calls."""
+"""The choices for the probability of crashing at each crash point. The small ones let a crash reach the end of a long
+series of calls."""
 WEIGHTS = {"open": 0.5, "fsync": 2.0, "fdatasync": 2.0}
-"""There is most to lose just before a sync is done."""
+"""The factor on the crash probability for each file call (1 by default). The most is at stake just before a sync
+completes."""
 AFTER_A_SEND = "after a send"
 AFTER_A_CALL = "after its file call"
 AROUND_A_SYNC = ("in fsync", "in fdatasync", "in sync", AFTER_A_CALL)
-"""The names of the moments at which the sync of a rename may still be under way, or come next."""
+"""The names of the crash points at which the syncs that follow a rename may still be in progress, or come next."""
 AFTER_A_RUN = " after `host.run` has returned without any sync"
 
 
 class _PendingCrash(NamedTuple):
-    """A crash or a kill that waits for a moment."""
+    """A random crash or kill that is waiting for a crash point. `strike` carries it out, and `over` is set when the
+    host is down."""
 
     strike: Callable[[], object]
     chance: Callable[[str, float], float]
-    """How likely it strikes at a moment, given its name and weight."""
+    """The function that returns the probability of crashing at a point, given the point's name and weight."""
     rng: Random
     over: trio.Event
 
 
 class CrashPoints:
-    """Of one host."""
+    """The crash points of one host. Patched file and network calls report here, so that a sweep or a random fault can
+    crash it."""
 
     def __init__(self, host: HostFiles) -> None:
         self._host = host
@@ -53,24 +57,29 @@ class CrashPoints:
         self.trap: _PendingCrash | None = None
         self.uses_files = False
         self.callbacks = 0
-        """How many functions run that SQLite has called."""
+        """The number of database calls and callbacks from SQLite that are in progress. No crash can be injected inside
+        them."""
         self.has_sent = False
         self.changes = 0
-        """How many calls have changed its disk."""
+        """The number of calls that have changed the host's disk."""
         self.last_call: tuple[str, SourceLine | None] = "", None
-        """The latest file call of its programs."""
+        """The name and the source line of the latest file call of the host's programs."""
         self.where = ""
-        """While a crash strikes at a moment: in which call and line, for people."""
+        """While a crash is being injected at a crash point: a phrase that names the call and its source line. Otherwise
+        ""."""
         self._changed = False
-        """It has changed its disk since its last send."""
+        """Whether the host has changed its disk since its last send."""
         self._uncut: tuple[SourceLine | None, bool] | None = None
-        """If it has done so since its last point: in which line, and whether in a thread."""
+        """The source line of a file call that no crash point has followed yet, and whether it was made in a thread.
+        None if there is none."""
 
     async def inject_at_next_point(
         self, strike: Callable[[], object], rng: Random, aim: Callable[[str, float], float] | None = None
     ) -> None:
-        """Call `strike` at one of the next moments, which `aim` may choose. Also returns if the host goes down for another
-        reason."""
+        """Wait until `strike` has been called at one of the host's next crash points, which `aim` may choose.
+
+        This also returns if the host goes down for another reason.
+        """
         chance = rng.choice(CHANCES)
         trap = self.trap = _PendingCrash(strike, aim or (lambda what, weight: weight * chance), rng, trio.Event())
         try:
@@ -80,14 +89,15 @@ class CrashPoints:
                 self.trap = None
 
     def before_file_call(self, name: str, *paths: str) -> None:
-        """A program is about to change these paths in its folder."""
+        """Offer a crash point before the file call `name`, which is about to change `paths` in the host's folder, and
+        log the call."""
         self.uses_files = True
         self.last_call = name, calling_line(sys._getframe(1))
         self.before_change(f"in {name}", WEIGHTS.get(name, 1.0))
         self.log_call(name, *paths)
 
     def log_call(self, call: str, *paths: str) -> None:
-        """A program makes this call now. A sweep reports it, and has a point after it."""
+        """Log the file call `call` on `paths` for a sweep's report, and note that a crash point is due after it."""
         host, play, stopper = self._host, self._host.disks.sweep, self._host.disks.stopper
         is_swept = play is not None and play.crashes_host(host)
         if host.disk is None or not (is_swept or (stopper is not None and stopper.needs_call_log(host))):
@@ -100,16 +110,17 @@ class CrashPoints:
 
     @property
     def is_swept(self) -> bool:
-        """Whether its moments are points of a sweep now."""
+        """Whether a sweep is currently using this host's crash points."""
         return self._active_sweep() is not None
 
     @property
     def is_watched(self) -> bool:
-        """Whether a crash may wait for one of its moments."""
+        """Whether a sweep or a pending random crash is currently using this host's crash points."""
         return self.trap is not None or self.is_swept
 
     def must_yield(self) -> bool:
-        """Whether an asyncio loop has to give up its turn before the next callback: time passes, or a point follows."""
+        """Return whether the host's asyncio loop must yield before its next callback, because it is busy or a crash
+        point is due."""
         return self._pace.busy_until_s > self._clock.now or (self._uncut is not None and self.is_swept)
 
     def _active_sweep(self) -> CrashSweeper | None:
@@ -117,20 +128,26 @@ class CrashPoints:
         return play if play is not None and play.has_points_now(self._host) else None
 
     def before_change(self, what: str, weight: float = 1.0) -> None:
-        """A program is about to change its disk. Raises `HostDown` if it ends here, as the next three do."""
+        """Offer a crash point called `what` to sweeps and random crashes, just before a change of the disk.
+
+        Raises `HostDown` if the host goes down here.
+        """
         self.sweep_point(what)
         self._changed = True
         self.changes += 1
         self.random_crash_point(what, weight)
 
     def before_send(self) -> None:
-        """A program is about to send. What it has just changed may outlast a crash of which nobody has been told."""
+        """Offer a sweep a crash point before a send, if the disk has changed since the last send.
+
+        A crash here can keep a change that no other host has been told about. Raises `HostDown` if the host goes down.
+        """
         if self._changed:
             self._changed = False
             self.sweep_point("before a send")
 
     def sweep_point(self, what: str) -> None:
-        """A moment for a sweep."""
+        """Let a sweep cut the power or kill the host at the point called `what`. Raises `HostDown` if it does."""
         if self.callbacks:
             self.note_uncovered_calls("calls inside callbacks of SQLite")
         elif where := self.offer_power_cut(what):
@@ -139,7 +156,11 @@ class CrashPoints:
             self._inject(partial(self._restart, self._host.system.power.kill), where)
 
     def offer_power_cut(self, what: str) -> str:
-        """The same, but the caller has to call `cut_power` with the result, unless that is empty."""
+        """Ask the sweep whether it wants to cut the power at the point called `what`, without cutting it yet.
+
+        Return "" if it does not. Otherwise return a description of the point, which the caller must pass to
+        `cut_power`.
+        """
         if (play := self._active_sweep()) is None:
             return ""
         if not tasks.is_running_under(self._host.system.root):
@@ -149,12 +170,15 @@ class CrashPoints:
         return where if play.offer_crash(self._host, where := format_with_line(what), what) else ""
 
     def cut_power(self, where: str) -> NoReturn:
-        """The sweep cuts the power."""
+        """Crash the host for a sweep at the point described by `where`, restart it, and raise `HostDown`."""
         self._inject(partial(self._restart, self._host.system.power.crash), where)
 
     def after_task_step(self, task: trio.lowlevel.Task) -> None:
-        """A task of the host waits, or has ended. The call that it has just made may be the last before the test's checks.
-        So this is a point, if a crash can lose something, or starts a program again."""
+        """Offer a sweep a crash point after a step of `task` that has made a file call, which may be the last before
+        the test's checks.
+
+        The point is offered only if a crash could lose something, or would restart a program.
+        """
         if self._uncut is None or (play := self._active_sweep()) is None:
             return
         host, (line, in_thread) = self._host, self._uncut
@@ -170,7 +194,10 @@ class CrashPoints:
             self._cut_from_outside(task, where)
 
     def on_unsynced_return(self) -> None:
-        """`host.run` still returns after a cut here. That replaces a last power cut that the test has left out."""
+        """Offer a sweep a power cut at the end of `host.run`, if the disk has unsynced changes.
+
+        `host.run` still returns normally. This stands in for a final power cut that the test has left out.
+        """
         host, play = self._host, self._active_sweep()
         if play is None or play.struck or play.owns_last_cut or host.disk is None or host.system.root is None:
             return
@@ -183,20 +210,24 @@ class CrashPoints:
         active.dying = False
 
     def before_explicit_crash(self) -> None:
-        """The test cuts the power. That is a point, too, if something is not synced."""
+        """Offer a sweep point just before the test itself cuts the power, if the disk has unsynced changes."""
         stopper, disk = self._host.disks.stopper, self._host.disk
         if stopper is not None and disk is not None and not self.where and not disk.is_synced():
             stopper.before_explicit_crash(self._host)
 
     def _restart(self, end: Callable[[], None]) -> None:
-        """The host starts again at once, so the test never finds it off, and can switch it off itself."""
+        """Take the host down by calling `end`, and start it again at once.
+
+        So the test never finds the host off, and can still switch it off itself.
+        """
         assert self._host.system.root is not None
         context = self._host.system.root.context.copy()  # not that of the dying task
         end()
         context.run(self._host.system.power.start)
 
     def random_crash_point(self, what: str, weight: float = 1.0) -> None:
-        """A moment for a random crash."""
+        """Let a pending random crash strike at the point called `what`, with its probability scaled by `weight`. Raises
+        `HostDown` if it does."""
         if (
             (trap := self.trap) is not None
             and not self.callbacks
@@ -206,7 +237,7 @@ class CrashPoints:
             self._inject(trap.strike, format_with_line(what))
 
     def note_uncovered_calls(self, calls: str) -> None:
-        """No crash can strike at such calls. A sweep has to say so."""
+        """Tell the active sweep, for its summary, that no crash can be injected at the calls that `calls` describes."""
         if (play := self._active_sweep()) is not None:
             play.gaps.add(calls)
 
@@ -214,19 +245,21 @@ class CrashPoints:
         self.where = where
         try:
             strike()
-        except Exception as error:  # noqa: BLE001  # tidy: the dead task would take it along
+        except Exception as error:  # noqa: BLE001  # tidy: it would be lost with the dead task
             self._host.system.simulation.fail(error)
         self.where = ""
         raise HostDown
 
     def end(self) -> None:
-        """The programs have ended."""
+        """Reset the state after the host's programs have ended, and wake the task that is waiting in
+        `inject_at_next_point`."""
         if self.trap is not None:
             self.trap.over.set()
         self.trap, self._changed, self._uncut = None, False, None
 
     def after_send(self) -> None:
-        """A program has given a packet to the network."""
+        """Offer a crash point just after a program has sent a packet. A host that uses files may also be stalled
+        here."""
         self.has_sent = True
         self.sweep_point(AFTER_A_SEND)
         self.random_crash_point(AFTER_A_SEND)
@@ -235,6 +268,7 @@ class CrashPoints:
 
 
 def format_with_line(what: str) -> str:
-    """Describe the present moment for people, by its name and the program's line."""
+    """Return the name `what` of a crash point with the program's current source line, as a phrase that begins with a
+    space."""
     line = calling_line(sys._getframe(1))
     return f" {what}" if line is None else f" {what}, at {line}"

@@ -24,13 +24,14 @@ MAY_COMMIT = re.compile(r"\b(COMMIT|END|RELEASE)\b", re.IGNORECASE)
 WRITES = re.compile(r"\b(INSERT|UPDATE|DELETE|CREATE|DROP|ALTER|REPLACE\s+INTO)\b", re.IGNORECASE)
 NO_KEYWORDS = re.compile(r"""(['"`]).*?\1|\[.*?\]|--[^\n]*|/\*.*?\*/|[:@$]\w+""", re.DOTALL)
 TEMP = 1
-"""SQLite's number for the database of temporary tables."""
+"""SQLite's index of the database that holds temporary tables."""
 EXECUTES = ("execute", "executemany", "executescript")
 Method = Callable[..., Any]
 
 
 def _run_uninterrupted(moments: CrashPoints, real: Method, /, *args: Any, **options: Any) -> Any:
-    """No crash strikes inside of the call: a database cannot be closed while it calls back."""
+    """Call `real` with crash points disabled, because a database cannot be closed while it is calling back into
+    Python."""
     __tracebackhide__ = True
     moments.callbacks += 1
     try:
@@ -40,7 +41,11 @@ def _run_uninterrupted(moments: CrashPoints, real: Method, /, *args: Any, **opti
 
 
 def _execute_by_row(moments: CrashPoints, real: Method, cursor: Any, sql: str, rows: Any, /) -> Any:
-    """Outside of a transaction, `executemany` commits each row. To crash before one, it ends there."""
+    """Run SQLite's `executemany` with a crash point before each further row, if it is outside of a transaction and
+    commits each row.
+
+    To crash before a row, the call is first ended there.
+    """
     __tracebackhide__ = True
     where = ""
 
@@ -61,7 +66,8 @@ def _execute_by_row(moments: CrashPoints, real: Method, cursor: Any, sql: str, r
 
 
 def _execute_by_statement(moments: CrashPoints, real: Method, cursor: Any, script: Any, /) -> Any:
-    """What `executescript` does, with a point before each statement that may commit."""
+    """Run SQLite's `executescript` one statement at a time, with a crash point before each statement that may
+    commit."""
     __tracebackhide__ = True
     if not isinstance(script, str) or "\0" in script:
         return real(cursor, script)  # which raises the right error
@@ -81,7 +87,10 @@ def _execute_by_statement(moments: CrashPoints, real: Method, cursor: Any, scrip
 
 
 def _run_in_transaction(connection: Any, statement: str) -> None:
-    """`executescript` would commit first. As there, texts in rows are not decoded."""
+    """Run one `statement` of a script inside the open transaction, which `executescript` would commit first.
+
+    As in `executescript`, text in the result rows is not decoded.
+    """
     __tracebackhide__ = True
     factory, connection.text_factory = connection.text_factory, bytes
     try:
@@ -107,7 +116,10 @@ def _shorten_sql(sql: object) -> str:
 
 
 def _commit_counter(host: HostFiles, owner: Any) -> int | None:
-    """A number that changes with each commit of this connection, cursor or transaction. None in a transaction of SQLite."""
+    """Return a number that changes with each commit of `owner`, an SQLite connection or cursor or an LMDB transaction.
+
+    Return None while an SQLite transaction is open.
+    """
     if lmdb is not None and isinstance(owner, lmdb.Transaction):
         commits = 0
         for database in list(host.handles.databases):
@@ -120,8 +132,11 @@ def _commit_counter(host: HostFiles, owner: Any) -> int | None:
 
 @contextmanager
 def _refuse_lock_wait(owner: Any) -> Iterator[None]:
-    """While a simulated thread waits for a lock, its holder cannot run. That timeout would be our fault. The same error
-    without a wait is the program's: SQLite has avoided a deadlock."""
+    """Turn an SQLITE_BUSY error in the block into `NotSimulated`, if SQLite has waited for its whole timeout.
+
+    While a simulated thread waits for a lock, the holder cannot run, so that timeout is an artifact of the simulation.
+    The same error without a wait is passed on to the program: SQLite has avoided a deadlock.
+    """
     __tracebackhide__ = True
     began = _real_time()
     try:
@@ -142,7 +157,12 @@ def _real_time() -> float:
 
 
 def _note_untracked_database(host: HostFiles, database: str, written: str = "") -> None:
-    """A program uses a database that no crash closes. `check_crashes` does not let it write to that file."""
+    """Record for the sweep that a program uses a `database` that it did not open itself, and that a crash does not
+    close.
+
+    `written` is the path of the database if the program writes to it, which `check_crashes` reports as a mistake in the
+    test.
+    """
     __tracebackhide__ = True
     host.moments.note_uncovered_calls(f"calls of {database} on a database that the program did not open itself")
     # `owns_last_cut` is set only by `check_crashes`.
@@ -263,7 +283,7 @@ if lmdb is not None:
 
 @contextmanager
 def patch_database_methods() -> Iterator[None]:
-    """The methods are replaced, until the block ends."""
+    """Replace the methods of SQLite and LMDB with wrappers that add crash points, for the duration of the block."""
     with ExitStack() as undo:
         for cls, name, method in _REPLACED:
             undo.callback(set_in_class, cls, name, vars(cls)[name])

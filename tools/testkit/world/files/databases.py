@@ -1,7 +1,8 @@
-"""SQLite and LMDB on simulated hosts. They write and sync in C, so their files are trusted: what they have committed stays.
+"""Support for SQLite and LMDB on simulated hosts.
 
-What is left to do here: to know their files, to close them when their program ends, and to say if their syncing is switched
-off. `database_points` lets a crash fall between two of their transactions.
+They write and sync from C, unseen by the disk model, so their files are *trusted*: whatever they have committed
+survives a crash. This module finds out which files they use, closes them when their program ends, and warns if their
+syncing is switched off. `database_points` adds crash points between their transactions.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ TAKE_AGGREGATES = ("create_aggregate", "create_window_function")
 
 
 def import_optional(name: str) -> Any:
-    """A module that only some programs use, and that we do not need ourselves."""
+    """Import and return the module `name`, or return None if it is not installed."""
     try:
         return importlib.import_module(name)
     except ImportError:
@@ -46,7 +47,11 @@ real_execute = sqlite3 and sqlite3.Cursor.execute
 
 
 def _register_files(host: HostFiles, file: str, *others: str, writes: bool = True) -> None:
-    """A database has this file, and may make the others."""
+    """Mark a database's main `file`, and the `others` that it may create, as trusted files that the disk model does not
+    track.
+
+    If `writes` is false, the database is only read, and its main file stays tracked.
+    """
     folder, _ = place = locate_file(host, os.path.realpath(file))
     if writes:
         note_written(host, place)
@@ -72,7 +77,7 @@ def _register_database(host: HostFiles, database: Any, close: Any) -> None:
 
 
 def pragma(connection: Any, text: str) -> list[Any]:
-    """The rows of a PRAGMA. It is no crash point."""
+    """Run `PRAGMA text` on the SQLite `connection` without a crash point, and return its rows."""
     cursor = sqlite3.Cursor(connection)
     cursor.row_factory = None
     rows: list[Any] = real_execute(cursor, f"PRAGMA {text}").fetchall()
@@ -84,7 +89,8 @@ def _sqlite_files(file: str) -> list[str]:
 
 
 def _inspect_before_close(host: HostFiles, connection: Any) -> None:
-    """Before it is closed: which files it has attached, and whether it has synced its commits."""
+    """Examine an SQLite `connection` that is about to be closed: register its attached files, and warn if it does not
+    sync its commits."""
     with suppress(sqlite3.Error):
         connection.set_trace_callback(None)
         connection.set_authorizer(None)
@@ -107,7 +113,8 @@ def _is_in_host_folder(host: HostFiles, file: str) -> bool:
 
 
 def _unsafe_setting(connection: Any, database: str) -> str:
-    """With which a real crash may lose commits, or damage the file. Empty if there is none."""
+    """Return the SQLite setting of `database` with which a real crash may lose commits or corrupt the file, or "" if
+    there is none."""
     quoted = '"' + database.replace('"', '""') + '"'
     if (level := pragma(connection, f"{quoted}.synchronous")[0][0]) == 0:
         return "synchronous = OFF"
@@ -117,7 +124,10 @@ def _unsafe_setting(connection: Any, database: str) -> str:
 
 
 def _drop_connection(connection: Any) -> None:
-    """A cursor that has rows left would keep the file open and locked."""
+    """Close an SQLite `connection` as the end of its process would, without a commit or a checkpoint.
+
+    Its cursors are closed first, because one with unread rows would keep the file open and locked.
+    """
     dying, active.dying = active.dying, True  # closing a cursor may call the program's aggregates
     for holder in gc.get_referrers(connection):
         if issubclass(type(holder), sqlite3.Cursor):
@@ -135,12 +145,15 @@ def _drop_connection(connection: Any) -> None:
 
 
 class _TrackedConnection:
-    """A base of the class of connections, which by itself allows no weak references."""
+    """A mixin for SQLite connections on a host. It lets the simulator inspect a connection before it is closed.
+
+    It also makes weak references possible, which `sqlite3.Connection` alone does not allow.
+    """
 
     _simulated_host: HostFiles
 
     def close(self) -> None:
-        """See `sqlite3.Connection`."""
+        """Inspect the connection for attached files and unsafe settings, and then close it."""
         self.__del__()
         super().close()  # type: ignore[misc]
 
@@ -151,7 +164,11 @@ class _TrackedConnection:
 
 
 def _without_crash_points(moments: CrashPoints, function: Any, *, makes_aggregate: bool = False) -> Any:
-    """The same function, in which no crash strikes. SQLite goes on after it whatever it raises, so it must not be closed."""
+    """Wrap `function`, a callback for SQLite, so that no crash is injected while it runs.
+
+    SQLite continues after a callback whatever it raises, so the connection must not be closed there. With
+    `makes_aggregate`, the methods of the object that it returns are wrapped too.
+    """
 
     def callback(*args: Any) -> Any:
         moments.callbacks += 1
@@ -165,7 +182,7 @@ def _without_crash_points(moments: CrashPoints, function: Any, *, makes_aggregat
 
 
 class _AggregateProxy:
-    """An object of the program whose methods SQLite calls."""
+    """A wrapper for a program's SQLite aggregate object, which disables crash points while SQLite calls its methods."""
 
     def __init__(self, moments: CrashPoints, real: Any) -> None:
         self._moments, self._real = moments, real
@@ -175,7 +192,8 @@ class _AggregateProxy:
 
 
 def _wrap_callback_setter(name: str) -> Any:
-    """A method of `_TrackedConnection`."""
+    """Return the override of the connection method `name` for `_TrackedConnection`. It disables crash points in the
+    callbacks passed to it."""
 
     def method(self: Any, *args: Any, **options: Any) -> Any:
         def marked(value: Any) -> Any:
@@ -197,7 +215,10 @@ for _name in (*TAKE_CALLBACKS, *TAKE_AGGREGATES):
 
 @cache
 def _tracked_class(factory: Any) -> Any:
-    """The class of connections that a program has asked for, with `_TrackedConnection` among its bases."""
+    """Return a subclass of the program's connection class `factory` that includes `_TrackedConnection`.
+
+    A factory that is not such a class, or is tracked already, is returned unchanged.
+    """
     if factory is sqlite3.Connection:
         return _Connection
     if (
@@ -237,7 +258,8 @@ if sqlite3 is not None:
 
 
 class _LmdbEnvironmentMeta(type):
-    """The class of `lmdb.Environment` while a world runs. `lmdb.open` is another name for it."""
+    """The metaclass of `lmdb.Environment` (also known as `lmdb.open`) while a world runs. It registers each new
+    environment with its host."""
 
     def __call__(cls, *args: Any, **options: Any) -> Any:
         __tracebackhide__ = True
@@ -257,7 +279,8 @@ class _LmdbEnvironmentMeta(type):
 
 @contextmanager
 def patch_lmdb() -> Iterator[None]:
-    """New environments of LMDB are noticed, until the block ends. Their class stays the object that it is."""
+    """Register each LMDB environment that a host opens during the block. The class `lmdb.Environment` keeps its
+    identity."""
     if lmdb is None:
         yield
         return

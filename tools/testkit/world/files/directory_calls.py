@@ -1,4 +1,5 @@
-"""Python's calls that make, move, remove and list names, as programs on simulated hosts see them. See `file_calls`."""
+"""The simulated versions of Python's calls that create, rename, remove and list directory entries. See also
+`file_calls`."""
 
 from __future__ import annotations
 
@@ -33,7 +34,7 @@ def _create_entry(host: HostFiles, place: FileLocation, name: str, call: Call, *
         folder.reserve_space(1, 0)
     call()
     note_scratch(host, place)
-    if name != "mkdir":  # what is put into a directory will be told
+    if name != "mkdir":  # the files put into a directory are reported instead
         note_written(host, place)
     if folder is not None and not path:  # the host's folder itself, which was removed
         folder.load()
@@ -69,7 +70,10 @@ def _link(host: HostFiles, call: Call, src: Any, dst: Any, **options: Any) -> No
 
 
 def _check_same_disk(old: FileLocation, new: FileLocation) -> None:
-    """A host's folder is a file system of its own."""
+    """Raise EXDEV if `old` and `new` are on different disks: each host's folder counts as a separate file system.
+
+    Otherwise update the model with any database files at the two paths.
+    """
     if old.folder is not new.folder and FileLocation(None, "") not in (old, new):
         raise_os_error(errno.EXDEV)
     for folder, path in (old, new):
@@ -165,7 +169,8 @@ intercept(fcntl.fcntl, _fcntl)
 
 
 class _SortedScandir:
-    """`os.scandir` in an order that is the same everywhere."""
+    """A replacement for the iterator of `os.scandir` that yields the entries sorted by name, so that runs are
+    reproducible."""
 
     def __init__(self, entries: Iterable[os.DirEntry[Any]]) -> None:
         self._entries = iter(sorted(entries, key=lambda entry: entry.name))
@@ -180,7 +185,7 @@ class _SortedScandir:
         return self
 
     def __exit__(self, *args: object) -> None:
-        """Nothing is open."""
+        """Do nothing, because the entries were read in advance and no directory is open."""
 
     close = __exit__
 

@@ -1,9 +1,9 @@
-"""The files of a simulated host, and what a crash leaves of them.
+"""The real folder of a simulated host, kept in step with the model of what a crash leaves of it.
 
-Each host has a real folder. `file_calls` tells `HostFolder` what programs do there. When the host crashes, the model
-says what is left (`disk`), and the folder is changed to that. What was written in another way, as by a library in C, is
-not in the model. Then a crash cannot be simulated, and says so. The files of SQLite and LMDB are the exception: they
-are trusted.
+`file_calls` reports to `HostFolder` what programs do in the folder. When the host crashes, the model (package `disk`)
+decides what survives, and the real folder is changed to match. Data that was written in another way, such as by a C
+library, is missing from the model. A crash then cannot be simulated, and raises `NotSimulated`. The exception is the
+files of SQLite and LMDB, which are *trusted* to be durable.
 """
 
 from __future__ import annotations
@@ -35,30 +35,35 @@ from shardkv.tools.testkit.world.disk.states import DiskState, UnsyncedChanges
 
 
 class HostFolder:
-    """A host's folder, and what of it is durable. Paths are relative to it, and lead through no symbolic link."""
+    """A host's real folder, with the model of which changes in it are durable.
+
+    Paths passed to the methods are relative to the folder, and contain no symbolic links.
+    """
 
     def __init__(self, path: Path, most_versions: int) -> None:
         path.mkdir()
         self._most_versions = most_versions
         self.path = path
         self.room_bytes: int | None = None
-        """How much files may still grow, while the disk is full."""
+        """The free space left during a disk-full fault, or None if there is no limit."""
         self.errors: tuple[str, Random] | None = None
-        """While the disk has errors: whether "writes" or "syncs" fail, or both, and what chooses half of them."""
+        """The current disk-error fault, or None: a text that contains "writes", "syncs" or both, and the generator that
+        picks half of them to fail."""
         self.log: CallLog | None = None
-        """In a sweep: the calls of its programs since the last power cut, if there were any."""
+        """During a sweep, the log of the programs' file calls since the last power cut. None if there were none."""
         self._databases: set[str] = set()
-        """The paths at which databases make and remove files."""
+        """The paths at which SQLite or LMDB may create and remove files."""
         self.load()
 
     def load(self) -> None:
-        """All that is there now is durable."""
+        """Rebuild the model from the real folder, and treat everything in it as durable."""
         self._names = DirectoryTree()
         self._by_inode: WeakValueDictionary[int, Node] = WeakValueDictionary()
         self._by_inode[self.path.stat().st_ino] = self._names.root
         self._nameless: dict[int, File] = {}
         self._put_there: dict[str, int] = {}
-        """Databases that a program has copied or moved to their place and not synced, each with a hash of its bytes."""
+        """The database files that a program has copied or moved into place without a sync, by path, with a hash of
+        their contents."""
         with unpatched():
             for path, found in _entries(self.path):
                 if isinstance(node := self.note_created(path, found, linked=True), File):
@@ -66,7 +71,7 @@ class HostFolder:
         self.sync_all()
 
     def ensure_exists(self) -> None:
-        """If the test has removed the folder, the host has a new, empty disk."""
+        """Recreate the folder as a new, empty disk if the test has removed it."""
         if not self.path.exists():
             with unpatched():
                 self.path.mkdir()
@@ -75,14 +80,15 @@ class HostFolder:
     # --- finding -------------------------------------------------------------------------------------------------------
 
     def node_at(self, path: str) -> Node | None:
-        """What has this path."""
+        """Return the modelled file, link or directory at `path`, or None if there is none."""
         node: Node | None = self._names.root
         for name in path.split("/") if path else ():
             node = node.names.get(name) if isinstance(node, Directory) else None
         return node
 
     def node_by_inode(self, inode: int) -> Node | None:
-        """What a descriptor means. It may have no name any more."""
+        """Return the modelled node with this real `inode`, or None. This also finds an open file that has been
+        unlinked."""
         return self._by_inode.get(inode)
 
     def _name_change(self, path: str, node: Node | None) -> NameChange:
@@ -96,7 +102,10 @@ class HostFolder:
     # --- what programs do ----------------------------------------------------------------------------------------------
 
     def note_created(self, path: str, found: os.stat_result, *, linked: bool = False) -> Node:
-        """Record what is new at `path`. If it is `linked`, it may be one more name of a known file."""
+        """Add the new entry at `path`, whose `lstat` result is `found`, to the model, and return its node.
+
+        If `linked`, it may be a hard link to a known file.
+        """
         node = self._by_inode.get(found.st_ino) if linked else None
         if stat.S_ISDIR(found.st_mode):
             node = Directory(mode=stat.S_IMODE(found.st_mode))
@@ -108,14 +117,18 @@ class HostFolder:
         return node
 
     def note_tmpfile(self, inode: int) -> None:
-        """A file was opened with O_TMPFILE."""
+        """Add a file that was opened with O_TMPFILE, and so has no name yet, to the model."""
         self._by_inode[inode] = self._nameless[inode] = self._new_file()
 
     def _new_file(self) -> File:
         return File(most_versions=self._most_versions)
 
     def before_removal(self, path: str) -> None:
-        """Keep what only the real file knows before its name is removed, since a crash may bring the name back."""
+        """Save the mode and time of the file at `path` in the model before it is unlinked, since a crash may bring the
+        name back.
+
+        The contents of a trusted database file are saved too.
+        """
         if isinstance(node := self.node_at(path), File):
             with suppress(OSError):
                 found = os.lstat(f"{self.path}/{path}")
@@ -124,19 +137,20 @@ class HostFolder:
                     self.untrust_database_file(node, path)
 
     def remove(self, path: str) -> None:
-        """A name is gone."""
+        """Record in the model that the entry at `path` was removed."""
         self._put_there.pop(path, None)
         self._names.change(self._name_change(path, None))
 
     def rename(self, old: str, new: str) -> None:
-        """A file or directory has another name. Nothing happens between two names of one file."""
+        """Record in the model that `old` was renamed to `new`. Nothing changes if both are hard links to the same
+        file."""
         if (node := self.node_at(old)) is None or node is not self.node_at(new):
             self._put_there.pop(old, None)
             self._put_there.pop(new, None)
             self._names.change(self._name_change(old, None), self._name_change(new, node))
 
     def sync(self, node: Node | None) -> None:
-        """A file's bytes, or a directory's names, are durable."""
+        """Record an fsync of `node`, which makes a file's contents or a directory's entries durable."""
         if isinstance(node, File):
             node.sync()
             if self.log is not None:
@@ -145,13 +159,14 @@ class HostFolder:
             self._names.sync(node)
 
     def sync_all(self) -> None:
-        """All is durable."""
+        """Make all files and directories in the model durable."""
         self._names.sync_all()
         for _, node in self._names.walk():
             self.sync(node)
 
     def make_path_durable(self, path: str) -> None:
-        """A name is durable, and the way to it. The names beside them stay as they are."""
+        """Make the directory entry of `path` and those of its parents durable, without syncing other entries of those
+        directories."""
         while path:
             path, _, name = path.rpartition("/")
             if isinstance(directory := self.node_at(path), Directory):
@@ -160,11 +175,13 @@ class HostFolder:
     # --- faults ----------------------------------------------------------------------------------------------------------
 
     def should_fail(self, what: str) -> bool:
-        """Whether this write or sync ends with EIO."""
+        """Decide whether the next call of the kind `what` ("writes" or "syncs") fails with EIO because of a disk-error
+        fault."""
         return self.errors is not None and what in self.errors[0] and self.errors[1].random() < 0.5
 
     def reserve_space(self, least_bytes: int, most_bytes: int) -> int:
-        """How much a file may grow. Raises `OSError` if that is less than the least."""
+        """Take up to `most_bytes` of free space, and return the amount taken. Raises ENOSPC if less than `least_bytes`
+        is free."""
         if self.room_bytes is None:
             return most_bytes
         if self.room_bytes < least_bytes:
@@ -177,11 +194,11 @@ class HostFolder:
 
     @property
     def has_databases(self) -> bool:
-        """Whether a database was opened here."""
+        """Whether an SQLite or LMDB database has been opened in this folder."""
         return bool(self._databases)
 
     def unsynced_folder(self, path: str) -> str:
-        """A folder on the way to a path whose name a crash may lose. Empty if there is none."""
+        """Return a parent directory of `path` whose own entry is not durable yet, or "" if there is none."""
         for above in list(map(str, Path(path).parents))[:-1]:
             if (node := self.node_at(above)) is not None and not self._names.is_synced(
                 *self._name_change(above, node)[:2]
@@ -190,8 +207,11 @@ class HostFolder:
         return ""
 
     def trust_database_files(self, paths: list[str]) -> None:
-        """A database keeps its files at these paths, its data in the first one. Opening it syncs nothing: data that a program
-        has put there is at risk until the database writes to it."""
+        """Mark `paths` as the files of a database, whose contents count as durable. The first is its main data file.
+
+        Opening a database syncs nothing. So a main file that a program has put there without a sync can still be lost,
+        until the database writes to it.
+        """
         self._databases.update(paths)
         for path in paths:
             self.rescan_database_files(path)
@@ -217,14 +237,19 @@ class HostFolder:
             return hash(tuple(_read_pages(self.path / path).items()))
 
     def untrust_database_file(self, file: File, path: str) -> None:
-        """A program is about to change the file of a database itself. What is in it now is durable."""
+        """Start tracking the trusted database `file` at `path` like any other, because a program is about to change it
+        directly.
+
+        Its current contents count as durable.
+        """
         if file.trusted:
             with unpatched():
                 file.trusted, file.pages = False, _read_pages(self.path / path)
                 file.size_bytes = (self.path / path).stat().st_size
 
     def rescan_database_files(self, where: str) -> None:
-        """Learn which files databases have made or removed at or below a path."""
+        """Update the model with the files that databases have created or removed at or below the path `where` ("" for
+        everywhere)."""
         for path in sorted(path for path in self._databases if not where or f"{path}/".startswith(f"{where}/")):
             node, real = self.node_at(path), self.path / path
             if node is None and real.is_file():
@@ -240,7 +265,7 @@ class HostFolder:
     # --- a crash ---------------------------------------------------------------------------------------------------------
 
     def is_synced(self) -> bool:
-        """Whether a crash would lose nothing."""
+        """Return whether everything in the folder is durable, so that a crash would lose nothing."""
         files = (node for _, node in self._names.walk() if isinstance(node, File))
         return not self._names.pending and all(file.is_synced() for file in files)
 
@@ -255,11 +280,12 @@ class HostFolder:
         return files, {change.name for call in self._names.pending.values() for change in call}
 
     def unsynced(self) -> UnsyncedChanges:
-        """What a crash may lose."""
+        """Return the changes in the folder that a crash could lose at this moment."""
         return UnsyncedChanges(self._names)
 
     def check_matches_model(self, host: str, *, swept: bool) -> None:
-        """Raise `NotSimulated` if the folder is not what the model says."""
+        """Raise `NotSimulated` if the real folder differs from the model, because something has changed it without
+        Python's file calls."""
         __tracebackhide__ = True
         self.ensure_exists()
         with unpatched():
@@ -274,8 +300,11 @@ class HostFolder:
             )
 
     def crash(self, rng: Random, loss: str = "", state: DiskState | None = None) -> list[str]:
-        """Of what was not synced, all, nothing or a part is left: as `state` says, or as this one of `LOSSES`, or by chance.
-        Returns what has changed, for people."""
+        """Apply a power cut to the model and to the real folder. Return lines that describe what has changed.
+
+        What survives of the unsynced changes is given by `state`, or else by the key `loss` of `LOSSES`, or else is
+        random.
+        """
         before = dict(self._names.walk())
         self._nameless.clear()
         of_names, of_bytes = LOSSES.get(loss, ("", "")) if state is None else (ALL, ALL)
@@ -297,7 +326,7 @@ class HostFolder:
         return list(_format_losses(before, after, {file: was[file].size_bytes for file in changed}))
 
     def copy_to(self, target: Path) -> None:
-        """Make a copy of the real folder. Holes in files stay holes."""
+        """Copy the real folder to the new directory `target`. Sparse files stay sparse."""
         with unpatched():
             target.mkdir()
             for path, node in self._names.walk():
@@ -310,7 +339,7 @@ class HostFolder:
                     _recreate_entry(target / path, node, None)
 
     def _differences_from_model(self, known: dict[str, Node]) -> Iterator[str]:
-        """How the real folder differs from the model."""
+        """Yield a phrase for each difference between the real folder and `known`, the model's nodes by path."""
         real = dict(_entries(self.path))
         yield from (f"{path} is there" for path in real if path not in known)
         for path, node in known.items():
@@ -324,7 +353,11 @@ class HostFolder:
     def _apply_to_real_folder(
         self, before: dict[str, Node], after: dict[str, Node], changed: dict[File, list[int]]
     ) -> None:
-        """Change the real folder from one to the other. Files that stay keep their inodes, and so their modes and links."""
+        """Change the real folder from the tree `before` to the tree `after`, and rewrite the `changed` pages of each
+        file.
+
+        Surviving files keep their inodes, and so their modes and hard links.
+        """
         places: dict[Node, Path] = {node: self.path / path for path, node in before.items() if isinstance(node, File)}
         for file, pages in changed.items():
             if file in places:
@@ -350,12 +383,15 @@ class HostFolder:
 
 
 def _has_parent_changed(path: str, before: dict[str, Node], after: dict[str, Node]) -> bool:
-    """Whether a directory on the way to it is another one now."""
+    """Return whether any parent directory of `path` is a different node in `after` than in `before`."""
     return any(before.get(str(above)) is not after.get(str(above)) for above in Path(path).parents)
 
 
 def _format_losses(before: dict[str, Node], after: dict[str, Node], sizes: dict[File, int]) -> Iterator[str]:
-    """What is not as it was, for people. `sizes` has the files whose bytes have changed, with the lengths that they had."""
+    """Yield a phrase for each path that a crash has changed from `before` to `after`.
+
+    `sizes` has the previous length of each file whose contents have changed.
+    """
     for path in sorted({*before, *after}):
         was, now = before.get(path), after.get(path)
         if now is None:
@@ -373,7 +409,8 @@ def _format_losses(before: dict[str, Node], after: dict[str, Node], sizes: dict[
 
 
 def _entries(folder: Path, prefix: str = "") -> Iterator[tuple[str, os.stat_result]]:
-    """The files, directories and symbolic links below a folder."""
+    """Yield the relative path and `lstat` result of each file, directory and symbolic link below `folder`, parents
+    first."""
     for path in sorted(folder.iterdir()):
         found = path.lstat()
         if stat.S_IFMT(found.st_mode) in (stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK):
@@ -383,7 +420,8 @@ def _entries(folder: Path, prefix: str = "") -> Iterator[tuple[str, os.stat_resu
 
 
 def _read_pages(path: Path) -> dict[int, bytes]:
-    """A file's pages, without the zeros at their ends. Holes are not read."""
+    """Read the real file at `path` into pages by number, without their trailing zeros. Holes and all-zero pages are
+    omitted."""
     pages = {}
     with path.open("rb", buffering=0) as file:
         fd, end, size = file.fileno(), 0, path.stat().st_size
@@ -402,7 +440,8 @@ def _read_pages(path: Path) -> dict[int, bytes]:
 
 
 def _write_pages(path: Path, file: File, pages: list[int]) -> None:
-    """Give the real file these pages, and the length. Its mode and time stay."""
+    """Write the `pages` and the length of the modelled `file` to the real file at `path`, keeping its mode and
+    times."""
     found = path.stat()
     path.chmod(0o600)
     with path.open("r+b", buffering=0) as real:
@@ -414,7 +453,8 @@ def _write_pages(path: Path, file: File, pages: list[int]) -> None:
 
 
 def _recreate_entry(path: Path, node: Node, source: Path | None) -> None:
-    """A name is back. `source` is another name of the file, if it has one."""
+    """Create the real file, link or directory for `node` at `path`. If `source` is given, a file is hard-linked to
+    it."""
     if isinstance(node, Symlink):
         path.symlink_to(node.target)
     elif isinstance(node, Directory):
