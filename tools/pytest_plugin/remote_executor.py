@@ -24,14 +24,14 @@ from shardkv.tools.pytest_plugin.items import is_simulated
 from shardkv.tools.pytest_plugin.options import fallback_name, option_value, seeds_of
 
 TESTS = 5
-"""How many tests a task has. It takes a second to start pytest."""
+"""The number of tests in one remote task. Tests are batched because starting pytest takes a second."""
 
 Reports = tuple[list[dict[str, Any]], str]
 """The reports of some tests, and what pytest printed."""
 RemoteRuns = tuple[Executor, dict[str, Future[Reports]]]
-"""The executor, and the task of each test, by its name."""
+"""The executor, and the future of each test's task by node id."""
 _ELSEWHERE = "_shardkv_elsewhere"
-"""The attribute of pytest's configuration that holds it."""
+"""The attribute of pytest's config object that holds the `RemoteRuns`."""
 
 
 # --- where pytest was started ------------------------------------------------------------------------------------------
@@ -70,7 +70,7 @@ def _load_executor(name: str) -> Executor:
 
 
 def _worker_options(config: pytest.Config) -> list[str]:
-    """The same seeds, limits, checks and import names as here."""
+    """Return the pytest options that give a worker the same seeds, limits, checks and import names as this run."""
     seeds = seeds_of(config)
     found = [f"{fallback_name('--sim-seeds')}={seeds[0]}-{seeds[-1]}"]
     if (limit := option_value(config, "--sim-limit")) is not None:
@@ -109,7 +109,7 @@ def _deserialize_reports(
 
 
 def pytest_sessionfinish(session: pytest.Session) -> None:
-    """Start no further tasks."""
+    """Cancel the remote tasks that have not started, and shut the executor down."""
     executor, tasks = getattr(session.config, _ELSEWHERE, (None, {}))
     for task in tasks.values():
         task.cancel()
@@ -121,7 +121,8 @@ def pytest_sessionfinish(session: pytest.Session) -> None:
 
 
 def run_tests(directory: str, options: Sequence[str], tests: Sequence[str]) -> Reports:
-    """Run these tests in a process of their own."""
+    """Run `tests` with pytest in a subprocess in `directory`, and return their serialized reports and pytest's
+    output."""
     with TemporaryDirectory() as folder:
         file = Path(folder, "reports")
         file.touch()
@@ -145,7 +146,7 @@ class _Reporter:
         self.file = Path(file)
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
-        """Add a line."""
+        """Append `report` to the file as one line of JSON."""
         data = self.config.hook.pytest_report_to_serializable(config=self.config, report=report)
         with self.file.open("a") as file:
             print(json.dumps(data, default=str), file=file)

@@ -18,7 +18,8 @@ if TYPE_CHECKING:
 
 
 def replay(item: Any, progress: ProgressLine) -> tuple[RunOutcome, pytest.TestReport | None]:
-    """Run a test with new fixtures; those of wider scopes stay. pytest has no public way to do that.
+    """Rerun the test `item` without reporting it, with fresh function-scoped fixtures. pytest has no public way to do
+    that.
 
     Counts the run in `progress`. Returns how it ended, and the report of the phase that failed or was skipped.
     """
@@ -61,7 +62,9 @@ def reporting_interruption(
 ) -> Iterator[None]:
     """Run a sweep in this block. After Ctrl-C, pytest then prints its summary and its `failures`.
 
-    A timeout between two runs becomes the sweep's `problem`, as one inside a run does. It would end all of pytest."""
+    A timeout between two runs becomes the sweep's `problem`, as one inside a run does. Otherwise it would abort all of
+    pytest.
+    """
     from shardkv.tools.testkit.world.sweeps.sweep import is_timeout
 
     try:
@@ -76,7 +79,8 @@ def reporting_interruption(
 
 
 def is_soft_failure(report: pytest.TestReport) -> bool:
-    """Without an exception: plugins for checks that let a test go on do that."""
+    """Return whether `report` is a failure other than a strict XPASS. Callers use this to detect failures without an
+    exception, which plugins for soft assertions produce."""
     return report.failed and not str(report.longrepr).startswith("[XPASS(strict)]")
 
 

@@ -25,12 +25,13 @@ if TYPE_CHECKING:
     from shardkv.tools.testkit.world.faults import Plan
 
 SECONDS = 60.0
-"""How long a smaller world is looked for."""
+"""The time limit for the search for a smaller failing world."""
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> bool | None:
-    """Run a test, and if it fails, the smaller worlds."""
+    """With `--shrink`, run a test that uses `world`, and if it fails, search for the smallest world in which it still
+    fails."""
     if not option_value(item.config, "--shrink") or not uses_fixture(item, "world"):
         return None
     item.ihook.pytest_runtest_logstart(nodeid=item.nodeid, location=item.location)
@@ -50,7 +51,8 @@ def _run(item: pytest.Item, nextitem: pytest.Item | None) -> list[pytest.TestRep
 
 
 def _failure_location(reports: list[pytest.TestReport]) -> tuple[Any, ...] | None:
-    """Where a test failed. The same place counts as the same failure, whatever the values are."""
+    """Return where the test failed, or None if its call did not fail. Failures at the same location count as the same,
+    whatever the values are."""
     for report in reports:
         if report.when == "call" and report.failed:
             crash = getattr(report.longrepr, "reprcrash", None)
@@ -61,7 +63,8 @@ def _failure_location(reports: list[pytest.TestReport]) -> tuple[Any, ...] | Non
 def _shrink(
     item: pytest.Function, nextitem: pytest.Item | None, reports: list[pytest.TestReport], failure: tuple[Any, ...]
 ) -> list[pytest.TestReport]:
-    """The reports of the smallest world, with the place of the new test."""
+    """Search for the smallest world with the same `failure`, and return that run's reports with a note on where the new
+    test was written. Return the original `reports` if the failure cannot be shrunk."""
     from shardkv.tools.testkit.world.faults import Plan, shrink_plan
 
     state = state_of(item)
@@ -103,7 +106,8 @@ def _shrink(
 
 
 def _write_shrunk_test(item: pytest.Function, seed: int, plan: Plan) -> str:
-    """Write the new test. Returns where it is."""
+    """Write the shrunk test to a new file, and return a report line that says how to run it, or why it could not be
+    written."""
     name = f"{item.originalname}_seed_{seed}"
     path = file_of(item).with_name(f"{name}.py")
     try:
@@ -114,7 +118,8 @@ def _write_shrunk_test(item: pytest.Function, seed: int, plan: Plan) -> str:
 
 
 def _shrunk_test_source(item: pytest.Function, name: str, seed: int, plan: Plan) -> Iterator[str]:
-    """The new file. It calls the old test, and takes the fixtures from its file."""
+    """Yield the source lines of the shrunk test. It calls the original test, and imports the fixtures from that test's
+    file."""
     module, info = item.module.__name__, item._fixtureinfo
     fixtures = [fixture for fixture, found in info.name2fixturedefs.items() if found[-1].func.__module__ == module]
     if in_class := [name for name in fixtures if "." in info.name2fixturedefs[name][-1].func.__qualname__]:
@@ -145,7 +150,7 @@ def _shrunk_test_source(item: pytest.Function, name: str, seed: int, plan: Plan)
 
 
 def _format_literal(parameter: str, value: object) -> str:
-    """A value as a program has it."""
+    """Return `value` as a Python literal. Raises `ValueError`, which names the `parameter`, if it has no such form."""
     try:
         ast.literal_eval(text := repr(value))
     except (ValueError, SyntaxError):

@@ -33,9 +33,9 @@ if TYPE_CHECKING:
 
 MARKER = 'sim_sweep("host", ..., kinds=["crash"], recovery=False, most=500, runs=None)'
 SUMMARY = "shardkv_sweep"
-"""The attribute of a report that says what was tried. Workers send it along."""
+"""The report attribute that holds the sweep's summary of what was tried. Workers send it along with the report."""
 OF_CHECK_CRASHES = "shardkv_check_crashes"
-"""The attribute of a report whose summary comes from `check_crashes`."""
+"""The report attribute that is set if the report's summary comes from `check_crashes`."""
 NEVER_TRIED = (
     'check_crashes has left out: a kill and a restart, and then a power cut (sim_sweep tries that with "kill")'
 )
@@ -70,7 +70,8 @@ def pytest_runtest_protocol(item: pytest.Item) -> None:
 
 
 def _marker_of(item: pytest.Item) -> Any:
-    """The closest marker. Several on one function, class or module count as one with all their hosts."""
+    """Return the test's closest `sim_sweep` marker, or None. Several markers on the same function, class or module are
+    merged into one with all their hosts."""
     found = list(item.iter_markers_with_node("sim_sweep"))
     marks = [mark for node, mark in found if node is found[0][0]]
     if len(marks) < 2:
@@ -157,7 +158,8 @@ def _run_sweep(item: pytest.Item, marker: Any, kinds: Sequence[str]) -> SweepVer
 
 
 def _timeout_lines(item: pytest.Item, run: SweepRun, ending: RunOutcome, *, has_failures: bool) -> list[str]:
-    """Say where a timeout has struck, since the fault of that run may have made the program spin."""
+    """Return report lines that say where a timeout hit and how to repeat that run, since the fault of that run may have
+    made the program spin."""
     where = f" was at {ending.place}, and" if ending.place else ""
     lines = [f"That run{where} is repeated by: {repro_command(item, run.seed, str(run))}"]
     return lines if has_failures else [*lines, "The events below are those of the run without a fault."]
@@ -181,12 +183,13 @@ def _run_unreported(
 
 
 def _active_world() -> Any:
-    """What the worlds of this process have in common. None if no test has imported them."""
+    """Return the state that all worlds of this process share, or None if no test has imported the simulator."""
     return getattr(sys.modules.get("shardkv.tools.testkit.world.base.current"), "active", None)
 
 
 def _check_crashes_summary() -> str:
-    """What the calls of `check_crashes` in this test have tried. Under Hypothesis there are many."""
+    """Return a summary of what this test's calls of `check_crashes` tried, or "" if there were none, and forget those
+    calls. Under Hypothesis there are many."""
     if (active := _active_world()) is None or not (calls := list(active.summaries)):
         return ""
     active.summaries.clear()
@@ -199,7 +202,7 @@ def _check_crashes_summary() -> str:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
-    """Leave out a last run that may hang. The verdict's problem fails the test."""
+    """Skip the body of a sweep's last run if it may hang. The verdict's `problem` then fails the test."""
     state = state_if_any(pyfuncitem)
     return True if state is not None and state.verdict is not None and state.verdict.may_hang else None
 
@@ -220,9 +223,10 @@ def _raising_subtests_in_a_sweep(item: pytest.Item, failures: list[BaseException
 
 @pytest.hookimpl(hookwrapper=True)
 def pytest_runtest_call(item: pytest.Item) -> Generator[None, Any, None]:
-    """A test with the marker must not pass if its hosts are in a world that nobody sweeps.
+    """Fail a test that has the `sim_sweep` marker but creates its own `World()`, which cannot be swept.
 
-    The marker of a class or module may be meant for its other tests, so that is only a warning."""
+    The marker of a class or module may be meant for its other tests, so an inherited marker causes only a warning.
+    """
     before = getattr(_active_world(), "unswept", 0)
     failed_subtests: list[BaseException] = []
     with _raising_subtests_in_a_sweep(item, failed_subtests):

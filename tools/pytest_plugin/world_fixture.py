@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from shardkv.tools.testkit.world import World
 
 OTHER_MARKS = ("trio", "anyio", "asyncio")
-"""By these marks other plugins recognize their tests."""
+"""The marks by which other async plugins recognize their tests."""
 ON_TRIO = 'a test with `world` runs on Trio; only the programs of `world.host(..., backend="asyncio")` run on asyncio'
 REPEATS = f"it repeats the case for Trio: {ON_TRIO}"
 
@@ -103,7 +103,8 @@ def _may_use_world_fixture(collector: Any, test: object) -> bool:
 
 
 def _as_sync_function(test: Callable[..., Any]) -> Callable[..., Any]:
-    """The same test as a function that returns its coroutine."""
+    """Wrap the async `test` in a plain function that returns its coroutine, without the marks of other async
+    plugins."""
 
     @functools.wraps(test)
     def plain(*args: Any, **kwargs: Any) -> Any:
@@ -119,7 +120,7 @@ def _as_sync_function(test: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def runs_in_world(node: object) -> bool:
-    """Whether this is an `async def` test that runs inside of its world."""
+    """Return whether `node` is an `async def` test that runs inside its simulated world."""
     return isinstance(node, pytest.Function) and getattr(node.obj, "_shardkv_in_world", None) is True
 
 
@@ -181,7 +182,7 @@ def _remarks_on_fixtures(item: pytest.Function) -> Iterator[str]:
 
 
 def _deferred_dependencies(values: Iterable[object]) -> Iterator[_DeferredFixture]:
-    """Yield the fixtures that the world makes to get these values."""
+    """Yield the deferred fixtures among `values`, and all the deferred fixtures that they depend on."""
     for value in values:
         if isinstance(value, _DeferredFixture):
             yield value
@@ -211,7 +212,8 @@ def pytest_runtest_makereport(item: pytest.Function, call: Any) -> Generator[Non
 
 @pytest.hookimpl(hookwrapper=True)
 def pytest_runtest_call(item: pytest.Item) -> Generator[None, Any, None]:
-    """Write down what happens in the world of a test, and compare it with a second run, if these options are given."""
+    """Record the events of a test's world, to write them to a file (`--sim-events`) or to compare them with a second
+    run (`--sim-twice`)."""
     world = state.world if (state := state_if_any(item)) and state.reported else None
     twice, file = option_value(item.config, "--sim-twice"), option_value(item.config, "--sim-events")
     events: list[Event] = []
@@ -234,7 +236,8 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None, Any, None]:
 
 @pytest.hookimpl(hookwrapper=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, Any, None]:
-    """Note a test's fixtures before anyio wraps them. Forget its world when all is over: it takes memory."""
+    """Remember a test's fixture functions before anyio wraps them. After the test, drop its world to free the
+    memory."""
     if isinstance(item, pytest.Function) and runs_in_world(item):
         fixtures = (fixture for found in item._fixtureinfo.name2fixturedefs.values() for fixture in found)
         vars(item)["_shardkv_fixtures"] = {fixture: (fixture.func, fixture.argnames) for fixture in fixtures}
@@ -259,7 +262,7 @@ def _event_text(kind: str, now: float, source: str, target: str, data: bytes) ->
 
 
 def _rerun_in_subprocess(item: pytest.Item, seed: int) -> list[str]:
-    """The events of the same test in another process, where strings have other hashes."""
+    """Rerun the test with `seed` in another process with another PYTHONHASHSEED, and return its events as lines."""
     env = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")}
     env["PYTHONHASHSEED"] = "1" if env.get("PYTHONHASHSEED") != "1" else "2"
     with TemporaryDirectory() as folder:
@@ -290,7 +293,7 @@ def _check_same_events(here: list[str], there: list[str]) -> None:
 
 
 class _DeferredFixture:
-    """The value of a fixture that is made inside of the world."""
+    """A placeholder for the value of a fixture whose setup is deferred until the world is running."""
 
     def __init__(self, func: Callable[..., Any], arguments: dict[str, Any]) -> None:
         self.func = func
@@ -299,7 +302,7 @@ class _DeferredFixture:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_fixture_setup(fixturedef: pytest.FixtureDef[Any], request: Any) -> Any:
-    """Keep a fixture for later if it is asynchronous, or needs one that is."""
+    """Defer the setup of a fixture until the world is running, if the fixture is async or depends on a deferred one."""
     if not runs_in_world(request.node):
         return None
     func, names = _function_of(fixturedef, request)
@@ -327,7 +330,7 @@ def _function_of(fixturedef: pytest.FixtureDef[Any], request: Any) -> tuple[Call
 
 
 async def _nursery() -> AsyncIterator[Any]:
-    """In place of pytest-trio's fixture, which only its own runner can make."""
+    """Yield a nursery, as a replacement for pytest-trio's `nursery` fixture, which only its own runner can create."""
     import trio
 
     async with trio.open_nursery() as nursery:
@@ -337,7 +340,8 @@ async def _nursery() -> AsyncIterator[Any]:
 
 @asynccontextmanager
 async def _with_teardown(fixture: Any) -> AsyncIterator[Any]:
-    """As pytest does, keep the test's failure from the fixture, so that its code after `yield` runs."""
+    """Enter the context manager `fixture`, and hide the test's failure from it as pytest does, so that its code after
+    `yield` runs."""
     __tracebackhide__ = True
     import trio
 
@@ -358,7 +362,7 @@ async def _with_teardown(fixture: Any) -> AsyncIterator[Any]:
 
 
 async def _run_with_fixtures(world: World, test: Callable[..., Any], arguments: dict[str, Any]) -> None:
-    """Make what was kept for later, run the test, and take the fixtures down."""
+    """Set up the deferred fixtures in `arguments`, run `test`, and tear the fixtures down."""
     __tracebackhide__ = True
     made: dict[_DeferredFixture, Any] = {}
 

@@ -18,7 +18,7 @@ from shardkv.tools.testkit.audit.facts import Facts, contrast, format_membership
 
 
 def fact_differences(found: Facts, expected: Facts) -> Iterator[str]:
-    """Describe the facts that both sides have, with different values."""
+    """Yield a description of each fact that is in both `found` and `expected`, with different values."""
     for name, words in expected.items():
         if found.get(name, words) != words:
             wrong, right = contrast(found[name], words)
@@ -53,7 +53,8 @@ def core_differences(restarted: CoreState, live: CoreState) -> Iterator[str]:
 
 
 def record_differences(log: ReadTxn, live: CoreState, highest: LogId) -> Iterator[str]:
-    """Check the records that no core shows, most of which only a repair needs. `highest` is an entry that was durable."""
+    """Yield what is wrong with the records in `log` that the Raft core does not expose, most of which only a repair
+    needs. `highest` is an entry that has been durable."""
     copies, _ = hard_copies(log)
     # A save during an installation stores no end, and it stays so until the next save.
     right_ends = (live.log.last, ZERO) if live.snapshots_installed else (live.log.last,)

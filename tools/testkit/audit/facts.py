@@ -1,4 +1,4 @@
-"""What the audit compares. A fact has a name and a value in words, and two sides agree if their words are equal."""
+"""What the audit compares. A *fact* is a name with a value as text, and two sides agree if their texts are equal."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from shardkv.tools.inspect.text.formatting import format_position
 
 Facts = dict[str, str]
 SHORT = 50
-"""Two values of up to so many characters can be compared at a glance."""
+"""The length up to which `contrast` leaves values unabridged, because they can be compared at a glance."""
 _LIST = re.compile(r"(?P<name>\w+ \[|\()(?P<items>(?:'[^']*'|[^]')])*)")
 """A list in brackets with the word before it, or one in parentheses. A quoted address may have brackets of its own."""
 
@@ -36,11 +36,11 @@ class RaftFields(NamedTuple):
 
     @property
     def last(self) -> LogId:
-        """Return the position at which the log ends."""
+        """The position at which the log ends."""
         return self.entries[-1].id if self.entries else self.base
 
     def facts(self) -> Facts:
-        """Describe all fields."""
+        """Return all fields as `Facts`, which map names to texts."""
         return vote_facts(self.hard) | {
             "members": format_membership(self.members),
             "last entry": format_position(self.last),
@@ -54,7 +54,7 @@ class RaftFields(NamedTuple):
 
 
 def vote_facts(hard: HardState) -> Facts:
-    """Describe the term and the vote."""
+    """Return the term and the vote in `hard` as `Facts`."""
     return {"term": str(hard.term), "vote": "none" if hard.vote is None else f"peer {hard.vote}"}
 
 
@@ -66,7 +66,7 @@ def format_voting_mode(hard: HardState) -> str:
 
 
 def state_facts(machine: StateMachine, view: ReadTxn, time_ms: int, members: Membership) -> Facts:
-    """Describe the state at the end of a replay."""
+    """Return the state's hash, time and members at the end of a log replay, as `Facts`."""
     state = f"hash {machine.state_hash(view).hex()}"
     if isinstance(machine, KvMachine) and (config := configuration(view, NSHARDS))["num"]:
         unfinished = f" with change {config['next']} unfinished" if config["next"] else ""
@@ -79,7 +79,7 @@ def state_facts(machine: StateMachine, view: ReadTxn, time_ms: int, members: Mem
 
 
 def snapshot_facts(at: LogId, members: Membership, state_hash: bytes | None, time_ms: int) -> Facts:
-    """Describe a state as state/ stores it."""
+    """Return the position, members, time and hash of a stored snapshot, as `Facts`."""
     facts = {
         "state's position": format_position(at),
         "state's members": format_membership(members),

@@ -27,11 +27,12 @@ from shardkv.tools.testkit.audit.results import AuditResults, LiveCheck, Restart
 
 FILE = f"{RUN_FOLDER}/audit"
 AUDIT_MODULE = "shardkv.tools.testkit.audit.restart"
-"""What a peer imports only if its start is audited."""
+"""The module that a peer imports only if its start is audited."""
 
 
 class AuditFile:
-    """The test's side, for the cluster in `folder`."""
+    """The test's end of the audit file of the cluster in `folder`. It turns the peers' audits on, and reads their
+    results."""
 
     def __init__(self, folder: Path) -> None:
         self._path = folder / FILE
@@ -40,7 +41,8 @@ class AuditFile:
         self._results = AuditResults()
 
     def open(self) -> None:
-        """Have each start from now on audited. Do nothing if that is so already, also for another object."""
+        """Lock the file, so that every peer start from now on is audited. Do nothing if this object or another already
+        holds the lock."""
         if self._lock is None:
             self._path.parent.mkdir(exist_ok=True)
             with suppress(LockHeld):

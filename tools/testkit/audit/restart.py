@@ -51,7 +51,7 @@ def begin_audit(
 ) -> OnStarted:
     """Read the disk of a peer that is about to start, and return the function to call with its node.
 
-    A database that cannot be opened is None. The caller may close both afterwards.
+    Pass None as `log` or `state` for a database that cannot be opened. The caller may close both afterwards.
     """
     compare = _read_before_start(peer, log, state, machine, report)
 
@@ -88,7 +88,7 @@ def _check_first_start(peer: str, report: ReportResult, node: Node) -> None:
 
 
 class _RestartAudit:
-    """One restart, from the moment at which its disk has been read."""
+    """The audit of one restart. It is created after the disk has been read, and before the peer opens it."""
 
     def __init__(self, peer: str, before: DiskContents, states: dict[LogId, Facts], report: ReportResult) -> None:
         self._peer = peer
@@ -100,7 +100,8 @@ class _RestartAudit:
         self._start = 0
 
     def compare(self, node: Node) -> None:
-        """Compare the node with the disk as it was and as it is, and wait for the end of its replay."""
+        """Compare the started `node` with its disk before and after the start, and arrange for its state to be compared
+        when its replay ends."""
         rsm, running = node.rsm, _live_raft_fields(node)
         self._start = node.core.state.boot
         after = read_stored(node.log.engine, rsm.writer.engine)

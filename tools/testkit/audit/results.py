@@ -27,7 +27,7 @@ class RestartResult(NamedTuple):
     start: int = 0
     is_update: bool = True
     time_ms: int = 0
-    """When a real peer has sent it. Simulated results arrive at once, and need no time."""
+    """The wall time at which a real peer sent this result. Simulated results arrive at once, and leave it at 0."""
 
 
 class LiveCheck(NamedTuple):
@@ -49,16 +49,16 @@ class AuditResults:
     def __init__(self) -> None:
         self.restarts: list[RestartResult] = []
         self.checks: Counter[tuple[str, str]] = Counter()
-        """By ("checked", subject) and ("skipped", reason)."""
+        """The number of checks of running peers, keyed by ("checked", subject) or ("skipped", reason)."""
         self.failures: dict[tuple[str, str], int] = {}
         """For each peer and difference, the wall time in ms at which it was first found."""
         self._failed_checks: list[LiveCheck] = []
         self._latest: dict[str, int] = {}
         self._reported: set[int] = set()
         self._skipped: dict[str, str] = {}
-        """For each peer that has been checked: why a check of its present run was skipped, or ""."""
+        """For each peer that has been checked: why a check of its current run was skipped, or ""."""
         self._skipped_before: dict[str, str] = {}
-        """The same for the run that its latest restart has to bring back."""
+        """For each peer, why a check was skipped in the run before its latest restart, or ""."""
 
     def add(self, result: RestartResult | LiveCheck) -> None:
         """Record a check or a new restart, or update the latest restart of its peer."""

@@ -39,10 +39,11 @@ from shardkv.tools.testkit.audit.results import LiveCheck, ReportResult, Subject
 from shardkv.tools.testkit.audit.votes import wrong_votes
 
 TrialStart = Callable[[Engine, Engine], InitialState]
-"""Runs the real start on a copy of log/ and state/. A real peer has none: it would reach the failpoints of `crash_at`."""
+"""A function that runs the real startup code on a copy of log/ and state/. A real peer has none, because it would hit
+the failpoints of `crash_at`."""
 
 LOG_BYTES_MAX = 256 << 10
-"""A longer log is not read back, because that would hold up the peer's heartbeats."""
+"""The log size above which the audit does not read the log back, because that would delay the peer's heartbeats."""
 ROWS_MAX = 64
 """How many of a flush's rows are read back from each table."""
 LONG_LOG, DAMAGED = f"the log had over {LOG_BYTES_MAX >> 10} KiB", "the running peer's disk was damaged"
@@ -75,7 +76,8 @@ class RunningAudit:
         """For each subject, the detectors of the databases that its checks read."""
 
     def sending(self, envelopes: Sequence[Envelope]) -> None:
-        """Check the promises among these messages now: one commit later, an early promise would look right."""
+        """Check that the votes and acknowledgements among the outgoing `envelopes` are already durable. This cannot
+        wait: one commit later, a premature promise would look right."""
         for _, to, message in envelopes:
             match message:
                 case AppendReply(match=int(index)) | HeartbeatReply(match=index) if index:
@@ -135,7 +137,8 @@ class RunningAudit:
             self._check_unless_long_log("logs", moment, self._log_differences())
 
     def _is_sampled(self, event: str) -> bool:
-        """Choose the 1st, 2nd, 8th, 32nd, 128th... event of its kind since anything happened other than a plain append.
+        """Count `event`, and return whether to check it: true for the 1st, 2nd, 8th, 32nd, 128th... event of its kind
+        since anything happened other than a plain append.
 
         The second counts because the first may end a save that began before the change.
         """
@@ -184,7 +187,8 @@ class RunningAudit:
             self._report(LiveCheck(self._peer, subject, difference=f"after a crash {moment}, {wrong}"))
 
     def _skip_if_overwritten(self, subject: Subject) -> bool:
-        """Report the check as skipped if it reads a database that somebody else has overwritten, and return whether so."""
+        """Report the check as skipped if it reads a database that somebody else has overwritten, and return whether it
+        was skipped."""
         is_overwritten = any(detector.is_overwritten() for detector in self._detectors[subject])
         if is_overwritten:
             self._report(LiveCheck(self._peer, subject, skipped=OVERWRITTEN))

@@ -36,7 +36,7 @@ class DiskContents:
     hard: HardState
     starts: int | None = None
     applied: LogId | None = None
-    """The position of state/."""
+    """The log position up to which state/ has applied entries."""
     is_installing: bool | None = None
     """Whether log/ records an unfinished installation of a snapshot."""
     raft: RaftFields | None = None

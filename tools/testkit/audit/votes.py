@@ -17,7 +17,8 @@ from shardkv.raftlog.types import InitialState, LogId, Mode, PeerId
 
 
 def wrong_votes(me: PeerId, config: RaftConfig, initial: InitialState) -> Iterator[str]:
-    """Describe the answers to candidates that would break Raft's rules of elections (sections 5.1, 5.2 and 5.4.1)."""
+    """Simulate vote requests to the peer `me` as restarted from `initial`, and yield a description of each answer that
+    breaks Raft's election rules (sections 5.1, 5.2 and 5.4.1)."""
     voter = _TrialVoter(me, config, initial)
     state = voter.core.state
     last = state.log.last

@@ -32,7 +32,7 @@ class ForgottenAwaits:
         self._targets: dict[int, object] = {}
 
     def watch(self, target: T) -> T:
-        """Include the methods of `target`, and return it."""
+        """Start watching the async methods of `target`, and return it."""
         self._targets[id(target)] = target
         return target
 

@@ -1,7 +1,7 @@
 """Check what the controllers' changes have left: each has its history and outcome, and each shard is only at its owner.
 
-**The rule**: only what a change of the workload's own time has left is a failure, and only after its cleanup. Anything else
-that looks wrong, or cannot be looked at, is a remark. No call goes to a peer that is down.
+**The rule**: only the leftovers of a change made during the workload are a failure, and only after its cleanup.
+Anything else that looks wrong, or cannot be looked at, is a remark. No call goes to a peer that is down.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from shardkv.wire.replies import OK_FIELDS, ShardStatus, decode_reply, statuses_
 
 LIMIT_S = 10.0
 CLEANUP_S = 1.0
-"""How long a cluster without a fault gets for a pending cleanup."""
+"""How long the check waits for a pending cleanup, if no fault is active."""
 UNCHECKED = "the workload did not check where the shards are"
 
 
@@ -44,7 +44,7 @@ class CheckedCluster(Protocol):
 
 
 class ChangeFindings(NamedTuple):
-    """The sentences that fail a test, and those for its summary."""
+    """The result of a `ChangeCheck`: the `violations` that fail the test, and the `remarks` for its summary."""
 
     violations: list[str]
     remarks: list[str]
@@ -136,7 +136,7 @@ class ChangeCheck:
         return found
 
     async def _shard_states(self, gid: int) -> Sequence[ShardStatus] | None:
-        """Ask the group's leader for the states of its shards, once it has applied its present log."""
+        """Ask the group's leader for the states of its shards, once it has applied its current log."""
         cluster, goal = self._cluster, 0
         while gid in cluster._gids():
             progress = await cluster._progress(cluster._running(gid))

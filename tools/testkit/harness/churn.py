@@ -1,9 +1,10 @@
 """`Cluster.churn`: take one group through the usual faults that its peers must recover from, under a workload.
 
-A seed draws the order of the *episodes*, their victims and their crash points. The audit and the workload do the judging.
+A seed draws the order of the *episodes*, their victims and their crash points. The audit and the workload do the
+judging.
 
-**The rule**: each episode begins and ends with a whole group, and harms the data of at most one peer. It reports an event
-only if it has seen the evidence.
+**The rule**: each episode begins and ends with a healthy group, and harms the data of at most one peer. It reports an
+event only if it has seen the evidence.
 """
 
 from __future__ import annotations
@@ -34,16 +35,18 @@ EVENTS = ELECTION, CRASH_OF_ALL, TRUNCATION, COMPACTION, SNAPSHOT, LOST_DATA, ME
 PACE = 0.1
 """The share of their usual rate at which the clients work. At the full rate they would take most of the CPU time."""
 WRITES_OF_A_CHANGE = 5
-"""The controllers store the change, its installs, its history, its outcome, and that it is in force."""
+"""The number of writes that the controllers make for one configuration change: the change, its installs, its history,
+its outcome, and that it is in force."""
 SHARD_WRITES_OF_A_CHANGE = 2
 BEFORE_EPISODES, AFTER_EPISODES = "before its first episode", "in the checks after its last episode"
 
 Episode = Callable[[str], Awaitable[None]]
-"""It gets the group's leader."""
+"""One fault scenario of a churn: an async function that takes the name of the group's leader."""
 
 
 async def churn(cluster: ChurnTarget, gid: int, seed: int) -> list[str]:
-    """Carry out `Cluster.churn`."""
+    """Implement `Cluster.churn`: run the fault episodes on group `gid` under a workload, and return the events that
+    were observed."""
     __tracebackhide__ = True
     cluster._faults.lines.append(title := f"churn of group {gid} with seed {seed}")
     run = None
@@ -75,7 +78,7 @@ class _Churn:
         """How far the churn has come, in words for the note on its failure."""
 
     async def run(self) -> None:
-        """Play all episodes. Raise `AssertionError` if the cluster does something wrong, or hangs."""
+        """Run all episodes. Raise `AssertionError` if the cluster does something wrong, or hangs."""
         __tracebackhide__ = True
         async with self._time_limit("the wait for a healthy cluster"):
             self._can_move = self._allows_moves((await self._mover.wait_until_idle()).current)
@@ -139,7 +142,8 @@ class _Churn:
         return len(config.groups) > 1 and self._gid in (0, *config.groups)
 
     async def _plan_move(self) -> tuple[MoveRequest, int]:
-        """Choose a move that concerns the group. Also return another group without which it cannot end."""
+        """Choose a shard move that involves the churned group. Return it, and the gid of another group without which it
+        cannot finish."""
         config = (await self._mover.wait_until_idle()).current
         if not self._allows_moves(config):
             raise WrongCall(
@@ -152,7 +156,7 @@ class _Churn:
         return move, source
 
     async def _write_or_move(self) -> None:
-        """Write to the group's log, by a move if there can be one."""
+        """Write to the group's log, by moving a shard if that is possible."""
         if not self._can_move:
             await self.group.append(await self.group.leader(), 2)
             return
