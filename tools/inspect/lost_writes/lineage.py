@@ -251,7 +251,8 @@ class Branch:
         """Narrow down the fork point by the shard's change counts, when neither a shared checkpoint nor the logs show
         it."""
         stretch, first = self.stretch, self.line.first
-        # The line is known from `first` on, and shares no point with this stretch. So any with a higher count is off it.
+        # The mainline is known from `first` on, and shares no checkpoint with this segment. So any with a higher count
+        # is off it.
         if self.last.changes > first.changes:
             point = self._ledger.last_checkpoint_until(stretch, changes=first.changes)
             self.cut = -1 if point is None else point.step
@@ -259,11 +260,11 @@ class Branch:
         # itself, as a recovered one has, was not left behind by that jump.
         count_if_cancelled = first_count(stretch.end.brought_by)
         move_was_cancelled = self.last.changes < count_if_cancelled and is_continuous(count_if_cancelled, first.changes)
-        # The target may not have heard of the cancellation. Then only the line's count, which has jumped, shows it.
+        # The target may not have heard of the cancellation. Then only the mainline's count, which has jumped, shows it.
         if stretch.end.how == "revoked" or move_was_cancelled:
-            # The line went on without this move, so all that was written here since the install is off it.
-            # An `installed` stretch begins with the install. Any other begins later, with a stored state that may
-            # already have such writes, so the install is looked up in the entries before it.
+            # The mainline went on without this move, so all that was written here since the install is off it. An
+            # `installed` segment begins with the install. Any other begins later, with a stored state that may already
+            # have such writes, so the install is looked up in the entries before it.
             if stretch.installed:
                 self._after = self.first.at
                 self.cut = 0
@@ -271,12 +272,12 @@ class Branch:
                 self._after = self._ledger.served_from(stretch, stretch.end.brought_by)
                 self.cut = -1
         if self.jumped:
-            # On the line, the parting is the entry with which its group began to serve the shard after the jump.
+            # On the mainline, the fork point is the entry with which its group began to serve the shard after the jump.
             self._line_after = self._ledger.served_from(self.line.parts[0][0], self._ending_change)
             line_begins_at_our_jump = self.line.begins_at_recovery and is_continuous(
                 first_count(self._ending_change), first.changes
             )
-            # A backup has no index in this log. But if the line begins with its very state, the keys show the step.
+            # A backup has no index in this log. But if the mainline begins with its very state, the keys show the step.
             may_be_from_backup = self._origin is not None and self._origin.last is None
             if line_begins_at_our_jump and may_be_from_backup:
                 self.cut = min(self.cut, self._last_step_like_the_backup())
@@ -296,7 +297,7 @@ class Branch:
                 return ours.value is not None and not has_expired(ours, stretch)
             return not ours.same(theirs) or bool(ours.expires_ms) != bool(theirs.expires_ms)
 
-        # `apart` counts the keys that differ. Before step 0 the stretch has none, so all of the line's do.
+        # `apart` counts the keys that differ. Before step 0 the segment has none, so all of the mainline's do.
         apart, found = sum(1 for _ in ledger.keys((part, 0, 0))), stretch.steps
         for step, written in groupby(ledger.writes_in(stretch), key=lambda one: one[0]):
             apart += sum(differs(key, step) - differs(key, step - 1) for _, key in written)
@@ -355,7 +356,7 @@ class Branch:
         place = self._place if self._at_parting else (0, 0)
         theirs = self.line.key_state(key, place)
         removed = self._checkpoint.removed if self._at_parting else self.line.first.removed
-        # Had the line overwritten or removed this state, it would have given out a greater number.
+        # Had the mainline overwritten or removed this state, it would have given out a greater number.
         return ours.version >= (removed if theirs.value is None else theirs.version)
 
     def _is_lost(self, key: bytes) -> bool | None:
@@ -364,11 +365,12 @@ class Branch:
         ours = self.key_state(key)
         theirs = self.line.key_state(key, self._place)
         hints = self._possible_writes(key)
-        # Step 0 is not a write: it is the state with which the stretch begins.
+        # Step 0 is not a write: it is the state with which the segment begins.
         written_off_the_line = ours.step > max(self.cut, 0)
         if written_off_the_line or self._is_lost_by_versions(key):
             return True
-        # All entries from the parting to the stretch's beginning are left and none names the key, nor does a step write it.
+        # All entries from the fork point to the segment's beginning are left and none names the key, nor does a step
+        # write it.
         if hints == [] and not ours.step:
             return False
         # `same` compares value and version. A backup moves times of expiry, so only having one or not is compared.
@@ -386,21 +388,21 @@ class Branch:
         """Return whether `key` differs from the mainline (`ours` against `theirs`) because of a write on this branch.
         Return None if nothing proves it either way."""
         line_left_it_alone = self._is_untouched(key)
-        # A delete here would have removed the key's version at the parting. If that is unknown, it was at least 1.
+        # A delete here would have removed the key's version at the fork point. If that is unknown, it was at least 1.
         lowest_version = theirs.version if line_left_it_alone else 1
         if ours.value is None and (lowest_version > self.last.removed or has_expired(theirs, self.stretch)):
             return False  # nobody has deleted it here: no removal has a number that high, or it has only expired
-        # The line has had this very state at another point, so it has not missed the write.
-        # That says nothing if only the expiry differs, which `has_had` does not compare.
+        # The mainline has had this very state at another checkpoint, so it has not missed the write. That says nothing
+        # if only the expiry differs, which `has_had` does not compare.
         if not ours.same(theirs) and self.line.has_had(key, ours):
             return False
         line_got_no_entry = self._after == 0  # the shard was recovered empty
         if _has_put(hints or (), ours) or (line_got_no_entry and ours.value is not None):
             return True
-        if not line_left_it_alone:  # the difference may be the line's own write
+        if not line_left_it_alone:  # the difference may be the mainline's own write
             return None
         differs_in_time = ours.value is not None and theirs.value is not None  # an older version, or another expiry
-        # So the difference is from this side, if an entry here names the key. Without one, it takes a stretch that is
+        # So the difference is from this side, if an entry here names the key. Without one, it takes a segment that is
         # known to have been given up with writes, and a key that only one side has.
         if hints or (self.is_off and self.jumped and not differs_in_time):
             return True
@@ -414,10 +416,10 @@ class Branch:
         ours = self.lost_key_state(key)
         theirs = self.line.key_state(key, self._place)
         if not self._is_untouched(key):
-            # Between the parting and `_place`, only the version or a hint can prove a write.
+            # Between the fork point and `_place`, only the version or a hint can prove a write.
             both_exist = theirs.value is not None and ours.value is not None
-            # Our version is at least that at the parting, so another state with as high a version was written after it.
-            # No stored version is 0: that test is defensive.
+            # Our version is at least that at the fork point, so another state with as high a version was written after
+            # it. No stored version is 0: that test is defensive.
             theirs_is_newer = both_exist and theirs.version >= ours.version > 0 and not theirs.same(ours)
             return (
                 "yes" if theirs_is_newer or _has_put(self._mainline_possible_writes(key) or (), theirs) else "unknown"
@@ -444,28 +446,31 @@ class Branch:
     def _is_untouched(self, key: bytes) -> bool:
         """Return whether the mainline has certainly not written `key` between the fork point and `_place`."""
         line, first = self.line, self.line.first
-        # `_place` is the parting itself, so nothing lies between them.
+        # `_place` is the fork point itself, so nothing lies between them.
         if self._at_parting:
             return True
-        # The parting may be anywhere before `_place`, so any write since the line's first point, (0, 0), may follow it.
+        # The fork point may be anywhere before `_place`, so any write since the mainline's first checkpoint, (0, 0),
+        # may follow it.
         if self._place != (0, 0) and line.written_after(key, (0, 0)) != "no":
             return False
 
-        # What remains is the time between the parting and the line's first point, of which no state is left.
+        # What remains is the time between the fork point and the mainline's first checkpoint, of which no state is
+        # left.
         theirs = line.key_state(key, (0, 0))
         # `removed` is the number of the shard's last removal. At 0, a missing key cannot have been written and deleted.
         never_existed = theirs.value is None and first.removed == 0
         if self._mainline_possible_writes(key) == [] or never_existed:
             return True
-        # Only the jump right after this stretch counts: the key may have been written between two of them.
+        # Only the jump right after this segment counts: the key may have been written between two of them.
         follows_our_jump = self.jumped and is_continuous(first_count(self._ending_change), first.changes)
         if theirs.value is None:
             return follows_our_jump and line.is_recovery_count(first.removed)  # nothing was removed since the jump
         if self._after is not None and self.cut >= 0:
-            # This stretch has the state at the parting. No version comes back, so an equal state was not written since.
+            # This segment has the state at the fork point. No version comes back, so an equal state was not written
+            # since.
             at_parting = self._ledger.key_state(self.stretch, key, self.cut)
             return at_parting.same(theirs) and bool(at_parting.expires_ms) == bool(theirs.expires_ms)
-        # A recovery (`_origin`) sets a floor above this stretch's count, and each write since has a version above that.
+        # A recovery (`_origin`) sets a floor above this segment's count, and each write since has a version above that.
         # A cancelled move sets none.
         below_the_floor = self._origin is not None and self.jumped and theirs.version <= self.last.changes
         return below_the_floor or (follows_our_jump and line.begins_at_recovery)

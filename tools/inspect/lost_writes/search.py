@@ -403,7 +403,7 @@ class _LostWriteSearch:
     def holders(self, stretch: HistorySegment) -> list[str]:
         """Return the labels of the disks that hold the history segment `stretch`: its own disk, and equivalent disks
         that were not replayed."""
-        # A twin may reach less far back, and so lack a stretch that has ended before its first entry.
+        # A twin may reach less far back, and so lack a segment that has ended before its first entry.
         end = LAST if stretch.end.how == "held" else self.ledger.checkpoint(stretch, LAST).at
         twins = (disk for disk in self.twins.get(stretch.disk.place, ()) if self.outlines[disk.place].first <= end)
         return [disk.label for disk in (stretch.disk, *twins)]
@@ -424,7 +424,7 @@ class _LostWriteSearch:
                 continue
             # The move has taken the writes along, unless the cluster has undone it or does not know of it.
             of_cluster = (stretch for stretch in stretches if self._is_representative(stretch.disk))
-            # Spans are noted for all shards, also for those that are not suspect, and so have no stretches to judge by.
+            # Spans are noted for all shards, also for those that are not suspect, and so have no segments to judge by.
             went_back = bool(stretches) and all(stretch.end.num < span.num for stretch in of_cluster)
             recovered = any(count > first_count(span.num) for count in self._recovery_counts(span.shard))
             # The move may be in a history that its group has lost. A retired group has no side, so it is never in `past`.
@@ -476,7 +476,7 @@ class _LostWriteSearch:
     ) -> bool:
         """Compare the history segments of one shard, and add the results to `lost` and `kept`. Return False if the
         comparison is impossible because no group that was read serves the shard."""
-        # A stretch is "held" if the group still has the shard at the end of that log.
+        # A segment is "held" if the group still has the shard at the end of that log.
         held = [stretch for stretch in stretches if stretch.end.how == "held" and self._is_representative(stretch.disk)]
         owner = max(held, key=self._ownership_rank, default=None)
         if owner is None:
@@ -489,7 +489,7 @@ class _LostWriteSearch:
 
         line = Mainline(self.ledger, owner, stretches)
         now = self.ledger.checkpoint(owner, LAST).changes
-        # A stretch of which nothing is committed has no acknowledged write to lose.
+        # A segment of which nothing is committed has no acknowledged write to lose.
         others = (stretch for stretch in stretches if stretch is not owner and stretch.committed >= 0)
         branches = [Branch(line, stretch, self._recovery_source(stretch)) for stretch in others]
         starts = [
@@ -561,17 +561,19 @@ class _LostWriteSearch:
     def _recovery_source(self, stretch: HistorySegment) -> RecoverySource | None:
         """Return the source of the first recovery of the shard after the segment `stretch`, if the segment's group was
         given up. Otherwise return None."""
-        # A frozen copy may have gone on at another group, so a later recovery does not show where it parted from the line.
+        # A frozen copy may have gone on at another group, so a later recovery does not show where it parted from the
+        # mainline.
         if not self.stage or stretch.gid not in self.retired or stretch.end.frozen:
             return None
         for _, num, text in self.stage.repairs:
-            # Skip repairs from before the stretch's end, and those that did not recover this shard from a lost group.
+            # Skip repairs from before the segment's end, and those that did not recover this shard from a lost group.
             if num <= stretch.end.num or (source := source_of(text, stretch.shard)) is None:
                 continue
             if source.last is None or source.gid != stretch.gid:  # the copy was not made from this group's log
                 # An empty shard has none of this log's entries. Of a backup or another group's copy, that is unknown.
                 return RecoverySource(num, last=0 if source.is_empty else None, backup_ms=source.backup_ms)
-            # With the very log that was copied, a shared point shows the parting, and `Branch` need not go by the index.
+            # With the very log that was copied, a shared checkpoint shows the fork point, and `Branch` need not go by
+            # the index.
             at_hand = any(
                 self.logs[other.disk.place].shape.last == source.last
                 for other in self.ledger.stretches
@@ -704,7 +706,7 @@ class _LostWriteCollection(Collection[LostWrite]):
             if point := self._ledger.last_checkpoint_with_hash(other.stretch, end.hash, end.changes, end.changes):
                 # It passes through this branch's end, and continues it only if it has committed more.
                 return point.step < other.stretch.committed
-            # Without a shared point, a later stretch of the same group follows unless their logs are forked.
+            # Without a shared checkpoint, a later segment of the same group follows unless their logs are forked.
             behind_a_gap = other.stretch.gid == stretch.gid and other.first.changes > end.changes
             behind_a_gap &= is_continuous(end.changes, other.first.changes)  # after a jump, it went on without this one
             return behind_a_gap and not have_forked(logs[stretch.disk.place], logs[other.stretch.disk.place])
