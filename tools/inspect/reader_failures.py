@@ -1,7 +1,7 @@
-"""Tell a reader's own trouble from damage of the disk that it reads.
+"""Distinguishes failures of the reader process itself from damage on the disk that it reads.
 
-**The rule**: if the reader lacks space, memory, open files, permission or a module, the disk is "not checked". Calling it
-damaged would make an operator replace a healthy peer.
+**The rule**: if the reader lacks space, memory, open files, permission or a module, the disk is "not checked". Calling
+it damaged would make an operator replace a healthy peer.
 """
 
 from __future__ import annotations
@@ -19,7 +19,8 @@ _SENT_BY_OTHERS = {signal.SIGKILL, signal.SIGTERM, signal.SIGHUP, signal.SIGINT,
 
 
 def is_resource_error(error: BaseException | None) -> bool:
-    """Return whether this error, or one that has caused it, is the reader's own trouble."""
+    """Return whether `error`, or any error that caused it, means that the reader lacks space, memory, file descriptors
+    or permission, and not that the disk is damaged."""
     while error is not None:
         number = error.errno if isinstance(error, OSError) else getattr(error, "code", None)  # LMDB's have a code
         if isinstance(error, MemoryError | CommitFailed) or number in _ERRORS:  # a reader commits only to its copies

@@ -1,12 +1,14 @@
 """Read a stopped peer without LMDB's locks, and notice if it starts meanwhile.
 
-With locks, LMDB opens lock.mdb for writing, and its first user fills it anew. Without them (`MDB_NOLOCK`) it does not open
-that file at all. But then a peer that starts does not know of the reader, and may reuse the pages that are being read.
+With locks, LMDB opens lock.mdb for writing, and its first user reinitializes it. Without them (`MDB_NOLOCK`) it does
+not open that file at all. But then a peer that starts does not know of the reader, and may reuse the pages that are
+being read.
 
-It cannot do so unnoticed (`shardkv.store.read_guard`). The same goes for a running peer whose lock.mdb is not the reader's.
+A *guard* detects that (see `shardkv.store.read_guard`). The same goes for a running peer whose lock.mdb is not the
+reader's.
 
-**The rule**: the guard is made before anything is read, and nothing that was read counts until the guard was seen to hold
-afterwards. `guard_against_start` looks at its end, and `verbs` before each line of an answer.
+**The rule**: the guard is created before anything is read, and nothing that was read is trusted until the guard has
+been checked afterwards. `guard_against_start` checks it when its block ends, and `verbs` before each line of an answer.
 """
 
 from __future__ import annotations
@@ -40,22 +42,23 @@ def _check_guards(guards: list[ReadGuard]) -> None:
 
 
 def check_still_stopped() -> None:
-    """Raise `PeerStarted` unless all that this process has read within `guard_against_start` is valid."""
+    """Raise `PeerStarted` if a peer that is being read in any open `guard_against_start` block has started, or its
+    files have changed unnoticed by LMDB's locks."""
     for guards in _watched:
         _check_guards(guards)
 
 
 def guard_of(path: Path) -> ReadGuard:
-    """Return the guard of this environment of the innermost `guard_against_start`."""
+    """Return the guard for the environment at `path` in the innermost open `guard_against_start` block."""
     return next(guard for guard in _watched[-1] if guard.path == path)
 
 
 @contextmanager
 def guard_against_start(paths: Iterable[Path]) -> Iterator[bool]:
-    """Yield whether these environments of one peer are stopped.
+    """Guard reads of `paths`, the LMDB environments of one peer, and yield whether that peer is stopped.
 
-    They may be read in this block, with the locks that `guard_of` asks for. It raises `PeerStarted` at its end if that
-    was not safe, also instead of another error.
+    Inside the block, open them with the locking that `guard_of` specifies. If the reads turn out not to have been safe,
+    the block raises `PeerStarted` at its end, even in place of another exception.
     """
     paths = list(paths)
     # The marks come first: a peer that starts after `has_owner` must change them.

@@ -38,14 +38,20 @@ from shardkv.tools.inspect.text.formatting import Row
 SPOOL_BYTES = 4 << 20
 """How much of a complete answer is kept in memory. The rest goes to a temporary file."""
 NICENESS = 5
-"""The priority of a viewer. The peer goes first."""
+"""How much a reader lowers its priority when it runs for a remote caller, so that the peer itself goes first."""
 
 
 class Verb(NamedTuple):
-    """A question. `function` answers it, as "module:function" of this folder. With `complete`, nothing is written
-    before the whole answer is there: a view pins pages of a running peer, and the reader of the answer may be slow.
-    `over_network`: running peers answer it too. `watches`: the function itself sees to it that it yields nothing
-    wrong if a stopped peer starts (see `stopped_peer_guard`). `writes`: it creates or changes files of the user."""
+    """The definition of one query that the reader process answers.
+
+    * `function` answers it, and is given as "module:function" within this package.
+    * `complete`: nothing is written until the whole answer is ready. A view pins pages of a running peer, and the
+      consumer of the answer may be slow.
+    * `over_network`: running peers answer it too.
+    * `watches`: the function itself ensures that it yields nothing wrong if a stopped peer starts (see
+      `stopped_peer_guard`).
+    * `writes`: it creates or changes the user's files.
+    """
 
     function: str
     complete: bool = False
@@ -107,7 +113,8 @@ def _function_of(verb: str) -> Callable[..., Any]:
 
 
 def prepare(arguments: Sequence[str]) -> None:
-    """Load what the arguments need (see `shardkv.tools.cluster.fork_server`)."""
+    """Import the modules that the query in `arguments` needs, ahead of the fork (see
+    `shardkv.tools.cluster.fork_server`)."""
     verb = arguments[1] if arguments[0] == "--viewer" else arguments[0]
     if verb in VERBS:  # a caller over the network may send any word
         _function_of(verb)
@@ -117,13 +124,15 @@ def prepare(arguments: Sequence[str]) -> None:
 
 
 def answer_each(*directories: Path, questions: dict[str, Row]) -> Iterable[Row]:
-    """Yield for each directory the answers by verb. `questions` has the options of verbs that answer with one object."""
+    """Run several queries on each of `directories`, and yield {verb: answer} for each directory. `questions` maps each
+    verb to its options. Each verb must answer with a single object."""
     for directory in directories:
         yield {verb: _function_of(verb)(directory, **options) for verb, options in questions.items()}
 
 
 def answer(verb: str, options: Row, places: list[str]) -> int:
-    """Write the answer to standard output. Returns the exit code."""
+    """Run the query `verb` with `options` on `places`, write its answer or its error to standard output, and return the
+    exit code."""
     function = _function_of(verb)
     try:
         found = function(*map(Path, places), **options)
@@ -184,7 +193,7 @@ def _exit_on_signal(number: int, frame: object) -> NoReturn:
 
 
 def main(arguments: list[str]) -> int:
-    """Do what the arguments say. Returns the exit code."""
+    """Answer the query in `arguments`, which are [--viewer] VERB OPTIONS PLACE..., and return the exit code."""
     gc.set_threshold(100_000)  # reading makes no cycles, and looking for them takes a sixth of the time
     if arguments[0] == "--viewer":
         return answer_remote_caller(arguments[1:])

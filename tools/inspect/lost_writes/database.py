@@ -62,8 +62,8 @@ class KeyState(NamedTuple):
 
 
 class PossibleWrite(NamedTuple):
-    """An operation that may have written a key, in an entry that cannot be replayed. `crc` is the checksum of the value
-    that it would store, if known. See `shard_history._possible_writes`."""
+    """An operation that may have written a key, in an entry that cannot be replayed. `crc` is the CRC of the value for
+    an unconditional put, and otherwise None. See `shard_history._possible_writes`."""
 
     time_ms: int
     author: str

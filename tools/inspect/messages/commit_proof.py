@@ -1,4 +1,4 @@
-"""Whether an entry is committed, decided from all peers of its group that are at hand: yes, no or unknown.
+"""Decides from the available logs of a group whether an entry is committed: yes, no or unknown.
 
 The commit index on a disk lags, so it proves only what is below it. An entry is *committed* if no leader can ever be
 elected without it. These are the proofs:
@@ -6,12 +6,12 @@ elected without it. These are the proofs:
 * A peer has stored that it is committed.
 * A majority of the voters has it, and is still in the entry's term. A majority alone is not enough: a peer that got
   the entry from a later leader may lose it again (figure 8 of the Raft paper).
-* All voters are at hand and stopped, a majority has it, and the logs of the others end before it.
+* All voters were read and are stopped, a majority has it, and the logs of the others end before it.
 * A later entry of the same log is committed.
 
 It is *not committed* if it can never be: a committed entry of another term has its index, or one of a later term comes
-before it. Everything else is *unknown*. The first, second and fourth proof stay true for ever, so the peers may be
-read at different moments. Learners, recovering peers and disks that were replaced count for no majority.
+before it. Everything else is *unknown*. The first, second and fourth proofs stay true forever, so the peers may be read
+at different moments. Learners, recovering peers and disks that were replaced do not count toward a majority.
 
 `read_facts.log_shape` reads a shape, and `GroupHistory` asks several places for theirs.
 """
@@ -37,7 +37,8 @@ class LogShape:
 
     `term` is the stored term, and `commit` the last index that the peer has stored as committed. `first` is the lowest
     position that it knows, and `ends` has the last position of each term from there on. `voters` are the (peer,
-    incarnation) of its latest membership. `counts`: it is neither recovering nor forming.
+    incarnation) of its latest membership. `counts` says that the peer counts toward a majority: it is neither
+    recovering nor forming.
     """
 
     peer: int
@@ -57,7 +58,7 @@ class LogShape:
 
     @property
     def last(self) -> LogId:
-        """Where the log ends."""
+        """The position of the log's last entry."""
         return self.ends[-1]
 
     def position(self, index: int) -> LogId | None:
@@ -67,7 +68,8 @@ class LogShape:
         return LogId(self.ends[bisect_left(self.ends, index, key=itemgetter(1))].term, index)
 
     def holds(self, at: LogId) -> bool | None:
-        """Return whether the peer has this entry, or its effect. None if it has compacted the index, and the term is lost."""
+        """Return whether the peer has the entry at position `at`, in its log or compacted. Return None if that index is
+        compacted and its term can no longer be determined."""
         if at.index >= self.first.index:
             return self.position(at.index) == at
         return None if at.term < self.first.term else at.term == self.first.term
@@ -86,7 +88,8 @@ class LogShape:
 
 
 class CommitProof:
-    """What the logs of one group prove together. `last` is the greatest position that is certainly committed."""
+    """The knowledge of which entries are committed, derived from all `logs` of one group together. `last` is the
+    highest position that is certainly committed."""
 
     def __init__(self, logs: Iterable[LogShape]) -> None:
         self.logs = tuple(logs)
@@ -104,7 +107,7 @@ class CommitProof:
         self.last = max((LogId(*at) for at in self._through.items()), default=ZERO)
 
     def commit_status(self, at: tuple[int, int]) -> Committed:
-        """Decide whether the entry at (term, index) is committed."""
+        """Return whether the entry at (term, index) is committed: "yes", "no" (it never can be) or "unknown"."""
         term, index = at
         if index <= self._through.get(term, 0):
             return "yes"
@@ -125,7 +128,7 @@ class CommitProof:
 
 
 def _positions_on_a_majority(logs: tuple[LogShape, ...]) -> Iterator[LogId]:
-    """Yield the positions that are committed because of which peers have them."""
+    """Yield the positions that are proven to be committed because a majority of the voters holds them."""
     counted = _quorum_logs(logs)
     stopped = not any(log.running for log in logs)
     # The last entry of each term is enough: those before a committed one are committed too.
@@ -156,7 +159,7 @@ def _is_proven_committed(at: LogId, counted: dict[int, LogShape], *, stopped: bo
     holders = [log for log in counted.values() if log.holds(at)]
     # While members change, the holders may differ about the voters. Then the proof must hold for each of them.
     electorates = {frozenset(dict(log.voters)) for log in holders if log.voters}
-    # A peer that runs, or a voter that is not at hand, may have a rival entry that was not seen.
+    # A peer that runs, or a voter that was not read, may have a rival entry that was not seen.
     all_at_rest = stopped and all(voters <= counted.keys() for voters in electorates)
     # A log that ends before the entry gets no vote from a holder.
     no_rival = all_at_rest and all(log.holds(at) or log.last < at for log in counted.values())

@@ -19,9 +19,9 @@ from shardkv.tools.inspect.text.formatting import Row
 class ShardMove:
     """The move of one shard from the group `source` to the group `target`.
 
-    The times say when the source froze the shard, when its first rows reached the target, when the target installed it, and
-    when the source deleted it. They are wall times in ms, or None if no log says them. `rows` is how many rows the target
-    has installed.
+    The times say when the source froze the shard, when its first rows reached the target, when the target installed it,
+    and when the source deleted it. They are wall times in ms, or None if no log records them. `rows` is how many rows
+    the target has installed.
     """
 
     shard: int

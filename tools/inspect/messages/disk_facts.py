@@ -1,4 +1,4 @@
-"""What is known of each place after it was read: the answers of `verify` and `read_facts`, as values."""
+"""The values that hold what is known about each disk after it was read: the answers of `verify` and `read_facts`."""
 
 from __future__ import annotations
 
@@ -17,15 +17,16 @@ from shardkv.tools.inspect.text.formatting import Row
 
 NO_STATE = "the state is empty and the beginning of the log is compacted: the group sends a snapshot when the peer runs"
 CHANGES_MAX = 256
-"""The groups are compared with this many of the last configurations."""
+"""The number of most recent configurations against which the shard groups' disks are checked."""
 
 Problem = Literal["crash", "log", "state", "old-log", "old-state", "two-peers"]
-"""The kind of something that `verify` finds. A mere `crash` can leave it, and the peer needs no help. `state` is damage in
-state/ alone, and `log` any other. The rest say how log/ and state/ do not belong together."""
+"""The kind of a problem that `verify` finds. "crash" can result from an ordinary crash, and the peer needs no help.
+"state" is damage in state/ alone, and "log" any other damage. The rest say in which way log/ and state/ do not belong
+together."""
 
 
 class DiskOwner(NamedTuple):
-    """Whose disk it is. `cluster` is in hex."""
+    """The identity of the peer that a disk belongs to. `cluster` is the cluster's id in hex."""
 
     cluster: str
     gid: int
@@ -49,7 +50,8 @@ class JournalLine(NamedTuple):
 
 
 class ShardFacts(NamedTuple):
-    """A shard in a group's state: the numbers of the last change with a step here, and of the one that brought it."""
+    """A shard's record in a group's state. `num` is the last configuration change with a move step in this group, and
+    `brought_by` the change that brought the shard here."""
 
     state: str
     num: int
@@ -57,9 +59,13 @@ class ShardFacts(NamedTuple):
 
 
 class ControllerRecords(NamedTuple):
-    """The controllers' records as of a position. `posted` is the number of the last change, and `open` are the shards
-    that are not where it wants them. `groups` has the number of peers of each group in the current configuration.
-    `repairs` are the (kind, number, text) of the rebuilds and recoveries in force (`shardkv.ctrler.repairs`)."""
+    """The controllers' records as of the log position `at`.
+
+    `current` is the number of the configuration in force, and `posted` that of the last change that was begun. `open`
+    are the shards that are not where that change wants them. `groups` has the number of peers of each group in the
+    current configuration. `repairs` are the (kind, number, text) of the rebuilds and recoveries in force
+    (`shardkv.ctrler.repairs`).
+    """
 
     at: LogId
     current: int
@@ -73,7 +79,7 @@ class ControllerRecords(NamedTuple):
     left_out: frozenset[int] = frozenset()
     due: str = ""
     targets: frozenset[int] = frozenset()
-    """The groups of the last change, if it is not in force yet."""
+    """The groups in the target configuration of an unfinished change. Empty if there is no such change."""
     owners: tuple[int, ...] = ()
     """The group of each shard in the current configuration."""
     accepts_loss: bool = False
@@ -83,12 +89,13 @@ class ControllerRecords(NamedTuple):
 
 @dataclass(frozen=True)
 class DiskFacts:
-    """What a disk says about its group and cluster. A kvsrv has no `shape`.
+    """A summary of one disk, with what is needed to compare it with the other disks of its group and cluster. A kvsrv
+    has no `shape`.
 
-    `applied` is None if state/ cannot be used. `shards` and `stages` are None if the log does not continue the state,
-    too. `members` are the (peer, incarnation) of the voters at the commit index; `learners` and `next_id` are as in
-    that membership. `leaders` are the (term, peer) that entries name.
-    `moves` and `changes` are explained in `read_facts`.
+    `applied` is None if state/ cannot be used. `shards` and `stages` are None in that case, and also if the log does
+    not continue the state. `members` are the (peer, incarnation) of the voters at the commit index. `learners` and
+    `next_id` are from the same membership. `leaders` are the (term, peer) pairs that entries record. `moves` and
+    `changes` are explained in `read_facts`.
     """
 
     running: bool
@@ -115,7 +122,7 @@ class DiskFacts:
     changes: tuple[tuple[int, int, int, int], ...] = ()
     epoch: int = 0
     level: int = 0
-    """That of its group at the commit index; 0 if it is unknown."""
+    """The group's feature level at the commit index, or 0 if it is unknown."""
     failed: tuple[str, ...] = ()
     """The databases whose last commit has failed."""
     revokes: bool = False
@@ -123,15 +130,17 @@ class DiskFacts:
     past_damage: str = ""
     """What is wrong with its recent past. Empty in the answer of an older peer."""
     kept: tuple[int, int] | None = None
-    """The first and the last compacted entry that it has. Only `verify` tells it, and not that of an older peer."""
+    """The first and the last index of the compacted entries that the peer still has. Only `verify` reports it, and not
+    for a peer of an older release."""
     disk_ids: Mapping[int, int] = field(default_factory=dict)
-    """Of a forming peer: the ids of the members' disks that it knows. Empty in the answer of an older peer."""
+    """For a forming peer, the ids of the members' disks that it knows, by peer. Empty in the answer of an older
+    peer."""
     own_machine: bool = False
     """Whether it runs a user's state machine, whose state was checked only by checksums."""
     last_ms: int = 0
     """The time of the last entry in its log that has one. 0 if that is unknown, as in the answer of an older peer."""
     past_reaches_restore: bool = False
-    """Whether its recent past begins with the state that a restore has written. Only `verify` tells it."""
+    """Whether its recent past begins with the state that a restore has written. Only `verify` reports it."""
 
     def has_removed(self, peer: int) -> bool:
         """Return whether the removal of this peer is committed here."""
@@ -145,12 +154,14 @@ class DiskFacts:
 
 @dataclass
 class InspectedDisk:
-    """A place that was read. `label` is its name for people. `problems` is what is wrong with it by itself, and `opened`
-    is false if there was nothing to read. `log_missing`: the reason is that log/ is gone.
+    """The result of reading one peer's directory or address (`place`).
+
+    `label` is its name in messages. `problems` are what is wrong with this disk by itself. `opened` is false if there
+    was nothing to read, and `log_missing` says that the reason is a missing log/.
 
     Running peers are read at different moments, so a peer may lack something only because it was read early. Hence a
-    rule takes what *has happened* from `facts`, and what a peer *lacks* from `later`, which was read after the facts of
-    all peers. If no peer runs, both are the same.
+    check takes what *has happened* from `facts`, and what a peer *lacks* from `later`, which was read after the facts
+    of all peers. If no peer runs, both are the same.
     """
 
     place: Path

@@ -11,16 +11,16 @@ from tempfile import SpooledTemporaryFile
 
 DIGEST_BYTES = 8
 CHUNK = 8192
-"""So many digests are compared at a time."""
+"""The number of digests that are compared at a time."""
 SPOOL_BYTES = 1 << 18
-"""More digests than this go to a temporary file."""
+"""The size beyond which a peer's digests move from memory to a temporary file."""
 
 
 class Digests:
     """The digests of one peer's entries.
 
-    Whoever reads the entries adds them here, so none is read again. `read_later` says that this was after the log's shape
-    was read.
+    Whoever reads the entries adds them here, so none is read again. `read_later` says that they were read after the
+    log's shape, so a running peer may have replaced uncommitted entries in between.
     """
 
     def __init__(self) -> None:
@@ -55,7 +55,8 @@ class Digests:
                     yield first, (first := first + len(list(some))) - 1, same
 
     def compare(self, other: Digests, through: int) -> tuple[int, int]:
-        """Return the last common index before the first difference up to `through`, and that difference's index.
+        """Compare the entries that both have, up to index `through`. Return (last equal index before the first
+        difference, index of the first difference).
 
         Each is 0 if there is none.
         """

@@ -17,9 +17,10 @@ from shardkv.tools.inspect.stopped_peer_guard import check_still_stopped
 from shardkv.tools.inspect.text.formatting import Row
 
 WRONG, REFUSED, NOTHING = 1, 2, 3
-"""What `exit` says: the contents are wrong, the question is not allowed, there is nothing to read."""
+"""The exit codes in an error line: the disk's contents are damaged, the query is not allowed, there is nothing to
+read."""
 TRIES_MAX = 10_000
-"""After so many unreadable entries in a row, the rest of a log counts as unreadable."""
+"""The number of consecutive unreadable entries after which the rest of a log counts as unreadable."""
 
 T = TypeVar("T")
 
@@ -30,14 +31,15 @@ def encode_line(value: Row) -> str:
 
 
 def write_object(value: Row, *, checked: bool = False) -> None:
-    """Write one object. Raises `PeerStarted`, unless the caller has `checked` that itself."""
+    """Write `value` to standard output as one line of an answer. First raise `PeerStarted` if a stopped peer has
+    started while it was read, unless the caller has already `checked` that."""
     if not checked:
         check_still_stopped()
     print(encode_line(value), end="", file=sys.stdout, flush=True)
 
 
 def write_error(text: str, code: int) -> int:
-    """Write why there is no answer, or no more of it. Returns the exit code."""
+    """Write the error line that ends an answer, with the message `text` and the exit `code`. Return `code`."""
     write_object({"error": text, "exit": code}, checked=True)
     return code
 
@@ -79,7 +81,8 @@ def _decoder_for(kind: Any) -> Callable[[Any], Any]:
 
 @dataclass(frozen=True, kw_only=True)
 class EntryEvent:
-    """Something that an entry says. `time_ms` is 0 if the entry has no time."""
+    """The base class of the events that a log entry records, such as an election or a shard move. `time_ms` is 0 if the
+    entry has no time."""
 
     index: int = 0
     term: int = 0
@@ -92,7 +95,8 @@ class EntryEvent:
 
 @dataclass(frozen=True)
 class Elected(EntryEvent):
-    """The first entry of a leader."""
+    """The election of `leader`, as recorded by its first entry in the term. `boot` is the number of that peer's
+    start."""
 
     leader: int
     boot: int
@@ -100,7 +104,8 @@ class Elected(EntryEvent):
 
 @dataclass(frozen=True)
 class MembersChanged(EntryEvent):
-    """The members from here on, as [peer, incarnation]. `change` says in words what is new, if that is known."""
+    """A membership change. `voters` and `learners` are the new members, as [peer, incarnation]. `change` describes what
+    is new, if that is known."""
 
     voters: list[list[int]]
     learners: list[list[int]]
@@ -110,7 +115,8 @@ class MembersChanged(EntryEvent):
 
 @dataclass(frozen=True)
 class Move(EntryEvent):
-    """A step of change `num` in a group: freeze (for group `gid`), chunk, install (with `rows`), delete, keep or revoke."""
+    """One step of a shard move in a group, as part of configuration change `num`. `step` is a name such as "freeze"
+    (for group `gid`), "chunk", "install" (with `rows`), "delete", "keep" or "revoke"."""
 
     step: str
     shard: int
@@ -121,7 +127,7 @@ class Move(EntryEvent):
 
 @dataclass(frozen=True)
 class NewEpoch(EntryEvent):
-    """A command of rebuilt controllers."""
+    """A command by which rebuilt controllers have shown their `epoch` to a shard group."""
 
     epoch: int
 
@@ -135,8 +141,11 @@ class Repaired(EntryEvent):
 
 @dataclass(frozen=True)
 class ConfigRecord(EntryEvent):
-    """A `record` of the controllers: next, current or past. `client`, `seq` and `version` are those of its put. `why` and
-    `end_ms` are known only of an old configuration in a state."""
+    """A configuration record of the controllers. `record` says which one: "next", "current" or "past".
+
+    `client`, `seq` and `version` are those of the put that wrote it. `why` and `end_ms` are known only for a past
+    configuration in a stored state.
+    """
 
     num: int
     shards: list[int]

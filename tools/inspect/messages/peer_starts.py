@@ -11,17 +11,18 @@ from shardkv.tools.inspect.text.formatting import Row, escape_unprintable, plura
 
 @dataclass(frozen=True)
 class Start:
-    """A start of a peer, and what it recovered from its own disk, before it heard of a leader. A release before 0.8.0 has
-    not recorded that: then the fields from `clean` to `unfinished_change` are None."""
+    """A start of a peer, and what it recovered from its own disk, before it heard of a leader. Releases before 0.8.0
+    did not record that, so for their starts the fields from `clean` to `unfinished_change` are None."""
 
     number: int
-    """Counted from 1, for this disk."""
+    """The sequence number of this start on this disk, from 1."""
     time_ms: int
     """The machine's time, in ms since 1970."""
     clean: bool | None = None
-    """Whether the run before it had stopped in good order. True for the first start."""
+    """Whether the previous run stopped cleanly. True for the first start."""
     snapshot: int | None = None
-    """The index of its snapshot, 0 for an empty state. None also if it had no state, and had to wait for a leader's."""
+    """The index of its snapshot, or 0 for an empty state. None if that was not recorded, or if the peer had no state
+    and had to wait for a leader's snapshot."""
     replayed: int | None = None
     """How many entries after the snapshot its disk marked as committed, so that it could apply them by itself."""
     last: int | None = None

@@ -12,11 +12,12 @@ from shardkv.tools.inspect.text.formatting import Row
 
 @dataclass(frozen=True, kw_only=True)
 class PeerSummary:
-    """Who a peer is, and where its log and its state stand. A kvsrv has no log, so its positions are zero.
+    """A peer's identity, and the positions that its log and its state have reached. A kvsrv has no log, so its
+    positions are zero.
 
-    `without_state` says why state/ cannot be used; `applied` is zero then. `membership` are the voters as of `applied`, and
-    `voters` those as of `base`, each as [peer, incarnation]. `intent` is a snapshot that is being installed. Only the verb
-    "heading" gives `shard_count`, only "trace" gives `shape`, and "trace" and "sketch" give `voters`.
+    `without_state` says why state/ cannot be used; `applied` is zero then. `membership` are the voters as of `applied`,
+    and `voters` those as of `base`, each as [peer, incarnation]. `intent` is a snapshot that is being installed. Only
+    the verb "heading" gives `shard_count`, only "trace" gives `shape`, and "trace" and "sketch" give `voters`.
     """
 
     name: str
@@ -56,5 +57,6 @@ class PeerSummary:
 
     @property
     def is_installing_snapshot(self) -> bool:
-        """Whether it has the state of a snapshot, and still the log from before it, which may never have been committed."""
+        """Whether the peer is halfway through installing a snapshot: it has the new state, but still the old log, whose
+        entries may never have been committed."""
         return self.intent == self.applied

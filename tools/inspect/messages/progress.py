@@ -7,10 +7,10 @@ from collections.abc import Callable, Iterable, Iterator
 from shardkv.tools.inspect.text.formatting import Row
 
 Progress = Callable[[int, int], None]
-"""Gets how much is done, and of how much."""
+"""A callback that receives (units done, total units)."""
 
 REPORT_ENTRIES = 256
-"""A reader reports once in so many entries."""
+"""The number of entries between two progress reports of a reader."""
 
 
 def no_progress(done: int, total: int) -> None:
@@ -18,12 +18,14 @@ def no_progress(done: int, total: int) -> None:
 
 
 def sub_progress(progress: Progress, number: int, parts: int) -> Progress:
-    """Return the progress of one of several equal parts of the work, which are numbered from 0."""
+    """Return a callback for part `number` (from 0) of `parts` equal parts of the work, which reports the overall
+    progress to `progress`."""
     return lambda done, total: progress(1000 * number + 1000 * done // max(total, 1), 1000 * parts)
 
 
 def progress_reports(done: int, total: int) -> list[Row]:
-    """Return what a reader adds to its answer after `done` entries: usually nothing."""
+    """Return the progress rows that a reader adds to its answer after `done` of `total` entries: one every
+    `REPORT_ENTRIES` entries, and otherwise none."""
     return [] if done % REPORT_ENTRIES else [{"progress": [min(done, total), total]}]
 
 

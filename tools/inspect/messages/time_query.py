@@ -43,8 +43,11 @@ class KeyRange(NamedTuple):
 
 @dataclass(frozen=True)
 class DiskEnd:
-    """Where a peer's disk ends. `written_ms` is the time of its last entry, and `alive_ms` the last time at which the peer is
-    known to have run. `highest` is the highest configuration number that it shows, and `nums` has that of each shard."""
+    """How far a peer's disk reaches.
+
+    `written_ms` is the time of its last entry, and `alive_ms` the last time at which the peer is known to have run.
+    `highest` is the highest configuration number on the disk, and `nums` has the highest one for each shard.
+    """
 
     cluster: str
     gid: int
@@ -68,7 +71,7 @@ class ControllersAt:
     sizes: tuple[int, ...] = ()
     tokens: str = ""
     first_owners: tuple[int, ...] = ()
-    """Those of the oldest configuration, if the time is before it."""
+    """The owner of each shard in the oldest known configuration, if the requested time is before that configuration."""
 
 
 class ShardAt(NamedTuple):
@@ -93,8 +96,12 @@ class ShardAt(NamedTuple):
 
 @dataclass(frozen=True)
 class GroupAt:
-    """A group's state after entry `index`. `passed`: a later committed entry proves that none is missing. `undecided` counts
-    the commands up to that time that are not known to be committed. Outside the window there is only `earliest_ms`."""
+    """A group's state at a requested time, which is the state after the entry at `index`.
+
+    `passed` says that a committed entry after that time proves that no entry is missing. `undecided` counts the
+    commands up to that time that are not known to be committed. If the time is before the peer's window, only
+    `earliest_ms`, the earliest time that it can show, is set.
+    """
 
     index: int = 0
     passed: bool = False

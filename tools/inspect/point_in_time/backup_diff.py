@@ -11,7 +11,8 @@ from shardkv.config import shard_of
 from shardkv.tools.inspect.point_in_time.cluster_state import ClusterAt, KeyAt
 
 SAME_EXPIRY_MS = 1000
-"""Each backup converts an expiry from its shard's clock to the wall clock anew, so two results differ slightly."""
+"""Expiry times at most this far apart count as equal. Each backup converts them from the shard's clock to the wall
+clock separately, so the results differ slightly."""
 
 Change = Literal["added", "removed", "expired", "changed", "expiry", "same", "not_compared"]
 

@@ -56,8 +56,11 @@ class KeyAt(NamedTuple):
 
 @dataclass
 class ClusterAt:
-    """The copy of each wanted shard, and the header that a backup of them would have. `limits` say why acknowledged writes
-    may be missing, and `notes` what else the reader should know."""
+    """The contents of a cluster at one point in time, or of a backup.
+
+    `copies` has the chosen copy of each requested shard, whose rows are in `file`. `header` is the header that a backup
+    of them would have. `limits` say why acknowledged writes may be missing, and `notes` are other warnings.
+    """
 
     file: IO[bytes]
     header: Header
@@ -89,8 +92,12 @@ def cluster_at(
     for_backup: bool = False,
     without: Collection[int] = (),
 ) -> Iterator[ClusterAt]:
-    """Read directories as of a time, or of their end, or read one backup. `for_backup`: entries that are not known to be
-    committed count too, and the shards of the groups in `without` may be missing. Raises `Failure` and `OSError`."""
+    """Read the `keys` of a cluster as of `at_ms` (None for the end of the disks) from the directories `paths`, or from
+    one backup file. The result is valid inside the `with` block.
+
+    With `for_backup`, entries that are not known to be committed are applied too. The shards of the groups in `without`
+    may be missing. Raises `Failure` or `OSError`.
+    """
     has_proc = sys.platform == "linux"  # then the file needs no name, and a kill leaves nothing behind
     with (
         TemporaryFile(dir=default_temp_folder()) if has_proc else NamedTemporaryFile(dir=default_temp_folder()) as file
@@ -130,7 +137,7 @@ def _read_backup(path: Path, keys: KeyRange, file: IO[bytes]) -> ClusterAt:
 
 
 class _ClusterQuery:
-    """One question to the given directories of a cluster."""
+    """One point-in-time query on the given directories of a cluster."""
 
     def __init__(self, paths: Sequence[Path], question: TimeQuery, without: set[int]) -> None:
         self._without = without
@@ -159,7 +166,8 @@ class _ClusterQuery:
         return {place: disk for place, disk in self._disks.items() if disk.gid == gid}
 
     def _read_disk_ends(self) -> dict[Path, DiskEnd]:
-        """Ask each directory where it ends, and note those left unread. Raise `Failure` unless they show one cluster."""
+        """Return how far each readable directory reaches, and record the directories that were not read. Raise
+        `Failure` if none can be read, or if they belong to several clusters."""
         scope = self._at_hand.scope
         now_ms = time.time_ns() // 1_000_000
         disks: dict[Path, DiskEnd] = {}
@@ -279,7 +287,7 @@ class _ClusterQuery:
         unread = {gid for gid, group in self._groups.items() if group.found is None} - self._without
         excused: set[int | None] = set(self._without)
         if self._without and not unread:
-            # All other groups at hand were read and lack the shard, so it is taken to be in one that was left out.
+            # All other given groups were read and lack the shard, so it is taken to be in one that was left out.
             excused.add(None)
         unexcused = {shard: gid for shard, gid in missing.items() if gid not in excused}
         if unexcused:
@@ -306,7 +314,7 @@ class _ClusterQuery:
             )
         for group in unread_holders:
             reasons += group.problems
-        # The groups at hand have answered, and none has the shards.
+        # The given groups have answered, and none has the shards.
         if not reasons:
             reasons.append("none of these disks has a copy: give the directories of all groups")
         reasons += self._unread
@@ -317,7 +325,8 @@ class _ClusterQuery:
         return reasons
 
     def _earliest_times(self, shards: Collection[int], unread: Sequence[GroupDisks]) -> list[int]:
-        """Return times from the latest of which these shards can be read, or none if that is not known."""
+        """Return times such that `shards` can be read from the latest of them on. Return an empty list if no such time
+        is known."""
         # A group has `earliest_ms` only if the time lies before its window.
         window_starts = {group.gid: group.earliest_ms for group in unread if group.earliest_ms}
         # There are first owners only if the time lies before the oldest configuration. Their times are known only if all
@@ -331,7 +340,8 @@ class _ClusterQuery:
         return list(window_starts.values()) or self._next_install_times(shards)
 
     def _next_install_times(self, shards: Collection[int]) -> list[int]:
-        """Return when each of these shards next arrived on a given disk. Empty unless all did."""
+        """Return the time at which each of `shards` was next installed on one of the disks, after the requested time.
+        Return an empty list unless all of them were."""
         if (at_ms := self._question.at_ms) is None:  # nothing comes after the end of the disks
             return []
         # The latest come first, so that each shard's earliest install stays in `times`.
@@ -344,7 +354,7 @@ class _ClusterQuery:
     def _backup_header(self, missing: frozenset[int], end_ms: int) -> Header:
         """Build a backup's header. Its tokens, and the number that gives a restore its floor, are as of the disks' end."""
         disks, controllers = list(self._disks.values()), self._controllers
-        # Without controllers, only the groups at hand show the sizes.
+        # Without controllers, only the given groups show the sizes.
         sizes = controllers.sizes or [len(group.voters) for group in self._groups.values()]
         return Header(
             bytes.fromhex(disks[0].cluster),
@@ -358,7 +368,7 @@ class _ClusterQuery:
         )
 
     def _token_notes(self, header: Header) -> Iterator[str]:
-        # `shard_count` is None if controllers were given, but none could tell a configuration.
+        # `shard_count` is None if controllers were given, but none had a readable configuration.
         if self._group_0 is None or not self._controllers.shard_count:
             yield "no controller was read, so the backup has no access tokens"
         elif header.tokens and not self._group_0.sees_every_commit:

@@ -22,8 +22,11 @@ SKEW_MS = 1000
 
 @dataclass(frozen=True)
 class TimeQuery:
-    """What each group is asked. `at_ms` is None for the end of the disks. `file` is the path of the row file.
-    `with_undecided`: also apply entries that are not known to be committed."""
+    """The point-in-time query that is sent to each group.
+
+    `at_ms` is None for the end of the disks. `file` is the path of the temporary file to which the rows are written.
+    With `with_undecided`, entries that are not known to be committed are applied too.
+    """
 
     at_ms: int | None
     keys: KeyRange
@@ -33,13 +36,14 @@ class TimeQuery:
 
 
 class GroupDisks:
-    """The given disks of one group. After `read`, `found` is its state, or else `problems` and `earliest_ms` say why."""
+    """A reader of one group's state at a point in time, from the given disks of that group. After `read`, `found` is
+    the state. If it is None, `problems` and `earliest_ms` say why."""
 
     def __init__(self, gid: int, disks: Mapping[Path, DiskEnd], question: TimeQuery) -> None:
         self.gid, self._question = gid, question
         held = {place: ReplicaCoverage(disk.shape.last.index, disk.shape.last.term) for place, disk in disks.items()}
         self.disks = {place: disks[place] for place in reading_order(held)}
-        """The most up-to-date log first, as Raft would elect it."""
+        """The group's disks by path, with the most up-to-date log first, as in a Raft election."""
         self._place = next(iter(self.disks))
         shapes = {str(place): disk.shape for place, disk in self.disks.items()}
         self.history = GroupHistory(disks[self._place].cluster, gid, {name: Path(name) for name in shapes}, shapes)
@@ -64,7 +68,8 @@ class GroupDisks:
         return bool(self._voting) and 2 * len(self._voting) >= len(self.voters)
 
     def read(self) -> None:
-        """Ask one disk after another, until one reaches the time."""
+        """Query the disks in turn until one can give the state at the requested time, and store that state in `found`
+        and `shards`."""
         for place in self.disks:
             self._place = place
             try:
@@ -112,7 +117,8 @@ class GroupDisks:
         return [from_json(Move, row) for row in ask("handovers", self._place, shards=self._question.shards, last=last)]
 
     def shard_after_steps(self, step: str, shard: int, nums: range) -> Iterator[ShardAt]:
-        """Yield the shard just after each freeze or install with one of these numbers. Raises `Unreadable`."""
+        """Yield the state of `shard` just after each `step` ("freeze" or "install") whose change number is in `nums`.
+        Raises `Unreadable`."""
         for move in self.shard_handovers:
             if (move.step, move.shard) == (step, shard) and move.num in nums:
                 yield from self._query_state(self._question.keys._replace(shard=shard), move.index).shards
@@ -156,7 +162,8 @@ class GroupDisks:
         yield from map(format_omitted_note, self._cut_entry_files())
 
     def _cut_entry_files(self) -> list[Path]:
-        """List the files of cut entries that may have commits which these logs lack."""
+        """List the files in which repairs saved cut-off entries, if those may include committed entries that the
+        group's logs lack."""
         # Half of the voters are not enough here: the damaged entry may have removed one of two.
         if 2 * len(self._voting) > len(self.voters):
             return []

@@ -18,7 +18,8 @@ _PART = re.compile(
 
 
 class PrefixSize(NamedTuple):
-    """The keys in which `prefix` is `followed_by` "anything", a "digit" or "nothing". `size` counts keys and values."""
+    """The number of `keys` in which `prefix` is `followed_by` "anything", a "digit" or "nothing", and the total `size`
+    of those keys and their values, in bytes."""
 
     prefix: bytes
     followed_by: str
@@ -28,7 +29,7 @@ class PrefixSize(NamedTuple):
 
 @dataclass
 class SizeSummary:
-    """The largest parts, and the totals of all."""
+    """The `largest` prefixes, and the number and total size of all keys."""
 
     largest: list[PrefixSize] = field(default_factory=list)
     keys: int = 0

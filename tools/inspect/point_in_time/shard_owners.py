@@ -1,7 +1,7 @@
-"""Which group's copy of a shard counts at a point in time.
+"""Decides which group's copy of a shard is the authoritative one at a point in time.
 
-Each group is read at that time by its own clock. If the clocks differ during a move, both groups may serve the shard, or
-neither may have it. So the numbers of the changes decide: the copy that has come furthest wins.
+Each group is read at that time by its own clock. If the clocks differ during a move, both groups may serve the shard,
+or neither may have it. So the numbers of the changes decide: the copy that has come furthest wins.
 """
 
 from __future__ import annotations
@@ -35,7 +35,8 @@ def _rank_copy(copy: ShardAt) -> tuple[int, int]:
 def authoritative_copy(
     shard: int, groups: Mapping[int, GroupDisks], controllers: ControllersAt
 ) -> ShardAt | MissingShard:
-    """Return the copy of a shard that counts, or the group that should have it. Raises `Unreadable`."""
+    """Return the copy of `shard` that was authoritative at the requested time, or a `MissingShard` with the group that
+    should have it. Raises `Unreadable`."""
     # None: no controller says who owned the shard then. NOBODY, which is 0: they say that no group did.
     owner = controllers.owners[shard] if controllers.owners else None
     records = [group.shards[shard] for group in groups.values() if shard in group.shards]
@@ -69,7 +70,8 @@ def _was_read(gid: int, groups: Mapping[int, GroupDisks]) -> bool:
 
 
 def _copy_unless_outdated(copy: ShardAt, groups: Mapping[int, GroupDisks], owner: int | None) -> ShardAt | MissingShard:
-    """Return a copy that shows no move, unless the shard may have gone to a group that could not be read."""
+    """Return `copy`, which shows no pending move, or a `MissingShard` if the shard may have moved to a group that could
+    not be read."""
     holder = groups[copy.gid]
     # Without an owner from the controllers, only the other groups can reveal a move.
     # The holder's disks may lack one too, unless they have a later commit (`passed`), or half of its voters were read.
