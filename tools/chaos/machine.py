@@ -1,4 +1,4 @@
-"""Chaos for somebody's own state machine: a cluster that consists of one group, number 0, whose peers run it.
+"""Chaos testing of a user's own state machine: a cluster that consists of one group, number 0, whose peers run it.
 
 The class must be importable from its module. `ChaosPlan.layout.ctrl_peers` is the number of peers, and they are named
 `server-0-0`, `server-0-1` and so on. Faults that need controllers and shard groups are skipped.

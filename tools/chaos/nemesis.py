@@ -1,4 +1,4 @@
-"""Decides when which fault happens, and lets it happen.
+"""The schedule of a chaos run's faults, and the loop that injects them.
 
 A run consists of steps. In each step one fault happens, or two of different kinds together. Then the whole cluster
 must recover before the next step begins. All faults, and all pairs of kinds, come once in random order, and then
@@ -23,19 +23,25 @@ from shardkv.tools.chaos.fault import PAIRED, ChaosFault, FaultKind
 from shardkv.tools.chaos.faults import FaultSkipped
 
 PAUSE_S = (0.05, 0.3)
-"""The pause between two steps, in seconds."""
+"""The range of the pause between two steps, in seconds."""
 SYSTEM_PAUSE_S = (0.3, 1.0)
-"""The same for somebody's own servers, which may be slower. Clients must be able to write something in between."""
+"""The range of the pause between two steps for a user's own servers, which may be slower. Clients must be able to write
+something in between."""
 
 MISSES = 5
+"""How many skipped attempts of a fault are tolerated on top of three per cycle, before the run stops waiting for that
+fault."""
 
 Card = tuple[ChaosFault, ...] | tuple[FaultKind, FaultKind]
 
 
 @dataclass
 class FaultInterval:
-    """One step: its faults, whom they hit, and when it began, when the faults ended, and when the cluster had
-    recovered, in seconds since the run began. `missed` says why the fault could not happen, or ""."""
+    """The record of one step: the names of its faults, and a `text` that says which members they hit.
+
+    `begun`, `ended` and `back` are when the faults began, when they ended, and when the cluster had recovered, in
+    seconds since the run began. `missed` says why the fault could not be injected, or is "".
+    """
 
     faults: tuple[str, ...]
     text: str
@@ -44,7 +50,7 @@ class FaultInterval:
     back: float = 0.0
     missed: str = ""
     _members: tuple[str, ...] = field(default=(), init=False)
-    """Those that the faults have hit."""
+    """The names of the members that the faults hit."""
 
 
 @dataclass
@@ -58,7 +64,8 @@ class Tally:
 
 
 def fault_schedule(faults: Sequence[ChaosFault], seed: int) -> Iterator[tuple[int, tuple[ChaosFault, ...]]]:
-    """The steps, without end: a number, and the faults of the step. There must be at least one fault."""
+    """Yield a run's steps endlessly, each as (step number, faults to inject together). The order depends only on
+    `seed`. `faults` must not be empty."""
     kinds = {kind: [fault for fault in faults if fault.kind is kind] for kind in PAIRED}
     deck: list[Card] = [(fault,) for fault in faults]
     deck += [(one, other) for one, other in combinations(PAIRED, 2) if kinds[one] and kinds[other]]
@@ -74,8 +81,8 @@ def fault_schedule(faults: Sequence[ChaosFault], seed: int) -> Iterator[tuple[in
 
 
 class ChaosNemesis:
-    """Plays the steps on an arena. `now` returns the seconds since the run began. `on_band` is called after each
-    step."""
+    """The fault injector of a chaos run, which runs one step after another on `arena`. `now` returns the seconds since
+    the run began. `on_band` is called with the record of each finished step."""
 
     def __init__(
         self,
@@ -96,8 +103,11 @@ class ChaosNemesis:
         self._pause_s = pause_s
 
     def has_completed_cycles(self, cycles: int) -> bool:
-        """Whether each fault and each pair of kinds has happened so often. Faults that could not happen much more
-        often than that are given up."""
+        """Return whether each fault, and each pair of kinds, has happened at least `cycles` times.
+
+        A fault that was skipped more than `3 * cycles + MISSES` times is given up. The pairs are then not required
+        either.
+        """
         tally = self.tally
         given_up = {fault.name for fault in self._faults if tally.missed[fault.name] > 3 * cycles + MISSES}
         faults = all(tally.faults[f.name] >= cycles or f.name in given_up for f in self._faults)
@@ -109,7 +119,7 @@ class ChaosNemesis:
         return [pair for pair in combinations(PAIRED, 2) if kinds.issuperset(pair)]
 
     async def run(self, goes_on: Callable[[], bool]) -> None:
-        """Play one step after another while `goes_on()` is true. Raises `NotConverged`."""
+        """Run one step after another while `goes_on()` is true. Raises `NotConverged`."""
         for number, faults in fault_schedule(self._faults, self._seed):
             if not goes_on():
                 return
@@ -131,6 +141,7 @@ class ChaosNemesis:
         finally:
             band.back = self._now()
             band.ended = band.ended or band.back
+            # The arena records only kills, stops and signals. Network and disk faults name their victims in the text.
             named = {*re.findall(r"[\w.-]*\w", band.text), *self.arena._hit}
             band._members = tuple(name for name in self.arena.names() if name in named)
             self._record_step(band, faults)
@@ -158,4 +169,4 @@ class ChaosNemesis:
 
 
 Band = FaultInterval
-"""The name in outcomes that 0.10.0 has pickled."""
+"""An old name of `FaultInterval`, kept so that outcomes pickled by 0.10.0 still load."""

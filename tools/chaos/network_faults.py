@@ -27,10 +27,12 @@ async def _cut_links(arena: Arena, links: set[Link]) -> AsyncIterator[str]:
 
 
 def _partition_fault(cut: Cut) -> InjectFault:
-    """A fault that cuts the network like this. Half of the time it is about a leader."""
+    """Return a fault that cuts the network in the pattern `cut`. Half of the time the cut is centred on a leader, and
+    otherwise on a random peer."""
 
     @asynccontextmanager
     async def strike(arena: Arena, rng: Random) -> AsyncIterator[str]:
+        # Prefer a group with several members, because a single one has no links to peers to cut.
         gid = rng.choice([gid for gid in arena.gids if len(arena.names(gid)) > 1] or arena.gids)
         names = arena.names(gid)
         peer = await arena.some_leader(gid) if rng.random() < 0.5 else rng.choice(names)

@@ -29,7 +29,7 @@ class ChaosPlan:
     minutes: float = 5.0
     """How long faults are injected."""
     cycles: int | None = None
-    """Instead of `minutes`: inject faults until each fault has happened so often, and each pair of kinds, too."""
+    """Instead of `minutes`: inject faults until each fault, and each pair of kinds, has happened this many times."""
     seed: int = field(default_factory=lambda: secrets.randbelow(1 << 32))
     """Decides the order of the faults, and whom they hit."""
     faults: str | None = None
@@ -39,7 +39,7 @@ class ChaosPlan:
     moves: bool = True
     """Whether shards move between the groups all the time."""
     bulk_bytes_s: float = 0.0
-    """How many bytes per second of large writes there are beside the clients."""
+    """How many bytes per second are written as large values, in addition to the clients' load."""
     machine: type[StateMachine] | None = None
     """Your own state machine. Without it, the cluster runs the key/value service."""
     system: type[System] | None = None
@@ -66,7 +66,7 @@ class ChaosOutcome:
     meter: Meter | None = None
     moves: int = 0
     bulk_bytes: int = 0
-    """How many bytes the large writes have written."""
+    """How many bytes of large values (`bulk_bytes_s`) were acknowledged."""
     snapshots: int = 0
     """How many snapshots the peers have installed."""
     lasted_s: float = 0.0
@@ -76,7 +76,8 @@ class ChaosOutcome:
 
 
 def format_debug_hints(outcome: ChaosOutcome) -> list[str]:
-    """The lines that follow the findings."""
+    """Return the "where to look" lines that are printed after the findings: for each, its time window and the faults
+    active then."""
     return [line for moment in outcome._moments for line in moment.lines(outcome.bands)]
 
 
@@ -114,7 +115,7 @@ def summary(outcome: ChaosOutcome) -> dict[str, Any]:
 
 
 def describe_system(plan: ChaosPlan) -> str:
-    """What the faults hit, in words."""
+    """Return a short description of the system that `plan` tests, such as "3 controllers, 2 groups of 3 peers"."""
     if plan.system is not None:
         return f"{plan.system.__name__}, {plan.system.size} {'members' if plan.system.size > 1 else 'member'}"
     if plan.machine is not None:
@@ -124,7 +125,8 @@ def describe_system(plan: ChaosPlan) -> str:
 
 
 def summary_statistics(values: list[float]) -> dict[str, float]:
-    """Count, sum, median, 99th percentile and maximum of a sorted list."""
+    """Return the count, sum, median, 99th percentile and maximum of the sorted `values`, or only the count if there are
+    none."""
     if not values:
         return {"count": 0}
     at = [values[min(int(share * len(values)), len(values) - 1)] for share in (0.5, 0.99)]

@@ -1,4 +1,4 @@
-"""The report of a run as a page: what the clients saw, the faults beside it, and all steps."""
+"""The HTML report of a chaos run: charts of what the clients saw, aligned with the faults, and a table of all steps."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from shardkv.tools.chaos.outcome import PASSED, ChaosOutcome, format_debug_hints
 from shardkv.tools.common.page import BAD, QUIET, Axis, Block, Card, Grid, Lane, Lanes, Lines, Page, Span, SpanKind
 
 POINTS_MAX = 600
-"""The most points of a curve."""
+"""The maximum number of time buckets in a chart. A longer run has several seconds in each."""
 FAULTS_MAX = 200
-"""The most faults in the list beside the chart."""
+"""The maximum number of faults in the list next to the chart."""
 STALL_S = 2
-"""So many seconds without an answer are an incident."""
+"""How many consecutive seconds without an answered call are reported as an incident."""
 KINDS = (
     SpanKind("writes", "writes that were acknowledged", colour=2),
     SpanKind("reads", "reads that were answered", colour=1),
@@ -32,7 +32,7 @@ KINDS = (
 
 
 def page(outcome: ChaosOutcome) -> str:
-    """The whole page."""
+    """Return the HTML of the report for `outcome`."""
     found = summary(outcome)
     text = (
         f"{found['lasted_s'] / 60:.1f} minutes, {found['system']}, {found['clients']} clients: "
@@ -77,7 +77,8 @@ def _fault_card(band: FaultInterval) -> Card:
 
 
 def _client_stalls(seconds: Sequence[Second], bands: Sequence[FaultInterval]) -> list[Card]:
-    """The times in which clients waited or failed, and none got an answer. The longest come first."""
+    """Return a card for each period of at least `STALL_S` in which clients were blocked or failed and no call was
+    answered, longest first."""
     stalled = [bool(one.blocked or one.failed) and not (one.writes or one.reads) for one in seconds]
     runs = (list(run) for is_stalled, run in groupby(range(len(seconds)), stalled.__getitem__) if is_stalled)
     cards = []
@@ -96,7 +97,8 @@ def _client_stalls(seconds: Sequence[Second], bands: Sequence[FaultInterval]) ->
 
 
 def _charts(seconds: Sequence[Second]) -> Iterator[Lane]:
-    """What the clients saw, second by second. In a long run several seconds are one point."""
+    """Yield the charts of throughput, latency and blocked clients over time. In a long run, several seconds are merged
+    into one point."""
     size = max(1, -(-len(seconds) // POINTS_MAX))
     buckets = [(at, seconds[at : at + size]) for at in range(0, len(seconds), size)]
 
@@ -108,7 +110,7 @@ def _charts(seconds: Sequence[Second]) -> Iterator[Lane]:
         times = [(at + size / 2, sorted(time for one in some for time in one.latencies_s)) for at, some in buckets]
         return [(at, 1000 * some[min(int(share * len(some)), len(some) - 1)]) for at, some in times if some]
 
-    calls = {  # in front of each area is the next, smaller one
+    calls = {  # cumulative, because each area is drawn in front of the previous one
         "failed": mean(lambda one: one.writes + one.reads + one.failed),
         "reads": mean(lambda one: one.writes + one.reads),
         "writes": mean(lambda one: one.writes),

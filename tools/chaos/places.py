@@ -1,7 +1,7 @@
 """Where the peers have their data: normal directories, small disks that can be filled, and power-loss disks.
 
 A place is mounted before the peer's data is created in it. At the end it becomes a normal directory with the same
-content. `missing` says why a kind of place is not possible on this machine. Then a normal directory takes its place.
+content. `missing` says why a kind of place is not possible on this machine. A normal directory is then used instead.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ import trio
 from shardkv.tools.cluster.processes import ROOT
 
 SMALL_BYTES = 320 << 20
-"""The size of a small disk. A peer never needs that much in a run, also with its reserves."""
+"""The size of a small disk. A peer never needs that much in a run, even with its reserves."""
 MOUNTED_S = 60.0
-"""How long mounting and unmounting may take, also on a busy machine."""
+"""How long mounting and unmounting may take, even on a busy machine."""
 
 
 class Place:
-    """A normal directory, and the base class of the other places."""
+    """A normal directory for one member's data, and the base class of the special disks."""
 
     kind = "plain"
 
@@ -41,8 +41,8 @@ class Place:
         """Prepare the directory."""
 
     async def unmount(self) -> None:
-        """Turn it into a normal directory with the same content. Nobody may use it any more. Does nothing the second
-        time."""
+        """Turn the place into a normal directory with the same content. No process may be using it. A second call does
+        nothing."""
 
 
 class SmallDisk(Place):
@@ -53,7 +53,8 @@ class SmallDisk(Place):
     @staticmethod
     @cache
     def missing() -> str:
-        """Why this is not possible here, or "". Tries it once."""
+        """Return why this machine cannot mount a small disk, or "" if it can. The result of the trial mount is
+        cached."""
         if os.geteuid() != 0:
             return "needs root, to mount a tmpfs"
         if not shutil.which("mount"):
@@ -71,6 +72,7 @@ class SmallDisk(Place):
     async def unmount(self) -> None:
         """See `Place`."""
         if self.directory.is_mount():
+            # A tmpfs loses its content when it is unmounted, so copy it out first.
             beside = self.directory.with_name(f"{self.directory.name}.copy")
             await trio.to_thread.run_sync(shutil.copytree, self.directory, beside)
             await _run_command("umount", str(self.directory))
@@ -82,7 +84,7 @@ class SmallDisk(Place):
         return self.directory / "filler"
 
     def fill(self, left_bytes: int) -> None:
-        """Fill the disk, and leave so many bytes free."""
+        """Fill the disk with a filler file, leaving about `left_bytes` free."""
         size = max(shutil.disk_usage(self.directory).free - left_bytes, 0)
         handle = os.open(self._filler_file, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
@@ -92,7 +94,7 @@ class SmallDisk(Place):
             os.close(handle)
 
     def empty(self) -> None:
-        """Free the room again."""
+        """Delete the filler file, which frees the space that `fill` took."""
         self._filler_file.unlink(missing_ok=True)
 
 
@@ -109,7 +111,8 @@ class PowerLossDisk(Place):
     @staticmethod
     @cache
     def missing() -> str:
-        """Why there can be none here, "" if there can. Tries it, once."""
+        """Return why this machine cannot mount a power-loss disk, or "" if it can. The result of the trial mount is
+        cached."""
         if importlib.util.find_spec("mfusepy") is None:
             return "needs the Python package mfusepy (pip install mfusepy)"
         if ctypes.util.find_library("fuse3") is None or shutil.which("fusermount3") is None:
@@ -173,8 +176,8 @@ class PowerLossDisk(Place):
 
 
 def _probe_mount(place: Place, otherwise: str) -> str:
-    """Mount a place and unmount it, in a thread with an event loop of its own. Returns `otherwise` if that does not
-    work."""
+    """Try to mount and unmount `place`. Return "" if mounting works, and the message `otherwise` if not. This uses a
+    thread with its own event loop, so it can be called from inside one."""
 
     async def once() -> str:
         try:
@@ -196,4 +199,4 @@ async def _run_command(*command: str) -> None:
 
 
 ForgetfulDisk = PowerLossDisk
-"""The name in plans that 0.10.0 has pickled."""
+"""An old name of `PowerLossDisk`, kept so that plans pickled by 0.10.0 still load."""

@@ -19,7 +19,8 @@ BLOCK = 4096
 
 
 class PowerLossFiles:
-    """The files. Paths are those inside the file system, like "/f"."""
+    """The storage behind the power-loss file system: a live and a durable copy of each file under `store`, and the
+    blocks that differ. Path arguments are those inside the file system, like "/f"."""
 
     def __init__(self, store: Path) -> None:
         self.live = store / "live"
@@ -30,7 +31,7 @@ class PowerLossFiles:
             root.mkdir(parents=True, exist_ok=True)
 
     def live_path(self, path: str) -> Path:
-        """The path of the live file."""
+        """Return the real path of the live copy of `path`, which is the one that programs see."""
         return self.live / path.lstrip("/")
 
     def _live_and_durable_paths(self, path: str) -> tuple[Path, Path]:
@@ -60,7 +61,7 @@ class PowerLossFiles:
             each.rmdir()
 
     def rename(self, old: str, new: str) -> None:
-        """Rename a file, durably. Content that was not synced stays so."""
+        """Rename a file or directory, durably. Content that was unsynced stays unsynced."""
         for before, after in zip(self._live_and_durable_paths(old), self._live_and_durable_paths(new), strict=True):
             before.rename(after)
         moved = {path: blocks for path, blocks in self._dirty.items() if path == old or path.startswith(f"{old}/")}
@@ -103,6 +104,7 @@ class PowerLossFiles:
                 continue
             gone = {block for block in sorted(blocks) if rng.random() < share}
             _copy_blocks(live, durable, blocks - gone)
+            # If only some blocks are lost, the file keeps its new length, so that surviving blocks are not cut off.
             os.truncate(durable, max(durable.stat().st_size, live.stat().st_size if share < 1 else 0))
             _copy_blocks(durable, live, gone)
             os.truncate(live, durable.stat().st_size)

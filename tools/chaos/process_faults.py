@@ -33,23 +33,23 @@ from shardkv.tools.cluster.processes import ProcessError
 from shardkv.tools.cluster.remote import peer_calls
 
 LEFT_BEHIND_S = 60.0
-"""How long a follower may be away until it needs a snapshot."""
+"""How long to wait for a leader to compact its log past a killed follower, before the fault is skipped."""
 FILLED_S = 20.0
-"""How long a peer that was put back to an old copy may need to catch up."""
+"""How long a peer that was rolled back to an old copy may take to catch up."""
 ACKNOWLEDGED_S = 0.3
-"""After this time, a leader has the acknowledgement of what a follower has committed."""
+"""How long to wait so that the leader has surely received a follower's acknowledgements."""
 CLOCK_STEPS_S = (-86_400, -3_600, -5, 5, 3_600, 86_400)
 NOTICED_S = 1.5
-"""After this time an idle peer has noticed that its clock was set, and has stored the time again."""
+"""The time within which an idle peer notices a step of its clock, and stores the time again."""
 ELECTED_S = 20.0
 """How long a call may take while its group elects a leader."""
 LONG_S, BRIEF_S, AWAY_S = 1800.0, 1.0, 2.5
-"""The times to live of two keys, and for how long their peers are away."""
+"""The TTLs of a long-lived and a short-lived key, and the length of the outage across which they are checked."""
 
 
 @asynccontextmanager
 async def kill_one(arena: Arena, rng: Random) -> AsyncIterator[str]:
-    """Kill any peer."""
+    """Kill a random peer."""
     name = rng.choice(arena.names())
     await arena.kill([name])
     yield name
@@ -73,6 +73,7 @@ async def kill_leader(arena: Arena, rng: Random) -> AsyncIterator[str]:
     begun = trio.current_time()
     await arena.kill([name])
     yield name
+    # A smaller group has no majority until the killed member is back.
     if len(arena.names(gid)) > 2 and arena.has_leaders:
         with trio.move_on_after(5.0):
             while await arena.leader(gid) is None:
@@ -119,8 +120,8 @@ async def lag_past_compaction(arena: Arena, rng: Random) -> AsyncIterator[str]:
 
 @asynccontextmanager
 async def roll_back_follower(arena: Arena, rng: Random) -> AsyncIterator[str]:
-    """Put a follower back to a copy of its databases, while all other peers stay up. If its leader stays too, the follower
-    must find that out, and be filled again."""
+    """Roll a follower back to an earlier copy of its databases, while all other peers stay up. Unless the leader
+    changes, the follower must detect the rollback and catch up again."""
     gid = rng.choice([gid for gid in arena.gids if gid] or arena.gids)
     if len(arena.names(gid)) < 3:
         raise FaultSkipped("the group has fewer than three members")
@@ -133,11 +134,13 @@ async def roll_back_follower(arena: Arena, rng: Random) -> AsyncIterator[str]:
         await trio.to_thread.run_sync(_copy_synced, files, copies)
         before = await _wait_for_status(arena, leader, lambda status: status["role"] == "leader")
         await arena.start([name])
+        # Let the follower acknowledge entries that the copy lacks, or there would be no rollback to detect.
         first = await _wait_for_status(arena, name, lambda status: status["commit"] > before["last"][1])
         await _wait_for_status(arena, name, lambda status: status["commit"] > first["last"][1])
         await trio.sleep(ACKNOWLEDGED_S)
         await arena.kill([name])
-        # The others must have all that it had: if they elect another leader now, nobody has the proof.
+        # Wait until the others have committed everything that it had. If they then elect another leader, that one
+        # cannot prove the rollback, so no write may depend on the follower's lost entries.
         now = await _wait_for_status(arena, leader, lambda status: status["role"] == "leader")
         await _wait_for_status(arena, leader, lambda status: status["commit"] > now["last"][1])
         await trio.to_thread.run_sync(_copy_synced, copies, files)
@@ -145,13 +148,15 @@ async def roll_back_follower(arena: Arena, rng: Random) -> AsyncIterator[str]:
     try:
         await _wait_for_status(arena, name, lambda status: WAS_OLD in status["repaired"] and status["health"] == "ok")
     except FaultSkipped:
+        # If the term has changed, this skips the fault: only the old leader could prove the rollback.
         await _wait_for_status(arena, leader, lambda status: status["term"] == before["term"])
         arena.findings.append(f"{name} was put back to an old copy, and was not filled again in {FILLED_S:.0f} s")
     yield name
 
 
 async def _wait_for_status(arena: Arena, name: str, holds: Callable[[PeerStatus], bool]) -> PeerStatus:
-    """The first status of a peer for which this holds. Raises `FaultSkipped` after `FILLED_S`."""
+    """Poll the status of the peer `name` until `holds(status)` is true, and return that status. Raises `FaultSkipped`
+    after `FILLED_S`."""
     with trio.move_on_after(FILLED_S):
         while (status := await as_shardkv_system(arena).cluster.peer(name)) is None or not holds(status):
             await trio.sleep(0.05)
@@ -211,8 +216,9 @@ async def clock_step(arena: Arena, rng: Random) -> AsyncIterator[str]:
 
 @asynccontextmanager
 async def _check_expiry_across_outage(arena: Arena) -> AsyncIterator[None]:
-    """The block takes all shard groups away for `AWAY_S`. One key must then have the right time left, and another one must
-    be gone."""
+    """Write a long-lived and a short-lived key before the block, which must take the shard groups away, and must last
+    at least `AWAY_S`. Afterwards, record a finding if the first has lost too much of its TTL, or the second can still
+    be read."""
     controllers, brief, long = direct_controller_client(arena), b"{time}brief", b"{time}long"
     error = None
     try:
@@ -233,7 +239,8 @@ async def _check_expiry_across_outage(arena: Arena) -> AsyncIterator[None]:
         raise FaultSkipped(f"keys that expire were not checked: {error}") from error
     if not left_s or left_s < LONG_S - 1.1 * passed_s - 1:
         arena.findings.append(f"a key for {LONG_S:g} s has {left_s or 0:.0f} s left after {passed_s:.0f} s")
-    # The time does not count for which the last step of a move waits in the socket of a paused peer.
+    # Skip this check if the shard may have moved: the time that a move's last step waits in a paused peer's socket does
+    # not count towards expiry.
     shard = shard_of(brief, len(before.shards))
     owners = {config.shards[shard] for config in (before, after.current, after.next) if config is not None}
     if read is not None and len(owners) == 1 and after.current.num <= before.num + 1:
@@ -246,7 +253,8 @@ def _shard_peers(arena: Arena) -> list[str]:
 
 @asynccontextmanager
 async def clock_step_and_restart(arena: Arena, rng: Random) -> AsyncIterator[str]:
-    """Set the wall clocks of all shard groups, and then kill and start their peers. The step is no downtime."""
+    """Step the wall clocks of all shard groups, and then kill and restart their peers. They must not mistake the step
+    for downtime when they expire keys."""
     names, step = _shard_peers(arena), rng.choice((-3_600, 3_600, 86_400))
     try:
         async with _check_expiry_across_outage(arena):
@@ -260,12 +268,13 @@ async def clock_step_and_restart(arena: Arena, rng: Random) -> AsyncIterator[str
     finally:
         for name in names:
             set_clock(arena.folder, name, 0)
-    await trio.sleep(NOTICED_S)  # or the next kill would make downtime of it
+    await trio.sleep(NOTICED_S)  # let the peers notice, or the next kill turns the step into downtime
 
 
 @asynccontextmanager
 async def suspend(arena: Arena, rng: Random) -> AsyncIterator[str]:
-    """Pause all shard groups at once. Their clocks go on, as the one that a peer uses does during a suspend."""
+    """Pause all shard groups at once, and check that keys still expire on time. Their clocks keep running, as the clock
+    that a peer uses does during a system suspend."""
     async with _check_expiry_across_outage(arena), _paused(arena, _shard_peers(arena)):
         await trio.sleep(AWAY_S)
     yield "all shard groups"
@@ -284,6 +293,7 @@ async def controllers_down(arena: Arena, rng: Random) -> AsyncIterator[str]:
             raise FaultSkipped(f"the client could not begin: {error}") from error
         await arena.kill([given])
         with trio.move_on_after(ELECTED_S) as asking:
+            # With fewer than three controllers, the others have no majority to answer with.
             if len(arena.names(0)) > 2:
                 await kv._router.refresh()
         if asking.cancelled_caught:
@@ -296,13 +306,15 @@ async def controllers_down(arena: Arena, rng: Random) -> AsyncIterator[str]:
     if failure:
         await arena.start(arena.names(0))
         after = await controllers.routing(deadline_s=CHANGED_S)
+        # A failure is excused if the configuration was changing, because a moving shard needs the controllers.
         if after.next is None and after.current.num == before.num:
             arena.findings.append(f"while the controllers were down, a call to a group that is well failed: {failure}")
     yield f"all controllers, and {leader}"
 
 
 async def _why_calls_fail(kv: shardkv.Client, key: bytes) -> str:
-    """Why a lock, a put, a get or a watch has failed, or "" if none has."""
+    """Try a lock, a put, a get and a watch on `key`. Return a description of the first failure or timeout, or "" if all
+    succeed."""
     with trio.move_on_after(2 * ELECTED_S):
         try:
             async with kv.lock(key + b" lock", ttl=CHANGED_S, deadline_s=ELECTED_S) as lock:
@@ -317,8 +329,8 @@ async def _why_calls_fail(kv: shardkv.Client, key: bytes) -> str:
 
 @asynccontextmanager
 async def overflow_sessions(arena: Arena, rng: Random) -> AsyncIterator[str]:
-    """More clients write to a shard than it remembers. Then its peers are paused, so that a new client sends its first
-    requests twice. Its write must not end in `Maybe`."""
+    """Write to a shard from more clients than it keeps sessions for. Then pause its peers, so that a new client sends
+    its first request twice. That client's write must not end in `Maybe`."""
     key = b"{aged}key"
     async with shardkv.connect(list(as_shardkv_system(arena).cluster.addresses(0).values())) as kv:
         visitors = [shardkv.Client(kv._router, deadline_s=CHANGED_S) for _ in range(SESSIONS_MAX + 2)]
@@ -346,7 +358,7 @@ async def rolling_restart(arena: Arena, rng: Random) -> AsyncIterator[str]:
         try:
             await arena.stop(name)
         except ProcessError as error:
-            raise FaultSkipped(str(error)) from error  # it has ended by itself, which is looked into later
+            raise FaultSkipped(str(error)) from error  # it had already exited; `converge` deals with that
         await arena.start([name])
         await arena.some_leader(gid)
     yield f"group {gid}"

@@ -1,4 +1,4 @@
-"""Changes of the configuration, also with controllers that are killed meanwhile."""
+"""Faults that change the configuration, including one that kills controllers in the middle of a change."""
 
 from __future__ import annotations
 
@@ -74,6 +74,7 @@ async def leave_join(arena: Arena, rng: Random) -> AsyncIterator[str]:
         try:
             yield f"group {gid}"
         finally:
+            # Rejoin even if the run is cancelled, so that the cluster keeps all its groups.
             with trio.CancelScope(shield=True):
                 await client.join({gid: groups[gid].addresses}, deadline_s=CHANGED_S)
     except Refused as refused:
@@ -119,9 +120,11 @@ async def _kill_controllers(arena: Arena, rng: Random, names: list[str]) -> list
         ):
             return [leader]
         await clear_failpoints(arena, leader, where)
+    # This is also reached if the failpoint did not trigger in time. All controllers are killed then.
     if not await _wait_for_change(arena, leader):
         raise FaultSkipped("no change came about")
-    # A peer writes its state a little later than its log. After a second the state on its disk shows the change.
+    # A peer writes its state up to about a second after its log. So usually wait longer than that, to kill it with the
+    # change in its stored state.
     await trio.sleep(rng.choice((rng.uniform(0.0, 1.0), *4 * [rng.uniform(1.05, 1.4)])))
     majority = len(names) // 2
     victims = {1: [leader], 2: [rng.choice(names)], 3: rng.sample(names, max(majority, 1))}.get(way, names)
@@ -130,7 +133,7 @@ async def _kill_controllers(arena: Arena, rng: Random, names: list[str]) -> list
 
 
 async def _wait_for_change(arena: Arena, leader: str) -> bool:
-    """Wait until a change is running."""
+    """Wait up to 5 s until a configuration change is running, and return whether one is."""
     client = direct_controller_client(arena)
     with trio.move_on_after(5.0):
         while (await client.routing(deadline_s=None)).next is None:
@@ -140,7 +143,8 @@ async def _wait_for_change(arena: Arena, leader: str) -> bool:
 
 
 async def _inspect_disks(arena: Arena, names: list[str]) -> dict[str, dict[str, Any]]:
-    """What `inspect info` says about the directories of these peers."""
+    """Return the output of `inspect info` for the directory of each peer in `names`, by name. An unreadable directory
+    is recorded as a finding."""
     found: dict[str, dict[str, Any]] = {}
 
     async def look(name: str) -> None:

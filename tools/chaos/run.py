@@ -45,7 +45,8 @@ from shardkv.tools.common.fault_names import resolve_alias
 from shardkv.user_files import write_private
 
 FIRST_WRITES_S = 1.0
-"""How long the first fault waits for acknowledged writes. A user's workload may not count them."""
+"""The longest time that the first fault waits for acknowledged writes. The limit is needed because a user's workload
+may not count its writes."""
 MOVE_EVERY_S = 2.0
 """The mean time between two moves of shards, in seconds."""
 
@@ -61,7 +62,7 @@ class _ChaosRun:
     bulk: BulkWriteWorkload | None = None
     watches: WatchLockWorkload | None = None
     timed: set[str] = field(default_factory=set)
-    """The findings that have their moment."""
+    """The findings for which a time window (`Moment`) has already been recorded."""
 
     def client(self, name: str, routes: dict[str, str], number: int = 0) -> LoadClient:
         system, rng = self.arena.system, Random(f"{self.plan.seed} {name}")
@@ -82,6 +83,7 @@ class _ChaosRun:
             if own and self.plan.machine is None and isinstance(self.workload, KvWorkload):
                 self.watches = WatchLockWorkload()
                 nursery.start_soon(self.watches.work, self.client("watches", routes))
+            # Moves need two shard groups besides the controllers.
             if self.plan.moves and len(self.arena.gids) > 2:
                 nursery.start_soon(self._move_shards, Random(f"{self.plan.seed} moves"))
             pause_s = PAUSE_S if own else SYSTEM_PAUSE_S
@@ -96,13 +98,15 @@ class _ChaosRun:
         self._warn_if_proxy_bypassed()
 
     async def _wait_for_writes(self) -> None:
-        """A fault before the first write has nothing to lose."""
+        """Wait, at most `FIRST_WRITES_S`, until there are as many acknowledged writes as clients. A fault before the
+        first write could not lose anything."""
         with trio.move_on_after(FIRST_WRITES_S):
             while self.meter.acknowledged < self.plan.clients:
                 await trio.sleep(0.01)
 
     def _warn_if_proxy_bypassed(self) -> None:
-        """Say so if members could not be cut off from each other, because they do not use the proxy."""
+        """Note in the outcome if partitions could not cut members off from each other, because they do not connect
+        through the proxy."""
         links = self.arena.proxy.counts()
         cuts = [name for name in self.outcome.tally.faults if name.startswith("partition")]
         if cuts and len(self.arena.system.members) > 1 and all(CLIENT in link for link in links):
@@ -117,6 +121,7 @@ class _ChaosRun:
             self.arena.findings.append(f"client {client.name} ended: {error!r}")
 
     def _should_continue(self, nemesis: ChaosNemesis) -> bool:
+        # Stop at the first finding, so that the disks and logs still show its cause.
         if self.arena.findings:
             return False
         if self.plan.cycles is not None:
@@ -129,11 +134,11 @@ class _ChaosRun:
             try:
                 await random_move(self.arena, rng)
             except FaultSkipped:
-                continue  # one group has left at the moment
+                continue  # only one group is in the configuration at the moment
             self.outcome.moves += 1
 
     def record_finding_times(self, from_s: float) -> None:
-        """The findings that are new have come about since then."""
+        """Give each finding that has no time window yet the window from `from_s` until now."""
         lines = [*self.arena.findings, *(self.watches._wrong if self.watches else ()), *self.outcome.findings]
         for line in dict.fromkeys(lines):
             if line not in self.timed:
@@ -147,7 +152,8 @@ class _ChaosRun:
         self.tell(f"{band.begun:7.1f} s  {' + '.join(band.faults)}: {band.text or '-'}; {how}")
 
     async def judge(self) -> None:
-        """Ask the workload, and then the system itself, which may end its members for that."""
+        """Run the final checks, and add their findings to the outcome: first the workloads' checks, then the system's
+        own, which may stop its members."""
         findings = self.outcome.findings
         self.tell("reading everything back, and judging the history")
         self.record_finding_times(self.outcome.bands[-1].back if self.outcome.bands else 0.0)
@@ -185,6 +191,8 @@ async def run_chaos(
     """
     chosen = parse_fault_names(plan.faults)
     named = [resolve_alias(word.strip(), [fault.name for fault in chosen]) for word in (plan.faults or "").split(",")]
+    # For a user's system, drop shardkv-only faults silently. One that was asked for by name stays, to be reported as
+    # skipped.
     chosen = [fault for fault in chosen if fault.name in named or not (plan.system and fault.needs_shardkv)]
     skipped = {fault.name: why for fault in chosen if (why := _why_unavailable(fault, plan))}
     outcome = ChaosOutcome(plan, skipped=skipped)
@@ -215,7 +223,8 @@ async def run_chaos(
 
 
 def _open_system(plan: ChaosPlan, home: Path, faults: Sequence[ChaosFault]) -> AbstractAsyncContextManager[Arena]:
-    """Start what the plan says."""
+    """Return a context manager that starts the system under test in `home`: the user's servers, the user's state
+    machine, or shardkv itself."""
     rng = Random(f"{plan.seed} places")
     if plan.system is not None:
         needed = tuple(dict.fromkeys(fault.place for fault in faults if fault.place))
@@ -227,7 +236,7 @@ def _open_system(plan: ChaosPlan, home: Path, faults: Sequence[ChaosFault]) -> A
 
 
 def _why_unavailable(fault: ChaosFault, plan: ChaosPlan) -> str:
-    """Why a fault is not possible in this run. "" means that it is."""
+    """Return why `fault` is impossible with `plan` on this machine, or "" if it is possible."""
     if plan.system is not None:
         if fault.needs_shardkv:
             return "is for peers of shardkv only"

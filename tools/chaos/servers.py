@@ -1,7 +1,7 @@
-"""Runs the members of somebody's `System`, and connects clients to them.
+"""Run the members of a user's `System`, and connect clients to them.
 
-Each member has a folder, and ports that lead to it through a proxy. Who made a connection is read from the system's table of
-sockets, so the members need to know only one address of each other.
+Each member has a folder, and ports that lead to it through a proxy. The proxy finds the process behind a connection in
+the operating system's socket table, so each member needs only one address for each other member.
 """
 
 from __future__ import annotations
@@ -24,15 +24,15 @@ from shardkv.tools.cluster.processes import ProcessError, connection_owner, free
 from shardkv.tools.proxy import Proxy, open_proxy
 
 READY_S = 60.0
-"""How long the members may take until they can be used for the first time."""
+"""How long the members may take to become usable after their first start."""
 TRY_S = 5.0
 """How long one call of a client may take. Then its outcome is unknown, and another client is connected."""
 AWAY_S = 2.0
-"""How long a client uses another member than its own."""
+"""How long a client stays with a fallback member after an error, before it returns to its own."""
 PAUSE_S = 0.05
 MISTAKES = (AttributeError, ImportError, NameError, NotImplementedError, TypeError)
 FIRST_KEY = "shardkv-chaos"
-"""Written and read once before the first fault."""
+"""The key that is written and read before the first fault, to check that the servers work."""
 
 
 @asynccontextmanager
@@ -78,7 +78,7 @@ async def _create_members(folder: Path, system: System, proxy: Proxy) -> list[Me
 
 
 def _identify_caller(members: Sequence[Member], connection: trio.socket.SocketType) -> str:
-    """Which member has made a connection to the proxy. If none has, it is a client."""
+    """Return the name of the member that opened `connection` to the proxy, or `CLIENT` if no member did."""
     if len(members) == 1:
         return CLIENT
     ports = connection.getpeername()[1], connection.getsockname()[1]
@@ -91,8 +91,11 @@ def _identify_caller(members: Sequence[Member], connection: trio.socket.SocketTy
 
 
 async def _wait_usable(arena: Arena) -> None:
-    """Wait until the members are ready and a client can write and read. A mistake in the user's code is raised at once. Of
-    objects with a model nothing is asked: that would be missing in the history."""
+    """Wait until the members are ready and a client can write and read a key. Raises `ProcessError` after `READY_S`,
+    and a bug in the user's code at once.
+
+    A system with a `model` gets no trial operation, because that would be missing from the history.
+    """
     client = SystemClient(arena.system, arena.system.members)
     why: Exception | None = None
     with trio.move_on_after(READY_S):
@@ -116,9 +119,11 @@ async def _wait_usable(arena: Arena) -> None:
 
 
 class SystemClient:
-    """Gets and puts through the clients of a `System`. The methods are those of `shardkv.Client`, but no key has a
-    version. It connects to the first of `members`, and after each error to the next one. After `AWAY_S` it goes back to the
-    first: otherwise all clients would gather at the member that has not failed for the longest time."""
+    """An adapter that gives the clients of a user's `System` the `get` and `put` of `shardkv.Client`, without versions.
+
+    It connects to the first of `members`, and after each error to the next one. After `AWAY_S` it returns to the first:
+    otherwise all clients would end up at the member that has gone longest without a failure.
+    """
 
     def __init__(self, system: System, members: Sequence[Member], deadline_s: float = 10.0) -> None:
         self.system = system
@@ -131,7 +136,8 @@ class SystemClient:
         """The name of the member that was asked last."""
 
     async def get(self, key: bytes) -> tuple[bytes, None]:
-        """Try until there is an answer. Raises `NoKey`, and `Unavailable` after the deadline."""
+        """Read `key`, retrying until there is an answer, and return (value, None). Raises `NoKey`, or `Unavailable`
+        after the deadline."""
         last: Exception | None = None
         with trio.move_on_after(self._deadline_s):
             while True:
@@ -149,7 +155,7 @@ class SystemClient:
         raise Unavailable(f"no answer after {self._deadline_s:.0f} s: {last!r}") from last
 
     async def put(self, key: bytes, value: bytes, version: int | None = None) -> None:
-        """Write once. Raises as `call`."""
+        """Write `key` without retrying; `version` is ignored. Raises `Unavailable` or `Maybe`, as `call` does."""
         await self.call("put", key.decode(), value.decode())
 
     async def call(self, method: str, *args: Any) -> Any:
@@ -165,6 +171,7 @@ class SystemClient:
 
     async def _call(self, method: str, *args: Any) -> Any:
         """Call the user's client, and keep it for the next call if there is an answer."""
+        # Put the client back only after an answer, so that any error or timeout leads to a new connection.
         client, self._client = self._client, None
         if client is not None and trio.current_time() >= self._back_at:
             client, self._tries = None, 0

@@ -34,27 +34,27 @@ class Process(Protocol):
     """The process of a member, whether it runs or not."""
 
     def is_running(self) -> bool:
-        """Whether it exists. It may be paused."""
+        """Return whether the process exists. A paused process counts as running."""
         ...
 
     def pid(self) -> int | None:
-        """Its process id, None if it does not run."""
+        """Return the process id, or None if the process is not running."""
         ...
 
     def exit_code(self) -> int | None:
-        """Its exit code, if it has ended."""
+        """Return the exit code, or None if the process has not exited."""
         ...
 
     def last_words(self) -> str:
-        """Why it ended, in one line."""
+        """Return one line from the process's output that explains its exit."""
         ...
 
     def signal(self, number: signal.Signals) -> bool:
-        """Send a signal. Returns whether it was running."""
+        """Send the signal `number`, and return whether the process was running."""
         ...
 
     async def wait_ended(self, limit_s: float) -> bool:
-        """Wait until it has ended, at most `limit_s`. Returns whether it has."""
+        """Wait at most `limit_s` for the process to exit, and return whether it has."""
         ...
 
 
@@ -100,7 +100,7 @@ class ServerProcess:
         pid = self.pid()
         if pid is not None:
             with suppress(ProcessLookupError):
-                os.killpg(pid, number)  # it has not been waited for, so the number is still its own
+                os.killpg(pid, number)  # not reaped yet, so the pid cannot have been reused
         return pid is not None
 
     async def wait_ended(self, limit_s: float) -> bool:
@@ -121,7 +121,7 @@ class Member:
 
     name: str
     folder: Path
-    """For its data. It stays from one start to the next."""
+    """The folder for the member's data. Its content is kept across restarts."""
     process: Process
     ports: Sequence[int] = ()
     proxy_ports: Sequence[int] = ()
@@ -143,11 +143,11 @@ class ServerClient(Protocol):
     """A client of a key/value store. An exception means that nobody knows whether the call took effect."""
 
     def get(self, key: str) -> Any:
-        """The value, as text. None if there is none."""
+        """Return the value of `key` as text, or None if the key does not exist."""
         ...
 
     def put(self, key: str, value: str) -> Any:
-        """Write it. When this returns, the value must not get lost any more."""
+        """Store `value` under `key`. Once this returns, the value must never be lost."""
         ...
 
 
@@ -226,8 +226,8 @@ _threads = trio.CapacityLimiter(inf)  # a call that hangs must not keep others w
 
 
 async def call(function: Callable[..., Any], *args: Any) -> Any:
-    """Call a function of a user, which may be async. Otherwise it runs in a thread. If the call is cancelled, the thread is
-    left to itself."""
+    """Call a user's `function` with `args`, and return its result. A function that is not async runs in a thread, which
+    is abandoned if the call is cancelled."""
     if iscoroutinefunction(function):
         return await function(*args)
     return await trio.to_thread.run_sync(function, *args, abandon_on_cancel=True, limiter=_threads)

@@ -50,7 +50,7 @@ class TwoOperators:
         world = self._world = beside._world
         self._rng = world.rng("two operators")
         world._disk_conditions = DiskConditions()
-        # Sometimes use the last feature level at which the controllers do not record requests.
+        # Sometimes use the last feature level at which the cluster does not store the arguments of a recovery.
         level = self._rng.choice((features.RECORDED_REQUESTS - 1, LEVEL, LEVEL, LEVEL))
         cluster = SimCluster(world, replicas=1, shards=SHARDS, service=True, level=level)
         self._site = Deployment(beside, self._rng, cluster, first_machine=1000)
