@@ -274,7 +274,7 @@ class _Churn:
             await self._cluster.damage(peer, part="log")
         except ClusterError as error:  # a compaction has left no entry
             self._cluster._faults.remarks.append(f"the churn damaged no log: {error}")
-        # While it may not vote yet.
+        # Crash the peer again while it is still recovering and may not vote.
         await self.group.crash_during(self.group.wait_until_healthy, peer, self._random_crash_point("save"))
 
     async def _damaged_state(self, leader: str) -> None:

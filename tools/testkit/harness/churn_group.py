@@ -21,11 +21,12 @@ from shardkv.tools.testkit.harness.snapshots import Compact
 from shardkv.tools.testkit.harness.workload import WorkloadTarget
 
 LIMIT_S = 60.0
-"""The time for one episode, which usually takes a few seconds."""
+"""The timeout for one episode, which usually takes a few seconds."""
 LATE_CRASH_S = 0.5
 """How long a step waits for its crash point after its work is done. A follower may get there later than the majority."""
 SLOW_SAVE_S = 0.15
-"""Longer than a hand-over takes, and shorter than an election timeout."""
+"""The disk delay of the slow follower in `stop_during_a_save`. It is longer than a leadership transfer, and shorter
+than an election timeout."""
 
 
 class ChurnTarget(WorkloadTarget, Protocol):
@@ -59,18 +60,19 @@ class ChurnTarget(WorkloadTarget, Protocol):
 
 
 class ChurnedGroup:
-    """One group of a cluster. `rng` chooses its victims."""
+    """The group that a churn acts on, with the steps for crashing, restarting and waiting for its peers. `rng` chooses
+    the victims."""
 
     def __init__(self, cluster: ChurnTarget, gid: int, rng: Random) -> None:
         self._cluster, self._gid, self._rng = cluster, gid, rng
         self.peers = sorted(cluster.addresses(gid))
-        """Its peers before and after the churn."""
+        """The names of the group's peers, which are the same before and after the churn."""
         self.progress: dict[str, Progress] = {}
-        """What the running peers said in the last wait."""
+        """The progress that each running peer reported in the latest poll."""
         self.crashes: list[str] = []
         """The points at which a peer has crashed."""
         self.traps = 0
-        """How many such crashes were planned."""
+        """The number of crash points that were set, whether or not they were reached."""
         self._started_last = ""
 
     async def leader(self) -> str:
@@ -82,7 +84,7 @@ class ChurnedGroup:
                 return leader
 
     async def wait_until_healthy(self, without: str = "") -> str:
-        """Wait until each peer has its data, may vote, and has applied the leader's present log. Return the leader.
+        """Wait until each peer has its data, may vote, and has applied the leader's current log. Return the leader.
 
         The peer `without` is not waited for.
         """
@@ -104,7 +106,8 @@ class ChurnedGroup:
                 return
 
     async def append(self, leader: str, count: int) -> range:
-        """Ask a leader to append so many empty entries. Return the new indexes: none if it no longer leads."""
+        """Ask `leader` to append `count` empty entries, and return their indexes. The range is empty if that peer no
+        longer leads."""
         async with self._cluster._compacting(self._gid) as compact:
             _, before = await compact(leader, 0, True)
             last = before
@@ -119,11 +122,11 @@ class ChurnedGroup:
                 await trio.sleep(POLL_S)
 
     def follower(self, leader: str) -> str:
-        """Choose another peer, if there is one."""
+        """Choose a random peer other than `leader`, or the leader itself if it is the only peer."""
         return self._rng.choice([name for name in self.peers if name != leader] or self.peers)
 
     async def take_down(self, peer: str) -> None:
-        """Take a peer down, in a random way."""
+        """Take `peer` down by a kill, a power cut or a clean stop, chosen at random, unless it is down already."""
         end = self._rng.choice([self._cluster.kill, self._cluster.power_cut, self._cluster.stop])
         if self._cluster._state(peer) != "down":
             await end(peer)
@@ -189,7 +192,7 @@ class ChurnedGroup:
 
     @asynccontextmanager
     async def slow_disks(self) -> AsyncIterator[None]:
-        """Slow the disks down for the block, each by another delay."""
+        """Slow the disks down for the block, each by its own random delay."""
         async with self._healing_disks():
             for peer in self.peers:
                 await self._cluster.slow_disk(peer, round(self._rng.uniform(0.01, 0.04), 3))
@@ -216,10 +219,8 @@ class ChurnedGroup:
 
     @asynccontextmanager
     async def isolating_leader(self, leader: str, entries: int) -> AsyncIterator[range]:
-        """Isolate the leader for the block, give it entries that nobody else gets, and wait for its successor.
-
-        Yield their indexes.
-        """
+        """Isolate `leader` for the duration of the block, append `entries` empty entries that no other peer receives,
+        and wait for a new leader. Yield the indexes of those entries."""
         self._cluster.isolate(leader)
         try:
             appended = await self.append(leader, entries)

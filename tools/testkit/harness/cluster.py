@@ -56,7 +56,7 @@ from shardkv.tools.testkit.harness.workload import CheckingClients, checking_cli
 
 State = Literal["running", "paused", "down"]
 Side = str | Iterable[str]
-"""One side of a network fault is given as the name of a peer, or as several names."""
+"""One side of a network fault: the name of a peer, or several names."""
 
 
 @explain_wrong_loop
@@ -83,7 +83,8 @@ class Cluster(ABC):
         self._removed: set[str] = set()
         """The peers that `remove_peer` has removed."""
         self._settling = 0
-        """The number of `settle` calls that wait now. Meanwhile a workload begins no change of the configuration."""
+        """The number of `settle` calls and churns in progress. While it is above 0, a workload starts no configuration
+        change."""
         self._awaited: set[tuple[str, str]] = set()
         """The peer's name and the crash point of each open `crash_at` block."""
 
@@ -100,8 +101,8 @@ class Cluster(ABC):
         """Connect a key/value client to the cluster: `async with cluster.client() as kv`. The options are those of
         `shardkv.connect`.
 
-        Use `peer` to see what one particular peer answers. Each request for a present member of that peer's group then goes
-        to that peer, even if it is not the leader. If the peer cannot serve it, the call ends at its deadline with
+        Use `peer` to see what one particular peer answers. Each request for a current member of that peer's group then
+        goes to that peer, even if it is not the leader. If the peer cannot serve it, the call ends at its deadline with
         `Unavailable` or `Maybe`. Other groups are reached as usual.
         """
         if peer is not None:
@@ -163,7 +164,7 @@ class Cluster(ABC):
             raise WrongCall("a churn needs a running cluster with controllers and the key/value service")
         if self._is_kvsrv(gid):
             raise WrongCall(f"a churn needs a Raft group, but group {gid} is a kvsrv: churn a shard group instead")
-        # Those come back by themselves.
+        # Peers that a sweep has crashed come back by themselves.
         down, by_a_sweep = (
             self._down(),
             {*map(format_sweep_reason, crash_point_descriptions())},
@@ -736,7 +737,8 @@ class Cluster(ABC):
         lines[place] = line
 
     def _active_faults(self, peers: Iterable[str] | None = None) -> list[str]:
-        """Describe those of these peers, or of all, that do not run, and the faults of links and disks in force."""
+        """Describe the active faults: each of `peers` (by default all) that is not running, and any faults of links and
+        disks."""
         names = self.addresses() if peers is None else peers
         faults = [f"{name} is {state}" for name in names if (state := self._state(name)) != "running"]
         faults += [f"the disk of {name} has a fault" for name in self._disk_faults]
@@ -860,7 +862,8 @@ class Cluster(ABC):
         return Random(SystemRandom().getrandbits(64))  # a `World` seeds this too
 
     def _keeping_connections(self) -> AbstractAsyncContextManager[None]:
-        """Let the test kit's calls in a block share their connections, if the kind of cluster makes new ones otherwise."""
+        """Return a context manager in which the test kit's calls share their connections, for clusters that would
+        otherwise connect for each call."""
         return nullcontext()
 
     def _is_kvsrv(self, gid: int) -> bool:

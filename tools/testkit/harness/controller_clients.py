@@ -33,7 +33,7 @@ def pinned_controller_client(rpc: RpcClient, address: str, rng: Random) -> Contr
 class ConnectsForEachCall(ControllerClient):
     """A client of the controllers that connects for each call, so it needs no `async with` and works in any event loop.
 
-    `manifest()` returns the cluster's present settings, with the controllers' addresses. The client remembers which
+    `manifest()` returns the cluster's current settings, with the controllers' addresses. The client remembers which
     controller has answered last, and asks that one first. With `only`, it asks only the controller at that address.
     """
 

@@ -29,7 +29,7 @@ def format_crash_reason(point: str) -> str:
 
 
 def format_sweep_reason(point: str) -> str:
-    """Return the same sentence for the crash of a sweep."""
+    """Return the sentence by which a report explains that a peer is down because a sweep crashed it at `point`."""
     return f"the sweep crashed it at {point}"
 
 

@@ -13,7 +13,8 @@ from shardkv.store.engine import ReadTxn
 
 Record = tuple[str, bytes]
 Chooser = Callable[[ReadTxn], Record | None]
-"""It reads its record, and so raises `CorruptRecord` if that is damaged already: a second flip would repair it."""
+"""A function that picks the record to corrupt. It reads that record, and so raises `CorruptRecord` if it is already
+damaged, because a second bit flip would repair it."""
 
 
 def choose_last_entry(log: ReadTxn) -> Record | None:

@@ -22,7 +22,8 @@ T = TypeVar("T")
 _CALLED_THROUGH = (__name__.partition(".")[0], "contextlib", "trio", "outcome")
 """The packages whose frames can lie between a test and the record of its call."""
 _RUNNERS = ("pytest_trio", "_pytest", "pluggy", "threading", "concurrent", "asyncio")
-"""Frames of these packages lie above a test or a task, so the search for its line has failed there."""
+"""The packages that run tests and tasks. If the search for the test's line reaches one of their frames, it has
+failed."""
 
 
 def now_ms() -> int:
@@ -86,7 +87,7 @@ class FaultLog:
         self.awaits = ForgottenAwaits(self.missed.append)
 
     def record_kill(self, peers: Iterable[str], why: str) -> None:
-        """Record that the latest line ends these peers now."""
+        """Record that the fault in the log's latest line takes `peers` down, for the reason `why`."""
         self.kills += (KnownExit(self.lines.times_ms[-1], peer, why, ORDERED, self.lines.sources[-1]) for peer in peers)
 
     def report_mistakes(self, mistakes: Iterable[str]) -> None:

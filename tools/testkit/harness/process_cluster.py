@@ -113,7 +113,8 @@ class ProcessCluster(Cluster):
         """How the test has ended each process, by the peer's name and the size of its log file at that process's start."""
         self._down_at_end: dict[str, str] | None = None
         self._ready_ms = self._end_ms = 0
-        """The wall times at which its block began and ended, or 0 before that."""
+        """The wall time at which the cluster's `with` block began, or 0 before that. `_end_ms` is the same for its
+        end."""
         self.folder = self._local.folder
         """The cluster's directory. Pass it to the option `--dir` of a `shardkv` command."""
         self.layout = Layout(**layout_fields(layout))
@@ -274,7 +275,7 @@ class ProcessCluster(Cluster):
 
     async def _start(self, name: str, limit_s: float) -> None:
         if self._traps and fatal_failpoint(process := self._local.process(name)):
-            await process.wait_ended(END_S)  # it has said its last words, but may still be dying
+            await process.wait_ended(END_S)  # it has logged its failpoint, but may still be dying
         async with self._starting(name):
             await self._local.start(name, limit_s, fork=True)
 
@@ -397,7 +398,8 @@ class ProcessCluster(Cluster):
         return [*format_down_peers(down), *self._log_lines()]
 
     def _disks_and_record(self) -> tuple[Path, ScenarioRecord, list[str]] | None:
-        """Return None if the cluster was never started, or the test has deleted it."""
+        """Return the cluster's directory, its scenario record and the lines of its fault log, or None if the cluster
+        was never started or the test has deleted it."""
         return (self.folder, self._record(), self._faults.lines) if (self.folder / MANIFEST_FILE).exists() else None
 
     def _record(self, exits: Sequence[PeerExit] | None = None) -> ScenarioRecord:

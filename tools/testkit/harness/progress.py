@@ -28,7 +28,7 @@ class Progress(NamedTuple):
     """The peers that this peer knows to be short of disk space, by name: itself, and its followers if it leads."""
     applied: int = 0
     installed: int = 0
-    """How many snapshots it has installed since its start."""
+    """How many snapshots the peer has installed since it started."""
 
     def __str__(self) -> str:
         role = f"recovering {self.role}" if self.recovering else self.role

@@ -27,7 +27,8 @@ from shardkv.tools.testkit.harness.peer_exits import PeerExit
 
 _OF_LINKS = ("isolate", "partition", "cut_one_way", "slow_link")
 _LONG_LOGS = "the logs of group "
-"""The beginning of a churn's fault of all disks of a group. They are healed together."""
+"""The start of the fault log's line for a churn's long-log fault, which affects all disks of a group. They are healed
+together."""
 _OF_DISKS = ("slow_disk", "disk_full", "disk_error", _LONG_LOGS)
 _OF_PROCESSES = ("kill", "stop", "power_cut", "crash_group", "crash_at")
 _OF_DATA = ("wipe", "damage")
@@ -118,8 +119,9 @@ def _ends(step: Step, fault: Step) -> bool:
 
 
 def _explained(calls: Sequence[Step], cleanup: int) -> list[Step]:
-    """Say of each step whether it is a part of a churn or of the cleanup, whether it is a fault, and until when that
-    lasted. A fault that only the cleanup ends counts as lasting."""
+    """Return `calls` with each step marked: whether it belongs to a churn or to the cleanup (from the index `cleanup`
+    on), whether it is a fault, and until when that fault lasted. A fault that only the cleanup ends counts as never
+    ending."""
     steps = list(_with_depths(calls))
     steps[cleanup:] = [replace(step, is_cleanup=True) for step in steps[cleanup:]]
     lasting: list[int] = []

@@ -27,7 +27,7 @@ ABANDON_CHANCE = 0.8
 REPEAT_CHANCE = 0.3
 POLL_S, POLL_MAX_S = 0.01, 0.2
 RETRY_S = 5.0
-"""Seconds after which an unanswered call is made anew, with the controllers' present addresses."""
+"""The deadline after which an unanswered call is retried with the controllers' current addresses."""
 SHOWN_MAX = 5
 
 
@@ -82,7 +82,7 @@ class ShardMover:
 
     @property
     def acknowledged(self) -> int:
-        """Count the moves that the controllers have called done."""
+        """The number of moves that the controllers have reported as done."""
         return sum(bool(move.acknowledged_as) for move in self._moves)
 
     async def run(self, stopping: trio.Event) -> None:

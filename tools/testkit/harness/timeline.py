@@ -18,7 +18,8 @@ DETAILS = ("pre-candidate", "candidate", "vote", "follow", "move", "compaction",
 """The timeline leaves out these kinds of events, because they would drown the others. `shardkv inspect timeline` shows
 them."""
 ENDS = ("crash", "stop", "error", WIPE)
-"""These kinds of events are left out too, unless the test has not ordered them: its step says the same."""
+"""The kinds of events about a peer's exit or wipe. The timeline leaves them out if the test caused them, because the
+test's step already says the same."""
 SET_UP = ("leader", "in-force")
 """Only these kinds of events are shown from the time before the cluster was ready."""
 
@@ -50,7 +51,7 @@ def _is_shown(event: Event, record: ScenarioRecord) -> bool:
         )
     if event.kind == STEP or event.cause == UNORDERED:
         return True
-    # Without a time, a change of members would stand too early.
+    # Without a time, a change of members would appear too early.
     if event.kind in (*DETAILS, *ENDS) or (event.kind == "members" and not event.time_ms):
         return False
     return event.sort_time() >= record.ready_ms or event.kind in SET_UP

@@ -87,7 +87,8 @@ class CheckingClients:
         self._went_back: tuple[Op, ...] = ()
         """If a read has returned an older configuration than an earlier read, this holds the first such pair of reads."""
         self._went_empty: tuple[Op, ...] = ()
-        """Likewise, if the later read found no configuration at all. That is correct if a rebuild follows."""
+        """The first pair of reads in which the later one found no configuration at all. That is legitimate if a rebuild
+        follows."""
         self._mover: ShardMover | None = None
         self._change_check: ChangeCheck | None = None
         self._findings = ChangeFindings([], [])
