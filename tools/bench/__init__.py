@@ -1,13 +1,12 @@
-"""`shardkv bench`: what the system costs and how fast it is, on this machine, beside what this machine can do at all.
+"""`shardkv bench`: measure shardkv's speed and cost on this machine, next to the limits of the machine itself.
 
-A report always says what the machine is and what its disk does at the moment (`report`). Its figures are medians of
-rounds that were played in turn, for a disk's speed varies by the hour. Loads come from processes of their own
-(`generator`), whose CPU time is reported like a peer's. So it shows if a load generator is the bottleneck.
+A report always describes the machine and the current speed of its disk (`report`). Its figures are medians of
+interleaved rounds, because a disk's speed varies by the hour. The load comes from separate processes (`generator`),
+whose CPU time is reported like a peer's. That shows whether a load generator is the bottleneck.
 
     kv           gets and puts, alone or side by side with etcd
     controllers  the configuration on one kvsrv, or on a kvraft of 1, 3, 5 or 7 peers, with peers down
-    recovery     restart, catching up, moving a shard, fail-over
+    recovery     restart, catching up, moving a shard, failover
     scale        many groups, many keys, long logs
-
 `docs/reference/performance.md` has the method and the results.
 """

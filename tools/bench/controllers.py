@@ -1,21 +1,21 @@
 """`bench controllers`: the shard configuration on one kvsrv, or on a kvraft of 1, 3, 5 or 7 peers, with peers down.
 
-What a replicated controller costs, and what it gives. Per case a fresh cluster of real processes, and two parts:
+This measures what replicating the controller costs and gains. Each case gets a fresh cluster of real processes, and has
+two parts:
+* **The scenario 5D** (`shardkv.tools.demos.demo`): 60 puts, 60 gets, the fault, a join, 60 gets, a leave, and a query.
+  It reports the seconds taken, the requests of all peers and clients, and the number of operations.
+* **Steady load**: all peers are running again. One client keeps querying the configuration, another moves a shard back
+  and forth, and the fault is injected once more. It reports the latencies of both, and the downtime: the sum of all
+  gaps between two answered queries that are longer than `PAUSE_S`.
 
-* **the scenario 5D** (`shardkv.tools.demos.demo`): 60 puts, 60 gets, the fault, a join, 60 gets, a leave, a
-  query. Its seconds, the requests of all peers and clients, its operations.
-* **steady use**: every peer runs again; one client asks for the configuration again and again, another moves a shard to and
-  fro; the fault comes once more. Latencies of both, and for how long no query was answered: the sum of all pauses between
-  two answers that are longer than `PAUSE_S`.
+The faults are: `nobody` (no fault); `follower` or `leader`, which is killed with -9 and stays down; and `rolling`, in
+which one peer after another is killed and restarted. A single server has no follower, and is restarted `BACK_S` after
+its kill, because nothing can go on without it. The unreliable network drops one frame in ten, and delays and reorders
+the others, on every link from or to a controller peer. Links among shard groups and their clients are not affected.
 
-The faults: nobody; `follower` or `leader`, killed (-9), and dead from then on; `rolling`, one peer after another killed and
-started again. A single server that is killed comes back after `BACK_S`, for nobody can go on without it, and has no
-follower. The unreliable network drops one frame in ten, delays and reorders the others, on every way from and to a
-controller peer; shard groups and their clients are not touched.
-
-The results of the report: store, peers, down, network, `figures` ({name: {median spread rounds}}: seconds, rpcs, ops;
-query_count, query_p50_ms, query_p99_ms; change_count, change_p50_ms, change_p99_ms; unavailable_s), `case` false where there
-is no such case, `error` if a round failed.
+Each result in the report has store, peers, down, network, and `figures` ({name: {median spread rounds}}: seconds, rpcs,
+ops; query_count, query_p50_ms, query_p99_ms; change_count, change_p50_ms, change_p99_ms; unavailable_s). `case` is
+false for a combination that does not exist, and `error` is set if a round failed.
 """
 
 from __future__ import annotations
@@ -52,24 +52,25 @@ STORES = (("kvsrv", 1), ("kvraft", 1), ("kvraft", 3), ("kvraft", 5), ("kvraft", 
 DOWN = ("nobody", "follower", "leader", "rolling")
 NETWORKS = ("reliable", "unreliable")
 PAUSE_S = {"reliable": 0.05, "unreliable": 0.5}
-"""A pause between two answered queries that is longer counts as time in which nobody answered. A lost frame costs the client
-0.1 s, and is no outage."""
+"""For each kind of network, the longest gap between two answered queries that does not count as downtime. A lost frame
+costs the client 0.1 s, and is not an outage."""
 BACK_S = 1.0
-"""After so long a single server that was killed is started again."""
+"""How long a killed single server stays down before it is restarted."""
 ROLL_S = 0.7
-"""How long a rolling crash leaves a peer dead, and then everybody alive."""
+"""How long a rolling restart leaves each peer down, and then how long all peers run before the next kill."""
 QUERY_EVERY_S = 0.005
 CHANGE_EVERY_S = 0.05
 CALM_S = 0.5
-"""Steady use goes on for so long before the fault."""
+"""How long the steady load runs before the fault is injected."""
 CELL_S = 180.0
-"""A case that takes longer has failed."""
+"""The time limit for one round of a case. A round that takes longer has failed."""
 TROUBLES = (DemoFailed, KvError, NetworkError, ClusterError, ProcessError)
 
 
 @dataclass(frozen=True)
 class Case:
-    """One row of the comparison."""
+    """One row of the comparison: the kind of store, its number of peers, which peer is down, and the kind of
+    network."""
 
     store: str
     peers: int
@@ -78,17 +79,18 @@ class Case:
 
     @property
     def exists(self) -> bool:
-        """Whether there is such a case."""
+        """Whether this combination is possible. A single server has no follower to kill."""
         return self.peers > 1 or self.down != "follower"
 
     def name(self) -> str:
-        """In words."""
+        """Return a label such as "kvraft of 3, leader down, reliable"."""
         return f"{self.store} of {self.peers}, {self.down} down, {self.network}"
 
 
 @dataclass(frozen=True)
 class Plan:
-    """The cases, so many rounds of each kind of network, and how long steady use is watched in each, in seconds."""
+    """The cases to run, with the number of rounds and the seconds of steady load per round. The `unreliable_` fields
+    apply to cases on the unreliable network."""
 
     cases: tuple[Case, ...]
     rounds: int = 3
@@ -97,14 +99,14 @@ class Plan:
     unreliable_watch_s: float = 8.0
 
     def rounds_of(self, case: Case) -> int:
-        """How often a case is played."""
+        """Return how many rounds of `case` to run, which depends on its network."""
         return self.rounds if case.network == "reliable" else self.unreliable_rounds
 
 
 def cases(
     stores: Sequence[tuple[str, int]] = STORES, down: Sequence[str] = DOWN, networks: Sequence[str] = NETWORKS
 ) -> tuple[Case, ...]:
-    """All combinations."""
+    """Return a `Case` for each combination of `stores`, `down` and `networks`."""
     return tuple(Case(store, peers, d, n) for n, (store, peers), d in product(networks, stores, down))
 
 
@@ -117,12 +119,13 @@ STANDARD = Plan(
     unreliable_watch_s=10.0,
 )
 FULL = Plan(cases(), rounds=5, watch_s=5.0, unreliable_rounds=3, unreliable_watch_s=20.0)
-"""Quick: one server against three. Standard: all on the reliable network, the most telling of the unreliable one."""
+"""The plan with all cases. `QUICK` compares one server with three. `STANDARD` has all cases on the reliable network,
+and the most informative ones on the unreliable one."""
 
 
 def filter_plan(plan: Plan, networks: Sequence[str], down: Sequence[str], rounds: int | None = None) -> Plan:
-    """Only the plan's cases on these networks and with these faults; without names all of them. In so many rounds, if that
-    is said."""
+    """Return `plan` with only the cases on `networks` and with the faults `down`; an empty list selects all. If
+    `rounds` is given, it replaces the plan's numbers of rounds."""
     wanted = [c for c in plan.cases if c.network in (networks or NETWORKS) and c.down in (down or DOWN)]
     plan = replace(plan, cases=tuple(wanted))
     return plan if rounds is None else replace(plan, rounds=rounds, unreliable_rounds=rounds)
@@ -133,7 +136,8 @@ def filter_plan(plan: Plan, networks: Sequence[str], down: Sequence[str], rounds
 
 @dataclass
 class LoadObservations:
-    """What steady use saw. Times in seconds: latencies, and when a query was answered, from the fault's moment on."""
+    """The measurements of the steady load, in seconds: the latencies of `queries` and `changes` since the fault, and
+    the monotonic times at which queries were `answered`."""
 
     queries: list[float] = field(default_factory=list)
     changes: list[float] = field(default_factory=list)
@@ -141,13 +145,15 @@ class LoadObservations:
 
 
 def downtime_s(begin: float, answered: Sequence[float], end: float, pause_s: float) -> float:
-    """For how long nobody answered between begin and end: the sum of the longer pauses."""
+    """Return the downtime between `begin` and `end`: the sum of all gaps longer than `pause_s` between the times in
+    `answered`."""
     moments = [begin, *(at for at in answered if begin <= at <= end), end]
     return sum(pause for before, after in pairwise(moments) if (pause := after - before) > pause_s)
 
 
 class ControllerFaults:
-    """Kills and starts controller peers. `lost_requests` are those that killed peers had sent and no longer can tell of."""
+    """The injector of the fault `down`, which kills and restarts controller peers. `lost_requests` counts the requests
+    that peers had sent before they were killed, since a kill resets their counters."""
 
     def __init__(self, cluster: LocalCluster, rpc: RpcClient, down: str) -> None:
         self.lost_requests = 0
@@ -157,7 +163,7 @@ class ControllerFaults:
         self._names = list(cluster.addresses(0))
 
     async def inject(self, nursery: trio.Nursery) -> None:
-        """The fault; what goes on of it does so in the nursery."""
+        """Inject the fault. Parts that go on afterwards (a delayed or rolling restart) run in `nursery`."""
         if self._down == "nobody":
             return
         if self._down == "rolling":
@@ -170,7 +176,7 @@ class ControllerFaults:
             nursery.start_soon(self._restart_later, victim)
 
     async def heal(self) -> None:
-        """Start everybody who is dead, and wait for a leader."""
+        """Start all controller peers that are down, and wait for a leader."""
         for name in self._names:
             if not self._cluster.process(name).is_running():
                 await self._cluster.start(name)
@@ -181,7 +187,8 @@ class ControllerFaults:
         await self._cluster.start(name)
 
     async def _rolling_restart(self) -> None:
-        """One after another, the leader of the beginning last: a cancel leaves at most one of them dead."""
+        """Kill and restart the controller peers one after another, until cancelled. At most one of them is down at any
+        time."""
         while True:
             for name in self._names:
                 await self._kill(name)
@@ -196,7 +203,8 @@ class ControllerFaults:
 
 
 async def run_case(folder: Path, case: Case, watch_s: float) -> dict[str, float | None]:
-    """One round of one case in a new directory: its figures. Raises `TROUBLES`."""
+    """Run one round of `case` on a new cluster in `folder`, with `watch_s` seconds of steady load, and return its
+    figures by name. Raises one of `TROUBLES`."""
     layout = Layout(ctrl_peers=case.peers, groups=2, replicas=3, store=case.store, join=False)
     with trio.move_on_after(CELL_S):
         async with _cluster_with_clients(folder, layout, case) as (at, rest):
@@ -204,14 +212,15 @@ async def run_case(folder: Path, case: Case, watch_s: float) -> dict[str, float 
             figures = await _run_scenario(at, faults)
             await faults.heal()
             if case.down == "rolling":
-                watch_s = max(watch_s, 2 * ROLL_S * case.peers)  # everybody dies once
+                watch_s = max(watch_s, 2 * ROLL_S * case.peers)  # long enough to kill every peer once
             watch, begin, end = await _run_steady_load(at, rest, faults, watch_s)
             return {**figures, **steady_load_figures(watch, begin, end, PAUSE_S[case.network])}
     raise DemoFailed(f"no end after {CELL_S:.0f} s")
 
 
 def steady_load_figures(watch: LoadObservations, begin: float, end: float, pause_s: float) -> dict[str, float | None]:
-    """The figures of steady use."""
+    """Return the figures of the steady load by name: the downtime, and the count, median and 99th percentile of queries
+    and of changes."""
     found: dict[str, float | None] = {"unavailable_s": downtime_s(begin, watch.answered, end, pause_s)}
     for name, times in (("query", watch.queries), ("change", watch.changes)):
         found[f"{name}_count"] = float(len(times))
@@ -224,7 +233,8 @@ def steady_load_figures(watch: LoadObservations, begin: float, end: float, pause
 async def _cluster_with_clients(
     folder: Path, layout: Layout, case: Case
 ) -> AsyncIterator[tuple[DemoRun, ControllerClient]]:
-    """The cluster of a case with its clients, and a second client of the controllers; every process is ended."""
+    """Start the cluster for `case`, and yield a `DemoRun` with its clients, and a second client of the controllers. All
+    processes are killed at the end."""
     share_token()
     cluster = LocalCluster(folder)
     try:
@@ -262,7 +272,7 @@ async def _connect_clients(
 
 
 async def _run_scenario(at: DemoRun, faults: ControllerFaults) -> dict[str, float | None]:
-    """The scenario once."""
+    """Run the scenario 5D once, with the fault in its middle, and return its seconds, RPCs and operations."""
     before = sum((await at.request_counts()).values()) - at.kv.requests_sent - at.ctl.requests_sent
     began = time.monotonic()
     async with trio.open_nursery() as nursery:
@@ -280,8 +290,10 @@ async def _run_scenario(at: DemoRun, faults: ControllerFaults) -> dict[str, floa
 async def _run_steady_load(
     at: DemoRun, rest: ControllerClient, faults: ControllerFaults, watch_s: float
 ) -> tuple[LoadObservations, float, float]:
-    """Steady use under the fault; what was seen, and from when to when."""
+    """Run queries and moves, inject the fault, and observe them for `watch_s`. Return the observations, and the start
+    and end time of that window."""
     watch = LoadObservations()
+    # The scenario ended with group 1 leaving, and moves need both groups.
     await rest.join({1: list(at.cluster.addresses(1).values())}, deadline_s=CELL_S)
 
     async def queries() -> None:
@@ -298,6 +310,7 @@ async def _run_steady_load(
             began = time.monotonic()
             await rest.move(0, gid, deadline_s=CELL_S)
             watch.changes.append(time.monotonic() - began)
+            # Alternate between groups 1 and 2.
             gid = 3 - gid
             await trio.sleep(CHANGE_EVERY_S)
 
@@ -305,6 +318,7 @@ async def _run_steady_load(
         nursery.start_soon(queries)
         nursery.start_soon(changes)
         await trio.sleep(CALM_S)
+        # Discard the latencies of the warm-up.
         watch.queries.clear()
         watch.changes.clear()
         begin = time.monotonic()
@@ -319,7 +333,8 @@ async def _run_steady_load(
 
 
 async def run_controllers(folder: Path, plan: Plan, tell: Tell) -> Report:
-    """Every case of the plan, in interleaved rounds, under `folder`. A case that fails is told in its result."""
+    """Run every case of `plan` in interleaved rounds under `folder`, and return the report. A case that fails has the
+    error in its result."""
     reporting = ReportBuilder("controllers", folder)
     found: dict[Case, list[dict[str, float | None]]] = {case: [] for case in plan.cases}
     errors: dict[Case, str] = {}
@@ -372,7 +387,7 @@ def _store_label(result: dict[str, Any]) -> str:
 
 
 def controllers_grids(report: Report) -> Sequence[Grid]:
-    """A table per network."""
+    """Return the report's results as tables, one for each kind of network."""
     grids = []
     for net in dict.fromkeys(result["network"] for result in report.results):
         grid = Grid(f"Controllers, {net} network", ["store", "down", *(title for title, _, _ in _COLUMNS)], words=2)
@@ -391,7 +406,8 @@ def controllers_grids(report: Report) -> Sequence[Grid]:
 
 
 def controllers_charts(report: Report) -> Sequence[Chart]:
-    """Seconds of the scenario and of nobody answering, by store; a bar per fault."""
+    """Return two bar charts for each network: the scenario's duration and the downtime, by store, with a bar for each
+    fault."""
     charts: list[Chart] = []
     for net in dict.fromkeys(result["network"] for result in report.results):
         charts.append(_bars(report, net, "seconds", f"Scenario 5D, {net} network: seconds"))

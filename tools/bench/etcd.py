@@ -1,12 +1,12 @@
-"""etcd as a system to measure: three members on the loopback in a temporary directory.
+"""etcd as a system to benchmark: three members on the loopback interface, in a temporary directory.
 
-Its defaults, but for the quota of its database (8 GiB: large values fill the default one). Requests go to the leader, which
-spares it the forwarding. etcd-server is Debian's.
+It runs with its defaults, except for an 8 GiB database quota, because large values fill the default one. Requests go to
+the leader, which saves the forwarding. The server is Debian's etcd-server.
 
-The load comes over gRPC from `etcd_load.go`, with etcd's own Go client, built here from Debian's packages. Without them it
-comes from wrk through the HTTP/JSON gateway, which is etcd's slowest interface. Both load generators draw keys and operations
-as ours do (`workload.draw_key_numbers`), and print at their end, as the only line of that kind, how many requests took
-how long, as JSON.
+The load comes over gRPC from `etcd_load.go`, which uses etcd's own Go client and is built here from Debian's packages.
+Without those packages it comes from wrk through the HTTP/JSON gateway, which is etcd's slowest interface. Both load
+generators draw keys and operations as ours do (`workload.draw_key_numbers`). At the end, each prints exactly one line
+of JSON with the request counts by latency.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from shardkv.tools.bench.workload import OPERATIONS, Workload, draw_key_numbers,
 from shardkv.tools.cluster.processes import free_ports
 
 MARK = "shardkv-bench "
-"""What the line of the results begins with."""
+"""The prefix of the line in which a load generator prints its results."""
 
 _SCRIPT = """
 local keys = {{{keys}}}
@@ -79,7 +79,8 @@ class BadOutput(Exception):
 
 @dataclass(frozen=True)
 class LoadResult:
-    """What one run measured: `failed` requests were refused, `broken` got no answer."""
+    """The measurements of one run of an etcd load generator. `failed` counts requests that got an error, and `broken`
+    those that got no answer."""
 
     latencies: Histogram
     seconds: float
@@ -88,7 +89,7 @@ class LoadResult:
 
 
 def lua_script(workload: Workload, rng: Random) -> str:
-    """The Lua script for a workload."""
+    """Return the Lua script that makes wrk send `workload` to etcd's JSON gateway."""
     picked = draw_key_numbers(workload.choice, workload.keys, rng)
     keys = ",".join(f'"{to_base64(key_of(number, workload.value_bytes))}"' for number in range(workload.keys))
     return _SCRIPT.format(
@@ -102,12 +103,12 @@ def lua_script(workload: Workload, rng: Random) -> str:
 
 
 def to_base64(data: bytes) -> str:
-    """Bytes as the gateway wants them."""
+    """Encode `data` as base64 text, which is how etcd's JSON gateway takes keys and values."""
     return b64encode(data).decode()
 
 
 def go_workload(workload: Workload, rng: Random) -> str:
-    """The standard input of `etcd_load.go` for a workload."""
+    """Return `workload` as the JSON that `etcd_load.go` reads from its standard input."""
     picked = draw_key_numbers(workload.choice, workload.keys, rng)
     found = {
         "keys": [to_base64(key_of(number, workload.value_bytes)) for number in range(workload.keys)],
@@ -120,7 +121,7 @@ def go_workload(workload: Workload, rng: Random) -> str:
 
 
 def read_output(output: str) -> LoadResult:
-    """What a load generator printed. Raises `BadOutput`."""
+    """Parse the result line in a load generator's `output`. Raises `BadOutput` if it is missing or malformed."""
     lines = [line for line in output.splitlines() if line.startswith(MARK)]
     if len(lines) != 1:
         raise BadOutput(f"the load generator printed no results: {output.strip()[-200:]!r}")
@@ -135,7 +136,7 @@ def read_output(output: str) -> LoadResult:
 
 
 def histogram(rows: Sequence[Sequence[int]]) -> Histogram:
-    """From [microseconds, how many] each."""
+    """Build a `Histogram` from `rows` of [latency in microseconds, number of requests]."""
     found = Histogram()
     for time_us, count in rows:
         (bucket,) = Histogram.of([time_us / 1e6]).counts
@@ -144,7 +145,8 @@ def histogram(rows: Sequence[Sequence[int]]) -> Histogram:
 
 
 def put_transactions(keys: Sequence[bytes], value: bytes, most_bytes: int, most: int) -> list[str]:
-    """Bodies of transactions that put all these keys, each with at most so many of them and so many bytes."""
+    """Return the JSON bodies of etcd transactions that put `value` under all `keys`. Each has at most `most` puts and
+    about `most_bytes` of encoded values, but at least one put."""
     each = max(1, min(most, most_bytes // max(1, math.ceil(len(value) * 4 / 3))))
     encoded = to_base64(value)
     return [
@@ -167,12 +169,12 @@ GO_PATH = Path("/usr/share/gocode")
 """Where Debian has the sources of Go libraries."""
 GO_PACKAGES = "golang-go and golang-etcd-server-dev"
 
-# Barriers: one of the write-ahead log, two of each commit of the database.
+# The metrics that count fsyncs: one for each sync of the write-ahead log, and two for each database commit.
 _SYNCS = {"etcd_disk_wal_fsync_duration_seconds_count": 1, "etcd_disk_backend_commit_duration_seconds_count": 2}
 
 
 def has_go_client() -> bool:
-    """Debian's Go and etcd's client are installed."""
+    """Return whether Go and Debian's sources of etcd's Go client are installed."""
     return shutil.which("go") is not None and (GO_PATH / "src/go.etcd.io/etcd/clientv3").is_dir()
 
 
@@ -182,15 +184,15 @@ def _need_etcd() -> None:
 
 
 def need_programs() -> None:
-    """Raises `BenchError` that names what is not installed."""
+    """Raise `BenchError`, naming the missing package, unless etcd and a load generator for it are installed."""
     _need_etcd()
     if not has_go_client() and shutil.which("wrk") is None:
         raise BenchError(f"there is no load generator for etcd: install Debian's {GO_PACKAGES}, or wrk")
 
 
 def build_load_generator(folder: Path) -> Path | None:
-    """The load generator on etcd's own client; None if its packages are not installed. The first time it takes minutes.
-    Raises `BenchError`."""
+    """Build the Go load generator in `folder`, and return its path, or None if Go or etcd's client is not installed.
+    The first build takes minutes. Raises `BenchError`."""
     if not has_go_client():
         return None
     program = folder / "etcd_load"
@@ -211,7 +213,7 @@ class Member:
         self.process = process
 
     def post(self, path: str, body: str) -> dict[str, Any]:
-        """Call its gateway. Raises `BenchError`."""
+        """POST `body` to `path` on this member's JSON gateway, and return the decoded answer. Raises `BenchError`."""
         status, answer = self._call("POST", path, body)
         if status != 200:
             raise BenchError(f"{self.name} answered {path} with {status}: {answer[:200]}")
@@ -219,7 +221,7 @@ class Member:
         return found
 
     def syncs(self) -> int:
-        """How many disk barriers it has made so far."""
+        """Return how many fsyncs this member has done so far, according to its metrics."""
         _, answer = self._call("GET", "/metrics", "")
         return syncs_of(answer)
 
@@ -236,7 +238,7 @@ class Member:
 
 
 def syncs_of(metrics: str) -> int:
-    """The disk barriers in a text of /metrics."""
+    """Return the number of fsyncs that `metrics`, the text of etcd's /metrics page, reports."""
     total = 0.0
     for line in metrics.splitlines():
         name, _, value = line.partition(" ")
@@ -246,7 +248,7 @@ def syncs_of(metrics: str) -> int:
 
 
 class EtcdSystem:
-    """Three members that run. Made by `etcd_system`."""
+    """A running etcd cluster of three members, as a `System` to benchmark. `etcd_system` creates it."""
 
     name = "etcd"
     operations: Sequence[str] = tuple(OPERATIONS)
@@ -256,7 +258,7 @@ class EtcdSystem:
         self._folder = folder
         self.members = members
         self._load = load
-        """The load generator on its own client; None for wrk."""
+        """The path of the Go load generator, or None to use wrk."""
 
     @property
     def interface(self) -> str:
@@ -269,7 +271,7 @@ class EtcdSystem:
         return {"version": said[2] if len(said) > 2 else "unknown", "members": MEMBERS, "quota_bytes": QUOTA_BYTES}
 
     async def leader(self) -> Member:
-        """The member that leads; waits for one that can write."""
+        """Wait for a leader that accepts a write, and return it. Raises `BenchError` after `READY_S`."""
         with trio.move_on_after(READY_S):
             while True:
                 with suppress(BenchError):
@@ -281,6 +283,7 @@ class EtcdSystem:
         for member in self.members:
             status = member.post("/v3/maintenance/status", "{}")
             if status["header"]["member_id"] == status.get("leader"):
+                # A trial write ("a" in base64) proves that this leader has a majority.
                 member.post("/v3/kv/put", json.dumps({"key": "YQ==", "value": "YQ=="}))
                 return member
         raise BenchError("etcd has no leader")
@@ -321,7 +324,8 @@ class EtcdSystem:
         return usages({member.name: member.process.pid for member in self.members})
 
     async def _run_load(self, leader: Member, file: Path, clients: int, seconds: float) -> tuple[LoadResult, float]:
-        """Run the load generator for so long; what it measured, and its CPU seconds."""
+        """Run the load generator against `leader` for `seconds`, and return its result and the CPU seconds that it
+        used. Raises `BenchError` if too many requests fail."""
         address = f"127.0.0.1:{leader.port}"
         if self._load is None:  # wrk takes whole seconds, at least one
             command = [
@@ -361,7 +365,9 @@ class EtcdSystem:
 
 
 def children_cpu_s() -> float:
-    """CPU seconds of the processes that this one has waited for: between two looks only the load generator ends."""
+    """Return the total CPU seconds of all child processes that have exited and been waited for. Only the load generator
+    exits between two calls, so the difference is its CPU time."""
+    # Imported here, because Windows does not have this module.
     import resource
 
     used = resource.getrusage(resource.RUSAGE_CHILDREN)
@@ -369,7 +375,7 @@ def children_cpu_s() -> float:
 
 
 def last_log_line(folder: Path) -> str:
-    """The last line of a member's log that says anything."""
+    """Return the last line of the first non-empty member log in `folder`, for an error message."""
     for log in sorted(folder.glob("*.log")):
         lines = log.read_text(encoding="utf-8", errors="replace").strip().splitlines()
         if lines:
@@ -379,7 +385,8 @@ def last_log_line(folder: Path) -> str:
 
 @asynccontextmanager
 async def etcd_system(folder: Path) -> AsyncIterator[EtcdSystem]:
-    """Three fresh members with a leader, and a load generator. Raises `BenchError`, also for programs that are not there."""
+    """Start three fresh members in `folder`, build the load generator, and yield the system once it has a leader.
+    Raises `BenchError`, for example if a program is not installed."""
     need_programs()
     folder.mkdir(parents=True)
     load = await trio.to_thread.run_sync(build_load_generator, folder)
@@ -392,9 +399,11 @@ async def etcd_system(folder: Path) -> AsyncIterator[EtcdSystem]:
 def etcd_members(
     folder: Path, load: Path | None = None, prepare: Callable[[dict[str, str]], None] | None = None
 ) -> Iterator[EtcdSystem]:
-    """Three members; ended, whatever happens. Raises `BenchError` if etcd is not there.
+    """Start three members in `folder`, and kill them at the end of the block. Raises `BenchError` if etcd is not
+    installed.
 
-    They are fresh, unless `prepare` fills their directories. It gets their names, each with its address for peers."""
+    They start empty, unless `prepare` fills their directories first. It is called with each member's peer URL by name.
+    """
     _need_etcd()
     folder.mkdir(exist_ok=True)
     ports = free_ports(2 * MEMBERS)

@@ -1,11 +1,11 @@
-"""Load generators: processes that all begin at once, and end with the measuring.
+"""Load generators: processes that all start their load at the same moment, and exit when the measurement ends.
 
-Each is `python -m shardkv.tools.bench.generator`, with a `Job` as one line of JSON on standard input. It uses `wire`, or
-the Python client with one task for each client, as a service on Trio would.
+Each is `python -m shardkv.tools.bench.generator`, with a `Job` as one line of JSON on standard input. It uses `wire`,
+or the Python client with one task for each client, as a service on Trio would.
 
-It writes lines of JSON: {"event": "ready"} when it knows where the servers are; then it waits for a line on standard input;
-{"event": "measuring"} after the warm-up; {"event": "done", ...} with the keys of `GeneratorResult`,
-or {"event": "error", "text"}.
+It writes lines of JSON: {"event": "ready"} when it knows where the servers are; then it waits for a line on standard
+input; {"event": "measuring"} after the warm-up; {"event": "done", ...} with the keys of `GeneratorResult`, or {"event":
+"error", "text"}.
 """
 
 from __future__ import annotations
@@ -41,11 +41,11 @@ from shardkv.tools.common.workers import exit_with_parent
 from shardkv.wire.codes import Code
 
 GRACE_S = 60.0
-"""How much longer than it should a generator may take, in seconds."""
+"""How many seconds a generator may run beyond its planned time before it counts as hung."""
 
 
 class BenchError(ProcessError):
-    """A measurement could not be made. One line for the user."""
+    """The error for a measurement that could not be made. Its message is one line for the user."""
 
 
 class GeneratorProcess:
@@ -56,12 +56,13 @@ class GeneratorProcess:
         self._buffer = b""
 
     async def send_line(self, line: str) -> None:
-        """Write a line to it."""
+        """Write `line` to the generator's standard input."""
         assert self._process.stdin is not None
         await self._process.stdin.send_all(line.encode() + b"\n")
 
     async def wait(self, event: str) -> dict[str, Any]:
-        """Its next line, which must be this event. Raises `BenchError` with what it says instead."""
+        """Read and return the generator's next JSON line. Raises `BenchError` if that is not the event `event`, or if
+        the generator has exited."""
         assert self._process.stdout is not None
         while b"\n" not in self._buffer:
             data = await self._process.stdout.receive_some()
@@ -76,7 +77,7 @@ class GeneratorProcess:
 
 
 class CombinedResult:
-    """What generators measured together."""
+    """The merged measurements of several load generators that ran at the same time."""
 
     def __init__(self) -> None:
         self.gets = Histogram()
@@ -86,7 +87,7 @@ class CombinedResult:
         self.repeated = 0
 
     def add(self, said: dict[str, Any]) -> None:
-        """Take in what one of them said at its end."""
+        """Merge in the "done" message `said` of one generator."""
         self.gets.add(Histogram.read(said["gets"]))
         self.puts.add(Histogram.read(said["puts"]))
         self.seconds = max(self.seconds, said["seconds"])
@@ -106,7 +107,7 @@ async def run_jobs(jobs: Sequence[Job], on_measuring: Callable[[], Awaitable[Non
             generators.append(GeneratorProcess(process))
         try:
             await _coordinate(list(zip(generators, jobs, strict=True)), on_measuring, played)
-        except BenchError as error:  # raised behind the nursery, which would make a group of it
+        except BenchError as error:  # re-raised outside the nursery, which would wrap it in a group
             failed = error
         nursery.cancel_scope.cancel()
     if failed is not None:
@@ -117,8 +118,9 @@ async def run_jobs(jobs: Sequence[Job], on_measuring: Callable[[], Awaitable[Non
 async def _coordinate(
     pairs: Sequence[tuple[GeneratorProcess, Job]], on_measuring: Callable[[], Awaitable[None]], played: CombinedResult
 ) -> None:
-    """Tell the generators their jobs, have them begin together, and take in what they say."""
+    """Send each generator its job, start them all together, and merge their results into `played`."""
     longest = max(job.warm_up_s + job.measure_s for _, job in pairs)
+    # A job that only fills in keys has no warm-up, and reports no measurements.
     measures = pairs[0][1].fill is None
     for generator, job in pairs:
         await generator.send_line(json.dumps(job.to_json()))
@@ -159,8 +161,10 @@ async def client_load(
     measure_s: float,
     on_measuring: Callable[[], None],
 ) -> LoadTimings:
-    """Warm up, measure, and return the times. Raises `KvError` for what a client could not do."""
+    """Run `workload` through the Python client: warm up for `warm_up_s`, call `on_measuring`, measure for `measure_s`,
+    and return the latencies. Raises `KvError` if a call fails."""
     times = LoadTimings()
+    # Draw everything in advance, so that random numbers cost no time during the measurement.
     picked = draw_key_numbers(workload.choice, workload.keys, rng)
     is_get = [rng.random() < workload.reads for _ in picked]
     keys = [key_of(number, workload.value_bytes) for number in range(workload.keys)]
@@ -195,7 +199,7 @@ async def client_load(
 
 
 FIND_S = 15.0
-"""How long the groups may take to be found and to have leaders, in seconds."""
+"""How long `find_routes` may take to find all groups and their leaders, in seconds."""
 
 
 @dataclass
@@ -211,12 +215,13 @@ class GeneratorResult:
 
 
 def print_event(event: str, **fields: Any) -> None:
-    """Write a line for whoever started us."""
+    """Print `event` and `fields` as one line of JSON for the parent process."""
     print(json.dumps({"event": event, **fields}), flush=True)
 
 
 async def find_routes(controllers: tuple[str, ...]) -> Routes:
-    """Ask the controllers who serves what, and the groups who leads. Raises `LoadError`."""
+    """Ask the `controllers` which group serves each shard, and each group for its leader. Return the routes, with each
+    leader first among its group's addresses. Raises `LoadError`."""
     async with network(b"", find_token()) as rpc:
         with trio.move_on_after(FIND_S):
             reply = await GroupCaller(rpc, 0, controllers, rng=Random()).call(QUERY, [None], deadline_s=FIND_S)
@@ -240,7 +245,8 @@ async def find_routes(controllers: tuple[str, ...]) -> Routes:
 
 
 def run_job(job: Job) -> GeneratorResult | None:
-    """Do what the job says. Raises `LoadError`."""
+    """Run `job` once the parent process says to start, and return its measurements, or None for a job that only fills
+    in keys. Raises `LoadError`."""
     rng = Random(job.seed)
     cpu = 0.0
 
@@ -252,7 +258,7 @@ def run_job(job: Job) -> GeneratorResult | None:
     routes = trio.run(find_routes, job.controllers)
     print_event("ready")
     sys.stdin.readline()
-    # A collection in the middle would stop all sessions at once and be measured as the servers' latency.
+    # A garbage collection in the middle would stop all sessions at once and be measured as the servers' latency.
     gc.collect()
     gc.freeze()
     times: LoadTimings | None = None
