@@ -29,7 +29,7 @@ from tests.tools.installed import made_once
 if TYPE_CHECKING:
     from tests.support.used_cluster import UsedCluster
 
-pytest.register_assert_rewrite("tests.support", "tests.tools.inspect.advice_cluster")
+pytest.register_assert_rewrite("tests.support", "tests.tools.inspect.verdict.advice_cluster")
 share_token()
 
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:  # started by a script, with `&`: some tests press Ctrl-C

@@ -37,7 +37,7 @@ def crashes(changes: tuple[str, ...], **options: Any) -> None:
     a change. The exit code is 1 if a check fails after a crash, and 3 if one fails without a crash."""
     if options["bug"]:
         plant(BUGS[options["bug"]])
-    from tests.crashes.play import play
+    from tests.crashes.change_run import play
 
     moments = {}
     for change in changes:

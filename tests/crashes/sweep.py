@@ -11,7 +11,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Collection, Sequence
 from typing import NamedTuple
 
-from tests.crashes.play import Play, play
+from tests.crashes.change_run import Play, play
 
 HANG_S = 60
 """After this much processor time a fork is ended: it is in a loop that takes no virtual time."""

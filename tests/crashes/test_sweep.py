@@ -10,7 +10,7 @@ from shardkv.testing import Simulation
 from shardkv.tools.testkit.harness.crash_points import crash_point_descriptions
 from tests.crashes import sweep
 from tests.crashes.bugs import BUGS
-from tests.crashes.play import Play, Restart
+from tests.crashes.change_run import Play, Restart
 from tests.support.pages import ROOT
 
 pytestmark = pytest.mark.virtual

@@ -56,7 +56,7 @@ async def main() -> None:
 trio.run(main)
 """
 
-NEEDS_LIBFUSE = "shardkv.tools.chaos.forgetful_mount"
+NEEDS_LIBFUSE = "shardkv.tools.chaos.power_loss_mount"
 LOADED = f"""
 import os, pkgutil, sys
 from importlib import import_module

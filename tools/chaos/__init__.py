@@ -10,7 +10,7 @@ disks. `shardkv chaos` is the command.
     servers      runs the members of a user's `System`
     cluster      shardkv itself as the system
     machine      clusters that run somebody's own state machine
-    places       the disks: normal, small, or losing unsynced writes (`power_loss_files`, `forgetful_mount`)
+    places       the disks: normal, small, or losing unsynced writes (`power_loss_files`, `power_loss_mount`)
     clocked_peer a peer whose wall clock can be changed
     page         the report as a page
 """

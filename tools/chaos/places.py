@@ -129,7 +129,7 @@ class PowerLossDisk(Place):
             sys.executable,
             "-P",
             "-m",
-            "shardkv.tools.chaos.forgetful_mount",
+            "shardkv.tools.chaos.power_loss_mount",
             str(self.directory),
             str(self.store),
         ]

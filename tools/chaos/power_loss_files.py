@@ -1,4 +1,4 @@
-"""The files of a file system that loses unsynced writes, as in a power loss. `forgetful_mount` mounts it.
+"""The files of a file system that loses unsynced writes, as in a power loss. `power_loss_mount` mounts it.
 
     STORE/live       what programs see
     STORE/durable    what a power cut would leave

@@ -6,7 +6,7 @@ from shardkv.tools.chaos.load import Meter, Second
 from shardkv.tools.chaos.nemesis import FaultInterval
 from shardkv.tools.chaos.outcome import VIOLATION, ChaosOutcome, ChaosPlan
 from shardkv.tools.chaos.page import page
-from tests.tools.seen import Drawn, Seen
+from tests.tools.page_contents import Drawn, Seen
 
 
 async def test_the_page_has_a_lane_for_each_fault_beside_what_the_clients_saw() -> None:

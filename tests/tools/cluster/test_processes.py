@@ -38,7 +38,7 @@ from shardkv.tools.inspect.verdict.run_checks import findings
 from shardkv.wire.protocol import Method
 from tests.support.clusters import check_values, clients, controller_addresses, running_cluster, spread_puts
 from tests.support.waiting import growing_deadlines
-from tests.tools.seen import Seen
+from tests.tools.page_contents import Seen
 
 pytestmark = pytest.mark.process
 

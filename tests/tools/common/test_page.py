@@ -28,7 +28,7 @@ from shardkv.tools.common.page import (
     svg,
 )
 from tests.support.chromium import chromium
-from tests.tools.seen import Drawn, Seen
+from tests.tools.page_contents import Drawn, Seen
 
 EVIL = "<script>alert(1)</script>\"'&"
 BARS = Bars("a < b & c", "s", ("one", "two"), (("first", (1.0, None)), ("second", (0.0, float("nan")))))

@@ -17,7 +17,7 @@ from shardkv.tools.inspect.verdict.run_checks import judge
 from shardkv.tools.pytest_plugin.failure_facts import Secrets
 from tests.support.chromium import chromium
 from tests.support.inner_pytest import failure_reports, run_test_file
-from tests.tools.seen import Seen
+from tests.tools.page_contents import Seen
 
 CLUSTERS = """
 import pytest, trio

@@ -49,7 +49,7 @@ from shardkv.tools.testkit.sim_cluster.network import RELIABLE
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
 from shardkv.wire.protocol import Method
 from tests.measure.campaign import summary
-from tests.tools.seen import Seen
+from tests.tools.page_contents import Seen
 
 pytestmark = pytest.mark.virtual
 

@@ -17,7 +17,7 @@ from shardkv.tools.testkit.history.html_report import render_history
 from shardkv.tools.testkit.history.linearizability import judge
 from tests.support.histories import read_history
 from tests.support.strategies import CHARACTERS
-from tests.tools.seen import Drawn, Seen
+from tests.tools.page_contents import Drawn, Seen
 
 pytestmark = pytest.mark.virtual
 

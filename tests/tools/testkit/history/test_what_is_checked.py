@@ -10,7 +10,7 @@ from shardkv.testing import Model, QueueModel
 from shardkv.tools.cli.main import cli
 from shardkv.tools.testkit.history import history_file
 from tests.support.histories import RIGHT, WRONG
-from tests.tools.seen import Seen
+from tests.tools.page_contents import Seen
 
 pytestmark = pytest.mark.virtual
 

@@ -38,7 +38,7 @@ def peer(tmp_path_factory):
 def test_a_peer_is_not_checked_and_the_cause_is_named(peer, monkeypatch, lacks):
     opened = disks.open(peer)
     monkeypatch.setenv("LACKS", lacks)
-    short = ["tests.tools.inspect.starved_reader"]
+    short = ["tests.tools.inspect.cluster.starved_reader"]
     monkeypatch.setattr(
         "shardkv.tools.inspect.cluster.reader_client.StartRequest", lambda modules, words: StartRequest(short, words)
     )

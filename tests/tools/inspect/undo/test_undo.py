@@ -29,7 +29,7 @@ from shardkv.tools.testkit.sim_cluster.network import RELIABLE, UNRELIABLE
 from shardkv.tools.testkit.sim_cluster.world import WALL_MS
 from tests.support.campaigns import CAMPAIGN
 from tests.tools.inspect.helpers import run
-from tests.tools.inspect.undo_helpers import FILE, PATIENT, Tokens, names, said, show_life, undone
+from tests.tools.inspect.undo.undo_helpers import FILE, PATIENT, Tokens, names, said, show_life, undone
 from tests.tools.inspect.write_scenarios import listed_runs, run_write_scenario, text, write_fork_side
 
 pytestmark = pytest.mark.slow

@@ -32,7 +32,7 @@ from tests.support.backups import backup_bytes
 from tests.support.cli import call, serve
 from tests.support.clusters import clients
 from tests.support.waiting import LIMIT_S, until
-from tests.tools.inspect.advice_cluster import KEYS, AdviceCluster
+from tests.tools.inspect.verdict.advice_cluster import KEYS, AdviceCluster
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.timeout(400)]
 

@@ -14,7 +14,7 @@ from shardkv.tools.inspect.lost_writes.search import lost_writes
 from shardkv.tools.inspect.report.verdict_text import headline, verdict_lines
 from shardkv.tools.inspect.text.formatting import format_numbered
 from shardkv.tools.inspect.verdict.run_checks import judge
-from tests.tools.inspect.simulated_operator import OPERATIONS, GroundTruth, run_operator_case
+from tests.tools.inspect.verdict.simulated_operator import OPERATIONS, GroundTruth, run_operator_case
 
 pytestmark = pytest.mark.virtual
 

@@ -16,7 +16,7 @@ from shardkv.tools.inspect.timeline.peer_runs import _LifeEvidence
 from shardkv.tools.inspect.verdict.run_checks import judge
 from tests.support.campaigns import CAMPAIGN
 from tests.tools.inspect.helpers import read_in_process
-from tests.tools.inspect.true_history import OUTAGES, SAMPLE_S, History, crash_faults
+from tests.tools.inspect.timeline.true_history import OUTAGES, SAMPLE_S, History, crash_faults
 
 pytestmark = pytest.mark.virtual
 

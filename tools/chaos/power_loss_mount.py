@@ -1,4 +1,4 @@
-"""Mount the power-loss file system: `python -m shardkv.tools.chaos.forgetful_mount MOUNT STORE`. It runs until it
+"""Mount the power-loss file system: `python -m shardkv.tools.chaos.power_loss_mount MOUNT STORE`. It runs until it
 is unmounted.
 
 To simulate a power cut, first kill the programs that have its files open. Then set the attribute `user.forget` of the

@@ -24,7 +24,7 @@ from tests.support.campaigns import CAMPAIGN
 from tests.support.redis_port import redis_port
 from tests.support.waiting import until
 from tests.tools.inspect.helpers import read_in_process, run
-from tests.tools.inspect.undo_helpers import FILE, Tokens, names, said, show_life, undone
+from tests.tools.inspect.undo.undo_helpers import FILE, Tokens, names, said, show_life, undone
 from tests.tools.inspect.write_scenarios import listed_runs, run_write_scenario, text
 
 pytestmark = pytest.mark.slow

@@ -21,7 +21,7 @@ from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask_each
 from shardkv.tools.inspect.cluster.sibling_peers import PeerWithSiblings
 from shardkv.tools.inspect.disk import read_facts
 from tests.support.campaigns import CAMPAIGN
-from tests.tools.inspect.doubtful_disks import BYSTANDER, CONDITIONS, KEY, write_all_conditions
+from tests.tools.inspect.checks.doubtful_disks import BYSTANDER, CONDITIONS, KEY, write_all_conditions
 from tests.tools.inspect.helpers import browser_data, read_in_process, run
 from tests.tools.inspect.peer_builder import PeerBuilder, command, noop
 from tests.tools.installed import made_once

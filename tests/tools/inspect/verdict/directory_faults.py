@@ -13,7 +13,7 @@ from pathlib import Path
 from random import Random
 
 from shardkv.tools.cluster.files.settings import GroupSpec, Manifest, write_manifest
-from tests.tools.inspect.recorded_cluster import GROUPS, DiskSnapshot, Recording, StoredPeer
+from tests.tools.inspect.verdict.recorded_cluster import GROUPS, DiskSnapshot, Recording, StoredPeer
 
 KINDS = ("log", "state")
 

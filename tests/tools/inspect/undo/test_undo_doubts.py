@@ -16,7 +16,7 @@ import shardkv
 from shardkv.testing import ProcessCluster
 from shardkv.tools.testkit.sim_cluster.directories import write_directories
 from tests.support.campaigns import CAMPAIGN
-from tests.tools.inspect.undo_helpers import PATIENT, show_life, undone
+from tests.tools.inspect.undo.undo_helpers import PATIENT, show_life, undone
 from tests.tools.inspect.write_scenarios import listed_runs, run_write_scenario, text, write_fork_side
 
 pytestmark = pytest.mark.slow

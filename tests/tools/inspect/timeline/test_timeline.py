@@ -28,7 +28,7 @@ from shardkv.wire.protocol import Freeze
 from tests.tools.inspect.helpers import read_in_process, run
 from tests.tools.inspect.peer_builder import NOON_MS, PeerBuilder, command, commands, journal_record, noop
 from tests.tools.inspect.small_peer import damage_record
-from tests.tools.seen import Seen
+from tests.tools.page_contents import Seen
 
 LOG = [noop(2, 2, 0), *commands(3, 6, 2), noop(7, 3, 1, 2), *commands(8, 9, 3)]
 

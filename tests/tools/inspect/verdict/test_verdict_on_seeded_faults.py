@@ -10,9 +10,9 @@ import pytest
 
 from shardkv.tools.inspect.report.verdict_text import verdict_lines
 from shardkv.tools.inspect.verdict.run_checks import judge
-from tests.tools.inspect.directory_faults import FaultCase, gid_of
 from tests.tools.inspect.helpers import commitment_of
-from tests.tools.inspect.recorded_cluster import GROUPS, Recording, record_cluster
+from tests.tools.inspect.verdict.directory_faults import FaultCase, gid_of
+from tests.tools.inspect.verdict.recorded_cluster import GROUPS, Recording, record_cluster
 
 
 def check_crashes(plays: list[Recording]) -> Counter[str]:

@@ -21,7 +21,7 @@ from shardkv.wire.protocol import Delete, DeleteShard, Expire, Freeze, Identify,
 from tests.mutants.planting import Edit, changed
 from tests.shardkv.boxes import Box, move
 from tests.support.campaigns import CAMPAIGN
-from tests.tools.inspect.flushed_peer import KEYS, SHARDS, LoggingGroup, seeded_peer
+from tests.tools.inspect.disk.flushed_peer import KEYS, SHARDS, LoggingGroup, seeded_peer
 
 KEY, NEIGHBOUR, *_ = KEYS[1]
 FOREIGN = KEYS[0][0]

@@ -26,7 +26,7 @@ from shardkv.wire.protocol import Put
 from tests.support.disks import LOG, fault_findings, set_hard_state, start_event, write_event_log, write_peers
 from tests.tools.inspect.helpers import browser_data, run
 from tests.tools.inspect.peer_builder import NOON_MS, PeerBuilder, command, commands, journal_record, noop
-from tests.tools.seen import Seen
+from tests.tools.page_contents import Seen
 
 # --- rollback --------------------------------------------------------------------------------------------------------
 

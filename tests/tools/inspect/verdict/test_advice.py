@@ -30,9 +30,9 @@ from tests.support.cli import call
 from tests.support.disasters import killed_before
 from tests.support.disks import LOG, fault_findings, set_hard_state, start_event, write_event_log, write_peers
 from tests.support.waiting import until
-from tests.tools.inspect.advice_cluster import KEYS, AdviceCluster
 from tests.tools.inspect.modelled_peer import TABLES
 from tests.tools.inspect.peer_builder import NOON_MS, PeerBuilder
+from tests.tools.inspect.verdict.advice_cluster import KEYS, AdviceCluster
 
 GROUP = ("server-1-0", "server-1-1", "server-1-2")
 WITHOUT_A_COMMAND = {
