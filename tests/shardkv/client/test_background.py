@@ -39,6 +39,13 @@ def cluster() -> Iterator[Cluster]:
 # --- the same everywhere ---------------------------------------------------------------------------------------------
 
 
+def test_the_sync_client_has_each_call_of_the_client() -> None:
+    calls = {name for name in dir(shardkv.Client) if not name.startswith("_")}
+    only_on_client = {"here", "requests_sent"}  # not calls to the cluster; `SyncClient.opened` gives access to them
+    missing = calls - only_on_client - set(dir(shardkv.SyncClient))
+    assert not missing, "add these to `SyncClient` in shardkv/client/sync.py"
+
+
 @pytest.mark.medium
 @from_everywhere
 def test_a_call_gives_or_raises_the_same_from_everywhere(cluster: Cluster, call: Callable[..., Any]) -> None:
