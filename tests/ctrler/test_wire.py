@@ -26,6 +26,8 @@ from tests.ctrler.served import started
 pytestmark = pytest.mark.virtual
 
 PINNED = Path(__file__).with_name("wire.txt")
+PINNED_LEVEL = 8
+"""The feature level at which the file was written. The groups would never accept an `Install` of a later level."""
 
 
 @pytest.fixture(autouse=True)
@@ -106,7 +108,7 @@ async def repairs(rig, wire):
     recovery = await rig.begin(api.recover, client, RecoveryOrder([1], peers(5), 4, {}, "text"), b"recover")
     num = (await client.status())["next"]
     for shard in lost_shards:
-        await api.pass_on(client, 5, encode_command(Install(shard, num, EMPTY_SUMMARY)), None, 1.0)
+        await api.pass_on(client, 5, encode_command(Install(shard, num, EMPTY_SUMMARY, PINNED_LEVEL)), None, 1.0)
     assert await recovery.end() == num
     await api.repairs(client)
 
@@ -120,7 +122,7 @@ async def test_requests_replies_and_records_keep_their_bytes(rig, monkeypatch):
         return await put(store, key, value, version)
 
     monkeypatch.setattr(LocalStore, "put", noted_put)
-    rig.solo.level = 8
+    rig.solo.level = PINNED_LEVEL
     wire = Wire(await started(rig), lines)
     await usual_calls(wire)
     await refused_calls(wire)
