@@ -18,7 +18,7 @@ from functools import cached_property
 from pathlib import Path, PurePosixPath
 
 from tests.garbage import without_collections
-from tests.tidy_rules import HOUSES, LINKED, Source, Tree
+from tests.tidy_rules import LINKED, PACKAGES, Source, Tree
 
 TIDY_TESTS = "tests/test_tidy.py"
 """These read every file, so every change touches them."""
@@ -90,7 +90,7 @@ class Checkout:
             return below | self._tests_that_use({path})
         if path.startswith("tests/") and path.endswith(".py"):
             return self._tests_that_use({path})
-        if path.endswith(".py") and path.partition("/")[0] in HOUSES:
+        if path.endswith(".py") and path.partition("/")[0] in PACKAGES:
             return self._mirror(path) | self._nearest_tests(path)
         pages = {PAGE_TESTS} & self.test_files if path.startswith("docs/") or path.endswith(".md") else set()
         return pages | self._mirror(path) | self._tests_that_read(path)
@@ -106,7 +106,8 @@ class Checkout:
         # The commands in tools/cli/backup.py are tested in tests/tools/backup, and so on.
         other = f"tests/tools/{PurePosixPath(path).stem}" if folder == "tools/cli" else MORE_MIRRORS.get(folder)
         others = (other, other and other.replace("tests/tools/", "tests/tools/testkit/"))
-        found = {test for test in self.test_files if folder_of(test) in others}
+        prefixes = tuple(f"{name}/" for name in others if name)
+        found = {test for test in self.test_files if test.startswith(prefixes)}
         mirror = folder if path.startswith("tests/") else f"tests/{folder}"
         while mirror not in ("tests", "tests/", "tests/tools"):
             if inside := {test for test in self.test_files if folder_of(test) == mirror}:

@@ -49,7 +49,7 @@ def is_by_hand(node: ast.AST) -> bool:
 def one_function_builds_commands(tree: Tree) -> list[str]:
     found = (
         source.found(node.lineno, "a command is built by hand: use shardkv.shell.command")
-        for source in tree.houses
+        for source in tree.product_sources
         for node in source.nodes(ast.JoinedStr, ast.BinOp, ast.Call, ast.ImportFrom)
         if is_by_hand(node) and "# tidy: " not in source.line(node.lineno)
     )

@@ -87,8 +87,8 @@ ONE_MODEL = "tools/testkit/world/"
 
 def imported(tree: Tree) -> Iterator[tuple[Source, int, Source]]:
     """Each import of one of our modules by another one: who, in which line, and what."""
-    by_module = {source.module: source for source in tree.houses}
-    for source in tree.houses:
+    by_module = {source.module: source for source in tree.product_sources}
+    for source in tree.product_sources:
         for found in source.imports:
             target = by_module.get(f"{found.module}.{found.name}") or by_module.get(found.module)
             if target is not None and target is not source:
@@ -100,7 +100,7 @@ def layer_of(source: Source) -> tuple[int, str] | None:
     name = source.path.removesuffix(".py").replace("/", ".").partition(".")[2]
     found = [
         (number, part)
-        for number, line in enumerate(LAYERS[source.house])
+        for number, line in enumerate(LAYERS[source.package])
         for part in line.split()
         if f"{name}.".startswith(f"{part}.")
     ]
@@ -109,11 +109,11 @@ def layer_of(source: Source) -> tuple[int, str] | None:
 
 def has_layers(source: Source) -> bool:
     """Not the modules that only collect names for users."""
-    return source.house == source.top and source.top in LAYERS and source.path != f"{source.top}/__init__.py"
+    return source.package == source.top and source.top in LAYERS and source.path != f"{source.top}/__init__.py"
 
 
 def layers_are_kept(tree: Tree) -> list[str]:
-    layers = {source: layer_of(source) for source in tree.houses if has_layers(source)}
+    layers = {source: layer_of(source) for source in tree.product_sources if has_layers(source)}
     wrong = [source.found(1, "has no place in LAYERS") for source, layer in layers.items() if not layer]
     for source, line, target in imported(tree):
         if source in layers and target in layers and source.top == target.top:
@@ -138,7 +138,7 @@ def inspect_keeps_its_processes_apart(tree: Tree) -> list[str]:
 
 def no_import_circles(tree: Tree) -> list[str]:
     """One line for each set of modules that reach each other."""
-    edges: dict[str, set[str]] = {source.path: set() for source in tree.houses}
+    edges: dict[str, set[str]] = {source.path: set() for source in tree.product_sources}
     for source, line, target in imported(tree):
         in_one_folder = source.path.rpartition("/")[0] == target.path.rpartition("/")[0]
         if not (source.path.startswith(ONE_MODEL) and in_one_folder and is_for_types(source, line)):
@@ -168,7 +168,7 @@ def reachable(edges: dict[str, set[str]], start: str) -> set[str]:
 def click_is_only_in_the_command_line(tree: Tree) -> list[str]:
     return [
         source.found(found.line, "only tools/cli imports click")
-        for source in tree.houses
+        for source in tree.product_sources
         for found in source.imports
         if found.top == "click" and not source.path.startswith("tools/cli/")
     ]

@@ -26,6 +26,7 @@ FILES = {
     "tests/raftlog/test_fixture.py": "def test_it(disk): pass",
     "tests/raftlog/test_plain.py": "",
     "tests/tools/backup/test_commands.py": "",
+    "tests/tools/inspect/disk/test_verify.py": "",
     "tests/tools/test_story.py": "from shardkv.testing import Story",
     "tests/tools/test_other.py": "from shardkv.testing import Other",
     "tests/test_helper.py": "from tests.support.high import thing",
@@ -76,6 +77,7 @@ def repository(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         ("tools/harness/page.html", "story"),
         ("tools/harness/unused.py", ""),
         ("tools/cli/backup.py", "commands"),
+        ("tools/cli/inspect/peer_commands.py", "verify"),
         ("tests/support/low.py", "helper fixture"),
         ("tests/raftlog/conftest.py", "fixture plain"),
         ("tests/raftlog/scripts/vote.txt", "fixture plain"),
@@ -144,7 +146,7 @@ def test_a_slow_test_fails_the_run_which_ends_with_what_was_left_out(
     ran, left_out = capfd.readouterr().out.split("Left out:")
     assert "test_new.py::test_slow" in ran and "1 failed, 1 passed, 1 deselected" in ran
     assert (
-        "13 of 15 test files" in left_out and "1 of 2 in tests/store" in left_out and "all in tests/raftlog" in left_out
+        "14 of 16 test files" in left_out and "1 of 2 in tests/store" in left_out and "all in tests/raftlog" in left_out
     )
     assert "No test was found for tools/harness/unused.py" in left_out
     assert "pyproject.toml can affect every test" in left_out

@@ -17,8 +17,8 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-# From the ground up. A house imports itself and the floors below it.
-HOUSES = ("store", "raftlog", "shardkv", "ctrler", "tools")
+# From the ground up. A package imports itself and the layers below it.
+PACKAGES = ("store", "raftlog", "shardkv", "ctrler", "tools")
 # A module that is higher than its folder. Users import our test tools by this name, so it has to be in shardkv/, but
 # it only collects names from tools/. Nobody below may import it.
 TESTING = "shardkv.testing"
@@ -31,14 +31,14 @@ LEGACY = "shardkv.legacy"
 # Where these import names may stand in texts.
 OLD_IMPORT_NAMES = ("tools/legacy/", "tests/releases/", "tests/surface/", "docs/reference/older-versions.md")
 # These are imported through links in shardkv/, and by no other name.
-LINKED = tuple(house for house in HOUSES if house != "shardkv")
+LINKED = tuple(package for package in PACKAGES if package != "shardkv")
 
-TOP_LEVEL = {*HOUSES, "tests", "docs", ".ci"} | {
+TOP_LEVEL = {*PACKAGES, "tests", "docs", ".ci"} | {
     *("README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "CHANGELOG.md", "SECURITY.md"),
     *("LICENSE", "Makefile", "pyproject.toml", "setup.py", ".gitignore"),
 }
 
-# The modules that know LMDB: the engine, and the file that it opens. The tests of their house may too: they forge damage.
+# The modules that know LMDB: the engine, and the file that it opens. The tests of their package may too: they forge damage.
 LMDB_MODULE = "store/lmdb_engine.py"
 LMDB_MODULES = {LMDB_MODULE, "store/data_file.py", "store/lock_file.py", "store/rescue.py", "store/caller_commits.py"}
 # The simulated network closes the LMDB of a program under test, if it is installed. One test is such a program.
@@ -117,8 +117,8 @@ class Import:
         return self.module.partition(".")[0]
 
     @property
-    def house(self) -> str:
-        """The house that the module belongs to; of a module that is not ours its top-level name."""
+    def package(self) -> str:
+        """The package that the module belongs to; of a module that is not ours its top-level name."""
         parts = [*self.module.split("."), self.name or ""]
         if ".".join(parts[:2]) in (TESTING, DISKS):
             return TESTING
@@ -144,7 +144,7 @@ class Source:
         return self.path.partition("/")[0]
 
     @cached_property
-    def house(self) -> str:
+    def package(self) -> str:
         if self.module == MAIN:
             return "tools"
         return {TESTING: TESTING, DISKS: TESTING, LEGACY: "tools"}.get(self.module, self.top)
@@ -234,13 +234,13 @@ class Tree:
 
     @cached_property
     def sources(self) -> list[Source]:
-        """Every Python file of the houses and of the tests."""
-        folders = tuple(f"{top}/" for top in (*HOUSES, "tests"))
+        """Every Python file of the packages and of the tests."""
+        folders = tuple(f"{top}/" for top in (*PACKAGES, "tests"))
         return [Source(self.root, path) for path in self.paths if path.endswith(".py") and path.startswith(folders)]
 
     @property
-    def houses(self) -> list[Source]:
-        return [source for source in self.sources if source.top in HOUSES]
+    def product_sources(self) -> list[Source]:
+        return [source for source in self.sources if source.top in PACKAGES]
 
     @cached_property
     def _texts(self) -> dict[str, str]:
@@ -279,12 +279,12 @@ def is_name(node: ast.expr, *names: str) -> bool:
 
 
 def imports_go_down(tree: Tree) -> list[str]:
-    floor = {house: number for number, house in enumerate((*HOUSES, TESTING, "tests"))}
+    layer = {package: number for number, package in enumerate((*PACKAGES, TESTING, "tests"))}
     return [
-        source.found(found.line, f"{source.house} imports {found.house}, which is not below it")
-        for source in tree.houses
+        source.found(found.line, f"{source.package} imports {found.package}, which is not below it")
+        for source in tree.product_sources
         for found in source.imports
-        if floor.get(found.house, -1) > floor[source.house]
+        if layer.get(found.package, -1) > layer[source.package]
     ]
 
 
@@ -300,7 +300,7 @@ def no_test_file_is_imported(tree: Tree) -> list[str]:
 def there_is_one_import_name(tree: Tree) -> list[str]:
     """By its folder's name alone a module would be loaded a second time, and an installed one not be found. Names in texts
     count too: they start processes, plant bugs and patch modules."""
-    modules = {source.module.removeprefix("shardkv.") for source in tree.houses if source.top in LINKED}
+    modules = {source.module.removeprefix("shardkv.") for source in tree.product_sources if source.top in LINKED}
     named = re.compile(rf"(?<![\w./-])(?:{'|'.join(LINKED)})(?:\.[a-z_]\w*)+(?!\w*\()")
     wrong = {
         (source.path, found.line): found.module
@@ -331,7 +331,7 @@ def one_module_imports_lmdb(tree: Tree) -> list[str]:
 
 def pure_modules_are_pure(tree: Tree) -> list[str]:
     wrong = []
-    by_module = {source.module: source for source in tree.houses}
+    by_module = {source.module: source for source in tree.product_sources}
     for module, extra in PURE_MODULES.items():
         source = by_module.get(module)
         if source is None:
@@ -346,7 +346,7 @@ def pure_modules_are_pure(tree: Tree) -> list[str]:
 
 
 def is_pure_import(found: Import, extra: frozenset[str]) -> bool:
-    if found.house == "raftlog":
+    if found.package == "raftlog":
         return found.module in PURE_MODULES or f"{found.module}.{found.name}" in PURE_MODULES
     if found.top in sys.stdlib_module_names:
         return found.top not in IMPURE_STDLIB
@@ -384,7 +384,7 @@ def calls_at_import(node: ast.AST) -> Iterator[ast.Call]:
 def the_simulated_network_stands_alone(tree: Tree) -> list[str]:
     return [
         source.found(found.line, f"{source.module} imports {found.module}, which is neither Trio nor its own")
-        for source in tree.houses
+        for source in tree.product_sources
         if source.module.startswith(STAND_ALONE)
         for found in source.imports
         if found.top not in sys.stdlib_module_names
@@ -396,7 +396,7 @@ def the_simulated_network_stands_alone(tree: Tree) -> list[str]:
 def only_its_command_imports_the_migration(tree: Tree) -> list[str]:
     """And only inside a function: the rules of the first release are loaded for nothing else."""
     wrong = []
-    for source in tree.houses:
+    for source in tree.product_sources:
         for found in source.imports:
             lazy = source.path == MIGRATION_COMMAND and source.line(found.line).startswith(" ")
             own = source.path.startswith("tools/migration/")
@@ -439,7 +439,7 @@ def nothing_is_unpickled_or_evaluated(tree: Tree) -> list[str]:
 def levels_are_compared_with_features(tree: Tree) -> list[str]:
     """Not with a number, and with `FIRST_LEVEL` only as the lower end of a range."""
     wrong = []
-    for source in tree.houses:
+    for source in tree.product_sources:
         for node in source.nodes(ast.Compare):
             if len(node.ops) == 1 and "level" in "".join(source.lines[node.lineno - 1 : node.end_lineno]).lower():
                 sides = [ast.unparse(side) for side in (node.left, *node.comparators)]
@@ -453,7 +453,7 @@ def no_sentence_is_searched_for(tree: Tree) -> list[str]:
     """Its writer could be reworded without its reader. Use an attribute or a subclass; for text that is sent or stored, one
     name for both. The words of another program need `# tidy: whose they are`."""
     wrong = []
-    for source in tree.houses:
+    for source in tree.product_sources:
         if source.path in MAY_SEARCH:
             continue
         for node in source.nodes(ast.Compare, ast.Call):
@@ -577,9 +577,9 @@ def function_lines(function: Function, source: Source) -> int:
 
 
 def docstrings_are_there(tree: Tree) -> list[str]:
-    """Every module of the houses, and every public class and function at module level."""
+    """Every module of the packages, and every public class and function at module level."""
     wrong = []
-    for source in tree.houses:
+    for source in tree.product_sources:
         if ast.get_docstring(source.syntax) is None:
             wrong.append(source.found(1, "the module has no docstring"))
         for node in source.syntax.body:

@@ -37,11 +37,11 @@ def crashes(changes: tuple[str, ...], **options: Any) -> None:
     a change. The exit code is 1 if a check fails after a crash, and 3 if one fails without a crash."""
     if options["bug"]:
         plant(BUGS[options["bug"]])
-    from tests.crashes.change_run import play
+    from tests.crashes.change_run import run_change
 
     moments = {}
     for change in changes:
-        if isinstance(played := play(change, options["shards"], options["seed"]), str):
+        if isinstance(played := run_change(change, options["shards"], options["seed"]), str):
             click.echo(f"{change}, without a crash: {played}")
             sys.exit(3)
         moments[change] = played.moments

@@ -51,16 +51,16 @@ Choice = Callable[[Sequence[str]], str | None]
 """Called with the moments so far, until it names the victims of a crash at the last one."""
 
 
-class Wrong(AssertionError):
+class CheckFailed(AssertionError):
     """A check has failed."""
 
 
-def need(holds: object, text: str) -> None:
+def require(holds: object, text: str) -> None:
     if not holds:
-        raise Wrong(text)
+        raise CheckFailed(text)
 
 
-class Play:
+class ChangeRun:
     def __init__(self, world: SimWorld, change: str, shards: int, choose: Choice) -> None:
         world._watch = InvariantMonitor()
         self.world, self.change, self.shards, self.choose = world, change, shards, choose
@@ -84,7 +84,7 @@ class Play:
         self.crashed, self.moving, self.installing = trio.Event(), trio.Event(), trio.Event()
         self.told = ""
 
-    async def run(self) -> Play:
+    async def run(self) -> ChangeRun:
         groups = {gid: self.cluster.start_group(gid)._addresses for gid in (1, 2)}
         self.controllers.start()
         self.leader = await self.controllers.wait_leader()
@@ -145,7 +145,7 @@ class Play:
 
     def victims(self, which: str, moment: str) -> list[int]:
         """Of the followers, the one that has a part in the moment."""
-        need(self.controllers.leaders() == [self.leader], "the leader has changed without a crash")
+        require(self.controllers.leaders() == [self.leader], "the leader has changed without a crash")
         names = self.controllers.names
         up = {peer for peer in names if peer in self.controllers.peers or names[peer] == self.world._starting}
         followers = sorted(up - {self.leader}, key=lambda peer: (names[peer] not in moment, peer))
@@ -166,7 +166,7 @@ class Play:
                 num = await self.control.leave([2], request=self.request, deadline_s=deadline_s)
         except (Maybe, Refused, Unavailable) as error:
             return type(error).__name__
-        need(num == self.goal.num, f"the caller is told configuration {num}")
+        require(num == self.goal.num, f"the caller is told configuration {num}")
         return "OK"
 
     async def cancel(self) -> None:
@@ -193,7 +193,7 @@ class Play:
     async def until(self, holds: Callable[[], bool], otherwise: str) -> None:
         with trio.move_on_after(END_S):
             return await self.world._until(holds, 0.005)
-        raise Wrong(f"after {END_S:.0f} s {otherwise}")
+        raise CheckFailed(f"after {END_S:.0f} s {otherwise}")
 
     def is_over(self) -> bool:
         """Whether all controllers run, and a leader that has applied its whole log has nothing left to do."""
@@ -219,13 +219,13 @@ class Play:
 
     async def check(self) -> None:
         if not self.crashed.is_set():
-            need(self.told == ("Refused" if self.change == "cancel" else "OK"), f"the caller is told {self.told}")
+            require(self.told == ("Refused" if self.change == "cancel" else "OK"), f"the caller is told {self.told}")
         await self.check_recovered()
         now = await self.control.query()
         ends = {"OK": self.goal, "Refused": self.goal.keeping(self.old, set(range(self.shards))), "": self.old}
         outcome = "Refused" if self.change == "cancel" else "OK"
         allowed = {outcome: [outcome], "Maybe": [outcome, ""], "Unavailable": [""]}.get(self.told, [])
-        need(
+        require(
             now in [ends[end] for end in allowed],
             f"the caller is told {self.told}, and the configuration is {now.to_json()}",
         )
@@ -237,12 +237,12 @@ class Play:
             if now == self.goal
             else RequestState.CANCELLED
         )
-        need(state == known, f"configuration {now.num} is in force, and its request is called {state}")
+        require(state == known, f"configuration {now.num} is in force, and its request is called {state}")
         history = [past.config for past in await self.control.history(self.old.num)]
-        need(history == [self.old, now][: now.num - self.old.num + 1], f"the history has {history}")
+        require(history == [self.old, now][: now.num - self.old.num + 1], f"the history has {history}")
         await self.check_keys(now)
         if now != self.old:
-            need((again := await self.ask(END_S)) == outcome, f"the same request again is told {again}")
+            require((again := await self.ask(END_S)) == outcome, f"the same request again is told {again}")
 
     async def check_recovered(self) -> None:
         """All controllers lose their memory once more, and come back with the configuration that was in force."""
@@ -251,7 +251,7 @@ class Play:
         await settle(self.cluster)
         check_peers(self.cluster)
         found = self.configurations()
-        need(
+        require(
             set(map(ShardConfig.to_json, found.values())) == {before.to_json()},
             f"after {before} the controllers have {found}",
         )
@@ -279,16 +279,16 @@ class Play:
         return ""
 
     async def check_keys(self, config: ShardConfig) -> None:
-        need(not (wrong := self.misplaced(config)), wrong)
+        require(not (wrong := self.misplaced(config)), wrong)
         for key, version in self.written.items():
             found = await self.kv.get(key, deadline_s=END_S)
-            need(
+            require(
                 (found.value, found.version) == (key, version),
                 f"{key!r} was written with version {version}, and is {found}",
             )
 
 
-class Restart(Play):
+class Restart(ChangeRun):
     """A controller crashes in the installation of a snapshot, and misses a leave. Then the moments begin: the other two
     compact their logs, and it starts, finishes that installation, and installs the new snapshot."""
 
@@ -310,27 +310,27 @@ class Restart(Play):
         await trio.sleep(0.02)  # the replaced state is deleted afterwards
 
 
-def play(
+def run_change(
     change: str,
     shards: int,
     seed: int,
     choose: Choice = lambda moments: None,
-    ended: Callable[[Play | str], None] = lambda result: None,
-) -> Play | str:
+    ended: Callable[[ChangeRun | str], None] = lambda result: None,
+) -> ChangeRun | str:
     """The run if all is well, or else what is wrong. `ended` gets the same while Trio still runs."""
 
-    async def main() -> Play | str:
+    async def main() -> ChangeRun | str:
         scheduler.seed(seed)  # as in a simulated world
-        result: Play | str
+        result: ChangeRun | str
         try:
             with trio.fail_after(10 * END_S):
                 async with trio.open_nursery() as nursery:
                     world = SimWorld(seed, nursery, SimNetwork(sub_rng(seed, "net")), DiskConditions())
-                    result = await (Restart if change == "snapshot" else Play)(world, change, shards, choose).run()
+                    result = await (Restart if change == "snapshot" else ChangeRun)(world, change, shards, choose).run()
                     nursery.cancel_scope.cancel()
         except Exception as error:  # noqa: BLE001  # tidy: a peer's own error is a finding, too
             first = leaves(error)[0]
-            result = str(first) if isinstance(first, Wrong) else f"{type(first).__name__}: {first}"
+            result = str(first) if isinstance(first, CheckFailed) else f"{type(first).__name__}: {first}"
         ended(result)
         return result
 

@@ -11,7 +11,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Collection, Sequence
 from typing import NamedTuple
 
-from tests.crashes.change_run import Play, play
+from tests.crashes.change_run import ChangeRun, run_change
 
 HANG_S = 60
 """After this much processor time a fork is ended: it is in a loop that takes no virtual time."""
@@ -44,7 +44,7 @@ class Sweep:
 
     def run(self, change: str, shards: int, seed: int) -> None:
         try:
-            played = play(change, shards, seed, self._choose, self._ended)
+            played = run_change(change, shards, seed, self._choose, self._ended)
         finally:
             if self._answer is not None:
                 os._exit(1)
@@ -53,7 +53,7 @@ class Sweep:
         if isinstance(played, str) or played.moments != self._moments:
             raise RuntimeError(f"the {change} plays differently with the same seed")
 
-    def _ended(self, result: Play | str) -> None:
+    def _ended(self, result: ChangeRun | str) -> None:
         """A fork must not let Trio shut down: that would spoil the epoll object which all forks share. And the first process
         must wait for its forks before: one of them could take the event that wakes Trio for its end."""
         if self._answer is not None:

@@ -10,7 +10,7 @@ from shardkv.testing import Simulation
 from shardkv.tools.testkit.harness.crash_points import crash_point_descriptions
 from tests.crashes import sweep
 from tests.crashes.bugs import BUGS
-from tests.crashes.change_run import Play, Restart
+from tests.crashes.change_run import ChangeRun, Restart
 from tests.support.pages import ROOT
 
 pytestmark = pytest.mark.virtual
@@ -88,7 +88,9 @@ def test_steps_in_the_wrong_order_are_found_only_by_a_crash(bug: str, at: str, w
 
 @pytest.mark.medium
 def test_the_shards_of_the_sweep_move_live_under_writes(shardkv_sim: Simulation) -> None:
-    marks = shardkv_sim(lambda world: Play(world, "leave", 4, lambda moments: None).run()).ledger.shard_move_labels()
+    marks = shardkv_sim(
+        lambda world: ChangeRun(world, "leave", 4, lambda moments: None).run()
+    ).ledger.shard_move_labels()
     assert marks["move: live, with patches"] and not marks["move: frozen"]
 
 

@@ -60,7 +60,7 @@ class Hooks:
         return [what for what, actions in self._actions.items() if actions]
 
 
-class Solo:
+class SinglePeerGroup:
     """The controllers' group: a `ReplicatedStateMachine` of one peer, and its `Level`."""
 
     def __init__(self, level: int) -> None:
@@ -124,7 +124,7 @@ class Solo:
 class Store(LocalStore):
     """One controller's way to the records. The hooks are by key; `before` and `after` are for puts."""
 
-    def __init__(self, solo: Solo) -> None:
+    def __init__(self, solo: SinglePeerGroup) -> None:
         super().__init__(solo, solo.box.machine)
         self.before, self.after, self.before_get = Hooks(), Hooks(), Hooks()
         self.written: list[str] = []
@@ -279,7 +279,7 @@ class Rig:
     def __init__(self, nursery: trio.Nursery) -> None:
         self.nursery = nursery
         self.shards = 4
-        self.solo = Solo(LEVEL)
+        self.solo = SinglePeerGroup(LEVEL)
         self.groups: list[Group] = []
         self.stores: list[Store] = []
         self.warnings: list[str] = []
@@ -308,7 +308,7 @@ class Rig:
         return controller
 
     def lose_controllers(self) -> None:
-        self.solo = Solo(self.solo.level)
+        self.solo = SinglePeerGroup(self.solo.level)
 
     async def begin(self, work: Callable[..., Awaitable[Any]], *args: Any, wait_s: float = 0.9) -> Job:
         job = Job()

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(slots=True)
-class Chance:
+class FaultRates:
     """How bad the world is. Times are in virtual seconds; all others are probabilities."""
 
     loss: float = 0.0
@@ -69,7 +69,7 @@ class Writer:
 
 
 @dataclass(slots=True)
-class Question:
+class PendingRead:
     """A read on its way: it must see at least `floor`, what was acknowledged before it began."""
 
     floor: int

@@ -21,7 +21,7 @@ from shardkv.raftlog.messages import Envelope
 from shardkv.raftlog.state import Leader
 from shardkv.raftlog.types import Entry, LogId, PeerId, Proposal
 from tests.raftlog.core_disk import chained, membership_of
-from tests.raftlog.core_peer import Chance, Peer, Question
+from tests.raftlog.core_peer import FaultRates, Peer, PendingRead
 
 
 @dataclass
@@ -32,7 +32,7 @@ class World:
     voters: int = 3
     learners: int = 0
     config: RaftConfig = field(default_factory=RaftConfig)
-    chance: Chance = field(default_factory=Chance)
+    chance: FaultRates = field(default_factory=FaultRates)
 
     def __post_init__(self) -> None:
         self.rng = Random(self.seed)
@@ -120,10 +120,10 @@ class World:
         assert self.witness.committed[entry.index] == entry
 
     def read(self, peer: Peer) -> None:
-        question = Question(self.acked)
+        question = PendingRead(self.acked)
         peer.act(lambda core, now: core.read(question, now))
 
-    def answered(self, peer: Peer, question: Question) -> None:
+    def answered(self, peer: Peer, question: PendingRead) -> None:
         kind = "a lease read" if question.lease else "a read"
         assert peer.applied.index >= question.floor, (
             f"{kind} at peer {peer.me} saw {peer.applied}, acknowledged before it began was {question.floor}"
@@ -132,7 +132,7 @@ class World:
         self.reads_done += 1
 
     def lease_read(self, peer: Peer) -> None:
-        question = Question(self.acked, lease=True)
+        question = PendingRead(self.acked, lease=True)
         if peer.clock() < peer.up.lease_until():
             self.leases_done += 1
             self.answered(peer, question)
@@ -141,7 +141,7 @@ class World:
 
     def heal(self) -> None:
         """No more faults from here on; everybody up."""
-        self.chance = Chance(clock_speed=self.chance.clock_speed)
+        self.chance = FaultRates(clock_speed=self.chance.clock_speed)
         self.cut = set()
         for peer in self.peers:
             if peer.core is None:

@@ -21,7 +21,7 @@ def entry(term, index, data=b"data"):
     return Entry(LogId(term, index), EntryKind.COMMAND, data)
 
 
-class Lone:
+class LoneCore:
     """Entry 1 has the members, and `terms` are those of the further entries. Those up to `base` are compacted."""
 
     def __init__(

@@ -14,7 +14,7 @@ from shardkv.raftlog.config import RaftConfig
 from shardkv.raftlog.messages import AppendReply, Envelope, RequestVote, VoteReply
 from shardkv.raftlog.state import Candidate, CoreState, Durability
 from shardkv.raftlog.types import Membership
-from tests.raftlog.core_peer import Chance
+from tests.raftlog.core_peer import FaultRates
 from tests.raftlog.core_world import Chaos, World
 
 pytestmark = pytest.mark.virtual
@@ -32,7 +32,7 @@ def play(seed: int, seconds: float = 5.0, config: RaftConfig | None = None) -> W
     def drawn(most: float) -> float:
         return rng.uniform(0, most) if rng.random() < 0.5 else 0.0
 
-    chance = Chance(
+    chance = FaultRates(
         loss=drawn(0.2),
         double=drawn(0.2),
         late=drawn(0.1),

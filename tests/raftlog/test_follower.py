@@ -20,7 +20,7 @@ from shardkv.raftlog.messages import (
 )
 from shardkv.raftlog.rollback import FORKED, WENT_BACK
 from shardkv.raftlog.types import LEVEL, ZERO, HardState, LogId, Mode, RaftRole
-from tests.raftlog.lone_core import Lone, entry, recovering
+from tests.raftlog.lone_core import LoneCore, entry, recovering
 
 FIRST = LogId(1, 1)
 FORMING = HardState(1, commit=1, mode=Mode.FORMING)
@@ -44,7 +44,7 @@ def chunk(lone, term, at):
 
 
 def test_a_candidate_asks_again_only_those_that_are_silent_and_not_before_its_own_vote_is_durable():
-    lone = Lone(5)
+    lone = LoneCore(5)
     lone.time_out()
     assert lone.notes == ["pre-candidate"]
     lone.hear(1, VoteReply(2, True, pre=True))
@@ -60,7 +60,7 @@ def test_a_candidate_asks_again_only_those_that_are_silent_and_not_before_its_ow
 
 
 def test_each_step_of_an_election_has_a_whole_timeout():
-    lone = Lone()
+    lone = LoneCore()
     lone.time_out()
     assert lone.state.election_deadline >= lone.now + 0.5
     lone.now = lone.state.election_deadline - 0.01
@@ -75,7 +75,7 @@ def test_each_step_of_an_election_has_a_whole_timeout():
 
 
 def test_a_vote_counts_only_for_the_question_that_it_answers():
-    lone = Lone()
+    lone = LoneCore()
     lone.time_out()
     lone.hear(1, VoteReply(1, True, pre=True))
     lone.hear(1, VoteReply(1, True))
@@ -88,14 +88,14 @@ def test_a_vote_counts_only_for_the_question_that_it_answers():
 
 
 def test_only_granted_votes_tell_the_next_leader_the_time():
-    lone = Lone(5)
+    lone = LoneCore(5)
     for voter, reply in enumerate([VoteReply(1, False), VoteReply(1, True, True), VoteReply(1, True, wall_ms=7)], 1):
         lone.hear(voter, reply)
     assert lone.state.voters == {3: (None, 7)}
 
 
 def test_a_pre_candidate_that_votes_for_another_peer_gives_up():
-    lone = Lone(hard=HardState(2, commit=1))
+    lone = LoneCore(hard=HardState(2, commit=1))
     lone.time_out()
     assert lone.hear(1, RequestVote(2, FIRST)) == [VoteReply(2, True)] and lone.notes == ["vote", "follow"]
     assert lone.saved.vote == 1
@@ -104,7 +104,7 @@ def test_a_pre_candidate_that_votes_for_another_peer_gives_up():
 
 
 def test_a_pre_vote_is_granted_only_for_a_later_term_and_an_old_candidate_is_told_the_present_one():
-    lone = Lone(hard=HardState(3, commit=1))
+    lone = LoneCore(hard=HardState(3, commit=1))
     replies = [lone.hear(1, RequestVote(term, FIRST, pre=True)) for term in (2, 3, 4)]
     assert replies == [[VoteReply(3, False, True)], [VoteReply(3, False, True)], [VoteReply(4, True, True)]]
 
@@ -118,11 +118,11 @@ def test_a_pre_vote_is_granted_only_for_a_later_term_and_an_old_candidate_is_tol
     ],
 )
 def test_a_voter_says_that_it_is_behind_if_the_level_allows_it(level, last, behind):
-    assert Lone(level=level).hear(1, RequestVote(2, last)) == [VoteReply(2, True, behind=behind)]
+    assert LoneCore(level=level).hear(1, RequestVote(2, last)) == [VoteReply(2, True, behind=behind)]
 
 
 def test_a_peer_that_hears_its_leader_follows_no_later_term_unless_the_leader_hands_over():
-    lone = Lone()
+    lone = LoneCore()
     lone.hear(1, Heartbeat(1, 0))
     assert not lone.hear(2, RequestVote(2, FIRST)) and lone.state.term == 1
     assert lone.hear(2, RequestVote(2, FIRST, transfer=True)) == [VoteReply(2, True)]
@@ -130,7 +130,7 @@ def test_a_peer_that_hears_its_leader_follows_no_later_term_unless_the_leader_ha
 
 def test_bytes_that_come_from_the_leader_postpone_an_election_and_those_of_others_do_not():
     for sender, stays in ((1, True), (2, False)):
-        lone = Lone()
+        lone = LoneCore()
         lone.hear(1, Heartbeat(1, 0))
         for _ in range(4):
             lone.now += 0.375
@@ -142,11 +142,11 @@ def test_bytes_that_come_from_the_leader_postpone_an_election_and_those_of_other
 @pytest.mark.parametrize(
     ("make", "campaigns"),
     [
-        (Lone, True),
-        (lambda: Lone(boot=2), False),
-        (lambda: Lone(base=1, stateless=True), False),
-        (lambda: Lone(hard=FORMING), False),
-        (lambda: Lone().leading(), False),
+        (LoneCore, True),
+        (lambda: LoneCore(boot=2), False),
+        (lambda: LoneCore(base=1, stateless=True), False),
+        (lambda: LoneCore(hard=FORMING), False),
+        (lambda: LoneCore().leading(), False),
     ],
 )
 def test_only_a_peer_that_can_lead_takes_the_lead_that_it_is_offered(make, campaigns):
@@ -155,40 +155,40 @@ def test_only_a_peer_that_can_lead_takes_the_lead_that_it_is_offered(make, campa
 
 
 def test_a_peer_that_may_not_campaign_sets_no_timer():
-    for lone in (Lone(hard=FORMING), Lone(hard=recovering(LogId(1, 9)))):
+    for lone in (LoneCore(hard=FORMING), LoneCore(hard=recovering(LogId(1, 9)))):
         assert lone.core.deadline() == float("inf") and not lone.wait(99)
-    lone = Lone()
+    lone = LoneCore()
     lone.saves = False
     lone.hear(1, TransferNow(1))
     assert lone.core.deadline() == 0.5
 
 
 def test_a_peer_that_is_formed_saves_that_and_waits_a_whole_timeout():
-    lone = Lone(hard=FORMING)
+    lone = LoneCore(hard=FORMING)
     lone.now = 50.0
     lone.call("formed")
     assert (lone.saved.mode, lone.notes) == (Mode.VOTER, ["formed"]) and lone.core.deadline() >= 50.5
 
 
 def test_a_new_peer_that_lacks_what_it_has_acknowledged_is_an_old_copy_once_it_is_formed():
-    lone = Lone(hard=FORMING)
+    lone = LoneCore(hard=FORMING)
     lone.hear(1, AppendEntries(1, LogId(1, 5), (), 0))
     lone.call("formed")
     assert lone.state.went_back
 
 
 def test_a_peer_whose_disk_has_failed_leads_and_saves_no_more():
-    lone = Lone().leading()
+    lone = LoneCore().leading()
     lone.core.storage_failed()
     assert not lone.leads and not lone.hear(1, AppendEntries(3, FIRST, (), 0)) and not lone.saved
-    lone = Lone()
+    lone = LoneCore()
     lone.hear(1, Heartbeat(1, 0))
     lone.core.storage_failed()
     assert lone.state.leader == 1
 
 
 def test_the_journal_has_each_change_of_the_leader_once():
-    lone = Lone()
+    lone = LoneCore()
     notes = []
     for sender, message in [(1, Heartbeat(1, 0)), (1, Heartbeat(1, 0)), (2, AppendReply(2, 0)), (2, Heartbeat(2, 0))]:
         lone.hear(sender, message)
@@ -198,12 +198,12 @@ def test_the_journal_has_each_change_of_the_leader_once():
 
 
 def test_a_log_of_a_later_term_than_the_hard_state_raises_the_term_without_a_vote():
-    lone = Lone(terms=(3,), hard=HardState(2, vote=1, commit=1))
+    lone = LoneCore(terms=(3,), hard=HardState(2, vote=1, commit=1))
     assert (lone.saved.term, lone.saved.vote) == (3, None)
 
 
 def test_the_only_voter_with_a_learner_goes_on_alone_when_it_loses_a_leader():
-    lone = Lone(1, 1)
+    lone = LoneCore(1, 1)
     lone.hear(1, Heartbeat(1, 0, no_lease=True))
     lone.call("unreachable", 1)
     lone.wait(0)
@@ -211,7 +211,7 @@ def test_the_only_voter_with_a_learner_goes_on_alone_when_it_loses_a_leader():
 
 
 def lost(voters=3):
-    lone = Lone(voters)
+    lone = LoneCore(voters)
     lone.hear(1, Heartbeat(1, 0, no_lease=True))
     lone.call("unreachable", 1)
     assert [one.to for one in lone.got("send")] == [*range(2, voters)]
@@ -247,7 +247,7 @@ def test_a_second_turn_asks_again_those_that_have_refused_and_keeps_the_votes():
     ],
 )
 def test_only_a_pre_vote_after_a_lost_leader_is_withdrawn_for_a_better_one(has_lost, own, last, then):
-    lone = lost() if has_lost else Lone()
+    lone = lost() if has_lost else LoneCore()
     lone.time_out()
     if own is RaftRole.CANDIDATE:
         lone.hear(2, VoteReply(2, True, pre=True))
@@ -255,7 +255,7 @@ def test_only_a_pre_vote_after_a_lost_leader_is_withdrawn_for_a_better_one(has_l
 
 
 def test_a_follower_of_an_idle_group_asks_its_leader_before_a_pre_vote_unless_it_has_lost_it():
-    lone, asked = Lone(), RequestVote(2, FIRST, pre=True)
+    lone, asked = LoneCore(), RequestVote(2, FIRST, pre=True)
     lone.hear(1, Heartbeat(1, 0, idle=True, no_lease=True))
     lone.now += 0.75
     assert lone.hear(2, asked) == [HeartbeatReply(1, 0)] and not lone.hear(2, asked)
@@ -267,7 +267,7 @@ def test_a_follower_of_an_idle_group_asks_its_leader_before_a_pre_vote_unless_it
 
 
 def test_a_peer_that_is_alone_leads_at_once_also_after_a_restart():
-    lone = Lone(1, boot=2)
+    lone = LoneCore(1, boot=2)
     lone.wait(0)
     assert lone.leads
 
@@ -285,27 +285,27 @@ def test_a_peer_that_is_alone_leads_at_once_also_after_a_restart():
     ],
 )
 def test_a_malformed_append_has_no_effect_not_even_by_its_term(append):
-    lone = Lone()
+    lone = LoneCore()
     assert not well_formed(append) and not lone.hear(1, append) and lone.state.term == 1
 
 
 @pytest.mark.parametrize(("prev", "count", "last"), [(1, 0, 4), (1, 1, 4), (1, 3, 4), (1, 4, 5), (3, 3, 6), (4, 1, 5)])
 def test_a_late_append_may_begin_in_what_is_compacted(prev, count, last):
-    lone = Lone(terms=(1, 1, 1), base=4)
+    lone = LoneCore(terms=(1, 1, 1), base=4)
     entries = tuple(entry(1, prev + 1 + number) for number in range(count))
     assert lone.hear(1, AppendEntries(1, LogId(1, prev), entries, 0)) == [AppendReply(1, prev + count)]
     assert lone.last == last
 
 
 def test_a_refusal_of_entries_does_not_wait_for_the_disk_but_one_of_a_check_does():
-    lone = Lone()
+    lone = LoneCore()
     lone.saves = False
     assert len(lone.hear(1, AppendEntries(2, LogId(2, 5), (entry(2, 6),), 0))) == 1 and not lone.state.went_back
     assert not lone.hear(1, AppendEntries(2, LogId(2, 5), (), 0)) and lone.state.went_back
 
 
 def test_a_long_append_is_saved_and_applied_in_parts():
-    lone = Lone(effects_bytes_max=72)
+    lone = LoneCore(effects_bytes_max=72)
     lone.hear(1, AppendEntries(1, FIRST, tuple(entry(1, index) for index in range(2, 7)), 6))
     saves = [effects.save for effects in lone.effects if effects.save]
     assert [(len(save.entries), save.hard.commit, save.hard.log_end.index) for save in saves] == [
@@ -317,7 +317,7 @@ def test_a_long_append_is_saved_and_applied_in_parts():
 
 
 def test_a_save_makes_nothing_durable_that_was_truncated_meanwhile():
-    lone = Lone(hard=HardState(2, commit=1))
+    lone = LoneCore(hard=HardState(2, commit=1))
     lone.saves = False
     lone.hear(1, AppendEntries(2, FIRST, (entry(1, 2), entry(1, 3)), 0))
     lone.hear(2, AppendEntries(3, LogId(1, 2), (entry(3, 3),), 0))
@@ -326,7 +326,7 @@ def test_a_save_makes_nothing_durable_that_was_truncated_meanwhile():
 
 
 def test_nothing_is_applied_in_a_term_that_is_not_durable():
-    lone = Lone(terms=(1,))
+    lone = LoneCore(terms=(1,))
     lone.saves = False
     assert not lone.hear(1, AppendEntries(2, LogId(1, 2), (), 2)) and lone.state.applied == 1
     lone.saves = True
@@ -338,13 +338,13 @@ def test_nothing_is_applied_in_a_term_that_is_not_durable():
 
 @pytest.mark.parametrize(("at", "commit"), [(LogId(1, 3), 3), (LogId(2, 3), 1), (LogId(2, 9), 1)])
 def test_a_chunk_commits_its_position_if_the_log_has_it(at, commit):
-    lone = Lone(terms=(1, 1))
+    lone = LoneCore(terms=(1, 1))
     lone.hear(1, chunk(lone, 2, at))
     assert (lone.state.commit, lone.state.leader, len(lone.got("snapshots"))) == (commit, 1, 1)
 
 
 def test_during_an_installation_the_log_stands_still_and_only_the_term_is_saved():
-    lone = Lone(terms=(1, 1))
+    lone = LoneCore(terms=(1, 1))
     lone.saves = False
     lone.hear(1, AppendEntries(1, LogId(1, 3), (entry(1, 4),), 0))
     lone.hear(1, AppendEntries(1, LogId(1, 4), (entry(1, 5),), 0))
@@ -362,13 +362,13 @@ def test_during_an_installation_the_log_stands_still_and_only_the_term_is_saved(
     ("at", "last", "truncated"), [(LogId(1, 2), 3, []), (LogId(2, 2), 2, [3]), (LogId(2, 5), 5, [6])]
 )
 def test_clients_are_told_of_entries_that_a_snapshot_has_removed(at, last, truncated):
-    lone = Lone(terms=(1, 1), hard=HardState(2, commit=1))
+    lone = LoneCore(terms=(1, 1), hard=HardState(2, commit=1))
     install(lone, at)
     assert (lone.last, [effects.truncated for effects in lone.effects]) == (last, truncated)
 
 
 def test_no_snapshot_is_installed_by_a_leader_or_in_a_term_that_is_not_durable_and_a_candidate_gives_up():
-    at, leader, unsaved, candidate = LogId(1, 9), Lone().leading(), Lone(), Lone()
+    at, leader, unsaved, candidate = LogId(1, 9), LoneCore().leading(), LoneCore(), LoneCore()
     unsaved.saves = False
     unsaved.hear(1, Heartbeat(2, 0))
     candidate.time_out()
@@ -378,12 +378,12 @@ def test_no_snapshot_is_installed_by_a_leader_or_in_a_term_that_is_not_durable_a
 
 
 def test_a_snapshot_is_needed_only_beyond_the_commit_index():
-    lone = Lone(terms=(1, 1), hard=HardState(1, commit=2))
+    lone = LoneCore(terms=(1, 1), hard=HardState(1, commit=2))
     assert [lone.core.begin_install(LogId(1, index)) for index in (2, 3)] == [False, True]
 
 
 def test_a_peer_without_a_state_applies_nothing_and_takes_any_snapshot_from_which_its_log_goes_on():
-    lone = Lone(terms=(1, 1, 1), base=3, stateless=True)
+    lone = LoneCore(terms=(1, 1, 1), base=3, stateless=True)
     assert lone.hear(1, Heartbeat(1, 4))[0].needs_snapshot and lone.state.applied == 3
     assert not lone.core.begin_install(LogId(1, 2))
     install(lone, LogId(1, 3))
@@ -391,7 +391,7 @@ def test_a_peer_without_a_state_applies_nothing_and_takes_any_snapshot_from_whic
 
 
 def test_that_a_snapshot_is_not_needed_is_said_only_when_its_entries_are_durable():
-    lone = Lone()
+    lone = LoneCore()
     lone.saves = False
     lone.hear(1, AppendEntries(1, FIRST, (entry(1, 2),), 2))
     wanted = SnapshotReply(1, (0, LogId(1, 2)), 1)
@@ -406,7 +406,7 @@ def test_that_a_snapshot_is_not_needed_is_said_only_when_its_entries_are_durable
 
 
 def test_a_recovering_peer_counts_when_its_aim_is_committed_and_does_not_vote_in_that_term():
-    lone = Lone(hard=recovering(LogId(1, 2)))
+    lone = LoneCore(hard=recovering(LogId(1, 2)))
     lone.hear(1, AppendEntries(1, FIRST, (entry(1, 2),), 1))
     assert lone.state.mode is Mode.RECOVERING
     lone.hear(1, Heartbeat(1, 2))
@@ -414,9 +414,9 @@ def test_a_recovering_peer_counts_when_its_aim_is_committed_and_does_not_vote_in
 
 
 def test_a_recovering_peer_does_not_count_without_a_state_or_during_an_installation():
-    lone = Lone(terms=(1,), base=2, stateless=True, hard=recovering(LogId(1, 2)))
+    lone = LoneCore(terms=(1,), base=2, stateless=True, hard=recovering(LogId(1, 2)))
     assert lone.state.mode is Mode.RECOVERING
-    lone = Lone(terms=(1,), hard=recovering(LogId(1, 2)))
+    lone = LoneCore(terms=(1,), hard=recovering(LogId(1, 2)))
     lone.state.commit = 2
     lone.core.begin_install(LogId(1, 5))
     lone.settle()
@@ -433,13 +433,13 @@ def test_a_recovering_peer_does_not_count_without_a_state_or_during_an_installat
     ],
 )
 def test_a_failed_check_proves_an_old_copy_unless_the_peer_knows_of_the_loss(hard, acknowledged, went_back):
-    lone = Lone(hard=hard)
+    lone = LoneCore(hard=hard)
     lone.hear(1, AppendEntries(1, acknowledged, (), 0))
     assert (lone.state.went_back, WENT_BACK in lone.notes, bool(lone.saved)) == (went_back,) * 3
 
 
 def test_an_old_copy_is_noted_once_and_only_a_release_gives_it_an_aim():
-    lone = Lone(terms=(1,))
+    lone = LoneCore(terms=(1,))
     lone.hear(1, Heartbeat(1, 3))
     lone.hear(1, AppendEntries(1, LogId(1, 3), (), 0))
     lone.hear(1, AppendEntries(1, LogId(1, 2), (), 0))
@@ -450,7 +450,7 @@ def test_an_old_copy_is_noted_once_and_only_a_release_gives_it_an_aim():
 
 
 def test_a_release_means_nothing_to_a_peer_that_recovers_from_damage():
-    lone = Lone(hard=recovering(LogId(1, 5)))
+    lone = LoneCore(hard=recovering(LogId(1, 5)))
     lone.hear(1, AppendEntries(1, FIRST, (), 1))
     lone.hear(1, Heartbeat(1, 4))
     assert (lone.state.mode, lone.state.recover_to) == (Mode.RECOVERING, LogId(1, 5))
@@ -467,7 +467,7 @@ def test_a_release_means_nothing_to_a_peer_that_recovers_from_damage():
     ],
 )
 def test_an_old_copy_goes_on_voting_only_if_its_group_has_no_majority_without_it(voters, level, needed, stops):
-    lone = Lone(voters, level=level)
+    lone = LoneCore(voters, level=level)
     lone.hear(1, Heartbeat(1, 5, needed=needed))
     assert (lone.state.times_gone_back, lone.state.went_back) == (1, stops)
 
@@ -488,7 +488,7 @@ def test_an_old_copy_goes_on_voting_only_if_its_group_has_no_majority_without_it
     ],
 )
 def test_a_leader_that_is_answered_what_it_has_never_sent_resigns_and_drops_its_uncommitted_entries(reply, resigns):
-    lone = Lone().leading()
+    lone = LoneCore().leading()
     lone.propose()
     lone.hear(1, reply)
     assert (lone.leads, lone.state.went_back, lone.last) == ((False, True, 2) if resigns else (True, False, 3))
@@ -496,7 +496,7 @@ def test_a_leader_that_is_answered_what_it_has_never_sent_resigns_and_drops_its_
 
 
 def test_only_the_refusal_of_the_last_check_makes_a_leader_forget_what_a_peer_has_acknowledged():
-    lone, checks = Lone().leading(), []
+    lone, checks = LoneCore().leading(), []
     for _ in range(2):
         lone.propose()
         lone.ack(1)
@@ -508,14 +508,14 @@ def test_only_the_refusal_of_the_last_check_makes_a_leader_forget_what_a_peer_ha
 
 @pytest.mark.parametrize(("term", "match"), [(2, None), (3, 2)])
 def test_other_data_at_a_position_ends_the_term_only_of_the_leader_that_made_it(term, match):
-    lone = Lone(terms=(2,))
+    lone = LoneCore(terms=(2,))
     (reply,) = lone.hear(1, AppendEntries(term, FIRST, (entry(2, 2, b"other"),), 0))
     assert (lone.state.term, reply.match) == (3, match)
 
 
 def test_a_leader_fills_an_old_copy_once_and_not_while_it_hands_over():
     report = AppendReply(2, None, context=1, counts=False)
-    lone = Lone().leading()
+    lone = LoneCore().leading()
     lone.beats(1, 1, 2)
     lone.hear(1, report)
     assert (lone.notes, lone.last) == (["fills again"], 3)
@@ -534,7 +534,7 @@ def test_a_leader_fills_an_old_copy_once_and_not_while_it_hands_over():
     "message", [AppendEntries(3, LogId(3, 2), (), 0), AppendEntries(3, FIRST, (entry(3, 2),), 0)], ids=["prev", "entry"]
 )
 def test_a_peer_whose_leader_lacks_a_committed_entry_saves_that_once_and_takes_nothing(message):
-    lone = Lone(terms=(2,), hard=HardState(3, commit=2))
+    lone = LoneCore(terms=(2,), hard=HardState(3, commit=2))
     assert not lone.hear(1, message) and FORKED in lone.notes and lone.saved
     assert not lone.hear(1, message) and not lone.effects
     assert not lone.hear(1, chunk(lone, 3, LogId(3, 9))) and not lone.got("snapshots")

@@ -18,7 +18,7 @@ from shardkv.raftlog.membership import (
 from shardkv.raftlog.messages import AppendEntries, Heartbeat, TransferNow
 from shardkv.raftlog.net.base import CallFailed
 from shardkv.raftlog.types import LEVEL, Addition, LogId, Member, Mode
-from tests.raftlog.lone_core import Lone
+from tests.raftlog.lone_core import LoneCore
 from tests.raftlog.lone_node import LoneNode
 
 NEW = Member(3, 103)
@@ -187,7 +187,7 @@ async def test_a_new_peer_waits_for_members_that_are_silent_or_answer_nonsense(a
     ],
 )
 def test_a_peer_that_has_formed_alone_is_a_second_disk_if_a_member_calls_that_it_never_added(learners, ids, mode, lost):
-    state = Lone(1, learners).state
+    state = LoneCore(1, learners).state
     state.mode = mode
     try:
         refuse_if_outgrown(state, DiskIds(ids, True), 1)

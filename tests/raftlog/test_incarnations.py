@@ -7,7 +7,7 @@ from shardkv.raftlog.leadership import membership_proposal, with_incarnation
 from shardkv.raftlog.messages import AppendEntries, RequestVote, TransferNow
 from shardkv.raftlog.types import Entry, EntryKind, LogId
 from tests.raftlog.core_disk import membership_of
-from tests.raftlog.lone_core import Lone, entry
+from tests.raftlog.lone_core import LoneCore, entry
 
 BEFORE = membership_of(3)
 AFTER = with_incarnation(BEFORE, 0, 500)
@@ -34,7 +34,7 @@ def test_an_uncommitted_replacement_shuts_out_only_replies_and_older_programs(
 
 
 def test_a_disk_does_not_campaign_while_its_log_names_its_successor():
-    lone = Lone()
+    lone = LoneCore()
     lone.state.incarnation = OLD_DISK
     replacement = Entry(LogId(2, 2), EntryKind.MEMBERSHIP, membership_proposal(AFTER, 0).data)
     lone.hear(1, AppendEntries(2, LogId(1, 1), (replacement,), 1, 0))

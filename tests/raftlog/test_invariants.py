@@ -10,12 +10,12 @@ from shardkv.raftlog.leadership import membership_proposal, refresh_members
 from shardkv.raftlog.messages import AppendEntries, AppendReply, Envelope, Heartbeat, HeartbeatReply, SnapshotReply
 from shardkv.raftlog.state import Candidate, Effects, Promise, ReadRound, Save, SendMode, SentAppend
 from shardkv.raftlog.types import HardState, LogId, Member, Mode, RaftRole
-from tests.raftlog.lone_core import Lone, entry
+from tests.raftlog.lone_core import LoneCore, entry
 
 
 def leader(**config):
     """In term 2. Entry 4 is its first, and is committed. Entries 5 and 6 are durable, and on their way to the others."""
-    lone = Lone(terms=(1, 1), base=2, **config).leading()
+    lone = LoneCore(terms=(1, 1), base=2, **config).leading()
     lone.propose()
     lone.propose()
     return lone
@@ -116,7 +116,7 @@ def test_a_change_of_members_against_the_rules_is_found(committed, uncommitted, 
 
 
 def test_a_change_of_members_before_the_first_commit_of_a_term_is_found():
-    lone = Lone().elected()
+    lone = LoneCore().elected()
     change(lone, learners=members(3))
     with pytest.raises(InvariantBroken, match="has committed only 1"):
         check(lone.core)
@@ -162,7 +162,7 @@ def test_a_committed_entry_that_is_no_longer_durable_is_found():
 
 
 def test_an_old_entry_that_is_committed_by_counting_is_found():
-    lone = Lone(terms=(1, 1)).elected()
+    lone = LoneCore(terms=(1, 1)).elected()
     before = capture_core(lone.core)
     lone.state.commit = 3
     with pytest.raises(InvariantBroken, match="by counting"):
@@ -236,7 +236,7 @@ def another(lone):
 
 
 def forked():
-    lone = Lone()
+    lone = LoneCore()
     lone.state.forked = "it has seen a fork"
     return lone
 
@@ -244,28 +244,28 @@ def forked():
 @pytest.mark.parametrize(
     ("second", "said"),
     [
-        (lambda: Lone(terms=(1,)).elected(), "two leaders in one term"),
-        (lambda: Lone(terms=(2,)).elected(), "lacks the committed entry"),
-        (lambda: Lone(terms=(2,), hard=HardState(2, commit=2)), "two committed entries"),
+        (lambda: LoneCore(terms=(1,)).elected(), "two leaders in one term"),
+        (lambda: LoneCore(terms=(2,)).elected(), "lacks the committed entry"),
+        (lambda: LoneCore(terms=(2,), hard=HardState(2, commit=2)), "two committed entries"),
         (forked, "seen a fork"),
     ],
 )
 def test_a_core_that_contradicts_its_group_is_found(second, said):
     witness = GroupWitness()
-    witness.observe(Lone(terms=(1,)).leading().core)
+    witness.observe(LoneCore(terms=(1,)).leading().core)
     with pytest.raises(InvariantBroken, match=said):
         witness.observe(another(second()).core)
 
 
 def test_a_leader_need_not_have_what_a_later_term_has_committed():
     witness = GroupWitness()
-    witness.observe(Lone(terms=(2, 2)).leading().core)
-    witness.observe(another(Lone().elected()).core)
+    witness.observe(LoneCore(terms=(2, 2)).leading().core)
+    witness.observe(another(LoneCore().elected()).core)
     assert witness.leaders == {3: 0, 2: 1}
 
 
 def test_a_peer_that_went_back_is_found_if_nobody_put_it_back_or_if_it_still_votes():
-    lone, witness = Lone(), GroupWitness()
+    lone, witness = LoneCore(), GroupWitness()
     lone.state.times_gone_back = 1
     with pytest.raises(InvariantBroken, match="nobody has put it back"):
         witness.observe(lone.core)
@@ -279,7 +279,7 @@ def test_a_peer_that_went_back_is_found_if_nobody_put_it_back_or_if_it_still_vot
 
 
 def test_logs_that_agree_at_one_position_and_differ_before_it_are_found():
-    one, two, three = Lone(terms=(1, 2)), Lone(terms=(1, 1, 3)), Lone(terms=(2, 2))
+    one, two, three = LoneCore(terms=(1, 2)), LoneCore(terms=(1, 1, 3)), LoneCore(terms=(2, 2))
     GroupWitness().check_logs([one.core, two.core])
     with pytest.raises(InvariantBroken, match="agree at 3, but differ before"):
         GroupWitness().check_logs([one.core, two.core, three.core])

@@ -16,7 +16,7 @@ from shardkv.raftlog.messages import AppendEntries, Heartbeat, RequestVote, Tran
 from shardkv.raftlog.node import SAVE
 from shardkv.raftlog.node_journal import LOSSES_PER_TERM
 from shardkv.raftlog.types import LogId
-from tests.raftlog.lone_core import Lone, entry
+from tests.raftlog.lone_core import LoneCore, entry
 from tests.raftlog.lone_node import LoneNode, commands
 
 
@@ -37,13 +37,13 @@ def recorded_cause(lone):
 
 
 def following():
-    lone = Lone()
+    lone = LoneCore()
     lone.hear(1, Heartbeat(1, 0, no_lease=True))
     return lone
 
 
 def test_a_peer_that_has_known_no_leader_campaigns_because_of_its_start_also_the_second_time():
-    lone = Lone()
+    lone = LoneCore()
     assert [cause_of_next_election(lone) for _ in range(2)] == [(Cause.START, None)] * 2
 
 
@@ -65,13 +65,13 @@ def test_a_leader_is_dead_if_it_could_not_be_dialled_and_was_not_heard_since(gon
 
 
 def test_a_hand_over_names_its_sender_even_if_this_peer_has_not_heard_it_before():
-    lone = Lone()
+    lone = LoneCore()
     lone.hear(1, TransferNow(1))
     assert recorded_cause(lone) == (Cause.HAND_OVER, 1)
 
 
 def test_a_leader_without_answers_says_so_and_its_next_election_is_not_due_to_its_start():
-    lone, notes = Lone().leading(), []
+    lone, notes = LoneCore().leading(), []
     for _ in range(20):
         if lone.leads:
             lone.beats(1)
@@ -82,14 +82,14 @@ def test_a_leader_without_answers_says_so_and_its_next_election_is_not_due_to_it
 
 @pytest.mark.parametrize(("silent_s", "notes"), [(0.5, []), (0.625, [f"{PAUSED}500"])])
 def test_a_leader_notes_a_pause_in_which_a_follower_may_time_out(silent_s, notes):
-    lone = Lone().leading()
+    lone = LoneCore().leading()
     lone.beats(1, 1, 2)
     lone.wait(silent_s)
     assert lone.notes == notes
 
 
 def test_the_silence_of_an_idle_leader_is_no_pause():
-    lone, longest = Lone().leading(), 0
+    lone, longest = LoneCore().leading(), 0
     for _ in range(100):
         longest = max(longest, wait_s := lone.state.role.next_heartbeat - lone.now)
         lone.wait(wait_s)

@@ -15,7 +15,7 @@ from shardkv.raftlog.messages import (
 )
 from shardkv.raftlog.state import EntriesWanted, ReadDone
 from shardkv.raftlog.types import LEVEL, MAX_ENTRY_BYTES, NEAR, ZERO, LogId, Member, Proposal, ReplacementRefused
-from tests.raftlog.lone_core import Lone, entry
+from tests.raftlog.lone_core import LoneCore, entry
 
 INFINITY = float("inf")
 
@@ -43,7 +43,7 @@ INPUTS = {
 
 @pytest.mark.parametrize("method", [*INPUTS][:6])
 def test_a_leader_without_a_majority_steps_down_before_any_input(method):
-    lone = Lone(level=LEVEL - 1).leading()
+    lone = LoneCore(level=LEVEL - 1).leading()
     lone.now += 1.5
     lone.call(method, *INPUTS[method])
     assert (lone.leads, lone.last, lone.got("send")) == (False, 2, [])
@@ -51,7 +51,7 @@ def test_a_leader_without_a_majority_steps_down_before_any_input(method):
 
 @pytest.mark.parametrize("method", INPUTS)
 def test_any_input_shows_that_the_process_ran_while_its_disk_hung(method):
-    lone = Lone()
+    lone = LoneCore()
     lone.saves = False
     lone.hear(1, Heartbeat(2, 0))
     for _ in range(10):
@@ -65,7 +65,7 @@ def test_any_input_shows_that_the_process_ran_while_its_disk_hung(method):
 
 
 def test_proposals_fill_the_room_exactly_and_one_of_any_size_fits_an_empty_log():
-    lone = Lone(uncommitted_bytes_max=200).leading()
+    lone = LoneCore(uncommitted_bytes_max=200).leading()
     assert lone.propose(bytes(MAX_ENTRY_BYTES)) == LogId(2, 3)
     lone.ack(1)
     lone.propose(bytes(68))
@@ -74,7 +74,7 @@ def test_proposals_fill_the_room_exactly_and_one_of_any_size_fits_an_empty_log()
 
 @pytest.mark.parametrize("limit", [{"window_messages": 2}, {"window_bytes": 66, "append_bytes_max": 66}])
 def test_no_more_is_under_way_than_the_window_allows(limit):
-    lone, sent = Lone(**limit).leading(), []
+    lone, sent = LoneCore(**limit).leading(), []
     for _ in range(4):
         lone.propose()
         sent += appended(lone, 1)
@@ -84,7 +84,7 @@ def test_no_more_is_under_way_than_the_window_allows(limit):
 
 
 def test_a_fast_link_gets_a_larger_window_and_a_slow_one_no_append_of_that_size():
-    lone = Lone().leading()
+    lone = LoneCore().leading()
     lone.propose(bytes((256 << 10) - 32))
     lone.propose()
     assert not lone.got("send")
@@ -98,7 +98,7 @@ def test_a_fast_link_gets_a_larger_window_and_a_slow_one_no_append_of_that_size(
 
 
 def test_peers_that_need_the_same_entries_share_one_message():
-    lone = Lone(append_bytes_max=66).leading()
+    lone = LoneCore(append_bytes_max=66).leading()
     for proposals in ([Proposal(b"x")] * 2, [Proposal(bytes(99))]):
         lone.call("propose_many", proposals)
         one, two = lone.sent(AppendEntries)
@@ -110,20 +110,20 @@ def test_peers_that_need_the_same_entries_share_one_message():
     [(6, 3, 0, 3), (6, 9, 0, 6), (6, 2, 1, 4), (6, 3, 1, 4), (6, 5, 1, 5), (6, 3, 2, 3), (5, 2, 0, None)],
 )
 def test_after_a_refusal_the_leader_goes_on_after_the_last_entry_that_both_may_have(prev, hint, conflict_term, goes_on):
-    lone = Lone(terms=(1, 1, 3, 3, 3)).elected()
+    lone = LoneCore(terms=(1, 1, 3, 3, 3)).elected()
     refuse(lone, 1, prev, hint, conflict_term=conflict_term)
     assert [append[0] for append in appended(lone, 1)] == ([goes_on] if goes_on else [])
 
 
 def test_a_refusal_of_what_the_peer_has_acknowledged_since_sends_nothing_again():
-    lone = Lone().leading()
+    lone = LoneCore().leading()
     lone.propose()
     refuse(lone, 1, 2, 2)
     assert not lone.got("send")
 
 
 def test_an_append_is_sent_again_only_after_a_later_heartbeat_has_overtaken_it_for_long_enough():
-    lone = Lone().leading()
+    lone = LoneCore().leading()
     lone.beats(1, 1)
     lone.propose()
     lone.now += 1 / 32
@@ -137,14 +137,14 @@ def test_an_append_is_sent_again_only_after_a_later_heartbeat_has_overtaken_it_f
 
 
 def test_a_reply_to_a_heartbeat_commits_what_a_lost_acknowledgement_would_have():
-    lone = Lone().leading()
+    lone = LoneCore().leading()
     lone.propose()
     lone.answer(1, match=3, received=3)
     assert lone.state.commit == 3
 
 
 def test_a_leader_asks_once_for_an_append_that_is_late_and_not_for_one_that_is_committed():
-    lone = Lone().leading()
+    lone = LoneCore().leading()
     lone.propose()
     lone.ack(1)
     assert lone.core.deadline() == lone.now + 0.125
@@ -161,7 +161,7 @@ def test_a_leader_asks_once_for_an_append_that_is_late_and_not_for_one_that_is_c
 
 def behind(has, first_stored=3, **options):
     """The log in memory begins after 5, and on disk at `first_stored`. Peer 1 says how much it has."""
-    lone = Lone(terms=(1,) * 5, base=5, **options).elected()
+    lone = LoneCore(terms=(1,) * 5, base=5, **options).elected()
     lone.state.first_stored = first_stored
     lone.ack(2)
     refuse(lone, 1, 6, has + 1)
@@ -179,7 +179,7 @@ def test_a_peer_gets_entries_from_memory_or_from_the_disk_and_else_a_snapshot(ha
 
 @pytest.mark.parametrize("peer", [1, 3], ids=["replaced", "added"])
 def test_a_snapshot_for_a_new_disk_begins_only_when_its_peer_has_answered(peer):
-    lone = Lone().leading()
+    lone = LoneCore().leading()
     lone.propose()
     lone.ack(2)
     lone.core.compacted(LogId(2, 3))
@@ -243,7 +243,7 @@ def test_the_disk_tells_the_term_of_what_a_peer_has_acknowledged_below_the_base(
 
 
 def test_late_replies_do_not_end_a_snapshot_and_its_installation_commits():
-    lone = Lone(terms=(1,) * 4, base=5).elected()
+    lone = LoneCore(terms=(1,) * 4, base=5).elected()
     refuse(lone, 1, 5, 2)
     assert lone.got("snapshot_wanted") == [1]
     lone.ack(1, match=4)
@@ -298,7 +298,7 @@ def test_the_log_is_kept_for_peers_that_were_heard_lately_and_can_use_it():
 
 
 def test_followers_keep_nothing_for_a_peer_that_has_all_that_is_committed():
-    lone = Lone().leading()
+    lone = LoneCore().leading()
     assert {beat.keep_from for beat in lone.wait(0.125)} == {0}
 
 
@@ -334,7 +334,7 @@ def test_late_news_of_a_peer_change_nothing_once_it_or_the_lead_is_gone(gone, ne
 
 @pytest.mark.parametrize(("peer", "counts", "leads"), [(1, True, True), (1, False, False), (3, True, False)])
 def test_only_a_voter_that_counts_keeps_a_leader_in_office(peer, counts, leads):
-    lone = Lone(3, 1).leading()
+    lone = LoneCore(3, 1).leading()
     lone.now += 0.75
     lone.answer(peer, counts=counts)
     lone.wait(0.75)
@@ -342,7 +342,7 @@ def test_only_a_voter_that_counts_keeps_a_leader_in_office(peer, counts, leads):
 
 
 def test_bytes_that_move_keep_a_leader_in_office():
-    lone = Lone().leading()
+    lone = LoneCore().leading()
     lone.now += 0.75
     lone.call("on_partial_message", 1)
     lone.wait(0.75)
@@ -350,7 +350,7 @@ def test_bytes_that_move_keep_a_leader_in_office():
 
 
 def test_a_lease_counts_from_the_sending_of_a_heartbeat_and_ends_with_a_transfer():
-    lone = Lone(clock_drift=0.0).leading()
+    lone = LoneCore(clock_drift=0.0).leading()
     lone.wait(0.125)
     sent = lone.now
     lone.wait(0.125)
@@ -366,7 +366,7 @@ TROUBLES = [{}, {"no_space": True}, {"counts": False}, {"needs_snapshot": True},
 
 @pytest.mark.parametrize("trouble", TROUBLES)
 def test_a_group_is_idle_only_if_no_peer_has_a_problem(trouble):
-    lone = Lone().leading()
+    lone = LoneCore().leading()
     for _ in range(7):
         lone.beats(1, 1)
         lone.answer(2, **trouble)
@@ -374,7 +374,7 @@ def test_a_group_is_idle_only_if_no_peer_has_a_problem(trouble):
 
 
 def idle():
-    lone = Lone().leading()
+    lone = LoneCore().leading()
     lone.beats(8, 1, 2)
     assert not lone.wait(0.125)
     return lone
@@ -389,7 +389,7 @@ def test_any_work_ends_the_silence_of_an_idle_leader(method):
 
 
 def test_an_idle_leader_answers_a_follower_that_asks_and_a_busy_one_keeps_its_pace():
-    for lone, beats in ((idle(), 2), (Lone().leading(), 0)):
+    for lone, beats in ((idle(), 2), (LoneCore().leading(), 0)):
         lone.answer(1, context=0)
         assert len(lone.wait(0)) == beats
 
@@ -398,7 +398,7 @@ def test_an_idle_leader_answers_a_follower_that_asks_and_a_busy_one_keeps_its_pa
 
 
 def test_reads_beyond_the_limit_are_refused_and_those_beyond_the_rounds_wait():
-    lone, beats = Lone(reads_max=3, read_rounds_max=2).leading(), []
+    lone, beats = LoneCore(reads_max=3, read_rounds_max=2).leading(), []
     for token in "abcd":
         lone.call("read", token)
         beats.append(len(lone.sent(Heartbeat)))
@@ -408,7 +408,7 @@ def test_reads_beyond_the_limit_are_refused_and_those_beyond_the_rounds_wait():
 
 
 def test_a_leader_that_steps_down_refuses_each_waiting_read_once():
-    lone = Lone(read_rounds_max=1).leading()
+    lone = LoneCore(read_rounds_max=1).leading()
     lone.applies = False
     lone.propose()
     lone.ack(1)
@@ -428,7 +428,7 @@ def test_after_a_late_read_the_next_ones_ask_all_peers_but_not_after_a_late_appe
         lone.answer(1)
         return count
 
-    lone = Lone().leading()
+    lone = LoneCore().leading()
     lone.propose()
     assert len(lone.wait(1 / 32)) == 2 and asked() == 1
     lone.call("read", "late")
@@ -437,7 +437,7 @@ def test_after_a_late_read_the_next_ones_ask_all_peers_but_not_after_a_late_appe
 
 
 def test_a_leader_without_a_state_serves_nobody_and_hands_over_to_a_peer_that_has_one():
-    lone = Lone(terms=(1,), base=2, stateless=True).leading()
+    lone = LoneCore(terms=(1,), base=2, stateless=True).leading()
     assert lone.propose() == ProposalRefusal.TRANSFERRING
     lone.call("read", "read")
     assert lone.got("reads") == [ReadDone("read", False)]
@@ -456,8 +456,8 @@ def test_a_leader_without_a_state_serves_nobody_and_hands_over_to_a_peer_that_ha
 
 
 def test_the_lead_goes_only_to_another_voter_that_has_the_whole_log_and_writes_wait_for_a_limited_time():
-    assert not Lone().call("transfer", 1)
-    lone = Lone(3, 1).leading()
+    assert not LoneCore().call("transfer", 1)
+    lone = LoneCore(3, 1).leading()
     lone.propose()
     assert [lone.call("transfer", peer) for peer in (0, 3, 9, 1)] == [False, False, False, True]
     assert not lone.told(TransferNow)
@@ -473,7 +473,7 @@ def test_the_lead_goes_only_to_another_voter_that_has_the_whole_log_and_writes_w
 
 
 def test_a_leader_without_space_hands_over_and_pauses_after_a_failed_transfer():
-    lone, asked = Lone().leading(), []
+    lone, asked = LoneCore().leading(), []
     lone.beats(1, 1, 2)
     lone.core.set_no_space(True)
     lone.settle()
@@ -489,7 +489,7 @@ def test_a_leader_without_space_hands_over_and_pauses_after_a_failed_transfer():
 
 @pytest.mark.parametrize(("own", "others", "short"), [(0, 0, False), (0, 1, False), (0, 2, True), (1, 1, True)])
 def test_writes_need_a_majority_with_space(own, others, short):
-    lone = Lone().leading()
+    lone = LoneCore().leading()
     for peer in (1, 2):
         lone.answer(peer, no_space=peer <= others)
     lone.core.set_no_space(bool(own))
@@ -497,14 +497,14 @@ def test_writes_need_a_majority_with_space(own, others, short):
 
 
 def test_a_leader_whose_peers_are_silent_is_not_short_of_space():
-    lone = Lone().leading()
+    lone = LoneCore().leading()
     lone.answer(1, 2, needs_snapshot=True)
     assert not lone.core.short_of_space()
 
 
 @pytest.mark.parametrize(("fields", "took_s", "to"), [({}, 0.5, [1]), ({}, 0.625, []), ({"no_space": True}, 0, [])])
 def test_a_slow_disk_hands_over_only_to_a_peer_with_space_that_is_twice_as_fast(fields, took_s, to):
-    lone = Lone().leading()
+    lone = LoneCore().leading()
     lone.saves = False
     lone.propose()
     lone.now += took_s
@@ -515,7 +515,7 @@ def test_a_slow_disk_hands_over_only_to_a_peer_with_space_that_is_twice_as_fast(
 
 
 def test_a_peer_may_drop_its_state_only_once_a_new_leader_has_heard_the_others():
-    lone = Lone().leading()
+    lone = LoneCore().leading()
     lone.beats(8, 2)
     assert not lone.core.may_drop_state(1, 2, lone.now)
     lone.beats(1, 2)
@@ -540,15 +540,15 @@ def test_a_peer_may_drop_its_state_only_once_a_new_leader_has_heard_the_others()
     ],
 )
 def test_a_replacement_is_taken_only_for_a_silent_voter_with_a_later_incarnation(voters, level, peer, incarnation, why):
-    lone = Lone(voters, 1, level=level).leading()
+    lone = LoneCore(voters, 1, level=level).leading()
     lone.beats(9, voters - 1)
     outcome = lone.call("replace_member", peer, incarnation, 0)
     assert why in outcome.why if why else outcome == LogId(2, 3)
 
 
 def test_one_change_of_the_membership_waits_for_the_last():
-    assert Lone().call("replace_member", 1, 102, 0) == ReplacementRefused("this peer does not lead")
-    lone = Lone(level=LEVEL - 2).leading()
+    assert LoneCore().call("replace_member", 1, 102, 0) == ReplacementRefused("this peer does not lead")
+    lone = LoneCore(level=LEVEL - 2).leading()
     lone.beats(9, 2)
     for level, last in ((LEVEL - 2, 2), (LEVEL - 1, 3), (LEVEL, 3)):
         lone.call("propose_level", level, 0)
@@ -557,7 +557,7 @@ def test_one_change_of_the_membership_waits_for_the_last():
 
 
 def test_a_replacement_does_not_inherit_what_the_lost_disk_had_acknowledged():
-    lone = Lone(5).leading()
+    lone = LoneCore(5).leading()
     lone.propose()
     lone.ack(1)
     lone.beats(9, 2, 3, received=3)
@@ -570,24 +570,24 @@ def test_a_replacement_does_not_inherit_what_the_lost_disk_had_acknowledged():
 
 
 def test_a_read_asks_only_one_follower_also_if_no_other_was_heard_lately():
-    lone = Lone().leading()
+    lone = LoneCore().leading()
     lone.beats(3, 2)
     lone.call("read", "read")
     assert lone.told(Heartbeat) == [2]
 
 
 def test_no_group_is_idle_if_the_settings_say_so():
-    lone = Lone(idle_heartbeat_s=0.125).leading()
+    lone = LoneCore(idle_heartbeat_s=0.125).leading()
     lone.beats(9, 1, 2)
     assert {beat.idle for beat in lone.wait(0.125)} == {False}
 
 
 def test_a_leader_wakes_when_its_save_becomes_slow_and_when_a_transfer_ends():
-    lone = Lone(storage_slow_s=1 / 64).leading()
+    lone = LoneCore(storage_slow_s=1 / 64).leading()
     lone.saves = False
     lone.propose()
     assert lone.core.deadline() == lone.now + 1 / 64
-    lone = Lone().leading()
+    lone = LoneCore().leading()
     lone.now += 1 / 64
     lone.call("transfer", 1)
     lone.wait(7 / 64)
@@ -613,7 +613,7 @@ def test_a_check_names_the_last_position_that_a_peer_has_acknowledged_whatever_c
 
 
 def test_a_transfer_to_a_peer_that_is_gone_only_runs_out():
-    lone = Lone().leading()
+    lone = LoneCore().leading()
     member_rules.remove(lone.state, lone.state.role, 1, 0, lone.now)
     lone.state.role.transfer_to, lone.state.role.transfer_until = 1, lone.now + 0.125
     lone.settle()
@@ -622,7 +622,7 @@ def test_a_transfer_to_a_peer_that_is_gone_only_runs_out():
 
 
 def test_what_a_peer_acknowledged_while_it_healed_is_committed_as_soon_as_it_counts():
-    lone = Lone().elected()
+    lone = LoneCore().elected()
     lone.ack(1, counts=False)
     assert lone.state.commit < lone.last
     lone.answer(1, counts=True)
@@ -630,7 +630,7 @@ def test_what_a_peer_acknowledged_while_it_healed_is_committed_as_soon_as_it_cou
 
 
 def test_a_learner_gets_no_entry_before_the_first_one_of_the_term_is_committed():
-    lone = Lone(3, 1).elected()
+    lone = LoneCore(3, 1).elected()
     assert lone.told(AppendEntries) == [1, 2]
     lone.ack(1)
     assert lone.told(AppendEntries) == [3]

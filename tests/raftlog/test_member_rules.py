@@ -10,7 +10,7 @@ from shardkv.raftlog.refusals import NEEDS_UPGRADE
 from shardkv.raftlog.state import ReadDone
 from shardkv.raftlog.types import GIVEN_UP, LEVEL, MAX_VOTERS, NEAR, Addition, LogId, Member, Membership
 from tests.raftlog.core_disk import membership_of
-from tests.raftlog.lone_core import Lone, needed_incarnation
+from tests.raftlog.lone_core import LoneCore, needed_incarnation
 
 NEW, ASKED = Member(3, 103), Addition(3, "there")
 
@@ -48,7 +48,7 @@ def disk(number):
     ],
 )
 def test_an_addition_that_can_never_succeed_is_refused_for_good(before, new, asked, why):
-    lone = Lone().leading()
+    lone = LoneCore().leading()
     for earlier in before:
         add(lone, NEW, earlier)
     last, outcome = lone.last, add(lone, new, asked)
@@ -56,23 +56,23 @@ def test_an_addition_that_can_never_succeed_is_refused_for_good(before, new, ask
 
 
 def test_a_group_has_limits_of_size_and_level():
-    assert "at most" in add(Lone(MAX_VOTERS).leading(), Member(MAX_VOTERS, 100)).why
-    assert add(Lone(level=features.MEMBER_CHANGES - 1).leading()).why == NEEDS_UPGRADE
-    assert add(Lone(level=features.MEMBER_CHANGES).leading(), Member(3, 101 + NEAR)) == LogId(2, 3)
+    assert "at most" in add(LoneCore(MAX_VOTERS).leading(), Member(MAX_VOTERS, 100)).why
+    assert add(LoneCore(level=features.MEMBER_CHANGES - 1).leading()).why == NEEDS_UPGRADE
+    assert add(LoneCore(level=features.MEMBER_CHANGES).leading(), Member(3, 101 + NEAR)) == LogId(2, 3)
 
 
 @pytest.mark.parametrize(
     ("level", "recorded"), [(features.RECORDED_REQUESTS - 1, ()), (features.RECORDED_REQUESTS, (ASKED,))]
 )
 def test_a_request_is_recorded_from_its_level_on(level, recorded):
-    lone = Lone(level=level).leading()
+    lone = LoneCore(level=level).leading()
     add(lone, NEW, ASKED)
     assert lone.state.membership.additions == recorded
     assert member_rules.admitted(lone.state.membership, disk(7)) == (None if recorded else 103)
 
 
 def test_a_repeat_changes_nothing_and_a_second_disk_comes_only_after_the_first_is_given_up():
-    lone, seen = Lone().leading(), []
+    lone, seen = LoneCore().leading(), []
     for new, asked in [(NEW, ASKED)] * 2 + [(NEW, disk(7))] * 2 + [(Member(3, 104), disk(8))] * 2:
         at, members = add(lone, new, asked), lone.state.membership
         seen.append((at.index, members.incarnation_of(3), members.addition_of(3).disk))
@@ -81,7 +81,7 @@ def test_a_repeat_changes_nothing_and_a_second_disk_comes_only_after_the_first_i
 
 
 def test_a_learner_gets_no_second_disk_while_it_runs():
-    lone = Lone().leading()
+    lone = LoneCore().leading()
     add(lone)
     assert add(lone) == LogId(2, 4)
     lone.ack(3, match=2, counts=False)
@@ -92,7 +92,7 @@ def test_a_learner_gets_no_second_disk_while_it_runs():
 
 
 def test_each_change_waits_until_the_last_one_is_committed():
-    lone = Lone().leading()
+    lone = LoneCore().leading()
     add(lone, commit=False)
     assert add(lone, commit=False) == remove(lone, 2) == NOT_NOW
     lone.ack(3)
@@ -106,7 +106,7 @@ def has_voter_3(lone):
 
 
 def test_a_learner_votes_when_it_has_the_membership_and_all_that_is_committed():
-    lone = Lone().leading()
+    lone = LoneCore().leading()
     add(lone)
     lone.ack(3, match=2)
     assert not has_voter_3(lone)
@@ -119,7 +119,7 @@ def test_a_learner_votes_when_it_has_the_membership_and_all_that_is_committed():
 
 @pytest.mark.parametrize(("beats", "votes"), [(6, True), (9, False)])
 def test_under_load_it_is_enough_for_a_learner_to_reach_a_recent_end_of_the_log(beats, votes):
-    lone = Lone(3, 1).leading()
+    lone = LoneCore(3, 1).leading()
     lone.ack(3, match=1)
     lone.beats(1, 1)
     lone.propose()
@@ -132,14 +132,14 @@ def test_under_load_it_is_enough_for_a_learner_to_reach_a_recent_end_of_the_log(
 
 @pytest.mark.parametrize(("voters", "level"), [(MAX_VOTERS, LEVEL), (3, features.MEMBER_CHANGES - 1)])
 def test_a_learner_stays_one_in_a_full_group_and_below_the_level(voters, level):
-    lone = Lone(voters, 1, level=level).leading()
+    lone = LoneCore(voters, 1, level=level).leading()
     lone.ack(voters)
     lone.beats(2, voters)
     assert lone.last == 2
 
 
 def test_a_learner_without_a_record_gets_one_with_its_next_disk_and_then_votes():
-    lone = Lone(3, 1).leading()
+    lone = LoneCore(3, 1).leading()
     add(lone, NEW, disk(7))
     assert lone.state.membership.addition_of(3).disk == GIVEN_UP
     add(lone, NEW, disk(7))
@@ -148,7 +148,7 @@ def test_a_learner_without_a_record_gets_one_with_its_next_disk_and_then_votes()
 
 
 def test_a_disk_that_was_given_up_and_comes_back_is_shut_out_instead_of_promoted():
-    lone = Lone().leading()
+    lone = LoneCore().leading()
     for new, asked in [(NEW, ASKED), (NEW, disk(7)), (Member(3, 104), disk(8))]:
         add(lone, new, asked)
     lone.ack(3)
@@ -159,7 +159,7 @@ def test_messages_are_taken_from_the_newest_incarnation_and_from_none_whose_remo
     def needed():
         return [needed_incarnation(lone.state, peer) for peer in (2, 3)]
 
-    lone = Lone().leading()
+    lone = LoneCore().leading()
     add(lone, NEW, ASKED, commit=False)
     assert needed() == [102, 0]
     lone.ack(1)
@@ -180,7 +180,7 @@ def test_messages_are_taken_from_the_newest_incarnation_and_from_none_whose_remo
     ],
 )
 def test_a_far_incarnation_is_a_stranger_except_for_a_member_below_the_level(level, peer, incarnation, strange):
-    assert member_rules.is_stranger(Lone(level=level).state, Membership(()), peer, incarnation) == strange
+    assert member_rules.is_stranger(LoneCore(level=level).state, Membership(()), peer, incarnation) == strange
 
 
 @pytest.mark.parametrize(
@@ -197,7 +197,7 @@ def test_what_can_never_be_removed_is_named(members, peer, why):
 
 
 def test_a_removal_needs_new_answers_from_a_majority_of_those_that_stay():
-    lone = Lone().leading()
+    lone = LoneCore().leading()
     state, leader = lone.state, lone.state.role
     assert not member_rules.is_confirmed(state, leader, 0)
     lone.beats(1, 1)
@@ -207,7 +207,7 @@ def test_a_removal_needs_new_answers_from_a_majority_of_those_that_stay():
 
 
 def test_a_read_that_waited_only_for_a_peer_is_answered_when_that_is_removed():
-    lone = Lone(2).leading()
+    lone = LoneCore(2).leading()
     lone.call("read", "read")
     remove(lone, 1)
     assert lone.got("reads") == [ReadDone("read", True)]

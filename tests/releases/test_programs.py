@@ -103,8 +103,8 @@ LIFE = "docs/examples/recovery/test_life.py"
 
 def projects() -> list[tuple[str, str]]:
     """Each version of each project, with the last release that has it. A new script makes no new version.
-    The slow `controllers` and `library` are left out while the docs have the same version, which `test_both.py` and
-    `test_library_example.py` run."""
+    The slow `controllers` and `library` are left out while the docs have the same version, which `test_real_and_sim.py`
+    and `test_library_example.py` run."""
     versions = {
         str({file: text for file, text in example(release, name).items() if file not in SCRIPTS}): (release, name)
         for release in LATER

@@ -124,7 +124,7 @@ def opened(path: Path) -> Iterator[LmdbEngine]:
 
 
 @contextmanager
-def looking(path: Path, tables: tuple[str, ...] = TABLES) -> Iterator[LmdbEngine]:
+def opened_readonly(path: Path, tables: tuple[str, ...] = TABLES) -> Iterator[LmdbEngine]:
     engine = LmdbEngine.open_readonly(path, tables)
     try:
         yield engine
@@ -132,7 +132,7 @@ def looking(path: Path, tables: tuple[str, ...] = TABLES) -> Iterator[LmdbEngine
         engine.close()
 
 
-def the_line(call: Callable[[], Any], kind: type[StoreError] = CannotOpen) -> str:
+def error_line(call: Callable[[], Any], kind: type[StoreError] = CannotOpen) -> str:
     """The one line of the error that the call raises."""
     with pytest.raises(kind) as found:
         call()

@@ -20,7 +20,7 @@ from shardkv.store import directory
 from shardkv.store.data_file import check_structure, online_copy
 from shardkv.store.engine import CommitFailed, FormatMismatch, StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
-from tests.store.boxes import STAMP, TABLES, content, looking, nothing, opened, put, raw, the_line
+from tests.store.boxes import STAMP, TABLES, content, error_line, nothing, opened, opened_readonly, put, raw
 from tests.support.systems import LMDB_PAGE_BYTES
 
 CHECKOUT = Path(__file__).resolve().parents[2]
@@ -41,14 +41,14 @@ def test_a_new_environment_holds_what_filled_it(tmp_path: Path) -> None:
 def test_what_exists_is_not_made_again(path: Path) -> None:
     with opened(path) as engine:
         put(engine, "a", (b"k", b"v"))
-    assert "exists already" in the_line(lambda: LmdbEngine.create(path, TABLES, STAMP, nothing))
+    assert "exists already" in error_line(lambda: LmdbEngine.create(path, TABLES, STAMP, nothing))
     with opened(path) as engine:
         assert content(engine, "a") == {b"k": b"v"}
 
 
 def test_an_empty_directory_of_the_name_is_not_taken(tmp_path: Path) -> None:
     (tmp_path / "log").mkdir()
-    assert "exists already" in the_line(lambda: LmdbEngine.create(tmp_path / "log", TABLES, STAMP, nothing))
+    assert "exists already" in error_line(lambda: LmdbEngine.create(tmp_path / "log", TABLES, STAMP, nothing))
 
 
 def test_the_leftover_of_a_crashed_creation_is_removed(tmp_path: Path) -> None:
@@ -56,7 +56,7 @@ def test_the_leftover_of_a_crashed_creation_is_removed(tmp_path: Path) -> None:
     LmdbEngine.create(leftover, TABLES, STAMP, lambda txn: txn.put("a", b"old", b""))
     os.truncate(leftover / "data.mdb", PAGE // 2)
     (leftover / "else").write_text("x")
-    assert "does not exist" in the_line(lambda: LmdbEngine.open(path, TABLES, STAMP))
+    assert "does not exist" in error_line(lambda: LmdbEngine.open(path, TABLES, STAMP))
     LmdbEngine.create(path, TABLES, STAMP, nothing)
     assert not leftover.exists()
     with opened(path) as engine:
@@ -80,7 +80,7 @@ def test_a_creation_without_room_says_so_and_leaves_nothing(tmp_path: Path) -> N
     def create() -> None:
         LmdbEngine.create(tmp_path / "log", TABLES, STAMP, fill, map_size_bytes=1 << 20)
 
-    assert "MDB_MAP_FULL" in the_line(create, CommitFailed)
+    assert "MDB_MAP_FULL" in error_line(create, CommitFailed)
     assert list(tmp_path.iterdir()) == []
 
 
@@ -131,27 +131,27 @@ def test_what_was_committed_is_there_after_a_reopen(path: Path) -> None:
 
 
 def test_a_missing_directory_is_not_made(tmp_path: Path) -> None:
-    assert "does not exist" in the_line(lambda: LmdbEngine.open(tmp_path / "log", TABLES, STAMP))
-    assert "is not a database" in the_line(lambda: LmdbEngine.open_readonly(tmp_path / "log", TABLES))
+    assert "does not exist" in error_line(lambda: LmdbEngine.open(tmp_path / "log", TABLES, STAMP))
+    assert "is not a database" in error_line(lambda: LmdbEngine.open_readonly(tmp_path / "log", TABLES))
     assert list(tmp_path.iterdir()) == []
 
 
 def test_a_directory_without_a_database_is_left_alone(tmp_path: Path) -> None:
-    assert "data.mdb is missing" in the_line(lambda: LmdbEngine.open(tmp_path, TABLES, STAMP))
-    assert "data.mdb is missing" in the_line(lambda: LmdbEngine.open_readonly(tmp_path, TABLES))
+    assert "data.mdb is missing" in error_line(lambda: LmdbEngine.open(tmp_path, TABLES, STAMP))
+    assert "data.mdb is missing" in error_line(lambda: LmdbEngine.open_readonly(tmp_path, TABLES))
     assert list(tmp_path.iterdir()) == []
 
 
 def test_a_missing_table_is_named(path: Path) -> None:
-    assert "no table 'c'" in the_line(lambda: LmdbEngine.open(path, (*TABLES, "c"), STAMP))
-    assert "no table 'c'" in the_line(lambda: LmdbEngine.open_readonly(path, ("meta", "c")))
+    assert "no table 'c'" in error_line(lambda: LmdbEngine.open(path, (*TABLES, "c"), STAMP))
+    assert "no table 'c'" in error_line(lambda: LmdbEngine.open_readonly(path, ("meta", "c")))
     with opened(path):
         pass
 
 
 def test_another_stamp_is_refused_and_nothing_stays_held(path: Path) -> None:
     other = type(STAMP)("log", b"c" * 16, 1, 7, 3)
-    line = the_line(lambda: LmdbEngine.open(path, TABLES, other), FormatMismatch)
+    line = error_line(lambda: LmdbEngine.open(path, TABLES, other), FormatMismatch)
     assert line == f"{path} belongs to peer 2 of its group, not to peer 7"
     with opened(path):
         pass
@@ -161,14 +161,14 @@ def test_any_stamp_will_do_if_none_is_expected_but_there_must_be_one(path: Path)
     LmdbEngine.open(path, TABLES, None).close()
     with raw(path) as (env, dbs), env.begin(write=True) as txn:
         txn.delete(b"format", db=dbs["meta"])
-    assert "no format stamp" in the_line(lambda: LmdbEngine.open(path, TABLES, None), FormatMismatch)
+    assert "no format stamp" in error_line(lambda: LmdbEngine.open(path, TABLES, None), FormatMismatch)
 
 
 def test_a_file_of_lmdb_1_is_told_from_a_damaged_one(tmp_path: Path) -> None:
     lmdb.open(str(tmp_path / "log"), max_dbs=3, lib_version=1).close()
     for call in (LmdbEngine.open, LmdbEngine.open_readonly):
         args = (TABLES, STAMP)[: 2 if call == LmdbEngine.open else 1]
-        assert "LMDB 1.x" in the_line(lambda call=call, args=args: call(tmp_path / "log", *args), FormatMismatch)
+        assert "LMDB 1.x" in error_line(lambda call=call, args=args: call(tmp_path / "log", *args), FormatMismatch)
 
 
 def test_the_map_may_grow_from_one_open_to_the_next(tmp_path: Path) -> None:
@@ -224,8 +224,8 @@ def tell(child: subprocess.Popen[str], mebibytes: int) -> None:
 def test_a_second_open_in_the_process_is_refused_and_the_first_goes_on(path: Path) -> None:
     with opened(path) as engine:
         again = path.parent / "." / path.name
-        assert "open in this process already" in the_line(lambda: LmdbEngine.open(again, TABLES, STAMP))
-        assert "already open in this process" in the_line(lambda: LmdbEngine.open_readonly(path, TABLES))
+        assert "open in this process already" in error_line(lambda: LmdbEngine.open(again, TABLES, STAMP))
+        assert "already open in this process" in error_line(lambda: LmdbEngine.open_readonly(path, TABLES))
         put(engine, "a", (b"k", b"v"))
     with opened(path) as engine:
         assert content(engine, "a") == {b"k": b"v"}
@@ -234,7 +234,7 @@ def test_a_second_open_in_the_process_is_refused_and_the_first_goes_on(path: Pat
 @pytest.mark.medium
 def test_the_owner_is_named_to_another_process_and_its_death_frees_the_environment(path: Path) -> None:
     with owner(path) as child:
-        line = the_line(lambda: LmdbEngine.open(path, TABLES, STAMP))
+        line = error_line(lambda: LmdbEngine.open(path, TABLES, STAMP))
         assert f"in use by another process, {child.pid}" in line
         tell(child, 1)
         child.send_signal(signal.SIGKILL)
@@ -266,13 +266,13 @@ def test_a_file_may_grow_while_an_online_copy_begins(path: Path, tmp_path: Path,
     with owner(path) as child, monkeypatch.context() as patch:
         patch.setattr(lmdb, "open", open_and_grow)
         online_copy(path, copy)
-    with looking(copy) as engine:
+    with opened_readonly(copy) as engine:
         assert len(content(engine, "a")) == 20
 
 
 @pytest.mark.medium
 def test_one_may_look_beside_a_live_owner_whose_map_grows_beyond_ours(path: Path) -> None:
-    with owner(path) as child, looking(path) as engine:
+    with owner(path) as child, opened_readonly(path) as engine:
         assert content(engine, "a") == {}
         with engine.read() as before:
             tell(child, 20)
@@ -357,7 +357,7 @@ def test_nothing_is_done_across_a_fork(path: Path) -> None:
 
         def all_are_refused() -> None:
             for call in (lambda: content(engine, "a"), lambda: put(engine, "a", (b"k", b"v")), engine.info):
-                assert "fork" in the_line(call, StoreError)
+                assert "fork" in error_line(call, StoreError)
 
         assert forked(all_are_refused) == 0
 
@@ -381,7 +381,7 @@ def test_a_commit_that_fails_fences_the_engine_and_says_why(path: Path) -> None:
         put(engine, "a", (b"k", b"v"))
         with engine.read() as txn:
             with no_room_beyond((path / "data.mdb").stat().st_size):
-                assert "commit" in the_line(lambda: put(engine, "a", (b"big", bytes(1 << 20))), CommitFailed)
+                assert "commit" in error_line(lambda: put(engine, "a", (b"big", bytes(1 << 20))), CommitFailed)
             assert txn.get("a", b"k") == b"v"  # the loop may be reading, and hears of it by and by
         for call in (lambda: content(engine, "a"), lambda: put(engine, "a", (b"k", b"w"))):
             with pytest.raises(StoreError, match="fenced: a commit to it failed"):

@@ -8,7 +8,7 @@ import pytest
 from shardkv.store.data_file import check_structure, read_file_sizes, verify_pages
 from shardkv.store.engine import DamagedFile
 from shardkv.store.lmdb_engine import LmdbEngine
-from tests.store.boxes import STAMP, TABLES, content, looking, opened, put, raw, the_line
+from tests.store.boxes import STAMP, TABLES, content, error_line, opened, opened_readonly, put, raw
 from tests.support.systems import LMDB_PAGE_BYTES
 
 PAGE = LMDB_PAGE_BYTES
@@ -31,7 +31,7 @@ def test_a_truncated_file_gives_one_line_and_does_not_kill(path: Path, pages: fl
         lambda: LmdbEngine.open_readonly(path, TABLES),
         lambda: check_structure(path),
     ):
-        line = the_line(call)
+        line = error_line(call)
         assert str(path) in line
         assert "damaged" in line
     assert (path / "data.mdb").stat().st_size == left
@@ -42,7 +42,7 @@ def test_an_overwritten_meta_page_is_named(path: Path, page: int) -> None:
     with (path / "data.mdb").open("r+b") as file:
         file.seek(page * PAGE)
         file.write(bytes(64))
-    assert f"page {page} is not a meta page" in the_line(lambda: LmdbEngine.open(path, TABLES, STAMP))
+    assert f"page {page} is not a meta page" in error_line(lambda: LmdbEngine.open(path, TABLES, STAMP))
 
 
 def test_a_tail_of_half_a_page_after_a_full_disk_is_no_damage(path: Path) -> None:
@@ -67,7 +67,7 @@ def test_a_healthy_file_may_be_shorter_than_its_meta_page_says_and_is_opened(pat
     shape = read_file_sizes(path)
     assert shape.size_bytes < shape.needed_bytes, "LMDB writes such pages now: the walk at open has lost its reason"
     check_structure(path)
-    with looking(path) as engine:
+    with opened_readonly(path) as engine:
         assert content(engine, "a") == {}
     with opened(path) as engine:
         put(engine, "a", (b"k", b"v"))
@@ -87,7 +87,7 @@ def test_a_file_cut_off_inside_a_large_value_is_refused_and_left_as_it_is(path: 
     cut = cut[: len(cut) // PAGE * PAGE]
     data.write_bytes(cut)
     assert "a part of a long value" in verify_pages(path)[0]
-    assert "cut off" in the_line(lambda: LmdbEngine.open(path, TABLES, STAMP), DamagedFile)
+    assert "cut off" in error_line(lambda: LmdbEngine.open(path, TABLES, STAMP), DamagedFile)
     assert data.read_bytes() == cut
     data.write_bytes(whole)
     with opened(path) as engine:
@@ -125,7 +125,7 @@ def test_damaged_lists_every_bad_record_of_a_table(path: Path) -> None:
         txn.put(b"1", b"short", db=dbs["a"])
         txn.put(b"2", txn.get(b"3", db=dbs["a"]), db=dbs["a"])
         txn.put(b"4", b"\x09" + bytes(9), db=dbs["a"])
-    with looking(path) as engine:
+    with opened_readonly(path) as engine:
         found = {key: why for key, why, _ in engine.damaged("a")}
         assert sorted(found) == [b"1", b"2", b"4"]
         assert "checksum" in found[b"2"]

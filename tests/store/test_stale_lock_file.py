@@ -11,7 +11,7 @@ from shardkv.store.engine import CannotOpen
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.multi_process import MultiProcessEngine, write_lock
 from shardkv.store.read_guard import ReadGuard
-from tests.store.boxes import STAMP, TABLES, content, looking, opened, put
+from tests.store.boxes import STAMP, TABLES, content, opened, opened_readonly, put
 from tests.store.other_process import READER, other_process
 
 IN_A_COMMIT = """
@@ -109,7 +109,7 @@ def test_it_is_not_replaced_beside_a_writer_that_has_lost_all_its_lock_files(pat
 
 def test_a_refused_writer_leaves_a_reader_in_its_process_its_locks(path):
     probe = f"import fcntl; fcntl.lockf(open({str(path / 'lock.mdb')!r}, 'r+b'), fcntl.LOCK_EX | fcntl.LOCK_NB, 1)"
-    with looking(path):
+    with opened_readonly(path):
         with pytest.raises(CannotOpen, match="already open in this process"):
             alone(path)
         assert b"BlockingIOError" in subprocess.run([sys.executable, "-c", probe], capture_output=True).stderr

@@ -18,7 +18,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.tidy_rules import HOUSES, LINKED
+from tests.tidy_rules import LINKED, PACKAGES
 
 CHECKOUT = Path(__file__).resolve().parents[2]
 LIMIT_S = 100.0
@@ -151,13 +151,15 @@ def install_release(folder: Path, release: str) -> Path:
 
 def copy_without_links(source: Path) -> None:
     """What a build needs of the checkout, as a zip or a clone without symbolic links has it: a file in place of each link."""
-    for house in HOUSES:
-        shutil.copytree(CHECKOUT / house, source / house, symlinks=True, ignore=shutil.ignore_patterns("__pycache__"))
+    for package in PACKAGES:
+        shutil.copytree(
+            CHECKOUT / package, source / package, symlinks=True, ignore=shutil.ignore_patterns("__pycache__")
+        )
     for file in ("pyproject.toml", "setup.py", "README.md", "LICENSE"):
         shutil.copy(CHECKOUT / file, source)
-    for house in LINKED:
-        (source / "shardkv" / house).unlink()
-        (source / "shardkv" / house).write_text(f"../{house}")
+    for package in LINKED:
+        (source / "shardkv" / package).unlink()
+        (source / "shardkv" / package).write_text(f"../{package}")
 
 
 def build_wheel(folder: Path, options: tuple[str, ...]) -> Path:

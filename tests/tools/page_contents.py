@@ -9,7 +9,7 @@ from typing import NamedTuple
 VOID = ("meta", "input")
 
 
-class Drawn(NamedTuple):
+class DrawnSpan(NamedTuple):
     """One span: its lane, its look and what it says."""
 
     lane: str
@@ -17,13 +17,13 @@ class Drawn(NamedTuple):
     text: str
 
 
-class Seen(HTMLParser):
+class PageContents(HTMLParser):
     """The lanes, spans and words of a page. Reading it checks that every tag is closed and that nothing is loaded."""
 
     def __init__(self, page: str) -> None:
         super().__init__()
         self.lanes: list[str] = []
-        self.spans: list[Drawn] = []
+        self.spans: list[DrawnSpan] = []
         self.words = ""
         self._open: list[str] = []
         self.feed(page)
@@ -37,7 +37,7 @@ class Seen(HTMLParser):
         if tag == "b":
             self.lanes.append("")
         if tag == "i" and "title" in found:
-            self.spans.append(Drawn(self.lanes[-1], (found["class"] or "").split()[0], found["title"] or ""))
+            self.spans.append(DrawnSpan(self.lanes[-1], (found["class"] or "").split()[0], found["title"] or ""))
 
     def handle_startendtag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
         pass

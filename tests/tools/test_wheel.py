@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from shardkv.version import VERSION
-from tests.tidy_rules import HOUSES, LINKED, Tree
+from tests.tidy_rules import LINKED, PACKAGES, Tree
 from tests.tools.installed import CHECKOUT, WITHOUT_HYPOTHESIS, Install, copy_without_links
 
 pytestmark = pytest.mark.real_starts
@@ -82,9 +82,9 @@ def test_no_module_is_loaded_under_two_names() -> None:
     for line in done.stdout.splitlines():
         name, file = line.split(" ", 1)
         names.setdefault(file, []).append(name)
-    houses = [house for house in Tree(CHECKOUT).houses if house.module != NEEDS_LIBFUSE]
-    assert {house.path: names.get(str(CHECKOUT / house.path)) for house in houses} == {
-        house.path: [house.module] for house in houses
+    sources = [source for source in Tree(CHECKOUT).product_sources if source.module != NEEDS_LIBFUSE]
+    assert {source.path: names.get(str(CHECKOUT / source.path)) for source in sources} == {
+        source.path: [source.module] for source in sources
     }
 
 
@@ -114,7 +114,7 @@ def test_everything_names_the_same_version(installed: Install, tmp_path: Path) -
 def test_the_wheel_has_all_files_of_the_package_and_no_tests(installed: Install) -> None:
     (package,) = installed.folder.glob("lib/python*/site-packages/shardkv")
     found = {path.relative_to(package).as_posix() for path in package.rglob("*") if path.is_file()}
-    folders = tuple(f"{house}/" for house in HOUSES)
+    folders = tuple(f"{package}/" for package in PACKAGES)
     ours = {path.removeprefix("shardkv/") for path in Tree(CHECKOUT).paths if path.startswith(folders)}
     assert {path for path in found if "__pycache__" not in path} == ours
 
@@ -172,7 +172,7 @@ def test_an_sdist_is_whole_and_an_editable_install_of_it_makes_the_links(tmp_pat
     assert build(tmp_path / "zip", "sdist").returncode == 0
     subprocess.run(["tar", "-xf", f"zip/dist/shardkv-{VERSION}.tar.gz"], cwd=tmp_path, check=True)
     source = tmp_path / f"shardkv-{VERSION}"
-    folders = tuple(f"{house}/" for house in HOUSES)
+    folders = tuple(f"{package}/" for package in PACKAGES)
     assert {path for path in Tree(CHECKOUT).paths if path.startswith(folders)} <= set(Tree(source).paths)
 
     (source / "shardkv/store").write_text("../store")
@@ -181,7 +181,7 @@ def test_an_sdist_is_whole_and_an_editable_install_of_it_makes_the_links(tmp_pat
     assert (source / "shardkv/tools").read_text() == "mine"
     (source / "shardkv/tools").unlink()
     assert build(source, "editable").returncode == 0
-    assert [(source / "shardkv" / house).resolve() for house in LINKED] == [source / house for house in LINKED]
+    assert [(source / "shardkv" / package).resolve() for package in LINKED] == [source / package for package in LINKED]
 
     shutil.rmtree(source / "ctrler")
     assert build(source, "wheel").stderr == "this source of shardkv is not whole: ctrler/__init__.py is missing\n"

@@ -143,7 +143,7 @@ LENIENT = (*WITHOUT_ARGUMENTS, Method.PEER_TRANSFER, Method.PEER_FAILPOINTS, Con
 """Earlier releases have taken some missing, extra or wrongly typed arguments of these."""
 
 
-class Odd(NamedTuple):
+class OddArguments(NamedTuple):
     """Arguments. If they are `wrong`, they must be refused; others may be."""
 
     args: list[Any]
@@ -160,20 +160,24 @@ def replaced(value: Any) -> Iterator[tuple[Any, bool]]:
         yield from (({**value, key: odd}, wrong) for key in value for odd, wrong in replaced(value[key]))
 
 
-def inside(items: list[Any]) -> Iterator[Odd]:
+def inside(items: list[Any]) -> Iterator[OddArguments]:
     for at, item in enumerate(items):
-        yield from (Odd([*items[:at], odd, *items[at + 1 :]], wrong) for odd, wrong in replaced(item))
+        yield from (OddArguments([*items[:at], odd, *items[at + 1 :]], wrong) for odd, wrong in replaced(item))
 
 
-def miscounted(args: list[Any]) -> list[Odd]:
+def miscounted(args: list[Any]) -> list[OddArguments]:
     """With missing and with extra arguments."""
-    return [*(Odd(args[:count], True) for count in range(len(args))), Odd([*args, 0], True), Odd([*args, None], True)]
+    return [
+        *(OddArguments(args[:count], True) for count in range(len(args))),
+        OddArguments([*args, 0], True),
+        OddArguments([*args, None], True),
+    ]
 
 
-def twice_changed(args: list[Any], rng: Random) -> list[Odd]:
+def twice_changed(args: list[Any], rng: Random) -> list[OddArguments]:
     """Some with two changes."""
     once = list(inside(args))
-    return [Odd(rng.choice(list(inside(one.args))).args, False) for one in rng.sample(once, min(len(once), 5))]
+    return [OddArguments(rng.choice(list(inside(one.args))).args, False) for one in rng.sample(once, min(len(once), 5))]
 
 
 # --- peers -----------------------------------------------------------------------------------------------------------

@@ -1,4 +1,7 @@
-"""How a leader names the caller that asks for a change. tests/tools/inspect/timeline/test_timeline_causes.py has real callers."""
+"""How a leader names the caller that asks for a change.
+
+tests/tools/inspect/timeline/test_timeline_causes.py has real callers.
+"""
 
 from types import SimpleNamespace
 

@@ -26,7 +26,7 @@ from tests.shardkv.peer.odd_calls import (
     COMMANDS,
     LENIENT,
     TOKENS,
-    Odd,
+    OddArguments,
     Peer,
     examples,
     inside,
@@ -41,19 +41,19 @@ WAIT_S = 0.2
 """How long a call that may wait for others is left to work. Nothing depends on whether it ends."""
 
 
-def odd_arguments(args: list[Any], rng: Random) -> list[Odd]:
-    found = [Odd(args, False), *miscounted(args), *inside(args), *twice_changed(args, rng)]
+def odd_arguments(args: list[Any], rng: Random) -> list[OddArguments]:
+    found = [OddArguments(args, False), *miscounted(args), *inside(args), *twice_changed(args, rng)]
     return rng.sample(found, len(found))
 
 
-def odd_commands(rng: Random) -> Iterator[Odd]:
+def odd_commands(rng: Random) -> Iterator[OddArguments]:
     """Each has the bytes of a command as its only argument."""
     for tag, fields in COMMANDS.items():
-        yield from (Odd([dumps([int(tag), *odd.args])], odd.wrong) for odd in odd_arguments(fields, rng))
-    yield from (Odd([dumps(odd.args)], odd.wrong) for odd in inside([int(Tag.EXPIRE)]))
+        yield from (OddArguments([dumps([int(tag), *odd.args])], odd.wrong) for odd in odd_arguments(fields, rng))
+    yield from (OddArguments([dumps(odd.args)], odd.wrong) for odd in inside([int(Tag.EXPIRE)]))
 
 
-async def send(peer: Peer, method: int, odd: Odd, role: Role, *, named: bool = True) -> None:
+async def send(peer: Peer, method: int, odd: OddArguments, role: Role, *, named: bool = True) -> None:
     """Make one call, and check its reply."""
     methods = CONTROLLER_METHODS if named and not peer.settings.gid else METHODS
     row, what = methods.get(method), f"method {method} with {odd.args!r:.300} as {role.name}"
@@ -80,7 +80,7 @@ async def send_methods(peer: Peer, group: Peer, methods: list[int], rng: Random)
         for method in methods:
             allowed = [role for role in TOKENS if method not in rows or role >= rows[method].role]
             for args in right[method]:
-                odd = odd_arguments(args, rng) if method in rows else [Odd(args, True)]
+                odd = odd_arguments(args, rng) if method in rows else [OddArguments(args, True)]
                 for role in TOKENS:
                     for one in (*miscounted(args), *odd[:3]):
                         await send(peer, method, one, role, named=rng.random() < 0.8)
@@ -122,9 +122,9 @@ async def test_a_peer_outlives_odd_commands(kind: str, seed: int, tmp_path: Path
     rng = Random(seed)
     async with running(kind, tmp_path) as peer:
         for (command,), wrong in odd_commands(rng):
-            in_session = Odd([rng.randrange(3), rng.randrange(100), 0, 0, command], False)
+            in_session = OddArguments([rng.randrange(3), rng.randrange(100), 0, 0, command], False)
             await send(peer, Method.WRITE, in_session, rng.choice(list(TOKENS)))
-            await send(peer, Method.MOVE, Odd([0, 0, 0, 0, command], wrong), Role.PEER)
+            await send(peer, Method.MOVE, OddArguments([0, 0, 0, 0, command], wrong), Role.PEER)
 
 
 @pytest.mark.medium
@@ -151,7 +151,7 @@ async def test_a_peer_with_a_machine_of_ones_own_outlives_odd_arguments(tmp_path
 async def test_a_folder_outlives_odd_arguments_and_commands(tmp_path: Path) -> None:
     rng = Random(1)
     calls = [(m, odd) for m in Method for args in examples("")[m] for odd in odd_arguments(args, rng)]
-    calls += [(Method.WRITE, Odd([0, 0, 0, 0, *odd.args], odd.wrong)) for odd in odd_commands(rng)]
+    calls += [(Method.WRITE, OddArguments([0, 0, 0, 0, *odd.args], odd.wrong)) for odd in odd_commands(rng)]
     async with Connection(tmp_path / "folder") as server:
         for method, odd in calls:
             with trio.move_on_after(WAIT_S if method == Method.WATCH and not odd.wrong else float("inf")):

@@ -6,7 +6,7 @@ from shardkv.tools.chaos.load import Meter, Second
 from shardkv.tools.chaos.nemesis import FaultInterval
 from shardkv.tools.chaos.outcome import VIOLATION, ChaosOutcome, ChaosPlan
 from shardkv.tools.chaos.page import page
-from tests.tools.page_contents import Drawn, Seen
+from tests.tools.page_contents import DrawnSpan, PageContents
 
 
 async def test_the_page_has_a_lane_for_each_fault_beside_what_the_clients_saw() -> None:
@@ -20,12 +20,12 @@ async def test_the_page_has_a_lane_for_each_fault_beside_what_the_clients_saw() 
     ]
     outcome = ChaosOutcome(ChaosPlan(seed=7), VIOLATION, ["a key is <gone>"], bands=bands, meter=meter, lasted_s=5.0)
     outcome.metrics["a new leader"] = [0.25]
-    found = Seen(page(outcome))
+    found = PageContents(page(outcome))
     assert found.lanes[:3] == ["calls per second", "latency in ms", "waiting clients"]
     assert set(found.lanes[3:]) == {"kill-leader", "slow-disk"}
     struck = "server-1-0; <b> (1.0 to 2.0 s, kill-leader and slow-disk)"
-    assert {Drawn("kill-leader", "block", struck), Drawn("slow-disk", "block", struck)} <= set(found.spans)
-    assert Drawn("slow-disk", "half", "nobody <leads> (4.0 to 4.0 s, slow-disk)") in found.spans
+    assert {DrawnSpan("kill-leader", "block", struck), DrawnSpan("slow-disk", "block", struck)} <= set(found.spans)
+    assert DrawnSpan("slow-disk", "half", "nobody <leads> (4.0 to 4.0 s, slow-disk)") in found.spans
     assert all(
         words in found.words for words in ("violation", "a key is <gone>", "a new leader", "calls without an answer")
     )
@@ -35,6 +35,6 @@ async def test_the_headline_has_the_longest_time_in_which_clients_waited_in_vain
     meter = Meter()
     meter.seconds[:] = [Second(blocked=mark == "w", writes=mark == "+") for mark in "+ww+www+.....+"]
     bands = [FaultInterval(("kill-leader",), "server-1-0", 3.5, 6.0, 7.0)]
-    words = Seen(page(ChaosOutcome(ChaosPlan(seed=7), "passed", bands=bands, meter=meter, lasted_s=14.0))).words
+    words = PageContents(page(ChaosOutcome(ChaosPlan(seed=7), "passed", bands=bands, meter=meter, lasted_s=14.0))).words
     assert "Passed after 1 fault. No call was answered for 3 s." in words
     assert "2 incidents" in words and "During kill-leader." in words

@@ -38,7 +38,7 @@ from shardkv.tools.inspect.verdict.run_checks import findings
 from shardkv.wire.protocol import Method
 from tests.support.clusters import check_values, clients, controller_addresses, running_cluster, spread_puts
 from tests.support.waiting import growing_deadlines
-from tests.tools.page_contents import Seen
+from tests.tools.page_contents import PageContents
 
 pytestmark = pytest.mark.process
 
@@ -73,7 +73,7 @@ async def test_raft_peer_down_5d(tmp_path: Path, peers: int, store: str, down: s
     assert ">Passed<" in html and [peer for _, peer in rows] == [peer for _, peer in killed] != []
     for (shown, _), kill, (told_ms, _) in zip(rows, kills, killed, strict=True):
         assert format_time(kill.time_ms) <= shown <= format_time(told_ms)
-    page = Seen((tmp_path / "run.html").read_text())
+    page = PageContents((tmp_path / "run.html").read_text())
     assert [span.text for span in page.spans if span.lane == "step"] == [
         f"{n}: {line}" for n, (_, line) in enumerate(told, 1)
     ]

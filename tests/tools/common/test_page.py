@@ -28,7 +28,7 @@ from shardkv.tools.common.page import (
     svg,
 )
 from tests.support.chromium import chromium
-from tests.tools.page_contents import Drawn, Seen
+from tests.tools.page_contents import DrawnSpan, PageContents
 
 EVIL = "<script>alert(1)</script>\"'&"
 BARS = Bars("a < b & c", "s", ("one", "two"), (("first", (1.0, None)), ("second", (0.0, float("nan")))))
@@ -50,7 +50,7 @@ def lanes(*found: Lane, end: float = 10.0) -> Lanes:
 @pytest.mark.parametrize("chart", [BARS, LINES, Lines("none", "x", "y", {}), Bars("none", "s", ("one",), ())])
 def test_a_chart_is_well_formed_in_a_file_and_in_a_page(chart: Bars | Lines) -> None:
     assert tree.fromstring(svg([chart])).tag.endswith("svg")
-    assert chart.title in Seen(Page("t", [chart]).html()).words
+    assert chart.title in PageContents(Page("t", [chart]).html()).words
 
 
 def test_missing_values_are_no_bars() -> None:
@@ -94,8 +94,10 @@ def test_an_axis_names_round_values(axis: Axis, texts: list[str]) -> None:
 
 
 def test_a_page_shows_its_spans_and_explains_only_the_kinds_that_occur() -> None:
-    found = Seen(Page("t", [lanes(Lane("a", [Span("up", 1, 4, "runs"), Span("sign", 2, None, "says x")]))]).html())
-    assert found.spans == [Drawn("a", "block", "runs"), Drawn("a", "sign", "says x")]
+    found = PageContents(
+        Page("t", [lanes(Lane("a", [Span("up", 1, 4, "runs"), Span("sign", 2, None, "says x")]))]).html()
+    )
+    assert found.spans == [DrawnSpan("a", "block", "runs"), DrawnSpan("a", "sign", "says x")]
     assert "it runs" in found.words and "unused" not in found.words
 
 
@@ -141,7 +143,7 @@ def test_of_a_long_table_the_last_rows_are_shown() -> None:
     grid = Grid("events", ["what"])
     for number in range(10_000):
         grid.add(f"event {number}.", at=number)
-    words = Seen(Page("t", [grid]).html()).words
+    words = PageContents(Page("t", [grid]).html()).words
     assert f"The last {ROWS_MAX} of 10000." in words
     assert "event 9999." in words and f"event {10_000 - ROWS_MAX}." in words and "event 0." not in words
 
@@ -159,7 +161,7 @@ def test_no_text_can_be_markup() -> None:
     words = {"doubts": [EVIL], "subject": EVIL, "headline": EVIL, "incidents": cards, "lists": {EVIL: cards}}
     text = Page(EVIL, [block, grid, line, bars], EVIL, EVIL, True, [EVIL], **words).html()
     assert "<script>alert" not in text and text.count("<script") == 1
-    assert Drawn(EVIL, "sign", EVIL) in Seen(text).spans
+    assert DrawnSpan(EVIL, "sign", EVIL) in PageContents(text).spans
     assert "<script" not in svg([line, bars])
 
 

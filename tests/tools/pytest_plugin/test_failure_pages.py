@@ -17,7 +17,7 @@ from shardkv.tools.inspect.verdict.run_checks import judge
 from shardkv.tools.pytest_plugin.failure_facts import Secrets
 from tests.support.chromium import chromium
 from tests.support.inner_pytest import failure_reports, run_test_file
-from tests.tools.page_contents import Seen
+from tests.tools.page_contents import PageContents
 
 CLUSTERS = """
 import pytest, trio
@@ -91,7 +91,7 @@ def page_line(report):
 
 
 def read_page(report):
-    return Seen(Path(page_line(report)).read_text())
+    return PageContents(Path(page_line(report)).read_text())
 
 
 def disks_of(report):
@@ -203,7 +203,7 @@ def test_the_page_of_real_processes_has_no_secret(tmp_path):
     html = Path(page_line(report)).read_text()
     (record,) = tmp_path.glob(f"runs/test_real0/cluster-1/{RECORD_FILE}")
     entries = zlib.decompress(urlsafe_b64decode(re.search(r'id="packed"[^>]*>([^<]*)', html)[1])).decode()
-    assert "stored-token" in entries and f"the test killed it ({line_of(REAL, 'the kill')})" in Seen(html).words
+    assert "stored-token" in entries and f"the test killed it ({line_of(REAL, 'the kill')})" in PageContents(html).words
     for name in "admin.token", "cluster.secret":
         digits = re.search("[0-9a-f]{48,}", record.with_name(name).read_text())[0]
         assert not [at for at in range(len(digits) - 11) if digits[at : at + 12] in html + entries + record.read_text()]

@@ -49,7 +49,7 @@ from shardkv.tools.testkit.sim_cluster.network import RELIABLE
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
 from shardkv.wire.protocol import Method
 from tests.measure.campaign import summary
-from tests.tools.page_contents import Seen
+from tests.tools.page_contents import PageContents
 
 pytestmark = pytest.mark.virtual
 
@@ -254,7 +254,7 @@ def test_the_picture_has_a_lane_per_peer_and_the_events_their_times() -> None:
         story.attach(run)
 
     outcome = run_seed(5, story=attach, until="liveness")
-    page = Seen(story.html(outcome))
+    page = PageContents(story.html(outcome))
     shape = draw_parameters(5)
     assert {f"server-1-{peer}" for peer in range(shape.replicas)} | {"c0", "c1"} <= set(page.lanes)
     assert {name.removeprefix("fault: ") for name in outcome.marks if name.startswith("fault: ")} <= set(page.lanes)

@@ -28,7 +28,7 @@ from shardkv.wire.protocol import Freeze
 from tests.tools.inspect.helpers import read_in_process, run
 from tests.tools.inspect.peer_builder import NOON_MS, PeerBuilder, command, commands, journal_record, noop
 from tests.tools.inspect.small_peer import damage_record
-from tests.tools.page_contents import Seen
+from tests.tools.page_contents import PageContents
 
 LOG = [noop(2, 2, 0), *commands(3, 6, 2), noop(7, 3, 1, 2), *commands(8, 9, 3)]
 
@@ -235,7 +235,7 @@ def html(folder: Path, *directories: Path) -> str:
 
 
 def test_the_page_shows_every_peer_and_its_log(tmp_path: Path) -> None:
-    found = Seen(html(tmp_path, *cluster(tmp_path)))
+    found = PageContents(html(tmp_path, *cluster(tmp_path)))
     names = [f"server-1-{peer}" for peer in range(3)]
     assert found.lanes == names * 2  # over time, and their logs
     has = [(span.lane, span.text) for span in found.spans if span.text.startswith("has ") and span.look == "block"]
@@ -290,7 +290,9 @@ def test_the_page_of_a_large_log_is_small() -> None:
     text = page(traces, timeline_events(traces[:1]), [config] * 1000).html()
     assert len(text.encode()) < 2_000_000
     cells = [
-        span.text for span in Seen(text).spans if span.text.startswith("has 1 to ") or " to 1000000 of " in span.text
+        span.text
+        for span in PageContents(text).spans
+        if span.text.startswith("has 1 to ") or " to 1000000 of " in span.text
     ]
     assert len(cells) >= 6 and "The last 50 of 1000 configurations" in text
 

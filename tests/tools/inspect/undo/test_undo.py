@@ -29,7 +29,7 @@ from shardkv.tools.testkit.sim_cluster.network import RELIABLE, UNRELIABLE
 from shardkv.tools.testkit.sim_cluster.world import WALL_MS
 from tests.support.campaigns import CAMPAIGN
 from tests.tools.inspect.helpers import run
-from tests.tools.inspect.undo.undo_helpers import FILE, PATIENT, Tokens, names, said, show_life, undone
+from tests.tools.inspect.undo.undo_helpers import FILE, PATIENT, Tokens, names, show_life, undo_output, undone
 from tests.tools.inspect.write_scenarios import listed_runs, run_write_scenario, text, write_fork_side
 
 pytestmark = pytest.mark.slow
@@ -164,23 +164,23 @@ def test_a_repeated_load_and_a_delete_are_undone_together(accident) -> None:
         "gone": ("absent", None),
     }
     assert FILE.stat().st_mode & 0o077 == 0 and found.end["limits"] == []
-    report = said(accident, delete, load, again)
+    report = undo_output(accident, delete, load, again)
     assert all(f"\n    {key}" in report for key in left_out) and later in report
     assert undone(accident, delete, load, again, "--include-overwritten").values == found.values | {"b0": b"between"}
-    late = said(accident, delete, load, again, "--since", f"{RunName.parse(delete).first_ms}ms")
+    late = undo_output(accident, delete, load, again, "--since", f"{RunName.parse(delete).first_ms}ms")
     assert "themselves wrote 8 old values" in late and "load:" not in late and "themselves" not in report
 
 
 def test_the_first_run_alone_names_the_later_ones_even_beyond_the_named_keys(accident, monkeypatch) -> None:
     monkeypatch.setattr(undo_commands, "NAMED", 2)
     _, load, again, _, delete, _ = names(accident)
-    report = said(accident, load)
+    report = undo_output(accident, load)
     assert "0 keys can be restored" in report and again in report and f"9 of those in {delete}" in report
 
 
 def test_an_empty_undo_replaces_no_earlier_file(accident) -> None:
     FILE.write_text("earlier")
-    assert "no key to restore" in said(accident, names(accident)[1], "--output", FILE, code=3)
+    assert "no key to restore" in undo_output(accident, names(accident)[1], "--output", FILE, code=3)
     assert FILE.read_text() == "earlier"
 
 
@@ -213,7 +213,7 @@ def test_disks_that_end_before_the_run_make_the_undo_incomplete(tmp_path) -> Non
 
 def test_the_printed_command_keeps_the_prefix_of_its_list(tmp_path) -> None:
     folder = played_steps(tmp_path / "it's", lambda kv: kv.delete_many([ODD, *KEYS]))
-    said(*shlex.split(listed_runs(folder, "--prefix", "ff", "--hex")[0][-1]["undo"])[3:])
+    undo_output(*shlex.split(listed_runs(folder, "--prefix", "ff", "--hex")[0][-1]["undo"])[3:])
     assert parse_row(FILE.read_text().strip()) == (ODD, b"good", None)
 
 
@@ -250,8 +250,8 @@ def test_a_run_is_undone_from_a_time_on_and_an_outdated_name_is_noticed(tmp_path
     name = RunName.parse(names(folder)[-1])
     assert undone(folder, name).values == {"a0": b"good"}
     assert undone(folder, name, "--since", f"{name.last_ms}ms").values == {"a0": b"better"}
-    assert "after the last write" in said(folder, name, "--since", f"{name.last_ms + 1}ms", code=2)
-    assert f"to undo all, give {name}" in said(folder, name._replace(last_ms=name.first_ms), code=1)
+    assert "after the last write" in undo_output(folder, name, "--since", f"{name.last_ms + 1}ms", code=2)
+    assert f"to undo all, give {name}" in undo_output(folder, name._replace(last_ms=name.first_ms), code=1)
 
 
 def test_until_cuts_out_one_write_and_the_later_ones_are_other_writes(tmp_path) -> None:
@@ -269,13 +269,13 @@ def test_until_cuts_out_one_write_and_the_later_ones_are_other_writes(tmp_path) 
     assert undone(folder, name, "--until", at(0)).values == {"a0": b"good"}
     found = undone(folder, name, "--since", at(0.5), "--until", at(2.5))
     assert (found.values, found.having("changed"), found.end["limits"]) == ({"a2": b"good"}, {"a1"}, [])
-    assert "a later --until would include" in said(folder, name, "--until", at(2.5))
+    assert "a later --until would include" in undo_output(folder, name, "--until", at(2.5))
     outdated = name._replace(last_ms=name.first_ms)
     assert undone(folder, outdated, "--until", at(0.5)).values == {"a0": b"good"}
-    assert "to undo all" in said(folder, outdated, "--until", at(1.5), code=1)
-    assert "before the first write" in said(folder, name, "--until", at(-0.5), code=2)
-    assert "no write in the chosen time" in said(folder, name, "--since", at(0.3), "--until", at(0.6), code=2)
-    assert "--since is after --until" in said(folder, name, "--since", at(2), "--until", at(1), code=2)
+    assert "to undo all" in undo_output(folder, outdated, "--until", at(1.5), code=1)
+    assert "before the first write" in undo_output(folder, name, "--until", at(-0.5), code=2)
+    assert "no write in the chosen time" in undo_output(folder, name, "--since", at(0.3), "--until", at(0.6), code=2)
+    assert "--since is after --until" in undo_output(folder, name, "--since", at(2), "--until", at(1), code=2)
 
 
 def undo_commands_in(output: str) -> list[list[str]]:
@@ -295,13 +295,13 @@ def test_history_and_undo_offer_all_parts_of_a_paused_load(tmp_path, size: int) 
 
     folder = played_steps(tmp_path / "data", load)
     own, together, *_ = undo_commands_in(text(folder, KEYS[-1]))
-    report = said(*own)
+    report = undo_output(*own)
     assert {parse_row(line)[0].decode() for line in FILE.read_text().splitlines()} == {*KEYS[-size:]}
     assert "same client also" in report and undo_commands_in(report) == [together]
     assert undone(*own[:-2]).end["limits"] == [] and "same client also" in run("undo", *own, "--json")[2]
     assert undone(*together[:-2]).values.items() >= dict.fromkeys(KEYS[:8] + KEYS[9:], b"better").items()
-    assert "same client" not in said(*together)
-    assert "same client" not in said(*own, "--since", f"{RunName.parse(own[1]).first_ms}ms")
+    assert "same client" not in undo_output(*together)
+    assert "same client" not in undo_output(*own, "--since", f"{RunName.parse(own[1]).first_ms}ms")
 
 
 def test_a_part_that_has_only_created_keys_is_offered_too(tmp_path) -> None:
@@ -311,7 +311,7 @@ def test_a_part_that_has_only_created_keys_is_offered_too(tmp_path) -> None:
         await kv.put_many(dict.fromkeys(["{n}1", "{n}2", *KEYS], b"worse"), check=True)
 
     folder = played_steps(tmp_path / "data", load_twice)
-    (together,) = undo_commands_in(said(folder, names(folder)[-1]))
+    (together,) = undo_commands_in(undo_output(folder, names(folder)[-1]))
     found = undone(*together[:-2])
     assert (found.values, found.having("created")) == (dict.fromkeys(KEYS, b"good"), {"{n}1", "{n}2"})
 
@@ -351,8 +351,8 @@ def test_only_proven_values_are_saved_and_they_replace_no_earlier_file(moved, lo
     of_the_moved_shard = {key for key in KEYS if shard_of(key.encode(), 4) == 0}
     assert found.having("unproven") >= of_the_moved_shard
     FILE.write_text("earlier")
-    assert "another --output" in said(folder, *bad, "--output", FILE, code=3)
-    assert "cannot prove" in said(folder, *bad, "--prefix", min(of_the_moved_shard), "--output", FILE, code=3)
+    assert "another --output" in undo_output(folder, *bad, "--output", FILE, code=3)
+    assert "cannot prove" in undo_output(folder, *bad, "--prefix", min(of_the_moved_shard), "--output", FILE, code=3)
     assert FILE.read_text() == "earlier"
 
 
@@ -361,7 +361,7 @@ def test_a_fork_is_refused(tmp_path) -> None:
     runs = names(ours)
     shutil.rmtree(ours / "server-2-1")
     shutil.copytree(theirs / "server-2-1", ours / "server-2-1")
-    assert "group 2 is forked" in said(ours, *runs, "--prefix", "order", code=3)
+    assert "group 2 is forked" in undo_output(ours, *runs, "--prefix", "order", code=3)
 
 
 def test_stopped_disks_show_later_writes_only_until_their_end(accident) -> None:
@@ -371,12 +371,12 @@ def test_stopped_disks_show_later_writes_only_until_their_end(accident) -> None:
 
 def test_bad_arguments_are_refused(accident) -> None:
     name = names(accident)[1]
-    assert "not the name of a run" in said(accident, "3", code=2)
-    assert "there is no run" in said(accident, name, name.replace("load", "put"), code=2)
-    assert "is an address" in said("127.0.0.1:1", name, code=2)
+    assert "not the name of a run" in undo_output(accident, "3", code=2)
+    assert "there is no run" in undo_output(accident, name, name.replace("load", "put"), code=2)
+    assert "is an address" in undo_output("127.0.0.1:1", name, code=2)
     os.mkfifo("pipe")
-    assert "regular file" in said(accident, name, "--output", "pipe", code=2)
-    assert "cannot be written" in said(accident, name, "--output", "no/folder", code=2)
+    assert "regular file" in undo_output(accident, name, "--output", "pipe", code=2)
+    assert "cannot be written" in undo_output(accident, name, "--output", "no/folder", code=2)
 
 
 @pytest.mark.process

@@ -24,7 +24,7 @@ from tests.support.campaigns import CAMPAIGN
 from tests.support.redis_port import redis_port
 from tests.support.waiting import until
 from tests.tools.inspect.helpers import read_in_process, run
-from tests.tools.inspect.undo.undo_helpers import FILE, Tokens, names, said, show_life, undone
+from tests.tools.inspect.undo.undo_helpers import FILE, Tokens, names, show_life, undo_output, undone
 from tests.tools.inspect.write_scenarios import listed_runs, run_write_scenario, text
 
 pytestmark = pytest.mark.slow
@@ -126,7 +126,7 @@ def test_random_writes_of_redis_connections_are_undone_exactly_or_with_the_doubt
     }
     assert mixed == {("token x", False), ("token x", True)}
     assert all(RunName.parse(one["run"]).writer.token in (None, *token_ids(shop, intern)) for one in runs)
-    assert "The same token also" in said(folder, runs[0]["run"])
+    assert "The same token also" in undo_output(folder, runs[0]["run"])
 
 
 def token_ids(*tokens: str) -> list[str]:
@@ -154,8 +154,8 @@ def test_an_old_name_is_refused_only_if_it_would_revert_the_writes_of_another_to
     old, old_second = old_name(first), old_name(second)
     FILE.write_text("earlier")
     for filters in ((), ("--prefix", "b/")):
-        assert second in said(folder, old, *filters, "--output", FILE, code=2)
-    assert f"In its place, give {first} " in said(folder, old, code=2) and FILE.read_text() == "earlier"
+        assert second in undo_output(folder, old, *filters, "--output", FILE, code=2)
+    assert f"In its place, give {first} " in undo_output(folder, old, code=2) and FILE.read_text() == "earlier"
     assert undone(folder, old, "--prefix", "a/").values.keys() == {"a/0", "a/1"}
     assert undone(folder, old, "--since", f"{old.last_ms}ms").values.keys() == {"a/1"}
     assert undone(folder, old, "--until", f"{old.first_ms}ms").values.keys() == {"a/0"}
@@ -192,7 +192,7 @@ def test_an_old_name_that_fits_two_tokens_is_refused_unless_it_is_given_for_both
     first, second = (name for name in names(folder) if name.startswith("put-"))
     old = old_name(first)
     assert old == old_name(second)
-    error = said(folder, old, code=2)
+    error = undo_output(folder, old, code=2)
     assert first in error and second in error
     assert len(undone(folder, old, old).values) == len(undone(folder, old, first).values) == 2
     assert undone(folder, old, "--prefix", "{a}2").values.keys() == {"{a}2"}
@@ -211,7 +211,7 @@ def test_an_old_name_is_not_taken_for_a_token_that_wrote_at_neither_of_its_times
     folder = run_write_scenario(tmp_path / "data", story)
     first, second = (name for name in names(folder) if name.startswith("put-token."))
     shutil.rmtree(folder / "server-2-0")
-    error = said(folder, old_name(first), "--output", FILE, code=2)
+    error = undo_output(folder, old_name(first), "--output", FILE, code=2)
     assert "no write at either of its two times" in error and second in error and not FILE.exists()
     assert undone(folder, old_name(first), second, code=1).values == {"a/0": b"good"}
 
@@ -238,7 +238,7 @@ def test_the_two_runs_of_one_redis_connection_lead_to_each_other(tmp_path, monke
     _, _, own, passed_on, other = names(folder)
     assert "several runs at the same time" in text(folder)
     assert f"{own} {passed_on} --output" in text(folder, "users/1") and other not in text(folder, "users/1")
-    assert f"{passed_on} {own} --output" in said(folder, passed_on)
+    assert f"{passed_on} {own} --output" in undo_output(folder, passed_on)
 
 
 def test_a_peer_that_tells_no_token_ids_still_has_a_run_for_each_token(tmp_path, monkeypatch) -> None:

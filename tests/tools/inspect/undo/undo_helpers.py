@@ -32,7 +32,7 @@ class Undone(NamedTuple):
         return {key for key, row in self.keys.items() if row["outcome"] == outcome}
 
 
-def said(*arguments: object, code: int = 0) -> str:
+def undo_output(*arguments: object, code: int = 0) -> str:
     with read_in_process():
         found, out, error = run("undo", *arguments)
     assert found == code, out + error
@@ -41,7 +41,7 @@ def said(*arguments: object, code: int = 0) -> str:
 
 def undone(*arguments: object, code: int = 0) -> Undone:
     FILE.unlink(missing_ok=True)
-    *keys, end = map(json.loads, said(*arguments, "--output", FILE, "--json", code=code).splitlines())
+    *keys, end = map(json.loads, undo_output(*arguments, "--output", FILE, "--json", code=code).splitlines())
     assert end["complete"] == (code == 0)
     return Undone(list(map(parse_row, FILE.read_text().splitlines())), {row.get("key"): row for row in keys}, end)
 

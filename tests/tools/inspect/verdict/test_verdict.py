@@ -26,7 +26,7 @@ from shardkv.wire.protocol import Put
 from tests.support.disks import LOG, fault_findings, set_hard_state, start_event, write_event_log, write_peers
 from tests.tools.inspect.helpers import browser_data, run
 from tests.tools.inspect.peer_builder import NOON_MS, PeerBuilder, command, commands, journal_record, noop
-from tests.tools.page_contents import Seen
+from tests.tools.page_contents import PageContents
 
 # --- rollback --------------------------------------------------------------------------------------------------------
 
@@ -422,7 +422,7 @@ def test_a_folder_is_fine(tmp_path: Path) -> None:
         kv.put("key", b"value")
     code, out, _ = run(tmp_path / "folder", "--html", tmp_path / "page.html")
     assert (tmp_path / "page.html").stat().st_mode & 0o777 == 0o600
-    assert code == 0 and out.startswith("Fine") and "Fine" in Seen((tmp_path / "page.html").read_text()).words
+    assert code == 0 and out.startswith("Fine") and "Fine" in PageContents((tmp_path / "page.html").read_text()).words
 
 
 def test_a_folder_is_no_kvsrv_and_has_no_group(tmp_path: Path) -> None:
@@ -460,7 +460,7 @@ def test_the_page_begins_with_the_verdict_and_has_every_entry_as_text(tmp_path: 
     shutil.copytree(tmp_path / "server-1-0", tmp_path / "<i>copy")
     assert run(tmp_path, "--html", tmp_path / "page.html")[0] == 1
     html = (tmp_path / "page.html").read_text()
-    words = Seen(html).words
+    words = PageContents(html).words
     assert words.index("Faulty") < words.index("<i>copy") < words.index("Do not start") < words.index("Peers over time")
     entries = browser_data(tmp_path / "page.html")[1]
     assert [entry[1] for entry in entries] == list(range(1, 11)) and "</script><b>" in entries[-1][-1][0][0]

@@ -17,7 +17,7 @@ from shardkv.tools.testkit.history.html_report import render_history
 from shardkv.tools.testkit.history.linearizability import judge
 from tests.support.histories import read_history
 from tests.support.strategies import CHARACTERS
-from tests.tools.page_contents import Drawn, Seen
+from tests.tools.page_contents import DrawnSpan, PageContents
 
 pytestmark = pytest.mark.virtual
 
@@ -45,8 +45,8 @@ def test_json_and_html(tmp_path: Path) -> None:
     found = json.loads(output)
     assert code == 1 and found["verdict"] == "illegal" and found["operations"] == 3
     assert found["failed"][0]["explained"] == 2 and len(found["failed"][0]["stuck"]) == 1
-    page = Seen((tmp_path / "why.html").read_text(encoding="utf-8"))
-    assert Drawn("b", "block", "get k -> one [0.5000..0.6000]") in page.spans and "not linearizable" in page.words
+    page = PageContents((tmp_path / "why.html").read_text(encoding="utf-8"))
+    assert DrawnSpan("b", "block", "get k -> one [0.5000..0.6000]") in page.spans and "not linearizable" in page.words
     assert [span.text for span in page.spans if span.lane == "key k"] == [
         "is one",
         "is two",
@@ -129,7 +129,7 @@ def test_a_picture_hides_nothing_of_what_a_client_said() -> None:
         Op("<b>", "put", b"k", b"<i>", None, 0.0, 1.0, "ok", 1),
         Op("<b>", "get", b"k", b"x&y", None, 2.0, 3.0, "ok", 1),
     ]
-    page = Seen(render_history(ops, judge(ops), "<title>"))
+    page = PageContents(render_history(ops, judge(ops), "<title>"))
     assert [span.text.split(" [")[0] for span in page.spans if span.lane == "<b>"] == [
         "put k=<i> -> ok, version 1",
         "get k -> x&y, version 1",

@@ -10,7 +10,7 @@ from shardkv.testing import Model, QueueModel
 from shardkv.tools.cli.main import cli
 from shardkv.tools.testkit.history import history_file
 from tests.support.histories import RIGHT, WRONG
-from tests.tools.page_contents import Seen
+from tests.tools.page_contents import PageContents
 
 pytestmark = pytest.mark.virtual
 
@@ -175,7 +175,7 @@ def test_the_page_lists_what_is_wrong_and_never_replaces_the_history(tmp_path):
     file.write_text(WRONG)
     assert CliRunner().invoke(cli, ["check", str(file), *REGISTER, "--html", str(file)]).exit_code == 2
     assert CliRunner().invoke(cli, ["check", str(file), *REGISTER, "--html", str(page)]).exit_code == 1
-    words = Seen(page.read_text()).words
+    words = PageContents(page.read_text()).words
     assert "wrong: read 3" in words and "The operations that are wrong" in words and file.read_text() == WRONG
 
 
