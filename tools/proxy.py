@@ -48,13 +48,15 @@ __all__ = ["CUT", "PERFECT", "UNRELIABLE", "Conditions", "LinkCount", "Proxy", "
 
 @dataclass(frozen=True, slots=True)
 class Conditions:
-    """How well frames travel on a link. `loss` is the probability that a frame is lost. The others take a random time from
-    `delay_s`, in seconds. Frames of one connection arrive in order unless `reordered` is set.
+    """How well frames travel on a link. `loss` is the probability that a frame is lost. The other frames are delayed by
+    a random time in the range `delay_s`, in seconds. Frames of one connection arrive in order unless `reordered` is
+    set.
 
     On a link that is `cut` nothing arrives, and neither does the end of a connection. The handshake of a connection is
     never lost: it waits until the link works again, because TCP would repeat it.
 
-    `bytes_per_s` is the bandwidth, which the connections of a link share. With one, a long frame arrives piece by piece.
+    `bytes_per_s` is the bandwidth, which the connections of a link share. If it is limited, a long frame arrives piece
+    by piece.
     """
 
     loss: float = 0.0
@@ -73,32 +75,34 @@ class Conditions:
             raise ValueError(f"bytes_per_s is {self.bytes_per_s}; it must be above 0")
 
     def drops(self, rng: Random) -> bool:
-        """Whether the next frame is lost."""
+        """Decide randomly whether the next frame is lost. On a cut link it always is."""
         return self.cut or (self.loss > 0 and rng.random() < self.loss)
 
     def takes_s(self, rng: Random) -> float:
-        """How long the next frame travels."""
+        """Draw the delay of the next frame, in seconds."""
         return rng.uniform(*self.delay_s) if self.delay_s[1] > 0 else 0.0
 
 
 PERFECT: Final = Conditions()
 CUT: Final = Conditions(cut=True)
 UNRELIABLE: Final = Conditions(loss=0.1, delay_s=(0.0, 0.026), reordered=True)
-"""The labs' unreliable network: one frame in ten is lost, the others take up to 26 ms and overtake each other."""
+"""The conditions of the labs' unreliable network: one frame in ten is lost, the others take up to 26 ms and overtake
+each other."""
 
 RESENT_S = 0.2
-"""How much later plain bytes arrive if they are lost once: after this time Linux sends them again."""
+"""The extra delay of plain bytes that are lost once. It stands for Linux's TCP retransmission timeout."""
 TRAVELLING_BYTES_MAX = 16 << 20
-"""While so many bytes of a connection are on their way, the proxy reads no more from it. So a fast sender is slowed down,
-as by a real network."""
+"""The number of bytes in flight on a connection above which the proxy stops reading from it. This slows a fast sender
+down, as a real network would."""
 PIECE_BYTES = 4 << 10
 CATCH_UP_S = 0.03
-"""A link with a bandwidth passes pieces of this size. If the proxy is late, it makes up for so much time."""
+"""How much lost time a link with limited bandwidth makes up for if the proxy runs late. Such a link sends chunks of
+`PIECE_BYTES`."""
 
 
 class ProxyLink:
-    """One link, and how many frames arrived or were lost on it, handshakes included. `swallows` counts how often its
-    open connections were made to pass nothing more."""
+    """One direction between two hosts: its conditions, and how many frames arrived or were lost on it, handshakes
+    included. `swallows` counts how often its open connections were made to drop all further frames."""
 
     def __init__(self, rng: Random, conditions: Conditions = PERFECT) -> None:
         self.conditions = conditions
@@ -111,7 +115,7 @@ class ProxyLink:
         self._changed = trio.Event()
 
     def set(self, conditions: Conditions) -> None:
-        """Change the conditions."""
+        """Replace the link's conditions, and wake the tasks that wait for it to open."""
         if conditions != self.conditions:
             self.conditions = conditions
             self._changed.set()
@@ -123,7 +127,7 @@ class ProxyLink:
             await self._changed.wait()
 
     async def carry(self, data: bytes, target: trio.abc.SendStream) -> None:
-        """Send as fast as the bandwidth allows."""
+        """Send `data` to `target` as fast as the link's bandwidth allows, pausing while the link is cut."""
         done = 0
         while done < len(data):
             size, rate = len(data) - done, self.conditions.bytes_per_s
@@ -144,7 +148,7 @@ class Handshake:
         self.frames = 1
 
     def observe_server_frame(self, answer: bytes) -> None:
-        """The server has sent this frame."""
+        """Inspect the server's first frame, and expect a second handshake frame if it asks for a proof."""
         with suppress(FrameError):
             self.frames += decode_welcome(answer).answer is HandshakeStatus.PROVE
 
@@ -162,7 +166,8 @@ class Flow:
         *,
         answers: bool = False,
     ) -> None:
-        """Both flows of a connection have the same `handshake`. `answers`: this is the server's."""
+        """Both flows of a connection share one `handshake`. `answers` is True for the flow from the server to the
+        caller."""
         self._link = link
         self._swallows = link.swallows
         self._handshake = handshake or Handshake()
@@ -236,8 +241,8 @@ class Flow:
                 await self._moved.wait()
 
     async def _write_to_target(self, frames: list[bytes]) -> None:
-        """Deliver frames. If the link was cut meanwhile, they are lost, except the handshake. A connection that swallows
-        loses all."""
+        """Deliver `frames`. If the link was cut meanwhile, they are lost, except those of the handshake. If the
+        connection was told to swallow frames, all are lost."""
         link = self._link
         size = sum(map(len, frames))
         if link.swallows != self._swallows or (link.conditions.cut and self._arrived >= self._handshake.frames):
@@ -251,7 +256,8 @@ class Flow:
 
 
 class ByteFlow(Flow):
-    """The same for plain bytes."""
+    """A `Flow` that carries plain bytes instead of frames. Nothing is lost or reordered: lost or cut-off bytes arrive
+    later, as with TCP."""
 
     async def _read_source(self) -> None:
         link = self._link
@@ -282,8 +288,8 @@ class LinkCount(NamedTuple):
 
 @asynccontextmanager
 async def open_proxy(addresses: Mapping[str, str], rng: Random | None = None) -> AsyncIterator[Proxy]:
-    """A network of the hosts that listen at `addresses` (from names to "host:port"). At first it loses and delays nothing.
-    Losses and delays are drawn from `rng`. At the end of the block all ports and connections are closed."""
+    """Open a proxy for the hosts that listen at `addresses` (from names to "host:port"). At first it loses and delays
+    nothing. Losses and delays are drawn from `rng`. At the end of the block all ports and connections are closed."""
     async with trio.open_nursery() as nursery:
         yield Proxy(nursery, addresses, rng or Random(0))
         nursery.cancel_scope.cancel()
@@ -291,7 +297,8 @@ async def open_proxy(addresses: Mapping[str, str], rng: Random | None = None) ->
 
 @with_old_members
 class Proxy:
-    """The network. Made by `open_proxy`. See the module."""
+    """A TCP proxy that injects loss, delays and cuts on the links between named hosts. Create it with `open_proxy`. The
+    module's docstring shows how to use it."""
 
     _CUT = CUT  # for the old member `split`
 
@@ -325,8 +332,8 @@ class Proxy:
         return dict(routes)
 
     async def open_port(self, host: str, port: int, caller: Callable[[trio.SocketStream], str]) -> int:
-        """Open a port through which all others reach `port` of this host, with any bytes. `caller` says which host has made a
-        connection. Raises `OSError` if there is no free port."""
+        """Open a proxy port that relays plain bytes to `port` of `host`, and return its number. `caller` returns the
+        name of the host that made a connection. Raises `OSError` if there is no free port."""
         self._addresses.setdefault(host, f"{HOST}:{port}")
         listeners = await trio.open_tcp_listeners(0, host=HOST)
 
@@ -345,7 +352,7 @@ class Proxy:
     # --- how the network is ------------------------------------------------------------------------------------------
 
     def link(self, source: str, target: str) -> ProxyLink:
-        """The link from one host to another. Raises `KeyError` if there is no such host."""
+        """Return the link from `source` to `target`. Raises `KeyError` if there is no such host."""
         for host in (source, target):
             if host not in self._addresses and host not in self._routes:
                 raise KeyError(f"no host {host!r}: there are {', '.join(self.hosts)}")
@@ -363,7 +370,7 @@ class Proxy:
             self.set(source, target, conditions)
 
     def mend(self, conditions: Conditions = PERFECT) -> None:
-        """Give all links these conditions, also those of hosts that join later."""
+        """Give all links these `conditions`, including those of hosts that join later."""
         self._usual = conditions
         for link in self._links.values():
             link.set(conditions)
@@ -377,12 +384,13 @@ class Proxy:
         return len(scopes)
 
     def _swallow(self, links: Iterable[Link]) -> None:
-        """The open connections pass no more frames on these links, and stay open. New connections work."""
+        """Make the open connections on `links` silently drop all further frames, while they stay open. New connections
+        work."""
         for source, target in links:
             self.link(source, target).swallows += 1
 
     def counts(self) -> dict[Link, LinkCount]:
-        """What each link has carried so far. Links that were never used are left out."""
+        """Return how many frames each link has passed and dropped so far. Links that were never used are left out."""
         return {
             pair: LinkCount(link.passed, link.dropped)
             for pair, link in sorted(self._links.items())
@@ -457,15 +465,15 @@ async def _relay_bytes(there: ProxyLink, back: ProxyLink, near: trio.SocketStrea
 
 @asynccontextmanager
 async def behind_proxy(cluster: LocalCluster, layout: Layout, rng: Random | None = None) -> AsyncIterator[Proxy]:
-    """Put the peers of a cluster behind a proxy, in which each peer is a host with the peer's name. The cluster is created if
-    it is new. Peers that are started inside the block use the proxy. A client needs a name of its own:
+    """Put the peers of a cluster behind a proxy, in which each peer is a host with the peer's name. The cluster is
+    created if it is new. Peers that are started inside the block use the proxy. A client needs a name of its own:
 
         async with behind_proxy(cluster, layout) as proxy:
             await cluster.up(layout)
             async with shardkv.connect(cluster.manifest.controllers, routes=await proxy.join("client")) as kv: ...
 
-    After the block the peers cannot reach each other any more, so end them before. Raises the same exceptions as
-    `LocalCluster.prepare`.
+    After the block the peers cannot reach each other any more, so stop them before it ends. Raises the same exceptions
+    as `LocalCluster.prepare`.
     """
     with cluster.locked():
         cluster.prepare(layout)

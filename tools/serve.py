@@ -67,9 +67,9 @@ if TYPE_CHECKING:
 # --- memory ----------------------------------------------------------------------------------------------------------
 
 KEPT_BYTES = 64 << 20
-"""The process keeps at most this much freed memory ..."""
+"""How much freed memory malloc may keep instead of returning it to the system."""
 LARGE_BYTES = 8 << 20
-"""... and uses it for blocks up to this size. The largest message is smaller."""
+"""The block size up to which malloc reuses heap memory instead of calling mmap. The largest message is smaller."""
 
 _TRIM_THRESHOLD, _MMAP_THRESHOLD = -1, -3  # of <malloc.h>
 
@@ -97,8 +97,8 @@ OK, DEFECT, USAGE, STORAGE, ADDRESS = range(5)
 SWITCH_INTERVAL_S = 0.0002
 
 GC_THRESHOLDS = 50_000, 20, 100
-"""Under load nearly nothing that a peer makes is a cycle. With Python's defaults and hundreds of clients, the search for
-cycles would take a twentieth of its time."""
+"""The garbage collector's thresholds in a peer. A peer under load creates almost no cycles, and with Python's defaults
+and hundreds of clients, collection would take a twentieth of its time."""
 
 INSECURE = "nothing is encrypted (init --insecure): who can reach the network can read and change all data"
 
@@ -116,14 +116,15 @@ VIEW_COMMAND = (
     "shardkv.tools.inspect.verbs",
     "--viewer",
 )
-"""Starts the reader that shows a peer's disk to callers (`shardkv.peer.disk_views`)."""
+"""The command that starts the reader that shows a peer's disk to callers (`shardkv.peer.disk_views`)."""
 EXPORT_COMMAND = (sys.executable, "-P", "-m", "shardkv.tools.inspect.verbs", "export", "{}")
-"""Writes an export before the log is compacted (`shardkv.peer.exports`)."""
+"""The command that writes an export before the log is compacted (`shardkv.peer.exports`)."""
 
 
 RunPeer = Callable[..., Awaitable[None]]
 PeerKind = Callable[[PeerSettings], tuple[RunPeer, Callable[[PeerSettings], None]]]
-"""For the settings of a peer: the function that runs it, and the one that creates its directory."""
+"""A function that takes a peer's settings, and returns the function that runs the peer and the one that creates its
+directory."""
 
 
 class EventWriter:
@@ -148,7 +149,8 @@ class EventWriter:
         return f"{line}\n"
 
     def fail(self, text: str, code: int) -> int:
-        """Write why the peer ends. Returns the exit code."""
+        """Report the fatal error `text` on standard error, and as an event if the output is JSON. Return the exit code
+        `code`."""
         line = " ".join(text.split())
         if self.as_json:
             self({"event": "error", "text": line, "exit": code})
@@ -161,7 +163,7 @@ def _error_line(text: str) -> str:
 
 
 def event_text(event: dict[str, Any]) -> str:
-    """An event as text for people."""
+    """Format `event` as one line of text for people."""
     rest = {key: value for key, value in event.items() if key not in ("event", "text")}
     told = [f"{key} {_format_value(value)}" for key, value in rest.items() if value is not None]
     words = [str(event.get("event", "?")), *([str(event["text"])] if "text" in event else []), *told]
@@ -191,11 +193,12 @@ def serve(
 ) -> int:
     """Run the peer of a settings file until it is told to end. Returns the exit code.
 
-    * `file`: or the options that were given in its place, by their keys. Such a peer waits if its directory is empty.
+    * `file`: the settings file, or the options that were given instead, by key. A peer with options waits if its
+      directory is empty.
     * `new`: first create its data directory, which must not exist. Do this only once in the life of a peer.
     * `failpoints`: set these, separated by commas, and allow calls to set others. "" sets none yet. If this is None,
       the variable SHARDKV_FAILPOINTS is used.
-    * `host`: runs another kind of peer, for tests.
+    * `host`: a `PeerKind` that runs another kind of peer, for tests.
     """
     report = EventWriter(as_json, file.stem if isinstance(file, Path) else "")
     run = partial(_check_and_serve, file, report, new, failpoints, host)
@@ -250,7 +253,7 @@ def _check_and_serve(
 
 
 def _load_settings(file: Path | Mapping[str, str]) -> tuple[PeerSettings, list[str]]:
-    """The settings, and warnings about them."""
+    """Read the peer's settings from a file or from options, and return them with a list of warnings."""
     if not isinstance(file, Path):
         from shardkv.tools.cluster.files.peer_options import read_options
 
@@ -288,7 +291,7 @@ def _serve(
         AUDITOR[:] = [partial(audit_if_asked, file.absolute().parent)]
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     keep_freed_memory()
-    # Nearly all objects so far stay for ever, so the garbage collector can ignore them.
+    # Nearly all objects so far stay forever, so the garbage collector can ignore them.
     gc.freeze()
     gc.set_threshold(*GC_THRESHOLDS)
     if report.as_json:
@@ -396,7 +399,7 @@ def _arm_failpoints(failpoints: str, report: EventWriter) -> str:
 
 
 def _peer_kind(settings: PeerSettings) -> tuple[RunPeer, Callable[[PeerSettings], None]]:
-    """How to run a peer of these settings, and how to create its directory."""
+    """Return the function that runs a peer with these `settings`, and the one that creates its directory."""
     if settings.gid == 0:
         from shardkv.ctrler.process import create_controller, run_controller
 
@@ -408,7 +411,8 @@ def _peer_kind(settings: PeerSettings) -> tuple[RunPeer, Callable[[PeerSettings]
 
 
 def _create_directory(create: Callable[..., None], settings: PeerSettings) -> None:
-    """The first peers of a group form it together. One that was added asks its group."""
+    """Create a peer's first data directory with `create`. A founding peer starts out forming its group, while an added
+    peer first asks its group to admit its disk."""
     if not settings.added:
         create(settings, forming=True)
         return
@@ -443,7 +447,8 @@ async def _on_signals(signals: Any, stop: trio.Event, scope: trio.CancelScope) -
 
 
 def prepare(arguments: Sequence[str]) -> None:
-    """Load what each peer would load for itself (see `shardkv.tools.cluster.fork_server`)."""
+    """Import, once in the fork server, the modules that each peer would otherwise import itself (see
+    `shardkv.tools.cluster.fork_server`)."""
     for module in (
         "shardkv.tools.testkit.audit.processes",
         "shardkv.peer.put_back",
@@ -459,8 +464,8 @@ def prepare(arguments: Sequence[str]) -> None:
 
 
 def main(arguments: list[str] | None = None, host: PeerKind | None = None) -> int:
-    """`python -m shardkv.tools.serve FILE [--json] [--new] [--failpoints[=SPEC,...]] [--pid-fd=N]`, which `shardkv
-    up` uses. Returns the exit code."""
+    """Run a peer from the command line that `shardkv up` uses, and return the exit code: `python -m shardkv.tools.serve
+    FILE [--json] [--new] [--failpoints[=SPEC,...]] [--pid-fd=N]`."""
     end_on_sigterm()
     gc.set_threshold(100_000)  # loading makes fewer objects, and hardly any garbage
     words = list(sys.argv[1:] if arguments is None else arguments)
