@@ -1,8 +1,9 @@
-"""Runs of pages in a temporary file. The file has no name, so it is gone when the process ends.
+"""The temporary file of the external sort: it stores *runs*, which are sequences of pages of rows. The file has no
+name, so it is gone when the process ends.
 
-A run is a linked list of *extents*: a header of 22 bytes, and then a page or a part of one. So there is no index, neither in
-memory nor on disk. New pages fill the extents of those that were taken out, so a merge needs next to no more space. The file
-is made only when the pages outgrow `IN_MEMORY_BYTES`.
+A run is a linked list of *extents*: a header of 22 bytes, and then a page or a part of one. So there is no index,
+either in memory or on disk. New pages reuse the extents of pages that were consumed, so a merge needs almost no extra
+space. The file is created only when the pages outgrow `IN_MEMORY_BYTES`.
 """
 
 from __future__ import annotations
@@ -21,32 +22,40 @@ from shardkv.store.engine import CannotOpen
 
 IN_MEMORY_BYTES = 8 << 20
 MAX_FREE_EXTENTS = 1 << 16
-"""More are forgotten, so that memory stays bounded."""
+"""The maximum number of free extents that are remembered for reuse. Further ones are forgotten, so that memory stays
+bounded."""
 END = -1
-"""The offset that follows the last extent of a run."""
+"""The value that a run's last extent has in place of the offset of a next extent."""
 
 _NEXT = Struct("<q")
 _HEADER = Struct("<qIIIH")
-"""The offset of the next extent, and the size of this one's data. Then the page's rows, or 0 if the page goes on in the next
-extent. Then where the page has its last position, and the length of that."""
+"""The layout of an extent's header: the offset of the next extent; the size of this extent's data; the page's number of
+rows, or 0 if the page continues in the next extent; and the offset and the length of the last row's position within the
+page."""
 
 
 @dataclass(slots=True)
 class Run:
-    """The offsets of its first and its last extent."""
+    """A run of pages in a `RunFile`, given by the offsets of its first and its last extent. Both are `END` while it is
+    empty."""
 
     first: int = END
     last: int = END
 
 
 def default_temp_folder() -> str:
-    """/var/tmp comes before /tmp, which is often in memory."""
+    """Return the first writable directory among $SQLITE_TMPDIR, $TMPDIR, /var/tmp, /usr/tmp and /tmp, or else ".".
+    /var/tmp is preferred because /tmp is often in memory."""
     folders = (os.environ.get("SQLITE_TMPDIR", ""), os.environ.get("TMPDIR", ""), "/var/tmp", "/usr/tmp", "/tmp")
     return next((one for one in folders if os.access(one, os.W_OK | os.X_OK) and Path(one).is_dir()), ".")
 
 
 class RunFile:
-    """A file in `folder`, by default in TMPDIR or /var/tmp. Raises `CannotOpen` if that has no room. `size` is its length."""
+    """A temporary file that stores runs of pages. It is in `folder`, by default in TMPDIR or /var/tmp, and `size` is
+    its length.
+
+    Its methods raise `CannotOpen` if the file cannot be written or read, as when the disk is full.
+    """
 
     def __init__(self, folder: Path | None = None) -> None:
         self.size = 0
@@ -58,7 +67,8 @@ class RunFile:
         return CannotOpen(f"the keys cannot be sorted in a temporary file ({error.strerror or error}): {self._advice}")
 
     def append(self, run: Run, entries: bytes, rows: int, last: tuple[bytes, bytes]) -> None:
-        """Add a page that has so many rows, at least one. `last` is its last entry."""
+        """Append the encoded page `entries` to `run`. The page has `rows` rows, at least one, and `last` is its last
+        (position, payload)."""
         position, payload = last
         last_at = entries.rindex(position, 0, len(entries) - len(payload))
         file, rest = self._file, memoryview(entries)
@@ -79,7 +89,8 @@ class RunFile:
             raise self._temp_file_error(error) from error
 
     def _allocate_extent(self, wanted: int) -> tuple[int, int]:
-        """The offset and size of an extent for at most so many bytes."""
+        """Allocate an extent for up to `wanted` bytes, and return its offset and its size. A free extent is reused if
+        there is one, even if it is smaller."""
         if not self._free:
             offset, self.size = self.size, self.size + _HEADER.size + wanted
             return offset, wanted
@@ -89,8 +100,8 @@ class RunFile:
         return offset, min(size, wanted)
 
     def pages(self, offset: int, *, take: bool = False) -> Iterator[tuple[Page, int, int]]:
-        """The pages of a run from this offset on, each with its count of rows and the offset of the next one. With `take`
-        their space is free once they are read."""
+        """Yield (page, its number of rows, offset of the next page) for the pages of a run, starting at `offset`. With
+        `take`, each page's space is freed as it is read."""
         parts: list[bytes] = []
         while offset != END:
             try:

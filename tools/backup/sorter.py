@@ -1,10 +1,11 @@
-"""Pages of rows, sorted into any number of shards with bounded memory.
+"""An external merge sort that redistributes pages of rows into any number of shards, with bounded memory.
 
-The rows come in *runs*: the pages of one old shard, in order. A new shard may have rows of many runs, and a move needs them
-in order. So these runs are merged, a few at a time. With as many shards as before, pages come out as they went in.
+The rows come in *runs*: the pages of one old shard, in order. A new shard may have rows from many runs, and a move
+needs them in order. So these runs are merged, a few at a time. If the number of shards is unchanged, pages come out as
+they went in.
 
-The pages are in a temporary file (`shardkv.tools.backup.runs`). It takes as much space as they do in a backup, and up to 23
-bytes more for each part that a page is split into.
+The pages are kept in a temporary file (`shardkv.tools.backup.runs`). It takes as much space as they do in a backup, and
+up to 23 bytes more for each part that a page is split into.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ RUNS_AT_ONCE = 16
 """How many runs are merged at a time. One page of each is in memory."""
 
 ENTRY_BYTES = 16
-"""What an entry counts for a page, beside its own bytes."""
+"""The overhead that each entry adds to the size of a page, beyond its own bytes."""
 
 
 class _PageBoundary(NamedTuple):
@@ -48,7 +49,8 @@ class _ShardRuns:
     last: bytes = b""
     runs: dict[int, Run] = field(default_factory=dict)
     marks: tuple[_PageBoundary, ...] = ()
-    """Where the last read began and ended. The next one most often goes on there, or repeats it."""
+    """The page boundaries at which the last read began and ended. The next read usually continues from there, or
+    repeats the last one."""
 
 
 def _encode_rows(rows: Rows) -> bytes:
@@ -56,8 +58,12 @@ def _encode_rows(rows: Rows) -> bytes:
 
 
 class Sorter:
-    """Call `add` for each page, then `merge`, and then read. It keeps the shards in `only`, by default all. Raises
-    `CannotOpen` if the temporary file has no room. That is in `folder`, by default in TMPDIR or /var/tmp."""
+    """An external sorter of rows into `shards` shards. Call `split` and `add` for each page, then `merge`, and then
+    read with `summary` and `page`.
+
+    It keeps the shards in `only`, by default all. Its temporary file is in `folder`, by default in TMPDIR or /var/tmp,
+    and it raises `CannotOpen` if there is no room for it.
+    """
 
     def __init__(self, shards: int, only: Collection[int] | None = None, folder: Path | None = None) -> None:
         self.shards = shards
@@ -65,8 +71,11 @@ class Sorter:
         self._file = RunFile(folder)
 
     def split(self, page: HashedPage, old: int, old_shards: int) -> Iterator[tuple[int, HashedPage]]:
-        """The parts of a page of shard `old`, one of `old_shards`, for the shards that are kept. The `entries` of a part are
-        empty unless it is the whole page."""
+        """Split `page`, from shard `old` out of `old_shards`, by new shard, and yield (new shard, its part of the page)
+        for the shards that are kept.
+
+        A part's encoded `entries` are empty unless the page is passed on whole.
+        """
         if old_shards % self.shards == 0:  # shards are ranges of slots, so each old one is within a new one
             if page.hashes and (shard := old * self.shards // old_shards) in self._kept:
                 yield shard, page
@@ -80,7 +89,7 @@ class Sorter:
                 yield shard, HashedPage(b"", rows, [page.hashes[place] for place in own])
 
     def count(self, shard: int, page: HashedPage) -> None:
-        """Add rows to the shard's summary only."""
+        """Add the rows of `page` to the count, size and hash of `shard`, without storing them."""
         kept, (_, rows, hashes) = self._kept[shard], page
         kept.rows += len(hashes)
         kept.size += rows.size()
@@ -88,14 +97,14 @@ class Sorter:
         kept.last = max(kept.last, ROW + rows.keys[-1])
 
     def add(self, shard: int, run: int, page: HashedPage) -> None:
-        """The next rows of a run, from `split`."""
+        """Store `page`, a part from `split`, as the next rows of run number `run` of `shard`."""
         self.count(shard, page)
         entries, rows, hashes = page
         stored = self._kept[shard].runs.setdefault(run, Run())
         self._file.append(stored, entries or _encode_rows(rows), len(hashes), (ROW + rows.keys[-1], rows.payloads[-1]))
 
     def merge(self) -> None:
-        """Make one run of each shard's runs."""
+        """Merge each shard's runs into a single sorted run."""
         for kept in self._kept.values():
             runs = list(kept.runs.values())
             while len(runs) > 1:
@@ -121,18 +130,22 @@ class Sorter:
         return new
 
     def _consume_run(self, run: Run) -> Iterator[Iterator[tuple[bytes, bytes]]]:
-        """The entries of each page of a run. The page is removed, so that the merged ones can use its space."""
+        """Yield an iterator over the entries of each page of `run`. Each page is freed as it is read, so that the
+        merged pages can reuse its space."""
         for page, _, _ in self._file.pages(run.first, take=True):
             yield zip(*split_entries(page.entries), strict=True)
 
     def summary(self, shard: int) -> Summary:
-        """The count, size and hash of a shard's rows, and the last position."""
+        """Return the count, size and hash of the rows of `shard`, and the position of its last row."""
         kept = self._kept[shard]
         digest = (kept.hash % HASH_MODULUS).to_bytes(16, "big")
         return EMPTY_SUMMARY._replace(rows=kept.rows, size=kept.size, hash=digest, last=kept.last)
 
     def page(self, shard: int, after: bytes, max_bytes: int) -> Page:
-        """See `OldShards`. If possible it ends where a stored page ends: then the next one can be sent as it is."""
+        """Return the next page of `shard` after the position `after`, as `OldShards.page` describes.
+
+        If possible, the page ends where a stored page ends, so that the next stored page can be sent unchanged.
+        """
         kept = self._kept[shard]
         start = _PageBoundary(b"", kept.runs[0].first if kept.runs else END)
         begin = end = max(mark for mark in (start, *kept.marks) if mark.after <= after)

@@ -1,4 +1,5 @@
-"""Shards from an old copy, for a `Mover` (`shardkv.ctrler.moves`): `ShardSource` plays the group that has frozen them.
+"""Shards from an old copy, for a `Mover` (`shardkv.ctrler.moves`): `ShardSource` acts as the source group of a move,
+which has already frozen them.
 
     source = ShardSource(StoredShards(view.machine, view.state, time_ms), floor=first_count(num))
     await Mover(change, stored, report, now, level=level).move(Move(shard, source, target))
@@ -6,7 +7,7 @@
 The keys come from a peer's state (`StoredShards`), from a backup (`shardkv.tools.backup.spool`), or there are none
 (`NoKeys`). They keep their values, versions and expiry. Sessions are left behind.
 
-**The rule**: the floor must be above every version that the shard has ever given out, also after the copy was made
+**The rule**: the floor must be above every version that the shard has ever given out, even after the copy was made
 (`shardkv.wire.shard_copy.with_floor`). The target must be at level 4. A move that was interrupted can be repeated with
 the same keys. With other keys the target refuses the copy, and the `Mover` begins it again.
 """
@@ -32,20 +33,22 @@ from shardkv.wire.shard_copy import EMPTY_SUMMARY, Summary, pack_summary, with_f
 
 
 class OldShards(Protocol):
-    """The keys of some shards. They do not change."""
+    """A read-only source of the rows of some shards, such as a backup or a peer's old state. The rows never change."""
 
     def summary(self, shard: int) -> Summary:
-        """What the shard contains. `last` is the position of its last row, and `time_ms` the shard's time at this call, or
-        0 if no key expires. The sessions in it do not count."""
+        """Return the `Summary` of `shard`. Its `last` is the position of the last row, and `time_ms` is the shard's
+        time at this call, or 0 if no key expires. Its session fields are to be ignored."""
         ...
 
     def page(self, shard: int, after: bytes, max_bytes: int) -> Page:
-        """The rows that follow position `after`: at least one if there is any, and no more than fit."""
+        """Return the rows of `shard` after the position `after`: as many as fit into `max_bytes`, but at least one if
+        any is left."""
         ...
 
 
 def checked_rows(keys: OldShards, shard: int, shards: int) -> Iterator[Rows]:
-    """All rows of a shard, one of `shards`, a page at a time. Raises `CodecError`."""
+    """Yield all rows of `shard` (out of `shards` shards) from `keys`, one validated page at a time. Raises
+    `CodecError`."""
     after = b""
     while entries := keys.page(shard, after, MAX_PAGE_BYTES).entries:
         rows, _, after = checked_page(entries, after, shard, shards)
@@ -53,20 +56,23 @@ def checked_rows(keys: OldShards, shard: int, shards: int) -> Iterator[Rows]:
 
 
 class NoKeys:
-    """Empty shards."""
+    """An `OldShards` in which every shard is empty."""
 
     def summary(self, shard: int) -> Summary:
-        """See `OldShards`."""
+        """Return the summary of an empty shard."""
         return EMPTY_SUMMARY
 
     def page(self, shard: int, after: bytes, max_bytes: int) -> Page:
-        """See `OldShards`."""
+        """Return an empty page."""
         return Page(b"", b"")
 
 
 class StoredShards:
-    """The shards in a view of a peer's state. Ask only for those that it serves or has frozen, and keep the view open.
-    `time_ms` returns the time that the peer's group would have now."""
+    """An `OldShards` that reads from a `view` of a peer's state.
+
+    Ask only for shards that the peer serves or has frozen, and keep the view open. `time_ms` returns the current time
+    by the clock of the peer's group.
+    """
 
     def __init__(self, machine: VersionedMachine, view: ReadTxn, time_ms: Callable[[], int]) -> None:
         self._machine = machine
@@ -74,21 +80,25 @@ class StoredShards:
         self._time_ms = time_ms
 
     def summary(self, shard: int) -> Summary:
-        """See `OldShards`."""
+        """Return the `Summary` of `shard` in the view, as `OldShards.summary` describes."""
         record = self._machine.record(self._view, shard)
         key = versioned.last_key(self._view, scope_of(shard, record))
         time_ms = record.time_ms and max(record.time_ms, self._time_ms() + record.ahead_ms)
         return summary_of(self._view, shard, record)._replace(last=b"" if key is None else ROW + key, time_ms=time_ms)
 
     def page(self, shard: int, after: bytes, max_bytes: int) -> Page:
-        """See `OldShards`."""
+        """Return the next page of the rows of `shard` in the view, without sessions, as `OldShards.page` describes."""
         scope = scope_of(shard, self._machine.record(self._view, shard))
         return read_page(self._view, scope, after, max_bytes, with_sessions=False)
 
 
 class ShardSource:
-    """A `ShardGroup` whose shards are frozen already. `sent` is told the bytes of each page that is read. Without a
-    `floor` their versions go on without a jump: that is only right if nobody has written to them since."""
+    """A stand-in for a `ShardGroup` that serves `shards` to a `Mover` as if it had frozen them. `sent` is called with
+    the size of each page that is read.
+
+    If `floor` is None, the versions continue without a jump, which is only correct if nobody has written to the shards
+    since the copy was made.
+    """
 
     gid = 0
     addresses: tuple[str, ...] = ()
@@ -100,14 +110,15 @@ class ShardSource:
         self._sent = sent
 
     def summary(self, shard: int) -> Summary:
-        """The summary with which the shard is installed."""
+        """Return the summary with which `shard` is installed, including the floor if there is one."""
         summary = self._shards.summary(shard)
         return summary if self._floor is None else with_floor(summary, self._floor)
 
     async def call(
         self, method: int, args: list[Any], *, deadline_s: float | None, attempt_s: float = ATTEMPT_S
     ) -> list[Any]:
-        """A page of a shard. To other questions, that there is no shard."""
+        """Answer READ_SHARD with a page of the shard, and any other method with an empty list, as a group without
+        shards would."""
         await trio.lowlevel.checkpoint()
         if method != Method.READ_SHARD:
             return [int(Code.OK), []]
@@ -117,7 +128,7 @@ class ShardSource:
         return shard_reply(self.summary(shard), page, after)
 
     async def command(self, command: bytes, *, deadline_s: float | None, attempt_s: float = ATTEMPT_S) -> list[Any]:
-        """The summary for a FREEZE. The other commands for a source have nothing to do here."""
+        """Answer a FREEZE with the shard's summary. Acknowledge any other command without doing anything."""
         await trio.lowlevel.checkpoint()
         found = decode_command(command)
         return [int(Code.OK), pack_summary(self.summary(found.shard))] if isinstance(found, Freeze) else [int(Code.OK)]

@@ -4,7 +4,7 @@
         source = ShardSource(keys, floor)
 
 The keys go through a temporary file (`shardkv.tools.backup.sorter`). Each shard of the backup has its own clock. Here
-all times of expiry are moved to the wall clock, so a key expires when it would have without the restore.
+all expiry times are converted to the wall clock, so a key expires when it would have without the restore.
 """
 
 from __future__ import annotations
@@ -19,8 +19,12 @@ from shardkv.wire.shard_copy import Summary
 
 
 class Spool(Sorter):
-    """Reads and checks the whole backup when it is made, and raises as `BackupReader`. It keeps the keys of the shards in
-    `only`, by default of all. `wall_ms` is this machine's time of day. `totals` describes the backup."""
+    """The keys of a backup, sorted into `shards` shards in a temporary file. The constructor reads and validates the
+    whole backup, and raises what `BackupReader` raises.
+
+    It keeps the keys of the shards in `only`, by default of all. `wall_ms` returns this machine's wall time, and
+    `totals` describes the backup.
+    """
 
     def __init__(
         self, reader: BackupReader, shards: int, wall_ms: Callable[[], int], only: Collection[int] | None = None
@@ -28,9 +32,9 @@ class Spool(Sorter):
         super().__init__(shards, only)
         self._wall_ms = wall_ms
         self._times_ms: dict[int, int] = {}
-        """For shards with keys that expire: the latest wall time at which one of these was read."""
+        """For each shard that has expiring keys, the latest wall time at which such a key was backed up."""
         self.expired = 0
-        """How many of the kept keys had expired when they were read."""
+        """The number of kept keys that had already expired when the backup was read."""
         try:
             for head, page in reader.pages():
                 for shard, part in self.split(page, head.shard, reader.header.shards):
@@ -55,7 +59,8 @@ class Spool(Sorter):
         return HashedPage(b"", rows, hashes)
 
     def summary(self, shard: int) -> Summary:
-        """See `OldShards`."""
+        """Return the `Summary` of `shard`, as `OldShards.summary` describes, with the backup's highest count of
+        changes."""
         time_ms = self._times_ms.get(shard, 0)
         time_ms = time_ms and max(time_ms, self._wall_ms())
         return super().summary(shard)._replace(changes=self.totals.changes, time_ms=time_ms)

@@ -1,1 +1,1 @@
-"""Staged runs to learn from: `shardkv demo` and `shardkv story`."""
+"""Scripted example runs to learn from: `shardkv demo` and `shardkv story`."""

@@ -71,7 +71,8 @@ class DemoResult:
     count from the beginning of the test, `ready_seconds` and `ready_rpcs` without the set-up.
 
     The killed peer had configuration `recovered_config` on its disk: from its snapshot at `snapshot_index`, plus
-    `replayed_entries` of its log. They are None if the run did not get so far; the last two also for a kvsrv.
+    `replayed_entries` of its log. These three are None if the run did not get that far, and the last two are always
+    None for a kvsrv.
     """
 
     passed: bool = False
@@ -97,7 +98,7 @@ class DemoResult:
     error: str = ""
 
     def recovery(self) -> str:
-        """Say in one sentence what the killed peer has recovered."""
+        """Return a sentence that says what the killed peer has recovered from its disk."""
         what = f"{self.killed} restarted, and recovered configuration {self.recovered_config} from its own disk"
         if self.snapshot_index is None:
             return f"{what}."
@@ -108,7 +109,7 @@ class DemoResult:
 
 @dataclass
 class DemoRun:
-    """The cluster and the clients of a run."""
+    """The state of one demo run: its cluster, its clients, and the result so far."""
 
     cluster: LocalCluster
     kv: shardkv.Client
@@ -125,19 +126,21 @@ class DemoRun:
     kills: list[KnownExit] = field(default_factory=list)
 
     async def kill(self, peer: str) -> None:
-        """Kill a peer, and record when: its disk shows only its last sign of life."""
+        """Kill `peer`, and record the time, because its disk shows only its last sign of life."""
         self.kills.append(KnownExit(time.time_ns() // 1_000_000, peer, "the demo killed it (kill -9)", ORDERED))
         await self.cluster.kill(peer)
 
     async def request_counts(self) -> dict[str, int]:
-        """How many requests each running peer has sent. This question itself is not counted."""
+        """Return the number of requests that each running peer has sent, by name. The status request itself is not
+        counted."""
         statuses = await peer_statuses(self.rpc, self.cluster.addresses())
         return {name: status["requests_sent"] for name, status in statuses.items() if status}
 
 
 @asynccontextmanager
 async def demo_cluster(folder: Path, layout: Layout, tell: Tell, outcome: DemoResult) -> AsyncIterator[DemoRun]:
-    """A new cluster with clients. All its processes are ended afterwards, whatever happens."""
+    """Start a new cluster in `folder`, and yield a `DemoRun` with its clients. All its processes are killed afterwards,
+    whatever happens."""
     begun = time.monotonic()
     cluster = LocalCluster(folder, lambda line: None)
     try:
@@ -155,7 +158,7 @@ async def demo_cluster(folder: Path, layout: Layout, tell: Tell, outcome: DemoRe
 
 
 def value_of(number: int) -> bytes:
-    """A value of 20 bytes, as in the original test."""
+    """Return the value for the key with this `number`. It has 20 bytes, as in the original test."""
     return f"value-{number:014}".encode()
 
 
@@ -181,8 +184,9 @@ async def run_demo(
 ) -> DemoResult:
     """Run the scenario once, in a new directory. Does not raise if the scenario fails; the result says so.
 
-    `tell` gets each step as text for the user. `copy_to` is a new directory for a copy of the killed peer's disk.
-    The kills are appended to `kills`, for the page."""
+    `tell` is called with the text of each step. `copy_to` is a new directory for a copy of the killed peer's disk. The
+    kills are appended to `kills`, for the page.
+    """
     outcome = DemoResult(peers=peers, store=store, down=down, lease_reads=lease_reads)
     began = time.monotonic()
     share_token()
@@ -224,9 +228,13 @@ def _verify_disks(folder: Path, outcome: DemoResult, tell: Tell) -> None:
 def write_page(
     file: Path, folder: Path, told: Sequence[tuple[int, str]], kills: Sequence[KnownExit], problems: Sequence[str] = ()
 ) -> None:
-    """Write the run as an HTML page: whether it passed, what the peers' directories show, and the steps of the scenario
-    with the times in unix ms at which they were `told`. It has passed if there are no `problems`."""
-    # A step is told when it is done, so it began when the one before was told. The first one is told at once.
+    """Write the run to `file` as an HTML page: whether it passed, what the peers' directories in `folder` show, and the
+    steps of the scenario.
+
+    `told` has each step as (time in unix ms at which it was reported, text). The run has passed if there are no
+    `problems`.
+    """
+    # A step is reported when it is done, so it began when the previous one was reported. The first is reported at once.
     begins_ms = [time_ms for time_ms, _ in (*told[:1], *told)]
     steps = [Step(begin_ms, line) for begin_ms, (_, line) in zip(begins_ms, told, strict=False)]
     record = ScenarioRecord(time.time_ns() // 1_000_000, steps=steps, exits=list(kills))
@@ -251,19 +259,24 @@ def write_page(
 
 @dataclass(frozen=True)
 class Baseline:
-    """When the cluster was ready, and how many requests the set-up had taken."""
+    """The starting point of the "ready" measurements: the time at which the cluster was ready, and the number of
+    requests that the set-up had taken."""
 
     at_s: float
     requests: int
 
     @classmethod
     async def now(cls, at: DemoRun) -> Baseline:
-        """The cluster is ready now."""
+        """Return a baseline with the current time and request count."""
         requests = await _total_requests(at)
         return cls(time.monotonic(), requests)
 
     async def record_totals(self, at: DemoRun, lost: int) -> None:
-        """Stop both clocks. `lost` is the number of requests of the killed peer, which cannot be asked any more."""
+        """Record the elapsed times and request counts in the run's result, both since the test began and since this
+        baseline.
+
+        `lost` is the number of requests that the killed peer had sent, since it cannot be asked any more.
+        """
         now, outcome = time.monotonic() - at.uncounted_s, at.outcome
         outcome.seconds, outcome.ready_seconds = now - at.begun, now - self.at_s
         outcome.rpcs = await _total_requests(at) + lost - at.uncounted_requests
@@ -271,7 +284,7 @@ class Baseline:
 
 
 async def _total_requests(at: DemoRun) -> int:
-    """All requests of the running peers and the clients so far."""
+    """Return the number of requests that the running peers and the clients have sent so far."""
     return sum((await at.request_counts()).values()) + at.kv.requests_sent + at.ctl.requests_sent
 
 
@@ -286,7 +299,7 @@ async def _pause_measuring(at: DemoRun) -> AsyncIterator[None]:
 
 
 async def spread_puts(at: DemoRun) -> None:
-    """60 puts of new keys, and a get of each."""
+    """Put the demo's 60 new keys, and then get and check each of them."""
     for number in range(KEYS):
         if await at.kv.put(f"k{number}", value_of(number), 0) != 1:
             raise DemoFailed(f"k{number} was not new")
@@ -295,14 +308,15 @@ async def spread_puts(at: DemoRun) -> None:
 
 
 async def choose_victim(at: DemoRun) -> tuple[str, str]:
-    """The controller to kill, and the one that leads."""
+    """Return the name of the controller to kill, and the name of the controllers' leader."""
     leader = await at.cluster.leader(0)
     followers = [name for name in at.cluster.addresses(0) if name != leader]
     return (leader if at.outcome.down == "leader" else followers[0]), leader
 
 
 async def join_and_leave(at: DemoRun) -> None:
-    """Group 2 joins, 60 gets, group 1 leaves, a query."""
+    """Run the middle of the scenario, and check each step: group 2 joins, all keys are read, group 1 leaves, and the
+    configuration is queried."""
     tell, groups = at.tell, at.cluster
     await at.ctl.join({2: list(groups.addresses(2).values())})
     config = await at.ctl.query()
@@ -327,10 +341,11 @@ async def join_and_leave(at: DemoRun) -> None:
 
 
 async def _snapshot_and_change(at: DemoRun) -> None:
-    """Leave one configuration in the controllers' snapshots, and the next one only in their logs."""
+    """Make the controllers write a snapshot, and then commit one more configuration, so that a recovery needs both the
+    snapshot and the log."""
     await snapshot_processes(at.cluster, 0)
     num = await at.ctl.move(0, 1)  # group 1 has this shard already
-    with trio.fail_after(15):  # a peer stores that an entry is committed with the next entry: that of the cleanup
+    with trio.fail_after(15):  # a peer stores that an entry is committed with the next entry, which is the cleanup's
         while (await at.ctl.status())["cleaned"] < num:
             await trio.sleep(0.01)
     await _check_same_state(at)
@@ -363,7 +378,8 @@ async def _read_dead_disk(at: DemoRun) -> dict[str, Any]:
 
 
 async def _recover(at: DemoRun, victim: str) -> None:
-    """Start the killed peer again. It must recover from its own disk, and is needed at once."""
+    """Restart the killed peer `victim`, and check that it recovers from its own disk. Then kill other controllers, so
+    that the majority needs it, and check that the cluster still works."""
     cluster, tell = at.cluster, at.tell
     dead = await _read_dead_disk(at)
     began = time.monotonic()
@@ -393,20 +409,21 @@ async def _recover(at: DemoRun, victim: str) -> None:
 
 
 def note_recovery(outcome: DemoResult, dead: dict[str, Any]) -> None:
-    """Put into the result what a peer recovers. `dead` is what `inspect info` has read from its directory."""
+    """Record in `outcome` what the killed peer recovers. `dead` is what `inspect info` has read from its directory."""
     outcome.recovered_config = dead["config_committed"]["num"]
     outcome.snapshot_index, outcome.replayed_entries = dead["recovers"]["snapshot"], dead["recovers"]["entries"]
 
 
 async def check_gets_uncounted(at: DemoRun) -> None:
-    """Gets after the scenario, which do not count as its operations."""
+    """Check all keys like `check_gets`, but without counting the gets as operations of the scenario."""
     ops = at.outcome.ops
     await check_gets(at)
     at.outcome.ops = ops
 
 
 async def _recovered_event(cluster: LocalCluster, name: str) -> dict[str, Any]:
-    """What the peer reported about its disk at its last start. It must do this before it opens its port."""
+    """Return the "recovered" event, in which the peer `name` reported its disk's contents at its last start. Raises
+    `DemoFailed` unless it did so before opening its port."""
     events = cluster.process(name).events()
     order = [event["event"] for event in events]
     if "recovered" not in order or "listening" not in order or order.index("recovered") > order.index("listening"):
@@ -415,7 +432,8 @@ async def _recovered_event(cluster: LocalCluster, name: str) -> dict[str, Any]:
 
 
 async def _check_same_state(at: DemoRun) -> None:
-    """All running controllers must have the same state hash at the same position."""
+    """Wait until all running controllers have applied the same position, and check that their state hashes are equal.
+    Raises `DemoFailed`."""
     addresses = {n: at.cluster.address(n) for n in at.cluster.running(0)}
     with trio.move_on_after(15):
         while True:
@@ -431,7 +449,8 @@ async def _check_same_state(at: DemoRun) -> None:
 
 
 async def _kvsrv_scenario(at: DemoRun) -> None:
-    """The same with a single server. It is killed, and the join and the query wait until it is back."""
+    """Run the scenario with a kvsrv as the only controller. It is killed, and the join and the query wait until it has
+    restarted."""
     outcome, cluster, tell = at.outcome, at.cluster, at.tell
     (victim,) = cluster.addresses(0)
     ready = await Baseline.now(at)

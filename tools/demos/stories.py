@@ -34,8 +34,11 @@ from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
 
 
 def flip_bit(environment: Path, table: str, key: bytes, payload: bytes) -> int:
-    """Flip a bit in the middle of a record in the data file. Returns its position in bytes. Raises `LookupError` if
-    the record is not in the file exactly once."""
+    """Flip a bit in the middle of the record (`table`, `key`, `payload`) in the data file of the LMDB directory
+    `environment`, and return the offset of the changed byte.
+
+    Raises `LookupError` unless the record occurs exactly once in the file.
+    """
     file = environment / DATA_FILE
     record = seal(table, key, payload)
     data = file.read_bytes()
@@ -58,8 +61,11 @@ PEERS = range(3)
 
 @dataclass(frozen=True, slots=True)
 class Accident:
-    """An accident. `play` makes it happen in a running cluster. `damage` changes the directories afterwards. With
-    this `seed`, the same peers win the first elections as on the pages in docs/inspecting."""
+    """A scripted accident. `play` makes it happen in a simulated cluster, and `damage` modifies the written directories
+    afterwards.
+
+    With this `seed`, the first elections are won by the same peers as on the pages in docs/inspecting.
+    """
 
     title: str
     play: Callable[[SimWorld, SimCluster], Awaitable[None]]
@@ -68,7 +74,7 @@ class Accident:
 
 
 def write_story(name: str, folder: Path) -> list[Path]:
-    """Play the accident, and write the directories to `folder`, which must not exist. Returns the directories. Raises
+    """Simulate the accident `name`, write the peers' directories into the new `folder`, and return them. Raises
     `KeyError` if there is no such accident, and `FileExistsError`."""
     story = STORIES[name]
     if folder.exists():
@@ -91,7 +97,8 @@ def write_story(name: str, folder: Path) -> list[Path]:
 
 
 LIMITS = NodeLimits(batch_operations=1, flush_idle_s=0.1)
-"""Each operation gets its own entry, and its effect is soon in the state. So the logs are easy to read."""
+"""The peers' limits in a story. Each operation gets its own entry, and its effect is flushed to the state soon, so that
+the logs are easy to read."""
 
 
 async def put_keys(cluster: SimCluster, prefix: str, count: int, deadline_s: float = 10.0) -> int:
@@ -109,7 +116,8 @@ async def _put_keys_with(client: Client, prefix: str, count: int) -> int:
 
 
 async def _warm_up_client(client: Client) -> None:
-    """Let a client ask what it asks before its first write to each shard. A leader without a majority would not tell it."""
+    """Make `client` send in advance the requests that precede its first write to each shard. A leader without a
+    majority would not answer them later."""
     assert client._session is not None
     for shard in range(await client._shards(None)):
         finder = GroupFinder(client._router, shard)
@@ -117,7 +125,7 @@ async def _warm_up_client(client: Client) -> None:
 
 
 def host_names(gid: int = GROUP) -> list[str]:
-    """The hosts of a group."""
+    """Return the host names of the three peers of group `gid`."""
     return [server_name(gid, peer) for peer in PEERS]
 
 
@@ -127,7 +135,8 @@ def isolate_peer(world: SimWorld, name: str) -> None:
 
 
 def delay_candidacy(group: SimGroup, peer: int) -> None:
-    """Let another peer win the next election, as the pages in docs/inspecting tell it."""
+    """Keep resetting the election timer of `peer` until its term or role changes, so that another peer wins the next
+    election, as docs/inspecting describes it."""
     node = group.peers[peer].node
     state = node.core.state
     term = state.term
@@ -141,7 +150,7 @@ def delay_candidacy(group: SimGroup, peer: int) -> None:
 
 
 def stop_all(cluster: SimCluster) -> None:
-    """All peers crash at the same time."""
+    """Crash all peers of `cluster` at the same time."""
     for group in (cluster.store, *cluster._groups.values()):
         group.crash()
 
@@ -157,8 +166,11 @@ async def wait_until(holds: Callable[[], bool], within_s: float = 20.0) -> None:
 
 
 async def lost_vote(world: SimWorld, cluster: SimCluster) -> None:
-    """A peer votes. Then its directory is replaced by an older copy, and it votes again in the same term. So there
-    are two leaders in one term, and both acknowledge writes at the same positions."""
+    """Play the accident "lost-vote": a peer votes, its directory is replaced by an older copy, and it votes again in
+    the same term.
+
+    So there are two leaders in one term, and both acknowledge writes at the same positions.
+    """
     group = cluster.group(GROUP)
     old = await group.wait_leader()
     others = [peer for peer in PEERS if peer != old]
@@ -185,8 +197,10 @@ async def lost_vote(world: SimWorld, cluster: SimCluster) -> None:
 
 
 async def full_disk(world: SimWorld, cluster: SimCluster) -> None:
-    """Two peers of a group run out of disk space. Puts are refused, although the leader has space. Deletes are still
-    accepted, until there is space again."""
+    """Play the accident "full-disk": two peers of a group run out of disk space.
+
+    Puts are refused until there is space again, although the leader has space. Deletes are still accepted.
+    """
     group = cluster.group(GROUP)
     leader = await group.wait_leader()
     short = [peer for peer in PEERS if peer != leader]
@@ -208,8 +222,10 @@ async def full_disk(world: SimWorld, cluster: SimCluster) -> None:
 
 
 async def partitioned_leader(world: SimWorld, cluster: SimCluster) -> None:
-    """The leader cannot reach its group, but its clients can reach it. It accepts writes that it can never commit,
-    while the others elect a new leader. Then the power fails."""
+    """Play the accident "partitioned-leader": the leader cannot reach its group, but its clients can reach it.
+
+    It accepts writes that it can never commit, while the others elect a new leader. Then the power fails.
+    """
     group = cluster.group(GROUP)
     old = await group.wait_leader()
     others = [peer for peer in PEERS if peer != old]
@@ -230,8 +246,8 @@ async def partitioned_leader(world: SimWorld, cluster: SimCluster) -> None:
 
 
 async def killed_in_a_move(world: SimWorld, cluster: SimCluster) -> None:
-    """Group 2 leaves. Its shards are frozen when group 1, which should get them, is cut off from the controllers.
-    Then the power fails."""
+    """Play the accident "killed-in-a-move": group 2 leaves, and once it has frozen a shard, group 1, which should get
+    its shards, is cut off from the controllers. Then the power fails."""
     source = cluster.group(2)
     leader = source.peers[await source.wait_leader()]
     assert isinstance(leader.machine, GroupMachine)
@@ -256,7 +272,8 @@ async def _leave_group(cluster: SimCluster) -> None:
 
 
 async def run_without_faults(world: SimWorld, cluster: SimCluster) -> None:
-    """Nothing happens in the cluster. The damage comes later, on the disk."""
+    """Write some keys without any fault, and crash all peers. This is for an accident whose damage is done to the disk
+    afterwards."""
     await put_keys(cluster, "evening", 10)
     await trio.sleep(1.0)
     stop_all(cluster)

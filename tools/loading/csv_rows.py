@@ -1,4 +1,5 @@
-"""CSV as people and spreadsheets save it. The header decides the delimiter and the columns, never the data."""
+"""A parser for CSV as people, spreadsheets and databases write it. The delimiter and the columns are determined from
+the header alone, never from the data."""
 
 from __future__ import annotations
 
@@ -15,10 +16,11 @@ from shardkv.user_files import BadLine, BadText, without_secrets
 
 DELIMITERS = ",;\t|"
 HEADER_LINES = 20
-"""The header must be among this many lines."""
+"""The number of lines at the start of the input in which the header is searched for."""
 
 _ESCAPES = dict(zip("0bfnrtv\\\n" + DELIMITERS, "\0\b\f\n\r\t\v\\\n" + DELIMITERS, strict=True))
-"""What PostgreSQL and MySQL write after a backslash, and what it means. `N` is NULL."""
+"""The backslash escapes of PostgreSQL and MySQL exports: the character after the backslash, mapped to its meaning. `N`,
+for NULL, is handled separately."""
 _QUOTES = "quotes are removed as in CSV: use --quoting csv for a spreadsheet or CSV, --quoting none for unquoted text"
 _BACKSLASHES = (
     "backslashes are kept: use --quoting csv for a spreadsheet or CSV, --quoting none for sqlite3 or psql -A, "
@@ -40,12 +42,13 @@ class _Header(NamedTuple):
     line: int
     delimiter: str
     is_spaced: bool
-    """A space follows each delimiter, so it is no part of the data."""
+    """Whether a space follows each delimiter in the header. If so, such spaces are not treated as data."""
     names: list[str]
     text: str
 
     def column(self, name: str) -> int | None:
-        """The position of the column with this name, plain or in base64."""
+        """Return the index of the column `name` or `name`_base64, or None if there is none. Raises `BadText` if there
+        are several."""
         found = [at for at, own in enumerate(self.names) if own in _column_spellings(name)]
         if len(found) > 1:
             raise BadText(f"line {self.line}: the header has {len(found)} columns for {name!r}")
@@ -55,7 +58,8 @@ class _Header(NamedTuple):
 def csv_rows(
     lines: Iterator[str], first: int, columns: Columns, quoting: str | None, notes: InputWarnings
 ) -> Iterator[InputRow]:
-    """The rows below the header. `lines` have their ends, and begin at line `first`. Raises `BadText`."""
+    """Find the header in `lines`, and yield the rows below it. `lines` include their line endings, and the first has
+    the number `first`. Raises `BadText`."""
     csv.field_size_limit(LINE_CHARACTERS)
     header = _find_header(lines, first, columns, quoting, notes)
     used = key_at, value_at, expiry_at = [header.column(name) for name in (*columns, "expires_ms")]
@@ -87,27 +91,28 @@ def csv_rows(
 
 
 class _TableParser:
-    """Divides lines into fields, and notes what is dropped or could be read in another way."""
+    """A parser that splits the lines below a CSV header into fields, and warns about anything that is dropped or
+    ambiguous."""
 
     def __init__(self, header: _Header, quoting: str | None, key_at: int, value_at: int, notes: InputWarnings) -> None:
         self.header, self.quoting, self.key_at, self.value_at, self.notes = header, quoting, key_at, value_at, notes
         self.line = header.line + 1
-        """Where the current row begins."""
+        """The number of the line on which the current row begins."""
         self.raw: list[str] = []
         self.is_plain = quoting in ("none", "backslash")
-        """Whether the user has said that quotes are data."""
+        """Whether the user has said, with --quoting, that quote characters are ordinary data."""
         self.may_be_plain = not quoting and '"' not in header.text
-        """Whether they may be data: the user has not said, and the header shows no quoting."""
+        """Whether quote characters might be ordinary data: the user gave no --quoting, and the header has no quotes."""
         # Databases write tabs and bars without quoting. With commas, only a bare quote casts doubt on the others.
         self.is_doubtful = self.may_be_plain and header.delimiter in "\t|"
         if not self.is_doubtful:
             notes.muted.add(_QUOTES)
         self.ends_in_lf = not header.text.endswith(("\r", "\r\n"))
-        # With the empty ones at its end.
+        # The header's number of fields, including empty ones at its end.
         self.fields = len(_split_cells(header.text.rstrip("\r\n") + "x", header.delimiter))
 
     def rows(self, lines: Iterator[str]) -> Iterator[list[str]]:
-        """The rows that are not empty. Raises `BadText`."""
+        """Yield the cells of each row in `lines` that is not empty. Raises `BadText`."""
         header, raw, width = self.header, self.raw, len(self.header.names)
         delimiter, unnamed = header.delimiter, [at for at, name in enumerate(header.names) if not name]
         style: dict[str, Any] = {"quotechar": None, "escapechar": "\\"} if self.is_plain else {}
@@ -134,7 +139,8 @@ class _TableParser:
         self.notes.add(self.line, text)
 
     def _escaped_lines(self, lines: Iterator[str]) -> Iterator[str]:
-        """Without quotes, `csv` gets a backslash before each character that it must not interpret."""
+        """Yield `lines` for the `csv` module, and record them in `raw`. For input without quoting, put a backslash
+        before each character that `csv` must not interpret."""
         for line in lines:
             self.raw.append(line)
             if self.is_plain:
@@ -145,7 +151,8 @@ class _TableParser:
             yield line
 
     def _fit_to_header(self, cells: list[str]) -> bool:
-        """Make the cells fit the header, or raise `BadText`. False for an empty row."""
+        """Adjust an irregular row's `cells` in place to fit the header, or raise `BadText`. Return False if the row is
+        to be skipped: it is empty, or is psql's row count."""
         width, delimiter = len(self.header.names), self.header.delimiter
         is_export = self.is_doubtful or self.quoting == "none"
         if not "".join(cells).strip(BLANK):
@@ -176,7 +183,8 @@ class _TableParser:
         return True
 
     def _check(self, text: str, cells: list[str]) -> None:
-        """Compare the cells with the text that they were read from, and note what was dropped or is ambiguous."""
+        """Compare `cells` with the raw `text` that they were parsed from, and warn about anything that was dropped or
+        is ambiguous."""
         header = self.header
         if self.is_plain:
             self._check_plain(text, cells)
@@ -203,7 +211,7 @@ class _TableParser:
             self._note("NULL (\\N) is loaded as an empty value")
 
     def _check_quotes(self, text: str, cells: list[str]) -> None:
-        """Note quotes that were read as CSV's, but may be data."""
+        """Warn about quotes in `text` that were treated as CSV quoting, but may be data."""
         # With --quoting, the user has already said what quotes mean. `raw` has the lines of this row.
         if len(self.raw) > 1 and not self.quoting and _may_hide_rows(cells, self.header):
             self._note("quotes join several lines into one row: check them, and use --quoting csv to confirm")
@@ -231,7 +239,8 @@ def _unescaped(found: re.Match[str]) -> str:
 
 
 def _may_hide_rows(cells: list[str], header: _Header) -> bool:
-    """Two stray quotes in a column, such as ditto marks, make one field of everything between them."""
+    """Return whether a multi-line cell may really be several rows. Two stray quotes in a column, such as ditto marks,
+    turn everything between them into one field."""
     # Such a field has a whole row's delimiters for each line break. Some files end their lines with a lone \r.
     return any(
         (breaks := cell.count("\n") or cell.count("\r"))
@@ -266,7 +275,7 @@ def _column_spellings(name: str) -> tuple[str, str]:
 
 
 def _split_cells(line: str, delimiter: str) -> list[str]:
-    """The fields of one line, without the empty ones at its end."""
+    """Return the fields of `line`, without empty fields at its end."""
     cells: list[str] = []
     with suppress(csv.Error):
         cells = next(csv.reader([line], delimiter=delimiter, skipinitialspace=True), [])
@@ -276,7 +285,7 @@ def _split_cells(line: str, delimiter: str) -> list[str]:
 
 
 def _has_open_quote(text: str) -> bool:
-    """Whether it ends within a quoted field."""
+    """Return whether `text` ends inside a quoted field."""
     return text.count('"') % 2 == 1 and bool(re.search(rf'(?:^|[{DELIMITERS}]) *"(?:[^"]|"")*+\Z', text))
 
 
@@ -304,7 +313,10 @@ def _find_header(
 
 
 def _check_titles(above: list[tuple[int, str]], header_line: int, delimiter: str, notes: InputWarnings) -> None:
-    """A title is one cell. More may be data: sorting a sheet can move its header down."""
+    """Check the lines `above` the header. Warn about a line with one filled cell, which is taken for a title.
+
+    Raise `BadText` for a line with more, because it may be data: sorting a sheet can move its header down.
+    """
     for number, line in above:
         filled = sum(bool(cell.strip()) for cell in _split_cells(line, delimiter))
         if filled > 1:

@@ -1,4 +1,5 @@
-"""The lines of an input in any encoding, and what to do with one that is no text."""
+"""The decoding of the input of `shardkv load` into lines, with helpful errors for compressed input or a wrong
+encoding."""
 
 from __future__ import annotations
 
@@ -14,7 +15,8 @@ _MARKS = (b"\xef\xbb\xbf", b"\xff\xfe", b"\xfe\xff")
 
 
 class _SniffingStream:
-    """A stream that remembers its first bytes. With `as_latin`, each byte becomes the character with its number."""
+    """A stream wrapper that remembers the first 8 bytes that it has read. With `as_latin`, it converts the data from
+    Latin-1 to UTF-8, so that any bytes can be decoded and recovered later."""
 
     def __init__(self, stream: BinaryIO, as_latin: bool) -> None:
         self._stream, self._as_latin, self.fileno, self.head = stream, as_latin, stream.fileno, b""
@@ -28,7 +30,8 @@ class _SniffingStream:
 
 
 def decoded_lines(stream: BinaryIO, encoding: str | None, notes: InputWarnings) -> Iterator[str]:
-    """Each line with its end. `encoding` must extend ASCII; None is Unicode. Raises `BadLine` and `OSError`."""
+    """Yield the lines of `stream` as text, with their line endings. `encoding` must extend ASCII, and None means a
+    Unicode encoding. Raises `BadLine` and `OSError`."""
     source = _SniffingStream(stream, encoding is not None)
     lines = exact_lines(cast(BinaryIO, source), LINE_CHARACTERS)
     try:

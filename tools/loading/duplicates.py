@@ -15,15 +15,19 @@ from shardkv.tools.loading.rows import InputRow
 from shardkv.user_files import BadText
 
 PARTS = 256
-"""Hashes are compared in this many ranges, and only one range is in memory."""
+"""The number of ranges into which the keys' hashes are divided. They are compared range by range, so that only one
+range is in memory."""
 MEMORY_BYTES = 8 << 20
-"""More hashes than fit in here go to a temporary file."""
+"""The total size of the keys' hashes above which they are moved to a temporary file."""
 
 _BOUNDS = [-sys.maxsize - 1 + part * 2 * (sys.maxsize + 1) // PARTS for part in range(PARTS + 1)]
 
 
 def check_file(read: Callable[[], Iterable[list[InputRow]]]) -> int:
-    """Count the rows. Each call of `read` starts at the beginning. Raises `BadText` for a bad row or a repeated key."""
+    """Read all rows of a file, and return their number. Raises `BadText` for a bad row or a repeated key.
+
+    Each call of `read` must yield the file's batches from its beginning.
+    """
     count = 0
     keys: list[bytes] = []
     for batch in read():  # the output of `scan` is sorted, which is cheaper to check
@@ -61,7 +65,8 @@ def _repeated_hashes(file: IO[bytes], offsets: list[array[int]]) -> Iterator[set
 
 
 def _refuse_repeated(batches: Iterable[list[InputRow]], hashes: set[int]) -> None:
-    """Returns only if different keys have the same hash."""
+    """Raise `BadText` for the first repeated key whose hash is in `hashes`. Return normally if those were only
+    collisions between different keys."""
     lines: dict[bytes, int] = {}
     for batch in batches:
         for line, key, _, _ in batch:

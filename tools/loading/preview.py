@@ -1,4 +1,4 @@
-"""What a load would change, for `shardkv load --dry-run`."""
+"""The preview of what a load would change, for `shardkv load --dry-run`."""
 
 from __future__ import annotations
 
@@ -13,14 +13,15 @@ from shardkv.tools.loading.rows import InputRow
 from shardkv.wire.replies import Row, Versioned
 
 PREVIEW_KEYS = 128
-"""Few keys are read at a time, because each stored value may be large."""
+"""The number of keys that are read in one request. It is small because each stored value may be large."""
 
 
 @dataclass
 class Preview:
-    """The counts of one dry run. `show_row` gets each stored row whose value would change.
+    """A dry run of a load, with counts of what would change.
 
-    `show_key` gets each other key that would change, and words that say how.
+    `show_row` is called with each stored row whose value would change. `show_key` is called with each other key that
+    would change, and a phrase that says how.
     """
 
     wall_ms: Callable[[], int]
@@ -33,7 +34,8 @@ class Preview:
     async def compare(
         self, kv: Client, rows: dict[bytes, InputRow], keep_existing: bool
     ) -> Mapping[bytes, int | KvError]:
-        """Show what these rows would change. Return 1 for each key that would be written, else 0. Raises `KvError`."""
+        """Compare `rows` with the store, and report and count what they would change. Return a mapping with 1 for each
+        key that would be written, and 0 for the others. Raises `KvError`."""
         results = {}
         keys = list(rows)
         for first in range(0, len(keys), PREVIEW_KEYS):
@@ -65,7 +67,8 @@ class Preview:
         self.show_key(key, "would be created")
 
     async def _expiry_change(self, kv: Client, key: bytes, expires_ms: int | None) -> str:
-        """Say how `expires_ms` would change a stored key's expiry, or return ""."""
+        """Return a phrase that says how `expires_ms` would change the expiry of the stored `key`, or "" if it would not
+        change."""
         asked_ms = self.wall_ms()
         left_s = await kv.ttl(key)
         if left_s is None:

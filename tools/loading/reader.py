@@ -1,4 +1,5 @@
-"""The rows of an input, which is JSON Lines or CSV. Its first line decides, so a pipe needs no option."""
+"""The reader of the input of `shardkv load`, which is JSON Lines or CSV. The format is detected from the first line, so
+a pipe needs no option."""
 
 from __future__ import annotations
 
@@ -16,7 +17,11 @@ from shardkv.user_files import BadText
 def read_batches(
     stream: BinaryIO, columns: Columns, notes: InputWarnings, quoting: str | None = None, encoding: str | None = None
 ) -> Iterator[list[InputRow]]:
-    """`notes` is told what is dropped or ambiguous. Raises `BadText`, which names the line, and `OSError`."""
+    """Parse `stream` as JSON Lines or CSV, and yield its rows in batches.
+
+    Warnings about dropped or ambiguous data are added to `notes`. Raises `BadText`, which names the line, and
+    `OSError`.
+    """
     lines = decoded_lines(stream, encoding, notes)
     number, first = next(((at, line) for at, line in enumerate(lines, 1) if not _is_empty(line)), (0, ""))
     if not first:
@@ -36,7 +41,11 @@ def read_batches(
 
 
 def _warn_if_truncated(lines: Iterator[str], first: int, is_pipe: bool, notes: InputWarnings) -> Iterator[str]:
-    """A CSV row that is cut off still parses. That is no error, because some spreadsheets omit the last line break."""
+    """Yield `lines`, without a final Ctrl-Z. Warn if piped input ends without a line break, because a CSV row that is
+    cut off still parses.
+
+    That is not an error, because some spreadsheets omit the last line break.
+    """
     for number, line in enumerate(lines, first):
         if line[-1] in "\r\n":
             yield line

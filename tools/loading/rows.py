@@ -1,4 +1,4 @@
-"""What the readers of `shardkv load` produce, and the checks that all formats share."""
+"""The rows and warnings that the readers of `shardkv load` produce, and the checks that all input formats share."""
 
 from __future__ import annotations
 
@@ -8,14 +8,16 @@ from shardkv.user_files import BadText
 from shardkv.wire.limits import MAX_KEY_BYTES, MAX_TTL_MS, MAX_VALUE_BYTES
 
 InputRow = tuple[int, bytes, bytes, int | None]
-"""Line number, key, value and `expires_ms`. A named tuple would take a third of the time of parsing."""
+"""One row of input: (line number, key, value, `expires_ms`). It is a plain tuple because a named tuple would take a
+third of the parsing time."""
 
 BATCH_ROWS, BATCH_BYTES = 16_384, 8 << 20
-"""A batch ends when it reaches one of these."""
+"""The limits of a batch: it ends when it reaches this number of rows, or this many bytes of values."""
 LINE_CHARACTERS = 8 * MAX_VALUE_BYTES
-"""The longest line. JSON needs up to six characters for a byte."""
+"""The maximum length of an input line. JSON needs up to six characters for each byte of a value."""
 BLANK = " \t\r\n\x1a\ufeff"
-"""A line of only these is empty. Some Windows programs end a file with Ctrl-Z."""
+"""The characters that count as blank: a line of only these is empty. They include Ctrl-Z, with which some Windows
+programs end a file."""
 
 
 class InputWarnings:
@@ -24,14 +26,15 @@ class InputWarnings:
     def __init__(self) -> None:
         self._found: dict[str, list[int]] = {}
         self.muted: set[str] = set()
-        """The notes that are counted, but not reported."""
+        """The texts of the warnings that are counted, but not reported."""
 
     def add(self, line: int, text: str) -> None:
-        """Count one case."""
+        """Record one occurrence of the warning `text` at line number `line`."""
         self._found.setdefault(text, [line, -1])[1] += 1
 
     def take(self) -> list[str]:
-        """The warnings since the last call."""
+        """Return the warnings recorded since the last call, formatted for printing, and clear them. Muted warnings are
+        left out."""
         found, self._found = self._found.copy(), {}  # a thread may still read a pipe
         return [
             f"line {line}{f' and {more:,} more' if more else ''}: {text}"
@@ -41,7 +44,8 @@ class InputWarnings:
 
 
 def batches_of(rows: Iterable[InputRow]) -> Iterator[list[InputRow]]:
-    """Raises `BadText` for a row that no store would accept."""
+    """Validate `rows`, and yield them in batches. Raises `BadText` for a key or value that is too long, or an
+    implausible expiry."""
     batch: list[InputRow] = []
     size = 0
     for row in rows:

@@ -1,4 +1,4 @@
-"""Store the rows of `shardkv load`, batch by batch, and count what became of each."""
+"""The writer of `shardkv load`: it stores the rows batch by batch, and counts how many were written or skipped."""
 
 from __future__ import annotations
 
@@ -17,28 +17,30 @@ from shardkv.wire.protocol import Check, SetStep, Step, Transact
 
 @dataclass
 class Counts:
-    """What became of the rows so far."""
+    """The numbers of rows that a load has written or skipped so far."""
 
     written: int = 0
     existing: int = 0
-    """Skipped, like the next two."""
+    """The number of rows skipped because their key exists. `expired` and `locks` count skipped rows too."""
     expired: int = 0
     locks: int = 0
     unknown: int = 0
-    """Sent without an answer."""
+    """The number of rows that were sent but not confirmed, and so may or may not have been written."""
     line: int = 0
-    """All rows up to this line are written or skipped."""
+    """The input line up to which all rows have been written or skipped."""
 
 
 def looks_like_a_lock(value: bytes, expires_ms: int | None) -> bool:
-    """Nothing marks a lock: it is a key that expires, with a random value of a fixed length."""
+    """Return whether a row looks like a lock: it expires, and its value has the length of a lock's ticket and is not
+    printable ASCII. Nothing else marks a key as a lock."""
     is_candidate = expires_ms is not None and len(value) == TICKET_BYTES
     return is_candidate and not (value.isascii() and value.decode().isprintable())
 
 
 @dataclass
 class Writer:
-    """One load. With `preview` it writes nothing, and only compares the rows with the store."""
+    """The writer for one load, which keeps its `counts`. With `preview` it writes nothing, and only compares the rows
+    with the store."""
 
     wall_ms: Callable[[], int]
     keep_existing: bool = False
@@ -47,7 +49,8 @@ class Writer:
     counts: Counts = field(default_factory=Counts)
 
     async def write(self, kv: Client, batch: list[InputRow]) -> None:
-        """The effect is that of writing the rows in order. Raises the first `KvError`, after counting all rows."""
+        """Write the rows of `batch`, with the same effect as writing them one by one in order, and update `counts`.
+        Raises the first `KvError`, after counting all rows."""
         counts, now_ms = self.counts, self.wall_ms()
         rows = [row for row in batch if row[3] is None or row[3] > now_ms]
         counts.expired += len(batch) - len(rows)
@@ -64,7 +67,8 @@ class Writer:
         counts.line = batch[-1][0]
 
     async def _store(self, kv: Client, rows: dict[bytes, InputRow]) -> Mapping[bytes, int | KvError]:
-        """The result is 0 for a key that was kept."""
+        """Write `rows`, and return each key's result or `KvError`. With `keep_existing`, the result is 0 for a key that
+        already existed and was kept."""
 
         def step(key: bytes) -> Step:
             _, _, value, expires_ms = rows[key]
