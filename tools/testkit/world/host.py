@@ -46,7 +46,8 @@ class Host:
     """
 
     _has_foreign_code = True
-    """Whether its programs may map files, or write in a `__del__`. Then their end costs a search through all objects."""
+    """Whether the host runs arbitrary code, which may map files or write in a `__del__`. Ending it then needs a scan of
+    all objects."""
     _has_current_folder = True
 
     def __init__(self, world: World, name: str, addresses: tuple[str, ...]) -> None:
@@ -59,24 +60,26 @@ class Host:
         self._moments = self._files.moments
         self._ports = self._system.parts[Ports] = Ports(self._system, world.net, addresses, self._moments)
         self.up = False
-        """It has power: its system answers packets, also while no program runs."""
+        """Whether the host has power. Its system then answers packets, even while no program runs."""
         self._running = False
         self.paused = False
         self._states: list[tuple[float, str]] = []
-        """What it became when, for people: "up", "killed", "off" or "paused"."""
+        """The history of the host's state, for reports, as (time, state). The states are "up", "killed", "off" and
+        "paused"."""
         self._programs: list[partial[Awaitable[Any]]] = []
         self._new_process: type[LoopProcess] | None = None
         self._process: LoopProcess | None = None
-        """On an asyncio host that runs: what runs its programs."""
+        """The driver of the asyncio loop while this is a running asyncio host, and otherwise None."""
         self._has_run = False
         self._recovers = False
-        """The test has cut its power after a program had run. What runs now may be a recovery, which needs no sync."""
+        """Whether the test has cut the host's power after a program had run. Later programs may be a recovery, which
+        need not sync."""
         self._life = 0
-        """How often it has started."""
+        """How many times the host has been started."""
         self._nursery: trio.Nursery | None = None
         self._ready = trio.Event()
         self._runs: dict[trio.Event, None] = {}
-        """What the callers of `run` wait for."""
+        """The events on which the current callers of `run` are waiting, as an ordered set."""
         self._callers = 0
         """How many calls of `run` are under way, including those that wait for the host's start."""
 
@@ -92,15 +95,15 @@ class Host:
         return self._files.disk.path
 
     def _add_disk(self, path: Path) -> None:
-        """Keep its files there."""
+        """Give the host a simulated disk in the new real directory `path`, which also becomes its working directory."""
         self._files.disk = HostFolder(path, VERSIONS if self._world._sweep is None else SWEPT_VERSIONS)
         self._system.current_folder = str(path)
 
     # --- programs ----------------------------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Start the programs that were given to `World.host` and `add`, and the machine if it is off. Nothing, if they
-        run."""
+        """Start the programs that were given to `World.host` and `add`, and the machine if it is off. This does nothing
+        if they are already running."""
         if not self._running:
             self.up = self._running = True
             if self._files.disk is not None:
@@ -111,7 +114,8 @@ class Host:
             self._system.in_context(self._world._spawn, self._run_root_task, self._life, self._ready)
 
     def _become_test_host(self, nursery: trio.Nursery) -> None:
-        """Become the host of the test itself, whose tasks Trio keeps without our help. It cannot go down."""
+        """Make this the host of the test itself, whose tasks run in `nursery`. It has no root task of its own, and
+        cannot go down."""
         self.up = self._running = True
         self._nursery = nursery
         self._ready.set()
@@ -204,7 +208,11 @@ class Host:
         return list(errors.report(self.name))
 
     async def _run_root_task(self, life: int, ready: trio.Event) -> None:
-        """The root of all tasks of the host, from a start to the next crash."""
+        """Run the host's programs from its start number `life` until it goes down. This is the root of all the host's
+        tasks.
+
+        `ready` is set when the programs have been started.
+        """
         if life != self._life or not self._running:
             ready.set()  # it was down again before this task had its first turn
             return
@@ -283,7 +291,7 @@ class Host:
             self._world.note(f"{self.name} had not synced everything: {', '.join(lost)}")
 
     def _end(self) -> list[PortBinding]:
-        """End its programs. Returns the ports that they had."""
+        """End the host's programs and close their files. Return the port bindings that they had."""
         assert self is not self._world.here, "the host of the test itself cannot go down"
         self._running = self.paused = False
         claims = self._ports.release_all()
@@ -296,7 +304,7 @@ class Host:
         return claims
 
     def _end_tasks(self, start: Callable[..., None]) -> None:
-        """End its tasks. `start` starts the task that does it."""
+        """Mark all the host's tasks as dead, and use `start` to spawn the task that unwinds them."""
         root = self._system.root
         self._system.root = self._system.loop = self._nursery = self._process = None
         if root is not None:
@@ -309,7 +317,7 @@ class Host:
         await tasks.unwind_tree(
             root, remains, self._system.on_asyncio or (self._has_foreign_code and self._moments.uses_files)
         )
-        for over in runs:  # a program that never had a turn has not said it
+        for over in runs:  # a program that never got to run has not set it
             over.set()
 
     def restart(self) -> None:

@@ -1,4 +1,5 @@
-"""`check_crashes` without a folder: a sweep of one function, without a marker, a fixture or a host."""
+"""The engine of `check_crashes` without a folder: it sweeps one function with simulated power cuts, in the test's own
+process."""
 
 from __future__ import annotations
 
@@ -31,7 +32,7 @@ from shardkv.tools.testkit.world.sweeps.sweep_run import SweepRun
 from shardkv.tools.testkit.world.world import World
 
 SHOWN = 3
-"""How many causes of failures are explained."""
+"""The maximum number of distinct causes of failure that a report explains in full."""
 NO_CHANGE = (
     "check_crashes: the function changed no file in its current folder, so no power cut can harm it. "
     "Give it relative paths, or pass the folder of its files as `folder=`."
@@ -40,7 +41,8 @@ USE_FOLDER = "`check_crashes(..., folder=tmp_path)` records a real process, and 
 BEGAN_EMPTY = "check_crashes: each run begins in a new, empty folder. Create files in `setup`, or pass `folder=`."
 ONLY_A_KILL = 'test a kill alone, with `folder=` and kinds="kill".'
 MOST_WORK = 5000
-"""If watching the variables of modules takes more objects than this, only the run without a cut does it."""
+"""The number of objects above which watching module variables is too slow, and is done only in the run without a power
+cut."""
 NOT_STRICT = "If that does no harm, `check_crashes(..., strict=False)` makes it a warning."
 FROM_MEMORY = (
     "Let it read from the disk each time, with relative paths, and not from a cache or an object made earlier."
@@ -51,7 +53,10 @@ LATER_TIMES = (
 )
 
 _kept: dict[tuple[str, str], str] = {}
-"""The folder that was kept for each test and cause. Hypothesis makes a test fail many times, and shows the last."""
+"""The saved copy of the failing folder for each (test, cause).
+
+Hypothesis makes a test fail many times and shows only the last failure, so the earlier copies are deleted.
+"""
 
 
 def check_in_process(
@@ -61,7 +66,11 @@ def check_in_process(
     runs: int,
     strict: bool,
 ) -> str:
-    """See `check_crashes`."""
+    """Run `check_crashes` with simulated power cuts in this process, and return its summary. See there for the
+    arguments.
+
+    Raises `AssertionError` if the check fails after a power cut.
+    """
     __tracebackhide__ = True
     test, sweep = _CrashTest(action, check, setup, strict), Sweep(most=None, runs=runs)
     functions = ModuleState()
@@ -102,17 +111,18 @@ class _CrashTest:
     strict: bool
     returned: bool = False
     error: BaseException | None = None
-    """What the check of the latest run has raised."""
+    """The exception that the check raised in the latest run, or None."""
     caches: list[Any] = field(default_factory=list)
     first_looks: ReadLog = field(default_factory=ReadLog)
-    """What the check has looked at in the run without a cut."""
+    """The files that the check has opened or looked up in the run without a power cut."""
     has_looked: bool = False
     has_opened: bool = False
     cached: str = ""
     cache: str = ""
-    """See `ReadLog.find_cache`."""
+    """The message from `ReadLog.find_cache` if the check seems to answer from a cache, or else ""."""
     touches: bool = False
-    """Before the check, all files get a later time. Then a cache that compares times reads them again."""
+    """Whether all files get a later modification time before the check, so that a cache which compares times reads them
+    again."""
     began_empty: bool = False
     is_large: bool = False
     exits: set[str] = field(default_factory=set)
@@ -120,7 +130,7 @@ class _CrashTest:
 
     @property
     def vacuous_check_reason(self) -> str:
-        """Why the check may pass whatever is on the disk."""
+        """The reason why the check may pass whatever is on the disk, or "" if there is none."""
         if not self.has_looked:
             return "the check never looked at a file in its current folder"
         if not self.has_opened and self.cache:
@@ -128,12 +138,16 @@ class _CrashTest:
         return self.cached and f"the check read {self.cached!r} in its first run, and less often in an equal later one"
 
     def _clear_caches(self) -> None:
-        """As in a new process."""
+        """Empty the `functools` caches that the user's functions can reach, as a new process would find them."""
         for function in self.caches:
             function.cache_clear()
 
     def run_sweep(self, sweep: Sweep) -> Sweep:
-        """Run the sweep. If it has passed because of the files' times, another one replaces it."""
+        """Run `sweep` and return it.
+
+        If it may have passed only because the check caches files by modification time, run and return a second sweep in
+        which the files' times are advanced.
+        """
         __tracebackhide__ = True
         self._run_with_progress(sweep)
         if not sweep.failures and not sweep.problem and self.first_looks.unread_files() and self._has_mtime_cache():
@@ -285,7 +299,11 @@ class _CrashTest:
 
 
 def _getpid(host: HostFiles, real: Callable[[], int]) -> int:
-    """A check may compare it with a pid file."""
+    """Return the real process id. If the user's check asks for it, note in the summary that a crash does not change it
+    here.
+
+    A check may compare it with a pid file.
+    """
     if (play := host.disks.sweep) is not None and play.relative_paths.looks is not None:
         caller = sys._getframe(2)
         if not is_stdlib_or_tool(caller.f_globals.get("__name__") or "", caller.f_code.co_filename):
@@ -310,12 +328,12 @@ class CleanExit(NamedTuple):
 
     @property
     def remark(self) -> str:
-        """Return the remark for the summary if the user's check has exited, since its later assertions did not run."""
+        """The remark for the summary if the user's check has exited, since its later assertions did not run."""
         return f"the check ended with sys.exit(0) at {self.line}"
 
 
 def as_clean_exit(error: SystemExit) -> CleanExit:
-    """Turn a `SystemExit` that means success into an `CleanExit` result. Any other `SystemExit` is raised again."""
+    """Turn a `SystemExit` that means success into a `CleanExit` result. Any other `SystemExit` is raised again."""
     __tracebackhide__ = True
     if not isinstance(error.code, int | None) or error.code:
         raise error
@@ -323,7 +341,10 @@ def as_clean_exit(error: SystemExit) -> CleanExit:
 
 
 async def _call(function: Callable[..., Any], *args: Any) -> Any:
-    """As if in a thread, so that it may sleep."""
+    """Call the user's `function` in a simulated thread, so that it may sleep, and await its result if it is async.
+
+    `sys.exit(0)` returns a `CleanExit`.
+    """
     __tracebackhide__ = True
     try:
         (result,) = await trio.to_thread.run_sync(lambda: [function(*args)])
@@ -335,13 +356,17 @@ async def _call(function: Callable[..., Any], *args: Any) -> Any:
 
 
 def takes_returned_flag(check: Callable[..., object]) -> bool:
-    """Whether its first argument is for that, and does not only hold a default."""
+    """Return whether `check` takes the `returned` flag: it has a first parameter whose default is missing, a bool or
+    None."""
     first = list(inspect.signature(check).parameters.values())[:1]
     return any(one.default is one.empty or isinstance(one.default, bool | None) for one in first)
 
 
 def is_failure(error: BaseException) -> bool:
-    """Not what ends the whole test: a skip, a timeout, an interrupt, or Hypothesis' `assume`."""
+    """Return whether `error` means that a check has failed.
+
+    Return False for what must end the whole test instead: a skip, a timeout, an interrupt, or Hypothesis' `assume`.
+    """
     if type(error).__name__ == "Failed":  # of `pytest.fail` and `pytest.raises`
         return not is_timeout(error)
     return isinstance(error, Exception | SystemExit) and not type(error).__module__.startswith("hypothesis.")
@@ -350,7 +375,7 @@ def is_failure(error: BaseException) -> bool:
 @contextmanager
 def raising_subtests(failures: list[BaseException]) -> Iterator[None]:
     """While the block runs, make subtests raise their failures, and add these to `failures`. Otherwise subtests would
-    report a failure past `check_crashes`, and in a forked process to a copy of the test run, where nobody looks."""
+    report a failure directly to the test runner, bypassing `check_crashes`. In a fork, that report would be lost."""
 
     @contextmanager
     def subtest(*_: object, **__: object) -> Iterator[None]:
@@ -374,7 +399,8 @@ def raising_subtests(failures: list[BaseException]) -> Iterator[None]:
 
 
 def replace_kept_folder(folder: str, cause: str) -> None:
-    """Remove the folder that this test has kept earlier for the same cause."""
+    """Register `folder` as the saved evidence for `cause` in the current pytest test, and delete the one that it
+    replaces."""
     if test := os.environ.get("PYTEST_CURRENT_TEST"):
         if earlier := _kept.get((test, cause)):
             shutil.rmtree(earlier, ignore_errors=True)

@@ -1,4 +1,4 @@
-"""A host as file calls see it, and what the hosts of a world share."""
+"""`HostFiles` and `WorldDisks`: the state of one host, and of a whole world, that the simulated file calls use."""
 
 from __future__ import annotations
 
@@ -19,23 +19,27 @@ from shardkv.tools.testkit.world.files.handles import OpenHandles
 
 
 class RelativePaths:
-    """Of one run."""
+    """The paths that the hosts and the test have changed in one run of a sweep. They reveal checks that look in the
+    wrong folder."""
 
     def __init__(self) -> None:
         self.of_hosts: dict[str, str] = {}
-        """The top-level names in hosts' folders at or below which programs have changed something, each with its host."""
+        """For each top-level name in a host's folder at or below which a program has changed something, the name of
+        that host."""
         self.of_the_test: set[str] = set()
-        """The whole paths of the real files that the test has written."""
+        """The absolute paths of the real files that the test itself has written."""
         self.looks: ReadLog | None = None
-        """If set, it notes what programs look at in their folders."""
+        """The log in which reads and lookups in the hosts' folders are recorded, or None while they are not
+        recorded."""
 
     def note_changed(self, host: HostFiles, *paths: str) -> None:
-        """A program changes these paths in its folder."""
+        """Record that a program on `host` is changing `paths`, which are relative to its folder."""
         self.of_hosts.update({path.partition("/")[0]: host.name for path in paths if path})
 
 
 class CrashSweeper(Protocol):
-    """What counts crash points, and chooses one: `sweeps.sweep_run.SweepRun`."""
+    """The interface of a sweep run, which counts the crash points and chooses where to crash.
+    `sweeps.sweep_run.SweepRun` implements it."""
 
     gaps: set[str]
     relative_paths: RelativePaths
@@ -43,54 +47,62 @@ class CrashSweeper(Protocol):
     owns_last_cut: bool
 
     def crashes_host(self, host: HostFiles) -> bool:
-        """Whether it crashes this host at all."""
+        """Return whether `host` is one of the hosts that this sweep crashes."""
 
     def has_points_now(self, host: HostFiles) -> bool:
-        """Whether the host has points now."""
+        """Return whether the sweep currently accepts crash points from `host`."""
 
     def offer_crash(self, host: HostFiles, where: str, what: str = "") -> bool:
-        """Whether the host is to crash at this point."""
+        """Register a crash point of `host`, and return whether this run crashes there. `what` names the point, and
+        `where` describes it."""
 
 
 class KillSweeper(Protocol):
-    """What kills a host at a file call, and tries the power cuts after that: `sweeps.file_points.FileKillPoints`."""
+    """The interface of a sweep that kills a host at a file call, and tries power cuts after that.
+
+    `sweeps.file_points.FileKillPoints` implements it.
+    """
 
     def needs_call_log(self, host: HostFiles) -> bool:
         """Return whether the report of this run needs the host's file calls."""
 
     def offer_kill(self, host: HostFiles, what: str) -> str:
-        """Offer the moment named `what`. Return its description if the caller must restart the host, and otherwise ""."""
+        """Register the point `what` of `host`. Return its description if the caller must kill and restart the host, and
+        otherwise ""."""
 
     def before_explicit_crash(self, host: HostFiles) -> None:
-        """Offer the test's own power cut of a host that has unsynced changes."""
+        """Register a sweep point just before the test itself cuts the power of `host`, which has unsynced changes."""
 
 
 @dataclass
 class WorldDisks:
-    """Of one world."""
+    """The file-related state that all hosts of one world share: their `HostFiles` by name, and the active sweep."""
 
     is_strict: Callable[[], bool]
     hosts: dict[str, HostFiles] = field(default_factory=dict)
     folder: str | None = None
-    """Where the hosts' folders are."""
+    """The real directory that contains the hosts' folders."""
     sweep: CrashSweeper | None = None
-    """Only in a sweep of crashes."""
+    """The current run of a sweep of power cuts, or None outside of such a sweep."""
     stopper: KillSweeper | None = None
-    """In every sweep."""
+    """The hook that lets a sweep of any kind kill a host at a file call, or None outside of a sweep."""
 
 
 class HostFiles:
-    """Of one host."""
+    """The file-related state of one host: its disk, its open handles and its crash points."""
 
     def __init__(self, system: System, disks: WorldDisks) -> None:
         self.system, self.disks, self.name, self.doubts = system, disks, system.name, system.doubts
         self.disk: HostFolder | None = None
-        """Only the test's own host has none: it uses the real files."""
+        """The host's folder and disk model. It is None only for the test's own host, which uses the real files."""
         self.handles = OpenHandles()
         self.moments = CrashPoints(self)
 
     def warn(self, doubts: Iterable[FidelityWarning]) -> None:
-        """The test may pass although the real program would fail."""
+        """Report `doubts`, the reasons why the test may pass although the real program would fail.
+
+        In a strict world the first one raises `NotSimulated`. Otherwise each becomes a Python warning.
+        """
         __tracebackhide__ = True
         for text, is_about_memory in doubts:
             if self.disks.is_strict():
@@ -105,7 +117,7 @@ class HostFiles:
 
 
 def files_or_none() -> HostFiles | None:
-    """Those of `host_or_none`."""
+    """Return the `HostFiles` of the host that the running code belongs to, or None outside of a world."""
     return None if (host := host_or_none()) is None else host.part(HostFiles)
 
 

@@ -1,4 +1,5 @@
-"""Whose file a call is about: that of a host's folder, or one outside of all of them, which no crash touches."""
+"""Finding out which host's folder a path is in, and recording the use of files outside of it, which no crash
+affects."""
 
 from __future__ import annotations
 
@@ -23,14 +24,19 @@ _open, _close = unpatched_builtin(os.open), unpatched_builtin(os.close)
 
 
 class FileLocation(NamedTuple):
-    """`path` is relative to the folder. Without a folder it is absolute."""
+    """The location of a file: a host's `folder` and a `path` relative to it, or else None and an absolute path."""
 
     folder: HostFolder | None
     path: str
 
 
 def _resolve_path(path: Any, folder_fd: int | None) -> str:
-    """The path without symbolic links, but for its last part. Empty if the call is going to fail."""
+    """Return `path` (which may be a descriptor) as an absolute path, with all symbolic links resolved except in its
+    last part.
+
+    A relative path starts at the directory `folder_fd`, if that is given. Return "" if it cannot be resolved, in which
+    case the real call will fail.
+    """
     with suppress(OSError, TypeError, ValueError):
         if isinstance(path, int):
             return path_of(path)
@@ -49,7 +55,8 @@ def _resolve_path(path: Any, folder_fd: int | None) -> str:
 
 
 def locate_file(host: HostFiles, path: Any, folder_fd: int | None = None) -> FileLocation:
-    """Where a file is, or would be. `path` may be a descriptor."""
+    """Return the location of `path`, which need not exist and may be a descriptor. `folder_fd` is the call's
+    `dir_fd`."""
     whole = _resolve_path(path, folder_fd)
     name, _, inside = whole.removeprefix(f"{host.disks.folder}/").partition("/")
     owner = host.disks.hosts.get(name)
@@ -57,7 +64,10 @@ def locate_file(host: HostFiles, path: Any, folder_fd: int | None = None) -> Fil
 
 
 def _outside_data_path(host: HostFiles, place: FileLocation) -> str | None:
-    """The whole path, if it is data that a program keeps outside of its host's folder."""
+    """Return the absolute path of `place` if it is a data file outside of the folder of `host`, and otherwise None.
+
+    System files, bytecode, deleted files and tracked temporary files do not count as data.
+    """
     if host.disk is None or place.folder is host.disk:
         return None
     path = place.path if place.folder is None else f"{place.folder.path}/{place.path}"
@@ -69,7 +79,10 @@ def _outside_data_path(host: HostFiles, place: FileLocation) -> str | None:
 
 
 def note_scratch(host: HostFiles, place: FileLocation) -> None:
-    """A program has made this. In a sweep, what `tempfile` makes outside of the folder is scratch: a crash removes it."""
+    """Track the newly created `place` as a temporary file, which a crash removes.
+
+    This applies only in a strict sweep, and only if `tempfile` has created it outside of the hosts' folders.
+    """
     if (
         host.disks.sweep is None
         or not host.disks.is_strict()
@@ -85,7 +98,8 @@ def note_scratch(host: HostFiles, place: FileLocation) -> None:
 
 
 def note_written(host: HostFiles, place: FileLocation) -> None:
-    """A program has made or changed this."""
+    """Record that code on `host` has created or changed the file at `place`, in order to warn if that is outside of its
+    folder."""
     if (path := _outside_data_path(host, place)) is not None:
         _note_shared(host, path)
         host.doubts.written[path] = host.doubts.not_told[path] = None
@@ -94,7 +108,10 @@ def note_written(host: HostFiles, place: FileLocation) -> None:
 
 
 def note_removed(host: HostFiles, place: FileLocation) -> None:
-    """A program has removed this. Nothing is left to tell of a temporary file."""
+    """Record that code on `host` has removed the file at `place`.
+
+    An outside file that the host had written itself counts as temporary, and needs no warning any more.
+    """
     if host.handles.scratch.pop(place.path, None) is None and (path := _outside_data_path(host, place)) is not None:
         if path in host.doubts.written:
             del host.doubts.written[path]
@@ -104,7 +121,8 @@ def note_removed(host: HostFiles, place: FileLocation) -> None:
 
 
 def note_read(host: HostFiles, place: FileLocation) -> None:
-    """A program has opened this to read it."""
+    """Record that a program on `host` has opened the file at `place` for reading, in order to report reads outside of
+    its folder."""
     if place.folder is host.disk:
         host.moments.uses_files = True
     elif (

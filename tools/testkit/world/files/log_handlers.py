@@ -1,4 +1,5 @@
-"""Handlers of `logging` that write to a host's files. All hosts share the loggers, which outlive a program and its world."""
+"""Tracking of the `logging` handlers that a host's programs add. All hosts share the loggers, which outlive a program
+and its world."""
 
 from __future__ import annotations
 
@@ -11,7 +12,8 @@ _real_add = logging.Logger.addHandler
 
 
 def _add_handler(self: logging.Logger, hdlr: logging.Handler) -> None:
-    """`Logger.addHandler` in a world. `OpenHandles` removes the handler when the program ends."""
+    """Add `hdlr` as `Logger.addHandler` does, and register it so that `OpenHandles` can remove it when the program
+    ends."""
     if (host := files_or_none()) is not None and host.disk is not None:
         host.handles.log_handlers.append((self, hdlr))
     _real_add(self, hdlr)

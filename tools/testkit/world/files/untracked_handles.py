@@ -1,6 +1,7 @@
-"""What a dead program has open without our knowledge: maps of its files, raw files, and views of a database's memory.
+"""Closing what a dead program has open that the simulator has not tracked: memory maps, raw files, and views of a
+database's memory.
 
-C code makes these objects, so they are looked for among all that were made since the world began.
+C code creates these objects, so they are found by scanning all objects that were created since the world began.
 """
 
 from __future__ import annotations
@@ -24,8 +25,12 @@ _MS_ASYNC = 1
 
 
 def close_untracked(folder: Path) -> None:
-    """The databases of the host with this folder are closed. Through what is left, its `finally` blocks could change a file,
-    or read memory that is gone: that would end the interpreter."""
+    """Close the writable raw files, memory maps and memory views that refer to files in `folder`, or to unmapped
+    memory.
+
+    Call this after the dead host's databases are closed. Otherwise its `finally` blocks could change a file through
+    these objects, or read unmapped memory and crash the interpreter.
+    """
     objects = gc.get_objects()
     kinds = {kind for kind in set(map(type, objects)) if kind in (memoryview, io.FileIO) or issubclass(kind, mmap.mmap)}
     found = [each for each in objects if type(each) in kinds]
@@ -33,7 +38,7 @@ def close_untracked(folder: Path) -> None:
     regions: list[tuple[range, str]] = []
 
     def is_of_the_dead(buffer: Any) -> bool:
-        """Its memory is a file of the folder, or is gone."""
+        """Return whether the memory of `buffer` maps a file in the folder, or is not mapped any more."""
         if sys.platform == "darwin":
             return _is_unmapped(buffer)
         regions[:] = regions or _memory_maps()
@@ -53,7 +58,11 @@ def close_untracked(folder: Path) -> None:
 
 
 def _is_unmapped(buffer: Any) -> bool:
-    """Return whether a view's memory was unmapped, without a list of the maps. Raises `NotSimulated` for a map."""
+    """Return whether the memory of the view `buffer` has been unmapped. This is for macOS, which has no
+    /proc/self/maps.
+
+    Raises `NotSimulated` for an open memory map, or a view of one.
+    """
     address = address_of(buffer)  # first, because it raises for a closed map
     if type(buffer) is not memoryview or buffer.obj is not None:
         raise refuse("a crash beside an open memory map on macOS", "close the map first, or run this test on Linux")
@@ -63,7 +72,8 @@ def _is_unmapped(buffer: Any) -> bool:
 
 
 def _memory_maps() -> list[tuple[range, str]]:
-    """The memory of this process, and the files that it shows."""
+    """Return the address range of each memory region of this process, with the path of the file that it maps, if
+    any."""
     regions = []
     for line in os.fsdecode(Path("/proc/self/maps").read_bytes()).splitlines():
         addresses, *others = line.split(maxsplit=5)

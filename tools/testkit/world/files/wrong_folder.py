@@ -1,4 +1,5 @@
-"""Notices a swept test that looks for a host's file in its own current folder. Such a check would pass whatever is lost."""
+"""Detection of a swept test that looks for a host's file in the test's own working directory. Such a check would pass
+whatever is lost."""
 
 from __future__ import annotations
 
@@ -17,7 +18,11 @@ from shardkv.tools.testkit.world.files.locations import locate_file
 def record_read(
     host: HostFiles, path: Any, folder_fd: int | None = None, *, lists: bool = False, asks: bool = False
 ) -> None:
-    """Code on this host is about to read or list this path, or asks whether it exists."""
+    """During a sweep, record that code on `host` is about to open `path`, list it (`lists`), or only look it up
+    (`asks`).
+
+    Warn if the test itself looks in its own working directory for a name that a host has written in its folder.
+    """
     __tracebackhide__ = True
     if (play := host.disks.sweep) is None:
         return
