@@ -14,7 +14,7 @@ from shardkv.tools.testkit.world.net.links import Links
 from shardkv.tools.testkit.world.net.ports import Ports
 
 KINDS = ((socket.SOCK_STREAM, socket.IPPROTO_TCP), (socket.SOCK_DGRAM, socket.IPPROTO_UDP), (socket.SOCK_RAW, 0))
-"""What the system lists for each address."""
+"""The (socket type, protocol) pairs that `getaddrinfo` returns for each address."""
 
 
 def _decode_name(name: str | bytes | None) -> str | None:
@@ -27,7 +27,7 @@ def _raise_unknown_host(name: str, known: list[str]) -> NoReturn:
 
 
 class SimResolver(trio.abc.HostnameResolver):
-    """Looks up hosts, for Trio and for the functions of the module `socket`."""
+    """The DNS resolver of a world. It resolves the names of simulated hosts, for Trio and for the module `socket`."""
 
     def __init__(self, net: Links) -> None:
         self.net = net
@@ -41,7 +41,7 @@ class SimResolver(trio.abc.HostnameResolver):
         proto: int = 0,
         flags: int = 0,
     ) -> list[tuple[Any, ...]]:
-        """As `socket.getaddrinfo`."""
+        """Look up a simulated host at once, with the arguments, results and errors of `socket.getaddrinfo`."""
         number = _port_number(_decode_name(port) if not isinstance(port, int) else port)
         found = []
         for ip in self._addresses(_decode_name(host), family, flags):
@@ -81,7 +81,7 @@ class SimResolver(trio.abc.HostnameResolver):
         yield from host.addresses if host else _raise_unknown_host(name, list(self.net._ports))
 
     def reverse_lookup(self, address: Any, flags: int = 0) -> tuple[str, str]:
-        """As `socket.getnameinfo`."""
+        """Return the host name and the port of `address` at once, as `socket.getnameinfo` does."""
         ip = self.resolve(address[0], 0, flags=socket.AI_NUMERICHOST)[0][4][0]
         host = self.net._addresses.get(ip)
         name = None if host is None else host.name
@@ -94,13 +94,14 @@ class SimResolver(trio.abc.HostnameResolver):
     async def getaddrinfo(
         self, host: Any, port: Any, family: int = 0, type: int = 0, proto: int = 0, flags: int = 0
     ) -> Any:
-        """See `trio.abc.HostnameResolver`. Takes as long as a question to another host and its answer."""
+        """Look up a simulated host for Trio. This takes the virtual time of a network round trip."""
         here = this_host().part(Ports)
         await trio.sleep(self.net._delay(here, here) if host == b"localhost" else 2 * self.net.conditions.latency_s[0])
         return self.resolve(host, port, family, type, proto, flags)
 
     async def getnameinfo(self, sockaddr: Any, flags: int) -> tuple[str, str]:
-        """See `trio.abc.HostnameResolver`."""
+        """Return the host name and the port of `sockaddr` for Trio. This takes the virtual time of a network round
+        trip."""
         await trio.sleep(2 * self.net.conditions.latency_s[0])
         return self.reverse_lookup(sockaddr, flags)
 

@@ -1,4 +1,5 @@
-"""The links between simulated hosts: how long a packet takes, whether it arrives at all, and who has which address."""
+"""The links between simulated hosts: how long a packet takes, whether it arrives at all, and which host has which
+address."""
 
 from __future__ import annotations
 
@@ -47,11 +48,14 @@ class LinkConditions:
 
 
 LOOPBACK = LinkConditions(latency_s=(0.00001, 0.00003), split=0.0)
-"""From a host to itself."""
+"""The conditions for the packets that a host sends to itself."""
 
 
 class Links:
-    """The public `Network` inherits from this class. So what only the simulator uses has an underscore."""
+    """The simulator's side of a network: the hosts' addresses, and the delay and loss of packets between them.
+
+    The public `Network` inherits from this class, so the members that only the simulator uses have an underscore.
+    """
 
     def __init__(self, rng: Random, clock: VirtualClock, trace: Trace, conditions: LinkConditions) -> None:
         self.conditions = conditions
@@ -61,33 +65,38 @@ class Links:
         self._clock = clock
         self._trace = trace
         self._sockets: dict[int, Socket] = {}
-        """The open ones of all hosts, by descriptor."""
+        """The open simulated sockets of all hosts, by file descriptor."""
         self._addresses: dict[str, Ports] = {}
         self._busy_until: dict[Link, float] = {}
         self._carried: Counter[Link] = Counter()
-        """How many bytes programs have written to TCP connections."""
+        """The number of bytes that programs have written to TCP connections, by (source host, target host)."""
         self._failures_yield = True
-        """A call on one of Trio's sockets that fails at once lets other tasks run, as with a real socket."""
+        """Whether a call on a Trio socket that fails at once lets other tasks run first, as with a real socket."""
         self._adjust: Callable[[str, str, LinkConditions], LinkConditions] | None = None
-        """For a simulated cluster, which has faults of its own: gets a source, a target and their conditions, and returns
-        those that hold."""
+        """A hook for a simulated cluster, which has faults of its own. It takes the names of the source and the target
+        and their usual conditions, and returns the conditions to apply."""
         self._unreachable: set[str] = set()
         self._unresolvable: set[str] = set()
-        """The names of the hosts for which a DNS lookup fails now."""
+        """The names of the hosts for which DNS lookups currently fail."""
         self._packet_watchers: list[Callable[[TcpEndpoint, str, bool], None]] = []
-        """Called before and after each TCP packet arrives: with its sender, the moment in words, and whether a packet of
-        an open connection is about to arrive. They may break the connection."""
+        """Callbacks that run before and after each TCP packet arrives, and that may break the connection.
+
+        Each gets the sending endpoint, a description of the moment, and whether a packet of an open connection is about
+        to arrive.
+        """
         self._fails_lookup: Callable[[Ports, Ports], bool] = lambda asker, target: False
         """A sweep sets this function, which decides whether one host's DNS lookup of another fails."""
         self._before_accept: Callable[[TcpEndpoint], None] = lambda client: None
         """Set by a sweep, which may break a connection that has just entered a listener's queue."""
         self._intercepts_data: Callable[[TcpEndpoint], bool] | None = None
-        """Set by a sweep. Gets the sender of data that is about to arrive, and returns whether it has stalled that data."""
+        """A hook that a sweep sets. It gets the sender of data that is about to arrive, and returns whether it has
+        stalled that data."""
 
     # --- packets -----------------------------------------------------------------------------------------------------
 
     def _reaches(self, source: Ports, target: Ports) -> bool:
-        """Whether a packet may pass now, as far as cuts go. Only a `Network` has cuts."""
+        """Return whether no cut blocks packets from `source` to `target`. Here that is always true; only a `Network`
+        has cuts."""
         return True
 
     def _has_no_route(self, source: Ports, target: Ports) -> bool:
@@ -96,14 +105,15 @@ class Links:
         return source is not target and not self._unreachable.isdisjoint((source.name, target.name))
 
     def _conditions_between(self, source: Ports, target: Ports) -> LinkConditions:
-        """What holds in one direction."""
+        """Return the current link conditions for packets from `source` to `target`."""
         if source is target:
             return LOOPBACK
         usual = self.links.get((source.name, target.name), self.conditions) if self.links else self.conditions
         return usual if self._adjust is None else self._adjust(source.name, target.name, usual)
 
     def _delay(self, source: Ports, target: Ports, size: int = 0) -> float:
-        """How long a packet of this size takes that is sent now."""
+        """Return the seconds until a packet of `size` bytes that is sent now arrives, and reserve its share of the
+        link's bandwidth."""
         conditions = self._conditions_between(source, target)
         shortest, longest = conditions.latency_s
         taken = shortest + (longest - shortest) * self._rng.random()
@@ -117,14 +127,14 @@ class Links:
         return taken
 
     def _drops_packet(self, source: Ports, target: Ports) -> bool:
-        """Whether this packet gets lost by chance."""
+        """Decide at random, by the link's loss rate, whether a packet from `source` to `target` is lost."""
         loss = self._conditions_between(source, target).loss
         return loss > 0.0 and self._rng.random() < loss
 
     # --- addresses ---------------------------------------------------------------------------------------------------
 
     def _add(self, host: Ports) -> None:
-        """A new host with its addresses."""
+        """Register a new host and its addresses. Raises `ValueError` if another host has one of them."""
         self._ports[host.name] = host
         for address in host.addresses:
             if address in self._addresses:
@@ -132,7 +142,7 @@ class Links:
             self._addresses[address] = host
 
     def _next_address(self) -> str:
-        """An IPv4 address that no host has."""
+        """Return an unused IPv4 address for a new host."""
         number = len(self._ports) + 1
         while True:
             address = str(ipaddress.IPv4Address("10.0.0.0") + number)
@@ -141,7 +151,8 @@ class Links:
             number += 1
 
     def _host_at(self, address: str, seen_from: Ports) -> Ports:
-        """Who has an IP address. Raises `OSError`."""
+        """Return the host with the IP `address`, or `seen_from` for a loopback or wildcard address. Raises `OSError` if
+        there is none."""
         if address in ("127.0.0.1", "::1", "0.0.0.0", "::") or address.startswith("127."):
             return seen_from
         host = self._addresses.get(address)

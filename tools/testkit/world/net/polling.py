@@ -1,4 +1,5 @@
-"""`select.select` and `select.poll`, as programs on simulated hosts see them. They can look at sockets, but not wait."""
+"""The simulated `select.select` and `select.poll`. They can report the state of simulated sockets, but cannot wait for
+them."""
 
 from __future__ import annotations
 
@@ -25,13 +26,17 @@ def _fileno(file: Any) -> int:
 
 
 def _poll_events(host: System, fd: int) -> int:
-    """What `poll` says about a simulated socket."""
+    """Return the `poll` event mask of the simulated socket `fd`, or POLLNVAL if it is not open."""
     sock = host.part(Ports).net._sockets.get(fd)
     return select.POLLNVAL if sock is None else sock.events()
 
 
 def _wait_or_refuse(host: System, what: str, fds: list[int], seconds: float | None, really: Callable[[], Any]) -> Any:
-    """Nothing is ready, and the program wants to wait. Real files can become ready; a time-out counts like a sleep."""
+    """Handle a `select` or `poll` on `fds` that has found nothing ready and wants to wait for `seconds`.
+
+    Waiting for a simulated socket, or forever for nothing, raises `NotSimulated`. Real descriptors are waited for by
+    calling `really`, whose result is returned. A timeout counts as a sleep.
+    """
     if any(fd >= FIRST_FD for fd in fds) or (seconds is None and not fds):
         raise refuse(f"waiting in {what}", f"it would stop all hosts; {INSTEAD}")
     found = really() if fds else None
@@ -60,27 +65,28 @@ def _select(host: System, read: Iterable[Any], write: Iterable[Any], odd: Iterab
 
 
 class _Poll:
-    """What `select.poll()` returns."""
+    """The simulated object that `select.poll()` returns, which accepts both simulated sockets and real descriptors."""
 
     def __init__(self) -> None:
         self._masks: dict[int, int] = {}
 
     def register(self, fd: Any, eventmask: int = select.POLLIN | select.POLLPRI | select.POLLOUT) -> None:
-        """See `select.poll`."""
+        """Watch `fd` for the events in `eventmask`."""
         self._masks[_fileno(fd)] = eventmask
 
     def modify(self, fd: Any, eventmask: int) -> None:
-        """See `select.poll`."""
+        """Change the events for which the registered `fd` is watched."""
         if _fileno(fd) not in self._masks:
             raise_os_error(errno.ENOENT)
         self.register(fd, eventmask)
 
     def unregister(self, fd: Any) -> None:
-        """See `select.poll`."""
+        """Stop watching `fd`."""
         del self._masks[_fileno(fd)]
 
     def poll(self, timeout: float | None = None) -> list[tuple[int, int]]:
-        """See `select.poll`. The time is in milliseconds."""
+        """Return (descriptor, events) for each ready descriptor. `timeout` is in milliseconds; waiting for a simulated
+        socket is refused."""
         host, real, found = host_or_none(), _real_poll(), []
         for fd, mask in self._masks.items():
             if host is None or fd < FIRST_FD:

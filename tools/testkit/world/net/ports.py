@@ -15,14 +15,15 @@ from shardkv.tools.testkit.world.net.udp import UdpPort
 from shardkv.tools.testkit.world.net.waiting import ANYWHERE
 
 FIRST_PORT = 32768
-"""Where the ports begin that the system chooses."""
+"""The lowest ephemeral port, from which ports are assigned to sockets that do not choose one."""
 TIME_WAIT_S = 60.0
 """How long a port stays busy after a connection that this side has ended, unless SO_REUSEADDR is set."""
 
 
 @dataclass(eq=False, slots=True)
 class PortBinding:
-    """A socket's hold on a port. `both`: an IPv6 one that also gets what is sent to the IPv4 addresses."""
+    """A socket's binding to an address and port. `both` is true for a dual-stack IPv6 socket, which also receives IPv4
+    traffic."""
 
     address: Address
     options: SocketOptions
@@ -30,18 +31,19 @@ class PortBinding:
     user: Listener | UdpPort | None = None
 
     def covers(self, address: str) -> bool:
-        """Whether what is sent to this IP address comes here."""
+        """Return whether this binding receives what is sent to the IP `address`."""
         own = self.address[0]
         if own not in ANYWHERE:
             return own == address
         return self.both or (":" in own) == (":" in address)
 
     def overlaps(self, other: PortBinding) -> bool:
-        """Whether something could be meant for both."""
+        """Return whether this binding and `other` cover a common IP address."""
         return self.covers(other.address[0]) or other.covers(self.address[0])
 
     def can_share_port(self, other: PortBinding) -> bool:
-        """Whether both may use the port nevertheless. With SO_REUSEADDR they may, as long as neither listens."""
+        """Return whether this binding and `other` may use the same port: both have SO_REUSEPORT, or both have
+        SO_REUSEADDR and neither listens."""
 
         def both_set(name: int) -> bool:
             option = (socket.SOL_SOCKET, name)
@@ -52,37 +54,38 @@ class PortBinding:
 
 
 class SendWatcher(Protocol):
-    """Is told of each send, and may crash the host there."""
+    """A hook that is called around each send of a host's programs, and may crash the host there."""
 
     def before_send(self) -> None:
-        """Before it."""
+        """Handle the moment just before a program hands a packet to the network."""
 
     def after_send(self) -> None:
-        """After it."""
+        """Handle the moment just after a program has handed a packet to the network."""
 
 
 class Ports:
-    """Of one host."""
+    """The network stack of one host: its IP addresses, its bound ports and its TCP connections."""
 
     def __init__(self, system: System, net: Links, addresses: tuple[str, ...], watcher: SendWatcher) -> None:
         self.name, self.power, self.pace, self._rng = system.name, system.power, system.pace, system.rng
         self.net, self.addresses, self.watcher = net, addresses, watcher
         self.ends: dict[TcpEndpoint, None] = {}
         self.has_connected = self.has_listened = False
-        """Whether the host has ever addressed another host, and whether it has ever listened at a port. They tell clients
-        from servers."""
+        """Whether the host has ever listened on a port. With `has_connected` (it has addressed another host), this
+        tells servers from clients."""
         self._claims: dict[tuple[str, int], list[PortBinding]] = {}
         self._busy_ports: dict[int, float] = {}
         self._next_port = FIRST_PORT
 
     def release_all(self) -> list[PortBinding]:
-        """The programs end. Returns the ports that they had, for `close` or `on_power_loss`."""
+        """Unbind all ports because the host's programs are ending. Return the bindings, for `close` or
+        `on_power_loss`."""
         claims = [claim for claims in self._claims.values() for claim in claims]
         self._claims.clear()
         return claims
 
     def close(self, claims: list[PortBinding]) -> None:
-        """The system closes the sockets of killed programs."""
+        """Close all TCP connections and the sockets of `claims`, as the kernel does for killed programs."""
         for end in list(self.ends):
             end.close()
         for claim in claims:
@@ -90,7 +93,10 @@ class Ports:
                 claim.user.close()
 
     def on_power_loss(self, claims: list[PortBinding], *, sent_arrives: bool) -> None:
-        """The host loses power: see `TcpEndpoint.on_power_loss`."""
+        """Drop all connections and UDP ports without telling the other sides, because the host has lost power.
+
+        `sent_arrives` says whether packets that were already sent still arrive. See `TcpEndpoint.on_power_loss`.
+        """
         for end in self.ends:
             end.on_power_loss(sent_arrives=sent_arrives)
         for claim in claims:
@@ -114,13 +120,13 @@ class Ports:
         return claim
 
     def check_port_free(self, protocol: str, claim: PortBinding) -> None:
-        """Raise `OSError` if another socket has the port."""
+        """Raise EADDRINUSE if the binding `claim` conflicts with that of another socket."""
         for other in self._claims.get((protocol, claim.address[1]), ()):
             if other is not claim and other.overlaps(claim) and not other.can_share_port(claim):
                 raise_os_error(errno.EADDRINUSE)
 
     def release(self, protocol: str, claim: PortBinding) -> None:
-        """The socket is closed."""
+        """Unbind the port of `claim`, whose socket was closed."""
         claims = self._claims.get((protocol, claim.address[1]), [])
         if claim in claims:
             claims.remove(claim)
@@ -133,7 +139,7 @@ class Ports:
                 return port
 
     def free_tcp_port(self) -> int:
-        """A port for the near end of a connection."""
+        """Return an unused ephemeral port for the local end of an outgoing TCP connection."""
         return self._free_port("tcp")
 
     def keep_port_busy(self, port: int) -> None:
@@ -151,19 +157,21 @@ class Ports:
         return exact or claims
 
     def listener_at(self, address: Address) -> Listener | None:
-        """Choose who gets a connection to an address; one of several by chance (SO_REUSEPORT)."""
+        """Return the listener that gets a connection to `address`, or None. If several share it (SO_REUSEPORT), one is
+        chosen at random."""
         listeners = [claim.user for claim in self._bindings_at("tcp", address) if isinstance(claim.user, Listener)]
         if not listeners:
             return None
         return listeners[0] if len(listeners) == 1 else self._rng.choice(listeners)
 
     def udp_port_at(self, address: Address) -> UdpPort | None:
-        """Who gets a datagram to an address."""
+        """Return the UDP socket that receives a datagram sent to `address`, or None."""
         found = [claim.user for claim in self._bindings_at("udp", address) if isinstance(claim.user, UdpPort)]
         return found[-1] if found else None
 
     def source_address_for(self, target: str) -> str:
-        """The IP address that another host sees when this one talks to `target`."""
+        """Return the source IP address of this host's packets to the IP address `target`. Raises ENETUNREACH if it has
+        none of that family."""
         if target.startswith("127.") or target in ("::1", *ANYWHERE):
             return "::1" if ":" in target else "127.0.0.1"
         if target in self.addresses:

@@ -30,7 +30,7 @@ def _resolver(host: System) -> SimResolver:
 
 
 def _new_socket(cls: Any, *args: Any, **kwargs: Any) -> Any:
-    """`socket.socket()` makes a simulated socket."""
+    """Replace `socket.socket.__new__`, so that `socket.socket()` creates a simulated `Socket` on a host."""
     return _socket.socket.__new__(Socket if cls is RealSocket and host_or_none() else cls)
 
 
@@ -78,7 +78,8 @@ def _trio_socketpair(host: System, *args: Any, **kwargs: Any) -> tuple[TrioSocke
 
 
 def _socket_of(host: System, sock: Any) -> Socket | None:
-    """The simulated socket that is meant by itself or by its file descriptor."""
+    """Return the simulated socket for `sock`, which is a socket object or a descriptor, or None if it is not
+    simulated."""
     return host.part(Ports).net._sockets.get(sock if isinstance(sock, int) else sock.fileno())
 
 
@@ -102,7 +103,8 @@ def _notify_closing(host: System, sock: Any) -> None:
 
 
 def _patch_fd_call(real: Callable[..., Any], name: str) -> OnHost:
-    """`os.read` and the like on the descriptor of a simulated socket."""
+    """Patch `real`, such as `os.read`, to call the socket's method `name` if it is given the descriptor of a simulated
+    socket."""
 
     def on_host(host: System, fd: int, *args: Any) -> Any:
         if fd < FIRST_FD:
@@ -121,8 +123,8 @@ if (_readinto := getattr(os, "readinto", None)) is not None:  # since Python 3.1
 
 
 class SocketFactory(trio.abc.SocketFactory):
-    """What `trio.socket.socket` makes."""
+    """The factory through which `trio.socket.socket` creates simulated sockets in a world."""
 
     def socket(self, family: int = socket.AF_INET, type: int = socket.SOCK_STREAM, proto: int = 0) -> TrioSocket:
-        """See `trio.abc.SocketFactory`."""
+        """Return a new simulated Trio socket on the calling host."""
         return TrioSocket(Socket(family, type, proto))
