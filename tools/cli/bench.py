@@ -1,4 +1,4 @@
-"""`shardkv bench`."""
+"""`shardkv bench`: the commands that benchmark shardkv on this machine."""
 
 from __future__ import annotations
 

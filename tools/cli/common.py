@@ -130,7 +130,8 @@ def run(work: Callable[[], Awaitable[T]], *, blocks: bool = True) -> T:
 
 
 def refuse_copied_folder(folder: Path, *, only_calls: bool = False) -> None:
-    """End the command if the cluster runs from another copy of this directory. See `refuse_copy`."""
+    """Fail if the cluster in `folder` is running from another copy of that directory. See `refuse_copy`, which also
+    explains `only_calls`."""
     from shardkv.tools.cluster.copied_directory import refuse_copy
     from shardkv.tools.cluster.local import LocalCluster
 

@@ -1,4 +1,4 @@
-"""`shardkv demo`."""
+"""`shardkv demo`, which kills a controller of a real cluster and shows how it recovers."""
 
 from __future__ import annotations
 

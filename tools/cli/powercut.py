@@ -1,4 +1,4 @@
-"""`shardkv powercut`."""
+"""`shardkv powercut`, which runs a program and checks each state in which a power cut could leave its files."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`shardkv story`."""
+"""`shardkv story`, which writes the peer directories of an example incident, to practise `shardkv inspect` on."""
 
 from __future__ import annotations
 

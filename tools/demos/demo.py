@@ -62,7 +62,7 @@ Tell = Callable[[str], None]
 
 
 class DemoFailed(Exception):
-    """The scenario failed. The text says why."""
+    """The error for a failed check in the demo's scenario. Its message says what went wrong."""
 
 
 @dataclass
@@ -370,7 +370,8 @@ async def _raft_scenario(at: DemoRun) -> None:
 
 
 async def _read_dead_disk(at: DemoRun) -> dict[str, Any]:
-    """Return what `inspect info` finds in the killed peer's directory, and make the copy that `at.copy_to` asks for."""
+    """Return what `inspect info` finds in the killed peer's directory, and make the copy that `DemoRun.copy_to` asks
+    for."""
     directory = at.cluster.folder / at.outcome.killed
     if at.copy_to is not None:
         await trio.to_thread.run_sync(list, ask("copy", directory, at.copy_to))

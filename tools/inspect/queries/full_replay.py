@@ -205,9 +205,10 @@ class FullReplay:
         return [*self._limits, *blind]
 
     def steps(self) -> Iterator[ReplayStep | Gap]:
-        """Yield a step or a gap for each index, at most once, in order.
+        """Yield a `ReplayStep` for each readable entry and a `Gap` for each unreadable range, in index order. No index
+        is yielded twice.
 
-        Raises `StoreError`, and for a named export what `import_export_file` does.
+        Raises `StoreError`, and, if the user named an export, what `import_export_file` raises.
         """
         return (step for step in self.walk() if not isinstance(step, Replayer))
 

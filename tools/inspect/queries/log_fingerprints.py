@@ -1,4 +1,5 @@
-"""Check the records of a log against their checksums, and fingerprint them, without decoding them."""
+"""A fast check of a log's records against their checksums, and fingerprints for comparing two logs, both without
+decoding the records."""
 
 from __future__ import annotations
 

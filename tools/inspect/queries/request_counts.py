@@ -1,4 +1,5 @@
-"""Count the keys that clients asked to write or delete over time. Nothing is replayed, so refused requests count too."""
+"""Counts over time of the keys that clients asked to write or delete. Nothing is replayed, so refused requests count
+too."""
 
 from __future__ import annotations
 

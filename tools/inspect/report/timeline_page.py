@@ -462,7 +462,7 @@ def _fork_table(group: GroupHistory, fork: Fork) -> Grid:
 
 
 def _draw_shard_owners(configs: Sequence[Configuration]) -> Lanes:
-    """Draw the owners of the shards, in a lane for each configuration."""
+    """Return the chart of which group owns which shard, with a lane for each of the most recent configurations."""
     lanes = []
     for config in configs[-CONFIGS_MAX:]:
         spans = []

@@ -88,7 +88,7 @@ def describe_coverage(verdict: Verdict) -> str:
 
 
 def peer_table_row(peer: InspectedPeer, verdict: Verdict) -> tuple[str, ...]:
-    """Return a peer's row under `COLUMNS`."""
+    """Return the cells of `peer` for the table of peers, in the order of `COLUMNS`."""
     state = {None: "not usable", True: "running", False: "stopped"}[peer.running]
     if peer.name in verdict.suspects:
         state += ", suspect"

@@ -1,4 +1,5 @@
-"""Text for people, shared by the commands of `shardkv inspect` and by its pages: times, numbers, positions, bytes."""
+"""The formatting of times, numbers, log positions and bytes, shared by the commands of `shardkv inspect` and its HTML
+pages."""
 
 from __future__ import annotations
 

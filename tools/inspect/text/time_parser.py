@@ -11,7 +11,7 @@ END = "end"
 FORMS = "2026-01-31T12:00:00, 12:00:00 (both UTC by default), '5m ago', seconds since 1970, 1769860800000ms, or end"
 _EPOCH = datetime.fromtimestamp(0, UTC)
 LAST_MS = 253_402_300_800_000
-"""The end of the year 9999."""
+"""The end of the year 9999 in ms since 1970, which is the upper limit for a point in time."""
 _UNITS_S = {"s": 1, "m": 60, "min": 60, "h": 3600, "d": 86_400}
 _AGO = re.compile(r"(\d+(?:\.\d+)?) ?(s|m|min|h|d)(?: ago)?")
 

@@ -1,4 +1,4 @@
-"""Turn the lines of one peer's journal into events."""
+"""The conversion of one peer's journal lines into timeline events."""
 
 from __future__ import annotations
 

@@ -145,7 +145,8 @@ class GroupRuns(NamedTuple):
 
 
 def find_runs(disks: Sequence[DiskRecord]) -> GroupRuns:
-    """Work out the runs on the disks of one Raft group, old disks included."""
+    """Work out each run of a peer's process, from its start to its stop or crash, on the `disks` of one Raft group,
+    including old disks."""
     evidence = _LifeEvidence(disks)
     by_disk = {disk: [evidence.dated(run) for run in _split_at_starts(disk)] for disk in disks}
     stray_errors = []

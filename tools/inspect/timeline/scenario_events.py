@@ -1,4 +1,5 @@
-"""Merge what a test or the demo has recorded with the events on the disks. The terminal and the pages share this merge."""
+"""The merge of the steps that a test or the demo has recorded with the events on the disks. The terminal output and the
+HTML pages both use it."""
 
 from __future__ import annotations
 

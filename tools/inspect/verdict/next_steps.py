@@ -244,7 +244,7 @@ def _unserved_shards(
 
 
 def _old_feature_level(now: Situation) -> Iterator[Finding]:
-    """Report if all groups are at one feature level, and this release offers a higher one."""
+    """Yield a finding if all groups are at the same feature level, and this release offers a higher one."""
     levels = set(now.levels.values())
     # Different levels are an upgrade that has not finished, which `unfinished` reports.
     if len(levels) == 1 and (level := levels.pop()) < LEVEL:

@@ -50,7 +50,7 @@ class _CheckInputs:
     disks: list[InspectedDisk]
     """The disks that still count: neither old nor retired."""
     runs: Mapping[Path, Sequence[PeerRun]]
-    """The runs on each disk that has a log."""
+    """The runs of the peer's process on each disk that has a log, keyed by place."""
 
     @property
     def groups(self) -> Collection[ReplicaGroup]:
@@ -213,7 +213,8 @@ def _stale_starts_of_duplicates(reading: _CheckInputs) -> Iterator[Finding]:
 
 
 def _unchecked_notes(scope: InspectScope, members: ClassifiedDisks, earlier: Sequence[Finding]) -> list[Finding]:
-    """Report what was not read or not compared."""
+    """Return findings for the folders that were not read, and for the groups that could not be compared with the
+    others."""
     unchecked = [cluster_findings.unreadable_manifest(folder) for folder in scope.folders if folder.unreadable]
     unchecked += map(cluster_findings.folder_not_read, scope.beside)
     looks_fine = all(finding.severity == "note" for finding in earlier)
@@ -233,7 +234,8 @@ def _with_next_steps(reading: _CheckInputs, earlier: Sequence[Finding]) -> list[
 
 
 def _peer_notes(reading: _CheckInputs, mismatches: Sequence[Finding]) -> Iterator[Finding]:
-    """Yield the notes on what is normal after crashes, except where a mismatch shows that more has happened."""
+    """Yield the notes about conditions that are normal after a crash, except for the groups and disks that have one of
+    `mismatches`."""
     faulty = {fault.place for fault in mismatches}
     refused = {fault.place for fault in mismatches if fault.kind == "missing"}  # new disks: see `recreated_disks`
     for group in reading.groups:
