@@ -2,8 +2,9 @@
 
 The *caller* is the side that *dials*, which means to connect and to do the handshake. It is a peer, which sends Raft
 *messages*, or a client, which sends *requests* and gets *replies*. All three travel in batches, inside length-prefixed
-*frames*. A caller proves a secret *token*, which gives it a *role*. A server stores only the token's hash, the *verifier*.
-A *sign of life* is a reply to no request, by which a caller tells a slow connection from a dead one.
+*frames*. A caller proves a secret *token*, which gives it a *role*. A server stores only the token's hash, the
+*verifier*. A *keepalive* (or *sign of life*) is a reply that belongs to no request, by which a caller tells a slow
+connection from a dead one.
 
 Both sides use these modules:
 
@@ -12,7 +13,7 @@ Both sides use these modules:
     frames               encodes handshakes, messages, requests and replies, without I/O
     access               defines tokens, roles and their proofs, without I/O
     tls                  encrypts a connection, and loads certificates
-    keepalive            defines the signs of life, and notices their absence
+    keepalive            defines the keepalives, and notices their absence
     tcp_link             dials, sets socket options, and queues what waits to be sent
 
 The caller's side:

@@ -60,20 +60,23 @@ from shardkv.raftlog.window import note_slow_bytes
 from shardkv.store.process_local import ProcessLocal, notice_fork
 
 DIALS_AT_ONCE = 16
-"""The most connections that all clients in one event loop make to one address at a time. Hundreds of TLS handshakes would
-slow each other down until all time out, again and again."""
+"""The maximum number of concurrent dials to one address by all clients in one event loop. Hundreds of TLS handshakes
+would slow each other down until all time out, again and again."""
 WINDOW_BYTES = 4 << 20
 """The most bytes of unanswered requests to one server. A single longer request is allowed."""
 SMALL_BYTES = 4 << 10
-"""Smaller requests do not wait for room, nor behind requests that do."""
+"""The size up to which a request bypasses `WINDOW_BYTES`: it waits neither for room, nor behind requests that do."""
 BULK_BYTES = 64 << 10
-"""After a longer frame has arrived, the other calls have more time: their replies were behind it."""
+"""The frame size above which a received frame extends the timeouts of the other calls, whose replies were queued behind
+it."""
 PACKET_BYTES = 1 << 10
-"""Calls also have more time while a longer frame is incomplete."""
+"""The frame size above which a partly received frame extends the timeouts of the connection's calls."""
 MOVING_S = 0.5
-"""For so long after that, or after the server has said that it is at work, no call is late."""
+"""The minimum time for which sent calls do not time out after part of a large reply has arrived, or after the server
+has said that it is still working."""
 UNSEEN_BYTES_PER_S = 2 << 20
-"""A server without signs of life does not say that a request is arriving. Its calls have time for this speed."""
+"""The upload speed that timeouts allow for if the server sends no keepalives, and so cannot report that a request is
+still arriving."""
 _REFUSALS: dict[HandshakeStatus, Callable[[str], CallFailed]] = {
     HandshakeStatus.WRONG_SERVER: WrongServer,
     HandshakeStatus.DENIED: Denied,
@@ -81,9 +84,12 @@ _REFUSALS: dict[HandshakeStatus, Callable[[str], CallFailed]] = {
 
 
 class _Call:
-    """A call that waits for its reply until `deadline`. With `keep`, the caller may go on waiting after that
-    (`ReplyPending`); in between, `task` is None. If it is `firm`, too, nothing gives it more time before that: its
-    caller makes only a first attempt, and leaves a late call to the client's loop (`shardkv.client.drivers`)."""
+    """One call that waits for its reply until `deadline`.
+
+    With `keep`, the caller may resume waiting after the timeout (`ReplyPending`), and `task` is None in between. If the
+    call is also `firm`, its first deadline is never extended: the caller makes only a first attempt, and hands a late
+    call to the client's loop (`shardkv.client.drivers`).
+    """
 
     __slots__ = ("body", "deadline", "failed", "firm", "keep", "out_bytes", "task", "timeout_s")
 
@@ -138,19 +144,21 @@ class _Connection:
         self.unsent: dict[int, bytes] = {}
         self._out_bytes = 0
         self._heard = self._busy = float("-inf")
-        """When data arrived last, and when it was part of a long reply or said that the server is working."""
+        """When data last arrived. `_busy` is when that data was last part of a large reply, or said that the server is
+        working."""
         self.slow_at = float("-inf")
-        """When the server has last said `MOVING`."""
+        """When the server last sent a `MOVING` keepalive."""
         self.silence = Silence()
         self.wake = trio.Event()
         self.closed = False
         self.why = ""
-        """Why it is closed."""
+        """Why the connection was closed, or "" while it is open."""
         self.is_hung_up = False
-        """See `shardkv.raftlog.net.tcp_shared.SharedConnection`."""
+        """Whether the connection ended because the peer closed it. Only `shardkv.raftlog.net.tcp_shared` sets this."""
         self.is_resolving = False
         self.waits_for_dns = False
-        """Timeouts begin after the lookup. This is for questions about one peer, which no other peer can answer."""
+        """Whether the calls' timeouts start only after the DNS lookup. This is set for calls about one peer, which no
+        other peer can answer."""
         self.forked = False
         """Whether this process was forked after the connection was made."""
         self.stream: Stream | None = None
@@ -200,7 +208,8 @@ class _Connection:
         return list(taken.values())
 
     def transit_allowance_s(self) -> float:
-        """See `UNSEEN_BYTES_PER_S`."""
+        """Return the extra time that calls get for the bytes in flight: 0 if the server sends keepalives, or else their
+        time at `UNSEEN_BYTES_PER_S`."""
         return 0.0 if self.has_signs else self._out_bytes / UNSEEN_BYTES_PER_S
 
     def _fail_too_long(self) -> None:
@@ -220,7 +229,7 @@ class _Connection:
         return call
 
     def drop(self, number: int) -> None:
-        """Forget a call. If its request is not sent yet, it never is."""
+        """Forget a call. If its request has not been sent yet, it never will be."""
         self.unsent.pop(number, None)
         self._remove(number)
 
@@ -240,8 +249,8 @@ class _Connection:
         return call.body
 
     def expire_calls(self, now: float) -> float:
-        """Fail the calls whose time is over. Returns the next deadline. Unsent requests have more time as long as the
-        server answers anything, and sent ones as long as it is working on them or on earlier ones."""
+        """Fail the calls that have timed out, and return the next deadline. An unsent request gets more time as long as
+        the server answers anything, and a sent one as long as the server is working on it or on earlier requests."""
         overdue = [(number, call) for number, call in self.calls.items() if call.deadline <= now]
         for number, call in overdue:
             unsent = number in self.unsent
@@ -250,8 +259,8 @@ class _Connection:
             elif unsent:  # it waits for room in the window, which each reply makes
                 until = self._heard + call.timeout_s
             else:
-                # It was sent. A server that is still at work, or a long frame on its way, is no reason to give up.
-                # A timeout below `MOVING_S` could run out between two signs of that.
+                # It was sent. A server that is still at work, or a long frame on its way, is no reason to give up. A
+                # timeout below `MOVING_S` could run out between two keepalives.
                 until = self._busy + max(call.timeout_s, MOVING_S)
             if until > now and not call.firm:
                 call.deadline = until
@@ -276,11 +285,12 @@ class _Connection:
             self._busy = now
 
     def is_moving(self, now: float) -> bool:
-        """See `TcpRpcClient.is_moving`."""
+        """Return whether a large reply was arriving, or the server said that it is working, within the last
+        `MOVING_S`."""
         return now < self._busy + MOVING_S
 
     async def close_if_silent(self) -> None:
-        """End the connection when a server that has promised signs of life gives none."""
+        """Close the connection when a server that agreed to send keepalives stops sending them."""
         await self.silence.wait(lambda: self.calls)
         self.close(SILENT)
         self.scope.cancel()
@@ -306,7 +316,8 @@ class _Connection:
             call.end(body, None)
 
     def close(self, why: str, failure: Callable[[str], CallFailed] | None = None) -> None:
-        """Fail all calls, because there is no connection. `failure` makes their error, if the handshake has failed."""
+        """Mark the connection as closed for the reason `why`, and fail all its calls. If the handshake failed,
+        `failure` creates their error."""
         self.closed, self.why = True, self.why or why
         calls, self.calls = self.calls, {}
         for number, call in calls.items():
@@ -327,7 +338,8 @@ _dialling = trio.lowlevel.RunVar["WeakValueDictionary[Address, trio.Semaphore]"]
 
 
 def _dial_slot(address: Address) -> AbstractAsyncContextManager[object]:
-    """See `DIALS_AT_ONCE`. There is no limit in a simulation, where one loop runs many machines."""
+    """Return a context manager that limits the concurrent dials to `address` to `DIALS_AT_ONCE`. There is no limit in a
+    simulation, where one loop runs many machines."""
     if getattr(trio.lowlevel.current_clock(), "is_virtual", False):
         return nullcontext()
     slots = _dialling.get(WeakValueDictionary())
@@ -336,10 +348,10 @@ def _dial_slot(address: Address) -> AbstractAsyncContextManager[object]:
 
 
 class TcpRpcClient:
-    """See `RpcClient`. Use it as `async with TcpRpcClient() as rpc`. At the end of the block, calls without a reply
-    fail.
+    """The `RpcClient` that calls servers over TCP. Use it as `async with TcpRpcClient() as rpc`. At the end of the
+    block, calls without a reply fail.
 
-    There is one connection for each address and group. The first call makes it. If it breaks or gives no sign of life,
+    There is one connection for each address and group. The first call makes it. If it breaks or its keepalives stop,
     all of its calls fail, and the next call makes a new one. After a fork, the child process makes its own connections.
 
     If an address is a key of `routes`, its value is dialled instead. Without a `cluster_id`, the client accepts the
@@ -352,8 +364,8 @@ class TcpRpcClient:
     ) -> None:
         self.requests_sent = 0
         self.peers_lost = 0
-        """How often the last connection to a peer has ended, or a shard group's peer took none. That peer may restart. A dead
-        controller counts only once, because clients dial it again and again."""
+        """A counter that rises when the last connection to a peer ends, or when dialling a shard group's peer fails.
+        That peer may be restarting. A dead controller counts only once, because clients dial it again and again."""
         self._token = token
         self._cluster = cluster_id
         self._routes = routes or {}
@@ -361,14 +373,15 @@ class TcpRpcClient:
         self._numbers = count(1)
         self._connections: dict[tuple[str, int | None], _Connection] = {}
         self._others: list[TcpRpcClient] = []
-        """See `with_secret`."""
+        """The clients that `with_secret` has created, which are closed together with this one."""
         self._manager: Any = None
         self._nursery: trio.Nursery | None = None
         self._next_late = trio.CancelScope()
-        """Ends at the earliest deadline of all calls. A scope for each call would cost more than the call."""
+        """A cancel scope that expires at the earliest deadline of all calls. A scope for each call would cost more than
+        the call."""
 
     def with_secret(self, secret: bytes) -> TcpRpcClient:
-        """Return a client that proves another token, and is otherwise like this one. It is open as long as this one."""
+        """Return a client like this one that authenticates with `secret` instead. It stays open as long as this one."""
         token = None if self._token is None else replace(self._token, secret=secret, second=b"")
         other = TcpRpcClient(self._cluster, self._routes, token)
         other._nursery, other._resolver = self._nursery, self._resolver
@@ -377,7 +390,7 @@ class TcpRpcClient:
         return other
 
     def let_go(self) -> None:
-        """Leave the connections to the parent. Call it in a forked process."""
+        """Abandon the inherited connections, which belong to the parent process. Call this in a forked child."""
         for connection in self._connections.values():
             connection.let_go()
 
@@ -409,7 +422,8 @@ class TcpRpcClient:
         timeout_s: float = DEFAULT_CALL_TIMEOUT_S,
         keep: bool = False,
     ) -> Any:
-        """See `RpcClient.call`. Calls made in one turn of the loop leave in one write."""
+        """Send a request to `address`, and return the body of its reply (see `RpcClient.call`). Calls made in one turn
+        of the event loop are sent in one write."""
         if self._nursery is None:
             raise CallFailed("the client is closed", sent=False)
         number = next(self._numbers)
@@ -437,14 +451,14 @@ class TcpRpcClient:
         return connection
 
     def _client_id_for(self, connection: _Connection) -> bytes:
-        """See `Hello.client`."""
+        """Return the id for `Hello.client`. It is empty here, because this client opens no spare connections."""
         return b""
 
     def _all_connections(self) -> Iterable[_Connection]:
         return self._connections.values()
 
     def start_soon(self, work: Callable[[], Awaitable[None]]) -> None:
-        """See `RpcClient.start_soon`."""
+        """Run `work` as a background task, unless the client is closed (see `RpcClient.start_soon`)."""
         if self._nursery is not None:
             self._nursery.start_soon(run_reporting_errors, work)
 
@@ -455,8 +469,8 @@ class TcpRpcClient:
         return self._reply(connection, number, call, timeout_s + connection.transit_allowance_s())
 
     def is_moving(self, address: str, gid: int | None) -> bool:
-        """Return whether bytes have just moved for which the calls to this server may be waiting. Then they are slow, not
-        lost."""
+        """Return whether a transfer that the calls to this server may be waiting for has just made progress. If so,
+        those calls are slow rather than lost."""
         connection = self._connections.get((address, gid))
         return connection is not None and connection.is_moving(trio.current_time())
 

@@ -57,9 +57,10 @@ BACKOFF_S = (0.02, 0.5)
 LINK_BYTES_MAX = 32 << 20
 """The most bytes that may wait for one peer. Further messages are dropped."""
 EARLY_BYTES_MAX = 256 << 10
-"""The same while the connection is being made. The first vote or heartbeat must not be lost."""
+"""The most bytes that may wait for a peer while its connection is being made. They are queued so that the first vote or
+heartbeat is not lost."""
 UNREACHED_TOLD = 8
-"""After so many failed attempts in a row (a few seconds) the problem is reported."""
+"""The number of consecutive failed dials (a few seconds' worth) after which a peer is reported as unreachable."""
 
 
 class _PeerLink:
@@ -72,16 +73,17 @@ class _PeerLink:
         self.failures = 0
         self.connected = False
         self.refusal = ""
-        """What the last dial was told, if its secret was denied; otherwise ""."""
+        """The error message of the last dial if the peer rejected our secret, or else ""."""
         self.silence = Silence()
         self.redials = 0
-        """So many more failed dials go to `on_unreachable`."""
+        """How many more failed dials will be reported to `on_unreachable`."""
         self.delayed: deque[bytes] = deque()
         """The messages that a test's slow link holds back, oldest first."""
 
 
 class TcpTransport:
-    """See `Transport`. `run` keeps a connection to each other peer. Messages sent while it is down are dropped."""
+    """The `Transport` that sends a peer's Raft messages over TCP. `run` keeps a connection to each other peer. Messages
+    sent while it is down are dropped."""
 
     def __init__(
         self,
@@ -101,7 +103,7 @@ class TcpTransport:
         self.on_moving: Callable[[int], None] = lambda peer: None
         self._tell_clients: Callable[[], None] = lambda: None
         self.address = ""
-        """Where this peer listens, as it tells the others."""
+        """The address at which this peer listens, which it announces in its handshakes."""
         self._troubles = ProblemRateLimiter(lambda text: self.on_trouble(text))
         self._cluster = cluster
         self._gid = gid
@@ -113,8 +115,9 @@ class TcpTransport:
         self._nursery: trio.Nursery | None = None
 
     def use_port(self, port: TcpServer) -> None:
-        """Connect the transport to this peer's own port. What arrives there slowly goes to `on_moving`. Its clients are
-        told while messages leave slowly, because their writes and reads wait for those."""
+        """Connect the transport to this peer's own server, `port`. Long messages that arrive there are reported to
+        `on_moving`. While outgoing messages are slow, the server sends its clients keepalives, because their reads and
+        writes wait for those messages."""
         port.on_moving = lambda peer: self.on_moving(peer)
         self._tell_clients = partial(port.notify_still_working, MOVING)
 
@@ -132,9 +135,9 @@ class TcpTransport:
             self._nursery.start_soon(self._keep_connected, peer, link)
 
     def dial_now(self, peer: int) -> None:
-        """End the pause before the next dial, because this peer has shown that it runs."""
+        """Cut short the backoff before the next dial of `peer`, which has shown that it is running."""
         link = self._links.get(peer)
-        # Only after a failed dial: two peers whose connections keep breaking would otherwise wake each other for ever.
+        # Only after a failed dial: two peers whose connections keep breaking would otherwise wake each other forever.
         if link is not None and link.failures and link.outbox is None:
             link.scope.cancel()
 
@@ -144,7 +147,7 @@ class TcpTransport:
             link.scope.cancel()
 
     def refusal(self) -> str:
-        """Say which peer denies this one's secret; "" if none does."""
+        """Return a message about a peer that rejects this peer's secret, or "" if none does."""
         return next((link.refusal for link in self._links.values() if link.refusal), "")
 
     def reaches(self, peer: int) -> bool:
@@ -152,7 +155,8 @@ class TcpTransport:
         return peer in self._links and self._links[peer].connected
 
     def send(self, envelopes: Sequence[Envelope]) -> None:
-        """See `Transport.send`. A message shared by several envelopes is encoded once."""
+        """Send a batch of messages without blocking, and drop those that cannot be sent soon. A message shared by
+        several envelopes is encoded once."""
         encoded: dict[int, bytes] = {}
         touched: dict[_PeerLink, Outbox] = {}
         self.messages_sent += len(envelopes)
@@ -193,7 +197,7 @@ class TcpTransport:
             link.outbox.flush()
 
     async def run(self) -> None:
-        """Keep connections to all other peers. Runs for ever; call it once."""
+        """Keep connections to all other peers. Runs forever; call it once."""
         async with trio.open_nursery() as nursery:
             self._nursery, self._resolver = nursery, Resolver(nursery.start_soon)
             for peer, link in sorted(self._links.items()):
@@ -217,7 +221,8 @@ class TcpTransport:
             pause_s = BACKOFF_S[0] if link.scope.cancelled_caught else min(2 * pause_s, longest_s)
 
     async def _connect_and_send(self, peer: int, link: _PeerLink) -> bool:
-        """Connect once, and send messages until the connection ends. Returns whether there was one, and it broke."""
+        """Connect once, and send messages until the connection ends. Return True if a connection was made and then
+        broke, and False if the dial failed, the peer went silent, or a test cut the link."""
         where = address_text(link.address)
         outbox = link.outbox = Outbox(EARLY_BYTES_MAX)
         try:
@@ -261,12 +266,13 @@ class TcpTransport:
             nursery.start_soon(self._read_keepalives, peer, link, stream, nursery.cancel_scope)
             await (silence.wait() if welcome.signs else trio.sleep_forever())
             self._troubles(f"peer {peer} at {where} is dialled again: {SILENT}")
-            is_silent, link.redials = True, 0  # it may live, so this is no reason for a fast fail-over
+            is_silent, link.redials = True, 0  # the peer may be alive, so this is no reason for a fast fail-over
             nursery.cancel_scope.cancel()
         return not is_silent and not is_cut(link.address)
 
     async def _read_keepalives(self, peer: int, link: _PeerLink, stream: Stream, scope: trio.CancelScope) -> None:
-        """Cancel `scope` when the other side closes the connection, or sends what is no sign of life."""
+        """Read the peer's keepalives from `stream`. Cancel `scope` when the peer closes the connection, or sends
+        something that cannot be decoded."""
         deframer = Deframer(MAX_HANDSHAKE_BYTES)
         with suppress(trio.BrokenResourceError, CodecError):
             while data := await stream.receive_some(RECEIVE_BYTES):

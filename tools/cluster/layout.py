@@ -55,7 +55,8 @@ class Layout(Tuning):
             raise WrongCall(f"--ctrl-peers {self.ctrl_peers}: a kvsrv is one server")
 
     def local_manifest(self) -> Manifest:
-        """The manifest of a new cluster with free ports of this machine. Nothing is created yet."""
+        """Return the manifest of a new cluster with this layout, on free ports of this machine. Nothing is created
+        yet."""
         return self._local_manifest(None)
 
     def _local_manifest(self, locks: PortLocks | None) -> Manifest:
@@ -75,5 +76,5 @@ class Layout(Tuning):
 
     @property
     def source_hash(self) -> str:
-        """See `Manifest.source`."""
+        """The identifier of `source` that is stored as `Manifest.source`, or "" if the cluster starts empty."""
         return "" if self.source is None else self.source.hash

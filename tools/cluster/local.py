@@ -100,19 +100,19 @@ from shardkv.tools.cluster.remote.unfinished import Situation, unfinished, unfin
 from shardkv.tools.common.failure import warn
 
 USABLE_S = 60.0
-"""How long the start of a cluster may take until it can be used."""
+"""How long a starting cluster may take to become usable."""
 
 END_S = 5.0
 """How long a peer may take to end after a signal."""
 
 HAND_OVER_S = END_S + 4 * ELECTION_MOST_MS / 1000
-"""The same after it has accepted a request to end. A leader waits for its successor for two of its longest election
-time-outs, and only the peer's own file says how long those are."""
+"""How long a peer may take to exit after it has accepted a shutdown request. A leader waits for its successor for two
+of its longest election timeouts, and only the peer's own file says how long those are."""
 
 DELETED_S = 3.0
-"""How long a group that has left may take to delete its shards. Then its peers are ended."""
+"""How long a group that has left may take to delete its shards before its peers are stopped."""
 LAST_WORDS_S = 2.0
-"""How long a peer that dies of an exception may take to write it down."""
+"""How long a peer that is dying of an exception may take to write its traceback."""
 
 LOCK_S = 15.0
 """How long a command waits for another one that starts or stops peers."""
@@ -131,7 +131,8 @@ class UpReport:
 
 
 class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
-    """The cluster in one directory. `tell` gets a line for each step, for a person who waits."""
+    """A cluster whose files are in one directory on this machine, with methods to create, start, stop and change it.
+    `tell` is called with a progress message for each step."""
 
     def __init__(self, folder: Path, tell: Tell = lambda line: None) -> None:
         self.folder = folder.resolve()
@@ -143,7 +144,8 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         """By peer name: the addresses that this peer dials instead of others (`shardkv.tools.proxy`). They take
         effect when the peer starts the next time, and are not stored."""
         self.failpoints: Callable[[str], list[str]] | None = None
-        """See `PeerProcess.failpoints`."""
+        """If set, a function that returns the failpoints for a peer's next start, given its name (see
+        `PeerProcess.failpoints`)."""
         self._port_locks: PortLocks | None = None
         """If it is set, the ports of new peers are locked as they are chosen."""
 
@@ -155,7 +157,8 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         return self._manifest_cache.read()
 
     def process(self, name: str) -> PeerProcess:
-        """The process of a peer. Raises `WrongCall` if there is no such peer."""
+        """Return the `PeerProcess` of the peer `name`, whether or not it is running. Raises `WrongCall` if there is no
+        such peer."""
         if name not in self.processes:
             names = self.manifest.names()
             if name not in names:
@@ -164,16 +167,16 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         return self.processes[name]
 
     def address(self, name: str) -> str:
-        """The address of a peer."""
+        """Return the `host:port` of the peer `name`."""
         gid, peer = self._gid_and_peer(name)
         return self.manifest.groups[gid].address_by_peer[peer]
 
     def addresses(self, gid: int | None = None) -> dict[str, str]:
-        """The addresses by name, of one group or of all."""
+        """Return the address of each peer of group `gid` by name, or of all peers if it is None."""
         return self.manifest.addresses(gid)
 
     def settings(self, name: str) -> PeerSettings:
-        """The settings of a peer."""
+        """Return the settings of the peer `name`, as derived from the manifest and `routes`."""
         return replace(self.manifest.settings(self.folder, *self._gid_and_peer(name)), routes=self.routes.get(name, {}))
 
     def _gid_and_peer(self, name: str) -> tuple[int, int]:
@@ -184,18 +187,19 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         return numbers
 
     def running(self, gid: int | None = None) -> list[str]:
-        """The names of the peers whose processes are running, of one group or of all."""
+        """Return the names of the running peers of group `gid`, or of all groups if it is None."""
         return [name for name in self.manifest.names(gid) if self.process(name).is_running()]
 
     def _known(self) -> KnownPeers:
-        """The peers of the file, with their processes if `up` runs them."""
+        """Return the peers in the manifest, with the state of their processes if `up` runs them."""
         manifest = self.manifest
         here = manifest.addresses() if manifest.local else {}
         paused = frozenset(address for name, address in here.items() if self.process(name).is_paused())
         return replace(KnownPeers.of(manifest), pids={name: self.process(name).pid() for name in here}, paused=paused)
 
     def _situation(self) -> Situation:
-        """What the directory shows. Only one of `up` has all peers, so only there is a group known to be down."""
+        """Return what the directory shows about the cluster's state. Groups are reported as down only for a
+        `shardkv up` cluster, because only its directory holds all peers."""
         manifest, here = self.manifest, self._as_given
         on_disk = {name: here / name for name in manifest.names() if has_data(self.folder / name)}
         active = {gid: manifest.names(gid) for gid, group in manifest.groups.items() if group.active}
@@ -256,7 +260,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
 
     @asynccontextmanager
     async def _wait_for_lock(self) -> AsyncIterator[None]:
-        """As `locked` for a cluster that exists, but wait up to `LOCK_S` for the other command."""
+        """Like `locked(there=True)`, but wait up to `LOCK_S` if another command holds the lock."""
         until = trio.current_time() + LOCK_S
         with ExitStack() as held:
             while True:
@@ -271,7 +275,8 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
 
     @contextmanager
     def _task_lock(self, name: str, mode: int, refusal: str = "") -> Iterator[None]:
-        """A lock for one long task, which keeps nobody from starting or stopping peers."""
+        """Hold the flock `name` in `mode` for one long task, without keeping others from starting or stopping peers.
+        Raises `ClusterError`, with the text `refusal`, if it is taken."""
         path = self.folder / RUN_FOLDER / f"{name}.lock"
         with inheriting_owner(path.parent, path):
             path.parent.mkdir(exist_ok=True)
@@ -326,7 +331,8 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         return manifest
 
     def _read_tuning(self, name: str) -> dict[str, object] | None:
-        """What the file of a peer says for `TUNING`. None if it is missing or has a mistake."""
+        """Return the `TUNING` values in the settings file of the peer `name`, or None if the file is missing or
+        invalid."""
         with suppress(SettingsError):
             return fields_of(read_settings(settings_file(self.folder, name)), TUNING)
         return None
@@ -373,8 +379,8 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
                 (create_peer if gid else create_controller)(settings)
 
     def _first_level(self, manifest: Manifest, gid: int) -> int:
-        """The level that a new group begins with. Its peers must agree, and an older program may have made some of them.
-        A group that comes later is raised by the controllers when it joins."""
+        """Return the feature level that the new group `gid` begins with. Its peers must agree, and an older program may
+        have made some of them. A group that comes later is raised by the controllers when it joins."""
         from shardkv.tools.cluster.files.stored_level import stamped_level
 
         for name in (*manifest.names(gid), *(() if manifest.published else manifest.names(0))):
@@ -402,7 +408,8 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         return report
 
     def _is_filled(self, layout: Layout, report: UpReport) -> bool:
-        """Whether this `up` has finished a cluster with a source. A rerun would be refused, so the peers must stay."""
+        """Return whether this `up` has finished filling a cluster from its source. A rerun would be refused, so the
+        peers must keep running."""
         return layout.source is not None and bool(report.started) and self.manifest.published
 
     async def _up(self, layout: Layout, report: UpReport, limit_s: float) -> None:
@@ -441,7 +448,8 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         await wait_for_tokens(rpc, manifest, names)
 
     async def _start_shards(self, rpc: RpcClient, gids: Sequence[int], report: UpReport) -> list[int]:
-        """See `StartGroups`. A group without a majority must not keep the controllers from starting, for a recovery."""
+        """Start the shard groups, wait for a leader in each that has a running majority, and return those gids. The
+        other groups are not waited for, because a recovery needs the controllers to start."""
         manifest, groups = self.manifest, [gid for gid in gids if gid]
         self._start_all(manifest, groups, report)
         groups = [gid for gid in groups if 2 * len(self.running(gid)) > len(manifest.groups[gid].addresses)]
@@ -505,7 +513,8 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
             await trio.sleep(ASK_AGAIN_S)
 
     def _drop_repeated_advice(self, report: UpReport) -> None:
-        """Drop the advice of each peer that has lost its log with its group's majority: `unfinished` has one for all."""
+        """Remove the advice from the report's line for each peer that has lost its log in a group without a majority.
+        `unfinished` gives one piece of advice for all of them."""
         now, manifest = self._situation(), self.manifest
         for name in now.lost & now.on_disk.keys() & report.troubles.keys():
             if self._gid_and_peer(name)[0] in now.down:
@@ -524,11 +533,11 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
                 starting.discard(name)
 
     async def leader_of(self, rpc: RpcClient, manifest: Manifest, gid: int) -> str | None:
-        """The leader of a group, None if none answers at once."""
+        """Ask the peers of group `gid` once, and return the name of their leader, or None if no leader answers."""
         return await leader_among(rpc, manifest.addresses(gid), POLL_S)
 
     async def leader(self, gid: int, limit_s: float = 10.0) -> str:
-        """The name of a group's leader. Waits until there is one. Raises `ClusterError`."""
+        """Wait until group `gid` has a leader, and return its name. Raises `ClusterError` after `limit_s`."""
         manifest = self.manifest
         async with network(manifest.cluster, manifest.token) as rpc:
             with trio.move_on_after(limit_s):
@@ -538,8 +547,8 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         raise ClusterError(f"group {gid} has no leader after {limit_s:.0f} s")
 
     async def _copy_source_keys(self, rpc: RpcClient, source: KeySource, manifest: Manifest) -> Manifest:
-        """Give the groups their shards, with the keys of the source. Afterwards the manifest names no source: clients may
-        write as soon as there is a configuration, and nobody may be told then to begin again."""
+        """Fill the groups with the keys of `source`, and return the manifest with its source cleared. Clients may write
+        as soon as there is a configuration, so from then on nobody may be told to start over."""
         level = max(group_levels(await self.status()).values(), default=LEVEL)
         await source.fill(rpc, manifest, _first_groups(manifest), level, self.tell)
         is_restored = manifest.origin.kind == "restore"  # that includes the first configuration
@@ -564,7 +573,8 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
             write_manifest(self.folder, replace(self.manifest, published=True))
 
     async def _full_disks_text(self, rpc: RpcClient) -> str:
-        """The peers that accept no puts because their disks or maps are full, as the end of a sentence, or ""."""
+        """Return a suffix for an error message that names the peers that accept no puts because their disks or LMDB
+        maps are full, or ""."""
         statuses = await peer_statuses(rpc, self.addresses())
         short = [name for name, status in statuses.items() if status["no_space"]]
         return f", low on space: {', '.join(short)}; {short[0]}: {statuses[short[0]]['health']}" if short else ""
@@ -590,7 +600,8 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         return names
 
     async def kill_all(self) -> None:
-        """`kill -9` every peer, without taking the lock. For a clean-up that must always work."""
+        """Send SIGKILL to every peer that this object has used, without taking the lock. This is for cleanup, which
+        must always work."""
         for process in list(self.processes.values()):
             process.signal(signal.SIGKILL)
         for process in list(self.processes.values()):
@@ -633,7 +644,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
             raise ProcessError(f"still there {END_S:.0f} s after kill -9: {', '.join(sorted(alive))}")
 
     async def status(self) -> list[PeerRow]:
-        """The state of every peer."""
+        """Return a status row for every peer."""
         known, addresses = self._known(), self.addresses()
         denied: dict[str, str] = {}
         async with open_cluster(known) as remote:
@@ -654,8 +665,8 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         return found
 
     def deaths(self) -> list[str]:
-        """The errors by which peers ended, one line each, since they were created. A kill is not an error. Only for
-        the peers that this object has used."""
+        """Return one line for each error with which a peer has exited since it was created. A kill is not an error.
+        Only the peers that this object has used are covered."""
         found = []
         for name, process in sorted(self.processes.items()):
             for event in process.events(0):
@@ -671,12 +682,14 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         return found
 
     def _failed_requests(self) -> list[str]:
-        """As `deaths`, for the bugs that peers have outlived (`shardkv.failures`)."""
+        """Return one line for each request that a peer has logged as failed by a bug that the peer survived
+        (`shardkv.failures`)."""
         said = ((name, str(e.get("text"))) for name, process in self.processes.items() for e in process.events(0))
         return sorted({f"{name}: {text}" for name, text in said if text.startswith(FAILED)})
 
     async def damage(self) -> list[str]:
-        """What the peers found damaged on their disks, and the requests that a bug has failed, one line each."""
+        """Return one line for each damage that a peer found on its disk, and for each request that failed because of a
+        bug."""
         found = self._failed_requests()
         for peer in await self.status():
             name, scrubbed = peer["name"], peer["scrub"]["found"] if "scrub" in peer else 0
@@ -689,11 +702,11 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
     # --- one peer ----------------------------------------------------------------------------------------------------
 
     async def kill(self, name: str) -> None:
-        """`kill -9` one peer."""
+        """Kill the peer `name` with SIGKILL, and wait until it has exited."""
         await self._running_process(name).kill()
 
     async def stop(self, name: str) -> None:
-        """Let one peer hand over leadership and end."""
+        """Shut the peer `name` down cleanly, after it has handed over its leadership."""
         if not self.manifest.local:
             async with open_cluster(self.manifest) as remote:
                 address = (await remote.addresses()).get(name)
@@ -780,7 +793,8 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
                     raise ClusterError(str(late)) from None
 
     async def _refuse_retired(self, gid: int) -> None:
-        """The peers of a group that was given up must not start, and cluster.toml must not expect them."""
+        """Raise `WrongCall` if group `gid` was given up. Its peers must not start, and cluster.toml must not expect
+        them."""
         from shardkv.ctrler.api import repairs
 
         manifest = self.manifest
@@ -840,13 +854,14 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
                     await self._stop_peers(self.running(gid))
 
     async def peer(self, name: str) -> PeerStatus | None:
-        """The state of one peer. None if it does not answer."""
+        """Fetch the status of the peer `name`, or return None if it does not answer."""
         async with network(self.manifest.cluster, self.manifest.token) as rpc:
             return await peer_status(rpc, self.address(name))
 
 
 def _last_created_path(manifest: Manifest, name: str) -> str:
-    """The part of a peer's directory that is created last, and without which the peer never starts."""
+    """Return the subfolder of the peer's directory that is created last, and without which it never starts: "state" for
+    a kvsrv, or else "log"."""
     return "state" if manifest.store == "kvsrv" and name in manifest.names(0) else "log"
 
 
@@ -862,7 +877,8 @@ def _needs_snapshot(directory: Path) -> bool:
 
 
 def _first_groups(manifest: Manifest) -> dict[int, tuple[str, ...]]:
-    """The groups of the first configuration, with their addresses. All of them if there is one already."""
+    """Return the addresses of the first configuration's groups, by gid. If that configuration is already published,
+    return all active shard groups."""
     groups = {gid: group.addresses for gid, group in manifest.groups.items() if gid and group.active}
     return groups if manifest.join or manifest.published else {min(groups): groups[min(groups)]}
 
