@@ -253,7 +253,8 @@ class ClientConnection:
             await self._moved.wait()
 
     def postpone(self, again: Callable[[], None], size: int) -> bool:
-        """See `Request.postpone`."""
+        """Return True, and call `again` once there is room, if the client must first read some replies. Meanwhile the
+        request's `size` bytes do not count toward its token's quota (see `Request.postpone`)."""
         if self.closed or not self.full:
             return False
         self._postponed.append((again, size))
@@ -262,7 +263,8 @@ class ClientConnection:
         return True
 
     def rest(self, size: int, *, resting: bool) -> None:
-        """See `Request.rest`."""
+        """Stop counting a request of `size` bytes toward the limits during a long wait, or count it again if `resting`
+        is False (see `Request.rest`)."""
         if not self._left:
             self.resting += 1 if resting else -1
             self.count_requests(-1 if resting else 1, -size if resting else size)
@@ -315,20 +317,22 @@ class TcpRequest:
 
     @property
     def gone(self) -> bool:
-        """See `Request.gone`."""
+        """Whether the request has been answered or its connection is closed, so that no reply can be delivered."""
         return self._client is None or self._client.closed
 
     def postpone(self, again: Callable[[], None]) -> bool:
-        """See `Request.postpone`."""
+        """Return True, and call `again` once there is room, if the client has too many unread replies (see
+        `Request.postpone`)."""
         return self._client is not None and self._client.postpone(again, self.size)
 
     def rest(self, *, resting: bool) -> None:
-        """See `Request.rest`."""
+        """Mark the start or the end of a long wait, during which this request does not count toward its client's
+        limits."""
         if self._client is not None:
             self._client.rest(self.size, resting=resting)
 
     def reply(self, body: Any) -> None:
-        """See `Request.reply`."""
+        """Queue `body` as the reply to this request. Call this at most once."""
         client, self._client = self._client, None
         assert client is not None, f"a second reply to a request of method {self.method}"
         client.reply(self._number, self.size, self._came, body)

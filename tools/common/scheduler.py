@@ -58,8 +58,8 @@ def check_private_names(*names: str) -> None:
 
 @contextmanager
 def seeded_scheduler(seed: int) -> Iterator[Random]:
-    """In the block, the seed decides in which order Trio runs the tasks that are ready. Afterwards Trio is as it was.
-    Yields the scheduler's random generator. Raises `UnknownTrio`."""
+    """Make `seed` determine the order in which Trio runs ready tasks during the block, and restore Trio's scheduler
+    afterwards. Yield the scheduler's random generator. Raises `UnknownTrio`."""
     check_private_names(*PRIVATE_NAMES)
     run: Any = trio._core._run
     was_deterministic, state = run._ALLOW_DETERMINISTIC_SCHEDULING, run._r.getstate()

@@ -119,7 +119,7 @@ class _RelayedGroup:
         return error(Code.REFUSED, "it is at another level than the controllers")
 
     async def command(self, command: bytes, *, deadline_s: float | None, attempt_s: float = ATTEMPT_S) -> list[Any]:
-        """See `ShardGroup`."""
+        """Send `command` to the group by way of the controllers, and return the group's reply."""
         return await api.pass_on(self._client, self.gid, command, deadline_s, attempt_s)
 
 

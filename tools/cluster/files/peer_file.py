@@ -95,7 +95,7 @@ def refuse_other_shards(path: Path, settings: PeerSettings) -> None:
 
 
 def _check_settings(settings: PeerSettings, found: TomlTable) -> None:
-    """Raises `SettingsError` if the settings do not fit together."""
+    """Raise `SettingsError` if the settings do not fit together."""
     host = settings.listen[0]
     if "level" in found and found.values["format"] < LEVEL_FORMAT:
         raise found.key_error("level", f"a file with a level must have `format = {LEVEL_FORMAT}`")

@@ -95,7 +95,7 @@ async def _probe_shard_reads(rpc: RpcClient, controllers: Sequence[str], health:
             raise Unavailable(failed[gid])
 
     async def read_group(gid: int) -> None:
-        """The reads of a group begin together, so that they share frames."""
+        """Read the served shards of group `gid` concurrently, so that they share frames."""
         served = [shard for shard in routing.current.shards_of(gid) if shard not in health.unserved]
         unreadable.update({shard: str(error) for shard, error in (await call_each(served, read)).items() if error})
 
