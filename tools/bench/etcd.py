@@ -367,7 +367,6 @@ class EtcdSystem:
 def children_cpu_s() -> float:
     """Return the total CPU seconds of all child processes that have exited and been waited for. Only the load generator
     exits between two calls, so the difference is its CPU time."""
-    # Imported here, because Windows does not have this module.
     import resource
 
     used = resource.getrusage(resource.RUSAGE_CHILDREN)

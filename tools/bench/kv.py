@@ -1,16 +1,17 @@
-"""`bench kv`: puts, linearizable gets and mixes, of ours and of a system beside it, in interleaved rounds.
+"""`bench kv`: puts, linearizable gets and mixes of both, on shardkv and optionally on another system, in interleaved
+rounds.
 
-A round plays every point once, every system in turn; whose turn it is not is paused. The results of the report:
-
-    point      in words
+A round measures every load point once on every system, in turn. The systems that are not being measured are paused.
+Each result in the report has:
+    point      the load point's name
     workload   {operation clients value_bytes choice driver connections rate_per_s without_shard keys_max groups lease_reads}
-    system     name, and `interface`: what the load generator speaks
+    system     its name; `interface` is the protocol that the load generator speaks
     figures    {name: {median spread rounds}}, names as in `system.Sample.figures`: ops_per_s, p50_ms p99_ms p999_ms,
                CPU of leaders, followers and load generators per operation in us, leader_busy and load_busy as shares of a
                core, rpcs_per_op (between peers, without the client's own), messages_per_op (with the answers), syncs_per_op
-               (disk barriers of all peers together), repeated (requests that were sent again, or failed)
-    cpu_us     {process: CPU time per operation in us}, the median of the rounds; "load" are the load generators
-    ratio      ops_per_s (median) as a multiple of the other system's under the same load; only of ours, where there is one
+               (fsyncs of all peers together), repeated (requests that were sent again, or failed)
+    cpu_us     {process: CPU time per operation in us}, the median of the rounds; "load" is the load generators
+    ratio      shardkv's median ops_per_s divided by the other system's under the same load, if that was measured
 """
 
 from __future__ import annotations
@@ -31,19 +32,19 @@ from shardkv.tools.common.page import Bars, Chart, Grid
 
 REPLICAS = 3
 BUSY = 0.85
-"""A load generator that uses more of a core may be the bottleneck."""
+"""The share of a core above which a load generator may itself be the bottleneck, so that the report warns."""
 
 
 @dataclass
 class PointSamples:
-    """One point on one system, and the rounds so far."""
+    """The samples, one for each round so far, of one load point on one system."""
 
     point: LoadPoint
     system: System
     samples: list[Sample] = field(default_factory=list)
 
     def result(self) -> dict[str, Any]:
-        """As the report has it."""
+        """Return this point's entry for the report's `results`, with the medians of its rounds."""
         return {
             "point": self.point.name(),
             "workload": {
@@ -66,7 +67,7 @@ class PointSamples:
 
 
 Another = Callable[[Path], Any]
-"""Given a directory, an async context that gives a `System`."""
+"""A function that takes a directory, and returns an async context manager that starts the `System` to compare with."""
 
 
 async def run_kv(
@@ -86,11 +87,13 @@ async def run_kv(
         for system in systems:
             await turns.switch_to(system)
             tell(f"{system.name}: writing the keys")
+            # Keys depend on the value size, so one workload of each size fills in all of them.
             for workload in {
                 e.point.workload.value_bytes: e.point.workload for e in entries if e.system is system
             }.values():
                 await system.fill(workload)
         for number in range(plan.rounds):
+            # Idle peers still use the disk, which would distort the probe.
             turns.pause_all()
             await trio.to_thread.run_sync(reporting.probe)
             for entry in entries:
@@ -111,7 +114,8 @@ async def run_kv(
 
 
 def measurement_warnings(results: Sequence[dict[str, Any]]) -> list[str]:
-    """What was measured beside what should have been: load generators that had no time left, leaders that moved."""
+    """Return a warning for each of `results` that may be distorted: its load generator was nearly saturated, or
+    requests were retried or failed."""
     found = []
     for result in results:
         figures, where = result["figures"], f"{result['point']} ({result['system']})"
@@ -126,7 +130,8 @@ def measurement_warnings(results: Sequence[dict[str, Any]]) -> list[str]:
 
 
 def _is_comparable(point: LoadPoint, other: System) -> bool:
-    """Whether another system is put under the same load: it knows neither our groups and leases nor our clients."""
+    """Return whether `point` can also be run on the system `other`. That rules out shardkv's own options (several
+    groups, leases, the Python client, connection counts), and operations that `other` lacks."""
     workload = point.workload
     ours_only = point.cluster != (1, False) or workload.driver != "wire" or workload.connections != 1
     return not ours_only and workload.operation in other.operations
@@ -146,21 +151,22 @@ def _with_ratios(entries: list[PointSamples], other: System | None) -> list[dict
 
 
 class SystemSwitcher:
-    """One system runs at a time: the others' processes are paused. Alone, a system is never paused."""
+    """A switch that lets one of `systems` run at a time, and pauses the processes of the others. If there is only one
+    system, it is never paused."""
 
     def __init__(self, systems: list[System]) -> None:
         self._systems = systems
         self._running = list(systems)
 
     def pause_all(self) -> None:
-        """Pause them all."""
+        """Pause all running systems, unless there is only one system."""
         if len(self._systems) > 1:
             for system in self._running:
                 system.pause()
             self._running = []
 
     async def switch_to(self, system: System) -> None:
-        """Its turn: it serves on return."""
+        """Pause the other systems, resume `system`, and return when it serves requests."""
         if self._running != [system]:
             self.pause_all()
             if system not in self._running:
@@ -172,7 +178,7 @@ class SystemSwitcher:
 async def _start_systems(
     folder: Path, plan: Plan, generators: int, another: Another | None
 ) -> AsyncIterator[tuple[dict[tuple[int, bool], System], System | None]]:
-    """Ours by kind (`LoadPoint.cluster`), and the other one; all of them run."""
+    """Start all systems, and yield shardkv's clusters by `LoadPoint.cluster`, and the other system or None."""
     async with AsyncExitStack() as stack:
         ours: dict[tuple[int, bool], System] = {}
         for groups, lease in sorted({point.cluster for point in plan.points}):
@@ -200,7 +206,7 @@ _FIGURES = (
 
 
 def kv_grids(report: Report) -> Sequence[Grid]:
-    """One table: a row per point and system."""
+    """Return the results as a single table, with a row for each load point and system."""
     titles = [title for title, _, _ in _FIGURES]
     grid = Grid("Gets and puts", ["load", "system", titles[0], "+-%", *titles[1:], "ratio"], words=2)
     for result in report.results:
@@ -213,7 +219,7 @@ def kv_grids(report: Report) -> Sequence[Grid]:
 
 
 def kv_charts(report: Report) -> Sequence[Chart]:
-    """Speed and median latency, a group of bars per point."""
+    """Return bar charts of throughput and 99th-percentile latency, with a group of bars for each load point."""
     points = list(dict.fromkeys(result["point"] for result in report.results))
     systems = tuple(dict.fromkeys(_system_label(result) for result in report.results))
     found = {(result["point"], _system_label(result)): result["figures"] for result in report.results}
@@ -231,5 +237,6 @@ def kv_charts(report: Report) -> Sequence[Chart]:
 
 
 def _system_label(result: Mapping[str, Any]) -> str:
-    """Ours or the other one, whatever kind of cluster it is: a point's name says that."""
+    """Return the first word of the system's name in `result`, such as "shardkv" or "etcd". The kind of cluster is left
+    out, because the point's name includes it."""
     return str(result["system"]).partition(" ")[0]

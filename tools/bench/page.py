@@ -1,4 +1,4 @@
-"""The report of a benchmark as a page: the machine, the charts, the tables."""
+"""The HTML page of a benchmark's report: the machine, the charts and the tables."""
 
 from __future__ import annotations
 
@@ -9,6 +9,6 @@ from shardkv.tools.common.page import Chart, Grid, Page
 
 
 def page(report: Report, grids: Sequence[Grid], charts: Sequence[Chart]) -> str:
-    """The page, as text."""
+    """Return the HTML page for `report`, with its `charts` and the tables `grids`."""
     text = f"shardkv {report.version}. {report.machine_text()}. {report.probe_text()}. {report.seconds:.0f} s."
     return Page(f"shardkv bench {report.command}", [*charts, *grids], text, findings=report.warnings).html()

@@ -1,17 +1,17 @@
-"""`bench recovery`: what a crash, an absence and a move cost, in four parts.
+"""`bench recovery`: the cost of a restart, of catching up, of moving a shard, and of a failover.
 
-* `restart`: every peer of a group is killed (-9) under a load of puts, and started again at once. The time runs from the
-  event `imported` of the last process (the program is loaded, no data file is open yet) to the answer of the first
-  linearizable get, asked for without pause.
-* `catch-up`: how long a follower needs for what it has missed.
-* `move`: a large shard moves to another group, alone and beside a load on all other shards. Then one client puts into
-  a moving shard, with values of 1,000 bytes: its longest pause is the time for which the shard is frozen.
-* `fail-over`: one client puts without pause. In a trial the leader is killed (-9), or asked to end, which hands over
-  leadership first. The trial's time is the longest pause between two answered puts around it. Then the peer is started
-  again, and the next trial begins when it has caught up and may vote again.
+* `restart`: all peers of a group are killed (-9) under a load of puts, and restarted at once. The time runs from the
+  last process's event `imported` (the program is loaded, but no data file is open yet) to the answer to the first
+  linearizable get, which is retried without pause.
+* `catch-up`: how long a follower takes to receive and apply what it has missed.
+* `move`: a large shard moves to another group, first on an idle cluster and then with a load on all other shards. Then
+  one client puts into a moving shard that has values of 1,000 bytes: its longest pause is the time for which the shard
+  is frozen.
+* `fail-over`: one client puts without pause. In each trial the leader is either killed (-9), or stopped gracefully, so
+  that it hands over leadership first. The trial's time is the longest pause between two answered puts around that
+  moment. Then the peer is restarted, and the next trial begins when it has caught up and may vote again.
 
 The results of the report, each with `kind` and `figures` ({name: {median spread rounds}}):
-
     restart    peers, keys; first_get_s (from `imported` to the first linearizable get), listening_s, memory_mb
     catch-up   how, by (snapshot or log), bytes (of the values it missed); seconds, mb_per_s
     move       load, bytes, rate_per_s; seconds, mb_per_s, memory_mb (the most of any peer), and of the others' load: share
@@ -60,20 +60,22 @@ from shardkv.tools.common.page import Bars, Chart, Grid, Lines
 
 VALUE_BYTES = 128
 ASK_S = 0.25
-"""How long one try of the first get may take before it is asked anew."""
+"""The deadline of each attempt at the first get after a restart, after which it is retried."""
 BACK_S = 60.0
 CAUGHT_UP_S = 300.0
 LOAD_S = 600.0
 KILL_AFTER_S = 0.5
 POLL_S = 0.005
 LARGE_BYTES, LARGE_KEYS = 4 << 10, 6 << 10
-"""24 MiB: more than the leader's log goes back, so a follower that missed it needs a snapshot."""
+"""The size and number of the large values. Together they are 24 MiB, more than the leader's log keeps, so a follower
+that missed them needs a snapshot."""
 MOMENT_KEYS = 5_000
 
 
 @asynccontextmanager
 async def under_load(system: OurSystem, workload: Workload) -> AsyncIterator[None]:
-    """A load inside the block, whose outcome nobody looks at: it is told nothing when the servers die."""
+    """Run `workload` on `system` in the background during the block, which begins after `KILL_AFTER_S`. The load's
+    results and errors are ignored, so the block may kill the servers."""
 
     async def load() -> None:
         with suppress(BenchError):
@@ -87,12 +89,14 @@ async def under_load(system: OurSystem, workload: Workload) -> AsyncIterator[Non
 
 
 async def restart_group(system: OurSystem, keys: int) -> dict[str, float | None]:
-    """Kill all peers of group 1 under load, start them, and time the first get. `keys` are there already."""
+    """Kill all peers of group 1 under load, restart them, and return the figures: the times until they listen and
+    answer a get, and their memory. The cluster must already hold `keys` keys."""
     cluster = system.cluster
     names = list(cluster.addresses(1))
     async with under_load(system, Workload("put", 16, VALUE_BYTES, keys_max=min(keys, KEYS_MAX))):
         for name in names:
             await cluster.kill(name)
+    # Start the processes directly, without waiting for each, so that they all boot at the same time.
     with cluster.locked():
         for name in names:
             cluster.process(name).start(settings_file(cluster.folder, name))
@@ -123,7 +127,8 @@ def _memory_mb(system: OurSystem, names: Sequence[str]) -> float:
 async def measure_restarts(
     folder: Path, counts: Sequence[int], rounds: int, replicas: int, tell: Tell
 ) -> list[dict[str, Any]]:
-    """Restart a group of so many peers with each number of keys, so often."""
+    """Measure `rounds` restarts of a group of `replicas` peers for each number of keys in `counts`, and return a result
+    for each."""
     results = []
     layout = Layout(ctrl_peers=1, groups=1, replicas=replicas)
     async with our_system(folder, layout, f"shardkv of {replicas}") as system:
@@ -137,7 +142,7 @@ async def measure_restarts(
                 tell(
                     f"restart {number + 1} of {rounds}, {replicas} peers, {count:,} keys: {found[-1]['first_get_s']:.2f} s"
                 )
-                await trio.sleep(1.0)  # an election time-out, and the flush of what was replayed
+                await trio.sleep(1.0)  # wait out an election timeout and the flush of replayed entries
             what = {"kind": "restart", "peers": replicas, "keys": count}
             results.append({**what, "figures": summarize_rounds(found)})
     return results
@@ -147,8 +152,8 @@ async def measure_restarts(
 
 
 async def time_catch_up(system: OurSystem, name: str) -> float:
-    """Start a follower, and wait until it has applied what its leader had committed at its start; the seconds from its
-    `imported`. Raises `BenchError`."""
+    """Start the follower `name`, and return the seconds from its event `imported` until it has applied everything that
+    the leader had committed before the start. Raises `BenchError`."""
     cluster = system.cluster
     leader = await cluster.leader(1)
     status = await cluster.peer(leader)
@@ -166,7 +171,8 @@ async def time_catch_up(system: OurSystem, name: str) -> float:
 
 
 async def measure_catch_ups(folder: Path, keys: int, rounds: int, tell: Tell) -> list[dict[str, Any]]:
-    """A follower that has nothing, one that is far behind, one that was away for a moment."""
+    """Measure how long a follower takes to catch up in three cases: it has nothing, it is far behind, or it was down
+    only briefly. Return a result for each."""
     small = Workload("put", value_bytes=VALUE_BYTES)
     large = Workload("put", value_bytes=LARGE_BYTES)
     results = []
@@ -199,13 +205,13 @@ async def measure_catch_ups(folder: Path, keys: int, rounds: int, tell: Tell) ->
 
 CALM_S = 0.15
 AFTER_S = 0.3
-"""So long a trial goes on after the leader's end and the first answer after it."""
+"""How long a failover trial goes on after the first answer that follows the leader's exit."""
 TRIAL_S = 30.0
 WAYS = ("kill", "stop")
 
 
 class PutLoop:
-    """One client that puts without pause, and when its puts were answered."""
+    """A client loop that puts one key without pause, and records in `answered` when each put was acknowledged."""
 
     def __init__(self, deadline_s: float = TRIAL_S) -> None:
         self._deadline_s = deadline_s
@@ -213,7 +219,7 @@ class PutLoop:
         self.wake = trio.Event()
 
     async def run(self, kv: shardkv.Client) -> None:
-        """For ever."""
+        """Put one key through `kv` again and again, until cancelled."""
         while True:
             await kv.put("failover", b"x" * 128, deadline_s=self._deadline_s)
             self.answered.append(time.monotonic())
@@ -225,7 +231,8 @@ class PutLoop:
         await self.wake.wait()
 
     def longest_pause(self, begin: float) -> float:
-        """Between two answers of which the later one came after `begin`."""
+        """Return the longest gap in seconds between two consecutive answers, of which the later one came after
+        `begin`."""
         last_before = max((at for at in self.answered if at <= begin), default=begin)
         return max(
             after - before for before, after in pairwise([last_before, *(a for a in self.answered if a > begin)])
@@ -233,7 +240,8 @@ class PutLoop:
 
 
 async def failover_trial(system: OurSystem, kv: shardkv.Client, way: str) -> float:
-    """One: the longest pause in seconds. Raises `BenchError`."""
+    """End the leader of group 1 while `kv` puts, and return the longest pause between two answers, in seconds. `way` is
+    "kill" or "stop". The peer is restarted afterwards. Raises `BenchError`."""
     cluster = system.cluster
     leader = await cluster.leader(1)
     puts = PutLoop()
@@ -248,19 +256,21 @@ async def failover_trial(system: OurSystem, kv: shardkv.Client, way: str) -> flo
             else:
                 await cluster.stop(leader)
             await puts.next()
+            # The first answer may still have come from the old leader, so keep watching for a while.
             await trio.sleep(AFTER_S)
             await puts.next()
             nursery.cancel_scope.cancel()
         pause = puts.longest_pause(begin)
         await cluster.start(leader)
         await _wait_until_in_sync(system)
+        # A restarted peer may not vote at first, which would lengthen the next trial.
         await trio.sleep(RaftConfig().election_max_s)
         return pause
     raise BenchError(f"no end of a trial ({way} {leader}) after {TRIAL_S:.0f} s")
 
 
 async def _wait_until_in_sync(system: OurSystem) -> None:
-    """Wait until all peers of group 1 have applied the same."""
+    """Wait until the peers of group 1 that answer have all applied the same entries. At least one must answer."""
     cluster = system.cluster
     while True:
         found = [await cluster.peer(name) for name in cluster.addresses(1)]
@@ -270,7 +280,8 @@ async def _wait_until_in_sync(system: OurSystem) -> None:
 
 
 async def measure_failovers(folder: Path, trials: int, tell: Tell) -> list[dict[str, Any]]:
-    """So many trials of each way, in turn; the distribution of the pauses."""
+    """Run `trials` failovers by kill and as many by graceful stop, alternating, and return the distribution of the
+    pauses for each way."""
     pauses: dict[str, list[float]] = {way: [] for way in WAYS}
     async with our_system(folder, Layout(ctrl_peers=1, groups=1, replicas=3), "shardkv") as system:
         async with shardkv.connect(system.controllers) as kv:
@@ -304,14 +315,15 @@ LOOK_S = 0.1
 
 @dataclass
 class PeakMemory:
-    """The most memory that any peer used, looked at now and then."""
+    """The highest memory use of any peer, sampled every `LOOK_S`. `by` names that peer, and `before` has each peer's
+    use at the start."""
 
     memory_bytes: int = 0
     by: str = ""
     before: dict[str, int] = field(default_factory=dict)
 
     async def watch(self, system: OurSystem) -> None:
-        """For ever."""
+        """Sample the memory of the peers of groups 1 and 2, until cancelled."""
         names = [name for gid in (1, 2) for name in system.cluster.addresses(gid)]
         pids = {name: pid for name in names if (pid := system.cluster.process(name).pid()) is not None}
         self.before = {name: used.memory_bytes for name, used in usages(pids).items()}
@@ -323,9 +335,10 @@ class PeakMemory:
 
 
 async def fill_shard(system: OurSystem, shard: int, size: int) -> int:
-    """Put values into one shard until it holds about `size` bytes; how many bytes that are."""
+    """Put about `size` bytes of values into `shard`, and return the exact number of bytes."""
     keys = [
         key
+        # Only about one key in `SHARDS` hashes to this shard. The factor 4 is a safety margin.
         for number in range(size // MOVED_VALUE_BYTES * 4 * SHARDS)
         if shard_of(key := b"move-%d" % number, SHARDS) == shard
     ]
@@ -345,7 +358,8 @@ async def _put_all(system: OurSystem, keys: Sequence[bytes], value_bytes: int) -
 
 
 async def time_move(system: OurSystem, shard: int, gid: int) -> float:
-    """Move a shard; the seconds until the configuration with it is in force and the old owner has let it go."""
+    """Move `shard` to group `gid`, and return the seconds until the new configuration is in force and the old owner has
+    released the shard."""
     async with network(b"", find_token()) as rpc:
         began = time.monotonic()
         await controller_client(rpc, system.controllers).move(shard, gid, deadline_s=MOVE_S)
@@ -353,7 +367,8 @@ async def time_move(system: OurSystem, shard: int, gid: int) -> float:
 
 
 async def measure_moves(folder: Path, size: int, rounds: int, measure_s: float, tell: Tell) -> list[dict[str, Any]]:
-    """Measure the moves of a shard of `size` bytes, and what the others feel."""
+    """Measure `rounds` moves of a shard of `size` bytes, on an idle cluster and under load, and their effect on that
+    load. Return the results."""
     layout = Layout(ctrl_peers=1, groups=2, replicas=3, shards=SHARDS)
     others = Workload("put", 64, 128)
     results = []
@@ -368,6 +383,7 @@ async def measure_moves(folder: Path, size: int, rounds: int, measure_s: float, 
         turn = [home]
 
         def away() -> int:
+            # Alternate between groups 1 and 2.
             turn[0] = 3 - turn[0]
             return turn[0]
 
@@ -376,6 +392,7 @@ async def measure_moves(folder: Path, size: int, rounds: int, measure_s: float, 
         tell(f"moved alone: {found[-1]['mb_per_s']:.0f} MB/s")
         alone_s = median([one["seconds"] or 0.0 for one in found])
         best = await system.measure(others, WARM_UP_S, measure_s, 1)
+        # A fixed rate of half the maximum leaves spare capacity for the move.
         half = replace(others, rate_per_s=best.operations / best.seconds / 2)
         calm, found = [], []
         for number in range(rounds):
@@ -408,8 +425,11 @@ async def _move_while_idle(
 async def _move_under_load(
     system: OurSystem, shard: int, away: Callable[[], int], size: int, load: Workload, alone_s: float
 ) -> dict[str, float | None]:
-    """A move while the others are under a load that begins before it and is measured from the move's begin on, for as long as
-    a move takes alone: beside a load it takes longer, so no calm is measured with it."""
+    """Move `shard` while `load` runs on the other shards, and return the figures of both.
+
+    The load is measured from the start of the move for `alone_s`, the time that a move takes on an idle cluster. Under
+    load it takes longer, so the window contains no time after the move.
+    """
     moved: dict[str, float | None] = {}
 
     async def begin() -> None:
@@ -443,7 +463,8 @@ async def measure_move_pauses(folder: Path, sizes: Sequence[int], rounds: int, t
 
 
 async def _pause_during_move(system: OurSystem) -> float:
-    """Move shard 0 to the other group; the longest pause of a client that puts into it."""
+    """Move shard 0 to the other group, and return the longest pause, in seconds, of a client that keeps putting into
+    it."""
     async with network(b"", find_token()) as rpc:
         owner = (await controller_client(rpc, system.controllers).query()).shards[0]
     puts = PutLoop(MOVE_S)
@@ -462,7 +483,7 @@ PARTS = ("restart", "catch-up", "move", "fail-over")
 
 @dataclass(frozen=True)
 class Plan:
-    """How much of each part is done, and which parts."""
+    """The sizes and numbers of rounds for each part of `bench recovery`, and which `parts` to run."""
 
     keys: tuple[int, ...] = (10_000, 100_000)
     replicas: tuple[int, ...] = (1, 3)
@@ -491,7 +512,7 @@ FULL = Plan(
 
 
 async def run_recovery(folder: Path, plan: Plan, tell: Tell) -> Report:
-    """Do the plan's parts, one after another, each on a cluster of its own under `folder`."""
+    """Run the parts of `plan` one after another, each on its own cluster under `folder`, and return the report."""
     reporting = ReportBuilder("recovery", folder)
     results = reporting.report.results
     reporting.probe()
@@ -514,7 +535,7 @@ async def run_recovery(folder: Path, plan: Plan, tell: Tell) -> Report:
 
 
 def recovery_grids(report: Report) -> Sequence[Grid]:
-    """A table per part that was done."""
+    """Return a table for each kind of result in `report`."""
     restart = Grid(
         "Restart of a group, killed under load", ["peers", "keys", "first get s", "+-%", "listening s", "MB"], 0
     )
@@ -565,7 +586,7 @@ def recovery_grids(report: Report) -> Sequence[Grid]:
 
 
 def recovery_charts(report: Report) -> Sequence[Chart]:
-    """Restart by the number of keys, and the distribution of fail-over pauses."""
+    """Return the charts for `report`: restart time by the number of keys, and the distribution of failover pauses."""
     restarts = [result for result in report.results if result["kind"] == "restart"]
     pauses = [result for result in report.results if result["kind"] == "fail-over"]
     charts: list[Chart] = []

@@ -1,6 +1,8 @@
-"""Redis as a system to measure: one server that syncs each write before it answers, driven by Redis' own redis-benchmark.
+"""Redis as a system to benchmark: one server that fsyncs each write before it answers, driven by Redis's own
+redis-benchmark.
 
-Both programs are Debian's: redis-server and redis-tools. What redis-benchmark prints is read by `read_output`, which is pure.
+Both programs come from Debian's packages redis-server and redis-tools. `read_output` parses the output of
+redis-benchmark, and does no I/O.
 """
 
 from __future__ import annotations
@@ -29,25 +31,27 @@ PROGRAMS = {"redis-server": "redis-server", "redis-benchmark": "redis-tools"}
 """The programs, and the Debian packages that have them."""
 READY_S = 15.0
 FIRST_REQUESTS = 2_000
-"""The first run is so long; the next ones are as long as it says."""
+"""The number of requests in the first run, whose speed determines the number of requests in the next one."""
 PIPELINE = 1_000
-"""So many keys are written in one go before the measurements."""
+"""How many keys are written in one pipelined batch when the server is filled."""
 
 _SECONDS = re.compile(r"completed in ([\d.]+) seconds")
 _COUNTED = re.compile(r"<= ([\d.]+) milliseconds \(cumulative count (\d+)\)")
 
 
 def need_programs() -> None:
-    """Raises `BenchError` that names what is not installed."""
+    """Raise `BenchError`, naming the missing package, unless redis-server and redis-benchmark are installed."""
     for program, package in PROGRAMS.items():
         if shutil.which(program) is None:
             raise BenchError(f"{program} is not installed: Debian's package {package} has it")
 
 
 def read_output(text: str) -> tuple[Histogram, float]:
-    """The latencies that redis-benchmark printed, and how many seconds it took. Raises `BadOutput`."""
+    """Parse the output `text` of redis-benchmark, and return its latencies and its duration in seconds. Raises
+    `BadOutput`."""
     took = _SECONDS.search(text)
-    # The same requests are counted twice: by percentile, which is finer, and then by latency.
+    # The output lists the same requests twice: by percentile, and then by latency. Use only the first list, which is
+    # finer.
     counted = _COUNTED.findall(text.partition("Cumulative distribution")[0])
     if took is None or not counted:
         raise BadOutput(f"redis-benchmark printed no results: {text.strip()[-200:]!r}")
@@ -60,7 +64,7 @@ def read_output(text: str) -> tuple[Histogram, float]:
 
 
 class RedisSystem:
-    """A server that runs. Made by `redis_system`."""
+    """A running Redis server, as a `System` to benchmark. `redis_system` creates it."""
 
     name = "redis"
     interface = "redis-benchmark"
@@ -89,6 +93,7 @@ class RedisSystem:
         value = b"x" * workload.value_bytes
         with socket.create_connection(("127.0.0.1", self._port), READY_S) as connection:
             for first in range(0, workload.keys, PIPELINE):
+                # These are the key names that redis-benchmark generates with `-r`.
                 keys = [b"key:%012d" % number for number in range(first, min(first + PIPELINE, workload.keys))]
                 for key in keys:
                     parts = (b"SET", key, value)
@@ -101,7 +106,8 @@ class RedisSystem:
                     left -= len(data)
 
     async def measure(self, workload: Workload, warm_up_s: float, measure_s: float, seed: int) -> Sample:
-        """See `System.measure`. redis-benchmark takes a number of requests, so the warm-up says how many fit."""
+        """See `System.measure`. redis-benchmark takes a number of requests rather than a time, so that number is
+        estimated from the warm-up's speed."""
         warm, took, _ = await self._run(workload, FIRST_REQUESTS)
         warm, took, _ = await self._run(workload, max(FIRST_REQUESTS, int(warm.total / took * warm_up_s)))
         before = usages({"redis": self._process.pid})
@@ -111,7 +117,8 @@ class RedisSystem:
         return Sample(gets, puts, seconds, {**cpu_s, LOAD: load_cpu_s}, {"redis": "leader"})
 
     async def _run(self, workload: Workload, requests: int) -> tuple[Histogram, float, float]:
-        """So many requests: latencies, seconds, and the CPU seconds of redis-benchmark."""
+        """Run redis-benchmark for `requests` requests of `workload`. Return the latencies, the duration in seconds, and
+        the CPU seconds that it used."""
         options = {
             "-p": self._port,
             "-t": "get" if workload.reads else "set",
@@ -141,7 +148,8 @@ class RedisSystem:
 
 @asynccontextmanager
 async def redis_system(folder: Path) -> AsyncIterator[RedisSystem]:
-    """A fresh server; ended, whatever happens. Raises `BenchError`, also for programs that are not there."""
+    """Start a fresh Redis server in `folder`, and kill it at the end of the block. Raises `BenchError`, for example if
+    a program is not installed."""
     need_programs()
     folder.mkdir(parents=True)
     (port,) = free_ports(1)

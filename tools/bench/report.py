@@ -1,7 +1,8 @@
-"""A benchmark's report, and what it is made of: quantiles and medians, what processes have used, the machine and its disk.
+"""A benchmark's report and its building blocks: quantiles and medians, the resource use of processes, and facts about
+the machine and its disk.
 
-All figures depend on the disk's speed, which varies by the hour. So every report has probes of it, made in the directory
-that the measured data is in.
+All figures depend on the disk's speed, which varies by the hour. So every report includes probes of that speed, taken
+in the directory that holds the measured data.
 
 A report is plain data, which is also the JSON of `--json`:
 
@@ -33,15 +34,16 @@ from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.stamp import Stamp
 
 STEP = 1.01
-"""A bucket's upper bound is 1 % above its lower one, and so exact is a quantile."""
+"""The ratio of a histogram bucket's upper bound to its lower bound. Quantiles are therefore accurate to 1 %."""
 _LOG_STEP = math.log(STEP)
 _LEAST_S = 1e-6
-"""What is shorter counts as this long."""
+"""The shortest time that a histogram distinguishes. Shorter times count as this long."""
 
 
 @dataclass
 class Histogram:
-    """Many times in seconds, each to within 1 %, in little room. Can be added up across processes."""
+    """A compact histogram of durations in seconds, with logarithmic buckets that are 1 % wide. Histograms from several
+    processes can be merged."""
 
     counts: dict[int, int] = field(default_factory=dict)
 
@@ -56,21 +58,21 @@ class Histogram:
 
     @classmethod
     def read(cls, counts: Mapping[str, int]) -> Histogram:
-        """From JSON, whose keys are texts."""
+        """Build a histogram from its `counts` as decoded from JSON, where the bucket numbers are strings."""
         return cls({int(bucket): count for bucket, count in counts.items()})
 
     @property
     def total(self) -> int:
-        """How many times there are."""
+        """The number of recorded durations."""
         return sum(self.counts.values())
 
     def add(self, other: Histogram) -> None:
-        """Take in another one's times."""
+        """Merge the counts of `other` into this histogram."""
         for bucket, count in other.counts.items():
             self.counts[bucket] = self.counts.get(bucket, 0) + count
 
     def quantile(self, share: float) -> float:
-        """The time that this share of all times does not exceed, in seconds; not a number if there are none."""
+        """Return the `share` quantile (from 0 to 1) of the durations, in seconds, or NaN if the histogram is empty."""
         left = math.ceil(share * self.total)
         for bucket in sorted(self.counts):
             left -= self.counts[bucket]
@@ -80,14 +82,14 @@ class Histogram:
 
 
 def quantile(values: Sequence[float], share: float) -> float:
-    """The value that this share of the values does not exceed (the nearest rank); not a number if there are none."""
+    """Return the `share` quantile (from 0 to 1) of `values` by the nearest-rank method, or NaN if there are none."""
     if not values:
         return math.nan
     return sorted(values)[max(0, math.ceil(share * len(values)) - 1)]
 
 
 def median(values: Sequence[float]) -> float:
-    """The middle one, or the mean of the two in the middle; not a number if there are none."""
+    """Return the median of `values`, or NaN if there are none."""
     if not values:
         return math.nan
     ordered = sorted(values)
@@ -96,7 +98,8 @@ def median(values: Sequence[float]) -> float:
 
 
 def spread(values: Sequence[float]) -> float:
-    """How far apart the least and the greatest are, as a share of the median; not a number if there are none."""
+    """Return the range of `values` (maximum minus minimum) divided by their median. Return NaN if there are none, and 0
+    if the median is 0."""
     if not values:
         return math.nan
     middle = median(values)
@@ -108,15 +111,18 @@ _TICKS = os.sysconf("SC_CLK_TCK")
 
 @dataclass(frozen=True)
 class Usage:
-    """CPU time of all threads in seconds (to 10 ms), user and kernel. Memory in bytes, of the process's own: pages of mapped
-    data files are the system's cache, given back whenever somebody needs room."""
+    """A process's resource use. `cpu_s` is the user and kernel CPU time of all its threads, accurate to 10 ms.
+
+    `memory_bytes` is its anonymous resident memory. Pages of mapped data files are left out, because they are cache
+    that the kernel can reclaim.
+    """
 
     cpu_s: float
     memory_bytes: int
 
 
 def usage(pid: int) -> Usage | None:
-    """What a process has used since it began; None if it is gone."""
+    """Return the CPU time and current memory of the process `pid`, or None if it has exited."""
     try:
         stat = Path(f"/proc/{pid}/stat").read_text(encoding="utf-8", errors="replace")
         status = Path(f"/proc/{pid}/status").read_text(encoding="utf-8", errors="replace")
@@ -126,7 +132,8 @@ def usage(pid: int) -> Usage | None:
 
 
 def parse_usage(stat: str, status: str) -> Usage:
-    """From the texts of /proc/<pid>/stat, whose second field may hold anything, and of its status."""
+    """Parse a `Usage` from the contents of /proc/<pid>/stat and /proc/<pid>/status."""
+    # The second field is the command name in parentheses, which may itself contain spaces and parentheses.
     fields = stat.rpartition(")")[2].split()
     ticks = int(fields[11]) + int(fields[12])
     own = [line.split()[1] for line in status.splitlines() if line.startswith("RssAnon:")]
@@ -134,13 +141,14 @@ def parse_usage(stat: str, status: str) -> Usage:
 
 
 def usages(pids: Mapping[str, int]) -> dict[str, Usage]:
-    """By name; who is gone is left out."""
+    """Return the `Usage` of each process in `pids`, by name. Processes that have exited are left out."""
     found = {name: usage(pid) for name, pid in pids.items()}
     return {name: used for name, used in found.items() if used is not None}
 
 
 def cpu_between(before: Mapping[str, Usage], after: Mapping[str, Usage]) -> dict[str, float]:
-    """CPU seconds by name between two looks, of those who are in both."""
+    """Return the CPU seconds that each process used between the snapshots `before` and `after`, by name. Processes that
+    are not in both are left out."""
     return {name: after[name].cpu_s - before[name].cpu_s for name in _common_names(before, after)}
 
 
@@ -151,7 +159,7 @@ def _common_names(before: Mapping[str, Usage], after: Mapping[str, Usage]) -> It
 PROBES = 300
 PROBE_BYTES = 128
 PROBE_S = 0.5
-"""A probe ends after this long, however few samples it has by then."""
+"""The time after which each half of a disk probe (fdatasyncs, commits) ends, however few samples it has."""
 MEMORY_FILES = ("tmpfs", "ramfs")
 
 
@@ -166,7 +174,8 @@ class DiskProbe:
 
 
 def probe_disk(folder: Path) -> DiskProbe:
-    """Probe the disk under `folder`; takes about 0.2 s, at most 1 s, and leaves nothing."""
+    """Measure the sync and commit latency of the disk under `folder`. This takes about 0.2 s, at most about 1 s, and
+    leaves no files behind."""
     with tempfile.TemporaryDirectory(prefix="probe-", dir=folder) as place:
         syncs = _timed_syncs(Path(place) / "file")
         commits = _timed_commits(Path(place) / "env")
@@ -177,7 +186,7 @@ def _timed_syncs(file: Path) -> list[float]:
     descriptor = os.open(file, os.O_RDWR | os.O_CREAT, 0o600)
     try:
         os.pwrite(descriptor, bytes(4096 * 64), 0)
-        os.fsync(descriptor)  # from here on neither size nor blocks change, as in a file of LMDB
+        os.fsync(descriptor)  # preallocated, so that later syncs allocate nothing, as in LMDB's file
         times: list[float] = []
         until = time.perf_counter() + PROBE_S
         while len(times) < PROBES and (began := time.perf_counter()) < until:
@@ -206,7 +215,8 @@ def _timed_commits(folder: Path) -> list[float]:
 
 
 def machine_facts(folder: Path) -> dict[str, object]:
-    """The machine: processor, cores, memory, kernel, file system under `folder`, versions, what else runs."""
+    """Return a description of this machine: processor, cores, memory, kernel, the file system of `folder`, library
+    versions, and load average."""
     load, _, _ = os.getloadavg()
     return {
         "processor": _processor(),
@@ -221,7 +231,8 @@ def machine_facts(folder: Path) -> dict[str, object]:
 
 
 def machine_warnings(facts: dict[str, object]) -> list[str]:
-    """What makes figures of such a machine worth little."""
+    """Return warnings about conditions in `facts` that make results unreliable: data in memory, or other load on the
+    machine."""
     found = []
     if facts["file_system"] in MEMORY_FILES:
         found.append(f"the data is on {facts['file_system']}: syncs cost nothing there; use --dir")
@@ -244,7 +255,8 @@ def file_system(folder: Path) -> str:
 
 
 def file_system_of(folder: Path, mounts: Sequence[str]) -> str:
-    """The same from the lines of a table of mounts: of the mounts above the directory the deepest, the last if several."""
+    """Return the type of the file system that holds `folder`, given the lines `mounts` of /proc/self/mounts, or
+    "unknown". The deepest matching mount point wins, and of equal ones the last."""
     found = ("", "unknown")
     for line in mounts:
         words = line.split()
@@ -261,7 +273,8 @@ Tell = Callable[[str], None]
 
 @dataclass
 class Report:
-    """One benchmark's."""
+    """The report of one benchmark run: the machine, the disk probes, warnings and results. The module's docstring
+    describes the fields."""
 
     command: str
     version: str
@@ -273,7 +286,7 @@ class Report:
     results: list[dict[str, Any]] = field(default_factory=list)
 
     def as_json(self) -> dict[str, Any]:
-        """With numbers that are not longer than they are exact."""
+        """Return the report as JSON data, with floats rounded to five significant digits."""
         rounded: dict[str, Any] = round_for_json(asdict(self))
         return rounded
 
@@ -283,7 +296,7 @@ class Report:
         return DiskProbe(*(median([probe[name] for probe in self.probes]) for name in names))
 
     def probe_text(self) -> str:
-        """The probes in a line, with the range of what varies by the hour."""
+        """Return a one-line summary of the disk probes, including the range of their median commit times."""
         found = self.probe_medians()
         commits = [probe["commit_p50_ms"] for probe in self.probes]
         return (
@@ -292,7 +305,7 @@ class Report:
         )
 
     def machine_text(self) -> str:
-        """The machine in a line."""
+        """Return a one-line description of the machine and the library versions."""
         m = self.machine
         return (
             f"{m['processor']}, {m['cores']} cores, {m['memory_gb']:g} GB, {m['file_system']}, Linux {m['kernel']}, "
@@ -301,7 +314,8 @@ class Report:
 
 
 class ReportBuilder:
-    """A report in the making: its clock runs, and every `probe` is one more look at the disk under `folder`."""
+    """A builder for a `Report`. It times the benchmark from its creation until `end`, and each call of `probe` adds a
+    measurement of the disk under `folder`."""
 
     def __init__(self, command: str, folder: Path) -> None:
         found = machine_facts(folder)
@@ -310,18 +324,18 @@ class ReportBuilder:
         self._began = time.monotonic()
 
     def probe(self) -> None:
-        """Look at the disk. Nothing else should run meanwhile."""
+        """Measure the disk's speed, and add the result to the report. Nothing else should run meanwhile."""
         self.report.probes.append(asdict(probe_disk(self._folder)))
 
     def end(self) -> Report:
-        """The finished report."""
+        """Record how long the benchmark took, and return the finished report."""
         self.report.seconds = time.monotonic() - self._began
         return self.report
 
 
 def summarize_rounds(rounds: Sequence[Mapping[str, float | None]]) -> dict[str, dict[str, Any]]:
-    """Per figure its median, its spread (greatest less least, as a share of the median) and the rounds' values. A figure
-    that a round has not is left out."""
+    """Return for each figure in `rounds` its median, its spread (maximum minus minimum, divided by the median) and its
+    value in each round. A figure that is None in any round is left out."""
     found: dict[str, dict[str, Any]] = {}
     for name in rounds[0]:
         values = [value for one in rounds if (value := one[name]) is not None]
@@ -331,7 +345,8 @@ def summarize_rounds(rounds: Sequence[Mapping[str, float | None]]) -> dict[str, 
 
 
 def round_for_json(value: Any) -> Any:
-    """Floats to five significant digits; not-a-number as None, for JSON has none."""
+    """Return `value` with all floats in it rounded to five significant digits. NaN becomes None, because JSON has no
+    NaN."""
     match value:
         case float():
             return None if value != value else float(f"{value:.5g}")
@@ -343,12 +358,14 @@ def round_for_json(value: Any) -> Any:
 
 
 def format_median(figures: Mapping[str, Mapping[str, Any]], name: str, form: str = ".2f", scale: float = 1.0) -> str:
-    """The median of a figure of `summarize_rounds` as text; "-" if there is none."""
+    """Format the median of the figure `name` in `figures` (from `summarize_rounds`), multiplied by `scale`, with the
+    format spec `form`. Return "-" if there is none."""
     value = figures.get(name, {}).get("median")
     return "-" if value is None or math.isnan(value) else format(scale * value, form)
 
 
 def spread_text(figures: Mapping[str, Mapping[str, Any]], name: str) -> str:
-    """How far apart the rounds were, in percent of the median."""
+    """Format the spread of the figure `name` across rounds as a percentage of its median, without the % sign. Return
+    "-" if there is none."""
     value = figures.get(name, {}).get("spread")
     return "-" if value is None or math.isnan(value) else f"{100 * value:.0f}"

@@ -1,4 +1,5 @@
-"""`bench scale`: what grows with what. Three parts (`groups`, `idle`, `growth`).
+"""`bench scale`: how speed and resource use depend on the number of groups and keys. It has three parts: `groups`,
+`idle` and `growth`.
 
 The results of the report, each with `kind` and `figures` ({name: {median spread rounds}}):
 
@@ -44,7 +45,7 @@ FIXED_KEYS = 10_000
 
 @dataclass(frozen=True)
 class Plan:
-    """How much of each part is done, and which parts. Times in seconds."""
+    """The sizes and durations for each part of `bench scale`, and which `parts` to run. Times are in seconds."""
 
     groups: tuple[int, ...] = (1, 2, 4, 8)
     rounds: int = 3
@@ -56,7 +57,7 @@ class Plan:
     keys: tuple[int, ...] = (10_000, 100_000, 1_000_000)
     overwrites: tuple[int, ...] = (50_000, 100_000, 200_000)
     settle_s: float = 2.0
-    """After a start or a load: elections are over, and what is written behind is written."""
+    """How long to wait after a start or a load, so that elections and background writes have finished."""
     parts: tuple[str, ...] = PARTS
 
 
@@ -76,7 +77,7 @@ FULL = Plan(
 
 
 async def run_scale(folder: Path, plan: Plan, tell: Tell) -> Report:
-    """Do the plan's parts, one after another, under `folder`."""
+    """Run the parts of `plan` one after another under `folder`, and return the report."""
     reporting = ReportBuilder("scale", folder)
     results = reporting.report.results
     reporting.probe()
@@ -95,8 +96,8 @@ async def run_scale(folder: Path, plan: Plan, tell: Tell) -> Report:
 
 
 async def _measure_groups(folder: Path, plan: Plan, tell: Tell) -> list[dict[str, Any]]:
-    """Speed by the number of groups, each with the same number of clients. One cluster at a time: idle peers of another
-    would cost some of it."""
+    """Measure put and get throughput for each number of groups, with the same number of clients per group. Only one
+    cluster runs at a time, because the idle peers of another would use CPU."""
     found = []
     for groups in plan.groups:
         clients = groups * BASE.clients
@@ -112,7 +113,7 @@ async def _measure_groups(folder: Path, plan: Plan, tell: Tell) -> list[dict[str
 
 
 async def _measure_idle(folder: Path, groups: int, plan: Plan, tell: Tell) -> dict[str, Any]:
-    """What groups cost that nobody uses."""
+    """Measure the messages, fsyncs, CPU and memory of a cluster of `groups` groups that has no clients."""
     rounds: list[dict[str, float | None]] = []
     async with our_system(folder, Layout(ctrl_peers=1, groups=groups, replicas=3), "shardkv") as system:
         await trio.sleep(plan.settle_s)
@@ -141,7 +142,8 @@ async def _measure_idle(folder: Path, groups: int, plan: Plan, tell: Tell) -> di
 
 
 async def _measure_growth(folder: Path, by: str, plan: Plan, counts: Sequence[int], tell: Tell) -> list[dict[str, Any]]:
-    """Sizes and speeds after so many puts of new keys, or of the same ones again and again."""
+    """Measure a group's size and speed when it is empty, and after each total number of puts in `counts`. `by` is
+    "keys" to put new keys, or "overwrites" to rewrite a fixed set."""
     workload = Workload("put")
     found = []
     async with our_system(folder, Layout(ctrl_peers=1, groups=1, replicas=3), "shardkv") as system:
@@ -159,7 +161,8 @@ async def _measure_growth(folder: Path, by: str, plan: Plan, counts: Sequence[in
 
 
 async def _measure_at_size(system: OurSystem, by: str, count: int, plan: Plan) -> dict[str, Any]:
-    """How large the peers of group 1 are, after a pause; then how fast, and how fast back, if there are keys."""
+    """Return the result for group 1 after `count` puts: the peers' sizes after settling and, unless `count` is 0,
+    throughput, CPU use and restart time."""
     await trio.sleep(plan.settle_s)
     figures: dict[str, float | None] = {**await peer_sizes(system)}
     if count:
@@ -173,7 +176,7 @@ async def _measure_at_size(system: OurSystem, by: str, count: int, plan: Plan) -
 
 
 async def peer_sizes(system: OurSystem) -> dict[str, float]:
-    """How large the peers of group 1 are: of each size that of the peer that has the most."""
+    """Return the memory, state, log and file sizes of group 1's peers in MB, each as the maximum over the peers."""
     names = list(system.cluster.addresses(1))
     look = await system.snapshot_usage()
     statuses = [look.statuses[name] for name in names]
@@ -194,7 +197,7 @@ _SIZES = ("memory_mb", "state_mb", "log_mb", "files_mb")
 
 
 def scale_grids(report: Report) -> Sequence[Grid]:
-    """A table per part that was done."""
+    """Return a table for each part of the benchmark that `report` has results for."""
     cpu = ("put, leaders' CPU us", "get, leaders' CPU us")
     groups = Grid("Groups, 64 clients for each", ["groups", "puts/s", "+-%", "gets/s", "+-%", *cpu], 0)
     names = ["groups", "messages/s per group", "syncs/s per group", "CPU per peer", "MB per peer"]
@@ -229,7 +232,8 @@ def scale_grids(report: Report) -> Sequence[Grid]:
 
 
 def _footprint_text(report: Report) -> str:
-    """What the most keys that were measured take, beside a peer without keys."""
+    """Return a suffix for the growth table's title that says how much more memory and disk the largest number of keys
+    takes than an empty peer. Return "" if that was not measured."""
     grown = [r for r in report.results if r["kind"] == "growth" and r["by"] == "keys"]
     if len(grown) < 2:
         return ""
@@ -244,7 +248,8 @@ def _median(result: dict[str, Any], name: str) -> float:
 
 
 def scale_charts(report: Report) -> Sequence[Chart]:
-    """Speed by groups, and sizes by keys and by overwrites."""
+    """Return the charts for `report`: throughput by the number of groups, and a peer's sizes by the number of keys and
+    of overwrites."""
     charts: list[Chart] = []
     groups = [result for result in report.results if result["kind"] == "groups"]
     if groups:

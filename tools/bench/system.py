@@ -1,6 +1,7 @@
-"""A system that is measured, and what one measurement of it gives.
+"""The interface of a system under benchmark, the result of one measurement, and shardkv's implementation of that
+interface.
 
-Ours is a cluster of real processes in a temporary directory, with the default settings.
+`OurSystem` is a shardkv cluster of real processes in a temporary directory, with the default settings.
 """
 
 from __future__ import annotations
@@ -26,14 +27,18 @@ from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.remote.peer_calls import network, peer_statuses
 
 LOAD = "load"
-"""The name of the load generators among the processes of a sample."""
+"""The process name under which a `Sample` lists the CPU time of all load generators together."""
 
 
 @dataclass
 class Sample:
-    """One system under one load for `seconds`. `cpu_s` by process, the load generators together as `LOAD`; `roles` says
-    which processes lead and which follow. `requests` are those between peers, `messages` the answers too, `syncs` the disk
-    barriers of all peers; None where the system does not say."""
+    """The measurements of one system under one load for `seconds`.
+
+    `cpu_s` has the CPU seconds by process name, with all load generators together as `LOAD`. `roles` says which
+    processes lead and which follow. `requests` counts the requests between peers, `messages` also their answers, and
+    `syncs` the fsyncs of all peers; each is None if the system does not report it. `repeated` counts requests that were
+    resent or failed.
+    """
 
     gets: Histogram
     puts: Histogram
@@ -47,11 +52,13 @@ class Sample:
 
     @property
     def operations(self) -> int:
-        """How many requests ended."""
+        """The number of gets and puts that completed."""
         return self.gets.total + self.puts.total
 
     def figures(self) -> dict[str, float | None]:
-        """The figures of one round by name; `figure_names` says what they are."""
+        """Return this round's figures by name: throughput, latency quantiles, and CPU, messages and fsyncs per
+        operation. A figure is None if the system does not report it. The docstring of `shardkv.tools.bench.kv` explains
+        the names."""
         both = Histogram(dict(self.gets.counts))
         both.add(self.puts)
         operations = max(1, self.operations)
@@ -79,17 +86,18 @@ class Sample:
 
 
 class System(Protocol):
-    """Started by an async context; then filled, measured, paused and resumed in turn. Raises `BenchError`."""
+    """The interface of a key/value store under benchmark. An async context manager starts it; it is then filled, and
+    measured, paused and resumed in turns. Its methods raise `BenchError`."""
 
     name: str
     promise: str
-    """What an acknowledged write and a get are worth."""
+    """A sentence for the report that states the system's durability and consistency guarantees."""
     operations: Sequence[str]
     """The kinds of load that it can be put under, as in `workload.OPERATIONS`."""
 
     @property
     def interface(self) -> str:
-        """What the load generator speaks."""
+        """The name of the protocol or client through which the load generator talks to the system."""
         ...
 
     async def fill(self, workload: Workload) -> None:
@@ -97,35 +105,36 @@ class System(Protocol):
         ...
 
     async def measure(self, workload: Workload, warm_up_s: float, measure_s: float, seed: int) -> Sample:
-        """One round."""
+        """Run `workload` for `warm_up_s`, then measure it for `measure_s`, and return the sample. `seed` determines the
+        random keys and operations."""
         ...
 
     def pause(self) -> None:
-        """Take it off the processor, for another one's turn."""
+        """Suspend the system's processes, so that they use no CPU while another system is measured."""
         ...
 
     async def resume(self) -> None:
-        """Its turn: it serves on return."""
+        """Resume the system's processes, and return when it serves requests again."""
         ...
 
     def about(self) -> Mapping[str, Any]:
-        """What it is: version, peers, options."""
+        """Return facts about the system for the report: its version, number of peers and options."""
         ...
 
 
 FILL_CLIENTS = 256
 FILL_LEAST_PER_S = 200
-"""A filling that is slower has failed."""
+"""The slowest acceptable rate of filling in keys, per second. The fill's time limit is derived from it."""
 STATUS_S = 5.0
-"""How long a peer under load may take to say how it is."""
+"""How long a peer under load may take to answer a status request."""
 LEADERS_S = 15.0
 BARRIERS = 2
-"""Of a synced commit of LMDB: its pages, then its meta page."""
+"""The number of fsyncs in one synced LMDB commit: one for its data pages, and one for its meta page."""
 
 
 @dataclass
 class UsageSnapshot:
-    """What the processes have used and counted so far."""
+    """The resource use and status counters of all peers at one moment, by peer name."""
 
     used: dict[str, Usage]
     statuses: dict[str, PeerStatus]
@@ -136,7 +145,7 @@ class UsageSnapshot:
 
 
 class OurSystem:
-    """A cluster that runs. Made by `our_system`."""
+    """A running shardkv cluster, as a `System` to benchmark. `our_system` creates it."""
 
     operations: Sequence[str] = tuple(OPERATIONS)
     promise = "a put is on the disks of a majority before it is acknowledged, and gets are linearizable"
@@ -165,7 +174,7 @@ class OurSystem:
         }
 
     async def snapshot_usage(self) -> UsageSnapshot:
-        """What the peers have used and counted so far."""
+        """Return each peer's current resource use and status counters."""
         processes = {name: self.cluster.process(name).pid() for name in self.cluster.addresses()}
         statuses = await peer_statuses(self._rpc, self.cluster.addresses(), STATUS_S)
         return UsageSnapshot(usages({name: pid for name, pid in processes.items() if pid is not None}), statuses)
@@ -189,7 +198,7 @@ class OurSystem:
         await self.fill_keys(workload, 0, workload.keys)
 
     async def fill_keys(self, workload: Workload, first: int, end: int) -> None:
-        """Put the keys with these numbers once."""
+        """Put each key of `workload` with a number in `range(first, end)` once."""
         filling = replace(workload, operation="put", clients=FILL_CLIENTS, connections=1)
         limit_s = 60.0 + (end - first) / FILL_LEAST_PER_S
         await run_jobs([Job(self.controllers, filling, 0.0, limit_s, 1, fill=(first, end))], trio.lowlevel.checkpoint)
@@ -222,7 +231,7 @@ class OurSystem:
             self.cluster.pause(name)
 
     async def resume(self) -> None:
-        """See `System.resume`. A leader that slept steps down, so it takes an election."""
+        """See `System.resume`. A leader that was paused steps down, so this waits for an election."""
         for name in self._paused:
             self.cluster.resume(name)
         self._paused = []
@@ -238,6 +247,7 @@ def _sample(played: CombinedResult, before: UsageSnapshot, after: UsageSnapshot)
     roles = {
         name: "leader" if status.get("role") == "leader" else "follower"
         for name, status in after.statuses.items()
+        # The controllers (gid 0) get no role, so their CPU time counts for neither leaders nor followers.
         if status["gid"]
     }
     return Sample(
@@ -255,7 +265,8 @@ def _sample(played: CombinedResult, before: UsageSnapshot, after: UsageSnapshot)
 
 @asynccontextmanager
 async def our_system(folder: Path, layout: Layout, name: str, generators: int = 1) -> AsyncIterator[OurSystem]:
-    """A fresh cluster of real processes; every process is ended, whatever happens."""
+    """Start a fresh shardkv cluster of real processes in `folder`, and kill them all at the end of the block.
+    `generators` is the number of load generator processes to use."""
     share_token()
     cluster = LocalCluster(folder)
     try:

@@ -1,8 +1,8 @@
-"""The lean load generator: sessions that speak the wire protocol themselves, in one plain loop without tasks.
+"""The lean load generator: clients that speak the wire protocol directly, in one plain loop without tasks.
 
-What wrk is for HTTP: so little work per request that the servers are what is measured. It stamps writes as the client does,
-follows a leader that moved, and repeats under the same stamp what may or may not have happened. It knows no deadlines and
-no moving shards; what it cannot go on from raises `LoadError`.
+Like wrk for HTTP, it does so little work per request that the servers are the bottleneck. It gives writes a session
+header as the real client does, follows a change of leader, and retries writes of unknown outcome. It supports neither
+deadlines nor moving shards, and raises `LoadError` for any reply that it cannot handle.
 """
 
 from __future__ import annotations
@@ -39,17 +39,18 @@ CONNECT_S = 5.0
 AGAIN_S = 0.02
 """The pause before a group without a leader is asked again."""
 STUCK_S = 15.0
-"""Without any reply for so long there is nothing to measure."""
+"""How long the load may go without any reply before it fails with `LoadError`."""
 
 
 class LoadError(Exception):
-    """The load cannot go on. One line for the user."""
+    """The error for a load that cannot continue. Its message is one line for the user."""
 
 
 @dataclass
 class LoadTimings:
-    """What a generator measured: latencies in seconds of what ended while it measured, how long that was, and how many
-    requests had to be repeated (a leader moved)."""
+    """One generator's measurements: the latencies in seconds of the `gets` and `puts` that completed during the
+    measurement, its length in `seconds`, and how many requests were `repeated`, for example after a change of leader.
+    """
 
     gets: list[float] = field(default_factory=list)
     puts: list[float] = field(default_factory=list)
@@ -67,7 +68,8 @@ class Routes:
 
 
 class _Connection:
-    """A connection; never blocks after its handshake. What is queued leaves at `flush`, as much as the socket takes."""
+    """A TCP connection to one server, which is non-blocking after its handshake. `flush` sends as much of `queue` as
+    the socket accepts."""
 
     def __init__(self, address: str, gid: int, selector: selectors.BaseSelector) -> None:
         self.address = address
@@ -99,7 +101,8 @@ class _Connection:
         raise LoadError(f"{self.address} closed the connection during the handshake")
 
     def receive(self) -> list[tuple[int, Any]]:
-        """(call, body) of each reply that is there. Raises `LoadError` if the connection is lost."""
+        """Return (call id, body) for each reply that has arrived, without blocking. Raises `LoadError` if the
+        connection is lost."""
         try:
             data = self.socket.recv(RECEIVE_BYTES)
         except BlockingIOError:
@@ -130,7 +133,8 @@ class _Connection:
 
 
 class _Session:
-    """One client: its request on the way, when that began, and its sessions per shard."""
+    """The state of one simulated client: its outstanding request, when that began, and its write session for each
+    shard."""
 
     __slots__ = ("began", "call", "client", "draw", "gid", "lane", "number", "request", "shard", "shards")
 
@@ -148,7 +152,8 @@ class _Session:
 
 
 class WireLoad:
-    """The sessions of one generator. `run` once."""
+    """The clients of one load generator, which send `workload` over the raw protocol. Call `run` or `fill`, and only
+    once."""
 
     def __init__(self, workload: Workload, routes: Routes, rng: Random) -> None:
         self._workload = workload
@@ -167,12 +172,13 @@ class WireLoad:
         self._value = value = value_of(rng, workload.value_bytes)
         self._keys = [key_of(number, workload.value_bytes) for number in range(workload.keys)]
         self._shards = [routes.shard_of(key) for key in self._keys]
+        # Encode the commands in advance, to keep that work out of the measurement.
         self._puts = [encode_command(Put(key, value, None)) for key in self._keys] if workload.reads < 1 else []
         picked = draw_key_numbers(workload.choice, workload.keys, rng)
         self._draws = [number for number in picked if self._shards[number] != workload.without_shard]
         self._is_get = [rng.random() < workload.reads for _ in self._draws]
         lanes = workload.connections or workload.clients
-        ids = SystemRandom()  # the servers remember sessions: no two loads may have the same
+        ids = SystemRandom()  # not seeded: servers remember session ids, so no two loads may share one
         self._sessions = [
             _Session(number, number % lanes, ids.getrandbits(63) | 1, rng.randrange(len(self._draws)))
             for number in range(workload.clients)
@@ -197,7 +203,7 @@ class WireLoad:
         return self._times
 
     def fill(self, first: int, end: int) -> None:
-        """Put the keys with these numbers once. Raises `LoadError`."""
+        """Put each key with a number in `range(first, end)` once. Raises `LoadError`."""
         self._left = iter(range(first, end))
         self._start()
         while any(session.request for session in self._sessions):
@@ -241,6 +247,7 @@ class WireLoad:
             self._heard = now
         sessions = self._sessions
         for call, body in replies:
+            # A session's call ids are its number plus a multiple of the number of sessions (see `_begin`).
             session = sessions[call % len(sessions)]
             if session.call == call and session.request:
                 self._on_reply(session, body, now, line)
@@ -265,14 +272,15 @@ class WireLoad:
             self._later.append((now + AGAIN_S, session))
         elif code == Code.SESSION_EXPIRED:
             self._times.repeated += 1
-            session.shards[session.shard].record_tick(body[-1])  # a new session has to be of now: others were evicted
+            session.shards[session.shard].record_tick(body[-1])  # a new session needs the shard's current tick
             self._set_session_header(session)
             self._send(session)
         else:
             raise LoadError(f"{line.address} answered {Code(code).name} {body[1:]!r:.80}")
 
     def _on_not_leader(self, session: _Session, line: _Connection, hint: Any, now: float) -> None:
-        """The server does not lead: ask whom it names at once, or the next one after a pause."""
+        """Retry the request of `session`, which the server could not complete as leader: at once at the leader `hint`
+        if there is one, and otherwise at the next server after a pause."""
         self._times.repeated += 1
         servers = self._servers[session.gid]
         if isinstance(hint, str):
@@ -280,6 +288,7 @@ class WireLoad:
                 self._servers[session.gid] = [hint, *(address for address in servers if address != hint)]
             self._send(session)
             return
+        # Rotate only if no other session has already moved on from this server.
         if servers[0] == line.address:
             self._servers[session.gid] = [*servers[1:], servers[0]]
         self._later.append((now + AGAIN_S, session))
@@ -291,7 +300,8 @@ class WireLoad:
             self._send(session)
 
     def _on_session_idle(self, session: _Session, now: float) -> None:
-        """A session has no request on its way: it begins its next one, at once or when it is due."""
+        """Start the next request of `session`, whose previous one has ended. With a fixed rate, queue the session until
+        a request is due."""
         session.request = []
         if self._left is not None:
             self._fill_next(session, now)
@@ -301,8 +311,11 @@ class WireLoad:
             self._next(session, now)
 
     def _begin_due(self, now: float) -> None:
-        """Begin what is due. The latency counts from when it was due: a server that is late must not slow the clock by which
-        it is measured. What could not be begun since all clients were busy is not made up for."""
+        """Start the requests that are due under the fixed rate, as far as sessions are idle.
+
+        Latency counts from the due time, so that a slow server cannot delay the clock that measures it. Requests that
+        could not start because all sessions were busy are not made up later.
+        """
         while self._idle and self._due <= now:
             self._next(self._idle.pop(), self._due)
             self._due += self._pace

@@ -1,4 +1,5 @@
-"""Loads: how many clients do what to which keys, and which loads each form of `bench kv` measures."""
+"""The workloads of the benchmarks (clients, operations and keys), and the plans that say which of them `bench kv`
+measures."""
 
 from __future__ import annotations
 
@@ -10,24 +11,28 @@ from random import Random
 from typing import Any
 
 OPERATIONS = {"put": 0.0, "get": 1.0, "95/5": 0.95, "50/50": 0.5}
-"""The operations of a load by name, and the share of gets in them."""
+"""The share of gets in each operation mix, by the mix's name."""
 ZIPF_EXPONENT = 0.99
 """How fast the popularity of keys falls, as in the common cloud-serving benchmarks."""
 KEYS_MAX = 10_000
 DATA_BYTES_MAX = 64 << 20
-"""Large values have fewer keys, so that all of them together stay in memory on every peer."""
+"""The maximum total size of a workload's values. Workloads with large values get fewer keys, so that all data stays in
+memory on every peer."""
 DRAWS = 1 << 14
-"""So many keys are drawn beforehand and used again and again, or drawing would cost as much as sending."""
+"""How many key numbers are drawn in advance and then cycled through. Drawing for each request would cost as much as
+sending it."""
 
 
 @dataclass(frozen=True)
 class Workload:
-    """`clients` sessions with one single-key request outstanding each.
+    """A load of `clients` clients, each with one single-key request outstanding.
 
-    `driver`: "wire" speaks the protocol itself, as wrk does HTTP; "client" is the Python client. `connections`: how many
-    TCP connections to a server the clients share, 0 for one each. `rate_per_s`: so many requests a second are begun by all
-    clients together, as long as clients are free; 0: as many as they can. `without_shard`: keys of this shard are left out.
-    The last two are the wire driver's.
+    `operation` names a mix in `OPERATIONS`, and `choice` the key distribution, "uniform" or "zipf". `driver` is "wire"
+    to speak the protocol directly, as wrk does HTTP, or "client" for the Python client. `connections` is how many TCP
+    connections to a server the clients share; 0 gives each its own.
+
+    Two options are for the wire driver only. `rate_per_s` is how many requests all clients together start per second,
+    as long as one is free; 0 means as many as possible. `without_shard` is a shard whose keys are left out.
     """
 
     operation: str = "put"
@@ -51,7 +56,7 @@ class Workload:
         return OPERATIONS[self.operation]
 
     def name(self) -> str:
-        """In words, for a table."""
+        """Return a label for tables, such as "put, 64 clients, 128 B, uniform"."""
         words = [self.operation, f"{self.clients} clients", size_text(self.value_bytes), self.choice]
         if self.driver != "wire":
             words.append(self.driver)
@@ -61,22 +66,23 @@ class Workload:
 
 
 def size_text(size: int) -> str:
-    """16 B, 1 KiB, 64 KiB."""
+    """Format `size`, a number of bytes, as "16 B" or "64 KiB". KiB is used only for whole multiples."""
     return f"{size >> 10} KiB" if size >= 1024 and size % 1024 == 0 else f"{size} B"
 
 
 def key_of(number: int, value_bytes: int) -> bytes:
-    """The key with this number among those whose values have this size."""
+    """Return the benchmark key `number` for values of `value_bytes`. Each value size has its own set of keys."""
     return f"bench-{value_bytes}-{number:08}".encode()
 
 
 def value_of(rng: Random, size: int) -> bytes:
-    """A value that no compression makes smaller."""
+    """Return `size` random bytes, which no compression can shrink."""
     return rng.randbytes(size)
 
 
 def draw_key_numbers(choice: str, keys: int, rng: Random, count: int = DRAWS) -> list[int]:
-    """Numbers of keys as `choice` picks them. Which keys are the popular ones is shuffled: not neighbours in the store."""
+    """Draw `count` key numbers below `keys`, uniformly if `choice` is "uniform", and otherwise from a Zipf
+    distribution. The popular keys are chosen at random, so that they are not neighbours in the store."""
     if choice == "uniform":
         return [rng.randrange(keys) for _ in range(count)]
     order = list(range(keys))
@@ -87,9 +93,10 @@ def draw_key_numbers(choice: str, keys: int, rng: Random, count: int = DRAWS) ->
 
 @dataclass(frozen=True)
 class Job:
-    """What one load generator is to do, as the line of JSON that it gets on standard input. Times in seconds.
+    """The task of one load generator, which it reads as a line of JSON from standard input. Times are in seconds.
 
-    With `fill`, the keys with the numbers from its first up to its second are put once instead, and nothing is measured.
+    With `fill` set to (first, end), the generator instead puts each key with a number in that range once, and measures
+    nothing.
     """
 
     controllers: tuple[str, ...]
@@ -100,12 +107,12 @@ class Job:
     fill: tuple[int, int] | None = None
 
     def to_json(self) -> dict[str, Any]:
-        """As a JSON object."""
+        """Return the job as JSON data, which `read` turns back into a job."""
         return asdict(self)
 
     @classmethod
     def read(cls, given: dict[str, Any]) -> Job:
-        """From a JSON object."""
+        """Build a job from the JSON data `given`, as `to_json` returns it."""
         controllers: Sequence[str] = given["controllers"]
         fill = None if given["fill"] is None else (int(given["fill"][0]), int(given["fill"][1]))
         workload = Workload(**given["workload"])
@@ -116,7 +123,7 @@ BASE = Workload()
 CLIENTS = (1, 8, 64, 512)
 VALUES = (16, 128, 1024, 65536)
 SEVERAL = 2
-"""How many groups are "several"."""
+"""The number of groups in the standard plan's load points with more than one group."""
 
 
 @dataclass(frozen=True)
@@ -129,18 +136,20 @@ class LoadPoint:
 
     @property
     def cluster(self) -> tuple[int, bool]:
-        """What kind of cluster it needs: points of the same kind share one."""
+        """The kind of cluster that this point needs, as (groups, lease reads). Points of the same kind share one
+        cluster."""
         return self.groups, self.lease_reads
 
     def name(self) -> str:
-        """In words."""
+        """Return a label for tables: the workload's name, with the number of groups and lease reads if they apply."""
         groups = f", {self.groups} groups" if self.groups > 1 else ""
         return f"{self.workload.name()}{groups}{', lease reads' if self.lease_reads else ''}"
 
 
 @dataclass(frozen=True)
 class Plan:
-    """The points, played in turn for so many rounds. Times in seconds, per point and round."""
+    """The load points that `bench kv` measures in turn, for `rounds` rounds. Times are in seconds, for each point in
+    each round."""
 
     points: tuple[LoadPoint, ...]
     rounds: int = 3
@@ -148,7 +157,8 @@ class Plan:
     measure_s: float = 3.0
 
     def seconds(self, systems: int) -> float:
-        """About how long the measuring takes."""
+        """Estimate how many seconds the measurements take if `systems` systems are compared."""
+        # Another system gets only the points with one group and no leases.
         played = sum(systems if point.cluster == (1, False) else 1 for point in self.points)
         turns = len(self.points) if systems > 1 else len({point.cluster for point in self.points}) - 1
         return self.rounds * (played * (self.warm_up_s + self.measure_s + 0.6) + 1.5 * turns)
@@ -159,7 +169,7 @@ def _points(workloads: Sequence[Workload], groups: int = 1) -> list[LoadPoint]:
 
 
 def quick_plan() -> Plan:
-    """Two minutes: puts and gets by clients, the mixes, a lease read."""
+    """Return a plan of about two minutes: puts and gets with 1, 64 and 512 clients, the two mixes, and a lease read."""
     loads = [replace(BASE, operation=o, clients=c) for o, c in product(("put", "get"), (1, 64, 512))]
     loads += [replace(BASE, operation=operation) for operation in ("95/5", "50/50")]
     lease = LoadPoint(replace(BASE, operation="get", clients=1), lease_reads=True)
@@ -167,7 +177,8 @@ def quick_plan() -> Plan:
 
 
 def standard_plan() -> Plan:
-    """Ten minutes: one factor varied at a time around 64 clients, 128 B, uniform keys, one group."""
+    """Return a plan of about ten minutes, which varies one factor at a time around 64 clients, 128 B values, uniform
+    keys and one group."""
     both = ("put", "get")
     loads = [replace(BASE, operation=operation) for operation in (*both, "95/5", "50/50")]
     loads += [replace(BASE, operation=o, clients=c) for o, c in product(both, CLIENTS) if c != BASE.clients]
@@ -181,7 +192,8 @@ def standard_plan() -> Plan:
 
 
 def full_plan() -> Plan:
-    """An hour or two: every operation with every number of clients and every size; the rest around the base."""
+    """Return a plan of one to two hours: every operation with every number of clients and every value size, and the
+    other factors varied around the base workload."""
     loads = [
         replace(BASE, operation=o, clients=c, value_bytes=v)
         for o, c, v in product(("put", "get", "95/5", "50/50"), CLIENTS, VALUES)
@@ -209,7 +221,8 @@ def custom_plan(
     groups: Sequence[int] = (),
     lease_reads: bool = False,
 ) -> Plan:
-    """With any of these given, all their combinations instead of the plan's points; what is not given is as in the base."""
+    """Return `plan` with its points replaced by all combinations of the given options, or unchanged if none is given.
+    Options that are left out are as in `BASE`, except that `operations` defaults to both puts and gets."""
     if not any((operations, clients, values, choices, drivers, connections, groups, lease_reads)):
         return plan
     loads = product(
