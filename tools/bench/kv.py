@@ -93,7 +93,7 @@ async def run_kv(
             }.values():
                 await system.fill(workload)
         for number in range(plan.rounds):
-            # Idle peers still use the disk, which would distort the probe.
+            # Nothing else should run while the disk is probed.
             turns.pause_all()
             await trio.to_thread.run_sync(reporting.probe)
             for entry in entries:

@@ -57,7 +57,7 @@ async def blackholed_links(arena: Arena, rng: Random) -> AsyncIterator[str]:
         try:
             await kv.get(KEY, default=None)
         except KvError as error:
-            # This first read only opens the connections that the fault will silence.
+            # The fault has not begun, so a failure of this first read is not a finding.
             raise FaultSkipped(f"the client could not begin: {error}") from error
         leader, end = await arena.some_leader(kv._router.owner(KEY)), rng.choice((None, 0, 1))
         text = "all connections" if end is None else f"{('from', 'to')[end]} {leader}"
