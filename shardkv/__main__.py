@@ -12,7 +12,7 @@ def main() -> None:
 
 
 def __getattr__(name: str) -> object:
-    """Load `cli` late. In every release, the module of the entry point has this group of commands."""
+    """Import the click group `cli` on first use. Every release exposes it as an attribute of this module."""
     if name != "cli":
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     from shardkv.tools.cli.main import cli

@@ -1,4 +1,4 @@
-"""Messages with descriptors, from a process to the fork server that it has started.
+"""Sends messages and file descriptors from a process to the fork server that it has started.
 
 On Linux a message is one packet of a SOCK_SEQPACKET socket. That must stay so: a running peer starts the fork server of
 whichever release is installed by then.
@@ -24,7 +24,8 @@ _LENGTH_BYTES = 4
 
 
 class Channel:
-    """A new connection. The caller passes `theirs` to the other process, and closes both sockets."""
+    """A new socket pair. The caller passes `theirs` to the other process, and is responsible for closing both
+    sockets."""
 
     def __init__(self) -> None:
         kind = socket.SOCK_SEQPACKET if HAS_PACKETS else socket.SOCK_STREAM
@@ -50,7 +51,10 @@ class Channel:
 
 
 def receive(connection: socket.socket) -> tuple[bytes, list[int], bool]:
-    """Wait for a message. Return it, its descriptors, and whether it is whole. It is empty if the sender has gone."""
+    """Wait for a message, and return it, its file descriptors, and whether it arrived complete.
+
+    The message is empty if the sender has closed the connection.
+    """
     if HAS_PACKETS:
         message, descriptors, flags, _ = socket.recv_fds(connection, MESSAGE_BYTES, DESCRIPTORS_MAX)
         return message, descriptors, not flags & socket.MSG_TRUNC

@@ -1,9 +1,9 @@
 """The client. It knows the protocol, and nothing of how peers keep their state.
 
-A *call* is one operation of a program, such as a put. It makes *attempts* until it has an outcome, or until its deadline.
-The *caller* is the program's task or thread, which usually makes the *first attempt* itself. All else runs in the *client's
-loop*: the program's own Trio loop or, for asyncio and threads, a Trio loop in a background thread. A caller in a thread can
-be paused or interrupted anywhere, so it holds no lock, and nobody waits for it.
+A *call* is one operation of a program, such as a put. It makes *attempts* until it has an outcome, or until its
+deadline. The *caller* is the program's task or thread, which usually makes the *first attempt* itself. All else runs in
+the *client's loop*: the program's own Trio loop or, for asyncio and threads, a Trio loop in a background thread. A
+caller in a thread can be paused or interrupted anywhere, so it holds no lock, and nobody waits for it.
 
 The calls that programs make:
 
@@ -18,7 +18,7 @@ The calls that programs make:
     lock               takes, renews and releases a lock
     sync_lock          the lock of a `SyncClient`
 
-The way of a request:
+The path of a request:
 
     core               runs a read or a write until its outcome or its deadline
     first_attempt      does the usual case in the caller

@@ -69,19 +69,22 @@ class Client(ClientCore):
     ) -> None:
         super().__init__(router, sessions=sessions, resend=resend)
         self.look: Callable[[bytes], Versioned | Literal[False] | None] | None = None
-        """Reads a key in the caller's thread, if its value is in this process (`shardkv.embedded`). False: ask the server."""
+        """A function that reads a key in the caller's thread, if the store is in this process (`shardkv.embedded`). It
+        returns False if the server must be asked instead."""
         self.deadline_s = deadline_s
         self._lookouts = LeaderMonitors()
         self._holds = ActiveHolds()
 
     def _use(self, runtime: Runtime) -> None:
-        """Set where the calls run. Call it once, before the first call."""
+        """Attach the `runtime` that decides where calls run. Call this once, before the first call."""
         self._runtime, self.look = runtime, runtime.look
 
     def here(self) -> Client:
         """Return a copy of this client for tasks that run in its own loop.
 
-        Their calls do not wait behind the program's: a lock must be renewed in time, however many writes wait."""
+        The copy's calls do not queue behind the program's calls: a lock must be renewed in time, however many writes
+        wait.
+        """
         client = copy(self)
         client._is_urgent = True
         client._runtime = self._runtime.in_loop()
@@ -124,10 +127,9 @@ class Client(ClientCore):
         deadline_s: float | None = _DEFAULT,
     ) -> int:
         """Store a value. Returns its version. With a `version`, the key must have it; 0 means that the key must be
-        missing. With a `ttl`, the key expires after so many seconds, or that `timedelta`;
-        without, it does not expire. With a `lock`, this client
-        must hold it, otherwise this raises `LockLost`. The lock must be in the same shard: give both names the same
-        hash tag in braces.
+        missing. With a `ttl`, the key expires after `ttl` (seconds or a `timedelta`); without one, it does not expire.
+        With a `lock`, this client must hold it, otherwise this raises `LockLost`. The lock must be in the same shard:
+        give both names the same hash tag in braces.
 
         Raises `VersionMismatch` or `NoKey` if the key has another version or is missing, `Unavailable` if nothing was
         written, and `Maybe` if the outcome is unknown.
@@ -179,7 +181,11 @@ class Client(ClientCore):
     async def _run_under_lock(
         self, step: SetStep | DeleteStep, version: int | None, lock: Lock | SyncLock | None, deadline_s: Any
     ) -> int:
-        """Do one step if its key has the version and this client holds the lock. Otherwise raise what has failed."""
+        """Run `step` in a transaction that checks the key's `version` and that `lock` is held, each only if it is
+        given.
+
+        Returns the step's version number. If a check fails, raises `LockLost`, `NoKey` or `VersionMismatch`.
+        """
         checks = [] if version is None else [Check(step.key, version)]
         if lock is not None:
             # `Lock` and `SyncLock` both have `held`: a check that the lock's key still has the holder's version.
@@ -235,7 +241,7 @@ class Client(ClientCore):
     async def expire(
         self, key: str | bytes, ttl: float | timedelta | None, *, deadline_s: float | None = _DEFAULT
     ) -> bool:
-        """Let a key expire after so many seconds; None means never. Its version stays the same. Returns whether the key
+        """Make a key expire after `ttl` seconds; None means never. Its version stays the same. Returns whether the key
         exists."""
         return bool((await self.txn(txn.expire(key, ttl), deadline_s=deadline_s)).results[0])
 
@@ -352,9 +358,9 @@ class Client(ClientCore):
 
     def watch(self, key: str | bytes | None = None, *, prefix: str | bytes | None = None, after: str = "") -> Watch:
         """Follow the changes of a key, or of all keys that begin with `prefix`: `async for change in kv.watch("job")`.
-        First comes the present state of the keys that exist, then every change, without an end. Each `Change` has a key, a
-        value (None if the key was removed) and a version. If a key changes often, some of its states are left out, but
-        never the newest.
+        The watch first yields the current state of the keys that exist, and then their changes, forever. Each `Change`
+        has a key, a value (None if the key was removed) and a version. If a key changes often, some of its states are
+        left out, but never the newest.
 
         With `after`, the `Watch.position` of an earlier watch of the same keys, it continues there. `TypeError` unless
         there is either a key or a prefix.
@@ -365,7 +371,10 @@ class Client(ClientCore):
         return Watch(self, key_bytes(key if exact else prefix), exact, after)
 
     async def _before_close(self) -> None:
-        """Leave nothing at the servers, if they answer soon. A block on Trio that is cancelled does not wait."""
+        """Wait briefly for released locks to be deleted, and ask the servers to drop this client's cached replies.
+
+        On Trio, a block that is being cancelled does not wait for either.
+        """
         await self._holds.wait_until_released(RELEASE_S)
         if self._sessions_with_values():
             await self._release_cached_replies()
@@ -391,7 +400,7 @@ def _step_result(result: StepResult) -> Any:
 
 
 def _result_as_lists(result: StepResult) -> Any:
-    """Convert a result back to plain lists, in which programs get the results of a nested transaction."""
+    """Convert a step's result to plain lists, the form in which programs get the results of a nested transaction."""
     if isinstance(result, TxnOutcome):
         return [result.held, *map(_result_as_lists, result.results)]
     return list(result) if isinstance(result, KeyRead) else result

@@ -1,7 +1,9 @@
-"""The driver for the tasks of an asyncio loop; see `drivers`. Only programs on asyncio load this module.
+"""The driver that sends first attempts from the tasks of an asyncio loop; see `drivers`. Only programs on asyncio load
+it.
 
-The requests of one turn of the loop leave in one write, and one timer serves all calls. The loop holds a connection while
-it waits for replies on it. If one is late, all its calls go on in the client's loop.
+The requests of one iteration of the event loop are sent in one write, and one timer serves all calls. The event loop
+borrows a connection while it waits for replies on it. If a reply is late, all calls on that connection are handed to
+the client's loop.
 """
 
 from __future__ import annotations
@@ -18,10 +20,10 @@ from shardkv.raftlog.net.tcp_shared import DirectCall, Peer, SharedConnection, S
 
 
 class AsyncioDriver:
-    """The `Driver` for the tasks of the loop that makes it.
+    """The `Driver` for the tasks of the asyncio loop that created it.
 
-    Those of other loops get no calls here, nor do those of a loop that cannot watch a socket for others, such as the proactor
-    of Windows."""
+    It declines calls from other loops, and all calls if the loop has no `add_reader`, like Windows' proactor.
+    """
 
     may_stall = True
 
@@ -32,15 +34,17 @@ class AsyncioDriver:
         self._can_watch = True
         self._held: dict[Peer, SharedConnection] = {}
         self._copies: dict[SharedConnection, tuple[socket.socket, int]] = {}
-        """Copies of the sockets that the loop watches: another thread closes the original, and its number may be used again.
-        Each has its descriptor beside it, because a fork detaches the copy."""
+        """Duplicates of the sockets that the event loop watches. Another thread may close the original, whose
+        descriptor could then be reused. Each duplicate is stored with its descriptor number, because a fork detaches
+        the socket object."""
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = inf
         self._queue: list[_AsyncioCall] = []
-        """The calls of this turn."""
+        """The calls made in this iteration of the event loop, which are not sent yet."""
         self._has_write = False
         self._woken = 0
-        """How many calls the last read has ended. If it was one, no other task is likely to call in the same turn."""
+        """How many calls the last read has woken. If only one, no other task is likely to call in the same
+        iteration."""
 
     def call(self, address: str, gid: int) -> Call | None:
         """See `Driver.call`."""
@@ -118,7 +122,7 @@ class AsyncioDriver:
         return None
 
     def _return_wire(self, wire: SharedConnection) -> None:
-        """Give a connection back. Its unanswered calls go on in the client's loop."""
+        """Return a borrowed connection. Its unanswered calls are woken, and continue in the client's loop."""
         self._wake(list(wire.guests.values()))
         del self._held[wire.peer]
         wire.give_back(self)
@@ -145,9 +149,10 @@ class AsyncioDriver:
         return False
 
     def _read(self, wire: SharedConnection) -> None:
-        """Read the replies that have arrived.
+        """Read the replies that have arrived on a connection, and wake their calls.
 
-        A connection stays watched between the calls, until bytes arrive for another holder."""
+        The socket stays registered between calls, until data arrives while this driver does not hold the connection.
+        """
         if self._held.get(wire.peer) is not wire:
             self._remove_reader(wire)
             return
@@ -165,7 +170,7 @@ class AsyncioDriver:
             copy.close()
 
     def close(self) -> None:
-        """Leave nothing in the loop. The network is closed before, which ends all calls."""
+        """Remove this driver's readers and timer from the event loop. Close the network first, which ends all calls."""
         if self._loop.is_running() and asyncio._get_running_loop() is not self._loop:
             self._loop.call_soon_threadsafe(self.close)
             return

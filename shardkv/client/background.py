@@ -1,10 +1,10 @@
-"""The life of a client on asyncio or in plain threads: its opening, its calls and its closing, all in the shared `loop`.
+"""Opens, runs and closes a client for asyncio or plain threads, all in the shared background `loop`.
 
-Only the first attempt of a request is made outside Trio (`first_attempt`). `Background` runs the rest of a client's work in
-the loop, and returns the result or the exception to the caller's thread.
+Only the first attempt of a request is made outside Trio (`first_attempt`). `Background` runs the rest of a client's
+work in the loop, and returns the result or the exception to the caller's thread.
 
-**The rule**: callers only send wishes to the loop, and wait for answers. So a caller that is paused or interrupted leaves
-nothing half done.
+**The rule**: callers only post requests to the loop, and wait for answers. So a caller that is paused or interrupted
+leaves nothing half done.
 """
 
 from __future__ import annotations
@@ -27,7 +27,8 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 _Outcome = SimpleQueue[tuple[Any, BaseException | None]]
-"""Where a thread gets a result or an error. Not a `Future`: Ctrl-C can leave its lock held, which stops the loop."""
+"""The queue on which a thread receives a result or an error. It is not a `Future`, because Ctrl-C can leave a future's
+lock held, which would block the loop."""
 _Waiter: TypeAlias = "_Outcome | asyncio.Future[Any]"
 _Work = Callable[[], Awaitable[Any]]
 
@@ -45,7 +46,10 @@ def run_here(work: Callable[[], Awaitable[T]], /) -> Awaitable[T]:
 
 
 async def resume_sent_call(run: Runner, work: Callable[[], Awaitable[T]]) -> T:
-    """Run the rest of a call that has sent something already. So if the client is closed by now, this raises `Maybe`."""
+    """Finish a call whose request was already sent, by running `work` with `run`.
+
+    If the client is closed before `work` starts, raises `Maybe` instead of `RuntimeError`.
+    """
     has_started = False
 
     def start() -> Awaitable[T]:
@@ -66,7 +70,7 @@ def _is_cancellation(error: BaseException) -> bool:
 
 
 closing: ProcessLocal[set[Background]] = ProcessLocal(set)
-"""The clients that are to be closed, and are not yet. Nobody may be waiting for that."""
+"""The clients whose closing was requested and has not finished. There may be no caller that waits for it."""
 
 
 async def no_op() -> None:
@@ -89,7 +93,7 @@ class Background:
         self._door: LoopInbox | None = None
         self._is_closed = False
         self._failure: BaseException | None = None
-        """What has ended the network, if it was not closed."""
+        """The exception that brought the network down, if it failed instead of being closed."""
         self._stop: trio.Event | None = None
         """The signal to close. It exists from before the opening until after the closing."""
         self._nursery: trio.Nursery | None = None
@@ -105,11 +109,12 @@ class Background:
         return self._nursery is not None
 
     def soon(self, call: Callable[..., object], *args: Any) -> bool:
-        """See `LoopInbox.soon`. False also before the first call, and in a forked process."""
+        """Schedule `call(*args)` in the loop. Returns False if the loop may have ended, before the client's first call,
+        and in a forked process."""
         return self._door is not None and self._door.soon(call, *args)
 
     def close_soon(self, waiter: _Waiter | None = None) -> bool:
-        """Close the network, but do not wait. Returns whether `waiter` will be told of the end."""
+        """Start closing the network, without waiting. Returns whether `waiter` will be notified when it is closed."""
         self._is_closed = True
         if self._door is None or self._process != os.getpid():
             return False
@@ -177,7 +182,7 @@ class Background:
             raise RuntimeError("this client was opened in the parent process, before a fork: connect again")
 
     def _start(self, work: _Work, waiter: _Waiter, scope: trio.CancelScope) -> None:
-        """Run `work` in the loop, within `scope`. `waiter` gets its outcome."""
+        """Schedule `work` in the loop under the cancel scope `scope`. Its result or error is delivered to `waiter`."""
         door = self._door = self._door or loop.started()
         if not door.soon(self._start_in_loop, door, work, waiter, scope):
             loop.exit_daemon_thread()
@@ -221,7 +226,7 @@ class Background:
                 finally:
                     self._is_closed = True  # the nursery takes no more tasks
                     nursery.cancel_scope.cancel()
-        except BaseException as error:  # noqa: BLE001  # tidy: who opens the client gets it, or who calls it next
+        except BaseException as error:  # noqa: BLE001  # tidy: the opener or the next caller gets it
             if self._nursery is not None:
                 self._failure = error
                 report("a client has failed, and is closed", error)
@@ -240,7 +245,7 @@ async def _run_call(work: _Work, waiter: _Waiter, scope: trio.CancelScope) -> No
             result = await work()
         except BaseException as error:  # tidy: the caller gets it
             if _is_cancellation(error):
-                # A caller that has cancelled the work itself waits no more.
+                # If the caller itself cancelled the work, it is not waiting for this outcome.
                 _deliver_outcome(waiter, None, Maybe("the client was closed during the call"))
                 raise
             _deliver_outcome(waiter, None, error)

@@ -1,8 +1,9 @@
 """Transactions that are too long only because of the values in their checks, such as a compare-and-set of 1 MiB.
 
 A log entry has room for one value of that size, not for two. So the client reads the checked keys and compares them
-itself. Then it sends the transaction without those values, inside one that checks the versions that it has read. No
-version ever comes back, so if these hold, the values are still the same. Otherwise nothing was done, and it begins again.
+itself. Then it sends the transaction without those values, inside one that checks the versions that it has read.
+Versions are never reused, so if these checks pass, the values are still the same. Otherwise nothing was done, and the
+client starts over.
 """
 
 from __future__ import annotations
@@ -23,7 +24,8 @@ Found = Mapping[bytes, Versioned | None]
 
 
 def _steps_of(command: Transact) -> tuple[Step, ...]:
-    """Return steps that do the same as the command, without checks before them."""
+    """Return a list of steps equivalent to `command`. If it has checks, that is the command itself as one nested
+    step."""
     return (command,) if command.checks else command.steps
 
 
@@ -38,7 +40,10 @@ def compared_keys(command: KeyCommand) -> list[bytes]:
 
 
 def _with_version_checks(command: Transact, found: Found) -> Transact:
-    """Replace the command's first comparisons by their results, under the condition that the keys keep these versions."""
+    """Rewrite `command` without the values in its first checks, which are evaluated against the rows in `found`.
+
+    The result is wrapped in a transaction that checks that these keys still have the versions in `found`.
+    """
 
     def decided(check: Check) -> Check:
         if check.value is None:
@@ -61,8 +66,11 @@ async def write_compared(
     deadline_s: float | None,
     began: float | None = None,
 ) -> TxnOutcome:
-    """Do a command that has `compared_keys`, and return what `write` would. `get` and `write` take the seconds that are
-    left. Raises their errors, and `Refused` before any call if the command is too long even without the values."""
+    """Run a transaction that has `compared_keys` by comparing the values in the client, and return its outcome.
+
+    `get` and `write` are called with the seconds left until the deadline, and their errors propagate. Raises `Refused`
+    before any call if the command is too long even without the values.
+    """
     keys, since = compared_keys(command), trio.current_time() if began is None else began
     check_steps(command)
     encoded(_with_version_checks(command, dict.fromkeys(keys)))

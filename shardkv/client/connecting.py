@@ -23,7 +23,10 @@ T = TypeVar("T")
 
 
 def only_async_with(call: Callable[P, AbstractAsyncContextManager[T]]) -> Callable[P, AbstractAsyncContextManager[T]]:
-    """Tell a program that forgets `async with` to use that, or `shardkv.NAME_sync`. Python's message names an inner class."""
+    """Decorate `call` so that using it without `async with` raises an error that suggests that, or `shardkv.NAME_sync`.
+
+    Python's own message would only name an internal class.
+    """
 
     @wraps(call)
     def opening(*args: P.args, **kwargs: P.kwargs) -> AbstractAsyncContextManager[T]:

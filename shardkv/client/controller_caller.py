@@ -1,16 +1,17 @@
 """Calls to the controllers, of which the caller may know only one, or only a peer of a shard group.
 
-Every peer of a cluster knows the addresses of all controllers, and tells them in its reply to PEER_INFO. A
+Every peer of a cluster knows the addresses of all controllers, and lists them in its reply to PEER_INFO. A
 `ControllerCaller` asks for them with its first call, again when they are old, and whenever the controllers do not
-answer. If no controller tells it, it asks the other peers that it knows. Only a first call may wait for this. If a given
-address turns out to be a peer of a shard group, the controllers that it names take its place.
+answer. If no controller supplies them, it asks the other peers that it knows. Only a first call may wait for this. If a
+given address turns out to be a peer of a shard group, the controllers that it names take its place.
 
-**Old controllers** may come back after `shardkv ctrl rebuild`, elect a leader, and answer as if nothing had happened. Only
-the new ones know better. So peers and clients ask all (`ask_all`), and the highest epoch wins. A controller that does
-not lead adds its epoch to NOT_LEADER, so one new controller is enough to outweigh the old ones.
+**Old controllers** may come back after `shardkv ctrl rebuild`, elect a leader, and answer as if nothing had happened.
+Only the new ones know better. So peers and clients ask all (`ask_all`), and the highest epoch wins. A controller that
+does not lead adds its epoch to NOT_LEADER, so one new controller is enough to outweigh the old ones.
 
-A leader that hears all its members ends its reply to STANDING with the `digest_of` their addresses. If these are exactly the
-addresses that a peer knows, no new controller is at any of them, so `poll` asks only the leader until its reply changes.
+A leader that is in contact with all its members ends its reply to STANDING with the `digest_of` their addresses. If
+these are exactly the addresses that a peer knows, no new controller is at any of them, so `poll` asks only the leader
+until its reply changes.
 """
 
 from __future__ import annotations
@@ -36,25 +37,26 @@ from shardkv.wire.protocol import Method
 from shardkv.wire.replies import code_in, controllers_in, decode_reply, leader_in, reply_array
 
 OLD_S = 60.0
-"""After this time the next call asks for the addresses again."""
+"""The age at which the controllers' addresses are stale, so that the next call asks for them again."""
 SILENT_S = 1.0
-"""The same while the controllers do not answer."""
+"""The least time between two requests for the addresses while the controllers do not answer."""
 PEERS_AT_ONCE = 3
-"""How many other peers are asked then. They take turns."""
+"""How many other peers each search for the controllers asks. Successive searches rotate through the peers."""
 LISTED_AT_ONCE = 64
-"""The same the first time, if no controller of a file has answered: most addresses in that file may be out of date."""
+"""How many peers the first search asks if no controller from the cluster's file has answered. Most addresses in that
+file may be out of date."""
 ALL_S = 1.0
 """How long `ask_all` waits for a controller that neither answers nor refuses the connection. It may be the only new one."""
 AGAIN_S = 0.2
-"""When such a controller is asked again: the request may be lost. The pause doubles."""
+"""The pause before `ask_all` asks a silent controller again, in case the request was lost. It doubles each time."""
 LEADER_S = 0.05
-"""How much of `ALL_S` a `poll` waits for the leader alone. Over slower links it always asks all."""
+"""How much of `ALL_S` a `poll` waits for the leader alone. Over slower links it always asks all controllers."""
 ONLY_OLD = "only those from before the last `shardkv ctrl rebuild` have a leader"
 
 AgeOf = Callable[[list[Any]], tuple[int, int]]
-"""The epoch and the number of the configuration in an OK reply. Raises `CodecError`."""
+"""A function that extracts the epoch and the configuration number from an OK reply. It raises `CodecError`."""
 Follow = Callable[[str], Awaitable[Sequence[str]]]
-"""The addresses to ask instead of one at which no controller listens."""
+"""A function that returns the addresses to try in place of an address at which no controller listens."""
 
 
 def digest_of(addresses: Sequence[str]) -> int:
@@ -63,8 +65,11 @@ def digest_of(addresses: Sequence[str]) -> int:
 
 
 class ControllerCaller(GroupCaller):
-    """A `GroupCaller` of group 0 that learns its addresses. Those that it was given stay (but see `choose`): the caller
-    may be unable to reach the controllers at the addresses that the peers use."""
+    """A `GroupCaller` of group 0 that discovers the controllers' addresses.
+
+    It keeps the addresses that it was given (but see `choose`), because the caller may be unable to reach the
+    controllers at the addresses that the peers use.
+    """
 
     def __init__(self, rpc: RpcClient, addresses: Sequence[str], *, rng: Random) -> None:
         super().__init__(rpc, 0, addresses, rng=rng)
@@ -78,9 +83,9 @@ class ControllerCaller(GroupCaller):
         self._failures: dict[str, str] = {}
         """Why each address has given no reply, since the last reply."""
         self.epoch = 0
-        """The highest epoch that a controller has told `ask_all`."""
+        """The highest epoch that a controller has reported to `ask_all`."""
         self._epochs: dict[str, int] = {}
-        """The last epoch that each controller has told."""
+        """The last epoch that each controller has reported, by address."""
         self._has_chosen = False
         self._unheard: tuple[str, ...] = ()
         """The controllers that `choose` has left out because they were silent. Only `ask_all` asks them."""
@@ -91,8 +96,8 @@ class ControllerCaller(GroupCaller):
         self._given = self.addresses
         self._asked_at = -inf
         self._searched_at = -inf
-        """When the other peers were asked last. They have their own time: a question to a controller that is gone must not
-        keep them from their turn."""
+        """When the other peers were last asked for the controllers. This is separate from `_asked_at`, so that requests
+        to a dead controller cannot keep postponing the search."""
         self._told_at = -inf
         self._turns = 0
         self._answered: set[str] = set()
@@ -131,7 +136,7 @@ class ControllerCaller(GroupCaller):
         return attempt
 
     def _explain_failures(self, *, may_take_any_time: bool) -> None:
-        """List the failure of each address in `why`, if the last failure alone does not tell the whole story."""
+        """List the failure of each address in `why`, if several peers are involved."""
         reasons = [self._failures[address] for address in self.addresses if address in self._failures]
         involves_several_peers = len(reasons) + len(self._guides) > 1
         # If a handshake was refused (`_turned_away`), `refusal` builds its message on the unchanged `why`.
@@ -148,9 +153,12 @@ class ControllerCaller(GroupCaller):
         return attempt
 
     async def _follow_referral(self, address: str) -> Sequence[str]:
-        """Replace the address of a peer that is no controller by those that it names. Return all known addresses.
+        """If the peer at `address` is not a controller, replace it by the controllers that it names. Return all known
+        addresses.
 
-        Only a given address counts, and only if it was never a controller's. Another cluster may have got any other."""
+        This applies only to an address that was given and was never a controller's. Any other may belong to another
+        cluster by now.
+        """
         if address in self._given and address not in self._epochs:
             told = await self._learn_addresses(None, address, replace=False)
             # A peer that lists its own address is a controller after all.
@@ -181,7 +189,8 @@ class ControllerCaller(GroupCaller):
         return reply
 
     async def poll(self, method: int, args: list[Any], age_of: AgeOf) -> list[Any] | None:
-        """Ask as `ask_all` does, for one task that repeats a question. Only the leader is asked while nothing changes."""
+        """Like `ask_all`, for a single task that repeats the same request. While the leader's reply stays the same and
+        confirms the addresses, only the leader is asked."""
         until = trio.current_time() + ALL_S
         if self._confirms_addresses(self._confirmed, self.addresses):
             with trio.move_on_after(LEADER_S), suppress(CallFailed, CodecError):
@@ -201,7 +210,7 @@ class ControllerCaller(GroupCaller):
         return reply is not None and reply[-1] == digest_of(addresses) and self._answered == set(addresses)
 
     async def wait_while_confirmed(self, addresses: Sequence[str]) -> None:
-        """Return as soon as `poll` does not confirm that the controllers are at these addresses."""
+        """Wait while `poll` keeps confirming that the controllers are at `addresses`. Return at once if it does not."""
         if self._confirms_addresses(self._confirmed, addresses):
             await self._unconfirmed.park()
 
@@ -246,7 +255,8 @@ class ControllerCaller(GroupCaller):
         while found is None:
             first = await self.routing()
             found = await self.refresh_routing(wait_s)  # the others may be up by now, too
-            # The leader has missed the look, for example on a slow link. It counts unless a higher epoch is known.
+            # The leader missed the broadcast, for example on a slow link. Its reply counts unless a higher epoch is
+            # known.
             if found is None and first._epoch >= self.epoch:
                 found = first
             elif found is None:
@@ -276,11 +286,12 @@ class ControllerCaller(GroupCaller):
         # In the same case, going on without a choice could send the request to old controllers.
         if scope.cancelled_caught and (self.epoch or may_find_others):
             raise self._timed_out(Unavailable, deadline_s)
-        # Drop all that have not told the newest epoch, or they would get a call's repeats. The leader names the right ones.
+        # Drop all that have not reported the newest epoch, or they would get a call's retries. The leader names the
+        # right ones.
         maybe_old = {address for address in self.addresses if self._epochs.get(address, 0) < self.epoch}
         # The leader may have answered only `routing`, which records no epoch. And one address must remain.
         maybe_old.discard(self.likely_leader)
-        # One that has told no epoch at all may be new, so `ask_all` goes on asking it.
+        # A controller that has reported no epoch at all may be new, so `ask_all` goes on asking it.
         self._unheard = tuple(sorted({*self._unheard, *maybe_old} - self._epochs.keys()))
         self._drop_addresses(maybe_old)
         self._has_chosen = True
@@ -306,8 +317,11 @@ class ControllerCaller(GroupCaller):
                 nursery.start_soon(self._learn_addresses, gid, address, replace)
 
     async def _learn_addresses(self, gid: int | None, address: str, replace: bool) -> tuple[str, ...]:
-        """Take the addresses that one peer knows. Unless they `replace` the known ones, they are added: while the
-        controllers are silent, nobody can tell which peer has the newest settings."""
+        """Ask the peer at `address` for the controllers' addresses, store them, and return them; () if the call fails.
+
+        Without `replace` they are only added to the known ones: while the controllers are silent, there is no way to
+        tell which peer has the newest settings.
+        """
         timeout_s = 2 * ALL_S if gid is None else ATTEMPT_S  # a call without a group needs a new connection
         try:
             body = reply_array(await self.rpc.call(address, Method.PEER_INFO, [], gid=gid, timeout_s=timeout_s))
@@ -322,9 +336,10 @@ class ControllerCaller(GroupCaller):
         return told
 
     def add_addresses(self, told: Sequence[str], *, replace: bool = True) -> None:
-        """Add the addresses that a peer has told.
+        """Add the controller addresses that a peer has reported.
 
-        With `replace`, drop all others but the given ones and the likely leader's."""
+        With `replace`, drop all others but the given ones and the likely leader's.
+        """
         kept = (*self._given, self.likely_leader) if replace else self.addresses
         self.addresses = tuple(dict.fromkeys((*kept, *told)))
         self.denied = {known: why for known, why in self.denied.items() if known in self.addresses}
@@ -336,13 +351,13 @@ def _routing_in(reply: list[Any]) -> Routing:
 
 
 class _BroadcastQuery:
-    """One question to all controllers. What they have said stays if `run` is cancelled."""
+    """One request that is sent to all controllers. The replies collected so far are kept if `run` is cancelled."""
 
     def __init__(self, rpc: RpcClient, method: int, args: list[Any], age_of: AgeOf, follow: Follow) -> None:
         self._rpc, self._method, self._args, self._age_of, self._follow_referral = rpc, method, args, age_of, follow
         self.epochs: dict[str, int] = {}
         self.replies: dict[tuple[int, int], tuple[str, list[Any]]] = {}
-        """The OK replies with their senders, by their age."""
+        """The OK replies with their senders' addresses, keyed by (epoch, configuration number)."""
         self._is_silent: dict[str, bool] = {}
 
     async def run(self, addresses: Sequence[str]) -> None:

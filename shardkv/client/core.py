@@ -1,9 +1,11 @@
-"""The reads and writes that the operations of a `Client` consist of, each until its outcome or its deadline.
+"""The reads and writes behind the operations of a `Client`. Each is retried until it has an outcome or its deadline
+passes.
 
 The caller makes the first attempt itself (`first_attempt`). The rest runs in the client's loop, on Trio. For callers on
 asyncio or in a plain thread, that loop is in a background thread (`background`).
 
-**The rule**: the deadline of a call counts from when it `began` in its caller. So the wait for the loop counts.
+**The rule**: the deadline of a call counts from when it `began` in its caller. So time spent waiting for the loop
+counts against it.
 """
 
 from __future__ import annotations
@@ -44,12 +46,12 @@ from shardkv.wire.replies import (
 )
 
 RELEASE_S = 1.0
-"""How long a client that closes may wait for its groups to drop the values in its last replies."""
+"""How long a closing client waits for each cleanup step: the release of its locks, and of its cached replies."""
 
 _DEFAULT: Any = object()
 _NO_DEADLINE = nullcontext()
-"""Any number of writes may wait without a deadline. Each object that one of them keeps, such as a cancel scope or a
-closure, is work for the garbage collector, again and again."""
+"""The context manager that all calls without a deadline share. Any number of such writes may be waiting, and the
+garbage collector would repeatedly visit each object that they keep, such as a cancel scope or a closure."""
 T = TypeVar("T")
 
 
@@ -124,8 +126,10 @@ class ClientCore:
         began: float | None = None,
         begun: StartedAttempt | None = None,
     ) -> Reply:
-        """Read from the group that serves a shard, or the shard of a key. If the reply may take any time, `ask_again_s`
-        says when to repeat the request."""
+        """Send a read to the group that serves `of`, which is a key or a shard number, and return the reply.
+
+        For a request that may block indefinitely, `ask_again_s` is the time after which it is sent again.
+        """
         limit = self._deadline(deadline_s)
         finder = GroupFinder(self._router, of)
         if method is Method.SCAN and limit is not None:
@@ -141,12 +145,13 @@ class ClientCore:
         raise finder.timeout(limit)
 
     def _write(self, command: KeyCommand, deadline_s: Any = _DEFAULT, began: float | None = None) -> Awaitable[int]:
-        """Do a command on one key. Its result is a version."""
+        """Run a single-key write in the client's loop, and return the version in its reply."""
         assert not isinstance(command, Transact), "that is for `_transact`"
         return self._send(command, encoded(command), number_of, self._deadline(deadline_s), began)
 
     async def _transact(self, command: Transact, deadline_s: Any = _DEFAULT, began: float | None = None) -> TxnOutcome:
-        """Do a transaction."""
+        """Run a transaction in the client's loop. If the values in its checks make it too long, use `compare`
+        instead."""
         limit = self._deadline(deadline_s)
         try:
             data = encoded(command)
@@ -169,9 +174,12 @@ class ClientCore:
         begun: StartedAttempt | None = None,
         session: ShardSession | None = None,
     ) -> T:
-        """Do one write, and `decode` its OK reply. The deadline covers everything: to find the group, to wait for a free
-        place in the session, and all attempts. The caller may have made the `write`, and `begun` its first attempt.
-        Otherwise it may choose the `session`."""
+        """Send one write until it has an outcome, and return its OK reply as decoded by `decode`.
+
+        The deadline `limit` covers everything: finding the group, waiting for a free slot in the session, and all
+        attempts. The caller passes `write` if it has created it already, and `begun` if it has sent the first attempt.
+        Without `write`, it may choose the `session`.
+        """
         finder = GroupFinder(self._router, command.key)
         answered = False
         try:
@@ -224,8 +232,11 @@ class ClientCore:
                 write.end()
 
     async def _release_cached_replies(self) -> None:
-        """Before the client closes: let the shards drop the values in its last replies. Any write acknowledges the replies
-        before it, also one that does nothing. If a group does not answer soon, they stay until the session is evicted."""
+        """Make the shards drop the values in the replies that they have cached for this client, before it closes.
+
+        This sends an empty transaction, because any write acknowledges the replies before it. If a group does not
+        answer soon, the values stay until the session is evicted.
+        """
 
         def release(kept: tuple[ShardSession, bytes]) -> Awaitable[TxnOutcome]:
             session, key = kept

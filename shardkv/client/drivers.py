@@ -19,9 +19,10 @@ from shardkv.raftlog.net.tcp_client import TcpRpcClient, _Call, _Connection
 from shardkv.raftlog.net.tcp_shared import DirectCall, Peer, SharedConnection, SharedRpcClient
 
 CALLS_AT_ONCE = 512
-"""With so many calls on a connection, further ones go to the client's loop, where they take turns."""
+"""The most calls that a driver puts on one connection. Further calls go to the client's loop, where they queue."""
 LATE_READS = 64
-"""How often a socket is read before its calls count as late. The caller may have been busy while the replies came."""
+"""The most extra reads of a socket before its calls count as late. The caller may have been busy while the replies
+arrived."""
 
 
 class Call(Protocol):
@@ -37,7 +38,8 @@ class Call(Protocol):
         ...
 
     async def resume(self, timeout_s: float, keep: bool) -> Any:
-        """Go on with a `sent` call in the client's loop, as `RpcClient.call` does."""
+        """Continue waiting, in the client's loop, for the reply to a call that was `sent`. The rest is as in
+        `RpcClient.call`."""
         ...
 
     def drop(self) -> None:
@@ -51,14 +53,15 @@ class Driver(Protocol):
     now: Callable[[], float]
     """The clock of the client's loop."""
     may_stall: bool
-    """Whether the program can keep a call from going on while the client's loop runs."""
+    """Whether the program can pause a call (by blocking its thread or event loop) while the client's loop keeps
+    running."""
 
     def call(self, address: str, gid: int) -> Call | None:
         """Return an unsent call, or None if there is no open connection with room that this caller can use."""
         ...
 
     def soon(self, call: Callable[[], object]) -> None:
-        """Make a call in the client's loop."""
+        """Schedule `call` to run in the client's loop."""
         ...
 
     def send_and_wait(self, calls: Sequence[Any], has_write: bool) -> Awaitable[object]:
@@ -132,7 +135,8 @@ class _TrioCall:
 
 
 class ThreadDriver:
-    """The `Driver` for any number of threads. Each has a connection of its own for the time of a call."""
+    """The `Driver` for any number of threads. Each thread borrows a connection for itself for the duration of a
+    call."""
 
     may_stall = True
 
@@ -163,7 +167,7 @@ class ThreadDriver:
 
     def _send(self, calls: list[_ThreadCall], has_write: bool) -> None:
         first = calls[0]
-        # Before it is taken: Ctrl-C comes just after a call.
+        # Record the connection before taking it, because Ctrl-C can arrive right after `take` returns.
         wire = first.wire = self._rpc.find_free_connection(first.peer)
         if wire is not None and wire.take(first):
             if has_write:

@@ -18,7 +18,8 @@ from shardkv.wire.protocol import Method
 from shardkv.wire.replies import Page, Reply, Row, ttl_ms_of
 
 AGREE_MS = 1000
-"""The group's time is used if it is this close to our wall clock, so that two scans print the same."""
+"""How close the group's clock must be to the local wall clock for its expiry times to be used unchanged. Two scans then
+print the same times."""
 
 
 class ExpiringRow(Row):
@@ -28,7 +29,7 @@ class ExpiringRow(Row):
 
 
 class ExpiryScan(Scan):
-    """The same rows as `plain`, which has not begun. Those that expire are `ExpiringRow`s."""
+    """A scan of the same rows as the unstarted scan `plain`. It yields an `ExpiringRow` for each key that expires."""
 
     def __init__(self, client: Client, plain: Scan, wall_ms: Callable[[], int]) -> None:
         super().__init__(client, plain._start, plain._stop, plain._limit, plain._deadline)

@@ -1,11 +1,13 @@
 """The first attempt of a request, made where the caller is: in its own task or thread, without a timer of its own.
 
-Nearly every request finds an open connection to the leader, and is answered in time. This module does only that case, with a
-driver (`drivers`). In any other case the request goes to the client's loop, together with the attempt that has begun. So
-there is one place that follows leaders and shards and sends a request again: `router`, `group_caller` and `session`.
+Nearly every request finds an open connection to the leader, and is answered in time. This module does only that case,
+with a driver (`drivers`). In any other case the request goes to the client's loop, together with the attempt that has
+begun. So there is one place that follows leaders and shards and sends a request again: `router`, `group_caller` and
+`session`.
 
-**The rule**: the caller may be in another thread than the loop. It reads what the loop knows, and changes only estimates, and
-its own places in a session and in `InFlightBytes`. Nobody waits for those places, because the caller may be paused.
+**The rule**: the caller may be in another thread than the loop. It reads what the loop knows, and changes only
+estimates, and its own slots in a session and in `InFlightBytes`. Nobody waits for those slots, because the caller may
+be paused.
 """
 
 from __future__ import annotations
@@ -33,7 +35,8 @@ from shardkv.wire.replies import OK_FIELDS, Reply, decode_reply, ok_fields
 T = TypeVar("T")
 
 REQUEST_BYTES = LOWEST_FRAME_BYTES - 128
-"""A longer request goes to the loop, which knows the server's limit, and limits the bytes on their way."""
+"""The longest request that a first attempt sends. A longer one goes to the loop, which knows the server's frame limit
+and limits the bytes in flight."""
 _FINAL = frozenset((Code.OK, Code.NO_KEY, Code.VERSION))
 """The replies that only the leader of the right group gives, and that end a request."""
 _WRITE = int(Method.WRITE)
@@ -44,7 +47,8 @@ class _HasRunner(Protocol):
 
 
 class Retrier(Protocol):
-    """What first attempts use of a `Client`."""
+    """The part of a `Client` that first attempts use: its routing and session state, and the methods that retry a
+    request."""
 
     _router: Router
     _session: ClientSession | None
@@ -122,7 +126,7 @@ class Request(Generic[T]):
             try:
                 self._reply = decode_reply(call.body, fields)
                 self.is_over = self._reply.code in _FINAL
-            except CodecError:  # the loop finds that, too
+            except CodecError:  # the loop gets the same error, and handles it
                 pass
         # A caller that was paused for longer than it meant to wait knows nothing about the server's speed.
         is_timely = now - call.began < self._wait_s
@@ -137,11 +141,15 @@ class Request(Generic[T]):
         return self.is_over
 
     def pick_connection(self) -> bool:
-        """Choose the connection. False if the caller cannot make the first attempt. It takes nothing yet."""
+        """Choose the connection, without reserving anything. Return False if the caller cannot make the first
+        attempt."""
         raise NotImplementedError
 
     def prepare(self) -> bool:
-        """Get ready to be sent. False as in `pick_connection`. From here on, `evaluate_reply` or `give_up` must follow."""
+        """Encode the request and reserve its slots. Return False if the caller cannot make the first attempt after all.
+
+        Either way, `evaluate_reply` or `give_up` must be called afterwards.
+        """
         raise NotImplementedError
 
     def evaluate_reply(self, now: float) -> bool:
@@ -172,12 +180,13 @@ class Request(Generic[T]):
                 in_flight.leave(taken, silent=silent)
 
     def leave(self) -> None:
-        """Give up the caller's place in `InFlightBytes`."""
+        """Release the bytes that the caller has reserved in `InFlightBytes`."""
         if self._in_flight is not None:
             self._in_flight.leave_from_thread(self)
 
     def give_up(self) -> None:
-        """Abandon the first attempt, and free its places. It may be called again."""
+        """Abandon the first attempt, and release its slots in the session and in `InFlightBytes`. It may be called
+        again."""
         call = self._call
         call.drop()
         self.leave()
@@ -245,7 +254,7 @@ class WriteRequest(Request[T]):
 
     def evaluate_reply(self, now: float) -> bool:
         if self._evaluate_reply(_WRITE, ok_fields(self._command), now):
-            self._write.note(self._reply, self._call.began)  # the reply may have lain in a blocked loop
+            self._write.note(self._reply, self._call.began)  # the reply may have waited in a blocked loop
             self._leave_session()
         return self.is_over
 
@@ -268,7 +277,7 @@ class WriteRequest(Request[T]):
 
 
 class FirstAttempts:
-    """The maker of the first attempts of one client."""
+    """The object that makes one client's first attempts, in the caller's own task or thread."""
 
     def __init__(self, client: Retrier, driver: Driver) -> None:
         self.client = client
@@ -295,8 +304,11 @@ class FirstAttempts:
     async def run_batch(
         self, requests: Sequence[Request[T]], sizes: Sequence[int | None], then: Callable[[], Awaitable[object]]
     ) -> bool:
-        """Make the first attempts of some reads or some writes at once, and `then` await what takes their results, and lets
-        the others `complete`. `sizes` are for `InFlightBytes`. False if they cannot all leave now: then nothing was done."""
+        """Send the first attempts of `requests` (all reads or all writes) together, and then await `then()`.
+
+        `then` must collect the results, and `complete` the unfinished requests. `sizes` are what the requests count in
+        `InFlightBytes`. Returns False, with nothing sent, if they cannot all be sent at once.
+        """
         # A call on no keys has nothing to send. With more than `CALLS_AT_ONCE`, requests must take turns, which needs the
         # loop.
         if not 0 < len(requests) <= CALLS_AT_ONCE or not all(request.pick_connection() for request in requests):

@@ -44,21 +44,21 @@ BACKOFF_FACTOR = 1.2
 BUSY_S = 0.1
 """The longest pause before a busy leader is asked again."""
 FIRST_LATE_S = 0.1
-"""When a reply is late, before any reply was measured."""
+"""The time after which a reply counts as late, until the first round trip has been measured."""
 SHORTEST_LATE_S = 0.05
 """No reply is late before this time. A healthy peer may be busy, or wait for its disk, for some tens of milliseconds."""
 REPEATED_BYTES_MAX = 64 << 10
 """A larger request is not repeated during an attempt: it may take long only because it is large."""
 REPEATS_MAX = 64.0
-"""How many requests may be repeated before the first reply. Calls that are made together are lost together, because
-they are in one frame. This is enough to repeat the steps of 16 shards four times."""
+"""The retry budget: how many late requests may be resent without any reply. Calls that are made together are lost
+together, because they are in one frame. This is enough to repeat the steps of 16 shards four times."""
 REPEATS_PER_ANSWER = 0.5
-"""How many more after each reply. A network that loses one frame in ten needs 0.3. A busy group gets at most half as many
-requests again. After each attempt that ends without a reply there is one more. Otherwise a client whose repeats are used
-up would only wait, longer and longer, if it loses more frames."""
+"""How much each reply adds to the retry budget. A network that loses one frame in ten needs 0.3. A busy group gets at
+most 50% more requests. Each full attempt without a reply also adds one. Otherwise a client that has used up its budget
+could only wait, longer and longer, if it lost more frames."""
 ATTEMPTS_AT_ONCE = 1024
-"""With so many attempts in progress a group is crowded. A server reads no more requests of one client, so further ones
-would only time out and be sent again."""
+"""The number of attempts in progress at which a group counts as crowded. A server reads no more requests than this from
+one client, so further ones would only time out and be sent again."""
 _PAGES = (Method.SCAN, Method.GET_MANY, Method.READ_SHARD, Method.READ_LIVE, Method.BACKUP_PAGE)
 _STEPS_OF_MOVES = (Method.MOVE, Method.READ_SHARD, Method.READ_LIVE)
 
@@ -88,7 +88,8 @@ def next_attempt_s(attempt_s: float, attempt: Attempt) -> float:
 
 
 def error_after_lost_reply(refused: Refused) -> Maybe:
-    """Make the error of a write that is refused now, for example because its token was removed."""
+    """Return the `Maybe` for a write whose retry was refused (say, for a revoked token) after an attempt with an
+    unknown outcome."""
     return Maybe(f"an earlier attempt may have taken effect; this one was refused: {refused}")
 
 
@@ -125,8 +126,8 @@ class RttEstimator:
 
 @dataclass(slots=True)
 class _AttemptRequest:
-    """The request of one attempt. The attempt ends at `until`. A reply is late after `late_s`. If `free`, its repeats
-    are not limited."""
+    """The request of one attempt, which ends at the time `until`. A reply counts as late after `late_s`. If `free` is
+    set, resending it does not use the retry budget."""
 
     method: int
     args: list[Any]
@@ -136,8 +137,10 @@ class _AttemptRequest:
 
 
 class StartedAttempt(NamedTuple):
-    """An attempt that its caller has begun (`shardkv.client.first_attempt`): the request went to `server` at `began`.
-    `reply` takes the `timeout_s` and `keep` of `RpcClient.call`, and goes on as that does."""
+    """An attempt that `shardkv.client.first_attempt` has started: the request was sent to `server` at the time `began`.
+
+    `reply(timeout_s, keep)` continues to wait for the reply, as `RpcClient.call` would.
+    """
 
     group: GroupCaller
     server: str
@@ -146,14 +149,15 @@ class StartedAttempt(NamedTuple):
 
 
 WARN_S = 5.0
-"""A shorter wait is not logged: it may be an election."""
+"""How long a wait must last before it is logged. A shorter one may be just an election."""
 WARN_AGAIN_S = 60.0
 """The least time between two warnings of a client."""
 
 repeats_calls = ContextVar("repeats_calls", default=False)
-"""Set in a task that makes its calls again after their deadlines, without an end."""
+"""True in a task that retries its calls forever, even though each call has a deadline."""
 first_pause_s = ContextVar("first_pause_s", default=BACKOFF_S[0])
-"""The shortest pause of a task's calls. One that is in no hurry sets a longer one, to spare a group during its election."""
+"""The first backoff pause of a task's calls. A task that is in no hurry sets a longer one, to spare a group during its
+election."""
 
 
 def has_no_deadline() -> bool:
@@ -162,17 +166,20 @@ def has_no_deadline() -> bool:
 
 
 class LongWaitWarnings:
-    """The warnings about a client's waits without a deadline, which have no error that could tell the cause.
+    """A rate-limited logger for waits without a deadline, which never raise an error that would reveal the cause.
 
-    They report where they try again anyway: a timer or a task would change the course of a simulation."""
+    Callers warn at the points where they retry anyway, because a timer or a task would change the course of a
+    simulation.
+    """
 
     def __init__(self) -> None:
         self._warned_at = -inf
 
     def warn(self, why: str, refusal: str, since: float = -inf) -> None:
-        """Log a warning, if one is due, for a task that has failed `since` then and tries again.
+        """Log a warning, if one is due, for a task that has been failing since the time `since` and is about to retry.
 
-        A `refusal` replaces `why`."""
+        The message gives `refusal` as the reason, or `why` if that is empty.
+        """
         now = trio.current_time()
         if now >= since + WARN_S and now >= self._warned_at + WARN_AGAIN_S and has_no_deadline():
             import logging  # slow to load, and hardly ever needed
@@ -184,7 +191,8 @@ class LongWaitWarnings:
 
 
 class GroupCaller:
-    """The caller of one group, in any number of tasks at once. To cancel a task ends only its own call."""
+    """A client of one group, which finds its leader and retries. Any number of tasks may share it, and cancelling a
+    task ends only that task's call."""
 
     def __init__(self, rpc: RpcClient, gid: int, addresses: Sequence[str], *, rng: Random) -> None:
         if not addresses:
@@ -200,7 +208,7 @@ class GroupCaller:
         self._trips: defaultdict[int, RttEstimator] = defaultdict(RttEstimator)
         """The round trips by method: a page of a shard takes longer than a get."""
         self._repeats = REPEATS_MAX
-        """How many requests may be repeated now."""
+        """The remaining retry budget: how many late requests may be resent."""
         self.why = "no reply yet"
         """Why the last attempt got no reply."""
         self.wrong_servers: dict[str, str] = {}
@@ -209,11 +217,12 @@ class GroupCaller:
         """Peers that did not accept this client's token since the group's last reply, and what they said. If all refuse
         it, calls raise `Refused`. A single peer may not know a new token yet."""
         self._forget_at = float("inf")
-        """When all peers must be asked anew, after all have refused. They may have been restarted with other settings."""
+        """When to clear `denied`, after all peers have refused the token. They may have been restarted with other
+        settings."""
         self._turned_away: dict[str, TurnedAway] = {}
         """Peers whose last handshake was refused by either side, since the group's last reply."""
         self.given_up = 0
-        """How many attempts were cancelled since the last reply, when theirs was late."""
+        """How many attempts were cancelled with their reply overdue, since the group's last reply."""
         self._replied_at = float("-inf")
         self._attempts = 0
         """The number of attempts in progress, without those that may take any time."""
@@ -232,9 +241,12 @@ class GroupCaller:
         return self.why if self.why in refusals else "".join(f"{one}; last: {self.why}" for one in refusals[:1])
 
     async def wait_turn(self, *, in_session: bool = False) -> None:
-        """Wait until an attempt ends, after those who wait already. The caller must then make its attempt at once: the
-        end of that one wakes the next. Writes `in_session` have a line of their own, and the two lines take turns: such a
-        write has a place in its session, for which a lock may be waiting."""
+        """Queue until another attempt ends. The caller must then make its attempt at once, because its end wakes the
+        next waiter.
+
+        Writes with `in_session` have a separate queue, and the two queues alternate: such a write holds a slot in its
+        session, which a lock may be waiting for.
+        """
         await (self._session_line if in_session else self._line).park()
 
     def _wake_next(self) -> bool:
@@ -306,18 +318,19 @@ class GroupCaller:
             self.why = attempt.why
             # One peer may not know a new token yet, so all must deny it. And `Refused` promises that nothing was done.
             if attempt.denied and not attempt.uncertain and len(self.denied) >= len(self.addresses):
-                # Keep an earlier time, or a program that goes on calling would postpone it for ever.
+                # Keep an earlier time, or a program that goes on calling would postpone it forever.
                 self._forget_at = min(self._forget_at, trio.current_time() + ATTEMPT_S)
                 raise Refused(attempt.why)
         return attempt
 
     def wait_s(self, method: int, deadline_s: float | None) -> float:
-        """Return how long a caller waits for a reply before it is late, or the deadline is there."""
+        """Return how long a first attempt waits for its reply: until it counts as late, but at most `deadline_s`."""
         late_s = self._trips[method].late_s
         return late_s if deadline_s is None or late_s < deadline_s else deadline_s
 
     def record_reply(self, server: str, method: int, now: float, seconds: float | None) -> None:
-        """Record that a peer has answered after `seconds`, which is None if the caller has come too late to tell."""
+        """Record that `server` has answered, with a round trip of `seconds`; None if the caller noticed the reply too
+        late to measure it."""
         if self.wrong_servers or self.denied or self._turned_away:
             self._turned_away.clear()
             self.denied.clear()
@@ -368,7 +381,8 @@ class GroupCaller:
         return self.rpc.call(server, request.method, request.args, gid=self.gid, timeout_s=timeout_s, keep=keep)
 
     async def answer(self, request: _AttemptRequest, server: str, began: float, reply: Awaitable[Any]) -> Attempt:
-        """Wait for the reply to one request, and judge it. Raises `ReplyPending`."""
+        """Await `reply` from `server`, update the likely leader, and return the outcome. Raises `ReplyPending` if it is
+        only late."""
         try:
             answer = reply_array(await reply)
             self.wrong_servers.pop(server, None)
@@ -428,7 +442,7 @@ class GroupCaller:
             self.addresses = (*self.addresses, leader)
 
     def may_repeat(self) -> bool:
-        """Use up one repeat, or return False if none is left."""
+        """Take one retry from the budget and return True, or return False if none is left."""
         allowed = self._repeats >= 1
         self._repeats -= allowed
         return allowed
@@ -444,7 +458,8 @@ class GroupCaller:
         return self.addresses[(at + 1) % len(self.addresses)]
 
     def pause(self, failures: int) -> float:
-        """Return how long to wait after this many attempts without a reply. There is no pause until all peers were asked."""
+        """Return the backoff in seconds after `failures` attempts without a reply. It is 0 except after each full round
+        of the peers."""
         rounds, within = divmod(failures, len(self.addresses))
         if within or not rounds:
             return 0.0
@@ -469,7 +484,8 @@ class GroupCaller:
         the deadline; with None there is no deadline. If the call has an `effect`, it raises `Maybe` instead if an
         attempt may have reached a leader. `late_s` as in `attempt`.
 
-        A step of a move is made again after its deadline, so the deadline does not end an attempt whose bytes still move.
+        A step of a shard move would be retried after its deadline anyway, so the deadline does not end its attempt
+        while data is still being transferred.
         """
         failures = 0
         uncertain = False
@@ -508,9 +524,11 @@ class GroupCaller:
     def _timed_out(
         self, kind: type[Maybe | Unavailable], deadline_s: float | None, *, may_take_any_time: bool = False
     ) -> Maybe | Unavailable:
-        """Make the error at a deadline.
+        """Return the error of type `kind` for a call that has reached its deadline.
 
-        A refusal is its cause, if there was one: that does not show that the group is lost."""
+        If a peer refused the handshake, that becomes the error's cause, because it does not show that the group is
+        down.
+        """
         for failed in self._turned_away.copy().values():
             error = kind(f"calls to group {self.gid} were refused for {deadline_s:g} s: {self.refusal()}")
             error.__cause__ = failed
@@ -520,8 +538,8 @@ class GroupCaller:
         return kind(f"group {self.gid} did not answer in {deadline_s:g} s; last: {self.why}")
 
     async def command(self, command: bytes, *, deadline_s: float | None, attempt_s: float = ATTEMPT_S) -> list[Any]:
-        """Commit a command that may be repeated, because it has the number of its change. It has no session. Returns
-        the decoded reply array."""
+        """Commit a step of a shard move, and return the decoded reply array. It needs no session: the command carries
+        the number of its configuration change, so it is safe to repeat."""
         return await self.call(Method.MOVE, [0, 0, 0, 0, command], deadline_s=deadline_s, attempt_s=attempt_s)
 
 
@@ -576,7 +594,8 @@ class _RepeatedRequest:
         nursery.start_soon(wait)
 
     def _repeat(self, nursery: trio.Nursery, server: str) -> str:
-        """Send the request to `server` and to the likely leader, if a repeat is allowed. Return whose turn is next."""
+        """Resend the request to `server` and to the likely leader, if a retry is allowed. Return the peer to try
+        next."""
         caller = self._caller
         if not self._request.free:
             if self._is_moving():  # the link is slow, but has lost nothing

@@ -1,4 +1,4 @@
-"""How much the calls on many keys may have on their way at a time: `get_many`, `put_many` and `scan`."""
+"""Limits on the requests and bytes that `get_many`, `put_many` and `scan` may have in flight at a time."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ T = TypeVar("T")
 
 
 class InFlightBytes:
-    """A limit on how many bytes are on their way to one group. Calls wait in order. If nothing is on its way, a call goes
-    ahead whatever its size.
+    """A limit on how many bytes are on their way to one group. Calls wait in order. If nothing is on its way, a call
+    goes ahead whatever its size.
 
     While the group does not reply, the limit doubles with each call that fails, until none is left. Otherwise the calls
-    would wait for each other's deadlines, one after another. The calls before it may have no deadline, so a call gives up
-    if none of them ends for the time of its own.
+    would wait for each other's deadlines, one after another. The calls ahead of a waiting call may have no deadline, so
+    it gives up if none of them ends within its own deadline.
 
     Invariant: `_taken` is the sum of what the calls of `enter` and `move_to_loop` have taken.
     """
@@ -44,14 +44,15 @@ class InFlightBytes:
         """How long a page of a scan may be."""
         self._taken = 0
         self._line: OrderedDict[object, trio.Event] = OrderedDict()
-        """What wakes each of the calls that wait."""
+        """The queue of waiting calls, each with the event that wakes it."""
         self._outside: dict[object, int] = {}
-        """What the calls of `try_enter_from_thread` have taken. Nobody waits for them: their callers may be paused."""
+        """The bytes that each call of `try_enter_from_thread` has reserved. Nobody waits for these, because their
+        callers may be paused."""
         self._pages: dict[trio.CancelScope, tuple[float, float]] = {}
-        """The reads of `page_deadline_scope`, with their beginnings and deadlines."""
+        """The cancel scope of each running `page_deadline_scope`, with its start time and its deadline in seconds."""
         self._left_at = -inf
         self.expected = self._window.size_bytes // CALLS_AT_ONCE
-        """What a call of unknown size counts."""
+        """The estimated bytes of a call whose size is unknown."""
 
     async def use(
         self, size: int | None, call: Callable[[], Awaitable[T]], deadline_s: float | None, *, is_write: bool = False
@@ -93,7 +94,8 @@ class InFlightBytes:
         return self._outside.pop(call, 0)
 
     def move_to_loop(self, call: object) -> int:
-        """Move a call of `try_enter_from_thread` to the client's loop. Return what it has taken, for `leave`."""
+        """Transfer a reservation made with `try_enter_from_thread` to the client's loop. Return its size, for
+        `leave`."""
         taken = self.leave_from_thread(call)
         self._taken += taken
         return taken
@@ -131,10 +133,11 @@ class InFlightBytes:
 
     @contextmanager
     def page_deadline_scope(self, began: float, deadline_s: float) -> Iterator[None]:
-        """End a block that reads a page at its deadline.
+        """Cancel the block, which reads a page, `deadline_s` after the time `began`.
 
-        Nobody knows how long pages are before they come, so more may be on their way than fit. If an earlier one arrives
-        late, this one has waited behind it, and its deadline starts then."""
+        The size of a page is unknown until it arrives, so more pages may be in flight than the link can carry. If an
+        earlier page arrives late, this one was queued behind it, so its deadline restarts then.
+        """
         with trio.move_on_at(began + deadline_s) as scope:
             self._pages[scope] = began, deadline_s
             try:

@@ -1,21 +1,22 @@
 """Locks: at most one client at a time holds a lock, and only for as long as it renews it.
 
-A lock is a key that expires. Its value is a random number of the holder, and its version is the *token*. Versions never
-come back, so each holder has a greater token than all before.
+A lock is a key that expires. Its value is a random number of the holder, and its version is the *token*. Versions are
+never reused, so each holder has a greater token than all before.
 
 **The guarantees**:
 
 * The holder counts the time on its own clocks, from before it asked, and a suspend counts. So it knows that the lock is
   lost before another client can get it, as long as this process runs.
-* A block is entered only while this time is not over. If the answer came late, the lock is renewed or taken again first.
+* A block is entered only while this time is not over. If the answer came late, the lock is renewed or taken again
+  first.
 * If this process is paused, it may go on for a moment when it has lost the lock. The servers then refuse what it writes
   with `put(..., lock=lock)` or `txn(..., when=[lock.held])`.
 
-A waiter writes the key when the leader says that it is its turn (`shardkv.peer.lock_queues`). If the leader has no queue, it
-watches the key, and tries whenever that is missing.
+A waiter writes the key when the leader says that it is its turn (`shardkv.peer.lock_queues`). If the leader has no
+queue, it watches the key, and tries whenever that is missing.
 
-Each use of a `Lock` is a `_Hold`. One task of the client takes, renews and gives back its key, so it does not matter when
-the caller is cancelled.
+Each use of a `Lock` is a `_Hold`. One task of the client takes, renews and gives back its key, so it does not matter
+when the caller is cancelled.
 """
 
 from __future__ import annotations
@@ -53,23 +54,23 @@ RETRY_S = 0.1
 """How long to wait if the servers cannot take the request, for example because their disks are full."""
 
 SURE = 0.8
-"""The holder counts on this part of a lock's time. The group's time may run 10 % faster than the holder's clock
+"""The fraction of a lock's ttl that the holder relies on. The group's time may run 10 % faster than the holder's clock
 (`shardkv.raftlog.group_clock`), and no clock is exact."""
 
 WAKE_S = 0.25
-"""How often a holder looks at its clocks. Trio's timers stand still during a suspend."""
+"""How often a holder checks its clocks. Trio's timers stop while the machine is suspended."""
 
 LATE_S = 0.2
-"""When a request that the leader answers at once is sent again."""
+"""The delay before resending a queue request that the leader should answer at once."""
 LEAVE_S = 1.0
-"""How long a waiter tries to give up its place. The leader would soon pass it over anyway."""
+"""How long a waiter tries to leave the leader's queue. The leader would soon skip it anyway."""
 QUIET_S = 1.0
-"""For each waiter before it, a client waits this long before it checks that the leader is alive. So a long queue sends no
+"""How long a client waits, per waiter ahead of it, before it checks that the leader is alive. So a long queue sends no
 more of these checks than a short one."""
 
 
 class LockClient(Protocol):
-    """What a lock uses of a `Client`."""
+    """The part of a `Client` that a lock uses."""
 
     _runtime: Runtime
     _router: Router
@@ -109,9 +110,10 @@ class Lock:
         self._deadline_s = deadline_seconds(deadline_s)
         deadline_seconds(client.deadline_s)  # the release needs it
         self._turn = trio.Semaphore(1)
-        """The turn among the callers that share this object.
+        """The semaphore that serializes the callers who share this object.
 
-        A caller keeps it until its block ends, also if the lock is lost."""
+        A caller keeps it until its block ends, even if the lock is lost.
+        """
         self._news = _HolderStatus()
         self._hold: _Hold | None = None
         """The hold of the caller who got the lock last."""
@@ -167,7 +169,8 @@ class Lock:
             hold.end(with_turn=True)  # it was lost before the caller's thread or loop could go on
 
     def _deadline_after(self, seconds: float | None) -> float:
-        """Return a deadline on the loop's clock. The caller fixes it, so the wait for the loop counts."""
+        """Return the time on the loop's clock `seconds` from now; infinity for None. It is computed in the caller, so
+        waiting for the loop counts against it."""
         return inf if seconds is None else self._caller._runtime.now() + seconds
 
     async def _leave(self, hold: _Hold, *, with_turn: bool) -> None:
@@ -214,7 +217,7 @@ class _Timestamp(NamedTuple):
     """None in virtual time, which has nothing to do with the machine's."""
 
     def age_s(self) -> float:
-        """Return the seconds since then, by the clock that has counted more."""
+        """Return the seconds since this moment, by whichever of the two clocks has advanced more."""
         age_s = self.clock.current_time() - self.loop_s
         return age_s if self.machine_s is None else max(age_s, boot_clock() - self.machine_s)
 
@@ -225,7 +228,8 @@ def _now() -> _Timestamp:
 
 
 def _threadsafe_scheduler() -> Callable[[Callable[[], None]], object]:
-    """Return a function that makes a call in this loop of Trio, from any thread, unless the loop has ended."""
+    """Return a function with which any thread can run a callback in the current Trio loop, unless the loop has
+    ended."""
     token, soon = trio.lowlevel.current_trio_token(), current_loop_scheduler()
 
     def is_here() -> bool:
@@ -241,7 +245,7 @@ class ActiveHolds(set["_Hold"]):
     """A client's holds whose tasks are running."""
 
     async def wait_until_released(self, seconds: float) -> None:
-        """Wait for the keys that nobody wants any more."""
+        """Wait up to `seconds` until the holds that have ended have deleted their keys."""
         if ended := [hold for hold in self if hold._is_ended and hold._may_be_stored]:
             with trio.move_on_after(seconds):
                 for hold in ended:
@@ -257,16 +261,17 @@ class _QueuePosition:
         self._key = key
         self._value = value
         self._is_connected = False
-        """Whether it waits at a leader which has said that others come first."""
+        """Whether this waiter is waiting at a leader that has said that others are ahead of it."""
 
     async def ask(self) -> int | None:
-        """Join the queue, or keep the place. Returns about how many come first, or None if the peer has no queue for this
-        waiter, as before 0.7.0. Raises `Unavailable`."""
+        """Join the leader's queue, or refresh the place in it. Returns roughly how many waiters are ahead, or None if
+        the peer has no queue for this waiter, as before 0.7.0. Raises `Unavailable`."""
         reply = await self._send(Turn.ASK, self._client.deadline_s)
         return read_result(reply, number_of) if reply.code is Code.OK else None
 
     async def wait(self, ahead: int) -> bool:
-        """Wait for the turn. False if the leader or the shard is gone: then `ask` again."""
+        """Wait until no waiter is ahead, and return True. Returns False if the leader or the shard is gone; call `ask`
+        again then."""
         router = self._client._router
         self._is_connected = True
         while ahead and (group := router.group(router.shard_of(self._key), ahead=False)) is not None:
@@ -285,7 +290,7 @@ class _QueuePosition:
         return not ahead
 
     async def leave(self) -> None:
-        """Give the place up, if the leader answers soon."""
+        """Leave the leader's queue. Give up silently if the leader does not answer soon."""
         with suppress(KvError, RuntimeError):  # the client may be closed
             await self._send(Turn.LEAVE, LEAVE_S)
 
@@ -300,14 +305,17 @@ class _QueuePosition:
 
 @dataclass(slots=True)
 class _HolderStatus:
-    """What the caller who has the turn at a lock object knows. Those who wait behind it have no news of their own."""
+    """What is known about who holds a lock, as seen by the caller that has the `Lock` object's turn.
+
+    The callers that wait behind it do not talk to the servers, so they rely on this.
+    """
 
     decided: trio.Event = field(default_factory=trio.Event)
     """Set when this caller has got the lock, or has given up."""
     held_at: float = -inf
     """When the lock was last known to be held. Infinite from when this caller gets it until its turn ends."""
     watch: Watch | _QueuePosition | None = None
-    """The watch or the place with which it waits for another holder."""
+    """The watch or queue position with which this caller waits for another holder to release the lock."""
 
     def is_held(self) -> bool:
         """Return whether somebody is known to have the lock."""
@@ -315,8 +323,8 @@ class _HolderStatus:
 
 
 class _Hold:
-    """One use of a lock, from the wish until the key is given back. `left_s` and `end` are for any thread. The rest runs in
-    the client's loop."""
+    """One use of a lock, from the request for it until its key is deleted. Any thread may call `left_s` and `end`. The
+    rest runs in the client's loop."""
 
     def __init__(self, lock: Lock, in_block: bool, give_up_at: float) -> None:
         self.token = 0
@@ -330,7 +338,7 @@ class _Hold:
         self._value = b""
         """What this holder writes into the key."""
         self._asked: _Timestamp | None = None
-        """The moment before the request with which the servers last gave or prolonged the lock."""
+        """The moment just before the last request that acquired or renewed the lock."""
         self._is_over = self._is_ended = self._has_turn = self._may_be_stored = False
         self._place: _QueuePosition | None = None
         """Set while the leader may have this waiter in its queue."""
@@ -346,7 +354,7 @@ class _Hold:
         self._decided, self._given = trio.Event(), trio.Event()
 
     def left_s(self) -> float:
-        """Return how long the lock is certainly held. Once this was 0, it stays so."""
+        """Return for how many more seconds the lock is certainly held. Once it has returned 0, it always does."""
         left_s = 0.0 if self._asked is None else self._sure_s - self._asked.age_s()
         if left_s <= 0:
             self._is_over = True
@@ -389,7 +397,7 @@ class _Hold:
         return Unavailable(f"the servers have not given the lock {self._key!r:.60} in time: {self._why}")
 
     async def wait_until_released(self, deadline: float) -> None:
-        """Wait until the key is given back."""
+        """Wait until this hold's task has released the key, or until the time `deadline`."""
         with trio.move_on_at(deadline):
             await self._given.wait()
 
@@ -514,7 +522,7 @@ class _Hold:
             self._may_be_stored, self._news.held_at = before, trio.current_time()
             return 0
         self._news.held_at = -inf
-        if not await self._extend_ttl(holder.version):  # an earlier attempt has stored it, who knows when
+        if not await self._extend_ttl(holder.version):  # an earlier attempt stored it at an unknown time
             raise Unavailable("it has expired before their answer came")
         return holder.version
 
@@ -556,7 +564,7 @@ class _Hold:
             await trio.sleep(min(more_s + 1e-6, WAKE_S))  # a little more, or rounding could keep the time from passing
 
     async def _renew(self) -> None:
-        """Renew the lock three times in its time."""
+        """Renew the lock whenever a third of its safe time has passed. Cancel the hold if it turns out to be lost."""
         while True:
             await self._wait_until_remaining(self._sure_s * 2 / 3)
             asked = _now()

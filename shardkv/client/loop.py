@@ -40,7 +40,7 @@ class _LoopClock(trio.abc.Clock):
 
 
 class LoopInbox:
-    """The queue of calls that other threads make in the loop. Create it in the loop."""
+    """The queue through which other threads schedule callbacks in the loop. Create it in the loop."""
 
     def __init__(self, nursery: trio.Nursery) -> None:
         self.nursery = nursery
@@ -55,7 +55,8 @@ class LoopInbox:
         self._identities = {end: file_identity(end.fileno()) for end in (self._bell, self._button)}
 
     def soon(self, call: Callable[..., object], *args: Any) -> bool:
-        """Make a call in the loop, after all earlier ones. It must not raise. False if the loop may have ended before."""
+        """Schedule `call(*args)` in the loop, after all earlier callbacks. It must not raise. Returns False if the loop
+        may end without running it."""
         if not self._is_shut:
             self._calls.append((call, args))
             try:
@@ -66,7 +67,7 @@ class LoopInbox:
         return not self._is_shut
 
     async def serve(self) -> None:
-        """Make the calls, until all tasks have ended after `end`."""
+        """Run the scheduled callbacks, until `end` has been called and all tasks have ended."""
         try:
             while self.closers or not self.is_ending:
                 await trio.lowlevel.wait_readable(self._bell)
@@ -76,7 +77,7 @@ class LoopInbox:
         finally:
             self.is_ending = self._is_shut = True
             self._run_callbacks()
-            self._bell.detach()  # not closed: another thread may be about to ring, and the number could be used again
+            self._bell.detach()  # not closed: another thread may be about to send, and the number could be reused
             self._button.detach()
 
     def _run_callbacks(self) -> None:
@@ -114,7 +115,7 @@ class SimulatedLoopInbox(LoopInbox):
         return True
 
     async def serve(self) -> None:
-        """Make the calls that wait now."""
+        """Run the callbacks that are queued."""
         self._run_callbacks()
 
 
@@ -123,7 +124,7 @@ class BackgroundLoop:
 
     def __init__(self) -> None:
         self._door = ProcessLocal(dict[None, LoopInbox], lambda door: door[None].leave() if door else None)
-        """A dictionary, because `setdefault` is one step."""
+        """The running loop's inbox, under the key None. It is a dictionary because `setdefault` is atomic."""
         self._exiting = ProcessLocal(set[LoopInbox])
 
     def started(self) -> LoopInbox:
@@ -147,7 +148,7 @@ class BackgroundLoop:
 
     def end(self) -> None:
         """Close all clients, and end the loop. If a daemon thread still runs when the process exits, Python stops it
-        anywhere, and could then wait for ever for a lock that it held."""
+        anywhere, and could then wait forever for a lock that it held."""
         if (door := self._door().get(None)) is not None:
             self._exiting().add(door)
             door.soon(door.end)
@@ -162,7 +163,7 @@ class BackgroundLoop:
     def _main(self, failures: SimpleQueue[BaseException | None]) -> None:
         try:
             trio.run(self._run, failures, clock=_LoopClock())
-        except BaseException as error:  # tidy: who starts the loop gets it
+        except BaseException as error:  # tidy: the thread that starts the loop gets it
             failures.put(leaves(error)[0])
             if self.is_loop_thread():
                 raise
@@ -189,7 +190,8 @@ def _check_threads() -> None:
 
 
 def current_loop_scheduler() -> Callable[..., object]:
-    """Return a function with which other threads make a call in the present Trio loop, unless that has ended."""
+    """Return a function with which other threads can schedule a callback in the current Trio loop, unless it has
+    ended."""
     if loop.is_loop_thread():
         return loop.started().soon
     token = trio.lowlevel.current_trio_token()

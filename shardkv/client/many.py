@@ -46,21 +46,22 @@ PUT_KEYS, PUT_BYTES = 256, 128 << 10
 GET_KEYS = 500
 """The most keys in a batch of gets."""
 KEYS_AT_ONCE, FULL_S = 4096, 10.0
-"""The most keys on their way to a group, for a deadline of at least so many seconds. A shorter one allows fewer, or a request
-would spend it behind the others."""
+"""The most keys in flight to a group, and the shortest deadline that allows that many. A shorter deadline allows fewer,
+or a request would use it up waiting behind the others."""
 FULL_BATCHES = 4
-"""Batches are so small that this many fit in at once."""
+"""How many full batches must fit within the limit on keys in flight. This caps the size of a batch."""
 PARTS = 16
 """Into how many parts a refused batch is divided."""
 SLICE_KEYS = 4096
-"""After so many keys were sorted into batches, other calls may run."""
+"""How many keys are sorted into shards before the loop lets other tasks run."""
 CALLER_KEYS = 1024
-"""A larger call is all done in the client's loop. To get there is nothing beside its work."""
+"""The most keys for which the caller makes first attempts. A larger call runs entirely in the client's loop, since the
+handoff costs little compared with its work."""
 NOT_SENT = "not sent, because an earlier request of this call failed"
 
 
 class BatchClient(Protocol):
-    """What these calls use of a `Client`."""
+    """The part of a `Client` that the calls on many keys use."""
 
     _runtime: Runtime
     _router: Router
@@ -87,8 +88,11 @@ async def get_many(client: BatchClient, keys: Mapping[K, bytes], limit: float | 
 
 
 class Puts(NamedTuple, Generic[K]):
-    """The keys as the caller has spelled them, their bytes, and their values. With an object for each put, the garbage
-    collector would take longer than the call."""
+    """The puts of one call as three parallel lists: the keys as the caller gave them, the keys as bytes, and the
+    values.
+
+    With one object for each put, the garbage collector would take longer than the call.
+    """
 
     keys: Sequence[K]
     raw: Sequence[bytes]
@@ -135,8 +139,12 @@ async def put_many(
 async def write_many(
     client: BatchClient, values: dict[bytes, bytes], step: Callable[[bytes], Step] | None, limit: float | None
 ) -> Mapping[bytes, int | KvError]:
-    """Do `step(key)` for each key, or else a plain put. A step is made when its batch is sent, and `values` gives its
-    size. Either all steps return a version, or each is a transaction of one such step, and gives 0 if its checks fail."""
+    """Write each key of `values` in batches, with `step(key)`, or with a plain put if `step` is None. Return each key's
+    version or error.
+
+    A step is built when its batch is sent, and `values` gives its size. Either all steps return a version, or each is a
+    transaction of one such step, whose result is 0 if its checks fail.
+    """
     keys = list(values)
     run = client._write_runner(limit, keys, is_bulk=True)
     batches = _BatchedPuts(client, limit, run) if step is None else _BatchedSteps(client, limit, run, step)
@@ -172,8 +180,10 @@ def report_failures(call: str, found: Mapping[K, int | KvError], *, check: bool)
 
 
 class _Batch(NamedTuple):
-    """Keys for the group that serves `shard`. With `moved`, the last group that was asked did not. `request` has
-    had its first attempt."""
+    """The keys of one request to the group that serves `shard`.
+
+    `moved` means that the last group that was asked did not serve them. `request` is set if a first attempt was made.
+    """
 
     shard: int
     keys: list[bytes]
@@ -197,7 +207,7 @@ class _SilenceTracker:
 
 
 class _BatchedCall(Generic[T]):
-    """One call. The subclasses say how batches are made and sent."""
+    """One call on many keys. The subclasses define how its batches are built and sent."""
 
     def __init__(self, client: BatchClient, limit: float | None, run: Runner) -> None:
         self._client = client
@@ -212,7 +222,7 @@ class _BatchedCall(Generic[T]):
             at_once = int(max(CALLS_AT_ONCE, KEYS_AT_ONCE * limit / FULL_S))
         self._batch_keys = at_once // FULL_BATCHES
         self._key_bytes = BYTES_AT_ONCE // at_once
-        """The least that a key counts in `InFlightBytes`."""
+        """The minimum number of bytes that each key counts in `InFlightBytes`."""
 
     def _make_batches(self, by_shard: Mapping[int, list[bytes]]) -> list[_Batch]:
         """Divide the keys of one group into batches."""
@@ -346,7 +356,8 @@ class _BatchedCall(Generic[T]):
             raise Unavailable(f"{NOT_SENT}: {why}")
 
     async def _send_tracking_silence(self, batch: _Batch) -> list[_Batch]:
-        """Send, and note whether the shard and its group answer."""
+        """Send `batch`, and record whether its shard and group answered. Return the batches that are still to be
+        sent."""
         shard, shards, groups, gid = batch.shard, self._shards, self._groups, self._owner(batch.shard)
         began = trio.current_time() if batch.request is None else batch.request.began
         of_shard, of_group = shards.answers[shard], groups.answers[gid]
@@ -365,7 +376,8 @@ class _BatchedCall(Generic[T]):
         return left
 
     def _record_error(self, batch: _Batch, error: KvError) -> list[_Batch]:
-        """Give the error to the keys that it is about, and return the others."""
+        """Store `error` as the result of the batch's keys. If several keys were refused, return them as smaller batches
+        to retry instead."""
         if isinstance(error, Refused) and len(batch.keys) > 1:
             return self._split_keys(batch.keys, -(-len(batch.keys) // PARTS))
         self._found.update(dict.fromkeys(batch.keys, error))
@@ -385,7 +397,7 @@ class _BatchedPuts(_BatchedCall[int]):
     ttl_ms: int | None
 
     def _make_batches(self, by_shard: Mapping[int, list[bytes]]) -> list[_Batch]:
-        """Make batches in which the shards take turns, so that one that is moving does not take all places."""
+        """Build the batches, interleaving the shards so that a moving shard does not occupy all request slots."""
         turns = zip_longest(*(self._shard_batches(shard, keys) for shard, keys in by_shard.items()))
         return [batch for turn in turns for batch in turn if batch is not None]
 
@@ -408,9 +420,10 @@ class _BatchedPuts(_BatchedCall[int]):
         return sum([len(self.values[key]) for key in batch.keys]) < REQUEST_BYTES
 
     def _write_args(self, keys: list[bytes]) -> tuple[KeyCommand, bytes, Callable[[Reply], list[int]]]:
-        """Return the first arguments of `Client._send`.
+        """Return the command, its encoding and the reply decoder that `Client._send` needs to write `keys`.
 
-        That looks only at the type and the shard of the command, so the first step stands for all."""
+        `_send` looks only at the type and the shard of the command, so the first step stands in for all.
+        """
         value = self.values[keys[0]]
         # A plain put cannot have a ttl.
         if len(keys) == 1 and self.ttl_ms is None:
