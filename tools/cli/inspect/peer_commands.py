@@ -44,10 +44,9 @@ from shardkv.tools.inspect.text.log_table import HEADER, LogTable, TerminalFilte
 from shardkv.wire.protocol import Command
 
 KINDS = [*(kind.name.lower() for kind in EntryKind), *(kind.__name__.lower() for kind in get_args(Command))]
+KINDS += ["copy", "drop", "lock", "renew", "unlock", "change", "addresses", "tokens", "repairs"]
 """The choices of `inspect log --kind`: the kinds of entries, the kinds of commands in them, and the other words that a
 log line may begin with."""
-KINDS += ["copy", "drop", "lock", "renew", "unlock", "change", "addresses", "tokens", "repairs"]
-"""The kinds of entries, those of the commands in them, and the other words that a line of the log may begin with."""
 FORMS = ("table", "jsonl", "json", "diag")
 
 
@@ -64,18 +63,18 @@ def info(directories: list[Path], as_json: bool) -> None:
     For a backup file, it checks the file, and shows its source, time, number of keys and access tokens.
 
     \b
-      Example: shardkv inspect info shardkv-data/server-0-0
-      --json: one object per peer: name directory running cluster gid peer incarnation format engine store boot term
-      vote mode recover_to highest hard_copies commit base first last applied membership learners additions intent slot
-      state_hash state_hash_now without_state without_log config config_committed shards records records_wrong
-      checksums recovers {text snapshot entries later later_text contradiction} past {first time_ms bytes} starts
-      [{number time_ms clean snapshot replayed last repaired configuration_num unfinished_change snapshots_received
-      text}] stopped_cleanly servers [[gid, [name]]] (as last reported to a controller)
-      and, of log and state, _used_bytes _free_bytes _map_bytes _map_percent _txnid _readers.
-      Exit code 1 if a record is damaged, if log/ and state/ do not fit together,
-      or if one of them cannot be used (without_log or without_state says why).
-      For a backup: backup cluster began_ms configuration_num controllers groups replicas shard_count missing_shards
-      keys file_bytes tokens [name].
+    Example: shardkv inspect info shardkv-data/server-0-0
+    --json: one object per peer: name directory running cluster gid peer incarnation format engine store boot term
+    vote mode recover_to highest hard_copies commit base first last applied membership learners additions intent slot
+    state_hash state_hash_now without_state without_log config config_committed shards records records_wrong
+    checksums recovers {text snapshot entries later later_text contradiction} past {first time_ms bytes} starts [{number
+    time_ms clean snapshot replayed last repaired configuration_num unfinished_change snapshots_received text}]
+    stopped_cleanly servers [[gid, [name]]] (as last reported to a controller)
+    and, of log and state, _used_bytes _free_bytes _map_bytes _map_percent _txnid _readers.
+    Exit code 1 if a record is damaged, if log/ and state/ do not fit together,
+    or if one of them cannot be used (without_log or without_state says why).
+    For a backup: backup cluster began_ms configuration_num controllers groups replicas shard_count missing_shards keys
+    file_bytes tokens [name].
     """
     worst = 0
     if any(map(os.path.isfile, directories)):  # these modules take long to load
