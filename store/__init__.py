@@ -3,11 +3,11 @@
 **The rule of this package**: a write transaction is durable when its block ends normally. Otherwise it has no effect.
 All commits are synced; there is no option to change that. If a commit fails, the peer must exit.
 
-An *engine* is one open database. A *payload* is the value of a key, and a *record* is a payload with its checksum. To *fence*
-an engine is to make it refuse all further calls. The *owner* is the one process that may write; processes that write to a
-database together are its *sharers*. The `path` of a database is its directory.
+An *engine* is one open database. A *payload* is the value of a key, and a *record* is a payload with its checksum. To
+*fence* an engine is to make it refuse all further calls. The *owner* is the one process that may write; processes that
+write to a database together are its *sharers*. The `path` of a database is its directory.
 
-The way of a write, from the interface to the disk:
+The path of a write, from the interface to the disk:
 
     engine          the protocols of engines, transactions and writers, and their errors. Begin to read here
     overlay         keeps writes in memory above a database, until they are flushed in one batch

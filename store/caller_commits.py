@@ -29,7 +29,8 @@ from shardkv.store.records import open_record, seal
 
 _TXN: Any = lmdb.Transaction
 IN_C = isinstance(_TXN.commit, MethodDescriptorType)
-"""False if the package `lmdb` uses its variant in Python. Then the rule cannot be kept: make no drafts."""
+"""False if the package `lmdb` uses its pure-Python variant. Then the module's rule cannot be kept, so drafts must not
+be used."""
 
 
 class _CommitTurn:
@@ -44,18 +45,18 @@ class _CommitTurn:
 
 
 class DraftTxn:
-    """Writes that wait in memory, above one commit. It has `get`, `put` and `delete` of a `WriteTxn`. Call `end` before
-    the commit, and also if there is none."""
+    """A transaction that buffers its writes in memory, on top of the last commit. It has the `get`, `put` and `delete`
+    of a `WriteTxn`. Call `end` before committing the draft, and also if it is discarded."""
 
     __slots__ = ("_dbs", "_txn", "_writes", "end", "new_bytes", "number", "turn")
 
     def __init__(self, turn: _CommitTurn, txn: Any, dbs: dict[str, Any]) -> None:
         self.turn = turn
         self.number: int = txn.id() + 1
-        """The number of its commit."""
+        """The transaction number that the draft's commit will have."""
         self.end: Callable[[], None] = txn.abort
         self.new_bytes = 0
-        """At most so many bytes are added, if each change takes a page."""
+        """An upper bound on the bytes that the commit adds, assuming that each change takes a page."""
         self._txn = txn
         self._dbs = dbs
         self._writes: dict[tuple[str, bytes], bytes | None] = {}
@@ -88,7 +89,8 @@ class DraftTxn:
         return txn
 
     def write_iterators(self, txns: Iterator[Any]) -> list[Iterator[Any]]:
-        """Return iterators that make the writes when they are read, one each, in the next of `txns`."""
+        """Return one lazy iterator for each buffered write. Consuming it makes that write in the next LMDB transaction
+        from `txns`, without running Python code."""
         dbs = self._dbs
         return [
             map(_TXN.delete, txns, (key,), (b"",), (dbs[table],))
@@ -122,8 +124,8 @@ _EIGHT = ((),) * 8
 
 
 class SharedEngine:
-    """An `Engine` whose `write` waits for its turn. That is for the writer thread. All others use `draft` and `commit`,
-    and never wait for a turn."""
+    """An `Engine` that a writer thread shares with the program's own threads. The writer thread uses `write`, which
+    waits for its turn. All other threads use `draft` and `commit`, and never wait for a turn."""
 
     def __init__(self, engine: LmdbEngine, close_s: float) -> None:
         """`close` waits at most `close_s` for a commit."""
@@ -146,8 +148,9 @@ class SharedEngine:
             raise StoreError(f"{self._engine.path}: {error}") from error
 
     def commit(self, draft: DraftTxn, step: DurableStep, before: Iterable[object]) -> bool:
-        """Make a draft durable. False if it is void: then nothing has happened. `before` is read just before the commit,
-        and must run no Python code. Raises `CommitFailed`; then the engine is fenced."""
+        """Make `draft` durable. Return False, with nothing written, if another commit has taken the draft's turn. The
+        iterable `before` is consumed just before the commit, and must run no Python code. Raises `CommitFailed`; then
+        the engine is fenced."""
         turn = draft.turn
         begun: list[Any] = []
         txns = cycle(begun)
@@ -188,7 +191,7 @@ class SharedEngine:
         for txn in begun:
             try:
                 txn.id()
-            except lmdb.Error:  # it has ended, so it has come as far as the commit
+            except lmdb.Error:  # the transaction has ended, so its commit was attempted
                 if isinstance(error, lmdb.Error):
                     note_failure(self._engine.path, number)
             txn.abort()
@@ -207,7 +210,8 @@ class SharedEngine:
     # --- as `Engine` ---------------------------------------------------------------------------------------------
 
     def _take_turn(self, wait_s: float = -1) -> _CommitTurn | None:
-        """Wait for a turn. None if one commit has lasted `wait_s`."""
+        """Wait for the turn to commit, and take it. Return None if a single commit holds the turn for `wait_s`
+        seconds."""
         while True:
             turn = self._turn
             with suppress(IndexError):

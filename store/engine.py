@@ -100,9 +100,10 @@ class WriteTxn(ReadTxn, Protocol):
         ...
 
     def _put_rows(self, table: str, rows: Sequence[tuple[bytes, bytes]], *, append: bool = False) -> None:
-        """Do a `put` for each (key, payload), at a fraction of the cost.
+        """Store each (key, payload) of `rows`, much faster than separate calls of `put`.
 
-        No key may occur twice. After an error, some may be stored."""
+        No key may occur twice. After an error, some may be stored.
+        """
         ...
 
     def delete(self, table: str, key: bytes) -> bool:
@@ -187,13 +188,13 @@ class Writer(Protocol):
 
     @property
     def finished(self) -> int:
-        """How many jobs are finished, and how often one has looked for disk space in vain. If this does not grow while the
-        writer is busy, the disk hangs."""
+        """A progress counter: the number of finished jobs plus the number of failed checks for disk space. If it does
+        not grow while the writer is busy, the disk hangs."""
         ...
 
     @property
     def waits_for_space(self) -> bool:
-        """Whether the present job waits, before its commit, until the disk has space for it. That is no stall."""
+        """Whether the current job is waiting for disk space before its commit. This does not count as a stall."""
         ...
 
     def missing_bytes(self) -> int:
@@ -214,8 +215,8 @@ class Writer(Protocol):
         ...
 
     def commit_inline(self) -> bool:
-        """Run the job that `submit_inline` has kept back. True if it is durable now, and its `on_done` was called.
-        False if there was none, or if it goes on in the background."""
+        """Run the job that `submit_inline` has deferred. Return True if it is now durable and its `on_done` was called.
+        Return False if there was no such job, or if it continues in the background."""
         ...
 
     def fence(self) -> None:
@@ -227,6 +228,6 @@ class Writer(Protocol):
         ...
 
     def close(self) -> None:
-        """End the writer after the present job. Waiting jobs are dropped, and no more `on_done` is called. The engine
+        """Stop the writer after the current job. Waiting jobs are dropped, and no more `on_done` is called. The engine
         stays open."""
         ...

@@ -1,4 +1,4 @@
-"""The base of all errors of storage. The kinds of it are in `shardkv.store.engine`."""
+"""The base class of all storage errors. Its subclasses are in `shardkv.store.engine`."""
 
 
 class StoreError(Exception):

@@ -46,7 +46,8 @@ class BadFailpoint(ValueError):
 
 
 class Failpoint:
-    """One place. `reached` counts how often it was reached since it was set."""
+    """A named place in the code where a test can inject a fault. `reached` counts how often it was reached since its
+    action was set."""
 
     __slots__ = ("_act", "name", "reached", "spec", "what")
 
@@ -60,8 +61,9 @@ class Failpoint:
     def reach(self, by: object = None) -> None:
         """Run this place's action, if it has one.
 
-        It may not return, or raise `StoreError`. `by` is the peer's node or writer: code that runs in no task of its peer
-        must give it, for `OBSERVERS`."""
+        The action may end the process, or raise `StoreError`. `by` is the peer's node or writer: code that runs in no
+        task of its peer must give it, for `OBSERVERS`.
+        """
         if self._act is not None:
             self._act()
         for observe in OBSERVERS:

@@ -58,7 +58,7 @@ class HeldFiles:
         remove_unused(path)
         self._path = path
         self.parent = identity_at(path.parent)
-        """The directory in which the database was found."""
+        """The device and inode of the directory that contained the database when it was opened."""
         directory = identity_at(path)
         self.data = _hold_open(path / DATA_FILE, 0, until)
         """A descriptor of data.mdb, for reading."""
@@ -66,7 +66,8 @@ class HeldFiles:
             self._lock = _hold_open(path / LOCK_FILE, os.O_CREAT | (os.O_RDWR if HAS_SEMAPHORES else 0), until)
         self.places = database_paths(path)
         self.identities: list[Identity] = [directory, *map(file_identity, (self.data, self._lock, owner))]
-        """Those of the `places`. No other file can get one of them while its descriptor is open."""
+        """The device and inode of each of `places`. No other file can get the same inode while the descriptor is
+        open."""
 
     def has_lost_any(self) -> bool:
         """Return whether the directory or one of its files was deleted, moved or replaced."""
@@ -97,14 +98,15 @@ class HeldFiles:
             raise self._other_files_error() from None
 
     def hold_lmdb_locks(self, *shared: int) -> None:
-        """Double LMDB's two locks on its lock file, and claim the files. Call it after the first read transaction, which
-        takes the second lock. `shared` is a sharer's owner.lock. Raises `OSError` or `CannotOpen`.
+        """Duplicate LMDB's two locks on its lock file, and claim the files. Call it after the first read transaction,
+        which takes the second lock. `shared` is a sharer's owner.lock. Raises `OSError` or `CannotOpen`.
 
-        The lock on byte 0 says that the file is in use. Without it, the next reader fills the file anew, and the writer may
-        count its commits from 0 again. The lock on the byte of a process id says that this process lives. Without it, others
-        may strike off its readers, whose pages are then reused. Both are POSIX locks, which a process loses when it closes
-        *any* descriptor of the file, as a copy of the folder does. Linux also has locks that belong to one descriptor, and
-        LMDB respects those."""
+        The lock on byte 0 says that the file is in use. Without it, the next reader reinitializes the file, and the
+        writer may count its commits from 0 again. The lock on the byte of a process id says that this process is alive.
+        Without it, others may remove its readers as stale, whose pages are then reused. Both are POSIX locks, which a
+        process loses when it closes *any* descriptor of the file, as a copy of the folder does. Linux also has locks
+        that belong to one descriptor, and LMDB respects those.
+        """
         if _HAS_RANGE_LOCKS:
             for byte in (0, os.getpid()):
                 fcntl.lockf(self._lock, fcntl.LOCK_SH, 1, byte)  # LMDB's exclusive one would keep out even this process
@@ -114,10 +116,12 @@ class HeldFiles:
             self._claim_exclusive()  # again, because a failed attempt of LMDB to open the lock file has closed it
 
     def _claim(self, *handles: int) -> None:
-        """Lock, in each file, the byte that stands for the inodes of all `places`.
+        """Lock, in each of `handles`, the byte whose offset is derived from the inodes of all `places`. Raises
+        `CannotOpen` if another process has locked a different byte.
 
-        Whoever has locked another one uses that file with other files: some were deleted or replaced since. Each locks before
-        it looks, so two never miss each other."""
+        Such a process uses that file together with a different set of files, so some were deleted or replaced since it
+        opened them. Each process locks before it checks, so two never miss each other.
+        """
         byte = _claim_byte(self.identities)
         for handle in handles:
             lock_range(handle, fcntl.F_RDLCK, byte, 1)
@@ -132,18 +136,19 @@ class HeldFiles:
 
 
 class WriterFiles(Enum):
-    """Which lock files the process has that writes to a data file."""
+    """Whether the process that writes to a data file uses the lock files that are currently in its directory."""
 
     UNKNOWN = auto()
     """There is no writer, or it has not opened the files yet, or this is not Linux."""
     SAME = auto()
-    """Those in the directory."""
+    """The writer uses the lock files that are in the directory."""
     OTHER = auto()
-    """Ones that were deleted or replaced."""
+    """The writer's lock files were deleted or replaced."""
 
 
 def writer_files(path: Path) -> WriterFiles:
-    """Tell by the claims on its data file which lock files the writer of a database has."""
+    """Return whether the writer of the database at `path` uses the current lock files, judging by the byte locks on
+    data.mdb."""
     with suppress(OSError), (path / DATA_FILE).open("rb") as data:
         byte = _claim_byte(list(map(identity_at, database_paths(path))))
         if _has_other_claim(data.fileno(), byte):
@@ -154,7 +159,8 @@ def writer_files(path: Path) -> WriterFiles:
 
 
 def _claim_byte(identities: list[Identity]) -> int:
-    """Return the byte for these `database_paths`. Processes of older releases lock the same one."""
+    """Return the offset of the byte that a writer locks if its `database_paths` have these `identities`. Processes of
+    older releases lock the same byte."""
     return CLAIMS + 1 + crc32(repr([identity and identity[1] for identity in identities]).encode())
 
 

@@ -20,7 +20,7 @@ from typing import Any
 from shardkv.store.engine import CannotOpen
 
 abandoned: set[Path] = set()
-"""The real paths of such environments."""
+"""The real paths of the LMDB environments that this process has inherited through a fork."""
 _patching: dict[int, threading.Lock] = {}
 
 
@@ -36,7 +36,9 @@ def pin(env: object, until: ExitStack) -> None:
 def allow_reopen_after_fork(path: Path) -> Iterator[None]:
     """Let py-lmdb, in this block, open the path even if it is `abandoned`.
 
-    Raises `CannotOpen` if a version that lists its files in another way refuses."""
+    Raises `CannotOpen` if the installed py-lmdb tracks its open files in a way that cannot be patched, and refuses to
+    open the path.
+    """
     listing: Any = sys.modules.get("lmdb._envid")
     if not (abandoned and path.resolve() in abandoned):
         yield
