@@ -37,7 +37,7 @@ class Network(Links):
         self._blocked = CutLinks()
         self._note = note
         self._has_broken = False
-        """Whether a fault of connections has actually hit a connection yet."""
+        """Whether a connection fault has actually hit a connection yet."""
 
     def cut(self, links: Iterable[Link]) -> set[Link]:
         """Let nothing pass on these links, each from one host to another. Returns those that were open, for `mend`."""
@@ -126,7 +126,11 @@ class Network(Links):
             self._note(f"lookups of {name} work again")
 
     def _break_all(self, kind: str, name: str, other: str | None = None) -> int:
-        """Break each open connection of this host, also if only one side still knows it. Returns how many there were."""
+        """Apply the fault `kind` to each open connection of the host `name`, or only to those with `other`. Return how
+        many there were.
+
+        A connection counts even if only one side still has it.
+        """
         names, found = set(self._check_host_names([name, other or name])), dict[TcpEndpoint, None]()
         for end in (end for host in self._ports.values() for end in host.ends):
             pair = {end.host.name, end.remote_host.name}
@@ -152,8 +156,11 @@ class Network(Links):
         return self.reaches(self.hosts[source.name], self.hosts[target.name])  # a test may have replaced that method
 
     def _blackhole(self, source: str, target: str) -> None:
-        """The open connections pass nothing more from one host to another, and neither kernel notices: as behind a proxy
-        that has lost its far side. New connections work."""
+        """Make the open connections silently discard all data from the host `source` to `target`. New connections still
+        work.
+
+        Neither kernel notices, as behind a proxy that has lost its far side.
+        """
         self._note(f"the connections from {source} to {target} swallow their bytes")
         for end in self.hosts[self._check_host_name(source)]._ports.ends:
             if end.peer is not None and end.peer.host.name == self._check_host_name(target):
@@ -169,6 +176,9 @@ class Network(Links):
         return [self._check_host_name(name) for name in ([names] if isinstance(names, str) else names)]
 
     def _check_links(self) -> None:
-        """`links` may be set before their hosts are made. When the world ends, a name that is still no host is wrong."""
+        """Raise `ValueError` if `links` names a host that does not exist.
+
+        This is called when the world ends, because `links` may be set before their hosts are created.
+        """
         for link in self.links:
             self._check_host_names(link)

@@ -1,4 +1,4 @@
-"""What a person needs to understand a failed run: the last packets as a picture."""
+"""The text diagram of the last packets between hosts, for the report of a failed run."""
 
 from __future__ import annotations
 
@@ -6,14 +6,15 @@ from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 MOST_HOSTS = 5
-"""With more hosts a picture has no room for their columns, and becomes a list."""
+"""The maximum number of hosts in the diagram. With more, their columns do not fit, and the packets are shown as a
+list."""
 COLUMN = 17
 PACKETS = 14
-"""How many packets the picture shows."""
+"""How many of the latest packets the diagram shows."""
 
 
 class Packet(NamedTuple):
-    """What a trace says about one packet."""
+    """One packet from a world's trace. `source` and `target` have the form "host:port"."""
 
     time_s: float
     kind: str
@@ -23,12 +24,15 @@ class Packet(NamedTuple):
 
     @property
     def hosts(self) -> tuple[str, str]:
-        """The names without the ports."""
+        """The names of the source host and the target host, without the ports."""
         return self.source.rpartition(":")[0], self.target.rpartition(":")[0]
 
 
 def format_sequence_diagram(packets: Iterable[Packet], hosts: Iterable[str]) -> Iterator[str]:
-    """A column per host and an arrow per packet, the latest at the bottom. `hosts` gives the order of the columns."""
+    """Yield the lines of a text diagram with a column per host and an arrow per packet, the latest at the bottom.
+
+    `hosts` gives the order of the columns.
+    """
     packets = list(packets)
     names = [name for name in hosts if any(name in packet.hosts for packet in packets)]
     if len(names) > MOST_HOSTS:

@@ -1,5 +1,8 @@
-"""time-machine and pyfakefs change the same functions as a world does. Where both cannot have their way, a world says so
-before the second one has changed anything. Debuggers are in `current`."""
+"""Guards against time-machine and pyfakefs, which patch the same functions as a world does.
+
+If they would conflict, the world fails with `NotSimulated` before the second tool has changed anything. Debuggers are
+handled in `current`.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ from shardkv.tools.testkit.world.files.databases import import_optional
 
 
 def _pyfakefs_patcher() -> Any:
-    """The class by which pyfakefs is switched on, if somebody has imported it."""
+    """Return pyfakefs's class `Patcher`, which switches it on, or None if pyfakefs has not been imported."""
     return getattr(sys.modules.get("pyfakefs.fake_filesystem_unittest"), "Patcher", None)
 
 
@@ -24,19 +27,25 @@ def _refuse_pyfakefs(*args: object) -> NoReturn:
 
 
 def _refuse_time_travel() -> None:
-    """It would write into the clocks of the world. This ends the world, but raises nothing: time-machine's fixture could not
-    stop a travel that has not begun."""
+    """Fail the world because time-machine is about to patch the clocks that the world has already patched.
+
+    This raises nothing, because time-machine's fixture could not stop a travel that has not begun.
+    """
     refuse("travelling with time-machine", "use host.set_clock(ahead_s=...) or trio.sleep")
 
 
 _TIME_MACHINE: dict[str, Any] = getattr(import_optional("_time_machine"), "__dict__", {})
-"""The functions of its C code, if it is installed. A program may import it later, inside of the world."""
+"""The functions of time-machine's C extension by name, or {} if it is not installed. A program may import it later,
+inside the world."""
 
 
 @contextmanager
 def block_conflicting_tools() -> Iterator[None]:
-    """Enter it before all stand-ins. Raises `NotSimulated` if pyfakefs is at work. A travel from before goes on, though no
-    host sees it; if it is stopped inside of the block, time-machine takes its changes back afterwards."""
+    """Keep pyfakefs and time-machine from patching anything during the block. Enter it before all other patches.
+
+    Raises `NotSimulated` if pyfakefs is already active. A time travel that began earlier continues, though no host sees
+    it. If it is stopped inside the block, time-machine undoes its patches after the block.
+    """
     __tracebackhide__ = True
     with ExitStack() as undo:
         if (patcher := _pyfakefs_patcher()) is not None:

@@ -66,33 +66,43 @@ T = TypeVar("T")
 H = TypeVar("H", bound=Host)
 
 LIMIT_S = 3600.0
-"""How long a world may take unless it is told otherwise, in virtual seconds."""
+"""The default time limit of a world, in virtual seconds."""
 GRACE_S = 60.0
 """How long the programs on hosts may take to stop when the test has ended. Then they are killed."""
 MOST_TURNS = 1_000_000
-"""After so many turns of tasks in one moment, a world is ended."""
+"""The number of task steps without any advance of virtual time after which the world fails as livelocked."""
 REACTION_ROUNDS = 1000
-"""How many turns each task gets to react to a sweep's fault when the test has ended. A task that polls never rests."""
+"""The maximum number of scheduler rounds in which hosts may react to a sweep's fault after the test has returned.
+
+A limit is needed because a task that polls never becomes idle.
+"""
 COLLECT_EVERY = 5000
-"""After so many events garbage is collected, and at no other time."""
+"""The number of trace events between two garbage collections. Automatic collection is off, so that runs are
+reproducible."""
 ALL_EVERY = 10 * COLLECT_EVERY
-"""In between, only young objects are looked at. A long world has many that stay."""
+"""The number of trace events between two full garbage collections.
+
+The collections in between look only at young objects, because a long run has many long-lived ones.
+"""
 
 
 class _Clock(VirtualClock):
-    """The clock of a world. Virtual time stands still while any task has something to do: it notices a task that always
-    has."""
+    """The virtual clock of a world, which also switches the working directory between hosts and defers the tasks of
+    busy hosts.
+
+    Virtual time stands still while any task is runnable, so the clock calls `on_standstill` if a task never waits.
+    """
 
     def __init__(self) -> None:
         super().__init__()
         self.on_standstill: Callable[[trio.lowlevel.Task], None] = lambda task: None
         self.at_host: System | None = None
-        """Whose current folder is that of this process."""
+        """The host whose working directory is currently that of the process."""
         self._moved_s = 0.0
         self._turns = 0
 
     def task_scheduled(self, task: trio.lowlevel.Task) -> None:
-        """See `trio.abc.Instrument`."""
+        """Count the task steps since virtual time last advanced, and report a livelock at `MOST_TURNS`."""
         self._quiet_until = 0.0
         if self.now != self._moved_s:
             self._moved_s, self._turns = self.now, 0
@@ -101,7 +111,8 @@ class _Clock(VirtualClock):
             self.on_standstill(task)
 
     async def let_others_run(self, most_rounds: int) -> None:
-        """Yield until no other task can run, but at most so often. Time does not advance."""
+        """Yield to other tasks until none of them can run, at most `most_rounds` times. Virtual time does not
+        advance."""
         quiet_rounds = 0
         for _ in range(most_rounds):
             before = self._turns
@@ -112,7 +123,8 @@ class _Clock(VirtualClock):
                 return
 
     def before_task_step(self, task: trio.lowlevel.Task) -> None:
-        """See `trio.abc.Instrument`."""
+        """Switch to the working directory of the host of `task` before the task runs, and defer the task if that host
+        is busy."""
         host = task.context.get(HOST)
         active.dying = False
         if host is not None:
@@ -124,15 +136,16 @@ class _Clock(VirtualClock):
 
 
 class _EventTrace(Trace):
-    """The trace of a world. Garbage is collected at fixed places in it: when objects die is then a matter of the seed."""
+    """The trace of a world, which also runs the garbage collector at fixed event counts, so that objects are freed
+    reproducibly."""
 
     def __init__(self) -> None:
         super().__init__()
         self.latest: deque[tuple[float, str, str, str, bytes]] = deque(maxlen=PACKETS)
-        """The fields of the last packets."""
+        """The latest packets, for the report, as (time, kind, source, target, data)."""
 
     def add(self, kind: str, now: float, source: str, target: str, data: bytes = b"") -> None:
-        """One event."""
+        """Add an event to the trace, remember it if it is a packet, and collect garbage if that is due."""
         super().add(kind, now, source, target, data)
         if target:
             self.latest.append((now, kind, source, target, data))
@@ -168,14 +181,16 @@ class World:
         self._remove_folder: weakref.finalize[..., World] | None = None
         self._plan = plan
         self._sweep: SweepRun | None = None
-        """What counts the crash points, and crashes at one, while the test runs."""
+        """The sweep run that counts this world's points and injects a fault at one, or None. It is reset when the test
+        ends."""
         self._marked: MarkedCalls | None = None
         self._has_reacted = False
         self._trace = _EventTrace()
         self._story: list[tuple[float, str]] = []
-        """What happened to hosts and links, for people: (time, text)."""
+        """The notes for the report about what happened to hosts and links, as (time, text)."""
         self._story_sources: list[SourceLine | None] = []
-        """The program's line behind each note. The trace must not have it, or an edit of a test would change its hash."""
+        """The program's source line that caused each note. It is kept out of the trace, or editing a test would change
+        the hash."""
         self._at_end: tuple[float, int] | None = None
         """When the main function ended: the time, and the number of notes."""
         self._state_notes: list[tuple[int, str, str]] = []
@@ -185,13 +200,13 @@ class World:
         self.net = Network(self.rng("net"), self._clock, self._trace, conditions or LinkConditions(), self.note)
         self._simulation = Simulation(self._clock, self._trace, self.rng, self.note)
         self._ended_s: float | None = None
-        """When it ended, in virtual seconds."""
+        """The virtual time at which the world ended, or None if it has not ended."""
         self._early: list[Callable[[], None]] = []
         self._made: list[str] = []
         """The names of the hosts that `host` has made."""
         self._has_asyncio_host = False
         self._guest: object = None
-        """What a simulated shardkv keeps here, if one was started."""
+        """The state of the simulated shardkv cluster that was started in this world, if any."""
         self.here = self._new_host("test", (), Host)
         self._simulation.here = self.here._system
 
@@ -208,7 +223,7 @@ class World:
         return self._clock.now
 
     def note(self, text: str) -> None:
-        """Something that the report of a failure should tell."""
+        """Add `text`, with the current time, to the report that a failure shows."""
         note_next_step(self._story)
         self._story.append((self._clock.now, text))
         self._story_sources.append(calling_line(sys._getframe(1)))
@@ -255,8 +270,11 @@ class World:
         return host
 
     def _add_folder(self) -> Path:
-        """Make the folder before the world begins: then its name is no matter of the seed, and other processes do not get
-        the same."""
+        """Return the temporary directory for the hosts' folders, and create it on the first call.
+
+        It must be created before the world runs. Otherwise its random name would come from the seed, and other
+        processes would get the same name.
+        """
         if self._disks.folder is None:
             self._disks.folder = os.path.realpath(tempfile.mkdtemp(prefix="world-"))
             self._remove_folder = weakref.finalize(self, shutil.rmtree, self._disks.folder, ignore_errors=True)
@@ -269,7 +287,8 @@ class World:
             self._remove_folder()
 
     def _keep_folder(self) -> str:
-        """A report names the hosts' files, so they are never removed. Returns where they are."""
+        """Keep the hosts' folders from being deleted, because a report refers to them. Return the directory that
+        contains them."""
         if self._remove_folder is not None:
             self._remove_folder.detach()
         return self._disks.folder or ""
@@ -335,7 +354,10 @@ class World:
         return names
 
     def _retarget_disk_fault(self, fault: Fault, own: list[str]) -> Fault:
-        """A peer keeps nothing in the folder of its host. So a fault of that disk goes to one of the test's `own` hosts."""
+        """Return `fault`, but if it is a disk fault of a cluster's peer, move it to one of the test's `own` hosts.
+
+        A peer keeps nothing in its host's folder, so the fault would have no effect there.
+        """
         if fault.kind not in OF_DISKS or fault.host in own:
             return fault
         return fault._replace(host=self.rng("disk fault", fault.begin_s).choice(own))
@@ -397,7 +419,11 @@ class World:
         return found[0]
 
     def _attach(self, play: SweepRun) -> None:
-        """Be one run of a sweep. With crashes, it is strict: a crash that loses less than a real one would count as tried."""
+        """Make this world the run `play` of a sweep, and connect the sweep's hooks.
+
+        A sweep of crashes makes the world strict, because a crash that loses less than a real one must not count as
+        tried.
+        """
         play.begin(self.seed, self._made)
         self._sweep = play
         play.attach(self._simulation)
@@ -424,7 +450,7 @@ class World:
                 self._sweep.hosts_are_reacting = False
 
     def _spawn(self, act: Callable[..., Awaitable[Any]], *args: Any) -> None:
-        """Start a task of the world; if it does not run yet, as soon as it does."""
+        """Start `act(*args)` as a task of the world: at once, or as soon as the world runs."""
         if self._simulation.nursery is None:
             self._early.append(partial(contextvars.copy_context().run, self._spawn, act, *args))
         else:
@@ -484,7 +510,7 @@ class World:
             host._end_tasks(clockwork.start_soon)
 
     def report(self) -> list[str]:
-        """What happened, for people: a line each."""
+        """Return the lines of a report on what has happened in this world."""
         if self._ended_s is not None:
             state = f"ended after {self._ended_s:.3f}"
         elif active.world is self._simulation:  # a subtest is reported while its test goes on
@@ -502,7 +528,8 @@ class World:
 
     @contextmanager
     def _deterministic_runtime(self) -> Iterator[None]:
-        """Chance comes from the seed, and garbage is collected at fixed moments. Both are as before when the block ends."""
+        """Seed `random` and Trio's scheduler, and turn off automatic garbage collection, for the duration of the
+        block."""
         state = random.getstate()
         random.seed(self.rng("random").getrandbits(64))
         collecting = gc.isenabled()

@@ -1,4 +1,4 @@
-"""What tasks wait for: a simulated socket to become readable or writable."""
+"""`Waitable`, through which tasks and asyncio loops wait for a simulated socket to become readable or writable."""
 
 from __future__ import annotations
 
@@ -13,17 +13,21 @@ import trio
 from outcome import Error
 
 ANYWHERE = ("0.0.0.0", "::")
-"""The addresses that stand for all of a host's own."""
+"""The IPv4 and IPv6 wildcard addresses, which stand for all addresses of a host."""
 
 
 class Waitable:
-    """One task may wait to read, and one to write. `readable` and `writable` are what they wait for."""
+    """The base class for the kernel's side of a simulated socket, on which one task may wait to read and one to write.
+
+    Subclasses define `readable` and `writable`.
+    """
 
     def __init__(self) -> None:
         self._reader: trio.lowlevel.Task | None = None
         self._writer: trio.lowlevel.Task | None = None
         self.watchers: dict[int, tuple[int, Callable[[], None]]] = {}
-        """By descriptor: the events for which an asyncio loop waits, and what tells it."""
+        """The registrations of asyncio loops, by descriptor: the events that the loop waits for, and the callback that
+        notifies it."""
 
     @property
     def has_writer(self) -> bool:
@@ -48,11 +52,11 @@ class Waitable:
         return True
 
     def events(self) -> int:
-        """What `poll` says."""
+        """Return the socket's current `poll` event mask."""
         return select.POLLIN * self.readable | select.POLLOUT * self.writable
 
     async def wait_readable(self) -> None:
-        """As `trio.lowlevel.wait_readable`."""
+        """Wait until the socket is readable, as `trio.lowlevel.wait_readable` does."""
         if self._reader is not None:
             raise trio.BusyResourceError("another task is already reading from this socket")
         if self.readable:
@@ -67,7 +71,7 @@ class Waitable:
         await trio.lowlevel.wait_task_rescheduled(abort)
 
     async def wait_writable(self) -> None:
-        """As `trio.lowlevel.wait_writable`."""
+        """Wait until the socket is writable, as `trio.lowlevel.wait_writable` does."""
         if self._writer is not None:
             raise trio.BusyResourceError("another task is already writing to this socket")
         if self.writable:
@@ -82,7 +86,7 @@ class Waitable:
         await trio.lowlevel.wait_task_rescheduled(abort)
 
     def wake_reader(self) -> None:
-        """It is readable now."""
+        """Wake the task and the asyncio loops that are waiting for the socket to become readable."""
         if self.watchers:
             self._notify_watchers(EVENT_READ)
         if self._reader is not None:
@@ -90,7 +94,7 @@ class Waitable:
             trio.lowlevel.reschedule(task)
 
     def wake_writer(self) -> None:
-        """It is writable now."""
+        """Wake the task and the asyncio loops that are waiting for the socket to become writable."""
         if self.watchers:
             self._notify_watchers(EVENT_WRITE)
         if self._writer is not None:
@@ -98,7 +102,7 @@ class Waitable:
             trio.lowlevel.reschedule(task)
 
     def wake_for_close(self) -> None:
-        """The program closes it while its own tasks wait: they get the error that Trio raises then."""
+        """Raise `trio.ClosedResourceError` in the tasks that are waiting for the socket, because it is being closed."""
         waiting = [task for task in (self._reader, self._writer) if task is not None]
         self._reader = self._writer = None
         for task in waiting:
@@ -106,5 +110,5 @@ class Waitable:
 
 
 def would_block() -> NoReturn:
-    """The error of a non-blocking call that would have to wait."""
+    """Raise the `BlockingIOError` of a non-blocking call that would have to wait."""
     raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))
