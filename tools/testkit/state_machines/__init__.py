@@ -1,4 +1,4 @@
-"""Users' own state machines on our Raft.
+"""Support for running and testing user-defined state machines on shardkv's Raft.
 
 simple_machine     the base class
 determinism        checks a machine without a cluster

@@ -1,7 +1,7 @@
-"""The client of a group that runs somebody's own state machine, in a simulation or in real processes.
+"""The client of a group that runs a user-defined state machine, in a simulation or in real processes.
 
-It sends a command as a WRITE with the fields of an `Operation`. The reply is the bytes that the state machine returns, or
-an array that begins with a `Code` (`GroupServer.encode`).
+It sends a command as a WRITE with the fields of an `Operation`. The reply is the bytes that the state machine returns,
+or an array that begins with a `Code` (`GroupServer.encode`).
 """
 
 from __future__ import annotations
@@ -21,14 +21,16 @@ from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Method
 
 ANSWER_S = 1.0
-"""How long a client waits for the answer of one peer."""
+"""The timeout for one peer's reply to a command."""
 PAUSE_S = (0.01, 0.05)
-"""How long it waits between two tries."""
+"""The range of the random delay before a command is retried."""
 
 
 class CommandClient:
-    """Sends commands to such a group. `addresses` are in the order of the peers' numbers. `on_retry` is called before a
-    command is sent again."""
+    """A client that sends commands to a Raft group which runs a user-defined state machine.
+
+    `addresses` are in the order of the peers' numbers. `on_retry` is called before a command is sent again.
+    """
 
     _method = int(Method.WRITE)
 
@@ -52,7 +54,7 @@ class CommandClient:
         self._number = 0
         self._next_peer = 0
         self._refusing: set[int] = set()
-        """The peers that would refuse the last command again."""
+        """The numbers of the peers that have refused the current command, and would refuse it again."""
         self._one_at_a_time = trio.Lock()
 
     async def call(self, command: bytes) -> bytes:
@@ -96,7 +98,7 @@ class CommandClient:
                 raise Maybe(why)
 
     async def _try_one_peer(self, operation: Operation) -> OperationOutcome:
-        """Ask one peer, and choose the one to ask next."""
+        """Send `operation` to one peer and return the outcome. This also chooses the peer to try next."""
         peer = self._next_peer % len(self._addresses)
         self._next_peer = peer + 1  # unless this one answers
         self._refusing.discard(peer)
@@ -105,7 +107,8 @@ class CommandClient:
                 self._addresses[peer], self._method, list(operation), gid=self._gid, timeout_s=ANSWER_S
             )
         except CallFailed as error:
-            if isinstance(error, TurnedAway | TooLong) and not isinstance(error, Untrusted):  # that may be replaced
+            # An untrusted peer may be replaced.
+            if isinstance(error, TurnedAway | TooLong) and not isinstance(error, Untrusted):
                 self._refusing.add(peer)
             return (Unknown if error.sent else NotTaken)(str(error))
         outcome = self._decode_reply(reply)

@@ -1,7 +1,7 @@
-"""Can this state machine be replicated? `check_machine` finds out without a cluster.
+"""`check_machine`, which tests without a cluster whether a state machine is deterministic, and so can be replicated.
 
-Peers execute the same commands in the same order, and must come to the same state. So the check executes them in four ways,
-and all replies and states must be equal:
+Peers execute the same commands in the same order, and must reach the same state. So the check executes them in four
+ways, and all replies and states must be equal:
 
 * with one object;
 * with a new object for each command, as if the peer restarted each time;
@@ -32,9 +32,9 @@ from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.tools.legacy.names import legacy_options
 
 DAY_S = 86400
-"""By how much the clock of the other process is ahead."""
+"""How far the wall clock of the subprocess is set ahead, to reveal a state machine that reads the clock."""
 SHOWN = 80
-"""How many characters of a reply are shown."""
+"""The maximum number of characters of a command or a reply in an error message."""
 SNAPSHOT_PERIOD = 7
 """In some runs an object misses every 7th command, so seven runs let it miss each command once. It is a prime,
 so that a run does not miss the same command of a short round each time."""
@@ -42,7 +42,7 @@ SNAPSHOT_COMMANDS = 100
 """Most runs with snapshots execute only this many of the first commands, to keep the check of a long list fast."""
 
 Outcome = list[str]
-"""Of one command: the reply, the state hash, and a hash of all rows."""
+"""The result of executing one command: the reply, the machine's state hash, and a hash of all rows."""
 
 
 def check_machine(machine: Callable[[], StateMachine], commands: Iterable[bytes]) -> None:
@@ -69,7 +69,8 @@ def check_machine(machine: Callable[[], StateMachine], commands: Iterable[bytes]
 
 
 def _check_snapshots(machine: Callable[[], StateMachine], commands: Sequence[bytes], once: list[Outcome]) -> None:
-    """Check that objects give the outcomes `once` although each of them misses some of the commands."""
+    """Check that the commands give the outcomes `once` even if each machine object misses some of them, as after a
+    snapshot."""
     __tracebackhide__ = True
     rule = "a snapshot replaces the tables under a running object, so it must not rely on a copy of them in attributes"
     for executors in _snapshot_runs(commands):
@@ -102,10 +103,11 @@ def _snapshot_runs(commands: Sequence[bytes]) -> Iterator[Sequence[Hashable]]:
 def execute_commands(
     machine: Callable[[], StateMachine], commands: Sequence[bytes], executors: Sequence[Hashable] | None = None
 ) -> list[Outcome]:
-    """Execute the commands on one set of tables. Raises `AssertionError` if one raises an exception.
+    """Execute `commands` on one set of tables, and return their outcomes. Raises `AssertionError` if one raises an
+    exception.
 
-    `executors` has a label for each command, and commands with equal labels are executed by the same object. If it is
-    shorter than `commands`, the rest is left out. By default, one object executes all.
+    `executors` has a label for each command, and commands with equal labels are executed by the same machine object. If
+    it is shorter than `commands`, the rest are left out. By default, one object executes them all.
     """
     __tracebackhide__ = True
     labels = ["main"] * len(commands) if executors is None else executors
@@ -177,7 +179,8 @@ def _execute_in_subprocess(machine: Callable[[], StateMachine], commands: Sequen
 
 
 def main() -> None:
-    """Execute the commands that standard input has, and write their outcomes."""
+    """Act as the subprocess of `check_machine`: execute the commands from standard input, and print their outcomes as
+    JSON."""
     now, now_ns = time.time, time.time_ns
     time.time = lambda: now() + DAY_S
     time.time_ns = lambda: now_ns() + DAY_S * 10**9

@@ -1,5 +1,5 @@
-"""Real processes that run somebody's own state machine: one group, number 0, with the peers `server-0-0`, `server-0-1` and so
-on. The class must be importable from its module.
+"""Real processes that run a user-defined state machine: one group, number 0, with the peers `server-0-0`, `server-0-1`
+and so on. The class must be importable from its module.
 
 `ProcessGroup` is for tests. `shardkv.tools.chaos.machine` uses the other classes, too.
 """
@@ -35,7 +35,7 @@ from shardkv.tools.testkit.state_machines.machine_peer import create_machine_pee
 GID = 0
 ANSWER_S = 30.0
 EQUAL_S = 30.0
-"""How long it may take until all peers have applied the same commands."""
+"""The default timeout for all peers to have applied the same commands."""
 
 
 class LocalMachineCluster(LocalCluster):
@@ -44,7 +44,7 @@ class LocalMachineCluster(LocalCluster):
     machine: type[StateMachine]
 
     def process(self, name: str) -> PeerProcess:
-        """See `LocalCluster.process`."""
+        """Return the process of the peer `name`, set up to run the user's state machine instead of `shardkv serve`."""
         known = name in self.processes
         process = super().process(name)
         if known:
@@ -67,14 +67,17 @@ class LocalMachineCluster(LocalCluster):
                 create_machine_peer(settings, self.machine)
 
     async def _publish_first_config(self, rpc: RpcClient, manifest: Manifest) -> None:
-        """There is no configuration."""
+        """Do nothing, because a group with a user-defined state machine has no shard configuration."""
 
     async def _wait_for_tokens(self, rpc: RpcClient, manifest: Manifest, names: Sequence[str]) -> None:
         """Do nothing: without controllers, there is no list of tokens."""
 
 
 async def compare_state_hashes(rpc: RpcClient, addresses: Mapping[str, str], limit_s: float = EQUAL_S) -> str:
-    """Wait until all peers have applied the same commands, and compare their state hashes. Returns what is wrong, or ""."""
+    """Wait until all peers have applied the same commands, and compare their state hashes.
+
+    Return "" if they are equal, or a description of the mismatch or of the timeout after `limit_s`.
+    """
     statuses: dict[str, PeerStatus] = {}
     with trio.move_on_after(limit_s):
         while True:

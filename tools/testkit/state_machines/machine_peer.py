@@ -1,8 +1,8 @@
-"""A process that runs one peer with somebody's own state machine: `python -m
+"""A process that runs one peer with a user-defined state machine: `python -m
 shardkv.tools.testkit.state_machines.machine_peer MODULE:CLASS FILE ...`.
 
-Everything else is as in `shardkv serve`, which also has the same options. `shardkv.tools.testkit.state_machines.client` is
-its client.
+Everything else is as in `shardkv serve`, which also has the same options. `shardkv.tools.testkit.state_machines.client`
+is its client.
 """
 
 from __future__ import annotations
@@ -37,7 +37,10 @@ Machine = Callable[[], StateMachine]
 
 
 class HostedMachine(VersionedMachine):
-    """Puts somebody's state machine in the place of ours. It has commands, but no reads, versions or shards."""
+    """An adapter that lets a peer run a user-defined state machine instead of the key/value store.
+
+    It supports commands, but no reads, versions or shards.
+    """
 
     _alarm_checks_time = False
 
@@ -48,35 +51,37 @@ class HostedMachine(VersionedMachine):
         self.settles_late = getattr(machine, "settles_late", False)  # a machine need not be a subclass
 
     def _knows(self, txn: ReadTxn, command: bytes, level: int) -> bool:
-        """Its commands have no levels."""
+        """Return True, because a user's commands do not depend on a feature level."""
         return True
 
     def moves_shards(self, command: bytes) -> bool:
-        """There are no shards."""
+        """Return False, because a user's machine has no shards."""
         return False
 
     def shard_count(self, txn: ReadTxn) -> int:
-        """There are none."""
+        """Return 0, because a user's machine has no shards."""
         return 0
 
     def scope(self, txn: ReadTxn, command: bytes) -> bytes | None:
-        """See `StateMachine`."""
+        """Return the session scope that the user's machine assigns to `command`, or None if the command has no
+        session."""
         return self.machine.scope(txn, command)
 
     def apply(self, txn: WriteTxn, command: bytes, at: AppliedAt, tick: int | None) -> bytes:
-        """See `StateMachine`."""
+        """Apply `command` to the user's machine, and return its reply."""
         return self.machine.apply(txn, command, at, tick)
 
     def for_client(self, reply: bytes) -> bytes:
-        """The reply as it is: only its machine knows what it means."""
+        """Return `reply` unchanged, because only the user's machine knows its format."""
         return reply
 
     def settle(self, txn: WriteTxn) -> None:
-        """See `StateMachine`."""
+        """Forward to `StateMachine.settle` of the user's machine."""
         self.machine.settle(txn)
 
     def grows(self, command: bytes) -> bool:
-        """See `StateMachine`."""
+        """Return whether the user's machine says that `command` needs disk space, and may be refused on a nearly full
+        disk."""
         return self.machine.grows(command)
 
     def weight(self, command: bytes) -> int:
@@ -84,7 +89,7 @@ class HostedMachine(VersionedMachine):
         return self.machine.weight(command)
 
     def refuse(self, why: SessionRefusal, tick: int) -> bytes:
-        """See `StateMachine`."""
+        """Return the user's machine's reply to a command that its session has refused for the reason `why`."""
         return self.machine.refuse(why, tick)
 
     def background(self, txn: WriteTxn, budget: int) -> bool:
@@ -92,7 +97,7 @@ class HostedMachine(VersionedMachine):
         return self.machine.background(txn, budget)
 
     def state_hash(self, txn: ReadTxn) -> bytes:
-        """See `StateMachine`."""
+        """Return the hash of the state of the user's machine."""
         return self.machine.state_hash(txn)
 
     def alarm(self, txn: ReadTxn) -> Alarm | None:
@@ -109,19 +114,19 @@ class HostedMachine(VersionedMachine):
 
 
 def load_machine_class(name: str) -> Machine:
-    """The class that "module:Class" names. Raises `ImportError` or `AttributeError`."""
+    """Import and return the class that `name` gives as "module:Class". Raises `ImportError` or `AttributeError`."""
     module, _, attribute = name.partition(":")
     found: Machine = getattr(import_module(module), attribute)
     return found
 
 
 def create_machine_peer(spec: PeerSettings, machine: Machine, *, forming: bool = False) -> None:
-    """Create the directory of a peer; see `create_peer`."""
+    """Create the data directory of a peer that runs the user's `machine`. See `create_peer`."""
     create_peer(spec, HostedMachine(machine()), forming=forming)
 
 
 def main(arguments: list[str]) -> int:
-    """Run the program, and return its exit code."""
+    """Run a peer, and return its exit code. `arguments` are "MODULE:CLASS", followed by those of `shardkv serve`."""
     name, *words = arguments
     machine = load_machine_class(name)
 

@@ -1,4 +1,4 @@
-"""A base class for state machines that people write themselves, to test them on our Raft."""
+"""A base class for user-defined state machines, with which they can be tested on shardkv's Raft."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from shardkv.raftlog.machine import AppliedAt, SessionRefusal, StateMachine
 from shardkv.store.engine import ReadTxn, WriteTxn
 
 _SCOPE = b"all"
-"""The place of all sessions."""
+"""The single scope in which the sessions of all clients are stored."""
 
 
 class SimpleMachine(StateMachine):
@@ -37,7 +37,8 @@ class SimpleMachine(StateMachine):
     tables: tuple[str, ...] = ()
     """The names of the tables. Those for sessions are added."""
     time_ms: int = 0
-    """The time of the command that is executed, in ms since 1970. It is the same on all peers, and never runs back."""
+    """The time of the command that is being executed, in ms since 1970. It is the same on all peers, and never goes
+    backwards."""
 
     def __init_subclass__(cls) -> None:
         cls.tables = tuple(dict.fromkeys((*cls.tables, *sessions.TABLES)))
@@ -47,24 +48,24 @@ class SimpleMachine(StateMachine):
         raise NotImplementedError
 
     def apply(self, txn: WriteTxn, command: bytes, at: AppliedAt, tick: int | None) -> bytes:
-        """Call `execute`. Clients in tests do not need the tick."""
+        """Set `time_ms` to the command's time, and return the reply of `execute`. `tick` is ignored."""
         self.time_ms = at.time_ms
         return self.execute(txn, command)
 
     def scope(self, txn: ReadTxn, command: bytes) -> bytes | None:
-        """All clients have their sessions in one place."""
+        """Return the same session scope for every command, so that all clients' sessions are stored together."""
         return _SCOPE
 
     def refuse(self, why: SessionRefusal, tick: int) -> bytes:
-        """The reply to a client whose session was removed, because there were too many other clients."""
+        """Return the reply to a command that its session has refused, for example because the session has expired."""
         return f"refused: {why.name.lower()}".encode()
 
     def grows(self, command: bytes) -> bool:
-        """No command is refused when a disk is nearly full."""
+        """Return False, so that no command is refused when the disk is nearly full."""
         return False
 
     def state_hash(self, txn: ReadTxn) -> bytes:
-        """A hash of all tables."""
+        """Return a hash of all rows of all tables."""
         digest = blake2b(digest_size=16)
         for table in self.tables:
             digest.update(b"table %s " % table.encode())

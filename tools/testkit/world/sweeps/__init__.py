@@ -1,5 +1,5 @@
-"""A fault at each point of a test: a crash, a broken connection, a cancellation, a kill or a pause.
-The caller makes a world for each run.
+"""Sweeps, which rerun a test with a fault at each of its points: a crash, a broken connection, a cancellation, a kill
+or a pause. The caller creates a new world for each run.
 
 sweep          chooses the runs, and groups their failures
 sweep_run      one run: counts the points, and causes a fault at the chosen ones

@@ -1,4 +1,5 @@
-"""`World.cancellable`, which marks a call. In each run, a sweep cancels the call after another step of its host."""
+"""The implementation of `World.cancellable`, which marks a block. A sweep cancels the block after a different step of
+its host in each run."""
 
 from __future__ import annotations
 
@@ -26,7 +27,7 @@ class MarkedCalls(trio.abc.Instrument):
         self.open: list[Cancellable] = []
 
     def open_on_host(self, host: str) -> list[Cancellable]:
-        """Return the open blocks of a host."""
+        """Return the marked blocks that are currently running on the host named `host`."""
         return [call for call in self.open if call._host.name == host]
 
     def _open_on_host_of(self, task: trio.lowlevel.Task) -> list[Cancellable]:
@@ -34,12 +35,15 @@ class MarkedCalls(trio.abc.Instrument):
         return [] if host is None or host.on_asyncio else self.open_on_host(host.name)
 
     def task_scheduled(self, task: trio.lowlevel.Task) -> None:
-        """See `trio.abc.Instrument`."""
+        """Note, in each open block on the host of `task`, that a task has been woken."""
         for call in self._open_on_host_of(task):
             call._has_new_wake_up = True
 
     def before_task_step(self, task: trio.lowlevel.Task) -> None:
-        """See `trio.abc.Instrument`."""
+        """Offer a cancellation point between the wake-up of `task` and its step, for each open block on its host.
+
+        This also notices when a pending cancellation is really delivered to the block.
+        """
         for call in self._open_on_host_of(task):
             # Trio does not tell in any public way whether an `await` is about to raise.
             if call._is_pending and isinstance(getattr(task._next_send, "error", None), trio.Cancelled):
@@ -65,7 +69,8 @@ class Cancellable:
         self._outer_nurseries = 0
         self._has_new_wake_up = False
         self._is_pending = False
-        """Whether its scope was cancelled at a moment after which the block may end without another `await`."""
+        """Whether the block's scope was cancelled at a moment after which the block may finish without another
+        `await`."""
 
     def __enter__(self) -> Cancellable:
         if self._calls is None:
@@ -87,14 +92,19 @@ class Cancellable:
         return self
 
     def _after_a_step(self) -> None:
-        """Offer the moment at which a task of the host has run up to its next wait: a real deadline could pass then."""
+        """Offer a cancellation point after a task of the host has run up to its next wait, where a real deadline could
+        pass."""
         self._play.marked_lines[self._line] = True
         self._has_new_wake_up = False
         if self._is_chosen():
             self._cancel()
 
     def _is_chosen(self, when: str = "", *, series: str = "") -> bool:
-        """Offer a point at which the block waits. Return whether the caller must cancel it."""
+        """Offer the sweep a cancellation point where the block is waiting, and return whether the caller must cancel
+        it.
+
+        `when` is added to the point's description.
+        """
         if not self._play.is_counting_points(series=series):  # walking the stack is expensive
             return False
         where = hangs.format_await_site(self._task, self._outer_nurseries)

@@ -1,8 +1,10 @@
-"""The kills of a sweep that strike at file calls.
+"""The points at file calls where a sweep kills a host's programs and restarts them.
 
-A kill leaves unsynced changes for the restarted program to find. It may then confirm what a later power cut takes.
+A kill leaves unsynced changes for the restarted program to find. The program may then acknowledge data that a later
+power cut loses.
 
-Looking for these points changes nothing in a run, so a sweep without "kill" looks too, and can say what it leaves out.
+Looking for these points changes nothing in a run. So a sweep without "kill" looks for them too, and can report what it
+leaves out.
 """
 
 from __future__ import annotations
@@ -21,17 +23,18 @@ IN_A_CALLBACK = "kills at file calls inside callbacks of SQLite, or in tasks tha
 
 
 class FileKillPoints:
-    """The file calls of one run, as points for `play`. It is the `KillSweeper` of the hosts' files."""
+    """The `KillSweeper` of one sweep run, which offers the hosts' file calls to `play` as points for a kill."""
 
     def __init__(self, play: SweepRun, hosts: Mapping[str, ProcessControl]) -> None:
         self._play, self._hosts = play, hosts
 
     def needs_call_log(self, host: HostFiles) -> bool:
-        """See `KillSweeper`."""
+        """Return whether the file calls of `host` must be logged for this run's report."""
         return (self._play.series == AT_FILES or len(self._play.cuts) > 1) and self._play.targets_host(host.name)
 
     def before_explicit_crash(self, host: HostFiles) -> None:
-        """See `KillSweeper`."""
+        """Offer the test's own power cut of `host` as a point, so that the sweep can try each disk state that it can
+        leave."""
         if self._play.has_points_now(host) or self._play.sweeps_later_crash(host):
             if self._play.retries and host.disk is not None:
                 self._play.unsynced_at[len(self._play.found) + 1] = host.disk.unsynced_names()
@@ -40,7 +43,8 @@ class FileKillPoints:
             self._play.has_unswept_own_cut = True
 
     def offer_kill(self, host: HostFiles, what: str) -> str:
-        """See `KillSweeper`."""
+        """Offer a kill of `host` at the point `what`. Return the point's description if the caller must kill and
+        restart it, or else ""."""
         play, disk = self._play, host.disk
         if disk is None or not play.targets_host(host.name):
             return ""
@@ -60,7 +64,10 @@ class FileKillPoints:
         return where
 
     def _can_kill(self, host: HostFiles) -> bool:
-        """Return whether this moment is a point for a kill. Note a gap if it has unsynced changes, and yet is none."""
+        """Return whether `host` can be killed at this file call, which also requires that it has unsynced changes.
+
+        If it has some but cannot be killed here, record the reason for the summary.
+        """
         assert host.disk is not None
         # The caller of `host.run` would get `HostCrashed`, which a test of kills need not expect at a file call.
         starts_again = host.system.has_programs and not self._hosts[host.name]._callers

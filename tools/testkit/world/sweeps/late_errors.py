@@ -17,7 +17,11 @@ from shardkv.tools.testkit.world.base.current import HostDown
 from shardkv.tools.testkit.world.sweeps.sweep_run import SweepRun
 
 NETWORK_ERRORS = (ConnectionError, IncompleteReadError, socket.gaierror, ssl.SSLError)
-"""Memory channels raise `BrokenResourceError` too, so it counts only through its cause."""
+"""The exception classes that count as network errors.
+
+`trio.BrokenResourceError` is not listed, because memory channels raise it too. It counts only if its cause is a network
+error.
+"""
 NETWORK_ERRNOS = (errno.ETIMEDOUT, errno.ENOTCONN, errno.EHOSTUNREACH, errno.ENETUNREACH)
 STOPS = (trio.Cancelled, HostDown, KeyboardInterrupt, GeneratorExit)
 

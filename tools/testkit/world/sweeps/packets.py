@@ -1,6 +1,7 @@
-"""The points of a sweep that lie on the network, and the faults that it injects there.
+"""A sweep's points at packets and DNS lookups, and the faults that it injects there.
 
-A packet is divided only in the run that strikes inside it. So looking for those points changes nothing in the other runs.
+A packet is split only in the run that injects a fault inside it. So looking for those points changes nothing in the
+other runs.
 """
 
 from __future__ import annotations
@@ -22,7 +23,8 @@ from shardkv.tools.testkit.world.sweeps.sweep_run import FINE, ONLY_BY_NAME, PAU
 IN_PARTS = "TCP may deliver a write in parts. To leave that out: world.net.conditions = LinkConditions(split=0)"
 UNWRITTEN = "The sweep dropped data that the host had written. What the host did after that write is not undone."
 READ_S = 0.001
-"""By this time a program has seen a packet, even on an asyncio loop that wakes up late."""
+"""The time within which a program is sure to have seen a packet that has arrived, even on an asyncio loop that wakes up
+late."""
 
 
 class ProcessControl(Protocol):
@@ -36,24 +38,27 @@ class ProcessControl(Protocol):
         """Kill the programs, and start them again."""
 
     def pause(self) -> None:
-        """Stop the programs."""
+        """Pause the host's programs, as SIGSTOP does."""
 
     def resume(self) -> None:
         """Let the programs continue."""
 
 
 class PacketPoints:
-    """The packets and lookups of one run, as points for the kinds of fault that `play` asks for."""
+    """The hooks that offer the packets and DNS lookups of one run to the sweep run `play` as points, and inject the
+    chosen fault."""
 
     def __init__(self, play: SweepRun, net: Links, hosts: Mapping[str, ProcessControl], marked: MarkedCalls) -> None:
         self._play, self._net, self._hosts, self._marked = play, net, hosts, marked
         self._breaks = tuple(kind for kind in connection_faults.EFFECTS if kind in play.kinds)
         self._stops = tuple(kind for kind in ONLY_BY_NAME if kind in play.kinds)
         self._due_replies: dict[TcpEndpoint, trio.Event] = {}
-        """The clients whose latest data has had no reply, oldest first. The reply's arrival sets the event."""
+        """The client endpoints that are waiting for a reply to their latest data, oldest first, each with an event that
+        the reply sets."""
 
     def latest_unanswered_request(self, host: str) -> trio.Event | None:
-        """Return the event of the latest request that the host has not answered, if there is one."""
+        """Return the event that is set when the host named `host` replies to its latest unanswered request, or None if
+        there is none."""
         due = reversed(self._due_replies.items())
         return next((reply for client, reply in due if client.remote_host.name == host), None)
 
@@ -65,7 +70,7 @@ class PacketPoints:
             self._due_replies[sender] = self._due_replies.pop(sender, trio.Event())
 
     def watch(self) -> None:
-        """Attach to the network."""
+        """Install the network hooks that the run's kinds of fault need."""
         if self._breaks or self._stops:
             self._net._packet_watchers.append(self._between_packets)
         if self._breaks or self._stops or "cancel" in self._play.kinds:
@@ -123,7 +128,8 @@ class PacketPoints:
     # --- broken connections and cancellations --------------------------------------------------------------------------
 
     def _offer_break(self, end: TcpEndpoint, kinds: tuple[str, ...], when: str, *, series: str = "") -> str:
-        """Return how the caller must break the connection now, or ""."""
+        """Offer a point for breaking the connection of `end` with one of `kinds`. Return the kind that the caller must
+        inject, or ""."""
         kinds = tuple(kind for kind in kinds if connection_faults.can_break_at_a_packet(end, kind))
         if not kinds or not (host := self._first_swept_host(end.host, end.remote_host)):
             return ""
@@ -150,7 +156,8 @@ class PacketPoints:
     # --- kills and pauses ----------------------------------------------------------------------------------------------
 
     def _offer_stop(self, host: Ports, end: TcpEndpoint, when: str, *, series: str = "") -> str:
-        """Return how the caller must stop the programs of `host` now, or ""."""
+        """Offer a point for killing or pausing the programs of `host`. Return "kill" or "pause" if the caller must do
+        that, or else ""."""
         if not self._stops or end.host is end.remote_host or host.name not in self._play.made:
             return ""
         processes = self._hosts[host.name]
@@ -163,7 +170,8 @@ class PacketPoints:
         return kind
 
     def _offer_sender_stop(self, sender: TcpEndpoint, size: int, when: str) -> bool:
-        """Offer to stop the sender as if it had written only `size` bytes of the data that is on its way."""
+        """Offer to kill or pause `sender`'s host as if it had written only `[:size]` of its next packet. Return whether
+        that was done."""
         if not (kind := self._offer_stop(sender.host, sender, when, series=FINE if size else "")):
             return False
         sender.stall_after(size)

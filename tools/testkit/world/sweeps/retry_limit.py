@@ -20,7 +20,8 @@ from shardkv.tools.testkit.world.net.tcp import TcpEndpoint
 from shardkv.tools.testkit.world.sweeps.sweep_run import SweepRun
 
 LAST_RETRIES_S = 2.0
-"""How long before the end of the pause the hosts continue, so that a live request is waiting when it ends."""
+"""How long before the end of a pause the held-back hosts are released, so that a live request is waiting when it
+ends."""
 
 
 @dataclass

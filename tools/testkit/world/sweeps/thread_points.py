@@ -1,7 +1,7 @@
-"""The pauses of a sweep that hold one thread before it syncs, while the other tasks of its host go on.
+"""The points at which a sweep pauses one thread before it syncs, while the other tasks of its host keep running.
 
-A test of pauses expects late replies. It need not expect a late start, or late work in the background of a host that
-answers. So a thread is held only for as long as a client waits for its reply.
+A test of pauses expects late replies. It need not expect a late start, or late background work on a host that does
+answer. So a thread is paused only for as long as a client is waiting for its reply.
 """
 
 from __future__ import annotations
@@ -24,17 +24,26 @@ ABANDONED = "pauses of a thread that syncs with `abandon_on_cancel=True`"
 
 
 class ThreadPoints:
-    """The calls of threads in one run, as points for `play`. It is the world's `ThreadWatcher`."""
+    """The world's `ThreadWatcher`, which offers the calls in simulated threads to the sweep run `play` as points for a
+    pause."""
 
     def __init__(self, play: SweepRun, packets: PacketPoints) -> None:
         self._play, self._packets = play, packets
         self._reply: trio.Event | None = None
-        """In a run without a fault: the reply that was due when the running function began."""
+        """In the run without a fault: the event of the reply that a client was waiting for when the thread's current
+        function began."""
         self._point = self._syncs = self._changes = 0
-        """That function's point (0 if it has none), and the host's counts before it."""
+        """The host's count of disk changes before the thread's current function.
+
+        `_syncs` is the same for its syncs, and `_point` is the number of the function's point, or 0 if it has none.
+        """
 
     async def before_call(self, host: System, name: str, *, can_be_abandoned: bool) -> None:
-        """See `ThreadWatcher`."""
+        """Offer a pause before a thread of `host` calls the function `name`, if a client is waiting for a reply from
+        that host.
+
+        If this run pauses here, wait until the reply has arrived, or for `PAUSE_S` at most.
+        """
         play, self._reply, self._point = self._play, None, 0
         if (
             not play.is_counting_points(series=AT_FILES)
@@ -59,7 +68,8 @@ class ThreadPoints:
             play.replies[self._point] = None
 
     def after_call(self, host: System) -> None:
-        """See `ThreadWatcher`."""
+        """Mark the thread's point as worth trying if the function that has just ended on `host` has synced or
+        committed."""
         if self._reply is None:
             return
         files, syncs = host.part(HostFiles), host.pace.syncs - self._syncs
