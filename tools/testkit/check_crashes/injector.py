@@ -144,10 +144,13 @@ class Injector:
     # --- in the fork -----------------------------------------------------------------------------------------------------
 
     def connect(self, marks: int) -> None:
-        """In the forked process, which runs the program under test, make every later system call on files wait until the
-        test's process lets it proceed or injects a fault, and let SIGINT act as in a normal program. This is called before
-        the user's `setup` function, so that the calls of threads and child processes which `setup` starts are intercepted
-        too. Buffered writes are announced on the descriptor `marks`."""
+        """Make every later file system call of the forked program wait until the test's process lets it proceed or
+        injects a fault.
+
+        This also makes SIGINT act as in a normal program. Call it in the fork before the user's `setup`, so that the
+        calls of threads and child processes which `setup` starts are intercepted too. Buffered writes are announced on
+        the descriptor `marks`.
+        """
         socket.send_fds(self._theirs, [b"!"], [listener := install_filter()])
         os.close(listener)
         handler = signal.getsignal(signal.SIGINT)
@@ -201,9 +204,11 @@ class Injector:
         return self._ours.fileno() if self._listener < 0 else self._listener
 
     def serve(self, pid: int, position: int) -> None:
-        """In the test's process, answer one intercepted system call of the program under test: let it proceed, or
-        inject the fault. `pid` is the leader of the program's process group, and `position` is the current length of
-        the recorded trace of the program's system calls, by which the call is found in that trace later."""
+        """Answer one intercepted system call of the program under test: let it proceed, or inject the fault.
+
+        Call this in the test's process. `pid` is the leader of the program's process group. `position` is the current
+        length of the strace output, by which the call is found in that trace later.
+        """
         if self._listener < 0:
             (self._listener,) = socket.recv_fds(self._ours, 1, 1, socket.MSG_CMSG_CLOEXEC)[1]  # type: ignore[attr-defined, unused-ignore]
             self._stack.callback(os.close, self._listener)

@@ -2,7 +2,7 @@
 
 program      records any program and checks its files: `shardkv powercut`
 recording    runs a program under strace, and reads what it did
-rules        what this disk model shares with the simulator's
+rules        the rules that this disk model shares with the simulator's
 disk         the model of a disk: what may be lost
-campaign     chooses the states, makes their files and has them checked
+campaign     chooses the crash states, writes their files and checks them
 """

@@ -76,7 +76,7 @@ class HostedMachine(VersionedMachine):
         return reply
 
     def settle(self, txn: WriteTxn) -> None:
-        """Forward to `StateMachine.settle` of the user's machine."""
+        """Let the user's machine write to its tables what `apply` has kept in memory."""
         self.machine.settle(txn)
 
     def grows(self, command: bytes) -> bool:
@@ -85,7 +85,8 @@ class HostedMachine(VersionedMachine):
         return self.machine.grows(command)
 
     def weight(self, command: bytes) -> int:
-        """See `StateMachine`."""
+        """Return how many operations `command` counts for when commands are batched into log entries, as the user's
+        machine says."""
         return self.machine.weight(command)
 
     def refuse(self, why: SessionRefusal, tick: int) -> bytes:
@@ -93,7 +94,7 @@ class HostedMachine(VersionedMachine):
         return self.machine.refuse(why, tick)
 
     def background(self, txn: WriteTxn, budget: int) -> bool:
-        """See `StateMachine`."""
+        """Let the user's machine clean up at most `budget` rows. Return True if there is more to do."""
         return self.machine.background(txn, budget)
 
     def state_hash(self, txn: ReadTxn) -> bytes:
@@ -101,7 +102,7 @@ class HostedMachine(VersionedMachine):
         return self.machine.state_hash(txn)
 
     def alarm(self, txn: ReadTxn) -> Alarm | None:
-        """See `StateMachine`."""
+        """Return the earliest command that the user's machine wants proposed at a set time, or None."""
         return self.machine.alarm(txn)
 
     def read(self, txn: ReadTxn, method: int, args: Any, now_ms: int = 0) -> list[Any]:

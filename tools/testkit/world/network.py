@@ -147,7 +147,7 @@ class Network(Links):
         connection_faults.break_connection(end, kind)
 
     def reaches(self, source: Host, target: Host) -> bool:
-        """Whether a packet may pass now, as far as cuts go."""
+        """Return whether packets from `source` to `target` are currently not blocked by a cut."""
         return not self._blocked or self._blocked.passes(source.name, target.name)
 
     def _reaches(self, source: Ports, target: Ports) -> bool:

@@ -211,7 +211,7 @@ class World:
         self._simulation.here = self.here._system
 
     def rng(self, *purpose: Any) -> Random:
-        """A new generator for one purpose. One more draw from it does not change what others give.
+        """Return a new seeded random generator for one purpose. Drawing from it does not affect any other generator.
 
         The same purpose begins with the same numbers at each call. So keep the generator, or name the round of a loop:
         `world.rng("crash", round)`.
@@ -239,8 +239,8 @@ class World:
         addresses: tuple[str, ...] = (),
         backend: Literal["trio", "asyncio"] = "trio",
     ) -> Host:
-        """A new host, which is up at once. Others reach it by its name. `program(*args)` runs on it, now and after each
-        restart. Without `addresses` it gets an IPv4 address.
+        """Create and return a new host, which is up at once. Others reach it by its name. `program(*args)` runs on it,
+        now and after each restart. Without `addresses` it gets an IPv4 address.
 
         With `backend="asyncio"` all its programs run on an asyncio event loop, also those of `Host.add` and `Host.run`.
         """

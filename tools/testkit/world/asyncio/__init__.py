@@ -2,7 +2,7 @@
 
 process    runs the loop in one Trio task, and ends it
 loop       the event loop that programs see
-selector   what it has in place of `epoll`
+selector   its replacement for `epoll`
 threads    its thread pools
 internals  all private names of asyncio that these use
 patches    what is changed or refused outside of the loop

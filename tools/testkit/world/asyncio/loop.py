@@ -217,7 +217,7 @@ class Loop(internals.SteppedLoop):
         self._wake()
 
     def note_task(self, callback: object, context: Context) -> None:
-        """If this callback is a step of a task, remember the task."""
+        """Remember the task and its `context` if `callback` is a step of an unfinished task."""
         if isinstance(task := getattr(callback, "__self__", None), asyncio.Task) and not task.done():
             self.contexts.setdefault(task, context)
 

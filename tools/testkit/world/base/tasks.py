@@ -240,7 +240,8 @@ class _SpawnWatcher(trio.abc.Instrument):
 
 
 def watch_spawns() -> None:
-    """For the rest of this run of Trio, notice the tasks and the asynchronous generators that programs start."""
+    """Track the tasks and asynchronous generators that programs start, for the rest of this Trio run, so that a crash
+    can end them."""
     trio.lowlevel.add_instrument(_SpawnWatcher())
     tell_trio = sys.get_asyncgen_hooks().firstiter
     assert tell_trio is not None

@@ -1,10 +1,10 @@
 """The files of simulated hosts: real folders, which a crash changes as the model in `disk` says.
 
-host_files       `HostFiles`: what these modules get as their `host`
+host_files       `HostFiles`: the per-host state that these modules call `host`
 folder           keeps a real folder and its model in step
 file_calls       the stand-ins that open, write and sync
 directory_calls  those that make, move, remove and list names
-locations        in whose folder a path is
+locations        which host's folder a path is in
 crash_points     where a crash strikes
 databases        the files of SQLite and LMDB
 database_points  crashes between their transactions

@@ -1,6 +1,6 @@
 """The simulated network, from the wire up to Python's calls.
 
-links         latency, bandwidth and loss; who has which address
+links         latency, bandwidth and loss; the hosts' addresses
 ports         `Ports`: a host as the network sees it
 tcp, udp      what the kernels do
 waiting       how tasks wait for a socket
