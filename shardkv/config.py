@@ -44,7 +44,7 @@ MAX_NAME_BYTES = 255
 """The longest name of a peer, in bytes of UTF-8."""
 
 MAX_NUM = (1 << 23) - 1
-"""The largest number of a configuration, 8 million. It times 2^40 must still be a valid tick
+"""The largest number of a configuration, 8 million. Multiplied by 2^40, it must still be a valid tick
 (`shardkv.wire.shard_copy.summary_without_source`)."""
 
 NOBODY = 0
@@ -78,7 +78,7 @@ def all_in_shard(keys: Collection[bytes], shard: int, shards: int) -> bool:
 
 
 class _IndexSlot:
-    """Room for an index, which is no field of the dataclass."""
+    """A base class that gives `ShardConfig` a slot for its cached index, which must not be a field of the dataclass."""
 
     __slots__ = ("_owned",)
     _owned: dict[int, tuple[int, ...]]

@@ -27,9 +27,10 @@ class VersionMismatch(KvError):
 class Maybe(KvError):
     """The outcome is unknown. The write may have taken effect, or may still do so.
 
-    Repeat it only with `version=`, or with a check of a version in a transaction: give both attempts the same version, and at
-    most one of them takes effect. To read the key and then decide is not safe, because a read can overtake a write that is
-    still on its way."""
+    Repeat it only with `version=`, or with a check of a version in a transaction: give both attempts the same version,
+    and at most one of them takes effect. Reading the key and then deciding is not safe, because a read can overtake a
+    write that is still on its way.
+    """
 
 
 _ADVICE = ". A read can overtake a write that is on its way, so repeat a write only with version=, the same each time"

@@ -4,9 +4,9 @@ A bug in the code that decodes or answers a request must not end the peer: the c
 next leader, and end that one too. But after an error of Raft, of `apply` or of the store, the peer's state may be half
 changed, and it must not go on.
 
-**The rule**: an error ends the peer if it is a `StoreError`, or has come out of the code of Raft or of the store. Its type
-does not say that, for an `IndexError` may come from anywhere; its traceback does. Only Raft's code calls `apply`. Whatever a
-server hands to Raft to be called later must catch its own errors, or they would come out of Raft's code too.
+**The rule**: an error ends the peer if it is a `StoreError`, or has come out of the code of Raft or of the store. The
+traceback decides this, not the type, since an `IndexError` may come from anywhere. Only Raft's code calls `apply`.
+Whatever a server hands to Raft to be called later must catch its own errors, or they would come out of Raft's code too.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ Log = Callable[[str, BaseException], None]
 """A function that tells the operator that a request has failed, with one line and the error."""
 
 FAILED = "a bug has failed a request"
-"""How that line begins."""
+"""The beginning of the log line about a request that a bug has failed."""
 PLACES = 3
-"""How many places of the traceback it names."""
+"""How many of the traceback's innermost locations that log line names."""
 
 witnesses: list[Callable[[str], None]] = []
-"""The last of these gets each such line too. Tests add one."""
+"""A stack of callbacks for tests. The last one also receives each log line about a failed request."""
 
 _VITAL = (
     "shardkv.raftlog.",
@@ -36,7 +36,7 @@ _VITAL = (
     "shardkv.embedded.kvsrv_shared.",
 )
 _STATELESS = ("shardkv.raftlog.net.", "shardkv.raftlog.codec.", "shardkv.raftlog.machine.")
-"""The parts of `raftlog` that only decode and send."""
+"""The modules of `raftlog` that only decode and send, so that an error from them need not end the peer."""
 
 
 def _traceback_locations(error: BaseException) -> list[tuple[str, int]]:

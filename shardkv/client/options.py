@@ -1,5 +1,5 @@
-"""What a program tells `connect`: where the cluster is, and the options, with what the environment and the cluster's
-directory add."""
+"""The arguments of `connect`: where the cluster is, and the options, with defaults from the environment and the
+cluster's directory."""
 
 from __future__ import annotations
 
@@ -29,9 +29,9 @@ class Options(TypedDict, total=False):
     """How long a call may take, in seconds, unless the call has its own deadline. The default is 10. None means
     forever."""
     token: str
-    """The token that this client proves to the servers. It decides what the client may do. By default it is the variable
-    SHARDKV_TOKEN, or the operator's token in the cluster's directory. That directory is `where`, SHARDKV_DIR or
-    `shardkv-data`."""
+    """The token with which this client authenticates to the servers. It decides what the client may do. By default it
+    is the variable SHARDKV_TOKEN, or the operator's token in the cluster's directory. That directory is `where`,
+    SHARDKV_DIR or `shardkv-data`."""
     ca: str | os.PathLike[str] | None
     """A file with the certificate authority of the cluster. On encrypted connections the client then accepts only servers
     whose certificate it has signed. By default it is the variable SHARDKV_CA, or `ca.crt` in the cluster's directory.
@@ -50,7 +50,7 @@ class Options(TypedDict, total=False):
 
 
 class _Unshown(str):
-    """The text of a token among the options. pytest shows the arguments of each function in a traceback."""
+    """A token's text whose `repr` is redacted, because pytest prints the arguments of each function in a traceback."""
 
     def __repr__(self) -> str:
         return HIDDEN

@@ -1,4 +1,5 @@
-"""What a `SyncClient` has in each process, and for how long. There are no locks here: see the rule of `loop`."""
+"""The per-process clients behind a `SyncClient`, and when they are closed. There are no locks here: see the rule of
+`loop`."""
 
 from __future__ import annotations
 
@@ -32,9 +33,10 @@ class Presence(Generic[C]):
     The `SyncClient` and its locks, watches and scans refer to it. In the loop, only a lock that is held does."""
 
     def __init__(self, make: Callable[[], ProcessClient[C]]) -> None:
-        """`make` must open nothing: it may be called in vain."""
+        """`make` creates the client of a process. It must not open anything, because its result may be discarded."""
         self.is_kept = False
-        """Whether the program has the client itself, or has closed it. So it is not closed with this object."""
+        """Whether dropping this object must not close the client: the program holds the client directly, or has closed
+        it."""
         self._make = make
         self._by_process: dict[int, ProcessClient[C]] = {}
         self._is_closed = False
@@ -44,7 +46,7 @@ class Presence(Generic[C]):
         process = os.getpid()
         _used().add(self)
         present = self._by_process.get(process) or self._by_process.setdefault(process, self._make())
-        if self._is_closed:  # afterwards, so `close` cannot miss a new one
+        if self._is_closed:  # checked last, so that `close` cannot miss a new client
             raise RuntimeError("this client is closed")
         return present
 
@@ -85,7 +87,8 @@ class Presence(Generic[C]):
 
 
 def _set_aside_inherited_clients(presences: WeakSet[Presence[Any]]) -> None:
-    """Keep the clients of earlier processes under other keys: a later process may get the id of one that has ended."""
+    """After a fork, move the inherited clients to keys that are not process ids, since a later process may reuse such
+    an id."""
     for presence in presences:
         for process, present in presence._by_process.copy().items():
             if process != os.getpid():  # another thread may have made its first call meanwhile
@@ -105,14 +108,15 @@ class _Closer:
 
 
 class PerProcess(Generic[T]):
-    """A lock, a watch or a scan of a `SyncClient`. To make it opens nothing, and a forked process makes its own."""
+    """A lock, a watch or a scan of a `SyncClient`, with one instance per process. Creating it opens nothing."""
 
     def __init__(self, presence: Presence[Any], make: Callable[[Any], T]) -> None:
-        """`make` gets the client. Raises what it raises."""
+        """`make` creates the lock, watch or scan from a process's client. It is called here once, and its errors
+        propagate."""
         self._presence, self._make = presence, make
         client = presence.here().client
         self.latest = make(client)
-        """The one that was used last."""
+        """The instance that was used last."""
         self._by_client = {client: self.latest}
 
     def ready(self) -> T:

@@ -6,17 +6,18 @@ A client asks the controllers for the configuration, and keeps it:
     QUERY         [num | null]                     [current, next | null, [[gid, [address ...]] ...]]
 
 `current` and `next` are configurations as JSON. `next` exists while a change runs. With a number, `current` is the
-configuration of that number. The format is defined here, since clients must read it; `shardkv.ctrler` answers the
-call. Controllers that come from a rebuild add their epoch as one more item. A client that has seen it takes no configuration
-of a lower epoch, whatever its number. A group that was given up (`shardkv recover`) has no addresses.
+configuration of that number. The format is defined here, since clients must read it; `shardkv.ctrler` answers the call.
+Controllers that come from a rebuild add their epoch as one more item. A client that has seen an epoch rejects
+configurations of a lower one, whatever its number. A group that was given up (`shardkv recover`) has no addresses.
 
 A configuration may be outdated at any time. **The rule**: only the group itself knows whether it serves a shard. If
 it does not, it replies where the shard went, and `Router` remembers this *hint*. A `GroupFinder` takes one call from
 group to group until one of them serves the shard. It follows the hints. If they do not help, the router asks the
 controllers again, in a task of its own: a call waits for the controllers only until the first configuration is known.
 
-A client whose calls all succeed would never learn of new peers, nor that its group was given up. So the first call after
-`FRESH_S` lets the router `look` at all controllers. No timer does that: an idle client is silent.
+A client whose calls all succeed would never learn of new peers, nor that its group was given up. So the first call
+after `FRESH_S` makes the router query all controllers in the background (a *look*). No timer does that: an idle client
+is silent.
 """
 
 from __future__ import annotations
@@ -57,14 +58,15 @@ REPORT = 39
 address."""
 
 MEMBERS = 47
-"""MEMBERS [gid, {peer name: address}, [peer ...], next peer] -> []. A leader says that its group has only these peers
-below the next number, and where some of them are."""
+"""MEMBERS [gid, {peer name: address}, [peer ...], next peer] -> []. A leader reports that, of the peer numbers below
+`next peer`, only the listed ones are members of its group, and gives some of their addresses."""
 
 TOKENS = 43
 """TOKENS [] -> [[[name, verifier, role, made ms] ...]]. The cluster's tokens for programs. Every peer asks for them."""
 
 STANDING = 54
-"""See `shardkv.peer.standing`."""
+"""The method with which a peer asks the controllers whether its group is still part of the cluster. See
+`shardkv.peer.standing`."""
 
 OLDER_CONTROLLERS = "they are older than the last `shardkv ctrl rebuild`"
 
@@ -80,7 +82,7 @@ class Routing:
 
     @property
     def age(self) -> tuple[int, int]:
-        """The epoch and the number. Of two configurations, that with the higher value counts."""
+        """The epoch and the configuration number. Of two configurations, the one with the higher value is newer."""
         return self._epoch, self.current.num
 
     def owner(self, shard: int, *, ahead: bool) -> int:
@@ -126,29 +128,33 @@ RETRY_S = 0.02
 """The pause before a client asks again for a shard that nobody serves."""
 
 ASK_S = 10.0
-"""How long the controllers are asked after the last call has needed them."""
+"""How long a query to the controllers keeps running after the last call that needed it."""
 
 FRESH_S = 3.0
 """How often a client that makes calls asks all controllers."""
 
 LOOKS_AFTER_LOSS = 3
-"""A peer whose connection has ended may have restarted with the addresses of new controllers, which old ones do not know. So
-this many looks first ask the group that the client is calling. If all did, a busy caller would keep a second connection."""
+"""How many refreshes after a lost connection first ask the group that the client is calling for the controllers. Its
+peer may have restarted with the addresses of new controllers, which the old ones do not know. If every refresh did
+this, a busy caller would keep a second connection open."""
 
 DETOUR_S = 2.0
 """A hint may be wrong, and the controllers may be down. So if the group in a hint has not served the shard for this
 long, a call tries the group in the configuration once."""
 
 WAKE_S = 3.0
-"""How often a call without a deadline that waits for the controllers sees whether to warn."""
+"""How often a call without a deadline checks whether to log a warning while it waits for the controllers."""
 
 UNSERVED = "no group serves its shard"
 
 
 class Router:
-    """The knowledge that all calls of a client share. `query` asks the controllers until they reply. `why` says why
-    this takes long, and `refusal` is their `GroupCaller.refusal`. `look` asks all of them once, also those
-    that the given group knows."""
+    """The routing state that all calls of a client share: the configuration, the hints, and a `GroupCaller` for each
+    group.
+
+    `query` asks the controllers until they reply. `why` says why this takes long, and `refusal` is their
+    `GroupCaller.refusal`. `look` asks all controllers once, including those that the group passed to it knows.
+    """
 
     def __init__(
         self,
@@ -166,12 +172,13 @@ class Router:
         self._query = query
         self._look = look
         self.look_at = inf
-        """From this time on, a call must let the router `look`. Any thread may read it."""
+        """The time from which a call must trigger `refresh_if_due`. Any thread may read it."""
         self._peers_lost: int | None = 0
         self._group_looks = 0
         """How many of the next looks ask a group first. See `LOOKS_AFTER_LOSS`."""
         self.spare_s = inf
-        """How long the last call that has waited for a query can let it wait for a silent controller: half of its time."""
+        """How long a query may wait for a silent controller: half of the remaining deadline of the last call that
+        waited for a query."""
         self._routing: Routing | None = None
         self._asking: trio.CancelScope | None = None
         """The scope around the query that runs."""
@@ -183,7 +190,7 @@ class Router:
         self.failure: Exception | None = None
         """The error of the last query."""
         self.is_closed = False
-        """Whether the network is closed. Calls of other tasks may still run, and would try for ever."""
+        """Whether the network is closed. Calls of other tasks may still run, and would retry forever."""
         self._groups: dict[int, GroupCaller] = {}
         self._hints: dict[int, Hint] = {}
         self.waits = LongWaitWarnings()
@@ -208,7 +215,8 @@ class Router:
         self._set_query_deadline()
 
     def refresh_if_due(self, group: GroupCaller | None) -> None:
-        """Ask all controllers, if that is due. Nobody waits for it. `group` is that of the call that has found it due."""
+        """Start a background query of all controllers if one is due. `group` is the group that the triggering call
+        uses."""
 
         async def take(group: GroupCaller | None) -> None:
             if self._look is not None and (routing := await self._look(group)) is not None:
@@ -248,8 +256,8 @@ class Router:
         elif routing._epoch > known._epoch:  # numbers from before a rebuild cannot be compared with the new ones
             self._hints = {}
         self._routing = routing
-        # A hint's `num` is that of the change that has moved the shard. Once the configuration includes that change, the
-        # hint adds nothing. For the addresses of its group, the controllers' word counts.
+        # A hint's `num` is that of the change that has moved the shard. Once the configuration includes that change,
+        # the hint adds nothing. For the addresses of its group, the controllers' list takes precedence.
         self._hints = {
             shard: hint._replace(addresses=routing.addresses.get(hint.gid or 0) or hint.addresses)
             for shard, hint in self._hints.items()
@@ -274,7 +282,8 @@ class Router:
         return routing._epoch < known._epoch or routing.current.num == 0 < known.current.num
 
     def check(self, answers: int) -> None:
-        """Raise the error of the last query, if that has ended since `self.answers` had this value."""
+        """Raise the last query's error, if it failed and ended after the counter `self.answers` had the value
+        `answers`."""
         if self.failure is not None and self.answers > answers:
             if isinstance(self.failure, Refused):  # any number of calls may get it, each with its own traceback
                 raise Refused(str(self.failure))
@@ -335,7 +344,11 @@ class Router:
         return f"{UNSERVED}: `shardkv status` says what comes next"
 
     def group(self, shard: int, *, ahead: bool, hinted: bool = True) -> GroupCaller | None:
-        """Return the group to ask for a shard. None if no group is known to serve it. Hints count only if `hinted`."""
+        """Return the caller of the group to ask for `shard`, or None if no group is known to serve it.
+
+        With `hinted`, a hint takes precedence. With `ahead`, the owner is taken from the next configuration, if there
+        is one.
+        """
         hint = self._hints.get(shard)
         if hint is not None and hinted and hint.gid and hint.addresses:
             return self._caller(hint.gid, hint.addresses)
@@ -353,7 +366,8 @@ class Router:
         return caller
 
     def record_hint(self, shard: int, hint: Hint) -> bool:
-        """Take the hint of a group that does not serve the shard. Return True if it gives a new group to ask."""
+        """Store the `hint` from a group that does not serve `shard`, if it is newer. Return True if it names a new
+        group to ask."""
         known = self._hints.get(shard)
         if hint.gid and hint.addresses and (known is None or hint.num > known.num) and not self._is_outdated(hint):
             self._hints[shard] = hint
@@ -363,10 +377,12 @@ class Router:
         return False
 
     def skip_unlisted_peer(self, group: GroupCaller) -> None:
-        """Turn away from a peer that has refused a shard, if the controllers list it no more.
+        """Switch `group` away from a peer that has refused a shard, if the controllers do not list that peer for the
+        group.
 
-        It may lead another group with the same number, and refuse for ever. The next peer is drawn, because the first may be
-        dead, and be followed by this one."""
+        The peer may lead another group with the same number, and would refuse forever. Its replacement is chosen at
+        random, because the first listed peer may be dead and be followed by this one again.
+        """
         listed = () if self._routing is None else self._routing.addresses.get(group.gid, ())
         if group.likely_leader not in listed and (others := [one for one in group.addresses if one in listed]):
             group.likely_leader = self.rng.choice(others)
@@ -410,7 +426,7 @@ class SingleGroupRouter(Router):
         self._group = group
 
     def group(self, shard: int, *, ahead: bool, hinted: bool = True) -> GroupCaller:
-        """The only group."""
+        """Return the only group."""
         return self._group
 
 
@@ -430,7 +446,7 @@ class GroupFinder:
         """How often a group refused, or all of its peers were silent. After each, the finder changes between the
         current and the next configuration: the target of a running change serves a shard as soon as it is installed."""
         self._turned_at = self._detour_at = inf
-        """When that was last, and when the next detour is due (`DETOUR_S`)."""
+        """When the finder last switched groups. `_detour_at` is when the next detour is due (`DETOUR_S`)."""
         self._failing_since = inf
         self._detour = False
         self._answers: int | None = None
@@ -449,7 +465,7 @@ class GroupFinder:
         return self.shard
 
     async def group(self) -> GroupCaller:
-        """The group to ask now. Waits while nobody is known to serve the shard."""
+        """Return the group to ask now, waiting while no group is known to serve the shard."""
         while True:
             ahead = self._refusals % 2 == 1 and not self._detour
             found = self.router.group(self.shard, ahead=ahead, hinted=not self._detour)
@@ -507,7 +523,7 @@ class GroupFinder:
             self._ask(check=bool(group.denied))  # otherwise the group may answer, whatever the controllers say
 
     async def on_wrong_group(self, group: GroupCaller, reply: Reply) -> None:
-        """Handle a WRONG_GROUP reply: follow its hint, or let the controllers be asked."""
+        """Handle a WRONG_GROUP reply: follow its hint, or start a query to the controllers."""
         self._why = f"shard {self.shard} is moving"
         try:
             hint = hint_of(reply)
@@ -536,7 +552,8 @@ class GroupFinder:
             self._detour_at = inf if self._detour else now + DETOUR_S
 
     def _ask(self, *, check: bool) -> None:
-        """Let the controllers be asked. With `check`, raise the error if they have refused this call's last query."""
+        """Start a query to the controllers. With `check`, first raise the error of a query that has failed during this
+        call."""
         if self._answers is None:
             self._answers = self.router.answers
         elif check:
@@ -550,7 +567,7 @@ class GroupFinder:
         self.router.record_served(self.shard, group)
 
     def timeout(self, deadline_s: float | None, kind: type[KvError] = Unavailable) -> KvError:
-        """Make the error at the deadline."""
+        """Return the error of type `kind` for a call that has reached its deadline, with the best known reason."""
         why = self.router.refusal() if self.shard < 0 else self._why or self._unserved
         if why and (self.shard < 0 or why == self._refusal):
             error = kind(f"refused for {deadline_s} s: {why}")

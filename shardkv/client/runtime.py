@@ -1,4 +1,4 @@
-"""Where the calls of a client run. A client is told once, with `Client._use`, before its first call.
+"""Where the calls of a client run. A client gets its `Runtime` once, with `Client._use`, before its first call.
 
 constructor    retries run in          a cluster's first attempt    an embedded store's shortcuts
 `Runtime()`    the caller's Trio loop  none                         none
@@ -46,16 +46,17 @@ class InProcessNetwork(ABC):
 
 @dataclass(slots=True)
 class Runtime:
-    """The ways in which a client's calls run.
+    """The functions through which a client runs its calls, chosen for Trio, asyncio or threads.
 
-    The fields are plain values, so that a get or a put makes no extra call to find its way."""
+    The fields are plain values, so that a get or a put needs no extra function call to dispatch.
+    """
 
     run: Runner = run_here
-    """The way to do work in the client's loop."""
+    """The function that runs work in the client's loop."""
     now: Callable[[], float] = trio.current_time
-    """The clock of that loop, for the caller."""
+    """The clock of the client's loop, readable from the caller's thread."""
     first: FirstAttempts | None = None
-    """The way to make a first attempt in the caller."""
+    """The object that makes first attempts in the caller; None if every request goes through the client's loop."""
     look: Look | None = None
     """See `InProcessNetwork.read_direct`."""
     before_look: Callable[[], Awaitable[None]] | None = None
@@ -63,7 +64,7 @@ class Runtime:
     direct: Callable[[KeyCommand, float | None], Reply | None] | None = None
     """See `InProcessNetwork.write`."""
     order: WriteOrder | None = None
-    """The order of the writes that `direct` does not take."""
+    """The object that keeps a thread's writes in order when they go through the loop instead of `direct`."""
 
     @classmethod
     def with_driver(cls, client: Retrier, driver: Driver) -> Self:

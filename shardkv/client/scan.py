@@ -22,13 +22,14 @@ from shardkv.wire.protocol import Method
 from shardkv.wire.replies import Page, Reply, Row, page_of
 
 MERGE_ROWS, SHARD_ROWS = 16_384, 64
-"""One step sorts at most so many rows, which takes a few milliseconds. If there are many shards, so many of each."""
+"""The most rows that one merge step sorts, which takes a few milliseconds, and the least share of each shard. With many
+shards, the second limit takes precedence."""
 
 _KEY, _VALUE = itemgetter(0), itemgetter(1)
 
 
 class PageReader(Protocol):
-    """What a scan uses of a `Client`."""
+    """The part of a `Client` that a scan uses."""
 
     _runtime: Runtime
     _router: Router
@@ -56,8 +57,10 @@ def decode_scan_page(reply: Reply, in_flight: InFlightBytes, seconds: float) -> 
 
 
 class _ShardBuffer(NamedTuple):
-    """The rows of a shard that are not merged yet, and the first key of its next page. With at most `low` rows, half of its
-    last page is used up."""
+    """A shard's rows that are not merged yet, and the first key of its next page (`after`; None at the end).
+
+    When at most `low` rows are left, half of the last page is used up, and the next one may be prefetched.
+    """
 
     rows: list[Row]
     after: bytes | None
@@ -66,7 +69,8 @@ class _ShardBuffer(NamedTuple):
 
 @dataclass(slots=True)
 class _MergeState:
-    """How far a scan has come. Once it is made, `rows` are taken and pages arrive, and nothing else changes.
+    """The progress of a scan at one merge step. After it is created, only `rows` (as they are consumed) and `arrived`
+    change.
 
     Invariant: each shard that may have more rows is in `held` or in `wanted`, or in both.
     """
@@ -74,7 +78,7 @@ class _MergeState:
     wanted: dict[int, bytes]
     """The first key of each page that is read before the next step."""
     left: int | None
-    """What the limit allows after `rows`."""
+    """How many more rows the scan's limit allows after `rows`; None without a limit."""
     held: dict[int, _ShardBuffer] = field(default_factory=dict)
     rows: deque[Row] = field(default_factory=deque)
     arrived: dict[int, Page] = field(default_factory=dict)
@@ -115,8 +119,10 @@ def _merge_bound(held: dict[int, _ShardBuffer]) -> bytes | None:
 def _pages_to_read(held: dict[int, _ShardBuffer], end: bytes | None, left: int | None) -> dict[int, bytes]:
     """Choose the pages to read when all rows before `end` are merged.
 
-    If a shard needs one, those that soon will get theirs too. So a peer makes one page while the client decodes another. A
-    scan with a limit may never need them, and must not fail for them."""
+    Returns each page's first key, by shard. If any shard needs a page, the shards that are running low are prefetched
+    too, so that a peer builds one page while the client decodes another. A scan with a limit does not prefetch: it may
+    never need those pages, and must not fail because of them.
+    """
     needed = {shard: after for shard, (_, after, _) in held.items() if after is not None and after == end}
     if not needed or left is not None:
         return needed
@@ -148,8 +154,9 @@ class Scan:
         self._merges = {} if shard is None else {0: _MergeState({shard: start}, limit)}
         """The states of the scan, by step.
 
-        The one with the highest number counts. The next is added in one step, so a caller that is paused or interrupted holds
-        no lock, and leaves nothing half changed."""
+        The state with the highest number is the current one. The next is added atomically, so a caller that is paused
+        or interrupted holds no lock, and leaves nothing half changed.
+        """
 
     def __aiter__(self) -> Scan:
         return self
@@ -163,7 +170,8 @@ class Scan:
             await self._step()
 
     async def _step(self) -> None:
-        """Get nearer to the next rows. Raises `StopAsyncIteration` if there are none."""
+        """Do one step towards the next rows: read the missing pages, or merge them. Raises `StopAsyncIteration` at the
+        end."""
         client = self._client
         # Before the first step, so that such a scan asks nobody.
         if self._limit == 0:
@@ -177,7 +185,7 @@ class Scan:
         elif merge.left == 0 or not (merge.wanted or merge.held):  # the limit is reached, or all shards are used up
             raise StopAsyncIteration
         elif missing := {shard: start for shard, start in merge.wanted.items() if shard not in merge.arrived}:
-            # The loop decodes each page when it comes. For several full ones, that saves more than the way there costs.
+            # The loop decodes each page when it comes. For several full ones, that saves more than the handoff costs.
             # Rows are `held` only after the first pages, so they show that the scan is a long one.
             loop_is_faster = bool(merge.held) and len(missing) > 1
             if loop_is_faster or not await self._read_in_caller(merge, missing):

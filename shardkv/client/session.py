@@ -84,9 +84,10 @@ class ShardSession:
     as_of: int = 0
     open: dict[object, int] = field(default_factory=dict)
     recent_until: float = -inf
-    """See `RECENT_S`."""
+    """The time until which the known tick counts as recent. See `RECENT_S`."""
     values: tuple[int, bytes] | None = None
-    """The number and a key of the last write whose reply had a value, until the shard has heard that it may drop it."""
+    """The sequence number and a key of the last write whose cached reply contains a value; None once that reply is
+    acknowledged."""
     _numbers: Iterator[int] = field(default_factory=lambda: count(1))
     _entering: int = 0
     """How many writes are in `enter`."""
@@ -97,10 +98,11 @@ class ShardSession:
     _asking: trio.Lock = field(default_factory=trio.Lock)
 
     async def enter(self, finder: GroupFinder, *, urgent: bool) -> bool:
-        """Wait until a write may `begin`, which it must do at once: there is a place in the window, and the tick is recent.
-        Writes get their places in order, the `urgent` ones first.
+        """Wait until a write may `begin`, which it must do at once: there is a place in the window, and the tick is
+        recent. Writes get their places in order, the `urgent` ones first.
 
-        False, and no place, if it would have to wait for a write that `may_stall`."""
+        Returns False, without taking a place, if it would have to wait for a write that `may_stall`.
+        """
         self._entering += 1
         has_place = False
         try:
@@ -124,10 +126,11 @@ class ShardSession:
         return False
 
     def is_free(self, now: float) -> bool:
-        """Return whether a write may `begin` without `enter`.
+        """Return whether a write may call `begin` without `enter`.
 
-        It must then check itself that its number is within the window. That must rarely fail: each number that is wasted
-        takes the next one further from what the servers accept."""
+        The write must then check that its number is within the window. That check must rarely fail, because each wasted
+        number moves the next one further from the range that the servers accept.
+        """
         return not self._entering and now < self.recent_until and self._has_room(self.open.copy().values())
 
     async def _ask_tick(self, finder: GroupFinder) -> None:
@@ -137,7 +140,7 @@ class ShardSession:
         async with self._asking:
             if trio.current_time() >= self.recent_until:
                 reply = await finder.read(Method.TICK, [finder.shard], urgent=True)
-                # A server that does not know this call refuses it. Then the reply to the write tells the tick.
+                # A server that does not know this call refuses it. Then the reply to the write carries the tick.
                 with suppress(CodecError):
                     self.record_tick(number_of(reply) if reply.code is Code.OK else None)
                 self.recent_until = trio.current_time() + RECENT_S
@@ -232,7 +235,7 @@ NO_SESSION = SessionHeader(0, 0, 0, 0)
 
 
 def check_steps(command: Transact) -> None:
-    """Raise `Refused` if a transaction has too many checks and steps."""
+    """Raise `Refused` if a transaction has more than `MAX_STEPS` checks and steps."""
     count = len(command.checks) + len(command.steps) + len(command.otherwise)
     if count > MAX_STEPS:
         raise Refused(f"a transaction of {count} checks and steps; at most {MAX_STEPS}")
@@ -249,10 +252,11 @@ def encoded(command: KeyCommand) -> bytes:
 
 
 def failure_of(reply: Reply, *, uncertain: bool = False) -> KvError:
-    """Make the error that a reply stands for if it is not OK.
+    """Return the exception for a reply that is not OK.
 
-    `uncertain`: an earlier attempt without a session may have taken effect. Then NO_KEY and VERSION do not prove that nothing
-    was written. Raises `CodecError`."""
+    `uncertain` means that an earlier attempt without a session may have taken effect. Then NO_KEY and VERSION do not
+    prove that nothing was written, and give `Maybe`. Raises `CodecError`.
+    """
     match reply.code:
         case Code.NO_KEY:
             return Maybe("an earlier attempt may have deleted the key") if uncertain else NoKey("no such key")
@@ -276,14 +280,16 @@ def failure_of(reply: Reply, *, uncertain: bool = False) -> KvError:
 
 
 def result_of(reply: Reply, decode: Callable[[Reply], T], *, uncertain: bool = False) -> T:
-    """Decode an OK reply. Raises `failure_of` any other reply, and `CodecError`."""
+    """Decode an OK reply with `decode`. For any other reply, raise the error from `failure_of`. May also raise
+    `CodecError`."""
     if reply.code is Code.OK:
         return decode(reply)
     raise failure_of(reply, uncertain=uncertain)
 
 
 def read_result(reply: Reply, decode: Callable[[Reply], T]) -> T:
-    """Return the `result_of` a read. Raises only `KvError`."""
+    """Decode a read's reply as `result_of` does, but turn a `CodecError` into `Refused`, so that only `KvError` is
+    raised."""
     try:
         return result_of(reply, decode)
     except CodecError as error:
@@ -291,7 +297,7 @@ def read_result(reply: Reply, decode: Callable[[Reply], T]) -> T:
 
 
 def get_result(reply: Reply) -> Versioned | None:
-    """Return the `read_result` of a GET; None if the key is missing."""
+    """Decode the reply to a GET into its value and version; None if the key is missing. Raises `KvError`."""
     return None if reply.code is Code.NO_KEY else read_result(reply, versioned_of)
 
 
@@ -306,7 +312,8 @@ class Write:
         self.header = NO_SESSION
         self.attempt_s = ATTEMPT_S
         self.may_stall = False
-        """Whether it is with its caller, in a thread that may be paused or an event loop that may be blocked."""
+        """Whether the write is still run by its caller, in a thread that may be paused or an event loop that may be
+        blocked."""
         self.uncertain = False
         """Whether an attempt may have taken effect, or may still do so."""
         self.repeatable = session is not None or (
@@ -354,7 +361,8 @@ class Write:
         return reply
 
     def note(self, reply: Reply, now: float) -> None:
-        """Keep what a reply says about the session."""
+        """Update the session from `reply`: the shard's tick, and whether the shard has cached a reply that contains a
+        value."""
         if self.session is not None and reply.tick is not None:
             self.session.record_tick(reply.tick)
             self.session.recent_until = now + RECENT_S

@@ -168,7 +168,8 @@ class SyncClient:
         self._presence = Presence(partial(_in_threads, make))
 
     def opened(self) -> Client:
-        """Return the `Client` that does the work in this process. From now on, to drop this object does not close it."""
+        """Return the `Client` that does the work in this process. After this call, dropping this object does not close
+        the client."""
         self._presence.is_kept = True
         return self._presence.opened()
 

@@ -20,11 +20,15 @@ if TYPE_CHECKING:
 
 
 class _InterruptSafeExit:
-    """`SyncLock.__exit__`. Ctrl-C can come when it is entered, before its first line. But `with` fetches `lock.__exit__`
-    just before it calls `__enter__`, and drops it however the block ends. So the hold ends with that object, at the latest.
+    """A descriptor that wraps `SyncLock.__exit__`, so that the lock is released even if Ctrl-C arrives before the
+    method's first line.
 
-    A lock must never end while its block runs. So this counts only if a `with` statement has fetched the object, and its own
-    frame drops it. Other code may fetch it for any reason, and the collector reports it before it closes a generator.
+    A `with` statement fetches `lock.__exit__` just before it calls `__enter__`, and drops that object however the block
+    ends. So the hold ends, at the latest, when the object is dropped.
+
+    A lock must never be released while its block runs. So this applies only if a `with` statement has fetched the
+    object, and that statement's own frame drops it. Other code may fetch it for any reason, and the garbage collector
+    runs the weak reference's callback before it closes a generator.
     """
 
     def __init__(self, function: Callable[..., None]) -> None:
@@ -51,8 +55,8 @@ def _frame_location(frame: FrameType | None) -> tuple[int, int]:
 class SyncLock:
     """A `Lock` for scripts and threads: `with kv.lock("nightly", ttl=30) as lock`.
 
-    Nobody can stop a thread. So look at `lock.lost` before each step that needs the lock, or call `check`. At the end of the
-    block, `LockLost` is raised if the lock was lost. Threads that share this object exclude each other, too.
+    A thread cannot be cancelled. So check `lock.lost` before each step that needs the lock, or call `check`. At the end
+    of the block, `LockLost` is raised if the lock was lost. Threads that share this object exclude each other, too.
     """
 
     def __init__(self, lock: Lock | PerProcess[Lock], finished: Callable[[Any], Any]) -> None:

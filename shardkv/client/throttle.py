@@ -31,7 +31,7 @@ class Throttle:
             self._until = max(self._until, now + min(now - began, PAUSE_MAX_S))
 
     def end(self) -> float:
-        """Return the Trio time at which the pause ends, or the present time if there is none."""
+        """Return the Trio time at which the pause ends, or the current time if there is none."""
         return max(self._until, trio.current_time())
 
     async def wait(self) -> None:

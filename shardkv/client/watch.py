@@ -1,12 +1,13 @@
-"""Watch keys from a client: first their present state, then every change.
+"""Watch keys from a client: first their current state, then every change.
 
 The client keeps one request open for each shard. The peer answers it when something has changed
-(`shardkv.machine.watches`). The next request of a shard leaves when the caller has taken all changes, so a slow caller gets
-only the newest state of each key, and nothing piles up.
+(`shardkv.machine.watches`). The next request of a shard leaves when the caller has taken all changes, so a slow caller
+gets only the newest state of each key, and nothing piles up.
 
-A peer remembers only the last changes of a shard, of all its keys together. So a watch keeps the version of each key that
-its caller has. If a peer cannot continue at its position, the watch reads the keys of this shard again, and passes on
-what differs. The caller gets a reset only if the watch does not know these versions yet, or if the shard has lost writes.
+A peer remembers only the last changes of a shard, of all its keys together. So a watch keeps the version of each key
+that its caller has. If a peer cannot continue at its position, the watch reads the keys of this shard again, and passes
+on what differs. The caller gets a reset only if the watch does not know these versions yet, or if the shard has lost
+writes.
 
 **The rule**: a request of a watch never raises in the client's loop. The caller gets the error.
 """
@@ -46,18 +47,19 @@ from shardkv.wire.replies import (
 from shardkv.wire.shard_copy import is_continuous
 
 ASK_AGAIN_S = WATCH_S + 5.0
-"""If there is no answer after this time, the request or its reply is lost."""
+"""How long a long poll waits for its reply. After that, the request or its reply must have been lost."""
 LOOK_S = 0.5
 """How often a client asks a group who leads, while requests wait there. An election takes about as long."""
 SILENT_S = 2.0
 """A group that has not said who leads after this time is silent."""
 STEP_S = 10.0
-"""A request that nobody answers ends after this time. It is made again if the caller still waits."""
+"""The deadline of each of a watch's other requests. The request is retried if the caller is still waiting."""
 REST_S = 0.2
-"""The pause before the keys of a shard are read again, if its peer has continued at no position since the last time."""
+"""The pause that keeps a watch from busy-looping, for example before it rereads a shard's keys twice in a row."""
 
 _NOWHERE = (1 << 64) - 1
-"""The position of a caller who has only a part of the present state. No peer continues there, so it gives a reset."""
+"""The position of a caller that has received only a part of the current state. No peer can resume from it, so it causes
+a reset."""
 
 
 _RESET = Change(b"", None, 0, reset=True)
@@ -65,7 +67,8 @@ _RESET = Change(b"", None, 0, reset=True)
 
 @dataclass(slots=True)
 class _QueuedChange:
-    """A change, and up to where the caller knows each shard when it has taken it."""
+    """A change that waits for the caller. `known` has the position in each shard that the caller reaches by consuming
+    it."""
 
     change: Change
     known: dict[int, int]
@@ -73,8 +76,8 @@ class _QueuedChange:
 
 @dataclass(slots=True)
 class _PageCursor:
-    """A walk through the watched keys of a shard. `position` is where the shard was before, `unseen` has the caller's keys
-    that no page has shown yet."""
+    """The progress of a paged read of a shard's watched keys. `start` is the first key of the next page, `position` is
+    the shard's position before the read began, and `unseen` has the caller's keys that no page has contained yet."""
 
     start: bytes
     position: int = 0
@@ -87,14 +90,14 @@ class _WatchedShard:
 
     number: int
     position: int
-    """Where the next request begins."""
+    """The position in the shard's changes from which the next request continues."""
     versions: dict[bytes, int] = field(default_factory=dict)
-    """The keys that the caller has when it has taken all changes."""
+    """The version of each key that the caller will have once it has consumed all queued changes."""
     is_whole: bool = True
     """False while `versions` may differ from what the caller has."""
     learning: _PageCursor | None = None
-    """A watch that continues an earlier one reads the versions beside its other requests. Meanwhile a removed key has
-    the version 0."""
+    """The cursor with which a resumed watch reads the keys' versions, alongside its other requests. Until it is done, a
+    removed key stays in `versions` with the version 0."""
     comparing: _PageCursor | None = None
     was_read: bool = False
     """Whether the keys were read after `position`, so the next answer may repeat what the caller has."""
@@ -107,7 +110,7 @@ class _WatchedShard:
 
 
 class ChangeReader(PageReader, Protocol):
-    """What a watch uses of a `Client`."""
+    """The part of a `Client` that a watch uses."""
 
     _lookouts: LeaderMonitors
 
@@ -142,7 +145,8 @@ class Watch:
         """Empty until the requests begin. After a reset there are new ones, and answers for the old ones are dropped."""
         self._scan: Scan | None = None
         self._row: Row | None = None
-        """The last row of the present state so far. It waits here, because the very last one completes the position."""
+        """The latest row of the initial scan. It is held back, because the final row must carry the watch's real
+        position."""
         self._arrived = trio.Event()
         self._failure: Exception | None = None
         self._filling = trio.Lock()
@@ -203,7 +207,8 @@ class Watch:
         return bool(self._shards) and all(shard.is_found for shard in self._shards.values())
 
     def _queue_changes(self, changes: Sequence[Change], known: dict[int, int]) -> None:
-        """Pass changes on. The caller is at the positions `known` when it has taken them, and all earlier ones."""
+        """Queue `changes` for the caller. Once it has consumed them and all earlier ones, it is at the positions
+        `known`."""
         given = [_QueuedChange(change, self._last.known) for change in changes]
         if given:
             self._last = given[-1]
@@ -232,7 +237,8 @@ class Watch:
                     await self._arrived.wait()
 
     async def _begin(self) -> None:
-        """Find out where to begin. Without a position for each shard, the present state comes first."""
+        """Set up the shards of the watch. Start a scan of the current state if there is no saved position, resume from
+        it if it is valid, and otherwise queue a reset."""
         client = self._client
         count = await client._shards(None)
         numbers = [client._router.shard_of(self._prefix)] if self._exact else list(range(count))
@@ -257,13 +263,13 @@ class Watch:
         self._ready.append(self._last)
 
     async def _fetch_position(self, number: int, deadline_s: float | None) -> int:
-        """Ask for the present position of a shard."""
+        """Ask for the current position of a shard."""
         args = [number, self._prefix, self._exact, None]
         reply = await self._client._read(Method.WATCH, args, number, deadline_s, ask_again_s=LOOK_S)
         return read_result(reply, changes_of).position
 
     async def _read_state(self, scan: Scan) -> None:
-        """Take the next key of the present state."""
+        """Read the next row of the initial scan, and queue the row before it as a change."""
         row = await anext(scan, None)
         before, self._row = self._row, row
         changes = [] if before is None else [Change(*before)]
@@ -280,7 +286,7 @@ class Watch:
     # --- the requests of a shard -------------------------------------------------------------------------------------
 
     def _start_step(self, step: Callable[[_WatchedShard], Awaitable[None]], shard: _WatchedShard) -> None:
-        """Run a step beside the caller, unless it runs already."""
+        """Start `step` for `shard` in a background task, unless it is running already."""
         if step not in shard.running:
             shard.running.add(step)
             self._client._router.rpc.start_soon(partial(self._run_step, step, shard))
@@ -322,7 +328,7 @@ class Watch:
             if not (shard.may_wait or answer.changes):  # CHANGES is answered at once, so this would be a busy loop
                 await trio.sleep(REST_S)
         elif answer.code is not Code.BEHIND:
-            # Only BEHIND can be handled here: the peer cannot continue at our position, and tells its present one.
+            # Only BEHIND can be handled here: the peer cannot continue at our position, and reports its current one.
             raise failure_of(answer)
         elif shard.is_whole and is_continuous(shard.position, present := number_of(answer)):
             # Only ordinary changes lie between the two positions (`is_continuous`), and the peer has forgotten them. The
@@ -378,13 +384,14 @@ class Watch:
         self._queue_changes(changes, {shard.number: position})
 
     async def _page(self, shard: _WatchedShard, pages: _PageCursor) -> tuple[list[Row], bool]:
-        """Read the next rows of a walk. Return them, and whether they are the last."""
+        """Read the next page at the cursor `pages`, and advance it. Return the rows, and whether they are the last."""
         rows, after = await self._client._page(shard.number, pages.start, self._stop, MAX_PAGE_ROWS, STEP_S)
         pages.start = after or pages.start
         return rows, after is None
 
     async def _diff_next_page(self, shard: _WatchedShard, pages: _PageCursor) -> None:
-        """Pass on how the next page differs from what the caller has."""
+        """Read the next page, and queue a change for each key that differs from the caller's copy. After the last page,
+        also queue the removals."""
         rows, is_last = await self._page(shard, pages)
         if not self._is_current(shard):
             return
@@ -399,8 +406,8 @@ class Watch:
         self._queue_changes(changes, {shard.number: shard.position})
 
     async def _record_page_versions(self, shard: _WatchedShard) -> None:
-        """Note the versions of the next page. A key has this version in the caller's copy, too, unless it has changed since
-        the watch began. Then `_accept_changes` has the last word."""
+        """Read the next page, and record its versions. The caller's copy has the same versions, except for keys that
+        have changed since the watch began. For those, `_accept_changes` takes precedence."""
         assert shard.learning is not None
         rows, is_last = await self._page(shard, shard.learning)
         for row in rows:
@@ -427,10 +434,11 @@ def _parse_positions(after: str) -> dict[int, int]:
 
 
 class LeaderMonitors:
-    """The tasks that end the requests of a client that wait at a peer which does not lead.
+    """The tasks that cancel a client's long polls when they are waiting at a peer that is not the leader.
 
-    Nobody would answer them if its machine is gone. One task for each group asks who leads, however many requests wait
-    there."""
+    If that peer's machine is gone, nothing would ever answer them. One task for each group asks who leads, however many
+    requests wait there.
+    """
 
     def __init__(self) -> None:
         self._waiting: dict[GroupCaller, dict[trio.CancelScope, tuple[str, float]]] = {}
@@ -438,9 +446,11 @@ class LeaderMonitors:
 
     @contextmanager
     def waiting_at(self, group: GroupCaller, quiet_until: float = -inf) -> Iterator[trio.CancelScope]:
-        """Guard a block that makes one attempt.
+        """Guard a block that makes one long poll at the likely leader of `group`.
 
-        It is cancelled if another peer leads, or if the group is silent. Nobody asks for its sake before `quiet_until`."""
+        The block is cancelled if another peer leads, or if the group is silent. It causes no leader probes before the
+        time `quiet_until`.
+        """
         if group not in self._waiting:
             self._waiting[group] = {}
             group.rpc.start_soon(partial(self._monitor_leader, group))

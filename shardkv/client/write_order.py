@@ -1,10 +1,10 @@
-"""The order of a thread's writes to a folder (`open_sync`).
+"""Keeps each thread's writes to an embedded store (`open_sync`) in order.
 
-**The rule**: a write waits for those of its thread that are still in the loop. There are such writes only after Ctrl-C, or
-if a signal handler or a finalizer writes. Nobody waits for a write that its paused caller has not sent yet.
+**The rule**: a write waits for those of its thread that are still in the loop. There are such writes only after Ctrl-C,
+or if a signal handler or a finalizer writes. Nobody waits for a write that its paused caller has not sent yet.
 
-**One exception**: a running `put_many` can take longer than any deadline. A write that has none of its keys waits for it only
-for a part of its deadline, and then goes first.
+**One exception**: a running `put_many` can take longer than any deadline. A write that has none of its keys waits for
+it only for a part of its deadline, and then goes first.
 """
 
 from __future__ import annotations
@@ -24,9 +24,10 @@ from shardkv.errors import Unavailable
 T = TypeVar("T")
 
 BULK_WAIT = 0.5
-"""The part of its deadline for which a write waits for a `put_many`.
+"""The fraction of its deadline for which a write waits for an earlier `put_many`.
 
-The rest is for the write itself, which queues behind the rows that are under way."""
+The rest is for the write itself, which queues behind the rows that are in flight.
+"""
 
 
 class WriteOrder:
@@ -40,8 +41,11 @@ class WriteOrder:
     async def run(
         self, limit: float | None, keys: Collection[bytes], is_bulk: bool, work: Callable[[], Awaitable[T]], /
     ) -> T:
-        """See `Background.run_blocking`. `keys` are all that the work reads or writes, and `is_bulk` marks a
-        `put_many`. Raises `Unavailable` if an earlier write outlasts the `limit`."""
+        """Run the write `work` in the loop, after this thread's earlier writes, and block until it ends.
+
+        `keys` are all keys that it reads or writes, and `is_bulk` marks a `put_many`. Raises `Unavailable` if an
+        earlier write outlasts `limit` seconds. See `Background.run_blocking`.
+        """
         write = _OrderedWrite(self.unfinished.setdefault(get_ident(), set()), keys, is_bulk)
         try:
             write.of_thread.add(write)
@@ -92,7 +96,8 @@ class _OrderedWrite:
         raise Unavailable("not sent, because the write that this thread has interrupted did not end in time")
 
     def end(self) -> None:
-        """End the write. What it has not handed to the store by now, it never will."""
+        """Cancel the write if it still runs, and wake the writes that wait for it. It sends nothing more to the
+        store."""
         self._scope.cancel()
         self.of_thread.discard(self)
         self._ended.set()

@@ -49,7 +49,8 @@ PACKAGE = Path(__file__).resolve().parents[1]
 
 
 def sources() -> list[Path]:
-    """The source that counts: also of the modules beside `MODULES`, because their types are a part of the machine code."""
+    """Return the source files that the digest covers. They include the neighbors of `MODULES`, whose types are compiled
+    in too."""
     return sorted(
         path
         for folder in ("", "wire", "machine", "peer", "store", "raftlog", "raftlog/net")
@@ -58,7 +59,7 @@ def sources() -> list[Path]:
 
 
 def source_digest() -> str:
-    """A hash of the source."""
+    """Return a hash of the names and contents of the files in `sources`."""
     digest = blake2b(digest_size=8)
     for path in sources():
         digest.update(path.name.encode() + path.read_bytes())
@@ -66,17 +67,19 @@ def source_digest() -> str:
 
 
 def library_name(digest: str) -> str:
-    """The library of the modules with this digest, without the ending that mypyc and Python add."""
+    """Return the name of the shared library compiled from source with this `digest`, without the suffix that mypyc and
+    Python add."""
     return f"from_{digest}"
 
 
 def libraries() -> list[str]:
-    """The file names of the libraries that this Python can load. At most one, and none without compiled modules."""
+    """Return the file names of the compiled libraries that this Python can load: normally one, or none in a pure Python
+    install."""
     return [path.name for path in Path(__file__).parent.glob(f"*{EXTENSION_SUFFIXES[0]}")]
 
 
 def version_text() -> str:
-    """The version, and what runs."""
+    """Return the version number, followed by whether the compiled or the pure Python modules are in use."""
     return f"{VERSION} ({'compiled' if libraries() else 'pure Python'})"
 
 

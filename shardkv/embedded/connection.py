@@ -1,4 +1,4 @@
-"""One client's way to the server of an embedded store. It takes the place of the network."""
+"""One client's in-process connection to the server of an embedded store. It takes the place of the network."""
 
 from __future__ import annotations
 
@@ -36,19 +36,21 @@ _NO_SPACE = error(Code.NO_SPACE)
 
 
 class _Closed(Refused, RuntimeError):
-    """The error of a closed client for a get outside Trio.
+    """The error that a get raises outside Trio if the client is closed.
 
-    The manual says `RuntimeError`, but older programs may catch `Refused`."""
+    The manual says `RuntimeError`, but older programs may catch `Refused`, so it is both.
+    """
 
 
 class Connection(InProcessNetwork):
-    """An `RpcClient`. It is open inside an `async with` block."""
+    """An `RpcClient` that calls the server of an embedded store in this process. It is open inside an `async with`
+    block."""
 
     def __init__(self, folder: Path, shared: bool = False, deadline_s: float | None = None) -> None:
         """`deadline_s` limits how long the opening waits for another process."""
         self.requests_sent = 0
         self.holds = ActiveHolds()
-        """The locks of its client."""
+        """The locks that this connection's client holds or is waiting for."""
         self._folder, self._shared, self._deadline_s = folder, shared, deadline_s
         self._calls: set[InProcessRequest] = set()
         """The calls without a reply."""
@@ -78,7 +80,8 @@ class Connection(InProcessNetwork):
         return self
 
     async def _lose_locks(self) -> None:
-        """End the client's locks when the store's files are gone. In new files, another client may take them at once."""
+        """Wait until the store's files are deleted or replaced, and then mark the client's locks as lost. Another
+        client could take them at once in the new files."""
         await self._server.gone.wait()
         for hold in self.holds:
             if hold.token:
@@ -173,7 +176,7 @@ class Connection(InProcessNetwork):
     # --- without a request -------------------------------------------------------------------------------------------
 
     def read_direct(self, key: bytes) -> Versioned | Literal[False] | None:
-        """See `DirectKvServer.read_direct`. A request would take ten times as long."""
+        """Read a key in the caller's thread, ten times as fast as a request. See `DirectKvServer.read_direct`."""
         if self._is_closed:
             if self._on_trio:
                 return False
@@ -182,8 +185,11 @@ class Connection(InProcessNetwork):
         return self._store.read_direct(key)
 
     def write(self, command: KeyCommand, deadline_s: float | None) -> Reply | None:
-        """See `DirectKvServer.write`. An exclusive store waits for the disk even beyond the deadline. Raises `Maybe` or
-        `Unavailable`."""
+        """Commit a write without the event loop, and return the reply; None if the caller must send a request instead.
+
+        An exclusive store waits for the disk even beyond the deadline. Raises `Maybe` or `Unavailable`. See
+        `DirectKvServer.write`.
+        """
         if self._is_closed or (deadline_s is not None and not deadline_s > 0):
             return None
         try:

@@ -34,10 +34,10 @@ def _wall_ms() -> int:
 class _Registry:
     def __init__(self) -> None:
         self.lock = threading.Lock()
-        """The guard of the other fields and `Database.users`. Nobody waits for a disk while holding it."""
+        """The lock that guards the other fields and `Database.users`. Nobody waits for a disk while holding it."""
         self.databases: list[Database] = []
         self.opening: WeakValueDictionary[_Identity | None, threading.Lock] = WeakValueDictionary()
-        """The openers of one store take turns."""
+        """A lock for each store that is being opened, so that only one thread opens it at a time."""
 
 
 _registry = ProcessLocal(_Registry)
@@ -68,8 +68,8 @@ class Database:
             return isinstance(error, FileNotFoundError | NotADirectoryError)
 
     def _data_is_gone(self) -> bool:
-        """Check the data file, but only if the directory has changed: on new kernels, a `stat` makes the next write
-        dearer."""
+        """Return whether the data file was deleted or replaced. It is checked only if the directory has changed,
+        because on new kernels a `stat` of the file slows down the next write."""
         directory = os.stat(self.files.places[0])  # noqa: PTH116
         seen = directory.st_dev, directory.st_ino, directory.st_ctime_ns
         if seen != self._seen:
@@ -103,10 +103,11 @@ class Database:
 
 
 def acquire(folder: Path, shared: bool, now: Callable[[], float], keep_waiting: Callable[[], bool]) -> Database:
-    """Return the database of a store, which is created or opened if necessary.
+    """Return the open database of the store in `folder`, creating or opening it if necessary, and count one more user.
 
-    `now` becomes the monotonic clock of an exclusive one. `keep_waiting` is asked while somebody else delays this. Raises
-    `Refused` or `Unavailable`."""
+    `now` becomes the monotonic clock of an exclusive store. While another thread or process delays the opening,
+    `keep_waiting` is polled, and False gives up. Raises `Refused` or `Unavailable`.
+    """
     with as_client_errors(), ExitStack() as turn:
         with no_fork():
             create_if_missing(folder)

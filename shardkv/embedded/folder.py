@@ -20,10 +20,11 @@ from shardkv.store.stamp import Stamp, read_stamp
 
 STATE = "state"
 STAMP = Stamp("state", cluster=bytes(16), gid=0, peer=0, incarnation=0)
-"""The stamp of every such folder. It belongs to no cluster."""
+"""The identity stamp in the database of every embedded store. It names no cluster."""
 TABLES = kvsrv_tables(KvMachine())
 LEVEL = 2
-"""The level of a folder. Level 3 changes only the log, and a folder has none. So older builds can still open it."""
+"""The feature level of an embedded store. Level 3 changes only the Raft log, which such a store lacks. So older builds
+can still open it."""
 
 
 def is_store(folder: Path) -> bool:
@@ -32,7 +33,8 @@ def is_store(folder: Path) -> bool:
 
 
 def check_store_path(folder: Path) -> None:
-    """Raise `Refused` if this is the place of something else."""
+    """Raise `Refused` if `folder` exists and holds something other than an embedded store, such as a cluster or
+    unrelated files."""
     try:
         if not folder.exists():
             return
@@ -69,7 +71,7 @@ def as_client_errors() -> Iterator[None]:
 
 
 def open_folder(folder: Path) -> LmdbEngine:
-    """Open the database of a store exclusively, and create it if there is nothing. Raises `Refused` if this is the place of
+    """Open the database of a store exclusively, and create it if there is nothing. Raises `Refused` if the folder holds
     something else, and `Unavailable` if the store is in use or damaged, or cannot be written."""
     with as_client_errors():
         create_if_missing(folder)
@@ -89,7 +91,8 @@ def create_if_missing(folder: Path) -> None:
 
 
 def open_for_keys(folder: Path) -> LmdbEngine:
-    """Open a folder to read and write its keys. It has no peers to wait for, so it moves to its level at once."""
+    """Open an embedded store to read and write its keys, and raise it to `LEVEL` if it is older. It has no peers to
+    wait for."""
     engine = open_folder(folder)
     try:
         with engine.read() as view:

@@ -1,10 +1,10 @@
-"""A guard that keeps `fork` apart from the opening and closing of a database.
+"""A guard that keeps `fork` from running while a database is being opened or closed.
 
-A forked process knows what to do with an open database. Of a half-open one it would keep file locks, which shut out other
-processes, and an LMDB environment, which keeps it from opening the store itself.
+A forked process can deal with a fully open database. From a half-open one it would inherit file locks, which shut out
+other processes, and an LMDB environment, which keeps it from opening the store itself.
 
-Each side announces itself and then looks for the other. There is no lock (see the rule of `shardkv.client.loop`). A fork
-that skips Python's hooks does not wait. Its child may then get `Unavailable`.
+Each side announces itself and then looks for the other. There is no lock (see the rule of `shardkv.client.loop`). A
+fork that skips Python's hooks does not wait. Its child may then get `Unavailable`.
 """
 
 from __future__ import annotations
@@ -19,7 +19,8 @@ from shardkv.store.process_local import ProcessLocal
 
 _PAUSE_S = 0.001
 _PAUSES = 5000
-"""Neither side waits longer: the disk may hang, or a signal handler may have paused the thread that forks."""
+"""The most times that either side sleeps while it waits for the other. The disk may hang, or a signal handler may have
+paused the thread that forks."""
 
 _busy = ProcessLocal(set[int])
 _forking = ProcessLocal(set[int])

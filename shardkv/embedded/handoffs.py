@@ -17,8 +17,11 @@ from shardkv.wire.protocol import KeyCommand
 
 
 class Handoff:
-    """One write. If the writer claims it, `outcome` gets the reply or the error of the commit. An empty reply means that
-    nothing has happened, and the caller must send a request."""
+    """A write that a program's thread hands directly to the writer thread.
+
+    If the writer claims it, `outcome` receives the reply or the commit's error. An empty reply means that nothing was
+    written, and the caller must send a request.
+    """
 
     __slots__ = ("_claims", "command", "outcome")
 
@@ -36,7 +39,8 @@ class HandoffWriter(EmbeddedWriter):
     """A writer that also takes handoffs. Those that wait together share a commit."""
 
     commit_handoffs: Callable[[list[Handoff]], None]
-    """The function that commits them. It runs on the writer's thread, and must not raise. Set it before the first handoff."""
+    """The function that commits a batch of handoffs. It runs on the writer's thread, and must not raise. Set it before
+    the first handoff."""
 
     @property
     def inbox(self) -> SimpleQueue[_Job | Handoff | None]:

@@ -34,9 +34,11 @@ from shardkv.wire.protocol import Expire, KeyCommand, Method, Transact, decode_c
 from shardkv.wire.replies import Versioned
 
 CLOSING_EXPIRES = 32
-"""A folder that has expired rows applies this many EXPIREs when it is closed. It may never be open for long."""
+"""How many extra EXPIREs a store with expired rows applies when it is closed. It may never be open long enough
+otherwise."""
 RESERVE_BYTES = 2 << 20
-"""See `shardkv.store.reserve`. Its second half is for deletes."""
+"""The disk space that an embedded store allocates in advance. Its second half is for deletes. See
+`shardkv.store.reserve`."""
 
 _SMALL_BYTES = 64 << 10
 _EXPIRE = encode_command(Expire())
@@ -47,10 +49,11 @@ _Changes = list[tuple[int, bytes]]
 
 
 class EmbeddedWriter(ThreadWriter):
-    """A writer whose engine other threads write, too."""
+    """A writer thread for an engine to which other threads also commit directly."""
 
     def _run_job(self, job: _Job) -> Any:
-        """Run a job, or return None if it finds no space. To wait would keep the write lock, and no log binds the job."""
+        """Run a job, or return None if it runs out of space. Waiting for space would hold the write lock, and there is
+        no log that requires the job to be applied."""
         try:
             return super()._run_job(job)
         except _NoSpace:
@@ -67,7 +70,8 @@ class EmbeddedWriter(ThreadWriter):
 
 
 class DatabaseState:
-    """What the servers of one database share in a process. Each Trio loop that uses the database has a server."""
+    """The state that all servers of one database share within a process. Each Trio loop that uses the database has its
+    own server."""
 
     def __init__(self, engine: LmdbEngine, wall_ms: Callable[[], int], now: Callable[[], float]) -> None:
         """For the two clocks see `GroupClock`."""
@@ -86,7 +90,7 @@ class DatabaseState:
         self.servers: set[DirectKvServer] = set()
         self._reserve: Reserve | None = None
         self.safe_bytes = 0
-        """While the file is shorter, a small commit fits into the reserve."""
+        """The file size below which a small commit is sure to fit into the reserve."""
 
     def missing_bytes(self, txn: WriteTxn, grows: bool) -> int:
         """Return how many bytes of the disk must be freed before `txn` may commit. The first call allocates the reserve."""
@@ -96,7 +100,7 @@ class DatabaseState:
         return lacks_bytes or (reserve.missing_bytes() if grows and reserve._low else 0)
 
     def fail(self, why: str) -> None:
-        """End all servers."""
+        """Make every server of this database fail with a `StoreError` whose message is `why`."""
         for server in self.servers.copy():
             server._soon(server._on_fatal, StoreError(why))
 
@@ -114,14 +118,15 @@ class DirectKvServer(KvServer):
         on_fatal: Callable[[BaseException], Any],
         requests: Sized,
     ) -> None:
-        """`on_fatal` as for `ThreadWriter`. `requests` are those without a reply. While there is none, nobody watches."""
+        """`on_fatal` is as for `ThreadWriter`. `requests` holds the unanswered requests; while it is empty, no watch is
+        waiting."""
         self._common, self._engine, self._shared = common, common.engine, common.turns
         self._on_fatal = on_fatal
         self._requests = requests
         self._soon = current_loop_scheduler()
         self._is_told = self._alarm_is_stale = False
         self.shortage = ""
-        """What was last short, the disk or the map, and what helps."""
+        """The message about the last lack of space: whether the disk or LMDB's map was full, and what would help."""
         self._thread_writer = self._writer_kind(common.writable, on_fatal, name="shardkv folder")
         try:
             super().__init__(machine, self._thread_writer, common.wall_ms, level, common.now)
@@ -132,7 +137,7 @@ class DirectKvServer(KvServer):
         self._recent = common.recent[0]
         self._scope = self._recent.scope
         self.watchers: Watchers | None = None
-        """The watchers of the server. They hear of the commits of other threads."""
+        """The server's watchers, which are also notified of the commits of other threads."""
         machine._debt.has_backlog = self._is_due()
         common.servers.add(self)
         self.refresh()  # another server may have committed since the alarm was read
@@ -161,7 +166,8 @@ class DirectKvServer(KvServer):
         return found
 
     def close(self) -> None:
-        """See `KvServer.close`. The EXPIREs that wait are still committed, and some more."""
+        """Close as `KvServer.close` does. If rows have expired, still commit the queued EXPIREs, plus `CLOSING_EXPIRES`
+        more."""
         count = CLOSING_EXPIRES + sum(operation.command == _EXPIRE for operation, _ in self._queue)
         super().close()
         if self._is_due() and not self.no_space:
@@ -176,7 +182,7 @@ class DirectKvServer(KvServer):
             await self.writer.drain()
 
     def close_writer(self) -> None:
-        """End the writer thread after its present commit. Call it last, on any thread."""
+        """End the writer thread after its current commit. Call it last, on any thread."""
         self._thread_writer.close()
 
     def read_direct(self, key: bytes) -> Versioned | Literal[False] | None:
@@ -245,7 +251,7 @@ class DirectKvServer(KvServer):
         except StoreError as failure:  # nobody knows what is on the disk, so the store ends
             self._soon(self._on_fatal, failure)
             raise
-        except BaseException:  # tidy: Ctrl-C may come after the commit. To announce too much does no harm
+        except BaseException:  # tidy: Ctrl-C may come after the commit. A needless notification does no harm
             self._notify_loop(None, contents)
             raise
         return reasons.with_reason_text(reply)

@@ -46,7 +46,8 @@ T = TypeVar("T")
 POLL_S = 0.02
 """How often a server looks for commits of other processes while a watch or a lock waits."""
 IDLE_POLL_S = 1.0
-"""How often it looks otherwise. Its next write may have to remove the expired keys of another process."""
+"""How often a server looks for commits of other processes while nothing waits. Its next write may have to remove the
+expired keys of another process."""
 BLOCKED_S = 0.5
 """A server that closes does not wait for a commit that has waited this long for the write lock."""
 
@@ -56,7 +57,7 @@ _SLOT_BYTES = 2 + OVERHEAD_BYTES + MAX_KEY_BYTES
 
 
 class SharedClock(GroupClock):
-    """The clock of all sharers. Only `advance` moves it towards the wall clock."""
+    """The clock that all processes of a shared store have in common. Only `advance` moves it towards the wall clock."""
 
     def __init__(self, engine: MultiProcessEngine, wall_ms: Callable[[], int], own: GroupClock) -> None:
         """The caller holds the write lock. `own` runs on `boot_clock`, and has the first sharer's starting time."""
@@ -79,7 +80,7 @@ class SharedClock(GroupClock):
         raise StoreError(f"{self._engine.path} has an unreadable owner.lock: close the store in all processes first")
 
     def known_time_ms(self) -> int:
-        """Return the present time. Any thread may ask. Raises `StoreError`."""
+        """Return the current time. Any thread may ask. Raises `StoreError`."""
         self._known = self._published()
         return super().known_time_ms()
 
@@ -94,7 +95,8 @@ class SharedClock(GroupClock):
 
 
 class SharedDatabaseState(DatabaseState):
-    """See `DatabaseState`. Create it while holding the write lock."""
+    """The `DatabaseState` of a shared store, with the shared clock and the ring of changed keys. Create it while
+    holding the write lock."""
 
     engine: MultiProcessEngine
     clock: SharedClock
@@ -163,8 +165,9 @@ class SharedKvServer(DirectKvServer):
         """The event that ends an idle poll. A request reads before it begins to wait."""
         self._has_left = self._has_written = self._is_cleaning = False
         self._unwatched: tuple[frozenset[Watch], int, int, int] = frozenset(), 0, 0, 0
-        """The last check that found no watched expiry: its watches, its commit, the time up to which that holds in this
-        commit, and the time up to which it holds in any later one."""
+        """The last check that found no watched key expired: the watches that it covered, the id of the commit that it
+        read, the time up to which the result holds for that commit, and the time up to which it holds for any later
+        commit."""
         super().__init__(*args)
         self._needs_cleanup = self._is_due()
         self._thread_writer.commit_handoffs = self._commit_handoffs
@@ -184,7 +187,8 @@ class SharedKvServer(DirectKvServer):
         return True
 
     def submit(self, operation: Operation, done: Callable[[OperationOutcome], Any], idempotent: bool = False) -> None:
-        """See `KvServer.submit`. A write that is refused for lack of space cleans up, too."""
+        """Submit as `KvServer.submit` does, after a removal of expired keys if one is due. That happens even if the
+        write is then refused for lack of space."""
         if operation.command != _EXPIRE:
             self._has_written = True
             if self._needs_cleanup:
@@ -192,7 +196,7 @@ class SharedKvServer(DirectKvServer):
         super().submit(operation, done)
 
     def clean_up(self) -> None:
-        """Remove all keys whose time has come."""
+        """Submit EXPIREs until all expired keys are removed, unless that is in progress already."""
 
         def done(outcome: OperationOutcome) -> None:
             self._is_cleaning = False
@@ -205,9 +209,10 @@ class SharedKvServer(DirectKvServer):
             self.submit(plain(_EXPIRE), done)
 
     def _is_expiry_watched(self) -> bool:
-        """Return whether a watch or a lock waits for a key whose time has come.
+        """Return whether a watch or a lock is waiting on a key that has expired.
 
-        Other keys may stay long: each is read once."""
+        Expired keys that nobody watches may stay for long, so the check remembers how far it has read.
+        """
         if not (self.watchers and (watches := frozenset(self.watchers.waiting))):  # None until the server sets them
             return False
         keys = {watch.prefix for watch in watches if watch.exact}
@@ -232,7 +237,7 @@ class SharedKvServer(DirectKvServer):
         return False
 
     def close(self) -> None:
-        """See `DirectKvServer.close`. One that has only read commits nothing."""
+        """Close as `DirectKvServer.close` does, except that a server that has never written commits no EXPIREs."""
         if not self._has_written:
             self._alarm = None
         super().close()
@@ -311,7 +316,7 @@ class SharedKvServer(DirectKvServer):
         super().when_readable(caught_up, done, **options)
 
     async def run_alarms(self) -> None:
-        """Notice the commits of other processes, and the keys whose time has come, forever."""
+        """Poll forever for the commits of other processes, and for expired keys."""
         seen = 0
         while True:
             if not (self.watchers and self.watchers.waiting):

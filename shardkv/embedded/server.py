@@ -47,7 +47,8 @@ _servers: trio.lowlevel.RunVar[dict[tuple[Path, bool], FolderServer]] = trio.low
 
 
 class _DamageReportingMachine(KvMachine):
-    """A machine that tells a reader about a damaged record. In a server, the process would end."""
+    """A machine that answers a read of a damaged record with an error reply. In a server, the process would exit
+    instead."""
 
     clean_up: Callable[[], None] | None = None
     """The function that removes expired rows.
@@ -117,14 +118,14 @@ class FolderServer:
         self.folder = folder
         self.opened = trio.Event()
         self.gone = trio.Event()
-        """Set when it has ended because its files were deleted or replaced."""
+        """The event that is set when the server has ended because the store's files were deleted or replaced."""
         self.failure: Exception | None = None
         self.is_blocked = False
         """Whether the opening has had to wait for somebody else."""
         self.calls: set[InProcessRequest] = set()
         """The calls without a reply."""
         self.over = ""
-        """Why there are no more replies."""
+        """The reason why the server has stopped answering; "" while it runs."""
         self._warn_at = time.monotonic() + WARN_S
         self._shared = shared
         self._process = os.getpid()
@@ -136,7 +137,8 @@ class FolderServer:
 
     @classmethod
     def join(cls, folder: Path, shared: bool) -> FolderServer:
-        """Return the server of this loop for a real path. It is started if there is none."""
+        """Return this loop's server for the store at the real path `folder`, starting it if necessary, and count one
+        more client."""
         _servers.set(servers := _servers.get({}))
         server = servers.get((folder, shared))
         if server is None or not server._takes_clients():
@@ -279,7 +281,7 @@ class FolderServer:
             self._database.common.fail(str(why))
 
     def _end(self, why: str) -> None:
-        """Answer nothing any more."""
+        """Stop the background tasks, record `why` in `over`, and wake all waiting calls without a reply."""
         self.over = self.over or why
         self._tasks.cancel()
         for call in self.calls:

@@ -1,8 +1,8 @@
-"""Lock queues that give way to the waiters of other processes (`shared=True`).
+"""Lock queues that yield to the waiters of other processes (`shared=True`).
 
-Each process has its own queues. It learns at once that one of its own clients has released a lock, but others only when they
-poll. So a busy process could keep a lock forever. To prevent that, each queue shows when its first waiter arrived, by
-locking one byte of owner.lock: its *ticket*. The kernel removes the tickets of a process that dies.
+Each process has its own queues. It learns at once that one of its own clients has released a lock, but others only when
+they poll. So a busy process could keep a lock forever. To prevent that, each queue shows when its first waiter arrived,
+by locking one byte of owner.lock: its *ticket*. The kernel removes the tickets of a process that dies.
 
 As in `LockQueues`, this only decides who tries. The key alone grants the lock.
 """
@@ -23,7 +23,7 @@ from shardkv.systems import boot_clock
 STARVED_S = 0.05
 """A queue gives way only to a waiter that has waited this long. Passing a lock to another process takes a poll."""
 GIVE_WAY_S = 0.1
-"""How long it leaves a free lock to that waiter, whose process may be stopped."""
+"""How long a queue leaves a free lock to another process's waiter. That process may be stopped."""
 
 _KEY_BITS, _TIME_BITS = 22, 40
 

@@ -23,11 +23,13 @@ ROWS_PER_EXPIRE = EXPIRE_ROWS * 3 // 4
 """While there is a backlog, the leader proposes one EXPIRE for this many new rows that expire. So the backlog shrinks."""
 
 STARTS_MAX = 256
-"""Each start costs a lookup in every EXPIRE. If there are more, they are dropped once the backlog is gone."""
+"""The most entries that `Starts` should keep, since each costs a lookup in every EXPIRE. If there are more, they are
+dropped once the backlog is gone."""
 
 Starts = dict[bytes, bytes]
-"""By scope: a key of the table `expiry` below which the scope has no rows. A scan from the beginning would step over every
-removal that is not flushed yet. A start stays valid because no write sets an expiry before its shard's time."""
+"""For each scope, the key in the table `expiry` at which a scan can start, because the scope has no rows below it. A
+scan from the beginning would step over every removal that is not flushed yet. A start stays valid because no write sets
+an expiry before its shard's time."""
 
 
 class ExpiryDebt:
@@ -40,7 +42,8 @@ class ExpiryDebt:
         self._term = 0
 
     def add(self, rows: int, term: int) -> None:
-        """Count the expiring rows of an entry of this term. A new leader does not pay for its predecessor's entries."""
+        """Count `rows` new expiring rows from an entry of `term`, if there is a backlog. A new term resets the count,
+        so that a new leader does not make up for its predecessor's entries."""
         if term != self._term:
             self.rows, self._term = 0, term
         if self.has_backlog:
