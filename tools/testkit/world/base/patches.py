@@ -94,8 +94,7 @@ def patch_class_attribute(cls: type, name: str, stand_in: Any) -> None:
     _REPLACED_IN_CLASSES.append((cls, name, stand_in))
 
 
-# --- randomness
-# ----------------------------------------------------------------------------------------------------------
+# --- randomness ------------------------------------------------------------------------------------------------------
 
 intercept(os.urandom, lambda host, real, size: host.rng.randbytes(size))
 if hasattr(os, "getrandom"):  # not in a Python that was built for old systems
