@@ -1,8 +1,8 @@
 """Who has sent an operation: the values of `Operation.token`, which the log has from level 3 on.
 
-A token of `shardkv token add` is named by its id (`shardkv.raftlog.net.access.token_id`). That is a hash of its verifier,
-which each peer's directory has anyway. The directory has nothing of the operator's token and of the cluster's secret, so
-these get a word instead of an id.
+A token of `shardkv token add` is named by its id (`shardkv.raftlog.net.access.token_id`). That is a hash of its
+verifier, which each peer's directory has anyway. The directory holds nothing that is derived from the operator's token
+or the cluster's secret, so these are named by a fixed word instead of an id.
 
 **The rule**: only the leader says who has sent an operation, and no state machine learns it.
 """
@@ -16,7 +16,7 @@ from shardkv.raftlog.machine import Operation, plain
 ANYBODY: Final = b""
 """A caller of a cluster without tokens."""
 LEADER: Final = b"self"
-"""Nobody has sent it: the leader lets keys expire, or writes a record as the controller."""
+"""No caller: the leader itself made the operation, to expire keys or to write a record as the controller."""
 PEER: Final = b"peer"
 """A caller with the cluster's secret, such as a controller that moves a shard."""
 OPERATOR: Final = b"admin"

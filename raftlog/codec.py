@@ -76,7 +76,7 @@ class CodecError(ValueError):
 
 
 def shown(value: Any) -> str:
-    """Return a short text for an error message, however large the value is."""
+    """Return a short representation of `value` for an error message, however large the value is."""
     match value:
         case bytes() | str():
             return repr(value[:40]) + ("..." if len(value) > 40 else "")
@@ -99,10 +99,10 @@ def dumps(value: Any) -> bytes:
 
 
 def dumps_plain(value: Any) -> bytes:
-    """Encode like `dumps`, on a program's own thread.
+    """Encode like `dumps`, but safely on a thread of the user's program, where Ctrl-C can arrive.
 
-    For each list, cbor2 calls Python code and ignores its exceptions, so a Ctrl-C that comes then would be lost. For many
-    short lists, such as the rows of a page, this is also faster.
+    For each list, cbor2 calls Python code and ignores its exceptions, so a Ctrl-C that comes then would be lost. For
+    many short lists, such as the rows of a page, this is also faster.
     """
     if type(value) is not list:
         return dumps(value)
@@ -170,8 +170,9 @@ def read_head(data: bytes, at: int) -> tuple[int, int, int]:
 
 
 TEXT_BYTES = 256 << 10
-"""Keys and values are bytes, so no request needs much text. Decoded text can take four times its length. Bytes after
-the beginning of a map count too: if a key comes twice, cbor2 makes an error text of it."""
+"""The limit on the text in one value. Keys and values are bytes, so no request needs much text, and decoded text can
+take four times its encoded length. Byte strings after the start of a map count too: if a key occurs twice, cbor2 puts
+it into an error message."""
 
 
 def find_end(data: bytes, at: int, items_max: int) -> int:
@@ -202,8 +203,8 @@ def find_end(data: bytes, at: int, items_max: int) -> int:
 
 
 def too_many_items(items_max: int) -> str:
-    """Return the reason for refusing such a value. The Redis port looks for it in other peers' replies, so the words
-    stay."""
+    """Return the error message for a value with more than `items_max` items. The Redis port searches other peers'
+    replies for it, so its wording must not change."""
     return f"a value of more than {items_max} items"
 
 
@@ -235,12 +236,12 @@ def loads(data: bytes, items_max: int | None = None) -> Any:
 
 
 STORED_ITEMS = MAX_ENTRY_BYTES
-"""The most items in a file, a frame of a file, or a record. Nothing that we store has more than fit into an entry.
-Decoded, an item of one byte can take 70."""
+"""The maximum number of CBOR items in a file, a frame of a file, or a record. Nothing that is stored has more items
+than fit into a log entry. An item of one byte can take 70 bytes of memory once decoded."""
 
 
 def loads_stored(data: bytes) -> Any:
-    """Decode bytes from a disk, with at most `STORED_ITEMS` items: a right checksum does not say who has written them."""
+    """Decode bytes from a disk, with at most `STORED_ITEMS` items: a valid checksum does not prove who wrote them."""
     return loads(data, STORED_ITEMS)
 
 

@@ -19,14 +19,16 @@ DEFAULT_BYTES = 16 << 30
 LEAST_BYTES, MOST_BYTES = 256 << 20, 1 << 45
 """The range of the setting."""
 ROOM_BYTES = 32 << 20
-"""Every map has this much beyond its file, because deletes need space too. It is less than the reserve in
-`shardkv.store.space`, so a full database does not get more writes by being opened again."""
+"""The minimum by which a map exceeds its file, because deletes need space too. It is less than the reserve in
+`shardkv.store.space`, so reopening a full database does not make room for more writes."""
 
 
 def map_size(file_bytes: int, wanted_bytes: int | None = None) -> int:
-    """Choose the map for a database of this size: as wanted, or as the variable says, or else `fitting_size`.
+    """Return the map size for a database file of `file_bytes`: `wanted_bytes` if given, else the value of
+    SHARDKV_MAP_BYTES, else `fitting_size`. It exceeds the file by at least `ROOM_BYTES`.
 
-    Raises `CannotOpen` if the variable is wrong."""
+    Raises `CannotOpen` if the environment variable is invalid.
+    """
     if wanted_bytes is None and (text := os.environ.get(VARIABLE, "").strip()):
         wanted_bytes = int(text) if text.isascii() and text.isdecimal() and len(text) < 20 else 0
         if not LEAST_BYTES <= wanted_bytes <= MOST_BYTES:
@@ -41,10 +43,11 @@ def map_size(file_bytes: int, wanted_bytes: int | None = None) -> int:
 
 
 def fitting_size(file_bytes: int) -> int:
-    """Return `DEFAULT_BYTES`, or twice the file if that is more.
+    """Return the default map size: `DEFAULT_BYTES`, or twice `file_bytes` if that is more.
 
-    If the address space is limited, the database may grow by a third of what is left: a peer has two databases, and needs
-    memory too."""
+    If the address space is limited, the database may grow by a third of what is left: a peer has two databases, and
+    needs memory too.
+    """
     room = max(DEFAULT_BYTES - file_bytes, file_bytes)
     limit, _ = resource.getrlimit(resource.RLIMIT_AS)
     if limit != resource.RLIM_INFINITY:
@@ -53,21 +56,22 @@ def fitting_size(file_bytes: int) -> int:
 
 
 def reader_size(file_bytes: int) -> int:
-    """Choose the map for reading a file that another process makes grow.
+    """Return the map size for reading a file that another process is still extending.
 
-    LMDB refuses new transactions once the file has outgrown the map, and cannot resize it while one is open. If the address
-    space is limited, the reader needs it as memory."""
+    LMDB refuses new transactions once the file has outgrown the map, and cannot resize it while one is open. If the
+    address space is limited, the map is kept small, because the reader needs that space as memory.
+    """
     is_limited = resource.getrlimit(resource.RLIMIT_AS)[0] != resource.RLIM_INFINITY
     return _round_up_to_pages(file_bytes + ROOM_BYTES) if is_limited else fitting_size(file_bytes)
 
 
 def _round_up_to_pages(size_bytes: int) -> int:
-    """Round up to a multiple of every size of a page."""
+    """Round up to a multiple of 64 KiB, and so of every possible page size."""
     return -(-size_bytes >> 16) << 16
 
 
 def _used_address_space() -> int:
-    """Return how much of its address space this process uses; 0 on a system that does not tell."""
+    """Return how much of its address space this process uses; 0 on a system that does not report it."""
     with suppress(OSError):
         return int(Path("/proc/self/statm").read_bytes().split()[0]) * resource.getpagesize()
     return 0

@@ -363,7 +363,7 @@ class MemoryEngine:
         txn.end(ENDED)
 
     def _growth(self, txn: MemoryWriteTxn) -> int:
-        """Return by how many bytes the disk's contents grow with a transaction."""
+        """Return by how many bytes the disk's contents would grow if `txn` were committed."""
         growth = 0
         for name, writes in txn.writes.items():
             records = self.disk.tables[name].records

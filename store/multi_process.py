@@ -1,12 +1,12 @@
-"""A database that several sharers have open for writing.
+"""A database that several processes, its *sharers*, have open for writing.
 
 * Each sharer holds owner.lock shared (`share_ownership`), which keeps exclusive owners out.
-* **Every write transaction, and every opening, holds the *write lock***: an `flock` on the database's directory. LMDB's own
-  mutex is not enough. It does not cover extending the file, py-lmdb sometimes waits for it while holding the GIL, and an
-  environment cannot be closed while a thread waits for it. The kernel frees the lock when its holder dies.
+* **Every write transaction, and every opening, holds the *write lock***: an `flock` on the database's directory. LMDB's
+  own mutex is not enough. It does not cover extending the file, py-lmdb sometimes waits for it while holding the GIL,
+  and an environment cannot be closed while a thread waits for it. The kernel frees the lock when its holder dies.
 * The first sharer chooses the size of the map for all, so no process outgrows the map of another.
-* owner.lock also holds what the sharers tell each other. It is never synced, and each first sharer empties it. Bytes 0 to
-  19 are a process id for messages, JSON with the first sharer's choices follows, and the *scratch* space begins at
+* owner.lock also holds what the sharers tell each other. It is never synced, and each first sharer empties it. Bytes 0
+  to 19 are a process id for messages, JSON with the first sharer's choices follows, and the *scratch* space begins at
   `_SCRATCH`.
 """
 
@@ -50,13 +50,16 @@ from shardkv.store.stamp import Stamp, check_stamp, read_stamp
 from shardkv.store.writer import CLOSE_S
 
 MAX_READERS = 4096
-"""Of all processes together. A process keeps one or two slots, and uses one more for each further concurrent read."""
+"""The number of LMDB reader slots for all processes together. A process keeps one or two slots, and uses one more for
+each further concurrent read."""
 CLOSED_READERS = 256
-"""The table of readers of a closed database keeps space for this many. They must do if it is opened on a full disk."""
+"""The number of reader slots that stay allocated in lock.mdb while the database is closed. They are all that is
+available if it is reopened on a full disk."""
 READER_CHECK_WRITES = 64
-"""After so many of its writes, a process frees the slots of dead readers. Until then they keep pages from being reused."""
+"""The number of writes after which a process frees the slots of dead readers. Until then, those slots keep pages from
+being reused."""
 ASK_S = 0.05
-"""How often an opener that waits asks whether it is still wanted."""
+"""How often a process that waits for the write lock calls `keep_waiting`, to see whether it should give up."""
 
 _PID_BYTES, _SCRATCH, _READER_BYTES = 20, 512, 64
 _CLOSED_OWNER_BYTES = 4096
@@ -75,11 +78,11 @@ _REMOTE = (
     "lustre",
     "gpfs",
 )
-"""How the names of file systems begin whose locks or memory maps may not be coherent."""
+"""The name prefixes of file systems whose locks or memory maps may not be coherent."""
 
 
 def why_not_shareable(path: Path) -> str:
-    """Say why processes cannot safely share a database at this place, which need not exist. Empty if they can."""
+    """Return why processes cannot safely share a database at `path`, or "" if they can. `path` need not exist."""
     if sys.platform != "linux" or not hasattr(fcntl, "F_OFD_SETLK"):
         return "it needs Linux"
     if _lacks_descriptor_locks():
@@ -124,7 +127,8 @@ def _open_directory(path: Path) -> int:
 
 @contextmanager
 def write_lock(path: Path, keep_waiting: Callable[[], bool] | None) -> Iterator[None]:
-    """Hold the write lock. Raises `OSError`, or `CannotOpen` as soon as `keep_waiting` returns False. None does not wait."""
+    """Hold the database's write lock during the block. Raises `OSError`, or `CannotOpen` as soon as `keep_waiting`
+    returns False. If `keep_waiting` is None, it raises at once instead of waiting."""
     handle = _open_directory(path)
     try:
         if not _try_write_lock(handle, keep_waiting):
@@ -163,7 +167,7 @@ def _try_write_lock(handle: int, keep_waiting: Callable[[], bool] | None) -> boo
 
 
 def lock_holder(path: Path) -> str:
-    """Say who has the write lock, for a message."""
+    """Describe the process that holds the write lock, for an error message: "process PID" or "another process"."""
     with suppress(OSError):
         inode = f":{path.stat().st_ino}"
         for fields in map(str.split, Path("/proc/locks").read_text().splitlines()):
@@ -194,8 +198,9 @@ class MultiProcessEngine(LmdbEngine):
     def join(
         cls, path: Path, tables: Sequence[str], expected: Stamp, check: Callable[[], object]
     ) -> MultiProcessEngine:
-        """Become a sharer. The caller holds the write lock. If there is no other sharer, `check` is called first: it must
-        open the database exclusively, which checks and repairs the file, and close it. Raises as `LmdbEngine.open`."""
+        """Open the database for writing, together with any other sharers. The caller holds the write lock. If there is
+        no other sharer, `check` is called first: it must open the database exclusively, which checks and repairs the
+        file, and close it. Raises as `LmdbEngine.open`."""
         real = path.resolve()
         if (before := _open.get(real)) is not None:
             if before._pid == os.getpid():
@@ -221,7 +226,8 @@ class MultiProcessEngine(LmdbEngine):
             env.reader_check()
             env.begin().abort()
             files.hold_lmdb_locks(owner)
-            # The first sharer's `check` has replaced a stale one. Beside other sharers, a new one would not be theirs.
+            # The first sharer's `check` has replaced a stale one. It cannot be replaced while there are other sharers,
+            # because they would keep using the old one.
             if is_lock_file_stale(env):
                 raise CannotOpen(
                     f"{path / LOCK_FILE} does not match {DATA_FILE}: close the store in all processes, and open it again"
@@ -275,8 +281,9 @@ class MultiProcessEngine(LmdbEngine):
         self._close_directory()
 
     def _trim_for_closing(self, spare_bytes: Callable[[int], int]) -> None:
-        """Give space back only as the last sharer, because the others count on the reserve. Each sharer leaves before it
-        looks for others, so the last one always knows. Whoever else has the write lock then is joining, or trimming too."""
+        """Give space back only as the last sharer, because the others count on the reserve. Each sharer releases its
+        own lock before it checks for others, so the last one always finds none. Whoever else has the write lock then is
+        joining, or trimming too."""
         self._lmdb_locks.close()
         lock_range(self.owner, fcntl.F_UNLCK, *SHARERS)
         if self.has_other_sharers():
@@ -296,7 +303,8 @@ class MultiProcessEngine(LmdbEngine):
             end_ownership(handle)
 
     def has_other_sharers(self) -> bool:
-        """Return whether there is another sharer. None joins while the caller holds the write lock."""
+        """Return whether another process shares the database. No process can join while the caller holds the write
+        lock."""
         return locked_by_others(self.owner, *SHARERS)
 
     def waited_s(self) -> float:
@@ -305,7 +313,8 @@ class MultiProcessEngine(LmdbEngine):
         return time.monotonic() - min(since) if since else 0.0
 
     def read_scratch(self, at: int, length: int) -> bytes:
-        """Read bytes of the scratch space. They may be too few, or torn by a concurrent write. Raises `StoreError`."""
+        """Read up to `length` bytes at offset `at` of the scratch space in owner.lock. The result may be short, or torn
+        by a concurrent write. Raises `StoreError`."""
         self._check()
         try:
             return os.pread(self.owner, length, _SCRATCH + at)
@@ -315,9 +324,10 @@ class MultiProcessEngine(LmdbEngine):
             raise StoreError(f"{self.path}: {error}") from error
 
     def write_scratch(self, at: int, data: bytes) -> bool:
-        """Write into the scratch space.
+        """Write `data` at offset `at` of the scratch space in owner.lock. The caller holds the write lock.
 
-        The caller holds the write lock. False if the disk is full; a part may be written. Raises `OSError`."""
+        Return False if the disk is full; a part may have been written. Raises `OSError`.
+        """
         try:
             while data:
                 written = os.pwrite(self.owner, data, _SCRATCH + at)
@@ -328,7 +338,8 @@ class MultiProcessEngine(LmdbEngine):
         return not data
 
     def truncate_scratch(self, length: int) -> None:
-        """Drop all after these bytes. The caller holds the write lock. Raises `OSError`."""
+        """Truncate the scratch space in owner.lock to `length` bytes. The caller holds the write lock. Raises
+        `OSError`."""
         os.ftruncate(self.owner, _SCRATCH + length)
 
 

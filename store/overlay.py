@@ -44,7 +44,7 @@ class Layer:
     def __init__(self) -> None:
         self.writes: dict[bytes, bytes | None] = {}
         self.old: dict[bytes, bytes | None] = {}
-        """What some keys hold below this layer. See `Overlay.remembers_old`."""
+        """The payloads that some keys have below this layer, for the undo log. See `Overlay.remembers_old`."""
         # Invariant: _sorted and _fresh together hold each key of `writes` once.
         self._sorted: list[bytes] = []
         self._fresh: list[bytes] = []
@@ -62,7 +62,7 @@ class Layer:
         return size + len(key) + ENTRY_OVERHEAD_BYTES
 
     def put_all(self, items: Sequence[Item]) -> int:
-        """Do a `put` for each item. No key may occur twice."""
+        """Add all `items` as `put` does, and return by how many bytes the layer has grown. No key may occur twice."""
         new = dict(items)
         if not self.writes.keys().isdisjoint(new):
             return sum(self.put(key, value) for key, value in items)
@@ -153,11 +153,11 @@ class Readable(Protocol):
 
 
 SEEN_MAX = 8192
-"""So many payloads of each table are kept in memory after they were read and checked. They cannot change while the
-read transaction lasts."""
+"""The maximum number of payloads of each table that are cached after they were read and checked. They cannot change
+while the read transaction lasts."""
 
 SEEN_BYTES_MAX = 1024
-"""Larger payloads are not kept."""
+"""The size of the largest payload that is cached."""
 
 OLD_BYTES_MAX = 16 << 20
 """`Layer.old` stops growing at about this size, over all tables."""
@@ -199,7 +199,7 @@ class Overlay:
 
     @property
     def flushing(self) -> bool:
-        """Whether `freeze` was called, and `flushed` was not yet."""
+        """Whether a flush is in progress: `freeze` has been called, but `flushed` has not."""
         return self._flushing is not None
 
     def _no_table_error(self, table: str) -> StoreError:
@@ -300,7 +300,8 @@ class Overlay:
         return len(doomed)
 
     def restore(self, table: str, rows: Sequence[Item]) -> None:
-        """Give each key this payload, or none, whatever it has now. No key may occur twice."""
+        """Set each key in `rows` to its payload, or delete it if the payload is None, without reading it first. No key
+        may occur twice."""
         self._active_bytes += self._layers(table)[0].put_all(rows)
 
     # --- flushing ------------------------------------------------------------------------------------------------

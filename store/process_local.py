@@ -24,7 +24,9 @@ _by_process: dict[int, dict[ProcessLocal[Any], Any]] = {getpid(): {}}
 class ProcessLocal(Generic[T]):
     """A value for each process.
 
-    Call it for the value of this process. `make` may be called in vain. A child calls `leave` with its parent's value."""
+    Call the object to get this process's value, which `make` creates on first use. If threads race, an extra result of
+    `make` is discarded. A forked child calls `leave` with its parent's value, to release it.
+    """
 
     def __init__(self, make: Callable[[], T], leave: Callable[[T], object] = id) -> None:
         self._make, self.leave = make, leave
@@ -45,7 +47,8 @@ def file_identity(descriptor: int) -> tuple[int, int] | None:
 
 
 def notice_fork() -> dict[ProcessLocal[Any], Any]:
-    """Return the values of this process. If it is new, first leave all that is its parent's."""
+    """Return this process's values of all `ProcessLocal` objects. In a newly forked child, first release the parent's
+    values."""
     if (process := getpid()) not in _by_process:
         # Trio would hand its next job to an idle thread of the parent. Only its own hook prevents that, by this private name.
         getattr(sys.modules.get("trio._core._thread_cache"), "clear_worker_threads", int)()

@@ -1,12 +1,11 @@
 """Tell a reader whether a writer may have overwritten the pages that it has read.
 
-A writer spares the pages of those readers that are in *its* lock.mdb. A reader is not in there if it takes no locks, or if
-that file was deleted or replaced. What such a reader finds may look like damage.
-A reader with another lock file than the last writer's may also be shown the commit before the last one, so it is better off
-without locks.
+A writer spares the pages of those readers that are in *its* lock.mdb. A reader is not in there if it takes no locks, or
+if that file was deleted or replaced. What such a reader finds may look like damage. A reader whose lock file is not the
+last writer's may also be shown the commit before the last one, so it is better off without locks.
 
-LMDB overwrites no page of the newest two commits, so a meta page changes before any page that is being read. And a new writer
-writes owner.lock before it opens LMDB. Both are in a database's `database_fingerprint`.
+LMDB overwrites no page of the newest two commits, so a meta page changes before any page that is being read. And a new
+writer writes owner.lock before it opens LMDB. Both are in a database's `database_fingerprint`.
 """
 
 from __future__ import annotations
@@ -27,7 +26,8 @@ _LAG_LOOKS, _LAG_PAUSE_S = 50, 0.01
 
 
 class ReadGuard:
-    """The guard of what is read from the database at `path` from now on. `lock` is whether the reader wants LMDB's locks."""
+    """A check that no writer has overwritten the pages that are read from the database at `path` from now on. `lock`
+    says whether the reader would like to take LMDB's locks."""
 
     def __init__(self, path: Path, *, lock: bool) -> None:
         self.path = path
@@ -35,7 +35,7 @@ class ReadGuard:
         self._data, lock_file = _identity(path / DATA_FILE), _identity(path / LOCK_FILE)
         self._writer = writer_files(path) if lock else WriterFiles.UNKNOWN
         self.lock = lock and self._writer is not WriterFiles.OTHER
-        """Whether the reader must take them."""
+        """Whether the reader must take LMDB's locks."""
         self._lock_file = lock_file
 
     def open(self, open_it: Callable[[bool], LmdbEngine]) -> LmdbEngine:
@@ -63,7 +63,8 @@ class ReadGuard:
 
 
 def _lock_file_lags(engine: LmdbEngine) -> bool:
-    """Return whether the lock file names another commit than the data file, for longer than a commit takes."""
+    """Return whether the lock file disagrees with the data file about the last commit, for longer than a commit
+    takes."""
     before = engine.last_txnid()
     for _ in range(_LAG_LOOKS):
         # A number that changes has a writer, whose lock file this is.

@@ -52,12 +52,14 @@ def _head_crc(table: str, key_bytes: int) -> int:
 
 
 def seal(table: str, key: bytes, payload: bytes) -> bytes:
-    """Make the record for this payload at this place."""
+    """Return the record to store for `payload` under `key` in `table`: the payload with a version and a checksum before
+    it."""
     return (_VERSION + crc32(payload, crc32(key, _head_crc(table, len(key))))).to_bytes(OVERHEAD_BYTES, "big") + payload
 
 
 def seal_records(table: str, rows: Iterable[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the (key, record) of each (key, payload). It does what `seal` does, without a call for each record."""
+    """Yield (key, record) for each (key, payload) in `rows`. This is `seal` in bulk, without a function call for each
+    record."""
     key_bytes, head = -1, 0
     for key, payload in rows:
         if len(key) != key_bytes:

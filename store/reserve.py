@@ -29,12 +29,12 @@ from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.space import RESERVE_BYTES, disk_free
 
 SLACK_BYTES = 256 << 10
-"""What any commit may need for the upper pages of its trees, and for the list of free pages."""
+"""The space that any commit may need for the upper pages of its trees, and for the list of free pages."""
 SCATTERED_BYTES = 24 << 20
-"""The most that counts for pages which are copied because a few of their rows change. It is well below the space at which the
-alarm begins: a database that has filled its own disk must still be able to delete."""
+"""The cap on the estimate for pages that a commit copies because a few of their rows change. It is well below the
+threshold of the low-space alarm: a database that has filled its own disk must still be able to delete."""
 CLOSED_BYTES = 112 << 10
-"""The least reserve of a closed database. A small one needs about half of it to delete its keys one by one."""
+"""The minimum reserve of a closed database. A small database needs about half of it to delete its keys one by one."""
 _LEAST_SLACK_BYTES = 16 << 10
 _KEEP_SIZE = 1  # FALLOC_FL_KEEP_SIZE
 
@@ -62,7 +62,8 @@ def release_reserve(path: Path) -> None:
 
 
 class Reserve:
-    """The `size_bytes` that stay allocated for an engine that is open for writing. Any thread may call it."""
+    """The disk space, `size_bytes` of it, that stays preallocated for an engine that is open for writing. Its methods
+    may be called from any thread."""
 
     def __init__(self, engine: LmdbEngine, size_bytes: int = RESERVE_BYTES, *, may_be_small: bool = False) -> None:
         """`may_be_small` lets a database that has only its `reserve_when_closed` commit on a full disk."""
@@ -71,9 +72,9 @@ class Reserve:
         self._file = engine.path / DATA_FILE
         self._allocates = sys.platform == "linux"
         self._allocated = 0
-        """How much space the file had on the disk at the last look, without a surplus that another process may give back."""
+        """The disk space that the file had at the last check, without any surplus that another process may free."""
         self._low = True
-        """Whether the last look could not refill the reserve."""
+        """Whether the last check could not refill the reserve."""
         self._refill()
 
     def commit_shortfall(self, txn: WriteTxn) -> int:

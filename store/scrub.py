@@ -16,9 +16,9 @@ class Scrubber:
     def __init__(self, engine: Engine, tables: Sequence[str]) -> None:
         self.engine = engine
         self.records = 0
-        """How many records it has read."""
+        """The number of records read so far."""
         self.passes = 0
-        """How often it has read all tables."""
+        """The number of complete passes over all tables."""
         self._tables = tuple(tables)
         self._at = 0
         self._start = b""

@@ -21,7 +21,7 @@ SEGMENTS_LEAST = 32
 
 
 class Files(Protocol):
-    """Where the segments are. Each method may raise `OSError`."""
+    """The storage of the numbered segment files. Each method may raise `OSError`."""
 
     def sizes(self) -> dict[int, int]:
         """Return the size of each file, by ascending number."""
@@ -122,12 +122,14 @@ class Segments:
         self.size_bytes = sum(self._sizes.values())
 
     def rotate(self, budget: int) -> None:
-        """Go on in a new file if the newest one is full."""
+        """Start a new segment if the newest one is full. `budget` is the size limit of all segments together, in
+        bytes."""
         if self._sizes.get(self._newest, 0) > min(SEGMENT_BYTES, budget // SEGMENTS_LEAST):
             self._newest += 1
 
     def append(self, data: bytes, budget: int) -> bool:
-        """Make room and append. False if the newest file alone would exceed the budget: then all files are deleted."""
+        """Append `data` to the newest segment, after deleting the oldest ones to stay within `budget` bytes. If the
+        newest segment alone would exceed the budget, delete all segments and return False."""
         fits = self._sizes.get(self._newest, 0) + len(data) <= budget
         self.trim(budget - len(data))
         if fits:
@@ -137,7 +139,7 @@ class Segments:
         return fits
 
     def trim(self, budget: int) -> None:
-        """Delete the oldest files until the rest fits."""
+        """Delete the oldest segments until the rest fits into `budget` bytes."""
         while self._sizes and self.size_bytes > budget:
             oldest = next(iter(self._sizes))
             self._files.delete(oldest)

@@ -40,22 +40,26 @@ T = TypeVar("T")
 
 
 def remove_unused(path: Path) -> None:
-    """Remove the semaphores that killed processes have left of a database, and of all lock files that were deleted.
+    """Remove the semaphores that killed processes have left behind, for the database at `path` and for all deleted lock
+    files.
 
-    Those of a lock file that a process has open stay. Raises nothing. Call it before the database is opened: LMDB may then
-    choose other names, and forget these."""
+    Those of a lock file that a process has open stay. Raises nothing. Call it before the database is opened: LMDB may
+    then choose other names, and forget these.
+    """
     if HAS_SEMAPHORES:
         _remove_unused([path / LOCK_FILE])
 
 
 def remove_unused_below(folder: Path) -> None:
-    """Do what `remove_unused` does, for each database in a folder at any depth. The folder may be gone."""
+    """Remove unused semaphores as `remove_unused` does, for each database at any depth below `folder`. The folder need
+    not exist."""
     if HAS_SEMAPHORES:
         _remove_unused([Path(directory, LOCK_FILE) for directory, _, files in os.walk(folder) if LOCK_FILE in files])
 
 
 def remove_all_unused() -> None:
-    """Do what `remove_unused` does, for each database that has a link. No other thread may be opening a database."""
+    """Remove unused semaphores as `remove_unused` does, for each lock file that has a hard link in the user's temporary
+    folder. No other thread may be opening a database."""
     if HAS_SEMAPHORES:
         _remove_unused(list(_links()))
 
@@ -78,9 +82,11 @@ def _remove_unused(lock_files: list[Path]) -> None:
 
 
 def _remove_if_unused(lock_file: Path, noted: bytes) -> None:
-    """Remove a lock file's semaphores: those that it names, and those with the ending that its link has `noted`.
+    """Remove a lock file's semaphores: those that it names, and those whose names end with `noted`, the suffix recorded
+    in the name of its hard link.
 
-    Raises `OSError` if another process uses the file."""
+    Raises `OSError` if another process uses the file.
+    """
     if is_open_here(lock_file):  # a process does not see its own locks, and would lose them by closing the file
         return
     with lock_file.open("rb", buffering=0) as file:
@@ -127,7 +133,8 @@ def open_database(path: Path, open_it: Callable[[], T], failure: type[Exception]
 
 
 def _open_with_retries(open_it: Callable[[], T], failure: type[Exception]) -> T:
-    """Open a database. One that arrives while the semaphores are being removed waits for that, and then misses them."""
+    """Call `open_it`, and retry if it raises exactly `failure`. A process that opens a database while its semaphores
+    are being removed waits for the removal, and then fails to find them."""
     for _ in range(_OPEN_TRIES - 1):
         try:
             return open_it()
@@ -139,7 +146,8 @@ def _open_with_retries(open_it: Callable[[], T], failure: type[Exception]) -> T:
 
 
 def _free(name: bytes) -> bool:
-    """Leave a semaphore free, and return whether it had stayed taken. A running reader holds one only for a moment."""
+    """Release the semaphore `name` if it stays taken for about a second, and return whether it did. A running reader
+    holds a semaphore only for a moment."""
     with _open_semaphore(name) as semaphore:
         if semaphore is None:
             return False
@@ -152,7 +160,7 @@ def _free(name: bytes) -> bool:
 
 
 def _ending_in(lock_file: int) -> bytes:
-    """Read the ending that the two names in a lock file share. It is empty if the file has none."""
+    """Return the suffix that the two semaphore names in a lock file share, or b"" if the file has no names."""
     found = _NAMES.match(os.pread(lock_file, _HEAD_BYTES, 0))
     return found[1] if found else b""
 
@@ -201,7 +209,8 @@ _CS_DARWIN_USER_TEMP_DIR = 65537
 
 
 def _links_folder() -> Path:
-    """Return a place that is private, and the same for all processes of this user whatever their TMPDIR. Raises `OSError`."""
+    """Return the folder for hard links to lock files. It is private, and the same for all processes of this user
+    whatever their TMPDIR. Raises `OSError`."""
     if not (temporary := os.confstr(_CS_DARWIN_USER_TEMP_DIR)):
         raise FileNotFoundError("this user has no temporary folder")
     return Path(temporary, "shardkv-lock-files")
@@ -231,7 +240,7 @@ def _drop_if_stale(link: Path, ending: bytes) -> None:
             moved.unlink()
 
 
-# --- whose name it is ------------------------------------------------------------------------------------------------
+# x--------------------------------------------------------------------------------------------
 
 _DIGITS = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz!#$%&()*+-;<=>?@^_`{|}~"  # of RFC 1924
 _FNV_START, _FNV_PRIME, _MASK = 0xCBF29CE484222325, 0x100000001B3, (1 << 64) - 1

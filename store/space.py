@@ -20,26 +20,28 @@ from shardkv.store.engine import Engine
 from shardkv.store.map_size import SETTING
 
 RESERVE_BYTES = 8 << 20
-"""The reserve of each database of a peer."""
+"""The disk space that each database of a peer preallocates (`shardkv.store.reserve`)."""
 MAP_RESERVE_BYTES = 64 << 20
-"""The alarm begins if less of the map is free."""
+"""The low-space alarm begins if less than this is free in LMDB's map."""
 DISK_RESERVE_BYTES = 64 << 20
-"""The alarm begins if less of the disk is free; for a large database, up to twice as much."""
+"""The low-space alarm begins if less than this is free on the disk. For a large database, the threshold is up to twice
+as high."""
 SHRINK_BYTES = 16 << 20
-"""Shrinking must give back at least this much."""
+"""A database is shrunk only if that frees at least this much disk space."""
 ALARM_ENDS = 1.25
-"""The alarm ends when this many times as much is free."""
+"""The low-space alarm ends when the free space reaches its threshold times this factor."""
 DISK_ENOUGH_BYTES = int(ALARM_ENDS * DISK_RESERVE_BYTES)
-"""With so much free space on the disk, nothing is shrunk."""
+"""No database is shrunk while the disk has at least this much free space."""
 COPY_SPARE_BYTES = 4 << 20
-"""So much must stay free beside the copy that shrinking makes."""
+"""The disk space that must remain free after a database has been copied, for example to shrink it."""
 _UNLIMITED_BYTES = 1 << 50
 
 
 @dataclass(frozen=True, slots=True)
 class Space:
-    """The free space of a database, in bytes, and whether it is too little. `freed_bytes` of it are free pages inside
-    the file. `wanted_bytes` more on the disk would end its alarm there, and `live_bytes` are the pages with data."""
+    """The free space of a database, in bytes, and whether it is too little (`alarm`). `freed_bytes` is the part that
+    consists of free pages inside the file. `wanted_bytes` is the additional disk space that would end the alarm for the
+    disk, and `live_bytes` is the size of the pages with data."""
 
     map_free_bytes: int
     disk_free_bytes: int
@@ -50,7 +52,7 @@ class Space:
 
 
 SEEMS_FULL: list[Callable[[], bool]] = []
-"""Functions that say whether this process must take its disk for full. Only the peers of a test have one."""
+"""Callbacks that return True to make this process treat its disk as full. Only the peers of a test register one."""
 
 
 def real_disk_free(path: Path) -> int:
@@ -75,10 +77,11 @@ def shrinking_helps(engine: Engine, disk_free_bytes: int, least_bytes: int = SHR
 
 
 def format_shortage(spaces: Sequence[Space], missing_bytes: int = 0) -> str:
-    """Tell the operator how much space must be freed, and how. Return "" if there is enough.
+    """Return a message that tells the operator how much space must be freed, and how, or "" if there is enough.
 
-    The last of `spaces` is that of the keys. `missing_bytes` is what the writers lack for any work
-    (`Writer.missing_bytes`)."""
+    The last of `spaces` belongs to the database that holds the keys. `missing_bytes` is the space that the writers need
+    before they accept any work (`Writer.missing_bytes`).
+    """
     if not missing_bytes and not any(space.alarm for space in spaces):
         return ""
     # Free pages inside the files do not count here.
@@ -111,8 +114,8 @@ def _advice_to_delete(spaces: Sequence[Space], disk_left: int, wanted: int) -> s
     # first. And the file must give back `wanted` plus `SHRINK_BYTES`, below which it is not shrunk at all.
     may_stay = min(disk_left // 2, live + keys.freed_bytes - wanted - SHRINK_BYTES)
     # Deletes need space too, so a nearly full disk gets no such advice. Room for a copy of all keys is enough. For a
-    # large database, half of the alarm's threshold is taken to be: a rule of thumb, which still gives the advice after a
-    # fast load has overshot the alarm.
+    # large database, half of the alarm's threshold counts as enough: a rule of thumb, which still gives the advice
+    # after a fast load has overshot the alarm.
     has_room_to_delete = disk_left >= min(live + COPY_SPARE_BYTES, DISK_RESERVE_BYTES // 2)
     # At 0, deleting all keys would not be enough. At `live`, no key stands in the way of shrinking.
     if 0 < may_stay < live and has_room_to_delete:

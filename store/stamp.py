@@ -19,15 +19,17 @@ FORMAT_VERSION = 9
 read (`raise_stamp`)."""
 
 PLAIN_VERSION = 2
-"""The format of a database without such a record. In format 1, log/ has no second copy of the hard state."""
+"""The format of a database that has no record which needs a newer format. In format 1, log/ has no second copy of the
+hard state."""
 
 KEY = b"format"
 _MAX_BYTES = 4096
-"""The most bytes of a stamp, and so also the most items in it. Ours have less than 70."""
+"""The maximum size of an encoded stamp, which also limits the number of its items. A real stamp has fewer than 70
+bytes."""
 
 
 class TooNew(FormatMismatch):
-    """A newer program has written this. It is not damaged, and must not be repaired."""
+    """A newer version of shardkv has written this data. It is not damaged, and must not be repaired."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,8 +71,8 @@ def write_stamp(txn: WriteTxn, stamp: Stamp) -> None:
 
 
 def raise_stamp(txn: WriteTxn, version: int) -> None:
-    """Give the stamp at least this format, in the transaction that first needs it. No program opens a database whose
-    stamp is damaged, so that one is left as it is."""
+    """Raise the stamp's format version to at least `version`, in the transaction that first needs that format. A
+    damaged stamp is left as it is, because no program opens such a database."""
     try:
         payload = txn.get("meta", KEY)
     except CorruptRecord:

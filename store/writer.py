@@ -6,14 +6,14 @@ database has a writer thread of its own. The results come back to the event loop
 **The rule of this module**: results are reported in the order of the jobs, and nothing after the first failure. A job
 whose commit has begun is never repeated.
 
-**A full disk.** With a `Reserve`, a job that has run waits before its commit until there is space for it. The event loop must
-not wait, so there the transaction is aborted, and the thread runs the job again.
+**A full disk.** With a `Reserve`, a job that has run waits before its commit until there is space for it. The event
+loop must not wait, so there the transaction is aborted, and the thread runs the job again.
 
-**Short jobs on a fast disk.** Two switches between threads can cost more than a fast commit. So a short job, for
-which the caller only waits, runs on the event loop's thread while the disk is fast (`submit_inline`). After one slow
-commit, only the thread commits for a while (`SLOW_COMMIT_S`, `THREAD_ONLY_S`). The event loop then waits a moment for
-it (`WAIT_S`): if both ran, they would pass the interpreter back and forth at every call of LMDB. If the disk hangs
-during a commit on the event loop's thread, the loop stands still. So the writer thread watches it and reports this.
+**Short jobs on a fast disk.** Two switches between threads can cost more than a fast commit. So a short job, for which
+the caller only waits, runs on the event loop's thread while the disk is fast (`submit_inline`). After one slow commit,
+only the thread commits for a while (`SLOW_COMMIT_S`, `THREAD_ONLY_S`). The event loop then waits a moment for it
+(`WAIT_S`): if both ran, they would pass the GIL back and forth at every call of LMDB. If the disk hangs during a commit
+on the event loop's thread, the loop is blocked. So the writer thread watches it and reports this.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ class StallDetector:
         self._waited_s = 0.0
 
     def poll(self, job: int | None) -> None:
-        """Count one poll. `job` is the number of the present job, None if there is none. Raises `CommitStalled`."""
+        """Count one poll. `job` is the number of the current job, or None if there is none. Raises `CommitStalled`."""
         self._waited_s = self._waited_s + self._look_s if job is not None and job == self._job else 0.0
         self._job = job
         if self._waited_s >= self._limit_s:
@@ -66,11 +66,11 @@ class StallDetector:
 T = TypeVar("T")
 
 CLOSE_S = 5.0
-"""How long `close` waits for the present job."""
+"""How long `close` waits for the current job."""
 FAST_S = 0.003
 """The disk is fast if the last commits took less than this on average."""
 MEMORY = 16
-"""About so many commits make up this average."""
+"""Roughly the number of recent commits in the moving average of the commit time."""
 SLOW_COMMIT_S = 0.05
 """A slower commit on the event loop's thread would delay heartbeats."""
 THREAD_ONLY_S = 60.0
@@ -78,15 +78,15 @@ THREAD_ONLY_S = 60.0
 `THREAD_ONLY_MAX_S`."""
 THREAD_ONLY_MAX_S = 3600.0
 WAIT_S = 0.01
-"""Meanwhile, the event loop waits at most this long for a short job on a fast disk."""
+"""How long the event loop waits for a short job on a fast disk, while only the writer thread may commit."""
 POLL_S = 0.5
-"""How often the writer thread looks at the commit on the event loop's thread."""
+"""How often the writer thread checks whether a commit on the event loop's thread has stalled."""
 SPACE_POLL_S = 0.1
-"""How often a job that waits for space looks again."""
+"""How often a job that waits for disk space checks again."""
 
 
 class _Job(NamedTuple):
-    """One write transaction. `short` jobs tell how fast the disk is."""
+    """One write transaction. Only the commit times of `short` jobs are used to measure the speed of the disk."""
 
     work: Callable[[WriteTxn], Any]
     on_done: Callable[[Any], Any]
@@ -98,12 +98,11 @@ class ThreadWriter:
     """A `Writer` with a thread. Create it inside `trio.run`, and call its methods on the event loop's thread.
 
     If a job or a commit raises, writer and engine are fenced and `on_fatal(exception)` is called once on the event
-    loop's thread. So it is if an `on_done` raises that no caller waits for.
-    The peer must then exit. The writer does not notice if a commit on its own thread never returns:
-    watch `busy_since` and `finished` for that.
+    loop's thread. The same happens if an `on_done` raises while no caller is waiting for it. The peer must then exit.
+    The writer does not notice if a commit on its own thread never returns: watch `busy_since` and `finished` for that.
 
     With `stall_s`, short jobs may run on the event loop's thread. If a commit there takes longer than `stall_s`,
-    `on_fatal` is called on the writer thread, because the event loop stands still.
+    `on_fatal` is called on the writer thread, because the event loop is blocked.
     """
 
     def __init__(
@@ -148,7 +147,6 @@ class ThreadWriter:
 
     @property
     def engine(self) -> Engine:
-        """The database."""
         return self._engine
 
     @property
@@ -219,12 +217,13 @@ class ThreadWriter:
         return True
 
     def _wait_for_thread(self, job: _Job) -> bool:
-        """Let the thread run the job. False if it is not done in time: then it is reported later, like any other."""
+        """Hand `job` to the writer thread, and wait briefly. Return False if it is not done in time; then it is
+        reported later, like any other job."""
         self._awaited = True
         self._jobs.put(job)
         with suppress(queue.Empty):
             self._ended.get(timeout=WAIT_S)
-        self._awaited = False  # before the look at `_done`: the thread changes and reads the two in the other order
+        self._awaited = False  # before reading `_done`: the thread changes and reads the two in the other order
         if not self._done:
             return False
         self._report_done()
@@ -350,7 +349,7 @@ class ThreadWriter:
 
     def close(self, wait_s: float | None = None) -> None:
         """See `Writer.close`. Call `drain` first if no job may be lost. Waits at most `wait_s` or `CLOSE_S` for the
-        present job, because the disk may hang. If this job fails, that is still reported."""
+        current job, because the disk may hang. If this job fails, that is still reported."""
         self._closing = True
         self._jobs.put(None)
         self._drainers.unpark_all()
