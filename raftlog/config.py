@@ -7,11 +7,13 @@ from dataclasses import dataclass, replace
 ELECTION_MS, ELECTION_MOST_MS = 300, 2000
 """The range of `election_min_s` in a settings file.
 
-The least is the default, and only a peer that has it may read by a lease. So whatever their files say, its followers refuse
-to vote for as long as the lease lasts. With the most, an election still fits into a client's deadline, and
-`election_max_s` is below `storage_stall_s`."""
+The minimum is the default, and only a peer that uses it may serve reads from a lease. So whatever their own settings
+say, its followers refuse to vote for as long as the lease lasts. With the maximum, an election still fits into a
+client's deadline, and `election_max_s` is below `storage_stall_s`.
+"""
 HEARTBEAT_MS, HEARTBEAT_MOST_MS = 100, 250
-"""The same for `heartbeat_s`. The most is below every election timeout, so any two peers can work together."""
+"""The range of `heartbeat_s` in a settings file. The maximum is below every election timeout, so any two peers can work
+together."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,8 +26,8 @@ class RaftConfig:
     idle_after_s: float = 1.0
     """A group is idle when nothing has happened for this long."""
     idle_heartbeat_s: float = 1.0
-    """The time between two heartbeats in an idle group. Its followers wait this much longer for a heartbeat, so all peers
-    must use the same value. Equal to heartbeat_s: no group is ever idle."""
+    """The time between two heartbeats in an idle group. Its followers wait this much longer for a heartbeat, so all
+    peers must use the same value. If it equals `heartbeat_s`, no group is ever idle."""
     election_min_s: float = ELECTION_MS / 1000
     """The shortest election timeout, at least two heartbeats. For this long a peer that hears a leader votes for
     nobody else, and a leader's lease lasts nearly as long. So no peer may have a shorter one than a leader with a lease."""
@@ -33,14 +35,14 @@ class RaftConfig:
     """The longest election timeout. A leader that cannot reach a majority for this long steps down. A restarted peer
     does not vote for this long."""
     lag_s: float = 30.0
-    """Entries are kept for a peer that is behind if it was heard in this time."""
+    """How long after a lagging peer was last heard the log entries that it needs are still kept."""
     storage_slow_s: float = 1.0
     """If a leader's save takes longer, it hands over to a peer with a faster disk, because clients are waiting. Must
     be below storage_stall_s."""
     storage_stall_s: float = 5.0
     """If a save takes longer, the disk hangs: the peer steps down and exits. Must be above election_max_s."""
     clock_drift: float = 0.1
-    """Leases are shorter by this share, because clocks run at different speeds."""
+    """The fraction by which leases are shortened, because clocks run at different speeds."""
     append_bytes_max: int = 1 << 20
     """The most bytes of entries in one AppendEntries. One entry is always sent, whatever its size."""
     window_messages: int = 64
@@ -92,7 +94,7 @@ class RaftConfig:
 def scale_timeouts(config: RaftConfig, elections: float, heartbeats: float) -> RaftConfig:
     """Return `config` with its election timeouts and its heartbeat interval multiplied by these factors.
 
-    The times of an idle group stay, because all its peers must agree on them.
+    The times of an idle group are unchanged, because all its peers must agree on them.
     """
     return replace(
         config,

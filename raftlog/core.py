@@ -1,14 +1,14 @@
-"""The Raft core: messages, proposals and the time go in, effects come out (paper, sections 5 to 8; thesis, chapters 3, 6
-and 9).
+"""The Raft core: messages, proposals and the time go in, effects come out (paper, sections 5 to 8; thesis, chapters 3,
+6 and 9).
 
 A `RaftCore` is one peer's part in its group. It does no I/O, has no clock and never waits. Messages, proposals and
 the time come in as method calls. `take_effects()` returns what is to be done: what to save, to send and to apply. The
 node (`shardkv.raftlog.node`) does it. While the disk works, the core goes on: heartbeats, new proposals and reads
 never wait for an fsync.
 
-This module takes the input to the rules of each role (`election`, `follower`, `leadership`), and decides what may
-leave when. `rollback` has the rules for a peer that went back in time, `member_rules` those for new and removed
-peers, and `failover` those for a leader whose process has died.
+This module passes the input to the rules of each role (`election`, `follower`, `leadership`), and decides when each
+message may be sent. `rollback` has the rules for a peer that went back in time, `member_rules` those for new and
+removed peers, and `failover` those for a leader whose process has died.
 
 A *promise* is something that other peers rely on, even if this one crashes: a request for votes, a granted vote, the
 acknowledgement of entries or of a snapshot. A peer's vote for itself is one too. The rules for promises and for all
@@ -24,8 +24,8 @@ other effects:
    and nothing while the current term is not durable.
 5. **Only durable entries are applied**, up to min(`commit`, `stable`), and none while the current term is not
    durable. So after a crash the state is never ahead of the log.
-6. **A slow disk does not lead.** If a save takes longer than `storage_slow_s`, a leader hands over to a peer with a
-   faster disk. If it takes longer than `storage_stall_s`, the node exits. A wait for space does not count.
+6. **A peer with a slow disk does not lead.** If a save takes longer than `storage_slow_s`, a leader hands over to a
+   peer with a faster disk. If it takes longer than `storage_stall_s`, the node exits. A wait for space does not count.
 7. **The node may finish a save at once.** It then calls `saved()` before anything else. No other rule changes.
 """
 
@@ -88,7 +88,7 @@ class RaftCore:
         """Return the time by which `on_time` must be called next, or infinity if no timer is running."""
         state = self.state
         due = INFINITY
-        # Once the disk is given up (`stalled`), its timer would be due for ever.
+        # Once the disk is given up (`stalled`), its timer would be due forever.
         if state.durability.in_flight_since is not None and not state.stalled:
             stalls_at = state.durability.in_flight_since + state.config.storage_stall_s
             # Regular calls during a save let `CoreState.at` tell a paused process from a slow disk.
@@ -481,13 +481,13 @@ class RaftCore:
                     leadership.become_leader(state, now)
 
     def _maybe_recovered(self) -> None:
-        """Let a peer that has lost entries vote again, if its log now has everything that it may have acknowledged before,
-        durable and committed.
+        """Let a peer that has lost entries vote again, if its log now has everything that it may have acknowledged
+        before, durable and committed.
 
-        That is so when the log reaches the position `state.recover_to`, which was set when the loss was found. An entry of
-        a later term is enough: a leader of such a term was elected without this peer, or before it lost its entries. So it
-        has everything that was committed with this peer's help. The peer may have voted in the present term and forgotten
-        it, so it does not vote in this term again.
+        That is so when the log reaches the position `state.recover_to`, which was set when the loss was found. An entry
+        of a later term is enough: a leader of such a term was elected without this peer, or before it lost its entries.
+        So it has everything that was committed with this peer's help. The peer may have voted in the current term and
+        forgotten it, so it does not vote in this term again.
         """
         state = self.state
         # A peer that went back has no `recover_to` until its leader names one. An installation is about to replace the

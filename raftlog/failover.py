@@ -1,4 +1,4 @@
-"""Fail-over without a time-out, when a leader's process has died.
+"""Failover without waiting for an election timeout, when a leader's process has died.
 
 The system closes the connections of a dead process. That alone proves nothing, because a proxy or a firewall can close
 them too. So the transport dials again, and reports only if that fails. Then:
@@ -23,7 +23,7 @@ from shardkv.raftlog.state import INFINITY, Candidate, CoreState, Follower, Loss
 from shardkv.raftlog.types import PeerId
 
 TURNS_PER_HEARTBEAT = 4
-"""The turns are so close that this many fit into `heartbeat_s`."""
+"""How many followers' turns at the pre-vote fit into one heartbeat interval, after their leader has died."""
 
 
 def on_unreachable(state: CoreState, peer: PeerId, now: float) -> None:
@@ -48,7 +48,8 @@ def on_unreachable(state: CoreState, peer: PeerId, now: float) -> None:
 
 
 def on_leader_lost(state: CoreState, sender: PeerId, message: LeaderLost, now: float) -> None:
-    """Record that another peer has lost the leader of this term. This one may find out only a moment later."""
+    """Record that `sender` can no longer reach the leader of this term. This peer may find the same only a moment
+    later."""
     state.loss.reports[sender] = LossReport(message.term, message.last, now)
     _schedule_pre_vote(state, now)
 
@@ -83,7 +84,7 @@ def _schedule_pre_vote(state: CoreState, now: float) -> None:
     own_end = state.log.last
     turns_before = sum((log_ends.get(peer, own_end), -peer) > (own_end, -state.me) for peer in others)
     turn_at = now + turns_before * state.config.heartbeat_s / TURNS_PER_HEARTBEAT
-    # Each report plans anew, and must not put off a turn that is planned already.
+    # Each report schedules the turn again, and must not postpone one that is already scheduled.
     loss.turn_at = min(loss.turn_at, turn_at)
 
 
@@ -93,7 +94,7 @@ def pre_vote_deadline(state: CoreState) -> float:
 
 
 def request_pre_votes(state: CoreState, now: float) -> None:
-    """Ask for pre-votes. If this peer has done so already, ask those again that have refused: they may have lost the
+    """Ask for pre-votes. If this peer has already done so, ask the voters that refused again: they may have lost the
     leader since."""
     state.loss.turn_at = INFINITY
     role = state.role

@@ -1,7 +1,7 @@
 """The level from which a group has each feature. Code compares a level with these names, and never with a number.
 
-`shardkv.raftlog.levels` says what a level is. A feature that no release has yet gets the highest level, if no release has
-that either; otherwise `LEVEL` in `shardkv.raftlog.types` and `FORMAT_VERSION` in `shardkv.store.stamp` rise by one.
+`shardkv.raftlog.levels` says what a level is. A new feature gets the highest level if that level is still unreleased;
+otherwise `LEVEL` in `shardkv.raftlog.types` and `FORMAT_VERSION` in `shardkv.store.stamp` rise by one.
 """
 
 from typing import Final
@@ -11,13 +11,13 @@ STORED_LEVELS: Final = 2
 NUMBERED_REASONS: Final = 2
 """Sessions keep a number for the reason of a refusal (`shardkv.machine.reasons`)."""
 LIMITED_REPLIES: Final = 2
-"""The long replies of a scope are limited (`shardkv.raftlog.sessions`)."""
+"""The long replies that the sessions of one scope keep are limited (`shardkv.raftlog.sessions`)."""
 VOTES_SAY_BEHIND: Final = 2
-"""A vote says if its peer is behind (`shardkv.raftlog.election`)."""
+"""A vote says whether the voter's log is behind the candidate's (`shardkv.raftlog.election`)."""
 MOVES_NAME_LEVEL: Final = 2
 """The commands that take a shard to another group name their level (`shardkv.wire.protocol`)."""
 FREEZES_TELL_TIME: Final = 2
-"""A repeated freeze replies with the present time (`shardkv.machine.group_machine`)."""
+"""A repeated freeze replies with the current time (`shardkv.machine.group_machine`)."""
 STORED_CLOCK: Final = 2
 """A server without Raft stores its time (`shardkv.peer.kvsrv`)."""
 
@@ -29,15 +29,17 @@ FLOORS: Final = 4
 EXPIRY_STEPS: Final = 4
 """Transactions have `ExpireIfStep` and `ExpiryStep` (`shardkv.wire.protocol`)."""
 MEMBER_CHANGES: Final = 4
-"""Members come and go, and a membership may name the next number (`shardkv.raftlog.member_rules`)."""
+"""Members can be added and removed, and a membership may store the next unused peer id
+(`shardkv.raftlog.member_rules`)."""
 NEEDED_PEERS: Final = 4
-"""A heartbeat says if its group is one of two (`shardkv.raftlog.rollback`)."""
+"""A heartbeat says whether the group has at most two voters, and so needs the receiver for every majority
+(`shardkv.raftlog.rollback`)."""
 REPAIRS: Final = 4
 """Controllers have an epoch, and a group lists its shards (`shardkv.ctrler.rebuild`)."""
 
 FAST_FAILOVER: Final = 5
-"""A heartbeat says if its leader uses no lease, and peers tell each other when they have lost such a leader
-(`shardkv.raftlog.failover`)."""
+"""A heartbeat says whether the leader uses no lease, and followers tell each other when they can no longer reach such a
+leader (`shardkv.raftlog.failover`)."""
 
 IDENTITIES: Final = 6
 """A group has an identity, by which the controllers tell it from another group with its number. See
@@ -51,4 +53,5 @@ LIVE_MOVES: Final = 7
 """A shard is copied to another group while it is served (`shardkv.machine.live_pages`)."""
 
 RECORDED_REQUESTS: Final = 8
-"""The cluster stores what a recovery or a new member was asked with, so it can tell a rerun from another request."""
+"""The cluster stores the arguments of a request to recover a group or to add a member, so it can tell a rerun from a
+different request."""

@@ -127,18 +127,18 @@ def _refuse_append(state: CoreState, sender: PeerId, message: AppendEntries, hin
 
 def on_heartbeat(state: CoreState, sender: PeerId, message: Heartbeat, now: float) -> None:
     """Handle the leader's heartbeat: adopt the commit index in it, and reply at once. The reply confirms only what is
-    durable already, so it need not wait for the disk. The commit index in a heartbeat is never beyond what this peer has
-    acknowledged.
+    durable already, so it need not wait for the disk. The commit index in a heartbeat is never beyond what this peer
+    has acknowledged.
 
-    While this peer has not yet stored its present term on disk, the reply confirms no entry. Otherwise, after a crash, this
-    peer could be back in an older term and accept other entries there. The leader would then announce commits for entries
-    that this peer no longer has.
+    While this peer has not yet stored its current term on disk, the reply confirms no entry. Otherwise, after a crash,
+    this peer could be back in an older term and accept other entries there. The leader would then announce commits for
+    entries that this peer no longer has.
     """
     # The leader of an idle group announces a longer silence, which must not start an election.
     role = on_leader_contact(state, sender, now, state.config.idle_heartbeat_s if message.idle else 0.0)
     state.keep_from = message.keep_from
-    # `needed` says that the group has no majority without this peer (see `rollback`). Below that level no leader sets it,
-    # so False would mean nothing. True always counts, because an old copy may not know the present level.
+    # `needed` says that the group has no majority without this peer (see `rollback`). Below that level no leader sets
+    # it, so False would mean nothing. True always counts, because an old copy may not know the current level.
     if message.needed or state.committed_level >= features.NEEDED_PEERS:
         role.needed = message.needed
     # Only a leader without a lease may be replaced without a timeout when it dies (see `failover`).

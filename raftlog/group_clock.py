@@ -1,21 +1,22 @@
-"""The time of a group: one clock for all its peers, which never runs back.
+"""The time of a group: one clock for all its peers, which never runs backwards.
 
 A state machine may not read a clock, because its peers would then differ. So the leader writes its time into each
 entry, and the machine uses that (`shardkv.raftlog.machine.AppliedAt`). This module decides what the leader writes.
 
 A wall clock can be wrong, or jump. If the group followed it, one wrong clock could expire every key. So:
 
-* **Within a term** the time follows the leader's monotonic clock, which counts a suspend. If its wall clock says
-  something else, the time runs a little faster or slower until both agree. No span changes by more than `DRIFT`.
-* **Each peer counts on** from the time in the last heartbeat, with its own monotonic clock.
+* **Within a term** the time follows the leader's monotonic clock, which keeps running during a suspend. If its wall
+  clock says something else, the time runs a little faster or slower until both agree. No span changes by more than
+  `DRIFT`.
+* **Each peer extrapolates** from the time in the last heartbeat, with its own monotonic clock.
 * **Each peer stores** the time together with its own wall time (`StoredTime`), and again when they have moved apart.
   After a restart it adds what its wall clock has advanced since. So it does not matter what this clock shows.
 * **A new leader** takes the median of the peers that voted for it. If some of them have heard a leader lately, only
   those count. The others give a *guess*: what they have counted, or their wall time if they never knew the time.
   The guess of a peer that is behind counts for no more than the leader's own (`shardkv.raftlog.election`).
 
-Of two values in the middle, the earlier one counts: time can catch up, but it cannot go back. It never begins before the
-latest time in the log.
+Of two values in the middle, the earlier one counts: time can catch up, but it cannot go back. It never begins before
+the latest time in the log.
 """
 
 from __future__ import annotations
@@ -24,21 +25,24 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 DRIFT = 0.1
-"""By how much of its length a span may change while the time approaches the leader's wall clock."""
+"""The largest fraction by which the group's time may run fast or slow while it is slewed towards the leader's wall
+clock."""
 
 LATELY_S = 5.0
-"""A peer that has not heard the time for longer may have missed how it was adjusted. A leader that has not looked at
-it for longer makes up no adjustment: it was paused or suspended, and another one may have led."""
+"""How long a peer's knowledge of the group's time stays fresh. A peer that has not heard the time for longer may have
+missed an adjustment. A leader that has not read it for longer does not catch up on the adjustment: it was paused or
+suspended, and another peer may have led."""
 
 SLOWEST, LATE_MS = 0.5, 100
-"""No leader's time runs slower than this share of a follower's clock. A heartbeat that is `LATE_MS` behind even that has
-waited somewhere, for example in a socket during a suspend."""
+"""A leader's time never runs slower than `SLOWEST` times a follower's clock. A heartbeat whose time is `LATE_MS` behind
+even that rate was delayed somewhere, for example in a socket during a suspend."""
 
 JUMP_MS = 1000
-"""No adjustment moves the time so far against the wall clock at once. One of the two was set."""
+"""If the group's time moves further than this against the wall clock at once, one of the two clocks was set. No gradual
+adjustment moves it so far."""
 
 SETTLED_S = 10.0
-"""An adjustment is over if the time has hardly moved against the wall clock for so long."""
+"""An adjustment counts as finished when the group's time has hardly moved against the wall clock for this long."""
 
 
 class StoredTime(NamedTuple):
@@ -48,13 +52,14 @@ class StoredTime(NamedTuple):
     wall_ms: int
 
     def at(self, wall_ms: int) -> int:
-        """Return the group's time when the same wall clock shows this."""
+        """Return the group's time at the moment when the same wall clock shows `wall_ms`."""
         return self.time_ms + max(wall_ms - self.wall_ms, 0)
 
 
 class StoreThreshold(NamedTuple):
-    """When the time is stored again: if it has moved against the wall clock by more than `moved_ms`, or has advanced by
-    more than `age_ms`. The age matters only if the wall clock is set back while the peer is down."""
+    """The limits beyond which a peer stores the group's time again: when it has moved against the wall clock by more
+    than `moved_ms`, or has advanced by more than `age_ms`. The age matters only if the wall clock is set back while the
+    peer is down."""
 
     moved_ms: float
     age_ms: float
@@ -62,16 +67,18 @@ class StoreThreshold(NamedTuple):
 
 ALWAYS = StoreThreshold(-1, -1)
 WITH_A_COMMIT = StoreThreshold(20, 1000)
-"""For a commit that happens anyway."""
+"""The threshold for storing the time as a part of a commit that happens anyway."""
 ALONE = StoreThreshold(200, float("inf"))
-"""For a commit of its own. An adjustment can take days, so this one also waits for its end."""
+"""The threshold for storing the time in a commit of its own. An adjustment can take days, so such a commit also waits
+until the adjustment has ended."""
 ALONE_IF_AWAITED = StoreThreshold(200, 10_000)
-"""For a commit of its own while the state machine waits for a time."""
+"""The threshold for storing the time in a commit of its own while the state machine has an alarm pending."""
 
 
 class VoterTime(NamedTuple):
-    """What a peer that votes knows, in ms ahead of this leader's guess: the group's time, None unless it has heard it
-    lately, and its own guess."""
+    """A voter's view of the time, as offsets in ms from this candidate's own guess. `group_ahead_ms` is the offset of
+    the group's time, or None unless the voter has heard it recently. `guess_ahead_ms` is the offset of the voter's
+    guess."""
 
     group_ahead_ms: int | None
     guess_ahead_ms: int
@@ -82,8 +89,8 @@ def _median(values: Sequence[int]) -> int:
 
 
 class GroupClock:
-    """The clock of one peer. `clock` is a monotonic clock in seconds that counts a suspend, `wall_ms` the wall time, and
-    `stored` what the peer has stored last."""
+    """One peer's copy of the group's time. `clock` is a monotonic clock in seconds that keeps running during a suspend,
+    `wall_ms` returns the wall time, and `stored` is what the peer stored last."""
 
     def __init__(
         self, clock: Callable[[], float], wall_ms: Callable[[], int], stored: StoredTime | None = None
@@ -92,7 +99,8 @@ class GroupClock:
         self._wall_ms = wall_ms
         self._stored = stored
         self._known = (0.0 if stored is None else float(stored.at(wall_ms())), clock())
-        """The time, 0 if it is not known, and the monotonic clock at that moment. One value, for other threads."""
+        """The group's time (0 if unknown), and the monotonic clock at that moment. They form one tuple so that other
+        threads read both together."""
         self._heard = (0, 0)
         """The term and the time of the last heartbeat."""
         self._from_a_leader = False
@@ -109,7 +117,8 @@ class GroupClock:
         self._heard, self._known, self._from_a_leader = (term, time_ms), (float(time_ms), now), True
 
     def known_time_ms(self) -> int:
-        """Return the time as this peer counts it; 0 if it does not know it. Any thread may ask."""
+        """Return the group's time as this peer extrapolates it, or 0 if it does not know the time. Any thread may call
+        this."""
         time_ms, at = self._known
         return int(time_ms + (self._clock() - at) * 1000) if time_ms else 0
 
@@ -131,7 +140,8 @@ class GroupClock:
         self._from_a_leader = True
 
     def time_ms(self) -> int:
-        """Return the present time. Only for the leader. Any thread may ask: each one goes on from a time that was true."""
+        """Return the group's current time, and slew it towards the wall clock. Only for the leader. Any thread may call
+        this, because each call continues from a time that was valid."""
         time_ms, at = self._known
         now = self._clock()
         time_ms += (now - at) * 1000
@@ -141,7 +151,7 @@ class GroupClock:
         return int(time_ms)
 
     def clock_at(self, time_ms: int) -> float:
-        """Return the least that the monotonic clock will show when this time comes."""
+        """Return the earliest reading of the monotonic clock at which the group's time can reach `time_ms`."""
         known_ms, at = self._known
         return at + (time_ms - known_ms) / 1000 / (1 + DRIFT)
 
@@ -150,7 +160,8 @@ class GroupClock:
         return abs(self.guess_ms() - self._wall_ms() - self._gap[0]) > JUMP_MS
 
     def take_time_to_store(self, slack: StoreThreshold) -> StoredTime | None:
-        """Return what the caller must store now. None if what is stored is good enough, or if the time is not known."""
+        """Return the time that the caller must store now, and count it as stored. Return None if the stored time is
+        still within the threshold `slack`, or if the time is not known."""
         if (found := self.peek_time_to_store(slack)) is not None:
             self.mark_stored(found)
         return found

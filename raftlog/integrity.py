@@ -1,8 +1,8 @@
 """How running peers find damage: they compare their states, and read all their records again and again.
 
 **Comparing states.** Each peer sends the others the hash of its state at agreed positions: at every `rsm.EVERY`-th
-entry, and where a flush ends. (In an idle group all peers flush at the same position.) If a majority of the voters has the
-same hash, a peer with another one has *diverged*, and deletes its state to get a new one. Without a majority nobody
+entry, and where a flush ends. (In an idle group all peers flush at the same position.) If a majority of the voters has
+the same hash, a peer with another one has *diverged*, and deletes its state to get a new one. Without a majority nobody
 is blamed. This costs about 0.1 ms and one small message per peer and position.
 
 **The scrub** reads both databases, record by record, and checks them:
@@ -12,8 +12,8 @@ is blamed. This costs about 0.1 ms and one small message per peer and position.
     state/    Damage ends the peer. It starts again with an empty state/ and gets everything from the log or from
               another peer. A single record is not repaired: if one is damaged, others may be, too.
 
-**The rule of this module**: a peer replaces damaged data only with data that is known to be right. Otherwise it gives
-the damaged copy up.
+**The rule of this module**: a peer replaces damaged data only with data that is known to be right. Otherwise it
+discards the damaged copy.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ class StateDiffers(CorruptRecord):
 
 
 class HashComparison:
-    """What one peer knows of all states in its group."""
+    """One peer's record of the state hashes of all peers in its group, and of which peers have diverged."""
 
     def __init__(self, me: PeerId) -> None:
         self.me = me
@@ -79,7 +79,8 @@ class HashComparison:
         self._compare_hashes(at, membership)
 
     def _forget_removed(self, membership: Membership) -> None:
-        """Forget removed peers. They send no more hashes, so nothing else would end what they have caused."""
+        """Forget removed peers. They send no more hashes, so nothing else would clear their marks in `diverged` and
+        `undecided`."""
         for peer in [peer for peer in self._hashes if membership.has_removed(peer)]:
             del self._hashes[peer]
             self.diverged.pop(peer, None)
@@ -126,7 +127,8 @@ ACCEPT_LOSS = "Replace it, or accept the loss: delete the file `forked` in its d
 
 
 def fork_error(forked: str, why: str) -> StoreError:
-    """Return the error that ends a peer that has seen a fork, where another would restart by itself because of `why`."""
+    """Return the fatal error for a peer that has seen a fork of the log, described by `forked`. `why` is the problem
+    after which any other peer would restart by itself."""
     return StoreError(f"writes may be lost: {forked}, and {why}. Copy its directory. {ACCEPT_LOSS}")
 
 
@@ -141,8 +143,9 @@ def _stop_damaged_peer(node: _IntegrityNode, damage: CorruptRecord) -> None:
 
 
 class NodeComparison(HashComparison):
-    """The comparison of a node. If its state has diverged, the node ends with `StateDiffers`, unless `heal` is off.
-    A peer that has seen a fork ends even then: it could lead, and serve a state that the majority lacks."""
+    """The `HashComparison` of a running node. If the node's state has diverged, the node stops with `StateDiffers`,
+    unless `heal` is off. A peer that has seen a fork stops even then: it could lead, and serve a state that the
+    majority lacks."""
 
     def __init__(self, node: _IntegrityNode) -> None:
         super().__init__(node.core.state.me)
@@ -157,7 +160,8 @@ class NodeComparison(HashComparison):
         self.compare(self.me, at, state_hash)
 
     def compare(self, peer: PeerId, at: LogId, state_hash: bytes) -> None:
-        """Compare a hash with the others."""
+        """Record the hash of `peer`'s state at position `at`, and stop this node if its own state turns out to have
+        diverged."""
         self.record_hash(peer, at, state_hash, self._node.core.state.membership)
         if self.me in self.diverged and (self.heal or self._node.core.state.forked):
             _stop_damaged_peer(self._node, StateDiffers(self.diverged[self.me]))
@@ -185,16 +189,17 @@ class ScrubPace:
 
 
 class Scrub:
-    """The scrub of one peer. `stamp` is the stamp of its log/; None in simulations, which have none."""
+    """The background task that reads all records of one peer to find damage, and repairs those of log/. `stamp` is the
+    stamp of its log/, or None in simulations, which have none."""
 
     def __init__(
         self, node: _IntegrityNode, stamp: Stamp | None, *, hurry: bool = False, pace: ScrubPace | None = None
     ) -> None:
         self.pace = pace or ScrubPace()
         self.found = 0
-        """How many damaged records it has found."""
+        """The number of damaged records found."""
         self.repaired = 0
-        """How many it has written again or deleted."""
+        """The number of damaged records that were rewritten or deleted."""
         self._node = node
         self._stamp = stamp
         self._hurry = hurry
@@ -208,12 +213,12 @@ class Scrub:
 
     @property
     def records(self) -> int:
-        """How many records it has read."""
+        """The number of records read, in both databases."""
         return self._log.records + self._state.records
 
     @property
     def rounds(self) -> int:
-        """How often it has read everything."""
+        """The number of complete passes over both databases."""
         return min(self._log.passes, self._state.passes)
 
     def step(self) -> None:

@@ -1,7 +1,7 @@
 """What must always be true of a Raft core and of a group, as code. Tests and simulations run these checks after every
 step.
 
-`check` looks at one core, `check_step` at its change since the last look, and `check_effects` at what it returns.
+`check` looks at one core, `check_step` at its change since the last check, and `check_effects` at what it returns.
 `GroupWitness` watches all cores of a group, and remembers what they must never contradict (figure 3).
 
 **The rule of this module**: a check reads a core and never changes it. It looks only at entries above the commit
@@ -78,7 +78,7 @@ def _check_durability(core: RaftCore, state: CoreState) -> None:
     # `dirty` is the lowest index that no save covers. It is last + 1 after a truncation that no entry has followed.
     if dirty is not None and not (stable < dirty <= last + 1):
         raise _invariant_error(core, f"dirty {dirty}, stable {stable}, last {last}")
-    # The next save begins at `dirty`. The entries between `stable` and there must be in the present one.
+    # The next save begins at `dirty`. The entries between `stable` and there must be in the current one.
     next_save_from = last + 1 if dirty is None else dirty
     if stable + 1 < next_save_from:
         # A save without `first` has only the hard state.
@@ -183,8 +183,9 @@ def _check_progress(core: RaftCore, peer: PeerId, progress: Progress, last: int)
 
 
 class CoreCapture(NamedTuple):
-    """A core at an earlier time, for `check_step`. `tail` has a leader's entries above `commit`, `rounds` the (context,
-    index) of the reads that wait; so many of the first are `confirmed`. `counting` are the peers that count meanwhile."""
+    """A copy of a core's state at an earlier time, for `check_step`. `tail` holds a leader's entries above `commit`.
+    `rounds` holds the (context, index) of the waiting read rounds, of which the first `confirmed` are confirmed.
+    `counting` lists the peers that count for a majority while reads wait."""
 
     now: float
     me: PeerId
@@ -251,7 +252,7 @@ def check_step(before: CoreCapture, core: RaftCore) -> CoreCapture:
         raise _invariant_error(core, f"the last look was at peer {before.me}, start {before.boot}")
     if after.term < before.term:
         raise _invariant_error(core, f"the term went back: {before.term} -> {after.term}")
-    # A new term frees the vote, and a whole election may lie between two looks.
+    # A new term frees the vote, and a whole election may happen between two checks.
     if after.term == before.term:
         if before.vote not in (None, after.vote):
             raise _invariant_error(core, f"the vote changed: {before.vote} -> {after.vote}")
@@ -384,10 +385,11 @@ def check_effects(core: RaftCore, effects: Effects) -> None:
 
 
 class GroupWitness:
-    """What a group has done so far. Its cores must never contradict it, also after crashes and restarts.
+    """A checker's record of a group's leaders and committed entries so far. Its cores must never contradict the record,
+    even after crashes and restarts.
 
     Invariant: `committed[i]` is the entry that a core has seen committed at index i. `committed_in[i]` is the lowest
-    term in which one has.
+    term in which a core has seen it committed.
     """
 
     def __init__(self) -> None:
@@ -397,8 +399,8 @@ class GroupWitness:
         self.committed: dict[int, Entry] = {}
         self.committed_in: dict[int, int] = {}
         self.put_back: dict[PeerId, LogId] = {}
-        """The peers that were put back in time and are not filled again yet, each with what it had acknowledged. No other
-        may believe that it went back."""
+        """The peers that were rolled back to an old disk and have not caught up yet, each with the position that it had
+        acknowledged. No other peer may believe that it was rolled back."""
         self._went_back: dict[PeerId, tuple[int, int]] = {}  # peer -> (boot, how often it has believed that since)
         self._seen: dict[tuple[PeerId, int], int] = {}  # (peer, boot) -> compared up to this index
         self._voters = (0, 0)  # the highest commit index, and the number of voters there

@@ -63,7 +63,8 @@ SNAPSHOT_AT = "snapshot reaches entry {}"
 """The last index of the snapshot in the next line "snapshot installed"."""
 
 SNAPSHOT_REPLACES = "snapshot replaces entries {} to {}"
-"""That snapshot replaces these entries, which the peer did not know to be committed."""
+"""The snapshot in the next line "snapshot installed" replaces these entries, which the peer did not know to be
+committed."""
 
 CAUGHT_UP = "caught up at entry {}"
 """A peer that has started has every entry that its leader, the line's `peer`, has called committed. If one run has two such

@@ -269,7 +269,8 @@ def on_append_reply(state: CoreState, leader: Leader, sender: PeerId, message: A
         _advance_match(state, leader, progress, message.match)
         return
     if progress.send_mode is SendMode.SNAPSHOT or message.prev_index <= progress.match:
-        # An old refusal. Whether the peer has lost entries that it had acknowledged, `shardkv.raftlog.rollback` finds out.
+        # An old refusal. `shardkv.raftlog.rollback` finds out whether the peer has lost entries that it had
+        # acknowledged.
         return
     if progress.send_mode is SendMode.PROBE and message.prev_index != progress.next - 1:
         return

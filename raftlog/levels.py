@@ -1,6 +1,6 @@
-"""Levels: how the rules of apply change, while all peers of a group keep the same state.
+"""Feature levels: how the rules for applying entries change, while all peers of a group keep the same state.
 
-Each entry has a level, and is applied by the rules of that level for ever. The level of a group is a part of its
+Each entry has a level, and is applied by the rules of that level forever. The level of a group is a part of its
 `Membership`. So it is in the log, in the log's base and in snapshots, and a new peer learns it with the rest. A leader
 gives each entry the level of the latest membership in its log. To raise the level, it appends the same members with a
 higher one. `shardkv.raftlog.features` says what each level has added.
@@ -33,8 +33,8 @@ RAISE_S = 5.0
 
 
 class NotRaised(Exception):
-    """The level is not raised, or not yet. The text says why. If `later`, another try may succeed, perhaps at another
-    peer."""
+    """The group's feature level was not raised, or not yet. The message says why. If `later` is true, a retry may
+    succeed, perhaps at another peer."""
 
     def __init__(self, why: str, *, later: bool) -> None:
         super().__init__(why)
@@ -42,7 +42,7 @@ class NotRaised(Exception):
 
 
 class Level(Protocol):
-    """The level of a group, at one of its peers."""
+    """The interface through which a peer reads and raises its group's feature level."""
 
     def committed(self) -> int:
         """Return the level, as far as this peer knows. It never falls while the peer runs."""
@@ -63,7 +63,7 @@ def check_offered(level: int) -> None:
 class GroupLevel:
     """The `Level` of a Raft group. `offered(peer)` is the highest level of another member, None if it is not connected.
 
-    A member that is away does not hold the group up: `shardkv upgrade` has asked all peers before, and a group that
+    An unreachable member does not block the change: `shardkv upgrade` has asked all peers before, and a group that
     joins later has no choice.
     """
 

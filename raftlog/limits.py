@@ -33,11 +33,12 @@ class NodeLimits:
     behind_entries: int = 512
     """The most entries that one turn reads from the disk for a follower."""
     behind_read_bytes: int = 256 << 10
-    """The most bytes of such entries. One entry is always read."""
+    """The most bytes of entries that one turn reads from the disk for a follower. One entry is always read."""
     flush_bytes: int = FLUSH_BYTES
     """A flush starts when the effects in memory take more than this."""
     pending_bytes: int = 32 << 20
-    """While they take more than this, nothing is proposed or applied. At least `flush_bytes`."""
+    """While the unflushed effects in memory take more than this, nothing is proposed or applied. At least
+    `flush_bytes`."""
     apply_s: float = 0.02
     """A turn applies no further entry after this time."""
     flush_idle_s: float = 2.0
@@ -45,8 +46,9 @@ class NodeLimits:
     snapshot_retry_s: float = 0.5
     """A chunk of a snapshot is sent again if there is no reply in this time, and no bytes move to the peer."""
     snapshot_patience_s: float = 10.0
-    """A transfer fails without a reply in this time. The time in which bytes move to the peer does not count."""
+    """A snapshot transfer fails if no reply arrives for this long. Time in which bytes are still flowing to the peer
+    does not count."""
     snapshot_age_s: float = 120.0
-    """A transfer that takes longer is reported to the operator, again and again after this time."""
+    """A snapshot transfer that takes longer is reported to the operator, and reported again at this interval."""
     snapshot_reserve_bytes: int = 64 << 20
-    """So much space must stay free, in the map and on the disk, while a snapshot is sent or received."""
+    """The space that must stay free, in the map and on the disk, while a snapshot is sent or received."""

@@ -101,7 +101,7 @@ class _PositionAndTime(NamedTuple):
 
 class AppliedAt(_PositionAndTime):
     """When an entry is applied. `time_ms` is the group's time, in ms since 1970. It is the same on all peers, and never
-    runs back (see `shardkv.raftlog.group_clock`). A state machine must use it instead of a clock. It unpacks into
+    runs backwards (see `shardkv.raftlog.group_clock`). A state machine must use it instead of a clock. It unpacks into
     `position` and `time_ms`. `level` is the entry's (see `shardkv.raftlog.levels`)."""
 
     level: int = 2
@@ -162,7 +162,7 @@ class StateMachine(Protocol):
         return
 
     def refuse(self, why: SessionRefusal, tick: int) -> bytes:
-        """Return the encoded reply to an operation that was refused. `tick` is the present one of the scope."""
+        """Return the encoded reply to an operation that was refused. `tick` is the scope's current tick."""
         raise AssertionError(f"{type(self).__name__} has sessions, and no reply to {why.name}")
 
     def grows(self, command: bytes) -> bool:
@@ -239,7 +239,8 @@ class Caller(Protocol):
         ...
 
     def postpone(self, again: Callable[[], None]) -> bool:
-        """Return whether the caller must first receive earlier replies. If so, call `again` when it has, or is gone."""
+        """Return whether the read must wait until the caller has received earlier replies. If so, `again` is called
+        once the caller has received them, or is gone."""
         ...
 
 
@@ -275,7 +276,7 @@ class ReplicatedStateMachine(Protocol):
 
     @property
     def view(self) -> ReadTxn:
-        """The present state of this peer, which may be old. Valid until the next await."""
+        """The current state of this peer, which may be old. Valid until the next await."""
         ...
 
     def is_leader(self) -> bool: ...

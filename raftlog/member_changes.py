@@ -18,7 +18,7 @@ from shardkv.raftlog.state import Leader
 from shardkv.raftlog.types import GIVEN_UP, Addition, LogId, Member, PeerId, ReplacementRefused
 
 CHANGE_S = 5.0
-"""How long a leader waits for each step."""
+"""How long a leader waits for each step of adding or removing a member."""
 
 NOT_LEADING = ReplacementRefused("this peer does not lead, or its group has not answered: ask the leader")
 
@@ -38,8 +38,8 @@ async def add_member(node: Node, new: Member, asked: Addition | None = None) -> 
 
 
 async def remove_member(node: Node, peer: PeerId) -> LogId | ReplacementRefused:
-    """Remove a voter or a learner. Returns a committed position at which it is no member. If it is this peer, it hands
-    over, and the next leader must be asked."""
+    """Remove the voter or learner `peer`. Return a committed position at which it is no longer a member, or a refusal.
+    If `peer` is this leader itself, it hands over and refuses, so the next leader must be asked."""
     state, leader = node.core.state, await _wait_for_ready_leader(node)
     if leader is None:
         return NOT_LEADING
@@ -66,8 +66,9 @@ async def remove_member(node: Node, peer: PeerId) -> LogId | ReplacementRefused:
 
 
 async def _wait_for_ready_leader(node: Node) -> Leader | None:
-    """Return the role of this peer, as soon as it may change the membership. None if it does not lead. A majority must
-    confirm it: a leader that was replaced would refuse things because of an old membership."""
+    """Wait until this peer may change the membership, and return its `Leader` role. Return None if it does not lead, or
+    the wait times out. A majority must confirm the leadership first: a deposed leader would refuse requests because of
+    an outdated membership."""
     state = node.core.state
     leader = state.role
     if not isinstance(leader, Leader):
@@ -89,7 +90,8 @@ async def _wait_for_commit(node: Node, leader: Leader, at: LogId | ReplacementRe
 
 
 async def _wait_while_leading(node: Node, leader: Leader, holds: Callable[[], bool], limit_s: float) -> bool:
-    """Wait until something holds. False if this leadership ends first, or the time."""
+    """Wait until `holds()` is true. Return False if this peer stops being `leader` first, or after `limit_s`
+    seconds."""
     with trio.move_on_after(limit_s):
         while node.core.state.role is leader:
             if holds():

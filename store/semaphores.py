@@ -240,7 +240,7 @@ def _drop_if_stale(link: Path, ending: bytes) -> None:
             moved.unlink()
 
 
-# x--------------------------------------------------------------------------------------------
+# --- the origin of a semaphore name ----------------------------------------------------------------------------------
 
 _DIGITS = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz!#$%&()*+-;<=>?@^_`{|}~"  # of RFC 1924
 _FNV_START, _FNV_PRIME, _MASK = 0xCBF29CE484222325, 0x100000001B3, (1 << 64) - 1
