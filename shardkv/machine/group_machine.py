@@ -1,10 +1,10 @@
 """`GroupMachine`: the state machine of a shard group (MIT 6.5840 lab 5, "shardgrp").
 
-Shards move to the group, are served, and move away. The table in `shardkv.machine.shards` decides what each command does in
-each state of a shard; this module does it.
+Shards move to the group, are served, and move away. The table in `shardkv.machine.shards` decides what each command
+does in each state of a shard; this module does it.
 
 **The rule**: a command touches a limited number of rows, however large the shard is. The rows of a copy get a new
-*incarnation*, so they are separate from all others. To install the copy only changes the shard's record. To delete a
+*incarnation*, so they are separate from all others. Installing the copy only changes the shard's record. Deleting a
 shard marks its incarnation as garbage, and `background` removes the rows step by step.
 
     shards                     shard u16      see `shardkv.machine.shards`
@@ -15,8 +15,8 @@ shard marks its incarnation as garbage, and `background` removes the rows step b
                                "epoch"        CBOR: the highest epoch of controllers; only after a rebuild
                                "identity"     CBOR: see `shardkv.ctrler.identities`
 
-A command takes effect completely or not at all, also if the peer crashes. Each row belongs to an incarnation that is
-in use or in `garbage`.
+A command takes effect completely or not at all, even if the peer crashes. Each row belongs to an incarnation that is in
+use or in `garbage`.
 """
 
 from __future__ import annotations
@@ -138,7 +138,8 @@ class GroupMachine(VersionedMachine):
             raise CorruptRecord(GROUP, _IDENTITY_KEY, str(problem)) from problem
 
     def identify(self, txn: WriteTxn, command: Identify) -> list[Any]:
-        """Take the offered identity unless there is one, and reply with the group's. Refuse if a named shard is not here."""
+        """Adopt the identity in `command` unless the group has one, and reply with the group's identity. Refuse if the
+        group does not hold all shards that the command names."""
         for at in range(0, len(command.shards), 2):
             shard = int.from_bytes(command.shards[at : at + 2], "big")
             if shard >= self.shard_count(txn) or self.record(txn, shard).state not in (State.SERVING, State.FROZEN):
@@ -175,7 +176,8 @@ class GroupMachine(VersionedMachine):
     # --- moving shards -----------------------------------------------------------------------------------------------
 
     def control(self, txn: WriteTxn, command: Control, at: AppliedAt) -> list[Any]:
-        """Do what the table says for this command. Returns the reply."""
+        """Apply a command that moves a shard, as the transition table `shardkv.machine.shards.TABLE` prescribes.
+        Returns the reply."""
         try:
             shard = self.checked_shard(txn, command.shard)
             patches, page = _decode_carried_rows(command, self.shard_count(txn))
@@ -248,8 +250,8 @@ class GroupMachine(VersionedMachine):
     def _keep_shard(self, txn: WriteTxn, shard: int, record: ShardRecord, num: int) -> None:
         self.notes.shards.pop(shard, None)
         if record.state is State.FROZEN:
-            # A group that an operator has given up may have served a copy. Skip the numbers that it has used, so that no
-            # token of a lock comes twice, and its watchers start again.
+            # A group that an operator has given up may have served a copy. Skip the numbers that it has used, so that
+            # no lock token is issued twice, and its watchers start again.
             changes = max(record.changes, first_count(num))
             record = record._replace(changes=changes, removed=changes)
             self._recent.pop(shard, None)
@@ -308,7 +310,10 @@ class GroupMachine(VersionedMachine):
         return record._replace(rows=record.rows + len(rows.keys), size=record.size + rows.size(), hash=total)
 
     def _install(self, txn: WriteTxn, shard: int, record: ShardRecord, wanted: Summary, now_ms: int) -> list[Any]:
-        """Serve the copy, if its summary is the one that the source sent."""
+        """Start to serve the staged copy if its summary equals `wanted`, the source's summary. Returns the reply.
+
+        An incomplete copy gets RESUME. One that differs is dropped, so that it can be made again.
+        """
         # The copy lacks its last entries or, at a live position, may lack writes from before the freeze.
         if record.position < wanted.last or is_live_position(record.position):
             return error(Code.RESUME, record.position)
@@ -398,7 +403,7 @@ def _decode_carried_rows(command: Control, shards: int) -> tuple[list[tuple[byte
 
 
 def _refusal(action: Action, step: str, shard: int, num: int, record: ShardRecord) -> list[Any] | None:
-    """Return the error reply if that is all that the action does, otherwise None."""
+    """Return the error reply for an `action` that only refuses the step; None for any other action."""
     match action:
         case Action.STALE:
             return error(Code.STALE, record.num)

@@ -73,10 +73,11 @@ EXPIRE_EVERY_MS = 50
 """The shortest time between two EXPIREs, unless rows are left to remove. One EXPIRE looks at every shard."""
 
 HEAVY = 16
-"""The weight of a transaction. A short one can rewrite `MAX_WORK_BYTES`, which takes about 20 ms."""
+"""The cost of a transaction relative to a put. Even a short one can rewrite `MAX_WORK_BYTES`, which takes about 20
+ms."""
 
 DUE = error(Code.LATER)
-"""The result of a read that must wait for an EXPIRE (`versioned.ExpiryDue`). It is known by its identity."""
+"""The result of a read that must wait for an EXPIRE (`versioned.ExpiryDue`). Callers recognize it with `is`."""
 
 REBUILT = "the controllers were rebuilt, and these are older ones: stop them"
 """Why a command of an earlier epoch is refused."""
@@ -113,7 +114,8 @@ def _not_sharded() -> list[Any]:
 
 
 def _too_new_reason(data: bytes, command: Command | CodecError, level: int) -> str:
-    """Return why `level` lacks this command, or "". "Unknown command" is what the programs of that level reply."""
+    """Return the error text if feature level `level` lacks this command, otherwise "". "Unknown command" is what the
+    programs of that level reply."""
     if isinstance(command, CodecError):
         return ""  # `apply` refuses it at every level
     kind = COMMANDS[type(command)]
@@ -137,7 +139,7 @@ class VersionedMachine:
 
     settles_late: bool = True
     _alarm_checks_time = True
-    """See `Hooks`."""
+    """A flag that `shardkv.raftlog` reads from its state machine. See `Hooks`."""
 
     def __init__(self) -> None:
         self.tables: tuple[str, ...] = (SHARDS, versioned.ROWS, versioned.EXPIRY, *sessions.TABLES)
@@ -179,7 +181,7 @@ class VersionedMachine:
         return _not_sharded()
 
     def enter_epoch(self, txn: WriteTxn, epoch: int) -> bool:
-        """Note the epoch of a controller's command. Return False if the group has seen a higher one."""
+        """Record the epoch of a controller's command. Return False if the group has seen a higher one."""
         return True
 
     def identity(self, txn: ReadTxn) -> int:
@@ -219,9 +221,10 @@ class VersionedMachine:
         return scope if record.state is _SERVING else None
 
     def _knows(self, txn: ReadTxn, command: bytes, level: int) -> bool:
-        """Return False for a command that is newer than `level`.
+        """Return whether feature level `level` has this command.
 
-        To an older program that is no command, so no session may remember it (`shardkv.raftlog.sessions`).
+        An older program does not recognize a newer command at all, so no session may remember it
+        (`shardkv.raftlog.sessions`).
         """
         return not _too_new_reason(command, self._decode(txn, command)[1], level)
 
@@ -271,7 +274,8 @@ class VersionedMachine:
         return dumps(reasons.with_reason_text(reply) if at.level < features.NUMBERED_REASONS else reply)
 
     def _apply_other(self, txn: WriteTxn, command: bytes, decoded: Command | CodecError, at: AppliedAt) -> bytes:
-        """Apply bytes that are not a command on keys."""
+        """Apply a log entry that is not a put, a delete or a transaction, after checking its identity and epoch.
+        Returns the encoded reply."""
         if isinstance(decoded, CodecError):
             return dumps(bad_request(decoded))
         assert not isinstance(decoded, KeyCommand), "those are in `versioned.APPLY`"
@@ -421,7 +425,7 @@ class VersionedMachine:
         return grows(command)
 
     def weight(self, command: bytes) -> int:
-        """See `StateMachine.weight`. All that does not begin like a put or a delete is heavy."""
+        """See `StateMachine.weight`. Every command that does not begin like a put or a delete counts as heavy."""
         return 1 if command.startswith(_LIGHT) else HEAVY
 
     def refuse(self, why: SessionRefusal, tick: int) -> bytes:
@@ -460,7 +464,7 @@ class VersionedMachine:
     def read(self, txn: ReadTxn, method: int, args: Any, now_ms: int = 0) -> list[Any]:
         """Answer a reading method from the view `txn`. Return `DUE` if a key must expire by `now_ms`, the group's time.
 
-        All but READ_SHARD, STATUS and IDENTITY need the latest view of the leader. These work in any view of any peer.
+        READ_SHARD, STATUS and IDENTITY work in any view of any peer. All other methods need the leader's latest view.
         """
         try:
             if method == _GET:  # the most frequent read skips the slow lookups of enum members below
@@ -558,7 +562,8 @@ class VersionedMachine:
     def changes(
         self, txn: ReadTxn, shard: int, prefix: bytes, exact: bool, after: int | None, now_ms: int = 0
     ) -> list[Any]:
-        """Answer CHANGES like WATCH, and add whether no change or removal of an expired row is left. Raises `CodecError`."""
+        """Answer CHANGES: the reply of WATCH, plus a flag that says that no changes and no unremoved expired rows
+        remain. Raises `CodecError`."""
         reply = self.watch(txn, shard, prefix, exact, after, now_ms)
         if reply[0] == Code.OK:
             _, record, scope = self._cached_shard(txn, shard)
@@ -601,7 +606,7 @@ class VersionedMachine:
         return versioned.scan(txn, scope, start, stop, limit, max_bytes, record.time_ms, now_ms, ahead_ms)
 
     def shard_table(self, txn: ReadTxn, *, held: bool = False) -> list[ShardStatus]:
-        """List the state of every shard, in order. With `held`, leave out absent shards, but for the last shard."""
+        """List the state of every shard, in order. With `held`, leave out absent shards, except the last shard."""
         table = []
         for shard in self._held_shards(txn) if held else list(range(self.shard_count(txn))):
             record = self.record(txn, shard)

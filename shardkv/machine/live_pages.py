@@ -1,12 +1,12 @@
 """The pages of a live copy: a shard is copied to another group while its source still serves it.
 
 Such a copy is at a *live position* (`shardkv.wire.shard_copy.live_position`): a position among the rows, and a mark
-(`shardkv.machine.notes`). A page has further rows, and *patches* for the copied keys that have changed after the mark. A
-patch is the present row, or an empty payload if the key is gone.
+(`shardkv.machine.notes`). A page has further rows, and *patches* for the copied keys that have changed after the mark.
+A patch is the current row, or an empty payload if the key is gone.
 
 **The rule**: each key up to the position is the same at source and target, or has changed at the source after the mark.
-A page leads from one position for which this holds to the next, and the target takes it only at the first. So pages may be
-late, repeated, or from several controllers.
+A page leads from one position for which this holds to the next, and the target takes it only at the first. So pages may
+be late, repeated, or from several controllers.
 
 When the shard is frozen and no patch is left, the page leads to an ordinary position. From there the move goes on as if
 the shard had been frozen from the start, and INSTALL compares the digests.
@@ -66,8 +66,8 @@ def live_reply(
 ) -> list[Any]:
     """Answer READ_LIVE with the patches and rows that follow the live position `after`.
 
-    `frozen_end` is the last position of a frozen shard, None while the shard is served. `rows_first` says what the page
-    gets if its patches and rows are too large together.
+    `frozen_end` is the last position of a frozen shard, None while the shard is served. If the patches and the rows do
+    not fit into one page, `rows_first` prefers the rows, unless the shard is frozen.
     """
     position, mark = split_position(after)
     # Notes are only in memory, and complete only between these two marks. Without a `position`, no key is copied yet, so

@@ -1,7 +1,8 @@
-"""The refusals of a move's steps that programs act on: each writer beside its reader.
+"""The refusals of a shard move's steps that the controllers act on. Each function that builds one is next to the
+function that recognizes it.
 
-**The rule**: these words are protocol, and never change. A refusal has only its text, and the controllers of all releases
-compare its end.
+**The rule**: these texts are part of the protocol, and never change. A refusal carries only its text, and the
+controllers of all releases match its suffix.
 """
 
 from __future__ import annotations
@@ -32,7 +33,8 @@ def wrong_identity(missing: int | None = None) -> list[Any]:
 
 
 def is_data_lost_reply(reply: Reply) -> bool:
-    """Return whether a group runs on new disks: as a source it never had the shard, or as a target it is not meant."""
+    """Return whether a refusal shows that the group has lost its disks: the source never had the shard, or the group is
+    not the one that the controllers meant."""
     return reply.code is Code.REFUSED and reason_of(reply).endswith((_NEVER_HAD_IT, _ANOTHER_GROUP))
 
 

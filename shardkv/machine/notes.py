@@ -12,9 +12,10 @@ from __future__ import annotations
 from collections import OrderedDict
 
 NOTES_BYTES = 32 << 20
-"""The most memory for the notes of one peer. Its moving shards have equal parts, and drop their oldest notes."""
+"""The most memory that one peer uses for notes. Its moving shards get equal shares, and drop their oldest notes to
+fit."""
 NOTES_MS = 600_000
-"""Notes are dropped this long after the last NOTE. Controllers that were lost never end their move."""
+"""How long notes are kept after the last NOTE command. Controllers that were lost would never end their move."""
 
 _NOTE_BYTES = 360
 """The memory of a note, without the bytes of its key."""
@@ -81,7 +82,8 @@ class ChangedKeyNotes:
         self._index = 0
 
     def begin(self, shard: int, scope: bytes, index: int, now_ms: int) -> None:
-        """Take notes for a shard after the entry `index`. Existing notes are kept."""
+        """Start to track the keys of `shard` that change after the log entry `index`. Existing notes are kept, and
+        their lifetime is renewed."""
         notes = self.shards[shard] = self.for_shard(shard, scope) or ShardNotes(scope, index)
         notes.renewed_ms = now_ms
 

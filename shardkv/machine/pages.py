@@ -39,14 +39,14 @@ from shardkv.wire.limits import MAX_COPY_ROWS, MAX_ENTRIES_BYTES, MAX_KEY_BYTES,
 from shardkv.wire.shard_copy import Summary, pack_summary, split_entries
 
 ROW = b"\0"
-"""The position of a row is this and its key."""
+"""The prefix that turns a row's key into its position in a page."""
 SESSION = b"\1"
-"""The position of a session is this and its name."""
+"""The prefix that turns a session's name into its position in a page."""
 
 ENTRY_OVERHEAD_BYTES = 16
 LEAST_ROW = encode_row(1, b"")
 _EXPIRING = b"\x80"
-"""Stored rows that expire are not below this, and all others are."""
+"""A bound for comparing stored rows as bytes: those that expire sort at or above it, and all others below."""
 
 
 # --- reading ---------------------------------------------------------------------------------------------------------
@@ -62,7 +62,8 @@ class Page(NamedTuple):
 def fill_page(
     rows: Iterable[tuple[bytes, bytes]], max_bytes: int, skip: int = 0, then: Iterable[tuple[bytes, bytes]] = ()
 ) -> Page:
-    """Fill a page with (key, stored row), and `then` sessions: as many as fit, but at least one entry.
+    """Build a page from `rows`, as (key, stored row), followed by the sessions in `then`. It takes as many entries as
+    fit into `max_bytes`, but at least one.
 
     The first `skip` bytes of each key are left out.
     """
@@ -129,8 +130,9 @@ class CheckedPage(NamedTuple):
 
 
 def checked_page(entries: bytes, after: bytes, shard: int, shards: int) -> CheckedPage:
-    """Decode a page. Raises `CodecError` unless all entries follow position `after` in order, and can belong to `shard`, one
-    of `shards`. The text names the first entry that cannot; it is a reply in logs and sessions, so its words stay."""
+    """Decode a page. Raises `CodecError` unless all entries follow position `after` in order, and can belong to
+    `shard`, one of `shards`. The error names the first bad entry. Its text is stored as a reply in logs and sessions,
+    so it must not change."""
     positions, payloads = split_entries(entries)
     count = bisect_left(positions, SESSION)
     rows = Rows([position[1:] for position in positions[:count]], payloads[:count])

@@ -3,8 +3,8 @@
 A session keeps the replies of its client, so they are a part of the state and of its hash. From level 2 on, such a
 reply is [code, [reason, detail ...]], and gets its words when it is sent. At level 1 it is [code, words].
 
-**The rule**: the numbers and `_WORDS` never change, because entries of level 1 are applied with these words for ever.
-To tell clients something else, give `encoded_with_reason_text` a table of its own.
+**The rule**: the numbers and `_WORDS` never change, because entries of level 1 are applied with these words forever. To
+tell clients something else, give `encoded_with_reason_text` a table of its own.
 """
 
 from __future__ import annotations
@@ -46,7 +46,8 @@ _ENCODED_CODES = frozenset(dumps(code) for code in _CODES)
 
 
 def impossible(reason: Reason, *details: bytes | int) -> list[Any]:
-    """Make the reply for a transaction that cannot be done, as level 2 keeps it."""
+    """Return the error reply for a transaction that cannot be done, with a numbered reason, as feature level 2 stores
+    it."""
     return error(_WORDS[reason][0], [int(reason), *details])
 
 

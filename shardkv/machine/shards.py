@@ -221,17 +221,18 @@ def format_transitions() -> str:
 class ShardRecord(NamedTuple):
     """The stored state and summary of a shard that the group holds or has held.
 
-    `num` is the greatest configuration number that has changed the record. `incarnation` identifies the present copy of the
-    rows. `rows`, `size` (in bytes) and `hash` (the sum of the rows' hashes modulo 2^128) describe that copy. `gid` and
-    `addresses` name the group to which a frozen or deleted shard went. `position` says how far an unfinished copy has got.
+    `num` is the greatest configuration number that has changed the record. `incarnation` identifies the current copy of
+    the rows. `rows`, `size` (in bytes) and `hash` (the sum of the rows' hashes modulo 2^128) describe that copy. `gid`
+    and `addresses` name the group to which a frozen or deleted shard went. `position` says how far an unfinished copy
+    has got.
 
-    The following numbers move with the shard and never decrease. `changes` counts the changes of keys, and `removed` is the
-    number of the last change that removed a key. `time_ms` is the latest time by which keys of this shard have expired.
-    `floor` is 0 unless the shard was restored from an old copy: each write then gets a version above the floor
+    The following numbers move with the shard and never decrease. `changes` counts the changes of keys, and `removed` is
+    the number of the last change that removed a key. `time_ms` is the latest time by which keys of this shard have
+    expired. `floor` is 0 unless the shard was restored from an old copy: each write then gets a version above the floor
     (`shardkv.wire.shard_copy.with_floor`).
 
-    The shard's time is the group's time plus `ahead_ms`, which may be negative. When a shard moves, its time runs on from
-    where it was, whatever the time of the other group is. So nothing expires early.
+    The shard's time is the group's time plus `ahead_ms`, which may be negative. When a shard moves, its time runs on
+    from where it was, whatever the time of the other group is. So nothing expires early.
     """
 
     state: State = State.ABSENT
@@ -264,7 +265,7 @@ def recorded_shards(txn: ReadTxn) -> list[int]:
 
 
 def scope_of(shard: int, record: ShardRecord) -> bytes:
-    """Return the scope of the shard's present incarnation, which keeps it apart from leftovers of earlier ones."""
+    """Return the scope of the shard's current incarnation, which keeps it apart from leftovers of earlier ones."""
     return _SCOPE.pack(shard, record.incarnation)
 
 
@@ -280,7 +281,7 @@ def arrival_config_num(record: ShardRecord) -> int:
 
 
 def copy_restart_count(record: ShardRecord) -> int:
-    """Return how often the copying of the shard to this group was started again from nothing."""
+    """Return how often the copying of the shard to this group was restarted from scratch."""
     return record.incarnation % _RESTARTS
 
 

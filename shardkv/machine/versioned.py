@@ -6,7 +6,7 @@
     expiry    scope, expires_ms u64, key                            empty; one per row that expires
 
 A missing key has version 0 and no row. A new key has version 1, and each put adds 1. If keys of the shard were removed
-before, a new key begins above the number of the last removal. So no version ever comes back. A move that is cancelled
+before, a new key begins above the number of the last removal. So no version is ever reused. A move that is cancelled
 after the freeze counts as a removal with a much greater number (`GroupMachine._keep_shard`). A shard that has come back
 from an old copy has a *floor*, above all versions that it has lost. A key whose version is below it goes on from the
 floor.
@@ -77,10 +77,11 @@ VERSION_BYTES = 8
 SCOPE_BYTES = 10
 
 NEVER_MS = 1 << 62
-"""No key expires at this time."""
+"""An expiry time that stands for "never": it is later than any real one."""
 
 ROW_WORK_BYTES = 4096
-"""Removing this many bytes counts as much as removing one more row."""
+"""The number of bytes whose removal costs as much as that of one more row. It weights large rows in the work of an
+EXPIRE."""
 
 _OK = int(Code.OK)
 _VERSION = Struct(">Q")
@@ -214,7 +215,7 @@ class ShardContents:
             self.hash -= row_hash(key, old)
 
     def record(self) -> ShardRecord:
-        """Return the shard's record with the present counts."""
+        """Return the shard's record with the current counts."""
         state, num, incarnation, _, _, _, gid, addresses, position, _, _, _, ahead_ms, floor = self._before
         held = self.rows, self.size, self.hash % HASH_MODULUS
         counts = self.changes, self.removed, self.time_ms
@@ -233,7 +234,8 @@ class ShardContents:
         return payload
 
     def replace(self, txn: WriteTxn, key: bytes, old: bytes | None, new: bytes) -> None:
-        """Store a row. `old` is the present one."""
+        """Store the encoded row `new` under `key`, and update the counts and the expiry index. `old` is the current
+        row, or None."""
         scope = self.scope
         txn.put(ROWS, scope + key, new)
         self.count(key, old, new)
@@ -260,7 +262,7 @@ class ShardContents:
         return max(before or self.removed, self.floor) + 1
 
     def changed(self, key: bytes) -> None:
-        """Count a change of the key's value."""
+        """Give a change of `key` the next change number, and record it for watches."""
         self.changes += 1
         self.recent.add((self.changes, key))
 
@@ -319,7 +321,7 @@ class _KeyState:
     value: bytes
     expires_ms: int
     written: bool = False
-    """The value was written, so the version grows."""
+    """Whether a step has written the value, so that the key has its new version."""
 
 
 class _Transaction:
@@ -350,8 +352,8 @@ class _Transaction:
             raise _ImpossibleStep(Reason.WORK, MAX_WORK_BYTES)
 
     def load(self, parts: Sequence[Check | Step]) -> None:
-        """Read the keys of all these checks or steps. Those that have expired are removed now, so that this does not change
-        the versions of new keys later. Raises `_ImpossibleStep`."""
+        """Read the keys of these checks or steps. Expired keys are removed now, so that their removal cannot change the
+        versions of new keys later. Raises `_ImpossibleStep`."""
         for key in keys_of(parts):
             self._key_state(key)
 
@@ -459,7 +461,7 @@ class _Transaction:
         return cell.version
 
     def _write_within_limit(self, key: bytes, cell: _KeyState, value: bytes) -> int:
-        """Write a value that a step has put together, and return its length."""
+        """Write a value that a step has built, and return its length. Raises `_ImpossibleStep` if it is too long."""
         if len(value) > MAX_VALUE_BYTES:
             raise _ImpossibleStep(Reason.VALUE, key, len(value))
         self._write(cell, value)
@@ -557,19 +559,23 @@ def transact(txn: WriteTxn, contents: ShardContents, command: Transact, now_ms: 
 
 
 APPLY: dict[type, Callable[..., list[Any]]] = {Put: put, Delete: delete, Transact: transact}
-"""The function for each command of clients."""
+"""The function that applies each type of client command."""
 
 
 # --- reading ---------------------------------------------------------------------------------------------------------
 
 
 class ExpiryDue(Exception):
-    """The time of a key has come, but no entry has let it expire. A read may not return it. It may not call it missing
-    either: an entry under way may renew it, and the next leader may begin a little earlier."""
+    """A read has found a key whose ttl has run out, but which no log entry has expired yet.
+
+    The read must not return the key. It must not report it as missing either: an entry in flight may renew it, and the
+    next leader's clock may start a little earlier.
+    """
 
 
 def _has_expired(expires_ms: int, time_ms: int, now_ms: int) -> bool:
-    """Return whether a key has expired by the record's `time_ms`. Raises `ExpiryDue` if only by the shard's time `now_ms`."""
+    """Return whether `expires_ms` has passed by the record's `time_ms`. Raises `ExpiryDue` if it has passed only by
+    `now_ms`, the shard's current time."""
     if time_ms < expires_ms <= now_ms:
         raise ExpiryDue
     return 0 < expires_ms <= time_ms

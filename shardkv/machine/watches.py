@@ -80,9 +80,11 @@ class Watch(NamedTuple):
 
 
 class WaitingRequest(NamedTuple):
-    """A request that waits for a change, until `until`. `again` is called when there is one, `end` when it has waited long
-    enough or this peer does not lead any more. Both get a position up to which none of its keys has changed. `token` is the
-    id of its sender's token."""
+    """A watch request that waits for a change until the time `until`.
+
+    `again` is called when one of its keys may have changed, and `end` when it times out or this peer loses the
+    leadership. Both get a position up to which none of its keys has changed. `token` is the id of its sender's token.
+    """
 
     token: bytes
     until: float
@@ -91,15 +93,19 @@ class WaitingRequest(NamedTuple):
 
 
 WAITING_MAX = 40_000
-"""How many requests may wait at a peer. Each takes about a kilobyte. A token gets half of the places that others leave."""
+"""How many watch requests may wait at a peer. Each takes about a kilobyte. One token may use half of the slots that
+other tokens leave free."""
 
 LENGTHS_MAX = 32
-"""Each changed key is looked up once for each length that the watched prefixes have. If a shard has so many lengths,
-further prefixes that are longer than this are cut to a multiple of 16.
-Their requests are woken too often, find no change, and wait again."""
+"""The number of distinct prefix lengths in a shard beyond which new ones are rounded.
+
+Each changed key is looked up once for each length that the watched prefixes have. Once a shard has this many lengths,
+further prefixes of more than this many bytes are cut to a multiple of 16. Their requests are woken too often, find no
+change, and wait again.
+"""
 
 SLICE = 100
-"""How many requests are woken before anybody else may work."""
+"""How many woken requests are answered before other tasks may run."""
 
 
 class Watchers:
@@ -114,7 +120,7 @@ class Watchers:
         self._watches: Counter[int] = Counter()
         """By shard: how many watches there are."""
         self._told: dict[int, int] = {}
-        """By shard that has watches: up to this number, each change has woken the requests that watch its key."""
+        """For each shard that has watches, the change number up to which all affected requests have been woken."""
         self._queue: list[tuple[float, int, Watch]] = []
         """A heap of all requests, by when they end. Some of them are answered already."""
         self._woken: deque[tuple[WaitingRequest, int]] = deque()
@@ -126,7 +132,8 @@ class Watchers:
         self._sleep = trio.CancelScope()
 
     def add(self, watch: Watch, request: WaitingRequest, position: int) -> int:
-        """Let a request wait that has just read the shard at this position. Returns its number; 0 if there are too many."""
+        """Register a `request` that has just read the shard up to `position` and must now wait. Returns its number, or
+        0 if too many wait."""
         if self._counts.total() + self._counts[request.token] >= WAITING_MAX:
             return 0
         if not watch.exact and len(watch.prefix) > LENGTHS_MAX:
@@ -197,7 +204,7 @@ class Watchers:
         return requests
 
     async def run(self) -> None:
-        """Answer the requests, for ever."""
+        """Answer woken and overdue requests, forever."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._answer_woken)
             nursery.start_soon(self._end_overdue)
@@ -230,7 +237,8 @@ class Watchers:
 
 
 class BufferedNotifications:
-    """A stand-in for the `Watchers` while another thread applies commands. It collects what they must be told."""
+    """A stand-in for `Watchers` while another thread applies commands. It buffers the changes until `deliver_to` passes
+    them on."""
 
     waiting = True
 

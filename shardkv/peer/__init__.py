@@ -1,13 +1,13 @@
-"""The process of a peer: what stands between its sockets, its disk and its state machine.
+"""The process of a peer: everything that connects its sockets, its disk and its state machine.
 
-A *replica* is a peer's open disk with the node that runs on it: a Raft node, or a *kvsrv*, which is a single server without
-Raft. The *host* gives a replica its ports and its background tasks. A *call* is a request whose role and arguments have been
-checked. A caller proves a *token*, which gives it a *role* (`shardkv.raftlog.net`).
+A *replica* is a peer's open disk with the node that runs on it: a Raft node, or a *kvsrv*, which is a single server
+without Raft. The *host* gives a replica its ports and its background tasks. A *call* is a request whose role and
+arguments have been checked. A caller authenticates with a *token*, which gives it a *role* (`shardkv.raftlog.net`).
 
-The disk has two databases. log/ holds the peer's *promises*: its term, its vote and its log. It also has the *journal*, the
-peer's history of events. state/ holds the applied state, and can be rebuilt. The *past* is an undo log of state/, which only
-`shardkv inspect` reads. In a *rescue*, a peer whose files were deleted while it ran copies them from its open descriptors.
-A peer has seen a *fork* if its group has contradicted its own history, so that writes may be lost.
+The disk has two databases. log/ holds the peer's *promises*: its term, its vote and its log. It also has the *journal*,
+the peer's history of events. state/ holds the applied state, and can be rebuilt. The *past* is an undo log of state/,
+which only `shardkv inspect` reads. In a *rescue*, a peer whose files were deleted while it ran copies them from its
+open descriptors. A peer has seen a *fork* if its group has contradicted its own history, so that writes may be lost.
 
 These modules start and run a peer:
 

@@ -1,11 +1,13 @@
-"""Where the other peers of a group are, and the controllers: what the settings say, and what the peer has learned since.
+"""Where the other peers of a group are, and the controllers: what the settings say, and what the peer has learned
+since.
 
-Peers dial no address of the log: a group whose addresses have all changed could not elect a leader to change them. Instead a
-peer names its own address in each handshake. If it has no connection to a member, it tries the address that this member
-has named, and asks the other members. That is also how it finds out that it was removed.
+Peers do not dial addresses from the log: a group whose addresses have all changed could not elect a leader to change
+them. Instead a peer names its own address in each handshake. If it has no connection to a member, it tries the address
+that this member has named, and asks the other members. That is also how it finds out that it was removed.
 
-**The rule**: an address is replaced only if the peer does not answer there, and does at the new one. What is learned is kept
-in a file, with what the settings said then. If they say something else at the next start, the settings count.
+**The rule**: an address is replaced only if the peer does not answer there, and does at the new one. What is learned is
+kept in a file, with what the settings said then. If they say something else at the next start, the settings take
+precedence.
 """
 
 from __future__ import annotations
@@ -30,7 +32,7 @@ from shardkv.wire.methods import checked_address
 
 FILE = "addresses"
 POLL_S = 1.0
-"""How often a peer looks whether it misses a member."""
+"""How often a peer checks whether any member of its group is unreachable."""
 
 
 class AddressBook:
@@ -80,8 +82,10 @@ class AddressBook:
 
 
 class MemberWatch:
-    """The task that keeps the book and the connections of a Raft peer in line with its group. `hears(peer)` says whether
-    that peer has a connection to this one."""
+    """The task that keeps a Raft peer's address book and connections in line with its group's membership.
+
+    `hears(peer)` says whether that peer has a connection to this one.
+    """
 
     def __init__(
         self,
@@ -106,7 +110,7 @@ class MemberWatch:
         self._drop_removed_peers()
 
     def members(self) -> GroupMembers:
-        """Return the committed members and their addresses, as this peer tells them to others."""
+        """Return the committed members and their addresses, as this peer reports them to others."""
         state, members = self._state, self._state.committed_membership
         known = sorted(self._book.peers.items())
         addresses = {peer: at for peer, at in known if peer in members.peers or not members.voters}
@@ -114,7 +118,8 @@ class MemberWatch:
         return GroupMembers(state.me, state.commit, members, members.awaited | addresses, reached)
 
     def controllers(self) -> tuple[str, ...]:
-        """On a controller, return the addresses of its group's members. Until they change, these are the settings' own."""
+        """On a controller, return the addresses of its group's members. While they are unchanged, return the list from
+        the settings."""
         state, book, settings = self._state, self._book, self._settings
         members = state.committed_membership
         as_given = {peer: settings.address_of(peer) for peer in settings.peers}
@@ -190,7 +195,8 @@ class MemberWatch:
         return told.has_removed(state.me) and not any(is_stranger(state, first, *voter) for voter in told.voters)
 
     async def _try_addresses(self, peer: int, addresses: Sequence[str]) -> None:
-        """Use the first of these addresses at which the peer answers, unless it does at the one in the book."""
+        """Switch `peer` to the first of `addresses` at which it answers, unless it still answers at the address in the
+        book."""
         present = [self._book.peers[peer]] if peer in self._book.peers else []
         # Without a new address there is nothing to try. And a member that lags may have named a peer that is removed.
         if set(addresses) <= set(present) or self._state.committed_membership.has_removed(peer):

@@ -1,7 +1,8 @@
 """What a peer of a shard group and the controllers tell each other about addresses.
 
-Clients learn from the controllers where a group is, and from any peer where the controllers are. So each peer reports its
-own address, and a leader which peers were removed. In turn each peer keeps asking where the controllers are.
+Clients learn from the controllers where a group is, and from any peer where the controllers are. So each peer reports
+its own address, and a leader also reports which peers were removed. In turn each peer keeps asking where the
+controllers are.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ REPORT_AGAIN_S = 10.0
 """If the controllers refuse this peer's address, how long to wait before it is sent again. A leader repeats its report
 this often: a removed peer that starts again reports its address, too."""
 POLL_S = 1.0
-"""How often a leader looks whether it has something new to report."""
+"""How often a leader checks whether it has a new membership to report."""
 FOLLOW_S = 2.0
 """How often a peer asks where the controllers are, unless their leader confirms the addresses that it knows."""
 
@@ -52,7 +53,7 @@ class AddressReport:
         return ""
 
     def past(self, view: ReadTxn) -> StoredHistory:
-        """See `Service`."""
+        """Return this peer's stored history for `shardkv inspect`. See `Service`."""
         return read_own_past(view)
 
     async def run(self) -> None:

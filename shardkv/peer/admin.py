@@ -1,4 +1,4 @@
-"""The calls about a peer itself: who it is, how it is, and what an operator can ask of it.
+"""The calls about a peer itself: its identity, its status, and the operator's commands.
 
 docs/reference/protocol.md has the calls, and `shardkv.peer.status` the keys of the status.
 """
@@ -26,7 +26,7 @@ from shardkv.wire.codes import Code, error
 from shardkv.wire.protocol import Method
 
 STATUS_S = 0.05
-"""How old a status may be. A caller who asks thousands of times at once must not stop the peer."""
+"""How long a computed status is cached, so that thousands of requests at once cannot stall the peer."""
 REPLACE_S = 5.0
 """How long a leader tries to get its group's consent to a replacement."""
 
@@ -118,7 +118,7 @@ class Admin:
         self._stop = stop
         self._tasks = tasks
         self._recent: dict[bool, tuple[PeerStatus, float]] = {}
-        """The last status of each kind, and until when it may be used."""
+        """The cached status for each value of `held`, with the time at which it expires."""
 
     def on_request(self, call: Call) -> bool:
         """Answer a call about the peer. Return False for any other call."""
@@ -155,7 +155,8 @@ class Admin:
         }
 
     def brief_status(self) -> BriefStatus:
-        """Return the peer's status, without what takes time for each shard."""
+        """Return the peer's status without the shard table and the state hash, whose cost grows with the number of
+        shards."""
         replica, status = self._replica, self._replica.status()
         if status["health"] == "ok":
             status["health"] = self._broken() or "ok"

@@ -1,9 +1,9 @@
-"""How a request becomes a call: `Gate` looks at the sender's role, and `Checker` at the arguments, each by the method's row
-(`shardkv.wire.methods`). Whoever answers gets a `Call`, never the request.
+"""How a request becomes a call: `Gate` checks the sender's role, and `Checker` the arguments, each against the method's
+`MethodSpec` (its *row* in `shardkv.wire.methods`). Handlers get a `Call`, never the request.
 
-**The rule**: all work for a call is done through it: at once by the `Checker`, in a callback by `Call.run`, in a task by
-`Call.start`. So an error fails this call and nothing else (`shardkv.failures`). Reads and writes spell `Call.run` out, to
-save time.
+**The rule**: all work for a call is done through it: at once by the `Checker`, in a callback by `Call.run`, in a task
+by `Call.start`. So an error fails this call and nothing else (`shardkv.failures`). Reads and writes inline `Call.run`,
+to save time.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ from shardkv.wire.methods import Methods, MethodSpec
 
 
 class Gate:
-    """A filter that passes on the requests that the sender's token allows, and refuses the others. A method without a row
-    needs ADMIN."""
+    """A filter that passes on the requests that the sender's token allows, and refuses the others. A method that is not
+    in `methods` needs the role ADMIN."""
 
     def __init__(self, sink: RequestSink, methods: Methods) -> None:
         self._sink = sink
@@ -50,7 +50,8 @@ class Gate:
 
 
 class Call:
-    """A request that is being answered. `args` are what its row has made of the arguments."""
+    """A request that is being answered. `args` are its arguments, as checked and converted by its method's spec,
+    `row`."""
 
     __slots__ = ("_log", "_resting", "answered", "args", "method", "request", "row")
 
@@ -63,7 +64,8 @@ class Call:
         self.answered = self._resting = False
 
     def rest(self, *, resting: bool) -> None:
-        """See `Request.rest`. The reply ends it too."""
+        """Mark the call as waiting on purpose, or as active again; see `Request.rest`. Sending the reply also clears
+        the mark."""
         self._resting = resting
         self.request.rest(resting=resting)
 
@@ -75,7 +77,8 @@ class Call:
         self.request.reply(body)
 
     def run(self, work: Callable[[Any], Any], argument: Any) -> Any:
-        """Return `work(argument)`. If that raises, the call fails. Nothing is done if it has its reply."""
+        """Return `work(argument)`. If that raises, fail the call and return None. Does nothing if the call is answered
+        already."""
         if not self.answered:
             try:
                 return work(argument)
@@ -108,12 +111,13 @@ class Call:
         group.when_readable(partial(run, read), partial(run, done), anywhere=anywhere, caller=caller)
 
     def failure(self, problem: BaseException) -> list[Any]:
-        """Log an error, and return the reply for it. Raises it if it must end the peer."""
+        """Log `problem`, and return the error reply for it: REFUSED for a read, otherwise MAYBE. Raises it again if it
+        must end the peer."""
         why = log_or_reraise(problem, f"method {self.method}", self._log)
         return error(Code.REFUSED if self.row.only_reads else Code.MAYBE, why)
 
     def fail(self, problem: BaseException) -> None:
-        """Send the reply of `failure`, unless the call has one."""
+        """Log `problem` as `failure` does, and send the error reply unless the call is answered already."""
         body = self.failure(problem)
         if not self.answered:
             self.reply(body)

@@ -48,13 +48,13 @@ CHANGES: Mapping[int, Callable[[list[Any]], str]] = {
 """For each method that asks for a change, a function that puts the checked arguments of the request into words."""
 
 REPEAT_S = 60.0
-"""A client repeats its request until the change is done. A request that was last seen within so many seconds is a repeat,
-and gets no new line."""
+"""The time within which an identical request counts as a retry, and gets no new journal line. A client retries its
+request until the change is done."""
 LINES_MAX = 256
-"""One token has an allowance of this many lines. Otherwise a program that asks in a loop would push the starts and
-elections out of the journal."""
+"""The most journal lines that one token can cause in a burst. Otherwise a program that asks in a loop would push the
+starts and elections out of the journal."""
 REFILL_S = 600.0
-"""A token's allowance grows by one line in this many seconds, up to `LINES_MAX`."""
+"""The time in which a token's allowance grows by one line, up to `LINES_MAX`."""
 
 
 class Askers:
@@ -91,8 +91,8 @@ class Askers:
         line = f"{ASKED}{self._caller_name(request.token)}{place} to {CHANGES[call.method](request.args)}"
 
         # The first two arguments tell a new request from a repeat with the same words. They have the id of a request to
-        # the controllers, or the incarnation of a peer's new disk. A leader that is elected again records a repeat anew,
-        # as any other new leader would.
+        # the controllers, or the incarnation of a peer's new disk. A leader that is elected again records a repeat
+        # again, as any other new leader would.
         key = (self._node.core.state.term, line, hash(repr(request.args[:2])))
         now = self._node.clock()
         is_repeat = key in self._seen_at and now - self._seen_at[key] < REPEAT_S

@@ -65,8 +65,8 @@ T = TypeVar("T")
 SET_ASIDE = "state.damaged"
 """The name that a damaged state/ gets."""
 SHRINK_LOG_BYTES = 48 << 20
-"""log/ is shrunk only if that frees so much, for example after it has kept entries for a peer that was away. It would soon
-need less than this again."""
+"""The least space that shrinking log/ must free, as it can after the log has kept entries for an absent peer. The log
+would soon use a smaller amount again."""
 _UNUSABLE_STATE = (DamagedFile, CorruptRecord, StateLost)
 
 
@@ -105,10 +105,15 @@ def open_disk(
     alone: bool = False,
     way_out: str = "",
 ) -> PeerDisk:
-    """Open and recover a peer's disk. `stamp` is the one of log/. `damage` says what is wrong with state/, if that is
-    known already. `map_bytes` is the setting, and `alone` is for `recover`. `way_out` is the advice for a log/ that
-    cannot be repaired. Raises `StoreError`, which says what is wrong. Then nothing is left open, unless a data file was
-    deleted or replaced meanwhile (`shardkv.peer.rescue.rescuing_after_errors`)."""
+    """Open and recover a peer's disk.
+
+    `stamp` is the stamp of log/. `damage` says what is wrong with state/, if that is known already. `map_bytes` is the
+    setting of that name, and `alone` is passed to `recover`. `way_out` is the advice to add to the error if log/ cannot
+    be repaired.
+
+    Raises `StoreError`, which says what is wrong. Then nothing is left open, unless a data file was deleted or replaced
+    meanwhile (`shardkv.peer.rescue.rescuing_after_errors`).
+    """
     path, of_state = directory / "state", replace(stamp, kind="state")
     with ExitStack() as undo:
         undo.callback(_close_unless_gone, directory, open_engines(directory))
@@ -141,7 +146,8 @@ def _close_unless_gone(directory: Path, open_before: Sequence[LmdbEngine]) -> No
 
 
 def store_fork(directory: Path, seen: str) -> None:
-    """Remember that writes may be lost (`CoreState.forked`). It is durable on return. Raises `OSError`."""
+    """Durably record that the peer has seen a fork of its log, so writes may be lost (`CoreState.forked`). `seen`
+    describes the fork. Raises `OSError`."""
     with inheriting_owner(directory / FORKED_FILE):
         (directory / FORKED_FILE).write_text(f"{seen}\n")
     sync_file(directory / FORKED_FILE)
@@ -149,7 +155,8 @@ def store_fork(directory: Path, seen: str) -> None:
 
 
 def stored_fork(directory: Path) -> str:
-    """Return what `store_fork` was told; "" if it was not called, or if the loss was accepted. Raises `CannotOpen`."""
+    """Return a description of the fork that `store_fork` has recorded; "" if there is none, or the loss was accepted.
+    Raises `CannotOpen`."""
     try:
         seen = " ".join((directory / FORKED_FILE).read_text(errors="replace").split())[:200]
     except FileNotFoundError:
@@ -261,15 +268,15 @@ POLL_S = 1.0
 READER_CHECK_S = 30.0
 """How often LMDB's table of readers is cleaned of dead processes."""
 SHRINK_WITHIN_S = 3.0
-"""A peer restarts to shrink a file after this time on average, at random. The peers of a group often run short of
-space together, and should not restart together."""
+"""The mean of the random delay before a peer restarts to shrink a file. The peers of a group often run short of space
+together, and should not restart together."""
 STATE_STALL_S = 30.0
 """How long a commit of state/ may take. This is much longer than for log/: no client waits for it, and it may write a
 hundred megabytes to a slow disk."""
 
 
 class CommitProgress(Protocol):
-    """What shows a hanging commit. See `Writer`."""
+    """The part of a `Writer` from which a hanging commit is detected."""
 
     @property
     def busy_since(self) -> float | None:
@@ -296,13 +303,13 @@ async def watch_disk(
     """Check the disk until the peer ends.
 
     * `writers`: each with the seconds that one of its commits may take.
-    * `on_shortage`: told how much space is left and what helps, each time this changes; "" when there is enough
-      again.
-    * `fatal`: told why the peer must end: a commit does not return, or the directory is gone. Then the function
-      returns.
+    * `on_shortage`: called with a text on how much space is left and what helps, each time this changes; with "" when
+      there is enough again.
+    * `fatal`: called with the reason why the peer must end: a commit does not return, or the directory is gone. Then
+      the function returns.
     * `shrink`: called when shrinking an engine would free enough space.
-    * `before_look`: called before each look, for the caller's own checks.
-    * `on_free`: told at each look how many bytes the engines can still grow.
+    * `before_look`: called before each check, for the caller's own checks.
+    * `on_free`: called at each check with the bytes by which the engines can still grow.
     * `missing_bytes`: what must be freed before even deletes are accepted (`Writer.missing_bytes`).
     """
     monitors = [SpaceMonitor(engine, directory) for engine in engines]

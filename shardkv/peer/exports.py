@@ -46,7 +46,8 @@ class ExportKeeper:
 
     def __init__(self, directory: Path, command: Sequence[str], keep: int, trouble: Callable[[str], Any]) -> None:
         """`command` gets two more arguments, the peer's directory and the file to write. It prints {"applied": the
-        export's index} as JSON. The newest `keep` exports are kept. `trouble` is told what went wrong."""
+        export's index} as JSON. The newest `keep` exports are kept. `trouble` is called with a message if an export
+        fails."""
         self._directory = directory
         self._command = tuple(command)
         self._keep = keep
@@ -54,7 +55,8 @@ class ExportKeeper:
         self._ask, self._asked = trio.open_memory_channel[tuple[int, Callable[[], Any]]](1)
 
     def before_compaction(self, applied: int, go: Callable[[], Any]) -> None:
-        """Make sure that there is an export of index `applied` or later, then call `go`. Only one call at a time."""
+        """Request an export of index `applied` or later, and return. `go` is called once it exists or has failed. Only
+        one request may be pending."""
         self._ask.send_nowait((applied, go))
 
     async def run(self) -> None:

@@ -1,4 +1,5 @@
-"""The signs of what the first release has stored, and the advice for it. Only `shardkv upgrade` reads such data.
+"""Recognizes data and settings in the first release's format, and words the advice on upgrading them. Only
+`shardkv upgrade` reads such data.
 
 Its stamp and the `format` of its settings are those of the release after it. But its state/ has no table for keys that
 expire, and its settings have no secret.
@@ -14,18 +15,19 @@ from shardkv.places import MANIFEST_FILE, PEER_PATTERN
 from shardkv.user_files import read_toml
 
 WORK = "upgrade.unfinished"
-"""A folder in the cluster's directory, from the beginning of a migration to its end."""
+"""The folder that exists in the cluster's directory from the beginning of a migration to its end."""
 STAMP_MAX = 2
-"""The first release wrote no higher stamp."""
+"""The highest stamp version that the first release wrote."""
 SHARD_RECORD = b"\1"
-"""The first byte of a shard's record."""
+"""The first byte of a shard's record in the first release's format."""
 
 _KVSRV = ("shards", "rows", "sessions", "session_order")
 _GROUP = (*_KVSRV, "garbage", "group")
 
 
 def state_tables_of(gid: int, *, with_log: bool) -> tuple[str, ...]:
-    """Return the tables that state/ had. Without a log, the peer is a kvsrv."""
+    """Return the tables that state/ had in the first release, for a peer of group `gid`. Without a log, the peer is a
+    kvsrv."""
     if not with_log:
         return ("meta", *_KVSRV)
     return ("meta", *(f"{table}@{slot}" for slot in (0, 1) for table in (_GROUP if gid else _KVSRV)))
@@ -47,7 +49,7 @@ def is_old_settings(keys: Container[str]) -> bool:
 
 
 def upgrade_advice(path: Path) -> str:
-    """Advise how to upgrade a file or a peer's directory of the first release."""
+    """Return a message that says how to upgrade `path`, a file or a peer's directory of the first release."""
     from shardkv.shell import command  # a call that succeeds need not load it
 
     return (
@@ -57,10 +59,12 @@ def upgrade_advice(path: Path) -> str:
 
 
 def old_directory_advice(file: Path, name: str, directory: Path) -> str:
-    """Advise a peer whose file is upgraded, but names a directory of the first release that is not beside it.
+    """Return advice for a peer whose settings `file` is upgraded, but points to a first-release `directory` somewhere
+    else.
 
-    Return "" for any other peer. `upgrade_advice` would be wrong here: without the settings, the upgrade makes another
-    cluster."""
+    Return "" for any other peer. `upgrade_advice` would be wrong here: without the settings, the upgrade would create
+    another cluster.
+    """
     beside = file.absolute().parent / name
     if beside.resolve() == directory or not is_old_peer(directory):
         return ""

@@ -15,14 +15,16 @@ from shardkv.raftlog.node import Node
 from shardkv.raftlog.state import Leader, Progress
 
 LOOK_S = 1.0
-"""How often a leader notes what its followers must reach."""
+"""How often a leader records its commit index as the goal that lagging followers must reach."""
 ANSWERED_S = 1.25
-"""A little more than the time between the heartbeats of an idle group. It does not grow with slower heartbeats, because it
-limits how long a leader speaks for a follower that is gone."""
+"""How recently a follower must have replied to count as answering: a little more than an idle group's heartbeat
+interval. It does not grow with slower heartbeats, because it limits how long a leader vouches for a follower that is
+gone."""
 
 
 def short_followers(node: Node) -> list[int]:
-    """List the members that have last told this leader that they are short of space. Empty unless the node leads."""
+    """List the followers whose last report to this leader said that they are short of disk space. Empty unless the node
+    leads."""
     role = node.core.state.role
     return sorted(peer for peer, its in role.progress.items() if its.no_space) if isinstance(role, Leader) else []
 
@@ -33,7 +35,8 @@ class FollowerWatch:
     def __init__(self, node: Node) -> None:
         self._node = node
         self._goals: dict[int, tuple[int, float]] = {}
-        """For each follower that lacks committed entries: the commit index at some time, and that time."""
+        """For each follower that lacks committed entries: the commit index that it must reach, and when that goal was
+        set."""
 
     async def run(self) -> None:
         """Run until cancelled."""
