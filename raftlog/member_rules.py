@@ -1,4 +1,4 @@
-"""The rules by which a group gets and loses members (thesis, chapter 4). They need level 4.
+"""The rules by which a group adds and removes members (thesis, chapter 4). They need level 4.
 
 **The rule of this module**: a leader adds or removes one voter at a time, and only when the last change and an entry of
 its own term are committed. So a majority of one membership and a majority of the next always have a voter in common.
@@ -6,10 +6,11 @@ its own term are committed. So a majority of one membership and a majority of th
 * **A new peer is a learner first.** Its disk is made after that entry is committed, and recovers up to it. The leader
   makes it a voter when it has caught up.
 * **One member, one disk** (from `features.RECORDED_REQUESTS` on). Each disk of a learner is admitted by an entry that
-  raises its incarnation, which shuts out the earlier disks. The request names the incarnation that it replaces, so a late
-  copy of an old request changes nothing. It also names the disk, so a repeat gets the same answer at any leader.
-  An earlier disk is first marked `GIVEN_UP`, which bars its promotion. Otherwise the next leader could promote it, while a
-  peer that holds the uncommitted admission rejects it, and a running majority could be unable to elect a leader.
+  raises its incarnation, which shuts out the earlier disks. The request names the incarnation that it replaces, so a
+  late copy of an old request changes nothing. It also names the disk, so a repeat gets the same answer at any leader.
+  An earlier disk is first marked `GIVEN_UP`, which bars its promotion. Otherwise the next leader could promote it,
+  while a peer that holds the uncommitted admission rejects it, and a running majority could be unable to elect a
+  leader.
 * **A number is used once.** `Membership.next_id` only grows. So a peer can tell a member that it has not heard of yet
   from one that was removed.
 * **A leader does not remove itself.** It hands over, and the next leader does it. A removed peer gets no more entries,
@@ -18,9 +19,10 @@ its own term are committed. So a majority of one membership and a majority of th
 * **A new incarnation is near to a member's** (`Membership.is_near`). `shardkv ctrl renew` makes a second group with the
   name of a first, and with incarnations that are far from it. So neither takes a peer of the other for a new member.
 
-A peer may be behind, and so must not go by its own membership in two places. It votes if it is asked, also if it believes
-that it is a learner: the candidate may need this vote. And it listens to peers whose numbers are new to it: one of them
-may lead. It ignores only those whose removal it knows to be *committed*. Any other removal may still be truncated.
+A peer may be behind, and so must not go by its own membership in two places. It votes if it is asked, even if it
+believes that it is a learner: the candidate may need this vote. And it listens to peers whose numbers are new to it:
+one of them may lead. It ignores only those whose removal it knows to be *committed*. Any other removal may still be
+truncated.
 """
 
 from __future__ import annotations
@@ -37,7 +39,8 @@ NEEDS_NEWER = "the group admits each disk of this learner separately: use a newe
 
 
 def is_stranger(state: CoreState, first: Membership, peer: PeerId, incarnation: int) -> bool:
-    """Return whether the peer belongs to another group of this name. `first` counts until this peer has a log."""
+    """Return whether `peer`, with this `incarnation`, belongs to a different group with the same name. Until this peer
+    has a log, it judges by the membership `first`."""
     agreed = state.committed_membership if state.committed_membership.voters else first
     if agreed.level < features.MEMBER_CHANGES and peer in agreed.peers:
         return False
@@ -63,7 +66,7 @@ def add_learner(
     """Append a membership with this learner, or with a new disk of it if `asked` names one. Returns the position up to
     which its disk must recover. What an earlier disk has acknowledged is before that, and so makes nobody a voter.
 
-    If this only marks an earlier disk, call it again when that is committed.
+    If the call only marks an earlier disk as `GIVEN_UP`, call it again when that entry is committed.
 
     Without `asked`, or below the level that records it, each disk gets the same incarnation.
     """
@@ -99,7 +102,8 @@ def add_learner(
 
 
 def _members_after_request(members: Membership, new: Member, asked: Addition) -> Membership | str:
-    """Return the members after this request, or why it is refused. A learner without a record gets this one."""
+    """Return the membership after the request `asked` to add `new`, or the text of a refusal. If `new` is already a
+    learner but has no recorded request, `asked` becomes its record."""
     recorded = members.addition_of(new.id)
     if recorded is not None and recorded.address != asked.address:
         return format_already_added(new.id, recorded.address)
@@ -133,14 +137,15 @@ def _members_with_addition(members: Membership, old: Member, record: Addition) -
 
 
 def admitted(members: Membership, asked: Addition) -> int | None:
-    """Return the incarnation of a disk that `add_learner` has taken. None if a later change has taken its place."""
+    """Return the incarnation under which `add_learner` has admitted the disk that `asked` names, or None if a later
+    change has superseded it."""
     recorded = members.addition_of(asked.id)
     holds = members.level < features.RECORDED_REQUESTS or (recorded is not None and recorded.disk == asked.disk)
     return dict(members.learners).get(asked.id) if holds else None
 
 
 def format_already_added(peer: PeerId, address: str) -> str:
-    """Return why a second request for one member is refused."""
+    """Return the refusal of a request to add `peer`, which was already added with a different `address`."""
     return (
         f"peer {peer} is a member already, at {address}: give another machine the next number. "
         "If that address is a mistake, run `shardkv peer remove` first"
@@ -175,18 +180,16 @@ def promote(state: CoreState, leader: Leader, now: float) -> None:
     ready = _has_caught_up(state, leader.progress[new.id], now) and len(members.voters) < MAX_VOTERS
     if ready and leadership.may_change_membership(state, leader):
         promoted = replace(members, voters=tuple(sorted((*members.voters, new))), learners=tuple(others))
-        if (added := members.addition_of(new.id)) and added.disk == GIVEN_UP:  # or it would stay a learner for ever
+        if (added := members.addition_of(new.id)) and added.disk == GIVEN_UP:  # or it would stay a learner forever
             _propose_membership(state, leader, _members_with_addition(members, new, added._replace(disk=0)), 0, now)
         elif isinstance(_propose_membership(state, leader, promoted, 0, now), LogId):
             state.mark("learner promoted")
 
 
 def _has_caught_up(state: CoreState, progress: Progress, now: float) -> bool:
-    """Return whether a learner has all that is committed, and renew its goal if it has reached that.
-
-    Under load it may never have all. Then it is enough that it has reached the end of the log as it was an election timeout
-    ago (thesis, 4.2.1).
-    """
+    """Return whether a learner has all committed entries. If it has reached its catch-up goal, move the goal to the end
+    of the log. Under load, a learner may never have all of them. Then it is enough that it has reached the end of the
+    log as it was an election timeout ago (thesis, 4.2.1)."""
     lately = now - state.config.election_max_s
     goal, since = progress.goal
     if progress.match < goal:
@@ -196,11 +199,11 @@ def _has_caught_up(state: CoreState, progress: Progress, now: float) -> bool:
     return near and progress.may_lead(lately) and progress.match >= state.log.membership_since
 
 
-# --- a member less ---------------------------------------------------------------------------------------------------
+# --- removing a member -----------------------------------------------------------------------------------------------
 
 
 def removal_refusal(members: Membership, peer: PeerId) -> str:
-    """Return why this peer cannot be removed, whoever runs; "" if it can."""
+    """Return why `peer` cannot be removed, regardless of which peers are running, or "" if it can."""
     if members.level < features.MEMBER_CHANGES:
         return NEEDS_UPGRADE
     if peer >= members.next_id:
@@ -222,7 +225,8 @@ def quorum_loss_refusal(state: CoreState, leader: Leader, peer: PeerId, context:
 
 
 def remove(state: CoreState, leader: Leader, peer: PeerId, time_ms: int, now: float) -> LogId | ReplacementRefused:
-    """Append a membership without another member. The caller has asked `removal_refusal` and `quorum_loss_refusal`."""
+    """Propose a membership without `peer`, which must not be this leader. Return the entry's position, or a refusal.
+    The caller has checked `removal_refusal` and `quorum_loss_refusal`."""
     assert peer != state.me, "a leader hands over before it is removed"
     members = state.membership
     if not leadership.may_change_membership(state, leader):

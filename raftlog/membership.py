@@ -181,19 +181,20 @@ def refuse_if_outgrown(state: CoreState, disk_ids: DiskIds, caller: PeerId) -> N
 LIST = durable_step("form", "the disk ids of a new group are stored")
 
 ASK_AGAIN_S = 0.2
-"""The pause between two rounds of questions, if nothing has changed."""
+"""The pause before a forming peer asks the other members for their disk ids again, if the last round changed
+nothing."""
 
 ANSWER_S = 1.0
 """How long a member may take to answer."""
 
 
 class Formation:
-    """How one new peer becomes a voter. `ask(peer)` returns the fields of this member's answer, or raises
-    `CallFailed`."""
+    """The procedure by which a peer of a new group exchanges disk ids with the other members and becomes a voter.
+    `ask(peer)` returns the fields of that member's answer, or raises `CallFailed`."""
 
     def __init__(self, node: Node, disk_ids: DiskIds, ask: Callable[[PeerId], Awaitable[list[Any]]]) -> None:
         self.disk_ids = disk_ids
-        """What others are told. It is durable."""
+        """The disk ids that this peer reports to other members. They are durable."""
         self.waits_for: tuple[PeerId, ...] = ()
         """The members that did not answer in the last round."""
         self._node = node
@@ -242,7 +243,7 @@ class Formation:
 
 
 POLL_S = 0.01
-"""How often to look whether the change is committed."""
+"""How often a leader checks whether a change of its membership is committed."""
 
 
 async def admit_replacement(node: Node, peer: PeerId, incarnation: int, limit_s: float) -> LogId | ReplacementRefused:

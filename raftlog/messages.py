@@ -78,8 +78,8 @@ class AppendReply:
 
 @dataclass(frozen=True, slots=True)
 class Heartbeat:
-    """Shows the followers that the leader is alive, and asks them to confirm it. `commit` is not beyond what this
-    follower is known to have."""
+    """A message that shows a follower that the leader is alive, and asks it to confirm the leadership. `commit` is not
+    beyond what this follower is known to have."""
 
     term: int
     commit: int
@@ -136,9 +136,9 @@ class SnapshotSpace(IntEnum):
 
     ENOUGH = 0
     IF_STATE_DROPPED = 1
-    """Only if it deletes its present state first."""
+    """The snapshot fits only if the peer deletes its current state first."""
     TOO_SMALL = 2
-    """Not even then."""
+    """The snapshot would not fit even if the peer deleted its current state."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,7 +151,7 @@ class SnapshotChunk:
     names belong together, so a transfer can continue after a break."""
     membership: Membership
     number: int
-    """Counted from 0."""
+    """The chunk's sequence number within the snapshot, from 0."""
     last: bool
     data: bytes
     """Rows of the state, encoded by `shardkv.raftlog.snapshot`."""

@@ -161,7 +161,7 @@ class Node:
     _gather_until: float | None = None
     """Until when a follower delays applying its committed entries (see `GATHER_BYTES`). None if it delays nothing."""
     _has_saved = False
-    """Whether the present turn has begun a save."""
+    """Whether the current turn has begun a save."""
     _last_save_s = 0.0
     """How long the last save took."""
     _passed_on = (0, float("-inf"), 0)
@@ -427,7 +427,7 @@ class Node:
         self.wake()
 
     def status(self) -> NodeStatus:
-        """Return the node's present role, term and log positions."""
+        """Return the node's current role, term and log positions."""
         state = self.core.state
         return NodeStatus(
             role=state.role_name,
@@ -470,7 +470,7 @@ class Node:
             self._guarded_turn()
             if self.has_work:
                 await trio.lowlevel.checkpoint()
-                if self._reads.long:  # first handle what has come during the last one
+                if self._reads.long:  # first handle the input that arrived during the last long read
                     await trio.lowlevel.checkpoint()
             else:
                 await self._alarm.sleep(self._due_at())
@@ -695,7 +695,7 @@ class Node:
         return 0 < waiting.time_ms < self.time_ms() - 1000 * limit_s  # 0: the entry has no time, so its age is unknown
 
     def _entry_data(self, operations: list[Operation]) -> bytes:
-        """Encode operations as one entry's data, for the present level, which may have changed since they were
+        """Encode operations as one entry's data, for the current level, which may have changed since they were
         submitted."""
         if self.core.state.membership.level < features.AUTHORS:
             operations = [Operation(*operation) for operation in operations]  # without their tokens
@@ -746,7 +746,7 @@ class Node:
         # A restarted or recovering peer notes in its journal when it has caught up with its leader.
         if self._journal.is_catching_up:
             self._journal.check_caught_up()
-        if effects.send:  # first, or each write to a socket would hand the interpreter to the writer thread
+        if effects.send:  # first, or each write to a socket would hand the GIL to the writer thread
             if self._observer is not None:
                 self._observer.sending(effects.send)
             self.transport.send(effects.send)

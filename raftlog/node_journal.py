@@ -22,11 +22,14 @@ from shardkv.raftlog.storage import JournalRecord
 from shardkv.raftlog.types import Mode, PeerId
 
 SAME_LOSS_S = 1.0
-"""The transport reports several failed dials for one lost connection. They are less than this far apart."""
+"""Failed attempts to connect that are less than this far apart count as one lost connection. The transport reports
+several for each loss."""
 LOSSES_PER_TERM = 16
-"""So many losses of one peer are recorded in a term. A peer in a crash loop must not push elections out of the journal."""
+"""The maximum number of lost connections to one peer that are recorded in a term. A peer in a crash loop must not push
+elections out of the journal."""
 LEADERLESS_S = 2.0
-"""A shorter time without a leader is an ordinary election, which causes no write of the journal."""
+"""How long a peer must be without a leader before it writes that to its journal. A shorter time is an ordinary
+election."""
 
 
 class NodeJournal:
@@ -41,7 +44,8 @@ class NodeJournal:
         self._losses_term = 0
         self.is_catching_up = state.boot > 1 or state.mode is Mode.RECOVERING
         self._goal = 0
-        """The leader has committed at least this index. Only its first entries make the goal final."""
+        """The index that this peer must reach to count as caught up; the leader has committed at least this much. The
+        goal is final once the leader's first entries have arrived."""
         self._goal_is_final = False
         self._caught_up: tuple[int, JournalRecord] | None = None
         self.write_due = inf
@@ -50,7 +54,7 @@ class NodeJournal:
         self._disk_says_leaderless = False
 
     def add(self, events: Sequence[JournalEvent]) -> None:
-        """Add a line for each event, with the present time."""
+        """Add a line for each event, with the current wall time."""
         if any(event.name in ("pre-candidate", "vote", "stop") for event in events):
             self._add_last_heartbeat()
         time_ms, boot = self._wall_ms(), self._state.boot
@@ -87,7 +91,8 @@ class NodeJournal:
         self._has_leader = leader is not None
 
     def take_for_own_write(self) -> list[JournalRecord]:
-        """Take the lines for the write that is due. Return none if a save has written them meanwhile."""
+        """Take the lines for a write of the journal alone, which `write_due` has asked for. Return [] if a save has
+        written them meanwhile."""
         self.write_due = inf
         if self._has_leader:
             return self.take() if self._disk_says_leaderless else []
@@ -144,7 +149,8 @@ class NodeJournal:
                 self._caught_up = last.index, self._lines[-1]
 
     def _set_catch_up_goal(self, commit: int) -> None:
-        """Take back a line that has come too early. A heartbeat does not tell a peer that it is behind; entries do."""
+        """Set the index that this peer must reach to `commit`, and withdraw a `CAUGHT_UP` line that turns out to be
+        premature. A heartbeat does not tell a peer that it is behind; entries do."""
         self._goal = commit
         if self._caught_up is not None and self._caught_up[0] < commit:
             with suppress(ValueError):  # if the line is on disk already, the next one supersedes it

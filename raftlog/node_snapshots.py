@@ -94,7 +94,7 @@ class NodeSnapshots:
         after: bytes = b"",
         space: SnapshotSpace = SnapshotSpace.ENOUGH,
     ) -> None:
-        """Send the peer `to` a `SnapshotReply` with these fields, in the present term."""
+        """Send the peer `to` a `SnapshotReply` with these fields, in the current term."""
         core = self._node.core
         core.acknowledge_snapshot(to, SnapshotReply(core.state.term, snapshot, wanted, installed, after, space))
         self._node._ring()
@@ -136,7 +136,8 @@ class NodeSnapshots:
         node._ring()
 
     def journal_with(self, name: str) -> list[JournalRecord]:
-        """Take the journal's waiting lines, and a new one `name`. The caller must write them.
+        """Add the line `name` to the journal, and return all lines that are not on disk yet. The caller must write
+        them.
 
         The lines before the new one describe the snapshot that is being installed.
         """

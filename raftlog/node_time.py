@@ -43,7 +43,7 @@ class _TimeNode(Protocol):
 
 
 class NodeTime:
-    """The part of a node that tells and stores the group's time, and proposes the alarm's command."""
+    """The part of a node that reports and stores the group's time, and proposes the alarm's command."""
 
     def __init__(self, node: _TimeNode, save_step: DurableStep) -> None:
         """Start the group's clock from the stored time, and let the node's core read and set it.

@@ -11,16 +11,18 @@ from shardkv.store.failpoints import DurableStep
 
 
 class Observer(Protocol):
-    """A reader of one node. It is called on the event loop's thread, and must neither raise nor change the node."""
+    """A test's listener on one node. Its methods are called on the event loop's thread, and must neither raise nor
+    change the node."""
 
     def sending(self, envelopes: Sequence[Envelope]) -> None:
         """Note that these messages of the core are about to leave."""
 
     def flushing(self) -> None:
-        """Note that a flush of the present state has just begun."""
+        """Note that a flush of the current state has just begun."""
 
     def installing(self, at: LogId, membership: Membership, state_hash: bytes, time_ms: int) -> None:
-        """Note that the installation of a snapshot begins, which its sender has described in this way."""
+        """Note that the installation of a snapshot begins. The arguments are the sender's description of the
+        snapshot."""
 
     def committed(self, step: DurableStep) -> None:
         """Note that a save, a flush, a compaction or a step of an installation is durable, and that the node knows it."""

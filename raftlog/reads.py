@@ -1,10 +1,11 @@
 """How a node answers reads.
 
-A read needs a state with everything that was committed when the read came in, and a majority that confirms
-the leader. The leader's state is up to date as soon as it has applied what it knows to be committed. So a small read
-is made while the heartbeat round is under way, and answered when the round is confirmed. Each turn makes and answers
-only a few reads, for `SLICE_S` at most. So heartbeats are never late, however many long scans wait. The long reads of
-different tokens are made in turn. While writes or small reads wait, a long read is followed by a short pause.
+A read needs a state with everything that was committed when the read came in, and a majority that confirms the leader.
+The leader's state is up to date as soon as it has applied what it knows to be committed. So a small read is executed
+*early*, while the heartbeat round is under way, and answered when the round is confirmed. Each turn of the node
+executes and answers only a few reads, for `SLICE_S` at most. So heartbeats are never late, however many long scans
+wait. The long reads of callers with different tokens are served round-robin. While writes or small reads wait, a long
+read is followed by a short pause.
 """
 
 from __future__ import annotations
@@ -23,23 +24,24 @@ from shardkv.raftlog.types import PeerId
 from shardkv.store.engine import ReadTxn
 
 EARLY_READS = 512
-"""The most reads that were made and wait for their heartbeat round. Their results take memory."""
+"""The maximum number of reads that were executed early and still wait for their heartbeat round. Their results take
+memory."""
 
 EARLY_BYTES = 32 << 10
-"""A result with a longer value is not kept. It is read again when it can be sent."""
+"""The largest value that an early read keeps as its result. A larger one is read again when it can be sent."""
 
 SLICE = 32
-"""The most reads that one turn makes, and the most that it answers."""
+"""The maximum number of reads that one turn of the node executes early, and that it answers from each queue."""
 
 SLICE_S = 0.004
-"""A turn begins no further read after this time ..."""
+"""The time after which a turn of the node starts no further read."""
 
 LONG_SLICE_S = 0.001
-"""... and no further long read after this time. One page of a scan may take longer."""
+"""The time after which a turn of the node starts no further long read. One page of a scan may take longer."""
 
 SWEEP_READS, SWEEP_S = 256, 0.1
-"""While more long reads than this wait, those of callers that have left are removed after each such time. They count for no
-limit, and their arguments take memory."""
+"""While more than `SWEEP_READS` long reads wait, those whose callers have left are removed every `SWEEP_S` seconds.
+They count towards no limit, and their arguments take memory."""
 
 _UNREAD: Any = object()
 
@@ -61,7 +63,7 @@ def _is_large(result: Any) -> bool:
 
 
 class FairQueue:
-    """Long reads that wait, in a queue for each token. The tokens are served in turn."""
+    """The waiting long reads, in one queue for each caller's token. The queues are served round-robin."""
 
     def __init__(self) -> None:
         self._queues: OrderedDict[bytes, deque[_PendingRead]] = OrderedDict()
@@ -109,8 +111,8 @@ class _ReadNode(Protocol):
 
 
 class NodeReads:
-    """The reads of a node (see the head of this module). The core gets one list for all reads of a turn, and the list
-    is empty when they are answered."""
+    """The queues of a node's pending reads (see the module's docstring). All reads of a turn are passed to the core as
+    one list, which is emptied when they are answered."""
 
     def __init__(self, node: _ReadNode) -> None:
         self._node = node
@@ -118,7 +120,7 @@ class NodeReads:
         self._asked: deque[_PendingRead] = deque()
         """Reads that may be made before their heartbeat round is confirmed."""
         self._made = 0
-        """How many reads were made early and not answered yet."""
+        """The number of reads that were executed early and are not answered yet."""
         self._ready: deque[_PendingRead] = deque()
         """Small reads whose heartbeat round is confirmed."""
         self.long = FairQueue()
@@ -126,7 +128,8 @@ class NodeReads:
         self.waiting = 0
         """How many small reads wait for an answer."""
         self._long_from = float("-inf")
-        """When writes and small reads have had as much time as the last long reads took."""
+        """The time at which long reads may resume: writes and small reads have then had as much time as the last long
+        reads took."""
         self._sweep_from = float("-inf")
 
     def __bool__(self) -> bool:
@@ -141,7 +144,7 @@ class NodeReads:
         self.waiting += early
 
     def add_ready(self, read: Callable[[ReadTxn], Any], done: Callable[[Any], Any], caller: Caller | None) -> None:
-        """Queue a read of this peer's present state. It needs no heartbeat round."""
+        """Queue a read of this peer's current state. It needs no heartbeat round."""
         self._add_answerable(_PendingRead(read, done, caller, unconfirmed=False))
 
     def submit_to_core(self) -> None:
@@ -170,10 +173,10 @@ class NodeReads:
             self.long.append(read)
 
     def serve_some(self, *, long: bool = True) -> None:
-        """Answer some ready reads, and make some early ones, at the end of each turn.
+        """Answer some ready reads, and execute some early ones, at the end of each turn.
 
-        Turns that other tasks begin may follow each other closely. They come without `long`, and leave the long reads to
-        the node's own turns.
+        Turns that other tasks begin may follow each other closely. They come without `long`, and leave the long reads
+        to the node's own turns.
         """
         if not self:
             return  # no read waits: this only saves time

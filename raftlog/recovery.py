@@ -1,6 +1,6 @@
 """What a peer does when it starts: read its disk, check it, and repair log/ where that is safe.
 
-`recover` is the entry. It finishes an interrupted installation of a snapshot, reads log/ and checks it against
+`recover` is the entry point. It finishes an interrupted installation of a snapshot, reads log/ and checks it against
 state/. If something is wrong, it repairs log/ in one transaction and reads it again. The result is the `InitialState`
 of the Raft core.
 
@@ -24,8 +24,8 @@ The last case is the expensive one. The peer may have acknowledged the lost entr
 peer does not vote, campaign or count for a majority. So it cannot help to elect a leader that lacks a committed
 entry. `HardState.log_end` shows that the last entries are missing even if nothing else does.
 
-The only voter of a group cannot get entries from anybody. It refuses to start. But a damaged log may hide that a peer is
-the only voter. So readable entries behind the damage are saved before they are cut (docs/internals/log-repair.md).
+The only voter of a group cannot get entries from anybody. It refuses to start. But a damaged log may hide that a peer
+is the only voter. So readable entries behind the damage are saved before they are cut (docs/internals/log-repair.md).
 """
 
 from __future__ import annotations
@@ -82,10 +82,12 @@ REPAIR = durable_step("start.repair", "a damaged log is repaired")
 
 
 ConfigAfter = Callable[[Engine, Sequence[Entry]], tuple[int, int | None]]
-"""Of a controller: the numbers of the configuration and of an unfinished change, once state/ has applied these entries."""
+"""A callback for a controller. It returns the number of the configuration, and that of an unfinished change or None, as
+they will be once state/ has applied the given entries."""
 
 SaveCut = Callable[[Sequence[Entry]], str]
-"""Stores entries durably outside log/, and returns the name of the place. Raises `StoreError` if it cannot."""
+"""A callback that stores entries durably outside log/, and returns where it put them. It raises `StoreError` if it
+cannot."""
 
 Base = tuple[LogId, Membership]
 """A position after which a log can begin, and the membership at that position."""
@@ -278,7 +280,7 @@ def _start_facts(
 
 
 def _stopped_cleanly(txn: ReadTxn) -> bool:
-    """Tell whether the peer stopped in good order, or never ran."""
+    """Return whether the peer's last run ended with a clean stop, or the peer never ran."""
     try:
         last = txn.last("journal", index_key(1))
         return last is None or journal_record(*last).name == "stop"
@@ -384,10 +386,10 @@ def _repair_meta(txn: WriteTxn) -> Iterator[Finding]:
 
 @runtime_checkable
 class _FileEngine(Protocol):
-    """An engine whose keys lie in a file, where damage can put them out of order."""
+    """An engine whose keys are stored in a file, where damage can put them out of order."""
 
     def salvage(self, table: str) -> Iterator[tuple[bytes, bytes | None]]:
-        """Yield each committed key and payload as they lie, with None for the payload of a damaged record."""
+        """Yield each committed key and payload in stored order, with None for the payload of a damaged record."""
 
 
 def _has_misplaced_key(log: _FileEngine) -> bool:
@@ -413,7 +415,8 @@ def _restore_order(log: _FileEngine, txn: WriteTxn) -> list[str]:
         elif stored_index > index:
             index = stored_index
         else:
-            # An intact record is misplaced, so a page of another time lies here. Either version may be the wrong one.
+            # An intact record is misplaced, so this page is left from another point in time. Either version may be the
+            # wrong one.
             raise CorruptLog(f"log/entries has record {stored_index} after record {index}")
         txn.put("entries", index_key(index), payload or b"", append=True)
     return notes
@@ -544,7 +547,7 @@ def _recovering_hard_state(hard: HardState, entries: _SurvivingEntries) -> HardS
         return hard  # it has acknowledged nothing yet
 
     greatest_readable = max((entry.id for entry in entries.good.values()), default=ZERO)
-    to = max(hard.highest, hard.log_end, greatest_readable, hard.recover_to)  # an earlier debt stays
+    to = max(hard.highest, hard.log_end, greatest_readable, hard.recover_to)  # an earlier target stays
     if hard.highest == ZERO:
         # Format 1 has no `highest`. But no entry has a later term than the peer, so this is not too low.
         to = max(to, LogId(hard.term, entries.last_index))
@@ -586,7 +589,7 @@ def _refuse_if_only_voter(
 
 
 def _memberships(entries: _SurvivingEntries, base: Base, last: LogId) -> tuple[Membership, Membership]:
-    """Return the membership at `last`, and the last readable one, which may lie behind the damage."""
+    """Return the membership at `last`, and the last readable one, which may come after the damage."""
     kept = latest = base[1]
     for index, entry in entries.good.items():
         if index > base[0].index and entry.kind is EntryKind.MEMBERSHIP:

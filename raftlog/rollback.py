@@ -7,7 +7,7 @@ until it has an entry that was appended after the proof and committed without it
 
 **The proof.** Let T be the leader's term. A follower acknowledges a position only when it is durable, and T too. It
 removes the entry only for the leader of a later term, and from then on ignores all messages of T. So in T it has the
-position for ever, whatever crashes. Two messages name a position that the leader has seen acknowledged:
+position forever, whatever crashes. Two messages name a position that the leader has seen acknowledged:
 
 * A heartbeat's `commit`. It proves the loss if the follower's log is shorter.
 * A *check*, which proves it if the log does not have that very position. The leader sends one when a reply to a
@@ -22,7 +22,8 @@ that recovers from damage knows that it lacks entries. For it, only a position b
 1. The follower saves that it is recovering, to a position that it does not know yet (`CoreState.went_back`). Then it
    sends a *report* with each reply to a heartbeat, to every leader.
 2. The leader forgets what the peer has acknowledged, and appends an empty entry E. It does not count the peer any more,
-   whatever late replies say. It fills the peer like any other that is behind.
+   whatever late replies say. It *fills* the peer, that is, sends it the missing entries, like any other peer that is
+   behind.
 3. When E is committed and the peer has it, the leader sends a *release*. The peer then recovers to E, as after damage.
    If the release is lost, the peer goes on reporting, and gets a new E.
 
@@ -30,20 +31,22 @@ Why this is enough: let R be the peer, and Q the majority without R that has E. 
 back. So no later leader had been elected by then, with or without R's vote, and all that R has acknowledged is before
 E. A candidate that R has voted for does not have E. It needs a vote from a member of Q, which refuses. (This is the
 argument for a replaced disk, `shardkv.raftlog.membership`.) In a group of two there is no Q, and none is needed: each
-majority has the other peer, which has forgotten nothing. There the peer is only filled again. The group may have grown or
-shrunk since the copy was made, so from level 4 on the leader's heartbeats say which case it is (`Heartbeat.needed`).
+majority has the other peer, which has forgotten nothing. There the peer is only filled again. The group may have grown
+or shrunk since the copy was made, so from level 4 on the leader's heartbeats say which case it is (`Heartbeat.needed`).
 
-**The old tail** of a copy may differ from the leader's log, and be longer than a heartbeat's `commit`. A follower commits
-only what it has compared with this leader's log, or what ends with an entry of the leader's term (`follower.on_heartbeat`).
+**The old tail** of a copy may differ from the leader's log, and be longer than a heartbeat's `commit`. A follower
+commits only what it has compared with this leader's log, or what ends with an entry of the leader's term
+(`follower.on_heartbeat`).
 
-**A leader that went back** within its term would give new entries the positions of those that it forgot. It has the proof
-when a reply is beyond its log or its heartbeats, or when a follower tells it of two different entries with one position.
-It leaves the term, removes the entries that it does not know to be committed, and takes the way back.
+**A leader that went back** within its term would give new entries the positions of those that it forgot. It has the
+proof when a reply is beyond its log or its heartbeats, or when a follower tells it of two different entries with one
+position. It leaves the term, removes the entries that it does not know to be committed, and takes the way back.
 
 **What is not promised.** Until there is proof, the peer votes and counts. Only the leader that got the acknowledgement
 has it, and only in its term. So a leader may be elected that lacks committed entries, or two in one term. A peer that
-notices this says so (`CoreState.forked`). It keeps what it has committed, and takes no snapshot, until an operator steps in.
-A leader that went back may commit new entries with followers that lack the forgotten ones, or have compacted them.
+notices this says so (`CoreState.forked`). It keeps what it has committed, and takes no snapshot, until an operator
+steps in. A leader that went back may commit new entries with followers that lack the forgotten ones, or have compacted
+them.
 
 **The messages** are of level 1 (`shardkv.raftlog.levels`). They are shapes that nothing else uses:
 
@@ -64,7 +67,8 @@ from shardkv.raftlog.state import CoreState, Follower, Leader, Progress
 from shardkv.raftlog.types import ZERO, Entry, LogId, Mode, PeerId
 
 WENT_BACK = "went back in time"
-"""The name of the line in the journal, and of the mark."""
+"""The name of the journal line, and of the mark for tests, with which a peer records that it runs on an old copy of its
+disk."""
 
 FORKED = "forked"
 """The name of the line in the journal of a peer that has seen its group contradict its own history."""
@@ -95,7 +99,8 @@ def _is_needed_for_quorum(state: CoreState) -> bool:
 
 
 def on_missing_acknowledged(state: CoreState, acknowledged: LogId) -> None:
-    """Go back if that is proved by the lack of `acknowledged`, a position that this peer has acknowledged."""
+    """Handle the absence from the log of `acknowledged`, a position that this peer has acknowledged. Enter the rollback
+    state if that proves that the disk is an old copy."""
     if state.mode is Mode.VOTER:
         enter_rollback(state)
     elif acknowledged > max(state.highest, state.recover_to):
@@ -106,7 +111,8 @@ def on_missing_acknowledged(state: CoreState, acknowledged: LogId) -> None:
 
 
 def report_rollback(state: CoreState, leader: PeerId, context: int) -> None:
-    """Ask the leader for a release. This is a promise, because the leader forgets its proof."""
+    """Tell `leader` that this peer went back in time, so that it refills and releases the peer. The message waits for a
+    save, because the leader then forgets what the peer had acknowledged."""
     state.promise(leader, AppendReply(state.term, None, context=context, counts=False))
 
 
@@ -120,7 +126,8 @@ def on_release(state: CoreState, at: LogId) -> None:
 
 
 def on_refusal(state: CoreState, leader: Leader, sender: PeerId, message: AppendReply) -> None:
-    """Begin to fill a peer again if its refusal is a report, or the answer to a check."""
+    """Handle a refused append at the leader. If the refusal reports a rollback, or shows that the peer failed a check,
+    forget what the peer had acknowledged so that it is sent the entries again."""
     progress = leader.progress.get(sender)
     if progress is None:
         return
@@ -136,7 +143,8 @@ def on_refusal(state: CoreState, leader: Leader, sender: PeerId, message: Append
 
 
 def on_heartbeat_reply(state: CoreState, leader: Leader, sender: PeerId, message: HeartbeatReply) -> None:
-    """Check a peer that shows less than it has acknowledged, and release one that is filled again."""
+    """Handle a heartbeat reply at the leader. Send a rollback check to a peer that reports fewer entries than it has
+    acknowledged, or a release to a rolled-back peer that has caught up."""
     progress = leader.progress.get(sender)
     if progress is None:
         return
@@ -174,7 +182,8 @@ def is_from_the_future(state: CoreState, leader: Leader, reply: AppendReply | He
 
 
 def resign(state: CoreState, now: float) -> None:
-    """Leave the term of a leader that went back, and drop its uncommitted entries: others may have different ones there."""
+    """Make a leader that went back in time leave its term and drop its uncommitted entries, because other peers may
+    have different entries at those positions."""
     state.enter_term(state.term + 1, now)
     if state.commit < state.log.last.index:
         state.truncate(state.commit + 1)
