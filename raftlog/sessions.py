@@ -1,5 +1,4 @@
-"""Exactly-once sessions: a repeated operation gets the old reply and takes no effect again (Raft thesis, section
-6.3).
+"""Exactly-once sessions: a repeated operation gets the old reply and is not applied again (Raft thesis, section 6.3).
 
 A client sends an operation again if the reply was lost. So the state machine remembers the replies to each client's
 last operations. This memory is a *session*. Sessions are a part of the replicated state: all peers have the same
@@ -29,9 +28,9 @@ The rules:
 5. **Window.** An operation is refused if its number is not in `acked_below` .. `acked_below + WINDOW - 1`. Above
    that, the client must first get the reply to its oldest operation. Below it, the client has the reply already, so
    nobody waits for this copy.
-6. **Long replies.** From level 2 on, a scope keeps at most `LONG_BYTES_MAX` of them. Above that, the least recently used
-   sessions lose theirs, a quarter of the limit at a time: level 1 may have left gigabytes. Such a session still knows the
-   operation's number, so a repeat is refused as in rule 4, and never applied again.
+6. **Long replies.** From level 2 on, a scope keeps at most `LONG_BYTES_MAX` of them. Above that, the least recently
+   used sessions lose theirs, a quarter of the limit at a time: level 1 may have left gigabytes. Such a session still
+   knows the operation's number, so a repeat is refused as in rule 4, and never applied again.
 
 Format (version 1, big-endian; a part of the machine's snapshots):
 
@@ -79,18 +78,20 @@ INLINE_BYTES = 1024
 """Longer replies have a row of their own, so that a session never becomes large. A part of the format."""
 
 LONG_BYTES_MAX = 66 << 20
-"""The most bytes of such replies in a scope. The longest replies to all writes that one client can have open fit in. A
-part of the format."""
+"""The most bytes of long replies (above `INLINE_BYTES`) that a scope keeps. That is enough for the longest replies to
+all writes that one client can have outstanding. A part of the format."""
 
 GONE = 0
 """In a session, the length of a long reply that is no longer kept."""
 
 CHANGED_MAX = 1024
-"""How many changed sessions are kept in memory at most. To write them takes a few milliseconds."""
+"""The maximum number of changed sessions that are kept in memory before they are written. Writing them takes a few
+milliseconds."""
 KNOWN_MAX = 8192
-"""How many decoded sessions are kept in memory, to save time. So many that have changed are written at the latest."""
+"""The maximum number of decoded sessions that are cached in memory, to save time."""
 KEPT_BYTES = 4 << 20
-"""The same two limits for the bytes of their rows. One session can have 128 KiB."""
+"""The limit on the bytes of the changed sessions in memory, and separately on those of the cached ones. One session can
+have 128 KiB."""
 
 _SCOPE = Struct(">QQQ16s")
 _HEAD = Struct(">QQQ")
@@ -119,7 +120,8 @@ class Counters:
 @dataclass(slots=True)
 class Session:
     """The session of one client. `horizon` is the scope's when the session began. `replies` has the (sequence number,
-    reply) pairs that the client has not acknowledged, in order. Of a reply with a row of its own it has the length."""
+    reply) pairs that the client has not acknowledged, in order. For a long reply, which has a row of its own, it has
+    only the length."""
 
     last_tick: int
     horizon: int
@@ -127,8 +129,8 @@ class Session:
     replies: list[tuple[int, bytes | int]]
 
     def remember(self, op: Operation, reply: bytes | int, tick: int) -> list[int]:
-        """Remember the reply to an operation, and drop the replies that the client has acknowledged. Returns the numbers
-        of those that have a row of their own."""
+        """Remember `reply` to the operation `op`, and drop the replies that the client has acknowledged. Return the
+        sequence numbers of the dropped replies that have a row of their own."""
         self.last_tick = tick
         if op.acked_below > self.acked_below:
             self.acked_below = op.acked_below
@@ -150,7 +152,8 @@ class Session:
 
 
 class Replay(NamedTuple):
-    """The operation was applied before. This is its reply, or the length of the reply if it has a row of its own."""
+    """The stored result of an operation that was applied before: its reply, or the length of the reply if that has a
+    row of its own."""
 
     reply: bytes | int
 
@@ -171,7 +174,8 @@ def encode_session(session: Session) -> bytes:
 
 
 def decode_session(payload: bytes) -> Session:
-    """Decode a session's row. Raises `BadSession`: a corrupt record in our own tables, and otherwise a bad request."""
+    """Decode a session's row. Raises `BadSession`, which means corruption if the row comes from this peer's tables, and
+    a bad request otherwise."""
     try:
         last_tick, horizon, acked_below = _HEAD.unpack_from(payload)
         replies: list[tuple[int, bytes | int]] = []
@@ -302,7 +306,8 @@ class Sessions:
         return _read_reply(txn, key, op.seq) if isinstance(verdict.reply, int) else verdict.reply
 
     def verdict(self, op: Operation) -> Replay | SessionRefusal | None:
-        """Return what its session would do with `op` now: see `judge`. Unlike `lookup`, it needs no `settle` before it."""
+        """Return what `apply` would do with `op` now: a `Replay`, a refusal, or None if it would be applied (see
+        `judge`). Unlike `lookup`, this needs no `settle` first."""
         scope = self._machine.scope(self._txn, op.command) if op.client else None
         if scope is None:
             return None
@@ -361,7 +366,7 @@ class Sessions:
         return row
 
     def settle(self) -> None:
-        """Write what is kept in memory."""
+        """Write the sessions, the counters and the state machine's data that are buffered in memory."""
         self._write_sessions()
         for scope, counted in self._counters.items():
             _put_counters(self._txn, scope, counted)
@@ -417,7 +422,8 @@ def judge(found: Counters, session: Session | None, op: Operation) -> Replay | S
 
 
 def lookup(txn: ReadTxn, scope: bytes, op: Operation) -> Replay | SessionRefusal | None:
-    """Return what would happen to `op` in `scope` now: see `judge`. Changes nothing."""
+    """Return what would happen to `op` in `scope` now: a `Replay` with the old reply, a refusal, or None if it would be
+    applied (see `judge`). Changes nothing."""
     key = scope + u64(op.client)
     payload = txn.get(SESSIONS, key)
     found = judge(counters(txn, scope), None if payload is None else _decode_stored_session(key, payload), op)
@@ -509,7 +515,7 @@ def last_session(txn: ReadTxn, scope: bytes) -> bytes | None:
 
 
 def import_sessions(txn: WriteTxn, scope: bytes, rows: Iterable[tuple[bytes, bytes]]) -> None:
-    """Add exported rows to a scope in which no operation was applied yet. Those of sessions must have passed
+    """Add exported rows to a scope in which no operation was applied yet. The rows that hold sessions must have passed
     `decode_session`, and no name may occur twice."""
     counted = counters(txn, scope)
     for name, payload in rows:

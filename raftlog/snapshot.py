@@ -1,12 +1,12 @@
 """Snapshots: how a peer gets the state of another one, if the log no longer has the entries that it needs (section
 7).
 
-`SnapshotSender` reads the leader's state in one read transaction and sends it in chunks. `SnapshotReceiver` writes
-them into the slot of state/ that is not live (`shardkv.raftlog.storage.state_tables`). When the snapshot is complete
-and its hash is right, it replaces the state in one step. A peer receives one snapshot at a time, and sends one
-to a voter and one to a learner. Each chunk is acknowledged before the next one is sent; the sender reads the next ones
-meanwhile. The receiver stores several chunks in one commit, so an acknowledged chunk may be only in its memory. That does
-no harm: after a restart it begins again with the first chunk.
+`SnapshotSender` reads the leader's state in one read transaction and sends it in chunks. `SnapshotReceiver` writes them
+into the slot of state/ that is not live (`shardkv.raftlog.storage.state_tables`). When the snapshot is complete and its
+hash is right, it replaces the state in one step. A peer receives one snapshot at a time, and sends one to a voter and
+one to a learner. Each chunk is acknowledged before the next one is sent; the sender reads the next ones meanwhile. The
+receiver stores several chunks in one commit, so an acknowledged chunk may be only in its memory. That does no harm:
+after a restart it begins again with the first chunk.
 
 **The rule of this module**: the old state stays whole until the new one is complete. A peer deletes its state earlier
 only if there is no space for both and the leader allows it.
@@ -15,8 +15,8 @@ only if there is no space for both and the leader allows it.
 chunk at any time. Chunks of different reads must not be mixed, even if the position is the same, because background
 work deletes rows in between. So a snapshot's name contains the number of the commit that the sender reads.
 
-**A transfer may take any time, as long as it moves.** While it lasts, LMDB cannot use freed pages of state/ again.
-The sender gives up if the space for that becomes short (`snapshot_reserve_bytes`), or if the receiver is silent.
+**A transfer may take any time, as long as it makes progress.** While it lasts, LMDB cannot use freed pages of state/
+again. The sender gives up if the space for that becomes short (`snapshot_reserve_bytes`), or if the receiver is silent.
 
 **Space.** The first chunk says how large the state is. If the receiver has no space for it beside its own state, it
 asks the leader whether it may delete its own first (`leadership.may_drop_state`). If it may not, or if even that is
@@ -179,7 +179,7 @@ class SnapshotHost(Protocol):
         after: bytes = b"",
         space: SnapshotSpace = SnapshotSpace.ENOUGH,
     ) -> None:
-        """Send a `SnapshotReply` in the present term."""
+        """Send the peer `to` a `SnapshotReply` in the current term."""
         ...
 
     def make_room(self, size_bytes: int) -> None:
@@ -191,7 +191,7 @@ class SnapshotHost(Protocol):
         ...
 
     def state_dropped(self) -> None:
-        """Go on after state/ was durably emptied."""
+        """Resume after state/ was durably emptied."""
         ...
 
     def begin_install(self, at: LogId) -> bool:
@@ -199,15 +199,16 @@ class SnapshotHost(Protocol):
         ...
 
     def journal_with(self, name: str) -> list[JournalRecord]:
-        """Take the journal's waiting lines, and a new one with this name. The caller must write them."""
+        """Add the line `name` to the journal, and return all lines that are not on disk yet. The caller must write
+        them."""
         ...
 
     def finish_install(self, at: LogId, membership: Membership) -> None:
-        """Go on from the snapshot, after the steps 0 to 2 of its installation have become durable."""
+        """Resume from the snapshot of position `at`, after steps 0 to 2 of its installation have become durable."""
         ...
 
     def refresh_view(self) -> None:
-        """Renew the read transaction of the present state, so that LMDB can use freed pages again."""
+        """Renew the read transaction of the current state, so that LMDB can use freed pages again."""
         ...
 
     def trouble(self, text: str) -> None:
@@ -228,9 +229,10 @@ RESET = durable_step("snapshot.reset", "the log begins after the snapshot")
 SPARE_BYTES = 4 << 20
 """At least this much space must stay free after a snapshot, unless `snapshot_reserve_bytes` is smaller."""
 STAGE_BYTES = 4 << 20
-"""One commit stores chunks of at most this size, and one more."""
+"""The receiver commits its buffered chunks at the latest when they reach this size."""
 STAGE_S = 0.25
-"""A commit should not take longer. If it takes `snapshot_retry_s`, the sender repeats its chunk."""
+"""The target duration of the receiver's commit of buffered chunks. If a commit takes `snapshot_retry_s`, the sender
+repeats its chunk."""
 RETRY_S = 60.0
 """A peer whose disk became full during a snapshot tries again after this time. The space may be free again by then."""
 
@@ -250,7 +252,7 @@ class SnapshotReceiver:
         """The snapshot that is being received."""
         self.wanted = 0
         self.after = b""
-        """The last row that has come."""
+        """The name of the last row that has arrived."""
         self.busy = False
         """A write is under way. Chunks that come meanwhile are dropped; the sender repeats them."""
         self._rows: list[tuple[str, bytes, bytes]] = []
@@ -259,7 +261,7 @@ class SnapshotReceiver:
         self._commit = Window(STAGE_BYTES, least=0)
         self._reserve_bytes = reserve_bytes
         self._margin_bytes = 0
-        """How much more space the last snapshot needed than it had said."""
+        """The extra space to demand beyond a snapshot's announced size, after an earlier one has run out of space."""
         self._margin_until = 0.0
         self._told = SnapshotSpace.ENOUGH
 
@@ -414,7 +416,8 @@ class SnapshotReceiver:
             taken()
 
     def _store(self, state_bytes: int, on_done: Callable[[], Any]) -> None:
-        """Write the rows that have come. Without space for them, give the snapshot up."""
+        """Write the buffered rows to the spare slot, and then call `on_done`. If there is no space for them, abandon
+        the snapshot instead."""
         rows, size, began = self._rows, self._rows_bytes, trio.current_time()
         if self.state.engine.info().writable_bytes < self._spare_bytes(state_bytes) // 2 + size:
             self._margin_bytes += state_bytes // 4 + 1
@@ -491,11 +494,12 @@ SEND = failpoint("snapshot.send", "a chunk of a snapshot was read, and not sent 
 READ_AHEAD_AFTER_S = 0.005
 """If a reply takes longer, the receiver is probably committing. The sender then reads the chunks of its next commit."""
 READ_AHEAD_PAUSE_S = 0.001
-"""Between two such reads, for the node's other work."""
+"""The pause between two chunks that the sender reads ahead, which leaves time for the node's other work."""
 
 
 class _ReadAhead:
-    """The chunk that is being sent and those that follow it, each under its `after`. See `SnapshotReader.chunk`."""
+    """A cache of the chunk that is being sent and the chunks that follow it, keyed by their `after`. See
+    `SnapshotReader.chunk`."""
 
     def __init__(self, reader: SnapshotReader) -> None:
         self._reader = reader
@@ -564,7 +568,7 @@ class SnapshotSender:
             self._moved.set()
 
     async def send(self, peer: PeerId) -> None:
-        """Send the present state to a peer. Ends when it is installed, when the transfer fails, or when this peer no
+        """Send the current state to `peer`. Ends when it is installed, when the transfer fails, or when this peer no
         longer leads."""
         node = self._node
         self._reply = None
@@ -636,8 +640,9 @@ class SnapshotSender:
                 return
 
     async def _wait_for_reply(self, peer: PeerId, chunks: _ReadAhead) -> bool:
-        """Wait until the next chunk is due, or the same one again. Returns whether the peer has replied. While bytes
-        move to it, the chunk is on its way, and a reply that asks for it again is one to an earlier copy."""
+        """Wait until the next chunk should be sent, or the same one again. Return whether the peer has replied. While
+        bytes are still flowing to the peer, the chunk is in transit, so a reply that asks for it again answers an
+        earlier copy."""
         node, before, has_replied = self._node, self._reply, False
         while True:
             self._moved = trio.Event()

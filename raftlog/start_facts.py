@@ -17,9 +17,10 @@ REPAIRS_MAX = 10
 class StartFacts(NamedTuple):
     """What one start has found.
 
-    `clean` says that the run before had stopped in good order. The start applies `replayed` entries to the state at the
-    index `snapshot`, which is None if it must wait for a leader's. Its log ends at `last`. A controller then has the
-    configuration `configuration_num`, and maybe the `unfinished_change`; `problem` says why those are not known.
+    `clean` says that the previous run stopped cleanly. The start applies `replayed` entries to the state at the index
+    `snapshot`, which is None if the peer must wait for a leader's snapshot. Its log ends at `last`. A controller then
+    has the configuration `configuration_num`, and maybe the `unfinished_change`; `problem` says why those are not
+    known.
     """
 
     clean: bool

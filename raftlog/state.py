@@ -41,9 +41,9 @@ class Follower:
     idle_until: float = float("-inf")
     """The group is idle, and the leader is silent until then."""
     asked_until: float = float("-inf")
-    """It has asked the silent leader for a heartbeat, and waits for it until then."""
+    """The time until which this follower waits for the heartbeat that it has requested from its idle leader."""
     needed: bool | None = None
-    """`Heartbeat.needed` of this leader's last heartbeat. None if it has not said."""
+    """The `Heartbeat.needed` of this leader's last heartbeat, or None if the leader has not sent that flag."""
 
 
 @dataclass(slots=True)
@@ -68,9 +68,9 @@ class Leader:
     progress: dict[PeerId, Progress]
     next_heartbeat: float
     busy_at: float = float("-inf")
-    """When something happened last in this group."""
+    """When the group was last active."""
     idle_until: float = float("-inf")
-    """The group is idle, and the next heartbeat is due then. In the past: the group was idle until then."""
+    """While the group is idle, the time of the next heartbeat. A time in the past says when the idle period ended."""
     context: int = 0
     context_sent: dict[int, float] = field(default_factory=dict)
     """When each heartbeat round was sent."""
@@ -79,7 +79,8 @@ class Leader:
     keep_from: int = 0
     """See `Heartbeat.keep_from`. Computed at each regular heartbeat."""
     wide_rounds: int = 0
-    """So many of the next reads ask all peers at once, because the last ones had to ask all in the end."""
+    """The number of upcoming read rounds that ask all peers at once, because a recent round had to ask them all in the
+    end."""
     queued: list[Any] = field(default_factory=list)
     """Reads that wait for a heartbeat round."""
     rounds: deque[ReadRound] = field(default_factory=deque)
@@ -89,7 +90,7 @@ class Leader:
     ask_due: float = float("inf")
     """If the last appends are not committed by then, the leader asks all peers what they have received."""
     transfer_to: PeerId | None = None
-    """The peer that shall lead next."""
+    """The peer to which this leader is handing over, or None."""
     transfer_until: float = float("-inf")
     transfer_asked: bool = False
     """TransferNow was sent. It is sent again with the next heartbeats, because it may be lost."""
@@ -97,7 +98,8 @@ class Leader:
     """TransferNow was sent in this term, so this leader has no lease any more."""
 
     def read_due(self, hedge_s: float) -> float:
-        """Return when the oldest unanswered round asks all peers; infinity if it did, or if there is none."""
+        """Return when the oldest unconfirmed read round must be hedged by a heartbeat to all peers: `hedge_s` after it
+        began. Return infinity if there is no such round, or all peers have been asked since."""
         if not self.rounds or self.rounds[0].context <= self.context_for_all:
             return float("inf")
         return self.rounds[0].begun + hedge_s
@@ -124,7 +126,7 @@ RoleState = Follower | Candidate | Leader
 
 
 class LossReport(NamedTuple):
-    """A `LeaderLost` of another peer, and when it came."""
+    """Another peer's `LeaderLost` message, and when it arrived."""
 
     term: int
     last: LogId
@@ -133,17 +135,18 @@ class LossReport(NamedTuple):
 
 @dataclass(slots=True)
 class LeaderLoss:
-    """What a peer knows for a fail-over without a time-out (`shardkv.raftlog.failover`). It outlasts changes of role."""
+    """What a peer knows for a failover without an election timeout (`shardkv.raftlog.failover`). It outlasts changes of
+    role."""
 
     without_lease: tuple[int, PeerId] | None = None
-    """The last leader that has said that it uses no lease, after its term."""
+    """The term and the id of the last leader that has said that it uses no lease."""
     lost: bool = False
-    """That leader cannot be dialled, and no leader was heard since."""
+    """Whether the leader in `without_lease` is unreachable, and no leader has been heard since."""
     reports: dict[PeerId, LossReport] = field(default_factory=dict)
     turn_at: float = INFINITY
     """When this peer asks for pre-votes. A new term, or a message of the leader, cancels that."""
     gives_way_until: float = -INFINITY
-    """It has granted a pre-vote, and takes no turn before this time."""
+    """The time before which this peer starts no pre-vote of its own, because it has granted one to another peer."""
 
 
 # --- what a leader knows of another peer -----------------------------------------------------------------------------
@@ -161,8 +164,8 @@ class SendMode(IntEnum):
 
 
 class SentAppend(NamedTuple):
-    """An append without a reply yet: its last index, its size, when it was sent, and at that time the latest heartbeat
-    round and the bytes that were under way before it."""
+    """An `AppendEntries` that has no reply yet: its `last` index, its size, when it was sent (`at`), the latest
+    heartbeat round at that time (`context`), and the bytes that were in flight before it (`behind_bytes`)."""
 
     last: int
     size_bytes: int
@@ -196,7 +199,7 @@ class Progress:
     """When a part of a long message to or from it has last arrived (`RaftCore.on_partial_message`)."""
     counts: bool = True
     no_space: bool | None = None
-    """Its disk or map is nearly full. None until the peer has told."""
+    """Whether the peer's disk or map is nearly full. None until the peer has reported this."""
     needs_snapshot: bool = False
     took_s: float = 0.0
     """How long the last append took until it was durable at the peer."""
@@ -211,20 +214,23 @@ class Progress:
     inflight: deque[SentAppend] = field(default_factory=deque)
     inflight_bytes: int = 0
     window: Window = field(default_factory=lambda: Window(1 << 40))
-    """How many of them its link carries in good time. `RaftConfig.window_bytes` limits them, too."""
+    """The adaptive limit on the bytes in flight to this peer, which follows the speed of its link.
+    `RaftConfig.window_bytes` limits them too."""
     timed: int = 0
-    """The end of the last append whose time has gone into `window`."""
+    """The last index of the latest append whose round-trip time has been recorded in `window`."""
     acknowledged: LogId = ZERO
     """The position at `match`, or an earlier one while the term there is not known. This field and the next three are
     for `shardkv.raftlog.rollback`."""
     check: AppendEntries | None = None
-    """The last check that was sent."""
+    """The last rollback check that was sent to the peer."""
     release_at: int = 0
-    """The peer went back in time. It does not count until it has this entry, and the others have committed it."""
+    """For a peer that went back in time, the index of the entry that it must have, and that the others must have
+    committed, before it counts again. Otherwise 0."""
     released: int = 0
     """The latest heartbeat round when the last release was sent."""
     goal: tuple[int, float] = (0, float("-inf"))
-    """For a learner: the end of the log at some time, and that time (`shardkv.raftlog.member_rules`)."""
+    """A learner's catch-up goal: the last index of the log at some time, and that time
+    (`shardkv.raftlog.member_rules`)."""
 
     def may_lead(self, heard_after: float) -> bool:
         """Return whether the peer was heard after this time, and nothing prevents it from leading."""
@@ -263,7 +269,8 @@ class Progress:
             self.send_mode, self.probe_sent = SendMode.STREAM, None
 
     def probe(self, next_index: int) -> None:
-        """Forget unanswered appends, and look for the agreement again from `next_index` on."""
+        """Forget unanswered appends, and switch to probing for the point where the two logs agree, from
+        `next_index`."""
         self.snapshot_at = None
         self.send_mode, self.probe_sent = SendMode.PROBE, None
         self.next = max(next_index, self.match + 1)
@@ -271,8 +278,8 @@ class Progress:
         self.inflight_bytes = 0
 
     def forget(self, last: int) -> None:
-        """Forget what the peer has acknowledged, because it has lost entries. Look for the agreement again, beginning at
-        the last entry, unless it is getting a snapshot."""
+        """Forget what the peer has acknowledged, because it has lost entries. Unless it is receiving a snapshot, probe
+        its log again from the index `last`."""
         self.match, self.acknowledged, self.check = 0, ZERO, None
         if self.send_mode is not SendMode.SNAPSHOT:
             self.probe(last)
@@ -322,7 +329,7 @@ class Durability:
     def __init__(self, hard: HardState, last: LogId) -> None:
         self.stable = last.index
         self.log_end = last
-        """The log on disk reaches at least to here when the present save is done (see `HardState.log_end`)."""
+        """The log on disk reaches at least to here when the current save is done (see `HardState.log_end`)."""
         self.generation = 0  # counts the changes of term, vote and mode
         self.durable_generation = 0
         self.dirty: int | None = None
@@ -331,7 +338,7 @@ class Durability:
         self.promises: list[Promise] = []
         self._tickets = 0
         self._in_flight_generation = 0
-        self._cut: int | None = None  # the lowest truncation since the present save began
+        self._cut: int | None = None  # the lowest truncation since the current save began
 
     def hard_changed(self) -> None:
         """Record that term, vote or mode has changed, and must be saved before any promise that depends on it."""
@@ -342,7 +349,7 @@ class Durability:
         self.dirty = first if self.dirty is None else min(self.dirty, first)
 
     def truncated(self, first: int) -> None:
-        """Record that the entries from `first` on are gone. The present save must not make them count as durable again
+        """Record that the entries from `first` on are gone. The current save must not make them count as durable again
         (rule 3 of `core`)."""
         self.stable = min(self.stable, first - 1)
         self._cut = first if self._cut is None else min(self._cut, first)
@@ -429,8 +436,8 @@ class JournalEvent(NamedTuple):
 
 
 class EntriesWanted(NamedTuple):
-    """Ask the node to read the entries from `first` on from the disk, and to pass them to `RaftCore.entries_read`.
-    `peer` needs them, and they are no longer in memory."""
+    """A request to the node to read the entries from `first` on from the disk, and to pass them to
+    `RaftCore.entries_read`. `peer` needs them, and they are no longer in memory."""
 
     peer: PeerId
     first: int
@@ -525,7 +532,8 @@ class CoreState:
         self.stalled = self.no_space = False
         self.slow = False  # a leader has handed over because its save takes too long
         self.guess_ms: Callable[[], int] = lambda: 0
-        """Its guess of the time. Nothing here decides by it, nor by the next three: they are for the group's clock."""
+        """A callback that returns this peer's guess of the group's time. No rule of Raft depends on it, or on the next
+        three attributes: they serve the group's clock."""
         self.time_ms: Callable[[], int] = lambda: 0
         """The group's time, 0 unless this peer leads or has heard it lately."""
         self.hear_time: Callable[[int], None] = lambda time_ms: None
@@ -554,8 +562,8 @@ class CoreState:
             self.durability.hard_changed()
 
     def at(self, now: float) -> None:
-        """Set the time. While a save is under way, the node calls at least every `election_min_s` (see
-        `RaftCore.deadline`). A gap of twice that means that this process did not run. Then its disk did not work
+        """Advance the core's clock to `now`. While a save is under way, the node calls at least every `election_min_s`
+        (see `RaftCore.deadline`). A gap of twice that means that this process did not run. Then its disk did not work
         either, so the gap does not count as time of the save."""
         gap = now - self.now
         if gap > self.config.heartbeat_s:
@@ -566,7 +574,7 @@ class CoreState:
         self.now = now
 
     def _note_pause(self, now: float) -> None:
-        """Tell the journal if this peer leads, and has overslept its heartbeat by enough for a follower to time out."""
+        """Add a journal line if this peer leads, and its heartbeat is so late that a follower may have timed out."""
         if isinstance(self.role, Leader):
             late_s = now - max(self.role.next_heartbeat, self.now)
             if late_s > self.config.election_min_s - self.config.heartbeat_s:
@@ -659,7 +667,7 @@ class CoreState:
         return sorted(p for p in self.membership.peers if p != self.me)
 
     def mark(self, name: str) -> None:
-        """Count a rare case."""
+        """Count one occurrence of the rare case `name` in `marks`, for simulations."""
         self.marks[name] = self.marks.get(name, 0) + 1
 
     @property
@@ -678,11 +686,13 @@ class CoreState:
     # --- changes -------------------------------------------------------------------------------------------------
 
     def send(self, to: PeerId, message: Message) -> None:
-        """Send at once: a request, a refusal, or a reply without a new promise."""
+        """Queue `message` for the peer `to` without waiting for a save. Use this for a request, a refusal, or a reply
+        that promises nothing new."""
         self.outbox.append(Envelope(self.me, to, message))
 
     def promise(self, to: PeerId, message: Message, index: int = 0) -> None:
-        """Send when the present hard state and the log up to `index` are durable (rule 2 of `core`)."""
+        """Queue `message` for the peer `to`, to be sent once the current hard state and the log up to `index` are
+        durable (rule 2 of `core`)."""
         self.durability.hold(self.term, index, Envelope(self.me, to, message))
 
     def note(self, name: str, peer: PeerId | None = None) -> None:

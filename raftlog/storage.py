@@ -15,12 +15,12 @@ encodes the payloads, and the store adds a checksum to each.
 
 `shardkv.raftlog.recovery` finishes an installation that was interrupted. It repairs damage, or refuses to start.
 
-**Why there are two copies of the hard state.** The hard state holds the peer's term and vote. Without them the peer
-may not vote, so one bad page must not destroy both copies. The second copy is in the journal because each table is a
-tree of its own: the copies are never in the same page. It costs one more page per commit, but no more syncs. state/
-is no place for it: it is written later, and an old vote is worthless. If both copies can be read and differ, one of
-them comes from an older commit, and the newer one counts. Format 1 has one copy, without the last two fields. It is
-read, and written in the present format at the first start.
+**Why there are two copies of the hard state.** The hard state holds the peer's term and vote. Without them the peer may
+not vote, so one bad page must not destroy both copies. The second copy is in the journal because each table is a tree
+of its own: the copies are never in the same page. It costs one more page per commit, but no more syncs. state/ is no
+place for it: it is written later, and an old vote is worthless. If both copies can be read and differ, one of them
+comes from an older commit, and the newer one counts. Format 1 has one copy, without the last two fields. It is read,
+and written in the current format at the first start.
 """
 
 from __future__ import annotations
@@ -298,7 +298,7 @@ def read_time(txn: ReadTxn) -> int:
 def write_clock(txn: WriteTxn, stored: StoredTime | None, boot: int = 0) -> None:
     """Store the pair of times from which a restarted peer estimates the group's time. Do nothing if it is None.
 
-    `boot` is the number of the peer's present start, counted from 1, or 0 for a server without a Raft log.
+    `boot` is the number of the peer's current start, counted from 1, or 0 for a server without a Raft log.
     """
     if stored is not None:
         txn.put("meta", b"clock", dumps_plain([*stored, boot]))
@@ -386,7 +386,7 @@ def read_journal(txn: ReadTxn) -> Iterator[JournalRecord]:
 
 
 def journal_record(key: bytes, payload: bytes) -> JournalRecord:
-    """Decode a row of the table "journal". Raises `CorruptRecord` if it is no line."""
+    """Decode a row of the table "journal". Raises `CorruptRecord` if it is not a valid journal line."""
     try:
         row = array(loads_stored(payload))
         time_ms, boot, name, term, peer, owner = array([*row, None] if len(row) == 5 else row, 6)

@@ -137,8 +137,8 @@ class Membership:
     next_id: PeerId = 0
     """The id of the next new member: higher than every id that the group has ever used."""
     additions: tuple[Addition, ...] = ()
-    """The requests that have added the present members, recorded from `features.RECORDED_REQUESTS` on. Each is dropped when
-    its member is removed."""
+    """The requests that have added the current members, recorded from `features.RECORDED_REQUESTS` on. Each is dropped
+    when its member is removed."""
     # Computed once, because the core needs them at every step.
     peers: tuple[PeerId, ...] = field(init=False, repr=False, compare=False)
     """The ids of all members, voters first."""
@@ -169,7 +169,7 @@ class Membership:
         return peer < self.next_id and peer not in self.peers
 
     def is_near(self, incarnation: int) -> bool:
-        """Return whether a peer with this `incarnation` can be a present or future member of this group.
+        """Return whether a peer with this `incarnation` can be a current or future member of this group.
 
         The group chooses each new incarnation less than `NEAR` away from that of some member.
         """
@@ -272,7 +272,7 @@ class ReplacementRefused:
 
 
 REPAIRED = "repaired: "
-"""How the name of a repair begins in a journal. It is on disk."""
+"""The prefix of the journal line that records a repair. It is stored on disk."""
 
 
 class RaftRole(IntEnum):

@@ -1,4 +1,4 @@
-"""How many bytes a transfer may have under way, on a link whose speed nobody knows."""
+"""An adaptive limit on the bytes that a transfer may have in flight, on a link of unknown speed."""
 
 from __future__ import annotations
 
@@ -7,13 +7,14 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 
 QUEUE_S = 1.0
-"""What is under way should take about this long. Heartbeats and small calls wait behind it."""
+"""The time that the bytes in flight should take to arrive. Heartbeats and small calls wait behind them."""
 FIRST_BYTES = 256 << 10
 """The window of a transfer, before anything was measured and on the slowest links."""
 FIRST_PAGE_BYTES = 32 << 10
-"""The same for one page, where many shards are read at once."""
+"""The initial and minimum window for one page, where many shards are read at once."""
 GROWTH = 4
-"""A window grows to at most this many times what was tried: a link may be faster for a short burst."""
+"""One measurement raises a window to at most this multiple of the bytes that were in flight, because a link may be
+faster for a short burst."""
 
 _slow_at: ContextVar[list[float]] = ContextVar("slow_at")
 
@@ -39,8 +40,8 @@ def note_slow_bytes(at: float) -> None:
 
 
 class Window:
-    """A limit on the bytes under way. `size_bytes` follows the times of the answers, between `least` and `most`. A sender
-    that has nothing under way may always send one item, whatever its size."""
+    """An adaptive limit on the bytes in flight. `size_bytes` follows the round-trip times, between `least` and `most`.
+    A sender that has nothing in flight may always send one item, whatever its size."""
 
     __slots__ = ("_least", "_most", "size_bytes")
 
@@ -49,7 +50,8 @@ class Window:
         self.size_bytes = self._least = min(least, most)
 
     def record_round_trip(self, size_bytes: int, seconds: float) -> None:
-        """Adapt to an answer that took `seconds`. `size_bytes` were under way, up to the end of the answered item."""
+        """Adapt the window to a reply that took `seconds`. `size_bytes` is the number of bytes that were in flight, up
+        to the end of the answered item."""
         fitting = int(size_bytes * QUEUE_S / max(seconds, QUEUE_S / GROWTH))
         if seconds > QUEUE_S or fitting > self.size_bytes:
             self.size_bytes = max(self._least, min(fitting, self._most))
