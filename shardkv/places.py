@@ -37,17 +37,19 @@ TOKEN_FILE = "admin.token"
 CA_FILE = "ca.crt"
 LOCK_FILE = "lock"
 EPOCH_FILE, RETIRED_FILE, FORKED_FILE = "epoch", "retired", "forked"
-"""In the directory of a peer: see `shardkv.peer.standing`."""
+"""The files in a peer's directory that record the controllers' epoch and a retired group (`shardkv.peer.standing`), and
+a fork of the log."""
 RESCUED_PREFIX, UNFINISHED_RESCUE_PREFIX = "rescued-", "unfinished-rescue-"
-"""In the directory of a peer: how the name of a copy of its deleted files begins (`shardkv.peer.rescue`)."""
+"""The name prefixes of a finished and an unfinished copy of a peer's deleted files, in its directory
+(`shardkv.peer.rescue`)."""
 RESCUE_MARKER_FILE = "put-back"
-"""Beside such a copy: see `shardkv.peer.rescue_marker`."""
+"""The file beside a rescued copy that lets the next start put it back. See `shardkv.peer.rescue_marker`."""
 LOGS_FOLDER = "logs"
 RUN_FOLDER = "run"
 
 PEER_PREFIX = "server-"
 PEER_PATTERN = f"{PEER_PREFIX}*-*"
-"""Matches the directories of all peers, and their files too."""
+"""The glob pattern that matches the directories of all peers, and their files too."""
 
 
 def peer_name(gid: int, peer: int) -> str:
@@ -91,22 +93,24 @@ def example_peer(directories: Sequence[Path]) -> Path:
 
 
 def rescued_copies(directory: Path) -> list[Path]:
-    """List the copies of its deleted files that still lie in a peer's directory, sorted by name."""
+    """List the copies of its deleted files that are still in a peer's directory, sorted by name."""
     with suppress(OSError):
         return sorted({file.parent.parent for file in directory.glob(f"{RESCUED_PREFIX}*/*/data.mdb")})
     return []
 
 
 def rescued_copy(directory: Path) -> Path | None:
-    """Return the last of the `rescued_copies`, for a message. `shardkv.peer.put_back` decides what it is worth."""
+    """Return the newest of the `rescued_copies`, for a message, or None. `shardkv.peer.put_back` decides whether it can
+    be used."""
     return max(rescued_copies(directory), default=None)
 
 
 def lost_disk_advice(name: str, folder: Path | None) -> str:
-    """Word the advice for a peer whose disk is lost. `folder` has its settings file, and is None if the peer has no such
-    file.
+    """Return the advice for the peer `name`, whose disk is lost. `folder` has its settings file, and is None if the
+    peer has no such file.
 
-    Each command comes with its condition, because only the lost disk knew how many members the group has now."""
+    Each command comes with its condition, because only the lost disk knew how many members the group has now.
+    """
     from shardkv.shell import command  # `get` and `put` load this module
 
     if folder is None:
@@ -120,7 +124,7 @@ def lost_disk_advice(name: str, folder: Path | None) -> str:
 
 
 def lost_majority_advice(gid: int, folder: Path | None) -> str:
-    """Word the way on for a group that has lost its majority for good, as the second half of a sentence."""
+    """Return the recovery advice for a group that has lost its majority for good, as the second half of a sentence."""
     from shardkv.shell import command  # `get` and `put` load this module
 
     if gid:
@@ -137,7 +141,8 @@ def lost_majority_advice(gid: int, folder: Path | None) -> str:
 
 
 def scan_advice(directory: Path) -> str:
-    """Say what is left in the directory of a shard group's peer that has lost only its log."""
+    """Return advice on reading the keys that remain in the `directory` of a shard group's peer that has lost only its
+    log."""
     from shardkv.shell import command  # `get` and `put` load this module
 
     scan = command("shardkv inspect scan", directory)
@@ -194,7 +199,7 @@ class Origin(NamedTuple):
 
     @classmethod
     def parse(cls, source: str) -> Origin:
-        """The inverse of `str`."""
+        """Parse the `source` string of cluster.toml. This is the inverse of `str`."""
         match source.split(":"):
             case ["restore" | "import" as kind, name, number] if number.isdecimal():
                 return cls(kind, name, int(number))

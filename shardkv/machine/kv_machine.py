@@ -139,7 +139,8 @@ class VersionedMachine:
 
     settles_late: bool = True
     _alarm_checks_time = True
-    """A flag that `shardkv.raftlog` reads from its state machine. See `Hooks`."""
+    """Whether the command from `alarm` does nothing before its time, so that a leader may propose it early. See
+    `Hooks`."""
 
     def __init__(self) -> None:
         self.tables: tuple[str, ...] = (SHARDS, versioned.ROWS, versioned.EXPIRY, *sessions.TABLES)

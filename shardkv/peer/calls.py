@@ -64,8 +64,8 @@ class Call:
         self.answered = self._resting = False
 
     def rest(self, *, resting: bool) -> None:
-        """Mark the call as waiting on purpose, or as active again; see `Request.rest`. Sending the reply also clears
-        the mark."""
+        """Mark the start or the end of a long wait, during which the call does not count toward its client's limits.
+        The reply also ends the wait."""
         self._resting = resting
         self.request.rest(resting=resting)
 

@@ -1,7 +1,7 @@
-"""One peer in a process: its replica, its ports, its tokens and the watch on its disk, put together and run.
+"""Assembles and runs one peer in a process: its replica, its ports, its tokens and its disk monitor.
 
-A Raft peer and a kvsrv have the same host, and differ in their `Replica`. That has opened and recovered its disk before
-the host opens a port.
+A Raft peer and a kvsrv have the same host, and differ in their `Replica`. The replica has opened and recovered its disk
+before the host opens a port.
 """
 
 from __future__ import annotations
@@ -46,10 +46,10 @@ from shardkv.wire.methods import METHODS, Dispatch, Methods
 
 
 class Service(Protocol):
-    """Something that runs on a peer beside its group. On the peers of group 0 this is the controller."""
+    """A component that runs on a peer beside its group. On the peers of group 0 this is the controller."""
 
     def on_request(self, call: Call) -> None:
-        """Take a call of the controllers."""
+        """Handle a call to one of the controllers' methods."""
         ...
 
     def past(self, view: ReadTxn) -> StoredHistory:
@@ -57,7 +57,8 @@ class Service(Protocol):
         ...
 
     def broken(self) -> str:
-        """Say which of its own work fails because of a bug, for the peer's `health`. Empty if none does."""
+        """Describe the service's own work that is failing because of a bug, for the peer's `health`; "" if there is
+        none."""
         ...
 
     async def run(self) -> None:
@@ -73,7 +74,7 @@ async def host(
 ) -> None:
     """Run a replica until `stop` is set, then hand over leadership, write everything to the disk, and close it.
 
-    `methods` has the rows of all calls, with those of the service. Returns early if the replica sets its `damage` or
+    `methods` has the specs of all methods, including the service's. Returns early if the replica sets its `damage` or
     `shrink`. Raises `CannotListen` if a port cannot be opened, and `StoreError` after a `rescue` of deleted files.
     """
     try:  # every read of the state machine's tables belongs in here, so that damage leads to a new state/
@@ -260,7 +261,8 @@ class _Host:
         )
 
     def _before_disk_poll(self) -> None:
-        """End the replica if its files are gone. Otherwise free what space it can, so that this space raises no alarm."""
+        """End the replica if its files are gone. Otherwise free expendable space, so that it causes no alarm, and check
+        the lock files."""
         replica = self._replica
         replica.gone = replica.gone or replica.databases.gone()
         if replica.gone:
@@ -270,7 +272,8 @@ class _Host:
             self._renew_lost_locks()
 
     def _renew_lost_locks(self) -> None:
-        """Open the databases again if a lock file is lost, since readers no longer see that they are in use."""
+        """Restart the replica if a lock file has been missing for two checks, since readers cannot see that its
+        databases are in use."""
         replica = self._replica
         has_lost_locks = replica.databases.have_lost_locks()
         # Wait for a second look: an `rm` or a `tar` may be on its way to the data files, and only open ones can be rescued.

@@ -16,7 +16,8 @@ from shardkv.store.engine import ReadTxn
 from shardkv.store.overlay import Layers
 
 PAUSE_MS = 10_000
-"""An idle group does not flush. Shards that arrive after such a pause are no part of the initial copy."""
+"""The gap between two flushes that ends the initial copy. An idle group does not flush, so shards that arrive later are
+not part of it."""
 
 _OWNED = (State.SERVING, State.FROZEN)
 

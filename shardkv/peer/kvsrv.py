@@ -63,7 +63,8 @@ Item = tuple[Operation, Callable[[OperationOutcome], Any]]
 
 
 def time_at_start(machine: VersionedMachine, txn: ReadTxn, wall_ms: int) -> int:
-    """Return the time with which a server on this database would begin now."""
+    """Return the group time, in ms, at which a server would begin if it started on this database at the wall time
+    `wall_ms`."""
     stored = read_clock(txn)
     return max(_latest_ms(machine, txn), wall_ms if stored is None else stored.at(wall_ms))
 
@@ -96,7 +97,7 @@ class KvServer:
             self._clock = GroupClock(self._now, wall_ms, read_clock(txn))
             self._clock.begin(_latest_ms(machine, txn), ())
             self._alarm = machine.alarm(txn)
-            """What the machine waits for."""
+            """The machine's next timer, such as the next expiry of a key; None if there is none."""
         self._alarm_set = trio.Event()
         self.writer = writer
         self.no_space = False
@@ -108,7 +109,7 @@ class KvServer:
 
     @property
     def view(self) -> ReadTxn:
-        """The state as of the last commit. Each call reads it anew."""
+        """The state as of the last commit. Each call on the view reads the latest commit."""
         return _LatestCommitView(self.writer)
 
     def is_leader(self) -> bool:
@@ -127,7 +128,8 @@ class KvServer:
         return self._clock.take_time_to_store(slack) if self._level >= features.STORED_CLOCK else None
 
     def _store_time(self, slack: StoreThreshold) -> None:
-        """Store the time in a commit of its own, if a key depends on it and the stored one is not good enough."""
+        """Store the clock in a commit of its own, if a key is waiting to expire and the stored time is off by more than
+        the threshold `slack`."""
         if self._alarm is not None and (stored := self._time_to_store(slack)) is not None:
             self.writer.submit(partial(write_clock, stored=stored), lambda _: None, WRITE)
 
@@ -148,7 +150,7 @@ class KvServer:
         await stored.wait()
 
     async def run_alarms(self) -> None:
-        """Do what the machine needs at certain times, for ever."""
+        """Submit the command of each of the machine's alarms when its time comes, forever."""
         while True:
             if self._alarm is None:
                 await self._alarm_set.wait()
@@ -170,7 +172,7 @@ class KvServer:
         self._alarm_set = trio.Event()
 
     async def role_change(self) -> None:
-        """Wait for ever, since the role does not change."""
+        """Wait forever, since the role does not change."""
         await trio.sleep_forever()
 
     def submit(self, operation: Operation, done: Callable[[OperationOutcome], Any], idempotent: bool = False) -> None:

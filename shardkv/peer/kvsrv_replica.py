@@ -37,7 +37,8 @@ def create_kvsrv(settings: PeerSettings, machine: VersionedMachine) -> None:
 
 
 class KvsrvReplica(Replica):
-    """The only copy of its state. Every reply waits for a commit of state/, and nobody can repair it."""
+    """The replica of a kvsrv, which holds the only copy of its state. A write is answered only after its commit to
+    state/, and no other peer can repair damage."""
 
     node: KvServer
 

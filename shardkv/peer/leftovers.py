@@ -1,10 +1,11 @@
 """The folders that rescues leave in a peer's directory.
 
-A *leftover* is what lay in the place of a rescued copy that was put back, such as `state.leftover-1`. Often it is the
-intact database from which the copy was made, so each rescue would add the size of the data to the disk.
+A *leftover* is a database that was moved aside when a rescued copy was put back in its place, such as
+`state.leftover-1`. Often it is the intact database from which the copy was made, so each rescue would add the size of
+the data to the disk.
 
-**The rule**: a leftover is deleted only if the marker proves it to be the source of the installed copy, and all records of
-that copy are sound. The others are the operator's.
+**The rule**: a leftover is deleted only if the marker proves it to be the source of the installed copy, and all records
+of that copy are sound. All other leftovers are left for the operator.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ _NAME = re.compile(rf"((log|state)\{_SUFFIX}|{UNFINISHED_RESCUE_PREFIX})[0-9]+|l
 
 
 def move_aside(database: Path) -> Path:
-    """Make the database a leftover with an unused name, durably, and return its new place."""
+    """Durably rename `database` to an unused leftover name, and return its new path."""
     places = (database.with_suffix(f"{_SUFFIX}{number}") for number in count(1))
     place = next(place for place in places if not os.path.lexists(place))
     database.rename(place)
@@ -72,7 +73,8 @@ def _delete(leftover: Path) -> None:
 def list_leftovers(directory: Path) -> dict[str, int]:
     """Return the bytes that each leftover takes on the disk, by name.
 
-    Unfinished copies of earlier rescues count too, and so do the folders that the manual's way by hand makes."""
+    Unfinished copies of earlier rescues count too, and so do the folders that the documented manual recovery creates.
+    """
     sizes = {}
     with suppress(OSError):  # somebody is deleting them
         for folder in sorted(path for path in directory.iterdir() if _NAME.fullmatch(path.name)):

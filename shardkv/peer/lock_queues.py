@@ -1,12 +1,12 @@
 """The queues of clients that wait for locks, in the leader's memory (the method LOCK_TURN).
 
-When a lock's key is missing or has expired, the first waiter gets an *offer*: it is told to write the key now. If it has not
-done so after `PATIENCE_S`, all other waiters are told to ask again. After another `PATIENCE_S` the offer goes to the first
-one that did. So any number of dead or paused waiters cost that time only once. A waiter whose deadline would come before
-that may try out of turn, half way there: it must not give up on a lock that nobody holds.
+When a lock's key is missing or has expired, the first waiter gets an *offer*: it is told to write the key now. If it
+has not done so after `PATIENCE_S`, all other waiters are told to ask again. After another `PATIENCE_S` the offer goes
+to the first one that did. So any number of dead or paused waiters cost that time only once. A waiter whose deadline
+would come before that may try out of turn, halfway to its deadline: it must not give up on a lock that nobody holds.
 
-**The rule**: a queue only says whose turn it is to try. The key alone grants the lock. So a queue may be lost at any time,
-and it reads this peer's state without confirming that the peer still leads.
+**The rule**: a queue only says whose turn it is to try. The key alone grants the lock. So a queue may be lost at any
+time, and it reads this peer's state without confirming that the peer still leads.
 """
 
 from __future__ import annotations
@@ -34,15 +34,16 @@ from shardkv.wire.limits import LOCK_WAIT_S
 from shardkv.wire.protocol import Turn
 
 PATIENCE_S = 0.9
-"""A waiter that has not asked again this long after a reply is passed over."""
+"""How long after a reply a waiter must ask again, or else be skipped."""
 STALLED_S = 0.02
-"""Nobody tries out of turn before an offer is this old."""
+"""How old an offer must be before any other waiter may try out of turn."""
 FORGET_S = 5.0
-"""A waiter that has not asked again for this long loses its place."""
+"""How long a waiter may stay silent before it loses its place."""
 SWEEP_S = 2.0
-"""How often a queue looks for such waiters, and for requests that have waited long enough."""
+"""How often a queue removes silent waiters, and answers the requests that have waited long enough."""
 FINISHED_MAX = 1024
-"""So many waiters that took their lock or left are remembered, so that a late copy of a request does not queue them again."""
+"""How many waiters that took their lock or left are remembered, so that a late duplicate request does not queue them
+again."""
 
 _OK = int(Code.OK)
 _FULL = error(Code.REFUSED, "too many requests wait at this peer")
@@ -51,11 +52,11 @@ _FULL = error(Code.REFUSED, "too many requests wait at this peer")
 @dataclass(slots=True)
 class _LockWaiter:
     value: bytes
-    """What it will write into the key."""
+    """The value that the waiter will write into the lock's key. It identifies the waiter."""
     number: int
     token: bytes
     since: float = 0.0
-    """When its open request came, or when its last one was answered."""
+    """When the waiter's open request arrived, or when its last one was answered."""
     call: Call | None = None
     deadline: float = inf
 
@@ -78,11 +79,13 @@ class _LockQueue:
     offered_at: float = 0.0
     offer_until: float = inf
     was_overtaken: bool = False
-    """Somebody else took the key during this offer. Its time runs on until its waiter shows that it is alive."""
+    """Whether somebody else took the key during this offer. The offer's timeout keeps running until its waiter shows
+    that it is alive."""
     has_polled: bool = False
-    """The other waiters were told to ask again during this offer."""
+    """Whether the other waiters were told to ask again during this offer."""
     watching: int = 0
-    """Its number at the `Watchers`, which wake it at a change of the key, at its next timeout, and at an election."""
+    """The queue's request number in `Watchers`, which wake it when the key changes, at its next timeout, and at an
+    election."""
 
     def answer(self, waiter: _LockWaiter, now: float) -> None:
         """Tell a waiter roughly how many are ahead of it, the holder included. 0 is the offer."""
@@ -156,7 +159,8 @@ class LockQueues:
                 queue.answer(waiter, now)
 
     def _advance(self, queue: _LockQueue, _position: int = 0) -> None:
-        """Do what the key and the time demand. If the queue cannot go on, all its waiters are told why."""
+        """Update `queue` from the key's current state and the time, and offer the lock if it is free. If the queue
+        cannot continue, for example because this peer does not lead, all its waiters get that reply."""
         key = queue.watch.prefix
         if self._queues.get(key) is not queue:
             return

@@ -1,6 +1,6 @@
 """The status of a peer for monitors, over HTTP. It is off unless `metrics` in the peer's settings has an address.
 
-    GET /metrics   figures in the format OpenMetrics, or in Prometheus' text format if the caller prefers that
+    GET /metrics   metrics in the OpenMetrics format, or in Prometheus' text format if the caller prefers that
     GET /livez     200 while the peer runs
     GET /readyz    200 if the peer is a voter that has caught up and can do its work, else 503 with the reason
 
@@ -23,9 +23,9 @@ from shardkv.peer.status import BriefStatus, Follower, Member, Problem, failures
 REQUEST_BYTES, REQUEST_S = 8 << 10, 5.0
 """The longest request, and how many seconds it may take with its answer."""
 CALLERS_MAX = 16
-"""For each further caller, the oldest one is disconnected."""
+"""The most HTTP connections at a time. Each further one disconnects the oldest."""
 SHARDS_AT_ONCE = 32
-"""So many shards are counted in one step of the event loop."""
+"""How many shards are counted before other tasks may run."""
 TEXT = "text/plain; charset=utf-8"
 OPEN_METRICS = "application/openmetrics-text; version=1.0.0; charset=utf-8"
 PROMETHEUS_TEXT = "text/plain; version=0.0.4; charset=utf-8"
@@ -33,11 +33,11 @@ SEEN_BY_A_LEADER = (Problem.BEHIND, Problem.CUT_OFF, Problem.DIVERGED, Problem.R
 
 Sample = tuple[Mapping[str, Any], float]
 Family = tuple[str, str, str, list[Sample]]
-"""The name, type, description and samples of a figure."""
+"""The name, type, description and samples of a metric."""
 
 
 def _sample(value: float) -> list[Sample]:
-    """Return the samples of a figure without labels."""
+    """Return the sample list of a metric that has one value and no labels."""
     return [({}, value)]
 
 
@@ -91,7 +91,7 @@ def _metric_families(status: BriefStatus, shards: Mapping[str, int], keys: int) 
 
 
 def _group_families(status: BriefStatus) -> Iterator[Family]:
-    """Yield the figures about the peer's group."""
+    """Yield the metrics about the peer's group."""
     alone = [[status["peer"], True, None]]  # a kvsrv lists no members
     members = [Member(*row) for row in status.get("members", alone)]
     voters = {member.peer for member in members if member.votes}
@@ -102,7 +102,7 @@ def _group_families(status: BriefStatus) -> Iterator[Family]:
 
 
 def _member_families(status: BriefStatus, voters: set[int]) -> Iterator[Family]:
-    """Yield a leader's figures about each member, itself included."""
+    """Yield a leader's metrics about each member, itself included."""
     leader = Follower(status["peer"], _own_problem(status), lag=0)
     followers = [Follower(*row) for row in status.get("followers", ())]  # a kvsrv lists none
     members = sorted([leader, *followers])
@@ -131,7 +131,8 @@ def _own_problem(status: BriefStatus) -> Problem | None:
 
 def metrics_text(status: BriefStatus, shards: Mapping[str, int], keys: int, kind: str = OPEN_METRICS) -> str:
     """Format the status of a peer as `OPEN_METRICS` or `PROMETHEUS_TEXT`. `shards` has the number of its shards in each
-    state. The samples are the same in both. The second names a family as its samples, and has no type info."""
+    state. The samples are the same in both. Prometheus' format gives a family the same name as its samples, and lacks
+    the metric type `info`."""
     return _format_families(_metric_families(status, shards, keys), kind)
 
 
@@ -168,8 +169,11 @@ def not_ready_reason(status: BriefStatus) -> str:
 
 
 class ProbeServer:
-    """The HTTP server of a peer that has no figures. `reason` says why it is not ready. For `log` see
-    `shardkv.failures.log_or_reraise`."""
+    """The HTTP server of a peer without a disk. It answers the probes, and its only metric says that the peer is
+    unhealthy.
+
+    `reason` returns why the peer is not ready. For `log` see `shardkv.failures.log_or_reraise`.
+    """
 
     def __init__(self, reason: Callable[[], Awaitable[str]], log: Log | None = None) -> None:
         self._reason = reason
@@ -188,7 +192,7 @@ class ProbeServer:
         with trio.move_on_after(REQUEST_S) as scope:
             self._callers[scope] = None
             if len(self._callers) > CALLERS_MAX:
-                oldest = next(iter(self._callers))  # who says nothing must not keep others out
+                oldest = next(iter(self._callers))  # a silent caller must not keep others out
                 del self._callers[oldest]
                 oldest.cancel()
             try:
@@ -240,8 +244,8 @@ class MetricsServer(ProbeServer):
         self._records = records
 
     async def _metrics(self, kind: str) -> str:
-        """Count the shards, and format the figures. The peer does other work in between, so that many shards do not hold it
-        for long."""
+        """Count the shards, and format the metrics. The peer does other work in between, so that many shards do not
+        hold it for long."""
         shards, keys, first = Counter[str](), 0, 0
         while records := self._records(slice(first, first + SHARDS_AT_ONCE)):
             shards.update(record.state.name.lower() for record in records)

@@ -14,25 +14,27 @@ from typing import NamedTuple
 from shardkv.raftlog.net.server_limits import ServerLimits
 
 OWN_FILES = 64
-"""What a peer needs beside the connections at its ports: databases, pipes, monitors, and the connections that it makes."""
+"""The file descriptors that a peer needs besides the connections at its ports: databases, pipes, monitors, and outgoing
+connections."""
 MORE_FILES = 4096
-"""How many further files a peer asks for. A controller connects to every group."""
+"""The extra descriptors that a peer asks for when it raises its limit. A controller connects to every group."""
 REDIS_CONNECTIONS = 10_000
 """The most connections at the Redis port."""
 
 
 class PortFileLimits(NamedTuple):
-    """What the ports of a peer may have."""
+    """The connection limits of a peer's ports, fitted to its limit of open files."""
 
     limits: ServerLimits
     redis: int
-    """Connections at the Redis port."""
+    """The most connections at the Redis port."""
     warning: str
-    """For the operator, if the limits were lowered; otherwise ""."""
+    """A warning for the operator if the limits were lowered; otherwise ""."""
 
 
 def allow_files(limits: ServerLimits, redis: int) -> PortFileLimits:
-    """Raise this process's limit for these connections, as far as the system allows, and share out what it has then."""
+    """Raise the process's limit of open files to fit `limits` and `redis` Redis connections, as far as the system
+    allows. Return the connection limits that fit into the result."""
     wanted = limits.connections_max + redis + OWN_FILES + MORE_FILES
     files, hard = (
         wanted if one == resource.RLIM_INFINITY else one for one in resource.getrlimit(resource.RLIMIT_NOFILE)

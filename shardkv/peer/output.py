@@ -72,7 +72,8 @@ class QueuedStream:
             return self._changed.wait_for(self._is_idle, timeout_s)
 
     def end(self) -> None:
-        """Let the thread end once the queue is empty. Neither wait for that, nor close the stream."""
+        """Let the writer thread exit once the queue is empty. This does not wait for it, and does not close the
+        stream."""
         with self._changed:
             self._is_closed = True
             self._changed.notify_all()
@@ -140,8 +141,9 @@ def run_with_queued_output(
     """Call `main` with `QueuedStream`s as standard output and standard error, and return its exit code.
 
     `out_line` and `error_line` are their `dropped_line` functions. If `main` raises, the queues stay in place for the
-    traceback. If output is still queued `EXIT_S` after `main` has ended, the process ends with `os._exit`, because Python's
-    own exit would wait for ever."""
+    traceback. If output is still queued `EXIT_S` after `main` has ended, the process ends with `os._exit`, because
+    Python's own exit would wait forever.
+    """
     pairs = ((sys.stdout, out_line), (sys.stderr, error_line))
     out, errors = (stream and QueuedStream(stream, line) for stream, line in pairs)  # a closed descriptor gives None
     _replace_streams(out, errors)

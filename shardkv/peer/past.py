@@ -1,9 +1,10 @@
 """The recording of a peer's recent past, so that `shardkv inspect` can show states from before the last compaction.
 
-The piece of a flush (`shardkv.peer.past_format`) is written on the writer thread of state/, before the flush commits. So a
-killed peer leaves no gap. It is not synced, and no client waits for it.
+The piece of a flush (`shardkv.peer.past_format`) is written on the writer thread of state/, before the flush commits.
+So a killed peer leaves no gap. It is not synced, and no client waits for it.
 
-**The rule**: the peer never reads its past, and no failure to write it stops a flush. It only ends the window.
+**The rule**: the peer never reads its past, and no failure to write it stops a flush. A failure only limits how far
+back the past reaches.
 """
 
 from __future__ import annotations
@@ -26,15 +27,17 @@ from shardkv.store.segments import Files, Segments
 from shardkv.store.space import DISK_RESERVE_BYTES
 
 SPARE_BYTES = 4 * DISK_RESERVE_BYTES
-"""The past shrinks to leave this much of the disk free, which is more than any space alarm needs."""
+"""The free disk space that the past must leave, shrinking if necessary. It is more than any space alarm needs."""
 LARGE_COPY_SHARE = 128
-"""An initial copy is large if its unfinished shards exceed the budget divided by this."""
+"""The divisor of the budget that gives the size above which an initial copy counts as large, and is not recorded."""
 FRAME_BYTES, FRAME_ITEMS = 256 << 10, 2048
-"""A frame ends when it has reached either. Old values are never all in memory: a few deletes can remove gigabytes."""
+"""The size and the number of items at which a frame ends, whichever comes first. Old values are never all in memory: a
+few deletes can remove gigabytes."""
 
 
 class PastKeeper:
-    """The writer of the past of one peer, whose state machine has these `tables`, within `budget` bytes."""
+    """The writer of one peer's undo log, past/. It covers the state machine's `tables`, and keeps at most `budget`
+    bytes."""
 
     def __init__(self, files: Files, tables: Sequence[str], budget: int) -> None:
         self.budget = budget
@@ -55,7 +58,7 @@ class PastKeeper:
 
     @property
     def size_bytes(self) -> int:
-        """How much is kept."""
+        """The current size of the past's files, in bytes."""
         segments = self._segments
         return 0 if segments is None else segments.size_bytes
 
@@ -85,7 +88,7 @@ class PastKeeper:
             self.problem = self.problem or self._append(self._frames_after_flush(txn), begins=False)
 
     def _skip_reason(self, txn: ReadTxn, entries: Sequence[Entry], changes: Layers) -> str:
-        """Say why this flush is not to be recorded, or ""."""
+        """Return why this flush must not be recorded, or "" if it should be."""
         try:
             copying = self._initial_copy and self._initial_copy.continues_after(txn, entries, changes)
         except StoreError as error:
@@ -138,7 +141,7 @@ def _cached_row_frames(table: str, keys: list[bytes], payloads: list[bytes | Non
 
 
 def _old_rows(txn: ReadTxn, table: str, keys: list[bytes]) -> Iterator[bytes]:
-    """Read the payloads of these sorted keys."""
+    """Yield ROWS frames with the payloads that these sorted `keys` of `table` have in `txn`, before the flush."""
     done = 0
     while done < len(keys):
         payloads = _read_frame(txn, table, keys[done : done + FRAME_ITEMS])

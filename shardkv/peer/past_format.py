@@ -3,8 +3,9 @@
 Each flush of state/ has one *piece*: the entries that it applied, and the old payload of each record that it changed.
 Undoing pieces, newest first, turns the stored state into earlier ones.
 
-**The rule**: a piece is used only if it is complete, and leads to exactly the state that is being undone (`Checkpoint`).
-So the piece of a flush that never committed is ignored, and a missing piece ends the window.
+**The rule**: a piece is used only if it is complete, and leads to exactly the state that is being undone
+(`Checkpoint`). So the piece of a flush that never committed is ignored, and nothing older than a missing piece can be
+reached.
 """
 
 from __future__ import annotations
@@ -68,7 +69,7 @@ def frame(kind: Kind, value: Any) -> bytes:
 
 
 class FlushRecord(NamedTuple):
-    """The piece of one flush. Its methods decode its frames, and raise `CodecError`."""
+    """The undo record (*piece*) of one flush. Its methods decode its frames, and raise `CodecError`."""
 
     before: Checkpoint
     after: Checkpoint
@@ -97,7 +98,7 @@ class FlushRecord(NamedTuple):
 
 
 def flushes_before(files: Files, state: Checkpoint) -> Iterator[FlushRecord]:
-    """Yield the pieces that lead to this state without a gap, newest first. Raises `OSError`."""
+    """Yield the undo records that lead up to `state` without a gap, newest first. Raises `OSError`."""
     for number in reversed(files.sizes()):
         with suppress(FileNotFoundError):  # a running peer has deleted it
             for piece in reversed(list(_parse_flushes(files.read(number)))):

@@ -19,14 +19,15 @@ async def listen(tasks: trio.Nursery, setting: str, serve: Callable[..., Awaitab
     Raises `CannotListen`, whose message names `setting` as the source of the address."""
     try:
         bound: Address = await tasks.start(serve, address)
-    except (OSError, UnicodeError) as error:  # the second for a name that no name server may be asked for
+    except (OSError, UnicodeError) as error:  # `UnicodeError`: the host is not a valid DNS name
         why = getattr(error, "strerror", None) or error
         raise CannotListen(f"cannot listen on {address_text(address)}: {why} (the setting `{setting}`)") from error
     return bound
 
 
 def reword_token_refusal(text: str) -> str:
-    """Reword a refusal of one of the peer's own calls. The server advises a client, but a peer's token is its secret."""
+    """Reword the refusal of one of this peer's own calls. The server's text about an unknown token is meant for
+    clients; between peers it means that their cluster secrets differ."""
     return text.replace(UNKNOWN_TOKEN, "the two peers have different cluster secrets (`secret`, or --secret-file)")
 
 

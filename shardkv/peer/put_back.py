@@ -24,7 +24,8 @@ from shardkv.store.stamp import read_stamp
 
 
 class LogProgress(NamedTuple):
-    """How far a log/ has come. On one disk, none of this ever goes back."""
+    """The progress of a log/: its start count, term, vote and highest position. On one disk, these never move
+    backwards."""
 
     boot: int
     term: int
@@ -33,18 +34,18 @@ class LogProgress(NamedTuple):
 
     @classmethod
     def read(cls, log: ReadTxn) -> LogProgress:
-        """Read the promises of a log/. Raises `StoreError`."""
+        """Read the progress of a log/ from the transaction `log`. Raises `StoreError`."""
         hard = read_hard(log)
         return cls(read_boot(log), hard.term, hard.vote, hard.highest)
 
     def is_at_or_after(self, other: LogProgress) -> bool:
-        """Return whether `other` can be this log/, as it is or as it once was."""
+        """Return whether `other` can be the current or an earlier state of this log/."""
         keeps_vote = self.term > other.term or (self.term == other.term and other.vote in (None, self.vote))
         return keeps_vote and self.boot >= other.boot and self.highest >= other.highest
 
 
 class FoundDisk(NamedTuple):
-    """The files that are a peer's disk."""
+    """The result of `find_disk`: which files make up a peer's disk, and whether the peer may start from them."""
 
     databases: Mapping[str, Path]
     """The places of "log" and "state", which need not exist. Empty if that is in doubt."""
@@ -89,7 +90,8 @@ def find_disk(directory: Path) -> FoundDisk:
 
 def _put_back_refusal(directory: Path, marked: Mapping[str, Path]) -> str:
     """Say why the marked databases may not replace those in the directory; "" if they may."""
-    # A rival lies in the place of a marked database. One that an interrupted start has moved there already is no rival.
+    # A rival is a database that occupies the place of a marked one. A marked database that an interrupted start has
+    # moved there already is not a rival.
     rivals = [kind for kind, path in marked.items() if path.parent != directory and _has_file(directory / kind)]
     # The copy of a kvsrv has only state/. Only the promises in two log/ show which disk is newer. A log/ in the directory
     # is no rival of such a copy, but is of some other disk, and must not be paired with this state/.

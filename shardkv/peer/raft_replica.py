@@ -56,7 +56,7 @@ from shardkv.wire.protocol import Method
 from shardkv.wire.replies import code_in, level_in, reply_array
 
 CATCH_UP_S = 0.5
-"""A follower has caught up if it applies within this time what its leader has committed."""
+"""The time within which a follower must apply what its leader has committed, to count as caught up."""
 
 
 def create_peer(
@@ -166,7 +166,7 @@ class RaftReplica(Replica):
     ) -> None:
         """Open and recover the disk. Raises `StoreError`; nothing is lost then.
 
-        It reads no table of the state machine: only `host` can answer damage there with a new replica.
+        It reads no table of the state machine: only `host` can respond to damage there by starting a new replica.
 
         `damage` is what the last replica of this process found wrong with state/. The files are not shrunk before the
         time `shrink_from`.
@@ -313,7 +313,8 @@ class RaftReplica(Replica):
         return self._followers.all_answer(self._transport.reaches)
 
     async def lag(self) -> str:
-        """See `Replica`. A follower's own commit index ends where its log does, so only the leader can tell."""
+        """Return why this peer is not a caught-up voter, or "". A follower asks its leader, because its own commit
+        index cannot exceed its log."""
         state, gid = self.node.core.state, self.settings.gid
         if not state.membership.is_voter(state.me):
             return "it is a learner"
@@ -500,7 +501,8 @@ class RaftReplica(Replica):
             await self.node.role_change()
 
     async def _report_health(self) -> None:
-        """Log it when this peer begins to refuse writes, and why. A shortage of its own disk is logged where it is found."""
+        """Log the reason whenever this peer begins to refuse writes. A shortage of space on its own disk is logged
+        where it is detected."""
         before = False
         while True:
             await trio.sleep(LOOK_S)
@@ -528,7 +530,8 @@ class RaftReplica(Replica):
 
 
 DAMAGED_MAX, DAMAGED_S = 3, 60.0
-"""A peer gives up if its state/ turns out to be damaged this often within this time."""
+"""The count and the time window for giving up: a peer ends if its state/ is found damaged this often within this many
+seconds."""
 SHRINK_AGAIN_S = 60.0
 """The shortest time between two restarts that shrink files."""
 

@@ -51,7 +51,7 @@ from shardkv.store.engine import CorruptRecord, ReadTxn, StoreError
 Event = dict[str, Any]
 """Something that happened to a peer, for its log. `shardkv.tools.serve` lists the kinds."""
 ConfigOf = Callable[[ReadTxn], Any]
-"""Reads the configuration from a controller's state, for the event `recovered`."""
+"""A function that reads the configuration from a controller's state, for the event `recovered`."""
 
 FATAL_EXIT = 3
 """The exit code after a fatal error of the disk."""
@@ -90,9 +90,9 @@ class Replica(ABC):
     engines: Sequence[PeerEngine]
     """Its databases. The last one is state/."""
     databases: OpenDatabases
-    """The watch that tells whether the files of `engines` were deleted, and copies them."""
+    """The object that detects whether the files of `engines` were deleted, and copies them."""
     writers: Sequence[tuple[PeerWriter, float]]
-    """Their writers, each with the seconds that a commit may take. Clients wait for the first one."""
+    """The writers of `engines`, each with the seconds that a commit may take. Clients wait for the first one."""
     envelopes: EnvelopeSink | None = None
     """The receiver of the messages of the group's other peers."""
     boot: int | None = None
@@ -132,17 +132,22 @@ class Replica(ABC):
         self.trouble(reword_token_refusal(text))
 
     def failed(self, text: str, error: BaseException) -> None:
-        """Report that a request has failed (`shardkv.failures.Log`), but not each time that it is sent again."""
+        """Log that a bug has failed a request (`shardkv.failures.Log`). Repeats of the same message are
+        rate-limited."""
         self._failures(text)
 
     def fatal(self, error: BaseException) -> None:
-        """The disk has failed. End the process, unless a new replica can repair this."""
+        """Handle a fatal error of the disk: end the process, unless it is damage to state/ that a new replica can
+        repair."""
         if not (isinstance(error, CorruptRecord) and self.start_over(str(error))):
             self._die(self.settings.name, self.on_event, error)
 
     def store_lists(self) -> None:
-        """Write the tokens and addresses that the peer has learned again. Whoever has deleted or replaced files of its
-        databases may have hit these too, and the next start needs them until it hears the controllers."""
+        """Rewrite and sync the files with the tokens and addresses that the peer has learned.
+
+        Whatever deleted or replaced the database files may have hit these too, and the next start needs them until it
+        reaches the controllers.
+        """
         self.store_tokens()
         self.book._save()
         for name in (TOKENS_FILE, EPOCH_FILE, ADDRESSES_FILE):
@@ -150,11 +155,11 @@ class Replica(ABC):
                 sync_file(self.settings.directory / name)
 
     def address_of(self, peer: int) -> str | None:
-        """Return where a peer of the group is now."""
+        """Return the current address of a peer of the group, or None if it is unknown."""
         return self.book.peers.get(peer)
 
     def controllers(self) -> tuple[str, ...]:
-        """Return where the controllers are now."""
+        """Return the current addresses of the controllers."""
         return self.book.controllers
 
     def hears_all(self) -> bool:
@@ -171,11 +176,12 @@ class Replica(ABC):
         return caller
 
     async def lag(self) -> str:
-        """Say why this peer is not a voter that has caught up with its leader. Empty if it is."""
+        """Return why this peer is not a voter that has caught up with its leader; "" if it is one."""
         return ""
 
     def _fallback_peers(self) -> list[tuple[int, str]]:
-        """List the peers to ask where the controllers are, if they are silent."""
+        """List the other members of the group, as (gid, address), to ask for the controllers' addresses when those are
+        silent."""
         found, settings = self.members(), self.settings
         if found is None or found.membership.level < features.MEMBER_CHANGES:
             return []
@@ -199,7 +205,8 @@ class Replica(ABC):
         return sink
 
     def refusal(self, sender: Sender, request: bool) -> str:
-        """Return why the requests or the replies of another peer are not taken; "" if they are."""
+        """Return why messages from the peer `sender` are rejected, or "" if they are accepted. `request` is True for
+        requests, and False for replies."""
         return "this server has no peers"
 
     def denied_by_group(self) -> str:
@@ -214,7 +221,7 @@ class Replica(ABC):
         """Connect the replica to its port, before that listens. The port needs the replica, so it is made later."""
 
     def transfer(self, to: int) -> bool:
-        """Begin to hand over leadership. Returns whether it does."""
+        """Start to transfer the leadership to the peer `to`. Returns whether the transfer has started."""
         return False
 
     def on_request(self, call: Call, tasks: trio.Nursery) -> bool:
@@ -232,7 +239,8 @@ class Replica(ABC):
 
     @abstractmethod
     def on_shortage(self, text: str) -> None:
-        """Set `shortage`. While there is one, only deletes are accepted."""
+        """Set `shortage` to `text`, which is "" if there is enough disk space again. During a shortage, only deletes
+        are accepted."""
 
     @abstractmethod
     def reading(self) -> AbstractContextManager[ReadTxn]:
@@ -240,11 +248,11 @@ class Replica(ABC):
 
     @abstractmethod
     def state_hash(self, txn: ReadTxn) -> bytes:
-        """Return the hash of the state that `reading` has given."""
+        """Return the hash of the applied state. `txn` is the view from `reading`."""
 
     @abstractmethod
     def status(self) -> ReplicaStatus:
-        """Return its part of the peer's status."""
+        """Return the replica's part of the peer's status."""
 
     @abstractmethod
     async def run(self, tasks: trio.Nursery) -> None:

@@ -5,7 +5,7 @@ So the peer stops serving, copies both databases into a new folder in its direct
 the copy back (`shardkv.peer.put_back`).
 
 **The rule**: until the copy is durable, the peer exits only after a second signal, or if its whole directory is gone.
-Meanwhile it takes no part in Raft, and its ports only tell why (`shardkv.peer.waiting`).
+Meanwhile it takes no part in Raft, and its ports only report why (`shardkv.peer.waiting`).
 """
 
 from __future__ import annotations

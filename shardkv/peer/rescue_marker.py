@@ -24,9 +24,11 @@ _MARKER_BYTES_MAX = 512
 
 
 def fingerprint(status: os.stat_result) -> str:
-    """Return what tells a file from each copy and each later state of it.
+    """Return a string that distinguishes a file from its copies and from its own later states: its inode and change
+    time.
 
-    An inode's number is soon given to another file, so its change time is added. The device's number may change at a reboot.
+    An inode's number is soon given to another file, so its change time is added. The device's number may change at a
+    reboot.
     """
     return f"{status.st_ino}:{status.st_ctime_ns}"
 
@@ -65,7 +67,8 @@ def consume_marker(directory: Path) -> None:
 
 
 def marked_databases(copy: Path) -> dict[str, Path]:
-    """Return where each database of the copy is now, by kind. Return nothing unless the marker vouches for all of them."""
+    """Return the current path of each database of the rescued `copy`, by kind; {} unless the marker vouches for all of
+    them."""
     with suppress(OSError, ValueError):
         match _read_marker(copy.parent):
             case {"copy": copy.name, "folder": str(folder), "files": {"state": str()} as files}:
@@ -121,14 +124,14 @@ def is_marked(copy: Path) -> bool:
 
 
 def put_back_advice(copy: Path) -> str:
-    """Advise the operator of a peer that has saved its deleted files in the folder `copy`."""
+    """Return the advice for the operator of a peer that has saved its deleted files in the folder `copy`."""
     if is_marked(copy):
         return f"The peer has saved its data in {copy}. Start the peer: it puts that copy back, or says why it may not"
     return by_hand_text(copy)
 
 
 def by_hand_text(copy: Path) -> str:
-    """Advise the operator about a copy that no start puts back."""
+    """Return instructions for restoring the rescued `copy` by hand, for when the next start will not do it."""
     return (
         f"The peer has saved its data in {copy}. Unless the peer has run or was replaced since, move each folder from there "
         f"into {copy.parent}, after renaming any that has its name. Otherwise move the copy out of that directory. Then "

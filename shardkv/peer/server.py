@@ -58,16 +58,17 @@ _ENCODED_WRONG_GROUP = bytes([_WRONG_GROUP])
 """The second byte of an encoded reply is its code."""
 
 BUSY_CALLS, BUSY_MS = 32, 500
-"""A peer is busy with clients if it has served one to two times so many calls in this time: about 100 in a second."""
+"""The threshold for being busy with clients: between `BUSY_CALLS` and twice as many calls within `BUSY_MS`, which is
+about 100 per second."""
 
 _EXPIRE = leader_operation(encode_command(Expire()))
 
 
 class GroupServer:
     """The handler of the requests of one peer. `address_of` returns the address of a peer, for hints. `extra` takes the
-    methods that are not for the group: the calls about the peer, and those of the controllers. `authors` has the word that
-    the log gets instead of a token's id (`shardkv.raftlog.authors`); it is None if nobody proves a token. For `log` see
-    `shardkv.failures.log_or_reraise`."""
+    methods that are not for the group: the calls about the peer, and those of the controllers. `authors` has the word
+    that the log gets instead of a token's id (`shardkv.raftlog.authors`); it is None if the cluster uses no tokens. For
+    `log` see `shardkv.failures.log_or_reraise`."""
 
     def __init__(
         self,
@@ -82,7 +83,7 @@ class GroupServer:
     ) -> None:
         self._checker = Checker(self._serve, methods, log)
         self._now_ms = 0
-        """When the present batch came; 0 until a read has needed it."""
+        """The group's time when the current batch of requests arrived; 0 until a read has needed it."""
         self._authors = authors
         self.group = group
         self.machine = machine
@@ -93,15 +94,16 @@ class GroupServer:
         self._locks = LockQueues(group, machine, self.watchers, self.not_leader, log)
         self._debt = machine._debt
         self._after_expiry: list[tuple[Call, Callable[[Call], None]]] = []
-        """The reads that wait for the EXPIRE under way, and how each is made again."""
+        """The reads that wait for the EXPIRE in progress, each with the function that retries it."""
         self._served = 0
-        """Calls of clients. Those for a frozen shard do not count: they want the move to be fast."""
+        """How many client calls were served. Calls for a frozen shard do not count, because those clients want the move
+        to be fast."""
         self._served_ms = (-inf, -inf)
-        """The last two times at which that was a multiple of `BUSY_CALLS`."""
+        """The last two times at which `_served` was a multiple of `BUSY_CALLS`."""
 
     def page_reply(self, reply: Any) -> Any:
-        """Finish the reply for a page of a move or backup. If this peer is busy with clients, an OK asks the caller to
-        rest."""
+        """Return the reply for a page of a move or backup. If it is OK and this peer is busy with clients, append a
+        flag that asks the caller to pause."""
         is_busy = self.group.time_ms() - self._served_ms[0] < BUSY_MS
         return [*items, 1] if is_busy and (items := reply_array(reply))[0] == _OK else reply
 
@@ -172,7 +174,8 @@ class GroupServer:
         self.group.when_readable(read, answer, early=call.method == _GET, anywhere=anywhere, caller=call.request)
 
     def _expire_first(self, call: Call, again: Callable[[Call], None]) -> None:
-        """Let the keys expire whose time has come, then call `again`. All reads that wait share one entry."""
+        """Submit an EXPIRE for the keys that are due, and then call `again(call)`. All reads that wait share one log
+        entry."""
         self._after_expiry.append((call, again))
         if len(self._after_expiry) == 1:
             self.group.submit(_EXPIRE, self._on_expire_done)
@@ -196,9 +199,12 @@ class GroupServer:
             self.group.submit(_EXPIRE, done)
 
     def _watch(self, call: Call, position: int | None = None, until: float = 0.0, came_ms: int = 0) -> None:
-        """Answer a WATCH if a key has changed; otherwise let it wait. `position` is where it has waited already, and
-        `until` how long it may. Then this peer's own state is enough, because everything in it is committed.
-        `came_ms` is when it came, if it has waited for an EXPIRE."""
+        """Answer a WATCH if a key has changed; otherwise let it wait.
+
+        For a request that has waited already, `position` is how far it has seen no change, and `until` is its timeout.
+        Then this peer's own state is enough, because everything in it is committed. `came_ms` is the request's arrival
+        time, if it has waited for an EXPIRE.
+        """
         now_ms = min(came_ms, self.group.time_ms()) if came_ms else self.group.time_ms()
         args: list[Any] = call.args if position is None else [*call.args[:3], position]
 

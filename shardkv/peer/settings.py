@@ -62,7 +62,8 @@ class PeerSettings(Tuning):
     """Where the controllers keep the configuration: "kvraft" or "kvsrv". Other groups ignore it."""
     shards: int = 12
     secret: Token | None = None
-    """The cluster's token, which the peers prove to each other. None: everybody may do everything. A file always has one."""
+    """The cluster's secret, with which the peers authenticate to each other. None means that everybody may do
+    everything. A settings file always has one."""
     admin: bytes = field(default=b"", repr=False)
     """The verifier of the operator's token, if there is one."""
     cert: Path | None = None
@@ -83,11 +84,13 @@ class PeerSettings(Tuning):
     map_bytes: int | None = None
     """The size of the map of each database. None: see `shardkv.store.map_size`."""
     level: int = LEVEL
-    """The level that a new group begins with, the same on all its peers. Later only the disk counts."""
+    """The level that a new group begins with, the same on all its peers. After that, the level on the disk is used."""
     added: bool = False
-    """The peer was added to a group that existed. So it does not form one, and the group must agree to its first disk."""
+    """Whether the peer was added to an existing group. Then it does not form a group, and the group must agree to its
+    first disk."""
     found: str = ""
-    """One of `FOUNDS` if an empty peer may found its group (`shardkv.tools.cluster.procedures.empty_peer`)."""
+    """What a peer with an empty directory may bootstrap: one of `FOUNDS`, or "" for nothing
+    (`shardkv.tools.cluster.procedures.empty_peer`)."""
     heal: bool = False
     """Whether an empty peer may ask its group to replace it."""
     origins: tuple[int, ...] = ()
@@ -119,7 +122,7 @@ class PeerSettings(Tuning):
 
     @property
     def name(self) -> str:
-        """`server-<gid>-<peer>`."""
+        """The peer's name, `server-<gid>-<peer>`."""
         return peer_name(self.gid, self.peer)
 
     @property
@@ -176,7 +179,7 @@ class PeerSettings(Tuning):
         return Stamp(kind, self.cluster, self.gid, self.peer, self.incarnation)
 
     def dialled(self) -> dict[int, Address]:
-        """Return where this peer dials each peer of its group."""
+        """Return the address to dial for each peer of the group, after applying `routes`."""
         return {
             peer: parse_address(self.routes[text]) if (text := address_text(at)) in self.routes else at
             for peer, at in self.peers.items()

@@ -16,7 +16,8 @@ from shardkv.wire.replies import code_in, decode_reply
 
 
 async def check_shard_count(controllers: ControllerCaller, shards: int) -> None:
-    """Raise `FormatMismatch` if the controllers have another number. A new peer has none on its disk to compare with."""
+    """Raise `FormatMismatch` if the controllers' number of shards is not `shards`. A new peer has no number on its disk
+    to compare with."""
     with suppress(Refused, CodecError):
         body = await controllers.call(QUERY, [None], deadline_s=None)
         if code_in(body) is Code.OK:

@@ -69,7 +69,11 @@ def _epoch_and_config_num(reply: list[Any]) -> tuple[int, int]:
 
 
 class Standing:
-    """One peer's standing with the controllers. `me` is {its name: its address}. Without a `directory` nothing is stored."""
+    """One peer's periodic check with the controllers: whether to trust them, whether its group is retired, and which
+    tokens are valid.
+
+    `me` maps the peer's name to its address. Without a `directory` nothing is stored.
+    """
 
     def __init__(
         self,
@@ -120,7 +124,7 @@ class Standing:
         if not has_configuration and self._past().had_shards:
             raise Refused("they have no configuration: if they are new, run `shardkv ctrl rebuild`")
         self._check_epoch(epoch)
-        if retired is True:  # the field is unchecked, and no other value may end the peer for ever
+        if retired is True:  # the field is unchecked, and no other value may end the peer forever
             self._store(RETIRED_FILE, f"{Retired(self._gid)}\n")
             raise Retired(self._gid)
         if has_configuration or tokens is not None:  # controllers that wait for a rebuild take no tokens away

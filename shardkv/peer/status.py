@@ -11,15 +11,17 @@ from typing import Any, NamedTuple, NotRequired, TypedDict, cast
 from shardkv.wire.codes import Code
 
 WRITES_LOST = "writes may be lost"
-"""How the health of a peer begins that has seen its group contradict its own history."""
+"""The beginning of `health` for a peer that has seen its group contradict its own history."""
 
 WAS_OLD = "went back in time: it lacked entries that it had acknowledged"
-"""The line in `repaired` of a peer that has found this out since its start (`shardkv.raftlog.rollback`)."""
+"""The line in `repaired` of a peer that has found, since its start, that its disk was rolled back
+(`shardkv.raftlog.rollback`)."""
 
 PATIENCE_S = 3.0
-"""An election, a move or a lag that takes less is no problem."""
+"""How long an election, a move or a follower's lag may last before it is reported as a problem."""
 UNHEARD_S = 10.0
-"""A peer that has not heard the controllers for so long has a problem: it may accept tokens that were removed."""
+"""The time without contact to the controllers after which a peer reports a problem: it may accept tokens that were
+removed."""
 
 
 class Problem(StrEnum):
@@ -59,19 +61,20 @@ class Follower(NamedTuple):
 
 
 def failures_survived(voters: int, working: int) -> int:
-    """Return how many more voters may fail until those that work are no majority. Below 0 if they are none already."""
+    """Return how many more of the `working` voters may fail while a quorum of `voters` remains. Negative if the quorum
+    is lost already."""
     return working - (voters // 2 + 1)
 
 
 class Levels(TypedDict):
-    """What an upgrade needs to know."""
+    """The program version and the feature levels that a peer reports, which an upgrade needs."""
 
     version: str
     """The version of the peer's program."""
     level: int
     """The group's feature level, as far as the peer knows."""
     level_max: int
-    """The highest one that the program offers."""
+    """The highest feature level that the peer's program supports."""
 
 
 class PeerInfo(Levels):
@@ -84,7 +87,7 @@ class PeerInfo(Levels):
     incarnation: int
     controllers: list[str]
     boot: int | None
-    """How often it has started. A kvsrv does not count."""
+    """How often the peer has started. None for a kvsrv, which does not count its starts."""
 
 
 class CertificateStatus(TypedDict):
@@ -103,7 +106,7 @@ class PortStatus(TypedDict):
     waiting: int
     refused: int
     refusing: NotRequired[str]
-    """Why new clients get no connection now; "" if they do. Peers before 0.7.0 do not tell."""
+    """Why new clients get no connection now; "" if they do. Peers before 0.7.0 do not report it."""
     cut: dict[str, int]
     """How many connections each limit has ended."""
     answered: int
@@ -145,11 +148,11 @@ class ReplicaStatus(TypedDict):
     base: list[int]
     log_from: int
     snapshots: int
-    """How many it has installed."""
+    """How many snapshots the peer has installed."""
     log_bytes: int
     pending_bytes: int
     requests_sent: int
-    """The messages that expect a reply, since the start."""
+    """How many messages that expect a reply the peer has sent since its start."""
     messages_sent: int
     health: str
     """Why the peer is limited, or "ok"."""
@@ -174,12 +177,13 @@ class ReplicaStatus(TypedDict):
 
 
 class HostStatus(TypedDict, total=False):
-    """What the tasks beside the replica know."""
+    """The part of a peer's status that comes from the host's background tasks, and not from the replica."""
 
     controllers_unheard_s: float
-    """The time since the controllers last told it the tokens, or since its start."""
+    """The seconds since the peer last got the list of tokens from the controllers, or since its start."""
     refusal: str
-    """Only while its calls to the controllers are refused, or its group denies its secret: why."""
+    """Why the controllers refuse the peer's calls, or why its group denies its secret. Present only while that is
+    so."""
     free_bytes: int
     """How much its databases can still grow, on the disk and in their maps."""
     leftovers: list[list[Any]]
@@ -187,7 +191,7 @@ class HostStatus(TypedDict, total=False):
 
 
 class BriefStatus(PeerInfo, ReplicaStatus, HostStatus):
-    """The status without the keys that take time for each shard."""
+    """A peer's status without the keys whose cost grows with the number of shards."""
 
     commits: int
     """The commits of all its databases, since they were created. Each one costs two disk barriers."""
@@ -200,7 +204,7 @@ class BriefStatus(PeerInfo, ReplicaStatus, HostStatus):
 
 
 class PeerStatus(BriefStatus):
-    """How a peer is now: the reply to PEER_STATUS."""
+    """A peer's full status: the reply to PEER_STATUS."""
 
     state_hash: str
     shards: list[list[Any]]
@@ -208,7 +212,7 @@ class PeerStatus(BriefStatus):
 
 
 BEFORE_LEVELS: Levels = {"version": "0.1.0", "level": 1, "level_max": 1}
-"""What is true of a peer that does not tell these."""
+"""The values to assume for a peer that is too old to report its version and levels."""
 
 
 def decode_status(reply: object) -> PeerStatus | None:
@@ -220,9 +224,11 @@ def decode_status(reply: object) -> PeerStatus | None:
 
 
 class EmptyPeer(NamedTuple):
-    """What a peer without a disk says instead (`shardkv.peer.waiting`).
-    `peers` has the addresses of its group, as its settings have them. `nonce` tells its process from any other. `state` is
-    `RESCUING` if the peer has a disk, but its files were deleted."""
+    """What a peer without a disk reports in place of a status (`shardkv.peer.waiting`).
+
+    `peers` has the addresses of its group, as its settings have them. `nonce` distinguishes its process from any other.
+    `state` is `RESCUING` if the peer has a disk, but its files were deleted.
+    """
 
     why: str
     cluster: str

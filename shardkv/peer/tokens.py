@@ -35,7 +35,8 @@ NAME_MAX = 64
 
 
 class Grant(NamedTuple):
-    """A token as the controllers store it: by its verifier (see `shardkv.raftlog.net.access`)."""
+    """An access token as the controllers store it: its name, role and creation time, and its verifier in place of the
+    secret (see `shardkv.raftlog.net.access`)."""
 
     name: str
     verifier: bytes
@@ -86,14 +87,17 @@ class TokenWatch:
         self._heard = trio.current_time()
 
     def unheard_s(self) -> float:
-        """Return how old the list may be: the time since the controllers last told it, or since the start."""
+        """Return how old the list may be: the time since the controllers last sent it, or since the start."""
         return trio.current_time() - self._heard
 
     async def run(
         self, trouble: Callable[[str], None], task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
     ) -> None:
-        """Ask for the list again and again, for ever. `trouble` is told when it gets too old, and when it is new again. It
-        has started when all controllers were asked once. Raises `Retired`."""
+        """Fetch the list of tokens periodically, forever. Raises `Retired`.
+
+        `trouble` is called when the list gets too old, and when it is fresh again. The task counts as started once all
+        controllers were asked.
+        """
         with suppress(OSError, CodecError):  # without a list nobody but the operator and the peers gets in
             self._apply_grants(checked_grants(loads_stored(self._file.read_bytes())))
         why = await self._fetch_grants(0.0)
@@ -141,7 +145,7 @@ class TokenWatch:
         with suppress(OSError):
             beside = self._file.with_suffix(".new")
             beside.unlink(missing_ok=True)
-            # Who has a verifier could play a server, and learn the token of who connects to it.
+            # Whoever has a verifier could impersonate a server, and learn the token of a client that connects to it.
             with inheriting_owner(beside):
                 beside.touch(0o600)
             beside.write_bytes(dumps([list(grant) for grant in self._grants]))

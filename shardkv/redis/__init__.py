@@ -1,9 +1,9 @@
 """The port for Redis' clients. It is a client of the cluster that runs inside a peer.
 
-An *action* is what a command does with keys: steps of a transaction, and a function that makes the reply from their results.
-A command's name and arguments are its *words*. A *stranger* is a client that has not proved a token yet.
+An *action* is what a command does with keys: steps of a transaction, and a function that makes the reply from their
+results. A command's name and arguments are its *words*. A *stranger* is a client that has not authenticated yet.
 
-The way of a command:
+The path of a command:
 
     server               the port: checks each command, and decides who does it. Begin to read here
     connection           one connection, its buffers and their limits

@@ -29,7 +29,8 @@ class RedisError(Exception):
 
 
 class Unsupported(RedisError):
-    """Redis would do this command, but this server cannot. So the other commands of its MULTI are not done either."""
+    """The error for a command that Redis supports, but this server does not. It also aborts the other commands of its
+    MULTI."""
 
 
 SYNTAX = "ERR syntax error"
@@ -38,7 +39,7 @@ NOT_AN_INTEGER = "ERR value is not an integer or out of range"
 
 
 def error_of(error: KvError) -> RedisError:
-    """Make the reply for an error of our client."""
+    """Convert an exception of the shardkv client to the Redis error reply for it."""
     match error:
         case Maybe():
             return RedisError(f"MAYBE the write may have taken effect, or may still do so: {error}")
@@ -59,7 +60,8 @@ def error_of(error: KvError) -> RedisError:
 
 
 class CommandSpec(NamedTuple):
-    """A command: what does it, how many arguments it takes, and the role that it needs."""
+    """A command's table entry: its handler `do`, the `least` and `most` arguments that it takes, and the `role` that it
+    needs."""
 
     do: Callable[..., Any]
     least: int
@@ -73,7 +75,8 @@ class CommandSpec(NamedTuple):
 
 
 ANY = 1 << 20
-"""As the greatest number of arguments: only the length of the command is limited."""
+"""The value of `CommandSpec.most` for a command that takes any number of arguments. Only its total length is
+limited."""
 
 
 Results = Sequence[StepResult]
@@ -81,9 +84,13 @@ Results = Sequence[StepResult]
 
 
 class Action(NamedTuple):
-    """What a command does. `answer` makes the reply from the results of the steps. If `read` is GET or TTL, all steps only
-    read, and `GetStep`s need only what this call returns. `needs_ttl`: the reply says when a key expires. `loud`: the
-    library that sends it hides ordinary errors (`as_connection_error`)."""
+    """A Redis command translated into transaction `steps`, with the function `answer` that builds the reply from their
+    results.
+
+    If `read` is GET or TTL, all steps only read, and `GetStep`s need only what that method returns. `needs_ttl` means
+    that the reply says when a key expires. `loud` means that the library that sends the command hides ordinary errors
+    (see `as_connection_error`).
+    """
 
     steps: tuple[Step, ...]
     answer: Callable[[Results], Any]
@@ -93,8 +100,8 @@ class Action(NamedTuple):
 
 
 class QueuedCommand(NamedTuple):
-    """A command between MULTI and EXEC. If it is `on_keys`, `do` makes its action. Otherwise `do` gets the connection first,
-    and returns the reply."""
+    """A command that is queued between MULTI and EXEC. If it is `on_keys`, `do` builds its `Action`. Otherwise `do`
+    takes the connection as its first argument, and returns the reply."""
 
     do: Callable[..., Any]
     words: Sequence[bytes]
@@ -102,10 +109,12 @@ class QueuedCommand(NamedTuple):
 
 
 def as_connection_error(reply: Any) -> Any:
-    """Make the reply of a `loud` action.
+    """Turn a MAYBE, CLUSTERDOWN or TRYAGAIN error into a LOADING error, for a `loud` action. Other replies are
+    unchanged.
 
-    After an ordinary error django-redis reads, adds and writes, and so loses counts. To redis-py, LOADING is a failed
-    connection, and django-redis passes that on."""
+    After an ordinary error django-redis falls back to reading, adding and writing, and so loses counts. To redis-py,
+    LOADING is a failed connection, and django-redis passes that on.
+    """
     if isinstance(reply, RedisError) and str(reply).startswith(("MAYBE", "CLUSTERDOWN", "TRYAGAIN")):
         return RedisError(f"LOADING {reply}")
     return reply
@@ -129,7 +138,7 @@ def arity_error(name: bytes) -> RedisError:
 REPLY_BYTES = 8 << 20
 """The most bytes of values in the replies that are made together."""
 WORD_BYTES = 128
-"""What each argument, or key of a reply, counts in addition to its bytes. It takes about so much memory."""
+"""The approximate memory overhead of each argument, or key of a reply, in addition to its own bytes."""
 
 
 def size_of(words: Sequence[bytes]) -> int:
@@ -138,7 +147,7 @@ def size_of(words: Sequence[bytes]) -> int:
 
 
 def join_steps(steps: Sequence[Step]) -> Put | Transact:
-    """Join some steps into one command."""
+    """Combine `steps` into one write command: a plain `Put` if that is enough, otherwise a transaction."""
     if len(steps) == 1:
         step = steps[0]
         if isinstance(step, Transact):
