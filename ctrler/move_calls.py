@@ -1,6 +1,6 @@
 """The calls that move one shard, with their retries and the decoding of their replies.
 
-docs/reference/protocol.md lists the commands.
+docs/internals/protocol.md lists the commands.
 
 **The rule**: each step has the number of the change, and may be repeated by several controllers at the same time. If
 a group does not answer, the controller tries again for as long as it takes. In between it reads the change from the

@@ -1,6 +1,6 @@
 """How values and messages are encoded, on the network and on disk: as CBOR arrays.
 
-docs/reference/disk-format.md has positions, entries, memberships and the hard state, and docs/reference/protocol.md the
+docs/reference/disk-format.md has positions, entries, memberships and the hard state, and docs/internals/protocol.md the
 messages.
 
 **The rule of this module**: the decoder checks every type and every limit, and returns a complete value or raises

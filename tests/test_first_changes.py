@@ -1,4 +1,4 @@
-"""The first changes of CONTRIBUTING.md are made in a copy of the code, where their comments say, and then they are used."""
+"""Apply the exercises of docs/internals/first-changes.md to a copy of the code, and check that they work."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ import pytest
 from tests.tidy_rules import LINKED
 
 ROOT = Path(__file__).parents[1]
-PAGE = (ROOT / "CONTRIBUTING.md").read_text(encoding="utf-8")
+PAGE = (ROOT / "docs/internals/first-changes.md").read_text(encoding="utf-8")
 
 NOTHING_LOST = """
 import shardkv

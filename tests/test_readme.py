@@ -121,14 +121,17 @@ def test_it_leads_from_an_empty_folder_to_the_demo_and_its_examples(tmp_path: Pa
     assert "b'Ada'" in said
 
 
-def test_its_figures_are_those_of_the_pages_that_it_links() -> None:
-    section = (ROOT / "README.md").read_text().partition("\n[Measured](")[2].partition("\n## ")[0]
-    measured = (ROOT / section.partition("#")[0]).read_text()
-    claims = [line for line in section.splitlines() if "puts/s" in line or line.startswith("When ")]
-    assert len(claims) == 2
-    for claim in claims:
-        figures = re.findall(r"\d[\d,.]*\d", claim)
-        assert figures and set(figures) <= set(re.findall(r"\d[\d,.]*\d", measured)), claim
+def test_its_figures_are_those_of_the_page_that_it_links() -> None:
+    link, _, section = (ROOT / "README.md").read_text().partition("\n[Measured](")[2].partition(")")
+    measured = (ROOT / link).read_text()
+    rows = re.findall(r"^\| (put|get)s from (one|64) .* \| ([\d,]+) \| ([\d,]+) \|$", section, re.MULTILINE)
+    assert len(rows) == 3
+    for call, tasks, *claimed in rows:
+        (exact,) = re.findall(rf"\| asyncio, {tasks} tasks? \| {call} \| ([\d,]+) \| etcd \| ([\d,]+) ", measured)
+        for claim, figure in zip(claimed, exact, strict=True):
+            assert int(claim.replace(",", "")) == pytest.approx(int(figure.replace(",", "")), rel=0.05)
+    pause = int(re.findall(r"is killed \| median (\d+) ms", measured)[0])
+    assert int(re.findall(r"pause for about (\d+) ms", section)[0]) == pytest.approx(pause, rel=0.05)
 
 
 def test_the_picture_of_the_demo_is_a_run_that_passed_and_loads_nothing() -> None:

@@ -1,6 +1,6 @@
 """The format of what goes over a connection. This module only converts bytes and values; it uses no socket.
 
-docs/reference/protocol.md describes frames, the handshake, and what follows it.
+docs/internals/protocol.md describes frames, the handshake, and what follows it.
 
 **The rules**: the length of a frame is checked before memory is used. In all versions, the fields of the handshake keep
 their places and meanings, new fields are added at the end, and unknown fields are ignored. So any two programs can tell

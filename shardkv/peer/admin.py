@@ -1,6 +1,6 @@
 """The calls about a peer itself: its identity, its status, and the operator's commands.
 
-docs/reference/protocol.md has the calls, and `shardkv.peer.status` the keys of the status.
+docs/internals/protocol.md has the calls, and `shardkv.peer.status` the keys of the status.
 """
 
 from __future__ import annotations

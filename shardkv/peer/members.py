@@ -1,6 +1,6 @@
 """The calls about the members of a group: who they are and where, one more, one less.
 
-Both sides are here: what a peer answers, and how others ask. docs/reference/protocol.md has the calls, and
+Both sides are here: what a peer answers, and how others ask. docs/internals/protocol.md has the calls, and
 `shardkv.raftlog.member_rules` the rules.
 """
 

@@ -2,7 +2,7 @@
 
 `BACKUP_OPEN` confirms that this peer leads and serves the shard, waits until state/ has all of its changes, and
 begins a read transaction: the *view*. `BACKUP_PAGE` reads from it. The view stays right if the shard moves away or another
-peer becomes the leader. docs/reference/protocol.md has the arguments.
+peer becomes the leader. docs/internals/protocol.md has the arguments.
 
 **The rule**: a view has every write that was acknowledged before it was asked for. LMDB cannot reuse pages while a view is
 open, so state/ grows. Therefore a view ends if nobody reads it, if it is old, and if the disk is short of space.

@@ -18,7 +18,7 @@ class Code(IntEnum):
     """The first item of a reply. Each text begins with the fields that follow the code."""
 
     OK = 0
-    """The fields depend on the method and the command; see docs/reference/protocol.md."""
+    """The fields depend on the method and the command; see docs/internals/protocol.md."""
     NO_KEY = 1
     """[] The key is missing."""
     VERSION = 2

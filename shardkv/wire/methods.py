@@ -1,6 +1,6 @@
 """The table of methods: for each call, who may make it, how it is served, and what its arguments must be.
 
-`shardkv.ctrler.methods` adds the rows of the controllers. docs/reference/protocol.md says what the calls do.
+`shardkv.ctrler.methods` adds the rows of the controllers. docs/internals/protocol.md says what the calls do.
 
 **The rule**: no code gets the arguments of a request before its row has checked them (`shardkv.peer.calls`), and none checks
 them again. What depends on the state is left to whoever answers, for example whether the cluster has such a shard. So is the

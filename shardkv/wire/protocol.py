@@ -1,6 +1,6 @@
 """The requests to a group's peers, and the commands in its log: their numbers and encoding.
 
-docs/reference/protocol.md has the arguments and replies of each method and command, and the order of the commands that
+docs/internals/protocol.md has the arguments and replies of each method and command, and the order of the commands that
 move a shard. Each command and each step of a transaction has one row in `COMMANDS` or `STEPS`; encoding, decoding and
 levels come from there. `shardkv.wire.limits` checks their fields. `shardkv.wire.codes` has the codes of replies, and
 `shardkv.wire.replies` decodes them.

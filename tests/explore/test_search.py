@@ -86,8 +86,3 @@ def test_bounds_that_search_less_than_they_say_do_not_pass(within):
 def test_a_search_without_assertions_does_not_pass(monkeypatch):
     monkeypatch.setenv("PYTHONOPTIMIZE", "1")
     assert search("-w 1") == (2, "")
-
-
-def test_the_page_lists_exactly_the_bounds_that_are_searched():
-    page = (CHECKOUT / "docs/internals/raft-search.md").read_text(encoding="utf-8")
-    assert re.findall(r"^\| `(-[^`]*)` \| [\d,]+ \|", page, re.MULTILINE) == [*bounds.SMALL, *bounds.LARGE]

@@ -113,17 +113,13 @@ class Table(NamedTuple):
 MEASURE = "python -m tests.measure."
 TABLES = {
     "python": Table(f"{MEASURE}compare --only cluster --only folder --rounds 3 --seconds 1"),
-    "shared": Table(f"{MEASURE}compare --only shared --rounds 3 --seconds 1"),
     "bulk": Table(f"{MEASURE}compare --only bulk --clients --rounds 2 --seconds 1"),
     "servers": Table(
         "shardkv bench kv --against etcd --operations put,get --clients 1,64,512 --rounds 3 --seconds 1 --json", servers
     ),
-    "locks": Table(f"{MEASURE}locks"),
     "recovery": Table("shardkv bench recovery --parts fail-over --trials 12 --json", recovery),
     "restart": Table(f"{MEASURE}restart"),
     "questions": Table(f"{MEASURE}questions 200000"),
-    "pause": Table(f"{MEASURE}pause"),
-    "slow-links": Table(f"{MEASURE}slow_links"),
     "controllers": Table(
         "shardkv bench controllers --networks reliable --down nobody,follower --rounds 2 --json", controllers
     ),
@@ -131,8 +127,6 @@ TABLES = {
     "demo": Table(f"{MEASURE}demo_picture", page=None),
     "inspect": Table(f"{MEASURE}inspect_picture", page=None),
     "failure": Table(f"{MEASURE}failure_picture", page=None),
-    # Last, because it takes nearly as long as all others together. It has no wall time, so other work may run meanwhile.
-    "most-groups": Table(f"{MEASURE}many_groups 400:16384"),
 }
 
 
@@ -154,25 +148,33 @@ def write_block(name: str, file: Path, text: str) -> None:
     file.write_text(page[: place.start] + text + page[place.stop :], encoding="utf-8")
 
 
+def rounded(figure: str) -> str:
+    """Round a figure of a table to two significant digits."""
+    value = float(figure.replace(",", ""))
+    return f"{float(f'{value:.2g}'):,.0f}"
+
+
 def headlines(page: str) -> str:
-    """The README's figures, from the tables of this page. Ratios are ranges, because rounds differ by over a quarter."""
+    """Return the README's figures, rounded from the tables `python` and `recovery` of this page."""
     python, pauses = block("python", page), block("recovery", page)
     rows = [[cell.strip(" *") for cell in line.split("|")[1:-1]] for line in as_printed(python).splitlines()]
-    found = {(source, call, beside): (rate, spread) for source, call, rate, beside, _, _, spread in rows}
-
-    def speed(source: str, call: str) -> str:
-        rate, spread = found[source, call, "etcd"]
-        return f"{rate} {call}s/s ({spread} times etcd)"
-
-    many, one = "asyncio, 64 tasks", "asyncio, one task"
+    rates = {(source, call): (ours, theirs) for source, call, ours, beside, theirs, _, _ in rows if beside == "etcd"}
+    loads = {
+        "puts from one asyncio task": ("asyncio, one task", "put"),
+        "puts from 64 tasks": ("asyncio, 64 tasks", "put"),
+        "gets from 64 tasks": ("asyncio, 64 tasks", "get"),
+    }
+    table = markdown(
+        ("per second", "shardkv", "etcd"), ((name, *map(rounded, rates[load])) for name, load in loads.items())
+    )
     versions = " and ".join(dict.fromkeys(re.findall(r"[Vv]ersion (\d+\.\d+\.\d+)", python + pauses)))
     cores = " and ".join(dict.fromkeys(re.findall(r"(\d+) cores", python + pauses)))
-    (pause,) = re.findall(r"\| is killed \| median (\d+ ms)", pauses)
+    (pause,) = re.findall(r"\| is killed \| median (\d+) ms", pauses)
     return (
-        f"[Measured]({PERFORMANCE}#from-a-python-program) on {cores} cores with version {versions}, three peers in a group, "
-        "and every write synced:\n"
-        f"64 asyncio tasks reach {speed(many, 'put')} and {speed(many, 'get')}, one task {speed(one, 'put')}.\n"
-        f"When a leader is killed, [writes pause]({PERFORMANCE}#recovery) for {pause} (the median)."
+        f"[Measured]({PERFORMANCE}) with version {versions} on {cores} cores, with three peers and every write synced:\n\n"
+        f"{table}\n\n"
+        "etcd was called through the Python library aetcd, which is its bottleneck here.\n"
+        f"When shardkv's leader is killed, writes pause for about {rounded(pause)} ms."
     )
 
 

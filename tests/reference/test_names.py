@@ -67,7 +67,8 @@ def unknown_calls(text: str) -> list[str]:
 
 
 def test_no_page_names_a_command_that_does_not_exist() -> None:
-    pages = {name: text for name, text in TODAY.items() if name != "CONTRIBUTING.md"}  # its reader adds a command
+    exercises = "docs/internals/first-changes.md"  # its reader adds a command
+    pages = {name: text for name, text in TODAY.items() if name != exercises}
     assert not {name: wrong for name, text in pages.items() if (wrong := unknown_calls(text))}
 
 

@@ -48,6 +48,15 @@ def test_the_readme_has_the_figures_of_the_tables():
     assert block("headlines", (ROOT / README).read_text()) == headlines((ROOT / PERFORMANCE).read_text())
 
 
+def test_the_headlines_are_rounded_to_two_digits():
+    assert [figures.rounded(figure) for figure in ("7", "533", "27,867", "1,234,567")] == [
+        "7",
+        "530",
+        "28,000",
+        "1,200,000",
+    ]
+
+
 @pytest.mark.medium
 def test_a_table_is_written_with_its_headline_and_one_that_fails_stays(pages):
     before = (pages / PERFORMANCE).read_text()
@@ -64,7 +73,7 @@ def test_a_table_is_written_with_its_headline_and_one_that_fails_stays(pages):
     assert written.endswith("| is killed | median 777 ms, at most 888 ms |")
     assert figures.machine(machine_facts(pages)) in written
     assert after.replace(written, block("recovery", before)) == before, "other tables keep their machines"
-    assert "for 777 ms (the median)" in (pages / README).read_text()
+    assert "for about 780 ms" in (pages / README).read_text()
     assert not list((pages / "build").iterdir())
 
 
