@@ -21,7 +21,8 @@ QUEUE_MAX = 256
 REPEATS_MAX = 64
 """The most calls that may wait for one change. When another arrives, the oldest is told to ask again."""
 WANTED_S = 2 * ATTEMPT_MAX_S
-"""The silence after which a waiting change is dropped. A client that still wants it repeats its request sooner."""
+"""How long a waiting change is kept after its client last asked for it. A client that still wants it repeats its
+request sooner."""
 
 
 class QueueFull(Exception):

@@ -26,7 +26,7 @@ CLEAN = remote_step("config.cleaned", "what was moved away is deleted everywhere
 DELETES_AT_ONCE = 16
 """The most shards that are cleaned up at the same time."""
 DELETE_S = 1.0
-"""The wait for a group to do a task, before the task is left for a later try."""
+"""How long to wait for a group to do a cleanup task, before the task is left for a later try."""
 
 
 class Cleaner:

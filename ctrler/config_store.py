@@ -80,11 +80,13 @@ class Cancel(IntEnum):
 
     NO = 0
     SILENCE = 1
-    """By a controller, because a target took no shard for too long or a group has lost its data. It acts like `YES`."""
+    """Cancelled by a controller, because a target did not accept a shard for too long or a group has lost its data. It
+    acts like `YES`."""
     YES = 2
-    """By an operator. Each shard returns to its source, unless its target serves it already."""
+    """Cancelled by an operator. Each shard returns to its source, unless its target serves it already."""
     ACCEPT_LOSS = 3
-    """By an operator. A shard returns even if its silent target may have served it. What was written there is lost."""
+    """Cancelled by an operator who accepts data loss. A shard returns to its source even if its silent target may have
+    served it. What was written there is lost."""
 
 
 class Change(NamedTuple):

@@ -80,7 +80,7 @@ CONFIRM_GROUP_S = 0.5
 
 
 class NotRunning(Refused):
-    """The change that was to be cancelled does not run."""
+    """The change that was to be cancelled is not running."""
 
 
 class Status(NamedTuple):
@@ -160,7 +160,8 @@ class Controller:
         self._progress = ChangeProgress(warn)
         self._posts = 0
         self._change_scope = trio.CancelScope()
-        """The scope of the present attempt. If it is cancelled, the controller reads from the store how to go on."""
+        """The cancel scope of the current attempt. If it is cancelled, the controller reads from the store how to go
+        on."""
         self._causes: dict[int, str] = {}
         """The last change that this controller has cancelled on its own, as {num: reason}."""
 
@@ -424,7 +425,8 @@ class Controller:
                 raise Refused(f"group {gid} cannot leave: it is the last one, and holds keys")
 
     async def _before_post(self, old: ShardConfig, new: ShardConfig) -> None:
-        """Prepare to post a change that is no repair. Raise `Refused` for a first one if a group holds earlier shards.
+        """Prepare to post a change that is not a repair. Raise `Refused` for the first change if a group holds earlier
+        shards.
 
         A repair that was listed but never posted is removed. Otherwise the new change could get its number, and be
         mistaken for it.
@@ -435,7 +437,8 @@ class Controller:
             await self.change_repairs(lambda repairs: repairs.up_to_config(old.num))
 
     async def _admit(self, gid: int) -> None:
-        """Raise `Refused` if a joining group cannot run at the cluster's level, or only others answer at its addresses.
+        """Raise `Refused` if a joining group cannot run at the cluster's level, or if only other groups answer at its
+        addresses.
 
         A group that does not answer may join, and its shards then wait for it.
         """
@@ -529,7 +532,8 @@ class Controller:
         await self.cancel(Cancel.SILENCE, num=num)
 
     async def cancel_if_involves(self, state: ConfigState, gids: Collection[int]) -> bool:
-        """Cancel the change that runs in `state` if one of `gids` joins, or gets or gives a shard. Return whether so."""
+        """Cancel the change that runs in `state` if one of `gids` joins, or gets or gives a shard. Return whether it
+        involves one of them."""
         if (change := state.running) is None:
             return False
         old, new = state.current, change.config
@@ -567,9 +571,9 @@ class Controller:
         return num_of(await self._finish(posted))
 
     async def change_repairs(self, change: Callable[[Repairs], Repairs]) -> None:
-        """Replace the record `repairs` by `change(record)`. After a failed or unconfirmed write, `change` is called again.
+        """Replace the record `repairs` by `change(record)`.
 
-        It may then get its own result.
+        After a failed or unconfirmed write, `change` is called again, possibly on its own earlier result.
         """
         await self.records.update(REPAIRS, lambda value: pack_repairs(change(unpack_repairs(value))))
 

@@ -166,8 +166,8 @@ class Copier:
             # A copy stops pausing once it has sent the shard's initial size or has started again: it must then catch up.
             if copy.is_throttled:
                 await self._live_rest.wait()
-            # Frozen shards go first, but only for a limited time. So long a wait is not this copy's fault, and must not
-            # make it fall back.
+            # Frozen shards go first, but only for a limited time. Such a long wait is not this copy's fault, and must
+            # not make it fall back.
             if not await self._limit.yield_to_frozen_shards((calls.source.gid, calls.target.gid)):
                 copy.page_waited()
             return self._live_rest if copy.is_throttled else None

@@ -67,7 +67,8 @@ SENT_TIMES = 3
 LOSSES_MAX = 3
 """The number of restarts, because the source lost track of the changed keys, at which a live copy falls back."""
 NOTE_EVERY_S = 3.0
-"""The interval of NOTEs in a live copy. They make a restarted peer track changed keys again, in case it comes to lead."""
+"""The interval at which a live copy repeats the NOTE command. That makes a restarted peer of the source track changed
+keys again, in case it becomes the leader."""
 URGENT_PAGES = 4
 """The most pages with which a copy may catch up just before its freeze. Other copies wait meanwhile."""
 FROZEN_BYTES = 2 << 20
@@ -77,7 +78,7 @@ LAST_PAGE_BYTES = FROZEN_BYTES // 4
 COPIES_AT_ONCE = 2
 """The number of refused copies of a shard after which the controller pauses before each further one."""
 COPY_PAUSE_S = (1.0, 60.0)
-"""The first and the longest of those pauses. The pause doubles with each refusal."""
+"""The first and the longest pause before a refused copy is retried. The pause doubles with each refusal."""
 
 _ROW_BYTES = 25
 """The approximate overhead of a row in a page, beyond its key and value."""
@@ -293,7 +294,8 @@ class CopyProgress:
     def page_sent(self, page: ShardPage, position: bytes, staged: int | None, full_bytes: int) -> None:
         """Record that `page` was sent, and that the target is at `position`.
 
-        `staged` is the bytes that the target has, or None if it did not say. `full_bytes` is the present limit of a page.
+        `staged` is the bytes that the target has, or None if it did not say. `full_bytes` is the current size limit of
+        a page.
         """
         taken = position == page.last  # the target has this page, perhaps from a try whose reply was lost
         self.position = position

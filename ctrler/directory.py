@@ -60,7 +60,7 @@ def _merge_addresses(
 
 
 class GroupDirectory:
-    """The keeper of each group's addresses and identity, and the maker of its clients.
+    """The store of each group's addresses and identity, and the factory for its clients.
 
     `group_of` makes a plain client, and new identities are derived from the random `nonce`. `Controller` describes the
     other arguments.

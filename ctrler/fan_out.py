@@ -13,7 +13,7 @@ from shardkv.errors import Refused, Unavailable
 T = TypeVar("T")
 
 BATCHES_MAX = 16
-"""The most batches of `in_batches`. So its total time does not grow with the number of groups."""
+"""The maximum number of batches in `in_batches`, so that its total time does not grow with the number of groups."""
 
 
 async def for_all(items: Iterable[T], work: Callable[[T], Awaitable[object]]) -> None:

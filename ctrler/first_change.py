@@ -34,7 +34,8 @@ REBUILD_ADVICE = (
 )
 """The end of the refusal of a first configuration, if a group has held shards."""
 UNLESS_COPYING = "if `shardkv up --from FOLDER` is filling this cluster, let it finish, or run it again if it has ended"
-"""The first advice in that refusal. A group that `shardkv up --from` is filling looks like one that lost its controllers."""
+"""The first advice in the refusal of a first configuration. A group that `shardkv up --from` is filling looks like one
+that lost its controllers."""
 CATCH_UP_S = 2.0
 """The time that a lagging peer gets to show all its shards of the first configuration, before its group counts as used."""
 

@@ -34,7 +34,7 @@ from shardkv.wire.replies import OK_FIELDS, Reply, ShardStatus, decode_reply, st
 ANSWER_S = 1.0
 """The first timeout of a call to a group. The controller then checks that the change still runs, and tries again."""
 ANSWER_MAX_S = 8.0
-"""The limit up to which that timeout doubles, so that a slow group can finish its work."""
+"""The limit up to which the timeout of a call to a group doubles, so that a slow group can finish its work."""
 
 _BRING_SHARDS = encoded_prefixes(lambda kind: kind.cls in (InstallChunk, LiveChunk, Install))
 _DELETE = encoded_prefixes(lambda kind: kind.cls is DeleteShard)
@@ -67,7 +67,8 @@ class ShardGroup(Protocol):
 
 
 async def held_shards(group: ShardGroup, deadline_s: float, attempt_s: float) -> Reply:
-    """Return any peer's reply to STATUS. It leaves out absent shards, unless it runs an earlier release.
+    """Ask any peer of `group` for the status of the shards that it holds, and return the reply. The reply leaves out
+    absent shards, unless the peer runs an earlier release.
 
     Raises `Unavailable` if no peer answers.
     """

@@ -2,24 +2,25 @@
 
 Anybody with the cluster's files can start an empty group with the number of a running one.
 
-From feature level 6 on, a group has an *identity*: a random number in its state. The controllers store it with the group's
-addresses.
+From feature level 6 on, a group has an *identity*: a random number in its state. The controllers store it with the
+group's addresses.
 
-* A group gets its identity before its first shard. An older group gets one at the upgrade, if it holds the shards that the
-  configuration gives it. A group keeps its first identity forever, so the step can be repeated, also by rebuilt controllers.
-* Anybody may report addresses under a number that is not a member's. So a join, a rebuild or a recovery first removes the
-  stored peers that are not of the group which it names (`foreign_peers`). That needs an answer from a named peer.
+* A group gets its identity before its first shard. An older group gets one at the upgrade, if it holds the shards that
+  the configuration gives it. A group keeps its first identity forever, so the step can be repeated, even by rebuilt
+  controllers.
+* Anybody may report addresses under a number that is not a member's. So a join, a rebuild or a recovery first removes
+  the stored peers that are not of the group which it names (`foreign_peers`). That needs an answer from a named peer.
   `shardkv.ctrler.rebuild_peers` decides which peers a rebuild names.
-* New addresses of a member are accepted only if a peer at one of them shows the member's identity. If the member has none
-  yet, as just after its join, the group at the known addresses is given one first. Until then, a second group that reports
-  under this number can still take the joining group's place, if that one does not answer. This is safe, because
+* New addresses of a member are accepted only if a peer at one of them shows the member's identity. If the member has
+  none yet, as just after its join, the group at the known addresses is given one first. Until then, a second group that
+  reports under this number can still take the joining group's place, if that one does not answer. This is safe, because
   only one gets the identity, and only if it holds the shards that the configuration gives it.
 * The commands that copy and install a shard name the identity, so another group at the same addresses refuses them. The
-  command that withdraws a shard after a cancel names it too. Otherwise an empty group could answer "I do not have it", and
-  the shard's old group would serve an outdated copy.
+  command that withdraws a shard after a cancel names it too. Otherwise an empty group could answer "I do not have it",
+  and the shard's old group would serve an outdated copy.
 
-**The rule**: an identity reserves a group number only while its group is a member. After the group has left, a new group may
-join with the same number.
+**The rule**: an identity reserves a group number only while its group is a member. After the group has left, a new
+group may join with the same number.
 """
 
 from __future__ import annotations
@@ -59,18 +60,18 @@ async def any_has_identity(peers: Iterable[ShardGroup], identity: int) -> bool:
 
 @dataclass
 class GroupView:
-    """What one peer says about its group. It may lag, and a peer of an old release tells less."""
+    """What one peer says about its group. It may lag, and a peer of an old release reports less."""
 
     addresses: set[str]
-    """Its own address, and those that it has for the members."""
+    """The peer's own address, and the addresses that it has for the members."""
     members: tuple[int, ...] = ()
     """The members' numbers; none if it does not know them."""
     identity: int | None = None
-    """0 if it has none, and None if it has not answered."""
+    """The group's identity: 0 if it has none, and None if the peer has not answered."""
 
     @property
     def has_answered(self) -> bool:
-        """Whether it has told its identity or the members."""
+        """Whether the peer has reported its group's identity or members."""
         return self.identity is not None or bool(self.members)
 
     def is_same_group(self, other: GroupView) -> bool | None:
@@ -83,7 +84,8 @@ class GroupView:
 
 
 async def group_views(addresses: Iterable[str], peer_at: Callable[[str], ShardGroup]) -> dict[str, GroupView]:
-    """Ask the peers at these addresses concurrently, for at most `ANSWER_S`. A silent one's view has only its address."""
+    """Ask the peers at these addresses concurrently, for at most `ANSWER_S`. The view of a peer that does not answer
+    has only its address."""
     views = {address: GroupView({address}) for address in addresses}
 
     async def ask(address: str, method: Method) -> None:
@@ -106,7 +108,8 @@ async def foreign_peers(
 ) -> set[str]:
     """Return the names in `known`, {peer name: address}, that are not of the same group as the peers at `named`.
 
-    A peer counts as the group's own unless an answer speaks against it: it reports its address only once after its start.
+    A peer counts as the group's own unless an answer contradicts that, because a peer reports its address only once
+    after its start.
     """
     unnamed = {name: address for name, address in known.items() if address not in named}
     if not unnamed:
