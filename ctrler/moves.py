@@ -33,9 +33,10 @@ from shardkv.wire.limits import MAX_PAGE_BYTES
 from shardkv.wire.shard_copy import summary_without_source
 
 KEEP_S = 5.0
-"""The wait for a source to keep a shard. After that the change ends without its answer, and the cleanup tells it later."""
+"""How long to wait for a source to confirm that it keeps a shard. After that the change ends without its answer, and
+the cleanup tells it later."""
 LOSS_S = 5.0
-"""The wait for a target after a cancel that accepts loss. It applies once per group, not to each shard."""
+"""How long to wait for a target after a cancel that accepts data loss. It applies once per group, not to each shard."""
 STAGED_S = 1.0
 """The interval of probes for a shard of the first configuration that `shardkv up --from` has partly copied."""
 

@@ -47,11 +47,13 @@ from shardkv.wire.protocol import ListShards, Method, encode_command
 from shardkv.wire.replies import Holding, Holdings, decode_reply, holdings_of, level_in, ok_fields, reason_of
 
 GROUP_S = 10.0
-"""The wait of a repair for each answer of a group."""
+"""How long a rebuild or a recovery waits for each answer of a group."""
 HEAR_S = 5.0
-"""The wait for more groups to call, if some shards have no known owner. Running peers call every two seconds."""
+"""How long a rebuild waits for more groups to call, if some shards have no known owner. Running peers call every two
+seconds."""
 LOST_S = 2.0
-"""The wait for a group that the operator declares lost. If it answers with shards, the command is refused."""
+"""How long to wait for an answer from a group that the operator declares lost. If it answers with shards, the command
+is refused."""
 
 _COPIES = (State.SERVING, State.FROZEN)
 
@@ -65,7 +67,8 @@ class OwnerUnknown(Refused):
 
 
 def format_numbers(word: str, numbers: Collection[int]) -> str:
-    """Name things for a message, as in "group 1" or "shards 0, 4, 5". After the lowest 20, only count the rest."""
+    """Format `numbers` after the noun `word` for a message, as in "group 1" or "shards 0, 4, 5". Only the lowest 20 are
+    listed, and the rest are counted."""
     ordered = sorted(numbers)
     more = f" and {len(ordered) - 20} more" if len(ordered) > 20 else ""
     noun = word if len(ordered) == 1 else f"{word}s"
@@ -187,7 +190,7 @@ def _owner(shard: int, records: Mapping[int, Holding], asked: Collection[int], l
 
     Raises `Refused` if one group serves the shard while another has a copy that is as new or newer.
     """
-    # A shard that is deleted, or has only partly arrived, is no copy.
+    # A shard that is deleted, or has only partly arrived, does not count as a copy.
     copies = {gid: record for gid, record in records.items() if record.state in _COPIES}
     if not copies:
         return None

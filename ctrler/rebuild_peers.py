@@ -1,7 +1,7 @@
 """Where a rebuild looks for the groups, when the operator's files and the peers that call may disagree.
 
-The files may be old, so a peer's own word counts more. But a group that has left may still run, and call under a number
-that another has got since. If the rebuild asked the wrong one, healthy shards would look lost.
+The files may be old, so a peer's own report takes precedence. But a group that has left may still run, and call under a
+number that another group has taken since. If the rebuild asked the wrong one, healthy shards would look lost.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ class RebuildPeers:
         self.hinted: dict[int, dict[str, str]] = {}
         """The addresses to which other groups have sent shards."""
         self._views: dict[int, dict[str, GroupView]] = {}
-        """What `require_one_group` has last heard at each address of a number."""
+        """The latest answers that `require_one_group` has collected, as {gid: {address: view}}."""
 
     def gids(self) -> set[int]:
         """Return the numbers of all groups that are known by now."""
@@ -46,19 +46,22 @@ class RebuildPeers:
         return addresses
 
     def all_addresses(self, gid: int) -> tuple[str, ...]:
-        """Return every address that is known for this number, also those that seem outdated: they may only be slow."""
+        """Return every address that is known for `gid`, including those that seem outdated: their peers may only be
+        slow."""
         sources = (self.of(gid), self._used_groups.get(gid, {}), self._named.get(gid, {}))
         return tuple(dict.fromkeys(chain(*(source.values() for source in sources), self._callers.get(gid, ()))))
 
     def _outdated(self, gid: int) -> set[str]:
-        """Return the addresses that are silent, and that no answer names. Some peer must show an identity or members."""
+        """Return the addresses of `gid` that did not answer, and that no answering peer lists. The result is empty
+        unless some peer has reported an identity or members."""
         views = self._views.get(gid, {})
         if not any(view.identity or view.members for view in views.values()):
             return set()
         return views.keys() - {at for view in views.values() if view.has_answered for at in view.addresses}
 
     async def require_one_group(self, gid: int) -> None:
-        """Raise `Refused` if two groups answer under this number. Ask only if some address is not in the files."""
+        """Raise `Refused` if two different groups answer under the number `gid`. The peers are asked only if some known
+        address is not in the operator's files."""
         addresses = set(self.all_addresses(gid))
         if addresses == set(self._named.get(gid, {}).values()):
             return
@@ -77,7 +80,8 @@ class RebuildPeers:
                 )
 
     def require_named_group(self, gid: int) -> None:
-        """For a group without any copy of a shard, raise `Refused` if it shares no address with the one in the files."""
+        """Raise `Refused` if the group that answers as `gid` shares no address with the one in the operator's files.
+        Call this for a group that holds no copy of any shard."""
         named = sorted(self._named.get(gid, {}).values())
         if named and self._outdated(gid).issuperset(named):
             answering = [at for at, view in self._views[gid].items() if view.has_answered]

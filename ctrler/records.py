@@ -96,7 +96,8 @@ class Records:
     async def try_put(self, key: str, value: bytes, version: int) -> int | None:
         """Write a record if it still has this `version`, and return its new version.
 
-        Returns None if the write failed or its outcome is unknown. The caller must then read again, and decide anew.
+        Returns None if the write failed or its outcome is unknown. The caller must then read the record again before it
+        decides what to do.
         """
         try:
             return await self.store.put(key, value, version)

@@ -1,13 +1,14 @@
 """The controllers' part of `shardkv recover`, which brings the shards of lost groups back in other groups.
 
-1. **Retire** the lost groups. Clients no longer get their addresses, and their peers end when they call. A running change
-   that needs them is cancelled, and ends without them. From level 8 on the same write stores the operator's request. Other
-   requests for these groups are refused from then on, unless this one is cancelled.
+1. **Retire** the lost groups. Clients no longer get their addresses, and their peers end when they call. A running
+   change that needs them is cancelled, and ends without them. From level 8 on the same write stores the operator's
+   request. Other requests for these groups are refused from then on, unless this one is cancelled.
 2. **Post** a change in which they leave. It is a repair (`shardkv.ctrler.repairs`).
-3. The operator's program has the keys. It sends the commands of a move, and the controllers **pass them on**: only peers may
-   move shards. The change ends when the new groups serve all of them.
+3. The operator's program has the keys. It sends the commands of a move, and the controllers **pass them on**: only
+   peers may move shards. The change ends when the new groups serve all of them.
 
-**The rule**: a retired group never comes back, also if the change is cancelled. Its shards then wait for the next recovery.
+**The rule**: a retired group never comes back, even if the change is cancelled. Its shards then wait for the next
+recovery.
 """
 
 from __future__ import annotations
@@ -76,7 +77,7 @@ async def recorded_recoveries(controller: Controller) -> list[RecordedRecovery]:
     for asked in requests:
         outcome = await controller.records.outcome_of(asked.id)
         repairs = controller.repairs()
-        # The outcome cannot tell this: a request gets none if its groups are no members, and so need no change.
+        # The outcome cannot tell this: a request gets none if its groups are not members, and so need no change.
         done = state.members.isdisjoint(asked.lost)
         # A request has an outcome once it has ended. Before that its change runs, or is not posted and has number 0.
         if outcome is not None:

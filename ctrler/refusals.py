@@ -1,4 +1,4 @@
-"""The controllers' refusals on which callers act: each writer beside its reader.
+"""The texts of the controllers' refusals on which callers act, with the functions that format and recognize them.
 
 **The rule**: replies and stored outcomes carry only the text of a refusal, without a code, so these words must never
 change.
@@ -15,7 +15,8 @@ CANCELLED_EARLY = f"it {_WAS_CANCELLED} before it began"
 
 
 def cancelled_text(num: int, cause: str) -> str:
-    """Word the refusal of a posted change. `cause` says why a controller cancelled it, and is empty if an operator did."""
+    """Format the refusal of the posted change `num`, which was cancelled. `cause` says why a controller cancelled it,
+    and is empty if an operator did."""
     return f"change {num} {_WAS_CANCELLED}" + (f": {cause}" if cause else "")
 
 
@@ -35,7 +36,7 @@ def is_cancelled_refusal(reason: str) -> bool:
 
 
 def format_no_answer(groups: str, limit_s: float, advice: str) -> str:
-    """Word the refusal of a rebuild because `groups`, such as "groups 1, 2", did not answer within `limit_s`."""
+    """Format the refusal of a rebuild because `groups`, such as "groups 1, 2", did not answer within `limit_s`."""
     return f"{_NO_ANSWER} {groups} in {limit_s:g} s: {advice}"
 
 

@@ -99,7 +99,7 @@ class MoveShard(NamedTuple):
     shard: int
     """The shard that moves."""
     gid: int
-    """Its target."""
+    """The group that gets the shard."""
 
 
 class Upgrade(NamedTuple):
@@ -111,7 +111,7 @@ class Upgrade(NamedTuple):
     request_id: bytes
     """The id that identifies repeats. An empty one matches none."""
     level: int
-    """The level that the cluster shall have."""
+    """The feature level to which the cluster is to be raised."""
 
 
 class RebuildConfig(NamedTuple):
@@ -141,7 +141,8 @@ class Query(NamedTuple):
     """A request for a configuration, and the addresses of its groups."""
 
     num: int | None
-    """Its number. None asks for the current one, and for the next one if a change runs."""
+    """The configuration's number. None asks for the current configuration, and for the next one if a change is
+    running."""
 
 
 class GetStatus(NamedTuple):
@@ -158,7 +159,7 @@ class GetHistory(NamedTuple):
 
 
 class GetRequestState(NamedTuple):
-    """A question whether a change waits, runs, is done or was cancelled (REQUEST)."""
+    """A request for the state of a change: whether it is waiting, running, done or cancelled (REQUEST)."""
 
     request_id: bytes
     """The id with which the client asked for the change."""
@@ -215,7 +216,7 @@ class ReportMembers(NamedTuple):
     addresses: dict[str, str]
     """The addresses of some or all of its peers, by name."""
     members: Sequence[int]
-    """The numbers of the group's present peers."""
+    """The numbers of the group's current peers."""
     next_peer: int
     """The number of its next new peer. Lower ones outside `members` were removed, so their addresses are forgotten."""
 

@@ -71,7 +71,8 @@ class RunningChange:
             await self._read()
 
     async def record_install(self, shard: int) -> None:
-        """Store that an INSTALL may be sent, or raise as `_read` does. Calls that arrive during a write share the next."""
+        """Store that an INSTALL may be sent, or raise as `_read` does. Calls that arrive during a write share the next
+        write."""
         self._asked.add(shard)
         async with self._turn:
             while shard not in self._change.installs:

@@ -23,7 +23,8 @@ FRESH_S = 10.0
 
 
 class ShardSizes:
-    """A cache of the sources' answers. A wrong size can slow a move down, but loses no data."""
+    """A cache of the shard sizes that the source groups report. A wrong size can slow a move down, but loses no
+    data."""
 
     def __init__(self, stored: StoredChange) -> None:
         self._stored = stored

@@ -27,7 +27,7 @@ OWN = remote_step("upgrade.controllers", "the controllers take a higher level")
 GROUP = remote_step("upgrade.group", "a group is told the cluster's level")
 
 GROUP_S = 10.0
-"""The wait for a group to raise its level. Changes wait meanwhile."""
+"""How long to wait for a group to raise its level. Changes wait meanwhile."""
 
 
 async def raise_group(group: ShardGroup, level: int, deadline_s: float, attempt_s: float = ATTEMPT_S) -> None:
@@ -74,7 +74,7 @@ async def raise_cluster(own: Level, groups: Sequence[ShardGroup], level: int) ->
 
 
 def upgrade_refusal(reply: Reply, group: ShardGroup, level: int) -> str:
-    """Word why the group's `reply` refuses `level`. Return "" if it has taken the level."""
+    """Return a message that says why `group` has refused `level` in its `reply`, or "" if it has taken the level."""
     if reply.code is Code.OK:
         return ""
     why = reason_of(reply) if reply.code is Code.REFUSED else "it has a peer whose program does not know levels"
