@@ -98,7 +98,8 @@ class Overview(NamedTuple):
     """The reply to OVERVIEW: the groups' addresses, and the controllers' unfinished work."""
 
     pending_work: str
-    """The way to the first configuration, "rebuild" or "restore". Empty if there is one, or if a join may make it."""
+    """How the first configuration must be made: "rebuild" or "restore". Empty if a configuration exists, or if a join
+    may make it."""
     source: str
     """The name of the backup if a restore is unfinished, otherwise empty."""
     peers: Addresses
@@ -126,9 +127,10 @@ DEADLINE_S = 10.0
 CHANGE_DEADLINE_S = 60.0
 """The default deadline of a change."""
 CHANGE_ATTEMPT_S = 5.0
-"""The wait for one controller's reply to a change, before the client asks another."""
+"""How long the client waits for one controller's reply to a change, before it asks another."""
 CHANGE_RESEND_S = 0.1
-"""The silence after which the client sends a change again, in case the request or the reply was lost."""
+"""How long the client waits without a reply before it sends a change again, in case the request or the reply was
+lost."""
 HISTORY_PAGE = 50
 """The number of past configurations per call. They fit into one reply even with the most shards."""
 
@@ -381,7 +383,8 @@ class ControllerClient:
                 raise
 
     async def status(self, *, deadline_s: float | None = DEADLINE_S) -> dict[str, Any]:
-        """Return the progress of the changes and of the cleanup. The module's docstring lists the keys, under STATUS."""
+        """Return the progress of the changes and of the cleanup. The docstring of `shardkv.ctrler.methods` lists the
+        keys, under STATUS."""
         return _decode_status(await self._call(Control.STATUS, [], 1, deadline_s))
 
     async def history(
@@ -403,8 +406,8 @@ class ControllerClient:
 async def upgrade(client: ControllerClient, level: int, deadline_s: float | None = CHANGE_DEADLINE_S) -> None:
     """Raise the controllers and all groups to `level` (`shardkv.ctrler.upgrade`).
 
-    The caller must have checked that the programs of all peers support it. Raises `Refused`, `Maybe` or `Unavailable`, and
-    may be called again after each.
+    The caller must have checked that the programs of all peers support it. Raises `Refused`, `Maybe` or `Unavailable`,
+    and may be called again after any of them.
     """
     await client._call(Control.UPGRADE, [client.request_id(), level], 1, deadline_s, CHANGE_ATTEMPT_S, CHANGE_RESEND_S)
 

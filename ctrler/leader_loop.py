@@ -42,7 +42,8 @@ from shardkv.wire.replies import decode_reply, number_of, reason_of
 CLEAN_S = 2.0
 """The first pause before an incomplete cleanup is tried again."""
 CLEAN_MAX_S = 10.0
-"""The limit up to which that pause doubles. After a cancel, a shard may stay frozen until the next try."""
+"""The limit up to which the pause between tries of the cleanup doubles. After a cancel, a shard may stay frozen until
+the next try."""
 IDLE_S = 10.0
 """The interval at which an idle leader looks for an unfinished change that another controller has posted."""
 
@@ -77,9 +78,10 @@ class LeaderLoop:
         self._log = log
         self.queue: ChangeQueue[Call] = ChangeQueue(is_gone=lambda call: call.request.gone)
         self._wake = trio.Event()
-        """The end of the leader's idle wait: a change was queued, or a group has reported its addresses."""
+        """The event that ends the leader's idle wait: a change was queued, or a group has reported its addresses."""
         self._reported = trio.Event()
-        """The event of a group's report, at which the cleanup beside a running change tries again at once."""
+        """The event that is set when a group reports its addresses. It makes the cleanup that runs during a change try
+        again at once."""
         self._pause_s = CLEAN_S
         self.state_is_current = False
         """Whether this peer leads and has applied all earlier leaders' writes. Frequent requests then need no majority."""

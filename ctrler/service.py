@@ -83,7 +83,8 @@ from shardkv.wire.protocol import Method
 from shardkv.wire.replies import OK_FIELDS, decode_reply, versioned_of
 
 SERVING_MAX = 16
-"""The most direct requests of one token in progress; further ones must try later. Administrators have no limit."""
+"""The maximum number of direct requests in progress for one access token; further ones are told to try later.
+Administrators have no limit."""
 
 
 def _read_record(machine: VersionedMachine, view: ReadTxn, key: str) -> bytes | None:
@@ -165,7 +166,8 @@ class ControllerService:
         self._used_groups: dict[int, dict[str, str]] = {}
         """The groups whose peers have said that they once held shards, with those peers' addresses."""
         self._callers: dict[int, list[str]] = {}
-        """The last addresses of those peers, by gid, also if another has called under the same name since."""
+        """The latest addresses from which the peers of `_used_groups` have called, by gid, even if another peer has
+        since called under the same name."""
         self.controller = Controller(
             LocalStore(group, machine),
             group_of,
@@ -341,8 +343,8 @@ class ControllerService:
         except QueueFull:
             call.reply(error(Code.MAYBE, "too many changes wait; ask again"))  # a repeat may find room
             return
-        # A token may have only so many unanswered calls, and resting calls do not count. Otherwise the repeats would use up
-        # that limit, and the operator could neither ask about the change nor cancel it.
+        # A token may have only a limited number of unanswered calls, and resting calls do not count. Otherwise the
+        # repeats would use up that limit, and the operator could neither ask about the change nor cancel it.
         call.rest(resting=True)
         if added.displaced is not None:
             added.displaced.reply(error(Code.MAYBE, "it was asked for again since"))

@@ -1,7 +1,7 @@
 """The queue of committed entries that are not applied yet.
 
 One turn of the node applies only some of them, so that the peer goes on sending and answering heartbeats, however much
-work its clients have ordered.
+work its clients have requested.
 """
 
 from __future__ import annotations
@@ -16,7 +16,8 @@ from shardkv.raftlog.rsm import Rsm
 from shardkv.raftlog.types import Entry
 
 BACKLOG_BYTES, BACKLOG_S = 8 << 20, 1.0
-"""A backlog is long if it has more bytes than this, or has not been empty for more seconds."""
+"""A backlog is long if it has more than `BACKLOG_BYTES` bytes, or has not been empty for more than `BACKLOG_S`
+seconds."""
 
 
 class _BacklogNode(Protocol):
@@ -37,7 +38,7 @@ class Backlog:
         self._since = 0.0
         """When the queue was last empty."""
         self._until: float | None = None
-        """When the present turn stops applying entries. None until it has begun its first one."""
+        """When the current turn stops applying entries. None until it has begun its first one."""
 
     def begin_turn(self) -> None:
         """Renew the allowance of time for applying entries."""

@@ -3,11 +3,11 @@
 **The rule of this module**: the log is compacted only up to a position that has been flushed. So after a crash the log
 still has every entry that state/ lacks.
 
-**Compaction has two steps.** First, the log begins later. This saves memory, and the next start reads less. Second,
-the old entries are deleted from the disk. The second step waits while another peer still needs them: a live peer that
-is behind, or one that is getting a snapshot. Otherwise a slow follower would need the next snapshot as soon as it had
-installed the last one. Followers keep these entries too (`Heartbeat.keep_from`), so a new leader can go on without
-sending a snapshot.
+**Compaction has two steps.** First, the log's base moves forward. This saves memory, and the next start reads less.
+Second, the old entries are deleted from the disk. The second step waits while another peer still needs them: a live
+peer that is behind, or one that is getting a snapshot. Otherwise a slow follower would need the next snapshot as soon
+as it had installed the last one. Followers keep these entries too (`Heartbeat.keep_from`), so a new leader can go on
+without sending a snapshot.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ BACKGROUND_S = 0.05
 
 
 class _MaintenanceNode(Protocol):
-    """What `Maintenance` uses of their node."""
+    """What `Maintenance` uses of its node."""
 
     core: RaftCore
     rsm: Rsm
@@ -97,7 +97,7 @@ class Maintenance:
         return int.from_bytes(first_row[0], "big") if first_row else self._node.core.state.log.base.index + 1
 
     def flushing_s(self) -> float:
-        """Return for how many seconds the present flush has been running, or 0 if there is none."""
+        """Return for how many seconds the current flush has been running, or 0 if there is none."""
         return 0.0 if self._node.rsm.flushing is None else self._node.clock() - self._flush_began
 
     def work(self) -> None:

@@ -89,9 +89,9 @@ def _retry_key(operation: Operation) -> tuple[str, bytes]:
 class InFlightOperations:
     """The operations under way, for which a client's retry can wait instead of being added to the log again.
 
-    Otherwise a group whose replies come after its clients' timeouts would stay that slow for ever. It is used only for
-    operations with a session, and for idempotent ones. Other operations are never joined, because two equal ones are two
-    writes.
+    Otherwise a group whose replies come after its clients' timeouts would stay that slow forever. It is used only for
+    operations with a session, and for idempotent ones. Other operations are never joined, because two equal ones are
+    two writes.
     """
 
     def __init__(self) -> None:
@@ -147,7 +147,7 @@ class Rsm:
         self.on_state_hash: Callable[[LogId, bytes], None] | None = None
         """Called with the position and the state's hash wherever peers compare them (`shardkv.raftlog.integrity`)."""
         self.on_applied: Callable[[], None] | None = None
-        """Called after each entry. A test's audit of a restart waits with it for the end of the replay."""
+        """Called after each entry is applied. A test's audit of a restart uses it to wait for the end of the replay."""
         self.record_flush: Callable[[ReadTxn, Sequence[Entry], Layers, Callable[[], None]], None] | None = None
         """A hook that keeps a record of each flush, called inside its transaction on the writer's thread. It gets the state
         before the flush, the entries applied since, their effects, and the function that writes these, which it must
