@@ -59,7 +59,7 @@ def get(key: str | bytes) -> GetStep:
 
 
 def put(key: str | bytes, value: bytes, *, ttl: float | timedelta | str | None = None) -> SetStep:
-    """Store a value. With `ttl`, the key expires after so many seconds."""
+    """Store a value. With `ttl`, the key expires after that many seconds."""
     return SetStep(key_bytes(key), value_bytes(value), KEEP_TTL if ttl == KEEP else ttl_ms(ttl))
 
 
@@ -79,7 +79,7 @@ def append(key: str | bytes, value: bytes) -> AppendStep:
 
 
 def expire(key: str | bytes, ttl: float | timedelta | None) -> ExpireStep:
-    """Let a key expire after so many seconds; None means never. Its version stays the same."""
+    """Make a key expire after `ttl` seconds; None means never. Its version stays the same."""
     return ExpireStep(key_bytes(key), ttl_ms(ttl))
 
 

@@ -23,7 +23,7 @@ from shardkv.raftlog.net.access import HIDDEN
 
 TOML_BYTES = 4 << 20
 TOML_DEPTH = 16
-"""Of lists and tables inside each other, and of the parts of a dotted key."""
+"""The deepest nesting of lists and tables in a TOML file, and the most parts of a dotted key."""
 TOKEN_FILE_BYTES = 4 << 10
 
 
@@ -32,7 +32,7 @@ class BadText(ValueError):
 
 
 class BadLine(BadText):
-    """The message names the line."""
+    """A `BadText` whose message names the line."""
 
 
 # --- text ------------------------------------------------------------------------------------------------------------
@@ -142,7 +142,9 @@ def _known_size(stream: BinaryIO) -> int:
 def _encoding_of(head: bytes) -> str:
     """Detect the encoding.
 
-    Without a mark, UTF-16 shows by the zero beside its first character: all our formats begin with ASCII."""
+    Without a byte order mark, UTF-16 is recognized by the zero byte beside its first character: all our formats begin
+    with ASCII.
+    """
     for mark, encoding in _MARKS:
         if head.startswith(mark):
             return encoding
@@ -159,8 +161,8 @@ def _size_text(size: int) -> str:
 
 
 def open_private(path: Path) -> TextIO:
-    """Open a page or a report to write it anew. It may show keys and values, so a file has mode 0600 before it gets its first
-    byte. A terminal or a pipe stays as it is. Raises `OSError`."""
+    """Open a page or a report for writing, and truncate it. It may show keys and values, so a file gets mode 0600
+    before the first byte is written. A terminal or a pipe stays as it is. Raises `OSError`."""
     return open(path, "w", encoding="utf-8", errors="backslashreplace", opener=_private_opener)
 
 
@@ -221,10 +223,11 @@ def parse_toml(text: str) -> dict[str, Any]:
 
 
 def without_secrets(text: str) -> str:
-    """Make text from a user's file fit for a message.
+    """Return `text` from a user's file with possible secrets redacted, for use in a message.
 
-    People paste secrets anywhere, and messages go to logs. So each word that may be a part of a token (hex digits) or of a
-    private key (base64) is replaced. Sizes and IPv6 addresses stay."""
+    People paste secrets anywhere, and messages go to logs. So each word that may be a part of a token (hex digits) or
+    of a private key (base64) is replaced. Sizes and IPv6 addresses stay.
+    """
 
     def checked(word: re.Match[str]) -> str:
         if word[0].isdecimal() and len(word[0]) <= 14:

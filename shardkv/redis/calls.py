@@ -33,9 +33,9 @@ from shardkv.wire.protocol import Check, DeleteStep, ExpireStep, GetStep, Method
 from shardkv.wire.replies import as_read, statuses_of
 
 CURSORS = 4096
-"""How many places of unfinished SCANs a peer remembers."""
+"""How many cursors of unfinished SCANs a peer remembers."""
 CURSOR_BITS = 53
-"""Some clients keep a cursor as a number of JavaScript."""
+"""The size of a SCAN cursor. Some clients keep it in a JavaScript number, which is exact only up to 53 bits."""
 SCAN_ROWS = 1000
 """The most keys that one SCAN looks at."""
 PARTS = 32
@@ -45,7 +45,7 @@ REFRESH_S = 1.0
 
 
 class _KeySearch:
-    """The keys of a database that match a pattern."""
+    """A paged search for the keys of one Redis database that match a glob pattern."""
 
     def __init__(self, pattern: bytes, database: int) -> None:
         begin, self._matches = glob(pattern)
@@ -97,12 +97,13 @@ async def _delete_keys(client: Client, keys: tuple[bytes, ...]) -> None:
 
 
 class KeyCalls:
-    """Commands that need several calls of a client, and are not atomic. The functions in `table` get the client first,
-    and the `database` by its name."""
+    """The handlers of the commands that need several calls of a client, and are not atomic. The functions in `table`
+    take the client first, and `database` as a keyword."""
 
     def __init__(self) -> None:
         self._cursors: OrderedDict[int, tuple[int, bytes, int]] = OrderedDict()
-        """Where each SCAN continues: in which shard, and from which key on. And the cursor before."""
+        """For each SCAN cursor: the shard and the key at which it continues, and the previous cursor of the same
+        scan."""
         self._random = SystemRandom()
         self.table: dict[bytes, CommandSpec] = {
             b"KEYS": CommandSpec(self.keys, 1, 1, Role.READ),
@@ -163,7 +164,8 @@ class KeyCalls:
         return shard, start
 
     def _new_cursor(self, shard: int, start: bytes, before: int) -> int:
-        """Draw a new cursor for a place. Each SCAN has its own numbers, so it cannot make another one's invalid."""
+        """Create a random cursor that continues at the key `start` of `shard`. Each SCAN has its own cursors, so it
+        cannot invalidate another's."""
         # Never 0, which means that the scan has ended.
         number = self._random.getrandbits(CURSOR_BITS) | 1
         self._cursors[number] = shard, start, before
@@ -189,7 +191,7 @@ class KeyCalls:
         return counts[database] if database else max(sum(keys.values()) - (counts.total() - counts[0]), 0)
 
     async def flush(self, client: Client, *how: bytes, database: int | None = 0) -> str:
-        """Do FLUSHDB: delete the keys that exist now. Without a database, FLUSHALL."""
+        """Do FLUSHDB: delete the keys that exist now in `database`. If that is None, do FLUSHALL."""
         if [*map(bytes.upper, how)] not in ([], [b"SYNC"], [b"ASYNC"]):
             raise RedisError(SYNTAX)
         try:
@@ -216,7 +218,10 @@ class KeyCalls:
                         raise error
 
     async def extend(self, client: Client, key: bytes, token: bytes, ttl: bytes, replace: bytes = b"0") -> int:
-        """Do the script that adds to the time of a lock, if it is still the caller's and has one."""
+        """Run the script that extends a lock: add `ttl` ms to the ttl of `key`, or replace the ttl if `replace` is "1".
+
+        Returns 1, or 0 if the key does not have the value `token`, has no ttl, or has changed meanwhile.
+        """
         row = as_read((await client._transact(Transact((), (GetStep(key),)))).results[0])
         if row is None or row.value != token or row.ttl_ms is None:
             return 0

@@ -48,21 +48,25 @@ from shardkv.wire.replies import KeyRead, as_number, as_outcome, as_read
 
 
 class _ExpiryClock(NamedTuple):
-    """The time of day in ms, and the level of this peer's group."""
+    """The two functions that expiry commands need: one returns the wall time in ms, and the other the feature level of
+    this peer's group."""
 
     wall_ms: Callable[[], int]
     level: Callable[[], int]
 
     @property
     def supports_absolute_times(self) -> bool:
-        """Whether groups can compare the times of keys, and take and tell them as times of day."""
+        """Whether the feature level has the steps for conditional expiry, and for setting and reading an expiry as a
+        wall time."""
         return self.level() >= features.EXPIRY_STEPS
 
 
 def key_commands(wall_ms: Callable[[], int], level: Callable[[], int] = lambda: LEVEL) -> dict[bytes, CommandSpec]:
-    """Return the commands that become an `Action`.
+    """Return the table of the commands that become an `Action`, by name.
 
-    `wall_ms` is the time of day: some say when a key expires, not how soon. `level` is that of this peer's group."""
+    `wall_ms` returns the wall time, which the commands with absolute expiry times need. `level` returns the feature
+    level of this peer's group.
+    """
     read, write = Role.READ, Role.WRITE
     clock = _ExpiryClock(wall_ms, level)
     return {
@@ -133,7 +137,7 @@ def _first_number(found: Results) -> int:
 
 
 def checks_held(found: Results) -> int:
-    """Return whether the checks of the first step held, as a number."""
+    """Return 1 if the checks of the first step, a nested transaction, held; otherwise 0."""
     return int(as_outcome(found[0]).held)
 
 
@@ -195,9 +199,10 @@ def _ttl_action(key: bytes, shown: Callable[[int], int]) -> Action:
 
 
 def _expiretime_action(clock: _ExpiryClock, key: bytes, shown: Callable[[int], int]) -> Action:
-    """Make the action that tells the time of day at which a key expires.
+    """Make the action of EXPIRETIME or PEXPIRETIME, which replies with the wall time at which a key expires.
 
-    The group's time is exact, but counts only if it agrees with our clock."""
+    The expiry in the group's time is exact, but is used only if it agrees with this peer's clock.
+    """
 
     def answer(found: Results) -> int:
         row = as_read(found[0])
@@ -215,7 +220,7 @@ def _expiretime_action(clock: _ExpiryClock, key: bytes, shown: Callable[[int], i
 
 
 class _Condition(NamedTuple):
-    """When to write: if the check holds, or if it does not."""
+    """The condition of a write: it happens if `check` passes or, with `holds=False`, if it fails."""
 
     check: Check
     holds: bool = True
@@ -243,9 +248,10 @@ _EXPIRE_OPTIONS = {b"NX": IF_LASTING, b"XX": IF_EXPIRING, b"GT": IF_LATER, b"LT"
 
 
 def _parse_options(kinds: dict[bytes, str], options: Sequence[bytes]) -> dict[str, tuple[bytes, bytes]]:
-    """Return the option of each kind that is given, and its argument.
+    """Parse a command's `options` into {kind: (option, argument)}. `kinds` maps each allowed option to its kind.
 
-    It may be repeated, but excludes the others of its kind."""
+    An option may be repeated, but two different options of one kind raise `RedisError`.
+    """
     given: dict[str, tuple[bytes, bytes]] = {}
     words = iter(options)
     for word in map(bytes.upper, words):
@@ -259,9 +265,11 @@ def _parse_options(kinds: dict[bytes, str], options: Sequence[bytes]) -> dict[st
 def _parse_expiry(
     clock: _ExpiryClock, name: str, unit: bytes, text: bytes, least_ms: int = 1
 ) -> tuple[int, int | None]:
-    """Parse an expiry.
+    """Parse the expiry `text`, whose `unit` is EX, PX, EXAT or PXAT.
 
-    Return the ms until then (0 if it has come), and its time of day if one is named and groups take it."""
+    Returns the ms until then (0 if it has passed), and its wall time. That is None unless the expiry is absolute, in
+    the future, and supported by the feature level.
+    """
     ms = parse_integer(text) * (1000 if unit[:2] == b"EX" else 1)
     is_time_of_day = unit[2:] == b"AT"
     ttl_ms = ms - clock.wall_ms() if is_time_of_day else ms
@@ -301,7 +309,7 @@ def _set(clock: _ExpiryClock, name: str, key: bytes, value: bytes, *options: byt
 
 
 def set_if_equal(key: bytes, value: bytes, old: bytes, *ttl: bytes) -> Action:
-    """Make the action of SET with IFEQ, and perhaps with EX or PX. Those need no clock."""
+    """Make the action of `SET key value IFEQ old`. `ttl` may add EX or PX with its argument; these need no clock."""
     return _set(_ExpiryClock(int, int), "set", key, value, b"IFEQ", old, *ttl)
 
 
@@ -371,6 +379,6 @@ def _expire(clock: _ExpiryClock, name: str, unit: bytes, key: bytes, text: bytes
 
 
 def _persist(key: bytes) -> Action:
-    """Make the action of PERSIST, which replies whether the key was to expire."""
+    """Make the action of PERSIST, which removes a key's ttl and replies whether it had one."""
     steps = (GetStep(key), ExpireStep(key, None))
     return Action(steps, lambda found: int((row := as_read(found[0])) is not None and row.ttl_ms is not None))

@@ -31,7 +31,7 @@ from shardkv.wire.protocol import Check, Transact
 
 
 class _Runner(Protocol):
-    """What these commands use of `shardkv.redis.server.RedisServer`, which describes the methods."""
+    """The part of `shardkv.redis.server.RedisServer` that these commands use. That class describes the methods."""
 
     def check_role(self, connection: Connection, needed: Role) -> None: ...
     def start_action(self, connection: Connection, action: Action) -> None: ...

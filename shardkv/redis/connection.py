@@ -21,21 +21,24 @@ from shardkv.redis.protocol import CommandReader, encode
 
 READABLE, WRITABLE = select.POLLIN, select.POLLOUT  # epoll has the same numbers, but macOS lacks its names
 TOGETHER, TOGETHER_BYTES = 64, 256 << 10
-"""The most commands of one connection, and their bytes, that are done together."""
+"""The most pipelined commands of one connection that are done as one batch, and the limit on their bytes."""
 UNREAD_TIMES = 8
-"""Replies to writes and ECHO cannot wait. With them, so many times `unread_all_max` may be unread."""
+"""The hard limit on unread replies, as a multiple of `unread_all_max`. Replies to writes and ECHO cannot be held back,
+so they may exceed the soft limit."""
 PLACE_S = 3.0
-"""A long command that has no place after this time is refused. Its client would soon give up, and send it again."""
+"""How long a long command waits for a slot before it is refused. Its client would soon give up, and send it again."""
 ARRIVING_S = 1.0
-"""A long command that has not arrived after this time gives its place to the next one. Then only `BufferLimit` limits it."""
+"""How long a long command may take to arrive before it gives up its slot to the next one. Then only `BufferLimit`
+limits it."""
 STRANGER_COMMANDS = 16
-"""A client that has sent so many commands, and has not proved a token, is disconnected."""
+"""How many commands a client may send without authenticating before it is disconnected."""
 
 
 class BufferLimit:
-    """A limit on the bytes that all connections keep together.
+    """A limit on the bytes that all connections buffer together.
 
-    Above the limit, the token that keeps most loses the connection that has kept some for longest."""
+    Above the limit, the token that buffers the most loses a connection: the one that has been buffering the longest.
+    """
 
     def __init__(self, most: int) -> None:
         self._most = most
@@ -63,7 +66,8 @@ class BufferLimit:
 
 
 class UnreadReplyLimit(BufferLimit):
-    """Replies that clients have not read. Above `enough` bytes, the large reads of tokens that have such replies wait."""
+    """A limit on the replies that clients have not read yet. Above `enough` bytes in total, the large reads of the
+    tokens with unread replies must wait."""
 
     def __init__(self, enough: int) -> None:
         super().__init__(UNREAD_TIMES * enough)
@@ -77,7 +81,7 @@ class UnreadReplyLimit(BufferLimit):
         super().record_size(connection, size)
 
     def connections_over_limit(self) -> list[Connection]:
-        """List the connections with unread replies, if those are above the limit."""
+        """List the connections that have unread replies if their total is above the soft limit; otherwise []."""
         return list(self._sizes) if sum(self._sizes.values()) > self._enough else []
 
     def is_full(self, token: bytes) -> bool:
@@ -90,8 +94,8 @@ class UnreadReplyLimit(BufferLimit):
             await self._waiting.park()
 
     def close_stalled(self) -> None:
-        """Close connections above the limit: those of the token that keeps most, if they made no progress since the last
-        call."""
+        """If the total is above the soft limit, close the connections of the token that buffers the most, unless they
+        have made progress since the last call."""
         for connection in self._heaviest_token_connections() if self.connections_over_limit() else ():
             if connection.stalled:
                 self._close(connection, "reads nothing")
@@ -100,7 +104,7 @@ class UnreadReplyLimit(BufferLimit):
 
 
 class ServerInterface(Protocol):
-    """What a connection uses of its `RedisServer`."""
+    """The part of its `RedisServer` that a connection uses."""
 
     epoll: select.epoll  # type: ignore[name-defined, unused-ignore]
     troubles: ProblemRateLimiter
@@ -108,7 +112,8 @@ class ServerInterface(Protocol):
     unread: UnreadReplyLimit
 
     def begin(self, connection: Connection, words: list[bytes]) -> None:
-        """Do a command, or begin it: then the connection is busy."""
+        """Run the command `words`. It either adds its reply at once, or marks the connection as busy until it has
+        finished."""
         ...
 
     def start_actions(self, connection: Connection, actions: Sequence[Action]) -> None:
@@ -116,19 +121,19 @@ class ServerInterface(Protocol):
         ...
 
     def continue_soon(self, connection: Connection) -> None:
-        """Let the connection `process_commands`, but not now."""
+        """Schedule a call of the connection's `process_commands`, outside the current call."""
         ...
 
     def wait_for_slot(self, connection: Connection, scope: trio.CancelScope) -> None:
-        """Let the connection `acquire_slot` for a long command."""
+        """Start a task that runs the connection's `acquire_slot` for a long command."""
         ...
 
 
 class Connection:
-    """One client. Its commands are done in order.
+    """The connection of one Redis client. Its commands are done in order.
 
-    Invariant: no command begins while one is being done, or while replies wait for the client. But in the second case we
-    go on reading, because many clients send a whole pipeline before they read.
+    Invariant: no command begins while another is in progress, or while replies wait for the client to read them. In the
+    second case the connection still reads input, because many clients send a whole pipeline before they read.
     """
 
     def __init__(self, server: ServerInterface, fd: int, number: int) -> None:
@@ -136,28 +141,28 @@ class Connection:
         self.fd = fd
         self.number = number
         self.client: Client
-        """The client that sends its commands to other peers, once it has proved a token."""
+        """The shardkv client that sends this connection's commands to other peers. It is set on authentication."""
         self.reader = CommandReader()
         self.protocol = 2
         self.database = 0
         self.name = b""
         self.token = b""
-        """The id of the token that it has proved."""
+        """The id of the token with which the client has authenticated."""
         self.known = trio.Event()
-        """Set when it has proved a token, or is closed."""
+        """The event that is set when the client has authenticated, or the connection is closed."""
         self.closed = trio.Event()
         self.busy = False
         """Whether a command is being done."""
         self.resumes = False
         """Whether the server is about to call `process_commands`."""
         self.ends = False
-        """Whether to close it when everything is sent."""
+        """Whether to close the connection once all replies are sent."""
         self.queued: list[QueuedCommand] | None = None
-        """The commands since MULTI."""
+        """The commands queued since MULTI; None outside MULTI."""
         self.queued_bytes = 0
-        """How many bytes they have."""
+        """The size of the queued commands, in bytes."""
         self.broken = False
-        """Whether one of them was wrong."""
+        """Whether a command since MULTI was rejected, so that EXEC must abort."""
         self.watched: dict[bytes, int] = {}
         """The versions of the keys that the client watches; 0 if they were missing."""
         self.failed_watches = 0
@@ -165,28 +170,30 @@ class Connection:
         self.stalled = False
         """Whether no byte came or went since `UnreadReplyLimit.close_stalled`."""
         self._ahead = bytearray()
-        """What came while replies waited. The reader gets it in pieces, as from the socket."""
+        """The input that arrived while replies were waiting to be sent. It is fed to the reader in pieces, as if from
+        the socket."""
         self._all_read = False
-        """Whether the client sends nothing more, but may still read."""
+        """Whether the client has closed its sending side. It may still read."""
         self.one_by_one: list[Action] = []
-        """Reads that were too large together. They come before the next command."""
+        """Reads whose replies were too large as one batch. They are redone one at a time, before the next command."""
         self._next: list[bytes] | None = None
-        """A command that was given back."""
+        """The command that `push_back` has returned to the input."""
         self._replies: list[bytes] = []
         self._rest: bytes | memoryview = b""
-        """What the socket did not take yet."""
+        """The reply bytes that the socket has not accepted yet."""
         self._rest_bytes = 0
-        """How much memory that takes: all of it is kept until the last byte is sent."""
+        """The size of the buffer behind `_rest`. All of it stays in memory until the last byte is sent."""
         self._tries = 0
-        """How many commands it has sent before it proved a token."""
+        """How many commands the client has sent before authenticating."""
         self._events = READABLE
         self._long: trio.CancelScope | None = None
-        """If the incomplete command is long: the scope in which it has a place, or waits for one."""
+        """The cancel scope in which an incomplete long command holds or awaits a slot; None if there is no such
+        command."""
         self._moved = trio.lowlevel.ParkingLot()
-        """Here `acquire_slot` waits until that command has arrived, and then until it is done."""
+        """The parking lot where `acquire_slot` waits until the long command has arrived, and then until it is done."""
 
     def close(self, why: str = "") -> None:
-        """Close it soon. Commands that are being done still take effect."""
+        """Mark the connection for closing, and log `why` if it is given. Commands in progress still take effect."""
         if why:
             self.server.troubles(f"a Redis client was disconnected: {why}", why)
         self._rest = b""
@@ -239,7 +246,7 @@ class Connection:
         if self._next:
             size += size_of(self._next)
         if not self.closed.is_set():
-            # The server forgets a closed one, which would then count for ever.
+            # The server forgets a closed one, which would then count forever.
             self.server.arriving.record_size(self, size)
 
     def _resume(self) -> None:
@@ -247,7 +254,8 @@ class Connection:
         self.server.continue_soon(self)
 
     def process_commands(self) -> None:
-        """Do the next commands, until one has to wait, the client does not take the replies, or others have their turn."""
+        """Run the next commands, until one has to wait, the client stops reading replies, or this connection's turn is
+        used up."""
         self.resumes = False
         self.flush()
         # The client has not taken its replies, so no command may begin. Skip the last `flush` too: if that sent the rest,
@@ -304,7 +312,11 @@ class Connection:
         return words
 
     async def acquire_slot(self, places: trio.Semaphore, scope: trio.CancelScope) -> None:
-        """Go on with a long command when there is a place, and keep that until the command is done."""
+        """Wait for a slot in `places`, resume reading the long command, and hold the slot until it is done.
+
+        The slot is released early if the command takes longer than `ARRIVING_S` to arrive. If none is free within
+        `PLACE_S`, the command is dropped.
+        """
         with scope, trio.move_on_after(PLACE_S) as waiting:
             async with places:
                 await trio.lowlevel.checkpoint_if_cancelled()

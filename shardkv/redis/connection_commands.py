@@ -1,4 +1,4 @@
-"""The commands that need no key, and nothing of the port but their own connection."""
+"""The Redis commands that involve no key, and no state of the server except their own connection."""
 
 from __future__ import annotations
 

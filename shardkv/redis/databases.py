@@ -9,7 +9,8 @@ from shardkv.wire.protocol import Step, Transact
 
 DATABASES = 16
 OTHERS = b"__redis_db"
-"""All prefixes begin with this. They have no braces, so a key's {tag} still chooses its shard."""
+"""The common beginning of the key prefixes of databases 1 and up. They have no braces, so a key's {tag} still chooses
+its shard."""
 _PREFIXES = [b"", *(b"%b%d:" % (OTHERS, number) for number in range(1, DATABASES))]
 _NUMBERS = {prefix: number for number, prefix in enumerate(_PREFIXES)}
 
@@ -25,7 +26,7 @@ def parse_database(text: bytes) -> int:
 
 
 def prefix_of(database: int) -> bytes:
-    """Return what the keys of a database begin with, in the cluster."""
+    """Return the prefix under which the keys of the Redis database number `database` are stored in the cluster."""
     return _PREFIXES[database]
 
 
@@ -35,7 +36,7 @@ def database_of(key: bytes) -> int:
 
 
 def in_database(action: Action, database: int) -> Action:
-    """Return the action with the keys that it has in the cluster."""
+    """Return `action` with the prefix of `database` added to each of its keys."""
     return action._replace(steps=_prefixed(action.steps, _PREFIXES[database])) if database else action
 
 

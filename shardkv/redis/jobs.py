@@ -1,4 +1,4 @@
-"""How a client does actions, and reads keys for WATCH and for the MULTI of a reader."""
+"""Runs actions through a shardkv client. It also reads keys for WATCH, and for the MULTI of a read-only token."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ from shardkv.wire.replies import (
 KEYS_TOGETHER = 64
 """How many keys to read at a time."""
 STEPS_TOGETHER = 128
-"""The most steps in one transaction, unless they must be one."""
+"""The most steps that a job puts into one transaction. A nested transaction counts as one step, and is never split."""
 
 
 class ReplyTooLarge(RedisError):
@@ -45,10 +45,11 @@ class ReplyTooLarge(RedisError):
 
 
 async def _get_first_keys(client: Client, keys: Sequence[bytes]) -> list[KeyRead | None]:
-    """Return the results of `GetStep`s for the first keys, at least one.
+    """Read a prefix of `keys`, at least one key, and return what `GetStep`s would.
 
-    They are read at one moment, in one group, and have at most 1 MiB. (`Client.get_many` has no such limit.) Raises
-    `KvError`."""
+    The keys are read at one moment, in one group, and their values have at most 1 MiB. (`Client.get_many` has no such
+    limit.) Raises `KvError`.
+    """
     if len(keys) > 1:
         reply = await client._read(Method.GET_MANY, [list(keys)], keys[0])
         if rows := read_result(reply, reads_of):  # empty if this group does not serve the first key
@@ -59,10 +60,12 @@ async def _get_first_keys(client: Client, keys: Sequence[bytes]) -> list[KeyRead
 
 
 class Job:
-    """Some actions that a client does at once. In each shard their steps are a transaction, in the order of the actions.
-    There is no order between shards, so several actions that write must be in one. Only steps that are transactions
-    themselves are all or nothing across several keys. When `gone` returns true, nobody wants the replies, and nothing more
-    is read."""
+    """A batch of actions of one kind, which run through a shardkv client.
+
+    In each shard their steps form a transaction, in the order of the actions. There is no order between shards, so
+    several actions that write must be in one shard. Only steps that are transactions themselves are all or nothing
+    across several keys. When `gone` returns true, nobody wants the replies, and nothing more is read.
+    """
 
     def __init__(self, client: Client, actions: Sequence[Action], gone: Callable[[], bool] = lambda: False) -> None:
         self._client = client
@@ -73,7 +76,7 @@ class Job:
         self._errors: dict[int, KvError] = {}
         """The errors, by the numbers of the actions."""
         self._size = 0
-        """How many bytes of values it keeps."""
+        """The total size of the values that were read so far, in bytes."""
 
     async def replies(self) -> list[Any]:
         """Do the actions, and return their replies. Raises `ReplyTooLarge`."""
@@ -103,7 +106,7 @@ class Job:
         return replies
 
     def _read_batches(self) -> Iterator[list[int]]:
-        """Yield the numbers of the steps to read, some at a time. What has failed is left out."""
+        """Yield the indexes of the steps to read, in batches. The steps of actions that have failed are left out."""
         for at in range(0, len(self._steps), KEYS_TOGETHER):
             if self._gone():
                 return
@@ -111,10 +114,10 @@ class Job:
             yield [number for number in part if self._steps[number][0] not in self._errors]
 
     def _fail(self, owners: Iterable[int], error: KvError) -> None:
-        """Give these actions an error. If the outcome of one was unknown already, it stays so."""
+        """Record `error` for the actions with the indexes `owners`. An earlier `Maybe` is not replaced."""
         for owner in owners:
             if not isinstance(self._errors.get(owner), Maybe):
-                self._errors[owner] = error.with_traceback(None)  # which has this job: a cycle
+                self._errors[owner] = error.with_traceback(None)  # the traceback would form a cycle with this job
 
     async def _get_all(self) -> None:
         for part in self._read_batches():
@@ -229,8 +232,8 @@ async def read_watched_versions(client: Client, keys: Sequence[bytes]) -> dict[b
 
 
 async def read_atomically(client: Client, keys: Sequence[bytes]) -> list[KeyRead | None]:
-    """Return the results of `GetStep`s in one shard at one moment, without a write, and without the times until they
-    expire."""
+    """Read `keys`, which must be in one shard, at one moment and without a log entry. Returns what `GetStep`s would,
+    but without ttls."""
     shards = await client._shards()
     if len({shard_of(key_bytes(key), shards) for key in keys}) > 1:
         raise SeveralShards("the keys are in several shards")

@@ -91,10 +91,11 @@ def select(connection: Connection, number: bytes) -> str:
 
 
 def actions_of(connection: Connection, queued: Sequence[QueuedCommand]) -> list[Action]:
-    """Make the actions for EXEC.
+    """Convert the `queued` commands to the actions for EXEC.
 
-    A command with wrong arguments has no steps, and its reply is the error. A command about the connection has none either:
-    it is done when its reply is made, so only if the transaction was. Raises `Unsupported`."""
+    A command with wrong arguments has no steps, and its reply is the error. A command about the connection has no steps
+    either: it runs when its reply is built, and so only if the transaction has succeeded. Raises `Unsupported`.
+    """
     database, actions = connection.database, []
     for do, words, on_keys in queued:
         try:
@@ -125,7 +126,8 @@ async def execute(client: Client, queued: Sequence[Action], command: Transact) -
 
 
 async def execute_reads(client: Client, queued: Sequence[Action], keys: Sequence[bytes], versions: list[int]) -> Any:
-    """Answer EXEC without a write. The first keys are watched, and must have these versions. The others are the steps'."""
+    """Answer a read-only EXEC without a write. `keys` has the watched keys, which must still have `versions`, followed
+    by the keys of the steps."""
     rows = await read_atomically(client, keys)
     holds = [row.version if row else 0 for row in rows[: len(versions)]] == versions
     return build_replies(queued, rows[len(versions) :]) if holds else ABORTED

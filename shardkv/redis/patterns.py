@@ -13,17 +13,20 @@ from shardkv.redis.actions import (
 )
 
 PATTERN_BYTES = 1024
-"""The longest pattern. Much longer ones would stop the peer while they are read."""
+"""The longest pattern. Parsing a much longer one would stall the peer."""
 MATCH_WORK = 200_000
-"""Bytes of keys times bytes of the pattern, after which others have their turn. That takes at most about 1 ms."""
+"""The amount of matching after which other tasks may run, measured as bytes of keys times bytes of the pattern. It
+takes at most about 1 ms."""
 _SPECIAL = re.compile(rb"[*?\[\\]")
 _TOKEN = re.compile(rb"\*+|\?|\[(\^?(?:\\.|[^\]]-.|[^\]])*)\]?|\\?(.)", re.DOTALL)
 
 
 def glob(pattern: bytes) -> tuple[bytes, Callable[[bytes], Any]]:
-    """Return what all keys that match a pattern begin with, and a function that says whether such a key matches.
+    """Compile a Redis glob pattern. Returns the literal prefix of all matching keys, and a function that tests a key
+    with that prefix.
 
-    Patterns have `*`, `?`, `[abc]`, `[^abc]`, `[a-z]`, and a backslash before a character that stands for itself."""
+    Patterns have `*`, `?`, `[abc]`, `[^abc]`, `[a-z]`, and a backslash before a character that stands for itself.
+    """
     if len(pattern) > PATTERN_BYTES:
         raise RedisError(f"ERR a pattern has at most {PATTERN_BYTES} bytes")
     special = _SPECIAL.search(pattern)
@@ -35,7 +38,7 @@ def glob(pattern: bytes) -> tuple[bytes, Callable[[bytes], Any]]:
     if after_stars:
         *middle, last = after_stars
         # After a star, the first place where a piece fits is as good as any later one. Without `?>` some patterns would
-        # take for ever.
+        # take forever.
         expression += b"".join(b"(?>.*?%b)" % piece for piece in middle) + b".*" + last
         expression = b"(?=.)" + expression  # in Redis, only a single star matches the empty key
     return prefix, re.compile(expression, re.DOTALL).fullmatch
@@ -72,7 +75,7 @@ async def matching_keys(keys: Iterable[bytes], matches: Callable[[bytes], Any], 
 
 
 def _character_class(inside: bytes) -> bytes:
-    """Return the regular expression for what stands in brackets."""
+    """Translate the text `inside` a pattern's square brackets into a regular expression."""
     other = inside[:1] == b"^"
     ranges = b""
     for escaped, low, high in re.findall(rb"\\(.)|(.)(?:-(.))?", inside[other:], re.DOTALL):

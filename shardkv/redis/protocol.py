@@ -1,4 +1,4 @@
-"""RESP2 and RESP3: commands from the bytes that Redis' clients send, and the bytes of replies. No I/O."""
+"""The RESP2 and RESP3 protocols: parses the commands that Redis clients send, and encodes replies. No I/O."""
 
 from __future__ import annotations
 
@@ -9,55 +9,57 @@ from shardkv.raftlog.net.access import without_tokens
 from shardkv.redis.actions import WORD_BYTES, RedisError
 
 STRANGER_WORDS = 10
-"""The most words in a command of a client that has not proved a token. HELLO needs seven."""
+"""The most words in a command of a client that has not authenticated. HELLO needs seven."""
 STRANGER_BYTES = 4 << 10
-"""The longest command of a client that has not proved a token ..."""
+"""The longest command of a client that has not authenticated."""
 COMMAND_BYTES = 4 << 20
-"""... and of one that has. Also the most that it may send between MULTI and EXEC."""
+"""The longest command of an authenticated client. Also the most that it may send between MULTI and EXEC."""
 NUMBER_BYTES = 32
-"""The longest line with the length of a word."""
+"""The longest `$LENGTH` line before a word."""
 SKIPPED_BYTES, SKIPPED_WORDS = 512 << 20, 1 << 20
-"""The longest word, and the most words, of a command that is too long, but leaves the connection open."""
+"""The longest word and the most words of an oversized command that can still be skipped. Beyond these, the connection
+is closed."""
 TOO_LONG = b"(TOO LONG)"
-"""Stands for such a command."""
+"""The placeholder that the reader returns as the name of a command that it has skipped."""
 LINE_BYTES = 64 << 10
-"""The longest command on a line of its own, as people type it."""
+"""The longest inline command: one on a plain line, as people type it."""
 
 
 class CommandReader:
-    """A parser that takes commands out of the bytes that a client sends. A command is a list of words. It comes as an array
-    of them, or on a line. `limit_bytes` is the most that one may have. A longer one is skipped, and becomes `TOO_LONG`. But a
-    stranger's is an error.
+    """A parser that takes commands out of the bytes that a client sends. A command is a list of words. It arrives as a
+    RESP array, or inline on one line. A command longer than `limit_bytes` is skipped, and becomes `TOO_LONG`; from an
+    unauthenticated client it is a protocol error.
 
-    (The package hiredis does this ten times as fast. But it makes room for as many words as a client announces: 13 bytes
-    of a stranger cost 8 GB, and stopped the process for four seconds.)
+    (The package hiredis does this ten times as fast. But it makes room for as many words as a client announces: 13
+    bytes from an unauthenticated client cost 8 GB, and stopped the process for four seconds.)
     """
 
     def __init__(self) -> None:
         self.limit_bytes = STRANGER_BYTES
         self.wanted = 0
-        """How many bytes the next word lacks."""
+        """How many more bytes are needed to complete the next word."""
         self.too_long_name = b""
-        """How the last command began that became `TOO_LONG`."""
+        """The beginning of the first word of the last command that became `TOO_LONG`."""
         self.was_dropped = False
-        """Whether `drop` was the reason for that."""
+        """Whether the last `TOO_LONG` was caused by `drop`, and not by the command's length."""
         self._drops = False
         self._data = b""
         self._at = 0
-        """Where the next command begins in the data, or its next word. After a long word this may be still to come."""
+        """The offset in `_data` of the next command or word. While a long word is skipped, it may be beyond the data
+        received so far."""
         self._words: list[bytes] = []
         self._count = 0
-        """How many words the present command has; 0 between two commands."""
+        """How many words the current command has; 0 between two commands."""
         self._room = 0
-        """How many more bytes it may have."""
+        """How many more bytes the current command may have."""
         self._skipped = 0
-        """How many of its words were skipped."""
+        """How many words of the current command were skipped."""
         self._wrong = ""
         """Why nothing more can be read. What follows may be the bytes of a value, and must not be taken for commands."""
 
     @property
     def waiting(self) -> int:
-        """How many bytes have come that no command has taken."""
+        """How many received bytes are buffered, and not yet returned as part of a complete command."""
         return max(len(self._data) - self._at, 0) + (self.limit_bytes - self._room if self._words else 0)
 
     @property
@@ -91,7 +93,8 @@ class CommandReader:
                 self._data, self._at = self._data[self._at :], max(self._at - size, 0)
 
     def _next(self) -> list[bytes] | None:
-        """Read on in the present command, and return it if it is complete. Each word is `$LENGTH CRLF BYTES CRLF`."""
+        """Continue parsing the current command, and return it if it is complete. Each word is
+        `$LENGTH CRLF BYTES CRLF`."""
         if not self._count and (line := self._begin()) is not None:
             return line
         data = self._data
@@ -138,7 +141,8 @@ class CommandReader:
         return words
 
     def _begin(self) -> list[bytes] | None:
-        """Read how many words the next command has. If it is on a line, or empty, return it."""
+        """Parse the first line of the next command. Return the command if it is inline or empty; otherwise store its
+        word count and return None, as also for an incomplete line."""
         data, begin, most = self._data, self._at, min(LINE_BYTES, self.limit_bytes)
         end = data.find(b"\n", begin, begin + most)
         if end < 0:
@@ -167,7 +171,8 @@ class CommandReader:
 
 
 def _parse_length(data: bytes, at: int, end: int, kind: bytes) -> int:
-    """Parse the number after a character that says its kind. -2 if there is none."""
+    """Parse the integer in `data[at:end]` that follows the type character `kind`. Returns -2 if it is not of that
+    form."""
     try:
         return int(data[at + 1 : end]) if data[at] == kind[0] else -2
     except ValueError:
@@ -185,7 +190,7 @@ def _split_inline_command(line: bytes) -> list[bytes]:
     """Split a line into words, with quotes as in a shell. (`shlex` takes 90 ms for one long word.)"""
     if not _LINE.fullmatch(line):
         raise RedisError("ERR Protocol error: unbalanced quotes in request")
-    # A line has no newline, so that can stand between the words while their quotes are removed.
+    # A line has no newline, so a newline can separate the words while their quotes are removed.
     words = b"\n".join(_WORD.findall(line))
     return _QUOTED.sub(_unquoted, words).split(b"\n") if words else []
 

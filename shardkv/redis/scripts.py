@@ -26,18 +26,19 @@ from shardkv.wire.replies import as_outcome, as_read
 
 
 def _release_lock(key: bytes, token: bytes) -> Action:
-    """Give a lock back, if it is still the caller's."""
+    """Make the action that deletes the lock `key` if it still has the caller's `token`."""
     return Action((Transact((Check(key, value=token),), (DeleteStep(key),)),), checks_held)
 
 
 def _renew_lock(key: bytes, token: bytes, ttl: bytes) -> Action:
-    """Begin the time of a lock again, if it is still the caller's."""
+    """Make the action that resets the ttl of the lock `key` to `ttl` ms, if it still has the caller's `token`."""
     steps = (ExpireStep(key, ttl_ms),) if (ttl_ms := parse_integer(ttl)) > 0 else ()
     return Action((Transact((Check(key, value=token),), steps),), checks_held)
 
 
 def _lock_ttl(key: bytes, token: bytes) -> Action:
-    """Tell for how many ms a lock is still the caller's. 0 if it is not, or does not expire."""
+    """Make the action that replies with the lock's remaining ttl in ms; 0 if it does not have the caller's `token`, or
+    does not expire."""
 
     def answer(found: Results) -> int:
         row = as_read(found[0])
@@ -64,7 +65,8 @@ def _add_if_present(key: bytes, amount: bytes) -> Action:
 
 
 def _extend_lock(*words: bytes) -> Action:
-    """Add to the time of a lock. This takes two calls: see `KeyCalls.extend`."""
+    """Refuse the script that extends a lock inside MULTI. It needs two calls, so outside MULTI `KeyCalls.extend` runs
+    it instead."""
     raise Unsupported("ERR this script is not possible between MULTI and EXEC")
 
 
@@ -87,7 +89,7 @@ SCRIPTS = {
     b"ba015a80261b616e7a62d35df0b8e3edbe6c9414": _RENEW,
     b"a4aada0b36710970eedaaaeec4a6b7d8c78c4f80": _RELEASE,
 }
-"""By the SHA-1 of each script, what it does with a key and its arguments."""
+"""The spec of each known script, by its SHA-1. Its handler takes one key and the script's arguments."""
 
 
 def known_script_sha(text: bytes) -> bytes:

@@ -4,14 +4,16 @@
 answers for all keys. If it leads the group of a key, it gives the command to its own node; otherwise a client of this
 process sends it to the right peer, with the user's token. So that peer applies the user's role and limits.
 
-**Connections** are in `shardkv.redis.connection`. One task reads from all of them, because a task for each one takes three
-times as long. The commands of one connection are done in order. Those that a client sends without waiting for the replies are
-done together, as far as they are alike: reads of one kind, or writes in one shard. So no write overtakes another command.
+**Connections** are in `shardkv.redis.connection`. One task reads from all of them, because a task for each one takes
+three times as long. The commands of one connection are done in order. Those that a client sends without waiting for the
+replies are done together, as long as they are of the same kind: reads of one kind, or writes in one shard. So no write
+overtakes another command.
 
 **The rules**:
 
 * An unknown outcome is an error reply. The connection stays open, because clients send a command again when it breaks.
-* A bug fails the commands that it hits (`shardkv.failures`). If it is not known which those are, the connection is closed.
+* A bug fails the commands that it hits (`shardkv.failures`). If it is not known which those are, the connection is
+  closed.
 * Every limit is checked before memory is used.
 """
 
@@ -103,20 +105,22 @@ from shardkv.wire.replies import (
 DEADLINE_S = 4.0
 """How long a command may take. Clients give up after about five seconds, and then send it again."""
 CLIENTS = 8
-"""How many of our clients, each with its session, send the commands of one token to other peers."""
+"""How many shardkv clients, each with its own session, send the commands of one token to other peers."""
 EVENTS = 128
 """How many connections to take from `epoll` at a time."""
 TURN_S = 0.002
-"""After this long, no further connection is served until the rest of the peer has had its turn."""
+"""How long the port serves connections before it lets the peer's other tasks run."""
 LARGE_AT_ONCE, LARGE_BYTES = 3, 8 << 20
-"""How many commands on many keys are done at once for one token, and the bytes of their keys and of those that wait."""
+"""The most multi-key commands of one token that run at once, and the most bytes of keys in its running and waiting ones
+together."""
 TRY_AGAIN = "TRYAGAIN nothing was done: too many commands on many keys, or unread replies, wait for this token"
 STALLED_S = 2.0
-"""While too many replies are unread, a client must read or send something in each such time."""
+"""While too many replies are unread, the interval within which a client must read or send something, or risk being
+disconnected."""
 TOKENS_S = 1.0
 """How often to look for connections whose token was removed."""
 VERSION = b"7.2.0"
-"""The version of Redis whose commands these are. Some clients look at it."""
+"""The Redis version that the port reports, and whose commands it follows. Some clients check it."""
 
 
 class _LocalRequest:
@@ -158,7 +162,8 @@ def clients_of(rpc: TcpRpcClient, controllers: Sequence[str], rng: Random, user:
 
 
 Decoder = Callable[[Reply], Results | None]
-"""A function that makes the results of some steps from the OK reply of the node. None if it has left some keys out."""
+"""A function that converts the node's OK reply to the results of some steps. It returns None if the reply has left some
+keys out."""
 
 _ONE_READ: dict[Method, Decoder] = {
     Method.GET: lambda reply: [KeyRead(*versioned_of(reply))],
@@ -176,7 +181,8 @@ def _decode_write_results(steps: Sequence[Step], command: Put | Transact, reply:
 
 
 def _replies_in(reply: Reply, decode: Decoder, actions: Sequence[Action]) -> list[Any] | None:
-    """Make the replies to some actions, from that of the node. None if it has done nothing."""
+    """Convert the local node's `reply` to the Redis replies of `actions`. Returns None if the request had no effect,
+    and must go through a client instead."""
     if reply.code is Code.MAYBE:
         return [error_of(Maybe(reason_of(reply)))] * len(actions)
     if reply.code is Code.NO_KEY:  # only the read of a single key gets this
@@ -188,8 +194,10 @@ def _replies_in(reply: Reply, decode: Decoder, actions: Sequence[Action]) -> lis
 
 
 class _TokenQuota:
-    """The commands of one token that take much time and memory, so that few are done at once: those on many keys (`run`),
-    and long ones (`long_places`). `room` waits until there is room for a reply."""
+    """The limits on one token's expensive commands: those on many keys (`run`), and long ones (`long_places`).
+
+    `room` is a function that waits until there is room for another large reply.
+    """
 
     def __init__(self, room: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint, long_places: int = 1) -> None:
         self.long_places = trio.Semaphore(long_places)
@@ -198,7 +206,10 @@ class _TokenQuota:
         self._size = 0
 
     async def run(self, size: int, call: Callable[..., Awaitable[Any]], *args: Any) -> Any:
-        """Make a call when it has its turn. Its command has `size` bytes. Raises `RedisError` if it cannot wait."""
+        """Wait for a slot and for room for the reply, and return `call(*args)`. `size` is the command's size in bytes.
+
+        Raises `RedisError` if too many bytes are waiting already, or the wait exceeds `DEADLINE_S`.
+        """
         if self._size + size > LARGE_BYTES:
             raise RedisError(TRY_AGAIN)
         self._size += size
@@ -217,9 +228,10 @@ class _TokenQuota:
 class RedisServer:
     """The server for Redis' clients at one port.
 
-    `clients_of` is called once for each user. `node` is the number of the group that this peer belongs to, and what takes its
-    requests. `access` has the tokens that clients must prove; without it, everybody may do everything. `level` returns the
-    level of this peer's group."""
+    `clients_of` is called once for each user. `node` is a pair: the number of this peer's group, and the sink for
+    requests to its node. `access` has the tokens with which clients must authenticate; without it, everybody may do
+    everything. `level` returns the level of this peer's group.
+    """
 
     def __init__(
         self,
@@ -250,10 +262,10 @@ class RedisServer:
         self._count = 0
         self._open: dict[int, Connection] = {}
         self._strangers: dict[Connection, None] = {}
-        """The connections that have not proved a token."""
+        """The connections that have not authenticated, the oldest first."""
         self._shares: dict[bytes, _TokenQuota] = {}
         self._asked: list[_LocalRequest] = []
-        """What the node gets next."""
+        """The requests for this peer's own node that `_submit_to_node` passes on as the next batch."""
         self._ready: list[Connection] = []
         self._wake = trio.Event()
 
@@ -344,7 +356,8 @@ class RedisServer:
             await self._serve_each([(connection, WRITABLE) for connection in ready])
 
     async def _serve_each(self, ready: Sequence[tuple[Connection, int]]) -> None:
-        """Give connections their events, in turns of `TURN_S`."""
+        """Pass each connection its events. After every `TURN_S`, submit the collected requests and let other tasks
+        run."""
         until = perf_counter() + TURN_S
         for connection, events in ready:
             if not connection.closed.is_set():
@@ -363,7 +376,8 @@ class RedisServer:
     def _close_after_bug(self, connection: Connection, problem: Exception) -> None:
         """Close a connection after a bug that may have lost commands or replies.
 
-        The client would take later replies for theirs."""
+        Otherwise the client would match later replies to the wrong commands.
+        """
         self._report_bug(problem, may_write=True)
         connection.close()
 
@@ -385,12 +399,14 @@ class RedisServer:
         self._nursery.start_soon(task)
 
     def continue_soon(self, connection: Connection) -> None:
-        """Let a connection do its next commands soon. Not now, because this may be a turn of the node."""
+        """Schedule the connection's next commands in another task. They must not run now, because the caller may be
+        inside a turn of the node."""
         self._ready.append(connection)
         self._wake.set()
 
     def wait_for_slot(self, connection: Connection, scope: trio.CancelScope) -> None:
-        """Wait, in a task, for a place for a long command that has begun. Its rest stays in the socket meanwhile."""
+        """Start a task that waits for a slot for a long command that has begun to arrive. Its rest stays in the socket
+        meanwhile."""
         self._start(connection, connection.acquire_slot, self._shares[connection.token].long_places, scope)
 
     def _submit_to_node(self) -> None:
@@ -402,7 +418,8 @@ class RedisServer:
     # --- commands ----------------------------------------------------------------------------------------------------
 
     def begin(self, connection: Connection, words: list[bytes]) -> None:
-        """Do a command, or begin it: then the connection is busy."""
+        """Run the command `words`. It either adds its reply at once, or marks the connection as busy until it has
+        finished."""
         try:
             reply = self._dispatch(connection, words[0].upper(), words[1:])
         except RedisError as error:
@@ -447,7 +464,7 @@ class RedisServer:
         return entry.do(connection, *words)
 
     def check_role(self, connection: Connection, needed: Role) -> None:
-        """Raise `RedisError` if the client's token does not give this role, or not any more."""
+        """Raise `RedisError` unless the connection's token is still valid and has at least the role `needed`."""
         if self._access is not None and needed:  # `Role.NOBODY` is 0: AUTH, HELLO and QUIT need no token
             found = self._access.find(connection.token)
             if found is None:
@@ -472,7 +489,8 @@ class RedisServer:
             self._start(connection, self._ask_client, connection, actions)
 
     def _batch_similar(self, connection: Connection, actions: list[Action]) -> None:
-        """Take the next commands too, while they are of the same kind. Writes must be in one shard: two have no order."""
+        """Append the connection's next pipelined commands to `actions`, while they are of the same kind. Writes must be
+        in one shard, because there is no order between shards."""
         read, router = actions[0].read, connection.client._router
         shard = None if read else _shard_of(router, actions[0])
         if not read and shard is None:
@@ -554,7 +572,8 @@ class RedisServer:
         return Method.GET_MANY, [[step.key for step in steps]], partial(_decode_all_reads, len(steps))
 
     def _answer(self, connection: Connection, actions: Sequence[Action], replies: list[Any]) -> None:
-        """Finish actions that did not wait for room. If there is none, a large read is dropped, and done again later."""
+        """Send the `replies` of actions that did not wait for buffer room. If there is no room, a large read's replies
+        are dropped, and it is redone later."""
         # A write cannot be done again. Replies of up to `RECEIVE_BYTES` do not count as unread.
         if actions[0].read and self.unread.is_full(connection.token) and len(encode(replies, 2)) > RECEIVE_BYTES:
             self._start(connection, partial(self._ask_client, connection, actions, large=True))
@@ -588,11 +607,13 @@ class RedisServer:
             self._answer(connection, actions, replies)
 
     def start_large_call(self, connection: Connection, words: Sequence[bytes], *call: Any) -> None:
-        """Do as `start_call` does, for a command on many keys. It keeps `words` while it waits for its turn."""
+        """Like `start_call`, for a command on many keys: it first waits for the token's quota, against which the size
+        of `words` counts."""
         self.start_call(connection, self._shares[connection.token].run, size_of(words), *call)
 
     def start_call(self, connection: Connection, call: Callable[..., Awaitable[Any]], *args: Any) -> None:
-        """Begin a command that needs several calls."""
+        """Mark the connection as busy, and run `call(*args)` in a task. Its result or error becomes the command's
+        reply."""
         connection.busy = True
         self._start(connection, self._finish, connection, call, args)
 
@@ -708,7 +729,7 @@ class RedisServer:
 
 
 _NOT_QUEUED = (b"MULTI", b"EXEC", b"DISCARD", b"WATCH", b"EVAL", b"EVALSHA", b"QUIT", TOO_LONG)
-"""The commands that are handled when they come, also after MULTI."""
+"""The commands that are handled as they arrive, even between MULTI and EXEC."""
 
 
 def _shard_of(router: Router, action: Action) -> int | None:

@@ -84,7 +84,7 @@ def transaction(when: Iterable[Check], steps: tuple[Step, ...], otherwise: Itera
         if not isinstance(step, Step):
             raise TypeError(f"`otherwise` must be a list of steps, such as [txn.get(key)], not {otherwise!r:.60}")
     for step in (*steps, *command.otherwise):
-        # The servers refuse this too, but to encode it would need a recursion of any depth.
+        # The servers refuse this too, but encoding it would need a recursion of any depth.
         if isinstance(step, Transact) and Transact in map(type, (*step.checks, *step.steps, *step.otherwise)):
             raise Refused(NESTED_TOO_DEEP)
     return command

@@ -26,7 +26,8 @@ MAX_PAGE_BYTES = 1 << 20
 """The most bytes in one reply to SCAN, READ_SHARD or GET_MANY. A single larger row is still sent."""
 
 MAX_PAGE_ROWS = 1000
-"""The most rows of a SCAN, and keys of a GET_MANY. To read that many takes about 2 ms. Others wait meanwhile."""
+"""The most rows of a SCAN, and keys of a GET_MANY. Reading that many takes about 2 ms, during which other requests
+wait."""
 
 MAX_COPY_ROWS = 2_000
 """The most entries of a READ_SHARD, which only controllers send."""
@@ -44,7 +45,8 @@ MAX_TTL_MS = 1 << 50
 """The longest time until a key expires: 35,000 years."""
 
 CLOCK_GAP_MS = 5000
-"""A time of day counts as a time of the group if the two clocks are at most so far apart, with the way of the command."""
+"""How far a client's wall clock may differ from the group's time, including the command's travel time, for an absolute
+expiry to be taken as given."""
 
 WATCH_S = 20.0
 """How long a WATCH waits for a change."""
@@ -137,8 +139,9 @@ INT64_MAX = MAX_INT - 1
 # --- the ids of clients -----------------------------------------------------------------------------------------------
 
 SHARED_SUFFIX: Final = 0xED0
-"""The end of the ids of the Redis port's clients. All other ids are odd. To a peer an id is only a number, but the port
-sends the writes of many connections through one client, and an undo must not take them for the work of one program."""
+"""The low bits of the ids of the Redis port's clients. All other ids are odd. To a peer an id is only a number, but the
+port sends the writes of many connections through one client, and an undo must not mistake them for the work of one
+program."""
 _SUFFIX_MASK: Final = 0xFFF
 
 

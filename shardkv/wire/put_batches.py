@@ -1,7 +1,7 @@
-"""A batch of puts, as `put_many` sends it: a transaction without checks that only stores values.
+"""A fast codec for a batch of puts, as `put_many` sends it: a transaction without checks that only stores values.
 
-**The rule**: the bytes and the commands are those of `shardkv.wire.protocol`, in a quarter of the time. Anything else
-is left to that module, and so is every error.
+**The rule**: it produces the same bytes and commands as `shardkv.wire.protocol`, in a quarter of the time. Any other
+command, and every error, is left to that module.
 """
 
 from __future__ import annotations

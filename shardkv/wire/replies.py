@@ -1,9 +1,8 @@
 """The replies of `shardkv.wire.protocol` as typed values.
 
 `decode_reply` checks the code and the number of fields. The caller looks at the code, and then lets one of the `..._of`
-functions make a value of the fields. The `..._deadline_after` functions look into a reply that is still a plain array.
-The calls of the controllers have their decoders beside their formats, in `shardkv.client.router` and
-`shardkv.ctrler.methods`.
+functions make a value of the fields. The `..._in` functions look into a reply that is still a plain array. The calls of
+the controllers have their decoders beside their formats, in `shardkv.client.router` and `shardkv.ctrler.methods`.
 
 **The rule**: only a decoder reads a reply by position. It returns what its type says, or raises `CodecError`.
 
@@ -110,7 +109,8 @@ def reason_of(reply: Reply) -> str:
 
 
 class Hint(NamedTuple):
-    """The fields of WRONG_GROUP."""
+    """The fields of WRONG_GROUP: as of configuration `num`, the shard went to the group `gid` at `addresses`, if these
+    are known."""
 
     num: int
     gid: int | None
@@ -155,12 +155,12 @@ def leader_in(reply: list[Any]) -> str | None:
 
 
 def reason_in(reply: list[Any]) -> str:
-    """Return why the outcome is unknown, from MAYBE."""
+    """Return the reason in an error reply such as MAYBE or REFUSED; "unknown outcome" if it has no field."""
     return str(reply[1]) if len(reply) > 1 else "unknown outcome"
 
 
 def level_in(reply: Any) -> int:
-    """Return the level in a reply to PEER_INFO. Version 0.1.0 does not tell it."""
+    """Return the level in a reply to PEER_INFO. Version 0.1.0 does not report it, and gets `FIRST_LEVEL`."""
     match reply:
         case [Code.OK, {"level": int(level)}]:
             return level
@@ -204,7 +204,7 @@ class Change(NamedTuple):
     """The newest state of a key. A removed or missing key has the value None and the version 0.
 
     If `reset` is true, the other fields are empty: the client may have missed changes, for example because it was away
-    for long. Forget all keys. Their present state follows.
+    for long. Forget all keys. Their current state follows.
     """
 
     key: bytes
@@ -308,7 +308,8 @@ class TxnOutcome(NamedTuple):
 
 
 StepResult = KeyRead | TxnOutcome | bool | int | None
-"""`outcome_of` has checked that a result fits its step. `as_read`, `as_number` and `as_outcome` tell the type checker."""
+"""The result of one step. `outcome_of` has checked that it fits its step; `as_read`, `as_number` and `as_outcome`
+narrow its type."""
 
 
 def outcome_of(command: Transact, reply: Reply) -> TxnOutcome:
@@ -350,7 +351,7 @@ def _decode_step_result(step: Step, value: Any) -> StepResult:
 
 
 def as_read(result: StepResult) -> KeyRead | None:
-    """Return the result of a `GetStep`; None if the key is missing."""
+    """Narrow the type of `result`, which must be that of a `GetStep`: the row, or None if the key is missing."""
     assert result is None or isinstance(result, KeyRead), "not the result of a GetStep"
     return result
 
@@ -362,7 +363,7 @@ def as_number(result: StepResult) -> int:
 
 
 def as_outcome(result: StepResult) -> TxnOutcome:
-    """Return the result of a transaction inside of another one."""
+    """Narrow the type of `result`, which must be that of a nested transaction."""
     assert isinstance(result, TxnOutcome), "not the result of a transaction"
     return result
 
@@ -429,8 +430,8 @@ class ShardStatus(NamedTuple):
 
 
 class ShardPage(NamedTuple):
-    """Some entries of a shard that moves, the position of the last one, and whether more follow. `busy`: the peer asks for
-    a rest. Only the page of a live copy has `patches`."""
+    """Some entries of a shard that moves, the position of the last one, and whether more follow. `busy` means that the
+    peer asks the caller to pause. Only the page of a live copy has `patches`."""
 
     entries: bytes
     last: bytes

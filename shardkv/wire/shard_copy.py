@@ -48,7 +48,8 @@ def first_count(num: int) -> int:
 
 
 def is_continuous(before: int, after: int) -> bool:
-    """Return whether a shard has come from one change number to the other by ordinary changes, without `first_count`."""
+    """Return whether a shard can have gone from change number `before` to `after` by ordinary changes, without a jump
+    to a `first_count`."""
     return before <= after and before >> _TICK_BITS == after >> _TICK_BITS
 
 
@@ -67,9 +68,9 @@ def summary_without_source(num: int) -> Summary:
 def with_floor(summary: Summary, floor: int) -> Summary:
     """Return the summary with which a shard comes back from an old copy, without its sessions. It needs level 4.
 
-    The shard has gone on since the copy was made. `floor` must be above all versions and ticks that it has reached:
-    `first_count(num)` is, for the change `num` that brings it back. The keys keep their versions, and the next write of
-    each gets one above the floor. Watches reset, and writes that clients repeat from before are refused.
+    The shard has changed since the copy was made. `floor` must be above all versions and ticks that it has reached.
+    `first_count(num)` meets that, for the change `num` that restores the shard. The keys keep their versions, and the
+    next write of each gets one above the floor. Watches reset, and writes that clients repeat from before are refused.
     """
     floor = max(floor, summary.changes, summary.tick, summary.floor)
     rows = summary._replace(sessions=0, session_hash=bytes(16))
@@ -129,12 +130,12 @@ def live_position(position: bytes, mark: int) -> bytes:
 
 
 def is_live_position(position: bytes) -> bool:
-    """Return whether the copy may still need patches."""
+    """Return whether `position` is that of a live copy, which may still need patches."""
     return position.startswith(_LIVE)
 
 
 def is_frozen_position(position: bytes) -> bool:
-    """Return whether the copy has begun, and all its entries are those of the frozen shard."""
+    """Return whether `position` is that of a copy that has begun, and whose entries all come from the frozen shard."""
     return b"" < position < _LIVE
 
 
