@@ -237,7 +237,7 @@ compare: setup ## Measure the Python clients and much data, beside etcd, SQLite 
 slowdown: setup ## Compare the CPU time of inspect, a cluster test, a put and a get with the last release
 	$(PY) -m tests.measure.slowdown $(ARGS)
 
-figures: setup ## Measure all figures of the pages again, and write them there; ARGS="bulk size" chooses tables
+figures: setup ## Measure all figures of the pages again, and write them there; ARGS="bulk recovery" chooses tables
 	@$(call want,aetcd,1.0)
 	@$(call want,diskcache,5.6)
 	$(PY) -m tests.measure.figures $(ARGS)

@@ -1,4 +1,4 @@
-"""Measure the figures of the pages again, and write them there: `make figures`, or `make figures ARGS="bulk size"`.
+"""Measure the figures of the pages again, and write them there: `make figures`, or `make figures ARGS="bulk recovery"`.
 
 On its page, a table stands between `<!-- figures: NAME -->` and `<!-- end -->`. It is written as soon as it is measured, with
 its command, the version and the machine. So are the figures that the README takes from the tables.
@@ -88,20 +88,6 @@ def controllers(printed: str) -> str:
     return markdown(heads, ((store, found["nobody"], found["follower"]) for store, found in rows.items()))
 
 
-def size(printed: str) -> str:
-    names = ("memory_mb", "files_mb", "put_cpu_us", "get_cpu_us")
-    grown = (one for one in results(printed) if one["by"] == "keys")
-    rows = ((f"{one['count']:,}", *(format_median(one["figures"], name, ".0f") for name in names)) for one in grown)
-    heads = (
-        "keys",
-        "memory of a peer, MB",
-        "its files, MB",
-        "CPU time of all peers for a put, us",
-        "for a get, us",
-    )
-    return markdown(heads, rows, words=0)
-
-
 class Table(NamedTuple):
     command: str
     text: Callable[[str], str] = as_printed
@@ -123,7 +109,6 @@ TABLES = {
     "controllers": Table(
         "shardkv bench controllers --networks reliable --down nobody,follower --rounds 2 --json", controllers
     ),
-    "size": Table("shardkv bench scale --quick --parts growth --keys 10000,100000,400000 --json", size),
     "demo": Table(f"{MEASURE}demo_picture", page=None),
     "inspect": Table(f"{MEASURE}inspect_picture", page=None),
     "failure": Table(f"{MEASURE}failure_picture", page=None),

@@ -62,11 +62,11 @@ def test_a_table_is_written_with_its_headline_and_one_that_fails_stays(pages):
     before = (pages / PERFORMANCE).read_text()
     killed = report({"way": "kill", "figures": medians(p50_ms=777, max_ms=888)})
     tables = {
-        "size": Table(printing("| a |\n|---|\n| 1 |", code=1)),
+        "restart": Table(printing("| a |\n|---|\n| 1 |", code=1)),
         "bulk": Table(printing("no table")),
         "recovery": Table(printing(killed), figures.recovery),
     }
-    assert renew_all(tables, pages) == ["size", "bulk"]
+    assert renew_all(tables, pages) == ["restart", "bulk"]
     after = (pages / PERFORMANCE).read_text()
     written = block("recovery", after)
     assert tables["recovery"].command in written and figures.version() in written
@@ -96,11 +96,6 @@ def test_a_single_controller_has_no_follower_to_kill():
     nobody = {**one, "down": "nobody", "case": True, "figures": medians(seconds=0.3)}
     printed = report(nobody, {**one, "down": "follower", "case": False, "figures": {}})
     assert figures.controllers(printed).splitlines()[2:] == ["| one `kvsrv` | 0.30 to 0.60 |  |"]
-
-
-def test_the_sizes_are_those_after_new_keys():
-    grown = [{"by": by, "count": 1000, "figures": medians(memory_mb=22, files_mb=17)} for by in ("keys", "overwrites")]
-    assert figures.size(report(*grown)).splitlines()[2:] == ["| 1,000 | 22 | 17 | - | - |"]
 
 
 def test_an_unknown_table_is_refused_before_anything_is_measured(capsys):
