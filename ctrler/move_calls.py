@@ -9,8 +9,9 @@ store again (`StoredChange.check`), in case another controller has finished or c
 **A shard moves only between groups of the same feature level.** The commands name the cluster's level, and a group at
 another level refuses them. If its level is lower, the controller then raises it (`shardkv.ctrler.upgrade`).
 
-**Keys keep ageing while their shard moves.** An INSTALL has the time of the freeze plus what has passed since its reply. From
-level 2 on, a repeated freeze replies with the present time, so it also counts while no controller was at work.
+**Keys keep ageing while their shard moves.** An INSTALL has the time of the freeze plus what has passed since its
+reply. From level 2 on, a repeated freeze replies with the current time, so time in which no controller was at work
+counts too.
 """
 
 from __future__ import annotations

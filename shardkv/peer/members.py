@@ -1,4 +1,4 @@
-"""The calls about the members of a group: who they are and where, one more, one less.
+"""The calls about the members of a group: listing them with their addresses, adding one, and removing one.
 
 Both sides are here: what a peer answers, and how others ask. docs/internals/protocol.md has the calls, and
 `shardkv.raftlog.member_rules` the rules.
@@ -32,13 +32,14 @@ from shardkv.wire.protocol import Method
 from shardkv.wire.replies import code_in, reason_in, reply_array
 
 ANSWER_S = 1.0
-"""How long a peer may take to tell the members."""
+"""The timeout for a peer's reply when another peer asks it for the members."""
 FIND_S = 2.0
-"""The same for a command, which asks only once. The first call to another region takes several long round trips."""
+"""The timeout for that reply when a command asks, which it does only once. The first call to another region takes
+several long round trips."""
 ATTEMPT_S = 4.0
-"""How long a leader may take for a change, before the others are asked too."""
+"""How long a leader may take for a change of members before the request is also sent to the other peers."""
 ADMIT_S = 30.0
-"""How long a new peer waits for its group."""
+"""How long a new peer waits for its group to accept its first disk."""
 
 
 @dataclass(frozen=True)
@@ -48,7 +49,7 @@ class GroupMembers:
     peer: int
     """The peer that has answered."""
     commit: int
-    """Its commit index. Of two answers, the one with the higher index is newer."""
+    """The answering peer's commit index. Of two answers, the one with the higher index is newer."""
     membership: Membership
     """The membership at that index. It has no members if the peer has no log yet."""
     addresses: Mapping[int, str]

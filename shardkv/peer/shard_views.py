@@ -32,9 +32,9 @@ from shardkv.wire.protocol import Method
 IDLE_S = 15.0
 """A view ends after this time without a request."""
 AGE_S = 7200.0
-"""No view lasts longer. A backup may rest for half of it."""
+"""The longest lifetime of a view. A throttled backup may spend half of it pausing."""
 FLUSH_S = 8.0
-"""How long a request waits for state/. Then its caller is told to ask again."""
+"""How long a request waits for the flush of state/. After that, its caller is told to ask again."""
 POLL_S = 1.0
 VIEWS_MAX = 16
 
@@ -94,7 +94,8 @@ class ShardViews:
             await self._hold_view(call, shard, ticket)
 
     async def _wait_for_flush(self, shard: int) -> list[Any] | None:
-        """Wait until state/ has all writes that were acknowledged so far. Returns the reply if there will be no view."""
+        """Wait until state/ has all writes that were acknowledged so far. Returns None then, or the error reply if no
+        view can be opened."""
         send, receive = trio.open_memory_channel[Any](1)
         self._node.when_readable(lambda view: self._machine.record(view, shard), send.send_nowait)
         found = await receive.receive()

@@ -38,7 +38,7 @@ class Code(IntEnum):
     GONE = 8
     """[] The shard was frozen and deleted here under the same `num`."""
     REFUSED = 9
-    """[why] No effect. This is not allowed in the present state."""
+    """[why] No effect. This is not allowed in the current state."""
     TOO_LARGE = 10
     """[why] No effect. Something is over a limit."""
     NO_SPACE = 11
@@ -56,11 +56,13 @@ class Code(IntEnum):
     DENIED = 17
     """[why] No effect. The caller's token does not allow this."""
     NOT_A_NUMBER = 18
-    """[why] No effect. A transaction adds to a value that is not an integer of 64 bits, or the sum is none."""
+    """[why] No effect. A transaction adds to a value that is not an integer of 64 bits, or the sum does not fit into 64
+    bits."""
     SEVERAL_SHARDS = 19
     """[why] No effect. The keys of a transaction are in several shards."""
     BEHIND = 20
-    """[position] A WATCH cannot continue after its position. The present one is `position`. Read the keys again."""
+    """[position] A WATCH cannot continue after its position. The shard's current position is `position`. Read the keys
+    again."""
 
 
 ERROR_FIELDS: dict[Code, int] = {
@@ -88,7 +90,8 @@ ERROR_FIELDS: dict[Code, int] = {
 """How many fields each reply has that is not OK."""
 
 WOULD_HAVE = " would have "
-"""In the text of TOO_LARGE if a step would make a value too long. Logs and sessions have these words, so they stay."""
+"""A phrase in the text of TOO_LARGE for a step that would make a value too long. It is stored in logs and sessions, so
+it must not change."""
 _UNKNOWN_METHOD = "unknown method"
 
 
@@ -105,7 +108,8 @@ def bad_request(problem: BaseException) -> list[Any]:
 
 
 def unknown_method(method: object) -> list[Any]:
-    """Make the reply to a method that this peer lacks. Callers know an older peer by these words, so they stay."""
+    """Make the reply to a method that this peer lacks. Callers recognize an older peer by this text, so it must not
+    change."""
     return error(Code.BAD_REQUEST, f"{_UNKNOWN_METHOD} {method!r:.40}")
 
 

@@ -2,9 +2,10 @@
 
 `shardkv.ctrler.methods` adds the rows of the controllers. docs/internals/protocol.md says what the calls do.
 
-**The rule**: no code gets the arguments of a request before its row has checked them (`shardkv.peer.calls`), and none checks
-them again. What depends on the state is left to whoever answers, for example whether the cluster has such a shard. So is the
-command of a write: `apply` decodes it, because the reply to a wrong one must be the same on all peers.
+**The rule**: no code gets the arguments of a request before its row has checked them (`shardkv.peer.calls`), and none
+checks them again. What depends on the state is left to whoever answers, for example whether the cluster has such a
+shard. So is the command of a write: `apply` decodes it, because the reply to an invalid command must be the same on all
+peers.
 """
 
 from __future__ import annotations
@@ -34,11 +35,12 @@ from shardkv.wire.protocol import Field, Method, Turn, number, optional
 from shardkv.wire.shard_copy import checked_copy_position
 
 ARGUMENT_BYTES = 1 << 10
-"""A key of a read that is too long gets TOO_LARGE up to this length, and BAD_REQUEST above it."""
+"""The longest key or address that is accepted as an argument at all. An overlong key gets TOO_LARGE up to this length,
+and BAD_REQUEST above it."""
 MAX_PEER = (1 << 31) - 1
 """The highest number of a peer."""
 TICKET_BYTES = 16
-"""The length of the name that a backup gives to its view of a shard, and of the value of a lock."""
+"""The length of a ticket: the id that a backup gives to its view of a shard, or a lock waiter's value."""
 WORDS_MAX_BYTES = 16 << 10
 """The longest command of a PEER_VIEW, in bytes."""
 
@@ -47,33 +49,35 @@ class Dispatch(Enum):
     """How a call is served."""
 
     WRITE = auto()
-    """It is proposed, and answered when it is applied."""
+    """The call is proposed to the log, and answered when it is applied."""
     READ = auto()
     """The leader reads its state, when a majority has confirmed that it leads."""
     READ_ANYWHERE = auto()
     """Any peer reads its own state."""
     WATCH = auto()
-    """By the leader, and it may wait for a change."""
+    """The leader answers, possibly after waiting for a change."""
     BACKUP = auto()
-    """From a view of a shard (`shardkv.peer.shard_views`)."""
+    """The call opens or reads a backup's view of a shard (`shardkv.peer.shard_views`)."""
     PEER = auto()
-    """By any peer, about itself. The caller need not name a group."""
+    """Any peer answers, about itself. The caller need not name a group."""
     MEMBERS = auto()
     """The leader changes the members or the level. The caller must name the group that it means."""
     CONTROL = auto()
-    """By the controller that leads, also while a change runs."""
+    """The leading controller answers, even while a configuration change runs."""
     CHANGE = auto()
-    """By the controller that leads, one after another."""
+    """The leading controller runs these calls one after another."""
 
 
 _READING = (Dispatch.READ, Dispatch.READ_ANYWHERE, Dispatch.WATCH, Dispatch.BACKUP)
 
 Arguments = Callable[[list[Any]], list[Any]]
-"""A `Field` for all arguments of a call. It may also raise `Refused`, for that reply."""
+"""A function that checks and converts all arguments of a call. It raises `CodecError`, or `Refused` to cause that
+reply."""
 
 
 class MethodSpec(NamedTuple):
-    """One method. `role` is the least that its caller needs."""
+    """One method's row in the table: the lowest `role` that may call it, the `way` in which it is served, and the check
+    of its `arguments`."""
 
     role: Role
     way: Dispatch
@@ -92,7 +96,7 @@ Methods = Mapping[int, MethodSpec]
 
 
 def positional_args(*checks: Field) -> Arguments:
-    """Make a check that takes one argument for each check, and no more."""
+    """Return a function that checks an argument list with exactly one argument for each of `checks`."""
     if len(checks) == 1:  # most reads, in half the time
         (only,) = checks
         return lambda args: [only(args[0] if len(args) == 1 else array(args, 1))]
@@ -105,7 +109,7 @@ def ignore_args(args: list[Any]) -> list[Any]:
 
 
 def list_of(check: Field) -> Field:
-    """Make the check for an array of what `check` takes."""
+    """Return a function that checks an array by applying `check` to each item."""
     return lambda value: [check(item) for item in array(value)]
 
 
@@ -186,9 +190,10 @@ def _lenient_held_flag_args(args: list[Any]) -> list[Any]:
 
 
 def _next_leader_args(args: list[Any]) -> list[Any]:
-    """Read the peer that is to lead; None if the arguments name no peer.
+    """Read the peer that should become the leader; None if the arguments name no peer.
 
-    The reply to that is the one for a peer that is no member."""
+    The call is then answered as if the named peer were not a member.
+    """
     return [args[0] if len(args) == 1 and isinstance(args[0], int) else None]
 
 

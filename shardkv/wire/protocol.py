@@ -5,9 +5,9 @@ move a shard. Each command and each step of a transaction has one row in `COMMAN
 levels come from there. `shardkv.wire.limits` checks their fields. `shardkv.wire.codes` has the codes of replies, and
 `shardkv.wire.replies` decodes them.
 
-**The rule**: the log stores commands as they were sent, and they are applied for ever. So a new command or field needs a new
-level (`shardkv.raftlog.levels`). A new method does not, but peers of earlier releases refuse it, as 0.1.0 refuses CHANGES
-and TICK: its callers must be able to do without.
+**The rule**: the log stores commands as they were sent, and they are applied forever. So a new command or field needs a
+new level (`shardkv.raftlog.levels`). A new method does not, but peers of earlier releases refuse it, as 0.1.0 refuses
+CHANGES and TICK: its callers must be able to do without.
 """
 
 from __future__ import annotations
@@ -87,7 +87,8 @@ class Method(IntEnum):
 
 
 class Turn(IntEnum):
-    """What a LOCK_TURN wants: its place in a lock's queue now, the same when its turn has come, or to give the place up."""
+    """What a LOCK_TURN request wants: ASK for its place in a lock's queue now, WAIT until its turn comes, or LEAVE the
+    queue."""
 
     ASK = 0
     WAIT = 1
@@ -150,7 +151,7 @@ class Check(NamedTuple):
 
 
 KEEP_TTL = -1
-"""The `ttl_ms` of a `SetStep` that leaves the time as it is."""
+"""The `ttl_ms` of a `SetStep` that leaves the key's expiry unchanged."""
 
 
 class GetStep(NamedTuple):
@@ -195,8 +196,8 @@ class ExpireStep(NamedTuple):
 
 
 IF_LASTING, IF_EXPIRING, IF_LATER, IF_EARLIER = 1, 2, 4, 8
-"""The conditions of an `ExpireIfStep`: the key does not expire; it does; the new time is later than its present one; it is
-earlier. No time is later than that of a key that does not expire."""
+"""The conditions of an `ExpireIfStep`: the key has no expiry; it has one; the new expiry is later than the current one;
+it is earlier. A key without an expiry counts as expiring last of all."""
 
 
 class ExpireIfStep(NamedTuple):
@@ -251,7 +252,7 @@ def keys_of(parts: Iterable[Check | Step]) -> Iterator[bytes]:
 
 
 class Expire(NamedTuple):
-    """Remove keys whose time is over, in all shards that this group serves. A limited number at a time."""
+    """The command that removes expired keys in all shards that this group serves, a limited number at a time."""
 
 
 class Freeze(NamedTuple):
@@ -312,22 +313,24 @@ class DeleteShard(NamedTuple):
 
 
 class Keep(NamedTuple):
-    """Serve the shard again, or still. Configuration `num` was to take it away."""
+    """The command that cancels a move at its source: keep serving the shard that configuration `num` was to take away,
+    and unfreeze it if necessary."""
 
     shard: int
     num: int
 
 
 class Revoke(NamedTuple):
-    """Like `DeleteShard`, but also if the shard is served since configuration `num`."""
+    """The command that deletes a shard as `DeleteShard` does, even if it is served, provided that it arrived with
+    configuration `num`."""
 
     shard: int
     num: int
 
 
 class RaiseFloor(NamedTuple):
-    """Give all shards that this group serves or has frozen at least this floor (`with_floor`). They keep their sessions.
-    With a `shard`, only that one."""
+    """The command that raises the version floor (`with_floor`) of all served or frozen shards to at least `floor`, or
+    only that of `shard`. The shards keep their sessions."""
 
     floor: int
     shard: int | None = None
@@ -338,8 +341,8 @@ class ListShards(NamedTuple):
 
 
 class Identify(NamedTuple):
-    """Take this identity, unless the group has one, and reply with the one that it has. It is refused unless the group serves
-    or has frozen all `shards`, which are numbers of two bytes."""
+    """The command that gives the group this `identity` unless it has one. The reply has the group's identity. It is
+    refused unless the group serves or has frozen all `shards`, which are packed as two bytes each."""
 
     identity: int
     shards: bytes = b""
@@ -380,26 +383,27 @@ def _never(result: Any) -> bool:
 
 
 class Kind(NamedTuple):
-    """A command or a step, which is encoded as `[code, field ...]`."""
+    """The spec of one type of command or step, which is encoded as `[code, field ...]`."""
 
     cls: type[Any]
     code: int
     fields: tuple[Field, ...]
     sender: Sender = Sender.CLIENTS
     since: int = FIRST_LEVEL
-    """The first level that has it (`shardkv.raftlog.features`)."""
+    """The first feature level that has this command or step (`shardkv.raftlog.features`)."""
     together: Callable[..., None] | None = None
-    """The check of what the items must be together, before each is checked."""
+    """An optional check of all raw items together, which runs before the check of each field."""
     grows: Callable[[Any], bool] = _always
-    """Whether this one needs room on the disk. If not, it is accepted while disks are short of space."""
+    """A function that says whether a given command or step needs disk space. If not, it is accepted while disks are
+    short of space."""
     light: bool = False
-    """Of a command: it takes little time, whatever its fields are."""
+    """For a command: whether it is quick to apply, whatever its fields are."""
     ok_fields: int = 1
     """Of a command: how many fields its OK reply has."""
     result: type[Any] = int
     """Of a step: the type of its result."""
     writes: Callable[[Any], bool] = _always
-    """Of a step: whether it has written, by its result."""
+    """For a step: a function that says, from the step's result, whether it has written."""
 
 
 def number(least: int, most: int, what: str) -> Field:
@@ -408,7 +412,7 @@ def number(least: int, most: int, what: str) -> Field:
 
 
 def optional(field: Field) -> Field:
-    """Make a check that takes null, or what `field` takes."""
+    """Return a check that accepts None, or whatever `field` accepts."""
     return lambda value: None if value is None else field(value)
 
 
@@ -538,8 +542,8 @@ COMMANDS = _kinds_by_class(
         grows=_never,
     ),
 )
-"""All commands, by their class. IN_EPOCH and FOR_GROUP are none: they contain one (`wrap_with_epoch`,
-`wrap_with_identity`)."""
+"""The spec of each command, by its class. IN_EPOCH and FOR_GROUP are not listed, because they only wrap a command
+(`wrap_with_epoch`, `wrap_with_identity`)."""
 
 STEPS = _kinds_by_class(
     Kind(GetStep, 1, (checked_key,), result=list, writes=_never),
@@ -592,9 +596,11 @@ def _level_of_steps(command: Transact) -> int:
 
 
 def encoded_prefixes(which: Callable[[Kind], bool]) -> tuple[bytes, ...]:
-    """Return how some commands begin when they are encoded without an epoch.
+    """Return the byte prefixes with which the commands that `which` selects begin, when they are encoded without an
+    epoch.
 
-    So they can be told from others without decoding."""
+    With these, such commands can be recognized without decoding.
+    """
     found = []
     for kind in filter(which, COMMANDS.values()):
         count = len(kind.fields)
@@ -630,7 +636,7 @@ MAX_EPOCH = INT64_MAX
 _IN_EPOCH = dumps([int(Tag.IN_EPOCH), bytes(8), None])[:-9]
 _FOR_GROUP = dumps([int(Tag.FOR_GROUP), bytes(8), None])[:-9]
 _HEAD_BYTES = 32
-"""Enough for an epoch, an identity and the tag of a command. To look at more would copy the entries of a chunk."""
+"""Enough for an epoch, an identity and the tag of a command. Looking at more would copy the entries of a chunk."""
 _PUT = encoded_prefixes(lambda kind: kind.cls is Put)[0]
 
 
@@ -714,9 +720,10 @@ def _decode_wrapped(data: bytes) -> Command:
 
 
 def _decode_plain_put(data: bytes) -> Put | None:
-    """Decode the command if it is a put for any version, as nearly all are.
+    """Decode `data` if it is a put without a version condition, as nearly all are; otherwise return None.
 
-    This takes a quarter of the usual time. Everything else gives None."""
+    This takes a quarter of the usual time.
+    """
     last = len(data) - 1
     if data[:2] != _PUT or last < 4 or data[last] != 0xF6:  # the version is null
         return None
@@ -730,9 +737,10 @@ def _decode_plain_put(data: bytes) -> Put | None:
 
 
 def _bytes_span_at(data: bytes, at: int) -> tuple[int, int]:
-    """Find where the bytes begin and end that are encoded at `at`.
+    """Return the start and end offsets of the contents of the CBOR byte string at offset `at`.
 
-    For another type, and for more than 64 KiB, the end is that of `data`."""
+    For another type, and for 64 KiB or more, the end is that of `data`.
+    """
     head = data[at]
     if 0x40 <= head < 0x58:
         return at + 1, at + head - 0x3F

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 
 SHOW_S = 0.2
 CLOCK_MS = 60_000
-"""So far a clock may be behind that of the backup without a warning."""
+"""How far this machine's clock may be behind the time of the backup before a restore warns about it."""
 CLEAR = "\r\x1b[K"
 SHAPE = ("ctrl_peers", "groups", "replicas", "shards")
 USUAL_SHAPE = (3, 2, 3, 12)
@@ -59,7 +59,8 @@ FOLDER = click.Path(path_type=Path, file_okay=False)
 
 @contextmanager
 def progress_line() -> Iterator[Progress]:
-    """Shows the step and its bytes in one line, if standard error is a terminal."""
+    """Yield a callback `(step, bytes)` that shows the current step and its total bytes in one line on standard error,
+    if that is a terminal. The line is erased at the end."""
     done: dict[str, int] = {}
     shown_at, shows = 0.0, sys.stderr.isatty()
 
@@ -78,14 +79,14 @@ def progress_line() -> Iterator[Progress]:
 
 
 def _print_step(line: str) -> None:
-    """As `print_progress`, over the line of a `progress_line`."""
+    """Print `line` like `print_progress`, but first erase the line that `progress_line` is showing."""
     if sys.stderr.isatty():
         click.echo(CLEAR, err=True, nl=False, color=True)
     print_progress(line)
 
 
 def _given_options(*options: str) -> list[str]:
-    """Those of these options that are on the command line."""
+    """Return the flags, such as "--dir", of those parameters in `options` that the user gave on the command line."""
     context = click.get_current_context()
     names = {one.name: one.opts[0] for one in context.command.params}
     return [
@@ -225,7 +226,8 @@ def _warn_of_gaps(totals: Totals) -> None:
 
 
 def format_totals(totals: Totals) -> str:
-    """What is in a backup, for people."""
+    """Return a one-line summary of a backup: its numbers of keys and shards, any missing shards, its start time and its
+    size."""
     from shardkv.tools.inspect.text.formatting import format_numbered, pluralize
 
     header = totals.header
@@ -311,7 +313,12 @@ def _warn_of_clock(began_ms: int) -> None:
 
 
 def _read_backup(file: Path, shards: int | None, progress: Progress) -> Spool:
-    """All keys of the backup, checked. By default they are in as many shards as they were."""
+    """Read and verify the backup `file`, and return its keys in a `Spool` with `shards` shards. Fail if the file is
+    missing or invalid.
+
+    If `shards` is None, the backup's own number of shards is used, or the default number for the backup of an embedded
+    store.
+    """
     from concurrent.futures import ThreadPoolExecutor
 
     from shardkv.peer.replica import wall_ms
@@ -348,7 +355,10 @@ def _restore_into_folder(file: Path, store: Path, above: int, progress: Progress
 def _restore_into_cluster(
     file: Path, folder: Path, above: int, options: dict[str, Any], progress: Progress
 ) -> tuple[Spool, int, list[str]]:
-    """Returns the keys, the floor, and the lines about tokens and TLS."""
+    """Restore the backup `file` into the cluster in `folder`, which is created if there is none.
+
+    Return the restored keys, the version floor, and the warnings to print, such as those about tokens and TLS.
+    """
     from shardkv.tools.cluster.files.settings import read_manifest
     from shardkv.tools.cluster.layout import Layout
     from shardkv.tools.cluster.local import LocalCluster
@@ -380,7 +390,7 @@ def _restore_into_cluster(
                 warn(text)
     left_out = len(keys.totals.header.tokens) - len(source.grants)
     lines = access_lines(folder, cluster.manifest, source.grants, left_out)
-    if manifest is None:  # perhaps by a slip in --dir
+    if manifest is None:  # perhaps because of a typo in --dir
         lines.insert(
             0,
             f"{folder} had no cluster: a NEW one runs on this machine now. To end it: {command('shardkv down', dir=folder)}",
@@ -389,7 +399,8 @@ def _restore_into_cluster(
 
 
 def _check_cluster(folder: Path, manifest: Manifest, options: dict[str, Any]) -> None:
-    """Refuse a cluster that is in use, or that does not have the shape which was asked for."""
+    """Fail if the cluster in `folder` was made by `shardkv up` and not by a restore, or if its sizes differ from those
+    in `options`."""
 
     if manifest.local and manifest.origin.kind != "restore":
         fail(f"{folder} has a cluster already, and a restore makes a new one: give another --dir", USAGE)

@@ -122,7 +122,8 @@ def chaos(
 
 
 def _run_and_exit(plan: ChaosPlan, report: Path | None, as_json: bool) -> None:
-    """Play it in an empty folder, tell the outcome, and exit with its code."""
+    """Run the chaos test `plan`, print its outcome, and exit with the code for its verdict. The folder `report` must be
+    empty or missing."""
     folder = report or Path(f"chaos-{plan.seed}")
     if folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
         fail(f"{folder} is not empty: name another --report", USAGE)
@@ -158,7 +159,7 @@ def _build_plan(
 
 
 def _run_plan(plan: ChaosPlan, folder: Path) -> ChaosOutcome:
-    """Run it, and write the report."""
+    """Run the chaos test `plan`, write its history and report into `folder`, and return its outcome."""
     from shardkv.tools.chaos.load import default_workload
     from shardkv.tools.chaos.run import run_chaos
     from shardkv.tools.testkit.history.html_report import render_history
@@ -185,19 +186,20 @@ def _run_plan(plan: ChaosPlan, folder: Path) -> ChaosOutcome:
 
 
 class _StatusLine:
-    """The last line on a terminal, written again each second. The steps appear above it."""
+    """The status line of a chaos run: the last line of the terminal, redrawn every second. The run's steps are printed
+    above it."""
 
     def __init__(self, nursery: trio.Nursery) -> None:
         self._nursery = nursery
         self._shown = sys.stderr.isatty()
 
     def line(self, text: str) -> None:
-        """Print a step."""
+        """Print the step `text` above the status line, if standard error is a terminal."""
         if self._shown:
             click.echo(f"\r\x1b[K  {text}", err=True)
 
     def watch(self, meter: Meter, arena: Arena) -> None:
-        """The run has begun: show the status line."""
+        """Start redrawing the status line from `meter` and `arena`. This is called when the run has begun."""
         if self._shown:
             self._nursery.start_soon(self._refresh_forever, meter, arena)
 

@@ -1,4 +1,4 @@
-"""`shardkv up | down | peer | group`: a cluster on this machine."""
+"""`shardkv up`, `down`, `peer` and `group`: the commands that start, stop and change a cluster's peers and groups."""
 
 from __future__ import annotations
 
@@ -123,7 +123,8 @@ def up(
 
 
 async def _up(cluster: Any, layout: Any) -> tuple[Any, list[str]]:
-    """Its report, and what is unfinished."""
+    """Start `cluster` with `layout`. Return the report of `LocalCluster.up`, and a description of each operator step
+    that is still unfinished."""
     from shardkv.tools.cluster.errors import ClusterError, TooFewPeers
     from shardkv.tools.cluster.remote.running import open_cluster
     from shardkv.tools.cluster.remote.survey import left_to_do
@@ -141,7 +142,7 @@ async def _up(cluster: Any, layout: Any) -> tuple[Any, list[str]]:
 
 
 def _warn_of_odd_options(folder: Path, redis: int, shards: int, source: Path | None) -> None:
-    """Say what may not be meant, before anything is made."""
+    """Warn about options of `up` that may not do what the user intends, before anything is created."""
     from shardkv.tools.cluster.files.claim import other_files, refuse_other_data
     from shardkv.tools.cluster.files.settings import read_manifest
 
@@ -169,7 +170,11 @@ def _warn_of_odd_options(folder: Path, redis: int, shards: int, source: Path | N
 
 
 def _open_key_source(source: Path | None, folder: Path, shards: int) -> AbstractContextManager[Any]:
-    """The keys of `source`, for the cluster in `folder`. `shards` counts only if there is none yet."""
+    """Open the embedded store `source` as the initial keys for the cluster in `folder`. The context manager yields None
+    if there is no `source`.
+
+    `shards` is used only if the cluster does not exist yet.
+    """
     if source is None:
         return nullcontext()
     if source.is_file():
@@ -182,7 +187,7 @@ def _open_key_source(source: Path | None, folder: Path, shards: int) -> Abstract
 
 
 async def _stop_on_interrupt(cluster: Any) -> None:
-    """Wait for Ctrl-C, then end the cluster."""
+    """Wait for Ctrl-C, and then stop the cluster."""
     import trio
 
     print_progress("press Ctrl-C to end the cluster")
@@ -199,7 +204,11 @@ def _is_option_given(option: str) -> bool:
 
 
 def _checked_existing_tuning(folder: Path) -> dict[str, Any]:
-    """The values of the existing cluster for `TUNING`. Refuse an option that does not fit it: `up` does not change it."""
+    """Return the `TUNING` settings of the existing cluster in `folder`, or {} if there is no cluster.
+
+    Fail if an option on the command line contradicts that cluster, because `up` does not change an existing cluster's
+    settings.
+    """
     from shardkv.tools.cluster.files.settings import read_manifest
 
     manifest = read_manifest(folder)
@@ -232,7 +241,8 @@ def down(folder: Path, as_json: bool) -> None:
     from shardkv.store.semaphores import remove_all_unused
 
     remove_all_unused()  # first, because the cluster may have been deleted
-    names = run(lambda: _local_cluster(folder).down())  # also in a copy: it ends only what runs from this directory
+    # Also in a copy: it stops only the peers that run from this directory.
+    names = run(lambda: _local_cluster(folder).down())
     print_json({"ended": names}) if as_json else click.echo(f"{len(names)} peers ended")
 
 

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 
 def __getattr__(name: str) -> Any:
-    """`Layout` is public under this name. It is loaded late: a peer needs only the settings."""
+    """Import `Layout` lazily. It is public under this package's name, but a peer needs only the settings."""
     if name != "Layout":
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return import_module("shardkv.tools.cluster.layout").Layout

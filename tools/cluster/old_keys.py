@@ -1,8 +1,9 @@
-"""A cluster that begins with old keys: those of a folder, of a backup, or of exports. `Manifest.source` says what is left
-to do.
+"""Support for a new cluster that starts with existing keys, from an embedded store, a backup or exports.
+`Manifest.source` says what is left to do.
 
-A cluster from exports has its keys already. Its first `up` gives the groups a floor (`shardkv.tools.backup.floor`) before it
-starts the controllers, so no client can write earlier. Then the configuration skips to a number that fits the floor.
+A cluster from exports has its keys already. Its first `up` gives the groups a floor (`shardkv.tools.backup.floor`)
+before it starts the controllers, so no client can write earlier. Then the configuration skips to a number that fits the
+floor.
 """
 
 from __future__ import annotations
@@ -26,12 +27,14 @@ if TYPE_CHECKING:
     from shardkv.tools.cluster.files.settings import Manifest
 
 StartGroups = Callable[[], Awaitable[Sequence[int]]]
-"""Starts the shard groups. Returns those that have a majority, when each of them has a leader."""
+"""A function that starts the shard groups, waits until each group with a running majority has a leader, and returns
+those gids."""
 
 
 class KeySource:
-    """The keys for a new cluster with `shards` shards. `hash` is for `Manifest.source`. `LocalCluster.up` calls the methods
-    in their order here, and again if it was interrupted. `rpc` has the cluster's secret."""
+    """The source of the initial keys for a new cluster with `shards` shards. `hash` identifies it in `Manifest.source`.
+    `LocalCluster.up` calls the methods in the order in which they are defined, and calls them again after an
+    interruption. Their `rpc` authenticates with the cluster's secret."""
 
     shards: int
     hash: str
@@ -40,7 +43,8 @@ class KeySource:
         """Raise if the keys are damaged. The cluster's directory exists, but no peer has been made or started."""
 
     def create_group(self, peers: Sequence[PeerSettings], groups: Groups) -> None:
-        """Create all peers of one of the `groups` with their keys, or none. Peers that are missing then begin empty."""
+        """Create the directories of all `peers` of one group, already filled with their keys, or create none. Peers
+        that are still missing afterwards start empty."""
 
     async def before_controllers(self, rpc: RpcClient, manifest: Manifest, start_groups: StartGroups) -> None:
         """Do what must be done before any client can find a group."""
@@ -50,9 +54,9 @@ class KeySource:
 
 
 def access_lines(folder: Path, manifest: Manifest, kept: Sequence[Grant] | None = (), left_out: int = 0) -> list[str]:
-    """What every command that copies a cluster says of the copy in `folder`: which tokens work, and whether it has TLS.
-    `kept` are the tokens that it has taken over, and `left_out` is how many others its source has. No source knows whether
-    its cluster had TLS."""
+    """Return the lines that tell the operator which tokens work in the copied cluster in `folder`, and whether it uses
+    TLS. `kept` are the tokens taken over from the source, and `left_out` counts the source's other tokens. TLS is
+    always mentioned, because no source records whether its cluster used it."""
     tokens = f"the operator's token of the new cluster is in {folder / TOKEN_FILE}. "
     own = manifest.token and manifest.token.verifier
     for grant in [grant for grant in kept or () if grant.verifier == own]:
@@ -73,7 +77,8 @@ def access_lines(folder: Path, manifest: Manifest, kept: Sequence[Grant] | None 
 
 
 def restored_tokens_text(kept: Sequence[Grant] | None) -> str:
-    """Names each token that comes back with old data; "" if there is none. None: they are not known."""
+    """Return a sentence that names the tokens `kept`, which came back with old data, or "" if there are none. None
+    means that they are unknown."""
     if kept is None:
         return "Old tokens may work, even if they were removed since: see `shardkv token list`"
     names = ", ".join(f"{grant.name} ({grant.role.name.lower()})" for grant in kept)
@@ -81,7 +86,8 @@ def restored_tokens_text(kept: Sequence[Grant] | None) -> str:
 
 
 def refuse_half_restored(manifest: Manifest) -> None:
-    """Call this before anything but the restore makes a first configuration. Raises `Refused`."""
+    """Raise `Refused` if a restore into this cluster is unfinished. Call this before anything but the restore creates
+    the first configuration."""
     from shardkv.ctrler.first_change import PENDING_WORK_TEXT
     from shardkv.errors import Refused
 
@@ -113,13 +119,13 @@ def in_process_controller(rpc: RpcClient, manifest: Manifest, *, waits_for_space
 
 
 class Exports(KeySource):
-    """The keys of peers that `shardkv inspect import` has made. `fill` may take `limit_s`."""
+    """The key source for peers that `shardkv inspect import` has already filled. `limit_s` is the timeout of `fill`."""
 
     def __init__(self, limit_s: float) -> None:
         self._limit_s, self._floor = limit_s, 0
 
     async def before_controllers(self, rpc: RpcClient, manifest: Manifest, start_groups: StartGroups) -> None:
-        """Give the groups their floor. Raises `Refused` and `Unavailable`, and may wait forever."""
+        """Start the groups and raise their version floor. Raises `Refused` and `Unavailable`, and may wait forever."""
         from shardkv.client.group_caller import GroupCaller
         from shardkv.ctrler.upgrade import GROUP_S, raise_group
         from shardkv.peer.replica import wall_ms
@@ -134,8 +140,8 @@ class Exports(KeySource):
             await raise_version_floor(group, self._floor)
 
     async def fill(self, rpc: RpcClient, manifest: Manifest, groups: Groups, level: int, tell: Tell) -> None:
-        """The groups have their shards already. Let the configuration skip to a number that fits the floor. Raises
-        `Refused` and `trio.TooSlowError`."""
+        """Advance the configuration to a number that fits the version floor; the groups already have their shards.
+        Raises `Refused` and `trio.TooSlowError`."""
         import trio
 
         from shardkv.peer.replica import wall_ms

@@ -47,11 +47,11 @@ from shardkv.tools.cluster.remote.survey import survey_group
 from shardkv.tools.common.failure import warn
 
 KNOWN_S = 10.0
-"""How long a removal waits until the rest of the cluster knows the peers that stay."""
+"""How long a removal waits for the rest of the cluster to learn the addresses of the remaining peers."""
 
 
 class _MemberAndFileChange(MemberChange):
-    """A change of one peer, and of the cluster's files."""
+    """A `MemberChange` that also updates the cluster's files."""
 
     def __init__(self, cluster: LocalCluster, remote: RunningCluster, name: str) -> None:
         numbers, manifest = split_name(name), cluster.manifest
@@ -74,8 +74,8 @@ class _MemberAndFileChange(MemberChange):
             yield await self.members(since)
 
     def planned_manifest(self, found: GroupMembers, own: Mapping[int, str]) -> Manifest:
-        """The manifest with these members. `own` are addresses that the group does not know yet. A member without any
-        address is left out: the command that adds it was killed."""
+        """Return the manifest updated with the members `found`. `own` has addresses that the group does not know yet. A
+        member without any address is left out, because the command that was adding it must have been killed."""
         manifest = self.cluster.manifest
         group = manifest.groups[self.gid]
         listed = group.address_by_peer
@@ -88,7 +88,7 @@ class _MemberAndFileChange(MemberChange):
         return manifest.with_group(self.gid, spec)
 
     async def write(self, manifest: Manifest, found: GroupMembers) -> None:
-        """Store the manifest. If `shardkv up` runs the cluster, also end the removed peers and put their files away."""
+        """Store the manifest. If `shardkv up` runs the cluster, also stop the removed peers and archive their files."""
         cluster, folder = self.cluster, self.cluster.folder
         gone = [
             peer_name(self.gid, peer) for peer in cluster.manifest.groups[self.gid].peers if _is_removed(found, peer)
@@ -122,7 +122,8 @@ def _is_removed(found: GroupMembers, peer: int) -> bool:
 
 
 def _archive_peer_files(folder: Path, name: str) -> None:
-    """The settings go last: as long as they are there, the next command finishes this."""
+    """Rename a removed peer's directory to NAME.removed, and delete its settings file. The file goes last, because the
+    next command finishes this job as long as it exists."""
     if (folder / name).exists() and not PeerProcess(name, folder).is_running():
         with suppress(OSError):  # a mount point stays where it is
             rotate_old_copies(folder / (name + REMOVED))
@@ -188,7 +189,8 @@ def _address_for(change: _MemberAndFileChange, found: GroupMembers, given: str |
 
 
 async def _runs_without_files(change: _MemberAndFileChange, address: str) -> bool:
-    """Whether the new peer waits at its address with an empty directory, or is catching up already."""
+    """Return whether the new peer is already running at `address` without a settings file from here: waiting with an
+    empty directory, or catching up."""
     empty: dict[str, EmptyPeer] = {}
     with suppress(Denied):
         if status := (await peer_statuses(change.remote.rpc, {address: address}, FIND_S, empty=empty)).get(address):
@@ -243,8 +245,8 @@ def _has_disk(settings: PeerSettings) -> bool:
 
 
 async def remove_peer(cluster: LocalCluster, name: str) -> None:
-    """Remove a peer from its group, whether it runs or not. If it does, it ends. If `shardkv up` runs the cluster, its
-    directory is kept as NAME.removed. Raises as `add_peer`."""
+    """Remove a peer from its group, whether it is running or not. A running peer exits. If `shardkv up` runs the
+    cluster, its directory is kept as NAME.removed. Raises the same errors as `add_peer`."""
     async with _open_change(cluster, name) as change:
         found = await change.members()
         if not _is_removed(found, change.peer):
@@ -254,8 +256,8 @@ async def remove_peer(cluster: LocalCluster, name: str) -> None:
 
 
 async def _wait_until_discoverable(change: _MemberAndFileChange, found: GroupMembers) -> None:
-    """Wait until the others can find the group without this peer. If all peers that somebody knows were removed one
-    after another, it could ask nobody."""
+    """Wait, at most `KNOWN_S`, until the rest of the cluster can find the group without this peer. Otherwise removing
+    peers one after another could leave somebody with no valid address."""
     staying = {found.addresses[peer] for peer in found.reached & {*found.membership.voting} - {change.peer}}
     with trio.move_on_after(KNOWN_S):
         while not await _are_addresses_known(change, staying):
@@ -265,7 +267,8 @@ async def _wait_until_discoverable(change: _MemberAndFileChange, found: GroupMem
 
 
 async def _are_addresses_known(change: _MemberAndFileChange, addresses: Collection[str]) -> bool:
-    """One would do, but may fail."""
+    """Return whether the rest of the cluster knows all of the group's `addresses`. One known address would be enough,
+    but that peer might fail."""
     if change.gid:
         with suppress(KvError):
             routing = await change.remote.controllers.routing(deadline_s=KNOWN_S / 5)
@@ -278,9 +281,12 @@ async def _are_addresses_known(change: _MemberAndFileChange, addresses: Collecti
 
 
 async def stop_warning(cluster: LocalCluster, name: str, *, is_stopped: bool = False) -> str:
-    """Return one line if the group of this peer has no majority without it, or if that is not known; otherwise "".
+    """Return a one-line warning if the group of the peer `name` has no majority without it, or if that cannot be
+    determined. Otherwise return "".
 
-    Ask again when the peer `is_stopped`: another command may have stopped another peer at the same time."""
+    Call this again with `is_stopped` after stopping the peer, because another command may have stopped another peer at
+    the same time.
+    """
     numbers = split_name(name)
     if numbers is None or (cluster.manifest.local and numbers[0] not in cluster.manifest.groups):
         return ""

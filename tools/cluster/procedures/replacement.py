@@ -6,7 +6,8 @@ however old: the group says who its members are. It does this:
 1. Ask the group to accept a new incarnation of the peer (`shardkv.raftlog.membership`). This needs a majority without
    the peer.
 2. Keep what is left of the old directory (`peer_directory.set_aside`).
-3. Write the members into the peer's settings file. It needs them until it has a log; earlier releases always do.
+3. Write the members into the peer's settings file. The peer needs them until it has a log, and earlier releases always
+   need them.
 4. Create the new directory. The peer will recover its data from the group.
 5. Start the peer, if `shardkv up` runs this cluster.
 
@@ -54,7 +55,7 @@ from shardkv.tools.cluster.remote.refresh import merge_members
 from shardkv.tools.cluster.remote.running import RunningCluster
 
 REPLACE_S = 20.0
-"""How long the group may take to agree."""
+"""How long the group may take to accept the new disk."""
 AGAIN_S = 0.2
 NOT_KNOWN = "the group may still give up the old disk: see `shardkv status`, or run this command again"
 
@@ -106,13 +107,15 @@ async def replace_peer(cluster: LocalCluster, name: str, limit_s: float = REPLAC
 
 
 def _token_of_caller(manifest: Manifest | None, settings: PeerSettings) -> Token | None:
-    """Return the operator's token if it is at hand, so that the journal names who has asked. Else the peers' secret."""
+    """Return the operator's token if it is available, so that the journal records who asked, or else the cluster's
+    secret."""
     token = manifest.token if manifest is not None else None
     return token if token is not None and token.verifier == settings.admin else settings.secret
 
 
 def disk_lock(cluster: LocalCluster, name: str) -> AbstractContextManager[None]:
-    """Only one command at a time gets a disk for a peer of `shardkv up`. A second would shut out that of the first."""
+    """Return a lock that lets only one command at a time create a disk for the peer `name` of a `shardkv up` cluster. A
+    second command's incarnation would shut out the first one's disk."""
     return cluster._task_lock(f"disk-{name}", fcntl.LOCK_EX, f"adds or replaces {name} now")
 
 
@@ -125,7 +128,8 @@ async def _require_not_rescuing(settings: PeerSettings) -> None:
 
 
 def _require_unused(cluster: LocalCluster, settings: PeerSettings, local: bool, then: str = "") -> None:
-    """Raise unless the peer's directory can be set aside."""
+    """Raise if the peer is running, or if its directory cannot be set aside. `then` is appended to the message about a
+    running peer."""
     name = settings.name
     is_ours = local and cluster.process(name).is_running()  # `peer kill` does not end what `shardkv serve` has started
     if has_owner(settings.directory / "log", strict=True) or is_ours:
@@ -136,7 +140,7 @@ def _require_unused(cluster: LocalCluster, settings: PeerSettings, local: bool, 
 
 
 def _read_peer_settings(folder: Path, name: str) -> PeerSettings:
-    """The settings of a peer from its file in this folder."""
+    """Read the settings of the peer `name` from its file in `folder`."""
     file = settings_file(folder, name)
     if not file.exists():
         raise WrongCall(f"{file}: there is no such file: name the folder with the settings of {name} (--dir)")
@@ -147,7 +151,7 @@ def _read_peer_settings(folder: Path, name: str) -> PeerSettings:
 
 
 def _with_next_incarnation(settings: PeerSettings, tried: int) -> PeerSettings:
-    """The settings with an incarnation of the peer above its present one, and above `tried`."""
+    """Return `settings` with a random new incarnation for this peer, above its current one and above `tried`."""
     known = max(settings.incarnation, tried)
     incarnation = known + 1 + secrets.randbelow(1 << 16)
     if incarnation > MAX_INCARNATION:
@@ -156,7 +160,8 @@ def _with_next_incarnation(settings: PeerSettings, tried: int) -> PeerSettings:
 
 
 async def with_present_members(rpc: RpcClient, settings: PeerSettings, seeds: Sequence[str]) -> PeerSettings:
-    """The settings with the members that the group has now, if it tells them. `seeds` are addresses of any peers."""
+    """Return `settings` with the group's current members, or unchanged if no peer reports them. `seeds` are addresses
+    of any peers. Raises `WrongCall` if this peer was removed."""
     listed = {peer: address_text(address) for peer, address in settings.peers.items()}
     found = await RunningCluster(rpc, KnownPeers(seeds, {settings.gid: listed})).members(settings.gid)
     if found is not None and found.membership.has_removed(settings.peer):
@@ -174,8 +179,9 @@ async def negotiate_incarnation(
     tell: Callable[[str], None],
     doubt: str = "",
 ) -> tuple[PeerSettings, LogId]:
-    """Ask the group until it accepts a new incarnation. Returns the settings with it, and the position up to which
-    the new disk must recover. Raises `ClusterError`, which ends with `doubt` if a leader was asked."""
+    """Ask the group until it accepts a new incarnation. Returns the settings with it, and the position up to which the
+    new disk must recover. Raises `ClusterError` after `limit_s`. Its message ends with the text `doubt` if a leader was
+    asked, since the request may still take effect."""
     gid, peer, name, tried = settings.gid, settings.peer, settings.name, 0
     why = f"group {gid} has no leader that a majority without {name} follows"
     settings = await with_present_members(rpc, settings, seeds)

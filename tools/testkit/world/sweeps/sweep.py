@@ -1,9 +1,12 @@
-"""A fault at every point: a test runs once to find its points, and then again for each point and disk state or kind of fault.
+"""The scheduler of a sweep: a test runs once to find its points, and then again for each point and each disk state or
+kind of fault.
 
-The points take turns, each with its next state. So if the runs are used up, all points have had their first states.
-The test's own power cuts go first in each round, because a failure there needs no other fault.
-The fine points get the runs that are left after that. Then come the kills and pauses at file calls, and last the
-power cuts that follow a kill or a pause. There is one of those for each kill and pause, so each gets only a few states.
+The points are tried round-robin, each with its next state. So if the runs are used up, all points have had their first
+states. The test's own power cuts go first in each round, because a failure there needs no other fault.
+
+The fine points (see `sweep_run`) get the runs that are left after that. Then come the kills and pauses at file calls,
+and last the power cuts that follow a kill or a pause. There is one of those for each kill and pause, so each gets only
+a few states.
 """
 
 from __future__ import annotations
@@ -40,13 +43,18 @@ MOST_FAILURES = 20
 RUNS = 1000
 RUNS_PER_POINT = len(LOSSES)
 RUNS_PER_LATER_CUT = 20
-"""Enough for the coarse states of a few unsynced files and names. Most power cuts after a kill or a pause have three."""
+"""The run budget for each power cut that follows a kill or a pause.
+
+It is enough for the coarse states of a few unsynced files and names. Most such power cuts have three.
+"""
 AFTER_A_FAILURE = 30
-"""How many more states of a point are tried when one has failed. A smaller one may fail, too."""
+"""How many more states of a point are tried after one has failed, in search of a simpler failure."""
 MOST_RETRIES = 80
-"""The `SweepRun.most_retries` of a pause. One client that retries once a second stays below it."""
+"""The number of connections to a paused host after which further ones are held back. One client that retries once a
+second stays below it."""
 MOST_REPEATED_RETRIES = 4
-"""The same when a pause that has passed is repeated for each state of a later power cut."""
+"""The lower limit that replaces `MOST_RETRIES` when a pause that has passed is repeated for each state of a later power
+cut."""
 HELD_RETRIES = "all retries during a pause (some clients were held back)"
 TORN_FILES = "most torn files and combined losses after a kill or pause"
 OWN_CUT_ALONE = 'the test\'s own power cut without another fault, which may be enough (add "crash" to `kinds`)'
@@ -65,7 +73,8 @@ NO_POINT = {
 
 
 def is_timeout(error: BaseException) -> bool:
-    """Whether pytest-timeout has raised this. It has no class of its own, but calls `pytest.fail`."""
+    """Return whether pytest-timeout has raised `error`. That plugin has no exception class of its own, but calls
+    `pytest.fail`."""
     innermost = list(traceback.walk_tb(error.__traceback__))[-2:]
     return any(frame.f_globals.get("__name__") == "pytest_timeout" for frame, _ in innermost)
 
@@ -83,17 +92,17 @@ class RunOutcome(NamedTuple):
     error: str = ""
     skipped: bool = False
     stops: bool = False
-    """No further run must begin."""
+    """Whether the sweep must stop after this run, as after a timeout."""
     cause: str = ""
-    """Equal for errors of one class from one line of the user's code."""
+    """A key for grouping failures. It is equal for errors of the same class from the same line of the user's code."""
     is_uncaught_crash: bool = False
-    """The test has not expected the crash at all."""
+    """Whether the error is a `HostCrashed` that the test has not caught."""
     place: str = ""
-    """That line of the user's code."""
+    """The innermost line of the user's code in the error's traceback, as "file:line", or ""."""
 
     @classmethod
     def of(cls, error: BaseException) -> RunOutcome:
-        """A run has raised this."""
+        """Return the outcome of a run that has raised `error`. Of an exception group, the first exception is used."""
         while isinstance(error, BaseExceptionGroup):
             error = error.exceptions[0]
         name, place = type(error).__name__, ""
@@ -106,7 +115,8 @@ class RunOutcome(NamedTuple):
 
 
 class FailureCause(NamedTuple):
-    """The smallest of the runs that fail in the same way."""
+    """One distinct way in which a swept test fails: the simplest such run, its error, the number of `others`, and
+    `advice` for the user."""
 
     play: SweepRun
     error: str
@@ -114,7 +124,8 @@ class FailureCause(NamedTuple):
     advice: str
 
     def lines(self) -> Iterator[str]:
-        """For people."""
+        """Yield the lines that report this failure: the error, the fault that led to it, and how many other runs failed
+        alike."""
         yield self.error
         yield from (f"  {line}" for line in (*self.play.explanation(), self.advice) if line)
         if self.others:
@@ -123,7 +134,10 @@ class FailureCause(NamedTuple):
 
 @dataclass(eq=False)
 class _PointProgress:
-    """The point with this number in the run `before`, and how far its states are tried."""
+    """The progress at one point of a sweep: which faults or disk states have been tried, and which is `next`.
+
+    The point is number `number` in `series` of the earlier run `before`.
+    """
 
     before: SweepRun
     number: int
@@ -132,16 +146,18 @@ class _PointProgress:
     states: Iterator[PlannedFault] = field(default_factory=lambda: iter(()))
     tried: list[str] = field(default_factory=list)
     repeats: bool = False
-    """All its states are tried. What follows differs only in the test's own later power cuts."""
+    """Whether all disk states of the point have been tried, so that further runs differ only in the test's own later
+    power cuts."""
     loses_later: bool = False
     failed_at: int = 0
     skipped: bool = False
     limits_retries: bool = True
-    """False once a run has failed with its retries held back."""
+    """Whether runs at this point may hold back retries during a pause. It becomes False once that may have spoilt a
+    run."""
 
     @property
     def is_own_cut(self) -> bool:
-        """Whether it is a power cut of the test itself, with no fault before it."""
+        """Whether this point is a power cut that the test makes itself, with no injected fault before it."""
         return not self.before.cuts and not self.series and self.before.found[self.number - 1].where == OWN_CUT
 
     @classmethod
@@ -156,7 +172,8 @@ class _PointProgress:
 
 @dataclass
 class _Stage:
-    """The points of a test, of its recoveries or of its file calls, or the power cuts after its kills and pauses."""
+    """One group of points that a sweep tries together: those of the test, of its recoveries, at file calls, or after
+    kills and pauses."""
 
     title: str
     found: int = 0
@@ -183,8 +200,11 @@ class _Stage:
 
 @dataclass
 class Sweep:
-    """All runs of one test. `most` counts for its points, and once more for each further `_Stage`; None is no limit.
-    `runs` bounds all runs with a crash; None leaves that to `_run_budget`."""
+    """The plan and the results of all runs of one swept test.
+
+    `most` limits the number of points in each `_Stage`; None means no limit. `runs` limits the total number of runs
+    with a fault; with None, `_run_budget` chooses that limit.
+    """
 
     hosts: Sequence[str] = ()
     recovery: bool = False
@@ -194,18 +214,19 @@ class Sweep:
     """The kinds of fault as the test has named them. A kind that it names directly must have a point at which it can be
     injected; one that comes from a name like "connections" need not."""
     most_failures: int | None = MOST_FAILURES
-    """It stops when so many points have failed."""
+    """The number of failing points after which the sweep stops, or None for no limit."""
     takes_shortcuts: bool = True
-    """It limits the retries during a pause, and the disk states after a kill or a pause."""
+    """Whether the sweep limits the retries during a pause, and the disk states that it tries after a kill or a
+    pause."""
     failures: list[tuple[SweepRun, RunOutcome]] = field(default_factory=list)
     problem: str = ""
-    """Why the sweep is worth nothing, whatever the test says."""
+    """The reason why the sweep is invalid or was aborted, whether or not the test passes, or ""."""
     first: RunOutcome = field(default_factory=RunOutcome)
-    """How the run without a cut has ended."""
+    """The outcome of the first run, which has no injected fault."""
     timed_out: tuple[SweepRun, RunOutcome] | None = None
     """The run with a fault in which a timeout has stopped the sweep."""
     remarks: list[str] = field(default_factory=list)
-    """For the summary."""
+    """Additional remarks to include in the summary."""
     gaps: set[str] = field(default_factory=set)
     _stages: list[_Stage] = field(default_factory=list)
     _later_cuts: list[tuple[SweepRun, int]] = field(default_factory=list)
@@ -223,9 +244,11 @@ class Sweep:
     _has_late_remark: bool = False
 
     def run(self, play: Callable[[SweepRun], RunOutcome]) -> None:
-        """`play` runs the test in a new world, to which it attaches its argument.
+        """Run the whole sweep. `play` must run the test once in a new world that is attached to the `SweepRun` it is
+        given.
 
-        If Ctrl-C or a timeout ends it, `summary` and `causes` describe the runs until then."""
+        If Ctrl-C or a timeout ends the sweep, `summary` and `causes` describe the runs until then.
+        """
         __tracebackhide__ = True
         self.first = play(first := SweepRun(self.hosts, kinds=swept_kinds(self.kinds)))
         if self.first.stops:
@@ -300,9 +323,12 @@ class Sweep:
             self._run_round_robin(stage, self._run_budget() - self._runs, play)
 
     def _look_for_simpler_failures(self, play: Callable[[SweepRun], RunOutcome]) -> None:
-        """Try more states of the test's own power cuts, as long as an added fault gets the blame for a failure.
+        """Try more states of the test's own power cuts while some failure is blamed on an injected fault, which may not
+        be needed.
 
-        That cannot wait for their turns, because a limit or an interruption may end the sweep in its first round."""
+        This cannot wait for their regular turns, because a limit or an interruption may end the sweep in its first
+        round.
+        """
         __tracebackhide__ = True
         stage = self._stages[0]
         while self._runs < self._run_budget() and not self.problem and (point := self._suspected_own_cut()):
@@ -313,7 +339,8 @@ class Sweep:
                 self._stages[1].add(passed, self._most_points())  # their recoveries
 
     def _suspected_own_cut(self) -> _PointProgress | None:
-        """Return a power cut of the test whose next state may show that a reported fault is not needed."""
+        """Return a power cut of the test itself whose next state may show that a reported fault is not needed to fail,
+        or None."""
         if self._runs_for_own_cuts == AFTER_A_FAILURE or not any(cause.play.added_faults for cause in self.causes()):
             return None
         return next((point for point in self._stages[0].waiting if point.is_own_cut), None)
@@ -360,7 +387,8 @@ class Sweep:
         return self.runs or (bound if self.most is None else min(bound, shares * RUNS_PER_POINT * self.most))
 
     def _run_round_robin(self, stage: _Stage, runs: int, play: Callable[[SweepRun], RunOutcome]) -> list[SweepRun]:
-        """Returns the runs that have passed, if their recoveries are to be swept."""
+        """Spend up to `runs` runs on the waiting points of `stage`, in turn. Return the passed runs whose recoveries
+        are to be swept."""
         __tracebackhide__ = True
         passed, until = [], self._runs + runs
         while stage.waiting and self._runs < until and not self._stopped:
@@ -425,7 +453,11 @@ class Sweep:
         return run
 
     def _needs_all_retries(self, point: _PointProgress, run: SweepRun, ending: RunOutcome) -> bool:
-        """Return whether holding retries back may have spoilt this run. A failure that is known already needs no proof."""
+        """Return whether `run` must be repeated without the limit on retries, because holding them back may have
+        changed its result.
+
+        A failure with a known cause needs no such confirmation.
+        """
         if run.miss_reason() or ending.skipped:
             return True
         # A server may sync less after a burst of requests. Then this run has not met the disk that it is meant to try.
@@ -435,7 +467,7 @@ class Sweep:
         return bool(ending.error) and (ending.cause or ending.error) not in known
 
     def _record_outcome(self, point: _PointProgress, this: SweepRun, ending: RunOutcome) -> None:
-        """Take the result of a run, and choose the point's next one."""
+        """Record the outcome `ending` of the run `this` at `point`, and choose the point's next fault."""
         self._runs += 1
         self._outlasts_a_pause |= this.outlasts_pause
         is_in_checks = not this.series and len(this.cuts) == 1 and 0 < point.before.before_checks < point.number
@@ -480,7 +512,8 @@ class Sweep:
                 yield PlannedFault(point.number, loss)
 
     def _few_states(self, point: _PointProgress, states: DiskStates) -> list[PlannedFault]:
-        """Return the coarse states and a torn one, or all states if they are no more than that."""
+        """Return the power cuts to try at `point`: the coarse `states` and one torn state, or all states if there are
+        no more than that."""
         coarse = list(states.coarse_states())
         first_states = list(islice(states, len(coarse) + 2))
         if len(first_states) <= len(coarse) + 1:
@@ -490,7 +523,7 @@ class Sweep:
         return [*_planned_cuts(point, states, coarse), PlannedFault(point.number, "torn1")]
 
     def causes(self) -> list[FailureCause]:
-        """Each way in which the test fails, the smallest first."""
+        """Return one `FailureCause` for each distinct way in which the test has failed, the simplest first."""
         alike: dict[str, list[tuple[SweepRun, RunOutcome]]] = {}
         for play, ending in sorted(self.failures, key=lambda failure: failure[0].size()):
             alike.setdefault(ending.cause or ending.error, []).append((play, ending))
@@ -501,7 +534,7 @@ class Sweep:
 
     @property
     def is_sample(self) -> bool:
-        """Whether `most` has left points out."""
+        """Whether the limit `most` has left some points out."""
         is_lower_limit = self.most is not None and self.most <= (self.runs or self.most)
         return is_lower_limit and any(len(stage.chosen) < stage.found for stage in self._stages)
 
@@ -512,7 +545,7 @@ class Sweep:
 
     @property
     def is_exhaustive(self) -> bool:
-        """Whether each state of each point was tried, and nothing was hidden from the sweep."""
+        """Whether every fault and disk state at every point was tried, with no gaps and no interruption."""
         done = sum(point.next is None and not point.skipped for stage in self._stages for point in stage.chosen)
         return not self.gaps and not self._is_interrupted and 0 < done == sum(stage.found for stage in self._stages)
 
@@ -551,7 +584,7 @@ class Sweep:
         return "; ".join([*parts, *self._kinds_left_out(), *self.remarks, *gaps])
 
     def _unfinished_points(self) -> list[str]:
-        """Say how many points an interruption has left, if there are any."""
+        """Return a remark on how many points Ctrl-C or a timeout has left untried or unfinished, or an empty list."""
         waiting = [point for stage in self._stages for point in stage.waiting]
         begun = sum(bool(point.tried) for point in waiting)
         total = sum(stage.found for stage in self._stages)
@@ -575,7 +608,8 @@ class Sweep:
         return text
 
     def _kinds_left_out(self) -> list[str]:
-        """Return a remark on the kinds that a reader could expect in a group that the test has named."""
+        """Return a remark that "kill" and "pause" were not tried, if the test has named a group such as "all" and not
+        those kinds."""
         # No group includes these kinds, not even "all".
         left_out = [kind for kind in ONLY_BY_NAME if kind not in self.kinds]
         names_a_group = "all" in self.kinds or "connections" in self.kinds
@@ -599,7 +633,8 @@ def _main_points(first: SweepRun) -> list[FaultPoint]:
 
 
 def _explain_no_points(first: SweepRun) -> str:
-    """What is wrong if a host that was named has no point, or none has."""
+    """Return an error message if the `first` run has found no point for a host that the test has named, or none at all.
+    Otherwise return ""."""
     for name in first.hosts:
         if name not in first.made and (name != "test" or "crash" in first.kinds):
             return f"The test makes no host {name!r} with `world.host`. It makes: {', '.join(first.made) or 'none'}."
@@ -628,7 +663,10 @@ def _explain_no_traffic(first: SweepRun) -> str:
 
 
 def _sample(points: list[tuple[SweepRun, int]], most: int, series: str) -> list[tuple[SweepRun, int]]:
-    """Some of them, in their order. The program's lines take turns, so one that is rarely reached is not left out."""
+    """Return a seeded sample of `most` of the `points`, in their original order.
+
+    It is spread over the program's source lines, so that a line that is rarely reached is not left out.
+    """
     order = list(range(len(points)))
     sub_rng(points[0][0].seed, "sweep").shuffle(order)
     seen: Counter[tuple[str, str]] = Counter()

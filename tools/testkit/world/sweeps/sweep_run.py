@@ -1,14 +1,15 @@
-"""One run of a test in a sweep: it counts the points, causes a fault at the chosen ones, and keeps what happened.
+"""One run of a test in a sweep: it counts the points, injects a fault at the chosen ones, and records what happened.
 
-A point is a crash point (`crash_points`), the arrival of a packet, a lookup, or a step during a marked call.
-The same seed leads there again, so it needs no name but its number. `SweepRun` checks that it is the same way.
-The recovery from a crash has points of its own, which are numbered anew.
+A *point* is a crash point (`crash_points`), the arrival of a packet, a DNS lookup, or a step during a marked call. The
+same seed leads to the same points again, so a point is identified by its number alone. `SweepRun` checks that each run
+really takes the same path. The recovery from a crash has points of its own, which are numbered from 1 again. A *cut* is
+a planned fault at a point.
 
-*Fine* points lie between the others: inside a packet, before an accept, and between a task's wake-up and its step. They
-are a *series* with numbers of its own, and so are the kills and pauses at file calls. Each series is tried after those
-before it, so under a limit it displaces none of their points.
+*Fine* points fall between the others: inside a packet, before an accept, and between a task's wake-up and its step.
+They form a *series* with its own numbering, and so do the kills and pauses at file calls. Each series is tried after
+those before it, so under a limit it displaces none of their points.
 
-After a kill or a pause, the test's own power cuts are points, which are numbered anew like those of a recovery.
+After a kill or a pause, the test's own power cuts are points, which are numbered from 1 again like those of a recovery.
 """
 
 from __future__ import annotations
@@ -35,7 +36,8 @@ from shardkv.tools.testkit.world.files.host_files import (
 )
 
 ALL = ("crash", *OF_CONNECTIONS, "cancel")
-"""The kinds that "all" stands for. A further one would fail tests that never asked for it."""
+"""The kinds of fault that "all" stands for. Never add one, because it would fail existing tests that did not ask for
+it."""
 ONLY_BY_NAME = ("kill", "pause")
 KINDS = (*ALL, *ONLY_BY_NAME)
 """The kinds of fault that a sweep can try."""
@@ -46,7 +48,8 @@ ONLY_OWN_CUTS = "power cuts at every point after a kill (only a `host.crash()` o
 OWN_CUT = " at the test's own power cut"
 MOST_COPIES = 3
 FINE, AT_FILES = "f", "k"
-"""The letters before the numbers of a series of points. The ordinary points have none."""
+"""The prefixes of the numbers of fine points and of points at file calls, as in "f2". Ordinary points have no
+prefix."""
 
 
 def swept_kinds(named: Sequence[str]) -> tuple[str, ...]:
@@ -55,7 +58,10 @@ def swept_kinds(named: Sequence[str]) -> tuple[str, ...]:
 
 
 class FaultPoint(NamedTuple):
-    """Where a program is, and all that tells how the world has come there."""
+    """A point at which a sweep can inject a fault: the host, and a description of where its program is.
+
+    The time and the trace hash show whether another run has reached the point in the same way.
+    """
 
     host: str
     where: str
@@ -69,13 +75,16 @@ class FaultPoint(NamedTuple):
 
 
 class PlannedFault(NamedTuple):
-    """A power cut at the point with this number, from 1. `loss` is one of `LOSSES`, or a name that `DiskStates` gives.
-    For any other fault, it is the name of that kind."""
+    """A fault to inject at the point `number` (counted from 1) of `series`.
+
+    For a power cut, `loss` names the disk state: a key of `LOSSES`, or a name from `DiskStates`. For any other fault,
+    it is the fault's kind.
+    """
 
     number: int
     loss: str
     known: tuple[int, DiskState] | None = None
-    """The shape of the disk there and the state of that name, if an earlier run has found them."""
+    """The disk's `shape` at this point and the `DiskState` that `loss` names, if an earlier run has found them."""
     series: str = ""
 
     @classmethod
@@ -92,7 +101,7 @@ class PlannedFault(NamedTuple):
 
     @property
     def point(self) -> str:
-        """The name of its point."""
+        """The name of the fault's point, such as "13" or "f2"."""
         return f"{self.series}{self.number}"
 
     def __str__(self) -> str:
@@ -100,7 +109,8 @@ class PlannedFault(NamedTuple):
 
 
 class CrashRecord(NamedTuple):
-    """A power cut, for the report."""
+    """The description of one power cut for a report: the file calls before it, what it changed (`result`), and a `copy`
+    of the folder."""
 
     title: str
     calls: list[str]
@@ -110,10 +120,11 @@ class CrashRecord(NamedTuple):
 
 
 class SweepRun(trio.abc.Instrument):
-    """A second one of its `cuts` is a power cut: in the recovery from the first, or the test's own after it.
+    """One run of a test in a sweep, which counts the points that it reaches and injects the planned faults `cuts`.
 
-    `hosts` are those whose points count; if empty, all that the test makes. For each cut, `expected` has the points that an
-    earlier run has found there.
+    A second item of `cuts` is a power cut, either in the recovery from the first or the test's own after it. `hosts`
+    are the hosts whose points count; if it is empty, all that the test creates do. For each cut, `expected` has the
+    points that an earlier run found on the way to it.
     """
 
     def __init__(
@@ -125,114 +136,133 @@ class SweepRun(trio.abc.Instrument):
     ) -> None:
         self.hosts, self.cuts, self.expected, self.kinds = hosts, cuts, expected, kinds
         self.copies = False
-        """Copy the host's folder after each power cut, to a place beside it."""
+        """Whether to save a copy of the host's folder, next to it, after a power cut."""
         self.alone = False
-        """No sweep follows. So the seed decides what the test's own power cuts leave."""
+        """Whether this is a single run that no sweep follows. The seed then decides what the test's own power cuts
+        lose."""
         self.owns_last_cut = False
-        """The test makes the point after a program's last call itself."""
+        """Whether the caller (`check_crashes`) adds the point after a program's last file call itself, so that none is
+        added automatically."""
         self.most_retries: int | None = None
-        """How many connections to a paused host it allows before it holds further ones back. See `retry_limit`."""
+        """The number of connections to a paused host after which further ones are held back, or None for no limit. See
+        `retry_limit`."""
         self.series = cuts[0].series if cuts else ""
-        """That of its first cut. Until then it counts no other points."""
+        """The series of the run's first fault. Until that fault is injected, the points of other series are not
+        counted."""
         self.begin(0, [])
 
     def __str__(self) -> str:
         return ",".join(map(str, self.cuts))
 
     def attach(self, world: Simulation) -> None:
-        """Take the time and the trace of each point from this world."""
+        """Connect this run to `world`, which provides the time and the trace hash of each point."""
         self._world = world
 
     def begin(self, seed: int, made: list[str]) -> None:
-        """A world with this seed runs it. `made` gets the names of the hosts that the test makes."""
+        """Reset the run's state for a new world with this `seed`. `made` is the world's live list of the hosts that the
+        test creates."""
         self.seed, self.made = seed, made
         self.found: list[FaultPoint] = []
-        """The points since the last cut. After a cut, only those of that host up to its first send."""
+        """The points reached since the last injected fault. After a crash, only those of the crashed host count, up to
+        its first send."""
         self._in_series: dict[str, list[FaultPoint]] = {FINE: [], AT_FILES: []}
-        """The points of each series, in a run without a cut."""
+        """The fine points and the points at file calls, by series. They are collected only in the run without a
+        fault."""
         self.replies: dict[int, trio.Event | None] = {}
-        """For each point of a thread: the reply that was due if the thread has synced. It is tried only if that has come."""
+        """For each point before a call in a thread, by number: the event of the reply that a client was waiting for, or
+        None if the thread did not sync.
+
+        The point is tried only if that reply has arrived.
+        """
         self.left_unsynced: HostFolder | None = None
-        """The disk on which its kill has left unsynced changes, until it is seen without any."""
+        """The disk on which this run's kill has left unsynced changes. It is reset to None once the disk is seen to be
+        synced."""
         self.struck: list[FaultPoint] = []
         self.states: DiskStates | None = None
-        """All that its last cut could have left, if that is the one that loses everything."""
+        """All disk states that the run's last power cut could have left. It is set only in the run whose last cut loses
+        everything."""
         self.crashes: list[CrashRecord] = []
         self.active: set[str] = set()
         """The swept hosts that have had a packet or a lookup. The point itself belongs to only one of two such hosts."""
         self.fault = ""
-        """What has happened at its point, for people, unless that was a power cut."""
+        """The description of the injected fault for reports, or "" if there was none or it was a power cut."""
         self.advice: list[str] = []
-        """What a reader should know about that fault, if the run fails."""
+        """Hints about the injected fault, which the report shows if the run fails."""
         self.hosts_are_reacting = False
-        """The test has returned, and the hosts finish what the fault has begun."""
+        """Whether the test has returned, and the hosts are still getting to run in order to react to the injected
+        fault."""
         self.late_remark = ""
-        """Names the first exception of that time that did not fail the run."""
+        """A remark for the summary about the first exception that a host raised after the test had returned, and that
+        was excused."""
         self.gaps: set[str] = set()
-        """What a sweep of this test does not try."""
+        """Descriptions of the cases that a sweep of this test does not try, for the summary."""
         self.paused = False
-        """There are no points for now."""
+        """Whether crash points are temporarily ignored, as during the setup and the check of `check_crashes`."""
         self.before_checks = 0
-        """How many points there were up to the test's own last power cut."""
+        """The number of points that were reached before the test's own last power cut."""
         self.loses_later = False
-        """After its last cut, another power cut has met unsynced changes."""
+        """Whether another power cut, after this run's last injected one, has found unsynced changes."""
         self.folder = ""
-        """Where the folders of the hosts were."""
+        """The directory that contained the hosts' folders. It is set when the test ends."""
         self.relative_paths = RelativePaths()
         self._due: PlannedFault | None = None
         self._difference = self._no_state = ""
         self._recovered = self.has_ended = False
         self.outlasts_pause = False
-        """The test still ran when the sweep's pause ended."""
+        """Whether the test was still running when the injected pause ended."""
         self.retries = 0
-        """How often its paused host was dialled."""
+        """The number of connection attempts to the paused host."""
         self.unsynced_at: dict[int, tuple[set[str], set[str]]] = {}
-        """What was unsynced at each of the test's own power cuts after such retries, by the number of its point."""
+        """The unsynced files and names at each of the test's own power cuts that followed retries during a pause, by
+        the point's number."""
         self.has_held_retries = False
-        """It has reached `most_retries`, so the names of its cuts do not repeat it."""
+        """Whether this run has exceeded `most_retries` and held clients back. It then cannot be reproduced from the
+        names of its cuts alone."""
         self.has_unswept_own_cut = False
-        """The test's own power cut has met unsynced changes, but is no point because "crash" is not among the kinds."""
+        """Whether the test's own power cut found unsynced changes, but was not a point because "crash" is not among the
+        kinds."""
         self.marked_lines: dict[str, bool] = {}
         """For each line that has begun a marked block: whether such a block has ever waited."""
 
     def points(self, series: str) -> list[FaultPoint]:
-        """Return the points of a series that it has found."""
+        """Return the points of `series` that this run has found. The series "" has the ordinary points."""
         return self._in_series[series] if series else self.found
 
     def targets_host(self, host: str) -> bool:
-        """Return whether the sweep is about this host."""
+        """Return whether the host named `host` is one into which the sweep injects faults."""
         return host in self.made and (not self.hosts or host in self.hosts)
 
     def sweeps_later_crash(self, host: HostFiles) -> bool:
-        """Return whether a kill or a pause has struck, so that the test's own power cut of this host is a point."""
+        """Return whether the test's own power cut of `host` counts as a point now, because a kill or a pause has been
+        injected before it."""
         has_stopped = len(self.struck) == 1 and self.cuts[0].loss in ONLY_BY_NAME
         return has_stopped and not self._difference and self.targets_host(host.name)
 
     def decides_loss(self, host: HostFiles) -> bool:
-        """Return whether a power cut of this host must go through `lose_files` now."""
+        """Return whether this run, through `lose_files`, must decide what a power cut of `host` loses now."""
         is_reported = len(self.struck) > 1 or (bool(self.struck) and self.series == AT_FILES)
         return self.crashes_host(host) or (is_reported and self.targets_host(host.name))
 
     def crashes_host(self, host: HostFiles) -> bool:
-        """Whether this host is one of those that the sweep crashes."""
+        """Return whether `host` is one of the hosts that the sweep crashes."""
         return "crash" in self.kinds and self.targets_host(host.name)
 
     def has_points_now(self, host: HostFiles) -> bool:
-        """Whether what this host does now has points."""
+        """Return whether the file calls and sends of `host` currently count as crash points."""
         if self._difference or self._recovered or self.paused:
             return False
         return self.crashes_host(host) and (not self.struck or host.name == self.struck[0].host)
 
     def after_task_step(self, task: trio.lowlevel.Task) -> None:
-        """See `trio.abc.Instrument`."""
+        """Offer the crash and cancellation points that follow a step of `task`. Trio calls this after each step."""
         if not self.owns_last_cut and (host := task.context.get(HOST)) is not None:
             host.part(HostFiles).moments.after_task_step(task)
             for watcher in () if host.on_asyncio else list(host.after_a_step):
                 watcher()
 
     def offer_crash(self, host: HostFiles, where: str, what: str = "") -> bool:
-        """A host that it watches is at a point: `what` is its name, and `where` describes it for people.
-        Returns whether it is to crash there."""
+        """Register a crash point of `host`, and return whether this run crashes there. `what` names the point, and
+        `where` describes it."""
         if what not in AROUND_A_SYNC:
             self._check_renames(host)
         if self.series and not self.struck:  # it still watches them, since that decides where an asyncio loop yields
@@ -269,7 +299,7 @@ class SweepRun(trio.abc.Instrument):
     # --- other faults than power cuts ----------------------------------------------------------------------------------
 
     def is_counting_points(self, *, series: str) -> bool:
-        """Return whether this run still looks for such points."""
+        """Return whether this run is still looking for points of `series` at which to inject its first fault."""
         if self.struck or self._difference or self.has_ended:
             return False
         return not self.cuts or series == self.series
@@ -293,7 +323,8 @@ class SweepRun(trio.abc.Instrument):
         self._world.note(fault)
 
     def watch_restart(self, disk: HostFolder) -> None:
-        """Note that the kill leaves unsynced changes on this disk. The restart has crash points, as a recovery has."""
+        """Record that the injected kill has left unsynced changes on `disk`, and count the restart's crash points as in
+        a recovery."""
         self.left_unsynced, self._recovered = disk, False
         disk.log = disk.log or CallLog()
         disk.log.add("-- killed and restarted --", None)
@@ -301,12 +332,17 @@ class SweepRun(trio.abc.Instrument):
     # --- power cuts ----------------------------------------------------------------------------------------------------
 
     def _check_renames(self, host: HostFiles) -> None:
-        """The program goes on, and may rely on its renames."""
+        """Record a gap for the summary if `host` continues after a rename of which only the source directory was
+        synced."""
         if not self.cuts and host.disk is not None and host.disk.has_one_sided_rename:
             self.gaps.add(ONE_SIDED)
 
     def points_to_try(self, *, series: str = "") -> list[int]:
-        """The points to try. A cut after `host.run` raises nothing, so it is only fair if the host does no more work."""
+        """Return the numbers of the points of `series` at which later runs should inject a fault.
+
+        A power cut at the end of `host.run` raises nothing in the test, so it is tried only if it is that host's last
+        point. A thread's point is tried only if the thread synced and the pending reply arrived.
+        """
         if series:
             threads = self.replies if series == AT_FILES else {}
             idle = {at for at, reply in threads.items() if reply is None or not reply.is_set()}
@@ -315,7 +351,10 @@ class SweepRun(trio.abc.Instrument):
         return [at for at, one in enumerate(self.found, 1) if one.where != AFTER_A_RUN or one is last[one.host]]
 
     def lose_files(self, host: HostFiles, disk: HostFolder, life: int) -> list[str]:
-        """A host that it sweeps has lost power, at a cut or by the test's own doing. Returns what has changed, for people."""
+        """Apply a power cut, injected or the test's own, to the `disk` of `host`, and record it for the report.
+
+        Return lines that describe what has changed. `life` is the number of times that the host has started.
+        """
         cut, self._due = self._due, None
         state, where, log = None, host.moments.where, disk.log or CallLog()
         loss = self._loss_of(host)
@@ -343,7 +382,8 @@ class SweepRun(trio.abc.Instrument):
         return result
 
     def _loss_of(self, host: HostFiles) -> str:
-        """What a power cut leaves now. Empty if the seed decides."""
+        """Return the name of the disk state that a power cut of `host` must leave now, or "" if it is chosen at
+        random."""
         if self.fault and len(self.struck) == 1:
             return ""
         if not self.struck:  # the test's own power cut is a point, so other runs try its other states
@@ -352,7 +392,8 @@ class SweepRun(trio.abc.Instrument):
         return loss if loss == "lost" or host.name == self.struck[-1].host else ""
 
     def _state_of(self, cut: PlannedFault, host: HostFiles, disk: HostFolder) -> DiskState | None:
-        """None if the name of the loss says it all."""
+        """Return the `DiskState` that `cut` names. Return None if its loss is one of `LOSSES`, or if there is no such
+        state."""
         rng = host.system.simulation.rng("states", cut.number)
         if cut.loss in LOSSES:
             self.states = DiskStates(disk.unsynced(), rng) if cut.loss == "lost" and cut is self.cuts[-1] else None
@@ -368,7 +409,8 @@ class SweepRun(trio.abc.Instrument):
         return found
 
     def end(self, disks: WorldDisks) -> None:
-        """The test has ended."""
+        """Finish the run when the test has ended, and record the gaps that only show then, such as changes that were
+        never synced."""
         self.folder, self.has_ended = str(disks.folder), True
         if self.left_unsynced is not None and not self.left_unsynced.is_synced():
             self.gaps.add(ONLY_OWN_CUTS)
@@ -385,7 +427,7 @@ class SweepRun(trio.abc.Instrument):
                 )
 
     def miss_reason(self) -> str:
-        """Why it has not crashed where it was to. Empty if it has."""
+        """Return a message that explains why this run did not inject all its planned faults, or "" if it did."""
         if (stage := len(self.struck)) == len(self.cuts) or self._no_state:
             return self._no_state
         what = f"point {self.cuts[stage].point}{' of the recovery' if stage else ''}"
@@ -404,13 +446,13 @@ class SweepRun(trio.abc.Instrument):
         return sum(point.where != OWN_CUT for point in self.struck)
 
     def size(self) -> tuple[str | int, ...]:
-        """Of two failures, the smaller one is easier to understand."""
+        """Return a sort key for failed runs. A smaller key means a failure that is easier to understand."""
         lost_calls = sum(crash.lost_calls for crash in self.crashes)
         numbers = (cut.number for cut in self.cuts)
         return self.has_held_retries, self.added_faults, self.series, len(self.crashes), lost_calls, *numbers
 
     def explanation(self) -> Iterator[str]:
-        """Its fault, and its power cuts with the file calls before each."""
+        """Yield the report's lines on the run's injected fault, and on each power cut with the file calls before it."""
         if self.fault:
             yield self.fault
         yield from self.advice
