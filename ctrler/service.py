@@ -166,8 +166,7 @@ class ControllerService:
         self._used_groups: dict[int, dict[str, str]] = {}
         """The groups whose peers have said that they once held shards, with those peers' addresses."""
         self._callers: dict[int, list[str]] = {}
-        """The latest addresses from which the peers of `_used_groups` have called, by gid, even if another peer has
-        since called under the same name."""
+        """The latest addresses of those peers, by gid, even if another peer has since called under the same name."""
         self.controller = Controller(
             LocalStore(group, machine),
             group_of,

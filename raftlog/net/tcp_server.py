@@ -139,8 +139,7 @@ class TcpServer:
         """The handshakes of the peers that are connected, the newest last."""
         self.on_peer: Callable[[int, str], None] = lambda peer, address: None
         """Called when a peer of the group has connected, with the address that it names, or ""."""
-        self.on_moving: Callable[[int], None] = lambda peer: None
-        """See `Transport.on_moving`."""
+        self.on_moving: Callable[[int], None] = lambda peer: None  # see `Transport.on_moving`
         self.is_stranger: Callable[[int, int], bool] = lambda peer, incarnation: False
         """A callback that says whether the given peer and incarnation belong to a different group with the same gid."""
         self.members: Callable[[], object] = object
