@@ -5,7 +5,6 @@ from __future__ import annotations
 import sysconfig
 from collections.abc import Iterable, Iterator
 from functools import cache
-from pathlib import PurePath
 from types import CodeType, FrameType
 from typing import NamedTuple
 
@@ -34,7 +33,7 @@ class SourceLine(NamedTuple):
     number: int
 
     def __str__(self) -> str:
-        return f"{PurePath(self.code.co_filename).name}:{self.number} ({self.code.co_name})"
+        return f"{self.code.co_filename.rpartition('/')[2]}:{self.number} ({self.code.co_name})"
 
 
 def calling_line(frame: FrameType | None) -> SourceLine | None:
@@ -45,8 +44,10 @@ def calling_line(frame: FrameType | None) -> SourceLine | None:
 
 def _callers(frame: FrameType | None) -> Iterator[tuple[FrameType, int]]:
     # Trio's loop; its callers are outside of the world.
-    while frame is not None and frame.f_code.co_name != "unrolled_run":
-        yield frame, frame.f_lineno
+    while frame is not None and (code := frame.f_code).co_name != "unrolled_run":
+        # Most frames are our own, and Python has to search for a frame's line. Each file call comes here.
+        if not is_stdlib_or_tool(frame.f_globals.get("__name__") or "", code.co_filename):
+            yield frame, frame.f_lineno
         frame = frame.f_back
 
 
