@@ -9,7 +9,7 @@ import trio
 
 from shardkv.testing import HostCrashed
 from shardkv.tools.testkit.world.sweeps import sweep as sweeps
-from shardkv.tools.testkit.world.sweeps.sweep_run import OWN_CUT, PAUSE_S, PlannedFault, SweepRun
+from shardkv.tools.testkit.world.sweeps.sweep_run import NO_LOSS_NEEDED, OWN_CUT, PAUSE_S, PlannedFault, SweepRun
 from tests.support.inner_pytest import run_one_play, run_sweep
 from tests.tools.testkit.world.record_servers import NO_DIRECTORY_SYNC, keeps_records
 
@@ -111,6 +111,30 @@ def test_the_report_of_a_pause_shows_no_loss_that_the_failure_does_not_need(seed
 
     (cause,) = run_sweep(test, kinds=["crash", "pause"], most_failures=1, seed=seed).causes()
     assert "is paused" in cause.play.fault and not any(crash.result for crash in cause.play.crashes)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["reset", "kill"])
+@pytest.mark.parametrize("needs_loss", [False, True])
+def test_the_losses_after_a_fault_are_reported_only_if_the_failure_needs_them(kind, needs_loss) -> None:
+    async def test(world):
+        async def write_log():
+            Path("log").write_text("x" * 5000)
+
+        hosts = [world.host("server", serve, write_log), *(world.host(name, write_log) for name in "abc")]
+        await call("server")
+        for host in hosts:
+            host.crash()
+        logs = [host.folder / "log" for host in hosts]
+        has_lost = not all(log.exists() and log.read_text() == "x" * 5000 for log in logs)
+        if world._sweep.fault and (has_lost or not needs_loss):
+            raise AssertionError("wrong")
+
+    (cause,) = run_sweep(test, kinds=["crash", kind], most_failures=1).causes()
+    assert any(crash.result for crash in cause.play.crashes) and repeat(cause.play, test).error
+    report = "\n".join(cause.lines())
+    assert ("after the crash: log" in report) == needs_loss
+    assert (NO_LOSS_NEEDED in report) != needs_loss
 
 
 def test_without_crash_the_own_power_cut_is_no_point_but_the_summary_suspects_it() -> None:

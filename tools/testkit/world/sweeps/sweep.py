@@ -273,6 +273,7 @@ class Sweep:
             while steps:
                 steps.popleft()(play)
             self._look_for_smaller_losses(play)
+            self._try_without_losses(play)
         except BaseException as error:  # tidy: it is raised again
             self._stopped, self._is_interrupted = True, is_interruption(error)
             for step in steps:  # now they only count their points, for the summary
@@ -363,6 +364,27 @@ class Sweep:
             while waiting and self._runs < until and not self.problem:
                 self._try_next_fault(waiting, play)
             self._failed_points = failed_points  # these runs only explain a point that is counted already
+
+    def _try_without_losses(self, play: Callable[[SweepRun], RunOutcome]) -> None:
+        """Repeat each fault that is to be reported, with later power cuts that lose nothing.
+
+        If the test then fails in the same way, the report leaves their losses out. A run's cuts cannot show that: they
+        choose the state of only one host, and none after a fault of a connection."""
+        __tracebackhide__ = True
+        for run in (cause.play for cause in self.causes()):
+            if self.problem or self._runs >= self._run_budget():
+                return
+            has_losses = any(crash.result for crash in run.crashes)
+            if not run.fault or run.added_faults != 1 or not has_losses or run.retries > MOST_RETRIES:
+                continue
+            lossless = SweepRun(self.hosts, run.cuts[:1], run.expected[:1], run.kinds)
+            lossless.keeps_later_changes = True
+            ending = play(lossless)
+            self._runs += 1
+            if ending.stops:  # a timeout strikes only once, and the failures are known already
+                return
+            is_same_failure = (run, _without_folder(ending, lossless)) in self.failures
+            run.needs_no_loss = is_same_failure and not lossless.crashes and not lossless.miss_reason()
 
     def _kinds_without_points(self, first: SweepRun) -> str:
         found = {kind for point in _main_points(first) for kind in point.kinds or ["crash"]}
@@ -489,7 +511,7 @@ class Sweep:
         point.skipped |= ending.skipped
         point.loses_later |= this.loses_later
         if ending.error:
-            self.failures.append((this, ending._replace(error=ending.error.replace(f"{this.folder}/", ""))))
+            self.failures.append((this, _without_folder(ending, this)))
             self._failed_points += not point.failed_at
             point.failed_at = point.failed_at or len(point.tried)
         if len(point.tried) == 1 and this.cuts[-1].is_power_cut:
@@ -614,6 +636,11 @@ class Sweep:
         left_out = [kind for kind in ONLY_BY_NAME if kind not in self.kinds]
         names_a_group = "all" in self.kinds or "connections" in self.kinds
         return [f"left out unless `kinds` names them: {', '.join(left_out)}"] if left_out and names_a_group else []
+
+
+def _without_folder(ending: RunOutcome, run: SweepRun) -> RunOutcome:
+    """Remove the hosts' folder from the error's text, since each run has another one."""
+    return ending._replace(error=ending.error.replace(f"{run.folder}/", ""))
 
 
 def _planned_cuts(

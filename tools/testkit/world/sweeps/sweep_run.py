@@ -46,6 +46,7 @@ PAUSE_S = 65.0
 OTHER_CUTS = "all combinations with the test's own power cuts"
 ONLY_OWN_CUTS = "power cuts at every point after a kill (only a `host.crash()` of the test is sure to be tried)"
 OWN_CUT = " at the test's own power cut"
+NO_LOSS_NEEDED = "The test also fails in this way if its power cuts after that fault lose nothing."
 MOST_COPIES = 3
 FINE, AT_FILES = "f", "k"
 """The prefixes of the numbers of fine points and of points at file calls, as in "f2". Ordinary points have no
@@ -146,6 +147,10 @@ class SweepRun(trio.abc.Instrument):
         self.most_retries: int | None = None
         """The number of connections to a paused host after which further ones are held back, or None for no limit. See
         `retry_limit`."""
+        self.keeps_later_changes = False
+        """Whether the power cuts after its fault lose nothing. No command repeats such a run, so it is never reported."""
+        self.needs_no_loss = False
+        """Whether a run with the same fault and `keeps_later_changes` has failed in the same way."""
         self.series = cuts[0].series if cuts else ""
         """The series of the run's first fault. Until that fault is injected, the points of other series are not
         counted."""
@@ -240,6 +245,8 @@ class SweepRun(trio.abc.Instrument):
 
     def decides_loss(self, host: HostFiles) -> bool:
         """Return whether this run, through `lose_files`, must decide what a power cut of `host` loses now."""
+        if self.keeps_later_changes and self.fault:
+            return True
         is_reported = len(self.struck) > 1 or (bool(self.struck) and self.series == AT_FILES)
         return self.crashes_host(host) or (is_reported and self.targets_host(host.name))
 
@@ -385,7 +392,7 @@ class SweepRun(trio.abc.Instrument):
         """Return the name of the disk state that a power cut of `host` must leave now, or "" if it is chosen at
         random."""
         if self.fault and len(self.struck) == 1:
-            return ""
+            return "kept" if self.keeps_later_changes else ""
         if not self.struck:  # the test's own power cut is a point, so other runs try its other states
             return "" if host.moments.where or self.alone else "kept"
         loss = self.cuts[len(self.struck) - 1].loss
@@ -456,6 +463,9 @@ class SweepRun(trio.abc.Instrument):
         if self.fault:
             yield self.fault
         yield from self.advice
+        if self.needs_no_loss:
+            yield NO_LOSS_NEEDED
+            return
         for crash in self.crashes:
             yield f"{crash.title}. Its file calls until then:{'' if crash.calls else ' none'}"
             yield from (f"  {line}" for line in crash.calls)
