@@ -71,12 +71,12 @@ def extensions() -> list[Extension]:
     with TemporaryDirectory() as folder, chdir(folder):  # mypy takes the name of a module from its path
         copy_package(Path(folder))
         sys.path.insert(0, folder)
-        from shardkv.compiled import MODULES, library_name, source_digest
+        from shardkv.compiled import COMPILED_MODULES, library_name, source_digest
 
         try:
             with redirect_stdout(said):
                 found = mypycify(
-                    [f"--config-file={ROOT / 'pyproject.toml'}", *(f"shardkv/{module}" for module in MODULES)],
+                    [f"--config-file={ROOT / 'pyproject.toml'}", *(f"shardkv/{module}" for module in COMPILED_MODULES)],
                     group_name=f"shardkv.compiled.{library_name(source_digest())}",
                     opt_level=os.environ.get("SHARDKV_COMPILE_LEVEL", "2"),
                     debug_level="0",

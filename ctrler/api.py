@@ -15,9 +15,9 @@ from typing import Any, NamedTuple
 import trio
 
 from shardkv.client.controller_caller import ControllerCaller
-from shardkv.client.group_caller import ATTEMPT_S, LongWaitWarnings
-from shardkv.client.router import QUERY_FIELDS, Routing, routing_of
-from shardkv.config import MAX_NUM, ShardConfig
+from shardkv.client.group_caller import ATTEMPT_TIMEOUT_S, LongWaitWarnings
+from shardkv.client.router import QUERY_REPLY_FIELDS, Routing, routing_of
+from shardkv.config import MAX_CONFIG_NUM, ShardConfig
 from shardkv.ctrler.methods import (
     METHODS,
     Control,
@@ -34,7 +34,7 @@ from shardkv.ctrler.request_types import (
 )
 from shardkv.errors import Maybe, NoKey, Refused
 from shardkv.peer.tokens import Grant, grants_of
-from shardkv.raftlog.codec import CodecError, array, shown
+from shardkv.raftlog.codec import CodecError, array, short_repr
 from shardkv.raftlog.net.access import Role, Token
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.shell import command
@@ -46,7 +46,7 @@ from shardkv.wire.methods import (
 from shardkv.wire.protocol import Method
 from shardkv.wire.replies import Reply, decode_reply, level_in, number_of, reason_of
 
-REQUEST_BYTES = 16
+REQUEST_ID_BYTES = 16
 """The length of the request ids that the client makes."""
 
 
@@ -114,7 +114,7 @@ class Overview(NamedTuple):
 def checked_repair(value: Any) -> Repair:
     """Decode `[kind, after, num, [lost gid, ...], text]`. Raises `CodecError` if it is malformed."""
     kind, after, num, lost, text = array(value, 5)
-    numbers = (checked_int(field, 0, MAX_NUM, "a number") for field in (after, num))
+    numbers = (checked_int(field, 0, MAX_CONFIG_NUM, "a number") for field in (after, num))
     return Repair(
         checked_text(kind), next(numbers), next(numbers), tuple(map(checked_gid, array(lost))), checked_text(text)
     )
@@ -126,12 +126,12 @@ DEADLINE_S = 10.0
 """The default deadline of a call that is not a change."""
 CHANGE_DEADLINE_S = 60.0
 """The default deadline of a change."""
-CHANGE_ATTEMPT_S = 5.0
+CHANGE_ATTEMPT_TIMEOUT_S = 5.0
 """How long the client waits for one controller's reply to a change, before it asks another."""
 CHANGE_RESEND_S = 0.1
 """How long the client waits without a reply before it sends a change again, in case the request or the reply was
 lost."""
-HISTORY_PAGE = 50
+HISTORY_PAGE_SIZE = 50
 """The number of past configurations per call. They fit into one reply even with the most shards."""
 
 
@@ -154,7 +154,7 @@ def _decode_history(reply: Reply) -> list[PastConfig]:
     for row in array(reply.fields[0]):
         num, text, request, begun_ms, in_force_ms = array(row, 5)
         if type(text) is not str or any(type(field) is not int for field in (num, begun_ms, in_force_ms)):
-            raise CodecError(f"not a past configuration: {shown(row)}")
+            raise CodecError(f"not a past configuration: {short_repr(row)}")
         try:
             config = ShardConfig.from_json(text)
         except (ValueError, TypeError) as error:
@@ -167,11 +167,18 @@ def _decode_request_state(reply: Reply) -> tuple[RequestState, int, str]:
     """Decode an OK reply to REQUEST. Raises `CodecError` if it is malformed."""
     state, num, why = reply.fields
     if state not in tuple(RequestState) or type(num) is not int or type(why) is not str:
-        raise CodecError(f"not the state of a request: {shown(list(reply.fields))}")
+        raise CodecError(f"not the state of a request: {short_repr(list(reply.fields))}")
     return RequestState(state), num, why
 
 
-_STATUS_TYPES = {"current": int, "next": int, "cleaned": int, "left": dict, "steps": list, "waiting": list}
+_REQUIRED_STATUS_FIELD_TYPES = {
+    "current": int,
+    "next": int,
+    "cleaned": int,
+    "left": dict,
+    "steps": list,
+    "waiting": list,
+}
 
 
 def _decode_status(reply: Reply) -> dict[str, Any]:
@@ -180,8 +187,10 @@ def _decode_status(reply: Reply) -> dict[str, Any]:
     Raises `CodecError` if a required key is missing or has the wrong type.
     """
     (status,) = reply.fields
-    if type(status) is not dict or any(type(status.get(key)) is not kind for key, kind in _STATUS_TYPES.items()):
-        raise CodecError(f"not the status of the controllers: {shown(status)}")
+    if type(status) is not dict or any(
+        type(status.get(key)) is not kind for key, kind in _REQUIRED_STATUS_FIELD_TYPES.items()
+    ):
+        raise CodecError(f"not the status of the controllers: {short_repr(status)}")
     return status
 
 
@@ -227,7 +236,7 @@ class ControllerClient:
     def request_id(self) -> bytes:
         """Return a new random request id. Pass it as `request` to a change such as `join`, so that you can repeat that
         change safely."""
-        return self._rng.randbytes(REQUEST_BYTES)
+        return self._rng.randbytes(REQUEST_ID_BYTES)
 
     async def _call(
         self,
@@ -235,7 +244,7 @@ class ControllerClient:
         args: list[Any],
         fields: int,
         deadline_s: float | None,
-        attempt_s: float = ATTEMPT_S,
+        attempt_s: float = ATTEMPT_TIMEOUT_S,
         late_s: float | None = None,
     ) -> Reply:
         """Send a request as `_ask` does, and return the OK reply, which must have `fields` values.
@@ -254,7 +263,7 @@ class ControllerClient:
         method: int,
         args: list[Any],
         deadline_s: float | None,
-        attempt_s: float = ATTEMPT_S,
+        attempt_s: float = ATTEMPT_TIMEOUT_S,
         late_s: float | None = None,
     ) -> list[Any]:
         """Send a request, and return the undecoded reply, even an error. Prefer rebuilt controllers to old ones.
@@ -277,7 +286,7 @@ class ControllerClient:
 
         With `num`, return the configuration of that number instead, or raise `NoKey`.
         """
-        return routing_of(await self._call(Control.QUERY, [num], QUERY_FIELDS, deadline_s))
+        return routing_of(await self._call(Control.QUERY, [num], QUERY_REPLY_FIELDS, deadline_s))
 
     async def query(self, num: int | None = None, *, deadline_s: float | None = DEADLINE_S) -> ShardConfig:
         """Return the current configuration, or the one with the number `num`. Raises `NoKey` if there is none with this
@@ -327,7 +336,7 @@ class ControllerClient:
         # A change may take long, so each controller gets more time for it than for other calls.
         known = request if request is not None else self.request_id()
         try:
-            reply = await self._call(method, [known, *args], 1, deadline_s, CHANGE_ATTEMPT_S, CHANGE_RESEND_S)
+            reply = await self._call(method, [known, *args], 1, deadline_s, CHANGE_ATTEMPT_TIMEOUT_S, CHANGE_RESEND_S)
         except Maybe as late:
             show, cancel = command("shardkv ctrl request", known.hex()), command("shardkv ctrl cancel", known.hex())
             text = f"`{show}` shows what becomes of it, and `{cancel}` cancels it"
@@ -393,8 +402,8 @@ class ControllerClient:
         """Return the configurations `first` to `last`, the oldest first. None stands for the current one."""
         end = (await self.status(deadline_s=deadline_s))["current"] if last is None else last
         history: list[PastConfig] = []
-        for start in range(first, end + 1, HISTORY_PAGE):
-            args = [start, min(start + HISTORY_PAGE - 1, end)]
+        for start in range(first, end + 1, HISTORY_PAGE_SIZE):
+            args = [start, min(start + HISTORY_PAGE_SIZE - 1, end)]
             history += _decode_history(await self._call(Control.HISTORY, args, 1, deadline_s))
         return history
 
@@ -409,7 +418,9 @@ async def upgrade(client: ControllerClient, level: int, deadline_s: float | None
     The caller must have checked that the programs of all peers support it. Raises `Refused`, `Maybe` or `Unavailable`,
     and may be called again after any of them.
     """
-    await client._call(Control.UPGRADE, [client.request_id(), level], 1, deadline_s, CHANGE_ATTEMPT_S, CHANGE_RESEND_S)
+    await client._call(
+        Control.UPGRADE, [client.request_id(), level], 1, deadline_s, CHANGE_ATTEMPT_TIMEOUT_S, CHANGE_RESEND_S
+    )
 
 
 async def rebuild(
@@ -421,7 +432,9 @@ async def rebuild(
     `Maybe` or `Unavailable`, and may be called again after each.
     """
     args = [client.request_id(), _encode_peers(groups), sorted(lost)]
-    return number_of(await client._call(Control.REBUILD, args, 1, deadline_s, CHANGE_ATTEMPT_S, CHANGE_RESEND_S))
+    return number_of(
+        await client._call(Control.REBUILD, args, 1, deadline_s, CHANGE_ATTEMPT_TIMEOUT_S, CHANGE_RESEND_S)
+    )
 
 
 async def repairs(client: ControllerClient, deadline_s: float | None = DEADLINE_S) -> tuple[list[Repair], set[int]]:
@@ -470,7 +483,7 @@ async def recover(client: ControllerClient, order: RecoveryOrder, request: bytes
     """
     held = [list(item) for item in sorted(order.held.items())]
     args = [request, list(order.lost), _encode_peers(order.new_groups), order.highest, held, order.text]
-    return number_of(await client._call(Control.RECOVER, args, 1, None, CHANGE_ATTEMPT_S, CHANGE_RESEND_S))
+    return number_of(await client._call(Control.RECOVER, args, 1, None, CHANGE_ATTEMPT_TIMEOUT_S, CHANGE_RESEND_S))
 
 
 async def pass_on(

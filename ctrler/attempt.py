@@ -13,7 +13,7 @@ from functools import partial
 import trio
 
 from shardkv.config import ShardConfig
-from shardkv.ctrler.cleanup import DELETE_S
+from shardkv.ctrler.cleanup import CLEANUP_TASK_TIMEOUT_S
 from shardkv.ctrler.config_store import Cancel, Change, CleanupTask
 from shardkv.ctrler.copy_progress import CopyProgress
 from shardkv.ctrler.directory import GroupDirectory
@@ -27,9 +27,9 @@ from shardkv.ctrler.running_change import RunningChange
 from shardkv.ctrler.shard_sizes import ShardSizes
 from shardkv.errors import Refused, Unavailable
 
-MOVES_AT_ONCE = 16
+MAX_CONCURRENT_MOVES = 16
 """The most shards that move between groups at the same time."""
-SERVED_POLL_S = 0.2
+RECOVERED_SHARDS_POLL_S = 0.2
 """The interval at which a recovery asks its targets whether they serve their shards yet."""
 
 
@@ -101,7 +101,7 @@ class Attempt:
         Shards stay only when the last group leaves: if any shard that would have no owner still holds keys, all such shards
         stay.
         """
-        if len(self._moves) > MOVES_AT_ONCE:
+        if len(self._moves) > MAX_CONCURRENT_MOVES:
             await self._prepare_large_change()
         stay = await self._for_each(self._moves, self._mover.move)
         return {move.shard for move in self._moves if move.target is None} if stay else set()
@@ -193,7 +193,7 @@ class Attempt:
                         for shard in await shards_in_state(target, "serving", self._num) & waiting.keys():
                             del waiting[shard]
                             self._progress.note_step(None, shard)
-                await trio.sleep(SERVED_POLL_S if waiting else 0)
+                await trio.sleep(RECOVERED_SHARDS_POLL_S if waiting else 0)
         finally:
             for shard in waiting:
                 self._progress.note_step(None, shard)
@@ -227,7 +227,7 @@ class Attempt:
                     await skip_versions(source, shard, num)
                 except (Unavailable, Refused) as error:
                     if change.cancelled is not Cancel.ACCEPT_LOSS:
-                        await trio.sleep(DELETE_S)
+                        await trio.sleep(CLEANUP_TASK_TIMEOUT_S)
                         raise ChangeOutdated("the source may be retired by now, or have new addresses") from error
                     skipped.add(source.gid)
                 finally:
@@ -240,5 +240,5 @@ def _max_parallel_moves(moves: Sequence[Move]) -> int:
     Shards that are created empty need no memory and make no client wait. If all are, allow at least one per target.
     """
     if any(move.source is not None for move in moves):
-        return MOVES_AT_ONCE
-    return max(MOVES_AT_ONCE, len({move.target.gid for move in moves if move.target is not None}))
+        return MAX_CONCURRENT_MOVES
+    return max(MAX_CONCURRENT_MOVES, len({move.target.gid for move in moves if move.target is not None}))

@@ -11,22 +11,22 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Generic, NamedTuple, TypeVar
 
-from shardkv.client.group_caller import ATTEMPT_MAX_S
+from shardkv.client.group_caller import MAX_ATTEMPT_TIMEOUT_S
 from shardkv.ctrler.request_types import ChangeRequest, Recover
 
 CallT = TypeVar("CallT")
 
-QUEUE_MAX = 256
+MAX_WAITING_CHANGES = 256
 """The most changes that may wait. The client of a further one is told to ask again."""
-REPEATS_MAX = 64
+MAX_CALLS_PER_CHANGE = 64
 """The most calls that may wait for one change. When another arrives, the oldest is told to ask again."""
-WANTED_S = 2 * ATTEMPT_MAX_S
+ABANDONED_AFTER_S = 2 * MAX_ATTEMPT_TIMEOUT_S
 """How long a waiting change is kept after its client last asked for it. A client that still wants it repeats its
 request sooner."""
 
 
 class QueueFull(Exception):
-    """The queue cannot take a new change, because `QUEUE_MAX` changes wait already."""
+    """The queue cannot take a new change, because `MAX_WAITING_CHANGES` changes wait already."""
 
 
 class _WaitingCall(NamedTuple, Generic[CallT]):
@@ -63,12 +63,12 @@ class QueuedChange(Generic[CallT]):
     def add_repeat(self, request: ChangeRequest, call: CallT, now: float) -> CallT | None:
         """Add a call that repeats this change, so that it gets the same reply.
 
-        If more than `REPEATS_MAX` calls then wait, the oldest is removed and returned, and the caller must reply to it.
-        Otherwise the result is None.
+        If more than `MAX_CALLS_PER_CHANGE` calls then wait, the oldest is removed and returned, and the caller must
+        reply to it. Otherwise the result is None.
         """
         self._asked.append(_WaitingCall(request, call))
         self.last_asked_at = now
-        return self._asked.pop(0).call if len(self._asked) > REPEATS_MAX else None
+        return self._asked.pop(0).call if len(self._asked) > MAX_CALLS_PER_CHANGE else None
 
 
 class AddResult(NamedTuple, Generic[CallT]):
@@ -104,7 +104,7 @@ class ChangeQueue(Generic[CallT]):
         for change in self._unanswered():
             if change.is_repeated_by(request):
                 return AddResult(is_new=False, displaced=change.add_repeat(request, call, now))
-        if len(self._waiting) >= QUEUE_MAX:
+        if len(self._waiting) >= MAX_WAITING_CHANGES:
             raise QueueFull
         self._waiting.append(QueuedChange(request, call, now))
         return AddResult(is_new=True, displaced=None)
@@ -145,11 +145,11 @@ class ChangeQueue(Generic[CallT]):
         return bool(self._waiting)
 
     def is_wanted(self, change: QueuedChange[CallT], now: float) -> bool:
-        """Return whether the change was asked for within `WANTED_S`, and one of its clients is still connected.
+        """Return whether the change was asked for within `ABANDONED_AFTER_S`, and one of its clients is still connected.
 
         Clients repeat their request until they get a reply, so a long silence means that they have given up.
         """
-        return now - change.last_asked_at < WANTED_S and not all(map(self._is_gone, change.calls))
+        return now - change.last_asked_at < ABANDONED_AFTER_S and not all(map(self._is_gone, change.calls))
 
     def find_waiting(self, request_id: bytes) -> QueuedChange[CallT] | None:
         """Return the change with this request id if it waits for its turn, and otherwise None."""

@@ -8,8 +8,8 @@ from operator import itemgetter
 
 import trio
 
-from shardkv.config import NOBODY, ShardConfig
-from shardkv.ctrler.config_store import CLEANED, Cleanup, CleanupTask, pack_cleanup, unpack_cleanup
+from shardkv.config import NO_OWNER_GID, ShardConfig
+from shardkv.ctrler.config_store import CLEANUP_KEY, Cleanup, CleanupTask, pack_cleanup, unpack_cleanup
 from shardkv.ctrler.directory import GroupDirectory
 from shardkv.ctrler.groups import ShardGroup, shard_statuses
 from shardkv.ctrler.records import Records
@@ -21,11 +21,11 @@ from shardkv.wire.codes import Code
 from shardkv.wire.protocol import DeleteShard, Keep, Revoke, encode_command
 from shardkv.wire.replies import decode_reply
 
-DELETE = remote_step("move.delete", "the source deletes a shard")
-CLEAN = remote_step("config.cleaned", "what was moved away is deleted everywhere")
-DELETES_AT_ONCE = 16
+DELETE_SHARD_STEP = remote_step("move.delete", "the source deletes a shard")
+RECORD_CLEANUP_STEP = remote_step("config.cleaned", "what was moved away is deleted everywhere")
+MAX_CONCURRENT_DELETES = 16
 """The most shards that are cleaned up at the same time."""
-DELETE_S = 1.0
+CLEANUP_TASK_TIMEOUT_S = 1.0
 """How long to wait for a group to do a cleanup task, before the task is left for a later try."""
 
 
@@ -45,7 +45,7 @@ class Cleaner:
 
     async def read_cleanup(self) -> tuple[Cleanup, int]:
         """Return the record `cleaned` and its version."""
-        value, version = await self._records.get(CLEANED, newest=False)
+        value, version = await self._records.get(CLEANUP_KEY, newest=False)
         return (Cleanup(0, frozenset()) if value is None else unpack_cleanup(value)), version
 
     async def clean(self, current: int | None = None, *, after_change: bool = False) -> bool:
@@ -75,10 +75,10 @@ class Cleaner:
                 return not tasks
 
     async def _put_cleanup(self, cleanup: Cleanup, version: int) -> bool:
-        CLEAN.begin.reach()
-        if not await self._records.try_put(CLEANED, pack_cleanup(cleanup), version):
+        RECORD_CLEANUP_STEP.begin.reach()
+        if not await self._records.try_put(CLEANUP_KEY, pack_cleanup(cleanup), version):
             return False
-        CLEAN.done.reach()
+        RECORD_CLEANUP_STEP.done.reach()
         return True
 
     async def _tasks_for_change(self, num: int) -> set[CleanupTask]:
@@ -86,7 +86,9 @@ class Cleaner:
         old, new = await self._config(num - 1), await self._config(num)
         pairs = enumerate(zip(old.shards, new.shards, strict=True))
         return {
-            CleanupTask(old_gid, shard, num) for shard, (old_gid, new_gid) in pairs if old_gid not in (new_gid, NOBODY)
+            CleanupTask(old_gid, shard, num)
+            for shard, (old_gid, new_gid) in pairs
+            if old_gid not in (new_gid, NO_OWNER_GID)
         }
 
     async def _config(self, num: int) -> ShardConfig:
@@ -134,7 +136,7 @@ class Cleaner:
 
     async def _do_tasks(self, tasks: Collection[CleanupTask]) -> set[CleanupTask]:
         """Do these tasks, and return those that succeeded. Once a group has timed out, skip its remaining ones."""
-        room = trio.CapacityLimiter(DELETES_AT_ONCE)
+        room = trio.CapacityLimiter(MAX_CONCURRENT_DELETES)
         done: set[CleanupTask] = set()
 
         async def clean_shard(group: ShardGroup, shard_tasks: Sequence[CleanupTask]) -> None:
@@ -143,7 +145,7 @@ class Cleaner:
                     if group.gid in self.unreachable:
                         return
                     try:
-                        if await finish_cleanup(group, task, DELETE_S):
+                        if await finish_cleanup(group, task, CLEANUP_TASK_TIMEOUT_S):
                             done.add(task)
                     except Unavailable:
                         self.unreachable.add(group.gid)
@@ -168,11 +170,11 @@ async def finish_cleanup(group: ShardGroup, task: CleanupTask, deadline_s: float
     Raises `Unavailable` if the group does not answer in time.
     """
     command = Keep(task.shard, task.num) if task.keep else DeleteShard(task.shard, task.num)
-    DELETE.begin.reach()
+    DELETE_SHARD_STEP.begin.reach()
     body = await group.command(encode_command(command), deadline_s=deadline_s)
     if decode_reply(body, 0).code is Code.INSTALLED:
         # The group serves the shard, but the change was cancelled without its answer.
         body = await group.command(encode_command(Revoke(task.shard, task.num)), deadline_s=deadline_s)
-    DELETE.done.reach()
+    DELETE_SHARD_STEP.done.reach()
     # A refusal never ends a task. It may come from a stand-in on empty disks, while the real group still has the shard.
     return decode_reply(body, 0).code in (Code.OK, Code.GONE, Code.STALE)

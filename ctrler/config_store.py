@@ -36,7 +36,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, assert_never
 import trio
 
 from shardkv.client.session import get_result, result_of
-from shardkv.config import MAX_GID, MAX_NUM, ShardConfig
+from shardkv.config import MAX_CONFIG_NUM, MAX_GID, ShardConfig
 from shardkv.ctrler.api import PastConfig
 from shardkv.errors import Maybe, NoKey, Unavailable
 from shardkv.machine.kv_machine import VersionedMachine
@@ -46,18 +46,18 @@ from shardkv.raftlog.codec import CodecError, array, dumps, loads_stored
 from shardkv.raftlog.machine import Applied, NotLeader, NotTaken, OperationOutcome, ReplicatedStateMachine, Unknown
 from shardkv.wire.limits import checked_int, checked_num, checked_shard
 from shardkv.wire.protocol import Method, Put, checked_identity, encode_command
-from shardkv.wire.replies import OK_FIELDS, Versioned, decode_reply, number_of
+from shardkv.wire.replies import OK_FIELD_COUNT_BY_METHOD, Versioned, decode_reply, number_of
 
 if TYPE_CHECKING:  # a controller restarts faster without it
     from shardkv.client.api import Client
 
 # --- the records -----------------------------------------------------------------------------------------------------
 
-FORMAT = 2
-NEXT = "next"
-CURRENT = "current"
-CLEANED = "cleaned"
-TOKENS = "tokens"
+RECORD_FORMAT_VERSION = 2
+NEXT_CHANGE_KEY = "next"
+CURRENT_CONFIG_KEY = "current"
+CLEANUP_KEY = "cleaned"
+TOKENS_KEY = "tokens"
 
 
 def config_key(num: int) -> str:
@@ -137,8 +137,10 @@ class Cleanup(NamedTuple):
 def unpack_record(value: bytes, fields: int) -> list[Any]:
     """Return a record's fields without its format version. Raises `CodecError` for another version or count."""
     row = array(loads_stored(value))
-    if row[:1] != [FORMAT]:
-        raise CodecError(f"a record has format {(row or [None])[0]!r:.20}; this program knows format {FORMAT}")
+    if row[:1] != [RECORD_FORMAT_VERSION]:
+        raise CodecError(
+            f"a record has format {(row or [None])[0]!r:.20}; this program knows format {RECORD_FORMAT_VERSION}"
+        )
     return array(row, fields + 1)[1:]
 
 
@@ -158,7 +160,7 @@ def _decode_config(text: Any) -> ShardConfig:
 def pack_change(change: Change) -> bytes:
     """Encode the record `next`."""
     config, request, nonce, time_ms, installs, cancelled = change
-    return dumps([FORMAT, config.to_json(), request, nonce, time_ms, sorted(installs), int(cancelled)])
+    return dumps([RECORD_FORMAT_VERSION, config.to_json(), request, nonce, time_ms, sorted(installs), int(cancelled)])
 
 
 @lru_cache(maxsize=2)
@@ -178,7 +180,7 @@ def unpack_change(value: bytes) -> Change:
 
 def pack_config(config: ShardConfig) -> bytes:
     """Encode the record `current`."""
-    return dumps([FORMAT, config.to_json()])
+    return dumps([RECORD_FORMAT_VERSION, config.to_json()])
 
 
 def unpack_config(value: bytes) -> ShardConfig:
@@ -188,7 +190,7 @@ def unpack_config(value: bytes) -> ShardConfig:
 
 def pack_past(past: PastConfig) -> bytes:
     """Encode a record `config/<num>`."""
-    return dumps([FORMAT, past.config.to_json(), past.request, past.begun_ms, past.in_force_ms])
+    return dumps([RECORD_FORMAT_VERSION, past.config.to_json(), past.request, past.begun_ms, past.in_force_ms])
 
 
 def unpack_past(value: bytes) -> PastConfig:
@@ -199,13 +201,17 @@ def unpack_past(value: bytes) -> PastConfig:
 
 def pack_outcome(outcome: ChangeOutcome) -> bytes:
     """Encode a record `request/<hex id>`."""
-    return dumps([FORMAT, outcome.num, outcome.cancelled] if outcome.cancelled else [FORMAT, outcome.num])
+    return dumps(
+        [RECORD_FORMAT_VERSION, outcome.num, outcome.cancelled]
+        if outcome.cancelled
+        else [RECORD_FORMAT_VERSION, outcome.num]
+    )
 
 
 def unpack_outcome(value: bytes) -> ChangeOutcome:
     """Decode a record `request/<hex id>`. Raises `CodecError` if it is malformed."""
     if len(array(loads_stored(value))) == 2:
-        return ChangeOutcome(checked_int(unpack_record(value, 1)[0], 0, MAX_NUM, "a number"))
+        return ChangeOutcome(checked_int(unpack_record(value, 1)[0], 0, MAX_CONFIG_NUM, "a number"))
     num, why = unpack_record(value, 2)
     if type(num) is not int or type(why) is not str:
         raise CodecError(f"not the outcome of a request: {num!r:.40}, {why!r:.60}")
@@ -214,7 +220,7 @@ def unpack_outcome(value: bytes) -> ChangeOutcome:
 
 def pack_cleanup(cleanup: Cleanup) -> bytes:
     """Encode the record `cleaned`."""
-    return dumps([FORMAT, cleanup.num, [list(task) for task in sorted(cleanup.tasks)]])
+    return dumps([RECORD_FORMAT_VERSION, cleanup.num, [list(task) for task in sorted(cleanup.tasks)]])
 
 
 def unpack_cleanup(value: bytes) -> Cleanup:
@@ -226,12 +232,12 @@ def unpack_cleanup(value: bytes) -> Cleanup:
         tasks.add(
             CleanupTask(checked_int(gid, 1, MAX_GID, "a group"), checked_shard(shard), checked_num(of), keep is True)
         )
-    return Cleanup(checked_int(num, 0, MAX_NUM, "a number"), frozenset(tasks))
+    return Cleanup(checked_int(num, 0, MAX_CONFIG_NUM, "a number"), frozenset(tasks))
 
 
 def pack_grants(grants: Iterable[Grant]) -> bytes:
     """Encode the record `tokens`, sorted by name."""
-    return dumps([FORMAT, [list(grant) for grant in sorted(grants)]])
+    return dumps([RECORD_FORMAT_VERSION, [list(grant) for grant in sorted(grants)]])
 
 
 def unpack_grants(value: bytes) -> tuple[Grant, ...]:
@@ -241,7 +247,7 @@ def unpack_grants(value: bytes) -> tuple[Grant, ...]:
 
 def pack_addresses(addresses: dict[str, str], cluster: bytes, identity: int = 0) -> bytes:
     """Encode a record `addresses/<gid>`, with the id of the `cluster` that writes it. An identity of 0 is left out."""
-    return dumps([FORMAT, dict(sorted(addresses.items())), cluster, *([identity] if identity else [])])
+    return dumps([RECORD_FORMAT_VERSION, dict(sorted(addresses.items())), cluster, *([identity] if identity else [])])
 
 
 def unpack_group(value: bytes | None, cluster: bytes | None) -> tuple[dict[str, str], int]:
@@ -263,7 +269,7 @@ def unpack_group(value: bytes | None, cluster: bytes | None) -> tuple[dict[str, 
 
 # --- the stores ------------------------------------------------------------------------------------------------------
 
-BUSY_S = 0.01
+BUSY_READ_RETRY_S = 0.01
 """The pause before a read is retried because too many reads wait. Failing would make a running change start again."""
 
 
@@ -326,8 +332,8 @@ class LocalStore:
                 break
             if not self._group.is_leader():
                 raise Unavailable("this peer does not lead")
-            await trio.sleep(BUSY_S)
-        row = get_result(decode_reply(result, OK_FIELDS[Method.GET]))
+            await trio.sleep(BUSY_READ_RETRY_S)
+        row = get_result(decode_reply(result, OK_FIELD_COUNT_BY_METHOD[Method.GET]))
         if row is None:
             raise NoKey(f"no such key: {key!r}")
         return row

@@ -30,15 +30,15 @@ from typing import NamedTuple
 
 import trio
 
-from shardkv.client.group_caller import ATTEMPT_S, undecodable_reply_error
+from shardkv.client.group_caller import ATTEMPT_TIMEOUT_S, undecodable_reply_error
 from shardkv.client.router import Routing
-from shardkv.config import NOBODY, NSHARDS, ShardConfig
+from shardkv.config import NO_OWNER_GID, NSHARDS, ShardConfig
 from shardkv.ctrler.api import PastConfig, Repair
 from shardkv.ctrler.attempt import Attempt, ChangeProgress
-from shardkv.ctrler.cleanup import DELETE_S, Cleaner
+from shardkv.ctrler.cleanup import CLEANUP_TASK_TIMEOUT_S, Cleaner
 from shardkv.ctrler.config_store import (
-    CURRENT,
-    NEXT,
+    CURRENT_CONFIG_KEY,
+    NEXT_CHANGE_KEY,
     Cancel,
     Change,
     ChangeOutcome,
@@ -52,30 +52,37 @@ from shardkv.ctrler.config_store import (
     request_key,
 )
 from shardkv.ctrler.copy_progress import CopyProgress
-from shardkv.ctrler.directory import GroupDirectory, GroupOf, server_names
+from shardkv.ctrler.directory import GroupClientFactory, GroupDirectory, server_names
 from shardkv.ctrler.fan_out import in_batches
-from shardkv.ctrler.first_change import PENDING_WORK_TEXT, RESTORING, pending_work, require_unused_groups
+from shardkv.ctrler.first_change import PENDING_WORK_TEXT, RESTORE_IN_PROGRESS_KEY, pending_work, require_unused_groups
 from shardkv.ctrler.groups import held_shards
 from shardkv.ctrler.move_types import ChangeOutdated, ChangeOver, Move, MoveStep, SourceEmptied, UnexpectedReply
 from shardkv.ctrler.records import ConfigState, Records, num_of
 from shardkv.ctrler.refusals import cancelled_text
-from shardkv.ctrler.repairs import REBUILD, REPAIRS, Repairs, pack_repairs, require_no_lost_groups, unpack_repairs
+from shardkv.ctrler.repairs import (
+    REBUILD_KIND,
+    REPAIRS_KEY,
+    Repairs,
+    pack_repairs,
+    require_no_lost_groups,
+    unpack_repairs,
+)
 from shardkv.ctrler.running_change import RunningChange
 from shardkv.ctrler.upgrade import admit_group
 from shardkv.errors import Maybe, NoKey, Refused, Unavailable, VersionMismatch
 from shardkv.raftlog.codec import CodecError
-from shardkv.raftlog.types import LEVEL
+from shardkv.raftlog.types import HIGHEST_LEVEL
 from shardkv.shell import command
 from shardkv.store.failpoints import remote_step
 from shardkv.wire.codes import Code
 from shardkv.wire.limits import MAX_PAGE_BYTES
 from shardkv.wire.replies import statuses_of
 
-POST = remote_step("config.next", "the next configuration is posted")
-RECORD = remote_step("config.record", "a configuration goes into the history")
-ENFORCE = remote_step("config.current", "a configuration comes into force")
+POST_CHANGE_STEP = remote_step("config.next", "the next configuration is posted")
+RECORD_HISTORY_STEP = remote_step("config.record", "a configuration goes into the history")
+MAKE_CURRENT_STEP = remote_step("config.current", "a configuration comes into force")
 
-CONFIRM_GROUP_S = 0.5
+JOINING_GROUP_CHECK_TIMEOUT_S = 0.5
 """The wait for a peer to confirm that it belongs to a joining group. If none answers, the join goes on."""
 
 
@@ -128,7 +135,7 @@ class Controller:
     def __init__(
         self,
         store: ConfigStore,
-        group_of: GroupOf,
+        group_of: GroupClientFactory,
         *,
         nonce: bytes,
         shards: int = NSHARDS,
@@ -137,7 +144,7 @@ class Controller:
         page_bytes: int = MAX_PAGE_BYTES,
         cluster: bytes = b"",
         cleans: bool = True,
-        level: Callable[[], int] = lambda: LEVEL,
+        level: Callable[[], int] = lambda: HIGHEST_LEVEL,
         repairs: Callable[[], Repairs] = Repairs,
         used_groups: Collection[int] | None = None,
         renewed: bool = False,
@@ -264,10 +271,10 @@ class Controller:
         self._posts += 1
         nonce = self._nonce + self._posts.to_bytes(4, "big")
         change = change._replace(nonce=nonce, time_ms=self._wall_ms())
-        POST.begin.reach()
+        POST_CHANGE_STEP.begin.reach()
         try:
-            version = await self.records.store.put(NEXT, pack_change(change), state.next_version)
-            POST.done.reach()
+            version = await self.records.store.put(NEXT_CHANGE_KEY, pack_change(change), state.next_version)
+            POST_CHANGE_STEP.done.reach()
             return state._replace(change=change, next_version=version)
         except (VersionMismatch, NoKey):
             return None
@@ -370,7 +377,7 @@ class Controller:
         its configuration counts, and may differ from `wanted`. Call this before the configuration comes into force, so that
         no later change can begin while these records are missing.
         """
-        RECORD.begin.reach()
+        RECORD_HISTORY_STEP.begin.reach()
         past = PastConfig(wanted, change.request, change.time_ms, self._wall_ms())
         ours = await self.records.create(config_key(wanted.num), pack_past(past))
         decided = wanted if ours else (await self.records.past(wanted.num)).config
@@ -378,16 +385,16 @@ class Controller:
             await self.records.create(
                 request_key(change.request), pack_outcome(_outcome(change, decided, self._causes))
             )
-        RECORD.done.reach()
+        RECORD_HISTORY_STEP.done.reach()
         return decided
 
     async def _make_current(self, state: ConfigState, config: ShardConfig) -> bool:
         """Make `config` current, unless another controller has. Return False if a later configuration is in force."""
         current, version = state.current, state.current_version
         while current.num < config.num:
-            ENFORCE.begin.reach()
-            if await self.records.try_put(CURRENT, pack_config(config), version):
-                ENFORCE.done.reach()
+            MAKE_CURRENT_STEP.begin.reach()
+            if await self.records.try_put(CURRENT_CONFIG_KEY, pack_config(config), version):
+                MAKE_CURRENT_STEP.done.reach()
                 return True
             current, version = await self.current()
         return current.num == config.num
@@ -417,7 +424,7 @@ class Controller:
         for gid in sorted(config.groups):
             group = await self.directory.group(gid)
             try:
-                reply = await held_shards(group, DELETE_S, ATTEMPT_S)
+                reply = await held_shards(group, CLEANUP_TASK_TIMEOUT_S, ATTEMPT_TIMEOUT_S)
                 is_empty = reply.code is Code.OK and not any(status.rows for status in statuses_of(reply))
             except CodecError as error:
                 raise undecodable_reply_error(error) from error
@@ -443,9 +450,9 @@ class Controller:
         A group that does not answer may join, and its shards then wait for it.
         """
         group = await self.directory.group(gid)
-        attempt_s = CONFIRM_GROUP_S / max(1, len(group.addresses))
+        attempt_s = JOINING_GROUP_CHECK_TIMEOUT_S / max(1, len(group.addresses))
         try:
-            await admit_group(group, self._level(), CONFIRM_GROUP_S, attempt_s)
+            await admit_group(group, self._level(), JOINING_GROUP_CHECK_TIMEOUT_S, attempt_s)
         except Unavailable:
             if group.wrong_servers:
                 raise Refused(
@@ -504,7 +511,9 @@ class Controller:
         """
         if (await self.records.current(newest=False))[0].num:
             return ""
-        return pending_work(self._renewed, self.repairs().epoch, (await self.records.get(RESTORING, newest=False))[0])
+        return pending_work(
+            self._renewed, self.repairs().epoch, (await self.records.get(RESTORE_IN_PROGRESS_KEY, newest=False))[0]
+        )
 
     # --- cancels ------------------------------------------------------------------------------------------------------
 
@@ -521,7 +530,9 @@ class Controller:
                 raise NotRunning("no change runs" if num is None else f"change {num} does not run")
             if change.cancelled >= wanted:
                 break
-            if await self.records.try_put(NEXT, pack_change(change._replace(cancelled=wanted)), state.next_version):
+            if await self.records.try_put(
+                NEXT_CHANGE_KEY, pack_change(change._replace(cancelled=wanted)), state.next_version
+            ):
                 break
         self._change_scope.cancel()
         return change.config.num
@@ -575,7 +586,7 @@ class Controller:
 
         After a failed or unconfirmed write, `change` is called again, possibly on its own earlier result.
         """
-        await self.records.update(REPAIRS, lambda value: pack_repairs(change(unpack_repairs(value))))
+        await self.records.update(REPAIRS_KEY, lambda value: pack_repairs(change(unpack_repairs(value))))
 
     async def _require_no_retired(self, state: ConfigState, change: Change) -> None:
         """Cancel the running change and raise `ChangeOutdated` if it needs a retired group.
@@ -585,7 +596,7 @@ class Controller:
         """
         repairs = self.repairs()
         repair = repairs.repair_for_config(change.config.num)
-        if change.cancelled or (repair is not None and repair.kind == REBUILD):
+        if change.cancelled or (repair is not None and repair.kind == REBUILD_KIND):
             return
         if await self.cancel_if_involves(state, repairs.retired):
             raise ChangeOutdated(f"change {change.config.num} was cancelled")
@@ -605,7 +616,7 @@ def _outcome(change: Change, decided: ShardConfig, causes: Mapping[int, str]) ->
     elif change.cancelled is Cancel.SILENCE:
         why = "a group did not do its step, and only the previous leading controller knew why: see `shardkv status`"
     # An operator's cancel needs no reason. Without a cancel, a shard stays only if its keys would belong to nobody.
-    elif change.cancelled or any(gid != NOBODY for gid, _ in stay):
+    elif change.cancelled or any(gid != NO_OWNER_GID for gid, _ in stay):
         why = ""
     else:
         why = f"groups {sorted({old_gid for _, old_gid in stay})} still hold keys"

@@ -20,11 +20,11 @@ from shardkv.ctrler.freeze_limit import FreezeLimit
 from shardkv.ctrler.groups import ShardGroup
 from shardkv.ctrler.move_calls import CopyRefused, MoveCalls
 from shardkv.ctrler.move_types import MOVE_ERRORS
-from shardkv.raftlog.window import FIRST_PAGE_BYTES, Window, track_slow_bytes
+from shardkv.raftlog.window import INITIAL_PAGE_WINDOW_BYTES, Window, track_slow_bytes
 from shardkv.wire.replies import ShardPage, ShardStatus
 from shardkv.wire.shard_copy import is_live_position
 
-StatusOf = Callable[[ShardGroup, int], Awaitable[ShardStatus | None]]
+ShardStatusGetter = Callable[[ShardGroup, int], Awaitable[ShardStatus | None]]
 """A function that asks a group for the size and state of a shard. It returns None if the group cannot tell."""
 
 
@@ -35,10 +35,10 @@ class Copier:
     if no clients use the old groups, so that sizes do not matter.
     """
 
-    def __init__(self, page_bytes: int, status_of: StatusOf | None) -> None:
+    def __init__(self, page_bytes: int, status_of: ShardStatusGetter | None) -> None:
         self._status_of = status_of
         self._limit = FreezeLimit()
-        self._page = Window(page_bytes, FIRST_PAGE_BYTES)
+        self._page = Window(page_bytes, INITIAL_PAGE_WINDOW_BYTES)
         """The size of a page, adapted to the copy's speed. All shards share it, as their pages wait behind each other."""
         self._rest, self._live_rest = Throttle(), Throttle()
         """The pauses for busy groups. Live copies have their own, so that their pages never make a frozen shard pause."""

@@ -1,8 +1,9 @@
 """The rules for copying one shard, as a state machine that takes events and says which action comes next.
 
-A `CopyProgress` does no I/O and has no clock. `shardkv.ctrler.copier` does what its `action` says, and reports the result by
-calling an event's method. Nothing of it is stored: only the target knows the copy's *position*, so any controller can
-continue it. A position is empty at first, *live* while patches may be missing, and then *frozen* (`shardkv.wire.shard_copy`).
+A `CopyProgress` does no I/O and has no clock. `shardkv.ctrler.copier` does what its `action` says, and reports the
+result by calling an event's method. Nothing of it is stored: only the target knows the copy's *position*, so any
+controller can continue it. A position is empty at first, *live* while patches may be missing, and then *frozen*
+(`shardkv.wire.shard_copy`).
 
 A small shard takes PROBE, MEASURE, RESERVE, FREEZE, COPY_FROZEN, INSTALL. From level 7 on, a shard of more than one
 page first gets a live copy (`shardkv.machine.live_pages`).
@@ -45,10 +46,11 @@ The three actions that send pages also report each one, by the events `page_...`
 
 The rules behind the table:
 
-1. **Only the target ends a copy**, by saying that it serves the shard. Another controller may get there first, at any time.
+1. **Only the target ends a copy**, by saying that it serves the shard. Another controller may get there first, at any
+   time.
 2. **The target answers before the freeze**, also after a wait. So a dead target does not take the shard out of service.
-3. **A copy ends once faults stop**, however fast clients write: `SENT_TIMES` and `LOSSES_MAX` bound a live copy, and no
-   row leads back from FREEZE to a live copy.
+3. **A copy ends once faults stop**, however fast clients write: `MAX_SENT_SIZE_MULTIPLE` and `MAX_LIVE_COPY_RESTARTS`
+   bound a live copy, and no row leads back from FREEZE to a live copy.
 """
 
 from __future__ import annotations
@@ -62,28 +64,28 @@ from shardkv.wire.limits import MAX_COPY_ROWS
 from shardkv.wire.replies import ShardPage, ShardStatus
 from shardkv.wire.shard_copy import EMPTY_SUMMARY, Summary, is_frozen_position, is_live_position
 
-SENT_TIMES = 3
+MAX_SENT_SIZE_MULTIPLE = 3
 """The multiple of its shard's initial size that a live copy may send before it falls back."""
-LOSSES_MAX = 3
+MAX_LIVE_COPY_RESTARTS = 3
 """The number of restarts, because the source lost track of the changed keys, at which a live copy falls back."""
-NOTE_EVERY_S = 3.0
+TRACK_CHANGES_INTERVAL_S = 3.0
 """The interval at which a live copy repeats the NOTE command. That makes a restarted peer of the source track changed
 keys again, in case it becomes the leader."""
-URGENT_PAGES = 4
+MAX_CATCH_UP_PAGES = 4
 """The most pages with which a copy may catch up just before its freeze. Other copies wait meanwhile."""
-FROZEN_BYTES = 2 << 20
+MAX_FROZEN_BYTES_PER_GROUP = 2 << 20
 """The freeze limit: the frozen bytes that one group may send or receive at a time. A larger shard moves alone."""
-LAST_PAGE_BYTES = FROZEN_BYTES // 4
+CAUGHT_UP_FREEZE_SHARE_BYTES = MAX_FROZEN_BYTES_PER_GROUP // 4
 """The most that a live copy counts in the freeze limit once it has caught up, since little is left to send."""
-COPIES_AT_ONCE = 2
+REFUSALS_BEFORE_BACKOFF = 2
 """The number of refused copies of a shard after which the controller pauses before each further one."""
-COPY_PAUSE_S = (1.0, 60.0)
+REFUSED_COPY_BACKOFF_RANGE_S = (1.0, 60.0)
 """The first and the longest pause before a refused copy is retried. The pause doubles with each refusal."""
 
-_ROW_BYTES = 25
+_ROW_OVERHEAD_BYTES = 25
 """The approximate overhead of a row in a page, beyond its key and value."""
 
-START_AGAIN = ShardPage(b"", b"", False, patches=b"")
+RESTART_COPY_PAGE = ShardPage(b"", b"", False, patches=b"")
 """The page that makes the target drop its partial copy, when the source's leader has lost track of the changed keys."""
 
 
@@ -101,7 +103,7 @@ class Action(Enum):
     RESERVE = auto()
     """Wait for a share of the freeze limit. The copy keeps it while `holds_room` is true."""
     CATCH_UP = auto()
-    """Send the latest writes just before the freeze, in at most `URGENT_PAGES` pages."""
+    """Send the latest writes just before the freeze, in at most `MAX_CATCH_UP_PAGES` pages."""
     RECHECK = auto()
     """Probe again before the freeze, because the target may have gone down while the copy waited."""
     FREEZE = auto()
@@ -160,7 +162,7 @@ class CopyProgress:
         self._planned = 0
         """The estimated bytes of all pages when the live copy began, or 0 if none has."""
         self._sent = 0
-        """The bytes that the live copy has sent. See `SENT_TIMES`."""
+        """The bytes that the live copy has sent. See `MAX_SENT_SIZE_MULTIPLE`."""
         self._losses = 0
         self._caught_up = False
         """Whether the last page gave the target all that the source had when the page was read."""
@@ -194,7 +196,7 @@ class CopyProgress:
     def measured(self, status: ShardStatus | None, now: float) -> None:
         """Record the shard's size and state at the source, and decide on a live copy. None counts as a large shard."""
         self._assert_action(Action.MEASURE)
-        self.phase, self.size = Phase.WAITING, FROZEN_BYTES if status is None else status.size
+        self.phase, self.size = Phase.WAITING, MAX_FROZEN_BYTES_PER_GROUP if status is None else status.size
         self._found_frozen = status is not None and status.state == "frozen"
         small = status is not None and fits_a_page(status.rows, status.size, self._page_bytes)
         live = self._can_be_live and not self._found_frozen and not small
@@ -203,7 +205,7 @@ class CopyProgress:
     def tracking_started(self, rows: int, size: int, now: float) -> None:
         """Record that the source tracks the changed keys, and that the shard has `rows` keys and `size` bytes."""
         self._assert_action(Action.NOTE)
-        self.size, self._note_at = size, now + NOTE_EVERY_S
+        self.size, self._note_at = size, now + TRACK_CHANGES_INTERVAL_S
         if not self.position and fits_a_page(rows, size, self._page_bytes):
             self.action = Action.RESERVE
             return
@@ -243,7 +245,7 @@ class CopyProgress:
     def frozen(self, summary: Summary) -> None:
         """Record that the source has frozen the shard."""
         self._assert_action(Action.FREEZE)
-        if not self.position and summary.size > FROZEN_BYTES and self._can_be_live:
+        if not self.position and summary.size > MAX_FROZEN_BYTES_PER_GROUP and self._can_be_live:
             self._fall_back("it was frozen before its copy began")
         self.phase, self.size, self.summary = Phase.FROZEN, summary.size, summary
         self.action = self._next_frozen_action()
@@ -281,7 +283,7 @@ class CopyProgress:
 
     def page_read(self, page: ShardPage) -> None:
         """Record a page from the source. After one with only patches, rows go first, so that both make progress."""
-        if page.patches is not None and page is not START_AGAIN:
+        if page.patches is not None and page is not RESTART_COPY_PAGE:
             self.rows_first = not page.entries
 
     def page_waited(self) -> None:
@@ -303,7 +305,7 @@ class CopyProgress:
             self.copied = staged
         elif taken:
             self.copied += len(page.entries)
-        if taken and page is START_AGAIN:
+        if taken and page is RESTART_COPY_PAGE:
             self._start_again()
         elif taken and page.patches is not None:
             self._count_live_page(page, full_bytes)
@@ -312,7 +314,7 @@ class CopyProgress:
     def _start_again(self) -> None:
         self._losses += 1
         self._sent, self.copied, self._caught_up, self._note_at = 0, 0, False, -inf
-        if self._losses >= LOSSES_MAX or self.action is Action.COPY_FROZEN:
+        if self._losses >= MAX_LIVE_COPY_RESTARTS or self.action is Action.COPY_FROZEN:
             self._fall_back("its source has lost track of the changed keys")
 
     def _count_live_page(self, page: ShardPage, full_bytes: int) -> None:
@@ -324,7 +326,7 @@ class CopyProgress:
         self._sent += 1 if self._held_up else size
         self._caught_up = not page.more
         self.phase = Phase.COPYING if page.entries and page.more else Phase.CATCHING_UP
-        if page.more and self._sent > SENT_TIMES * self._planned:
+        if page.more and self._sent > MAX_SENT_SIZE_MULTIPLE * self._planned:
             self._fall_back("clients write faster than it is copied")
 
     # --- how to do an action -----------------------------------------------------------------------------------------
@@ -333,7 +335,7 @@ class CopyProgress:
         """Return whether the action goes on after `page`, its `count`th, which was requested at the time `asked_at`."""
         if self.action is Action.COPY_FROZEN:
             return page.more
-        if self.action is Action.CATCH_UP and count >= URGENT_PAGES:
+        if self.action is Action.CATCH_UP and count >= MAX_CATCH_UP_PAGES:
             return False
         return page.more and is_live_position(page.last) and not self.fallback and asked_at < self._note_at
 
@@ -353,7 +355,7 @@ class CopyProgress:
     @property
     def room_bytes(self) -> int:
         """The shard's share of the freeze limit: its size, or less if most of it is copied already."""
-        return min(self.size, LAST_PAGE_BYTES) if self._caught_up else self.size
+        return min(self.size, CAUGHT_UP_FREEZE_SHARE_BYTES) if self._caught_up else self.size
 
     @property
     def room_timeout_s(self) -> float:
@@ -362,7 +364,7 @@ class CopyProgress:
         A live copy that has caught up must soon send the latest writes, or the source's notes would overflow. Any other
         copy waits without limit.
         """
-        return NOTE_EVERY_S if self._caught_up else inf
+        return TRACK_CHANGES_INTERVAL_S if self._caught_up else inf
 
     @property
     def waits_for_room(self) -> bool:
@@ -377,10 +379,10 @@ class CopyProgress:
     @property
     def pause_s(self) -> float:
         """The wait after a refused copy: none at first, then doubling, because the source's data may be damaged."""
-        if self.refusals < COPIES_AT_ONCE:
+        if self.refusals < REFUSALS_BEFORE_BACKOFF:
             return 0.0
-        first, longest = COPY_PAUSE_S
-        return min(longest, first * 2.0 ** min(self.refusals - COPIES_AT_ONCE, 10))
+        first, longest = REFUSED_COPY_BACKOFF_RANGE_S
+        return min(longest, first * 2.0 ** min(self.refusals - REFUSALS_BEFORE_BACKOFF, 10))
 
 
 def page_size_bytes(page: ShardPage) -> int:
@@ -390,7 +392,7 @@ def page_size_bytes(page: ShardPage) -> int:
 
 def estimate_transfer_bytes(rows: int, size: int) -> int:
     """Estimate how many bytes it takes to send a whole shard that has `rows` keys, and `size` bytes of keys and values."""
-    return size + rows * _ROW_BYTES
+    return size + rows * _ROW_OVERHEAD_BYTES
 
 
 def fits_a_page(rows: int, size: int, page_bytes: int) -> bool:

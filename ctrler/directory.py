@@ -9,11 +9,11 @@ from hashlib import blake2b
 
 import trio
 
-from shardkv.client.group_caller import ATTEMPT_S
+from shardkv.client.group_caller import ATTEMPT_TIMEOUT_S
 from shardkv.config import MAX_SERVERS, ShardConfig
 from shardkv.ctrler.config_store import addresses_key, pack_addresses, unpack_group
 from shardkv.ctrler.groups import (
-    ANSWER_S,
+    GROUP_CALL_TIMEOUT_S,
     GroupInEpoch,
     GroupWithIdentity,
     NoIdentity,
@@ -35,7 +35,7 @@ from shardkv.wire.replies import decode_reply, reason_of
 IDENTITY_BITS = 53
 """The size of a new identity. JavaScript and jq would round a longer one."""
 
-GroupOf = Callable[[int, tuple[str, ...]], ShardGroup]
+GroupClientFactory = Callable[[int, tuple[str, ...]], ShardGroup]
 """A function that returns a client of a group, given its gid and the addresses of its peers."""
 
 
@@ -69,7 +69,7 @@ class GroupDirectory:
     def __init__(
         self,
         records: Records,
-        group_of: GroupOf,
+        group_of: GroupClientFactory,
         nonce: bytes,
         cluster: bytes,
         level: Callable[[], int],
@@ -103,7 +103,7 @@ class GroupDirectory:
         group, repairs = self.group_at(gid, tuple(addresses.values())), self._repairs()
         if gid in repairs.retired:
             return RetiredGroup(gid, repairs.arrived)
-        if self._level() < features.IDENTITIES:
+        if self._level() < features.GROUP_IDENTITIES:
             return GroupInEpoch(group, repairs.epoch)
         return GroupWithIdentity(group, repairs.epoch, identity, partial(self.identify, gid))
 
@@ -115,7 +115,7 @@ class GroupDirectory:
         """Return a client for each group of the configuration, in the order of the group numbers."""
         return [await self.group(gid) for gid in sorted(config.groups)]
 
-    async def identify(self, gid: int, deadline_s: float | None, attempt_s: float = ATTEMPT_S) -> int:
+    async def identify(self, gid: int, deadline_s: float | None, attempt_s: float = ATTEMPT_TIMEOUT_S) -> int:
         """Return a group's identity. If none is stored, offer the group a new one, and store the one that it replies with.
 
         Raises `NoIdentity` if the group refuses, and `Unavailable` if it does not answer.
@@ -138,7 +138,7 @@ class GroupDirectory:
 
     async def groups_without_identity(self) -> list[int]:
         """Return the members that are not lost and have no stored identity; none if the level has no identities."""
-        if self._level() < features.IDENTITIES:
+        if self._level() < features.GROUP_IDENTITIES:
             return []
         members = (await self._records.current(newest=False))[0].groups.keys() - self._repairs().lost
         return [gid for gid in sorted(members) if not (await self._read_group(gid))[1]]
@@ -148,7 +148,7 @@ class GroupDirectory:
 
         It belongs to an earlier group that has left, and would lock out the new one.
         """
-        while self._level() >= features.IDENTITIES:
+        while self._level() >= features.GROUP_IDENTITIES:
             addresses, identity, version = await self._read_group(gid)
             # If it is a member, another controller has made the join first.
             if not identity or gid in (await self._records.read_state()).members:
@@ -233,10 +233,10 @@ class GroupDirectory:
             # The report may come from a second group with this number. So a member without an identity, as just after its
             # join, first gets one at the known addresses. If that fails, nothing tells the two apart, and the report counts.
             # A first report has no known addresses to ask, and below that level groups have no identities.
-            may_lack_identity = known and not identity and self._level() >= features.IDENTITIES
+            may_lack_identity = known and not identity and self._level() >= features.GROUP_IDENTITIES
             if may_lack_identity and gid in (await self._records.read_state()).members:
                 with suppress(Unavailable, Refused):
-                    await self.identify(gid, ANSWER_S)
+                    await self.identify(gid, GROUP_CALL_TIMEOUT_S)
                     continue
             # An identity reserves the number only for a member: after a leave, a new group may take it.
             if identity and gid in (await self._records.read_state()).members:

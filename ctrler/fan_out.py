@@ -12,7 +12,7 @@ from shardkv.errors import Refused, Unavailable
 
 T = TypeVar("T")
 
-BATCHES_MAX = 16
+MAX_BATCHES = 16
 """The maximum number of batches in `in_batches`, so that its total time does not grow with the number of groups."""
 
 
@@ -67,7 +67,7 @@ async def with_each(groups: Sequence[T], work: Callable[[T], Awaitable[object]])
 
 
 async def in_batches(groups: Sequence[T], work: Callable[[T], Awaitable[object]]) -> None:
-    """Run `work` for each group, in at most `BATCHES_MAX` consecutive batches of concurrent groups.
+    """Run `work` for each group, in at most `MAX_BATCHES` consecutive batches of concurrent groups.
 
     After an error, its batch runs to its end, no other begins, and the error of the earliest failed group is raised.
     """
@@ -79,7 +79,7 @@ async def in_batches(groups: Sequence[T], work: Callable[[T], Awaitable[object]]
         except Exception as error:  # noqa: BLE001  # tidy: the caller gets it, and not in a group
             errors[index] = error
 
-    at_once = max(1, ceil(len(groups) / BATCHES_MAX))
+    at_once = max(1, ceil(len(groups) / MAX_BATCHES))
     for first in range(0, len(groups), at_once):
         if at_once == 1:
             await work_on(first)

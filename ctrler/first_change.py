@@ -20,12 +20,12 @@ from contextlib import suppress
 import trio
 
 from shardkv.config import ShardConfig
-from shardkv.ctrler.config_store import FORMAT, unpack_record
+from shardkv.ctrler.config_store import RECORD_FORMAT_VERSION, unpack_record
 from shardkv.ctrler.fan_out import for_all, in_batches
-from shardkv.ctrler.groups import ANSWER_S, ShardGroup, held_shards
+from shardkv.ctrler.groups import GROUP_CALL_TIMEOUT_S, ShardGroup, held_shards
 from shardkv.ctrler.move_types import MoveStep, ReportStep, UnexpectedReply
 from shardkv.errors import Refused, Unavailable
-from shardkv.raftlog.codec import CodecError, array, dumps, shown
+from shardkv.raftlog.codec import CodecError, array, dumps, short_repr
 from shardkv.wire.codes import Code
 from shardkv.wire.replies import ShardStatus, statuses_of
 
@@ -33,44 +33,46 @@ REBUILD_ADVICE = (
     "these controllers are new, and a first configuration would hide its keys, so run `shardkv ctrl rebuild`"
 )
 """The end of the refusal of a first configuration, if a group has held shards."""
-UNLESS_COPYING = "if `shardkv up --from FOLDER` is filling this cluster, let it finish, or run it again if it has ended"
+UNFINISHED_COPY_ADVICE = (
+    "if `shardkv up --from FOLDER` is filling this cluster, let it finish, or run it again if it has ended"
+)
 """The first advice in the refusal of a first configuration. A group that `shardkv up --from` is filling looks like one
 that lost its controllers."""
-CATCH_UP_S = 2.0
+LAGGING_PEER_WAIT_S = 2.0
 """The time that a lagging peer gets to show all its shards of the first configuration, before its group counts as used."""
 
-RESTORING = "restoring"
+RESTORE_IN_PROGRESS_KEY = "restoring"
 PENDING_WORK_TEXT = {
     "rebuild": "these controllers were renewed, and a first configuration would hide all keys: run `shardkv ctrl rebuild`",
     "restore": "the restore of this cluster is not finished: run `shardkv restore` again with the same backup",
 }
 """The advice to the operator for each result of `pending_work`."""
 
-_STEP = 1 << 32
-_RENEWED = 0x72656E77
+_RENEWED_MARK_MODULUS = 1 << 32
+_RENEWED_INCARNATION_MARK = 0x72656E77
 """The low 32 bits of a renewed controller's incarnation. Others are random, so one in four billion has them by chance."""
 
 
 def renewed_incarnation(least: int) -> int:
     """Return the smallest incarnation, not below `least`, that marks a controller as made by `shardkv ctrl renew`."""
-    return least + (_RENEWED - least) % _STEP
+    return least + (_RENEWED_INCARNATION_MARK - least) % _RENEWED_MARK_MODULUS
 
 
 def is_renewed(incarnation: int) -> bool:
     """Return whether this incarnation marks a controller as made by `shardkv ctrl renew`."""
-    return incarnation % _STEP == _RENEWED
+    return incarnation % _RENEWED_MARK_MODULUS == _RENEWED_INCARNATION_MARK
 
 
 def pack_restoring(source: str, gids: Collection[int]) -> bytes:
     """Encode the record `restoring`. `source` names the backup, and `gids` get its shards."""
-    return dumps([FORMAT, source, sorted(gids)])
+    return dumps([RECORD_FORMAT_VERSION, source, sorted(gids)])
 
 
 def unpack_restoring(value: bytes | None) -> tuple[str, list[int]]:
     """Decode the record `restoring`. A missing one gives "" and no groups. Raises `CodecError` if it is malformed."""
     source, gids = ("", []) if value is None else unpack_record(value, 2)
     if type(source) is not str or any(type(gid) is not int for gid in array(gids)):
-        raise CodecError(f"not the name of a backup and its groups: {shown([source, gids])}")
+        raise CodecError(f"not the name of a backup and its groups: {short_repr([source, gids])}")
     return source, gids
 
 
@@ -118,15 +120,15 @@ async def _is_unused(
 
     `rows` are one peer's answer, and `reported_used` says that a peer has reported that the group has held shards. The
     answering peer may lag behind what `shardkv up --from` has just installed for `config`. So the group is asked again for
-    up to `CATCH_UP_S`, each time with the timeout `deadline_s`.
+    up to `LAGGING_PEER_WAIT_S`, each time with the timeout `deadline_s`.
     """
     given = config.shards_of(group.gid)
     if not was_in_another_config(rows, given, config.num) and (not reported_used or any(row.num for row in rows)):
         return True
     wanted = {(shard, "serving", config.num) for shard in given}
-    with trio.move_on_after(CATCH_UP_S), suppress(Unavailable):
+    with trio.move_on_after(LAGGING_PEER_WAIT_S), suppress(Unavailable):
         while _held_shard_states(rows) < wanted:
-            await trio.sleep(CATCH_UP_S / 20)
+            await trio.sleep(LAGGING_PEER_WAIT_S / 20)
             if _held_shard_states(rows := await _fetch_shard_states(group, deadline_s)) == wanted:
                 return True
     return False
@@ -147,15 +149,15 @@ async def require_unused_groups(
             if not await _is_unused(
                 group,
                 config,
-                await _fetch_shard_states(group, ANSWER_S),
-                ANSWER_S,
+                await _fetch_shard_states(group, GROUP_CALL_TIMEOUT_S),
+                GROUP_CALL_TIMEOUT_S,
                 reported_used=group.gid in used_groups,
             ):
                 old.add(group.gid)
 
     await for_all(groups, ask)
     if old:
-        raise Refused(f"group {min(old)} has had shards: {UNLESS_COPYING}. Otherwise {REBUILD_ADVICE}")
+        raise Refused(f"group {min(old)} has had shards: {UNFINISHED_COPY_ADVICE}. Otherwise {REBUILD_ADVICE}")
 
 
 async def wait_for_groups(config: ShardConfig, groups: Sequence[ShardGroup], report: ReportStep) -> None:
@@ -170,15 +172,15 @@ async def wait_for_groups(config: ShardConfig, groups: Sequence[ShardGroup], rep
     async def wait_for(group: ShardGroup) -> None:
         for shard in config.shards_of(group.gid)[:1]:
             report(MoveStep(shard, "probe", group.gid, trio.current_time()), shard)
-            rows = await _fetch_shard_states(group, 4 * ANSWER_S)
-            fits = await _is_unused(group, config, rows, 4 * ANSWER_S)
+            rows = await _fetch_shard_states(group, 4 * GROUP_CALL_TIMEOUT_S)
+            fits = await _is_unused(group, config, rows, 4 * GROUP_CALL_TIMEOUT_S)
             report(None, shard)
             if fits and any(row.state == "staging" and row.rows for row in rows):
                 # The shards that this copy has not begun would be created empty, and it would take them for finished.
                 again = "if `shardkv up --from FOLDER` has ended, run it again"
                 raise UnexpectedReply(f"group {group.gid} has a part of a copy: {again}")
             if not fits:
-                advice = f"{UNLESS_COPYING}. Otherwise {REBUILD_ADVICE} after `shardkv ctrl renew`"
+                advice = f"{UNFINISHED_COPY_ADVICE}. Otherwise {REBUILD_ADVICE} after `shardkv ctrl renew`"
                 raise UnexpectedReply(f"group {group.gid} has had shards: {advice}")
 
     await in_batches(groups, wait_for)

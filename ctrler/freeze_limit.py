@@ -12,9 +12,9 @@ from contextlib import contextmanager
 
 import trio
 
-from shardkv.ctrler.copy_progress import FROZEN_BYTES
+from shardkv.ctrler.copy_progress import MAX_FROZEN_BYTES_PER_GROUP
 
-GIVE_WAY_S = 1.0
+MAX_YIELD_TO_FROZEN_S = 1.0
 """The longest pause per page with which a live copy lets frozen shards go first. Its own writes pile up meanwhile."""
 
 
@@ -26,8 +26,9 @@ class FreezeLimit:
         self._released = trio.lowlevel.ParkingLot()
 
     def has_room(self, gids: Sequence[int], size: int) -> bool:
-        """Return whether the shard fits into `FROZEN_BYTES` at each group. One without a frozen shard allows any size."""
-        return not any(self._bytes[gid] and self._bytes[gid] + size > FROZEN_BYTES for gid in gids)
+        """Return whether the shard fits into `MAX_FROZEN_BYTES_PER_GROUP` at each group. One without a frozen shard
+        allows any size."""
+        return not any(self._bytes[gid] and self._bytes[gid] + size > MAX_FROZEN_BYTES_PER_GROUP for gid in gids)
 
     async def wait_for_room(self, gids: Sequence[int], size: int) -> None:
         """Wait until `has_room`. Then call `reserve` before the next `await`, or another task may take the room."""
@@ -45,11 +46,11 @@ class FreezeLimit:
             self._released.unpark_all()
 
     async def yield_to_frozen_shards(self, gids: Sequence[int]) -> bool:
-        """Wait until the groups send or receive no frozen shard. Return False if they still do after `GIVE_WAY_S`.
+        """Wait until the groups send or receive no frozen shard. Return False if they still do after `MAX_YIELD_TO_FROZEN_S`.
 
         Call this before each page of a live copy, or the calls for a frozen shard would queue behind it.
         """
-        with trio.move_on_after(GIVE_WAY_S) as waiting:
+        with trio.move_on_after(MAX_YIELD_TO_FROZEN_S) as waiting:
             while any(self._bytes[gid] for gid in gids):
                 await self._released.park()
         return not waiting.cancelled_caught

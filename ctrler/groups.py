@@ -12,7 +12,7 @@ from typing import Any, Protocol
 
 import trio
 
-from shardkv.client.group_caller import ATTEMPT_S
+from shardkv.client.group_caller import ATTEMPT_TIMEOUT_S
 from shardkv.errors import Refused, Unavailable
 from shardkv.shell import command
 from shardkv.wire.codes import Code, error
@@ -29,15 +29,15 @@ from shardkv.wire.protocol import (
     wrap_with_epoch,
     wrap_with_identity,
 )
-from shardkv.wire.replies import OK_FIELDS, Reply, ShardStatus, decode_reply, statuses_of
+from shardkv.wire.replies import OK_FIELD_COUNT_BY_METHOD, Reply, ShardStatus, decode_reply, statuses_of
 
-ANSWER_S = 1.0
+GROUP_CALL_TIMEOUT_S = 1.0
 """The first timeout of a call to a group. The controller then checks that the change still runs, and tries again."""
-ANSWER_MAX_S = 8.0
+MAX_GROUP_CALL_TIMEOUT_S = 8.0
 """The limit up to which the timeout of a call to a group doubles, so that a slow group can finish its work."""
 
-_BRING_SHARDS = encoded_prefixes(lambda kind: kind.cls in (InstallChunk, LiveChunk, Install))
-_DELETE = encoded_prefixes(lambda kind: kind.cls is DeleteShard)
+_INSTALL_COMMAND_PREFIXES = encoded_prefixes(lambda kind: kind.cls in (InstallChunk, LiveChunk, Install))
+_DELETE_COMMAND_PREFIXES = encoded_prefixes(lambda kind: kind.cls is DeleteShard)
 
 
 class ShardGroup(Protocol):
@@ -53,7 +53,7 @@ class ShardGroup(Protocol):
         ...
 
     async def call(
-        self, method: int, args: list[Any], *, deadline_s: float | None, attempt_s: float = ATTEMPT_S
+        self, method: int, args: list[Any], *, deadline_s: float | None, attempt_s: float = ATTEMPT_TIMEOUT_S
     ) -> list[Any]:
         """Call a method of the group, and return the undecoded reply.
 
@@ -61,7 +61,9 @@ class ShardGroup(Protocol):
         """
         ...
 
-    async def command(self, command: bytes, *, deadline_s: float | None, attempt_s: float = ATTEMPT_S) -> list[Any]:
+    async def command(
+        self, command: bytes, *, deadline_s: float | None, attempt_s: float = ATTEMPT_TIMEOUT_S
+    ) -> list[Any]:
         """Commit an encoded command through the group's log, and return the undecoded reply. It times out like `call`."""
         ...
 
@@ -73,9 +75,9 @@ async def held_shards(group: ShardGroup, deadline_s: float, attempt_s: float) ->
     Raises `Unavailable` if no peer answers.
     """
     ask = partial(group.call, Method.STATUS, deadline_s=deadline_s, attempt_s=attempt_s)
-    reply = decode_reply(await ask([True]), OK_FIELDS[Method.STATUS])
+    reply = decode_reply(await ask([True]), OK_FIELD_COUNT_BY_METHOD[Method.STATUS])
     if reply.code is Code.BAD_REQUEST:  # it runs an earlier release
-        reply = decode_reply(await ask([]), OK_FIELDS[Method.STATUS])
+        reply = decode_reply(await ask([]), OK_FIELD_COUNT_BY_METHOD[Method.STATUS])
     return reply
 
 
@@ -84,7 +86,9 @@ async def shard_statuses(group: ShardGroup) -> list[ShardStatus]:
 
     Raises `Unavailable` if no peer answers, and `CodecError` if the reply is malformed.
     """
-    reply = decode_reply(await group.call(Method.STATUS, [], deadline_s=ANSWER_S), OK_FIELDS[Method.STATUS])
+    reply = decode_reply(
+        await group.call(Method.STATUS, [], deadline_s=GROUP_CALL_TIMEOUT_S), OK_FIELD_COUNT_BY_METHOD[Method.STATUS]
+    )
     return statuses_of(reply) if reply.code is Code.OK else []
 
 
@@ -108,12 +112,14 @@ class GroupInEpoch:
         return self._group.addresses
 
     async def call(
-        self, method: int, args: list[Any], *, deadline_s: float | None, attempt_s: float = ATTEMPT_S
+        self, method: int, args: list[Any], *, deadline_s: float | None, attempt_s: float = ATTEMPT_TIMEOUT_S
     ) -> list[Any]:
         """Pass on a call unchanged, without the epoch."""
         return await self._group.call(method, args, deadline_s=deadline_s, attempt_s=attempt_s)
 
-    async def command(self, command: bytes, *, deadline_s: float | None, attempt_s: float = ATTEMPT_S) -> list[Any]:
+    async def command(
+        self, command: bytes, *, deadline_s: float | None, attempt_s: float = ATTEMPT_TIMEOUT_S
+    ) -> list[Any]:
         """Commit a command with the epoch added, and return the reply."""
         return await self._group.command(
             wrap_with_epoch(self._epoch, command), deadline_s=deadline_s, attempt_s=attempt_s
@@ -142,19 +148,21 @@ class GroupWithIdentity(GroupInEpoch):
         self._identify = identify
         self._turn = trio.Lock()
 
-    async def command(self, command: bytes, *, deadline_s: float | None, attempt_s: float = ATTEMPT_S) -> list[Any]:
+    async def command(
+        self, command: bytes, *, deadline_s: float | None, attempt_s: float = ATTEMPT_TIMEOUT_S
+    ) -> list[Any]:
         """Commit a command, with the identity if it needs one, and return the reply.
 
         If the group refuses to take an identity, for example because its level is too low, that refusal is the reply.
         """
-        if command.startswith(_BRING_SHARDS):
+        if command.startswith(_INSTALL_COMMAND_PREFIXES):
             try:
                 command = wrap_with_identity(
                     self._identity or await self._obtain_identity(deadline_s, attempt_s), command
                 )
             except NoIdentity as refusal:
                 return refusal.body
-        elif self._identity and command.startswith(_DELETE):
+        elif self._identity and command.startswith(_DELETE_COMMAND_PREFIXES):
             command = wrap_with_identity(self._identity, command)
         return await super().command(command, deadline_s=deadline_s, attempt_s=attempt_s)
 
@@ -181,13 +189,15 @@ class UnreachableGroup:
         self.wrong_servers: dict[str, str] = {}
 
     async def call(
-        self, method: int, args: list[Any], *, deadline_s: float | None, attempt_s: float = ATTEMPT_S
+        self, method: int, args: list[Any], *, deadline_s: float | None, attempt_s: float = ATTEMPT_TIMEOUT_S
     ) -> list[Any]:
         """Send nothing, because no address is known: wait until the deadline, and then raise `Unavailable`."""
         await trio.sleep(float("inf") if deadline_s is None else deadline_s)
         raise Unavailable(f"the addresses of group {self.gid} are not known")
 
-    async def command(self, command: bytes, *, deadline_s: float | None, attempt_s: float = ATTEMPT_S) -> list[Any]:
+    async def command(
+        self, command: bytes, *, deadline_s: float | None, attempt_s: float = ATTEMPT_TIMEOUT_S
+    ) -> list[Any]:
         """Send no command, because no address is known: wait until the deadline, and then raise `Unavailable`."""
         return await self.call(Method.MOVE, [command], deadline_s=deadline_s)
 
@@ -206,13 +216,15 @@ class RetiredGroup:
         self._arrived = arrived
 
     async def call(
-        self, method: int, args: list[Any], *, deadline_s: float | None, attempt_s: float = ATTEMPT_S
+        self, method: int, args: list[Any], *, deadline_s: float | None, attempt_s: float = ATTEMPT_TIMEOUT_S
     ) -> list[Any]:
         """Return a refusal without calling anybody. It says that the group is given up, and how to recover its shards."""
         await trio.lowlevel.checkpoint()
         return error(Code.REFUSED, f"it is given up: `{command('shardkv recover', self.gid)}` brings its shards back")
 
-    async def command(self, command: bytes, *, deadline_s: float | None, attempt_s: float = ATTEMPT_S) -> list[Any]:
+    async def command(
+        self, command: bytes, *, deadline_s: float | None, attempt_s: float = ATTEMPT_TIMEOUT_S
+    ) -> list[Any]:
         """Make up a reply: a delete, a revoke and a keep succeed, and all other commands are refused.
 
         But a delete gets INSTALLED if the shard had arrived. A cancel then does not return it to its source, whose copy is

@@ -33,7 +33,7 @@ from itertools import product
 import trio
 
 from shardkv.ctrler.fan_out import for_all
-from shardkv.ctrler.groups import ANSWER_S, ShardGroup
+from shardkv.ctrler.groups import GROUP_CALL_TIMEOUT_S, ShardGroup
 from shardkv.errors import Refused, Unavailable
 from shardkv.peer.members import decode_members
 from shardkv.places import split_name
@@ -48,7 +48,7 @@ async def any_has_identity(peers: Iterable[ShardGroup], identity: int) -> bool:
 
     async def ask(peer: ShardGroup) -> None:
         with suppress(Unavailable, Refused):
-            if await peer.call(Method.IDENTITY, [], deadline_s=ANSWER_S) == [Code.OK, identity]:
+            if await peer.call(Method.IDENTITY, [], deadline_s=GROUP_CALL_TIMEOUT_S) == [Code.OK, identity]:
                 matching.append(peer)
                 nursery.cancel_scope.cancel()
 
@@ -84,20 +84,20 @@ class GroupView:
 
 
 async def group_views(addresses: Iterable[str], peer_at: Callable[[str], ShardGroup]) -> dict[str, GroupView]:
-    """Ask the peers at these addresses concurrently, for at most `ANSWER_S`. The view of a peer that does not answer
-    has only its address."""
+    """Ask the peers at these addresses concurrently, for at most `GROUP_CALL_TIMEOUT_S`. The view of a peer that does
+    not answer has only its address."""
     views = {address: GroupView({address}) for address in addresses}
 
     async def ask(address: str, method: Method) -> None:
         view = views[address]
         with suppress(Unavailable, Refused, CodecError):
-            match method, await peer_at(address).call(method, [], deadline_s=ANSWER_S):
+            match method, await peer_at(address).call(method, [], deadline_s=GROUP_CALL_TIMEOUT_S):
                 case Method.IDENTITY, [Code.OK, int(identity)]:
                     view.identity = identity
                 case Method.PEER_MEMBERS, [Code.OK, *fields]:
-                    told = decode_members(fields)
-                    view.members = told.membership.peers
-                    view.addresses.update(told.addresses.values())
+                    reported = decode_members(fields)
+                    view.members = reported.membership.peers
+                    view.addresses.update(reported.addresses.values())
 
     await for_all(product(views, (Method.IDENTITY, Method.PEER_MEMBERS)), lambda question: ask(*question))
     return views

@@ -16,7 +16,7 @@ import trio
 from shardkv.ctrler.change_queue import ChangeQueue, QueuedChange
 from shardkv.ctrler.controller import Controller
 from shardkv.ctrler.fan_out import with_each
-from shardkv.ctrler.groups import ANSWER_S
+from shardkv.ctrler.groups import GROUP_CALL_TIMEOUT_S
 from shardkv.ctrler.move_types import UnexpectedReply
 from shardkv.ctrler.rebuild import Rebuild
 from shardkv.ctrler.recovery import recover
@@ -30,25 +30,25 @@ from shardkv.ctrler.request_types import (
     Recover,
     Upgrade,
 )
-from shardkv.ctrler.upgrade import GROUP_S, raise_cluster
+from shardkv.ctrler.upgrade import GROUP_UPGRADE_TIMEOUT_S, raise_cluster
 from shardkv.errors import KvError, NoKey, Refused, leaves
-from shardkv.failures import Log, log_or_reraise
+from shardkv.failures import FailureLogger, log_or_reraise
 from shardkv.peer.calls import Call
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.levels import Level
 from shardkv.wire.codes import Code, bad_request, error
 from shardkv.wire.replies import decode_reply, number_of, reason_of
 
-CLEAN_S = 2.0
+CLEANUP_RETRY_S = 2.0
 """The first pause before an incomplete cleanup is tried again."""
-CLEAN_MAX_S = 10.0
+MAX_CLEANUP_RETRY_S = 10.0
 """The limit up to which the pause between tries of the cleanup doubles. After a cancel, a shard may stay frozen until
 the next try."""
-IDLE_S = 10.0
+IDLE_POLL_S = 10.0
 """The interval at which an idle leader looks for an unfinished change that another controller has posted."""
 
-REPLACED = "another controller leads now; ask again"
-_FINISH, _CLEAN, _IDENTIFY = "finish a change", "clean up", "give identities"
+LEADER_REPLACED_TEXT = "another controller leads now; ask again"
+_FINISH_CHANGE_JOB, _CLEANUP_JOB, _ASSIGN_IDENTITIES_JOB = "finish a change", "clean up", "give identities"
 
 
 class LeaderLoop:
@@ -67,7 +67,7 @@ class LeaderLoop:
         callers: dict[int, list[str]],
         wall_ms: Callable[[], int],
         on_event: Callable[[dict[str, Any]], None],
-        log: Log | None,
+        log: FailureLogger | None,
     ) -> None:
         self.controller = controller
         self._level = level
@@ -82,7 +82,7 @@ class LeaderLoop:
         self._reported = trio.Event()
         """The event that is set when a group reports its addresses. It makes the cleanup that runs during a change try
         again at once."""
-        self._pause_s = CLEAN_S
+        self._pause_s = CLEANUP_RETRY_S
         self.state_is_current = False
         """Whether this peer leads and has applied all earlier leaders' writes. Frequent requests then need no majority."""
         self._bugs: dict[str, str] = {}
@@ -96,7 +96,7 @@ class LeaderLoop:
 
     def note_group_report(self) -> None:
         """Clean up soon, because a group has reported its addresses and so can be reached again."""
-        self._pause_s = CLEAN_S
+        self._pause_s = CLEANUP_RETRY_S
         self._reported.set()
         self._wake.set()
 
@@ -162,11 +162,11 @@ class LeaderLoop:
                 elif not await self._change(queued):
                     await self._finish_running()
                 current = None
-            clean = await self.guarded(partial(self._clean, current), _CLEAN) == [Code.OK, True]
-            await self.guarded(partial(self._identify, ANSWER_S), _IDENTIFY)
+            clean = await self.guarded(partial(self._clean, current), _CLEANUP_JOB) == [Code.OK, True]
+            await self.guarded(partial(self._identify, GROUP_CALL_TIMEOUT_S), _ASSIGN_IDENTITIES_JOB)
             self._wake = trio.Event()
             if not self.queue.has_waiting:
-                with trio.move_on_after(IDLE_S if clean else self._pause_s):
+                with trio.move_on_after(IDLE_POLL_S if clean else self._pause_s):
                     await self._wake.wait()
             if not self.queue.has_waiting:
                 current = await self._finish_running()
@@ -174,11 +174,11 @@ class LeaderLoop:
     async def _finish_running(self) -> int:
         """Finish the running change, if any, and retry until that succeeds. Return the number then in force."""
         last_logged = ""
-        while (reply := decode_reply(await self._with_cleanup(self._init, _FINISH), 1)).code is not Code.OK:
+        while (reply := decode_reply(await self._with_cleanup(self._init, _FINISH_CHANGE_JOB), 1)).code is not Code.OK:
             if reason_of(reply) != last_logged:
                 last_logged = reason_of(reply)
                 self._on_event({"event": "trouble", "text": f"controller: {last_logged}"})
-            await trio.sleep(CLEAN_S / 4)
+            await trio.sleep(CLEANUP_RETRY_S / 4)
         return number_of(reply)
 
     async def _with_cleanup(self, work: Callable[[], Any], what: Call | str) -> list[Any]:
@@ -192,7 +192,7 @@ class LeaderLoop:
                 with trio.move_on_after(self._pause_s):
                     await self._reported.wait()
                 self._reported = trio.Event()
-                await self.guarded(partial(self._clean, None), _CLEAN)
+                await self.guarded(partial(self._clean, None), _CLEANUP_JOB)
 
         self._reported = trio.Event()
         async with trio.open_nursery() as nursery:
@@ -215,7 +215,7 @@ class LeaderLoop:
 
     async def _clean(self, current: int | None) -> list[Any]:
         clean = await self.controller.cleaner.clean(current)
-        self._pause_s = CLEAN_S if clean else min(2 * self._pause_s, CLEAN_MAX_S)
+        self._pause_s = CLEANUP_RETRY_S if clean else min(2 * self._pause_s, MAX_CLEANUP_RETRY_S)
         return [int(Code.OK), clean]
 
     async def _change(self, queued: QueuedChange[Call]) -> bool:
@@ -223,14 +223,14 @@ class LeaderLoop:
 
         Returns False if the outcome is unknown, so that the caller must look for an unfinished change.
         """
-        reply = error(Code.MAYBE, REPLACED)
+        reply = error(Code.MAYBE, LEADER_REPLACED_TEXT)
         try:
             reply = await self._with_cleanup(partial(self._carry_out, queued.request), queued.calls[0])
         finally:
             self.finish_queued(queued, reply)
         sent = decode_reply(reply, 1)
         if sent.code is Code.OK:  # the client does not wait for the cleanup
-            await self.guarded(partial(self.controller.cleaner.clean, number_of(sent), after_change=True), _CLEAN)
+            await self.guarded(partial(self.controller.cleaner.clean, number_of(sent), after_change=True), _CLEANUP_JOB)
         return sent.code is not Code.MAYBE
 
     async def _carry_out(self, request: ChangeRequest) -> list[Any]:
@@ -248,11 +248,11 @@ class LeaderLoop:
             case Upgrade(level=level):
                 current = (await controller.init_controller()).current
                 await raise_cluster(self._level, await controller.directory.groups(current), level)
-                return [*await self._identify(GROUP_S), current.num]
+                return [*await self._identify(GROUP_UPGRADE_TIMEOUT_S), current.num]
             case RebuildConfig(request_id, named, lost):
                 rebuild = Rebuild(controller, named, self._used_groups, lost, self._level, self._callers)
                 num = await rebuild.run(request_id, self._wall_ms())
-                await self.guarded(partial(self._identify, ANSWER_S), _IDENTIFY)
+                await self.guarded(partial(self._identify, GROUP_CALL_TIMEOUT_S), _ASSIGN_IDENTITIES_JOB)
             case Recover(request_id, order):
                 num = await recover(controller, order, request_id, self._level.committed())
             case _:

@@ -49,12 +49,12 @@ from collections.abc import Callable
 from enum import IntEnum
 from typing import Any, get_args
 
-from shardkv.client.router import MEMBERS as MEMBERS_METHOD
-from shardkv.client.router import QUERY as QUERY_METHOD
-from shardkv.client.router import REPORT as REPORT_METHOD
-from shardkv.client.router import STANDING as STANDING_METHOD
-from shardkv.client.router import TOKENS as TOKENS_METHOD
-from shardkv.config import MAX_GID, MAX_NAME_BYTES, MAX_NUM, MAX_SERVERS
+from shardkv.client.router import GROUP_STANDING_METHOD as STANDING_METHOD
+from shardkv.client.router import LIST_TOKENS_METHOD as TOKENS_METHOD
+from shardkv.client.router import QUERY_METHOD as QUERY_METHOD
+from shardkv.client.router import REPORT_ADDRESSES_METHOD as REPORT_METHOD
+from shardkv.client.router import REPORT_MEMBERS_METHOD as MEMBERS_METHOD
+from shardkv.config import MAX_CONFIG_NUM, MAX_GID, MAX_NAME_BYTES, MAX_SERVERS
 from shardkv.ctrler.request_types import (
     CancelChange,
     ChangeRequest,
@@ -86,7 +86,7 @@ from shardkv.ctrler.request_types import (
 )
 from shardkv.errors import Refused
 from shardkv.peer.tokens import checked_grant
-from shardkv.raftlog.codec import CodecError, array, shown
+from shardkv.raftlog.codec import CodecError, array, short_repr
 from shardkv.raftlog.net.access import Role
 from shardkv.wire.limits import checked_int, checked_level, checked_shard
 from shardkv.wire.methods import METHODS as GROUP_METHODS
@@ -134,7 +134,7 @@ class Control(IntEnum):
 def checked_request(value: Any) -> bytes:
     """Return `value` if it is a valid request id, which is at most 64 bytes. Raises `CodecError` otherwise."""
     if type(value) is not bytes or len(value) > 64:
-        raise CodecError(f"not a request id: {shown(value)}")
+        raise CodecError(f"not a request id: {short_repr(value)}")
     return value
 
 
@@ -153,7 +153,7 @@ def checked_groups(value: Any) -> dict[int, tuple[str, ...]]:
         gid, addresses = array(item, 2)
         servers = tuple(array(addresses))
         if not 0 < len(servers) <= MAX_SERVERS or any(type(a) is not str or len(a) > MAX_NAME_BYTES for a in servers):
-            raise CodecError(f"group {gid!r:.20} needs 1..{MAX_SERVERS} addresses, not {shown(addresses)}")
+            raise CodecError(f"group {gid!r:.20} needs 1..{MAX_SERVERS} addresses, not {short_repr(addresses)}")
         groups[checked_gid(gid)] = servers
     if not groups:
         raise CodecError("no group is named")
@@ -174,21 +174,22 @@ def checked_names(value: Any) -> dict[str, str]:
     Raises `CodecError` for another type, too many peers, or a text that is too long.
     """
     if type(value) is not dict or len(value) > MAX_SERVERS:
-        raise CodecError(f"not the addresses of a group: {shown(value)}")
+        raise CodecError(f"not the addresses of a group: {short_repr(value)}")
     for item in (*value.keys(), *value.values()):
         if type(item) is not str or len(item) > MAX_NAME_BYTES:
-            raise CodecError(f"not a name or an address: {shown(item)}")
+            raise CodecError(f"not a name or an address: {short_repr(item)}")
     return value
 
 
-TEXT_MAX = 2000
+MAX_DESCRIPTION_CHARS = 2000
 """The number of characters to which the history cuts the description of a recovery."""
 
 
 def checked_text(value: Any) -> str:
-    """Return `value` if it is one printable line of at most `2 * TEXT_MAX` characters. Raises `CodecError` otherwise."""
-    if type(value) is not str or len(value) > 2 * TEXT_MAX or not value.isprintable():
-        raise CodecError(f"not a line of text: {shown(value)}")
+    """Return `value` if it is one printable line of at most `2 * MAX_DESCRIPTION_CHARS` characters. Raises `CodecError`
+    otherwise."""
+    if type(value) is not str or len(value) > 2 * MAX_DESCRIPTION_CHARS or not value.isprintable():
+        raise CodecError(f"not a line of text: {short_repr(value)}")
     return value
 
 
@@ -196,7 +197,7 @@ def checked_recovery_request(value: Any) -> RecoveryRequest:
     """Decode a recovery request from an array. Raises `CodecError` if it is malformed or its id is empty."""
     request, lost, targets, sources, empty = array(value, 5)
     if not checked_request(request) or type(empty) is not bool:
-        raise CodecError(f"not the request of a recovery: {shown(value)}")
+        raise CodecError(f"not the request of a recovery: {short_repr(value)}")
     pairs = (array(pair, 2) for pair in array(sources))
     named = tuple((checked_request(digest), checked_text(name)) for digest, name in pairs)
     return RecoveryRequest(request, tuple(checked_gids(lost)), tuple(map(checked_gid, array(targets))), named, empty)
@@ -217,7 +218,7 @@ def checked_peers(value: Any) -> dict[int, dict[str, str]]:
 def checked_moves(value: Any) -> frozenset[tuple[int, int]]:
     """Decode `[[shard, number of the change that moved it], ...]`. Raises `CodecError` if it is malformed."""
     pairs = (array(pair, 2) for pair in array(value))
-    return frozenset((checked_shard(shard), checked_int(num, 1, MAX_NUM, "a number")) for shard, num in pairs)
+    return frozenset((checked_shard(shard), checked_int(num, 1, MAX_CONFIG_NUM, "a number")) for shard, num in pairs)
 
 
 def _recover_fields(args: list[Any]) -> list[Any]:
@@ -225,8 +226,10 @@ def _recover_fields(args: list[Any]) -> list[Any]:
     request, lost, peers, highest, held, text = array(args, 6)
     pairs = (array(pair, 2) for pair in array(held))
     owners = {checked_shard(shard): checked_gid(gid) for shard, gid in pairs}
-    highest = checked_int(highest, 0, MAX_NUM, "a number")
-    order = RecoveryOrder(checked_gids(lost), checked_peers(peers), highest, owners, checked_text(text)[:TEXT_MAX])
+    highest = checked_int(highest, 0, MAX_CONFIG_NUM, "a number")
+    order = RecoveryOrder(
+        checked_gids(lost), checked_peers(peers), highest, owners, checked_text(text)[:MAX_DESCRIPTION_CHARS]
+    )
     return [checked_request(request), order]
 
 
@@ -250,7 +253,7 @@ def _checked_cancel_target(value: Any) -> int | bytes:
 
 def _token_name(value: Any) -> str:
     if type(value) is not str:
-        raise Refused(f"there is no token {shown(value)}")
+        raise Refused(f"there is no token {short_repr(value)}")
     return value
 
 
@@ -263,8 +266,8 @@ def _method_row(role: Role, kind: Callable[..., ChangeRequest | DirectRequest], 
     return MethodSpec(role, way, lambda args: [kind(*fields(args))])
 
 
-_CONFIG = number(0, 1 << 48, "a configuration")
-_PEER = number(0, MAX_GID, "a peer")
+_check_config_number = number(0, 1 << 48, "a configuration")
+_check_peer_number = number(0, MAX_GID, "a peer")
 
 METHODS: Methods = {
     # The records of the controllers contain the verifiers of tokens. So only peers may make the calls of a shard group.
@@ -272,9 +275,11 @@ METHODS: Methods = {
         method: row if row.way in (Dispatch.PEER, Dispatch.MEMBERS) else row._replace(role=Role.PEER)
         for method, row in GROUP_METHODS.items()
     },
-    Control.QUERY: _method_row(Role.READ, Query, positional_args(optional(_CONFIG))),
+    Control.QUERY: _method_row(Role.READ, Query, positional_args(optional(_check_config_number))),
     Control.STATUS: _method_row(Role.READ, GetStatus, positional_args()),
-    Control.HISTORY: _method_row(Role.READ, GetHistory, positional_args(_CONFIG, optional(_CONFIG))),
+    Control.HISTORY: _method_row(
+        Role.READ, GetHistory, positional_args(_check_config_number, optional(_check_config_number))
+    ),
     Control.REQUEST: _method_row(Role.READ, GetRequestState, positional_args(checked_request)),
     Control.REPAIRS: _method_row(Role.READ, ListRepairs, ignore_args),
     Control.OVERVIEW: _method_row(Role.READ, GetOverview, positional_args()),
@@ -289,7 +294,9 @@ METHODS: Methods = {
     Control.PASS_ON: _method_row(Role.ADMIN, PassOn, positional_args(checked_gid, of_type(bytes, "a command"))),
     Control.REPORT: _method_row(Role.PEER, ReportAddresses, positional_args(checked_gid, checked_names)),
     Control.MEMBERS: _method_row(
-        Role.PEER, ReportMembers, positional_args(checked_gid, checked_names, list_of(_PEER), _PEER)
+        Role.PEER,
+        ReportMembers,
+        positional_args(checked_gid, checked_names, list_of(_check_peer_number), _check_peer_number),
     ),
     Control.STANDING: _method_row(Role.PEER, GetStanding, _standing_fields),
     Control.INIT: _method_row(Role.ADMIN, Init, positional_args(checked_request, checked_groups)),

@@ -23,9 +23,9 @@ from typing import Any, NamedTuple, TypeVar
 
 import trio
 
-from shardkv.config import NOBODY
-from shardkv.ctrler.copy_progress import START_AGAIN
-from shardkv.ctrler.groups import ANSWER_MAX_S, ANSWER_S, ShardGroup, shards_in_state
+from shardkv.config import NO_OWNER_GID
+from shardkv.ctrler.copy_progress import RESTART_COPY_PAGE
+from shardkv.ctrler.groups import GROUP_CALL_TIMEOUT_S, MAX_GROUP_CALL_TIMEOUT_S, ShardGroup, shards_in_state
 from shardkv.ctrler.move_types import (
     ChangeOver,
     Move,
@@ -57,7 +57,7 @@ from shardkv.wire.protocol import (
     encode_command,
 )
 from shardkv.wire.replies import (
-    OK_FIELDS,
+    OK_FIELD_COUNT_BY_METHOD,
     Reply,
     ShardPage,
     decode_reply,
@@ -73,7 +73,7 @@ from shardkv.wire.shard_copy import Summary
 
 T = TypeVar("T")
 
-STEPS = {
+MOVE_STEP_FAILPOINTS = {
     "probe": remote_step("move.probe", "the target says where the copy of a shard continues"),
     "note": remote_step("move.note", "the source tracks the changes of a shard that is copied while it is served"),
     "freeze": remote_step("move.freeze", "the source stops serving a shard"),
@@ -86,11 +86,11 @@ STEPS = {
 }
 """The failpoints of each step, at which a test can crash the controller just before or after the call."""
 
-NOT_YET_S = 0.01
+NOT_YET_FROZEN_RETRY_S = 0.01
 """The pause before a read is repeated because the peer has not applied the freeze yet."""
-NO_SPACE_S = 0.2
+NO_SPACE_RETRY_S = 0.2
 """The pause before a call is repeated because the group has too little disk space."""
-SILENCE_S = 20.0
+SILENT_TARGET_TIMEOUT_S = 20.0
 """The time for which the target of a frozen or partly copied shard may be unreachable or out of space.
 
 After that the controller cancels the change, unless the target may already serve the shard.
@@ -168,10 +168,12 @@ class MoveCalls:
     async def read_live(self, after: bytes, window: Window, rows_first: bool) -> ShardPage:
         """Read the page of a live copy that follows the position `after`. With `rows_first`, rows go before patches.
 
-        Returns `START_AGAIN` if the source has lost track of the changed keys.
+        Returns `RESTART_COPY_PAGE` if the source has lost track of the changed keys.
         """
         reply = await self._read(Method.READ_LIVE, after, window.size_bytes, rows_first)
-        return START_AGAIN if reply.code is Code.BEHIND else self._decode_source_reply(live_page_of, reply, "read")
+        return (
+            RESTART_COPY_PAGE if reply.code is Code.BEHIND else self._decode_source_reply(live_page_of, reply, "read")
+        )
 
     async def freeze(self) -> Summary:
         """Freeze the shard at its source, and return its summary."""
@@ -185,7 +187,7 @@ class MoveCalls:
     async def read_frozen(self, after: bytes, window: Window) -> ShardPage:
         """Read the page that follows the position `after`, from any peer of the source that has applied the freeze."""
         while (reply := await self._read(Method.READ_SHARD, after, window.size_bytes)).code is Code.NOT_YET:
-            await trio.sleep(NOT_YET_S)  # the next call goes to another peer
+            await trio.sleep(NOT_YET_FROZEN_RETRY_S)  # the next call goes to another peer
         return self._decode_source_reply(partial(shard_page_of, after), reply, "read")
 
     async def send(self, after: bytes, page: ShardPage) -> PageReply:
@@ -217,7 +219,7 @@ class MoveCalls:
 
     async def unassign(self) -> bool:
         """Freeze a shard that gets no owner. Return False if its source refuses, because the shard still holds keys."""
-        reply = await self.command(self.source, "freeze", Freeze(self.shard, self._num, NOBODY, ()))
+        reply = await self.command(self.source, "freeze", Freeze(self.shard, self._num, NO_OWNER_GID, ()))
         if reply.code is Code.REFUSED:
             return False
         self._decode_source_reply(summary_of, reply, "freeze")
@@ -241,7 +243,7 @@ class MoveCalls:
             if not is_stand_in:
                 raise self._unexpected_reply_error(self.target, "withdraw", reply)
             await self._check_progress(self.target, "withdraw", began)
-            await trio.sleep(ANSWER_S)
+            await trio.sleep(GROUP_CALL_TIMEOUT_S)
 
     async def keep(self, *, may_refuse: bool) -> bool:
         """Tell the source of a cancelled change to keep the shard. Return whether it does.
@@ -277,7 +279,7 @@ class MoveCalls:
             return await self._commit(group, step, command)
         command = command._replace(level=self._level)
         reply = await self._commit(group, step, command)
-        if reply.code is not Code.BAD_REQUEST or self._level < features.MOVES_NAME_LEVEL:
+        if reply.code is not Code.BAD_REQUEST or self._level < features.LEVEL_IN_MOVE_COMMANDS:
             return reply
         self.report_waiting(group, "upgrade")
         reply = await self._retry_until_answered(
@@ -304,7 +306,7 @@ class MoveCalls:
 
     async def _read(self, method: Method, *args: object) -> Reply:
         ask = partial(self.source.call, method, [self.shard, self._num, *args])
-        return await self._retry_until_answered(self.source, "read", ask, OK_FIELDS[method])
+        return await self._retry_until_answered(self.source, "read", ask, OK_FIELD_COUNT_BY_METHOD[method])
 
     async def _retry_until_answered(
         self, group: ShardGroup, step: str, ask: Callable[..., Awaitable[list[Any]]], fields: int
@@ -314,13 +316,13 @@ class MoveCalls:
         Raises `ChangeOver` if the change has ended or the group has seen a later one, and `ChangeOutdated` if the change
         is cancelled or the group gets new addresses.
         """
-        shard, began, timeout_s = self.shard, self._now(), ANSWER_S
-        STEPS[step].begin.reach()
+        shard, began, timeout_s = self.shard, self._now(), GROUP_CALL_TIMEOUT_S
+        MOVE_STEP_FAILPOINTS[step].begin.reach()
         while True:
             try:
                 body = await ask(deadline_s=timeout_s, attempt_s=timeout_s)
             except Unavailable:
-                timeout_s = min(2 * timeout_s, ANSWER_MAX_S)
+                timeout_s = min(2 * timeout_s, MAX_GROUP_CALL_TIMEOUT_S)
                 await self._check_progress(group, step, began)
                 continue
             reply = self._decode(lambda got: decode_reply(got, fields), body, group, step)
@@ -329,20 +331,21 @@ class MoveCalls:
                     f"group {group.gid} has seen change {reason_of(reply)} for shard {shard}; this is change {self._num}"
                 )
             if reply.code is not Code.NO_SPACE:
-                STEPS[step].done.reach()
+                MOVE_STEP_FAILPOINTS[step].done.reach()
                 return reply
             await self._check_progress(group, step, began, "had no space")
             self._report_step(MoveStep(shard, f"{step}, no space", group.gid, began, no_space=True), shard)
-            await trio.sleep(NO_SPACE_S)
+            await trio.sleep(NO_SPACE_RETRY_S)
 
     async def _check_progress(self, group: ShardGroup, step: str, began: float, why: str = "did not answer") -> None:
         """Return if it is still worth waiting for a step since `began`. Otherwise raise as `StoredChange.check` does.
 
-        If the target holds up a frozen or partly copied shard for `SILENCE_S`, cancel the change; `why` says what the
-        target did. But if it may already serve the shard, only ask the operator, through the status, to decide.
+        If the target holds up a frozen or partly copied shard for `SILENT_TARGET_TIMEOUT_S`, cancel the change; `why`
+        says what the target did. But if it may already serve the shard, only ask the operator, through the status, to
+        decide.
         """
         await self._stored.check(group)
-        if self._now() - began < SILENCE_S:
+        if self._now() - began < SILENT_TARGET_TIMEOUT_S:
             return
         if step in ("install", "withdraw"):
             way_out = "start it, or run `shardkv ctrl cancel --accept-loss` if it is lost"

@@ -24,20 +24,20 @@ from math import inf
 import trio
 
 from shardkv.ctrler.config_store import Cancel, Change
-from shardkv.ctrler.copier import Copier, StatusOf
+from shardkv.ctrler.copier import Copier, ShardStatusGetter
 from shardkv.ctrler.copy_progress import CopyProgress
 from shardkv.ctrler.move_calls import CopyRefused, MoveCalls
 from shardkv.ctrler.move_types import Move, ReportStep, StoredChange, UnexpectedReply
-from shardkv.raftlog.types import LEVEL
+from shardkv.raftlog.types import HIGHEST_LEVEL
 from shardkv.wire.limits import MAX_PAGE_BYTES
 from shardkv.wire.shard_copy import summary_without_source
 
-KEEP_S = 5.0
+KEEP_SHARD_TIMEOUT_S = 5.0
 """How long to wait for a source to confirm that it keeps a shard. After that the change ends without its answer, and
 the cleanup tells it later."""
-LOSS_S = 5.0
+ACCEPT_LOSS_TIMEOUT_S = 5.0
 """How long to wait for a target after a cancel that accepts data loss. It applies once per group, not to each shard."""
-STAGED_S = 1.0
+PARTIAL_COPY_POLL_S = 1.0
 """The interval of probes for a shard of the first configuration that `shardkv up --from` has partly copied."""
 
 
@@ -57,8 +57,8 @@ class Mover:
         report_step: ReportStep,
         now: Callable[[], float],
         page_bytes: int = MAX_PAGE_BYTES,
-        level: int = LEVEL,
-        status_of: StatusOf | None = None,
+        level: int = HIGHEST_LEVEL,
+        status_of: ShardStatusGetter | None = None,
         fell_back: Callable[[int, str], None] = lambda shard, why: None,
     ) -> None:
         self.progress: dict[int, CopyProgress] = {}
@@ -74,7 +74,7 @@ class Mover:
         self._probed: dict[int, bytes | None] = {}
         """The answers that `probe` got from `MoveCalls.probe`, by shard, so that `move` need not ask again."""
         self._lost: set[int] = set()
-        """The targets that have not answered for `LOSS_S`. They are not asked again for their other shards."""
+        """The targets that have not answered for `ACCEPT_LOSS_TIMEOUT_S`. They are not asked again for their other shards."""
 
     async def move(self, move: Move) -> bool:
         """Move or create one shard. Return False only if it stays, because it holds keys and would get no owner."""
@@ -131,7 +131,7 @@ class Mover:
         while position is not None:
             trouble = f"shard {calls.shard} is partly copied: if `shardkv up --from FOLDER` has ended, run it again"
             await self._stored.record_install(calls.shard)
-            await calls.pause(STAGED_S, trouble)
+            await calls.pause(PARTIAL_COPY_POLL_S, trouble)
             position = await calls.probe()
 
     # --- a cancelled change ------------------------------------------------------------------------------------------
@@ -150,7 +150,7 @@ class Mover:
         if move.shard in self._change.installs:
             withdrawn = None
             if move.target.gid not in self._lost:
-                with trio.move_on_after(LOSS_S if self._change.cancelled is Cancel.ACCEPT_LOSS else inf):
+                with trio.move_on_after(ACCEPT_LOSS_TIMEOUT_S if self._change.cancelled is Cancel.ACCEPT_LOSS else inf):
                     withdrawn = await calls.withdraw()
             if withdrawn is None:
                 self._lost.add(move.target.gid)
@@ -163,14 +163,14 @@ class Mover:
     async def keep(self, move: Move) -> bool:
         """Tell the source to keep the shard. Return True if it does, or if there is no source.
 
-        False means that it must be told again later: it did not answer within `KEEP_S`, or it refused after
+        False means that it must be told again later: it did not answer within `KEEP_SHARD_TIMEOUT_S`, or it refused after
         `--accept-loss`.
         """
         if move.source is None:
             return True
         calls = self._new_calls(move, lambda: False)
         try:
-            with trio.move_on_after(KEEP_S):
+            with trio.move_on_after(KEEP_SHARD_TIMEOUT_S):
                 return await calls.keep(may_refuse=self._change.cancelled is Cancel.ACCEPT_LOSS)
             return False
         finally:

@@ -11,7 +11,7 @@ import trio
 from shardkv.client.group_caller import GroupCaller
 from shardkv.ctrler.first_change import is_renewed
 from shardkv.ctrler.methods import METHODS
-from shardkv.ctrler.service import ControllerService, configuration
+from shardkv.ctrler.service import ControllerService, describe_configuration
 from shardkv.ctrler.start_config import config_after
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.peer.hardware import Hardware
@@ -77,6 +77,8 @@ async def run_controller(
 
     kind = KvsrvReplica if settings.is_kvsrv else partial(RaftReplica, hardware=hardware, config_after=config_after)
     await run_replicas(
-        lambda **after: kind(settings, KvMachine(), on_event, partial(configuration, shards=settings.shards), **after),
+        lambda **after: kind(
+            settings, KvMachine(), on_event, partial(describe_configuration, shards=settings.shards), **after
+        ),
         lambda replica: host(replica, stop, make_service, METHODS),
     )

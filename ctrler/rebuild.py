@@ -22,7 +22,7 @@ from typing import NamedTuple
 
 import trio
 
-from shardkv.config import NOBODY, ShardConfig
+from shardkv.config import NO_OWNER_GID, ShardConfig
 from shardkv.ctrler.api import Repair
 from shardkv.ctrler.config_store import CleanupTask
 from shardkv.ctrler.controller import Controller
@@ -32,7 +32,7 @@ from shardkv.ctrler.groups import GroupInEpoch, ShardGroup
 from shardkv.ctrler.rebuild_peers import RebuildPeers
 from shardkv.ctrler.records import ConfigState
 from shardkv.ctrler.refusals import format_no_answer
-from shardkv.ctrler.repairs import GAP, REBUILD
+from shardkv.ctrler.repairs import CONFIG_NUMBER_MARGIN, REBUILD_KIND
 from shardkv.ctrler.request_types import Addresses
 from shardkv.ctrler.upgrade import raise_cluster, raise_group
 from shardkv.errors import Refused, Unavailable
@@ -46,16 +46,16 @@ from shardkv.wire.codes import Code
 from shardkv.wire.protocol import ListShards, Method, encode_command
 from shardkv.wire.replies import Holding, Holdings, decode_reply, holdings_of, level_in, ok_fields, reason_of
 
-GROUP_S = 10.0
+REPAIR_CALL_TIMEOUT_S = 10.0
 """How long a rebuild or a recovery waits for each answer of a group."""
-HEAR_S = 5.0
+WAIT_FOR_MORE_GROUPS_S = 5.0
 """How long a rebuild waits for more groups to call, if some shards have no known owner. Running peers call every two
 seconds."""
-LOST_S = 2.0
+LOST_GROUP_PROBE_TIMEOUT_S = 2.0
 """How long to wait for an answer from a group that the operator declares lost. If it answers with shards, the command
 is refused."""
 
-_COPIES = (State.SERVING, State.FROZEN)
+_FULL_COPY_STATES = (State.SERVING, State.FROZEN)
 
 
 class OwnerUnknown(Refused):
@@ -77,11 +77,13 @@ def format_numbers(word: str, numbers: Collection[int]) -> str:
 
 def require_repair_level(level: int, what: str) -> None:
     """Raise `Refused` if `level` is too low for repairs. `what` names the repair, such as "a rebuild"."""
-    if level < features.REPAIRS:
-        raise Refused(f"{what} needs level {features.REPAIRS}, and the cluster is at {level}: run `shardkv upgrade`")
+    if level < features.CONTROLLER_REBUILDS:
+        raise Refused(
+            f"{what} needs level {features.CONTROLLER_REBUILDS}, and the cluster is at {level}: run `shardkv upgrade`"
+        )
 
 
-async def fetch_holdings(group: ShardGroup, deadline_s: float = GROUP_S) -> Holdings:
+async def fetch_holdings(group: ShardGroup, deadline_s: float = REPAIR_CALL_TIMEOUT_S) -> Holdings:
     """Ask a group for its shards and their states, through its log, so that the answer is up to date.
 
     Raises `Unavailable` if it does not answer, `Refused` if it refuses, and `CodecError` if its reply is malformed.
@@ -93,7 +95,7 @@ async def fetch_holdings(group: ShardGroup, deadline_s: float = GROUP_S) -> Hold
     return holdings_of(reply)
 
 
-async def has_shards(group: ShardGroup, deadline_s: float = LOST_S) -> bool:
+async def has_shards(group: ShardGroup, deadline_s: float = LOST_GROUP_PROBE_TIMEOUT_S) -> bool:
     """Return whether the group answers in time with a served or frozen copy of any shard, and so is not lost."""
     try:
         held = await fetch_holdings(group, deadline_s)
@@ -149,15 +151,17 @@ def decide_owners(
             gid: record.gid for gid, record in newest_first if record.gid is not None and record.gid not in answers
         }
         # The caller can still ask these targets, at the addresses that their sources remember.
-        unasked = {to: answers[gid].addresses[to] for gid, to in sent_to.items() if to not in (NOBODY, *lost, *retired)}
+        unasked = {
+            to: answers[gid].addresses[to] for gid, to in sent_to.items() if to not in (NO_OWNER_GID, *lost, *retired)
+        }
         hints |= unasked
         if lost and not unasked:
             # Only a lost group can have it. Without a trace, any of them will do, because they are recovered together.
             decision.owners.append(next((to for to in sent_to.values() if to in lost), min(lost)))
             decision.orphans.append(shard)
-        elif not lost and newest_first and newest_first[0][1].gid == NOBODY:
+        elif not lost and newest_first and newest_first[0][1].gid == NO_OWNER_GID:
             # The last group has left, and there is no lost group that could have got the shard since.
-            decision.owners.append(NOBODY)
+            decision.owners.append(NO_OWNER_GID)
         else:
             unclear.append(shard)
     if unclear:
@@ -191,13 +195,13 @@ def _owner(shard: int, records: Mapping[int, Holding], asked: Collection[int], l
     Raises `Refused` if one group serves the shard while another has a copy that is as new or newer.
     """
     # A shard that is deleted, or has only partly arrived, does not count as a copy.
-    copies = {gid: record for gid, record in records.items() if record.state in _COPIES}
+    copies = {gid: record for gid, record in records.items() if record.state in _FULL_COPY_STATES}
     if not copies:
         return None
     holder = _newest_holder(shard, copies)
     newest = copies[holder]
     # A frozen record's `gid` is the target of its move. It is NOBODY if the last group was leaving.
-    has_target = newest.state == State.FROZEN and newest.gid != NOBODY
+    has_target = newest.state == State.FROZEN and newest.gid != NO_OWNER_GID
     if has_target and _may_have_arrived(holder, records, asked, lost):
         return None  # the target may have accepted writes that the frozen copy lacks
     return holder
@@ -231,7 +235,7 @@ def _may_have_arrived(
     if frozen.gid not in asked:
         return True
     # A target is probed before the freeze. If it knows nothing of that, it has lost what it had.
-    target = records.get(frozen.gid or NOBODY)  # `or` is for the type checker: a gid in `asked` is not None
+    target = records.get(frozen.gid or NO_OWNER_GID)  # `or` is for the type checker: a gid in `asked` is not None
     if target is None or target.num < frozen.num:
         return True
     if target.num == frozen.num:
@@ -335,14 +339,20 @@ class Rebuild:
         holders = {
             gid for gid, held in answers.items() for shard in held.shards.keys() & orphans if _has_copy(held, shard)
         }
-        members = sorted({*decision.owners, *left_out, *holders} - {NOBODY})
+        members = sorted({*decision.owners, *left_out, *holders} - {NO_OWNER_GID})
         # A configuration needs a peer's name for each member, even for a lost one whose addresses nobody knows.
         names = {gid: sorted(await controller.directory.addresses(gid)) or [peer_name(gid, 0)] for gid in members}
         highest = max([current.num, *(record.num for held in answers.values() for record in held.shards.values())])
-        # `GAP` is a margin: lost groups may have seen higher numbers.
-        config = ShardConfig(highest + GAP, tuple(decision.owners), {gid: tuple(peers) for gid, peers in names.items()})
+        # `CONFIG_NUMBER_MARGIN` is a margin: lost groups may have seen higher numbers.
+        config = ShardConfig(
+            highest + CONFIG_NUMBER_MARGIN, tuple(decision.owners), {gid: tuple(peers) for gid, peers in names.items()}
+        )
         repair = Repair(
-            REBUILD, current.num, config.num, tuple(sorted(left_out)), self._description(answers, members, decision)
+            REBUILD_KIND,
+            current.num,
+            config.num,
+            tuple(sorted(left_out)),
+            self._description(answers, members, decision),
         )
         await controller.cleaner.change_tasks(lambda tasks: frozenset(decision.tasks))
         retired = self._retired | (self._lost - left_out)
@@ -361,7 +371,9 @@ class Rebuild:
         repairs = self._controller.repairs()
         last = repairs.repair_for_config(current.num)
         # A rebuild may be repeated, above all when a group that was left out has come back with its shards.
-        again = (last is not None and last.kind == REBUILD) or (repairs.lost - repairs.retired) & current.groups.keys()
+        again = (last is not None and last.kind == REBUILD_KIND) or (
+            repairs.lost - repairs.retired
+        ) & current.groups.keys()
         if current.num and not again:
             raise Refused(
                 f"these controllers have configuration {current.num}, and a rebuild is for empty ones: "
@@ -397,7 +409,7 @@ class Rebuild:
         if a group does not answer, or if an owner stays unknown.
         """
         answers: dict[int, Holdings] = {}
-        until = trio.current_time() + HEAR_S
+        until = trio.current_time() + WAIT_FOR_MORE_GROUPS_S
         while True:
             unasked = {gid: at for gid, at in self._groups().items() if gid not in answers and gid not in self._lost}
             answers |= await self._ask_for_holdings(unasked, epoch)
@@ -422,8 +434,8 @@ class Rebuild:
         async def ask(gid: int) -> None:
             group = self._controller.directory.group_at(gid, tuple(groups[gid].values()))
             try:
-                await raise_group(group, self._level.committed(), GROUP_S)
-                level = level_in(await group.call(Method.PEER_INFO, [], deadline_s=GROUP_S))
+                await raise_group(group, self._level.committed(), REPAIR_CALL_TIMEOUT_S)
+                level = level_in(await group.call(Method.PEER_INFO, [], deadline_s=REPAIR_CALL_TIMEOUT_S))
                 answers[gid] = await fetch_holdings(GroupInEpoch(group, epoch))
                 # A group that never held a shard may have been created at any level, which says nothing about the
                 # cluster's.
@@ -441,7 +453,7 @@ class Rebuild:
         if silent := sorted(groups.keys() - answers.keys()):
             options = command("", lost=silent)
             advice = f"start a majority of the peers and try again, or go on with {options}"
-            raise Refused(format_no_answer(format_numbers("group", silent), GROUP_S, advice))
+            raise Refused(format_no_answer(format_numbers("group", silent), REPAIR_CALL_TIMEOUT_S, advice))
         return dict(sorted(answers.items()))
 
     def _description(self, answers: Collection[int], members: Collection[int], decision: Decision) -> str:
@@ -461,7 +473,7 @@ class Rebuild:
 
 
 def _has_copy(held: Holdings, shard: int) -> bool:
-    return shard in held.shards and held.shards[shard].state in _COPIES
+    return shard in held.shards and held.shards[shard].state in _FULL_COPY_STATES
 
 
 def _epoch_after(seen: Collection[int], now_ms: int, request: bytes) -> int:

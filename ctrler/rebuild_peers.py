@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from itertools import chain, combinations
 
-from shardkv.ctrler.directory import GroupOf
+from shardkv.ctrler.directory import GroupClientFactory
 from shardkv.ctrler.groups import shard_statuses
 from shardkv.ctrler.identities import GroupView, group_views
 from shardkv.ctrler.request_types import Addresses
@@ -21,7 +21,11 @@ class RebuildPeers:
     """The peers that one run of a rebuild asks. `Rebuild` describes the arguments, and `group_at` makes a plain client."""
 
     def __init__(
-        self, group_at: GroupOf, named: Addresses, used_groups: Addresses, callers: Mapping[int, Collection[str]]
+        self,
+        group_at: GroupClientFactory,
+        named: Addresses,
+        used_groups: Addresses,
+        callers: Mapping[int, Collection[str]],
     ) -> None:
         self._group_at = group_at
         self._named = named

@@ -13,8 +13,8 @@ from typing import NamedTuple
 from shardkv.config import ShardConfig
 from shardkv.ctrler.api import PastConfig
 from shardkv.ctrler.config_store import (
-    CURRENT,
-    NEXT,
+    CURRENT_CONFIG_KEY,
+    NEXT_CHANGE_KEY,
     Change,
     ChangeOutcome,
     ConfigStore,
@@ -70,11 +70,11 @@ class Records:
 
     async def current(self, *, newest: bool = True) -> tuple[ShardConfig, int]:
         """Return the configuration in force and its record's version. A new cluster has number 0, without groups."""
-        value, version = await self.get(CURRENT, newest=newest)
+        value, version = await self.get(CURRENT_CONFIG_KEY, newest=newest)
         return (self._initial if value is None else unpack_config(value)), version
 
     async def _read_next_change(self) -> tuple[Change | None, int]:
-        value, version = await self.get(NEXT)
+        value, version = await self.get(NEXT_CHANGE_KEY)
         return (None if value is None else unpack_change(value)), version
 
     async def read_state(self) -> ConfigState:

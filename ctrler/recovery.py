@@ -21,10 +21,10 @@ from shardkv.config import ShardConfig
 from shardkv.ctrler.api import RecordedRecovery, Repair
 from shardkv.ctrler.config_store import CleanupTask
 from shardkv.ctrler.controller import Controller
-from shardkv.ctrler.groups import ANSWER_MAX_S, ShardGroup
-from shardkv.ctrler.rebuild import GROUP_S, fetch_holdings, format_numbers, require_repair_level
+from shardkv.ctrler.groups import MAX_GROUP_CALL_TIMEOUT_S, ShardGroup
+from shardkv.ctrler.rebuild import REPAIR_CALL_TIMEOUT_S, fetch_holdings, format_numbers, require_repair_level
 from shardkv.ctrler.records import ConfigState
-from shardkv.ctrler.repairs import GAP, REBUILD, RECOVERY, Repairs, skip_versions
+from shardkv.ctrler.repairs import CONFIG_NUMBER_MARGIN, REBUILD_KIND, RECOVERY_KIND, Repairs, skip_versions
 from shardkv.ctrler.request_types import RecoveryOrder, RecoveryRequest
 from shardkv.ctrler.upgrade import raise_group
 from shardkv.errors import Maybe, Refused, Unavailable
@@ -93,7 +93,9 @@ async def recorded_recoveries(controller: Controller) -> list[RecordedRecovery]:
 def _is_overtaken(unposted: RecoveryRequest, state: ConfigState, repairs: Repairs) -> bool:
     """Return whether another recovery of this request's groups runs, or has already removed them."""
     lost = set(unposted.lost)
-    other_nums = {repair.num for repair in repairs.made if repair.kind == RECOVERY and not lost.isdisjoint(repair.lost)}
+    other_nums = {
+        repair.num for repair in repairs.made if repair.kind == RECOVERY_KIND and not lost.isdisjoint(repair.lost)
+    }
     if state.running is not None and state.running.config.num in other_nums:
         return True
     # Neither is enough alone. A listed repair may be unposted or cancelled. And a group can be gone without a recovery,
@@ -119,7 +121,7 @@ async def retire(
     if not current.num:
         raise Refused("these controllers have no configuration: run `shardkv ctrl rebuild` first")
     require_all_left_out(gids, current, controller.repairs())
-    if level < features.RECORDED_REQUESTS:
+    if level < features.STORED_ADMIN_REQUESTS:
         asked = None  # the programs of a lower level could not decode a record with requests
     if asked is not None:
         await controller.records.replay(asked.id)  # raises if it was cancelled
@@ -163,7 +165,7 @@ async def recover(controller: Controller, order: RecoveryOrder, request: bytes, 
         # A `held` shard needs no keys from the operator: a surviving group has its latest copy.
         copied = frozenset(shard for gid in lost for shard in current.shards_of(gid) if shard not in order.held)
         text = f"recovery of {format_numbers('group', lost)}" + (f": {order.text}" if order.text else "")
-        repair = Repair(RECOVERY, current.num, config.num, tuple(lost), text)
+        repair = Repair(RECOVERY_KIND, current.num, config.num, tuple(lost), text)
         # Members keep their addresses: the operator's files may be older.
         joining = {gid: addresses for gid, addresses in order.new_groups.items() if gid not in current.groups}
         async with controller.directory.lock_addresses(*joining):
@@ -252,11 +254,11 @@ def _owners_after_recovery(
 def _num_after_recovery(current: ShardConfig, order: RecoveryOrder, repairs: Repairs) -> int:
     """Choose a number above all that the lost groups have seen, because the keys' new versions are derived from it."""
     # `order.highest` is the highest number in the copies to recover from. If it is above ours, or a rebuild could not ask
-    # some groups, the lost peers may have seen still higher ones. `GAP` is the margin for those.
-    rebuilt_without_groups = any(repair.kind == REBUILD and repair.lost for repair in repairs.made)
+    # some groups, the lost peers may have seen still higher ones. `CONFIG_NUMBER_MARGIN` is the margin for those.
+    rebuilt_without_groups = any(repair.kind == REBUILD_KIND and repair.lost for repair in repairs.made)
     may_have_missed_changes = order.highest > current.num or rebuilt_without_groups
     if may_have_missed_changes:
-        return max(current.num + 1, order.highest + GAP)
+        return max(current.num + 1, order.highest + CONFIG_NUMBER_MARGIN)
     return current.num + 1
 
 
@@ -270,7 +272,7 @@ async def _prepare_target(
     held = {shard for shard, gid in order.held.items() if gid == group.gid}
     try:
         # A new group may begin at a lower level, and groups refuse a move between levels.
-        await raise_group(group, level, GROUP_S)
+        await raise_group(group, level, REPAIR_CALL_TIMEOUT_S)
         if held:
             await _serve_again(controller, group, held, num)
     except Unavailable as silence:
@@ -292,7 +294,7 @@ async def _serve_again(controller: Controller, group: ShardGroup, shards: Collec
         if record is None or record.state not in (State.FROZEN, State.SERVING):
             raise Refused(f"group {group.gid} no longer has shard {shard}: run the command again")
         await skip_versions(group, shard, num)  # the lost group may have used the next versions for other values
-        body = await group.command(encode_command(Keep(shard, record.num)), deadline_s=GROUP_S)
+        body = await group.command(encode_command(Keep(shard, record.num)), deadline_s=REPAIR_CALL_TIMEOUT_S)
         if (reply := decode_reply(body, 0)).code is not Code.OK:
             raise Refused(f"group {group.gid} does not keep shard {shard}: {reply.why}")
 
@@ -318,6 +320,8 @@ async def pass_on(controller: Controller, gid: int, command: bytes) -> list[Any]
             raise Refused("no recovery runs that needs this command")
     try:
         # It is encoded again, without an epoch that the caller may have given it.
-        return await (await controller.directory.group(gid)).command(encode_command(decoded), deadline_s=ANSWER_MAX_S)
+        return await (await controller.directory.group(gid)).command(
+            encode_command(decoded), deadline_s=MAX_GROUP_CALL_TIMEOUT_S
+        )
     except Unavailable as silence:
         raise Maybe(str(silence)) from silence

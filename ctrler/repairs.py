@@ -20,8 +20,8 @@ from typing import NamedTuple
 
 from shardkv.config import ShardConfig
 from shardkv.ctrler.api import Repair, checked_repair
-from shardkv.ctrler.config_store import FORMAT, unpack_record
-from shardkv.ctrler.groups import ANSWER_MAX_S, ShardGroup
+from shardkv.ctrler.config_store import RECORD_FORMAT_VERSION, unpack_record
+from shardkv.ctrler.groups import MAX_GROUP_CALL_TIMEOUT_S, ShardGroup
 from shardkv.ctrler.methods import checked_gid, checked_moves, checked_recovery_request
 from shardkv.ctrler.request_types import RecoveryRequest
 from shardkv.errors import Refused
@@ -31,12 +31,12 @@ from shardkv.wire.codes import Code
 from shardkv.wire.limits import checked_int
 from shardkv.wire.protocol import MAX_EPOCH, RaiseFloor, encode_command
 from shardkv.wire.replies import decode_reply
-from shardkv.wire.shard_copy import first_count
+from shardkv.wire.shard_copy import counter_base_of_config
 
-REPAIRS = "repairs"
-REBUILD, RECOVERY = "rebuild", "recovery"
+REPAIRS_KEY = "repairs"
+REBUILD_KIND, RECOVERY_KIND = "rebuild", "recovery"
 
-GAP = 100
+CONFIG_NUMBER_MARGIN = 100
 """A repair's margin above the highest configuration number found. Lost peers and unasked groups may have seen more."""
 
 
@@ -69,7 +69,7 @@ class Repairs(NamedTuple):
     @property
     def left_out(self) -> frozenset[int]:
         """The groups that the last rebuild went on without."""
-        rebuilds = [repair for repair in self.made if repair.kind == REBUILD]
+        rebuilds = [repair for repair in self.made if repair.kind == REBUILD_KIND]
         return frozenset(rebuilds[-1].lost if rebuilds else ())
 
     @property
@@ -93,7 +93,7 @@ def pack_repairs(repairs: Repairs) -> bytes:
     epoch, retired, arrived, made, asked = repairs
     return dumps(
         [
-            FORMAT,
+            RECORD_FORMAT_VERSION,
             epoch,
             sorted(retired),
             sorted(arrived),
@@ -124,7 +124,9 @@ async def skip_versions(group: ShardGroup, shard: int, num: int) -> None:
     and may have accepted writes. Otherwise a client could see one version with two different values. Raises `Unavailable`
     or `Refused`.
     """
-    body = await group.command(encode_command(RaiseFloor(first_count(num), shard)), deadline_s=ANSWER_MAX_S)
+    body = await group.command(
+        encode_command(RaiseFloor(counter_base_of_config(num), shard)), deadline_s=MAX_GROUP_CALL_TIMEOUT_S
+    )
     if (reply := decode_reply(body, 0)).code is not Code.OK:
         raise Refused(f"group {group.gid} does not raise the versions of shard {shard}: {reply.why}")
 

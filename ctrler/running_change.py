@@ -7,7 +7,7 @@ from contextlib import suppress
 
 import trio
 
-from shardkv.ctrler.config_store import NEXT, pack_change
+from shardkv.ctrler.config_store import NEXT_CHANGE_KEY, pack_change
 from shardkv.ctrler.directory import GroupDirectory
 from shardkv.ctrler.groups import RetiredGroup, ShardGroup
 from shardkv.ctrler.move_types import ChangeOutdated, ChangeOver
@@ -77,7 +77,9 @@ class RunningChange:
         async with self._turn:
             while shard not in self._change.installs:
                 change = self._change._replace(installs=self._change.installs | self._asked)
-                if version := await self._records.try_put(NEXT, pack_change(change), self._state.next_version):
+                if version := await self._records.try_put(
+                    NEXT_CHANGE_KEY, pack_change(change), self._state.next_version
+                ):
                     self._change, self._state = change, self._state._replace(next_version=version)
                 else:
                     await self._read()

@@ -24,9 +24,9 @@ from shardkv.config import MAX_SERVERS, ShardConfig
 from shardkv.ctrler.api import RequestState
 from shardkv.ctrler.change_queue import QueuedChange, QueueFull
 from shardkv.ctrler.config_store import (
-    CURRENT,
-    NEXT,
-    TOKENS,
+    CURRENT_CONFIG_KEY,
+    NEXT_CHANGE_KEY,
+    TOKENS_KEY,
     Cancel,
     LocalStore,
     addresses_key,
@@ -37,12 +37,12 @@ from shardkv.ctrler.config_store import (
 )
 from shardkv.ctrler.controller import Controller, NotRunning
 from shardkv.ctrler.copy_progress import Phase
-from shardkv.ctrler.directory import GroupOf
-from shardkv.ctrler.first_change import PENDING_WORK_TEXT, RESTORING, unpack_restoring
-from shardkv.ctrler.leader_loop import REPLACED, LeaderLoop
+from shardkv.ctrler.directory import GroupClientFactory
+from shardkv.ctrler.first_change import PENDING_WORK_TEXT, RESTORE_IN_PROGRESS_KEY, unpack_restoring
+from shardkv.ctrler.leader_loop import LEADER_REPLACED_TEXT, LeaderLoop
 from shardkv.ctrler.recovery import pass_on, recorded_recoveries, retire
-from shardkv.ctrler.refusals import CANCELLED_EARLY
-from shardkv.ctrler.repairs import REPAIRS, Repairs, unpack_repairs
+from shardkv.ctrler.refusals import CANCELLED_BEFORE_START_TEXT
+from shardkv.ctrler.repairs import REPAIRS_KEY, Repairs, unpack_repairs
 from shardkv.ctrler.request_types import (
     CancelChange,
     ChangeRequest,
@@ -65,7 +65,7 @@ from shardkv.ctrler.request_types import (
 )
 from shardkv.ctrler.tokens import change_tokens, read_tokens
 from shardkv.errors import Maybe, Refused
-from shardkv.failures import Log
+from shardkv.failures import FailureLogger
 from shardkv.machine.kv_machine import KvMachine, VersionedMachine
 from shardkv.peer.calls import Call, refuse_unknown
 from shardkv.peer.replica import Replica
@@ -80,16 +80,16 @@ from shardkv.store.engine import ReadTxn
 from shardkv.wire.codes import Code, error
 from shardkv.wire.limits import MAX_PAGE_BYTES, checked_int
 from shardkv.wire.protocol import Method
-from shardkv.wire.replies import OK_FIELDS, decode_reply, versioned_of
+from shardkv.wire.replies import OK_FIELD_COUNT_BY_METHOD, decode_reply, versioned_of
 
-SERVING_MAX = 16
+MAX_ACTIVE_REQUESTS_PER_TOKEN = 16
 """The maximum number of direct requests in progress for one access token; further ones are told to try later.
 Administrators have no limit."""
 
 
 def _read_record(machine: VersionedMachine, view: ReadTxn, key: str) -> bytes | None:
     """Return the value of the controllers' record `key` in this view of the store, or None if there is no such record."""
-    reply = decode_reply(machine.read(view, Method.GET, [key.encode()]), OK_FIELDS[Method.GET])
+    reply = decode_reply(machine.read(view, Method.GET, [key.encode()]), OK_FIELD_COUNT_BY_METHOD[Method.GET])
     return versioned_of(reply).value if reply.code is Code.OK else None
 
 
@@ -100,12 +100,12 @@ def read_routing(machine: VersionedMachine, view: ReadTxn, shards: int, cluster:
     Raises `CodecError` if a record is damaged.
     """
     record = partial(_read_record, machine, view)
-    value = record(CURRENT)
+    value = record(CURRENT_CONFIG_KEY)
     current = ShardConfig.initial(shards) if value is None else unpack_config(value)
-    posted = record(NEXT)
+    posted = record(NEXT_CHANGE_KEY)
     change = None if posted is None else unpack_change(posted)
     following = change.config if change is not None and change.config.num > current.num else None
-    repairs = unpack_repairs(record(REPAIRS))
+    repairs = unpack_repairs(record(REPAIRS_KEY))
     addresses = {}
     for gid in sorted(set(current.groups) | (set(following.groups) if following is not None else set())):
         stored = None if gid in repairs.retired else record(addresses_key(gid))
@@ -113,7 +113,7 @@ def read_routing(machine: VersionedMachine, view: ReadTxn, shards: int, cluster:
     return Routing(current, following, addresses, repairs.epoch if current.num else 0)
 
 
-def configuration(view: ReadTxn, shards: int) -> dict[str, Any]:
+def describe_configuration(view: ReadTxn, shards: int) -> dict[str, Any]:
     """Describe the configuration in a view of the controllers' store, for logs and for `shardkv inspect`.
 
     The result has the keys `num`, `json` (the configuration as text) and `next` (the number of the running change, or
@@ -144,7 +144,7 @@ class ControllerService:
         self,
         group: ReplicatedStateMachine,
         machine: VersionedMachine,
-        group_of: GroupOf,
+        group_of: GroupClientFactory,
         not_leader: Callable[[int | None], list[Any]],
         *,
         nonce: bytes,
@@ -154,7 +154,7 @@ class ControllerService:
         page_bytes: int = MAX_PAGE_BYTES,
         cluster: bytes = b"",
         on_event: Callable[[dict[str, Any]], None] = lambda event: None,
-        log: Log | None = None,
+        log: FailureLogger | None = None,
         renewed: bool = False,
         replica: Replica | None = None,
     ) -> None:
@@ -233,7 +233,7 @@ class ControllerService:
         elif self._tasks is None or not self.group.is_leader():
             # `_tasks` is set and cleared a moment after the role has changed, so both are checked.
             call.reply(self._not_leader(self.group.leader()))
-        elif sender.role < Role.ADMIN and self._serving[sender.token] >= SERVING_MAX:
+        elif sender.role < Role.ADMIN and self._serving[sender.token] >= MAX_ACTIVE_REQUESTS_PER_TOKEN:
             # Each request costs a task, so one token must not start them without limit.
             call.reply(error(Code.LATER))
         else:
@@ -273,19 +273,19 @@ class ControllerService:
             return error(Code.REFUSED, f"the stored configuration is damaged: {problem}")
 
     def _tokens_reply(self, view: ReadTxn) -> list[Any]:
-        value = _read_record(self.machine, view, TOKENS)
+        value = _read_record(self.machine, view, TOKENS_KEY)
         try:
             return [int(Code.OK), [] if value is None else [list(grant) for grant in unpack_grants(value)]]
         except CodecError as problem:
             return error(Code.REFUSED, f"the stored list of tokens is damaged: {problem}")
 
     def _repairs(self, view: ReadTxn) -> Repairs:
-        return unpack_repairs(_read_record(self.machine, view, REPAIRS))
+        return unpack_repairs(_read_record(self.machine, view, REPAIRS_KEY))
 
     def past(self, view: ReadTxn) -> StoredHistory:
         """Return the controllers' epoch in this view. It is 0 without a configuration, or if the records are damaged."""
         with suppress(CodecError):
-            if _read_record(self.machine, view, CURRENT) is not None:
+            if _read_record(self.machine, view, CURRENT_CONFIG_KEY) is not None:
                 return StoredHistory(self._repairs(view).epoch)
         return StoredHistory()
 
@@ -306,8 +306,8 @@ class ControllerService:
             self._note_used_group(gid, request.addresses)
         try:
             # New controllers have neither record. The reply then has None for the tokens, so that peers keep theirs.
-            current = _read_record(self.machine, view, CURRENT)
-            tokens = _read_record(self.machine, view, TOKENS)
+            current = _read_record(self.machine, view, CURRENT_CONFIG_KEY)
+            tokens = _read_record(self.machine, view, TOKENS_KEY)
             repairs = self._repairs(view)
             num = 0 if current is None else unpack_config(current).num
             grants = None if tokens is None else [list(grant) for grant in unpack_grants(tokens)]
@@ -356,7 +356,7 @@ class ControllerService:
         If this peer stops leading meanwhile, the client is told to ask again. A reply must always be sent, because each
         access token may have only a limited number of unanswered requests.
         """
-        reply = error(Code.MAYBE, REPLACED)
+        reply = error(Code.MAYBE, LEADER_REPLACED_TEXT)
         try:
             reply = await self._loop.guarded(partial(self._answer, request), call)
         finally:
@@ -445,7 +445,9 @@ class ControllerService:
         state = await self.controller.read_state()  # after this read, the peer's own state is up to date
         pending = await self.controller.pending_rebuild_or_restore()
         without_identity = await self.controller.directory.groups_without_identity()
-        source = unpack_restoring(_read_record(self.machine, self.group.view, RESTORING))[0] if pending else ""
+        source = (
+            unpack_restoring(_read_record(self.machine, self.group.view, RESTORE_IN_PROGRESS_KEY))[0] if pending else ""
+        )
         peers = [[gid, await self.controller.directory.addresses(gid)] for gid in sorted(state.members)]
         # Controllers without a configuration know only the groups that have called them.
         if not state.current.num and not peers:
@@ -493,7 +495,9 @@ class ControllerService:
             raise Maybe("the change is just beginning, or being cancelled; ask again")
         if all(asked.id != request_id for asked in self.controller.repairs().asked):
             raise Refused("no change of this request waits or runs")
-        await self.controller.records.refuse(request_id, CANCELLED_EARLY)  # a recovery that is stored, but not posted
+        await self.controller.records.refuse(
+            request_id, CANCELLED_BEFORE_START_TEXT
+        )  # a recovery that is stored, but not posted
         return 0
 
     async def _cancel_waiting(self, queued: QueuedChange[Call]) -> None:
@@ -502,11 +506,11 @@ class ControllerService:
         The cancel is stored first. Otherwise a client could repeat its request to the next leader, which would carry it
         out.
         """
-        reply = error(Code.MAYBE, REPLACED)
+        reply = error(Code.MAYBE, LEADER_REPLACED_TEXT)
         self._queue.start_cancel(queued)
         try:
-            await self.controller.records.refuse(queued.request.request_id, CANCELLED_EARLY)
-            reply = error(Code.REFUSED, CANCELLED_EARLY)
+            await self.controller.records.refuse(queued.request.request_id, CANCELLED_BEFORE_START_TEXT)
+            reply = error(Code.REFUSED, CANCELLED_BEFORE_START_TEXT)
         finally:
             self._loop.finish_queued(queued, reply)
 

@@ -10,7 +10,7 @@ from math import inf
 import trio
 
 from shardkv.ctrler.fan_out import for_all
-from shardkv.ctrler.groups import ANSWER_MAX_S, ANSWER_S, ShardGroup, held_shards
+from shardkv.ctrler.groups import GROUP_CALL_TIMEOUT_S, MAX_GROUP_CALL_TIMEOUT_S, ShardGroup, held_shards
 from shardkv.ctrler.move_types import ChangeOutdated, ChangeOver, Move, StoredChange
 from shardkv.errors import KvError, Unavailable
 from shardkv.raftlog.codec import CodecError
@@ -18,7 +18,7 @@ from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Method
 from shardkv.wire.replies import ShardStatus, statuses_of
 
-FRESH_S = 10.0
+SIZE_CACHE_TTL_S = 10.0
 """The time for which a group's sizes are cached."""
 
 
@@ -41,7 +41,7 @@ class ShardSizes:
             if trio.current_time() >= self._until.get(group.gid, -inf):
                 rows = await self._fetch_statuses(group)
                 self._known[group.gid] = {row.shard: row for row in rows if row.state in ("serving", "frozen")}
-                self._until[group.gid] = trio.current_time() + FRESH_S
+                self._until[group.gid] = trio.current_time() + SIZE_CACHE_TTL_S
         return self._known[group.gid].get(shard)
 
     async def frozen_first(self, moves: Sequence[Move]) -> list[Move]:
@@ -59,12 +59,12 @@ class ShardSizes:
             status = None if move.source is None else self._known.get(move.source.gid, {}).get(move.shard)
             return -1 - move.shard if status is not None and status.state == "frozen" else move.shard
 
-        with trio.move_on_after(2 * ANSWER_S):
+        with trio.move_on_after(2 * GROUP_CALL_TIMEOUT_S):
             await for_all({move.source.gid: move.source for move in moves if move.source is not None}.values(), ask)
         return sorted(moves, key=place)
 
     async def _fetch_statuses(self, group: ShardGroup) -> list[ShardStatus]:
-        timeout_s = ANSWER_S
+        timeout_s = GROUP_CALL_TIMEOUT_S
         while True:
             try:
                 # Only the leader answers TICK, so STATUS goes there first. A lagging peer could call a large shard small.
@@ -74,5 +74,5 @@ class ShardSizes:
             except CodecError:
                 return []  # the next step reports a group that replies in another format
             except Unavailable:
-                timeout_s = min(2 * timeout_s, ANSWER_MAX_S)
+                timeout_s = min(2 * timeout_s, MAX_GROUP_CALL_TIMEOUT_S)
                 await self._stored.check(group)

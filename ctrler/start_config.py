@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import closing, suppress
 
-from shardkv.ctrler.config_store import CURRENT, NEXT, unpack_change, unpack_config
+from shardkv.ctrler.config_store import CURRENT_CONFIG_KEY, NEXT_CHANGE_KEY, unpack_change, unpack_config
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.machine.shards import scope_of
 from shardkv.machine.versioned import live_row
@@ -34,7 +34,7 @@ def config_after(state: Engine, entries: Sequence[Entry]) -> tuple[int, int | No
                 for operation in decode_operations(entry.data):
                     apply_operation(machine, view, operation, AppliedAt(entry.id, time_ms, entry.level))
         scope = scope_of(0, machine.record(view, 0))
-        current, change = (live_row(view, scope, key.encode(), 0) for key in (CURRENT, NEXT))
+        current, change = (live_row(view, scope, key.encode(), 0) for key in (CURRENT_CONFIG_KEY, NEXT_CHANGE_KEY))
     num = unpack_config(current.value).num if current else 0
     posted = unpack_change(change.value).config.num if change else 0
     return num, posted if posted > num else None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from shardkv.ctrler.config_store import TOKENS, pack_grants, unpack_grants
+from shardkv.ctrler.config_store import TOKENS_KEY, pack_grants, unpack_grants
 from shardkv.ctrler.records import Records
 from shardkv.errors import Refused
 from shardkv.peer.tokens import TOKENS_MAX, Grant
@@ -12,7 +12,7 @@ from shardkv.peer.tokens import TOKENS_MAX, Grant
 
 async def read_tokens(records: Records) -> tuple[Grant, ...]:
     """Read the name, role and hash of each token. The result is empty if none was ever granted."""
-    value, _ = await records.get(TOKENS)
+    value, _ = await records.get(TOKENS_KEY)
     return () if value is None else unpack_grants(value)
 
 
@@ -29,4 +29,4 @@ async def change_tokens(records: Records, change: Callable[[dict[str, Grant]], N
             raise Refused(f"there are {TOKENS_MAX} tokens already")
         return pack_grants(grants.values())
 
-    await records.update(TOKENS, changed)
+    await records.update(TOKENS_KEY, changed)

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 
-from shardkv.client.group_caller import ATTEMPT_S
+from shardkv.client.group_caller import ATTEMPT_TIMEOUT_S
 from shardkv.ctrler.fan_out import with_each
 from shardkv.ctrler.groups import ShardGroup
 from shardkv.errors import Maybe, Refused, Unavailable
@@ -23,16 +23,16 @@ from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Method
 from shardkv.wire.replies import Reply, decode_reply, level_in, reason_of
 
-OWN = remote_step("upgrade.controllers", "the controllers take a higher level")
-GROUP = remote_step("upgrade.group", "a group is told the cluster's level")
+UPGRADE_CONTROLLERS_STEP = remote_step("upgrade.controllers", "the controllers take a higher level")
+UPGRADE_GROUP_STEP = remote_step("upgrade.group", "a group is told the cluster's level")
 
-GROUP_S = 10.0
+GROUP_UPGRADE_TIMEOUT_S = 10.0
 """How long to wait for a group to raise its level. Changes wait meanwhile."""
 
 
-async def raise_group(group: ShardGroup, level: int, deadline_s: float, attempt_s: float = ATTEMPT_S) -> None:
+async def raise_group(group: ShardGroup, level: int, deadline_s: float, attempt_s: float = ATTEMPT_TIMEOUT_S) -> None:
     """Raise a group to `level`, if it is lower. Raises `Refused` if it cannot, and `Unavailable` after `deadline_s`."""
-    GROUP.begin.reach()
+    UPGRADE_GROUP_STEP.begin.reach()
     body = await group.call(Method.PEER_UPGRADE, [level], deadline_s=deadline_s, attempt_s=attempt_s)
     try:
         why = upgrade_refusal(decode_reply(body, 0), group, level)
@@ -40,7 +40,7 @@ async def raise_group(group: ShardGroup, level: int, deadline_s: float, attempt_
         why = f"group {group.gid} replied in another format: {error}"
     if why:
         raise Refused(why)
-    GROUP.done.reach()
+    UPGRADE_GROUP_STEP.done.reach()
 
 
 async def admit_group(group: ShardGroup, level: int, deadline_s: float, attempt_s: float) -> None:
@@ -64,13 +64,13 @@ async def raise_cluster(own: Level, groups: Sequence[ShardGroup], level: int) ->
     Raises `Maybe` if the upgrade must be asked for again, and `Refused`, with their names, if the controllers or some
     groups stay lower.
     """
-    OWN.begin.reach()
+    UPGRADE_CONTROLLERS_STEP.begin.reach()
     try:
         await own.raise_to(level)
     except NotRaised as refusal:
         raise (Maybe if refusal.later else Refused)(f"the controllers: {refusal}") from refusal
-    OWN.done.reach()
-    await with_each(groups, lambda group: raise_group(group, level, GROUP_S))
+    UPGRADE_CONTROLLERS_STEP.done.reach()
+    await with_each(groups, lambda group: raise_group(group, level, GROUP_UPGRADE_TIMEOUT_S))
 
 
 def upgrade_refusal(reply: Reply, group: ShardGroup, level: int) -> str:

@@ -13,18 +13,18 @@ from typing import Final
 
 from shardkv.raftlog.machine import Operation, plain
 
-ANYBODY: Final = b""
+ANONYMOUS_AUTHOR: Final = b""
 """A caller of a cluster without tokens."""
-LEADER: Final = b"self"
+LEADER_AUTHOR: Final = b"self"
 """No caller: the leader itself made the operation, to expire keys or to write a record as the controller."""
-PEER: Final = b"peer"
+PEER_AUTHOR: Final = b"peer"
 """A caller with the cluster's secret, such as a controller that moves a shard."""
-OPERATOR: Final = b"admin"
+OPERATOR_AUTHOR: Final = b"admin"
 """A caller with the operator's token."""
 
 
 def leader_operation(command: bytes) -> Operation:
     """Return an operation of the leader itself. It has no session."""
     operation = plain(command)
-    operation.token = LEADER
+    operation.token = LEADER_AUTHOR
     return operation

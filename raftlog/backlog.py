@@ -15,8 +15,8 @@ from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.rsm import Rsm
 from shardkv.raftlog.types import Entry
 
-BACKLOG_BYTES, BACKLOG_S = 8 << 20, 1.0
-"""A backlog is long if it has more than `BACKLOG_BYTES` bytes, or has not been empty for more than `BACKLOG_S`
+MAX_BACKLOG_BYTES, MAX_BACKLOG_AGE_S = 8 << 20, 1.0
+"""A backlog is long if it has more than `MAX_BACKLOG_BYTES` bytes, or has not been empty for more than `MAX_BACKLOG_AGE_S`
 seconds."""
 
 
@@ -69,7 +69,7 @@ class Backlog:
         if not self.entries:
             return False
         size = node.core.state.log.bytes_between(node.rsm.applied.index, self.entries[-1].id.index)
-        return size > BACKLOG_BYTES or node.clock() - self._since > BACKLOG_S
+        return size > MAX_BACKLOG_BYTES or node.clock() - self._since > MAX_BACKLOG_AGE_S
 
     def apply_some(self) -> bool:
         """Apply as many waiting entries as this turn has time for. Return True if any was applied."""

@@ -36,7 +36,7 @@ from shardkv.raftlog.messages import (
 )
 from shardkv.raftlog.types import (
     FIRST_LEVEL,
-    LEVEL,
+    HIGHEST_LEVEL,
     MAX_ENTRY_BYTES,
     Addition,
     Entry,
@@ -49,25 +49,25 @@ from shardkv.raftlog.types import (
 )
 
 # The first item of a message is its tag. The numbers are a part of the protocol.
-_REQUEST_VOTE: Final = 1
-_VOTE_REPLY: Final = 2
-_APPEND_ENTRIES: Final = 3
-_APPEND_REPLY: Final = 4
-_HEARTBEAT_REPLY: Final = 6
-_TRANSFER_NOW: Final = 7
-_SNAPSHOT_CHUNK: Final = 8
-_SNAPSHOT_REPLY: Final = 9
-_STATE_HASH: Final = 10
-_LEADER_LOST: Final = 15
+_REQUEST_VOTE_TAG: Final = 1
+_VOTE_REPLY_TAG: Final = 2
+_APPEND_ENTRIES_TAG: Final = 3
+_APPEND_REPLY_TAG: Final = 4
+_HEARTBEAT_REPLY_TAG: Final = 6
+_TRANSFER_NOW_TAG: Final = 7
+_SNAPSHOT_CHUNK_TAG: Final = 8
+_SNAPSHOT_REPLY_TAG: Final = 9
+_STATE_HASH_TAG: Final = 10
+_LEADER_LOST_TAG: Final = 15
 # Flags that were added later are in the tag, so a message without them keeps the form that older programs read.
-VOTE_BEHIND = 11
+VOTE_REPLY_BEHIND_TAG = 11
 """The tag of a `VoteReply` with `behind`."""
-HEARTBEATS = {(False, False): 5, (True, False): 12, (False, True): 13, (True, True): 14}
+HEARTBEAT_TAGS_BY_FLAGS = {(False, False): 5, (True, False): 12, (False, True): 13, (True, True): 14}
 """The tags of a `Heartbeat`, by `needed` and `no_lease`."""
 
 MAX_INT = 1 << 63
 """All integers must be below this."""
-MAX_DEPTH = 32
+MAX_NESTING_DEPTH = 32
 """How deep arrays may be nested. Ours need 4 levels."""
 
 
@@ -75,7 +75,7 @@ class CodecError(ValueError):
     """The bytes are not a value of this format. The text says why. Close the connection, or report the record."""
 
 
-def shown(value: Any) -> str:
+def short_repr(value: Any) -> str:
     """Return a short representation of `value` for an error message, however large the value is."""
     match value:
         case bytes() | str():
@@ -89,7 +89,7 @@ def _reject_tag(*found: Any) -> Any:
     raise ValueError("tags are not used here")
 
 
-_NO_TAGS = dict.fromkeys((*range(64), 100, 256, 258, 260, 261, 1004, 43000, 55799), _reject_tag)
+_REJECTED_CBOR_TAGS = dict.fromkeys((*range(64), 100, 256, 258, 260, 261, 1004, 43000, 55799), _reject_tag)
 """The tags that cbor2 would decode by itself. All others go to `tag_hook`."""
 
 
@@ -113,15 +113,15 @@ def dumps_plain(value: Any) -> bytes:
 
 def _encode_list(items: list[Any], parts: list[bytes]) -> None:
     size = len(items)
-    parts.append(_ARRAY_HEADS[size] if size < 256 else encode_head(4, size))
+    parts.append(_ARRAY_HEADERS[size] if size < 256 else encode_head(4, size))
     for item in items:
         kind = type(item)
         if kind is bytes:
             size = len(item)
-            parts.append(_BYTES_HEADS[size] if size < 256 else encode_head(2, size))
+            parts.append(_BYTE_STRING_HEADERS[size] if size < 256 else encode_head(2, size))
             parts.append(item)
         elif kind is int and 0 <= item < 1 << 64:
-            parts.append(_NUMBERS[item] if item < 256 else encode_head(0, item))
+            parts.append(_ENCODED_SMALL_INTS[item] if item < 256 else encode_head(0, item))
         elif kind is list:
             _encode_list(item, parts)
         else:
@@ -132,18 +132,18 @@ def dumps_numbers(numbers: Sequence[int]) -> bytes:
     """Encode a short array of numbers from 0 to 2^64 - 1 like `dumps`, in a third of the time."""
     data = encode_head(4, len(numbers))
     for number in numbers:
-        data += _BYTES[number] if number < 24 else encode_head(0, number)
+        data += _SINGLE_BYTES[number] if number < 24 else encode_head(0, number)
     return data
 
 
-_BYTES = [bytes((byte,)) for byte in range(256)]
+_SINGLE_BYTES = [bytes((byte,)) for byte in range(256)]
 
 
 def encode_head(major: int, argument: int) -> bytes:
     """Encode the head of a CBOR value in its shortest form. `major` is 0 for a number, 2 for bytes, and 4 for an array;
     `argument` is the number or the length."""
     if argument < 24:
-        return _BYTES[major << 5 | argument]
+        return _SINGLE_BYTES[major << 5 | argument]
     if argument < 1 << 8:
         return ((major << 5 | 24) << 8 | argument).to_bytes(2, "big")
     if argument < 1 << 16:
@@ -153,9 +153,9 @@ def encode_head(major: int, argument: int) -> bytes:
     return ((major << 5 | 27) << 64 | argument).to_bytes(9, "big")
 
 
-_NUMBERS = [encode_head(0, number) for number in range(256)]
-_BYTES_HEADS = [encode_head(2, size) for size in range(256)]
-_ARRAY_HEADS = [encode_head(4, size) for size in range(256)]
+_ENCODED_SMALL_INTS = [encode_head(0, number) for number in range(256)]
+_BYTE_STRING_HEADERS = [encode_head(2, size) for size in range(256)]
+_ARRAY_HEADERS = [encode_head(4, size) for size in range(256)]
 
 
 def read_head(data: bytes, at: int) -> tuple[int, int, int]:
@@ -169,7 +169,7 @@ def read_head(data: bytes, at: int) -> tuple[int, int, int]:
     return major, argument, at
 
 
-TEXT_BYTES = 256 << 10
+MAX_TEXT_BYTES = 256 << 10
 """The limit on the text in one value. Keys and values are bytes, so no request needs much text, and decoded text can
 take four times its encoded length. Byte strings after the start of a map count too: if a key occurs twice, cbor2 puts
 it into an error message."""
@@ -178,7 +178,7 @@ it into an error message."""
 def find_end(data: bytes, at: int, items_max: int) -> int:
     """Return where the CBOR value at `at` ends, without building it, which is safe for bytes from anybody.
 
-    Raises `CodecError` if the value has more than `items_max` items, more than `TEXT_BYTES` of text, or no end.
+    Raises `CodecError` if the value has more than `items_max` items, more than `MAX_TEXT_BYTES` of text, or no end.
     """
     seen, missing, text_bytes, has_map = 0, 1, 0, False
     while missing:
@@ -192,8 +192,8 @@ def find_end(data: bytes, at: int, items_max: int) -> int:
         elif major in (2, 3):  # bytes, text
             at += argument
             text_bytes += argument
-            if text_bytes > TEXT_BYTES:
-                raise CodecError(f"a value with more than {TEXT_BYTES} bytes of text")
+            if text_bytes > MAX_TEXT_BYTES:
+                raise CodecError(f"a value with more than {MAX_TEXT_BYTES} bytes of text")
         elif major in (4, 5, 6):  # an array, a map, a tag
             missing += (argument, 2 * argument, 1)[major - 4]
             has_map = has_map or major == 5
@@ -221,9 +221,9 @@ def loads(data: bytes, items_max: int | None = None) -> Any:
         value = cbor2.CBORDecoder(
             file,
             tag_hook=_reject_tag,
-            semantic_decoders=_NO_TAGS,
+            semantic_decoders=_REJECTED_CBOR_TAGS,
             read_size=len(data) or 1,  # in small pieces, a long value takes four times as long
-            max_depth=MAX_DEPTH,
+            max_depth=MAX_NESTING_DEPTH,
             allow_indefinite=False,
             allow_duplicate_keys=False,
             strict_hashable_types=True,
@@ -235,38 +235,38 @@ def loads(data: bytes, items_max: int | None = None) -> Any:
     return value
 
 
-STORED_ITEMS = MAX_ENTRY_BYTES
+MAX_STORED_ITEMS = MAX_ENTRY_BYTES
 """The maximum number of CBOR items in a file, a frame of a file, or a record. Nothing that is stored has more items
 than fit into a log entry. An item of one byte can take 70 bytes of memory once decoded."""
 
 
 def loads_stored(data: bytes) -> Any:
-    """Decode bytes from a disk, with at most `STORED_ITEMS` items: a valid checksum does not prove who wrote them."""
-    return loads(data, STORED_ITEMS)
+    """Decode bytes from a disk, with at most `MAX_STORED_ITEMS` items: a valid checksum does not prove who wrote them."""
+    return loads(data, MAX_STORED_ITEMS)
 
 
 def _int(value: Any) -> int:
     if type(value) is not int or not 0 <= value < MAX_INT:
-        raise CodecError(f"not an integer in range: {shown(value)}")
+        raise CodecError(f"not an integer in range: {short_repr(value)}")
     return value
 
 
 def _bool(value: Any) -> bool:
     if type(value) is not bool:
-        raise CodecError(f"not a boolean: {shown(value)}")
+        raise CodecError(f"not a boolean: {short_repr(value)}")
     return value
 
 
 def _bytes(value: Any) -> bytes:
     if type(value) is not bytes:
-        raise CodecError(f"not bytes: {shown(value)}")
+        raise CodecError(f"not bytes: {short_repr(value)}")
     return value
 
 
 def array(value: Any, length: int | None = None) -> list[Any]:
     """Check that `value` is an array, of `length` items if this is given."""
     if type(value) is not list:
-        raise CodecError(f"not an array: {shown(value)}")
+        raise CodecError(f"not an array: {short_repr(value)}")
     if length is not None and len(value) != length:
         raise CodecError(f"an array has {len(value)} items, not {length}")
     return value
@@ -295,8 +295,8 @@ def pack_entry(entry: Entry) -> list[Any]:
     ]
 
 
-_KINDS = {int(kind): kind for kind in EntryKind}
-_MEMBERSHIP = int(EntryKind.MEMBERSHIP)
+_ENTRY_KINDS_BY_NUMBER = {int(kind): kind for kind in EntryKind}
+_MEMBERSHIP_ENTRY_KIND = int(EntryKind.MEMBERSHIP)
 
 
 def unpack_entry(value: Any) -> Entry:
@@ -305,14 +305,14 @@ def unpack_entry(value: Any) -> Entry:
     term, index, kind, level, time_ms, data = array(value, 6)
     for number in (term, index, level, time_ms):
         if type(number) is not int or not 0 <= number < MAX_INT:
-            raise CodecError(f"not an integer in range: {shown(number)}")
-    if type(kind) is not int or kind not in _KINDS:
-        raise CodecError(f"unknown kind of entry: {shown(kind)}")
+            raise CodecError(f"not an integer in range: {short_repr(number)}")
+    if type(kind) is not int or kind not in _ENTRY_KINDS_BY_NUMBER:
+        raise CodecError(f"unknown kind of entry: {short_repr(kind)}")
     if len(_bytes(data)) > MAX_ENTRY_BYTES:
         raise CodecError(f"an entry has {len(data)} bytes; at most {MAX_ENTRY_BYTES} are allowed")
-    if kind == _MEMBERSHIP and level <= LEVEL and unpack_membership(loads(data)).level != level:
+    if kind == _MEMBERSHIP_ENTRY_KIND and level <= HIGHEST_LEVEL and unpack_membership(loads(data)).level != level:
         raise CodecError(f"an entry of level {level} has a membership of another level")
-    return Entry(LogId(term, index), _KINDS[kind], data, time_ms, level)
+    return Entry(LogId(term, index), _ENTRY_KINDS_BY_NUMBER[kind], data, time_ms, level)
 
 
 def pack_membership(membership: Membership) -> list[Any]:
@@ -322,7 +322,7 @@ def pack_membership(membership: Membership) -> list[Any]:
         return [*members, membership.level, membership.next_id, [list(one) for one in membership.additions]]
     if membership.next_id > max(membership.peers, default=-1) + 1:  # the newest member was removed
         return [*members, membership.level, membership.next_id]
-    return members if membership.level < features.STORED_LEVELS else [*members, membership.level]
+    return members if membership.level < features.LEVEL_IN_MEMBERSHIP else [*members, membership.level]
 
 
 def unpack_membership(value: Any) -> Membership:
@@ -336,15 +336,15 @@ def unpack_membership(value: Any) -> Membership:
         return tuple(decoded)
 
     # The full form is [voters, learners, level, next id, additions]. Each of the last three exists only from some level
-    # on, and the last two are written only if they are needed. Above `LEVEL` their meaning is not known.
+    # on, and the last two are written only if they are needed. Above `HIGHEST_LEVEL` their meaning is not known.
     level = _int(value[2]) if len(array(value)) > 2 else FIRST_LEVEL
-    has_additions = features.RECORDED_REQUESTS <= level <= LEVEL and len(value) == 5
-    numbered = has_additions or (features.MEMBER_CHANGES <= level <= LEVEL and len(value) == 4)
+    has_additions = features.STORED_ADMIN_REQUESTS <= level <= HIGHEST_LEVEL and len(value) == 5
+    numbered = has_additions or (features.MEMBER_CHANGES <= level <= HIGHEST_LEVEL and len(value) == 4)
     additions = tuple(map(_unpack_addition, array(value[4]))) if has_additions else ()
-    plain_length = 3 if level >= features.STORED_LEVELS else 2
+    plain_length = 3 if level >= features.LEVEL_IN_MEMBERSHIP else 2
     # An unknown level must decode, so that the caller can ask for a newer program instead of reporting damage.
     # If it is `numbered`, its length is checked already.
-    voters, learners = array(value, None if level > LEVEL or numbered else plain_length)[:2]
+    voters, learners = array(value, None if level > HIGHEST_LEVEL or numbered else plain_length)[:2]
     try:
         # With 0 for the next id, `Membership` takes the one after its highest member.
         return Membership(members(voters), members(learners), level, _int(value[3]) if numbered else 0, additions)
@@ -357,7 +357,7 @@ def unpack_membership(value: Any) -> Membership:
 def _unpack_addition(value: Any) -> Addition:
     peer, address, disk = array(value, 3)
     if type(address) is not str or not address.isprintable():
-        raise CodecError(f"not an address: {shown(address)}")
+        raise CodecError(f"not an address: {short_repr(address)}")
     return Addition(_int(peer), address, _int(disk))
 
 
@@ -367,7 +367,7 @@ def pack_hard_state(hard: HardState) -> list[Any]:
     return [*row, pack_log_id(hard.recover_to), pack_log_id(hard.highest), pack_log_id(hard.log_end)]
 
 
-_MODES = {int(mode): mode for mode in Mode}
+_MODES_BY_NUMBER = {int(mode): mode for mode in Mode}
 
 
 def unpack_hard_state(value: Any) -> HardState:
@@ -376,13 +376,13 @@ def unpack_hard_state(value: Any) -> HardState:
     if len(items) == 5:
         items = [*items, [0, 0], [0, 0]]
     term, vote, commit, mode, recover_to, highest, ends = array(items, 7)
-    if type(mode) is not int or mode not in _MODES:
-        raise CodecError(f"unknown mode of a peer: {shown(mode)}")
+    if type(mode) is not int or mode not in _MODES_BY_NUMBER:
+        raise CodecError(f"unknown mode of a peer: {short_repr(mode)}")
     return HardState(
         _int(term),
         None if vote is None else _int(vote),
         _int(commit),
-        _MODES[mode],
+        _MODES_BY_NUMBER[mode],
         unpack_log_id(recover_to),
         unpack_log_id(highest),
         unpack_log_id(ends),
@@ -399,30 +399,30 @@ def encode_message(message: Message) -> list[Any]:
     # `behind`, `needed` and `no_lease` go into the tag, so that older programs can read a message without them.
     match message:
         case RequestVote(term, last, pre, transfer):
-            return [_REQUEST_VOTE, term, pack_log_id(last), pre, transfer]
+            return [_REQUEST_VOTE_TAG, term, pack_log_id(last), pre, transfer]
         case VoteReply(term, granted, pre, time_ms, wall_ms, behind):
-            return [VOTE_BEHIND if behind else _VOTE_REPLY, term, granted, pre, time_ms, wall_ms]
+            return [VOTE_REPLY_BEHIND_TAG if behind else _VOTE_REPLY_TAG, term, granted, pre, time_ms, wall_ms]
         case AppendEntries(term, prev, entries, commit, context):
             packed = [pack_entry(e) for e in entries]
-            return [_APPEND_ENTRIES, term, pack_log_id(prev), packed, commit, context]
+            return [_APPEND_ENTRIES_TAG, term, pack_log_id(prev), packed, commit, context]
         case AppendReply(term, match, prev_index, hint, conflict_term, context, counts):
-            return [_APPEND_REPLY, term, match, prev_index, hint, conflict_term, context, counts]
+            return [_APPEND_REPLY_TAG, term, match, prev_index, hint, conflict_term, context, counts]
         case Heartbeat(term, commit, context, keep_from, idle, time_ms, needed, no_lease):
-            return [HEARTBEATS[needed, no_lease], term, commit, context, keep_from, idle, time_ms]
+            return [HEARTBEAT_TAGS_BY_FLAGS[needed, no_lease], term, commit, context, keep_from, idle, time_ms]
         case HeartbeatReply(term, match, context, counts, no_space, needs_snapshot, received):
-            return [_HEARTBEAT_REPLY, term, match, context, counts, no_space, needs_snapshot, received]
+            return [_HEARTBEAT_REPLY_TAG, term, match, context, counts, no_space, needs_snapshot, received]
         case TransferNow(term):
-            return [_TRANSFER_NOW, term]
+            return [_TRANSFER_NOW_TAG, term]
         case LeaderLost(term, last):
-            return [_LEADER_LOST, term, pack_log_id(last)]
+            return [_LEADER_LOST_TAG, term, pack_log_id(last)]
         case SnapshotChunk(term, (incarnation, at), membership, number, last, data, crc, size_bytes, may_drop_state):
             name = [incarnation, pack_log_id(at)]
             members = pack_membership(membership)
-            return [_SNAPSHOT_CHUNK, term, name, members, number, last, data, crc, size_bytes, may_drop_state]
+            return [_SNAPSHOT_CHUNK_TAG, term, name, members, number, last, data, crc, size_bytes, may_drop_state]
         case SnapshotReply(term, (incarnation, at), wanted, installed, after, space):
-            return [_SNAPSHOT_REPLY, term, [incarnation, pack_log_id(at)], wanted, installed, after, int(space)]
+            return [_SNAPSHOT_REPLY_TAG, term, [incarnation, pack_log_id(at)], wanted, installed, after, int(space)]
         case StateHash(term, at, state_hash):
-            return [_STATE_HASH, term, pack_log_id(at), state_hash]
+            return [_STATE_HASH_TAG, term, pack_log_id(at), state_hash]
 
 
 def _decode_append_entries(term: Any, prev: Any, entries: Any, commit: Any, context: Any) -> Message:
@@ -481,33 +481,38 @@ def _decode_heartbeat_reply(
     )
 
 
-_SPACES = {int(space): space for space in SnapshotSpace}
+_SNAPSHOT_SPACES_BY_NUMBER = {int(space): space for space in SnapshotSpace}
 
 
 def _decode_snapshot_reply(term: Any, snapshot: Any, wanted: Any, installed: Any, after: Any, space: Any) -> Message:
-    if type(space) is not int or space not in _SPACES:
-        raise CodecError(f"unknown space: {shown(space)}")
+    if type(space) is not int or space not in _SNAPSHOT_SPACES_BY_NUMBER:
+        raise CodecError(f"unknown space: {short_repr(space)}")
     return SnapshotReply(
-        _int(term), _unpack_snapshot(snapshot), _int(wanted), _bool(installed), _bytes(after), _SPACES[space]
+        _int(term),
+        _unpack_snapshot(snapshot),
+        _int(wanted),
+        _bool(installed),
+        _bytes(after),
+        _SNAPSHOT_SPACES_BY_NUMBER[space],
     )
 
 
-_DECODERS: dict[int, tuple[int, Callable[..., Message]]] = {
-    _REQUEST_VOTE: (
+_MESSAGE_DECODERS_BY_TAG: dict[int, tuple[int, Callable[..., Message]]] = {
+    _REQUEST_VOTE_TAG: (
         4,
         lambda t, last, pre, tr: RequestVote(_int(t), unpack_log_id(last), _bool(pre), _bool(tr)),
     ),
-    _VOTE_REPLY: (5, _decode_vote_reply),
-    VOTE_BEHIND: (5, partial(_decode_vote_reply, behind=True)),
-    _APPEND_ENTRIES: (5, _decode_append_entries),
-    _APPEND_REPLY: (7, _decode_append_reply),
-    **{tag: (6, partial(_decode_heartbeat, flags)) for flags, tag in HEARTBEATS.items()},
-    _HEARTBEAT_REPLY: (7, _decode_heartbeat_reply),
-    _TRANSFER_NOW: (1, lambda t: TransferNow(_int(t))),
-    _SNAPSHOT_CHUNK: (9, _decode_snapshot_chunk),
-    _SNAPSHOT_REPLY: (6, _decode_snapshot_reply),
-    _STATE_HASH: (3, lambda t, at, state_hash: StateHash(_int(t), unpack_log_id(at), _bytes(state_hash))),
-    _LEADER_LOST: (2, lambda t, last: LeaderLost(_int(t), unpack_log_id(last))),
+    _VOTE_REPLY_TAG: (5, _decode_vote_reply),
+    VOTE_REPLY_BEHIND_TAG: (5, partial(_decode_vote_reply, behind=True)),
+    _APPEND_ENTRIES_TAG: (5, _decode_append_entries),
+    _APPEND_REPLY_TAG: (7, _decode_append_reply),
+    **{tag: (6, partial(_decode_heartbeat, flags)) for flags, tag in HEARTBEAT_TAGS_BY_FLAGS.items()},
+    _HEARTBEAT_REPLY_TAG: (7, _decode_heartbeat_reply),
+    _TRANSFER_NOW_TAG: (1, lambda t: TransferNow(_int(t))),
+    _SNAPSHOT_CHUNK_TAG: (9, _decode_snapshot_chunk),
+    _SNAPSHOT_REPLY_TAG: (6, _decode_snapshot_reply),
+    _STATE_HASH_TAG: (3, lambda t, at, state_hash: StateHash(_int(t), unpack_log_id(at), _bytes(state_hash))),
+    _LEADER_LOST_TAG: (2, lambda t, last: LeaderLost(_int(t), unpack_log_id(last))),
 }
 """The number of fields and the decoder, by tag."""
 
@@ -515,9 +520,9 @@ _DECODERS: dict[int, tuple[int, Callable[..., Message]]] = {
 def decode_message(value: Any) -> Message:
     """Return the message for an array. Raises `CodecError`."""
     items = array(value)
-    if not items or type(items[0]) is not int or items[0] not in _DECODERS:
-        raise CodecError(f"unknown message: {shown(items[0]) if items else 'an empty array'}")
-    length, decode = _DECODERS[items[0]]
+    if not items or type(items[0]) is not int or items[0] not in _MESSAGE_DECODERS_BY_TAG:
+        raise CodecError(f"unknown message: {short_repr(items[0]) if items else 'an empty array'}")
+    length, decode = _MESSAGE_DECODERS_BY_TAG[items[0]]
     if len(items) != length + 1:
         raise CodecError(f"message {items[0]} with {len(items) - 1} fields, not {length}")
     return decode(*items[1:])

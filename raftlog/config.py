@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-ELECTION_MS, ELECTION_MOST_MS = 300, 2000
+DEFAULT_ELECTION_TIMEOUT_MS, MAX_ELECTION_TIMEOUT_MS = 300, 2000
 """The range of `election_min_s` in a settings file.
 
 The minimum is the default, and only a peer that uses it may serve reads from a lease. So whatever their own settings
 say, its followers refuse to vote for as long as the lease lasts. With the maximum, an election still fits into a
 client's deadline, and `election_max_s` is below `storage_stall_s`.
 """
-HEARTBEAT_MS, HEARTBEAT_MOST_MS = 100, 250
+DEFAULT_HEARTBEAT_MS, MAX_HEARTBEAT_MS = 100, 250
 """The range of `heartbeat_s` in a settings file. The maximum is below every election timeout, so any two peers can work
 together."""
 
@@ -21,17 +21,17 @@ class RaftConfig:
     """The timeouts and limits of a group, in seconds and bytes. All published figures use the defaults. A wrong value
     raises `ValueError`, which says what is allowed."""
 
-    heartbeat_s: float = HEARTBEAT_MS / 1000
+    heartbeat_s: float = DEFAULT_HEARTBEAT_MS / 1000
     """The time between two heartbeats of a leader. In an idle group, a follower may also learn of a commit this late."""
     idle_after_s: float = 1.0
     """A group is idle when nothing has happened for this long."""
     idle_heartbeat_s: float = 1.0
     """The time between two heartbeats in an idle group. Its followers wait this much longer for a heartbeat, so all
     peers must use the same value. If it equals `heartbeat_s`, no group is ever idle."""
-    election_min_s: float = ELECTION_MS / 1000
+    election_min_s: float = DEFAULT_ELECTION_TIMEOUT_MS / 1000
     """The shortest election timeout, at least two heartbeats. For this long a peer that hears a leader votes for
     nobody else, and a leader's lease lasts nearly as long. So no peer may have a shorter one than a leader with a lease."""
-    election_max_s: float = 2 * ELECTION_MS / 1000
+    election_max_s: float = 2 * DEFAULT_ELECTION_TIMEOUT_MS / 1000
     """The longest election timeout. A leader that cannot reach a majority for this long steps down. A restarted peer
     does not vote for this long."""
     lag_s: float = 30.0

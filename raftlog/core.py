@@ -57,7 +57,7 @@ from shardkv.raftlog.messages import (
 )
 from shardkv.raftlog.state import (
     LOST_PROBE,
-    NOTHING,
+    NO_EFFECTS,
     Candidate,
     CoreState,
     Effects,
@@ -314,7 +314,7 @@ class RaftCore:
     ) -> None:
         state = self.state
         # A reply to a message that this leader does not remember shows that it went back in time.
-        if rollback.is_from_the_future(state, leader, message):
+        if rollback.is_reply_to_forgotten_message(state, leader, message):
             rollback.resign(state, now)
         elif isinstance(message, AppendReply):
             leadership.on_append_reply(state, leader, sender, message, now)
@@ -616,7 +616,7 @@ class RaftCore:
     # --- effects -------------------------------------------------------------------------------------------------
 
     def take_effects(self) -> Effects:
-        """Return what the node must do now: what to save, send and apply. Call this until it returns `NOTHING`. More input
+        """Return what the node must do now: what to save, send and apply. Call this until it returns `NO_EFFECTS`. More input
         may be given before the effects have been carried out."""
         state = self.state
         if isinstance(state.role, Leader):
@@ -644,7 +644,7 @@ class RaftCore:
             committed = state.log.slice(state.delivered + 1, upto, state.config.effects_bytes_max)
             state.delivered = committed[-1].id.index
         if save is None and not committed and not state.has_effects:
-            return NOTHING
+            return NO_EFFECTS
         effects = Effects(
             save,
             tuple(state.outbox),

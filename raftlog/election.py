@@ -164,7 +164,7 @@ def on_request_vote(state: CoreState, sender: PeerId, message: RequestVote, now:
     state.reset_election_timer(now)
     # The winner sets the group's time from its voters' guesses, and trusts one less that lacks entries.
     # The programs of a lower level could not decode that flag.
-    behind = state.log.last < message.last and state.committed_level >= features.VOTES_SAY_BEHIND
+    behind = state.log.last < message.last and state.committed_level >= features.VOTE_REPLY_BEHIND_FLAG
     state.promise(sender, VoteReply(state.term, True, False, state.time_ms(), state.guess_ms(), behind))
 
 

@@ -22,7 +22,7 @@ from shardkv.raftlog.messages import LeaderLost
 from shardkv.raftlog.state import INFINITY, Candidate, CoreState, Follower, LossReport
 from shardkv.raftlog.types import PeerId
 
-TURNS_PER_HEARTBEAT = 4
+PRE_VOTE_TURNS_PER_HEARTBEAT = 4
 """How many followers' turns at the pre-vote fit into one heartbeat interval, after their leader has died."""
 
 
@@ -83,7 +83,7 @@ def _schedule_pre_vote(state: CoreState, now: float) -> None:
     # A voter that has not reported yet may be about to. It keeps the place that its number gives it.
     own_end = state.log.last
     turns_before = sum((log_ends.get(peer, own_end), -peer) > (own_end, -state.me) for peer in others)
-    turn_at = now + turns_before * state.config.heartbeat_s / TURNS_PER_HEARTBEAT
+    turn_at = now + turns_before * state.config.heartbeat_s / PRE_VOTE_TURNS_PER_HEARTBEAT
     # Each report schedules the turn again, and must not postpone one that is already scheduled.
     loss.turn_at = min(loss.turn_at, turn_at)
 

@@ -6,45 +6,45 @@ otherwise `LEVEL` in `shardkv.raftlog.types` and `FORMAT_VERSION` in `shardkv.st
 
 from typing import Final
 
-STORED_LEVELS: Final = 2
+LEVEL_IN_MEMBERSHIP: Final = 2
 """A membership names its level, and the stamp of a database rises with it."""
-NUMBERED_REASONS: Final = 2
+NUMBERED_REFUSAL_REASONS: Final = 2
 """Sessions keep a number for the reason of a refusal (`shardkv.machine.reasons`)."""
-LIMITED_REPLIES: Final = 2
+SESSION_REPLY_LIMIT: Final = 2
 """The long replies that the sessions of one scope keep are limited (`shardkv.raftlog.sessions`)."""
-VOTES_SAY_BEHIND: Final = 2
+VOTE_REPLY_BEHIND_FLAG: Final = 2
 """A vote says whether the voter's log is behind the candidate's (`shardkv.raftlog.election`)."""
-MOVES_NAME_LEVEL: Final = 2
+LEVEL_IN_MOVE_COMMANDS: Final = 2
 """The commands that take a shard to another group name their level (`shardkv.wire.protocol`)."""
-FREEZES_TELL_TIME: Final = 2
+TIME_IN_FREEZE_REPLY: Final = 2
 """A repeated freeze replies with the current time (`shardkv.machine.group_machine`)."""
-STORED_CLOCK: Final = 2
+KVSRV_STORED_CLOCK: Final = 2
 """A server without Raft stores its time (`shardkv.peer.kvsrv`)."""
 
-AUTHORS: Final = 3
+OPERATION_AUTHORS: Final = 3
 """An operation in the log names who has sent it (`shardkv.raftlog.authors`)."""
 
-FLOORS: Final = 4
+VERSION_FLOORS: Final = 4
 """A shard may have a floor of versions, so it can come back from an old copy (`shardkv.wire.shard_copy.with_floor`)."""
-EXPIRY_STEPS: Final = 4
+TRANSACTION_EXPIRY_STEPS: Final = 4
 """Transactions have `ExpireIfStep` and `ExpiryStep` (`shardkv.wire.protocol`)."""
 MEMBER_CHANGES: Final = 4
 """Members can be added and removed, and a membership may store the next unused peer id
 (`shardkv.raftlog.member_rules`)."""
-NEEDED_PEERS: Final = 4
+HEARTBEAT_NEEDED_FLAG: Final = 4
 """A heartbeat says whether the group has at most two voters, and so needs the receiver for every majority
 (`shardkv.raftlog.rollback`)."""
-REPAIRS: Final = 4
+CONTROLLER_REBUILDS: Final = 4
 """Controllers have an epoch, and a group lists its shards (`shardkv.ctrler.rebuild`)."""
 
 FAST_FAILOVER: Final = 5
 """A heartbeat says whether the leader uses no lease, and followers tell each other when they can no longer reach such a
 leader (`shardkv.raftlog.failover`)."""
 
-IDENTITIES: Final = 6
+GROUP_IDENTITIES: Final = 6
 """A group has an identity, by which the controllers tell it from another group with its number. See
 `shardkv.ctrler.identities`."""
-DUE_WORK: Final = 6
+AWAITED_REBUILD_OR_RESTORE: Final = 6
 """Controllers without a configuration store that they wait for a rebuild or a restore (`shardkv.ctrler.first_change`)."""
 
 FAIR_EXPIRY: Final = 7
@@ -52,6 +52,6 @@ FAIR_EXPIRY: Final = 7
 LIVE_MOVES: Final = 7
 """A shard is copied to another group while it is served (`shardkv.machine.live_pages`)."""
 
-RECORDED_REQUESTS: Final = 8
+STORED_ADMIN_REQUESTS: Final = 8
 """The cluster stores the arguments of a request to recover a group or to add a member, so it can tell a rerun from a
 different request."""

@@ -11,7 +11,7 @@ from __future__ import annotations
 from shardkv.raftlog import features, rollback
 from shardkv.raftlog.messages import AppendEntries, AppendReply, Envelope, Heartbeat, HeartbeatReply, SnapshotChunk
 from shardkv.raftlog.state import INFINITY, Candidate, CoreState, Follower, Leader
-from shardkv.raftlog.types import ZERO, Entry, LogId, Membership, Mode, PeerId
+from shardkv.raftlog.types import ZERO_LOG_ID, Entry, LogId, Membership, Mode, PeerId
 
 
 def on_leader_contact(state: CoreState, leader: PeerId, now: float, silence_s: float = 0.0) -> Follower:
@@ -139,7 +139,7 @@ def on_heartbeat(state: CoreState, sender: PeerId, message: Heartbeat, now: floa
     state.keep_from = message.keep_from
     # `needed` says that the group has no majority without this peer (see `rollback`). Below that level no leader sets
     # it, so False would mean nothing. True always counts, because an old copy may not know the current level.
-    if message.needed or state.committed_level >= features.NEEDED_PEERS:
+    if message.needed or state.committed_level >= features.HEARTBEAT_NEEDED_FLAG:
         role.needed = message.needed
     # Only a leader without a lease may be replaced without a timeout when it dies (see `failover`).
     if message.no_lease:
@@ -200,7 +200,7 @@ def begin_install(state: CoreState, at: LogId) -> bool:
     if isinstance(state.role, Candidate):  # it must not win during the installation
         state.follow(None, state.now)
     state.installing = at
-    state.durability.log_end = ZERO  # saves may come before and after the log is reset
+    state.durability.log_end = ZERO_LOG_ID  # saves may come before and after the log is reset
     return True
 
 

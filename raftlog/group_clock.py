@@ -7,7 +7,7 @@ A wall clock can be wrong, or jump. If the group followed it, one wrong clock co
 
 * **Within a term** the time follows the leader's monotonic clock, which keeps running during a suspend. If its wall
   clock says something else, the time runs a little faster or slower until both agree. No span changes by more than
-  `DRIFT`.
+  `MAX_SLEW_RATE`.
 * **Each peer extrapolates** from the time in the last heartbeat, with its own monotonic clock.
 * **Each peer stores** the time together with its own wall time (`StoredTime`), and again when they have moved apart.
   After a restart it adds what its wall clock has advanced since. So it does not matter what this clock shows.
@@ -24,24 +24,24 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-DRIFT = 0.1
+MAX_SLEW_RATE = 0.1
 """The largest fraction by which the group's time may run fast or slow while it is slewed towards the leader's wall
 clock."""
 
-LATELY_S = 5.0
+TIME_FRESH_FOR_S = 5.0
 """How long a peer's knowledge of the group's time stays fresh. A peer that has not heard the time for longer may have
 missed an adjustment. A leader that has not read it for longer does not catch up on the adjustment: it was paused or
 suspended, and another peer may have led."""
 
-SLOWEST, LATE_MS = 0.5, 100
-"""A leader's time never runs slower than `SLOWEST` times a follower's clock. A heartbeat whose time is `LATE_MS` behind
-even that rate was delayed somewhere, for example in a socket during a suspend."""
+MIN_LEADER_CLOCK_RATE, DELAYED_HEARTBEAT_MS = 0.5, 100
+"""A leader's time never runs slower than `MIN_LEADER_CLOCK_RATE` times a follower's clock. A heartbeat whose time is
+`DELAYED_HEARTBEAT_MS` behind even that rate was delayed somewhere, for example in a socket during a suspend."""
 
-JUMP_MS = 1000
+CLOCK_JUMP_THRESHOLD_MS = 1000
 """If the group's time moves further than this against the wall clock at once, one of the two clocks was set. No gradual
 adjustment moves it so far."""
 
-SETTLED_S = 10.0
+SLEW_SETTLED_AFTER_S = 10.0
 """An adjustment counts as finished when the group's time has hardly moved against the wall clock for this long."""
 
 
@@ -65,13 +65,13 @@ class StoreThreshold(NamedTuple):
     age_ms: float
 
 
-ALWAYS = StoreThreshold(-1, -1)
-WITH_A_COMMIT = StoreThreshold(20, 1000)
+STORE_TIME_ALWAYS = StoreThreshold(-1, -1)
+STORE_TIME_WITH_OTHER_COMMIT = StoreThreshold(20, 1000)
 """The threshold for storing the time as a part of a commit that happens anyway."""
-ALONE = StoreThreshold(200, float("inf"))
+STORE_TIME_IN_OWN_COMMIT = StoreThreshold(200, float("inf"))
 """The threshold for storing the time in a commit of its own. An adjustment can take days, so such a commit also waits
 until the adjustment has ended."""
-ALONE_IF_AWAITED = StoreThreshold(200, 10_000)
+STORE_TIME_WHILE_ALARM_SET = StoreThreshold(200, 10_000)
 """The threshold for storing the time in a commit of its own while the state machine has an alarm pending."""
 
 
@@ -111,7 +111,9 @@ class GroupClock:
         """Adopt the time that a follower hears from its leader. A late message changes nothing."""
         now = self._clock()
         if term == self._heard[0] and self._from_a_leader:
-            least_ms = self._heard[1] + max(SLOWEST * (now - self._known[1]) * 1000 - LATE_MS, 0)
+            least_ms = self._heard[1] + max(
+                MIN_LEADER_CLOCK_RATE * (now - self._known[1]) * 1000 - DELAYED_HEARTBEAT_MS, 0
+            )
             if time_ms < least_ms:
                 return
         self._heard, self._known, self._from_a_leader = (term, time_ms), (float(time_ms), now), True
@@ -124,7 +126,7 @@ class GroupClock:
 
     def fresh_time_ms(self) -> int:
         """Return `known_time_ms` if this peer has led or heard a leader lately, and otherwise 0."""
-        return self.known_time_ms() if self._from_a_leader and self._clock() - self._known[1] <= LATELY_S else 0
+        return self.known_time_ms() if self._from_a_leader and self._clock() - self._known[1] <= TIME_FRESH_FOR_S else 0
 
     def guess_ms(self) -> int:
         """Return `known_time_ms`, or the wall time if this peer knows nothing better."""
@@ -145,24 +147,24 @@ class GroupClock:
         time_ms, at = self._known
         now = self._clock()
         time_ms += (now - at) * 1000
-        most = DRIFT * 1000 * min(now - at, LATELY_S)
-        time_ms += min(max(self._wall_ms() - time_ms, -most / (1 + DRIFT)), most)
+        most = MAX_SLEW_RATE * 1000 * min(now - at, TIME_FRESH_FOR_S)
+        time_ms += min(max(self._wall_ms() - time_ms, -most / (1 + MAX_SLEW_RATE)), most)
         self._known = (time_ms, now)
         return int(time_ms)
 
     def clock_at(self, time_ms: int) -> float:
         """Return the earliest reading of the monotonic clock at which the group's time can reach `time_ms`."""
         known_ms, at = self._known
-        return at + (time_ms - known_ms) / 1000 / (1 + DRIFT)
+        return at + (time_ms - known_ms) / 1000 / (1 + MAX_SLEW_RATE)
 
     def has_jumped(self) -> bool:
         """Return whether the time or the wall clock was set since the last `take_time_to_store`."""
-        return abs(self.guess_ms() - self._wall_ms() - self._gap[0]) > JUMP_MS
+        return abs(self.guess_ms() - self._wall_ms() - self._gap[0]) > CLOCK_JUMP_THRESHOLD_MS
 
-    def take_time_to_store(self, slack: StoreThreshold) -> StoredTime | None:
+    def take_time_to_store(self, threshold: StoreThreshold) -> StoredTime | None:
         """Return the time that the caller must store now, and count it as stored. Return None if the stored time is
-        still within the threshold `slack`, or if the time is not known."""
-        if (found := self.peek_time_to_store(slack)) is not None:
+        still within the threshold `threshold`, or if the time is not known."""
+        if (found := self.peek_time_to_store(threshold)) is not None:
             self.mark_stored(found)
         return found
 
@@ -170,18 +172,21 @@ class GroupClock:
         """Record that what `peek_time_to_store` has returned is stored."""
         self._stored = stored
 
-    def peek_time_to_store(self, slack: StoreThreshold) -> StoredTime | None:
+    def peek_time_to_store(self, threshold: StoreThreshold) -> StoredTime | None:
         """Return what `take_time_to_store` would, without counting it as stored. For a caller whose commit may not happen."""
         time_ms, wall_ms, stored = self.known_time_ms(), self._wall_ms(), self._stored
         if not time_ms:
             return None
         moved_ms = abs(time_ms - wall_ms - self._gap[0])
-        if moved_ms > ALONE.moved_ms:
+        if moved_ms > STORE_TIME_IN_OWN_COMMIT.moved_ms:
             self._gap = (time_ms - wall_ms, self._clock())
-        if slack == ALONE and (stored is None or (moved_ms <= JUMP_MS and self._clock() < self._gap[1] + SETTLED_S)):
+        if threshold == STORE_TIME_IN_OWN_COMMIT and (
+            stored is None
+            or (moved_ms <= CLOCK_JUMP_THRESHOLD_MS and self._clock() < self._gap[1] + SLEW_SETTLED_AFTER_S)
+        ):
             return None
         if stored is not None:
             age_ms = time_ms - stored.time_ms
-            if age_ms <= slack.age_ms and abs(wall_ms - stored.wall_ms - age_ms) <= slack.moved_ms:
+            if age_ms <= threshold.age_ms and abs(wall_ms - stored.wall_ms - age_ms) <= threshold.moved_ms:
                 return None
         return StoredTime(time_ms, max(wall_ms, 0))

@@ -25,7 +25,7 @@ class Hooks(Protocol):
         """Tell the machine that a snapshot has replaced its tables, so that it drops what it has kept in memory."""
 
 
-_NAMES = ("_alarm_checks_time", "_knows", "_state_replaced")
+_HOOK_NAMES = ("_alarm_checks_time", "_knows", "_state_replaced")
 
 
 def hooks_of(machine: object) -> Hooks | None:
@@ -39,7 +39,7 @@ def hooks_of(machine: object) -> Hooks | None:
         _ = hooks._alarm_checks_time, hooks._knows, hooks._state_replaced
     except AttributeError as error:
         kind = type(machine)
-        if kind.__module__.startswith("shardkv.") and any(hasattr(kind, name) for name in _NAMES):
+        if kind.__module__.startswith("shardkv.") and any(hasattr(kind, name) for name in _HOOK_NAMES):
             raise TypeError(f"{kind.__name__} has some hooks of a state machine, but not {error.name}") from None
         return None
     return hooks

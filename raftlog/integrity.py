@@ -1,9 +1,10 @@
 """How running peers find damage: they compare their states, and read all their records again and again.
 
-**Comparing states.** Each peer sends the others the hash of its state at agreed positions: at every `rsm.EVERY`-th
-entry, and where a flush ends. (In an idle group all peers flush at the same position.) If a majority of the voters has
-the same hash, a peer with another one has *diverged*, and deletes its state to get a new one. Without a majority nobody
-is blamed. This costs about 0.1 ms and one small message per peer and position.
+**Comparing states.** Each peer sends the others the hash of its state at agreed positions: at every
+`rsm.STATE_HASH_INTERVAL_ENTRIES`-th entry, and where a flush ends. (In an idle group all peers flush at the same
+position.) If a majority of the voters has the same hash, a peer with another one has *diverged*, and deletes its state
+to get a new one. Without a majority nobody is blamed. This costs about 0.1 ms and one small message per peer and
+position.
 
 **The scrub** reads both databases, record by record, and checks them:
 
@@ -27,23 +28,23 @@ import trio
 
 from shardkv.raftlog.codec import dumps
 from shardkv.raftlog.core import RaftCore
-from shardkv.raftlog.group_clock import ALWAYS, StoreThreshold
+from shardkv.raftlog.group_clock import STORE_TIME_ALWAYS, StoreThreshold
 from shardkv.raftlog.maintenance import Maintenance
 from shardkv.raftlog.messages import Envelope, StateHash
 from shardkv.raftlog.net.base import Transport
 from shardkv.raftlog.node_time import NodeTime
 from shardkv.raftlog.rsm import Rsm
-from shardkv.raftlog.storage import HARD_COPY, LOG_TABLES, append_entries, format_of, index_key, write_base
-from shardkv.raftlog.types import ZERO, LogId, Membership, Mode, PeerId
+from shardkv.raftlog.storage import HARD_STATE_COPY_KEY, LOG_TABLES, append_entries, format_of, index_key, write_base
+from shardkv.raftlog.types import ZERO_LOG_ID, LogId, Membership, Mode, PeerId
 from shardkv.store.engine import CorruptRecord, EngineFenced, StoreError, Writer, WriteTxn
 from shardkv.store.failpoints import durable_step
 from shardkv.store.scrub import Scrubber
-from shardkv.store.stamp import KEY, Stamp, write_stamp
+from shardkv.store.stamp import STAMP_KEY, Stamp, write_stamp
 
 # --- comparing states ------------------------------------------------------------------------------------------------
 
 
-KEPT = 64
+HASHES_KEPT_PER_PEER = 64
 """How many hashes of each peer are remembered."""
 
 
@@ -61,7 +62,7 @@ class HashComparison:
 
     def __init__(self, me: PeerId) -> None:
         self.me = me
-        self.agreed = ZERO
+        self.agreed = ZERO_LOG_ID
         """The last position at which a majority had the same state."""
         self.diverged: dict[PeerId, LogId] = {}
         """The peers whose state differs from the majority's, and where. This peer may be among them."""
@@ -73,7 +74,7 @@ class HashComparison:
         """Record the hash of `peer`, which may be this peer, and judge the position `at`."""
         known = self._hashes.setdefault(peer, {})
         known[at] = state_hash
-        while len(known) > KEPT:
+        while len(known) > HASHES_KEPT_PER_PEER:
             del known[min(known)]
         self._forget_removed(membership)
         self._compare_hashes(at, membership)
@@ -120,16 +121,16 @@ class _IntegrityNode(Protocol):
     trouble: Callable[[str], Any]
 
     def save_again(self) -> None: ...
-    def store_time(self, slack: StoreThreshold) -> None: ...
+    def store_time(self, threshold: StoreThreshold) -> None: ...
 
 
-ACCEPT_LOSS = "Replace it, or accept the loss: delete the file `forked` in its directory, and start it again"
+FORK_RECOVERY_ADVICE = "Replace it, or accept the loss: delete the file `forked` in its directory, and start it again"
 
 
 def fork_error(forked: str, why: str) -> StoreError:
     """Return the fatal error for a peer that has seen a fork of the log, described by `forked`. `why` is the problem
     after which any other peer would restart by itself."""
-    return StoreError(f"writes may be lost: {forked}, and {why}. Copy its directory. {ACCEPT_LOSS}")
+    return StoreError(f"writes may be lost: {forked}, and {why}. Copy its directory. {FORK_RECOVERY_ADVICE}")
 
 
 def _stop_damaged_peer(node: _IntegrityNode, damage: CorruptRecord) -> None:
@@ -170,9 +171,9 @@ class NodeComparison(HashComparison):
 # --- the scrub -------------------------------------------------------------------------------------------------------
 
 
-REWRITE = durable_step("rewrite", "a damaged record of log/ is written again")
+REWRITE_RECORD_STEP = durable_step("rewrite", "a damaged record of log/ is written again")
 
-_WRITTEN, _DELETED, _LEFT = "written again", "deleted", "not repaired in this pass"
+_OUTCOME_REWRITTEN, _OUTCOME_DELETED, _OUTCOME_NOT_REPAIRED = "written again", "deleted", "not repaired in this pass"
 """The outcomes for a damaged record, as the operator reads them."""
 
 
@@ -271,30 +272,30 @@ class Scrub:
             return
         number = int.from_bytes(key, "big")
         name = str(number) if table in ("entries", "journal") else key.decode("ascii", "replace")
-        if (table, key) in (("meta", b"hard"), ("journal", HARD_COPY)):
+        if (table, key) in (("meta", b"hard"), ("journal", HARD_STATE_COPY_KEY)):
             node.save_again()  # a save writes both copies of the hard state
-            outcome = _WRITTEN
+            outcome = _OUTCOME_REWRITTEN
         elif table == "entries" and number <= node.core.state.log.base.index:
             # A compacted entry is no longer in memory, so it cannot be written again.
             node.maintenance.damaged(number)
-            outcome = f"{_DELETED}; only peers that are behind needed it"
+            outcome = f"{_OUTCOME_DELETED}; only peers that are behind needed it"
         elif table == "entries":
             outcome = self._write_entry(number)
         elif table == "journal":
             # Nor is a line of the journal in memory.
             self._submit_repair(lambda txn: txn.delete("journal", key))
-            outcome = _DELETED
+            outcome = _OUTCOME_DELETED
         elif key == b"clock":
             # The deletion is for a peer that does not know the time, and so stores none.
             self._submit_repair(lambda txn: txn.delete("meta", key))
-            node.store_time(ALWAYS)
-            outcome = _WRITTEN if node.time.group_clock.known_time_ms() else _DELETED
+            node.store_time(STORE_TIME_ALWAYS)
+            outcome = _OUTCOME_REWRITTEN if node.time.group_clock.known_time_ms() else _OUTCOME_DELETED
         else:
             outcome = self._write_meta(key)
         node.trouble(f"log/{table}, record {name}: {error.why}: {outcome}")
 
     def _submit_repair(self, job: Callable[[WriteTxn], object]) -> None:
-        self._node.log.submit(job, self._count_repair, REWRITE)
+        self._node.log.submit(job, self._count_repair, REWRITE_RECORD_STEP)
 
     def _count_repair(self, _: object) -> None:
         self.repaired += 1
@@ -304,7 +305,7 @@ class Scrub:
         During an installation, the log in memory may no longer be that on the disk."""
         state = self._node.core.state
         if index > state.durability.stable or state.installing is not None:
-            return _LEFT
+            return _OUTCOME_NOT_REPAIRED
         (entry,) = state.log.slice(index, index, 0)
 
         def job(txn: WriteTxn) -> None:
@@ -313,7 +314,7 @@ class Scrub:
             append_entries(txn, [entry], append=False)
 
         self._submit_repair(job)
-        return _WRITTEN
+        return _OUTCOME_REWRITTEN
 
     def _write_meta(self, key: bytes) -> str:
         """Write a record of the table meta again, and return the outcome. A compaction or an installation writes the same
@@ -321,7 +322,7 @@ class Scrub:
         node, stamp = self._node, self._stamp
         state, log = node.core.state, node.core.state.log
         if node.maintenance.compacting or state.installing is not None:
-            return _LEFT
+            return _OUTCOME_NOT_REPAIRED
         base, membership = log.base, log.membership_at(log.base.index)
         match key:
             case b"base":
@@ -330,15 +331,15 @@ class Scrub:
                 self._submit_repair(lambda txn: txn.put("meta", key, dumps(state.boot)))
             # A forming peer needs its disk ids. Its next start must see the damage, and refuse (`read_disk_ids`).
             case b"disks" if state.mode is Mode.FORMING:
-                return _LEFT
+                return _OUTCOME_NOT_REPAIRED
             # An intent matters only during an installation, and none is under way. A formed peer needs no disk ids.
             case b"intent" | b"disks":
                 self._submit_repair(lambda txn: txn.delete("meta", key))
-                return _DELETED
-            case _ if key == KEY and stamp is not None:
+                return _OUTCOME_DELETED
+            case _ if key == STAMP_KEY and stamp is not None:
                 self._submit_repair(
                     lambda txn: write_stamp(txn, replace(stamp, version=format_of(log.membership.level)))
                 )
             case _:
-                return _LEFT  # its content is not known here: a later release may have written it
-        return _WRITTEN
+                return _OUTCOME_NOT_REPAIRED  # its content is not known here: a later release may have written it
+        return _OUTCOME_REWRITTEN

@@ -18,7 +18,7 @@ from shardkv.raftlog.messages import AppendReply, HeartbeatReply, RequestVote, S
 from shardkv.raftlog.state import Candidate, CoreState, Effects, Leader, Progress, SendMode, quorum_value
 from shardkv.raftlog.types import Entry, LogId, PeerId, RaftRole
 
-ALL_BYTES = 1 << 62
+NO_BYTE_LIMIT = 1 << 62
 
 
 class InvariantBroken(AssertionError):
@@ -227,7 +227,7 @@ def capture_core(core: RaftCore) -> CoreCapture:
         save.ticket if save is not None else 0,
         log.base,
         last,
-        log.slice(state.commit + 1, last.index, ALL_BYTES) if leads and state.commit < last.index else (),
+        log.slice(state.commit + 1, last.index, NO_BYTE_LIMIT) if leads and state.commit < last.index else (),
         *_capture_read_rounds(state),
     )
 
@@ -429,7 +429,7 @@ class GroupWitness:
         if state.commit <= seen:
             return
         # A snapshot or a compaction may have moved the base beyond `seen`.
-        for entry in state.log.slice(max(seen, state.log.base.index) + 1, state.commit, ALL_BYTES):
+        for entry in state.log.slice(max(seen, state.log.base.index) + 1, state.commit, NO_BYTE_LIMIT):
             known = self.committed.setdefault(entry.index, entry)
             if known != entry:
                 raise _invariant_error(core, f"two committed entries at one index: {entry.id} and {known.id}")
@@ -449,11 +449,11 @@ class GroupWitness:
         if count != self._went_back.get(state.me) and state.me not in self.put_back:
             raise _invariant_error(core, "it believes that it went back in time, but nobody has put it back")
         self._went_back[state.me] = count
-        owed = self.put_back.get(state.me)
+        acknowledged = self.put_back.get(state.me)
         # In a group of two the peer may go on voting, because each majority includes the other one.
         spare = min(len(state.membership.voters), self._voters[1]) > 2  # the group may have shrunk since the copy
-        if owed is not None and spare and state.electable and state.stable_id() < owed:
-            raise _invariant_error(core, f"it knows that it went back in time, and may vote without {owed}")
+        if acknowledged is not None and spare and state.electable and state.stable_id() < acknowledged:
+            raise _invariant_error(core, f"it knows that it went back in time, and may vote without {acknowledged}")
 
     def _check_complete(self, core: RaftCore) -> None:
         state = core.state
@@ -476,8 +476,8 @@ class GroupWitness:
         low = max(a.base.index, b.base.index)
         high = min(a.last.index, b.last.index)
         agree = next((i for i in range(high, low, -1) if a.term_at(i) == b.term_at(i)), low)
-        mine = a.slice(low + 1, agree, ALL_BYTES)
-        theirs = b.slice(low + 1, agree, ALL_BYTES)
+        mine = a.slice(low + 1, agree, NO_BYTE_LIMIT)
+        theirs = b.slice(low + 1, agree, NO_BYTE_LIMIT)
         for x, y in zip(mine, theirs, strict=True):
             if x != y:
                 raise _invariant_error(

@@ -33,16 +33,16 @@ LEADERLESS = "has no leader"
 """The peer has known no leader for two seconds. It writes its journal now, and again as soon as it has a leader. So while
 it runs, it still has none unless a later line "follow" or "leader" says so, or its disk has run short of space since."""
 
-PAUSED = "paused for ms: "
+PAUSED_LINE_PREFIX = "paused for ms: "
 """A leader did not run for so long that a follower may have timed out. The name ends with how late its heartbeat was."""
 
-COMPACTED = "compacted up to "
+COMPACTED_LINE_PREFIX = "compacted up to "
 """The log was compacted. The name ends with the index of the last entry that was removed."""
 
-COMPACTED_OFTEN = "compacted repeatedly, now up to "
-"""As `COMPACTED`, but the line also stands for earlier compactions since the line before it."""
+REPEATED_COMPACTION_PREFIX = "compacted repeatedly, now up to "
+"""As `COMPACTED_LINE_PREFIX`, but the line also stands for earlier compactions since the line before it."""
 
-ASKED = "asked by "
+REQUEST_LINE_PREFIX = "asked by "
 """A leader received a request for a change. The rest of the name says in words who asked, and for what."""
 
 # In the following names, each {} stands for a number.
@@ -50,19 +50,19 @@ ASKED = "asked by "
 LAST_HEARTBEAT = "last heartbeat was sent at ms: {}"
 """The line's `peer`, the leader of its term, still ran at this time of the group."""
 
-LAST_ANSWER = "disk {} answered the heartbeat sent at ms: {}"
+LAST_HEARTBEAT_ANSWER = "disk {} answered the heartbeat sent at ms: {}"
 """The line's `peer` still ran, on the disk with this incarnation, at this wall time of its leader."""
 
-UNREACHABLE = "could not reach a peer"
+PEER_UNREACHABLE = "could not reach a peer"
 """The connection to the line's `peer` broke, and a new one could not be made."""
 
-DROPPED = "dropped entries {} to {}"
+DROPPED_ENTRIES = "dropped entries {} to {}"
 """The peer has truncated its log, because these entries conflict with its leader's."""
 
-SNAPSHOT_AT = "snapshot reaches entry {}"
+SNAPSHOT_LAST_INDEX = "snapshot reaches entry {}"
 """The last index of the snapshot in the next line "snapshot installed"."""
 
-SNAPSHOT_REPLACES = "snapshot replaces entries {} to {}"
+SNAPSHOT_REPLACED_ENTRIES = "snapshot replaces entries {} to {}"
 """The snapshot in the next line "snapshot installed" replaces these entries, which the peer did not know to be
 committed."""
 

@@ -19,7 +19,7 @@ from typing import Any
 from shardkv.raftlog import features
 from shardkv.raftlog.codec import dumps, loads, pack_membership, unpack_membership
 from shardkv.raftlog.messages import AppendEntries, AppendReply, Heartbeat, HeartbeatReply, SnapshotReply, TransferNow
-from shardkv.raftlog.refusals import NO_MAJORITY
+from shardkv.raftlog.refusals import NO_MAJORITY_WITHOUT_PEER_TEXT
 from shardkv.raftlog.state import (
     LOST_PROBE,
     CoreState,
@@ -332,7 +332,7 @@ def _record_reply(state: CoreState, leader: Leader, progress: Progress, context:
             confirm_reads(state, leader)
 
 
-MEASURED_BYTES = 16 << 10
+MIN_BYTES_TO_MEASURE_LINK = 16 << 10
 """The speed of a link is measured only while more than this many bytes are in flight, because fewer say nothing about it."""
 
 
@@ -343,7 +343,7 @@ def _measure_link_speed(progress: Progress, received: int, now: float) -> None:
     Only the first report of an append's arrival counts. That may be the reply to a heartbeat, which does not wait for the
     follower's disk: a slow disk needs a large window, and must not look like a slow link.
     """
-    if progress.inflight_bytes <= MEASURED_BYTES:
+    if progress.inflight_bytes <= MIN_BYTES_TO_MEASURE_LINK:
         return
     if arrived := [append for append in progress.inflight if progress.timed < append.last <= received]:
         newest = arrived[-1]
@@ -457,7 +457,7 @@ def _is_needed_for_quorum(state: CoreState, peer: PeerId) -> bool:
     voters of the committed membership count too, because a later change may still be truncated.
     """
     members = state.membership
-    if len(members.voters) > 2 or members.level < features.NEEDED_PEERS:
+    if len(members.voters) > 2 or members.level < features.HEARTBEAT_NEEDED_FLAG:
         return False
     return len({peer, *members.voting, *state.committed_membership.voting}) <= 2
 
@@ -474,7 +474,7 @@ def next_heartbeat_round(leader: Leader, now: float) -> int:
     return leader.context
 
 
-WIDE_ROUNDS = 8
+ASK_ALL_PEERS_READ_ROUNDS = 8
 """A read usually asks only a bare majority to confirm the leader. After a read that had to ask all peers in the end, this
 many further rounds ask all peers at once. On a slow or lossy network most reads would have to."""
 
@@ -493,7 +493,7 @@ def send_hedge_heartbeat(state: CoreState, leader: Leader, now: float) -> None:
     if read_late or append_late:
         state.mark("read hedged" if read_late else "append asked for")
         if read_late:
-            leader.wide_rounds = WIDE_ROUNDS
+            leader.wide_rounds = ASK_ALL_PEERS_READ_ROUNDS
         broadcast(state, leader, now)
 
 
@@ -627,7 +627,7 @@ def best_successor(state: CoreState, leader: Leader, within_s: float) -> PeerId 
     return peer if -most > state.durability.stable else None
 
 
-TRANSFER_PAUSE = 5
+HANDOVER_RETRY_ELECTION_TIMEOUTS = 5
 """After a failed handover, a leader that is short of space waits this many times `election_max_s` before it tries again."""
 
 
@@ -637,7 +637,10 @@ def hand_over_for_space(state: CoreState, leader: Leader, now: float) -> None:
     before it tries again."""
     if not state.no_space or _quorum_lacks_space(state, leader):
         return
-    if leader.transfer_to is not None or now < leader.transfer_until + TRANSFER_PAUSE * state.config.election_max_s:
+    if (
+        leader.transfer_to is not None
+        or now < leader.transfer_until + HANDOVER_RETRY_ELECTION_TIMEOUTS * state.config.election_max_s
+    ):
         return
     since = now - 2 * state.config.heartbeat_s
     others = [
@@ -723,7 +726,10 @@ def replacement_refusal(state: CoreState, leader: Leader, peer: PeerId, incarnat
         return f"peer {peer} leads: it has not lost its disk"
     # The lost disk may have voted. Only an entry that a majority commits without it makes that harmless.
     if len(membership.voters) - 1 < membership.quorum:
-        return f"a group of {len(membership.voters)} has {NO_MAJORITY} {peer}: it cannot replace this peer safely"
+        return (
+            f"a group of {len(membership.voters)} has {NO_MAJORITY_WITHOUT_PEER_TEXT} {peer}: "
+            "it cannot replace this peer safely"
+        )
     # Peers shut the old disk out by its lower incarnation.
     if incarnation <= known:
         return f"incarnation {incarnation} is not above {known}, the present one of peer {peer}"

@@ -8,7 +8,7 @@ higher one. `shardkv.raftlog.features` says what each level has added.
 **The rule**: at level N a peer stores and sends nothing that the first program of level N cannot read, and applies
 everything as that program does. So a new command, a new stored field and a new result each need a new level.
 
-A program *offers* all levels up to its `LEVEL`. One that does not offer the level of its group is kept out:
+A program *offers* all levels up to its `HIGHEST_LEVEL`. One that does not offer the level of its group is kept out:
 
 * The stamp of a database rises in the transaction that first stores something of the new level
   (`shardkv.raftlog.storage`). An older program does not open it.
@@ -24,11 +24,11 @@ from typing import Protocol
 
 import trio
 
-from shardkv.raftlog.membership import POLL_S
+from shardkv.raftlog.membership import COMMIT_POLL_S
 from shardkv.raftlog.node import Node
-from shardkv.raftlog.types import FIRST_LEVEL, LEVEL, PeerId
+from shardkv.raftlog.types import FIRST_LEVEL, HIGHEST_LEVEL, PeerId
 
-RAISE_S = 5.0
+RAISE_LEVEL_TIMEOUT_S = 5.0
 """How long a leader tries to raise the level of its group."""
 
 
@@ -56,8 +56,8 @@ class Level(Protocol):
 
 def check_offered(level: int) -> None:
     """Raise `NotRaised` unless this program offers the level."""
-    if not FIRST_LEVEL <= level <= LEVEL:
-        raise NotRaised(f"this peer offers levels up to {LEVEL}, not {level}", later=False)
+    if not FIRST_LEVEL <= level <= HIGHEST_LEVEL:
+        raise NotRaised(f"this peer offers levels up to {HIGHEST_LEVEL}, not {level}", later=False)
 
 
 class GroupLevel:
@@ -78,15 +78,15 @@ class GroupLevel:
     async def raise_to(self, level: int) -> None:
         """See `Level`. Only the leader can raise it."""
         check_offered(level)
-        with trio.move_on_after(RAISE_S):
+        with trio.move_on_after(RAISE_LEVEL_TIMEOUT_S):
             while self.committed() < level:
                 if not self._node.is_leader():
                     raise NotRaised("this peer does not lead", later=True)
                 if self._members_offer(level):
                     self._node.propose_level(level)
-                await trio.sleep(POLL_S)
+                await trio.sleep(COMMIT_POLL_S)
             return
-        raise NotRaised(f"no majority has accepted level {level} within {RAISE_S:g} s", later=True)
+        raise NotRaised(f"no majority has accepted level {level} within {RAISE_LEVEL_TIMEOUT_S:g} s", later=True)
 
     def _members_offer(self, level: int) -> bool:
         """Return whether a majority is known to offer the level. Raises `NotRaised` if a member is known not to."""

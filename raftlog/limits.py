@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-FLUSH_BYTES = 4 << 20
+FLUSH_THRESHOLD_BYTES = 4 << 20
 """A flush starts when the effects in memory take more than this."""
 
 
@@ -34,7 +34,7 @@ class NodeLimits:
     """The most entries that one turn reads from the disk for a follower."""
     behind_read_bytes: int = 256 << 10
     """The most bytes of entries that one turn reads from the disk for a follower. One entry is always read."""
-    flush_bytes: int = FLUSH_BYTES
+    flush_bytes: int = FLUSH_THRESHOLD_BYTES
     """A flush starts when the effects in memory take more than this."""
     pending_bytes: int = 32 << 20
     """While the unflushed effects in memory take more than this, nothing is proposed or applied. At least

@@ -12,7 +12,7 @@ from bisect import bisect_left
 from collections.abc import Sequence
 
 from shardkv.raftlog.codec import loads, unpack_membership
-from shardkv.raftlog.types import ZERO, Entry, EntryKind, LogId, Membership
+from shardkv.raftlog.types import ZERO_LOG_ID, Entry, EntryKind, LogId, Membership
 
 
 class LogView:
@@ -94,7 +94,11 @@ class LogView:
         at = bisect_left(self._entries, term + 1, 0, end, key=lambda e: e.id.term) - 1
         if at >= 0 and self._entries[at].id.term == term:
             return self._entries[at].id.index
-        return self.base.index if self.base.term == term and self.base != ZERO and below >= self.base.index else None
+        return (
+            self.base.index
+            if self.base.term == term and self.base != ZERO_LOG_ID and below >= self.base.index
+            else None
+        )
 
     # --- changing ------------------------------------------------------------------------------------------------
 

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from enum import IntEnum
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
 
-from shardkv.raftlog.codec import CodecError, array, dumps, loads, shown
+from shardkv.raftlog.codec import CodecError, array, dumps, loads, short_repr
 from shardkv.raftlog.types import LogId, PeerId
 from shardkv.store.engine import ReadTxn, WriteTxn
 
@@ -29,8 +29,8 @@ else:
 
 T = TypeVar("T")
 
-_NUMBERS = 1 << 64
-_TOKEN_BYTES_MAX = 8
+_UINT64_LIMIT = 1 << 64
+_MAX_TOKEN_ID_BYTES = 8
 
 
 class _NumbersAndCommand(NamedTuple):
@@ -72,8 +72,8 @@ def decode_operations(data: bytes) -> list[Operation]:
     for item in array(loads(data)):
         if type(item) is list and len(item) == 6:
             token = item.pop()
-            if type(token) is not bytes or len(token) > _TOKEN_BYTES_MAX:
-                raise CodecError(f"not the id of a token: {shown(token)}")
+            if type(token) is not bytes or len(token) > _MAX_TOKEN_ID_BYTES:
+                raise CodecError(f"not the id of a token: {short_repr(token)}")
             operation = operation_of(item)
             operation.token = token
         else:
@@ -87,11 +87,11 @@ def operation_of(item: Any) -> Operation:
     client, seq, acked_below, as_of, command = item if type(item) is list and len(item) == 5 else array(item, 5)
     if (
         type(client) is type(seq) is type(acked_below) is type(as_of) is int
-        and 0 <= client | seq | acked_below | as_of < _NUMBERS
+        and 0 <= client | seq | acked_below | as_of < _UINT64_LIMIT
         and type(command) is bytes
     ):
         return tuple.__new__(Operation, item)  # in half the time of the constructor
-    raise CodecError(f"no operation: {shown(item)}")
+    raise CodecError(f"no operation: {short_repr(item)}")
 
 
 class _PositionAndTime(NamedTuple):

@@ -20,10 +20,10 @@ from typing import Any, NamedTuple, Protocol
 import trio
 
 from shardkv.raftlog.core import RaftCore
-from shardkv.raftlog.journal_lines import COMPACTED
+from shardkv.raftlog.journal_lines import COMPACTED_LINE_PREFIX
 from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.observer import Observer
-from shardkv.raftlog.rsm import FLUSH, Rsm
+from shardkv.raftlog.rsm import FLUSH_STEP, Rsm
 from shardkv.raftlog.storage import (
     JournalRecord,
     write_compaction,
@@ -31,9 +31,9 @@ from shardkv.raftlog.storage import (
 from shardkv.store.engine import CorruptRecord, Writer
 from shardkv.store.failpoints import durable_step
 
-COMPACT = durable_step("compact", "old entries are removed from the log")
+COMPACT_LOG_STEP = durable_step("compact", "old entries are removed from the log")
 
-BACKGROUND_S = 0.05
+BACKGROUND_STEP_INTERVAL_S = 0.05
 """Two steps of the state machine's background work are this many seconds apart, because each step is a synced commit."""
 
 
@@ -121,7 +121,7 @@ class Maintenance:
             if rsm.flushing is None and not rsm.writer.missing_bytes():
                 rsm.background_step()
             self._flush()
-            self.due = now + (BACKGROUND_S if rsm.background_due else limits.flush_idle_s)
+            self.due = now + (BACKGROUND_STEP_INTERVAL_S if rsm.background_due else limits.flush_idle_s)
 
     def _flush(self, on_done: Callable[[], Any] = lambda: None) -> bool:
         """Start a flush, and return whether it has started. When it is done, compact the log and call `on_done`."""
@@ -132,7 +132,7 @@ class Maintenance:
 
         def done() -> None:
             if self.observer is not None:
-                self.observer.committed(FLUSH)
+                self.observer.committed(FLUSH_STEP)
             self.compact()
             self._node.wake()
             on_done()
@@ -224,13 +224,13 @@ class Maintenance:
             if node.core.state.log.base.index < base.index:
                 node.core.compacted(base, first)
             if self.observer is not None:
-                self.observer.committed(COMPACT)
+                self.observer.committed(COMPACT_LOG_STEP)
             self.compact()  # a flush may have ended meanwhile, and an idle group has no later one
             node.wake()
 
         journal = self._journal_of_compaction(index) if index > log.base.index else []
         job = partial(write_compaction, base=base, membership=membership, first=first, journal=journal)
-        node.log.submit(job, compacted, COMPACT)
+        node.log.submit(job, compacted, COMPACT_LOG_STEP)
 
     def _journal_of_compaction(self, index: int) -> list[JournalRecord]:
         """Return the journal lines that a compaction up to `index` writes: the waiting ones, and then its own.
@@ -239,8 +239,8 @@ class Maintenance:
         empty, and all lines are written later, with the term and vote.
         """
         if self._node.core.state.durability.hard_durable:
-            return self._node.journal_with(f"{COMPACTED}{index}")
-        self._node.note(f"{COMPACTED}{index}")
+            return self._node.journal_with(f"{COMPACTED_LINE_PREFIX}{index}")
+        self._node.note(f"{COMPACTED_LINE_PREFIX}{index}")
         return []
 
     def _keep_from(self, index: int) -> int:

@@ -12,15 +12,15 @@ from collections.abc import Callable
 import trio
 
 from shardkv.raftlog import leadership, member_rules
-from shardkv.raftlog.membership import POLL_S
+from shardkv.raftlog.membership import COMMIT_POLL_S
 from shardkv.raftlog.node import Node
 from shardkv.raftlog.state import Leader
-from shardkv.raftlog.types import GIVEN_UP, Addition, LogId, Member, PeerId, ReplacementRefused
+from shardkv.raftlog.types import ABANDONED_DISK_ID, Addition, LogId, Member, PeerId, ReplacementRefused
 
-CHANGE_S = 5.0
+MEMBER_CHANGE_STEP_TIMEOUT_S = 5.0
 """How long a leader waits for each step of adding or removing a member."""
 
-NOT_LEADING = ReplacementRefused("this peer does not lead, or its group has not answered: ask the leader")
+NOT_LEADER_REFUSAL = ReplacementRefused("this peer does not lead, or its group has not answered: ask the leader")
 
 
 async def add_member(node: Node, new: Member, asked: Addition | None = None) -> LogId | ReplacementRefused:
@@ -28,11 +28,11 @@ async def add_member(node: Node, new: Member, asked: Addition | None = None) -> 
     voter when it has caught up."""
     state, leader = node.core.state, await _wait_for_ready_leader(node)
     if leader is None:
-        return NOT_LEADING
+        return NOT_LEADER_REFUSAL
     at = node.change_members(lambda time_ms, now: member_rules.add_learner(state, leader, new, time_ms, now, asked))
     added = state.membership.addition_of(new.id)
     at = await _wait_for_commit(node, leader, at)
-    if isinstance(at, LogId) and asked and asked.disk and added and added.disk == GIVEN_UP:
+    if isinstance(at, LogId) and asked and asked.disk and added and added.disk == ABANDONED_DISK_ID:
         return await add_member(node, new, asked)
     return at
 
@@ -42,7 +42,7 @@ async def remove_member(node: Node, peer: PeerId) -> LogId | ReplacementRefused:
     If `peer` is this leader itself, it hands over and refuses, so the next leader must be asked."""
     state, leader = node.core.state, await _wait_for_ready_leader(node)
     if leader is None:
-        return NOT_LEADING
+        return NOT_LEADER_REFUSAL
     members, context = state.membership, leader.context
     if members.has_removed(peer):
         return state.log.id_at(state.commit)
@@ -55,12 +55,12 @@ async def remove_member(node: Node, peer: PeerId) -> LogId | ReplacementRefused:
     node.leader()  # an idle group sends heartbeats again
     await _wait_while_leading(node, leader, lambda: not lacking(), 3 * state.config.election_max_s)
     if state.role is not leader or state.membership != members:
-        return member_rules.NOT_NOW
+        return member_rules.CHANGE_IN_PROGRESS_REFUSAL
     if why := lacking():
         return ReplacementRefused(why, later=False)
     if peer == state.me:
         await node.hand_over()
-        return NOT_LEADING
+        return NOT_LEADER_REFUSAL
     at = node.change_members(lambda time_ms, now: member_rules.remove(state, leader, peer, time_ms, now))
     return await _wait_for_commit(node, leader, at)
 
@@ -79,14 +79,16 @@ async def _wait_for_ready_leader(node: Node) -> Leader | None:
         return leadership.may_change_membership(state, leader) and member_rules.is_confirmed(state, leader, context)
 
     node.leader()  # an idle group sends heartbeats again
-    return leader if await _wait_while_leading(node, leader, ready, CHANGE_S) else None
+    return leader if await _wait_while_leading(node, leader, ready, MEMBER_CHANGE_STEP_TIMEOUT_S) else None
 
 
 async def _wait_for_commit(node: Node, leader: Leader, at: LogId | ReplacementRefused) -> LogId | ReplacementRefused:
     if isinstance(at, ReplacementRefused):
         return at
-    done = await _wait_while_leading(node, leader, lambda: node.core.state.commit >= at.index, CHANGE_S)
-    return at if done else NOT_LEADING
+    done = await _wait_while_leading(
+        node, leader, lambda: node.core.state.commit >= at.index, MEMBER_CHANGE_STEP_TIMEOUT_S
+    )
+    return at if done else NOT_LEADER_REFUSAL
 
 
 async def _wait_while_leading(node: Node, leader: Leader, holds: Callable[[], bool], limit_s: float) -> bool:
@@ -96,5 +98,5 @@ async def _wait_while_leading(node: Node, leader: Leader, holds: Callable[[], bo
         while node.core.state.role is leader:
             if holds():
                 return True
-            await trio.sleep(POLL_S)
+            await trio.sleep(COMMIT_POLL_S)
     return False

@@ -5,10 +5,10 @@ its own term are committed. So a majority of one membership and a majority of th
 
 * **A new peer is a learner first.** Its disk is made after that entry is committed, and recovers up to it. The leader
   makes it a voter when it has caught up.
-* **One member, one disk** (from `features.RECORDED_REQUESTS` on). Each disk of a learner is admitted by an entry that
+* **One member, one disk** (from `features.STORED_ADMIN_REQUESTS` on). Each disk of a learner is admitted by an entry that
   raises its incarnation, which shuts out the earlier disks. The request names the incarnation that it replaces, so a
   late copy of an old request changes nothing. It also names the disk, so a repeat gets the same answer at any leader.
-  An earlier disk is first marked `GIVEN_UP`, which bars its promotion. Otherwise the next leader could promote it,
+  An earlier disk is first marked `ABANDONED_DISK_ID`, which bars its promotion. Otherwise the next leader could promote it,
   while a peer that holds the uncommitted admission rejects it, and a running majority could be unable to elect a
   leader.
 * **A number is used once.** `Membership.next_id` only grows. So a peer can tell a member that it has not heard of yet
@@ -30,15 +30,24 @@ from __future__ import annotations
 from dataclasses import replace
 
 from shardkv.raftlog import features, leadership
-from shardkv.raftlog.refusals import NEEDS_UPGRADE, TOO_FEW
+from shardkv.raftlog.refusals import NEEDS_UPGRADE_TEXT, NO_MAJORITY_TEXT
 from shardkv.raftlog.state import CoreState, Leader, Progress
-from shardkv.raftlog.types import GIVEN_UP, MAX_VOTERS, Addition, LogId, Member, Membership, PeerId, ReplacementRefused
+from shardkv.raftlog.types import (
+    ABANDONED_DISK_ID,
+    MAX_VOTERS,
+    Addition,
+    LogId,
+    Member,
+    Membership,
+    PeerId,
+    ReplacementRefused,
+)
 
-NOT_NOW = ReplacementRefused("the leader or the membership has just changed: try again in a moment")
-NEEDS_NEWER = "the group admits each disk of this learner separately: use a newer program"
+CHANGE_IN_PROGRESS_REFUSAL = ReplacementRefused("the leader or the membership has just changed: try again in a moment")
+NEEDS_NEWER_PROGRAM_TEXT = "the group admits each disk of this learner separately: use a newer program"
 
 
-def is_stranger(state: CoreState, first: Membership, peer: PeerId, incarnation: int) -> bool:
+def is_from_another_group(state: CoreState, first: Membership, peer: PeerId, incarnation: int) -> bool:
     """Return whether `peer`, with this `incarnation`, belongs to a different group with the same name. Until this peer
     has a log, it judges by the membership `first`."""
     agreed = state.committed_membership if state.committed_membership.voters else first
@@ -66,20 +75,20 @@ def add_learner(
     """Append a membership with this learner, or with a new disk of it if `asked` names one. Returns the position up to
     which its disk must recover. What an earlier disk has acknowledged is before that, and so makes nobody a voter.
 
-    If the call only marks an earlier disk as `GIVEN_UP`, call it again when that entry is committed.
+    If the call only marks an earlier disk as `ABANDONED_DISK_ID`, call it again when that entry is committed.
 
     Without `asked`, or below the level that records it, each disk gets the same incarnation.
     """
     members = state.membership
     # The rule of this module: the last change and an entry of this term must be committed.
     if not leadership.may_change_membership(state, leader):
-        return NOT_NOW
+        return CHANGE_IN_PROGRESS_REFUSAL
     recorded = members.addition_of(new.id)
-    if members.level < features.RECORDED_REQUESTS or asked is None:
+    if members.level < features.STORED_ADMIN_REQUESTS or asked is None:
         if why := _addition_refusal(members, new):
             return ReplacementRefused(why, later=False)
         if recorded:  # this way would give a second disk the same incarnation
-            return ReplacementRefused(NEEDS_NEWER, later=False)
+            return ReplacementRefused(NEEDS_NEWER_PROGRAM_TEXT, later=False)
         after = replace(members, learners=(new,))
     else:
         # An addition has two steps: the request is recorded, with 0 for `disk`, and then a disk is admitted.
@@ -125,22 +134,24 @@ def _members_with_new_disk(members: Membership, old: Member, asked: Addition) ->
     if members.learners != (old,):
         return f"peer {old.id} does not have incarnation {old.incarnation}: another disk was admitted"
     # An earlier disk must be given up first, in an entry of its own. A learner without a record may have one.
-    is_free = recorded is not None and recorded.disk in (0, GIVEN_UP)
-    return _members_with_addition(members, old, (recorded or asked)._replace(disk=asked.disk if is_free else GIVEN_UP))
+    is_free = recorded is not None and recorded.disk in (0, ABANDONED_DISK_ID)
+    return _members_with_addition(
+        members, old, (recorded or asked)._replace(disk=asked.disk if is_free else ABANDONED_DISK_ID)
+    )
 
 
 def _members_with_addition(members: Membership, old: Member, record: Addition) -> Membership:
     # Giving a disk up only bars its promotion. The next entry shuts it out.
-    learner = old if record.disk == GIVEN_UP else Member(old.id, old.incarnation + 1)
+    learner = old if record.disk == ABANDONED_DISK_ID else Member(old.id, old.incarnation + 1)
     additions = (*(one for one in members.additions if one.id != old.id), record)
     return replace(members, learners=(learner,), additions=additions)
 
 
-def admitted(members: Membership, asked: Addition) -> int | None:
+def admitted_incarnation(members: Membership, asked: Addition) -> int | None:
     """Return the incarnation under which `add_learner` has admitted the disk that `asked` names, or None if a later
     change has superseded it."""
     recorded = members.addition_of(asked.id)
-    holds = members.level < features.RECORDED_REQUESTS or (recorded is not None and recorded.disk == asked.disk)
+    holds = members.level < features.STORED_ADMIN_REQUESTS or (recorded is not None and recorded.disk == asked.disk)
     return dict(members.learners).get(asked.id) if holds else None
 
 
@@ -154,7 +165,7 @@ def format_already_added(peer: PeerId, address: str) -> str:
 
 def _addition_refusal(members: Membership, new: Member) -> str:
     if members.level < features.MEMBER_CHANGES:
-        return NEEDS_UPGRADE
+        return NEEDS_UPGRADE_TEXT
     # It is the learner already, so the request is a repeat.
     if members.learners == (new,):
         return ""
@@ -180,7 +191,9 @@ def promote(state: CoreState, leader: Leader, now: float) -> None:
     ready = _has_caught_up(state, leader.progress[new.id], now) and len(members.voters) < MAX_VOTERS
     if ready and leadership.may_change_membership(state, leader):
         promoted = replace(members, voters=tuple(sorted((*members.voters, new))), learners=tuple(others))
-        if (added := members.addition_of(new.id)) and added.disk == GIVEN_UP:  # or it would stay a learner forever
+        if (
+            added := members.addition_of(new.id)
+        ) and added.disk == ABANDONED_DISK_ID:  # or it would stay a learner forever
             _propose_membership(state, leader, _members_with_addition(members, new, added._replace(disk=0)), 0, now)
         elif isinstance(_propose_membership(state, leader, promoted, 0, now), LogId):
             state.mark("learner promoted")
@@ -205,7 +218,7 @@ def _has_caught_up(state: CoreState, progress: Progress, now: float) -> bool:
 def removal_refusal(members: Membership, peer: PeerId) -> str:
     """Return why `peer` cannot be removed, regardless of which peers are running, or "" if it can."""
     if members.level < features.MEMBER_CHANGES:
-        return NEEDS_UPGRADE
+        return NEEDS_UPGRADE_TEXT
     if peer >= members.next_id:
         return f"this group has never had a peer {peer}"
     return f"peer {peer} is the only voter of its group: add another one first" if members.voting == (peer,) else ""
@@ -220,7 +233,7 @@ def quorum_loss_refusal(state: CoreState, leader: Leader, peer: PeerId, context:
         return ""
     return (
         f"without peer {peer}, only {len(staying) - len(silent)} of {len(staying)} voters would work, which is "
-        f"{TOO_FEW}: first start or remove peer {', '.join(map(str, silent))}"
+        f"{NO_MAJORITY_TEXT}: first start or remove peer {', '.join(map(str, silent))}"
     )
 
 
@@ -230,7 +243,7 @@ def remove(state: CoreState, leader: Leader, peer: PeerId, time_ms: int, now: fl
     assert peer != state.me, "a leader hands over before it is removed"
     members = state.membership
     if not leadership.may_change_membership(state, leader):
-        return NOT_NOW
+        return CHANGE_IN_PROGRESS_REFUSAL
     voters, learners = (tuple(m for m in some if m.id != peer) for some in (members.voters, members.learners))
     outcome = _propose_membership(state, leader, replace(members, voters=voters, learners=learners), time_ms, now)
     leadership.confirm_reads(state, leader)  # they may have waited only for this peer

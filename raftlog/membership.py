@@ -65,10 +65,17 @@ import trio
 from shardkv.raftlog.codec import MAX_INT, CodecError, array, dumps, loads_stored
 from shardkv.raftlog.net.base import CallFailed
 from shardkv.raftlog.node import Node
-from shardkv.raftlog.refusals import NO_MAJORITY
+from shardkv.raftlog.refusals import NO_MAJORITY_WITHOUT_PEER_TEXT
 from shardkv.raftlog.state import CoreState, Leader
-from shardkv.raftlog.storage import EMPTY, CorruptLog, append_entries, bootstrap_entry, write_base, write_hard
-from shardkv.raftlog.types import ZERO, HardState, LogId, Membership, Mode, PeerId, ReplacementRefused
+from shardkv.raftlog.storage import (
+    EMPTY_MEMBERSHIP,
+    CorruptLog,
+    append_entries,
+    bootstrap_entry,
+    write_base,
+    write_hard,
+)
+from shardkv.raftlog.types import ZERO_LOG_ID, HardState, LogId, Membership, Mode, PeerId, ReplacementRefused
 from shardkv.store.engine import CorruptRecord, ReadTxn, StoreError, WriteTxn
 from shardkv.store.failpoints import durable_step
 
@@ -112,7 +119,7 @@ def _unpack_ids(value: Any) -> dict[PeerId, int]:
 # --- a new group: the disk -------------------------------------------------------------------------------------------
 
 
-KEY = b"disks"
+DISK_IDS_KEY = b"disks"
 """The record in the table meta of log/: [[peer, disk id], ...], of this peer alone or of all members."""
 
 
@@ -120,7 +127,7 @@ def fill_log_forming(txn: WriteTxn, membership: Membership, me: PeerId, disk_id:
     """Fill log/ of a peer that `serve --new` creates. `disk_id` is random."""
     mode = Mode.VOTER if membership.peers == (me,) else Mode.FORMING
     write_hard(txn, HardState(term=1, vote=None, commit=1, mode=mode))
-    write_base(txn, ZERO, EMPTY)
+    write_base(txn, ZERO_LOG_ID, EMPTY_MEMBERSHIP)
     txn.put("meta", b"boot", dumps(0))
     append_entries(txn, [bootstrap_entry(membership)])
     write_disk_ids(txn, {me: disk_id})
@@ -128,14 +135,14 @@ def fill_log_forming(txn: WriteTxn, membership: Membership, me: PeerId, disk_id:
 
 def write_disk_ids(txn: WriteTxn, ids: Mapping[PeerId, int]) -> None:
     """Store the disk ids."""
-    txn.put("meta", KEY, dumps(_pack_ids(ids)))
+    txn.put("meta", DISK_IDS_KEY, dumps(_pack_ids(ids)))
 
 
 def read_disk_ids(txn: ReadTxn, mode: Mode) -> DiskIds:
     """Read the disk ids of a peer in this mode. Raises `CorruptLog` if a forming peer cannot read them; other peers
     do not need them."""
     try:
-        payload = txn.get("meta", KEY)
+        payload = txn.get("meta", DISK_IDS_KEY)
         ids = {} if payload is None else _unpack_ids(loads_stored(payload))
     except (CorruptRecord, CodecError) as error:
         if mode is Mode.FORMING:
@@ -178,13 +185,13 @@ def refuse_if_outgrown(state: CoreState, disk_ids: DiskIds, caller: PeerId) -> N
         raise DiskWasLost(f"its group has a peer {caller}, which this disk has never added")
 
 
-LIST = durable_step("form", "the disk ids of a new group are stored")
+STORE_DISK_IDS_STEP = durable_step("form", "the disk ids of a new group are stored")
 
-ASK_AGAIN_S = 0.2
+FORMATION_RETRY_S = 0.2
 """The pause before a forming peer asks the other members for their disk ids again, if the last round changed
 nothing."""
 
-ANSWER_S = 1.0
+FORMATION_REPLY_TIMEOUT_S = 1.0
 """How long a member may take to answer."""
 
 
@@ -213,12 +220,12 @@ class Formation:
             if disk_ids.formed:
                 self._node.formed()
             if disk_ids == self.disk_ids:
-                await trio.sleep(ASK_AGAIN_S)
+                await trio.sleep(FORMATION_RETRY_S)
             self.disk_ids = disk_ids
 
     async def _save(self, ids: Mapping[PeerId, int]) -> None:
         saved = trio.Event()
-        self._node.log.submit(lambda txn: write_disk_ids(txn, ids), lambda _: saved.set(), LIST)
+        self._node.log.submit(lambda txn: write_disk_ids(txn, ids), lambda _: saved.set(), STORE_DISK_IDS_STEP)
         await saved.wait()
 
     async def _poll_members(self, others: Sequence[PeerId]) -> dict[PeerId, DiskIds]:
@@ -242,7 +249,7 @@ class Formation:
 # --- a lost disk -----------------------------------------------------------------------------------------------------
 
 
-POLL_S = 0.01
+COMMIT_POLL_S = 0.01
 """How often a leader checks whether a change of its membership is committed."""
 
 
@@ -265,6 +272,6 @@ async def admit_replacement(node: Node, peer: PeerId, incarnation: int, limit_s:
         while isinstance(state.role, Leader) and state.term == at.term:
             if state.commit >= at.index:
                 return at
-            await trio.sleep(POLL_S)
+            await trio.sleep(COMMIT_POLL_S)
         return ReplacementRefused("this peer no longer leads: ask the new leader")
-    return ReplacementRefused(f"{NO_MAJORITY} {peer} has accepted it within {limit_s:g} s")
+    return ReplacementRefused(f"{NO_MAJORITY_WITHOUT_PEER_TEXT} {peer} has accepted it within {limit_s:g} s")

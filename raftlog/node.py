@@ -13,7 +13,7 @@ passes only when all waiting messages are processed. Otherwise a pause of this p
 
 A leader applies and replies before it commits new entries, because clients wait for that. A follower commits first, because
 the leader waits for its acknowledgement. While small entries follow each other, it applies several at once
-(`GATHER_BYTES`).
+(`FOLLOWER_APPLY_BATCH_BYTES`).
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ import trio
 from shardkv.raftlog import features
 from shardkv.raftlog.backlog import Backlog
 from shardkv.raftlog.core import RaftCore
-from shardkv.raftlog.group_clock import ALWAYS, WITH_A_COMMIT
+from shardkv.raftlog.group_clock import STORE_TIME_ALWAYS, STORE_TIME_WITH_OTHER_COMMIT
 from shardkv.raftlog.integrity import NodeComparison
 from shardkv.raftlog.leadership import ProposalRefusal
 from shardkv.raftlog.limits import NodeLimits
@@ -57,9 +57,9 @@ from shardkv.raftlog.node_snapshots import NodeSnapshots
 from shardkv.raftlog.node_time import NodeTime
 from shardkv.raftlog.observer import Observer
 from shardkv.raftlog.reads import NodeReads
-from shardkv.raftlog.rollback import FORKED
+from shardkv.raftlog.rollback import FORKED_JOURNAL_LINE
 from shardkv.raftlog.rsm import Rsm
-from shardkv.raftlog.state import NOTHING, Effects, EntriesWanted, JournalEvent, Leader, Save
+from shardkv.raftlog.state import NO_EFFECTS, Effects, EntriesWanted, JournalEvent, Leader, Save
 from shardkv.raftlog.storage import (
     CorruptLog,
     JournalRecord,
@@ -73,8 +73,8 @@ from shardkv.raftlog.storage import (
 from shardkv.raftlog.submissions import Submitted, in_batches, submitted_size
 from shardkv.raftlog.timed_event import TimedEvent
 from shardkv.raftlog.types import (
-    LEVEL,
-    ZERO,
+    HIGHEST_LEVEL,
+    ZERO_LOG_ID,
     LogId,
     Membership,
     Mode,
@@ -85,7 +85,7 @@ from shardkv.raftlog.types import (
     Shortage,
 )
 from shardkv.store.engine import CorruptRecord, ReadTxn, StoreError, Writer, WriteTxn
-from shardkv.store.failpoints import UNNAMED, durable_step
+from shardkv.store.failpoints import UNNAMED_WRITE_STEP, durable_step
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,22 +116,22 @@ class NodeStatus:
     boot: int
 
 
-REPEATS_FROM_ENTRIES = 16
+DEDUPLICATE_FROM_ENTRIES = 16
 """While at least this many proposed entries wait to be applied, a leader checks whether a new operation is a client's retry
 of a waiting one. A group that keeps up saves that work."""
 
-PASS_ON_AGAIN_S = 60.0
+SLOW_STATE_HANDOVER_PAUSE_S = 60.0
 """A leader that has handed over because writing its state/ is slow does not do so again for this many seconds."""
 
-GATHER_BYTES, GATHER_S = 8 << 10, 0.1
-"""A follower that has just saved entries delays applying committed ones, until they have `GATHER_BYTES` bytes or `GATHER_S`
-seconds have passed. No client waits for them, and an entry that is applied alone, with the processor's caches cold, takes
-several times as long."""
+FOLLOWER_APPLY_BATCH_BYTES, FOLLOWER_APPLY_DELAY_S = 8 << 10, 0.1
+"""A follower that has just saved entries delays applying committed ones, until they have `FOLLOWER_APPLY_BATCH_BYTES`
+bytes or `FOLLOWER_APPLY_DELAY_S` seconds have passed. No client waits for them, and an entry that is applied alone,
+with the processor's caches cold, takes several times as long."""
 
 
 T = TypeVar("T")
-SAVE = durable_step("save", "term, vote and entries")
-LAST = durable_step("last", "the last lines of a stopping peer's journal")
+SAVE_STEP = durable_step("save", "term, vote and entries")
+FINAL_JOURNAL_WRITE_STEP = durable_step("last", "the last lines of a stopping peer's journal")
 
 
 class StorageStalled(StoreError):
@@ -146,7 +146,7 @@ def _check_levels(message: Message) -> None:
     if type(message) is AppendEntries:
         for entry in message.entries:
             check_level(entry)
-    elif type(message) is SnapshotChunk and message.membership.level > LEVEL:
+    elif type(message) is SnapshotChunk and message.membership.level > HIGHEST_LEVEL:
         raise UnknownLevel("the leader's snapshot", message.membership.level)
 
 
@@ -157,14 +157,15 @@ class Node:
     wrong. `fatal(exception)` is called once if the peer must exit. It is allowed to end the process instead of returning.
     """
 
-    _gather_bytes = GATHER_BYTES
+    _gather_bytes = FOLLOWER_APPLY_BATCH_BYTES
     _gather_until: float | None = None
-    """Until when a follower delays applying its committed entries (see `GATHER_BYTES`). None if it delays nothing."""
+    """Until when a follower delays applying its committed entries (see `FOLLOWER_APPLY_BATCH_BYTES`). None if it delays
+    nothing."""
     _has_saved = False
     """Whether the current turn has begun a save."""
     _last_save_s = 0.0
     """How long the last save took."""
-    _passed_on = (0, float("-inf"), 0)
+    _last_slow_handover = (0, float("-inf"), 0)
     """The term, the time and the chosen peer of the last attempt to hand over because of a slow state/."""
     on_fork: Callable[[str], Any] | None = None
     """Called with a description when this peer first sees that its group contradicts its own history, so that writes may be
@@ -197,7 +198,7 @@ class Node:
         self.incarnation = core.state.incarnation = incarnation
         self.clock = clock
         self.wall_ms = wall_ms
-        self.time = NodeTime(self, SAVE)
+        self.time = NodeTime(self, SAVE_STEP)
         self.time_ms, self.store_time = self.time.now_ms, self.time.store
         self.fatal = fatal
         self.limits = limits or NodeLimits()
@@ -369,7 +370,7 @@ class Node:
         elif len(self._submitted) >= self.limits.queue_operations or self._submitted_bytes >= self.limits.queue_bytes:
             done(NotTaken(Shortage.BUSY))
         else:
-            if len(self.rsm.waiters) >= REPEATS_FROM_ENTRIES and (operation.client or idempotent):
+            if len(self.rsm.waiters) >= DEDUPLICATE_FROM_ENTRIES and (operation.client or idempotent):
                 done = self.rsm.repeats.expect(operation, done)
             self._submitted.append((operation, done))
             self._submitted_bytes += submitted_size(operation)
@@ -579,7 +580,7 @@ class Node:
         # A follower saves CPU time by applying several entries at once. A timed turn ends that delay.
         if not timed and self._may_delay_apply():
             # The delay counts from the first entry that waits.
-            self._gather_until = self._gather_until or self.clock() + GATHER_S
+            self._gather_until = self._gather_until or self.clock() + FOLLOWER_APPLY_DELAY_S
         else:
             self._gather_until = None
             while self._backlog.entries and self._apply():
@@ -614,16 +615,16 @@ class Node:
         role = state.role
         if not isinstance(role, Leader) or role.transfer_to is not None:
             return
-        last_term, last_at, last_tried = self._passed_on
+        last_term, last_at, last_tried = self._last_slow_handover
         last_try_failed = last_term == state.term  # a successor would have begun a new term
-        if not last_try_failed and now < last_at + PASS_ON_AGAIN_S:
+        if not last_try_failed and now < last_at + SLOW_STATE_HANDOVER_PAUSE_S:
             return
         # A peer that is short of space could take no writes either.
         if able := [peer for peer in self._successors(role, now) if not role.progress[peer].no_space]:
             after = last_tried if last_try_failed else state.me
             to = min(able, key=lambda peer: (peer <= after, peer))
             state.mark("handed over for a slow state")
-            self._passed_on = (state.term, now, to)
+            self._last_slow_handover = (state.term, now, to)
             self.core.transfer(to, now)
 
     def _successors(self, role: Leader, now: float) -> list[PeerId]:
@@ -633,7 +634,7 @@ class Node:
         return [peer for peer in voters if role.progress[peer].may_lead(now - state.config.election_min_s)]
 
     def _may_delay_apply(self) -> bool:
-        """Return whether this follower may delay applying its committed entries (see `GATHER_BYTES`).
+        """Return whether this follower may delay applying its committed entries (see `FOLLOWER_APPLY_BATCH_BYTES`).
 
         Only a turn that has begun a save may delay. So the next heartbeat, which brings no entries, makes the follower
         apply everything. It would not learn any sooner that the newest entry is committed.
@@ -697,7 +698,7 @@ class Node:
     def _entry_data(self, operations: list[Operation]) -> bytes:
         """Encode operations as one entry's data, for the current level, which may have changed since they were
         submitted."""
-        if self.core.state.membership.level < features.AUTHORS:
+        if self.core.state.membership.level < features.OPERATION_AUTHORS:
             operations = [Operation(*operation) for operation in operations]  # without their tokens
         return encode_operations(operations)
 
@@ -734,7 +735,7 @@ class Node:
         """Carry out the core's effects until there are none. Messages are sent before log/ is committed, because that
         commit may block the event loop (`Writer.commit_inline`)."""
         while True:
-            while (effects := self.core.take_effects()) is not NOTHING:
+            while (effects := self.core.take_effects()) is not NO_EFFECTS:
                 self._carry_out(effects)
             if not self.log.commit_inline():
                 return
@@ -781,7 +782,7 @@ class Node:
 
     def _journal_events(self, events: Sequence[JournalEvent]) -> None:
         self._journal.add(events)
-        if self.on_fork is not None and any(event.name == FORKED for event in events):
+        if self.on_fork is not None and any(event.name == FORKED_JOURNAL_LINE for event in events):
             self.on_fork(self.core.state.forked)
 
     def _write_journal_alone(self) -> None:
@@ -800,20 +801,20 @@ class Node:
         if state.leader is None and not state.electable:
             return
         if journal := self._journal.take_for_own_write():
-            self.log.submit(partial(write_journal, records=journal), lambda _: None, UNNAMED)
+            self.log.submit(partial(write_journal, records=journal), lambda _: None, UNNAMED_WRITE_STEP)
 
     def _save(self, save: Save) -> None:
         self._has_saved = True
         journal = [] if self._stopping else self._journal.take()  # "stop" must stay the last line
         # During a flush the disk is busy, and a save on this thread would stop the event loop for long.
         submit = self.log.submit_inline if self.rsm.flushing is None else self.log.submit
-        stored, boot = self.time.group_clock.take_time_to_store(WITH_A_COMMIT), self.core.state.boot
+        stored, boot = self.time.group_clock.take_time_to_store(STORE_TIME_WITH_OTHER_COMMIT), self.core.state.boot
 
         def job(txn: WriteTxn) -> None:
             write_save(txn, save, journal)
             write_clock(txn, stored, boot)
 
-        submit(job, lambda _: self._saved(save.ticket), SAVE)
+        submit(job, lambda _: self._saved(save.ticket), SAVE_STEP)
 
     def _saved(self, ticket: int) -> None:
         now = self.clock()
@@ -822,7 +823,7 @@ class Node:
             self._last_save_s = now - began
         self.core.saved(ticket, now)
         if self._observer is not None:
-            self._observer.committed(SAVE)
+            self._observer.committed(SAVE_STEP)
         self.wake()
 
     def _read_entries(self) -> None:
@@ -837,7 +838,7 @@ class Node:
             self.trouble(f"{error}: who needs it gets a snapshot")
             at = int.from_bytes(error.key, "big") if isinstance(error, CorruptRecord) else wanted.first
             self.maintenance.damaged(at)
-            prev, entries = ZERO, ()
+            prev, entries = ZERO_LOG_ID, ()
         self.core.entries_read(wanted, prev, entries, self.clock())
 
     # --- snapshots --------------------------------------------------------------------------------------------------
@@ -908,13 +909,13 @@ class Node:
                 await trio.sleep(0.005)
             await self.maintenance.wait_until_flushed()
         journal = self.journal_with("stop")
-        stored, boot = self.time.group_clock.take_time_to_store(ALWAYS), self.core.state.boot
+        stored, boot = self.time.group_clock.take_time_to_store(STORE_TIME_ALWAYS), self.core.state.boot
 
         def job(txn: WriteTxn) -> None:
             write_journal(txn, journal)
             write_clock(txn, stored, boot)
 
-        self.log.submit(job, lambda _: None, LAST)
+        self.log.submit(job, lambda _: None, FINAL_JOURNAL_WRITE_STEP)
         self._stopping = True
         self._ring()
         self.close()

@@ -5,7 +5,7 @@ run, which dates that peer's crash, and when this peer has caught up after its s
 
 **The rule of this module**: a line never causes a write, and the lines that still wait at a crash are lost. The exception
 is a peer without a leader. It has nothing else to save, so its disk would look like that of an idle peer. It writes its
-journal once after `LEADERLESS_S`, and once more when it has a leader again.
+journal once after `RECORD_LEADERLESS_AFTER_S`, and once more when it has a leader again.
 """
 
 from __future__ import annotations
@@ -15,19 +15,19 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from math import inf
 
-from shardkv.raftlog.journal_lines import CAUGHT_UP, LAST_ANSWER, LAST_HEARTBEAT, LEADERLESS, UNREACHABLE
+from shardkv.raftlog.journal_lines import CAUGHT_UP, LAST_HEARTBEAT, LAST_HEARTBEAT_ANSWER, LEADERLESS, PEER_UNREACHABLE
 from shardkv.raftlog.messages import AppendEntries, Envelope, Heartbeat, SnapshotChunk
 from shardkv.raftlog.state import CoreState, JournalEvent, Leader
 from shardkv.raftlog.storage import JournalRecord
 from shardkv.raftlog.types import Mode, PeerId
 
-SAME_LOSS_S = 1.0
+SAME_DISCONNECT_WINDOW_S = 1.0
 """Failed attempts to connect that are less than this far apart count as one lost connection. The transport reports
 several for each loss."""
-LOSSES_PER_TERM = 16
+MAX_DISCONNECT_LINES_PER_TERM = 16
 """The maximum number of lost connections to one peer that are recorded in a term. A peer in a crash loop must not push
 elections out of the journal."""
-LEADERLESS_S = 2.0
+RECORD_LEADERLESS_AFTER_S = 2.0
 """How long a peer must be without a leader before it writes that to its journal. A shorter time is an ordinary
 election."""
 
@@ -87,7 +87,7 @@ class NodeJournal:
         if leader is not None:
             self.write_due = now if self._disk_says_leaderless else inf
         elif self._has_leader:  # a failed election does not begin the wait again
-            self.write_due = now + LEADERLESS_S
+            self.write_due = now + RECORD_LEADERLESS_AFTER_S
         self._has_leader = leader is not None
 
     def take_for_own_write(self) -> list[JournalRecord]:
@@ -114,17 +114,17 @@ class NodeJournal:
         progress = state.role.progress.get(peer) if isinstance(state.role, Leader) else None
         if progress is not None and progress.lease_from > -inf:
             sent_ms = max(int(self._wall_ms() - 1000 * (now - progress.lease_from)), 0)
-            self.add([JournalEvent(LAST_ANSWER.format(progress.incarnation, sent_ms), state.term, peer)])
-        self.add([JournalEvent(UNREACHABLE, state.term, peer)])
+            self.add([JournalEvent(LAST_HEARTBEAT_ANSWER.format(progress.incarnation, sent_ms), state.term, peer)])
+        self.add([JournalEvent(PEER_UNREACHABLE, state.term, peer)])
 
     def _count_failed_dial(self, peer: PeerId, now: float) -> bool:
         """Count a failed dial, and return whether it deserves a line."""
         if self._losses_term != self._state.term:
             self._losses_term, self._losses = self._state.term, Counter()
-        is_new = now - self._unreachable_at.get(peer, -inf) > SAME_LOSS_S
+        is_new = now - self._unreachable_at.get(peer, -inf) > SAME_DISCONNECT_WINDOW_S
         self._unreachable_at[peer] = now
         self._losses[peer] += is_new
-        return is_new and self._losses[peer] <= LOSSES_PER_TERM
+        return is_new and self._losses[peer] <= MAX_DISCONNECT_LINES_PER_TERM
 
     def _add_last_heartbeat(self) -> None:
         if self._heartbeat is not None:

@@ -12,7 +12,7 @@ from typing import Any, Protocol
 import trio
 
 from shardkv.raftlog.backlog import Backlog
-from shardkv.raftlog.journal_lines import SNAPSHOT_AT, SNAPSHOT_REPLACES
+from shardkv.raftlog.journal_lines import SNAPSHOT_LAST_INDEX, SNAPSHOT_REPLACED_ENTRIES
 from shardkv.raftlog.messages import Envelope, SnapshotChunk, SnapshotReply, SnapshotSpace
 from shardkv.raftlog.snapshot import SendingNode, SnapshotName, SnapshotReceiver, SnapshotSender
 from shardkv.raftlog.storage import JournalRecord
@@ -143,9 +143,9 @@ class NodeSnapshots:
         """
         state = self._node.core.state
         if (at := state.installing) is not None:
-            self._node.note(SNAPSHOT_AT.format(at.index))
+            self._node.note(SNAPSHOT_LAST_INDEX.format(at.index))
             if state.log.last.index > state.commit and state.log.term_at(at.index) != at.term:
-                self._node.note(SNAPSHOT_REPLACES.format(state.commit + 1, state.log.last.index))
+                self._node.note(SNAPSHOT_REPLACED_ENTRIES.format(state.commit + 1, state.log.last.index))
         return self._node.journal_with(name)
 
     def trouble(self, text: str) -> None:

@@ -12,7 +12,7 @@ from typing import Any, Protocol
 
 from shardkv.raftlog.authors import leader_operation
 from shardkv.raftlog.core import RaftCore
-from shardkv.raftlog.group_clock import ALONE, ALONE_IF_AWAITED, GroupClock, StoreThreshold
+from shardkv.raftlog.group_clock import STORE_TIME_IN_OWN_COMMIT, STORE_TIME_WHILE_ALARM_SET, GroupClock, StoreThreshold
 from shardkv.raftlog.hooks import hooks_of
 from shardkv.raftlog.machine import Alarm, Applied, Operation, OperationOutcome
 from shardkv.raftlog.rsm import Rsm
@@ -21,10 +21,10 @@ from shardkv.raftlog.storage import read_clock, write_clock
 from shardkv.store.engine import Writer
 from shardkv.store.failpoints import DurableStep
 
-ALARM_AGAIN_MS = 100
+ALARM_RETRY_MS = 100
 """If the command of an alarm was proposed but not applied, the leader proposes it again after this many milliseconds."""
 
-TIME_CHECK_S = 0.25
+STORED_TIME_CHECK_S = 0.25
 """The node checks whether the group's time must be stored when this many seconds have passed without a check or a save."""
 
 
@@ -80,19 +80,19 @@ class NodeTime:
             self.group_clock.begin(latest, tuple(state.voters.values()))
         return self.group_clock.time_ms()
 
-    def store(self, slack: StoreThreshold) -> None:
+    def store(self, threshold: StoreThreshold) -> None:
         """Store the group's time for a restart, in a transaction of its own. Do not wait for the write.
 
-        `slack` says how old the stored time may be, and how far it may have drifted against the wall clock. Within those
+        `threshold` says how old the stored time may be, and how far it may have drifted against the wall clock. Within those
         limits nothing is written.
         """
-        if (stored := self.group_clock.take_time_to_store(slack)) is not None:
+        if (stored := self.group_clock.take_time_to_store(threshold)) is not None:
             job = partial(write_clock, stored=stored, boot=self._node.core.state.boot)
             self._node.log.submit(job, lambda _: None, self._save_step)
 
     def note_save(self, now: float) -> None:
         """Postpone the next check, because a save has ended at `now`, and has stored the time if that was necessary."""
-        self.next_check = now + TIME_CHECK_S
+        self.next_check = now + STORED_TIME_CHECK_S
 
     def check_stored_time(self, now: float) -> None:
         """Store the group's time if the stored one is outdated. The node calls this when `now` has reached `next_check`.
@@ -103,7 +103,7 @@ class NodeTime:
         # log/ is being written. `next_check` stays, so the next turn tries again.
         if node.log.busy_since is not None:
             return
-        self.next_check = now + TIME_CHECK_S
+        self.next_check = now + STORED_TIME_CHECK_S
         state, rsm = node.core.state, node.rsm
         # The alarm is read from the state, which must be neither lost nor being replaced. A peer that is short of space
         # could read it, but goes on as if it had none. That spares it the extra entry and the regular commits below.
@@ -119,7 +119,7 @@ class NodeTime:
             # Without an alarm there is no such command, and nothing that could expire early.
             node.submit(leader_operation(alarm.command), lambda _: None)
         # While the state machine waits for a time, the stored one is also renewed when it is merely old.
-        self.store(ALONE if alarm is None else ALONE_IF_AWAITED)
+        self.store(STORE_TIME_IN_OWN_COMMIT if alarm is None else STORE_TIME_WHILE_ALARM_SET)
 
     # --- the state machine's alarm -----------------------------------------------------------------------------------
 
@@ -137,14 +137,14 @@ class NodeTime:
 
     def propose_if_due(self, alarm: Alarm) -> None:
         """Propose the alarm's command if this peer leads and its time has come. If it is not applied, try again after
-        `ALARM_AGAIN_MS`."""
+        `ALARM_RETRY_MS`."""
         if self._alarm_proposed or not self._node.is_leader() or self.now_ms() < alarm.time_ms:
             return
 
         def done(outcome: OperationOutcome) -> None:
             self._alarm_proposed = False
             if not isinstance(outcome, Applied):
-                self.alarm = Alarm(self.now_ms() + ALARM_AGAIN_MS, alarm.command)
+                self.alarm = Alarm(self.now_ms() + ALARM_RETRY_MS, alarm.command)
 
         self._alarm_proposed = True
         self._node.queue_own(leader_operation(alarm.command), done)

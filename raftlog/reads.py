@@ -3,9 +3,9 @@
 A read needs a state with everything that was committed when the read came in, and a majority that confirms the leader.
 The leader's state is up to date as soon as it has applied what it knows to be committed. So a small read is executed
 *early*, while the heartbeat round is under way, and answered when the round is confirmed. Each turn of the node
-executes and answers only a few reads, for `SLICE_S` at most. So heartbeats are never late, however many long scans
-wait. The long reads of callers with different tokens are served round-robin. While writes or small reads wait, a long
-read is followed by a short pause.
+executes and answers only a few reads, for `READ_TIME_PER_TURN_S` at most. So heartbeats are never late, however many
+long scans wait. The long reads of callers with different tokens are served round-robin. While writes or small reads
+wait, a long read is followed by a short pause.
 """
 
 from __future__ import annotations
@@ -23,27 +23,27 @@ from shardkv.raftlog.state import ReadDone
 from shardkv.raftlog.types import PeerId
 from shardkv.store.engine import ReadTxn
 
-EARLY_READS = 512
+MAX_EARLY_READ_RESULTS = 512
 """The maximum number of reads that were executed early and still wait for their heartbeat round. Their results take
 memory."""
 
-EARLY_BYTES = 32 << 10
+MAX_EARLY_RESULT_BYTES = 32 << 10
 """The largest value that an early read keeps as its result. A larger one is read again when it can be sent."""
 
-SLICE = 32
+MAX_READS_PER_TURN = 32
 """The maximum number of reads that one turn of the node executes early, and that it answers from each queue."""
 
-SLICE_S = 0.004
+READ_TIME_PER_TURN_S = 0.004
 """The time after which a turn of the node starts no further read."""
 
-LONG_SLICE_S = 0.001
+LONG_READ_TIME_PER_TURN_S = 0.001
 """The time after which a turn of the node starts no further long read. One page of a scan may take longer."""
 
-SWEEP_READS, SWEEP_S = 256, 0.1
-"""While more than `SWEEP_READS` long reads wait, those whose callers have left are removed every `SWEEP_S` seconds.
-They count towards no limit, and their arguments take memory."""
+PURGE_ABANDONED_ABOVE_READS, PURGE_ABANDONED_INTERVAL_S = 256, 0.1
+"""While more than `PURGE_ABANDONED_ABOVE_READS` long reads wait, those whose callers have left are removed every
+`WAITER_SWEEP_INTERVAL_S` seconds. They count towards no limit, and their arguments take memory."""
 
-_UNREAD: Any = object()
+_NOT_READ_YET: Any = object()
 
 
 @dataclass(slots=True)
@@ -52,14 +52,19 @@ class _PendingRead:
     done: Callable[[Any], Any]
     caller: Caller | None
     early: bool = False
-    value: Any = _UNREAD
+    value: Any = _NOT_READ_YET
     unconfirmed: bool = True
     """Whether its heartbeat round is still under way."""
 
 
 def _is_large(result: Any) -> bool:
     """Return whether this is a reply [code, value, ...] with a long value."""
-    return type(result) is list and len(result) > 1 and type(result[1]) is bytes and len(result[1]) > EARLY_BYTES
+    return (
+        type(result) is list
+        and len(result) > 1
+        and type(result[1]) is bytes
+        and len(result[1]) > MAX_EARLY_RESULT_BYTES
+    )
 
 
 class FairQueue:
@@ -182,16 +187,16 @@ class NodeReads:
             return  # no read waits: this only saves time
         asked, view = self._asked, self._node.rsm.view
         if self._ready:
-            self._answer_some(self._ready, view, SLICE_S)
+            self._answer_some(self._ready, view, READ_TIME_PER_TURN_S)
         if long and self.long:
             self._answer_long(view)
         if asked and not self._node.core.may_read_early():
             asked.clear()  # the state may be behind; the core still has these reads, and they are made after their round
-        for _ in range(min(len(asked), SLICE)):
+        for _ in range(min(len(asked), MAX_READS_PER_TURN)):
             read = asked.popleft()
             # A read whose round has ended meanwhile is no longer early. Early results take memory until theirs ends, so
             # they are limited in number and size. The other reads are made after their round.
-            if read.unconfirmed and self._made < EARLY_READS:
+            if read.unconfirmed and self._made < MAX_EARLY_READ_RESULTS:
                 value = read.read(view)
                 if _is_large(value):
                     asked.clear()  # the next ones are probably large, too
@@ -204,20 +209,20 @@ class NodeReads:
         each."""
         node = self._node
         began = node.clock()
-        if len(self.long) > SWEEP_READS and began >= self._sweep_from:
-            self._sweep_from = began + SWEEP_S
+        if len(self.long) > PURGE_ABANDONED_ABOVE_READS and began >= self._sweep_from:
+            self._sweep_from = began + PURGE_ABANDONED_INTERVAL_S
             self.long.drop_abandoned()
         # The pause is only for small reads and writes (`rsm.waiters`), so without them there is none.
         if began >= self._long_from or not (self.waiting or node.rsm.waiters):
-            self._answer_some(self.long, view, LONG_SLICE_S)
+            self._answer_some(self.long, view, LONG_READ_TIME_PER_TURN_S)
             ended = node.clock()
             # They get as much time as the long reads took, but a very slow page earns them only one slice.
-            self._long_from = ended + min(ended - began, SLICE_S)
+            self._long_from = ended + min(ended - began, READ_TIME_PER_TURN_S)
 
     def _answer_some(self, reads: deque[_PendingRead] | FairQueue, view: ReadTxn, seconds: float) -> None:
         clock = self._node.clock
         until = clock() + seconds
-        for _ in range(min(len(reads), SLICE)):
+        for _ in range(min(len(reads), MAX_READS_PER_TURN)):
             read = reads.popleft()
             # A client with too many unread replies gets this one later. The peer's own reads have no `caller`.
             if read.caller is not None and read.caller.postpone(partial(self._requeue, read)):
@@ -225,18 +230,18 @@ class NodeReads:
                 continue
             self._stop_counting(read)
             if read.caller is None or not read.caller.gone:
-                read.done(read.read(view) if read.value is _UNREAD else read.value)
+                read.done(read.read(view) if read.value is _NOT_READ_YET else read.value)
                 if clock() >= until:
                     return
 
     def _stop_counting(self, read: _PendingRead) -> None:
         self.waiting -= read.early
-        self._made -= read.value is not _UNREAD
+        self._made -= read.value is not _NOT_READ_YET
 
     def _drop_result(self, read: _PendingRead) -> None:
         """Drop the result until the caller can receive it, to save memory. It is read again then."""
         self._stop_counting(read)
-        read.value = _UNREAD
+        read.value = _NOT_READ_YET
 
     def _requeue(self, read: _PendingRead) -> None:
         """Queue a postponed read whose caller can receive it now, or refuse it if this peer has deleted its state since."""
@@ -251,7 +256,7 @@ class NodeReads:
         """Answer all reads that are ready, and fail those that the core has not seen."""
         for reads in (self._ready, self.long):
             while reads:
-                self._answer_some(reads, self._node.rsm.view, SLICE_S)
+                self._answer_some(reads, self._node.rsm.view, READ_TIME_PER_TURN_S)
         for read in self._new:
             read.done(Unknown("the peer stops"))
         self._new.clear()

@@ -46,7 +46,7 @@ from shardkv.raftlog.codec import (
 )
 from shardkv.raftlog.start_facts import StartFacts
 from shardkv.raftlog.storage import (
-    EMPTY,
+    EMPTY_MEMBERSHIP,
     CorruptLog,
     JournalRecord,
     StateLost,
@@ -71,25 +71,35 @@ from shardkv.raftlog.storage import (
     write_journal,
     write_reset,
 )
-from shardkv.raftlog.types import REPAIRED, ZERO, Entry, EntryKind, HardState, InitialState, LogId, Membership, Mode
+from shardkv.raftlog.types import (
+    REPAIR_LINE_PREFIX,
+    ZERO_LOG_ID,
+    Entry,
+    EntryKind,
+    HardState,
+    InitialState,
+    LogId,
+    Membership,
+    Mode,
+)
 from shardkv.store.engine import CorruptRecord, Engine, ReadTxn, StoreError, WriteTxn
 from shardkv.store.failpoints import durable_step
-from shardkv.store.stamp import PLAIN_VERSION, owner_of, raise_stamp
+from shardkv.store.stamp import BASE_FORMAT_VERSION, owner_of, raise_stamp
 
-START = durable_step("start", "a starting peer records its start")
-REDO = durable_step("start.redo", "an interrupted installation is finished")
-REPAIR = durable_step("start.repair", "a damaged log is repaired")
+RECORD_START_STEP = durable_step("start", "a starting peer records its start")
+FINISH_INSTALL_STEP = durable_step("start.redo", "an interrupted installation is finished")
+REPAIR_LOG_STEP = durable_step("start.repair", "a damaged log is repaired")
 
 
-ConfigAfter = Callable[[Engine, Sequence[Entry]], tuple[int, int | None]]
+ConfigAfterReplay = Callable[[Engine, Sequence[Entry]], tuple[int, int | None]]
 """A callback for a controller. It returns the number of the configuration, and that of an unfinished change or None, as
 they will be once state/ has applied the given entries."""
 
-SaveCut = Callable[[Sequence[Entry]], str]
+CutEntriesSaver = Callable[[Sequence[Entry]], str]
 """A callback that stores entries durably outside log/, and returns where it put them. It raises `StoreError` if it
 cannot."""
 
-Base = tuple[LogId, Membership]
+LogBase = tuple[LogId, Membership]
 """A position after which a log can begin, and the membership at that position."""
 
 
@@ -98,9 +108,9 @@ def recover(
     state: Engine,
     time_ms: int,
     renewed: str = "",
-    config_after: ConfigAfter | None = None,
+    config_after: ConfigAfterReplay | None = None,
     alone: bool = False,
-    save_cut: SaveCut | None = None,
+    save_cut: CutEntriesSaver | None = None,
 ) -> InitialState:
     """Read and check a peer's databases, repair what can be repaired, and record the start.
 
@@ -134,7 +144,7 @@ def recover(
 # --- reading the disk ----------------------------------------------------------------------------------------------
 
 
-def _stored_state(state: Engine) -> Base:
+def _stored_state(state: Engine) -> LogBase:
     """Return the position and the membership of state/. Raises `StateLost` if a record that describes state/ is bad."""
     try:
         with state.read() as txn:
@@ -154,15 +164,15 @@ def _finish_installation(log: Engine, applied: LogId) -> list[str]:
             return []
         state_has_snapshot = intent[0] == applied
         with log.write() as wtxn:
-            REDO.begin.reach()
+            FINISH_INSTALL_STEP.begin.reach()
             if state_has_snapshot:
                 # The crash came after state/ had switched over. The old state is gone, so the log must follow.
                 write_reset(wtxn, *intent)
             else:
                 # It came before. The snapshot was not acknowledged yet, so the leader will send it again.
                 wtxn.delete("meta", b"intent")
-            REDO.commit.reach()
-        REDO.done.reach()
+            FINISH_INSTALL_STEP.commit.reach()
+        FINISH_INSTALL_STEP.done.reach()
     except (CorruptLog, CorruptRecord, CodecError):
         return []  # the damage is found again, and repaired with the rest
     return [f"the interrupted installation of a snapshot was {'finished' if state_has_snapshot else 'dropped'}"]
@@ -199,11 +209,11 @@ def read_initial_state(txn: ReadTxn, applied: LogId) -> InitialState:
         raise CorruptLog(f"the log ends at {last}, but it had reached {end}")
 
     # A compaction never passes the durable state, so this state/ is an old copy. It holds no promises.
-    if applied != ZERO and applied.index < base.index:
+    if applied != ZERO_LOG_ID and applied.index < base.index:
         raise StateLost(f"state/ is at {applied}, but the log begins after {base}")
 
     # state/ was emptied, and the entries that could fill it are compacted. The log still has all promises.
-    needs_snapshot = applied == ZERO and base != ZERO
+    needs_snapshot = applied == ZERO_LOG_ID and base != ZERO_LOG_ID
     if needs_snapshot:
         applied = base
 
@@ -241,23 +251,23 @@ def _record_start(log: Engine, initial: InitialState, facts: StartFacts, time_ms
 
     with log.read() as txn:
         lines = [] if initial.clean else _last_sign_of_life(txn, initial, time_ms)
-    events = ["start", facts.name(), *(f"{REPAIRED}{note:.200}" for note in initial.repaired)]
+    events = ["start", facts.name(), *(f"{REPAIR_LINE_PREFIX}{note:.200}" for note in initial.repaired)]
     lines += [JournalRecord(time_ms, boot, event, hard.term, None) for event in events]
 
     with log.write() as wtxn:
-        START.begin.reach()
-        raise_stamp(wtxn, PLAIN_VERSION)
+        RECORD_START_STEP.begin.reach()
+        raise_stamp(wtxn, BASE_FORMAT_VERSION)
         wtxn.put("meta", b"boot", dumps(boot))
         carry_clock(wtxn, boot)
         write_hard(wtxn, hard)
         write_journal(wtxn, lines)
-        START.commit.reach()
-    START.done.reach()
+        RECORD_START_STEP.commit.reach()
+    RECORD_START_STEP.done.reach()
     return replace(initial, hard=hard, boot=boot)
 
 
 def _start_facts(
-    initial: InitialState, notes: tuple[str, ...], state: Engine, config_after: ConfigAfter | None
+    initial: InitialState, notes: tuple[str, ...], state: Engine, config_after: ConfigAfterReplay | None
 ) -> StartFacts:
     """Describe for the journal what this start recovers from its own disk."""
     base = initial.base.index
@@ -330,13 +340,13 @@ class _SurvivingEntries:
     """The index of the last record, readable or not."""
 
 
-def _repair(log: Engine, applied: Base, alone: bool, save_cut: SaveCut | None) -> list[str]:
+def _repair(log: Engine, applied: LogBase, alone: bool, save_cut: CutEntriesSaver | None) -> list[str]:
     """Repair log/ in one transaction, and return what was wrong, one line each.
 
     Raises `CorruptLog` if no repair is safe. That aborts the transaction, as a crash does.
     """
     with log.write() as txn:
-        REPAIR.begin.reach()
+        REPAIR_LOG_STEP.begin.reach()
         notes = [str(finding) for finding in _repair_meta(txn)]
         hard = read_hard(txn)
         # Only in a file can damage change a key, and so break the order that searches rely on.
@@ -362,8 +372,8 @@ def _repair(log: Engine, applied: Base, alone: bool, save_cut: SaveCut | None) -
             notes.append(f"the readable entries from {cut[0].index} to {cut[-1].index} were cut, and saved in {place}")
 
         _write_repaired(txn, base, last, hard)
-        REPAIR.commit.reach()
-    REPAIR.done.reach()
+        REPAIR_LOG_STEP.commit.reach()
+    REPAIR_LOG_STEP.done.reach()
     return notes
 
 
@@ -422,7 +432,7 @@ def _restore_order(log: _FileEngine, txn: WriteTxn) -> list[str]:
     return notes
 
 
-def _readable_base(txn: ReadTxn) -> Base | None:
+def _readable_base(txn: ReadTxn) -> LogBase | None:
     try:
         return read_base(txn)
     except StoreError:
@@ -463,7 +473,7 @@ def _read_until_damage(txn: ReadTxn, start: bytes, entries: _SurvivingEntries) -
     return None
 
 
-def _write_repaired(txn: WriteTxn, base: Base, last: LogId, hard: HardState) -> None:
+def _write_repaired(txn: WriteTxn, base: LogBase, last: LogId, hard: HardState) -> None:
     """Keep only the entries after `base` and up to `last`, and make the other records fit them."""
     txn.delete("meta", b"intent")  # the choice of the base has finished or dropped that installation
     write_base(txn, *base)
@@ -477,7 +487,7 @@ def _write_repaired(txn: WriteTxn, base: Base, last: LogId, hard: HardState) -> 
 # --- where the repaired log begins ---------------------------------------------------------------------------------
 
 
-def _choose_base(txn: ReadTxn, entries: _SurvivingEntries, applied: Base, reached: int) -> Base:
+def _choose_base(txn: ReadTxn, entries: _SurvivingEntries, applied: LogBase, reached: int) -> LogBase:
     """Choose the base of the repaired log: the stored one if the log leads from there to state/, otherwise `applied`.
 
     To begin after `applied` is a compaction: it drops only entries whose effects are in state/. `reached` is the last
@@ -485,10 +495,10 @@ def _choose_base(txn: ReadTxn, entries: _SurvivingEntries, applied: Base, reache
     """
     base = _readable_base(txn)
     at = applied[0]
-    if at == ZERO:
+    if at == ZERO_LOG_ID:
         # state/ is empty, and stands in for no entry. If the base is lost too, the log must begin at entry 1. If that is
         # compacted, no entry follows this base, and the peer recovers all of them.
-        return base or (ZERO, EMPTY)
+        return base or (ZERO_LOG_ID, EMPTY_MEMBERSHIP)
 
     is_intent_damaged = False
     try:
@@ -523,7 +533,7 @@ def _choose_base(txn: ReadTxn, entries: _SurvivingEntries, applied: Base, reache
     return applied
 
 
-def _position_at(index: int, base: Base | None, entries: _SurvivingEntries) -> LogId | None:
+def _position_at(index: int, base: LogBase | None, entries: _SurvivingEntries) -> LogId | None:
     """Return the log's position at this index, or None if no readable record has it."""
     if base is not None and base[0].index == index:
         return base[0]
@@ -546,9 +556,9 @@ def _recovering_hard_state(hard: HardState, entries: _SurvivingEntries) -> HardS
     if hard.mode is Mode.FORMING:
         return hard  # it has acknowledged nothing yet
 
-    greatest_readable = max((entry.id for entry in entries.good.values()), default=ZERO)
+    greatest_readable = max((entry.id for entry in entries.good.values()), default=ZERO_LOG_ID)
     to = max(hard.highest, hard.log_end, greatest_readable, hard.recover_to)  # an earlier target stays
-    if hard.highest == ZERO:
+    if hard.highest == ZERO_LOG_ID:
         # Format 1 has no `highest`. But no entry has a later term than the peer, so this is not too low.
         to = max(to, LogId(hard.term, entries.last_index))
     if went_back(hard):
@@ -558,7 +568,7 @@ def _recovering_hard_state(hard: HardState, entries: _SurvivingEntries) -> HardS
 
 
 def _refuse_if_only_voter(
-    entries: _SurvivingEntries, base: Base, last: LogId, alone: bool, owner: tuple[int, int] | None
+    entries: _SurvivingEntries, base: LogBase, last: LogId, alone: bool, owner: tuple[int, int] | None
 ) -> None:
     """Raise `CorruptLog` if this seems to be the only voter's disk, since nobody could send the entries after `last` again.
 
@@ -588,7 +598,7 @@ def _refuse_if_only_voter(
         raise CorruptLog(f"{damage}; {doubt}no other peer has these entries")
 
 
-def _memberships(entries: _SurvivingEntries, base: Base, last: LogId) -> tuple[Membership, Membership]:
+def _memberships(entries: _SurvivingEntries, base: LogBase, last: LogId) -> tuple[Membership, Membership]:
     """Return the membership at `last`, and the last readable one, which may come after the damage."""
     kept = latest = base[1]
     for index, entry in entries.good.items():

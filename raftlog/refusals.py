@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from shardkv.raftlog import features
 
-NEEDS_UPGRADE = f"a group changes its members from level {features.MEMBER_CHANGES} on: run `shardkv upgrade` first"
+NEEDS_UPGRADE_TEXT = f"a group changes its members from level {features.MEMBER_CHANGES} on: run `shardkv upgrade` first"
 """The refusal to add or remove a member at too low a level."""
 
-TOO_FEW = "no majority"
+NO_MAJORITY_TEXT = "no majority"
 """A part of every refusal of a change for which too few peers are working."""
 
-NO_MAJORITY = f"{TOO_FEW} without peer"
+NO_MAJORITY_WITHOUT_PEER_TEXT = f"{NO_MAJORITY_TEXT} without peer"
 """A part of the refusal that says that the other peers are too few to replace a peer, so it is useless to ask again. The
 reply to PEER_REPLACE has only the text, so the words belong to the protocol and must not change."""

@@ -64,13 +64,13 @@ from __future__ import annotations
 from shardkv.raftlog import leadership
 from shardkv.raftlog.messages import AppendEntries, AppendReply, HeartbeatReply, SnapshotReply
 from shardkv.raftlog.state import CoreState, Follower, Leader, Progress
-from shardkv.raftlog.types import ZERO, Entry, LogId, Mode, PeerId
+from shardkv.raftlog.types import ZERO_LOG_ID, Entry, LogId, Mode, PeerId
 
-WENT_BACK = "went back in time"
+ROLLBACK_JOURNAL_LINE = "went back in time"
 """The name of the journal line, and of the mark for tests, with which a peer records that it runs on an old copy of its
 disk."""
 
-FORKED = "forked"
+FORKED_JOURNAL_LINE = "forked"
 """The name of the line in the journal of a peer that has seen its group contradict its own history."""
 
 
@@ -82,10 +82,10 @@ def enter_rollback(state: CoreState) -> None:
     if state.went_back:
         return
     state.times_gone_back += 1
-    state.mark(WENT_BACK)
-    state.note(WENT_BACK)
+    state.mark(ROLLBACK_JOURNAL_LINE)
+    state.note(ROLLBACK_JOURNAL_LINE)
     if not _is_needed_for_quorum(state):
-        state.mode, state.recover_to = Mode.RECOVERING, ZERO
+        state.mode, state.recover_to = Mode.RECOVERING, ZERO_LOG_ID
         state.durability.hard_changed()
 
 
@@ -167,7 +167,9 @@ def _rollback_probe(state: CoreState, leader: Leader, progress: Progress) -> App
 # --- a leader that went back -----------------------------------------------------------------------------------------
 
 
-def is_from_the_future(state: CoreState, leader: Leader, reply: AppendReply | HeartbeatReply | SnapshotReply) -> bool:
+def is_reply_to_forgotten_message(
+    state: CoreState, leader: Leader, reply: AppendReply | HeartbeatReply | SnapshotReply
+) -> bool:
     """Return whether the reply is to a message that this leader has not sent, as far as it remembers."""
     last = state.log.last.index
     if isinstance(reply, SnapshotReply):
@@ -225,6 +227,6 @@ def on_second_leader(state: CoreState, other: PeerId, now: float) -> None:
 
 def _record_fork(state: CoreState, text: str) -> None:
     if not state.forked:
-        state.note(FORKED)
+        state.note(FORKED_JOURNAL_LINE)
         state.durability.hard_changed()  # the journal is written with a save, and this peer may take no more entries
     state.forked = text

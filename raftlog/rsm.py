@@ -36,7 +36,7 @@ from shardkv.raftlog.machine import (
     Unknown,
     decode_operations,
 )
-from shardkv.raftlog.sessions import SESSIONS_MAX, Sessions
+from shardkv.raftlog.sessions import MAX_SESSIONS_PER_SCOPE, Sessions
 from shardkv.raftlog.storage import (
     SlotEngine,
     check_level,
@@ -51,14 +51,14 @@ from shardkv.store.engine import ReadTxn, Writer, WriteTxn
 from shardkv.store.failpoints import durable_step
 from shardkv.store.overlay import Layers, Overlay
 
-FLUSH = durable_step("flush", "applied entries are written to state/")
+FLUSH_STEP = durable_step("flush", "applied entries are written to state/")
 
-EVERY = 256
+STATE_HASH_INTERVAL_ENTRIES = 256
 """Peers compare the hashes of their states at each log index that is a multiple of this number."""
-BACKGROUND_ROWS = 1024
+MAX_ROWS_PER_BACKGROUND_STEP = 1024
 """One step of the state machine's background work, such as deleting garbage, changes at most this many rows."""
 
-BAD_ENTRY = dumps([255, "undecodable entry"])
+UNDECODABLE_ENTRY_REPLY = dumps([255, "undecodable entry"])
 """The reply to an entry that cannot be decoded. No version of this program proposes such an entry."""
 
 
@@ -71,10 +71,10 @@ class Waiter:
     done: Sequence[Callable[[OperationOutcome], Any]]
 
 
-REPEATS_KEPT = 8
+MAX_REQUESTS_PER_OPERATION = 8
 """At most this many requests wait for the same operation. If another one comes, the oldest is told that the outcome is
 unknown."""
-REPEATS_BYTES = 8 << 20
+MAX_WAITING_RETRY_BYTES = 8 << 20
 """All repeated requests that wait may hold this many bytes together; each has its own copy of the command. Beyond that, a
 new repeat makes the oldest request for its operation end with an unknown outcome."""
 
@@ -121,7 +121,7 @@ class InFlightOperations:
         if waiting is None:
             return False
         waiting.append(done)
-        if len(waiting) > REPEATS_KEPT or self._bytes + len(operation.command) > REPEATS_BYTES:
+        if len(waiting) > MAX_REQUESTS_PER_OPERATION or self._bytes + len(operation.command) > MAX_WAITING_RETRY_BYTES:
             waiting.pop(0)(Unknown("the operation was sent again since"))
         else:
             self._bytes += len(operation.command)
@@ -132,7 +132,7 @@ class Rsm:
     """A peer's replicated state machine. It applies committed entries, answers the waiting clients, and flushes the
     effects. All calls come from the event loop's thread."""
 
-    def __init__(self, machine: StateMachine, writer: Writer, *, sessions_max: int = SESSIONS_MAX) -> None:
+    def __init__(self, machine: StateMachine, writer: Writer, *, sessions_max: int = MAX_SESSIONS_PER_SCOPE) -> None:
         """Open the state of `machine` in the database of `writer`. `sessions_max` limits the number of client sessions; it
         must be the same on all peers for the whole life of the group, and only simulations change it."""
         self.sessions_max = sessions_max
@@ -217,7 +217,7 @@ class Rsm:
             if self.on_applied is not None:
                 self.on_applied()
             # All peers hash at the same indexes, so that they can compare their states.
-            if entry.id.index % EVERY == 0 and self.on_state_hash is not None:
+            if entry.id.index % STATE_HASH_INTERVAL_ENTRIES == 0 and self.on_state_hash is not None:
                 self.on_state_hash(entry.id, self.state_hash())
             if ours is not None:
                 for done, reply in zip(ours.done, replies, strict=True):
@@ -233,7 +233,7 @@ class Rsm:
             try:
                 operations = decode_operations(entry.data)
             except CodecError:
-                return [BAD_ENTRY]  # an exception would end every peer, again at each start
+                return [UNDECODABLE_ENTRY_REPLY]  # an exception would end every peer, again at each start
         at = AppliedAt(entry.id, self.time_ms, entry.level)
         return [self._sessions.apply(operation, at) for operation in operations]
 
@@ -253,7 +253,7 @@ class Rsm:
     def background_step(self) -> bool:
         """Do one bounded step of the state machine's background work, such as deleting garbage. Return True if there is
         more to do."""
-        self.background_due = self.machine.background(self._settled_overlay(), BACKGROUND_ROWS)
+        self.background_due = self.machine.background(self._settled_overlay(), MAX_ROWS_PER_BACKGROUND_STEP)
         return self.background_due
 
     def flush(self, on_done: Callable[[], Any]) -> bool:
@@ -291,7 +291,7 @@ class Rsm:
                 self.on_state_hash(applied, state_hash)
             on_done()
 
-        self.writer.submit(job, done, FLUSH)
+        self.writer.submit(job, done, FLUSH_STEP)
         return True
 
     # --- snapshots --------------------------------------------------------------------------------------------------

@@ -61,8 +61,8 @@ from shardkv.raftlog.storage import (
     write_slot_switch,
     write_state_dropped,
 )
-from shardkv.raftlog.types import ZERO, LogId, Membership, PeerId
-from shardkv.raftlog.window import QUEUE_S, Window
+from shardkv.raftlog.types import ZERO_LOG_ID, LogId, Membership, PeerId
+from shardkv.raftlog.window import TARGET_IN_FLIGHT_S, Window
 from shardkv.store.engine import NumberedReadTxn, Writer, WriteTxn
 from shardkv.store.failpoints import DurableStep, durable_step, failpoint
 from shardkv.store.records import u64
@@ -102,7 +102,10 @@ class SnapshotReader:
                 if size >= CHUNK_BYTES:
                     return self._pack_chunk(rows), b"".join(end)
                 # `dumps` would take three times as long.
-                rows.append(b"%b%b%b%b%b" % (row_head, _bytes_head(len(key)), key, _bytes_head(len(payload)), payload))
+                rows.append(
+                    b"%b%b%b%b%b"
+                    % (row_head, _byte_string_header(len(key)), key, _byte_string_header(len(payload)), payload)
+                )
                 size += len(key) + len(payload)
                 end = name, key
             start = b""
@@ -114,7 +117,7 @@ class SnapshotReader:
         )
 
 
-_bytes_head = lru_cache(maxsize=4096)(partial(encode_head, 2))
+_byte_string_header = lru_cache(maxsize=4096)(partial(encode_head, 2))
 
 
 def row_name(tables: Sequence[str], table: str, key: bytes) -> bytes:
@@ -139,9 +142,9 @@ def unpack_chunk(data: bytes, tables: Sequence[str]) -> tuple[bytes, int, list[t
 # --- the receiver ----------------------------------------------------------------------------------------------------
 
 
-CLEAR = durable_step("snapshot.clear", "a replaced state or an unfinished snapshot is deleted")
+CLEAR_SLOT_STEP = durable_step("snapshot.clear", "a replaced state or an unfinished snapshot is deleted")
 
-CLEAR_ROWS = 4096
+MAX_ROWS_CLEARED_PER_COMMIT = 4096
 """The most rows that one transaction deletes."""
 
 
@@ -150,15 +153,18 @@ def clear_slot(writer: Writer, tables: Sequence[str], slot: int, on_done: Callab
 
     def job(txn: WriteTxn) -> bool:
         assert read_slot(txn) != slot, f"slot {slot} is live"
-        return any(txn.delete_range(f"{t}@{slot}", b"", None, limit=CLEAR_ROWS) == CLEAR_ROWS for t in tables)
+        return any(
+            txn.delete_range(f"{t}@{slot}", b"", None, limit=MAX_ROWS_CLEARED_PER_COMMIT) == MAX_ROWS_CLEARED_PER_COMMIT
+            for t in tables
+        )
 
     def done(more: bool) -> None:
         if more:
-            writer.submit(job, done, CLEAR)
+            writer.submit(job, done, CLEAR_SLOT_STEP)
         else:
             on_done()
 
-    writer.submit(job, done, CLEAR)
+    writer.submit(job, done, CLEAR_SLOT_STEP)
 
 
 class SnapshotHost(Protocol):
@@ -216,24 +222,24 @@ class SnapshotHost(Protocol):
         ...
 
 
-DROP = durable_step("snapshot.drop", "the state is deleted to make room for a snapshot")
+DROP_STATE_STEP = durable_step("snapshot.drop", "the state is deleted to make room for a snapshot")
 
-STAGE = durable_step("snapshot.stage", "chunks of a snapshot are stored")
+STORE_CHUNKS_STEP = durable_step("snapshot.stage", "chunks of a snapshot are stored")
 
-INTENT = durable_step("snapshot.intent", "the installation of a snapshot begins")
+INSTALL_INTENT_STEP = durable_step("snapshot.intent", "the installation of a snapshot begins")
 
-FLIP = durable_step("snapshot.flip", "a snapshot replaces the state")
+SWITCH_SLOT_STEP = durable_step("snapshot.flip", "a snapshot replaces the state")
 
-RESET = durable_step("snapshot.reset", "the log begins after the snapshot")
+RESET_LOG_STEP = durable_step("snapshot.reset", "the log begins after the snapshot")
 
-SPARE_BYTES = 4 << 20
+MIN_FREE_AFTER_SNAPSHOT_BYTES = 4 << 20
 """At least this much space must stay free after a snapshot, unless `snapshot_reserve_bytes` is smaller."""
-STAGE_BYTES = 4 << 20
+MAX_CHUNK_COMMIT_BYTES = 4 << 20
 """The receiver commits its buffered chunks at the latest when they reach this size."""
-STAGE_S = 0.25
+TARGET_CHUNK_COMMIT_S = 0.25
 """The target duration of the receiver's commit of buffered chunks. If a commit takes `snapshot_retry_s`, the sender
 repeats its chunk."""
-RETRY_S = 60.0
+DISK_FULL_RETRY_S = 60.0
 """A peer whose disk became full during a snapshot tries again after this time. The space may be free again by then."""
 
 
@@ -258,12 +264,12 @@ class SnapshotReceiver:
         self._rows: list[tuple[str, bytes, bytes]] = []
         """The rows that have come, and are not stored yet."""
         self._rows_bytes = 0
-        self._commit = Window(STAGE_BYTES, least=0)
+        self._commit = Window(MAX_CHUNK_COMMIT_BYTES, least=0)
         self._reserve_bytes = reserve_bytes
         self._margin_bytes = 0
         """The extra space to demand beyond a snapshot's announced size, after an earlier one has run out of space."""
         self._margin_until = 0.0
-        self._told = SnapshotSpace.ENOUGH
+        self._reported_space = SnapshotSpace.ENOUGH
 
     def on_chunk(self, envelope: Envelope) -> None:
         """Process one chunk. This never blocks: writers call back when they are done."""
@@ -308,7 +314,7 @@ class SnapshotReceiver:
     def _reset_transfer(self) -> None:
         self.name, self._rows, self._rows_bytes = None, [], 0
         # The first commit is small: the pages of a state that was dropped count as free, but can be used only after it.
-        self._commit = Window(STAGE_BYTES, least=0)
+        self._commit = Window(MAX_CHUNK_COMMIT_BYTES, least=0)
 
     def _slots(self) -> tuple[SlotEngine, SlotEngine]:
         """Return the live slot and the other one."""
@@ -334,10 +340,10 @@ class SnapshotReceiver:
 
     def _spare_bytes(self, size_bytes: int) -> int:
         """Return how much must stay free after a snapshot of this size."""
-        return min(self._reserve_bytes(), size_bytes // 4 + SPARE_BYTES)
+        return min(self._reserve_bytes(), size_bytes // 4 + MIN_FREE_AFTER_SNAPSHOT_BYTES)
 
     def _refuse_for_space(self, sender: int, chunk: SnapshotChunk, space: SnapshotSpace) -> None:
-        if space is not self._told:
+        if space is not self._reported_space:
             size = f"the state of the group takes {chunk.size_bytes >> 20} MiB"
             why = {
                 SnapshotSpace.IF_STATE_DROPPED: f"{size}, which does not fit beside this peer's own: it deletes its own "
@@ -346,7 +352,7 @@ class SnapshotReceiver:
                 "larger disk or map",
             }
             self.host.trouble(why[space])
-            self._told = space
+            self._reported_space = space
         self.host.reply(sender, chunk.snapshot, 0, space=space)
 
     def _drop_state(self, sender: int, chunk: SnapshotChunk) -> None:
@@ -362,7 +368,7 @@ class SnapshotReceiver:
             self._clear(sender, chunk)
 
         def cleared() -> None:
-            self.state.submit(lambda txn: write_state_dropped(txn, spare), dropped, DROP)
+            self.state.submit(lambda txn: write_state_dropped(txn, spare), dropped, DROP_STATE_STEP)
 
         clear_slot(self.state, self.machine.tables, spare, cleared)
 
@@ -374,7 +380,7 @@ class SnapshotReceiver:
         self.host.make_room(chunk.size_bytes + self._margin_bytes)
         space = self._space_for(chunk.size_bytes)
         if space is SnapshotSpace.ENOUGH:
-            self._told = space
+            self._reported_space = space
             self._clear(sender, chunk)
         elif space is SnapshotSpace.IF_STATE_DROPPED and chunk.may_drop_state:
             self._drop_state(sender, chunk)
@@ -421,7 +427,7 @@ class SnapshotReceiver:
         rows, size, began = self._rows, self._rows_bytes, trio.current_time()
         if self.state.engine.info().writable_bytes < self._spare_bytes(state_bytes) // 2 + size:
             self._margin_bytes += state_bytes // 4 + 1
-            self._margin_until = began + RETRY_S
+            self._margin_until = began + DISK_FULL_RETRY_S
             self._give_up()
             return
         self.busy, self._rows, self._rows_bytes = True, [], 0
@@ -433,11 +439,13 @@ class SnapshotReceiver:
 
         def done(_: None) -> None:
             self.busy = False
-            self._commit.record_round_trip(size, (trio.current_time() - began) * QUEUE_S / STAGE_S)
+            self._commit.record_round_trip(
+                size, (trio.current_time() - began) * TARGET_IN_FLIGHT_S / TARGET_CHUNK_COMMIT_S
+            )
             self.host.refresh_view()
             on_done()
 
-        self.state.submit(job, done, STAGE)
+        self.state.submit(job, done, STORE_CHUNKS_STEP)
 
     def _install(self, sender: int, chunk: SnapshotChunk, state_hash: bytes, time_ms: int) -> None:
         name, at, membership, slot = chunk.snapshot, chunk.snapshot[1], chunk.membership, self._slots()[1]
@@ -459,27 +467,29 @@ class SnapshotReceiver:
         def acknowledge(_: Any) -> None:
             self.busy, self.name = False, None
             self.host.finish_install(at, membership)
-            self._notify_committed(RESET)
+            self._notify_committed(RESET_LOG_STEP)
             self.host.reply(sender, name, chunk.number + 1, installed=True)
             self.clear_spare_slot()
 
         def reset(_: Any) -> None:
-            self._notify_committed(FLIP)
+            self._notify_committed(SWITCH_SLOT_STEP)
             journal = self.host.journal_with("snapshot installed")
 
             def job(txn: WriteTxn) -> None:
                 write_reset(txn, at, membership)
                 write_journal(txn, journal)
 
-            self.log.submit(job, acknowledge, RESET)
+            self.log.submit(job, acknowledge, RESET_LOG_STEP)
 
         def flip(_: Any) -> None:
-            self._notify_committed(INTENT)
+            self._notify_committed(INSTALL_INTENT_STEP)
             self.state.submit(
-                lambda txn: write_slot_switch(txn, slot.slot, at, membership, state_hash, time_ms), reset, FLIP
+                lambda txn: write_slot_switch(txn, slot.slot, at, membership, state_hash, time_ms),
+                reset,
+                SWITCH_SLOT_STEP,
             )
 
-        self.log.submit(lambda txn: write_intent(txn, at, membership), flip, INTENT)
+        self.log.submit(lambda txn: write_intent(txn, at, membership), flip, INSTALL_INTENT_STEP)
 
     def _notify_committed(self, step: DurableStep) -> None:
         if self.observer is not None:
@@ -489,7 +499,7 @@ class SnapshotReceiver:
 # --- the sender ------------------------------------------------------------------------------------------------------
 
 
-SEND = failpoint("snapshot.send", "a chunk of a snapshot was read, and not sent yet")
+SEND_CHUNK_FAILPOINT = failpoint("snapshot.send", "a chunk of a snapshot was read, and not sent yet")
 
 READ_AHEAD_AFTER_S = 0.005
 """If a reply takes longer, the receiver is probably committing. The sender then reads the chunks of its next commit."""
@@ -549,7 +559,7 @@ class SnapshotSender:
         self.pin: int | None = None
         """The log after this index must be kept, because the receiver will need it."""
         self._node = node
-        self._name: SnapshotName = (0, ZERO)
+        self._name: SnapshotName = (0, ZERO_LOG_ID)
         self._reply: SnapshotReply | None = None
         """The last reply of this transfer."""
         self._moved = trio.Event()
@@ -603,7 +613,7 @@ class SnapshotSender:
             last = end is None
             crc = zlib.crc32(data)
             chunk = SnapshotChunk(state.term, self._name, reader.membership, number, last, data, crc, size, may_drop)
-            SEND.reach()
+            SEND_CHUNK_FAILPOINT.reach()
             node.transport.send([Envelope(state.me, peer, chunk)])
             if chunks.has_room(1):  # nothing is read ahead yet
                 chunks.read_next()  # while the receiver works on this chunk
@@ -657,7 +667,7 @@ class SnapshotSender:
 
     async def _read_until_reply(self, chunks: _ReadAhead) -> None:
         pause_s = READ_AHEAD_AFTER_S
-        while chunks.has_room(STAGE_BYTES):
+        while chunks.has_room(MAX_CHUNK_COMMIT_BYTES):
             with trio.move_on_after(pause_s):
                 await self._moved.wait()
                 return

@@ -9,9 +9,9 @@ import json
 from contextlib import suppress
 from typing import NamedTuple
 
-FACTS = "start facts: "
+START_FACTS_LINE_PREFIX = "start facts: "
 """How the line's name begins. It is on disk, as are the names of the fields."""
-REPAIRS_MAX = 10
+MAX_REPAIR_NOTES = 10
 
 
 class StartFacts(NamedTuple):
@@ -34,15 +34,15 @@ class StartFacts(NamedTuple):
 
     def name(self) -> str:
         """Return the name of the journal line with these facts."""
-        notes = [f"{note:.200}" for note in self.repaired[:REPAIRS_MAX]]
-        notes += [f"{more} more"] if (more := len(self.repaired[REPAIRS_MAX:])) else []
-        return FACTS + json.dumps(self._asdict() | {"repaired": notes}, separators=(",", ":"))
+        notes = [f"{note:.200}" for note in self.repaired[:MAX_REPAIR_NOTES]]
+        notes += [f"{more} more"] if (more := len(self.repaired[MAX_REPAIR_NOTES:])) else []
+        return START_FACTS_LINE_PREFIX + json.dumps(self._asdict() | {"repaired": notes}, separators=(",", ":"))
 
 
 def parse_start_facts(name: str) -> StartFacts | None:
     """Decode the result of `StartFacts.name`, without the fields of later releases. Return None for any other line."""
     with suppress(ValueError, TypeError, KeyError, RecursionError):
-        fields = json.loads(name.removeprefix(FACTS))
+        fields = json.loads(name.removeprefix(START_FACTS_LINE_PREFIX))
         facts = StartFacts(*(fields[key] for key in StartFacts._fields))
         if all(type(number) is int for number in (facts.snapshot or 0, facts.replayed, facts.last)):
             return facts._replace(repaired=tuple(map(str, facts.repaired)))

@@ -19,10 +19,10 @@ from typing import Any, NamedTuple
 
 from shardkv.raftlog.config import RaftConfig
 from shardkv.raftlog.group_clock import VoterTime
-from shardkv.raftlog.journal_lines import DROPPED, PAUSED
+from shardkv.raftlog.journal_lines import DROPPED_ENTRIES, PAUSED_LINE_PREFIX
 from shardkv.raftlog.log import LogView
 from shardkv.raftlog.messages import AppendEntries, Envelope, Message
-from shardkv.raftlog.types import ZERO, Entry, HardState, InitialState, LogId, Membership, Mode, PeerId, RaftRole
+from shardkv.raftlog.types import ZERO_LOG_ID, Entry, HardState, InitialState, LogId, Membership, Mode, PeerId, RaftRole
 from shardkv.raftlog.window import Window
 
 INFINITY = float("inf")
@@ -218,7 +218,7 @@ class Progress:
     `RaftConfig.window_bytes` limits them too."""
     timed: int = 0
     """The last index of the latest append whose round-trip time has been recorded in `window`."""
-    acknowledged: LogId = ZERO
+    acknowledged: LogId = ZERO_LOG_ID
     """The position at `match`, or an earlier one while the term there is not known. This field and the next three are
     for `shardkv.raftlog.rollback`."""
     check: AppendEntries | None = None
@@ -280,7 +280,7 @@ class Progress:
     def forget(self, last: int) -> None:
         """Forget what the peer has acknowledged, because it has lost entries. Unless it is receiving a snapshot, probe
         its log again from the index `last`."""
-        self.match, self.acknowledged, self.check = 0, ZERO, None
+        self.match, self.acknowledged, self.check = 0, ZERO_LOG_ID, None
         if self.send_mode is not SendMode.SNAPSHOT:
             self.probe(last)
 
@@ -468,19 +468,19 @@ class Effects(NamedTuple):
     events: tuple[JournalEvent, ...] = ()
 
     def __bool__(self) -> bool:
-        return self != NOTHING
+        return self != NO_EFFECTS
 
 
-NOTHING = Effects()
+NO_EFFECTS = Effects()
 
 
 # --- the state -------------------------------------------------------------------------------------------------------
 
 
-BACKOFF_MAX = 16
+MAX_ELECTION_BACKOFF_FACTOR = 16
 """The range of election timeouts grows at most by this factor."""
 
-NO_STATE_WAITS = 8
+STATELESS_ELECTION_DELAY_FACTOR = 8
 """A peer without a state waits this many times longer before it campaigns, because others can serve clients."""
 
 
@@ -578,7 +578,7 @@ class CoreState:
         if isinstance(self.role, Leader):
             late_s = now - max(self.role.next_heartbeat, self.now)
             if late_s > self.config.election_min_s - self.config.heartbeat_s:
-                self.note(f"{PAUSED}{round(1000 * late_s)}")
+                self.note(f"{PAUSED_LINE_PREFIX}{round(1000 * late_s)}")
 
     # --- facts ---------------------------------------------------------------------------------------------------
 
@@ -611,7 +611,7 @@ class CoreState:
     @property
     def went_back(self) -> bool:
         """Whether this peer went back in time, and waits for a leader to release it (`shardkv.raftlog.rollback`)."""
-        return self.mode is Mode.RECOVERING and self.recover_to == ZERO
+        return self.mode is Mode.RECOVERING and self.recover_to == ZERO_LOG_ID
 
     @property
     def may_vote(self) -> bool:
@@ -703,9 +703,9 @@ class CoreState:
         """Draw an election timeout. After two terms without a leader, the range doubles with each further term. With
         a slow disk a vote can take longer than a timeout, and then each election would interrupt the one before."""
         shortest, longest = self.config.election_min_s, self.config.election_max_s
-        backoff = min(2 ** max(self.terms_without_leader - 1, 0), BACKOFF_MAX)
+        backoff = min(2 ** max(self.terms_without_leader - 1, 0), MAX_ELECTION_BACKOFF_FACTOR)
         drawn = self.rng.uniform(shortest, shortest + (longest - shortest) * backoff)
-        return drawn * NO_STATE_WAITS if self.needs_snapshot else drawn
+        return drawn * STATELESS_ELECTION_DELAY_FACTOR if self.needs_snapshot else drawn
 
     def reset_election_timer(self, now: float) -> None:
         """Draw a new timeout from now on. A restarted peer does not campaign before its quiet time is over."""
@@ -752,7 +752,7 @@ class CoreState:
     def truncate(self, first: int) -> None:
         """Remove entries that conflict with the leader's. They are never committed ones."""
         assert first > self.commit, f"truncation at {first}, at or below commit {self.commit}"
-        self.note(DROPPED.format(first, self.log.last.index))
+        self.note(DROPPED_ENTRIES.format(first, self.log.last.index))
         self.log.truncate(first)
         self.durability.truncated(first)
         self.truncated = first if self.truncated is None else min(self.truncated, first)
@@ -765,4 +765,4 @@ class CoreState:
 
     def stable_id(self) -> LogId:
         """Return the last durable position."""
-        return self.log.id_at(self.durability.stable) if self.durability.stable else ZERO
+        return self.log.id_at(self.durability.stable) if self.durability.stable else ZERO_LOG_ID

@@ -48,21 +48,32 @@ from shardkv.raftlog.codec import (
     unpack_membership,
 )
 from shardkv.raftlog.group_clock import StoredTime
-from shardkv.raftlog.journal_lines import COMPACTED, COMPACTED_OFTEN
+from shardkv.raftlog.journal_lines import COMPACTED_LINE_PREFIX, REPEATED_COMPACTION_PREFIX
 from shardkv.raftlog.state import Save
-from shardkv.raftlog.types import FIRST_LEVEL, LEVEL, ZERO, Entry, EntryKind, HardState, LogId, Membership, Mode, PeerId
+from shardkv.raftlog.types import (
+    FIRST_LEVEL,
+    HIGHEST_LEVEL,
+    ZERO_LOG_ID,
+    Entry,
+    EntryKind,
+    HardState,
+    LogId,
+    Membership,
+    Mode,
+    PeerId,
+)
 from shardkv.store.engine import CorruptRecord, Engine, EngineInfo, ReadTxn, StoreError, WriteTxn
-from shardkv.store.stamp import FORMAT_VERSION, PLAIN_VERSION, TooNew, owner_of, raise_stamp
+from shardkv.store.stamp import BASE_FORMAT_VERSION, FORMAT_VERSION, TooNew, owner_of, raise_stamp
 
 T = TypeVar("T")
 
 LOG_TABLES = ("meta", "entries", "journal")
 """The tables of log/."""
 
-HARD_COPY = bytes(8)
+HARD_STATE_COPY_KEY = bytes(8)
 """The key of the hard state's second copy, in the table "journal"."""
 
-EMPTY = Membership((), level=FIRST_LEVEL)
+EMPTY_MEMBERSHIP = Membership((), level=FIRST_LEVEL)
 """The membership before the first entry of the log."""
 
 
@@ -84,35 +95,39 @@ class UnknownLevel(TooNew):
     """An entry or a snapshot has a level that this program does not know, so a newer program is needed."""
 
     def __init__(self, what: str, level: int) -> None:
-        super().__init__(f"{what} has level {level}, but this program offers levels up to {LEVEL}: use a newer program")
+        super().__init__(
+            f"{what} has level {level}, but this program offers levels up to {HIGHEST_LEVEL}: use a newer program"
+        )
 
 
 def check_level(entry: Entry) -> None:
     """Raise `UnknownLevel` unless this program knows the entry's level."""
-    if not FIRST_LEVEL <= entry.level <= LEVEL:
+    if not FIRST_LEVEL <= entry.level <= HIGHEST_LEVEL:
         raise UnknownLevel(f"entry {entry.term}:{entry.index}", entry.level)
 
 
 def format_of(level: int) -> int:
     """Return the format version of a database that holds something of this level. No program opens a higher version than it
     knows."""
-    return PLAIN_VERSION + level - FIRST_LEVEL
+    return BASE_FORMAT_VERSION + level - FIRST_LEVEL
 
 
-assert format_of(LEVEL) == FORMAT_VERSION, "raise both together, or a peer refuses the directory that it has made"
+assert format_of(HIGHEST_LEVEL) == FORMAT_VERSION, (
+    "raise both together, or a peer refuses the directory that it has made"
+)
 
 
 def level_of(version: int) -> int:
     """Return the level of a format version: the inverse of `format_of`. Formats older than levels have the first level."""
-    return FIRST_LEVEL + max(version - PLAIN_VERSION, 0)
+    return FIRST_LEVEL + max(version - BASE_FORMAT_VERSION, 0)
 
 
 def mark_level(txn: WriteTxn, level: int) -> None:
     """Raise the database's format version, so that programs without this level refuse to open it.
 
-    Call this in a transaction that stores something of the level. Nothing is written below `features.STORED_LEVELS`.
+    Call this in a transaction that stores something of the level. Nothing is written below `features.LEVEL_IN_MEMBERSHIP`.
     """
-    if level >= features.STORED_LEVELS:
+    if level >= features.LEVEL_IN_MEMBERSHIP:
         raise_stamp(txn, format_of(level))
 
 
@@ -148,7 +163,7 @@ def bootstrap_entry(membership: Membership) -> Entry:
 def fill_log(txn: WriteTxn, membership: Membership) -> None:
     """Fill the empty log/ of a new peer that may vote at once: term 1, and a first entry with `membership`."""
     write_hard(txn, HardState(term=1, vote=None, commit=1))
-    write_base(txn, ZERO, EMPTY)
+    write_base(txn, ZERO_LOG_ID, EMPTY_MEMBERSHIP)
     txn.put("meta", b"boot", dumps(0))
     append_entries(txn, [bootstrap_entry(membership)])
 
@@ -156,13 +171,13 @@ def fill_log(txn: WriteTxn, membership: Membership) -> None:
 def fill_log_recovering(txn: WriteTxn, recover_to: LogId) -> None:
     """Fill the empty log/ of a peer whose disk was lost. It does not vote until it has the log up to `recover_to`."""
     write_hard(txn, HardState(mode=Mode.RECOVERING, recover_to=recover_to))
-    write_base(txn, ZERO, EMPTY)
+    write_base(txn, ZERO_LOG_ID, EMPTY_MEMBERSHIP)
     txn.put("meta", b"boot", dumps(0))
 
 
 def fill_state(txn: WriteTxn) -> None:
     """Fill the empty state/ of a new peer, which has applied no entry."""
-    write_applied(txn, ZERO, EMPTY, b"")
+    write_applied(txn, ZERO_LOG_ID, EMPTY_MEMBERSHIP, b"")
     txn.put("meta", b"slot", dumps(0))
 
 
@@ -203,13 +218,13 @@ def write_hard(txn: WriteTxn, hard: HardState) -> None:
     """Write the hard state to log/, twice, so that one damaged page cannot destroy it."""
     payload = dumps(pack_hard_state(hard))
     txn.put("meta", b"hard", payload)
-    txn.put("journal", HARD_COPY, payload)
+    txn.put("journal", HARD_STATE_COPY_KEY, payload)
 
 
 def hard_copies(txn: ReadTxn) -> tuple[list[HardState], list[CorruptRecord]]:
     """Return the readable copies of the hard state, and an error for each damaged one, or for two that differ."""
     copies, errors = [], []
-    for table, key in (("meta", b"hard"), ("journal", HARD_COPY)):
+    for table, key in (("meta", b"hard"), ("journal", HARD_STATE_COPY_KEY)):
         try:
             payload = txn.get(table, key)
             if payload is not None:
@@ -229,7 +244,7 @@ def went_back(hard: HardState) -> bool:
 
     No repair may choose that position, because the peer's own disk does not show what it has forgotten.
     """
-    return hard.mode is Mode.RECOVERING and hard.recover_to == ZERO
+    return hard.mode is Mode.RECOVERING and hard.recover_to == ZERO_LOG_ID
 
 
 def read_hard(txn: ReadTxn) -> HardState:
@@ -244,7 +259,7 @@ def read_hard(txn: ReadTxn) -> HardState:
     if len(copies) == 1:
         return newest  # the other is damaged or missing, as always in format 1
     # Within one term and vote it may be unclear which copy is newer, so take the cautious value of each field: the peer
-    # recovers if either copy says so, and to the further position. `ZERO` stays, because only a leader may replace it
+    # recovers if either copy says so, and to the further position. `ZERO_LOG_ID` stays, because only a leader may replace it
     # (`went_back`).
     recovering = any(hard.mode is Mode.RECOVERING for hard in copies)
     return replace(
@@ -252,7 +267,7 @@ def read_hard(txn: ReadTxn) -> HardState:
         commit=max(hard.commit for hard in copies),
         # `min` prefers VOTER to FORMING: a peer forms first, so the voter's copy is the newer one.
         mode=Mode.RECOVERING if recovering else min(hard.mode for hard in copies),
-        recover_to=ZERO if any(map(went_back, copies)) else max(hard.recover_to for hard in copies),
+        recover_to=ZERO_LOG_ID if any(map(went_back, copies)) else max(hard.recover_to for hard in copies),
         highest=max(hard.highest for hard in copies),
     )
 
@@ -365,7 +380,7 @@ def read_batch(txn: ReadTxn, first: int, entries_max: int, bytes_max: int) -> tu
     missing. Raises `CorruptRecord` or `CorruptLog` at a bad entry.
     """
     entries: list[Entry] = []
-    prev, size = ZERO, 0
+    prev, size = ZERO_LOG_ID, 0
     for entry in read_entries(txn, max(first - 1, 1)):
         if entry.id.index == first - 1:
             prev = entry.id
@@ -419,12 +434,12 @@ def write_save(txn: WriteTxn, save: Save, journal: Sequence[JournalRecord]) -> N
     write_journal(txn, journal)
 
 
-JOURNAL_MAX = 4096
+MAX_JOURNAL_LINES = 4096
 """The most lines in a journal. Older ones are deleted."""
 
 
 def write_journal(txn: WriteTxn, records: Sequence[JournalRecord]) -> None:
-    """Add lines to the journal, and delete the oldest beyond `JOURNAL_MAX`.
+    """Add lines to the journal, and delete the oldest beyond `MAX_JOURNAL_LINES`.
 
     Of many compactions in a row, only the first and the last keep a line. Otherwise a busy peer would soon forget its
     starts and elections.
@@ -435,17 +450,17 @@ def write_journal(txn: WriteTxn, records: Sequence[JournalRecord]) -> None:
     owner = owner_of(txn)
     for record in records:
         name = record.name
-        if name.startswith(COMPACTED) and _is_compaction(txn, number) and _is_compaction(txn, number - 1):
+        if name.startswith(COMPACTED_LINE_PREFIX) and _is_compaction(txn, number) and _is_compaction(txn, number - 1):
             txn.delete("journal", index_key(number))
-            name = name.replace(COMPACTED, COMPACTED_OFTEN)
+            name = name.replace(COMPACTED_LINE_PREFIX, REPEATED_COMPACTION_PREFIX)
         else:
             number += 1
         row = [record.time_ms, record.boot, name, record.term, record.peer]
         if owner is not None:
             row.append(owner[1])  # its incarnation
         txn.put("journal", index_key(number), dumps(row), append=True)
-    if number > JOURNAL_MAX:
-        txn.delete_range("journal", index_key(1), index_key(number - JOURNAL_MAX + 1))
+    if number > MAX_JOURNAL_LINES:
+        txn.delete_range("journal", index_key(1), index_key(number - MAX_JOURNAL_LINES + 1))
 
 
 def _is_compaction(txn: ReadTxn, number: int) -> bool:
@@ -453,7 +468,9 @@ def _is_compaction(txn: ReadTxn, number: int) -> bool:
     key = index_key(number)
     try:
         payload = txn.get("journal", key) if number else None
-        return payload is not None and journal_record(key, payload).name.startswith((COMPACTED, COMPACTED_OFTEN))
+        return payload is not None and journal_record(key, payload).name.startswith(
+            (COMPACTED_LINE_PREFIX, REPEATED_COMPACTION_PREFIX)
+        )
     except CorruptRecord:
         return False
 
@@ -467,7 +484,7 @@ def _journal_end(txn: ReadTxn) -> int:
     return int.from_bytes(last[0], "big") if last else 0
 
 
-COMPACTION_ROWS = 4096
+MAX_ROWS_PER_COMPACTION_COMMIT = 4096
 """One transaction of a compaction deletes at most this many entries, because votes and acknowledgements wait until it is
 done."""
 
@@ -478,12 +495,12 @@ def write_compaction(
     """Write the new `base` with its `membership`, and the `journal` lines. Delete the entries below the index `first`: by
     default, up to the base.
 
-    One call deletes at most `COMPACTION_ROWS` entries, the oldest ones. Return True if none is left to delete.
+    One call deletes at most `MAX_ROWS_PER_COMPACTION_COMMIT` entries, the oldest ones. Return True if none is left to delete.
     """
     write_journal(txn, journal)
     write_base(txn, base, membership)
     stop = index_key(base.index + 1 if first is None else first)
-    return txn.delete_range("entries", b"", stop, limit=COMPACTION_ROWS) < COMPACTION_ROWS
+    return txn.delete_range("entries", b"", stop, limit=MAX_ROWS_PER_COMPACTION_COMMIT) < MAX_ROWS_PER_COMPACTION_COMMIT
 
 
 def write_intent(txn: WriteTxn, at: LogId, membership: Membership) -> None:
@@ -511,7 +528,7 @@ def write_state_dropped(txn: WriteTxn, slot: int) -> None:
     The next start asks for a snapshot, or applies the whole log if that still begins at entry 1.
     """
     txn.put("meta", b"slot", dumps(slot))
-    write_applied(txn, ZERO, EMPTY, b"")
+    write_applied(txn, ZERO_LOG_ID, EMPTY_MEMBERSHIP, b"")
 
 
 def write_reset(txn: WriteTxn, at: LogId, membership: Membership) -> bool:

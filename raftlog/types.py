@@ -30,10 +30,10 @@ class LogId(NamedTuple):
     index: int  # type: ignore[assignment]  # hides tuple.index, which nobody calls
 
 
-ZERO = LogId(0, 0)
+ZERO_LOG_ID = LogId(0, 0)
 """The position before the first entry."""
 
-RESTORED_AT = LogId(1, 2)
+RESTORED_GROUP_BASE = LogId(1, 2)
 """The base of a group that was created with keys in its state. Term 1 has no leader, so no entry has this position, and
 no log of an empty peer matches it."""
 
@@ -53,11 +53,11 @@ class EntryKind(IntEnum):
 FIRST_LEVEL = 1
 """The lowest level, that of version 0.1.0."""
 
-NEAR = 1 << 31
+MAX_INCARNATION_DISTANCE = 1 << 31
 """From `features.MEMBER_CHANGES` on, the incarnation of a new or replaced peer differs by less than this from that of an
 existing member. See `Membership.is_near`."""
 
-LEVEL = 8
+HIGHEST_LEVEL = 8
 """The highest level that this program offers. New clusters begin with it."""
 
 
@@ -71,7 +71,7 @@ class Entry(NamedTuple):
     kind: EntryKind
     data: bytes
     time_ms: int = 0
-    level: int = LEVEL
+    level: int = HIGHEST_LEVEL
 
     @property
     def index(self) -> int:  # type: ignore[override]  # hides tuple.index, which nobody calls
@@ -103,7 +103,7 @@ class Member(NamedTuple):
 
 
 DISK_ID_BITS = 62
-GIVEN_UP = (1 << 63) - 1
+ABANDONED_DISK_ID = (1 << 63) - 1
 """The `Addition.disk` of a learner whose last disk is lost, and must not become a voter. No real disk has this id."""
 
 
@@ -133,11 +133,11 @@ class Membership:
 
     voters: tuple[Member, ...]
     learners: tuple[Member, ...] = ()
-    level: int = LEVEL
+    level: int = HIGHEST_LEVEL
     next_id: PeerId = 0
     """The id of the next new member: higher than every id that the group has ever used."""
     additions: tuple[Addition, ...] = ()
-    """The requests that have added the current members, recorded from `features.RECORDED_REQUESTS` on. Each is dropped
+    """The requests that have added the current members, recorded from `features.STORED_ADMIN_REQUESTS` on. Each is dropped
     when its member is removed."""
     # Computed once, because the core needs them at every step.
     peers: tuple[PeerId, ...] = field(init=False, repr=False, compare=False)
@@ -171,9 +171,9 @@ class Membership:
     def is_near(self, incarnation: int) -> bool:
         """Return whether a peer with this `incarnation` can be a current or future member of this group.
 
-        The group chooses each new incarnation less than `NEAR` away from that of some member.
+        The group chooses each new incarnation less than `MAX_INCARNATION_DISTANCE` away from that of some member.
         """
-        return any(abs(incarnation - m.incarnation) < NEAR for m in self.voters + self.learners)
+        return any(abs(incarnation - m.incarnation) < MAX_INCARNATION_DISTANCE for m in self.voters + self.learners)
 
     def addition_of(self, peer: PeerId) -> Addition | None:
         """Return the recorded request that has added this member, or None if there is no such record."""
@@ -216,12 +216,12 @@ class HardState:
     vote: PeerId | None = None
     commit: int = 0
     mode: Mode = Mode.VOTER
-    recover_to: LogId = ZERO
-    """The position from which a recovering peer votes and counts again. `ZERO` if the peer went back in time, and its
+    recover_to: LogId = ZERO_LOG_ID
+    """The position from which a recovering peer votes and counts again. `ZERO_LOG_ID` if the peer went back in time, and its
     leader has not named the position yet (`shardkv.raftlog.rollback`)."""
-    highest: LogId = ZERO
+    highest: LogId = ZERO_LOG_ID
     """The greatest position that was ever durable on this disk. The peer has acknowledged nothing beyond it."""
-    log_end: LogId = ZERO
+    log_end: LogId = ZERO_LOG_ID
     """The log on disk must reach at least this position. If a start finds a shorter log, entries were lost."""
 
 
@@ -231,7 +231,7 @@ class InitialState:
 
     hard: HardState
     base: LogId
-    """The log's base, or `ZERO` if nothing was compacted."""
+    """The log's base, or `ZERO_LOG_ID` if nothing was compacted."""
     base_membership: Membership
     """The membership at `base`."""
     entries: tuple[Entry, ...]
@@ -271,7 +271,7 @@ class ReplacementRefused:
     later: bool = True
 
 
-REPAIRED = "repaired: "
+REPAIR_LINE_PREFIX = "repaired: "
 """The prefix of the journal line that records a repair. It is stored on disk."""
 
 

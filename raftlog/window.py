@@ -6,17 +6,17 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 
-QUEUE_S = 1.0
+TARGET_IN_FLIGHT_S = 1.0
 """The time that the bytes in flight should take to arrive. Heartbeats and small calls wait behind them."""
-FIRST_BYTES = 256 << 10
+INITIAL_WINDOW_BYTES = 256 << 10
 """The window of a transfer, before anything was measured and on the slowest links."""
-FIRST_PAGE_BYTES = 32 << 10
+INITIAL_PAGE_WINDOW_BYTES = 32 << 10
 """The initial and minimum window for one page, where many shards are read at once."""
-GROWTH = 4
+MAX_WINDOW_GROWTH_FACTOR = 4
 """One measurement raises a window to at most this multiple of the bytes that were in flight, because a link may be
 faster for a short burst."""
 
-_slow_at: ContextVar[list[float]] = ContextVar("slow_at")
+_slow_link_times: ContextVar[list[float]] = ContextVar("slow_at")
 
 
 @contextmanager
@@ -27,16 +27,16 @@ def track_slow_bytes() -> Iterator[list[float]]:
     a large window.
     """
     times: list[float] = []
-    before = _slow_at.set(times)
+    before = _slow_link_times.set(times)
     try:
         yield times
     finally:
-        _slow_at.reset(before)
+        _slow_link_times.reset(before)
 
 
 def note_slow_bytes(at: float) -> None:
     """Add a time to the list of the calling task's `track_slow_bytes`, if it has one."""
-    _slow_at.get([]).append(at)
+    _slow_link_times.get([]).append(at)
 
 
 class Window:
@@ -45,13 +45,13 @@ class Window:
 
     __slots__ = ("_least", "_most", "size_bytes")
 
-    def __init__(self, most: int, least: int = FIRST_BYTES) -> None:
+    def __init__(self, most: int, least: int = INITIAL_WINDOW_BYTES) -> None:
         self._most = most
         self.size_bytes = self._least = min(least, most)
 
     def record_round_trip(self, size_bytes: int, seconds: float) -> None:
         """Adapt the window to a reply that took `seconds`. `size_bytes` is the number of bytes that were in flight, up
         to the end of the answered item."""
-        fitting = int(size_bytes * QUEUE_S / max(seconds, QUEUE_S / GROWTH))
-        if seconds > QUEUE_S or fitting > self.size_bytes:
+        fitting = int(size_bytes * TARGET_IN_FLIGHT_S / max(seconds, TARGET_IN_FLIGHT_S / MAX_WINDOW_GROWTH_FACTOR))
+        if seconds > TARGET_IN_FLIGHT_S or fitting > self.size_bytes:
             self.size_bytes = max(self._least, min(fitting, self._most))

@@ -81,7 +81,7 @@ if TYPE_CHECKING:
     from shardkv.wire.replies import Row as Row
     from shardkv.wire.replies import Versioned as Versioned
 
-_HOMES = {
+_MODULE_BY_PUBLIC_NAME = {
     "Change": "wire.replies",
     "LockHeld": "errors",
     "LockLost": "errors",
@@ -103,8 +103,9 @@ _HOMES = {
     "Unavailable": "errors",
     "VersionMismatch": "errors",
 }
-__all__ = sorted(_HOMES)
-_HOMES |= {  # not in `__all__`: `from shardkv import *` must not replace the `Lock` that a program has from `threading`
+__all__ = sorted(_MODULE_BY_PUBLIC_NAME)
+# Not in `__all__`: `from shardkv import *` must not replace the `Lock` that a program has from `threading`.
+_MODULE_BY_PUBLIC_NAME |= {
     "Lock": "client.lock",
     "Scan": "client.scan",
     "SyncLock": "client.sync_lock",
@@ -125,10 +126,10 @@ if not TYPE_CHECKING:  # or a type checker would accept any name
             name = "Client"
         if name in ("client", "client_watch", "lock", "txn"):  # the API page names classes by these modules
             return import_module(f"shardkv.{name}")
-        if name not in _HOMES:
+        if name not in _MODULE_BY_PUBLIC_NAME:
             raise AttributeError(f"module 'shardkv' has no attribute {name!r}")
-        return getattr(import_module(f"shardkv.{_HOMES[name]}"), name)
+        return getattr(import_module(f"shardkv.{_MODULE_BY_PUBLIC_NAME[name]}"), name)
 
     def __dir__() -> list[str]:
         """List the public names, loaded or not, for tab completion and `help`."""
-        return [*_HOMES, "txn", *(name for name in globals() if name.startswith("__"))]
+        return [*_MODULE_BY_PUBLIC_NAME, "txn", *(name for name in globals() if name.startswith("__"))]

@@ -17,10 +17,10 @@ import threading
 from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 
-MESSAGE_BYTES = 64 << 10
-DESCRIPTORS_MAX = 5
-HAS_PACKETS = sys.platform == "linux"
-_LENGTH_BYTES = 4
+MAX_MESSAGE_BYTES = 64 << 10
+MAX_DESCRIPTORS_PER_MESSAGE = 5
+HAS_SEQPACKET_SOCKETS = sys.platform == "linux"
+_LENGTH_PREFIX_BYTES = 4
 
 
 class Channel:
@@ -28,7 +28,7 @@ class Channel:
     sockets."""
 
     def __init__(self) -> None:
-        kind = socket.SOCK_SEQPACKET if HAS_PACKETS else socket.SOCK_STREAM
+        kind = socket.SOCK_SEQPACKET if HAS_SEQPACKET_SOCKETS else socket.SOCK_STREAM
         self.ours, self.theirs = socket.socketpair(socket.AF_UNIX, kind)
         self._sending = threading.Lock()
 
@@ -37,13 +37,13 @@ class Channel:
         return self.ours.fileno() >= 0
 
     def send(self, message: bytes, descriptors: Sequence[int]) -> None:
-        """Send a message, from any thread. Without `HAS_PACKETS`, wait until it has arrived. Raises `OSError`."""
-        if HAS_PACKETS:
+        """Send a message, from any thread. Without `HAS_SEQPACKET_SOCKETS`, wait until it has arrived. Raises `OSError`."""
+        if HAS_SEQPACKET_SOCKETS:
             socket.send_fds(self.ours, [message], descriptors)
             return
         with self._sending, ExitStack() as on_failure:
             on_failure.callback(self.ours.close)  # the next message would be taken for the rest of this one
-            socket.send_fds(self.ours, [len(message).to_bytes(_LENGTH_BYTES)], descriptors)
+            socket.send_fds(self.ours, [len(message).to_bytes(_LENGTH_PREFIX_BYTES)], descriptors)
             self.ours.sendall(message)
             if not self.ours.recv(1):
                 raise OSError(errno.EPIPE, os.strerror(errno.EPIPE))
@@ -55,11 +55,11 @@ def receive(connection: socket.socket) -> tuple[bytes, list[int], bool]:
 
     The message is empty if the sender has closed the connection.
     """
-    if HAS_PACKETS:
-        message, descriptors, flags, _ = socket.recv_fds(connection, MESSAGE_BYTES, DESCRIPTORS_MAX)
+    if HAS_SEQPACKET_SOCKETS:
+        message, descriptors, flags, _ = socket.recv_fds(connection, MAX_MESSAGE_BYTES, MAX_DESCRIPTORS_PER_MESSAGE)
         return message, descriptors, not flags & socket.MSG_TRUNC
     with suppress(OSError), connection.makefile("rb") as stream:  # it cannot read ahead: the sender waits
-        head, descriptors, _, _ = socket.recv_fds(connection, _LENGTH_BYTES, DESCRIPTORS_MAX)
+        head, descriptors, _, _ = socket.recv_fds(connection, _LENGTH_PREFIX_BYTES, MAX_DESCRIPTORS_PER_MESSAGE)
         length = int.from_bytes(head)
         if head and len(message := stream.read(length)) == length:
             connection.send(b".")

@@ -28,10 +28,10 @@ from typing import Any
 NSHARDS = 12
 """The default number of shards of a new cluster."""
 
-SLOTS = 1 << 14
+HASH_SLOTS = 1 << 14
 """Each key is in one of these slots. Each shard has a range of slots."""
 
-MAX_SHARDS = SLOTS
+MAX_SHARDS = HASH_SLOTS
 
 MAX_GID = 1 << 31
 """Shard groups have the numbers 1 to `MAX_GID`. In a configuration, 0 means nobody; elsewhere group 0 is the
@@ -43,14 +43,14 @@ MAX_SERVERS = 9
 MAX_NAME_BYTES = 255
 """The longest name of a peer, in bytes of UTF-8."""
 
-MAX_NUM = (1 << 23) - 1
+MAX_CONFIG_NUM = (1 << 23) - 1
 """The largest number of a configuration, 8 million. Multiplied by 2^40, it must still be a valid tick
 (`shardkv.wire.shard_copy.summary_without_source`)."""
 
-NOBODY = 0
+NO_OWNER_GID = 0
 """The "group" of a shard that has no owner."""
 
-_KEYS = ("Num", "Shards", "Groups")
+_JSON_KEYS = ("Num", "Shards", "Groups")
 
 
 def slot_of(key: bytes) -> int:
@@ -60,18 +60,18 @@ def slot_of(key: bytes) -> int:
     begin = key.find(b"{")
     if begin >= 0 and (end := key.find(b"}", begin + 2)) > 0:
         key = key[begin + 1 : end]
-    return crc_hqx(key, 0) % SLOTS
+    return crc_hqx(key, 0) % HASH_SLOTS
 
 
 def shard_of(key: bytes, shards: int) -> int:
     """Return the shard of a key, if there are `shards` of them. All shards have about the same number of slots."""
-    return slot_of(key) * shards // SLOTS
+    return slot_of(key) * shards // HASH_SLOTS
 
 
 def all_in_shard(keys: Collection[bytes], shard: int, shards: int) -> bool:
     """Return whether `shard_of` gives this shard for each key."""
-    slots = list(map(slot_of, keys)) if b"{" in b"".join(keys) else [crc_hqx(key, 0) % SLOTS for key in keys]
-    return not slots or min(slots) * shards // SLOTS == shard == max(slots) * shards // SLOTS
+    slots = list(map(slot_of, keys)) if b"{" in b"".join(keys) else [crc_hqx(key, 0) % HASH_SLOTS for key in keys]
+    return not slots or min(slots) * shards // HASH_SLOTS == shard == max(slots) * shards // HASH_SLOTS
 
 
 # --- configurations --------------------------------------------------------------------------------------------------
@@ -98,14 +98,16 @@ class ShardConfig(_IndexSlot):
     groups: Mapping[int, tuple[str, ...]] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        if type(self.num) is not int or not 0 <= self.num <= MAX_NUM:
-            raise ValueError(f"a configuration's number must be an integer in 0..{MAX_NUM}, not {self.num!r:.60}")
+        if type(self.num) is not int or not 0 <= self.num <= MAX_CONFIG_NUM:
+            raise ValueError(
+                f"a configuration's number must be an integer in 0..{MAX_CONFIG_NUM}, not {self.num!r:.60}"
+            )
         if not 1 <= len(self.shards) <= MAX_SHARDS:
             raise ValueError(f"{len(self.shards)} shards; there must be 1..{MAX_SHARDS}")
         groups = {gid: _checked_servers(gid, servers) for gid, servers in sorted(_checked_gids(self.groups))}
         _check_names(groups)
         for shard, gid in enumerate(self.shards):
-            if type(gid) is not int or (gid != NOBODY and gid not in groups):
+            if type(gid) is not int or (gid != NO_OWNER_GID and gid not in groups):
                 raise ValueError(f"shard {shard} belongs to {gid!r:.60}, which is not a group of the configuration")
         object.__setattr__(self, "shards", tuple(self.shards))
         object.__setattr__(self, "groups", MappingProxyType(groups))
@@ -118,7 +120,7 @@ class ShardConfig(_IndexSlot):
         """Return configuration 0: no groups, and no shard has an owner."""
         if type(shards) is not int or not 1 <= shards <= MAX_SHARDS:
             raise ValueError(f"{shards!r:.60} shards; there must be 1..{MAX_SHARDS}")
-        return cls(0, (NOBODY,) * shards)
+        return cls(0, (NO_OWNER_GID,) * shards)
 
     # --- changes -----------------------------------------------------------------------------------------------------
 
@@ -152,12 +154,12 @@ class ShardConfig(_IndexSlot):
         If a group joins or leaves in this configuration, it is a member only if it owns a shard. Without `stay`, the shards
         that have no owner keep theirs, and all groups of this configuration stay members."""
         if stay is None:
-            kept = self.keeping(old, self.shards_of(NOBODY))
+            kept = self.keeping(old, self.shards_of(NO_OWNER_GID))
             return ShardConfig(self.num, kept.shards, {**kept.groups, **self.groups})
         pairs = enumerate(zip(self.shards, old.shards, strict=True))
         shards = tuple(had if shard in stay else gid for shard, (gid, had) in pairs)
         groups = {**old.groups, **self.groups}
-        members = (old.groups.keys() & self.groups.keys()) | (set(shards) - {NOBODY})
+        members = (old.groups.keys() & self.groups.keys()) | (set(shards) - {NO_OWNER_GID})
         return ShardConfig(self.num, shards, {gid: groups[gid] for gid in members}) if stay else self
 
     # --- questions ---------------------------------------------------------------------------------------------------
@@ -184,7 +186,7 @@ class ShardConfig(_IndexSlot):
         """Return whether the group owns a shard (the labs' `IsMember`).
 
         A member without shards is only in `config.groups`."""
-        return gid != NOBODY and gid in self.shards
+        return gid != NO_OWNER_GID and gid in self.shards
 
     def check(self, groups: Iterable[int] | None = None) -> None:
         """Check the configuration, as the labs' `CheckConfig` does.
@@ -195,8 +197,8 @@ class ShardConfig(_IndexSlot):
             raise ValueError(f"the groups are {list(self.groups)}, not {sorted(groups)}")
         if not self.groups:
             return
-        if NOBODY in self.shards:
-            raise ValueError(f"shard {self.shards.index(NOBODY)} has no owner")
+        if NO_OWNER_GID in self.shards:
+            raise ValueError(f"shard {self.shards.index(NO_OWNER_GID)} has no owner")
         counts = sorted(len(self.shards_of(gid)) for gid in self.groups)
         if counts[-1] > counts[0] + 1:
             raise ValueError(f"unbalanced: one group has {counts[0]} shards, another {counts[-1]}")
@@ -230,9 +232,9 @@ class ShardConfig(_IndexSlot):
             raise ValueError(f"not UTF-8: {error}") from error
         except RecursionError as error:
             raise ValueError("not a configuration: nested too deeply") from error
-        if type(value) is not dict or sorted(value) != sorted(_KEYS):
-            raise ValueError(f"a configuration must have the keys {', '.join(_KEYS)}, not {value!r:.80}")
-        num, shards, groups = (value[key] for key in _KEYS)
+        if type(value) is not dict or sorted(value) != sorted(_JSON_KEYS):
+            raise ValueError(f"a configuration must have the keys {', '.join(_JSON_KEYS)}, not {value!r:.80}")
+        num, shards, groups = (value[key] for key in _JSON_KEYS)
         if type(shards) is not list:
             raise ValueError(f"Shards must be an array of group numbers, not {shards!r:.60}")
         if type(groups) is not dict:
@@ -318,7 +320,7 @@ def _rebalanced(num: int, shards: tuple[int, ...], groups: Mapping[int, tuple[st
     Between groups with equally many shards, the one with the smallest gid counts.
     """
     if not groups:
-        return ShardConfig(num, (NOBODY,) * len(shards), groups)
+        return ShardConfig(num, (NO_OWNER_GID,) * len(shards), groups)
     owners, had = list(shards), _shards_by_owner(shards)
     owned = {gid: had.get(gid, []) for gid in groups}
     fewest = [(len(its), gid) for gid, its in owned.items()]

@@ -33,12 +33,14 @@ class Maybe(KvError):
     """
 
 
-_ADVICE = ". A read can overtake a write that is on its way, so repeat a write only with version=, the same each time"
+_RETRY_ADVICE = (
+    ". A read can overtake a write that is on its way, so repeat a write only with version=, the same each time"
+)
 
 
 def _add_retry_advice(error: Maybe) -> None:
     """Add the advice on repeating a write to the message, for a program that has made the write."""
-    error.args = (str(error).removesuffix(_ADVICE) + _ADVICE,)
+    error.args = (str(error).removesuffix(_RETRY_ADVICE) + _RETRY_ADVICE,)
 
 
 class Unavailable(KvError):

@@ -17,25 +17,25 @@ from traceback import walk_tb
 from shardkv.errors import leaves
 from shardkv.store.errors import StoreError
 
-Log = Callable[[str, BaseException], None]
+FailureLogger = Callable[[str, BaseException], None]
 """A function that tells the operator that a request has failed, with one line and the error."""
 
-FAILED = "a bug has failed a request"
+REQUEST_FAILED_PREFIX = "a bug has failed a request"
 """The beginning of the log line about a request that a bug has failed."""
-PLACES = 3
+LOGGED_TRACEBACK_FRAMES = 3
 """How many of the traceback's innermost locations that log line names."""
 
-witnesses: list[Callable[[str], None]] = []
+failure_log_listeners: list[Callable[[str], None]] = []
 """A stack of callbacks for tests. The last one also receives each log line about a failed request."""
 
-_VITAL = (
+_FATAL_MODULE_PREFIXES = (
     "shardkv.raftlog.",
     "shardkv.store.",
     "shardkv.peer.kvsrv.",
     "shardkv.embedded.kvsrv_direct.",
     "shardkv.embedded.kvsrv_shared.",
 )
-_STATELESS = ("shardkv.raftlog.net.", "shardkv.raftlog.codec.", "shardkv.raftlog.machine.")
+_NONFATAL_MODULE_PREFIXES = ("shardkv.raftlog.net.", "shardkv.raftlog.codec.", "shardkv.raftlog.machine.")
 """The modules of `raftlog` that only decode and send, so that an error from them need not end the peer."""
 
 
@@ -47,21 +47,25 @@ def _traceback_locations(error: BaseException) -> list[tuple[str, int]]:
 def is_fatal_to_peer(error: BaseException) -> bool:
     """Return whether an error is a `StoreError`, or has come out of the code of Raft or of the store."""
     modules = (f"{module}." for module, _ in _traceback_locations(error))
-    if isinstance(error, StoreError) or any(m.startswith(_VITAL) and not m.startswith(_STATELESS) for m in modules):
+    if isinstance(error, StoreError) or any(
+        m.startswith(_FATAL_MODULE_PREFIXES) and not m.startswith(_NONFATAL_MODULE_PREFIXES) for m in modules
+    ):
         return True
     return isinstance(error, BaseExceptionGroup) and any(map(is_fatal_to_peer, error.exceptions))
 
 
-def log_or_reraise(error: BaseException, what: str, log: Log | None) -> str:
+def log_or_reraise(error: BaseException, what: str, log: FailureLogger | None) -> str:
     """Log an error that was caught while `what` was answered, and return the reason for the reply. Raises the error again if
     it must end the peer. Without a `log` every error does, so that a simulation fails."""
     if log is None or is_fatal_to_peer(error):
         raise error
     first = leaves(error)[0]
     # The error's own text is left out: it may have a value or a token in it.
-    places = " < ".join(f"{module}:{line}" for module, line in reversed(_traceback_locations(first)[-PLACES:]))
-    text = f"{FAILED} ({what}): {type(first).__name__} at {places}"
+    places = " < ".join(
+        f"{module}:{line}" for module, line in reversed(_traceback_locations(first)[-LOGGED_TRACEBACK_FRAMES:])
+    )
+    text = f"{REQUEST_FAILED_PREFIX} ({what}): {type(first).__name__} at {places}"
     log(text, error)
-    if witnesses:
-        witnesses[-1](text)
+    if failure_log_listeners:
+        failure_log_listeners[-1](text)
     return f"the server has a bug ({type(first).__name__}); its log says where"

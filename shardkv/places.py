@@ -29,7 +29,7 @@ from shardkv.raftlog.net.access import without_tokens
 from shardkv.raftlog.net.address import address_list
 from shardkv.user_files import read_toml, without_secrets
 
-DEFAULT_FOLDER = "shardkv-data"
+DEFAULT_CLUSTER_DIR = "shardkv-data"
 """The cluster's directory, if nobody names one."""
 MANIFEST_FILE = "cluster.toml"
 SECRET_FILE = "cluster.secret"

@@ -19,12 +19,12 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, BinaryIO, TextIO
 
-from shardkv.raftlog.net.access import HIDDEN
+from shardkv.raftlog.net.access import REDACTED_TOKEN
 
-TOML_BYTES = 4 << 20
-TOML_DEPTH = 16
+MAX_TOML_FILE_BYTES = 4 << 20
+MAX_TOML_NESTING = 16
 """The deepest nesting of lists and tables in a TOML file, and the most parts of a dotted key."""
-TOKEN_FILE_BYTES = 4 << 10
+MAX_TOKEN_FILE_BYTES = 4 << 10
 
 
 class BadText(ValueError):
@@ -37,7 +37,7 @@ class BadLine(BadText):
 
 # --- text ------------------------------------------------------------------------------------------------------------
 
-_MARKS = (
+_BYTE_ORDER_MARKS = (
     (codecs.BOM_UTF32_LE, "utf-32-le"),  # before UTF-16, whose mark is its beginning
     (codecs.BOM_UTF32_BE, "utf-32-be"),
     (codecs.BOM_UTF16_LE, "utf-16-le"),
@@ -145,7 +145,7 @@ def _encoding_of(head: bytes) -> str:
     Without a byte order mark, UTF-16 is recognized by the zero byte beside its first character: all our formats begin
     with ASCII.
     """
-    for mark, encoding in _MARKS:
+    for mark, encoding in _BYTE_ORDER_MARKS:
         if head.startswith(mark):
             return encoding
     if len(head) >= 2 and head[:2].count(0) == 1:
@@ -191,7 +191,7 @@ def _private_opener(path: str, flags: int) -> int:
 # --- TOML ------------------------------------------------------------------------------------------------------------
 
 # Strings and comments, which may lack their end, and the signs that nest or end a key.
-_TOML_SIGNS = (
+_TOML_TOKEN_PATTERN = (
     r'(?s)"""(?:\\.|[^\\])*?(?:"{3,5}|\\?\Z)|"(?:\\.|[^"\\\n])*+"?'
     r"|'{3}.*?(?:'{3,5}|\Z)|'[^'\n]*'?"
     r"|#[^\n]*|[][{}.,=\n]"
@@ -200,22 +200,22 @@ _TOML_SIGNS = (
 
 def read_toml(path: Path) -> dict[str, Any]:
     """Read the values in a TOML file. Raises `OSError` and `BadText`."""
-    return parse_toml(read_text(path, TOML_BYTES))
+    return parse_toml(read_text(path, MAX_TOML_FILE_BYTES))
 
 
 def parse_toml(text: str) -> dict[str, Any]:
-    """Parse TOML that is nested at most `TOML_DEPTH` deep. Raises `BadText`."""
+    """Parse TOML that is nested at most `MAX_TOML_NESTING` deep. Raises `BadText`."""
     import tomllib
 
     # The parser recurses for each bracket, and its time grows with the square of a key's parts.
     depth = dots = 0
-    for found in re.finditer(_TOML_SIGNS, text):
+    for found in re.finditer(_TOML_TOKEN_PATTERN, text):
         sign = found[0][0]
         depth = max(0, depth + (sign in "[{") - (sign in "]}"))
         dots = 0 if sign in ",=\n" else dots + (sign == ".")
-        if depth > TOML_DEPTH or dots >= TOML_DEPTH:
+        if depth > MAX_TOML_NESTING or dots >= MAX_TOML_NESTING:
             line = text.count("\n", 0, found.start()) + 1
-            raise BadLine(f"line {line} is nested deeper than the limit of {TOML_DEPTH}")
+            raise BadLine(f"line {line} is nested deeper than the limit of {MAX_TOML_NESTING}")
     try:
         return tomllib.loads(text)
     except ValueError as error:  # also for a number with thousands of digits
@@ -233,11 +233,15 @@ def without_secrets(text: str) -> str:
         if word[0].isdecimal() and len(word[0]) <= 14:
             return word[0]
         is_base64 = len(word[0]) >= 24 and word[0].lower() != word[0] != word[0].upper()
-        return HIDDEN if is_base64 or HIDDEN in word[0] or re.search("(?i)[0-9a-f]{8}", word[0]) else word[0]
+        return (
+            REDACTED_TOKEN
+            if is_base64 or REDACTED_TOKEN in word[0] or re.search("(?i)[0-9a-f]{8}", word[0])
+            else word[0]
+        )
 
     in_groups = r"(?i)\b[0-9a-f]{2,}(?:(?:[ :_-][0-9a-f]{2,}){9,}|(?:[ _-][0-9a-f]{2,}){5,})"
     # What is left beside hidden digits may be the rest of a token with a typing error.
-    return re.sub(rf"(?:[\w+/]|{re.escape(HIDDEN)})+", checked, re.sub(in_groups, HIDDEN, text))
+    return re.sub(rf"(?:[\w+/]|{re.escape(REDACTED_TOKEN)})+", checked, re.sub(in_groups, REDACTED_TOKEN, text))
 
 
 def _pasted_text_hint(text: str, message: str) -> str:

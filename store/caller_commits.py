@@ -21,14 +21,14 @@ from typing import Any
 
 import lmdb
 
-from shardkv.store.data_file import note_failure
+from shardkv.store.data_file import record_failed_commit
 from shardkv.store.engine import MAX_KEY_BYTES, CommitFailed, EngineInfo, NumberedReadTxn, StoreError, WriteTxn
 from shardkv.store.failpoints import DurableStep, Failpoint
 from shardkv.store.lmdb_engine import LmdbEngine, _format_lmdb_error, _WriteTxn
 from shardkv.store.records import open_record, seal
 
-_TXN: Any = lmdb.Transaction
-IN_C = isinstance(_TXN.commit, MethodDescriptorType)
+_LMDB_TRANSACTION: Any = lmdb.Transaction
+LMDB_IS_C_EXTENSION = isinstance(_LMDB_TRANSACTION.commit, MethodDescriptorType)
 """False if the package `lmdb` uses its pure-Python variant. Then the module's rule cannot be kept, so drafts must not
 be used."""
 
@@ -93,15 +93,22 @@ class DraftTxn:
         from `txns`, without running Python code."""
         dbs = self._dbs
         return [
-            map(_TXN.delete, txns, (key,), (b"",), (dbs[table],))
+            map(_LMDB_TRANSACTION.delete, txns, (key,), (b"",), (dbs[table],))
             if payload is None
-            else map(_TXN.put, txns, (key,), (seal(table, key, payload),), *_PLAINLY, (dbs[table],))
+            else map(
+                _LMDB_TRANSACTION.put,
+                txns,
+                (key,),
+                (seal(table, key, payload),),
+                *_DEFAULT_PUT_ARGUMENTS,
+                (dbs[table],),
+            )
             for (table, key), payload in self._writes.items()
         ]
 
 
 _PAGE_BYTES = 4096
-_PLAINLY = ((True,), (True,), (False,))
+_DEFAULT_PUT_ARGUMENTS = ((True,), (True,), (False,))
 """LMDB's defaults for `dupdata`, `overwrite` and `append`. `map` cannot name an argument."""
 
 
@@ -117,10 +124,10 @@ def _run_gc_if_due() -> None:
 
     Python 3.11 collects garbage, and so calls `__del__`, also inside of C code: when the number of containers passes a limit.
     A commit makes very few. So make more than that now, and drop them."""
-    list(map(set, _EIGHT))
+    list(map(set, _GC_TRIGGER_ITEMS))
 
 
-_EIGHT = ((),) * 8
+_GC_TRIGGER_ITEMS = ((),) * 8
 
 
 class SharedEngine:
@@ -163,7 +170,7 @@ class SharedEngine:
             *draft.write_iterators(txns),
             _failpoint_iterator(step.commit),
             before,
-            map(_TXN.commit, begun),
+            map(_LMDB_TRANSACTION.commit, begun),
             _failpoint_iterator(step.done),
             map(setattr, (self,), ("_turn",), (_CommitTurn(),)),
             map(call, (turn.until_passed.release,)),
@@ -173,7 +180,7 @@ class SharedEngine:
             done.extend(calls)
         except BaseException as error:  # tidy: whatever stops a commit, the turn must be passed on
             if done and self._turn is turn:
-                self._engine._over = self._engine._over or "is fenced: a commit to it failed"
+                self._engine._fence_reason = self._engine._fence_reason or "is fenced: a commit to it failed"
                 try:
                     self._abort_txns(begun, draft.number, error)
                 finally:
@@ -193,7 +200,7 @@ class SharedEngine:
                 txn.id()
             except lmdb.Error:  # the transaction has ended, so its commit was attempted
                 if isinstance(error, lmdb.Error):
-                    note_failure(self._engine.path, number)
+                    record_failed_commit(self._engine.path, number)
             txn.abort()
 
     def is_file_short(self) -> bool:

@@ -35,7 +35,7 @@ from shardkv.store.errors import StoreError
 EXIT_CODE = 86
 """The exit code of a process that a failpoint ended."""
 
-_SPEC = re.compile(
+_FAILPOINT_SPEC_PATTERN = re.compile(
     r"(?P<name>[a-z.]+)=(?P<action>exit|kill|error|off|sleep:(?P<seconds>\d+(\.\d+)?))"
     r"(@(?P<first>[1-9]\d{0,8}))?(\*(?P<times>[1-9]\d{0,8}))?(%(?P<percent>\d{1,3}(\.\d+)?))?"
 )
@@ -62,11 +62,11 @@ class Failpoint:
         """Run this place's action, if it has one.
 
         The action may end the process, or raise `StoreError`. `by` is the peer's node or writer: code that runs in no
-        task of its peer must give it, for `OBSERVERS`.
+        task of its peer must give it, for `FAILPOINT_OBSERVERS`.
         """
         if self._act is not None:
             self._act()
-        for observe in OBSERVERS:
+        for observe in FAILPOINT_OBSERVERS:
             observe(self, by)
 
     def set(self, spec: str, act: Callable[[], None] | None) -> None:
@@ -97,7 +97,7 @@ class RemoteStep(NamedTuple):
 
 FAILPOINTS: dict[str, Failpoint] = {}
 """All failpoints of the loaded modules, by name."""
-OBSERVERS: list[Callable[[Failpoint, object], None]] = []
+FAILPOINT_OBSERVERS: list[Callable[[Failpoint, object], None]] = []
 """Called with the arguments of each `reach`. This is how a simulation, which has many peers in one process, crashes one, and
 how a real peer of a test gets a slow or failing disk."""
 EXIT_HOOKS: list[Callable[[str], object]] = []
@@ -127,7 +127,7 @@ def remote_step(name: str, what: str) -> RemoteStep:
     )
 
 
-UNNAMED = durable_step("job", "any other write")
+UNNAMED_WRITE_STEP = durable_step("job", "any other write")
 
 
 @dataclass
@@ -164,7 +164,7 @@ class _ArmedAction:
 def arm(text: Any, *, try_only: bool = False) -> Failpoint:
     """Set or remove the action of one failpoint. With `try_only`, only check the text. Raises `BadFailpoint`."""
     # The check of the type is defensive: anything but a text is a bad setting too, not an `AttributeError`.
-    spec = _SPEC.fullmatch(text.strip()) if isinstance(text, str) else None
+    spec = _FAILPOINT_SPEC_PATTERN.fullmatch(text.strip()) if isinstance(text, str) else None
     if spec is None:
         raise BadFailpoint(f"{text!r:.80} is not NAME=exit|kill|error|sleep:SECONDS|off, with optional @N, *T and %P")
     point = FAILPOINTS.get(spec["name"])

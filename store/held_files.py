@@ -18,10 +18,10 @@ from zlib import crc32
 
 from shardkv.store import inherited
 from shardkv.store.directory import (
-    CLAIMS,
     DATA_FILE,
     LOCK_FILE,
     OWNER_FILE,
+    WRITER_CLAIM_OFFSET,
     close_on_fork,
     end_ownership,
     identity_at,
@@ -93,7 +93,9 @@ class HeldFiles:
         """Keep other writers off both files, on macOS. owner.lock does not, because it may have been replaced."""
         try:
             fcntl.flock(self.data, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            fcntl.lockf(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, CLAIMS)  # there `flock` would meet LMDB's locks
+            fcntl.lockf(
+                self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, WRITER_CLAIM_OFFSET
+            )  # there `flock` would meet LMDB's locks
         except BlockingIOError:
             raise self._other_files_error() from None
 
@@ -161,11 +163,13 @@ def writer_files(path: Path) -> WriterFiles:
 def _claim_byte(identities: list[Identity]) -> int:
     """Return the offset of the byte that a writer locks if its `database_paths` have these `identities`. Processes of
     older releases lock the same byte."""
-    return CLAIMS + 1 + crc32(repr([identity and identity[1] for identity in identities]).encode())
+    return WRITER_CLAIM_OFFSET + 1 + crc32(repr([identity and identity[1] for identity in identities]).encode())
 
 
 def _has_other_claim(handle: int, byte: int) -> bool:
-    return locked_by_others(handle, CLAIMS, byte - CLAIMS) or locked_by_others(handle, byte + 1, 2 * CLAIMS - byte)
+    return locked_by_others(handle, WRITER_CLAIM_OFFSET, byte - WRITER_CLAIM_OFFSET) or locked_by_others(
+        handle, byte + 1, 2 * WRITER_CLAIM_OFFSET - byte
+    )
 
 
 def _hold_open(file: Path, flags: int, until: ExitStack) -> int:
@@ -180,5 +184,5 @@ def _refuse_if_read_here(path: Path) -> None:
     """Raise `CannotOpen` if this process reads the database. py-lmdb would refuse too, but then closing our descriptor of
     lock.mdb would end that reader's locks."""
     with suppress(OSError):  # only Linux and macOS can tell
-        if is_mapped(path) and path.resolve() not in inherited.abandoned:
+        if is_mapped(path) and path.resolve() not in inherited.abandoned_paths:
             raise CannotOpen(f"{path} is already open in this process")

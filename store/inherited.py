@@ -19,9 +19,9 @@ from typing import Any
 
 from shardkv.store.engine import CannotOpen
 
-abandoned: set[Path] = set()
+abandoned_paths: set[Path] = set()
 """The real paths of the LMDB environments that this process has inherited through a fork."""
-_patching: dict[int, threading.Lock] = {}
+_patch_locks_by_pid: dict[int, threading.Lock] = {}
 
 
 def pin(env: object, until: ExitStack) -> None:
@@ -34,13 +34,13 @@ def pin(env: object, until: ExitStack) -> None:
 
 @contextmanager
 def allow_reopen_after_fork(path: Path) -> Iterator[None]:
-    """Let py-lmdb, in this block, open the path even if it is `abandoned`.
+    """Let py-lmdb, in this block, open the path even if it is `abandoned_paths`.
 
     Raises `CannotOpen` if the installed py-lmdb tracks its open files in a way that cannot be patched, and refuses to
     open the path.
     """
     listing: Any = sys.modules.get("lmdb._envid")
-    if not (abandoned and path.resolve() in abandoned):
+    if not (abandoned_paths and path.resolve() in abandoned_paths):
         yield
         return
     if not hasattr(listing, "_file_key"):
@@ -53,7 +53,7 @@ def allow_reopen_after_fork(path: Path) -> Iterator[None]:
                 f"`lmdb._envid._file_key`: install lmdb 3.0.0, or fork before the first call ({error})"
             ) from error
         return
-    with _patching.setdefault(os.getpid(), threading.Lock()):
+    with _patch_locks_by_pid.setdefault(os.getpid(), threading.Lock()):
         file_key = listing._file_key
 
         def key_in_this_process(file: str) -> object:

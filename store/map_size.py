@@ -12,57 +12,57 @@ from pathlib import Path
 
 from shardkv.store.engine import CannotOpen
 
-VARIABLE = "SHARDKV_MAP_BYTES"
-SETTING = f"`map_bytes` in a peer's settings, or {VARIABLE}"
+MAP_SIZE_ENV_VAR = "SHARDKV_MAP_BYTES"
+MAP_SETTING_NAMES = f"`map_bytes` in a peer's settings, or {MAP_SIZE_ENV_VAR}"
 """The names of the setting, for messages."""
-DEFAULT_BYTES = 16 << 30
-LEAST_BYTES, MOST_BYTES = 256 << 20, 1 << 45
+DEFAULT_MAP_BYTES = 16 << 30
+MIN_MAP_BYTES, MAX_MAP_BYTES = 256 << 20, 1 << 45
 """The range of the setting."""
-ROOM_BYTES = 32 << 20
+MAP_HEADROOM_BYTES = 32 << 20
 """The minimum by which a map exceeds its file, because deletes need space too. It is less than the reserve in
 `shardkv.store.space`, so reopening a full database does not make room for more writes."""
 
 
 def map_size(file_bytes: int, wanted_bytes: int | None = None) -> int:
     """Return the map size for a database file of `file_bytes`: `wanted_bytes` if given, else the value of
-    SHARDKV_MAP_BYTES, else `fitting_size`. It exceeds the file by at least `ROOM_BYTES`.
+    SHARDKV_MAP_BYTES, else `default_map_size`. It exceeds the file by at least `MAP_HEADROOM_BYTES`.
 
     Raises `CannotOpen` if the environment variable is invalid.
     """
-    if wanted_bytes is None and (text := os.environ.get(VARIABLE, "").strip()):
+    if wanted_bytes is None and (text := os.environ.get(MAP_SIZE_ENV_VAR, "").strip()):
         wanted_bytes = int(text) if text.isascii() and text.isdecimal() and len(text) < 20 else 0
-        if not LEAST_BYTES <= wanted_bytes <= MOST_BYTES:
+        if not MIN_MAP_BYTES <= wanted_bytes <= MAX_MAP_BYTES:
             raise CannotOpen(
-                f"{VARIABLE} must be a number of bytes from {LEAST_BYTES} to {MOST_BYTES}, not {text!r:.40}"
+                f"{MAP_SIZE_ENV_VAR} must be a number of bytes from {MIN_MAP_BYTES} to {MAX_MAP_BYTES}, not {text!r:.40}"
             )
     return (
-        fitting_size(file_bytes)
+        default_map_size(file_bytes)
         if wanted_bytes is None
-        else _round_up_to_pages(max(wanted_bytes, file_bytes + ROOM_BYTES))
+        else _round_up_to_pages(max(wanted_bytes, file_bytes + MAP_HEADROOM_BYTES))
     )
 
 
-def fitting_size(file_bytes: int) -> int:
-    """Return the default map size: `DEFAULT_BYTES`, or twice `file_bytes` if that is more.
+def default_map_size(file_bytes: int) -> int:
+    """Return the default map size: `DEFAULT_MAP_BYTES`, or twice `file_bytes` if that is more.
 
     If the address space is limited, the database may grow by a third of what is left: a peer has two databases, and
     needs memory too.
     """
-    room = max(DEFAULT_BYTES - file_bytes, file_bytes)
+    room = max(DEFAULT_MAP_BYTES - file_bytes, file_bytes)
     limit, _ = resource.getrlimit(resource.RLIMIT_AS)
     if limit != resource.RLIM_INFINITY:
         room = min(room, (limit - _used_address_space() - file_bytes) // 3)
-    return _round_up_to_pages(file_bytes + max(room, ROOM_BYTES))
+    return _round_up_to_pages(file_bytes + max(room, MAP_HEADROOM_BYTES))
 
 
-def reader_size(file_bytes: int) -> int:
+def reader_map_size(file_bytes: int) -> int:
     """Return the map size for reading a file that another process is still extending.
 
     LMDB refuses new transactions once the file has outgrown the map, and cannot resize it while one is open. If the
     address space is limited, the map is kept small, because the reader needs that space as memory.
     """
     is_limited = resource.getrlimit(resource.RLIMIT_AS)[0] != resource.RLIM_INFINITY
-    return _round_up_to_pages(file_bytes + ROOM_BYTES) if is_limited else fitting_size(file_bytes)
+    return _round_up_to_pages(file_bytes + MAP_HEADROOM_BYTES) if is_limited else default_map_size(file_bytes)
 
 
 def _round_up_to_pages(size_bytes: int) -> int:

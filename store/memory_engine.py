@@ -32,9 +32,9 @@ from shardkv.store.records import open_record, open_records, seal
 MAP_SIZE_BYTES = 1 << 40
 PAGE_SIZE_BYTES = 4096
 
-_CHUNK_MAX = 256
+_MAX_SCAN_CHUNK_RECORDS = 256
 """The most records that a scan reads at once."""
-_FEW = 16
+_MAX_KEYS_UPDATED_SINGLY = 16
 """Up to this many keys are inserted or removed one by one. For more, the whole list is rebuilt."""
 
 
@@ -50,7 +50,7 @@ class EndReason:
         return self.kind(self.text)
 
 
-ENDED = EndReason(StoreError, "the transaction has ended")
+TRANSACTION_ENDED = EndReason(StoreError, "the transaction has ended")
 
 
 class MemoryTable:
@@ -91,14 +91,14 @@ class MemoryTable:
         self._insert_keys(added)
 
     def _remove_keys(self, removed: list[bytes]) -> None:
-        if len(removed) <= _FEW:
+        if len(removed) <= _MAX_KEYS_UPDATED_SINGLY:
             for key in removed:
                 del self.keys[bisect_left(self.keys, key)]
         else:
             self.keys = [key for key in self.keys if key in self.records]
 
     def _insert_keys(self, added: list[bytes]) -> None:
-        if len(added) <= _FEW:
+        if len(added) <= _MAX_KEYS_UPDATED_SINGLY:
             for key in added:
                 insort(self.keys, key)
         else:
@@ -142,11 +142,11 @@ class MemoryReadTxn:
         self.txnid = txnid
         self._tables = tables
         self._layers: dict[str, Layer] = {}
-        self._over: EndReason | None = None
+        self._end_reason: EndReason | None = None
 
     def end(self, why: EndReason) -> None:
         """Make every later call raise `why`."""
-        self._over = why
+        self._end_reason = why
         self._tables = {}
         self._layers = {}
 
@@ -154,8 +154,8 @@ class MemoryReadTxn:
         try:
             return self._tables[name]
         except KeyError:
-            if self._over is not None:
-                raise self._over.error() from None
+            if self._end_reason is not None:
+                raise self._end_reason.error() from None
             raise StoreError(f"no table {name!r}; there are {', '.join(sorted(self._tables))}") from None
 
     def keep_old_record(self, name: str, key: bytes, record: bytes | None) -> None:
@@ -200,7 +200,7 @@ class MemoryReadTxn:
             else:
                 assert end is not None, "a part of a range has an end"
                 start = end
-            size = min(2 * size, _CHUNK_MAX)
+            size = min(2 * size, _MAX_SCAN_CHUNK_RECORDS)
 
     def _chunk(
         self, name: str, table: MemoryTable, keys: list[bytes], start: bytes, stop: bytes | None
@@ -297,13 +297,13 @@ class MemoryEngine:
             raise StoreError(f"the disk has no table {missing[0]!r}; there are {', '.join(sorted(disk.tables))}")
         self.disk = disk
         self.tables = tuple(disk.tables)
-        self._over: EndReason | None = None
+        self._end_reason: EndReason | None = None
         self._readers: list[MemoryReadTxn] = []
         self._writing = False
 
     def _check(self) -> None:
-        if self._over is not None:
-            raise self._over.error()
+        if self._end_reason is not None:
+            raise self._end_reason.error()
 
     @contextmanager
     def read(self) -> Iterator[NumberedReadTxn]:
@@ -318,7 +318,7 @@ class MemoryEngine:
             if txn in self._readers:  # not there if the engine was fenced meanwhile
                 self._readers.remove(txn)
                 self.disk.readers.remove(txn)
-                txn.end(ENDED)
+                txn.end(TRANSACTION_ENDED)
 
     @contextmanager
     def write(self) -> Iterator[WriteTxn]:
@@ -333,7 +333,7 @@ class MemoryEngine:
                 yield txn
                 self.commit(txn)
             finally:
-                txn.end(ENDED)
+                txn.end(TRANSACTION_ENDED)
         finally:
             self._writing = False
 
@@ -360,7 +360,7 @@ class MemoryEngine:
                     reader.keep_old_record(name, key, table.records.get(key))
             table.apply(writes)
         disk.last_txnid += 1
-        txn.end(ENDED)
+        txn.end(TRANSACTION_ENDED)
 
     def _growth(self, txn: MemoryWriteTxn) -> int:
         """Return by how many bytes the disk's contents would grow if `txn` were committed."""
@@ -397,9 +397,9 @@ class MemoryEngine:
         self._end(EndReason(EngineFenced, "the engine is closed"))
 
     def _end(self, why: EndReason) -> None:
-        if self._over is None:
-            self._over = why
+        if self._end_reason is None:
+            self._end_reason = why
         for txn in self._readers:
             self.disk.readers.remove(txn)
-            txn.end(self._over)
+            txn.end(self._end_reason)
         self._readers = []

@@ -7,7 +7,7 @@
 * The first sharer chooses the size of the map for all, so no process outgrows the map of another.
 * owner.lock also holds what the sharers tell each other. It is never synced, and each first sharer empties it. Bytes 0
   to 19 are a process id for messages, JSON with the first sharer's choices follows, and the *scratch* space begins at
-  `_SCRATCH`.
+  `_SCRATCH_OFFSET`.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ from pathlib import Path
 from typing import Any
 
 from shardkv.store import inherited
-from shardkv.store.data_file import FAILED_FILE, failed_commit, read_file_sizes
+from shardkv.store.data_file import FAILED_COMMIT_FILE, failed_commit, read_file_sizes
 from shardkv.store.directory import (
-    _RANGE,
+    _FLOCK_STRUCT,
     DATA_FILE,
     LOCK_FILE,
-    SHARERS,
+    SHARER_LOCK_RANGE,
     close_on_fork,
     end_ownership,
     has_sharers,
@@ -43,27 +43,33 @@ from shardkv.store.directory import (
 from shardkv.store.engine import CannotOpen, StoreError, WriteTxn
 from shardkv.store.held_files import HeldFiles
 from shardkv.store.lmdb_engine import MAX_READERS as DEFAULT_READERS
-from shardkv.store.lmdb_engine import LmdbEngine, _open, _open_env, _translate_open_errors, is_lock_file_stale
+from shardkv.store.lmdb_engine import (
+    LmdbEngine,
+    _open_env,
+    _translate_open_errors,
+    _writable_engines,
+    is_lock_file_stale,
+)
 from shardkv.store.lock_file import prepare_lock_file, shrink_lock_file
 from shardkv.store.map_size import map_size
 from shardkv.store.stamp import Stamp, check_stamp, read_stamp
-from shardkv.store.writer import CLOSE_S
+from shardkv.store.writer import CLOSE_TIMEOUT_S
 
 MAX_READERS = 4096
 """The number of LMDB reader slots for all processes together. A process keeps one or two slots, and uses one more for
 each further concurrent read."""
-CLOSED_READERS = 256
+READER_SLOTS_WHEN_CLOSED = 256
 """The number of reader slots that stay allocated in lock.mdb while the database is closed. They are all that is
 available if it is reopened on a full disk."""
-READER_CHECK_WRITES = 64
+WRITES_PER_READER_CHECK = 64
 """The number of writes after which a process frees the slots of dead readers. Until then, those slots keep pages from
 being reused."""
-ASK_S = 0.05
+LOCK_WAIT_POLL_S = 0.05
 """How often a process that waits for the write lock calls `keep_waiting`, to see whether it should give up."""
 
-_PID_BYTES, _SCRATCH, _READER_BYTES = 20, 512, 64
-_CLOSED_OWNER_BYTES = 4096
-_REMOTE = (
+_PID_FIELD_BYTES, _SCRATCH_OFFSET, _READER_SLOT_BYTES = 20, 512, 64
+_CLOSED_OWNER_FILE_BYTES = 4096
+_REMOTE_FILE_SYSTEM_PREFIXES = (
     "nfs",
     "cifs",
     "smb",
@@ -92,13 +98,15 @@ def why_not_shareable(path: Path) -> str:
         kind = _file_system(next(place for place in (path, *path.parents) if place.exists()))
     except OSError as error:
         return f"{error.filename} cannot be read{wrong_owner_hint(error)}"
-    return f"it needs a local file system, and this one is {kind}" if kind.startswith(_REMOTE) else ""
+    return (
+        f"it needs a local file system, and this one is {kind}" if kind.startswith(_REMOTE_FILE_SYSTEM_PREFIXES) else ""
+    )
 
 
 def _lacks_descriptor_locks() -> bool:
     try:
         with Path(os.devnull).open("rb") as file:
-            fcntl.fcntl(file, fcntl.F_OFD_GETLK, _RANGE.pack(fcntl.F_RDLCK, os.SEEK_SET, *SHARERS, 0))
+            fcntl.fcntl(file, fcntl.F_OFD_GETLK, _FLOCK_STRUCT.pack(fcntl.F_RDLCK, os.SEEK_SET, *SHARER_LOCK_RANGE, 0))
     except OSError as error:
         return error.errno == errno.EINVAL  # after any other error, `share_ownership` finds out
     return False
@@ -161,7 +169,7 @@ def _try_write_lock(handle: int, keep_waiting: Callable[[], bool] | None) -> boo
         threading.Thread(
             target=wait, args=(ended, close_on_fork(os.dup(handle))), name="shardkv lock", daemon=True
         ).start()
-        while not ended.wait(ASK_S):
+        while not ended.wait(LOCK_WAIT_POLL_S):
             if not keep_waiting():
                 return False
 
@@ -187,8 +195,8 @@ class MultiProcessEngine(LmdbEngine):
         """The threads that wait for the write lock, and since when by `time.monotonic`."""
         self._lmdb_locks = ExitStack()
         self._writes = count(1)
-        self._failed_file = str(path / FAILED_FILE)
-        self._close_s = CLOSE_S
+        self._failed_file = str(path / FAILED_COMMIT_FILE)
+        self._close_s = CLOSE_TIMEOUT_S
         self._directory = -1
         """The descriptor for the write lock. It stays open, so a commit works when the process has run out of descriptors."""
         self._using_directory = threading.Lock()
@@ -202,7 +210,7 @@ class MultiProcessEngine(LmdbEngine):
         no other sharer, `check` is called first: it must open the database exclusively, which checks and repairs the
         file, and close it. Raises as `LmdbEngine.open`."""
         real = path.resolve()
-        if (before := _open.get(real)) is not None:
+        if (before := _writable_engines.get(real)) is not None:
             if before._pid == os.getpid():
                 raise CannotOpen(f"{path} is open in this process already")
             before._abandon()
@@ -238,7 +246,7 @@ class MultiProcessEngine(LmdbEngine):
                 check_stamp(expected, read_stamp(txn, str(path)), str(path))
             engine._directory = _open_directory(path)
             undo.pop_all()
-        _open[real] = engine
+        _writable_engines[real] = engine
         return engine
 
     @contextmanager
@@ -254,7 +262,7 @@ class MultiProcessEngine(LmdbEngine):
                         # The disk may have the meta page of that commit, whose pages this one is about to overwrite. LMDB has
                         # restored the old meta page, but only in the page cache.
                         self._env.sync(True)
-                    if not next(self._writes) % READER_CHECK_WRITES:
+                    if not next(self._writes) % WRITES_PER_READER_CHECK:
                         self.check_readers()
                     yield txn
         finally:
@@ -272,7 +280,7 @@ class MultiProcessEngine(LmdbEngine):
                 finally:
                     fcntl.flock(self._directory, fcntl.LOCK_UN)
         finally:
-            if self._over:
+            if self._fence_reason:
                 self._close_directory()
 
     def close(self) -> None:
@@ -285,15 +293,15 @@ class MultiProcessEngine(LmdbEngine):
         own lock before it checks for others, so the last one always finds none. Whoever else has the write lock then is
         joining, or trimming too."""
         self._lmdb_locks.close()
-        lock_range(self.owner, fcntl.F_UNLCK, *SHARERS)
+        lock_range(self.owner, fcntl.F_UNLCK, *SHARER_LOCK_RANGE)
         if self.has_other_sharers():
             return
         with write_lock(self.path, None):
             if not self.has_other_sharers():
                 super()._trim_for_closing(spare_bytes)
-                if os.fstat(self.owner).st_size > _CLOSED_OWNER_BYTES:
-                    os.ftruncate(self.owner, _CLOSED_OWNER_BYTES)
-                shrink_lock_file(self.path, _reader_table_bytes(CLOSED_READERS))
+                if os.fstat(self.owner).st_size > _CLOSED_OWNER_FILE_BYTES:
+                    os.ftruncate(self.owner, _CLOSED_OWNER_FILE_BYTES)
+                shrink_lock_file(self.path, _reader_table_bytes(READER_SLOTS_WHEN_CLOSED))
 
     def _close_directory(self) -> None:
         """Close the write lock's descriptor. If a thread is using the descriptor, that thread closes it afterwards."""
@@ -305,7 +313,7 @@ class MultiProcessEngine(LmdbEngine):
     def has_other_sharers(self) -> bool:
         """Return whether another process shares the database. No process can join while the caller holds the write
         lock."""
-        return locked_by_others(self.owner, *SHARERS)
+        return locked_by_others(self.owner, *SHARER_LOCK_RANGE)
 
     def waited_s(self) -> float:
         """Return for how long a write of this process has been waiting for the write lock. 0 if none is."""
@@ -317,7 +325,7 @@ class MultiProcessEngine(LmdbEngine):
         by a concurrent write. Raises `StoreError`."""
         self._check()
         try:
-            return os.pread(self.owner, length, _SCRATCH + at)
+            return os.pread(self.owner, length, _SCRATCH_OFFSET + at)
         except OSError as error:
             if error.errno is None:  # the `TimeoutError` of a signal handler
                 raise
@@ -330,7 +338,7 @@ class MultiProcessEngine(LmdbEngine):
         """
         try:
             while data:
-                written = os.pwrite(self.owner, data, _SCRATCH + at)
+                written = os.pwrite(self.owner, data, _SCRATCH_OFFSET + at)
                 at, data = at + written, data[written:]
         except OSError as error:
             if error.errno not in (errno.ENOSPC, errno.EDQUOT):
@@ -340,11 +348,11 @@ class MultiProcessEngine(LmdbEngine):
     def truncate_scratch(self, length: int) -> None:
         """Truncate the scratch space in owner.lock to `length` bytes. The caller holds the write lock. Raises
         `OSError`."""
-        os.ftruncate(self.owner, _SCRATCH + length)
+        os.ftruncate(self.owner, _SCRATCH_OFFSET + length)
 
 
 def _reader_table_bytes(readers: int) -> int:
-    return _READER_BYTES * (readers + 2)
+    return _READER_SLOT_BYTES * (readers + 2)
 
 
 def _allocate_readers(path: Path) -> int:
@@ -365,11 +373,11 @@ def _agreed_map_bytes(path: Path, owner: int, is_first: bool) -> int:
 
     The first sharer writes its choices, and the others read them. Raises `CannotOpen` if this process cannot join."""
     if is_first:
-        os.ftruncate(owner, _PID_BYTES)  # it keeps its first block, which a full disk would not give back
+        os.ftruncate(owner, _PID_FIELD_BYTES)  # it keeps its first block, which a full disk would not give back
         choices = {"system": _system_identity(), "map_bytes": map_size(read_file_sizes(path).needed_bytes)}
-        os.pwrite(owner, json.dumps(choices).encode().ljust(_SCRATCH - _PID_BYTES), _PID_BYTES)
+        os.pwrite(owner, json.dumps(choices).encode().ljust(_SCRATCH_OFFSET - _PID_FIELD_BYTES), _PID_FIELD_BYTES)
     try:
-        found = json.loads(os.pread(owner, _SCRATCH - _PID_BYTES, _PID_BYTES))
+        found = json.loads(os.pread(owner, _SCRATCH_OFFSET - _PID_FIELD_BYTES, _PID_FIELD_BYTES))
         system, map_bytes = found["system"], int(found["map_bytes"])
     except (ValueError, KeyError, TypeError):
         raise CannotOpen(f"{path} has an unreadable owner.lock: close the store in all processes first") from None
@@ -377,5 +385,5 @@ def _agreed_map_bytes(path: Path, owner: int, is_first: bool) -> int:
         raise CannotOpen(
             f"{path} is in use in another container or on another machine: to share data there, use a cluster"
         )
-    os.pwrite(owner, (b"%d\n" % os.getpid()).ljust(_PID_BYTES), 0)
+    os.pwrite(owner, (b"%d\n" % os.getpid()).ljust(_PID_FIELD_BYTES), 0)
     return map_bytes

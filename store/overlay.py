@@ -32,7 +32,7 @@ Item = tuple[bytes, bytes | None]
 ENTRY_OVERHEAD_BYTES = 64
 """Added to the size of each pending write."""
 
-_FEW = 16
+_MAX_KEYS_INSERTED_SINGLY = 16
 """Up to this many new keys are inserted one by one. More are sorted together."""
 
 
@@ -73,7 +73,7 @@ class Layer:
     def _sorted_keys(self) -> list[bytes]:
         ordered, fresh = self._sorted, self._fresh
         if fresh:
-            if len(fresh) <= _FEW:
+            if len(fresh) <= _MAX_KEYS_INSERTED_SINGLY:
                 for key in fresh:
                     insort(ordered, key)
             else:
@@ -152,14 +152,14 @@ class Readable(Protocol):
     def read(self) -> AbstractContextManager[ReadTxn]: ...
 
 
-SEEN_MAX = 8192
+MAX_CACHED_PAYLOADS = 8192
 """The maximum number of payloads of each table that are cached after they were read and checked. They cannot change
 while the read transaction lasts."""
 
-SEEN_BYTES_MAX = 1024
+MAX_CACHED_PAYLOAD_BYTES = 1024
 """The size of the largest payload that is cached."""
 
-OLD_BYTES_MAX = 16 << 20
+MAX_OLD_VALUES_BYTES = 16 << 20
 """`Layer.old` stops growing at about this size, over all tables."""
 
 
@@ -178,8 +178,8 @@ class Overlay:
         self._flushing_bytes = 0
         self.remembers_old = False
         """Whether `get` fills `Layer.old`. A write reads its key first, so an undo log need not read it again."""
-        self._old_room = OLD_BYTES_MAX
-        self._seen: dict[str, dict[bytes, bytes]] = {}
+        self._old_room = MAX_OLD_VALUES_BYTES
+        self._read_cache: dict[str, dict[bytes, bytes]] = {}
         self._context: AbstractContextManager[ReadTxn] | None = None
         self._base = self._renew_read_txn()
 
@@ -189,7 +189,7 @@ class Overlay:
         base = context.__enter__()
         self._end_read_txn()
         self._context = context
-        self._seen = {table: {} for table in self._active}
+        self._read_cache = {table: {} for table in self._active}
         return base
 
     @property
@@ -226,7 +226,7 @@ class Overlay:
         # This is the layer's own value, so it must not get into `layer.old` below.
         if key in layer.writes:
             return layer.writes[key]
-        seen = self._seen[table]
+        seen = self._read_cache[table]
         # The cache holds what the database has, so a frozen write overrides it.
         if self._flushing is not None and key in self._flushing[table].writes:
             payload = self._flushing[table].writes[key]
@@ -236,7 +236,7 @@ class Overlay:
             payload = self._base.get(table, key)
             # The cache saves the next read its lookup and checksum. A missing key has no checksum, and is left out. The
             # two limits bound the memory.
-            if payload is not None and len(payload) <= SEEN_BYTES_MAX and len(seen) < SEEN_MAX:
+            if payload is not None and len(payload) <= MAX_CACHED_PAYLOAD_BYTES and len(seen) < MAX_CACHED_PAYLOADS:
                 seen[key] = payload  # it cannot change while this read transaction lasts
         # A write may follow this read. The undo log then finds here what it has replaced. When the room is used up, it
         # reads the other keys from the database again.
@@ -316,7 +316,7 @@ class Overlay:
         self._flushing_bytes = self._active_bytes
         self._active = {table: Layer() for table in frozen}
         self._active_bytes = 0
-        self._old_room = OLD_BYTES_MAX
+        self._old_room = MAX_OLD_VALUES_BYTES
 
         def job(txn: WriteTxn) -> None:
             # Sorted here, because the other thread may be sorting the layer at the same time.

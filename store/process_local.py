@@ -18,7 +18,7 @@ from typing import Any, Generic, TypeVar
 
 T = TypeVar("T")
 
-_by_process: dict[int, dict[ProcessLocal[Any], Any]] = {getpid(): {}}
+_values_by_pid: dict[int, dict[ProcessLocal[Any], Any]] = {getpid(): {}}
 
 
 class ProcessLocal(Generic[T]):
@@ -49,14 +49,14 @@ def file_identity(descriptor: int) -> tuple[int, int] | None:
 def notice_fork() -> dict[ProcessLocal[Any], Any]:
     """Return this process's values of all `ProcessLocal` objects. In a newly forked child, first release the parent's
     values."""
-    if (process := getpid()) not in _by_process:
+    if (process := getpid()) not in _values_by_pid:
         # Trio would hand its next job to an idle thread of the parent. Only its own hook prevents that, by this private name.
         getattr(sys.modules.get("trio._core._thread_cache"), "clear_worker_threads", int)()
-        for parent in _by_process.copy().keys() - {process}:
-            for local, value in _by_process.pop(parent, {}).items():
+        for parent in _values_by_pid.copy().keys() - {process}:
+            for local, value in _values_by_pid.pop(parent, {}).items():
                 local.leave(value)
-        _by_process.setdefault(process, {})
-    return _by_process[process]
+        _values_by_pid.setdefault(process, {})
+    return _values_by_pid[process]
 
 
 if hasattr(os, "register_at_fork"):  # Windows has no fork

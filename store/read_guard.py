@@ -22,7 +22,7 @@ from shardkv.store.held_files import Identity, WriterFiles, writer_files
 if TYPE_CHECKING:  # a command that leaves the reading to other processes starts faster without the engine
     from shardkv.store.lmdb_engine import LmdbEngine
 
-_LAG_LOOKS, _LAG_PAUSE_S = 50, 0.01
+_LOCK_FILE_LAG_CHECKS, _LOCK_FILE_LAG_PAUSE_S = 50, 0.01
 
 
 class ReadGuard:
@@ -31,7 +31,7 @@ class ReadGuard:
 
     def __init__(self, path: Path, *, lock: bool) -> None:
         self.path = path
-        self._mark = database_fingerprint(path)
+        self._fingerprint = database_fingerprint(path)
         self._data, lock_file = _identity(path / DATA_FILE), _identity(path / LOCK_FILE)
         self._writer = writer_files(path) if lock else WriterFiles.UNKNOWN
         self.lock = lock and self._writer is not WriterFiles.OTHER
@@ -53,7 +53,7 @@ class ReadGuard:
 
     def is_valid(self) -> bool:
         """Return whether all that was read until now is valid."""
-        return self._are_pages_protected() or database_fingerprint(self.path) == self._mark
+        return self._are_pages_protected() or database_fingerprint(self.path) == self._fingerprint
 
     def _are_pages_protected(self) -> bool:
         if not self.lock or self._lock_file is None:
@@ -66,11 +66,11 @@ def _lock_file_lags(engine: LmdbEngine) -> bool:
     """Return whether the lock file disagrees with the data file about the last commit, for longer than a commit
     takes."""
     before = engine.last_txnid()
-    for _ in range(_LAG_LOOKS):
+    for _ in range(_LOCK_FILE_LAG_CHECKS):
         # A number that changes has a writer, whose lock file this is.
         if engine.info().last_txnid == before or engine.last_txnid() != before:
             return False
-        time.sleep(_LAG_PAUSE_S)
+        time.sleep(_LOCK_FILE_LAG_PAUSE_S)
     return True
 
 

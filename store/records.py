@@ -36,12 +36,12 @@ def prefix_stop(prefix: bytes) -> bytes | None:
 
 
 RECORD_VERSION = 1
-OVERHEAD_BYTES = 5
+RECORD_HEADER_BYTES = 5
 
-PROGRESS_RECORDS = 1 << 13
+RECORDS_PER_PROGRESS_REPORT = 1 << 13
 """Long reads report their progress each time after this many records."""
 
-_VERSION = RECORD_VERSION << 32
+_SHIFTED_RECORD_VERSION = RECORD_VERSION << 32
 """With the checksum added, this number is the first five bytes of a record."""
 
 
@@ -54,7 +54,9 @@ def _head_crc(table: str, key_bytes: int) -> int:
 def seal(table: str, key: bytes, payload: bytes) -> bytes:
     """Return the record to store for `payload` under `key` in `table`: the payload with a version and a checksum before
     it."""
-    return (_VERSION + crc32(payload, crc32(key, _head_crc(table, len(key))))).to_bytes(OVERHEAD_BYTES, "big") + payload
+    return (_SHIFTED_RECORD_VERSION + crc32(payload, crc32(key, _head_crc(table, len(key))))).to_bytes(
+        RECORD_HEADER_BYTES, "big"
+    ) + payload
 
 
 def seal_records(table: str, rows: Iterable[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
@@ -65,14 +67,17 @@ def seal_records(table: str, rows: Iterable[tuple[bytes, bytes]]) -> Iterator[tu
         if len(key) != key_bytes:
             key_bytes = len(key)
             head = _head_crc(table, key_bytes)
-        yield key, (_VERSION + crc32(payload, crc32(key, head))).to_bytes(OVERHEAD_BYTES, "big") + payload
+        yield (
+            key,
+            (_SHIFTED_RECORD_VERSION + crc32(payload, crc32(key, head))).to_bytes(RECORD_HEADER_BYTES, "big") + payload,
+        )
 
 
 def open_record(table: str, key: bytes, record: bytes) -> bytes:
     """Return the payload of a record. Raises `CorruptRecord` if the record is damaged."""
-    payload = record[OVERHEAD_BYTES:]
+    payload = record[RECORD_HEADER_BYTES:]
     computed = crc32(payload, crc32(key, _head_crc(table, len(key))))
-    if record[:OVERHEAD_BYTES] != (_VERSION + computed).to_bytes(OVERHEAD_BYTES, "big"):
+    if record[:RECORD_HEADER_BYTES] != (_SHIFTED_RECORD_VERSION + computed).to_bytes(RECORD_HEADER_BYTES, "big"):
         raise _corruption_error(table, key, record, computed)
     return payload
 
@@ -90,17 +95,17 @@ def open_records(
         if len(key) != key_bytes:
             key_bytes = len(key)
             head = _head_crc(table, key_bytes)
-        payload = record[OVERHEAD_BYTES:]
+        payload = record[RECORD_HEADER_BYTES:]
         computed = crc32(payload, crc32(key, head))
-        if record[:OVERHEAD_BYTES] != (_VERSION + computed).to_bytes(OVERHEAD_BYTES, "big"):
+        if record[:RECORD_HEADER_BYTES] != (_SHIFTED_RECORD_VERSION + computed).to_bytes(RECORD_HEADER_BYTES, "big"):
             raise _corruption_error(table, key, record, computed)
         yield key, payload
 
 
 def _corruption_error(table: str, key: bytes, record: bytes, computed: int) -> CorruptRecord:
-    if len(record) < OVERHEAD_BYTES:
+    if len(record) < RECORD_HEADER_BYTES:
         return CorruptRecord(table, key, f"it has {len(record)} bytes, which is too short")
     if record[0] != RECORD_VERSION:
         return CorruptRecord(table, key, f"it has version {record[0]}, but this program knows {RECORD_VERSION}")
-    stored = int.from_bytes(record[1:OVERHEAD_BYTES], "big")
+    stored = int.from_bytes(record[1:RECORD_HEADER_BYTES], "big")
     return CorruptRecord(table, key, f"its checksum is {stored:08x}, but its contents give {computed:08x}")

@@ -28,20 +28,20 @@ from shardkv.store.engine import StoreError, WriteTxn
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.space import RESERVE_BYTES, disk_free
 
-SLACK_BYTES = 256 << 10
+COMMIT_OVERHEAD_BYTES = 256 << 10
 """The space that any commit may need for the upper pages of its trees, and for the list of free pages."""
-SCATTERED_BYTES = 24 << 20
+MAX_COPIED_PAGES_BYTES = 24 << 20
 """The cap on the estimate for pages that a commit copies because a few of their rows change. It is well below the
 threshold of the low-space alarm: a database that has filled its own disk must still be able to delete."""
-CLOSED_BYTES = 112 << 10
+MIN_CLOSED_RESERVE_BYTES = 112 << 10
 """The minimum reserve of a closed database. A small database needs about half of it to delete its keys one by one."""
-_LEAST_SLACK_BYTES = 16 << 10
-_KEEP_SIZE = 1  # FALLOC_FL_KEEP_SIZE
+_MIN_COMMIT_OVERHEAD_BYTES = 16 << 10
+_FALLOC_FL_KEEP_SIZE = 1  # FALLOC_FL_KEEP_SIZE
 
 
 def reserve_when_closed(size_bytes: int, used_bytes: int) -> int:
     """Return how much of a reserve of `size_bytes` a closed database keeps: enough for a copy of each of its pages."""
-    return min(size_bytes, max(CLOSED_BYTES, used_bytes))
+    return min(size_bytes, max(MIN_CLOSED_RESERVE_BYTES, used_bytes))
 
 
 def release_reserve(path: Path) -> None:
@@ -99,10 +99,11 @@ class Reserve:
 
     def _needed_bytes(self, txn: WriteTxn, used_bytes: int) -> int:
         new_bytes, copied_bytes = self._engine.estimate_write_bytes(txn)
-        copied_bytes = min(copied_bytes, used_bytes, SCATTERED_BYTES)
+        copied_bytes = min(copied_bytes, used_bytes, MAX_COPIED_PAGES_BYTES)
         # A small database has few upper pages and free pages, so it needs less slack.
         return min(
-            max(new_bytes, copied_bytes) + SLACK_BYTES, new_bytes + copied_bytes + _LEAST_SLACK_BYTES + used_bytes // 8
+            max(new_bytes, copied_bytes) + COMMIT_OVERHEAD_BYTES,
+            new_bytes + copied_bytes + _MIN_COMMIT_OVERHEAD_BYTES + used_bytes // 8,
         )
 
     def _refill(self) -> int:
@@ -133,13 +134,13 @@ class Reserve:
             with suppress(AttributeError):
                 library = ctypes.CDLL(None, use_errno=True)
                 call = getattr(library, "fallocate64", None) or library.fallocate
-                failed = call(handle, _KEEP_SIZE, ctypes.c_int64(start), ctypes.c_int64(stop - start))
+                failed = call(handle, _FALLOC_FL_KEEP_SIZE, ctypes.c_int64(start), ctypes.c_int64(stop - start))
                 code = ctypes.get_errno() if failed else 0
             after = self._allocated = os.fstat(handle).st_blocks * 512
         finally:
             os.close(handle)
-        if start and not code and after < stop - SLACK_BYTES:
+        if start and not code and after < stop - COMMIT_OVERHEAD_BYTES:
             return self._allocate(0, stop)  # the file has holes, and commits will write into them
-        if code in (errno.ENOSYS, errno.EOPNOTSUPP) or (not code and after <= before < stop - SLACK_BYTES):
+        if code in (errno.ENOSYS, errno.EOPNOTSUPP) or (not code and after <= before < stop - COMMIT_OVERHEAD_BYTES):
             self._allocates = False  # ZFS reports success, and allocates nothing
         return code

@@ -14,9 +14,9 @@ from typing import Protocol
 from shardkv.store.directory import inheriting_owner
 from shardkv.store.space import disk_free
 
-SUFFIX = ".seg"
+SEGMENT_FILE_SUFFIX = ".seg"
 SEGMENT_BYTES = 4 << 20
-SEGMENTS_LEAST = 32
+MIN_SEGMENTS_PER_BUDGET = 32
 """A small budget is divided into this many files, so deleting one gives up little of it."""
 
 
@@ -40,7 +40,7 @@ class DiskFiles:
         self._folder = folder
 
     def _path(self, number: int) -> Path:
-        return self._folder / f"{number:012}{SUFFIX}"
+        return self._folder / f"{number:012}{SEGMENT_FILE_SUFFIX}"
 
     def sizes(self) -> dict[int, int]:
         found = {}
@@ -124,7 +124,7 @@ class Segments:
     def rotate(self, budget: int) -> None:
         """Start a new segment if the newest one is full. `budget` is the size limit of all segments together, in
         bytes."""
-        if self._sizes.get(self._newest, 0) > min(SEGMENT_BYTES, budget // SEGMENTS_LEAST):
+        if self._sizes.get(self._newest, 0) > min(SEGMENT_BYTES, budget // MIN_SEGMENTS_PER_BUDGET):
             self._newest += 1
 
     def append(self, data: bytes, budget: int) -> bool:

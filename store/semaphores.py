@@ -31,10 +31,10 @@ from shardkv.store.process_local import file_identity
 
 HAS_SEMAPHORES = sys.platform == "darwin"
 
-_NAMES = re.compile(rb".{8}/MDBr([!-~]{10})\0.+?/MDBw\1\0", re.DOTALL)
-_HEAD_BYTES = 256
-_TAKE_TRIES, _TAKE_PAUSE_S = 200, 0.005
-_OPEN_TRIES = 8
+_SEMAPHORE_NAMES_PATTERN = re.compile(rb".{8}/MDBr([!-~]{10})\0.+?/MDBw\1\0", re.DOTALL)
+_LOCK_FILE_HEADER_BYTES = 256
+_SEMAPHORE_ACQUIRE_ATTEMPTS, _SEMAPHORE_RETRY_PAUSE_S = 200, 0.005
+_DATABASE_OPEN_ATTEMPTS = 8
 
 T = TypeVar("T")
 
@@ -90,7 +90,7 @@ def _remove_if_unused(lock_file: Path, noted: bytes) -> None:
     if is_open_here(lock_file):  # a process does not see its own locks, and would lose them by closing the file
         return
     with lock_file.open("rb", buffering=0) as file:
-        own = noted or _ending_in(file.fileno())
+        own = noted or _read_name_suffix(file.fileno())
         # Never lock a copy: a process that waits for the lock then trusts the names, and removes them at its end.
         if not _existing_names(own) or not _is_made_for(own, file.fileno()):
             return
@@ -100,11 +100,11 @@ def _remove_if_unused(lock_file: Path, noted: bytes) -> None:
             return
         fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, 0)  # each user of the database has a lock on this byte
         names = _existing_names(own)
-        if (now := _ending_in(handle)) and now != own:
+        if (now := _read_name_suffix(handle)) and now != own:
             if _is_made_for(now, handle):  # another process has opened the database since, and was killed too
                 names += _existing_names(now)
             else:  # a copy was written over the file, so hide its names from a process that waits
-                os.pwrite(handle, os.pread(handle, _HEAD_BYTES, 0).replace(now, own), 0)
+                os.pwrite(handle, os.pread(handle, _LOCK_FILE_HEADER_BYTES, 0).replace(now, own), 0)
         for name in names:
             _load_libc().sem_unlink(name)
 
@@ -113,7 +113,7 @@ def free_abandoned(lock_file: int) -> bool:
     """Free the semaphores that a killed process has left taken. Return False if the lock file must be replaced.
 
     The caller must have excluded all other writers, and not have opened the database yet."""
-    if not HAS_SEMAPHORES or not (names := _existing_names(_ending_in(lock_file))):
+    if not HAS_SEMAPHORES or not (names := _existing_names(_read_name_suffix(lock_file))):
         return True
     if not _is_made_for(names[0], lock_file):
         return False
@@ -135,7 +135,7 @@ def open_database(path: Path, open_it: Callable[[], T], failure: type[Exception]
 def _open_with_retries(open_it: Callable[[], T], failure: type[Exception]) -> T:
     """Call `open_it`, and retry if it raises exactly `failure`. A process that opens a database while its semaphores
     are being removed waits for the removal, and then fails to find them."""
-    for _ in range(_OPEN_TRIES - 1):
+    for _ in range(_DATABASE_OPEN_ATTEMPTS - 1):
         try:
             return open_it()
         except failure as error:
@@ -151,17 +151,17 @@ def _free(name: bytes) -> bool:
     with _open_semaphore(name) as semaphore:
         if semaphore is None:
             return False
-        for _ in range(_TAKE_TRIES):  # macOS has neither `sem_timedwait` nor `sem_getvalue`
+        for _ in range(_SEMAPHORE_ACQUIRE_ATTEMPTS):  # macOS has neither `sem_timedwait` nor `sem_getvalue`
             if not (is_taken := bool(_load_libc().sem_trywait(semaphore))):
                 break
-            time.sleep(_TAKE_PAUSE_S)
+            time.sleep(_SEMAPHORE_RETRY_PAUSE_S)
         _load_libc().sem_post(semaphore)
         return is_taken
 
 
-def _ending_in(lock_file: int) -> bytes:
+def _read_name_suffix(lock_file: int) -> bytes:
     """Return the suffix that the two semaphore names in a lock file share, or b"" if the file has no names."""
-    found = _NAMES.match(os.pread(lock_file, _HEAD_BYTES, 0))
+    found = _SEMAPHORE_NAMES_PATTERN.match(os.pread(lock_file, _LOCK_FILE_HEADER_BYTES, 0))
     return found[1] if found else b""
 
 
@@ -218,7 +218,7 @@ def _links_folder() -> Path:
 
 def _link(lock_file: Path) -> None:
     # Through LMDB's own descriptor, because closing another one would end its locks. A reader without locks has none.
-    if (handle := descriptor_of(lock_file)) is not None and (ending := _ending_in(handle)):
+    if (handle := descriptor_of(lock_file)) is not None and (ending := _read_name_suffix(handle)):
         (folder := _links_folder()).mkdir(0o700, exist_ok=True)
         (folder / ending.hex()).hardlink_to(lock_file)  # in hex, because APFS ignores case
 
@@ -242,9 +242,9 @@ def _drop_if_stale(link: Path, ending: bytes) -> None:
 
 # --- the origin of a semaphore name ----------------------------------------------------------------------------------
 
-_DIGITS = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz!#$%&()*+-;<=>?@^_`{|}~"  # of RFC 1924
-_FNV_START, _FNV_PRIME, _MASK = 0xCBF29CE484222325, 0x100000001B3, (1 << 64) - 1
-_FNV_INVERSE = pow(_FNV_PRIME, -1, 1 << 64)
+_BASE85_DIGITS = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz!#$%&()*+-;<=>?@^_`{|}~"  # of RFC 1924
+_FNV_OFFSET_BASIS, _FNV_PRIME, _UINT64_MASK = 0xCBF29CE484222325, 0x100000001B3, (1 << 64) - 1
+_FNV_PRIME_INVERSE = pow(_FNV_PRIME, -1, 1 << 64)
 
 
 def _is_made_for(name: bytes, lock_file: int) -> bool:
@@ -254,19 +254,19 @@ def _is_made_for(name: bytes, lock_file: int) -> bool:
     initialized, so the name cannot be computed. Instead, this runs the hash forwards over the device and backwards over the
     inode, and looks for a padding that joins the two."""
     status = os.fstat(lock_file)
-    before, after = _FNV_START, _decode_name_hash(name)
+    before, after = _FNV_OFFSET_BASIS, _decode_name_hash(name)
     for byte in (status.st_dev & 0xFFFF_FFFF).to_bytes(4, sys.byteorder):
-        before = (before ^ byte) * _FNV_PRIME & _MASK
+        before = (before ^ byte) * _FNV_PRIME & _UINT64_MASK
     for byte in reversed(status.st_ino.to_bytes(8, sys.byteorder)):
-        after = (after * _FNV_INVERSE & _MASK) ^ byte
+        after = (after * _FNV_PRIME_INVERSE & _UINT64_MASK) ^ byte
     # The third byte of the padding can make the lowest 8 bits anything, so only the others must meet.
-    ends = {((after * _FNV_INVERSE ^ fourth) * _FNV_INVERSE & _MASK) >> 8 for fourth in range(256)}
-    starts = [(before ^ first) * _FNV_PRIME & _MASK for first in range(256)]
-    return any(((start ^ second) * _FNV_PRIME & _MASK) >> 8 in ends for start in starts for second in range(256))
+    ends = {((after * _FNV_PRIME_INVERSE ^ fourth) * _FNV_PRIME_INVERSE & _UINT64_MASK) >> 8 for fourth in range(256)}
+    starts = [(before ^ first) * _FNV_PRIME & _UINT64_MASK for first in range(256)]
+    return any(((start ^ second) * _FNV_PRIME & _UINT64_MASK) >> 8 in ends for start in starts for second in range(256))
 
 
 def _decode_name_hash(name: bytes) -> int:
     """Decode a name. It ends with the five lowest base-85 digits of the hash, and those of the hash's upper half."""
-    number = sum(_DIGITS.find(digit) * 85**place for place, digit in enumerate(name[-10:]))
+    number = sum(_BASE85_DIGITS.find(digit) * 85**place for place, digit in enumerate(name[-10:]))
     upper, remainder = divmod(number, 85**5)
     return int((upper << 32) + (remainder - (upper << 32)) % 85**5)

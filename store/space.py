@@ -17,22 +17,22 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from shardkv.store.engine import Engine
-from shardkv.store.map_size import SETTING
+from shardkv.store.map_size import MAP_SETTING_NAMES
 
 RESERVE_BYTES = 8 << 20
 """The disk space that each database of a peer preallocates (`shardkv.store.reserve`)."""
-MAP_RESERVE_BYTES = 64 << 20
+MAP_ALARM_THRESHOLD_BYTES = 64 << 20
 """The low-space alarm begins if less than this is free in LMDB's map."""
-DISK_RESERVE_BYTES = 64 << 20
+DISK_ALARM_THRESHOLD_BYTES = 64 << 20
 """The low-space alarm begins if less than this is free on the disk. For a large database, the threshold is up to twice
 as high."""
-SHRINK_BYTES = 16 << 20
+MIN_SHRINK_GAIN_BYTES = 16 << 20
 """A database is shrunk only if that frees at least this much disk space."""
-ALARM_ENDS = 1.25
+ALARM_HYSTERESIS_FACTOR = 1.25
 """The low-space alarm ends when the free space reaches its threshold times this factor."""
-DISK_ENOUGH_BYTES = int(ALARM_ENDS * DISK_RESERVE_BYTES)
+SHRINK_BELOW_FREE_BYTES = int(ALARM_HYSTERESIS_FACTOR * DISK_ALARM_THRESHOLD_BYTES)
 """No database is shrunk while the disk has at least this much free space."""
-COPY_SPARE_BYTES = 4 << 20
+FREE_AFTER_COPY_BYTES = 4 << 20
 """The disk space that must remain free after a database has been copied, for example to shrink it."""
 _UNLIMITED_BYTES = 1 << 50
 
@@ -51,7 +51,7 @@ class Space:
     live_bytes: int = 0
 
 
-SEEMS_FULL: list[Callable[[], bool]] = []
+SIMULATED_DISK_FULL_CHECKS: list[Callable[[], bool]] = []
 """Callbacks that return True to make this process treat its disk as full. Only the peers of a test register one."""
 
 
@@ -63,17 +63,21 @@ def real_disk_free(path: Path) -> int:
 
 
 def disk_free(path: Path) -> int:
-    """Return `real_disk_free`, or 0 if a test has told this process that its disk is full (`SEEMS_FULL`)."""
+    """Return `real_disk_free`, or 0 if a test has told this process that its disk is full (`SIMULATED_DISK_FULL_CHECKS`)."""
     free = real_disk_free(path)
-    return 0 if any(seems_full() for seems_full in SEEMS_FULL) else free
+    return 0 if any(seems_full() for seems_full in SIMULATED_DISK_FULL_CHECKS) else free
 
 
-def shrinking_helps(engine: Engine, disk_free_bytes: int, least_bytes: int = SHRINK_BYTES) -> bool:
+def shrinking_helps(engine: Engine, disk_free_bytes: int, least_bytes: int = MIN_SHRINK_GAIN_BYTES) -> bool:
     """Return whether the disk is short of space, this database can give much of it back, and there is space for the copy."""
     info = engine.info()
     freed = info.free_pages * info.page_size_bytes
     copy = info.used_bytes - freed
-    return disk_free_bytes < DISK_ENOUGH_BYTES and freed >= least_bytes and copy + COPY_SPARE_BYTES <= disk_free_bytes
+    return (
+        disk_free_bytes < SHRINK_BELOW_FREE_BYTES
+        and freed >= least_bytes
+        and copy + FREE_AFTER_COPY_BYTES <= disk_free_bytes
+    )
 
 
 def format_shortage(spaces: Sequence[Space], missing_bytes: int = 0) -> str:
@@ -94,10 +98,10 @@ def format_shortage(spaces: Sequence[Space], missing_bytes: int = 0) -> str:
     if missing_bytes:
         return f"out of space, not even deletes are accepted: {advice}"
     # If both are short, name the one with less left. If no database wants more of the disk, only a map can be short.
-    map_is_short = map_left < ALARM_ENDS * MAP_RESERVE_BYTES
+    map_is_short = map_left < ALARM_HYSTERESIS_FACTOR * MAP_ALARM_THRESHOLD_BYTES
     map_is_the_limit = (map_is_short and map_left < disk_left) or not wanted
     if map_is_the_limit:
-        advice = f"its map has {map_left >> 20} MiB left; delete keys, or raise {SETTING}, and start it again"
+        advice = f"its map has {map_left >> 20} MiB left; delete keys, or raise {MAP_SETTING_NAMES}, and start it again"
     else:
         advice += _advice_to_delete(spaces, disk_left, wanted)
     return f"short of space, only deletes are accepted: {advice}"
@@ -111,12 +115,12 @@ def _advice_to_delete(spaces: Sequence[Space], disk_left: int, wanted: int) -> s
         return ", or delete keys"
     # Otherwise the file must shrink, which copies the keys that stay. Both bounds are estimates with a margin, since too
     # low a figure would leave the alarm on. The copy gets only half of the free disk, as the deletes use some of it
-    # first. And the file must give back `wanted` plus `SHRINK_BYTES`, below which it is not shrunk at all.
-    may_stay = min(disk_left // 2, live + keys.freed_bytes - wanted - SHRINK_BYTES)
+    # first. And the file must give back `wanted` plus `MIN_SHRINK_GAIN_BYTES`, below which it is not shrunk at all.
+    may_stay = min(disk_left // 2, live + keys.freed_bytes - wanted - MIN_SHRINK_GAIN_BYTES)
     # Deletes need space too, so a nearly full disk gets no such advice. Room for a copy of all keys is enough. For a
     # large database, half of the alarm's threshold counts as enough: a rule of thumb, which still gives the advice
     # after a fast load has overshot the alarm.
-    has_room_to_delete = disk_left >= min(live + COPY_SPARE_BYTES, DISK_RESERVE_BYTES // 2)
+    has_room_to_delete = disk_left >= min(live + FREE_AFTER_COPY_BYTES, DISK_ALARM_THRESHOLD_BYTES // 2)
     # At 0, deleting all keys would not be enough. At `live`, no key stands in the way of shrinking.
     if 0 < may_stay < live and has_room_to_delete:
         return f", or delete {_mib_rounded_up(live - may_stay)} of its {_mib_rounded_up(live)} MiB of keys"
@@ -138,8 +142,8 @@ class SpaceMonitor:
         engine: Engine,
         directory: Path,
         *,
-        map_reserve_bytes: int = MAP_RESERVE_BYTES,
-        disk_reserve_bytes: int = DISK_RESERVE_BYTES,
+        map_reserve_bytes: int = MAP_ALARM_THRESHOLD_BYTES,
+        disk_reserve_bytes: int = DISK_ALARM_THRESHOLD_BYTES,
         disk_free_bytes: Callable[[Path], int] = disk_free,
     ) -> None:
         self.engine = engine
@@ -157,10 +161,10 @@ class SpaceMonitor:
         freed = info.free_pages * info.page_size_bytes
         map_free = info.map_size_bytes - info.used_bytes + freed
         free = self._disk_free_bytes(self.directory) + freed
-        factor = ALARM_ENDS if self._alarm else 1.0
+        factor = ALARM_HYSTERESIS_FACTOR if self._alarm else 1.0
         # The database that fills the disk must stop first. Otherwise deletes in it would not help log/ and other peers on
         # the same disk: their alarms would last until nearly everything is deleted.
         disk_reserve = self.disk_reserve_bytes + min(info.used_bytes // 8, self.disk_reserve_bytes)
         self._alarm = map_free < self.map_reserve_bytes * factor or free < disk_reserve * factor
-        wanted = max(0, int(disk_reserve * ALARM_ENDS) - free) if self._alarm else 0
+        wanted = max(0, int(disk_reserve * ALARM_HYSTERESIS_FACTOR) - free) if self._alarm else 0
         return Space(map_free, free, self._alarm, freed, wanted, info.used_bytes - freed)

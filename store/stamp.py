@@ -18,12 +18,12 @@ FORMAT_VERSION = 9
 """The newest format that this program reads. A database gets it with the first record that an older program must not
 read (`raise_stamp`)."""
 
-PLAIN_VERSION = 2
+BASE_FORMAT_VERSION = 2
 """The format of a database that has no record which needs a newer format. In format 1, log/ has no second copy of the
 hard state."""
 
-KEY = b"format"
-_MAX_BYTES = 4096
+STAMP_KEY = b"format"
+_MAX_STAMP_BYTES = 4096
 """The maximum size of an encoded stamp, which also limits the number of its items. A real stamp has fewer than 70
 bytes."""
 
@@ -43,10 +43,10 @@ class Stamp:
     incarnation: int
     engine: str = "lmdb"
     generation: int = 0
-    version: int = PLAIN_VERSION
+    version: int = BASE_FORMAT_VERSION
 
 
-_WORDS = {
+_MISMATCH_MESSAGES = {
     "kind": "is a {found!r} directory, not a {wanted!r} one",
     "cluster": "belongs to cluster {found}, not to {wanted}",
     "gid": "belongs to group {found}, not to group {wanted}",
@@ -59,32 +59,32 @@ _WORDS = {
 
 
 def _decoded(payload: bytes) -> Any:
-    if len(payload) > _MAX_BYTES:
-        raise ValueError(f"it has {len(payload)} bytes, at most {_MAX_BYTES}")
+    if len(payload) > _MAX_STAMP_BYTES:
+        raise ValueError(f"it has {len(payload)} bytes, at most {_MAX_STAMP_BYTES}")
     return cbor2.loads(payload)
 
 
 def write_stamp(txn: WriteTxn, stamp: Stamp) -> None:
     """Write the stamp, in the transaction that creates the database."""
     row = [stamp.version, stamp.engine, stamp.generation, stamp.kind, stamp.cluster]
-    txn.put("meta", KEY, cbor2.dumps([*row, stamp.gid, stamp.peer, stamp.incarnation]))
+    txn.put("meta", STAMP_KEY, cbor2.dumps([*row, stamp.gid, stamp.peer, stamp.incarnation]))
 
 
 def raise_stamp(txn: WriteTxn, version: int) -> None:
     """Raise the stamp's format version to at least `version`, in the transaction that first needs that format. A
     damaged stamp is left as it is, because no program opens such a database."""
     try:
-        payload = txn.get("meta", KEY)
+        payload = txn.get("meta", STAMP_KEY)
     except CorruptRecord:
         return
     if payload is not None and (row := _decoded(payload))[0] < version:
-        txn.put("meta", KEY, cbor2.dumps([version, *row[1:]]))
+        txn.put("meta", STAMP_KEY, cbor2.dumps([version, *row[1:]]))
 
 
 def owner_of(txn: ReadTxn) -> tuple[int, int] | None:
     """Return the peer's number and incarnation in the stamp; None if the stamp cannot be read."""
     try:
-        payload = txn.get("meta", KEY)
+        payload = txn.get("meta", STAMP_KEY)
     except CorruptRecord:
         return None
     if payload is None:
@@ -93,13 +93,13 @@ def owner_of(txn: ReadTxn) -> tuple[int, int] | None:
     return int(peer), int(incarnation)
 
 
-_TYPES = (int, str, int, str, bytes, int, int, int)
+_STAMP_FIELD_TYPES = (int, str, int, str, bytes, int, int, int)
 
 
 def read_stamp(txn: ReadTxn, path: str) -> Stamp:
     """Read the stamp of the database at `path`. Raises `FormatMismatch` if there is none or if it is too new, and
     `CorruptRecord`."""
-    payload = txn.get("meta", KEY)
+    payload = txn.get("meta", STAMP_KEY)
     if payload is None:
         raise FormatMismatch(f"{path} has no format stamp: it is not a directory of shardkv")
     try:
@@ -109,10 +109,10 @@ def read_stamp(txn: ReadTxn, path: str) -> Stamp:
     if not isinstance(row, list) or not row or not isinstance(row[0], int):
         raise FormatMismatch(f"{path} has an unreadable format stamp: {row!r:.60}")
     if row[0] > FORMAT_VERSION:
-        raise TooNew(f"{path} " + _WORDS["version"].format(found=row[0], wanted=FORMAT_VERSION))
-    if len(row) != len(_TYPES):
-        raise FormatMismatch(f"{path} has a format stamp with {len(row)} fields, not {len(_TYPES)}")
-    if not all(isinstance(value, kind) for value, kind in zip(row, _TYPES, strict=True)):
+        raise TooNew(f"{path} " + _MISMATCH_MESSAGES["version"].format(found=row[0], wanted=FORMAT_VERSION))
+    if len(row) != len(_STAMP_FIELD_TYPES):
+        raise FormatMismatch(f"{path} has a format stamp with {len(row)} fields, not {len(_STAMP_FIELD_TYPES)}")
+    if not all(isinstance(value, kind) for value, kind in zip(row, _STAMP_FIELD_TYPES, strict=True)):
         raise FormatMismatch(f"{path} has an unreadable format stamp: {row!r:.60}")
     version, engine, generation, kind, cluster, gid, peer, incarnation = row
     return Stamp(kind, cluster, gid, peer, incarnation, engine, generation, version)
@@ -126,4 +126,4 @@ def check_stamp(expected: Stamp, found: Stamp, path: str) -> None:
         if wanted != is_found:
             if isinstance(wanted, bytes):
                 wanted, is_found = wanted.hex(), is_found.hex()
-            raise FormatMismatch(f"{path} " + _WORDS[name].format(found=is_found, wanted=wanted))
+            raise FormatMismatch(f"{path} " + _MISMATCH_MESSAGES[name].format(found=is_found, wanted=wanted))

@@ -11,9 +11,9 @@ loop must not wait, so there the transaction is aborted, and the thread runs the
 
 **Short jobs on a fast disk.** Two switches between threads can cost more than a fast commit. So a short job, for which
 the caller only waits, runs on the event loop's thread while the disk is fast (`submit_inline`). After one slow commit,
-only the thread commits for a while (`SLOW_COMMIT_S`, `THREAD_ONLY_S`). The event loop then waits a moment for it
-(`WAIT_S`): if both ran, they would pass the GIL back and forth at every call of LMDB. If the disk hangs during a commit
-on the event loop's thread, the loop is blocked. So the writer thread watches it and reports this.
+only the thread commits for a while (`SLOW_COMMIT_S`, `INLINE_COMMIT_BACKOFF_S`). The event loop then waits a moment for
+it (`SHORT_JOB_WAIT_S`): if both ran, they would pass the GIL back and forth at every call of LMDB. If the disk hangs
+during a commit on the event loop's thread, the loop is blocked. So the writer thread watches it and reports this.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 import trio
 
 from shardkv.store.engine import Engine, StoreError, WriteTxn
-from shardkv.store.failpoints import UNNAMED, DurableStep
+from shardkv.store.failpoints import UNNAMED_WRITE_STEP, DurableStep
 
 if TYPE_CHECKING:
     from shardkv.store.reserve import Reserve
@@ -49,15 +49,15 @@ class StallDetector:
     Call `poll` every `look_s` seconds. It counts the calls and not the time, so a pause of the process is not taken for a
     slow disk."""
 
-    def __init__(self, limit_s: float, look_s: float) -> None:
+    def __init__(self, limit_s: float, poll_s: float) -> None:
         self._limit_s = limit_s
-        self._look_s = look_s
+        self._poll_s = poll_s
         self._job: int | None = None
         self._waited_s = 0.0
 
     def poll(self, job: int | None) -> None:
         """Count one poll. `job` is the number of the current job, or None if there is none. Raises `CommitStalled`."""
-        self._waited_s = self._waited_s + self._look_s if job is not None and job == self._job else 0.0
+        self._waited_s = self._waited_s + self._poll_s if job is not None and job == self._job else 0.0
         self._job = job
         if self._waited_s >= self._limit_s:
             raise CommitStalled(f"a commit has not returned for {self._waited_s:g} s: the disk hangs")
@@ -65,21 +65,21 @@ class StallDetector:
 
 T = TypeVar("T")
 
-CLOSE_S = 5.0
+CLOSE_TIMEOUT_S = 5.0
 """How long `close` waits for the current job."""
-FAST_S = 0.003
+FAST_COMMIT_S = 0.003
 """The disk is fast if the last commits took less than this on average."""
-MEMORY = 16
+COMMIT_AVERAGE_WINDOW = 16
 """Roughly the number of recent commits in the moving average of the commit time."""
 SLOW_COMMIT_S = 0.05
 """A slower commit on the event loop's thread would delay heartbeats."""
-THREAD_ONLY_S = 60.0
+INLINE_COMMIT_BACKOFF_S = 60.0
 """After a slow commit, only the writer thread commits for this long. Each further slow commit doubles the time, up to
-`THREAD_ONLY_MAX_S`."""
-THREAD_ONLY_MAX_S = 3600.0
-WAIT_S = 0.01
+`MAX_INLINE_COMMIT_BACKOFF_S`."""
+MAX_INLINE_COMMIT_BACKOFF_S = 3600.0
+SHORT_JOB_WAIT_S = 0.01
 """How long the event loop waits for a short job on a fast disk, while only the writer thread may commit."""
-POLL_S = 0.5
+STALL_POLL_S = 0.5
 """How often the writer thread checks whether a commit on the event loop's thread has stalled."""
 SPACE_POLL_S = 0.1
 """How often a job that waits for disk space checks again."""
@@ -116,7 +116,7 @@ class ThreadWriter:
     ) -> None:
         self._engine = engine
         self._reserve = reserve
-        self._lacks_bytes = self._looks = 0
+        self._lacks_bytes = self._space_checks = 0
         self._on_fatal = on_fatal
         self._token = trio.lowlevel.current_trio_token()
         self._jobs: queue.SimpleQueue[_Job | None] = queue.SimpleQueue()
@@ -137,7 +137,7 @@ class ThreadWriter:
         self._ended: queue.SimpleQueue[None] = queue.SimpleQueue()
         self.commit_s = 0.0
         """How long the last short commits took on average, in seconds."""
-        self._thread_only_s = THREAD_ONLY_S
+        self._thread_only_s = INLINE_COMMIT_BACKOFF_S
         self._thread_only_until = 0.0
         self.before_commit: Callable[[], Any] = lambda: None
         """Called before a commit stops the event loop, so that waiting output can leave first."""
@@ -157,7 +157,7 @@ class ThreadWriter:
     @property
     def finished(self) -> int:
         """See `Writer.finished`."""
-        return self._reported + self._looks
+        return self._reported + self._space_checks
 
     @property
     def waits_for_space(self) -> bool:
@@ -172,7 +172,7 @@ class ThreadWriter:
         self, job: Callable[[WriteTxn], T], on_done: Callable[[T], Any], step: DurableStep | None = None
     ) -> None:
         """See `Writer.submit`. After `close` the job is dropped too."""
-        self._queue(_Job(job, on_done, step or UNNAMED, short=False))
+        self._queue(_Job(job, on_done, step or UNNAMED_WRITE_STEP, short=False))
 
     def _queue(self, job: _Job) -> None:
         if self._fenced or self._closing:
@@ -187,11 +187,11 @@ class ThreadWriter:
         self, job: Callable[[WriteTxn], T], on_done: Callable[[T], Any], step: DurableStep | None = None
     ) -> None:
         """See `Writer.submit_inline`."""
-        if self._stall_s is None or self.commit_s > FAST_S or self._submitted:
-            self._queue(_Job(job, on_done, step or UNNAMED, short=True))
+        if self._stall_s is None or self.commit_s > FAST_COMMIT_S or self._submitted:
+            self._queue(_Job(job, on_done, step or UNNAMED_WRITE_STEP, short=True))
         elif not (self._fenced or self._closing):
             self._submitted.append(trio.current_time())
-            self._inline = _Job(job, on_done, step or UNNAMED, short=True)
+            self._inline = _Job(job, on_done, step or UNNAMED_WRITE_STEP, short=True)
 
     def commit_inline(self) -> bool:
         """See `Writer.commit_inline`."""
@@ -222,7 +222,7 @@ class ThreadWriter:
         self._awaited = True
         self._jobs.put(job)
         with suppress(queue.Empty):
-            self._ended.get(timeout=WAIT_S)
+            self._ended.get(timeout=SHORT_JOB_WAIT_S)
         self._awaited = False  # before reading `_done`: the thread changes and reads the two in the other order
         if not self._done:
             return False
@@ -250,7 +250,7 @@ class ThreadWriter:
             raise _NoSpace
         begun = perf_counter()
         while lacks_bytes := reserve.commit_shortfall(txn):
-            self._lacks_bytes, self._looks = lacks_bytes, self._looks + 1
+            self._lacks_bytes, self._space_checks = lacks_bytes, self._space_checks + 1
             self._call_soon(self._drainers.unpark_all)
             sleep(SPACE_POLL_S)
             if self._closing or self._fenced:
@@ -259,10 +259,10 @@ class ThreadWriter:
         return perf_counter() - begun
 
     def _record_commit_time(self, took_s: float) -> None:
-        self.commit_s += (took_s - self.commit_s) / MEMORY
+        self.commit_s += (took_s - self.commit_s) / COMMIT_AVERAGE_WINDOW
         if took_s > SLOW_COMMIT_S:
             self._thread_only_until = perf_counter() + self._thread_only_s
-            self._thread_only_s = min(2 * self._thread_only_s, THREAD_ONLY_MAX_S)
+            self._thread_only_s = min(2 * self._thread_only_s, MAX_INLINE_COMMIT_BACKOFF_S)
 
     # --- on the thread -------------------------------------------------------------------------------------------
 
@@ -285,13 +285,13 @@ class ThreadWriter:
         """Wait for the next job. Meanwhile, watch the commit on the event loop's thread."""
         if self._stall_s is None:
             return self._jobs.get()
-        patience = StallDetector(self._stall_s, POLL_S)
+        stall_detector = StallDetector(self._stall_s, STALL_POLL_S)
         while True:
             try:
-                return self._jobs.get(timeout=POLL_S)
+                return self._jobs.get(timeout=STALL_POLL_S)
             except queue.Empty:
                 try:
-                    patience.poll(self._inline_number)
+                    stall_detector.poll(self._inline_number)
                 except CommitStalled as error:
                     self._on_fatal(error)
                     return None
@@ -348,9 +348,9 @@ class ThreadWriter:
         await trio.lowlevel.checkpoint()
 
     def close(self, wait_s: float | None = None) -> None:
-        """See `Writer.close`. Call `drain` first if no job may be lost. Waits at most `wait_s` or `CLOSE_S` for the
+        """See `Writer.close`. Call `drain` first if no job may be lost. Waits at most `wait_s` or `CLOSE_TIMEOUT_S` for the
         current job, because the disk may hang. If this job fails, that is still reported."""
         self._closing = True
         self._jobs.put(None)
         self._drainers.unpark_all()
-        self._thread.join(timeout=CLOSE_S if wait_s is None else wait_s)
+        self._thread.join(timeout=CLOSE_TIMEOUT_S if wait_s is None else wait_s)

@@ -17,9 +17,9 @@ import trio
 from shardkv.compiled import libraries
 from shardkv.tools.cluster.files.settings import share_token
 from shardkv.tools.cluster.layout import Layout
-from shardkv.tools.cluster.processes import PORTS_VARIABLE
+from shardkv.tools.cluster.processes import PORT_SLICE_ENV_VAR
 from shardkv.tools.pytest_plugin.items import real_or_sim_case
-from shardkv.tools.pytest_plugin.sweep import SUMMARY
+from shardkv.tools.pytest_plugin.sweep import SUMMARY_REPORT_ATTR
 from tests.failed_requests import no_peer_logs_a_failed_request, no_request_fails  # noqa: F401  # fixtures
 from tests.garbage import without_collections
 from tests.no_skips import NoSkips
@@ -56,7 +56,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     """Each worker of pytest-xdist gets ports of its own: that of a peer which is down looks free to the others."""
     if worker := getattr(config, "workerinput", None):
-        os.environ[PORTS_VARIABLE] = f"{worker['workerid'].removeprefix('gw')}/{worker['workercount']}"
+        os.environ[PORT_SLICE_ENV_VAR] = f"{worker['workerid'].removeprefix('gw')}/{worker['workercount']}"
     config.pluginmanager.import_plugin("tests.support.file_times")
     config.pluginmanager.import_plugin("tests.support.known_marks")
     config.pluginmanager.import_plugin("tests.any_speed")
@@ -142,7 +142,7 @@ def uses_a_module_fixture(item: pytest.Item) -> bool:
 def pytest_runtest_logreport(report: pytest.TestReport) -> None:
     """Many of our tests pass because a sweep finds a planted bug. The plugin's summary would list those as failed sweeps."""
     if not report.failed:
-        vars(report).pop(SUMMARY, None)
+        vars(report).pop(SUMMARY_REPORT_ATTR, None)
 
 
 class ForkedPrograms:

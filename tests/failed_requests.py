@@ -8,24 +8,29 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.failures import FAILED, witnesses
+from shardkv.failures import REQUEST_FAILED_PREFIX, failure_log_listeners
 
 
 @contextmanager
 def failed_requests() -> Iterator[list[str]]:
     """A line for each request that fails in this process meanwhile. They do not fail the test."""
     lines: list[str] = []
-    witnesses.append(lines.append)
+    failure_log_listeners.append(lines.append)
     try:
         yield lines
     finally:
-        witnesses.remove(lines.append)
+        failure_log_listeners.remove(lines.append)
 
 
 def failed_in_logs(folder: Path) -> list[str]:
     """The same from the logs of all clusters in a folder."""
     logs = (log for log in folder.glob("**/logs/*.jsonl") if log.is_file())
-    return [f"{log}: {line}" for log in logs for line in log.read_text(errors="replace").splitlines() if FAILED in line]
+    return [
+        f"{log}: {line}"
+        for log in logs
+        for line in log.read_text(errors="replace").splitlines()
+        if REQUEST_FAILED_PREFIX in line
+    ]
 
 
 @pytest.fixture(autouse=True)

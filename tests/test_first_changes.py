@@ -57,17 +57,17 @@ assert done.exit_code == 0 and "lag_s = 90" in Path("two/cluster.toml").read_tex
 assert raft_config(read_settings(Path("two/server-1-0.toml"))).lag_s == 90
 assert ProcessCluster(Path("three"), lag_s=7).layout.local_manifest().lag_s == 7
 
-from shardkv.ctrler.config_store import FORMAT, pack_change, unpack_change
+from shardkv.ctrler.config_store import RECORD_FORMAT_VERSION, pack_change, unpack_change
 from shardkv.raftlog.codec import dumps
-from shardkv.raftlog.types import LEVEL
+from shardkv.raftlog.types import HIGHEST_LEVEL
 from shardkv.tools.testkit.sim_cluster.cluster import start_cluster
 from shardkv.tools.testkit.sim_cluster.world import simulate
 
 async def read_the_first_change(world):
     cluster = await start_cluster(world, groups=1, replicas=1)
     change = (await cluster._controller().controller.read_state()).change
-    assert change.level == LEVEL
-    old = dumps([FORMAT, change.config.to_json(), b"id", b"nonce", 7, [0], 0])
+    assert change.level == HIGHEST_LEVEL
+    old = dumps([RECORD_FORMAT_VERSION, change.config.to_json(), b"id", b"nonce", 7, [0], 0])
     assert unpack_change(old).level == 0 and pack_change(unpack_change(old)) == old
 
 simulate(read_the_first_change)

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from shardkv.tools.cli.main import NEED_LINUX, NEED_LINUX_OR_MACOS
+from shardkv.tools.cli.main import LINUX_ONLY_COMMANDS, LINUX_OR_MACOS_COMMANDS
 from tests.support.pages import ROOT, Shell
 
 pytestmark = pytest.mark.real_starts
@@ -39,10 +39,10 @@ def on(system, program, folder):
 
 @pytest.mark.medium
 def test_a_folder_works_on_another_unix_and_what_needs_linux_says_so(tmp_path):
-    names = NEED_LINUX + NEED_LINUX_OR_MACOS
+    names = LINUX_ONLY_COMMANDS + LINUX_OR_MACOS_COMMANDS
     program = f"use(shardkv.open_sync('notes'))\nfor name in {names}: cli(name)\nimport shardkv.testing"
-    refusals = [f"3 shardkv: `shardkv {name}` needs Linux, {ON_BSD}" for name in NEED_LINUX]
-    refusals += [f"3 shardkv: `shardkv {name}` needs Linux or macOS, {ON_BSD}" for name in NEED_LINUX_OR_MACOS]
+    refusals = [f"3 shardkv: `shardkv {name}` needs Linux, {ON_BSD}" for name in LINUX_ONLY_COMMANDS]
+    refusals += [f"3 shardkv: `shardkv {name}` needs Linux or macOS, {ON_BSD}" for name in LINUX_OR_MACOS_COMMANDS]
     last = "ImportError: shardkv's simulated worlds need Linux, macOS or WSL 2, and this system is freebsd14"
     assert on("freebsd14", program, tmp_path) == ["works", *refusals, last]
 

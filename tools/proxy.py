@@ -89,15 +89,15 @@ UNRELIABLE: Final = Conditions(loss=0.1, delay_s=(0.0, 0.026), reordered=True)
 """The conditions of the labs' unreliable network: one frame in ten is lost, the others take up to 26 ms and overtake
 each other."""
 
-RESENT_S = 0.2
+TCP_RETRANSMIT_DELAY_S = 0.2
 """The extra delay of plain bytes that are lost once. It stands for Linux's TCP retransmission timeout."""
-TRAVELLING_BYTES_MAX = 16 << 20
+MAX_IN_FLIGHT_BYTES = 16 << 20
 """The number of bytes in flight on a connection above which the proxy stops reading from it. This slows a fast sender
 down, as a real network would."""
-PIECE_BYTES = 4 << 10
-CATCH_UP_S = 0.03
+THROTTLED_CHUNK_BYTES = 4 << 10
+BANDWIDTH_CATCH_UP_S = 0.03
 """How much lost time a link with limited bandwidth makes up for if the proxy runs late. Such a link sends chunks of
-`PIECE_BYTES`."""
+`THROTTLED_CHUNK_BYTES`."""
 
 
 class ProxyLink:
@@ -132,8 +132,8 @@ class ProxyLink:
         while done < len(data):
             size, rate = len(data) - done, self.conditions.bytes_per_s
             if rate != float("inf"):
-                size = min(size, PIECE_BYTES)
-                self._busy_until = max(self._busy_until, trio.current_time() - CATCH_UP_S) + size / rate
+                size = min(size, THROTTLED_CHUNK_BYTES)
+                self._busy_until = max(self._busy_until, trio.current_time() - BANDWIDTH_CATCH_UP_S) + size / rate
                 await trio.sleep_until(self._busy_until)
             await self.wait_open()
             await target.send_all(data[done : done + size])
@@ -211,12 +211,12 @@ class Flow:
                     link.dropped += 1
                     continue
                 self._schedule_frame(len(body).to_bytes(4, "big") + body)
-            while self.size_bytes > TRAVELLING_BYTES_MAX:
+            while self.size_bytes > MAX_IN_FLIGHT_BYTES:
                 await self._moved.wait()
 
     def _schedule_frame(self, frame: bytes, *, resent: bool = False, ordered: bool = False) -> None:
         conditions = self._link.conditions
-        at = trio.current_time() + conditions.takes_s(self._link.rng) + (RESENT_S if resent else 0.0)
+        at = trio.current_time() + conditions.takes_s(self._link.rng) + (TCP_RETRANSMIT_DELAY_S if resent else 0.0)
         if ordered or not conditions.reordered:
             at = self._latest = max(at, self._latest)
         self._numbers += 1
@@ -264,7 +264,7 @@ class ByteFlow(Flow):
         while data := await self._source.receive_some(RECEIVE_BYTES):
             lost = link.conditions.loss > 0 and link.rng.random() < link.conditions.loss
             self._schedule_frame(bytes(data), resent=lost, ordered=True)
-            while self.size_bytes > TRAVELLING_BYTES_MAX:
+            while self.size_bytes > MAX_IN_FLIGHT_BYTES:
                 await self._moved.wait()
 
     async def _write_to_target(self, frames: list[bytes]) -> None:
@@ -274,8 +274,8 @@ class ByteFlow(Flow):
         self._wake()
 
 
-HOST = "127.0.0.1"
-DIAL_S = 2.0
+PROXY_LISTEN_HOST = "127.0.0.1"
+DIAL_TIMEOUT_S = 2.0
 """How long to wait for a connection to the real address: as long as the peers do."""
 
 
@@ -325,8 +325,8 @@ class Proxy:
         routes = self._routes.setdefault(host, {})
         for target, address in self._addresses.items():
             if target != host and address not in routes:
-                listeners = await trio.open_tcp_listeners(0, host=HOST)
-                routes[address] = f"{HOST}:{listeners[0].socket.getsockname()[1]}"
+                listeners = await trio.open_tcp_listeners(0, host=PROXY_LISTEN_HOST)
+                routes[address] = f"{PROXY_LISTEN_HOST}:{listeners[0].socket.getsockname()[1]}"
                 handler = partial(self._serve_connection, host, target, address, _relay_frames)
                 self._nursery.start_soon(trio.serve_listeners, handler, listeners)
         return dict(routes)
@@ -334,11 +334,11 @@ class Proxy:
     async def open_port(self, host: str, port: int, caller: Callable[[trio.SocketStream], str]) -> int:
         """Open a proxy port that relays plain bytes to `port` of `host`, and return its number. `caller` returns the
         name of the host that made a connection. Raises `OSError` if there is no free port."""
-        self._addresses.setdefault(host, f"{HOST}:{port}")
-        listeners = await trio.open_tcp_listeners(0, host=HOST)
+        self._addresses.setdefault(host, f"{PROXY_LISTEN_HOST}:{port}")
+        listeners = await trio.open_tcp_listeners(0, host=PROXY_LISTEN_HOST)
 
         async def serve(near: trio.SocketStream) -> None:
-            await self._serve_connection(caller(near), host, f"{HOST}:{port}", _relay_bytes, near)
+            await self._serve_connection(caller(near), host, f"{PROXY_LISTEN_HOST}:{port}", _relay_bytes, near)
 
         self._nursery.start_soon(trio.serve_listeners, serve, listeners)
         return int(listeners[0].socket.getsockname()[1])
@@ -400,7 +400,7 @@ class Proxy:
     # --- connections -------------------------------------------------------------------------------------------------
 
     async def _serve_connection(
-        self, source: str, target: str, address: str, carry: Carry, near: trio.SocketStream
+        self, source: str, target: str, address: str, carry: RelayFunction, near: trio.SocketStream
     ) -> None:
         """Serve one connection that `source` has made to a port for `target`, which listens at `address`."""
         scopes = self._scopes.setdefault((source, target), set())
@@ -419,11 +419,11 @@ class Proxy:
                 scopes.discard(scope)
 
 
-Carry = Callable[[ProxyLink, ProxyLink, trio.SocketStream, trio.SocketStream], Awaitable[None]]
+RelayFunction = Callable[[ProxyLink, ProxyLink, trio.SocketStream, trio.SocketStream], Awaitable[None]]
 
 
 async def _dial(address: str) -> trio.SocketStream | None:
-    with trio.move_on_after(DIAL_S), suppress(OSError):
+    with trio.move_on_after(DIAL_TIMEOUT_S), suppress(OSError):
         return await trio.open_tcp_stream(*parse_address(address))
     return None
 

@@ -66,12 +66,12 @@ if TYPE_CHECKING:
 
 # --- memory ----------------------------------------------------------------------------------------------------------
 
-KEPT_BYTES = 64 << 20
+MALLOC_TRIM_THRESHOLD_BYTES = 64 << 20
 """How much freed memory malloc may keep instead of returning it to the system."""
-LARGE_BYTES = 8 << 20
+MALLOC_MMAP_THRESHOLD_BYTES = 8 << 20
 """The block size up to which malloc reuses heap memory instead of calling mmap. The largest message is smaller."""
 
-_TRIM_THRESHOLD, _MMAP_THRESHOLD = -1, -3  # of <malloc.h>
+_MALLOPT_TRIM_THRESHOLD, _MALLOPT_MMAP_THRESHOLD = -1, -3  # of <malloc.h>
 
 
 def keep_freed_memory() -> bool:
@@ -84,31 +84,35 @@ def keep_freed_memory() -> bool:
         mallopt = ctypes.CDLL(None).mallopt
     except (OSError, AttributeError):
         return False
-    return bool(mallopt(_TRIM_THRESHOLD, KEPT_BYTES)) and bool(mallopt(_MMAP_THRESHOLD, LARGE_BYTES))
+    return bool(mallopt(_MALLOPT_TRIM_THRESHOLD, MALLOC_TRIM_THRESHOLD_BYTES)) and bool(
+        mallopt(_MALLOPT_MMAP_THRESHOLD, MALLOC_MMAP_THRESHOLD_BYTES)
+    )
 
 
 # --- running a peer --------------------------------------------------------------------------------------------------
 
-OK, DEFECT, USAGE, STORAGE, ADDRESS = range(5)
+EXIT_OK, EXIT_BUG, EXIT_USAGE, EXIT_STORAGE_ERROR, EXIT_CANNOT_LISTEN = range(5)
 """The exit codes."""
 
 # A peer has two busy threads: the event loop and the disk writer. By default one of them may keep the other waiting for
 # 5 ms, which is as long as several commits.
-SWITCH_INTERVAL_S = 0.0002
+GIL_SWITCH_INTERVAL_S = 0.0002
 
 GC_THRESHOLDS = 50_000, 20, 100
 """The garbage collector's thresholds in a peer. A peer under load creates almost no cycles, and with Python's defaults
 and hundreds of clients, collection would take a twentieth of its time."""
 
-INSECURE = "nothing is encrypted (init --insecure): who can reach the network can read and change all data"
+INSECURE_WARNING = "nothing is encrypted (init --insecure): who can reach the network can read and change all data"
 
-HAS_FAILPOINTS = (
+FAILPOINTS_WARNING = (
     "failpoints are enabled (--failpoints or SHARDKV_FAILPOINTS), and can make this peer exit, wait or fail"
 )
 
-STILL_FOUNDS = "remove --found once the cluster serves: with it, losing the controllers' disks can begin a new cluster"
+FOUND_OPTION_WARNING = (
+    "remove --found once the cluster serves: with it, losing the controllers' disks can begin a new cluster"
+)
 
-VIEW_COMMAND = (
+DISK_VIEWER_COMMAND = (
     sys.executable,
     "-P",
     "-m",
@@ -165,8 +169,8 @@ def _error_line(text: str) -> str:
 def event_text(event: dict[str, Any]) -> str:
     """Format `event` as one line of text for people."""
     rest = {key: value for key, value in event.items() if key not in ("event", "text")}
-    told = [f"{key} {_format_value(value)}" for key, value in rest.items() if value is not None]
-    words = [str(event.get("event", "?")), *([str(event["text"])] if "text" in event else []), *told]
+    details = [f"{key} {_format_value(value)}" for key, value in rest.items() if value is not None]
+    words = [str(event.get("event", "?")), *([str(event["text"])] if "text" in event else []), *details]
     return words[0] + (": " + ", ".join(words[1:]) if len(words) > 1 else "")
 
 
@@ -227,25 +231,25 @@ def _check_and_serve(
 ) -> int:
     """Read and check the settings, then run the peer. For the arguments see `serve`."""
     if not __debug__:
-        return report.fail("python -O removes the assertions that protect the data: run without -O", USAGE)
+        return report.fail("python -O removes the assertions that protect the data: run without -O", EXIT_USAGE)
     if failpoints is None:
         failpoints = os.environ.get("SHARDKV_FAILPOINTS")
     try:
         settings, warnings = _load_settings(file)
         settings = replace(
-            settings, view_command=VIEW_COMMAND, export_command=EXPORT_COMMAND, failpoints=failpoints is not None
+            settings, view_command=DISK_VIEWER_COMMAND, export_command=EXPORT_COMMAND, failpoints=failpoints is not None
         )
         folder = file.absolute().parent if isinstance(file, Path) else None
         settings = replace(settings, settings_folder=folder, has_file=folder is not None)
         settings.certificate  # noqa: B018  # raises if it cannot be used
     except (SettingsError, OSError, ValueError) as error:
-        return report.fail(str(error), USAGE)
+        return report.fail(str(error), EXIT_USAGE)
     report.name = settings.name
     if isinstance(file, Path) and (old := old_directory_advice(file, settings.name, settings.directory)):
-        return report.fail(f"{settings.name}: {old}", STORAGE)
+        return report.fail(f"{settings.name}: {old}", EXIT_STORAGE_ERROR)
     if failpoints is not None and not is_loopback(settings.listen[0]):
-        return report.fail(f"{settings.name}: failpoints need a loopback address to listen on", USAGE)
-    insecure = INSECURE if settings.encrypt is False and not is_loopback(settings.listen[0]) else ""
+        return report.fail(f"{settings.name}: failpoints need a loopback address to listen on", EXIT_USAGE)
+    insecure = INSECURE_WARNING if settings.encrypt is False and not is_loopback(settings.listen[0]) else ""
     warnings = [text for text in (*warnings, insecure) if text]
     return _serve(
         settings, report, file if isinstance(file, Path) else None, new, failpoints, host or _peer_kind, warnings
@@ -276,20 +280,20 @@ def _serve(
     import trio
 
     run, create = host(settings)
-    from shardkv.peer.hardware import AUDITOR
+    from shardkv.peer.hardware import AUDIT_HOOKS
     from shardkv.store.engine import StoreError
     from shardkv.tools.cluster.cut_file import obey_cuts
     from shardkv.tools.testkit.audit.processes import audit_if_asked
 
     if failpoints is not None and (wrong := _arm_failpoints(failpoints, report)):
-        return report.fail(f"{settings.name}: --failpoints: {wrong}", USAGE)
+        return report.fail(f"{settings.name}: --failpoints: {wrong}", EXIT_USAGE)
     if failpoints is not None:
-        warnings = [*warnings, f"{HAS_FAILPOINTS}; set now: {failpoints or 'none'}"]
+        warnings = [*warnings, f"{FAILPOINTS_WARNING}; set now: {failpoints or 'none'}"]
     if file and is_loopback(settings.listen[0]) and obey_cuts(file.absolute().parent, settings.name, report):
         warnings = [*warnings, "a test may cut this peer off from others, or break its disk: it obeys run/cuts"]
     if file and is_loopback(settings.listen[0]):
-        AUDITOR[:] = [partial(audit_if_asked, file.absolute().parent)]
-    sys.setswitchinterval(SWITCH_INTERVAL_S)
+        AUDIT_HOOKS[:] = [partial(audit_if_asked, file.absolute().parent)]
+    sys.setswitchinterval(GIL_SWITCH_INTERVAL_S)
     keep_freed_memory()
     # Nearly all objects so far stay forever, so the garbage collector can ignore them.
     gc.freeze()
@@ -298,16 +302,18 @@ def _serve(
         report({"event": "imported"})
     for text in warnings:
         report({"event": "trouble", "text": text})
-    code = OK
+    code = EXIT_OK
     try:
         if new and file is not None:
             _create_first_disk(settings, create)
         trio.run(_run_until_signal, partial(_start, run, file), settings, report)
     except* StoreError as group:
-        code = report.fail(f"{settings.name}: {leaves(group)[0]}", STORAGE)
+        code = report.fail(f"{settings.name}: {leaves(group)[0]}", EXIT_STORAGE_ERROR)
     except* OSError as group:
         error = leaves(group)[0]
-        code = report.fail(f"{settings.name}: {error}", ADDRESS if isinstance(error, CannotListen) else STORAGE)
+        code = report.fail(
+            f"{settings.name}: {error}", EXIT_CANNOT_LISTEN if isinstance(error, CannotListen) else EXIT_STORAGE_ERROR
+        )
     return code
 
 
@@ -350,7 +356,7 @@ async def _start(
         on_disk = with_disk_incarnation(settings)
 
         if settings.found:
-            on_event({"event": "trouble", "text": STILL_FOUNDS})
+            on_event({"event": "trouble", "text": FOUND_OPTION_WARNING})
         async with rescuing_after_errors(on_disk, on_event), trio.open_nursery() as nursery:
             if settings.gid and settings.found == "cluster":
                 from shardkv.tools.cluster.procedures.empty_peer import join_first
@@ -473,7 +479,7 @@ def main(arguments: list[str] | None = None, host: PeerKind | None = None) -> in
     unknown = [word for word in words if word.startswith("--") and word.partition("=")[0] not in _OPTIONS]
     if len(files) != 1 or unknown:
         print(f"usage: python -m shardkv.tools.serve FILE [--json] [--new] {unknown or ''}", file=sys.stderr)
-        return USAGE
+        return EXIT_USAGE
     for word in words:
         if word.startswith("--pid-fd="):
             _write_own_pid(int(word.partition("=")[2]))

@@ -30,11 +30,11 @@ from pathlib import Path
 
 TOKEN_BYTES = 32
 NONCE_BYTES = 16
-LIKE_A_TOKEN = re.compile("[0-9a-fA-F]{48,}")
+TOKEN_PATTERN = re.compile("[0-9a-fA-F]{48,}")
 """Matches the hex digits of a token, even if a few are missing. The ids and hashes in messages are too short to
 match."""
-HIDDEN = "(hidden)"
-_WORDS: dict[bool | None, str] = {None: "", True: "tls:", False: "insecure:"}
+REDACTED_TOKEN = "(hidden)"
+_PREFIX_BY_ENCRYPTION: dict[bool | None, str] = {None: "", True: "tls:", False: "insecure:"}
 
 
 class Role(IntEnum):
@@ -73,7 +73,7 @@ class Token:
     @property
     def text(self) -> str:
         """The text form, for files and environment variables."""
-        return _WORDS[self.encrypt] + self.secret.hex()
+        return _PREFIX_BY_ENCRYPTION[self.encrypt] + self.secret.hex()
 
     @classmethod
     def parse(cls, text: str) -> Token:
@@ -83,7 +83,7 @@ class Token:
             secret = bytes.fromhex(digits)
         except ValueError:
             secret = b""
-        for encrypt, known in _WORDS.items():
+        for encrypt, known in _PREFIX_BY_ENCRYPTION.items():
             if len(secret) == TOKEN_BYTES and word + colon == known:
                 return cls(secret, encrypt)
         raise ValueError(f"a token is {2 * TOKEN_BYTES} hex digits")
@@ -92,7 +92,7 @@ class Token:
 def without_tokens(text: str) -> str:
     """Redact everything in `text` that looks like a token, so that an error message can quote it. Call this before
     truncating the text."""
-    return LIKE_A_TOKEN.sub(HIDDEN, text)
+    return TOKEN_PATTERN.sub(REDACTED_TOKEN, text)
 
 
 def token_id(verifier: bytes) -> bytes:
@@ -125,25 +125,25 @@ def transcript(hello: bytes, certificate: bytes) -> bytes:
     return sha256(hello).digest() + sha256(certificate).digest()
 
 
-def _proof(verifier: bytes, side: bytes, said: bytes, nonce: bytes) -> bytes:
-    return hmac.digest(verifier, side + said + nonce, "sha256")
+def _proof(verifier: bytes, side: bytes, transcript_bytes: bytes, nonce: bytes) -> bytes:
+    return hmac.digest(verifier, side + transcript_bytes + nonce, "sha256")
 
 
-def server_proof(verifier: bytes, said: bytes, nonce: bytes) -> bytes:
-    """Compute the server's proof that it knows the token. `said` is the `transcript`."""
-    return _proof(verifier, b"server", said, nonce)
+def server_proof(verifier: bytes, transcript_bytes: bytes, nonce: bytes) -> bytes:
+    """Compute the server's proof that it knows the token. `transcript_bytes` is the `transcript`."""
+    return _proof(verifier, b"server", transcript_bytes, nonce)
 
 
-def caller_proof(token: Token, said: bytes, nonce: bytes) -> bytes:
+def caller_proof(token: Token, transcript_bytes: bytes, nonce: bytes) -> bytes:
     """Compute the caller's proof that it has the token."""
-    return _xor(token.secret, _proof(token.verifier, b"caller", said, nonce))
+    return _xor(token.secret, _proof(token.verifier, b"caller", transcript_bytes, nonce))
 
 
-def is_proven(verifier: bytes, said: bytes, nonce: bytes, proof: bytes) -> bool:
+def is_proven(verifier: bytes, transcript_bytes: bytes, nonce: bytes, proof: bytes) -> bool:
     """Return whether `proof` shows that the caller has the token."""
     if len(proof) != TOKEN_BYTES:
         return False
-    secret = _xor(proof, _proof(verifier, b"caller", said, nonce))
+    secret = _xor(proof, _proof(verifier, b"caller", transcript_bytes, nonce))
     return hmac.compare_digest(sha256(secret).digest(), verifier)
 
 

@@ -16,7 +16,7 @@ from shardkv.raftlog.net.access import Role
 
 DEFAULT_CALL_TIMEOUT_S = 1.0
 """How long a call waits for its reply unless told otherwise, in seconds."""
-REDIALS_TOLD = 4
+MAX_REPORTED_REDIALS = 4
 """How many failed redials after a broken connection are reported to `Transport.on_unreachable`. After that many, the
 election timer reacts about as fast."""
 
@@ -146,7 +146,7 @@ class Transport(Protocol):
     on_broken: Callable[[int], None]
     """Called with the number of another peer when the connection to it breaks, for example because it was killed."""
     on_unreachable: Callable[[int], None]
-    """Called with a peer's number after `on_broken`, for each of the next `REDIALS_TOLD` dials that is refused or
+    """Called with a peer's number after `on_broken`, for each of the next `MAX_REPORTED_REDIALS` dials that is refused or
     closed without an answer. It is not called for a peer that answers, even with a rejection, or for a dial that times
     out."""
     on_moving: Callable[[int], None]

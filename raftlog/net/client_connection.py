@@ -22,16 +22,16 @@ from shardkv.raftlog.net.server_limits import ServerLimits
 from shardkv.raftlog.net.tcp_link import Outbox, ProblemRateLimiter
 from shardkv.raftlog.net.tls import Stream
 
-PAUSE_S = 0.1
+FAULTY_TOKEN_PAUSE_S = 0.1
 """While other tokens are served too, a token waits this long after one of its clients was disconnected for a fault."""
-REQUEST_BYTES = 1 << 10
+REQUEST_OVERHEAD_BYTES = 1 << 10
 """The approximate memory that an unanswered request takes in addition to its own bytes."""
-ABANDONED_S = 50e-6
+ABANDONED_REQUEST_DELAY_S = 50e-6
 """How long new clients of a token are delayed for each request that is still unanswered when a client of that token
 disconnects. Such requests count toward no limit, and the peer needs time to drop them."""
-LARGE_BYTES = 64 << 10
+LARGE_BACKLOG_BYTES = 64 << 10
 """A client with this many bytes in unanswered requests is told that the server is working on them."""
-PILED_BYTES = 512 << 10
+UNREAD_REPLY_GRACE_BYTES = 512 << 10
 """How many bytes of replies may always be queued for a client that is already behind with reading. Replies to writes
 cannot be postponed."""
 
@@ -44,7 +44,7 @@ class PortCounts:
         self.cut: Counter[str] = Counter()
         self.answered = 0
         self.answered_s = 0.0
-        self.fresh: list[float] = []
+        self.arrival_times: list[float] = []
         """The arrival times of the requests that were answered since the last `flush`."""
         self.waiting = 0
         self.waiting_bytes = 0
@@ -56,9 +56,9 @@ class PortCounts:
 
     def flush(self) -> None:
         """Add the requests answered since the last call to `answered`, and their latencies to `answered_s`."""
-        self.answered += len(self.fresh)
-        self.answered_s += trio.current_time() * len(self.fresh) - sum(self.fresh)
-        self.fresh.clear()
+        self.answered += len(self.arrival_times)
+        self.answered_s += trio.current_time() * len(self.arrival_times) - sum(self.arrival_times)
+        self.arrival_times.clear()
 
 
 class Quota:
@@ -81,7 +81,7 @@ class Quota:
         its replies."""
         self.unanswered_bytes = 0
         self.new_clients_from = -math.inf
-        """The time until which new clients of this token must wait (see `ABANDONED_S`)."""
+        """The time until which new clients of this token must wait (see `ABANDONED_REQUEST_DELAY_S`)."""
         self.held_bytes = 0
         """The bytes that count toward `ServerLimits.held_bytes_max`. They are counted even if no other token is being
         served."""
@@ -110,7 +110,7 @@ class Quota:
                 while self._is_full() and others():
                     await trio.sleep(self._turn_s)
                 # Most work for a request is done after it was taken. In a long wait, most work was for others.
-                self.pause(min(self._worked_s() - began, PAUSE_S))
+                self.pause(min(self._worked_s() - began, FAULTY_TOKEN_PAUSE_S))
                 if self._is_ahead():
                     await trio.sleep_until(self._even_at)
 
@@ -124,14 +124,14 @@ class ClientConnection:
         hello: Hello,
         role: Role,
         limits: ServerLimits,
-        troubles: ProblemRateLimiter,
+        problem_limiter: ProblemRateLimiter,
         counts: PortCounts,
         scope: trio.CancelScope,
         answered: Callable[[ClientConnection, int], None],
-        share: Quota,
+        quota: Quota,
     ) -> None:
         self.who = who
-        self.share = share
+        self.quota = quota
         self.hello = hello
         self.token = hello.token
         self.role = role
@@ -150,10 +150,10 @@ class ClientConnection:
         self.closed = False
         self._left = False
         self._piled_bytes = 0
-        """The bytes of replies queued since the connection became `full` (see `PILED_BYTES`)."""
+        """The bytes of replies queued since the connection became `full` (see `UNREAD_REPLY_GRACE_BYTES`)."""
         self._postponed: list[tuple[Callable[[], None], int]] = []
         self._limits = limits
-        self._troubles = troubles
+        self._problem_limiter = problem_limiter
         self._counts = counts
         self._scope = scope
         self._answered = answered
@@ -164,13 +164,13 @@ class ClientConnection:
         are answered."""
         self.outstanding += count
         self.outstanding_bytes += size
-        self.share.unanswered += count
-        self.share.unanswered_bytes += size
+        self.quota.unanswered += count
+        self.quota.unanswered_bytes += size
         self._counts.waiting += count
-        self._counts.waiting_bytes += size + count * REQUEST_BYTES
+        self._counts.waiting_bytes += size + count * REQUEST_OVERHEAD_BYTES
 
-    def reply(self, number: int, size: int, came: float, body: Any) -> None:
-        """Queue the reply to a request of `size` bytes that arrived at the time `came`. If the reply cannot be sent,
+    def reply(self, number: int, size: int, arrived_at: float, body: Any) -> None:
+        """Queue the reply to a request of `size` bytes that arrived at the time `arrived_at`. If the reply cannot be sent,
         the connection is closed, so that the call fails instead of waiting forever."""
         if self._left:
             return
@@ -178,19 +178,19 @@ class ClientConnection:
         self._moved.set()
         try:
             if not self.closed and self._send(encode_reply(number, body), size):
-                self._counts.fresh.append(came)
+                self._counts.arrival_times.append(arrived_at)
         except CodecError as error:
             self.cut(f"a reply can't be sent: {error}")
 
-    def send_keepalive(self, sign: bytes) -> None:
-        """Queue the encoded keepalive `sign`, unless the connection is closed."""
+    def send_keepalive(self, keepalive: bytes) -> None:
+        """Queue the encoded keepalive `keepalive`, unless the connection is closed."""
         if not self.closed:
-            self._send(sign, 0)
+            self._send(keepalive, 0)
 
     def _send(self, data: bytes, size: int) -> bool:
         """Queue a reply. If that is impossible, close the connection and return False."""
         self._piled_bytes = self._piled_bytes + len(data) if self.outbox.size_bytes and self.full else 0
-        if self._piled_bytes > PILED_BYTES and self._token_has_excess_unread():
+        if self._piled_bytes > UNREAD_REPLY_GRACE_BYTES and self._token_has_excess_unread():
             self.cut("too many replies are unread, and its token has the most", about="unread")
             return False
         if not self.outbox.put(data):
@@ -216,9 +216,9 @@ class ClientConnection:
         the statistics."""
         if not self.closed:
             self.closed = True
-            self.share.pause(PAUSE_S)  # or it could connect and do the same again at once
+            self.quota.pause(FAULTY_TOKEN_PAUSE_S)  # or it could connect and do the same again at once
             self._counts.cut[about or "protocol"] += 1
-            self._troubles(f"the connection of client {self.who} is closed: {why}", about or why)
+            self._problem_limiter(f"the connection of client {self.who} is closed: {why}", about or why)
             self._scope.cancel()
 
     def close_spare(self) -> None:
@@ -237,7 +237,7 @@ class ClientConnection:
         """Whether the client must read some replies before it gets more."""
         size, limits = self.outbox.size_bytes, self._limits
         return size >= limits.unread_pause_bytes or (
-            size >= LARGE_BYTES and self._counts.unread_bytes() >= limits.unread_all_max
+            size >= LARGE_BACKLOG_BYTES and self._counts.unread_bytes() >= limits.unread_all_max
         )
 
     async def wait_below_limits(self) -> None:
@@ -258,8 +258,8 @@ class ClientConnection:
         if self.closed or not self.full:
             return False
         self._postponed.append((again, size))
-        self.share.unanswered -= 1
-        self.share.unanswered_bytes -= size
+        self.quota.unanswered -= 1
+        self.quota.unanswered_bytes -= size
         return True
 
     def rest(self, size: int, *, resting: bool) -> None:
@@ -274,15 +274,17 @@ class ClientConnection:
         """Stop sending. Unanswered requests no longer count."""
         self.closed = self._left = True
         self.outbox = Outbox(0)  # a request that waits keeps this client in memory, but must not keep its replies
-        share = self.share
-        share.new_clients_from = max(share.new_clients_from, trio.current_time()) + self.outstanding * ABANDONED_S
+        quota = self.quota
+        quota.new_clients_from = (
+            max(quota.new_clients_from, trio.current_time()) + self.outstanding * ABANDONED_REQUEST_DELAY_S
+        )
         self.count_requests(-self.outstanding, -self.outstanding_bytes)
         self._resume_postponed()
 
     def _resume_postponed(self) -> None:
         postponed, self._postponed = self._postponed, []
-        self.share.unanswered += len(postponed)
-        self.share.unanswered_bytes += sum(size for _, size in postponed)
+        self.quota.unanswered += len(postponed)
+        self.quota.unanswered_bytes += sum(size for _, size in postponed)
         for again, _ in postponed:
             again()
 
@@ -301,10 +303,10 @@ class ClientConnection:
 class TcpRequest:
     """A `Request` that arrived on a TCP connection."""
 
-    __slots__ = ("_came", "_client", "_number", "args", "method", "role", "size", "token")
+    __slots__ = ("_arrived_at", "_client", "_number", "args", "method", "role", "size", "token")
 
     def __init__(
-        self, client: ClientConnection, number: int, method: int, args: list[Any], size: int, came: float
+        self, client: ClientConnection, number: int, method: int, args: list[Any], size: int, arrived_at: float
     ) -> None:
         self.method = method
         self.args = args
@@ -312,7 +314,7 @@ class TcpRequest:
         self.token = client.token
         self._number = number
         self.size = size
-        self._came = came
+        self._arrived_at = arrived_at
         self._client: ClientConnection | None = client
 
     @property
@@ -335,4 +337,4 @@ class TcpRequest:
         """Queue `body` as the reply to this request. Call this at most once."""
         client, self._client = self._client, None
         assert client is not None, f"a second reply to a request of method {self.method}"
-        client.reply(self._number, self.size, self._came, body)
+        client.reply(self._number, self.size, self._arrived_at, body)

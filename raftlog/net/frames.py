@@ -28,16 +28,16 @@ from shardkv.raftlog.codec import (
     find_end,
     loads,
     read_head,
-    shown,
+    short_repr,
 )
 from shardkv.raftlog.messages import Message
-from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
+from shardkv.raftlog.types import FIRST_LEVEL, HIGHEST_LEVEL
 
 MAGIC = b"SKVR"
-PROTOCOLS = (5, 6)
+PROTOCOL_VERSION_RANGE = (5, 6)
 """The lowest and the highest version that this program speaks. Tokens need version 4, and idle groups need version
 5."""
-YIELDING_PROTOCOL = 6
+NO_STALE_CAMPAIGN_PROTOCOL = 6
 """A peer that offers this version of the protocol promises that it never campaigns with a disk that its own log shows to be
 replaced (`shardkv.raftlog.incarnations.Sender.yields`). The frames are the same as in version 5."""
 MAX_FRAME_BYTES = 8 << 20
@@ -45,27 +45,27 @@ MAX_FRAME_BYTES = 8 << 20
 MAX_HANDSHAKE_BYTES = 512
 MAX_ADDRESS_BYTES = 260
 """The maximum size of the address in a handshake. It fits a host name of 253 bytes and a port."""
-AT_WORK = 0
+KEEPALIVE_CALL_ID = 0
 """The call id of a keepalive, which is sent as a reply that belongs to no call."""
-MAX_CALL = 1 << 64
+CALL_ID_LIMIT = 1 << 64
 """All call ids are below this."""
 MAX_ITEM_BYTES = MAX_FRAME_BYTES - 16
 """The longest message, request or reply: it must fit into a frame of its own."""
 BATCH_BYTES = 4 << 20
 """A batch is cut into frames of about this size at most."""
-SENT_BYTES = 128 << 10
+SENT_FRAME_TARGET_BYTES = 128 << 10
 """The target size of the frames that connections send. It is below `BATCH_BYTES` because nothing in a frame can be
 processed until the whole frame has arrived."""
-BATCH_ITEMS = 4096
+MAX_BATCH_ITEMS = 4096
 """The most messages, requests or replies in a frame. 8 MiB of the smallest requests would take a second to process."""
-REQUEST_ITEMS = 1 << 13
+MAX_REQUEST_CBOR_VALUES = 1 << 13
 """The most CBOR values in a request, including nested ones."""
 MAX_TERM = 1 << 62
 """The highest term accepted in a message. No group has that many elections, and a peer that adopted a higher term would
 soon be unable to store the next one."""
 
 
-LOWEST_FRAME_BYTES = 16 << 10
+MIN_FRAME_LIMIT_BYTES = 16 << 10
 """The lowest frame size limit that a server may announce."""
 
 
@@ -73,7 +73,7 @@ class FrameLimits(NamedTuple):
     """The longest frame that a server takes from a client, and the most items in it."""
 
     size_bytes: int = MAX_FRAME_BYTES
-    items: int = BATCH_ITEMS
+    items: int = MAX_BATCH_ITEMS
 
     @property
     def item_bytes(self) -> int:
@@ -81,7 +81,7 @@ class FrameLimits(NamedTuple):
         return self.size_bytes - (MAX_FRAME_BYTES - MAX_ITEM_BYTES)
 
 
-PROTOCOL_LIMITS = FrameLimits()
+DEFAULT_FRAME_LIMITS = FrameLimits()
 
 
 class FrameError(CodecError):
@@ -127,8 +127,8 @@ class Hello:
     to: int = 0
     token: bytes = b""
     nonce: bytes = b""
-    level: int = LEVEL
-    protocol: int = PROTOCOLS[1]
+    level: int = HIGHEST_LEVEL
+    protocol: int = PROTOCOL_VERSION_RANGE[1]
     """The version that the server has chosen."""
     address: str = ""
     """The address at which the calling peer listens. Programs below feature level 4 neither send nor read it."""
@@ -140,7 +140,7 @@ class Hello:
     def encode(self) -> bytes:
         """Encode the handshake as a frame."""
         who = [self.cluster, self.gid, self.sender, self.incarnation, self.to]
-        row = [MAGIC, list(PROTOCOLS), int(self.kind), *who, self.token, self.nonce, self.level]
+        row = [MAGIC, list(PROTOCOL_VERSION_RANGE), int(self.kind), *who, self.token, self.nonce, self.level]
         address = self.address if len(self.address.encode()) <= MAX_ADDRESS_BYTES else ""
         # The optional fields have fixed places, so the row ends with the last one that is set.
         if self.client:
@@ -194,12 +194,12 @@ def _is_flag_set(row: list[Any], place: int) -> bool:
     return len(row) > place and row[place] is True
 
 
-def common_version(offered: Any, own: tuple[int, int] = PROTOCOLS) -> int:
+def common_version(offered: Any, own: tuple[int, int] = PROTOCOL_VERSION_RANGE) -> int:
     """Return the highest version that both sides support. Raises `NoCommonVersion` if there is none."""
     match offered:
         case [int(lowest), int(highest)] if max(lowest, own[0]) <= min(highest, own[1]):
             return min(highest, own[1])
-    raise NoCommonVersion(f"the caller speaks protocol {shown(offered)}, this server {own[0]} to {own[1]}")
+    raise NoCommonVersion(f"the caller speaks protocol {short_repr(offered)}, this server {own[0]} to {own[1]}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -211,44 +211,46 @@ class Welcome:
     cluster: bytes = b""
     nonce: bytes = b""
     proof: bytes = b""
-    limits: FrameLimits = PROTOCOL_LIMITS
+    limits: FrameLimits = DEFAULT_FRAME_LIMITS
     signs: bool = False
     """Whether the server agreed to the caller's request for keepalives."""
 
-    def encode(self, protocol: int = PROTOCOLS[1]) -> bytes:
+    def encode(self, protocol: int = PROTOCOL_VERSION_RANGE[1]) -> bytes:
         """Encode the answer as a frame. `protocol` is the version that was chosen."""
         version = 0 if self.answer is HandshakeStatus.WRONG_PROTOCOL else protocol
         row = [MAGIC, version, int(self.answer), self.reason[:200], self.cluster, self.nonce, self.proof]
         if self.signs:
             return frame(dumps([*row, list(self.limits), True]))
-        return frame(dumps(row if self.limits == PROTOCOL_LIMITS else [*row, list(self.limits)]))
+        return frame(dumps(row if self.limits == DEFAULT_FRAME_LIMITS else [*row, list(self.limits)]))
 
 
-_FIRST_RELEASE_FIELDS = 4
+_FIRST_RELEASE_WELCOME_FIELDS = 4
 """The number of fields in the first release's answer to a handshake."""
 
 
 def decode_welcome(body: bytes) -> Welcome:
     """Decode a server's answer to a handshake. Raises `FrameError`."""
     row = _decode_handshake(body)
-    if len(row) == _FIRST_RELEASE_FIELDS:
+    if len(row) == _FIRST_RELEASE_WELCOME_FIELDS:
         raise FrameError("the peer runs the first release: stop its cluster, and run `shardkv upgrade --dir DIR` there")
     answer, reason, cluster, nonce, proof = _known_fields(row, 7)
     if type(answer) is not int or type(reason) is not str or any(type(t) is not bytes for t in (cluster, nonce, proof)):
         raise FrameError("no answer to a handshake")
-    if answer == HandshakeStatus.WELCOME and row[1] not in range(PROTOCOLS[0], PROTOCOLS[1] + 1):
-        raise FrameError(f"the server chose protocol {shown(row[1])}, which was not offered")
+    if answer == HandshakeStatus.WELCOME and row[1] not in range(
+        PROTOCOL_VERSION_RANGE[0], PROTOCOL_VERSION_RANGE[1] + 1
+    ):
+        raise FrameError(f"the server chose protocol {short_repr(row[1])}, which was not offered")
     known = HandshakeStatus(answer) if answer in tuple(HandshakeStatus) else HandshakeStatus.REFUSED
     return Welcome(known, reason, cluster, nonce, proof, _decode_limits(row[7:]), _is_flag_set(row, 8))
 
 
 def _decode_limits(rest: list[Any]) -> FrameLimits:
     match rest:
-        case [[int(size_bytes), int(items)], *_] if size_bytes >= LOWEST_FRAME_BYTES and items >= 1:
-            limits = FrameLimits(min(size_bytes, MAX_FRAME_BYTES), min(items, BATCH_ITEMS))
-            if limits != PROTOCOL_LIMITS:  # senders recognize the default limits with `is`
+        case [[int(size_bytes), int(items)], *_] if size_bytes >= MIN_FRAME_LIMIT_BYTES and items >= 1:
+            limits = FrameLimits(min(size_bytes, MAX_FRAME_BYTES), min(items, MAX_BATCH_ITEMS))
+            if limits != DEFAULT_FRAME_LIMITS:  # senders recognize the default limits with `is`
                 return limits
-    return PROTOCOL_LIMITS
+    return DEFAULT_FRAME_LIMITS
 
 
 def _decode_handshake(body: bytes) -> list[Any]:
@@ -336,11 +338,11 @@ def encode_message_bytes(message: Message) -> bytes:
 
 
 def encode_batch(
-    encoded: Sequence[bytes], limits: FrameLimits = PROTOCOL_LIMITS, most_bytes: int = BATCH_BYTES
+    encoded: Sequence[bytes], limits: FrameLimits = DEFAULT_FRAME_LIMITS, most_bytes: int = BATCH_BYTES
 ) -> list[bytes]:
     """Pack the `encoded` messages, requests or replies into frames, in order. No item may exceed
     `limits.item_bytes`."""
-    if limits is not PROTOCOL_LIMITS:
+    if limits is not DEFAULT_FRAME_LIMITS:
         most_bytes = min(most_bytes, limits.item_bytes)
     frames = []
     batch: list[bytes] = []
@@ -370,7 +372,7 @@ def _decode_items(body: bytes) -> list[Any]:
     return items
 
 
-def _check_count(items: int, most: int = BATCH_ITEMS) -> None:
+def _check_count(items: int, most: int = MAX_BATCH_ITEMS) -> None:
     if items > most:
         raise FrameError(f"a frame of {items} items; at most {most}")
 
@@ -400,7 +402,7 @@ def encode_reply(call: int, body: Any) -> bytes:
         return _check_item_size(b"".join((b"\x82", encode_head(0, call), encode_head(2, len(body)), body)))
     if type(body) is list and [*map(type, body)] == [int, bytes, int]:
         code, value, version = body
-        if 0 <= code | version < MAX_CALL:
+        if 0 <= code | version < CALL_ID_LIMIT:
             parts = (
                 b"\x82",
                 encode_head(0, call),
@@ -429,7 +431,7 @@ def _check_item_size(encoded: bytes) -> bytes:
 
 
 def split_into_smaller_frames(
-    body: bytes, part_bytes: int, part_requests: int = BATCH_ITEMS, most: int = BATCH_ITEMS
+    body: bytes, part_bytes: int, part_requests: int = MAX_BATCH_ITEMS, most: int = MAX_BATCH_ITEMS
 ) -> Iterator[bytes]:
     """Split the `body` of a frame of requests into bodies of about `part_bytes`, without splitting a request.
 
@@ -451,7 +453,7 @@ def split_into_smaller_frames(
     while left:
         first, taken = at, 0
         while taken < min(left, part_requests) and at - first < part_bytes:
-            at = find_end(body, at, REQUEST_ITEMS)
+            at = find_end(body, at, MAX_REQUEST_CBOR_VALUES)
             taken += 1
         left -= taken
         yield body if taken == whole else b"".join((encode_head(4, taken), body[first:at]))
@@ -464,8 +466,8 @@ def decode_requests(body: bytes) -> list[tuple[int, int, list[Any]]]:
     found = []
     for item in _decode_items(body):
         call, method, args = array(item, 3)
-        if type(call) is not int or type(method) is not int or not 0 <= call < MAX_CALL:
-            raise CodecError(f"no request: number {shown(call)}, method {shown(method)}")
+        if type(call) is not int or type(method) is not int or not 0 <= call < CALL_ID_LIMIT:
+            raise CodecError(f"no request: number {short_repr(call)}, method {short_repr(method)}")
         found.append((call, method, array(args)))
     return found
 
@@ -476,6 +478,6 @@ def decode_replies(body: bytes) -> list[tuple[int, Any]]:
     for item in _decode_items(body):
         call, reply = array(item, 2)
         if type(call) is not int:
-            raise CodecError(f"no reply: number {shown(call)}")
+            raise CodecError(f"no reply: number {short_repr(call)}")
         found.append((call, reply))
     return found

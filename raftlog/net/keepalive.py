@@ -1,9 +1,9 @@
 """Keepalives (*signs of life*), by which a caller tells a slow connection from a dead one.
 
 A caller asks for them in the handshake. They are sent as replies that belong to no call, even on a peer's connection.
-`ALIVE` says that the connection works. `WORKING` adds that the server is busy with what the caller is waiting for, so
-the caller restarts its timeouts. `MOVING` adds the reason: bytes are crossing a slow link. A client that did not ask
-for keepalives gets only `WORKING`.
+`KEEPALIVE_ALIVE` says that the connection works. `KEEPALIVE_WORKING` adds that the server is busy with what the caller
+is waiting for, so the caller restarts its timeouts. `KEEPALIVE_TRANSFERRING` adds the reason: bytes are crossing a slow
+link. A client that did not ask for keepalives gets only `KEEPALIVE_WORKING`.
 
 **The rule**: a keepalive only postpones timeouts. It proves nothing about a request, a term or a log.
 """
@@ -16,24 +16,24 @@ from typing import Final
 
 import trio
 
-from shardkv.raftlog.net.frames import AT_WORK, encode_reply
+from shardkv.raftlog.net.frames import KEEPALIVE_CALL_ID, encode_reply
 
-ALIVE: Final = encode_reply(AT_WORK, False)
-WORKING: Final = encode_reply(AT_WORK, None)
-MOVING: Final = encode_reply(AT_WORK, True)
-SIGN_S = 1.0
+KEEPALIVE_ALIVE: Final = encode_reply(KEEPALIVE_CALL_ID, False)
+KEEPALIVE_WORKING: Final = encode_reply(KEEPALIVE_CALL_ID, None)
+KEEPALIVE_TRANSFERRING: Final = encode_reply(KEEPALIVE_CALL_ID, True)
+KEEPALIVE_INTERVAL_S = 1.0
 """The keepalive interval: a caller that is sending, or waiting for a reply, hears from the server at least this
 often."""
-SILENT_ROUNDS = 4
-"""The number of consecutive silent `SIGN_S` intervals after which a waiting caller closes its connection."""
-MOVING_EVERY_S = 0.05
-"""The minimum time between two `MOVING` keepalives. A frame that arrives within this time causes none."""
-SILENT = f"no sign of life for {SILENT_ROUNDS * SIGN_S:g} s"
+MAX_MISSED_KEEPALIVES = 4
+"""The number of consecutive silent `KEEPALIVE_INTERVAL_S` intervals after which a waiting caller closes its connection."""
+TRANSFER_KEEPALIVE_GAP_S = 0.05
+"""The minimum time between two `KEEPALIVE_TRANSFERRING` keepalives. A frame that arrives within this time causes none."""
+KEEPALIVE_TIMEOUT_MESSAGE = f"no sign of life for {MAX_MISSED_KEEPALIVES * KEEPALIVE_INTERVAL_S:g} s"
 
 
 class SlowArrivalTimer:
-    """A per-connection timer that decides when a frame is arriving so slowly that the server should send a `MOVING`
-    keepalive."""
+    """A per-connection timer that decides when a frame is arriving so slowly that the server should send a
+    `KEEPALIVE_TRANSFERRING` keepalive."""
 
     __slots__ = ("_due",)
 
@@ -41,14 +41,14 @@ class SlowArrivalTimer:
         self._due = inf
 
     def are_slow(self, now: float, in_a_frame: bool) -> bool:
-        """Record that bytes have arrived, and return whether a `MOVING` keepalive is due. `in_a_frame` says whether the
-        bytes end in the middle of a frame."""
+        """Record that bytes have arrived, and return whether a `KEEPALIVE_TRANSFERRING` keepalive is due. `in_a_frame`
+        says whether the bytes end in the middle of a frame."""
         if not in_a_frame:
             self._due = inf
             return False
         is_due = now >= self._due
         if is_due or self._due == inf:
-            self._due = now + MOVING_EVERY_S
+            self._due = now + TRANSFER_KEEPALIVE_GAP_S
         return is_due
 
 
@@ -66,11 +66,11 @@ class Silence:
         """Wait until the connection counts as dead. `is_waiting()` says whether replies are outstanding. This counts
         intervals rather than seconds, so that a pause of this process is not mistaken for silence from the server."""
         rounds = 0
-        while rounds < SILENT_ROUNDS:
+        while rounds < MAX_MISSED_KEEPALIVES:
             if not self.asked.is_set():  # waiting would cost a turn of the loop
                 await self.asked.wait()
             self.asked = trio.Event()
-            await trio.sleep(SIGN_S)
+            await trio.sleep(KEEPALIVE_INTERVAL_S)
             rounds, self.heard = 0 if self.heard else rounds + 1, False
             if is_waiting():
                 self.asked.set()

@@ -14,22 +14,22 @@ from collections import defaultdict
 
 import trio
 
-from shardkv.raftlog.net.tcp_link import CONNECT_S
+from shardkv.raftlog.net.tcp_link import CONNECT_TIMEOUT_S
 
-STRANGER = b""
+UNKNOWN_TOKEN_ID = b""
 """The stand-in for all tokens that the server does not know."""
-TLS_GAP_S = 0.01
+TLS_HANDSHAKE_GAP_S = 0.01
 """The minimum time between two TLS handshakes that name the same token. It must be well above what such a connection
 costs: 4 ms on a slow machine. Otherwise a flood is never refused, and peers wait behind it to be accepted."""
-STRANGER_GAP_S = 0.02
+UNKNOWN_TOKEN_TLS_GAP_S = 0.02
 """The minimum time between two TLS handshakes of callers with unknown tokens, which share one queue. They get a
 handshake at all so that they can be told why they are refused."""
-WAIT_S = CONNECT_S / 4
+MAX_TLS_QUEUE_WAIT_S = CONNECT_TIMEOUT_S / 4
 """The longest time that a TLS handshake waits for its turn. The caller needs the rest of its connect timeout for four
 round trips."""
-TLS_BURST = 16
+TLS_HANDSHAKE_BURST = 16
 """How many handshakes may begin at once after a pause."""
-PASS_HANDSHAKES = 16
+MAX_TLS_STEPS_PER_LOOP_PASS = 16
 """The maximum number of TLS handshake steps for one token in one pass of the event loop. Without it, handshakes that
 began at different times could all continue in the same pass."""
 
@@ -41,7 +41,7 @@ class _TokenQueue:
         self.members: dict[PendingConnection, None] = {}
         """The connections, oldest first."""
         self.next_tls = -math.inf
-        self.steps = trio.Semaphore(PASS_HANDSHAKES)
+        self.steps = trio.Semaphore(MAX_TLS_STEPS_PER_LOOP_PASS)
 
 
 class PendingConnections:
@@ -77,7 +77,7 @@ class PendingConnection:
         self._queue.members[self] = None
 
     def set_token(self, token: bytes) -> None:
-        """Move the connection to the queue of the token that it has named: a known one, or `STRANGER`."""
+        """Move the connection to the queue of the token that it has named: a known one, or `UNKNOWN_TOKEN_ID`."""
         if self in self._queue.members:
             self.leave()
             self._queue = self._queues[token]
@@ -89,12 +89,12 @@ class PendingConnection:
 
     async def wait_for_tls(self, token: bytes) -> trio.Semaphore | None:
         """Wait until this connection's TLS handshake may begin, and return the semaphore for `TlsStream.shake_hands`.
-        Return None at once, which refuses the connection, if the wait would exceed `WAIT_S`."""
+        Return None at once, which refuses the connection, if the wait would exceed `MAX_TLS_QUEUE_WAIT_S`."""
         self.set_token(token)
         queue, now = self._queue, trio.current_time()
-        gap_s = STRANGER_GAP_S if token == STRANGER else TLS_GAP_S
-        turn = max(queue.next_tls, now - (TLS_BURST - 1) * gap_s)
-        if turn > now + WAIT_S:
+        gap_s = UNKNOWN_TOKEN_TLS_GAP_S if token == UNKNOWN_TOKEN_ID else TLS_HANDSHAKE_GAP_S
+        turn = max(queue.next_tls, now - (TLS_HANDSHAKE_BURST - 1) * gap_s)
+        if turn > now + MAX_TLS_QUEUE_WAIT_S:
             return None
         queue.next_tls = turn + gap_s
         await trio.sleep_until(turn)

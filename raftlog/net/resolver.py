@@ -15,14 +15,14 @@ from itertools import chain, zip_longest
 
 import trio
 
-LOOKUP_S = 30.0
+DNS_LOOKUP_TIMEOUT_S = 30.0
 """How long a lookup may take. By default the C library tries three name servers twice, for five seconds each."""
-FALLBACK_S = 0.1
+USE_CACHED_ADDRESS_AFTER_S = 0.1
 """If a lookup has taken this long, callers use the last answer."""
-NEXT_ADDRESS_S = 0.25
+HAPPY_EYEBALLS_DELAY_S = 0.25
 """How long to wait for a connection to one of a host's addresses before trying the next address in parallel (RFC
 8305)."""
-_NO_ADDRESS = (socket.EAI_NONAME, getattr(socket, "EAI_NODATA", socket.EAI_NONAME))
+_NO_SUCH_HOST_ERRNOS = (socket.EAI_NONAME, getattr(socket, "EAI_NODATA", socket.EAI_NONAME))
 
 
 @dataclass
@@ -57,7 +57,7 @@ class Resolver:
         if name.done is None:
             name.done, name.began = trio.Event(), trio.current_time()
             self._start_soon(partial(_look_up, host, name, name.done))
-        with trio.move_on_at(name.began + FALLBACK_S if name.ips else float("inf")):
+        with trio.move_on_at(name.began + USE_CACHED_ADDRESS_AFTER_S if name.ips else float("inf")):
             await name.done.wait()
         if not name.ips:
             raise (ConnectionError if name.is_unknown else TimeoutError)(
@@ -81,7 +81,7 @@ class Resolver:
 
 async def _look_up(host: str, name: _CachedLookup, done: trio.Event) -> None:
     try:
-        with trio.fail_after(LOOKUP_S):
+        with trio.fail_after(DNS_LOOKUP_TIMEOUT_S):
             found = await trio.socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)
         name.failure = ""
         families: dict[int, list[str]] = {}
@@ -89,10 +89,10 @@ async def _look_up(host: str, name: _CachedLookup, done: trio.Event) -> None:
             families.setdefault(family, []).append(f"{ip}%{rest[2]!s}" if rest[2:] and rest[2] else str(ip))
         name.ips = [ip for ip in chain(*zip_longest(*families.values())) if ip]  # IPv6 and IPv4 in turn
     except trio.TooSlowError:
-        name.failure, name.is_unknown = f"no answer in {LOOKUP_S:g} s", False
+        name.failure, name.is_unknown = f"no answer in {DNS_LOOKUP_TIMEOUT_S:g} s", False
     except (OSError, ValueError) as error:  # ValueError: the text cannot be a host name
         name.failure = str(error)
-        name.is_unknown = not isinstance(error, OSError) or error.errno in _NO_ADDRESS
+        name.is_unknown = not isinstance(error, OSError) or error.errno in _NO_SUCH_HOST_ERRNOS
     finally:
         name.done = None
         done.set()
@@ -115,7 +115,7 @@ async def connect_to_any(ips: Sequence[str], port: int) -> trio.SocketStream:
         async with trio.open_nursery() as nursery:
             for ip in ips:
                 nursery.start_soon(attempt, ip, failed := trio.Event())
-                with trio.move_on_after(NEXT_ADDRESS_S):
+                with trio.move_on_after(HAPPY_EYEBALLS_DELAY_S):
                     await failed.wait()
         if not streams:
             raise OSError(f"all attempts to connect to port {port} of {', '.join(ips)} failed")

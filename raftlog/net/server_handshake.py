@@ -15,7 +15,7 @@ from shardkv.raftlog.net.client_connection import (
 )
 from shardkv.raftlog.net.frames import (
     MAX_HANDSHAKE_BYTES,
-    PROTOCOLS,
+    PROTOCOL_VERSION_RANGE,
     Deframer,
     FrameError,
     HandshakeStatus,
@@ -24,12 +24,12 @@ from shardkv.raftlog.net.frames import (
     Welcome,
     decode_hello,
 )
-from shardkv.raftlog.net.pending_connections import STRANGER, PendingConnection
+from shardkv.raftlog.net.pending_connections import UNKNOWN_TOKEN_ID, PendingConnection
 from shardkv.raftlog.net.server_limits import ServerLimits
-from shardkv.raftlog.net.tcp_link import NO_TLS, ProblemRateLimiter
+from shardkv.raftlog.net.tcp_link import TLS_HANDSHAKE_FAILURE_ALERT, ProblemRateLimiter
 from shardkv.raftlog.net.tls import (
-    FIRST_BYTE,
-    NAME_WITHIN_BYTES,
+    SNI_SEARCH_BYTES,
+    TLS_HANDSHAKE_FIRST_BYTE,
     Certificate,
     Stream,
     TlsStream,
@@ -37,7 +37,7 @@ from shardkv.raftlog.net.tls import (
     token_id_from_sni,
 )
 
-STRANGER_BYTES = 8 << 10
+MAX_UNAUTHENTICATED_TLS_BYTES = 8 << 10
 """The most bytes that a caller may send with TLS before it has proved its token."""
 
 
@@ -45,11 +45,11 @@ async def _challenge_caller(stream: Stream, deframer: Deframer, hello: bytes, ve
     """Challenge the caller, and return whether it proves the token with this verifier, see `access`. Return None if it
     closes the connection instead of answering."""
     nonce = os.urandom(NONCE_BYTES)
-    said = transcript(hello, stream.certificate if isinstance(stream, TlsStream) else b"")
-    challenge = Welcome(HandshakeStatus.PROVE, nonce=nonce, proof=server_proof(verifier, said, nonce))
+    transcript_bytes = transcript(hello, stream.certificate if isinstance(stream, TlsStream) else b"")
+    challenge = Welcome(HandshakeStatus.PROVE, nonce=nonce, proof=server_proof(verifier, transcript_bytes, nonce))
     await stream.send_all(challenge.encode())
     proof = await _next_frame(stream, deframer)
-    return None if proof is None else is_proven(verifier, said, nonce, proof)
+    return None if proof is None else is_proven(verifier, transcript_bytes, nonce, proof)
 
 
 async def _next_frame(stream: Stream, deframer: Deframer) -> bytes | None:
@@ -74,15 +74,15 @@ class ServerHandshake:
     encrypt: bool | None
     limits: ServerLimits
     counts: PortCounts
-    troubles: ProblemRateLimiter
+    problem_limiter: ProblemRateLimiter
     answer: Callable[[Hello, Role], tuple[HandshakeStatus, str]]
 
-    async def negotiate_tls(self, raw: trio.SocketStream, newcomer: PendingConnection) -> Stream:
+    async def negotiate_tls(self, raw: trio.SocketStream, pending: PendingConnection) -> Stream:
         """Return a TLS stream if the caller's first byte starts a TLS handshake, or else `raw`. Raises `FrameError` if
         TLS is required but not used, or if its handshake fails."""
-        first_bytes = await raw.socket.recv(NAME_WITHIN_BYTES, MSG_PEEK)
-        if first_bytes.startswith(FIRST_BYTE):
-            return await self._begin_tls(raw, newcomer, token_id_from_sni(first_bytes))
+        first_bytes = await raw.socket.recv(SNI_SEARCH_BYTES, MSG_PEEK)
+        if first_bytes.startswith(TLS_HANDSHAKE_FIRST_BYTE):
+            return await self._begin_tls(raw, pending, token_id_from_sni(first_bytes))
         if self.encrypt:
             await raw.send_all(
                 Welcome(HandshakeStatus.DENIED, "this cluster wants TLS: put `tls:` before the token").encode()
@@ -93,19 +93,19 @@ class ServerHandshake:
             raise FrameError("it is on another machine and does not use TLS")
         return raw
 
-    async def _begin_tls(self, raw: trio.SocketStream, newcomer: PendingConnection, token: bytes) -> TlsStream:
+    async def _begin_tls(self, raw: trio.SocketStream, pending: PendingConnection, token: bytes) -> TlsStream:
         if self.certificate is None:
-            await raw.send_all(NO_TLS)
+            await raw.send_all(TLS_HANDSHAKE_FAILURE_ALERT)
             raise FrameError("it wants TLS, and this server has no certificate")
         known = self.access is not None and self.access.find(token) is not None
-        queue = await newcomer.wait_for_tls(token if known else STRANGER)
+        queue = await pending.wait_for_tls(token if known else UNKNOWN_TOKEN_ID)
         if queue is None:
             self.counts.cut["handshakes"] += 1
             raise FrameError(f"too many TLS handshakes {'of its token' if known else 'without a known token'} wait")
         stream = self.certificate.serve(raw)
         if problem := self.certificate.problem:
-            self.troubles(f"the old certificate stays in use: {problem}")
-        stream.allowed_bytes = STRANGER_BYTES
+            self.problem_limiter(f"the old certificate stays in use: {problem}")
+        stream.allowed_bytes = MAX_UNAUTHENTICATED_TLS_BYTES
         try:
             await stream.shake_hands(queue)
         except ConnectionError as error:
@@ -113,18 +113,18 @@ class ServerHandshake:
         return stream
 
     async def shake_hands(
-        self, stream: Stream, deframer: Deframer, who: str, newcomer: PendingConnection
+        self, stream: Stream, deframer: Deframer, who: str, pending: PendingConnection
     ) -> tuple[Hello, Role] | None:
         """Do the handshake. Returns the caller's handshake and its role, or None if it was refused or has left."""
         body = await _next_frame(stream, deframer)
         if body is None:
             return None
-        role, protocol, signs = Role.PEER if self.access is None else Role.NOBODY, PROTOCOLS[1], False
+        role, protocol, signs = Role.PEER if self.access is None else Role.NOBODY, PROTOCOL_VERSION_RANGE[1], False
         try:
             hello = decode_hello(body)
             protocol, signs = hello.protocol, hello.signs
             if self.access is not None and (found := self.access.find(hello.token)) is not None:
-                newcomer.set_token(hello.token)
+                pending.set_token(hello.token)
                 has_proved = await _challenge_caller(stream, deframer, body, found[0])
                 if has_proved is None:
                     # It has given up, for example at its deadline. That says nothing about its token.
@@ -133,10 +133,10 @@ class ServerHandshake:
             answer, reason = self.answer(hello, role)
         except NoCommonVersion as error:
             answer, reason = HandshakeStatus.WRONG_PROTOCOL, str(error)
-        told = Welcome(answer, reason, self.cluster, limits=self.limits.frames_of(role), signs=signs)
-        await stream.send_all((told if role else Welcome(answer, reason)).encode(protocol))
+        welcome = Welcome(answer, reason, self.cluster, limits=self.limits.frames_of(role), signs=signs)
+        await stream.send_all((welcome if role else Welcome(answer, reason)).encode(protocol))
         if answer is HandshakeStatus.WELCOME:
             return hello, role
         self.counts.refused += 1
-        self.troubles(f"refused a connection of {who}: {reason}", reason)
+        self.problem_limiter(f"refused a connection of {who}: {reason}", reason)
         return None

@@ -6,11 +6,11 @@ from dataclasses import dataclass
 
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.net.frames import (
-    BATCH_ITEMS,
-    LOWEST_FRAME_BYTES,
+    DEFAULT_FRAME_LIMITS,
+    MAX_BATCH_ITEMS,
     MAX_FRAME_BYTES,
     MAX_ITEM_BYTES,
-    PROTOCOL_LIMITS,
+    MIN_FRAME_LIMIT_BYTES,
     FrameLimits,
 )
 
@@ -25,7 +25,7 @@ class ServerLimits:
     frame_bytes_max: int = MAX_FRAME_BYTES
     """The maximum size of a client's frame, and therefore of a request. It can only be lowered, and peers always use
     the default."""
-    frame_requests_max: int = BATCH_ITEMS
+    frame_requests_max: int = MAX_BATCH_ITEMS
     """The maximum number of requests in a client's frame. Clients learn this and `frame_bytes_max` in the handshake."""
     clients_of_token_max: int = 768
     """The most clients with the same token."""
@@ -72,8 +72,8 @@ class ServerLimits:
 
     def __post_init__(self) -> None:
         ranges = (
-            ("frame_bytes_max", LOWEST_FRAME_BYTES, MAX_FRAME_BYTES, ""),
-            ("frame_requests_max", 1, BATCH_ITEMS, ""),
+            ("frame_bytes_max", MIN_FRAME_LIMIT_BYTES, MAX_FRAME_BYTES, ""),
+            ("frame_requests_max", 1, MAX_BATCH_ITEMS, ""),
             ("clients_max", 0, self.connections_max - 1, " (below connections_max)"),
             ("unread_bytes_max", MAX_ITEM_BYTES + 65, 1 << 40, ""),
             ("unread_pause_bytes", 0, self.unread_bytes_max - 1, " (below unread_bytes_max)"),
@@ -84,4 +84,4 @@ class ServerLimits:
 
     def frames_of(self, role: Role) -> FrameLimits:
         """Return the limits for the frames of a caller."""
-        return PROTOCOL_LIMITS if role is Role.PEER else FrameLimits(self.frame_bytes_max, self.frame_requests_max)
+        return DEFAULT_FRAME_LIMITS if role is Role.PEER else FrameLimits(self.frame_bytes_max, self.frame_requests_max)

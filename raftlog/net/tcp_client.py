@@ -35,9 +35,9 @@ from shardkv.raftlog.net.base import (
     run_reporting_errors,
 )
 from shardkv.raftlog.net.frames import (
-    AT_WORK,
-    PROTOCOL_LIMITS,
-    SENT_BYTES,
+    DEFAULT_FRAME_LIMITS,
+    KEEPALIVE_CALL_ID,
+    SENT_FRAME_TARGET_BYTES,
     ConnectionKind,
     Deframer,
     HandshakeStatus,
@@ -46,38 +46,39 @@ from shardkv.raftlog.net.frames import (
     encode_batch,
     encode_request,
 )
-from shardkv.raftlog.net.keepalive import SILENT, Silence
+from shardkv.raftlog.net.keepalive import KEEPALIVE_TIMEOUT_MESSAGE, Silence
 from shardkv.raftlog.net.resolver import Resolver
 from shardkv.raftlog.net.tcp_link import (
-    CUT_RULES,
+    LINK_FAULT_RULES,
     RECEIVE_BYTES,
     HandshakeRefused,
-    cross_link,
     dial,
+    wait_out_link_faults,
 )
 from shardkv.raftlog.net.tls import Stream, WrongCertificate
 from shardkv.raftlog.window import note_slow_bytes
 from shardkv.store.process_local import ProcessLocal, notice_fork
 
-DIALS_AT_ONCE = 16
+MAX_CONCURRENT_DIALS = 16
 """The maximum number of concurrent dials to one address by all clients in one event loop. Hundreds of TLS handshakes
 would slow each other down until all time out, again and again."""
-WINDOW_BYTES = 4 << 20
+UNANSWERED_WINDOW_BYTES = 4 << 20
 """The most bytes of unanswered requests to one server. A single longer request is allowed."""
-SMALL_BYTES = 4 << 10
-"""The size up to which a request bypasses `WINDOW_BYTES`: it waits neither for room, nor behind requests that do."""
-BULK_BYTES = 64 << 10
+WINDOW_EXEMPT_REQUEST_BYTES = 4 << 10
+"""The size up to which a request bypasses `UNANSWERED_WINDOW_BYTES`: it waits neither for room, nor behind requests
+that do."""
+LARGE_REPLY_FRAME_BYTES = 64 << 10
 """The frame size above which a received frame extends the timeouts of the other calls, whose replies were queued behind
 it."""
-PACKET_BYTES = 1 << 10
+SLOW_PARTIAL_FRAME_BYTES = 1 << 10
 """The frame size above which a partly received frame extends the timeouts of the connection's calls."""
-MOVING_S = 0.5
+TRANSFER_GRACE_S = 0.5
 """The minimum time for which sent calls do not time out after part of a large reply has arrived, or after the server
 has said that it is still working."""
-UNSEEN_BYTES_PER_S = 2 << 20
+ASSUMED_UPLOAD_BYTES_PER_S = 2 << 20
 """The upload speed that timeouts allow for if the server sends no keepalives, and so cannot report that a request is
 still arriving."""
-_REFUSALS: dict[HandshakeStatus, Callable[[str], CallFailed]] = {
+_ERROR_BY_HANDSHAKE_STATUS: dict[HandshakeStatus, Callable[[str], CallFailed]] = {
     HandshakeStatus.WRONG_SERVER: WrongServer,
     HandshakeStatus.DENIED: Denied,
 }
@@ -147,7 +148,7 @@ class _Connection:
         """When data last arrived. `_busy` is when that data was last part of a large reply, or said that the server is
         working."""
         self.slow_at = float("-inf")
-        """When the server last sent a `MOVING` keepalive."""
+        """When the server last sent a `KEEPALIVE_TRANSFERRING` keepalive."""
         self.silence = Silence()
         self.wake = trio.Event()
         self.closed = False
@@ -164,8 +165,8 @@ class _Connection:
         self.stream: Stream | None = None
         self.local_address: object = None
         """The address of this end of the stream, by which a forked process recognizes the socket."""
-        self.limits = PROTOCOL_LIMITS
-        self.has_signs = True
+        self.limits = DEFAULT_FRAME_LIMITS
+        self.has_keepalives = True
         self._deframer = Deframer()
         self.scope = trio.CancelScope()
 
@@ -182,15 +183,17 @@ class _Connection:
 
     def take(self, now: float) -> list[bytes]:
         """Take the requests that may be sent now from the queue, and start their timeouts."""
-        if self.limits is not PROTOCOL_LIMITS:  # `encode_request` has checked only the protocol's limit
+        if self.limits is not DEFAULT_FRAME_LIMITS:  # `encode_request` has checked only the protocol's limit
             self._fail_too_long()
         taken: dict[int, bytes] = {}
         is_window_full = False
         for number, data in self.unsent.items():
             size = len(data)
             # Once a request does not fit, no later large one overtakes it. An empty window takes a request of any size.
-            is_window_full = is_window_full or (self._out_bytes > 0 and self._out_bytes + size > WINDOW_BYTES)
-            if size <= SMALL_BYTES or not is_window_full:
+            is_window_full = is_window_full or (
+                self._out_bytes > 0 and self._out_bytes + size > UNANSWERED_WINDOW_BYTES
+            )
+            if size <= WINDOW_EXEMPT_REQUEST_BYTES or not is_window_full:
                 taken[number] = data
                 self._out_bytes += size
                 call = self.calls[number]
@@ -209,8 +212,8 @@ class _Connection:
 
     def transit_allowance_s(self) -> float:
         """Return the extra time that calls get for the bytes in flight: 0 if the server sends keepalives, or else their
-        time at `UNSEEN_BYTES_PER_S`."""
-        return 0.0 if self.has_signs else self._out_bytes / UNSEEN_BYTES_PER_S
+        time at `ASSUMED_UPLOAD_BYTES_PER_S`."""
+        return 0.0 if self.has_keepalives else self._out_bytes / ASSUMED_UPLOAD_BYTES_PER_S
 
     def _fail_too_long(self) -> None:
         most = self.limits.item_bytes
@@ -260,8 +263,8 @@ class _Connection:
                 until = self._heard + call.timeout_s
             else:
                 # It was sent. A server that is still at work, or a long frame on its way, is no reason to give up. A
-                # timeout below `MOVING_S` could run out between two keepalives.
-                until = self._busy + max(call.timeout_s, MOVING_S)
+                # timeout below `TRANSFER_GRACE_S` could run out between two keepalives.
+                until = self._busy + max(call.timeout_s, TRANSFER_GRACE_S)
             if until > now and not call.firm:
                 call.deadline = until
                 continue
@@ -286,13 +289,13 @@ class _Connection:
 
     def is_moving(self, now: float) -> bool:
         """Return whether a large reply was arriving, or the server said that it is working, within the last
-        `MOVING_S`."""
-        return now < self._busy + MOVING_S
+        `TRANSFER_GRACE_S`."""
+        return now < self._busy + TRANSFER_GRACE_S
 
     async def close_if_silent(self) -> None:
         """Close the connection when a server that agreed to send keepalives stops sending them."""
         await self.silence.wait(lambda: self.calls)
-        self.close(SILENT)
+        self.close(KEEPALIVE_TIMEOUT_MESSAGE)
         self.scope.cancel()
 
     def parse_replies(self, data: bytes, now: float) -> list[tuple[int, Any]]:
@@ -300,14 +303,20 @@ class _Connection:
         `CodecError`."""
         bodies = self._deframer.feed(data)
         if len(bodies) == 1:
-            self.heard(now, busy=len(bodies[0]) > BULK_BYTES or self._deframer.wanted > PACKET_BYTES)
+            self.heard(
+                now, busy=len(bodies[0]) > LARGE_REPLY_FRAME_BYTES or self._deframer.wanted > SLOW_PARTIAL_FRAME_BYTES
+            )
             return decode_replies(bodies[0])
-        self.heard(now, busy=self._deframer.wanted > PACKET_BYTES or any(len(body) > BULK_BYTES for body in bodies))
+        self.heard(
+            now,
+            busy=self._deframer.wanted > SLOW_PARTIAL_FRAME_BYTES
+            or any(len(body) > LARGE_REPLY_FRAME_BYTES for body in bodies),
+        )
         return [reply for body in bodies for reply in decode_replies(body)]
 
     def answered(self, number: int, body: Any) -> None:
         """Handle a reply. The caller may be gone. A reply to a request that was not sent is ignored."""
-        if number == AT_WORK:
+        if number == KEEPALIVE_CALL_ID:
             self._busy = self._busy if body is False else self._heard
             self.slow_at = self._heard if body is True else self.slow_at
             return
@@ -334,17 +343,17 @@ def _abandon_after_fork(clients: WeakSet[TcpRpcClient]) -> None:
 _clients = ProcessLocal(WeakSet["TcpRpcClient"], _abandon_after_fork)
 """The clients that have dialled in this process."""
 
-_dialling = trio.lowlevel.RunVar["WeakValueDictionary[Address, trio.Semaphore]"]("dialling")
+_dial_semaphores = trio.lowlevel.RunVar["WeakValueDictionary[Address, trio.Semaphore]"]("dialling")
 
 
 def _dial_slot(address: Address) -> AbstractAsyncContextManager[object]:
-    """Return a context manager that limits the concurrent dials to `address` to `DIALS_AT_ONCE`. There is no limit in a
-    simulation, where one loop runs many machines."""
+    """Return a context manager that limits the concurrent dials to `address` to `MAX_CONCURRENT_DIALS`. There is no
+    limit in a simulation, where one loop runs many machines."""
     if getattr(trio.lowlevel.current_clock(), "is_virtual", False):
         return nullcontext()
-    slots = _dialling.get(WeakValueDictionary())
-    _dialling.set(slots)
-    return slots.setdefault(address, trio.Semaphore(DIALS_AT_ONCE))
+    slots = _dial_semaphores.get(WeakValueDictionary())
+    _dial_semaphores.set(slots)
+    return slots.setdefault(address, trio.Semaphore(MAX_CONCURRENT_DIALS))
 
 
 class TcpRpcClient:
@@ -516,7 +525,7 @@ class TcpRpcClient:
                 async with _dial_slot(address):
                     stream, welcome = await dial(address, hello, self._token, ips)
                 connection.limits = welcome.limits
-                connection.has_signs = welcome.signs
+                connection.has_keepalives = welcome.signs
                 cluster = welcome.cluster
                 # A client that was given no cluster id keeps to that of its first server.
                 self._cluster = self._cluster or cluster
@@ -530,7 +539,7 @@ class TcpRpcClient:
                 await self._send_and_receive(connection, stream)
         except HandshakeRefused as refused:
             why = f"refused: {refused}"
-            failure = _REFUSALS.get(refused.answer, TurnedAway)
+            failure = _ERROR_BY_HANDSHAKE_STATUS.get(refused.answer, TurnedAway)
         except WrongCertificate as error:
             why = str(error)
             failure = Untrusted
@@ -559,8 +568,8 @@ class TcpRpcClient:
     def _count_if_lost(self, ended: _Connection) -> None:
         """Count the peer in `peers_lost`, unless another connection to it is open."""
         is_failed_dial_of_controller = ended.gid == 0 and ended.stream is None  # clients repeat these again and again
-        # After each loss, a router asks a group for new controllers (`LOOKS_AFTER_LOSS`), so needless counts would keep
-        # a second connection open. A connection without a gid calls no group.
+        # After each loss, a router asks a group for new controllers (`GROUP_REFRESHES_AFTER_LOSS`), so needless counts
+        # would keep a second connection open. A connection without a gid calls no group.
         if ended.gid is None or is_failed_dial_of_controller:
             return
         to_same_peer = (
@@ -571,7 +580,7 @@ class TcpRpcClient:
 
     async def _send_and_receive(self, connection: _Connection, stream: Stream) -> None:
         async with stream, trio.open_nursery() as nursery:
-            if connection.has_signs:
+            if connection.has_keepalives:
                 nursery.start_soon(connection.close_if_silent)
             nursery.start_soon(self._receive, connection, stream, nursery.cancel_scope)
             with suppress(trio.BrokenResourceError):
@@ -584,22 +593,22 @@ class TcpRpcClient:
                 connection.wake = trio.Event()
                 await connection.wake.wait()
             self.requests_sent += len(batch)
-            if CUT_RULES:
-                await cross_link(connection.address)
-            await stream.send_all(b"".join(encode_batch(batch, connection.limits, SENT_BYTES)))
+            if LINK_FAULT_RULES:
+                await wait_out_link_faults(connection.address)
+            await stream.send_all(b"".join(encode_batch(batch, connection.limits, SENT_FRAME_TARGET_BYTES)))
 
     async def _receive(self, connection: _Connection, stream: Stream, scope: trio.CancelScope) -> None:
         why = "the connection was closed"
         try:
             while data := await stream.receive_some(RECEIVE_BYTES):
-                if CUT_RULES:
-                    await cross_link(connection.address, inbound=True)
+                if LINK_FAULT_RULES:
+                    await wait_out_link_faults(connection.address, inbound=True)
                 for number, reply in connection.parse_replies(bytes(data), trio.current_time()):
                     connection.answered(number, reply)
         except trio.BrokenResourceError as error:
             why = f"the connection was lost: {error.__cause__ or error}"
         except CodecError as error:
             why = f"the server speaks another protocol: {error}"
-        await cross_link(connection.address, inbound=True)
+        await wait_out_link_faults(connection.address, inbound=True)
         connection.close(why)
         scope.cancel()

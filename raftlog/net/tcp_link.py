@@ -17,7 +17,7 @@ from shardkv.raftlog.net.access import NONCE_BYTES, Token, caller_proof, server_
 from shardkv.raftlog.net.address import Address, address_text
 from shardkv.raftlog.net.frames import (
     MAX_HANDSHAKE_BYTES,
-    SENT_BYTES,
+    SENT_FRAME_TARGET_BYTES,
     Deframer,
     FrameError,
     HandshakeStatus,
@@ -30,21 +30,21 @@ from shardkv.raftlog.net.frames import (
 from shardkv.raftlog.net.resolver import connect_to_any
 from shardkv.raftlog.net.tls import Stream, TlsStream, encrypt_if_wanted
 
-CONNECT_S = 2.0
+CONNECT_TIMEOUT_S = 2.0
 """How long connecting may take, with the handshake. A lost first packet is sent again after one second."""
-SILENCE_S = 3.0
+TCP_ACK_TIMEOUT_S = 3.0
 """A caller closes its connection if the other side does not acknowledge data for this long. Linux would retry for
 minutes, at longer and longer intervals. A new connection works as soon as the network does."""
-NO_TLS = bytes((21, 3, 3, 0, 2, 2, 40))
+TLS_HANDSHAKE_FAILURE_ALERT = bytes((21, 3, 3, 0, 2, 2, 40))
 """What a server without a certificate answers to TLS: a record with the fatal alert handshake_failure (RFC 8446, 6)."""
 RECEIVE_BYTES = 64 << 10
 ITEM_OVERHEAD_BYTES = 64
 """How many bytes an item counts in a queue in addition to its own, so that many small items reach the limit too."""
-QUIET_S = 10.0
+PROBLEM_REPORT_WINDOW_S = 10.0
 """The rate limiter's window: the same problem is reported at most once within this time."""
-TROUBLES_MAX = 16
-"""The maximum number of problems reported within `QUIET_S`, so that strangers cannot flood the log."""
-TROUBLE_CHARS = 1000
+MAX_PROBLEMS_PER_WINDOW = 16
+"""The maximum number of problems reported within `PROBLEM_REPORT_WINDOW_S`, so that strangers cannot flood the log."""
+MAX_PROBLEM_REPORT_CHARS = 1000
 """The length at which the report of a problem is truncated."""
 
 
@@ -56,7 +56,7 @@ class HandshakeRefused(OSError):
         self.answer = answer
 
 
-def tune(stream: trio.SocketStream, silence_s: float) -> None:
+def set_keepalive_options(stream: trio.SocketStream, silence_s: float) -> None:
     """Set socket options so that a vanished host is noticed: probe idle connections, and close one when sent data is
     not acknowledged for `silence_s`."""
     stream.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
@@ -91,20 +91,22 @@ async def receive(stream: Stream, missing: int = 0) -> bytes:
             raise trio.BrokenResourceError(f"socket connection broken: {error}") from error
 
 
-CUT_POLL_S = 0.02
+LINK_CUT_POLL_S = 0.02
 
-CUT_RULES: list[Callable[[str, bool], float]] = []
+LINK_FAULT_RULES: list[Callable[[str, bool], float]] = []
 """The network faults that a test injects. Each rule takes an address and `inbound`, and returns the delay in seconds
 for data sent to that address, or received from it if `inbound` is True. `inf` means that the link is cut. Only peers in
 a test have a rule, and each peer applies it to the connections that it dialled."""
 
 
 def link_delay_s(address: Address | str, *, inbound: bool = False) -> float:
-    """Return by how many seconds a test's faults (`CUT_RULES`) delay messages to `address`, or from it if `inbound`. The
-    result is 0 without a fault, and infinity if that direction is cut."""
-    if not CUT_RULES:
+    """Return by how many seconds a test's faults (`LINK_FAULT_RULES`) delay messages to `address`, or from it if
+    `inbound`. The result is 0 without a fault, and infinity if that direction is cut."""
+    if not LINK_FAULT_RULES:
         return 0.0
-    return max(rule(address if isinstance(address, str) else address_text(address), inbound) for rule in CUT_RULES)
+    return max(
+        rule(address if isinstance(address, str) else address_text(address), inbound) for rule in LINK_FAULT_RULES
+    )
 
 
 def is_cut(address: Address | str) -> bool:
@@ -112,11 +114,11 @@ def is_cut(address: Address | str) -> bool:
     return inf in (link_delay_s(address), link_delay_s(address, inbound=True))
 
 
-async def cross_link(address: Address | str, *, inbound: bool = False) -> None:
+async def wait_out_link_faults(address: Address | str, *, inbound: bool = False) -> None:
     """Wait as long as a test's faults hold up a message to `address`, or from it if `inbound`: until a cut has ended, and
     then for the delay of a slow link. Without a fault, this returns without yielding to other tasks."""
     while (delay_s := link_delay_s(address, inbound=inbound)) == inf:
-        await trio.sleep(CUT_POLL_S)
+        await trio.sleep(LINK_CUT_POLL_S)
     if delay_s:
         await trio.sleep(delay_s)
 
@@ -127,7 +129,7 @@ async def dial(
     """Connect and do the handshake. Returns the connection and the server's answer. With a token, both sides have
     proved that they know it. Raises `OSError`, or its subclass `HandshakeRefused`.
 
-    `ips` are the host's addresses, from a `Resolver`. Without them the lookup must fit into `CONNECT_S`, too."""
+    `ips` are the host's addresses, from a `Resolver`. Without them the lookup must fit into `CONNECT_TIMEOUT_S`, too."""
     if token is not None and token.second:
         # The cluster's secret is changing, and the server may know only one of the two.
         try:
@@ -137,14 +139,14 @@ async def dial(
             if refused.answer is not HandshakeStatus.DENIED:
                 raise
         token = replace(token, secret=token.second, second=b"")
-    with trio.move_on_after(CONNECT_S):
+    with trio.move_on_after(CONNECT_TIMEOUT_S):
         # A test may have cut or slowed this link, and a handshake needs both directions.
-        await cross_link(address)
-        await cross_link(address, inbound=True)
+        await wait_out_link_faults(address)
+        await wait_out_link_faults(address, inbound=True)
         raw = await connect_to_any(ips or address[:1], address[1])
         is_welcome = False
         try:
-            tune(raw, SILENCE_S)
+            set_keepalive_options(raw, TCP_ACK_TIMEOUT_S)
             stream = await encrypt_if_wanted(raw, token)
             welcome = await _shake_hands(stream, hello, token)
             if welcome.answer is not HandshakeStatus.WELCOME:
@@ -154,7 +156,7 @@ async def dial(
             # Callers catch only `OSError`, which these two are not.
             raise ConnectionError(f"no handshake: {error}") from error
         except ConnectionError as error:
-            # A server without a certificate sends this alert (`NO_TLS`).
+            # A server without a certificate sends this alert (`TLS_HANDSHAKE_FAILURE_ALERT`).
             if isinstance(error.__cause__, ssl.SSLError) and "ALERT_HANDSHAKE_FAILURE" in str(error.__cause__):
                 way = "begin the token as `shardkv token add` has printed it, without `tls:`"
                 raise HandshakeRefused(f"this server has no TLS: {way}", HandshakeStatus.DENIED) from error
@@ -163,15 +165,15 @@ async def dial(
             if not is_welcome:  # also after a timeout or a cancellation
                 raw.socket.close()
         return stream, welcome
-    raise TimeoutError(f"no handshake in {CONNECT_S} s")
+    raise TimeoutError(f"no handshake in {CONNECT_TIMEOUT_S} s")
 
 
 async def _shake_hands(stream: Stream, hello: Hello, token: Token | None) -> Welcome:
     """Do the caller's part of the handshake. Returns the server's last answer."""
-    meeting = ClientHandshake(hello, token, stream.certificate if isinstance(stream, TlsStream) else b"")
-    await stream.send_all(meeting.hello)
+    handshake = ClientHandshake(hello, token, stream.certificate if isinstance(stream, TlsStream) else b"")
+    await stream.send_all(handshake.hello)
     welcome = decode_welcome(await _read_one_frame(stream))
-    if (proof := meeting.answer_to(welcome)) is not None:
+    if (proof := handshake.answer_to(welcome)) is not None:
         await stream.send_all(proof)
         welcome = decode_welcome(await _read_one_frame(stream))
     return welcome
@@ -187,15 +189,15 @@ class ClientHandshake:
             hello = replace(hello, token=token_id(token.verifier), nonce=os.urandom(NONCE_BYTES))
         self.hello = hello.encode()
         """The first frame to send."""
-        self._said = transcript(self.hello[4:], certificate)
+        self._transcript = transcript(self.hello[4:], certificate)
 
     def answer_to(self, welcome: Welcome) -> bytes | None:
         """Return the frame with the proof that the server asks for, or None if this was its last answer. Raises
         `HandshakeRefused` if the server does not know the token."""
         if welcome.answer is HandshakeStatus.PROVE and self._token is not None and len(welcome.nonce) == NONCE_BYTES:
-            wanted = server_proof(self._token.verifier, self._said, welcome.nonce)
+            wanted = server_proof(self._token.verifier, self._transcript, welcome.nonce)
             if hmac.compare_digest(wanted, welcome.proof):
-                return frame(caller_proof(self._token, self._said, welcome.nonce))
+                return frame(caller_proof(self._token, self._transcript, welcome.nonce))
         elif welcome.answer is not HandshakeStatus.PROVE and (
             self._token is None or welcome.answer is not HandshakeStatus.WELCOME
         ):
@@ -266,7 +268,7 @@ class Outbox:
             self._wake.set()
 
     def _take_encoded(self) -> bytes:
-        data = b"".join(encode_batch(self._items, most_bytes=SENT_BYTES))
+        data = b"".join(encode_batch(self._items, most_bytes=SENT_FRAME_TARGET_BYTES))
         if self._seal is not None:
             data = self._seal(data)
         self._items.clear()
@@ -295,23 +297,24 @@ class Outbox:
 
 
 class ProblemRateLimiter:
-    """A rate limit on the problems that are reported to the operator: see `QUIET_S` and `TROUBLES_MAX`."""
+    """A rate limit on the problems that are reported to the operator: see `PROBLEM_REPORT_WINDOW_S` and
+    `MAX_PROBLEMS_PER_WINDOW`."""
 
     def __init__(self, tell: Callable[[str], None]) -> None:
         self._tell: Final = tell
-        self._told: dict[str, float] = {}
+        self._reported_at: dict[str, float] = {}
         self._held_back = 0
 
     def __call__(self, text: str, about: str = "") -> None:
         """Report `text`, unless the same problem (`about`, or else the text) was reported recently."""
         now = trio.current_time()
-        self._told = {key: at for key, at in self._told.items() if now - at < QUIET_S}
-        text, about = text[:TROUBLE_CHARS], (about or text)[:TROUBLE_CHARS]
-        if about in self._told:
+        self._reported_at = {key: at for key, at in self._reported_at.items() if now - at < PROBLEM_REPORT_WINDOW_S}
+        text, about = text[:MAX_PROBLEM_REPORT_CHARS], (about or text)[:MAX_PROBLEM_REPORT_CHARS]
+        if about in self._reported_at:
             return
-        if len(self._told) >= TROUBLES_MAX:
+        if len(self._reported_at) >= MAX_PROBLEMS_PER_WINDOW:
             self._held_back += 1
             return
-        self._told[about] = now
+        self._reported_at[about] = now
         more, self._held_back = self._held_back, 0
         self._tell(f"{text} (and {more} more such lines before)" if more else text)

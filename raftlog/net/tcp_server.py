@@ -27,8 +27,8 @@ from shardkv.raftlog.net.address import Address, address_text
 from shardkv.raftlog.net.admission import Admission
 from shardkv.raftlog.net.base import EnvelopeSink, RequestSink
 from shardkv.raftlog.net.client_connection import (
-    LARGE_BYTES,
-    PAUSE_S,
+    FAULTY_TOKEN_PAUSE_S,
+    LARGE_BACKLOG_BYTES,
     ClientConnection,
     PortCounts,
     Quota,
@@ -36,7 +36,7 @@ from shardkv.raftlog.net.client_connection import (
 )
 from shardkv.raftlog.net.frames import (
     MAX_HANDSHAKE_BYTES,
-    YIELDING_PROTOCOL,
+    NO_STALE_CAMPAIGN_PROTOCOL,
     ConnectionKind,
     Deframer,
     FrameError,
@@ -47,42 +47,51 @@ from shardkv.raftlog.net.frames import (
     encode_batch,
     split_into_smaller_frames,
 )
-from shardkv.raftlog.net.keepalive import ALIVE, MOVING, SIGN_S, WORKING, SlowArrivalTimer
+from shardkv.raftlog.net.keepalive import (
+    KEEPALIVE_ALIVE,
+    KEEPALIVE_INTERVAL_S,
+    KEEPALIVE_TRANSFERRING,
+    KEEPALIVE_WORKING,
+    SlowArrivalTimer,
+)
 from shardkv.raftlog.net.pending_connections import PendingConnection, PendingConnections
 from shardkv.raftlog.net.server_handshake import ServerHandshake
 from shardkv.raftlog.net.server_limits import ServerLimits
-from shardkv.raftlog.net.tcp_link import RECEIVE_BYTES, ProblemRateLimiter, receive, tune
+from shardkv.raftlog.net.tcp_link import RECEIVE_BYTES, ProblemRateLimiter, receive, set_keepalive_options
 from shardkv.raftlog.net.tls import Certificate, Stream, TlsStream
-from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
+from shardkv.raftlog.types import FIRST_LEVEL, HIGHEST_LEVEL
 
 T = TypeVar("T")
 
-PASS_REQUESTS = 4096
+MAX_REQUESTS_PER_LOOP_PASS = 4096
 """The number of requests taken in one pass of the event loop, divided among all clients (but see
-`CLIENT_PASS_REQUESTS`)."""
-CLIENT_PASS_REQUESTS = 64
-"""The minimum share of `PASS_REQUESTS` that each client gets, however many clients there are."""
-PASS_S = 0.04
+`MIN_CLIENT_REQUESTS_PER_PASS`)."""
+MIN_CLIENT_REQUESTS_PER_PASS = 64
+"""The minimum share of `MAX_REQUESTS_PER_LOOP_PASS` that each client gets, however many clients there are."""
+CLIENT_TIME_PER_LOOP_PASS_S = 0.04
 """How long the server takes client requests in one pass of the event loop before it yields to peer messages and
 timers."""
-SHARED_BYTES = 16 << 10
+CONTENDED_BATCH_BYTES = 16 << 10
 """The approximate size of a batch of requests while other tokens are being served too."""
-ITEM_BYTES = 48
+KEY_OVERHEAD_BYTES = 48
 """The approximate memory that a key in a request's list takes in addition to its own bytes."""
-OTHERS_S = 5.0
+TOKEN_CONTENTION_WINDOW_S = 5.0
 """How long quotas stay in force after the server has switched from serving one token to serving another."""
-AT_WORK_S = 0.2
+WORKING_KEEPALIVE_GAP_S = 0.2
 """The minimum time between two keepalives that tell clients that the server is still working. They are sent when a
-request of at least `LARGE_BYTES` is answered, or while long messages are being sent to a peer."""
-UNKNOWN_TOKEN = "this cluster does not know the token (SHARDKV_TOKEN, or admin.token in the cluster's directory)"
-NO_TOKEN = (
+request of at least `LARGE_BACKLOG_BYTES` is answered, or while long messages are being sent to a peer."""
+UNKNOWN_TOKEN_MESSAGE = (
+    "this cluster does not know the token (SHARDKV_TOKEN, or admin.token in the cluster's directory)"
+)
+NO_TOKEN_MESSAGE = (
     "this cluster wants a token: set SHARDKV_TOKEN. The first token is in the file admin.token in the cluster's directory, "
     "and `shardkv token add` creates more"
 )
 
 
 class _LoopPassBudget:
-    """The time spent on all clients' requests in the current pass of the event loop. It is limited to `PASS_S`."""
+    """The time spent on all clients' requests in the current pass of the event loop. It is limited to
+    `CLIENT_TIME_PER_LOOP_PASS_S`."""
 
     def __init__(self) -> None:
         self.spent_s = 0.0
@@ -102,7 +111,7 @@ class _LoopPassBudget:
 
 
 def _sender_from_hello(hello: Hello) -> Sender:
-    return Sender(hello.sender, hello.incarnation, yields=hello.protocol >= YIELDING_PROTOCOL)
+    return Sender(hello.sender, hello.incarnation, yields=hello.protocol >= NO_STALE_CAMPAIGN_PROTOCOL)
 
 
 class TcpServer:
@@ -143,8 +152,8 @@ class TcpServer:
         self.is_stranger: Callable[[int, int], bool] = lambda peer, incarnation: False
         """A callback that says whether the given peer and incarnation belong to a different group with the same gid."""
         self.members: Callable[[], object] = object
-        """A callback that returns a value standing for the current membership. The answers of `refusal`, `is_stranger`
-        and `level` don't change as long as that value doesn't."""
+        """A callback that returns a value standing for the current membership. The answers of `refusal`,
+        `is_from_another_group` and `level` don't change as long as that value doesn't."""
         self.on_bug: Callable[[Exception], str] | None = None
         """Called with an unexpected exception from decoding requests, and returns the reason for closing that
         connection. If it is None, `serve` raises the exception."""
@@ -160,22 +169,29 @@ class TcpServer:
         self._certificate = certificate
         self._envelopes = envelopes
         self._refusal = refusal
-        self._troubles = ProblemRateLimiter(on_trouble)
+        self._problem_limiter = ProblemRateLimiter(on_trouble)
         self._limits = limits or ServerLimits()
         self._handshake = ServerHandshake(
-            cluster, access, certificate, encrypt, self._limits, self.counts, self._troubles, self._answer_handshake
+            cluster,
+            access,
+            certificate,
+            encrypt,
+            self._limits,
+            self.counts,
+            self._problem_limiter,
+            self._answer_handshake,
         )
         self._answered: dict[ClientConnection, None] = {}
-        self._giving = False
+        self._dispatching = False
         self._flush = trio.Event()
         self._open = self.counts.open
         self._without_clients = trio.lowlevel.ParkingLot()
         self._admission = Admission(self._limits, self.counts)
-        self._newcomers = PendingConnections()
+        self._pending_connections = PendingConnections()
         self._arriving: dict[ClientConnection, int] = {}
         self._pass = _LoopPassBudget()
-        self._say_at_work_from = 0.0
-        self._shares: dict[bytes, Quota] = {}
+        self._next_working_keepalive_at = 0.0
+        self._quotas: dict[bytes, Quota] = {}
         self._last_served: bytes | None = None
         self._others_until = 0.0
 
@@ -206,25 +222,25 @@ class TcpServer:
         while True:
             if not self._open:
                 await self._without_clients.park()
-            await trio.sleep(SIGN_S)
+            await trio.sleep(KEEPALIVE_INTERVAL_S)
             for client in self._open:
                 if client.arrivals and (client.outstanding or client.resting or client.queued):
-                    client.send_keepalive(ALIVE)
+                    client.send_keepalive(KEEPALIVE_ALIVE)
 
     def _note_answered(self, client: ClientConnection, size: int) -> None:
         self._answered[client] = None
-        if size >= LARGE_BYTES:
+        if size >= LARGE_BACKLOG_BYTES:
             self.notify_still_working()
-        if not self._giving:
+        if not self._dispatching:
             self._flush.set()
 
     def _dispatch_batch(self, sink: Callable[[Sequence[T]], None], batch: Sequence[T]) -> None:
         """Pass a batch to `sink`, and send what it answers immediately."""
-        self._giving = True
+        self._dispatching = True
         try:
             sink(batch)
         finally:
-            self._giving = False
+            self._dispatching = False
         self.flush()
 
     async def _flush_answers(self) -> None:
@@ -234,15 +250,19 @@ class TcpServer:
             self._flush = trio.Event()
             self.flush()
 
-    def notify_still_working(self, sign: bytes = WORKING) -> None:
+    def notify_still_working(self, keepalive: bytes = KEEPALIVE_WORKING) -> None:
         """Tell the clients that wait that the server is working on their requests. Otherwise they would time out and send
         them again, which takes even longer."""
         now = trio.current_time()
-        if now >= self._say_at_work_from:
-            self._say_at_work_from = now + AT_WORK_S
+        if now >= self._next_working_keepalive_at:
+            self._next_working_keepalive_at = now + WORKING_KEEPALIVE_GAP_S
             for client in self._open:
-                if client.outstanding_bytes >= LARGE_BYTES or client.queued or (client.arrivals and client.outstanding):
-                    client.send_keepalive(sign if client.arrivals else WORKING)
+                if (
+                    client.outstanding_bytes >= LARGE_BACKLOG_BYTES
+                    or client.queued
+                    or (client.arrivals and client.outstanding)
+                ):
+                    client.send_keepalive(keepalive if client.arrivals else KEEPALIVE_WORKING)
 
     def status(self) -> dict[str, Any]:
         """Return the port's statistics, which PEER_STATUS reports under the key `port` (`shardkv.peer.status`)."""
@@ -313,13 +333,13 @@ class TcpServer:
                         return
                     with suppress(OSError):  # it may be gone already: then reading says so
                         who = _caller_address(stream)
-                        tune(stream, self._limits.silence_s)
+                        set_keepalive_options(stream, self._limits.silence_s)
                     with suppress(trio.BrokenResourceError, OSError):
                         await self._handshake_and_serve(stream, who)
                 finally:
                     self.connections -= 1  # before `aclose` yields, or a closed connection would keep a new one out
         except FrameError as error:
-            self._troubles(f"the connection of {who} is closed: {error}", str(error))
+            self._problem_limiter(f"the connection of {who} is closed: {error}", str(error))
 
     def _make_room(self) -> bool:
         """If the connection limit is exceeded, close one unauthenticated connection. Return False if that is needed but
@@ -327,20 +347,20 @@ class TcpServer:
         if self.connections <= self._limits.connections_max:
             return True
         self.counts.cut["connections"] += 1
-        self._troubles(f"more than {self._limits.connections_max} connections: one is closed", "connections")
-        return self._newcomers.close_one()
+        self._problem_limiter(f"more than {self._limits.connections_max} connections: one is closed", "connections")
+        return self._pending_connections.close_one()
 
     async def _handshake_and_serve(self, raw: trio.SocketStream, who: str) -> None:
         deframer = Deframer(MAX_HANDSHAKE_BYTES)
         caller: tuple[Hello, Role] | None = None
         stream: Stream = raw
         with trio.move_on_after(self._limits.handshake_s) as scope:
-            newcomer = PendingConnection(self._newcomers, scope)
+            pending = PendingConnection(self._pending_connections, scope)
             try:
-                stream = await self._handshake.negotiate_tls(raw, newcomer)
-                caller = await self._handshake.shake_hands(stream, deframer, who, newcomer)
+                stream = await self._handshake.negotiate_tls(raw, pending)
+                caller = await self._handshake.shake_hands(stream, deframer, who, pending)
             finally:
-                newcomer.leave()
+                pending.leave()
             if caller is None:
                 return
         if caller is None:
@@ -364,7 +384,7 @@ class TcpServer:
         """Return the answer to a handshake, and the reason if it is a refusal. A caller without a valid token learns nothing
         about this server."""
         if role is Role.NOBODY:
-            return HandshakeStatus.DENIED, UNKNOWN_TOKEN if hello.token else NO_TOKEN
+            return HandshakeStatus.DENIED, UNKNOWN_TOKEN_MESSAGE if hello.token else NO_TOKEN_MESSAGE
         is_peer = hello.kind is ConnectionKind.PEER
         if is_peer and role is not Role.PEER:
             return HandshakeStatus.DENIED, "only a peer of the cluster may send messages of peers"
@@ -393,8 +413,8 @@ class TcpServer:
             return reason
         if self.is_stranger(hello.sender, hello.incarnation):
             return f"peer {hello.sender} with incarnation {hello.incarnation} is no member of this group {self._gid}"
-        # An older program could not apply the group's entries. One that offers our own `LEVEL` needs no check.
-        if hello.level < LEVEL and hello.level < (level := self._level()):
+        # An older program could not apply the group's entries. One that offers our own `HIGHEST_LEVEL` needs no check.
+        if hello.level < HIGHEST_LEVEL and hello.level < (level := self._level()):
             return (
                 f"group {self._gid} is at level {level}, which peer {hello.sender} does not offer: use a newer program"
             )
@@ -406,7 +426,7 @@ class TcpServer:
         checked_members: object = None
         takes_replies = False
         arrivals = SlowArrivalTimer()
-        next_sign_at = -math.inf
+        next_keepalive_at = -math.inf
         in_a_frame = False
         # The rest of a long frame may be read in one piece.
         while data := await receive(stream, deframer.missing if in_a_frame else 0):
@@ -438,9 +458,9 @@ class TcpServer:
             # A sender that asked for keepalives gets ALIVE regularly, and MOVING while a frame takes long to arrive. So
             # it does not take a slow connection for a dead one.
             is_slow = arrivals.are_slow(now, in_a_frame)
-            if hello.signs and (is_slow or now >= next_sign_at):
-                next_sign_at = now + SIGN_S
-                await stream.send_all(encode_batch([MOVING if is_slow else ALIVE])[0])
+            if hello.signs and (is_slow or now >= next_keepalive_at):
+                next_keepalive_at = now + KEEPALIVE_INTERVAL_S
+                await stream.send_all(encode_batch([KEEPALIVE_TRANSFERRING if is_slow else KEEPALIVE_ALIVE])[0])
 
     async def _serve_client(
         self,
@@ -462,11 +482,11 @@ class TcpServer:
                     hello,
                     role,
                     self._limits,
-                    self._troubles,
+                    self._problem_limiter,
                     self.counts,
                     nursery.cancel_scope,
                     self._note_answered,
-                    self._shares.setdefault(hello.token, Quota(self._limits)),
+                    self._quotas.setdefault(hello.token, Quota(self._limits)),
                 )
                 self._open[client] = None
                 self._without_clients.unpark_all()
@@ -485,21 +505,21 @@ class TcpServer:
     async def _read_requests(
         self, stream: Stream, deframer: Deframer, client: ClientConnection, sink: RequestSink
     ) -> None:
-        share = client.share
-        await trio.sleep_until(share.new_clients_from)
+        quota = client.quota
+        await trio.sleep_until(quota.new_clients_from)
         with suppress(trio.BrokenResourceError):
             while not client.closed and (data := await receive(stream)):
                 client.is_sending = True
-                while share.held_bytes > self._limits.held_bytes_max and client not in self._arriving:
+                while quota.held_bytes > self._limits.held_bytes_max and client not in self._arriving:
                     client.queued = True
-                    await trio.sleep(PAUSE_S)
+                    await trio.sleep(FAULTY_TOKEN_PAUSE_S)
                 client.queued = False
                 held = self._arriving.get(client, 0) if len(data) >= deframer.missing else 0
-                share.held_bytes += held
+                quota.held_bytes += held
                 try:
                     await self._take_requests(data, deframer, client, sink)
                 finally:
-                    share.held_bytes -= held
+                    quota.held_bytes -= held
                 client.is_sending = deframer.has_partial_frame
                 await client.wait_below_limits()
 
@@ -513,9 +533,11 @@ class TcpServer:
             if serves_others:
                 # While it waits for its token's turn, it gets keepalives, so that its calls do not time out.
                 client.queued = True
-                await client.share.wait(lambda: trio.current_time() < self._others_until)
+                await client.quota.wait(lambda: trio.current_time() < self._others_until)
                 client.queued = False
-            while self._pass.spent_s > PASS_S:  # clients must not starve Raft's messages and timers
+            while (
+                self._pass.spent_s > CLIENT_TIME_PER_LOOP_PASS_S
+            ):  # clients must not starve Raft's messages and timers
                 await self._pass.wait()
             began = trio.current_time()
             cpu_began = thread_time() if serves_others else 0.0  # only the quota needs this system call
@@ -537,7 +559,7 @@ class TcpServer:
                 batch.clear()  # or answered requests would take memory while the client waits
             self._pass.spent_s += trio.current_time() - began
             if serves_others:
-                client.share.spend(thread_time() - cpu_began)
+                client.quota.spend(thread_time() - cpu_began)
             if not more:
                 return
             await client.wait_below_limits()
@@ -545,13 +567,13 @@ class TcpServer:
 
     def _serves_other_tokens(self, client: ClientConnection) -> bool:
         """Record that `client` is being served, and return whether clients with another token were served recently
-        (`OTHERS_S`). Peers do not count."""
+        (`TOKEN_CONTENTION_WINDOW_S`). Peers do not count."""
         if client.role is Role.PEER:
             return False
         now = trio.current_time()
         if client.token != self._last_served:
             if self._last_served is not None:  # the first token ever has no rival
-                self._others_until = now + OTHERS_S
+                self._others_until = now + TOKEN_CONTENTION_WINDOW_S
             self._last_served = client.token
         return now < self._others_until
 
@@ -565,14 +587,17 @@ class TcpServer:
         bodies = deframer.feed(data)
         self._track_partial_request(client, deframer.wanted, another=bool(bodies))
         if client.arrivals and client.arrivals.are_slow(now, deframer.has_partial_frame):
-            client.send_keepalive(MOVING)
+            client.send_keepalive(KEEPALIVE_TRANSFERRING)
         # All clients together must leave time for the peers, whose messages wait for the end of this pass.
         most, most_bytes = (
-            min(self._limits.outstanding_max, max(CLIENT_PASS_REQUESTS, PASS_REQUESTS // len(self._open))),
+            min(
+                self._limits.outstanding_max,
+                max(MIN_CLIENT_REQUESTS_PER_PASS, MAX_REQUESTS_PER_LOOP_PASS // len(self._open)),
+            ),
             RECEIVE_BYTES,
         )
         if others:
-            most, most_bytes = min(most, self._limits.turn_requests), SHARED_BYTES
+            most, most_bytes = min(most, self._limits.turn_requests), CONTENDED_BATCH_BYTES
         requests: list[TcpRequest] = []
         taken_bytes = 0
         for body in bodies:
@@ -604,7 +629,7 @@ def _estimate_request_bytes(args: list[Any], average: int) -> int:
     if type(last) is bytes:
         return len(last) if len(last) > average else average
     if type(last) is list:
-        return average + ITEM_BYTES * len(last) + sum([len(key) for key in last if type(key) is bytes])
+        return average + KEY_OVERHEAD_BYTES * len(last) + sum([len(key) for key in last if type(key) is bytes])
     return average
 
 

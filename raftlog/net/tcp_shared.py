@@ -26,34 +26,34 @@ import trio
 
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.net.base import CallFailed
-from shardkv.raftlog.net.frames import SENT_BYTES, encode_batch, encode_request
+from shardkv.raftlog.net.frames import SENT_FRAME_TARGET_BYTES, encode_batch, encode_request
 from shardkv.raftlog.net.tcp_client import TcpRpcClient, _Call, _Connection, abandon_inherited_socket
 from shardkv.raftlog.net.tcp_link import RECEIVE_BYTES
 from shardkv.raftlog.net.tls import Stream, TlsStream
 
-LENT_MAX = 3
+MAX_LENT_CONNECTIONS = 3
 """The maximum number of connections to one peer that may be lent to other threads. One more is reserved for the
 loop."""
-FULL_S = 5.0
+LENDING_PAUSE_WHEN_FULL_S = 5.0
 """How long lending is suspended after a further connection to a peer could not be opened, because the loop then needs
 the existing ones."""
-REST_S = 1.0
+RESUME_WATCHING_AFTER_S = 1.0
 """How long direct calls must have paused before the loop resumes watching a connection that it does not hold."""
-CLOSED = "the connection was closed"
+CONNECTION_CLOSED_MESSAGE = "the connection was closed"
 
 Peer = tuple[str, int | None]
 """A server's address and its gid."""
 
 
 class DirectCall:
-    """A call that a thread makes on a borrowed connection, outside the loop. `wire` is set just before the thread tries
+    """A call that a thread makes on a borrowed connection, outside the loop. `shared` is set just before the thread tries
     to take that connection."""
 
-    __slots__ = ("answered", "began", "body", "number", "peer", "request", "sent", "until", "wait_s", "wire")
+    __slots__ = ("answered", "began", "body", "number", "peer", "request", "sent", "shared", "until", "wait_s")
 
     def __init__(self, rpc: SharedRpcClient, peer: Peer) -> None:
         self.peer = peer
-        self.wire: SharedConnection | None = None
+        self.shared: SharedConnection | None = None
         self.number = next(rpc._numbers)
         self.began = 0.0
         self.body: Any = None
@@ -72,30 +72,30 @@ class DirectCall:
 
     def drop(self) -> None:
         """Abandon the call, so that its reply is ignored. Any thread may call this."""
-        if (wire := self.wire) is not None:
-            wire.guests.pop(self.number, None)
-            if wire.is_held_by(wire.rpc):
-                wire.rpc.soon(wire.wake)
+        if (shared := self.shared) is not None:
+            shared.pending_calls.pop(self.number, None)
+            if shared.is_held_by(shared.rpc):
+                shared.rpc.soon(shared.wake)
 
     async def resume(self, timeout_s: float, keep: bool) -> Any:
         """Wait for the reply as `RpcClient.call` does. Call it in the loop, after the request was sent."""
-        wire = self.wire
-        assert wire is not None
-        is_out = wire.guests.pop(self.number, None) is not None
+        shared = self.shared
+        assert shared is not None
+        is_out = shared.pending_calls.pop(self.number, None) is not None
         if self.answered:
             return self.body
-        if not is_out or wire.connection.closed:
-            raise CallFailed(f"{wire.connection.address}: {wire.why or 'the call was given up'}", sent=True)
-        call = wire.connection.calls[self.number] = _Call(keep)
-        wire.wake()
-        return await wire.rpc.resume(wire.connection, self.number, call, timeout_s, keep)
+        if not is_out or shared.connection.closed:
+            raise CallFailed(f"{shared.connection.address}: {shared.why or 'the call was given up'}", sent=True)
+        call = shared.connection.calls[self.number] = _Call(keep)
+        shared.wake()
+        return await shared.rpc.resume(shared.connection, self.number, call, timeout_s, keep)
 
 
 class SharedConnection:
     """An open connection that the loop and other threads take turns holding. The holder is a caller, or `rpc` for the
-    loop. `guests` are the direct calls that have no reply yet.
+    loop. `pending_calls` are the direct calls that have no reply yet.
 
-    Invariant: unless the loop is the holder, `connection` has no calls. While there is no holder, `guests` is empty
+    Invariant: unless the loop is the holder, `connection` has no calls. While there is no holder, `pending_calls` is empty
     too.
     """
 
@@ -105,17 +105,17 @@ class SharedConnection:
         self.peer = connection.address, connection.gid
         self.socket = socket.socket(fileno=stream.socket.detach())
         self.socket.setblocking(False)
-        self.guests: dict[int, DirectCall] = {}
+        self.pending_calls: dict[int, DirectCall] = {}
         self.why = ""
         """Why the connection has ended; "" while it is open."""
         self.is_hung_up = False
         """Whether the connection ended because the peer closed it."""
-        self.rest = bytearray()
+        self.unsent_bytes = bytearray()
         """The bytes that the socket has not accepted yet. The loop sends them."""
         self.holder: dict[None, object] = {None: rpc}
         """The holder, if any, under the key None. It is a dictionary because `setdefault` is atomic."""
         self._tls = stream if isinstance(stream, TlsStream) else None
-        self._is_torn = False
+        self._is_io_unfinished = False
         """True during a read or write. If the next operation finds it set, the previous one was interrupted."""
         self._is_over = False
         self._visited = False
@@ -136,7 +136,7 @@ class SharedConnection:
         harmless."""
         if self.holder.get(None) is holder:
             self._visited = True
-            if self.guests or self.rest or self.why or self._is_torn:
+            if self.pending_calls or self.unsent_bytes or self.why or self._is_io_unfinished:
                 self.holder[None] = self.rpc
                 self.rpc.soon(self.wake)
             else:
@@ -146,9 +146,9 @@ class SharedConnection:
 
     # --- for its holder ----------------------------------------------------------------------------------------------
 
-    def send(self, guests: Sequence[DirectCall]) -> None:
-        """Send the requests of the direct calls `guests` in one write, unless the connection has ended."""
-        self._run_guarded(self._send, guests)
+    def send(self, direct_calls: Sequence[DirectCall]) -> None:
+        """Send the requests of the direct calls `pending_calls` in one write, unless the connection has ended."""
+        self._run_guarded(self._send, direct_calls)
 
     def read(self) -> list[DirectCall] | None:
         """Return the direct calls whose replies have arrived. None if there was nothing to read.
@@ -161,16 +161,16 @@ class SharedConnection:
 
     def _run_guarded(self, work: Callable[..., Any], *args: Any) -> Any:
         """Return the result of `work`, or None if the connection has ended. Any error ends the connection."""
-        if self.why or self._is_torn:
+        if self.why or self._is_io_unfinished:
             self.why = self.why or "a call was interrupted while it used the connection"
             return None
         try:
-            self._is_torn = True
+            self._is_io_unfinished = True
             result = work(*args)
-            self._is_torn = False
+            self._is_io_unfinished = False
         except (OSError, trio.BrokenResourceError) as error:
             self.is_hung_up = isinstance(error, ConnectionError)
-            self.why = f"{CLOSED if self.is_hung_up else 'the connection was lost'}: {error}"
+            self.why = f"{CONNECTION_CLOSED_MESSAGE if self.is_hung_up else 'the connection was lost'}: {error}"
             if isinstance(error, OSError) and error.errno is None:  # not of the socket, but of a signal handler
                 raise
         except CodecError as error:
@@ -181,19 +181,19 @@ class SharedConnection:
             return result
         return None
 
-    def _send(self, guests: Sequence[DirectCall]) -> None:
-        for guest in guests:
-            guest.sent = True
-            self.guests[guest.number] = guest
-        self._write([guest.request for guest in guests])
+    def _send(self, direct_calls: Sequence[DirectCall]) -> None:
+        for direct_call in direct_calls:
+            direct_call.sent = True
+            self.pending_calls[direct_call.number] = direct_call
+        self._write([direct_call.request for direct_call in direct_calls])
 
     def _write(self, requests: list[bytes]) -> None:
         self.rpc.requests_sent += len(requests)
-        data = b"".join(encode_batch(requests, self.connection.limits, SENT_BYTES))
+        data = b"".join(encode_batch(requests, self.connection.limits, SENT_FRAME_TARGET_BYTES))
         if self._tls is not None:
             data = self._tls.seal(data)
         if (sent := self._send_nonblocking(data)) < len(data):
-            self.rest += memoryview(data)[sent:]
+            self.unsent_bytes += memoryview(data)[sent:]
 
     def _send_nonblocking(self, data: bytes | bytearray) -> int:
         try:
@@ -208,18 +208,18 @@ class SharedConnection:
             return None
         if not data:
             if not self.why:
-                self.is_hung_up, self.why = True, CLOSED
+                self.is_hung_up, self.why = True, CONNECTION_CLOSED_MESSAGE
             return None
         if self._tls is not None:
             data = self._tls.unseal(data)
         answered = []
         for number, body in self.connection.parse_replies(data, self.rpc.now()):
-            if (guest := self.guests.pop(number, None)) is None:
+            if (direct_call := self.pending_calls.pop(number, None)) is None:
                 self.connection.answered(number, body)
             else:
-                guest.body = body  # first, because its caller may be looking
-                guest.answered = True
-                answered.append(guest)
+                direct_call.body = body  # first, because its caller may be looking
+                direct_call.answered = True
+                answered.append(direct_call)
         return answered
 
     # --- in the loop -------------------------------------------------------------------------------------------------
@@ -232,29 +232,29 @@ class SharedConnection:
         """Free the connection for other threads if the loop holds it and has no work left on it. If it has ended,
         cancel its tasks instead."""
         if self.is_held_by(self.rpc):
-            if self.why or self._is_torn or self.connection.closed:
+            if self.why or self._is_io_unfinished or self.connection.closed:
                 self.connection.scope.cancel()
-            elif not (self.connection.calls or self.guests or self.rest):
+            elif not (self.connection.calls or self.pending_calls or self.unsent_bytes):
                 del self.holder[None]
 
     async def keep_sending(self) -> None:
-        """Send the loop's requests and the leftover bytes in `rest` whenever the loop holds the connection, until
+        """Send the loop's requests and the leftover bytes in `unsent_bytes` whenever the loop holds the connection, until
         cancelled."""
         while True:
             self.connection.wake = trio.Event()
             if self.is_held_by(self.rpc):
                 self._wanted.set()
                 self._run_guarded(self._send_loop_requests)
-                if self.rest and not self.why:
+                if self.unsent_bytes and not self.why:
                     await trio.lowlevel.wait_writable(self.socket)
                     continue
                 self.free_if_idle()
             await self.connection.wake.wait()
 
     def _send_loop_requests(self) -> None:
-        if self.rest:
-            del self.rest[: self._send_nonblocking(self.rest)]
-        if self.connection.unsent and not self.rest:
+        if self.unsent_bytes:
+            del self.unsent_bytes[: self._send_nonblocking(self.unsent_bytes)]
+        if self.connection.unsent and not self.unsent_bytes:
             self._read()  # see `read`
             if not self.why and (batch := self.connection.take(self.rpc.now())):
                 self._write(batch)
@@ -272,7 +272,7 @@ class SharedConnection:
             self._visited = True
             while self._visited and not self.is_held_by(self.rpc):
                 self._visited, self._wanted = False, trio.Event()
-                with trio.move_on_after(REST_S):
+                with trio.move_on_after(RESUME_WATCHING_AFTER_S):
                     await self._wanted.wait()
 
     def close(self) -> None:
@@ -290,7 +290,7 @@ class SharedRpcClient(TcpRpcClient):
     """A `TcpRpcClient` that lends its connections to other threads. It dials an additional connection after a caller
     has found none free."""
 
-    wires: dict[Peer, tuple[SharedConnection, ...]]
+    shared_connections: dict[Peer, tuple[SharedConnection, ...]]
     """The open connections to each peer, oldest first."""
     now: Callable[[], float]
     """A function that reads the loop's clock from any thread."""
@@ -301,7 +301,7 @@ class SharedRpcClient(TcpRpcClient):
     """Copies of the sockets, which callers have made for an event loop of their own."""
 
     async def __aenter__(self) -> TcpRpcClient:
-        self.wires, self.copies, self.now = {}, set(), trio.lowlevel.current_clock().current_time
+        self.shared_connections, self.copies, self.now = {}, set(), trio.lowlevel.current_clock().current_time
         self._ids: dict[Peer, bytes] = {}
         self._missed: set[Peer] = set()
         self._full_until: dict[Peer, float] = {}
@@ -310,27 +310,30 @@ class SharedRpcClient(TcpRpcClient):
     # --- for any thread ----------------------------------------------------------------------------------------------
 
     def may_lend(self, peer: Peer) -> bool:
-        """Return whether connections to `peer` may be lent, which is false for `FULL_S` after a further one could not
-        be opened."""
+        """Return whether connections to `peer` may be lent, which is false for `DEADLINE_FOR_MAX_KEYS_S` after a
+        further one could not be opened."""
         return peer not in self._full_until or self._full_until[peer] < self.now()
 
     def find_free_connection(self, peer: Peer) -> SharedConnection | None:
         """Return a free connection to `peer` that the caller may try to `take`, or None if there is none to lend."""
-        if (wires := self.wires.get(peer)) and self.may_lend(peer):
-            for wire in wires[:LENT_MAX]:
-                if not wire.holder:
-                    return wire
+        if (shared_connections := self.shared_connections.get(peer)) and self.may_lend(peer):
+            for shared in shared_connections[:MAX_LENT_CONNECTIONS]:
+                if not shared.holder:
+                    return shared
             self._missed.add(peer)
         return None
 
     def let_go(self) -> None:
         """Abandon the inherited sockets in a forked child, where the loop does not run. See `TcpRpcClient.let_go`."""
         if self._manager is not None:
-            wires, self.wires = [wire for some in self.wires.values() for wire in some], {}
-            for wire in wires:
-                wire.why = "this process was forked"
-            for one in (*self.copies, *(wire.socket for wire in wires)):
-                abandon_inherited_socket(one, [wire.connection.local_address for wire in wires])
+            shared_connections, self.shared_connections = (
+                [shared for some in self.shared_connections.values() for shared in some],
+                {},
+            )
+            for shared in shared_connections:
+                shared.why = "this process was forked"
+            for one in (*self.copies, *(shared.socket for shared in shared_connections)):
+                abandon_inherited_socket(one, [shared.connection.local_address for shared in shared_connections])
 
     # --- in the loop -------------------------------------------------------------------------------------------------
 
@@ -338,19 +341,24 @@ class SharedRpcClient(TcpRpcClient):
         """Choose a connection for the loop: the one that is never lent, or one that the loop holds already, or a free one,
         or a new one."""
         peer = address, gid
-        wires = self.wires.get(peer, ())
+        shared_connections = self.shared_connections.get(peer, ())
         newest = self._connections.get(peer)
         # Callers take the oldest free connection, so the loop begins at the other end.
-        by_preference = (*wires[LENT_MAX:], *(wire for wire in wires if wire.is_held_by(self)), *reversed(wires))
+        by_preference = (
+            *shared_connections[MAX_LENT_CONNECTIONS:],
+            *(shared for shared in shared_connections if shared.is_held_by(self)),
+            *reversed(shared_connections),
+        )
         taken = None
-        for wire in by_preference:
+        for shared in by_preference:
             # A holder in any thread sets `why`, and the loop sets `closed`. Either may notice the end first.
-            has_ended = wire.why or wire.connection.closed
-            if not has_ended and wire.take(self):
-                taken = wire
+            has_ended = shared.why or shared.connection.closed
+            if not has_ended and shared.take(self):
+                taken = shared
                 break
-        # If a caller has found no free connection, dial one for its next call, up to `LENT_MAX` and the loop's own.
-        needs_another = taken is None or (peer in self._missed and len(wires) <= LENT_MAX)
+        # If a caller has found no free connection, dial one for its next call, up to `MAX_LENT_CONNECTIONS` and the
+        # loop's own.
+        needs_another = taken is None or (peer in self._missed and len(shared_connections) <= MAX_LENT_CONNECTIONS)
         self._missed.discard(peer)
         # One dial at a time. Calls can queue at a connection that has no stream yet.
         is_dialling = newest is not None and not newest.closed and newest.stream is None
@@ -366,50 +374,65 @@ class SharedRpcClient(TcpRpcClient):
         new one for a spare.
         """
         peer = connection.address, connection.gid
-        if all(wire.why or wire.connection.closed for wire in self.wires.get(peer, ())):
+        if all(shared.why or shared.connection.closed for shared in self.shared_connections.get(peer, ())):
             self._ids[peer] = os.urandom(8)
         return self._ids[peer]
 
     def _all_connections(self) -> Iterable[_Connection]:
-        return [*super()._all_connections(), *(wire.connection for wires in self.wires.values() for wire in wires)]
+        return [
+            *super()._all_connections(),
+            *(
+                shared.connection
+                for shared_connections in self.shared_connections.values()
+                for shared in shared_connections
+            ),
+        ]
 
     def is_moving(self, address: str, gid: int | None) -> bool:
         """Return whether bytes are being transferred on any connection to this peer, since they all share one link. See
         `TcpRpcClient.is_moving`."""
-        return any(wire.connection.is_moving(self.now()) for wire in self.wires.get((address, gid), ()))
+        return any(
+            shared.connection.is_moving(self.now()) for shared in self.shared_connections.get((address, gid), ())
+        )
 
     async def _reply(self, connection: _Connection, number: int, call: _Call, timeout_s: float) -> Any:
         try:
             return await super()._reply(connection, number, call, timeout_s)
         finally:
             if not connection.calls:
-                for wire in self.wires.get((connection.address, connection.gid), ()):
-                    wire.free_if_idle()
+                for shared in self.shared_connections.get((connection.address, connection.gid), ()):
+                    shared.free_if_idle()
 
     async def _serve(self, connection: _Connection) -> None:
         await super()._serve(connection)
         peer = connection.address, connection.gid
         if connection.stream is None:
-            self._full_until[peer] = self.now() + FULL_S if self.wires.get(peer) else -inf
+            self._full_until[peer] = (
+                self.now() + LENDING_PAUSE_WHEN_FULL_S if self.shared_connections.get(peer) else -inf
+            )
             return
         if connection.is_hung_up:  # a full peer closes spare connections, and leaves the last one
             return
-        for wire in self.wires.get(peer, ()):  # if the link is silent, each would take seconds to find that out
-            if not wire.holder and wire.take(self):
-                wire.why = connection.why
-                wire.free_if_idle()
+        for shared in self.shared_connections.get(
+            peer, ()
+        ):  # if the link is silent, each would take seconds to find that out
+            if not shared.holder and shared.take(self):
+                shared.why = connection.why
+                shared.free_if_idle()
 
     async def _send_and_receive(self, connection: _Connection, stream: Stream) -> None:
-        wire = SharedConnection(self, connection, stream)
-        self.wires[wire.peer] = (*self.wires.get(wire.peer, ()), wire)
+        shared = SharedConnection(self, connection, stream)
+        self.shared_connections[shared.peer] = (*self.shared_connections.get(shared.peer, ()), shared)
         try:
             async with trio.open_nursery() as nursery:
-                if connection.has_signs:
+                if connection.has_keepalives:
                     nursery.start_soon(connection.close_if_silent)
-                nursery.start_soon(wire.keep_reading)
-                await wire.keep_sending()
+                nursery.start_soon(shared.keep_reading)
+                await shared.keep_sending()
         finally:
-            self.wires[wire.peer] = tuple(other for other in self.wires.get(wire.peer, ()) if other is not wire)
-            wire.close()
-            connection.is_hung_up = wire.is_hung_up and not connection.closed
-            connection.close(wire.why)
+            self.shared_connections[shared.peer] = tuple(
+                other for other in self.shared_connections.get(shared.peer, ()) if other is not shared
+            )
+            shared.close()
+            connection.is_hung_up = shared.is_hung_up and not connection.closed
+            connection.close(shared.why)

@@ -22,10 +22,10 @@ from shardkv.raftlog.messages import Request as PeerRequest
 from shardkv.raftlog.net.access import Token
 from shardkv.raftlog.net.address import Address, address_text
 from shardkv.raftlog.net.base import (
-    REDIALS_TOLD,
+    MAX_REPORTED_REDIALS,
 )
 from shardkv.raftlog.net.frames import (
-    AT_WORK,
+    KEEPALIVE_CALL_ID,
     MAX_HANDSHAKE_BYTES,
     MAX_ITEM_BYTES,
     ConnectionKind,
@@ -35,10 +35,10 @@ from shardkv.raftlog.net.frames import (
     decode_replies,
     encode_message_bytes,
 )
-from shardkv.raftlog.net.keepalive import MOVING, SILENT, Silence
+from shardkv.raftlog.net.keepalive import KEEPALIVE_TIMEOUT_MESSAGE, KEEPALIVE_TRANSFERRING, Silence
 from shardkv.raftlog.net.resolver import Resolver
 from shardkv.raftlog.net.tcp_link import (
-    CUT_RULES,
+    LINK_FAULT_RULES,
     RECEIVE_BYTES,
     HandshakeRefused,
     Outbox,
@@ -52,14 +52,14 @@ from shardkv.raftlog.net.tls import Stream, WrongCertificate
 if TYPE_CHECKING:
     from shardkv.raftlog.net.tcp_server import TcpServer
 
-BACKOFF_S = (0.02, 0.5)
+REDIAL_BACKOFF_RANGE_S = (0.02, 0.5)
 """The first and the longest pause before a peer is dialled again. The actual pause is random, at least half as long."""
-LINK_BYTES_MAX = 32 << 20
+MAX_QUEUED_BYTES_PER_PEER = 32 << 20
 """The most bytes that may wait for one peer. Further messages are dropped."""
-EARLY_BYTES_MAX = 256 << 10
+MAX_QUEUED_WHILE_DIALLING_BYTES = 256 << 10
 """The most bytes that may wait for a peer while its connection is being made. They are queued so that the first vote or
 heartbeat is not lost."""
-UNREACHED_TOLD = 8
+FAILED_DIALS_BEFORE_REPORT = 8
 """The number of consecutive failed dials (a few seconds' worth) after which a peer is reported as unreachable."""
 
 
@@ -104,7 +104,7 @@ class TcpTransport:
         self._tell_clients: Callable[[], None] = lambda: None
         self.address = ""
         """The address at which this peer listens, which it announces in its handshakes."""
-        self._troubles = ProblemRateLimiter(lambda text: self.on_trouble(text))
+        self._problem_limiter = ProblemRateLimiter(lambda text: self.on_trouble(text))
         self._cluster = cluster
         self._gid = gid
         self._me = me
@@ -119,7 +119,7 @@ class TcpTransport:
         `on_moving`. While outgoing messages are slow, the server sends its clients keepalives, because their reads and
         writes wait for those messages."""
         port.on_moving = lambda peer: self.on_moving(peer)
-        self._tell_clients = partial(port.notify_still_working, MOVING)
+        self._tell_clients = partial(port.notify_still_working, KEEPALIVE_TRANSFERRING)
 
     def set_address(self, peer: int, address: Address) -> None:
         """Use this address for the peer from now on. It may be a new peer."""
@@ -170,9 +170,11 @@ class TcpTransport:
             if data is None:
                 data = encoded[id(message)] = encode_message_bytes(message)
             if len(data) > MAX_ITEM_BYTES:
-                self._troubles(f"a {type(message).__name__} of {len(data)} bytes is dropped: above {MAX_ITEM_BYTES}")
+                self._problem_limiter(
+                    f"a {type(message).__name__} of {len(data)} bytes is dropped: above {MAX_ITEM_BYTES}"
+                )
                 continue
-            if not (CUT_RULES and self._inject_link_fault(link, data)):
+            if not (LINK_FAULT_RULES and self._inject_link_fault(link, data)):
                 link.outbox.put(data)  # without room it is dropped: the core sends again what is not answered
             touched[link] = link.outbox
         for link, outbox in touched.items():
@@ -205,26 +207,26 @@ class TcpTransport:
             await trio.sleep_forever()
 
     async def _keep_connected(self, peer: int, link: _PeerLink) -> None:
-        pause_s, longest_s = BACKOFF_S
+        pause_s, longest_s = REDIAL_BACKOFF_RANGE_S
         while self._links.get(peer) is link:
             with trio.CancelScope() as link.scope:
                 began = trio.current_time()
                 try:
                     if await self._connect_and_send(peer, link):
-                        pause_s, link.redials = BACKOFF_S[0], REDIALS_TOLD
+                        pause_s, link.redials = REDIAL_BACKOFF_RANGE_S[0], MAX_REPORTED_REDIALS
                         self.on_broken(peer)
                         if trio.current_time() - began > pause_s:
                             continue  # dial at once: the group may be waiting to learn whether its leader lives
                 finally:
                     link.outbox, link.connected = None, False
                 await trio.sleep(pause_s * self._rng.uniform(0.5, 1.0))
-            pause_s = BACKOFF_S[0] if link.scope.cancelled_caught else min(2 * pause_s, longest_s)
+            pause_s = REDIAL_BACKOFF_RANGE_S[0] if link.scope.cancelled_caught else min(2 * pause_s, longest_s)
 
     async def _connect_and_send(self, peer: int, link: _PeerLink) -> bool:
         """Connect once, and send messages until the connection ends. Return True if a connection was made and then
         broke, and False if the dial failed, the peer went silent, or a test cut the link."""
         where = address_text(link.address)
-        outbox = link.outbox = Outbox(EARLY_BYTES_MAX)
+        outbox = link.outbox = Outbox(MAX_QUEUED_WHILE_DIALLING_BYTES)
         try:
             hello = Hello(
                 ConnectionKind.PEER, self._cluster, self._gid, self._me, self._incarnation, peer, address=self.address
@@ -233,15 +235,15 @@ class TcpTransport:
             stream, welcome = await dial(link.address, replace(hello, signs=True), self._token, ips)
         except HandshakeRefused as refused:
             text = f"peer {peer} at {where} refused this one: {refused}"
-            self._troubles(text)
+            self._problem_limiter(text)
             link.refusal = text if refused.answer is HandshakeStatus.DENIED else ""
             link.redials = 0
             return False
         except OSError as error:
             link.refusal = ""
             link.failures += 1
-            if link.failures == UNREACHED_TOLD:
-                self._troubles(
+            if link.failures == FAILED_DIALS_BEFORE_REPORT:
+                self._problem_limiter(
                     f"peer {peer} at {where} can't be reached: {error}{self._resolver.stale_address_note(link.address[0])}"
                 )
             link.redials = 0 if isinstance(error, TimeoutError | WrongCertificate) else link.redials
@@ -249,11 +251,11 @@ class TcpTransport:
                 link.redials -= 1
                 self.on_unreachable(peer)
             return False
-        if link.failures >= UNREACHED_TOLD:
-            self._troubles(f"peer {peer} at {where} is reached again")
+        if link.failures >= FAILED_DIALS_BEFORE_REPORT:
+            self._problem_limiter(f"peer {peer} at {where} is reached again")
         link.failures, link.connected = 0, True
         link.refusal = ""
-        outbox.bytes_max = LINK_BYTES_MAX
+        outbox.bytes_max = MAX_QUEUED_BYTES_PER_PEER
         silence, is_silent = link.silence, False
 
         async def write() -> None:
@@ -265,7 +267,7 @@ class TcpTransport:
             nursery.start_soon(write)
             nursery.start_soon(self._read_keepalives, peer, link, stream, nursery.cancel_scope)
             await (silence.wait() if welcome.signs else trio.sleep_forever())
-            self._troubles(f"peer {peer} at {where} is dialled again: {SILENT}")
+            self._problem_limiter(f"peer {peer} at {where} is dialled again: {KEEPALIVE_TIMEOUT_MESSAGE}")
             is_silent, link.redials = True, 0  # the peer may be alive, so this is no reason for a fast fail-over
             nursery.cancel_scope.cancel()
         return not is_silent and not is_cut(link.address)
@@ -278,7 +280,7 @@ class TcpTransport:
             while data := await stream.receive_some(RECEIVE_BYTES):
                 if link_delay_s(link.address, inbound=True) != float("inf"):
                     link.silence.heard = True
-                if any((AT_WORK, True) in decode_replies(body) for body in deframer.feed(bytes(data))):
+                if any((KEEPALIVE_CALL_ID, True) in decode_replies(body) for body in deframer.feed(bytes(data))):
                     self.on_moving(peer)
                     self._tell_clients()
         scope.cancel()

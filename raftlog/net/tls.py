@@ -32,18 +32,22 @@ from shardkv.raftlog.net.access import Token, token_id
 
 T = TypeVar("T")
 
-FIRST_BYTE = b"\x16"
+TLS_HANDSHAKE_FIRST_BYTE = b"\x16"
 """The first byte of a TLS connection. The first frame of a plain one is too short to begin with it."""
-NAME_WITHIN_BYTES = 1 << 10
+SNI_SEARCH_BYTES = 1 << 10
 """How many bytes at the start of a connection are searched for the `server_name` (SNI)."""
 READ_BYTES = 64 << 10
-RETRY_S = 5.0
+CERTIFICATE_RELOAD_RETRY_S = 5.0
 """Files that could not be used are read again after this time. For example, a certificate may not be valid yet."""
-_PEM_BYTES = 4 << 20
-_INDENTED = re.compile(r"^[ \t]+-----BEGIN ", re.MULTILINE)
-_OTHER_KEY = ("KEY_VALUES_MISMATCH", "KEY_TYPE_MISMATCH", "NO_CERTIFICATE_ASSIGNED")  # the last: of another algorithm
-_SERVER_NAME = re.compile(rb"([0-9a-f]{16})\.shardkv")
-_UNKNOWN_ISSUER = (2, 7, 18, 19, 20, 21)  # X509_V_ERR_ of OpenSSL
+_MAX_PEM_FILE_BYTES = 4 << 20
+_INDENTED_PEM_HEADER = re.compile(r"^[ \t]+-----BEGIN ", re.MULTILINE)
+_KEY_MISMATCH_REASONS = (
+    "KEY_VALUES_MISMATCH",
+    "KEY_TYPE_MISMATCH",
+    "NO_CERTIFICATE_ASSIGNED",
+)  # the last: of another algorithm
+_SNI_TOKEN_ID_PATTERN = re.compile(rb"([0-9a-f]{16})\.shardkv")
+_UNKNOWN_ISSUER_CODES = (2, 7, 18, 19, 20, 21)  # X509_V_ERR_ of OpenSSL
 
 
 class WrongCertificate(ConnectionError):
@@ -160,8 +164,8 @@ Stream = trio.SocketStream | TlsStream
 class _ReloadingFiles(Generic[T]):
     """The cached result of `read`, which is called again when one of the files in `paths` changes.
 
-    If a reload fails, the last good result stays in use, `problem` says why, and the reload is retried after `RETRY_S`.
-    Only the constructor raises `ValueError`.
+    If a reload fails, the last good result stays in use, `problem` says why, and the reload is retried after
+    `CERTIFICATE_RELOAD_RETRY_S`. Only the constructor raises `ValueError`.
     """
 
     def __init__(self, paths: Sequence[Path], read: Callable[[], T]) -> None:
@@ -176,7 +180,7 @@ class _ReloadingFiles(Generic[T]):
         try:
             state = [(found.st_ino, found.st_ctime_ns, found.st_size) for found in map(Path.stat, self._paths)]
             if state != self._seen or monotonic() >= self._retry_at:
-                self._seen, self._retry_at = state, monotonic() + RETRY_S
+                self._seen, self._retry_at = state, monotonic() + CERTIFICATE_RELOAD_RETRY_S
                 self._value, self._retry_at, self.problem = self._read(), math.inf, ""
         except OSError as error:
             self._seen = [] if isinstance(error, FileNotFoundError) else self._seen
@@ -271,7 +275,7 @@ def _why_unusable(cert: Path, key: Path, certificates: int, error: ssl.SSLError)
     certificates in `cert`."""
     if error.reason in (None, "PEM_LIB"):  # it has found nothing that it can read as a key
         return f"{key} has no key that fits the certificate, or the key needs a password{_skipped_block_hint(key)}"
-    if error.reason not in _OTHER_KEY:
+    if error.reason not in _KEY_MISMATCH_REASONS:
         return f"{cert} is not accepted: {error.reason}"
     if skipped := _skipped_block_hint(cert):
         return f"{cert} does not begin with the certificate of its key{skipped}"
@@ -286,7 +290,7 @@ def _skipped_block_hint(*paths: Path | None) -> str:
     """Return a hint for an error, if one of these files has a block that OpenSSL does not see."""
     for path in filter(None, paths):
         text = _pem_text(path)
-        if found := _INDENTED.search(text):
+        if found := _INDENTED_PEM_HEADER.search(text):
             line = text.count("\n", 0, found.start()) + 1
             return f"; line {line} of {path.name} is indented, so OpenSSL skips its block"
     return ""
@@ -296,7 +300,11 @@ def _rejection_reason(error: ssl.SSLError) -> str:
     """Say why a certificate is not accepted."""
     if not isinstance(error, ssl.SSLCertVerificationError):
         return str(error.reason or error)
-    return "it is not signed by the authority (`ca`)" if error.verify_code in _UNKNOWN_ISSUER else error.verify_message
+    return (
+        "it is not signed by the authority (`ca`)"
+        if error.verify_code in _UNKNOWN_ISSUER_CODES
+        else error.verify_message
+    )
 
 
 def _pem_text(path: Path) -> str:
@@ -304,9 +312,11 @@ def _pem_text(path: Path) -> str:
     if path.is_fifo():  # it can be read only once
         return ""
     with path.open(encoding="latin-1", newline="") as file:
-        text = file.read(_PEM_BYTES + 1)
-    if len(text) > _PEM_BYTES:
-        raise ValueError(f"{path} is larger than the limit of {_PEM_BYTES >> 20} MiB for certificates and keys")
+        text = file.read(_MAX_PEM_FILE_BYTES + 1)
+    if len(text) > _MAX_PEM_FILE_BYTES:
+        raise ValueError(
+            f"{path} is larger than the limit of {_MAX_PEM_FILE_BYTES >> 20} MiB for certificates and keys"
+        )
     if "\0".join("-----BEGIN") in text:
         raise ValueError(f"{path} is saved as UTF-16: save it as UTF-8")
     if "\r" in text and "\n" not in text:
@@ -394,7 +404,7 @@ def server_name(token: bytes) -> str:
 
 def token_id_from_sni(first_bytes: bytes) -> bytes:
     """Return the id in the `server_name` at the beginning of a connection; b"" if there is none."""
-    found = _SERVER_NAME.search(first_bytes)
+    found = _SNI_TOKEN_ID_PATTERN.search(first_bytes)
     return bytes.fromhex(found[1].decode()) if found else b""
 
 

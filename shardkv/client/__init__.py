@@ -61,7 +61,7 @@ if TYPE_CHECKING:
     from shardkv.wire.replies import Row as Row
     from shardkv.wire.replies import Versioned as Versioned
 
-_NAMES = (
+_LAZY_PUBLIC_NAMES = (
     *("Client", "Options", "Row", "Scan", "SyncClient", "SyncScan", "SyncWatch", "Versioned"),
     *("connect", "connect_sync"),
 )
@@ -71,10 +71,10 @@ if not TYPE_CHECKING:  # or a type checker would accept any name
 
     def __getattr__(name: str) -> Any:
         """Load a name when it is first used. A peer needs only the callers."""
-        if name not in _NAMES:
+        if name not in _LAZY_PUBLIC_NAMES:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         return getattr(import_module("shardkv.client.options" if name == "Options" else "shardkv"), name)
 
     def __dir__() -> list[str]:
         """List the public names, loaded or not, for tab completion."""
-        return [*_NAMES, *(name for name in globals() if name.startswith("__"))]
+        return [*_LAZY_PUBLIC_NAMES, *(name for name in globals() if name.startswith("__"))]

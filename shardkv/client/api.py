@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypeVar
 from shardkv import txn
 from shardkv.client import many
 from shardkv.client.controller_caller import router_of
-from shardkv.client.core import _DEFAULT, RELEASE_S, ClientCore
+from shardkv.client.core import _USE_CLIENT_DEADLINE, CLOSE_CLEANUP_TIMEOUT_S, ClientCore
 from shardkv.client.group_caller import GroupCaller
 from shardkv.client.lock import ActiveHolds, Lock
 from shardkv.client.options import Options as Options
@@ -37,16 +37,24 @@ from shardkv.errors import KvError, LockLost, Maybe, NoKey, VersionMismatch, _ad
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.store.records import prefix_stop
 from shardkv.txn import TxnResult
-from shardkv.wire.arguments import NO_TTL, key_bytes, row_limit, transaction, ttl_ms, value_bytes, version_number
+from shardkv.wire.arguments import (
+    VERSION_IS_NOT_TTL_HINT,
+    key_bytes,
+    row_limit,
+    transaction,
+    ttl_ms,
+    value_bytes,
+    version_number,
+)
 from shardkv.wire.protocol import Check, Delete, DeleteStep, GetStep, Method, Put, SetStep, Step, Transact
 from shardkv.wire.replies import KeyRead, Row, StepResult, TxnOutcome, Versioned, as_number, as_read, ttl_ms_of
 
 # --- one client ------------------------------------------------------------------------------------------------------
 
-DEADLINE_S = 10.0
+DEFAULT_DEADLINE_S = 10.0
 """The default deadline of a call, in seconds."""
 
-_NONE: Any = object()
+_NO_DEFAULT: Any = object()
 K = TypeVar("K", bound=str | bytes)
 Default = TypeVar("Default")
 
@@ -63,7 +71,7 @@ class Client(ClientCore):
         self,
         router: Router,
         *,
-        deadline_s: float | None = DEADLINE_S,
+        deadline_s: float | None = DEFAULT_DEADLINE_S,
         sessions: bool = True,
         resend: bool = False,
     ) -> None:
@@ -72,7 +80,7 @@ class Client(ClientCore):
         """A function that reads a key in the caller's thread, if the store is in this process (`shardkv.embedded`). It
         returns False if the server must be asked instead."""
         self.deadline_s = deadline_s
-        self._lookouts = LeaderMonitors()
+        self._leader_monitors = LeaderMonitors()
         self._holds = ActiveHolds()
 
     def _use(self, runtime: Runtime) -> None:
@@ -98,7 +106,7 @@ class Client(ClientCore):
     # --- one key -----------------------------------------------------------------------------------------------------
 
     async def get(
-        self, key: str | bytes, default: Default = _NONE, *, deadline_s: float | None = _DEFAULT
+        self, key: str | bytes, default: Default = _NO_DEFAULT, *, deadline_s: float | None = _USE_CLIENT_DEADLINE
     ) -> Versioned | Default:
         """Return the value and the version of a key.
 
@@ -112,7 +120,7 @@ class Client(ClientCore):
             found = get_result(await self._run_read(Method.GET, [raw], raw, deadline_s))
         if found is not None:
             return found
-        if default is _NONE:
+        if default is _NO_DEFAULT:
             raise NoKey(f"no such key: {key!r}")
         return default
 
@@ -124,7 +132,7 @@ class Client(ClientCore):
         *,
         ttl: float | timedelta | None = None,
         lock: Lock | SyncLock | None = None,
-        deadline_s: float | None = _DEFAULT,
+        deadline_s: float | None = _USE_CLIENT_DEADLINE,
     ) -> int:
         """Store a value. Returns its version. With a `version`, the key must have it; 0 means that the key must be
         missing. With a `ttl`, the key expires after `ttl` (seconds or a `timedelta`); without one, it does not expire.
@@ -141,11 +149,11 @@ class Client(ClientCore):
             step = SetStep(command.key, command.value, ttl_ms(ttl))
             return await self._run_under_lock(step, version, lock, deadline_s)
         except NoKey:
-            hint = f". {NO_TTL}" if ttl is None else ""
+            hint = f". {VERSION_IS_NOT_TTL_HINT}" if ttl is None else ""
             raise NoKey(f"no such key: {key!r}, but the put asks for version {version}{hint}") from None
         except VersionMismatch as mismatch:
             if ttl is None and (version or 0) > mismatch.current:  # so no other writer was faster
-                mismatch.add_note(f"The put asks for version {version}. {NO_TTL}")
+                mismatch.add_note(f"The put asks for version {version}. {VERSION_IS_NOT_TTL_HINT}")
             raise
         except Maybe as unknown:
             _add_retry_advice(unknown)
@@ -158,7 +166,7 @@ class Client(ClientCore):
         *,
         missing_ok: bool = False,
         lock: Lock | SyncLock | None = None,
-        deadline_s: float | None = _DEFAULT,
+        deadline_s: float | None = _USE_CLIENT_DEADLINE,
     ) -> int:
         """Delete a key. Returns the version that it had. With a `version`, the key must have it. If the key is written
         again, it gets a greater version. A missing key raises `NoKey`; with `missing_ok` the result is 0 instead. For
@@ -209,13 +217,13 @@ class Client(ClientCore):
         (key_row,) = rows
         raise NoKey("no such key") if key_row is None else VersionMismatch(key_row.version)
 
-    async def add(self, key: str | bytes, amount: int = 1, *, deadline_s: float | None = _DEFAULT) -> int:
+    async def add(self, key: str | bytes, amount: int = 1, *, deadline_s: float | None = _USE_CLIENT_DEADLINE) -> int:
         """Add to a number, and return the new one. It is stored as decimal text. A missing key counts as 0. Raises
         `NotANumber` if the key has another value, `Unavailable` if nothing was written, and `Maybe` if the outcome is
         unknown."""
         return int((await self.txn(txn.add(key, amount), deadline_s=deadline_s)).results[0])
 
-    async def append(self, key: str | bytes, value: bytes, *, deadline_s: float | None = _DEFAULT) -> int:
+    async def append(self, key: str | bytes, value: bytes, *, deadline_s: float | None = _USE_CLIENT_DEADLINE) -> int:
         """Add bytes at the end of a value, and return its new length. A missing key counts as empty."""
         return int((await self.txn(txn.append(key, value), deadline_s=deadline_s)).results[0])
 
@@ -225,27 +233,29 @@ class Client(ClientCore):
         value: bytes,
         *,
         ttl: float | timedelta | None = None,
-        deadline_s: float | None = _DEFAULT,
+        deadline_s: float | None = _USE_CLIENT_DEADLINE,
     ) -> Versioned | None:
         """Store a value, and return the one that it replaces; None if the key was missing."""
         done = await self.txn(txn.get(key), txn.put(key, value, ttl=ttl), deadline_s=deadline_s)
         found: Versioned | None = done.results[0]
         return found
 
-    async def get_and_delete(self, key: str | bytes, *, deadline_s: float | None = _DEFAULT) -> Versioned | None:
+    async def get_and_delete(
+        self, key: str | bytes, *, deadline_s: float | None = _USE_CLIENT_DEADLINE
+    ) -> Versioned | None:
         """Delete a key, and return what it had; None if it was missing."""
         done = await self.txn(txn.get(key), txn.delete(key), deadline_s=deadline_s)
         found: Versioned | None = done.results[0]
         return found
 
     async def expire(
-        self, key: str | bytes, ttl: float | timedelta | None, *, deadline_s: float | None = _DEFAULT
+        self, key: str | bytes, ttl: float | timedelta | None, *, deadline_s: float | None = _USE_CLIENT_DEADLINE
     ) -> bool:
         """Make a key expire after `ttl` seconds; None means never. Its version stays the same. Returns whether the key
         exists."""
         return bool((await self.txn(txn.expire(key, ttl), deadline_s=deadline_s)).results[0])
 
-    async def ttl(self, key: str | bytes, *, deadline_s: float | None = _DEFAULT) -> float | None:
+    async def ttl(self, key: str | bytes, *, deadline_s: float | None = _USE_CLIENT_DEADLINE) -> float | None:
         """Return how many seconds are left until a key expires; None if it does not. Raises `NoKey` if it is missing."""
         raw = key_bytes(key)
         reply = await self._run_read(Method.TTL, [raw], raw, deadline_s)
@@ -257,7 +267,7 @@ class Client(ClientCore):
         *steps: Step,
         when: Iterable[Check] = (),
         otherwise: Iterable[Step] = (),
-        deadline_s: float | None = _DEFAULT,
+        deadline_s: float | None = _USE_CLIENT_DEADLINE,
     ) -> TxnResult:
         """Do all steps at once, or none. `shardkv.txn` makes them. With `when`, only if all these checks hold; if not, do
         the steps in `otherwise`. The result is true if the checks held.
@@ -277,7 +287,9 @@ class Client(ClientCore):
 
     # --- many keys ---------------------------------------------------------------------------------------------------
 
-    async def get_many(self, keys: Iterable[K], *, deadline_s: float | None = _DEFAULT) -> dict[K, Versioned | KvError]:
+    async def get_many(
+        self, keys: Iterable[K], *, deadline_s: float | None = _USE_CLIENT_DEADLINE
+    ) -> dict[K, Versioned | KvError]:
         """Read many keys. For each key, returns its value and version, or the `KvError` that `get` would raise.
 
         Other clients may write between the reads. Many keys share a request, and each request has its own deadline, which
@@ -294,7 +306,7 @@ class Client(ClientCore):
         *,
         ttl: float | timedelta | None = None,
         check: bool = False,
-        deadline_s: float | None = _DEFAULT,
+        deadline_s: float | None = _USE_CLIENT_DEADLINE,
     ) -> dict[K, int | KvError]:
         """Store many values, each without a condition. For each key, returns its new version, or the `KvError` that
         `put` would raise. Some keys may be written and others not. `ttl` is as in `put`, and the deadlines are as in
@@ -312,7 +324,7 @@ class Client(ClientCore):
         return found
 
     async def delete_many(
-        self, keys: Iterable[K], *, check: bool = False, deadline_s: float | None = _DEFAULT
+        self, keys: Iterable[K], *, check: bool = False, deadline_s: float | None = _USE_CLIENT_DEADLINE
     ) -> dict[K, int | KvError]:
         """Delete many keys, in batches. For each key, returns the version that it had, 0 if it was missing, or a `KvError`.
         Some keys may be deleted and others not. `check` and the deadlines are as in `put_many`."""
@@ -331,7 +343,7 @@ class Client(ClientCore):
         start: str | bytes = b"",
         stop: str | bytes | None = None,
         limit: int | None = None,
-        deadline_s: float | None = _DEFAULT,
+        deadline_s: float | None = _USE_CLIENT_DEADLINE,
     ) -> Scan:
         """Read keys in order: `async for row in kv.scan(prefix="a")`. Each row has a key, a value and a version.
 
@@ -375,7 +387,7 @@ class Client(ClientCore):
 
         On Trio, a block that is being cancelled does not wait for either.
         """
-        await self._holds.wait_until_released(RELEASE_S)
+        await self._holds.wait_until_released(CLOSE_CLEANUP_TIMEOUT_S)
         if self._sessions_with_values():
             await self._release_cached_replies()
 
@@ -414,7 +426,7 @@ def make_client(
     controllers: Sequence[str],
     rng: Random,
     *,
-    deadline_s: float | None = DEADLINE_S,
+    deadline_s: float | None = DEFAULT_DEADLINE_S,
     sessions: bool = True,
     resend: bool = False,
 ) -> Client:
@@ -429,7 +441,7 @@ def make_group_client(
     rng: Random,
     *,
     gid: int = 0,
-    deadline_s: float | None = DEADLINE_S,
+    deadline_s: float | None = DEFAULT_DEADLINE_S,
     sessions: bool = True,
     resend: bool = False,
 ) -> Client:

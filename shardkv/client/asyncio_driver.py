@@ -15,7 +15,7 @@ from contextlib import suppress
 from math import inf
 from typing import Any
 
-from shardkv.client.drivers import CALLS_AT_ONCE, LATE_READS, Call
+from shardkv.client.drivers import MAX_CALLS_PER_CONNECTION, MAX_READS_AFTER_TIMEOUT, Call
 from shardkv.raftlog.net.tcp_shared import DirectCall, Peer, SharedConnection, SharedRpcClient
 
 
@@ -51,8 +51,12 @@ class AsyncioDriver:
         if asyncio._get_running_loop() is not self._loop or not self._can_watch:  # None after a fork
             return None
         rpc, peer = self._rpc, (address, gid)
-        wire = self._held.get(peer) or rpc.find_free_connection(peer)
-        if wire is None or len(self._queue) + len(wire.guests) >= CALLS_AT_ONCE or not rpc.may_lend(peer):
+        shared = self._held.get(peer) or rpc.find_free_connection(peer)
+        if (
+            shared is None
+            or len(self._queue) + len(shared.pending_calls) >= MAX_CALLS_PER_CONNECTION
+            or not rpc.may_lend(peer)
+        ):
             return None
         return _AsyncioCall(rpc, peer)
 
@@ -87,45 +91,45 @@ class AsyncioDriver:
                 by_peer.setdefault(call.peer, []).append(call)
         for peer, peer_calls in by_peer.items():
             # The connection that `call` found may have ended since, or another thread may have taken it.
-            if (wire := self._held.get(peer) or self._borrow_wire(peer)) is None:
+            if (shared := self._held.get(peer) or self._borrow_connection(peer)) is None:
                 self._wake(peer_calls)
                 continue
             if has_write:
                 # Notice first if the server has closed the connection: a write that is not sent surely has no effect.
-                self._wake(wire.read() or ())
+                self._wake(shared.read() or ())
             # The one timer must fire when the first of these calls is late, or at its deadline.
             shortest_wait_s = first_deadline = inf
             for call in peer_calls:
-                call.wire = wire
+                call.shared = shared
                 call.began = now
                 if call.wait_s < shortest_wait_s:
                     shortest_wait_s = call.wait_s
                 if call.until < first_deadline:
                     first_deadline = call.until
             self._wake_at(min(now + shortest_wait_s, first_deadline))
-            wire.send(peer_calls)
+            shared.send(peer_calls)
             # The connection has ended (`why`), or the socket has not taken all bytes (`rest`). Only the client's loop
             # connects again, or waits until it can send.
-            if wire.why or wire.rest:
-                self._return_wire(wire)
+            if shared.why or shared.unsent_bytes:
+                self._return_connection(shared)
                 self._wake(peer_calls)
 
-    def _borrow_wire(self, peer: Peer) -> SharedConnection | None:
-        wire = self._rpc.find_free_connection(peer)
-        if wire is None or not wire.take(self):
+    def _borrow_connection(self, peer: Peer) -> SharedConnection | None:
+        shared = self._rpc.find_free_connection(peer)
+        if shared is None or not shared.take(self):
             return None
-        self._held[peer] = wire
+        self._held[peer] = shared
         # It may still be watched from earlier calls. If it cannot be watched, no reply would be noticed.
-        if wire in self._copies or self._add_reader(wire):
-            return wire
-        self._return_wire(wire)
+        if shared in self._copies or self._add_reader(shared):
+            return shared
+        self._return_connection(shared)
         return None
 
-    def _return_wire(self, wire: SharedConnection) -> None:
+    def _return_connection(self, shared: SharedConnection) -> None:
         """Return a borrowed connection. Its unanswered calls are woken, and continue in the client's loop."""
-        self._wake(list(wire.guests.values()))
-        del self._held[wire.peer]
-        wire.give_back(self)
+        self._wake(list(shared.pending_calls.values()))
+        del self._held[shared.peer]
+        shared.give_back(self)
 
     def _wake(self, calls: Iterable[Any]) -> None:
         for call in calls:
@@ -133,37 +137,37 @@ class AsyncioDriver:
                 self._woken += 1
                 call.future.set_result(None)
 
-    def _add_reader(self, wire: SharedConnection) -> bool:
+    def _add_reader(self, shared: SharedConnection) -> bool:
         with suppress(OSError):  # no file can be opened
-            copy = wire.socket.dup()
-            self._copies[wire] = copy, copy.fileno()
+            copy = shared.socket.dup()
+            self._copies[shared] = copy, copy.fileno()
             self._rpc.copies.add(copy)
             try:
-                self._loop.add_reader(copy.fileno(), self._read, wire)
+                self._loop.add_reader(copy.fileno(), self._read, shared)
             except NotImplementedError:
                 # This kind of loop, such as the proactor of Windows, cannot watch any socket.
                 self._can_watch = False
-                self._remove_reader(wire)
+                self._remove_reader(shared)
             return self._can_watch
-        self._remove_reader(wire)
+        self._remove_reader(shared)
         return False
 
-    def _read(self, wire: SharedConnection) -> None:
+    def _read(self, shared: SharedConnection) -> None:
         """Read the replies that have arrived on a connection, and wake their calls.
 
         The socket stays registered between calls, until data arrives while this driver does not hold the connection.
         """
-        if self._held.get(wire.peer) is not wire:
-            self._remove_reader(wire)
+        if self._held.get(shared.peer) is not shared:
+            self._remove_reader(shared)
             return
         self._woken = 0
-        self._wake(wire.read() or ())
-        if wire.why or not wire.guests:
-            self._return_wire(wire)
+        self._wake(shared.read() or ())
+        if shared.why or not shared.pending_calls:
+            self._return_connection(shared)
 
-    def _remove_reader(self, wire: SharedConnection) -> None:
-        if wire in self._copies:
-            copy, descriptor = self._copies.pop(wire)
+    def _remove_reader(self, shared: SharedConnection) -> None:
+        if shared in self._copies:
+            copy, descriptor = self._copies.pop(shared)
             if self._can_watch:
                 self._loop.remove_reader(descriptor)
             self._rpc.copies.discard(copy)
@@ -174,11 +178,11 @@ class AsyncioDriver:
         if self._loop.is_running() and asyncio._get_running_loop() is not self._loop:
             self._loop.call_soon_threadsafe(self.close)
             return
-        for wire in list(self._held.values()):
+        for shared in list(self._held.values()):
             with suppress(RuntimeError):  # the loop is closed
-                self._return_wire(wire)
-        for wire in list(self._copies):
-            self._remove_reader(wire)
+                self._return_connection(shared)
+        for shared in list(self._copies):
+            self._remove_reader(shared)
         if self._timer is not None:
             self._timer.cancel()
 
@@ -190,14 +194,14 @@ class AsyncioDriver:
 
     def _wake_overdue(self) -> None:
         self._timer_at, self._timer, now = inf, None, self.now()
-        for wire in list(self._held.values()):
-            for _ in range(LATE_READS):
-                if (answered := wire.read()) is None:
+        for shared in list(self._held.values()):
+            for _ in range(MAX_READS_AFTER_TIMEOUT):
+                if (answered := shared.read()) is None:
                     break
                 self._wake(answered)
-            late_at = min((call.give_up_time for call in list(wire.guests.values())), default=now)
-            if late_at <= now or wire.why:
-                self._return_wire(wire)
+            late_at = min((call.give_up_time for call in list(shared.pending_calls.values())), default=now)
+            if late_at <= now or shared.why:
+                self._return_connection(shared)
             else:
                 self._wake_at(late_at)
 

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, TypeVar, cast
 
 import trio
 
-from shardkv.client.loop import EXITING, LoopInbox, SimulatedLoopInbox, loop
+from shardkv.client.loop import PROCESS_EXITING_MESSAGE, LoopInbox, SimulatedLoopInbox, loop
 from shardkv.errors import Maybe, leaves
 from shardkv.raftlog.net.base import report
 from shardkv.store.process_local import ProcessLocal
@@ -26,10 +26,10 @@ if TYPE_CHECKING:
     import asyncio
 
 T = TypeVar("T")
-_Outcome = SimpleQueue[tuple[Any, BaseException | None]]
+_OutcomeQueue = SimpleQueue[tuple[Any, BaseException | None]]
 """The queue on which a thread receives a result or an error. It is not a `Future`, because Ctrl-C can leave a future's
 lock held, which would block the loop."""
-_Waiter: TypeAlias = "_Outcome | asyncio.Future[Any]"
+_Waiter: TypeAlias = "_OutcomeQueue | asyncio.Future[Any]"
 _Work = Callable[[], Awaitable[Any]]
 
 
@@ -69,7 +69,7 @@ def _is_cancellation(error: BaseException) -> bool:
     return all(isinstance(leaf, trio.Cancelled) for leaf in leaves(error))
 
 
-closing: ProcessLocal[set[Background]] = ProcessLocal(set)
+closing_clients: ProcessLocal[set[Background]] = ProcessLocal(set)
 """The clients whose closing was requested and has not finished. There may be no caller that waits for it."""
 
 
@@ -90,7 +90,7 @@ class Background:
         self.network = network
         self._before_close = before_close
         self._process = os.getpid()
-        self._door: LoopInbox | None = None
+        self._inbox: LoopInbox | None = None
         self._is_closed = False
         self._failure: BaseException | None = None
         """The exception that brought the network down, if it failed instead of being closed."""
@@ -111,21 +111,21 @@ class Background:
     def soon(self, call: Callable[..., object], *args: Any) -> bool:
         """Schedule `call(*args)` in the loop. Returns False if the loop may have ended, before the client's first call,
         and in a forked process."""
-        return self._door is not None and self._door.soon(call, *args)
+        return self._inbox is not None and self._inbox.soon(call, *args)
 
     def close_soon(self, waiter: _Waiter | None = None) -> bool:
         """Start closing the network, without waiting. Returns whether `waiter` will be notified when it is closed."""
         self._is_closed = True
-        if self._door is None or self._process != os.getpid():
+        if self._inbox is None or self._process != os.getpid():
             return False
-        if not isinstance(self._door, SimulatedLoopInbox):  # its host may be dead
-            closing().add(self)
+        if not isinstance(self._inbox, SimulatedLoopInbox):  # its host may be dead
+            closing_clients().add(self)
         return self.soon(self._close, waiter)
 
     def close(self) -> None:
         """Close the network. Calls that are still running raise `Maybe`. It may be called again."""
-        closed: _Outcome = SimpleQueue()
-        if self.close_soon(closed) and not loop.is_loop_thread() and not isinstance(self._door, SimulatedLoopInbox):
+        closed: _OutcomeQueue = SimpleQueue()
+        if self.close_soon(closed) and not loop.is_loop_thread() and not isinstance(self._inbox, SimulatedLoopInbox):
             closed.get()
 
     async def aclose(self) -> None:
@@ -146,8 +146,8 @@ class Background:
         self._check_process()
         # Not `wrap_future`: it keeps 20 more objects for each waiting call, and the garbage collector visits them all.
         future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
-        if self._door is None and (start := getattr(future.get_loop(), "start_simulated_thread", None)):
-            self._door = SimulatedLoopInbox(start)
+        if self._inbox is None and (start := getattr(future.get_loop(), "start_simulated_thread", None)):
+            self._inbox = SimulatedLoopInbox(start)
         scope = trio.CancelScope()
         try:
             self._start(work, future, scope)
@@ -161,7 +161,7 @@ class Background:
         self._check_process()
         if loop.is_loop_thread():
             raise RuntimeError("a finalizer or a log handler cannot wait for a call in the thread of shardkv")
-        outcome: _Outcome = SimpleQueue()
+        outcome: _OutcomeQueue = SimpleQueue()
         scope = trio.CancelScope()
         try:
             self._start(work, outcome, scope)
@@ -183,16 +183,16 @@ class Background:
 
     def _start(self, work: _Work, waiter: _Waiter, scope: trio.CancelScope) -> None:
         """Schedule `work` in the loop under the cancel scope `scope`. Its result or error is delivered to `waiter`."""
-        door = self._door = self._door or loop.started()
-        if not door.soon(self._start_in_loop, door, work, waiter, scope):
+        inbox = self._inbox = self._inbox or loop.started()
+        if not inbox.soon(self._start_in_loop, inbox, work, waiter, scope):
             loop.exit_daemon_thread()
-            raise RuntimeError(EXITING)
+            raise RuntimeError(PROCESS_EXITING_MESSAGE)
 
     # --- in the loop -------------------------------------------------------------------------------------------------
 
-    def _start_in_loop(self, door: LoopInbox, work: _Work, waiter: _Waiter, scope: trio.CancelScope) -> None:
-        if self._is_closed or door.is_ending:
-            closed = RuntimeError(EXITING if door.is_ending else "this client is closed")
+    def _start_in_loop(self, inbox: LoopInbox, work: _Work, waiter: _Waiter, scope: trio.CancelScope) -> None:
+        if self._is_closed or inbox.is_ending:
+            closed = RuntimeError(PROCESS_EXITING_MESSAGE if inbox.is_ending else "this client is closed")
             closed.__cause__ = self._failure
             _deliver_outcome(waiter, None, closed)
         elif self._nursery is not None:
@@ -201,8 +201,8 @@ class Background:
             self._early.append((work, waiter, scope))
             if self._stop is None:
                 self._stop = trio.Event()
-                door.closers.add(self._close)
-                door.nursery.start_soon(self._keep_network_open, door, self._stop)
+                inbox.closers.add(self._close)
+                inbox.nursery.start_soon(self._keep_network_open, inbox, self._stop)
 
     def _close(self, waiter: _Waiter | None = None) -> None:
         if waiter is not None:
@@ -210,17 +210,17 @@ class Background:
         if self._stop is not None:
             self._stop.set()
             return
-        closing().discard(self)
+        closing_clients().discard(self)
         while self._closers:
             _deliver_outcome(self._closers.pop(), None, None)
 
-    async def _keep_network_open(self, door: LoopInbox, stop: trio.Event) -> None:
+    async def _keep_network_open(self, inbox: LoopInbox, stop: trio.Event) -> None:
         try:
             async with self.network, trio.open_nursery() as nursery:
                 self._nursery = nursery
                 try:
                     while self._early:
-                        self._start_in_loop(door, *self._early.pop())
+                        self._start_in_loop(inbox, *self._early.pop())
                     await stop.wait()
                     await self._before_close()
                 finally:
@@ -235,8 +235,8 @@ class Background:
         finally:
             self._stop = None
             self._close()
-            door.closers.discard(self._close)
-            door.soon(int)  # the loop may be waiting for this end
+            inbox.closers.discard(self._close)
+            inbox.soon(int)  # the loop may be waiting for this end
 
 
 async def _run_call(work: _Work, waiter: _Waiter, scope: trio.CancelScope) -> None:

@@ -19,7 +19,7 @@ from shardkv.errors import Unavailable
 from shardkv.protocol import Check, GetStep, KeyCommand, Step, Transact
 from shardkv.replies import TxnOutcome, Versioned, as_outcome
 
-Found = Mapping[bytes, Versioned | None]
+RowsByKey = Mapping[bytes, Versioned | None]
 """The value and the version of some keys; None for a missing one."""
 
 
@@ -39,7 +39,7 @@ def compared_keys(command: KeyCommand) -> list[bytes]:
     return sorted({check.key for check in first.checks if check.value is not None})
 
 
-def _with_version_checks(command: Transact, found: Found) -> Transact:
+def _with_version_checks(command: Transact, found: RowsByKey) -> Transact:
     """Rewrite `command` without the values in its first checks, which are evaluated against the rows in `found`.
 
     The result is wrapped in a transaction that checks that these keys still have the versions in `found`.

@@ -30,12 +30,12 @@ def only_async_with(call: Callable[P, AbstractAsyncContextManager[T]]) -> Callab
 
     @wraps(call)
     def opening(*args: P.args, **kwargs: P.kwargs) -> AbstractAsyncContextManager[T]:
-        return _Opening(call(*args, **kwargs), call.__name__)
+        return _AsyncOnlyContext(call(*args, **kwargs), call.__name__)
 
     return opening
 
 
-class _Opening(Generic[T]):
+class _AsyncOnlyContext(Generic[T]):
     def __init__(self, manager: AbstractAsyncContextManager[T], name: str) -> None:
         self._manager = manager
         self._advice = (

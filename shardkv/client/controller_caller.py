@@ -26,8 +26,15 @@ from typing import Any
 
 import trio
 
-from shardkv.client.group_caller import ATTEMPT_S, Attempt, GroupCaller, StartedAttempt, _AttemptRequest
-from shardkv.client.router import FRESH_S, QUERY, QUERY_FIELDS, Router, Routing, routing_of
+from shardkv.client.group_caller import ATTEMPT_TIMEOUT_S, Attempt, GroupCaller, StartedAttempt, _AttemptRequest
+from shardkv.client.router import (
+    QUERY_METHOD,
+    QUERY_REPLY_FIELDS,
+    ROUTING_REFRESH_INTERVAL_S,
+    Router,
+    Routing,
+    routing_of,
+)
 from shardkv.errors import Refused, Unavailable
 from shardkv.places import Contacts
 from shardkv.raftlog.codec import CodecError
@@ -36,26 +43,26 @@ from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Method
 from shardkv.wire.replies import code_in, controllers_in, decode_reply, leader_in, reply_array
 
-OLD_S = 60.0
+ADDRESSES_STALE_AFTER_S = 60.0
 """The age at which the controllers' addresses are stale, so that the next call asks for them again."""
-SILENT_S = 1.0
+ADDRESS_RETRY_INTERVAL_S = 1.0
 """The least time between two requests for the addresses while the controllers do not answer."""
-PEERS_AT_ONCE = 3
+PEERS_PER_SEARCH = 3
 """How many other peers each search for the controllers asks. Successive searches rotate through the peers."""
-LISTED_AT_ONCE = 64
+PEERS_IN_FIRST_SEARCH = 64
 """How many peers the first search asks if no controller from the cluster's file has answered. Most addresses in that
 file may be out of date."""
-ALL_S = 1.0
+ASK_ALL_TIMEOUT_S = 1.0
 """How long `ask_all` waits for a controller that neither answers nor refuses the connection. It may be the only new one."""
-AGAIN_S = 0.2
+ASK_ALL_RETRY_S = 0.2
 """The pause before `ask_all` asks a silent controller again, in case the request was lost. It doubles each time."""
-LEADER_S = 0.05
-"""How much of `ALL_S` a `poll` waits for the leader alone. Over slower links it always asks all controllers."""
-ONLY_OLD = "only those from before the last `shardkv ctrl rebuild` have a leader"
+LEADER_POLL_TIMEOUT_S = 0.05
+"""How much of `ASK_ALL_TIMEOUT_S` a `poll` waits for the leader alone. Over slower links it always asks all controllers."""
+ONLY_OLD_CONTROLLERS_REASON = "only those from before the last `shardkv ctrl rebuild` have a leader"
 
-AgeOf = Callable[[list[Any]], tuple[int, int]]
+ReplyAgeReader = Callable[[list[Any]], tuple[int, int]]
 """A function that extracts the epoch and the configuration number from an OK reply. It raises `CodecError`."""
-Follow = Callable[[str], Awaitable[Sequence[str]]]
+ReferralFollower = Callable[[str], Awaitable[Sequence[str]]]
 """A function that returns the addresses to try in place of an address at which no controller listens."""
 
 
@@ -92,7 +99,7 @@ class ControllerCaller(GroupCaller):
         self.in_doubt = False
         """Whether the configuration has failed to help a call since the last `refresh_routing`. The controllers may
         then be old ones."""
-        self._old_s = OLD_S
+        self._old_s = ADDRESSES_STALE_AFTER_S
         self._given = self.addresses
         self._asked_at = -inf
         self._searched_at = -inf
@@ -110,7 +117,7 @@ class ControllerCaller(GroupCaller):
         self,
         method: int,
         args: list[Any],
-        timeout_s: float = ATTEMPT_S,
+        timeout_s: float = ATTEMPT_TIMEOUT_S,
         *,
         repeatable: bool = False,
         late_s: float | None = None,
@@ -120,7 +127,7 @@ class ControllerCaller(GroupCaller):
         now = trio.current_time()
         addresses_are_old = now >= self._told_at + self._old_s
         # They stay old until an answer comes, so without the pause each attempt would ask.
-        if addresses_are_old and now >= self._asked_at + SILENT_S:
+        if addresses_are_old and now >= self._asked_at + ADDRESS_RETRY_INTERVAL_S:
             self._ask([(0, self.likely_leader)], replace=True)
         attempt = await super().attempt(method, args, timeout_s, repeatable=repeatable, late_s=late_s, begun=begun)
         if attempt.reply is None:
@@ -160,9 +167,9 @@ class ControllerCaller(GroupCaller):
         cluster by now.
         """
         if address in self._given and address not in self._epochs:
-            told = await self._learn_addresses(None, address, replace=False)
+            reported = await self._learn_addresses(None, address, replace=False)
             # A peer that lists its own address is a controller after all.
-            if told and address not in told:
+            if reported and address not in reported:
                 self._guides.add(address)
                 self._skip_peer(address)
                 self._drop_addresses({address})
@@ -172,7 +179,9 @@ class ControllerCaller(GroupCaller):
         self._given = tuple(address for address in self._given if address not in addresses)
         self.addresses = tuple(address for address in self.addresses if address not in addresses)
 
-    async def ask_all(self, method: int, args: list[Any], age_of: AgeOf, wait_s: float = ALL_S) -> list[Any] | None:
+    async def ask_all(
+        self, method: int, args: list[Any], age_of: ReplyAgeReader, wait_s: float = ASK_ALL_TIMEOUT_S
+    ) -> list[Any] | None:
         """Ask all controllers at once, and the leaders that they name, until each has answered or failed, or for `wait_s`.
         Returns the newest OK reply, whose sender gets the next calls. None if there is none of the highest epoch."""
         asking = _BroadcastQuery(self.rpc, method, args, age_of, self._follow_referral)
@@ -188,21 +197,21 @@ class ControllerCaller(GroupCaller):
         self.denied, self._turned_away = {}, {}  # as after any reply of the group
         return reply
 
-    async def poll(self, method: int, args: list[Any], age_of: AgeOf) -> list[Any] | None:
+    async def poll(self, method: int, args: list[Any], age_of: ReplyAgeReader) -> list[Any] | None:
         """Like `ask_all`, for a single task that repeats the same request. While the leader's reply stays the same and
         confirms the addresses, only the leader is asked."""
-        until = trio.current_time() + ALL_S
+        until = trio.current_time() + ASK_ALL_TIMEOUT_S
         if self._confirms_addresses(self._confirmed, self.addresses):
-            with trio.move_on_after(LEADER_S), suppress(CallFailed, CodecError):
-                body = await self.rpc.call(self.likely_leader, method, args, gid=0, timeout_s=ALL_S)
+            with trio.move_on_after(LEADER_POLL_TIMEOUT_S), suppress(CallFailed, CodecError):
+                body = await self.rpc.call(self.likely_leader, method, args, gid=0, timeout_s=ASK_ALL_TIMEOUT_S)
                 if reply_array(body) == self._confirmed:
                     self._told_at = trio.current_time()
                     return self._confirmed
         self._confirmed = None
         self._unconfirmed.unpark_all()
         began = trio.current_time()
-        reply = await self.ask_all(method, args, age_of, max(until - began, ALL_S - LEADER_S))
-        is_fast = trio.current_time() - began < LEADER_S
+        reply = await self.ask_all(method, args, age_of, max(until - began, ASK_ALL_TIMEOUT_S - LEADER_POLL_TIMEOUT_S))
+        is_fast = trio.current_time() - began < LEADER_POLL_TIMEOUT_S
         self._confirmed = reply if is_fast and self._confirms_addresses(reply, self.addresses) else None
         return reply
 
@@ -214,13 +223,13 @@ class ControllerCaller(GroupCaller):
         if self._confirms_addresses(self._confirmed, addresses):
             await self._unconfirmed.park()
 
-    async def refresh_routing(self, wait_s: float = ALL_S) -> Routing | None:
+    async def refresh_routing(self, wait_s: float = ASK_ALL_TIMEOUT_S) -> Routing | None:
         """Fetch the configuration with `ask_all`, and then find out where the controllers are now."""
-        reply = await self.ask_all(QUERY, [None], lambda reply: _routing_in(reply).age, wait_s)
+        reply = await self.ask_all(QUERY_METHOD, [None], lambda reply: _routing_in(reply).age, wait_s)
         # No controller of the file has ever answered, and no search was made yet: the file may be out of date.
         if self._is_unsure and not (self._turns or self._epochs):
             with trio.move_on_after(wait_s):  # wait for all: the fastest peer may name old controllers
-                await self._learn_from_each(self.peers()[:LISTED_AT_ONCE], replace=False)
+                await self._learn_from_each(self.peers()[:PEERS_IN_FIRST_SEARCH], replace=False)
         # These controllers may be gone or old. Then only other peers can name the right ones.
         if reply is None or self.in_doubt:
             self._search_controllers()
@@ -235,13 +244,13 @@ class ControllerCaller(GroupCaller):
 
         The request goes to the peer that gets the client's calls anyway."""
         if group is not None:
-            with trio.move_on_after(ALL_S):
+            with trio.move_on_after(ASK_ALL_TIMEOUT_S):
                 await self._learn_addresses(group.gid, group.likely_leader, replace=False)
         return await self.refresh_routing()
 
     async def routing(self) -> Routing:
         """Fetch the configuration from the first leader that answers. There is no deadline. Raises `Refused`."""
-        body = await self.call(QUERY, [None], deadline_s=None)
+        body = await self.call(QUERY_METHOD, [None], deadline_s=None)
         if code_in(body) is not Code.OK:
             raise Refused(f"the controllers refused a query: {body!r:.100}")
         try:
@@ -260,8 +269,8 @@ class ControllerCaller(GroupCaller):
             if found is None and first._epoch >= self.epoch:
                 found = first
             elif found is None:
-                self.why = ONLY_OLD
-                await trio.sleep(AGAIN_S)
+                self.why = ONLY_OLD_CONTROLLERS_REASON
+                await trio.sleep(ASK_ALL_RETRY_S)
         return found
 
     async def choose(self, deadline_s: float | None) -> None:
@@ -269,7 +278,7 @@ class ControllerCaller(GroupCaller):
 
         Raises `Unavailable` if new ones answer, but have no leader until the deadline."""
         # Such a caller has no router that keeps the addresses fresh, so `attempt` must ask for them as often as one would.
-        self._old_s = FRESH_S
+        self._old_s = ROUTING_REFRESH_INTERVAL_S
         # One address may lead to both old and new controllers: it may be a shard group's peer (`_is_unsure`), or other
         # `peers` can be asked.
         may_find_others = self._is_unsure or bool(self.peers())
@@ -279,10 +288,10 @@ class ControllerCaller(GroupCaller):
         limit_s = inf if deadline_s is None else deadline_s
         with trio.move_on_after(limit_s) as scope:
             # Half, so that one silent controller does not use up a short deadline.
-            routing = await self.refresh_routing(min(ALL_S, limit_s / 2))
+            routing = await self.refresh_routing(min(ASK_ALL_TIMEOUT_S, limit_s / 2))
             # An epoch above 0 shows a rebuild. With no sign of old controllers, the request itself can wait for a leader.
             if routing is None and (self.epoch or may_find_others):
-                await self.first_routing(ALL_S)
+                await self.first_routing(ASK_ALL_TIMEOUT_S)
         # In the same case, going on without a choice could send the request to old controllers.
         if scope.cancelled_caught and (self.epoch or may_find_others):
             raise self._timed_out(Unavailable, deadline_s)
@@ -297,13 +306,13 @@ class ControllerCaller(GroupCaller):
         self._has_chosen = True
 
     def _search_controllers(self) -> None:
-        if trio.current_time() >= self._searched_at + SILENT_S:
+        if trio.current_time() >= self._searched_at + ADDRESS_RETRY_INTERVAL_S:
             self._searched_at = trio.current_time()
             # The group of a guide is not known, so the call names none.
             peers = [*self.peers(), *((None, address) for address in sorted(self._guides))]
-            first = self._turns * PEERS_AT_ONCE
+            first = self._turns * PEERS_PER_SEARCH
             self._turns += 1
-            others = [peers[(first + n) % len(peers)] for n in range(min(PEERS_AT_ONCE, len(peers)))]
+            others = [peers[(first + n) % len(peers)] for n in range(min(PEERS_PER_SEARCH, len(peers)))]
             self._ask([(0, self.addresses[self._turns % len(self.addresses)]), *others], replace=False)
 
     def _ask(self, peers: Sequence[tuple[int | None, str]], *, replace: bool) -> None:
@@ -322,38 +331,42 @@ class ControllerCaller(GroupCaller):
         Without `replace` they are only added to the known ones: while the controllers are silent, there is no way to
         tell which peer has the newest settings.
         """
-        timeout_s = 2 * ALL_S if gid is None else ATTEMPT_S  # a call without a group needs a new connection
+        timeout_s = (
+            2 * ASK_ALL_TIMEOUT_S if gid is None else ATTEMPT_TIMEOUT_S
+        )  # a call without a group needs a new connection
         try:
             body = reply_array(await self.rpc.call(address, Method.PEER_INFO, [], gid=gid, timeout_s=timeout_s))
             # A peer with an empty directory answers NOT_LEADER for its group, but names the controllers in a call without a
             # group. It has no stored addresses, so its own replace none.
             if gid is not None and code_in(body) is Code.NOT_LEADER:
                 return await self._learn_addresses(None, address, replace=False)
-            told = controllers_in(body)
+            reported = controllers_in(body)
         except (CallFailed, CodecError):
             return ()
-        self.add_addresses(told, replace=replace)
-        return told
+        self.add_addresses(reported, replace=replace)
+        return reported
 
-    def add_addresses(self, told: Sequence[str], *, replace: bool = True) -> None:
+    def add_addresses(self, reported: Sequence[str], *, replace: bool = True) -> None:
         """Add the controller addresses that a peer has reported.
 
         With `replace`, drop all others but the given ones and the likely leader's.
         """
         kept = (*self._given, self.likely_leader) if replace else self.addresses
-        self.addresses = tuple(dict.fromkeys((*kept, *told)))
+        self.addresses = tuple(dict.fromkeys((*kept, *reported)))
         self.denied = {known: why for known, why in self.denied.items() if known in self.addresses}
         self._told_at = trio.current_time()
 
 
 def _routing_in(reply: list[Any]) -> Routing:
-    return routing_of(decode_reply(reply, QUERY_FIELDS))
+    return routing_of(decode_reply(reply, QUERY_REPLY_FIELDS))
 
 
 class _BroadcastQuery:
     """One request that is sent to all controllers. The replies collected so far are kept if `run` is cancelled."""
 
-    def __init__(self, rpc: RpcClient, method: int, args: list[Any], age_of: AgeOf, follow: Follow) -> None:
+    def __init__(
+        self, rpc: RpcClient, method: int, args: list[Any], age_of: ReplyAgeReader, follow: ReferralFollower
+    ) -> None:
         self._rpc, self._method, self._args, self._age_of, self._follow_referral = rpc, method, args, age_of, follow
         self.epochs: dict[str, int] = {}
         self.replies: dict[tuple[int, int], tuple[str, list[Any]]] = {}
@@ -361,7 +374,7 @@ class _BroadcastQuery:
         self._is_silent: dict[str, bool] = {}
 
     async def run(self, addresses: Sequence[str]) -> None:
-        self._is_silent, pause_s = dict.fromkeys(addresses, True), AGAIN_S
+        self._is_silent, pause_s = dict.fromkeys(addresses, True), ASK_ALL_RETRY_S
         async with trio.open_nursery() as nursery:
             while True:
                 for address in filter(self._is_silent.get, self._is_silent):
@@ -372,7 +385,9 @@ class _BroadcastQuery:
     async def _ask(self, nursery: trio.Nursery, address: str) -> None:
         named: Sequence[str | None] = ()
         try:
-            body = reply_array(await self._rpc.call(address, self._method, self._args, gid=0, timeout_s=2 * ALL_S))
+            body = reply_array(
+                await self._rpc.call(address, self._method, self._args, gid=0, timeout_s=2 * ASK_ALL_TIMEOUT_S)
+            )
             if code_in(body) is Code.OK:
                 age = self._age_of(body)
                 self.replies[age], self.epochs[address] = (address, body), age[0]
@@ -396,7 +411,7 @@ def router_of(rpc: RpcClient, addresses: Sequence[str], rng: Random) -> Router:
 
     async def query() -> Routing:
         if not router.shard_count:
-            return await control.first_routing(min(ALL_S, router.spare_s))
+            return await control.first_routing(min(ASK_ALL_TIMEOUT_S, router.spare_s))
         routing = await control.routing()
         control.in_doubt |= router._routing is not None and routing.age <= router._routing.age
         if router.rejects_routing(routing):  # the next query goes to another address

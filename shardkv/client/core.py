@@ -24,7 +24,7 @@ import trio
 from shardkv.client.background import Runner
 from shardkv.client.first_attempt import ReadRequest, WriteRequest
 from shardkv.client.group_caller import StartedAttempt, error_after_lost_reply
-from shardkv.client.in_flight import BYTES_AT_ONCE, InFlightBytes, call_each
+from shardkv.client.in_flight import MAX_BYTES_IN_FLIGHT, InFlightBytes, call_each
 from shardkv.client.router import (
     GroupFinder,
     Router,
@@ -45,11 +45,11 @@ from shardkv.wire.replies import (
     outcome_of,
 )
 
-RELEASE_S = 1.0
+CLOSE_CLEANUP_TIMEOUT_S = 1.0
 """How long a closing client waits for each cleanup step: the release of its locks, and of its cached replies."""
 
-_DEFAULT: Any = object()
-_NO_DEADLINE = nullcontext()
+_USE_CLIENT_DEADLINE: Any = object()
+_NO_DEADLINE_SCOPE = nullcontext()
 """The context manager that all calls without a deadline share. Any number of such writes may be waiting, and the
 garbage collector would repeatedly visit each object that they keep, such as a cancel scope or a closure."""
 T = TypeVar("T")
@@ -63,13 +63,13 @@ class ClientCore:
     def __init__(self, router: Router, *, sessions: bool, resend: bool) -> None:
         self._router = router
         self._runtime = Runtime()
-        self._in_flight: defaultdict[int, InFlightBytes] = defaultdict(lambda: InFlightBytes(BYTES_AT_ONCE))
+        self._in_flight: defaultdict[int, InFlightBytes] = defaultdict(lambda: InFlightBytes(MAX_BYTES_IN_FLIGHT))
         self._session = ClientSession(router.rng) if sessions else None
         self._resend = resend
         self._is_urgent = False
 
     def _deadline(self, given: Any) -> float | None:
-        limit = self.deadline_s if given is _DEFAULT else given
+        limit = self.deadline_s if given is _USE_CLIENT_DEADLINE else given
         return limit if type(limit) is float else deadline_seconds(limit)
 
     def _sessions_with_values(self) -> list[tuple[ShardSession, bytes]]:
@@ -120,7 +120,7 @@ class ClientCore:
         method: Method,
         args: list[Any],
         of: bytes | int,
-        deadline_s: Any = _DEFAULT,
+        deadline_s: Any = _USE_CLIENT_DEADLINE,
         *,
         ask_again_s: float | None = None,
         began: float | None = None,
@@ -144,12 +144,16 @@ class ClientCore:
             return await finder.read(method, args, ask_again_s, urgent=self._is_urgent, begun=begun)
         raise finder.timeout(limit)
 
-    def _write(self, command: KeyCommand, deadline_s: Any = _DEFAULT, began: float | None = None) -> Awaitable[int]:
+    def _write(
+        self, command: KeyCommand, deadline_s: Any = _USE_CLIENT_DEADLINE, began: float | None = None
+    ) -> Awaitable[int]:
         """Run a single-key write in the client's loop, and return the version in its reply."""
         assert not isinstance(command, Transact), "that is for `_transact`"
         return self._send(command, encoded(command), number_of, self._deadline(deadline_s), began)
 
-    async def _transact(self, command: Transact, deadline_s: Any = _DEFAULT, began: float | None = None) -> TxnOutcome:
+    async def _transact(
+        self, command: Transact, deadline_s: Any = _USE_CLIENT_DEADLINE, began: float | None = None
+    ) -> TxnOutcome:
         """Run a transaction in the client's loop. If the values in its checks make it too long, use `compare`
         instead."""
         limit = self._deadline(deadline_s)
@@ -243,17 +247,19 @@ class ClientCore:
             nothing = Transact((Check(key),), ())
             return self._send(nothing, encoded(nothing), partial(outcome_of, nothing), None, session=session)
 
-        with trio.move_on_after(RELEASE_S):
+        with trio.move_on_after(CLOSE_CLEANUP_TIMEOUT_S):
             await call_each(self._sessions_with_values(), release)
 
-    async def _shards(self, deadline_s: Any = _DEFAULT) -> int:
+    async def _shards(self, deadline_s: Any = _USE_CLIENT_DEADLINE) -> int:
         """Return the number of shards. Raises `Unavailable` if the controllers do not reply before the deadline."""
         limit = self._deadline(deadline_s)
         with trio.move_on_after(float("inf") if limit is None else limit):
             return len((await self._router.config()).shards)
         raise GroupFinder(self._router, 0).timeout(limit)
 
-    async def _page(self, shard: int, start: bytes, stop: bytes | None, limit: int, deadline_s: Any = _DEFAULT) -> Page:
+    async def _page(
+        self, shard: int, start: bytes, stop: bytes | None, limit: int, deadline_s: Any = _USE_CLIENT_DEADLINE
+    ) -> Page:
         """Read one page of one shard."""
         in_flight = self._in_flight[self._router.owner(shard)]
         seconds = self._deadline(deadline_s)
@@ -276,5 +282,5 @@ def _encode_if_fits(command: Transact) -> bytes | None:
 def _deadline_scope(limit: float | None, began: float | None) -> AbstractContextManager[Any]:
     """Return a context manager that ends a block at the deadline of its call."""
     if limit is None:
-        return _NO_DEADLINE
+        return _NO_DEADLINE_SCOPE
     return trio.move_on_after(limit) if began is None else trio.move_on_at(began + limit)

@@ -18,9 +18,9 @@ from shardkv.raftlog.net.frames import encode_request
 from shardkv.raftlog.net.tcp_client import TcpRpcClient, _Call, _Connection
 from shardkv.raftlog.net.tcp_shared import DirectCall, Peer, SharedConnection, SharedRpcClient
 
-CALLS_AT_ONCE = 512
+MAX_CALLS_PER_CONNECTION = 512
 """The most calls that a driver puts on one connection. Further calls go to the client's loop, where they queue."""
-LATE_READS = 64
+MAX_READS_AFTER_TIMEOUT = 64
 """The most extra reads of a socket before its calls count as late. The caller may have been busy while the replies
 arrived."""
 
@@ -86,7 +86,7 @@ class TrioDriver:
         connection = self._rpc._connections.get((address, gid))
         if connection is None or connection.stream is None or connection.closed or connection.forked:
             return None
-        return _TrioCall(self._rpc, connection) if len(connection.calls) < CALLS_AT_ONCE else None
+        return _TrioCall(self._rpc, connection) if len(connection.calls) < MAX_CALLS_PER_CONNECTION else None
 
     def soon(self, call: Callable[[], object]) -> None:
         """See `Driver.soon`."""
@@ -160,30 +160,30 @@ class ThreadDriver:
         for some in by_peer.values():
             self._send(some, has_write)
         for some in by_peer.values():
-            if (wire := some[0].wire) is not None and wire.is_held_by(some[0]):
-                self._wait(wire, some[0].give_up_time)
-                wire.give_back(some[0])
-        return _OVER
+            if (shared := some[0].shared) is not None and shared.is_held_by(some[0]):
+                self._wait(shared, some[0].give_up_time)
+                shared.give_back(some[0])
+        return _ALREADY_DONE
 
     def _send(self, calls: list[_ThreadCall], has_write: bool) -> None:
         first = calls[0]
         # Record the connection before taking it, because Ctrl-C can arrive right after `take` returns.
-        wire = first.wire = self._rpc.find_free_connection(first.peer)
-        if wire is not None and wire.take(first):
+        shared = first.shared = self._rpc.find_free_connection(first.peer)
+        if shared is not None and shared.take(first):
             if has_write:
-                wire.read()
+                shared.read()
             if (now := self.now()) < first.until:
                 for call in calls:
-                    call.wire, call.began = wire, now
-                wire.send(calls)
+                    call.shared, call.began = shared, now
+                shared.send(calls)
 
-    def _wait(self, wire: SharedConnection, until: float) -> None:
+    def _wait(self, shared: SharedConnection, until: float) -> None:
         late_reads = 0
-        while wire.guests and not (wire.why or wire.rest) and late_reads < LATE_READS:
+        while shared.pending_calls and not (shared.why or shared.unsent_bytes) and late_reads < MAX_READS_AFTER_TIMEOUT:
             if (left_s := until - self.now()) > 0:
-                _wait_readable(wire.socket, left_s)
-                wire.read()
-            elif wire.read() is None:
+                _wait_readable(shared.socket, left_s)
+                shared.read()
+            elif shared.read() is None:
                 return
             else:
                 late_reads += 1
@@ -196,7 +196,7 @@ class _ReadyAwaitable:
         return iter(())
 
 
-_OVER = _ReadyAwaitable()
+_ALREADY_DONE = _ReadyAwaitable()
 
 
 class _ThreadCall(DirectCall):
@@ -204,8 +204,8 @@ class _ThreadCall(DirectCall):
 
     def drop(self) -> None:
         super().drop()
-        if self.wire is not None:
-            self.wire.give_back(self)
+        if self.shared is not None:
+            self.shared.give_back(self)
 
 
 def _wait_readable(data: socket.socket, seconds: float) -> None:

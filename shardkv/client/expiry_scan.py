@@ -8,7 +8,7 @@ from functools import partial
 import trio
 
 from shardkv.client.api import Client
-from shardkv.client.in_flight import CALLS_AT_ONCE, call_each
+from shardkv.client.in_flight import MAX_REQUESTS_IN_FLIGHT, call_each
 from shardkv.client.scan import Scan, _MergeState, decode_scan_page, page_args
 from shardkv.client.session import read_result
 from shardkv.errors import KvError, NoKey
@@ -17,7 +17,7 @@ from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Method
 from shardkv.wire.replies import Page, Reply, Row, ttl_ms_of
 
-AGREE_MS = 1000
+CLOCK_TOLERANCE_MS = 1000
 """How close the group's clock must be to the local wall clock for its expiry times to be used unchanged. Two scans then
 print the same times."""
 
@@ -64,8 +64,10 @@ class ExpiryScan(Scan):
             return _with_expiry(row, None if left_ms is None else self._wall_ms() + left_ms)
 
         rows = []
-        for first in range(0, len(page.rows), CALLS_AT_ONCE):  # so that an unreachable group costs one deadline
-            for found in (await call_each(page.rows[first : first + CALLS_AT_ONCE], ask)).values():
+        for first in range(
+            0, len(page.rows), MAX_REQUESTS_IN_FLIGHT
+        ):  # so that an unreachable group costs one deadline
+            for found in (await call_each(page.rows[first : first + MAX_REQUESTS_IN_FLIGHT], ask)).values():
                 if not isinstance(found, KvError):
                     rows.append(found)
                 elif not isinstance(found, NoKey):
@@ -79,7 +81,7 @@ def _pop_expiry_times(asked_ms: int, answered_ms: int, reply: Reply) -> dict[byt
     for row in array(reply.fields[0]):
         match row:
             case list([bytes(key), _, _, int(left_ms), int(at_ms)]):
-                agrees = asked_ms - AGREE_MS <= at_ms - left_ms <= answered_ms + AGREE_MS
+                agrees = asked_ms - CLOCK_TOLERANCE_MS <= at_ms - left_ms <= answered_ms + CLOCK_TOLERANCE_MS
                 times[key] = at_ms if agrees else answered_ms + left_ms
                 del row[3:]
     return times

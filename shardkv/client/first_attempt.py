@@ -21,25 +21,25 @@ from typing import Any, Generic, Protocol, TypeVar
 from shardkv.client.background import Runner, resume_sent_call
 from shardkv.client.drivers import Driver
 from shardkv.client.group_caller import GroupCaller, StartedAttempt
-from shardkv.client.in_flight import CALLS_AT_ONCE, InFlightBytes
+from shardkv.client.in_flight import MAX_REQUESTS_IN_FLIGHT, InFlightBytes
 from shardkv.client.router import Router
-from shardkv.client.session import WINDOW, ClientSession, Write
+from shardkv.client.session import MAX_OPEN_WRITES_PER_SHARD, ClientSession, Write
 from shardkv.errors import Maybe, Unavailable
 from shardkv.raftlog.codec import CodecError
-from shardkv.raftlog.net.frames import LOWEST_FRAME_BYTES
+from shardkv.raftlog.net.frames import MIN_FRAME_LIMIT_BYTES
 from shardkv.store.process_local import notice_fork
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import KeyCommand, Method
-from shardkv.wire.replies import OK_FIELDS, Reply, decode_reply, ok_fields
+from shardkv.wire.replies import OK_FIELD_COUNT_BY_METHOD, Reply, decode_reply, ok_fields
 
 T = TypeVar("T")
 
-REQUEST_BYTES = LOWEST_FRAME_BYTES - 128
+MAX_FIRST_ATTEMPT_BYTES = MIN_FRAME_LIMIT_BYTES - 128
 """The longest request that a first attempt sends. A longer one goes to the loop, which knows the server's frame limit
 and limits the bytes in flight."""
-_FINAL = frozenset((Code.OK, Code.NO_KEY, Code.VERSION))
+_FINAL_REPLY_CODES = frozenset((Code.OK, Code.NO_KEY, Code.VERSION))
 """The replies that only the leader of the right group gives, and that end a request."""
-_WRITE = int(Method.WRITE)
+_WRITE_METHOD = int(Method.WRITE)
 
 
 class _HasRunner(Protocol):
@@ -125,7 +125,7 @@ class Request(Generic[T]):
         if call.answered:
             try:
                 self._reply = decode_reply(call.body, fields)
-                self.is_over = self._reply.code in _FINAL
+                self.is_over = self._reply.code in _FINAL_REPLY_CODES
             except CodecError:  # the loop gets the same error, and handles it
                 pass
         # A caller that was paused for longer than it meant to wait knows nothing about the server's speed.
@@ -212,10 +212,10 @@ class ReadRequest(Request[Reply]):
         return self._pick_connection(self._first.router.known(self._of)[1], self._method)
 
     def prepare(self) -> bool:
-        return self._call.prepare(int(self._method), self._args, self._wait_s, self._until) <= REQUEST_BYTES
+        return self._call.prepare(int(self._method), self._args, self._wait_s, self._until) <= MAX_FIRST_ATTEMPT_BYTES
 
     def evaluate_reply(self, now: float) -> bool:
-        return self._evaluate_reply(self._method, OK_FIELDS[self._method], now)
+        return self._evaluate_reply(self._method, OK_FIELD_COUNT_BY_METHOD[self._method], now)
 
     def result(self) -> Reply:
         return self._reply
@@ -239,7 +239,7 @@ class WriteRequest(Request[T]):
     def pick_connection(self) -> bool:
         first = self._first
         shard, group = first.router.known(self._command.key)
-        if len(self._data) > REQUEST_BYTES or not self._pick_connection(group, _WRITE):
+        if len(self._data) > MAX_FIRST_ATTEMPT_BYTES or not self._pick_connection(group, _WRITE_METHOD):
             return False
         session = None if first.client._session is None else first.client._session.of(shard)
         self._write = Write(self._command, self._data, session, first.client._resend)
@@ -249,11 +249,11 @@ class WriteRequest(Request[T]):
     def prepare(self) -> bool:
         self._write.begin()
         header = self._write.header
-        self._call.prepare(_WRITE, [*header, self._data], self._wait_s, self._until)
-        return header.seq - header.acked_below < WINDOW
+        self._call.prepare(_WRITE_METHOD, [*header, self._data], self._wait_s, self._until)
+        return header.seq - header.acked_below < MAX_OPEN_WRITES_PER_SHARD
 
     def evaluate_reply(self, now: float) -> bool:
-        if self._evaluate_reply(_WRITE, ok_fields(self._command), now):
+        if self._evaluate_reply(_WRITE_METHOD, ok_fields(self._command), now):
             self._write.note(self._reply, self._call.began)  # the reply may have waited in a blocked loop
             self._leave_session()
         return self.is_over
@@ -309,9 +309,11 @@ class FirstAttempts:
         `then` must collect the results, and `complete` the unfinished requests. `sizes` are what the requests count in
         `InFlightBytes`. Returns False, with nothing sent, if they cannot all be sent at once.
         """
-        # A call on no keys has nothing to send. With more than `CALLS_AT_ONCE`, requests must take turns, which needs the
-        # loop.
-        if not 0 < len(requests) <= CALLS_AT_ONCE or not all(request.pick_connection() for request in requests):
+        # A call on no keys has nothing to send. With more than `MAX_REQUESTS_IN_FLIGHT`, requests must take turns,
+        # which needs the loop.
+        if not 0 < len(requests) <= MAX_REQUESTS_IN_FLIGHT or not all(
+            request.pick_connection() for request in requests
+        ):
             return False
         try:
             for request, size in zip(requests, sizes, strict=True):

@@ -10,7 +10,7 @@ tell when a reply is late (`RttEstimator`). Nothing is sent again while bytes mo
 and a page is asked for only once on each connection: it may wait behind others on a slow link.
 
 **The rule**: a group that is slow must not get more work because it is slow. That limits all repeated requests
-(`REPEATS_MAX`), and makes the client more patient after each timeout (`ATTEMPT_MAX_S`).
+(`MAX_RESEND_BUDGET`), and makes the client more patient after each timeout (`MAX_ATTEMPT_TIMEOUT_S`).
 """
 
 from __future__ import annotations
@@ -32,35 +32,35 @@ from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Method
 from shardkv.wire.replies import code_in, leader_in, reason_in, reply_array
 
-ATTEMPT_S = 1.0
+ATTEMPT_TIMEOUT_S = 1.0
 """How long the first attempt may take."""
-ATTEMPT_MAX_S = 8.0
+MAX_ATTEMPT_TIMEOUT_S = 8.0
 """After a timeout the next attempt may take twice as long, up to this. If a client repeats requests faster than a
 slow group can commit them, the group stays slow."""
-BACKOFF_S = (0.01, 0.2)
+BACKOFF_RANGE_S = (0.01, 0.2)
 """The shortest and the longest pause after all peers were asked and none of them leads."""
 BACKOFF_FACTOR = 1.2
 """How much longer each pause is than the last. So a new leader is found at most a fifth of the election's time later."""
-BUSY_S = 0.1
+BUSY_LEADER_PAUSE_S = 0.1
 """The longest pause before a busy leader is asked again."""
-FIRST_LATE_S = 0.1
+INITIAL_RESEND_DELAY_S = 0.1
 """The time after which a reply counts as late, until the first round trip has been measured."""
-SHORTEST_LATE_S = 0.05
+MIN_RESEND_DELAY_S = 0.05
 """No reply is late before this time. A healthy peer may be busy, or wait for its disk, for some tens of milliseconds."""
-REPEATED_BYTES_MAX = 64 << 10
+MAX_RESENT_REQUEST_BYTES = 64 << 10
 """A larger request is not repeated during an attempt: it may take long only because it is large."""
-REPEATS_MAX = 64.0
+MAX_RESEND_BUDGET = 64.0
 """The retry budget: how many late requests may be resent without any reply. Calls that are made together are lost
 together, because they are in one frame. This is enough to repeat the steps of 16 shards four times."""
-REPEATS_PER_ANSWER = 0.5
+RESENDS_EARNED_PER_REPLY = 0.5
 """How much each reply adds to the retry budget. A network that loses one frame in ten needs 0.3. A busy group gets at
 most 50% more requests. Each full attempt without a reply also adds one. Otherwise a client that has used up its budget
 could only wait, longer and longer, if it lost more frames."""
-ATTEMPTS_AT_ONCE = 1024
+MAX_CONCURRENT_ATTEMPTS = 1024
 """The number of attempts in progress at which a group counts as crowded. A server reads no more requests than this from
 one client, so further ones would only time out and be sent again."""
-_PAGES = (Method.SCAN, Method.GET_MANY, Method.READ_SHARD, Method.READ_LIVE, Method.BACKUP_PAGE)
-_STEPS_OF_MOVES = (Method.MOVE, Method.READ_SHARD, Method.READ_LIVE)
+_PAGE_READ_METHODS = (Method.SCAN, Method.GET_MANY, Method.READ_SHARD, Method.READ_LIVE, Method.BACKUP_PAGE)
+_SHARD_MOVE_METHODS = (Method.MOVE, Method.READ_SHARD, Method.READ_LIVE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +84,7 @@ class Attempt:
 
 def next_attempt_s(attempt_s: float, attempt: Attempt) -> float:
     """Return how long the attempt after this one may take."""
-    return min(2 * attempt_s, ATTEMPT_MAX_S) if attempt.timed_out else attempt_s
+    return min(2 * attempt_s, MAX_ATTEMPT_TIMEOUT_S) if attempt.timed_out else attempt_s
 
 
 def error_after_lost_reply(refused: Refused) -> Maybe:
@@ -120,8 +120,8 @@ class RttEstimator:
         """The time after which a reply is late: four deviations above the smoothed time, but at least 1.5 times the smoothed
         time."""
         if not self.smoothed_s:
-            return FIRST_LATE_S
-        return max(self.smoothed_s + max(4 * self.deviation_s, self.smoothed_s / 2), SHORTEST_LATE_S)
+            return INITIAL_RESEND_DELAY_S
+        return max(self.smoothed_s + max(4 * self.deviation_s, self.smoothed_s / 2), MIN_RESEND_DELAY_S)
 
 
 @dataclass(slots=True)
@@ -148,21 +148,21 @@ class StartedAttempt(NamedTuple):
     reply: Callable[[float, bool], Awaitable[Any]]
 
 
-WARN_S = 5.0
+WARN_AFTER_WAIT_S = 5.0
 """How long a wait must last before it is logged. A shorter one may be just an election."""
-WARN_AGAIN_S = 60.0
+MIN_WARNING_INTERVAL_S = 60.0
 """The least time between two warnings of a client."""
 
-repeats_calls = ContextVar("repeats_calls", default=False)
+task_retries_forever = ContextVar("repeats_calls", default=False)
 """True in a task that retries its calls forever, even though each call has a deadline."""
-first_pause_s = ContextVar("first_pause_s", default=BACKOFF_S[0])
+initial_backoff_s = ContextVar("first_pause_s", default=BACKOFF_RANGE_S[0])
 """The first backoff pause of a task's calls. A task that is in no hurry sets a longer one, to spare a group during its
 election."""
 
 
 def has_no_deadline() -> bool:
     """Return whether this task waits without a deadline."""
-    return repeats_calls.get() or trio.current_effective_deadline() == inf
+    return task_retries_forever.get() or trio.current_effective_deadline() == inf
 
 
 class LongWaitWarnings:
@@ -181,7 +181,7 @@ class LongWaitWarnings:
         The message gives `refusal` as the reason, or `why` if that is empty.
         """
         now = trio.current_time()
-        if now >= since + WARN_S and now >= self._warned_at + WARN_AGAIN_S and has_no_deadline():
+        if now >= since + WARN_AFTER_WAIT_S and now >= self._warned_at + MIN_WARNING_INTERVAL_S and has_no_deadline():
             import logging  # slow to load, and hardly ever needed
 
             self._warned_at, logger = now, logging.getLogger("shardkv")
@@ -207,7 +207,7 @@ class GroupCaller:
         """The peer that probably leads."""
         self._trips: defaultdict[int, RttEstimator] = defaultdict(RttEstimator)
         """The round trips by method: a page of a shard takes longer than a get."""
-        self._repeats = REPEATS_MAX
+        self._repeats = MAX_RESEND_BUDGET
         """The remaining retry budget: how many late requests may be resent."""
         self.why = "no reply yet"
         """Why the last attempt got no reply."""
@@ -258,7 +258,7 @@ class GroupCaller:
         self,
         method: int,
         args: list[Any],
-        timeout_s: float = ATTEMPT_S,
+        timeout_s: float = ATTEMPT_TIMEOUT_S,
         *,
         repeatable: bool = False,
         late_s: float | None = None,
@@ -291,11 +291,11 @@ class GroupCaller:
         # A request that waits on purpose, such as a watch, is no sign of a crowded group.
         if not may_take_any_time:
             self._attempts += 1
-            if self._attempts >= ATTEMPTS_AT_ONCE:
+            if self._attempts >= MAX_CONCURRENT_ATTEMPTS:
                 self.is_crowded = True
         try:
             # A write's last argument is its command. A large one is sent once: it may be late only because of its size.
-            if not repeatable or (args and type(args[-1]) is bytes and len(args[-1]) > REPEATED_BYTES_MAX):
+            if not repeatable or (args and type(args[-1]) is bytes and len(args[-1]) > MAX_RESENT_REQUEST_BYTES):
                 attempt = await self.answer(
                     request, server, began, self._send_or_resume(request, server, timeout_s, begun)
                 )
@@ -312,14 +312,14 @@ class GroupCaller:
             # A wait in vain earns a repeat. Otherwise a client that has used all its repeats could only wait. It must be as
             # long as a whole attempt (but for rounding), or calls with short deadlines would undo the limit.
             waited_in_vain = attempt is None or attempt.timed_out
-            if waited_in_vain and waited_s > ATTEMPT_S - 1e-6:
-                self._repeats = min(self._repeats + 1, REPEATS_MAX)
+            if waited_in_vain and waited_s > ATTEMPT_TIMEOUT_S - 1e-6:
+                self._repeats = min(self._repeats + 1, MAX_RESEND_BUDGET)
         if attempt.reply is None:
             self.why = attempt.why
             # One peer may not know a new token yet, so all must deny it. And `Refused` promises that nothing was done.
             if attempt.denied and not attempt.uncertain and len(self.denied) >= len(self.addresses):
                 # Keep an earlier time, or a program that goes on calling would postpone it forever.
-                self._forget_at = min(self._forget_at, trio.current_time() + ATTEMPT_S)
+                self._forget_at = min(self._forget_at, trio.current_time() + ATTEMPT_TIMEOUT_S)
                 raise Refused(attempt.why)
         return attempt
 
@@ -338,15 +338,15 @@ class GroupCaller:
         self.given_up, self._replied_at = 0, now
         if seconds is not None:
             self._trips[method].add(seconds)
-        if self._repeats < REPEATS_MAX:
-            self._repeats = min(self._repeats + REPEATS_PER_ANSWER, REPEATS_MAX)
+        if self._repeats < MAX_RESEND_BUDGET:
+            self._repeats = min(self._repeats + RESENDS_EARNED_PER_REPLY, MAX_RESEND_BUDGET)
 
     def record_cancelled(self, server: str, began: float, waited_s: float) -> None:
         """Count a cancelled attempt against its peer, because the caller's deadlines may always end before an attempt's
         timeout.
 
         It does not count if others were answered meanwhile: then it may be this process that is slow."""
-        if waited_s > SHORTEST_LATE_S and self._replied_at <= began:
+        if waited_s > MIN_RESEND_DELAY_S and self._replied_at <= began:
             self.given_up += 1
             self._skip_peer(server)
 
@@ -403,7 +403,7 @@ class GroupCaller:
             self._redirect(server, leader_in(answer))
             return Attempt(None, uncertain=False, why=f"{server} does not lead group {self.gid}")
         if code is Code.LATER:  # it leads, so there is no use in asking another peer
-            await trio.sleep(BUSY_S * self._rng.uniform(0.5, 1.0))
+            await trio.sleep(BUSY_LEADER_PAUSE_S * self._rng.uniform(0.5, 1.0))
             return Attempt(None, uncertain=False, why=f"{server} has too much to do")
         # The peer cannot tell the outcome, for example because it has lost the lead after it took the request.
         if code is Code.MAYBE:
@@ -463,7 +463,7 @@ class GroupCaller:
         rounds, within = divmod(failures, len(self.addresses))
         if within or not rounds:
             return 0.0
-        low, high = first_pause_s.get(), BACKOFF_S[1]
+        low, high = initial_backoff_s.get(), BACKOFF_RANGE_S[1]
         # After 20 rounds the pause is above `high` anyway, and a far greater power would overflow.
         grown: float = low * BACKOFF_FACTOR ** min(rounds - 1, 20)
         return min(high, grown) * self._rng.uniform(0.5, 1.0)
@@ -474,7 +474,7 @@ class GroupCaller:
         args: list[Any],
         *,
         deadline_s: float | None,
-        attempt_s: float = ATTEMPT_S,
+        attempt_s: float = ATTEMPT_TIMEOUT_S,
         late_s: float | None = None,
         effect: bool = False,
     ) -> list[Any]:
@@ -494,7 +494,7 @@ class GroupCaller:
         with trio.move_on_at(until) as scope:
             while True:
                 # `is_moving` is not called: it exists only on a network that can tell whether bytes move.
-                if self.is_moving and method in _STEPS_OF_MOVES:
+                if self.is_moving and method in _SHARD_MOVE_METHODS:
                     # Leave the deadline to the attempt's timeout, which does not end it while its bytes move.
                     attempt_s = min(attempt_s, until - trio.current_time())
                     scope.deadline = inf
@@ -537,7 +537,9 @@ class GroupCaller:
             return kind(f"no outcome in {deadline_s:g} s, and a leader replies only when it has one; last: {self.why}")
         return kind(f"group {self.gid} did not answer in {deadline_s:g} s; last: {self.why}")
 
-    async def command(self, command: bytes, *, deadline_s: float | None, attempt_s: float = ATTEMPT_S) -> list[Any]:
+    async def command(
+        self, command: bytes, *, deadline_s: float | None, attempt_s: float = ATTEMPT_TIMEOUT_S
+    ) -> list[Any]:
         """Commit a step of a shard move, and return the decoded reply array. It needs no session: the command carries
         the number of its configuration change, so it is safe to repeat."""
         return await self.call(Method.MOVE, [0, 0, 0, 0, command], deadline_s=deadline_s, attempt_s=attempt_s)
@@ -585,7 +587,7 @@ class _RepeatedRequest:
         self._sent[server] = began
         # `is_moving` exists only on a network of connections. On one of messages, a page may be lost and is asked for
         # again.
-        if self._caller.is_moving and self._request.method in _PAGES:
+        if self._caller.is_moving and self._request.method in _PAGE_READ_METHODS:
             self._holding.add(server)
 
         async def wait() -> None:

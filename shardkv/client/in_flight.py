@@ -12,12 +12,12 @@ import trio
 
 from shardkv.client.router import format_timeout
 from shardkv.errors import KvError, Maybe, Unavailable
-from shardkv.raftlog.window import FIRST_PAGE_BYTES, QUEUE_S, Window, track_slow_bytes
+from shardkv.raftlog.window import INITIAL_PAGE_WINDOW_BYTES, TARGET_IN_FLIGHT_S, Window, track_slow_bytes
 from shardkv.wire.limits import MAX_PAGE_BYTES
 
-CALLS_AT_ONCE = 64
+MAX_REQUESTS_IN_FLIGHT = 64
 """How many requests of one `get_many` or `put_many` are on their way to a group at the same time."""
-BYTES_AT_ONCE = 4 << 20
+MAX_BYTES_IN_FLIGHT = 4 << 20
 """How many bytes the `get_many`, `put_many` and `scan` calls of a client may have on their way to one group, if the
 link is fast enough (`Window`). A further call waits, and its deadline starts only when it is sent. The size of a value that
 is still to be read is estimated from earlier ones."""
@@ -40,7 +40,7 @@ class InFlightBytes:
     def __init__(self, most: int) -> None:
         self._window = Window(most)
         self._doubled = 1
-        self.page = Window(MAX_PAGE_BYTES, FIRST_PAGE_BYTES)
+        self.page = Window(MAX_PAGE_BYTES, INITIAL_PAGE_WINDOW_BYTES)
         """How long a page of a scan may be."""
         self._taken = 0
         self._line: OrderedDict[object, trio.Event] = OrderedDict()
@@ -51,7 +51,7 @@ class InFlightBytes:
         self._pages: dict[trio.CancelScope, tuple[float, float]] = {}
         """The cancel scope of each running `page_deadline_scope`, with its start time and its deadline in seconds."""
         self._left_at = -inf
-        self.expected = self._window.size_bytes // CALLS_AT_ONCE
+        self.expected = self._window.size_bytes // MAX_REQUESTS_IN_FLIGHT
         """The estimated bytes of a call whose size is unknown."""
 
     async def use(
@@ -144,7 +144,7 @@ class InFlightBytes:
                 yield
             finally:
                 del self._pages[scope]
-            if (now := trio.current_time()) > began + QUEUE_S:
+            if (now := trio.current_time()) > began + TARGET_IN_FLIGHT_S:
                 for other, (its_began, its_deadline_s) in self._pages.items():
                     if its_began >= began:
                         other.deadline = now + its_deadline_s
@@ -155,7 +155,7 @@ class InFlightBytes:
 
 
 async def call_each(
-    keys: Iterable[A], call: Callable[[A], Awaitable[T]], *, at_once: int = CALLS_AT_ONCE
+    keys: Iterable[A], call: Callable[[A], Awaitable[T]], *, at_once: int = MAX_REQUESTS_IN_FLIGHT
 ) -> dict[A, T | KvError]:
     """Call `call` for every key, `at_once` at a time. Returns the result or the `KvError` for each key, in
     order. Any other error ends all calls, and is raised as it is."""

@@ -35,36 +35,36 @@ from typing import Any, NamedTuple, Protocol, Self
 import trio
 
 from shardkv import txn
-from shardkv.client.group_caller import repeats_calls, undecodable_reply_error
+from shardkv.client.group_caller import task_retries_forever, undecodable_reply_error
 from shardkv.client.loop import current_loop_scheduler
 from shardkv.client.router import Router, with_clock_hint
 from shardkv.client.runtime import Runtime
 from shardkv.client.session import read_result
-from shardkv.client.watch import LOOK_S, SILENT_S, LeaderMonitors, Watch
-from shardkv.errors import _ADVICE, KvError, LockHeld, LockLost, Maybe, Unavailable
+from shardkv.client.watch import LEADER_PROBE_INTERVAL_S, LEADER_PROBE_TIMEOUT_S, LeaderMonitors, Watch
+from shardkv.errors import _RETRY_ADVICE, KvError, LockHeld, LockLost, Maybe, Unavailable
 from shardkv.raftlog.codec import CodecError
 from shardkv.systems import boot_clock
 from shardkv.wire.arguments import deadline_seconds, key_bytes, ttl_ms
 from shardkv.wire.codes import Code
-from shardkv.wire.limits import LOCK_WAIT_S
+from shardkv.wire.limits import LOCK_LONG_POLL_S
 from shardkv.wire.protocol import Check, Method, Step, Turn
-from shardkv.wire.replies import OK_FIELDS, Reply, Versioned, code_in, decode_reply, number_of
+from shardkv.wire.replies import OK_FIELD_COUNT_BY_METHOD, Reply, Versioned, code_in, decode_reply, number_of
 
-RETRY_S = 0.1
+RETRY_PAUSE_S = 0.1
 """How long to wait if the servers cannot take the request, for example because their disks are full."""
 
-SURE = 0.8
+SAFE_TTL_FRACTION = 0.8
 """The fraction of a lock's ttl that the holder relies on. The group's time may run 10 % faster than the holder's clock
 (`shardkv.raftlog.group_clock`), and no clock is exact."""
 
-WAKE_S = 0.25
+CLOCK_CHECK_INTERVAL_S = 0.25
 """How often a holder checks its clocks. Trio's timers stop while the machine is suspended."""
 
-LATE_S = 0.2
+QUEUE_REQUEST_RESEND_S = 0.2
 """The delay before resending a queue request that the leader should answer at once."""
-LEAVE_S = 1.0
+LEAVE_QUEUE_TIMEOUT_S = 1.0
 """How long a waiter tries to leave the leader's queue. The leader would soon skip it anyway."""
-QUIET_S = 1.0
+PROBE_DELAY_PER_WAITER_S = 1.0
 """How long a client waits, per waiter ahead of it, before it checks that the leader is alive. So a long queue sends no
 more of these checks than a short one."""
 
@@ -75,7 +75,7 @@ class LockClient(Protocol):
     _runtime: Runtime
     _router: Router
     _holds: ActiveHolds
-    _lookouts: LeaderMonitors
+    _leader_monitors: LeaderMonitors
     deadline_s: float | None
 
     async def _read(
@@ -276,14 +276,24 @@ class _QueuePosition:
         self._is_connected = True
         while ahead and (group := router.group(router.shard_of(self._key), ahead=False)) is not None:
             # At its deadline the caller must know whether the group is silent.
-            quiet_until = min(trio.current_time() + (ahead - 1) * QUIET_S, self._give_up_at - SILENT_S - 2 * LOOK_S)
+            quiet_until = min(
+                trio.current_time() + (ahead - 1) * PROBE_DELAY_PER_WAITER_S,
+                self._give_up_at - LEADER_PROBE_TIMEOUT_S - 2 * LEADER_PROBE_INTERVAL_S,
+            )
             args, reply = self._arguments(Turn.WAIT), None
-            with self._client._lookouts.waiting_at(group, quiet_until):
-                reply = (await group.attempt(Method.LOCK_TURN, args, LOCK_WAIT_S + SILENT_S, late_s=LOOK_S)).reply
+            with self._client._leader_monitors.waiting_at(group, quiet_until):
+                reply = (
+                    await group.attempt(
+                        Method.LOCK_TURN,
+                        args,
+                        LOCK_LONG_POLL_S + LEADER_PROBE_TIMEOUT_S,
+                        late_s=LEADER_PROBE_INTERVAL_S,
+                    )
+                ).reply
             if reply is None or code_in(reply) is not Code.OK:
                 break
             try:
-                ahead = number_of(decode_reply(reply, OK_FIELDS[Method.LOCK_TURN]))
+                ahead = number_of(decode_reply(reply, OK_FIELD_COUNT_BY_METHOD[Method.LOCK_TURN]))
             except CodecError as error:
                 raise undecodable_reply_error(error) from error
         self._is_connected = not ahead
@@ -292,15 +302,17 @@ class _QueuePosition:
     async def leave(self) -> None:
         """Leave the leader's queue. Give up silently if the leader does not answer soon."""
         with suppress(KvError, RuntimeError):  # the client may be closed
-            await self._send(Turn.LEAVE, LEAVE_S)
+            await self._send(Turn.LEAVE, LEAVE_QUEUE_TIMEOUT_S)
 
     def _arguments(self, what: Turn) -> list[Any]:
-        left_s = min(max(self._give_up_at - trio.current_time(), 0), 2 * LOCK_WAIT_S)  # it asks again before that
+        left_s = min(max(self._give_up_at - trio.current_time(), 0), 2 * LOCK_LONG_POLL_S)  # it asks again before that
         return [self._key, self._value, int(what), int(left_s * 1000)]
 
     async def _send(self, what: Turn, deadline_s: float | None) -> Reply:
         args = self._arguments(what)
-        return await self._client._read(Method.LOCK_TURN, args, self._key, deadline_s, ask_again_s=LATE_S)
+        return await self._client._read(
+            Method.LOCK_TURN, args, self._key, deadline_s, ask_again_s=QUEUE_REQUEST_RESEND_S
+        )
 
 
 @dataclass(slots=True)
@@ -319,7 +331,9 @@ class _HolderStatus:
 
     def is_held(self) -> bool:
         """Return whether somebody is known to have the lock."""
-        return (self.watch is not None and self.watch._is_connected) or trio.current_time() - self.held_at < SILENT_S
+        return (
+            self.watch is not None and self.watch._is_connected
+        ) or trio.current_time() - self.held_at < LEADER_PROBE_TIMEOUT_S
 
 
 class _Hold:
@@ -334,7 +348,7 @@ class _Hold:
         self.on_lost: Callable[[], None] = lambda: None
         self._client = lock._caller.here()
         self._key, self._ttl, self._deadline_s, self._turn = lock._key, lock._ttl, lock._deadline_s, lock._turn
-        self._sure_s = SURE * self._ttl
+        self._sure_s = SAFE_TTL_FRACTION * self._ttl
         self._value = b""
         """What this holder writes into the key."""
         self._asked: _Timestamp | None = None
@@ -452,7 +466,7 @@ class _Hold:
     async def _acquire_key(self) -> None:
         """Return when the lock is held, with time to renew it."""
         # Each request has a deadline, but this loop may have none. The flag lets its requests warn of a long wait.
-        repeats_calls.set(self.give_up_at == inf)
+        task_retries_forever.set(self.give_up_at == inf)
         while True:
             refusal = ""
             try:
@@ -470,22 +484,22 @@ class _Hold:
                         token = None
             except (Maybe, Unavailable) as error:
                 token = None
-                self._why = str(error).removesuffix(_ADVICE)  # that advice is for a program's own writes
+                self._why = str(error).removesuffix(_RETRY_ADVICE)  # that advice is for a program's own writes
                 refusal = error._refusal
             if token and asked.age_s() < self._sure_s:
                 self.token = token
                 self._asked = asked
                 # A holder has no place to give up: the leader takes it out of the queue.
                 self._place = None
-                repeats_calls.set(False)
+                task_retries_forever.set(False)
                 return
             is_held_by_another = token == 0
             if not is_held_by_another:
                 if token is not None:  # the lock was given, but its time is over already
                     self._why = "they answer too slowly for its ttl"
-                if repeats_calls.get():  # without a deadline, no error would ever tell the cause
+                if task_retries_forever.get():  # without a deadline, no error would ever tell the cause
                     self._client._router.waits.warn(f"the lock {self._key!r:.60} is not given: {self._why}", refusal)
-                await trio.sleep(RETRY_S)
+                await trio.sleep(RETRY_PAUSE_S)
             elif self._deadline_s == 0:
                 raise self._timeout_error()
             elif self._place is None:  # the leader has no queue in which the next round could wait
@@ -499,7 +513,7 @@ class _Hold:
             with self._assume_held_by_other(place):
                 if await place.wait(ahead):
                     return
-            await trio.sleep(RETRY_S)
+            await trio.sleep(RETRY_PAUSE_S)
         if ahead is None:
             self._place = None
 
@@ -561,7 +575,9 @@ class _Hold:
 
     async def _wait_until_remaining(self, seconds: float) -> None:
         while (more_s := self.left_s() - seconds) > 0:
-            await trio.sleep(min(more_s + 1e-6, WAKE_S))  # a little more, or rounding could keep the time from passing
+            await trio.sleep(
+                min(more_s + 1e-6, CLOCK_CHECK_INTERVAL_S)
+            )  # a little more, or rounding could keep the time from passing
 
     async def _renew(self) -> None:
         """Renew the lock whenever a third of its safe time has passed. Cancel the hold if it turns out to be lost."""
@@ -584,7 +600,7 @@ class _Hold:
                 await self._client.txn(txn.delete(self._key), when=[mine], deadline_s=None)
                 return
             except (Maybe, Unavailable):
-                await trio.sleep(RETRY_S)
+                await trio.sleep(RETRY_PAUSE_S)
             except Exception:  # noqa: BLE001  # tidy: nobody waits for the outcome, and the key expires by itself
                 return
 

@@ -26,7 +26,7 @@ from shardkv.store.process_local import ProcessLocal, file_identity
 
 now = perf_counter
 """The loop's clock. Any thread may read it, also before the loop runs."""
-EXITING = "this process is exiting, so its clients are closed"
+PROCESS_EXITING_MESSAGE = "this process is exiting, so its clients are closed"
 
 
 class _LoopClock(trio.abc.Clock):
@@ -123,7 +123,7 @@ class BackgroundLoop:
     """The background loop. It starts with the first call, in about a millisecond, and ends with the process."""
 
     def __init__(self) -> None:
-        self._door = ProcessLocal(dict[None, LoopInbox], lambda door: door[None].leave() if door else None)
+        self._door = ProcessLocal(dict[None, LoopInbox], lambda inbox: inbox[None].leave() if inbox else None)
         """The running loop's inbox, under the key None. It is a dictionary because `setdefault` is atomic."""
         self._exiting = ProcessLocal(set[LoopInbox])
 
@@ -144,16 +144,16 @@ class BackgroundLoop:
 
     def is_loop_thread(self) -> bool:
         """Return whether this is the loop's thread."""
-        return bool(door := self._door()) and door[None].thread.ident == get_ident()
+        return bool(inbox := self._door()) and inbox[None].thread.ident == get_ident()
 
     def end(self) -> None:
         """Close all clients, and end the loop. If a daemon thread still runs when the process exits, Python stops it
         anywhere, and could then wait forever for a lock that it held."""
-        if (door := self._door().get(None)) is not None:
-            self._exiting().add(door)
-            door.soon(door.end)
+        if (inbox := self._door().get(None)) is not None:
+            self._exiting().add(inbox)
+            inbox.soon(inbox.end)
             if not self.is_loop_thread():
-                door.thread.join()
+                inbox.thread.join()
 
     def exit_daemon_thread(self) -> None:
         """End a daemon thread without a traceback if the exit has closed the clients. Call it where a call fails."""
@@ -170,18 +170,18 @@ class BackgroundLoop:
 
     async def _run(self, failures: SimpleQueue[BaseException | None]) -> None:
         async with trio.open_nursery() as nursery:
-            door = LoopInbox(nursery)
-            is_first = self._door().setdefault(None, door) is door
+            inbox = LoopInbox(nursery)
+            is_first = self._door().setdefault(None, inbox) is inbox
             failures.put(None)
             if is_first:
-                await door.serve()
+                await inbox.serve()
             else:
-                door.leave()
+                inbox.leave()
 
 
 def _check_threads() -> None:
     if sys.is_finalizing():
-        raise RuntimeError(EXITING)
+        raise RuntimeError(PROCESS_EXITING_MESSAGE)
     monkey = sys.modules.get("gevent.monkey")
     if monkey is not None and (monkey.is_module_patched("threading") or monkey.is_object_patched("select", "epoll")):
         raise RuntimeError(

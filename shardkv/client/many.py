@@ -26,13 +26,13 @@ from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 import trio
 
 from shardkv.client.background import Runner, resume_sent_call
-from shardkv.client.first_attempt import REQUEST_BYTES, FirstAttempts, ReadRequest, Request, WriteRequest
-from shardkv.client.in_flight import BYTES_AT_ONCE, CALLS_AT_ONCE, InFlightBytes, call_each
+from shardkv.client.first_attempt import MAX_FIRST_ATTEMPT_BYTES, FirstAttempts, ReadRequest, Request, WriteRequest
+from shardkv.client.in_flight import MAX_BYTES_IN_FLIGHT, MAX_REQUESTS_IN_FLIGHT, InFlightBytes, call_each
 from shardkv.client.router import Router
 from shardkv.client.runtime import Runtime
 from shardkv.client.session import encoded, get_result, read_result
 from shardkv.config import shard_of
-from shardkv.errors import _ADVICE, KvError, Maybe, NoKey, Refused, Unavailable, _add_retry_advice
+from shardkv.errors import _RETRY_ADVICE, KvError, Maybe, NoKey, Refused, Unavailable, _add_retry_advice
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import KeyCommand, Method, Put, SetStep, Step, Transact
 from shardkv.wire.put_batches import encode_puts
@@ -41,23 +41,23 @@ from shardkv.wire.replies import Reply, TxnOutcome, Versioned, as_number, gets_o
 K = TypeVar("K")
 T = TypeVar("T")
 
-PUT_KEYS, PUT_BYTES = 256, 128 << 10
+MAX_PUT_BATCH_KEYS, MAX_PUT_BATCH_BYTES = 256, 128 << 10
 """The most keys, and bytes of keys and values, in a batch of puts. A peer does nothing else while it applies one."""
-GET_KEYS = 500
+MAX_GET_BATCH_KEYS = 500
 """The most keys in a batch of gets."""
-KEYS_AT_ONCE, FULL_S = 4096, 10.0
+MAX_KEYS_IN_FLIGHT, DEADLINE_FOR_MAX_KEYS_S = 4096, 10.0
 """The most keys in flight to a group, and the shortest deadline that allows that many. A shorter deadline allows fewer,
 or a request would use it up waiting behind the others."""
-FULL_BATCHES = 4
+MIN_BATCHES_IN_FLIGHT = 4
 """How many full batches must fit within the limit on keys in flight. This caps the size of a batch."""
-PARTS = 16
+REFUSED_BATCH_PARTS = 16
 """Into how many parts a refused batch is divided."""
-SLICE_KEYS = 4096
+KEYS_SORTED_PER_YIELD = 4096
 """How many keys are sorted into shards before the loop lets other tasks run."""
-CALLER_KEYS = 1024
+MAX_FIRST_ATTEMPT_KEYS = 1024
 """The most keys for which the caller makes first attempts. A larger call runs entirely in the client's loop, since the
 handoff costs little compared with its work."""
-NOT_SENT = "not sent, because an earlier request of this call failed"
+NOT_SENT_MESSAGE = "not sent, because an earlier request of this call failed"
 
 
 class BatchClient(Protocol):
@@ -127,7 +127,7 @@ async def put_many(
         for at in later:
             key = puts.keys[at]
             if isinstance(found[key], Unavailable | Maybe):  # the first put might take effect after this one
-                found[key] = Unavailable(f"{NOT_SENT}: {found[key]}")
+                found[key] = Unavailable(f"{NOT_SENT_MESSAGE}: {found[key]}")
             else:
                 again.append(at)
         if not again:
@@ -171,7 +171,7 @@ def report_failures(call: str, found: Mapping[K, int | KvError], *, check: bool)
         for error in unknown:
             _add_retry_advice(error)
     elif written or unknown:  # `Unavailable` and `Refused` would say that nothing was written
-        raise Maybe(f"{counts}; {first_key!r:.60}: {first_error}{_ADVICE}") from first_error
+        raise Maybe(f"{counts}; {first_key!r:.60}: {first_error}{_RETRY_ADVICE}") from first_error
     else:
         raise first_error
 
@@ -217,11 +217,11 @@ class _BatchedCall(Generic[T]):
         self._shard_count = client._router.shard_count
         self._run = self._first_run = run
         self._shards, self._groups = _SilenceTracker(), _SilenceTracker()
-        at_once = KEYS_AT_ONCE
-        if limit is not None and limit < FULL_S:
-            at_once = int(max(CALLS_AT_ONCE, KEYS_AT_ONCE * limit / FULL_S))
-        self._batch_keys = at_once // FULL_BATCHES
-        self._key_bytes = BYTES_AT_ONCE // at_once
+        at_once = MAX_KEYS_IN_FLIGHT
+        if limit is not None and limit < DEADLINE_FOR_MAX_KEYS_S:
+            at_once = int(max(MAX_REQUESTS_IN_FLIGHT, MAX_KEYS_IN_FLIGHT * limit / DEADLINE_FOR_MAX_KEYS_S))
+        self._batch_keys = at_once // MIN_BATCHES_IN_FLIGHT
+        self._key_bytes = MAX_BYTES_IN_FLIGHT // at_once
         """The minimum number of bytes that each key counts in `InFlightBytes`."""
 
     def _make_batches(self, by_shard: Mapping[int, list[bytes]]) -> list[_Batch]:
@@ -252,7 +252,7 @@ class _BatchedCall(Generic[T]):
         first = self._client._runtime.first
         # Some clients make no first attempts, such as an embedded store's. The number of shards is 0 until the loop has
         # asked the controllers.
-        if first is None or not self._shard_count or len(keys) > CALLER_KEYS:
+        if first is None or not self._shard_count or len(keys) > MAX_FIRST_ATTEMPT_KEYS:
             return False
         by_shard: defaultdict[int, list[bytes]] = defaultdict(list)
         self._sort_into_shards(keys, by_shard)
@@ -294,10 +294,10 @@ class _BatchedCall(Generic[T]):
             self._found.update(dict.fromkeys(keys, error))
             return
         by_shard: defaultdict[int, list[bytes]] = defaultdict(list)
-        for first in range(0, len(keys), SLICE_KEYS):
+        for first in range(0, len(keys), KEYS_SORTED_PER_YIELD):
             if first:
                 await trio.lowlevel.checkpoint()
-            self._sort_into_shards(keys[first : first + SLICE_KEYS], by_shard)
+            self._sort_into_shards(keys[first : first + KEYS_SORTED_PER_YIELD], by_shard)
         groups = self._by_group(by_shard)
         await call_each(groups, lambda gid: self._finish(self._make_batches(groups[gid])), at_once=len(groups))
 
@@ -353,7 +353,7 @@ class _BatchedCall(Generic[T]):
 
     def _check_silence(self, shard: int) -> None:
         if why := self._shards.why.get(shard) or self._groups.why.get(self._owner(shard)):
-            raise Unavailable(f"{NOT_SENT}: {why}")
+            raise Unavailable(f"{NOT_SENT_MESSAGE}: {why}")
 
     async def _send_tracking_silence(self, batch: _Batch) -> list[_Batch]:
         """Send `batch`, and record whether its shard and group answered. Return the batches that are still to be
@@ -379,7 +379,7 @@ class _BatchedCall(Generic[T]):
         """Store `error` as the result of the batch's keys. If several keys were refused, return them as smaller batches
         to retry instead."""
         if isinstance(error, Refused) and len(batch.keys) > 1:
-            return self._split_keys(batch.keys, -(-len(batch.keys) // PARTS))
+            return self._split_keys(batch.keys, -(-len(batch.keys) // REFUSED_BATCH_PARTS))
         self._found.update(dict.fromkeys(batch.keys, error))
         return []
 
@@ -402,12 +402,12 @@ class _BatchedPuts(_BatchedCall[int]):
         return [batch for turn in turns for batch in turn if batch is not None]
 
     def _shard_batches(self, shard: int, keys: list[bytes]) -> Iterator[_Batch]:
-        most, least = min(PUT_KEYS, self._batch_keys), self._key_bytes
+        most, least = min(MAX_PUT_BATCH_KEYS, self._batch_keys), self._key_bytes
         lengths = [*map(len, map(self.values.__getitem__, keys))]
         before = [0, *accumulate(map(add, map(len, keys), lengths))]
         first = 0
         while first < len(keys):
-            fitting = bisect_right(before, before[first] + PUT_BYTES, first) - 1
+            fitting = bisect_right(before, before[first] + MAX_PUT_BATCH_BYTES, first) - 1
             end = max(min(fitting, first + most), first + 1)
             size = sum([length if length > least else least for length in lengths[first:end]])
             yield _Batch(shard, keys[first:end], size=size)
@@ -417,7 +417,7 @@ class _BatchedPuts(_BatchedCall[int]):
         return batch.size or sum([max(len(self.values[key]), self._key_bytes) for key in batch.keys])
 
     def _is_small(self, batch: _Batch) -> bool:
-        return sum([len(self.values[key]) for key in batch.keys]) < REQUEST_BYTES
+        return sum([len(self.values[key]) for key in batch.keys]) < MAX_FIRST_ATTEMPT_BYTES
 
     def _write_args(self, keys: list[bytes]) -> tuple[KeyCommand, bytes, Callable[[Reply], list[int]]]:
         """Return the command, its encoding and the reply decoder that `Client._send` needs to write `keys`.
@@ -471,7 +471,7 @@ class _BatchedGets(_BatchedCall[Versioned | None]):
         return self._split_keys([key for keys in by_shard.values() for key in keys], self._max_batch_keys())
 
     def _max_batch_keys(self) -> int:
-        return min(GET_KEYS, self._batch_keys)
+        return min(MAX_GET_BATCH_KEYS, self._batch_keys)
 
     def _size(self, batch: _Batch) -> int:
         # The size of the values is unknown until they come. `expected` is an estimate from earlier replies.

@@ -11,11 +11,11 @@ from typing import (
     TypedDict,
 )
 
-from shardkv.places import CA_FILE, DEFAULT_FOLDER, TOKEN_FILE, Contacts, read_contact
-from shardkv.raftlog.net.access import HIDDEN, Token, without_tokens
+from shardkv.places import CA_FILE, DEFAULT_CLUSTER_DIR, TOKEN_FILE, Contacts, read_contact
+from shardkv.raftlog.net.access import REDACTED_TOKEN, Token, without_tokens
 from shardkv.raftlog.net.address import address_list
 from shardkv.raftlog.net.tls import caller_context
-from shardkv.user_files import TOKEN_FILE_BYTES, read_text, user_path
+from shardkv.user_files import MAX_TOKEN_FILE_BYTES, read_text, user_path
 
 Where = str | os.PathLike[str] | Sequence[str]
 """A cluster: the "host:port" of a controller, several in a list or with commas between them, or the cluster's
@@ -53,7 +53,7 @@ class _Unshown(str):
     """A token's text whose `repr` is redacted, because pytest prints the arguments of each function in a traceback."""
 
     def __repr__(self) -> str:
-        return HIDDEN
+        return REDACTED_TOKEN
 
 
 def find_token(
@@ -63,7 +63,7 @@ def find_token(
 
     The arguments are the cluster's directory, the token and the authority, if the caller has named them. Raises
     `ValueError`."""
-    folder = folder or user_path(os.environ.get("SHARDKV_DIR") or DEFAULT_FOLDER)
+    folder = folder or user_path(os.environ.get("SHARDKV_DIR") or DEFAULT_CLUSTER_DIR)
     if text is None:
         token = _default_token(folder)
     else:
@@ -89,7 +89,7 @@ def _default_token(folder: Path) -> Token | None:
         except ValueError as error:
             raise ValueError(f"SHARDKV_TOKEN: {error}") from None
     try:
-        return Token.parse(_Unshown(read_text(folder / TOKEN_FILE, TOKEN_FILE_BYTES)))
+        return Token.parse(_Unshown(read_text(folder / TOKEN_FILE, MAX_TOKEN_FILE_BYTES)))
     except OSError:  # the file is optional, and so is the directory
         return None
     except ValueError as error:

@@ -44,7 +44,7 @@ class Presence(Generic[C]):
     def here(self) -> ProcessClient[C]:
         """Return the client of this process, which may not be open yet."""
         process = os.getpid()
-        _used().add(self)
+        _presences_in_use().add(self)
         present = self._by_process.get(process) or self._by_process.setdefault(process, self._make())
         if self._is_closed:  # checked last, so that `close` cannot miss a new client
             raise RuntimeError("this client is closed")
@@ -95,7 +95,7 @@ def _set_aside_inherited_clients(presences: WeakSet[Presence[Any]]) -> None:
                 presence._by_process[-id(present)] = presence._by_process.pop(process)
 
 
-_used = ProcessLocal(WeakSet[Presence[Any]], _set_aside_inherited_clients)
+_presences_in_use = ProcessLocal(WeakSet[Presence[Any]], _set_aside_inherited_clients)
 
 
 @dataclass(slots=True)

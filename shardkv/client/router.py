@@ -16,8 +16,8 @@ group to group until one of them serves the shard. It follows the hints. If they
 controllers again, in a task of its own: a call waits for the controllers only until the first configuration is known.
 
 A client whose calls all succeed would never learn of new peers, nor that its group was given up. So the first call
-after `FRESH_S` makes the router query all controllers in the background (a *look*). No timer does that: an idle client
-is silent.
+after `ROUTING_REFRESH_INTERVAL_S` makes the router query all controllers in the background (a *look*). No timer does
+that: an idle client is silent.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from typing import Any
 import trio
 
 from shardkv.client.group_caller import (
-    ATTEMPT_S,
+    ATTEMPT_TIMEOUT_S,
     GroupCaller,
     LongWaitWarnings,
     StartedAttempt,
@@ -46,29 +46,29 @@ from shardkv.raftlog.codec import CodecError, array
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Method
-from shardkv.wire.replies import OK_FIELDS, Hint, Reply, decode_reply, hint_of
+from shardkv.wire.replies import OK_FIELD_COUNT_BY_METHOD, Hint, Reply, decode_reply, hint_of
 
 # --- the configuration, from the controllers -------------------------------------------------------------------------
 
-QUERY = 32
-QUERY_FIELDS = 3
+QUERY_METHOD = 32
+QUERY_REPLY_FIELDS = 3
 
-REPORT = 39
+REPORT_ADDRESSES_METHOD = 39
 """REPORT [gid, {peer name: address}] -> []. A peer sends this when it starts, so that the controllers know its
 address."""
 
-MEMBERS = 47
+REPORT_MEMBERS_METHOD = 47
 """MEMBERS [gid, {peer name: address}, [peer ...], next peer] -> []. A leader reports that, of the peer numbers below
 `next peer`, only the listed ones are members of its group, and gives some of their addresses."""
 
-TOKENS = 43
+LIST_TOKENS_METHOD = 43
 """TOKENS [] -> [[[name, verifier, role, made ms] ...]]. The cluster's tokens for programs. Every peer asks for them."""
 
-STANDING = 54
+GROUP_STANDING_METHOD = 54
 """The method with which a peer asks the controllers whether its group is still part of the cluster. See
 `shardkv.peer.standing`."""
 
-OLDER_CONTROLLERS = "they are older than the last `shardkv ctrl rebuild`"
+OLD_CONTROLLERS_REASON = "they are older than the last `shardkv ctrl rebuild`"
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,7 +100,7 @@ def encode_routing(routing: Routing) -> list[Any]:
 
 def decode_routing(fields: list[Any]) -> Routing:
     """Decode the fields of the OK reply to QUERY. Raises `CodecError`."""
-    current, following, addresses = array(fields, QUERY_FIELDS)
+    current, following, addresses = array(fields, QUERY_REPLY_FIELDS)
     if type(current) is not str or type(following) not in (str, type(None)):
         raise CodecError("no configuration: not a text")
     known: dict[int, tuple[str, ...]] = {}
@@ -124,28 +124,28 @@ def routing_of(reply: Reply) -> Routing:
 
 # --- what a client knows ---------------------------------------------------------------------------------------------
 
-RETRY_S = 0.02
+UNSERVED_RETRY_PAUSE_S = 0.02
 """The pause before a client asks again for a shard that nobody serves."""
 
-ASK_S = 10.0
+QUERY_LINGER_S = 10.0
 """How long a query to the controllers keeps running after the last call that needed it."""
 
-FRESH_S = 3.0
+ROUTING_REFRESH_INTERVAL_S = 3.0
 """How often a client that makes calls asks all controllers."""
 
-LOOKS_AFTER_LOSS = 3
+GROUP_REFRESHES_AFTER_LOSS = 3
 """How many refreshes after a lost connection first ask the group that the client is calling for the controllers. Its
 peer may have restarted with the addresses of new controllers, which the old ones do not know. If every refresh did
 this, a busy caller would keep a second connection open."""
 
-DETOUR_S = 2.0
+DISTRUST_HINT_AFTER_S = 2.0
 """A hint may be wrong, and the controllers may be down. So if the group in a hint has not served the shard for this
 long, a call tries the group in the configuration once."""
 
-WAKE_S = 3.0
+WARNING_CHECK_INTERVAL_S = 3.0
 """How often a call without a deadline checks whether to log a warning while it waits for the controllers."""
 
-UNSERVED = "no group serves its shard"
+UNSERVED_SHARD_REASON = "no group serves its shard"
 
 
 class Router:
@@ -175,7 +175,7 @@ class Router:
         """The time from which a call must trigger `refresh_if_due`. Any thread may read it."""
         self._peers_lost: int | None = 0
         self._group_looks = 0
-        """How many of the next looks ask a group first. See `LOOKS_AFTER_LOSS`."""
+        """How many of the next looks ask a group first. See `GROUP_REFRESHES_AFTER_LOSS`."""
         self.spare_s = inf
         """How long a query may wait for a silent controller: half of the remaining deadline of the last call that
         waited for a query."""
@@ -223,16 +223,16 @@ class Router:
                 self._adopt_routing(routing)
 
         if trio.current_time() >= self.look_at and not self.is_closed:
-            self.look_at = trio.current_time() + FRESH_S
+            self.look_at = trio.current_time() + ROUTING_REFRESH_INTERVAL_S
             lost = getattr(self.rpc, "peers_lost", None)  # without connections, no restart is noticed
             if lost is None or lost != self._peers_lost:
-                self._peers_lost, self._group_looks = lost, LOOKS_AFTER_LOSS
+                self._peers_lost, self._group_looks = lost, GROUP_REFRESHES_AFTER_LOSS
             self.rpc.start_soon(partial(take, group if self._group_looks else None))
             self._group_looks = max(self._group_looks - 1, 0)
 
     def _set_query_deadline(self) -> None:
         if self._asking is not None:
-            self._asking.deadline = inf if self._waiting else trio.current_time() + ASK_S
+            self._asking.deadline = inf if self._waiting else trio.current_time() + QUERY_LINGER_S
 
     async def _ask(self, scope: trio.CancelScope) -> None:
         try:
@@ -250,7 +250,7 @@ class Router:
         known = self._routing
         if known is None:
             if self._look is not None:  # the regular looks begin with the first configuration
-                self.look_at = trio.current_time() + FRESH_S
+                self.look_at = trio.current_time() + ROUTING_REFRESH_INTERVAL_S
         elif routing.age < known.age:
             return
         elif routing._epoch > known._epoch:  # numbers from before a rebuild cannot be compared with the new ones
@@ -297,7 +297,7 @@ class Router:
         try:
             while self.answers == answers:
                 self.ask()
-                with trio.move_on_after(WAKE_S if has_no_deadline() else inf):
+                with trio.move_on_after(WARNING_CHECK_INTERVAL_S if has_no_deadline() else inf):
                     await self._asked.wait()
                 if self.answers == answers:
                     self.waits.warn(f"the controllers are silent: {self.why()}", self.refusal(), began)
@@ -340,8 +340,11 @@ class Router:
         from shardkv.shell import command  # a call that succeeds need not load it
 
         if gid := self.owner(shard):
-            return f"{UNSERVED}: group {gid} has not started, or was given up (`{command('shardkv recover', gid)}`)"
-        return f"{UNSERVED}: `shardkv status` says what comes next"
+            return (
+                f"{UNSERVED_SHARD_REASON}: group {gid} has not started, "
+                f"or was given up (`{command('shardkv recover', gid)}`)"
+            )
+        return f"{UNSERVED_SHARD_REASON}: `shardkv status` says what comes next"
 
     def group(self, shard: int, *, ahead: bool, hinted: bool = True) -> GroupCaller | None:
         """Return the caller of the group to ask for `shard`, or None if no group is known to serve it.
@@ -446,7 +449,7 @@ class GroupFinder:
         """How often a group refused, or all of its peers were silent. After each, the finder changes between the
         current and the next configuration: the target of a running change serves a shard as soon as it is installed."""
         self._turned_at = self._detour_at = inf
-        """When the finder last switched groups. `_detour_at` is when the next detour is due (`DETOUR_S`)."""
+        """When the finder last switched groups. `_detour_at` is when the next detour is due (`DISTRUST_HINT_AFTER_S`)."""
         self._failing_since = inf
         self._detour = False
         self._answers: int | None = None
@@ -477,7 +480,7 @@ class GroupFinder:
             self._unserved = self._unserved or self.router.why_unserved(self.shard)
             self._ask(check=True)
             self._warn(self._unserved)
-            await trio.sleep(RETRY_S)
+            await trio.sleep(UNSERVED_RETRY_PAUSE_S)
 
     async def read(
         self,
@@ -490,7 +493,7 @@ class GroupFinder:
     ) -> Reply:
         """Ask until the group that serves the shard replies. `late_s` and `begun` as in `GroupCaller.attempt`. An `urgent`
         read does not wait for other calls."""
-        attempt_s = ATTEMPT_S
+        attempt_s = ATTEMPT_TIMEOUT_S
         while True:
             group = await self.group() if begun is None else begun.group
             if group.is_crowded and late_s is None and not urgent and begun is None:
@@ -501,7 +504,7 @@ class GroupFinder:
                 await self.pause_after_silence(group)
                 continue
             try:
-                reply = decode_reply(attempt.reply, OK_FIELDS[method])
+                reply = decode_reply(attempt.reply, OK_FIELD_COUNT_BY_METHOD[method])
             except CodecError as error:
                 raise undecodable_reply_error(error) from error
             if reply.code is not Code.WRONG_GROUP:
@@ -518,7 +521,7 @@ class GroupFinder:
         self._why = self._refusal or f"group {group.gid} is silent: {group.why}"
         self._warn(self._why, self._refusal)
         await trio.sleep(group.pause(self._failures))
-        if self._failures % len(group.addresses) == 0 or trio.current_time() >= self._turned_at + ATTEMPT_S:
+        if self._failures % len(group.addresses) == 0 or trio.current_time() >= self._turned_at + ATTEMPT_TIMEOUT_S:
             self._next_group()
             self._ask(check=bool(group.denied))  # otherwise the group may answer, whatever the controllers say
 
@@ -537,7 +540,7 @@ class GroupFinder:
         self._ask(check=True)
         self._warn(self._why)
         if self._refusals > 1:
-            await trio.sleep(RETRY_S * self.router.rng.uniform(0.5, 1.0))
+            await trio.sleep(UNSERVED_RETRY_PAUSE_S * self.router.rng.uniform(0.5, 1.0))
 
     def _warn(self, why: str, refusal: str = "") -> None:
         self._failing_since = min(self._failing_since, trio.current_time())
@@ -549,7 +552,7 @@ class GroupFinder:
         now = self._turned_at = trio.current_time()
         self._detour = now >= self._detour_at
         if self._detour or self._detour_at == inf:
-            self._detour_at = inf if self._detour else now + DETOUR_S
+            self._detour_at = inf if self._detour else now + DISTRUST_HINT_AFTER_S
 
     def _ask(self, *, check: bool) -> None:
         """Start a query to the controllers. With `check`, first raise the error of a query that has failed during this
@@ -583,7 +586,7 @@ class GroupFinder:
 
 # --- the messages for a deadline that has passed ----------------------------------------------------------------------
 
-JUMPING_CLOCK = (
+AUTOJUMP_CLOCK_HINT = (
     "Trio's clock jumps ahead while the client waits for a disk or a socket, "
     "so the time may not really have passed: run the test without autojump_clock"
 )
@@ -598,4 +601,4 @@ def with_clock_hint(message: str) -> str:
     """Add a sentence about Trio's clock to the message, if that is a `MockClock` that jumps."""
     # Such a clock is not refused earlier, because calls that need not wait, such as an embedded store's gets, work with it.
     is_jumping = trio.lowlevel.in_trio_run() and getattr(trio.lowlevel.current_clock(), "autojump_threshold", inf) < inf
-    return f"{message}. {JUMPING_CLOCK}" if is_jumping else message
+    return f"{message}. {AUTOJUMP_CLOCK_HINT}" if is_jumping else message

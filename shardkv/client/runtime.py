@@ -29,7 +29,7 @@ from shardkv.wire.replies import Reply, Versioned
 if TYPE_CHECKING:
     from shardkv.client.write_order import WriteOrder
 
-Look = Callable[[bytes], Versioned | Literal[False] | None]
+DirectReader = Callable[[bytes], Versioned | Literal[False] | None]
 
 
 class InProcessNetwork(ABC):
@@ -57,7 +57,7 @@ class Runtime:
     """The clock of the client's loop, readable from the caller's thread."""
     first: FirstAttempts | None = None
     """The object that makes first attempts in the caller; None if every request goes through the client's loop."""
-    look: Look | None = None
+    look: DirectReader | None = None
     """See `InProcessNetwork.read_direct`."""
     before_look: Callable[[], Awaitable[None]] | None = None
     """A checkpoint before `look`: on Trio, each call lets other tasks run, and can be cancelled."""

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, Protocol
 
 from shardkv.client.background import resume_sent_call
 from shardkv.client.first_attempt import ReadRequest
-from shardkv.client.in_flight import CALLS_AT_ONCE, InFlightBytes, call_each
+from shardkv.client.in_flight import MAX_REQUESTS_IN_FLIGHT, InFlightBytes, call_each
 from shardkv.client.router import Router
 from shardkv.client.runtime import Runtime
 from shardkv.client.session import read_result
@@ -21,11 +21,11 @@ from shardkv.wire.limits import MAX_PAGE_ROWS
 from shardkv.wire.protocol import Method
 from shardkv.wire.replies import Page, Reply, Row, page_of
 
-MERGE_ROWS, SHARD_ROWS = 16_384, 64
+MAX_ROWS_PER_MERGE, MIN_MERGE_ROWS_PER_SHARD = 16_384, 64
 """The most rows that one merge step sorts, which takes a few milliseconds, and the least share of each shard. With many
 shards, the second limit takes precedence."""
 
-_KEY, _VALUE = itemgetter(0), itemgetter(1)
+_ROW_KEY, _ROW_VALUE = itemgetter(0), itemgetter(1)
 
 
 class PageReader(Protocol):
@@ -50,7 +50,7 @@ def page_args(shard: int, start: bytes, stop: bytes | None, limit: int, in_fligh
 def decode_scan_page(reply: Reply, in_flight: InFlightBytes, seconds: float) -> Page:
     """Decode the reply to a SCAN that took `seconds`, and let `in_flight` estimate the next page from it."""
     page = read_result(reply, page_of)
-    size = sum(map(len, map(_KEY, page.rows))) + sum(map(len, map(_VALUE, page.rows)))
+    size = sum(map(len, map(_ROW_KEY, page.rows))) + sum(map(len, map(_ROW_VALUE, page.rows)))
     in_flight.learn_size(size)
     in_flight.page.record_round_trip(size, seconds)
     return page
@@ -97,12 +97,12 @@ class _MergeState:
         merged: list[Row] = []
         still_held: dict[int, _ShardBuffer] = {}
         for shard, (rows, after, low) in held.items():
-            count = len(rows) if end is None else bisect_left(rows, end, key=_KEY)
+            count = len(rows) if end is None else bisect_left(rows, end, key=_ROW_KEY)
             merged += rows[:count]
             has_more = count < len(rows) or after is not None
             if has_more:
                 still_held[shard] = _ShardBuffer(rows[count:] if count else rows, after, low)  # a slice would copy them
-        merged.sort(key=_KEY)
+        merged.sort(key=_ROW_KEY)
         left = None if self.left is None else max(self.left - len(merged), 0)
         return _MergeState(_pages_to_read(still_held, end, left), left, still_held, deque(merged[: self.left]))
 
@@ -110,8 +110,8 @@ class _MergeState:
 def _merge_bound(held: dict[int, _ShardBuffer]) -> bytes | None:
     """Return the key before which a step may merge, or None if it may merge all rows.
 
-    Each shard sets a bound: the end of its share of `MERGE_ROWS`, or else the start of its next page."""
-    share = max(MERGE_ROWS // len(held), SHARD_ROWS)
+    Each shard sets a bound: the end of its share of `MAX_ROWS_PER_MERGE`, or else the start of its next page."""
+    share = max(MAX_ROWS_PER_MERGE // len(held), MIN_MERGE_ROWS_PER_SHARD)
     bounds = [rows[share].key if len(rows) > share else after for rows, after, _ in held.values()]
     return min((key for key in bounds if key is not None), default=None)
 
@@ -200,8 +200,8 @@ class Scan:
         client = self._client
         first = client._runtime.first
         # Some clients make no first attempts, such as an embedded store's. `run_batch` would decline more than
-        # `CALLS_AT_ONCE` requests, so they are not even made.
-        if first is None or len(wanted) > CALLS_AT_ONCE:
+        # `MAX_REQUESTS_IN_FLIGHT` requests, so they are not even made.
+        if first is None or len(wanted) > MAX_REQUESTS_IN_FLIGHT:
             return False
         limit = client._deadline(self._deadline)
         in_flight = {shard: client._in_flight[client._router.owner(shard)] for shard in wanted}

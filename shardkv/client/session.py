@@ -28,7 +28,7 @@ from typing import NamedTuple, TypeVar
 import trio
 
 from shardkv.client.group_caller import (
-    ATTEMPT_S,
+    ATTEMPT_TIMEOUT_S,
     Attempt,
     GroupCaller,
     StartedAttempt,
@@ -38,7 +38,7 @@ from shardkv.client.group_caller import (
 from shardkv.client.router import GroupFinder
 from shardkv.errors import KvError, Maybe, NoKey, NotANumber, Refused, SeveralShards, Unavailable, VersionMismatch
 from shardkv.raftlog.codec import CodecError
-from shardkv.wire.codes import WOULD_HAVE, Code
+from shardkv.wire.codes import VALUE_TOO_LONG_PHRASE, Code
 from shardkv.wire.limits import COMMAND_BYTES_MAX, MAX_STEPS, MAX_VALUE_BYTES, new_client_id
 from shardkv.wire.protocol import KeyCommand, Method, Transact, encode_command
 from shardkv.wire.replies import (
@@ -56,10 +56,10 @@ T = TypeVar("T")
 
 # --- sessions --------------------------------------------------------------------------------------------------------
 
-WINDOW = 64
+MAX_OPEN_WRITES_PER_SHARD = 64
 """The most operations of one client on one shard at the same time. The servers accept more."""
 
-RECENT_S = 10.0
+TICK_VALID_FOR_S = 10.0
 """How long a tick counts as recent. It is too old only after 4,096 other clients have written to the shard."""
 
 
@@ -84,7 +84,7 @@ class ShardSession:
     as_of: int = 0
     open: dict[object, int] = field(default_factory=dict)
     recent_until: float = -inf
-    """The time until which the known tick counts as recent. See `RECENT_S`."""
+    """The time until which the known tick counts as recent. See `TICK_VALID_FOR_S`."""
     values: tuple[int, bytes] | None = None
     """The sequence number and a key of the last write whose cached reply contains a value; None once that reply is
     acknowledged."""
@@ -143,7 +143,7 @@ class ShardSession:
                 # A server that does not know this call refuses it. Then the reply to the write carries the tick.
                 with suppress(CodecError):
                     self.record_tick(number_of(reply) if reply.code is Code.OK else None)
-                self.recent_until = trio.current_time() + RECENT_S
+                self.recent_until = trio.current_time() + TICK_VALID_FOR_S
 
     def admit_waiters(self) -> None:
         """Give the free places to writes that wait."""
@@ -187,7 +187,7 @@ class ShardSession:
         return [seq for write, seq in self.open.copy().items() if getattr(write, "may_stall", False) is may_stall]
 
     def _has_room(self, numbers: Collection[int], entered: int = 0) -> bool:
-        return (self.next_seq - min(numbers) if numbers else 0) + entered < WINDOW
+        return (self.next_seq - min(numbers) if numbers else 0) + entered < MAX_OPEN_WRITES_PER_SHARD
 
 
 class ClientSession:
@@ -230,7 +230,7 @@ class ClientSession:
 
 # --- one write -------------------------------------------------------------------------------------------------------
 
-NO_SESSION = SessionHeader(0, 0, 0, 0)
+NO_SESSION_HEADER = SessionHeader(0, 0, 0, 0)
 """The header of a write without a session, like those of the labs' clerk."""
 
 
@@ -273,7 +273,7 @@ def failure_of(reply: Reply, *, uncertain: bool = False) -> KvError:
             return NotANumber(reason_of(reply))
         case Code.SEVERAL_SHARDS:
             return SeveralShards(reason_of(reply))
-        case Code.TOO_LARGE if WOULD_HAVE in reply.why:  # that text lacks the limit
+        case Code.TOO_LARGE if VALUE_TOO_LONG_PHRASE in reply.why:  # that text lacks the limit
             return Refused(f"{reply.why}; at most {MAX_VALUE_BYTES}")
         case _:
             return Refused(reply.why)
@@ -309,8 +309,8 @@ class Write:
         self.command = command
         self.data = data
         self.session = session
-        self.header = NO_SESSION
-        self.attempt_s = ATTEMPT_S
+        self.header = NO_SESSION_HEADER
+        self.attempt_s = ATTEMPT_TIMEOUT_S
         self.may_stall = False
         """Whether the write is still run by its caller, in a thread that may be paused or an event loop that may be
         blocked."""
@@ -365,7 +365,7 @@ class Write:
         value."""
         if self.session is not None and reply.tick is not None:
             self.session.record_tick(reply.tick)
-            self.session.recent_until = now + RECENT_S
+            self.session.recent_until = now + TICK_VALID_FOR_S
             if reply.code is Code.OK and (self.session.values or type(self.command) is Transact):
                 self._track_retained_reply(self.session, reply)
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import trio
 
-THROTTLED_BYTES = 16 << 10
+MIN_THROTTLED_PAGE_BYTES = 16 << 10
 """Only a page of at least this size causes a pause. A smaller one takes too little time from clients."""
 PAUSE_MAX_S = 2.0
 """No pause is longer than this. A page that took longer has waited for something else, such as an election."""
@@ -22,12 +22,14 @@ class Throttle:
         self._until = float("-inf")
 
     def after(self, size_bytes: int, began: float) -> None:
-        """Begin a pause after a busy peer has handled a page of `size_bytes`, which was requested at the Trio time `began`.
+        """Begin a pause after a busy peer has handled a page of `size_bytes`, which was requested at the Trio time
+        `began`.
 
-        The pause is as long as the page took, but at most `PAUSE_MAX_S`; a page below `THROTTLED_BYTES` causes none. The time
-        on the network counts too, because the peer's clients share that link."""
+        The pause is as long as the page took, but at most `PAUSE_MAX_S`; a page below `MIN_THROTTLED_PAGE_BYTES` causes
+        none. The time on the network counts too, because the peer's clients share that link.
+        """
         now = trio.current_time()
-        if size_bytes >= THROTTLED_BYTES:
+        if size_bytes >= MIN_THROTTLED_PAGE_BYTES:
             self._until = max(self._until, now + min(now - began, PAUSE_MAX_S))
 
     def end(self) -> float:

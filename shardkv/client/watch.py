@@ -24,17 +24,17 @@ from typing import Any, Protocol, Self
 
 import trio
 
-from shardkv.client.group_caller import GroupCaller, repeats_calls, undecodable_reply_error
+from shardkv.client.group_caller import GroupCaller, task_retries_forever, undecodable_reply_error
 from shardkv.client.scan import PageReader, Scan
 from shardkv.client.session import failure_of, read_result
 from shardkv.errors import Maybe, Unavailable
 from shardkv.raftlog.codec import CodecError
 from shardkv.store.records import prefix_stop
 from shardkv.wire.codes import Code
-from shardkv.wire.limits import MAX_KEY_BYTES, MAX_PAGE_ROWS, WATCH_S
+from shardkv.wire.limits import MAX_KEY_BYTES, MAX_PAGE_ROWS, WATCH_LONG_POLL_S
 from shardkv.wire.protocol import Method
 from shardkv.wire.replies import (
-    OK_FIELDS,
+    OK_FIELD_COUNT_BY_METHOD,
     Change,
     Changes,
     Reply,
@@ -46,23 +46,23 @@ from shardkv.wire.replies import (
 )
 from shardkv.wire.shard_copy import is_continuous
 
-ASK_AGAIN_S = WATCH_S + 5.0
+LONG_POLL_TIMEOUT_S = WATCH_LONG_POLL_S + 5.0
 """How long a long poll waits for its reply. After that, the request or its reply must have been lost."""
-LOOK_S = 0.5
+LEADER_PROBE_INTERVAL_S = 0.5
 """How often a client asks a group who leads, while requests wait there. An election takes about as long."""
-SILENT_S = 2.0
+LEADER_PROBE_TIMEOUT_S = 2.0
 """A group that has not said who leads after this time is silent."""
-STEP_S = 10.0
+REQUEST_DEADLINE_S = 10.0
 """The deadline of each of a watch's other requests. The request is retried if the caller is still waiting."""
-REST_S = 0.2
+RETRY_PAUSE_S = 0.2
 """The pause that keeps a watch from busy-looping, for example before it rereads a shard's keys twice in a row."""
 
-_NOWHERE = (1 << 64) - 1
+_UNRESUMABLE_POSITION = (1 << 64) - 1
 """The position of a caller that has received only a part of the current state. No peer can resume from it, so it causes
 a reset."""
 
 
-_RESET = Change(b"", None, 0, reset=True)
+_RESET_CHANGE = Change(b"", None, 0, reset=True)
 
 
 @dataclass(slots=True)
@@ -112,7 +112,7 @@ class _WatchedShard:
 class ChangeReader(PageReader, Protocol):
     """The part of a `Client` that a watch uses."""
 
-    _lookouts: LeaderMonitors
+    _leader_monitors: LeaderMonitors
 
     def here(self) -> ChangeReader:
         """See `Client.here`."""
@@ -140,7 +140,7 @@ class Watch:
         self._ready: deque[_QueuedChange] = deque()
         """The changes for the caller. It may be in another thread than the client's loop, and may be paused anywhere. So
         there is no lock: only the caller sets `_taken`, and only the loop `_last`."""
-        self._taken = self._last = _QueuedChange(_RESET, self._after)
+        self._taken = self._last = _QueuedChange(_RESET_CHANGE, self._after)
         self._shards: dict[int, _WatchedShard] = {}
         """Empty until the requests begin. After a reset there are new ones, and answers for the old ones are dropped."""
         self._scan: Scan | None = None
@@ -249,7 +249,7 @@ class Watch:
             }
             only = numbers[0] if self._exact else None  # it must not wait for other groups
             self._scan = Scan(client, self._prefix, self._stop, None, None, shard=only)
-        elif set(self._after) == set(numbers) and _NOWHERE not in self._after.values():
+        elif set(self._after) == set(numbers) and _UNRESUMABLE_POSITION not in self._after.values():
             self._shards = {
                 n: _WatchedShard(n, self._after[n], is_whole=False, learning=_PageCursor(self._prefix)) for n in numbers
             }
@@ -258,14 +258,14 @@ class Watch:
 
     def _reset(self, numbers: Sequence[int]) -> None:
         self._shards, self._after = {}, {}
-        self._last = _QueuedChange(_RESET, dict.fromkeys(numbers, _NOWHERE))
+        self._last = _QueuedChange(_RESET_CHANGE, dict.fromkeys(numbers, _UNRESUMABLE_POSITION))
         self._ready.clear()
         self._ready.append(self._last)
 
     async def _fetch_position(self, number: int, deadline_s: float | None) -> int:
         """Ask for the current position of a shard."""
         args = [number, self._prefix, self._exact, None]
-        reply = await self._client._read(Method.WATCH, args, number, deadline_s, ask_again_s=LOOK_S)
+        reply = await self._client._read(Method.WATCH, args, number, deadline_s, ask_again_s=LEADER_PROBE_INTERVAL_S)
         return read_result(reply, changes_of).position
 
     async def _read_state(self, scan: Scan) -> None:
@@ -281,7 +281,7 @@ class Watch:
             return
         self._shards[self._client._router.shard_of(row.key)].versions[row.key] = row.version
         if changes:
-            self._queue_changes(changes, dict.fromkeys(self._shards, _NOWHERE))
+            self._queue_changes(changes, dict.fromkeys(self._shards, _UNRESUMABLE_POSITION))
 
     # --- the requests of a shard -------------------------------------------------------------------------------------
 
@@ -292,13 +292,13 @@ class Watch:
             self._client._router.rpc.start_soon(partial(self._run_step, step, shard))
 
     async def _run_step(self, step: Callable[[_WatchedShard], Awaitable[None]], shard: _WatchedShard) -> None:
-        repeats_calls.set(True)
+        task_retries_forever.set(True)
         try:
             try:
                 await self._until_closed(partial(step, shard))
-            except Unavailable as error:  # after `STEP_S`, or at once for a full disk
+            except Unavailable as error:  # after `REQUEST_DEADLINE_S`, or at once for a full disk
                 self._client._router.waits.warn(str(error), error._refusal)
-                await trio.sleep(REST_S)
+                await trio.sleep(RETRY_PAUSE_S)
         except trio.Cancelled:  # the client starts no more steps, so nothing else would wake the caller
             self._failure = RuntimeError("this client is closed")
             raise
@@ -326,7 +326,7 @@ class Watch:
         if isinstance(answer, Changes):
             self._accept_changes(shard, answer)
             if not (shard.may_wait or answer.changes):  # CHANGES is answered at once, so this would be a busy loop
-                await trio.sleep(REST_S)
+                await trio.sleep(RETRY_PAUSE_S)
         elif answer.code is not Code.BEHIND:
             # Only BEHIND can be handled here: the peer cannot continue at our position, and reports its current one.
             raise failure_of(answer)
@@ -335,7 +335,7 @@ class Watch:
             # caller's versions are known, so read the keys and compare them.
             shard.comparing = _PageCursor(self._prefix, present, set(shard.versions))
             # Otherwise a shard that changes faster than it is read would be read without a pause.
-            await trio.sleep(REST_S if shard.was_read else 0)
+            await trio.sleep(RETRY_PAUSE_S if shard.was_read else 0)
         else:  # the caller's versions are unknown, or the shard has lost writes
             self._reset(list(self._shards))
 
@@ -343,11 +343,11 @@ class Watch:
         """Find the group as every call does, and ask for the changes so far. None if the peer is too old for that."""
         has_learned = shard.learning is None
         args = [shard.number, self._prefix, self._exact, shard.position]
-        reply = await self._client._read(Method.CHANGES, args, shard.number, STEP_S)
+        reply = await self._client._read(Method.CHANGES, args, shard.number, REQUEST_DEADLINE_S)
         # An old peer lacks CHANGES, and denies unknown methods to all but admins. A WATCH finds the group instead, and
         # raises if the error has another cause.
         if reply.code in (Code.BAD_REQUEST, Code.DENIED):
-            await self._fetch_position(shard.number, STEP_S)
+            await self._fetch_position(shard.number, REQUEST_DEADLINE_S)
             shard.is_found = shard.may_wait = True
             return None
         answer = _decode_changes(reply)
@@ -363,10 +363,10 @@ class Watch:
         args = [shard.number, self._prefix, self._exact, shard.position]
         group = self._client._router.group(shard.number, ahead=False)
         if group is not None:
-            with self._client._lookouts.waiting_at(group) as shard.waiting:
-                attempt = await group.attempt(Method.WATCH, args, ASK_AGAIN_S, late_s=LOOK_S)
+            with self._client._leader_monitors.waiting_at(group) as shard.waiting:
+                attempt = await group.attempt(Method.WATCH, args, LONG_POLL_TIMEOUT_S, late_s=LEADER_PROBE_INTERVAL_S)
                 if attempt.reply is not None and code_in(attempt.reply) is not Code.WRONG_GROUP:
-                    return _decode_changes(decode_reply(attempt.reply, OK_FIELDS[Method.WATCH]))
+                    return _decode_changes(decode_reply(attempt.reply, OK_FIELD_COUNT_BY_METHOD[Method.WATCH]))
         shard.is_found = shard.may_wait = False
         return None
 
@@ -385,7 +385,7 @@ class Watch:
 
     async def _page(self, shard: _WatchedShard, pages: _PageCursor) -> tuple[list[Row], bool]:
         """Read the next page at the cursor `pages`, and advance it. Return the rows, and whether they are the last."""
-        rows, after = await self._client._page(shard.number, pages.start, self._stop, MAX_PAGE_ROWS, STEP_S)
+        rows, after = await self._client._page(shard.number, pages.start, self._stop, MAX_PAGE_ROWS, REQUEST_DEADLINE_S)
         pages.start = after or pages.start
         return rows, after is None
 
@@ -428,7 +428,7 @@ def _parse_positions(after: str) -> dict[int, int]:
         raise TypeError(f"the position of a watch is a str, not {after!r:.60}")
     with suppress(ValueError):
         found = {int(shard): int(number) for shard, number in (item.split(":") for item in after.split(",") if after)}
-        if all(0 <= number <= _NOWHERE for number in found.values()):
+        if all(0 <= number <= _UNRESUMABLE_POSITION for number in found.values()):
             return found
     raise ValueError(f"not the position of a watch: {after!r:.60}")
 
@@ -465,19 +465,21 @@ class LeaderMonitors:
     async def _monitor_leader(self, group: GroupCaller) -> None:
         waiting = self._waiting[group]
         try:
-            await trio.sleep(LOOK_S)
+            await trio.sleep(LEADER_PROBE_INTERVAL_S)
             while waiting:
                 if all(trio.current_time() < quiet_until for _, quiet_until in waiting.values()):
-                    await trio.sleep(LOOK_S)
+                    await trio.sleep(LEADER_PROBE_INTERVAL_S)
                     continue
                 try:
-                    await group.call(Method.TTL, [b""], deadline_s=SILENT_S)  # only a leader replies, with a few bytes
+                    await group.call(
+                        Method.TTL, [b""], deadline_s=LEADER_PROBE_TIMEOUT_S
+                    )  # only a leader replies, with a few bytes
                     leader = group.likely_leader
                 except Exception:  # noqa: BLE001  # tidy: the next request of each watch meets it, too
                     leader = None
                 for scope, (peer, _) in list(waiting.items()):
                     if peer != leader:
                         scope.cancel()
-                await trio.sleep(LOOK_S)
+                await trio.sleep(LEADER_PROBE_INTERVAL_S)
         finally:
             del self._waiting[group]

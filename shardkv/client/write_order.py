@@ -23,7 +23,7 @@ from shardkv.errors import Unavailable
 
 T = TypeVar("T")
 
-BULK_WAIT = 0.5
+BULK_WAIT_DEADLINE_FRACTION = 0.5
 """The fraction of its deadline for which a write waits for an earlier `put_many`.
 
 The rest is for the write itself, which queues behind the rows that are in flight.
@@ -84,7 +84,7 @@ class _OrderedWrite:
 
     async def _wait(self, deadline: float) -> None:
         await trio.lowlevel.checkpoint()  # the tasks of one turn begin in any order
-        with trio.move_on_after(max(0.0, deadline - trio.current_time()) * BULK_WAIT):
+        with trio.move_on_after(max(0.0, deadline - trio.current_time()) * BULK_WAIT_DEADLINE_FRACTION):
             for write in self._earlier:
                 if write._has_begun:
                     await write._ended.wait()

@@ -1,17 +1,19 @@
 """Which modules can be compiled, and whether they were compiled from the source that is here now.
 
-shardkv is Python. With a C compiler, `make fast` also makes machine code of the modules in `MODULES`, with mypyc. Every
-request goes through them. Python then loads the machine code instead of the source, and everything works as before.
+shardkv is Python. With a C compiler, `make fast` also makes machine code of the modules in `COMPILED_MODULES`, with
+mypyc. Every request goes through them. Python then loads the machine code instead of the source, and everything works
+as before.
 
-Python imports this package when it loads a compiled module, because their machine code is in a library in this folder. So
-the source is checked before any of it is used, and without compiled modules nothing is checked.
+Python imports this package when it loads a compiled module, because their machine code is in a library in this folder.
+So the source is checked before any of it is used, and without compiled modules nothing is checked.
 
-**The rules** for a module in `MODULES`:
+**The rules** for a module in `COMPILED_MODULES`:
 
 * What comes from outside is `Any` until it was checked. Compiled code also checks annotations, and a wrong one raises
   `TypeError` instead of our own error.
 * mypyc makes a list of a generator expression. Write a function with `yield` if the items must come one by one.
-* Classes that others extend have the mark `mypyc_attr` (see `shardkv.raftlog.machine`). Nobody can replace their methods.
+* Classes that others extend have the mark `mypyc_attr` (see `shardkv.raftlog.machine`). Nobody can replace their
+  methods.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ from pathlib import Path
 
 from shardkv.version import VERSION
 
-MODULES = (
+COMPILED_MODULES = (
     "store/overlay.py",
     "store/records.py",
     "raftlog/backlog.py",
@@ -45,16 +47,16 @@ MODULES = (
 )
 """The modules, as paths in the package `shardkv`."""
 
-PACKAGE = Path(__file__).resolve().parents[1]
+PACKAGE_DIR = Path(__file__).resolve().parents[1]
 
 
 def sources() -> list[Path]:
-    """Return the source files that the digest covers. They include the neighbors of `MODULES`, whose types are compiled
-    in too."""
+    """Return the source files that the digest covers. They include the neighbors of `COMPILED_MODULES`, whose types are
+    compiled in too."""
     return sorted(
         path
         for folder in ("", "wire", "machine", "peer", "store", "raftlog", "raftlog/net")
-        for path in (PACKAGE / folder).glob("*.py")
+        for path in (PACKAGE_DIR / folder).glob("*.py")
     )
 
 

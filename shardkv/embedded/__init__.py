@@ -43,12 +43,12 @@ from functools import partial
 from pathlib import Path
 from random import SystemRandom
 
-from shardkv.client.api import DEADLINE_S, Client, make_group_client
+from shardkv.client.api import DEFAULT_DEADLINE_S, Client, make_group_client
 from shardkv.client.connecting import only_async_with, open_client
 from shardkv.client.sync import SyncClient
 from shardkv.embedded.connection import Connection
-from shardkv.embedded.folder import STAMP as STAMP
-from shardkv.embedded.folder import STATE as STATE
+from shardkv.embedded.folder import EMBEDDED_STORE_STAMP as EMBEDDED_STORE_STAMP
+from shardkv.embedded.folder import STATE_DIR_NAME as STATE_DIR_NAME
 from shardkv.embedded.folder import check_store_path
 from shardkv.embedded.folder import is_store as is_store
 from shardkv.embedded.folder import open_folder as open_folder
@@ -64,7 +64,7 @@ def _checked_path(folder: str | os.PathLike[str], shared: bool) -> Path:
         path = user_path(folder).absolute()
     except ValueError as problem:
         raise Refused(str(problem)) from problem
-    if shared and (why := why_not_shareable(path / STATE)):
+    if shared and (why := why_not_shareable(path / STATE_DIR_NAME)):
         raise Refused(f"{path} cannot be opened with shared=True: {why}")
     return path
 
@@ -80,7 +80,7 @@ def _unopened(folder: Path, shared: bool, deadline_s: float | None) -> tuple[Con
 @only_async_with
 @asynccontextmanager
 async def open(
-    folder: str | os.PathLike[str], *, deadline_s: float | None = DEADLINE_S, shared: bool = False
+    folder: str | os.PathLike[str], *, deadline_s: float | None = DEFAULT_DEADLINE_S, shared: bool = False
 ) -> AsyncIterator[Client]:
     """Open an embedded store, on Trio or asyncio: `async with shardkv.open("notes") as kv`. If the folder does not
     exist, it is created.
@@ -97,7 +97,7 @@ async def open(
 
 
 def open_sync(
-    folder: str | os.PathLike[str], *, deadline_s: float | None = DEADLINE_S, shared: bool = False
+    folder: str | os.PathLike[str], *, deadline_s: float | None = DEFAULT_DEADLINE_S, shared: bool = False
 ) -> SyncClient:
     """Open an embedded store, in a script or a thread: `with shardkv.open_sync("notes") as kv`. Without `with`, the
     client is closed by `close`, when it is dropped, or at the exit. See `open`.

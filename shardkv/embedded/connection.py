@@ -14,7 +14,7 @@ from typing import Any, Literal, Self
 
 import trio
 
-from shardkv.client.background import closing
+from shardkv.client.background import closing_clients
 from shardkv.client.lock import ActiveHolds
 from shardkv.client.loop import loop
 from shardkv.client.runtime import InProcessNetwork
@@ -25,14 +25,14 @@ from shardkv.errors import Maybe, Refused, Unavailable
 from shardkv.raftlog.net.base import DEFAULT_CALL_TIMEOUT_S, run_reporting_errors
 from shardkv.store.directory import InUse
 from shardkv.store.engine import StoreError
-from shardkv.store.multi_process import ASK_S
+from shardkv.store.multi_process import LOCK_WAIT_POLL_S
 from shardkv.wire.arguments import deadline_seconds
 from shardkv.wire.codes import Code, error
 from shardkv.wire.protocol import KeyCommand, Method
 from shardkv.wire.replies import Reply, Versioned, decode_reply
 
-_CLOSED = "this client is closed"
-_NO_SPACE = error(Code.NO_SPACE)
+_CLIENT_CLOSED_MESSAGE = "this client is closed"
+_NO_SPACE_REPLY = error(Code.NO_SPACE)
 
 
 class _Closed(Refused, RuntimeError):
@@ -64,8 +64,8 @@ class Connection(InProcessNetwork):
         real = Path(os.path.realpath(self._folder))
         # A client that was dropped or cancelled may still have the store in the other mode. One that is being closed
         # itself waits for no other, so two never wait for each other.
-        earlier = [other for other in closing().copy() if self._conflicts_with(other.network)]
-        while not (closing().isdisjoint(earlier) or self._is_closing()):
+        earlier = [other for other in closing_clients().copy() if self._conflicts_with(other.network)]
+        while not (closing_clients().isdisjoint(earlier) or self._is_closing()):
             await trio.sleep(0.001)
         self._server = FolderServer.join(real, self._shared)
         try:
@@ -93,13 +93,13 @@ class Connection(InProcessNetwork):
     def _is_closing(self) -> bool:
         """Return whether its client is being closed."""
         return loop.is_loop_thread() and (
-            loop.started().is_ending or any(one.network is self for one in closing().copy())
+            loop.started().is_ending or any(one.network is self for one in closing_clients().copy())
         )
 
     async def _wait_until_open(self, server: FolderServer) -> None:
         began = time.monotonic()
         while not server.opened.is_set():
-            with trio.move_on_after(ASK_S if self._shared else inf):
+            with trio.move_on_after(LOCK_WAIT_POLL_S if self._shared else inf):
                 await server.opened.wait()
                 break
             limit_s = deadline_seconds(self._deadline_s)
@@ -155,8 +155,8 @@ class Connection(InProcessNetwork):
             self._calls.discard(call)
             server.calls.discard(call)
         if call.body is None:
-            raise (Maybe if method == Method.WRITE else Refused)(server.over or _CLOSED)
-        if self._store.shortage and call.body == _NO_SPACE:
+            raise (Maybe if method == Method.WRITE else Refused)(server.over or _CLIENT_CLOSED_MESSAGE)
+        if self._store.shortage and call.body == _NO_SPACE_REPLY:
             raise Unavailable(f"{self._folder} is {self._store.shortage}")
         return call.body
 
@@ -166,7 +166,7 @@ class Connection(InProcessNetwork):
         if self._shared and not self._is_closed:
             self._server.end_if_gone()
         if self._is_closed or self._server.over:
-            raise Refused(self._server.over or _CLOSED)
+            raise Refused(self._server.over or _CLIENT_CLOSED_MESSAGE)
 
     def start_soon(self, work: Callable[[], Awaitable[None]]) -> None:
         """See `RpcClient.start_soon`."""
@@ -181,7 +181,7 @@ class Connection(InProcessNetwork):
             if self._on_trio:
                 return False
             loop.exit_daemon_thread()
-            raise _Closed(_CLOSED)
+            raise _Closed(_CLIENT_CLOSED_MESSAGE)
         return self._store.read_direct(key)
 
     def write(self, command: KeyCommand, deadline_s: float | None) -> Reply | None:
@@ -206,7 +206,7 @@ class Connection(InProcessNetwork):
         assert isinstance(self._store, SharedKvServer)
         # The engine has failed or is closed (`_over`), this process was forked, or the files were deleted: a request raises
         # the right error. To check only the data file is cheaper, and enough to lose no write.
-        if self._store._engine._over or self._process != os.getpid() or self._server.is_gone(only_data=True):
+        if self._store._engine._fence_reason or self._process != os.getpid() or self._server.is_gone(only_data=True):
             return None
         handoff = Handoff(command)
         try:
@@ -225,7 +225,9 @@ class Connection(InProcessNetwork):
         # client, a daemon thread ends here, without a traceback.
         loop.exit_daemon_thread()
         if self._is_closed or self._server.over:
-            raise Maybe(self._server.over or _CLOSED)  # also if it was withdrawn: the same error as in `call`
+            raise Maybe(
+                self._server.over or _CLIENT_CLOSED_MESSAGE
+            )  # also if it was withdrawn: the same error as in `call`
         # `waited_s` is 0 unless the writer is waiting for the write lock, which another process may hold.
         why = format_lock_holder(self._server.folder) if self._store.waited_s() else "the disk is slow"
         kind = Unavailable if is_withdrawn else Maybe  # the writer may still commit a write that it has claimed
@@ -235,8 +237,8 @@ class Connection(InProcessNetwork):
         """Wait for a handoff's outcome. Return None at the deadline, or when the client or its server has ended."""
         while True:
             try:
-                # Nothing wakes this thread when the client or its server ends, so it looks every `ASK_S`.
-                return handoff.outcome.get(timeout=max(0, min(deadline - time.monotonic(), ASK_S)))
+                # Nothing wakes this thread when the client or its server ends, so it looks every `LOCK_WAIT_POLL_S`.
+                return handoff.outcome.get(timeout=max(0, min(deadline - time.monotonic(), LOCK_WAIT_POLL_S)))
             except Empty:
                 if time.monotonic() >= deadline or self._is_closed or self._server.over:
                     return None

@@ -13,17 +13,24 @@ from contextlib import ExitStack
 from pathlib import Path
 from weakref import WeakValueDictionary
 
-from shardkv.embedded.folder import STAMP, STATE, TABLES, as_client_errors, create_if_missing, open_for_keys
+from shardkv.embedded.folder import (
+    EMBEDDED_STORE_STAMP,
+    EMBEDDED_STORE_TABLES,
+    STATE_DIR_NAME,
+    as_client_errors,
+    create_if_missing,
+    open_for_keys,
+)
 from shardkv.embedded.forks import no_fork
 from shardkv.embedded.kvsrv_direct import DatabaseState
 from shardkv.embedded.kvsrv_shared import SharedDatabaseState
 from shardkv.errors import Unavailable
 from shardkv.store.directory import identity_at
-from shardkv.store.multi_process import ASK_S, MultiProcessEngine, write_lock
+from shardkv.store.multi_process import LOCK_WAIT_POLL_S, MultiProcessEngine, write_lock
 from shardkv.store.process_local import ProcessLocal
 
-_Identity = tuple[int, int]
-_TICK_NS = 1_100_000_000
+_FileIdentity = tuple[int, int]
+_CTIME_GRANULARITY_NS = 1_100_000_000
 """Two changes of a directory within this time may get the same timestamp."""
 
 
@@ -36,7 +43,7 @@ class _Registry:
         self.lock = threading.Lock()
         """The lock that guards the other fields and `Database.users`. Nobody waits for a disk while holding it."""
         self.databases: list[Database] = []
-        self.opening: WeakValueDictionary[_Identity | None, threading.Lock] = WeakValueDictionary()
+        self.opening: WeakValueDictionary[_FileIdentity | None, threading.Lock] = WeakValueDictionary()
         """A lock for each store that is being opened, so that only one thread opens it at a time."""
 
 
@@ -73,7 +80,7 @@ class Database:
         directory = os.stat(self.files.places[0])  # noqa: PTH116
         seen = directory.st_dev, directory.st_ino, directory.st_ctime_ns
         if seen != self._seen:
-            is_old = time.time_ns() - directory.st_ctime_ns > _TICK_NS
+            is_old = time.time_ns() - directory.st_ctime_ns > _CTIME_GRANULARITY_NS
             if identity_at(self.files.places[1]) != self.files.identities[1]:
                 return True
             self._seen = seen if is_old else None
@@ -81,7 +88,7 @@ class Database:
 
     def is_usable(self) -> bool:
         """Return False after a failed commit, and if the database `is_gone`."""
-        return not self.common.engine._over and not self.is_gone()
+        return not self.common.engine._fence_reason and not self.is_gone()
 
     def release(self) -> None:
         """Give the database back. The last user closes it."""
@@ -111,10 +118,10 @@ def acquire(folder: Path, shared: bool, now: Callable[[], float], keep_waiting: 
     with as_client_errors(), ExitStack() as turn:
         with no_fork():
             create_if_missing(folder)
-        identity = identity_at(folder / STATE)
+        identity = identity_at(folder / STATE_DIR_NAME)
         with _registry().lock:
             opening = _registry().opening.setdefault(identity, threading.Lock())
-        while not opening.acquire(timeout=ASK_S):  # another thread is opening this store
+        while not opening.acquire(timeout=LOCK_WAIT_POLL_S):  # another thread is opening this store
             if not keep_waiting():
                 raise Unavailable(f"{folder} is still being opened")
         turn.callback(opening.release)
@@ -124,13 +131,13 @@ def acquire(folder: Path, shared: bool, now: Callable[[], float], keep_waiting: 
                 if known.is_usable() and _add_user(known, shared):
                     return known
                 known.close()  # failed, replaced or without users: a process cannot have one path open twice
-        database = _open_present_files(folder, shared, now, keep_waiting)
+        database = _open_current_files(folder, shared, now, keep_waiting)
         with _registry().lock:
             _registry().databases.append(database)
         return database
 
 
-def _open_present_files(
+def _open_current_files(
     folder: Path, shared: bool, now: Callable[[], float], keep_waiting: Callable[[], bool]
 ) -> Database:
     """Open a store. Repeat that if a file was replaced meanwhile: LMDB may have opened either one."""
@@ -161,11 +168,16 @@ def _open(folder: Path, shared: bool, now: Callable[[], float], keep_waiting: Ca
     with ExitStack() as locked, ExitStack() as undo:
         if shared:
             # Processes join one at a time, because the first one checks and repairs the file, and starts the clock.
-            locked.enter_context(write_lock(folder / STATE, keep_waiting))
+            locked.enter_context(write_lock(folder / STATE_DIR_NAME, keep_waiting))
         # A child would keep the file locks of a half-open database, and shut out other processes.
         locked.enter_context(no_fork())
         if shared:
-            joined = MultiProcessEngine.join(folder / STATE, TABLES, STAMP, lambda: open_for_keys(folder).close())
+            joined = MultiProcessEngine.join(
+                folder / STATE_DIR_NAME,
+                EMBEDDED_STORE_TABLES,
+                EMBEDDED_STORE_STAMP,
+                lambda: open_for_keys(folder).close(),
+            )
             undo.callback(joined.close)
             common = SharedDatabaseState(joined, _wall_ms)
         else:

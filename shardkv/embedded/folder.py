@@ -18,18 +18,18 @@ from shardkv.store.engine import CannotOpen, FormatMismatch, StoreError
 from shardkv.store.lmdb_engine import TEMPORARY_SUFFIX, LmdbEngine
 from shardkv.store.stamp import Stamp, read_stamp
 
-STATE = "state"
-STAMP = Stamp("state", cluster=bytes(16), gid=0, peer=0, incarnation=0)
+STATE_DIR_NAME = "state"
+EMBEDDED_STORE_STAMP = Stamp("state", cluster=bytes(16), gid=0, peer=0, incarnation=0)
 """The identity stamp in the database of every embedded store. It names no cluster."""
-TABLES = kvsrv_tables(KvMachine())
-LEVEL = 2
+EMBEDDED_STORE_TABLES = kvsrv_tables(KvMachine())
+EMBEDDED_FEATURE_LEVEL = 2
 """The feature level of an embedded store. Level 3 changes only the Raft log, which such a store lacks. So older builds
 can still open it."""
 
 
 def is_store(folder: Path) -> bool:
     """Return whether the folder looks like one that `open` has made."""
-    return (folder / STATE).is_dir() and not (folder / "log").exists()
+    return (folder / STATE_DIR_NAME).is_dir() and not (folder / "log").exists()
 
 
 def check_store_path(folder: Path) -> None:
@@ -48,12 +48,14 @@ def check_store_path(folder: Path) -> None:
         raise
     if MANIFEST_FILE in names:
         raise Refused(f"{folder} belongs to a cluster: use shardkv.connect")
-    if {"log", STATE} <= names:  # an embedded store has no Raft log
+    if {"log", STATE_DIR_NAME} <= names:  # an embedded store has no Raft log
         raise Refused(
             f"{folder} belongs to a cluster, as one peer: give the cluster's directory to --dir or shardkv.connect"
         )
-    others = names - {STATE + TEMPORARY_SUFFIX}  # that is a store whose creation is under way, or was interrupted
-    if others and STATE not in names:  # only a new store needs an empty folder
+    others = names - {
+        STATE_DIR_NAME + TEMPORARY_SUFFIX
+    }  # that is a store whose creation is under way, or was interrupted
+    if others and STATE_DIR_NAME not in names:  # only a new store needs an empty folder
         raise Refused(f"{folder} has other files, such as {min(others)!r:.60}: give a new folder")
 
 
@@ -75,33 +77,35 @@ def open_folder(folder: Path) -> LmdbEngine:
     something else, and `Unavailable` if the store is in use or damaged, or cannot be written."""
     with as_client_errors():
         create_if_missing(folder)
-        return open_shrunk(folder / STATE, TABLES, STAMP)
+        return open_shrunk(folder / STATE_DIR_NAME, EMBEDDED_STORE_TABLES, EMBEDDED_STORE_STAMP)
 
 
 def create_if_missing(folder: Path) -> None:
     """Create the store's database unless it exists. Raises `Refused`, `StoreError` or `OSError`."""
     check_store_path(folder)
-    state = folder / STATE
+    state = folder / STATE_DIR_NAME
     try:
         if not state.exists():
-            LmdbEngine.create(state, TABLES, STAMP, partial(mark_level, level=LEVEL))
+            LmdbEngine.create(
+                state, EMBEDDED_STORE_TABLES, EMBEDDED_STORE_STAMP, partial(mark_level, level=EMBEDDED_FEATURE_LEVEL)
+            )
     except CannotOpen:
         if not state.exists():  # otherwise another process was faster
             raise
 
 
 def open_for_keys(folder: Path) -> LmdbEngine:
-    """Open an embedded store to read and write its keys, and raise it to `LEVEL` if it is older. It has no peers to
-    wait for."""
+    """Open an embedded store to read and write its keys, and raise it to `EMBEDDED_FEATURE_LEVEL` if it is older. It
+    has no peers to wait for."""
     engine = open_folder(folder)
     try:
         with engine.read() as view:
             KvMachine().alarm(view)  # a server cannot start if these records are damaged
             time_at_start(KvMachine(), view, 0)
-            stamp = read_stamp(view, str(folder / STATE))
-        if stamp.version < format_of(LEVEL):
+            stamp = read_stamp(view, str(folder / STATE_DIR_NAME))
+        if stamp.version < format_of(EMBEDDED_FEATURE_LEVEL):
             with engine.write() as txn:
-                mark_level(txn, LEVEL)
+                mark_level(txn, EMBEDDED_FEATURE_LEVEL)
     except StoreError as problem:
         engine.close()
         raise Unavailable(str(problem)) from problem

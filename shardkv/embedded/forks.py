@@ -17,38 +17,38 @@ from threading import get_ident
 
 from shardkv.store.process_local import ProcessLocal
 
-_PAUSE_S = 0.001
-_PAUSES = 5000
+_POLL_INTERVAL_S = 0.001
+_MAX_POLLS = 5000
 """The most times that either side sleeps while it waits for the other. The disk may hang, or a signal handler may have
 paused the thread that forks."""
 
-_busy = ProcessLocal(set[int])
-_forking = ProcessLocal(set[int])
+_threads_blocking_fork = ProcessLocal(set[int])
+_forking_threads = ProcessLocal(set[int])
 
 
 @contextmanager
 def no_fork() -> Iterator[None]:
     """Make other threads wait for the end of this block before they fork. Do not nest it."""
     thread = get_ident()
-    _busy().add(thread)
+    _threads_blocking_fork().add(thread)
     try:
-        for _ in range(_PAUSES):
-            if not _forking():
+        for _ in range(_MAX_POLLS):
+            if not _forking_threads():
                 break
-            _busy().discard(thread)
-            time.sleep(_PAUSE_S)
-            _busy().add(thread)
+            _threads_blocking_fork().discard(thread)
+            time.sleep(_POLL_INTERVAL_S)
+            _threads_blocking_fork().add(thread)
         yield
     finally:
-        _busy().discard(thread)
+        _threads_blocking_fork().discard(thread)
 
 
 def _before_fork() -> None:
-    _forking().add(thread := get_ident())
-    for _ in range(_PAUSES):
-        if _busy() <= {thread}:
+    _forking_threads().add(thread := get_ident())
+    for _ in range(_MAX_POLLS):
+        if _threads_blocking_fork() <= {thread}:
             break
-        time.sleep(_PAUSE_S)
+        time.sleep(_POLL_INTERVAL_S)
 
 
-os.register_at_fork(before=_before_fork, after_in_parent=lambda: _forking().discard(get_ident()))
+os.register_at_fork(before=_before_fork, after_in_parent=lambda: _forking_threads().discard(get_ident()))

@@ -11,7 +11,7 @@ from queue import SimpleQueue
 from typing import Any, cast
 
 from shardkv.embedded.kvsrv_direct import EmbeddedWriter
-from shardkv.peer.kvsrv import BATCH_MAX
+from shardkv.peer.kvsrv import MAX_OPERATIONS_PER_COMMIT
 from shardkv.store.writer import _Job
 from shardkv.wire.protocol import KeyCommand
 
@@ -51,7 +51,7 @@ class HandoffWriter(EmbeddedWriter):
         inbox, batch = self.inbox, []
         while isinstance(item := inbox.get(), Handoff):
             batch.append(item)
-            if inbox.empty() or len(batch) == BATCH_MAX:
+            if inbox.empty() or len(batch) == MAX_OPERATIONS_PER_COMMIT:
                 self.commit_handoffs(batch)
                 batch = []
         if batch:

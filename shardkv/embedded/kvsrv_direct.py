@@ -14,36 +14,42 @@ from typing import Any, Literal
 
 from shardkv.client.loop import current_loop_scheduler
 from shardkv.machine import reasons, versioned
-from shardkv.machine.kv_machine import DUE, KvMachine
+from shardkv.machine.kv_machine import EXPIRY_DUE_REPLY, KvMachine
 from shardkv.machine.shards import State, scope_of
 from shardkv.machine.watches import RecentKeys, Watchers
-from shardkv.peer.kvsrv import WRITE, Item, KvServer
+from shardkv.peer.kvsrv import CLIENT_WRITE_FAILPOINTS, KvServer, QueuedOperation
 from shardkv.raftlog.codec import CodecError
-from shardkv.raftlog.group_clock import ALONE, ALONE_IF_AWAITED, WITH_A_COMMIT, GroupClock, StoreThreshold
+from shardkv.raftlog.group_clock import (
+    STORE_TIME_IN_OWN_COMMIT,
+    STORE_TIME_WHILE_ALARM_SET,
+    STORE_TIME_WITH_OTHER_COMMIT,
+    GroupClock,
+    StoreThreshold,
+)
 from shardkv.raftlog.machine import Alarm, AppliedAt, plain
 from shardkv.raftlog.storage import read_clock, write_clock
-from shardkv.store.caller_commits import IN_C, SharedEngine
+from shardkv.store.caller_commits import LMDB_IS_C_EXTENSION, SharedEngine
 from shardkv.store.engine import Engine, ReadTxn, StoreError, WriteTxn
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.reserve import Reserve, reserve_when_closed
 from shardkv.store.space import SpaceMonitor, format_shortage
-from shardkv.store.writer import CLOSE_S, ThreadWriter, _Job, _NoSpace
+from shardkv.store.writer import CLOSE_TIMEOUT_S, ThreadWriter, _Job, _NoSpace
 from shardkv.wire.codes import Code
 from shardkv.wire.limits import COMMAND_BYTES_MAX
 from shardkv.wire.protocol import Expire, KeyCommand, Method, Transact, decode_command, encode_command, level_of
 from shardkv.wire.replies import Versioned
 
-CLOSING_EXPIRES = 32
+EXPIRE_COMMANDS_ON_CLOSE = 32
 """How many extra EXPIREs a store with expired rows applies when it is closed. It may never be open long enough
 otherwise."""
-RESERVE_BYTES = 2 << 20
+DISK_RESERVE_BYTES = 2 << 20
 """The disk space that an embedded store allocates in advance. Its second half is for deletes. See
 `shardkv.store.reserve`."""
 
-_SMALL_BYTES = 64 << 10
-_EXPIRE = encode_command(Expire())
-_version_in = Struct(">Q").unpack_from
-_new = tuple.__new__  # `Versioned(...)` is a call of Python code
+_SMALL_COMMIT_BYTES = 64 << 10
+_EXPIRE_COMMAND = encode_command(Expire())
+_unpack_version = Struct(">Q").unpack_from
+_new_tuple = tuple.__new__  # `Versioned(...)` is a call of Python code
 
 _Changes = list[tuple[int, bytes]]
 
@@ -76,8 +82,8 @@ class DatabaseState:
     def __init__(self, engine: LmdbEngine, wall_ms: Callable[[], int], now: Callable[[], float]) -> None:
         """For the two clocks see `GroupClock`."""
         self.engine = engine
-        engine.closed_spare_bytes = partial(reserve_when_closed, RESERVE_BYTES)
-        self.turns = SharedEngine(engine, CLOSE_S)
+        engine.closed_spare_bytes = partial(reserve_when_closed, DISK_RESERVE_BYTES)
+        self.turns = SharedEngine(engine, CLOSE_TIMEOUT_S)
         self.writable: Engine = self.turns
         """The engine for any number of writer threads."""
         self.wall_ms, self.now = wall_ms, now
@@ -94,9 +100,9 @@ class DatabaseState:
 
     def missing_bytes(self, txn: WriteTxn, grows: bool) -> int:
         """Return how many bytes of the disk must be freed before `txn` may commit. The first call allocates the reserve."""
-        reserve = self._reserve = self._reserve or Reserve(self.engine, RESERVE_BYTES, may_be_small=True)
+        reserve = self._reserve = self._reserve or Reserve(self.engine, DISK_RESERVE_BYTES, may_be_small=True)
         lacks_bytes = reserve.commit_shortfall(txn)
-        self.safe_bytes = reserve._allocated - RESERVE_BYTES * 7 // 8
+        self.safe_bytes = reserve._allocated - DISK_RESERVE_BYTES * 7 // 8
         return lacks_bytes or (reserve.missing_bytes() if grows and reserve._low else 0)
 
     def fail(self, why: str) -> None:
@@ -124,7 +130,7 @@ class DirectKvServer(KvServer):
         self._on_fatal = on_fatal
         self._requests = requests
         self._soon = current_loop_scheduler()
-        self._is_told = self._alarm_is_stale = False
+        self._refresh_is_scheduled = self._alarm_is_stale = False
         self.shortage = ""
         """The message about the last lack of space: whether the disk or LMDB's map was full, and what would help."""
         self._thread_writer = self._writer_kind(common.writable, on_fatal, name="shardkv folder")
@@ -145,15 +151,21 @@ class DirectKvServer(KvServer):
     def _is_due(self) -> bool:
         return self._alarm is not None and self._alarm.time_ms <= self.time_ms()
 
-    def _store_time(self, slack: StoreThreshold) -> None:
+    def _store_time(self, threshold: StoreThreshold) -> None:
         """Store the clock's time if that is due. An idle store makes no commit for that, unless the wall clock was set."""
-        if self._alarm is not None and (stored := self._time_to_store(ALONE if slack is ALONE_IF_AWAITED else slack)):
+        if self._alarm is not None and (
+            stored := self._time_to_store(
+                STORE_TIME_IN_OWN_COMMIT if threshold is STORE_TIME_WHILE_ALARM_SET else threshold
+            )
+        ):
             lacks = self._common.missing_bytes
             self.writer.submit(
-                lambda txn: write_clock(txn, None if lacks(txn, False) else stored), lambda _: None, WRITE
+                lambda txn: write_clock(txn, None if lacks(txn, False) else stored),
+                lambda _: None,
+                CLIENT_WRITE_FAILPOINTS,
             )
 
-    def _apply(self, txn: WriteTxn, batch: list[Item], at: AppliedAt) -> tuple[list[bytes], Alarm | None]:
+    def _apply(self, txn: WriteTxn, batch: list[QueuedOperation], at: AppliedAt) -> tuple[list[bytes], Alarm | None]:
         before = self._common.recent[0].last
         found = super()._apply(txn, batch, at)
         if self._common.missing_bytes(txn, True):
@@ -166,13 +178,13 @@ class DirectKvServer(KvServer):
         return found
 
     def close(self) -> None:
-        """Close as `KvServer.close` does. If rows have expired, still commit the queued EXPIREs, plus `CLOSING_EXPIRES`
-        more."""
-        count = CLOSING_EXPIRES + sum(operation.command == _EXPIRE for operation, _ in self._queue)
+        """Close as `KvServer.close` does. If rows have expired, still commit the queued EXPIREs, plus
+        `EXPIRE_COMMANDS_ON_CLOSE` more."""
+        count = EXPIRE_COMMANDS_ON_CLOSE + sum(operation.command == _EXPIRE_COMMAND for operation, _ in self._queue)
         super().close()
         if self._is_due() and not self.no_space:
-            self._queue.extend([(plain(_EXPIRE), lambda _: None)] * count)
-            self._queue_bytes += count * len(_EXPIRE)
+            self._queue.extend([(plain(_EXPIRE_COMMAND), lambda _: None)] * count)
+            self._queue_bytes += count * len(_EXPIRE_COMMAND)
             self._commit_next_batch()
 
     async def drain(self) -> None:
@@ -190,17 +202,17 @@ class DirectKvServer(KvServer):
 
         False if the caller must send a request, for example because the key has to expire first."""
         try:
-            payload = self._engine.get(versioned.ROWS, self._scope + key)
+            payload = self._engine.get(versioned.ROWS_TABLE, self._scope + key)
             if payload is None:
                 return None
             if len(payload) >= 8 and not payload[0]:  # it does not expire
-                return _new(Versioned, (payload[8:], _version_in(payload)[0]))
+                return _new_tuple(Versioned, (payload[8:], _unpack_version(payload)[0]))
             now_ms = self._clock.known_time_ms()
             with self._engine.read() as txn:
                 found = self.machine.read(txn, Method.GET, [key], now_ms)
         except StoreError:
             return False
-        if found is DUE or found[0] not in (Code.OK, Code.NO_KEY):
+        if found is EXPIRY_DUE_REPLY or found[0] not in (Code.OK, Code.NO_KEY):
             return False
         return Versioned(*found[1:]) if found[1:] else None
 
@@ -208,7 +220,7 @@ class DirectKvServer(KvServer):
         """Commit a command in this thread, and return the reply. None if nothing has happened, and the caller must send a
         request. The caller has checked the key and the value of a put or a delete. Raises `CommitFailed`."""
         # Without py-lmdb's C extension, Ctrl-C could interrupt the commit. A wrong transaction gets its error as a request.
-        if not IN_C or (type(command) is Transact and not self._accepts_transaction(command)):
+        if not LMDB_IS_C_EXTENSION or (type(command) is Transact and not self._accepts_transaction(command)):
             return None
         try:
             draft = self._shared.draft()
@@ -222,14 +234,16 @@ class DirectKvServer(KvServer):
                 txn: Any = draft  # the commands of clients scan nothing
                 record = self.machine.record(txn, 0)
                 contents = versioned.ShardContents(0, record)
-                reply = versioned.APPLY[type(command)](txn, contents, command, now_ms + record.ahead_ms)
+                reply = versioned.APPLY_BY_COMMAND_TYPE[type(command)](txn, contents, command, now_ms + record.ahead_ms)
                 self.machine.put_record(txn, 0, contents.record())
                 # The clock's time is stored only now and then. None: it is not due.
-                stored = self._clock.peek_time_to_store(WITH_A_COMMIT)
+                stored = self._clock.peek_time_to_store(STORE_TIME_WITH_OTHER_COMMIT)
                 write_clock(txn, stored)
                 # A small commit fits into the disk space that was set aside, which saves the estimate. If space lacks, a
                 # request finds out whether the write may still be done, as a delete may.
-                fits_reserve = draft.new_bytes < _SMALL_BYTES and self._engine._size_bytes < self._common.safe_bytes
+                fits_reserve = (
+                    draft.new_bytes < _SMALL_COMMIT_BYTES and self._engine._size_bytes < self._common.safe_bytes
+                )
                 if not fits_reserve and self._common.missing_bytes(draft.estimate(), True):
                     return None
             finally:
@@ -243,7 +257,7 @@ class DirectKvServer(KvServer):
         if contents.expiring and self.machine._debt.has_backlog:
             return None
         try:
-            if not self._shared.commit(draft, WRITE, map(self._recent.add, changes)):
+            if not self._shared.commit(draft, CLIENT_WRITE_FAILPOINTS, map(self._recent.add, changes)):
                 return None  # another commit came in between, so the draft is void
             if stored is not None:
                 self._clock.mark_stored(stored)
@@ -272,7 +286,7 @@ class DirectKvServer(KvServer):
     def _notify_loop(self, changes: _Changes | None, contents: versioned.ShardContents) -> None:
         """Wake the loop if it has something to do after a commit. `changes` is None if there may have been no commit."""
         expiry_ms = None
-        if contents.next_expiry_ms != versioned.NEVER_MS:
+        if contents.next_expiry_ms != versioned.NEVER_EXPIRES_MS:
             # The alarm is in the group's time, and keeps the pause after the last EXPIRE.
             expiry_ms = max(contents.next_expiry_ms - contents.ahead_ms, self.machine._expire_after_ms)
             if (alarm := self._alarm) is not None and alarm.time_ms <= expiry_ms:
@@ -289,7 +303,7 @@ class DirectKvServer(KvServer):
     def _on_direct_commit(self, changes: _Changes | None, expiry_ms: int | None, short: bool) -> None:
         self._notify_other_servers()
         if expiry_ms is not None and (self._alarm is None or expiry_ms < self._alarm.time_ms):
-            self._set_alarm(Alarm(expiry_ms, _EXPIRE))
+            self._set_alarm(Alarm(expiry_ms, _EXPIRE_COMMAND))
         if short:
             self.writer.submit(lambda txn: None, lambda _: None)
         if self.watchers is not None:
@@ -306,8 +320,8 @@ class DirectKvServer(KvServer):
 
     def _notify_other_servers(self) -> None:
         for other in self._common.servers.copy():
-            if other is not self and not other._is_told:
-                other._is_told = True
+            if other is not self and not other._refresh_is_scheduled:
+                other._refresh_is_scheduled = True
                 other._soon(other.refresh)
 
     def _last_change(self, txn: ReadTxn) -> int:
@@ -315,7 +329,7 @@ class DirectKvServer(KvServer):
 
     def refresh(self) -> None:
         """Catch up with another server's commit: wake the requests that wait for it, and learn when its keys expire."""
-        self._is_told = False
+        self._refresh_is_scheduled = False
         self._alarm_is_stale = self._committing  # that commit will set the alarm, perhaps from an older state
         try:
             with self._engine.read() as txn:
@@ -326,7 +340,7 @@ class DirectKvServer(KvServer):
         if alarm is not None:
             expiry_ms = max(alarm.time_ms, self.machine._expire_after_ms)
             if self._alarm is None or expiry_ms < self._alarm.time_ms:
-                self._set_alarm(Alarm(expiry_ms, _EXPIRE))
-        if self.watchers is not None and (told := self.watchers._told.get(0, last)) < last:
-            changes = self._common.recent[0].between(told, last) or []  # without them, all requests are woken
+                self._set_alarm(Alarm(expiry_ms, _EXPIRE_COMMAND))
+        if self.watchers is not None and (last_notified := self.watchers._notified_up_to.get(0, last)) < last:
+            changes = self._common.recent[0].between(last_notified, last) or []  # without them, all requests are woken
             self.watchers.changed(0, [key for _, key in changes], last)

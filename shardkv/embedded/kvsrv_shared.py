@@ -26,16 +26,16 @@ from typing import Any, TypeVar
 import trio
 
 from shardkv.embedded.handoffs import Handoff, HandoffWriter
-from shardkv.embedded.kvsrv_direct import _EXPIRE, DatabaseState, DirectKvServer
+from shardkv.embedded.kvsrv_direct import _EXPIRE_COMMAND, DatabaseState, DirectKvServer
 from shardkv.machine import reasons, versioned
-from shardkv.machine.watches import RECENT_KEYS, RecentKeys, Watch
-from shardkv.peer.kvsrv import WRITE, Item
-from shardkv.raftlog.group_clock import ALONE, WITH_A_COMMIT, GroupClock
+from shardkv.machine.watches import MAX_RECENT_CHANGES, RecentKeys, Watch
+from shardkv.peer.kvsrv import CLIENT_WRITE_FAILPOINTS, QueuedOperation
+from shardkv.raftlog.group_clock import STORE_TIME_IN_OWN_COMMIT, STORE_TIME_WITH_OTHER_COMMIT, GroupClock
 from shardkv.raftlog.machine import Alarm, Applied, AppliedAt, NotLeader, Operation, OperationOutcome, Unknown, plain
 from shardkv.raftlog.storage import write_clock
 from shardkv.store.engine import CorruptRecord, ReadTxn, StoreError, WriteTxn
 from shardkv.store.multi_process import MultiProcessEngine
-from shardkv.store.records import OVERHEAD_BYTES, open_record, seal, u16, u64
+from shardkv.store.records import RECORD_HEADER_BYTES, open_record, seal, u16, u64
 from shardkv.store.writer import _NoSpace
 from shardkv.systems import boot_clock
 from shardkv.wire.limits import MAX_KEY_BYTES
@@ -43,17 +43,17 @@ from shardkv.wire.protocol import KeyCommand, Transact
 
 T = TypeVar("T")
 
-POLL_S = 0.02
+COMMIT_POLL_INTERVAL_S = 0.02
 """How often a server looks for commits of other processes while a watch or a lock waits."""
-IDLE_POLL_S = 1.0
+IDLE_COMMIT_POLL_INTERVAL_S = 1.0
 """How often a server looks for commits of other processes while nothing waits. Its next write may have to remove the
 expired keys of another process."""
-BLOCKED_S = 0.5
+CLOSE_LOCK_WAIT_LIMIT_S = 0.5
 """A server that closes does not wait for a commit that has waited this long for the write lock."""
 
-_TIME = Struct("=dd")
-_RING = 64
-_SLOT_BYTES = 2 + OVERHEAD_BYTES + MAX_KEY_BYTES
+_CLOCK_STRUCT = Struct("=dd")
+_KEY_RING_OFFSET = 64
+_KEY_RING_SLOT_BYTES = 2 + RECORD_HEADER_BYTES + MAX_KEY_BYTES
 
 
 class SharedClock(GroupClock):
@@ -67,13 +67,13 @@ class SharedClock(GroupClock):
         super().__init__(boot_clock, wall_ms, own._stored)
 
     def _publish(self) -> bool:
-        return self._engine.write_scratch(0, seal("clock", b"", _TIME.pack(*self._own._known)))
+        return self._engine.write_scratch(0, seal("clock", b"", _CLOCK_STRUCT.pack(*self._own._known)))
 
     def _published(self) -> tuple[float, float]:
         for _ in range(1000):  # a concurrent write can tear a read
             try:
-                return _TIME.unpack(
-                    open_record("clock", b"", self._engine.read_scratch(0, OVERHEAD_BYTES + _TIME.size))
+                return _CLOCK_STRUCT.unpack(
+                    open_record("clock", b"", self._engine.read_scratch(0, RECORD_HEADER_BYTES + _CLOCK_STRUCT.size))
                 )
             except CorruptRecord:
                 time.sleep(0.001)
@@ -115,21 +115,25 @@ class SharedDatabaseState(DatabaseState):
             return
         keys = recent.newest(recent.last - after)
         first = recent.last - len(keys) + 1
-        slots = [(u16(len(key)) + seal("ring", u64(n), key)).ljust(_SLOT_BYTES) for n, key in enumerate(keys, first)]
-        start = first % RECENT_KEYS
+        slots = [
+            (u16(len(key)) + seal("ring", u64(n), key)).ljust(_KEY_RING_SLOT_BYTES) for n, key in enumerate(keys, first)
+        ]
+        start = first % MAX_RECENT_CHANGES
         if not (
-            self.engine.write_scratch(_RING + start * _SLOT_BYTES, b"".join(slots[: RECENT_KEYS - start]))
-            and self.engine.write_scratch(_RING, b"".join(slots[RECENT_KEYS - start :]))
+            self.engine.write_scratch(
+                _KEY_RING_OFFSET + start * _KEY_RING_SLOT_BYTES, b"".join(slots[: MAX_RECENT_CHANGES - start])
+            )
+            and self.engine.write_scratch(_KEY_RING_OFFSET, b"".join(slots[MAX_RECENT_CHANGES - start :]))
         ):
             # A slot may have the key of a dead writer. Without the ring, watches read their keys again.
-            self.engine.truncate_scratch(_RING)
+            self.engine.truncate_scratch(_KEY_RING_OFFSET)
 
     def catch_up(self, upto: int) -> None:
         """Learn the keys of the committed changes up to number `upto`, as far as the ring still has them."""
         with self._catching_up:
             recent = self.recent[0]
             if recent.last < upto:
-                found = self._read_ring(max(recent.last, upto - RECENT_KEYS) + 1, upto)
+                found = self._read_ring(max(recent.last, upto - MAX_RECENT_CHANGES) + 1, upto)
                 if recent.last != upto - len(found):  # the ring has lost some, and `RecentKeys` can have no gap
                     recent = RecentKeys(recent.scope, upto - len(found))
                 recent.add_all(found)
@@ -137,15 +141,17 @@ class SharedDatabaseState(DatabaseState):
 
     def _read_ring(self, first: int, last: int) -> list[tuple[int, bytes]]:
         """Read these changes, without the oldest ones if their slots were overwritten."""
-        start, count = first % RECENT_KEYS, last - first + 1
-        data = self.engine.read_scratch(_RING + start * _SLOT_BYTES, count * _SLOT_BYTES)
-        if start + count > RECENT_KEYS:
-            data += self.engine.read_scratch(_RING, (start + count - RECENT_KEYS) * _SLOT_BYTES)
+        start, count = first % MAX_RECENT_CHANGES, last - first + 1
+        data = self.engine.read_scratch(_KEY_RING_OFFSET + start * _KEY_RING_SLOT_BYTES, count * _KEY_RING_SLOT_BYTES)
+        if start + count > MAX_RECENT_CHANGES:
+            data += self.engine.read_scratch(
+                _KEY_RING_OFFSET, (start + count - MAX_RECENT_CHANGES) * _KEY_RING_SLOT_BYTES
+            )
         found = []
         with suppress(CorruptRecord):
             for number in range(last, first - 1, -1):
-                at = (number - first) * _SLOT_BYTES + 2
-                length = OVERHEAD_BYTES + int.from_bytes(data[at - 2 : at])
+                at = (number - first) * _KEY_RING_SLOT_BYTES + 2
+                length = RECORD_HEADER_BYTES + int.from_bytes(data[at - 2 : at])
                 found.append((number, open_record("ring", u64(number), data[at : at + length])))
         return found[::-1]
 
@@ -189,7 +195,7 @@ class SharedKvServer(DirectKvServer):
     def submit(self, operation: Operation, done: Callable[[OperationOutcome], Any], idempotent: bool = False) -> None:
         """Submit as `KvServer.submit` does, after a removal of expired keys if one is due. That happens even if the
         write is then refused for lack of space."""
-        if operation.command != _EXPIRE:
+        if operation.command != _EXPIRE_COMMAND:
             self._has_written = True
             if self._needs_cleanup:
                 self.clean_up()
@@ -206,7 +212,7 @@ class SharedKvServer(DirectKvServer):
         self._needs_cleanup = False
         if not self._is_cleaning:
             self._is_cleaning = True
-            self.submit(plain(_EXPIRE), done)
+            self.submit(plain(_EXPIRE_COMMAND), done)
 
     def _is_expiry_watched(self) -> bool:
         """Return whether a watch or a lock is waiting on a key that has expired.
@@ -227,8 +233,8 @@ class SharedKvServer(DirectKvServer):
                 start_ms = checked_ms
             else:  # a commit since then may have added a key that expires before `checked_ms`
                 start_ms = sure_ms
-            for name, _ in txn.scan(versioned.EXPIRY, self._scope + u64(start_ms), self._scope + u64(now_ms + 1)):
-                key = name[versioned.SCOPE_BYTES + 8 :]  # after the scope and the time
+            for name, _ in txn.scan(versioned.EXPIRY_TABLE, self._scope + u64(start_ms), self._scope + u64(now_ms + 1)):
+                key = name[versioned.SHARD_KEY_PREFIX_BYTES + 8 :]  # after the scope and the time
                 if key in keys or key.startswith(prefixes):
                     return True
             # No later commit can give a key an expiry before the shard's stored time, so up to that the result stays true.
@@ -252,25 +258,25 @@ class SharedKvServer(DirectKvServer):
                 claimed = [handoff for handoff in waiting if not self._has_left and handoff.claim()]
                 if not claimed:
                     return
-                WRITE.begin.reach()
+                CLIENT_WRITE_FAILPOINTS.begin.reach()
                 record = self.machine.record(txn, 0)
                 self._common.catch_up(record.changes)
                 contents = versioned.ShardContents(0, record, self._common.recent[0])
                 now_ms = self._common.clock.advance() + record.ahead_ms
                 replies = [
-                    versioned.APPLY[type(handoff.command)](txn, contents, handoff.command, now_ms)
+                    versioned.APPLY_BY_COMMAND_TYPE[type(handoff.command)](txn, contents, handoff.command, now_ms)
                     for handoff in claimed
                 ]
                 self.machine.put_record(txn, 0, contents.record())
-                write_clock(txn, self._clock.take_time_to_store(WITH_A_COMMIT))
+                write_clock(txn, self._clock.take_time_to_store(STORE_TIME_WITH_OTHER_COMMIT))
                 # The disk lacks space, if all these writes count as growing. Raising aborts the transaction.
                 if self._common.missing_bytes(txn, True):
                     contents.recent.forget_after(record.changes)  # they are in memory, so the abort does not undo them
                     raise _NoSpace
                 self._common.publish(record.changes)
                 keys = contents.recent.newest(contents.changes - record.changes)
-                WRITE.commit.reach()
-            WRITE.done.reach()
+                CLIENT_WRITE_FAILPOINTS.commit.reach()
+            CLIENT_WRITE_FAILPOINTS.done.reach()
             self._notify_loop(list(enumerate(keys, contents.changes - len(keys) + 1)), contents)
         except _NoSpace:
             for handoff in claimed:
@@ -285,7 +291,7 @@ class SharedKvServer(DirectKvServer):
             for handoff, reply in zip(claimed, replies, strict=True):
                 handoff.outcome.put(reasons.with_reason_text(reply))
 
-    def _apply(self, txn: WriteTxn, batch: list[Item], at: AppliedAt) -> tuple[list[bytes], Alarm | None]:
+    def _apply(self, txn: WriteTxn, batch: list[QueuedOperation], at: AppliedAt) -> tuple[list[bytes], Alarm | None]:
         if self._has_left:  # its callers may have made later writes through another client
             return [], None
         before = self._last_change(txn)
@@ -321,14 +327,14 @@ class SharedKvServer(DirectKvServer):
         while True:
             if not (self.watchers and self.watchers.waiting):
                 self._was_read = trio.Event()
-                with trio.move_on_after(IDLE_POLL_S):
+                with trio.move_on_after(IDLE_COMMIT_POLL_INTERVAL_S):
                     await self._was_read.wait()
-            await trio.sleep(POLL_S)
+            await trio.sleep(COMMIT_POLL_INTERVAL_S)
             if (last := self._engine.last_txnid()) != seen:
                 seen = last
                 self.refresh()
             if self._has_written and not self._committing:
-                self._store_time(ALONE)
+                self._store_time(STORE_TIME_IN_OWN_COMMIT)
             self._needs_cleanup = not self._is_cleaning and self._is_due()
             if self._needs_cleanup and self._is_expiry_watched():
                 self.clean_up()
@@ -349,8 +355,8 @@ class SharedKvServer(DirectKvServer):
 
     async def drain(self) -> None:
         """See `DirectKvServer.drain`. It gives up if another process keeps the write lock."""
-        while self.writer.busy_since is not None and self.waited_s() < BLOCKED_S:
-            with trio.move_on_after(POLL_S):
+        while self.writer.busy_since is not None and self.waited_s() < CLOSE_LOCK_WAIT_LIMIT_S:
+            with trio.move_on_after(COMMIT_POLL_INTERVAL_S):
                 await self.writer.drain()
 
     def close_writer(self) -> None:

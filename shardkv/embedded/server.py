@@ -22,28 +22,30 @@ import trio
 
 from shardkv.client.loop import loop
 from shardkv.embedded.database import Database, acquire
-from shardkv.embedded.folder import LEVEL, STATE, as_client_errors
+from shardkv.embedded.folder import EMBEDDED_FEATURE_LEVEL, STATE_DIR_NAME, as_client_errors
 from shardkv.embedded.kvsrv_direct import DirectKvServer
 from shardkv.embedded.kvsrv_shared import SharedKvServer
 from shardkv.embedded.shared_lock_queues import SharedLockQueues
 from shardkv.errors import leaves
 from shardkv.machine.kv_machine import KvMachine
-from shardkv.peer.disk import POLL_S, STATE_STALL_S, watch_disk
+from shardkv.peer.disk import DISK_CHECK_INTERVAL_S, STATE_COMMIT_TIMEOUT_S, watch_disk
 from shardkv.peer.server import GroupServer
 from shardkv.peer.suspends import clock_with_suspends
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.net.base import report
 from shardkv.store.engine import CorruptRecord, ReadTxn, StoreError
 from shardkv.store.multi_process import lock_holder
-from shardkv.store.writer import CLOSE_S
+from shardkv.store.writer import CLOSE_TIMEOUT_S
 from shardkv.wire.codes import MAX_REASON_CHARS, Code, error
 from shardkv.wire.protocol import Method
 
-WARN_S = 2.0
+WARN_AFTER_LOCK_WAIT_S = 2.0
 """A write or an opening that has waited this long for another process is logged."""
 
-_CHANGES = Method.CHANGES
-_servers: trio.lowlevel.RunVar[dict[tuple[Path, bool], FolderServer]] = trio.lowlevel.RunVar("embedded stores")
+_CHANGES_METHOD = Method.CHANGES
+_servers_of_this_loop: trio.lowlevel.RunVar[dict[tuple[Path, bool], FolderServer]] = trio.lowlevel.RunVar(
+    "embedded stores"
+)
 
 
 class _DamageReportingMachine(KvMachine):
@@ -61,7 +63,7 @@ class _DamageReportingMachine(KvMachine):
             reply = super().read(txn, method, args, now_ms)
         except CorruptRecord as damage:
             return error(Code.REFUSED, str(damage)[:MAX_REASON_CHARS])
-        if self.clean_up and method == _CHANGES and reply[0] == Code.OK and reply[2:] == [[], False]:
+        if self.clean_up and method == _CHANGES_METHOD and reply[0] == Code.OK and reply[2:] == [[], False]:
             self.clean_up()
         return reply
 
@@ -95,7 +97,7 @@ class InProcessRequest:
 
 def format_lock_holder(folder: Path) -> str:
     """Name the holder of the write lock, in a message for somebody who has waited long."""
-    return f"{folder} is locked by {lock_holder(folder / STATE)}, which may be stopped: resume or kill that process"
+    return f"{folder} is locked by {lock_holder(folder / STATE_DIR_NAME)}, which may be stopped: resume or kill that process"
 
 
 async def _close_off_user_loop(close: Callable[[], None]) -> None:
@@ -126,7 +128,7 @@ class FolderServer:
         """The calls without a reply."""
         self.over = ""
         """The reason why the server has stopped answering; "" while it runs."""
-        self._warn_at = time.monotonic() + WARN_S
+        self._warn_at = time.monotonic() + WARN_AFTER_LOCK_WAIT_S
         self._shared = shared
         self._process = os.getpid()
         self._database: Database | None = None
@@ -139,7 +141,7 @@ class FolderServer:
     def join(cls, folder: Path, shared: bool) -> FolderServer:
         """Return this loop's server for the store at the real path `folder`, starting it if necessary, and count one
         more client."""
-        _servers.set(servers := _servers.get({}))
+        _servers_of_this_loop.set(servers := _servers_of_this_loop.get({}))
         server = servers.get((folder, shared))
         if server is None or not server._takes_clients():
             server = servers[folder, shared] = cls(folder, shared)
@@ -181,8 +183,8 @@ class FolderServer:
             if self.opened.is_set():
                 report("an embedded store has failed, and is closed", error)
         finally:
-            if _servers.get().get((self.folder, self._shared)) is self:
-                del _servers.get()[self.folder, self._shared]
+            if _servers_of_this_loop.get().get((self.folder, self._shared)) is self:
+                del _servers_of_this_loop.get()[self.folder, self._shared]
             self.opened.set()
             self._closed.set()
 
@@ -190,7 +192,7 @@ class FolderServer:
         machine = _DamageReportingMachine()
         with as_client_errors():
             kind = SharedKvServer if self._shared else DirectKvServer
-            self.store = kind(machine, database.common, LEVEL, self._fail, self.calls)
+            self.store = kind(machine, database.common, EMBEDDED_FEATURE_LEVEL, self._fail, self.calls)
         self.handler = GroupServer(self.store, machine, lambda peer: None, log=report)
         self.store.watchers = self.handler.watchers
         if isinstance(self.store, SharedKvServer):
@@ -202,7 +204,7 @@ class FolderServer:
             nursery.start_soon(self._run, database)
             await self._unused.wait()
             if self._process == os.getpid() and not self.over:
-                with suppress(StoreError), trio.move_on_after(CLOSE_S, shield=True):
+                with suppress(StoreError), trio.move_on_after(CLOSE_TIMEOUT_S, shield=True):
                     self.store.close()
                     await self.store.drain()
             self._end("this client is closed")
@@ -240,7 +242,12 @@ class FolderServer:
                     await watch_disk(
                         self.folder,
                         (database.common.engine,),
-                        ((self.store if isinstance(self.store, SharedKvServer) else self.store.writer, STATE_STALL_S),),
+                        (
+                            (
+                                self.store if isinstance(self.store, SharedKvServer) else self.store.writer,
+                                STATE_COMMIT_TIMEOUT_S,
+                            ),
+                        ),
                         on_shortage=short,
                         trouble=lambda text: None,
                         fatal=self._fail,
@@ -262,14 +269,14 @@ class FolderServer:
 
     async def _watch_folder(self) -> None:
         while True:
-            await trio.sleep(POLL_S)
+            await trio.sleep(DISK_CHECK_INTERVAL_S)
             self.end_if_gone()
 
     async def _warn_if_blocked(self, store: SharedKvServer) -> None:
         was_blocked = False
         while True:
-            await trio.sleep(WARN_S / 2)
-            if (is_blocked := store.waited_s() >= WARN_S) and not was_blocked:
+            await trio.sleep(WARN_AFTER_LOCK_WAIT_S / 2)
+            if (is_blocked := store.waited_s() >= WARN_AFTER_LOCK_WAIT_S) and not was_blocked:
                 logging.getLogger("shardkv").warning("shardkv: writes are waiting: %s", format_lock_holder(self.folder))
             was_blocked = is_blocked
 

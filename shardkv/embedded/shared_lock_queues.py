@@ -14,22 +14,22 @@ from contextlib import suppress
 from typing import Any
 from zlib import crc32
 
-from shardkv.embedded.kvsrv_shared import POLL_S
+from shardkv.embedded.kvsrv_shared import COMMIT_POLL_INTERVAL_S
 from shardkv.peer.lock_queues import LockQueues, _LockQueue, _LockWaiter
 from shardkv.store.directory import lock_range, locked_by_others
 from shardkv.store.multi_process import MultiProcessEngine
 from shardkv.systems import boot_clock
 
-STARVED_S = 0.05
+WAITER_STARVED_AFTER_S = 0.05
 """A queue gives way only to a waiter that has waited this long. Passing a lock to another process takes a poll."""
-GIVE_WAY_S = 0.1
+YIELD_LOCK_FOR_S = 0.1
 """How long a queue leaves a free lock to another process's waiter. That process may be stopped."""
 
-_KEY_BITS, _TIME_BITS = 22, 40
+_TICKET_KEY_BITS, _TICKET_TIME_BITS = 22, 40
 
 
 def _ticket(key: bytes, arrived_s: float) -> int:
-    return (1 + crc32(key) % (1 << _KEY_BITS) << _TIME_BITS) + int(arrived_s * 1000)
+    return (1 + crc32(key) % (1 << _TICKET_KEY_BITS) << _TICKET_TIME_BITS) + int(arrived_s * 1000)
 
 
 class SharedLockQueues(LockQueues):
@@ -55,11 +55,14 @@ class SharedLockQueues(LockQueues):
         self._publish_ticket(key, first)
         if queue.offered is None and first is not None:
             since = self._free_since.setdefault(key, now)
-            until = min(since + GIVE_WAY_S, (since + first.deadline) / 2)
-            start, stop = _ticket(key, 0), min(self._tickets[key][1], _ticket(key, boot_clock() - STARVED_S))
+            until = min(since + YIELD_LOCK_FOR_S, (since + first.deadline) / 2)
+            start, stop = (
+                _ticket(key, 0),
+                min(self._tickets[key][1], _ticket(key, boot_clock() - WAITER_STARVED_AFTER_S)),
+            )
             if now < until and locked_by_others(self._engine.owner, start, stop - start):
                 self._gave_way = True
-                return min(until, now + POLL_S)
+                return min(until, now + COMMIT_POLL_INTERVAL_S)
         return super()._offer(queue, now)
 
     def _publish_ticket(self, key: bytes, first: _LockWaiter | None) -> None:
@@ -71,7 +74,7 @@ class SharedLockQueues(LockQueues):
             self._set_ticket_lock(fcntl.F_RDLCK, self._tickets[key][1])
 
     def _set_ticket_lock(self, kind: int, ticket: int) -> None:
-        if not self._engine._over:
+        if not self._engine._fence_reason:
             with suppress(OSError):  # the lock is then only less fair
                 lock_range(self._engine.owner, kind, ticket, 1)
 

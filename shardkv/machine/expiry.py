@@ -1,6 +1,6 @@
 """Which rows an EXPIRE removes, and how many EXPIREs the leader must propose to keep up with writers.
 
-**The rule**: `Starts` and `ExpiryDebt` are not replicated state. Neither changes what an entry does.
+**The rule**: `ExpiryScanStarts` and `ExpiryDebt` are not replicated state. Neither changes what an entry does.
 """
 
 from __future__ import annotations
@@ -9,24 +9,30 @@ from collections import deque
 from collections.abc import Iterator
 from itertools import islice
 
-from shardkv.machine.versioned import EXPIRY, ROW_WORK_BYTES, ROWS, SCOPE_BYTES, ShardContents
+from shardkv.machine.versioned import (
+    BYTES_PER_ROW_OF_WORK,
+    EXPIRY_TABLE,
+    ROWS_TABLE,
+    SHARD_KEY_PREFIX_BYTES,
+    ShardContents,
+)
 from shardkv.store.engine import CorruptRecord, ReadTxn, WriteTxn
 from shardkv.store.records import prefix_stop, u64
 
-EXPIRE_ROWS = 256
+MAX_ROWS_PER_EXPIRE = 256
 """The most rows that one EXPIRE removes. That takes a few milliseconds."""
 
-EXPIRE_BYTES = EXPIRE_ROWS * ROW_WORK_BYTES
+MAX_BYTES_PER_EXPIRE = MAX_ROWS_PER_EXPIRE * BYTES_PER_ROW_OF_WORK
 """`remove_expired` removes no further row after this many bytes."""
 
-ROWS_PER_EXPIRE = EXPIRE_ROWS * 3 // 4
+NEW_TTL_ROWS_PER_EXPIRE = MAX_ROWS_PER_EXPIRE * 3 // 4
 """While there is a backlog, the leader proposes one EXPIRE for this many new rows that expire. So the backlog shrinks."""
 
-STARTS_MAX = 256
-"""The most entries that `Starts` should keep, since each costs a lookup in every EXPIRE. If there are more, they are
-dropped once the backlog is gone."""
+MAX_CACHED_SCAN_STARTS = 256
+"""The most entries that `ExpiryScanStarts` should keep, since each costs a lookup in every EXPIRE. If there are more,
+they are dropped once the backlog is gone."""
 
-Starts = dict[bytes, bytes]
+ExpiryScanStarts = dict[bytes, bytes]
 """For each scope, the key in the table `expiry` at which a scan can start, because the scope has no rows below it. A
 scan from the beginning would step over every removal that is not flushed yet. A start stays valid because no write sets
 an expiry before its shard's time."""
@@ -51,11 +57,11 @@ class ExpiryDebt:
 
     def take(self, term: int) -> int:
         """Return how many EXPIREs the leader of this term must propose now, and deduct their rows."""
-        count, self.rows = divmod(self.rows, ROWS_PER_EXPIRE)
+        count, self.rows = divmod(self.rows, NEW_TTL_ROWS_PER_EXPIRE)
         return count if term == self._term else 0
 
 
-def first_expiries(txn: ReadTxn, starts: Starts) -> Iterator[tuple[bytes, int]]:
+def first_expiries(txn: ReadTxn, starts: ExpiryScanStarts) -> Iterator[tuple[bytes, int]]:
     """Yield each scope that has expiring keys, in order, with its earliest expiry."""
     start = b""
     for scope in sorted(starts):
@@ -65,13 +71,15 @@ def first_expiries(txn: ReadTxn, starts: Starts) -> Iterator[tuple[bytes, int]]:
 
 
 def _first_expiries_between(txn: ReadTxn, start: bytes | None, stop: bytes | None) -> Iterator[tuple[bytes, int]]:
-    while start is not None and (row := next(iter(txn.scan(EXPIRY, start, stop)), None)) is not None:
-        scope = row[0][:SCOPE_BYTES]
-        yield scope, int.from_bytes(row[0][SCOPE_BYTES : SCOPE_BYTES + 8], "big")
+    while start is not None and (row := next(iter(txn.scan(EXPIRY_TABLE, start, stop)), None)) is not None:
+        scope = row[0][:SHARD_KEY_PREFIX_BYTES]
+        yield scope, int.from_bytes(row[0][SHARD_KEY_PREFIX_BYTES : SHARD_KEY_PREFIX_BYTES + 8], "big")
         start = prefix_stop(scope)
 
 
-def remove_expired(txn: WriteTxn, shards: list[ShardContents], limit: int, starts: Starts) -> tuple[int, bool]:
+def remove_expired(
+    txn: WriteTxn, shards: list[ShardContents], limit: int, starts: ExpiryScanStarts
+) -> tuple[int, bool]:
     """Remove at most `limit` rows that have expired by their shard's time, one from each shard in turn.
 
     Returns how many were removed, and whether more are left.
@@ -79,12 +87,12 @@ def remove_expired(txn: WriteTxn, shards: list[ShardContents], limit: int, start
     due = list(islice(_expired_round_robin(txn, shards, starts), limit + 1))
     size = 0
     for removed, (contents, name) in enumerate(due):
-        if removed == limit or size > EXPIRE_BYTES:
+        if removed == limit or size > MAX_BYTES_PER_EXPIRE:
             return removed, True
-        scope, key = contents.scope, name[SCOPE_BYTES + 8 :]
-        payload = txn.get(ROWS, scope + key)
+        scope, key = contents.scope, name[SHARD_KEY_PREFIX_BYTES + 8 :]
+        payload = txn.get(ROWS_TABLE, scope + key)
         if payload is None:
-            raise CorruptRecord(EXPIRY, scope + key, "a time without a row")
+            raise CorruptRecord(EXPIRY_TABLE, scope + key, "a time without a row")
         size += len(payload)
         contents.remove(txn, key, payload)
         starts[scope] = min(name, scope + u64(contents.time_ms))  # a ttl of 0 may still add rows at that time
@@ -92,7 +100,7 @@ def remove_expired(txn: WriteTxn, shards: list[ShardContents], limit: int, start
 
 
 def _expired_round_robin(
-    txn: ReadTxn, shards: list[ShardContents], starts: Starts
+    txn: ReadTxn, shards: list[ShardContents], starts: ExpiryScanStarts
 ) -> Iterator[tuple[ShardContents, bytes]]:
     scans = deque((contents, _scan_expired(txn, contents, starts)) for contents in shards)
     while scans:
@@ -102,6 +110,6 @@ def _expired_round_robin(
             scans.append((contents, scan))
 
 
-def _scan_expired(txn: ReadTxn, contents: ShardContents, starts: Starts) -> Iterator[tuple[bytes, bytes]]:
+def _scan_expired(txn: ReadTxn, contents: ShardContents, starts: ExpiryScanStarts) -> Iterator[tuple[bytes, bytes]]:
     scope = contents.scope
-    yield from txn.scan(EXPIRY, starts.get(scope, scope), scope + u64(contents.time_ms + 1))
+    yield from txn.scan(EXPIRY_TABLE, starts.get(scope, scope), scope + u64(contents.time_ms + 1))

@@ -24,15 +24,23 @@ from __future__ import annotations
 from hashlib import blake2b
 from typing import Any
 
-from shardkv.config import MAX_SHARDS, NOBODY, NSHARDS
+from shardkv.config import MAX_SHARDS, NO_OWNER_GID, NSHARDS
 from shardkv.machine import versioned
-from shardkv.machine.kv_machine import Control, VersionedMachine
+from shardkv.machine.kv_machine import ShardMoveCommand, VersionedMachine
 from shardkv.machine.live_pages import checked_chunk, live_reply, store_patches
 from shardkv.machine.move_refusals import wrong_copy, wrong_identity, wrong_state
-from shardkv.machine.pages import ROW, SESSION, CheckedPage, checked_page, read_page, shard_reply, store_rows
+from shardkv.machine.pages import (
+    ROW_POSITION_PREFIX,
+    SESSION_POSITION_PREFIX,
+    CheckedPage,
+    checked_page,
+    read_page,
+    shard_reply,
+    store_rows,
+)
 from shardkv.machine.shards import (
-    NO_SHARD,
-    TABLE,
+    ABSENT_SHARD_RECORD,
+    TRANSITION_TABLE,
     Action,
     Event,
     ShardRecord,
@@ -64,18 +72,18 @@ from shardkv.wire.protocol import (
     Revoke,
     checked_identity,
 )
-from shardkv.wire.shard_copy import Summary, first_count, is_frozen_position, is_live_position, pack_summary
+from shardkv.wire.shard_copy import Summary, counter_base_of_config, is_frozen_position, is_live_position, pack_summary
 
-GARBAGE = "garbage"
-GROUP = "group"
+GARBAGE_TABLE = "garbage"
+GROUP_TABLE = "group"
 
-FORMAT = 1
+TABLES_FORMAT_VERSION = 1
 """The version of all these tables together."""
 
-RESTARTS_MAX = 1000
+MAX_COPY_RESTARTS = 1000
 """How often the copy of a shard may start again within one change."""
 
-GARBAGE_SLOWDOWN = 16
+GC_SLOWDOWN_DURING_LIVE_COPY = 16
 """Garbage is removed this many times more slowly while a live copy leaves the group, which needs the same CPU and disk. The
 removal never stops, because the change may be waiting for that space."""
 
@@ -84,7 +92,7 @@ _FORMAT_KEY = b"format"
 _EPOCH_KEY = b"epoch"
 _IDENTITY_KEY = b"identity"
 
-_EVENTS: dict[type, Event] = {
+_EVENT_BY_COMMAND_TYPE: dict[type, Event] = {
     Freeze: Event.FREEZE,
     InstallChunk: Event.CHUNK,
     Note: Event.FREEZE,  # it is allowed where a freeze is
@@ -106,7 +114,7 @@ class GroupMachine(VersionedMachine):
 
     def __init__(self, shards: int = NSHARDS) -> None:
         super().__init__()
-        self.tables = (*self.tables, GARBAGE, GROUP)
+        self.tables = (*self.tables, GARBAGE_TABLE, GROUP_TABLE)
         if not 1 <= shards <= MAX_SHARDS:
             raise ValueError(f"{shards} shards; there must be 1..{MAX_SHARDS}")
         self._shards = shards
@@ -125,17 +133,17 @@ class GroupMachine(VersionedMachine):
 
     def default_record(self) -> ShardRecord:
         """Return the record of a shard that was never here."""
-        return NO_SHARD
+        return ABSENT_SHARD_RECORD
 
     # --- identity and epochs -----------------------------------------------------------------------------------------
 
     def identity(self, txn: ReadTxn) -> int:
         """Return the group's identity, or 0. Raises `CorruptRecord`."""
-        payload = txn.get(GROUP, _IDENTITY_KEY)
+        payload = txn.get(GROUP_TABLE, _IDENTITY_KEY)
         try:
             return 0 if payload is None else checked_identity(loads_stored(payload))
         except CodecError as problem:
-            raise CorruptRecord(GROUP, _IDENTITY_KEY, str(problem)) from problem
+            raise CorruptRecord(GROUP_TABLE, _IDENTITY_KEY, str(problem)) from problem
 
     def identify(self, txn: WriteTxn, command: Identify) -> list[Any]:
         """Adopt the identity in `command` unless the group has one, and reply with the group's identity. Refuse if the
@@ -145,14 +153,14 @@ class GroupMachine(VersionedMachine):
             if shard >= self.shard_count(txn) or self.record(txn, shard).state not in (State.SERVING, State.FROZEN):
                 return wrong_identity(shard)
         if not self.identity(txn):
-            txn.put(GROUP, _IDENTITY_KEY, dumps(command.identity))
+            txn.put(GROUP_TABLE, _IDENTITY_KEY, dumps(command.identity))
         return [int(Code.OK), self.identity(txn)]
 
     def enter_epoch(self, txn: WriteTxn, epoch: int) -> bool:
         """Store `epoch` if it is the highest so far. Return False if a higher one is stored."""
         seen = stored_epoch(txn)
         if epoch > seen:
-            txn.put(GROUP, _EPOCH_KEY, dumps(epoch))
+            txn.put(GROUP_TABLE, _EPOCH_KEY, dumps(epoch))
         return epoch >= seen
 
     def list_shards(self, txn: ReadTxn) -> list[Any]:
@@ -175,8 +183,8 @@ class GroupMachine(VersionedMachine):
 
     # --- moving shards -----------------------------------------------------------------------------------------------
 
-    def control(self, txn: WriteTxn, command: Control, at: AppliedAt) -> list[Any]:
-        """Apply a command that moves a shard, as the transition table `shardkv.machine.shards.TABLE` prescribes.
+    def control(self, txn: WriteTxn, command: ShardMoveCommand, at: AppliedAt) -> list[Any]:
+        """Apply a command that moves a shard, as the transition table `shardkv.machine.shards.TRANSITION_TABLE` prescribes.
         Returns the reply."""
         try:
             shard = self.checked_shard(txn, command.shard)
@@ -184,8 +192,8 @@ class GroupMachine(VersionedMachine):
         except CodecError as problem:
             return bad_request(problem)
         record = self.record(txn, shard)
-        event = _EVENTS[type(command)]
-        action = TABLE[record.state, event, relation(command.num, record.num)]
+        event = _EVENT_BY_COMMAND_TYPE[type(command)]
+        action = TRANSITION_TABLE[record.state, event, relation(command.num, record.num)]
         if refusal := _refusal(action, event.name.lower(), shard, command.num, record):
             return refusal
         match action:
@@ -236,13 +244,13 @@ class GroupMachine(VersionedMachine):
         shard = command.shard
         if action is Action.FREEZE:
             # No group would receive the keys, so they would be lost.
-            if command.gid == NOBODY and record.rows:
+            if command.gid == NO_OWNER_GID and record.rows:
                 return error(Code.REFUSED, f"cannot unassign shard {shard}: it holds {record.rows} keys")
             record = _with_current_time(record, now_ms)._replace(
                 state=State.FROZEN, num=command.num, gid=command.gid, addresses=command.addresses
             )
             self.put_record(txn, shard, record)
-        elif command.level >= features.FREEZES_TELL_TIME:  # only the reply: nothing changes
+        elif command.level >= features.TIME_IN_FREEZE_REPLY:  # only the reply: nothing changes
             # The target's time goes on from the summary's. With that of the first freeze, keys would expire late.
             record = _with_current_time(record, now_ms)
         return [int(Code.OK), pack_summary(summary_of(txn, shard, record))]
@@ -252,7 +260,7 @@ class GroupMachine(VersionedMachine):
         if record.state is State.FROZEN:
             # A group that an operator has given up may have served a copy. Skip the numbers that it has used, so that
             # no lock token is issued twice, and its watchers start again.
-            changes = max(record.changes, first_count(num))
+            changes = max(record.changes, counter_base_of_config(num))
             record = record._replace(changes=changes, removed=changes)
             self._recent.pop(shard, None)
         self.put_record(txn, shard, record._replace(state=State.SERVING, num=num, gid=None, addresses=()))
@@ -267,7 +275,7 @@ class GroupMachine(VersionedMachine):
 
     def _mark_as_garbage(self, txn: WriteTxn, shard: int, record: ShardRecord) -> None:
         self.notes.shards.pop(shard, None)
-        txn.put(GARBAGE, scope_of(shard, record), b"")
+        txn.put(GARBAGE_TABLE, scope_of(shard, record), b"")
 
     def _stage(self, txn: WriteTxn, shard: int, record: ShardRecord, after: bytes, page: CheckedPage) -> list[Any]:
         # A page may be late or repeated, or follow a lost one. Tell the controller where the copy ends.
@@ -295,8 +303,8 @@ class GroupMachine(VersionedMachine):
             self.put_record(txn, shard, record._replace(position=chunk.reached))
         elif record.position:
             # Each start takes a new incarnation, and a change has only a limited range of those.
-            if copy_restart_count(record) >= RESTARTS_MAX:
-                return error(Code.REFUSED, f"the copy of shard {shard} was started {RESTARTS_MAX} times")
+            if copy_restart_count(record) >= MAX_COPY_RESTARTS:
+                return error(Code.REFUSED, f"the copy of shard {shard} was started {MAX_COPY_RESTARTS} times")
             record = self._stage_anew(txn, shard, record, record.incarnation + 1, record.num)
         return [int(Code.OK), record.rows, record.size]
 
@@ -325,7 +333,7 @@ class GroupMachine(VersionedMachine):
             # Drop the wrong copy, so that the controller can make a new one.
             restarts = copy_restart_count(record) + 1
             # When the change has used up its incarnations, the copy stays, and is never served.
-            if restarts <= RESTARTS_MAX:
+            if restarts <= MAX_COPY_RESTARTS:
                 self._stage_anew(txn, shard, record, incarnation_of(record.num, restarts), record.num)
             return wrong_copy(shard, staged, wanted)
         scope = scope_of(shard, record)
@@ -337,7 +345,7 @@ class GroupMachine(VersionedMachine):
 
     def _ensure_format(self, txn: WriteTxn) -> None:
         if stored_shards(txn) is None:
-            txn.put(GROUP, _FORMAT_KEY, dumps([FORMAT, self._shards]))
+            txn.put(GROUP_TABLE, _FORMAT_KEY, dumps([TABLES_FORMAT_VERSION, self._shards]))
 
     # --- reading a shard that moves ----------------------------------------------------------------------------------
 
@@ -368,7 +376,7 @@ class GroupMachine(VersionedMachine):
         record = self.record(txn, self.checked_shard(txn, shard))
         if is_frozen_position(after):
             raise CodecError("not the position of a live copy")
-        action = TABLE[record.state, Event.FREEZE, relation(num, record.num)]
+        action = TRANSITION_TABLE[record.state, Event.FREEZE, relation(num, record.num)]
         if refusal := _refusal(action, "copy", shard, num, record):
             return refusal
         end = summary_of(txn, shard, record).last if record.state is State.FROZEN else None
@@ -378,23 +386,23 @@ class GroupMachine(VersionedMachine):
 
     def background(self, txn: WriteTxn, budget: int) -> bool:
         """Remove up to `budget` rows of garbage. See `StateMachine.background`."""
-        first = txn.last(GARBAGE)
+        first = txn.last(GARBAGE_TABLE)
         if first is None:
             return False
         scope = first[0]
         if self.notes.shards:
-            budget = max(1, budget // GARBAGE_SLOWDOWN)
-        removed = txn.delete_range(versioned.ROWS, scope, prefix_stop(scope), limit=budget)
+            budget = max(1, budget // GC_SLOWDOWN_DURING_LIVE_COPY)
+        removed = txn.delete_range(versioned.ROWS_TABLE, scope, prefix_stop(scope), limit=budget)
         if removed < budget:
-            removed += txn.delete_range(versioned.EXPIRY, scope, prefix_stop(scope), limit=budget - removed)
+            removed += txn.delete_range(versioned.EXPIRY_TABLE, scope, prefix_stop(scope), limit=budget - removed)
         if removed < budget:
             removed += sessions.drop_sessions(txn, scope, budget - removed)
         if removed < budget:
-            txn.delete(GARBAGE, scope)
-        return txn.last(GARBAGE) is not None
+            txn.delete(GARBAGE_TABLE, scope)
+        return txn.last(GARBAGE_TABLE) is not None
 
 
-def _decode_carried_rows(command: Control, shards: int) -> tuple[list[tuple[bytes, bytes]], CheckedPage]:
+def _decode_carried_rows(command: ShardMoveCommand, shards: int) -> tuple[list[tuple[bytes, bytes]], CheckedPage]:
     """Decode the patches and the entries of a command; only chunks have any. Raises `CodecError`."""
     if isinstance(command, LiveChunk):
         return checked_chunk(command, shards)
@@ -423,25 +431,27 @@ def _with_current_time(record: ShardRecord, now_ms: int) -> ShardRecord:
 
 def stored_shards(txn: ReadTxn) -> int | None:
     """Return the stored number of shards, or None before the first shard. Raises `FormatMismatch` for a newer format."""
-    payload = txn.get(GROUP, _FORMAT_KEY)
+    payload = txn.get(GROUP_TABLE, _FORMAT_KEY)
     if payload is None:
         return None
     try:
         version, shards = array(loads_stored(payload), 2)
-        if version != FORMAT:
-            raise FormatMismatch(f"the group's tables have format {version!r:.20}; this is format {FORMAT}")
+        if version != TABLES_FORMAT_VERSION:
+            raise FormatMismatch(
+                f"the group's tables have format {version!r:.20}; this is format {TABLES_FORMAT_VERSION}"
+            )
         return checked_int(shards, 1, MAX_SHARDS, "the number of shards")
     except CodecError as problem:
-        raise CorruptRecord(GROUP, _FORMAT_KEY, str(problem)) from problem
+        raise CorruptRecord(GROUP_TABLE, _FORMAT_KEY, str(problem)) from problem
 
 
 def stored_epoch(txn: ReadTxn) -> int:
     """Return the highest epoch of the controllers that have sent a command (`shardkv.wire.protocol.wrap_with_epoch`)."""
-    payload = txn.get(GROUP, _EPOCH_KEY)
+    payload = txn.get(GROUP_TABLE, _EPOCH_KEY)
     try:
         return 0 if payload is None else checked_int(loads_stored(payload), 1, MAX_EPOCH, "an epoch")
     except CodecError as problem:
-        raise CorruptRecord(GROUP, _EPOCH_KEY, str(problem)) from problem
+        raise CorruptRecord(GROUP_TABLE, _EPOCH_KEY, str(problem)) from problem
 
 
 def summary_of(txn: ReadTxn, shard: int, record: ShardRecord) -> Summary:
@@ -452,9 +462,9 @@ def summary_of(txn: ReadTxn, shard: int, record: ShardRecord) -> Summary:
     if record.state is State.STAGING:
         last = record.position
     elif counters.sessions and (client := sessions.last_session(txn, scope)) is not None:
-        last = SESSION + client
+        last = SESSION_POSITION_PREFIX + client
     elif record.rows and (key := versioned.last_key(txn, scope)) is not None:
-        last = ROW + key
+        last = ROW_POSITION_PREFIX + key
     else:
         last = b""
     return Summary(

@@ -21,13 +21,21 @@ from shardkv.config import shard_of
 from shardkv.machine import expiry, reasons, versioned
 from shardkv.machine.move_refusals import wrong_identity
 from shardkv.machine.notes import ChangedKeyNotes
-from shardkv.machine.shards import SHARDS, ShardRecord, State, decode_record, encode_record, recorded_shards, scope_of
+from shardkv.machine.shards import (
+    SHARDS_TABLE,
+    ShardRecord,
+    State,
+    decode_record,
+    encode_record,
+    recorded_shards,
+    scope_of,
+)
 from shardkv.machine.watches import BufferedNotifications, RecentKeys, Watch, Watchers
 from shardkv.raftlog import features, sessions
 from shardkv.raftlog.codec import CodecError, dumps, dumps_numbers
 from shardkv.raftlog.hooks import Hooks
 from shardkv.raftlog.machine import Alarm, AppliedAt, SessionRefusal, mypyc_attr
-from shardkv.raftlog.types import LEVEL
+from shardkv.raftlog.types import HIGHEST_LEVEL
 from shardkv.store.engine import ReadTxn, WriteTxn
 from shardkv.store.records import u16
 from shardkv.wire.codes import Code, bad_request, error
@@ -66,29 +74,29 @@ from shardkv.wire.protocol import (
 from shardkv.wire.put_batches import decode_puts
 from shardkv.wire.replies import ShardStatus
 
-Control = Freeze | InstallChunk | Install | Note | LiveChunk | DeleteShard | Keep | Revoke
+ShardMoveCommand = Freeze | InstallChunk | Install | Note | LiveChunk | DeleteShard | Keep | Revoke
 """The commands that move shards."""
 
-EXPIRE_EVERY_MS = 50
+MIN_EXPIRE_INTERVAL_MS = 50
 """The shortest time between two EXPIREs, unless rows are left to remove. One EXPIRE looks at every shard."""
 
-HEAVY = 16
+TRANSACTION_WEIGHT = 16
 """The cost of a transaction relative to a put. Even a short one can rewrite `MAX_WORK_BYTES`, which takes about 20
 ms."""
 
-DUE = error(Code.LATER)
+EXPIRY_DUE_REPLY = error(Code.LATER)
 """The result of a read that must wait for an EXPIRE (`versioned.ExpiryDue`). Callers recognize it with `is`."""
 
-REBUILT = "the controllers were rebuilt, and these are older ones: stop them"
+OLD_EPOCH_REASON = "the controllers were rebuilt, and these are older ones: stop them"
 """Why a command of an earlier epoch is refused."""
 
 
-_DESCRIBED = (State.SERVING, State.FROZEN)
+_SERVING_OR_FROZEN = (State.SERVING, State.FROZEN)
 _SERVING, _GET = State.SERVING, Method.GET  # Python 3.11 takes long to find the member of an enum
-_CONTROLLERS = Sender.CONTROLLERS
-_EXPIRE = encode_command(Expire())
-_LIGHT = encoded_prefixes(lambda kind: kind.light)
-_WORDS = {
+_SENDER_CONTROLLERS = Sender.CONTROLLERS
+_EXPIRE_COMMAND = encode_command(Expire())
+_LIGHT_COMMAND_PREFIXES = encoded_prefixes(lambda kind: kind.light)
+_SESSION_REFUSAL_TEXTS = {
     SessionRefusal.ACKNOWLEDGED: "the client has acknowledged this operation already",
     SessionRefusal.WINDOW_FULL: "too many operations of the client are open",
 }
@@ -121,9 +129,9 @@ def _too_new_reason(data: bytes, command: Command | CodecError, level: int) -> s
     kind = COMMANDS[type(command)]
     # The controllers may wrap a command in an epoch and an identity. An older program fails at the wrapper's tag. No
     # other sender's command decodes with a wrapper, so testing the sender only saves parsing it again.
-    if level < features.REPAIRS and kind.sender is _CONTROLLERS and split_epoch(data)[0]:
+    if level < features.CONTROLLER_REBUILDS and kind.sender is _SENDER_CONTROLLERS and split_epoch(data)[0]:
         return f"unknown command {int(Tag.IN_EPOCH)}"
-    if level < features.IDENTITIES and kind.sender is _CONTROLLERS and target_identity(data):
+    if level < features.GROUP_IDENTITIES and kind.sender is _SENDER_CONTROLLERS and target_identity(data):
         return f"unknown command {int(Tag.FOR_GROUP)}"
     if level < kind.since:
         return f"unknown command {int(kind.code)}"
@@ -143,17 +151,17 @@ class VersionedMachine:
     `Hooks`."""
 
     def __init__(self) -> None:
-        self.tables: tuple[str, ...] = (SHARDS, versioned.ROWS, versioned.EXPIRY, *sessions.TABLES)
-        self._places: dict[int, _CachedShard] = {}
+        self.tables: tuple[str, ...] = (SHARDS_TABLE, versioned.ROWS_TABLE, versioned.EXPIRY_TABLE, *sessions.TABLES)
+        self._shard_cache: dict[int, _CachedShard] = {}
         self._changing: dict[int, versioned.ShardContents] = {}
         """The shards whose records `settle` must write."""
         self._last: tuple[bytes, Command | CodecError, int] = b"", CodecError("no command"), 0
         """The last result of `_decode`: `scope` and `apply` need the same command one after the other."""
-        self._next_expiry_ms = versioned.NEVER_MS
+        self._next_expiry_ms = versioned.NEVER_EXPIRES_MS
         """The time of the next alarm, in the state `_alarm_view`."""
         self._alarm_view: ReadTxn | None = None
         self._expire_after_ms = 0
-        self._starts: tuple[ReadTxn | None, expiry.Starts] = None, {}
+        self._starts: tuple[ReadTxn | None, expiry.ExpiryScanStarts] = None, {}
         """The view in which the starts of expiry scans were found, and those starts."""
         self._debt = expiry.ExpiryDebt()
         self._recent: dict[int, RecentKeys] = {}
@@ -167,7 +175,7 @@ class VersionedMachine:
         """Return the cluster's number of shards, which never changes."""
         raise NotImplementedError
 
-    def control(self, txn: WriteTxn, command: Control, at: AppliedAt) -> list[Any]:
+    def control(self, txn: WriteTxn, command: ShardMoveCommand, at: AppliedAt) -> list[Any]:
         """Apply a command that moves a shard. Returns the reply."""
         return _not_sharded()
 
@@ -213,7 +221,7 @@ class VersionedMachine:
         The reply "wrong group" says nothing about the operation, so no session may remember it.
         """
         _, found, shard = self._decode(txn, command)
-        if type(found) not in versioned.APPLY:
+        if type(found) not in versioned.APPLY_BY_COMMAND_TYPE:
             return None
         contents = self._changing.get(shard)
         if contents is not None:
@@ -239,13 +247,13 @@ class VersionedMachine:
         # `scope` has usually just decoded it. `_decode` tests that too, but each put would pay for the call.
         _, found, shard = last if last[0] is command else self._decode(txn, command)
         # Peers with an older program refuse a command above the entry's level, and all peers must reach the same state.
-        # `LEVEL`, this program's highest, has every command, so the call is saved there.
-        if at.level < LEVEL and (why := _too_new_reason(command, found, at.level)):
+        # `HIGHEST_LEVEL`, this program's highest, has every command, so the call is saved there.
+        if at.level < HIGHEST_LEVEL and (why := _too_new_reason(command, found, at.level)):
             return dumps(error(Code.BAD_REQUEST, why))
         if self.notes.shards:  # a live copy runs, and marks each change with its entry
             self.notes.begin_entry(at.position.index, at.time_ms)
         # Only puts, deletes and transactions are in this table.
-        work = versioned.APPLY.get(type(found))
+        work = versioned.APPLY_BY_COMMAND_TYPE.get(type(found))
         if work is None:
             return self._apply_other(txn, command, found, at)
         contents = self._changing.get(shard)
@@ -272,29 +280,29 @@ class VersionedMachine:
             self._debt.add(contents.expiring, at.position.term)
             contents.expiring = 0
         # Sessions store the reply, so it must have the format of the entry's level.
-        return dumps(reasons.with_reason_text(reply) if at.level < features.NUMBERED_REASONS else reply)
+        return dumps(reasons.with_reason_text(reply) if at.level < features.NUMBERED_REFUSAL_REASONS else reply)
 
     def _apply_other(self, txn: WriteTxn, command: bytes, decoded: Command | CodecError, at: AppliedAt) -> bytes:
         """Apply a log entry that is not a put, a delete or a transaction, after checking its identity and epoch.
         Returns the encoded reply."""
         if isinstance(decoded, CodecError):
             return dumps(bad_request(decoded))
-        assert not isinstance(decoded, KeyCommand), "those are in `versioned.APPLY`"
+        assert not isinstance(decoded, KeyCommand), "those are in `versioned.APPLY_BY_COMMAND_TYPE`"
         # The controllers name the group that they mean, because another group may have the same number.
         if (identity := target_identity(command)) and identity != self.identity(txn):
             return dumps(wrong_identity())
         epoch = split_epoch(command)[0]
         # A step of a move without an epoch has epoch 0, so it is refused after a rebuild. An EXPIRE has none either, but
         # comes from the group itself.
-        if (epoch or isinstance(decoded, Control)) and not self.enter_epoch(txn, epoch):
-            return dumps(error(Code.REFUSED, REBUILT))
+        if (epoch or isinstance(decoded, ShardMoveCommand)) and not self.enter_epoch(txn, epoch):
+            return dumps(error(Code.REFUSED, OLD_EPOCH_REASON))
         if isinstance(decoded, ListShards):
             return dumps(self.list_shards(txn))
         if isinstance(decoded, Identify):
             return dumps(self.identify(txn, decoded))
         return self._apply_internal(txn, decoded, at)
 
-    def _apply_internal(self, txn: WriteTxn, command: Control | Expire | RaiseFloor, at: AppliedAt) -> bytes:
+    def _apply_internal(self, txn: WriteTxn, command: ShardMoveCommand | Expire | RaiseFloor, at: AppliedAt) -> bytes:
         """Apply a command that no client sends."""
         if isinstance(command, Handover) and command.level != at.level:
             # A command that hands a shard over names the level that both groups must have. An upgrade may have missed
@@ -308,7 +316,7 @@ class VersionedMachine:
         self._alarm_view = None  # the remaining commands can change which key expires next, so `alarm` must look again
         if isinstance(command, Expire):
             more = self._debt.has_backlog = self._expire(txn, at)
-            self._expire_after_ms = 0 if more else at.time_ms + EXPIRE_EVERY_MS
+            self._expire_after_ms = 0 if more else at.time_ms + MIN_EXPIRE_INTERVAL_MS
             if more:  # the next EXPIRE is due at once, which `alarm` need not scan for
                 self._alarm_view = txn
                 self._next_expiry_ms = 0
@@ -327,7 +335,7 @@ class VersionedMachine:
         for shard in shards if only is None else shards[only : only + 1]:
             record = self.record(txn, shard)
             # A frozen shard counts, because its move may be cancelled. A repeat of the command changes nothing.
-            if record.state in _DESCRIBED and record.floor < floor:
+            if record.state in _SERVING_OR_FROZEN and record.floor < floor:
                 changes = max(record.changes, floor)
                 self.put_record(txn, shard, record._replace(changes=changes, removed=changes, floor=floor))
                 self._recent.pop(shard, None)
@@ -393,7 +401,7 @@ class VersionedMachine:
         else:
             rounds = [[changing] for _, _, _, changing in due]  # shard by shard, as the programs of that level do
         starts = self._starts[1]
-        rows_allowed = expiry.EXPIRE_ROWS
+        rows_allowed = expiry.MAX_ROWS_PER_EXPIRE
         more = False
         for together in rounds:
             removed, has_rest = expiry.remove_expired(txn, together, rows_allowed, starts)
@@ -403,7 +411,7 @@ class VersionedMachine:
             self._notify_watchers(shard, changed, changed.changes - before)
         # Each start costs a lookup in every EXPIRE. But during a backlog they stay: a scan without one would step over
         # every removal that is not flushed yet.
-        if not more and len(starts) > expiry.STARTS_MAX:
+        if not more and len(starts) > expiry.MAX_CACHED_SCAN_STARTS:
             starts.clear()
         return more
 
@@ -411,10 +419,10 @@ class VersionedMachine:
         """Return the alarm for the next EXPIRE, which may be early, or None if no key expires."""
         if self._alarm_view is not txn:
             self._alarm_view = txn
-            self._next_expiry_ms = min((due for _, due, _ in self._expiries(txn)), default=versioned.NEVER_MS)
-        if self._next_expiry_ms == versioned.NEVER_MS:
+            self._next_expiry_ms = min((due for _, due, _ in self._expiries(txn)), default=versioned.NEVER_EXPIRES_MS)
+        if self._next_expiry_ms == versioned.NEVER_EXPIRES_MS:
             return None
-        return Alarm(max(self._next_expiry_ms, self._expire_after_ms), _EXPIRE)
+        return Alarm(max(self._next_expiry_ms, self._expire_after_ms), _EXPIRE_COMMAND)
 
     def _notify_watchers(self, shard: int, contents: versioned.ShardContents, count: int) -> None:
         """Wake the requests that wait for the last `count` changes."""
@@ -427,13 +435,13 @@ class VersionedMachine:
 
     def weight(self, command: bytes) -> int:
         """See `StateMachine.weight`. Every command that does not begin like a put or a delete counts as heavy."""
-        return 1 if command.startswith(_LIGHT) else HEAVY
+        return 1 if command.startswith(_LIGHT_COMMAND_PREFIXES) else TRANSACTION_WEIGHT
 
     def refuse(self, why: SessionRefusal, tick: int) -> bytes:
         """See `StateMachine.refuse`."""
         if why is SessionRefusal.EXPIRED:
             return dumps([*error(Code.SESSION_EXPIRED), tick])
-        return dumps([*error(Code.REFUSED, _WORDS[why]), tick])
+        return dumps([*error(Code.REFUSED, _SESSION_REFUSAL_TEXTS[why]), tick])
 
     def background(self, txn: WriteTxn, budget: int) -> bool:
         """Return False: this machine has no background work."""
@@ -451,7 +459,7 @@ class VersionedMachine:
             digest.update(absent[begins[hashed] : begins[shard]])
             record, hashed = self.record(txn, shard), shard + 1
             items: list[Any] = [shard, int(record.state), record.num, record.gid, list(record.addresses)]
-            if record.state in _DESCRIBED:
+            if record.state in _SERVING_OR_FROZEN:
                 counters = sessions.counters(txn, scope_of(shard, record))
                 items += [record.rows, record.size, record.digest, record.changes, record.removed]
                 items += [record.time_ms, record.ahead_ms]
@@ -463,7 +471,8 @@ class VersionedMachine:
     # --- reads, each checks the shard's owner in the view that it reads ----------------------------------------------
 
     def read(self, txn: ReadTxn, method: int, args: Any, now_ms: int = 0) -> list[Any]:
-        """Answer a reading method from the view `txn`. Return `DUE` if a key must expire by `now_ms`, the group's time.
+        """Answer a reading method from the view `txn`. Return `EXPIRY_DUE_REPLY` if a key must expire by `now_ms`, the
+        group's time.
 
         READ_SHARD, STATUS and IDENTITY work in any view of any peer. All other methods need the leader's latest view.
         """
@@ -502,7 +511,7 @@ class VersionedMachine:
         except CodecError as problem:
             return bad_request(problem)
         except versioned.ExpiryDue:
-            return DUE
+            return EXPIRY_DUE_REPLY
 
     def get(self, txn: ReadTxn, key: bytes, now_ms: int = 0) -> list[Any]:
         """Answer GET."""
@@ -612,7 +621,7 @@ class VersionedMachine:
         for shard in self._held_shards(txn) if held else list(range(self.shard_count(txn))):
             record = self.record(txn, shard)
             # Each peer removes the rows of a dead incarnation in its own time, so they are not counted.
-            live = record.state in _DESCRIBED
+            live = record.state in _SERVING_OR_FROZEN
             counters = sessions.counters(txn, scope_of(shard, record)) if live else sessions.Counters()
             has = (record.rows, record.size, counters.sessions, counters.tick)
             table.append(ShardStatus(shard, record.state.name.lower(), record.num, record.gid, *has))
@@ -636,21 +645,21 @@ class VersionedMachine:
         return [*(shard for shard in recorded_shards(txn) if shard < last), last]
 
     def _cached_shard(self, txn: ReadTxn, shard: int) -> _CachedShard:
-        payload = txn.get(SHARDS, u16(shard))
+        payload = txn.get(SHARDS_TABLE, u16(shard))
         if payload is None:
             missing = self.default_record()
             return _CachedShard(b"", missing, scope_of(shard, missing))
-        known = self._places.get(shard)
+        known = self._shard_cache.get(shard)
         if known is None or known.payload != payload:
             record = decode_record(shard, payload)
-            self._places[shard] = known = _CachedShard(payload, record, scope_of(shard, record))
+            self._shard_cache[shard] = known = _CachedShard(payload, record, scope_of(shard, record))
         return known
 
     def put_record(self, txn: WriteTxn, shard: int, record: ShardRecord) -> None:
         """Store the shard's record."""
         payload = encode_record(record)
-        txn.put(SHARDS, u16(shard), payload)
-        self._places[shard] = _CachedShard(payload, record, scope_of(shard, record))
+        txn.put(SHARDS_TABLE, u16(shard), payload)
+        self._shard_cache[shard] = _CachedShard(payload, record, scope_of(shard, record))
 
     def checked_shard(self, txn: ReadTxn, shard: Any) -> int:
         """Return `shard` if there is such a shard. Raises `CodecError`."""
@@ -710,4 +719,4 @@ class KvMachine(VersionedMachine):
         return ShardRecord(State.SERVING)
 
 
-_HAS_THE_HOOKS: type[Hooks] = VersionedMachine  # mypy checks their names and types here
+_HOOKS_TYPE_CHECK: type[Hooks] = VersionedMachine  # mypy checks their names and types here

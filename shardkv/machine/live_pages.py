@@ -19,8 +19,8 @@ from typing import Any, NamedTuple
 from shardkv.machine.notes import ShardNotes
 from shardkv.machine.pages import (
     ENTRY_OVERHEAD_BYTES,
-    LEAST_ROW,
-    ROW,
+    ROW_POSITION_PREFIX,
+    SMALLEST_ENCODED_ROW,
     CheckedPage,
     Page,
     check_entry,
@@ -28,11 +28,11 @@ from shardkv.machine.pages import (
     read_page,
 )
 from shardkv.machine.shards import ShardRecord
-from shardkv.machine.versioned import HASH_MODULUS, ROWS, ShardContents, last_key
+from shardkv.machine.versioned import HASH_MODULUS, ROWS_TABLE, ShardContents, last_key
 from shardkv.raftlog.codec import CodecError
 from shardkv.store.engine import ReadTxn, WriteTxn
 from shardkv.wire.codes import Code, error
-from shardkv.wire.limits import MAX_COPY_ROWS, MAX_ENTRIES_BYTES
+from shardkv.wire.limits import MAX_COPY_ROWS, MAX_SHARD_CHUNK_BYTES
 from shardkv.wire.protocol import LiveChunk
 from shardkv.wire.shard_copy import decode_entries, encode_entries, is_frozen_position, live_position, split_position
 
@@ -52,11 +52,11 @@ def _read_patches(txn: ReadTxn, notes: ShardNotes, position: bytes, mark: int, m
     patches: list[tuple[bytes, bytes]] = []
     room = max_bytes
     for key, changed, old_bytes in notes.keys_changed_after(mark, position[1:]) if position else []:
-        payload = txn.get(ROWS, notes.scope + key) or b""
+        payload = txn.get(ROWS_TABLE, notes.scope + key) or b""
         room -= len(key) + max(len(payload), old_bytes) + ENTRY_OVERHEAD_BYTES  # the target must hash the old row
         if (room < 0 and patches) or len(patches) == MAX_COPY_ROWS:
             return _Patches(encode_entries(sorted(patches)), mark, False)
-        patches.append((ROW + key, payload))
+        patches.append((ROW_POSITION_PREFIX + key, payload))
         mark = changed
     return _Patches(encode_entries(sorted(patches)), notes.until, True)
 
@@ -75,7 +75,7 @@ def live_reply(
     if notes is None or (position and not notes.since <= mark <= notes.until):
         return error(Code.BEHIND, 0)  # this peer cannot tell which copied keys have changed, so the copy starts again
     key = last_key(txn, notes.scope)
-    end = b"" if key is None else ROW + key
+    end = b"" if key is None else ROW_POSITION_PREFIX + key
     # While rows are left, they get at least half of the page, so that patches cannot starve them.
     patch_bytes = max_bytes // 2 if position < end else max_bytes
     patches = _read_patches(txn, notes, position, mark, patch_bytes)
@@ -85,7 +85,7 @@ def live_reply(
     page = read_page(txn, notes.scope, position, row_bytes, with_sessions=is_final)
     # Each part takes its first entry however large it is, so the two may not fit into one command. They then take turns,
     # except in a frozen shard, which gets no new patches.
-    if len(patches.entries) + len(page.entries) > MAX_ENTRIES_BYTES:
+    if len(patches.entries) + len(page.entries) > MAX_SHARD_CHUNK_BYTES:
         if rows_first and frozen_end is None:
             patches = _Patches(b"", mark, False)
         else:
@@ -115,7 +115,7 @@ def checked_chunk(chunk: LiveChunk, shards: int) -> tuple[list[tuple[bytes, byte
     for position, payload in patches:
         if position > after:
             raise CodecError(f"a patch for a key that was not copied: {position!r:.60}")
-        check_entry(position, payload or LEAST_ROW, chunk.shard, shards)
+        check_entry(position, payload or SMALLEST_ENCODED_ROW, chunk.shard, shards)
     return [(position[1:], payload) for position, payload in patches], page
 
 
@@ -123,7 +123,7 @@ def store_patches(txn: WriteTxn, shard: int, record: ShardRecord, patches: list[
     """Patch the rows of a copy, and their expiry index, which no digest covers. Returns the record with the new counts."""
     contents = ShardContents(shard, record)
     for key, payload in patches:
-        old = txn.get(ROWS, contents.scope + key)
+        old = txn.get(ROWS_TABLE, contents.scope + key)
         if payload:
             contents.replace(txn, key, old, payload)
         elif old is not None:

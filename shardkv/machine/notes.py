@@ -11,20 +11,20 @@ from __future__ import annotations
 
 from collections import OrderedDict
 
-NOTES_BYTES = 32 << 20
+MAX_NOTES_BYTES = 32 << 20
 """The most memory that one peer uses for notes. Its moving shards get equal shares, and drop their oldest notes to
 fit."""
-NOTES_MS = 600_000
+NOTES_LIFETIME_MS = 600_000
 """How long notes are kept after the last NOTE command. Controllers that were lost would never end their move."""
 
-_NOTE_BYTES = 360
+_NOTE_OVERHEAD_BYTES = 360
 """The memory of a note, without the bytes of its key."""
-_COUNT_BITS = 32
+_MARK_COUNT_BITS = 32
 
 
 def _mark_after_entry(index: int) -> int:
     """Return a mark above all changes of this entry, and below those of the next."""
-    return (index + 1) << _COUNT_BITS
+    return (index + 1) << _MARK_COUNT_BITS
 
 
 class ShardNotes:
@@ -36,7 +36,7 @@ class ShardNotes:
         self.sent = 0
         """The mark of the last page that this peer has sent. It only serves to estimate the target's work."""
         self.renewed_ms = 0
-        self.max_bytes = NOTES_BYTES
+        self.max_bytes = MAX_NOTES_BYTES
         self._mark = _mark_after_entry(index - 1)
         self._bytes = 0
         self._keys: OrderedDict[bytes, tuple[int, int]] = OrderedDict()
@@ -51,13 +51,13 @@ class ShardNotes:
         self._mark += 1
         known = self._keys.pop(key, None)
         if known is None:
-            self._bytes += len(key) + _NOTE_BYTES
+            self._bytes += len(key) + _NOTE_OVERHEAD_BYTES
         elif known[0] > self.sent:
             old_bytes = max(old_bytes, known[1])
         self._keys[key] = self._mark, old_bytes
         while self._bytes > self.max_bytes:
             oldest, (mark, _) = self._keys.popitem(last=False)
-            self._bytes -= len(oldest) + _NOTE_BYTES
+            self._bytes -= len(oldest) + _NOTE_OVERHEAD_BYTES
             self.since = max(self.since, mark)
 
     def keys_changed_after(self, mark: int, last_key: bytes) -> list[tuple[bytes, int, int]]:
@@ -96,7 +96,9 @@ class ChangedKeyNotes:
         """Advance to the entry `index`, and drop abandoned notes. Call this before each command while there are notes."""
         if index != self._index:
             self._index = index
-            self.shards = {shard: one for shard, one in self.shards.items() if now_ms - one.renewed_ms < NOTES_MS}
+            self.shards = {
+                shard: one for shard, one in self.shards.items() if now_ms - one.renewed_ms < NOTES_LIFETIME_MS
+            }
             for notes in self.shards.values():
-                notes.max_bytes = NOTES_BYTES // len(self.shards)
+                notes.max_bytes = MAX_NOTES_BYTES // len(self.shards)
                 notes.begin_entry(index)

@@ -20,9 +20,9 @@ from typing import Any, NamedTuple
 
 from shardkv.config import all_in_shard, shard_of
 from shardkv.machine.versioned import (
-    EXPIRY,
-    ROWS,
-    SCOPE_BYTES,
+    EXPIRY_TABLE,
+    ROWS_TABLE,
+    SHARD_KEY_PREFIX_BYTES,
     VERSION_BYTES,
     encode_row,
     expiry_key,
@@ -35,17 +35,17 @@ from shardkv.raftlog.sessions import BadSession, decode_session
 from shardkv.store.engine import ReadTxn, WriteTxn
 from shardkv.store.records import prefix_stop
 from shardkv.wire.codes import Code
-from shardkv.wire.limits import MAX_COPY_ROWS, MAX_ENTRIES_BYTES, MAX_KEY_BYTES, MAX_VALUE_BYTES
+from shardkv.wire.limits import MAX_COPY_ROWS, MAX_KEY_BYTES, MAX_SHARD_CHUNK_BYTES, MAX_VALUE_BYTES
 from shardkv.wire.shard_copy import Summary, pack_summary, split_entries
 
-ROW = b"\0"
+ROW_POSITION_PREFIX = b"\0"
 """The prefix that turns a row's key into its position in a page."""
-SESSION = b"\1"
+SESSION_POSITION_PREFIX = b"\1"
 """The prefix that turns a session's name into its position in a page."""
 
 ENTRY_OVERHEAD_BYTES = 16
-LEAST_ROW = encode_row(1, b"")
-_EXPIRING = b"\x80"
+SMALLEST_ENCODED_ROW = encode_row(1, b"")
+_EXPIRING_ROW_LOWER_BOUND = b"\x80"
 """A bound for comparing stored rows as bytes: those that expire sort at or above it, and all others below."""
 
 
@@ -69,7 +69,7 @@ def fill_page(
     """
     items: list[bytes] = []
     room = max_bytes
-    for kind, entries, begin in ((ROW, rows, skip), (SESSION, then, 0)):
+    for kind, entries, begin in ((ROW_POSITION_PREFIX, rows, skip), (SESSION_POSITION_PREFIX, then, 0)):
         overhead = ENTRY_OVERHEAD_BYTES + len(kind) - begin
         for name, payload in islice(entries, MAX_COPY_ROWS - len(items) // 2):
             room -= len(name) + len(payload) + overhead
@@ -84,11 +84,11 @@ def read_page(txn: ReadTxn, scope: bytes, after: bytes, max_bytes: int, *, with_
     """Read the page of a scope that follows position `after`."""
     rows: Iterable[tuple[bytes, bytes]] = ()
     then: Iterable[tuple[bytes, bytes]] = ()
-    if after < SESSION:
-        rows = txn.scan(ROWS, scope + after[1:] + b"\0" if after else scope, prefix_stop(scope))
-    if with_sessions and after[:1] <= SESSION:
-        then = sessions.export_sessions(txn, scope, after[1:] if after[:1] == SESSION else None)
-    return fill_page(rows, max_bytes, SCOPE_BYTES, then)
+    if after < SESSION_POSITION_PREFIX:
+        rows = txn.scan(ROWS_TABLE, scope + after[1:] + b"\0" if after else scope, prefix_stop(scope))
+    if with_sessions and after[:1] <= SESSION_POSITION_PREFIX:
+        then = sessions.export_sessions(txn, scope, after[1:] if after[:1] == SESSION_POSITION_PREFIX else None)
+    return fill_page(rows, max_bytes, SHARD_KEY_PREFIX_BYTES, then)
 
 
 def shard_reply(summary: Summary, page: Page, after: bytes) -> list[Any]:
@@ -116,9 +116,9 @@ class Rows(NamedTuple):
 
     def expiring(self) -> list[tuple[bytes, bytes]]:
         """Return (key, stored row) for the rows that expire."""
-        if max(self.payloads, default=b"") < _EXPIRING:
+        if max(self.payloads, default=b"") < _EXPIRING_ROW_LOWER_BOUND:
             return []
-        return [row for row in zip(self.keys, self.payloads, strict=True) if row[1] >= _EXPIRING]
+        return [row for row in zip(self.keys, self.payloads, strict=True) if row[1] >= _EXPIRING_ROW_LOWER_BOUND]
 
 
 class CheckedPage(NamedTuple):
@@ -134,7 +134,7 @@ def checked_page(entries: bytes, after: bytes, shard: int, shards: int) -> Check
     `shard`, one of `shards`. The error names the first bad entry. Its text is stored as a reply in logs and sessions,
     so it must not change."""
     positions, payloads = split_entries(entries)
-    count = bisect_left(positions, SESSION)
+    count = bisect_left(positions, SESSION_POSITION_PREFIX)
     rows = Rows([position[1:] for position in positions[:count]], payloads[:count])
     known = count if _all_valid(rows, shard, shards) else 0
     for position, payload in zip(positions[known:], payloads[known:], strict=True):
@@ -157,7 +157,7 @@ def _all_valid(rows: Rows, shard: int, shards: int) -> bool:
         max(map(len, keys)) <= MAX_KEY_BYTES
         and min(lengths) >= VERSION_BYTES
         and max(lengths) <= VERSION_BYTES + MAX_VALUE_BYTES
-        and min(payloads) >= LEAST_ROW
+        and min(payloads) >= SMALLEST_ENCODED_ROW
         and all(is_row(payload, MAX_VALUE_BYTES) for _, payload in rows.expiring())
         and all_in_shard(keys, shard, shards)
     )
@@ -166,14 +166,16 @@ def _all_valid(rows: Rows, shard: int, shards: int) -> bool:
 def check_entry(position: bytes, payload: bytes, shard: int, shards: int) -> None:
     """Raise `CodecError` unless the entry can belong to `shard`, one of `shards`."""
     kind, name = position[:1], position[1:]
-    if kind == ROW and len(name) <= MAX_KEY_BYTES:
+    if kind == ROW_POSITION_PREFIX and len(name) <= MAX_KEY_BYTES:
         if shard_of(name, shards) != shard or not is_row(payload, MAX_VALUE_BYTES):
             raise CodecError(f"not a row of shard {shard}: {name!r:.60}")
-    elif kind == SESSION and len(name) == 16:  # a client's id and an operation's number: one remembered reply
+    elif (
+        kind == SESSION_POSITION_PREFIX and len(name) == 16
+    ):  # a client's id and an operation's number: one remembered reply
         # A reply may be any bytes. But a backup file could hold one that is too long for the command that restores it.
-        if len(payload) > MAX_ENTRIES_BYTES:
+        if len(payload) > MAX_SHARD_CHUNK_BYTES:
             raise CodecError(f"a reply of {len(payload)} bytes")
-    elif kind == SESSION and len(name) == 8:  # a client's id: the session itself
+    elif kind == SESSION_POSITION_PREFIX and len(name) == 8:  # a client's id: the session itself
         try:
             decode_session(payload)
         except BadSession as problem:
@@ -187,6 +189,6 @@ def check_entry(position: bytes, payload: bytes, shard: int, shards: int) -> Non
 
 def store_rows(txn: WriteTxn, scope: bytes, rows: Rows) -> None:
     """Write rows that the scope does not have yet. The caller adds them to the shard's record."""
-    txn._put_rows(ROWS, list(zip([scope + key for key in rows.keys], rows.payloads, strict=True)))
+    txn._put_rows(ROWS_TABLE, list(zip([scope + key for key in rows.keys], rows.payloads, strict=True)))
     for key, payload in rows.expiring():
-        txn.put(EXPIRY, expiry_key(scope, key, payload), b"")
+        txn.put(EXPIRY_TABLE, expiry_key(scope, key, payload), b"")

@@ -3,8 +3,8 @@
 A session keeps the replies of its client, so they are a part of the state and of its hash. From level 2 on, such a
 reply is [code, [reason, detail ...]], and gets its words when it is sent. At level 1 it is [code, words].
 
-**The rule**: the numbers and `_WORDS` never change, because entries of level 1 are applied with these words forever. To
-tell clients something else, give `encoded_with_reason_text` a table of its own.
+**The rule**: the numbers and `_CODE_AND_TEXT_BY_REASON` never change, because entries of level 1 are applied with these
+words forever. To tell clients something else, give `encoded_with_reason_text` a table of its own.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from enum import IntEnum
 from typing import Any
 
 from shardkv.raftlog.codec import dumps, loads_stored
-from shardkv.wire.codes import WOULD_HAVE, Code, error
+from shardkv.wire.codes import VALUE_TOO_LONG_PHRASE, Code, error
 
 
 class Reason(IntEnum):
@@ -33,37 +33,37 @@ class Reason(IntEnum):
     """[key] The value to add to is out of range."""
 
 
-_WORDS: dict[int, tuple[Code, str]] = {
+_CODE_AND_TEXT_BY_REASON: dict[int, tuple[Code, str]] = {
     Reason.WORK: (Code.TOO_LARGE, "a transaction reads and writes at most {} bytes"),
     Reason.RESULT: (Code.TOO_LARGE, "a transaction returns at most {} bytes"),
-    Reason.VALUE: (Code.TOO_LARGE, "{!r:.60}" + WOULD_HAVE + "{} bytes"),
+    Reason.VALUE: (Code.TOO_LARGE, "{!r:.60}" + VALUE_TOO_LONG_PHRASE + "{} bytes"),
     Reason.SUM: (Code.NOT_A_NUMBER, "{!r:.60} would not fit into 64 bits"),
     Reason.NO_INTEGER: (Code.NOT_A_NUMBER, "{!r:.60} is not an integer"),
     Reason.LONG_INTEGER: (Code.NOT_A_NUMBER, "{!r:.60} is not an integer of 64 bits"),
 }
-_CODES = frozenset(int(code) for code, _ in _WORDS.values())
-_ENCODED_CODES = frozenset(dumps(code) for code in _CODES)
+_REPLY_CODES_WITH_REASON = frozenset(int(code) for code, _ in _CODE_AND_TEXT_BY_REASON.values())
+_ENCODED_CODES_WITH_REASON = frozenset(dumps(code) for code in _REPLY_CODES_WITH_REASON)
 
 
-def impossible(reason: Reason, *details: bytes | int) -> list[Any]:
+def impossible_txn_reply(reason: Reason, *details: bytes | int) -> list[Any]:
     """Return the error reply for a transaction that cannot be done, with a numbered reason, as feature level 2 stores
     it."""
-    return error(_WORDS[reason][0], [int(reason), *details])
+    return error(_CODE_AND_TEXT_BY_REASON[reason][0], [int(reason), *details])
 
 
 def with_reason_text(reply: list[Any]) -> list[Any]:
     """Replace the numbered reason in a reply by its words. Return other replies as they are."""
-    if reply[0] not in _CODES or type(reply[1]) is not list:
+    if reply[0] not in _REPLY_CODES_WITH_REASON or type(reply[1]) is not list:
         return reply
     reason, *details = reply[1]
-    return [reply[0], _WORDS[reason][1].format(*details), *reply[2:]]
+    return [reply[0], _CODE_AND_TEXT_BY_REASON[reason][1].format(*details), *reply[2:]]
 
 
 def is_overflow(why: str) -> bool:
     """Return whether these are the words of `Reason.SUM`."""
-    return why.endswith(_WORDS[Reason.SUM][1].partition("}")[2])
+    return why.endswith(_CODE_AND_TEXT_BY_REASON[Reason.SUM][1].partition("}")[2])
 
 
 def encoded_with_reason_text(reply: bytes) -> bytes:
     """Apply `with_reason_text` to an encoded reply. Its second byte is its code, so few replies need decoding."""
-    return dumps(with_reason_text(loads_stored(reply))) if reply[1:2] in _ENCODED_CODES else reply
+    return dumps(with_reason_text(loads_stored(reply))) if reply[1:2] in _ENCODED_CODES_WITH_REASON else reply

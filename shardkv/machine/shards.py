@@ -3,9 +3,9 @@
     absent --install--> serving --freeze--> frozen --delete--> deleted
        any dead state --chunk--> staging --install--> serving
 
-Absent, frozen and deleted are the *dead* states. An *event* is a request of a controller. It carries `num`, the number of
-the configuration that wants it. The shard's record keeps the greatest `num` so far. `TABLE` gives the action for each
-state, event, and relation between the two numbers. `format_transitions` prints the table.
+Absent, frozen and deleted are the *dead* states. An *event* is a request of a controller. It carries `num`, the number
+of the configuration that wants it. The shard's record keeps the greatest `num` so far. `TRANSITION_TABLE` gives the
+action for each state, event, and relation between the two numbers. `format_transitions` prints the table.
 
 The rules behind the table:
 
@@ -31,8 +31,8 @@ Format of a shard's record (table "shards", key: shard u16), version 2, big-endi
 A record with a floor (see `ShardRecord`) has version 3, and `floor u64` before its tail. No record has a floor below
 feature level 4.
 
-`incarnation` identifies one copy of the shard's rows in this group, and is part of their keys. It is num * 2^16 + how often
-the copy was started again, and is used only once.
+`incarnation` identifies one copy of the shard's rows in this group, and is part of their keys. It is num * 2^16 + how
+often the copy was started again, and is used only once.
 """
 
 from __future__ import annotations
@@ -46,18 +46,18 @@ from shardkv.raftlog.codec import CodecError, array, dumps, loads_stored
 from shardkv.store.engine import CorruptRecord, FormatMismatch, ReadTxn
 from shardkv.store.records import u16
 
-SHARDS = "shards"
+SHARDS_TABLE = "shards"
 
 RECORD_VERSION = 2
-FLOOR_VERSION = 3
+RECORD_VERSION_WITH_FLOOR = 3
 
-_HEAD = Struct(">Q QQQ 16s QQQ q")
-_FLOOR = Struct(">Q")
-_SCOPE = Struct(">HQ")
+_RECORD_HEADER_STRUCT = Struct(">Q QQQ 16s QQQ q")
+_VERSION_FLOOR_STRUCT = Struct(">Q")
+_SHARD_KEY_PREFIX_STRUCT = Struct(">HQ")
 _STATE_SHIFT = 48
 _VERSION_SHIFT = 56
-_NUM = (1 << 48) - 1
-_RESTARTS = 1 << 16
+_CONFIG_NUM_MASK = (1 << 48) - 1
+_INCARNATIONS_PER_CONFIG = 1 << 16
 
 
 # --- the table -------------------------------------------------------------------------------------------------------
@@ -102,7 +102,7 @@ class Relation(Enum):
 
 
 class Action(Enum):
-    """A group's response to an event: the change to the shard, and the reply. `TABLE` chooses it."""
+    """A group's response to an event: the change to the shard, and the reply. `TRANSITION_TABLE` chooses it."""
 
     STALE = "stale"
     """The request is outdated. Change nothing, and reply STALE with the configuration number in the shard's record."""
@@ -131,7 +131,7 @@ class Action(Enum):
     """The shard's move was cancelled. Serve the shard here, and store the request's number in its record."""
 
 
-_SAME: dict[tuple[State, Event], Action] = {
+_ACTIONS_FOR_SAME_NUM: dict[tuple[State, Event], Action] = {
     (State.STAGING, Event.FREEZE): Action.REFUSE,
     (State.STAGING, Event.CHUNK): Action.STAGE_ON,
     (State.STAGING, Event.INSTALL): Action.INSTALL,
@@ -153,7 +153,7 @@ _SAME: dict[tuple[State, Event], Action] = {
     (State.DELETED, Event.DELETE): Action.AGAIN,
     (State.DELETED, Event.KEEP): Action.REFUSE,
 }
-_HIGHER: dict[tuple[State, Event], Action] = {
+_ACTIONS_FOR_HIGHER_NUM: dict[tuple[State, Event], Action] = {
     (State.ABSENT, Event.FREEZE): Action.REFUSE,
     (State.ABSENT, Event.CHUNK): Action.STAGE,
     (State.ABSENT, Event.INSTALL): Action.INSTALL_ANEW,
@@ -181,14 +181,16 @@ _HIGHER: dict[tuple[State, Event], Action] = {
     (State.DELETED, Event.KEEP): Action.REFUSE,
 }
 
-TABLE: dict[tuple[State, Event, Relation], Action] = {
+TRANSITION_TABLE: dict[tuple[State, Event, Relation], Action] = {
     # An absent shard has number 0, and events start at 1. So for an absent shard all numbers are higher.
     **{(state, event, Relation.LOWER): Action.STALE for state in State if state is not State.ABSENT for event in Event},
-    **{(state, event, Relation.SAME): action for (state, event), action in _SAME.items()},
-    **{(state, event, Relation.HIGHER): action for (state, event), action in _HIGHER.items()},
+    **{(state, event, Relation.SAME): action for (state, event), action in _ACTIONS_FOR_SAME_NUM.items()},
+    **{(state, event, Relation.HIGHER): action for (state, event), action in _ACTIONS_FOR_HIGHER_NUM.items()},
 }
-TABLE |= {(state, Event.REVOKE, how): do for (state, event, how), do in TABLE.items() if event is Event.DELETE}
-TABLE[State.SERVING, Event.REVOKE, Relation.SAME] = Action.DELETE
+TRANSITION_TABLE |= {
+    (state, Event.REVOKE, how): do for (state, event, how), do in TRANSITION_TABLE.items() if event is Event.DELETE
+}
+TRANSITION_TABLE[State.SERVING, Event.REVOKE, Relation.SAME] = Action.DELETE
 """The action for each combination that can occur."""
 
 
@@ -200,14 +202,18 @@ def relation(num: int, stored: int) -> Relation:
 
 
 def format_transitions() -> str:
-    """Return `TABLE` as text, with a row for each state and relation, and a column for each event."""
+    """Return `TRANSITION_TABLE` as text, with a row for each state and relation, and a column for each event."""
     heads = ["state", "num", *(event.name.lower() for event in Event)]
     lines = [heads]
     for state in State:
         for comparison in Relation:
-            if (state, Event.FREEZE, comparison) in TABLE:
+            if (state, Event.FREEZE, comparison) in TRANSITION_TABLE:
                 lines.append(
-                    [state.name.lower(), comparison.value, *(TABLE[state, event, comparison].value for event in Event)]
+                    [
+                        state.name.lower(),
+                        comparison.value,
+                        *(TRANSITION_TABLE[state, event, comparison].value for event in Event),
+                    ]
                 )
     widths = [max(len(line[column]) for line in lines) for column in range(len(heads))]
     return "\n".join(
@@ -256,40 +262,40 @@ class ShardRecord(NamedTuple):
         return self.hash.to_bytes(16, "big")
 
 
-NO_SHARD = ShardRecord()
+ABSENT_SHARD_RECORD = ShardRecord()
 
 
 def recorded_shards(txn: ReadTxn) -> list[int]:
     """List the shards that have a record in this group, in ascending order. In a large cluster, they are few."""
-    return [int.from_bytes(key, "big") for key, _ in txn.scan(SHARDS)]
+    return [int.from_bytes(key, "big") for key, _ in txn.scan(SHARDS_TABLE)]
 
 
 def scope_of(shard: int, record: ShardRecord) -> bytes:
     """Return the scope of the shard's current incarnation, which keeps it apart from leftovers of earlier ones."""
-    return _SCOPE.pack(shard, record.incarnation)
+    return _SHARD_KEY_PREFIX_STRUCT.pack(shard, record.incarnation)
 
 
 def incarnation_of(num: int, restarts: int = 0) -> int:
     """Return the incarnation of a copy for configuration `num` that has started again `restarts` times."""
-    assert 0 <= restarts < _RESTARTS, f"the copy of change {num} was started again {restarts} times"
-    return num * _RESTARTS + restarts
+    assert 0 <= restarts < _INCARNATIONS_PER_CONFIG, f"the copy of change {num} was started again {restarts} times"
+    return num * _INCARNATIONS_PER_CONFIG + restarts
 
 
 def arrival_config_num(record: ShardRecord) -> int:
     """Return the number of the configuration whose change has brought the shard to this group."""
-    return record.incarnation // _RESTARTS
+    return record.incarnation // _INCARNATIONS_PER_CONFIG
 
 
 def copy_restart_count(record: ShardRecord) -> int:
     """Return how often the copying of the shard to this group was restarted from scratch."""
-    return record.incarnation % _RESTARTS
+    return record.incarnation % _INCARNATIONS_PER_CONFIG
 
 
 def encode_record(record: ShardRecord) -> bytes:
     """Return the bytes in which a shard's record is stored on disk."""
     state, num, incarnation, rows, size, total, gid, addresses, position, *counts, floor = record
-    head = _HEAD.pack(
-        (FLOOR_VERSION if floor else RECORD_VERSION) << _VERSION_SHIFT | state << _STATE_SHIFT | num,
+    head = _RECORD_HEADER_STRUCT.pack(
+        (RECORD_VERSION_WITH_FLOOR if floor else RECORD_VERSION) << _VERSION_SHIFT | state << _STATE_SHIFT | num,
         incarnation,
         rows,
         size,
@@ -297,7 +303,7 @@ def encode_record(record: ShardRecord) -> bytes:
         *counts,
     )
     if floor:
-        head += _FLOOR.pack(floor)
+        head += _VERSION_FLOOR_STRUCT.pack(floor)
     if state is State.SERVING:
         return head
     return head + (position if state is State.STAGING else dumps([gid, list(addresses)]))
@@ -307,15 +313,17 @@ def decode_record(shard: int, payload: bytes) -> ShardRecord:
     """Decode a shard's record. Raises `CorruptRecord` if it is damaged, and `FormatMismatch` if it is too new."""
     key = u16(shard)
     try:
-        first, incarnation, rows, size, digest, *counts = _HEAD.unpack_from(payload)
+        first, incarnation, rows, size, digest, *counts = _RECORD_HEADER_STRUCT.unpack_from(payload)
         changes, removed, time_ms, ahead_ms = counts
         version = first >> _VERSION_SHIFT
-        if version not in (RECORD_VERSION, FLOOR_VERSION):
-            raise FormatMismatch(f"shard {shard} has a record of version {version}; this is version {FLOOR_VERSION}")
+        if version not in (RECORD_VERSION, RECORD_VERSION_WITH_FLOOR):
+            raise FormatMismatch(
+                f"shard {shard} has a record of version {version}; this is version {RECORD_VERSION_WITH_FLOOR}"
+            )
         state = State(first >> _STATE_SHIFT & 0xFF)
         record = ShardRecord(
             state,
-            first & _NUM,
+            first & _CONFIG_NUM_MASK,
             incarnation,
             rows,
             size,
@@ -325,14 +333,17 @@ def decode_record(shard: int, payload: bytes) -> ShardRecord:
             time_ms=time_ms,
             ahead_ms=ahead_ms,
         )
-        tail = payload[_HEAD.size :]
-        if version == FLOOR_VERSION:
-            record, tail = record._replace(floor=_FLOOR.unpack_from(tail)[0]), tail[_FLOOR.size :]
+        tail = payload[_RECORD_HEADER_STRUCT.size :]
+        if version == RECORD_VERSION_WITH_FLOOR:
+            record, tail = (
+                record._replace(floor=_VERSION_FLOOR_STRUCT.unpack_from(tail)[0]),
+                tail[_VERSION_FLOOR_STRUCT.size :],
+            )
         if state is State.STAGING:
             return record._replace(position=tail)
         if state in (State.FROZEN, State.DELETED):
             gid, addresses = array(loads_stored(tail), 2)
             return record._replace(gid=gid, addresses=tuple(array(addresses)))
     except (StructError, ValueError, CodecError) as error:
-        raise CorruptRecord(SHARDS, key, str(error)) from error
+        raise CorruptRecord(SHARDS_TABLE, key, str(error)) from error
     return record

@@ -30,14 +30,14 @@ from struct import Struct
 from typing import Any, NamedTuple
 
 from shardkv.machine.notes import ShardNotes
-from shardkv.machine.reasons import Reason, impossible
+from shardkv.machine.reasons import Reason, impossible_txn_reply
 from shardkv.machine.shards import ShardRecord, scope_of
 from shardkv.machine.watches import RecentKeys
 from shardkv.store.engine import CorruptRecord, ReadTxn, WriteTxn
 from shardkv.store.records import prefix_stop, u64
 from shardkv.wire.codes import Code
 from shardkv.wire.limits import (
-    CLOCK_GAP_MS,
+    MAX_CLOCK_SKEW_MS,
     MAX_KEY_BYTES,
     MAX_PAGE_BYTES,
     MAX_PAGE_ROWS,
@@ -46,10 +46,10 @@ from shardkv.wire.limits import (
     MAX_WORK_BYTES,
 )
 from shardkv.wire.protocol import (
-    IF_EARLIER,
-    IF_EXPIRING,
-    IF_LASTING,
-    IF_LATER,
+    IF_EXPIRY_EARLIER,
+    IF_EXPIRY_LATER,
+    IF_HAS_EXPIRY,
+    IF_NO_EXPIRY,
     KEEP_TTL,
     AddStep,
     AppendStep,
@@ -67,29 +67,29 @@ from shardkv.wire.protocol import (
     keys_of,
 )
 
-ROWS = "rows"
-EXPIRY = "expiry"
+ROWS_TABLE = "rows"
+EXPIRY_TABLE = "expiry"
 
 HASH_MODULUS = 1 << 128
 
 VERSION_BYTES = 8
 
-SCOPE_BYTES = 10
+SHARD_KEY_PREFIX_BYTES = 10
 
-NEVER_MS = 1 << 62
+NEVER_EXPIRES_MS = 1 << 62
 """An expiry time that stands for "never": it is later than any real one."""
 
-ROW_WORK_BYTES = 4096
+BYTES_PER_ROW_OF_WORK = 4096
 """The number of bytes whose removal costs as much as that of one more row. It weights large rows in the work of an
 EXPIRE."""
 
 _OK = int(Code.OK)
-_VERSION = Struct(">Q")
-_TIMED = Struct(">QQ")
-_EXPIRES = 1 << 63
-_KEY_LENGTH = Struct(">H")
-_KEY_LENGTHS = [_KEY_LENGTH.pack(length) for length in range(MAX_KEY_BYTES + 1)]
-_NO_ROW = blake2b(digest_size=16)
+_VERSION_STRUCT = Struct(">Q")
+_VERSION_AND_EXPIRY_STRUCT = Struct(">QQ")
+_HAS_EXPIRY_BIT = 1 << 63
+_KEY_LENGTH_STRUCT = Struct(">H")
+_PACKED_KEY_LENGTHS = [_KEY_LENGTH_STRUCT.pack(length) for length in range(MAX_KEY_BYTES + 1)]
+_EMPTY_HASHER = blake2b(digest_size=16)
 """An empty hash. Copying it is faster than making a new one."""
 
 
@@ -106,15 +106,15 @@ class StoredRow(NamedTuple):
 
 def row_hash(key: bytes, payload: bytes) -> int:
     """Return a row's part in its shard's hash."""
-    digest = _NO_ROW.copy()
-    digest.update(_KEY_LENGTH.pack(len(key)) + key + payload)
+    digest = _EMPTY_HASHER.copy()
+    digest.update(_KEY_LENGTH_STRUCT.pack(len(key)) + key + payload)
     return int.from_bytes(digest.digest(), "big")
 
 
 def row_hashes(keys: list[bytes], payloads: list[bytes]) -> list[int]:
     """Return the `row_hash` of each row, in two thirds of the time. The keys must be valid."""
     digests = []
-    fresh, lengths = _NO_ROW.copy, _KEY_LENGTHS
+    fresh, lengths = _EMPTY_HASHER.copy, _PACKED_KEY_LENGTHS
     for key, payload in zip(keys, payloads, strict=True):
         digest = fresh()
         digest.update(lengths[len(key)] + key + payload)
@@ -125,26 +125,26 @@ def row_hashes(keys: list[bytes], payloads: list[bytes]) -> list[int]:
 def encode_row(version: int, value: bytes, expires_ms: int = 0) -> bytes:
     """Encode a row as it is stored."""
     if expires_ms:
-        return _TIMED.pack(version | _EXPIRES, expires_ms) + value
-    return _VERSION.pack(version) + value
+        return _VERSION_AND_EXPIRY_STRUCT.pack(version | _HAS_EXPIRY_BIT, expires_ms) + value
+    return _VERSION_STRUCT.pack(version) + value
 
 
 def decode_row(scope: bytes, key: bytes, payload: bytes) -> StoredRow:
     """Decode a stored row. Raises `CorruptRecord`."""
-    if len(payload) < _VERSION.size or (payload[0] & 0x80 and len(payload) < _TIMED.size):
-        raise CorruptRecord(ROWS, scope + key, f"a row of {len(payload)} bytes")
+    if len(payload) < _VERSION_STRUCT.size or (payload[0] & 0x80 and len(payload) < _VERSION_AND_EXPIRY_STRUCT.size):
+        raise CorruptRecord(ROWS_TABLE, scope + key, f"a row of {len(payload)} bytes")
     if payload[0] & 0x80:
-        version, expires_ms = _TIMED.unpack_from(payload)
-        return StoredRow(version ^ _EXPIRES, payload[_TIMED.size :], expires_ms)
-    return StoredRow(_VERSION.unpack_from(payload)[0], payload[_VERSION.size :], 0)
+        version, expires_ms = _VERSION_AND_EXPIRY_STRUCT.unpack_from(payload)
+        return StoredRow(version ^ _HAS_EXPIRY_BIT, payload[_VERSION_AND_EXPIRY_STRUCT.size :], expires_ms)
+    return StoredRow(_VERSION_STRUCT.unpack_from(payload)[0], payload[_VERSION_STRUCT.size :], 0)
 
 
 def version_of(scope: bytes, key: bytes, payload: bytes) -> int:
     """Return the version in a stored row. Raises `CorruptRecord`."""
     if len(payload) < VERSION_BYTES:
-        raise CorruptRecord(ROWS, scope + key, f"a row of {len(payload)} bytes")
-    version: int = _VERSION.unpack_from(payload)[0]
-    return version if version < _EXPIRES else version - _EXPIRES
+        raise CorruptRecord(ROWS_TABLE, scope + key, f"a row of {len(payload)} bytes")
+    version: int = _VERSION_STRUCT.unpack_from(payload)[0]
+    return version if version < _HAS_EXPIRY_BIT else version - _HAS_EXPIRY_BIT
 
 
 def is_row(payload: bytes, most: int) -> bool:
@@ -189,10 +189,10 @@ class ShardContents:
         self.floor = record.floor
         self.time_ms = record.time_ms
         self.ahead_ms = record.ahead_ms
-        self.next_expiry_ms = NEVER_MS
+        self.next_expiry_ms = NEVER_EXPIRES_MS
         """The earliest time at which one of the rows written here expires."""
         self.expiring = 0
-        """How many rows that expire were added here. See `ROW_WORK_BYTES`. A renewal adds none."""
+        """How many rows that expire were added here. See `BYTES_PER_ROW_OF_WORK`. A renewal adds none."""
         self.recent = recent if recent is not None else RecentKeys(self.scope, record.changes)
         self.notes: ShardNotes | None = None
         """The notes, during a live copy. Unlike `recent`, they also get the keys of which only the expiry changes."""
@@ -225,7 +225,7 @@ class ShardContents:
 
     def current(self, txn: WriteTxn, key: bytes, now_ms: int) -> bytes | None:
         """Return a key's stored row, or None. Remove it if it has expired by `now_ms`, the shard's time at this entry."""
-        payload = txn.get(ROWS, self.scope + key)
+        payload = txn.get(ROWS_TABLE, self.scope + key)
         if payload and payload[0] & 0x80:
             self.time_ms = max(self.time_ms, now_ms)
             if decode_row(self.scope, key, payload).expires_ms <= self.time_ms:
@@ -237,23 +237,25 @@ class ShardContents:
         """Store the encoded row `new` under `key`, and update the counts and the expiry index. `old` is the current
         row, or None."""
         scope = self.scope
-        txn.put(ROWS, scope + key, new)
+        txn.put(ROWS_TABLE, scope + key, new)
         self.count(key, old, new)
         if old is not None and old[0] & 0x80:
-            txn.delete(EXPIRY, expiry_key(scope, key, old))
+            txn.delete(EXPIRY_TABLE, expiry_key(scope, key, old))
         if new[0] & 0x80:
             name = expiry_key(scope, key, new)
-            txn.put(EXPIRY, name, b"")
-            before = 1 + len(old) // ROW_WORK_BYTES if old is not None and old[0] & 0x80 else 0
-            self.expiring += max(1 + len(new) // ROW_WORK_BYTES - before, 0)
-            self.next_expiry_ms = min(self.next_expiry_ms, int.from_bytes(name[SCOPE_BYTES : SCOPE_BYTES + 8], "big"))
+            txn.put(EXPIRY_TABLE, name, b"")
+            before = 1 + len(old) // BYTES_PER_ROW_OF_WORK if old is not None and old[0] & 0x80 else 0
+            self.expiring += max(1 + len(new) // BYTES_PER_ROW_OF_WORK - before, 0)
+            self.next_expiry_ms = min(
+                self.next_expiry_ms, int.from_bytes(name[SHARD_KEY_PREFIX_BYTES : SHARD_KEY_PREFIX_BYTES + 8], "big")
+            )
 
     def remove(self, txn: WriteTxn, key: bytes, old: bytes) -> None:
         """Remove the row of a key."""
-        txn.delete(ROWS, self.scope + key)
+        txn.delete(ROWS_TABLE, self.scope + key)
         self.count(key, old, None)
         if old[0] & 0x80:
-            txn.delete(EXPIRY, expiry_key(self.scope, key, old))
+            txn.delete(EXPIRY_TABLE, expiry_key(self.scope, key, old))
         self.changed(key)
         self.removed = self.changes
 
@@ -269,7 +271,7 @@ class ShardContents:
 
 def expiry_key(scope: bytes, key: bytes, payload: bytes) -> bytes:
     """Return an expiring row's key in the table `expiry`."""
-    return scope + payload[VERSION_BYTES : _TIMED.size] + key
+    return scope + payload[VERSION_BYTES : _VERSION_AND_EXPIRY_STRUCT.size] + key
 
 
 # --- single keys -----------------------------------------------------------------------------------------------------
@@ -283,7 +285,7 @@ def put(txn: WriteTxn, contents: ShardContents, command: Put, now_ms: int) -> li
     if expected is not None and expected != current:
         return [int(Code.VERSION), current] if current else [int(Code.NO_KEY)]
     version = contents.next_version(current)
-    contents.replace(txn, key, old, _VERSION.pack(version) + value)
+    contents.replace(txn, key, old, _VERSION_STRUCT.pack(version) + value)
     contents.changed(key)
     return [_OK, version]
 
@@ -309,7 +311,7 @@ class _ImpossibleStep(Exception):
 
     def __init__(self, reason: Reason, *details: bytes | int) -> None:
         super().__init__(reason)
-        self.reply = impossible(reason, *details)
+        self.reply = impossible_txn_reply(reason, *details)
 
 
 @dataclass(slots=True)
@@ -418,16 +420,16 @@ class _Transaction:
         if step.value is not None:
             self._write(cell, step.value)
         new_ms = self._expiry_ms(step.ttl_ms)
-        old_ms = cell.expires_ms or NEVER_MS
+        old_ms = cell.expires_ms or NEVER_EXPIRES_MS
         # A ttl counts from this entry, so it ends a little late, but PEXPIRETIME must return exactly the time that was set.
         # `at_ms` is the same moment by the client's clock. It counts only if that clock agrees with the group's.
-        if step.at_ms is not None and abs(step.at_ms + self._contents.ahead_ms - new_ms) <= CLOCK_GAP_MS:
+        if step.at_ms is not None and abs(step.at_ms + self._contents.ahead_ms - new_ms) <= MAX_CLOCK_SKEW_MS:
             new_ms = step.at_ms + self._contents.ahead_ms
-        conditions_met = IF_EXPIRING if cell.expires_ms else IF_LASTING
+        conditions_met = IF_HAS_EXPIRY if cell.expires_ms else IF_NO_EXPIRY
         if new_ms > old_ms:
-            conditions_met |= IF_LATER
+            conditions_met |= IF_EXPIRY_LATER
         elif new_ms < old_ms:
-            conditions_met |= IF_EARLIER
+            conditions_met |= IF_EXPIRY_EARLIER
         # `only` has a bit for each condition that must hold: Redis' NX, XX, GT and LT.
         if not cell.version or step.only & ~conditions_met:
             return 0
@@ -513,7 +515,7 @@ def _put_all(txn: WriteTxn, contents: ShardContents, steps: Sequence[Step]) -> l
             return None
         key, value, ttl_ms = step
         name = scope + key
-        old = txn.get(ROWS, name)
+        old = txn.get(ROWS_TABLE, name)
         # Only `_Transaction` keeps the table `expiry` (the top bit marks a row that expires), and reports a truncated row.
         if ttl_ms is not None or (old is not None and (len(old) < VERSION_BYTES or old[0] & 0x80)):
             return None
@@ -524,15 +526,15 @@ def _put_all(txn: WriteTxn, contents: ShardContents, steps: Sequence[Step]) -> l
     if len(rows) < len(steps):  # a key comes twice
         return None
     first = contents.next_version(0)  # the same for all new keys, since no step removes one
-    first_head = _VERSION.pack(first)
+    first_head = _VERSION_STRUCT.pack(first)
     versions = []
     for key, (name, old, value) in rows.items():
         if old is None:
             version, new = first, first_head + value
         else:
-            version = contents.next_version(_VERSION.unpack_from(old)[0])
-            new = _VERSION.pack(version) + value
-        txn.put(ROWS, name, new)
+            version = contents.next_version(_VERSION_STRUCT.unpack_from(old)[0])
+            new = _VERSION_STRUCT.pack(version) + value
+        txn.put(ROWS_TABLE, name, new)
         contents.count(key, old, new)
         versions.append(version)
     contents.recent.add_all(enumerate(rows, contents.changes + 1))
@@ -558,7 +560,7 @@ def transact(txn: WriteTxn, contents: ShardContents, command: Transact, now_ms: 
     return [_OK, [holds, *results]]
 
 
-APPLY: dict[type, Callable[..., list[Any]]] = {Put: put, Delete: delete, Transact: transact}
+APPLY_BY_COMMAND_TYPE: dict[type, Callable[..., list[Any]]] = {Put: put, Delete: delete, Transact: transact}
 """The function that applies each type of client command."""
 
 
@@ -584,7 +586,7 @@ def _has_expired(expires_ms: int, time_ms: int, now_ms: int) -> bool:
 def live_row(txn: ReadTxn, scope: bytes, key: bytes, time_ms: int, now_ms: int = 0) -> StoredRow | None:
     """Return a key's row, or None if it is missing or has expired by `time_ms`. Raises `ExpiryDue` if it expires by
     `now_ms`."""
-    payload = txn.get(ROWS, scope + key)
+    payload = txn.get(ROWS_TABLE, scope + key)
     if payload is None:
         return None
     row = decode_row(scope, key, payload)
@@ -593,11 +595,11 @@ def live_row(txn: ReadTxn, scope: bytes, key: bytes, time_ms: int, now_ms: int =
 
 def get(txn: ReadTxn, scope: bytes, key: bytes, time_ms: int, now_ms: int = 0) -> list[Any]:
     """Return the reply [OK, value, version] or [NO_KEY]. Raises as `live_row`."""
-    payload = txn.get(ROWS, scope + key)
+    payload = txn.get(ROWS_TABLE, scope + key)
     if payload is None:
         return [int(Code.NO_KEY)]
     if payload[:1] == b"\0" and len(payload) >= VERSION_BYTES:  # most rows do not expire
-        return [_OK, payload[VERSION_BYTES:], _VERSION.unpack_from(payload)[0]]
+        return [_OK, payload[VERSION_BYTES:], _VERSION_STRUCT.unpack_from(payload)[0]]
     version, value, expires_ms = decode_row(scope, key, payload)
     return [int(Code.NO_KEY)] if _has_expired(expires_ms, time_ms, now_ms) else [_OK, value, version]
 
@@ -625,8 +627,8 @@ def scan(
     max_bytes = min(max_bytes, MAX_PAGE_BYTES)
     end = prefix_stop(scope) if stop is None else scope + stop
     expired = None
-    for name, payload in txn.scan(ROWS, scope + start, end):
-        key = name[SCOPE_BYTES:]
+    for name, payload in txn.scan(ROWS_TABLE, scope + start, end):
+        key = name[SHARD_KEY_PREFIX_BYTES:]
         grown = size + len(key) + len(payload)
         if (grown > max_bytes and rows) or len(rows) == limit:
             return [_OK, rows, True]
@@ -638,7 +640,7 @@ def scan(
         # A shortcut for most rows: a first byte of 0 means no expiry. `decode_row` takes the rest, and reports a
         # truncated row.
         if len(payload) >= VERSION_BYTES and not payload[0]:
-            rows.append([key, payload[VERSION_BYTES:], _VERSION.unpack_from(payload)[0]])
+            rows.append([key, payload[VERSION_BYTES:], _VERSION_STRUCT.unpack_from(payload)[0]])
         else:
             version, value, expires_ms = decode_row(scope, key, payload)
             if _has_expired(expires_ms, time_ms, now_ms):
@@ -655,16 +657,16 @@ def scan(
 
 def rows_from(txn: ReadTxn, scope: bytes, start: bytes, end: bytes | None) -> Iterator[tuple[bytes, bytes]]:
     """Yield (key, payload) for the scope's rows with start <= scope + key < end."""
-    for key, payload in txn.scan(ROWS, start, end):
-        yield key[SCOPE_BYTES:], payload
+    for key, payload in txn.scan(ROWS_TABLE, start, end):
+        yield key[SHARD_KEY_PREFIX_BYTES:], payload
 
 
 def has_expired_rows(txn: ReadTxn, scope: bytes, time_ms: int) -> bool:
     """Return whether a row has expired at `time_ms`, and is not removed yet."""
-    return txn.last(EXPIRY, scope, scope + u64(time_ms + 1)) is not None
+    return txn.last(EXPIRY_TABLE, scope, scope + u64(time_ms + 1)) is not None
 
 
 def last_key(txn: ReadTxn, scope: bytes) -> bytes | None:
     """Return the last key of the scope, or None if it has no rows."""
-    found = txn.last(ROWS, scope, prefix_stop(scope))
-    return None if found is None else found[0][SCOPE_BYTES:]
+    found = txn.last(ROWS_TABLE, scope, prefix_stop(scope))
+    return None if found is None else found[0][SHARD_KEY_PREFIX_BYTES:]

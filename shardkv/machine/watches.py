@@ -23,7 +23,7 @@ import trio
 
 from shardkv.raftlog.machine import ReplicatedStateMachine
 
-RECENT_KEYS = 2048
+MAX_RECENT_CHANGES = 2048
 """How many changes of a shard a peer remembers."""
 
 
@@ -37,7 +37,7 @@ class RecentKeys:
         """Begin to collect after the change with the number `begin`."""
         self.scope = scope
         self._begin = begin
-        self._changes: deque[tuple[int, bytes]] = deque(maxlen=RECENT_KEYS)
+        self._changes: deque[tuple[int, bytes]] = deque(maxlen=MAX_RECENT_CHANGES)
         self.add = self._changes.append
         self.add_all = self._changes.extend
 
@@ -92,11 +92,11 @@ class WaitingRequest(NamedTuple):
     end: Callable[[int], None]
 
 
-WAITING_MAX = 40_000
+MAX_WAITING_REQUESTS = 40_000
 """How many watch requests may wait at a peer. Each takes about a kilobyte. One token may use half of the slots that
 other tokens leave free."""
 
-LENGTHS_MAX = 32
+MAX_DISTINCT_PREFIX_LENGTHS = 32
 """The number of distinct prefix lengths in a shard beyond which new ones are rounded.
 
 Each changed key is looked up once for each length that the watched prefixes have. Once a shard has this many lengths,
@@ -104,7 +104,7 @@ further prefixes of more than this many bytes are cut to a multiple of 16. Their
 change, and wait again.
 """
 
-SLICE = 100
+WAKEUPS_PER_YIELD = 100
 """How many woken requests are answered before other tasks may run."""
 
 
@@ -119,7 +119,7 @@ class Watchers:
         """By shard: how many watches have a prefix of each length."""
         self._watches: Counter[int] = Counter()
         """By shard: how many watches there are."""
-        self._told: dict[int, int] = {}
+        self._notified_up_to: dict[int, int] = {}
         """For each shard that has watches, the change number up to which all affected requests have been woken."""
         self._queue: list[tuple[float, int, Watch]] = []
         """A heap of all requests, by when they end. Some of them are answered already."""
@@ -128,21 +128,21 @@ class Watchers:
         self._counts: Counter[bytes] = Counter()
         """How many requests wait, by token."""
         self._filled = trio.Event()
-        self._rung = trio.Event()
+        self._has_woken = trio.Event()
         self._sleep = trio.CancelScope()
 
     def add(self, watch: Watch, request: WaitingRequest, position: int) -> int:
         """Register a `request` that has just read the shard up to `position` and must now wait. Returns its number, or
         0 if too many wait."""
-        if self._counts.total() + self._counts[request.token] >= WAITING_MAX:
+        if self._counts.total() + self._counts[request.token] >= MAX_WAITING_REQUESTS:
             return 0
-        if not watch.exact and len(watch.prefix) > LENGTHS_MAX:
+        if not watch.exact and len(watch.prefix) > MAX_DISTINCT_PREFIX_LENGTHS:
             lengths = self._lengths.get(watch.shard, ())
-            if len(lengths) >= LENGTHS_MAX and len(watch.prefix) not in lengths:
+            if len(lengths) >= MAX_DISTINCT_PREFIX_LENGTHS and len(watch.prefix) not in lengths:
                 watch = watch._replace(prefix=watch.prefix[: len(watch.prefix) // 16 * 16])
         self._number += 1
         self._counts[request.token] += 1
-        self._told[watch.shard] = min(self._told.get(watch.shard, position), position)
+        self._notified_up_to[watch.shard] = min(self._notified_up_to.get(watch.shard, position), position)
         if watch not in self.waiting:
             self.waiting[watch] = {}
             self._watches[watch.shard] += 1
@@ -166,18 +166,20 @@ class Watchers:
 
     def changed(self, shard: int, keys: Sequence[bytes], last: int) -> None:
         """Wake the requests that watch these keys, which changed in this order. `last` is the number of the last change."""
-        told = self._told
-        if shard in told and told[shard] < last - len(keys):  # a snapshot has brought the changes in between
+        notified_up_to = self._notified_up_to
+        if shard in notified_up_to and notified_up_to[shard] < last - len(
+            keys
+        ):  # a snapshot has brought the changes in between
             self.wake_all(shard)
         for number, key in enumerate(keys, last - len(keys) + 1):
-            if shard not in told:
+            if shard not in notified_up_to:
                 return
             self._wake(Watch(shard, key, exact=True))
             for length in tuple(self._lengths.get(shard, ())):
                 if length <= len(key) and (shard, key[:length], False) in self.waiting:  # faster than a `Watch`
                     self._wake(Watch(shard, key[:length], exact=False))
-            if shard in told and told[shard] < number:
-                told[shard] = number
+            if shard in notified_up_to and notified_up_to[shard] < number:
+                notified_up_to[shard] = number
 
     def wake_all(self, shard: int) -> None:
         """Wake all requests of a shard, for example because it was frozen, installed or removed."""
@@ -186,15 +188,15 @@ class Watchers:
 
     def _wake(self, watch: Watch) -> None:
         if watch in self.waiting:
-            position = self._told[watch.shard]
+            position = self._notified_up_to[watch.shard]
             self._woken.extend((request, position) for request in self._pop_requests(watch).values())
-            self._rung.set()
+            self._has_woken.set()
 
     def _pop_requests(self, watch: Watch) -> dict[int, WaitingRequest]:
         requests = self.waiting.pop(watch)
         self._watches[watch.shard] -= 1
         if not self._watches[watch.shard]:
-            del self._told[watch.shard]
+            del self._notified_up_to[watch.shard]
         self._counts.subtract(request.token for request in requests.values())
         if not watch.exact:
             lengths = self._lengths[watch.shard]
@@ -211,10 +213,10 @@ class Watchers:
 
     async def _answer_woken(self) -> None:
         while True:
-            await self._rung.wait()
-            self._rung = trio.Event()
+            await self._has_woken.wait()
+            self._has_woken = trio.Event()
             while self._woken:
-                for _ in range(min(SLICE, len(self._woken))):
+                for _ in range(min(WAKEUPS_PER_YIELD, len(self._woken))):
                     request, position = self._woken.popleft()
                     request.again(position)
                 await trio.lowlevel.checkpoint()
@@ -231,7 +233,7 @@ class Watchers:
             now = trio.current_time() if self._group.is_leader() else float("inf")
             while self._queue and self._queue[0][0] <= now:
                 _, number, watch = heappop(self._queue)
-                position = self._told.get(watch.shard, 0)
+                position = self._notified_up_to.get(watch.shard, 0)
                 if (waiting := self.remove(watch, number)) is not None:
                     waiting.end(position)
 
@@ -243,16 +245,16 @@ class BufferedNotifications:
     waiting = True
 
     def __init__(self) -> None:
-        self._told: list[tuple[int, Sequence[bytes], int]] = []
+        self._buffered: list[tuple[int, Sequence[bytes], int]] = []
 
     def changed(self, shard: int, keys: Sequence[bytes], last: int) -> None:
         """See `Watchers.changed`."""
-        self._told.append((shard, keys, last))
+        self._buffered.append((shard, keys, last))
 
     def wake_all(self, shard: int) -> None:
         """Do nothing: a kvsrv has no shards that move."""
 
     def deliver_to(self, watchers: Watchers) -> None:
         """Pass the collected changes to `watchers`."""
-        for shard, keys, last in self._told:
+        for shard, keys, last in self._buffered:
             watchers.changed(shard, keys, last)

@@ -22,7 +22,7 @@ from shardkv.peer.members import GroupMembers, members_at
 from shardkv.peer.settings import PeerSettings
 from shardkv.raftlog import features
 from shardkv.raftlog.codec import CodecError, array, dumps, loads_stored
-from shardkv.raftlog.member_rules import is_stranger
+from shardkv.raftlog.member_rules import is_from_another_group
 from shardkv.raftlog.net.address import address_text, parse_address
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.raftlog.net.tcp_transport import TcpTransport
@@ -30,8 +30,8 @@ from shardkv.raftlog.state import CoreState
 from shardkv.store.directory import inheriting_owner
 from shardkv.wire.methods import checked_address
 
-FILE = "addresses"
-POLL_S = 1.0
+ADDRESS_BOOK_FILE = "addresses"
+MEMBER_CHECK_INTERVAL_S = 1.0
 """How often a peer checks whether any member of its group is unreachable."""
 
 
@@ -40,7 +40,7 @@ class AddressBook:
 
     def __init__(self, settings: PeerSettings) -> None:
         self._settings = settings
-        self._file = settings.directory / FILE
+        self._file = settings.directory / ADDRESS_BOOK_FILE
         self.peers = {peer: address_text(address) for peer, address in settings.peers.items()}
         """The addresses of the group's peers, by number."""
         self.controllers = settings.controllers
@@ -139,7 +139,7 @@ class MemberWatch:
     async def run(self) -> None:
         """Run until this peer finds that it was removed."""
         while True:
-            with trio.move_on_after(POLL_S):
+            with trio.move_on_after(MEMBER_CHECK_INTERVAL_S):
                 await self._wake.wait()
             self._wake = trio.Event()
             self._drop_removed_peers()
@@ -190,9 +190,11 @@ class MemberWatch:
         """Return whether the answer shows that this peer was removed.
 
         A peer of another group of the same name may listen where a member was. Its answer does not count."""
-        state, told = self._state, answer.membership
+        state, membership = self._state, answer.membership
         first = self._settings.ancestors  # the members by which this peer recognizes its group until it has a log
-        return told.has_removed(state.me) and not any(is_stranger(state, first, *voter) for voter in told.voters)
+        return membership.has_removed(state.me) and not any(
+            is_from_another_group(state, first, *voter) for voter in membership.voters
+        )
 
     async def _try_addresses(self, peer: int, addresses: Sequence[str]) -> None:
         """Switch `peer` to the first of `addresses` at which it answers, unless it still answers at the address in the

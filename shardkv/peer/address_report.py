@@ -13,10 +13,10 @@ from typing import Any
 import trio
 
 from shardkv.client.controller_caller import ControllerCaller
-from shardkv.client.router import MEMBERS, REPORT
+from shardkv.client.router import REPORT_ADDRESSES_METHOD, REPORT_MEMBERS_METHOD
 from shardkv.errors import Refused, Unavailable
 from shardkv.peer.calls import Call, refuse_unknown
-from shardkv.peer.members import ANSWER_S
+from shardkv.peer.members import PEER_REPLY_TIMEOUT_S
 from shardkv.peer.replica import Replica
 from shardkv.peer.shard_check import check_shard_count
 from shardkv.peer.standing import StoredHistory, read_own_past
@@ -29,12 +29,12 @@ from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Method
 from shardkv.wire.replies import code_in, controllers_in, reason_in, reply_array
 
-REPORT_AGAIN_S = 10.0
+REPORT_REPEAT_INTERVAL_S = 10.0
 """If the controllers refuse this peer's address, how long to wait before it is sent again. A leader repeats its report
 this often: a removed peer that starts again reports its address, too."""
-POLL_S = 1.0
+MEMBER_REPORT_POLL_S = 1.0
 """How often a leader checks whether it has a new membership to report."""
-FOLLOW_S = 2.0
+CONTROLLER_ADDRESS_POLL_S = 2.0
 """How often a peer asks where the controllers are, unless their leader confirms the addresses that it knows."""
 
 
@@ -68,33 +68,38 @@ class AddressReport:
         `FormatMismatch` if the controllers have another number of shards."""
         settings = self._replica.settings
         names = {settings.name: settings.address_of(settings.peer)}
-        pause_s = REPORT_AGAIN_S / 64
+        pause_s = REPORT_REPEAT_INTERVAL_S / 64
         while True:
             try:
-                reply = await controllers.call(REPORT, [settings.gid, names], deadline_s=None)
+                reply = await controllers.call(REPORT_ADDRESSES_METHOD, [settings.gid, names], deadline_s=None)
             except Refused:  # they have another token; their log says so
-                await trio.sleep(REPORT_AGAIN_S)
+                await trio.sleep(REPORT_REPEAT_INTERVAL_S)
                 continue
             if code_in(reply) is not Code.REFUSED:
                 break
             # A new peer can show its group's identity only when it has caught up.
-            if pause_s == REPORT_AGAIN_S / 2:
+            if pause_s == REPORT_REPEAT_INTERVAL_S / 2:
                 self._replica.trouble(f"the controllers do not take this peer's address yet: {reason_in(reply)}")
             await trio.sleep(pause_s)
-            pause_s = min(2 * pause_s, REPORT_AGAIN_S)
+            pause_s = min(2 * pause_s, REPORT_REPEAT_INTERVAL_S)
         await check_shard_count(controllers, settings.shards)
 
     async def _report_members(self, controllers: ControllerCaller) -> None:
-        told, again_at = None, 0.0
+        reported, again_at = None, 0.0
         while True:
             while not self._replica.node.is_leader():
                 await self._replica.node.role_change()
-            await trio.sleep(POLL_S)
+            await trio.sleep(MEMBER_REPORT_POLL_S)
             report = self._member_report()
-            if report is not None and (report != told or trio.current_time() >= again_at):
+            if report is not None and (report != reported or trio.current_time() >= again_at):
                 with suppress(Refused, Unavailable):
-                    if code_in(await controllers.call(MEMBERS, report, deadline_s=REPORT_AGAIN_S)) is Code.OK:
-                        told, again_at = report, trio.current_time() + REPORT_AGAIN_S
+                    if (
+                        code_in(
+                            await controllers.call(REPORT_MEMBERS_METHOD, report, deadline_s=REPORT_REPEAT_INTERVAL_S)
+                        )
+                        is Code.OK
+                    ):
+                        reported, again_at = report, trio.current_time() + REPORT_REPEAT_INTERVAL_S
 
     def _member_report(self) -> list[Any] | None:
         """Return the arguments of MEMBERS, if this peer leads a group that has removed a member."""
@@ -112,13 +117,13 @@ class AddressReport:
         peers of the group."""
         replica = self._replica
         while True:
-            await trio.sleep(FOLLOW_S)
+            await trio.sleep(CONTROLLER_ADDRESS_POLL_S)
             await controllers.wait_while_confirmed(replica.book.controllers)
             if replica.level.committed() < features.MEMBER_CHANGES:
                 continue
             with suppress(CallFailed, CodecError):
                 at = controllers.likely_leader
-                reply = await replica.rpc.call(at, Method.PEER_INFO, [], gid=0, timeout_s=ANSWER_S)
-                told = controllers_in(reply_array(reply))
-                replica.book.set_controllers(told)
-                controllers.add_addresses(told)
+                reply = await replica.rpc.call(at, Method.PEER_INFO, [], gid=0, timeout_s=PEER_REPLY_TIMEOUT_S)
+                reported = controllers_in(reply_array(reply))
+                replica.book.set_controllers(reported)
+                controllers.add_addresses(reported)

@@ -16,18 +16,18 @@ from shardkv.peer.replica import Replica
 from shardkv.peer.status import BriefStatus, HostStatus, Levels, PeerInfo, PeerStatus, PortStatus
 from shardkv.raftlog.levels import Level, NotRaised
 from shardkv.raftlog.member_changes import add_member, remove_member
-from shardkv.raftlog.member_rules import NOT_NOW, admitted
+from shardkv.raftlog.member_rules import CHANGE_IN_PROGRESS_REFUSAL, admitted_incarnation
 from shardkv.raftlog.membership import admit_replacement
 from shardkv.raftlog.node import Node
-from shardkv.raftlog.types import LEVEL, Addition, Member, ReplacementRefused
+from shardkv.raftlog.types import HIGHEST_LEVEL, Addition, Member, ReplacementRefused
 from shardkv.store.failpoints import FAILPOINTS, BadFailpoint, arm
 from shardkv.version import VERSION
 from shardkv.wire.codes import Code, error
 from shardkv.wire.protocol import Method
 
-STATUS_S = 0.05
+STATUS_CACHE_S = 0.05
 """How long a computed status is cached, so that thousands of requests at once cannot stall the peer."""
-REPLACE_S = 5.0
+REPLACEMENT_TIMEOUT_S = 5.0
 """How long a leader tries to get its group's consent to a replacement."""
 
 
@@ -48,7 +48,7 @@ def set_failpoints(specs: list[str], *, allowed: bool) -> list[Any]:
 
 def levels_of(level: Level) -> Levels:
     """Return the keys of PEER_INFO that an upgrade needs."""
-    return {"version": VERSION, "level": level.committed(), "level_max": LEVEL}
+    return {"version": VERSION, "level": level.committed(), "level_max": HIGHEST_LEVEL}
 
 
 async def answer_upgrade(level: Level, node: Node, address_of: Callable[[int], str | None], call: Call) -> None:
@@ -69,7 +69,7 @@ async def answer_upgrade(level: Level, node: Node, address_of: Callable[[int], s
 async def answer_replace(node: Node, call: Call) -> None:
     """Answer PEER_REPLACE."""
     peer, incarnation = call.args
-    outcome = await admit_replacement(node, peer, incarnation, REPLACE_S)
+    outcome = await admit_replacement(node, peer, incarnation, REPLACEMENT_TIMEOUT_S)
     if isinstance(outcome, ReplacementRefused):
         call.reply(error(Code.REFUSED, outcome.why))
     else:
@@ -90,8 +90,8 @@ async def answer_change(node: Node, address_of: Callable[[int], str | None], cal
         call.reply(error(Code.MAYBE if outcome.later else Code.REFUSED, outcome.why))
     elif asked is None or not asked.disk:
         call.reply([int(Code.OK), list(outcome)])
-    elif (incarnation := admitted(node.core.state.committed_membership, asked)) is None:
-        call.reply(error(Code.MAYBE, NOT_NOW.why))
+    elif (incarnation := admitted_incarnation(node.core.state.committed_membership, asked)) is None:
+        call.reply(error(Code.MAYBE, CHANGE_IN_PROGRESS_REFUSAL.why))
     else:
         call.reply([int(Code.OK), list(outcome), incarnation])
 
@@ -177,5 +177,8 @@ class Admin:
             with replica.reading() as txn:
                 shards = [list(row) for row in replica.machine.shard_table(txn, held=held)]
                 state_hash = replica.state_hash(txn).hex()
-            self._recent[held] = {**self.brief_status(), "state_hash": state_hash, "shards": shards}, now + STATUS_S
+            self._recent[held] = (
+                {**self.brief_status(), "state_hash": state_hash, "shards": shards},
+                now + STATUS_CACHE_S,
+            )
         return self._recent[held][0]

@@ -15,7 +15,7 @@ from typing import Any
 import trio
 
 from shardkv.errors import Refused
-from shardkv.failures import Log, log_or_reraise
+from shardkv.failures import FailureLogger, log_or_reraise
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.machine import Caller, ReplicatedStateMachine
 from shardkv.raftlog.net.access import Role
@@ -55,7 +55,7 @@ class Call:
 
     __slots__ = ("_log", "_resting", "answered", "args", "method", "request", "row")
 
-    def __init__(self, request: Request, row: MethodSpec, args: list[Any], log: Log | None) -> None:
+    def __init__(self, request: Request, row: MethodSpec, args: list[Any], log: FailureLogger | None) -> None:
         self.request = request
         self.method = request.method
         self.row = row
@@ -132,7 +132,7 @@ class Checker:
     """A filter that gives `serve` the calls whose arguments are right, and refuses the others. For `log` see
     `shardkv.failures.log_or_reraise`."""
 
-    def __init__(self, serve: Callable[[Call], None], methods: Methods, log: Log | None = None) -> None:
+    def __init__(self, serve: Callable[[Call], None], methods: Methods, log: FailureLogger | None = None) -> None:
         self._serve = serve
         self.methods = methods
         self._log = log

@@ -11,8 +11,8 @@ from typing import Any
 
 from shardkv.peer.calls import Call
 from shardkv.peer.tokens import Grant
-from shardkv.raftlog.authors import OPERATOR
-from shardkv.raftlog.journal_lines import ASKED
+from shardkv.raftlog.authors import OPERATOR_AUTHOR
+from shardkv.raftlog.journal_lines import REQUEST_LINE_PREFIX
 from shardkv.raftlog.net.access import token_id
 from shardkv.raftlog.net.client_connection import TcpRequest
 from shardkv.raftlog.node import Node
@@ -30,7 +30,7 @@ def _format_cancellation(args: list[Any]) -> str:
     return f"cancel {change}{loss}"
 
 
-CHANGES: Mapping[int, Callable[[list[Any]], str]] = {
+CHANGE_DESCRIBER_BY_METHOD: Mapping[int, Callable[[list[Any]], str]] = {
     Method.PEER_ADD: lambda args: f"add peer {args[0]}",
     Method.PEER_REMOVE: lambda args: f"remove peer {args[0]}",
     Method.PEER_REPLACE: lambda args: f"replace the disk of peer {args[0]}",
@@ -47,17 +47,17 @@ CHANGES: Mapping[int, Callable[[list[Any]], str]] = {
 }
 """For each method that asks for a change, a function that puts the checked arguments of the request into words."""
 
-REPEAT_S = 60.0
+RETRY_DEDUP_WINDOW_S = 60.0
 """The time within which an identical request counts as a retry, and gets no new journal line. A client retries its
 request until the change is done."""
-LINES_MAX = 256
+MAX_JOURNAL_LINES_PER_TOKEN = 256
 """The most journal lines that one token can cause in a burst. Otherwise a program that asks in a loop would push the
 starts and elections out of the journal."""
-REFILL_S = 600.0
-"""The time in which a token's allowance grows by one line, up to `LINES_MAX`."""
+JOURNAL_LINE_REFILL_S = 600.0
+"""The time in which a token's allowance grows by one line, up to `MAX_JOURNAL_LINES_PER_TOKEN`."""
 
 
-class Askers:
+class ChangeAuthorRecorder:
     """The record, in the journal of `node`, of who has asked this leader to change the cluster.
 
     `authors` maps the ids of the built-in tokens to their holder, the operator or a peer. It is None if the cluster uses no
@@ -75,11 +75,11 @@ class Askers:
         """By token id: how many lines were left after its latest line, and the time of that line."""
 
     def record(self, call: Call) -> None:
-        """Note the sender in the journal, if this peer leads and the call's method is in `CHANGES`.
+        """Note the sender in the journal, if this peer leads and the call's method is in `CHANGE_DESCRIBER_BY_METHOD`.
 
-        Ignore a repeat of a recent request, and a token that has used up its allowance (`LINES_MAX`)."""
+        Ignore a repeat of a recent request, and a token that has used up its allowance (`MAX_JOURNAL_LINES_PER_TOKEN`)."""
         request = call.request
-        if call.method not in CHANGES or not self._node.is_leader():
+        if call.method not in CHANGE_DESCRIBER_BY_METHOD or not self._node.is_leader():
             return
         # These are the checked arguments of a PEER_TRANSFER that names no peer. It changes nothing, and its raw
         # arguments, from which the line is made, may be missing or anything at all.
@@ -88,14 +88,17 @@ class Askers:
         # Only a request over TCP has a sender's address.
         client = request._client if isinstance(request, TcpRequest) else None
         place = f" at {client.who.rpartition(':')[0]}" if client else ""
-        line = f"{ASKED}{self._caller_name(request.token)}{place} to {CHANGES[call.method](request.args)}"
+        line = (
+            f"{REQUEST_LINE_PREFIX}{self._caller_name(request.token)}{place} to "
+            f"{CHANGE_DESCRIBER_BY_METHOD[call.method](request.args)}"
+        )
 
         # The first two arguments tell a new request from a repeat with the same words. They have the id of a request to
         # the controllers, or the incarnation of a peer's new disk. A leader that is elected again records a repeat
         # again, as any other new leader would.
         key = (self._node.core.state.term, line, hash(repr(request.args[:2])))
         now = self._node.clock()
-        is_repeat = key in self._seen_at and now - self._seen_at[key] < REPEAT_S
+        is_repeat = key in self._seen_at and now - self._seen_at[key] < RETRY_DEDUP_WINDOW_S
         if is_repeat:
             self._seen_at[key] = now
             return
@@ -104,20 +107,20 @@ class Askers:
         if lines_left < 0:
             return
         self._allowances[request.token] = lines_left, now
-        self._seen_at = {old: at for old, at in self._seen_at.items() if now - at < REPEAT_S} | {key: now}
+        self._seen_at = {old: at for old, at in self._seen_at.items() if now - at < RETRY_DEDUP_WINDOW_S} | {key: now}
         if lines_left < 1:
             line += "; this caller asks so often that its next requests may not be listed"
         self._node.note(line)
 
     def _lines_allowed(self, token: bytes, now: float) -> float:
-        lines_left, since = self._allowances.get(token, (LINES_MAX, now))
-        return min(lines_left + (now - since) / REFILL_S, LINES_MAX)
+        lines_left, since = self._allowances.get(token, (MAX_JOURNAL_LINES_PER_TOKEN, now))
+        return min(lines_left + (now - since) / JOURNAL_LINE_REFILL_S, MAX_JOURNAL_LINES_PER_TOKEN)
 
     def _caller_name(self, token: bytes) -> str:
         if self._authors is None:
             return "a caller without a token"
         if token in self._authors:
-            return "the operator" if self._authors[token] == OPERATOR else "a peer"
+            return "the operator" if self._authors[token] == OPERATOR_AUTHOR else "a peer"
         names = (f"token {grant.name}" for grant in self._grants() if token_id(grant.verifier) == token)
         # A token that was just withdrawn has no name any more.
         return next(names, f"a token with the id {token.hex()}")

@@ -37,7 +37,7 @@ from shardkv.places import FORKED_FILE
 from shardkv.raftlog.integrity import fork_error
 from shardkv.raftlog.log import LogView
 from shardkv.raftlog.machine import StateMachine
-from shardkv.raftlog.recovery import ConfigAfter, recover
+from shardkv.raftlog.recovery import ConfigAfterReplay, recover
 from shardkv.raftlog.storage import (
     LOG_TABLES,
     CorruptLog,
@@ -48,13 +48,13 @@ from shardkv.raftlog.storage import (
     read_entries,
     state_tables,
 )
-from shardkv.raftlog.types import ZERO, InitialState
+from shardkv.raftlog.types import ZERO_LOG_ID, InitialState
 from shardkv.store.data_file import read_file_sizes
 from shardkv.store.directory import inheriting_owner, sync_directory, sync_file
 from shardkv.store.engine import CannotOpen, CorruptRecord, DamagedFile, Engine, StoreError, Writer
 from shardkv.store.lmdb_engine import LmdbEngine, open_engines
 from shardkv.store.map_size import map_size
-from shardkv.store.space import SHRINK_BYTES, SpaceMonitor, disk_free, format_shortage, shrinking_helps
+from shardkv.store.space import MIN_SHRINK_GAIN_BYTES, SpaceMonitor, disk_free, format_shortage, shrinking_helps
 from shardkv.store.stamp import Stamp
 from shardkv.store.writer import CommitStalled, StallDetector
 
@@ -62,12 +62,12 @@ T = TypeVar("T")
 
 # --- at the start ----------------------------------------------------------------------------------------------------
 
-SET_ASIDE = "state.damaged"
+DAMAGED_STATE_DIR_NAME = "state.damaged"
 """The name that a damaged state/ gets."""
-SHRINK_LOG_BYTES = 48 << 20
+MIN_LOG_SHRINK_GAIN_BYTES = 48 << 20
 """The least space that shrinking log/ must free, as it can after the log has kept entries for an absent peer. The log
 would soon use a smaller amount again."""
-_UNUSABLE_STATE = (DamagedFile, CorruptRecord, StateLost)
+_UNUSABLE_STATE_ERRORS = (DamagedFile, CorruptRecord, StateLost)
 
 
 class PeerEngine(Engine, Protocol):
@@ -101,7 +101,7 @@ def open_disk(
     time_ms: int,
     damage: str = "",
     map_bytes: int | None = None,
-    config_after: ConfigAfter | None = None,
+    config_after: ConfigAfterReplay | None = None,
     alone: bool = False,
     way_out: str = "",
 ) -> PeerDisk:
@@ -178,7 +178,7 @@ def open_or_renew_state(
     if not damage:
         try:
             return opened("")
-        except _UNUSABLE_STATE as error:
+        except _UNUSABLE_STATE_ERRORS as error:
             damage = str(error)
     if directory is not None and (forked := stored_fork(directory)):
         raise fork_error(forked, damage)
@@ -200,7 +200,7 @@ def _open_and_recover(
     machine: StateMachine,
     time_ms: int,
     map_bytes: int | None,
-    config_after: ConfigAfter | None,
+    config_after: ConfigAfterReplay | None,
     alone: bool,
     renewed: str,
 ) -> tuple[LmdbEngine, InitialState]:
@@ -210,7 +210,7 @@ def _open_and_recover(
     save_cut = partial(save_cut_entries, path.parent, stamp.gid, stamp.peer)
     try:
         return state, recover(log, state, time_ms, renewed, config_after, alone, save_cut)
-    except _UNUSABLE_STATE:
+    except _UNUSABLE_STATE_ERRORS:
         state.close()  # `open_or_renew_state` replaces it. After other errors, `open_disk` decides
         raise
 
@@ -236,7 +236,9 @@ def open_shrunk(
 
 
 def _should_shrink(engine: LmdbEngine, disk_free_bytes: int) -> bool:
-    return shrinking_helps(engine, disk_free_bytes, SHRINK_LOG_BYTES if engine.path.name == "log" else SHRINK_BYTES)
+    return shrinking_helps(
+        engine, disk_free_bytes, MIN_LOG_SHRINK_GAIN_BYTES if engine.path.name == "log" else MIN_SHRINK_GAIN_BYTES
+    )
 
 
 def _check_state_rebuildable(log: Engine, why: str) -> None:
@@ -244,18 +246,18 @@ def _check_state_rebuildable(log: Engine, why: str) -> None:
     try:
         with log.read() as txn:
             base, membership = read_base(txn)
-            if base != ZERO and len(membership.peers) == 1:  # others may have been added since
+            if base != ZERO_LOG_ID and len(membership.peers) == 1:  # others may have been added since
                 membership = LogView(base, membership, tuple(read_entries(txn))).membership
     except StoreError:
         return  # recovery looks at log/ next, and repairs it or raises
-    if base != ZERO and len(membership.peers) == 1:
+    if base != ZERO_LOG_ID and len(membership.peers) == 1:
         raise CorruptLog(f"{why}; no other peer has this state, and the log no longer has its first entries")
 
 
 def _set_aside(path: Path) -> None:
     """Rename a damaged state/, durably. After a crash it has either name, and the next start continues from there."""
     if path.is_dir():
-        aside = path.with_name(SET_ASIDE)
+        aside = path.with_name(DAMAGED_STATE_DIR_NAME)
         shutil.rmtree(aside, ignore_errors=True)
         path.rename(aside)
         sync_directory(path.parent)
@@ -263,14 +265,14 @@ def _set_aside(path: Path) -> None:
 
 # --- while the peer runs ---------------------------------------------------------------------------------------------
 
-POLL_S = 1.0
+DISK_CHECK_INTERVAL_S = 1.0
 """How often the disk is checked."""
-READER_CHECK_S = 30.0
+STALE_READER_CHECK_INTERVAL_S = 30.0
 """How often LMDB's table of readers is cleaned of dead processes."""
-SHRINK_WITHIN_S = 3.0
+MEAN_SHRINK_DELAY_S = 3.0
 """The mean of the random delay before a peer restarts to shrink a file. The peers of a group often run short of space
 together, and should not restart together."""
-STATE_STALL_S = 30.0
+STATE_COMMIT_TIMEOUT_S = 30.0
 """How long a commit of state/ may take. This is much longer than for log/: no client waits for it, and it may write a
 hundred megabytes to a slow disk."""
 
@@ -313,7 +315,7 @@ async def watch_disk(
     * `missing_bytes`: what must be freed before even deletes are accepted (`Writer.missing_bytes`).
     """
     monitors = [SpaceMonitor(engine, directory) for engine in engines]
-    stall_detectors = [(writer, StallDetector(limit_s, POLL_S)) for writer, limit_s in writers]
+    stall_detectors = [(writer, StallDetector(limit_s, DISK_CHECK_INTERVAL_S)) for writer, limit_s in writers]
     last_shortage = ""
     readers_checked_at = trio.current_time()
     while True:
@@ -341,11 +343,11 @@ async def watch_disk(
         if new_shortage and _is_time_to_shrink(directory, engines):
             shrink()
 
-        if trio.current_time() - readers_checked_at >= READER_CHECK_S:
+        if trio.current_time() - readers_checked_at >= STALE_READER_CHECK_INTERVAL_S:
             readers_checked_at = trio.current_time()
             for engine in engines:
                 engine.check_readers()  # a killed reader keeps LMDB from reusing pages
-        await trio.sleep(POLL_S)
+        await trio.sleep(DISK_CHECK_INTERVAL_S)
 
 
 def _shortage_headline(shortage_text: str) -> str:
@@ -354,5 +356,5 @@ def _shortage_headline(shortage_text: str) -> str:
 
 def _is_time_to_shrink(directory: Path, engines: Sequence[LmdbEngine]) -> bool:
     """Decide at random whether to shrink now, if that helps, so that the peers of a group do not restart together."""
-    is_its_turn = SystemRandom().random() < POLL_S / SHRINK_WITHIN_S
+    is_its_turn = SystemRandom().random() < DISK_CHECK_INTERVAL_S / MEAN_SHRINK_DELAY_S
     return is_its_turn and any(_should_shrink(engine, disk_free(directory)) for engine in engines)

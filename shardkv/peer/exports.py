@@ -5,7 +5,7 @@ directory to `exports/export-<index>.skv`. `<index>` is the last applied entry i
 inspect replay` can show the state at each index since the oldest one.
 
 Another process writes the export (`PeerSettings.export_command`), so the peer keeps working. Only the compaction waits,
-at most `EXPORT_S`.
+at most `EXPORT_TIMEOUT_S`.
 
 **The rule**: an export that fails does not stop the compaction. The peer reports the problem, and compacts its log
 anyway. Otherwise the log would fill the disk.
@@ -23,18 +23,18 @@ import trio
 
 from shardkv.store.directory import inheriting_owner, sync_directory
 
-FOLDER = "exports"
+EXPORTS_DIR_NAME = "exports"
 """The folder of the exports, inside the peer's directory."""
-UNFINISHED = "making.skv"
+UNFINISHED_EXPORT_FILE = "making.skv"
 """The name of an export while it is written."""
-EXPORT_S = 600.0
+EXPORT_TIMEOUT_S = 600.0
 """How long it may take to write an export."""
 
 
 def kept_exports(directory: Path) -> dict[int, Path]:
     """List the exports in a peer's directory by index, the oldest first."""
     found = {}
-    for path in (directory / FOLDER).glob("export-*.skv"):
+    for path in (directory / EXPORTS_DIR_NAME).glob("export-*.skv"):
         number = path.stem.removeprefix("export-")
         if number.isascii() and number.isdecimal():
             found[int(number)] = path
@@ -69,13 +69,13 @@ class ExportKeeper:
             go()
 
     async def _export_and_prune(self, applied: int) -> None:
-        folder = self._directory / FOLDER
+        folder = self._directory / EXPORTS_DIR_NAME
         with inheriting_owner(folder):
             folder.mkdir(0o700, exist_ok=True)
-        for leftover in (*folder.glob("*.new"), *folder.glob(UNFINISHED)):
+        for leftover in (*folder.glob("*.new"), *folder.glob(UNFINISHED_EXPORT_FILE)):
             leftover.unlink()
         if max(kept_exports(self._directory), default=-1) < applied:
-            made = folder / UNFINISHED
+            made = folder / UNFINISHED_EXPORT_FILE
             index = await self._write_export(made)
             made.rename(folder / f"export-{index:020}.skv")
             await trio.to_thread.run_sync(sync_directory, folder)
@@ -84,10 +84,10 @@ class ExportKeeper:
 
     async def _write_export(self, path: Path) -> int:
         command = [*self._command, str(self._directory), str(path)]
-        with trio.move_on_after(EXPORT_S) as limit:
+        with trio.move_on_after(EXPORT_TIMEOUT_S) as limit:
             done = await trio.run_process(command, capture_stdout=True, capture_stderr=True)
         if limit.cancelled_caught:
-            raise OSError(f"it took longer than {EXPORT_S:.0f} s")
+            raise OSError(f"it took longer than {EXPORT_TIMEOUT_S:.0f} s")
         return int(json.loads(done.stdout)["applied"])
 
 

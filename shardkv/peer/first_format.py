@@ -14,23 +14,26 @@ from pathlib import Path
 from shardkv.places import MANIFEST_FILE, PEER_PATTERN
 from shardkv.user_files import read_toml
 
-WORK = "upgrade.unfinished"
+MIGRATION_WORK_DIR_NAME = "upgrade.unfinished"
 """The folder that exists in the cluster's directory from the beginning of a migration to its end."""
-STAMP_MAX = 2
+MAX_OLD_STAMP_VERSION = 2
 """The highest stamp version that the first release wrote."""
-SHARD_RECORD = b"\1"
+OLD_SHARD_RECORD_PREFIX = b"\1"
 """The first byte of a shard's record in the first release's format."""
 
-_KVSRV = ("shards", "rows", "sessions", "session_order")
-_GROUP = (*_KVSRV, "garbage", "group")
+_OLD_KVSRV_TABLES = ("shards", "rows", "sessions", "session_order")
+_OLD_GROUP_TABLES = (*_OLD_KVSRV_TABLES, "garbage", "group")
 
 
 def state_tables_of(gid: int, *, with_log: bool) -> tuple[str, ...]:
     """Return the tables that state/ had in the first release, for a peer of group `gid`. Without a log, the peer is a
     kvsrv."""
     if not with_log:
-        return ("meta", *_KVSRV)
-    return ("meta", *(f"{table}@{slot}" for slot in (0, 1) for table in (_GROUP if gid else _KVSRV)))
+        return ("meta", *_OLD_KVSRV_TABLES)
+    return (
+        "meta",
+        *(f"{table}@{slot}" for slot in (0, 1) for table in (_OLD_GROUP_TABLES if gid else _OLD_KVSRV_TABLES)),
+    )
 
 
 def is_old_peer(directory: Path) -> bool:
@@ -93,4 +96,4 @@ def needs_migration(folder: Path) -> bool:
             if is_old_settings(read_toml(path)):
                 return True
     peers = (path for path in folder.glob(PEER_PATTERN) if not path.suffix)
-    return (folder / WORK).exists() or any(map(is_old_peer, peers))
+    return (folder / MIGRATION_WORK_DIR_NAME).exists() or any(map(is_old_peer, peers))

@@ -1,7 +1,7 @@
 """What a leader knows about the other members of its group: who is cut off, and who is behind.
 
 Under load every follower lacks some entries. So a follower is not behind by a number of entries, but by time: it lacks
-one that was committed `PATIENCE_S` ago.
+one that was committed `PROBLEM_GRACE_PERIOD_S` ago.
 """
 
 from __future__ import annotations
@@ -10,19 +10,19 @@ from collections.abc import Callable
 
 import trio
 
-from shardkv.peer.status import PATIENCE_S, Follower, Problem
+from shardkv.peer.status import PROBLEM_GRACE_PERIOD_S, Follower, Problem
 from shardkv.raftlog.node import Node
 from shardkv.raftlog.state import Leader, Progress
 
-LOOK_S = 1.0
+LAG_SAMPLE_INTERVAL_S = 1.0
 """How often a leader records its commit index as the goal that lagging followers must reach."""
-ANSWERED_S = 1.25
+RECENT_REPLY_WINDOW_S = 1.25
 """How recently a follower must have replied to count as answering: a little more than an idle group's heartbeat
 interval. It does not grow with slower heartbeats, because it limits how long a leader vouches for a follower that is
 gone."""
 
 
-def short_followers(node: Node) -> list[int]:
+def followers_short_of_space(node: Node) -> list[int]:
     """List the followers whose last report to this leader said that they are short of disk space. Empty unless the node
     leads."""
     role = node.core.state.role
@@ -49,7 +49,7 @@ class FollowerWatch:
                     for peer, progress in role.progress.items()
                     if progress.match < goal[0]
                 }
-                await trio.sleep(LOOK_S)
+                await trio.sleep(LAG_SAMPLE_INTERVAL_S)
             await self._node.role_change()
 
     def followers(self) -> list[Follower]:
@@ -63,8 +63,9 @@ class FollowerWatch:
         ]
 
     def all_answer(self, is_connected: Callable[[int], bool]) -> bool:
-        """Return whether this peer leads, and all other members are connected and have answered within `ANSWERED_S`."""
-        role, since = self._node.core.state.role, self._node.clock() - ANSWERED_S
+        """Return whether this peer leads, and all other members are connected and have answered within
+        `RECENT_REPLY_WINDOW_S`."""
+        role, since = self._node.core.state.role, self._node.clock() - RECENT_REPLY_WINDOW_S
         return isinstance(role, Leader) and all(
             is_connected(peer) and progress.heard >= since for peer, progress in role.progress.items()
         )
@@ -74,7 +75,7 @@ class FollowerWatch:
         return goal if goal is not None and progress.match < goal[0] else None
 
     def _problem(self, peer: int, progress: Progress) -> str | None:
-        long_ago = self._node.clock() - PATIENCE_S
+        long_ago = self._node.clock() - PROBLEM_GRACE_PERIOD_S
         if max(progress.heard, progress.moved) < long_ago:  # on a slow link, replies wait behind a long message
             return Problem.CUT_OFF.value
         if progress.needs_snapshot or not progress.counts:

@@ -19,12 +19,12 @@ from shardkv.machine.shards import ShardRecord
 from shardkv.peer.address_report import AddressReport
 from shardkv.peer.admin import Admin
 from shardkv.peer.calls import Call, Checker, Gate, refuse_unknown
-from shardkv.peer.change_authors import Askers
+from shardkv.peer.change_authors import ChangeAuthorRecorder
 from shardkv.peer.disk import watch_disk
 from shardkv.peer.disk_views import DiskViews
 from shardkv.peer.hardware import Hardware
 from shardkv.peer.metrics import MetricsServer
-from shardkv.peer.open_files import REDIS_CONNECTIONS, allow_files
+from shardkv.peer.open_files import MAX_REDIS_CONNECTIONS, raise_open_file_limit
 from shardkv.peer.ports import access_of, authors_of, listen, reword_token_refusal
 from shardkv.peer.raft_replica import RaftReplica, run_replicas
 from shardkv.peer.replica import Event, Replica, wall_ms
@@ -113,13 +113,13 @@ class _Host:
         self._stop = stop
         self._tasks = tasks
         self._access = access_of(settings)
-        redis = 0 if settings.redis is None else REDIS_CONNECTIONS
-        self._limits, self._redis_max, few_files = allow_files(ServerLimits(**settings.limits), redis)
+        redis = 0 if settings.redis is None else MAX_REDIS_CONNECTIONS
+        self._limits, self._redis_max, few_files = raise_open_file_limit(ServerLimits(**settings.limits), redis)
         if few_files:
             replica.trouble(few_files)
         self._views = DiskViews(settings.view_command, settings.directory)
         self._tokens: TokenWatch | None = None
-        self._askers = self._askers_of(replica)
+        self._change_authors = self._make_change_authors(replica)
         self._free_bytes: int | None = None
         self._had_lost_locks = False
         self._admin = Admin(
@@ -207,16 +207,18 @@ class _Host:
             status["leftovers"] = [[name, size_bytes] for name, size_bytes in leftovers.items()]
         return status
 
-    def _askers_of(self, replica: Replica) -> Askers | None:
+    def _make_change_authors(self, replica: Replica) -> ChangeAuthorRecorder | None:
         """Create the record of who asks for changes. Return None for a kvsrv, which has no journal."""
         if not isinstance(replica, RaftReplica):
             return None
-        return Askers(replica.node, authors_of(replica.settings), lambda: self._tokens._grants if self._tokens else ())
+        return ChangeAuthorRecorder(
+            replica.node, authors_of(replica.settings), lambda: self._tokens._grants if self._tokens else ()
+        )
 
     def _on_non_group_call(self, call: Call) -> None:
         way = call.row.way
-        if self._askers is not None:
-            self._askers.record(call)
+        if self._change_authors is not None:
+            self._change_authors.record(call)
         if way is Dispatch.BACKUP and self._shards is not None:
             self._shards.on_request(call, self._tasks)
         elif way in (Dispatch.CONTROL, Dispatch.CHANGE) and self._service is not None:

@@ -8,18 +8,18 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from shardkv.machine.shards import NO_SHARD, SHARDS, ShardRecord, State, decode_record
-from shardkv.machine.versioned import ROWS
+from shardkv.machine.shards import ABSENT_SHARD_RECORD, SHARDS_TABLE, ShardRecord, State, decode_record
+from shardkv.machine.versioned import ROWS_TABLE
 from shardkv.raftlog.storage import read_time
 from shardkv.raftlog.types import Entry
 from shardkv.store.engine import ReadTxn
 from shardkv.store.overlay import Layers
 
-PAUSE_MS = 10_000
+COPY_ENDS_AFTER_IDLE_MS = 10_000
 """The gap between two flushes that ends the initial copy. An idle group does not flush, so shards that arrive later are
 not part of it."""
 
-_OWNED = (State.SERVING, State.FROZEN)
+_OWNED_SHARD_STATES = (State.SERVING, State.FROZEN)
 
 
 class InitialCopy:
@@ -40,7 +40,7 @@ class InitialCopy:
         # own first shard has set `_has_history`.
         if self._has_history and not self._running:
             return False
-        changed = {key: _decode_shard_record(key, payload) for key, payload in changes[SHARDS].writes.items()}
+        changed = {key: _decode_shard_record(key, payload) for key, payload in changes[SHARDS_TABLE].writes.items()}
         staged_bytes = sum(record.size for record in changed.values() if record.state is State.STAGING)
         if not self._running:
             # A small copy is cheap to record. `_has_history` knows only the flushes since this start, so the stored
@@ -52,26 +52,29 @@ class InitialCopy:
             # A flush may fall between two shards of the copy: one is installed, and the next has not begun.
             self._running = _installs_a_shard(txn, changed)
         # History begins with the group's first keys. An empty shard writes no rows, and staged rows are not its keys yet.
-        if changes[ROWS].writes and any(record.state is not State.STAGING for record in changed.values()):
+        if changes[ROWS_TABLE].writes and any(record.state is not State.STAGING for record in changed.values()):
             self._has_history = True
         return self._running and staged_bytes > 0
 
 
 def _follows_a_pause(txn: ReadTxn, entries: Sequence[Entry]) -> bool:
     # `read_time` is the group's time at the previous flush. A flush without entries shows no pause.
-    return max((entry.time_ms for entry in entries), default=0) > read_time(txn) + PAUSE_MS
+    return max((entry.time_ms for entry in entries), default=0) > read_time(txn) + COPY_ENDS_AFTER_IDLE_MS
 
 
 def _installs_a_shard(txn: ReadTxn, changed: dict[bytes, ShardRecord]) -> bool:
     return any(
-        record.state in _OWNED and _decode_shard_record(key, txn.get(SHARDS, key)).state not in _OWNED
+        record.state in _OWNED_SHARD_STATES
+        and _decode_shard_record(key, txn.get(SHARDS_TABLE, key)).state not in _OWNED_SHARD_STATES
         for key, record in changed.items()
     )
 
 
 def _owns_a_shard(txn: ReadTxn) -> bool:
-    return any(_decode_shard_record(key, payload).state in _OWNED for key, payload in txn.scan(SHARDS))
+    return any(
+        _decode_shard_record(key, payload).state in _OWNED_SHARD_STATES for key, payload in txn.scan(SHARDS_TABLE)
+    )
 
 
 def _decode_shard_record(key: bytes, payload: bytes | None) -> ShardRecord:
-    return NO_SHARD if payload is None else decode_record(int.from_bytes(key, "big"), payload)
+    return ABSENT_SHARD_RECORD if payload is None else decode_record(int.from_bytes(key, "big"), payload)

@@ -24,7 +24,14 @@ from shardkv.machine.kv_machine import VersionedMachine
 from shardkv.machine.watches import BufferedNotifications, Watchers
 from shardkv.peer.suspends import clock_with_suspends
 from shardkv.raftlog import features
-from shardkv.raftlog.group_clock import ALONE, ALONE_IF_AWAITED, WITH_A_COMMIT, GroupClock, StoredTime, StoreThreshold
+from shardkv.raftlog.group_clock import (
+    STORE_TIME_IN_OWN_COMMIT,
+    STORE_TIME_WHILE_ALARM_SET,
+    STORE_TIME_WITH_OTHER_COMMIT,
+    GroupClock,
+    StoredTime,
+    StoreThreshold,
+)
 from shardkv.raftlog.levels import check_offered
 from shardkv.raftlog.machine import (
     Alarm,
@@ -40,26 +47,26 @@ from shardkv.raftlog.machine import (
 )
 from shardkv.raftlog.sessions import Sessions
 from shardkv.raftlog.storage import mark_level, read_clock, write_clock
-from shardkv.raftlog.types import LEVEL, LogId, PeerId, Shortage
+from shardkv.raftlog.types import HIGHEST_LEVEL, LogId, PeerId, Shortage
 from shardkv.store.engine import ReadTxn, Writer, WriteTxn
 from shardkv.store.failpoints import durable_step
 
 T = TypeVar("T")
 
-WRITE = durable_step("write", "writes of clients, at a kvsrv")
+CLIENT_WRITE_FAILPOINTS = durable_step("write", "writes of clients, at a kvsrv")
 
-QUEUE_MAX = 8192
+MAX_QUEUED_OPERATIONS = 8192
 """The most operations that wait for a commit. Further ones are refused."""
-QUEUE_BYTES_MAX = 32 << 20
+MAX_QUEUED_BYTES = 32 << 20
 """The most bytes of commands that wait for a commit."""
-BATCH_MAX = 256
+MAX_OPERATIONS_PER_COMMIT = 256
 """The most operations in one commit."""
-BATCH_BYTES = 4 << 20
+MAX_BYTES_PER_COMMIT = 4 << 20
 """A commit that has this many bytes of commands takes no more operations."""
-POLL_S = 1.0
+CLOCK_POLL_INTERVAL_S = 1.0
 """While keys wait to expire, the clocks are read this often: no timer notices a suspend, or that a clock was set."""
 
-Item = tuple[Operation, Callable[[OperationOutcome], Any]]
+QueuedOperation = tuple[Operation, Callable[[OperationOutcome], Any]]
 
 
 def time_at_start(machine: VersionedMachine, txn: ReadTxn, wall_ms: int) -> int:
@@ -85,7 +92,7 @@ class KvServer:
         machine: VersionedMachine,
         writer: Writer,
         wall_ms: Callable[[], int],
-        level: int = LEVEL,
+        level: int = HIGHEST_LEVEL,
         clock: Callable[[], float] | None = None,
     ) -> None:
         """`wall_ms` is the time of day, in unix ms. `level` is the one of the database's stamp. `clock` is a monotonic
@@ -101,7 +108,7 @@ class KvServer:
         self._alarm_set = trio.Event()
         self.writer = writer
         self.no_space = False
-        self._queue: deque[Item] = deque()
+        self._queue: deque[QueuedOperation] = deque()
         self._queue_bytes = 0
         self._committing = False
         self._count = 0
@@ -124,14 +131,14 @@ class KvServer:
         """See `ReplicatedStateMachine.time_ms`."""
         return self._clock.time_ms()
 
-    def _time_to_store(self, slack: StoreThreshold) -> StoredTime | None:
-        return self._clock.take_time_to_store(slack) if self._level >= features.STORED_CLOCK else None
+    def _time_to_store(self, threshold: StoreThreshold) -> StoredTime | None:
+        return self._clock.take_time_to_store(threshold) if self._level >= features.KVSRV_STORED_CLOCK else None
 
-    def _store_time(self, slack: StoreThreshold) -> None:
+    def _store_time(self, threshold: StoreThreshold) -> None:
         """Store the clock in a commit of its own, if a key is waiting to expire and the stored time is off by more than
-        the threshold `slack`."""
-        if self._alarm is not None and (stored := self._time_to_store(slack)) is not None:
-            self.writer.submit(partial(write_clock, stored=stored), lambda _: None, WRITE)
+        the threshold `threshold`."""
+        if self._alarm is not None and (stored := self._time_to_store(threshold)) is not None:
+            self.writer.submit(partial(write_clock, stored=stored), lambda _: None, CLIENT_WRITE_FAILPOINTS)
 
     def committed(self) -> int:
         """See `shardkv.raftlog.levels.Level`."""
@@ -146,7 +153,7 @@ class KvServer:
             self._level = max(self._level, level)
             stored.set()
 
-        self.writer.submit(lambda txn: mark_level(txn, level), done, WRITE)
+        self.writer.submit(lambda txn: mark_level(txn, level), done, CLIENT_WRITE_FAILPOINTS)
         await stored.wait()
 
     async def run_alarms(self) -> None:
@@ -156,9 +163,9 @@ class KvServer:
                 await self._alarm_set.wait()
             elif self.time_ms() < self._alarm.time_ms:
                 if not self._committing:
-                    self._store_time(ALONE if self.no_space else ALONE_IF_AWAITED)
+                    self._store_time(STORE_TIME_IN_OWN_COMMIT if self.no_space else STORE_TIME_WHILE_ALARM_SET)
                 left_s = self._clock.clock_at(self._alarm.time_ms) - self._now()
-                with trio.move_on_after(min(max(left_s, 0.0002), POLL_S)):
+                with trio.move_on_after(min(max(left_s, 0.0002), CLOCK_POLL_INTERVAL_S)):
                     await self._alarm_set.wait()
             else:
                 answer, answers = trio.open_memory_channel[OperationOutcome](1)
@@ -179,7 +186,7 @@ class KvServer:
         """See `ReplicatedStateMachine.submit`. `done` is called after the commit."""
         if self._closed:
             done(NotTaken("the server is stopping"))
-        elif len(self._queue) >= QUEUE_MAX or self._queue_bytes >= QUEUE_BYTES_MAX:
+        elif len(self._queue) >= MAX_QUEUED_OPERATIONS or self._queue_bytes >= MAX_QUEUED_BYTES:
             done(NotTaken(Shortage.BUSY))
         elif self.no_space and (self.machine.grows(operation.command) or self.writer.missing_bytes()):
             done(NotTaken(Shortage.NO_SPACE))
@@ -188,11 +195,11 @@ class KvServer:
             self._queue_bytes += len(operation.command)
             self._commit_next_batch()
 
-    def _take_batch(self) -> list[Item]:
+    def _take_batch(self) -> list[QueuedOperation]:
         """Take the operations of the next commit from the queue."""
-        batch: list[Item] = []
+        batch: list[QueuedOperation] = []
         size = 0
-        while self._queue and len(batch) < BATCH_MAX and size < BATCH_BYTES:
+        while self._queue and len(batch) < MAX_OPERATIONS_PER_COMMIT and size < MAX_BYTES_PER_COMMIT:
             batch.append(self._queue.popleft())
             size += len(batch[-1][0].command)
         self._queue_bytes -= size
@@ -205,7 +212,7 @@ class KvServer:
         batch = self._take_batch()
         self._count += 1
         at = AppliedAt(LogId(0, self._count), self.time_ms(), self._level)  # without a log, it is only a counter
-        stored = self._time_to_store(WITH_A_COMMIT)
+        stored = self._time_to_store(STORE_TIME_WITH_OTHER_COMMIT)
         watchers, changes = self.machine.watchers, BufferedNotifications()
         self.machine.watchers = changes  # the others belong to this thread
 
@@ -232,9 +239,9 @@ class KvServer:
             self._after_commit()
             self._commit_next_batch()
 
-        self.writer.submit(job, committed, WRITE)
+        self.writer.submit(job, committed, CLIENT_WRITE_FAILPOINTS)
 
-    def _apply(self, txn: WriteTxn, batch: list[Item], at: AppliedAt) -> tuple[list[bytes], Alarm | None]:
+    def _apply(self, txn: WriteTxn, batch: list[QueuedOperation], at: AppliedAt) -> tuple[list[bytes], Alarm | None]:
         """Apply a batch on the writer's thread. Return the replies and the next alarm."""
         sessions = Sessions(self.machine, txn)
         replies = [sessions.apply(operation, at) for operation, _ in batch]
@@ -266,7 +273,7 @@ class KvServer:
     def close(self) -> None:
         """Refuse the operations that wait. The commit in progress is still answered. Drain the writer afterwards: the
         time may have to be stored."""
-        self._store_time(ALONE if self.no_space else WITH_A_COMMIT)
+        self._store_time(STORE_TIME_IN_OWN_COMMIT if self.no_space else STORE_TIME_WITH_OTHER_COMMIT)
         self._closed = True
         queue, self._queue, self._queue_bytes = self._queue, deque(), 0
         for _, done in queue:

@@ -23,13 +23,15 @@ from shardkv.store.directory import DATA_FILE, LOCK_FILE, OWNER_FILE, has_writer
 from shardkv.store.engine import StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
 
-_SUFFIX = ".leftover-"
-_NAME = re.compile(rf"((log|state)\{_SUFFIX}|{UNFINISHED_RESCUE_PREFIX})[0-9]+|leftovers-\w+", re.ASCII)
+_LEFTOVER_SUFFIX = ".leftover-"
+_LEFTOVER_NAME_PATTERN = re.compile(
+    rf"((log|state)\{_LEFTOVER_SUFFIX}|{UNFINISHED_RESCUE_PREFIX})[0-9]+|leftovers-\w+", re.ASCII
+)
 
 
 def move_aside(database: Path) -> Path:
     """Durably rename `database` to an unused leftover name, and return its new path."""
-    places = (database.with_suffix(f"{_SUFFIX}{number}") for number in count(1))
+    places = (database.with_suffix(f"{_LEFTOVER_SUFFIX}{number}") for number in count(1))
     place = next(place for place in places if not os.path.lexists(place))
     database.rename(place)
     sync_directory(database.parent)
@@ -46,7 +48,7 @@ def delete_sources(directory: Path) -> None:
         sources = [
             leftover
             for database in installed
-            for leftover in directory.glob(f"{database.name}{_SUFFIX}*")
+            for leftover in directory.glob(f"{database.name}{_LEFTOVER_SUFFIX}*")
             if not leftover.is_symlink() and is_source(directory, database.name, leftover) and not has_writer(leftover)
         ]
         if sources and all(map(_is_sound, installed)):
@@ -77,6 +79,6 @@ def list_leftovers(directory: Path) -> dict[str, int]:
     """
     sizes = {}
     with suppress(OSError):  # somebody is deleting them
-        for folder in sorted(path for path in directory.iterdir() if _NAME.fullmatch(path.name)):
+        for folder in sorted(path for path in directory.iterdir() if _LEFTOVER_NAME_PATTERN.fullmatch(path.name)):
             sizes[folder.name] = sum(path.lstat().st_blocks * 512 for path in (folder, *folder.rglob("*")))
     return sizes

@@ -1,9 +1,10 @@
 """The queues of clients that wait for locks, in the leader's memory (the method LOCK_TURN).
 
 When a lock's key is missing or has expired, the first waiter gets an *offer*: it is told to write the key now. If it
-has not done so after `PATIENCE_S`, all other waiters are told to ask again. After another `PATIENCE_S` the offer goes
-to the first one that did. So any number of dead or paused waiters cost that time only once. A waiter whose deadline
-would come before that may try out of turn, halfway to its deadline: it must not give up on a lock that nobody holds.
+has not done so after `OFFER_TIMEOUT_S`, all other waiters are told to ask again. After another `OFFER_TIMEOUT_S` the
+offer goes to the first one that did. So any number of dead or paused waiters cost that time only once. A waiter whose
+deadline would come before that may try out of turn, halfway to its deadline: it must not give up on a lock that nobody
+holds.
 
 **The rule**: a queue only says whose turn it is to try. The key alone grants the lock. So a queue may be lost at any
 time, and it reads this peer's state without confirming that the peer still leads.
@@ -21,32 +22,32 @@ from typing import Any
 import trio
 
 from shardkv.config import shard_of
-from shardkv.failures import Log, log_or_reraise
+from shardkv.failures import FailureLogger, log_or_reraise
 from shardkv.machine import versioned
 from shardkv.machine.kv_machine import VersionedMachine, wrong_group
 from shardkv.machine.shards import State, scope_of
-from shardkv.machine.watches import WAITING_MAX, WaitingRequest, Watch, Watchers
+from shardkv.machine.watches import MAX_WAITING_REQUESTS, WaitingRequest, Watch, Watchers
 from shardkv.peer.calls import Call
-from shardkv.raftlog.group_clock import DRIFT
+from shardkv.raftlog.group_clock import MAX_SLEW_RATE
 from shardkv.raftlog.machine import ReplicatedStateMachine
 from shardkv.wire.codes import Code, error
-from shardkv.wire.limits import LOCK_WAIT_S
+from shardkv.wire.limits import LOCK_LONG_POLL_S
 from shardkv.wire.protocol import Turn
 
-PATIENCE_S = 0.9
+OFFER_TIMEOUT_S = 0.9
 """How long after a reply a waiter must ask again, or else be skipped."""
-STALLED_S = 0.02
+OUT_OF_TURN_AFTER_S = 0.02
 """How old an offer must be before any other waiter may try out of turn."""
-FORGET_S = 5.0
+DROP_SILENT_WAITER_S = 5.0
 """How long a waiter may stay silent before it loses its place."""
-SWEEP_S = 2.0
+WAITER_SWEEP_INTERVAL_S = 2.0
 """How often a queue removes silent waiters, and answers the requests that have waited long enough."""
-FINISHED_MAX = 1024
+MAX_FINISHED_WAITERS = 1024
 """How many waiters that took their lock or left are remembered, so that a late duplicate request does not queue them
 again."""
 
 _OK = int(Code.OK)
-_FULL = error(Code.REFUSED, "too many requests wait at this peer")
+_TOO_MANY_WAITERS_REPLY = error(Code.REFUSED, "too many requests wait at this peer")
 
 
 @dataclass(slots=True)
@@ -61,11 +62,11 @@ class _LockWaiter:
     deadline: float = inf
 
     def is_present(self, now: float) -> bool:
-        return now < self.since + PATIENCE_S if self.call is None else not self.call.request.gone
+        return now < self.since + OFFER_TIMEOUT_S if self.call is None else not self.call.request.gone
 
     def reply(self, body: list[Any], now: float) -> None:
         if (call := self.call) is not None:
-            self.call, self.since = None, now - PATIENCE_S if call.request.gone else now
+            self.call, self.since = None, now - OFFER_TIMEOUT_S if call.request.gone else now
             call.run(call.reply, body)
 
 
@@ -102,7 +103,7 @@ class LockQueues:
         machine: VersionedMachine,
         watchers: Watchers,
         not_leader: Callable[[int | None], list[Any]],
-        log: Log | None,
+        log: FailureLogger | None,
     ) -> None:
         self._group = group
         self._machine = machine
@@ -129,7 +130,7 @@ class LockQueues:
         elif (key, value) in self._finished:
             call.reply(error(Code.REFUSED, "this waiter has left the queue"))
         elif not self._has_room(key, value, call.request.token):
-            call.reply(_FULL)
+            call.reply(_TOO_MANY_WAITERS_REPLY)
         else:
             self._join(call)
 
@@ -137,14 +138,14 @@ class LockQueues:
         """Return whether this waiter has a place or can get one. As with watches, a token gets half of the places that
         others leave."""
         has_place = key in self._queues and value in self._queues[key].waiters
-        return has_place or self._counts.total() + self._counts[token] < WAITING_MAX
+        return has_place or self._counts.total() + self._counts[token] < MAX_WAITING_REQUESTS
 
     def _join(self, call: Call) -> None:
         key, value, what, left_ms = call.args
         now = trio.current_time()
         if (queue := self._queues.get(key)) is None:
             shard = shard_of(key, self._machine.shard_count(self._group.view))
-            queue = self._queues[key] = _LockQueue(Watch(shard, key, exact=True), now + SWEEP_S)
+            queue = self._queues[key] = _LockQueue(Watch(shard, key, exact=True), now + WAITER_SWEEP_INTERVAL_S)
         if (waiter := queue.waiters.get(value)) is None:
             queue.arrivals += 1
             waiter = queue.waiters[value] = _LockWaiter(value, queue.arrivals, call.request.token)
@@ -194,7 +195,7 @@ class LockQueues:
             until = self._offer(queue, now)
         else:
             # A timer, because the row may be removed long after it has expired.
-            until = now + (row.expires_ms - time_ms) / 1000 / (1 + DRIFT) + 0.01 if row.expires_ms else inf
+            until = now + (row.expires_ms - time_ms) / 1000 / (1 + MAX_SLEW_RATE) + 0.01 if row.expires_ms else inf
         if queue.offered is not None:
             until = min(until, queue.offer_until)
         if not queue.waiters:
@@ -202,7 +203,7 @@ class LockQueues:
         again, token = partial(self._advance, queue), next(iter(queue.waiters.values())).token
         waiting = WaitingRequest(token, min(until, queue.sweep_at), again, again)
         queue.watching = self._watchers.add(queue.watch, waiting, record.changes)
-        return None if queue.watching else _FULL
+        return None if queue.watching else _TOO_MANY_WAITERS_REPLY
 
     def _check_offer(self, queue: _LockQueue, now: float) -> None:
         if queue.offered is None:
@@ -212,7 +213,7 @@ class LockQueues:
         elif now >= queue.offer_until and queue.has_polled:
             self._remove(queue, queue.offered, [_OK, len(queue.waiters)])
         elif now >= queue.offer_until:
-            queue.has_polled, queue.offer_until = True, now + PATIENCE_S
+            queue.has_polled, queue.offer_until = True, now + OFFER_TIMEOUT_S
             for waiter in queue.waiters.values():
                 queue.answer(waiter, now)
 
@@ -222,13 +223,13 @@ class LockQueues:
         if queue.offered is None:
             queue.offered = next((waiter for waiter in queue.waiters.values() if waiter.is_present(now)), None)
             queue.has_polled = queue.was_overtaken = False
-            queue.offered_at, queue.offer_until = now, now + PATIENCE_S
+            queue.offered_at, queue.offer_until = now, now + OFFER_TIMEOUT_S
         if queue.offered is None:
             return inf
         queue.answer(queue.offered, now)
-        if now < queue.offered_at + STALLED_S:
-            return queue.offered_at + STALLED_S if len(queue.waiters) > 1 else inf
-        until, too_late = inf, queue.offered_at + 2.5 * PATIENCE_S
+        if now < queue.offered_at + OUT_OF_TURN_AFTER_S:
+            return queue.offered_at + OUT_OF_TURN_AFTER_S if len(queue.waiters) > 1 else inf
+        until, too_late = inf, queue.offered_at + 2.5 * OFFER_TIMEOUT_S
         for waiter in queue.waiters.values():
             if waiter.deadline < too_late:
                 if now >= (half_way := (queue.offered_at + waiter.deadline) / 2):
@@ -238,17 +239,17 @@ class LockQueues:
         return until
 
     def _expire_waiters(self, queue: _LockQueue, now: float) -> None:
-        queue.sweep_at = now + SWEEP_S
+        queue.sweep_at = now + WAITER_SWEEP_INTERVAL_S
         for waiter in list(queue.waiters.values()):
             if waiter.call is None:
-                if now >= waiter.since + FORGET_S:
+                if now >= waiter.since + DROP_SILENT_WAITER_S:
                     self._remove(queue, waiter, [])
-            elif queue.sweep_at >= waiter.since + LOCK_WAIT_S:
+            elif queue.sweep_at >= waiter.since + LOCK_LONG_POLL_S:
                 queue.answer(waiter, now)
 
     def _finish(self, key: bytes, value: bytes) -> None:
         self._finished[key, value] = None
-        if len(self._finished) > FINISHED_MAX:
+        if len(self._finished) > MAX_FINISHED_WAITERS:
             self._finished.popitem(last=False)
         if (queue := self._queues.get(key)) is not None and value in queue.waiters:
             self._remove(queue, queue.waiters[value], [_OK, 0])

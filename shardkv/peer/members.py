@@ -22,7 +22,7 @@ from shardkv.raftlog.codec import MAX_INT, CodecError, array, pack_membership, u
 from shardkv.raftlog.net.address import address_text
 from shardkv.raftlog.net.base import CallFailed, RpcClient
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
-from shardkv.raftlog.refusals import NEEDS_UPGRADE
+from shardkv.raftlog.refusals import NEEDS_UPGRADE_TEXT
 from shardkv.raftlog.types import DISK_ID_BITS, LogId, Membership
 from shardkv.store.engine import CannotOpen
 from shardkv.wire.codes import Code, is_unknown_method
@@ -31,14 +31,14 @@ from shardkv.wire.methods import checked_address
 from shardkv.wire.protocol import Method
 from shardkv.wire.replies import code_in, reason_in, reply_array
 
-ANSWER_S = 1.0
+PEER_REPLY_TIMEOUT_S = 1.0
 """The timeout for a peer's reply when another peer asks it for the members."""
-FIND_S = 2.0
+FIND_MEMBERS_TIMEOUT_S = 2.0
 """The timeout for that reply when a command asks, which it does only once. The first call to another region takes
 several long round trips."""
-ATTEMPT_S = 4.0
+MEMBER_CHANGE_RESEND_S = 4.0
 """How long a leader may take for a change of members before the request is also sent to the other peers."""
-ADMIT_S = 30.0
+DISK_ADMISSION_TIMEOUT_S = 30.0
 """How long a new peer waits for its group to accept its first disk."""
 
 
@@ -75,7 +75,7 @@ def decode_members(fields: Any) -> GroupMembers:
 
 
 async def members_at(
-    rpc: RpcClient, gid: int, addresses: Iterable[str], timeout_s: float = ANSWER_S
+    rpc: RpcClient, gid: int, addresses: Iterable[str], timeout_s: float = PEER_REPLY_TIMEOUT_S
 ) -> dict[str, GroupMembers]:
     """Ask a group's peers at these addresses for the members, all at once. Return the answers by address.
 
@@ -127,7 +127,7 @@ async def _crawl_members(rpc: RpcClient, gid: int, seeds: Iterable[str]) -> dict
     to_ask = list(seeds)
     while to_ask:
         asked.update(to_ask)
-        answers |= await members_at(rpc, gid, to_ask, FIND_S)
+        answers |= await members_at(rpc, gid, to_ask, FIND_MEMBERS_TIMEOUT_S)
         named = {address for answer in answers.values() for address in answer.addresses.values()}
         to_ask = sorted(named - asked)
     return answers
@@ -156,14 +156,14 @@ async def _request_change(
 ) -> tuple[LogId, int | None]:
     """Do `change_members`, and also return the incarnation, if the reply has one."""
     caller = GroupCaller(rpc, gid, addresses, rng=SystemRandom())
-    reply = await caller.call(method, args, deadline_s=deadline_s, late_s=ATTEMPT_S)
+    reply = await caller.call(method, args, deadline_s=deadline_s, late_s=MEMBER_CHANGE_RESEND_S)
     if code_in(reply) is Code.BAD_REQUEST and args[2:]:  # a peer of 0.7.0 or earlier
-        reply = await caller.call(method, args[:2], deadline_s=deadline_s, late_s=ATTEMPT_S)
+        reply = await caller.call(method, args[:2], deadline_s=deadline_s, late_s=MEMBER_CHANGE_RESEND_S)
     if code_in(reply) is Code.OK:
         with suppress(CodecError):
             incarnation = checked_int(reply[2], 1, MAX_INT, "an incarnation") if reply[2:] else None
             return unpack_log_id(array(reply[:2], 2)[1]), incarnation
-    raise Refused(NEEDS_UPGRADE if is_unknown_method(reason_in(reply)) else reason_in(reply))
+    raise Refused(NEEDS_UPGRADE_TEXT if is_unknown_method(reason_in(reply)) else reason_in(reply))
 
 
 async def admit_disk(
@@ -180,7 +180,7 @@ async def admit_disk(
             return replace(settings, incarnations={**settings.incarnations, peer: incarnation or known}), at
         except Refused:  # perhaps only because the settings are from before an earlier disk
             found = await find_members(rpc, gid, seeds)
-            if found is None or found.membership.level < features.RECORDED_REQUESTS:
+            if found is None or found.membership.level < features.STORED_ADMIN_REQUESTS:
                 raise
             tried, known = known, dict(found.membership.learners).get(peer, 0)
             if known <= tried or not settings.may_have(known):
@@ -193,6 +193,6 @@ async def admit_first_disk(settings: PeerSettings) -> tuple[PeerSettings, LogId]
     seeds = [address_text(address) for peer, address in settings.peers.items() if peer != settings.peer]
     try:
         async with TcpRpcClient(settings.cluster, settings.routes, settings.secret) as rpc:
-            return await admit_disk(rpc, settings, seeds, ADMIT_S)
+            return await admit_disk(rpc, settings, seeds, DISK_ADMISSION_TIMEOUT_S)
     except (Refused, Unavailable, ValueError) as error:
         raise CannotOpen(f"its group has not agreed to a new disk: {error}") from error

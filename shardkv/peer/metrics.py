@@ -16,23 +16,23 @@ from typing import Any
 
 import trio
 
-from shardkv.failures import Log, log_or_reraise
+from shardkv.failures import FailureLogger, log_or_reraise
 from shardkv.machine.shards import ShardRecord
 from shardkv.peer.status import BriefStatus, Follower, Member, Problem, failures_survived
 
-REQUEST_BYTES, REQUEST_S = 8 << 10, 5.0
+MAX_HTTP_REQUEST_BYTES, HTTP_REQUEST_TIMEOUT_S = 8 << 10, 5.0
 """The longest request, and how many seconds it may take with its answer."""
-CALLERS_MAX = 16
+MAX_HTTP_CONNECTIONS = 16
 """The most HTTP connections at a time. Each further one disconnects the oldest."""
-SHARDS_AT_ONCE = 32
+SHARDS_COUNTED_PER_YIELD = 32
 """How many shards are counted before other tasks may run."""
-TEXT = "text/plain; charset=utf-8"
+PLAIN_TEXT_CONTENT_TYPE = "text/plain; charset=utf-8"
 OPEN_METRICS = "application/openmetrics-text; version=1.0.0; charset=utf-8"
 PROMETHEUS_TEXT = "text/plain; version=0.0.4; charset=utf-8"
-SEEN_BY_A_LEADER = (Problem.BEHIND, Problem.CUT_OFF, Problem.DIVERGED, Problem.RECOVERING)
+LEADER_REPORTED_PROBLEMS = (Problem.BEHIND, Problem.CUT_OFF, Problem.DIVERGED, Problem.RECOVERING)
 
 Sample = tuple[Mapping[str, Any], float]
-Family = tuple[str, str, str, list[Sample]]
+MetricFamily = tuple[str, str, str, list[Sample]]
 """The name, type, description and samples of a metric."""
 
 
@@ -41,11 +41,11 @@ def _sample(value: float) -> list[Sample]:
     return [({}, value)]
 
 
-def _health_family(*, is_ok: bool) -> Family:
+def _health_family(*, is_ok: bool) -> MetricFamily:
     return "shardkv_healthy", "gauge", "1 if the peer can do its part.", _sample(is_ok)
 
 
-def _metric_families(status: BriefStatus, shards: Mapping[str, int], keys: int) -> Iterator[Family]:
+def _metric_families(status: BriefStatus, shards: Mapping[str, int], keys: int) -> Iterator[MetricFamily]:
     port = status["port"]
     named = {"name": status["name"], "cluster": status["cluster"], "gid": status["gid"], "peer": status["peer"]}
     yield "shardkv_peer", "info", "Who this peer is.", [(named, 1)]
@@ -90,7 +90,7 @@ def _metric_families(status: BriefStatus, shards: Mapping[str, int], keys: int) 
     yield from _group_families(status)
 
 
-def _group_families(status: BriefStatus) -> Iterator[Family]:
+def _group_families(status: BriefStatus) -> Iterator[MetricFamily]:
     """Yield the metrics about the peer's group."""
     alone = [[status["peer"], True, None]]  # a kvsrv lists no members
     members = [Member(*row) for row in status.get("members", alone)]
@@ -101,7 +101,7 @@ def _group_families(status: BriefStatus) -> Iterator[Family]:
         yield from _member_families(status, voters)
 
 
-def _member_families(status: BriefStatus, voters: set[int]) -> Iterator[Family]:
+def _member_families(status: BriefStatus, voters: set[int]) -> Iterator[MetricFamily]:
     """Yield a leader's metrics about each member, itself included."""
     leader = Follower(status["peer"], _own_problem(status), lag=0)
     followers = [Follower(*row) for row in status.get("followers", ())]  # a kvsrv lists none
@@ -114,7 +114,7 @@ def _member_families(status: BriefStatus, voters: set[int]) -> Iterator[Family]:
     yield "shardkv_member_lag_entries", "gauge", "Committed entries that a member lacks.", lags
     problems: list[Sample] = []
     for member in members:
-        for problem in SEEN_BY_A_LEADER:
+        for problem in LEADER_REPORTED_PROBLEMS:
             problems.append(({"member": member.peer, "problem": problem}, member.problem == problem))
     yield "shardkv_member_problem", "gauge", "1 if a member has this problem.", problems
 
@@ -136,7 +136,7 @@ def metrics_text(status: BriefStatus, shards: Mapping[str, int], keys: int, kind
     return _format_families(_metric_families(status, shards, keys), kind)
 
 
-def _format_families(families: Iterable[Family], kind: str) -> str:
+def _format_families(families: Iterable[MetricFamily], kind: str) -> str:
     lines = []
     for family, of_type, about, samples in families:
         name = family + {"counter": "_total", "info": "_info"}.get(of_type, "")
@@ -175,7 +175,7 @@ class ProbeServer:
     `reason` returns why the peer is not ready. For `log` see `shardkv.failures.log_or_reraise`.
     """
 
-    def __init__(self, reason: Callable[[], Awaitable[str]], log: Log | None = None) -> None:
+    def __init__(self, reason: Callable[[], Awaitable[str]], log: FailureLogger | None = None) -> None:
         self._reason = reason
         self._log = log
         self._callers: dict[trio.CancelScope, None] = {}
@@ -189,9 +189,9 @@ class ProbeServer:
         await trio.serve_listeners(self._answer, listeners)
 
     async def _answer(self, stream: trio.SocketStream) -> None:
-        with trio.move_on_after(REQUEST_S) as scope:
+        with trio.move_on_after(HTTP_REQUEST_TIMEOUT_S) as scope:
             self._callers[scope] = None
-            if len(self._callers) > CALLERS_MAX:
+            if len(self._callers) > MAX_HTTP_CONNECTIONS:
                 oldest = next(iter(self._callers))  # a silent caller must not keep others out
                 del self._callers[oldest]
                 oldest.cancel()
@@ -211,7 +211,7 @@ class ProbeServer:
         return _format_families([_health_family(is_ok=False)], kind)
 
     async def _reply(self, method: str, path: str, asked: str) -> bytes:
-        code, kind, text = "200 OK", TEXT, "ok\n"
+        code, kind, text = "200 OK", PLAIN_TEXT_CONTENT_TYPE, "ok\n"
         if method not in ("GET", "HEAD"):
             code, text = "405 Method Not Allowed", "only GET\n"
         elif path == "/metrics":
@@ -233,7 +233,7 @@ class MetricsServer(ProbeServer):
         self,
         status: Callable[[], BriefStatus],
         records: Callable[[slice], list[ShardRecord]],
-        log: Log | None = None,
+        log: FailureLogger | None = None,
         lag: Callable[[], Awaitable[str]] | None = None,
     ) -> None:
         async def reason() -> str:
@@ -247,10 +247,10 @@ class MetricsServer(ProbeServer):
         """Count the shards, and format the metrics. The peer does other work in between, so that many shards do not
         hold it for long."""
         shards, keys, first = Counter[str](), 0, 0
-        while records := self._records(slice(first, first + SHARDS_AT_ONCE)):
+        while records := self._records(slice(first, first + SHARDS_COUNTED_PER_YIELD)):
             shards.update(record.state.name.lower() for record in records)
             keys += sum(record.rows for record in records)
-            first += SHARDS_AT_ONCE
+            first += SHARDS_COUNTED_PER_YIELD
             await trio.lowlevel.checkpoint()
         return metrics_text(self._status(), shards, keys, kind)
 
@@ -259,9 +259,9 @@ async def _read_request_head(stream: trio.SocketStream) -> bytes:
     """Read the head of a request. Empty if it is too long, or cut off."""
     data = b""
     while b"\r\n\r\n" not in data:
-        more = await stream.receive_some(REQUEST_BYTES)
+        more = await stream.receive_some(MAX_HTTP_REQUEST_BYTES)
         data += more
-        if not more or len(data) > REQUEST_BYTES:
+        if not more or len(data) > MAX_HTTP_REQUEST_BYTES:
             return b""
     return data.partition(b"\r\n\r\n")[0]
 

@@ -13,12 +13,12 @@ from typing import NamedTuple
 
 from shardkv.raftlog.net.server_limits import ServerLimits
 
-OWN_FILES = 64
+RESERVED_DESCRIPTORS = 64
 """The file descriptors that a peer needs besides the connections at its ports: databases, pipes, monitors, and outgoing
 connections."""
-MORE_FILES = 4096
+EXTRA_DESCRIPTORS_REQUESTED = 4096
 """The extra descriptors that a peer asks for when it raises its limit. A controller connects to every group."""
-REDIS_CONNECTIONS = 10_000
+MAX_REDIS_CONNECTIONS = 10_000
 """The most connections at the Redis port."""
 
 
@@ -32,10 +32,10 @@ class PortFileLimits(NamedTuple):
     """A warning for the operator if the limits were lowered; otherwise ""."""
 
 
-def allow_files(limits: ServerLimits, redis: int) -> PortFileLimits:
+def raise_open_file_limit(limits: ServerLimits, redis: int) -> PortFileLimits:
     """Raise the process's limit of open files to fit `limits` and `redis` Redis connections, as far as the system
     allows. Return the connection limits that fit into the result."""
-    wanted = limits.connections_max + redis + OWN_FILES + MORE_FILES
+    wanted = limits.connections_max + redis + RESERVED_DESCRIPTORS + EXTRA_DESCRIPTORS_REQUESTED
     files, hard = (
         wanted if one == resource.RLIM_INFINITY else one for one in resource.getrlimit(resource.RLIMIT_NOFILE)
     )
@@ -51,7 +51,7 @@ def allow_files(limits: ServerLimits, redis: int) -> PortFileLimits:
 def divide_file_limit(files: int, limits: ServerLimits, redis: int) -> PortFileLimits:
     """Divide `files` among the ports. The Redis port, which wants `redis` connections, gets what the peer's own port
     leaves, but at least a quarter."""
-    room = max(files - OWN_FILES, files // 2)
+    room = max(files - RESERVED_DESCRIPTORS, files // 2)
     for_redis = min(redis, max(room - limits.connections_max, room // 4))
     connections = room - for_redis
     if connections >= limits.connections_max:
@@ -59,7 +59,7 @@ def divide_file_limit(files: int, limits: ServerLimits, redis: int) -> PortFileL
     for_peers = min(limits.connections_max - limits.clients_max, max(connections // 4, 16), connections // 2)
     clients = connections - for_peers
     of_token = min(limits.clients_of_token_max, clients - clients // 7)
-    needed = limits.connections_max + min(redis, limits.connections_max // 3) + OWN_FILES
+    needed = limits.connections_max + min(redis, limits.connections_max // 3) + RESERVED_DESCRIPTORS
     return PortFileLimits(
         replace(limits, connections_max=connections, clients_max=clients, clients_of_token_max=of_token),
         for_redis,

@@ -21,13 +21,13 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, TextIO
 
-QUEUE_CHARACTERS = 1 << 20
+MAX_QUEUED_CHARACTERS = 1 << 20
 """How much text may wait for each stream. Beyond that, the oldest lines are dropped: the last ones say why a peer has
 ended."""
-WRITE_S = 0.05
+WRITE_WAIT_S = 0.05
 """How long a caller waits for a stream that claims to be ready, as a file always does. After such a timeout nobody waits
 again until the queue is empty."""
-EXIT_S = 1.0
+EXIT_FLUSH_TIMEOUT_S = 1.0
 """How long a process that ends waits for its queues."""
 
 
@@ -56,7 +56,7 @@ class QueuedStream:
         with self._changed:
             *lines, self._unfinished_line = (self._unfinished_line + text).split("\n")
             self._queue([f"{line}\n" for line in lines])
-            if len(self._unfinished_line) > QUEUE_CHARACTERS:
+            if len(self._unfinished_line) > MAX_QUEUED_CHARACTERS:
                 self.flush()
         return len(text)
 
@@ -87,12 +87,12 @@ class QueuedStream:
         was_idle = self._is_idle()
         self._lines.extend(lines)
         self._characters += sum(map(len, lines))
-        while self._characters > QUEUE_CHARACTERS and len(self._lines) > 1:
+        while self._characters > MAX_QUEUED_CHARACTERS and len(self._lines) > 1:
             self._characters -= len(self._lines.popleft())
             self._dropped += 1
         self._changed.notify_all()
         if was_idle and self._is_ready(0):
-            self.wait(WRITE_S)
+            self.wait(WRITE_WAIT_S)
 
     def _is_ready(self, timeout_ms: int | None) -> bool:
         """Wait until a write would succeed or fail at once. Return False after `timeout_ms`; None means no limit."""
@@ -124,11 +124,11 @@ class QueuedStream:
 
 
 def wait_for_output() -> bool:
-    """Wait up to `EXIT_S` for the queued lines of both streams, and return whether all are written.
+    """Wait up to `EXIT_FLUSH_TIMEOUT_S` for the queued lines of both streams, and return whether all are written.
 
     Call it before `os._exit`, which would lose them."""
     streams = [stream for stream in (sys.stdout, sys.stderr) if isinstance(stream, QueuedStream)]
-    until = time.monotonic() + EXIT_S
+    until = time.monotonic() + EXIT_FLUSH_TIMEOUT_S
     for stream in streams:
         stream.flush()
     written = [stream.wait(max(0.0, until - time.monotonic())) for stream in streams]
@@ -141,8 +141,8 @@ def run_with_queued_output(
     """Call `main` with `QueuedStream`s as standard output and standard error, and return its exit code.
 
     `out_line` and `error_line` are their `dropped_line` functions. If `main` raises, the queues stay in place for the
-    traceback. If output is still queued `EXIT_S` after `main` has ended, the process ends with `os._exit`, because
-    Python's own exit would wait forever.
+    traceback. If output is still queued `EXIT_FLUSH_TIMEOUT_S` after `main` has ended, the process ends with
+    `os._exit`, because Python's own exit would wait forever.
     """
     pairs = ((sys.stdout, out_line), (sys.stderr, error_line))
     out, errors = (stream and QueuedStream(stream, line) for stream, line in pairs)  # a closed descriptor gives None

@@ -17,20 +17,20 @@ from itertools import filterfalse
 
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.peer.initial_copy import InitialCopy
-from shardkv.peer.past_format import Kind, checkpoint, frame
+from shardkv.peer.past_format import FrameKind, checkpoint, frame
 from shardkv.raftlog.codec import pack_entry
 from shardkv.raftlog.rsm import Rsm
 from shardkv.raftlog.types import Entry
 from shardkv.store.engine import ReadTxn, StoreError
 from shardkv.store.overlay import Layers
 from shardkv.store.segments import Files, Segments
-from shardkv.store.space import DISK_RESERVE_BYTES
+from shardkv.store.space import DISK_ALARM_THRESHOLD_BYTES
 
-SPARE_BYTES = 4 * DISK_RESERVE_BYTES
+MIN_FREE_DISK_BYTES = 4 * DISK_ALARM_THRESHOLD_BYTES
 """The free disk space that the past must leave, shrinking if necessary. It is more than any space alarm needs."""
-LARGE_COPY_SHARE = 128
+LARGE_COPY_BUDGET_DIVISOR = 128
 """The divisor of the budget that gives the size above which an initial copy counts as large, and is not recorded."""
-FRAME_BYTES, FRAME_ITEMS = 256 << 10, 2048
+TARGET_FRAME_BYTES, MAX_FRAME_ITEMS = 256 << 10, 2048
 """The size and the number of items at which a frame ends, whichever comes first. Old values are never all in memory: a
 few deletes can remove gigabytes."""
 
@@ -52,7 +52,7 @@ class PastKeeper:
         """Record the flushes of `rsm`. Call this before it applies an entry."""
         self.trim()
         if isinstance(rsm.machine, GroupMachine) and not self.size_bytes:
-            self._initial_copy = InitialCopy(self.budget // LARGE_COPY_SHARE)
+            self._initial_copy = InitialCopy(self.budget // LARGE_COPY_BUDGET_DIVISOR)
         if self.budget:
             rsm.record_flush, rsm.make_room = self._record_flush, self.trim
 
@@ -65,7 +65,9 @@ class PastKeeper:
     def _files_and_budget(self, needed_bytes: int = 0) -> tuple[Segments, int]:
         """Return the files, and how large they may be now."""
         segments = self._segments = self._segments or Segments(self._files)
-        return segments, min(self.budget, segments.size_bytes + self._files.free_bytes() - SPARE_BYTES - needed_bytes)
+        return segments, min(
+            self.budget, segments.size_bytes + self._files.free_bytes() - MIN_FREE_DISK_BYTES - needed_bytes
+        )
 
     def trim(self, needed_bytes: int = 0) -> None:
         """Delete what exceeds the budget, or what the disk cannot spare once `needed_bytes` more are used. It does not wait
@@ -112,13 +114,13 @@ class PastKeeper:
         return "the disk is short of space" if room < self.budget else "one flush was larger than past_bytes"
 
     def _frames_before_flush(self, txn: ReadTxn, entries: Sequence[Entry], changes: Layers) -> Iterator[bytes]:
-        yield frame(Kind.BEGIN, checkpoint(txn, self._tables))
+        yield frame(FrameKind.BEGIN, checkpoint(txn, self._tables))
         packed, size = [], 0
         for entry in entries:
             packed.append(pack_entry(entry))
             size += len(entry.data)
-            if size >= FRAME_BYTES or len(packed) >= FRAME_ITEMS or entry is entries[-1]:
-                yield frame(Kind.ENTRIES, packed)
+            if size >= TARGET_FRAME_BYTES or len(packed) >= MAX_FRAME_ITEMS or entry is entries[-1]:
+                yield frame(FrameKind.ENTRIES, packed)
                 packed, size = [], 0
         yield from _old_rows(txn, "meta", [b"applied", b"time"])
         for table, layer in changes.items():
@@ -128,24 +130,24 @@ class PastKeeper:
             yield from _cached_row_frames(table, keys, list(map(layer.old.__getitem__, keys)))
 
     def _frames_after_flush(self, txn: ReadTxn) -> Iterator[bytes]:
-        yield frame(Kind.END, checkpoint(txn, self._tables))
+        yield frame(FrameKind.END, checkpoint(txn, self._tables))
 
 
 def _cached_row_frames(table: str, keys: list[bytes], payloads: list[bytes | None]) -> Iterator[bytes]:
     """Yield the frames of rows whose old payloads are in memory. That is the usual case, so it runs no Python code for each
     row."""
     size = sum(map(len, filter(None, payloads)))
-    step = min(FRAME_ITEMS, 1 + len(keys) * FRAME_BYTES // (size + 1))
+    step = min(MAX_FRAME_ITEMS, 1 + len(keys) * TARGET_FRAME_BYTES // (size + 1))
     for first in range(0, len(keys), step):
-        yield frame(Kind.ROWS, [table, keys[first : first + step], payloads[first : first + step]])
+        yield frame(FrameKind.ROWS, [table, keys[first : first + step], payloads[first : first + step]])
 
 
 def _old_rows(txn: ReadTxn, table: str, keys: list[bytes]) -> Iterator[bytes]:
     """Yield ROWS frames with the payloads that these sorted `keys` of `table` have in `txn`, before the flush."""
     done = 0
     while done < len(keys):
-        payloads = _read_frame(txn, table, keys[done : done + FRAME_ITEMS])
-        yield frame(Kind.ROWS, [table, keys[done : done + len(payloads)], payloads])
+        payloads = _read_frame(txn, table, keys[done : done + MAX_FRAME_ITEMS])
+        yield frame(FrameKind.ROWS, [table, keys[done : done + len(payloads)], payloads])
         done += len(payloads)
 
 
@@ -154,7 +156,7 @@ def _read_frame(txn: ReadTxn, table: str, keys: list[bytes]) -> list[bytes | Non
     one seek shows that none of them is stored."""
     payloads: list[bytes | None] = []
     size = 0
-    while len(payloads) < len(keys) and size < FRAME_BYTES:
+    while len(payloads) < len(keys) and size < TARGET_FRAME_BYTES:
         key = keys[len(payloads)]
         payload = txn.get(table, key)
         if payload is None:
@@ -172,7 +174,7 @@ def _join_frames(frames: Iterator[bytes]) -> Iterator[bytes]:
     some, size = [], 0
     for one in frames:
         some.append(one)
-        if (size := size + len(one)) >= FRAME_BYTES:
+        if (size := size + len(one)) >= TARGET_FRAME_BYTES:
             yield b"".join(some)
             some, size = [], 0
     if some:

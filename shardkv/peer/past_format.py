@@ -19,7 +19,7 @@ from itertools import islice
 from typing import Any, NamedTuple
 from zlib import crc32
 
-from shardkv.machine.group_machine import GARBAGE
+from shardkv.machine.group_machine import GARBAGE_TABLE
 from shardkv.raftlog.codec import CodecError, array, dumps, dumps_plain, loads_stored, unpack_entry, unpack_log_id
 from shardkv.raftlog.storage import read_applied, read_slot, read_time
 from shardkv.raftlog.types import Entry, LogId
@@ -27,15 +27,15 @@ from shardkv.store.engine import ReadTxn
 from shardkv.store.records import prefix_stop
 from shardkv.store.segments import Files
 
-FOLDER = "past"
+PAST_DIR_NAME = "past"
 """The folder of the past, inside the peer's directory."""
-_VERSION = 1
-_HEAD = struct.Struct(">BBII")
+_FRAME_FORMAT_VERSION = 1
+_FRAME_HEADER_STRUCT = struct.Struct(">BBII")
 """The head of a frame: version, kind, length and CRC of its payload."""
-_GARBAGE_SCOPES = 4
+_GARBAGE_SCOPES_IN_DIGEST = 4
 
 
-class Kind(IntEnum):
+class FrameKind(IntEnum):
     """The kind of a frame. A piece has them in this order."""
 
     BEGIN = 1
@@ -57,15 +57,19 @@ def checkpoint(txn: ReadTxn, tables: Sequence[str]) -> Checkpoint:
     state hash, so the digest also covers how far that has come. Raises `StoreError`."""
     applied, _, state_hash = read_applied(txn)
     parts: list[Any] = [state_hash, read_slot(txn)]
-    for scope, _ in list(islice(txn.scan(GARBAGE, reverse=True), _GARBAGE_SCOPES)) if GARBAGE in tables else ():
+    for scope, _ in (
+        list(islice(txn.scan(GARBAGE_TABLE, reverse=True), _GARBAGE_SCOPES_IN_DIGEST))
+        if GARBAGE_TABLE in tables
+        else ()
+    ):
         parts += [next(txn.scan(table, scope, prefix_stop(scope)), (None,))[0] for table in tables]
     return Checkpoint(applied, read_time(txn), blake2b(dumps(parts), digest_size=16).digest())
 
 
-def frame(kind: Kind, value: Any) -> bytes:
+def frame(kind: FrameKind, value: Any) -> bytes:
     """Encode one frame."""
-    payload = dumps_plain(value) if kind is Kind.ENTRIES else dumps(value)  # it copies long data only once
-    return _HEAD.pack(_VERSION, kind, len(payload), crc32(payload, kind)) + payload
+    payload = dumps_plain(value) if kind is FrameKind.ENTRIES else dumps(value)  # it copies long data only once
+    return _FRAME_HEADER_STRUCT.pack(_FRAME_FORMAT_VERSION, kind, len(payload), crc32(payload, kind)) + payload
 
 
 class FlushRecord(NamedTuple):
@@ -75,25 +79,25 @@ class FlushRecord(NamedTuple):
     after: Checkpoint
     frames: list[tuple[int, bytes]]
 
-    def _decode_frames(self, kind: Kind) -> Iterator[Any]:
+    def _decode_frames(self, kind: FrameKind) -> Iterator[Any]:
         return (loads_stored(payload) for its_kind, payload in self.frames if its_kind == kind)
 
     def entries(self) -> list[Entry]:
         """Return the entries after `before`, up to `after`."""
-        found = [unpack_entry(one) for some in self._decode_frames(Kind.ENTRIES) for one in array(some)]
+        found = [unpack_entry(one) for some in self._decode_frames(FrameKind.ENTRIES) for one in array(some)]
         first = self.before.at.index + 1
         if first + len(found) != self.after.at.index + 1 or any(one.index != n for n, one in enumerate(found, first)):
-            raise CodecError(f"{FOLDER}/ lacks some of the entries {first}..{self.after.at.index}")
+            raise CodecError(f"{PAST_DIR_NAME}/ lacks some of the entries {first}..{self.after.at.index}")
         return found
 
     def rows(self) -> Iterator[tuple[str, list[tuple[bytes, bytes | None]]]]:
         """Yield, frame by frame, a table and some of its keys with their payloads at `before`. None means that the key did
         not exist."""
-        for value in self._decode_frames(Kind.ROWS):
+        for value in self._decode_frames(FrameKind.ROWS):
             table, keys, payloads = array(value, 3)
             types = {*map(type, array(keys))} | ({*map(type, array(payloads, len(keys)))} - {type(None)})
             if type(table) is not str or types - {bytes}:
-                raise CodecError(f"{FOLDER}/ has rows that are not bytes")
+                raise CodecError(f"{PAST_DIR_NAME}/ has rows that are not bytes")
             yield table, list(zip(keys, payloads, strict=True))
 
 
@@ -119,12 +123,12 @@ def _parse_frames(data: bytes) -> Iterator[tuple[int, bytes | None]]:
     """Yield the kind and payload of each frame; None for a corrupt one. A last frame that is cut off is left out: its peer
     may be writing it, or was killed."""
     offset = 0
-    while offset + _HEAD.size <= len(data):
-        version, kind, length, crc = _HEAD.unpack_from(data, offset)
-        if version != _VERSION:
+    while offset + _FRAME_HEADER_STRUCT.size <= len(data):
+        version, kind, length, crc = _FRAME_HEADER_STRUCT.unpack_from(data, offset)
+        if version != _FRAME_FORMAT_VERSION:
             yield kind, None
             return
-        offset += _HEAD.size + length
+        offset += _FRAME_HEADER_STRUCT.size + length
         payload = data[offset - length : offset]
         if crc32(payload, kind) == crc:
             yield kind, payload
@@ -138,9 +142,9 @@ def _parse_flushes(data: bytes) -> Iterator[FlushRecord]:
     for kind, payload in _parse_frames(data):
         if payload is None:
             frames = []
-        elif kind == Kind.BEGIN:
+        elif kind == FrameKind.BEGIN:
             frames = [(kind, payload)]
-        elif kind == Kind.END and frames:
+        elif kind == FrameKind.END and frames:
             with suppress(CodecError):
                 yield FlushRecord(_decode_checkpoint(frames[0][1]), _decode_checkpoint(payload), frames[1:])
             frames = []

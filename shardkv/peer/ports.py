@@ -7,10 +7,10 @@ from collections.abc import Awaitable, Callable
 import trio
 
 from shardkv.peer.settings import PeerSettings
-from shardkv.raftlog.authors import OPERATOR, PEER
+from shardkv.raftlog.authors import OPERATOR_AUTHOR, PEER_AUTHOR
 from shardkv.raftlog.net.access import Access, Role, Token, token_id
 from shardkv.raftlog.net.address import Address, CannotListen, address_text
-from shardkv.raftlog.net.tcp_server import UNKNOWN_TOKEN
+from shardkv.raftlog.net.tcp_server import UNKNOWN_TOKEN_MESSAGE
 
 
 async def listen(tasks: trio.Nursery, setting: str, serve: Callable[..., Awaitable[None]], address: Address) -> Address:
@@ -28,7 +28,9 @@ async def listen(tasks: trio.Nursery, setting: str, serve: Callable[..., Awaitab
 def reword_token_refusal(text: str) -> str:
     """Reword the refusal of one of this peer's own calls. The server's text about an unknown token is meant for
     clients; between peers it means that their cluster secrets differ."""
-    return text.replace(UNKNOWN_TOKEN, "the two peers have different cluster secrets (`secret`, or --secret-file)")
+    return text.replace(
+        UNKNOWN_TOKEN_MESSAGE, "the two peers have different cluster secrets (`secret`, or --secret-file)"
+    )
 
 
 def _verifiers(secret: Token) -> list[bytes]:
@@ -46,10 +48,10 @@ def access_of(settings: PeerSettings) -> Access | None:
 
 
 def authors_of(settings: PeerSettings) -> dict[bytes, bytes] | None:
-    """Map the id of each built-in token to the word by which log entries name its holder: `PEER` or `OPERATOR`.
+    """Map the id of each built-in token to the word by which log entries name its holder: `PEER_AUTHOR` or `OPERATOR_AUTHOR`.
 
     Return None if the cluster has no secret, and so uses no tokens."""
     if settings.secret is None:
         return None
-    peers = dict.fromkeys(map(token_id, _verifiers(settings.secret)), PEER)
-    return peers | ({token_id(settings.admin): OPERATOR} if settings.admin else {})
+    peers = dict.fromkeys(map(token_id, _verifiers(settings.secret)), PEER_AUTHOR)
+    return peers | ({token_id(settings.admin): OPERATOR_AUTHOR} if settings.admin else {})

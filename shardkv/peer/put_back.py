@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from shardkv.peer.leftovers import delete_sources, move_aside
-from shardkv.peer.rescue_marker import KINDS, by_hand_text, marked_databases
+from shardkv.peer.rescue_marker import DATABASE_KINDS, manual_restore_advice, marked_databases
 from shardkv.places import rescued_copies
 from shardkv.raftlog.storage import LOG_TABLES, read_boot, read_hard
 from shardkv.raftlog.types import LogId, PeerId
@@ -57,7 +57,7 @@ class FoundDisk(NamedTuple):
 
 def find_disk(directory: Path) -> FoundDisk:
     """Decide which files in a peer's directory are its disk, for its start and for all readers. Changes nothing."""
-    in_place = {kind: directory / kind for kind in KINDS}
+    in_place = {kind: directory / kind for kind in DATABASE_KINDS}
     if not (copies := rescued_copies(directory)):
         return FoundDisk(in_place)
     copy = copies[-1]
@@ -71,7 +71,7 @@ def find_disk(directory: Path) -> FoundDisk:
     if not doubt:
         return FoundDisk(in_place | marked, copy)
     cause = "its files were deleted, moved or replaced while the peer ran"
-    refusal = f"{cause}, and {doubt}. {by_hand_text(copy)}"
+    refusal = f"{cause}, and {doubt}. {manual_restore_advice(copy)}"
     # An old copy from an archive must not keep readers from the files that the peer has used since.
     if any(map(has_writer, in_place.values())):
         return FoundDisk(in_place, refusal=refusal)
@@ -156,7 +156,7 @@ def put_back(directory: Path) -> str:
     if disk.copy is None:
         return ""
     # An interrupted start may have moved some of them already.
-    kinds = [kind for kind in KINDS if disk.databases[kind].parent == disk.copy]
+    kinds = [kind for kind in DATABASE_KINDS if disk.databases[kind].parent == disk.copy]
     # `lexists` also finds a broken link, which `_require_movable` must refuse.
     in_the_way = [directory / kind for kind in kinds if os.path.lexists(directory / kind)]
     for path in in_the_way:  # check all first, so that a refusal moves nothing
@@ -164,7 +164,7 @@ def put_back(directory: Path) -> str:
 
     # log/ leaves first and arrives last. No peer starts without one, so none ever starts from a mix of old and new.
     leftovers = [move_aside(path) for path in in_the_way]
-    for kind in reversed(kinds):  # `KINDS` begins with "log"
+    for kind in reversed(kinds):  # `DATABASE_KINDS` begins with "log"
         (disk.copy / kind).rename(directory / kind)
         sync_directory(directory)
         sync_directory(disk.copy)

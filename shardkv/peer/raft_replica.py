@@ -19,23 +19,23 @@ from shardkv.machine.kv_machine import VersionedMachine
 from shardkv.peer.address_book import MemberWatch
 from shardkv.peer.admin import answer_change, answer_replace, answer_upgrade
 from shardkv.peer.calls import Call
-from shardkv.peer.disk import STATE_STALL_S, store_fork, stored_fork
+from shardkv.peer.disk import STATE_COMMIT_TIMEOUT_S, store_fork, stored_fork
 from shardkv.peer.exports import ExportKeeper
-from shardkv.peer.followers import LOOK_S, FollowerWatch, short_followers
+from shardkv.peer.followers import LAG_SAMPLE_INTERVAL_S, FollowerWatch, followers_short_of_space
 from shardkv.peer.hardware import Hardware
 from shardkv.peer.members import GroupMembers, decode_members
 from shardkv.peer.past import PastKeeper
-from shardkv.peer.replica import ConfigOf, Event, Replica
+from shardkv.peer.replica import ConfigReader, Event, Replica
 from shardkv.peer.settings import PeerSettings
-from shardkv.peer.status import WAS_OLD, WRITES_LOST, ReplicaStatus
+from shardkv.peer.status import ROLLED_BACK_NOTE, WRITES_LOST_HEALTH_PREFIX, ReplicaStatus
 from shardkv.raftlog import incarnations
 from shardkv.raftlog.codec import CodecError, array
-from shardkv.raftlog.config import ELECTION_MS, HEARTBEAT_MS, RaftConfig, scale_timeouts
-from shardkv.raftlog.integrity import ACCEPT_LOSS, Scrub, fork_error
+from shardkv.raftlog.config import DEFAULT_ELECTION_TIMEOUT_MS, DEFAULT_HEARTBEAT_MS, RaftConfig, scale_timeouts
+from shardkv.raftlog.integrity import FORK_RECOVERY_ADVICE, Scrub, fork_error
 from shardkv.raftlog.levels import GroupLevel
-from shardkv.raftlog.member_rules import is_stranger
+from shardkv.raftlog.member_rules import is_from_another_group
 from shardkv.raftlog.membership import (
-    ANSWER_S,
+    FORMATION_REPLY_TIMEOUT_S,
     DiskWasLost,
     Formation,
     fill_log_forming,
@@ -46,16 +46,16 @@ from shardkv.raftlog.net.base import CallFailed, RequestSink
 from shardkv.raftlog.net.tcp_server import TcpServer
 from shardkv.raftlog.net.tcp_transport import TcpTransport
 from shardkv.raftlog.node import Node
-from shardkv.raftlog.recovery import ConfigAfter
+from shardkv.raftlog.recovery import ConfigAfterReplay
 from shardkv.raftlog.storage import LOG_TABLES, fill_log, fill_log_recovering, fill_state, read_applied, state_tables
-from shardkv.raftlog.types import DISK_ID_BITS, ZERO, InitialState, LogId, Mode
+from shardkv.raftlog.types import DISK_ID_BITS, ZERO_LOG_ID, InitialState, LogId, Mode
 from shardkv.store.engine import CannotOpen, FormatMismatch, ReadTxn, StoreError, WriteTxn
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Method
 from shardkv.wire.replies import code_in, level_in, reply_array
 
-CATCH_UP_S = 0.5
+CATCH_UP_TIMEOUT_S = 0.5
 """The time within which a follower must apply what its leader has committed, to count as caught up."""
 
 
@@ -101,7 +101,9 @@ def create_peer(
 def raft_config(settings: PeerSettings) -> RaftConfig:
     """Return the configuration of the peer's Raft core, scaled to the timeouts in its settings."""
     return scale_timeouts(
-        settings.config, settings.election_timeout_ms / ELECTION_MS, settings.heartbeat_ms / HEARTBEAT_MS
+        settings.config,
+        settings.election_timeout_ms / DEFAULT_ELECTION_TIMEOUT_MS,
+        settings.heartbeat_ms / DEFAULT_HEARTBEAT_MS,
     )
 
 
@@ -110,7 +112,7 @@ def health(node: Node, shortage: str = "") -> str:
     state = node.core.state
     comparison = node.comparison
     if state.forked:
-        return f"{WRITES_LOST}: {state.forked}. Did a peer vote from an old copy? {ACCEPT_LOSS}"
+        return f"{WRITES_LOST_HEALTH_PREFIX}: {state.forked}. Did a peer vote from an old copy? {FORK_RECOVERY_ADVICE}"
     # The changes that wait for a slow flush have reached their limit.
     if node.is_blocked():
         return "its state/ is too slow: it takes no writes until a commit ends"
@@ -141,7 +143,7 @@ def health(node: Node, shortage: str = "") -> str:
         return f"other peers of its group are short of space: {accepted} accepted"
     # A restarted peer may not vote before `quiet_until`. It cannot take over either, so a rolling restart must wait for
     # it. With the default timeout, that time is too short to report.
-    has_long_timeout = state.config.election_min_s > ELECTION_MS / 1000
+    has_long_timeout = state.config.election_min_s > DEFAULT_ELECTION_TIMEOUT_MS / 1000
     if has_long_timeout and node.clock() < state.quiet_until:
         return "restarted: it may vote when its longest election timeout has passed"
     return "ok"
@@ -157,12 +159,12 @@ class RaftReplica(Replica):
         settings: PeerSettings,
         machine: VersionedMachine,
         on_event: Callable[[Event], None],
-        config_of: ConfigOf = lambda view: None,
+        config_of: ConfigReader = lambda view: None,
         *,
         damage: str = "",
         shrink_from: float = float("-inf"),
         hardware: Hardware | None = None,
-        config_after: ConfigAfter | None = None,
+        config_after: ConfigAfterReplay | None = None,
     ) -> None:
         """Open and recover the disk. Raises `StoreError`; nothing is lost then.
 
@@ -183,7 +185,10 @@ class RaftReplica(Replica):
         self._log = hardware.writer(disk.log, "log", self.fatal, stall_s=settings.config.storage_stall_s)
         state = hardware.writer(disk.state, "state", self.fatal)
         self.engines = (disk.log, disk.state)
-        self.writers = ((self._log, STATE_STALL_S), (state, STATE_STALL_S))  # the core watches the saves of log/
+        self.writers = (
+            (self._log, STATE_COMMIT_TIMEOUT_S),
+            (state, STATE_COMMIT_TIMEOUT_S),
+        )  # the core watches the saves of log/
         self.rsm = hardware.rsm(machine, state)
         self._past = PastKeeper(hardware.past_files(settings), machine.tables, settings.past_bytes)
         self._past.attach(self.rsm)
@@ -223,7 +228,7 @@ class RaftReplica(Replica):
         try:
             store_fork(self.settings.directory, text)
         except OSError as error:
-            self.trouble(f"{WRITES_LOST}, and its next start will forget that: {error}")
+            self.trouble(f"{WRITES_LOST_HEALTH_PREFIX}, and its next start will forget that: {error}")
 
     def _new_transport(self, rng: Random) -> TcpTransport:
         settings = self.settings
@@ -251,7 +256,7 @@ class RaftReplica(Replica):
             "last": list(last),
             "applied": list(initial.applied),
             "config": None,
-            "state_hash": state_hash.hex() if initial.applied != ZERO and not initial.needs_snapshot else "",
+            "state_hash": state_hash.hex() if initial.applied != ZERO_LOG_ID and not initial.needs_snapshot else "",
             "mode": "needs_snapshot" if initial.needs_snapshot else initial.hard.mode.name.lower(),
         }
 
@@ -322,15 +327,17 @@ class RaftReplica(Replica):
             return ""
         try:
             at = self.address_of(state.leader or 0) or ""
-            reply = reply_array(await self.rpc.call(at, Method.PEER_MEMBERS, [], gid=gid, timeout_s=ANSWER_S))
+            reply = reply_array(
+                await self.rpc.call(at, Method.PEER_MEMBERS, [], gid=gid, timeout_s=FORMATION_REPLY_TIMEOUT_S)
+            )
             if code_in(reply) is Code.BAD_REQUEST:  # a peer of 0.1.0 does not know the method
                 return ""
             goal = decode_members(reply[1:]).commit
         except (CallFailed, CodecError):
             return "it cannot reach its leader"
-        with trio.move_on_after(CATCH_UP_S):
+        with trio.move_on_after(CATCH_UP_TIMEOUT_S):
             while self.rsm.applied.index < goal:
-                await trio.sleep(CATCH_UP_S / 50)
+                await trio.sleep(CATCH_UP_TIMEOUT_S / 50)
             return ""
         return f"it is behind: entries that it has not applied: {goal - self.rsm.applied.index}"
 
@@ -345,7 +352,7 @@ class RaftReplica(Replica):
 
     def _is_stranger(self, peer: int, incarnation: int) -> bool:
         state = self.node.core.state
-        if is_stranger(state, self.settings.ancestors, peer, incarnation):
+        if is_from_another_group(state, self.settings.ancestors, peer, incarnation):
             return True
         try:
             refuse_if_outgrown(state, self._forming.disk_ids, peer)
@@ -393,7 +400,7 @@ class RaftReplica(Replica):
     def status(self) -> ReplicaStatus:
         """See `Replica`."""
         node, scrub, status = self.node, self._scrub, self.node.status()
-        told: ReplicaStatus = {
+        result: ReplicaStatus = {
             "role": status.role.name.lower(),
             "mode": status.mode.name.lower(),
             "term": status.term,
@@ -415,7 +422,7 @@ class RaftReplica(Replica):
             "agreed": list(node.comparison.agreed),
             "recover_to": None if status.recover_to is None else list(status.recover_to),
             "needs_snapshot": status.needs_snapshot,
-            "repaired": [*self._repaired, *([WAS_OLD] if node.core.state.times_gone_back else [])],
+            "repaired": [*self._repaired, *([ROLLED_BACK_NOTE] if node.core.state.times_gone_back else [])],
             "scrub": {
                 "records": scrub.records,
                 "rounds": scrub.rounds,
@@ -429,11 +436,11 @@ class RaftReplica(Replica):
             ],
             "followers": [list(follower) for follower in self._followers.followers()],
         }
-        if self.settings.election_timeout_ms != ELECTION_MS:
-            told["election_timeout_ms"] = self.settings.election_timeout_ms
-        if short := short_followers(node):
-            told["short_followers"] = short
-        return told
+        if self.settings.election_timeout_ms != DEFAULT_ELECTION_TIMEOUT_MS:
+            result["election_timeout_ms"] = self.settings.election_timeout_ms
+        if short := followers_short_of_space(node):
+            result["short_followers"] = short
+        return result
 
     # --- its work ----------------------------------------------------------------------------------------------------
 
@@ -456,7 +463,9 @@ class RaftReplica(Replica):
         Raises `FormatMismatch` if the member was created with another level: its entry 1 would differ from ours. Before
         this peer has the list of all disks, no member is formed, so none can have raised its level."""
         settings = self.settings
-        ask = partial(self.rpc.call, self.address_of(peer) or "", args=[], gid=settings.gid, timeout_s=ANSWER_S)
+        ask = partial(
+            self.rpc.call, self.address_of(peer) or "", args=[], gid=settings.gid, timeout_s=FORMATION_REPLY_TIMEOUT_S
+        )
         if code_in(info := reply_array(await ask(Method.PEER_INFO))) is not Code.OK:
             return []  # it has no disk yet, and so no level
         theirs, ours = level_in(info), self.level.committed()
@@ -505,7 +514,7 @@ class RaftReplica(Replica):
         where it is detected."""
         before = False
         while True:
-            await trio.sleep(LOOK_S)
+            await trio.sleep(LAG_SAMPLE_INTERVAL_S)
             node = self.node
             now = (
                 bool(node.core.state.forked) or node.is_blocked() or (node.core.short_of_space() and not self.shortage)
@@ -529,10 +538,10 @@ class RaftReplica(Replica):
             engine.close()
 
 
-DAMAGED_MAX, DAMAGED_S = 3, 60.0
+MAX_STATE_REBUILDS, STATE_REBUILD_WINDOW_S = 3, 60.0
 """The count and the time window for giving up: a peer ends if its state/ is found damaged this often within this many
 seconds."""
-SHRINK_AGAIN_S = 60.0
+MIN_SHRINK_INTERVAL_S = 60.0
 """The shortest time between two restarts that shrink files."""
 
 
@@ -551,10 +560,12 @@ async def run_replicas(
         if forked := replica.forked():  # it may have seen the fork while it stopped for a shrink
             raise fork_error(forked, replica.damage or "it has stopped to shrink its files")
         if replica.damage:
-            begun = [*begun[-DAMAGED_MAX:], trio.current_time()]
-            if len(begun) > DAMAGED_MAX and begun[-1] - begun[0] < DAMAGED_S:
-                raise StoreError(f"state/ was damaged {DAMAGED_MAX} times in {DAMAGED_S:.0f} s, now: {replica.damage}")
+            begun = [*begun[-MAX_STATE_REBUILDS:], trio.current_time()]
+            if len(begun) > MAX_STATE_REBUILDS and begun[-1] - begun[0] < STATE_REBUILD_WINDOW_S:
+                raise StoreError(
+                    f"state/ was damaged {MAX_STATE_REBUILDS} times in {STATE_REBUILD_WINDOW_S:.0f} s, now: {replica.damage}"
+                )
             replica = make(damage=replica.damage)
         else:
-            replica = make(shrink_from=trio.current_time() + SHRINK_AGAIN_S)
+            replica = make(shrink_from=trio.current_time() + MIN_SHRINK_INTERVAL_S)
         await run(replica)

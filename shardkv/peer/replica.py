@@ -25,7 +25,7 @@ import trio
 
 from shardkv.client.controller_caller import ControllerCaller
 from shardkv.machine.kv_machine import VersionedMachine
-from shardkv.peer.address_book import FILE as ADDRESSES_FILE
+from shardkv.peer.address_book import ADDRESS_BOOK_FILE as ADDRESSES_FILE
 from shardkv.peer.address_book import AddressBook
 from shardkv.peer.calls import Call
 from shardkv.peer.disk import PeerEngine, PeerWriter
@@ -35,7 +35,7 @@ from shardkv.peer.output import wait_for_output
 from shardkv.peer.ports import reword_token_refusal
 from shardkv.peer.settings import PeerSettings
 from shardkv.peer.status import ReplicaStatus
-from shardkv.peer.tokens import FILE as TOKENS_FILE
+from shardkv.peer.tokens import TOKEN_LIST_FILE as TOKENS_FILE
 from shardkv.places import EPOCH_FILE
 from shardkv.raftlog import features
 from shardkv.raftlog.incarnations import Sender
@@ -50,10 +50,10 @@ from shardkv.store.engine import CorruptRecord, ReadTxn, StoreError
 
 Event = dict[str, Any]
 """Something that happened to a peer, for its log. `shardkv.tools.serve` lists the kinds."""
-ConfigOf = Callable[[ReadTxn], Any]
+ConfigReader = Callable[[ReadTxn], Any]
 """A function that reads the configuration from a controller's state, for the event `recovered`."""
 
-FATAL_EXIT = 3
+FATAL_EXIT_CODE = 3
 """The exit code after a fatal error of the disk."""
 FATAL_LOG_TIMEOUT_S = 1.0
 """Time allowed to write the final error."""
@@ -62,19 +62,19 @@ FATAL_LOG_TIMEOUT_S = 1.0
 def die(name: str, on_event: Callable[[Event], None], error: BaseException) -> None:
     """End the process now. After a failed commit the peer must not answer or try again. The process ends even if the
     error cannot be written, for example because the log file is on the disk that hangs."""
-    last = threading.Timer(FATAL_LOG_TIMEOUT_S, os._exit, (FATAL_EXIT,))
+    last = threading.Timer(FATAL_LOG_TIMEOUT_S, os._exit, (FATAL_EXIT_CODE,))
     last.daemon = True
     last.start()
     try:
         if not isinstance(error, StoreError | OSError):  # a bug
             traceback.print_exception(error)
         text = f"{name}: fatal: {error}"
-        on_event({"event": "error", "text": text, "exit": FATAL_EXIT})
+        on_event({"event": "error", "text": text, "exit": FATAL_EXIT_CODE})
         sys.stderr.write(text + "\n")
         sys.stderr.flush()
         wait_for_output()
     finally:
-        os._exit(FATAL_EXIT)
+        os._exit(FATAL_EXIT_CODE)
 
 
 def wall_ms() -> int:

@@ -28,10 +28,10 @@ from shardkv.raftlog.net.address import CannotListen
 from shardkv.store.engine import StoreError
 from shardkv.store.lmdb_engine import open_engines
 
-FIRST_TRY_S = 0.25
+DELAY_BEFORE_COPY_S = 0.25
 """The pause before the copy. An `rm -r` of the whole directory can end in this time, and would fail if a new folder
 appeared."""
-RETRY_S = 2.0
+COPY_RETRY_PAUSE_S = 2.0
 """The pause after a copy has failed."""
 
 
@@ -99,7 +99,7 @@ async def _retry(copy: Callable[[], Awaitable[Path]], directory: Path, waiting: 
     """Retry `copy` until it succeeds. Return its folder, or None if the peer's whole directory is gone.
 
     After each failure, `waiting` gets a new reason. It begins with `cause`, which says which files were lost."""
-    await trio.sleep(FIRST_TRY_S)
+    await trio.sleep(DELAY_BEFORE_COPY_S)
     while True:
         try:
             try:
@@ -112,4 +112,4 @@ async def _retry(copy: Callable[[], Awaitable[Path]], directory: Path, waiting: 
                 f"{cause}, and it cannot copy its open files into {directory}: {getattr(error, 'strerror', None) or error}. "
                 "It keeps trying. Do not kill it: these files may be the last copy of its data"
             )
-        await trio.sleep(RETRY_S)
+        await trio.sleep(COPY_RETRY_PAUSE_S)

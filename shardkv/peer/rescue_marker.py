@@ -19,7 +19,7 @@ from pathlib import Path
 from shardkv.places import RESCUE_MARKER_FILE, rescued_copies
 from shardkv.store.directory import DATA_FILE, OWNER_FILE, inheriting_owner, sync_directory, sync_file
 
-KINDS = ("log", "state")
+DATABASE_KINDS = ("log", "state")
 _MARKER_BYTES_MAX = 512
 
 
@@ -45,7 +45,7 @@ def write_marker(copy: Path, sources: Mapping[str, str] | None = None) -> None:
     """Mark the copy that this process has just made. `sources` has the fingerprints of its sources, by kind.
 
     The marker is durable on return. Raises `OSError`."""
-    files = {kind: copy / kind / DATA_FILE for kind in KINDS if (copy / kind).is_dir()}
+    files = {kind: copy / kind / DATA_FILE for kind in DATABASE_KINDS if (copy / kind).is_dir()}
     for path in (*files.values(), copy):
         sync_file(path)  # a change time must survive a power cut too
     fingerprints = {kind: _fingerprint(file) for kind, file in files.items()}
@@ -72,11 +72,13 @@ def marked_databases(copy: Path) -> dict[str, Path]:
     with suppress(OSError, ValueError):
         match _read_marker(copy.parent):
             case {"copy": copy.name, "folder": str(folder), "files": {"state": str()} as files}:
-                databases = {kind: _find_marked_database(copy, kind, files[kind]) for kind in KINDS if kind in files}
+                databases = {
+                    kind: _find_marked_database(copy, kind, files[kind]) for kind in DATABASE_KINDS if kind in files
+                }
                 # A peer of 0.9.0 ignores the marker, and may have run while the copy's folder was elsewhere. But taking a
                 # database out changes that folder too. Then this database shows that no peer has run.
                 is_half_back = any(path.parent != copy for path in databases.values())
-                is_complete = all(kind in files for kind in KINDS if (copy / kind).exists())
+                is_complete = all(kind in files for kind in DATABASE_KINDS if (copy / kind).exists())
                 if is_complete and (is_half_back or _fingerprint(copy) == folder):
                     return databases
     return {}
@@ -127,10 +129,10 @@ def put_back_advice(copy: Path) -> str:
     """Return the advice for the operator of a peer that has saved its deleted files in the folder `copy`."""
     if is_marked(copy):
         return f"The peer has saved its data in {copy}. Start the peer: it puts that copy back, or says why it may not"
-    return by_hand_text(copy)
+    return manual_restore_advice(copy)
 
 
-def by_hand_text(copy: Path) -> str:
+def manual_restore_advice(copy: Path) -> str:
     """Return instructions for restoring the rescued `copy` by hand, for when the next start will not do it."""
     return (
         f"The peer has saved its data in {copy}. Unless the peer has run or was replaced since, move each folder from there "

@@ -19,14 +19,14 @@ from typing import Any
 
 import trio
 
-from shardkv.client.throttle import THROTTLED_BYTES
-from shardkv.failures import Log
-from shardkv.machine.expiry import ROWS_PER_EXPIRE
-from shardkv.machine.kv_machine import DUE, VersionedMachine
+from shardkv.client.throttle import MIN_THROTTLED_PAGE_BYTES
+from shardkv.failures import FailureLogger
+from shardkv.machine.expiry import NEW_TTL_ROWS_PER_EXPIRE
+from shardkv.machine.kv_machine import EXPIRY_DUE_REPLY, VersionedMachine
 from shardkv.machine.watches import WaitingRequest, Watch, Watchers
 from shardkv.peer.calls import Call, Checker, refuse_unknown
 from shardkv.peer.lock_queues import LockQueues
-from shardkv.raftlog.authors import ANYBODY, leader_operation
+from shardkv.raftlog.authors import ANONYMOUS_AUTHOR, leader_operation
 from shardkv.raftlog.machine import (
     Applied,
     NotLeader,
@@ -41,27 +41,32 @@ from shardkv.raftlog.types import Shortage
 from shardkv.store.engine import ReadTxn
 from shardkv.store.failpoints import failpoint
 from shardkv.wire.codes import Code, error
-from shardkv.wire.limits import WATCH_S
+from shardkv.wire.limits import WATCH_LONG_POLL_S
 from shardkv.wire.methods import METHODS, Dispatch, Methods
 from shardkv.wire.protocol import Expire, Method, encode_command
 from shardkv.wire.replies import code_in, idle_watch_position_in, reply_array
 
-REPLY = failpoint("reply", "the reply to a write is known, but not sent yet")
+REPLY_FAILPOINT = failpoint("reply", "the reply to a write is known, but not sent yet")
 
 # Python 3.11 takes long to find the member of an enum.
 _GET, _WRITE, _MOVE, _READ_SHARD = Method.GET, Method.WRITE, Method.MOVE, Method.READ_SHARD
 _READ_LIVE = Method.READ_LIVE
-_READS, _READS_ANYWHERE, _WRITES, _WATCHES = Dispatch.READ, Dispatch.READ_ANYWHERE, Dispatch.WRITE, Dispatch.WATCH
+_DISPATCH_READ, _DISPATCH_READ_ANYWHERE, _DISPATCH_WRITE, _DISPATCH_WATCH = (
+    Dispatch.READ,
+    Dispatch.READ_ANYWHERE,
+    Dispatch.WRITE,
+    Dispatch.WATCH,
+)
 
 _OK, _WRONG_GROUP = int(Code.OK), int(Code.WRONG_GROUP)
 _ENCODED_WRONG_GROUP = bytes([_WRONG_GROUP])
 """The second byte of an encoded reply is its code."""
 
-BUSY_CALLS, BUSY_MS = 32, 500
-"""The threshold for being busy with clients: between `BUSY_CALLS` and twice as many calls within `BUSY_MS`, which is
-about 100 per second."""
+BUSY_THRESHOLD_CALLS, BUSY_WINDOW_MS = 32, 500
+"""The threshold for being busy with clients: between `BUSY_THRESHOLD_CALLS` and twice as many calls within
+`BUSY_WINDOW_MS`, which is about 100 per second."""
 
-_EXPIRE = leader_operation(encode_command(Expire()))
+_EXPIRE_OPERATION = leader_operation(encode_command(Expire()))
 
 
 class GroupServer:
@@ -79,7 +84,7 @@ class GroupServer:
         authors: Mapping[bytes, bytes] | None = None,
         *,
         methods: Methods = METHODS,
-        log: Log | None = None,
+        log: FailureLogger | None = None,
     ) -> None:
         self._checker = Checker(self._serve, methods, log)
         self._now_ms = 0
@@ -99,12 +104,12 @@ class GroupServer:
         """How many client calls were served. Calls for a frozen shard do not count, because those clients want the move
         to be fast."""
         self._served_ms = (-inf, -inf)
-        """The last two times at which `_served` was a multiple of `BUSY_CALLS`."""
+        """The last two times at which `_served` was a multiple of `BUSY_THRESHOLD_CALLS`."""
 
     def page_reply(self, reply: Any) -> Any:
         """Return the reply for a page of a move or backup. If it is OK and this peer is busy with clients, append a
         flag that asks the caller to pause."""
-        is_busy = self.group.time_ms() - self._served_ms[0] < BUSY_MS
+        is_busy = self.group.time_ms() - self._served_ms[0] < BUSY_WINDOW_MS
         return [*items, 1] if is_busy and (items := reply_array(reply))[0] == _OK else reply
 
     def _shard_page(self, call: Call, reply: list[Any]) -> Any:
@@ -121,7 +126,7 @@ class GroupServer:
 
     def _count_served(self) -> None:
         self._served += 1
-        if not self._served % BUSY_CALLS:
+        if not self._served % BUSY_THRESHOLD_CALLS:
             self._served_ms = self._served_ms[1], self.group.time_ms()
 
     def on_requests(self, requests: Sequence[Request]) -> None:
@@ -131,12 +136,12 @@ class GroupServer:
 
     def _serve(self, call: Call) -> None:
         way = call.row.way
-        if way is _WRITES:
+        if way is _DISPATCH_WRITE:
             self._write(call)
-        elif way is _READS or way is _READS_ANYWHERE:
+        elif way is _DISPATCH_READ or way is _DISPATCH_READ_ANYWHERE:
             self._now_ms = self._now_ms or self.group.time_ms()
             self._read(call, self._now_ms)
-        elif way is _WATCHES:
+        elif way is _DISPATCH_WATCH:
             if call.method == Method.LOCK_TURN:
                 self._locks.serve(call)
             else:
@@ -155,7 +160,7 @@ class GroupServer:
 
         def answer(found: Any) -> None:
             try:
-                if found is DUE:
+                if found is EXPIRY_DUE_REPLY:
                     self._expire_first(call, lambda _: self._read(call, min(now_ms, self.group.time_ms())))
                 elif type(found) is not list:
                     call.reply(self._failed_read_reply(found))
@@ -170,7 +175,7 @@ class GroupServer:
             except Exception as problem:  # noqa: BLE001  # tidy: `fail` raises those that must end the peer
                 call.fail(problem)
 
-        anywhere = call.row.way is _READS_ANYWHERE
+        anywhere = call.row.way is _DISPATCH_READ_ANYWHERE
         self.group.when_readable(read, answer, early=call.method == _GET, anywhere=anywhere, caller=call.request)
 
     def _expire_first(self, call: Call, again: Callable[[Call], None]) -> None:
@@ -178,7 +183,7 @@ class GroupServer:
         entry."""
         self._after_expiry.append((call, again))
         if len(self._after_expiry) == 1:
-            self.group.submit(_EXPIRE, self._on_expire_done)
+            self.group.submit(_EXPIRE_OPERATION, self._on_expire_done)
 
     def _on_expire_done(self, outcome: OperationOutcome) -> None:
         def refuse(call: Call) -> None:
@@ -193,10 +198,10 @@ class GroupServer:
 
         def done(outcome: OperationOutcome) -> None:
             if isinstance(outcome, NotTaken):
-                self._debt.add(ROWS_PER_EXPIRE, term)
+                self._debt.add(NEW_TTL_ROWS_PER_EXPIRE, term)
 
         for _ in range(self._debt.take(term)):
-            self.group.submit(_EXPIRE, done)
+            self.group.submit(_EXPIRE_OPERATION, done)
 
     def _watch(self, call: Call, position: int | None = None, until: float = 0.0, came_ms: int = 0) -> None:
         """Answer a WATCH if a key has changed; otherwise let it wait.
@@ -209,7 +214,7 @@ class GroupServer:
         args: list[Any] = call.args if position is None else [*call.args[:3], position]
 
         def answer(found: Any) -> None:
-            if found is DUE:
+            if found is EXPIRY_DUE_REPLY:
                 self._expire_first(call, lambda _: self._watch(call, position, until, now_ms))
             elif type(found) is not list:
                 call.reply(self._failed_read_reply(found))
@@ -218,7 +223,7 @@ class GroupServer:
             elif args[3] is None or (quiet := idle_watch_position_in(found)) is None:
                 call.reply(found)
             else:
-                self._wait_for_change(call, quiet, until or trio.current_time() + WATCH_S)
+                self._wait_for_change(call, quiet, until or trio.current_time() + WATCH_LONG_POLL_S)
 
         call.read(
             self.group,
@@ -261,18 +266,18 @@ class GroupServer:
             return
 
         def reply(outcome: OperationOutcome) -> None:
-            REPLY.reach(self.group)
+            REPLY_FAILPOINT.reach(self.group)
             try:
                 # The debt counts the rows with a ttl for which no EXPIRE was proposed yet. Pay it before the reply, so
                 # that the writer's next request follows the EXPIREs in the log.
-                if self._debt.rows >= ROWS_PER_EXPIRE and isinstance(outcome, Applied):
+                if self._debt.rows >= NEW_TTL_ROWS_PER_EXPIRE and isinstance(outcome, Applied):
                     self._propose_owed_expires(outcome.at.term)
                 body = self.encode(outcome)
                 if call.method == _WRITE:
                     # Only an applied write has an encoded reply. One that met a frozen shard must not slow the move.
                     if type(body) is bytes and body[1:2] != _ENCODED_WRONG_GROUP:
                         self._count_served()
-                elif len(operation.command) >= THROTTLED_BYTES and self._is_move_operation(operation):
+                elif len(operation.command) >= MIN_THROTTLED_PAGE_BYTES and self._is_move_operation(operation):
                     # A large page of a move competes with this peer's clients. After a smaller one the sender never
                     # rests.
                     body = self.page_reply(body)
@@ -281,7 +286,7 @@ class GroupServer:
                 call.fail(problem)
 
         request = call.request
-        operation.token = ANYBODY if self._authors is None else self._authors.get(request.token, request.token)
+        operation.token = ANONYMOUS_AUTHOR if self._authors is None else self._authors.get(request.token, request.token)
         # A step of a move has no session, but may be repeated. So its repeats may share one log entry.
         self.group.submit(operation, reply, idempotent=call.method == _MOVE)
 

@@ -12,10 +12,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from shardkv.places import lost_disk_advice, lost_majority_advice, peer_name
-from shardkv.raftlog.config import ELECTION_MS, HEARTBEAT_MS, RaftConfig
+from shardkv.raftlog.config import DEFAULT_ELECTION_TIMEOUT_MS, DEFAULT_HEARTBEAT_MS, RaftConfig
 from shardkv.raftlog.net.access import Token
 from shardkv.raftlog.net.address import Address, address_text, parse_address
-from shardkv.raftlog.types import LEVEL, NEAR, Member, Membership
+from shardkv.raftlog.types import HIGHEST_LEVEL, MAX_INCARNATION_DISTANCE, Member, Membership
 
 if TYPE_CHECKING:
     from shardkv.raftlog.limits import NodeLimits
@@ -23,9 +23,9 @@ if TYPE_CHECKING:
     from shardkv.store.stamp import Stamp
 
 
-PAST_BYTES = 128 << 20
+DEFAULT_PAST_BYTES = 128 << 20
 
-FOUNDS = ("cluster", "group")
+BOOTSTRAP_MODES = ("cluster", "group")
 """The values of `PeerSettings.found`. With "cluster", a new shard group also makes the cluster's first configuration."""
 
 
@@ -35,11 +35,11 @@ class Tuning:
     `shardkv.tools.cluster.files.setting_table`. Older ones are fields of these classes, because programs give them
     by position."""
 
-    election_timeout_ms: int = ELECTION_MS
+    election_timeout_ms: int = DEFAULT_ELECTION_TIMEOUT_MS
     """The shortest election timeout. The longest is twice that."""
-    heartbeat_ms: int = HEARTBEAT_MS
+    heartbeat_ms: int = DEFAULT_HEARTBEAT_MS
     """The time between two heartbeats of a leader."""
-    past_bytes: int = PAST_BYTES
+    past_bytes: int = DEFAULT_PAST_BYTES
     """How much of its recent past a peer keeps for `shardkv inspect`. With 0 it keeps none."""
 
 
@@ -83,13 +83,13 @@ class PeerSettings(Tuning):
     """How many exports the peer keeps."""
     map_bytes: int | None = None
     """The size of the map of each database. None: see `shardkv.store.map_size`."""
-    level: int = LEVEL
+    level: int = HIGHEST_LEVEL
     """The level that a new group begins with, the same on all its peers. After that, the level on the disk is used."""
     added: bool = False
     """Whether the peer was added to an existing group. Then it does not form a group, and the group must agree to its
     first disk."""
     found: str = ""
-    """What a peer with an empty directory may bootstrap: one of `FOUNDS`, or "" for nothing
+    """What a peer with an empty directory may bootstrap: one of `BOOTSTRAP_MODES`, or "" for nothing
     (`shardkv.tools.cluster.procedures.empty_peer`)."""
     heal: bool = False
     """Whether an empty peer may ask its group to replace it."""
@@ -151,7 +151,7 @@ class PeerSettings(Tuning):
 
     def may_have(self, incarnation: int) -> bool:
         """Return whether the peer's first disk, or a replacement of it, can have this incarnation."""
-        return any(0 <= incarnation - first < NEAR for first in (self.incarnation, *self.origins))
+        return any(0 <= incarnation - first < MAX_INCARNATION_DISTANCE for first in (self.incarnation, *self.origins))
 
     @property
     def encrypt(self) -> bool | None:

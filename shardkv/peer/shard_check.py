@@ -7,7 +7,7 @@ from __future__ import annotations
 from contextlib import suppress
 
 from shardkv.client.controller_caller import ControllerCaller
-from shardkv.client.router import QUERY, QUERY_FIELDS, routing_of
+from shardkv.client.router import QUERY_METHOD, QUERY_REPLY_FIELDS, routing_of
 from shardkv.errors import Refused
 from shardkv.raftlog.codec import CodecError
 from shardkv.store.engine import FormatMismatch
@@ -19,8 +19,8 @@ async def check_shard_count(controllers: ControllerCaller, shards: int) -> None:
     """Raise `FormatMismatch` if the controllers' number of shards is not `shards`. A new peer has no number on its disk
     to compare with."""
     with suppress(Refused, CodecError):
-        body = await controllers.call(QUERY, [None], deadline_s=None)
+        body = await controllers.call(QUERY_METHOD, [None], deadline_s=None)
         if code_in(body) is Code.OK:
-            theirs = len(routing_of(decode_reply(body, QUERY_FIELDS)).current.shards)
+            theirs = len(routing_of(decode_reply(body, QUERY_REPLY_FIELDS)).current.shards)
             if theirs != shards:
                 raise FormatMismatch(f"the controllers have {theirs} shards, but its settings say `shards = {shards}`")

@@ -17,7 +17,7 @@ import trio
 
 from shardkv.machine import versioned
 from shardkv.machine.kv_machine import wrong_group
-from shardkv.machine.pages import ROW, read_page
+from shardkv.machine.pages import ROW_POSITION_PREFIX, read_page
 from shardkv.machine.shards import ShardRecord, State, scope_of
 from shardkv.peer.calls import Call
 from shardkv.peer.server import GroupServer
@@ -29,20 +29,24 @@ from shardkv.store.engine import ReadTxn
 from shardkv.wire.codes import Code, bad_request, error
 from shardkv.wire.protocol import Method
 
-IDLE_S = 15.0
+VIEW_IDLE_TIMEOUT_S = 15.0
 """A view ends after this time without a request."""
-AGE_S = 7200.0
+MAX_VIEW_AGE_S = 7200.0
 """The longest lifetime of a view. A throttled backup may spend half of it pausing."""
-FLUSH_S = 8.0
+FLUSH_WAIT_TIMEOUT_S = 8.0
 """How long a request waits for the flush of state/. After that, its caller is told to ask again."""
-POLL_S = 1.0
-VIEWS_MAX = 16
+VIEW_EXPIRY_POLL_S = 1.0
+MAX_OPEN_VIEWS = 16
 
 
 def rows_page(view: ReadTxn, scope: bytes, after: bytes, max_bytes: int) -> list[Any]:
     """Return [entries, last position, more]: the rows of a scope after a position, as a move sends them. No sessions."""
     entries, last = read_page(view, scope, after, max_bytes, with_sessions=False)
-    return [entries, last or after, bool(entries) and last != ROW + (versioned.last_key(view, scope) or b"")]
+    return [
+        entries,
+        last or after,
+        bool(entries) and last != ROW_POSITION_PREFIX + (versioned.last_key(view, scope) or b""),
+    ]
 
 
 @dataclass(slots=True)
@@ -80,7 +84,7 @@ class ShardViews:
 
     async def _open(self, call: Call, shard: int, ticket: bytes) -> None:
         refusal: list[Any] | None = error(Code.LATER)
-        with trio.move_on_after(FLUSH_S):
+        with trio.move_on_after(FLUSH_WAIT_TIMEOUT_S):
             refusal = await self._wait_for_flush(shard)
         if refusal is not None:
             call.reply(refusal)
@@ -88,7 +92,7 @@ class ShardViews:
             call.reply(
                 self._open_reply(view) if view.shard == shard else error(Code.BAD_REQUEST, "the ticket is in use")
             )
-        elif len(self._views) >= VIEWS_MAX:
+        elif len(self._views) >= MAX_OPEN_VIEWS:
             call.reply(error(Code.LATER))
         else:
             await self._hold_view(call, shard, ticket)
@@ -112,7 +116,7 @@ class ShardViews:
         return None if self._node.is_leader() else self._not_leader(self._node.leader())
 
     async def _hold_view(self, call: Call, shard: int, ticket: bytes) -> None:
-        with self._node.rsm.live.read() as txn, trio.move_on_after(AGE_S) as scope:
+        with self._node.rsm.live.read() as txn, trio.move_on_after(MAX_VIEW_AGE_S) as scope:
             record = self._machine.record(txn, shard)
             if record.state is not State.SERVING:
                 call.reply(wrong_group(record))
@@ -121,8 +125,8 @@ class ShardViews:
             self._views[ticket] = view
             try:
                 call.reply(self._open_reply(view))
-                while trio.current_time() < view.used_at + IDLE_S and not self._node.no_space:
-                    await trio.sleep(POLL_S)
+                while trio.current_time() < view.used_at + VIEW_IDLE_TIMEOUT_S and not self._node.no_space:
+                    await trio.sleep(VIEW_EXPIRY_POLL_S)
             finally:
                 del self._views[ticket]
 

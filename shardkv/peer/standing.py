@@ -25,8 +25,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from shardkv.client.controller_caller import ControllerCaller
-from shardkv.client.router import OLDER_CONTROLLERS, STANDING, TOKENS
-from shardkv.config import MAX_NUM
+from shardkv.client.router import GROUP_STANDING_METHOD, LIST_TOKENS_METHOD, OLD_CONTROLLERS_REASON
+from shardkv.config import MAX_CONFIG_NUM
 from shardkv.errors import Refused
 from shardkv.machine.group_machine import stored_epoch, stored_shards
 from shardkv.places import EPOCH_FILE, RETIRED_FILE
@@ -65,7 +65,7 @@ def read_own_past(view: ReadTxn) -> StoredHistory:
 
 def _epoch_and_config_num(reply: list[Any]) -> tuple[int, int]:
     epoch, num, _, _ = decode_reply(reply, 4).fields
-    return checked_int(epoch, 0, MAX_EPOCH, "an epoch"), checked_int(num, 0, MAX_NUM, "a number")
+    return checked_int(epoch, 0, MAX_EPOCH, "an epoch"), checked_int(num, 0, MAX_CONFIG_NUM, "a number")
 
 
 class Standing:
@@ -104,13 +104,13 @@ class Standing:
         `Retired`, `Unavailable`, `CodecError`, and `Refused` if the controllers are not believed. If `poll` finds no
         leader, this waits `deadline_s` for one."""
         args = [self._gid, self._me if self._past().had_shards else None]
-        body = await self._controllers.poll(STANDING, args, _epoch_and_config_num)
+        body = await self._controllers.poll(GROUP_STANDING_METHOD, args, _epoch_and_config_num)
         if body is None:  # no leader was found: `call` waits for one, or raises an error that says why
-            body = await self._controllers.call(STANDING, args, deadline_s=deadline_s)
+            body = await self._controllers.call(GROUP_STANDING_METHOD, args, deadline_s=deadline_s)
         reply = decode_reply(body, 4)
         if reply.code is Code.BAD_REQUEST:  # they run an earlier release, which has neither STANDING nor epochs
             self._check_epoch(0)  # raises after a rebuild: they can then only be the old controllers
-            reply = decode_reply(await self._controllers.call(TOKENS, [], deadline_s=deadline_s), 1)
+            reply = decode_reply(await self._controllers.call(LIST_TOKENS_METHOD, [], deadline_s=deadline_s), 1)
             if reply.code is Code.OK:
                 take(reply.fields[0])
                 return
@@ -144,7 +144,7 @@ class Standing:
         if epoch < max(self.epoch, self._past().epoch, self._controllers.epoch):
             # An old leader answers every call, so the caller would never turn to another address by itself.
             self._controllers.likely_leader = self._controllers.peer_after(self._controllers.likely_leader)
-            raise Refused(OLDER_CONTROLLERS)
+            raise Refused(OLD_CONTROLLERS_REASON)
 
     def _store(self, name: str, text: str) -> None:
         if self._directory is not None:

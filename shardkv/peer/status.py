@@ -10,16 +10,16 @@ from typing import Any, NamedTuple, NotRequired, TypedDict, cast
 
 from shardkv.wire.codes import Code
 
-WRITES_LOST = "writes may be lost"
+WRITES_LOST_HEALTH_PREFIX = "writes may be lost"
 """The beginning of `health` for a peer that has seen its group contradict its own history."""
 
-WAS_OLD = "went back in time: it lacked entries that it had acknowledged"
+ROLLED_BACK_NOTE = "went back in time: it lacked entries that it had acknowledged"
 """The line in `repaired` of a peer that has found, since its start, that its disk was rolled back
 (`shardkv.raftlog.rollback`)."""
 
-PATIENCE_S = 3.0
+PROBLEM_GRACE_PERIOD_S = 3.0
 """How long an election, a move or a follower's lag may last before it is reported as a problem."""
-UNHEARD_S = 10.0
+CONTROLLERS_SILENT_LIMIT_S = 10.0
 """The time without contact to the controllers after which a peer reports a problem: it may accept tokens that were
 removed."""
 
@@ -211,7 +211,7 @@ class PeerStatus(BriefStatus):
     """The rows of STATUS (`shardkv.wire.protocol`)."""
 
 
-BEFORE_LEVELS: Levels = {"version": "0.1.0", "level": 1, "level_max": 1}
+LEVELS_OF_OLD_PEERS: Levels = {"version": "0.1.0", "level": 1, "level_max": 1}
 """The values to assume for a peer that is too old to report its version and levels."""
 
 
@@ -219,7 +219,7 @@ def decode_status(reply: object) -> PeerStatus | None:
     """Decode the status that a peer of any release has sent. Keys of later releases are kept. None if it is no status."""
     if not isinstance(reply, dict):
         return None
-    status = {**BEFORE_LEVELS, **reply}
+    status = {**LEVELS_OF_OLD_PEERS, **reply}
     return cast(PeerStatus, status) if status.keys() >= PeerStatus.__required_keys__ else None
 
 

@@ -1,9 +1,9 @@
 """The tokens of programs, in addition to the cluster's secret and the operator's token.
 
-The controllers keep the list, and `shardkv token` changes it. Every peer asks for it every `ASK_S` seconds. So a new
-token works within seconds. A withdrawn one stops working within seconds, and its connections are closed. If the
-controllers do not answer, a peer goes on with the last list, which it also keeps in its directory. After
-`UNHEARD_S` it says so. `shardkv.peer.standing` says which controllers it believes.
+The controllers keep the list, and `shardkv token` changes it. Every peer asks for it every `TOKEN_POLL_INTERVAL_S`
+seconds. So a new token works within seconds. A withdrawn one stops working within seconds, and its connections are
+closed. If the controllers do not answer, a peer goes on with the last list, which it also keeps in its directory. After
+`CONTROLLERS_SILENT_LIMIT_S` it says so. `shardkv.peer.standing` says which controllers it believes.
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import trio
 
-from shardkv.client.group_caller import BACKOFF_S, first_pause_s
+from shardkv.client.group_caller import BACKOFF_RANGE_S, initial_backoff_s
 from shardkv.errors import Refused, Unavailable
-from shardkv.peer.status import UNHEARD_S
+from shardkv.peer.status import CONTROLLERS_SILENT_LIMIT_S
 from shardkv.raftlog.codec import CodecError, array, dumps, loads_stored
 from shardkv.raftlog.net.access import TOKEN_BYTES, Access, Role
 from shardkv.store.directory import inheriting_owner
@@ -27,11 +27,11 @@ from shardkv.wire.replies import Reply
 if TYPE_CHECKING:
     from shardkv.peer.standing import Standing
 
-ASK_S = 2.0
+TOKEN_POLL_INTERVAL_S = 2.0
 """How often a peer asks for the list, in seconds."""
-FILE = "tokens"
+TOKEN_LIST_FILE = "tokens"
 TOKENS_MAX = 1000
-NAME_MAX = 64
+MAX_TOKEN_NAME_CHARS = 64
 
 
 class Grant(NamedTuple):
@@ -50,8 +50,8 @@ class Grant(NamedTuple):
 def checked_grant(value: Any) -> Grant:
     """Decode and check one stored token. Raises `CodecError`."""
     name, verifier, role, made_ms = array(value, 4)
-    if type(name) is not str or not 0 < len(name) <= NAME_MAX or not name.isprintable():
-        raise CodecError(f"the name of a token is 1 to {NAME_MAX} printable characters")
+    if type(name) is not str or not 0 < len(name) <= MAX_TOKEN_NAME_CHARS or not name.isprintable():
+        raise CodecError(f"the name of a token is 1 to {MAX_TOKEN_NAME_CHARS} printable characters")
     if type(verifier) is not bytes or len(verifier) != TOKEN_BYTES:
         raise CodecError(f"the verifier of a token is {TOKEN_BYTES} bytes")
     return Grant(
@@ -81,7 +81,7 @@ class TokenWatch:
     def __init__(self, access: Access, standing: Standing, directory: Path, changed: Callable[[], None]) -> None:
         self._access = access
         self._standing = standing
-        self._file = directory / FILE
+        self._file = directory / TOKEN_LIST_FILE
         self._changed = changed
         self._grants: tuple[Grant, ...] = ()
         self._heard = trio.current_time()
@@ -102,20 +102,21 @@ class TokenWatch:
             self._apply_grants(checked_grants(loads_stored(self._file.read_bytes())))
         why = await self._fetch_grants(0.0)
         task_status.started()
-        await trio.sleep(0.0 if why else ASK_S)
-        first_pause_s.set(BACKOFF_S[1])  # nobody waits for the list, and all peers of a cluster ask for it
-        told = False
+        await trio.sleep(0.0 if why else TOKEN_POLL_INTERVAL_S)
+        initial_backoff_s.set(BACKOFF_RANGE_S[1])  # nobody waits for the list, and all peers of a cluster ask for it
+        has_warned = False
         while True:
-            why = await self._fetch_grants(ASK_S)
-            if told and not why:
-                told = False
+            why = await self._fetch_grants(TOKEN_POLL_INTERVAL_S)
+            if has_warned and not why:
+                has_warned = False
                 trouble("hears the controllers again: its tokens are up to date")
-            elif not told and self.unheard_s() >= UNHEARD_S:
-                told = True
+            elif not has_warned and self.unheard_s() >= CONTROLLERS_SILENT_LIMIT_S:
+                has_warned = True
                 trouble(
-                    f"has not heard the controllers for {UNHEARD_S:g} s, so removed tokens may still work here: {why}"
+                    f"has not heard the controllers for {CONTROLLERS_SILENT_LIMIT_S:g} s, "
+                    f"so removed tokens may still work here: {why}"
                 )
-            await trio.sleep(ASK_S)
+            await trio.sleep(TOKEN_POLL_INTERVAL_S)
 
     async def _fetch_grants(self, deadline_s: float) -> str:
         """Get the list. Returns why that has failed, or "". Raises `Retired`."""

@@ -16,7 +16,7 @@ from typing import Any
 
 import trio
 
-from shardkv.client.router import STANDING
+from shardkv.client.router import GROUP_STANDING_METHOD
 from shardkv.peer.metrics import ProbeServer
 from shardkv.peer.ports import access_of, listen, reword_token_refusal
 from shardkv.peer.replica import Event
@@ -28,7 +28,7 @@ from shardkv.raftlog.net.tcp_server import TcpServer
 from shardkv.wire.codes import Code, error
 from shardkv.wire.protocol import Method
 
-EMPTY = "its directory is empty"
+EMPTY_DIRECTORY_REASON = "its directory is empty"
 
 
 class Waiting:
@@ -41,7 +41,7 @@ class Waiting:
         self._settings = settings
         self._on_event = on_event
         self._is_rescuing = is_rescuing
-        self.reason = EMPTY
+        self.reason = EMPTY_DIRECTORY_REASON
         """Why the peer waits, as `shardkv status` and /readyz show it."""
         self.awaits_replacement = False
         """Whether the peer has asked its group to accept a new disk (`--heal`), and the group has not agreed yet."""
@@ -60,7 +60,7 @@ class Waiting:
         self.awaits_replacement = awaits_replacement
         reason = reword_token_refusal(reason)
         if is_empty and not self._is_rescuing:
-            reason = f"{EMPTY}: {reason}"
+            reason = f"{EMPTY_DIRECTORY_REASON}: {reason}"
         if reason != self.reason:
             self.reason = reason
             self._on_event({"event": "trouble", "text": reason})
@@ -90,7 +90,7 @@ class Waiting:
         """Answer calls that are addressed to the peer's group. Most get NOT_LEADER, so that the caller tries another peer."""
         for request in requests:
             match request.args:
-                case [int(gid), dict()] if request.method == STANDING:
+                case [int(gid), dict()] if request.method == GROUP_STANDING_METHOD:
                     self.group_with_shards = gid
             # A refusal of PEER_DISK_IDS tells the other members that this peer is new, and a rescuing peer is not.
             says_new = request.method == Method.PEER_DISK_IDS and not self._is_rescuing

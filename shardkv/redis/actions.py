@@ -17,7 +17,7 @@ from shardkv.errors import KvError, Maybe, NotANumber, Refused, SeveralShards, U
 from shardkv.machine.reasons import is_overflow
 from shardkv.raftlog.codec import too_many_items
 from shardkv.raftlog.net.access import Role
-from shardkv.wire.limits import COMMAND_ITEMS, MAX_STEPS
+from shardkv.wire.limits import MAX_CBOR_ITEMS_PER_COMMAND, MAX_STEPS
 from shardkv.wire.protocol import Method, Put, SetStep, Step, Transact
 from shardkv.wire.replies import StepResult, TxnOutcome
 
@@ -33,9 +33,9 @@ class Unsupported(RedisError):
     MULTI."""
 
 
-SYNTAX = "ERR syntax error"
-TOO_MANY_STEPS = f"ERR a transaction has at most {MAX_STEPS} checks and steps"
-NOT_AN_INTEGER = "ERR value is not an integer or out of range"
+SYNTAX_ERROR = "ERR syntax error"
+TOO_MANY_STEPS_ERROR = f"ERR a transaction has at most {MAX_STEPS} checks and steps"
+NOT_AN_INTEGER_ERROR = "ERR value is not an integer or out of range"
 
 
 def error_of(error: KvError) -> RedisError:
@@ -48,8 +48,8 @@ def error_of(error: KvError) -> RedisError:
         case NotANumber() if is_overflow(str(error)):
             return RedisError("ERR increment or decrement would overflow")
         case NotANumber():
-            return RedisError(NOT_AN_INTEGER)
-        case Refused() if str(error).endswith(too_many_items(COMMAND_ITEMS)):
+            return RedisError(NOT_AN_INTEGER_ERROR)
+        case Refused() if str(error).endswith(too_many_items(MAX_CBOR_ITEMS_PER_COMMAND)):
             return RedisError("ERR too many commands with a condition for one transaction: 200 always fit")
         case SeveralShards():
             return RedisError("CROSSSLOT Keys in request don't hash to the same slot")
@@ -74,7 +74,7 @@ class CommandSpec(NamedTuple):
             raise arity_error(name)
 
 
-ANY = 1 << 20
+UNLIMITED_ARGUMENTS = 1 << 20
 """The value of `CommandSpec.most` for a command that takes any number of arguments. Only its total length is
 limited."""
 
@@ -127,7 +127,7 @@ def parse_integer(text: bytes) -> int:
     """Parse an argument that is a number of 64 bits. Raises `RedisError`."""
     if re.fullmatch(rb"0|-?[1-9][0-9]{0,18}", text) and -(1 << 63) <= (number := int(text)) < 1 << 63:
         return number
-    raise RedisError(NOT_AN_INTEGER)
+    raise RedisError(NOT_AN_INTEGER_ERROR)
 
 
 def arity_error(name: bytes) -> RedisError:
@@ -135,15 +135,15 @@ def arity_error(name: bytes) -> RedisError:
     return RedisError(f"ERR wrong number of arguments for '{name.decode('latin-1').lower()}' command")
 
 
-REPLY_BYTES = 8 << 20
+MAX_BATCH_REPLY_BYTES = 8 << 20
 """The most bytes of values in the replies that are made together."""
-WORD_BYTES = 128
+ARGUMENT_OVERHEAD_BYTES = 128
 """The approximate memory overhead of each argument, or key of a reply, in addition to its own bytes."""
 
 
 def size_of(words: Sequence[bytes]) -> int:
     """Estimate how much memory some words take, in bytes."""
-    return sum(map(len, words)) + WORD_BYTES * len(words)
+    return sum(map(len, words)) + ARGUMENT_OVERHEAD_BYTES * len(words)
 
 
 def join_steps(steps: Sequence[Step]) -> Put | Transact:

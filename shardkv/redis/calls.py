@@ -17,30 +17,30 @@ from shardkv.errors import Maybe, Refused, Unavailable
 from shardkv.machine.shards import State
 from shardkv.raftlog.net.access import Role
 from shardkv.redis.actions import (
-    ANY,
-    REPLY_BYTES,
-    SYNTAX,
+    MAX_BATCH_REPLY_BYTES,
+    SYNTAX_ERROR,
+    UNLIMITED_ARGUMENTS,
     CommandSpec,
     RedisError,
     parse_integer,
     size_of,
 )
-from shardkv.redis.databases import OTHERS, database_of, prefix_of
+from shardkv.redis.databases import DATABASE_KEY_PREFIX, database_of, prefix_of
 from shardkv.redis.patterns import glob, matching_keys
 from shardkv.store.records import prefix_stop
 from shardkv.wire.limits import MAX_KEY_BYTES, MAX_STEPS, MAX_TTL_MS
 from shardkv.wire.protocol import Check, DeleteStep, ExpireStep, GetStep, Method, Transact
 from shardkv.wire.replies import as_read, statuses_of
 
-CURSORS = 4096
+MAX_SCAN_CURSORS = 4096
 """How many cursors of unfinished SCANs a peer remembers."""
 CURSOR_BITS = 53
 """The size of a SCAN cursor. Some clients keep it in a JavaScript number, which is exact only up to 53 bits."""
-SCAN_ROWS = 1000
+MAX_KEYS_PER_SCAN = 1000
 """The most keys that one SCAN looks at."""
-PARTS = 32
+CONCURRENT_FLUSHDB_TXNS = 32
 """How many transactions of FLUSHDB run at the same time."""
-REFRESH_S = 1.0
+DBSIZE_REFRESH_TIMEOUT_S = 1.0
 """How long DBSIZE waits for the newest configuration, if no group is known for some shard."""
 
 
@@ -69,7 +69,7 @@ async def _count_keys(client: Client, shard: int, prefix: bytes) -> Counter[int]
     counts = Counter[int]()
     start: bytes | None = prefix
     while start is not None:
-        rows, start = await client._page(shard, start, prefix_stop(prefix), SCAN_ROWS)
+        rows, start = await client._page(shard, start, prefix_stop(prefix), MAX_KEYS_PER_SCAN)
         counts.update(database_of(row.key) for row in rows)
     return counts
 
@@ -79,7 +79,7 @@ def _scan_options(words: tuple[bytes, ...]) -> dict[bytes, bytes]:
     options = {b"MATCH": b"*", b"COUNT": b"10", b"TYPE": b"string"}
     for name, value in zip_longest(map(bytes.upper, words[::2]), words[1::2]):
         if name not in options or value is None or (name == b"COUNT" and parse_integer(value) < 1):
-            raise RedisError(SYNTAX)
+            raise RedisError(SYNTAX_ERROR)
         options[name] = value
     return options
 
@@ -107,10 +107,12 @@ class KeyCalls:
         self._random = SystemRandom()
         self.table: dict[bytes, CommandSpec] = {
             b"KEYS": CommandSpec(self.keys, 1, 1, Role.READ),
-            b"SCAN": CommandSpec(self.scan, 1, ANY, Role.READ),
+            b"SCAN": CommandSpec(self.scan, 1, UNLIMITED_ARGUMENTS, Role.READ),
             b"DBSIZE": CommandSpec(self.dbsize, 0, 0, Role.READ),
-            b"FLUSHDB": CommandSpec(self.flush, 0, ANY, Role.WRITE),
-            b"FLUSHALL": CommandSpec(lambda *args, database: self.flush(*args, database=None), 0, ANY, Role.WRITE),
+            b"FLUSHDB": CommandSpec(self.flush, 0, UNLIMITED_ARGUMENTS, Role.WRITE),
+            b"FLUSHALL": CommandSpec(
+                lambda *args, database: self.flush(*args, database=None), 0, UNLIMITED_ARGUMENTS, Role.WRITE
+            ),
         }
 
     async def keys(self, client: Client, pattern: bytes, *, database: int = 0) -> list[bytes]:
@@ -121,10 +123,10 @@ class KeyCalls:
         for shard in range(await client._shards()):  # `client.scan` would keep a page of each shard
             start: bytes | None = b""
             while start is not None:
-                keys, _, start = await search.page(client, shard, start, SCAN_ROWS)
+                keys, _, start = await search.page(client, shard, start, MAX_KEYS_PER_SCAN)
                 found += keys
                 size += size_of(keys)
-                if size > REPLY_BYTES:
+                if size > MAX_BATCH_REPLY_BYTES:
                     raise RedisError("ERR too many keys for one reply: use SCAN")
         return sorted(found)
 
@@ -136,7 +138,9 @@ class KeyCalls:
         number = int(cursor or b"0")
         given = _scan_options(options)
         search = _KeySearch(given[b"MATCH"], database)
-        rows_left = min(int(given[b"COUNT"]), SCAN_ROWS)  # COUNT limits the rows that are looked at, not the matches
+        rows_left = min(
+            int(given[b"COUNT"]), MAX_KEYS_PER_SCAN
+        )  # COUNT limits the rows that are looked at, not the matches
         shard, start = self._resolve_cursor(number)
         if given[b"TYPE"].lower() != b"string":  # there are no other types here
             return [b"0", []]
@@ -169,7 +173,7 @@ class KeyCalls:
         # Never 0, which means that the scan has ended.
         number = self._random.getrandbits(CURSOR_BITS) | 1
         self._cursors[number] = shard, start, before
-        if len(self._cursors) > CURSORS:
+        if len(self._cursors) > MAX_SCAN_CURSORS:
             self._cursors.popitem(last=False)
         return number
 
@@ -177,7 +181,7 @@ class KeyCalls:
         """Do DBSIZE: return the number of keys. While shards move, it may leave some out."""
         shards, router = range(await client._shards()), client._router
         if not all(map(router.owner, shards)):
-            with trio.move_on_after(REFRESH_S):
+            with trio.move_on_after(DBSIZE_REFRESH_TIMEOUT_S):
                 await router.refresh()
         keys: dict[int, int] = {}
         for shard in shards:
@@ -187,13 +191,13 @@ class KeyCalls:
                 keys.update((one.shard, one.rows) for one in statuses if one.state == State.SERVING.name.lower())
         counts = Counter[int]()
         for shard in filter(keys.get, keys):  # a shard knows only how many keys all databases have together
-            counts += await _count_keys(client, shard, prefix_of(database) or OTHERS)
+            counts += await _count_keys(client, shard, prefix_of(database) or DATABASE_KEY_PREFIX)
         return counts[database] if database else max(sum(keys.values()) - (counts.total() - counts[0]), 0)
 
     async def flush(self, client: Client, *how: bytes, database: int | None = 0) -> str:
         """Do FLUSHDB: delete the keys that exist now in `database`. If that is None, do FLUSHALL."""
         if [*map(bytes.upper, how)] not in ([], [b"SYNC"], [b"ASYNC"]):
-            raise RedisError(SYNTAX)
+            raise RedisError(SYNTAX_ERROR)
         try:
             await self._flush(client, database)
         except (Unavailable, Refused) as error:
@@ -201,13 +205,14 @@ class KeyCalls:
         return "OK"
 
     async def _flush(self, client: Client, database: int | None) -> None:
-        """Delete the keys of a database, or of all. Each page becomes one transaction, and `PARTS` of them run at once."""
+        """Delete the keys of a database, or of all. Each page becomes one transaction, and `CONCURRENT_FLUSHDB_TXNS` of
+        them run at once."""
         prefix = prefix_of(database or 0)
         for shard in range(await client._shards()):
             start: bytes | None = prefix
             while start is not None:
                 parts: list[tuple[bytes, ...]] = []
-                while start is not None and len(parts) < PARTS:
+                while start is not None and len(parts) < CONCURRENT_FLUSHDB_TXNS:
                     rows, start = await client._page(shard, start, prefix_stop(prefix), MAX_STEPS)
                     # Database 0 has no prefix, so its pages also have the keys of the others.
                     if keys := tuple(row.key for row in rows if database in (None, database_of(row.key))):

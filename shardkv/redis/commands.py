@@ -11,11 +11,11 @@ from typing import Any, NamedTuple
 
 from shardkv.raftlog import features
 from shardkv.raftlog.net.access import Role
-from shardkv.raftlog.types import LEVEL
+from shardkv.raftlog.types import HIGHEST_LEVEL
 from shardkv.redis.actions import (
-    ANY,
-    SYNTAX,
-    TOO_MANY_STEPS,
+    SYNTAX_ERROR,
+    TOO_MANY_STEPS_ERROR,
+    UNLIMITED_ARGUMENTS,
     Action,
     CommandSpec,
     RedisError,
@@ -24,12 +24,12 @@ from shardkv.redis.actions import (
     arity_error,
     parse_integer,
 )
-from shardkv.wire.limits import CLOCK_GAP_MS, MAX_STEPS, MAX_TTL_MS
+from shardkv.wire.limits import MAX_CLOCK_SKEW_MS, MAX_STEPS, MAX_TTL_MS
 from shardkv.wire.protocol import (
-    IF_EARLIER,
-    IF_EXPIRING,
-    IF_LASTING,
-    IF_LATER,
+    IF_EXPIRY_EARLIER,
+    IF_EXPIRY_LATER,
+    IF_HAS_EXPIRY,
+    IF_NO_EXPIRY,
     KEEP_TTL,
     AddStep,
     AppendStep,
@@ -58,10 +58,12 @@ class _ExpiryClock(NamedTuple):
     def supports_absolute_times(self) -> bool:
         """Whether the feature level has the steps for conditional expiry, and for setting and reading an expiry as a
         wall time."""
-        return self.level() >= features.EXPIRY_STEPS
+        return self.level() >= features.TRANSACTION_EXPIRY_STEPS
 
 
-def key_commands(wall_ms: Callable[[], int], level: Callable[[], int] = lambda: LEVEL) -> dict[bytes, CommandSpec]:
+def key_commands(
+    wall_ms: Callable[[], int], level: Callable[[], int] = lambda: HIGHEST_LEVEL
+) -> dict[bytes, CommandSpec]:
     """Return the table of the commands that become an `Action`, by name.
 
     `wall_ms` returns the wall time, which the commands with absolute expiry times need. `level` returns the feature
@@ -71,12 +73,12 @@ def key_commands(wall_ms: Callable[[], int], level: Callable[[], int] = lambda: 
     clock = _ExpiryClock(wall_ms, level)
     return {
         b"GET": CommandSpec(_get, 1, 1, read),
-        b"MGET": CommandSpec(_mget, 1, ANY, read),
+        b"MGET": CommandSpec(_mget, 1, UNLIMITED_ARGUMENTS, read),
         b"GETRANGE": CommandSpec(_getrange, 3, 3, read),
         b"SUBSTR": CommandSpec(_getrange, 3, 3, read),
         b"STRLEN": CommandSpec(_strlen, 1, 1, read),
-        b"EXISTS": CommandSpec(_exists, 1, ANY, read),
-        b"TOUCH": CommandSpec(_exists, 1, ANY, read),
+        b"EXISTS": CommandSpec(_exists, 1, UNLIMITED_ARGUMENTS, read),
+        b"TOUCH": CommandSpec(_exists, 1, UNLIMITED_ARGUMENTS, read),
         b"TYPE": CommandSpec(
             lambda key: _key_info_action(key, lambda found: "none" if found is None else "string"), 1, 1, read
         ),
@@ -84,19 +86,24 @@ def key_commands(wall_ms: Callable[[], int], level: Callable[[], int] = lambda: 
         b"PTTL": CommandSpec(lambda key: _ttl_action(key, int), 1, 1, read),
         b"EXPIRETIME": CommandSpec(lambda key: _expiretime_action(clock, key, _round_to_seconds), 1, 1, read),
         b"PEXPIRETIME": CommandSpec(lambda key: _expiretime_action(clock, key, int), 1, 1, read),
-        b"SET": CommandSpec(partial(_set, clock, "set"), 2, ANY, write),
+        b"SET": CommandSpec(partial(_set, clock, "set"), 2, UNLIMITED_ARGUMENTS, write),
         b"SETNX": CommandSpec(lambda key, value: _set_all_if_missing([(key, value)]), 2, 2, write),
         b"SETEX": CommandSpec(lambda key, ttl, value: _set(clock, "setex", key, value, b"EX", ttl), 3, 3, write),
         b"PSETEX": CommandSpec(lambda key, ttl, value: _set(clock, "psetex", key, value, b"PX", ttl), 3, 3, write),
         b"MSET": CommandSpec(
-            lambda *words: Action((Transact((), _set_steps(_key_value_pairs(b"MSET", words))),), _ok), 2, ANY, write
+            lambda *words: Action((Transact((), _set_steps(_key_value_pairs(b"MSET", words))),), _ok),
+            2,
+            UNLIMITED_ARGUMENTS,
+            write,
         ),
-        b"MSETNX": CommandSpec(lambda *words: _set_all_if_missing(_key_value_pairs(b"MSETNX", words)), 2, ANY, write),
+        b"MSETNX": CommandSpec(
+            lambda *words: _set_all_if_missing(_key_value_pairs(b"MSETNX", words)), 2, UNLIMITED_ARGUMENTS, write
+        ),
         b"GETSET": CommandSpec(
             lambda key, value: Action((GetStep(key), SetStep(key, value)), _first_value), 2, 2, write
         ),
         b"GETDEL": CommandSpec(lambda key: Action((GetStep(key), DeleteStep(key)), _first_value), 1, 1, write),
-        b"GETEX": CommandSpec(partial(_getex, clock), 1, ANY, write),
+        b"GETEX": CommandSpec(partial(_getex, clock), 1, UNLIMITED_ARGUMENTS, write),
         b"APPEND": CommandSpec(lambda key, value: Action((AppendStep(key, value),), _first_number), 2, 2, write),
         b"INCR": CommandSpec(lambda key: Action((AddStep(key, 1),), _first_number), 1, 1, write),
         b"DECR": CommandSpec(lambda key: Action((AddStep(key, -1),), _first_number), 1, 1, write),
@@ -104,13 +111,13 @@ def key_commands(wall_ms: Callable[[], int], level: Callable[[], int] = lambda: 
             lambda key, amount: Action((AddStep(key, parse_integer(amount)),), _first_number), 2, 2, write
         ),
         b"DECRBY": CommandSpec(_decrby, 2, 2, write),
-        b"DEL": CommandSpec(_delete, 1, ANY, write),
-        b"UNLINK": CommandSpec(_delete, 1, ANY, write),
+        b"DEL": CommandSpec(_delete, 1, UNLIMITED_ARGUMENTS, write),
+        b"UNLINK": CommandSpec(_delete, 1, UNLIMITED_ARGUMENTS, write),
         b"DELEX": CommandSpec(_delex, 1, 3, write),
-        b"EXPIRE": CommandSpec(partial(_expire, clock, "expire", b"EX"), 2, ANY, write),
-        b"PEXPIRE": CommandSpec(partial(_expire, clock, "pexpire", b"PX"), 2, ANY, write),
-        b"EXPIREAT": CommandSpec(partial(_expire, clock, "expireat", b"EXAT"), 2, ANY, write),
-        b"PEXPIREAT": CommandSpec(partial(_expire, clock, "pexpireat", b"PXAT"), 2, ANY, write),
+        b"EXPIRE": CommandSpec(partial(_expire, clock, "expire", b"EX"), 2, UNLIMITED_ARGUMENTS, write),
+        b"PEXPIRE": CommandSpec(partial(_expire, clock, "pexpire", b"PX"), 2, UNLIMITED_ARGUMENTS, write),
+        b"EXPIREAT": CommandSpec(partial(_expire, clock, "expireat", b"EXAT"), 2, UNLIMITED_ARGUMENTS, write),
+        b"PEXPIREAT": CommandSpec(partial(_expire, clock, "pexpireat", b"PXAT"), 2, UNLIMITED_ARGUMENTS, write),
         b"PERSIST": CommandSpec(_persist, 1, 1, write),
     }
 
@@ -122,7 +129,7 @@ def _key_value_pairs(name: bytes, words: Sequence[bytes]) -> list[tuple[bytes, b
     if len(words) % 2:
         raise arity_error(name)
     if len(words) > 2 * MAX_STEPS:
-        raise Unsupported(TOO_MANY_STEPS)
+        raise Unsupported(TOO_MANY_STEPS_ERROR)
     return list(zip(words[::2], words[1::2], strict=True))
 
 
@@ -210,7 +217,7 @@ def _expiretime_action(clock: _ExpiryClock, key: bytes, shown: Callable[[int], i
             return -2 if row is None else -1
         rough_ms = clock.wall_ms() + row.ttl_ms
         exact_ms = as_number(found[1] or 0) if found[1:] else 0
-        return shown(exact_ms if abs(exact_ms - rough_ms) <= CLOCK_GAP_MS else rough_ms)
+        return shown(exact_ms if abs(exact_ms - rough_ms) <= MAX_CLOCK_SKEW_MS else rough_ms)
 
     steps = (GetStep(key), ExpiryStep(key)) if clock.supports_absolute_times else (GetStep(key),)
     return Action(steps, answer, Method.TTL, needs_ttl=True)
@@ -230,21 +237,21 @@ class _Condition(NamedTuple):
         return Transact((self.check,), (step,)) if self.holds else Transact((self.check,), (), (step,))
 
 
-_CONDITIONS: dict[bytes, Callable[[bytes, bytes], _Condition]] = {
+_SET_CONDITION_BY_OPTION: dict[bytes, Callable[[bytes, bytes], _Condition]] = {
     b"NX": lambda key, _: _Condition(Check(key, version=0)),
     b"XX": lambda key, _: _Condition(Check(key)),
     b"IFEQ": lambda key, value: _Condition(Check(key, value=value)),
     b"IFNE": lambda key, value: _Condition(Check(key, value=value), holds=False),
 }
-_COMPARISONS = (b"IFEQ", b"IFNE")
-_TIMES = (b"EX", b"PX", b"EXAT", b"PXAT")
+_VALUE_COMPARISON_OPTIONS = (b"IFEQ", b"IFNE")
+_EXPIRY_TIME_OPTIONS = (b"EX", b"PX", b"EXAT", b"PXAT")
 _SET_OPTIONS = {
-    **dict.fromkeys(_CONDITIONS, "condition"),
-    **dict.fromkeys((*_TIMES, b"KEEPTTL"), "time"),
+    **dict.fromkeys(_SET_CONDITION_BY_OPTION, "condition"),
+    **dict.fromkeys((*_EXPIRY_TIME_OPTIONS, b"KEEPTTL"), "time"),
     b"GET": "get",
 }
-_GETEX_OPTIONS = dict.fromkeys((*_TIMES, b"PERSIST"), "time")
-_EXPIRE_OPTIONS = {b"NX": IF_LASTING, b"XX": IF_EXPIRING, b"GT": IF_LATER, b"LT": IF_EARLIER}
+_GETEX_OPTIONS = dict.fromkeys((*_EXPIRY_TIME_OPTIONS, b"PERSIST"), "time")
+_EXPIRE_OPTIONS = {b"NX": IF_NO_EXPIRY, b"XX": IF_HAS_EXPIRY, b"GT": IF_EXPIRY_LATER, b"LT": IF_EXPIRY_EARLIER}
 
 
 def _parse_options(kinds: dict[bytes, str], options: Sequence[bytes]) -> dict[str, tuple[bytes, bytes]]:
@@ -255,9 +262,9 @@ def _parse_options(kinds: dict[bytes, str], options: Sequence[bytes]) -> dict[st
     given: dict[str, tuple[bytes, bytes]] = {}
     words = iter(options)
     for word in map(bytes.upper, words):
-        argument = next(words, None) if word in _TIMES or word in _COMPARISONS else b""
+        argument = next(words, None) if word in _EXPIRY_TIME_OPTIONS or word in _VALUE_COMPARISON_OPTIONS else b""
         if word not in kinds or argument is None or given.get(kinds[word], (word,))[0] != word:
-            raise RedisError(SYNTAX)
+            raise RedisError(SYNTAX_ERROR)
         given[kinds[word]] = word, argument
     return given
 
@@ -285,7 +292,7 @@ def _expire_step(key: bytes, ttl_ms: int, at_ms: int | None) -> Step:
 
 
 def _set_step(clock: _ExpiryClock, name: str, key: bytes, value: bytes, unit: bytes = b"", text: bytes = b"") -> Step:
-    if unit not in _TIMES:
+    if unit not in _EXPIRY_TIME_OPTIONS:
         return SetStep(key, value, KEEP_TTL if unit else None)
     ttl_ms, at_ms = _parse_expiry(clock, name, unit, text)
     if at_ms is not None:
@@ -300,7 +307,7 @@ def _set(clock: _ExpiryClock, name: str, key: bytes, value: bytes, *options: byt
     step = _set_step(clock, name, key, value, *given.get("time", (b"", b"")))
     if "condition" in given:
         word, argument = given["condition"]
-        step = _CONDITIONS[word](key, argument).then(step)
+        step = _SET_CONDITION_BY_OPTION[word](key, argument).then(step)
     if "get" in given:
         return Action((GetStep(key), step), _first_value)
     if "condition" not in given:
@@ -353,9 +360,9 @@ def _delete(*keys: bytes) -> Action:
 def _delex(key: bytes, *options: bytes) -> Action:
     if not options:
         return _delete(key)
-    if len(options) != 2 or options[0].upper() not in _COMPARISONS:
-        raise RedisError(SYNTAX)
-    step = _CONDITIONS[options[0].upper()](key, options[1]).then(DeleteStep(key))
+    if len(options) != 2 or options[0].upper() not in _VALUE_COMPARISON_OPTIONS:
+        raise RedisError(SYNTAX_ERROR)
+    step = _SET_CONDITION_BY_OPTION[options[0].upper()](key, options[1]).then(DeleteStep(key))
     return Action((step,), lambda found: int(any(as_outcome(found[0]).results)))
 
 
@@ -365,14 +372,14 @@ def _expire(clock: _ExpiryClock, name: str, unit: bytes, key: bytes, text: bytes
         if word.upper() not in _EXPIRE_OPTIONS:
             raise RedisError(f"ERR Unsupported option {word[:128].decode(errors='replace')}")
         only |= _EXPIRE_OPTIONS[word.upper()]
-    if only & IF_LASTING and only != IF_LASTING:
+    if only & IF_NO_EXPIRY and only != IF_NO_EXPIRY:
         raise RedisError("ERR NX and XX, GT or LT options at the same time are not compatible")
-    if only & IF_LATER and only & IF_EARLIER:
+    if only & IF_EXPIRY_LATER and only & IF_EXPIRY_EARLIER:
         raise RedisError("ERR GT and LT options at the same time are not compatible")
     ttl_ms, at_ms = _parse_expiry(clock, name, unit, text, -(1 << 63))
     if only and not clock.supports_absolute_times:
         raise Unsupported(
-            f"ERR the options of {name.upper()} need level {features.EXPIRY_STEPS}: run `shardkv upgrade`"
+            f"ERR the options of {name.upper()} need level {features.TRANSACTION_EXPIRY_STEPS}: run `shardkv upgrade`"
         )
     step = ExpireIfStep(key, ttl_ms, at_ms, only) if only else _expire_step(key, ttl_ms, at_ms)
     return Action((step,), lambda found: int(_first_number(found) > 0))

@@ -13,7 +13,7 @@ from typing import Any, Protocol
 from shardkv.raftlog.net.access import Role
 from shardkv.redis import multi
 from shardkv.redis.actions import (
-    TOO_MANY_STEPS,
+    TOO_MANY_STEPS_ERROR,
     Action,
     QueuedCommand,
     RedisError,
@@ -25,7 +25,7 @@ from shardkv.redis.connection import (
     Connection,
 )
 from shardkv.redis.databases import prefix_of
-from shardkv.redis.scripts import EXTEND, SCRIPTS, known_script_sha
+from shardkv.redis.scripts import EXTEND_LOCK_SCRIPT, KNOWN_SCRIPTS_BY_SHA1, known_script_sha
 from shardkv.wire.limits import MAX_STEPS
 from shardkv.wire.protocol import Check, Transact
 
@@ -48,7 +48,7 @@ def evalsha(
     runner: _Runner, calls: KeyCalls, connection: Connection, digest: bytes, count: bytes, *words: bytes
 ) -> Any:
     """Do EVALSHA sha1 number-of-keys key ... argument ..."""
-    script = SCRIPTS.get(digest.lower())
+    script = KNOWN_SCRIPTS_BY_SHA1.get(digest.lower())
     if script is None:
         raise RedisError("NOSCRIPT No matching script. Please use EVAL.")
     if parse_integer(count) != 1:
@@ -56,7 +56,7 @@ def evalsha(
     script.check(b"EVALSHA", words)
     if connection.queued is not None:
         return multi.queue(connection, QueuedCommand(script.do, words, on_keys=True))
-    if script is EXTEND:
+    if script is EXTEND_LOCK_SCRIPT:
         key = prefix_of(connection.database) + words[0]
         return runner.start_call(connection, calls.extend, connection.client, key, *words[1:])
     return runner.start_action(connection, script.do(*words))
@@ -78,7 +78,7 @@ def exec_queued(runner: _Runner, connection: Connection, *words: bytes) -> Any:
     if not (checks or command.steps):  # no key is involved, so no group need be asked
         return build_replies(actions, [])
     if len(checks) + len(command.steps) > MAX_STEPS:  # no group would take it
-        raise RedisError(TOO_MANY_STEPS)
+        raise RedisError(TOO_MANY_STEPS_ERROR)
     with suppress(RedisError):  # the token may only read
         runner.check_role(connection, Role.WRITE)
         return runner.start_call(connection, multi.execute, connection.client, actions, command)

@@ -20,17 +20,17 @@ from shardkv.redis.actions import Action, QueuedCommand, RedisError, size_of
 from shardkv.redis.protocol import CommandReader, encode
 
 READABLE, WRITABLE = select.POLLIN, select.POLLOUT  # epoll has the same numbers, but macOS lacks its names
-TOGETHER, TOGETHER_BYTES = 64, 256 << 10
+MAX_BATCHED_COMMANDS, MAX_BATCHED_COMMAND_BYTES = 64, 256 << 10
 """The most pipelined commands of one connection that are done as one batch, and the limit on their bytes."""
-UNREAD_TIMES = 8
+UNREAD_HARD_LIMIT_FACTOR = 8
 """The hard limit on unread replies, as a multiple of `unread_all_max`. Replies to writes and ECHO cannot be held back,
 so they may exceed the soft limit."""
-PLACE_S = 3.0
+LONG_COMMAND_SLOT_WAIT_S = 3.0
 """How long a long command waits for a slot before it is refused. Its client would soon give up, and send it again."""
-ARRIVING_S = 1.0
+LONG_COMMAND_ARRIVAL_S = 1.0
 """How long a long command may take to arrive before it gives up its slot to the next one. Then only `BufferLimit`
 limits it."""
-STRANGER_COMMANDS = 16
+MAX_COMMANDS_BEFORE_AUTH = 16
 """How many commands a client may send without authenticating before it is disconnected."""
 
 
@@ -70,7 +70,7 @@ class UnreadReplyLimit(BufferLimit):
     tokens with unread replies must wait."""
 
     def __init__(self, enough: int) -> None:
-        super().__init__(UNREAD_TIMES * enough)
+        super().__init__(UNREAD_HARD_LIMIT_FACTOR * enough)
         self._enough = enough
         self._waiting = trio.lowlevel.ParkingLot()
 
@@ -107,7 +107,7 @@ class ServerInterface(Protocol):
     """The part of its `RedisServer` that a connection uses."""
 
     epoll: select.epoll  # type: ignore[name-defined, unused-ignore]
-    troubles: ProblemRateLimiter
+    problem_limiter: ProblemRateLimiter
     arriving: BufferLimit
     unread: UnreadReplyLimit
 
@@ -195,7 +195,7 @@ class Connection:
     def close(self, why: str = "") -> None:
         """Mark the connection for closing, and log `why` if it is given. Commands in progress still take effect."""
         if why:
-            self.server.troubles(f"a Redis client was disconnected: {why}", why)
+            self.server.problem_limiter(f"a Redis client was disconnected: {why}", why)
         self._rest = b""
         self._ahead.clear()
         if self._long:
@@ -262,7 +262,7 @@ class Connection:
         # no event would come for the commands that wait.
         if self._rest:
             return
-        for _ in range(TOGETHER):
+        for _ in range(MAX_BATCHED_COMMANDS):
             if self.busy or self.ends or self.closed.is_set():
                 break
             if self.one_by_one:
@@ -286,7 +286,7 @@ class Connection:
                 self.server.begin(self, words)
             if not self.known.is_set():  # it has not proved a token
                 self._tries += 1
-                if self._tries == STRANGER_COMMANDS:
+                if self._tries == MAX_COMMANDS_BEFORE_AUTH:
                     self.ends = True
         else:  # its turn is used up, and more commands may wait
             if not self.busy:  # otherwise `finish` resumes it
@@ -314,15 +314,15 @@ class Connection:
     async def acquire_slot(self, places: trio.Semaphore, scope: trio.CancelScope) -> None:
         """Wait for a slot in `places`, resume reading the long command, and hold the slot until it is done.
 
-        The slot is released early if the command takes longer than `ARRIVING_S` to arrive. If none is free within
-        `PLACE_S`, the command is dropped.
+        The slot is released early if the command takes longer than `LONG_COMMAND_ARRIVAL_S` to arrive. If none is free within
+        `LONG_COMMAND_SLOT_WAIT_S`, the command is dropped.
         """
-        with scope, trio.move_on_after(PLACE_S) as waiting:
+        with scope, trio.move_on_after(LONG_COMMAND_SLOT_WAIT_S) as waiting:
             async with places:
                 await trio.lowlevel.checkpoint_if_cancelled()
                 waiting.deadline = inf
                 self.finish([])
-                with trio.move_on_after(ARRIVING_S):
+                with trio.move_on_after(LONG_COMMAND_ARRIVAL_S):
                     await self._moved.park()
                 if self.busy and not self._long:
                     await self._moved.park()

@@ -5,15 +5,15 @@ from __future__ import annotations
 from typing import Any
 
 from shardkv.redis.actions import (
-    WORD_BYTES,
+    ARGUMENT_OVERHEAD_BYTES,
     RedisError,
     arity_error,
 )
 from shardkv.redis.connection import Connection
-from shardkv.redis.databases import DATABASES
-from shardkv.redis.scripts import SCRIPTS, known_script_sha
+from shardkv.redis.databases import DATABASE_COUNT
+from shardkv.redis.scripts import KNOWN_SCRIPTS_BY_SHA1, known_script_sha
 
-NAME_BYTES = 1024
+MAX_CLIENT_NAME_BYTES = 1024
 """The longest name that a client may give itself."""
 
 
@@ -29,7 +29,9 @@ def reject_too_long(connection: Connection) -> str:
     if connection.reader.was_dropped:
         raise RedisError("TRYAGAIN nothing was done: too many long commands wait for this token")
     most = connection.reader.limit_bytes / (1 << 20)
-    raise RedisError(f"ERR a command has at most {most:.3g} MiB, and each argument counts {WORD_BYTES} bytes more")
+    raise RedisError(
+        f"ERR a command has at most {most:.3g} MiB, and each argument counts {ARGUMENT_OVERHEAD_BYTES} bytes more"
+    )
 
 
 def end_connection(connection: Connection, *_: bytes) -> str:
@@ -40,8 +42,8 @@ def end_connection(connection: Connection, *_: bytes) -> str:
 
 def set_name(connection: Connection, name: bytes) -> None:
     """Give the connection a name."""
-    if len(name) > NAME_BYTES:
-        raise RedisError(f"ERR a name has at most {NAME_BYTES} bytes")
+    if len(name) > MAX_CLIENT_NAME_BYTES:
+        raise RedisError(f"ERR a name has at most {MAX_CLIENT_NAME_BYTES} bytes")
     connection.name = name
 
 
@@ -65,7 +67,7 @@ def config_command(_: Connection, what: bytes, *names: bytes) -> dict[bytes, byt
     """Do CONFIG GET, for the settings that redis-benchmark asks for."""
     if what.upper() != b"GET":
         raise RedisError("ERR the settings of a peer are in its settings file")
-    known = {b"save": b"", b"appendonly": b"yes", b"databases": b"%d" % DATABASES}
+    known = {b"save": b"", b"appendonly": b"yes", b"databases": b"%d" % DATABASE_COUNT}
     return {name: value for name, value in known.items() if name in map(bytes.lower, names)}
 
 
@@ -75,7 +77,7 @@ def script_command(_: Connection, what: bytes, *words: bytes) -> Any:
         case b"LOAD", (text,):
             return known_script_sha(text)
         case b"EXISTS", _:
-            return [int(word.lower() in SCRIPTS) for word in words]
+            return [int(word.lower() in KNOWN_SCRIPTS_BY_SHA1) for word in words]
         case b"FLUSH", _:
             return "OK"
     raise RedisError(f"ERR unknown subcommand '{what.decode('latin-1'):.128}'")

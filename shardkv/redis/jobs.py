@@ -13,7 +13,7 @@ from shardkv.client.session import get_result, read_result
 from shardkv.config import shard_of
 from shardkv.errors import KvError, Maybe, NoKey, NotANumber, Refused, SeveralShards, Unavailable
 from shardkv.redis.actions import (
-    REPLY_BYTES,
+    MAX_BATCH_REPLY_BYTES,
     Action,
     RedisError,
     error_of,
@@ -34,14 +34,14 @@ from shardkv.wire.replies import (
     ttl_ms_of,
 )
 
-KEYS_TOGETHER = 64
+KEYS_PER_READ_BATCH = 64
 """How many keys to read at a time."""
-STEPS_TOGETHER = 128
+MAX_STEPS_PER_TRANSACTION = 128
 """The most steps that a job puts into one transaction. A nested transaction counts as one step, and is never split."""
 
 
 class ReplyTooLarge(RedisError):
-    """The values of some reads have more than `REPLY_BYTES`."""
+    """The values of some reads have more than `MAX_BATCH_REPLY_BYTES`."""
 
 
 async def _get_first_keys(client: Client, keys: Sequence[bytes]) -> list[KeyRead | None]:
@@ -107,10 +107,10 @@ class Job:
 
     def _read_batches(self) -> Iterator[list[int]]:
         """Yield the indexes of the steps to read, in batches. The steps of actions that have failed are left out."""
-        for at in range(0, len(self._steps), KEYS_TOGETHER):
+        for at in range(0, len(self._steps), KEYS_PER_READ_BATCH):
             if self._gone():
                 return
-            part = range(at, min(at + KEYS_TOGETHER, len(self._steps)))
+            part = range(at, min(at + KEYS_PER_READ_BATCH, len(self._steps)))
             yield [number for number in part if self._steps[number][0] not in self._errors]
 
     def _fail(self, owners: Iterable[int], error: KvError) -> None:
@@ -129,11 +129,13 @@ class Job:
                 except Refused as refused:  # the key is too long
                     self._fail([owner], refused)
             await call_each(map(tuple, groups.values()), self._get_in_group)
-            if self._size > REPLY_BYTES:
-                raise ReplyTooLarge(f"ERR the values have more than {REPLY_BYTES >> 20} MiB: read fewer keys at a time")
+            if self._size > MAX_BATCH_REPLY_BYTES:
+                raise ReplyTooLarge(
+                    f"ERR the values have more than {MAX_BATCH_REPLY_BYTES >> 20} MiB: read fewer keys at a time"
+                )
 
     async def _get_in_group(self, numbers: Sequence[int]) -> None:
-        while numbers and self._size <= REPLY_BYTES:
+        while numbers and self._size <= MAX_BATCH_REPLY_BYTES:
             try:
                 rows = await _get_first_keys(self._client, [self._steps[number][1].key for number in numbers])
             except KvError as error:
@@ -174,9 +176,9 @@ class Job:
         part: list[int] = []
         for _, group in groupby(numbers, lambda number: self._steps[number][0]):
             steps = list(group)
-            for at in range(0, len(steps), STEPS_TOGETHER):
-                piece = steps[at : at + STEPS_TOGETHER]
-                if len(part) + len(piece) > STEPS_TOGETHER:
+            for at in range(0, len(steps), MAX_STEPS_PER_TRANSACTION):
+                piece = steps[at : at + MAX_STEPS_PER_TRANSACTION]
+                if len(part) + len(piece) > MAX_STEPS_PER_TRANSACTION:
                     await self._transact(part)
                     part = []
                 part += piece
@@ -225,7 +227,7 @@ async def read_watched_versions(client: Client, keys: Sequence[bytes]) -> dict[b
     versions: dict[bytes, int] = {}
     left = sorted(map(key_bytes, keys), key=client._router.owner)
     while left:
-        found = [row.version if row else 0 for row in await _get_first_keys(client, left[:KEYS_TOGETHER])]
+        found = [row.version if row else 0 for row in await _get_first_keys(client, left[:KEYS_PER_READ_BATCH])]
         versions.update(zip(left, found, strict=False))
         del left[: len(found)]
     return versions
@@ -240,7 +242,10 @@ async def read_atomically(client: Client, keys: Sequence[bytes]) -> list[KeyRead
     distinct = list(dict.fromkeys(keys))
     for _ in range(2):  # the first attempt may only find out where the shard is now
         found = dict(zip(distinct, await _get_first_keys(client, distinct), strict=False))
-        if len(found) == len(distinct) and sum(len(row.value) for key in keys if (row := found[key])) <= REPLY_BYTES:
+        if (
+            len(found) == len(distinct)
+            and sum(len(row.value) for key in keys if (row := found[key])) <= MAX_BATCH_REPLY_BYTES
+        ):
             return [found[key] for key in keys]
     raise RedisError(
         "ERR the keys cannot be read at one moment: their values have more than 1 MiB, or their shard moves"

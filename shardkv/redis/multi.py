@@ -11,7 +11,7 @@ from shardkv.redis.actions import Action, QueuedCommand, RedisError, Results, Un
 from shardkv.redis.connection import Connection
 from shardkv.redis.databases import in_database, parse_database, prefix_of
 from shardkv.redis.jobs import read_atomically, read_watched_versions
-from shardkv.redis.protocol import ABORTED, COMMAND_BYTES
+from shardkv.redis.protocol import EXEC_ABORTED_REPLY, MAX_REDIS_COMMAND_BYTES
 from shardkv.wire.limits import MAX_STEPS
 from shardkv.wire.protocol import Transact
 
@@ -28,10 +28,10 @@ def queue(connection: Connection, command: QueuedCommand) -> str:
     """Keep a command until EXEC. Raises `RedisError` if there is no room."""
     assert connection.queued is not None
     connection.queued_bytes += size_of(command.words or [b""])
-    if connection.queued_bytes > COMMAND_BYTES:
+    if connection.queued_bytes > MAX_REDIS_COMMAND_BYTES:
         connection.queued.clear()
-        connection.queued_bytes = COMMAND_BYTES
-        raise RedisError(f"ERR the commands after MULTI have more than {COMMAND_BYTES >> 20} MiB")
+        connection.queued_bytes = MAX_REDIS_COMMAND_BYTES
+        raise RedisError(f"ERR the commands after MULTI have more than {MAX_REDIS_COMMAND_BYTES >> 20} MiB")
     connection.queued.append(command)
     return "QUEUED"
 
@@ -122,7 +122,7 @@ def _reply_or_error(do: Callable[[], Any], _: Results) -> Any:
 async def execute(client: Client, queued: Sequence[Action], command: Transact) -> Any:
     """Commit the transaction, and return the reply to EXEC."""
     done = await client._transact(command)
-    return build_replies(queued, done.results) if done.held else ABORTED
+    return build_replies(queued, done.results) if done.held else EXEC_ABORTED_REPLY
 
 
 async def execute_reads(client: Client, queued: Sequence[Action], keys: Sequence[bytes], versions: list[int]) -> Any:
@@ -130,4 +130,4 @@ async def execute_reads(client: Client, queued: Sequence[Action], keys: Sequence
     by the keys of the steps."""
     rows = await read_atomically(client, keys)
     holds = [row.version if row else 0 for row in rows[: len(versions)]] == versions
-    return build_replies(queued, rows[len(versions) :]) if holds else ABORTED
+    return build_replies(queued, rows[len(versions) :]) if holds else EXEC_ABORTED_REPLY

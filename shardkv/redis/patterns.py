@@ -12,13 +12,13 @@ from shardkv.redis.actions import (
     RedisError,
 )
 
-PATTERN_BYTES = 1024
+MAX_PATTERN_BYTES = 1024
 """The longest pattern. Parsing a much longer one would stall the peer."""
-MATCH_WORK = 200_000
+MATCH_WORK_PER_YIELD = 200_000
 """The amount of matching after which other tasks may run, measured as bytes of keys times bytes of the pattern. It
 takes at most about 1 ms."""
-_SPECIAL = re.compile(rb"[*?\[\\]")
-_TOKEN = re.compile(rb"\*+|\?|\[(\^?(?:\\.|[^\]]-.|[^\]])*)\]?|\\?(.)", re.DOTALL)
+_GLOB_METACHARACTER = re.compile(rb"[*?\[\\]")
+_GLOB_TOKEN = re.compile(rb"\*+|\?|\[(\^?(?:\\.|[^\]]-.|[^\]])*)\]?|\\?(.)", re.DOTALL)
 
 
 def glob(pattern: bytes) -> tuple[bytes, Callable[[bytes], Any]]:
@@ -27,9 +27,9 @@ def glob(pattern: bytes) -> tuple[bytes, Callable[[bytes], Any]]:
 
     Patterns have `*`, `?`, `[abc]`, `[^abc]`, `[a-z]`, and a backslash before a character that stands for itself.
     """
-    if len(pattern) > PATTERN_BYTES:
-        raise RedisError(f"ERR a pattern has at most {PATTERN_BYTES} bytes")
-    special = _SPECIAL.search(pattern)
+    if len(pattern) > MAX_PATTERN_BYTES:
+        raise RedisError(f"ERR a pattern has at most {MAX_PATTERN_BYTES} bytes")
+    special = _GLOB_METACHARACTER.search(pattern)
     prefix = pattern if special is None else pattern[: special.start()]
     if pattern == prefix + b"*":
         return prefix, lambda key: True
@@ -47,7 +47,7 @@ def glob(pattern: bytes) -> tuple[bytes, Callable[[bytes], Any]]:
 def _regexes_between_stars(pattern: bytes) -> list[bytes]:
     """Split a pattern at its stars, and translate each piece into a regular expression."""
     pieces = [b""]
-    for token in _TOKEN.finditer(pattern):
+    for token in _GLOB_TOKEN.finditer(pattern):
         in_brackets, literal = token.groups()
         if token[0].startswith(b"*"):
             pieces.append(b"")
@@ -61,14 +61,14 @@ def _regexes_between_stars(pattern: bytes) -> list[bytes]:
 
 
 async def matching_keys(keys: Iterable[bytes], matches: Callable[[bytes], Any], pattern_bytes: int) -> list[bytes]:
-    """Return the keys that match. Other tasks run after each `MATCH_WORK`."""
+    """Return the keys that match. Other tasks run after each `MATCH_WORK_PER_YIELD`."""
     found = []
     work = 0
     for key in keys:
         if matches(key):
             found.append(key)
         work += len(key) * pattern_bytes
-        if work >= MATCH_WORK:
+        if work >= MATCH_WORK_PER_YIELD:
             work = 0
             await trio.lowlevel.checkpoint()
     return found

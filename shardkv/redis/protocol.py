@@ -6,42 +6,42 @@ import re
 from typing import Any
 
 from shardkv.raftlog.net.access import without_tokens
-from shardkv.redis.actions import WORD_BYTES, RedisError
+from shardkv.redis.actions import ARGUMENT_OVERHEAD_BYTES, RedisError
 
-STRANGER_WORDS = 10
+MAX_WORDS_BEFORE_AUTH = 10
 """The most words in a command of a client that has not authenticated. HELLO needs seven."""
-STRANGER_BYTES = 4 << 10
+MAX_COMMAND_BYTES_BEFORE_AUTH = 4 << 10
 """The longest command of a client that has not authenticated."""
-COMMAND_BYTES = 4 << 20
+MAX_REDIS_COMMAND_BYTES = 4 << 20
 """The longest command of an authenticated client. Also the most that it may send between MULTI and EXEC."""
-NUMBER_BYTES = 32
+MAX_LENGTH_LINE_BYTES = 32
 """The longest `$LENGTH` line before a word."""
-SKIPPED_BYTES, SKIPPED_WORDS = 512 << 20, 1 << 20
+MAX_SKIPPED_WORD_BYTES, MAX_SKIPPED_WORDS = 512 << 20, 1 << 20
 """The longest word and the most words of an oversized command that can still be skipped. Beyond these, the connection
 is closed."""
-TOO_LONG = b"(TOO LONG)"
+TOO_LONG_COMMAND_NAME = b"(TOO LONG)"
 """The placeholder that the reader returns as the name of a command that it has skipped."""
-LINE_BYTES = 64 << 10
+MAX_INLINE_COMMAND_BYTES = 64 << 10
 """The longest inline command: one on a plain line, as people type it."""
 
 
 class CommandReader:
     """A parser that takes commands out of the bytes that a client sends. A command is a list of words. It arrives as a
-    RESP array, or inline on one line. A command longer than `limit_bytes` is skipped, and becomes `TOO_LONG`; from an
-    unauthenticated client it is a protocol error.
+    RESP array, or inline on one line. A command longer than `limit_bytes` is skipped, and becomes
+    `TOO_LONG_COMMAND_NAME`; from an unauthenticated client it is a protocol error.
 
     (The package hiredis does this ten times as fast. But it makes room for as many words as a client announces: 13
     bytes from an unauthenticated client cost 8 GB, and stopped the process for four seconds.)
     """
 
     def __init__(self) -> None:
-        self.limit_bytes = STRANGER_BYTES
+        self.limit_bytes = MAX_COMMAND_BYTES_BEFORE_AUTH
         self.wanted = 0
         """How many more bytes are needed to complete the next word."""
         self.too_long_name = b""
-        """The beginning of the first word of the last command that became `TOO_LONG`."""
+        """The beginning of the first word of the last command that became `TOO_LONG_COMMAND_NAME`."""
         self.was_dropped = False
-        """Whether the last `TOO_LONG` was caused by `drop`, and not by the command's length."""
+        """Whether the last `TOO_LONG_COMMAND_NAME` was caused by `drop`, and not by the command's length."""
         self._drops = False
         self._data = b""
         self._at = 0
@@ -64,7 +64,7 @@ class CommandReader:
 
     @property
     def _is_unauthenticated(self) -> bool:
-        return self.limit_bytes == STRANGER_BYTES
+        return self.limit_bytes == MAX_COMMAND_BYTES_BEFORE_AUTH
 
     def feed(self, data: bytes) -> None:
         """Add bytes that the client has sent."""
@@ -103,15 +103,15 @@ class CommandReader:
         room = self._room
         size = len(data)
         for _ in range(self._count - len(words) - self._skipped):
-            head_end = data.find(b"\r\n", at, at + NUMBER_BYTES)
+            head_end = data.find(b"\r\n", at, at + MAX_LENGTH_LINE_BYTES)
             length = _parse_length(data, at, head_end, b"$") if head_end > 0 else -1
             begin = head_end + 2
             end = begin + length
             # The word cannot be kept: its length is incomplete or invalid, or the command is too long or was dropped.
             if not 0 <= length <= room or self._drops:
-                if head_end < 0 and size - at < NUMBER_BYTES:  # the rest of the length is still to come
+                if head_end < 0 and size - at < MAX_LENGTH_LINE_BYTES:  # the rest of the length is still to come
                     break
-                if self._is_unauthenticated or not 0 <= length <= SKIPPED_BYTES:
+                if self._is_unauthenticated or not 0 <= length <= MAX_SKIPPED_WORD_BYTES:
                     raise RedisError("ERR Protocol error: invalid bulk length")
                 # Skip the word, so that the connection stays usable. `feed` drops its bytes as they come.
                 self._skipped += 1
@@ -122,7 +122,7 @@ class CommandReader:
                 break
             words.append(data[begin:end])
             # Each word counts extra, because even an empty one takes memory.
-            room -= length + WORD_BYTES
+            room -= length + ARGUMENT_OVERHEAD_BYTES
             at = end + 2
         self._at = at
         self._room = room
@@ -134,16 +134,16 @@ class CommandReader:
             self._skipped = 0
             # The server must know if it was a WATCH, and words its error by the cause. The first word may be huge, or
             # skipped itself. Any bound above the length of "WATCH" would do.
-            self.too_long_name = words[0][:NUMBER_BYTES] if words else b""
+            self.too_long_name = words[0][:MAX_LENGTH_LINE_BYTES] if words else b""
             self.was_dropped = self._drops
             self._drops = False
-            return [TOO_LONG]
+            return [TOO_LONG_COMMAND_NAME]
         return words
 
     def _begin(self) -> list[bytes] | None:
         """Parse the first line of the next command. Return the command if it is inline or empty; otherwise store its
         word count and return None, as also for an incomplete line."""
-        data, begin, most = self._data, self._at, min(LINE_BYTES, self.limit_bytes)
+        data, begin, most = self._data, self._at, min(MAX_INLINE_COMMAND_BYTES, self.limit_bytes)
         end = data.find(b"\n", begin, begin + most)
         if end < 0:
             if len(data) - begin >= most:
@@ -153,7 +153,7 @@ class CommandReader:
         if data[begin] != 0x2A:
             # Quotes take long to read, and a stranger needs none.
             words = (
-                data[begin:end].split(None, STRANGER_WORDS - 1)
+                data[begin:end].split(None, MAX_WORDS_BEFORE_AUTH - 1)
                 if self._is_unauthenticated
                 else _split_inline_command(data[begin:end])
             )
@@ -161,7 +161,7 @@ class CommandReader:
             return words
         count = _parse_length(data, begin, end, b"*")
         # -1 is RESP's null array, which counts as an empty command.
-        if not -1 <= count <= (STRANGER_WORDS if self._is_unauthenticated else SKIPPED_WORDS):
+        if not -1 <= count <= (MAX_WORDS_BEFORE_AUTH if self._is_unauthenticated else MAX_SKIPPED_WORDS):
             raise RedisError("ERR Protocol error: invalid multibulk length")
         self._at = end + 1
         if count <= 0:
@@ -180,32 +180,32 @@ def _parse_length(data: bytes, at: int, end: int, kind: bytes) -> int:
 
 
 # Atomic groups, since Python before 3.11.5 gets a possessive repeat of a group wrong.
-_QUOTED = re.compile(rb"""\\(.)|'([^']*+)'|"((?>(?:[^"\\]++|\\.)*))["]""")
-_WORD = re.compile(rb"""(?>(?:[^\s'"\\]++|\\.|'[^']*+'|"(?>(?:[^"\\]++|\\.)*)")+)""")
-_LINE = re.compile(rb"(?>(?:\s++|%b)*)" % _WORD.pattern)
-_ESCAPED = re.compile(rb'\\(["\\])')
+_QUOTED_PART_PATTERN = re.compile(rb"""\\(.)|'([^']*+)'|"((?>(?:[^"\\]++|\\.)*))["]""")
+_INLINE_WORD_PATTERN = re.compile(rb"""(?>(?:[^\s'"\\]++|\\.|'[^']*+'|"(?>(?:[^"\\]++|\\.)*)")+)""")
+_INLINE_COMMAND_PATTERN = re.compile(rb"(?>(?:\s++|%b)*)" % _INLINE_WORD_PATTERN.pattern)
+_ESCAPE_SEQUENCE_PATTERN = re.compile(rb'\\(["\\])')
 
 
 def _split_inline_command(line: bytes) -> list[bytes]:
     """Split a line into words, with quotes as in a shell. (`shlex` takes 90 ms for one long word.)"""
-    if not _LINE.fullmatch(line):
+    if not _INLINE_COMMAND_PATTERN.fullmatch(line):
         raise RedisError("ERR Protocol error: unbalanced quotes in request")
     # A line has no newline, so a newline can separate the words while their quotes are removed.
-    words = b"\n".join(_WORD.findall(line))
-    return _QUOTED.sub(_unquoted, words).split(b"\n") if words else []
+    words = b"\n".join(_INLINE_WORD_PATTERN.findall(line))
+    return _QUOTED_PART_PATTERN.sub(_unquoted, words).split(b"\n") if words else []
 
 
 def _unquoted(found: re.Match[bytes]) -> bytes:
-    return b"".join(_ESCAPED.split(found[3])) if found[3] else found[1] or found[2] or b""
+    return b"".join(_ESCAPE_SEQUENCE_PATTERN.split(found[3])) if found[3] else found[1] or found[2] or b""
 
 
-ABORTED = object()
+EXEC_ABORTED_REPLY = object()
 """The reply to EXEC if a watched key has changed."""
 
 
 def encode(value: Any, protocol: int) -> bytes:
     """Encode a reply in RESP2 or RESP3."""
-    if value is ABORTED:  # RESP2 has a null array and a null string; RESP3 has only one null
+    if value is EXEC_ABORTED_REPLY:  # RESP2 has a null array and a null string; RESP3 has only one null
         return b"*-1\r\n" if protocol == 2 else b"_\r\n"
     match value:
         case bytes():

@@ -43,12 +43,12 @@ from shardkv.raftlog.net.address import Address
 from shardkv.raftlog.net.base import RequestSink
 from shardkv.raftlog.net.server_limits import ServerLimits
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
-from shardkv.raftlog.net.tcp_link import RECEIVE_BYTES, ProblemRateLimiter, tune
-from shardkv.raftlog.types import LEVEL
+from shardkv.raftlog.net.tcp_link import RECEIVE_BYTES, ProblemRateLimiter, set_keepalive_options
+from shardkv.raftlog.types import HIGHEST_LEVEL
 from shardkv.redis import multi
 from shardkv.redis.actions import (
-    ANY,
-    SYNTAX,
+    SYNTAX_ERROR,
+    UNLIMITED_ARGUMENTS,
     Action,
     CommandSpec,
     QueuedCommand,
@@ -66,9 +66,9 @@ from shardkv.redis.calls import KeyCalls
 from shardkv.redis.commands import key_commands
 from shardkv.redis.compound_commands import eval_script, evalsha, exec_queued, watch
 from shardkv.redis.connection import (
+    MAX_BATCHED_COMMAND_BYTES,
+    MAX_BATCHED_COMMANDS,
     READABLE,
-    TOGETHER,
-    TOGETHER_BYTES,
     WRITABLE,
     BufferLimit,
     Connection,
@@ -84,13 +84,13 @@ from shardkv.redis.connection_commands import (
     set_name,
 )
 from shardkv.redis.databases import in_database
-from shardkv.redis.jobs import STEPS_TOGETHER, Job, ReplyTooLarge
-from shardkv.redis.protocol import COMMAND_BYTES, TOO_LONG, encode
+from shardkv.redis.jobs import MAX_STEPS_PER_TRANSACTION, Job, ReplyTooLarge
+from shardkv.redis.protocol import MAX_REDIS_COMMAND_BYTES, TOO_LONG_COMMAND_NAME, encode
 from shardkv.wire.codes import Code
 from shardkv.wire.limits import MAX_PAGE_ROWS
 from shardkv.wire.protocol import Method, Put, Step, Transact, encode_command
 from shardkv.wire.replies import (
-    OK_FIELDS,
+    OK_FIELD_COUNT_BY_METHOD,
     KeyRead,
     Reply,
     decode_reply,
@@ -102,24 +102,24 @@ from shardkv.wire.replies import (
     versioned_of,
 )
 
-DEADLINE_S = 4.0
+COMMAND_DEADLINE_S = 4.0
 """How long a command may take. Clients give up after about five seconds, and then send it again."""
-CLIENTS = 8
+CLIENTS_PER_TOKEN = 8
 """How many shardkv clients, each with its own session, send the commands of one token to other peers."""
-EVENTS = 128
+MAX_EPOLL_EVENTS = 128
 """How many connections to take from `epoll` at a time."""
-TURN_S = 0.002
+SERVING_TIME_SLICE_S = 0.002
 """How long the port serves connections before it lets the peer's other tasks run."""
-LARGE_AT_ONCE, LARGE_BYTES = 3, 8 << 20
+MAX_LARGE_COMMANDS_PER_TOKEN, MAX_LARGE_COMMAND_BYTES = 3, 8 << 20
 """The most multi-key commands of one token that run at once, and the most bytes of keys in its running and waiting ones
 together."""
-TRY_AGAIN = "TRYAGAIN nothing was done: too many commands on many keys, or unread replies, wait for this token"
-STALLED_S = 2.0
+TRY_AGAIN_ERROR = "TRYAGAIN nothing was done: too many commands on many keys, or unread replies, wait for this token"
+STALLED_CLIENT_CHECK_S = 2.0
 """While too many replies are unread, the interval within which a client must read or send something, or risk being
 disconnected."""
-TOKENS_S = 1.0
+REVOKED_TOKEN_CHECK_S = 1.0
 """How often to look for connections whose token was removed."""
-VERSION = b"7.2.0"
+REPORTED_REDIS_VERSION = b"7.2.0"
 """The Redis version that the port reports, and whose commands it follows. Some clients check it."""
 
 
@@ -148,14 +148,16 @@ class _LocalRequest:
 # --- the server ------------------------------------------------------------------------------------------------------
 
 
-FIND_GROUPS_S = 1.0
+FIND_GROUPS_RETRY_S = 1.0
 """How often a new port asks the controllers, until the cluster has a group."""
 
 
 def clients_of(rpc: TcpRpcClient, controllers: Sequence[str], rng: Random, user: Token | None) -> tuple[Client, ...]:
     """Create the clients that send a user's commands to other peers. They share what they know about the groups."""
-    first = make_client(rpc if user is None else rpc.with_secret(user.secret), controllers, rng, deadline_s=DEADLINE_S)
-    clients = first, *(Client(first._router, deadline_s=DEADLINE_S) for _ in range(CLIENTS - 1))
+    first = make_client(
+        rpc if user is None else rpc.with_secret(user.secret), controllers, rng, deadline_s=COMMAND_DEADLINE_S
+    )
+    clients = first, *(Client(first._router, deadline_s=COMMAND_DEADLINE_S) for _ in range(CLIENTS_PER_TOKEN - 1))
     for client in clients:  # each serves many connections, which `inspect undo` must be able to see in the log
         client._session = ClientSession(rng, shared=True)
     return clients
@@ -165,7 +167,7 @@ Decoder = Callable[[Reply], Results | None]
 """A function that converts the node's OK reply to the results of some steps. It returns None if the reply has left some
 keys out."""
 
-_ONE_READ: dict[Method, Decoder] = {
+_SINGLE_KEY_READ_DECODERS: dict[Method, Decoder] = {
     Method.GET: lambda reply: [KeyRead(*versioned_of(reply))],
     Method.TTL: lambda reply: [KeyRead(b"", 0, ttl_ms_of(reply))],
 }
@@ -202,25 +204,25 @@ class _TokenQuota:
     def __init__(self, room: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint, long_places: int = 1) -> None:
         self.long_places = trio.Semaphore(long_places)
         self._room = room
-        self._places = trio.Semaphore(LARGE_AT_ONCE)
+        self._places = trio.Semaphore(MAX_LARGE_COMMANDS_PER_TOKEN)
         self._size = 0
 
     async def run(self, size: int, call: Callable[..., Awaitable[Any]], *args: Any) -> Any:
         """Wait for a slot and for room for the reply, and return `call(*args)`. `size` is the command's size in bytes.
 
-        Raises `RedisError` if too many bytes are waiting already, or the wait exceeds `DEADLINE_S`.
+        Raises `RedisError` if too many bytes are waiting already, or the wait exceeds `COMMAND_DEADLINE_S`.
         """
-        if self._size + size > LARGE_BYTES:
-            raise RedisError(TRY_AGAIN)
+        if self._size + size > MAX_LARGE_COMMAND_BYTES:
+            raise RedisError(TRY_AGAIN_ERROR)
         self._size += size
         try:
-            with trio.move_on_after(DEADLINE_S) as waiting:
+            with trio.move_on_after(COMMAND_DEADLINE_S) as waiting:
                 async with self._places:
                     await self._room()
                     if not waiting.cancel_called:
                         waiting.deadline = inf  # the call has its own
                         return await call(*args)
-            raise RedisError(TRY_AGAIN)
+            raise RedisError(TRY_AGAIN_ERROR)
         finally:
             self._size -= size
 
@@ -243,7 +245,7 @@ class RedisServer:
         limits: ServerLimits | None = None,
         connections_max: float = inf,
         on_trouble: Callable[[str], None] = lambda text: None,
-        level: Callable[[], int] = lambda: LEVEL,
+        level: Callable[[], int] = lambda: HIGHEST_LEVEL,
     ) -> None:
         self._limits = limits or ServerLimits()
         self._most = connections_max
@@ -251,7 +253,7 @@ class RedisServer:
         self._clients: dict[bytes, Sequence[Client]] = {}
         self._router = clients_of(None)[0]._router
         """A router that knows the groups before the first user comes. By then the controllers may be down."""
-        self.troubles = ProblemRateLimiter(on_trouble)
+        self.problem_limiter = ProblemRateLimiter(on_trouble)
         self.arriving = BufferLimit(self._limits.arriving_bytes_max)
         self.unread = UnreadReplyLimit(self._limits.unread_all_max)
         self._node = node
@@ -261,9 +263,9 @@ class RedisServer:
         self._others = self._other_commands(wall_ms)
         self._count = 0
         self._open: dict[int, Connection] = {}
-        self._strangers: dict[Connection, None] = {}
+        self._unauthenticated: dict[Connection, None] = {}
         """The connections that have not authenticated, the oldest first."""
-        self._shares: dict[bytes, _TokenQuota] = {}
+        self._quotas: dict[bytes, _TokenQuota] = {}
         self._asked: list[_LocalRequest] = []
         """The requests for this peer's own node that `_submit_to_node` passes on as the next batch."""
         self._ready: list[Connection] = []
@@ -291,7 +293,7 @@ class RedisServer:
             with suppress(KvError):
                 if (await self._router.refresh()).current.groups:
                     break
-            await trio.sleep(FIND_GROUPS_S)
+            await trio.sleep(FIND_GROUPS_RETRY_S)
         for clients in self._clients.values():
             clients[0]._router.learn_from(self._router)
 
@@ -300,16 +302,16 @@ class RedisServer:
         connection = Connection(self, stream.socket.fileno(), self._count)
         async with stream:
             if len(self._open) >= self._most:
-                if not self._strangers:
-                    self.troubles(f"more than {self._most} Redis clients: one is refused", "clients")
+                if not self._unauthenticated:
+                    self.problem_limiter(f"more than {self._most} Redis clients: one is refused", "clients")
                     return
-                oldest = next(iter(self._strangers))
-                del self._strangers[oldest]
+                oldest = next(iter(self._unauthenticated))
+                del self._unauthenticated[oldest]
                 oldest.close("too many clients, and it has not proved a token")
             with suppress(OSError):  # it may be gone already: then reading says so
-                tune(stream, self._limits.silence_s)
+                set_keepalive_options(stream, self._limits.silence_s)
             self._open[connection.fd] = connection
-            self._strangers[connection] = None
+            self._unauthenticated[connection] = None
             self.epoll.register(connection.fd, READABLE)
             try:
                 if self._access is None:
@@ -322,13 +324,13 @@ class RedisServer:
                 connection.closed.set()
                 self.epoll.unregister(connection.fd)
                 del self._open[connection.fd]
-                self._strangers.pop(connection, None)
+                self._unauthenticated.pop(connection, None)
                 self.arriving.record_size(connection, 0)
                 self.unread.record_size(connection, 0)
 
     async def _check_tokens(self) -> None:
         while self._access is not None:
-            await trio.sleep(TOKENS_S)
+            await trio.sleep(REVOKED_TOKEN_CHECK_S)
             for connection in list(self._open.values()):
                 if connection.token and self._access.find(connection.token) is None:
                     connection.close("its token was revoked")
@@ -336,7 +338,7 @@ class RedisServer:
 
     async def _check_progress(self) -> None:
         while True:
-            await trio.sleep(STALLED_S)
+            await trio.sleep(STALLED_CLIENT_CHECK_S)
             # Try to send: `epoll` says nothing until a slow client has read a megabyte or so.
             await self._serve_each([(connection, WRITABLE) for connection in self.unread.connections_over_limit()])
             self.unread.close_stalled()
@@ -345,7 +347,7 @@ class RedisServer:
         """Read from the connections that have sent something."""
         while True:
             await trio.lowlevel.wait_readable(self.epoll.fileno())
-            await self._serve_each([(self._open[fd], events) for fd, events in self.epoll.poll(0, EVENTS)])
+            await self._serve_each([(self._open[fd], events) for fd, events in self.epoll.poll(0, MAX_EPOLL_EVENTS)])
 
     async def _resume_connections(self) -> None:
         """Do the commands that had to wait for others of their connections."""
@@ -356,21 +358,21 @@ class RedisServer:
             await self._serve_each([(connection, WRITABLE) for connection in ready])
 
     async def _serve_each(self, ready: Sequence[tuple[Connection, int]]) -> None:
-        """Pass each connection its events. After every `TURN_S`, submit the collected requests and let other tasks
-        run."""
-        until = perf_counter() + TURN_S
+        """Pass each connection its events. After every `SERVING_TIME_SLICE_S`, submit the collected requests and let
+        other tasks run."""
+        until = perf_counter() + SERVING_TIME_SLICE_S
         for connection, events in ready:
             if not connection.closed.is_set():
                 self._run_or_close(connection, connection.on_events, events)
             if perf_counter() >= until:
                 self._submit_to_node()
                 await trio.lowlevel.checkpoint()
-                until = perf_counter() + TURN_S
+                until = perf_counter() + SERVING_TIME_SLICE_S
         self._submit_to_node()
 
     def _report_bug(self, problem: Exception, *, may_write: bool) -> RedisError:
         """Log a bug, and return the reply for it. Raises the error if it must end the peer."""
-        why = log_or_reraise(problem, "Redis port", lambda text, _: self.troubles(text))
+        why = log_or_reraise(problem, "Redis port", lambda text, _: self.problem_limiter(text))
         return error_of(Maybe(why)) if may_write else RedisError(f"ERR {why}")
 
     def _close_after_bug(self, connection: Connection, problem: Exception) -> None:
@@ -407,7 +409,7 @@ class RedisServer:
     def wait_for_slot(self, connection: Connection, scope: trio.CancelScope) -> None:
         """Start a task that waits for a slot for a long command that has begun to arrive. Its rest stays in the socket
         meanwhile."""
-        self._start(connection, connection.acquire_slot, self._shares[connection.token].long_places, scope)
+        self._start(connection, connection.acquire_slot, self._quotas[connection.token].long_places, scope)
 
     def _submit_to_node(self) -> None:
         """Pass the requests to this peer's node, as one batch."""
@@ -435,8 +437,8 @@ class RedisServer:
     def _dispatch(self, connection: Connection, name: bytes, words: list[bytes]) -> Any:
         """Check a command, and then queue, begin or do it. Return its reply, unless the connection is busy now."""
         # Until it has succeeded, a WATCH counts as failed, whatever stops it. Otherwise EXEC would commit without its
-        # guard. The reader gives `TOO_LONG` for a command that it has skipped, which may have been a WATCH.
-        if name == b"WATCH" or (name == TOO_LONG and connection.reader.too_long_name.upper() == b"WATCH"):
+        # guard. The reader gives `TOO_LONG_COMMAND_NAME` for a command that it has skipped, which may have been a WATCH.
+        if name == b"WATCH" or (name == TOO_LONG_COMMAND_NAME and connection.reader.too_long_name.upper() == b"WATCH"):
             connection.failed_watches += 1
         # The three kinds: commands on named keys, those on all keys (KEYS, SCAN, FLUSHDB), and the rest.
         entry = self._actions.get(name) or self._calls.table.get(name) or self._others.get(name)
@@ -449,8 +451,8 @@ class RedisServer:
         entry.check(name, words)
         is_in_multi = connection.queued is not None
         # Not queued here: what controls the transaction or ends the connection, a script (`evalsha` queues its action), and
-        # `TOO_LONG`, whose error must abort the transaction.
-        if is_in_multi and name not in _NOT_QUEUED:
+        # `TOO_LONG_COMMAND_NAME`, whose error must abort the transaction.
+        if is_in_multi and name not in _NOT_QUEUED_IN_MULTI:
             # Commands on all keys need several calls, so they cannot be in one transaction. AUTH and HELLO may change the
             # token, but each command's role is checked when it is queued, and one client sends them all.
             if name in self._calls.table or name in (b"AUTH", b"HELLO"):
@@ -497,7 +499,11 @@ class RedisServer:
             return
         size = 0
         with suppress(RedisError):  # the next one is no command; `process_commands` finds that out, too
-            while len(actions) < TOGETHER and size < TOGETHER_BYTES and (words := connection.next()) is not None:
+            while (
+                len(actions) < MAX_BATCHED_COMMANDS
+                and size < MAX_BATCHED_COMMAND_BYTES
+                and (words := connection.next()) is not None
+            ):
                 action = self._similar_action(connection, words, read)
                 if action is None or (not read and _shard_of(router, action) != shard):
                     connection.push_back(words)
@@ -529,7 +535,7 @@ class RedisServer:
 
         def answered(body: Any) -> None:
             try:
-                replies = _replies_in(decode_reply(body, OK_FIELDS.get(method, 1)), decode, actions)
+                replies = _replies_in(decode_reply(body, OK_FIELD_COUNT_BY_METHOD.get(method, 1)), decode, actions)
             except Exception as problem:  # noqa: BLE001  # tidy: `log_or_reraise` raises those that must end the peer
                 replies = [self._report_bug(problem, may_write=not actions[0].read)] * len(actions)
             if replies is not None:
@@ -566,7 +572,7 @@ class RedisServer:
             # The zeros mean "no session": within one process, no reply is lost.
             return Method.WRITE, [0, 0, 0, 0, encode_command(command)], partial(_decode_write_results, steps, command)
         if len(steps) == 1:
-            return read, [first_key], _ONE_READ[read]
+            return read, [first_key], _SINGLE_KEY_READ_DECODERS[read]
         if read is not Method.GET:  # TTL has no request for many keys
             return None
         return Method.GET_MANY, [[step.key for step in steps]], partial(_decode_all_reads, len(steps))
@@ -588,10 +594,10 @@ class RedisServer:
 
         keys = [step.key for action in actions for step in action.steps]
         # Each key that is read may bring 1 MiB. Writes are small while `Job` needs one transaction in a shard for them.
-        most_keys_if_small = 1 if actions[0].read else STEPS_TOGETHER
+        most_keys_if_small = 1 if actions[0].read else MAX_STEPS_PER_TRANSACTION
         large = large or len(keys) > most_keys_if_small
         try:
-            replies = await (self._shares[connection.token].run(size_of(keys), job) if large else job())
+            replies = await (self._quotas[connection.token].run(size_of(keys), job) if large else job())
         except KvError as error:
             replies = [error_of(error)] * len(actions)  # a precaution: `Job` makes replies of its calls' errors
         except RedisError as error:
@@ -609,7 +615,7 @@ class RedisServer:
     def start_large_call(self, connection: Connection, words: Sequence[bytes], *call: Any) -> None:
         """Like `start_call`, for a command on many keys: it first waits for the token's quota, against which the size
         of `words` counts."""
-        self.start_call(connection, self._shares[connection.token].run, size_of(words), *call)
+        self.start_call(connection, self._quotas[connection.token].run, size_of(words), *call)
 
     def start_call(self, connection: Connection, call: Callable[..., Awaitable[Any]], *args: Any) -> None:
         """Mark the connection as busy, and run `call(*args)` in a task. Its result or error becomes the command's
@@ -635,24 +641,24 @@ class RedisServer:
         return {
             b"AUTH": CommandSpec(self._auth, 1, 2, anybody),
             b"HELLO": CommandSpec(self._hello, 0, 7, anybody),
-            b"QUIT": CommandSpec(end_connection, 0, ANY, anybody),
-            b"PING": CommandSpec(ping, 0, ANY, read),
+            b"QUIT": CommandSpec(end_connection, 0, UNLIMITED_ARGUMENTS, anybody),
+            b"PING": CommandSpec(ping, 0, UNLIMITED_ARGUMENTS, read),
             b"ECHO": CommandSpec(lambda _, word: word, 1, 1, read),
             b"SELECT": CommandSpec(multi.select, 1, 1, read),
             b"TIME": CommandSpec(lambda _: [b"%d" % part for part in divmod(1000 * wall_ms(), 1_000_000)], 0, 0, read),
-            b"CLIENT": CommandSpec(client_command, 1, ANY, read),
-            b"COMMAND": CommandSpec(self._command, 0, ANY, read),
-            b"CONFIG": CommandSpec(config_command, 1, ANY, read),
-            b"INFO": CommandSpec(self._info, 0, ANY, read),
-            b"SCRIPT": CommandSpec(script_command, 1, ANY, read),
-            b"EVAL": CommandSpec(partial(eval_script, self, self._calls), 2, ANY, write),
-            b"EVALSHA": CommandSpec(partial(evalsha, self, self._calls), 2, ANY, write),
+            b"CLIENT": CommandSpec(client_command, 1, UNLIMITED_ARGUMENTS, read),
+            b"COMMAND": CommandSpec(self._command, 0, UNLIMITED_ARGUMENTS, read),
+            b"CONFIG": CommandSpec(config_command, 1, UNLIMITED_ARGUMENTS, read),
+            b"INFO": CommandSpec(self._info, 0, UNLIMITED_ARGUMENTS, read),
+            b"SCRIPT": CommandSpec(script_command, 1, UNLIMITED_ARGUMENTS, read),
+            b"EVAL": CommandSpec(partial(eval_script, self, self._calls), 2, UNLIMITED_ARGUMENTS, write),
+            b"EVALSHA": CommandSpec(partial(evalsha, self, self._calls), 2, UNLIMITED_ARGUMENTS, write),
             b"MULTI": CommandSpec(multi.begin, 0, 0, read),
-            b"EXEC": CommandSpec(partial(exec_queued, self), 0, ANY, read),
+            b"EXEC": CommandSpec(partial(exec_queued, self), 0, UNLIMITED_ARGUMENTS, read),
             b"DISCARD": CommandSpec(multi.discard, 0, 0, read),
-            b"WATCH": CommandSpec(partial(watch, self), 1, ANY, read),
+            b"WATCH": CommandSpec(partial(watch, self), 1, UNLIMITED_ARGUMENTS, read),
             b"UNWATCH": CommandSpec(multi.unwatch, 0, 0, read),
-            TOO_LONG: CommandSpec(reject_too_long, 0, 0, read),
+            TOO_LONG_COMMAND_NAME: CommandSpec(reject_too_long, 0, 0, read),
         }
 
     def _auth(self, connection: Connection, *words: bytes) -> str:
@@ -669,25 +675,26 @@ class RedisServer:
             raise RedisError("WRONGPASS the password is not a token of this cluster")
         proved, most = token_id(token.verifier), self._limits.clients_of_token_max
         if proved != connection.token and sum(other.token == proved for other in self._open.values()) >= most:
-            self.troubles(f"a Redis client was refused: {most} others have the same token", "token")
+            self.problem_limiter(f"a Redis client was refused: {most} others have the same token", "token")
             raise RedisError("ERR max number of clients reached")
         self._log_in(connection, token)
         return "OK"
 
     def _log_in(self, connection: Connection, user: Token | None) -> None:
         token = connection.token = b"" if user is None else token_id(user.verifier)
-        if token not in self._shares:
-            self._shares[token] = _TokenQuota(
-                partial(self.unread.wait_for_room, token), max(1, self._limits.held_bytes_max // COMMAND_BYTES)
+        if token not in self._quotas:
+            self._quotas[token] = _TokenQuota(
+                partial(self.unread.wait_for_room, token),
+                max(1, self._limits.held_bytes_max // MAX_REDIS_COMMAND_BYTES),
             )
             clients = self._clients_of(user)
             clients[0]._router.learn_from(self._router)
             for others in self._clients.values():  # the controllers may be down
                 clients[0]._router.learn_from(others[0]._router)
             self._clients[token] = clients
-        connection.client = self._clients[token][connection.number % CLIENTS]
-        connection.reader.limit_bytes = min(COMMAND_BYTES, self._limits.frame_bytes_max)
-        self._strangers.pop(connection, None)
+        connection.client = self._clients[token][connection.number % CLIENTS_PER_TOKEN]
+        connection.reader.limit_bytes = min(MAX_REDIS_COMMAND_BYTES, self._limits.frame_bytes_max)
+        self._unauthenticated.pop(connection, None)
         connection.known.set()
 
     def _hello(self, connection: Connection, *words: bytes) -> dict[bytes, Any]:
@@ -704,12 +711,12 @@ class RedisServer:
                 set_name(connection, rest[1])
                 del rest[:2]
             else:
-                raise RedisError(SYNTAX)
+                raise RedisError(SYNTAX_ERROR)
         self.check_role(connection, Role.READ)
         connection.protocol = protocol
         about: dict[bytes, Any] = {
             b"server": b"redis",
-            b"version": VERSION,
+            b"version": REPORTED_REDIS_VERSION,
             b"proto": protocol,
             b"id": connection.number,
         }
@@ -725,10 +732,10 @@ class RedisServer:
         return (
             b"# Server\r\nredis_version:%b\r\nredis_mode:standalone\r\nos:Linux\r\narch_bits:64\r\nprocess_id:%d\r\n"
             b"# Clients\r\nconnected_clients:%d\r\n# Replication\r\nrole:master\r\n# Cluster\r\ncluster_enabled:0\r\n"
-        ) % (VERSION, os.getpid(), len(self._open))
+        ) % (REPORTED_REDIS_VERSION, os.getpid(), len(self._open))
 
 
-_NOT_QUEUED = (b"MULTI", b"EXEC", b"DISCARD", b"WATCH", b"EVAL", b"EVALSHA", b"QUIT", TOO_LONG)
+_NOT_QUEUED_IN_MULTI = (b"MULTI", b"EXEC", b"DISCARD", b"WATCH", b"EVAL", b"EVALSHA", b"QUIT", TOO_LONG_COMMAND_NAME)
 """The commands that are handled as they arrive, even between MULTI and EXEC."""
 
 

@@ -12,10 +12,10 @@ from typing import Any
 from shardkv.errors import Refused
 from shardkv.raftlog.codec import CodecError
 from shardkv.wire.limits import MAX_KEY_BYTES, MAX_TTL_MS, MAX_VALUE_BYTES, checked_int, checked_key, checked_value
-from shardkv.wire.protocol import NESTED_TOO_DEEP, Check, Step, Transact
+from shardkv.wire.protocol import NESTED_TOO_DEEP_MESSAGE, Check, Step, Transact
 
 MAX_VERSION = (1 << 64) - 1
-NO_TTL = "A version is no time to live: that is `ttl`"
+VERSION_IS_NOT_TTL_HINT = "A version is no time to live: that is `ttl`"
 """The hint for somebody who writes `put(key, value, 60)`, as other stores have it."""
 
 
@@ -43,7 +43,7 @@ def version_number(version: Any) -> int | None:
     if version is None:
         return None
     if type(version) is not int:
-        hint = f". {NO_TTL}" if isinstance(version, float | timedelta) else ""
+        hint = f". {VERSION_IS_NOT_TTL_HINT}" if isinstance(version, float | timedelta) else ""
         raise TypeError(f"a version must be an int or None, not {version!r:.60}{hint}")
     try:
         return checked_int(version, 0, MAX_VERSION, "a version")
@@ -86,7 +86,7 @@ def transaction(when: Iterable[Check], steps: tuple[Step, ...], otherwise: Itera
     for step in (*steps, *command.otherwise):
         # The servers refuse this too, but encoding it would need a recursion of any depth.
         if isinstance(step, Transact) and Transact in map(type, (*step.checks, *step.steps, *step.otherwise)):
-            raise Refused(NESTED_TOO_DEEP)
+            raise Refused(NESTED_TOO_DEEP_MESSAGE)
     return command
 
 

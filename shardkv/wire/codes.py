@@ -65,7 +65,7 @@ class Code(IntEnum):
     again."""
 
 
-ERROR_FIELDS: dict[Code, int] = {
+FIELD_COUNT_BY_ERROR_CODE: dict[Code, int] = {
     Code.NO_KEY: 0,
     Code.VERSION: 1,
     Code.WRONG_GROUP: 3,
@@ -89,7 +89,7 @@ ERROR_FIELDS: dict[Code, int] = {
 }
 """How many fields each reply has that is not OK."""
 
-WOULD_HAVE = " would have "
+VALUE_TOO_LONG_PHRASE = " would have "
 """A phrase in the text of TOO_LARGE for a step that would make a value too long. It is stored in logs and sessions, so
 it must not change."""
 _UNKNOWN_METHOD = "unknown method"
@@ -97,7 +97,9 @@ _UNKNOWN_METHOD = "unknown method"
 
 def error(code: Code, *fields: Any) -> list[Any]:
     """Make the array of a reply that is not OK."""
-    assert len(fields) == ERROR_FIELDS[code], f"{code.name} has {ERROR_FIELDS[code]} fields, not {len(fields)}"
+    assert len(fields) == FIELD_COUNT_BY_ERROR_CODE[code], (
+        f"{code.name} has {FIELD_COUNT_BY_ERROR_CODE[code]} fields, not {len(fields)}"
+    )
     return [int(code), *fields]
 
 

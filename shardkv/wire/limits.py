@@ -5,15 +5,15 @@ from __future__ import annotations
 from random import Random
 from typing import Any, Final
 
-from shardkv.config import MAX_NAME_BYTES, MAX_NUM, MAX_SERVERS, MAX_SHARDS
+from shardkv.config import MAX_CONFIG_NUM, MAX_NAME_BYTES, MAX_SERVERS, MAX_SHARDS
 from shardkv.raftlog import features
-from shardkv.raftlog.codec import MAX_INT, CodecError, array, shown
+from shardkv.raftlog.codec import MAX_INT, CodecError, array, short_repr
 from shardkv.raftlog.types import MAX_COMMAND_BYTES, MAX_ENTRY_BYTES
 
 MAX_KEY_BYTES = 400
 """The longest key, in bytes. The empty key is allowed."""
 
-COMMAND_ITEMS = 4096
+MAX_CBOR_ITEMS_PER_COMMAND = 4096
 """The most CBOR items in a command. The longest has a list of addresses."""
 
 MAX_VALUE_BYTES = MAX_COMMAND_BYTES
@@ -44,17 +44,17 @@ MAX_STEPS = 512
 MAX_TTL_MS = 1 << 50
 """The longest time until a key expires: 35,000 years."""
 
-CLOCK_GAP_MS = 5000
+MAX_CLOCK_SKEW_MS = 5000
 """How far a client's wall clock may differ from the group's time, including the command's travel time, for an absolute
 expiry to be taken as given."""
 
-WATCH_S = 20.0
+WATCH_LONG_POLL_S = 20.0
 """How long a WATCH waits for a change."""
 
-LOCK_WAIT_S = 10.0
+LOCK_LONG_POLL_S = 10.0
 """The longest time that a LOCK_TURN waits."""
 
-MAX_ENTRIES_BYTES = MAX_VALUE_BYTES + 2048
+MAX_SHARD_CHUNK_BYTES = MAX_VALUE_BYTES + 2048
 """The largest `entries` of an INSTALL_CHUNK, in bytes."""
 
 
@@ -69,7 +69,7 @@ class KeysInSeveralShards(CodecError):
 def checked_key(key: Any) -> bytes:
     """Return `key` if it is a valid key."""
     if type(key) is not bytes:
-        raise CodecError(f"a key must be bytes, not {shown(key)}")
+        raise CodecError(f"a key must be bytes, not {short_repr(key)}")
     if len(key) > MAX_KEY_BYTES:
         raise TooLarge(f"a key of {len(key)} bytes; at most {MAX_KEY_BYTES}")
     return key
@@ -78,7 +78,7 @@ def checked_key(key: Any) -> bytes:
 def checked_value(value: Any) -> bytes:
     """Return `value` if it is a valid value."""
     if type(value) is not bytes:
-        raise CodecError(f"a value must be bytes, not {shown(value)}")
+        raise CodecError(f"a value must be bytes, not {short_repr(value)}")
     if len(value) > MAX_VALUE_BYTES:
         raise TooLarge(f"a value of {len(value)} bytes; at most {MAX_VALUE_BYTES}")
     return value
@@ -87,14 +87,14 @@ def checked_value(value: Any) -> bytes:
 def checked_int(value: Any, least: int, most: int, what: str) -> int:
     """Return `value` if it is an integer from `least` to `most`. `what` names it in the error."""
     if type(value) is not int or not least <= value <= most:
-        raise CodecError(f"{what} must be an integer in {least}..{most}, not {shown(value)}")
+        raise CodecError(f"{what} must be an integer in {least}..{most}, not {short_repr(value)}")
     return value
 
 
 def checked_bytes(value: Any, most: int, what: str) -> bytes:
     """Return `value` if it is at most `most` bytes. `what` names it in the error."""
     if type(value) is not bytes:
-        raise CodecError(f"{what} must be bytes, not {shown(value)}")
+        raise CodecError(f"{what} must be bytes, not {short_repr(value)}")
     if len(value) > most:
         raise TooLarge(f"{what} of {len(value)} bytes; at most {most}")
     return value
@@ -112,12 +112,12 @@ def checked_shard(value: Any) -> int:
 
 def checked_num(value: Any) -> int:
     """Return `value` if it can be the number of a configuration that moves shards."""
-    return checked_int(value, 1, MAX_NUM, "the number of a change")
+    return checked_int(value, 1, MAX_CONFIG_NUM, "the number of a change")
 
 
 def checked_level(value: Any) -> int:
     """Return `value` if it can be a level that a group is raised to, in this program or a later one."""
-    return checked_int(value, features.STORED_LEVELS, 1 << 16, "a level")
+    return checked_int(value, features.LEVEL_IN_MEMBERSHIP, 1 << 16, "a level")
 
 
 def checked_position(value: Any) -> bytes:
@@ -129,7 +129,7 @@ def checked_addresses(value: Any) -> tuple[str, ...]:
     """Return `value` as the addresses of a group."""
     found = tuple(array(value))
     if len(found) > MAX_SERVERS or any(type(a) is not str or len(a) > MAX_NAME_BYTES for a in found):
-        raise CodecError(f"a group has at most {MAX_SERVERS} addresses, all text; not {shown(value)}")
+        raise CodecError(f"a group has at most {MAX_SERVERS} addresses, all text; not {short_repr(value)}")
     return found
 
 
@@ -138,19 +138,19 @@ INT64_MAX = MAX_INT - 1
 
 # --- the ids of clients -----------------------------------------------------------------------------------------------
 
-SHARED_SUFFIX: Final = 0xED0
+SHARED_CLIENT_ID_SUFFIX: Final = 0xED0
 """The low bits of the ids of the Redis port's clients. All other ids are odd. To a peer an id is only a number, but the
 port sends the writes of many connections through one client, and an undo must not mistake them for the work of one
 program."""
-_SUFFIX_MASK: Final = 0xFFF
+_CLIENT_ID_SUFFIX_MASK: Final = 0xFFF
 
 
 def new_client_id(rng: Random, *, shared: bool = False) -> int:
     """Draw an id, which is never 0. A `shared` client sends the writes of several programs."""
     bits = rng.getrandbits(63)
-    return (bits & ~_SUFFIX_MASK) | SHARED_SUFFIX if shared else bits | 1
+    return (bits & ~_CLIENT_ID_SUFFIX_MASK) | SHARED_CLIENT_ID_SUFFIX if shared else bits | 1
 
 
 def is_shared_client(client: int) -> bool:
     """Return whether several programs may have written under this id. All writes without a session have the id 0."""
-    return client == 0 or client & _SUFFIX_MASK == SHARED_SUFFIX
+    return client == 0 or client & _CLIENT_ID_SUFFIX_MASK == SHARED_CLIENT_ID_SUFFIX

@@ -14,11 +14,11 @@ from collections.abc import Callable, Mapping
 from enum import Enum, auto
 from typing import Any, NamedTuple
 
-from shardkv.raftlog.codec import MAX_INT, CodecError, array, shown
+from shardkv.raftlog.codec import MAX_INT, CodecError, array, short_repr
 from shardkv.raftlog.machine import operation_of
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.net.address import parse_address
-from shardkv.raftlog.types import GIVEN_UP
+from shardkv.raftlog.types import ABANDONED_DISK_ID
 from shardkv.wire.limits import (
     COMMAND_BYTES_MAX,
     MAX_KEY_BYTES,
@@ -34,14 +34,14 @@ from shardkv.wire.limits import (
 from shardkv.wire.protocol import Field, Method, Turn, number, optional
 from shardkv.wire.shard_copy import checked_copy_position
 
-ARGUMENT_BYTES = 1 << 10
+MAX_ARGUMENT_BYTES = 1 << 10
 """The longest key or address that is accepted as an argument at all. An overlong key gets TOO_LARGE up to this length,
 and BAD_REQUEST above it."""
-MAX_PEER = (1 << 31) - 1
+MAX_PEER_NUMBER = (1 << 31) - 1
 """The highest number of a peer."""
 TICKET_BYTES = 16
 """The length of a ticket: the id that a backup gives to its view of a shard, or a lock waiter's value."""
-WORDS_MAX_BYTES = 16 << 10
+MAX_VIEW_COMMAND_BYTES = 16 << 10
 """The longest command of a PEER_VIEW, in bytes."""
 
 
@@ -68,7 +68,7 @@ class Dispatch(Enum):
     """The leading controller runs these calls one after another."""
 
 
-_READING = (Dispatch.READ, Dispatch.READ_ANYWHERE, Dispatch.WATCH, Dispatch.BACKUP)
+_READ_ONLY_DISPATCHES = (Dispatch.READ, Dispatch.READ_ANYWHERE, Dispatch.WATCH, Dispatch.BACKUP)
 
 Arguments = Callable[[list[Any]], list[Any]]
 """A function that checks and converts all arguments of a call. It raises `CodecError`, or `Refused` to cause that
@@ -86,7 +86,7 @@ class MethodSpec(NamedTuple):
     @property
     def only_reads(self) -> bool:
         """Whether a call that fails has certainly had no effect."""
-        return self.role is Role.READ or self.way in _READING
+        return self.role is Role.READ or self.way in _READ_ONLY_DISPATCHES
 
 
 Methods = Mapping[int, MethodSpec]
@@ -118,7 +118,7 @@ def of_type(kind: type, what: str) -> Field:
 
     def check(value: Any) -> Any:
         if type(value) is not kind:
-            raise CodecError(f"{what} must be {kind.__name__}, not {shown(value)}")
+            raise CodecError(f"{what} must be {kind.__name__}, not {short_repr(value)}")
         return value
 
     return check
@@ -126,8 +126,8 @@ def of_type(kind: type, what: str) -> Field:
 
 def checked_address(value: Any) -> str:
     """Return `value` if it is a `host:port`. Raises `CodecError`."""
-    if type(value) is not str or len(value) > ARGUMENT_BYTES:
-        raise CodecError(f"an address is a text of at most {ARGUMENT_BYTES} characters")
+    if type(value) is not str or len(value) > MAX_ARGUMENT_BYTES:
+        raise CodecError(f"an address is a text of at most {MAX_ARGUMENT_BYTES} characters")
     try:
         parse_address(value)
     except ValueError as error:
@@ -136,12 +136,12 @@ def checked_address(value: Any) -> str:
 
 
 def _add_peer_args(args: list[Any]) -> list[Any]:
-    request = (checked_address, number(0, GIVEN_UP - 1, "a disk id")) if args[2:] else ()
-    return positional_args(_PEER, number(1, MAX_INT - 1, "an incarnation"), *request)(args)
+    request = (checked_address, number(0, ABANDONED_DISK_ID - 1, "a disk id")) if args[2:] else ()
+    return positional_args(_CHECK_PEER_NUMBER, number(1, MAX_INT - 1, "an incarnation"), *request)(args)
 
 
 def _checked_size(value: Any) -> Any:
-    if type(value) is bytes and len(value) > ARGUMENT_BYTES:
+    if type(value) is bytes and len(value) > MAX_ARGUMENT_BYTES:
         raise CodecError(f"an argument of {len(value)} bytes; a key has at most {MAX_KEY_BYTES}")
     return value
 
@@ -159,7 +159,7 @@ def _keys_arg(value: Any) -> list[bytes]:
 def _scan_bound_arg(value: Any) -> bytes:
     """Check a scan's bound, which may be one byte longer than a key: it then comes directly after the longest key."""
     if type(value) is not bytes or len(value) > MAX_KEY_BYTES + 1:
-        raise CodecError(f"not a valid bound of a scan: {shown(value)}")
+        raise CodecError(f"not a valid bound of a scan: {short_repr(value)}")
     return value
 
 
@@ -169,7 +169,7 @@ def _page_bytes_arg(value: Any) -> int:
 
 def _ticket_arg(value: Any) -> bytes:
     if type(value) is not bytes or len(value) != TICKET_BYTES:
-        raise CodecError(f"a ticket is {TICKET_BYTES} bytes, not {shown(value)}")
+        raise CodecError(f"a ticket is {TICKET_BYTES} bytes, not {short_repr(value)}")
     return value
 
 
@@ -202,41 +202,44 @@ def _view_args(args: list[Any]) -> list[Any]:
     if what in ("more", "close"):
         return [what, of_type(int, "the number of a view")(argument)]
     if what != "open":
-        raise CodecError(f"a view takes open, more or close, not {shown(what)}")
+        raise CodecError(f"a view takes open, more or close, not {short_repr(what)}")
     words = array(argument)
     if not all(type(word) is str and "\0" not in word for word in words):
         raise CodecError("the words of a view must be strings")
-    if not words or sum(len(word.encode("utf-8", "replace")) for word in words) > WORDS_MAX_BYTES:
-        raise CodecError(f"a view needs 1 or more words, with at most {WORDS_MAX_BYTES} bytes together")
+    if not words or sum(len(word.encode("utf-8", "replace")) for word in words) > MAX_VIEW_COMMAND_BYTES:
+        raise CodecError(f"a view needs 1 or more words, with at most {MAX_VIEW_COMMAND_BYTES} bytes together")
     return [what, words]
 
 
-_PEER = number(0, MAX_PEER, "a peer")
-_WATCH = positional_args(
+_CHECK_PEER_NUMBER = number(0, MAX_PEER_NUMBER, "a peer")
+_CHECK_WATCH_ARGS = positional_args(
     checked_shard, _key_arg, of_type(bool, "`exact`"), optional(number(0, (1 << 64) - 1, "the position of a watch"))
 )
-_LOCK_TURN = positional_args(
+_CHECK_LOCK_TURN_ARGS = positional_args(
     _key_arg, _ticket_arg, number(0, len(Turn) - 1, "`what`"), number(0, MAX_INT - 1, "the time left, in ms,")
 )
-_RANGE = (
+_SCAN_FIELD_CHECKS = (
     checked_shard,
     _scan_bound_arg,
     optional(_scan_bound_arg),
     number(1, MAX_INT - 1, "the limit of a scan"),
     _page_bytes_arg,
 )
-_SCAN, _SCAN_EXPIRY = positional_args(*_RANGE), positional_args(*_RANGE, of_type(bool, "`expiry`"))
-_READ_SHARD = positional_args(
+_CHECK_SCAN_ARGS, _CHECK_SCAN_EXPIRY_ARGS = (
+    positional_args(*_SCAN_FIELD_CHECKS),
+    positional_args(*_SCAN_FIELD_CHECKS, of_type(bool, "`expiry`")),
+)
+_CHECK_READ_SHARD_ARGS = positional_args(
     checked_shard, checked_num, lambda after: checked_position(_checked_size(after)), _page_bytes_arg
 )
-_READ_LIVE = positional_args(
+_CHECK_READ_LIVE_ARGS = positional_args(
     checked_shard,
     checked_num,
     lambda after: checked_copy_position(_checked_size(after)),
     _page_bytes_arg,
     of_type(bool, "`rows_first`"),
 )
-_BACKUP_PAGE = positional_args(
+_CHECK_BACKUP_PAGE_ARGS = positional_args(
     _ticket_arg, number(0, MAX_INT - 1, "the index of a view"), optional(checked_position), _page_bytes_arg
 )
 
@@ -246,21 +249,23 @@ _BACKUP_PAGE = positional_args(
 METHODS: Methods = {
     Method.GET: MethodSpec(Role.READ, Dispatch.READ, positional_args(_key_arg)),
     Method.GET_MANY: MethodSpec(Role.READ, Dispatch.READ, positional_args(_keys_arg)),
-    Method.SCAN: MethodSpec(Role.READ, Dispatch.READ, lambda args: (_SCAN_EXPIRY if len(args) == 6 else _SCAN)(args)),
+    Method.SCAN: MethodSpec(
+        Role.READ, Dispatch.READ, lambda args: (_CHECK_SCAN_EXPIRY_ARGS if len(args) == 6 else _CHECK_SCAN_ARGS)(args)
+    ),
     Method.TTL: MethodSpec(Role.READ, Dispatch.READ, positional_args(_key_arg)),
     Method.EXPIRY: MethodSpec(Role.READ, Dispatch.READ, positional_args(_key_arg)),
     Method.TICK: MethodSpec(Role.READ, Dispatch.READ, positional_args(checked_shard)),
-    Method.CHANGES: MethodSpec(Role.READ, Dispatch.READ, _WATCH),
-    Method.WATCH: MethodSpec(Role.READ, Dispatch.WATCH, _WATCH),
-    Method.LOCK_TURN: MethodSpec(Role.WRITE, Dispatch.WATCH, _LOCK_TURN),
+    Method.CHANGES: MethodSpec(Role.READ, Dispatch.READ, _CHECK_WATCH_ARGS),
+    Method.WATCH: MethodSpec(Role.READ, Dispatch.WATCH, _CHECK_WATCH_ARGS),
+    Method.LOCK_TURN: MethodSpec(Role.WRITE, Dispatch.WATCH, _CHECK_LOCK_TURN_ARGS),
     Method.STATUS: MethodSpec(Role.READ, Dispatch.READ_ANYWHERE, _held_flag_args),
     Method.IDENTITY: MethodSpec(Role.PEER, Dispatch.READ_ANYWHERE, positional_args()),
-    Method.READ_SHARD: MethodSpec(Role.PEER, Dispatch.READ_ANYWHERE, _READ_SHARD),
-    Method.READ_LIVE: MethodSpec(Role.PEER, Dispatch.READ, _READ_LIVE),
+    Method.READ_SHARD: MethodSpec(Role.PEER, Dispatch.READ_ANYWHERE, _CHECK_READ_SHARD_ARGS),
+    Method.READ_LIVE: MethodSpec(Role.PEER, Dispatch.READ, _CHECK_READ_LIVE_ARGS),
     Method.WRITE: MethodSpec(Role.WRITE, Dispatch.WRITE, _operation_args),
     Method.MOVE: MethodSpec(Role.PEER, Dispatch.WRITE, _operation_args),
     Method.BACKUP_OPEN: MethodSpec(Role.ADMIN, Dispatch.BACKUP, positional_args(checked_shard, _ticket_arg)),
-    Method.BACKUP_PAGE: MethodSpec(Role.ADMIN, Dispatch.BACKUP, _BACKUP_PAGE),
+    Method.BACKUP_PAGE: MethodSpec(Role.ADMIN, Dispatch.BACKUP, _CHECK_BACKUP_PAGE_ARGS),
     Method.PEER_INFO: MethodSpec(Role.READ, Dispatch.PEER, ignore_args),
     Method.PEER_STATUS: MethodSpec(Role.READ, Dispatch.PEER, _lenient_held_flag_args),
     Method.PEER_MEMBERS: MethodSpec(Role.READ, Dispatch.PEER, ignore_args),
@@ -277,7 +282,7 @@ METHODS: Methods = {
         Role.ADMIN, Dispatch.MEMBERS, positional_args(of_type(int, "a peer"), of_type(int, "an incarnation"))
     ),
     Method.PEER_ADD: MethodSpec(Role.ADMIN, Dispatch.MEMBERS, _add_peer_args),
-    Method.PEER_REMOVE: MethodSpec(Role.ADMIN, Dispatch.MEMBERS, positional_args(_PEER)),
+    Method.PEER_REMOVE: MethodSpec(Role.ADMIN, Dispatch.MEMBERS, positional_args(_CHECK_PEER_NUMBER)),
     Method.PEER_UPGRADE: MethodSpec(Role.PEER, Dispatch.MEMBERS, positional_args(checked_level)),
 }
 """The calls that a peer of a shard group answers."""

@@ -17,15 +17,15 @@ from enum import Enum, IntEnum, auto
 from operator import call
 from typing import Any, NamedTuple
 
-from shardkv.config import MAX_GID, MAX_NUM, MAX_SHARDS
+from shardkv.config import MAX_CONFIG_NUM, MAX_GID, MAX_SHARDS
 from shardkv.raftlog import features
-from shardkv.raftlog.codec import CodecError, array, dumps, dumps_plain, loads, shown
-from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
+from shardkv.raftlog.codec import CodecError, array, dumps, dumps_plain, loads, short_repr
+from shardkv.raftlog.types import FIRST_LEVEL, HIGHEST_LEVEL
 from shardkv.wire.limits import (
-    COMMAND_ITEMS,
     INT64_MAX,
-    MAX_ENTRIES_BYTES,
+    MAX_CBOR_ITEMS_PER_COMMAND,
     MAX_KEY_BYTES,
+    MAX_SHARD_CHUNK_BYTES,
     MAX_STEPS,
     MAX_TTL_MS,
     TooLarge,
@@ -43,7 +43,7 @@ from shardkv.wire.limits import (
 from shardkv.wire.shard_copy import (
     Summary,
     checked_copy_position,
-    first_count,
+    counter_base_of_config,
     pack_summary,
     unpack_summary,
 )
@@ -195,14 +195,14 @@ class ExpireStep(NamedTuple):
     ttl_ms: int | None
 
 
-IF_LASTING, IF_EXPIRING, IF_LATER, IF_EARLIER = 1, 2, 4, 8
+IF_NO_EXPIRY, IF_HAS_EXPIRY, IF_EXPIRY_LATER, IF_EXPIRY_EARLIER = 1, 2, 4, 8
 """The conditions of an `ExpireIfStep`: the key has no expiry; it has one; the new expiry is later than the current one;
 it is earlier. A key without an expiry counts as expiring last of all."""
 
 
 class ExpireIfStep(NamedTuple):
     """Let a key expire after `ttl_ms`, if it exists and all conditions in `only` hold. If that time has come, remove the
-    key. `at_ms` is the same moment as a time of day. It is taken instead if the group's time agrees (`CLOCK_GAP_MS`). A
+    key. `at_ms` is the same moment as a time of day. It is taken instead if the group's time agrees (`MAX_CLOCK_SKEW_MS`). A
     `value` is stored first."""
 
     key: bytes
@@ -239,7 +239,7 @@ class Transact(NamedTuple):
 
 Step = GetStep | SetStep | DeleteStep | AddStep | AppendStep | ExpireStep | ExpireIfStep | ExpiryStep | Transact
 """What a transaction does with a key."""
-NESTED_TOO_DEEP = "a transaction inside of another one has only simple steps"
+NESTED_TOO_DEEP_MESSAGE = "a transaction inside of another one has only simple steps"
 
 
 def keys_of(parts: Iterable[Check | Step]) -> Iterator[bytes]:
@@ -262,7 +262,7 @@ class Freeze(NamedTuple):
     num: int
     gid: int
     addresses: tuple[str, ...]
-    level: int = LEVEL
+    level: int = HIGHEST_LEVEL
 
 
 class InstallChunk(NamedTuple):
@@ -272,7 +272,7 @@ class InstallChunk(NamedTuple):
     num: int
     after: bytes
     entries: bytes
-    level: int = LEVEL
+    level: int = HIGHEST_LEVEL
 
 
 class Note(NamedTuple):
@@ -280,7 +280,7 @@ class Note(NamedTuple):
 
     shard: int
     num: int
-    level: int = LEVEL
+    level: int = HIGHEST_LEVEL
 
 
 class LiveChunk(NamedTuple):
@@ -293,7 +293,7 @@ class LiveChunk(NamedTuple):
     reached: bytes
     patches: bytes
     entries: bytes
-    level: int = LEVEL
+    level: int = HIGHEST_LEVEL
 
 
 class Install(NamedTuple):
@@ -302,7 +302,7 @@ class Install(NamedTuple):
     shard: int
     num: int
     summary: Summary
-    level: int = LEVEL
+    level: int = HIGHEST_LEVEL
 
 
 class DeleteShard(NamedTuple):
@@ -349,7 +349,8 @@ class Identify(NamedTuple):
 
 
 KeyCommand = Put | Delete | Transact
-"""The commands of clients. Each has a `key`, and all its keys are in one shard. `versioned.APPLY` says what they do."""
+"""The commands of clients. Each has a `key`, and all its keys are in one shard. `versioned.APPLY_BY_COMMAND_TYPE` says
+what they do."""
 
 Handover = Freeze | InstallChunk | Install | Note | LiveChunk
 """The commands that take a shard from one group to another."""
@@ -425,7 +426,7 @@ def _ttl_field(least: int) -> Field:
 
 
 def _checked_chunk(value: Any) -> bytes:
-    return checked_bytes(value, MAX_ENTRIES_BYTES, "a chunk")
+    return checked_bytes(value, MAX_SHARD_CHUNK_BYTES, "a chunk")
 
 
 def checked_identity(value: Any) -> int:
@@ -446,16 +447,16 @@ def _decode_check(value: Any) -> Check:
 
 def _decode_step(value: Any) -> Step:
     code, *items = array(value) or [None]
-    kind = _STEP_CODES.get(code) if type(code) is int else None
+    kind = _STEP_KIND_BY_CODE.get(code) if type(code) is int else None
     if kind is None or len(kind.fields) != len(items):
-        raise CodecError(f"not a step of a transaction: {shown(value)}")
+        raise CodecError(f"not a step of a transaction: {short_repr(value)}")
     step: Step = _build_from_fields(kind, items)
     return step
 
 
 def _decode_unnested_step(value: Any) -> Step:
     if array(value)[:1] == [STEPS[Transact].code]:
-        raise CodecError(NESTED_TOO_DEEP)
+        raise CodecError(NESTED_TOO_DEEP_MESSAGE)
     return _decode_step(value)
 
 
@@ -465,7 +466,7 @@ def _check_step_count(checks: Any, steps: Any, otherwise: Any) -> None:
 
 
 def _check_floor_level(shard: Any, num: Any, summary: Any, level: int) -> None:
-    if level < features.FLOORS:
+    if level < features.VERSION_FLOORS:
         array(summary, 11)
 
 
@@ -476,12 +477,14 @@ def _any_step_grows(command: Transact) -> bool:
 def _kinds_by_class(*kinds: Kind) -> dict[type, Kind]:
     assert len({kind.code for kind in kinds}) == len(kinds), "two rows have one code"
     assert all(len(kind.fields) == len(kind.cls._fields) for kind in kinds), "each field needs its check"
-    assert all(kind.since <= LEVEL for kind in kinds), "a new level needs a higher LEVEL, or nothing would refuse it"
+    assert all(kind.since <= HIGHEST_LEVEL for kind in kinds), (
+        "a new level needs a higher LEVEL, or nothing would refuse it"
+    )
     return {kind.cls: kind for kind in kinds}
 
 
-_SHARD_AND_NUM = (checked_shard, checked_num)
-_CONTROLLERS = Sender.CONTROLLERS
+_SHARD_AND_NUM_CHECKS = (checked_shard, checked_num)
+_SENDER_CONTROLLERS = Sender.CONTROLLERS
 
 COMMANDS = _kinds_by_class(
     Kind(Put, Tag.PUT, (checked_key, checked_value, checked_version), light=True),
@@ -497,48 +500,69 @@ COMMANDS = _kinds_by_class(
     Kind(
         Freeze,
         Tag.FREEZE,
-        (*_SHARD_AND_NUM, number(0, MAX_GID, "a group"), checked_addresses, int),
-        _CONTROLLERS,
+        (*_SHARD_AND_NUM_CHECKS, number(0, MAX_GID, "a group"), checked_addresses, int),
+        _SENDER_CONTROLLERS,
         grows=_never,
     ),
-    Kind(InstallChunk, Tag.INSTALL_CHUNK, (*_SHARD_AND_NUM, checked_position, _checked_chunk, int), _CONTROLLERS),
+    Kind(
+        InstallChunk,
+        Tag.INSTALL_CHUNK,
+        (*_SHARD_AND_NUM_CHECKS, checked_position, _checked_chunk, int),
+        _SENDER_CONTROLLERS,
+    ),
     Kind(
         Install,
         Tag.INSTALL,
-        (*_SHARD_AND_NUM, unpack_summary, int),
-        _CONTROLLERS,
+        (*_SHARD_AND_NUM_CHECKS, unpack_summary, int),
+        _SENDER_CONTROLLERS,
         together=_check_floor_level,
         grows=_never,
         ok_fields=0,
     ),
-    Kind(Note, Tag.NOTE, (*_SHARD_AND_NUM, int), _CONTROLLERS, since=features.LIVE_MOVES, grows=_never, ok_fields=2),
+    Kind(
+        Note,
+        Tag.NOTE,
+        (*_SHARD_AND_NUM_CHECKS, int),
+        _SENDER_CONTROLLERS,
+        since=features.LIVE_MOVES,
+        grows=_never,
+        ok_fields=2,
+    ),
     Kind(
         LiveChunk,
         Tag.LIVE_CHUNK,
-        (*_SHARD_AND_NUM, checked_copy_position, checked_copy_position, _checked_chunk, _checked_chunk, int),
-        _CONTROLLERS,
+        (*_SHARD_AND_NUM_CHECKS, checked_copy_position, checked_copy_position, _checked_chunk, _checked_chunk, int),
+        _SENDER_CONTROLLERS,
         since=features.LIVE_MOVES,
         ok_fields=2,
     ),
-    Kind(DeleteShard, Tag.DELETE_SHARD, _SHARD_AND_NUM, _CONTROLLERS, grows=_never, ok_fields=0),
-    Kind(Keep, Tag.KEEP, _SHARD_AND_NUM, _CONTROLLERS, grows=_never, ok_fields=0),
-    Kind(Revoke, Tag.REVOKE, _SHARD_AND_NUM, _CONTROLLERS, grows=_never, ok_fields=0),
+    Kind(DeleteShard, Tag.DELETE_SHARD, _SHARD_AND_NUM_CHECKS, _SENDER_CONTROLLERS, grows=_never, ok_fields=0),
+    Kind(Keep, Tag.KEEP, _SHARD_AND_NUM_CHECKS, _SENDER_CONTROLLERS, grows=_never, ok_fields=0),
+    Kind(Revoke, Tag.REVOKE, _SHARD_AND_NUM_CHECKS, _SENDER_CONTROLLERS, grows=_never, ok_fields=0),
     Kind(
         RaiseFloor,
         Tag.RAISE_FLOOR,
-        (number(1, first_count(MAX_NUM), "a floor"), optional(checked_shard)),
-        _CONTROLLERS,
-        since=features.FLOORS,
+        (number(1, counter_base_of_config(MAX_CONFIG_NUM), "a floor"), optional(checked_shard)),
+        _SENDER_CONTROLLERS,
+        since=features.VERSION_FLOORS,
         grows=_never,
         ok_fields=0,
     ),
-    Kind(ListShards, Tag.LIST_SHARDS, (), _CONTROLLERS, since=features.REPAIRS, grows=_never, ok_fields=3),
+    Kind(
+        ListShards,
+        Tag.LIST_SHARDS,
+        (),
+        _SENDER_CONTROLLERS,
+        since=features.CONTROLLER_REBUILDS,
+        grows=_never,
+        ok_fields=3,
+    ),
     Kind(
         Identify,
         Tag.IDENTIFY,
         (checked_identity, _checked_shard_list),
-        _CONTROLLERS,
-        since=features.IDENTITIES,
+        _SENDER_CONTROLLERS,
+        since=features.GROUP_IDENTITIES,
         grows=_never,
     ),
 )
@@ -571,16 +595,16 @@ STEPS = _kinds_by_class(
             number(0, 15, "the conditions of an expiry"),
             optional(checked_value),
         ),
-        since=features.EXPIRY_STEPS,
+        since=features.TRANSACTION_EXPIRY_STEPS,
         grows=lambda step: step.value is not None,
         writes=bool,
     ),
-    Kind(ExpiryStep, 26, (checked_key,), since=features.EXPIRY_STEPS, writes=_never),
+    Kind(ExpiryStep, 26, (checked_key,), since=features.TRANSACTION_EXPIRY_STEPS, writes=_never),
 )
 """All steps of transactions, by their class."""
 
-_TAGS = {int(kind.code): kind for kind in COMMANDS.values()}
-_STEP_CODES = {kind.code: kind for kind in STEPS.values()}
+_COMMAND_KIND_BY_TAG = {int(kind.code): kind for kind in COMMANDS.values()}
+_STEP_KIND_BY_CODE = {kind.code: kind for kind in STEPS.values()}
 
 
 def level_of(command: Command) -> int:
@@ -609,20 +633,20 @@ def encoded_prefixes(which: Callable[[Kind], bool]) -> tuple[bytes, ...]:
     return tuple(found)
 
 
-_OF_CLIENTS = encoded_prefixes(lambda kind: kind.sender is Sender.CLIENTS)
-_NEVER_GROW = encoded_prefixes(lambda kind: kind.grows is _never)
-_MAY_GROW = encoded_prefixes(lambda kind: kind.grows not in (_never, _always))
+_CLIENT_COMMAND_PREFIXES = encoded_prefixes(lambda kind: kind.sender is Sender.CLIENTS)
+_NON_GROWING_PREFIXES = encoded_prefixes(lambda kind: kind.grows is _never)
+_MAYBE_GROWING_PREFIXES = encoded_prefixes(lambda kind: kind.grows not in (_never, _always))
 
 
 def moves_shards(data: bytes) -> bool:
     """Return whether this is an encoded command that clients may not send."""
-    return not data.startswith(_OF_CLIENTS)
+    return not data.startswith(_CLIENT_COMMAND_PREFIXES)
 
 
 def grows(data: bytes) -> bool:
     """Return whether an encoded command needs room on the disk. It is decoded only if that depends on its fields."""
-    if not data.startswith(_MAY_GROW):
-        return not split_epoch(data[:_HEAD_BYTES])[1].startswith(_NEVER_GROW)
+    if not data.startswith(_MAYBE_GROWING_PREFIXES):
+        return not split_epoch(data[:_COMMAND_HEADER_PEEK_BYTES])[1].startswith(_NON_GROWING_PREFIXES)
     try:
         command = decode_command(data)
     except CodecError:
@@ -633,11 +657,11 @@ def grows(data: bytes) -> bool:
 # --- encoding and decoding -------------------------------------------------------------------------------------------
 
 MAX_EPOCH = INT64_MAX
-_IN_EPOCH = dumps([int(Tag.IN_EPOCH), bytes(8), None])[:-9]
-_FOR_GROUP = dumps([int(Tag.FOR_GROUP), bytes(8), None])[:-9]
-_HEAD_BYTES = 32
+_EPOCH_WRAPPER_PREFIX = dumps([int(Tag.IN_EPOCH), bytes(8), None])[:-9]
+_IDENTITY_WRAPPER_PREFIX = dumps([int(Tag.FOR_GROUP), bytes(8), None])[:-9]
+_COMMAND_HEADER_PEEK_BYTES = 32
 """Enough for an epoch, an identity and the tag of a command. Looking at more would copy the entries of a chunk."""
-_PUT = encoded_prefixes(lambda kind: kind.cls is Put)[0]
+_ENCODED_PUT_PREFIX = encoded_prefixes(lambda kind: kind.cls is Put)[0]
 
 
 def wrap_with_epoch(epoch: int, command: bytes) -> bytes:
@@ -645,12 +669,12 @@ def wrap_with_epoch(epoch: int, command: bytes) -> bytes:
 
     A group refuses the commands of a lower epoch than the highest that it has seen. Other controllers have epoch 0, and send
     the command as it is."""
-    return _IN_EPOCH + epoch.to_bytes(8, "big") + command if epoch else command
+    return _EPOCH_WRAPPER_PREFIX + epoch.to_bytes(8, "big") + command if epoch else command
 
 
 def wrap_with_identity(identity: int, command: bytes) -> bytes:
     """Wrap a command for only the group with this identity: `[32, identity as 8 bytes, command]`. An epoch goes around it."""
-    return _FOR_GROUP + identity.to_bytes(8, "big") + command
+    return _IDENTITY_WRAPPER_PREFIX + identity.to_bytes(8, "big") + command
 
 
 def _unwrap(head: bytes, data: bytes) -> tuple[int | None, bytes]:
@@ -661,13 +685,13 @@ def _unwrap(head: bytes, data: bytes) -> tuple[int | None, bytes]:
 
 def split_epoch(data: bytes) -> tuple[int, bytes]:
     """Return the epoch of a command, and the command without it and without an identity."""
-    epoch, rest = _unwrap(_IN_EPOCH, data)
-    return epoch or 0, _unwrap(_FOR_GROUP, rest)[1]
+    epoch, rest = _unwrap(_EPOCH_WRAPPER_PREFIX, data)
+    return epoch or 0, _unwrap(_IDENTITY_WRAPPER_PREFIX, rest)[1]
 
 
 def target_identity(data: bytes) -> int | None:
     """Return the identity that a command names, if it does."""
-    return _unwrap(_FOR_GROUP, _unwrap(_IN_EPOCH, data[:_HEAD_BYTES])[1])[0]
+    return _unwrap(_IDENTITY_WRAPPER_PREFIX, _unwrap(_EPOCH_WRAPPER_PREFIX, data[:_COMMAND_HEADER_PEEK_BYTES])[1])[0]
 
 
 def encode_command(command: Command) -> bytes:
@@ -678,7 +702,7 @@ def encode_command(command: Command) -> bytes:
     if isinstance(command, (Put, Delete)):
         return dumps_plain([tag, *command])
     fields: tuple[Any, ...] = command
-    if isinstance(command, Handover) and command.level < features.MOVES_NAME_LEVEL:
+    if isinstance(command, Handover) and command.level < features.LEVEL_IN_MOVE_COMMANDS:
         fields = fields[:-1]
     return dumps_plain([tag, *map(_pack_field, fields)])
 
@@ -709,10 +733,10 @@ def decode_command(data: bytes) -> Command:
 
 
 def _decode_wrapped(data: bytes) -> Command:
-    epoch, data = _unwrap(_IN_EPOCH, data)
-    identity, data = _unwrap(_FOR_GROUP, data)
-    command = _build_command(array(loads(data, COMMAND_ITEMS)))
-    if epoch is not None and (COMMANDS[type(command)].sender is not _CONTROLLERS or not 0 < epoch <= MAX_EPOCH):
+    epoch, data = _unwrap(_EPOCH_WRAPPER_PREFIX, data)
+    identity, data = _unwrap(_IDENTITY_WRAPPER_PREFIX, data)
+    command = _build_command(array(loads(data, MAX_CBOR_ITEMS_PER_COMMAND)))
+    if epoch is not None and (COMMANDS[type(command)].sender is not _SENDER_CONTROLLERS or not 0 < epoch <= MAX_EPOCH):
         raise CodecError(f"only a command of the controllers has an epoch, in 1..{MAX_EPOCH}")
     if identity is not None and not (identity and isinstance(command, Handover | DeleteShard)):
         raise CodecError("only a command that hands a shard over or deletes it names an identity, which is not 0")
@@ -725,7 +749,7 @@ def _decode_plain_put(data: bytes) -> Put | None:
     This takes a quarter of the usual time.
     """
     last = len(data) - 1
-    if data[:2] != _PUT or last < 4 or data[last] != 0xF6:  # the version is null
+    if data[:2] != _ENCODED_PUT_PREFIX or last < 4 or data[last] != 0xF6:  # the version is null
         return None
     head = data[2]
     begin, end = (3, head - 0x3D) if 0x40 <= head < 0x58 else _bytes_span_at(data, 2)
@@ -753,9 +777,9 @@ def _bytes_span_at(data: bytes, at: int) -> tuple[int, int]:
 
 def _build_command(items: list[Any]) -> Command:
     tag, *fields = items or [None]
-    kind = _TAGS.get(tag) if type(tag) is int else None
+    kind = _COMMAND_KIND_BY_TAG.get(tag) if type(tag) is int else None
     if kind is None:
-        raise CodecError(f"unknown command {shown(tag)}")
+        raise CodecError(f"unknown command {short_repr(tag)}")
     if issubclass(kind.cls, Handover):  # the last field is the level, which the first level leaves out
         if len(fields) == len(kind.fields) - 1:
             fields.append(FIRST_LEVEL)

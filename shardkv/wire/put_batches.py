@@ -12,33 +12,34 @@ from shardkv.raftlog.codec import dumps, encode_head, read_head
 from shardkv.wire.limits import MAX_KEY_BYTES, MAX_STEPS
 from shardkv.wire.protocol import STEPS, SetStep, Tag, Transact
 
-_BEGIN = dumps([int(Tag.TRANSACT), [], None, None])[:-2]
-_STEP = dumps([STEPS[SetStep].code, None, None, None])[:-3]
-_NO_TTL, _NO_OTHERWISE = dumps(None), dumps([])
-_NEXT = _NO_TTL + _STEP
-_END = _NO_TTL + _NO_OTHERWISE
+_ENCODED_BATCH_PREFIX = dumps([int(Tag.TRANSACT), [], None, None])[:-2]
+_ENCODED_SET_STEP_PREFIX = dumps([STEPS[SetStep].code, None, None, None])[:-3]
+_ENCODED_NO_TTL, _ENCODED_EMPTY_ELSE_STEPS = dumps(None), dumps([])
+_BYTES_BETWEEN_STEPS = _ENCODED_NO_TTL + _ENCODED_SET_STEP_PREFIX
+_ENCODED_BATCH_SUFFIX = _ENCODED_NO_TTL + _ENCODED_EMPTY_ELSE_STEPS
 
 
 def encode_puts(keys: Sequence[bytes], values: Mapping[bytes, bytes], ttl_ms: int | None) -> bytes:
     """Encode a `SetStep` for each of the keys, to the same bytes as `encode_command`."""
-    parts, ttl = [_BEGIN, encode_head(4, len(keys))], dumps(ttl_ms)
+    parts, ttl = [_ENCODED_BATCH_PREFIX, encode_head(4, len(keys))], dumps(ttl_ms)
     heads: dict[int, bytes] = {}
     for key in keys:
         value = values[key]
         key_head = heads.get(len(key)) or heads.setdefault(len(key), encode_head(2, len(key)))
         value_head = heads.get(len(value)) or heads.setdefault(len(value), encode_head(2, len(value)))
-        parts += _STEP, key_head, key, value_head, value, ttl
-    parts.append(_NO_OTHERWISE)
+        parts += _ENCODED_SET_STEP_PREFIX, key_head, key, value_head, value, ttl
+    parts.append(_ENCODED_EMPTY_ELSE_STEPS)
     return b"".join(parts)
 
 
 def decode_puts(data: bytes) -> Transact | None:
     """Decode a batch as `decode_command` would; None if it is invalid, or if a value expires or has 64 KiB or more."""
-    if not data.startswith(_BEGIN) or not data.endswith(_END):
+    if not data.startswith(_ENCODED_BATCH_PREFIX) or not data.endswith(_ENCODED_BATCH_SUFFIX):
         return None
-    major, count, at = read_head(data, len(_BEGIN))
-    # 4 is CBOR's array. The loop below reads at least one step. `_STEP` has two bytes, and `_NEXT` three.
-    if major != 4 or not 0 < count <= MAX_STEPS or data[at : at + 2] != _STEP:
+    major, count, at = read_head(data, len(_ENCODED_BATCH_PREFIX))
+    # 4 is CBOR's array. The loop below reads at least one step. `_ENCODED_SET_STEP_PREFIX` has two bytes, and
+    # `_BYTES_BETWEEN_STEPS` three.
+    if major != 4 or not 0 < count <= MAX_STEPS or data[at : at + 2] != _ENCODED_SET_STEP_PREFIX:
         return None
     steps: list[SetStep] = []
     at += 2
@@ -80,8 +81,8 @@ def decode_puts(data: bytes) -> Transact | None:
 
             steps.append(tuple.__new__(SetStep, (key, data[begin:at], None)))  # in half the time of the constructor
             if len(steps) == count:
-                return Transact((), tuple(steps)) if at == len(data) - len(_END) else None
-            if data[at : at + 3] != _NEXT:  # this value expires, or the next step is no put
+                return Transact((), tuple(steps)) if at == len(data) - len(_ENCODED_BATCH_SUFFIX) else None
+            if data[at : at + 3] != _BYTES_BETWEEN_STEPS:  # this value expires, or the next step is no put
                 return None
             at += 3
     except IndexError:  # a length points beyond the end

@@ -14,10 +14,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from shardkv.config import MAX_GID, MAX_NUM
-from shardkv.raftlog.codec import CodecError, array, loads, shown
+from shardkv.config import MAX_CONFIG_NUM, MAX_GID
+from shardkv.raftlog.codec import CodecError, array, loads, short_repr
 from shardkv.raftlog.types import FIRST_LEVEL
-from shardkv.wire.codes import ERROR_FIELDS, MAX_REASON_CHARS, Code
+from shardkv.wire.codes import FIELD_COUNT_BY_ERROR_CODE, MAX_REASON_CHARS, Code
 from shardkv.wire.limits import (
     MAX_KEY_BYTES,
     MAX_VALUE_BYTES,
@@ -30,9 +30,9 @@ from shardkv.wire.limits import (
 from shardkv.wire.protocol import COMMANDS, STEPS, Command, GetStep, Method, Step, Transact
 from shardkv.wire.shard_copy import Summary, checked_copy_position, unpack_summary
 
-_CODES = {int(code): code for code in Code}
+_CODE_BY_NUMBER = {int(code): code for code in Code}
 _OK = Code.OK  # Python 3.11 takes long to find the member of an enum
-_NUMBER_MAX = (1 << 64) - 1
+_UINT64_MAX = (1 << 64) - 1
 
 # --- every reply ------------------------------------------------------------------------------------------------------
 
@@ -63,15 +63,15 @@ def decode_reply(body: Any, fields: int) -> Reply:
     code = code_in(items)
     if code is None:
         raise CodecError(f"unknown reply code {items[0] if items else None!r:.60}")
-    count = ERROR_FIELDS.get(code, fields)
+    count = FIELD_COUNT_BY_ERROR_CODE.get(code, fields)
     if len(items) == count + 1:
         return Reply(code, tuple(items[1:]))
     if len(items) == count + 2:
-        return Reply(code, tuple(items[1:-1]), checked_int(items[-1], 0, _NUMBER_MAX, "a tick"))
+        return Reply(code, tuple(items[1:-1]), checked_int(items[-1], 0, _UINT64_MAX, "a tick"))
     raise CodecError(f"a reply {code.name} must have {count} fields, not {len(items) - 1}")
 
 
-OK_FIELDS: dict[Method, int] = {
+OK_FIELD_COUNT_BY_METHOD: dict[Method, int] = {
     Method.GET: 2,
     Method.SCAN: 2,
     Method.READ_SHARD: 4,
@@ -100,7 +100,7 @@ def number_of(reply: Reply) -> int:
     """Decode the version in the OK reply to a put or a delete, or in VERSION.
 
     Also the tick of TICK and the position in BEHIND."""
-    return checked_int(reply.fields[0], 0, _NUMBER_MAX, "the number in a reply")
+    return checked_int(reply.fields[0], 0, _UINT64_MAX, "the number in a reply")
 
 
 def reason_of(reply: Reply) -> str:
@@ -121,7 +121,7 @@ def hint_of(reply: Reply) -> Hint:
     """Decode the hint in a WRONG_GROUP reply. Raises `CodecError`."""
     num, gid, addresses = reply.fields
     return Hint(
-        checked_int(num, 0, MAX_NUM, "a number"),
+        checked_int(num, 0, MAX_CONFIG_NUM, "a number"),
         None if gid is None else checked_int(gid, 0, MAX_GID, "a group"),
         None if addresses is None else checked_addresses(addresses),
     )
@@ -129,13 +129,13 @@ def hint_of(reply: Reply) -> Hint:
 
 def _decode_int(value: Any, what: str) -> int:
     if type(value) is not int:
-        raise CodecError(f"{what} must be an integer, not {shown(value)}")
+        raise CodecError(f"{what} must be an integer, not {short_repr(value)}")
     return value
 
 
 def _decode_bool(value: Any, what: str) -> bool:
     if type(value) is not bool:
-        raise CodecError(f"{what} must be true or false, not {shown(value)}")
+        raise CodecError(f"{what} must be true or false, not {short_repr(value)}")
     return value
 
 
@@ -146,7 +146,7 @@ def code_in(reply: list[Any]) -> Code | None:
     """Return the reply's code, or None if it has none that this program knows."""
     number: Any = reply[0] if reply else None
     # A reply from this process was never encoded, so it may have the member itself.
-    return _CODES.get(number) if type(number) is int or type(number) is Code else None
+    return _CODE_BY_NUMBER.get(number) if type(number) is int or type(number) is Code else None
 
 
 def leader_in(reply: list[Any]) -> str | None:
@@ -173,7 +173,7 @@ def controllers_in(reply: list[Any]) -> tuple[str, ...]:
         case [Code.REFUSED, _, [_, _, _, _, controllers, _]]:
             return checked_addresses(controllers)
     if code_in(reply) is not Code.OK or len(reply) < 2 or type(reply[1]) is not dict:
-        raise CodecError(f"not what a peer says about itself: {shown(reply)}")
+        raise CodecError(f"not what a peer says about itself: {short_repr(reply)}")
     return checked_addresses(reply[1].get("controllers"))
 
 
@@ -232,7 +232,7 @@ def versioned_of(reply: Reply) -> Versioned:
     """Decode the OK reply to GET."""
     value, version = reply.fields
     if type(value) is not bytes or type(version) is not int:
-        raise CodecError(f"not a value and its version: {shown(value)}, {shown(version)}")
+        raise CodecError(f"not a value and its version: {short_repr(value)}, {short_repr(version)}")
     return Versioned(value, version)
 
 
@@ -250,8 +250,8 @@ def _decode_ttl_ms(value: Any) -> int | None:
 def _decode_row(row: Any) -> tuple[bytes, bytes | None, int]:
     key, value, version = array(row, 3)
     if value is None:
-        return checked_key(key), None, checked_int(version, 0, _NUMBER_MAX, "a version")
-    return checked_key(key), checked_value(value), checked_int(version, 1, _NUMBER_MAX, "a version")
+        return checked_key(key), None, checked_int(version, 0, _UINT64_MAX, "a version")
+    return checked_key(key), checked_value(value), checked_int(version, 1, _UINT64_MAX, "a version")
 
 
 def page_of(reply: Reply) -> Page:
@@ -267,7 +267,7 @@ def page_of(reply: Reply) -> Page:
             and type(version) is int
             and len(key) <= MAX_KEY_BYTES
             and len(value) <= MAX_VALUE_BYTES
-            and 0 < version <= _NUMBER_MAX
+            and 0 < version <= _UINT64_MAX
         ):
             rows.append(tuple.__new__(Row, row))  # in half the time of the constructor
         else:
@@ -321,7 +321,7 @@ def versions_of(count: int, reply: Reply) -> list[int]:
     """Decode the OK reply to a transaction of `count` `SetStep`s without checks."""
     held, *versions = array(reply.fields[0], count + 1)
     if held is not True or set(map(type, versions)) != {int}:
-        raise CodecError(f"not the versions of {count} keys: {shown(reply.fields[0])}")
+        raise CodecError(f"not the versions of {count} keys: {short_repr(reply.fields[0])}")
     return versions
 
 
@@ -345,7 +345,7 @@ def _decode_step_result(step: Step, value: Any) -> StepResult:
     if isinstance(step, Transact):
         return _decode_outcome(step, value)
     if type(value) is not (wanted := STEPS[type(step)].result):
-        raise CodecError(f"the result of this step must be {wanted.__name__}, not {shown(value)}")
+        raise CodecError(f"the result of this step must be {wanted.__name__}, not {short_repr(value)}")
     result: StepResult = value
     return result
 
@@ -396,7 +396,7 @@ def gets_of(count: int, reply: Reply) -> list[Versioned | Code | None]:
         elif code in (Code.NO_KEY, Code.LATER, Code.WRONG_GROUP):
             found.append(None if code is Code.NO_KEY else code)
         else:
-            raise CodecError(f"not the reply for a key: {shown(one)}")
+            raise CodecError(f"not the reply for a key: {short_repr(one)}")
     return found
 
 
@@ -469,7 +469,7 @@ def holdings_of(reply: Reply) -> Holdings:
     """Decode the OK reply to LIST_SHARDS."""
     epoch, rows, groups = reply.fields
     if type(rows) is not bytes:
-        raise CodecError(f"not a list of shards: {shown(rows)}")
+        raise CodecError(f"not a list of shards: {short_repr(rows)}")
     pairs = (array(pair, 2) for pair in array(groups))
     addresses = {_decode_int(gid, "a group"): checked_addresses(at) for gid, at in pairs}
     shards = {}
@@ -478,7 +478,7 @@ def holdings_of(reply: Reply) -> Holdings:
         if gid is not None and _decode_int(gid, "a group") and gid not in addresses:
             raise CodecError(f"no addresses of group {gid}")
         shards[checked_shard(shard)] = Holding(state, num, brought_by, gid, changes)
-    return Holdings(checked_int(epoch, 0, _NUMBER_MAX, "an epoch"), shards, addresses)
+    return Holdings(checked_int(epoch, 0, _UINT64_MAX, "an epoch"), shards, addresses)
 
 
 def statuses_of(reply: Reply) -> list[ShardStatus]:
@@ -490,7 +490,7 @@ def _decode_shard_status(row: Any) -> ShardStatus:
     shard, state, num, gid, rows, size, sessions, tick = array(array(row)[:8], 8)  # a later release may add more
     numbers = (num, 0 if gid is None else gid, rows, size, sessions, tick)
     if type(state) is not str or any(type(number) is not int for number in numbers):
-        raise CodecError(f"not the state of a shard: {shown(row)}")
+        raise CodecError(f"not the state of a shard: {short_repr(row)}")
     return ShardStatus(checked_shard(shard), state, num, gid, rows, size, sessions, tick)
 
 

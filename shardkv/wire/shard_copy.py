@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from operator import lt
 from typing import Any, NamedTuple
 
-from shardkv.raftlog.codec import CodecError, array, dumps, loads_stored, shown
+from shardkv.raftlog.codec import CodecError, array, dumps, loads_stored, short_repr
 from shardkv.wire.limits import (
     INT64_MAX,
     checked_int,
@@ -39,18 +39,18 @@ class Summary(NamedTuple):
 EMPTY_SUMMARY = Summary(0, 0, bytes(16), 0, bytes(16), 0, 0, 0, 0, 0, b"")
 """The summary of a shard that nobody ever wrote to."""
 
-_TICK_BITS = 40
+_COUNTER_BITS_PER_CONFIG = 40
 
 
-def first_count(num: int) -> int:
+def counter_base_of_config(num: int) -> int:
     """Return a number above all ticks and change numbers that a shard can have reached before configuration `num`."""
-    return 0 if num == 1 else num << _TICK_BITS
+    return 0 if num == 1 else num << _COUNTER_BITS_PER_CONFIG
 
 
 def is_continuous(before: int, after: int) -> bool:
     """Return whether a shard can have gone from change number `before` to `after` by ordinary changes, without a jump
-    to a `first_count`."""
-    return before <= after and before >> _TICK_BITS == after >> _TICK_BITS
+    to a `counter_base_of_config`."""
+    return before <= after and before >> _COUNTER_BITS_PER_CONFIG == after >> _COUNTER_BITS_PER_CONFIG
 
 
 def summary_without_source(num: int) -> Summary:
@@ -61,7 +61,7 @@ def summary_without_source(num: int) -> Summary:
     instead of applied again. The changes
     start there, too, so that no old version fits a new key. For change 1 there was no earlier time, so all start at 0.
     """
-    count = first_count(num)
+    count = counter_base_of_config(num)
     return EMPTY_SUMMARY._replace(tick=count, horizon=count, changes=count, removed=count)
 
 
@@ -69,8 +69,9 @@ def with_floor(summary: Summary, floor: int) -> Summary:
     """Return the summary with which a shard comes back from an old copy, without its sessions. It needs level 4.
 
     The shard has changed since the copy was made. `floor` must be above all versions and ticks that it has reached.
-    `first_count(num)` meets that, for the change `num` that restores the shard. The keys keep their versions, and the
-    next write of each gets one above the floor. Watches reset, and writes that clients repeat from before are refused.
+    `counter_base_of_config(num)` meets that, for the change `num` that restores the shard. The keys keep their
+    versions, and the next write of each gets one above the floor. Watches reset, and writes that clients repeat from
+    before are refused.
     """
     floor = max(floor, summary.changes, summary.tick, summary.floor)
     rows = summary._replace(sessions=0, session_hash=bytes(16))
@@ -91,7 +92,7 @@ def unpack_summary(value: Any) -> Summary:
         checked_int(number, 0, INT64_MAX, "a number of a summary")
     for found in (digest, session_digest):
         if type(found) is not bytes or len(found) != 16:
-            raise CodecError(f"a hash must be 16 bytes, not {shown(found)}")
+            raise CodecError(f"a hash must be 16 bytes, not {short_repr(found)}")
     at = checked_position(last)
     return Summary(rows, size, digest, sessions, session_digest, tick, horizon, changes, removed, time_ms, at, floor)
 
@@ -120,36 +121,36 @@ def decode_entries(data: bytes) -> list[tuple[bytes, bytes]]:
 
 # --- positions of a live copy (`shardkv.machine.live_pages`) ---------------------------------------------------------
 
-_LIVE = b"\2"
-_MARK_BYTES = 12
+_LIVE_POSITION_PREFIX = b"\2"
+_CHANGE_MARK_BYTES = 12
 
 
 def live_position(position: bytes, mark: int) -> bytes:
     """Encode the position of a copy that has the rows up to `position`, with all their changes up to `mark`."""
-    return _LIVE + mark.to_bytes(_MARK_BYTES, "big") + position
+    return _LIVE_POSITION_PREFIX + mark.to_bytes(_CHANGE_MARK_BYTES, "big") + position
 
 
 def is_live_position(position: bytes) -> bool:
     """Return whether `position` is that of a live copy, which may still need patches."""
-    return position.startswith(_LIVE)
+    return position.startswith(_LIVE_POSITION_PREFIX)
 
 
 def is_frozen_position(position: bytes) -> bool:
     """Return whether `position` is that of a copy that has begun, and whose entries all come from the frozen shard."""
-    return b"" < position < _LIVE
+    return b"" < position < _LIVE_POSITION_PREFIX
 
 
 def split_position(position: bytes) -> tuple[bytes, int]:
     """Split a `live_position` into its position and its mark. An ordinary position has the mark 0."""
     if not is_live_position(position):
         return position, 0
-    return position[1 + _MARK_BYTES :], int.from_bytes(position[1 : 1 + _MARK_BYTES], "big")
+    return position[1 + _CHANGE_MARK_BYTES :], int.from_bytes(position[1 : 1 + _CHANGE_MARK_BYTES], "big")
 
 
 def checked_copy_position(value: Any) -> bytes:
     """Return `value` if it is an ordinary or a live position. Raises `CodecError`."""
-    if type(value) is not bytes or value < _LIVE:
+    if type(value) is not bytes or value < _LIVE_POSITION_PREFIX:
         return checked_position(value)
-    if len(value) <= _MARK_BYTES or checked_position(split_position(value)[0])[:1] > b"\0":
-        raise CodecError(f"not the position of a copy: {shown(value)}")
+    if len(value) <= _CHANGE_MARK_BYTES or checked_position(split_position(value)[0])[:1] > b"\0":
+        raise CodecError(f"not the position of a copy: {short_repr(value)}")
     return value

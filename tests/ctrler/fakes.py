@@ -15,17 +15,17 @@ from typing import Any
 import trio
 
 from shardkv.config import ShardConfig, shard_of
-from shardkv.ctrler.config_store import NEXT, Change, LocalStore, pack_change
+from shardkv.ctrler.config_store import NEXT_CHANGE_KEY, Change, LocalStore, pack_change
 from shardkv.ctrler.controller import Controller
 from shardkv.ctrler.move_types import UnexpectedReply
-from shardkv.ctrler.repairs import REPAIRS, Repairs, unpack_repairs
+from shardkv.ctrler.repairs import REPAIRS_KEY, Repairs, unpack_repairs
 from shardkv.errors import KvError, Maybe, Unavailable
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.peer.members import GroupMembers
 from shardkv.raftlog.codec import dumps, loads
 from shardkv.raftlog.machine import Applied, NotLeader, plain
-from shardkv.raftlog.types import LEVEL, LogId, Member, Membership
+from shardkv.raftlog.types import HIGHEST_LEVEL, LogId, Member, Membership
 from shardkv.tools.testkit.sim_cluster.world import simulate
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import InstallChunk, LiveChunk, Method, Put, decode_command
@@ -117,7 +117,7 @@ class SinglePeerGroup:
         self.level = max(self.level, level)
 
     def repairs(self) -> Repairs:
-        reply = self.box.get(REPAIRS.encode())
+        reply = self.box.get(REPAIRS_KEY.encode())
         return unpack_repairs(reply[1] if reply[0] == Code.OK else None)
 
 
@@ -279,7 +279,7 @@ class Rig:
     def __init__(self, nursery: trio.Nursery) -> None:
         self.nursery = nursery
         self.shards = 4
-        self.solo = SinglePeerGroup(LEVEL)
+        self.solo = SinglePeerGroup(HIGHEST_LEVEL)
         self.groups: list[Group] = []
         self.stores: list[Store] = []
         self.warnings: list[str] = []
@@ -320,7 +320,7 @@ class Rig:
         """A controller has posted this change, and died."""
         other = self.controller()
         await other.records.store.put(
-            NEXT, pack_change(Change(config, **fields)), (await other.read_state()).next_version
+            NEXT_CHANGE_KEY, pack_change(Change(config, **fields)), (await other.read_state()).next_version
         )
 
     async def config(self) -> ShardConfig:

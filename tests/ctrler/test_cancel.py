@@ -8,9 +8,9 @@ import pytest
 import trio
 
 from shardkv.client.group_caller import GroupCaller
-from shardkv.ctrler.config_store import NEXT, Cancel
+from shardkv.ctrler.config_store import NEXT_CHANGE_KEY, Cancel
 from shardkv.ctrler.controller import Controller
-from shardkv.ctrler.move_calls import SILENCE_S, MoveCalls
+from shardkv.ctrler.move_calls import SILENT_TARGET_TIMEOUT_S, MoveCalls
 from shardkv.errors import Maybe, Refused, Unavailable
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.wire.protocol import Keep, decode_command
@@ -65,11 +65,11 @@ def test_shards_that_wait_for_a_dead_group_are_served_again_without_an_operator(
         with trio.move_on_after(5.0):
             await controller.join({2: cluster._servers(2)})
         later = cluster._controller().controller
-        with trio.fail_after(SILENCE_S + 15.0):
+        with trio.fail_after(SILENT_TARGET_TIMEOUT_S + 15.0):
             await later.init_controller()
         assert list((await later.current())[0].groups) == [1]
         await check_serves_all_keys(cluster)
-        with trio.move_on_after(3 * SILENCE_S) as waits:
+        with trio.move_on_after(3 * SILENT_TARGET_TIMEOUT_S) as waits:
             await later.join({2: cluster._servers(2)}, REQUEST)
         assert waits.cancelled_caught
         cluster.group(2).start()
@@ -84,7 +84,7 @@ def test_a_change_waits_until_its_source_has_heard_of_an_earlier_cancel(monkeypa
     """The source refuses the next freeze, and does not answer the cleanup in time. The controller must not give up."""
 
     async def body(cluster: SimCluster, controller: Controller) -> None:
-        command, deaf_until = GroupCaller.command, trio.current_time() + 3 * SILENCE_S
+        command, deaf_until = GroupCaller.command, trio.current_time() + 3 * SILENT_TARGET_TIMEOUT_S
 
         async def without_keep(self: GroupCaller, data: bytes, *, deadline_s: float, attempt_s: float = 1.0) -> Any:
             if isinstance(decode_command(data), Keep) and trio.current_time() < deaf_until:
@@ -112,7 +112,7 @@ def test_a_change_that_needs_an_operator_says_so(monkeypatch: pytest.MonkeyPatch
             nursery.start_soon(controller.join, {2: cluster._servers(2)})
             await trio.sleep(5.0)
             assert not (await controller.status()).trouble
-            await trio.sleep(3 * SILENCE_S)
+            await trio.sleep(3 * SILENT_TARGET_TIMEOUT_S)
             assert "cancel --accept-loss" in (await controller.status()).trouble
             nursery.cancel_scope.cancel()
 
@@ -129,7 +129,10 @@ def test_shards_are_served_again_if_the_disks_of_the_group_that_was_to_get_them_
                 peer.node.no_space = True
 
         hook_move_step(monkeypatch, "freeze", fill, after=True)
-        with pytest.raises(Refused, match="2 was cancelled: group 2 had no space"), trio.fail_after(SILENCE_S + 15.0):
+        with (
+            pytest.raises(Refused, match="2 was cancelled: group 2 had no space"),
+            trio.fail_after(SILENT_TARGET_TIMEOUT_S + 15.0),
+        ):
             await controller.join({2: cluster._servers(2)})
         await check_serves_all_keys(cluster)
         assert await controller.cleaner.clean()
@@ -306,7 +309,7 @@ def test_a_change_that_another_controller_has_finished_is_told_to_who_posted_it(
 
         async def late(key: str, value: bytes, version: int) -> int:
             new = await put(key, value, version)
-            if key == NEXT:
+            if key == NEXT_CHANGE_KEY:
                 await other.init_controller()
                 raise Maybe("the answer was lost")
             return new

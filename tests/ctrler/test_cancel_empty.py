@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 import trio
 
-from shardkv.ctrler.attempt import MOVES_AT_ONCE
+from shardkv.ctrler.attempt import MAX_CONCURRENT_MOVES
 from shardkv.ctrler.config_store import Cancel
 from shardkv.ctrler.move_types import UnexpectedReply
-from shardkv.ctrler.moves import LOSS_S
+from shardkv.ctrler.moves import ACCEPT_LOSS_TIMEOUT_S
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.world import simulate
 from shardkv.wire.codes import Code
@@ -18,7 +18,7 @@ from tests.support.reconfiguration import hook_move_step, record_outcome
 
 pytestmark = pytest.mark.virtual
 
-SHARDS = 6 * MOVES_AT_ONCE
+SHARDS = 6 * MAX_CONCURRENT_MOVES
 
 
 async def started(world, *gids, shards=SHARDS):
@@ -40,7 +40,7 @@ def test_a_lost_group_is_waited_for_once_and_a_living_one_keeps_its_shards(monke
             await trio.sleep(5)
             assert len((await controller.read_state()).running.installs) == SHARDS
             await controller.cancel(Cancel.ACCEPT_LOSS)
-            await trio.sleep(1.5 * LOSS_S)
+            await trio.sleep(1.5 * ACCEPT_LOSS_TIMEOUT_S)
             config, _ = await controller.current()
             assert config.num == 1 and set(config.shards) == {0, 2}
         assert "cancelled" in told[0]
@@ -52,7 +52,7 @@ async def is_refused_and_cancelled(cluster, controller, shard):
     with pytest.raises(UnexpectedReply, match="probe"):
         await controller.join({1: cluster._servers(1)})
     num = await controller.cancel()
-    with trio.fail_after(LOSS_S):
+    with trio.fail_after(ACCEPT_LOSS_TIMEOUT_S):
         config = (await controller.init_controller()).current
     assert config.num == num and config.shards[shard] == 0
 

@@ -2,7 +2,14 @@
 
 import pytest
 
-from shardkv.ctrler.change_queue import QUEUE_MAX, REPEATS_MAX, WANTED_S, AddResult, ChangeQueue, QueueFull
+from shardkv.ctrler.change_queue import (
+    ABANDONED_AFTER_S,
+    MAX_CALLS_PER_CHANGE,
+    MAX_WAITING_CHANGES,
+    AddResult,
+    ChangeQueue,
+    QueueFull,
+)
 from shardkv.ctrler.request_types import Init, Join, MoveShard, Recover, RecoveryOrder
 
 pytestmark = pytest.mark.virtual
@@ -74,7 +81,7 @@ def test_a_repeat_joins_a_change_that_runs_or_is_being_cancelled_until_it_is_fin
 
 
 def test_a_full_queue_takes_repeats_but_no_new_change_until_one_starts():
-    queue = queue_of(*(b"%d" % number for number in range(QUEUE_MAX)))
+    queue = queue_of(*(b"%d" % number for number in range(MAX_WAITING_CHANGES)))
     with pytest.raises(QueueFull):
         queue.add(move(b"new"), "new", now=0)
     assert not queue.knows(b"new") and queue.add(move(b"7"), "again", now=0) == REPEAT
@@ -85,18 +92,19 @@ def test_a_full_queue_takes_repeats_but_no_new_change_until_one_starts():
 def test_too_many_repeats_displace_the_oldest_calls_and_no_call_is_lost():
     queue = queue_of()
     displaced = [queue.add(move(b"a"), call, now=0).displaced for call in range(200)]
-    assert displaced == [None] * REPEATS_MAX + list(range(200 - REPEATS_MAX))
-    assert queue.start_next().calls == list(range(200 - REPEATS_MAX, 200))
+    assert displaced == [None] * MAX_CALLS_PER_CHANGE + list(range(200 - MAX_CALLS_PER_CHANGE))
+    assert queue.start_next().calls == list(range(200 - MAX_CALLS_PER_CHANGE, 200))
 
 
 def test_a_waiting_change_is_wanted_only_while_its_client_keeps_asking():
     queue = queue_of(b"runs", b"repeated", b"forgotten")
     queue.start_next()
     queue.add(move(b"repeated"), "again", now=1)
-    assert queue.waiting_ids(now=WANTED_S - 0.5) == [b"repeated", b"forgotten"]
-    assert queue.waiting_ids(now=WANTED_S) == [b"repeated"]
+    assert queue.waiting_ids(now=ABANDONED_AFTER_S - 0.5) == [b"repeated", b"forgotten"]
+    assert queue.waiting_ids(now=ABANDONED_AFTER_S) == [b"repeated"]
     pending = [
-        queue.is_pending(request_id, now=WANTED_S) for request_id in (b"runs", b"repeated", b"forgotten", b"other")
+        queue.is_pending(request_id, now=ABANDONED_AFTER_S)
+        for request_id in (b"runs", b"repeated", b"forgotten", b"other")
     ]
     assert pending == [True, True, False, False]
 

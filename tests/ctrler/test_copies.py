@@ -5,14 +5,14 @@ from functools import partial
 import pytest
 import trio
 
-from shardkv.client.throttle import THROTTLED_BYTES
+from shardkv.client.throttle import MIN_THROTTLED_PAGE_BYTES
 from shardkv.config import ShardConfig
-from shardkv.ctrler.attempt import MOVES_AT_ONCE
-from shardkv.ctrler.copy_progress import FROZEN_BYTES, LOSSES_MAX, NOTE_EVERY_S
-from shardkv.ctrler.freeze_limit import GIVE_WAY_S, FreezeLimit
-from shardkv.ctrler.move_calls import SILENCE_S
+from shardkv.ctrler.attempt import MAX_CONCURRENT_MOVES
+from shardkv.ctrler.copy_progress import MAX_FROZEN_BYTES_PER_GROUP, MAX_LIVE_COPY_RESTARTS, TRACK_CHANGES_INTERVAL_S
+from shardkv.ctrler.freeze_limit import MAX_YIELD_TO_FROZEN_S, FreezeLimit
+from shardkv.ctrler.move_calls import SILENT_TARGET_TIMEOUT_S
 from shardkv.raftlog.features import LIVE_MOVES
-from shardkv.raftlog.window import FIRST_PAGE_BYTES
+from shardkv.raftlog.window import INITIAL_PAGE_WINDOW_BYTES
 from shardkv.wire.codes import Code, error
 from shardkv.wire.protocol import DeleteShard, Freeze, Install, InstallChunk, LiveChunk, Method, Note, SetStep, Transact
 from shardkv.wire.shard_copy import EMPTY_SUMMARY
@@ -81,20 +81,20 @@ async def test_a_copy_ends_at_the_page_that_finds_the_shard_installed(rig, live)
     assert (rig[2].asked, rig[2].rows(0)) == ([], 4)
 
 
-@pytest.mark.parametrize("losses", [LOSSES_MAX - 1, LOSSES_MAX])
+@pytest.mark.parametrize("losses", [MAX_LIVE_COPY_RESTARTS - 1, MAX_LIVE_COPY_RESTARTS])
 @on_fakes
 async def test_a_source_that_loses_its_notes_too_often_is_copied_frozen(rig, losses):
     controller = await with_pages(rig, 2)
     rig[1].before(Method.READ_LIVE, *[None, error(Code.BEHIND, 0)] * losses)
     assert await controller.move(0, 2) == 2
-    assert (rig[2].rows(0), len(rig.warnings)) == (2, losses == LOSSES_MAX)
+    assert (rig[2].rows(0), len(rig.warnings)) == (2, losses == MAX_LIVE_COPY_RESTARTS)
 
 
 @pytest.mark.parametrize("live", [False, True])
 @pytest.mark.parametrize("busy", [None, 1, 2])
 @on_fakes
 async def test_a_copy_rests_as_long_as_its_last_page_took_only_if_one_of_its_groups_is_busy(rig, busy, live):
-    controller = await with_pages(rig, 3, live=live, row=THROTTLED_BYTES)
+    controller = await with_pages(rig, 3, live=live, row=MIN_THROTTLED_PAGE_BYTES)
     if busy:
         rig[busy].busy = True
     rig[2].before(InstallChunk, None)
@@ -107,10 +107,10 @@ async def test_a_copy_rests_as_long_as_its_last_page_took_only_if_one_of_its_gro
 @on_fakes
 async def test_pages_grow_on_a_fast_link(rig):
     controller = await rig.cluster(1, 2)
-    rig[1].fill(0, 10, FIRST_PAGE_BYTES // 3)
+    rig[1].fill(0, 10, INITIAL_PAGE_WINDOW_BYTES // 3)
     await controller.move(0, 2)
     sizes = [len(one.entries) for one in pages_at(rig[2])]
-    assert sizes[0] <= FIRST_PAGE_BYTES < max(sizes)
+    assert sizes[0] <= INITIAL_PAGE_WINDOW_BYTES < max(sizes)
 
 
 @on_fakes
@@ -136,17 +136,19 @@ async def test_a_controller_stops_when_a_source_has_deleted_what_another_one_has
 
 async def test_a_group_has_room_up_to_the_limit_and_for_any_one_shard(autojump_clock):
     limit = FreezeLimit()
-    assert limit.has_room([1, 2], 2 * FROZEN_BYTES)
+    assert limit.has_room([1, 2], 2 * MAX_FROZEN_BYTES_PER_GROUP)
     with limit.reserve([1, 2], 1):
-        assert limit.has_room([2, 3], FROZEN_BYTES - 1) and not limit.has_room([2, 3], FROZEN_BYTES)
+        assert limit.has_room([2, 3], MAX_FROZEN_BYTES_PER_GROUP - 1) and not limit.has_room(
+            [2, 3], MAX_FROZEN_BYTES_PER_GROUP
+        )
         assert await limit.yield_to_frozen_shards([3, 4]) and trio.current_time() == 0
-        assert not await limit.yield_to_frozen_shards([2, 3]) and trio.current_time() == GIVE_WAY_S
-    assert limit.has_room([1, 2], 2 * FROZEN_BYTES)
+        assert not await limit.yield_to_frozen_shards([2, 3]) and trio.current_time() == MAX_YIELD_TO_FROZEN_S
+    assert limit.has_room([1, 2], 2 * MAX_FROZEN_BYTES_PER_GROUP)
 
 
 @pytest.fixture
 def one_at_a_time(monkeypatch):
-    monkeypatch.setattr("shardkv.ctrler.freeze_limit.FROZEN_BYTES", ROW)
+    monkeypatch.setattr("shardkv.ctrler.freeze_limit.MAX_FROZEN_BYTES_PER_GROUP", ROW)
 
 
 @pytest.mark.usefixtures("one_at_a_time")
@@ -158,7 +160,7 @@ async def test_a_shard_that_waited_for_room_is_not_frozen_if_its_target_has_died
     rig[2].after(Install, partial(setattr, rig[2], "down", True))
     leave = await rig.begin(controller.leave, [1])
     assert [one.step for one in (await controller.status()).steps] == ["install"]
-    await trio.sleep(1.5 * SILENCE_S)
+    await trio.sleep(1.5 * SILENT_TARGET_TIMEOUT_S)
     assert len(rig[1].shards()) == len(rig[1].shards("frozen")) == 1
     rig[2].down = False
     assert await leave.end() == 2
@@ -169,10 +171,10 @@ async def test_a_shard_that_waited_for_room_is_not_frozen_if_its_target_has_died
 async def test_a_live_copy_gives_way_to_a_frozen_shard_and_keeps_catching_up_until_there_is_room(rig):
     controller = await with_pages(rig, 2)
     rig[1].fill(2, 1, ROW)
-    slowly(rig[2], Install, 1, 3 * GIVE_WAY_S + NOTE_EVERY_S + 1.5)
-    leave = await rig.begin(controller.leave, [1], wait_s=GIVE_WAY_S / 2)
+    slowly(rig[2], Install, 1, 3 * MAX_YIELD_TO_FROZEN_S + TRACK_CHANGES_INTERVAL_S + 1.5)
+    leave = await rig.begin(controller.leave, [1], wait_s=MAX_YIELD_TO_FROZEN_S / 2)
     assert (rig[2].got(LiveChunk), [one.shard for one in (await controller.status()).steps]) == ([], [2])
-    await trio.sleep(2 * GIVE_WAY_S + NOTE_EVERY_S)
+    await trio.sleep(2 * MAX_YIELD_TO_FROZEN_S + TRACK_CHANGES_INTERVAL_S)
     assert (rig[1].shards(), rig[2].rows(0), len(rig[1].got(Note))) == ([0], 2, 2)
     assert (await leave.end(), rig.warnings) == (2, [])
 
@@ -192,20 +194,20 @@ async def test_shards_that_another_controller_has_frozen_wait_for_no_room(rig):
 
 @on_fakes
 async def test_of_more_shards_than_move_at_once_a_frozen_one_is_among_the_first(rig):
-    rig.shards = MOVES_AT_ONCE + 1
+    rig.shards = MAX_CONCURRENT_MOVES + 1
     controller = await rig.cluster(1)
     await controller.directory.store_join_addresses(2, at(2)[2])
     await rig.post(ShardConfig(2, (2,) * rig.shards, {2: ("server-2-0",)}))
-    rig[1].box.do(Freeze(MOVES_AT_ONCE, 2, 2, ("at-2",)))
-    slowly(rig[2], InstallChunk, MOVES_AT_ONCE, 1)
+    rig[1].box.do(Freeze(MAX_CONCURRENT_MOVES, 2, 2, ("at-2",)))
+    slowly(rig[2], InstallChunk, MAX_CONCURRENT_MOVES, 1)
     await rig.begin(controller.init_controller)
-    assert {one.shard for one in rig[2].got(InstallChunk)} == {*range(MOVES_AT_ONCE - 1), MOVES_AT_ONCE}
+    assert {one.shard for one in rig[2].got(InstallChunk)} == {*range(MAX_CONCURRENT_MOVES - 1), MAX_CONCURRENT_MOVES}
 
 
 @on_fakes
 async def test_the_writes_of_the_last_moment_are_sent_after_the_freeze_without_a_rest(rig):
-    controller = await with_pages(rig, 3, row=THROTTLED_BYTES)
-    rig[1].before(Freeze, lambda: rig[1].fill(0, 4, THROTTLED_BYTES) and setattr(rig[2], "busy", True))
+    controller = await with_pages(rig, 3, row=MIN_THROTTLED_PAGE_BYTES)
+    rig[1].before(Freeze, lambda: rig[1].fill(0, 4, MIN_THROTTLED_PAGE_BYTES) and setattr(rig[2], "busy", True))
     rig[1].after(Freeze, lambda: slowly(rig[2], LiveChunk, 2, 0.5))
     began = trio.current_time()
     assert await controller.move(0, 2) == 2

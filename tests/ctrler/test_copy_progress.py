@@ -12,12 +12,12 @@ import pytest
 from shardkv import ctrler
 from shardkv.ctrler import copy_progress
 from shardkv.ctrler.copy_progress import (
-    FROZEN_BYTES,
-    LOSSES_MAX,
-    NOTE_EVERY_S,
-    SENT_TIMES,
-    START_AGAIN,
-    URGENT_PAGES,
+    MAX_CATCH_UP_PAGES,
+    MAX_FROZEN_BYTES_PER_GROUP,
+    MAX_LIVE_COPY_RESTARTS,
+    MAX_SENT_SIZE_MULTIPLE,
+    RESTART_COPY_PAGE,
+    TRACK_CHANGES_INTERVAL_S,
     Action,
     CopyProgress,
     fits_a_page,
@@ -33,7 +33,7 @@ PAGE, SMALL, LARGE = 100, 10, 101
 HALF, END = b"\0m", b"\0z"
 LIVE = live_position(HALF, 1)
 POSITIONS = b"", LIVE, HALF, END
-TIMES = 0.0, NOTE_EVERY_S
+TIMES = 0.0, TRACK_CHANGES_INTERVAL_S
 """Each NOTE is at 0, so the next one is due only at the second time."""
 WITH_ROOM = Action.CATCH_UP, Action.RECHECK, Action.FREEZE, Action.COPY_FROZEN, Action.INSTALL, Action.RESTART
 
@@ -57,7 +57,7 @@ def sent(copy, page, at=None):
     one = event("page_sent", page, page.last if at is None else at, None, PAGE)
     ends = {
         now
-        for now, count in product(TIMES, (1, URGENT_PAGES))
+        for now, count in product(TIMES, (1, MAX_CATCH_UP_PAGES))
         if at is not None or not copy.should_read_more(page, count, now)
     }
     goes_on = at is None and copy.should_read_more(page, 1, 0.0)
@@ -77,7 +77,7 @@ def answers(copy):
         case Action.NOTE:
             return [event("tracking_started", 0, size, 0.0) for size in (SMALL, LARGE)]
         case Action.COPY_LIVE | Action.CATCH_UP:
-            return [events for page in (ROWS, DELETES, CAUGHT_UP, START_AGAIN) for events in sent(copy, page)]
+            return [events for page in (ROWS, DELETES, CAUGHT_UP, RESTART_COPY_PAGE) for events in sent(copy, page)]
         case Action.RESERVE:
             return [event("reserved", waited=waited) for waited in (False, True)]
         case Action.FREEZE:
@@ -99,7 +99,7 @@ def faults(copy):
         case Action.COPY_LIVE | Action.CATCH_UP | Action.COPY_FROZEN:
             late = ROWS._replace(last=live_position(HALF, 0))
             return [
-                *sent(copy, START_AGAIN),
+                *sent(copy, RESTART_COPY_PAGE),
                 *(events for position in POSITIONS for events in sent(copy, late, at=position)),
             ]
         case Action.RESERVE if copy.waits_for_room and copy.room_timeout_s < inf:
@@ -114,7 +114,7 @@ def state_of(copy):
     fields = vars(copy) | dict.fromkeys(("phase", "size", "copied", "trouble", "refusals"))
     fields |= {
         "fallback": bool(copy.fallback),
-        "_losses": min(copy._losses, LOSSES_MAX),
+        "_losses": min(copy._losses, MAX_LIVE_COPY_RESTARTS),
         "_sent": min(copy._sent, 10 * LARGE),
     }
     if copy.summary.last or copy.fallback:
@@ -179,7 +179,7 @@ def test_pages_that_wait_for_a_frozen_shard_lead_to_a_fallback_but_much_later():
 
 def test_after_a_page_without_rows_the_rows_come_first():
     copy, turns = live_copy(), []
-    for page in (DELETES, ROWS, START_AGAIN, DELETES, FROZEN_AFTER[b""]):
+    for page in (DELETES, ROWS, RESTART_COPY_PAGE, DELETES, FROZEN_AFTER[b""]):
         copy.page_read(page)
         turns.append(copy.rows_first)
     assert turns == [True, False, False, True, True]
@@ -205,7 +205,7 @@ def test_a_shard_is_small_up_to_a_full_page():
 
 def test_a_live_copy_rests_for_one_size_of_its_shard_and_falls_back_beyond_several_unless_it_has_caught_up():
     copy, throttled = live_copy(), []
-    for _ in range(SENT_TIMES):
+    for _ in range(MAX_SENT_SIZE_MULTIPLE):
         throttled.append(copy.is_throttled)
         copy.page_sent(ROWS._replace(entries=bytes(LARGE)), LIVE, None, PAGE)
     assert (throttled[:2], copy.fallback) == ([True, False], "")
@@ -218,26 +218,29 @@ def test_a_live_copy_rests_for_one_size_of_its_shard_and_falls_back_beyond_sever
 @pytest.mark.parametrize(("page", "falls_back"), [(DELETES, True), (ROWS._replace(entries=b"x"), False)])
 def test_a_full_page_of_short_patches_counts_as_half_a_page(page, falls_back):
     copy = live_copy()
-    for _ in range(2 * SENT_TIMES + 1):
+    for _ in range(2 * MAX_SENT_SIZE_MULTIPLE + 1):
         copy.page_sent(page, LIVE, None, PAGE)
     assert bool(copy.fallback) == falls_back
 
 
 def test_a_page_that_the_target_has_not_taken_counts_for_nothing():
     copy = live_copy()
-    for _ in range(SENT_TIMES + LOSSES_MAX):
-        for page in (ROWS, START_AGAIN):
+    for _ in range(MAX_SENT_SIZE_MULTIPLE + MAX_LIVE_COPY_RESTARTS):
+        for page in (ROWS, RESTART_COPY_PAGE):
             copy.page_sent(page, live_position(END, 2), None, PAGE)
     assert (copy.copied, copy.fallback, copy.is_throttled) == (0, "", True)
 
 
 def test_only_the_last_catching_up_is_limited_to_a_few_pages():
     copy = live_copy()
-    assert copy.should_read_more(ROWS, URGENT_PAGES, 0.0)
+    assert copy.should_read_more(ROWS, MAX_CATCH_UP_PAGES, 0.0)
     copy.page_sent(CAUGHT_UP, LIVE, None, PAGE)
     copy.pages_ended(0.0)
     copy.reserved(waited=False)
-    assert [copy.should_read_more(ROWS, count, 0.0) for count in (URGENT_PAGES - 1, URGENT_PAGES)] == [True, False]
+    assert [copy.should_read_more(ROWS, count, 0.0) for count in (MAX_CATCH_UP_PAGES - 1, MAX_CATCH_UP_PAGES)] == [
+        True,
+        False,
+    ]
 
 
 def test_only_a_copy_that_has_caught_up_twice_is_frozen():
@@ -255,8 +258,8 @@ def test_only_a_copy_that_has_caught_up_twice_is_frozen():
 def test_a_copy_that_has_begun_stays_live_and_keeps_its_phase_if_the_shard_shrinks():
     copy = live_copy()
     copy.page_sent(DELETES, LIVE, None, PAGE)
-    copy.pages_ended(NOTE_EVERY_S)
-    copy.tracking_started(0, SMALL, NOTE_EVERY_S)
+    copy.pages_ended(TRACK_CHANGES_INTERVAL_S)
+    copy.tracking_started(0, SMALL, TRACK_CHANGES_INTERVAL_S)
     assert (copy.action, copy.phase) == (Action.COPY_LIVE, "catching up")
 
 
@@ -266,17 +269,21 @@ def test_a_live_copy_that_another_controller_has_frozen_waits_for_no_room_and_is
     copy.pages_ended(0.0)
     assert (copy.action, copy.waits_for_room) == (Action.RESERVE, False)
     copy.reserved(waited=False)
-    copy.frozen(EMPTY_SUMMARY._replace(size=2 * FROZEN_BYTES, last=END))
-    for _ in range(2 * SENT_TIMES):
+    copy.frozen(EMPTY_SUMMARY._replace(size=2 * MAX_FROZEN_BYTES_PER_GROUP, last=END))
+    for _ in range(2 * MAX_SENT_SIZE_MULTIPLE):
         copy.page_sent(ROWS, LIVE, None, PAGE)
     assert (copy.phase, copy.fallback) == ("frozen", "")
-    copy.page_sent(START_AGAIN, b"", None, PAGE)
+    copy.page_sent(RESTART_COPY_PAGE, b"", None, PAGE)
     assert "lost track" in copy.fallback
 
 
 @pytest.mark.parametrize(
     ("level", "size", "warnings"),
-    [(LIVE_MOVES, FROZEN_BYTES, [0, 1]), (LIVE_MOVES, FROZEN_BYTES + 1, [1, 1]), (LIVE_MOVES - 1, 1 << 30, [0, 0])],
+    [
+        (LIVE_MOVES, MAX_FROZEN_BYTES_PER_GROUP, [0, 1]),
+        (LIVE_MOVES, MAX_FROZEN_BYTES_PER_GROUP + 1, [1, 1]),
+        (LIVE_MOVES - 1, 1 << 30, [0, 0]),
+    ],
 )
 def test_a_frozen_or_refused_copy_is_a_fallback_only_if_it_could_have_been_live(level, size, warnings):
     told = []

@@ -69,14 +69,14 @@ async def test_no_report_comes_between_the_addresses_of_a_join_and_its_post(rig)
     assert (await join.end(), twin.shards()) == (2, [])
 
 
-@pytest.mark.parametrize("level", [features.IDENTITIES - 1, features.IDENTITIES])
+@pytest.mark.parametrize("level", [features.GROUP_IDENTITIES - 1, features.GROUP_IDENTITIES])
 @on_fakes
 async def test_only_with_identities_is_a_twin_kept_from_the_number_of_a_member(rig, level):
     rig.solo.level = level
     controller = await rig.cluster(1)
     rig.new_group(1, "twin")
     job = await rig.begin(controller.directory.report, 1, {"server-1-0": "twin"})
-    assert isinstance(await job.end(), Refused) == bool(rig[1].got(Identify)) == (level == features.IDENTITIES)
+    assert isinstance(await job.end(), Refused) == bool(rig[1].got(Identify)) == (level == features.GROUP_IDENTITIES)
 
 
 @on_fakes
@@ -203,9 +203,9 @@ async def test_a_group_without_addresses_is_silent_and_a_retired_one_refuses_sha
 
 @on_fakes
 async def test_the_first_level_with_identities_gives_them_to_old_members_and_frees_them(rig):
-    rig.solo.level = features.IDENTITIES - 1
+    rig.solo.level = features.GROUP_IDENTITIES - 1
     controller = await rig.cluster(1, 2)
-    rig.solo.level = rig[1].box.level = rig[2].box.level = features.IDENTITIES
+    rig.solo.level = rig[1].box.level = rig[2].box.level = features.GROUP_IDENTITIES
     assert await controller.directory.groups_without_identity() == [1, 2]
     rig.new_group(2, "twin")
     with pytest.raises(Refused, match="has shown that it belongs"):
@@ -217,9 +217,9 @@ async def test_the_first_level_with_identities_gives_them_to_old_members_and_fre
 
 @on_fakes
 async def test_a_group_that_is_no_member_gets_no_identity_and_a_silent_member_without_one_may_move(rig):
-    rig.solo.level = features.IDENTITIES - 1
+    rig.solo.level = features.GROUP_IDENTITIES - 1
     controller = await rig.cluster(1)
-    rig.solo.level, rig[1].addresses = features.IDENTITIES, ["new"]
+    rig.solo.level, rig[1].addresses = features.GROUP_IDENTITIES, ["new"]
     for gid, address in ((2, "at-2"), (2, "other"), (1, "new")):
         await controller.directory.report(gid, {f"server-{gid}-0": address})
     assert (await known(controller, 1), rig[2].asked) == (["new"], [])

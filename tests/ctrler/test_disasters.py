@@ -5,18 +5,18 @@ from functools import partial
 import pytest
 import trio
 
-from shardkv.config import MAX_NUM
-from shardkv.ctrler.config_store import NEXT, Cancel, CleanupTask
-from shardkv.ctrler.first_change import RESTORING, pack_restoring
-from shardkv.ctrler.rebuild import HEAR_S, OwnerUnknown, Rebuild, decide_owners
+from shardkv.config import MAX_CONFIG_NUM
+from shardkv.ctrler.config_store import NEXT_CHANGE_KEY, Cancel, CleanupTask
+from shardkv.ctrler.first_change import RESTORE_IN_PROGRESS_KEY, pack_restoring
+from shardkv.ctrler.rebuild import WAIT_FOR_MORE_GROUPS_S, OwnerUnknown, Rebuild, decide_owners
 from shardkv.ctrler.recovery import pass_on, recorded_recoveries, recover, require_all_left_out, retire
-from shardkv.ctrler.repairs import GAP, REPAIRS
+from shardkv.ctrler.repairs import CONFIG_NUMBER_MARGIN, REPAIRS_KEY
 from shardkv.ctrler.request_types import RecoveryOrder, RecoveryRequest
 from shardkv.errors import Maybe, Refused, Unavailable
 from shardkv.machine.shards import State
 from shardkv.raftlog import features
 from shardkv.raftlog.net.base import Denied
-from shardkv.raftlog.types import LEVEL
+from shardkv.raftlog.types import HIGHEST_LEVEL
 from shardkv.wire.codes import Code, error
 from shardkv.wire.protocol import (
     DeleteShard,
@@ -31,7 +31,7 @@ from shardkv.wire.protocol import (
     encode_command,
 )
 from shardkv.wire.replies import Holding, Holdings
-from shardkv.wire.shard_copy import EMPTY_SUMMARY, first_count
+from shardkv.wire.shard_copy import EMPTY_SUMMARY, counter_base_of_config
 from tests.ctrler.fakes import at, on_fakes, peers, silence
 
 pytestmark = pytest.mark.virtual
@@ -47,12 +47,12 @@ def asked(request, *lost, empty=True):
     return RecoveryRequest(request, lost, (), (), empty)
 
 
-async def give_up(controller, *gids, arrived=(), request=None, level=LEVEL):
+async def give_up(controller, *gids, arrived=(), request=None, level=HIGHEST_LEVEL):
     await retire(controller, gids, frozenset(arrived), request, level)
 
 
 async def recovery(rig, controller, wanted, request=b"r"):
-    return await rig.begin(recover, controller, wanted, request, LEVEL, wait_s=0.1)
+    return await rig.begin(recover, controller, wanted, request, HIGHEST_LEVEL, wait_s=0.1)
 
 
 async def install(controller, *shards):
@@ -87,11 +87,14 @@ async def test_a_group_is_retired_only_by_controllers_that_have_a_configuration_
         await give_up(rig.controller(), 2)
     controller = await rig.cluster(1, 2)
     with pytest.raises(Refused, match="needs level"):
-        await give_up(controller, 2, level=features.REPAIRS - 1)
+        await give_up(controller, 2, level=features.CONTROLLER_REBUILDS - 1)
     assert not rig.solo.repairs().retired
-    for level in (features.REPAIRS, features.RECORDED_REQUESTS - 1, features.RECORDED_REQUESTS):
+    for level in (features.CONTROLLER_REBUILDS, features.STORED_ADMIN_REQUESTS - 1, features.STORED_ADMIN_REQUESTS):
         await give_up(controller, 2, request=asked(b"r", 2), level=level)
-        assert (rig.solo.repairs().retired, len(rig.solo.repairs().asked)) == ({2}, level == features.RECORDED_REQUESTS)
+        assert (rig.solo.repairs().retired, len(rig.solo.repairs().asked)) == (
+            {2},
+            level == features.STORED_ADMIN_REQUESTS,
+        )
 
 
 @pytest.mark.parametrize("identity", [0, 5])
@@ -244,11 +247,11 @@ async def test_no_report_comes_between_the_addresses_of_a_rebuild_and_its_post(r
     rig.new_group(1, "twin")
     rig.lose_controllers()
     controller = rig.controller()
-    controller.records.store.before(NEXT, partial(trio.sleep, 0.3))
+    controller.records.store.before(NEXT_CHANGE_KEY, partial(trio.sleep, 0.3))
     job = await rig.begin(Rebuild(controller, peers(1), {}, (), rig.solo).run, b"", 0, wait_s=0.1)
     with pytest.raises(Refused, match="has shown that it belongs"):
         await controller.directory.report(1, {"server-1-0": "twin"})
-    assert (await job.end(), await controller.directory.addresses(1)) == (1 + GAP, peers(1)[1])
+    assert (await job.end(), await controller.directory.addresses(1)) == (1 + CONFIG_NUMBER_MARGIN, peers(1)[1])
 
 
 @on_fakes
@@ -292,7 +295,7 @@ async def test_retiring_a_group_cancels_only_a_change_that_needs_it(rig, gid, ca
 @on_fakes
 async def test_a_change_whose_group_is_retired_just_before_its_post_is_cancelled(rig):
     controller = await rig.cluster(1, 2)
-    controller.records.store.before(NEXT, partial(give_up, rig.controller(), 2))
+    controller.records.store.before(NEXT_CHANGE_KEY, partial(give_up, rig.controller(), 2))
     with pytest.raises(Refused, match="change 2 was cancelled"):
         await controller.move(0, 2)
 
@@ -308,7 +311,7 @@ async def test_a_shard_that_a_retired_target_may_have_served_goes_back_with_high
     controller = await interrupted_move(rig, step, 1, 2)
     await give_up(controller, 2, arrived=arrived)
     await controller.init_controller()
-    assert ((await rig.config()).shards[0], rig[1].got(RaiseFloor)) == (owner, [(first_count(2), 0)] * skips)
+    assert ((await rig.config()).shards[0], rig[1].got(RaiseFloor)) == (owner, [(counter_base_of_config(2), 0)] * skips)
 
 
 @on_fakes
@@ -354,7 +357,7 @@ async def test_an_accepted_loss_asks_a_silent_source_only_once_to_raise_versions
 async def test_a_recovery_ends_when_the_targets_serve_all_its_shards(rig):
     controller = await rig.cluster(1, 2)
     await give_up(controller, 2, request=asked(b"r", 2))
-    rig[3].box.level = LEVEL - 1
+    rig[3].box.level = HIGHEST_LEVEL - 1
     job = await recovery(rig, controller, order(2, to=[3, 4]))
     assert [(one.num, one.done) for one in await recorded_recoveries(controller)] == [(2, False)]
     await install(controller, 1)
@@ -366,7 +369,7 @@ async def test_a_recovery_ends_when_the_targets_serve_all_its_shards(rig):
     assert [(one.num, one.done) for one in await recorded_recoveries(controller)] == [(2, True)]
     assert not rig[1].got(ListShards)
     assert await controller.move(0, 3) == 3
-    assert [await recover(controller, order(2), request, LEVEL) for request in (b"r", b"other")] == [2, 3]
+    assert [await recover(controller, order(2), request, HIGHEST_LEVEL) for request in (b"r", b"other")] == [2, 3]
 
 
 @on_fakes
@@ -427,7 +430,7 @@ async def test_the_copies_of_a_usual_change_are_not_passed_on(rig):
         ([2], order(1), "takes shards from retired groups"),
         ([2, 3], order(2, to=[3]), "takes shards from retired groups"),
         ([1, 2], order(2), "no group is left"),
-        ([2], order(2, highest=MAX_NUM), "number must be"),
+        ([2], order(2, highest=MAX_CONFIG_NUM), "number must be"),
         ([2], order(2, held={1: 1}), "group 1 no longer has shard 1"),
     ],
 )
@@ -437,11 +440,11 @@ async def test_a_recovery_that_cannot_work_is_refused_for_good_and_posts_nothing
     await give_up(controller, *retired)
     for again in (wanted, order(7)):
         with pytest.raises(Refused, match=why):
-            await recover(controller, again, b"r", LEVEL)
+            await recover(controller, again, b"r", HIGHEST_LEVEL)
     assert (await controller.status()).next == 1
 
 
-@pytest.mark.parametrize(("highest", "num"), [(1, 2), (2, 2 + GAP)])
+@pytest.mark.parametrize(("highest", "num"), [(1, 2), (2, 2 + CONFIG_NUMBER_MARGIN)])
 @on_fakes
 async def test_a_recovery_skips_numbers_only_if_a_copy_has_seen_a_later_change(rig, highest, num):
     controller = await rig.cluster(1, 2, 3)
@@ -469,7 +472,7 @@ async def test_a_member_serves_its_frozen_copy_again_with_higher_versions_and_is
     assert (await controller.cleaner.read_cleanup())[0].tasks == set()
     await install(controller, 1, 3)
     assert (await job.end(), await rig.owners(), rig[1].rows(0)) == (3, (1, 3, 1, 1), 1)
-    assert rig[1].got(RaiseFloor) == [(first_count(3), 0)]
+    assert rig[1].got(RaiseFloor) == [(counter_base_of_config(3), 0)]
 
 
 @pytest.mark.parametrize(
@@ -487,7 +490,7 @@ async def test_a_recovery_is_refused_if_the_member_cannot_serve_that_copy(rig, c
     controller = await frozen_copy_of_a_lost_shard(rig)
     rig[1].before(call, trouble or (lambda: rig[1].box.do(DeleteShard(0, 2)) and None))
     with pytest.raises(Refused, match=why):
-        await recover(controller, order(2, held={0: 1}), b"r", LEVEL)
+        await recover(controller, order(2, held={0: 1}), b"r", HIGHEST_LEVEL)
     assert (await controller.status()).next == 2
 
 
@@ -501,13 +504,16 @@ async def test_the_first_request_for_a_group_excludes_others_until_it_is_cancell
     with pytest.raises(Refused, match="recovery of group 2 from --empty is unfinished"):
         await give_up(controller, 2, request=other)
     with pytest.raises(Refused, match="another request came first"):
-        await recover(controller, order(2), b"", LEVEL)
+        await recover(controller, order(2), b"", HIGHEST_LEVEL)
     controller.records.store.before("request/61", partial(trio.sleep, 1))
     refusing = await rig.begin(controller.records.refuse, b"a", "it was cancelled")
     with pytest.raises(Maybe, match="being cancelled"):
-        await recover(controller, order(2), b"a", LEVEL)
+        await recover(controller, order(2), b"a", HIGHEST_LEVEL)
     await refusing.end()
-    for again in (partial(give_up, controller, 2, request=first), partial(recover, controller, order(2), b"a", LEVEL)):
+    for again in (
+        partial(give_up, controller, 2, request=first),
+        partial(recover, controller, order(2), b"a", HIGHEST_LEVEL),
+    ):
         with pytest.raises(Refused, match="it was cancelled"):
             await again()
     await give_up(controller, 2, request=other)
@@ -526,7 +532,7 @@ async def test_the_first_request_for_a_group_excludes_others_until_it_is_cancell
 async def test_a_rebuild_finds_the_target_of_a_move_through_its_source_and_stops_the_old_controllers(rig, step, owner):
     old = await interrupted_move(rig, step, 1, 2)
     rig.lose_controllers()
-    assert [await rebuild(rig, 1, request=request) for request in (b"r", b"r")] == [2 + GAP] * 2
+    assert [await rebuild(rig, 1, request=request) for request in (b"r", b"r")] == [2 + CONFIG_NUMBER_MARGIN] * 2
     assert (await rig.owners(), rig[owner].rows(0), rig[1].shards("frozen")) == ((owner, 2, 1, 2), 1, [])
     assert ("the move of shard 0 is undone" in rig.solo.repairs().made[0].text) == (owner == 1)
     assert "rebuilt" in str(await (await rig.begin(old.init_controller)).end())
@@ -538,7 +544,7 @@ async def test_a_rebuild_decides_by_the_survey_that_has_fenced_the_old_controlle
     rig[1].fill(0)
     rig.lose_controllers()
     controller = rig.controller()
-    controller.records.store.before(REPAIRS, partial(old.move, 0, 2))  # between the two surveys
+    controller.records.store.before(REPAIRS_KEY, partial(old.move, 0, 2))  # between the two surveys
     await Rebuild(controller, peers(1, 2), {}, (), rig.solo).run(b"", 0)
     assert (await rig.owners(), rig[2].rows(0)) == ((2, 2, 1, 2), 1)
 
@@ -550,7 +556,7 @@ async def test_a_rebuild_is_for_empty_controllers_or_comes_right_after_another(r
     with pytest.raises(Refused, match="a rebuild is for empty ones"):
         await rebuild(rig, 1, 2)
     rig.lose_controllers()
-    assert [await rebuild(rig, 1, 2, 3) for _ in range(2)] == [1 + GAP, 1 + 2 * GAP]
+    assert [await rebuild(rig, 1, 2, 3) for _ in range(2)] == [1 + CONFIG_NUMBER_MARGIN, 1 + 2 * CONFIG_NUMBER_MARGIN]
     assert rig.solo.repairs().made[0].text == "rebuilt from groups 1, 2, 3; without shards, and so no member: group 3"
     await rig.controller().move(0, 2)
     with pytest.raises(Refused, match="a rebuild is for empty ones"):
@@ -559,24 +565,24 @@ async def test_a_rebuild_is_for_empty_controllers_or_comes_right_after_another(r
 
 @on_fakes
 async def test_a_rebuild_does_not_replace_an_unfinished_restore(rig):
-    await rig.controller().records.store.put(RESTORING, pack_restoring("a backup", [1]), 0)
+    await rig.controller().records.store.put(RESTORE_IN_PROGRESS_KEY, pack_restoring("a backup", [1]), 0)
     with pytest.raises(Refused, match="restore of this cluster is not finished"):
         await rebuild(rig, 1)
 
 
 @on_fakes
 async def test_a_rebuild_takes_the_level_of_the_groups_that_have_had_shards(rig):
-    rig.solo.level = LEVEL - 1
+    rig.solo.level = HIGHEST_LEVEL - 1
     await rig.cluster(1)
-    rig[2].box.level = LEVEL
-    rig.solo.level = features.REPAIRS - 1
+    rig[2].box.level = HIGHEST_LEVEL
+    rig.solo.level = features.CONTROLLER_REBUILDS - 1
     rig.lose_controllers()
     with pytest.raises(Refused, match="a rebuild needs level"):
         await rebuild(rig, 1, 2)
-    rig.solo.level = features.REPAIRS
+    rig.solo.level = features.CONTROLLER_REBUILDS
     rig[3].box.level = 1
     await rebuild(rig, 1, 2, 3)
-    assert rig.solo.level == rig[3].box.level == LEVEL - 1
+    assert rig.solo.level == rig[3].box.level == HIGHEST_LEVEL - 1
 
 
 @pytest.mark.parametrize("comes", ["during the survey", "after it", "never"])
@@ -587,11 +593,13 @@ async def test_a_rebuild_waits_a_while_for_a_group_that_nobody_has_named(rig, co
     heard = {}
     if comes == "during the survey":
         rig[1].after(ListShards, partial(heard.update, peers(2)))
-    job = await rig.begin(partial(rebuild, rig, 1, heard=heard), wait_s=0.05 if "during" in comes else HEAR_S - 1)
+    job = await rig.begin(
+        partial(rebuild, rig, 1, heard=heard), wait_s=0.05 if "during" in comes else WAIT_FOR_MORE_GROUPS_S - 1
+    )
     if comes == "after it":
         heard.update(peers(2))
     result = await job.end(0.01 if "during" in comes else 2)
-    assert "has shards 1, 3: start the group" in str(result) if comes == "never" else result == 1 + GAP
+    assert "has shards 1, 3: start the group" in str(result) if comes == "never" else result == 1 + CONFIG_NUMBER_MARGIN
 
 
 def denied():
@@ -634,7 +642,7 @@ async def test_a_lost_group_whose_shards_are_all_elsewhere_is_retired_and_not_as
         .text.endswith("lost: group 2; no shard is missing, so what is lost is given up forever")
     )
     rig[2].down = True
-    assert await rebuild(rig, 1, 2) == 1 + 2 * GAP
+    assert await rebuild(rig, 1, 2) == 1 + 2 * CONFIG_NUMBER_MARGIN
 
 
 @on_fakes
@@ -666,7 +674,7 @@ async def test_a_frozen_copy_of_a_lost_shard_is_kept_until_a_recovery_has_brough
     await give_up(controller, 2)
     job = await recovery(rig, controller, order(2, to=[3], highest=2))
     await install(controller, 0, 1, 3)
-    assert await job.end() == 3 + GAP
+    assert await job.end() == 3 + CONFIG_NUMBER_MARGIN
     assert (await controller.cleaner.read_cleanup())[0].tasks == {CleanupTask(1, 0, 2)}
 
 

@@ -10,9 +10,9 @@ import pytest
 import trio
 
 from shardkv.client.api import make_client
-from shardkv.client.controller_caller import ALL_S, ControllerCaller
+from shardkv.client.controller_caller import ASK_ALL_TIMEOUT_S, ControllerCaller
 from shardkv.client.group_caller import Attempt, GroupCaller
-from shardkv.client.router import FRESH_S
+from shardkv.client.router import ROUTING_REFRESH_INTERVAL_S
 from shardkv.ctrler import api
 from shardkv.errors import Unavailable
 from shardkv.peer.standing import Retired, Standing, StoredHistory
@@ -111,7 +111,7 @@ def test_a_client_that_works_with_the_old_machines_leaves_them_when_it_reaches_a
         old._world.net.isolate(kv._router.rpc.host.name, new.controllers)
         assert (await kv.get(IN[1])).value == b"lost"
         old._world.net.rejoin(kv._router.rpc.host.name)
-        until = trio.current_time() + FRESH_S + ALL_S
+        until = trio.current_time() + ROUTING_REFRESH_INTERVAL_S + ASK_ALL_TIMEOUT_S
         while (await kv.get(IN[1])).value == b"lost":
             assert trio.current_time() < until
             await trio.sleep(0.2)
@@ -137,9 +137,9 @@ def test_a_client_leaves_old_controllers_that_answer_when_its_group_restarts_wit
             group.crash(peer)
             group.start(peer)
             await group.wait_leader()
-            await trio.sleep(FRESH_S if idle else 0.2)
+            await trio.sleep(ROUTING_REFRESH_INTERVAL_S if idle else 0.2)
             assert idle or (await kv.get("k")).value == b"v"
-        until = trio.current_time() + 2 * FRESH_S + ALL_S
+        until = trio.current_time() + 2 * ROUTING_REFRESH_INTERVAL_S + ASK_ALL_TIMEOUT_S
         while kv._router._routing.age[0] == 0:
             assert trio.current_time() < until and (await kv.get("k")).value == b"v"
             await trio.sleep(0.2)
@@ -202,7 +202,7 @@ def test_a_client_learns_new_peers_and_controllers_while_it_works_and_is_silent_
         await controller.directory.report(
             1, {"server-1-0": cluster.group(1)._addresses[0], "server-1-1": "new-peer:7000"}
         )
-        await trio.sleep(2 * FRESH_S)
+        await trio.sleep(2 * ROUTING_REFRESH_INTERVAL_S)
         assert kv.requests_sent == sent and (1, "new-peer:7000") not in kv._router.peers()
         for _ in range(10):
             await kv.get("k")
@@ -246,7 +246,7 @@ def test_a_client_of_the_controllers_learns_of_a_new_one_while_it_works():
         cluster = await start_cluster(world, groups=1, replicas=1, shards=1)
         control = cluster.controller_client()
         await control.query()
-        await trio.sleep(FRESH_S + 0.1)
+        await trio.sleep(ROUTING_REFRESH_INTERVAL_S + 0.1)
         cluster.store._controllers = (*cluster.controllers, "new-controller")
         await control.query()
         await trio.sleep(0.1)
@@ -377,13 +377,13 @@ def test_old_controllers_that_were_down_at_the_first_call_get_no_later_one():
 @pytest.mark.medium
 def test_a_client_of_old_controllers_whose_group_is_silent_asks_the_other_groups():
     async def body(old, new):
-        kv = client_of(old, old.controllers, deadline_s=4 * FRESH_S)
+        kv = client_of(old, old.controllers, deadline_s=4 * ROUTING_REFRESH_INTERVAL_S)
         await kv.put(IN[1], b"lost")
         old.group(2).crash()
         old.group(1)._controllers = new.controllers
         for _ in range(4):
             with suppress(Unavailable):
-                await kv.get(IN[1], deadline_s=FRESH_S)
+                await kv.get(IN[1], deadline_s=ROUTING_REFRESH_INTERVAL_S)
         assert await kv.get(IN[1]) == await new.client().get(IN[1])
 
     after_the_return(body)

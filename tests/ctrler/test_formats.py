@@ -8,9 +8,9 @@ import pytest
 from shardkv.config import MAX_NAME_BYTES, MAX_SERVERS, ShardConfig
 from shardkv.ctrler import api
 from shardkv.ctrler.api import ControllerClient
-from shardkv.ctrler.config_store import FORMAT, unpack_config, unpack_group, unpack_outcome
+from shardkv.ctrler.config_store import RECORD_FORMAT_VERSION, unpack_config, unpack_group, unpack_outcome
 from shardkv.ctrler.first_change import unpack_restoring
-from shardkv.ctrler.methods import METHODS, TEXT_MAX, Control
+from shardkv.ctrler.methods import MAX_DESCRIPTION_CHARS, METHODS, Control
 from shardkv.errors import Maybe, Refused
 from shardkv.raftlog.codec import CodecError, dumps
 from shardkv.wire.codes import Code, error
@@ -48,7 +48,11 @@ def retire(request, empty):
             [[1, {NAME: NAME}], [1, dict.fromkeys(MOST, "a")]],
             [[1, names] for names in (["a"], {"a": b"a"}, {NAME + "n": "a"}, dict.fromkeys([*MOST, "n"], "a"))],
         ),
-        (Control.RECOVER, [recover("t" * 2 * TEXT_MAX)], [*map(recover, ("t" * (2 * TEXT_MAX + 1), b"t", "a\nb"))]),
+        (
+            Control.RECOVER,
+            [recover("t" * 2 * MAX_DESCRIPTION_CHARS)],
+            [*map(recover, ("t" * (2 * MAX_DESCRIPTION_CHARS + 1), b"t", "a\nb"))],
+        ),
         (Control.RETIRE, [retire(b"r", True)], [retire(b"", True), retire(b"r", 1)]),
         (Control.WITHDRAW, [["web"]], [[7]]),
         (Control.STANDING, [[0, "ignored"], [1, None]], [[1, "names"]]),
@@ -74,7 +78,7 @@ def test_arguments_are_taken_up_to_their_limits(method, good, bad):
 def test_a_record_with_a_field_of_another_type_is_refused(unpack, records):
     for fields in records:
         with pytest.raises(CodecError):
-            unpack(dumps([FORMAT, *fields]))
+            unpack(dumps([RECORD_FORMAT_VERSION, *fields]))
 
 
 class Scripted:

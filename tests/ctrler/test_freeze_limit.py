@@ -19,7 +19,7 @@ SHARDS = 8
 @pytest.mark.medium
 @pytest.mark.parametrize(("shard_bytes", "at_once"), [(100, 4), (4_000, 2), (30_000, 1)])
 def test_large_shards_are_frozen_one_after_the_other(monkeypatch, shard_bytes, at_once):
-    monkeypatch.setattr(freeze_limit, "FROZEN_BYTES", 10_000)
+    monkeypatch.setattr(freeze_limit, "MAX_FROZEN_BYTES_PER_GROUP", 10_000)
     frozen, counts, command = set(), [], MoveCalls.command
 
     async def watched(self, group, step, sent):
@@ -34,7 +34,9 @@ def test_large_shards_are_frozen_one_after_the_other(monkeypatch, shard_bytes, a
     monkeypatch.setattr(MoveCalls, "command", watched)
 
     async def body(world):
-        cluster = SimCluster(world, controllers=1, replicas=1, shards=SHARDS, service=True, level=features.IDENTITIES)
+        cluster = SimCluster(
+            world, controllers=1, replicas=1, shards=SHARDS, service=True, level=features.GROUP_IDENTITIES
+        )
         cluster.group(0).start()
         control, kv = cluster.controller_client(), cluster.client()
         await control.init({1: cluster.start_group(1)._addresses})
@@ -48,7 +50,7 @@ def test_large_shards_are_frozen_one_after_the_other(monkeypatch, shard_bytes, a
 
 
 def test_only_the_groups_of_a_frozen_shard_wait():
-    limit, large = freeze_limit.FreezeLimit(), 2 * freeze_limit.FROZEN_BYTES
+    limit, large = freeze_limit.FreezeLimit(), 2 * freeze_limit.MAX_FROZEN_BYTES_PER_GROUP
     with limit.reserve((1, 2), large):
         assert limit.has_room((3, 4), large) and not limit.has_room((5, 2), 1)
     assert limit.has_room((5, 2), large)
@@ -57,7 +59,7 @@ def test_only_the_groups_of_a_frozen_shard_wait():
 @pytest.mark.medium
 @pytest.mark.parametrize("seed", range(3))
 def test_a_shard_that_is_frozen_already_moves_first(monkeypatch, seed):
-    monkeypatch.setattr("shardkv.ctrler.attempt.MOVES_AT_ONCE", 1)
+    monkeypatch.setattr("shardkv.ctrler.attempt.MAX_CONCURRENT_MOVES", 1)
     begun, move = [], Mover.move
     monkeypatch.setattr(Mover, "move", lambda self, one: (begun.append(one.shard), move(self, one))[1])
 

@@ -17,7 +17,7 @@ from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.shards import State
 from shardkv.raftlog import features
 from shardkv.raftlog.machine import Operation
-from shardkv.raftlog.types import LEVEL
+from shardkv.raftlog.types import HIGHEST_LEVEL
 from shardkv.tools.backup.restore import announce_restore
 from shardkv.tools.inspect.disk.entry_text import EntryFormatter
 from shardkv.tools.simulate.duplicate_group import check_duplicate_refused, start_duplicate_group
@@ -52,10 +52,10 @@ def test_a_group_keeps_its_first_identity_and_gets_it_only_with_its_shards():
     def sent(command):
         return box.run(Operation(0, 0, 0, 0, command))
 
-    box.level = features.IDENTITIES - 1
+    box.level = features.GROUP_IDENTITIES - 1
     assert box.do(Identify(7)) == [Code.BAD_REQUEST, "unknown command 31"]
     assert sent(wrap_with_identity(7, probe)) == [Code.BAD_REQUEST, "unknown command 32"]
-    box.level = LEVEL
+    box.level = HIGHEST_LEVEL
     assert sent(wrap_with_identity(7, probe))[0] == Code.REFUSED
     assert box.do(Identify(7, b"\0\0\0\1"))[0] == box.do(Identify(7, b"\0\2"))[0] == Code.REFUSED
     assert box.hash == before
@@ -155,7 +155,9 @@ def test_a_join_forgets_the_further_peers_of_a_twin_that_reported_before():
 
 def test_an_upgrade_gives_an_identity_only_to_the_group_that_holds_the_shards():
     async def main(world):
-        cluster = SimCluster(world, controllers=1, replicas=1, shards=4, service=True, level=features.IDENTITIES - 1)
+        cluster = SimCluster(
+            world, controllers=1, replicas=1, shards=4, service=True, level=features.GROUP_IDENTITIES - 1
+        )
         control, real = cluster.controller_client(), cluster.start_group(1)
         cluster.store.start()
         await control.init({1: real._addresses})
@@ -163,10 +165,10 @@ def test_an_upgrade_gives_an_identity_only_to_the_group_that_holds_the_shards():
         await control.report(1, {"server-1-0": twin._addresses[0]})
         assert not identity_of(real) and not (await api.overview(control)).groups_without_identity
         with pytest.raises(Refused, match="group 1 at server-1-0-twin: it does not hold shard 0"):
-            await api.upgrade(control, LEVEL)
+            await api.upgrade(control, HIGHEST_LEVEL)
         assert not identity_of(twin) and (await api.overview(control)).groups_without_identity == (1,)
         await control.report(1, {"server-1-0": real._addresses[0]})
-        await api.upgrade(control, LEVEL)
+        await api.upgrade(control, HIGHEST_LEVEL)
         assert identity_of(real) and not (await api.overview(control)).groups_without_identity
         await check_duplicate_refused(cluster, twin)
 
@@ -177,7 +179,7 @@ def test_an_upgrade_gives_an_identity_only_to_the_group_that_holds_the_shards():
 def test_renewed_controllers_want_a_rebuild_from_all_groups_that_work_and_then_know_them():
     async def body(old, _):
         old.store.crash()
-        new = with_new_controllers(old, renewed=True, level=features.IDENTITIES - 1)  # by files from before
+        new = with_new_controllers(old, renewed=True, level=features.GROUP_IDENTITIES - 1)  # by files from before
         control, spare = new.controller_client(), start_duplicate_group(new, 3)
         for change in (control.init, control.join):
             with pytest.raises(Refused, match=r"were renewed.*`shardkv ctrl rebuild`"):
@@ -226,7 +228,7 @@ def test_a_renewed_incarnation_is_known_and_not_lower(least):
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("level", [features.IDENTITIES - 1, LEVEL])
+@pytest.mark.parametrize("level", [features.GROUP_IDENTITIES - 1, HIGHEST_LEVEL])
 def test_an_empty_group_in_place_of_the_target_gives_a_shard_back_only_if_the_loss_is_accepted(level):
     async def body(cluster, stack):
         kv = cluster.client(deadline_s=10)

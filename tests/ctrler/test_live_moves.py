@@ -9,7 +9,7 @@ import trio
 from click.testing import CliRunner
 
 from shardkv.client.group_caller import GroupCaller
-from shardkv.ctrler.copy_progress import FROZEN_BYTES, NOTE_EVERY_S
+from shardkv.ctrler.copy_progress import MAX_FROZEN_BYTES_PER_GROUP, TRACK_CHANGES_INTERVAL_S
 from shardkv.ctrler.freeze_limit import FreezeLimit
 from shardkv.ctrler.move_calls import MoveCalls
 from shardkv.ctrler.shard_sizes import ShardSizes
@@ -19,7 +19,7 @@ from shardkv.tools.backup.file import Header
 from shardkv.tools.backup.take import ClusterBackup
 from shardkv.tools.cli import ctrl
 from shardkv.tools.cli.change_progress import progress_bar, shard_lines
-from shardkv.tools.simulate.ledger import RIGHT_VALUE, Ledger, RecordingMachine
+from shardkv.tools.simulate.ledger import CORRUPTIBLE_VALUE, Ledger, RecordingMachine
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.world import simulate
 from shardkv.wire.protocol import LiveChunk
@@ -39,7 +39,7 @@ class Scene:
         self.restarts = 0
 
     async def write(self, keys):
-        rows = {b"%04d" % key: RIGHT_VALUE + self.rng.randbytes(60) for key in keys}
+        rows = {b"%04d" % key: CORRUPTIBLE_VALUE + self.rng.randbytes(60) for key in keys}
         for key, version in (await self.kv.put_many(rows, check=True)).items():
             self.known[key] = rows[key], version
 
@@ -176,7 +176,7 @@ def test_a_rolling_restart_of_the_source_does_not_restart_the_copy():
     async def roll(scene, number):
         if number in (3, 9, 15):
             await restart(scene, number // 6)
-            await trio.sleep(NOTE_EVERY_S)
+            await trio.sleep(TRACK_CHANGES_INTERVAL_S)
 
     assert moved(roll, keys=200, replicas=3).restarts == 0
 
@@ -259,7 +259,7 @@ def test_a_copy_that_a_frozen_shard_slows_down_does_not_fall_back(monkeypatch):
 
     async def hold_up(scene, number):
         if number == 1:
-            frozen.enter_context(limit.reserve((1, 2), FROZEN_BYTES))
+            frozen.enter_context(limit.reserve((1, 2), MAX_FROZEN_BYTES_PER_GROUP))
         if number < 20:
             await scene.write(range(20))
         else:
@@ -276,7 +276,7 @@ def test_a_backup_does_not_wait_for_a_live_copy():
         if number == 3:
             await ClusterBackup(scene.kv._router, lambda: 0).write(stream, Header(b"id", 1, 1, 0))
 
-    assert moved(back_up).fallbacks == 0 and stream.getvalue().count(RIGHT_VALUE) == 100
+    assert moved(back_up).fallbacks == 0 and stream.getvalue().count(CORRUPTIBLE_VALUE) == 100
 
 
 @pytest.mark.medium

@@ -8,9 +8,9 @@ import pytest
 import trio
 
 from shardkv.config import ShardConfig
-from shardkv.ctrler.attempt import MOVES_AT_ONCE
-from shardkv.ctrler.config_store import NEXT, pack_config, unpack_config
-from shardkv.ctrler.fan_out import BATCHES_MAX, in_batches
+from shardkv.ctrler.attempt import MAX_CONCURRENT_MOVES
+from shardkv.ctrler.config_store import NEXT_CHANGE_KEY, pack_config, unpack_config
+from shardkv.ctrler.fan_out import MAX_BATCHES, in_batches
 from shardkv.ctrler.first_change import require_unused_groups
 from shardkv.errors import Refused
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster, start_cluster
@@ -39,14 +39,14 @@ def test_calls_and_bytes_grow_with_the_size_and_not_with_its_square(steps):
 def test_more_shards_in_the_first_join_need_no_more_records():
     async def records(world, shards):
         cluster = await start_cluster(world, ctrl_peers=1, groups=2, replicas=1, shards=shards)
-        return (await cluster._controller().controller.records.store.get(NEXT)).version
+        return (await cluster._controller().controller.records.store.get(NEXT_CHANGE_KEY)).version
 
-    assert simulate(partial(records, shards=16 * MOVES_AT_ONCE)) == 2  # the post, and one for all shards
+    assert simulate(partial(records, shards=16 * MAX_CONCURRENT_MOVES)) == 2  # the post, and one for all shards
 
 
 def test_the_first_join_is_cancelled_without_a_group_that_has_got_no_install():
     async def body(world):
-        cluster = SimCluster(world, controllers=1, replicas=1, shards=MOVES_AT_ONCE + 4)
+        cluster = SimCluster(world, controllers=1, replicas=1, shards=MAX_CONCURRENT_MOVES + 4)
         cluster.store.start()
         await cluster.start_group(1).wait_leader()
         first, second = cluster._controller().controller, cluster._controller().controller
@@ -84,7 +84,7 @@ def test_a_stored_configuration_is_parsed_once():
     assert unpack_config(pack_config(config)) is unpack_config(pack_config(config))
 
 
-@pytest.mark.parametrize("groups", [0, 3, BATCHES_MAX, BATCHES_MAX + 1, 400])
+@pytest.mark.parametrize("groups", [0, 3, MAX_BATCHES, MAX_BATCHES + 1, 400])
 async def test_many_groups_take_few_turns(groups, autojump_clock):
     done = []
 
@@ -94,7 +94,7 @@ async def test_many_groups_take_few_turns(groups, autojump_clock):
 
     await in_batches(range(groups), work)
     assert sorted(done) == list(range(groups))
-    assert trio.current_time() <= BATCHES_MAX
+    assert trio.current_time() <= MAX_BATCHES
 
 
 async def test_the_first_group_that_fails_is_named(autojump_clock):

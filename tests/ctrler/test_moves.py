@@ -16,7 +16,7 @@ from shardkv.ctrler.move_types import Move, UnexpectedReply
 from shardkv.ctrler.moves import Mover
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.shards import ShardRecord, State
-from shardkv.raftlog.types import LEVEL
+from shardkv.raftlog.types import HIGHEST_LEVEL
 from shardkv.raftlog.window import Window
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.group import SimGroup, SimPeer
@@ -49,7 +49,7 @@ def calls_to(group: Any) -> MoveCalls:
         Move(0, group, group),
         bool,
         num=2,
-        level=LEVEL,
+        level=HIGHEST_LEVEL,
         stored=Alone(),
         report_step=lambda *step: None,
         now=trio.current_time,
@@ -67,7 +67,7 @@ def test_a_copy_goes_on_beside_a_peer_of_the_source_that_never_heard_of_the_free
     before the freeze. Any peer that has applied it gives the pages, also without a leader."""
 
     async def body(world: SimWorld) -> None:
-        source, target = (SimGroup(world, gid, 3, lambda: GroupMachine(1), level=LEVEL) for gid in (1, 2))
+        source, target = (SimGroup(world, gid, 3, lambda: GroupMachine(1), level=HIGHEST_LEVEL) for gid in (1, 2))
         source.start()
         target.start()
         leader = await source.wait_leader()
@@ -171,7 +171,7 @@ def test_a_position_or_summary_of_another_format_ends_the_move_with_one_line(fie
 @pytest.mark.parametrize("probed_before", [False, True])
 def test_a_first_shard_with_staged_rows_has_not_moved_until_their_copy_is_installed(probed_before: bool) -> None:
     async def body(world: SimWorld) -> None:
-        groups = [SimGroup(world, gid, 1, lambda: GroupMachine(1), level=LEVEL) for gid in (1, 2)]
+        groups = [SimGroup(world, gid, 1, lambda: GroupMachine(1), level=HIGHEST_LEVEL) for gid in (1, 2)]
         for group in groups:
             group.start()
         rpc = world.net.rpc(world._host("controller"))

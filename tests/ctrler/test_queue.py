@@ -8,18 +8,18 @@ import trio
 
 from shardkv.config import MAX_SERVERS
 from shardkv.ctrler.api import Repair
-from shardkv.ctrler.change_queue import REPEATS_MAX, WANTED_S
-from shardkv.ctrler.config_store import CURRENT, TOKENS
-from shardkv.ctrler.first_change import RESTORING, pack_restoring
-from shardkv.ctrler.leader_loop import CLEAN_MAX_S, IDLE_S
+from shardkv.ctrler.change_queue import ABANDONED_AFTER_S, MAX_CALLS_PER_CHANGE
+from shardkv.ctrler.config_store import CURRENT_CONFIG_KEY, TOKENS_KEY
+from shardkv.ctrler.first_change import RESTORE_IN_PROGRESS_KEY, pack_restoring
+from shardkv.ctrler.leader_loop import IDLE_POLL_S, MAX_CLEANUP_RETRY_S
 from shardkv.ctrler.methods import METHODS, Control
-from shardkv.ctrler.repairs import RECOVERY, REPAIRS
-from shardkv.ctrler.service import SERVING_MAX, configuration
+from shardkv.ctrler.repairs import RECOVERY_KIND, REPAIRS_KEY
+from shardkv.ctrler.service import MAX_ACTIVE_REQUESTS_PER_TOKEN, describe_configuration
 from shardkv.peer.calls import Checker
 from shardkv.raftlog import features
 from shardkv.raftlog.machine import Unknown
 from shardkv.raftlog.net.access import Role
-from shardkv.raftlog.types import LEVEL
+from shardkv.raftlog.types import HIGHEST_LEVEL
 from shardkv.wire.codes import Code, error
 from shardkv.wire.methods import Dispatch, MethodSpec
 from shardkv.wire.protocol import DeleteShard, Freeze, Identify, Install, Method, Put
@@ -120,7 +120,7 @@ async def test_only_requests_with_the_same_id_and_arguments_are_one_change(rig):
 
 @on_fakes
 async def test_a_full_queue_takes_repeats_but_no_new_change(rig, monkeypatch):
-    monkeypatch.setattr("shardkv.ctrler.change_queue.QUEUE_MAX", 2)
+    monkeypatch.setattr("shardkv.ctrler.change_queue.MAX_WAITING_CHANGES", 2)
     peer, _ = await blocked(rig)
     moves = [peer.send(Control.MOVE, request, 1, 1) for request in (b"a", b"b", b"c", b"a")]
     assert [move.body and move.body[0] for move in moves] == [None, None, Code.MAYBE, None]
@@ -132,7 +132,7 @@ async def test_a_full_queue_takes_repeats_but_no_new_change(rig, monkeypatch):
 @on_fakes
 async def test_the_oldest_of_too_many_repeats_is_told_to_ask_again(rig):
     peer, join = await blocked(rig)
-    repeats = [peer.send(Control.JOIN, *join.args) for _ in range(REPEATS_MAX)]
+    repeats = [peer.send(Control.JOIN, *join.args) for _ in range(MAX_CALLS_PER_CHANGE)]
     assert (join.body[0], repeats[0].body) == (Code.MAYBE, None)
 
 
@@ -143,7 +143,7 @@ async def test_a_change_that_nobody_waits_for_any_more_is_dropped(rig, gone):
     move = peer.send(Control.MOVE, b"move", 1, 1)
     assert await peer.ask(Control.REQUEST, b"move") == [0, "waits", 0, ""]
     move.gone = gone
-    await trio.sleep(0 if gone else WANTED_S)
+    await trio.sleep(0 if gone else ABANDONED_AFTER_S)
     assert await peer.ask(Control.REQUEST, b"move") == [0, "unknown", 0, ""]
     assert await peer.ask(Control.REQUEST, b"join") == [0, "runs", 2, ""]
     assert await peer.ask(Control.CANCEL, 2, False) == [0, 2]
@@ -194,9 +194,11 @@ async def test_a_recovery_that_is_stored_but_not_posted_can_be_cancelled(rig):
 async def test_a_program_gets_only_so_many_answers_at_a_time_and_an_operator_any_number(rig):
     peer = await started(rig, 1)
     for role in (Role.READ, Role.READ, Role.ADMIN):
-        asked = [peer.send(Control.STATUS, role=role) for _ in range(SERVING_MAX + 1)]
+        asked = [peer.send(Control.STATUS, role=role) for _ in range(MAX_ACTIVE_REQUESTS_PER_TOKEN + 1)]
         await trio.sleep(0.1)
-        assert [one.body[0] for one in asked] == [0] * SERVING_MAX + [0 if role is Role.ADMIN else Code.LATER]
+        assert [one.body[0] for one in asked] == [0] * MAX_ACTIVE_REQUESTS_PER_TOKEN + [
+            0 if role is Role.ADMIN else Code.LATER
+        ]
 
 
 # --- the leader's own work -------------------------------------------------------------------------------------------
@@ -206,7 +208,7 @@ async def test_a_program_gets_only_so_many_answers_at_a_time_and_an_operator_any
 async def test_an_idle_leader_finishes_a_change_that_another_controller_has_left(rig):
     await started(rig, 1, 2)
     await rig.post((await rig.config()).move(0, 2))
-    await trio.sleep(IDLE_S)
+    await trio.sleep(IDLE_POLL_S)
     assert (await rig.owners(), rig[1].shards("deleted")) == ((2, 2, 1, 2), [0])
 
 
@@ -231,8 +233,8 @@ async def test_a_bug_in_the_leaders_own_work_is_shown_while_it_leads(rig):
 
     peer.service.controller.cleaner.clean = bug
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("shardkv.failures.witnesses", [])
-        await trio.sleep(IDLE_S)
+        patch.setattr("shardkv.failures.failure_log_listeners", [])
+        await trio.sleep(IDLE_POLL_S)
     assert "it cannot clean up: the server has a bug (IndexError)" in (await peer.status())["trouble"]
     await rig.solo.lead(False)
     assert peer.service.broken() == ""
@@ -247,9 +249,9 @@ async def test_a_group_that_has_left_is_told_less_and_less_often_and_at_once_whe
     if busy:
         rig[3].down = True
         peer.send(Control.JOIN, b"join", [[3, ["at-3"]]])
-    await trio.sleep(2 * CLEAN_MAX_S)
+    await trio.sleep(2 * MAX_CLEANUP_RETRY_S)
     rig[2].asked.clear()
-    await trio.sleep(CLEAN_MAX_S + 1)
+    await trio.sleep(MAX_CLEANUP_RETRY_S + 1)
     assert len(rig[2].got(DeleteShard)) == 2  # one for each shard
     rig[2].down = False
     assert await peer.ask(Control.REPORT, 2, peers(2)[2]) == [0]
@@ -271,15 +273,19 @@ async def test_a_change_that_comes_during_a_cleanup_does_not_wait_for_the_next_o
 
 @on_fakes
 async def test_an_upgrade_gives_identities_and_a_silent_group_gets_its_own_later(rig):
-    rig.solo.level = features.IDENTITIES - 1
+    rig.solo.level = features.GROUP_IDENTITIES - 1
     peer = await started(rig, 1, 2)
     assert (await peer.ask(Control.OVERVIEW))[4] == []
     rig[2].before(Identify, NO, NO)
-    assert (await peer.ask(Control.UPGRADE, b"r", LEVEL))[0] == Code.REFUSED
-    assert (rig.solo.level, rig[1].box.level, (await peer.ask(Control.OVERVIEW))[4]) == (LEVEL, LEVEL, [2])
-    await trio.sleep(IDLE_S)
+    assert (await peer.ask(Control.UPGRADE, b"r", HIGHEST_LEVEL))[0] == Code.REFUSED
+    assert (rig.solo.level, rig[1].box.level, (await peer.ask(Control.OVERVIEW))[4]) == (
+        HIGHEST_LEVEL,
+        HIGHEST_LEVEL,
+        [2],
+    )
+    await trio.sleep(IDLE_POLL_S)
     assert rig[2].box.read(Method.IDENTITY)[1]
-    assert await peer.ask(Control.UPGRADE, b"s", LEVEL) == [0, 1]
+    assert await peer.ask(Control.UPGRADE, b"s", HIGHEST_LEVEL) == [0, 1]
 
 
 @on_fakes
@@ -357,7 +363,7 @@ async def test_controllers_without_a_configuration_show_the_last_peers_that_call
     names = [{f"server-1-{number}": f"at-{number}"} for number in range(MAX_SERVERS + 1)]
     for name in (None, *names[:-1], names[-2], names[-1]):
         assert len(peer.send(Control.STANDING, 1, name).body) == 6
-    rig.solo.box.do(Put(RESTORING.encode(), pack_restoring("a backup", [1])))
+    rig.solo.box.do(Put(RESTORE_IN_PROGRESS_KEY.encode(), pack_restoring("a backup", [1])))
     last = {name: address for one in names[1:] for name, address in one.items()}
     assert await peer.ask(Control.OVERVIEW) == [0, "restore", "a backup", [[1, last]], []]
 
@@ -402,13 +408,17 @@ async def test_the_overview_has_only_members_once_there_are_any(rig):
 @on_fakes
 async def test_a_repair_is_listed_only_when_it_is_posted(rig):
     peer = await started(rig, 1)
-    await rig.controller().change_repairs(lambda repairs: repairs.with_repair(Repair(RECOVERY, 1, 2, (1,), "")))
+    await rig.controller().change_repairs(lambda repairs: repairs.with_repair(Repair(RECOVERY_KIND, 1, 2, (1,), "")))
     assert await peer.ask(Control.REPAIRS) == [0, [], []]
 
 
 @pytest.mark.parametrize(
     ("key", "call"),
-    [(CURRENT, [Control.QUERY, None]), (TOKENS, [Control.TOKENS]), (REPAIRS, [Control.STANDING, 1, None])],
+    [
+        (CURRENT_CONFIG_KEY, [Control.QUERY, None]),
+        (TOKENS_KEY, [Control.TOKENS]),
+        (REPAIRS_KEY, [Control.STANDING, 1, None]),
+    ],
 )
 @on_fakes
 async def test_a_damaged_record_is_refused_and_a_follower_still_names_the_leader(rig, key, call):
@@ -416,7 +426,7 @@ async def test_a_damaged_record_is_refused_and_a_follower_still_names_the_leader
     rig.solo.box.do(Put(key.encode(), b"\x81\x09"))
     code, why = peer.send(*call).body
     assert code == Code.REFUSED and "format 9" in why
-    assert ("damaged" in configuration(rig.solo.view, 4)) == (key != TOKENS)
+    assert ("damaged" in describe_configuration(rig.solo.view, 4)) == (key != TOKENS_KEY)
     await rig.solo.lead(False)
     assert peer.send(*call).body == ELSEWHERE
 
@@ -426,10 +436,10 @@ async def test_a_query_has_a_next_configuration_only_while_a_change_runs(rig):
     peer = await started(rig)
     assert await peer.ask(Control.REQUEST, b"r") == [0, "unknown", 0, ""]
     await peer.ask(Control.INIT, b"r", [[1, ["at-1"]]])
-    assert [configuration(rig.solo.view, 4)[key] for key in ("num", "next")] == [1, None]
+    assert [describe_configuration(rig.solo.view, 4)[key] for key in ("num", "next")] == [1, None]
     assert (await peer.ask(Control.QUERY, 0))[3] == []
     await rig.post((await rig.config()).leave([1]))
-    assert [configuration(rig.solo.view, 4)[key] for key in ("num", "next")] == [1, 2]
+    assert [describe_configuration(rig.solo.view, 4)[key] for key in ("num", "next")] == [1, 2]
 
 
 @on_fakes

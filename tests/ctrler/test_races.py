@@ -6,9 +6,16 @@ import pytest
 import trio
 
 from shardkv.ctrler.api import Repair
-from shardkv.ctrler.config_store import CLEANED, CURRENT, NEXT, Cancel, CleanupTask, config_key
+from shardkv.ctrler.config_store import (
+    CLEANUP_KEY,
+    CURRENT_CONFIG_KEY,
+    NEXT_CHANGE_KEY,
+    Cancel,
+    CleanupTask,
+    config_key,
+)
 from shardkv.ctrler.controller import NotRunning
-from shardkv.ctrler.repairs import RECOVERY
+from shardkv.ctrler.repairs import RECOVERY_KIND
 from shardkv.ctrler.tokens import change_tokens, read_tokens
 from shardkv.errors import Maybe, Refused
 from shardkv.peer.tokens import TOKENS_MAX, Grant
@@ -33,7 +40,7 @@ async def test_an_init_of_a_cluster_that_has_a_configuration_waits_for_no_change
 @on_fakes
 async def test_of_two_inits_only_the_first_makes_a_configuration(rig):
     slow = rig.controller()
-    slow.records.store.before(NEXT, partial(rig.controller().init_config, at(1)))
+    slow.records.store.before(NEXT_CHANGE_KEY, partial(rig.controller().init_config, at(1)))
     assert await slow.init_config(at(2)) == 1
     assert await rig.owners() == (1, 1, 1, 1)
 
@@ -41,13 +48,13 @@ async def test_of_two_inits_only_the_first_makes_a_configuration(rig):
 @on_fakes
 async def test_a_change_that_loses_the_post_is_planned_again(rig):
     slow = await rig.cluster(1, 2)
-    slow.records.store.before(NEXT, partial(rig.controller().move, 0, 2))
+    slow.records.store.before(NEXT_CHANGE_KEY, partial(rig.controller().move, 0, 2))
     assert await slow.move(3, 1) == 3
     assert await rig.owners() == (2, 2, 1, 1)
 
 
 @pytest.mark.parametrize("hook", ["before", "after"])
-@pytest.mark.parametrize("key", [NEXT, config_key(2), "request/72", CURRENT, CLEANED])
+@pytest.mark.parametrize("key", [NEXT_CHANGE_KEY, config_key(2), "request/72", CURRENT_CONFIG_KEY, CLEANUP_KEY])
 @on_fakes
 async def test_a_change_happens_once_whichever_put_or_reply_is_lost(rig, key, hook):
     controller = await rig.cluster(1, 2)
@@ -66,7 +73,7 @@ async def test_a_post_without_a_reply_is_not_taken_for_that_of_another_controlle
         await rig.controller().move(0, 2)
         lost()
 
-    slow.records.store.before(NEXT, overtaken)
+    slow.records.store.before(NEXT_CHANGE_KEY, overtaken)
     assert await slow.move(3, 1) == 3
     assert await rig.owners() == (2, 2, 1, 1)
 
@@ -76,7 +83,7 @@ async def test_a_change_waits_for_one_that_is_posted_while_it_finishes_the_one_b
     controller = await rig.cluster(1, 2)
     second = (await rig.config()).move(0, 2)
     await rig.post(second)
-    controller.records.store.after(CURRENT, partial(rig.post, second.move(2, 2)))
+    controller.records.store.after(CURRENT_CONFIG_KEY, partial(rig.post, second.move(2, 2)))
     assert await controller.move(3, 1) == 4
     assert await rig.owners() == (2, 2, 2, 1)
 
@@ -84,7 +91,7 @@ async def test_a_change_waits_for_one_that_is_posted_while_it_finishes_the_one_b
 @on_fakes
 async def test_the_outcome_is_unknown_if_the_store_fails_after_the_post(rig):
     controller = await rig.cluster(1, 2)
-    controller.records.store.before(CURRENT, silence)
+    controller.records.store.before(CURRENT_CONFIG_KEY, silence)
     with pytest.raises(Maybe, match="change 2 has begun"):
         await controller.move(0, 2, b"r")
     assert await rig.controller().move(0, 2, b"r") == 2
@@ -103,7 +110,7 @@ async def test_requests_without_an_id_share_no_outcome(rig):
 
 
 @pytest.mark.parametrize("more_changes", [0, 1])
-@pytest.mark.parametrize("step", [InstallChunk, Freeze, NEXT, Install, config_key(2), CURRENT])
+@pytest.mark.parametrize("step", [InstallChunk, Freeze, NEXT_CHANGE_KEY, Install, config_key(2), CURRENT_CONFIG_KEY])
 @on_fakes
 async def test_a_controller_that_is_overtaken_at_any_step_tells_the_outcome_and_undoes_nothing(rig, step, more_changes):
     slow, fast = await rig.cluster(1, 2), rig.controller()
@@ -115,7 +122,7 @@ async def test_a_controller_that_is_overtaken_at_any_step_tells_the_outcome_and_
             await fast.move(0, 1)
 
     if type(step) is str:
-        slow.records.store.before(step, *[None] * (step == NEXT), overtake)
+        slow.records.store.before(step, *[None] * (step == NEXT_CHANGE_KEY), overtake)
     else:
         rig[1 if step is Freeze else 2].before(step, overtake)
     assert await slow.move(0, 2) == 2
@@ -148,12 +155,12 @@ async def test_a_cancel_names_its_change_and_never_weakens_an_earlier_one(rig):
     await rig.post((await rig.config()).move(0, 2))
     with pytest.raises(NotRunning, match="change 3 does not run"):
         await controller.cancel(num=3)
-    controller.records.store.before(NEXT, lost)
+    controller.records.store.before(NEXT_CHANGE_KEY, lost)
     controller.records.store.written.clear()
     for wanted in (Cancel.ACCEPT_LOSS, Cancel.ACCEPT_LOSS, Cancel.YES):
         assert await controller.cancel(wanted, num=2) == 2
         assert (await controller.read_state()).running.cancelled is Cancel.ACCEPT_LOSS
-    assert controller.records.store.written == [NEXT]
+    assert controller.records.store.written == [NEXT_CHANGE_KEY]
     assert (await controller.status()).cancelled
 
 
@@ -240,9 +247,9 @@ async def test_a_repair_is_not_posted_if_another_change_came_first(rig, other):
     elif other == "has ended":
         await controller.move(0, 2)
     else:
-        controller.records.store.before(NEXT, partial(rig.controller().move, 0, 2))
+        controller.records.store.before(NEXT_CHANGE_KEY, partial(rig.controller().move, 0, 2))
     with pytest.raises(Maybe, match="another change came first"):
-        await controller.post_repair(Repair(RECOVERY, 1, 2, (2,), ""), first.leave([2]), b"r", frozenset())
+        await controller.post_repair(Repair(RECOVERY_KIND, 1, 2, (2,), ""), first.leave([2]), b"r", frozenset())
     await controller.init_controller()
     assert (await rig.owners(), rig.solo.repairs().made) == ((2, 2, 1, 2), ())
 
@@ -250,7 +257,7 @@ async def test_a_repair_is_not_posted_if_another_change_came_first(rig, other):
 @on_fakes
 async def test_a_repair_that_was_never_posted_does_not_make_the_next_change_one(rig):
     controller = await rig.cluster(1, 2)
-    await controller.change_repairs(lambda repairs: repairs.with_repair(Repair(RECOVERY, 1, 2, (2,), "")))
+    await controller.change_repairs(lambda repairs: repairs.with_repair(Repair(RECOVERY_KIND, 1, 2, (2,), "")))
     assert await controller.move(0, 2) == 2
     assert await rig.owners() == (2, 2, 1, 2)
 
@@ -266,8 +273,8 @@ async def test_tasks_that_are_added_during_a_cleanup_are_not_lost(rig):
     rig[3].down = True
     late = [CleanupTask(3, shard, 2) for shard in range(2)]
     other = rig.controller()
-    other.records.store.before(CLEANED, partial(rig.controller().cleaner.add_tasks, {late[0]}))
-    controller.records.store.before(CLEANED, partial(other.cleaner.add_tasks, {late[1]}))
+    other.records.store.before(CLEANUP_KEY, partial(rig.controller().cleaner.add_tasks, {late[0]}))
+    controller.records.store.before(CLEANUP_KEY, partial(other.cleaner.add_tasks, {late[1]}))
     assert not await controller.cleaner.clean()
     assert (await controller.cleaner.read_cleanup())[0] == (2, frozenset(late))
 

@@ -15,7 +15,7 @@ from shardkv.peer.standing import Retired, StoredHistory, refuse_if_retired
 from shardkv.raftlog.storage import read_hard
 from shardkv.store.memory_engine import MemoryEngine
 from shardkv.tools.backup.file import Header, open_backup
-from shardkv.tools.backup.floor import SINCE_MS, floor_for
+from shardkv.tools.backup.floor import FLOOR_EPOCH_MS, floor_for
 from shardkv.tools.backup.take import ClusterBackup
 from shardkv.tools.cli.backup import format_totals
 from shardkv.tools.recovery.copies import TargetCluster, open_sources
@@ -363,7 +363,9 @@ def test_a_second_disaster_repeats_no_version_of_the_first(tmp_path):
             await recover(cluster, [lost], sources, new=[lost + 1])
             versions += [await cluster.client().put(IN[1], b"again") for _ in range(2)]
         assert versions == sorted(set(versions))
-        assert versions[-1] < floor_for(1, 0, SINCE_MS + int(trio.current_time() * 1000))  # a restore of that backup
+        assert versions[-1] < floor_for(
+            1, 0, FLOOR_EPOCH_MS + int(trio.current_time() * 1000)
+        )  # a restore of that backup
 
     run_with_filled_cluster(body)
 

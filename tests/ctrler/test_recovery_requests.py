@@ -15,7 +15,7 @@ from shardkv.ctrler.recovery import OtherRecovery
 from shardkv.ctrler.request_types import RecoveryOrder, RecoveryRequest
 from shardkv.errors import Refused
 from shardkv.raftlog import features
-from shardkv.raftlog.types import LEVEL
+from shardkv.raftlog.types import HIGHEST_LEVEL
 from shardkv.tools.cluster.remote.unfinished import Situation, unfinished
 from shardkv.tools.common.recovery_text import BegunRecovery
 from shardkv.tools.recovery.copies import ShardCopy
@@ -68,7 +68,7 @@ async def cancel(cluster):
 @pytest.mark.parametrize(("stage", "stored"), [*((one, True) for one in STAGES), *((one, False) for one in STAGES[1:])])
 def test_another_request_is_told_of_the_first_and_the_same_one_goes_on(stage, stored, monkeypatch):
     if not stored:
-        monkeypatch.setattr(features, "RECORDED_REQUESTS", LEVEL + 1)
+        monkeypatch.setattr(features, "STORED_ADMIN_REQUESTS", HIGHEST_LEVEL + 1)
 
     async def body(cluster, stack):
         old, new = await two_copies(cluster, stack)
@@ -176,7 +176,7 @@ def test_a_request_does_not_count_if_a_command_without_a_record_was_faster(stage
     async def body(cluster, stack):
         async def overtake():
             with monkeypatch.context() as patch:
-                patch.setattr(features, "RECORDED_REQUESTS", LEVEL + 1)
+                patch.setattr(features, "STORED_ADMIN_REQUESTS", HIGHEST_LEVEL + 1)
                 await stop_at(stage, cluster, old)
 
         old, new = await two_copies(cluster, stack)
@@ -207,7 +207,7 @@ def test_the_order_of_the_copies_counts_only_if_it_decides_which_one_is_taken(fo
 
 @pytest.mark.medium
 def test_without_records_each_group_is_judged_by_its_own_last_recovery(monkeypatch):
-    monkeypatch.setattr(features, "RECORDED_REQUESTS", LEVEL + 1)
+    monkeypatch.setattr(features, "STORED_ADMIN_REQUESTS", HIGHEST_LEVEL + 1)
 
     async def body(cluster, stack):
         old, new = await two_copies(cluster, stack)
@@ -224,7 +224,7 @@ def test_without_records_each_group_is_judged_by_its_own_last_recovery(monkeypat
 
 @pytest.mark.medium
 def test_without_records_a_survivor_is_not_taken_for_the_frozen_copy_of_a_member(monkeypatch):
-    monkeypatch.setattr(features, "RECORDED_REQUESTS", LEVEL + 1)
+    monkeypatch.setattr(features, "STORED_ADMIN_REQUESTS", HIGHEST_LEVEL + 1)
 
     async def body(cluster, stack):
         monkeypatch.setattr(Cleaner, "clean", lambda *args, **options: trio.sleep(0))

@@ -10,9 +10,9 @@ import trio
 
 from shardkv.client.api import make_group_client
 from shardkv.ctrler import api
-from shardkv.ctrler.config_store import CURRENT
+from shardkv.ctrler.config_store import CURRENT_CONFIG_KEY
 from shardkv.ctrler.methods import Control
-from shardkv.ctrler.service import SERVING_MAX, configuration
+from shardkv.ctrler.service import MAX_ACTIVE_REQUESTS_PER_TOKEN, describe_configuration
 from shardkv.errors import KvError, Maybe, NoKey, Refused
 from shardkv.raftlog.codec import dumps
 from shardkv.raftlog.net.access import Role
@@ -73,7 +73,7 @@ def test_a_waiting_request_is_dropped_or_cancelled_and_can_be_asked_about() -> N
 @pytest.mark.slow
 def test_a_change_that_waits_may_be_asked_for_again_while_too_many_wait(monkeypatch: pytest.MonkeyPatch) -> None:
     """It is not refused, for it will be made."""
-    monkeypatch.setattr("shardkv.ctrler.change_queue.QUEUE_MAX", 1)
+    monkeypatch.setattr("shardkv.ctrler.change_queue.MAX_WAITING_CHANGES", 1)
 
     async def body(world: SimWorld) -> None:
         cluster = SimCluster(world, service=True, shards=4)
@@ -115,13 +115,13 @@ def test_a_record_that_a_stranger_wrote_ends_no_controller() -> None:
         stranger = make_group_client(
             world.net.rpc(world._host("stranger")), cluster.store._addresses, rng=world.rng("stranger")
         )
-        value, version = await stranger.get(CURRENT)
-        await stranger.put(CURRENT, b"oops", version)
+        value, version = await stranger.get(CURRENT_CONFIG_KEY)
+        await stranger.put(CURRENT_CONFIG_KEY, b"oops", version)
         with pytest.raises(Refused, match="the stored configuration is damaged"):
             await client.query()
         with pytest.raises(KvError):
             await client.move(0, 1, deadline_s=3.0)
-        await stranger.put(CURRENT, value, version + 1)
+        await stranger.put(CURRENT_CONFIG_KEY, value, version + 1)
         assert (await client.query()).num == 1
 
     simulate(body, limit_s=60.0)
@@ -140,8 +140,8 @@ def test_a_controller_starts_on_records_of_another_format_and_says_so(record: li
         stranger = make_group_client(
             world.net.rpc(world._host("stranger")), cluster.store._addresses, rng=world.rng("stranger")
         )
-        await stranger.put(CURRENT, dumps(record), 0)
-        found = configuration(leader.node.view, 4)
+        await stranger.put(CURRENT_CONFIG_KEY, dumps(record), 0)
+        found = describe_configuration(leader.node.view, 4)
         assert found["num"] is None and why in found["damaged"]
 
     simulate(body)
@@ -162,7 +162,9 @@ def test_a_program_that_asks_too_much_does_not_hold_up_the_operator() -> None:
             replies.clear()
             server.on_requests([SimRequest(Control.HISTORY, [1, None], replies.append, program) for _ in range(100)])
             await trio.sleep(1)
-            assert [reply[0] for reply in replies] == [Code.LATER] * (100 - SERVING_MAX) + [Code.OK] * SERVING_MAX
+            assert [reply[0] for reply in replies] == [Code.LATER] * (100 - MAX_ACTIVE_REQUESTS_PER_TOKEN) + [
+                Code.OK
+            ] * MAX_ACTIVE_REQUESTS_PER_TOKEN
 
     simulate(body)
 
@@ -218,7 +220,7 @@ def test_a_controller_that_stops_leading_answers_all_that_it_was_asked() -> None
 def test_a_long_history_is_read_in_pages_with_one_round_among_the_controllers_each(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(api, "HISTORY_PAGE", 8)
+    monkeypatch.setattr(api, "HISTORY_PAGE_SIZE", 8)
 
     async def body(world: SimWorld) -> None:
         operator = (await start_cluster(world, groups=2, replicas=1, shards=1)).controller_client()

@@ -5,7 +5,7 @@ from io import BytesIO
 import pytest
 import trio
 
-from shardkv.client.throttle import PAUSE_MAX_S, THROTTLED_BYTES, Throttle
+from shardkv.client.throttle import MIN_THROTTLED_PAGE_BYTES, PAUSE_MAX_S, Throttle
 from shardkv.config import shard_of
 from shardkv.tools.backup.file import Header
 from shardkv.tools.backup.take import ClusterBackup
@@ -25,7 +25,7 @@ async def test_pages_that_travel_together_rest_together(autojump_clock):
             await rest.wait()
             begins.append(began := trio.current_time())
             await trio.sleep(seconds)
-            rest.after(THROTTLED_BYTES, began)
+            rest.after(MIN_THROTTLED_PAGE_BYTES, began)
 
     async with trio.open_nursery() as nursery:
         for seconds in (0.5, 0.75):
@@ -34,7 +34,7 @@ async def test_pages_that_travel_together_rest_together(autojump_clock):
 
 
 @pytest.mark.parametrize(
-    ("size", "took_s", "rest_s"), [(THROTTLED_BYTES - 1, 1, 0), (THROTTLED_BYTES, 60, PAUSE_MAX_S)]
+    ("size", "took_s", "rest_s"), [(MIN_THROTTLED_PAGE_BYTES - 1, 1, 0), (MIN_THROTTLED_PAGE_BYTES, 60, PAUSE_MAX_S)]
 )
 async def test_a_short_page_needs_no_rest_and_a_stalled_one_no_long_rest(autojump_clock, size, took_s, rest_s):
     rest = Throttle()
@@ -45,7 +45,7 @@ async def test_a_short_page_needs_no_rest_and_a_stalled_one_no_long_rest(autojum
 
 
 async def move(cluster):
-    cluster._page_bytes = 2 * THROTTLED_BYTES
+    cluster._page_bytes = 2 * MIN_THROTTLED_PAGE_BYTES
     await cluster._controller().controller.move(0, 2)
 
 
@@ -56,7 +56,7 @@ async def move_frozen(cluster):
 
 
 async def back_up(cluster):
-    backup = ClusterBackup(cluster.client()._router, lambda: 0, page_bytes=2 * THROTTLED_BYTES)
+    backup = ClusterBackup(cluster.client()._router, lambda: 0, page_bytes=2 * MIN_THROTTLED_PAGE_BYTES)
     await backup.write(BytesIO(), Header(b"id", 3, 1, 0))
 
 

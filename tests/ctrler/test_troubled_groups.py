@@ -6,16 +6,16 @@ import pytest
 import trio
 
 from shardkv.config import ShardConfig
-from shardkv.ctrler.attempt import MOVES_AT_ONCE
-from shardkv.ctrler.cleanup import DELETE_S, DELETES_AT_ONCE
-from shardkv.ctrler.config_store import CLEANED, NEXT, Cancel, CleanupTask
-from shardkv.ctrler.move_calls import NO_SPACE_S, NOT_YET_S, SILENCE_S
+from shardkv.ctrler.attempt import MAX_CONCURRENT_MOVES
+from shardkv.ctrler.cleanup import CLEANUP_TASK_TIMEOUT_S, MAX_CONCURRENT_DELETES
+from shardkv.ctrler.config_store import CLEANUP_KEY, NEXT_CHANGE_KEY, Cancel, CleanupTask
+from shardkv.ctrler.move_calls import NO_SPACE_RETRY_S, NOT_YET_FROZEN_RETRY_S, SILENT_TARGET_TIMEOUT_S
 from shardkv.ctrler.move_types import UnexpectedReply
-from shardkv.ctrler.moves import LOSS_S
-from shardkv.ctrler.shard_sizes import FRESH_S, ShardSizes
+from shardkv.ctrler.moves import ACCEPT_LOSS_TIMEOUT_S
+from shardkv.ctrler.shard_sizes import SIZE_CACHE_TTL_S, ShardSizes
 from shardkv.errors import KvError, Refused
 from shardkv.raftlog import features
-from shardkv.raftlog.types import LEVEL
+from shardkv.raftlog.types import HIGHEST_LEVEL
 from shardkv.wire.codes import Code, error
 from shardkv.wire.protocol import DeleteShard, Freeze, Install, InstallChunk, Keep, LiveChunk, Method, Note
 from shardkv.wire.shard_copy import EMPTY_SUMMARY, encode_entries
@@ -52,7 +52,7 @@ async def test_the_last_group_leaves_only_if_it_shows_that_it_is_empty(rig, repl
 @on_fakes
 async def test_a_key_that_comes_after_that_look_keeps_all_shards_at_the_last_group(rig):
     controller = await rig.cluster(1)
-    controller.records.store.after(NEXT, partial(rig[1].fill, 2))
+    controller.records.store.after(NEXT_CHANGE_KEY, partial(rig[1].fill, 2))
     with pytest.raises(Refused, match=r"groups \[1\] still hold keys"):
         await controller.leave([1])
     assert await rig.owners() == (1, 1, 1, 1)
@@ -146,7 +146,7 @@ async def test_the_status_names_the_silent_group_and_the_change_goes_on_when_it_
     rig[gid].before(call, stop(rig[gid]))
     move = await rig.begin(controller.move, 0, 2)
     assert (await steps(controller), (await controller.status()).trouble) == ([(0, step, gid)], "")
-    await trio.sleep(2 * SILENCE_S)
+    await trio.sleep(2 * SILENT_TARGET_TIMEOUT_S)
     assert ("--accept-loss" in (await controller.status()).trouble) == (step == "install")
     rig[gid].down = False
     assert await move.end() == 2
@@ -157,12 +157,12 @@ async def test_the_status_names_the_silent_group_and_the_change_goes_on_when_it_
 @pytest.mark.parametrize("why", ["did not answer", "had no space"])
 @on_fakes
 async def test_a_copy_that_has_begun_is_cancelled_if_its_target_takes_nothing_for_long(rig, monkeypatch, why, live):
-    monkeypatch.setattr("shardkv.ctrler.move_calls.NO_SPACE_S", 2.0)
+    monkeypatch.setattr("shardkv.ctrler.move_calls.NO_SPACE_RETRY_S", 2.0)
     controller = await rig.cluster(1, 2, page_bytes=1000, cleans=False)
     rig[1].fill(0, 3, 900 if live else 1)
     troubles = [stop(rig[2])] if why == "did not answer" else [error(Code.NO_SPACE)] * 11
     rig[2].before(LiveChunk, *troubles) if live else rig[2].before(InstallChunk, None, *troubles)
-    move = await rig.begin(controller.move, 0, 2, wait_s=SILENCE_S - 1)
+    move = await rig.begin(controller.move, 0, 2, wait_s=SILENT_TARGET_TIMEOUT_S - 1)
     assert move.result is None
     assert rig[1].shards("frozen") == ([] if live else [0])
     assert str(await move.end(5)) == f"change 2 was cancelled: group 2 {why} while it was sent shard 0"
@@ -173,9 +173,9 @@ async def test_a_copy_that_has_begun_is_cancelled_if_its_target_takes_nothing_fo
 async def test_a_full_target_is_shown_and_asked_again_after_a_pause(rig):
     controller = await rig.cluster(1, 2)
     rig[2].before(InstallChunk, error(Code.NO_SPACE))
-    move = await rig.begin(controller.move, 0, 2, wait_s=NO_SPACE_S / 2)
+    move = await rig.begin(controller.move, 0, 2, wait_s=NO_SPACE_RETRY_S / 2)
     assert await steps(controller) == [(0, "probe, no space", 2)]
-    assert await move.end(NO_SPACE_S) == 2
+    assert await move.end(NO_SPACE_RETRY_S) == 2
 
 
 @pytest.mark.parametrize("sent", [False, True])
@@ -185,7 +185,7 @@ async def test_the_next_controller_gives_a_frozen_shard_back_only_if_no_install_
     rig[2].after(Install, trio.sleep_forever) if sent else rig[1].after(Freeze, trio.sleep_forever)
     await (await rig.begin(first.move, 0, 2)).kill()
     rig[2].down = True
-    await rig.begin(second.init_controller, wait_s=2 * SILENCE_S)
+    await rig.begin(second.init_controller, wait_s=2 * SILENT_TARGET_TIMEOUT_S)
     status = await second.status()
     assert (status.current, status.cancelled, rig[1].shards()) == ((1, False, [2]) if sent else (2, False, [0, 2]))
 
@@ -200,14 +200,14 @@ async def test_a_controller_says_so_if_only_its_predecessor_knew_why_a_change_wa
 
 @on_fakes
 async def test_an_accepted_loss_waits_once_for_a_target_and_revokes_its_shards_when_it_is_back(rig):
-    rig.shards = 2 * MOVES_AT_ONCE + 2
+    rig.shards = 2 * MAX_CONCURRENT_MOVES + 2
     controller = await rig.cluster(1, cleans=False)
     await controller.directory.report(2, {"server-2-0": "at-2"})
     second = (await rig.config()).join({2: ["server-2-0"]})
     await rig.post(second, installs=frozenset(second.shards_of(2)), cancelled=Cancel.ACCEPT_LOSS)
     rig[2].box.do(Install(second.shards_of(2)[0], 2, EMPTY_SUMMARY))
     rig[2].down = True
-    with trio.fail_after(LOSS_S + 1):
+    with trio.fail_after(ACCEPT_LOSS_TIMEOUT_S + 1):
         await controller.init_controller()
     rig[2].down = False
     assert await controller.cleaner.clean()
@@ -267,7 +267,7 @@ async def test_a_target_that_knows_no_identities_is_asked_again_to_withdraw(rig)
     controller = await rig.cluster(1, 2)
     await rig.post((await rig.config()).move(0, 2), installs=frozenset([0]), cancelled=Cancel.YES)
     rig[2].before(DeleteShard, *[error(Code.BAD_REQUEST, "unknown command 32")] * 25)
-    job = await rig.begin(controller.init_controller, wait_s=SILENCE_S + 0.5)
+    job = await rig.begin(controller.init_controller, wait_s=SILENT_TARGET_TIMEOUT_S + 0.5)
     assert job.result is None
     await job.end()
     assert await rig.owners() == (1, 2, 1, 2)
@@ -296,7 +296,7 @@ async def test_a_source_on_new_disks_cancels_the_change_and_names_the_way_out(ri
 @on_fakes
 async def test_a_group_that_is_behind_is_raised_and_one_that_refuses_is_named(rig):
     controller = await rig.cluster(1, 2)
-    rig[1].box.level = LEVEL - 1
+    rig[1].box.level = HIGHEST_LEVEL - 1
     rig[1].before(Method.PEER_UPGRADE, NO, NO, partial(trio.sleep, 1))
     with pytest.raises(UnexpectedReply, match="shard 0: group 1 cannot take the cluster's level"):
         await controller.move(0, 2)
@@ -305,12 +305,12 @@ async def test_a_group_that_is_behind_is_raised_and_one_that_refuses_is_named(ri
     assert (await job.end()).current.num == 2
 
 
-@pytest.mark.parametrize("level", [features.MOVES_NAME_LEVEL - 1, features.MOVES_NAME_LEVEL])
+@pytest.mark.parametrize("level", [features.LEVEL_IN_MOVE_COMMANDS - 1, features.LEVEL_IN_MOVE_COMMANDS])
 @on_fakes
 async def test_a_command_that_is_not_understood_leads_to_an_upgrade_only_if_it_names_a_level(rig, level):
     rig.solo.level = level
     controller = await rig.cluster(1, 2)
-    named = level >= features.MOVES_NAME_LEVEL
+    named = level >= features.LEVEL_IN_MOVE_COMMANDS
     rig[1].before(Freeze, *[error(Code.BAD_REQUEST, "what?")] * (4 if named else 2))
     with pytest.raises(UnexpectedReply, match="`shardkv ctrl cancel` ends the change"):
         await controller.move(0, 2)
@@ -324,7 +324,7 @@ async def test_a_peer_that_has_not_applied_the_freeze_is_asked_again_after_a_pau
     rig[1].before(Method.READ_SHARD, *[error(Code.NOT_YET, 2)] * 5)
     began = trio.current_time()
     assert await controller.move(0, 2) == 2
-    assert trio.current_time() - began > 5 * NOT_YET_S
+    assert trio.current_time() - began > 5 * NOT_YET_FROZEN_RETRY_S
 
 
 @on_fakes
@@ -371,27 +371,27 @@ async def test_a_cancel_leaves_a_first_shard_where_another_command_has_installed
 
 @on_fakes
 async def test_only_some_shards_move_at_a_time_and_none_begins_after_a_refusal(rig):
-    rig.shards = 2 * MOVES_AT_ONCE + 4
+    rig.shards = 2 * MAX_CONCURRENT_MOVES + 4
     controller = await rig.cluster(1)
-    rig[2].before(InstallChunk, *[trio.sleep_forever] * (MOVES_AT_ONCE - 1), *[error(Code.STALE, 9)])
+    rig[2].before(InstallChunk, *[trio.sleep_forever] * (MAX_CONCURRENT_MOVES - 1), *[error(Code.STALE, 9)])
     controller.records.store.before_get("config/000000000000002", silence)
     with pytest.raises(KvError):
         await controller.join(at(2))
-    assert len(rig[2].got(InstallChunk)) == MOVES_AT_ONCE
+    assert len(rig[2].got(InstallChunk)) == MAX_CONCURRENT_MOVES
     assert await steps(controller) == []
     await controller.init_controller()
-    assert (await rig.owners()).count(2) == MOVES_AT_ONCE + 2
+    assert (await rig.owners()).count(2) == MAX_CONCURRENT_MOVES + 2
 
 
 @on_fakes
 async def test_many_empty_shards_share_one_record_and_all_their_groups_work_at_once(rig):
-    rig.shards = MOVES_AT_ONCE + 4
+    rig.shards = MAX_CONCURRENT_MOVES + 4
     gids = range(1, rig.shards + 1)
     for gid in gids:
         rig[gid].before(Install, partial(trio.sleep, 1))
     with trio.fail_after(1.5):
         controller = await rig.cluster(*gids)
-    assert controller.records.store.written.count(NEXT) == 2
+    assert controller.records.store.written.count(NEXT_CHANGE_KEY) == 2
     assert [len(rig[gid].got(InstallChunk)) for gid in gids] == [1] * len(gids)
 
 
@@ -411,7 +411,7 @@ async def test_one_answer_gives_the_sizes_of_all_shards_for_a_while(rig):
     assert (await sizes.status_of(group, 0)).rows == 0
     rig[1].fill(1)
     assert (await sizes.status_of(group, 1)).rows == 0
-    await trio.sleep(FRESH_S)
+    await trio.sleep(SIZE_CACHE_TTL_S)
     assert (await sizes.status_of(group, 1)).rows == 1
 
 
@@ -421,21 +421,21 @@ async def test_one_answer_gives_the_sizes_of_all_shards_for_a_while(rig):
 @pytest.mark.medium
 @on_fakes
 async def test_a_group_that_has_left_and_is_silent_delays_one_cleanup_once_and_can_be_forgotten(rig):
-    rig.shards = 2 * DELETES_AT_ONCE + 2
+    rig.shards = 2 * MAX_CONCURRENT_DELETES + 2
     controller = await rig.cluster(1, 2)
     rig[2].before(DeleteShard, stop(rig[2]))
-    with trio.fail_after(1.5 * DELETE_S):
+    with trio.fail_after(1.5 * CLEANUP_TASK_TIMEOUT_S):
         await controller.leave([2])
-    with trio.fail_after(DELETE_S / 2):
+    with trio.fail_after(CLEANUP_TASK_TIMEOUT_S / 2):
         await controller.join(at(3))
-    assert (await controller.status()).left == {2: DELETES_AT_ONCE + 1}
+    assert (await controller.status()).left == {2: MAX_CONCURRENT_DELETES + 1}
     with pytest.raises(Refused, match="must leave first"):
         await controller.cleaner.forget(3)
     await controller.cleaner.forget(2)
     controller.records.store.written.clear()
     await controller.cleaner.forget(2)
     assert await controller.cleaner.clean()
-    assert CLEANED not in controller.records.store.written
+    assert CLEANUP_KEY not in controller.records.store.written
 
 
 @on_fakes
@@ -479,7 +479,7 @@ async def test_an_emptied_target_counts_as_silent_when_it_is_to_withdraw_a_shard
     controller = await rig.cluster(1, 2)
     await rig.post((await rig.config()).move(0, 2), installs=frozenset([0]), cancelled=Cancel.YES)
     rig[2].wipe()
-    job = await rig.begin(controller.init_controller, wait_s=SILENCE_S + 2)
+    job = await rig.begin(controller.init_controller, wait_s=SILENT_TARGET_TIMEOUT_S + 2)
     assert "may already serve shard 0" in (await controller.status()).trouble
     await rig.controller().cancel(Cancel.ACCEPT_LOSS)
     assert (await job.end()).current.shards == (1, 2, 1, 2)
@@ -490,7 +490,7 @@ async def test_a_silent_source_does_not_cancel_a_live_copy(rig):
     controller = await rig.cluster(1, 2, page_bytes=1000)
     rig[1].fill(0, 2, 900)
     rig[1].before(Freeze, stop(rig[1]))
-    move = await rig.begin(controller.move, 0, 2, wait_s=2 * SILENCE_S)
+    move = await rig.begin(controller.move, 0, 2, wait_s=2 * SILENT_TARGET_TIMEOUT_S)
     rig[1].down = False
     assert await move.end() == 2
 

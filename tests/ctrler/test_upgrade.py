@@ -7,7 +7,7 @@ from shardkv.ctrler.api import upgrade
 from shardkv.ctrler.upgrade import admit_group
 from shardkv.errors import Maybe, NotANumber, Refused
 from shardkv.raftlog.levels import GroupLevel
-from shardkv.raftlog.types import LEVEL
+from shardkv.raftlog.types import HIGHEST_LEVEL
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.group import SimPeer
 from shardkv.tools.testkit.sim_cluster.world import simulate
@@ -106,7 +106,7 @@ def test_a_follower_names_the_leader_and_a_leader_that_is_deposed_meanwhile_says
             return reply_array(await rpc.call(group.names[peer], Method.PEER_UPGRADE, [level], gid=1, timeout_s=10))
 
         assert await ask(others[0], 2) == [Code.NOT_LEADER, leader, group.names[leader]]
-        assert (await ask(others[0], LEVEL + 1))[0] == Code.REFUSED
+        assert (await ask(others[0], HIGHEST_LEVEL + 1))[0] == Code.REFUSED
         assert await ask(leader, 2) == [Code.OK]
         await trio.sleep(1)
         assert await ask(others[0], 2) == [Code.OK]
@@ -174,8 +174,8 @@ def test_a_group_with_an_old_peer_cannot_join_an_upgraded_cluster(monkeypatch):
 def test_a_level_that_the_controllers_do_not_offer_is_refused():
     async def main(world):
         cluster, control, _ = await old_cluster(world)
-        with pytest.raises(Refused, match=f"offers levels up to {LEVEL}, not {LEVEL + 1}"):
-            await upgrade(control, LEVEL + 1)
+        with pytest.raises(Refused, match=f"offers levels up to {HIGHEST_LEVEL}, not {HIGHEST_LEVEL + 1}"):
+            await upgrade(control, HIGHEST_LEVEL + 1)
         assert levels(cluster) == [1, 1, 1, 1]
 
     simulate(main)

@@ -88,16 +88,16 @@ def count(text):
 
 def begin(args):
     """Return the first state and its search. The core is imported only now, after a bug may have been planted in it."""
-    from shardkv.raftlog.features import RECORDED_REQUESTS
-    from shardkv.raftlog.types import LEVEL
+    from shardkv.raftlog.features import STORED_ADMIN_REQUESTS
+    from shardkv.raftlog.types import HIGHEST_LEVEL
     from tests.explore.peer import config_with
     from tests.explore.search import Search, first_state
     from tests.explore.steps import Budget
 
-    level, new = RECORDED_REQUESTS - 1 if args.old_level else LEVEL, args.voters
+    level, new = STORED_ADMIN_REQUESTS - 1 if args.old_level else HIGHEST_LEVEL, args.voters
     prelude = [("add", new, 0), ("add", new, new)] if args.learner == "new" else []
     if args.learner == "old":
-        level, prelude = RECORDED_REQUESTS - 1, [("add", new, new), ("raise_level",), ("add", new, 0)]
+        level, prelude = STORED_ADMIN_REQUESTS - 1, [("add", new, new), ("raise_level",), ("add", new, 0)]
     first = first_state(args.voters, level, config_with(args.single_entries), prelude, args.older)
     budget = Budget(**{name: getattr(args, name) for name in BUDGETS})
     limits = None if args.safety_only else frozenset(args.demand)

@@ -17,7 +17,7 @@ from shardkv.raftlog.core import RaftCore
 from shardkv.raftlog.incarnations import Sender, refusal
 from shardkv.raftlog.messages import Envelope, Request, SnapshotChunk, SnapshotReply
 from shardkv.raftlog.state import LOST_PROBE, Candidate, Follower, Leader
-from shardkv.raftlog.types import LEVEL, Addition, LogId, Member, Mode, Proposal
+from shardkv.raftlog.types import HIGHEST_LEVEL, Addition, LogId, Member, Mode, Proposal
 from tests.explore.disk import new_disk
 from tests.explore.frozen import NotModelled, freeze, thaw
 
@@ -139,7 +139,7 @@ class Node:
         new = Member(peer, members.incarnation_of(peer) or FIRST + 1)
         at = member_rules.add_learner(state, state.role, new, 0, NOW, asked)
         return state.membership != members and self._await(
-            at, peer, disk and member_rules.admitted(state.membership, asked)
+            at, peer, disk and member_rules.admitted_incarnation(state.membership, asked)
         )
 
     def remove(self, peer):
@@ -152,7 +152,7 @@ class Node:
 
     def raise_level(self):
         members = self._state.membership
-        self.core.propose_level(LEVEL, 0, NOW)
+        self.core.propose_level(HIGHEST_LEVEL, 0, NOW)
         return self._state.membership != members
 
     def _await(self, at, peer, incarnation):
@@ -320,7 +320,7 @@ class Peer:
         self.me, self.incarnation, self.is_slow, self.failure = node.me, node.incarnation, node.is_slow, node.failure
         self.is_older, self.sender = node.is_older, Sender(node.me, node.incarnation, yields=not node.is_older)
         self.term, self.commit, self.base, self.last = state.term, state.commit, state.log.base, state.log.last
-        self.entries = _shared(state.log.slice(self.base.index + 1, self.last.index, invariants.ALL_BYTES))
+        self.entries = _shared(state.log.slice(self.base.index + 1, self.last.index, invariants.NO_BYTE_LIMIT))
         self.members, self.agreed = _shared(state.membership), _shared(state.committed_membership)
         self.leads, self.campaigns = isinstance(role, Leader), isinstance(role, Candidate)
         self.votes, self.went_back = state.mode is Mode.VOTER, state.times_gone_back > 0

@@ -13,7 +13,7 @@ from itertools import combinations
 from typing import NamedTuple
 
 from shardkv.raftlog.messages import RequestVote, VoteReply
-from shardkv.raftlog.types import LEVEL
+from shardkv.raftlog.types import HIGHEST_LEVEL
 from tests.explore.peer import Message, Peer, message_of
 
 
@@ -188,7 +188,7 @@ def _changes(a, peers, left, kinds):
     """Yield what an operator can ask of a leader. A new disk is made as soon as this leader has committed its entry."""
     one, members = peers[a], peers[a].members
     asked = [("remove", f"remove peer {peer}", "remove", peer) for peer in members.peers if peer != one.me]
-    asked += [("upgrade", "raise the level", "raise_level")] * (members.level < LEVEL)
+    asked += [("upgrade", "raise the level", "raise_level")] * (members.level < HIGHEST_LEVEL)
     for peer in [learner.id for learner in members.learners] or [members.next_id]:
         asked.append(("add", f"add peer {peer}", "add", peer, 0))
         asked += [("admit", f"admit a disk of peer {peer}", "add", peer, len(peers))] * bool(members.learners)

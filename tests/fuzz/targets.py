@@ -30,13 +30,13 @@ from shardkv.raftlog.net.access import Token
 from shardkv.raftlog.net.tls import _expires_s, token_id_from_sni
 from shardkv.raftlog.recovery import recover
 from shardkv.raftlog.snapshot import unpack_chunk
-from shardkv.raftlog.storage import HARD_COPY, LOG_TABLES, index_key, state_tables
-from shardkv.raftlog.types import LEVEL, Entry, EntryKind, LogId
+from shardkv.raftlog.storage import HARD_STATE_COPY_KEY, LOG_TABLES, index_key, state_tables
+from shardkv.raftlog.types import HIGHEST_LEVEL, Entry, EntryKind, LogId
 from shardkv.redis.actions import RedisError, build_replies, join_steps, split_results
 from shardkv.redis.commands import key_commands
 from shardkv.redis.patterns import glob
-from shardkv.redis.protocol import COMMAND_BYTES, CommandReader, encode
-from shardkv.redis.scripts import SCRIPTS
+from shardkv.redis.protocol import MAX_REDIS_COMMAND_BYTES, CommandReader, encode
+from shardkv.redis.scripts import KNOWN_SCRIPTS_BY_SHA1
 from shardkv.store.data_file import check_pages, verify_pages
 from shardkv.store.directory import DATA_FILE
 from shardkv.store.engine import StoreError, WriteTxn
@@ -85,7 +85,7 @@ from shardkv.wire.replies import decode_reply, number_of, outcome_of
 from shardkv.wire.shard_copy import decode_entries, encode_entries, summary_without_source
 
 ENTRY = Entry(LogId(2, 7), EntryKind.COMMAND, b"data", 1234)
-AT = AppliedAt(LogId(1, 1), 1000, LEVEL)
+AT = AppliedAt(LogId(1, 1), 1000, HIGHEST_LEVEL)
 NEXT = b"\xff\xfe"
 """Stands between two calls for a state machine, and between two records."""
 READS: dict[Method, list[Any]] = {
@@ -115,7 +115,7 @@ TRANSACTION = Transact(
 RECORDS: dict[tuple[str, str, bytes], Any] = {
     ("log", "meta", b"format"): [2, "lmdb", 0, "log", bytes(16), 1, 0, 1],
     ("log", "meta", b"hard"): (HARD := [2, 1, 3, 0, [0, 0], [2, 4], [2, 4]]),
-    ("log", "journal", HARD_COPY): HARD,
+    ("log", "journal", HARD_STATE_COPY_KEY): HARD,
     ("log", "meta", b"base"): [[1, 1], MEMBERS := [[[0, 1], [1, 1]], []]],
     ("log", "meta", b"boot"): 1,
     ("log", "meta", b"intent"): [[2, 3], MEMBERS],
@@ -128,7 +128,7 @@ RECORDS: dict[tuple[str, str, bytes], Any] = {
     ("state", "meta", b"time"): 5,
 }
 """What a peer reads when it starts: each record by its database, table and key, with a valid payload."""
-REDIS_COMMANDS = key_commands(lambda: AT.time_ms) | SCRIPTS
+REDIS_COMMANDS = key_commands(lambda: AT.time_ms) | KNOWN_SCRIPTS_BY_SHA1
 
 
 class Target(NamedTuple):
@@ -192,7 +192,7 @@ def _machine(data: bytes) -> None:
     machine, engine = serving_machine(2)
     with engine.write() as txn:
         for number, call in enumerate(filter(None, data.split(NEXT))):
-            at = AppliedAt(LogId(1, 2 + number), AT.time_ms + 10 * number, LEVEL)
+            at = AppliedAt(LogId(1, 2 + number), AT.time_ms + 10 * number, HIGHEST_LEVEL)
             if call[0] not in READS:
                 machine.apply(txn, call[1:], at, None)
                 machine.settle(txn)
@@ -225,7 +225,7 @@ def _redis_commands(data: bytes, piece_bytes: int, *, known: bool) -> list[list[
     """The commands up to the first error of the protocol."""
     reader, commands = CommandReader(), []
     if known:
-        reader.limit_bytes = COMMAND_BYTES
+        reader.limit_bytes = MAX_REDIS_COMMAND_BYTES
     with suppress(RedisError):
         for at in range(0, len(data), piece_bytes):
             reader.feed(data[at : at + piece_bytes])

@@ -9,7 +9,7 @@ import pytest
 import trio
 
 import shardkv
-from shardkv.tools.cli.main import NEED_LINUX
+from shardkv.tools.cli.main import LINUX_ONLY_COMMANDS
 from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.testkit.harness.watchdog import kill_peers, peers_in
 from tests.macos.named import semaphores
@@ -121,7 +121,7 @@ def test_a_story_is_inspected(shell):
     assert "vote" in shell.run("shardkv inspect lost-vote", code=1).replace("lost-vote", "")
 
 
-@pytest.mark.parametrize("line", [*NEED_LINUX, "up --detach --groups 1 --shards 1 --redis 16379"])
+@pytest.mark.parametrize("line", [*LINUX_ONLY_COMMANDS, "up --detach --groups 1 --shards 1 --redis 16379"])
 def test_what_needs_linux_says_in_one_line_what_works(line, shell):
     (said,) = shell.run(f"shardkv {line}", code=3).splitlines()
     assert "needs Linux" in said and "`inspect`" in said

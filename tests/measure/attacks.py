@@ -36,7 +36,7 @@ import trio
 
 import shardkv
 from shardkv.errors import KvError
-from shardkv.peer.tokens import ASK_S
+from shardkv.peer.tokens import TOKEN_POLL_INTERVAL_S
 from shardkv.raftlog.codec import dumps
 from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.net.access import Role, Token, token_id
@@ -51,7 +51,7 @@ from shardkv.raftlog.net.frames import (
     encode_request,
     frame,
 )
-from shardkv.raftlog.net.tcp_link import CONNECT_S, HandshakeRefused, dial
+from shardkv.raftlog.net.tcp_link import CONNECT_TIMEOUT_S, HandshakeRefused, dial
 from shardkv.raftlog.net.tls import server_name
 from shardkv.redis.protocol import encode
 from shardkv.tools.cluster import Layout
@@ -373,7 +373,7 @@ async def one_round(cluster: LocalCluster, rpc: RpcClient, name: str, tokens: To
         p99_ms, failed = await others(manifest.controllers, tokens.other.text, seconds)
         after = await peer_status(rpc, address, 10)
         nursery.start_soon(peer_connects, address, manifest.secret, connects)
-        await trio.sleep(CONNECT_S + 0.1)
+        await trio.sleep(CONNECT_TIMEOUT_S + 0.1)
         removed_s = await remove_token(rpc, manifest.controllers, address, tokens.attacker)
         nursery.cancel_scope.cancel()
     assert before is not None and begun is not None and after is not None, "the leader does not answer"
@@ -400,7 +400,7 @@ async def in_new_cluster(folder: Path, name: str, seconds: float) -> tuple[float
         async with network(manifest.cluster, manifest.token) as rpc:
             for user, token in tokens._asdict().items():
                 await controller_client(rpc, manifest.controllers).grant(user, token, Role.WRITE)
-            await trio.sleep(ASK_S + 0.5)
+            await trio.sleep(TOKEN_POLL_INTERVAL_S + 0.5)
             async with shardkv.connect(manifest.controllers, token=tokens.other.text) as kv:
                 await kv.put("big", os.urandom(BIG - 1000))
                 await kv.put_many({f"row {n}": b"value" for n in range(5000)})

@@ -1,6 +1,6 @@
 """One turn of the part `bulk` of `tests.measure.compare`, in a process of its own. Prints the figures of each step as JSON.
 
-`python -m tests.measure.compare_bulk ours|etcd DIRECTORY MB VALUE_BYTES CALM_S`
+`python -m tests.measure.compare_bulk ours|etcd DIRECTORY_ARGUMENT MB VALUE_BYTES CALM_S`
 
 Each step is timed as its user sees it, with the start of its commands. etcd moves no shards, so our move stands beside its
 new member, although that makes one copy and a move three.
@@ -27,7 +27,7 @@ import trio
 import shardkv
 from shardkv.config import NSHARDS, ShardConfig, shard_of
 from shardkv.places import pid_file
-from shardkv.tools.bench.etcd import MEMBERS, TXN_PUTS_MAX, etcd_members, start_member
+from shardkv.tools.bench.etcd import ETCD_MEMBER_COUNT, TXN_PUTS_MAX, etcd_members, start_member
 from shardkv.tools.bench.generator import BenchError
 from shardkv.tools.bench.report import Usage, usage
 from shardkv.tools.cluster.processes import free_ports
@@ -239,7 +239,7 @@ def etcd(place: Path, rows: Rows) -> Steps:
             words = ("--name", name, "--initial-cluster", everybody, "--initial-advertise-peer-urls", peers[name])
             run(place, "etcdctl", "snapshot", "restore", "backup", "--data-dir", f"restored/{name}", *words)
 
-        with ThreadPoolExecutor(MEMBERS) as pool:
+        with ThreadPoolExecutor(ETCD_MEMBER_COUNT) as pool:
             list(pool.map(one, peers))
 
     with etcd_members(place / "etcd") as system:

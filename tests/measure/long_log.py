@@ -16,7 +16,7 @@ from shardkv.raftlog.storage import LOG_TABLES, append_entries, fill_log, fill_s
 from shardkv.raftlog.types import Entry, EntryKind, HardState, LogId, Member, Membership
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.stamp import Stamp
-from shardkv.tools.inspect.copies.export import BATCH_ROWS
+from shardkv.tools.inspect.copies.export import WRITE_BATCH_ROWS
 from shardkv.wire.protocol import Put, encode_command
 
 MEMBERS = Membership((Member(0, 1),))
@@ -34,7 +34,7 @@ def make_long_log(directory: Path, count: int) -> None:
     engine = LmdbEngine.open(directory / "log", LOG_TABLES, None)
     try:
         made = entries(2, count)
-        while batch := list(islice(made, BATCH_ROWS)):
+        while batch := list(islice(made, WRITE_BATCH_ROWS)):
             with engine.write() as txn:
                 append_entries(txn, batch)
         with engine.write() as txn:

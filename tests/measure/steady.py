@@ -17,9 +17,9 @@ from tempfile import TemporaryDirectory
 import trio
 
 from shardkv.tools.bench.recovery import restart_group
-from shardkv.tools.bench.scale import FIXED_KEYS, peer_sizes
+from shardkv.tools.bench.scale import OVERWRITTEN_KEY_COUNT, peer_sizes
 from shardkv.tools.bench.system import our_system
-from shardkv.tools.bench.workload import BASE, Workload
+from shardkv.tools.bench.workload import BASE_WORKLOAD, Workload
 from shardkv.tools.cluster import Layout
 
 MINUTES = 60
@@ -31,9 +31,9 @@ HEADS = ("minute", "puts", "memory_mb", "state_mb", "log_mb", "files_mb")
 
 async def steady(folder: Path, minutes: int, puts_per_s: float, minute_s: float, tell: Callable[[str], object]) -> None:
     """See the module."""
-    load = replace(BASE, operation="put", keys_max=FIXED_KEYS, rate_per_s=puts_per_s)
+    load = replace(BASE_WORKLOAD, operation="put", keys_max=OVERWRITTEN_KEY_COUNT, rate_per_s=puts_per_s)
     async with our_system(folder, Layout(ctrl_peers=1, groups=1, replicas=3), "shardkv") as system:
-        await system.fill_keys(Workload("put"), 0, FIXED_KEYS)
+        await system.fill_keys(Workload("put"), 0, OVERWRITTEN_KEY_COUNT)
         tell(f"restart before: {(await restart_group(system, 1))['first_get_s']:.2f} s")
         tell("  ".join(head.rjust(9) for head in HEADS))
         puts = 0

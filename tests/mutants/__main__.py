@@ -12,7 +12,7 @@ import click
 
 from shardkv.tools.cli.common import json_option, print_json, print_progress, print_table
 from shardkv.tools.cli.main import main
-from shardkv.tools.common.failure import NEGATIVE, fail
+from shardkv.tools.common.failure import EXIT_NEGATIVE, fail
 from tests.mutants import table
 
 
@@ -65,7 +65,7 @@ def mutants(
         except table.NotCommitted as error:
             fail(f"a table is of committed code only: {error}", 2)
         if missed:
-            fail(f"not found: {', '.join(missed)}", NEGATIVE)
+            fail(f"not found: {', '.join(missed)}", EXIT_NEGATIVE)
         return
     rows: list[dict[str, Any]] = []
 
@@ -86,7 +86,7 @@ def mutants(
     if not as_json:
         _scenarios_table(rows) if scenarios else _table(rows)
     good = all(not row["failed"] for row in rows) if scenarios else all(row["found"] for row in rows)
-    sys.exit(0 if good else NEGATIVE)
+    sys.exit(0 if good else EXIT_NEGATIVE)
 
 
 def _list(names: list[str], as_json: bool) -> None:

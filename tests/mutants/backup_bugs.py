@@ -24,6 +24,6 @@ BACKUPS = (
     Mutant(
         "one-floor-for-two-restores",
         "the floor depends only on the backup, so a second restore gives out the versions of the first one",
-        (Edit("shardkv.tools.backup.floor", " + (wall_ms - SINCE_MS) * 1000", ""),),
+        (Edit("shardkv.tools.backup.floor", " + (wall_ms - FLOOR_EPOCH_MS) * 1000", ""),),
     ),
 )

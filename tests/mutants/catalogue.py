@@ -46,7 +46,7 @@ MACHINES = (
         (
             Edit(
                 "shardkv.raftlog.sessions",
-                "            if seq == op.seq:\n                return SessionRefusal.EXPIRED if reply == GONE else Replay(reply)",
+                "            if seq == op.seq:\n                return SessionRefusal.EXPIRED if reply == DROPPED_REPLY_LENGTH else Replay(reply)",
                 "            pass",
             ),
         ),
@@ -220,8 +220,8 @@ MACHINES = (
             Edit("shardkv.machine.versioned", "    work.commit(steps)", "    work.commit(steps[:1])"),
             Edit(
                 "shardkv.machine.versioned",
-                "        txn.put(ROWS, name, new)\n        contents.count(key, old, new)\n",
-                "        if not versions:\n            txn.put(ROWS, name, new)\n            contents.count(key, old, new)\n",
+                "        txn.put(ROWS_TABLE, name, new)\n        contents.count(key, old, new)\n",
+                "        if not versions:\n            txn.put(ROWS_TABLE, name, new)\n            contents.count(key, old, new)\n",
             ),
         ),
     ),
@@ -271,7 +271,11 @@ MACHINES = (
     Mutant(
         "no-position-in-the-present-state",
         "the position is empty during the present state, so a watch that continues there misses a delete",
-        (Edit("shardkv.client.watch", "(changes, dict.fromkeys(self._shards, _NOWHERE))", "(changes, {})"),),
+        (
+            Edit(
+                "shardkv.client.watch", "(changes, dict.fromkeys(self._shards, _UNRESUMABLE_POSITION))", "(changes, {})"
+            ),
+        ),
     ),
     Mutant(
         "a-watch-forgets",
@@ -321,8 +325,8 @@ MACHINES = (
         (
             Edit(
                 "shardkv.machine.kv_machine",
-                "        if type(found) not in versioned.APPLY:",
-                "        if type(found) not in versioned.APPLY or isinstance(found, Transact):",
+                "        if type(found) not in versioned.APPLY_BY_COMMAND_TYPE:",
+                "        if type(found) not in versioned.APPLY_BY_COMMAND_TYPE or isinstance(found, Transact):",
             ),
         ),
     ),
@@ -416,7 +420,7 @@ CONTROLLERS = (
                 "shardkv.ctrler.move_calls",
                 "        return summary\n",
                 "        from shardkv.ctrler.cleanup import CleanupTask, finish_cleanup\n"
-                "        with trio.move_on_after(ANSWER_S):\n"
+                "        with trio.move_on_after(GROUP_CALL_TIMEOUT_S):\n"
                 "            await finish_cleanup(self.source, CleanupTask(self.source.gid, self.shard, self._num), float('inf'))\n"
                 "        return summary\n",
             ),
@@ -439,8 +443,8 @@ CONTROLLERS = (
         (
             Edit(
                 "shardkv.ctrler.controller",
-                "            version = await self.records.store.put(NEXT, pack_change(change), state.next_version)\n            POST",
-                "            version = await self.records.store.put(NEXT, pack_change(change), (await self.records._read_next_change())[1])\n            POST",
+                "            version = await self.records.store.put(NEXT_CHANGE_KEY, pack_change(change), state.next_version)\n            POST_CHANGE_STEP",
+                "            version = await self.records.store.put(NEXT_CHANGE_KEY, pack_change(change), (await self.records._read_next_change())[1])\n            POST_CHANGE_STEP",
             ),
         ),
     ),
@@ -461,7 +465,7 @@ CONTROLLERS = (
         (
             Edit(
                 "shardkv.machine.group_machine",
-                "if command.gid == NOBODY and record.rows:",
+                "if command.gid == NO_OWNER_GID and record.rows:",
                 "if False:",
             ),
             Edit("shardkv.ctrler.controller", "if not new.groups:\n", "if False:\n"),
@@ -499,7 +503,7 @@ CONTROLLERS = (
     Mutant(
         "copied-again-without-a-pause",
         "a controller copies a shard again at once, however often the target refuses it",
-        (Edit("shardkv.ctrler.copy_progress", "if self.refusals < COPIES_AT_ONCE:", "if True:"),),
+        (Edit("shardkv.ctrler.copy_progress", "if self.refusals < REFUSALS_BEFORE_BACKOFF:", "if True:"),),
     ),
     Mutant(
         "a-restored-cluster-keeps-addresses",

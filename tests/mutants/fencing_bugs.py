@@ -8,7 +8,13 @@ FENCING = (
     Mutant(
         "a-peer-believes-the-first-controller",
         "a peer asks only the first leader in its list: a group that was given up serves again beside old controllers",
-        (Edit("shardkv.peer.standing", "await self._controllers.poll(STANDING, args, _epoch_and_config_num)", "None"),),
+        (
+            Edit(
+                "shardkv.peer.standing",
+                "await self._controllers.poll(GROUP_STANDING_METHOD, args, _epoch_and_config_num)",
+                "None",
+            ),
+        ),
     ),
     Mutant(
         "a-client-believes-the-first-controller",
@@ -16,7 +22,7 @@ FENCING = (
         (
             Edit(
                 "shardkv.client.controller_caller",
-                "await control.first_routing(min(ALL_S, router.spare_s))",
+                "await control.first_routing(min(ASK_ALL_TIMEOUT_S, router.spare_s))",
                 "await control.routing()",
             ),
         ),

@@ -14,7 +14,7 @@ LIVE_MOVES = (
             Edit(
                 PAGES,
                 "contents.replace(txn, key, old, payload)",
-                "txn.put(ROWS, contents.scope + key, payload); contents.count(key, old, payload)",
+                "txn.put(ROWS_TABLE, contents.scope + key, payload); contents.count(key, old, payload)",
             ),
         ),
     ),

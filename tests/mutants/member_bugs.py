@@ -49,7 +49,7 @@ MEMBERS = (
             Edit("shardkv.raftlog.member_rules", "recorded.address != asked.address", "False"),
             Edit(
                 "shardkv.tools.cluster.procedures.member_change",
-                "raise WrongCall(format_already_added(peer, present))",
+                "raise WrongCall(format_already_added(peer, current))",
                 "pass",
             ),
         ),

@@ -301,7 +301,7 @@ RAFT = (
             ),
             Edit(
                 "shardkv.raftlog.state",
-                "        backoff = min(2 ** max(self.terms_without_leader - 1, 0), BACKOFF_MAX)",
+                "        backoff = min(2 ** max(self.terms_without_leader - 1, 0), MAX_ELECTION_BACKOFF_FACTOR)",
                 "        backoff = 1",
             ),
         ),
@@ -459,7 +459,7 @@ RAFT = (
         (
             Edit(
                 "shardkv.raftlog.storage",
-                '    for table, key in (("meta", b"hard"), ("journal", HARD_COPY)):',
+                '    for table, key in (("meta", b"hard"), ("journal", HARD_STATE_COPY_KEY)):',
                 '    for table, key in (("meta", b"hard"),):',
             ),
         ),
@@ -489,7 +489,7 @@ RAFT = (
         (
             Edit(
                 "shardkv.raftlog.rollback",
-                "        state.mode, state.recover_to = Mode.RECOVERING, ZERO",
+                "        state.mode, state.recover_to = Mode.RECOVERING, ZERO_LOG_ID",
                 "        pass",
             ),
         ),

@@ -14,7 +14,7 @@ import click
 from shardkv.tools.cli.common import json_option, print_json, print_progress
 from shardkv.tools.cli.main import main
 from shardkv.tools.cli.powercut import failure_lines, progress_printer
-from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE, USAGE, fail
+from shardkv.tools.common.failure import EXIT_NEGATIVE, EXIT_UNREACHABLE, EXIT_USAGE, fail
 
 if TYPE_CHECKING:
     from shardkv.tools.testkit.powercut.campaign import CampaignReport
@@ -64,16 +64,16 @@ def powercut(
         _list(as_json)
         return
     if name is not None and again is None:
-        fail("--state goes with --recording: a state is one of a recording", USAGE)
+        fail("--state goes with --recording: a state is one of a recording", EXIT_USAGE)
     if again is not None:
         if plant is not None or targets:
-            fail("--recording says what was recorded: give no target and no --plant with it", USAGE)
+            fail("--recording says what was recorded: give no target and no --plant with it", EXIT_USAGE)
         failed = _campaign(again, again, states, jobs, keep, name, as_json)
     else:
         failed = False
         for target in _targets(targets, plant):
             failed |= _recorded(target, seed, plant or "", states, jobs, keep, as_json)
-    sys.exit(NEGATIVE if failed else 0)
+    sys.exit(EXIT_NEGATIVE if failed else 0)
 
 
 def _list(as_json: bool) -> None:
@@ -90,7 +90,7 @@ def _targets(targets: tuple[str, ...], plant: str | None) -> tuple[str, ...]:
     if plant is None:
         return targets or TARGETS
     if plant not in PLANTED:
-        fail(f"there is no planted bug {plant!r}: see python -m tests.powercut --plant list", USAGE)
+        fail(f"there is no planted bug {plant!r}: see python -m tests.powercut --plant list", EXIT_USAGE)
     return targets or (TARGET_OF[plant],)
 
 
@@ -105,7 +105,7 @@ def _recorded(
         if keep is not None:
             folder = keep / target
             if folder.exists():
-                fail(f"--keep: {folder} is there already", USAGE)
+                fail(f"--keep: {folder} is there already", EXIT_USAGE)
             folder.mkdir(parents=True)
         else:
             folder = Path(tempfile.mkdtemp(prefix=f"powercut-{target}-"))
@@ -113,7 +113,7 @@ def _recorded(
         make_recording(target, folder, seed, planted)
         failed = _campaign(folder, folder, states, jobs, keep, None, as_json)
     except (BadTrace, OSError) as error:
-        fail(str(error), UNREACHABLE)
+        fail(str(error), EXIT_UNREACHABLE)
     if keep is None and not failed:
         shutil.rmtree(folder)
     return failed
@@ -141,12 +141,12 @@ def _campaign(
                 states=wanted,
                 jobs=jobs or os.cpu_count() or 1,
                 keep=kept,
-                told=progress_printer(wanted),
+                on_progress=progress_printer(wanted),
             )
     except (ValueError, KeyError) as error:
-        fail(f"{folder}: {error}", USAGE)
+        fail(f"{folder}: {error}", EXIT_USAGE)
     except (BadTrace, OSError) as error:
-        fail(str(error), UNREACHABLE)
+        fail(str(error), EXIT_UNREACHABLE)
     _tell(report, planted, shown, as_json)
     return bool(report.failures)
 

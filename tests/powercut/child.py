@@ -17,7 +17,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from shardkv.tools.testkit.powercut.campaign import PATIENCE_S
+from shardkv.tools.testkit.powercut.campaign import CHECK_TIMEOUT_S
 
 
 class Child:
@@ -35,7 +35,7 @@ class Child:
             )
         process = self._process
         assert process.stdin is not None and process.stdout is not None
-        timer = threading.Timer(PATIENCE_S, process.kill)
+        timer = threading.Timer(CHECK_TIMEOUT_S, process.kill)
         timer.start()
         try:
             process.stdin.write(json.dumps({"root": str(root), "owed": owed}) + "\n")

@@ -22,7 +22,7 @@ def one_state(recorded: RecordedProgram, *, seed: int, state: CrashState, keep: 
         raise ValueError(f"{state}: the recording has {len(recording.steps)} steps")
     contents: set[str] = set()
     with open_checker_pool(recorded.make_check, recording.root, 1) as working:
-        work = _Batch(recording, recorded.make_witness(), seed, report, keep, working)
+        work = _Batch(recording, recorded.make_tracker(), seed, report, keep, working)
         work.run([state], set(), contents, lambda: None)
     report.distinct = len(contents)
     report.seconds = round(monotonic() - began, 2)

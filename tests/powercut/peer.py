@@ -82,7 +82,7 @@ from shardkv.tools.testkit.powercut.disk import BEGIN, Mark, SocketData, Step
 from shardkv.tools.testkit.powercut.recording import BadTrace, strace_command
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Install, Method, Put, decode_command, encode_command
-from shardkv.wire.replies import OK_FIELDS, decode_reply, reply_array
+from shardkv.wire.replies import OK_FIELD_COUNT_BY_METHOD, decode_reply, reply_array
 from shardkv.wire.shard_copy import summary_without_source
 from tests.powercut.peer_load import CLUSTER, GID, SHARDS, Plan, die_with_parent, spec_of, value_of
 
@@ -557,7 +557,9 @@ def _missing(directory: Path, owed: dict[str, Any], numbers: dict[str, int]) -> 
             for entry in entries[applied.index - base.index :]:
                 player.apply_entry(entry)
             for key in sorted(numbers):
-                reply = decode_reply(view.machine.read(player.view, Method.GET, [key.encode()]), OK_FIELDS[Method.GET])
+                reply = decode_reply(
+                    view.machine.read(player.view, Method.GET, [key.encode()]), OK_FIELD_COUNT_BY_METHOD[Method.GET]
+                )
                 value = reply.fields[0] if reply.code is Code.OK else b"0 "
                 wrong += _write(key, value, owed["acknowledged"].get(key, 0), numbers[key])
         return wrong

@@ -96,10 +96,10 @@ def main(plan: Plan) -> None:
     from shardkv.machine.group_machine import GroupMachine
     from shardkv.peer.raft_replica import RaftReplica, create_peer
     from shardkv.store.failpoints import FAILPOINTS
-    from shardkv.tools.serve import SWITCH_INTERVAL_S
+    from shardkv.tools.serve import GIL_SWITCH_INTERVAL_S
 
     die_with_parent()
-    sys.setswitchinterval(SWITCH_INTERVAL_S)
+    sys.setswitchinterval(GIL_SWITCH_INTERVAL_S)
     handle = os.open(plan.marks, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o644)
 
     def mark(text: str) -> None:

@@ -50,8 +50,8 @@ STORE = (
         (
             Edit(
                 _ENGINE,
-                "    (path / COPY).unlink(missing_ok=True)\n    sync_directory(path)\n",
-                "    (path / COPY).unlink(missing_ok=True)\n",
+                "    (path / SHRINK_COPY_FILE).unlink(missing_ok=True)\n    sync_directory(path)\n",
+                "    (path / SHRINK_COPY_FILE).unlink(missing_ok=True)\n",
             ),
         ),
     ),

@@ -28,7 +28,7 @@ from shardkv.raftlog.net.frames import (
     encode_reply,
     encode_request,
 )
-from shardkv.raftlog.net.keepalive import ALIVE, MOVING
+from shardkv.raftlog.net.keepalive import KEEPALIVE_ALIVE, KEEPALIVE_TRANSFERRING
 from shardkv.raftlog.storage import LOG_TABLES, index_key, read_hard, write_hard
 from shardkv.raftlog.types import Entry, EntryKind, HardState, LogId, Membership
 from shardkv.store.lmdb_engine import LmdbEngine
@@ -106,8 +106,8 @@ def test_an_acknowledged_entry_is_owed_until_a_later_leader_has_another_one_ther
 def test_signs_of_life_owe_nothing() -> None:
     talks = Talks()
     before = talks.owed()
-    talks.tape.socket_data(1, encode_batch([MOVING])[0], out=False)
-    talks.tape.socket_data(2, encode_batch([ALIVE])[0])
+    talks.tape.socket_data(1, encode_batch([KEEPALIVE_TRANSFERRING])[0], out=False)
+    talks.tape.socket_data(2, encode_batch([KEEPALIVE_ALIVE])[0])
     assert talks.owed() == before
 
 

@@ -12,7 +12,7 @@ from shardkv.raftlog.codec import dumps, pack_membership
 from shardkv.raftlog.core import RaftCore
 from shardkv.raftlog.messages import AppendReply, Envelope, HeartbeatReply, RequestVote, SnapshotReply, VoteReply
 from shardkv.raftlog.state import Save
-from shardkv.raftlog.types import ZERO, Entry, EntryKind, HardState, InitialState, LogId, Member, Membership
+from shardkv.raftlog.types import ZERO_LOG_ID, Entry, EntryKind, HardState, InitialState, LogId, Member, Membership
 
 EMPTY = Membership(())
 
@@ -38,10 +38,10 @@ class Disk:
 
     def __init__(self, membership: Membership) -> None:
         self.hard = HardState(term=1, commit=1)
-        self.base, self.base_membership = ZERO, EMPTY
+        self.base, self.base_membership = ZERO_LOG_ID, EMPTY
         self.entries: list[Entry] = [first_entry(membership)]
         self.intent: tuple[LogId, Membership] | None = None
-        self.applied, self.state = ZERO, 0
+        self.applied, self.state = ZERO_LOG_ID, 0
         self.boot = 0
         self.behind: dict[int, Entry] = {}
         """Entries at or below the base that are kept for peers that are behind."""

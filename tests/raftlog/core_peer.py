@@ -14,7 +14,7 @@ from shardkv.raftlog.core import RaftCore
 from shardkv.raftlog.invariants import CoreCapture, capture_core, check, check_effects, check_step
 from shardkv.raftlog.messages import Envelope, SnapshotChunk, SnapshotReply
 from shardkv.raftlog.state import Effects, EntriesWanted, Save
-from shardkv.raftlog.types import ZERO, Entry, LogId, Membership, PeerId
+from shardkv.raftlog.types import ZERO_LOG_ID, Entry, LogId, Membership, PeerId
 from tests.raftlog.core_disk import Disk, chained, check_durable, check_promise
 
 if TYPE_CHECKING:
@@ -259,7 +259,7 @@ class Peer:
         before = stored.get(wanted.first - 1)
         if before is None and wanted.first > 1:
             found = []
-        prev = before.id if before is not None else ZERO
+        prev = before.id if before is not None else ZERO_LOG_ID
         self.post(lambda: self.act(lambda core, now: core.entries_read(wanted, prev, tuple(found), now)))
 
     def send_snapshot(self, to: PeerId) -> None:

@@ -9,8 +9,18 @@ from shardkv.raftlog.incarnations import Sender, refusal
 from shardkv.raftlog.invariants import check, check_effects
 from shardkv.raftlog.messages import AppendReply, Envelope, HeartbeatReply, VoteReply
 from shardkv.raftlog.state import Leader
-from shardkv.raftlog.storage import EMPTY, bootstrap_entry
-from shardkv.raftlog.types import LEVEL, ZERO, Entry, EntryKind, HardState, InitialState, LogId, Mode, Proposal
+from shardkv.raftlog.storage import EMPTY_MEMBERSHIP, bootstrap_entry
+from shardkv.raftlog.types import (
+    HIGHEST_LEVEL,
+    ZERO_LOG_ID,
+    Entry,
+    EntryKind,
+    HardState,
+    InitialState,
+    LogId,
+    Mode,
+    Proposal,
+)
 from tests.raftlog.core_disk import membership_of
 
 TIMES = {"heartbeat_s": 0.125, "election_min_s": 0.5, "election_max_s": 1.0, "read_hedge_s": 1 / 32}
@@ -25,13 +35,23 @@ class LoneCore:
     """Entry 1 has the members, and `terms` are those of the further entries. Those up to `base` are compacted."""
 
     def __init__(
-        self, voters=3, learners=0, *, terms=(), base=0, level=LEVEL, boot=1, stateless=False, hard=None, **config
+        self,
+        voters=3,
+        learners=0,
+        *,
+        terms=(),
+        base=0,
+        level=HIGHEST_LEVEL,
+        boot=1,
+        stateless=False,
+        hard=None,
+        **config,
     ):
         members = replace(membership_of(voters, learners), level=level)
         log = [bootstrap_entry(members), *(entry(term, index) for index, term in enumerate(terms, 2))]
-        at = log[base - 1].id if base else ZERO
+        at = log[base - 1].id if base else ZERO_LOG_ID
         hard = hard or HardState(log[-1].term, commit=1)
-        initial = InitialState(hard, at, members if base else EMPTY, tuple(log[base:]), at, boot, stateless)
+        initial = InitialState(hard, at, members if base else EMPTY_MEMBERSHIP, tuple(log[base:]), at, boot, stateless)
         self.now = 0.0
         self.core = RaftCore(0, RaftConfig(**TIMES | config), initial, Random(1), self.now)
         self.state = self.core.state

@@ -28,7 +28,7 @@ from shardkv.raftlog.node import Node
 from shardkv.raftlog.recovery import recover
 from shardkv.raftlog.rsm import Rsm
 from shardkv.raftlog.storage import LOG_TABLES, fill_log, fill_state, read_journal, state_tables
-from shardkv.raftlog.types import LEVEL, LogId
+from shardkv.raftlog.types import HIGHEST_LEVEL, LogId
 from shardkv.store.engine import StoreError
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from tests.raftlog.core_disk import membership_of
@@ -126,7 +126,7 @@ class HeldWriter:
 class LoneNode:
     """It is its own transport. The peers in `puppets` vote for it and acknowledge what it sends. It ends with the test."""
 
-    def __init__(self, voters=3, learners=0, *, level=LEVEL, disks=None, config=None, lease=False, **limits):
+    def __init__(self, voters=3, learners=0, *, level=HIGHEST_LEVEL, disks=None, config=None, lease=False, **limits):
         self.members = replace(membership_of(voters, learners), level=level)
         self.machine = Rows()
         self.disks = disks or (MemoryDisk(LOG_TABLES), MemoryDisk(state_tables(Rows.tables)))

@@ -36,9 +36,9 @@ from shardkv.raftlog.core import RaftCore
 from shardkv.raftlog.invariants import GroupWitness, check
 from shardkv.raftlog.messages import Envelope, Message
 from shardkv.raftlog.state import Save
-from shardkv.raftlog.storage import EMPTY, bootstrap_entry
+from shardkv.raftlog.storage import EMPTY_MEMBERSHIP, bootstrap_entry
 from shardkv.raftlog.types import (
-    ZERO,
+    ZERO_LOG_ID,
     Entry,
     EntryKind,
     HardState,
@@ -66,7 +66,7 @@ class Peer:
 
     def start(self, now: float) -> None:
         self.boots += 1
-        initial = InitialState(self.hard, ZERO, EMPTY, tuple(self.entries), ZERO, self.boots)
+        initial = InitialState(self.hard, ZERO_LOG_ID, EMPTY_MEMBERSHIP, tuple(self.entries), ZERO_LOG_ID, self.boots)
         self.core = RaftCore(self.me, RaftConfig(), initial, Random(self.me * 100 + self.boots), now)
 
     def write(self, save: Save) -> None:

@@ -13,8 +13,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from shardkv.raftlog.codec import (
-    MAX_DEPTH,
     MAX_INT,
+    MAX_NESTING_DEPTH,
     CodecError,
     decode_message,
     dumps,
@@ -25,7 +25,7 @@ from shardkv.raftlog.codec import (
     pack_entry,
     pack_hard_state,
     pack_membership,
-    shown,
+    short_repr,
     unpack_entry,
     unpack_hard_state,
     unpack_log_id,
@@ -223,7 +223,7 @@ NEVER_SAID = pytest.mark.parametrize(
         pytest.param("bb 7fffffffffffffff", id="map of a huge length"),
         pytest.param("61 ff", id="text that is not UTF-8"),
         pytest.param("ff", id="a break outside of anything"),
-        pytest.param("81" * (MAX_DEPTH + 1) + "01", id="deep nesting"),
+        pytest.param("81" * (MAX_NESTING_DEPTH + 1) + "01", id="deep nesting"),
         pytest.param("81" * 100_000, id="very deep nesting"),
         pytest.param("", id="nothing"),
     ],
@@ -257,7 +257,7 @@ for data in (bytes([0x84, 1, kind]) + bytes(size) for kind in range(256) for siz
 @pytest.mark.parametrize("size", [0, 4095, 1 << 20])
 def test_data_of_any_length_is_held_to_the_same_limits(size: int) -> None:
     data = dumps(bytes(size))
-    deepest = b"\x81" * MAX_DEPTH + data
+    deepest = b"\x81" * MAX_NESTING_DEPTH + data
     assert dumps(loads(deepest)) == deepest
     for wrong in (b"\x81" + deepest, deepest + b"\0", deepest + data, deepest[:-1]):
         with pytest.raises(CodecError):
@@ -309,10 +309,10 @@ def test_a_number_of_the_wrong_type_or_range_is_refused(number: Any) -> None:
 
 
 def test_an_error_shows_little_of_a_large_value() -> None:
-    assert shown(b"x" * 1000) == repr(b"x" * 40) + "..."
-    assert shown([1, 2]) == "list of 2"
-    assert shown("short") == "'short'"
-    assert shown(7) == "7"
+    assert short_repr(b"x" * 1000) == repr(b"x" * 40) + "..."
+    assert short_repr([1, 2]) == "list of 2"
+    assert short_repr("short") == "'short'"
+    assert short_repr(7) == "7"
 
 
 @given(

@@ -15,7 +15,7 @@ from shardkv.raftlog.integrity import Scrub
 from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.membership import admit_replacement
 from shardkv.raftlog.state import Progress
-from shardkv.raftlog.storage import HARD_COPY, index_key
+from shardkv.raftlog.storage import HARD_STATE_COPY_KEY, index_key
 from shardkv.raftlog.types import Mode, ReplacementRefused
 from shardkv.store.engine import EngineFenced
 from shardkv.tools.testkit.sim_cluster.group import SimGroup, server_name
@@ -159,7 +159,7 @@ def test_a_damaged_record_that_a_read_finds_kills_and_heals_the_peer() -> None:
     ("kind", "table", "which"),
     [
         ("log", "meta", b"hard"),
-        ("log", "journal", HARD_COPY),
+        ("log", "journal", HARD_STATE_COPY_KEY),
         ("log", "meta", b"base"),
         ("log", "meta", b"boot"),
         ("log", "journal", -1),
@@ -208,7 +208,14 @@ def test_a_whole_environment_that_is_gone_heals_if_it_held_no_promise() -> None:
 @pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("table", "which"),
-    [("meta", b"hard"), ("journal", HARD_COPY), ("meta", b"base"), ("meta", b"boot"), ("journal", -1), ("entries", -1)],
+    [
+        ("meta", b"hard"),
+        ("journal", HARD_STATE_COPY_KEY),
+        ("meta", b"base"),
+        ("meta", b"boot"),
+        ("journal", -1),
+        ("entries", -1),
+    ],
 )
 def test_a_running_peer_writes_its_log_again_from_memory(table: str, which: bytes | int) -> None:
     async def body(world: SimWorld, group: SimGroup, kv: Client) -> None:
@@ -225,7 +232,7 @@ def test_a_running_peer_writes_its_log_again_from_memory(table: str, which: byte
         assert scrub.found == 1
         await trio.sleep(0.2)
         assert group.leaders() == [peer], "nobody noticed"
-        if key not in (b"hard", HARD_COPY) and table != "journal":  # the commit in it has moved on
+        if key not in (b"hard", HARD_STATE_COPY_KEY) and table != "journal":  # the commit in it has moved on
             assert log.tables[table].records[key] == before[table][key]
         scrub.scrub_all()
         assert scrub.found == 1

@@ -9,9 +9,9 @@ from shardkv.raftlog.codec import dumps, pack_entry, pack_hard_state
 from shardkv.raftlog.group_clock import StoredTime
 from shardkv.raftlog.membership import fill_log_forming
 from shardkv.raftlog.recovery import recover
-from shardkv.raftlog.start_facts import FACTS, REPAIRS_MAX, StartFacts, parse_start_facts
+from shardkv.raftlog.start_facts import MAX_REPAIR_NOTES, START_FACTS_LINE_PREFIX, StartFacts, parse_start_facts
 from shardkv.raftlog.storage import (
-    HARD_COPY,
+    HARD_STATE_COPY_KEY,
     CorruptLog,
     JournalRecord,
     StateLost,
@@ -32,11 +32,11 @@ from shardkv.raftlog.storage import (
     write_journal,
     write_reset,
 )
-from shardkv.raftlog.types import LEVEL, ZERO, LogId, Member, Membership, Mode
+from shardkv.raftlog.types import HIGHEST_LEVEL, ZERO_LOG_ID, LogId, Member, Membership, Mode
 from shardkv.store import failpoints
 from shardkv.store.engine import CorruptRecord
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
-from shardkv.store.stamp import PLAIN_VERSION, Stamp, read_stamp, write_stamp
+from shardkv.store.stamp import BASE_FORMAT_VERSION, Stamp, read_stamp, write_stamp
 from tests.raftlog.used_disk import HARD, MEMBERS, Disk, entry, last
 
 ALONE = Membership((Member(0, 7),))
@@ -116,9 +116,9 @@ REPAIRS = {
     "no last entry": (0, [gone("entries", index_key(10))], 0, 9, END, "ends at 9, it had reached 10"),
     "another last entry": (0, [hard(log_end=LogId(5, 10))], 0, 10, None, "it had reached"),
     "commit beyond the log": (0, [hard(commit=11)], 0, 10, None, "commit 11 is past"),
-    "format 1": (0, [hard(highest=ZERO, log_end=ZERO), BAD_8], 0, 7, LogId(5, 10), "record 8"),
+    "format 1": (0, [hard(highest=ZERO_LOG_ID, log_end=ZERO_LOG_ID), BAD_8], 0, 7, LogId(5, 10), "record 8"),
     "a recovering peer": (0, [hard(mode=Mode.RECOVERING, recover_to=LogId(5, 20)), BAD_8], 0, 7, LogId(5, 20), "8"),
-    "an old copy": (0, [hard(mode=Mode.RECOVERING), BAD_8], 0, 7, ZERO, "record 8"),
+    "an old copy": (0, [hard(mode=Mode.RECOVERING), BAD_8], 0, 7, ZERO_LOG_ID, "record 8"),
     "a new peer": (0, [hard(mode=Mode.FORMING), BAD_8], 0, 7, None, "record 8"),
     "a torn intent, not installed": (3, [TORN], 3, 10, None, "corrupt"),
     "a torn intent, installed": (0, [TORN, state_at(LogId(5, 10)), BAD_BOOT], 10, 10, None, "boot"),
@@ -177,7 +177,7 @@ REFUSALS = {
     ),
     "a newer level behind damage": (
         {},
-        [BAD_8, stored(9, entry(9)._replace(level=LEVEL + 1))],
+        [BAD_8, stored(9, entry(9)._replace(level=HIGHEST_LEVEL + 1))],
         UnknownLevel,
         "entry 4:9",
     ),
@@ -225,7 +225,7 @@ def test_a_state_with_an_impossible_record_is_lost(key, value):
 
 def test_of_two_hard_states_each_field_is_the_safer_one():
     older = replace(HARD, term=4, commit=9, mode=Mode.RECOVERING, recover_to=LogId(4, 12), highest=LogId(4, 12))
-    assert after(put("journal", HARD_COPY, pack_hard_state(older))).recover().hard == replace(older, term=5)
+    assert after(put("journal", HARD_STATE_COPY_KEY, pack_hard_state(older))).recover().hard == replace(older, term=5)
 
 
 @pytest.mark.parametrize(("at", "base", "said"), [(LogId(3, 6), 6, "finished"), (LogId(3, 7), 0, "dropped")])
@@ -242,7 +242,7 @@ def test_each_write_of_a_start_has_a_crash_point_before_it_before_its_commit_and
     disk, seen = after(INTENT, BAD_BOOT), []
     first = disk.log.last_txnid
     monkeypatch.setattr(
-        failpoints, "OBSERVERS", [lambda point, by: seen.append((point.name, disk.log.last_txnid - first))]
+        failpoints, "FAILPOINT_OBSERVERS", [lambda point, by: seen.append((point.name, disk.log.last_txnid - first))]
     )
     disk.recover()
     assert seen == [
@@ -270,9 +270,11 @@ def test_a_start_tells_what_it_will_replay_and_a_failing_report_does_not_stop_it
 
 
 def test_the_facts_of_a_start_are_short_and_other_lines_are_none():
-    many = StartFacts(True, 1, 2, 3, ("x" * 300,) * (REPAIRS_MAX + 2))
-    assert parse_start_facts(many.name()).repaired == (*("x" * 200,) * REPAIRS_MAX, "2 more")
-    assert [parse_start_facts(name) for name in ("start", FACTS + "{}", many._replace(last="3").name())] == [None] * 3
+    many = StartFacts(True, 1, 2, 3, ("x" * 300,) * (MAX_REPAIR_NOTES + 2))
+    assert parse_start_facts(many.name()).repaired == (*("x" * 200,) * MAX_REPAIR_NOTES, "2 more")
+    assert [
+        parse_start_facts(name) for name in ("start", START_FACTS_LINE_PREFIX + "{}", many._replace(last="3").name())
+    ] == [None] * 3
 
 
 @pytest.mark.parametrize(
@@ -306,7 +308,7 @@ def test_a_line_of_the_journal_with_a_wrong_type_is_damage_and_no_clean_stop(row
 
 
 def test_the_journal_loses_a_line_as_soon_as_it_has_one_too_many_and_never_the_hard_state(monkeypatch):
-    monkeypatch.setattr(storage, "JOURNAL_MAX", 2)
+    monkeypatch.setattr(storage, "MAX_JOURNAL_LINES", 2)
     disk = after(written(write_journal, [JournalRecord(2, 3, "stop", 5, None)]), flipped("meta", b"hard"))
     assert ([line.name for line in journal(disk)], disk.hard()) == (["vote", "stop"], HARD)
 
@@ -337,7 +339,7 @@ def test_no_reader_gets_an_entry_from_the_place_of_another():
 
 
 def test_a_long_compaction_takes_several_transactions(monkeypatch):
-    monkeypatch.setattr(storage, "COMPACTION_ROWS", 3)
+    monkeypatch.setattr(storage, "MAX_ROWS_PER_COMPACTION_COMMIT", 3)
     with Disk().writing() as txn:
         assert [write_compaction(txn, entry(8).id, MEMBERS) for _ in range(3)] == [False, False, True]
         assert [one.index for one in read_entries(txn, 1)] == [9, 10]
@@ -354,14 +356,14 @@ def test_a_long_compaction_takes_several_transactions(monkeypatch):
 )
 def test_whatever_stores_a_level_keeps_older_programs_out(write):
     with Disk().writing() as txn:
-        write_stamp(txn, Stamp("log", bytes(16), 1, 0, 7, version=PLAIN_VERSION))
-        write(txn, replace(MEMBERS, level=features.STORED_LEVELS))
-        assert read_stamp(txn, "log").version == PLAIN_VERSION + 1
+        write_stamp(txn, Stamp("log", bytes(16), 1, 0, 7, version=BASE_FORMAT_VERSION))
+        write(txn, replace(MEMBERS, level=features.LEVEL_IN_MEMBERSHIP))
+        assert read_stamp(txn, "log").version == BASE_FORMAT_VERSION + 1
 
 
 def test_a_start_raises_the_stamp_of_format_1_because_it_writes_a_newer_hard_state():
     disk = after(written(write_stamp, Stamp("log", bytes(16), 1, 0, 7, version=1)))
     disk.recover()
     with MemoryEngine(disk.log).read() as txn:
-        assert read_stamp(txn, "log").version == PLAIN_VERSION
+        assert read_stamp(txn, "log").version == BASE_FORMAT_VERSION
     assert [line.owner for line in journal(disk)] == [None, None, 7, 7]

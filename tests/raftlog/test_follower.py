@@ -18,8 +18,8 @@ from shardkv.raftlog.messages import (
     TransferNow,
     VoteReply,
 )
-from shardkv.raftlog.rollback import FORKED, WENT_BACK
-from shardkv.raftlog.types import LEVEL, ZERO, HardState, LogId, Mode, RaftRole
+from shardkv.raftlog.rollback import FORKED_JOURNAL_LINE, ROLLBACK_JOURNAL_LINE
+from shardkv.raftlog.types import HIGHEST_LEVEL, ZERO_LOG_ID, HardState, LogId, Mode, RaftRole
 from tests.raftlog.lone_core import LoneCore, entry, recovering
 
 FIRST = LogId(1, 1)
@@ -112,9 +112,9 @@ def test_a_pre_vote_is_granted_only_for_a_later_term_and_an_old_candidate_is_tol
 @pytest.mark.parametrize(
     ("level", "last", "behind"),
     [
-        (features.VOTES_SAY_BEHIND, LogId(1, 2), True),
-        (features.VOTES_SAY_BEHIND, FIRST, False),
-        (features.VOTES_SAY_BEHIND - 1, LogId(1, 2), False),
+        (features.VOTE_REPLY_BEHIND_FLAG, LogId(1, 2), True),
+        (features.VOTE_REPLY_BEHIND_FLAG, FIRST, False),
+        (features.VOTE_REPLY_BEHIND_FLAG - 1, LogId(1, 2), False),
     ],
 )
 def test_a_voter_says_that_it_is_behind_if_the_level_allows_it(level, last, behind):
@@ -355,7 +355,7 @@ def test_during_an_installation_the_log_stands_still_and_only_the_term_is_saved(
     for message in (AppendEntries(1, LogId(1, 5), (entry(1, 6),), 5), Heartbeat(1, 4), chunk(lone, 2, LogId(1, 3))):
         lone.hear(1, message)
     assert (lone.last, lone.state.commit, lone.state.applied, lone.state.durability.stable) == (5, 2, 1, 4)
-    assert (lone.saved.term, lone.saved.log_end) == (2, ZERO)
+    assert (lone.saved.term, lone.saved.log_end) == (2, ZERO_LOG_ID)
 
 
 @pytest.mark.parametrize(
@@ -435,7 +435,7 @@ def test_a_recovering_peer_does_not_count_without_a_state_or_during_an_installat
 def test_a_failed_check_proves_an_old_copy_unless_the_peer_knows_of_the_loss(hard, acknowledged, went_back):
     lone = LoneCore(hard=hard)
     lone.hear(1, AppendEntries(1, acknowledged, (), 0))
-    assert (lone.state.went_back, WENT_BACK in lone.notes, bool(lone.saved)) == (went_back,) * 3
+    assert (lone.state.went_back, ROLLBACK_JOURNAL_LINE in lone.notes, bool(lone.saved)) == (went_back,) * 3
 
 
 def test_an_old_copy_is_noted_once_and_only_a_release_gives_it_an_aim():
@@ -459,11 +459,11 @@ def test_a_release_means_nothing_to_a_peer_that_recovers_from_damage():
 @pytest.mark.parametrize(
     ("voters", "level", "needed", "stops"),
     [
-        (2, features.NEEDED_PEERS - 1, False, False),
-        (2, features.NEEDED_PEERS, False, True),
-        (3, features.NEEDED_PEERS - 1, True, False),
-        (3, features.NEEDED_PEERS - 1, False, True),
-        (3, LEVEL, True, False),
+        (2, features.HEARTBEAT_NEEDED_FLAG - 1, False, False),
+        (2, features.HEARTBEAT_NEEDED_FLAG, False, True),
+        (3, features.HEARTBEAT_NEEDED_FLAG - 1, True, False),
+        (3, features.HEARTBEAT_NEEDED_FLAG - 1, False, True),
+        (3, HIGHEST_LEVEL, True, False),
     ],
 )
 def test_an_old_copy_goes_on_voting_only_if_its_group_has_no_majority_without_it(voters, level, needed, stops):
@@ -535,7 +535,7 @@ def test_a_leader_fills_an_old_copy_once_and_not_while_it_hands_over():
 )
 def test_a_peer_whose_leader_lacks_a_committed_entry_saves_that_once_and_takes_nothing(message):
     lone = LoneCore(terms=(2,), hard=HardState(3, commit=2))
-    assert not lone.hear(1, message) and FORKED in lone.notes and lone.saved
+    assert not lone.hear(1, message) and FORKED_JOURNAL_LINE in lone.notes and lone.saved
     assert not lone.hear(1, message) and not lone.effects
     assert not lone.hear(1, chunk(lone, 3, LogId(3, 9))) and not lone.got("snapshots")
     assert lone.state.log.last == LogId(2, 2)

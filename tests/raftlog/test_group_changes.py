@@ -5,8 +5,8 @@ import trio
 
 from shardkv.raftlog.codec import MAX_INT
 from shardkv.raftlog.levels import GroupLevel, NotRaised
-from shardkv.raftlog.member_changes import NOT_LEADING, add_member, remove_member
-from shardkv.raftlog.member_rules import NOT_NOW
+from shardkv.raftlog.member_changes import NOT_LEADER_REFUSAL, add_member, remove_member
+from shardkv.raftlog.member_rules import CHANGE_IN_PROGRESS_REFUSAL
 from shardkv.raftlog.membership import (
     DiskIds,
     DiskWasLost,
@@ -17,7 +17,7 @@ from shardkv.raftlog.membership import (
 )
 from shardkv.raftlog.messages import AppendEntries, Heartbeat, TransferNow
 from shardkv.raftlog.net.base import CallFailed
-from shardkv.raftlog.types import LEVEL, Addition, LogId, Member, Mode
+from shardkv.raftlog.types import HIGHEST_LEVEL, Addition, LogId, Member, Mode
 from tests.raftlog.lone_core import LoneCore
 from tests.raftlog.lone_node import LoneNode
 
@@ -33,7 +33,7 @@ async def without_peer_2(**options):
 
 async def raised(node):
     try:
-        await GroupLevel(node, lambda peer: LEVEL).raise_to(LEVEL)
+        await GroupLevel(node, lambda peer: HIGHEST_LEVEL).raise_to(HIGHEST_LEVEL)
     except NotRaised as error:
         error.why = str(error)
         return error
@@ -50,7 +50,7 @@ CALLS = {
 
 @pytest.mark.parametrize("call", CALLS)
 async def test_a_change_returns_when_it_is_committed(autojump_clock, call):
-    peer = await without_peer_2(level=LEVEL - 1)
+    peer = await without_peer_2(level=HIGHEST_LEVEL - 1)
     assert await CALLS[call](peer.node) == LogId(2, 3) and peer.state.commit == 3
 
 
@@ -61,7 +61,9 @@ async def test_a_change_that_is_not_committed_may_be_tried_again(autojump_clock,
         await trio.sleep(0.5)
         await peer.hear(1, Heartbeat(3, 0))
 
-    peer = LoneNode(level=LEVEL - 1) if trouble == "no leader" else await without_peer_2(level=LEVEL - 1)
+    peer = (
+        LoneNode(level=HIGHEST_LEVEL - 1) if trouble == "no leader" else await without_peer_2(level=HIGHEST_LEVEL - 1)
+    )
     peer.ignored, began = AppendEntries, trio.current_time()
     async with trio.open_nursery() as nursery:
         if trouble == "deposed":
@@ -93,7 +95,7 @@ async def test_a_removal_that_waits_for_answers_gives_way_to_another_change_or_l
         peer = await without_peer_2()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(meanwhile, peer, deposed)
-            assert await remove_member(peer.node, 1) == NOT_NOW
+            assert await remove_member(peer.node, 1) == CHANGE_IN_PROGRESS_REFUSAL
 
 
 async def test_an_idle_leader_that_is_to_be_removed_hands_over_without_waiting_for_its_next_heartbeat(autojump_clock):
@@ -104,7 +106,7 @@ async def test_an_idle_leader_that_is_to_be_removed_hands_over_without_waiting_f
         await peer.wait(0.3)
         assert peer.sent(TransferNow)
         await peer.hear(1, Heartbeat(3, 0))
-    assert await remove_member(peer.node, 0) == NOT_LEADING and peer.state.membership == peer.members
+    assert await remove_member(peer.node, 0) == NOT_LEADER_REFUSAL and peer.state.membership == peer.members
 
 
 async def test_a_second_disk_of_a_learner_is_admitted_in_one_call(autojump_clock):
@@ -114,9 +116,12 @@ async def test_a_second_disk_of_a_learner_is_admitted_in_one_call(autojump_clock
     assert (at, peer.state.membership.learners) == (LogId(2, 6), (Member(3, 105),))
 
 
-@pytest.mark.parametrize(("level", "offered"), [(0, LEVEL), (LEVEL + 1, LEVEL + 1), (LEVEL, LEVEL - 1)])
+@pytest.mark.parametrize(
+    ("level", "offered"),
+    [(0, HIGHEST_LEVEL), (HIGHEST_LEVEL + 1, HIGHEST_LEVEL + 1), (HIGHEST_LEVEL, HIGHEST_LEVEL - 1)],
+)
 async def test_a_level_that_a_program_does_not_offer_is_refused_for_good(autojump_clock, level, offered):
-    peer = await LoneNode(level=LEVEL - 1).leading()
+    peer = await LoneNode(level=HIGHEST_LEVEL - 1).leading()
     with pytest.raises(NotRaised, match="offer") as caught:
         await GroupLevel(peer.node, lambda member: offered).raise_to(level)
     assert not caught.value.later and peer.state.log.last.index == 2

@@ -5,14 +5,14 @@ from __future__ import annotations
 import pytest
 
 from shardkv.raftlog.group_clock import (
-    ALONE,
-    ALONE_IF_AWAITED,
-    ALWAYS,
-    DRIFT,
-    JUMP_MS,
-    LATELY_S,
-    SETTLED_S,
-    WITH_A_COMMIT,
+    CLOCK_JUMP_THRESHOLD_MS,
+    MAX_SLEW_RATE,
+    SLEW_SETTLED_AFTER_S,
+    STORE_TIME_ALWAYS,
+    STORE_TIME_IN_OWN_COMMIT,
+    STORE_TIME_WHILE_ALARM_SET,
+    STORE_TIME_WITH_OTHER_COMMIT,
+    TIME_FRESH_FOR_S,
     GroupClock,
     StoredTime,
     StoreThreshold,
@@ -111,25 +111,25 @@ def test_a_leader_makes_up_no_adjustment_after_a_pause() -> None:
     clock.begin(0, ())
     host.wall_ms += DAY_MS
     host.go_on(3600)
-    assert clock.time_ms() == DAY_MS + 3_600_000 + DRIFT * LATELY_S * 1000
+    assert clock.time_ms() == DAY_MS + 3_600_000 + MAX_SLEW_RATE * TIME_FRESH_FOR_S * 1000
 
 
 def test_the_time_is_stored_again_only_for_a_reason() -> None:
     host = Host(DAY_MS)
     clock = host.clock()
-    assert clock.take_time_to_store(ALONE_IF_AWAITED) is None
+    assert clock.take_time_to_store(STORE_TIME_WHILE_ALARM_SET) is None
     clock.follow(1000)
-    assert clock.take_time_to_store(ALONE) is None
-    assert clock.take_time_to_store(ALONE_IF_AWAITED) == (1000, DAY_MS)
+    assert clock.take_time_to_store(STORE_TIME_IN_OWN_COMMIT) is None
+    assert clock.take_time_to_store(STORE_TIME_WHILE_ALARM_SET) == (1000, DAY_MS)
     host.go_on(60)
-    assert clock.take_time_to_store(ALONE) is None
-    assert clock.take_time_to_store(ALONE_IF_AWAITED) == (61_000, DAY_MS + 60_000)
+    assert clock.take_time_to_store(STORE_TIME_IN_OWN_COMMIT) is None
+    assert clock.take_time_to_store(STORE_TIME_WHILE_ALARM_SET) == (61_000, DAY_MS + 60_000)
     host.wall_ms -= 500
-    assert clock.take_time_to_store(ALONE) is None, "it may be the beginning of an adjustment"
+    assert clock.take_time_to_store(STORE_TIME_IN_OWN_COMMIT) is None, "it may be the beginning of an adjustment"
     host.go_on(10)
-    assert clock.take_time_to_store(ALONE) == (71_000, DAY_MS + 69_500)
+    assert clock.take_time_to_store(STORE_TIME_IN_OWN_COMMIT) == (71_000, DAY_MS + 69_500)
     host.wall_ms -= 1500
-    assert clock.take_time_to_store(ALONE) == (71_000, DAY_MS + 68_000)
+    assert clock.take_time_to_store(STORE_TIME_IN_OWN_COMMIT) == (71_000, DAY_MS + 68_000)
 
 
 def test_a_leader_that_has_just_started_asks_its_voters() -> None:
@@ -146,12 +146,12 @@ def test_time_follows_the_monotonic_clock_and_approaches_the_wall_slowly() -> No
     assert clock.time_ms() == DAY_MS + 10_000
     host.wall_ms += 750  # somebody sets the clock
     host.go_on(5)
-    assert clock.time_ms() == DAY_MS + 15_000 + DRIFT * 5_000
+    assert clock.time_ms() == DAY_MS + 15_000 + MAX_SLEW_RATE * 5_000
     host.go_on(5)
     assert clock.time_ms() == DAY_MS + 20_000 + 750
     host.wall_ms -= DAY_MS
     before = clock.time_ms()
-    host.go_on(4 * (1 + DRIFT))
+    host.go_on(4 * (1 + MAX_SLEW_RATE))
     assert clock.time_ms() == pytest.approx(before + 4_000, abs=1)
 
 
@@ -169,19 +169,19 @@ def following(host: Host) -> GroupClock:
     """It has heard the time, which is that of its wall clock, and has stored it."""
     clock = host.clock()
     clock.follow(host.wall_ms, 1)
-    assert clock.take_time_to_store(ALWAYS) == (host.wall_ms, host.wall_ms)
+    assert clock.take_time_to_store(STORE_TIME_ALWAYS) == (host.wall_ms, host.wall_ms)
     return clock
 
 
 @pytest.mark.parametrize(
     ("slack", "seconds", "set_ms", "stores"),
     [
-        (WITH_A_COMMIT, 1, 20, False),
-        (WITH_A_COMMIT, 1, 21, True),
-        (WITH_A_COMMIT, 1.125, 0, True),
-        (ALONE, 99, 200, False),
-        (ALONE, 99, JUMP_MS, False),
-        (ALONE, 99, JUMP_MS + 1, True),
+        (STORE_TIME_WITH_OTHER_COMMIT, 1, 20, False),
+        (STORE_TIME_WITH_OTHER_COMMIT, 1, 21, True),
+        (STORE_TIME_WITH_OTHER_COMMIT, 1.125, 0, True),
+        (STORE_TIME_IN_OWN_COMMIT, 99, 200, False),
+        (STORE_TIME_IN_OWN_COMMIT, 99, CLOCK_JUMP_THRESHOLD_MS, False),
+        (STORE_TIME_IN_OWN_COMMIT, 99, CLOCK_JUMP_THRESHOLD_MS + 1, True),
     ],
 )
 def test_the_time_is_stored_just_beyond_each_slack(
@@ -190,7 +190,7 @@ def test_the_time_is_stored_just_beyond_each_slack(
     clock = following(host := Host(DAY_MS))
     host.go_on(seconds)
     host.wall_ms += set_ms
-    assert clock.has_jumped() == (set_ms > JUMP_MS)
+    assert clock.has_jumped() == (set_ms > CLOCK_JUMP_THRESHOLD_MS)
     assert (clock.take_time_to_store(slack) is not None) == stores
 
 
@@ -199,8 +199,8 @@ def test_a_small_correction_is_stored_when_it_has_settled() -> None:
     host.wall_ms += 500
     stored = []
     for _ in range(3):
-        stored.append(clock.take_time_to_store(ALONE) is not None)
-        host.go_on(SETTLED_S / 2)
+        stored.append(clock.take_time_to_store(STORE_TIME_IN_OWN_COMMIT) is not None)
+        host.go_on(SLEW_SETTLED_AFTER_S / 2)
     assert stored == [False, False, True]
 
 

@@ -13,7 +13,7 @@ import pytest
 import trio
 
 from shardkv.client.api import Client
-from shardkv.client.group_caller import FIRST_LATE_S
+from shardkv.client.group_caller import INITIAL_RESEND_DELAY_S
 from shardkv.errors import Unavailable
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.raftlog.config import RaftConfig
@@ -21,7 +21,7 @@ from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.machine import plain
 from shardkv.raftlog.messages import SnapshotChunk
 from shardkv.raftlog.net.frames import decode_messages
-from shardkv.raftlog.reads import SLICE, SLICE_S
+from shardkv.raftlog.reads import MAX_READS_PER_TURN, READ_TIME_PER_TURN_S
 from shardkv.raftlog.storage import read_slot
 from shardkv.tools.testkit.sim_cluster.disk import DiskConditions
 from shardkv.tools.testkit.sim_cluster.group import SimGroup, SimPeer, server_name
@@ -100,19 +100,19 @@ def test_many_reads_at_once_are_made_and_told_a_few_in_a_turn_and_in_order(early
         def ask(number: int) -> None:
             node.when_readable(lambda view: number, lambda n: told.append((n, turns)), early=early)
 
-        for number in range(3 * SLICE + 1):
+        for number in range(3 * MAX_READS_PER_TURN + 1):
             ask(number)
         await trio.sleep(0.5)
-        assert [number for number, _ in told] == list(range(3 * SLICE + 1))
+        assert [number for number, _ in told] == list(range(3 * MAX_READS_PER_TURN + 1))
         assert len({when for _, when in told}) == 4
 
         # Who stops tells what it may tell, and the others that it stops: nobody waits for ever.
         told.clear()
-        for number in range(3 * SLICE):
+        for number in range(3 * MAX_READS_PER_TURN):
             ask(number)
         await node.stop()
         await trio.sleep(0.5)
-        assert len(told) == 3 * SLICE
+        assert len(told) == 3 * MAX_READS_PER_TURN
 
     simulate(body)
 
@@ -141,11 +141,11 @@ def test_long_reads_leave_the_turn_after_a_few_milliseconds() -> None:
         node._turn = timed_turn  # type: ignore[method-assign]
         told: list[None] = []
         for anywhere in (False, True):
-            for _ in range(SLICE):
+            for _ in range(MAX_READS_PER_TURN):
                 node.when_readable(slow, lambda none: told.append(None), anywhere=anywhere)
         await trio.sleep(0.5)
-        assert len(told) == 2 * SLICE
-        assert max(turns) <= SLICE_S + 0.003
+        assert len(told) == 2 * MAX_READS_PER_TURN
+        assert max(turns) <= READ_TIME_PER_TURN_S + 0.003
 
     simulate(body)
 
@@ -201,14 +201,14 @@ def test_programs_are_served_in_turn_however_much_one_of_them_asks() -> None:
         await trio.sleep(0.5)
         told: list[str] = []
         greedy, modest = (SimRequest(0, [], lambda body: None, world._host(name)) for name in ("greedy", "modest"))
-        for _ in range(3 * SLICE):
+        for _ in range(3 * MAX_READS_PER_TURN):
             node.when_readable(lambda view: "greedy scan", told.append, caller=greedy)
         for _ in range(2):
             node.when_readable(lambda view: "scan", told.append, caller=modest)
         node.when_readable(lambda view: "get", told.append, early=True, caller=modest)
         await trio.sleep(0.5)
-        assert len(told) == 3 * SLICE + 3
-        assert told.index("get") <= SLICE, "a small read waits for no long one"
+        assert len(told) == 3 * MAX_READS_PER_TURN + 3
+        assert told.index("get") <= MAX_READS_PER_TURN, "a small read waits for no long one"
         scans = [one for one in told if one.endswith("scan")]
         assert scans[:4].count("scan") == 2
 
@@ -340,7 +340,7 @@ def test_an_idle_group_elects_another_leader_as_fast_as_a_busy_one(how: str) -> 
             world._nursery.start_soon(kv.put, "k", b"v")
         while not any(group.peers[peer].node.is_leader() for peer in others):
             await trio.sleep(0.01)
-        asked_s = 0.0 if how == "killed" else 2 * FIRST_LATE_S
+        asked_s = 0.0 if how == "killed" else 2 * INITIAL_RESEND_DELAY_S
         assert world.now() - began < asked_s + RaftConfig().election_max_s
         assert max(group.peers[peer].node.core.state.term for peer in others) == term + 1
 

@@ -7,10 +7,10 @@ import trio
 
 from shardkv.client.api import make_group_client
 from shardkv.machine.kv_machine import KvMachine
-from shardkv.raftlog.integrity import KEPT, HashComparison
+from shardkv.raftlog.integrity import HASHES_KEPT_PER_PEER, HashComparison
 from shardkv.raftlog.limits import NodeLimits
-from shardkv.raftlog.rsm import EVERY
-from shardkv.raftlog.types import ZERO, LogId, Member, Membership
+from shardkv.raftlog.rsm import STATE_HASH_INTERVAL_ENTRIES
+from shardkv.raftlog.types import ZERO_LOG_ID, LogId, Member, Membership
 from shardkv.store.records import u16
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
@@ -43,7 +43,7 @@ def test_the_odd_one_may_be_this_peer() -> None:
 def test_two_that_differ_name_nobody() -> None:
     for count in (2, 3, 4, 5):
         found = compared({0: b"a", 1: b"b"}, count)
-        assert (found.diverged, found.agreed, found.undecided) == ({}, ZERO, AT)
+        assert (found.diverged, found.agreed, found.undecided) == ({}, ZERO_LOG_ID, AT)
 
 
 def test_half_is_no_majority() -> None:
@@ -75,13 +75,13 @@ def test_what_comes_late_changes_no_later_verdict() -> None:
 
 def test_positions_do_not_pile_up() -> None:
     found = HashComparison(0)
-    for index in range(10 * KEPT):
+    for index in range(10 * HASHES_KEPT_PER_PEER):
         found.record_hash(1, LogId(2, index), b"a", members(3))
-    assert len(found._hashes[1]) == KEPT
+    assert len(found._hashes[1]) == HASHES_KEPT_PER_PEER
 
 
 def test_a_stranger_counts_for_nothing() -> None:
-    assert compared({0: b"a", 7: b"b", 8: b"b"}).agreed == ZERO
+    assert compared({0: b"a", 7: b"b", 8: b"b"}).agreed == ZERO_LOG_ID
 
 
 @pytest.mark.slow
@@ -110,14 +110,14 @@ def test_the_odd_one_of_a_running_group_gives_its_state_up_and_gets_a_new_one() 
         await kv.put("k0", b"y")
         await trio.sleep(1.0)
         world.net.heal()
-        for number in range(EVERY):
+        for number in range(STATE_HASH_INTERVAL_ENTRIES):
             await kv.put(f"k{number % 7}", b"y")
         await trio.sleep(1.0)
         assert odd in group._damaged and odd not in group.peers
         assert group.peers[leader].node.comparison.diverged.keys() == {odd}
         group.start(odd)
         await trio.sleep(1.0)
-        for number in range(EVERY):
+        for number in range(STATE_HASH_INTERVAL_ENTRIES):
             await kv.put(f"k{number % 7}", b"z")
         await trio.sleep(1.0)
         assert not any(p.node.comparison.diverged for p in group.peers.values()) and len(group.peers) == 3

@@ -3,18 +3,18 @@
 import pytest
 
 from shardkv.raftlog.journal_lines import (
-    COMPACTED,
-    COMPACTED_OFTEN,
+    COMPACTED_LINE_PREFIX,
     LEADERLESS,
     NO_MAJORITY_HEARD,
-    PAUSED,
-    UNREACHABLE,
+    PAUSED_LINE_PREFIX,
+    PEER_UNREACHABLE,
+    REPEATED_COMPACTION_PREFIX,
     Cause,
 )
 from shardkv.raftlog.machine import encode_operations
 from shardkv.raftlog.messages import AppendEntries, Heartbeat, RequestVote, TransferNow, VoteReply
-from shardkv.raftlog.node import SAVE
-from shardkv.raftlog.node_journal import LOSSES_PER_TERM
+from shardkv.raftlog.node import SAVE_STEP
+from shardkv.raftlog.node_journal import MAX_DISCONNECT_LINES_PER_TERM
 from shardkv.raftlog.types import LogId
 from tests.raftlog.lone_core import LoneCore, entry
 from tests.raftlog.lone_node import LoneNode, commands
@@ -80,7 +80,7 @@ def test_a_leader_without_answers_says_so_and_its_next_election_is_not_due_to_it
     assert cause_of_next_election(lone) == (Cause.TIMEOUT, 0)
 
 
-@pytest.mark.parametrize(("silent_s", "notes"), [(0.5, []), (0.625, [f"{PAUSED}500"])])
+@pytest.mark.parametrize(("silent_s", "notes"), [(0.5, []), (0.625, [f"{PAUSED_LINE_PREFIX}500"])])
 def test_a_leader_notes_a_pause_in_which_a_follower_may_time_out(silent_s, notes):
     lone = LoneCore().leading()
     lone.beats(1, 1, 2)
@@ -150,7 +150,7 @@ async def test_the_journal_of_a_peer_without_a_leader_waits_for_a_disk_in_troubl
     peer = await deserted_leader()
     if trouble == "busy":
         peer.log.held = "save"
-        peer.node.log.submit(lambda txn: None, lambda _: None, SAVE)
+        peer.node.log.submit(lambda txn: None, lambda _: None, SAVE_STEP)
     elif trouble == "stopping":
         await peer.node.stop()
     peer.node.no_space = trouble == "no space"
@@ -209,12 +209,12 @@ async def test_a_snapshot_names_its_index_and_the_entries_that_it_replaces(autoj
 async def test_a_peer_in_a_crash_loop_causes_no_write_and_few_lines(autojump_clock):
     peer = await LoneNode().leading()
     steps = len(peer.log.steps)
-    for _ in range(2 * LOSSES_PER_TERM):
+    for _ in range(2 * MAX_DISCONNECT_LINES_PER_TERM):
         await peer.wait(2)
         peer.on_unreachable(2)
     assert len(peer.log.steps) == steps
     await peer.write(b"a")
-    assert peer.journal.count(UNREACHABLE) == LOSSES_PER_TERM
+    assert peer.journal.count(PEER_UNREACHABLE) == MAX_DISCONNECT_LINES_PER_TERM
 
 
 async def test_of_many_compactions_in_a_row_the_first_and_the_last_keep_a_line(autojump_clock):
@@ -222,13 +222,13 @@ async def test_of_many_compactions_in_a_row_the_first_and_the_last_keep_a_line(a
     for command in commands(20, 160):
         await peer.append(command)
         seen[peer.state.log.base.index] = peer.journal[peer.journal.index("follow") + 1 :]
-    first = f"{COMPACTED}5"
+    first = f"{COMPACTED_LINE_PREFIX}5"
     assert seen == {
         0: [],
         5: [first],
-        10: [first, f"{COMPACTED}10"],
-        15: [first, f"{COMPACTED_OFTEN}15"],
-        20: [first, f"{COMPACTED_OFTEN}20"],
+        10: [first, f"{COMPACTED_LINE_PREFIX}10"],
+        15: [first, f"{REPEATED_COMPACTION_PREFIX}15"],
+        20: [first, f"{REPEATED_COMPACTION_PREFIX}20"],
     }
     assert set(peer.log.steps) == {"save", "compact"} and peer.log.steps.count("compact") == 4
 
@@ -245,4 +245,4 @@ async def test_a_compaction_writes_no_line_about_a_vote_that_is_not_durable(auto
     await peer.log.go_on(until="save")
     assert peer.stored[0] == 2 and "vote" not in peer.journal
     await peer.log.go_on()
-    assert peer.journal[-2:] == ["vote", f"{COMPACTED}1"]
+    assert peer.journal[-2:] == ["vote", f"{COMPACTED_LINE_PREFIX}1"]

@@ -3,7 +3,7 @@
 import pytest
 
 from shardkv.raftlog import features, member_rules
-from shardkv.raftlog.leadership import TRANSFER_PAUSE, WIDE_ROUNDS, ProposalRefusal
+from shardkv.raftlog.leadership import ASK_ALL_PEERS_READ_ROUNDS, HANDOVER_RETRY_ELECTION_TIMEOUTS, ProposalRefusal
 from shardkv.raftlog.messages import (
     AppendEntries,
     AppendReply,
@@ -14,7 +14,16 @@ from shardkv.raftlog.messages import (
     TransferNow,
 )
 from shardkv.raftlog.state import EntriesWanted, ReadDone
-from shardkv.raftlog.types import LEVEL, MAX_ENTRY_BYTES, NEAR, ZERO, LogId, Member, Proposal, ReplacementRefused
+from shardkv.raftlog.types import (
+    HIGHEST_LEVEL,
+    MAX_ENTRY_BYTES,
+    MAX_INCARNATION_DISTANCE,
+    ZERO_LOG_ID,
+    LogId,
+    Member,
+    Proposal,
+    ReplacementRefused,
+)
 from tests.raftlog.lone_core import LoneCore, entry
 
 INFINITY = float("inf")
@@ -35,15 +44,15 @@ INPUTS = {
     "read": ("read",),
     "transfer": (1,),
     "replace_member": (1, 200, 0),
-    "propose_level": (LEVEL, 0),
+    "propose_level": (HIGHEST_LEVEL, 0),
     "unreachable": (1,),
-    "entries_read": (EntriesWanted(1, 1), ZERO, ()),
+    "entries_read": (EntriesWanted(1, 1), ZERO_LOG_ID, ()),
 }
 
 
 @pytest.mark.parametrize("method", [*INPUTS][:6])
 def test_a_leader_without_a_majority_steps_down_before_any_input(method):
-    lone = LoneCore(level=LEVEL - 1).leading()
+    lone = LoneCore(level=HIGHEST_LEVEL - 1).leading()
     lone.now += 1.5
     lone.call(method, *INPUTS[method])
     assert (lone.leads, lone.last, lone.got("send")) == (False, 2, [])
@@ -212,7 +221,7 @@ def test_entries_from_the_disk_are_sent_once():
     assert appended(lone, 1) == [[4, 5]]
     lone.ack(1, match=5)
     assert appended(lone, 1) == [[6, 7]]
-    lone.call("entries_read", EntriesWanted(1, 4), ZERO, ())
+    lone.call("entries_read", EntriesWanted(1, 4), ZERO_LOG_ID, ())
     lone.beats(1, 1, received=7)
     assert not appended(lone, 1)
 
@@ -227,7 +236,7 @@ def test_entries_from_the_disk_are_not_sent_if_the_peer_needs_others_by_then():
 def test_a_read_that_finds_nothing_is_tried_again_when_the_peer_is_heard():
     lone = behind(3)
     lone.ack(1, match=3)
-    lone.call("entries_read", EntriesWanted(1, 4), ZERO, ())
+    lone.call("entries_read", EntriesWanted(1, 4), ZERO_LOG_ID, ())
     assert not lone.effects
     lone.answer(1)
     assert lone.got("entries_wanted") == [EntriesWanted(1, 4)]
@@ -433,7 +442,7 @@ def test_after_a_late_read_the_next_ones_ask_all_peers_but_not_after_a_late_appe
     assert len(lone.wait(1 / 32)) == 2 and asked() == 1
     lone.call("read", "late")
     assert len(lone.wait(1 / 32)) == 2 and not lone.wait(1 / 32)
-    assert [asked() for _ in range(WIDE_ROUNDS + 1)] == [2] * WIDE_ROUNDS + [1]
+    assert [asked() for _ in range(ASK_ALL_PEERS_READ_ROUNDS + 1)] == [2] * ASK_ALL_PEERS_READ_ROUNDS + [1]
 
 
 def test_a_leader_without_a_state_serves_nobody_and_hands_over_to_a_peer_that_has_one():
@@ -480,11 +489,11 @@ def test_a_leader_without_space_hands_over_and_pauses_after_a_failed_transfer():
     assert (lone.told(TransferNow), lone.notes, lone.core.short_of_space()) == ([1], ["no space"], False)
     lone.core.set_no_space(True)
     assert not lone.core.take_effects()
-    for _ in range(8 + 8 * TRANSFER_PAUSE):
+    for _ in range(8 + 8 * HANDOVER_RETRY_ELECTION_TIMEOUTS):
         lone.wait(0.125)
         asked.append(bool(lone.told(TransferNow)))
         lone.answer(1, 2)
-    assert asked == [True] * 7 + [False] * 8 * TRANSFER_PAUSE + [True]
+    assert asked == [True] * 7 + [False] * 8 * HANDOVER_RETRY_ELECTION_TIMEOUTS + [True]
 
 
 @pytest.mark.parametrize(("own", "others", "short"), [(0, 0, False), (0, 1, False), (0, 2, True), (1, 1, True)])
@@ -528,15 +537,15 @@ def test_a_peer_may_drop_its_state_only_once_a_new_leader_has_heard_the_others()
 @pytest.mark.parametrize(
     ("voters", "level", "peer", "incarnation", "why"),
     [
-        (3, LEVEL, 1, 102, None),
-        (3, features.MEMBER_CHANGES - 1, 1, 2 * NEAR, None),
-        (3, features.MEMBER_CHANGES, 1, 2 * NEAR, "not near"),
-        (3, LEVEL, 1, 101, "not above 101"),
-        (3, LEVEL, 0, 102, "peer 0 leads"),
-        (3, LEVEL, 2, 103, "still running"),
-        (3, LEVEL, 3, 104, "still being added"),
-        (3, LEVEL, 4, 104, "not a voter of this group"),
-        (2, LEVEL, 1, 102, "cannot replace this peer safely"),
+        (3, HIGHEST_LEVEL, 1, 102, None),
+        (3, features.MEMBER_CHANGES - 1, 1, 2 * MAX_INCARNATION_DISTANCE, None),
+        (3, features.MEMBER_CHANGES, 1, 2 * MAX_INCARNATION_DISTANCE, "not near"),
+        (3, HIGHEST_LEVEL, 1, 101, "not above 101"),
+        (3, HIGHEST_LEVEL, 0, 102, "peer 0 leads"),
+        (3, HIGHEST_LEVEL, 2, 103, "still running"),
+        (3, HIGHEST_LEVEL, 3, 104, "still being added"),
+        (3, HIGHEST_LEVEL, 4, 104, "not a voter of this group"),
+        (2, HIGHEST_LEVEL, 1, 102, "cannot replace this peer safely"),
     ],
 )
 def test_a_replacement_is_taken_only_for_a_silent_voter_with_a_later_incarnation(voters, level, peer, incarnation, why):
@@ -548,9 +557,9 @@ def test_a_replacement_is_taken_only_for_a_silent_voter_with_a_later_incarnation
 
 def test_one_change_of_the_membership_waits_for_the_last():
     assert LoneCore().call("replace_member", 1, 102, 0) == ReplacementRefused("this peer does not lead")
-    lone = LoneCore(level=LEVEL - 2).leading()
+    lone = LoneCore(level=HIGHEST_LEVEL - 2).leading()
     lone.beats(9, 2)
-    for level, last in ((LEVEL - 2, 2), (LEVEL - 1, 3), (LEVEL, 3)):
+    for level, last in ((HIGHEST_LEVEL - 2, 2), (HIGHEST_LEVEL - 1, 3), (HIGHEST_LEVEL, 3)):
         lone.call("propose_level", level, 0)
         assert lone.last == last
     assert "try again" in lone.call("replace_member", 1, 102, 0).why
@@ -599,7 +608,7 @@ def test_a_failed_read_for_a_peer_that_was_streaming_is_not_repeated_at_once():
     lone = behind(3)
     lone.call("entries_read", EntriesWanted(1, 4), LogId(1, 3), (entry(1, 4),))
     lone.ack(1, match=4)
-    lone.call("entries_read", EntriesWanted(1, 5), ZERO, ())
+    lone.call("entries_read", EntriesWanted(1, 5), ZERO_LOG_ID, ())
     assert not lone.effects
 
 

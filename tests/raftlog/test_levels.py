@@ -25,7 +25,7 @@ from shardkv.raftlog.storage import (
     write_base,
     write_intent,
 )
-from shardkv.raftlog.types import LEVEL, Entry, EntryKind, LogId, Member, Membership
+from shardkv.raftlog.types import HIGHEST_LEVEL, Entry, EntryKind, LogId, Member, Membership
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.store.stamp import Stamp, read_stamp, write_stamp
 from shardkv.tools.testkit.sim_cluster.checks import check_peers, settle
@@ -83,9 +83,11 @@ def test_a_start_does_not_take_an_unknown_level_for_damage():
     log, state = MemoryEngine(MemoryDisk(LOG_TABLES)), MemoryEngine(MemoryDisk(state_tables(())))
     with log.write() as txn, state.write() as other:
         fill_log(txn, Membership((Member(0, 1), Member(1, 1))))
-        append_entries(txn, [Entry(LogId(1, 2), EntryKind.MEMBERSHIP, b"of a later form", 0, LEVEL + 1)])
+        append_entries(txn, [Entry(LogId(1, 2), EntryKind.MEMBERSHIP, b"of a later form", 0, HIGHEST_LEVEL + 1)])
         fill_state(other)
-    with pytest.raises(UnknownLevel, match=f"entry 1:2 has level {LEVEL + 1}, but this program offers levels up to"):
+    with pytest.raises(
+        UnknownLevel, match=f"entry 1:2 has level {HIGHEST_LEVEL + 1}, but this program offers levels up to"
+    ):
         recover(log, state, 0)
     with log.read() as txn:
         assert len(list(read_entries(txn))) == 2
@@ -181,8 +183,8 @@ def test_a_leader_needs_a_majority_that_offers_the_level_and_no_member_that_does
         else:
             await level.raise_to(2)
         assert node.core.state.membership.level == (1 if why else 2)
-        with pytest.raises(NotRaised, match=f"up to {LEVEL}, not {LEVEL + 1}"):
-            await level.raise_to(LEVEL + 1)
+        with pytest.raises(NotRaised, match=f"up to {HIGHEST_LEVEL}, not {HIGHEST_LEVEL + 1}"):
+            await level.raise_to(HIGHEST_LEVEL + 1)
 
     simulate(main)
 
@@ -197,10 +199,10 @@ def test_a_peer_that_gets_an_unknown_level_stops_before_it_stores_anything(kind)
         leader = await group.wait_leader()
         peer = (leader + 1) % 3
         node = group.peers[peer].node
-        last, later = node.core.state.log.last, replace(group._membership, level=LEVEL + 1)
+        last, later = node.core.state.log.last, replace(group._membership, level=HIGHEST_LEVEL + 1)
         following = LogId(last.term, last.index + 1)
         entries = {
-            "command": Entry(following, EntryKind.COMMAND, b"\x80", 0, LEVEL + 1),
+            "command": Entry(following, EntryKind.COMMAND, b"\x80", 0, HIGHEST_LEVEL + 1),
             "membership": bootstrap_entry(later)._replace(id=following),
         }
         if kind == "snapshot":
@@ -210,7 +212,7 @@ def test_a_peer_that_gets_an_unknown_level_stops_before_it_stores_anything(kind)
         node.deliver([Envelope(leader, peer, message)])
         await trio.sleep(1)
         ((who, why),) = group._died
-        assert who == peer and f"has level {LEVEL + 1}, but this program offers" in str(why)
+        assert who == peer and f"has level {HIGHEST_LEVEL + 1}, but this program offers" in str(why)
         group.start(peer)
         assert group.peers[peer].node.core.state.log.last == last
 

@@ -8,7 +8,7 @@ from shardkv.machine.kv_machine import KvMachine
 from shardkv.peer.raft_replica import health
 from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.member_changes import add_member
-from shardkv.raftlog.types import LEVEL, Member
+from shardkv.raftlog.types import HIGHEST_LEVEL, Member
 from shardkv.tools.testkit.sim_cluster.disk import DiskConditions
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
 from shardkv.tools.testkit.sim_cluster.world import simulate
@@ -21,7 +21,7 @@ SLOW = DiskConditions(commit_s=(20.0, 20.0))
 
 
 async def started(world, peers=3, limits=SMALL):
-    group = SimGroup(world, 0, peers, KvMachine, limits=limits, level=LEVEL)
+    group = SimGroup(world, 0, peers, KvMachine, limits=limits, level=HIGHEST_LEVEL)
     group.start()
     leader = await group.wait_leader()
     kv = client(world, group)

@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from shardkv.raftlog import sessions
 from shardkv.raftlog.machine import AppliedAt, Operation, SessionRefusal, StateMachine
-from shardkv.raftlog.sessions import Sessions, apply_operation, counters, export_sessions, tally
+from shardkv.raftlog.sessions import Sessions, apply_operation, counters, export_sessions, recount_sessions
 from shardkv.raftlog.types import LogId
 from shardkv.store.engine import CorruptRecord
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
@@ -56,7 +56,7 @@ def test_the_oldest_long_replies_go_from_level_2_on_and_their_repeats_have_no_ef
         assert books.apply(Operation(1, 2, 2, 0, b"5"), at(level)) == bytes(5)
         books.settle()
         assert kept_bytes(txn) == (kept - (level == 1)) * MIB
-        assert tally(txn, SCOPE) == (70, counters(txn, SCOPE).hash)
+        assert recount_sessions(txn, SCOPE) == (70, counters(txn, SCOPE).hash)
 
 
 @pytest.mark.medium
@@ -72,7 +72,7 @@ def test_a_peer_that_has_just_started_drops_the_same_replies_as_one_that_has_cou
         MemoryEngine(MemoryDisk(Talker.tables)).write() as steady,
         MemoryEngine(MemoryDisk(Talker.tables)).write() as restarted,
     ):
-        patch.setattr(sessions, "LONG_BYTES_MAX", 10_000)
+        patch.setattr(sessions, "MAX_LONG_REPLY_BYTES_PER_SCOPE", 10_000)
         books, kept = Sessions(Talker(), steady, sessions_max=4), 0
         for seq, (client, open_ones, size) in enumerate(steps, 4):
             operation = Operation(client, seq, seq - 3 * open_ones if seq > 9 else 0, seq, b"%d" % size)
@@ -82,10 +82,12 @@ def test_a_peer_that_has_just_started_drops_the_same_replies_as_one_that_has_cou
             before, kept = kept, kept_bytes(restarted)
             assert now.level == 1 or size == 5 or kept <= 10_000 or kept <= before + size - 2_500
         books.settle()
-        assert list(steady.scan(sessions.SESSIONS)) == list(restarted.scan(sessions.SESSIONS))
+        assert list(steady.scan(sessions.SESSIONS_TABLE)) == list(restarted.scan(sessions.SESSIONS_TABLE))
 
 
-@pytest.mark.parametrize(("size", "rows"), [(sessions.INLINE_BYTES, 1), (sessions.INLINE_BYTES + 1, 2)])
+@pytest.mark.parametrize(
+    ("size", "rows"), [(sessions.MAX_INLINE_REPLY_BYTES, 1), (sessions.MAX_INLINE_REPLY_BYTES + 1, 2)]
+)
 def test_a_long_reply_has_a_row_of_its_own_until_it_is_acknowledged_and_moves_with_its_session(size, rows):
     machine, first = Talker(), Operation(7, 1, 1, 0, b"%d" % size)
     with MemoryEngine(MemoryDisk(machine.tables)).write() as txn:
@@ -93,14 +95,14 @@ def test_a_long_reply_has_a_row_of_its_own_until_it_is_acknowledged_and_moves_wi
         exported = list(export_sessions(txn, SCOPE))
         sessions.import_sessions(txn, b"moved", exported)
         assert len(exported) == rows and sessions.lookup(txn, b"moved", first) == (bytes(size),)
-        assert tally(txn, b"moved") == (1, counters(txn, b"moved").hash) == (1, counters(txn, SCOPE).hash)
+        assert recount_sessions(txn, b"moved") == (1, counters(txn, b"moved").hash) == (1, counters(txn, SCOPE).hash)
         apply_operation(machine, txn, Operation(7, 2, 2, 0, b"1"), at(2))
-        assert kept_bytes(txn) == 0 and tally(txn, SCOPE) == (1, counters(txn, SCOPE).hash)
+        assert kept_bytes(txn) == 0 and recount_sessions(txn, SCOPE) == (1, counters(txn, SCOPE).hash)
 
 
 @pytest.mark.parametrize("counted", [False, True])
 def test_long_replies_go_only_above_the_limit_and_then_a_quarter_of_it(monkeypatch, counted):
-    monkeypatch.setattr(sessions, "LONG_BYTES_MAX", 8 * 2000)
+    monkeypatch.setattr(sessions, "MAX_LONG_REPLY_BYTES_PER_SCOPE", 8 * 2000)
     machine, kept = Talker(), []
     with MemoryEngine(MemoryDisk(machine.tables)).write() as txn:
         books = Sessions(machine, txn)
@@ -117,12 +119,12 @@ def test_a_reply_whose_row_is_missing_is_damage():
     machine, operation = Talker(), Operation(7, 1, 1, 0, b"2000")
     with MemoryEngine(MemoryDisk(machine.tables)).write() as txn:
         apply_operation(machine, txn, operation, at(2))
-        txn.delete(sessions.SESSIONS, SCOPE + sessions.last_session(txn, SCOPE))
+        txn.delete(sessions.SESSIONS_TABLE, SCOPE + sessions.last_session(txn, SCOPE))
         with pytest.raises(CorruptRecord, match="a reply is missing"):
             apply_operation(machine, txn, operation, at(2))
 
 
-@pytest.mark.parametrize(("limit", "most"), [("CHANGED_MAX", 2), ("KEPT_BYTES", 2 * 37)])
+@pytest.mark.parametrize(("limit", "most"), [("MAX_DIRTY_SESSIONS", 2), ("MAX_CACHED_SESSION_BYTES", 2 * 37)])
 def test_changed_sessions_are_written_when_memory_has_too_many(monkeypatch, limit, most):
     machine, written = Talker(), []
     with MemoryEngine(MemoryDisk(machine.tables)).write() as txn:
@@ -145,9 +147,9 @@ def test_a_session_is_read_again_if_its_row_has_changed_and_counted_only_if_it_i
         assert sessions.lookup(txn, SCOPE, second) is None
         apply_operation(machine, txn, second, at(2))
         assert (books.apply(second, at(2)), machine.applied) == (bytes(2), 2)
-        txn.put(sessions.SESSIONS, SCOPE + sessions.last_session(txn, SCOPE), b"cut off")
+        txn.put(sessions.SESSIONS_TABLE, SCOPE + sessions.last_session(txn, SCOPE), b"cut off")
         with pytest.raises(CorruptRecord):
-            tally(txn, SCOPE)
+            recount_sessions(txn, SCOPE)
 
 
 @pytest.mark.parametrize(("late", "client", "seen"), [(True, 8, 0), (False, 8, 1), (True, 0, 1)])

@@ -5,10 +5,19 @@ from dataclasses import replace
 import pytest
 
 from shardkv.raftlog import features, member_rules
-from shardkv.raftlog.member_rules import NEEDS_NEWER, NOT_NOW
-from shardkv.raftlog.refusals import NEEDS_UPGRADE
+from shardkv.raftlog.member_rules import CHANGE_IN_PROGRESS_REFUSAL, NEEDS_NEWER_PROGRAM_TEXT
+from shardkv.raftlog.refusals import NEEDS_UPGRADE_TEXT
 from shardkv.raftlog.state import ReadDone
-from shardkv.raftlog.types import GIVEN_UP, LEVEL, MAX_VOTERS, NEAR, Addition, LogId, Member, Membership
+from shardkv.raftlog.types import (
+    ABANDONED_DISK_ID,
+    HIGHEST_LEVEL,
+    MAX_INCARNATION_DISTANCE,
+    MAX_VOTERS,
+    Addition,
+    LogId,
+    Member,
+    Membership,
+)
 from tests.raftlog.core_disk import membership_of
 from tests.raftlog.lone_core import LoneCore, needed_incarnation
 
@@ -38,11 +47,11 @@ def disk(number):
     [
         ([], Member(1, 101), None, "a voter already"),
         ([], Member(4, 104), None, "has the number 3, not 4"),
-        ([], Member(3, 102 + NEAR), None, "not near"),
+        ([], Member(3, 102 + MAX_INCARNATION_DISTANCE), None, "not near"),
         ([], NEW, disk(7), "was not added"),
         ([], Member(1, 101), Addition(1, "there", 7), "a voter already"),
         ([None], Member(4, 104), None, "peer 3 is still a learner"),
-        ([ASKED], NEW, None, NEEDS_NEWER),
+        ([ASKED], NEW, None, NEEDS_NEWER_PROGRAM_TEXT),
         ([ASKED], NEW, Addition(3, "elsewhere"), "a member already, at there"),
         ([ASKED, disk(7)], NEW, disk(8), "another disk was admitted"),
     ],
@@ -57,18 +66,20 @@ def test_an_addition_that_can_never_succeed_is_refused_for_good(before, new, ask
 
 def test_a_group_has_limits_of_size_and_level():
     assert "at most" in add(LoneCore(MAX_VOTERS).leading(), Member(MAX_VOTERS, 100)).why
-    assert add(LoneCore(level=features.MEMBER_CHANGES - 1).leading()).why == NEEDS_UPGRADE
-    assert add(LoneCore(level=features.MEMBER_CHANGES).leading(), Member(3, 101 + NEAR)) == LogId(2, 3)
+    assert add(LoneCore(level=features.MEMBER_CHANGES - 1).leading()).why == NEEDS_UPGRADE_TEXT
+    assert add(LoneCore(level=features.MEMBER_CHANGES).leading(), Member(3, 101 + MAX_INCARNATION_DISTANCE)) == LogId(
+        2, 3
+    )
 
 
 @pytest.mark.parametrize(
-    ("level", "recorded"), [(features.RECORDED_REQUESTS - 1, ()), (features.RECORDED_REQUESTS, (ASKED,))]
+    ("level", "recorded"), [(features.STORED_ADMIN_REQUESTS - 1, ()), (features.STORED_ADMIN_REQUESTS, (ASKED,))]
 )
 def test_a_request_is_recorded_from_its_level_on(level, recorded):
     lone = LoneCore(level=level).leading()
     add(lone, NEW, ASKED)
     assert lone.state.membership.additions == recorded
-    assert member_rules.admitted(lone.state.membership, disk(7)) == (None if recorded else 103)
+    assert member_rules.admitted_incarnation(lone.state.membership, disk(7)) == (None if recorded else 103)
 
 
 def test_a_repeat_changes_nothing_and_a_second_disk_comes_only_after_the_first_is_given_up():
@@ -76,7 +87,7 @@ def test_a_repeat_changes_nothing_and_a_second_disk_comes_only_after_the_first_i
     for new, asked in [(NEW, ASKED)] * 2 + [(NEW, disk(7))] * 2 + [(Member(3, 104), disk(8))] * 2:
         at, members = add(lone, new, asked), lone.state.membership
         seen.append((at.index, members.incarnation_of(3), members.addition_of(3).disk))
-    assert seen == [(3, 103, 0), (3, 103, 0), (4, 104, 7), (4, 104, 7), (5, 104, GIVEN_UP), (6, 105, 8)]
+    assert seen == [(3, 103, 0), (3, 103, 0), (4, 104, 7), (4, 104, 7), (5, 104, ABANDONED_DISK_ID), (6, 105, 8)]
     assert add(lone, Member(1, 101), Addition(1, "there")) == LogId(2, 6)
 
 
@@ -94,7 +105,7 @@ def test_a_learner_gets_no_second_disk_while_it_runs():
 def test_each_change_waits_until_the_last_one_is_committed():
     lone = LoneCore().leading()
     add(lone, commit=False)
-    assert add(lone, commit=False) == remove(lone, 2) == NOT_NOW
+    assert add(lone, commit=False) == remove(lone, 2) == CHANGE_IN_PROGRESS_REFUSAL
     lone.ack(3)
     lone.beats(1, 3)
     assert lone.last == 3
@@ -130,7 +141,7 @@ def test_under_load_it_is_enough_for_a_learner_to_reach_a_recent_end_of_the_log(
     assert has_voter_3(lone) == votes
 
 
-@pytest.mark.parametrize(("voters", "level"), [(MAX_VOTERS, LEVEL), (3, features.MEMBER_CHANGES - 1)])
+@pytest.mark.parametrize(("voters", "level"), [(MAX_VOTERS, HIGHEST_LEVEL), (3, features.MEMBER_CHANGES - 1)])
 def test_a_learner_stays_one_in_a_full_group_and_below_the_level(voters, level):
     lone = LoneCore(voters, 1, level=level).leading()
     lone.ack(voters)
@@ -141,7 +152,7 @@ def test_a_learner_stays_one_in_a_full_group_and_below_the_level(voters, level):
 def test_a_learner_without_a_record_gets_one_with_its_next_disk_and_then_votes():
     lone = LoneCore(3, 1).leading()
     add(lone, NEW, disk(7))
-    assert lone.state.membership.addition_of(3).disk == GIVEN_UP
+    assert lone.state.membership.addition_of(3).disk == ABANDONED_DISK_ID
     add(lone, NEW, disk(7))
     lone.ack(3)
     assert has_voter_3(lone)
@@ -173,20 +184,20 @@ def test_messages_are_taken_from_the_newest_incarnation_and_from_none_whose_remo
 @pytest.mark.parametrize(
     ("level", "peer", "incarnation", "strange"),
     [
-        (features.MEMBER_CHANGES - 1, 1, 2 * NEAR, False),
-        (features.MEMBER_CHANGES - 1, 5, 2 * NEAR, True),
-        (features.MEMBER_CHANGES, 1, 2 * NEAR, True),
+        (features.MEMBER_CHANGES - 1, 1, 2 * MAX_INCARNATION_DISTANCE, False),
+        (features.MEMBER_CHANGES - 1, 5, 2 * MAX_INCARNATION_DISTANCE, True),
+        (features.MEMBER_CHANGES, 1, 2 * MAX_INCARNATION_DISTANCE, True),
         (features.MEMBER_CHANGES, 5, 200, False),
     ],
 )
 def test_a_far_incarnation_is_a_stranger_except_for_a_member_below_the_level(level, peer, incarnation, strange):
-    assert member_rules.is_stranger(LoneCore(level=level).state, Membership(()), peer, incarnation) == strange
+    assert member_rules.is_from_another_group(LoneCore(level=level).state, Membership(()), peer, incarnation) == strange
 
 
 @pytest.mark.parametrize(
     ("members", "peer", "why"),
     [
-        (replace(membership_of(3), level=features.MEMBER_CHANGES - 1), 1, NEEDS_UPGRADE),
+        (replace(membership_of(3), level=features.MEMBER_CHANGES - 1), 1, NEEDS_UPGRADE_TEXT),
         (replace(membership_of(3), level=features.MEMBER_CHANGES), 2, ""),
         (membership_of(3), 3, "this group has never had a peer 3"),
         (membership_of(1, 1), 0, "peer 0 is the only voter of its group: add another one first"),

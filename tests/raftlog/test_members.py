@@ -12,9 +12,9 @@ from shardkv.machine.kv_machine import KvMachine
 from shardkv.raftlog import features
 from shardkv.raftlog.codec import CodecError, pack_membership, unpack_membership
 from shardkv.raftlog.member_changes import add_member, remove_member
-from shardkv.raftlog.member_rules import add_learner, is_stranger
-from shardkv.raftlog.storage import EMPTY
-from shardkv.raftlog.types import NEAR, Addition, LogId, Member, Membership
+from shardkv.raftlog.member_rules import add_learner, is_from_another_group
+from shardkv.raftlog.storage import EMPTY_MEMBERSHIP
+from shardkv.raftlog.types import MAX_INCARNATION_DISTANCE, Addition, LogId, Member, Membership
 from shardkv.tools.testkit.sim_cluster.checks import check_peers
 from shardkv.tools.testkit.sim_cluster.group import start_group
 from shardkv.tools.testkit.sim_cluster.world import simulate
@@ -66,7 +66,7 @@ def test_a_learner_counts_for_nothing_and_keeps_others_out_until_it_has_caught_u
 
 def test_a_request_and_each_disk_are_recorded_whoever_leads():
     async def body(world):
-        group, leader = await started(world, level=features.RECORDED_REQUESTS)
+        group, leader = await started(world, level=features.STORED_ADMIN_REQUESTS)
 
         async def ask(incarnation, address, disk=0):
             outcome = await add_member(leader, Member(3, incarnation), Addition(3, address, disk))
@@ -96,7 +96,7 @@ def test_an_interrupted_admission_makes_no_voter_that_a_peer_rejects(committed):
     """Such a voter may have the longest log, and then three of four voters could elect nobody."""
 
     async def body(world):
-        group, leader = await started(world, level=features.RECORDED_REQUESTS)
+        group, leader = await started(world, level=features.STORED_ADMIN_REQUESTS)
         state = leader.core.state
         await add_member(leader, Member(3, 10), Addition(3, "a:1"))
         at = await add_member(leader, Member(3, 10), Addition(3, "a:1", 7))
@@ -126,9 +126,9 @@ def test_an_interrupted_admission_makes_no_voter_that_a_peer_rejects(committed):
 
 def test_below_its_level_no_request_is_stored():
     async def body(world):
-        _, leader = await started(world, level=features.RECORDED_REQUESTS - 1)
+        _, leader = await started(world, level=features.STORED_ADMIN_REQUESTS - 1)
         await add_member(leader, Member(3, 10), Addition(3, "a:1", 7))
-        assert pack_membership(leader.core.state.membership)[1:] == [[[3, 10]], features.RECORDED_REQUESTS - 1]
+        assert pack_membership(leader.core.state.membership)[1:] == [[[3, 10]], features.STORED_ADMIN_REQUESTS - 1]
 
     simulate(body)
 
@@ -154,11 +154,13 @@ def test_a_leader_hands_over_before_it_goes_and_its_number_is_used_up():
 def test_a_peer_with_a_far_incarnation_is_a_stranger_and_never_becomes_a_member():
     async def body(world):
         _, leader = await started(world)
-        state, far = leader.core.state, 2 * NEAR
+        state, far = leader.core.state, 2 * MAX_INCARNATION_DISTANCE
         assert "not near" in (await add_member(leader, Member(3, far))).why
         assert "not near" in leader.replace_member((state.me + 1) % 3, far).why
-        assert is_stranger(state, EMPTY, 3, far) and is_stranger(state, EMPTY, 1, far)
-        assert not is_stranger(state, EMPTY, 3, 70_000)
+        assert is_from_another_group(state, EMPTY_MEMBERSHIP, 3, far) and is_from_another_group(
+            state, EMPTY_MEMBERSHIP, 1, far
+        )
+        assert not is_from_another_group(state, EMPTY_MEMBERSHIP, 3, 70_000)
 
     simulate(body)
 

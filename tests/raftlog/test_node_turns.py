@@ -8,7 +8,7 @@ import trio
 from shardkv.raftlog import features, member_rules
 from shardkv.raftlog import rsm as rsm_module
 from shardkv.raftlog.authors import leader_operation
-from shardkv.raftlog.backlog import BACKLOG_S
+from shardkv.raftlog.backlog import MAX_BACKLOG_AGE_S
 from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.machine import (
     Alarm,
@@ -21,7 +21,7 @@ from shardkv.raftlog.machine import (
     encode_operations,
     plain,
 )
-from shardkv.raftlog.maintenance import BACKGROUND_S
+from shardkv.raftlog.maintenance import BACKGROUND_STEP_INTERVAL_S
 from shardkv.raftlog.messages import (
     AppendEntries,
     AppendReply,
@@ -35,12 +35,12 @@ from shardkv.raftlog.messages import (
     StateHash,
     TransferNow,
 )
-from shardkv.raftlog.node import GATHER_S, REPEATS_FROM_ENTRIES, StorageStalled
-from shardkv.raftlog.node_time import ALARM_AGAIN_MS
-from shardkv.raftlog.rsm import REPEATS_KEPT, InFlightOperations
+from shardkv.raftlog.node import DEDUPLICATE_FROM_ENTRIES, FOLLOWER_APPLY_DELAY_S, StorageStalled
+from shardkv.raftlog.node_time import ALARM_RETRY_MS
+from shardkv.raftlog.rsm import MAX_REQUESTS_PER_OPERATION, InFlightOperations
 from shardkv.raftlog.storage import index_key, read_clock
 from shardkv.raftlog.submissions import in_batches
-from shardkv.raftlog.types import LEVEL, LogId, Member, Mode, Shortage
+from shardkv.raftlog.types import HIGHEST_LEVEL, LogId, Member, Mode, Shortage
 from tests.raftlog.lone_core import entry
 from tests.raftlog.lone_node import LoneNode, commands
 
@@ -151,9 +151,9 @@ async def test_an_entry_that_cannot_be_decoded_has_no_effect_and_stops_nothing(a
 @pytest.mark.parametrize(
     ("waiting", "client", "idempotent", "entries"),
     [
-        (REPEATS_FROM_ENTRIES, 7, False, 1),
-        (REPEATS_FROM_ENTRIES, 0, True, 1),
-        (REPEATS_FROM_ENTRIES, 0, False, 2),
+        (DEDUPLICATE_FROM_ENTRIES, 7, False, 1),
+        (DEDUPLICATE_FROM_ENTRIES, 0, True, 1),
+        (DEDUPLICATE_FROM_ENTRIES, 0, False, 2),
         (1, 7, False, 2),
     ],
 )
@@ -170,9 +170,9 @@ async def test_a_leader_that_is_behind_lets_a_repeat_share_the_entry(
     assert len({outcome.at for outcome in peer.outcomes[waiting:]}) == entries and len(peer.outcomes) == waiting + 2
 
 
-@pytest.mark.parametrize(("most_bytes", "kept"), [(99, REPEATS_KEPT), (3, 4)])
+@pytest.mark.parametrize(("most_bytes", "kept"), [(99, MAX_REQUESTS_PER_OPERATION), (3, 4)])
 def test_the_oldest_repeat_gives_way_when_there_are_too_many(monkeypatch, most_bytes, kept):
-    monkeypatch.setattr(rsm_module, "REPEATS_BYTES", most_bytes)
+    monkeypatch.setattr(rsm_module, "MAX_WAITING_RETRY_BYTES", most_bytes)
     repeats, told = InFlightOperations(), []
     tell_all = repeats.expect(plain(A), told.append)
     for _ in range(kept):
@@ -213,7 +213,7 @@ async def test_a_peer_that_stops_refuses_what_it_has_not_begun(autojump_clock):
 
 WAKERS = {
     "start": lambda node: node.start(plain(A)),
-    "level": lambda node: node.propose_level(LEVEL),
+    "level": lambda node: node.propose_level(HIGHEST_LEVEL),
     "replacement": lambda node: node.replace_member(2, 200),
     "learner": lambda node: node.change_members(
         partial(member_rules.add_learner, node.core.state, node.core.state.role, Member(3, 103))
@@ -225,7 +225,7 @@ WAKERS = {
 
 @pytest.mark.parametrize("call", WAKERS)
 async def test_a_call_from_outside_is_saved_before_any_time_passes(autojump_clock, call):
-    peer = await LoneNode(level=LEVEL - 1).leading()
+    peer = await LoneNode(level=HIGHEST_LEVEL - 1).leading()
     peer.puppets = {1}
     await peer.wait(1.05)
     peer.log.steps.clear()
@@ -304,7 +304,7 @@ async def test_after_a_failed_turn_nothing_more_is_done_or_flushed(autojump_cloc
     peer = LoneNode()
     await peer.append(A)
     at_once = peer.node.at_once(peer.node.deliver)
-    at_once([Envelope(1, 0, AppendEntries(1, LogId(1, 2), (entry(1, 3)._replace(level=LEVEL + 1),), 0))])
+    at_once([Envelope(1, 0, AppendEntries(1, LogId(1, 2), (entry(1, 3)._replace(level=HIGHEST_LEVEL + 1),), 0))])
     at_once([Envelope(1, 0, Heartbeat(1, 0))])
     await peer.wait()
     assert peer.ended and peer.node.compact_to(2, True) == (False, 2)
@@ -326,7 +326,7 @@ async def test_a_follower_gathers_small_entries_for_a_short_time(autojump_clock)
     await append(A)
     await append(B)
     assert peer.rows == []
-    await peer.wait(GATHER_S)
+    await peer.wait(FOLLOWER_APPLY_DELAY_S)
     assert peer.rows == [A]
     await append(b"c" * 9000)
     await append(A)
@@ -397,7 +397,7 @@ async def test_a_leader_proposes_what_its_machine_waits_for_at_its_time_once_and
     await peer.wait(0.02)
     peer.state.role.transfer_to = None
     await peer.write(b"-")  # this asks the machine again
-    await peer.wait(ALARM_AGAIN_MS / 1000)
+    await peer.wait(ALARM_RETRY_MS / 1000)
     assert b"more" in peer.rows
 
 
@@ -430,9 +430,9 @@ async def test_a_follower_with_a_long_backlog_takes_no_entries_but_answers_heart
         await peer.append(command)
     assert (peer.rows, peer.state.log.last.index) == ([A], 4)
     if long == "time":
-        peer.spent_s = BACKLOG_S + 0.01
+        peer.spent_s = MAX_BACKLOG_AGE_S + 0.01
     else:
-        monkeypatch.setattr("shardkv.raftlog.backlog.BACKLOG_BYTES", 64)
+        monkeypatch.setattr("shardkv.raftlog.backlog.MAX_BACKLOG_BYTES", 64)
     await peer.hear(1, Heartbeat(1, 0))
     await peer.append(b"d")
     assert peer.state.log.last.index == 4 and peer.sent(HeartbeatReply)
@@ -479,7 +479,7 @@ async def test_effects_are_flushed_after_a_while_or_when_they_are_large_and_peer
 async def test_the_work_of_a_machine_in_the_background_goes_on_in_steps_until_it_is_done(autojump_clock):
     peer = LoneNode(flush_idle_s=0.125)
     peer.machine.chores = 3
-    await peer.wait(0.13 + 2 * BACKGROUND_S)
+    await peer.wait(0.13 + 2 * BACKGROUND_STEP_INTERVAL_S)
     assert peer.store.steps == ["flush"] * 3
     await peer.wait(0.5)
     assert peer.store.steps == ["flush"] * 3 and peer.node.maintenance.due is None
@@ -691,7 +691,9 @@ async def test_a_wall_clock_that_is_set_is_stored_without_a_save_and_makes_an_en
     assert peer.rows == [A, b"ring"] and stored.wall_ms - stored.time_ms > 4000
 
 
-@pytest.mark.parametrize(("level", "token"), [(features.AUTHORS - 1, None), (features.AUTHORS, b"self")])
+@pytest.mark.parametrize(
+    ("level", "token"), [(features.OPERATION_AUTHORS - 1, None), (features.OPERATION_AUTHORS, b"self")]
+)
 async def test_an_entry_names_its_sender_from_the_level_on(autojump_clock, level, token):
     peer = await LoneNode(1, level=level).leading()
     at = peer.node.start(leader_operation(A))

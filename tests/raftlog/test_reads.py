@@ -7,7 +7,7 @@ import pytest
 from shardkv.raftlog import reads
 from shardkv.raftlog.machine import NotLeader
 from shardkv.raftlog.messages import Heartbeat, HeartbeatReply
-from shardkv.raftlog.reads import EARLY_BYTES
+from shardkv.raftlog.reads import MAX_EARLY_RESULT_BYTES
 from tests.raftlog.lone_node import LoneNode
 
 
@@ -50,8 +50,8 @@ async def confirm(peer):
 @pytest.mark.parametrize(
     ("value", "made"),
     [
-        ([0, bytes(EARLY_BYTES)], 1),
-        ([0, bytes(EARLY_BYTES + 1)], 2),
+        ([0, bytes(MAX_EARLY_RESULT_BYTES)], 1),
+        ([0, bytes(MAX_EARLY_RESULT_BYTES + 1)], 2),
         ([0], 1),
         ([0, None], 1),
         (None, 1),
@@ -68,7 +68,7 @@ async def test_a_small_read_is_made_while_its_round_is_out_and_a_large_result_is
 
 
 async def test_a_read_needs_no_caller_and_results_of_a_lost_lead_make_room_for_new_ones(autojump_clock, monkeypatch):
-    monkeypatch.setattr(reads, "EARLY_READS", 1)
+    monkeypatch.setattr(reads, "MAX_EARLY_READ_RESULTS", 1)
     peer = await unconfirmed(lease=True)
     Reader().ask(peer, early=True)
     await peer.wait()
@@ -82,7 +82,7 @@ async def test_a_read_needs_no_caller_and_results_of_a_lost_lead_make_room_for_n
 
 @pytest.mark.parametrize("end", ["answered", "postponed"])
 async def test_only_so_many_results_are_kept_at_a_time(autojump_clock, monkeypatch, end):
-    monkeypatch.setattr(reads, "EARLY_READS", 2)
+    monkeypatch.setattr(reads, "MAX_EARLY_READ_RESULTS", 2)
     peer = await unconfirmed()
     for _ in range(2):
         readers = [Reader(full=end == "postponed").ask(peer, early=True) for _ in range(3)]
@@ -135,8 +135,8 @@ async def test_a_lease_answers_at_once_while_it_lasts_but_not_for_a_caller_that_
 
 
 async def test_long_reads_of_callers_that_have_left_do_not_pile_up(autojump_clock, monkeypatch):
-    monkeypatch.setattr(reads, "SWEEP_READS", 3)
-    monkeypatch.setattr(reads, "SLICE", 1)
+    monkeypatch.setattr(reads, "PURGE_ABANDONED_ABOVE_READS", 3)
+    monkeypatch.setattr(reads, "MAX_READS_PER_TURN", 1)
     peer = LoneNode()
     await peer.wait()
     readers = [

@@ -8,8 +8,8 @@ import pytest
 
 from shardkv.raftlog.state import Save
 from shardkv.raftlog.storage import (
-    EMPTY,
-    HARD_COPY,
+    EMPTY_MEMBERSHIP,
+    HARD_STATE_COPY_KEY,
     LOG_TABLES,
     CorruptLog,
     HardStateLost,
@@ -27,7 +27,7 @@ from shardkv.raftlog.storage import (
     write_time,
 )
 from shardkv.raftlog.storage import JournalRecord as Line
-from shardkv.raftlog.types import ZERO, HardState, LogId, Member, Membership, Mode
+from shardkv.raftlog.types import ZERO_LOG_ID, HardState, LogId, Member, Membership, Mode
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.store.stamp import Stamp, write_stamp
 from tests.raftlog.used_disk import HARD, MEMBERS, Disk, last
@@ -39,13 +39,13 @@ def test_an_undamaged_disk_is_left_as_it_is() -> None:
     assert (initial.repaired, initial.hard, last(initial), initial.needs_snapshot) == ((), HARD, 10, False)
 
 
-@pytest.mark.parametrize(("table", "key"), [("meta", b"hard"), ("journal", HARD_COPY)])
+@pytest.mark.parametrize(("table", "key"), [("meta", b"hard"), ("journal", HARD_STATE_COPY_KEY)])
 def test_one_copy_of_the_hard_state_is_enough_and_both_are_whole_again(table: str, key: bytes) -> None:
     disk = Disk()
     disk.log.corrupt(table, key)
     initial = disk.recover()
     assert initial.hard == HARD and initial.repaired
-    disk.log.corrupt("journal" if table == "meta" else "meta", HARD_COPY if table == "meta" else b"hard")
+    disk.log.corrupt("journal" if table == "meta" else "meta", HARD_STATE_COPY_KEY if table == "meta" else b"hard")
     assert disk.recover().hard == HARD
 
 
@@ -69,13 +69,13 @@ def test_a_page_of_an_older_commit_does_not_end_the_wait_of_a_peer_that_went_bac
         write_hard(txn, replace(HARD, mode=Mode.RECOVERING))
     disk.log.tables["meta"].records[b"hard"] = old
     hard = disk.recover().hard
-    assert (hard.mode, hard.recover_to) == (Mode.RECOVERING, ZERO)
+    assert (hard.mode, hard.recover_to) == (Mode.RECOVERING, ZERO_LOG_ID)
 
 
 def test_without_a_readable_hard_state_the_peer_does_not_start() -> None:
     disk = Disk()
     disk.log.corrupt("meta", b"hard")
-    disk.log.corrupt("journal", HARD_COPY)
+    disk.log.corrupt("journal", HARD_STATE_COPY_KEY)
     before = disk.log.last_txnid
     with pytest.raises(HardStateLost, match="hard state, and its copy"):
         disk.recover()
@@ -85,7 +85,7 @@ def test_without_a_readable_hard_state_the_peer_does_not_start() -> None:
 def test_a_log_of_format_1_gets_its_second_copy_at_the_first_start() -> None:
     disk = Disk()
     with disk.writing() as txn:
-        txn.delete("journal", HARD_COPY)
+        txn.delete("journal", HARD_STATE_COPY_KEY)
     assert disk.recover().repaired == ()
     disk.log.corrupt("meta", b"hard")
     assert disk.recover().hard == HARD
@@ -153,14 +153,19 @@ def test_a_damaged_base_of_a_whole_log_without_a_state_is_the_beginning() -> Non
     disk = Disk(applied=0)
     disk.log.corrupt("meta", b"base")
     initial = disk.recover()
-    assert (initial.base, initial.base_membership, last(initial), initial.hard) == (ZERO, EMPTY, 10, HARD)
+    assert (initial.base, initial.base_membership, last(initial), initial.hard) == (
+        ZERO_LOG_ID,
+        EMPTY_MEMBERSHIP,
+        10,
+        HARD,
+    )
 
 
 def test_without_base_and_state_the_log_is_emptied_and_owed() -> None:
     disk = Disk(applied=0, base=5)
     disk.log.corrupt("meta", b"base")
     initial = disk.recover()
-    assert (initial.base, last(initial), initial.needs_snapshot) == (ZERO, 0, False)
+    assert (initial.base, last(initial), initial.needs_snapshot) == (ZERO_LOG_ID, 0, False)
     assert (initial.hard.mode, initial.hard.recover_to) == (Mode.RECOVERING, LogId(4, 10))
     assert (initial.hard.term, initial.hard.vote) == (5, 2)
 
@@ -310,7 +315,7 @@ def test_a_state_older_than_the_log_begins_is_lost() -> None:
 
 def test_an_empty_state_beside_a_whole_log_is_replayed() -> None:
     initial = Disk(applied=0).recover()
-    assert (initial.applied, initial.needs_snapshot, last(initial)) == (ZERO, False, 10)
+    assert (initial.applied, initial.needs_snapshot, last(initial)) == (ZERO_LOG_ID, False, 10)
 
 
 def test_an_empty_state_beside_a_compactiond_log_is_refilled_and_the_log_kept() -> None:

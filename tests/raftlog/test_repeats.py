@@ -6,7 +6,7 @@ import pytest
 
 from shardkv.client.in_flight import call_each
 from shardkv.raftlog.machine import NotTaken, Operation, OperationOutcome, Unknown
-from shardkv.raftlog.rsm import REPEATS_BYTES, REPEATS_KEPT, InFlightOperations
+from shardkv.raftlog.rsm import MAX_REQUESTS_PER_OPERATION, MAX_WAITING_RETRY_BYTES, InFlightOperations
 from shardkv.raftlog.state import RaftConfig
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.disk import DiskConditions
@@ -46,17 +46,17 @@ def test_each_repeat_gets_one_outcome_and_few_are_kept() -> None:
     assert not repeats.join(operation, told.append)
     done = repeats.expect(operation, told.append)
     assert not repeats.join(operation._replace(command=b"of another shard"), told.append)
-    assert all(repeats.join(operation, told.append) for _ in range(REPEATS_KEPT))
+    assert all(repeats.join(operation, told.append) for _ in range(MAX_REQUESTS_PER_OPERATION))
     assert [type(outcome) for outcome in told] == [Unknown]
     done(NotTaken("no space"))
-    assert told[1:] == [NotTaken("no space")] * REPEATS_KEPT
+    assert told[1:] == [NotTaken("no space")] * MAX_REQUESTS_PER_OPERATION
     assert not repeats.join(operation, told.append)
 
 
 def test_large_repeats_are_limited_by_their_bytes() -> None:
     repeats = InFlightOperations()
     for seq in (1, 2):  # the second one has the room that the first one had
-        operation = Operation(7, seq, 1, 0, bytes(REPEATS_BYTES // 2))
+        operation = Operation(7, seq, 1, 0, bytes(MAX_WAITING_RETRY_BYTES // 2))
         told: list[OperationOutcome] = []
         done = repeats.expect(operation, told.append)
         assert all(repeats.join(operation, told.append) for _ in range(3))

@@ -11,14 +11,14 @@ import trio
 from shardkv.client.api import Client
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.peer.raft_replica import health
-from shardkv.peer.status import WRITES_LOST
+from shardkv.peer.status import WRITES_LOST_HEALTH_PREFIX
 from shardkv.raftlog.integrity import Scrub
 from shardkv.raftlog.invariants import InvariantBroken
 from shardkv.raftlog.limits import NodeLimits
-from shardkv.raftlog.rollback import FORKED, WENT_BACK
+from shardkv.raftlog.rollback import FORKED_JOURNAL_LINE, ROLLBACK_JOURNAL_LINE
 from shardkv.raftlog.state import CoreState
 from shardkv.raftlog.storage import CorruptLog, read_journal
-from shardkv.raftlog.types import FIRST_LEVEL, LEVEL, Mode
+from shardkv.raftlog.types import FIRST_LEVEL, HIGHEST_LEVEL, Mode
 from shardkv.store.engine import StoreError
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
@@ -63,7 +63,7 @@ class Scene:
 
     async def counts_again(self) -> None:
         """The peer has noticed it, and is filled. The group works with it in the place of the other follower."""
-        await self.until(lambda: WENT_BACK in self.state.marks)
+        await self.until(lambda: ROLLBACK_JOURNAL_LINE in self.state.marks)
         await wait_until_recovered(self.group, self.peer)
         assert health(self.group.peers[self.peer].node) == "ok"
         self.group.crash(self.other)
@@ -84,7 +84,7 @@ def run(body: Callable[[Scene], Awaitable[None]], **options) -> None:
 
 
 @pytest.mark.mostly_slow
-@pytest.mark.parametrize("level", [FIRST_LEVEL, LEVEL])
+@pytest.mark.parametrize("level", [FIRST_LEVEL, HIGHEST_LEVEL])
 @pytest.mark.parametrize(
     ("limits", "way"),
     [(None, "append refused"), (SMALL, "append refused"), (replace(SMALL, behind_bytes=0), "snapshot installed")],
@@ -107,12 +107,12 @@ def test_an_old_copy_is_filled_again_without_an_election(limits: NodeLimits | No
 def test_a_copy_from_before_the_level_was_raised_is_filled_again() -> None:
     async def body(scene: Scene) -> None:
         copy = scene.copy()
-        await scene.group.peers[scene.leader].level.raise_to(LEVEL)
+        await scene.group.peers[scene.leader].level.raise_to(HIGHEST_LEVEL)
         await scene.write(3)
         scene.put_back(**copy)
         assert scene.state.committed_level == FIRST_LEVEL
         await scene.counts_again()
-        assert scene.state.committed_level == LEVEL
+        assert scene.state.committed_level == HIGHEST_LEVEL
 
     run(body, level=FIRST_LEVEL)
 
@@ -144,7 +144,7 @@ def test_a_copy_of_a_recovering_peer_does_not_stop_at_its_old_aim() -> None:
         scene.group.start(scene.peer)
         copy = scene.copy()
         await scene.write(3)
-        assert WENT_BACK not in scene.state.marks, "damage is no old copy"
+        assert ROLLBACK_JOURNAL_LINE not in scene.state.marks, "damage is no old copy"
         scene.put_back(**copy)
         assert scene.state.mode is Mode.RECOVERING
         await scene.counts_again()
@@ -168,7 +168,7 @@ def test_an_old_state_beside_the_present_log_has_forgotten_nothing() -> None:
         await scene.write()
         scene.put_back(state=copy["state"])
         await scene.write(3)
-        assert WENT_BACK not in scene.state.marks
+        assert ROLLBACK_JOURNAL_LINE not in scene.state.marks
 
     run(body, limits=SMALL)
 
@@ -200,11 +200,11 @@ def test_the_last_peer_with_a_lost_write_says_so_on_its_disk_and_takes_no_snapsh
         await group.wait_leader()
         group.start(scene.leader)
         node = group.peers[scene.leader].node
-        await scene.until(lambda: health(node).startswith(WRITES_LOST))
+        await scene.until(lambda: health(node).startswith(WRITES_LOST_HEALTH_PREFIX))
         kept = node.core.state.log.last
         await trio.sleep(0.1)
         with MemoryEngine(disk(scene.world, scene.leader, "log").copy()).read() as txn:
-            assert FORKED in [record.name for record in read_journal(txn)]
+            assert FORKED_JOURNAL_LINE in [record.name for record in read_journal(txn)]
         await put_some(scene.kv, 30)
         await trio.sleep(1.0)
         assert any("snapshot wanted" in peer.node.core.state.marks for peer in group.peers.values())
@@ -219,7 +219,7 @@ def test_the_last_peer_with_a_lost_write_says_so_on_its_disk_and_takes_no_snapsh
             for peer in group.peers:
                 node.comparison.compare(peer, kept, b"ours" if peer == scene.leader else b"theirs")
         assert [type(error) for error in errors] == [StoreError]  # a `CorruptRecord` would erase state/
-        assert str(errors[0]).startswith(WRITES_LOST)
+        assert str(errors[0]).startswith(WRITES_LOST_HEALTH_PREFIX)
 
     run(body, limits=replace(SMALL, behind_bytes=0))
 

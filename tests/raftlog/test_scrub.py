@@ -8,10 +8,10 @@ import trio
 from shardkv.raftlog.integrity import Scrub, ScrubPace, StateDiffers
 from shardkv.raftlog.membership import read_disk_ids, write_disk_ids
 from shardkv.raftlog.messages import Heartbeat, StateHash
-from shardkv.raftlog.storage import HARD_COPY, CorruptLog, format_of, index_key, write_intent
-from shardkv.raftlog.types import LEVEL, LogId, Mode
+from shardkv.raftlog.storage import HARD_STATE_COPY_KEY, CorruptLog, format_of, index_key, write_intent
+from shardkv.raftlog.types import HIGHEST_LEVEL, LogId, Mode
 from shardkv.store.engine import CorruptRecord, StoreError
-from shardkv.store.stamp import KEY, Stamp, write_stamp
+from shardkv.store.stamp import STAMP_KEY, Stamp, write_stamp
 from tests.raftlog.lone_node import LoneNode, commands
 
 STAMP = Stamp("log", bytes(16), 1, 0, 100)
@@ -26,7 +26,7 @@ async def used():
         peer.node.compact_to(2, False)
         await peer.wait()
     with peer.log.engine.write() as txn:
-        write_stamp(txn, replace(STAMP, version=format_of(LEVEL)))
+        write_stamp(txn, replace(STAMP, version=format_of(HIGHEST_LEVEL)))
         write_disk_ids(txn, {0: 7})
         write_intent(txn, LogId(1, 9), peer.members)
     return peer
@@ -46,7 +46,7 @@ def record(peer, table, key):
 @pytest.mark.parametrize(
     ("table", "key", "stays"),
     [
-        *(("meta", key, True) for key in (b"base", b"boot", b"clock", KEY)),
+        *(("meta", key, True) for key in (b"base", b"boot", b"clock", STAMP_KEY)),
         *(("meta", key, False) for key in (b"intent", b"disks")),
         ("entries", index_key(3), True),
         ("entries", index_key(4), True),
@@ -62,7 +62,7 @@ async def test_a_damaged_record_of_the_log_is_written_as_it_was_or_deleted(autoj
     assert len(peer.troubles) == 1 and peer.troubles[0].endswith("written again" if stays else "deleted")
 
 
-@pytest.mark.parametrize(("table", "key"), [("meta", b"hard"), ("journal", HARD_COPY)])
+@pytest.mark.parametrize(("table", "key"), [("meta", b"hard"), ("journal", HARD_STATE_COPY_KEY)])
 async def test_a_damaged_copy_of_the_hard_state_is_saved_again(autojump_clock, table, key):
     peer = await used()
     peer.log.disk.corrupt(table, key)
@@ -117,7 +117,7 @@ async def test_a_record_that_the_peer_cannot_know_is_left_alone(autojump_clock):
     peer = await used()
     with peer.log.engine.write() as txn:
         txn.put("meta", b"of a later release", b"")
-    for stamp, key in ((STAMP, b"of a later release"), (None, KEY)):
+    for stamp, key in ((STAMP, b"of a later release"), (None, STAMP_KEY)):
         peer.log.disk.corrupt("meta", key)
         before = dict(peer.log.disk.tables["meta"].records)
         scrub = await scrubbed(peer, stamp)

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from shardkv.raftlog import sessions
 from shardkv.raftlog.machine import AppliedAt, Operation, SessionRefusal, StateMachine, plain
 from shardkv.raftlog.sessions import (
-    WINDOW,
+    MAX_UNACKED_OPERATIONS,
     BadSession,
     Counters,
     Session,
@@ -82,7 +82,7 @@ class Rig:
         with self.engine.read() as txn:
             found = counters(txn, scope)
             rows = list(export_sessions(txn, scope))
-            order = [key for key, _ in txn.scan(sessions.ORDER, scope, prefix_stop(scope))]
+            order = [key for key, _ in txn.scan(sessions.SESSION_ORDER_TABLE, scope, prefix_stop(scope))]
         assert found.sessions == len(rows) <= self.sessions_max
         assert found.hash == sum(sessions._hash(c, p) for c, p in rows) % (1 << 128)
         assert sorted(key[-8:] for key in order) == [client for client, _ in rows]
@@ -143,10 +143,10 @@ def test_acked_below_never_goes_back() -> None:
 
 def test_a_number_too_far_ahead_is_refused() -> None:
     rig = Rig()
-    assert rig.send(7, WINDOW) == b"WINDOW_FULL@0"
-    assert rig.send(7, WINDOW - 1) == b"a@1"
-    assert rig.send(7, WINDOW) == b"WINDOW_FULL@1"
-    assert rig.send(7, WINDOW, acked_below=1) == b"aa@2"
+    assert rig.send(7, MAX_UNACKED_OPERATIONS) == b"WINDOW_FULL@0"
+    assert rig.send(7, MAX_UNACKED_OPERATIONS - 1) == b"a@1"
+    assert rig.send(7, MAX_UNACKED_OPERATIONS) == b"WINDOW_FULL@1"
+    assert rig.send(7, MAX_UNACKED_OPERATIONS, acked_below=1) == b"aa@2"
     rig.check()
 
 
@@ -276,7 +276,7 @@ def test_what_is_no_session_is_refused(data: bytes) -> None:
 def test_a_damaged_session_of_our_own_is_named() -> None:
     rig = Rig()
     with rig.engine.write() as txn:
-        txn.put(sessions.SESSIONS, b"scope-a" + u64(7), b"x")
+        txn.put(sessions.SESSIONS_TABLE, b"scope-a" + u64(7), b"x")
     with pytest.raises(CorruptRecord, match="sessions"):
         rig.send(7, 1)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from shardkv.raftlog.state import Candidate, Follower, Leader
-from shardkv.raftlog.window import FIRST_BYTES, GROWTH, Window
+from shardkv.raftlog.window import INITIAL_WINDOW_BYTES, MAX_WINDOW_GROWTH_FACTOR, Window
 from tests.raftlog.script_runner import Script
 from tests.support.raft_scripts import leaders, script_after_heartbeat
 
@@ -52,7 +52,7 @@ def test_the_bytes_of_a_minority_do_not_keep_a_leader() -> None:
 
 
 @pytest.mark.parametrize(
-    ("bytes_per_s", "fitting"), [(1000, FIRST_BYTES), (1 << 20, 1 << 20), (1 << 30, 8 << 20)], ids=str
+    ("bytes_per_s", "fitting"), [(1000, INITIAL_WINDOW_BYTES), (1 << 20, 1 << 20), (1 << 30, 8 << 20)], ids=str
 )
 def test_a_window_holds_what_its_link_carries_in_a_second(bytes_per_s: int, fitting: int) -> None:
     window = Window(8 << 20)
@@ -60,6 +60,6 @@ def test_a_window_holds_what_its_link_carries_in_a_second(bytes_per_s: int, fitt
         for _ in range(3):
             before = window.size_bytes
             window.record_round_trip(before, before / speed)
-            assert window.size_bytes <= GROWTH * before
+            assert window.size_bytes <= MAX_WINDOW_GROWTH_FACTOR * before
     window.record_round_trip(100, 0.001)
     assert window.size_bytes == fitting

@@ -6,9 +6,9 @@ import trio
 from shardkv.raftlog import snapshot
 from shardkv.raftlog.codec import dumps
 from shardkv.raftlog.messages import Envelope, Heartbeat, HeartbeatReply, SnapshotChunk, SnapshotReply, SnapshotSpace
-from shardkv.raftlog.snapshot import RETRY_S, row_name, unpack_chunk
+from shardkv.raftlog.snapshot import DISK_FULL_RETRY_S, row_name, unpack_chunk
 from shardkv.raftlog.storage import UnknownLevel
-from shardkv.raftlog.types import LEVEL, LogId, Membership, Mode
+from shardkv.raftlog.types import HIGHEST_LEVEL, LogId, Membership, Mode
 from shardkv.store import failpoints
 from tests.raftlog.lone_node import LoneNode, Rows, commands, hash_of
 
@@ -34,7 +34,7 @@ async def with_state(count=3, size=4, **limits):
 async def test_a_snapshot_replaces_the_state_in_its_steps_and_the_old_rows_go_in_several_transactions(
     autojump_clock, monkeypatch
 ):
-    monkeypatch.setattr(snapshot, "CLEAR_ROWS", 2)
+    monkeypatch.setattr(snapshot, "MAX_ROWS_CLEARED_PER_COMMIT", 2)
     peer = await with_state(5)
     peer.store.steps.clear()
     await peer.chunk(0, [A])
@@ -146,7 +146,7 @@ async def test_a_snapshot_is_given_up_if_it_cannot_be_installed_now(autojump_clo
 
 async def test_a_snapshot_of_an_unknown_level_ends_the_peer_before_anything_is_stored(autojump_clock):
     peer = LoneNode()
-    await peer.chunk(0, [A], [A], membership=Membership(peer.members.voters, level=LEVEL + 1))
+    await peer.chunk(0, [A], [A], membership=Membership(peer.members.voters, level=HIGHEST_LEVEL + 1))
     assert ([type(error) for error in peer.deaths], peer.ended, peer.store.steps) == ([UnknownLevel], True, [])
 
 
@@ -211,7 +211,7 @@ async def test_a_snapshot_that_outgrows_its_estimate_is_given_up_and_needs_more_
     await peer.chunk(0, [A], size_bytes=1000)
     assert peer.sent(SnapshotReply)[0].space is SnapshotSpace.IF_STATE_DROPPED
     peer.state.mode = Mode.FORMING  # so that it does not campaign meanwhile
-    await peer.wait(RETRY_S + 1)
+    await peer.wait(DISK_FULL_RETRY_S + 1)
     await peer.chunk(0, [A], [A], size_bytes=1000)
     assert peer.rows == [A]
 
@@ -375,6 +375,6 @@ async def test_each_chunk_passes_its_crash_point_before_it_leaves(autojump_clock
     peer, first = await sending()
     seen = []
     monkeypatch.setattr(
-        failpoints, "OBSERVERS", [lambda point, by: seen.append((point.name, peer.sent(SnapshotChunk)))]
+        failpoints, "FAILPOINT_OBSERVERS", [lambda point, by: seen.append((point.name, peer.sent(SnapshotChunk)))]
     )
     assert await reply(peer, first, 1, b"0001") and seen == [("snapshot.send", [])]

@@ -19,9 +19,9 @@ from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.machine import NotLeader, Operation
 from shardkv.raftlog.messages import Envelope, HeartbeatReply, SnapshotChunk
 from shardkv.raftlog.net.frames import decode_messages
-from shardkv.raftlog.snapshot import RETRY_S, SnapshotReader, _ReadAhead, row_name, unpack_chunk
+from shardkv.raftlog.snapshot import DISK_FULL_RETRY_S, SnapshotReader, _ReadAhead, row_name, unpack_chunk
 from shardkv.raftlog.storage import fill_state, read_slot, state_tables
-from shardkv.raftlog.types import LEVEL
+from shardkv.raftlog.types import HIGHEST_LEVEL
 from shardkv.store.engine import NumberedReadTxn, WriteTxn
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.tools.testkit.sim_cluster.group import SimGroup, server_name
@@ -77,7 +77,7 @@ def test_a_snapshot_is_not_resumed_in_a_snapshot_from_which_rows_were_removed_me
         pass
 
     async def body(world: SimWorld) -> None:
-        group = SimGroup(world, 1, 3, lambda: Machine(2), limits=LIMITS, level=LEVEL)
+        group = SimGroup(world, 1, 3, lambda: Machine(2), limits=LIMITS, level=HIGHEST_LEVEL)
         group.start()
         leader = await group.wait_leader()
         late = (leader + 1) % 3
@@ -474,7 +474,7 @@ def test_a_transfer_that_begins_anew_reads_a_newer_snapshot() -> None:
 @pytest.mark.slow
 def test_what_a_compaction_leaves_on_the_disk_goes_though_a_peer_stays_behind(monkeypatch: pytest.MonkeyPatch) -> None:
     """One transaction removes a bounded number of entries, so further ones must remove the rest."""
-    monkeypatch.setattr(storage, "COMPACTION_ROWS", 5)
+    monkeypatch.setattr(storage, "MAX_ROWS_PER_COMPACTION_COMMIT", 5)
 
     async def body(world: SimWorld) -> None:
         limits = NodeLimits(log_bytes=4_000, keep_bytes=2_000, flush_idle_s=0.02, behind_read_bytes=1_200)
@@ -738,9 +738,9 @@ def test_a_peer_whose_disk_was_full_for_a_moment_tries_again() -> None:
         await filled.wait()
         await trio.sleep(1.0)
         small(world, behind, 1.2)
-        await trio.sleep(RETRY_S / 2)
+        await trio.sleep(DISK_FULL_RETRY_S / 2)
         assert behind.behind() >= 40, "it does not try again and again"
-        await trio.sleep(RETRY_S / 2 + 5)
+        await trio.sleep(DISK_FULL_RETRY_S / 2 + 5)
         assert behind.behind() == 0
 
     simulate(body, seed=3)

@@ -11,9 +11,9 @@ from shardkv.raftlog.recovery import read_initial_state, recover
 from shardkv.raftlog.start_facts import StartFacts, parse_start_facts
 from shardkv.raftlog.state import Save
 from shardkv.raftlog.storage import (
-    HARD_COPY,
-    JOURNAL_MAX,
+    HARD_STATE_COPY_KEY,
     LOG_TABLES,
+    MAX_JOURNAL_LINES,
     CorruptLog,
     JournalRecord,
     StateLost,
@@ -156,7 +156,7 @@ def put_entry(txn: WriteTxn, at: int, found: Entry) -> None:
 
 def forget_hard(txn: WriteTxn) -> None:
     txn.delete("meta", b"hard")
-    txn.delete("journal", HARD_COPY)
+    txn.delete("journal", HARD_STATE_COPY_KEY)
 
 
 def compact_too_far(peer: Peer) -> None:
@@ -224,9 +224,9 @@ def test_a_line_of_the_journal_with_another_number_of_items_is_damaged(items: in
 @pytest.mark.medium
 def test_the_journal_keeps_its_newest_records_and_no_more() -> None:
     peer = Peer()
-    for start in range(0, JOURNAL_MAX + 300, 100):
+    for start in range(0, MAX_JOURNAL_LINES + 300, 100):
         records = [JournalRecord(number, 1, "term", number, None) for number in range(start, start + 100)]
         peer.write_log(lambda txn, records=records: write_journal(txn, records))  # type: ignore[misc]
     with peer.log.read() as txn:
         kept = [record.term for record in read_journal(txn)]
-    assert len(kept) == JOURNAL_MAX and kept[-1] == kept[0] + JOURNAL_MAX - 1 >= JOURNAL_MAX + 299
+    assert len(kept) == MAX_JOURNAL_LINES and kept[-1] == kept[0] + MAX_JOURNAL_LINES - 1 >= MAX_JOURNAL_LINES + 299

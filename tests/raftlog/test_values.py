@@ -8,7 +8,7 @@ import pytest
 from shardkv.raftlog import features
 from shardkv.raftlog.codec import (
     MAX_INT,
-    TEXT_BYTES,
+    MAX_TEXT_BYTES,
     CodecError,
     decode_message,
     dumps,
@@ -19,7 +19,7 @@ from shardkv.raftlog.codec import (
     pack_hard_state,
     pack_membership,
     read_head,
-    shown,
+    short_repr,
     unpack_entry,
     unpack_hard_state,
     unpack_membership,
@@ -30,10 +30,10 @@ from shardkv.raftlog.machine import decode_operations
 from shardkv.raftlog.membership import DiskIds, decode_disk_ids, read_disk_ids
 from shardkv.raftlog.storage import LOG_TABLES, CorruptLog, SlotEngine, bootstrap_entry, state_tables
 from shardkv.raftlog.types import (
-    LEVEL,
+    HIGHEST_LEVEL,
     MAX_ENTRY_BYTES,
     MAX_VOTERS,
-    ZERO,
+    ZERO_LOG_ID,
     Addition,
     HardState,
     LogId,
@@ -89,7 +89,7 @@ def test_an_impossible_membership_is_refused(voters, learners, said):
 
 
 def test_a_record_of_an_addition_goes_with_its_member_whose_number_stays_used():
-    added = replace(FOUR, level=features.RECORDED_REQUESTS, additions=(Addition(3, "there"),))
+    added = replace(FOUR, level=features.STORED_ADMIN_REQUESTS, additions=(Addition(3, "there"),))
     assert unpack_membership(pack_membership(added)).awaited == {3: "there"}
     removed = unpack_membership(pack_membership(replace(added, learners=(), level=features.MEMBER_CHANGES)))
     assert (removed.additions, removed.has_removed(3), removed.has_removed(4)) == ((), True, False)
@@ -113,7 +113,11 @@ ENTRY, HARD = pack_entry(entry(1, 2)), pack_hard_state(HardState())
         (unpack_entry, with_field(ENTRY, 0, MAX_INT - 1), [with_field(ENTRY, 0, one) for one in (MAX_INT, -1, True)]),
         (unpack_entry, with_field(ENTRY, 2, 0), [with_field(ENTRY, 2, one) for one in (3, True)]),
         (unpack_entry, with_field(ENTRY, 5, bytes(MAX_ENTRY_BYTES)), [with_field(ENTRY, 5, "text")]),
-        (unpack_entry, [1, 2, 2, LEVEL + 1, 0, b"of a later level"], [[1, 2, 2, LEVEL, 0, b"no membership"]]),
+        (
+            unpack_entry,
+            [1, 2, 2, HIGHEST_LEVEL + 1, 0, b"of a later level"],
+            [[1, 2, 2, HIGHEST_LEVEL, 0, b"no membership"]],
+        ),
         (unpack_hard_state, HARD[:5], [HARD[:6], *(with_field(HARD, 3, one) for one in (3, True))]),
         (
             decode_message,
@@ -149,7 +153,7 @@ def test_the_fast_encoder_and_the_reader_of_heads_agree_with_cbor_at_each_width(
 
 @pytest.mark.parametrize(
     ("value", "items"),
-    [([1, [2, b"bytes"], "text"], 6), ({"a": [1]}, 4), ([bytes(TEXT_BYTES + 1), "t" * TEXT_BYTES], 3)],
+    [([1, [2, b"bytes"], "text"], 6), ({"a": [1]}, 4), ([bytes(MAX_TEXT_BYTES + 1), "t" * MAX_TEXT_BYTES], 3)],
     ids=range(3),
 )
 def test_items_and_text_are_counted_exactly(value, items):
@@ -162,8 +166,8 @@ def test_items_and_text_are_counted_exactly(value, items):
 @pytest.mark.parametrize(
     ("data", "said"),
     [
-        (dumps(["t" * TEXT_BYTES, "t"]), "of text"),
-        (dumps([{}, bytes(TEXT_BYTES + 1)]), "of text"),
+        (dumps(["t" * MAX_TEXT_BYTES, "t"]), "of text"),
+        (dumps([{}, bytes(MAX_TEXT_BYTES + 1)]), "of text"),
         (b"\x82\x01", "end is missing"),
     ],
     ids=range(3),
@@ -174,7 +178,7 @@ def test_too_much_text_and_a_missing_end_are_found_without_decoding(data, said):
 
 
 def test_an_error_shows_that_a_value_goes_on():
-    assert (shown("t" * 40), shown("t" * 41)) == (repr("t" * 40), repr("t" * 40) + "...")
+    assert (short_repr("t" * 40), short_repr("t" * 41)) == (repr("t" * 40), repr("t" * 40) + "...")
 
 
 def test_only_a_new_peer_needs_its_disk_ids():
@@ -194,7 +198,7 @@ def log_view():
 def test_the_last_entry_of_a_term_may_be_the_base_but_none_before_it():
     asked = [(2, 9), (2, 3), (2, 2), (3, 9), (4, 9), (4, 4), (4, 3), (6, 5), (6, 6)]
     assert [log_view().last_index_of_term(*one) for one in asked] == [3, 3, None, None, 5, 4, None, None, 6]
-    assert LogView(ZERO, THREE).last_index_of_term(0, 5) is None
+    assert LogView(ZERO_LOG_ID, THREE).last_index_of_term(0, 5) is None
 
 
 def test_a_slice_has_at_least_one_entry_unless_its_range_is_empty():

@@ -11,7 +11,7 @@ from pathlib import Path
 import click
 
 from shardkv.tools.cli.common import client_options
-from shardkv.tools.cli.main import SECTIONS, cli
+from shardkv.tools.cli.main import COMMAND_SECTIONS, cli
 from tests.surface.names import commands
 
 PAGE = Path(__file__).parents[2] / "docs/reference/commands.md"
@@ -40,7 +40,7 @@ def page() -> str:
     common = sorted(options(client_options(click.Command("any"))))
     general = next(exit_codes(cli)).partition(". ")[0] + "."
     lines = [HEAD.format(codes=general), *(f"* {option_line(*one)}" for one in common)]
-    for title, names in SECTIONS.items():
+    for title, names in COMMAND_SECTIONS.items():
         found = [(name, one) for name, one in commands() if {*name.split()[1:2]} & {*names} and not one.hidden]
         repeated = repeated_options([one for _, one in found], common)
         lines += ["", f"## {title}", ""]

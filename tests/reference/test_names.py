@@ -11,11 +11,11 @@ import pytest
 
 from shardkv.ctrler.methods import METHODS as CONTROLLER_METHODS
 from shardkv.ctrler.methods import Control
-from shardkv.raftlog.net.frames import PROTOCOLS, HandshakeStatus
+from shardkv.raftlog.net.frames import PROTOCOL_VERSION_RANGE, HandshakeStatus
 from shardkv.raftlog.net.server_limits import ServerLimits
-from shardkv.raftlog.types import LEVEL, EntryKind
+from shardkv.raftlog.types import HIGHEST_LEVEL, EntryKind
 from shardkv.store.stamp import FORMAT_VERSION
-from shardkv.tools.cluster.files.setting_table import KEYS, FileKind, variable_name
+from shardkv.tools.cluster.files.setting_table import SETTINGS_BY_FILE_KIND, FileKind, variable_name
 from shardkv.tools.cluster.files.settings import read_manifest, read_settings
 from shardkv.wire.codes import Code
 from shardkv.wire.methods import METHODS
@@ -144,7 +144,7 @@ def test_the_table_has_the_variables_of_the_code_and_no_page_has_others() -> Non
     folders = ("store", "raftlog", "shardkv", "ctrler", "tools")
     files = [ROOT / "setup.py", *(file for folder in folders for file in (ROOT / folder).rglob("*.py"))]
     used = {name for file in files for name in VARIABLE.findall(file.read_text(encoding="utf-8"))} - NOT_OFFERED
-    of_options = {variable_name(row.key) for row in KEYS[FileKind.OPTIONS]}
+    of_options = {variable_name(row.key) for row in SETTINGS_BY_FILE_KIND[FileKind.OPTIONS]}
     assert defaults("Environment variables").keys() == used - (of_options - {"SHARDKV_CA"})
     assert set(VARIABLE.findall(section("settings.md", "A peer without a file"))) == of_options
     for name, text in TODAY.items():
@@ -171,9 +171,9 @@ def numbered(heading: str) -> dict[str, int]:
 
 
 def test_the_pages_describe_the_formats_of_today() -> None:
-    assert f"**version {PROTOCOLS[1]}**" in section("protocol.md", "The protocol")
+    assert f"**version {PROTOCOL_VERSION_RANGE[1]}**" in section("protocol.md", "The protocol")
     head = " ".join(section("disk-format.md", "The format on disk").split())
-    assert f"**format {FORMAT_VERSION}**" in head and f"at level {LEVEL}." in head
+    assert f"**format {FORMAT_VERSION}**" in head and f"at level {HIGHEST_LEVEL}." in head
     for kind in EntryKind:
         assert f"| {kind.value} | `{kind.name.lower()}` |" in section("disk-format.md", "The log")
 

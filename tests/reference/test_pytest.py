@@ -4,7 +4,7 @@ import re
 from types import SimpleNamespace
 
 from shardkv.tools import pytest_plugin
-from shardkv.tools.pytest_plugin.fixtures import FIXTURES
+from shardkv.tools.pytest_plugin.fixtures import FIXTURE_NAMES
 from shardkv.tools.pytest_plugin.options import OPTIONS
 from tests.reference.pages import code, rows
 
@@ -14,7 +14,7 @@ def listed(kind: str) -> list[str]:
 
 
 def test_the_table_has_the_fixtures() -> None:
-    assert listed("fixture") == sorted(FIXTURES)
+    assert listed("fixture") == sorted(FIXTURE_NAMES)
 
 
 def test_the_table_has_the_markers_with_their_arguments() -> None:

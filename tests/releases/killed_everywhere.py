@@ -7,7 +7,7 @@ import sys
 from itertools import count
 from pathlib import Path
 
-from shardkv.peer.first_format import WORK
+from shardkv.peer.first_format import MIGRATION_WORK_DIR_NAME
 from shardkv.tools.migration import migrate
 
 STEPS = ("os.rename", "os.mkdir", "os.remove", "os.rmdir", "shutil.copyfile")
@@ -20,7 +20,9 @@ def main(folder, copies):
         if event in STEPS and not busy:
             busy.append(event)
             # What is in an unfinished result is thrown away unread, so its first steps stand for the rest.
-            paths = [path for path in folder.rglob("*") if path.parent.parent != folder / WORK / "new"]
+            paths = [
+                path for path in folder.rglob("*") if path.parent.parent != folder / MIGRATION_WORK_DIR_NAME / "new"
+            ]
             names = frozenset(path for path in paths if len(path.relative_to(folder).parts) < 4)
             if names not in seen:
                 seen.add(names)

@@ -10,7 +10,7 @@ from pathlib import Path
 import trio
 from click.testing import CliRunner
 
-from shardkv.ctrler.service import configuration
+from shardkv.ctrler.service import describe_configuration
 from shardkv.machine.shards import State, scope_of
 from shardkv.machine.versioned import decode_row, rows_from
 from shardkv.store.records import prefix_stop
@@ -65,7 +65,7 @@ def on_disk(folder):
             gid: stack.enter_context(stack.enter_context(open_peer(folder / f"server-{gid}-0")).view())
             for gid in need_manifest(folder).groups
         }
-        found = configuration(views[0].state, 12)
+        found = describe_configuration(views[0].state, 12)
         owners = json.loads(found["json"])["Shards"]
         for shard, gid in enumerate(owners):
             view = views[gid]

@@ -13,13 +13,13 @@ import pytest
 
 import shardkv
 from shardkv.machine.versioned import row_hash
-from shardkv.peer.first_format import WORK, state_tables_of
+from shardkv.peer.first_format import MIGRATION_WORK_DIR_NAME, state_tables_of
 from shardkv.raftlog import storage
 from shardkv.raftlog.codec import dumps
 from shardkv.raftlog.machine import Operation, decode_operations, encode_operations
 from shardkv.raftlog.net.address import parse_address
 from shardkv.raftlog.net.frames import MAGIC, FrameError, decode_welcome
-from shardkv.raftlog.types import LEVEL, Entry, EntryKind, LogId, Mode
+from shardkv.raftlog.types import HIGHEST_LEVEL, Entry, EntryKind, LogId, Mode
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools import migration
 from shardkv.tools.cluster.errors import ClusterError
@@ -73,7 +73,7 @@ def refused(folder, *options, code=3):
     before = contents(folder)
     said = call("upgrade", "--dir", folder, *options, code=code).splitlines()[-1]
     assert contents(folder) == before
-    assert not (folder / WORK).exists()
+    assert not (folder / MIGRATION_WORK_DIR_NAME).exists()
     return said
 
 
@@ -110,7 +110,7 @@ def edit(file, old, new):
 def test_keys_and_configuration_are_migrated(cases, name):
     call("upgrade", "--dir", cases / name)
     assert on_disk(cases / name) == of_case(cases / name)
-    assert stored_level(cases / name, need_manifest(cases / name)) == (LEVEL, ())
+    assert stored_level(cases / name, need_manifest(cases / name)) == (HIGHEST_LEVEL, ())
     assert judge([cases / name]).result == "fine"
 
 
@@ -120,7 +120,7 @@ def test_the_data_of_another_peer_at_the_same_path_proves_no_level(cases):
     call("upgrade", "--dir", folder)
     for file in folder.glob("server-1-*.toml"):
         edit(file, f'"{file.stem}"', '"server-0-0"')
-        edit(file, f"level = {LEVEL}", "level = 1")
+        edit(file, f"level = {HIGHEST_LEVEL}", "level = 1")
         assert read_settings(file).directory == folder / "server-0-0"
         shutil.rmtree(folder / file.stem)
     assert stored_level(folder, need_manifest(folder)).level == 1
@@ -358,7 +358,7 @@ def test_data_elsewhere_is_not_passed_over_and_gets_its_place_named(cases, capsy
     assert advice in capsys.readouterr().err
     ssd.rename(cases / "old")
     own.rename(ssd)
-    assert stored_level(folder, need_manifest(folder)) == (LEVEL, ())
+    assert stored_level(folder, need_manifest(folder)) == (HIGHEST_LEVEL, ())
 
 
 def test_links_stay_valid_and_are_named(cases):
@@ -481,7 +481,7 @@ def one_of_each_phase(kills):
     """While it builds, while it moves the old peers away, when it has decided, and while it moves the new ones in."""
     phases = {}
     for left in kills:
-        marks = (f"{WORK}/result", "before-upgrade", "server-0-0")
+        marks = (f"{MIGRATION_WORK_DIR_NAME}/result", "before-upgrade", "server-0-0")
         phases[tuple((left / mark).exists() for mark in marks)] = left
     return [phases[phase] for phase in ((0, 0, 1), (1, 0, 0), (1, 1, 0), (1, 1, 1))]
 

@@ -16,7 +16,7 @@ from shardkv.raftlog.types import LogId
 from shardkv.testing import ProcessCluster, SimCluster, SimpleMachine, Simulation
 from shardkv.tools.chaos.faults import parse_fault_names
 from shardkv.tools.cluster.local import LocalCluster
-from shardkv.tools.cluster.processes import ROOT
+from shardkv.tools.cluster.processes import SHARDKV_IMPORT_ROOT
 from shardkv.tools.legacy import chaos, imports, names, sim
 from shardkv.tools.legacy.machine import adapted
 from shardkv.tools.proxy import CUT, PERFECT, open_proxy
@@ -33,20 +33,24 @@ def test_every_old_name_can_be_imported_and_no_code_is_loaded_twice() -> None:
     """In the checkout, where Python itself would find folders with these names."""
     rows = [line.split() for line in OFFERED.strip().splitlines()]
     lines = [f"from {module} import {', '.join(members)}" for module, *members in rows]
-    lines += [f"import {module}" for module in {*imports.MOVED, *imports.NAMES}]
+    lines += [f"import {module}" for module in {*imports.MOVED_MODULES, *imports.OLD_NAMES_BY_MODULE}]
     program = f"""
 import sys, shardkv.legacy
 {chr(10).join(lines)}
 from raftlog import machine
 import shardkv.raftlog.machine as today
 assert machine.Applied is today.Applied and machine.Refusal is today.SessionRefusal and not hasattr(today, "Refusal")
-print([name for name, one in sys.modules.items() if name.split(".")[0] in {imports.TOP} and hasattr(one, "__file__")])
+old_packages = {imports.OLD_TOP_LEVEL_PACKAGES}
+print([name for name, one in sys.modules.items() if name.split(".")[0] in old_packages and hasattr(one, "__file__")])
 try:
     import tools.nothing
 except ModuleNotFoundError as error:
     print(error)
 """
-    assert run_python(["-W", "error", "-c", program], ROOT / "docs") == "[]\nNo module named 'tools.nothing'\n"
+    assert (
+        run_python(["-W", "error", "-c", program], SHARDKV_IMPORT_ROOT / "docs")
+        == "[]\nNo module named 'tools.nothing'\n"
+    )
 
 
 @pytest.mark.slow
@@ -70,7 +74,7 @@ print(tools.WHOSE, ctrler.WHOSE, store.mine.WHOSE, store.engine.ReadTxn.__module
 """
     own = dict.fromkeys(("tools/__init__.py", "ctrler.py", "store/mine.py"), "WHOSE = 'own'")
     write_files(tmp_path, own | {"program.py": program, "site/shardkv/__init__.py": ""})
-    (tmp_path / "site/shardkv/__init__.py").write_text(f"__path__ = [{str(ROOT / 'shardkv')!r}]")
+    (tmp_path / "site/shardkv/__init__.py").write_text(f"__path__ = [{str(SHARDKV_IMPORT_ROOT / 'shardkv')!r}]")
     said = run_python("-S program.py", tmp_path, PYTHONPATH=str(tmp_path / "site"))  # as if installed from a wheel
     assert said == "own own own shardkv.store.engine None\n"
 
@@ -208,7 +212,7 @@ def test_a_layout_takes_retain_bases(tmp_path: Path) -> None:
 def test_a_process_cluster_has_the_members_of_a_local_cluster(tmp_path: Path) -> None:
     cluster = ProcessCluster(tmp_path)
     assert cluster.add_group.__self__.folder == cluster.folder
-    assert set(names.LOCAL_CLUSTER) <= set(dir(LocalCluster(tmp_path)))
+    assert set(names.LOCAL_CLUSTER_MEMBERS) <= set(dir(LocalCluster(tmp_path)))
     assert isinstance(cluster, LocalCluster)
     local = cluster.leader_of.__self__
     assert cluster.wait_leaders == local.wait_leaders

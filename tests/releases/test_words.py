@@ -4,15 +4,15 @@ import pytest
 
 from shardkv.client.session import failure_of
 from shardkv.ctrler import refusals
-from shardkv.failures import FAILED
-from shardkv.machine.reasons import Reason, impossible, with_reason_text
+from shardkv.failures import REQUEST_FAILED_PREFIX
+from shardkv.machine.reasons import Reason, impossible_txn_reply, with_reason_text
 from shardkv.raftlog.codec import too_many_items
 from shardkv.raftlog.node import StorageStalled
-from shardkv.raftlog.refusals import NO_MAJORITY
-from shardkv.raftlog.types import REPAIRED, LogId
+from shardkv.raftlog.refusals import NO_MAJORITY_WITHOUT_PEER_TEXT
+from shardkv.raftlog.types import REPAIR_LINE_PREFIX, LogId
 from shardkv.redis.actions import error_of
 from shardkv.tools.common.recovery_text import (
-    NO_COPY,
+    NO_COPY_SOURCE_NAME,
     ShardOrigin,
     backup_source,
     format_shard_source,
@@ -21,9 +21,9 @@ from shardkv.tools.common.recovery_text import (
     source_of,
 )
 from shardkv.tools.inspect.disk.token_names import token_name
-from shardkv.tools.inspect.text.fixed_phrases import STORED_STATE, format_token_author, is_token_or_operator
+from shardkv.tools.inspect.text.fixed_phrases import STORED_STATE_PHRASE, format_token_author, is_token_or_operator
 from shardkv.wire.codes import is_unknown_method, unknown_method
-from shardkv.wire.limits import COMMAND_ITEMS
+from shardkv.wire.limits import MAX_CBOR_ITEMS_PER_COMMAND
 from shardkv.wire.replies import decode_reply
 
 pytestmark = pytest.mark.real_starts
@@ -40,10 +40,10 @@ def test_the_reply_to_an_unknown_method():
 @pytest.mark.parametrize(
     ("written", "released", "told"),
     [
-        (impossible(Reason.SUM, b"n"), [18, "b'n' would not fit into 64 bits"], "would overflow"),
-        (impossible(Reason.LONG_INTEGER, b"n"), [18, "b'n' is not an integer of 64 bits"], "or out of range"),
-        (impossible(Reason.VALUE, b"n", 2000000), [10, "b'n' would have 2000000 bytes"], "; at most 1048576"),
-        ([12, too_many_items(COMMAND_ITEMS)], [12, "a value of more than 4096 items"], "200 always fit"),
+        (impossible_txn_reply(Reason.SUM, b"n"), [18, "b'n' would not fit into 64 bits"], "would overflow"),
+        (impossible_txn_reply(Reason.LONG_INTEGER, b"n"), [18, "b'n' is not an integer of 64 bits"], "or out of range"),
+        (impossible_txn_reply(Reason.VALUE, b"n", 2000000), [10, "b'n' would have 2000000 bytes"], "; at most 1048576"),
+        ([12, too_many_items(MAX_CBOR_ITEMS_PER_COMMAND)], [12, "a value of more than 4096 items"], "200 always fit"),
     ],
 )
 def test_the_reasons_that_clients_and_the_redis_port_tell_apart(written, released, told):
@@ -66,7 +66,7 @@ def test_the_reasons_that_clients_and_the_redis_port_tell_apart(written, release
             "shard 21 from the backup of 2026-01-02 03:04:05 UTC",
             ShardOrigin(backup_ms=BACKUP_MS),
         ),
-        (range(22), NO_COPY, MANY, ShardOrigin(is_empty=True)),
+        (range(22), NO_COPY_SOURCE_NAME, MANY, ShardOrigin(is_empty=True)),
         ([21], "group 2", "shard 21 from group 2", None),
     ],
 )
@@ -92,7 +92,10 @@ def test_the_outcome_of_a_cancelled_change(cause, released):
 
 def test_other_refusals_of_the_controllers():
     early, silent = "it was cancelled before it began", "no answer from group 1 in 5 s: start it"
-    assert (early, silent) == (refusals.CANCELLED_EARLY, refusals.format_no_answer("group 1", 5.0, "start it"))
+    assert (early, silent) == (
+        refusals.CANCELLED_BEFORE_START_TEXT,
+        refusals.format_no_answer("group 1", 5.0, "start it"),
+    )
     assert (
         refusals.is_cancelled_refusal(early)
         and not refusals.is_cancelled_after_post(early)
@@ -108,8 +111,8 @@ def test_the_senders_of_operations(tmp_path):
 
 
 def test_the_words_that_writer_and_reader_take_from_one_name():
-    assert NO_MAJORITY == "no majority without peer"
-    assert REPAIRED == "repaired: "
-    assert STORED_STATE == "the stored state"
-    assert FAILED == "a bug has failed a request"
+    assert NO_MAJORITY_WITHOUT_PEER_TEXT == "no majority without peer"
+    assert REPAIR_LINE_PREFIX == "repaired: "
+    assert STORED_STATE_PHRASE == "the stored state"
+    assert REQUEST_FAILED_PREFIX == "a bug has failed a request"
     assert StorageStalled.WORDS == "a save took longer than"

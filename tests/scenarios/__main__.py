@@ -11,7 +11,7 @@ import click
 
 from shardkv.tools.cli.common import json_option, print_json, print_progress, print_table
 from shardkv.tools.cli.main import main
-from shardkv.tools.common.failure import NEGATIVE, fail
+from shardkv.tools.common.failure import EXIT_NEGATIVE, fail
 
 if TYPE_CHECKING:
     from tests.scenarios.catalogue import Result
@@ -52,7 +52,7 @@ def scenarios(wanted: str, seed: int, jobs: int | None, only_list: bool, as_json
                 print_progress(f"{result.name} {result.variant}: {'passed' if result.passed else result.error}")
     if not as_json:
         _table(results)
-    sys.exit(0 if all(result.passed for result in results) else NEGATIVE)
+    sys.exit(0 if all(result.passed for result in results) else EXIT_NEGATIVE)
 
 
 def _table(results: list[Result]) -> None:

@@ -5,8 +5,8 @@ from typing import Any
 from shardkv.machine.kv_machine import VersionedMachine
 from shardkv.raftlog.codec import CodecError, array, loads
 from shardkv.raftlog.machine import AppliedAt, Operation, plain
-from shardkv.raftlog.sessions import SESSIONS_MAX, apply_operation
-from shardkv.raftlog.types import LEVEL, LogId
+from shardkv.raftlog.sessions import MAX_SESSIONS_PER_SCOPE, apply_operation
+from shardkv.raftlog.types import HIGHEST_LEVEL, LogId
 from shardkv.store.engine import ReadTxn
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.wire.codes import bad_request
@@ -18,12 +18,12 @@ from shardkv.wire.shard_copy import EMPTY_SUMMARY, unpack_summary
 class Box:
     """One peer: a machine and its tables."""
 
-    def __init__(self, machine: VersionedMachine, *, sessions_max: int = SESSIONS_MAX) -> None:
+    def __init__(self, machine: VersionedMachine, *, sessions_max: int = MAX_SESSIONS_PER_SCOPE) -> None:
         self.machine = machine
         self.sessions_max = sessions_max
         self.engine = MemoryEngine(MemoryDisk(machine.tables))
         self.applied = 0
-        self.level = LEVEL
+        self.level = HIGHEST_LEVEL
         self.time_ms = 1_000_000
         """The time of the next entry."""
 

@@ -12,7 +12,7 @@ from shardkv.channel import Channel, receive
 
 @pytest.fixture
 def stream(monkeypatch):
-    monkeypatch.setattr(channel, "HAS_PACKETS", False)
+    monkeypatch.setattr(channel, "HAS_SEQPACKET_SOCKETS", False)
     made = Channel()
     with made.ours, made.theirs:
         yield made

@@ -48,7 +48,7 @@ STEP_WORDS = {
     p.AppendStep: (p.AppendStep(b"k", b"2"), "append 2 to k"),
     p.ExpireStep: (p.ExpireStep(b"k", 2000), "let k expire in 2.0 s"),
     p.Transact: (p.Transact((), (p.GetStep(b"k"),)), "(get k)"),
-    p.ExpireIfStep: (p.ExpireIfStep(b"k", 2000, only=p.IF_LASTING), "let k expire in 2.0 s if it has no ttl"),
+    p.ExpireIfStep: (p.ExpireIfStep(b"k", 2000, only=p.IF_NO_EXPIRY), "let k expire in 2.0 s if it has no ttl"),
     p.ExpiryStep: (p.ExpiryStep(b"k"), "get the expiry of k"),
 }
 EACH_COMMAND = pytest.mark.parametrize("kind", COMMANDS.values(), ids=lambda kind: kind.cls.__name__)
@@ -66,7 +66,7 @@ def serving() -> Box:
 def test_the_types_and_the_tags_are_those_of_the_table():
     assert set(get_args(p.Command)) == set(COMMANDS) and set(get_args(p.Step)) == set(STEPS)
     of_clients = {kind.cls for kind in COMMANDS.values() if kind.sender is Sender.CLIENTS}
-    assert set(get_args(p.KeyCommand)) == set(versioned.APPLY) == of_clients
+    assert set(get_args(p.KeyCommand)) == set(versioned.APPLY_BY_COMMAND_TYPE) == of_clients
     assert {kind.code for kind in COMMANDS.values()} == set(Tag) - {Tag.IN_EPOCH, Tag.FOR_GROUP}
 
 

@@ -6,13 +6,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from shardkv.config import MAX_NUM
+from shardkv.config import MAX_CONFIG_NUM
 from shardkv.raftlog.codec import CodecError, dumps, loads
 from shardkv.raftlog.machine import encode_operations, plain
 from shardkv.raftlog.types import MAX_ENTRY_BYTES
 from shardkv.wire import protocol
 from shardkv.wire.codes import Code, bad_request, error
-from shardkv.wire.limits import MAX_ENTRIES_BYTES, MAX_KEY_BYTES, MAX_VALUE_BYTES, TooLarge
+from shardkv.wire.limits import MAX_KEY_BYTES, MAX_SHARD_CHUNK_BYTES, MAX_VALUE_BYTES, TooLarge
 from shardkv.wire.protocol import (
     AddStep,
     Check,
@@ -138,8 +138,8 @@ def test_the_largest_put_and_the_largest_chunk_fit_into_an_entry() -> None:
     put = Put(b"k" * MAX_KEY_BYTES, b"v" * MAX_VALUE_BYTES, (1 << 64) - 1)
     position = b"\0" + b"k" * MAX_KEY_BYTES
     row = encode_entries([(position, bytes(8) + b"v" * MAX_VALUE_BYTES)])
-    assert len(row) <= MAX_ENTRIES_BYTES
-    chunk = InstallChunk(16383, MAX_NUM, position, bytes(MAX_ENTRIES_BYTES))
+    assert len(row) <= MAX_SHARD_CHUNK_BYTES
+    chunk = InstallChunk(16383, MAX_CONFIG_NUM, position, bytes(MAX_SHARD_CHUNK_BYTES))
     for command in (put, chunk):
         op = plain(encode_command(command))._replace(client=(1 << 64) - 1, seq=(1 << 63), as_of=1 << 63)
         op.token = bytes(8)

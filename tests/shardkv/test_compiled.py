@@ -41,9 +41,9 @@ def run(folder: Path, *command: str | Path, **more: str) -> subprocess.Completed
 def test_a_library_of_older_source_is_refused(tmp_path: Path) -> None:
     package = tmp_path / "shardkv"
     for path in (Path(compiled.__file__), *compiled.sources()):
-        (package / path.relative_to(compiled.PACKAGE)).parent.mkdir(parents=True, exist_ok=True)
-        shutil.copy(path, package / path.relative_to(compiled.PACKAGE))
-    assert all((package / module).exists() for module in compiled.MODULES)
+        (package / path.relative_to(compiled.PACKAGE_DIR)).parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy(path, package / path.relative_to(compiled.PACKAGE_DIR))
+    assert all((package / module).exists() for module in compiled.COMPILED_MODULES)
     init = str(package / "compiled/__init__.py")
     assert runpy.run_path(init)["libraries"]() == []
 

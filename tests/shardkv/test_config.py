@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from shardkv.config import MAX_GID, MAX_NUM, MAX_SHARDS, SLOTS, ShardConfig, shard_of, slot_of
+from shardkv.config import HASH_SLOTS, MAX_CONFIG_NUM, MAX_GID, MAX_SHARDS, ShardConfig, shard_of, slot_of
 from tests.support.strategies import CHARACTERS
 
 
@@ -30,9 +30,9 @@ def test_a_shard_has_a_range_of_slots() -> None:
     slots = [slot_of(b"k%d" % number) for number in range(60_000)]
     for shards in (1, 12, 1000, MAX_SHARDS):
         assert [shard_of(b"k%d" % number, shards) for number in range(100)] == [
-            s * shards // SLOTS for s in slots[:100]
+            s * shards // HASH_SLOTS for s in slots[:100]
         ]
-    counts = Counter(slot * 12 // SLOTS for slot in slots)
+    counts = Counter(slot * 12 // HASH_SLOTS for slot in slots)
     assert len(counts) == 12 and max(counts.values()) < 1.1 * min(counts.values())
 
 
@@ -40,7 +40,7 @@ def test_of_a_key_with_a_tag_only_the_tag_counts() -> None:
     tagged = [b"{ann}/cart", b"{ann}/orders", b"logs/{ann}", b"{ann}{bob}", b"}{ann}"]
     assert {slot_of(key) for key in tagged} == {slot_of(b"ann")}
     for whole in (b"{}ann", b"{ann", b"ann}", b"{}", b"{"):
-        assert slot_of(whole) == crc_hqx(whole, 0) % SLOTS
+        assert slot_of(whole) == crc_hqx(whole, 0) % HASH_SLOTS
 
 
 def test_a_key_as_text_is_its_utf8_bytes() -> None:
@@ -183,7 +183,7 @@ def test_what_cannot_change_is_refused() -> None:
         ('{"Num":-1,"Shards":[0],"Groups":{}}', "number must be an integer"),
         ('{"Num":true,"Shards":[0],"Groups":{}}', "number must be an integer"),
         ('{"Num":1.0,"Shards":[0],"Groups":{}}', "number must be an integer"),
-        (f'{{"Num":{MAX_NUM + 1},"Shards":[0],"Groups":{{}}}}', "number must be an integer"),
+        (f'{{"Num":{MAX_CONFIG_NUM + 1},"Shards":[0],"Groups":{{}}}}', "number must be an integer"),
         ('{"Num":1,"Shards":[],"Groups":{}}', "0 shards"),
         ('{"Num":1,"Shards":0,"Groups":{}}', "Shards must be an array"),
         ('{"Num":1,"Shards":[1],"Groups":{}}', "shard 0 belongs to 1"),

@@ -180,11 +180,11 @@ def test_a_forked_process_gets_the_folder_when_its_parent_has_closed_it(tmp_path
 
 FORK_IN_A_COMMIT = """
 import os, signal, sys, threading, shardkv
-from shardkv.peer.kvsrv import WRITE
+from shardkv.peer.kvsrv import CLIENT_WRITE_FAILPOINTS
 
 kv, both, closed = shardkv.open_sync(sys.argv[1]), threading.Barrier(2), os.pipe()
 kv.put("k", b"1")
-WRITE.commit.set("hangs", lambda: (both.wait(), both.wait()))
+CLIENT_WRITE_FAILPOINTS.commit.set("hangs", lambda: (both.wait(), both.wait()))
 threading.Thread(target=kv.put, args=("k", b"2")).start()
 both.wait()
 if not os.fork():
@@ -193,7 +193,7 @@ if not os.fork():
     # A new thread here may get the id of the one that commits, which would hide a wait for it. So use up those ids.
     for _ in range(8):
         threading.Thread(target=threading.Event().wait, daemon=True).start()
-    WRITE.commit.set("goes on", int)
+    CLIENT_WRITE_FAILPOINTS.commit.set("goes on", int)
     print(kv.get("k").value, kv.put("k", b"3"))
     sys.exit()
 both.wait()

@@ -9,7 +9,7 @@ import pytest
 
 from shardkv.raftlog.net.address import address_list
 from shardkv.user_files import (
-    TOML_DEPTH,
+    MAX_TOML_NESTING,
     BadText,
     open_private,
     parse_toml,
@@ -56,7 +56,7 @@ def test_a_large_file_is_refused_before_it_is_read(tmp_path):
 
 @pytest.mark.parametrize("text", ["a = " + "[" * 5000, "a = " + "{a = " * 5000, "a." * 5000, "[" + '"a".' * 5000])
 def test_deep_toml_is_refused(text):
-    with pytest.raises(BadText, match=f"line 2 is nested deeper than the limit of {TOML_DEPTH}"):
+    with pytest.raises(BadText, match=f"line 2 is nested deeper than the limit of {MAX_TOML_NESTING}"):
         parse_toml(f"b = 1\n{text}")
 
 

@@ -333,12 +333,14 @@ def test_an_owner_that_copies_its_files_keeps_its_snapshot_beside_any_reader(pat
 
 
 def test_a_closed_engine_leaves_no_lock_even_if_another_process_has_its_descriptors(path: Path) -> None:
-    before = set(directory._owned())
+    before = set(directory._held_locks())
     with opened(path):
         copies = [
-            os.dup(one) for one in set(directory._owned()) - before if (path / "lock.mdb").samefile(f"/dev/fd/{one}")
+            os.dup(one)
+            for one in set(directory._held_locks()) - before
+            if (path / "lock.mdb").samefile(f"/dev/fd/{one}")
         ]
-    assert set(directory._owned()) == before
+    assert set(directory._held_locks()) == before
     with (path / "lock.mdb").open("r+b") as file, os.fdopen(*copies):
         fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
 

@@ -9,7 +9,7 @@ from random import Random
 
 import pytest
 
-from shardkv.store.data_file import check_meta_pages, note_failure
+from shardkv.store.data_file import check_meta_pages, record_failed_commit
 from shardkv.store.engine import CannotOpen
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.stamp import Stamp
@@ -119,10 +119,10 @@ def test_what_a_failed_write_of_a_meta_page_leaves_is_taken_for_what_it_is(tmp_p
     (path / "data.mdb").write_bytes(data)
     with pytest.raises(CannotOpen, match="do not belong together"):
         LmdbEngine.open(path, TABLES, STAMP)
-    note_failure(path, newest - 1)  # of another commit
+    record_failed_commit(path, newest - 1)  # of another commit
     with pytest.raises(CannotOpen, match="do not belong together"):
         LmdbEngine.open(path, TABLES, STAMP)
-    note_failure(path, newest)
+    record_failed_commit(path, newest)
     engine = LmdbEngine.open(path, TABLES, STAMP)
     with engine.read() as txn:
         assert txn.get("rows", b"k") == b"2"

@@ -11,7 +11,7 @@ from shardkv.peer.disk import open_shrunk
 from shardkv.store import map_size as sizes
 from shardkv.store.engine import CannotOpen, StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
-from shardkv.store.map_size import ROOM_BYTES, VARIABLE, map_size, reader_size
+from shardkv.store.map_size import MAP_HEADROOM_BYTES, MAP_SIZE_ENV_VAR, map_size, reader_map_size
 from shardkv.store.space import Space, format_shortage
 from shardkv.store.stamp import Stamp
 
@@ -26,7 +26,7 @@ TABLES, STAMP = ("meta", "rows"), Stamp("state", bytes(16), 1, 0, 1)
         (15 * GIB, resource.RLIM_INFINITY, 30 * GIB),
         (0, 100 * GIB, 16 * GIB),
         (GIB, 8 * GIB, 3 * GIB),
-        (7 * GIB, 8 * GIB, 7 * GIB + ROOM_BYTES),
+        (7 * GIB, 8 * GIB, 7 * GIB + MAP_HEADROOM_BYTES),
     ],
 )
 def test_the_default_fits_the_file_and_the_address_space(monkeypatch, file, limit, size):
@@ -37,17 +37,17 @@ def test_the_default_fits_the_file_and_the_address_space(monkeypatch, file, limi
 
 def test_the_setting_beats_the_variable_and_neither_goes_below_the_file(tmp_path, monkeypatch):
     LmdbEngine.create(tmp_path / "state", TABLES, STAMP, lambda txn: None)
-    monkeypatch.setenv(VARIABLE, f" {GIB} ")
+    monkeypatch.setenv(MAP_SIZE_ENV_VAR, f" {GIB} ")
     for setting, size in ((None, GIB), (40 * GIB, 40 * GIB)):
         with closing(open_shrunk(tmp_path / "state", TABLES, STAMP, map_bytes=setting)) as engine:
             assert engine.info().map_size_bytes == size
-    assert map_size(5 * GIB) == map_size(5 * GIB, 2 * GIB) == 5 * GIB + ROOM_BYTES
+    assert map_size(5 * GIB) == map_size(5 * GIB, 2 * GIB) == 5 * GIB + MAP_HEADROOM_BYTES
 
 
 @pytest.mark.parametrize("text", ["16G", "-1", "0", "1000", "1e12", "9" * 5000, "²"])
 def test_a_wrong_variable_is_refused_and_nothing_is_created(tmp_path, monkeypatch, text):
-    monkeypatch.setenv(VARIABLE, text)
-    with pytest.raises(CannotOpen, match=f"^{VARIABLE} must be a number of bytes"):
+    monkeypatch.setenv(MAP_SIZE_ENV_VAR, text)
+    with pytest.raises(CannotOpen, match=f"^{MAP_SIZE_ENV_VAR} must be a number of bytes"):
         LmdbEngine.create(tmp_path / "state", TABLES, STAMP, lambda txn: None)
     assert not list(tmp_path.iterdir())
 
@@ -56,17 +56,21 @@ def test_a_map_that_is_full_or_nearly_so_names_the_setting(tmp_path):
     assert "`map_bytes`" in format_shortage([Space(50 * MIB, GIB, alarm=True)])
     LmdbEngine.create(tmp_path / "state", TABLES, STAMP, lambda txn: None)
     engine = LmdbEngine.open(tmp_path / "state", TABLES, STAMP, map_size_bytes=MIB)
-    with closing(engine), pytest.raises(StoreError, match=f"its map is full.*{VARIABLE}"), engine.write() as txn:
+    with (
+        closing(engine),
+        pytest.raises(StoreError, match=f"its map is full.*{MAP_SIZE_ENV_VAR}"),
+        engine.write() as txn,
+    ):
         txn.put("rows", b"k", bytes(2 * MIB))
 
 
 def test_readers_leave_a_limited_address_space_to_the_program(tmp_path, monkeypatch):
-    assert reader_size(GIB) == 16 * GIB
+    assert reader_map_size(GIB) == 16 * GIB
     LmdbEngine.create(tmp_path / "state", TABLES, STAMP, lambda txn: None)
     with closing(LmdbEngine.open_readonly(tmp_path / "state", TABLES)) as stopped:
         assert stopped.info().map_size_bytes == 10 * MIB
     monkeypatch.setattr("resource.getrlimit", lambda _: (8 * GIB, 8 * GIB))
-    assert reader_size(GIB) == GIB + ROOM_BYTES
+    assert reader_map_size(GIB) == GIB + MAP_HEADROOM_BYTES
 
 
 LIMITED = """

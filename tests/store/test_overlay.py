@@ -3,7 +3,7 @@
 import pytest
 
 from shardkv.store.engine import Engine, EngineFenced, StoreError
-from shardkv.store.overlay import ENTRY_OVERHEAD_BYTES, SEEN_BYTES_MAX, Layer, Overlay
+from shardkv.store.overlay import ENTRY_OVERHEAD_BYTES, MAX_CACHED_PAYLOAD_BYTES, Layer, Overlay
 from tests.store.boxes import Box, content, put
 from tests.store.helpers import u32
 
@@ -90,10 +90,10 @@ def test_after_a_flush_the_newest_commit_is_seen_whoever_made_it(engine: Engine)
 
 
 def test_what_was_read_before_is_read_anew_after_a_flush(engine: Engine) -> None:
-    put(engine, "a", (b"k", b"old"), (b"long", bytes(SEEN_BYTES_MAX + 1)))
+    put(engine, "a", (b"k", b"old"), (b"long", bytes(MAX_CACHED_PAYLOAD_BYTES + 1)))
     overlay = Overlay(engine)
     for _ in range(2):
-        assert overlay.get("a", b"k") == b"old" and overlay.get("a", b"long") == bytes(SEEN_BYTES_MAX + 1)
+        assert overlay.get("a", b"k") == b"old" and overlay.get("a", b"long") == bytes(MAX_CACHED_PAYLOAD_BYTES + 1)
         assert overlay.get("b", b"k") is None
     put(engine, "a", (b"k", b"new"))
     assert overlay.get("a", b"k") == b"old", "a view of one moment"

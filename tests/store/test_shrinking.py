@@ -12,7 +12,7 @@ import pytest
 
 from shardkv.store.engine import StoreError
 from shardkv.store.failpoints import arm
-from shardkv.store.lmdb_engine import COPY, LmdbEngine
+from shardkv.store.lmdb_engine import SHRINK_COPY_FILE, LmdbEngine
 from shardkv.store.space import Space, format_shortage
 from tests.store.boxes import STAMP, TABLES, content, opened, put
 from tests.store.helpers import disarm_all
@@ -89,10 +89,10 @@ def test_a_crash_in_the_middle_leaves_everything(path: Path, place: str) -> None
     finally:
         disarm_all()
         engine.close()
-    assert (path / COPY).exists() is (place == "commit")
+    assert (path / SHRINK_COPY_FILE).exists() is (place == "commit")
     with opened(path) as engine:
         assert content(engine, "a") == KEPT
-        assert not (path / COPY).exists()
+        assert not (path / SHRINK_COPY_FILE).exists()
 
 
 @pytest.mark.parametrize("error", [OSError(errno.ENOSPC, "full"), FileNotFoundError()])

@@ -89,7 +89,7 @@ async def test_a_callback_that_raises_is_fatal_and_does_not_reach_trio() -> None
 async def test_a_commit_that_hangs_is_seen_in_what_is_finished_and_close_does_not_wait_for_ever(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("shardkv.store.writer.CLOSE_S", 0.05)
+    monkeypatch.setattr("shardkv.store.writer.CLOSE_TIMEOUT_S", 0.05)
     writer, _, _ = made()
     entered, go_on = threading.Event(), threading.Event()
 
@@ -152,14 +152,14 @@ async def test_behind_another_job_and_before_another_job_the_order_is_kept() -> 
 async def test_a_slow_disk_is_left_to_the_thread_until_it_is_fast_again(monkeypatch: pytest.MonkeyPatch) -> None:
     writer, _, _ = await here()
     monkeypatch.setattr("shardkv.store.writer.SLOW_COMMIT_S", 60.0)
-    monkeypatch.setattr("shardkv.store.writer.FAST_S", -1.0)
+    monkeypatch.setattr("shardkv.store.writer.FAST_COMMIT_S", -1.0)
     writer.submit_inline(put(0), lambda _: None)
     writer.commit_inline()
-    monkeypatch.setattr("shardkv.store.writer.FAST_S", 0.0)
+    monkeypatch.setattr("shardkv.store.writer.FAST_COMMIT_S", 0.0)
     writer.submit_inline(put(1), lambda _: None)
     assert not writer.commit_inline()
     await writer.drain()
-    monkeypatch.setattr("shardkv.store.writer.FAST_S", 60.0)
+    monkeypatch.setattr("shardkv.store.writer.FAST_COMMIT_S", 60.0)
     writer.submit_inline(put(2), lambda _: None)
     assert writer.commit_inline()
     writer.close()
@@ -168,8 +168,11 @@ async def test_a_slow_disk_is_left_to_the_thread_until_it_is_fast_again(monkeypa
 async def test_a_commit_that_hangs_on_the_loops_thread_is_fatal_though_the_loop_stands_still(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("shardkv.store.writer.POLL_S", 0.02)
-    for limit in ("FAST_S", "SLOW_COMMIT_S"):  # a pause of this process must not send the next commit to the thread
+    monkeypatch.setattr("shardkv.store.writer.STALL_POLL_S", 0.02)
+    for limit in (
+        "FAST_COMMIT_S",
+        "SLOW_COMMIT_S",
+    ):  # a pause of this process must not send the next commit to the thread
         monkeypatch.setattr(f"shardkv.store.writer.{limit}", 60.0)
     told = threading.Event()
     fatal: list[tuple[BaseException, int]] = []
@@ -217,7 +220,7 @@ async def commits_here(writer: ThreadWriter) -> bool:
 
 
 async def after_a_hiccup(monkeypatch: pytest.MonkeyPatch) -> tuple[ThreadWriter, MemoryEngine, list[BaseException]]:
-    monkeypatch.setattr("shardkv.store.writer.FAST_S", 60.0)
+    monkeypatch.setattr("shardkv.store.writer.FAST_COMMIT_S", 60.0)
     monkeypatch.setattr("shardkv.store.writer.SLOW_COMMIT_S", 0.0)
     writer, engine, fatal = await here()
     assert await commits_here(writer)
@@ -226,7 +229,7 @@ async def after_a_hiccup(monkeypatch: pytest.MonkeyPatch) -> tuple[ThreadWriter,
 
 
 async def test_after_a_hiccup_the_loop_waits_for_a_fast_commit_of_the_thread(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("shardkv.store.writer.WAIT_S", 30.0)
+    monkeypatch.setattr("shardkv.store.writer.SHORT_JOB_WAIT_S", 30.0)
     writer, engine, _ = await after_a_hiccup(monkeypatch)
     reported: list[int] = []
     for number in range(3):
@@ -255,7 +258,7 @@ async def test_no_result_is_lost_if_the_wait_ends_together_with_the_commit(monke
     writer, _, _ = await after_a_hiccup(monkeypatch)
     reported: list[int] = []
     for number in range(200):
-        monkeypatch.setattr("shardkv.store.writer.WAIT_S", number * 1e-6)
+        monkeypatch.setattr("shardkv.store.writer.SHORT_JOB_WAIT_S", number * 1e-6)
         writer.submit_inline(put(number), reported.append)
         writer.commit_inline()
         await writer.drain()
@@ -284,7 +287,7 @@ async def test_after_a_hiccup_the_thread_has_the_commits_for_a_while(monkeypatch
 
 async def test_a_long_job_says_nothing_of_the_disk(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("shardkv.store.writer.SLOW_COMMIT_S", 0.0)
-    monkeypatch.setattr("shardkv.store.writer.FAST_S", 0.0)
+    monkeypatch.setattr("shardkv.store.writer.FAST_COMMIT_S", 0.0)
     writer, _, _ = await here()
     writer.submit(put(0), lambda _: None)
     await writer.drain()

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from shardkv.config import ShardConfig
-from shardkv.ctrler.config_store import CURRENT, NEXT, Change, pack_change, pack_config
+from shardkv.ctrler.config_store import CURRENT_CONFIG_KEY, NEXT_CHANGE_KEY, Change, pack_change, pack_config
 from shardkv.raftlog.storage import LOG_TABLES, read_hard, write_hard
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.inspect.verdict.run_checks import judge
@@ -47,8 +47,8 @@ SECOND = FIRST.join({2: ["server-2-0"]})
 
 
 def put_next_config(config: ShardConfig, version: int, request: bytes = b"") -> Command:
-    return Put(NEXT.encode(), pack_change(Change(config, request)), version)
+    return Put(NEXT_CHANGE_KEY.encode(), pack_change(Change(config, request)), version)
 
 
 def put_current_config(config: ShardConfig, version: int) -> Command:
-    return Put(CURRENT.encode(), pack_config(config), version)
+    return Put(CURRENT_CONFIG_KEY.encode(), pack_config(config), version)

@@ -7,7 +7,7 @@ import json
 import trio
 import trio.testing
 
-from shardkv.client.router import QUERY, Routing, encode_routing
+from shardkv.client.router import QUERY_METHOD, Routing, encode_routing
 from shardkv.config import ShardConfig
 from shardkv.ctrler.methods import Control
 from shardkv.peer.members import GroupMembers
@@ -92,7 +92,7 @@ class FakePeers:
             addresses = {peer: address(said["gid"], peer) for peer in peers}
             return [0, *GroupMembers(said["peer"], said["commit"], members, addresses, frozenset()).encode()]
         return {
-            QUERY: [0, *encode_routing(self.routing)],
+            QUERY_METHOD: [0, *encode_routing(self.routing)],
             Control.OVERVIEW: [0, self.due, "", [], []],
             Control.REPAIRS: [0, list(self.repairs), list(self.retired)],
             Control.STATUS: [0, {"current": 1, "next": 1, "cleaned": 1, "left": {}, "steps": [], "waiting": []}],

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from shardkv.tools.testkit.history.edn import read_edn
-from shardkv.tools.testkit.history.history import DECODER, OPS, BadHistory, Op, parse_op
+from shardkv.tools.testkit.history.history import KV_OP_NAMES, STRICT_JSON_DECODER, BadHistory, Op, parse_op
 from shardkv.tools.testkit.history.jepsen import EventConverter
 from shardkv.tools.testkit.history.search import Model
 
@@ -25,7 +25,7 @@ RIGHT = REGISTER + "{:type :ok, :f :read, :value 4, :process 0, :time 7000000, :
 WRONG = REGISTER + "{:type :ok, :f :read, :value 3, :process 0, :time 7000000, :index 10}\n"
 
 
-def read_history(lines: Iterable[str], ops: Iterable[str] = OPS) -> Iterator[Op]:
+def read_history(lines: Iterable[str], ops: Iterable[str] = KV_OP_NAMES) -> Iterator[Op]:
     """Read the operations of a file. Empty lines are skipped. `ops` are the names that operations may have; if there are
     none, every name is allowed. Raises `BadHistory`."""
     names = tuple(ops)
@@ -33,7 +33,7 @@ def read_history(lines: Iterable[str], ops: Iterable[str] = OPS) -> Iterator[Op]
         if not line.strip():
             continue
         try:
-            row = DECODER.decode(line)
+            row = STRICT_JSON_DECODER.decode(line)
             if not isinstance(row, dict):
                 raise BadHistory("no JSON object")
             yield parse_op(row, names)

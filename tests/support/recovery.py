@@ -11,7 +11,7 @@ from shardkv.machine.group_machine import GroupMachine
 from shardkv.peer.standing import Standing
 from shardkv.raftlog.storage import SlotReadTxn, read_slot
 from shardkv.store.memory_engine import MemoryEngine
-from shardkv.tools.backup.floor import SINCE_MS
+from shardkv.tools.backup.floor import FLOOR_EPOCH_MS
 from shardkv.tools.inspect.disk.peer_directory import PeerView
 from shardkv.tools.recovery.copies import survivor_source
 from shardkv.tools.recovery.recovery import Recovery
@@ -72,7 +72,7 @@ def source_from_disk(cluster, stack, gid, peer=0):
 
 async def recover(cluster, lost, sources, new=(), **options):
     def wall_ms():
-        return SINCE_MS + int(trio.current_time() * 1000)
+        return FLOOR_EPOCH_MS + int(trio.current_time() * 1000)
 
     recovery = Recovery(
         cluster.controller_client(), lost, sources, targets=new, silence_s=0.05, wall_ms=wall_ms, **options

@@ -10,7 +10,7 @@ from shardkv.machine.versioned import decode_row
 from shardkv.peer.disk import open_disk
 from shardkv.peer.replica import wall_ms
 from shardkv.raftlog.storage import SlotEngine, read_base
-from shardkv.raftlog.types import RESTORED_AT, LogId
+from shardkv.raftlog.types import RESTORED_GROUP_BASE, LogId
 from shardkv.tools.backup.spool import Spool
 from shardkv.tools.cluster.files.settings import read_manifest
 from shardkv.tools.cluster.layout import Layout
@@ -62,7 +62,7 @@ def assert_is_restored(cluster: LocalCluster, rows: dict[bytes, bytes] = ROWS) -
     found = []
     for gid in cluster.manifest.groups.keys() - {0}:
         (base, tables), *others = (started(cluster, name) for name in cluster.manifest.names(gid))
-        assert base == RESTORED_AT and all(other == (base, tables) for other in others)
+        assert base == RESTORED_GROUP_BASE and all(other == (base, tables) for other in others)
         found += [(key[10:], row) for key, row in tables["rows"].items()]
     assert sorted(found) == sorted(rows.items())
     assert not list(cluster.folder.glob("*/*.restoring*"))

@@ -171,7 +171,7 @@ class _History:
 
 async def _main(folder: Path) -> None:
     share_token()
-    processes.PORTS = PORTS
+    processes.PEER_PORT_RANGE = PORTS
     cluster = _ShortLogCluster(folder)
     try:
         with trio.fail_after(BUILD_LIMIT_S):

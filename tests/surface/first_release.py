@@ -57,12 +57,12 @@ def python_lines() -> Iterator[str]:
     for module, *members in map(str.split, OFFERED.strip().splitlines()):
         for member in members:
             with suppress(ImportError, AttributeError):  # its lines are missed then
-                place = imports.NAMES.get(module, {}).get(member)
+                place = imports.OLD_NAMES_BY_MODULE.get(module, {}).get(member)
                 value = resolve_name(f"shardkv.{place}" if place else f"{imports.todays_name(module)}:{member}")
                 yield f"python {module}.{member}"
                 if inspect.isfunction(value) and value.__module__.startswith("shardkv.tools.legacy"):
                     yield from today.lines_of(f"{module}.{member}", value)
-    for kind, members in names.MEMBERS.items():
+    for kind, members in names.OLD_MEMBERS_BY_CLASS.items():
         if hasattr(resolve_name(CLASSES[kind]), "__getattr__"):
             yield from (f"python {CLASSES[kind]}.{member}" for member in members)
     with suppress(AttributeError):

@@ -78,8 +78,8 @@ def slow(run: Runner) -> None:
     run("bench kv --operations put --clients 1 --rounds 1 --seconds 0.2 --json")
     run("bench controllers --networks reliable --down nobody --rounds 1 --json")
     run("bench recovery --parts fail-over --trials 1 --json")
-    small = replace(recovery.QUICK, move_bytes=1 << 20, pause_bytes=(10_000,), measure_s=0.2)
-    with patch.object(recovery, "QUICK", small):
+    small = replace(recovery.QUICK_PLAN, move_bytes=1 << 20, pause_bytes=(10_000,), measure_s=0.2)
+    with patch.object(recovery, "QUICK_PLAN", small):
         for report in run("bench recovery --parts move --quick --json"):
             run.lines.append(line_of("json bench recovery results[].kind", {one["kind"] for one in report["results"]}))
     run("bench scale --parts idle --quick --json")

@@ -13,7 +13,7 @@ import shardkv
 from shardkv.config import shard_of
 from shardkv.raftlog.machine import decode_operations
 from shardkv.raftlog.storage import read_entries
-from shardkv.raftlog.types import LEVEL, EntryKind
+from shardkv.raftlog.types import HIGHEST_LEVEL, EntryKind
 from shardkv.store.stamp import FORMAT_VERSION
 from shardkv.tools.cluster.processes import free_ports
 from shardkv.tools.inspect.disk.peer_directory import open_log
@@ -181,13 +181,13 @@ def test_a_cluster_under_load_is_upgraded_peer_by_peer(tmp_path):
             old.until(healthy)
             new.restart(*PEERS[:3])
 
-            assert new("upgrade") == f"the cluster is at level {LEVEL} now\n"
-            assert new("upgrade") == f"the cluster is at level {LEVEL} already\n"
+            assert new("upgrade") == f"the cluster is at level {HIGHEST_LEVEL} now\n"
+            assert new("upgrade") == f"the cluster is at level {HIGHEST_LEVEL} already\n"
             assert formats(new) == [FORMAT_VERSION] * 9
             an_old_peer_is_kept_out(old, new)
             new("group", "add", 3)
         status = new.until(at_rest)
-        assert {row["level"] for row in status.values()} == {LEVEL}
+        assert {row["level"] for row in status.values()} == {HIGHEST_LEVEL}
         assert len({(row["gid"], row["state_hash"]) for row in status.values()}) == 4
         assert not [name for name, row in status.items() if row["diverged"] or row["repaired"]]
         with shardkv.connect_sync(folder, deadline_s=60) as kv:
@@ -197,7 +197,7 @@ def test_a_cluster_under_load_is_upgraded_peer_by_peer(tmp_path):
             assert all(stored[f"{name}/{number}"] == b"%d" % number for number in range(1, count + 1))
     assert "differs from the majority" not in "".join(log.read_text() for log in (folder / "logs").iterdir())
     assert new.run("inspect", "verify", folder).returncode == 0
-    assert new("upgrade") == f"the cluster is at level {LEVEL} already\n"
+    assert new("upgrade") == f"the cluster is at level {HIGHEST_LEVEL} already\n"
 
 
 @pytest.mark.system
@@ -223,7 +223,7 @@ def test_a_small_cluster_under_load_is_upgraded_peer_by_peer(tmp_path, released,
             new.restart(*names[:3])
             status = new.until(healthy)
             assert [status[name]["version"] for name in names] == [*[VERSION] * 3, version]
-            if level < LEVEL:
+            if level < HIGHEST_LEVEL:
                 refused = new.run("upgrade", "--dir", folder)
                 assert refused.returncode == 1 and f"version {version} still runs on server-1-2." in refused.stderr
             if moves:
@@ -232,17 +232,20 @@ def test_a_small_cluster_under_load_is_upgraded_peer_by_peer(tmp_path, released,
                 new.restart("server-2-0")
             new.restart(names[3])
             assert formats(new, names) == [level + 1] * 4
-            assert new("upgrade") == f"the cluster is at level {LEVEL} {'now' if level < LEVEL else 'already'}\n"
+            assert (
+                new("upgrade")
+                == f"the cluster is at level {HIGHEST_LEVEL} {'now' if level < HIGHEST_LEVEL else 'already'}\n"
+            )
             wait_for_writers(folder)
             if moves:
                 old("ctrl", "leave", 2)
             assert new.run("upgrade", "--dir", folder).stderr == ""
             new("peer", "stop", names[3])
             again = new.run("upgrade", "--dir", folder)
-            assert (again.returncode, again.stdout) == (0, f"the cluster is at level {LEVEL} already\n")
+            assert (again.returncode, again.stdout) == (0, f"the cluster is at level {HIGHEST_LEVEL} already\n")
             assert again.stderr == f"shardkv: not every peer's version was checked: no answer from {names[3]}\n"
             back = old.run("peer", "start", names[3], "--dir", folder)
-            if level < LEVEL:
+            if level < HIGHEST_LEVEL:
                 assert back.returncode and f"{TOO_NEW} {level + 1}" in back.stderr
             else:
                 assert back.returncode == 0, back.stderr
@@ -253,7 +256,7 @@ def test_a_small_cluster_under_load_is_upgraded_peer_by_peer(tmp_path, released,
             with shardkv.connect_sync(folder, deadline_s=60) as kv:
                 assert {key: value for key, value, _ in kv.scan(prefix="many/")} == many
             assert all(" live: " in call("inspect", "log", folder / name) for name in ("server-2-0", "server-1-0"))
-    assert all(authors(folder / name) == {(level, level >= 3), (LEVEL, True)} for name in names[1:3])
+    assert all(authors(folder / name) == {(level, level >= 3), (HIGHEST_LEVEL, True)} for name in names[1:3])
     assert "differs from the majority" not in "".join(log.read_text() for log in (folder / "logs").iterdir())
     assert new.run("inspect", "verify", folder).returncode == 0
 
@@ -318,7 +321,7 @@ def an_old_peer_is_kept_out(old, new):
     assert refused.returncode and f"{TOO_NEW} 2" in refused.stderr
     old("peer", "replace", name)  # a new disk has no stamp that could tell it
     log = old.folder / "logs" / f"{name}.jsonl"
-    status = new.until(lambda _: f"group 2 is at level {LEVEL}, which peer 1 does not offer" in log.read_text())
+    status = new.until(lambda _: f"group 2 is at level {HIGHEST_LEVEL}, which peer 1 does not offer" in log.read_text())
     assert status[name]["mode"] == "recovering"
     for command, words in (("status", "its group refuses it"), ("upgrade", f"0.1.0 still runs on {name}")):
         told = new.run(command, "--dir", new.folder)

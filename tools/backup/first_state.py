@@ -1,6 +1,6 @@
 """The initial state and log of each peer of a restored group.
 
-They look like the result of a snapshot at `RESTORED_AT`: a state that has the shards, and an empty log that begins
+They look like the result of a snapshot at `RESTORED_GROUP_BASE`: a state that has the shards, and an empty log that begins
 after it. So a new member, or a peer that has lost its state, gets a snapshot, and never replays a log that lacks the
 keys.
 
@@ -16,11 +16,11 @@ from dataclasses import dataclass
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.pages import Rows, store_rows
 from shardkv.machine.shards import ShardRecord, State, recorded_shards, scope_of
-from shardkv.machine.versioned import HASH_MODULUS, ROWS, SCOPE_BYTES, row_hashes
+from shardkv.machine.versioned import HASH_MODULUS, ROWS_TABLE, SHARD_KEY_PREFIX_BYTES, row_hashes
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.machine import AppliedAt
 from shardkv.raftlog.storage import SlotEngine, SlotWriteTxn, fill_log, write_hard, write_reset, write_slot_switch
-from shardkv.raftlog.types import RESTORED_AT, HardState, Membership
+from shardkv.raftlog.types import RESTORED_GROUP_BASE, HardState, Membership
 from shardkv.store.engine import Engine, ReadTxn, StoreError, WriteTxn
 from shardkv.store.records import prefix_stop
 from shardkv.tools.backup.file import Progress, no_progress
@@ -31,10 +31,10 @@ from shardkv.wire.limits import MAX_PAGE_BYTES
 from shardkv.wire.protocol import Install, InstallChunk
 from shardkv.wire.shard_copy import split_entries, with_floor
 
-COMMIT_BYTES = 8 << 20
+MAX_TRANSACTION_BYTES = 8 << 20
 """The number of bytes of rows after which a transaction is committed. LMDB keeps a transaction's pages in memory until
 then."""
-ROW_BYTES = 64
+ROW_OVERHEAD_BYTES = 64
 """The estimated overhead of a row beyond its key and value, in a database or in memory."""
 
 
@@ -64,7 +64,7 @@ class FirstState:
     def estimated_bytes(self) -> int:
         """Estimate the size of the database, whose pages may be half empty. Keys that expire are stored twice."""
         summaries = map(self.keys.summary, self.owned)
-        return sum((4 if one.time_ms else 2) * (one.size + one.rows * ROW_BYTES) for one in summaries)
+        return sum((4 if one.time_ms else 2) * (one.size + one.rows * ROW_OVERHEAD_BYTES) for one in summaries)
 
     def write(self, engine: Engine, membership: Membership, wait_for_space: Callable[[], None] = lambda: None) -> None:
         """Write this state into the empty database `engine`. It must not be used before `verify` has passed. Raises
@@ -78,7 +78,7 @@ class FirstState:
         slot = SlotEngine(engine, machine.tables, 0)
 
         def apply(txn: WriteTxn, command: InstallChunk | Install, time_ms: int = 0) -> None:
-            reply = machine.control(txn, command, AppliedAt(RESTORED_AT, time_ms, membership.level))
+            reply = machine.control(txn, command, AppliedAt(RESTORED_GROUP_BASE, time_ms, membership.level))
             assert reply[0] == Code.OK, f"an empty state refuses shard {command.shard}: {reply}"
 
         with slot.write() as txn:
@@ -97,7 +97,7 @@ class FirstState:
                 machine.put_record(txn, shard, filled)
                 # The shard's clock becomes the group's. One that is ahead must stay ahead, or it would stand still.
                 apply(txn, Install(shard, num, has), min(has.time_ms, self.wall_ms()))
-            write_slot_switch(txn, 0, RESTORED_AT, membership, machine.state_hash(txn), self.wall_ms())
+            write_slot_switch(txn, 0, RESTORED_GROUP_BASE, membership, machine.state_hash(txn), self.wall_ms())
 
     def _pages(self, staged: Mapping[int, ShardRecord]) -> Iterator[tuple[bytes, Rows]]:
         """Yield (scope, rows) for each page of the shards in `staged`. The scope is the key prefix under which the
@@ -114,12 +114,12 @@ class FirstState:
                 raise StoreError(f"the keys of shard {shard} have changed in their temporary file") from error
 
     def _store_some(self, txn: WriteTxn, pages: Iterator[tuple[bytes, Rows]]) -> bool:
-        """Store rows from `pages` in `txn`, up to about `COMMIT_BYTES`. Return False if `pages` is exhausted."""
+        """Store rows from `pages` in `txn`, up to about `MAX_TRANSACTION_BYTES`. Return False if `pages` is exhausted."""
         size = 0
         for scope, rows in pages:
             store_rows(txn, scope, rows)
-            size += rows.size() + len(rows.keys) * ROW_BYTES
-            if size >= COMMIT_BYTES:
+            size += rows.size() + len(rows.keys) * ROW_OVERHEAD_BYTES
+            if size >= MAX_TRANSACTION_BYTES:
                 return True
         return False
 
@@ -134,7 +134,7 @@ class FirstState:
                 found = self._hash(txn, scope_of(shard, record))
                 if record.state is not State.SERVING or not found == record.digest == wanted.hash:
                     raise StoreError(f"shard {shard} was read back with other keys than the backup has")
-            for table in sorted({*machine.tables} - {ROWS}):
+            for table in sorted({*machine.tables} - {ROWS_TABLE}):
                 for _ in txn.scan(table):  # which verifies each record's checksum
                     pass
 
@@ -142,8 +142,8 @@ class FirstState:
         keys: list[bytes] = []
         payloads: list[bytes] = []
         total = size = 0
-        for key, payload in txn.scan(ROWS, scope, prefix_stop(scope)):
-            keys.append(key[SCOPE_BYTES:])
+        for key, payload in txn.scan(ROWS_TABLE, scope, prefix_stop(scope)):
+            keys.append(key[SHARD_KEY_PREFIX_BYTES:])
             payloads.append(payload)
             size += len(key) + len(payload)
             if size >= MAX_PAGE_BYTES:
@@ -157,5 +157,5 @@ class FirstState:
 def fill_restored_log(txn: WriteTxn, membership: Membership) -> None:
     """Initialize the empty log/ of a restored peer to match its `FirstState`, so that the peer may vote at once."""
     fill_log(txn, membership)
-    write_hard(txn, HardState(term=RESTORED_AT.term, commit=RESTORED_AT.index))
-    write_reset(txn, RESTORED_AT, membership)
+    write_hard(txn, HardState(term=RESTORED_GROUP_BASE.term, commit=RESTORED_GROUP_BASE.index))
+    write_reset(txn, RESTORED_GROUP_BASE, membership)

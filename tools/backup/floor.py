@@ -4,8 +4,8 @@ versions begin.
 The floor must be above all versions that were ever given out. But the original has continued since the copy was made,
 and the copy may have been restored before, and neither can be asked. Two facts make up for that:
 
-* A shard's numbers stay below `first_count` of the next configuration. So the floor skips `MARGIN` configurations or
-  more.
+* A shard's numbers stay below `counter_base_of_config` of the next configuration. So the floor skips
+  `SKIPPED_CONFIG_NUMBERS` configurations or more.
 * No shard makes a million changes a second. So the floor adds the time in microseconds, which puts a later restore
   above all versions that an earlier restore has given out since.
 
@@ -14,18 +14,18 @@ The new cluster's configurations begin at `min_config_number(floor)`, so the fir
 
 from __future__ import annotations
 
-from shardkv.config import MAX_NUM
+from shardkv.config import MAX_CONFIG_NUM
 from shardkv.errors import Refused
-from shardkv.wire.shard_copy import first_count
+from shardkv.wire.shard_copy import counter_base_of_config
 
-MARGIN = 250
+SKIPPED_CONFIG_NUMBERS = 250
 """The minimum number of configuration numbers that the floor skips. For comparison, a rebuild and a recovery skip 100
 numbers each."""
-SINCE_MS = 1_735_689_600_000
+FLOOR_EPOCH_MS = 1_735_689_600_000
 """The start of 2025, from which the floor counts microseconds. Counting from 1970 would use up a fifth of the 53-bit
 range that JSON readers keep exact."""
 
-_BLOCK = first_count(3) - first_count(2)
+_VERSIONS_PER_CONFIG = counter_base_of_config(3) - counter_base_of_config(2)
 
 
 def floor_for(num: int, changes: int, wall_ms: int, above: int = 0) -> int:
@@ -35,12 +35,12 @@ def floor_for(num: int, changes: int, wall_ms: int, above: int = 0) -> int:
     given out since. It is treated like `changes`, because higher versions may have followed it. Raises `Refused` if the
     clock is before 2025, or if the floor would be too high.
     """
-    if wall_ms < SINCE_MS:
+    if wall_ms < FLOOR_EPOCH_MS:
         raise Refused("this machine's clock shows a year before 2025: set it, because new versions depend on it")
     # Rounded, so that copies of one cluster nearly always have the same base, and the clock orders their restores.
-    base = (max(num, min_config_number(max(changes, above))) // MARGIN + 2) * MARGIN
-    floor = first_count(base) + (wall_ms - SINCE_MS) * 1000
-    if min_config_number(floor) > MAX_NUM - MARGIN:
+    base = (max(num, min_config_number(max(changes, above))) // SKIPPED_CONFIG_NUMBERS + 2) * SKIPPED_CONFIG_NUMBERS
+    floor = counter_base_of_config(base) + (wall_ms - FLOOR_EPOCH_MS) * 1000
+    if min_config_number(floor) > MAX_CONFIG_NUM - SKIPPED_CONFIG_NUMBERS:
         raise Refused(f"versions above {floor} leave no room for changes of the configuration")
     return floor
 
@@ -51,10 +51,10 @@ def floor_after(num: int, wall_ms: int) -> int:
     Controllers that were rebuilt twice may reach the same `num` through `floor_for`. So the floor includes a part from
     the clock that orders the two, within the first half of that configuration's range of versions.
     """
-    return first_count(num) + 1000 * (wall_ms - SINCE_MS) % _BLOCK // 2
+    return counter_base_of_config(num) + 1000 * (wall_ms - FLOOR_EPOCH_MS) % _VERSIONS_PER_CONFIG // 2
 
 
 def min_config_number(count: int) -> int:
     """Return the lowest configuration number under which a shard whose count of changes is `count` has room for 2^40
     more changes."""
-    return count // _BLOCK + 1
+    return count // _VERSIONS_PER_CONFIG + 1

@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 from typing import IO
 
-from shardkv.embedded import STAMP, STATE, is_store
+from shardkv.embedded import EMBEDDED_STORE_STAMP, STATE_DIR_NAME, is_store
 from shardkv.errors import Refused
 from shardkv.machine.kv_machine import KvMachine, kvsrv_tables
 from shardkv.machine.pages import Rows, store_rows
@@ -29,21 +29,21 @@ from shardkv.store.read_guard import ReadGuard
 from shardkv.store.stamp import check_stamp, read_stamp
 from shardkv.tools.backup.file import CheckingWriter, Header, Progress, ShardHead, Totals, no_progress
 from shardkv.tools.backup.source import OldShards, checked_rows
-from shardkv.tools.backup.target import Target, new_backup
+from shardkv.tools.backup.target import BackupTarget, new_backup
 from shardkv.wire.limits import MAX_PAGE_BYTES
 
-UNFINISHED = "state.restoring"
+RESTORING_DIR_NAME = "state.restoring"
 """The name of the directory that holds the database while a restore fills it.
 
 It is left behind after a failure, because `shardkv.open` refuses a folder that has only this directory, but would treat
 an empty folder as a new store.
 """
-BATCH_BYTES = 8 << 20
-ROW_BYTES = 256
+MAX_TRANSACTION_BYTES = 8 << 20
+ROW_OVERHEAD_BYTES = 256
 """The overhead that each row adds to the size of a batch, beyond its own bytes."""
 
 
-def back_up_folder(folder: Path, file: Target, progress: Progress = no_progress) -> Totals:
+def back_up_folder(folder: Path, file: BackupTarget, progress: Progress = no_progress) -> Totals:
     """Back up the embedded store in `folder` to the new `file`, and return the backup's totals. A program may have the
     store open meanwhile.
 
@@ -51,10 +51,10 @@ def back_up_folder(folder: Path, file: Target, progress: Progress = no_progress)
     """
     if not is_store(folder):
         raise Refused(f"{folder} is not a folder that shardkv.open has made")
-    state = folder / STATE
+    state = folder / STATE_DIR_NAME
     with new_backup(file) as new:
         with _read_last_commit(state) as view:
-            check_stamp(STAMP, read_stamp(view, str(state)), str(state))
+            check_stamp(EMBEDDED_STORE_STAMP, read_stamp(view, str(state)), str(state))
             digest = _write_backup(view, new.stream, wall_ms(), progress)
         return new.finish(digest, progress)
 
@@ -101,7 +101,7 @@ def must_be_empty(folder: Path) -> None:
         return
     if not folder.is_dir():
         raise Refused(f"{folder} is a file: give the name of a new folder")
-    if others := [name for name in names_in_use(folder) if name != UNFINISHED and name[0] != "."]:
+    if others := [name for name in names_in_use(folder) if name != RESTORING_DIR_NAME and name[0] != "."]:
         raise Refused(f"{folder} has {others[0]!r:.60} already: nothing is overwritten, give a new folder")
 
 
@@ -111,17 +111,17 @@ def restore_folder(keys: OldShards, folder: Path, floor: int, progress: Progress
     A crash leaves no partial store, and the call can then be repeated. Raises `Refused`, `StoreError` and `OSError`.
     """
     make_directory(folder)
-    unfinished, tables = folder / UNFINISHED, kvsrv_tables(KvMachine())
-    path = unfinished / STATE
+    unfinished, tables = folder / RESTORING_DIR_NAME, kvsrv_tables(KvMachine())
+    path = unfinished / STATE_DIR_NAME
     with locked_directory(folder):
         must_be_empty(folder)
         make_directory(unfinished)
         shutil.rmtree(path, ignore_errors=True)
         try:
-            LmdbEngine.create(path, tables, STAMP, partial(mark_level, level=features.FLOORS))
-            with closing(LmdbEngine.open(path, tables, STAMP)) as engine:
+            LmdbEngine.create(path, tables, EMBEDDED_STORE_STAMP, partial(mark_level, level=features.VERSION_FLOORS))
+            with closing(LmdbEngine.open(path, tables, EMBEDDED_STORE_STAMP)) as engine:
                 _fill_store(engine, keys, floor, progress)
-            path.rename(folder / STATE)
+            path.rename(folder / STATE_DIR_NAME)
         finally:
             shutil.rmtree(path, ignore_errors=True)  # it may have filled the disk
         sync_directory(folder)
@@ -145,8 +145,8 @@ def _fill_store(engine: LmdbEngine, keys: OldShards, floor: int, progress: Progr
 
 
 def _store_next_batch(txn: WriteTxn, contents: ShardContents, pages: Iterator[Rows]) -> bool:
-    """Store rows from `pages` in `txn`, up to about `BATCH_BYTES`, and add them to `contents`. Return False if `pages`
-    is exhausted."""
+    """Store rows from `pages` in `txn`, up to about `MAX_TRANSACTION_BYTES`, and add them to `contents`. Return False
+    if `pages` is exhausted."""
     size = 0
     for rows in pages:
         store_rows(txn, contents.scope, rows)
@@ -154,7 +154,7 @@ def _store_next_batch(txn: WriteTxn, contents: ShardContents, pages: Iterator[Ro
         contents.rows += count
         contents.size += added
         contents.hash += sum(rows.hashes())
-        size += added + count * ROW_BYTES
-        if size >= BATCH_BYTES:
+        size += added + count * ROW_OVERHEAD_BYTES
+        if size >= MAX_TRANSACTION_BYTES:
             return True
     return False

@@ -22,24 +22,24 @@ from threading import Event
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.peer.settings import PeerSettings
 from shardkv.raftlog.storage import LOG_TABLES, fill_state, read_applied, state_tables
-from shardkv.raftlog.types import RESTORED_AT
+from shardkv.raftlog.types import RESTORED_GROUP_BASE
 from shardkv.store.directory import DATA_FILE, InUse, inheriting_owner, make_directory, sync_descriptor, sync_directory
 from shardkv.store.engine import StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.map_size import map_size
 from shardkv.store.semaphores import remove_unused
-from shardkv.store.space import DISK_RESERVE_BYTES, disk_free
+from shardkv.store.space import DISK_ALARM_THRESHOLD_BYTES, disk_free
 from shardkv.store.stamp import read_stamp, write_stamp
 from shardkv.tools.backup.file import drop_from_cache
 from shardkv.tools.backup.first_state import FirstState, fill_restored_log
 from shardkv.tools.common.failure import warn
 
-UNFINISHED = "state.restoring"
-BLOCK_BYTES = 4 << 20
+RESTORING_DIR_NAME = "state.restoring"
+COPY_BLOCK_BYTES = 4 << 20
 """The block size for copying a state's file. It is large because the copying thread must wait for the GIL after each
 call."""
-SPACE_POLL_S = 0.1
-_TABLES = state_tables(GroupMachine().tables)
+DISK_SPACE_POLL_S = 0.1
+_STATE_TABLES = state_tables(GroupMachine().tables)
 
 
 def create_restored_group(peers: Sequence[PeerSettings], state: FirstState, deadline_s: float) -> None:
@@ -69,7 +69,7 @@ def create_restored_group(peers: Sequence[PeerSettings], state: FirstState, dead
 
 
 def _remove_unfinished(peer: PeerSettings) -> None:
-    if (path := peer.directory / UNFINISHED).is_symlink():
+    if (path := peer.directory / RESTORING_DIR_NAME).is_symlink():
         raise StoreError(f"{path} is in the way, and is not from a restore: remove it")
     remove_unused(path)
     shutil.rmtree(path, ignore_errors=True)  # what stays makes the next step fail
@@ -80,9 +80,9 @@ def _is_restored(peer: PeerSettings, state: FirstState) -> bool:
     that was created empty. Raises `StoreError` if it is damaged."""
     map_size(0, peer.map_bytes)  # raises for a wrong setting, which is no reason to give up the state
     try:
-        with closing(LmdbEngine.open(peer.directory / "state", _TABLES, peer.stamp("state"))) as engine:
+        with closing(LmdbEngine.open(peer.directory / "state", _STATE_TABLES, peer.stamp("state"))) as engine:
             with engine.read() as txn:
-                if read_applied(txn)[0] != RESTORED_AT:
+                if read_applied(txn)[0] != RESTORED_GROUP_BASE:
                     return False
             state.verify(engine)
     except InUse:
@@ -96,17 +96,20 @@ def _create_states(peers: Sequence[PeerSettings], source: Path | None, state: Fi
     copies = peers
     if source is None:
         first, *copies = peers
-        source, stamp = first.directory / UNFINISHED, first.stamp("state")
+        source, stamp = first.directory / RESTORING_DIR_NAME, first.stamp("state")
         map_bytes = map_size(state.estimated_bytes(), first.map_bytes)
-        LmdbEngine.create(source, _TABLES, stamp, fill_state, map_size_bytes=map_bytes)
-        with closing(LmdbEngine.open(source, _TABLES, stamp, map_size_bytes=map_bytes)) as engine:
+        LmdbEngine.create(source, _STATE_TABLES, stamp, fill_state, map_size_bytes=map_bytes)
+        with closing(LmdbEngine.open(source, _STATE_TABLES, stamp, map_size_bytes=map_bytes)) as engine:
             state.write(engine, first.membership, partial(_wait_for_space, source, deadline_s, Event()))
-    _copy_and_verify(source, [peer.directory / UNFINISHED for peer in copies], state, deadline_s)
+    _copy_and_verify(source, [peer.directory / RESTORING_DIR_NAME for peer in copies], state, deadline_s)
     for peer in copies:
-        with closing(LmdbEngine.open(peer.directory / UNFINISHED, _TABLES, None)) as engine, engine.write() as txn:
+        with (
+            closing(LmdbEngine.open(peer.directory / RESTORING_DIR_NAME, _STATE_TABLES, None)) as engine,
+            engine.write() as txn,
+        ):
             write_stamp(txn, replace(peer.stamp("state"), version=read_stamp(txn, peer.name).version))
     for peer in peers:
-        (peer.directory / UNFINISHED).rename(peer.directory / "state")
+        (peer.directory / RESTORING_DIR_NAME).rename(peer.directory / "state")
 
 
 def _wait_for_space(path: Path, deadline_s: float, cancelled: Event) -> None:
@@ -115,12 +118,12 @@ def _wait_for_space(path: Path, deadline_s: float, cancelled: Event) -> None:
 
     Raises `StoreError` after `deadline_s`, or when `cancelled` is set.
     """
-    if disk_free(path) >= DISK_RESERVE_BYTES:
+    if disk_free(path) >= DISK_ALARM_THRESHOLD_BYTES:
         return
     warn(f"{path.parent} is short of disk space: the restore waits up to {deadline_s:g} s for more")
     until = time.monotonic() + deadline_s
-    while (free := disk_free(path)) < DISK_RESERVE_BYTES:
-        if time.monotonic() >= until or cancelled.wait(SPACE_POLL_S):
+    while (free := disk_free(path)) < DISK_ALARM_THRESHOLD_BYTES:
+        if time.monotonic() >= until or cancelled.wait(DISK_SPACE_POLL_S):
             raise StoreError(f"{path.parent} is short of disk space, with {free >> 20} MiB left: make room")
 
 
@@ -132,7 +135,7 @@ def _copy_and_verify(source: Path, targets: Sequence[Path], state: FirstState, d
     for target in targets:
         make_directory(target)
     cancelled = Event()
-    with closing(LmdbEngine.open_readonly(source, _TABLES)) as engine, ThreadPoolExecutor(1) as pool:
+    with closing(LmdbEngine.open_readonly(source, _STATE_TABLES)) as engine, ThreadPoolExecutor(1) as pool:
         try:
             files = [target / DATA_FILE for target in targets]
             copying = pool.submit(_copy, source / DATA_FILE, files, deadline_s, cancelled)
@@ -146,7 +149,7 @@ def _copy(source: Path, targets: Sequence[Path], deadline_s: float, cancelled: E
     with ExitStack() as stack, source.open("rb") as original:
         with inheriting_owner(*targets):
             copies = [stack.enter_context(target.open("x+b")) for target in targets]
-        while not cancelled.is_set() and (block := original.read(BLOCK_BYTES)):
+        while not cancelled.is_set() and (block := original.read(COPY_BLOCK_BYTES)):
             for copy in copies:
                 _wait_for_space(Path(copy.name).parent, deadline_s, cancelled)
                 copy.write(block)
@@ -157,7 +160,7 @@ def _copy(source: Path, targets: Sequence[Path], deadline_s: float, cancelled: E
             drop_from_cache(copy.fileno())
             copy.seek(0)
         original.seek(0)
-        while not cancelled.is_set() and (block := original.read(BLOCK_BYTES)):
+        while not cancelled.is_set() and (block := original.read(COPY_BLOCK_BYTES)):
             for copy in copies:
-                if copy.read(BLOCK_BYTES) != block:
+                if copy.read(COPY_BLOCK_BYTES) != block:
                     raise StoreError(f"{copy.name} was read back with other bytes than were written")

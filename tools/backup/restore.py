@@ -20,8 +20,8 @@ import trio
 from shardkv.config import ShardConfig
 from shardkv.ctrler.api import PastConfig, Repair
 from shardkv.ctrler.config_store import (
-    CURRENT,
-    NEXT,
+    CURRENT_CONFIG_KEY,
+    NEXT_CHANGE_KEY,
     Change,
     config_key,
     pack_change,
@@ -30,30 +30,30 @@ from shardkv.ctrler.config_store import (
 )
 from shardkv.ctrler.controller import Controller
 from shardkv.ctrler.directory import server_names
-from shardkv.ctrler.first_change import RESTORING, pack_restoring, unpack_restoring
+from shardkv.ctrler.first_change import RESTORE_IN_PROGRESS_KEY, pack_restoring, unpack_restoring
 from shardkv.ctrler.groups import ShardGroup
 from shardkv.ctrler.move_types import ChangeOver, Move, MoveStep, UnexpectedReply
 from shardkv.ctrler.moves import Mover
 from shardkv.ctrler.repairs import Repairs
 from shardkv.errors import Maybe, NoKey, Refused, Unavailable, VersionMismatch, leaves
-from shardkv.raftlog.types import LEVEL
+from shardkv.raftlog.types import HIGHEST_LEVEL
 from shardkv.tools.backup.floor import min_config_number
 from shardkv.wire.codes import Code
 from shardkv.wire.limits import MAX_PAGE_BYTES
 from shardkv.wire.protocol import RaiseFloor, encode_command
 from shardkv.wire.replies import decode_reply, reason_of
 
-RESTORED = "restore"
+RESTORE_REPAIR_KIND = "restore"
 """The `Repair.kind` with which the controllers record a restore."""
-LOOK_S = 0.05
-AT_ONCE = 8
+CHANGE_POLL_INTERVAL_S = 0.05
+MAX_CONCURRENT_SHARD_COPIES = 8
 """The number of shards that are copied concurrently. Each takes about 6 MB of memory."""
 
-Groups = Mapping[int, Sequence[str]]
+GroupAddresses = Mapping[int, Sequence[str]]
 """The addresses of groups, by gid."""
 
 
-def first_config(shards: int, groups: Groups, num: int) -> ShardConfig:
+def first_config(shards: int, groups: GroupAddresses, num: int) -> ShardConfig:
     """Return the first configuration of a restored cluster, with the number `num`, in which `groups` divide the
     `shards` shards among them."""
     names = {gid: server_names(gid, len(addresses)) for gid, addresses in groups.items()}
@@ -69,13 +69,13 @@ class Installer:
     """
 
     def __init__(
-        self, config: ShardConfig, level: int = LEVEL, deadline_s: float = inf, page_bytes: int = MAX_PAGE_BYTES
+        self, config: ShardConfig, level: int = HIGHEST_LEVEL, deadline_s: float = inf, page_bytes: int = MAX_PAGE_BYTES
     ) -> None:
         self._config = config
         self._deadline_s = deadline_s
         self._steps: dict[int, MoveStep] = {}
         self._tell: Callable[[str], None] = lambda line: None
-        self._short: set[int] = set()
+        self._groups_out_of_space: set[int] = set()
         """The groups that have reported that they are out of disk space."""
         self._mover = Mover(Change(config), self, self._record_step, trio.current_time, page_bytes, level)
 
@@ -102,7 +102,7 @@ class Installer:
         error = None
         try:
             async with trio.open_nursery() as nursery:
-                for _ in range(AT_ONCE):
+                for _ in range(MAX_CONCURRENT_SHARD_COPIES):
                     nursery.start_soon(work)
         except* (Refused, Unavailable) as errors:
             error = leaves(errors)[0]
@@ -114,8 +114,8 @@ class Installer:
             self._steps.pop(shard, None)
         else:
             self._steps[shard] = step
-            if step.no_space and step.gid not in self._short:
-                self._short.add(step.gid)
+            if step.no_space and step.gid not in self._groups_out_of_space:
+                self._groups_out_of_space.add(step.gid)
                 self._tell(f"group {step.gid} is short of disk space: the copy waits until there is more")
 
     async def check(self, group: ShardGroup) -> None:
@@ -136,15 +136,15 @@ class Installer:
         """Do nothing, so that the move keeps waiting for a target that does not answer."""
 
 
-async def announce_restore(controller: Controller, source: str, groups: Groups) -> Groups:
+async def announce_restore(controller: Controller, source: str, groups: GroupAddresses) -> GroupAddresses:
     """Record at the controllers that a restore from `source` has begun, so that they refuse a join. Call this before
-    installing anything. It needs `features.DUE_WORK`.
+    installing anything. It needs `features.AWAITED_REBUILD_OR_RESTORE`.
 
     Return the groups with which the restore first began. Raises `Refused` if `groups` lacks one of those, because two
     groups would then get the same shard.
     """
     while True:
-        value, version = await controller.records.get(RESTORING)
+        value, version = await controller.records.get(RESTORE_IN_PROGRESS_KEY)
         begun, gids = unpack_restoring(value)
         if begun == source:
             if missing := set(gids) - groups.keys():
@@ -154,11 +154,11 @@ async def announce_restore(controller: Controller, source: str, groups: Groups) 
                 )
             return {gid: groups[gid] for gid in gids}
         with suppress(VersionMismatch, NoKey, Maybe):
-            await controller.records.store.put(RESTORING, pack_restoring(source, groups), version)
+            await controller.records.store.put(RESTORE_IN_PROGRESS_KEY, pack_restoring(source, groups), version)
 
 
 async def publish_config(
-    controller: Controller, config: ShardConfig, groups: Groups, wall_ms: Callable[[], int], begun: str = ""
+    controller: Controller, config: ShardConfig, groups: GroupAddresses, wall_ms: Callable[[], int], begun: str = ""
 ) -> None:
     """Put `config`, a first configuration whose shards are installed, in force.
 
@@ -221,14 +221,14 @@ async def _skip_to_config_number(
         with suppress(VersionMismatch, NoKey, Maybe):
             if change is None:
                 change = Change(make(state.current), time_ms=wall_ms())
-                repair = Repair(RESTORED, state.current.num, num, (), text)
+                repair = Repair(RESTORE_REPAIR_KIND, state.current.num, num, (), text)
                 await controller.change_repairs(partial(Repairs.with_repair, repair=repair))
-                await store.put(NEXT, pack_change(change), state.next_version)
+                await store.put(NEXT_CHANGE_KEY, pack_change(change), state.next_version)
             elif change.config.num == num and not change.cancelled:
                 past = PastConfig(change.config, b"", change.time_ms, wall_ms())
                 with suppress(VersionMismatch):
                     await store.put(config_key(num), pack_past(past), 0)
                 past = await controller.records.past(num)
-                await store.put(CURRENT, pack_config(past.config), state.current_version)
+                await store.put(CURRENT_CONFIG_KEY, pack_config(past.config), state.current_version)
             else:
-                await trio.sleep(LOOK_S)
+                await trio.sleep(CHANGE_POLL_INTERVAL_S)

@@ -3,7 +3,7 @@ name, so it is gone when the process ends.
 
 A run is a linked list of *extents*: a header of 22 bytes, and then a page or a part of one. So there is no index,
 either in memory or on disk. New pages reuse the extents of pages that were consumed, so a merge needs almost no extra
-space. The file is created only when the pages outgrow `IN_MEMORY_BYTES`.
+space. The file is created only when the pages outgrow `MAX_IN_MEMORY_BYTES`.
 """
 
 from __future__ import annotations
@@ -20,15 +20,15 @@ from tempfile import SpooledTemporaryFile
 from shardkv.machine.pages import Page
 from shardkv.store.engine import CannotOpen
 
-IN_MEMORY_BYTES = 8 << 20
+MAX_IN_MEMORY_BYTES = 8 << 20
 MAX_FREE_EXTENTS = 1 << 16
 """The maximum number of free extents that are remembered for reuse. Further ones are forgotten, so that memory stays
 bounded."""
-END = -1
+END_OF_RUN_OFFSET = -1
 """The value that a run's last extent has in place of the offset of a next extent."""
 
-_NEXT = Struct("<q")
-_HEADER = Struct("<qIIIH")
+_NEXT_OFFSET_STRUCT = Struct("<q")
+_EXTENT_HEADER_STRUCT = Struct("<qIIIH")
 """The layout of an extent's header: the offset of the next extent; the size of this extent's data; the page's number of
 rows, or 0 if the page continues in the next extent; and the offset and the length of the last row's position within the
 page."""
@@ -36,11 +36,11 @@ page."""
 
 @dataclass(slots=True)
 class Run:
-    """A run of pages in a `RunFile`, given by the offsets of its first and its last extent. Both are `END` while it is
-    empty."""
+    """A run of pages in a `RunFile`, given by the offsets of its first and its last extent. Both are
+    `END_OF_RUN_OFFSET` while it is empty."""
 
-    first: int = END
-    last: int = END
+    first: int = END_OF_RUN_OFFSET
+    last: int = END_OF_RUN_OFFSET
 
 
 def default_temp_folder() -> str:
@@ -60,7 +60,7 @@ class RunFile:
     def __init__(self, folder: Path | None = None) -> None:
         self.size = 0
         self._advice = "set TMPDIR" if folder is None else f"make room in {folder}"
-        self._file = SpooledTemporaryFile(IN_MEMORY_BYTES, dir=str(folder or default_temp_folder()))  # noqa: SIM115
+        self._file = SpooledTemporaryFile(MAX_IN_MEMORY_BYTES, dir=str(folder or default_temp_folder()))  # noqa: SIM115
         self._free: deque[tuple[int, int]] = deque(maxlen=MAX_FREE_EXTENTS)
 
     def _temp_file_error(self, error: OSError) -> CannotOpen:
@@ -75,13 +75,17 @@ class RunFile:
         try:
             while rest:
                 offset, size = self._allocate_extent(len(rest))
-                if run.last == END:
+                if run.last == END_OF_RUN_OFFSET:
                     run.first = offset
                 else:
                     file.seek(run.last)
-                    file.write(_NEXT.pack(offset))
+                    file.write(_NEXT_OFFSET_STRUCT.pack(offset))
                 file.seek(offset)
-                file.write(_HEADER.pack(END, size, rows if size == len(rest) else 0, last_at, len(position)))
+                file.write(
+                    _EXTENT_HEADER_STRUCT.pack(
+                        END_OF_RUN_OFFSET, size, rows if size == len(rest) else 0, last_at, len(position)
+                    )
+                )
                 file.write(rest[:size])
                 run.last, rest = offset, rest[size:]
             file.flush()
@@ -92,21 +96,25 @@ class RunFile:
         """Allocate an extent for up to `wanted` bytes, and return its offset and its size. A free extent is reused if
         there is one, even if it is smaller."""
         if not self._free:
-            offset, self.size = self.size, self.size + _HEADER.size + wanted
+            offset, self.size = self.size, self.size + _EXTENT_HEADER_STRUCT.size + wanted
             return offset, wanted
         offset, size = self._free.pop()
-        if size > wanted + _HEADER.size:
-            self._free.append((offset + _HEADER.size + wanted, size - wanted - _HEADER.size))
+        if size > wanted + _EXTENT_HEADER_STRUCT.size:
+            self._free.append(
+                (offset + _EXTENT_HEADER_STRUCT.size + wanted, size - wanted - _EXTENT_HEADER_STRUCT.size)
+            )
         return offset, min(size, wanted)
 
     def pages(self, offset: int, *, take: bool = False) -> Iterator[tuple[Page, int, int]]:
         """Yield (page, its number of rows, offset of the next page) for the pages of a run, starting at `offset`. With
         `take`, each page's space is freed as it is read."""
         parts: list[bytes] = []
-        while offset != END:
+        while offset != END_OF_RUN_OFFSET:
             try:
                 self._file.seek(offset)
-                following, size, rows, last_at, length = _HEADER.unpack(self._file.read(_HEADER.size))
+                following, size, rows, last_at, length = _EXTENT_HEADER_STRUCT.unpack(
+                    self._file.read(_EXTENT_HEADER_STRUCT.size)
+                )
                 parts.append(self._file.read(size))
             except OSError as error:
                 raise self._temp_file_error(error) from error

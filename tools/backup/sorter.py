@@ -20,17 +20,17 @@ from pathlib import Path
 from typing import NamedTuple
 
 from shardkv.config import shard_of
-from shardkv.machine.pages import ROW, Page, Rows, fill_page
+from shardkv.machine.pages import ROW_POSITION_PREFIX, Page, Rows, fill_page
 from shardkv.machine.versioned import HASH_MODULUS
 from shardkv.tools.backup.file import HashedPage
-from shardkv.tools.backup.runs import END, Run, RunFile
+from shardkv.tools.backup.runs import END_OF_RUN_OFFSET, Run, RunFile
 from shardkv.wire.limits import MAX_COPY_ROWS, MAX_PAGE_BYTES
 from shardkv.wire.shard_copy import EMPTY_SUMMARY, Summary, encode_entries, split_entries
 
-RUNS_AT_ONCE = 16
+MAX_RUNS_PER_MERGE = 16
 """How many runs are merged at a time. One page of each is in memory."""
 
-ENTRY_BYTES = 16
+ENTRY_OVERHEAD_BYTES = 16
 """The overhead that each entry adds to the size of a page, beyond its own bytes."""
 
 
@@ -54,7 +54,7 @@ class _ShardRuns:
 
 
 def _encode_rows(rows: Rows) -> bytes:
-    return encode_entries([(ROW + key, row) for key, row in zip(*rows, strict=True)])
+    return encode_entries([(ROW_POSITION_PREFIX + key, row) for key, row in zip(*rows, strict=True)])
 
 
 class Sorter:
@@ -94,21 +94,23 @@ class Sorter:
         kept.rows += len(hashes)
         kept.size += rows.size()
         kept.hash += sum(hashes)
-        kept.last = max(kept.last, ROW + rows.keys[-1])
+        kept.last = max(kept.last, ROW_POSITION_PREFIX + rows.keys[-1])
 
     def add(self, shard: int, run: int, page: HashedPage) -> None:
         """Store `page`, a part from `split`, as the next rows of run number `run` of `shard`."""
         self.count(shard, page)
         entries, rows, hashes = page
         stored = self._kept[shard].runs.setdefault(run, Run())
-        self._file.append(stored, entries or _encode_rows(rows), len(hashes), (ROW + rows.keys[-1], rows.payloads[-1]))
+        self._file.append(
+            stored, entries or _encode_rows(rows), len(hashes), (ROW_POSITION_PREFIX + rows.keys[-1], rows.payloads[-1])
+        )
 
     def merge(self) -> None:
         """Merge each shard's runs into a single sorted run."""
         for kept in self._kept.values():
             runs = list(kept.runs.values())
             while len(runs) > 1:
-                runs = [*runs[RUNS_AT_ONCE:], self._merge_runs(runs[:RUNS_AT_ONCE])]
+                runs = [*runs[MAX_RUNS_PER_MERGE:], self._merge_runs(runs[:MAX_RUNS_PER_MERGE])]
             kept.runs = dict(enumerate(runs))
 
     def _merge_runs(self, runs: list[Run]) -> Run:
@@ -120,7 +122,7 @@ class Sorter:
             entries.clear()
 
         for entry in heapq.merge(*(chain.from_iterable(self._consume_run(run)) for run in runs)):
-            added = len(entry[0]) + len(entry[1]) + ENTRY_BYTES
+            added = len(entry[0]) + len(entry[1]) + ENTRY_OVERHEAD_BYTES
             if entries and (size + added > MAX_PAGE_BYTES or len(entries) == MAX_COPY_ROWS):
                 store()
                 size = 0
@@ -147,7 +149,7 @@ class Sorter:
         If possible, the page ends where a stored page ends, so that the next stored page can be sent unchanged.
         """
         kept = self._kept[shard]
-        start = _PageBoundary(b"", kept.runs[0].first if kept.runs else END)
+        start = _PageBoundary(b"", kept.runs[0].first if kept.runs else END_OF_RUN_OFFSET)
         begin = end = max(mark for mark in (start, *kept.marks) if mark.after <= after)
         stored: list[Page] = []
         size = rows = 0
@@ -164,7 +166,9 @@ class Sorter:
         if len(stored) == 1 and begin.after == after and size <= max_bytes and rows <= MAX_COPY_ROWS:
             return stored[0]
         return fill_page(
-            chain.from_iterable(_entries_after(page.entries, after) for page in stored), max_bytes, len(ROW)
+            chain.from_iterable(_entries_after(page.entries, after) for page in stored),
+            max_bytes,
+            len(ROW_POSITION_PREFIX),
         )
 
     def close(self) -> None:

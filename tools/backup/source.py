@@ -19,11 +19,11 @@ from typing import Any, Protocol
 
 import trio
 
-from shardkv.client.group_caller import ATTEMPT_S
+from shardkv.client.group_caller import ATTEMPT_TIMEOUT_S
 from shardkv.machine import versioned
 from shardkv.machine.group_machine import summary_of
 from shardkv.machine.kv_machine import VersionedMachine
-from shardkv.machine.pages import ROW, Page, Rows, checked_page, read_page, shard_reply
+from shardkv.machine.pages import ROW_POSITION_PREFIX, Page, Rows, checked_page, read_page, shard_reply
 from shardkv.machine.shards import scope_of
 from shardkv.store.engine import ReadTxn
 from shardkv.wire.codes import Code
@@ -84,7 +84,9 @@ class StoredShards:
         record = self._machine.record(self._view, shard)
         key = versioned.last_key(self._view, scope_of(shard, record))
         time_ms = record.time_ms and max(record.time_ms, self._time_ms() + record.ahead_ms)
-        return summary_of(self._view, shard, record)._replace(last=b"" if key is None else ROW + key, time_ms=time_ms)
+        return summary_of(self._view, shard, record)._replace(
+            last=b"" if key is None else ROW_POSITION_PREFIX + key, time_ms=time_ms
+        )
 
     def page(self, shard: int, after: bytes, max_bytes: int) -> Page:
         """Return the next page of the rows of `shard` in the view, without sessions, as `OldShards.page` describes."""
@@ -115,7 +117,7 @@ class ShardSource:
         return summary if self._floor is None else with_floor(summary, self._floor)
 
     async def call(
-        self, method: int, args: list[Any], *, deadline_s: float | None, attempt_s: float = ATTEMPT_S
+        self, method: int, args: list[Any], *, deadline_s: float | None, attempt_s: float = ATTEMPT_TIMEOUT_S
     ) -> list[Any]:
         """Answer READ_SHARD with a page of the shard, and any other method with an empty list, as a group without
         shards would."""
@@ -127,7 +129,9 @@ class ShardSource:
         self._sent(len(page.entries))
         return shard_reply(self.summary(shard), page, after)
 
-    async def command(self, command: bytes, *, deadline_s: float | None, attempt_s: float = ATTEMPT_S) -> list[Any]:
+    async def command(
+        self, command: bytes, *, deadline_s: float | None, attempt_s: float = ATTEMPT_TIMEOUT_S
+    ) -> list[Any]:
         """Answer a FREEZE with the shard's summary. Acknowledge any other command without doing anything."""
         await trio.lowlevel.checkpoint()
         found = decode_command(command)

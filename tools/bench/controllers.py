@@ -6,12 +6,13 @@ two parts:
   It reports the seconds taken, the requests of all peers and clients, and the number of operations.
 * **Steady load**: all peers are running again. One client keeps querying the configuration, another moves a shard back
   and forth, and the fault is injected once more. It reports the latencies of both, and the downtime: the sum of all
-  gaps between two answered queries that are longer than `PAUSE_S`.
+  gaps between two answered queries that are longer than `OUTAGE_THRESHOLD_S`.
 
 The faults are: `nobody` (no fault); `follower` or `leader`, which is killed with -9 and stays down; and `rolling`, in
-which one peer after another is killed and restarted. A single server has no follower, and is restarted `BACK_S` after
-its kill, because nothing can go on without it. The unreliable network drops one frame in ten, and delays and reorders
-the others, on every link from or to a controller peer. Links among shard groups and their clients are not affected.
+which one peer after another is killed and restarted. A single server has no follower, and is restarted
+`SINGLE_SERVER_DOWN_S` after its kill, because nothing can go on without it. The unreliable network drops one frame in
+ten, and delays and reorders the others, on every link from or to a controller peer. Links among shard groups and their
+clients are not affected.
 
 Each result in the report has store, peers, down, network, and `figures` ({name: {median spread rounds}}: seconds, rpcs,
 ops; query_count, query_p50_ms, query_p99_ms; change_count, change_p50_ms, change_p99_ms; unavailable_s). `case` is
@@ -36,7 +37,14 @@ from shardkv.ctrler.api import ControllerClient
 from shardkv.errors import KvError, leaves
 from shardkv.raftlog.net.base import NetworkError, RpcClient
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
-from shardkv.tools.bench.report import Report, ReportBuilder, Tell, format_median, quantile, summarize_rounds
+from shardkv.tools.bench.report import (
+    ProgressCallback,
+    Report,
+    ReportBuilder,
+    format_median,
+    quantile,
+    summarize_rounds,
+)
 from shardkv.tools.cluster.errors import ClusterError
 from shardkv.tools.cluster.files.settings import share_token
 from shardkv.tools.cluster.layout import Layout
@@ -48,23 +56,23 @@ from shardkv.tools.common.page import Bars, Chart, Grid
 from shardkv.tools.demos.demo import DemoFailed, DemoResult, DemoRun, join_and_leave, spread_puts
 from shardkv.tools.proxy import UNRELIABLE, behind_proxy
 
-STORES = (("kvsrv", 1), ("kvraft", 1), ("kvraft", 3), ("kvraft", 5), ("kvraft", 7))
-DOWN = ("nobody", "follower", "leader", "rolling")
+STORES_AND_PEER_COUNTS = (("kvsrv", 1), ("kvraft", 1), ("kvraft", 3), ("kvraft", 5), ("kvraft", 7))
+FAULT_CHOICES = ("nobody", "follower", "leader", "rolling")
 NETWORKS = ("reliable", "unreliable")
-PAUSE_S = {"reliable": 0.05, "unreliable": 0.5}
+OUTAGE_THRESHOLD_S = {"reliable": 0.05, "unreliable": 0.5}
 """For each kind of network, the longest gap between two answered queries that does not count as downtime. A lost frame
 costs the client 0.1 s, and is not an outage."""
-BACK_S = 1.0
+SINGLE_SERVER_DOWN_S = 1.0
 """How long a killed single server stays down before it is restarted."""
-ROLL_S = 0.7
+ROLLING_RESTART_STEP_S = 0.7
 """How long a rolling restart leaves each peer down, and then how long all peers run before the next kill."""
 QUERY_EVERY_S = 0.005
 CHANGE_EVERY_S = 0.05
-CALM_S = 0.5
+WARM_UP_S = 0.5
 """How long the steady load runs before the fault is injected."""
-CELL_S = 180.0
+CASE_TIMEOUT_S = 180.0
 """The time limit for one round of a case. A round that takes longer has failed."""
-TROUBLES = (DemoFailed, KvError, NetworkError, ClusterError, ProcessError)
+CASE_ERRORS = (DemoFailed, KvError, NetworkError, ClusterError, ProcessError)
 
 
 @dataclass(frozen=True)
@@ -104,29 +112,31 @@ class Plan:
 
 
 def cases(
-    stores: Sequence[tuple[str, int]] = STORES, down: Sequence[str] = DOWN, networks: Sequence[str] = NETWORKS
+    stores: Sequence[tuple[str, int]] = STORES_AND_PEER_COUNTS,
+    down: Sequence[str] = FAULT_CHOICES,
+    networks: Sequence[str] = NETWORKS,
 ) -> tuple[Case, ...]:
     """Return a `Case` for each combination of `stores`, `down` and `networks`."""
     return tuple(Case(store, peers, d, n) for n, (store, peers), d in product(networks, stores, down))
 
 
-_SOME = (("kvsrv", 1), ("kvraft", 3), ("kvraft", 5))
-QUICK = Plan(cases(_SOME[:2], networks=("reliable",)), rounds=1, watch_s=2.0)
-STANDARD = Plan(
-    cases(networks=("reliable",)) + cases(_SOME, ("nobody", "leader"), ("unreliable",)),
+_MAIN_STORES = (("kvsrv", 1), ("kvraft", 3), ("kvraft", 5))
+QUICK_PLAN = Plan(cases(_MAIN_STORES[:2], networks=("reliable",)), rounds=1, watch_s=2.0)
+STANDARD_PLAN = Plan(
+    cases(networks=("reliable",)) + cases(_MAIN_STORES, ("nobody", "leader"), ("unreliable",)),
     rounds=2,
     watch_s=2.5,
     unreliable_watch_s=10.0,
 )
-FULL = Plan(cases(), rounds=5, watch_s=5.0, unreliable_rounds=3, unreliable_watch_s=20.0)
-"""The plan with all cases. `QUICK` compares one server with three. `STANDARD` has all cases on the reliable network,
-and the most informative ones on the unreliable one."""
+FULL_PLAN = Plan(cases(), rounds=5, watch_s=5.0, unreliable_rounds=3, unreliable_watch_s=20.0)
+"""The plan with all cases. `QUICK_PLAN` compares one server with three. `STANDARD_PLAN` has all cases on the reliable
+network, and the most informative ones on the unreliable one."""
 
 
 def filter_plan(plan: Plan, networks: Sequence[str], down: Sequence[str], rounds: int | None = None) -> Plan:
     """Return `plan` with only the cases on `networks` and with the faults `down`; an empty list selects all. If
     `rounds` is given, it replaces the plan's numbers of rounds."""
-    wanted = [c for c in plan.cases if c.network in (networks or NETWORKS) and c.down in (down or DOWN)]
+    wanted = [c for c in plan.cases if c.network in (networks or NETWORKS) and c.down in (down or FAULT_CHOICES)]
     plan = replace(plan, cases=tuple(wanted))
     return plan if rounds is None else replace(plan, rounds=rounds, unreliable_rounds=rounds)
 
@@ -183,7 +193,7 @@ class ControllerFaults:
         await self._cluster.leader(0)
 
     async def _restart_later(self, name: str) -> None:
-        await trio.sleep(BACK_S)
+        await trio.sleep(SINGLE_SERVER_DOWN_S)
         await self._cluster.start(name)
 
     async def _rolling_restart(self) -> None:
@@ -192,9 +202,9 @@ class ControllerFaults:
         while True:
             for name in self._names:
                 await self._kill(name)
-                await trio.sleep(ROLL_S)
+                await trio.sleep(ROLLING_RESTART_STEP_S)
                 await self._cluster.start(name)
-                await trio.sleep(ROLL_S)
+                await trio.sleep(ROLLING_RESTART_STEP_S)
 
     async def _kill(self, name: str) -> None:
         statuses = await peer_statuses(self._rpc, {name: self._cluster.address(name)})
@@ -204,18 +214,18 @@ class ControllerFaults:
 
 async def run_case(folder: Path, case: Case, watch_s: float) -> dict[str, float | None]:
     """Run one round of `case` on a new cluster in `folder`, with `watch_s` seconds of steady load, and return its
-    figures by name. Raises one of `TROUBLES`."""
+    figures by name. Raises one of `CASE_ERRORS`."""
     layout = Layout(ctrl_peers=case.peers, groups=2, replicas=3, store=case.store, join=False)
-    with trio.move_on_after(CELL_S):
+    with trio.move_on_after(CASE_TIMEOUT_S):
         async with _cluster_with_clients(folder, layout, case) as (at, rest):
             faults = ControllerFaults(at.cluster, at.rpc, case.down)
             figures = await _run_scenario(at, faults)
             await faults.heal()
             if case.down == "rolling":
-                watch_s = max(watch_s, 2 * ROLL_S * case.peers)  # long enough to kill every peer once
+                watch_s = max(watch_s, 2 * ROLLING_RESTART_STEP_S * case.peers)  # long enough to kill every peer once
             watch, begin, end = await _run_steady_load(at, rest, faults, watch_s)
-            return {**figures, **steady_load_figures(watch, begin, end, PAUSE_S[case.network])}
-    raise DemoFailed(f"no end after {CELL_S:.0f} s")
+            return {**figures, **steady_load_figures(watch, begin, end, OUTAGE_THRESHOLD_S[case.network])}
+    raise DemoFailed(f"no end after {CASE_TIMEOUT_S:.0f} s")
 
 
 def steady_load_figures(watch: LoadObservations, begin: float, end: float, pause_s: float) -> dict[str, float | None]:
@@ -264,7 +274,7 @@ async def _connect_clients(
         network(cluster.manifest.cluster, cluster.manifest.token) as rpc,
         TcpRpcClient(routes=routes, token=find_token()) as calls,
         TcpRpcClient(routes=routes, token=find_token()) as others,
-        shardkv.connect(controllers, deadline_s=CELL_S, routes=routes) as kv,
+        shardkv.connect(controllers, deadline_s=CASE_TIMEOUT_S, routes=routes) as kv,
     ):
         outcome = DemoResult(peers=case.peers, store=case.store, down=case.down)
         at = DemoRun(cluster, kv, controller_client(calls, controllers), rpc, lambda line: None, outcome)
@@ -294,12 +304,12 @@ async def _run_steady_load(
     and end time of that window."""
     watch = LoadObservations()
     # The scenario ended with group 1 leaving, and moves need both groups.
-    await rest.join({1: list(at.cluster.addresses(1).values())}, deadline_s=CELL_S)
+    await rest.join({1: list(at.cluster.addresses(1).values())}, deadline_s=CASE_TIMEOUT_S)
 
     async def queries() -> None:
         while True:
             began = time.monotonic()
-            await at.ctl.query(deadline_s=CELL_S)
+            await at.ctl.query(deadline_s=CASE_TIMEOUT_S)
             watch.answered.append(time.monotonic())
             watch.queries.append(watch.answered[-1] - began)
             await trio.sleep(QUERY_EVERY_S)
@@ -308,7 +318,7 @@ async def _run_steady_load(
         gid = 1
         while True:
             began = time.monotonic()
-            await rest.move(0, gid, deadline_s=CELL_S)
+            await rest.move(0, gid, deadline_s=CASE_TIMEOUT_S)
             watch.changes.append(time.monotonic() - began)
             # Alternate between groups 1 and 2.
             gid = 3 - gid
@@ -317,7 +327,7 @@ async def _run_steady_load(
     async with trio.open_nursery() as nursery:
         nursery.start_soon(queries)
         nursery.start_soon(changes)
-        await trio.sleep(CALM_S)
+        await trio.sleep(WARM_UP_S)
         # Discard the latencies of the warm-up.
         watch.queries.clear()
         watch.changes.clear()
@@ -332,7 +342,7 @@ async def _run_steady_load(
 # --- all of them -----------------------------------------------------------------------------------------------------
 
 
-async def run_controllers(folder: Path, plan: Plan, tell: Tell) -> Report:
+async def run_controllers(folder: Path, plan: Plan, tell: ProgressCallback) -> Report:
     """Run every case of `plan` in interleaved rounds under `folder`, and return the report. A case that fails has the
     error in its result."""
     reporting = ReportBuilder("controllers", folder)
@@ -347,7 +357,7 @@ async def run_controllers(folder: Path, plan: Plan, tell: Tell) -> Report:
             place = folder / f"{number}-{'-'.join(map(str, (case.store, case.peers, case.down, case.network)))}"
             try:
                 figures = await run_case(place, case, watch_s)
-            except* TROUBLES as group:
+            except* CASE_ERRORS as group:
                 errors[case] = f"round {number + 1}: {leaves(group)[0]}"
                 tell(f"{case.name()}: {errors[case]}")
             else:

@@ -30,14 +30,14 @@ import trio
 
 from shardkv.tools.bench.generator import BenchError
 from shardkv.tools.bench.report import Histogram, Usage, cpu_between, usages
-from shardkv.tools.bench.system import LOAD, Sample
-from shardkv.tools.bench.workload import OPERATIONS, Workload, draw_key_numbers, key_of, value_of
+from shardkv.tools.bench.system import LOAD_GENERATOR_NAME, Sample
+from shardkv.tools.bench.workload import GET_SHARE_BY_OPERATION, Workload, draw_key_numbers, key_of, value_of
 from shardkv.tools.cluster.processes import free_ports
 
-MARK = "shardkv-bench "
+RESULT_LINE_PREFIX = "shardkv-bench "
 """The prefix of the line in which a load generator prints its results."""
 
-_SCRIPT = """
+_WRK_LUA_TEMPLATE = """
 local keys = {{{keys}}}
 local draws = {{{draws}}}
 local gets = {{{gets}}}
@@ -92,13 +92,13 @@ def lua_script(workload: Workload, rng: Random) -> str:
     """Return the Lua script that makes wrk send `workload` to etcd's JSON gateway."""
     picked = draw_key_numbers(workload.choice, workload.keys, rng)
     keys = ",".join(f'"{to_base64(key_of(number, workload.value_bytes))}"' for number in range(workload.keys))
-    return _SCRIPT.format(
+    return _WRK_LUA_TEMPLATE.format(
         keys=keys,
         draws=",".join(str(number + 1) for number in picked),
         gets=",".join(str(int(rng.random() < workload.reads)) for _ in picked),
         value=to_base64(value_of(rng, workload.value_bytes)),
         start=rng.randrange(len(picked)),
-        mark=MARK,
+        mark=RESULT_LINE_PREFIX,
     )
 
 
@@ -122,11 +122,11 @@ def go_workload(workload: Workload, rng: Random) -> str:
 
 def read_output(output: str) -> LoadResult:
     """Parse the result line in a load generator's `output`. Raises `BadOutput` if it is missing or malformed."""
-    lines = [line for line in output.splitlines() if line.startswith(MARK)]
+    lines = [line for line in output.splitlines() if line.startswith(RESULT_LINE_PREFIX)]
     if len(lines) != 1:
         raise BadOutput(f"the load generator printed no results: {output.strip()[-200:]!r}")
     try:
-        found = json.loads(lines[0].removeprefix(MARK))
+        found = json.loads(lines[0].removeprefix(RESULT_LINE_PREFIX))
         latencies = histogram(found["latencies"])
         seconds = found["duration_us"] / 1e6
         failed, broken = int(found["status"]), int(found["socket"])
@@ -157,20 +157,23 @@ def put_transactions(keys: Sequence[bytes], value: bytes, most_bytes: int, most:
     ]
 
 
-MEMBERS = 3
+ETCD_MEMBER_COUNT = 3
 QUOTA_BYTES = 8 << 30
-READY_S = 30.0
-CALL_S = 10.0
+LEADER_WAIT_S = 30.0
+HTTP_CALL_TIMEOUT_S = 10.0
 TXN_PUTS_MAX = 128
 TXN_BYTES_MAX = 1 << 20
 FAILED_SHARE_MAX = 0.01
-SOURCE = Path(__file__).with_name("etcd_load.go")
+GO_LOAD_GENERATOR_SOURCE = Path(__file__).with_name("etcd_load.go")
 GO_PATH = Path("/usr/share/gocode")
 """Where Debian has the sources of Go libraries."""
-GO_PACKAGES = "golang-go and golang-etcd-server-dev"
+DEBIAN_GO_PACKAGES = "golang-go and golang-etcd-server-dev"
 
 # The metrics that count fsyncs: one for each sync of the write-ahead log, and two for each database commit.
-_SYNCS = {"etcd_disk_wal_fsync_duration_seconds_count": 1, "etcd_disk_backend_commit_duration_seconds_count": 2}
+_FSYNCS_PER_METRIC_COUNT = {
+    "etcd_disk_wal_fsync_duration_seconds_count": 1,
+    "etcd_disk_backend_commit_duration_seconds_count": 2,
+}
 
 
 def has_go_client() -> bool:
@@ -187,7 +190,7 @@ def need_programs() -> None:
     """Raise `BenchError`, naming the missing package, unless etcd and a load generator for it are installed."""
     _need_etcd()
     if not has_go_client() and shutil.which("wrk") is None:
-        raise BenchError(f"there is no load generator for etcd: install Debian's {GO_PACKAGES}, or wrk")
+        raise BenchError(f"there is no load generator for etcd: install Debian's {DEBIAN_GO_PACKAGES}, or wrk")
 
 
 def build_load_generator(folder: Path) -> Path | None:
@@ -197,7 +200,7 @@ def build_load_generator(folder: Path) -> Path | None:
         return None
     program = folder / "etcd_load"
     environment = {**os.environ, "GOPATH": str(GO_PATH), "GO111MODULE": "off"}
-    command = ["go", "build", "-o", str(program), str(SOURCE)]
+    command = ["go", "build", "-o", str(program), str(GO_LOAD_GENERATOR_SOURCE)]
     done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
     if done.returncode:
         raise BenchError(f"the load generator for etcd cannot be built: {done.stderr.strip()[-300:]}")
@@ -226,7 +229,7 @@ class Member:
         return syncs_of(answer)
 
     def _call(self, method: str, path: str, body: str) -> tuple[int, str]:
-        connection = HTTPConnection("127.0.0.1", self.port, timeout=CALL_S)
+        connection = HTTPConnection("127.0.0.1", self.port, timeout=HTTP_CALL_TIMEOUT_S)
         try:
             connection.request(method, path, body or None)
             response = connection.getresponse()
@@ -242,8 +245,8 @@ def syncs_of(metrics: str) -> int:
     total = 0.0
     for line in metrics.splitlines():
         name, _, value = line.partition(" ")
-        if name in _SYNCS:
-            total += _SYNCS[name] * float(value)
+        if name in _FSYNCS_PER_METRIC_COUNT:
+            total += _FSYNCS_PER_METRIC_COUNT[name] * float(value)
     return int(total)
 
 
@@ -251,7 +254,7 @@ class EtcdSystem:
     """A running etcd cluster of three members, as a `System` to benchmark. `etcd_system` creates it."""
 
     name = "etcd"
-    operations: Sequence[str] = tuple(OPERATIONS)
+    operations: Sequence[str] = tuple(GET_SHARE_BY_OPERATION)
     promise = "as shardkv: a put is on the disks of a majority before it is acknowledged, and gets are linearizable"
 
     def __init__(self, folder: Path, members: list[Member], load: Path | None) -> None:
@@ -268,16 +271,20 @@ class EtcdSystem:
     def about(self) -> Mapping[str, Any]:
         """See `System.about`."""
         said = subprocess.run(["etcd", "--version"], stdout=subprocess.PIPE, text=True, check=False).stdout.split()
-        return {"version": said[2] if len(said) > 2 else "unknown", "members": MEMBERS, "quota_bytes": QUOTA_BYTES}
+        return {
+            "version": said[2] if len(said) > 2 else "unknown",
+            "members": ETCD_MEMBER_COUNT,
+            "quota_bytes": QUOTA_BYTES,
+        }
 
     async def leader(self) -> Member:
-        """Wait for a leader that accepts a write, and return it. Raises `BenchError` after `READY_S`."""
-        with trio.move_on_after(READY_S):
+        """Wait for a leader that accepts a write, and return it. Raises `BenchError` after `LEADER_WAIT_S`."""
+        with trio.move_on_after(LEADER_WAIT_S):
             while True:
                 with suppress(BenchError):
                     return await trio.to_thread.run_sync(self._find_leader)
                 await trio.sleep(0.05)
-        raise BenchError(f"etcd has no leader after {READY_S:.0f} s: {last_log_line(self._folder)}")
+        raise BenchError(f"etcd has no leader after {LEADER_WAIT_S:.0f} s: {last_log_line(self._folder)}")
 
     def _find_leader(self) -> Member:
         for member in self.members:
@@ -311,7 +318,7 @@ class EtcdSystem:
             result.latencies,
             Histogram(),
             result.seconds,
-            {**cpu_s, LOAD: load_cpu_s},
+            {**cpu_s, LOAD_GENERATOR_NAME: load_cpu_s},
             roles,
             syncs=await trio.to_thread.run_sync(self._syncs) - syncs,
             repeated=result.failed + result.broken,
@@ -405,13 +412,13 @@ def etcd_members(
     """
     _need_etcd()
     folder.mkdir(exist_ok=True)
-    ports = free_ports(2 * MEMBERS)
-    peers = {f"etcd-{number}": f"http://127.0.0.1:{port}" for number, port in enumerate(ports[MEMBERS:])}
+    ports = free_ports(2 * ETCD_MEMBER_COUNT)
+    peers = {f"etcd-{number}": f"http://127.0.0.1:{port}" for number, port in enumerate(ports[ETCD_MEMBER_COUNT:])}
     if prepare is not None:
         prepare(peers)
     members: list[Member] = []
     try:
-        for (name, peer), port in zip(peers.items(), ports[:MEMBERS], strict=True):
+        for (name, peer), port in zip(peers.items(), ports[:ETCD_MEMBER_COUNT], strict=True):
             process = start_member(folder, name, peer, port, ",".join(f"{n}={url}" for n, url in peers.items()))
             members.append(Member(name, port, process))
         yield EtcdSystem(folder, members, load)

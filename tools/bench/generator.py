@@ -27,7 +27,7 @@ import trio
 
 from shardkv.client.api import Client, find_token, make_client
 from shardkv.client.group_caller import GroupCaller
-from shardkv.client.router import QUERY, decode_routing
+from shardkv.client.router import QUERY_METHOD, decode_routing
 from shardkv.config import shard_of
 from shardkv.errors import KvError, leaves
 from shardkv.raftlog.net.base import NetworkError
@@ -40,7 +40,7 @@ from shardkv.tools.cluster.remote.peer_calls import network, peer_statuses
 from shardkv.tools.common.workers import exit_with_parent
 from shardkv.wire.codes import Code
 
-GRACE_S = 60.0
+GENERATOR_GRACE_S = 60.0
 """How many seconds a generator may run beyond its planned time before it counts as hung."""
 
 
@@ -70,10 +70,10 @@ class GeneratorProcess:
                 raise BenchError("a load generator ended without a word")
             self._buffer += bytes(data)
         line, _, self._buffer = self._buffer.partition(b"\n")
-        said: dict[str, Any] = json.loads(line)
-        if said["event"] != event:
-            raise BenchError(f"the load generator: {said.get('text', said)}")
-        return said
+        message: dict[str, Any] = json.loads(line)
+        if message["event"] != event:
+            raise BenchError(f"the load generator: {message.get('text', message)}")
+        return message
 
 
 class CombinedResult:
@@ -86,19 +86,19 @@ class CombinedResult:
         self.cpu_s = 0.0
         self.repeated = 0
 
-    def add(self, said: dict[str, Any]) -> None:
-        """Merge in the "done" message `said` of one generator."""
-        self.gets.add(Histogram.read(said["gets"]))
-        self.puts.add(Histogram.read(said["puts"]))
-        self.seconds = max(self.seconds, said["seconds"])
-        self.cpu_s += said["cpu_s"]
-        self.repeated += said["repeated"]
+    def add(self, message: dict[str, Any]) -> None:
+        """Merge in the "done" message `message` of one generator."""
+        self.gets.add(Histogram.read(message["gets"]))
+        self.puts.add(Histogram.read(message["puts"]))
+        self.seconds = max(self.seconds, message["seconds"])
+        self.cpu_s += message["cpu_s"]
+        self.repeated += message["repeated"]
 
 
 async def run_jobs(jobs: Sequence[Job], on_measuring: Callable[[], Awaitable[None]]) -> CombinedResult:
     """Run a generator per job at the same time. `on_measuring` is awaited when all have warmed up. Their processes are
     ended in every case. Raises `BenchError`."""
-    played = CombinedResult()
+    combined = CombinedResult()
     failed: BenchError | None = None
     async with trio.open_nursery() as nursery:
         generators: list[GeneratorProcess] = []
@@ -106,25 +106,25 @@ async def run_jobs(jobs: Sequence[Job], on_measuring: Callable[[], Awaitable[Non
             process: trio.Process = await nursery.start(_run)
             generators.append(GeneratorProcess(process))
         try:
-            await _coordinate(list(zip(generators, jobs, strict=True)), on_measuring, played)
+            await _coordinate(list(zip(generators, jobs, strict=True)), on_measuring, combined)
         except BenchError as error:  # re-raised outside the nursery, which would wrap it in a group
             failed = error
         nursery.cancel_scope.cancel()
     if failed is not None:
         raise failed
-    return played
+    return combined
 
 
 async def _coordinate(
-    pairs: Sequence[tuple[GeneratorProcess, Job]], on_measuring: Callable[[], Awaitable[None]], played: CombinedResult
+    pairs: Sequence[tuple[GeneratorProcess, Job]], on_measuring: Callable[[], Awaitable[None]], combined: CombinedResult
 ) -> None:
-    """Send each generator its job, start them all together, and merge their results into `played`."""
+    """Send each generator its job, start them all together, and merge their results into `combined`."""
     longest = max(job.warm_up_s + job.measure_s for _, job in pairs)
     # A job that only fills in keys has no warm-up, and reports no measurements.
     measures = pairs[0][1].fill is None
     for generator, job in pairs:
         await generator.send_line(json.dumps(job.to_json()))
-    with trio.move_on_after(longest + GRACE_S) as scope:
+    with trio.move_on_after(longest + GENERATOR_GRACE_S) as scope:
         for generator, _ in pairs:
             await generator.wait("ready")
         for generator, _ in pairs:
@@ -134,11 +134,11 @@ async def _coordinate(
                 await generator.wait("measuring")
             await on_measuring()
         for generator, _ in pairs:
-            said = await generator.wait("done")
+            message = await generator.wait("done")
             if measures:
-                played.add(said)
+                combined.add(message)
     if scope.cancelled_caught:
-        raise BenchError(f"the load generator has not ended after {longest + GRACE_S:.0f} s")
+        raise BenchError(f"the load generator has not ended after {longest + GENERATOR_GRACE_S:.0f} s")
 
 
 async def _run(task_status: trio.TaskStatus[trio.Process]) -> None:
@@ -198,7 +198,7 @@ async def client_load(
     return times
 
 
-FIND_S = 15.0
+FIND_LEADERS_TIMEOUT_S = 15.0
 """How long `find_routes` may take to find all groups and their leaders, in seconds."""
 
 
@@ -223,8 +223,10 @@ async def find_routes(controllers: tuple[str, ...]) -> Routes:
     """Ask the `controllers` which group serves each shard, and each group for its leader. Return the routes, with each
     leader first among its group's addresses. Raises `LoadError`."""
     async with network(b"", find_token()) as rpc:
-        with trio.move_on_after(FIND_S):
-            reply = await GroupCaller(rpc, 0, controllers, rng=Random()).call(QUERY, [None], deadline_s=FIND_S)
+        with trio.move_on_after(FIND_LEADERS_TIMEOUT_S):
+            reply = await GroupCaller(rpc, 0, controllers, rng=Random()).call(
+                QUERY_METHOD, [None], deadline_s=FIND_LEADERS_TIMEOUT_S
+            )
             if reply[0] != Code.OK:
                 raise LoadError(f"the controllers refused a query: {reply!r:.100}")
             routing = decode_routing(reply[1:4])
@@ -241,7 +243,7 @@ async def find_routes(controllers: tuple[str, ...]) -> Routes:
                     else:
                         await trio.sleep(0.02)
             return Routes(lambda key: shard_of(key, len(owners)), owners, servers)
-    raise LoadError(f"not every group has a leader after {FIND_S:.0f} s")
+    raise LoadError(f"not every group has a leader after {FIND_LEADERS_TIMEOUT_S:.0f} s")
 
 
 def run_job(job: Job) -> GeneratorResult | None:

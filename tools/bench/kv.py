@@ -24,14 +24,22 @@ from typing import Any
 
 import trio
 
-from shardkv.tools.bench.report import Report, ReportBuilder, Tell, format_median, median, spread_text, summarize_rounds
+from shardkv.tools.bench.report import (
+    ProgressCallback,
+    Report,
+    ReportBuilder,
+    format_median,
+    median,
+    spread_text,
+    summarize_rounds,
+)
 from shardkv.tools.bench.system import Sample, System, our_system
 from shardkv.tools.bench.workload import LoadPoint, Plan
 from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.common.page import Bars, Chart, Grid
 
 REPLICAS = 3
-BUSY = 0.85
+GENERATOR_BUSY_WARN_SHARE = 0.85
 """The share of a core above which a load generator may itself be the bottleneck, so that the report warns."""
 
 
@@ -66,12 +74,18 @@ class PointSamples:
         }
 
 
-Another = Callable[[Path], Any]
+OtherSystemFactory = Callable[[Path], Any]
 """A function that takes a directory, and returns an async context manager that starts the `System` to compare with."""
 
 
 async def run_kv(
-    folder: Path, plan: Plan, tell: Tell, *, generators: int = 1, another: Another | None = None, seed: int = 1
+    folder: Path,
+    plan: Plan,
+    tell: ProgressCallback,
+    *,
+    generators: int = 1,
+    another: OtherSystemFactory | None = None,
+    seed: int = 1,
 ) -> Report:
     """Measure all points of the plan under `folder`, which must be empty. Raises `BenchError`, `ClusterError`."""
     reporting = ReportBuilder("kv", folder)
@@ -119,7 +133,7 @@ def measurement_warnings(results: Sequence[dict[str, Any]]) -> list[str]:
     found = []
     for result in results:
         figures, where = result["figures"], f"{result['point']} ({result['system']})"
-        if figures["load_busy"]["median"] > BUSY:
+        if figures["load_busy"]["median"] > GENERATOR_BUSY_WARN_SHARE:
             busy = f"{100 * figures['load_busy']['median']:.0f} % of a core"
             found.append(f"{where}: the load generator used {busy}, and may be what was measured; use --generators")
         if repeated := sum(figures["repeated"]["rounds"]):
@@ -176,7 +190,7 @@ class SystemSwitcher:
 
 @asynccontextmanager
 async def _start_systems(
-    folder: Path, plan: Plan, generators: int, another: Another | None
+    folder: Path, plan: Plan, generators: int, another: OtherSystemFactory | None
 ) -> AsyncIterator[tuple[dict[tuple[int, bool], System], System | None]]:
     """Start all systems, and yield shardkv's clusters by `LoadPoint.cluster`, and the other system or None."""
     async with AsyncExitStack() as stack:
@@ -190,7 +204,7 @@ async def _start_systems(
         yield ours, other
 
 
-_FIGURES = (
+_TABLE_COLUMNS = (
     ("ops/s", "ops_per_s", ",.0f"),
     ("p50 ms", "p50_ms", ".2f"),
     ("p99", "p99_ms", ".2f"),
@@ -207,11 +221,11 @@ _FIGURES = (
 
 def kv_grids(report: Report) -> Sequence[Grid]:
     """Return the results as a single table, with a row for each load point and system."""
-    titles = [title for title, _, _ in _FIGURES]
+    titles = [title for title, _, _ in _TABLE_COLUMNS]
     grid = Grid("Gets and puts", ["load", "system", titles[0], "+-%", *titles[1:], "ratio"], words=2)
     for result in report.results:
         figures = result["figures"]
-        cells = [format_median(figures, name, form) for _, name, form in _FIGURES]
+        cells = [format_median(figures, name, form) for _, name, form in _TABLE_COLUMNS]
         ratio = f"{result['ratio']:.2f}" if "ratio" in result else ""
         system = f"{result['system']} ({result['interface']})"
         grid.add(result["point"], system, cells[0], spread_text(figures, "ops_per_s"), *cells[1:], ratio)

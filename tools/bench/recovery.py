@@ -41,9 +41,9 @@ from shardkv.places import settings_file
 from shardkv.raftlog.config import RaftConfig
 from shardkv.tools.bench.generator import BenchError
 from shardkv.tools.bench.report import (
+    ProgressCallback,
     Report,
     ReportBuilder,
-    Tell,
     format_median,
     median,
     quantile,
@@ -59,31 +59,31 @@ from shardkv.tools.cluster.remote.peer_calls import controller_client, network
 from shardkv.tools.common.page import Bars, Chart, Grid, Lines
 
 VALUE_BYTES = 128
-ASK_S = 0.25
+FIRST_GET_ATTEMPT_S = 0.25
 """The deadline of each attempt at the first get after a restart, after which it is retried."""
-BACK_S = 60.0
-CAUGHT_UP_S = 300.0
-LOAD_S = 600.0
-KILL_AFTER_S = 0.5
+RESTART_TIMEOUT_S = 60.0
+CATCH_UP_TIMEOUT_S = 300.0
+BACKGROUND_LOAD_MAX_S = 600.0
+LOAD_BEFORE_KILL_S = 0.5
 POLL_S = 0.005
-LARGE_BYTES, LARGE_KEYS = 4 << 10, 6 << 10
+LARGE_VALUE_BYTES, LARGE_VALUE_KEYS = 4 << 10, 6 << 10
 """The size and number of the large values. Together they are 24 MiB, more than the leader's log keeps, so a follower
 that missed them needs a snapshot."""
-MOMENT_KEYS = 5_000
+BRIEF_ABSENCE_KEYS = 5_000
 
 
 @asynccontextmanager
 async def under_load(system: OurSystem, workload: Workload) -> AsyncIterator[None]:
-    """Run `workload` on `system` in the background during the block, which begins after `KILL_AFTER_S`. The load's
+    """Run `workload` on `system` in the background during the block, which begins after `LOAD_BEFORE_KILL_S`. The load's
     results and errors are ignored, so the block may kill the servers."""
 
     async def load() -> None:
         with suppress(BenchError):
-            await system.measure(workload, 0.0, LOAD_S, time.time_ns())
+            await system.measure(workload, 0.0, BACKGROUND_LOAD_MAX_S, time.time_ns())
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(load)
-        await trio.sleep(KILL_AFTER_S)
+        await trio.sleep(LOAD_BEFORE_KILL_S)
         yield
         nursery.cancel_scope.cancel()
 
@@ -100,15 +100,15 @@ async def restart_group(system: OurSystem, keys: int) -> dict[str, float | None]
     with cluster.locked():
         for name in names:
             cluster.process(name).start(settings_file(cluster.folder, name))
-    async with shardkv.connect(system.controllers, deadline_s=ASK_S) as kv:
-        with trio.move_on_after(BACK_S) as scope:
+    async with shardkv.connect(system.controllers, deadline_s=FIRST_GET_ATTEMPT_S) as kv:
+        with trio.move_on_after(RESTART_TIMEOUT_S) as scope:
             while True:
                 with suppress(KvError):
                     await kv.get(key_of(0, VALUE_BYTES))
                     break
         answered = time.monotonic()
     if scope.cancelled_caught:
-        raise BenchError(f"group 1 gave no answer {BACK_S:.0f} s after its restart")
+        raise BenchError(f"group 1 gave no answer {RESTART_TIMEOUT_S:.0f} s after its restart")
     events = [cluster.process(name) for name in names]
     imported = [float((process.event("imported") or {})["monotonic"]) for process in events]
     listening = [float(said["monotonic"]) for process in events if (said := process.event("listening")) is not None]
@@ -125,7 +125,7 @@ def _memory_mb(system: OurSystem, names: Sequence[str]) -> float:
 
 
 async def measure_restarts(
-    folder: Path, counts: Sequence[int], rounds: int, replicas: int, tell: Tell
+    folder: Path, counts: Sequence[int], rounds: int, replicas: int, tell: ProgressCallback
 ) -> list[dict[str, Any]]:
     """Measure `rounds` restarts of a group of `replicas` peers for each number of keys in `counts`, and return a result
     for each."""
@@ -161,29 +161,29 @@ async def time_catch_up(system: OurSystem, name: str) -> float:
         raise BenchError(f"{leader} does not say how it is")
     await cluster.start(name)
     imported = float((cluster.process(name).event("imported") or {})["monotonic"])
-    with trio.move_on_after(CAUGHT_UP_S):
+    with trio.move_on_after(CATCH_UP_TIMEOUT_S):
         while True:
             own = await cluster.peer(name)
             if own is not None and own["applied"][1] >= status["commit"]:
                 return time.monotonic() - imported
             await trio.sleep(POLL_S)
-    raise BenchError(f"{name} has not caught up after {CAUGHT_UP_S:.0f} s")
+    raise BenchError(f"{name} has not caught up after {CATCH_UP_TIMEOUT_S:.0f} s")
 
 
-async def measure_catch_ups(folder: Path, keys: int, rounds: int, tell: Tell) -> list[dict[str, Any]]:
+async def measure_catch_ups(folder: Path, keys: int, rounds: int, tell: ProgressCallback) -> list[dict[str, Any]]:
     """Measure how long a follower takes to catch up in three cases: it has nothing, it is far behind, or it was down
     only briefly. Return a result for each."""
     small = Workload("put", value_bytes=VALUE_BYTES)
-    large = Workload("put", value_bytes=LARGE_BYTES)
+    large = Workload("put", value_bytes=LARGE_VALUE_BYTES)
     results = []
     async with our_system(folder, Layout(ctrl_peers=1, groups=1, replicas=3), "shardkv") as system:
         cluster = system.cluster
         leader = await cluster.leader(1)
         victim = next(name for name in cluster.addresses(1) if name != leader)
         for how, missed, times in (
-            ("it has nothing", ((small, keys), (large, LARGE_KEYS)), 1),
-            ("it is far behind", ((large, LARGE_KEYS),), rounds),
-            ("it was away for a moment", ((small, min(keys, MOMENT_KEYS)),), rounds),
+            ("it has nothing", ((small, keys), (large, LARGE_VALUE_KEYS)), 1),
+            ("it is far behind", ((large, LARGE_VALUE_KEYS),), rounds),
+            ("it was away for a moment", ((small, min(keys, BRIEF_ABSENCE_KEYS)),), rounds),
         ):
             found, by = [], ""
             size = sum(workload.value_bytes * count for workload, count in missed)
@@ -203,17 +203,17 @@ async def measure_catch_ups(folder: Path, keys: int, rounds: int, tell: Tell) ->
     return results
 
 
-CALM_S = 0.15
-AFTER_S = 0.3
+PUTS_BEFORE_FAILOVER_S = 0.15
+PUTS_AFTER_FAILOVER_S = 0.3
 """How long a failover trial goes on after the first answer that follows the leader's exit."""
-TRIAL_S = 30.0
-WAYS = ("kill", "stop")
+FAILOVER_TRIAL_TIMEOUT_S = 30.0
+WAYS_TO_END_LEADER = ("kill", "stop")
 
 
 class PutLoop:
     """A client loop that puts one key without pause, and records in `answered` when each put was acknowledged."""
 
-    def __init__(self, deadline_s: float = TRIAL_S) -> None:
+    def __init__(self, deadline_s: float = FAILOVER_TRIAL_TIMEOUT_S) -> None:
         self._deadline_s = deadline_s
         self.answered: list[float] = []
         self.wake = trio.Event()
@@ -245,11 +245,11 @@ async def failover_trial(system: OurSystem, kv: shardkv.Client, way: str) -> flo
     cluster = system.cluster
     leader = await cluster.leader(1)
     puts = PutLoop()
-    with trio.move_on_after(TRIAL_S):
+    with trio.move_on_after(FAILOVER_TRIAL_TIMEOUT_S):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(puts.run, kv)
             await puts.next()
-            await trio.sleep(CALM_S)
+            await trio.sleep(PUTS_BEFORE_FAILOVER_S)
             begin = time.monotonic()
             if way == "kill":
                 await cluster.kill(leader)
@@ -257,7 +257,7 @@ async def failover_trial(system: OurSystem, kv: shardkv.Client, way: str) -> flo
                 await cluster.stop(leader)
             await puts.next()
             # The first answer may still have come from the old leader, so keep watching for a while.
-            await trio.sleep(AFTER_S)
+            await trio.sleep(PUTS_AFTER_FAILOVER_S)
             await puts.next()
             nursery.cancel_scope.cancel()
         pause = puts.longest_pause(begin)
@@ -266,7 +266,7 @@ async def failover_trial(system: OurSystem, kv: shardkv.Client, way: str) -> flo
         # A restarted peer may not vote at first, which would lengthen the next trial.
         await trio.sleep(RaftConfig().election_max_s)
         return pause
-    raise BenchError(f"no end of a trial ({way} {leader}) after {TRIAL_S:.0f} s")
+    raise BenchError(f"no end of a trial ({way} {leader}) after {FAILOVER_TRIAL_TIMEOUT_S:.0f} s")
 
 
 async def _wait_until_in_sync(system: OurSystem) -> None:
@@ -279,14 +279,14 @@ async def _wait_until_in_sync(system: OurSystem) -> None:
         await trio.sleep(0.02)
 
 
-async def measure_failovers(folder: Path, trials: int, tell: Tell) -> list[dict[str, Any]]:
+async def measure_failovers(folder: Path, trials: int, tell: ProgressCallback) -> list[dict[str, Any]]:
     """Run `trials` failovers by kill and as many by graceful stop, alternating, and return the distribution of the
     pauses for each way."""
-    pauses: dict[str, list[float]] = {way: [] for way in WAYS}
+    pauses: dict[str, list[float]] = {way: [] for way in WAYS_TO_END_LEADER}
     async with our_system(folder, Layout(ctrl_peers=1, groups=1, replicas=3), "shardkv") as system:
         async with shardkv.connect(system.controllers) as kv:
             for number in range(trials):
-                for way in WAYS:
+                for way in WAYS_TO_END_LEADER:
                     pauses[way].append(await failover_trial(system, kv, way))
                     tell(f"trial {number + 1} of {trials}, {way}: {1000 * pauses[way][-1]:.0f} ms")
     return [
@@ -305,17 +305,17 @@ async def measure_failovers(folder: Path, trials: int, tell: Tell) -> list[dict[
 
 
 MOVED_VALUE_BYTES = 64 << 10
-PAUSE_VALUE_BYTES = 1000
-FILL_BYTES = 4 << 20
+MOVE_PAUSE_VALUE_BYTES = 1000
+FILL_BATCH_BYTES = 4 << 20
 SHARDS = 12
-MOVE_S = 300.0
+MOVE_TIMEOUT_S = 300.0
 WARM_UP_S = 1.0
-LOOK_S = 0.1
+MEMORY_POLL_S = 0.1
 
 
 @dataclass
 class PeakMemory:
-    """The highest memory use of any peer, sampled every `LOOK_S`. `by` names that peer, and `before` has each peer's
+    """The highest memory use of any peer, sampled every `MEMORY_POLL_S`. `by` names that peer, and `before` has each peer's
     use at the start."""
 
     memory_bytes: int = 0
@@ -331,7 +331,7 @@ class PeakMemory:
             for name, used in usages(pids).items():
                 if used.memory_bytes > self.memory_bytes:
                     self.memory_bytes, self.by = used.memory_bytes, name
-            await trio.sleep(LOOK_S)
+            await trio.sleep(MEMORY_POLL_S)
 
 
 async def fill_shard(system: OurSystem, shard: int, size: int) -> int:
@@ -348,7 +348,7 @@ async def fill_shard(system: OurSystem, shard: int, size: int) -> int:
 
 
 async def _put_all(system: OurSystem, keys: Sequence[bytes], value_bytes: int) -> None:
-    rng, step = Random(1), FILL_BYTES // value_bytes
+    rng, step = Random(1), FILL_BATCH_BYTES // value_bytes
     async with shardkv.connect(system.controllers, deadline_s=60.0) as kv:
         for at in range(0, len(keys), step):
             outcome = await kv.put_many({key: rng.randbytes(value_bytes) for key in keys[at : at + step]})
@@ -362,11 +362,13 @@ async def time_move(system: OurSystem, shard: int, gid: int) -> float:
     released the shard."""
     async with network(b"", find_token()) as rpc:
         began = time.monotonic()
-        await controller_client(rpc, system.controllers).move(shard, gid, deadline_s=MOVE_S)
+        await controller_client(rpc, system.controllers).move(shard, gid, deadline_s=MOVE_TIMEOUT_S)
         return time.monotonic() - began
 
 
-async def measure_moves(folder: Path, size: int, rounds: int, measure_s: float, tell: Tell) -> list[dict[str, Any]]:
+async def measure_moves(
+    folder: Path, size: int, rounds: int, measure_s: float, tell: ProgressCallback
+) -> list[dict[str, Any]]:
     """Measure `rounds` moves of a shard of `size` bytes, on an idle cluster and under load, and their effect on that
     load. Return the results."""
     layout = Layout(ctrl_peers=1, groups=2, replicas=3, shards=SHARDS)
@@ -447,13 +449,15 @@ async def _move_under_load(
     }
 
 
-async def measure_move_pauses(folder: Path, sizes: Sequence[int], rounds: int, tell: Tell) -> list[dict[str, Any]]:
+async def measure_move_pauses(
+    folder: Path, sizes: Sequence[int], rounds: int, tell: ProgressCallback
+) -> list[dict[str, Any]]:
     """Let the only shard of a cluster grow to each size, and measure the pause of a client while it moves."""
     results, written = [], 0
     async with our_system(folder, Layout(ctrl_peers=1, groups=2, replicas=3, shards=1), "shardkv x2") as system:
         for size in sizes:
-            count = size // PAUSE_VALUE_BYTES
-            await _put_all(system, [b"move-%08d" % number for number in range(written, count)], PAUSE_VALUE_BYTES)
+            count = size // MOVE_PAUSE_VALUE_BYTES
+            await _put_all(system, [b"move-%08d" % number for number in range(written, count)], MOVE_PAUSE_VALUE_BYTES)
             written, found = count, []
             for _ in range(rounds):
                 found.append({"pause_s": await _pause_during_move(system)})
@@ -467,7 +471,7 @@ async def _pause_during_move(system: OurSystem) -> float:
     it."""
     async with network(b"", find_token()) as rpc:
         owner = (await controller_client(rpc, system.controllers).query()).shards[0]
-    puts = PutLoop(MOVE_S)
+    puts = PutLoop(MOVE_TIMEOUT_S)
     async with shardkv.connect(system.controllers) as kv, trio.open_nursery() as nursery:
         nursery.start_soon(puts.run, kv)
         await puts.next()
@@ -478,7 +482,7 @@ async def _pause_during_move(system: OurSystem) -> float:
     return puts.longest_pause(begin)
 
 
-PARTS = ("restart", "catch-up", "move", "fail-over")
+BENCHMARK_PARTS = ("restart", "catch-up", "move", "fail-over")
 
 
 @dataclass(frozen=True)
@@ -495,12 +499,14 @@ class Plan:
     pause_bytes: tuple[int, ...] = (10_000_000,)
     measure_s: float = 3.0
     trials: int = 20
-    parts: tuple[str, ...] = PARTS
+    parts: tuple[str, ...] = BENCHMARK_PARTS
 
 
-QUICK = Plan(rounds=2, keys=(10_000,), absent_keys=20_000, catch_up_rounds=1, move_rounds=1, measure_s=2.0, trials=6)
-STANDARD = Plan()
-FULL = Plan(
+QUICK_PLAN = Plan(
+    rounds=2, keys=(10_000,), absent_keys=20_000, catch_up_rounds=1, move_rounds=1, measure_s=2.0, trials=6
+)
+STANDARD_PLAN = Plan()
+FULL_PLAN = Plan(
     keys=(10_000, 100_000, 1_000_000),
     rounds=9,
     absent_keys=200_000,
@@ -511,7 +517,7 @@ FULL = Plan(
 )
 
 
-async def run_recovery(folder: Path, plan: Plan, tell: Tell) -> Report:
+async def run_recovery(folder: Path, plan: Plan, tell: ProgressCallback) -> Report:
     """Run the parts of `plan` one after another, each on its own cluster under `folder`, and return the report."""
     reporting = ReportBuilder("recovery", folder)
     results = reporting.report.results

@@ -23,25 +23,25 @@ import trio
 from shardkv.tools.bench.etcd import BadOutput, children_cpu_s
 from shardkv.tools.bench.generator import BenchError
 from shardkv.tools.bench.report import Histogram, cpu_between, usages
-from shardkv.tools.bench.system import LOAD, Sample
+from shardkv.tools.bench.system import LOAD_GENERATOR_NAME, Sample
 from shardkv.tools.bench.workload import Workload
 from shardkv.tools.cluster.processes import free_ports
 
-PROGRAMS = {"redis-server": "redis-server", "redis-benchmark": "redis-tools"}
+DEBIAN_PACKAGE_BY_PROGRAM = {"redis-server": "redis-server", "redis-benchmark": "redis-tools"}
 """The programs, and the Debian packages that have them."""
-READY_S = 15.0
-FIRST_REQUESTS = 2_000
+SERVER_READY_TIMEOUT_S = 15.0
+CALIBRATION_REQUESTS = 2_000
 """The number of requests in the first run, whose speed determines the number of requests in the next one."""
-PIPELINE = 1_000
+FILL_PIPELINE_DEPTH = 1_000
 """How many keys are written in one pipelined batch when the server is filled."""
 
-_SECONDS = re.compile(r"completed in ([\d.]+) seconds")
-_COUNTED = re.compile(r"<= ([\d.]+) milliseconds \(cumulative count (\d+)\)")
+_ELAPSED_SECONDS_PATTERN = re.compile(r"completed in ([\d.]+) seconds")
+_LATENCY_COUNT_PATTERN = re.compile(r"<= ([\d.]+) milliseconds \(cumulative count (\d+)\)")
 
 
 def need_programs() -> None:
     """Raise `BenchError`, naming the missing package, unless redis-server and redis-benchmark are installed."""
-    for program, package in PROGRAMS.items():
+    for program, package in DEBIAN_PACKAGE_BY_PROGRAM.items():
         if shutil.which(program) is None:
             raise BenchError(f"{program} is not installed: Debian's package {package} has it")
 
@@ -49,10 +49,10 @@ def need_programs() -> None:
 def read_output(text: str) -> tuple[Histogram, float]:
     """Parse the output `text` of redis-benchmark, and return its latencies and its duration in seconds. Raises
     `BadOutput`."""
-    took = _SECONDS.search(text)
+    took = _ELAPSED_SECONDS_PATTERN.search(text)
     # The output lists the same requests twice: by percentile, and then by latency. Use only the first list, which is
     # finer.
-    counted = _COUNTED.findall(text.partition("Cumulative distribution")[0])
+    counted = _LATENCY_COUNT_PATTERN.findall(text.partition("Cumulative distribution")[0])
     if took is None or not counted:
         raise BadOutput(f"redis-benchmark printed no results: {text.strip()[-200:]!r}")
     found, before = Histogram(), 0
@@ -91,10 +91,12 @@ class RedisSystem:
 
     def _fill(self, workload: Workload) -> None:
         value = b"x" * workload.value_bytes
-        with socket.create_connection(("127.0.0.1", self._port), READY_S) as connection:
-            for first in range(0, workload.keys, PIPELINE):
+        with socket.create_connection(("127.0.0.1", self._port), SERVER_READY_TIMEOUT_S) as connection:
+            for first in range(0, workload.keys, FILL_PIPELINE_DEPTH):
                 # These are the key names that redis-benchmark generates with `-r`.
-                keys = [b"key:%012d" % number for number in range(first, min(first + PIPELINE, workload.keys))]
+                keys = [
+                    b"key:%012d" % number for number in range(first, min(first + FILL_PIPELINE_DEPTH, workload.keys))
+                ]
                 for key in keys:
                     parts = (b"SET", key, value)
                     connection.sendall(b"*3\r\n" + b"".join(b"$%d\r\n%s\r\n" % (len(part), part) for part in parts))
@@ -108,13 +110,13 @@ class RedisSystem:
     async def measure(self, workload: Workload, warm_up_s: float, measure_s: float, seed: int) -> Sample:
         """See `System.measure`. redis-benchmark takes a number of requests rather than a time, so that number is
         estimated from the warm-up's speed."""
-        warm, took, _ = await self._run(workload, FIRST_REQUESTS)
-        warm, took, _ = await self._run(workload, max(FIRST_REQUESTS, int(warm.total / took * warm_up_s)))
+        warm, took, _ = await self._run(workload, CALIBRATION_REQUESTS)
+        warm, took, _ = await self._run(workload, max(CALIBRATION_REQUESTS, int(warm.total / took * warm_up_s)))
         before = usages({"redis": self._process.pid})
         latencies, seconds, load_cpu_s = await self._run(workload, int(warm.total / took * measure_s))
         cpu_s = cpu_between(before, usages({"redis": self._process.pid}))
         gets, puts = (latencies, Histogram()) if workload.reads else (Histogram(), latencies)
-        return Sample(gets, puts, seconds, {**cpu_s, LOAD: load_cpu_s}, {"redis": "leader"})
+        return Sample(gets, puts, seconds, {**cpu_s, LOAD_GENERATOR_NAME: load_cpu_s}, {"redis": "leader"})
 
     async def _run(self, workload: Workload, requests: int) -> tuple[Histogram, float, float]:
         """Run redis-benchmark for `requests` requests of `workload`. Return the latencies, the duration in seconds, and
@@ -175,7 +177,7 @@ async def redis_system(folder: Path) -> AsyncIterator[RedisSystem]:
 
 
 async def _wait_until_ready(port: int, process: subprocess.Popen[bytes]) -> None:
-    with trio.move_on_after(READY_S):
+    with trio.move_on_after(SERVER_READY_TIMEOUT_S):
         while process.poll() is None:
             try:
                 with socket.create_connection(("127.0.0.1", port), 1.0) as connection:

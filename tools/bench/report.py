@@ -33,10 +33,10 @@ from shardkv.compiled import version_text
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.stamp import Stamp
 
-STEP = 1.01
+HISTOGRAM_BUCKET_RATIO = 1.01
 """The ratio of a histogram bucket's upper bound to its lower bound. Quantiles are therefore accurate to 1 %."""
-_LOG_STEP = math.log(STEP)
-_LEAST_S = 1e-6
+_LOG_BUCKET_RATIO = math.log(HISTOGRAM_BUCKET_RATIO)
+_HISTOGRAM_MIN_S = 1e-6
 """The shortest time that a histogram distinguishes. Shorter times count as this long."""
 
 
@@ -52,7 +52,7 @@ class Histogram:
         """The histogram of these times."""
         counts: dict[int, int] = {}
         for time_s in times_s:
-            bucket = int(math.log(max(time_s, _LEAST_S) / _LEAST_S) / _LOG_STEP)
+            bucket = int(math.log(max(time_s, _HISTOGRAM_MIN_S) / _HISTOGRAM_MIN_S) / _LOG_BUCKET_RATIO)
             counts[bucket] = counts.get(bucket, 0) + 1
         return cls(counts)
 
@@ -77,7 +77,7 @@ class Histogram:
         for bucket in sorted(self.counts):
             left -= self.counts[bucket]
             if left <= 0:
-                return _LEAST_S * math.exp(_LOG_STEP * (bucket + 0.5))
+                return _HISTOGRAM_MIN_S * math.exp(_LOG_BUCKET_RATIO * (bucket + 0.5))
         return math.nan
 
 
@@ -106,7 +106,7 @@ def spread(values: Sequence[float]) -> float:
     return (max(values) - min(values)) / middle if middle else 0.0
 
 
-_TICKS = os.sysconf("SC_CLK_TCK")
+_CLOCK_TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 
 
 @dataclass(frozen=True)
@@ -137,7 +137,7 @@ def parse_usage(stat: str, status: str) -> Usage:
     fields = stat.rpartition(")")[2].split()
     ticks = int(fields[11]) + int(fields[12])
     own = [line.split()[1] for line in status.splitlines() if line.startswith("RssAnon:")]
-    return Usage(ticks / _TICKS, 1024 * int(own[0]) if own else 0)
+    return Usage(ticks / _CLOCK_TICKS_PER_S, 1024 * int(own[0]) if own else 0)
 
 
 def usages(pids: Mapping[str, int]) -> dict[str, Usage]:
@@ -156,11 +156,11 @@ def _common_names(before: Mapping[str, Usage], after: Mapping[str, Usage]) -> It
     return (name for name in before if name in after)
 
 
-PROBES = 300
-PROBE_BYTES = 128
-PROBE_S = 0.5
+DISK_PROBE_MAX_SAMPLES = 300
+DISK_PROBE_RECORD_BYTES = 128
+DISK_PROBE_MAX_S = 0.5
 """The time after which each half of a disk probe (fdatasyncs, commits) ends, however few samples it has."""
-MEMORY_FILES = ("tmpfs", "ramfs")
+IN_MEMORY_FILE_SYSTEMS = ("tmpfs", "ramfs")
 
 
 @dataclass(frozen=True)
@@ -188,8 +188,8 @@ def _timed_syncs(file: Path) -> list[float]:
         os.pwrite(descriptor, bytes(4096 * 64), 0)
         os.fsync(descriptor)  # preallocated, so that later syncs allocate nothing, as in LMDB's file
         times: list[float] = []
-        until = time.perf_counter() + PROBE_S
-        while len(times) < PROBES and (began := time.perf_counter()) < until:
+        until = time.perf_counter() + DISK_PROBE_MAX_S
+        while len(times) < DISK_PROBE_MAX_SAMPLES and (began := time.perf_counter()) < until:
             os.pwrite(descriptor, os.urandom(4096), 4096 * (len(times) % 64))
             os.fdatasync(descriptor)  # type: ignore[attr-defined, unused-ignore]
             times.append(time.perf_counter() - began)
@@ -204,10 +204,10 @@ def _timed_commits(folder: Path) -> list[float]:
     engine = LmdbEngine.open(folder, ("meta", "rows"), stamp)
     try:
         times: list[float] = []
-        until = time.perf_counter() + PROBE_S
-        while len(times) < PROBES and (began := time.perf_counter()) < until:
+        until = time.perf_counter() + DISK_PROBE_MAX_S
+        while len(times) < DISK_PROBE_MAX_SAMPLES and (began := time.perf_counter()) < until:
             with engine.write() as txn:
-                txn.put("rows", len(times).to_bytes(8, "big"), bytes(PROBE_BYTES))
+                txn.put("rows", len(times).to_bytes(8, "big"), bytes(DISK_PROBE_RECORD_BYTES))
             times.append(time.perf_counter() - began)
         return times
     finally:
@@ -234,7 +234,7 @@ def machine_warnings(facts: dict[str, object]) -> list[str]:
     """Return warnings about conditions in `facts` that make results unreliable: data in memory, or other load on the
     machine."""
     found = []
-    if facts["file_system"] in MEMORY_FILES:
+    if facts["file_system"] in IN_MEMORY_FILE_SYSTEMS:
         found.append(f"the data is on {facts['file_system']}: syncs cost nothing there; use --dir")
     load, cores = facts["load_average"], facts["cores"]
     if isinstance(load, float) and isinstance(cores, int) and load > cores / 2:
@@ -268,7 +268,7 @@ def file_system_of(folder: Path, mounts: Sequence[str]) -> str:
     return found[1]
 
 
-Tell = Callable[[str], None]
+ProgressCallback = Callable[[str], None]
 
 
 @dataclass

@@ -25,22 +25,22 @@ import trio
 from shardkv.tools.bench.kv import run_kv
 from shardkv.tools.bench.recovery import restart_group
 from shardkv.tools.bench.report import (
+    ProgressCallback,
     Report,
     ReportBuilder,
-    Tell,
     cpu_between,
     format_median,
     spread_text,
     summarize_rounds,
 )
-from shardkv.tools.bench.system import BARRIERS, OurSystem, our_system
-from shardkv.tools.bench.workload import BASE, LoadPoint, Workload
+from shardkv.tools.bench.system import FSYNCS_PER_COMMIT, OurSystem, our_system
+from shardkv.tools.bench.workload import BASE_WORKLOAD, LoadPoint, Workload
 from shardkv.tools.bench.workload import Plan as KvPlan
 from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.common.page import Bars, Chart, Grid, Lines
 
-PARTS = ("groups", "idle", "growth")
-FIXED_KEYS = 10_000
+BENCHMARK_PARTS = ("groups", "idle", "growth")
+OVERWRITTEN_KEY_COUNT = 10_000
 
 
 @dataclass(frozen=True)
@@ -58,14 +58,14 @@ class Plan:
     overwrites: tuple[int, ...] = (50_000, 100_000, 200_000)
     settle_s: float = 2.0
     """How long to wait after a start or a load, so that elections and background writes have finished."""
-    parts: tuple[str, ...] = PARTS
+    parts: tuple[str, ...] = BENCHMARK_PARTS
 
 
-QUICK = Plan(
+QUICK_PLAN = Plan(
     groups=(1, 4), rounds=1, measure_s=1.5, idle_s=5.0, idle_rounds=1, keys=(10_000, 50_000), overwrites=(50_000,)
 )
-STANDARD = Plan()
-FULL = Plan(
+STANDARD_PLAN = Plan()
+FULL_PLAN = Plan(
     groups=tuple(range(1, 9)),
     rounds=5,
     measure_s=5.0,
@@ -76,7 +76,7 @@ FULL = Plan(
 )
 
 
-async def run_scale(folder: Path, plan: Plan, tell: Tell) -> Report:
+async def run_scale(folder: Path, plan: Plan, tell: ProgressCallback) -> Report:
     """Run the parts of `plan` one after another under `folder`, and return the report."""
     reporting = ReportBuilder("scale", folder)
     results = reporting.report.results
@@ -95,13 +95,15 @@ async def run_scale(folder: Path, plan: Plan, tell: Tell) -> Report:
     return reporting.end()
 
 
-async def _measure_groups(folder: Path, plan: Plan, tell: Tell) -> list[dict[str, Any]]:
+async def _measure_groups(folder: Path, plan: Plan, tell: ProgressCallback) -> list[dict[str, Any]]:
     """Measure put and get throughput for each number of groups, with the same number of clients per group. Only one
     cluster runs at a time, because the idle peers of another would use CPU."""
     found = []
     for groups in plan.groups:
-        clients = groups * BASE.clients
-        points = tuple(LoadPoint(replace(BASE, operation=one, clients=clients), groups) for one in ("put", "get"))
+        clients = groups * BASE_WORKLOAD.clients
+        points = tuple(
+            LoadPoint(replace(BASE_WORKLOAD, operation=one, clients=clients), groups) for one in ("put", "get")
+        )
         place = folder / str(groups)
         place.mkdir(parents=True)
         report = await run_kv(place, KvPlan(points, plan.rounds, plan.warm_up_s, plan.measure_s), tell)
@@ -112,7 +114,7 @@ async def _measure_groups(folder: Path, plan: Plan, tell: Tell) -> list[dict[str
     return found
 
 
-async def _measure_idle(folder: Path, groups: int, plan: Plan, tell: Tell) -> dict[str, Any]:
+async def _measure_idle(folder: Path, groups: int, plan: Plan, tell: ProgressCallback) -> dict[str, Any]:
     """Measure the messages, fsyncs, CPU and memory of a cluster of `groups` groups that has no clients."""
     rounds: list[dict[str, float | None]] = []
     async with our_system(folder, Layout(ctrl_peers=1, groups=groups, replicas=3), "shardkv") as system:
@@ -132,7 +134,7 @@ async def _measure_idle(folder: Path, groups: int, plan: Plan, tell: Tell) -> di
             rounds.append(
                 {
                     "messages_per_s": messages / seconds / groups,
-                    "syncs_per_s": BARRIERS * commits / seconds / groups,
+                    "syncs_per_s": FSYNCS_PER_COMMIT * commits / seconds / groups,
                     "cpu_share": sum(cpu[name] for name in peers) / seconds / len(peers),
                     "memory_mb": sum(after.used[name].memory_bytes for name in peers) / 1e6 / len(peers),
                 }
@@ -141,7 +143,9 @@ async def _measure_idle(folder: Path, groups: int, plan: Plan, tell: Tell) -> di
     return {"kind": "idle", "groups": groups, "figures": summarize_rounds(rounds)}
 
 
-async def _measure_growth(folder: Path, by: str, plan: Plan, counts: Sequence[int], tell: Tell) -> list[dict[str, Any]]:
+async def _measure_growth(
+    folder: Path, by: str, plan: Plan, counts: Sequence[int], tell: ProgressCallback
+) -> list[dict[str, Any]]:
     """Measure a group's size and speed when it is empty, and after each total number of puts in `counts`. `by` is
     "keys" to put new keys, or "overwrites" to rewrite a fixed set."""
     workload = Workload("put")
@@ -152,7 +156,7 @@ async def _measure_growth(folder: Path, by: str, plan: Plan, counts: Sequence[in
         for count in counts:
             while written < count:
                 first = written if by == "keys" else 0
-                end = count if by == "keys" else min(FIXED_KEYS, count - written)
+                end = count if by == "keys" else min(OVERWRITTEN_KEY_COUNT, count - written)
                 await system.fill_keys(workload, first, end)
                 written += end - first
             found.append(await _measure_at_size(system, by, count, plan))
@@ -167,7 +171,11 @@ async def _measure_at_size(system: OurSystem, by: str, count: int, plan: Plan) -
     figures: dict[str, float | None] = {**await peer_sizes(system)}
     if count:
         for operation in ("put", "get"):
-            load = replace(BASE, operation=operation, keys_max=count if by == "keys" else min(count, FIXED_KEYS))
+            load = replace(
+                BASE_WORKLOAD,
+                operation=operation,
+                keys_max=count if by == "keys" else min(count, OVERWRITTEN_KEY_COUNT),
+            )
             found = (await system.measure(load, plan.warm_up_s, plan.measure_s, count)).figures()
             figures[f"{operation}_per_s"] = found["ops_per_s"]
             figures[f"{operation}_cpu_us"] = (found["leader_cpu_us"] or 0.0) + (found["follower_cpu_us"] or 0.0)
@@ -193,7 +201,7 @@ def _disk_bytes(folder: Path) -> int:
     return sum(512 * path.stat().st_blocks for path in folder.rglob("*") if path.is_file())
 
 
-_SIZES = ("memory_mb", "state_mb", "log_mb", "files_mb")
+_SIZE_FIGURE_NAMES = ("memory_mb", "state_mb", "log_mb", "files_mb")
 
 
 def scale_grids(report: Report) -> Sequence[Grid]:
@@ -222,7 +230,7 @@ def scale_grids(report: Report) -> Sequence[Grid]:
                 idle.add(str(result["groups"]), *cells, *shares)
             case "growth":
                 what = "new keys" if result["by"] == "keys" else "the same keys"
-                cells = [format_median(found, name, ".1f") for name in _SIZES]
+                cells = [format_median(found, name, ".1f") for name in _SIZE_FIGURE_NAMES]
                 cells += [format_median(found, f"{operation}_per_s", ",.0f") for operation in ("put", "get")]
                 cells += [format_median(found, f"{operation}_cpu_us", ".1f") for operation in ("put", "get")]
                 growth.add(what, f"{result['count']:,}", *cells, format_median(found, "restart_s"))
@@ -263,7 +271,7 @@ def scale_charts(report: Report) -> Sequence[Chart]:
         if grown:
             lines = {
                 name.removesuffix("_mb"): [(float(result["count"]), _median(result, name)) for result in grown]
-                for name in _SIZES
+                for name in _SIZE_FIGURE_NAMES
             }
             charts.append(Lines(title, "puts so far", "MB", lines))
     return charts

@@ -20,13 +20,13 @@ from shardkv.peer.status import PeerStatus
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.tools.bench.generator import BenchError, CombinedResult, run_jobs
 from shardkv.tools.bench.report import Histogram, Usage, cpu_between, usages
-from shardkv.tools.bench.workload import OPERATIONS, Job, Workload
+from shardkv.tools.bench.workload import GET_SHARE_BY_OPERATION, Job, Workload
 from shardkv.tools.cluster.files.settings import share_token
 from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.remote.peer_calls import network, peer_statuses
 
-LOAD = "load"
+LOAD_GENERATOR_NAME = "load"
 """The process name under which a `Sample` lists the CPU time of all load generators together."""
 
 
@@ -34,10 +34,10 @@ LOAD = "load"
 class Sample:
     """The measurements of one system under one load for `seconds`.
 
-    `cpu_s` has the CPU seconds by process name, with all load generators together as `LOAD`. `roles` says which
-    processes lead and which follow. `requests` counts the requests between peers, `messages` also their answers, and
-    `syncs` the fsyncs of all peers; each is None if the system does not report it. `repeated` counts requests that were
-    resent or failed.
+    `cpu_s` has the CPU seconds by process name, with all load generators together as `LOAD_GENERATOR_NAME`. `roles`
+    says which processes lead and which follow. `requests` counts the requests between peers, `messages` also their
+    answers, and `syncs` the fsyncs of all peers; each is None if the system does not report it. `repeated` counts
+    requests that were resent or failed.
     """
 
     gets: Histogram
@@ -62,9 +62,9 @@ class Sample:
         both = Histogram(dict(self.gets.counts))
         both.add(self.puts)
         operations = max(1, self.operations)
-        cpu = dict.fromkeys(("leader", "follower", LOAD), 0.0)
+        cpu = dict.fromkeys(("leader", "follower", LOAD_GENERATOR_NAME), 0.0)
         for name, used in self.cpu_s.items():
-            role = LOAD if name == LOAD else self.roles.get(name, "")
+            role = LOAD_GENERATOR_NAME if name == LOAD_GENERATOR_NAME else self.roles.get(name, "")
             if role in cpu:
                 cpu[role] += used
         found: dict[str, float | None] = {
@@ -74,9 +74,9 @@ class Sample:
             "p999_ms": 1000 * both.quantile(0.999),
             "leader_cpu_us": 1e6 * cpu["leader"] / operations,
             "follower_cpu_us": 1e6 * cpu["follower"] / operations,
-            "load_cpu_us": 1e6 * cpu[LOAD] / operations,
+            "load_cpu_us": 1e6 * cpu[LOAD_GENERATOR_NAME] / operations,
             "leader_busy": cpu["leader"] / self.seconds,
-            "load_busy": cpu[LOAD] / self.seconds,
+            "load_busy": cpu[LOAD_GENERATOR_NAME] / self.seconds,
             "rpcs_per_op": None if self.requests is None else self.requests / operations,
             "messages_per_op": None if self.messages is None else self.messages / operations,
             "syncs_per_op": None if self.syncs is None else self.syncs / operations,
@@ -93,7 +93,7 @@ class System(Protocol):
     promise: str
     """A sentence for the report that states the system's durability and consistency guarantees."""
     operations: Sequence[str]
-    """The kinds of load that it can be put under, as in `workload.OPERATIONS`."""
+    """The kinds of load that it can be put under, as in `workload.GET_SHARE_BY_OPERATION`."""
 
     @property
     def interface(self) -> str:
@@ -123,12 +123,12 @@ class System(Protocol):
 
 
 FILL_CLIENTS = 256
-FILL_LEAST_PER_S = 200
+FILL_MIN_KEYS_PER_S = 200
 """The slowest acceptable rate of filling in keys, per second. The fill's time limit is derived from it."""
-STATUS_S = 5.0
+STATUS_TIMEOUT_S = 5.0
 """How long a peer under load may take to answer a status request."""
-LEADERS_S = 15.0
-BARRIERS = 2
+LEADERS_AFTER_RESUME_S = 15.0
+FSYNCS_PER_COMMIT = 2
 """The number of fsyncs in one synced LMDB commit: one for its data pages, and one for its meta page."""
 
 
@@ -147,7 +147,7 @@ class UsageSnapshot:
 class OurSystem:
     """A running shardkv cluster, as a `System` to benchmark. `our_system` creates it."""
 
-    operations: Sequence[str] = tuple(OPERATIONS)
+    operations: Sequence[str] = tuple(GET_SHARE_BY_OPERATION)
     promise = "a put is on the disks of a majority before it is acknowledged, and gets are linearizable"
 
     def __init__(self, cluster: LocalCluster, rpc: RpcClient, name: str, generators: int) -> None:
@@ -176,7 +176,7 @@ class OurSystem:
     async def snapshot_usage(self) -> UsageSnapshot:
         """Return each peer's current resource use and status counters."""
         processes = {name: self.cluster.process(name).pid() for name in self.cluster.addresses()}
-        statuses = await peer_statuses(self._rpc, self.cluster.addresses(), STATUS_S)
+        statuses = await peer_statuses(self._rpc, self.cluster.addresses(), STATUS_TIMEOUT_S)
         return UsageSnapshot(usages({name: pid for name, pid in processes.items() if pid is not None}), statuses)
 
     def _split_job(self, job: Job) -> list[Job]:
@@ -200,7 +200,7 @@ class OurSystem:
     async def fill_keys(self, workload: Workload, first: int, end: int) -> None:
         """Put each key of `workload` with a number in `range(first, end)` once."""
         filling = replace(workload, operation="put", clients=FILL_CLIENTS, connections=1)
-        limit_s = 60.0 + (end - first) / FILL_LEAST_PER_S
+        limit_s = 60.0 + (end - first) / FILL_MIN_KEYS_PER_S
         await run_jobs([Job(self.controllers, filling, 0.0, limit_s, 1, fill=(first, end))], trio.lowlevel.checkpoint)
 
     async def measure(
@@ -221,8 +221,8 @@ class OurSystem:
             await on_begin()
 
         jobs = self._split_job(Job(self.controllers, workload, warm_up_s, measure_s, seed))
-        played = await run_jobs(jobs, on_measuring)
-        return _sample(played, before, await self.snapshot_usage())
+        combined = await run_jobs(jobs, on_measuring)
+        return _sample(combined, before, await self.snapshot_usage())
 
     def pause(self) -> None:
         """See `System.pause`."""
@@ -235,14 +235,14 @@ class OurSystem:
         for name in self._paused:
             self.cluster.resume(name)
         self._paused = []
-        with trio.move_on_after(LEADERS_S):
+        with trio.move_on_after(LEADERS_AFTER_RESUME_S):
             gids = [gid for gid, group in self.cluster.manifest.groups.items() if group.active]
             await self.cluster.wait_leaders(self._rpc, gids)
             return
-        raise BenchError(f"{self.name}: not every group has a leader {LEADERS_S:.0f} s after a pause")
+        raise BenchError(f"{self.name}: not every group has a leader {LEADERS_AFTER_RESUME_S:.0f} s after a pause")
 
 
-def _sample(played: CombinedResult, before: UsageSnapshot, after: UsageSnapshot) -> Sample:
+def _sample(combined: CombinedResult, before: UsageSnapshot, after: UsageSnapshot) -> Sample:
     cpu_s = cpu_between(before.used, after.used)
     roles = {
         name: "leader" if status.get("role") == "leader" else "follower"
@@ -251,15 +251,15 @@ def _sample(played: CombinedResult, before: UsageSnapshot, after: UsageSnapshot)
         if status["gid"]
     }
     return Sample(
-        played.gets,
-        played.puts,
-        played.seconds,
-        {**cpu_s, LOAD: played.cpu_s},
+        combined.gets,
+        combined.puts,
+        combined.seconds,
+        {**cpu_s, LOAD_GENERATOR_NAME: combined.cpu_s},
         roles,
         after.counter_total("requests_sent") - before.counter_total("requests_sent"),
         after.counter_total("messages_sent") - before.counter_total("messages_sent"),
-        BARRIERS * (after.counter_total("commits") - before.counter_total("commits")),
-        played.repeated,
+        FSYNCS_PER_COMMIT * (after.counter_total("commits") - before.counter_total("commits")),
+        combined.repeated,
     )
 
 

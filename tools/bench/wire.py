@@ -34,11 +34,11 @@ from shardkv.tools.bench.workload import Workload, draw_key_numbers, key_of, val
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Method, Put, encode_command
 
-RECEIVE_BYTES = 1 << 18
-CONNECT_S = 5.0
-AGAIN_S = 0.02
+RECV_BUFFER_BYTES = 1 << 18
+CONNECT_TIMEOUT_S = 5.0
+RETRY_PAUSE_S = 0.02
 """The pause before a group without a leader is asked again."""
-STUCK_S = 15.0
+NO_REPLY_TIMEOUT_S = 15.0
 """How long the load may go without any reply before it fails with `LoadError`."""
 
 
@@ -78,11 +78,11 @@ class _Connection:
         self._deframer = Deframer()
         self._selector = selector
         try:
-            self.socket = socket.create_connection(parse_address(address), timeout=CONNECT_S)
-            meeting = ClientHandshake(Hello(ConnectionKind.CLIENT, gid=gid), find_token())
-            self.socket.sendall(meeting.hello)
+            self.socket = socket.create_connection(parse_address(address), timeout=CONNECT_TIMEOUT_S)
+            handshake = ClientHandshake(Hello(ConnectionKind.CLIENT, gid=gid), find_token())
+            self.socket.sendall(handshake.hello)
             welcome = self._read_handshake_reply()
-            if (proof := meeting.answer_to(welcome)) is not None:
+            if (proof := handshake.answer_to(welcome)) is not None:
                 self.socket.sendall(proof)
                 welcome = self._read_handshake_reply()
         except OSError as error:
@@ -95,7 +95,7 @@ class _Connection:
 
     def _read_handshake_reply(self) -> Welcome:
         """The server's next answer in the handshake."""
-        while data := self.socket.recv(RECEIVE_BYTES):
+        while data := self.socket.recv(RECV_BUFFER_BYTES):
             if frames := self._deframer.feed(data):
                 return decode_welcome(frames[0])
         raise LoadError(f"{self.address} closed the connection during the handshake")
@@ -104,7 +104,7 @@ class _Connection:
         """Return (call id, body) for each reply that has arrived, without blocking. Raises `LoadError` if the
         connection is lost."""
         try:
-            data = self.socket.recv(RECEIVE_BYTES)
+            data = self.socket.recv(RECV_BUFFER_BYTES)
         except BlockingIOError:
             return []
         except OSError as error:
@@ -160,12 +160,12 @@ class WireLoad:
         self._routes = routes
         self._selector = selectors.DefaultSelector()
         self._servers = {gid: list(servers) for gid, servers in routes.servers.items()}
-        self._lines: dict[tuple[int, int], _Connection] = {}
-        self._changed: set[_Connection] = set()
-        self._later: list[tuple[float, _Session]] = []
+        self._connections: dict[tuple[int, int], _Connection] = {}
+        self._needs_flush: set[_Connection] = set()
+        self._retries: list[tuple[float, _Session]] = []
         self._times = LoadTimings()
         self._measuring = False
-        self._left: Iterator[int] | None = None
+        self._keys_to_fill: Iterator[int] | None = None
         self._pace = 1 / workload.rate_per_s if workload.rate_per_s else 0.0
         self._due = 0.0
         self._idle: list[_Session] = []
@@ -186,8 +186,8 @@ class WireLoad:
 
     def close(self) -> None:
         """Close all connections."""
-        for line in self._lines.values():
-            line.socket.close()
+        for connection in self._connections.values():
+            connection.socket.close()
         self._selector.close()
 
     def run(self, warm_up_s: float, measure_s: float, on_measuring: Callable[[], None]) -> LoadTimings:
@@ -204,14 +204,14 @@ class WireLoad:
 
     def fill(self, first: int, end: int) -> None:
         """Put each key with a number in `range(first, end)` once. Raises `LoadError`."""
-        self._left = iter(range(first, end))
+        self._keys_to_fill = iter(range(first, end))
         self._start()
         while any(session.request for session in self._sessions):
             self._poll_until(perf_counter() + 0.05)
 
     def _start(self) -> None:
         now = perf_counter()
-        self._heard = self._due = now
+        self._last_reply_at = self._due = now
         for session in self._sessions:
             self._on_session_idle(session, now)
         self._flush()
@@ -222,37 +222,37 @@ class WireLoad:
             if self._idle:
                 wait = min(wait, max(0.0, self._due - now))
             for key, events in self._selector.select(wait):
-                line = key.data
+                connection = key.data
                 if events & selectors.EVENT_WRITE:
-                    self._changed.add(line)
+                    self._needs_flush.add(connection)
                 if events & selectors.EVENT_READ:
-                    self._receive(line)
+                    self._receive(connection)
             if self._idle:
                 self._begin_due(perf_counter())
-            if self._later:
+            if self._retries:
                 self._retry_due(perf_counter())
             self._flush()
-            if now - self._heard > STUCK_S:
-                raise LoadError(f"no reply for {STUCK_S:.0f} s")
+            if now - self._last_reply_at > NO_REPLY_TIMEOUT_S:
+                raise LoadError(f"no reply for {NO_REPLY_TIMEOUT_S:.0f} s")
 
     def _flush(self) -> None:
-        for line in self._changed:
-            line.flush()
-        self._changed.clear()
+        for connection in self._needs_flush:
+            connection.flush()
+        self._needs_flush.clear()
 
-    def _receive(self, line: _Connection) -> None:
-        replies = line.receive()
+    def _receive(self, connection: _Connection) -> None:
+        replies = connection.receive()
         now = perf_counter()
         if replies:
-            self._heard = now
+            self._last_reply_at = now
         sessions = self._sessions
         for call, body in replies:
             # A session's call ids are its number plus a multiple of the number of sessions (see `_begin`).
             session = sessions[call % len(sessions)]
             if session.call == call and session.request:
-                self._on_reply(session, body, now, line)
+                self._on_reply(session, body, now, connection)
 
-    def _on_reply(self, session: _Session, body: Any, now: float, line: _Connection) -> None:
+    def _on_reply(self, session: _Session, body: Any, now: float, connection: _Connection) -> None:
         if type(body) is bytes:
             body = loads(body)
         code = body[0]
@@ -266,19 +266,19 @@ class WireLoad:
                 (self._times.puts if put else self._times.gets).append(now - session.began)
             self._on_session_idle(session, now)
         elif code in (Code.NOT_LEADER, Code.MAYBE):
-            self._on_not_leader(session, line, body[2] if code == Code.NOT_LEADER else None, now)
+            self._on_not_leader(session, connection, body[2] if code == Code.NOT_LEADER else None, now)
         elif code == Code.LATER:
             self._times.repeated += 1
-            self._later.append((now + AGAIN_S, session))
+            self._retries.append((now + RETRY_PAUSE_S, session))
         elif code == Code.SESSION_EXPIRED:
             self._times.repeated += 1
             session.shards[session.shard].record_tick(body[-1])  # a new session needs the shard's current tick
             self._set_session_header(session)
             self._send(session)
         else:
-            raise LoadError(f"{line.address} answered {Code(code).name} {body[1:]!r:.80}")
+            raise LoadError(f"{connection.address} answered {Code(code).name} {body[1:]!r:.80}")
 
-    def _on_not_leader(self, session: _Session, line: _Connection, hint: Any, now: float) -> None:
+    def _on_not_leader(self, session: _Session, connection: _Connection, hint: Any, now: float) -> None:
         """Retry the request of `session`, which the server could not complete as leader: at once at the leader `hint`
         if there is one, and otherwise at the next server after a pause."""
         self._times.repeated += 1
@@ -289,13 +289,13 @@ class WireLoad:
             self._send(session)
             return
         # Rotate only if no other session has already moved on from this server.
-        if servers[0] == line.address:
+        if servers[0] == connection.address:
             self._servers[session.gid] = [*servers[1:], servers[0]]
-        self._later.append((now + AGAIN_S, session))
+        self._retries.append((now + RETRY_PAUSE_S, session))
 
     def _retry_due(self, now: float) -> None:
-        due = [session for at, session in self._later if at <= now]
-        self._later = [(at, session) for at, session in self._later if at > now]
+        due = [session for at, session in self._retries if at <= now]
+        self._retries = [(at, session) for at, session in self._retries if at > now]
         for session in due:
             self._send(session)
 
@@ -303,7 +303,7 @@ class WireLoad:
         """Start the next request of `session`, whose previous one has ended. With a fixed rate, queue the session until
         a request is due."""
         session.request = []
-        if self._left is not None:
+        if self._keys_to_fill is not None:
             self._fill_next(session, now)
         elif self._pace:
             self._idle.append(session)
@@ -323,8 +323,8 @@ class WireLoad:
             self._due = max(self._due, now)
 
     def _fill_next(self, session: _Session, now: float) -> None:
-        assert self._left is not None
-        number = next(self._left, None)
+        assert self._keys_to_fill is not None
+        number = next(self._keys_to_fill, None)
         if number is not None:
             key = key_of(number, self._workload.value_bytes)
             self._put(session, self._routes.shard_of(key), encode_command(Put(key, self._value, None)), now)
@@ -361,11 +361,13 @@ class WireLoad:
 
     def _send(self, session: _Session) -> None:
         address = self._servers[session.gid][0]
-        line = self._lines.get((session.gid, session.lane))
-        if line is None or line.address != address:
-            line = self._lines[session.gid, session.lane] = _Connection(address, session.gid, self._selector)
+        connection = self._connections.get((session.gid, session.lane))
+        if connection is None or connection.address != address:
+            connection = self._connections[session.gid, session.lane] = _Connection(
+                address, session.gid, self._selector
+            )
         try:
-            line.queue.append(dumps(session.request))
+            connection.queue.append(dumps(session.request))
         except CodecError as error:
             raise LoadError(str(error)) from error
-        self._changed.add(line)
+        self._needs_flush.add(connection)

@@ -10,7 +10,7 @@ from itertools import accumulate, product
 from random import Random
 from typing import Any
 
-OPERATIONS = {"put": 0.0, "get": 1.0, "95/5": 0.95, "50/50": 0.5}
+GET_SHARE_BY_OPERATION = {"put": 0.0, "get": 1.0, "95/5": 0.95, "50/50": 0.5}
 """The share of gets in each operation mix, by the mix's name."""
 ZIPF_EXPONENT = 0.99
 """How fast the popularity of keys falls, as in the common cloud-serving benchmarks."""
@@ -18,7 +18,7 @@ KEYS_MAX = 10_000
 DATA_BYTES_MAX = 64 << 20
 """The maximum total size of a workload's values. Workloads with large values get fewer keys, so that all data stays in
 memory on every peer."""
-DRAWS = 1 << 14
+PREDRAWN_KEY_COUNT = 1 << 14
 """How many key numbers are drawn in advance and then cycled through. Drawing for each request would cost as much as
 sending it."""
 
@@ -27,9 +27,9 @@ sending it."""
 class Workload:
     """A load of `clients` clients, each with one single-key request outstanding.
 
-    `operation` names a mix in `OPERATIONS`, and `choice` the key distribution, "uniform" or "zipf". `driver` is "wire"
-    to speak the protocol directly, as wrk does HTTP, or "client" for the Python client. `connections` is how many TCP
-    connections to a server the clients share; 0 gives each its own.
+    `operation` names a mix in `GET_SHARE_BY_OPERATION`, and `choice` the key distribution, "uniform" or "zipf".
+    `driver` is "wire" to speak the protocol directly, as wrk does HTTP, or "client" for the Python client.
+    `connections` is how many TCP connections to a server the clients share; 0 gives each its own.
 
     Two options are for the wire driver only. `rate_per_s` is how many requests all clients together start per second,
     as long as one is free; 0 means as many as possible. `without_shard` is a shard whose keys are left out.
@@ -53,7 +53,7 @@ class Workload:
     @property
     def reads(self) -> float:
         """The share of gets."""
-        return OPERATIONS[self.operation]
+        return GET_SHARE_BY_OPERATION[self.operation]
 
     def name(self) -> str:
         """Return a label for tables, such as "put, 64 clients, 128 B, uniform"."""
@@ -80,7 +80,7 @@ def value_of(rng: Random, size: int) -> bytes:
     return rng.randbytes(size)
 
 
-def draw_key_numbers(choice: str, keys: int, rng: Random, count: int = DRAWS) -> list[int]:
+def draw_key_numbers(choice: str, keys: int, rng: Random, count: int = PREDRAWN_KEY_COUNT) -> list[int]:
     """Draw `count` key numbers below `keys`, uniformly if `choice` is "uniform", and otherwise from a Zipf
     distribution. The popular keys are chosen at random, so that they are not neighbours in the store."""
     if choice == "uniform":
@@ -119,10 +119,10 @@ class Job:
         return cls(**{**given, "controllers": tuple(controllers), "workload": workload, "fill": fill})
 
 
-BASE = Workload()
-CLIENTS = (1, 8, 64, 512)
-VALUES = (16, 128, 1024, 65536)
-SEVERAL = 2
+BASE_WORKLOAD = Workload()
+CLIENT_COUNTS = (1, 8, 64, 512)
+VALUE_SIZES_BYTES = (16, 128, 1024, 65536)
+MULTI_GROUP_COUNT = 2
 """The number of groups in the standard plan's load points with more than one group."""
 
 
@@ -170,9 +170,9 @@ def _points(workloads: Sequence[Workload], groups: int = 1) -> list[LoadPoint]:
 
 def quick_plan() -> Plan:
     """Return a plan of about two minutes: puts and gets with 1, 64 and 512 clients, the two mixes, and a lease read."""
-    loads = [replace(BASE, operation=o, clients=c) for o, c in product(("put", "get"), (1, 64, 512))]
-    loads += [replace(BASE, operation=operation) for operation in ("95/5", "50/50")]
-    lease = LoadPoint(replace(BASE, operation="get", clients=1), lease_reads=True)
+    loads = [replace(BASE_WORKLOAD, operation=o, clients=c) for o, c in product(("put", "get"), (1, 64, 512))]
+    loads += [replace(BASE_WORKLOAD, operation=operation) for operation in ("95/5", "50/50")]
+    lease = LoadPoint(replace(BASE_WORKLOAD, operation="get", clients=1), lease_reads=True)
     return Plan((*_points(loads), lease), rounds=3, warm_up_s=0.5, measure_s=2.0)
 
 
@@ -180,32 +180,52 @@ def standard_plan() -> Plan:
     """Return a plan of about ten minutes, which varies one factor at a time around 64 clients, 128 B values, uniform
     keys and one group."""
     both = ("put", "get")
-    loads = [replace(BASE, operation=operation) for operation in (*both, "95/5", "50/50")]
-    loads += [replace(BASE, operation=o, clients=c) for o, c in product(both, CLIENTS) if c != BASE.clients]
-    loads += [replace(BASE, operation=o, value_bytes=v) for o, v in product(both, VALUES) if v != BASE.value_bytes]
-    loads += [replace(BASE, operation=o, choice="zipf") for o in both]
-    loads += [replace(BASE, operation=o, connections=0) for o in both]
-    loads += [replace(BASE, operation=o, driver="client", clients=c) for o, c in product(both, (1, 64))]
-    several = [replace(BASE, operation=operation) for operation in both]
-    lease = [LoadPoint(replace(BASE, operation="get", clients=clients), lease_reads=True) for clients in (1, 64)]
-    return Plan((*_points(loads), *_points(several, SEVERAL), *lease), rounds=3, warm_up_s=0.7, measure_s=2.3)
+    loads = [replace(BASE_WORKLOAD, operation=operation) for operation in (*both, "95/5", "50/50")]
+    loads += [
+        replace(BASE_WORKLOAD, operation=o, clients=c)
+        for o, c in product(both, CLIENT_COUNTS)
+        if c != BASE_WORKLOAD.clients
+    ]
+    loads += [
+        replace(BASE_WORKLOAD, operation=o, value_bytes=v)
+        for o, v in product(both, VALUE_SIZES_BYTES)
+        if v != BASE_WORKLOAD.value_bytes
+    ]
+    loads += [replace(BASE_WORKLOAD, operation=o, choice="zipf") for o in both]
+    loads += [replace(BASE_WORKLOAD, operation=o, connections=0) for o in both]
+    loads += [replace(BASE_WORKLOAD, operation=o, driver="client", clients=c) for o, c in product(both, (1, 64))]
+    several = [replace(BASE_WORKLOAD, operation=operation) for operation in both]
+    lease = [
+        LoadPoint(replace(BASE_WORKLOAD, operation="get", clients=clients), lease_reads=True) for clients in (1, 64)
+    ]
+    return Plan((*_points(loads), *_points(several, MULTI_GROUP_COUNT), *lease), rounds=3, warm_up_s=0.7, measure_s=2.3)
 
 
 def full_plan() -> Plan:
     """Return a plan of one to two hours: every operation with every number of clients and every value size, and the
     other factors varied around the base workload."""
     loads = [
-        replace(BASE, operation=o, clients=c, value_bytes=v)
-        for o, c, v in product(("put", "get", "95/5", "50/50"), CLIENTS, VALUES)
+        replace(BASE_WORKLOAD, operation=o, clients=c, value_bytes=v)
+        for o, c, v in product(("put", "get", "95/5", "50/50"), CLIENT_COUNTS, VALUE_SIZES_BYTES)
     ]
-    loads += [replace(BASE, operation=o, clients=c, choice="zipf") for o, c in product(("put", "get"), (64, 512))]
-    loads += [replace(BASE, operation=o, clients=c, connections=0) for o, c in product(("put", "get"), (64, 512))]
-    loads += [replace(BASE, operation=o, clients=c, driver="client") for o, c in product(("put", "get"), CLIENTS)]
+    loads += [
+        replace(BASE_WORKLOAD, operation=o, clients=c, choice="zipf") for o, c in product(("put", "get"), (64, 512))
+    ]
+    loads += [
+        replace(BASE_WORKLOAD, operation=o, clients=c, connections=0) for o, c in product(("put", "get"), (64, 512))
+    ]
+    loads += [
+        replace(BASE_WORKLOAD, operation=o, clients=c, driver="client")
+        for o, c in product(("put", "get"), CLIENT_COUNTS)
+    ]
     several = [
-        LoadPoint(replace(BASE, operation=o, clients=c), groups)
+        LoadPoint(replace(BASE_WORKLOAD, operation=o, clients=c), groups)
         for o, c, groups in product(("put", "get"), (64, 512), (2, 4))
     ]
-    lease = [LoadPoint(replace(BASE, operation="get", clients=clients), lease_reads=True) for clients in CLIENTS]
+    lease = [
+        LoadPoint(replace(BASE_WORKLOAD, operation="get", clients=clients), lease_reads=True)
+        for clients in CLIENT_COUNTS
+    ]
     return Plan((*_points(loads), *several, *lease), rounds=5, warm_up_s=1.0, measure_s=5.0)
 
 
@@ -222,16 +242,16 @@ def custom_plan(
     lease_reads: bool = False,
 ) -> Plan:
     """Return `plan` with its points replaced by all combinations of the given options, or unchanged if none is given.
-    Options that are left out are as in `BASE`, except that `operations` defaults to both puts and gets."""
+    Options that are left out are as in `BASE_WORKLOAD`, except that `operations` defaults to both puts and gets."""
     if not any((operations, clients, values, choices, drivers, connections, groups, lease_reads)):
         return plan
     loads = product(
         operations or ("put", "get"),
-        clients or (BASE.clients,),
-        values or (BASE.value_bytes,),
-        choices or (BASE.choice,),
-        drivers or (BASE.driver,),
-        connections or (BASE.connections,),
+        clients or (BASE_WORKLOAD.clients,),
+        values or (BASE_WORKLOAD.value_bytes,),
+        choices or (BASE_WORKLOAD.choice,),
+        drivers or (BASE_WORKLOAD.driver,),
+        connections or (BASE_WORKLOAD.connections,),
     )
     workloads = [Workload(*load) for load in loads]
     return replace(plan, points=tuple(LoadPoint(w, g, lease_reads) for g, w in product(groups or (1,), workloads)))

@@ -20,13 +20,13 @@ from shardkv.tools.chaos.system import Member, Process, System, call
 from shardkv.tools.cluster.processes import ProcessError
 from shardkv.tools.proxy import Proxy
 
-CLIENT = "client"
+CLIENT_HOST = "client"
 """The name of the host on which all clients are."""
-CONVERGED_S = 40.0
+RECOVERY_LIMIT_S = 40.0
 """How long the system may take to recover after a fault."""
-STOPPED_S = 15.0
+GRACEFUL_STOP_LIMIT_S = 15.0
 """How long a member may take to shut down gracefully before it is killed."""
-ASK_S = 0.05
+POLL_INTERVAL_S = 0.05
 
 
 class FaultSkipped(Exception):
@@ -121,7 +121,7 @@ class Arena:
         `limit_s`, or if the system cannot report leaders."""
         with trio.move_on_after(limit_s if self.has_leaders else 0):
             while (found := await self.leader(gid)) is None:
-                await trio.sleep(ASK_S)
+                await trio.sleep(POLL_INTERVAL_S)
             return found
         return self.rng.choice(self.names(gid))
 
@@ -152,7 +152,7 @@ class Arena:
         self.dead.difference_update(member.name for member in down)
 
     async def stop(self, name: str) -> None:
-        """Shut the member `name` down gracefully, and kill it if that takes longer than `STOPPED_S`. Raises
+        """Shut the member `name` down gracefully, and kill it if that takes longer than `GRACEFUL_STOP_LIMIT_S`. Raises
         `ProcessError` if it is not running."""
         member = self.member(name)
         if not member.process.is_running():
@@ -160,7 +160,7 @@ class Arena:
         self.dead.add(name)
         self._hit.add(name)
         await call(self.system.stop, member)
-        if not await member.process.wait_ended(STOPPED_S):
+        if not await member.process.wait_ended(GRACEFUL_STOP_LIMIT_S):
             await self.kill([name])
 
     async def start_dead(self) -> None:
@@ -173,7 +173,7 @@ class Arena:
                 place.empty()
         await self.start(down)
 
-    def look_at_the_ended(self) -> None:
+    def check_exit_codes(self) -> None:
         """Check the exit codes after the system has been shut down, and record a finding for each member that exited
         unexpectedly."""
         asked = (None, 0, -signal.SIGTERM, -signal.SIGKILL)
@@ -197,7 +197,7 @@ class Arena:
         self.dead.add(name)
         return await self.process(name).wait_ended(limit_s)
 
-    async def converge(self, limit_s: float = CONVERGED_S) -> float:
+    async def converge(self, limit_s: float = RECOVERY_LIMIT_S) -> float:
         """Wait until the system has recovered: all members run, and it says that it is ready. Returns how long that took.
         Raises `NotConverged`."""
         begun = trio.current_time()
@@ -210,7 +210,7 @@ class Arena:
                 if not waits_for:
                     self.dead.clear()
                     return trio.current_time() - begun
-                await trio.sleep(ASK_S)
+                await trio.sleep(POLL_INTERVAL_S)
         raise NotConverged(f"not as it was {limit_s:.0f} s after the faults ended: {waits_for}")
 
     async def _why_not_ready(self) -> str:

@@ -1,8 +1,8 @@
 """A peer whose wall clock can be changed. `python -m shardkv.tools.chaos.clocked_peer CLOCK MODULE WORD...` runs
 `main(WORDS)` of MODULE.
 
-The file CLOCK contains the offset of the clock in seconds, with a sign. A change takes effect within `SEEN_S`. It
-applies to Python's functions for the wall clock. Monotonic clocks are not affected.
+The file CLOCK contains the offset of the clock in seconds, with a sign. A change takes effect within
+`OFFSET_REREAD_INTERVAL_S`. It applies to Python's functions for the wall clock. Monotonic clocks are not affected.
 
 libfaketime does the same for any program, but it makes our peers slow.
 """
@@ -21,22 +21,23 @@ from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
 
-SEEN_S = 0.1
+OFFSET_REREAD_INTERVAL_S = 0.1
 
 
 class OffsetClock:
-    """A wall clock that adds the offset in `file` to the machine's. It rereads the file at most every `SEEN_S`."""
+    """A wall clock that adds the offset in `file` to the machine's. It rereads the file at most every
+    `OFFSET_REREAD_INTERVAL_S`."""
 
     def __init__(self, file: Path) -> None:
         self.file = file
         self._real = time.time_ns
         self._offset_ns = 0
-        self._read_at = -SEEN_S
+        self._read_at = -OFFSET_REREAD_INTERVAL_S
 
     def time_ns(self) -> int:
         """See `time.time_ns`."""
         now = time.monotonic()
-        if now - self._read_at >= SEEN_S:
+        if now - self._read_at >= OFFSET_REREAD_INTERVAL_S:
             self._read_at = now
             with suppress(OSError, ValueError):
                 self._offset_ns = int(self.file.read_text(encoding="ascii")) * 1_000_000_000

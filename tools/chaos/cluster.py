@@ -17,7 +17,7 @@ from shardkv.errors import Refused
 from shardkv.places import RUN_FOLDER, peer_name, settings_file, split_name
 from shardkv.raftlog.net.base import CallFailed, RpcClient
 from shardkv.raftlog.node import StorageStalled
-from shardkv.raftlog.rollback import FORKED
+from shardkv.raftlog.rollback import FORKED_JOURNAL_LINE
 from shardkv.tools.chaos.arena import Arena, NotConverged
 from shardkv.tools.chaos.places import Place, PowerLossDisk, SmallDisk
 from shardkv.tools.chaos.system import Member, System
@@ -31,10 +31,10 @@ from shardkv.tools.inspect.cluster.peer_traces import read_trace
 from shardkv.tools.inspect.verdict import run_checks
 from shardkv.tools.proxy import Proxy, behind_proxy
 
-STARTED_S = 30.0
-BEHIND = 500
+PEER_START_LIMIT_S = 30.0
+MAX_LAG_ENTRIES = 500
 """How many entries a peer may lag behind its group and still count as caught up."""
-DEFECT, STORAGE = 1, 3
+INTERNAL_ERROR_EXIT_CODE, STORAGE_ERROR_EXIT_CODE = 1, 3
 """The exit codes for an internal error, and for a disk that cannot be used."""
 
 
@@ -89,7 +89,7 @@ class ShardkvSystem(System):
         """Start a peer, and wait until it listens."""
         process = self.cluster.process(member.name)
         if process.start(settings_file(self.cluster.folder, member.name)):
-            await process.wait_event("listening", STARTED_S)
+            await process.wait_event("listening", PEER_START_LIMIT_S)
 
     async def stop(self, member: Member) -> None:
         """Shut the peer `member` down gracefully, so that it hands over leadership first."""
@@ -120,8 +120,8 @@ class ShardkvSystem(System):
             if len(leaders) != 1 or None in leaders or len(terms) != 1:
                 raise NotConverged(f"group {gid} has no leader that all its peers follow")
             most = max(status["commit"] for status in members.values())
-            if behind := [name for name, status in members.items() if most - status["applied"][1] > BEHIND]:
-                raise NotConverged(f"{', '.join(behind)} still more than {BEHIND} entries behind")
+            if behind := [name for name, status in members.items() if most - status["applied"][1] > MAX_LAG_ENTRIES]:
+                raise NotConverged(f"{', '.join(behind)} still more than {MAX_LAG_ENTRIES} entries behind")
             if low := [name for name, status in members.items() if status.get("no_space")]:
                 raise NotConverged(f"{', '.join(low)} still low on space")
         return True
@@ -211,11 +211,11 @@ async def open_cluster(
 def _new_arena(system: ShardkvSystem, proxy: Proxy, rng: Random) -> Arena:
     def is_finding(member: Member, expected: bool) -> bool:
         code = member.process.exit_code()
-        if code == STORAGE and StorageStalled.WORDS in member.process.last_words():
+        if code == STORAGE_ERROR_EXIT_CODE and StorageStalled.WORDS in member.process.last_words():
             arena.measured("peers ended since a disk hung", 1)  # correct, even if the machine was merely slow
             return False
         # An internal error is a bug even in a peer that a fault was allowed to kill.
-        return code == DEFECT or not expected
+        return code == INTERNAL_ERROR_EXIT_CODE or not expected
 
     arena = Arena(system, system.cluster.folder, proxy, rng, system.cluster.places, is_finding)
     return arena
@@ -281,7 +281,7 @@ def saw_log_fork(directory: Path) -> bool:
     """Return whether the journal in a peer's `directory` records a fork of the log. Only the journal shows it reliably:
     the peer keeps running, and a later snapshot hides the fork from the logs."""
     with suppress(reader_client.Unreadable):  # `inspect verify` reports that
-        return any(row["name"] == FORKED for row in read_trace(directory).journal)
+        return any(row["name"] == FORKED_JOURNAL_LINE for row in read_trace(directory).journal)
     return False
 
 

@@ -16,16 +16,16 @@ import trio
 from shardkv.places import RUN_FOLDER
 from shardkv.tools.chaos.arena import Arena
 from shardkv.tools.chaos.arena import FaultSkipped as FaultSkipped
-from shardkv.tools.chaos.cluster import STORAGE, as_shardkv_system, clear_failpoints
+from shardkv.tools.chaos.cluster import STORAGE_ERROR_EXIT_CODE, as_shardkv_system, clear_failpoints
 from shardkv.tools.chaos.fault import ChaosFault, FaultKind
 from shardkv.tools.chaos.places import PowerLossDisk, SmallDisk
 
-STRUCK_S = 4.0
+TRIGGER_WAIT_S = 4.0
 """How long a fault waits for a peer to reach the chosen system call or failpoint."""
-GONE_S = 10.0
+HUNG_PEER_EXIT_LIMIT_S = 10.0
 """The time within which a peer whose disk hangs must exit. It is twice the peer's own limit."""
-CALLS = ("fdatasync", "pwrite64", "write", "read", "epoll_wait", "futex")
-STEPS = ("save.begin", "save.commit", "save.done", "flush.begin", "flush.commit", "flush.done", "reply")
+KILL_SYSCALLS = ("fdatasync", "pwrite64", "write", "read", "epoll_wait", "futex")
+KILL_FAILPOINTS = ("save.begin", "save.commit", "save.done", "flush.begin", "flush.commit", "flush.done", "reply")
 
 
 @asynccontextmanager
@@ -107,7 +107,7 @@ class _HungPeer:
 
     async def measure_failover(self, gid: int) -> None:
         """Measure how long it takes until another peer leads."""
-        with trio.move_on_after(STRUCK_S):
+        with trio.move_on_after(TRIGGER_WAIT_S):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._wait_until_hung)
                 while await self._arena.leader(gid, but=self._name) is None:
@@ -118,18 +118,20 @@ class _HungPeer:
 
     async def measure_exit(self) -> None:
         """Wait until the hung peer exits by itself, and record how long that took. Record a finding if it takes longer
-        than `GONE_S`. Raises `FaultSkipped` if the peer never saves."""
+        than `HUNG_PEER_EXIT_LIMIT_S`. Raises `FaultSkipped` if the peer never saves."""
         arena, name = self._arena, self._name
         while not await arena.wait_dead(name, 0.2):
             await self._poll_hang(1.0)
             waited_s = trio.current_time() - self._begun
-            if self._hangs and waited_s > GONE_S:
+            if self._hangs and waited_s > HUNG_PEER_EXIT_LIMIT_S:
                 arena.findings.append(f"{name}: its disk hangs, and it is still there after {waited_s:.1f} s")
                 await arena.kill([name])
-            elif not self._hangs and trio.current_time() - self._armed > GONE_S + STRUCK_S:
+            elif not self._hangs and trio.current_time() - self._armed > HUNG_PEER_EXIT_LIMIT_S + TRIGGER_WAIT_S:
                 await clear_failpoints(arena, name, "save.commit")
                 raise FaultSkipped(f"{name} had nothing to save")
-        if arena.process(name).exit_code() == STORAGE:  # it ended by itself, not because of another fault
+        if (
+            arena.process(name).exit_code() == STORAGE_ERROR_EXIT_CODE
+        ):  # it ended by itself, not because of another fault
             arena.measured("a peer whose disk hung is gone", trio.current_time() - self._begun)
 
 
@@ -153,7 +155,7 @@ async def slow_disk(arena: Arena, rng: Random) -> AsyncIterator[str]:
 async def kill_at_failpoint(arena: Arena, rng: Random) -> AsyncIterator[str]:
     """End a peer at a random failpoint: by SIGKILL, by its own exit, or by a failed commit."""
     name = _choose_peer(rng, arena.busy())
-    step = rng.choice(STEPS)
+    step = rng.choice(KILL_FAILPOINTS)
     action = rng.choice(("kill", "exit", "error") if step != "reply" else ("kill", "exit"))
     nth = rng.randint(1, 5) if step.startswith("save") else 1
     # Use a shard group's leader, because that is the peer that answers clients' writes.
@@ -161,7 +163,7 @@ async def kill_at_failpoint(arena: Arena, rng: Random) -> AsyncIterator[str]:
         name = await arena.some_leader(rng.choice(arena.gids[1:] or arena.gids))
     arena.dead.add(name)
     armed = await as_shardkv_system(arena).set_failpoints(name, f"{step}={action}@{nth}")
-    if not await arena.wait_dead(name, STRUCK_S if armed else 0.0):
+    if not await arena.wait_dead(name, TRIGGER_WAIT_S if armed else 0.0):
         await clear_failpoints(arena, name, step)
         raise FaultSkipped(f"{name} did not come to {step}")
     yield f"{name} at {step}, {action}"
@@ -170,9 +172,9 @@ async def kill_at_failpoint(arena: Arena, rng: Random) -> AsyncIterator[str]:
 @asynccontextmanager
 async def kill_at_syscall(arena: Arena, rng: Random) -> AsyncIterator[str]:
     """Kill a peer in its N-th system call of a certain kind."""
-    name, call, nth = _choose_peer(rng, arena.busy()), rng.choice(CALLS), rng.randint(1, 20)
+    name, call, nth = _choose_peer(rng, arena.busy()), rng.choice(KILL_SYSCALLS), rng.randint(1, 20)
     async with _inject_with_strace(arena, name, call, f"signal=KILL:when={nth}"):
-        if not await arena.wait_dead(name, STRUCK_S):
+        if not await arena.wait_dead(name, TRIGGER_WAIT_S):
             raise FaultSkipped(f"{name} made fewer than {nth} calls of {call}")
         yield f"{name} at {call} {nth}"
 
@@ -183,10 +185,12 @@ async def disk_error(arena: Arena, rng: Random) -> AsyncIterator[str]:
     name, call = _choose_peer(rng, arena.busy()), rng.choice(("fdatasync", "pwrite64"))
     error, nth = rng.choice(("EIO", "ENOSPC")), rng.randint(1, 10)
     async with _inject_with_strace(arena, name, call, f"error={error}:when={nth}") as trace:
-        if not await arena.wait_dead(name, STRUCK_S):
+        if not await arena.wait_dead(name, TRIGGER_WAIT_S):
             # The peer is still alive: that is a finding only if strace really made a call fail.
             if "(INJECTED)" in trace.read_text(encoding="utf-8", errors="replace"):
-                arena.findings.append(f"{name}: {error} from {call}, and it is still there after {STRUCK_S:.0f} s")
+                arena.findings.append(
+                    f"{name}: {error} from {call}, and it is still there after {TRIGGER_WAIT_S:.0f} s"
+                )
             raise FaultSkipped(f"{name} made fewer than {nth} calls of {call}")
         yield f"{name}: {error} from {call} {nth}"
 

@@ -18,7 +18,7 @@ from shardkv.tools.chaos.places import Place
 
 
 class FaultKind(Enum):
-    """The kinds of faults. Two faults of different kinds may happen together if both kinds are in `PAIRED`."""
+    """The kinds of faults. Two faults of different kinds may happen together if both kinds are in `PAIRABLE_FAULT_KINDS`."""
 
     KILL = "kill"
     PAUSE = "pause"
@@ -30,7 +30,7 @@ class FaultKind(Enum):
     RESTART = "restart"
 
 
-PAIRED = (FaultKind.KILL, FaultKind.PARTITION, FaultKind.DISK)
+PAIRABLE_FAULT_KINDS = (FaultKind.KILL, FaultKind.PARTITION, FaultKind.DISK)
 
 InjectFault = Callable[[Arena, Random], AbstractAsyncContextManager[str]]
 """A function that returns a fault's context manager. Entering that injects the fault, and yields a text that says which

@@ -40,7 +40,7 @@ def parse_fault_names(text: str | None) -> list[ChaosFault]:
         return every
     found: list[ChaosFault] = []
     for word in (word.strip() for word in text.split(",")):
-        name = resolve_alias(old_names.FAULTS.get(word, word), [fault.name for fault in every])
+        name = resolve_alias(old_names.OLD_FAULT_NAMES.get(word, word), [fault.name for fault in every])
         matching = [fault for fault in every if name in (fault.name, fault.kind.value)]
         if not matching:
             names = ", ".join([*(kind.value for kind in FaultKind), *(fault.name for fault in every)])

@@ -10,11 +10,11 @@ from random import Random
 
 import shardkv
 from shardkv.errors import KvError
-from shardkv.tools.chaos.arena import CLIENT, CONVERGED_S, Arena, FaultSkipped
+from shardkv.tools.chaos.arena import CLIENT_HOST, RECOVERY_LIMIT_S, Arena, FaultSkipped
 from shardkv.tools.chaos.cluster import as_shardkv_system
 from shardkv.tools.proxy import Conditions
 
-KEY = b"{silence}key"
+BLACKHOLE_PROBE_KEY = b"{silence}key"
 
 
 @asynccontextmanager
@@ -53,17 +53,17 @@ async def blackholed_links(arena: Arena, rng: Random) -> AsyncIterator[str]:
     At the end all links are reset, so that later faults do not run into dead connections.
     """
     proxy, controllers = arena.proxy, list(as_shardkv_system(arena).cluster.addresses(0).values())
-    async with shardkv.connect(controllers, routes=await proxy.join(CLIENT), deadline_s=CONVERGED_S) as kv:
+    async with shardkv.connect(controllers, routes=await proxy.join(CLIENT_HOST), deadline_s=RECOVERY_LIMIT_S) as kv:
         try:
-            await kv.get(KEY, default=None)
+            await kv.get(BLACKHOLE_PROBE_KEY, default=None)
         except KvError as error:
             # The fault has not begun, so a failure of this first read is not a finding.
             raise FaultSkipped(f"the client could not begin: {error}") from error
-        leader, end = await arena.some_leader(kv._router.owner(KEY)), rng.choice((None, 0, 1))
+        leader, end = await arena.some_leader(kv._router.owner(BLACKHOLE_PROBE_KEY)), rng.choice((None, 0, 1))
         text = "all connections" if end is None else f"{('from', 'to')[end]} {leader}"
         proxy._swallow(link for link in permutations(proxy.hosts, 2) if end is None or link[end] == leader)
         try:
-            await kv.get(KEY, default=None)
+            await kv.get(BLACKHOLE_PROBE_KEY, default=None)
         except KvError as error:
             arena.findings.append(f"a read has failed after connections went silent ({text}): {error!r}")
     try:

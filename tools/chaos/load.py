@@ -25,13 +25,13 @@ from shardkv.client.api import find_token
 from shardkv.errors import KvError, Maybe, NoKey, Refused, Unavailable, VersionMismatch, leaves
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
-from shardkv.tools.chaos.servers import MISTAKES, SystemClient
+from shardkv.tools.chaos.servers import USER_CODE_BUG_ERRORS, SystemClient
 from shardkv.tools.chaos.system import System
 from shardkv.tools.testkit.history.history import NOT_TOLD, History, Op, to_line
 from shardkv.tools.testkit.history.linearizability import judge
 from shardkv.tools.testkit.history.search import Model, Verdict
 from shardkv.tools.testkit.history.watch_and_lock_checks import (
-    PREFIX,
+    WATCHED_KEY_PREFIX,
     LockHolders,
     MirroringWatcher,
     RecipeBroken,
@@ -40,7 +40,7 @@ from shardkv.tools.testkit.history.watch_and_lock_checks import (
 )
 from shardkv.tools.testkit.state_machines.client import CommandClient
 
-BLOCKED_S = 0.5
+BLOCKED_THRESHOLD_S = 0.5
 """An operation that takes longer than this counts as blocked, in seconds."""
 
 
@@ -99,8 +99,8 @@ class Meter:
             self.answered += 1
         if answered:
             second.latencies_s.append(now - begun)
-        for number in range(int(begun + BLOCKED_S), int(now) + 1):
-            if now - begun > BLOCKED_S:
+        for number in range(int(begun + BLOCKED_THRESHOLD_S), int(now) + 1):
+            if now - begun > BLOCKED_THRESHOLD_S:
                 self.second(number).blocked += 1
         return now
 
@@ -191,17 +191,17 @@ class MachineClient(CommandClient):
         return reply
 
 
-Kv = shardkv.Client | SystemClient
-Versions = dict[bytes, int | None]
+KvClient = shardkv.Client | SystemClient
+SeenVersions = dict[bytes, int | None]
 """The version of each key that a client last saw."""
 
-FINAL_S = 30.0
+FINAL_READ_DEADLINE_S = 30.0
 """The time limit for the final read of each key, and for a watcher's final catch-up."""
-SHOWN = 20
+MAX_WRONG_KEYS_SHOWN = 20
 """How many wrong keys the findings name at most."""
 
 
-READS = 0.3
+READ_SHARE = 0.3
 """The share of gets, for a client that also writes."""
 
 
@@ -273,8 +273,8 @@ class HistoryWorkload(Workload):
         self.verdict = await trio.to_thread.run_sync(judge, self._recorder.ops, self._model)
         wrong: list[str] = []
         if failed := [key.key.decode() for key in self.verdict.failed]:
-            more = f" and {len(failed) - SHOWN} more" if len(failed) > SHOWN else ""
-            self._verdict_lines = [str(self.verdict), f"wrong keys: {', '.join(failed[:SHOWN])}{more}"]
+            more = f" and {len(failed) - MAX_WRONG_KEYS_SHOWN} more" if len(failed) > MAX_WRONG_KEYS_SHOWN else ""
+            self._verdict_lines = [str(self.verdict), f"wrong keys: {', '.join(failed[:MAX_WRONG_KEYS_SHOWN])}{more}"]
             wrong += self._verdict_lines
         if self._recorder.ops and not any(op.result == "ok" for op in self._recorder.ops):
             wrong.append("no operation was answered")
@@ -290,23 +290,23 @@ class KvWorkload(HistoryWorkload):
     async def work(self, client: LoadClient) -> None:
         """See `Workload`."""
         shape = self.shape
-        seen: Versions = {}
+        seen: SeenVersions = {}
         async with self._connect(client, shape.deadline_s) as kv:
             while True:
                 key = await self._pause_and_choose_key(client, shape.keys)
                 await self._run_operation(client, kv, self._draw_operation(client, kv, key, seen), seen)
 
     @staticmethod
-    def _connect(client: LoadClient, deadline_s: float) -> AbstractAsyncContextManager[Kv]:
+    def _connect(client: LoadClient, deadline_s: float) -> AbstractAsyncContextManager[KvClient]:
         if client.system is not None:
             return nullcontext(client.connect_system(deadline_s, stay=client.is_reader))
         return client.connect(deadline_s=deadline_s)
 
-    def _draw_operation(self, client: LoadClient, kv: Kv, key: bytes, seen: Versions) -> _Operation:
+    def _draw_operation(self, client: LoadClient, kv: KvClient, key: bytes, seen: SeenVersions) -> _Operation:
         what = client.rng.random()
         has_versions = not isinstance(kv, SystemClient)
         version = seen.get(key, 0) if has_versions and client.rng.random() < 0.5 else None
-        if client.is_reader or what < READS:
+        if client.is_reader or what < READ_SHARE:
             return _get_operation(kv, key)
         if isinstance(kv, SystemClient) or what < 0.92:
             self._values += 1
@@ -314,7 +314,7 @@ class KvWorkload(HistoryWorkload):
             return _Operation("put", key, lambda: _write_result(kv.put(key, value, version)), value, version)
         return _Operation("delete", key, lambda: _write_result(kv.delete(key, version)), None, version)
 
-    async def _run_operation(self, client: LoadClient, kv: Kv, asked: _Operation, seen: Versions) -> str:
+    async def _run_operation(self, client: LoadClient, kv: KvClient, asked: _Operation, seen: SeenVersions) -> str:
         """Run the operation `asked`, record it, and return its result as the history names it, such as "ok" or
         "maybe"."""
         begun = client.meter.begin(client.name)
@@ -345,14 +345,14 @@ class KvWorkload(HistoryWorkload):
         """Read every key, then ask the checker."""
         self._write_unfinished_ops()
         wrong: list[str] = []
-        async with self._connect(client, FINAL_S) as kv:
+        async with self._connect(client, FINAL_READ_DEADLINE_S) as kv:
             for key in sorted({op.key for op in self._recorder.ops}):
                 if await self._run_operation(client, kv, _get_operation(kv, key), {}) not in ("ok", "no key"):
                     wrong.append(f"key {key.decode()} cannot be read at the end")
         return await self._judge_history() + wrong
 
 
-def _get_operation(kv: Kv, key: bytes) -> _Operation:
+def _get_operation(kv: KvClient, key: bytes) -> _Operation:
     return _Operation("get", key, lambda: _read_result(kv.get(key)))
 
 
@@ -391,7 +391,7 @@ class ModelWorkload(HistoryWorkload):
             answer = await server.call(name, key.decode(), *values)
         except Maybe as error:
             # An error of such a type is a bug in the user's client code, not an effect of a fault.
-            if isinstance(error.__cause__, MISTAKES):
+            if isinstance(error.__cause__, USER_CODE_BUG_ERRORS):
                 raise error.__cause__ from None
             result = "maybe"
         except Unavailable:
@@ -448,7 +448,7 @@ class WatchLockWorkload:
                 nursery.start_soon(self.watcher.follow, rng)
                 nursery.start_soon(again_and_again, 0.2, lambda: replace_watched_key(kv, rng))
                 nursery.start_soon(again_and_again, FLOOD_EVERY_S, lambda: overflow_watch_history(kv))
-                shared, own = (one.lock(PREFIX + b"lock", ttl=3) for one in (kv, other))
+                shared, own = (one.lock(WATCHED_KEY_PREFIX + b"lock", ttl=3) for one in (kv, other))
                 for lock in (shared, shared, own):
                     nursery.start_soon(again_and_again, 0.5, partial(self._holders.hold, kv, lock, 0.1))
         except* (RecipeBroken, KvError) as group:
@@ -461,7 +461,7 @@ class WatchLockWorkload:
             try:
                 self._holders.check()
                 self.watcher.connect(kv)
-                with trio.fail_after(FINAL_S):
+                with trio.fail_after(FINAL_READ_DEADLINE_S):
                     await self.watcher.catch_up(kv)
             except (RecipeBroken, KvError) as error:
                 self._wrong.append(str(error))
@@ -470,11 +470,11 @@ class WatchLockWorkload:
         return self._wrong
 
 
-VALUE_BYTES = 64 << 10
-KEYS = 256
+BULK_VALUE_BYTES = 64 << 10
+BULK_KEYS = 256
 """How many keys the bulk writers cycle through."""
-WRITERS = 8
-READ_S = 30.0
+BULK_WRITERS = 8
+BULK_FINAL_READ_DEADLINE_S = 30.0
 """How long a read of each value may take at the end."""
 
 
@@ -483,14 +483,14 @@ class BulkWriteWorkload:
 
     def __init__(self, bytes_per_s: float) -> None:
         self.written_bytes = 0
-        self._pause_s = WRITERS * VALUE_BYTES / bytes_per_s
+        self._pause_s = BULK_WRITERS * BULK_VALUE_BYTES / bytes_per_s
         self._possible: dict[int, set[int]] = {}
         """For each key, the numbers of the values that it may have now."""
 
     async def work(self, client: LoadClient) -> None:
         """Write forever, with several writers."""
         async with trio.open_nursery() as nursery:
-            for writer in range(WRITERS):
+            for writer in range(BULK_WRITERS):
                 nursery.start_soon(self._write, client, writer)
 
     async def _write(self, client: LoadClient, writer: int) -> None:
@@ -499,14 +499,14 @@ class BulkWriteWorkload:
         async with client.connect() as kv:
             while True:
                 number += 1
-                # `KEYS` is a multiple of `WRITERS`, so no two writers share a key.
-                key = (number * WRITERS + writer) % KEYS
+                # `BULK_KEYS` is a multiple of `BULK_WRITERS`, so no two writers share a key.
+                key = (number * BULK_WRITERS + writer) % BULK_KEYS
                 possible = self._possible.setdefault(key, set())
                 possible.add(number)  # before the put: a cancelled write may still take effect
                 try:
-                    await kv.put(b"bulk-%d" % key, (b"%d:" % number).ljust(VALUE_BYTES, b"."))
+                    await kv.put(b"bulk-%d" % key, (b"%d:" % number).ljust(BULK_VALUE_BYTES, b"."))
                     self._possible[key] = {number}
-                    self.written_bytes += VALUE_BYTES
+                    self.written_bytes += BULK_VALUE_BYTES
                 except Maybe:
                     pass
                 except KvError:
@@ -518,7 +518,7 @@ class BulkWriteWorkload:
     async def judge(self, client: LoadClient) -> list[str]:
         """Read all keys. Return one line for each that cannot be read or has an impossible value."""
         wrong = []
-        async with client.connect(deadline_s=READ_S) as kv:
+        async with client.connect(deadline_s=BULK_FINAL_READ_DEADLINE_S) as kv:
             for key, possible in sorted(self._possible.items()):
                 try:
                     value, _ = await kv.get(b"bulk-%d" % key)

@@ -8,9 +8,9 @@ from typing import Any
 
 from shardkv.tools.chaos.nemesis import FaultInterval
 from shardkv.tools.testkit.history.history import FOREVER
-from shardkv.tools.testkit.history.search import EXPLAINED, Verdict, format_headline
+from shardkv.tools.testkit.history.search import MAX_KEYS_WITH_CONFLICT, Verdict, format_headline
 
-STEPS_SHOWN = 5
+MAX_FAULT_STEPS_SHOWN = 5
 
 
 @dataclass(frozen=True)
@@ -48,9 +48,9 @@ class Moment:
         steps = self.steps(bands)
         if not steps:
             yield "  no fault had begun"
-        if len(steps) > STEPS_SHOWN:
-            yield f"  {len(steps) - STEPS_SHOWN} earlier faults in that time are in report.html"
-        for band in steps[-STEPS_SHOWN:]:
+        if len(steps) > MAX_FAULT_STEPS_SHOWN:
+            yield f"  {len(steps) - MAX_FAULT_STEPS_SHOWN} earlier faults in that time are in report.html"
+        for band in steps[-MAX_FAULT_STEPS_SHOWN:]:
             hit = ", ".join(name for name in band._members if name not in band.text)
             last = "the last fault before it, " if band.back < self.from_s else ""
             whom = f"{band.text} ({hit})" if hit else band.text
@@ -58,9 +58,9 @@ class Moment:
 
 
 def locate_violations(verdict: Verdict, answered_by: Mapping[tuple[str, float], str]) -> Iterator[Moment]:
-    """Yield a `Moment` for each of the first `EXPLAINED` keys that are not linearizable. `answered_by` maps (client,
-    start time) to the member that answered."""
-    for key in [key for key in verdict.failed if key.verdict == "illegal"][:EXPLAINED]:
+    """Yield a `Moment` for each of the first `MAX_KEYS_WITH_CONFLICT` keys that are not linearizable. `answered_by`
+    maps (client, start time) to the member that answered."""
+    for key in [key for key in verdict.failed if key.verdict == "illegal"][:MAX_KEYS_WITH_CONFLICT]:
         if ops := key.conflict or (*key.order[-1:], *key.stuck):
             members = {answered_by.get((op.client, op.start), "") for op in ops} - {""}
             end_s = max(op.start if op.end == FOREVER else op.end for op in ops)

@@ -19,20 +19,20 @@ import trio
 
 from shardkv.errors import leaves
 from shardkv.tools.chaos.arena import Arena, NotConverged
-from shardkv.tools.chaos.fault import PAIRED, ChaosFault, FaultKind
+from shardkv.tools.chaos.fault import PAIRABLE_FAULT_KINDS, ChaosFault, FaultKind
 from shardkv.tools.chaos.faults import FaultSkipped
 
-PAUSE_S = (0.05, 0.3)
+STEP_PAUSE_S = (0.05, 0.3)
 """The range of the pause between two steps, in seconds."""
-SYSTEM_PAUSE_S = (0.3, 1.0)
+USER_SYSTEM_STEP_PAUSE_S = (0.3, 1.0)
 """The range of the pause between two steps for a user's own servers, which may be slower. Clients must be able to write
 something in between."""
 
-MISSES = 5
+EXTRA_SKIPS_ALLOWED = 5
 """How many skipped attempts of a fault are tolerated on top of three per cycle, before the run stops waiting for that
 fault."""
 
-Card = tuple[ChaosFault, ...] | tuple[FaultKind, FaultKind]
+ScheduledFaults = tuple[ChaosFault, ...] | tuple[FaultKind, FaultKind]
 
 
 @dataclass
@@ -66,9 +66,9 @@ class Tally:
 def fault_schedule(faults: Sequence[ChaosFault], seed: int) -> Iterator[tuple[int, tuple[ChaosFault, ...]]]:
     """Yield a run's steps endlessly, each as (step number, faults to inject together). The order depends only on
     `seed`. `faults` must not be empty."""
-    kinds = {kind: [fault for fault in faults if fault.kind is kind] for kind in PAIRED}
-    deck: list[Card] = [(fault,) for fault in faults]
-    deck += [(one, other) for one, other in combinations(PAIRED, 2) if kinds[one] and kinds[other]]
+    kinds = {kind: [fault for fault in faults if fault.kind is kind] for kind in PAIRABLE_FAULT_KINDS}
+    deck: list[ScheduledFaults] = [(fault,) for fault in faults]
+    deck += [(one, other) for one, other in combinations(PAIRABLE_FAULT_KINDS, 2) if kinds[one] and kinds[other]]
     numbers = count(1)
     for turn in count():
         rng = Random(f"{seed} deck {turn}")
@@ -90,8 +90,8 @@ class ChaosNemesis:
         faults: Sequence[ChaosFault],
         seed: int,
         now: Callable[[], float],
-        on_band: Callable[[FaultInterval], None] = lambda band: None,
-        pause_s: tuple[float, float] = PAUSE_S,
+        on_step: Callable[[FaultInterval], None] = lambda interval: None,
+        pause_s: tuple[float, float] = STEP_PAUSE_S,
     ) -> None:
         self.arena = arena
         self.bands: list[FaultInterval] = []
@@ -99,24 +99,24 @@ class ChaosNemesis:
         self._seed = seed
         self._faults = list(faults)
         self._now = now
-        self._on_band = on_band
+        self._on_step = on_step
         self._pause_s = pause_s
 
     def has_completed_cycles(self, cycles: int) -> bool:
         """Return whether each fault, and each pair of kinds, has happened at least `cycles` times.
 
-        A fault that was skipped more than `3 * cycles + MISSES` times is given up. The pairs are then not required
-        either.
+        A fault that was skipped more than `3 * cycles + EXTRA_SKIPS_ALLOWED` times is given up. The pairs are then not
+        required either.
         """
         tally = self.tally
-        given_up = {fault.name for fault in self._faults if tally.missed[fault.name] > 3 * cycles + MISSES}
+        given_up = {fault.name for fault in self._faults if tally.missed[fault.name] > 3 * cycles + EXTRA_SKIPS_ALLOWED}
         faults = all(tally.faults[f.name] >= cycles or f.name in given_up for f in self._faults)
         pairs = ["+".join(sorted((one.value, other.value))) for one, other in self._possible_pairs()]
         return faults and (all(tally.pairs[pair] >= cycles for pair in pairs) or bool(given_up))
 
     def _possible_pairs(self) -> list[tuple[FaultKind, FaultKind]]:
         kinds = {fault.kind for fault in self._faults}
-        return [pair for pair in combinations(PAIRED, 2) if kinds.issuperset(pair)]
+        return [pair for pair in combinations(PAIRABLE_FAULT_KINDS, 2) if kinds.issuperset(pair)]
 
     async def run(self, goes_on: Callable[[], bool]) -> None:
         """Run one step after another while `goes_on()` is true. Raises `NotConverged`."""
@@ -126,46 +126,46 @@ class ChaosNemesis:
             await self._run_step(faults, Random(f"{self._seed} step {number}"))
 
     async def _run_step(self, faults: tuple[ChaosFault, ...], rng: Random) -> None:
-        band = FaultInterval(tuple(fault.name for fault in faults), "", self._now())
+        interval = FaultInterval(tuple(fault.name for fault in faults), "", self._now())
         self.arena._hit.clear()
         error = None
         try:
             try:
-                await self._inject(band, faults, rng)
+                await self._inject(interval, faults, rng)
             except* FaultSkipped as group:
-                band.missed = str(leaves(group)[0])
-            band.ended = self._now()
+                interval.missed = str(leaves(group)[0])
+            interval.ended = self._now()
             await self.arena.converge()
         except* NotConverged as group:
             error = leaves(group)[0]
         finally:
-            band.back = self._now()
-            band.ended = band.ended or band.back
+            interval.back = self._now()
+            interval.ended = interval.ended or interval.back
             # The arena records only kills, stops and signals. Network and disk faults name their victims in the text.
-            named = {*re.findall(r"[\w.-]*\w", band.text), *self.arena._hit}
-            band._members = tuple(name for name in self.arena.names() if name in named)
-            self._record_step(band, faults)
+            named = {*re.findall(r"[\w.-]*\w", interval.text), *self.arena._hit}
+            interval._members = tuple(name for name in self.arena.names() if name in named)
+            self._record_step(interval, faults)
         if error is not None:
-            raise NotConverged(f"{' and '.join(band.faults)} ({band.text}): {error}") from error
+            raise NotConverged(f"{' and '.join(interval.faults)} ({interval.text}): {error}") from error
         await trio.sleep(rng.uniform(*self._pause_s))
 
-    async def _inject(self, band: FaultInterval, faults: tuple[ChaosFault, ...], rng: Random) -> None:
+    async def _inject(self, interval: FaultInterval, faults: tuple[ChaosFault, ...], rng: Random) -> None:
         async with AsyncExitStack() as stack:
             texts = []
             for fault in faults:
                 texts.append(await stack.enter_async_context(fault.strike(self.arena, rng)))
-                band.text = "; ".join(texts)
+                interval.text = "; ".join(texts)
             await trio.sleep(max(rng.uniform(*fault.last_s) for fault in faults))
 
-    def _record_step(self, band: FaultInterval, faults: tuple[ChaosFault, ...]) -> None:
-        if band.missed:
-            self.tally.missed.update(band.faults)
+    def _record_step(self, interval: FaultInterval, faults: tuple[ChaosFault, ...]) -> None:
+        if interval.missed:
+            self.tally.missed.update(interval.faults)
         else:
-            self.tally.faults.update(band.faults)
+            self.tally.faults.update(interval.faults)
             if len(faults) == 2:
                 self.tally.pairs["+".join(sorted(fault.kind.value for fault in faults))] += 1
-        self.bands.append(band)
-        self._on_band(band)
+        self.bands.append(interval)
+        self._on_step(interval)
 
 
 Band = FaultInterval

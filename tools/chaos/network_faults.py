@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from random import Random
 
-from shardkv.tools.chaos.arena import CLIENT, Arena
+from shardkv.tools.chaos.arena import CLIENT_HOST, Arena
 from shardkv.tools.chaos.arena import FaultSkipped as FaultSkipped
 from shardkv.tools.chaos.fault import ChaosFault, FaultKind, InjectFault
 from shardkv.tools.chaos.link_faults import blackholed_links, lossy_links, slow_links, throttled_links
@@ -36,7 +36,7 @@ def _partition_fault(cut: Cut) -> InjectFault:
         gid = rng.choice([gid for gid in arena.gids if len(arena.names(gid)) > 1] or arena.gids)
         names = arena.names(gid)
         peer = await arena.some_leader(gid) if rng.random() < 0.5 else rng.choice(names)
-        async with _cut_links(arena, cut.draw(Hosts(arena.proxy.hosts, [CLIENT], names, peer), rng)) as text:
+        async with _cut_links(arena, cut.draw(Hosts(arena.proxy.hosts, [CLIENT_HOST], names, peer), rng)) as text:
             yield text
 
     return strike
@@ -52,11 +52,13 @@ async def partition_controllers(arena: Arena, rng: Random) -> AsyncIterator[str]
         yield text
 
 
-LAST_S = (0.5, 1.5)
+NETWORK_FAULT_DURATION_S = (0.5, 1.5)
 
 NETWORK_FAULTS = [
     *(
-        ChaosFault(f"partition-{name}", FaultKind.PARTITION, cut.what, _partition_fault(cut), last_s=LAST_S)
+        ChaosFault(
+            f"partition-{name}", FaultKind.PARTITION, cut.what, _partition_fault(cut), last_s=NETWORK_FAULT_DURATION_S
+        )
         for name, cut in CUTS.items()
     ),
     ChaosFault(
@@ -64,12 +66,18 @@ NETWORK_FAULTS = [
         FaultKind.PARTITION,
         "the controllers are cut off from a group, or from everybody",
         partition_controllers,
-        last_s=LAST_S,
+        last_s=NETWORK_FAULT_DURATION_S,
         sharded=True,
     ),
-    ChaosFault("slow-links", FaultKind.LINK, "every message takes up to 0.2 s", slow_links, last_s=LAST_S),
     ChaosFault(
-        "lossy-links", FaultKind.LINK, "5 to 30 % of all messages lost, others overtake", lossy_links, last_s=LAST_S
+        "slow-links", FaultKind.LINK, "every message takes up to 0.2 s", slow_links, last_s=NETWORK_FAULT_DURATION_S
+    ),
+    ChaosFault(
+        "lossy-links",
+        FaultKind.LINK,
+        "5 to 30 % of all messages lost, others overtake",
+        lossy_links,
+        last_s=NETWORK_FAULT_DURATION_S,
     ),
     ChaosFault(
         "narrow-links",

@@ -138,7 +138,14 @@ class NoReport(Exception):
     """A directory does not contain the report of a complete run."""
 
 
-SUMMED = ("lasted_s", "acknowledged_writes", "answered_reads", "failed", "moves", "seconds_without_a_write")
+SUMMED_REPORT_FIELDS = (
+    "lasted_s",
+    "acknowledged_writes",
+    "answered_reads",
+    "failed",
+    "moves",
+    "seconds_without_a_write",
+)
 
 
 def sum_reports(reports: Sequence[Path]) -> dict[str, Any]:
@@ -150,7 +157,7 @@ def sum_reports(reports: Sequence[Path]) -> dict[str, Any]:
     findings: list[str] = []
     for folder in reports:
         found = _read_report(folder)
-        sums.update({name: found[name] for name in SUMMED})
+        sums.update({name: found[name] for name in SUMMED_REPORT_FIELDS})
         counts["verdicts"][f"{found['verdict']}, {found['controllers']} controllers"] += 1
         for name in ("cycles", "pairs", "missed"):
             counts[name].update(found[name])

@@ -10,24 +10,37 @@ from shardkv.tools.chaos.faults import all_faults
 from shardkv.tools.chaos.load import Second
 from shardkv.tools.chaos.nemesis import FaultInterval
 from shardkv.tools.chaos.outcome import PASSED, ChaosOutcome, format_debug_hints, summary
-from shardkv.tools.common.page import BAD, QUIET, Axis, Block, Card, Grid, Lane, Lanes, Lines, Page, Span, SpanKind
+from shardkv.tools.common.page import (
+    COLOUR_BAD,
+    COLOUR_MUTED,
+    Axis,
+    Block,
+    Card,
+    Grid,
+    Lane,
+    Lanes,
+    Lines,
+    Page,
+    Span,
+    SpanKind,
+)
 
-POINTS_MAX = 600
+MAX_CHART_POINTS = 600
 """The maximum number of time buckets in a chart. A longer run has several seconds in each."""
-FAULTS_MAX = 200
+MAX_LISTED_FAULTS = 200
 """The maximum number of faults in the list next to the chart."""
-STALL_S = 2
+MIN_REPORTED_STALL_S = 2
 """How many consecutive seconds without an answered call are reported as an incident."""
-KINDS = (
+SPAN_KINDS = (
     SpanKind("writes", "writes that were acknowledged", colour=2),
     SpanKind("reads", "reads that were answered", colour=1),
-    SpanKind("failed", "calls without an answer", colour=BAD),
+    SpanKind("failed", "calls without an answer", colour=COLOUR_BAD),
     SpanKind("median", "the median latency", colour=5),
     SpanKind("slow", "99 % of the calls were faster than this", colour=3),
     SpanKind("waiting", "clients that had waited for more than half a second", colour=4),
     SpanKind("fault", "a fault", colour=7, told=True),
     SpanKind("recovery", "the fault is over, but peers or leaders are still missing", "faint", 7, told=True),
-    SpanKind("missed", "a fault that was not possible at that moment", "half", QUIET),
+    SpanKind("missed", "a fault that was not possible at that moment", "half", COLOUR_MUTED),
 )
 
 
@@ -42,13 +55,13 @@ def page(outcome: ChaosOutcome) -> str:
     lanes = [*_charts(outcome.meter.seconds if outcome.meter else []), *_fault_lanes(outcome.bands)]
     axis = Axis(0.0, max(outcome.lasted_s, 1.0), unit="s")
     blocks: list[Block] = [
-        Lanes("What happened", lanes, KINDS, axis, timed=True),
+        Lanes("What happened", lanes, SPAN_KINDS, axis, timed=True),
         _steps_table(outcome.bands),
         *_summary_tables(found),
     ]
     title = f"shardkv chaos, seed {outcome.plan.seed}"
     notes = [*outcome.findings, *format_debug_hints(outcome)]
-    faults = [_fault_card(band) for band in outcome.bands if not band.missed]
+    faults = [_fault_card(interval) for interval in outcome.bands if not interval.missed]
     where = [("Look at", line) for line in format_debug_hints(outcome)]
     wrong = [
         Card(outcome.verdict.capitalize(), line, tone="bad", details=[("Finding", line), *where])
@@ -66,26 +79,41 @@ def page(outcome: ChaosOutcome) -> str:
         subject="Checks:",
         headline=f"{result} {stalls[0].title}." if stalls else result,
         incidents=[*wrong, *stalls],
-        lists={"Faults" if len(faults) <= FAULTS_MAX else f"The last {FAULTS_MAX} faults": faults[-FAULTS_MAX:]},
+        lists={
+            "Faults" if len(faults) <= MAX_LISTED_FAULTS else f"The last {MAX_LISTED_FAULTS} faults": faults[
+                -MAX_LISTED_FAULTS:
+            ]
+        },
     ).html()
 
 
-def _fault_card(band: FaultInterval) -> Card:
-    times = [("Lasted", f"{band.ended - band.begun:.1f} s"), ("Recovery", f"{band.back - band.ended:.1f} s")]
-    title, details = " and ".join(band.faults), [("Where", band.text), *times]
-    return Card(title, when=f"{band.begun:.1f} s", during=(band.begun, band.back), lanes=band.faults, details=details)
+def _fault_card(interval: FaultInterval) -> Card:
+    times = [
+        ("Lasted", f"{interval.ended - interval.begun:.1f} s"),
+        ("Recovery", f"{interval.back - interval.ended:.1f} s"),
+    ]
+    title, details = " and ".join(interval.faults), [("Where", interval.text), *times]
+    return Card(
+        title,
+        when=f"{interval.begun:.1f} s",
+        during=(interval.begun, interval.back),
+        lanes=interval.faults,
+        details=details,
+    )
 
 
 def _client_stalls(seconds: Sequence[Second], bands: Sequence[FaultInterval]) -> list[Card]:
-    """Return a card for each period of at least `STALL_S` in which clients were blocked or failed and no call was
-    answered, longest first."""
+    """Return a card for each period of at least `MIN_REPORTED_STALL_S` in which clients were blocked or failed and no
+    call was answered, longest first."""
     stalled = [bool(one.blocked or one.failed) and not (one.writes or one.reads) for one in seconds]
     runs = (list(run) for is_stalled, run in groupby(range(len(seconds)), stalled.__getitem__) if is_stalled)
     cards = []
-    for run in sorted((run for run in runs if len(run) >= STALL_S), key=len, reverse=True):
+    for run in sorted((run for run in runs if len(run) >= MIN_REPORTED_STALL_S), key=len, reverse=True):
         begin, end = run[0], run[-1] + 1
-        active = [band for band in bands if not band.missed and band.begun < end and begin < band.back]
-        names = list(dict.fromkeys(name for band in active for name in band.faults))
+        active = [
+            interval for interval in bands if not interval.missed and interval.begun < end and begin < interval.back
+        ]
+        names = list(dict.fromkeys(name for interval in active for name in interval.faults))
         text = f"During {' and '.join(names)}." if names else "No fault was active."
         details = [
             ("Time", f"{begin} to {end} s"),
@@ -99,7 +127,7 @@ def _client_stalls(seconds: Sequence[Second], bands: Sequence[FaultInterval]) ->
 def _charts(seconds: Sequence[Second]) -> Iterator[Lane]:
     """Yield the charts of throughput, latency and blocked clients over time. In a long run, several seconds are merged
     into one point."""
-    size = max(1, -(-len(seconds) // POINTS_MAX))
+    size = max(1, -(-len(seconds) // MAX_CHART_POINTS))
     buckets = [(at, seconds[at : at + size]) for at in range(0, len(seconds), size)]
 
     def mean(value: Callable[[Second], int]) -> list[tuple[float, float]]:
@@ -126,11 +154,19 @@ def _fault_lanes(bands: Sequence[FaultInterval]) -> Iterator[Lane]:
     """A lane for each fault that was tried."""
     for fault in all_faults():
         spans = []
-        for band in (band for band in bands if fault.name in band.faults):
-            text = f"{band.missed or band.text} ({band.begun:.1f} to {band.ended:.1f} s, {' and '.join(band.faults)})"
-            spans.append(Span("missed" if band.missed else "fault", band.begun, band.ended, text))
+        for interval in (interval for interval in bands if fault.name in interval.faults):
+            text = (
+                f"{interval.missed or interval.text} ({interval.begun:.1f} to {interval.ended:.1f} s, "
+                f"{' and '.join(interval.faults)})"
+            )
+            spans.append(Span("missed" if interval.missed else "fault", interval.begun, interval.ended, text))
             spans.append(
-                Span("recovery", band.ended, band.back, f"is over ({band.back - band.ended:.1f} s of recovery)")
+                Span(
+                    "recovery",
+                    interval.ended,
+                    interval.back,
+                    f"is over ({interval.back - interval.ended:.1f} s of recovery)",
+                )
             )
         if spans:
             yield Lane(fault.name, spans)
@@ -154,8 +190,8 @@ def _summary_tables(found: dict[str, Any]) -> Iterator[Grid]:
 
 def _steps_table(bands: Sequence[FaultInterval]) -> Grid:
     grid = Grid("Step by step", ["begin", "lasted", "recovery", "faults", "where", "missed because"], 6)
-    for band in bands:
-        times = (band.begun, band.ended - band.begun, band.back - band.ended)
-        words = (" and ".join(band.faults), band.text, band.missed)
-        grid.add(*(f"{time:.1f} s" for time in times), *words, at=band.begun, bad=bool(band.missed))
+    for interval in bands:
+        times = (interval.begun, interval.ended - interval.begun, interval.back - interval.ended)
+        words = (" and ".join(interval.faults), interval.text, interval.missed)
+        grid.add(*(f"{time:.1f} s" for time in times), *words, at=interval.begun, bad=bool(interval.missed))
     return grid

@@ -21,11 +21,11 @@ from random import Random
 
 import trio
 
-from shardkv.tools.cluster.processes import ROOT
+from shardkv.tools.cluster.processes import SHARDKV_IMPORT_ROOT
 
-SMALL_BYTES = 320 << 20
+SMALL_DISK_BYTES = 320 << 20
 """The size of a small disk. A peer never needs that much in a run, even with its reserves."""
-MOUNTED_S = 60.0
+MOUNT_TIMEOUT_S = 60.0
 """How long mounting and unmounting may take, even on a busy machine."""
 
 
@@ -66,7 +66,7 @@ class SmallDisk(Place):
         """See `Place`. Raises `OSError` if it is not allowed."""
         self.directory.mkdir(parents=True, exist_ok=True)
         await _run_command(
-            "mount", "-t", "tmpfs", "-o", f"size={SMALL_BYTES},mode=755", "shardkv-chaos", str(self.directory)
+            "mount", "-t", "tmpfs", "-o", f"size={SMALL_DISK_BYTES},mode=755", "shardkv-chaos", str(self.directory)
         )
 
     async def unmount(self) -> None:
@@ -139,9 +139,9 @@ class PowerLossDisk(Place):
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
             start_new_session=True,
-            env={**os.environ, "PYTHONPATH": str(ROOT)},
+            env={**os.environ, "PYTHONPATH": str(SHARDKV_IMPORT_ROOT)},
         )
-        with trio.move_on_after(MOUNTED_S):
+        with trio.move_on_after(MOUNT_TIMEOUT_S):
             while not self.directory.is_mount() and self._process.poll() is None:
                 await trio.sleep(0.02)
         if not self.directory.is_mount():
@@ -153,7 +153,7 @@ class PowerLossDisk(Place):
             return
         if self.directory.is_mount():
             await _run_command("fusermount3", "-u", "-z", str(self.directory))
-            with trio.move_on_after(MOUNTED_S):
+            with trio.move_on_after(MOUNT_TIMEOUT_S):
                 while self._process.poll() is None:
                     await trio.sleep(0.02)
         self._process.kill()

@@ -15,7 +15,7 @@ import os
 from pathlib import Path
 from random import Random
 
-BLOCK = 4096
+BLOCK_BYTES = 4096
 
 
 class PowerLossFiles:
@@ -83,7 +83,7 @@ class PowerLossFiles:
 
     def _mark_dirty(self, path: str, offset: int, length: int) -> None:
         if length:
-            blocks = range(offset // BLOCK, (offset + length - 1) // BLOCK + 1)
+            blocks = range(offset // BLOCK_BYTES, (offset + length - 1) // BLOCK_BYTES + 1)
             self._dirty.setdefault(path, set()).update(blocks)
 
     def sync(self, path: str) -> None:
@@ -120,8 +120,8 @@ def _copy_blocks(source: Path, target: Path, blocks: set[int]) -> None:
         return
     with source.open("rb") as from_file, target.open("r+b") as to_file:
         for block in sorted(blocks):
-            data = os.pread(from_file.fileno(), BLOCK, block * BLOCK)
+            data = os.pread(from_file.fileno(), BLOCK_BYTES, block * BLOCK_BYTES)
             if not data:
                 size = os.fstat(to_file.fileno()).st_size
-                data = bytes(max(0, min(BLOCK, size - block * BLOCK)))
-            os.pwrite(to_file.fileno(), data, block * BLOCK)
+                data = bytes(max(0, min(BLOCK_BYTES, size - block * BLOCK_BYTES)))
+            os.pwrite(to_file.fileno(), data, block * BLOCK_BYTES)

@@ -17,33 +17,33 @@ import shardkv
 from shardkv.client.in_flight import call_each
 from shardkv.config import shard_of
 from shardkv.errors import KvError, leaves
-from shardkv.peer.status import WAS_OLD, PeerStatus
+from shardkv.peer.status import ROLLED_BACK_NOTE, PeerStatus
 from shardkv.places import RUN_FOLDER
-from shardkv.raftlog.sessions import SESSIONS_MAX
+from shardkv.raftlog.sessions import MAX_SESSIONS_PER_SCOPE
 from shardkv.tools.chaos.arena import Arena
 from shardkv.tools.chaos.arena import FaultSkipped as FaultSkipped
-from shardkv.tools.chaos.clocked_peer import SEEN_S
+from shardkv.tools.chaos.clocked_peer import OFFSET_REREAD_INTERVAL_S
 from shardkv.tools.chaos.cluster import as_shardkv_system, is_first_peer, set_clock
 from shardkv.tools.chaos.fault import ChaosFault, FaultKind
 from shardkv.tools.chaos.reconfig_faults import (
-    CHANGED_S,
+    CONFIG_CHANGE_LIMIT_S,
     direct_controller_client,
 )
 from shardkv.tools.cluster.processes import ProcessError
 from shardkv.tools.cluster.remote import peer_calls
 
-LEFT_BEHIND_S = 60.0
+COMPACTION_WAIT_S = 60.0
 """How long to wait for a leader to compact its log past a killed follower, before the fault is skipped."""
-FILLED_S = 20.0
+ROLLBACK_CATCH_UP_LIMIT_S = 20.0
 """How long a peer that was rolled back to an old copy may take to catch up."""
-ACKNOWLEDGED_S = 0.3
+FOLLOWER_ACK_WAIT_S = 0.3
 """How long to wait so that the leader has surely received a follower's acknowledgements."""
 CLOCK_STEPS_S = (-86_400, -3_600, -5, 5, 3_600, 86_400)
-NOTICED_S = 1.5
+CLOCK_STEP_NOTICED_S = 1.5
 """The time within which an idle peer notices a step of its clock, and stores the time again."""
-ELECTED_S = 20.0
+ELECTION_DEADLINE_S = 20.0
 """How long a call may take while its group elects a leader."""
-LONG_S, BRIEF_S, AWAY_S = 1800.0, 1.0, 2.5
+LONG_TTL_S, SHORT_TTL_S, EXPIRY_OUTAGE_S = 1800.0, 1.0, 2.5
 """The TTLs of a long-lived and a short-lived key, and the length of the outage across which they are checked."""
 
 
@@ -107,14 +107,14 @@ async def lag_past_compaction(arena: Arena, rng: Random) -> AsyncIterator[str]:
         other: address for other, address in as_shardkv_system(arena).cluster.addresses(gid).items() if other != name
     }
     left_behind = False
-    with trio.move_on_after(LEFT_BEHIND_S):
+    with trio.move_on_after(COMPACTION_WAIT_S):
         while not left_behind:
             await trio.sleep(0.5)
             statuses = (await peer_calls.peer_statuses(as_shardkv_system(arena).rpc, others)).values()
             leading = [status for status in statuses if status["role"] == "leader"]
             left_behind = any(status["log_from"] > before["last"][1] + 1 for status in leading)
     if not left_behind:
-        raise FaultSkipped(f"in {LEFT_BEHIND_S:.0f} s nothing was dropped that {name} needs")
+        raise FaultSkipped(f"in {COMPACTION_WAIT_S:.0f} s nothing was dropped that {name} needs")
     yield name
 
 
@@ -137,7 +137,7 @@ async def roll_back_follower(arena: Arena, rng: Random) -> AsyncIterator[str]:
         # Let the follower acknowledge entries that the copy lacks, or there would be no rollback to detect.
         first = await _wait_for_status(arena, name, lambda status: status["commit"] > before["last"][1])
         await _wait_for_status(arena, name, lambda status: status["commit"] > first["last"][1])
-        await trio.sleep(ACKNOWLEDGED_S)
+        await trio.sleep(FOLLOWER_ACK_WAIT_S)
         await arena.kill([name])
         # Wait until the others have committed everything that it had. If they then elect another leader, that one
         # cannot prove the rollback, so no write may depend on the follower's lost entries.
@@ -146,22 +146,26 @@ async def roll_back_follower(arena: Arena, rng: Random) -> AsyncIterator[str]:
         await trio.to_thread.run_sync(_copy_synced, copies, files)
     await arena.start([name])
     try:
-        await _wait_for_status(arena, name, lambda status: WAS_OLD in status["repaired"] and status["health"] == "ok")
+        await _wait_for_status(
+            arena, name, lambda status: ROLLED_BACK_NOTE in status["repaired"] and status["health"] == "ok"
+        )
     except FaultSkipped:
         # If the term has changed, this skips the fault: only the old leader could prove the rollback.
         await _wait_for_status(arena, leader, lambda status: status["term"] == before["term"])
-        arena.findings.append(f"{name} was put back to an old copy, and was not filled again in {FILLED_S:.0f} s")
+        arena.findings.append(
+            f"{name} was put back to an old copy, and was not filled again in {ROLLBACK_CATCH_UP_LIMIT_S:.0f} s"
+        )
     yield name
 
 
 async def _wait_for_status(arena: Arena, name: str, holds: Callable[[PeerStatus], bool]) -> PeerStatus:
     """Poll the status of the peer `name` until `holds(status)` is true, and return that status. Raises `FaultSkipped`
-    after `FILLED_S`."""
-    with trio.move_on_after(FILLED_S):
+    after `ROLLBACK_CATCH_UP_LIMIT_S`."""
+    with trio.move_on_after(ROLLBACK_CATCH_UP_LIMIT_S):
         while (status := await as_shardkv_system(arena).cluster.peer(name)) is None or not holds(status):
             await trio.sleep(0.05)
         return status
-    raise FaultSkipped(f"{name} had no writes in {FILLED_S:.0f} s, or its group has another leader")
+    raise FaultSkipped(f"{name} had no writes in {ROLLBACK_CATCH_UP_LIMIT_S:.0f} s, or its group has another leader")
 
 
 def _copy_synced(sources: list[Path], targets: list[Path]) -> None:
@@ -206,7 +210,7 @@ async def clock_step(arena: Arena, rng: Random) -> AsyncIterator[str]:
     step = rng.choice(CLOCK_STEPS_S)
     for name in names:
         set_clock(arena.folder, name, step)
-    await trio.sleep(SEEN_S)
+    await trio.sleep(OFFSET_REREAD_INTERVAL_S)
     try:
         yield f"{step:+d} s: {', '.join(names)}"
     finally:
@@ -217,34 +221,34 @@ async def clock_step(arena: Arena, rng: Random) -> AsyncIterator[str]:
 @asynccontextmanager
 async def _check_expiry_across_outage(arena: Arena) -> AsyncIterator[None]:
     """Write a long-lived and a short-lived key before the block, which must take the shard groups away, and must last
-    at least `AWAY_S`. Afterwards, record a finding if the first has lost too much of its TTL, or the second can still
-    be read."""
+    at least `EXPIRY_OUTAGE_S`. Afterwards, record a finding if the first has lost too much of its TTL, or the second
+    can still be read."""
     controllers, brief, long = direct_controller_client(arena), b"{time}brief", b"{time}long"
     error = None
     try:
         async with shardkv.connect(
-            list(as_shardkv_system(arena).cluster.addresses(0).values()), deadline_s=CHANGED_S
+            list(as_shardkv_system(arena).cluster.addresses(0).values()), deadline_s=CONFIG_CHANGE_LIMIT_S
         ) as kv:
-            before, began = await controllers.query(deadline_s=CHANGED_S), trio.current_time()
-            await kv.put(long, b"", ttl=LONG_S)
-            await kv.put(brief, b"", ttl=BRIEF_S)
+            before, began = await controllers.query(deadline_s=CONFIG_CHANGE_LIMIT_S), trio.current_time()
+            await kv.put(long, b"", ttl=LONG_TTL_S)
+            await kv.put(brief, b"", ttl=SHORT_TTL_S)
             yield
             read = await kv.get(brief, default=None)
             left_s = await kv.get(long, default=None) and await kv.ttl(long)
             passed_s = trio.current_time() - began
-            after = await controllers.routing(deadline_s=CHANGED_S)
+            after = await controllers.routing(deadline_s=CONFIG_CHANGE_LIMIT_S)
     except* KvError as group:
         error = leaves(group)[0]
     if error is not None:
         raise FaultSkipped(f"keys that expire were not checked: {error}") from error
-    if not left_s or left_s < LONG_S - 1.1 * passed_s - 1:
-        arena.findings.append(f"a key for {LONG_S:g} s has {left_s or 0:.0f} s left after {passed_s:.0f} s")
+    if not left_s or left_s < LONG_TTL_S - 1.1 * passed_s - 1:
+        arena.findings.append(f"a key for {LONG_TTL_S:g} s has {left_s or 0:.0f} s left after {passed_s:.0f} s")
     # Skip this check if the shard may have moved: the time that a move's last step waits in a paused peer's socket does
     # not count towards expiry.
     shard = shard_of(brief, len(before.shards))
     owners = {config.shards[shard] for config in (before, after.current, after.next) if config is not None}
     if read is not None and len(owners) == 1 and after.current.num <= before.num + 1:
-        arena.findings.append(f"a key for {BRIEF_S:g} s was read after more than {AWAY_S:g} s")
+        arena.findings.append(f"a key for {SHORT_TTL_S:g} s was read after more than {EXPIRY_OUTAGE_S:g} s")
 
 
 def _shard_peers(arena: Arena) -> list[str]:
@@ -260,15 +264,15 @@ async def clock_step_and_restart(arena: Arena, rng: Random) -> AsyncIterator[str
         async with _check_expiry_across_outage(arena):
             for name in names:
                 set_clock(arena.folder, name, step)
-            await trio.sleep(NOTICED_S)
+            await trio.sleep(CLOCK_STEP_NOTICED_S)
             await arena.kill(names)
-            await trio.sleep(AWAY_S - NOTICED_S)
+            await trio.sleep(EXPIRY_OUTAGE_S - CLOCK_STEP_NOTICED_S)
             await arena.start(names)
         yield f"{step:+d} s"
     finally:
         for name in names:
             set_clock(arena.folder, name, 0)
-    await trio.sleep(NOTICED_S)  # let the peers notice, or the next kill turns the step into downtime
+    await trio.sleep(CLOCK_STEP_NOTICED_S)  # let the peers notice, or the next kill turns the step into downtime
 
 
 @asynccontextmanager
@@ -276,7 +280,7 @@ async def suspend(arena: Arena, rng: Random) -> AsyncIterator[str]:
     """Pause all shard groups at once, and check that keys still expire on time. Their clocks keep running, as the clock
     that a peer uses does during a system suspend."""
     async with _check_expiry_across_outage(arena), _paused(arena, _shard_peers(arena)):
-        await trio.sleep(AWAY_S)
+        await trio.sleep(EXPIRY_OUTAGE_S)
     yield "all shard groups"
 
 
@@ -285,19 +289,21 @@ async def controllers_down(arena: Arena, rng: Random) -> AsyncIterator[str]:
     """Kill the only controller that a client was given: it must find the others. Then kill them, too, and the leader of the
     client's group, which is started again at once. The client's calls must go on, unless its shard was moving."""
     controllers, key, given = direct_controller_client(arena), b"{outage}key", await arena.some_leader(0)
-    async with shardkv.connect(as_shardkv_system(arena).cluster.address(given), deadline_s=ELECTED_S) as kv:
+    async with shardkv.connect(as_shardkv_system(arena).cluster.address(given), deadline_s=ELECTION_DEADLINE_S) as kv:
         try:
-            before = await controllers.query(deadline_s=CHANGED_S)
+            before = await controllers.query(deadline_s=CONFIG_CHANGE_LIMIT_S)
             await kv.put(key, b"before")
         except KvError as error:
             raise FaultSkipped(f"the client could not begin: {error}") from error
         await arena.kill([given])
-        with trio.move_on_after(ELECTED_S) as asking:
+        with trio.move_on_after(ELECTION_DEADLINE_S) as asking:
             # With fewer than three controllers, the others have no majority to answer with.
             if len(arena.names(0)) > 2:
                 await kv._router.refresh()
         if asking.cancelled_caught:
-            arena.findings.append(f"a client that was given {given} found no other controller in {ELECTED_S:g} s")
+            arena.findings.append(
+                f"a client that was given {given} found no other controller in {ELECTION_DEADLINE_S:g} s"
+            )
         leader = await arena.some_leader(kv._router.owner(key))
         await arena.kill([leader, *(name for name in arena.names(0) if name != given)])
         async with trio.open_nursery() as nursery:
@@ -305,7 +311,7 @@ async def controllers_down(arena: Arena, rng: Random) -> AsyncIterator[str]:
             failure = await _why_calls_fail(kv, key)
     if failure:
         await arena.start(arena.names(0))
-        after = await controllers.routing(deadline_s=CHANGED_S)
+        after = await controllers.routing(deadline_s=CONFIG_CHANGE_LIMIT_S)
         # A failure is excused if the configuration was changing, because a moving shard needs the controllers.
         if after.next is None and after.current.num == before.num:
             arena.findings.append(f"while the controllers were down, a call to a group that is well failed: {failure}")
@@ -315,16 +321,16 @@ async def controllers_down(arena: Arena, rng: Random) -> AsyncIterator[str]:
 async def _why_calls_fail(kv: shardkv.Client, key: bytes) -> str:
     """Try a lock, a put, a get and a watch on `key`. Return a description of the first failure or timeout, or "" if all
     succeed."""
-    with trio.move_on_after(2 * ELECTED_S):
+    with trio.move_on_after(2 * ELECTION_DEADLINE_S):
         try:
-            async with kv.lock(key + b" lock", ttl=CHANGED_S, deadline_s=ELECTED_S) as lock:
+            async with kv.lock(key + b" lock", ttl=CONFIG_CHANGE_LIMIT_S, deadline_s=ELECTION_DEADLINE_S) as lock:
                 await kv.put(key, b"after", lock=lock)
             await kv.get(key)
             await anext(kv.watch(key))
         except KvError as error:
             return repr(error)
         return ""
-    return f"no end after {2 * ELECTED_S:g} s"
+    return f"no end after {2 * ELECTION_DEADLINE_S:g} s"
 
 
 @asynccontextmanager
@@ -333,7 +339,9 @@ async def overflow_sessions(arena: Arena, rng: Random) -> AsyncIterator[str]:
     its first request twice. That client's write must not end in `Maybe`."""
     key = b"{aged}key"
     async with shardkv.connect(list(as_shardkv_system(arena).cluster.addresses(0).values())) as kv:
-        visitors = [shardkv.Client(kv._router, deadline_s=CHANGED_S) for _ in range(SESSIONS_MAX + 2)]
+        visitors = [
+            shardkv.Client(kv._router, deadline_s=CONFIG_CHANGE_LIMIT_S) for _ in range(MAX_SESSIONS_PER_SCOPE + 2)
+        ]
 
         async def first_write() -> None:
             try:
@@ -345,7 +353,7 @@ async def overflow_sessions(arena: Arena, rng: Random) -> AsyncIterator[str]:
         async with trio.open_nursery() as nursery, _paused(arena, arena.names(kv._router.owner(key))):
             nursery.start_soon(first_write)
             await trio.sleep(0.5)
-    yield f"{SESSIONS_MAX + 1} clients"
+    yield f"{MAX_SESSIONS_PER_SCOPE + 1} clients"
 
 
 @asynccontextmanager

@@ -20,14 +20,14 @@ from shardkv.tools.common.cuts import between
 from shardkv.tools.inspect.cluster import reader_client
 from shardkv.tools.proxy import PERFECT, Conditions
 
-CHANGED_S = 60.0
+CONFIG_CHANGE_LIMIT_S = 60.0
 """How long a change of the configuration may take, faults included."""
-IN_MOVES = (
+CONFIG_CHANGE_FAILPOINTS = (
     *("config.next", "config.record", "config.current", "config.cleaned"),
     *("move.probe", "move.freeze", "move.read", "move.copy", "move.install", "move.delete"),
 )
-KILLED = "kills of a controller peer"
-IN_CHANGE = "kills of a controller peer in the middle of a change"
+CTRL_KILLS_METRIC = "kills of a controller peer"
+CTRL_KILLS_IN_CHANGE_METRIC = "kills of a controller peer in the middle of a change"
 
 
 def direct_controller_client(arena: Arena) -> ControllerClient:
@@ -40,17 +40,17 @@ async def random_move(arena: Arena, rng: Random) -> str:
     `NotConverged` if it takes too long."""
     client = direct_controller_client(arena)
     try:
-        config = await client.query(deadline_s=CHANGED_S)
+        config = await client.query(deadline_s=CONFIG_CHANGE_LIMIT_S)
         shard = rng.randrange(len(config.shards))
         others = sorted(set(config.groups) - {config.shards[shard]})
         if not others:
             raise FaultSkipped("there is one group only")
         target = rng.choice(others)
-        await client.move(shard, target, deadline_s=CHANGED_S)
+        await client.move(shard, target, deadline_s=CONFIG_CHANGE_LIMIT_S)
     except Refused as refused:
         return f"refused: {refused}"  # another change was first
     except (Maybe, Unavailable) as error:
-        raise NotConverged(f"a move was not done in {CHANGED_S:.0f} s: {error}") from error
+        raise NotConverged(f"a move was not done in {CONFIG_CHANGE_LIMIT_S:.0f} s: {error}") from error
     return f"shard {shard} to group {target}"
 
 
@@ -66,21 +66,21 @@ async def leave_join(arena: Arena, rng: Random) -> AsyncIterator[str]:
     client = direct_controller_client(arena)
     groups = as_shardkv_system(arena).cluster.manifest.groups
     try:
-        config = await client.query(deadline_s=CHANGED_S)
+        config = await client.query(deadline_s=CONFIG_CHANGE_LIMIT_S)
         if len(config.groups) < 2:
             raise FaultSkipped("there is one group only")
         gid = rng.choice(sorted(config.groups))
-        await client.leave([gid], deadline_s=CHANGED_S)
+        await client.leave([gid], deadline_s=CONFIG_CHANGE_LIMIT_S)
         try:
             yield f"group {gid}"
         finally:
             # Rejoin even if the run is cancelled, so that the cluster keeps all its groups.
             with trio.CancelScope(shield=True):
-                await client.join({gid: groups[gid].addresses}, deadline_s=CHANGED_S)
+                await client.join({gid: groups[gid].addresses}, deadline_s=CONFIG_CHANGE_LIMIT_S)
     except Refused as refused:
         raise FaultSkipped(f"refused: {refused}") from refused  # another change was first
     except (Maybe, Unavailable) as error:
-        raise NotConverged(f"a change was not done in {CHANGED_S:.0f} s: {error}") from error
+        raise NotConverged(f"a change was not done in {CONFIG_CHANGE_LIMIT_S:.0f} s: {error}") from error
 
 
 @asynccontextmanager
@@ -113,7 +113,7 @@ async def _kill_controllers(arena: Arena, rng: Random, names: list[str]) -> list
     leader = await arena.some_leader(0)
     way = rng.randrange(6)
     if way == 0:
-        where = f"{rng.choice(IN_MOVES)}.{rng.choice(('begin', 'done'))}"
+        where = f"{rng.choice(CONFIG_CHANGE_FAILPOINTS)}.{rng.choice(('begin', 'done'))}"
         arena.dead.add(leader)
         if await as_shardkv_system(arena).set_failpoints(leader, f"{where}=kill") and await arena.wait_dead(
             leader, 3.0
@@ -168,13 +168,13 @@ def _has_pending_change(info: dict[str, Any]) -> bool:
 
 def _compare_recovery_with_disk(arena: Arena, name: str, info: dict[str, Any]) -> None:
     """Compare what a peer reported after its start with what was in its directory."""
-    arena.measured(KILLED, 1)
+    arena.measured(CTRL_KILLS_METRIC, 1)
     if _has_pending_change(info):
-        arena.measured(IN_CHANGE, 1)
+        arena.measured(CTRL_KILLS_IN_CHANGE_METRIC, 1)
     said = as_shardkv_system(arena).cluster.process(name).event("recovered")
-    told = None if said is None else said.get("config")
-    if told != info["config"]:
-        arena.findings.append(f"{name} recovered configuration {told!r}; its directory had {info['config']!r}")
+    reported = None if said is None else said.get("config")
+    if reported != info["config"]:
+        arena.findings.append(f"{name} recovered configuration {reported!r}; its directory had {info['config']!r}")
 
 
 CHANGE_FAULTS = [

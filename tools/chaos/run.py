@@ -17,7 +17,7 @@ from random import Random
 import trio
 
 from shardkv.errors import leaves
-from shardkv.tools.chaos.arena import CLIENT, Arena, NotConverged
+from shardkv.tools.chaos.arena import CLIENT_HOST, Arena, NotConverged
 from shardkv.tools.chaos.cluster import ShardkvSystem, open_cluster
 from shardkv.tools.chaos.fault import ChaosFault, FaultKind
 from shardkv.tools.chaos.faults import FaultSkipped, parse_fault_names
@@ -33,7 +33,7 @@ from shardkv.tools.chaos.load import (
 )
 from shardkv.tools.chaos.machine import MachineCluster, MachineSystem
 from shardkv.tools.chaos.moments import Moment, locate_violations
-from shardkv.tools.chaos.nemesis import PAUSE_S, SYSTEM_PAUSE_S, ChaosNemesis, FaultInterval
+from shardkv.tools.chaos.nemesis import STEP_PAUSE_S, USER_SYSTEM_STEP_PAUSE_S, ChaosNemesis, FaultInterval
 from shardkv.tools.chaos.outcome import NO_CONVERGENCE, PASSED, VIOLATION, ChaosOutcome, ChaosPlan, summary
 from shardkv.tools.chaos.page import page
 from shardkv.tools.chaos.places import Place
@@ -44,10 +44,10 @@ from shardkv.tools.cluster.processes import ProcessError
 from shardkv.tools.common.fault_names import resolve_alias
 from shardkv.user_files import write_private
 
-FIRST_WRITES_S = 1.0
+FIRST_WRITES_TIMEOUT_S = 1.0
 """The longest time that the first fault waits for acknowledged writes. The limit is needed because a user's workload
 may not count its writes."""
-MOVE_EVERY_S = 2.0
+MEAN_MOVE_INTERVAL_S = 2.0
 """The mean time between two moves of shards, in seconds."""
 
 
@@ -61,7 +61,7 @@ class _ChaosRun:
     tell: Callable[[str], None]
     bulk: BulkWriteWorkload | None = None
     watches: WatchLockWorkload | None = None
-    timed: set[str] = field(default_factory=set)
+    located_findings: set[str] = field(default_factory=set)
     """The findings for which a time window (`Moment`) has already been recorded."""
 
     def client(self, name: str, routes: dict[str, str], number: int = 0) -> LoadClient:
@@ -73,7 +73,7 @@ class _ChaosRun:
     async def run_faults(self, faults: list[ChaosFault]) -> None:
         """Run the clients and inject faults until the plan is done. Then wait until the cluster has recovered."""
         own = self.arena.system if isinstance(self.arena.system, ShardkvSystem) else None
-        routes = await self.arena.proxy.join(CLIENT) if own else {}
+        routes = await self.arena.proxy.join(CLIENT_HOST) if own else {}
         async with trio.open_nursery() as nursery:
             for number in range(self.plan.clients):
                 nursery.start_soon(self._run_client, self.client(f"c{number}", routes, number))
@@ -86,7 +86,7 @@ class _ChaosRun:
             # Moves need two shard groups besides the controllers.
             if self.plan.moves and len(self.arena.gids) > 2:
                 nursery.start_soon(self._move_shards, Random(f"{self.plan.seed} moves"))
-            pause_s = PAUSE_S if own else SYSTEM_PAUSE_S
+            pause_s = STEP_PAUSE_S if own else USER_SYSTEM_STEP_PAUSE_S
             nemesis = ChaosNemesis(self.arena, faults, self.plan.seed, self.meter.now, self._report_step, pause_s)
             self.outcome.bands, self.outcome.tally = nemesis.bands, nemesis.tally
             await self._wait_for_writes()
@@ -98,9 +98,9 @@ class _ChaosRun:
         self._warn_if_proxy_bypassed()
 
     async def _wait_for_writes(self) -> None:
-        """Wait, at most `FIRST_WRITES_S`, until there are as many acknowledged writes as clients. A fault before the
+        """Wait, at most `FIRST_WRITES_TIMEOUT_S`, until there are as many acknowledged writes as clients. A fault before the
         first write could not lose anything."""
-        with trio.move_on_after(FIRST_WRITES_S):
+        with trio.move_on_after(FIRST_WRITES_TIMEOUT_S):
             while self.meter.acknowledged < self.plan.clients:
                 await trio.sleep(0.01)
 
@@ -109,7 +109,7 @@ class _ChaosRun:
         through the proxy."""
         links = self.arena.proxy.counts()
         cuts = [name for name in self.outcome.tally.faults if name.startswith("partition")]
-        if cuts and len(self.arena.system.members) > 1 and all(CLIENT in link for link in links):
+        if cuts and len(self.arena.system.members) > 1 and all(CLIENT_HOST in link for link in links):
             self.outcome.skipped["partition"] = (
                 "cut off only clients: no member has reached another one at its proxy_port, see network_faults"
             )
@@ -130,7 +130,7 @@ class _ChaosRun:
 
     async def _move_shards(self, rng: Random) -> None:
         while True:
-            await trio.sleep(rng.expovariate(1 / MOVE_EVERY_S))
+            await trio.sleep(rng.expovariate(1 / MEAN_MOVE_INTERVAL_S))
             try:
                 await random_move(self.arena, rng)
             except FaultSkipped:
@@ -141,15 +141,15 @@ class _ChaosRun:
         """Give each finding that has no time window yet the window from `from_s` until now."""
         lines = [*self.arena.findings, *(self.watches._wrong if self.watches else ()), *self.outcome.findings]
         for line in dict.fromkeys(lines):
-            if line not in self.timed:
-                self.timed.add(line)
+            if line not in self.located_findings:
+                self.located_findings.add(line)
                 self.outcome._moments.append(Moment(line.partition("\n")[0], from_s, self.meter.now()))
 
-    def _report_step(self, band: FaultInterval) -> None:
+    def _report_step(self, interval: FaultInterval) -> None:
         before = self.outcome.bands[-2:-1]
         self.record_finding_times(before[0].back if before else 0.0)
-        how = f"missed: {band.missed}" if band.missed else f"back after {band.back - band.ended:.1f} s"
-        self.tell(f"{band.begun:7.1f} s  {' + '.join(band.faults)}: {band.text or '-'}; {how}")
+        how = f"missed: {interval.missed}" if interval.missed else f"back after {interval.back - interval.ended:.1f} s"
+        self.tell(f"{interval.begun:7.1f} s  {' + '.join(interval.faults)}: {interval.text or '-'}; {how}")
 
     async def judge(self) -> None:
         """Run the final checks, and add their findings to the outcome: first the workloads' checks, then the system's
@@ -160,7 +160,7 @@ class _ChaosRun:
         findings += await self.workload.judge(self.client("judge", {}))
         if isinstance(self.workload, HistoryWorkload) and (verdict := self.workload.verdict) and verdict.failed:
             self.outcome._moments += locate_violations(verdict, self.workload._answered_by)
-            self.timed.update(self.workload._verdict_lines)
+            self.located_findings.update(self.workload._verdict_lines)
         if self.bulk is not None:
             self.outcome.bulk_bytes = self.bulk.written_bytes
             findings += await self.bulk.judge(self.client("bulk judge", {}))
@@ -169,7 +169,7 @@ class _ChaosRun:
         self.tell("checking the servers themselves")
         findings += await call(self.arena.system.check) or []
         self.outcome.judged = self.arena.system.checked or f"{len(self.workload.history())} operations judged"
-        self.arena.look_at_the_ended()
+        self.arena.check_exit_codes()
         self.record_finding_times(0.0)  # only the end shows these, so any fault may be the cause
 
 

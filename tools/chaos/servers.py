@@ -17,21 +17,21 @@ from typing import Any
 import trio
 
 from shardkv.errors import Maybe, NoKey, Unavailable
-from shardkv.tools.chaos.arena import CLIENT, Arena, NotConverged
+from shardkv.tools.chaos.arena import CLIENT_HOST, Arena, NotConverged
 from shardkv.tools.chaos.places import Place
 from shardkv.tools.chaos.system import Member, ServerProcess, System, call
 from shardkv.tools.cluster.processes import ProcessError, connection_owner, free_ports, session_pids
 from shardkv.tools.proxy import Proxy, open_proxy
 
-READY_S = 60.0
+FIRST_READY_LIMIT_S = 60.0
 """How long the members may take to become usable after their first start."""
-TRY_S = 5.0
+CLIENT_CALL_TIMEOUT_S = 5.0
 """How long one call of a client may take. Then its outcome is unknown, and another client is connected."""
-AWAY_S = 2.0
+FALLBACK_MEMBER_USE_S = 2.0
 """How long a client stays with a fallback member after an error, before it returns to its own."""
-PAUSE_S = 0.05
-MISTAKES = (AttributeError, ImportError, NameError, NotImplementedError, TypeError)
-FIRST_KEY = "shardkv-chaos"
+RETRY_PAUSE_S = 0.05
+USER_CODE_BUG_ERRORS = (AttributeError, ImportError, NameError, NotImplementedError, TypeError)
+READINESS_PROBE_KEY = "shardkv-chaos"
 """The key that is written and read before the first fault, to check that the servers work."""
 
 
@@ -43,7 +43,7 @@ async def open_servers(
     `ProcessError` if they cannot be used. At the end of the block they are killed, and all places become normal
     directories."""
     async with open_proxy({}, Random(rng.getrandbits(32))) as proxy:
-        await proxy.join(CLIENT)
+        await proxy.join(CLIENT_HOST)
         system.members = await _create_members(folder, system, proxy)
         places = {member.name: disks[at % len(disks)](member.folder) for at, member in enumerate(system.members)}
         arena = Arena(system, folder, proxy, rng, places)
@@ -78,51 +78,51 @@ async def _create_members(folder: Path, system: System, proxy: Proxy) -> list[Me
 
 
 def _identify_caller(members: Sequence[Member], connection: trio.socket.SocketType) -> str:
-    """Return the name of the member that opened `connection` to the proxy, or `CLIENT` if no member did."""
+    """Return the name of the member that opened `connection` to the proxy, or `CLIENT_HOST` if no member did."""
     if len(members) == 1:
-        return CLIENT
+        return CLIENT_HOST
     ports = connection.getpeername()[1], connection.getsockname()[1]
     running = {pid: member.name for member in members if (pid := member.process.pid()) is not None}
     owner = connection_owner(*ports, [os.getpid(), *running])
     if owner is None:  # perhaps a child of a member
         running = {pid: name for leader, name in running.items() for pid in session_pids(leader)}
         owner = connection_owner(*ports, running)
-    return CLIENT if owner is None else running.get(owner, CLIENT)
+    return CLIENT_HOST if owner is None else running.get(owner, CLIENT_HOST)
 
 
 async def _wait_usable(arena: Arena) -> None:
-    """Wait until the members are ready and a client can write and read a key. Raises `ProcessError` after `READY_S`,
-    and a bug in the user's code at once.
+    """Wait until the members are ready and a client can write and read a key. Raises `ProcessError` after
+    `FIRST_READY_LIMIT_S`, and a bug in the user's code at once.
 
     A system with a `model` gets no trial operation, because that would be missing from the history.
     """
     client = SystemClient(arena.system, arena.system.members)
     why: Exception | None = None
-    with trio.move_on_after(READY_S):
+    with trio.move_on_after(FIRST_READY_LIMIT_S):
         while True:
             try:
-                await arena.converge(READY_S / 2)
+                await arena.converge(FIRST_READY_LIMIT_S / 2)
                 if arena.system.model is not None:
                     return
-                await client.put(FIRST_KEY.encode(), b"written")
-                await client.get(FIRST_KEY.encode())
+                await client.put(READINESS_PROBE_KEY.encode(), b"written")
+                await client.get(READINESS_PROBE_KEY.encode())
                 return
             except NoKey:
-                why = NoKey(f"a client has written the key {FIRST_KEY!r}, and then found nothing")
+                why = NoKey(f"a client has written the key {READINESS_PROBE_KEY!r}, and then found nothing")
             except (Maybe, Unavailable) as error:
-                if isinstance(error.__cause__, MISTAKES):
+                if isinstance(error.__cause__, USER_CODE_BUG_ERRORS):
                     raise error.__cause__ from None
                 why = error
             except NotConverged as error:
                 why = error
-    raise ProcessError(f"the servers cannot be used after {READY_S:.0f} s: {why}")
+    raise ProcessError(f"the servers cannot be used after {FIRST_READY_LIMIT_S:.0f} s: {why}")
 
 
 class SystemClient:
     """An adapter that gives the clients of a user's `System` the `get` and `put` of `shardkv.Client`, without versions.
 
-    It connects to the first of `members`, and after each error to the next one. After `AWAY_S` it returns to the first:
-    otherwise all clients would end up at the member that has gone longest without a failure.
+    It connects to the first of `members`, and after each error to the next one. After `FALLBACK_MEMBER_USE_S` it
+    returns to the first: otherwise all clients would end up at the member that has gone longest without a failure.
     """
 
     def __init__(self, system: System, members: Sequence[Member], deadline_s: float = 10.0) -> None:
@@ -147,7 +147,7 @@ class SystemClient:
                     raise
                 except Exception as error:  # noqa: BLE001  # tidy: whatever a user's client raises, there was no answer
                     last = error
-                    await trio.sleep(PAUSE_S)
+                    await trio.sleep(RETRY_PAUSE_S)
                     continue
                 if found is None:
                     raise NoKey(key.decode())
@@ -163,10 +163,10 @@ class SystemClient:
         try:
             return await self._call(method, *args)
         except Unavailable:
-            await trio.sleep(PAUSE_S)
+            await trio.sleep(RETRY_PAUSE_S)
             raise
         except Exception as error:  # tidy: whatever a user's client raises, nobody knows the outcome
-            await trio.sleep(PAUSE_S)
+            await trio.sleep(RETRY_PAUSE_S)
             raise Maybe(repr(error)) from error
 
     async def _call(self, method: str, *args: Any) -> Any:
@@ -175,7 +175,7 @@ class SystemClient:
         client, self._client = self._client, None
         if client is not None and trio.current_time() >= self._back_at:
             client, self._tries = None, 0
-        with trio.fail_after(TRY_S):
+        with trio.fail_after(CLIENT_CALL_TIMEOUT_S):
             if client is None:
                 client = await self._connect()
             result = await call(getattr(client, method), *args)
@@ -186,7 +186,7 @@ class SystemClient:
         place = self._tries % len(self._members)
         self._tries += 1
         self._member = self._members[place].name
-        self._back_at = trio.current_time() + AWAY_S if place else inf
+        self._back_at = trio.current_time() + FALLBACK_MEMBER_USE_S if place else inf
         try:
             return await call(self.system.client, self._members[place])
         except Exception as error:  # tidy: whatever it raises, nothing was written

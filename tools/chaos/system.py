@@ -26,7 +26,7 @@ from shardkv.tools.testkit.history.search import Model
 
 T = TypeVar("T")
 
-LISTENS_S = 30.0
+LISTEN_TIMEOUT_S = 30.0
 """How long a server may take until it listens."""
 
 
@@ -201,13 +201,13 @@ class System:
         process = member.process
         assert isinstance(process, ServerProcess)
         process.start(self.command(member))
-        with trio.move_on_after(LISTENS_S):
+        with trio.move_on_after(LISTEN_TIMEOUT_S):
             while not is_listening(member.port):
                 if not process.is_running():
                     raise ProcessError(f"{member.name} ended, exit code {process.exit_code()}: {process.last_words()}")
                 await trio.sleep(POLL_S)
             return
-        raise ProcessError(f"{member.name} does not listen on port {member.port} after {LISTENS_S:.0f} s")
+        raise ProcessError(f"{member.name} does not listen on port {member.port} after {LISTEN_TIMEOUT_S:.0f} s")
 
     def stop(self, member: Member) -> Any:
         """Ask a member to end, in good order. By default with SIGTERM."""
@@ -222,7 +222,7 @@ class System:
         return []
 
 
-_threads = trio.CapacityLimiter(inf)  # a call that hangs must not keep others waiting
+_user_call_limiter = trio.CapacityLimiter(inf)  # a call that hangs must not keep others waiting
 
 
 async def call(function: Callable[..., Any], *args: Any) -> Any:
@@ -230,7 +230,7 @@ async def call(function: Callable[..., Any], *args: Any) -> Any:
     is abandoned if the call is cancelled."""
     if iscoroutinefunction(function):
         return await function(*args)
-    return await trio.to_thread.run_sync(function, *args, abandon_on_cancel=True, limiter=_threads)
+    return await trio.to_thread.run_sync(function, *args, abandon_on_cancel=True, limiter=_user_call_limiter)
 
 
 class NoSystem(ValueError):

@@ -29,24 +29,26 @@ from shardkv.tools.cli.data import has_store
 from shardkv.tools.cli.parameters import add_cluster_options
 from shardkv.tools.cli.streams import others_may_read_output
 from shardkv.tools.cluster.fork_server import load_peer_program
-from shardkv.tools.common.failure import USAGE, fail, warn
+from shardkv.tools.common.failure import EXIT_USAGE, fail, warn
 
 if TYPE_CHECKING:
     from shardkv.tools.backup.file import Progress, Totals
     from shardkv.tools.backup.spool import Spool
-    from shardkv.tools.backup.target import Target
+    from shardkv.tools.backup.target import BackupTarget
     from shardkv.tools.cluster.files.settings import Manifest
 
-SHOW_S = 0.2
-CLOCK_MS = 60_000
+PROGRESS_REFRESH_S = 0.2
+MAX_CLOCK_LAG_MS = 60_000
 """How far this machine's clock may be behind the time of the backup before a restore warns about it."""
-CLEAR = "\r\x1b[K"
-SHAPE = ("ctrl_peers", "groups", "replicas", "shards")
-USUAL_SHAPE = (3, 2, 3, 12)
+CLEAR_TERMINAL_LINE = "\r\x1b[K"
+CLUSTER_SIZE_OPTIONS = ("ctrl_peers", "groups", "replicas", "shards")
+DEFAULT_CLUSTER_SIZES = (3, 2, 3, 12)
 
-FILE = click.argument("file", type=click.Path(path_type=Path, dir_okay=False, allow_dash=True), metavar="FILE")
-STANDARD = Path("-")
-DEADLINE = click.option(
+BACKUP_FILE_ARGUMENT = click.argument(
+    "file", type=click.Path(path_type=Path, dir_okay=False, allow_dash=True), metavar="FILE"
+)
+STDIO_PATH = Path("-")
+DEADLINE_OPTION = click.option(
     "--deadline",
     type=click.FloatRange(min=0, min_open=True, max=1e6),
     default=60,
@@ -54,7 +56,7 @@ DEADLINE = click.option(
     metavar="SECONDS",
     help="How long a shard may get no further.",
 )
-FOLDER = click.Path(path_type=Path, file_okay=False)
+DIRECTORY_PARAM_TYPE = click.Path(path_type=Path, file_okay=False)
 
 
 @contextmanager
@@ -67,21 +69,21 @@ def progress_line() -> Iterator[Progress]:
     def progress(step: str, size: int) -> None:
         nonlocal shown_at
         done[step] = done.get(step, 0) + size
-        if shows and time.monotonic() >= shown_at + SHOW_S:
+        if shows and time.monotonic() >= shown_at + PROGRESS_REFRESH_S:
             shown_at = time.monotonic()
-            click.echo(f"{CLEAR}  {step}: {done[step] / 1e6:,.0f} MB", err=True, nl=False, color=True)
+            click.echo(f"{CLEAR_TERMINAL_LINE}  {step}: {done[step] / 1e6:,.0f} MB", err=True, nl=False, color=True)
 
     try:
         yield progress
     finally:
         if shown_at:
-            click.echo(CLEAR, err=True, nl=False, color=True)
+            click.echo(CLEAR_TERMINAL_LINE, err=True, nl=False, color=True)
 
 
 def _print_step(line: str) -> None:
     """Print `line` like `print_progress`, but first erase the line that `progress_line` is showing."""
     if sys.stderr.isatty():
-        click.echo(CLEAR, err=True, nl=False, color=True)
+        click.echo(CLEAR_TERMINAL_LINE, err=True, nl=False, color=True)
     print_progress(line)
 
 
@@ -95,13 +97,15 @@ def _given_options(*options: str) -> list[str]:
 
 
 @click.command()
-@FILE
-@click.option("--folder", "store", type=FOLDER, metavar="FOLDER", help="A folder of `shardkv.open`, not a cluster.")
+@BACKUP_FILE_ARGUMENT
+@click.option(
+    "--folder", "store", type=DIRECTORY_PARAM_TYPE, metavar="FOLDER", help="A folder of `shardkv.open`, not a cluster."
+)
 @click.option(
     "--from",
     "disks",
     multiple=True,
-    type=FOLDER,
+    type=DIRECTORY_PARAM_TYPE,
     metavar="DIR",
     help="Read the disks in this directory of a cluster, a machine or a peer. No peer needs to run. May be repeated.",
 )
@@ -117,7 +121,7 @@ def _given_options(*options: str) -> list[str]:
     metavar="GID",
     help="Leave out the shards of this group, because it is down. Repeat it for each group.",
 )
-@DEADLINE
+@DEADLINE_OPTION
 @location_options
 @json_option
 def backup(
@@ -155,10 +159,10 @@ def backup(
     # It has a default, so it counts only if no other source is named.
     in_folder = not disks and store is None and connect is None and has_store(folder)
     if without and (in_folder or store is not None):
-        fail("--without is for a cluster: a folder has no groups", USAGE)
-    if (piped := file == STANDARD) and sys.stdout.isatty():
-        fail("a backup is not written to a terminal: redirect standard output, or name a file", USAGE)
-    target: Target = sys.stdout.buffer if piped else file
+        fail("--without is for a cluster: a folder has no groups", EXIT_USAGE)
+    if (piped := file == STDIO_PATH) and sys.stdout.isatty():
+        fail("a backup is not written to a terminal: redirect standard output, or name a file", EXIT_USAGE)
+    target: BackupTarget = sys.stdout.buffer if piped else file
     warnings: list[str] = []
     with progress_line() as progress:
         # --at needs the peers' logs, so even without --from it reads directories.
@@ -172,7 +176,7 @@ def backup(
             totals = with_cluster(known, lambda cluster: back_up(cluster, target, deadline, progress, without))
         # Only the command line can contradict --folder, which overrides defaults and the environment.
         elif others := _given_options("folder", "connect"):
-            fail(f"--folder and {others[0]}: give only one of them", USAGE)
+            fail(f"--folder and {others[0]}: give only one of them", EXIT_USAGE)
         else:
             totals = _back_up_folder(store, target, progress)
     _print_summary(file, totals, as_json)
@@ -184,16 +188,16 @@ def _refuse_other_sources(disks: tuple[Path, ...], connect: str | None) -> None:
     """Fail if a backup from peers' directories is also given another source."""
     if disks:
         if others := _given_options("store", "connect", "folder"):
-            fail(f"--from reads peers' directories, and cannot take {others[0]}", USAGE)
+            fail(f"--from reads peers' directories, and cannot take {others[0]}", EXIT_USAGE)
     elif others := _given_options("store", "connect"):  # --at alone reads the directories in --dir
-        fail(f"--at reads peers' directories, and cannot take {others[0]}", USAGE)
+        fail(f"--at reads peers' directories, and cannot take {others[0]}", EXIT_USAGE)
     # It is not on the command line, so it comes from the environment, and may name another cluster than --dir.
     elif connect is not None:
-        fail("--at reads peers' directories, not the cluster in SHARDKV_CONNECT: give --from DIR", USAGE)
+        fail("--at reads peers' directories, not the cluster in SHARDKV_CONNECT: give --from DIR", EXIT_USAGE)
 
 
 def _print_summary(file: Path, totals: Totals, as_json: bool) -> None:
-    piped = file == STANDARD  # then standard output has the backup itself
+    piped = file == STDIO_PATH  # then standard output has the backup itself
     if as_json:
         row = {"file": str(file), "keys": totals.keys, "shards": totals.header.shards, "bytes": totals.file_bytes}
         click.echo(json.dumps(row), err=piped)
@@ -205,7 +209,7 @@ def _print_summary(file: Path, totals: Totals, as_json: bool) -> None:
 
 
 def _back_up_disks(
-    disks: tuple[Path, ...], file: Target, at: str | None, without: tuple[int, ...], progress: Progress
+    disks: tuple[Path, ...], file: BackupTarget, at: str | None, without: tuple[int, ...], progress: Progress
 ) -> tuple[Totals, list[str]]:
     from shardkv.tools.cli.inspect.time_options import resolve_time_option
     from shardkv.tools.recovery.disk_backup import back_up_disks
@@ -214,7 +218,7 @@ def _back_up_disks(
     return back_up_disks(disks, file, at_ms, without, progress)
 
 
-def _back_up_folder(folder: Path, file: Target, progress: Progress) -> Totals:
+def _back_up_folder(folder: Path, file: BackupTarget, progress: Progress) -> Totals:
     from shardkv.tools.backup.folder import back_up_folder
 
     return back_up_folder(folder, file, progress)
@@ -237,12 +241,18 @@ def format_totals(totals: Totals) -> str:
 
 
 @click.command()
-@FILE
+@BACKUP_FILE_ARGUMENT
 @click.option("--ctrl-peers", type=int, help="Controller peers.  [default: as in the backup]")
 @click.option("--groups", type=int, help="Shard groups.  [default: as in the backup]")
 @click.option("--replicas", type=int, help="Peers of each shard group.  [default: as in the backup]")
 @click.option("--shards", type=click.IntRange(1, 1 << 14), help="Shards.  [default: as in the backup]")
-@click.option("--folder", "store", type=FOLDER, metavar="FOLDER", help="Make a folder for `shardkv.open`, no cluster.")
+@click.option(
+    "--folder",
+    "store",
+    type=DIRECTORY_PARAM_TYPE,
+    metavar="FOLDER",
+    help="Make a folder for `shardkv.open`, no cluster.",
+)
 @click.option("--tokens", is_flag=True, help="Also restore the tokens of `token add`, even those removed since.")
 @click.option(
     "--above",
@@ -251,7 +261,7 @@ def format_totals(totals: Totals) -> str:
     metavar="N",
     help="Give out only versions and lock tokens above N, the highest that you know of. Seldom needed.",
 )
-@DEADLINE
+@DEADLINE_OPTION
 @dir_option
 @json_option
 def restore(file: Path, store: Path | None, above: int, folder: Path, as_json: bool, **options: Any) -> None:
@@ -269,8 +279,8 @@ def restore(file: Path, store: Path | None, above: int, folder: Path, as_json: b
               shardkv restore monday.backup --folder notes
     --json: keys (without expired ones) expired (keys whose ttl had run out) shards floor.
     """
-    if file == STANDARD and sys.stdin.isatty():
-        fail("a backup is not read from a terminal: redirect standard input, or name a file", USAGE)
+    if file == STDIO_PATH and sys.stdin.isatty():
+        fail("a backup is not read from a terminal: redirect standard input, or name a file", EXIT_USAGE)
     if store is None:
         load_peer_program()
     from shardkv.tools.serve import keep_freed_memory
@@ -280,8 +290,8 @@ def restore(file: Path, store: Path | None, above: int, folder: Path, as_json: b
     with progress_line() as progress:
         if store is None:
             keys, floor, access = _restore_into_cluster(file, folder, above, options, progress)
-        elif others := _given_options("folder", "tokens", *SHAPE):
-            fail(f"{others[0]} is for a cluster, and --folder makes none", USAGE)
+        elif others := _given_options("folder", "tokens", *CLUSTER_SIZE_OPTIONS):
+            fail(f"{others[0]} is for a cluster, and --folder makes none", EXIT_USAGE)
         else:
             keys, floor = _restore_into_folder(file, store, above, progress)
             access = []
@@ -305,7 +315,7 @@ def restore(file: Path, store: Path | None, above: int, folder: Path, as_json: b
 def _warn_of_clock(began_ms: int) -> None:
     from shardkv.peer.replica import wall_ms
 
-    if (behind_ms := began_ms - wall_ms()) > CLOCK_MS:
+    if (behind_ms := began_ms - wall_ms()) > MAX_CLOCK_LAG_MS:
         warn(
             f"this machine's clock is {behind_ms / 60_000:,.0f} min behind the time of the backup: keys may expire late, and "
             "an earlier restore may have given out higher versions (see --above)"
@@ -329,15 +339,17 @@ def _read_backup(file: Path, shards: int | None, progress: Progress) -> Spool:
 
     try:
         with (
-            nullcontext(sys.stdin.buffer) if file == STANDARD else file.open("rb") as stream,
+            nullcontext(sys.stdin.buffer) if file == STDIO_PATH else file.open("rb") as stream,
             ThreadPoolExecutor(1) as hasher,
         ):
-            reader = BackupReader(stream, "standard input" if file == STANDARD else str(file), progress, hasher)
-            return Spool(reader, shards or (reader.header.shards if reader.header.cluster else USUAL_SHAPE[3]), wall_ms)
+            reader = BackupReader(stream, "standard input" if file == STDIO_PATH else str(file), progress, hasher)
+            return Spool(
+                reader, shards or (reader.header.shards if reader.header.cluster else DEFAULT_CLUSTER_SIZES[3]), wall_ms
+            )
     except (BadFile, FormatMismatch) as error:
-        fail(f"{error}. Nothing was restored", USAGE)
+        fail(f"{error}. Nothing was restored", EXIT_USAGE)
     except FileNotFoundError:
-        fail(f"{file}: there is no such file", USAGE)
+        fail(f"{file}: there is no such file", EXIT_USAGE)
 
 
 def _restore_into_folder(file: Path, store: Path, above: int, progress: Progress) -> tuple[Spool, int]:
@@ -365,8 +377,8 @@ def _restore_into_cluster(
     from shardkv.tools.cluster.old_keys import access_lines
     from shardkv.tools.cluster.procedures.backups import Restore, restore_served
 
-    shape = {name: options[name] for name in SHAPE[:3] if options[name] is not None}
-    Layout(**shape)  # wrong numbers are refused before the file is read
+    sizes_by_option = {name: options[name] for name in CLUSTER_SIZE_OPTIONS[:3] if options[name] is not None}
+    Layout(**sizes_by_option)  # wrong numbers are refused before the file is read
     cluster, manifest, deadline_s = LocalCluster(folder, _print_step), read_manifest(folder), options["deadline"]
     if manifest is not None:
         _check_cluster(folder, manifest, options)
@@ -374,7 +386,7 @@ def _restore_into_cluster(
     with closing(_read_backup(file, options["shards"] if manifest is None else manifest.shards, progress)) as keys:
         before, manifest = manifest, read_manifest(folder)
         if (before and before.cluster) != (manifest and manifest.cluster):
-            fail(f"{folder} has changed while the backup was read. Nothing was restored", USAGE)
+            fail(f"{folder} has changed while the backup was read. Nothing was restored", EXIT_USAGE)
         if manifest is not None:
             _check_cluster(folder, manifest, options)
         source = Restore(
@@ -383,9 +395,11 @@ def _restore_into_cluster(
         if manifest is not None and not manifest.local:
             run(lambda: restore_served(cluster, source, deadline_s))
         else:
-            sizes = (size or usual for size, usual in zip(keys.totals.header.shape, USUAL_SHAPE, strict=False))
-            shape = dict(zip(SHAPE, sizes, strict=False)) | shape
-            report = run(lambda: cluster.up(Layout(**shape, shards=keys.shards, source=source)))
+            sizes = (
+                size or usual for size, usual in zip(keys.totals.header.shape, DEFAULT_CLUSTER_SIZES, strict=False)
+            )
+            sizes_by_option = dict(zip(CLUSTER_SIZE_OPTIONS, sizes, strict=False)) | sizes_by_option
+            report = run(lambda: cluster.up(Layout(**sizes_by_option, shards=keys.shards, source=source)))
             for text in report.troubles.values():
                 warn(text)
     left_out = len(keys.totals.header.tokens) - len(source.grants)
@@ -403,8 +417,12 @@ def _check_cluster(folder: Path, manifest: Manifest, options: dict[str, Any]) ->
     in `options`."""
 
     if manifest.local and manifest.origin.kind != "restore":
-        fail(f"{folder} has a cluster already, and a restore makes a new one: give another --dir", USAGE)
+        fail(f"{folder} has a cluster already, and a restore makes a new one: give another --dir", EXIT_USAGE)
     sizes = [len(group.addresses) for gid, group in manifest.groups.items() if gid]
-    for name, there in zip(SHAPE, (len(manifest.controllers), len(sizes), max(sizes), manifest.shards), strict=True):
+    for name, there in zip(
+        CLUSTER_SIZE_OPTIONS, (len(manifest.controllers), len(sizes), max(sizes), manifest.shards), strict=True
+    ):
         if options[name] not in (None, there):
-            fail(f"{_given_options(name)[0]} {options[name]}: the cluster in {folder} was made with {there}", USAGE)
+            fail(
+                f"{_given_options(name)[0]} {options[name]}: the cluster in {folder} was made with {there}", EXIT_USAGE
+            )

@@ -24,7 +24,7 @@ from shardkv.tools.cli.common import (
     print_table,
     run,
 )
-from shardkv.tools.common.failure import NEGATIVE, USAGE, fail, warn
+from shardkv.tools.common.failure import EXIT_NEGATIVE, EXIT_USAGE, fail, warn
 
 if TYPE_CHECKING:
     from shardkv.tools.bench.report import Report
@@ -205,9 +205,9 @@ def kv(
     from shardkv.tools.bench.kv import kv_charts, kv_grids, run_kv
 
     if any(not 1 <= count <= 4096 for count in clients) or any(not 1 <= count <= 8 for count in groups):
-        fail("1 to 4096 clients and 1 to 8 groups", USAGE)
+        fail("1 to 4096 clients and 1 to 8 groups", EXIT_USAGE)
     if any(size > 1 << 20 for size in values):
-        fail("a value has at most 1 MiB", USAGE)
+        fail("a value has at most 1 MiB", EXIT_USAGE)
     plan = {"quick": workload.quick_plan, "full": workload.full_plan, None: workload.standard_plan}[form]()
     plan = workload.custom_plan(
         plan,
@@ -268,10 +268,14 @@ def controllers(
     from shardkv.tools.bench import controllers as bench_controllers
     from shardkv.tools.bench.controllers import controllers_charts, controllers_grids
 
-    plans = {"quick": bench_controllers.QUICK, "full": bench_controllers.FULL, None: bench_controllers.STANDARD}
+    plans = {
+        "quick": bench_controllers.QUICK_PLAN,
+        "full": bench_controllers.FULL_PLAN,
+        None: bench_controllers.STANDARD_PLAN,
+    }
     plan = bench_controllers.filter_plan(plans[form], networks, down, rounds)
     if not plan.cases:
-        fail("this form has no such cases", USAGE)
+        fail("this form has no such cases", EXIT_USAGE)
     report = run_in_temp_folder(parent, lambda folder: bench_controllers.run_controllers(folder, plan, print_progress))
     print_report(
         report, OutputOptions(as_json, markdown, picture), controllers_grids(report), controllers_charts(report)
@@ -279,7 +283,7 @@ def controllers(
     failed = [result for result in report.results if result["error"]]
     for result in failed:
         warn(f"{result['store']} of {result['peers']}, {result['down']}, {result['network']}: {result['error']}")
-    sys.exit(NEGATIVE if failed else 0)
+    sys.exit(EXIT_NEGATIVE if failed else 0)
 
 
 @bench.command()
@@ -312,7 +316,9 @@ def recovery(
     from shardkv.tools.bench import recovery as bench_recovery
     from shardkv.tools.bench.recovery import recovery_charts, recovery_grids
 
-    plan = {"quick": bench_recovery.QUICK, "full": bench_recovery.FULL, None: bench_recovery.STANDARD}[form]
+    plan = {"quick": bench_recovery.QUICK_PLAN, "full": bench_recovery.FULL_PLAN, None: bench_recovery.STANDARD_PLAN}[
+        form
+    ]
     need_ascending(keys)
     plan = replace(plan, parts=parts or plan.parts, keys=keys or plan.keys, trials=trials or plan.trials)
     report = run_in_temp_folder(parent, lambda folder: bench_recovery.run_recovery(folder, plan, print_progress))
@@ -343,7 +349,7 @@ def scale(
     from shardkv.tools.bench import scale as bench_scale
     from shardkv.tools.bench.scale import scale_charts, scale_grids
 
-    plan = {"quick": bench_scale.QUICK, "full": bench_scale.FULL, None: bench_scale.STANDARD}[form]
+    plan = {"quick": bench_scale.QUICK_PLAN, "full": bench_scale.FULL_PLAN, None: bench_scale.STANDARD_PLAN}[form]
     need_ascending(keys)
     plan = replace(plan, parts=parts or plan.parts, keys=keys or plan.keys)
     report = run_in_temp_folder(parent, lambda folder: bench_scale.run_scale(folder, plan, print_progress))
@@ -354,4 +360,4 @@ def need_ascending(keys: tuple[int, ...]) -> None:
     """Fail unless the key counts in `keys` are positive and strictly ascending, because each measurement builds on the
     data of the one before."""
     if any(later <= earlier for earlier, later in pairwise((0, *keys))):
-        fail("--keys must ascend from 1 on: the data of one is kept for the next", USAGE)
+        fail("--keys must ascend from 1 on: the data of one is kept for the next", EXIT_USAGE)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-BAR_WIDTH = 20
+PROGRESS_BAR_WIDTH = 20
 
 
 def shard_lines(status: dict[str, Any]) -> list[str]:
@@ -27,7 +27,10 @@ def progress_bar(status: dict[str, Any]) -> str:
         return ""
     phases = [row[1] for row in copies] + ["moved"] * moved
     counts = ", ".join(f"{phases.count(phase)} {phase}" for phase in sorted(set(phases)))
-    return f"[{'#' * (BAR_WIDTH * copied // size):<{BAR_WIDTH}}] {_megabytes(copied, size)}, shards: {counts}"
+    return (
+        f"[{'#' * (PROGRESS_BAR_WIDTH * copied // size):<{PROGRESS_BAR_WIDTH}}] {_megabytes(copied, size)}, shards: "
+        f"{counts}"
+    )
 
 
 def _megabytes(part: int, whole: int) -> str:

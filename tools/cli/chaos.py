@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 import click
 
 from shardkv.tools.cli.common import interrupt_on_sigterm, json_option, print_json, print_progress, print_table, run
-from shardkv.tools.common.failure import USAGE, fail
+from shardkv.tools.common.failure import EXIT_USAGE, fail
 from shardkv.user_files import open_private, write_private
 
 if TYPE_CHECKING:
@@ -21,8 +21,8 @@ if TYPE_CHECKING:
     from shardkv.tools.chaos.outcome import ChaosOutcome, ChaosPlan
 
 
-VIOLATION, NO_CONVERGENCE = 1, 5
-_CODES = {"passed": 0, "violation": VIOLATION, "no convergence": NO_CONVERGENCE}
+EXIT_VIOLATION, EXIT_NO_CONVERGENCE = 1, 5
+_EXIT_CODE_BY_VERDICT = {"passed": 0, "violation": EXIT_VIOLATION, "no convergence": EXIT_NO_CONVERGENCE}
 
 
 @click.command()
@@ -107,17 +107,17 @@ def chaos(
         chosen = parse_fault_names(faults)
         servers = None if system is None else load_system(system)
     except (UnknownFault, NoSystem) as wrong:
-        fail(str(wrong), USAGE)
+        fail(str(wrong), EXIT_USAGE)
     if as_list:
         _list_faults([fault for fault in chosen if not (servers and fault.needs_shardkv)], as_json)
         return
     if reports:
         _print_totals(reports, as_json)
     if minutes is not None and cycles is not None:
-        fail("use either --minutes or --cycles", USAGE)
+        fail("use either --minutes or --cycles", EXIT_USAGE)
     plan = _build_plan(minutes, cycles, seed, faults, clients, not no_moves, (peers, groups, replicas))
     if servers is not None and bulk:
-        fail("--bulk is for shardkv itself, not for --system", USAGE)
+        fail("--bulk is for shardkv itself, not for --system", EXIT_USAGE)
     _run_and_exit(replace(plan, bulk_bytes_s=1e6 * bulk, system=servers), report, as_json)
 
 
@@ -126,10 +126,10 @@ def _run_and_exit(plan: ChaosPlan, report: Path | None, as_json: bool) -> None:
     empty or missing."""
     folder = report or Path(f"chaos-{plan.seed}")
     if folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
-        fail(f"{folder} is not empty: name another --report", USAGE)
+        fail(f"{folder} is not empty: name another --report", EXIT_USAGE)
     outcome = _run_plan(plan, folder)
     _print_outcome(outcome, folder, as_json)
-    sys.exit(_CODES[outcome.verdict])
+    sys.exit(_EXIT_CODE_BY_VERDICT[outcome.verdict])
 
 
 def _build_plan(
@@ -246,10 +246,10 @@ def _print_totals(reports: tuple[Path, ...], as_json: bool) -> NoReturn:
     try:
         found = sum_reports(reports)
     except NoReport as problem:
-        fail(str(problem), USAGE)
+        fail(str(problem), EXIT_USAGE)
     if as_json:
         print_json(found)
-        sys.exit(0 if found["verdict"] == "passed" else VIOLATION)
+        sys.exit(0 if found["verdict"] == "passed" else EXIT_VIOLATION)
     verdicts = ", ".join(f"{count} {verdict}" for verdict, count in found["verdicts"].items())
     click.echo(
         f"{found['runs']} runs, {found['lasted_s'] / 60:.1f} minutes: {verdicts}; "
@@ -268,7 +268,7 @@ def _print_totals(reports: tuple[Path, ...], as_json: bool) -> NoReturn:
     print_table(table)
     for line in found["findings"]:
         click.echo(f"  {line}")
-    sys.exit(0 if found["verdict"] == "passed" else VIOLATION)
+    sys.exit(0 if found["verdict"] == "passed" else EXIT_VIOLATION)
 
 
 def _list_faults(chosen: list[Any], as_json: bool) -> None:

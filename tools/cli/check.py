@@ -11,14 +11,14 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from shardkv.tools.cli.common import import_object, json_option, print_json
-from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE, USAGE, fail, warn
+from shardkv.tools.common.failure import EXIT_NEGATIVE, EXIT_UNREACHABLE, EXIT_USAGE, fail, warn
 from shardkv.user_files import write_private
 
 if TYPE_CHECKING:
     from shardkv.tools.testkit.history.history import Op
     from shardkv.tools.testkit.history.search import KeyVerdict, Model, Verdict
 
-UNKNOWN = 4
+EXIT_UNKNOWN_VERDICT = 4
 
 
 @click.command()
@@ -75,18 +75,18 @@ def check(
     from shardkv.tools.testkit.history.html_report import render_history
 
     if jumps and name != "versioned":
-        fail(f"--jumps is for keys with versions, not for --model {name}", USAGE)
+        fail(f"--jumps is for keys with versions, not for --model {name}", EXIT_USAGE)
     options: dict[str, Any] = {} if isolation is None else {"isolation": isolation}
     model = model_of(name, initial, options | ({"jumps": True} if jumps else {}))
     if html is not None and html.exists() and history.exists() and html.samefile(history):
-        fail(f"--html {html} is the history itself: name another file", USAGE)
+        fail(f"--html {html} is the history itself: name another file", EXIT_USAGE)
     ops = _read_history(history, model, by_key)
     began = time.monotonic()
     try:
         answers = sum(map(model._has_answer, ops))
         verdict = today = model._judge(ops, steps_max=steps)
     except (ValueError, TypeError, LookupError) as error:
-        fail(f"{history}: model {name}: {error}", USAGE)
+        fail(f"{history}: model {name}: {error}", EXIT_USAGE)
     if not answers and verdict.verdict == "ok":
         _fail_without_answers(history, ops, is_own=":" in name)
     if verdict.verdict != "ok" and name == "versioned" and not strict:
@@ -102,7 +102,7 @@ def check(
         _print_verdict(verdict, ops, model, answers, seconds)
         if verdict.failed and html is None:
             click.echo("to see the operations: --html why.html")
-    sys.exit({"ok": 0, "illegal": NEGATIVE}.get(verdict.verdict, UNKNOWN))
+    sys.exit({"ok": 0, "illegal": EXIT_NEGATIVE}.get(verdict.verdict, EXIT_UNKNOWN_VERDICT))
 
 
 def _fail_without_answers(history: Path, ops: list[Op], *, is_own: bool) -> None:
@@ -115,10 +115,10 @@ def _fail_without_answers(history: Path, ops: list[Op], *, is_own: bool) -> None
     if is_own and done:
         warn(f"warning: no operation has an answer. It was only checked that the model allows {done} operations")
     elif not ops:
-        fail(f"{history}: nothing to check: it has no operations", USAGE)
+        fail(f"{history}: nothing to check: it has no operations", EXIT_USAGE)
     else:
         why = "none that is ok shows the state, as a read with its answer does" if done else "none has the result ok"
-        fail(f"{history}: nothing to check: of its {len(ops)} operations, {why}", USAGE)
+        fail(f"{history}: nothing to check: of its {len(ops)} operations, {why}", EXIT_USAGE)
 
 
 def _as_json(key: KeyVerdict) -> dict[str, Any]:
@@ -181,9 +181,9 @@ def _read_history(history: Path, model: Model, by_key: bool) -> list[Op]:
         with click.open_file(str(history), "rb") as file:
             ops, notes = parse_history(read_history_text(file), model, by_key=by_key)
     except BadHistory as error:
-        fail(f"{history}: {error}", USAGE)
+        fail(f"{history}: {error}", EXIT_USAGE)
     except (OSError, BadText) as error:
-        fail(f"{history} cannot be read: {error}", UNREACHABLE)
+        fail(f"{history} cannot be read: {error}", EXIT_UNREACHABLE)
     for note in notes if ops else ():
         warn(f"warning: {note}")
     return ops
@@ -196,12 +196,12 @@ def model_of(name: str, initial: str | None, options: dict[str, Any]) -> Model:
     from shardkv.tools.testkit.history.search import Model
 
     if ":" not in name and name not in MODELS:
-        fail(f"--model {name}: it is one of {', '.join(MODELS)}, or MODULE:CLASS", USAGE)
+        fail(f"--model {name}: it is one of {', '.join(MODELS)}, or MODULE:CLASS", EXIT_USAGE)
     made = MODELS.get(name) or import_object("--model", name)
     try:
         found: object = made(**options) if initial is None else made(json.loads(initial), **options)
     except (AttributeError, TypeError, ValueError) as error:
-        fail(f"--model {name}: {error}", USAGE)
+        fail(f"--model {name}: {error}", EXIT_USAGE)
     if not isinstance(found, Model):
-        fail(f"--model {name}: it is no subclass of shardkv.testing.Model", USAGE)
+        fail(f"--model {name}: it is no subclass of shardkv.testing.Model", EXIT_USAGE)
     return found

@@ -25,9 +25,9 @@ from shardkv.tools.cli.common import (
 )
 from shardkv.tools.cli.parameters import add_cluster_options
 from shardkv.tools.cli.serve import checked_addresses, setting_options
-from shardkv.tools.cluster.files.setting_table import TUNING, fields_of, option_name
+from shardkv.tools.cluster.files.setting_table import TUNING_SETTINGS, fields_of, option_name
 from shardkv.tools.cluster.fork_server import load_peer_program
-from shardkv.tools.common.failure import UNREACHABLE, USAGE, fail, warn
+from shardkv.tools.common.failure import EXIT_UNREACHABLE, EXIT_USAGE, fail, warn
 
 
 def _local_cluster(folder: Path) -> Any:
@@ -116,7 +116,7 @@ def up(
         if not detach and not report.running:
             await _stop_on_interrupt(cluster)
         elif report.troubles:
-            sys.exit(UNREACHABLE)
+            sys.exit(EXIT_UNREACHABLE)
 
     interrupt_on_sigterm()
     _run_on_cluster(folder, work)
@@ -178,7 +178,7 @@ def _open_key_source(source: Path | None, folder: Path, shards: int) -> Abstract
     if source is None:
         return nullcontext()
     if source.is_file():
-        fail(f"--from takes a folder, and {source} is a file: for a backup, use `shardkv restore`", USAGE)
+        fail(f"--from takes a folder, and {source} is a file: for a backup, use `shardkv restore`", EXIT_USAGE)
     from shardkv.tools.cluster.files.settings import read_manifest
     from shardkv.tools.cluster.procedures.folder_source import open_source
 
@@ -204,7 +204,7 @@ def _is_option_given(option: str) -> bool:
 
 
 def _checked_existing_tuning(folder: Path) -> dict[str, Any]:
-    """Return the `TUNING` settings of the existing cluster in `folder`, or {} if there is no cluster.
+    """Return the `TUNING_SETTINGS` settings of the existing cluster in `folder`, or {} if there is no cluster.
 
     Fail if an option on the command line contradicts that cluster, because `up` does not change an existing cluster's
     settings.
@@ -214,7 +214,7 @@ def _checked_existing_tuning(folder: Path) -> dict[str, Any]:
     manifest = read_manifest(folder)
     if manifest is None:
         return {}
-    tuning = fields_of(manifest, TUNING)
+    tuning = fields_of(manifest, TUNING_SETTINGS)
     there = {"ctrl_peers": len(manifest.controllers), **fields_of(manifest)}
     there["groups"] = sum(gid > 0 and group.active for gid, group in manifest.groups.items())
     there["replicas"] = max(len(group.addresses) for gid, group in manifest.groups.items() if gid)
@@ -224,7 +224,7 @@ def _checked_existing_tuning(folder: Path) -> dict[str, Any]:
             name = option_name(option) + (f" {asked}" if asked is not True else "")
             made = f"with {value}" if value is not False else "without"
             way = f": set `{option}` in {folder / MANIFEST_FILE}" if option in tuning else ""
-            fail(f"{name}: the cluster in {folder} was made {made}, and `up` does not change it{way}", USAGE)
+            fail(f"{name}: the cluster in {folder} was made {made}, and `up` does not change it{way}", EXIT_USAGE)
     return tuning
 
 
@@ -353,7 +353,7 @@ def add_member(peer_name: str, address: str | None, wait: bool, folder: Path, as
 
     given = () if address is None else checked_addresses("--address", address)
     if len(given) > 1:
-        fail("--address: a peer has one address", USAGE)
+        fail("--address: a peer has one address", EXIT_USAGE)
     votes = _run_on_cluster(folder, lambda cluster: add_peer(cluster, peer_name, *given, wait=wait))
     if as_json:
         print_json({"name": peer_name, "done": "add", "votes": votes})
@@ -423,10 +423,10 @@ def add(gid: int, replicas: int, address: str | None, folder: Path, as_json: boo
     async def work(cluster: Any) -> bool:
         if not cluster.manifest.local:
             if _is_option_given("replicas"):
-                fail("--replicas: in a cluster of `shardkv init`, --address names the peers", USAGE)
+                fail("--replicas: in a cluster of `shardkv init`, --address names the peers", EXIT_USAGE)
             return await add_remote_group(cluster, gid, given)
         if given:
-            fail("--address: `shardkv up` runs this cluster, and chooses the ports itself", USAGE)
+            fail("--address: `shardkv up` runs this cluster, and chooses the ports itself", EXIT_USAGE)
         await cluster.add_group(gid, replicas)
         if _is_option_given("replicas") and (size := len(cluster.addresses(gid))) != replicas:
             warn(f"--replicas {replicas} is ignored: group {gid} exists already, and has {size}")

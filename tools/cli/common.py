@@ -27,10 +27,17 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from shardkv.errors import Maybe, NoKey, Refused, Unavailable, VersionMismatch, leaves
-from shardkv.places import DEFAULT_FOLDER, MANIFEST_FILE, TOKEN_FILE, pid_file
+from shardkv.places import DEFAULT_CLUSTER_DIR, MANIFEST_FILE, TOKEN_FILE, pid_file
 from shardkv.tools.cli.parameters import add_cluster_options, apply_rules
 from shardkv.tools.cli.streams import OutputLost, allow_key_in_errors, rich_console
-from shardkv.tools.common.failure import MAYBE, NEGATIVE, UNREACHABLE, USAGE, Failure, fail
+from shardkv.tools.common.failure import (
+    EXIT_NEGATIVE,
+    EXIT_OUTCOME_UNKNOWN,
+    EXIT_UNREACHABLE,
+    EXIT_USAGE,
+    Failure,
+    fail,
+)
 from shardkv.user_files import BadText
 
 if TYPE_CHECKING:
@@ -38,7 +45,7 @@ if TYPE_CHECKING:
     from shardkv.tools.cluster.remote.known_peers import KnownPeers
     from shardkv.tools.cluster.remote.running import RunningCluster
 
-INTERRUPTED = 130
+EXIT_INTERRUPTED = 130
 
 T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
@@ -78,14 +85,14 @@ def one_line_errors() -> Iterator[None]:
 def _exit_code(error: BaseException) -> int | None:
     """Return the exit code for an expected `error`, or None if it is unexpected and so indicates a bug."""
     if isinstance(error, OSError | MemoryError):  # then nothing more may be imported
-        return UNREACHABLE
+        return EXIT_UNREACHABLE
     match error:  # everyday results, for which nothing needs to be loaded
         case NoKey() | VersionMismatch():
-            return NEGATIVE
+            return EXIT_NEGATIVE
         case Refused() | BadText():
-            return USAGE
+            return EXIT_USAGE
         case Maybe():
-            return MAYBE
+            return EXIT_OUTCOME_UNKNOWN
     from shardkv.raftlog.codec import CodecError
     from shardkv.raftlog.net.base import NetworkError
     from shardkv.store.engine import StoreError
@@ -95,9 +102,9 @@ def _exit_code(error: BaseException) -> int | None:
 
     match error:
         case CodecError() | SettingsError() | WrongCall():
-            return USAGE
+            return EXIT_USAGE
         case Unavailable() | NetworkError() | StoreError() | ClusterError() | ProcessError():
-            return UNREACHABLE
+            return EXIT_UNREACHABLE
     return None
 
 
@@ -146,7 +153,7 @@ def import_object(option: str, name: str) -> Any:
     try:
         return getattr(import_module(module), attribute)
     except (ImportError, AttributeError, ValueError) as error:
-        fail(f"{option} {name}: {error}; it is MODULE:NAME", USAGE)
+        fail(f"{option} {name}: {error}; it is MODULE:NAME", EXIT_USAGE)
     finally:
         sys.path.pop(0)
 
@@ -171,7 +178,7 @@ class FullHelpGroup(click.Group):
             formatter.write_dl([(name, one.get_short_help_str(200)) for name, one in commands if one is not None])
 
 
-Sections = Mapping[str, Mapping[str, tuple[str, str]]]
+CommandSections = Mapping[str, Mapping[str, tuple[str, str]]]
 """A table of commands: section of `--help` -> name of the command -> ("module:function", short help)."""
 
 
@@ -182,7 +189,7 @@ class LazyGroup(click.Group):
     The module names in `sections` are relative to `package`, and are written without the leading dot.
     """
 
-    def __init__(self, *arguments: Any, package: str, sections: Sections, **options: Any) -> None:
+    def __init__(self, *arguments: Any, package: str, sections: CommandSections, **options: Any) -> None:
         super().__init__(*arguments, **options)
         self.package = package
         self.sections = sections
@@ -237,7 +244,7 @@ def dir_option(command: F) -> F:
         "--dir",
         "folder",
         envvar="SHARDKV_DIR",
-        default=DEFAULT_FOLDER,
+        default=DEFAULT_CLUSTER_DIR,
         type=click.Path(file_okay=False, path_type=Path),
         help="The cluster's directory (or SHARDKV_DIR).  [default: ./shardkv-data]",
     )(command)
@@ -278,7 +285,7 @@ def _token(folder: Path | None) -> Token | None:
     try:
         return find_token(folder)
     except ValueError as error:
-        fail(str(error), USAGE)
+        fail(str(error), EXIT_USAGE)
 
 
 async def _why_silent(cluster: RunningCluster, source: str) -> str:
@@ -310,7 +317,7 @@ def known_peers(folder: Path | None, connect: str | None) -> KnownPeers:
         try:
             return KnownPeers(address_list(connect), token=_token(folder))
         except ValueError as error:
-            fail(f"--connect: {error}", USAGE)
+            fail(f"--connect: {error}", EXIT_USAGE)
     assert folder is not None
     with one_line_errors():
         if not (folder / MANIFEST_FILE).exists() and (folder / "state").is_dir():
@@ -319,7 +326,7 @@ def known_peers(folder: Path | None, connect: str | None) -> KnownPeers:
         known = replace(KnownPeers.of(manifest), token=_token(folder))
         if manifest.local and not any(is_locked(pid_file(folder, name)) for name in manifest.names()):
             if why := with_cluster(known, lambda cluster: _why_silent(cluster, manifest.source)):
-                fail(f"{folder}: {why}", UNREACHABLE)
+                fail(f"{folder}: {why}", EXIT_UNREACHABLE)
             refuse_copied_folder(folder, only_calls=True)
     return known
 
@@ -373,7 +380,7 @@ def confirm(question: str, *, yes: bool) -> None:
     if not yes:
         click.echo(f"{question} Type yes: ", nl=False, err=True)
         if sys.stdin is None or sys.stdin.readline().strip().lower() != "yes":
-            fail("nothing was changed: answer yes, or use --yes", USAGE)
+            fail("nothing was changed: answer yes, or use --yes", EXIT_USAGE)
 
 
 def printable(data: bytes) -> str:

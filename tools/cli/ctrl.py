@@ -24,7 +24,7 @@ from shardkv.tools.cli.common import (
 )
 from shardkv.tools.cli.parameters import add_cluster_options
 from shardkv.tools.cli.rebuild import rebuild, renew
-from shardkv.tools.common.failure import MAYBE, USAGE, fail, warn
+from shardkv.tools.common.failure import EXIT_OUTCOME_UNKNOWN, EXIT_USAGE, fail, warn
 
 if TYPE_CHECKING:
     from shardkv.client.router import Routing
@@ -37,9 +37,9 @@ T = TypeVar("T")
 
 CHANGE_DEADLINE_S = 60.0
 QUERY_DEADLINE_S = 10.0
-SILENT_S = 2.0
+SLOW_GROUP_WARNING_S = 2.0
 """How long a group may take for a step of a change before the command warns that it is waiting for that group."""
-SHOW_S = 0.5
+PROGRESS_REFRESH_S = 0.5
 """The interval at which the progress bar is redrawn."""
 
 
@@ -204,7 +204,7 @@ def _run_change(
             try:
                 num = await carry_out(wanted, limit)
             except Maybe as late:
-                fail(str(late), MAYBE)
+                fail(str(late), EXIT_OUTCOME_UNKNOWN)
             except Refused as refusal:
                 with suppress(Unavailable):
                     if wanted.addresses and await was_rebalance_cancelled(
@@ -230,20 +230,24 @@ async def _show_progress(client: ControllerClient) -> None:
     import trio
 
     from shardkv.errors import KvError
-    from shardkv.tools.cli.backup import CLEAR
+    from shardkv.tools.cli.backup import CLEAR_TERMINAL_LINE
 
     def draw(line: str) -> None:
         if sys.stderr.isatty():
-            click.echo(CLEAR + line[: get_terminal_size().columns - 1], err=True, nl=False, color=True)
+            click.echo(CLEAR_TERMINAL_LINE + line[: get_terminal_size().columns - 1], err=True, nl=False, color=True)
 
     named: set[int] = set()
     try:
         while True:
-            await trio.sleep(SHOW_S if sys.stderr.isatty() else SILENT_S)
+            await trio.sleep(PROGRESS_REFRESH_S if sys.stderr.isatty() else SLOW_GROUP_WARNING_S)
             with suppress(KvError):  # if the controllers are silent, the change itself says so
                 found = await client.status()
                 steps = found["steps"]
-                silent = {gid for _, step, gid, age in steps if age >= SILENT_S and step not in ("copy", "recover")}
+                silent = {
+                    gid
+                    for _, step, gid, age in steps
+                    if age >= SLOW_GROUP_WARNING_S and step not in ("copy", "recover")
+                }
                 for gid in sorted(silent - named):
                     draw("")
                     warn(f"the change waits for group {gid}: are all its peers running?")
@@ -284,7 +288,7 @@ def _checked_addresses(addresses: tuple[str, ...]) -> tuple[str, ...]:
     try:
         return address_list(addresses) if addresses else ()
     except ValueError as error:
-        fail(f"--address: {error}", USAGE)
+        fail(f"--address: {error}", EXIT_USAGE)
 
 
 def _known_addresses(folder: Path, gid: int) -> tuple[str, ...]:
@@ -296,9 +300,12 @@ def _known_addresses(folder: Path, gid: int) -> tuple[str, ...]:
     groups, address = manifest.groups, None if manifest.local or gid in manifest.groups else "HOST:PORT"
     add = command("shardkv group add", gid, address=address, dir=folder)
     if gid in groups and not groups[gid].active:
-        fail(f"group {gid} was removed, and its peers have ended: unless it was given up, `{add}` adds it again", USAGE)
+        fail(
+            f"group {gid} was removed, and its peers have ended: unless it was given up, `{add}` adds it again",
+            EXIT_USAGE,
+        )
     if gid not in groups:
-        fail(f"cluster.toml has no group {gid}: if its peers run, use --address; `{add}` makes a new one", USAGE)
+        fail(f"cluster.toml has no group {gid}: if its peers run, use --address; `{add}` makes a new one", EXIT_USAGE)
     return groups[gid].addresses if manifest.local else run(lambda: current_addresses(manifest, gid))
 
 
@@ -398,7 +405,7 @@ def _parse_request_id(text: str | None) -> bytes | None:
     try:
         return None if text is None else bytes.fromhex(text)
     except ValueError:
-        fail(f"not a request: {text!r}; `shardkv ctrl status` lists the requests that wait", USAGE)
+        fail(f"not a request: {text!r}; `shardkv ctrl status` lists the requests that wait", EXIT_USAGE)
 
 
 @ctrl.command()

@@ -27,17 +27,17 @@ from shardkv.tools.cli.common import (
     status_line,
 )
 from shardkv.tools.cli.streams import OutputLost, hide_token
-from shardkv.tools.common.failure import MAYBE, UNREACHABLE, USAGE, Failure, fail, warn
+from shardkv.tools.common.failure import EXIT_OUTCOME_UNKNOWN, EXIT_UNREACHABLE, EXIT_USAGE, Failure, fail, warn
 
 if TYPE_CHECKING:
     from shardkv.client.api import Client, Options
     from shardkv.wire.replies import Row
 
 
-DEADLINE_S = 10.0
-DELETE_KEYS = 8192
+DEFAULT_DEADLINE_S = 10.0
+DELETE_BATCH_SIZE = 8192
 """The number of keys that `delete --prefix` collects before it deletes them as a batch."""
-_VERSION = click.option(
+_IF_VERSION_OPTION = click.option(
     "--version",
     type=click.IntRange(min=0),
     default=None,
@@ -64,7 +64,7 @@ def with_client(folder: Path, connect: str | None, deadline: float | None, work:
 
             # So that the command does not lock out programs that share the store.
             shared = not why_not_shareable(folder / "state")
-            async with shardkv.open(folder, deadline_s=deadline or DEADLINE_S, shared=shared) as kv:
+            async with shardkv.open(folder, deadline_s=deadline or DEFAULT_DEADLINE_S, shared=shared) as kv:
                 return await work(kv)
 
         return run(here, blocks=False)
@@ -73,7 +73,7 @@ def with_client(folder: Path, connect: str | None, deadline: float | None, work:
     async def go() -> T:
         import shardkv
 
-        options: Options = {"deadline_s": deadline or DEADLINE_S, "cluster": known.cluster}
+        options: Options = {"deadline_s": deadline or DEFAULT_DEADLINE_S, "cluster": known.cluster}
         if (token := known.token) is not None:
             hide_token(token.text)
             options["token"], options["ca"] = token.text, token.ca or ""
@@ -111,12 +111,13 @@ def print_row(row: Row, as_json: bool) -> None:
 def report_write(as_json: bool, fields: dict[str, Any], text: str) -> None:
     """Print the result of a successful write: `fields` as JSON, or else `text`.
 
-    If printing fails, exit with the code `MAYBE`, because the exit code must not suggest that nothing was written.
+    If printing fails, exit with the code `EXIT_OUTCOME_UNKNOWN`, because the exit code must not suggest that nothing
+    was written.
     """
     try:
         print_json(fields) if as_json else click.echo(text)
     except OutputLost as error:
-        fail(f"it was done, but {error}", MAYBE)
+        fail(f"it was done, but {error}", EXIT_OUTCOME_UNKNOWN)
 
 
 def _value_from_input() -> bytes:
@@ -127,9 +128,9 @@ def _value_from_input() -> bytes:
     try:
         data = sys.stdin.buffer.read(MAX_VALUE_BYTES + 1)
     except OSError as error:
-        fail(f"no VALUE is given, and standard input cannot be read: {error.strerror}", UNREACHABLE)
+        fail(f"no VALUE is given, and standard input cannot be read: {error.strerror}", EXIT_UNREACHABLE)
     if len(data) > MAX_VALUE_BYTES:
-        fail(f"a value has at most {MAX_VALUE_BYTES} bytes, and the input has more", USAGE)
+        fail(f"a value has at most {MAX_VALUE_BYTES} bytes, and the input has more", EXIT_USAGE)
     return data
 
 
@@ -154,7 +155,7 @@ def get(key: str, folder: Path, connect: str | None, deadline: float | None, as_
 @click.command()
 @click.argument("key")
 @click.argument("value", default="-")
-@_VERSION
+@_IF_VERSION_OPTION
 @click.option(
     "--ttl", type=click.FloatRange(min=0, min_open=True), metavar="SECONDS", help="The key expires after this time."
 )
@@ -181,7 +182,7 @@ def put(
     try:
         ttl_ms(ttl)
     except TypeError:
-        fail(f"--ttl {ttl:g}: this is too long", USAGE)
+        fail(f"--ttl {ttl:g}: this is too long", EXIT_USAGE)
     data = _value_from_input() if value == "-" else argument_bytes(value)
     new = with_client(folder, connect, deadline, lambda kv: kv.put(key_of(key), data, version, ttl=ttl))
     _report_key_write(as_json, key, {"version": new}, f"version {new}")
@@ -206,7 +207,7 @@ def add(key: str, amount: int, folder: Path, connect: str | None, deadline: floa
 
 @click.command()
 @click.argument("key", required=False)
-@_VERSION
+@_IF_VERSION_OPTION
 @click.option("--prefix", help="Delete all keys that begin with this, instead of KEY. This is not atomic.")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation if the prefix is empty.")
 @client_options
@@ -265,7 +266,7 @@ def _delete_prefix(prefix: bytes, folder: Path, connect: str | None, deadline: f
             if budget is not None:
                 await budget.count(row.key, row.value)
             keys.append(row.key)
-            if len(keys) == DELETE_KEYS:
+            if len(keys) == DELETE_BATCH_SIZE:
                 await delete_batch(kv, keys)
                 keys = []
         await delete_batch(kv, keys)
@@ -279,7 +280,7 @@ def _delete_prefix(prefix: bytes, folder: Path, connect: str | None, deadline: f
     except KeyboardInterrupt:
         raise KeyboardInterrupt(so_far()) from None
     except Failure as failure:
-        fail(f"{failure.message}; {so_far()}", MAYBE if deleted or unknown else failure.exit_code)
+        fail(f"{failure.message}; {so_far()}", EXIT_OUTCOME_UNKNOWN if deleted or unknown else failure.exit_code)
     return deleted
 
 

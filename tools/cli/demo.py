@@ -18,14 +18,14 @@ import click
 from shardkv.shell import command, wrap_paragraph
 from shardkv.tools.cli.common import interrupt_on_sigterm, json_option, print_json, run
 from shardkv.tools.cli.streams import OutputLost
-from shardkv.tools.common.failure import NEGATIVE, fail
+from shardkv.tools.common.failure import EXIT_NEGATIVE, fail
 
 if TYPE_CHECKING:
     from shardkv.tools.demos.demo import DemoResult
     from shardkv.tools.inspect.cluster.scenario_record import KnownExit
 
-WIDTH = 100
-INTRODUCTION = (
+TEXT_WRAP_WIDTH = 100
+INTRODUCTION_TEXT = (
     "This demo crashes a real process of a real cluster. The cluster's keys are split into shards, and groups of processes "
     "store the shards. The controllers keep the configuration, which says which group has which shard."
 )
@@ -84,9 +84,9 @@ def demo(
     else:
         counts = [3, 5]
     if not as_json:
-        click.echo("\n".join(wrap_paragraph(INTRODUCTION, WIDTH)))
+        click.echo("\n".join(wrap_paragraph(INTRODUCTION_TEXT, TEXT_WRAP_WIDTH)))
     outcomes = [_run_once(count, store, down, lease_reads, keep, html, as_json) for count in counts]
-    sys.exit(0 if all(outcome.passed for outcome in outcomes) else NEGATIVE)
+    sys.exit(0 if all(outcome.passed for outcome in outcomes) else EXIT_NEGATIVE)
 
 
 def _run_once(
@@ -104,7 +104,7 @@ def _run_once(
         steps.append((time.time_ns() // 1_000_000, line))
         if not as_json:
             with suppress(OutputLost):  # a reader such as `head` has gone: that does not fail the run, which cleans up
-                click.echo("\n".join(wrap_paragraph(line, WIDTH, f"{len(steps):2}. ", "    ")))
+                click.echo("\n".join(wrap_paragraph(line, TEXT_WRAP_WIDTH, f"{len(steps):2}. ", "    ")))
 
     if not as_json:
         click.echo()

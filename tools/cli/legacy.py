@@ -10,11 +10,11 @@ from typing import Any
 import click
 
 from shardkv.tools.cli.common import LazyGroup
-from shardkv.tools.common.failure import UNREACHABLE, fail
+from shardkv.tools.common.failure import EXIT_UNREACHABLE, fail
 
 # --- options ---------------------------------------------------------------------------------------------------------
 
-OPTIONS = {"--keep-exports": "--retain-bases", "--export": "--base"}
+OLD_OPTION_NAMES = {"--keep-exports": "--retain-bases", "--export": "--base"}
 """The old name of each renamed option, keyed by its current name."""
 
 
@@ -24,7 +24,7 @@ class RenamedOption(click.Option):
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
         self._shown = copy(self)
-        self.opts = [*self.opts, OPTIONS[self.opts[0]]]
+        self.opts = [*self.opts, OLD_OPTION_NAMES[self.opts[0]]]
 
     def get_help_record(self, ctx: click.Context) -> tuple[str, str] | None:
         """Return the option's entry for `--help`, without its old name."""
@@ -35,7 +35,7 @@ class RenamedOption(click.Option):
         return click.Option.get_error_hint(self._shown, ctx)
 
 
-FIRST = click.option("--first", "old_first", type=click.IntRange(0), hidden=True)
+LEGACY_FIRST_OPTION = click.option("--first", "old_first", type=click.IntRange(0), hidden=True)
 """The hidden option `--first` of `inspect log`, an old name of `--from`. `log_options` translates it."""
 
 
@@ -56,14 +56,14 @@ def log_options(options: dict[str, Any]) -> dict[str, Any]:
 
 # --- commands --------------------------------------------------------------------------------------------------------
 
-BUGS = {
+RENAMED_PLANTED_BUGS = {
     "image-keeps-a-conflicting-log": "snapshot-keeps-a-conflicting-log",
     "purge-past-the-durable-applied": "compaction-past-the-durable-applied",
     "purge-without-its-base": "compaction-without-its-base",
 }
 """The current name of each renamed planted bug, keyed by its old name."""
 
-TARGETS = ("store", "peer")
+OLD_POWERCUT_TARGETS = ("store", "peer")
 """The targets that the old `shardkv powercut` command could record."""
 
 
@@ -91,7 +91,7 @@ def _old_powercut(words: list[str]) -> list[str] | None:
     """Return the arguments for `tests.powercut` if `words` are a call of the old `powercut` command, and None if they
     are for the current one or are empty."""
     values = ("--seed", "--states", "--jobs", "--plant", "--keep", "--recording", "--state")
-    targets = click.Argument(["targets"], nargs=-1, type=click.Choice(TARGETS))
+    targets = click.Argument(["targets"], nargs=-1, type=click.Choice(OLD_POWERCUT_TARGETS))
     parameters = [targets, click.Option(["--json"], is_flag=True), *(click.Option([name]) for name in values)]
     try:
         given = click.Command("powercut", params=parameters, add_help_option=False).make_context("", list(words)).params
@@ -99,17 +99,20 @@ def _old_powercut(words: list[str]) -> list[str] | None:
         return None
     if given["targets"] or given["plant"] or given["recording"]:
         return words
-    return [*TARGETS, *words] if words else None
+    return [*OLD_POWERCUT_TARGETS, *words] if words else None
 
 
 def _run_tests(name: str, words: list[str]) -> None:
     """Replace this process with `python -m tests.NAME`, passing on `words` with old bug names translated. Fail if this
     is not a source checkout."""
-    from shardkv.tools.cluster.fork_server import ROOT, child_environment
+    from shardkv.tools.cluster.fork_server import SHARDKV_IMPORT_ROOT, child_environment
 
-    if not (ROOT / "tests" / name / "__main__.py").exists():
+    if not (SHARDKV_IMPORT_ROOT / "tests" / name / "__main__.py").exists():
         instead = f"python -m tests.{name}"  # tidy: the name is one of ours
-        fail(f"this command tests shardkv itself: run `{instead}` in a checkout of it", UNREACHABLE)
-    renamed = [option + equals + BUGS.get(value, value) for option, equals, value in (w.rpartition("=") for w in words)]
+        fail(f"this command tests shardkv itself: run `{instead}` in a checkout of it", EXIT_UNREACHABLE)
+    renamed = [
+        option + equals + RENAMED_PLANTED_BUGS.get(value, value)
+        for option, equals, value in (w.rpartition("=") for w in words)
+    ]
     # With -P, a folder `tests` in the working directory cannot hide ours.
     os.execve(sys.executable, [sys.executable, "-P", "-m", f"tests.{name}", *renamed], child_environment())

@@ -27,7 +27,7 @@ from shardkv.tools.cli.common import (
     status_line,
 )
 from shardkv.tools.cli.data import has_store, print_row, report_write, wall_ms, with_client
-from shardkv.tools.common.failure import MAYBE, USAGE, Failure, fail, warn
+from shardkv.tools.common.failure import EXIT_OUTCOME_UNKNOWN, EXIT_USAGE, Failure, fail, warn
 from shardkv.tools.loading.csv_rows import Columns
 from shardkv.tools.loading.duplicates import check_file
 from shardkv.tools.loading.preview import Preview
@@ -201,8 +201,8 @@ def _partial_summary(counts: Counts) -> str:
 
 def _fail(failure: Failure, file: str, counts: Counts) -> None:
     if failure.__cause__ is not None and isinstance(leaves(failure.__cause__)[0], BadText):
-        fail(f"{'standard input' if file == '-' else file}: {failure.message}; {_partial_summary(counts)}", USAGE)
+        fail(f"{'standard input' if file == '-' else file}: {failure.message}; {_partial_summary(counts)}", EXIT_USAGE)
     fail(
         f"{failure.message}; {_partial_summary(counts)}",
-        MAYBE if counts.written or counts.unknown else failure.exit_code,
+        EXIT_OUTCOME_UNKNOWN if counts.written or counts.unknown else failure.exit_code,
     )

@@ -20,26 +20,26 @@ from shardkv.errors import LockLost
 from shardkv.tools.cli.common import argument_bytes, json_option, location_options
 from shardkv.tools.cli.data import has_store, with_client
 from shardkv.tools.cluster.processes import open_pidfd
-from shardkv.tools.common.failure import UNREACHABLE, USAGE, fail, warn
+from shardkv.tools.common.failure import EXIT_UNREACHABLE, EXIT_USAGE, fail, warn
 
 if TYPE_CHECKING:
     from shardkv.client.api import Client
 
-TRY_S = 1.0
+MIN_LOCK_WAIT_S = 1.0
 """The minimum timeout for acquiring the lock, which gives the cluster time to answer. It does not apply to `--wait 0`,
 which tries once."""
-GRACE = 1 / 12
+GRACE_FRACTION_OF_TTL = 1 / 12
 """The fraction of the lock's ttl that the command gets to exit after the lock is lost. It is then killed, just before
-someone else can acquire the lock (see `shardkv.client.lock.SURE`)."""
-LOOK_S = 0.02
+someone else can acquire the lock (see `shardkv.client.lock.SAFE_TTL_FRACTION`)."""
+EXIT_POLL_INTERVAL_S = 0.02
 """The interval for polling whether the command has exited after SIGTERM."""
-PASSED_ON = (signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGINT, signal.SIGQUIT)
-BY_KEY = (signal.SIGINT, signal.SIGQUIT)
+FORWARDED_SIGNALS = (signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGINT, signal.SIGQUIT)
+KEYBOARD_SIGNALS = (signal.SIGINT, signal.SIGQUIT)
 """The signals that a terminal generates from the keyboard. It sends them to the child command too, so they need no
 forwarding there."""
-CANNOT_RUN, NOT_FOUND = 126, 127
+EXIT_CANNOT_RUN, EXIT_COMMAND_NOT_FOUND = 126, 127
 """Exit codes for a command that did not start. Shells use the same."""
-_DIE_WITH_PARENT = 1  # the prctl(2) option that signals a child when its parent dies
+_PR_SET_PDEATHSIG = 1  # the prctl(2) option that signals a child when its parent dies
 
 
 @click.command()
@@ -90,20 +90,22 @@ def lock(
     from shardkv.wire.limits import MAX_TTL_MS
 
     if ttl > MAX_TTL_MS / 1000:
-        fail(f"--ttl {ttl:g}: this is too long", USAGE)
+        fail(f"--ttl {ttl:g}: this is too long", EXIT_USAGE)
     if connect is None and has_store(folder):
-        fail(f"{folder}: a lock needs a cluster. On a single machine, flock(1) does the same", USAGE)
+        fail(f"{folder}: a lock needs a cluster. On a single machine, flock(1) does the same", EXIT_USAGE)
 
     async def work(kv: Client) -> int:
-        held = kv.lock(argument_bytes(name), ttl, deadline_s=max(wait, TRY_S) if wait else wait)
+        held = kv.lock(argument_bytes(name), ttl, deadline_s=max(wait, MIN_LOCK_WAIT_S) if wait else wait)
         code = None
         try:
             async with held:
                 token = held.token
-                code = await _run(command, {**os.environ, "SHARDKV_LOCK_TOKEN": str(token)}, GRACE * ttl)
+                code = await _run(
+                    command, {**os.environ, "SHARDKV_LOCK_TOKEN": str(token)}, GRACE_FRACTION_OF_TTL * ttl
+                )
         except LockLost:
             if code is None:
-                fail(f"the lock {name!r} was lost, so the command was ended", UNREACHABLE)
+                fail(f"the lock {name!r} was lost, so the command was ended", EXIT_UNREACHABLE)
             warn(f"the lock {name!r} was lost when the command ended")
         assert code is not None
         if as_json:
@@ -122,18 +124,18 @@ async def _run(command: Sequence[str], environment: dict[str, str], grace_s: flo
     alone = not sys.stdin.isatty()
     prctl = ctypes.CDLL(None).prctl
     # What is ignored here, as SIGHUP under nohup, stays ignored, and the command inherits that.
-    passed_on = [number for number in PASSED_ON if signal.getsignal(number) != signal.SIG_IGN]
+    passed_on = [number for number in FORWARDED_SIGNALS if signal.getsignal(number) != signal.SIG_IGN]
     with trio.open_signal_receiver(*passed_on) as signals:
         try:
             child = subprocess.Popen(
                 command,
                 env=environment,
                 process_group=0 if alone else None,
-                preexec_fn=lambda: prctl(_DIE_WITH_PARENT, signal.SIGTERM),
+                preexec_fn=lambda: prctl(_PR_SET_PDEATHSIG, signal.SIGTERM),
             )
         except OSError as error:
             warn(f"{command[0]}: {error.strerror}")
-            return NOT_FOUND if isinstance(error, FileNotFoundError) else CANNOT_RUN
+            return EXIT_COMMAND_NOT_FOUND if isinstance(error, FileNotFoundError) else EXIT_CANNOT_RUN
 
         def send(number: int) -> bool:
             """Send signal `number` to the child, or to its process group. Return False if no such process exists any
@@ -147,7 +149,7 @@ async def _run(command: Sequence[str], environment: dict[str, str], grace_s: flo
 
         async def pass_on() -> None:
             async for number in signals:
-                if alone or number not in BY_KEY:
+                if alone or number not in KEYBOARD_SIGNALS:
                     send(number)
 
         ended = open_pidfd(child.pid)
@@ -162,7 +164,7 @@ async def _run(command: Sequence[str], environment: dict[str, str], grace_s: flo
                 send(signal.SIGTERM)
                 with trio.CancelScope(shield=True, deadline=trio.current_time() + grace_s):
                     while send(0):
-                        await trio.sleep(LOOK_S)
+                        await trio.sleep(EXIT_POLL_INTERVAL_S)
                 send(signal.SIGKILL)
     code = child.wait()
     return code if code >= 0 else 128 - code

@@ -27,28 +27,28 @@ from click.core import ParameterSource
 
 from shardkv.errors import Unavailable, leaves
 from shardkv.places import MANIFEST_FILE, TOKEN_FILE
-from shardkv.tools.common.failure import USAGE, Failure, fail, warn
+from shardkv.tools.common.failure import EXIT_USAGE, Failure, fail, warn
 from shardkv.user_files import user_path
 
-SENT_NUMBERS = ("gid", "shard", "num")
-PAGE_OPTIONS = ("--html", "--picture")
-PAGE_SUFFIXES = (".html", ".htm", ".svg")
+INT64_PARAMETER_NAMES = ("gid", "shard", "num")
+HTML_OUTPUT_OPTIONS = ("--html", "--picture")
+HTML_OUTPUT_SUFFIXES = (".html", ".htm", ".svg")
 
-_ADVICE = (
+_SUGGESTED_COMMAND_PATTERN = (
     r"(?<!of )`(shardkv (?:(status|upgrade|token|ctrl(?! re[nb]))|ctrl|up|down|peer|group|restore|recover)\b[^`]*)`"
 )
 """The pattern for a suggested command, in backticks, that takes --dir. Its second group matches if the command also
 accepts --connect; `ctrl renew`, `ctrl rebuild` and `recover` need `cluster.toml`."""
 
-_done: WeakSet[click.Command] = WeakSet()
+_commands_with_rules: WeakSet[click.Command] = WeakSet()
 
 
 def apply_rules(command: click.Command) -> None:
     """Apply this module's rules to `command` and to its loaded subcommands. Calling it again for the same command does
     nothing."""
-    if command in _done:
+    if command in _commands_with_rules:
         return
-    _done.add(command)
+    _commands_with_rules.add(command)
     for parameter in command.params:
         if type(parameter.type) is click.Path:
             parameter.type = _UserPath(parameter.type)
@@ -88,9 +88,9 @@ def _with_checks(callback: Callable[..., Any]) -> Callable[..., Any]:
             value = values.get(parameter.name or "")
             if isinstance(value, float) and math.isnan(value):
                 raise click.BadParameter("nan is not a number", context, parameter)
-            if parameter.name in SENT_NUMBERS and isinstance(value, int) and value >> 63:
+            if parameter.name in INT64_PARAMETER_NAMES and isinstance(value, int) and value >> 63:
                 raise click.BadParameter("it is too large", context, parameter)
-            if parameter.opts[0] in PAGE_OPTIONS and isinstance(value, Path):
+            if parameter.opts[0] in HTML_OUTPUT_OPTIONS and isinstance(value, Path):
                 _check_page_path(parameter.opts[0], value, {k: v for k, v in values.items() if k != parameter.name})
         if _dir_overrides_connect(context):
             values["connect"] = context.params["connect"] = None
@@ -107,11 +107,14 @@ def _with_checks(callback: Callable[..., Any]) -> Callable[..., Any]:
 def _explain_interruption(name: str, error: KeyboardInterrupt | Failure) -> None:
     if isinstance(error, Failure) and not isinstance(leaves(error.__cause__ or error)[0], Unavailable):
         return
-    from shardkv.tools.cli.interruptions import ALSO_AT_TIMEOUTS, WHAT_GOES_ON  # `get` and `put` start without it
+    from shardkv.tools.cli.interruptions import (  # `get` and `put` start without it
+        COMMANDS_EXPLAINED_ON_TIMEOUT,
+        INTERRUPT_MESSAGE_BY_COMMAND,
+    )
 
     if isinstance(error, Failure):
-        error.message += f"; {WHAT_GOES_ON[name]}" if name in ALSO_AT_TIMEOUTS else ""
-    elif text := str(error) or WHAT_GOES_ON.get(name):
+        error.message += f"; {INTERRUPT_MESSAGE_BY_COMMAND[name]}" if name in COMMANDS_EXPLAINED_ON_TIMEOUT else ""
+    elif text := str(error) or INTERRUPT_MESSAGE_BY_COMMAND.get(name):
         warn(f"interrupted; {add_cluster_options(text)}")
 
 
@@ -135,7 +138,7 @@ def add_cluster_options(text: str) -> str:
         place = folder or ("CLUSTER_DIR" if connect and not found[2] else None)
         return f"`{command(found[1], connect=found[2] and connect, dir=place)}`"
 
-    return re.sub(_ADVICE, completed, text)
+    return re.sub(_SUGGESTED_COMMAND_PATTERN, completed, text)
 
 
 def _dir_overrides_connect(context: click.Context) -> bool:
@@ -158,14 +161,14 @@ def _check_page_path(option: str, page: Path, others: dict[str, Any]) -> None:
     This runs before the command's work, which may take long.
     """
     if not page.parent.is_dir():
-        fail(f"{option} {page} cannot be written: there is no folder {page.parent}", USAGE)
+        fail(f"{option} {page} cannot be written: there is no folder {page.parent}", EXIT_USAGE)
     if not page.is_file():
         return
     for name, given in others.items():
         for path in given if isinstance(given, tuple) else (given,):
             if isinstance(path, Path) and path.is_file() and page.samefile(path):
-                fail(f"{option} {page} is the {name} itself: name another file", USAGE)
-    if page.resolve().suffix.lower() not in PAGE_SUFFIXES and page.stat().st_size:
+                fail(f"{option} {page} is the {name} itself: name another file", EXIT_USAGE)
+    if page.resolve().suffix.lower() not in HTML_OUTPUT_SUFFIXES and page.stat().st_size:
         with page.open("rb") as file:
             if not file.read(64).lstrip().startswith(b"<"):
-                fail(f"{option} {page} exists, and is not a page: name another file", USAGE)
+                fail(f"{option} {page} exists, and is not a page: name another file", EXIT_USAGE)

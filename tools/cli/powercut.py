@@ -15,16 +15,16 @@ import click
 
 from shardkv.shell import command
 from shardkv.tools.cli.common import json_option, print_json, print_progress
-from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE, USAGE, fail
+from shardkv.tools.common.failure import EXIT_NEGATIVE, EXIT_UNREACHABLE, EXIT_USAGE, fail
 from shardkv.user_files import write_private
 
 if TYPE_CHECKING:
     from shardkv.tools.testkit.powercut.campaign import CampaignReport, RecordedProgram
 
-WITHIN_REACH = 100_000
+MAX_EXHAUSTIVE_STATES = 100_000
 """The number of crash states that can be checked in an hour or two. An exhaustive run is suggested only up to this
 size."""
-SHOWN = 3
+MAX_FAILURES_SHOWN = 3
 """The maximum number of failures that the text output shows. Only failures with different messages are shown."""
 
 
@@ -63,9 +63,9 @@ def powercut(
 
     checker = shlex.split(check)
     if not checker:
-        fail("--check: there is no command", USAGE)
+        fail("--check: there is no command", EXIT_USAGE)
     if keep is not None and keep.exists() and any(keep.iterdir()):
-        fail(f"--keep: {keep} is not empty", USAGE)
+        fail(f"--keep: {keep} is not empty", EXIT_USAGE)
     try:
         if left_out := skipped_folders(Path.cwd()):  # said first, because it may be why the program fails
             click.echo(f"hidden folders and virtual environments are not copied: {format_paths(left_out)}", err=True)
@@ -78,16 +78,16 @@ def powercut(
             states=states,
             jobs=jobs or os.cpu_count() or 1,
             keep=place,
-            told=progress_printer(states),
+            on_progress=progress_printer(states),
         )
     except CheckFails as error:
-        fail(str(error), USAGE)
+        fail(str(error), EXIT_USAGE)
     except (BadTrace, OSError) as error:
-        fail(str(error), UNREACHABLE)
+        fail(str(error), EXIT_UNREACHABLE)
     _print_report(recorded, report, check, as_json)
     if not report.failures and keep is None:
         shutil.rmtree(place)
-    sys.exit(NEGATIVE if report.failures else 0)
+    sys.exit(EXIT_NEGATIVE if report.failures else 0)
 
 
 def progress_printer(wanted: int) -> Any:
@@ -136,23 +136,23 @@ def _print_report(recorded: RecordedProgram, report: CampaignReport, check: str,
     for gap in report.gaps:
         click.echo(f"not tried: {gap}")
     if not (report.complete or report.gaps or report.failures) and (
-        needed := exhaustive_cuts(recorded.recording, WITHIN_REACH)
+        needed := exhaustive_cuts(recorded.recording, MAX_EXHAUSTIVE_STATES)
     ):
         click.echo(f"--states {sum(needed.values())} tries all of them")
     for line in failure_lines(row["failures"], "printed by then", "check"):
         click.echo(line)
 
 
-def failure_lines(failures: Sequence[Mapping[str, Any]], owed: str, again: str) -> Iterator[str]:
+def failure_lines(failures: Sequence[Mapping[str, Any]], promise_label: str, again: str) -> Iterator[str]:
     """Yield the lines that describe the first few distinct `failures`.
 
-    `owed` is the label for what the program had promised before the cut, and `again` is the name of the field with the
-    command that reproduces a failure.
+    `promise_label` is the label for what the program had promised before the cut, and `again` is the name of the field
+    with the command that reproduces a failure.
     """
     different: dict[str, Mapping[str, Any]] = {}
     for failure in failures:
         different.setdefault(failure["wrong"][0], failure)
-    shown = list(different.values())[:SHOWN]
+    shown = list(different.values())[:MAX_FAILURES_SHOWN]
     for failure in shown:
         yield f"  {failure['state']}: {'; '.join(failure['wrong'])}"
         promised = [
@@ -160,7 +160,7 @@ def failure_lines(failures: Sequence[Mapping[str, Any]], owed: str, again: str) 
             for key, value in failure["owed"].items()
             if not isinstance(value, dict | list)
         ]
-        yield f"    {owed}: {', '.join(promised).replace(chr(10), ' / ') or 'nothing'}"
+        yield f"    {promise_label}: {', '.join(promised).replace(chr(10), ' / ') or 'nothing'}"
         yield f"    lost: {', '.join(failure['lost']) or 'nothing'}"
         if failure["kept"]:
             yield f"    its files: {failure['kept']}"

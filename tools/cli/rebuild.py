@@ -24,7 +24,7 @@ from shardkv.tools.cli.common import (
     yes_option,
 )
 from shardkv.tools.cli.parameters import add_cluster_options
-from shardkv.tools.common.failure import UNREACHABLE, fail
+from shardkv.tools.common.failure import EXIT_UNREACHABLE, fail
 
 if TYPE_CHECKING:
     from shardkv.config import ShardConfig
@@ -32,10 +32,12 @@ if TYPE_CHECKING:
     from shardkv.ctrler.request_types import Addresses
 
 REBUILD_DEADLINE_S = 60.0
-ANSWER_S = 10.0
-MAY_CONTINUE = "the controllers may still finish the rebuild. If `shardkv status` still asks for one, run it again"
+CONTROLLER_PROBE_TIMEOUT_S = 10.0
+REBUILD_MAY_CONTINUE_NOTE = (
+    "the controllers may still finish the rebuild. If `shardkv status` still asks for one, run it again"
+)
 
-LOST_WITH_THEM = (
+LOST_WITH_CONTROLLERS_NOTE = (
     "Lost with the old controllers: the history of the configurations, changes that were not finished, and all tokens "
     "except admin.token. Make the tokens again with `shardkv token add`."
 )
@@ -81,7 +83,7 @@ def rebuild(lost: tuple[int, ...], folder: Path, connect: str | None, deadline: 
     if made.lost:
         waiting = (str(shard) for shard, gid in enumerate(config.shards) if gid in made.lost)
         click.echo(f"  lost group {' or '.join(map(str, made.lost))}: shards {' '.join(waiting)}")
-    click.echo(add_cluster_options(LOST_WITH_THEM))
+    click.echo(add_cluster_options(LOST_WITH_CONTROLLERS_NOTE))
     if made.lost:
         click.echo(add_cluster_options("Next comes a recovery: `shardkv status` names the commands"))
 
@@ -104,7 +106,7 @@ async def _prepare(folder: Path) -> Addresses:
 
     async def still_lost() -> None:
         if not are_controllers_lost(cluster):
-            fail("another command has just renewed the controllers: run this again", UNREACHABLE)
+            fail("another command has just renewed the controllers: run this again", EXIT_UNREACHABLE)
 
     if are_controllers_lost(cluster):
         await renew_controllers(cluster, last_check=still_lost)
@@ -118,27 +120,27 @@ async def _rebuild(
     client: ControllerClient, groups: Addresses, lost: tuple[int, ...], deadline: float | None
 ) -> tuple[ShardConfig, Repair, set[int]]:
     from shardkv.ctrler import api
-    from shardkv.ctrler.rebuild import GROUP_S
+    from shardkv.ctrler.rebuild import REPAIR_CALL_TIMEOUT_S
     from shardkv.errors import Maybe, Unavailable
     from shardkv.raftlog.net.base import was_turned_away
 
     limit = deadline or REBUILD_DEADLINE_S
     try:
-        await client.query(deadline_s=min(limit, ANSWER_S))
+        await client.query(deadline_s=min(limit, CONTROLLER_PROBE_TIMEOUT_S))
     except Unavailable as silence:
         if was_turned_away(silence):
             raise
-        fail(f"{silence}. A rebuild needs new controllers that run: see `shardkv ctrl renew`", UNREACHABLE)
+        fail(f"{silence}. A rebuild needs new controllers that run: see `shardkv ctrl renew`", EXIT_UNREACHABLE)
     print_progress("asking the groups for their shards")
     try:
         num = await api.rebuild(client, groups, sorted(set(lost)), limit)
     except Maybe as late:
-        short = f" with a longer --deadline, since an unreachable group is named after {GROUP_S:g} s" * (
-            limit < 2 * GROUP_S
+        short = f" with a longer --deadline, since an unreachable group is named after {REPAIR_CALL_TIMEOUT_S:g} s" * (
+            limit < 2 * REPAIR_CALL_TIMEOUT_S
         )
-        raise Maybe(f"the rebuild did not end in {limit:g} s: {MAY_CONTINUE}{short}") from late
+        raise Maybe(f"the rebuild did not end in {limit:g} s: {REBUILD_MAY_CONTINUE_NOTE}{short}") from late
     except KeyboardInterrupt:
-        raise KeyboardInterrupt(MAY_CONTINUE) from None
+        raise KeyboardInterrupt(REBUILD_MAY_CONTINUE_NOTE) from None
     made, retired = await api.repairs(client)
     return await client.query(num), next(one for one in made if one.num == num), retired
 
@@ -174,10 +176,10 @@ def renew(addresses: tuple[str, ...], yes: bool, folder: Path, as_json: bool) ->
     refuse_copied_folder(folder)
     if not yes:
         run(lambda: refuse_if_working(cluster.manifest))
-    confirm(f"{LOST_WITH_THEM}\nGive up the old controllers?", yes=yes)
+    confirm(f"{LOST_WITH_CONTROLLERS_NOTE}\nGive up the old controllers?", yes=yes)
     files = run(lambda: renew_controllers(cluster, new, lambda: refuse_if_working(cluster.manifest)))
     if yes:
-        click.echo(add_cluster_options(LOST_WITH_THEM), err=True)
+        click.echo(add_cluster_options(LOST_WITH_CONTROLLERS_NOTE), err=True)
     if as_json:
         print_json({"files": [str(file) for file in files]})
         return

@@ -22,7 +22,7 @@ from shardkv.tools.cli.common import (
     with_cluster,
     yes_option,
 )
-from shardkv.tools.common.failure import USAGE, fail
+from shardkv.tools.common.failure import EXIT_USAGE, fail
 
 if TYPE_CHECKING:
     from shardkv.client.router import Routing
@@ -32,12 +32,12 @@ if TYPE_CHECKING:
     from shardkv.tools.cluster.remote.running import RunningCluster
     from shardkv.tools.recovery.recovery import Plan, Recovery
 
-GID = click.IntRange(1, MAX_GID)
-END_S = 2.0
+GID_PARAM_TYPE = click.IntRange(1, MAX_GID)
+PEER_STOP_WAIT_S = 2.0
 
 
 @click.command()
-@click.argument("gids", nargs=-1, required=True, type=GID, metavar="GID...")
+@click.argument("gids", nargs=-1, required=True, type=GID_PARAM_TYPE, metavar="GID...")
 @click.option(
     "--from",
     "paths",
@@ -50,7 +50,7 @@ END_S = 2.0
     "--to",
     "targets",
     multiple=True,
-    type=GID,
+    type=GID_PARAM_TYPE,
     metavar="GID",
     help="The group that gets the shards. A new one joins.  [default: the other members]",
 )
@@ -82,22 +82,22 @@ def recover(
     from shardkv.tools.cluster.procedures.renewal import note_repair
 
     if not paths and not empty:
-        fail("say where the keys come from: --from a survivor's directory or a backup, or --empty", USAGE)
+        fail("say where the keys come from: --from a survivor's directory or a backup, or --empty", EXIT_USAGE)
     if both := set(gids) & set(targets):
-        fail(f"--to {min(both)}: a lost group never serves again; take a new number", USAGE)
+        fail(f"--to {min(both)}: a lost group never serves again; take a new number", EXIT_USAGE)
     if connect is None:
         refuse_copied_folder(folder)
-    order = _RecoverOptions(
+    options = _RecoverOptions(
         sorted(set(gids)), paths, empty, sorted(set(targets)), yes, None if connect else folder, deadline
     )
     with ExitStack() as stack:
-        config, losses = with_cluster(known_peers(folder, connect), lambda remote: _recover(order, remote, stack))
+        config, losses = with_cluster(known_peers(folder, connect), lambda remote: _recover(options, remote, stack))
     if connect is None:
         note_repair(folder, gids)
     if as_json:
         print_json({"num": config.num, "shards": config.shards, "may_be_lost": losses})
         return
-    click.echo(f"configuration {config.num}, without group {' and '.join(map(str, order.lost))}")
+    click.echo(f"configuration {config.num}, without group {' and '.join(map(str, options.lost))}")
     for gid in config.groups:
         click.echo(f"  group {gid}: shards {' '.join(map(str, config.shards_of(gid))) or 'none'}")
 
@@ -115,28 +115,28 @@ class _RecoverOptions:
     deadline: float | None
 
 
-async def _recover(order: _RecoverOptions, remote: RunningCluster, stack: ExitStack) -> tuple[ShardConfig, list[str]]:
+async def _recover(options: _RecoverOptions, remote: RunningCluster, stack: ExitStack) -> tuple[ShardConfig, list[str]]:
     from shardkv.ctrler import api
     from shardkv.peer.replica import wall_ms
     from shardkv.tools.cluster.files.settings import need_manifest
     from shardkv.tools.inspect.stopped_peer_guard import check_still_stopped
     from shardkv.tools.recovery.copies import TargetCluster, newer_copy_warnings, open_sources
-    from shardkv.tools.recovery.recovery import DEADLINE_S, Recovery
+    from shardkv.tools.recovery.recovery import NO_PROGRESS_TIMEOUT_S, Recovery
 
-    manifest = None if order.folder is None else need_manifest(order.folder)
+    manifest = None if options.folder is None else need_manifest(options.folder)
     client = remote.controllers
     routing = await client.routing()
-    await _require_stopped(remote, routing, order.lost)
+    await _require_stopped(remote, routing, options.lost)
     print_progress("reading the copies")
-    cluster = TargetCluster(await api.cluster_id(client), len(routing.current.shards), order.lost)
-    sources = open_sources(stack, order.paths, cluster, wall_ms)
-    deadline_s = order.deadline or DEADLINE_S
+    cluster = TargetCluster(await api.cluster_id(client), len(routing.current.shards), options.lost)
+    sources = open_sources(stack, options.paths, cluster, wall_ms)
+    deadline_s = options.deadline or NO_PROGRESS_TIMEOUT_S
     recovery = Recovery(
         client,
-        order.lost,
+        options.lost,
         sources,
-        empty=order.empty,
-        targets=order.targets,
+        empty=options.empty,
+        targets=options.targets,
         deadline_s=deadline_s,
         tell=print_progress,
     )
@@ -145,20 +145,20 @@ async def _recover(order: _RecoverOptions, remote: RunningCluster, stack: ExitSt
         click.echo("This recovery is done already.", err=True)
         return await client.query(), []
     if plan.posted is None:
-        _check_targets(order, routing, manifest, (await api.repairs(client))[1])
-    warnings = list(newer_copy_warnings(order.paths, order.folder, cluster, plan.changes))
+        _check_targets(options, routing, manifest, (await api.repairs(client))[1])
+    warnings = list(newer_copy_warnings(options.paths, options.folder, cluster, plan.changes))
 
     async def last_check() -> None:
-        for warning in newer_copy_warnings(order.paths, order.folder, cluster, plan.changes):
+        for warning in newer_copy_warnings(options.paths, options.folder, cluster, plan.changes):
             if warning not in warnings:
-                fail(f"no group was given up, because the copies have changed meanwhile: {warning}", USAGE)
-        await _require_stopped(remote, await client.routing(), order.lost)
+                fail(f"no group was given up, because the copies have changed meanwhile: {warning}", EXIT_USAGE)
+        await _require_stopped(remote, await client.routing(), options.lost)
         check_still_stopped()
 
     with _report_stage_on_interrupt(recovery):
-        losses = _confirm_plan(order, plan, warnings)
+        losses = _confirm_plan(options, plan, warnings)
         check_still_stopped()  # a surviving peer that was started meanwhile must not be read any more
-        new_groups = {} if plan.posted is not None else await _prepare_targets(order, routing)
+        new_groups = {} if plan.posted is not None else await _prepare_targets(options, routing)
         return await recovery.carry_out(plan, new_groups, last_check), losses
 
 
@@ -183,7 +183,7 @@ async def _require_stopped(remote: RunningCluster, routing: Routing, lost: Colle
 
     addresses = {at for gid in lost for at in routing.addresses.get(gid, ())}
     addresses |= {at for gid in lost for at in remote.known.listed.get(gid, {}).values()}
-    for pause_s in (0.0, END_S):  # a peer that was told to stop takes a moment
+    for pause_s in (0.0, PEER_STOP_WAIT_S):  # a peer that was told to stop takes a moment
         await trio.sleep(pause_s)
         statuses = await peer_statuses(remote.rpc, {at: at for at in sorted(addresses)})
         if not (running := sorted(status["name"] for status in statuses.values() if status["gid"] in lost)):
@@ -191,29 +191,30 @@ async def _require_stopped(remote: RunningCluster, routing: Routing, lost: Colle
     fail(
         f"{', '.join(running)} still {'runs' if len(running) == 1 else 'run'}: stop all peers of a lost group first "
         "(`shardkv peer stop NAME`). If a majority of them is well, `shardkv peer replace` loses nothing",
-        USAGE,
+        EXIT_USAGE,
     )
 
 
 def _check_targets(
-    order: _RecoverOptions, routing: Routing, manifest: Manifest | None, retired: Collection[int]
+    options: _RecoverOptions, routing: Routing, manifest: Manifest | None, retired: Collection[int]
 ) -> None:
-    members = {gid for gid in routing.current.groups if gid not in (*order.lost, *retired)}
-    if not members and not order.targets:
-        fail("no group is left to take the shards: name a new one with --to GID", USAGE)
-    for gid in order.targets:
+    members = {gid for gid in routing.current.groups if gid not in (*options.lost, *retired)}
+    if not members and not options.targets:
+        fail("no group is left to take the shards: name a new one with --to GID", EXIT_USAGE)
+    for gid in options.targets:
         if gid in retired:
-            fail(f"--to {gid}: this group was given up; take a new number", USAGE)
+            fail(f"--to {gid}: this group was given up; take a new number", EXIT_USAGE)
         if gid not in members and (manifest is None or not (manifest.local or gid in manifest.groups)):
             fail(
-                f"--to {gid}: no such member, and no such group in cluster.toml: see `shardkv group add --help`", USAGE
+                f"--to {gid}: no such member, and no such group in cluster.toml: see `shardkv group add --help`",
+                EXIT_USAGE,
             )
 
 
-def _confirm_plan(order: _RecoverOptions, plan: Plan, warnings: Sequence[str]) -> list[str]:
+def _confirm_plan(options: _RecoverOptions, plan: Plan, warnings: Sequence[str]) -> list[str]:
     """Print what the recovery `plan` will do, and ask for confirmation. Return the descriptions of what may be lost,
     followed by `warnings`."""
-    groups = f"group {' and '.join(map(str, order.lost))}"
+    groups = f"group {' and '.join(map(str, options.lost))}"
     losses = [f"{what}. May be lost: {loss}" for what, loss in plan.lines()]
     head = "A recovery runs already. These shards are left" if plan.posted else f"The shards of {groups} come back"
     click.echo("\n  ".join([f"{head}:", *(losses or ["none"])]), err=True)
@@ -224,26 +225,26 @@ def _confirm_plan(order: _RecoverOptions, plan: Plan, warnings: Sequence[str]) -
     )
     for warning in warnings:
         click.echo(f"Warning: {warning}.", err=True)
-    confirm(f"Give up {groups} forever?", yes=order.yes)
+    confirm(f"Give up {groups} forever?", yes=options.yes)
     return [*losses, *warnings]
 
 
-async def _prepare_targets(order: _RecoverOptions, routing: Routing) -> Addresses:
+async def _prepare_targets(options: _RecoverOptions, routing: Routing) -> Addresses:
     """Return the groups of --to, each with its peers' addresses if it is not in the configuration yet, and otherwise
     with none.
 
     In a cluster of `shardkv up`, such new groups are created and started here.
     """
-    from shardkv.tools.cluster.local import USABLE_S, LocalCluster
+    from shardkv.tools.cluster.local import CLUSTER_START_TIMEOUT_S, LocalCluster
 
-    found: dict[int, dict[str, str]] = {gid: {} for gid in order.targets}
+    found: dict[int, dict[str, str]] = {gid: {} for gid in options.targets}
     for gid in found.keys() - routing.current.groups.keys():
-        assert order.folder is not None, "it was checked"
-        cluster = LocalCluster(order.folder, print_progress)
+        assert options.folder is not None, "it was checked"
+        cluster = LocalCluster(options.folder, print_progress)
         if cluster.manifest.local:
-            sizes = [len(group.addresses) for lost, group in cluster.manifest.groups.items() if lost in order.lost]
+            sizes = [len(group.addresses) for lost, group in cluster.manifest.groups.items() if lost in options.lost]
             with cluster.locked(there=True):
                 cluster._start_group(gid, max(sizes, default=3))
-            await cluster.leader(gid, USABLE_S)
+            await cluster.leader(gid, CLUSTER_START_TIMEOUT_S)
         found[gid] = cluster.addresses(gid)
     return found

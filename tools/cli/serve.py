@@ -14,19 +14,19 @@ import click
 from shardkv.places import CA_FILE, MANIFEST_FILE, SECRET_FILE, TOKEN_FILE, settings_file
 from shardkv.store.directory import inheriting_owner
 from shardkv.tools.cli.common import json_option, one_line_errors, print_json
-from shardkv.tools.cli.legacy import OPTIONS, RenamedOption
+from shardkv.tools.cli.legacy import OLD_OPTION_NAMES, RenamedOption
 from shardkv.tools.cluster.files.setting_table import (
-    BOOLEAN,
-    CLUSTER_WIDE,
-    KEYS,
+    BOOLEAN_KIND,
+    CLUSTER_WIDE_SETTINGS,
     MAX_GROUP_PEERS,
     REQUIRED,
+    SETTINGS_BY_FILE_KIND,
     FileKind,
     Setting,
     option_error_text,
     option_name,
 )
-from shardkv.tools.common.failure import USAGE, fail
+from shardkv.tools.common.failure import EXIT_USAGE, fail
 
 if TYPE_CHECKING:
     from shardkv.tools.cluster.files.settings import Manifest
@@ -40,7 +40,7 @@ def setting_options(help_of: Callable[[Setting], str | None]) -> Callable[[Comma
     or None to leave the setting out."""
 
     def decorate(command: Command) -> Command:
-        for row in reversed(CLUSTER_WIDE):
+        for row in reversed(CLUSTER_WIDE_SETTINGS):
             if (text := help_of(row)) is not None:
                 command = click.option(option_name(row.key), help=text or None, **_click_option_args(row))(command)
         return command
@@ -49,12 +49,12 @@ def setting_options(help_of: Callable[[Setting], str | None]) -> Callable[[Comma
 
 
 def _click_option_args(row: Setting) -> dict[str, Any]:
-    if row.kind is BOOLEAN:
+    if row.kind is BOOLEAN_KIND:
         return {"is_flag": True}
     default, allowed = row.usual if row.default is REQUIRED else row.default, row.kind.allowed
     assert allowed is not None, "an option is a flag, an integer or a choice"
     # It was released without an upper limit; `Layout` rejects values that are too high.
-    if option_name(row.key) in OPTIONS:
+    if option_name(row.key) in OLD_OPTION_NAMES:
         return {"cls": RenamedOption, "default": default, "type": click.IntRange(0), "metavar": "N"}
     kind = click.IntRange(allowed[0], allowed[-1]) if isinstance(allowed, range) else click.Choice(allowed)
     return {"default": default, "type": kind, "show_default": True}
@@ -114,9 +114,9 @@ def init(
     from shardkv.tools.cluster.files.settings import GroupSpec, Manifest, new_cluster_id, new_token, operators_token
 
     if tls and insecure:
-        fail("--tls and --insecure are opposites", USAGE)
+        fail("--tls and --insecure are opposites", EXIT_USAGE)
     if wrong := option_error_text(settings):
-        fail(wrong, USAGE)
+        fail(wrong, EXIT_USAGE)
     encrypt: bool | None = None  # only between machines
     if tls:
         encrypt = True
@@ -128,9 +128,9 @@ def init(
     everywhere = [address for spec in specs.values() for address in spec.addresses]
     if len(set(everywhere)) != len(everywhere):
         twice = next(address for address in everywhere if everywhere.count(address) > 1)
-        fail(f"{twice} is the address of two peers", USAGE)
+        fail(f"{twice} is the address of two peers", EXIT_USAGE)
     if settings["store"] == "kvsrv" and len(specs[0].addresses) != 1:
-        fail(f"--ctrl: a kvsrv is one server, not {len(specs[0].addresses)}", USAGE)
+        fail(f"--ctrl: a kvsrv is one server, not {len(specs[0].addresses)}", EXIT_USAGE)
     manifest = Manifest(
         new_cluster_id(),
         specs,
@@ -156,12 +156,14 @@ def _write_cluster_files(folder: Path, manifest: Manifest, certificates: dict[st
 
     with one_line_errors():
         if (folder / MANIFEST_FILE).exists():
-            fail(f"{folder / MANIFEST_FILE} exists already: a cluster is made once; use another --out", USAGE)
+            fail(f"{folder / MANIFEST_FILE} exists already: a cluster is made once; use another --out", EXIT_USAGE)
         refuse_other_data(folder)
         peers = (settings_file(folder, name).name for name in manifest.names())
         for name in (names := (*certificates, CA_FILE, SECRET_FILE, TOKEN_FILE, *peers)):
             if os.path.lexists(folder / name):
-                fail(f"{folder / name} exists already: use another --out, and put your own files there later", USAGE)
+                fail(
+                    f"{folder / name} exists already: use another --out, and put your own files there later", EXIT_USAGE
+                )
         with inheriting_owner(*reversed(folder.parents), folder):
             folder.mkdir(parents=True, exist_ok=True)
         ignore_in_git(folder, quietly=True)
@@ -182,7 +184,7 @@ def _certificates(names: list[str]) -> dict[str, str]:
     try:
         return certificate_files(names)
     except ImportError:
-        fail('to encrypt what other machines can read, first: pip install "shardkv[tls]" (or --insecure)', USAGE)
+        fail('to encrypt what other machines can read, first: pip install "shardkv[tls]" (or --insecure)', EXIT_USAGE)
 
 
 def checked_addresses(option: str, texts: str) -> tuple[str, ...]:
@@ -193,9 +195,9 @@ def checked_addresses(option: str, texts: str) -> tuple[str, ...]:
     try:
         found = address_list(texts)
     except ValueError as error:
-        fail(f"{option}: {error}", USAGE)
+        fail(f"{option}: {error}", EXIT_USAGE)
     if len(found) > MAX_GROUP_PEERS:
-        fail(f"{option}: {len(found)} peers, at most {MAX_GROUP_PEERS} are allowed", USAGE)
+        fail(f"{option}: {len(found)} peers, at most {MAX_GROUP_PEERS} are allowed", EXIT_USAGE)
     return found
 
 
@@ -204,7 +206,7 @@ def _peer_options(command: Command) -> Command:
 
     The values stay strings here. The table of settings validates them, as it does the equivalent environment variables.
     """
-    for row in reversed(KEYS[FileKind.OPTIONS]):
+    for row in reversed(SETTINGS_BY_FILE_KIND[FileKind.OPTIONS]):
         allowed = row.kind.allowed
         if allowed is None:
             metavar = "TEXT"
@@ -212,7 +214,7 @@ def _peer_options(command: Command) -> Command:
             metavar = "N"
         else:
             metavar = "|".join(allowed)
-        how: dict[str, Any] = {"is_flag": True} if row.kind is BOOLEAN else {"metavar": metavar}
+        how: dict[str, Any] = {"is_flag": True} if row.kind is BOOLEAN_KIND else {"metavar": metavar}
         command = click.option(option_name(row.key), help=row.serve, **how)(command)
     return command
 
@@ -251,9 +253,9 @@ def serve(file: Path | None, new: bool, failpoints: str | None, as_json: bool, *
 
     given = {key: "true" if value is True else value for key, value in options.items() if value not in (None, False)}
     if file is not None and given:
-        fail(f"{option_name(min(given))} is for a peer without a settings file: edit {file}", USAGE)
+        fail(f"{option_name(min(given))} is for a peer without a settings file: edit {file}", EXIT_USAGE)
     if file is None and new:
-        fail("--new needs a settings file; without one, see --found", USAGE)
+        fail("--new needs a settings file; without one, see --found", EXIT_USAGE)
     sys.exit(
         serve_peer(
             file or {key: str(value) for key, value in given.items()}, as_json=as_json, new=new, failpoints=failpoints

@@ -22,8 +22,8 @@ if TYPE_CHECKING:
     from shardkv.tools.simulate.campaign import CampaignReport
     from shardkv.tools.simulate.run import SeedOutcome
 
-VIOLATION, NO_CONVERGENCE, CRASH, DIFFERS = 1, 5, 6, 7
-_CODES = {"violation": VIOLATION, "no convergence": NO_CONVERGENCE, "crash": CRASH}
+EXIT_VIOLATION, EXIT_NO_CONVERGENCE, EXIT_CRASH, EXIT_NONDETERMINISTIC = 1, 5, 6, 7
+_EXIT_CODE_BY_VERDICT = {"violation": EXIT_VIOLATION, "no convergence": EXIT_NO_CONVERGENCE, "crash": EXIT_CRASH}
 
 
 @click.command()
@@ -90,17 +90,17 @@ def simulate(
     )
     _print_totals(report, marks, as_json)
     if report.failures:
-        sys.exit(min(_CODES[outcome.verdict] for outcome in report.failures))
-    sys.exit(DIFFERS if report.differing else 0)
+        sys.exit(min(_EXIT_CODE_BY_VERDICT[outcome.verdict] for outcome in report.failures))
+    sys.exit(EXIT_NONDETERMINISTIC if report.differing else 0)
 
 
 def _check_trio() -> None:
     """Fail with a one-line message if the installed release of Trio cannot be simulated. Otherwise every seed would
     crash."""
-    from shardkv.tools.common.scheduler import PRIVATE_NAMES, UnknownTrio, check_private_names
+    from shardkv.tools.common.scheduler import TRIO_PRIVATE_NAMES, UnknownTrio, check_private_names
 
     try:
-        check_private_names(*PRIVATE_NAMES)
+        check_private_names(*TRIO_PRIVATE_NAMES)
     except UnknownTrio as error:
         fail(str(error), 2)
 
@@ -114,7 +114,7 @@ def _run_one_seed(seed: int, invariants: bool, events: bool, html: Path | None, 
     if html is not None:
         write_private(html, story.html(outcome))
     _print_outcome(outcome, as_json, always=True)
-    sys.exit(_CODES.get(outcome.verdict, 0))
+    sys.exit(_EXIT_CODE_BY_VERDICT.get(outcome.verdict, 0))
 
 
 def _print_outcome(outcome: SeedOutcome, as_json: bool, *, always: bool = False) -> None:

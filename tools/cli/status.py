@@ -24,9 +24,9 @@ if TYPE_CHECKING:
     from shardkv.tools.cluster.remote.health import GroupHealth, Health
     from shardkv.tools.cluster.remote.peer_calls import PeerRow
 
-WARN_DAYS = 30
+CERT_EXPIRY_WARNING_DAYS = 30
 """How many days before a certificate expires `status` starts to warn about it."""
-SHARDS_SHOWN = 12
+MAX_SHARDS_LISTED = 12
 """The maximum number of unserved shards that one line lists by number."""
 
 
@@ -183,9 +183,9 @@ def _unserved_texts(health: Health, routing: Routing) -> Iterator[str]:
             why = "no group owns them"
         reasons.setdefault(why, []).append(shard)
     for why, shards in reasons.items():
-        more = f" and {len(shards) - SHARDS_SHOWN} more" if len(shards) > SHARDS_SHOWN else ""
+        more = f" and {len(shards) - MAX_SHARDS_LISTED} more" if len(shards) > MAX_SHARDS_LISTED else ""
         what = "NOT CHECKED" if health.unserved[shards[0]] in refused else "NOT SERVED"
-        yield f"shards {what}: {', '.join(map(str, shards[:SHARDS_SHOWN]))}{more}: {why}"
+        yield f"shards {what}: {', '.join(map(str, shards[:MAX_SHARDS_LISTED]))}{more}: {why}"
 
 
 def _states_at_leaders(health: Health) -> dict[tuple[int, int], str]:
@@ -241,7 +241,7 @@ def _warnings(row: PeerRow) -> Iterator[str]:
         yield f"it does not use these leftovers of a rescue in its directory: {sizes}. Delete them when its group works"
     if "role" in row and (certificate := row["port"]["certificate"]):
         left_s = certificate["expires_s"] - time.time()
-        if left_s < WARN_DAYS * 86400:
+        if left_s < CERT_EXPIRY_WARNING_DAYS * 86400:
             when = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(certificate["expires_s"]))
             yield f"{certificate['file']} {'expires' if left_s > 0 else 'expired'} on {when}: renew it"
         if certificate["problem"]:

@@ -21,16 +21,16 @@ import sys
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, TextIO
 
-from shardkv.raftlog.net.access import HIDDEN, LIKE_A_TOKEN
+from shardkv.raftlog.net.access import REDACTED_TOKEN, TOKEN_PATTERN
 
 if TYPE_CHECKING:
     from rich.console import Console
     from rich.text import Text
 
-_CONTROL = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]")
-_DIGITS = re.compile("[0-9a-fA-F]{12,}")
-_PLAIN = bytes(code for code in range(128) if not _CONTROL.match(chr(code)))
-_NEW_STATUS_LINE = "\r\x1b[K"
+_CONTROL_CHAR_PATTERN = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]")
+_LONG_HEX_RUN_PATTERN = re.compile("[0-9a-fA-F]{12,}")
+_SAFE_ASCII_BYTES = bytes(code for code in range(128) if not _CONTROL_CHAR_PATTERN.match(chr(code)))
+_CLEAR_LINE_SEQUENCE = "\r\x1b[K"
 
 
 class OutputLost(OSError):
@@ -48,9 +48,9 @@ class OutputLost(OSError):
 def escaped(text: str) -> str:
     """Return `text` with each control character, except tab and newline, replaced by a Unicode escape. These escapes
     are also valid inside a JSON string."""
-    if text.isascii() and not text.encode().translate(None, _PLAIN):  # many times faster than the search
+    if text.isascii() and not text.encode().translate(None, _SAFE_ASCII_BYTES):  # many times faster than the search
         return text
-    return _CONTROL.sub(lambda found: f"\\u{ord(found[0]):04x}", text)
+    return _CONTROL_CHAR_PATTERN.sub(lambda found: f"\\u{ord(found[0]):04x}", text)
 
 
 class _FailOnceOutput(io.FileIO):
@@ -82,8 +82,10 @@ class _SanitizingWriter(io.TextIOWrapper):
             return super().write(text)
         given = len(text)
         if self.secrets:
-            text = _DIGITS.sub(lambda found: HIDDEN if found[0].lower() in self.secrets else found[0], text)
-        own = _NEW_STATUS_LINE if text.startswith(_NEW_STATUS_LINE) else ""
+            text = _LONG_HEX_RUN_PATTERN.sub(
+                lambda found: REDACTED_TOKEN if found[0].lower() in self.secrets else found[0], text
+            )
+        own = _CLEAR_LINE_SEQUENCE if text.startswith(_CLEAR_LINE_SEQUENCE) else ""
         super().write(own + escaped(text[len(own) :]))
         return given
 
@@ -122,7 +124,7 @@ def _given_tokens() -> str:
     These must be hidden because error messages, including click's and Python's, quote wrong values.
     """
     words = [*sys.argv[1:], *(value for name, value in os.environ.items() if name.startswith("SHARDKV_"))]
-    found = ((word[: one.end()], one[0]) for word in words for one in LIKE_A_TOKEN.finditer(word))
+    found = ((word[: one.end()], one[0]) for word in words for one in TOKEN_PATTERN.finditer(word))
     return " ".join(digits.lower() for path, digits in found if not os.path.lexists(path))
 
 
@@ -130,7 +132,7 @@ def allow_key_in_errors(argument: str) -> None:
     """Allow error messages to show `argument`, a key that may look like a token (such as a SHA-256). It stays hidden if
     it was also given as a token."""
     if isinstance(sys.stderr, _SanitizingWriter):
-        for digits in LIKE_A_TOKEN.findall(argument):
+        for digits in TOKEN_PATTERN.findall(argument):
             sys.stderr.secrets = sys.stderr.secrets.replace(digits.lower(), "", 1)
 
 

@@ -11,13 +11,13 @@ import click
 from shardkv.tools.cli.common import FullHelpGroup, client_options, known_peers, print_json, with_cluster
 from shardkv.tools.cli.ctrl import ask_controllers
 from shardkv.tools.cli.streams import OutputLost, others_may_read_output
-from shardkv.tools.common.failure import MAYBE, fail, warn
+from shardkv.tools.common.failure import EXIT_OUTCOME_UNKNOWN, fail, warn
 
 if TYPE_CHECKING:
     from shardkv.tools.cluster.remote.running import RunningCluster
 
-ROLES = ("read", "write", "admin")
-CONTROLLERS_S = 10.0
+TOKEN_ROLES = ("read", "write", "admin")
+CONTROLLER_TIMEOUT_S = 10.0
 """The default timeout for a call to the controllers."""
 
 
@@ -35,7 +35,9 @@ def token() -> None:
 
 @token.command()
 @click.argument("name")
-@click.option("--role", type=click.Choice(ROLES), default="write", show_default=True, help="The token's permissions.")
+@click.option(
+    "--role", type=click.Choice(TOKEN_ROLES), default="write", show_default=True, help="The token's permissions."
+)
 @client_options
 def add(name: str, role: str, folder: Path, connect: str | None, deadline: float | None, as_json: bool) -> None:
     """Create a token and print it. It is shown only once.
@@ -55,14 +57,17 @@ def add(name: str, role: str, folder: Path, connect: str | None, deadline: float
     made = new_token(None if known.token is None else known.token.encrypt)
 
     async def work(cluster: RunningCluster) -> None:
-        await cluster.controllers.grant(name, made, Role[role.upper()], deadline_s=deadline or CONTROLLERS_S)
+        await cluster.controllers.grant(name, made, Role[role.upper()], deadline_s=deadline or CONTROLLER_TIMEOUT_S)
         await wait_until_token_accepted(made, [row["address"] for row in running(await cluster.peers())])
 
     with_cluster(known, work)
     try:
         print_json({"name": name, "role": role, "token": made.text}) if as_json else click.echo(made.text)
     except OutputLost as error:
-        fail(f"the token {name} was made, but {error}: revoke it with `shardkv token remove`, and add it again", MAYBE)
+        fail(
+            f"the token {name} was made, but {error}: revoke it with `shardkv token remove`, and add it again",
+            EXIT_OUTCOME_UNKNOWN,
+        )
     if others_may_read_output():
         warn("other users may read the file that now has the token: run `chmod 600` on it")
 
@@ -76,7 +81,9 @@ def list_(folder: Path, connect: str | None, deadline: float | None, as_json: bo
     Example: shardkv token list
     --json: an object per token: name role made_ms.
     """
-    for grant in ask_controllers(folder, connect, lambda client: client.tokens(deadline_s=deadline or CONTROLLERS_S)):
+    for grant in ask_controllers(
+        folder, connect, lambda client: client.tokens(deadline_s=deadline or CONTROLLER_TIMEOUT_S)
+    ):
         if as_json:
             print_json({"name": grant.name, "role": grant.role.name.lower(), "made_ms": grant.made_ms})
         else:
@@ -94,7 +101,7 @@ def remove(name: str, folder: Path, connect: str | None, deadline: float | None,
     Example: shardkv token remove shop
     --json: name.
     """
-    ask_controllers(folder, connect, lambda client: client.withdraw(name, deadline_s=deadline or CONTROLLERS_S))
+    ask_controllers(folder, connect, lambda client: client.withdraw(name, deadline_s=deadline or CONTROLLER_TIMEOUT_S))
     if as_json:
         print_json({"name": name})
     else:

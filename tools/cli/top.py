@@ -32,11 +32,11 @@ if TYPE_CHECKING:
     from rich.text import Text
 
 
-CHANGE_DEADLINE_S = 0.5
+CONTROLLER_STATUS_TIMEOUT_S = 0.5
 """The timeout for asking the controllers about a running change. The cluster is still shown if they have no
 majority."""
 
-SHOWN = (
+COPIED_STATUS_FIELDS = (
     "name",
     "gid",
     "peer",
@@ -92,7 +92,7 @@ async def take_sample(cluster: LocalCluster) -> Sample:
     async def change() -> None:
         async with open_cluster(cluster.manifest) as remote:
             with suppress(KvError, NetworkError):
-                found[1] = await remote.controllers.status(deadline_s=CHANGE_DEADLINE_S)
+                found[1] = await remote.controllers.status(deadline_s=CONTROLLER_STATUS_TIMEOUT_S)
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(peers)
@@ -118,7 +118,7 @@ def build_frame(before: Sample | None, now: Sample) -> Frame:
 
 
 def _peer_summary(row: PeerRow, old: PeerRow | None, seconds: float, committed: int) -> dict[str, Any]:
-    shown = {name: row.get(name) for name in SHOWN}
+    shown = {name: row.get(name) for name in COPIED_STATUS_FIELDS}
     if "role" not in row:
         return {**shown, "commit": None, "applied": None, "behind": None, "entries_per_s": None, "requests_per_s": None}
     known = old if old is not None and "role" in old and old["boot"] == row["boot"] and seconds > 0 else None
@@ -147,8 +147,8 @@ def _group_summary(gid: int, rows: list[PeerRow], shown: dict[str, dict[str, Any
     }
 
 
-ROLES = {"leader": "bold green", "candidate": "yellow", "pre_candidate": "yellow", "follower": ""}
-STATES = {"running": "", "paused": "yellow", "silent": "bold red", "dead": "bold red", "removed": "dim"}
+STYLE_BY_ROLE = {"leader": "bold green", "candidate": "yellow", "pre_candidate": "yellow", "follower": ""}
+STYLE_BY_PEER_STATE = {"running": "", "paused": "yellow", "silent": "bold red", "dead": "bold red", "removed": "dim"}
 
 
 @click.command()
@@ -230,8 +230,8 @@ def render_frame(found: Frame) -> Group:
             state = peer["state"]
         table.add_row(
             peer["name"],
-            Text(state, "bold red" if peer["no_space"] else STATES.get(peer["state"], "")),
-            Text(peer["role"] or "", ROLES.get(peer["role"] or "", "")),
+            Text(state, "bold red" if peer["no_space"] else STYLE_BY_PEER_STATE.get(peer["state"], "")),
+            Text(peer["role"] or "", STYLE_BY_ROLE.get(peer["role"] or "", "")),
             *(_format_number(peer[key]) for key in ("term", "applied", "behind", "entries_per_s", "requests_per_s")),
             _format_size(peer["log_bytes"]),
             _format_number(peer["boot"]),

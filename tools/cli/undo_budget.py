@@ -8,16 +8,16 @@ from contextlib import suppress
 
 from shardkv.client.router import Router
 from shardkv.errors import KvError
-from shardkv.peer.settings import PAST_BYTES
+from shardkv.peer.settings import DEFAULT_PAST_BYTES
 from shardkv.tools.cluster.remote.peer_calls import peer_statuses
 from shardkv.tools.common.failure import warn
 
-ROW_BYTES = 32
+ROW_OVERHEAD_BYTES = 32
 """The approximate space that a deleted row takes in the recent past, in addition to its value and twice its key."""
-ASK_BYTES = 64 << 10
+BUDGET_CHECK_THRESHOLD_BYTES = 64 << 10
 """The number of bytes to delete in a group below which that group is not asked for the size limit of its recent
 past."""
-SHARE = 0.75
+USABLE_BUDGET_FRACTION = 0.75
 """The fraction of the recent past's size limit that is assumed to be available for the deletes. The past is dropped in
 whole files, and also holds other writes."""
 
@@ -35,12 +35,12 @@ class UndoBudget:
         """Add the row (`key`, `value`), which is about to be deleted, to its group's tally, and warn if the tally
         exceeds the budget."""
         gid = self._router.owner(key)
-        self._sizes[gid] += 2 * len(key) + len(value) + ROW_BYTES
-        if self._sizes[gid] < ASK_BYTES:
+        self._sizes[gid] += 2 * len(key) + len(value) + ROW_OVERHEAD_BYTES
+        if self._sizes[gid] < BUDGET_CHECK_THRESHOLD_BYTES:
             return
         if gid not in self._budgets:
             self._budgets[gid] = await self._budget_for(key)
-        if self._sizes[gid] > SHARE * self._budgets[gid]:
+        if self._sizes[gid] > USABLE_BUDGET_FRACTION * self._budgets[gid]:
             warn(
                 f"this delete fills the recent past of group {gid} (past_bytes = {self._budgets[gid]}), so you may need "
                 "a backup to undo it"
@@ -54,4 +54,4 @@ class UndoBudget:
         with suppress(KvError):
             found = await peer_statuses(self._router.rpc, {at: at for at in group.addresses}) if group else {}
             budgets = [status["past"]["budget_bytes"] for status in found.values() if "past" in status]
-        return max(budgets, default=PAST_BYTES)
+        return max(budgets, default=DEFAULT_PAST_BYTES)

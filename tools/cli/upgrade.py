@@ -16,7 +16,7 @@ from shardkv.tools.cli.common import (
     with_cluster,
 )
 from shardkv.tools.cli.parameters import add_cluster_options
-from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE, Failure, fail, warn
+from shardkv.tools.common.failure import EXIT_NEGATIVE, EXIT_UNREACHABLE, Failure, fail, warn
 
 
 @click.command()
@@ -45,11 +45,11 @@ def upgrade(connect: str | None, folder: Path, accept_loss: bool, as_json: bool)
     --json: level, changed (false if there was nothing to do).
     """
     from shardkv.peer.first_format import needs_migration
-    from shardkv.raftlog.types import LEVEL
+    from shardkv.raftlog.types import HIGHEST_LEVEL
 
     with one_line_errors():
         lines = _migrate(folder, accept_loss) if connect is None and needs_migration(folder) else None
-    level, changed = _raise_level(connect, folder) if lines is None else (LEVEL, True)
+    level, changed = _raise_level(connect, folder) if lines is None else (HIGHEST_LEVEL, True)
     if as_json:
         print_json({"level": level, "changed": changed})
     if lines is not None:
@@ -64,7 +64,7 @@ def _raise_level(connect: str | None, folder: Path) -> tuple[int, bool]:
     If the cluster does not answer, but its files show that it is at the newest level already, return that level.
     """
     from shardkv.raftlog.net.base import was_turned_away
-    from shardkv.raftlog.types import LEVEL
+    from shardkv.raftlog.types import HIGHEST_LEVEL
     from shardkv.tools.cluster.files.settings import need_manifest
     from shardkv.tools.cluster.procedures.rolling_upgrade import NotUpgraded, raise_level, stored_level
 
@@ -75,14 +75,14 @@ def _raise_level(connect: str | None, folder: Path) -> tuple[int, bool]:
         if unchecked:
             click.echo(f"shardkv: not every peer's version was checked: {unchecked}", err=True)
     except NotUpgraded as obstacle:
-        fail(str(obstacle), NEGATIVE)
+        fail(str(obstacle), EXIT_NEGATIVE)
     except Failure as failure:
-        if connect is not None or failure.exit_code != UNREACHABLE or was_turned_away(failure):
+        if connect is not None or failure.exit_code != EXIT_UNREACHABLE or was_turned_away(failure):
             raise
         with one_line_errors():
             (level, by_settings), raised = stored_level(folder, need_manifest(folder)), False
-        if level < LEVEL:
-            fail(f"the cluster must run to be upgraded: {failure.message}", UNREACHABLE)
+        if level < HIGHEST_LEVEL:
+            fail(f"the cluster must run to be upgraded: {failure.message}", EXIT_UNREACHABLE)
         click.echo("shardkv: the cluster does not answer, so the level was read from its files", err=True)
         if by_settings:
             groups = ", ".join(f"group {gid}" for gid in by_settings)

@@ -18,7 +18,7 @@ from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.processes import has_data
 from shardkv.tools.cluster.remote.peer_calls import network, peer_statuses
 
-ANSWER_S = 2.0
+PEER_STATUS_TIMEOUT_S = 2.0
 """How long a peer may take to answer."""
 
 
@@ -35,7 +35,7 @@ async def running_elsewhere(cluster: LocalCluster, *, without_data: bool = False
     if idle:
         with suppress(Denied):  # another cluster has got the port
             async with network(manifest.cluster, manifest.token) as rpc:
-                answers = await peer_statuses(rpc, idle, ANSWER_S)
+                answers = await peer_statuses(rpc, idle, PEER_STATUS_TIMEOUT_S)
     return {
         name: idle[name]
         for name, status in answers.items()

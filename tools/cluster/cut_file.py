@@ -18,23 +18,23 @@ from math import inf
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from shardkv.peer.hardware import ON_STARTED
+from shardkv.peer.hardware import NODE_STARTED_HOOKS
 from shardkv.places import RUN_FOLDER, pid_file
 from shardkv.raftlog.limits import NodeLimits
-from shardkv.raftlog.net.tcp_link import CUT_RULES
+from shardkv.raftlog.net.tcp_link import LINK_FAULT_RULES
 from shardkv.raftlog.node import Node
 from shardkv.store.errors import StoreError
-from shardkv.store.failpoints import OBSERVERS, Failpoint
-from shardkv.store.space import SEEMS_FULL
+from shardkv.store.failpoints import FAILPOINT_OBSERVERS, Failpoint
+from shardkv.store.space import SIMULATED_DISK_FULL_CHECKS
 from shardkv.tools.cluster.processes import is_locked, take_lock
 
-FILE, LOCK = f"{RUN_FOLDER}/cuts", f"{RUN_FOLDER}/cuts.lock"
-DISK_ERROR = "disk_error"
+FAULTS_FILE, FAULTS_LOCK_FILE = f"{RUN_FOLDER}/cuts", f"{RUN_FOLDER}/cuts.lock"
+DISK_ERROR_EVENT = "disk_error"
 """The event that a peer logs when the test's fault makes one of its commits fail."""
-LONG_FLUSH_S = 0.08
+LONG_LOG_FLUSH_DELAY_S = 0.08
 """The extra time that each flush takes under `DiskFaults.has_long_log`. Only with slow flushes can a compaction
 overtake the flush that it should have waited for."""
-_CHUNK_BYTES = 1 << 14
+_READ_CHUNK_BYTES = 1 << 14
 
 
 class Cuts(NamedTuple):
@@ -64,7 +64,7 @@ class DiskFaults(NamedTuple):
     """What is wrong with the disk of one peer. Each commit takes `delay_s` longer.
 
     With `has_long_log`, the peer behaves as if its log were over its size limit: it compacts the log after each flush, and
-    each flush takes `LONG_FLUSH_S` longer.
+    each flush takes `LONG_LOG_FLUSH_DELAY_S` longer.
     """
 
     delay_s: float = 0.0
@@ -78,7 +78,7 @@ class DiskFaults(NamedTuple):
 
     def flush_delay_s(self) -> float:
         """Return how much longer a flush takes."""
-        return self.delay_s + (LONG_FLUSH_S if self.has_long_log else 0.0)
+        return self.delay_s + (LONG_LOG_FLUSH_DELAY_S if self.has_long_log else 0.0)
 
 
 class CutFile:
@@ -90,7 +90,7 @@ class CutFile:
         """The contents of the pid file of each peer whose power was cut. A restart changes that file, which ends the
         peer's isolation."""
         (folder / RUN_FOLDER).mkdir(exist_ok=True)
-        self._lock = take_lock(folder / LOCK)
+        self._lock = take_lock(folder / FAULTS_LOCK_FILE)
 
     def write(
         self, cuts: Cuts, disks: Mapping[str, DiskFaults], addresses: Mapping[str, str], silent: Iterable[str] = ()
@@ -98,14 +98,14 @@ class CutFile:
         """Put these faults into force, all at one instant. Each `silent` peer is also isolated, until its next start."""
         self._silent |= {name: pid_file(self._folder, name).read_text() for name in silent}
         names = {at: name for name, at in addresses.items()}
-        new = self._folder / f"{FILE}.new"
+        new = self._folder / f"{FAULTS_FILE}.new"
         new.write_text(json.dumps({"cuts": cuts, "disks": disks, "silent": self._silent, "names": names}))
-        new.replace(self._folder / FILE)
+        new.replace(self._folder / FAULTS_FILE)
 
     def close(self) -> None:
         """End all faults for good."""
         os.close(self._lock)
-        for name in (FILE, LOCK):
+        for name in (FAULTS_FILE, FAULTS_LOCK_FILE):
             (self._folder / name).unlink(missing_ok=True)
 
 
@@ -125,7 +125,7 @@ def _read_or_empty(path: str) -> bytes:
     except FileNotFoundError:
         return b""
     try:
-        return b"".join(iter(partial(os.read, descriptor, _CHUNK_BYTES), b""))
+        return b"".join(iter(partial(os.read, descriptor, _READ_CHUNK_BYTES), b""))
     finally:
         os.close(descriptor)
 
@@ -143,7 +143,7 @@ def obey_cuts(folder: Path, me: str, report: Callable[[dict[str, Any]], None]) -
     """Make this process, the peer `me`, obey the fault file in `folder` if a test holds its lock. Return whether a test
     does. `report` logs an event."""
 
-    path = str(folder / FILE)
+    path = str(folder / FAULTS_FILE)
     usual_limits: dict[Node, NodeLimits] = {}
 
     def note_node(node: Node) -> None:
@@ -156,7 +156,7 @@ def obey_cuts(folder: Path, me: str, report: Callable[[dict[str, Any]], None]) -
         silent = [name for name in (me, other) if name in faults.silent and is_silent(name, faults.silent[name])]
         cuts = faults.cuts._replace(isolated=[*faults.cuts.isolated, *silent]) if silent else faults.cuts
         late_s = cuts.delay_s(other, me) if inbound else cuts.delay_s(me, other)
-        return late_s if late_s and is_locked(folder / LOCK) else 0.0
+        return late_s if late_s and is_locked(folder / FAULTS_LOCK_FILE) else 0.0
 
     restarted: set[tuple[str, str]] = set()  # a pid file never gets its old text back
 
@@ -167,7 +167,7 @@ def obey_cuts(folder: Path, me: str, report: Callable[[dict[str, Any]], None]) -
 
     def disk() -> DiskFaults:
         faults = _parse_faults(_read_or_empty(path)).disks.get(me)
-        return faults if faults is not None and is_locked(folder / LOCK) else DiskFaults()
+        return faults if faults is not None and is_locked(folder / FAULTS_LOCK_FILE) else DiskFaults()
 
     def before_commit(point: Failpoint, by: object) -> None:
         if not point.name.endswith(".commit"):
@@ -178,12 +178,12 @@ def obey_cuts(folder: Path, me: str, report: Callable[[dict[str, Any]], None]) -
         if any(faults):
             time.sleep(faults.flush_delay_s() if point.name == "flush.commit" else faults.delay_s)
             if faults.fails:
-                report({"event": DISK_ERROR, "point": point.name})
+                report({"event": DISK_ERROR_EVENT, "point": point.name})
                 raise StoreError("the test has made its disk fail")
 
-    if asked := os.access(folder / LOCK, os.R_OK) and is_locked(folder / LOCK):
-        CUT_RULES.append(delay_s)
-        OBSERVERS.append(before_commit)
-        ON_STARTED.append(note_node)
-        SEEMS_FULL.append(lambda: disk().is_full)
+    if asked := os.access(folder / FAULTS_LOCK_FILE, os.R_OK) and is_locked(folder / FAULTS_LOCK_FILE):
+        LINK_FAULT_RULES.append(delay_s)
+        FAILPOINT_OBSERVERS.append(before_commit)
+        NODE_STARTED_HOOKS.append(note_node)
+        SIMULATED_DISK_FULL_CHECKS.append(lambda: disk().is_full)
     return asked

@@ -24,7 +24,7 @@ class WrongCall(ClusterError):
     """The command itself is wrong: for example, there is no such peer."""
 
 
-Tell = Callable[[str], None]
+ProgressCallback = Callable[[str], None]
 
 
 @contextmanager

@@ -26,10 +26,10 @@ from pathlib import Path
 import trio
 
 from shardkv.errors import Maybe, Unavailable
-from shardkv.failures import FAILED
+from shardkv.failures import REQUEST_FAILED_PREFIX
 from shardkv.peer.settings import PeerSettings
 from shardkv.peer.status import PeerStatus
-from shardkv.peer.tokens import FILE as STORED_TOKENS
+from shardkv.peer.tokens import TOKEN_LIST_FILE as STORED_TOKENS
 from shardkv.places import (
     LOCK_FILE,
     MANIFEST_FILE,
@@ -40,19 +40,19 @@ from shardkv.places import (
     settings_file,
     split_name,
 )
-from shardkv.raftlog.config import ELECTION_MOST_MS
+from shardkv.raftlog.config import MAX_ELECTION_TIMEOUT_MS
 from shardkv.raftlog.net.address import is_loopback, parse_address
 from shardkv.raftlog.net.base import RpcClient
-from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
+from shardkv.raftlog.types import FIRST_LEVEL, HIGHEST_LEVEL
 from shardkv.shell import command
 from shardkv.store.directory import inheriting_owner, names_in_use, sync_directory
 from shardkv.store.engine import StoreError
-from shardkv.store.space import DISK_RESERVE_BYTES, RESERVE_BYTES
+from shardkv.store.space import DISK_ALARM_THRESHOLD_BYTES, RESERVE_BYTES
 from shardkv.systems import need_linux
-from shardkv.tools.cluster.errors import ClusterError, DirectoryBusy, Tell, TooFewPeers, WrongCall
+from shardkv.tools.cluster.errors import ClusterError, DirectoryBusy, ProgressCallback, TooFewPeers, WrongCall
 from shardkv.tools.cluster.files.claim import check_found_files, ignore_in_git, other_owner_hint, refuse_other_data
 from shardkv.tools.cluster.files.manifest import ManifestCache
-from shardkv.tools.cluster.files.setting_table import TUNING, fields_of
+from shardkv.tools.cluster.files.setting_table import TUNING_SETTINGS, fields_of
 from shardkv.tools.cluster.files.settings import (
     GroupSpec,
     Manifest,
@@ -81,7 +81,7 @@ from shardkv.tools.cluster.processes import (
 from shardkv.tools.cluster.remote.changes import finish_rebalancing, join_goal, leave_goal, reach_goal, require_reached
 from shardkv.tools.cluster.remote.known_peers import KnownPeers
 from shardkv.tools.cluster.remote.peer_calls import (
-    POLL_S,
+    REPEATED_STATUS_TIMEOUT_S,
     PeerRow,
     controller_client,
     group_levels,
@@ -99,25 +99,25 @@ from shardkv.tools.cluster.remote.tokens import wait_for_tokens
 from shardkv.tools.cluster.remote.unfinished import Situation, unfinished, unfinished_copy
 from shardkv.tools.common.failure import warn
 
-USABLE_S = 60.0
+CLUSTER_START_TIMEOUT_S = 60.0
 """How long a starting cluster may take to become usable."""
 
-END_S = 5.0
+EXIT_AFTER_SIGNAL_TIMEOUT_S = 5.0
 """How long a peer may take to end after a signal."""
 
-HAND_OVER_S = END_S + 4 * ELECTION_MOST_MS / 1000
+GRACEFUL_SHUTDOWN_TIMEOUT_S = EXIT_AFTER_SIGNAL_TIMEOUT_S + 4 * MAX_ELECTION_TIMEOUT_MS / 1000
 """How long a peer may take to exit after it has accepted a shutdown request. A leader waits for its successor for two
 of its longest election timeouts, and only the peer's own file says how long those are."""
 
-DELETED_S = 3.0
+SHARD_DELETION_TIMEOUT_S = 3.0
 """How long a group that has left may take to delete its shards before its peers are stopped."""
-LAST_WORDS_S = 2.0
+TRACEBACK_WRITE_WAIT_S = 2.0
 """How long a peer that is dying of an exception may take to write its traceback."""
 
-LOCK_S = 15.0
+DIRECTORY_LOCK_TIMEOUT_S = 15.0
 """How long a command waits for another one that starts or stops peers."""
 
-ASK_AGAIN_S = 0.02
+POLL_INTERVAL_S = 0.02
 
 
 @dataclass
@@ -134,7 +134,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
     """A cluster whose files are in one directory on this machine, with methods to create, start, stop and change it.
     `tell` is called with a progress message for each step."""
 
-    def __init__(self, folder: Path, tell: Tell = lambda line: None) -> None:
+    def __init__(self, folder: Path, tell: ProgressCallback = lambda line: None) -> None:
         self.folder = folder.resolve()
         self._as_given = folder
         self._manifest_cache = ManifestCache(self.folder)
@@ -260,8 +260,8 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
 
     @asynccontextmanager
     async def _wait_for_lock(self) -> AsyncIterator[None]:
-        """Like `locked(there=True)`, but wait up to `LOCK_S` if another command holds the lock."""
-        until = trio.current_time() + LOCK_S
+        """Like `locked(there=True)`, but wait up to `DIRECTORY_LOCK_TIMEOUT_S` if another command holds the lock."""
+        until = trio.current_time() + DIRECTORY_LOCK_TIMEOUT_S
         with ExitStack() as held:
             while True:
                 try:
@@ -270,7 +270,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
                 except DirectoryBusy:
                     if trio.current_time() >= until:
                         raise
-                await trio.sleep(ASK_AGAIN_S)
+                await trio.sleep(POLL_INTERVAL_S)
             yield
 
     @contextmanager
@@ -313,7 +313,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         self._check_source(manifest, layout)
         missing = [gid for gid, group in manifest.groups.items() if not group.created]
         for gid in missing:
-            level = LEVEL if new else self._first_level(manifest, gid)
+            level = HIGHEST_LEVEL if new else self._first_level(manifest, gid)
             if gid and layout.source is not None:
                 layout.source.create_group(self._new_peers(manifest, gid, level), _first_groups(manifest))
             self._create_data(manifest, gid, level)
@@ -331,10 +331,10 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         return manifest
 
     def _read_tuning(self, name: str) -> dict[str, object] | None:
-        """Return the `TUNING` values in the settings file of the peer `name`, or None if the file is missing or
+        """Return the `TUNING_SETTINGS` values in the settings file of the peer `name`, or None if the file is missing or
         invalid."""
         with suppress(SettingsError):
-            return fields_of(read_settings(settings_file(self.folder, name)), TUNING)
+            return fields_of(read_settings(settings_file(self.folder, name)), TUNING_SETTINGS)
         return None
 
     def _check_source(self, manifest: Manifest, layout: Layout) -> None:
@@ -348,7 +348,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
             raise ClusterError(f"{self.folder}: --from is for {layout.source.shards} shards, not {manifest.shards}")
 
     def _plan(self, layout: Layout) -> Manifest:
-        free, needed = shutil.disk_usage(self.folder).free, DISK_RESERVE_BYTES + 2 * RESERVE_BYTES
+        free, needed = shutil.disk_usage(self.folder).free, DISK_ALARM_THRESHOLD_BYTES + 2 * RESERVE_BYTES
         if free < needed:
             raise ClusterError(
                 f"{self.folder}: only {free >> 20} MiB are free on its disk; peers need {needed >> 20} MiB to accept puts"
@@ -386,11 +386,11 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         for name in (*manifest.names(gid), *(() if manifest.published else manifest.names(0))):
             if (self.folder / name / _last_created_path(manifest, name)).exists():
                 return stamped_level(self.folder / name)
-        return FIRST_LEVEL if manifest.published else LEVEL
+        return FIRST_LEVEL if manifest.published else HIGHEST_LEVEL
 
     # --- the whole cluster -------------------------------------------------------------------------------------------
 
-    async def up(self, layout: Layout, limit_s: float = USABLE_S) -> UpReport:
+    async def up(self, layout: Layout, limit_s: float = CLUSTER_START_TIMEOUT_S) -> UpReport:
         """Create the cluster if there is none, start the peers that do not run, and wait until it can be used: each
         group has a leader, there is a first configuration, and the peers know the tokens.
 
@@ -504,20 +504,20 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
                     while any(
                         lacks_database(self.folder / name, _last_created_path(manifest, name)) for name in starting
                     ):
-                        await trio.sleep(ASK_AGAIN_S)
+                        await trio.sleep(POLL_INTERVAL_S)
                         self._note_started(report, starting)
                     self._drop_repeated_advice(report)
                     raise TooFewPeers(_unusable_text(f"group {gid} has too few peers", report))
             if not starting and len(leaders) == len(gids):
                 return leaders
-            await trio.sleep(ASK_AGAIN_S)
+            await trio.sleep(POLL_INTERVAL_S)
 
     def _drop_repeated_advice(self, report: UpReport) -> None:
         """Remove the advice from the report's line for each peer that has lost its log in a group without a majority.
         `unfinished` gives one piece of advice for all of them."""
-        now, manifest = self._situation(), self.manifest
-        for name in now.lost & now.on_disk.keys() & report.troubles.keys():
-            if self._gid_and_peer(name)[0] in now.down:
+        situation, manifest = self._situation(), self.manifest
+        for name in situation.lost & situation.on_disk.keys() & report.troubles.keys():
+            if self._gid_and_peer(name)[0] in situation.down:
                 report.troubles[name] = (
                     f"{name}: {self.folder / name / _last_created_path(manifest, name)}/ is missing or empty"
                 )
@@ -534,7 +534,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
 
     async def leader_of(self, rpc: RpcClient, manifest: Manifest, gid: int) -> str | None:
         """Ask the peers of group `gid` once, and return the name of their leader, or None if no leader answers."""
-        return await leader_among(rpc, manifest.addresses(gid), POLL_S)
+        return await leader_among(rpc, manifest.addresses(gid), REPEATED_STATUS_TIMEOUT_S)
 
     async def leader(self, gid: int, limit_s: float = 10.0) -> str:
         """Wait until group `gid` has a leader, and return its name. Raises `ClusterError` after `limit_s`."""
@@ -542,14 +542,14 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         async with network(manifest.cluster, manifest.token) as rpc:
             with trio.move_on_after(limit_s):
                 while (found := await self.leader_of(rpc, manifest, gid)) is None:
-                    await trio.sleep(ASK_AGAIN_S)
+                    await trio.sleep(POLL_INTERVAL_S)
                 return found
         raise ClusterError(f"group {gid} has no leader after {limit_s:.0f} s")
 
     async def _copy_source_keys(self, rpc: RpcClient, source: KeySource, manifest: Manifest) -> Manifest:
         """Fill the groups with the keys of `source`, and return the manifest with its source cleared. Clients may write
         as soon as there is a configuration, so from then on nobody may be told to start over."""
-        level = max(group_levels(await self.status()).values(), default=LEVEL)
+        level = max(group_levels(await self.status()).values(), default=HIGHEST_LEVEL)
         await source.fill(rpc, manifest, _first_groups(manifest), level, self.tell)
         is_restored = manifest.origin.kind == "restore"  # that includes the first configuration
         async with self._wait_for_lock():
@@ -605,7 +605,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         for process in list(self.processes.values()):
             process.signal(signal.SIGKILL)
         for process in list(self.processes.values()):
-            await process.wait_ended(END_S)
+            await process.wait_ended(EXIT_AFTER_SIGNAL_TIMEOUT_S)
 
     async def _stop_peers(self, names: Sequence[str]) -> None:
         """End peers, all at the same time: first by a request, then by SIGTERM, then by SIGKILL. A peer that is saving its
@@ -620,14 +620,14 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         async def end(name: str, rpc: RpcClient) -> None:
             process = self.process(name)
             process.signal(signal.SIGCONT)
-            if await shut_down(rpc, addresses[name]) and await process.wait_ended(HAND_OVER_S):
+            if await shut_down(rpc, addresses[name]) and await process.wait_ended(GRACEFUL_SHUTDOWN_TIMEOUT_S):
                 self.tell(f"{name} ended")
                 return
             for number in (signal.SIGTERM, signal.SIGKILL):
                 # Ask before SIGTERM too: it ends a peer at once if an earlier command has told that peer to stop.
                 if not (why := await why_rescuing(rpc, addresses[name])):
                     process.signal(number)
-                if await process.wait_ended(END_S):
+                if await process.wait_ended(EXIT_AFTER_SIGNAL_TIMEOUT_S):
                     self.tell(f"{name} ended" if why else f"{name} ended by {number.name}")
                     return
                 if why:
@@ -641,7 +641,9 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         if rescuing:
             raise ProcessError("; ".join(sorted(rescuing)))
         if alive:
-            raise ProcessError(f"still there {END_S:.0f} s after kill -9: {', '.join(sorted(alive))}")
+            raise ProcessError(
+                f"still there {EXIT_AFTER_SIGNAL_TIMEOUT_S:.0f} s after kill -9: {', '.join(sorted(alive))}"
+            )
 
     async def status(self) -> list[PeerRow]:
         """Return a status row for every peer."""
@@ -674,7 +676,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
                     found.append(f"{name} died of its own error: {str(event.get('text')).removeprefix(f'{name}: ')}")
             text = process.log_file.read_text(errors="replace") if process.log_file.exists() else ""
             if "Traceback (most recent call last)" in text:  # tidy: Python's words
-                until = time.monotonic() + LAST_WORDS_S
+                until = time.monotonic() + TRACEBACK_WRITE_WAIT_S
                 while process.is_running() and time.monotonic() < until:
                     time.sleep(0.02)  # it is still writing them
                 text = process.log_file.read_text(errors="replace")
@@ -685,7 +687,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         """Return one line for each request that a peer has logged as failed by a bug that the peer survived
         (`shardkv.failures`)."""
         said = ((name, str(e.get("text"))) for name, process in self.processes.items() for e in process.events(0))
-        return sorted({f"{name}: {text}" for name, text in said if text.startswith(FAILED)})
+        return sorted({f"{name}: {text}" for name, text in said if text.startswith(REQUEST_FAILED_PREFIX)})
 
     async def damage(self) -> list[str]:
         """Return one line for each damage that a peer found on its disk, and for each request that failed because of a
@@ -712,14 +714,14 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
                 address = (await remote.addresses()).get(name)
                 if address is None or not await remote.stop({name: address}):
                     raise ClusterError(f"{name} does not answer at {address or self.address(name)}")
-                with trio.move_on_after(HAND_OVER_S):  # so that it can be started again at once
+                with trio.move_on_after(GRACEFUL_SHUTDOWN_TIMEOUT_S):  # so that it can be started again at once
                     while await peer_status(remote.rpc, address) is not None:
-                        await trio.sleep(ASK_AGAIN_S)
+                        await trio.sleep(POLL_INTERVAL_S)
             return
         self._running_process(name)
         await self._stop_peers([name])
 
-    async def start(self, name: str, limit_s: float = USABLE_S, *, fork: bool = False) -> None:
+    async def start(self, name: str, limit_s: float = CLUSTER_START_TIMEOUT_S, *, fork: bool = False) -> None:
         """Start one peer, and wait until it listens. `fork` is faster for a process that has started peers before."""
         async with self._wait_for_lock():
             gid, _ = self._gid_and_peer(name)
@@ -769,7 +771,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
 
     # --- one group ---------------------------------------------------------------------------------------------------
 
-    async def add_group(self, gid: int, replicas: int, limit_s: float = USABLE_S) -> None:
+    async def add_group(self, gid: int, replicas: int, limit_s: float = CLUSTER_START_TIMEOUT_S) -> None:
         """Start the peers of a group and let it join. The group is created if there is none. May be repeated, and
         then finishes a join that was cancelled halfway."""
         await self._refuse_retired(gid)
@@ -824,7 +826,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         self._start_all(manifest, [gid], report)
         return manifest, report
 
-    async def remove_group(self, gid: int, limit_s: float = USABLE_S) -> None:
+    async def remove_group(self, gid: int, limit_s: float = CLUSTER_START_TIMEOUT_S) -> None:
         """Let a group leave, then end its peers. The directories stay, so it can be added again. May be repeated."""
         async with self._wait_for_lock():
             await refresh_manifest(self.folder)
@@ -842,13 +844,13 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
                 await reach_goal(leave_goal(client, gid), limit_s)
             except (Maybe, Unavailable) as late:
                 raise ClusterError(f"group {gid} has not left, and its peers keep running: {late}") from None
-            with trio.move_on_after(DELETED_S):
+            with trio.move_on_after(SHARD_DELETION_TIMEOUT_S):
                 while (status := await client.status())["cleaned"] < status["current"] or status["left"]:
-                    await trio.sleep(ASK_AGAIN_S)
+                    await trio.sleep(POLL_INTERVAL_S)
             async with self._wait_for_lock():
                 adding = f"adds group {gid} again, so its peers keep running"
                 with self._task_lock(f"group-{gid}", fcntl.LOCK_EX, adding) if manifest.local else ExitStack():
-                    await require_reached(leave_goal(client, gid), LOCK_S / 2)
+                    await require_reached(leave_goal(client, gid), DIRECTORY_LOCK_TIMEOUT_S / 2)
                     manifest = self.manifest
                     write_manifest(self.folder, manifest.with_group(gid, replace(manifest.groups[gid], active=False)))
                     await self._stop_peers(self.running(gid))

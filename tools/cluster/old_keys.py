@@ -22,8 +22,8 @@ if TYPE_CHECKING:
     from shardkv.peer.settings import PeerSettings
     from shardkv.peer.tokens import Grant
     from shardkv.raftlog.net.base import RpcClient
-    from shardkv.tools.backup.restore import Groups
-    from shardkv.tools.cluster.errors import Tell
+    from shardkv.tools.backup.restore import GroupAddresses
+    from shardkv.tools.cluster.errors import ProgressCallback
     from shardkv.tools.cluster.files.settings import Manifest
 
 StartGroups = Callable[[], Awaitable[Sequence[int]]]
@@ -42,14 +42,16 @@ class KeySource:
     def check(self) -> None:
         """Raise if the keys are damaged. The cluster's directory exists, but no peer has been made or started."""
 
-    def create_group(self, peers: Sequence[PeerSettings], groups: Groups) -> None:
+    def create_group(self, peers: Sequence[PeerSettings], groups: GroupAddresses) -> None:
         """Create the directories of all `peers` of one group, already filled with their keys, or create none. Peers
         that are still missing afterwards start empty."""
 
     async def before_controllers(self, rpc: RpcClient, manifest: Manifest, start_groups: StartGroups) -> None:
         """Do what must be done before any client can find a group."""
 
-    async def fill(self, rpc: RpcClient, manifest: Manifest, groups: Groups, level: int, tell: Tell) -> None:
+    async def fill(
+        self, rpc: RpcClient, manifest: Manifest, groups: GroupAddresses, level: int, tell: ProgressCallback
+    ) -> None:
         """Install the shards in these groups, which are at `level`. All groups have a leader."""
 
 
@@ -127,7 +129,7 @@ class Exports(KeySource):
     async def before_controllers(self, rpc: RpcClient, manifest: Manifest, start_groups: StartGroups) -> None:
         """Start the groups and raise their version floor. Raises `Refused` and `Unavailable`, and may wait forever."""
         from shardkv.client.group_caller import GroupCaller
-        from shardkv.ctrler.upgrade import GROUP_S, raise_group
+        from shardkv.ctrler.upgrade import GROUP_UPGRADE_TIMEOUT_S, raise_group
         from shardkv.peer.replica import wall_ms
         from shardkv.tools.backup.floor import floor_for
         from shardkv.tools.backup.restore import raise_version_floor
@@ -136,10 +138,14 @@ class Exports(KeySource):
         self._floor = floor_for(manifest.origin.number, 0, wall_ms())
         for gid in gids:
             group = GroupCaller(rpc, gid, manifest.groups[gid].addresses, rng=SystemRandom())
-            await raise_group(group, features.FLOORS, GROUP_S)  # it may be behind its controllers
+            await raise_group(
+                group, features.VERSION_FLOORS, GROUP_UPGRADE_TIMEOUT_S
+            )  # it may be behind its controllers
             await raise_version_floor(group, self._floor)
 
-    async def fill(self, rpc: RpcClient, manifest: Manifest, groups: Groups, level: int, tell: Tell) -> None:
+    async def fill(
+        self, rpc: RpcClient, manifest: Manifest, groups: GroupAddresses, level: int, tell: ProgressCallback
+    ) -> None:
         """Advance the configuration to a number that fits the version floor; the groups already have their shards.
         Raises `Refused` and `trio.TooSlowError`."""
         import trio

@@ -5,7 +5,7 @@ from __future__ import annotations
 import trio
 
 from shardkv.ctrler.config_store import RemoteStore
-from shardkv.ctrler.move_calls import NO_SPACE_S
+from shardkv.ctrler.move_calls import NO_SPACE_RETRY_S
 from shardkv.errors import Unavailable
 from shardkv.tools.common.failure import warn
 
@@ -24,4 +24,4 @@ class PatientStore(RemoteStore):
                 if not self._has_warned:
                     warn("the controllers are short of disk space: waiting for more")
                     self._has_warned = True
-                await trio.sleep(NO_SPACE_S)
+                await trio.sleep(NO_SPACE_RETRY_S)

@@ -10,11 +10,11 @@ import trio
 from shardkv.errors import Refused
 from shardkv.raftlog.net.base import CallFailed
 from shardkv.tools.cluster.errors import ClusterError
-from shardkv.tools.cluster.local import END_S, LocalCluster
+from shardkv.tools.cluster.local import EXIT_AFTER_SIGNAL_TIMEOUT_S, LocalCluster
 from shardkv.tools.cluster.processes import POLL_S, PeerProcess
 from shardkv.tools.cluster.remote.peer_calls import failpoints, network
 
-ANSWER_S = 10.0
+SET_FAILPOINT_TIMEOUT_S = 10.0
 """How long a peer that runs may take to accept a failpoint."""
 
 
@@ -54,7 +54,7 @@ async def armed_trap(local: LocalCluster, trap: ProcessTrap, traps: list[Process
                 if not trap.has_struck():
                     await _send_failpoint(local, trap.process, f"{trap.point}=off")
                 if fatal_failpoint(trap.process):
-                    await trap.process.wait_ended(END_S)
+                    await trap.process.wait_ended(EXIT_AFTER_SIGNAL_TIMEOUT_S)
     finally:
         traps.remove(trap)
 
@@ -66,13 +66,13 @@ async def _send_failpoint(local: LocalCluster, process: PeerProcess, setting: st
         raise ClusterError(f"{fails}: it is paused")
     try:
         async with network(manifest.cluster, manifest.token) as rpc:
-            with trio.move_on_after(ANSWER_S):
+            with trio.move_on_after(SET_FAILPOINT_TIMEOUT_S):
                 while process.is_running():
                     with suppress(CallFailed):  # it is starting, or dying
-                        await failpoints(rpc, local.address(process.name), [setting], ANSWER_S)
+                        await failpoints(rpc, local.address(process.name), [setting], SET_FAILPOINT_TIMEOUT_S)
                         break
                     await trio.sleep(POLL_S)
                 return
     except Refused as refusal:
         raise ClusterError(f"{fails}: {refusal}") from None
-    raise ClusterError(f"{fails}: it does not answer in {ANSWER_S:.0f} s")
+    raise ClusterError(f"{fails}: it does not answer in {SET_FAILPOINT_TIMEOUT_S:.0f} s")

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Sized
 
 import trio
 
-_MARKS = "_shardkv_steps_before"
+_STEP_COUNTS_ATTRIBUTE = "_shardkv_steps_before"
 
 
 def note_next_step(steps: Sized) -> None:
@@ -25,12 +25,16 @@ def note_next_step(steps: Sized) -> None:
 def note_error(steps: Sized, error: BaseException) -> None:
     """Record on `error` how many `steps` came before it, unless that is already recorded."""
     for leaf in _leaves(error):  # a group may be unwrapped or split on its way
-        vars(leaf).setdefault(_MARKS, {}).setdefault(id(steps), len(steps))
+        vars(leaf).setdefault(_STEP_COUNTS_ATTRIBUTE, {}).setdefault(id(steps), len(steps))
 
 
 def first_cleanup_step(steps: Sized, errors: Iterable[BaseException]) -> int:
     """Return the index of the first step that was taken after one of these errors was raised, or else `len(steps)`."""
-    marks = (vars(marked).get(_MARKS, {}) for error in errors for marked in (error, *_cancellations_behind(error)))
+    marks = (
+        vars(marked).get(_STEP_COUNTS_ATTRIBUTE, {})
+        for error in errors
+        for marked in (error, *_cancellations_behind(error))
+    )
     return min((mark.get(id(steps), len(steps)) for mark in marks), default=len(steps))
 
 

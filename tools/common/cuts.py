@@ -144,16 +144,16 @@ def _cut_off_clients(hosts: Hosts, rng: Random) -> set[Link]:
     return {link for link in links if requests} | {(name, client) for client, name in links if replies}
 
 
-ISOLATE = Cut("isolate", "one peer is cut off from its group, or from everybody", _isolate)
-MINORITY = Cut("minority", "a peer and a minority of its group are cut off from the rest of the group", _minority)
-RING = Cut("ring", "each peer of a group reaches a majority of it, and each a different one", _ring)
-ONE_WAY = Cut("one-way", "a peer does not hear its group, or its group does not hear it", _one_way)
-SPLIT = Cut("split", "all hosts, clients too, are on one of two sides", _random_split)
-CLIENTS = Cut(
+ISOLATE_PEER_CUT = Cut("isolate", "one peer is cut off from its group, or from everybody", _isolate)
+MINORITY_CUT = Cut("minority", "a peer and a minority of its group are cut off from the rest of the group", _minority)
+RING_CUT = Cut("ring", "each peer of a group reaches a majority of it, and each a different one", _ring)
+ONE_WAY_CUT = Cut("one-way", "a peer does not hear its group, or its group does not hear it", _one_way)
+RANDOM_SPLIT_CUT = Cut("split", "all hosts, clients too, are on one of two sides", _random_split)
+CLIENTS_CUT = Cut(
     "clients", "clients are cut off from a group, or from all but one of its peers, one way or both", _cut_off_clients
 )
 
-CUTS = {cut.name: cut for cut in (ISOLATE, MINORITY, RING, ONE_WAY, SPLIT, CLIENTS)}
+CUTS = {cut.name: cut for cut in (ISOLATE_PEER_CUT, MINORITY_CUT, RING_CUT, ONE_WAY_CUT, RANDOM_SPLIT_CUT, CLIENTS_CUT)}
 """All kinds of cuts, by name."""
 
 

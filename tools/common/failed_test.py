@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-HEADLINE_MAX = 190
+MAX_HEADLINE_CHARS = 190
 """The maximum length of a failure page's headline, which fills two lines of the header."""
 
 
@@ -60,6 +60,6 @@ class FailedTest:
         return shortened(first)
 
 
-def shortened(text: str, most: int = HEADLINE_MAX) -> str:
+def shortened(text: str, most: int = MAX_HEADLINE_CHARS) -> str:
     """Truncate `text` to at most `most` characters, ending with "..." if it was longer."""
     return text if len(text) <= most else f"{text[: most - 3]}..."

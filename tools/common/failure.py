@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from typing import NoReturn
 
-NEGATIVE, USAGE, UNREACHABLE, MAYBE = 1, 2, 3, 4
+EXIT_NEGATIVE, EXIT_USAGE, EXIT_UNREACHABLE, EXIT_OUTCOME_UNKNOWN = 1, 2, 3, 4
 """The exit codes that all commands share: 1 for a negative result, 2 for bad options or a bad file, 3 if something
 could not be opened, reached or done in time, and 4 if the outcome of a write is unknown."""
 

@@ -6,15 +6,15 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 
 from shardkv.tools.common.failed_test import FailedTest, Step, shortened
-from shardkv.tools.common.page import BAD, Axis, Card, Lane, Lanes, Page, Span, SpanKind
+from shardkv.tools.common.page import COLOUR_BAD, Axis, Card, Lane, Lanes, Page, Span, SpanKind
 
-STEPS_MAX = 100
+MAX_LISTED_STEPS = 100
 """How many of the test's last steps are listed beside the chart."""
 EVENTS_TAB = "Events"
-BEFORE_CLEANUP = "the error has been raised, and the test's cleanup begins"
-STEP_KINDS = (
+CLEANUP_BEGINS_TEXT = "the error has been raised, and the test's cleanup begins"
+STEP_SPAN_KINDS = (
     SpanKind("step", "a step of the test", "faint", 4, told=True, minor=True),
-    SpanKind("failed-check", "failed check", "sign", BAD, "▲"),
+    SpanKind("failed-check", "failed check", "sign", COLOUR_BAD, "▲"),
 )
 
 
@@ -38,7 +38,7 @@ class FailureMoment:
     headline: str = ""
 
 
-def _place(axis: Axis, time_ms: float) -> float:
+def _axis_position(axis: Axis, time_ms: float) -> float:
     return min(max((time_ms - axis.zero_ms) / 1000, 0.0), axis.end)
 
 
@@ -46,10 +46,10 @@ def _with_ends(steps: Sequence[Step], depth: int, axis: Axis) -> Iterator[tuple[
     """Yield each step of the given `depth` with its start and end on `axis`. A step ends where the next step that is
     not nested in it begins."""
     outer = [step for step in steps if step.depth <= depth]
-    ends = [*(_place(axis, step.time_ms) for step in outer[1:]), axis.end]
+    ends = [*(_axis_position(axis, step.time_ms) for step in outer[1:]), axis.end]
     for step, end in zip(outer, ends, strict=False):
         if step.depth == depth:
-            yield step, _place(axis, step.time_ms), end
+            yield step, _axis_position(axis, step.time_ms), end
 
 
 def _short_source(step: Step, main_file: str) -> str:
@@ -92,7 +92,11 @@ def step_cards(steps: Sequence[Step], axis: Axis, failed: Step | None = None) ->
         cards.append(Card(step.text, tone=tone, during=(begin, end), tab=EVENTS_TAB))
     cards.sort(key=lambda card: (card.during or (0,))[0])
     heading = f"{len(cards)} step{'s' * (len(cards) != 1)}"
-    return {f"{heading}: the last {STEPS_MAX}" if len(cards) > STEPS_MAX else heading: cards[-STEPS_MAX:]}
+    return {
+        f"{heading}: the last {MAX_LISTED_STEPS}" if len(cards) > MAX_LISTED_STEPS else heading: cards[
+            -MAX_LISTED_STEPS:
+        ]
+    }
 
 
 def _is_before(step: Step, time_ms: float) -> bool:
@@ -138,7 +142,7 @@ def show_failure(page: Page, test: FailedTest, run: str, steps: Sequence[Step], 
 
 
 def _failure_card(test: FailedTest, steps: Sequence[Step], moment: FailureMoment, axis: Axis) -> Card:
-    at = _place(axis, moment.time_ms)
+    at = _axis_position(axis, moment.time_ms)
     step = _failing_step(test, steps, moment.time_ms)
     if source := test.source or test.raised_at:
         title = f"{test.error} at {source}"
@@ -155,9 +159,9 @@ def _failure_card(test: FailedTest, steps: Sequence[Step], moment: FailureMoment
         ("Raised at", test.raised_at if test.source else ""),
     ]
     # An episode is short beside its churn, so the chart opens on it and on what came just before.
-    begin = _place(axis, moment.since_ms)
+    begin = _axis_position(axis, moment.since_ms)
     if step and episode:
-        begin = max(begin, at - 3 * (axis.end - _place(axis, step.time_ms)))
+        begin = max(begin, at - 3 * (axis.end - _axis_position(axis, step.time_ms)))
     # A little room, so that a step at the very beginning is not drawn on the edge.
     begin = max(begin - (axis.end - begin) / 20, 0.0)
     who_failed = f"{moment.what}." if moment.groups else ""
@@ -167,7 +171,7 @@ def _failure_card(test: FailedTest, steps: Sequence[Step], moment: FailureMoment
         when,
         "bad",
         (at, at),
-        label="the test fails" if moment.what in ("", BEFORE_CLEANUP) else "it goes wrong here",
+        label="the test fails" if moment.what in ("", CLEANUP_BEGINS_TEXT) else "it goes wrong here",
         groups=moment.groups,
         lanes=moment.lanes,
         tab=EVENTS_TAB,

@@ -14,9 +14,9 @@ from typing import Any
 
 from shardkv.user_files import BadText, without_secrets
 
-_FIELDS = frozenset(("key", "key_base64", "value", "value_base64", "version", "expires_ms"))
+_ROW_FIELDS = frozenset(("key", "key_base64", "value", "value_base64", "version", "expires_ms"))
 _DECODER = json.JSONDecoder(object_pairs_hook=tuple)  # a dict would hide a repeated field
-_scan = _DECODER.scan_once  # type: ignore[attr-defined]  # `raw_decode` without its Python wrapper
+_scan_json_value = _DECODER.scan_once  # type: ignore[attr-defined]  # `raw_decode` without its Python wrapper
 
 
 def text_fields(name: str, data: bytes) -> dict[str, str]:
@@ -39,7 +39,7 @@ def parse_row(line: str) -> tuple[bytes, bytes, int | None]:
     """Parse a JSON line into its key, value and `expires_ms`. Raises `BadText` if it is invalid, including for an
     unknown field, whose data would be lost."""
     try:  # the usual row, in less than half the time
-        pairs, end = _scan(line, 0)
+        pairs, end = _scan_json_value(line, 0)
         count, expires_ms = len(pairs), None
         if pairs[-1][0] == "expires_ms" and type(pairs[-1][1]) is int:
             count, expires_ms = count - 1, pairs[-1][1]
@@ -71,7 +71,7 @@ def _row_of(pairs: Any) -> tuple[bytes, bytes, int | None]:
     row = dict(pairs)
     if len(row) < len(pairs):
         raise BadText("the object has the same field twice")
-    if not _FIELDS.issuperset(row):
+    if not _ROW_FIELDS.issuperset(row):
         raise BadText(_unknown_field_message(row))
     expires_ms = row.get("expires_ms")
     if type(expires_ms) is float and expires_ms.is_integer():  # pandas writes a column with gaps like this
@@ -92,7 +92,7 @@ def from_base64(name: str, text: str) -> bytes:
 def _unknown_field_message(row: dict[str, Any]) -> str:
     if any(row.keys() >= fields for fields in ({"peer", "at"}, {"shard", "bytes"}, {"shown", "next"})):
         return "this is output of `inspect scan --json`, which does not keep keys and values exactly: run it with --at"
-    name = without_secrets(min(row.keys() - _FIELDS))
+    name = without_secrets(min(row.keys() - _ROW_FIELDS))
     return f"unknown field {name!r:.60}; a row has key or key_base64, value or value_base64, and optionally expires_ms"
 
 

@@ -28,25 +28,25 @@ from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 if TYPE_CHECKING:
     from jinja2 import Template
 
-SPANS_MAX = 4000
+MAX_DRAWN_SPANS = 4000
 """The approximate maximum number of spans drawn in one block of lanes. Above it, narrow spans are merged."""
-ROWS_MAX = 2000
+MAX_TABLE_ROWS = 2000
 """The maximum number of table rows on a page. A longer table shows its last rows."""
-UNFOLDED = 5
+MAX_UNFOLDED_INCIDENTS = 5
 """How many incidents a page shows before it folds the rest."""
-COLOURS = (
+COLOUR_PALETTE = (
     *("#5a5fcf", "#1f8a80", "#3b66c4", "#b0720a", "#8a46bd"),
     *("#3a8540", "#c23f78", "#8a5a3c", "#3a7ca8", "#75791c"),
 )
 """The palette for terms, groups and series, indexed by their number. White text is readable on every colour."""
 Colour = int | str
-"""An index into `COLOURS`, or one of the names below, whose colours differ between the light and the dark theme."""
-BAD, QUIET, INK, LEAD, CALM = "bad", "quiet", "ink", "lead", "calm"
+"""An index into `COLOUR_PALETTE`, or one of the names below, whose colours differ between the light and the dark theme."""
+COLOUR_BAD, COLOUR_MUTED, COLOUR_TEXT, COLOUR_LEADER, COLOUR_NEUTRAL = "bad", "quiet", "ink", "lead", "calm"
 
 
 def _css_colour(colour: Colour) -> str:
     """Return the CSS value for `colour`."""
-    return COLOURS[colour % len(COLOURS)] if isinstance(colour, int) else f"var(--{colour})"
+    return COLOUR_PALETTE[colour % len(COLOUR_PALETTE)] if isinstance(colour, int) else f"var(--{colour})"
 
 
 def number(value: float) -> str:
@@ -59,7 +59,7 @@ def number(value: float) -> str:
 
 # --- axes ------------------------------------------------------------------------------------------------------------
 
-_TIME_STEPS_S = (10, 20, 30, 60, 120, 300, 600, 1200, 1800, 3600, 7200, 14400, 28800, 86400)
+_TIME_TICK_STEPS_S = (10, 20, 30, 60, 120, 300, 600, 1200, 1800, 3600, 7200, 14400, 28800, 86400)
 
 
 def _format_utc(zero_ms: int, after_s: float) -> str:
@@ -111,9 +111,9 @@ class Axis:
         return [(self.at(value), self._tick_label(value, step)) for value in values]
 
     def _tick_step(self, least: float) -> float:
-        if self.unit == "s" and least > _TIME_STEPS_S[0]:
+        if self.unit == "s" and least > _TIME_TICK_STEPS_S[0]:
             days = 86400.0 * math.ceil(least / 86400)
-            return next((float(step) for step in _TIME_STEPS_S if step >= least), days)
+            return next((float(step) for step in _TIME_TICK_STEPS_S if step >= least), days)
         power = 10.0 ** math.floor(math.log10(least))
         return next(power * factor for factor in (1, 2, 5, 10) if power * factor >= least * (1 - 1e-9))
 
@@ -146,7 +146,7 @@ class SpanKind(NamedTuple):
     name: str
     means: str
     look: str = "block"
-    colour: Colour = INK
+    colour: Colour = COLOUR_TEXT
     sign: str = ""
     told: bool = False
     minor: bool = False
@@ -218,11 +218,11 @@ class Lanes:
         return [(kind, _css_colour(kind.colour)) for kind in self.kinds if kind.name in there]
 
     def rows(self) -> Iterator[dict[str, Any]]:
-        """Yield the template's data for each lane, merging narrow spans if there are more than `SPANS_MAX`."""
+        """Yield the template's data for each lane, merging narrow spans if there are more than `MAX_DRAWN_SPANS`."""
         kinds = {kind.name: kind for kind in self.kinds}
-        width = (self.axis.end - self.axis.begin) / SPANS_MAX
+        width = (self.axis.end - self.axis.begin) / MAX_DRAWN_SPANS
         drawn = [lane.spans for lane in self.lanes]
-        while sum(map(len, drawn)) > SPANS_MAX and width < self.axis.end - self.axis.begin:
+        while sum(map(len, drawn)) > MAX_DRAWN_SPANS and width < self.axis.end - self.axis.begin:
             drawn = [_merge_narrow_spans(lane.spans, width) for lane in self.lanes]
             width *= 2
         for lane, spans in zip(self.lanes, drawn, strict=True):
@@ -247,7 +247,11 @@ class Lanes:
         if span.end is not None:
             style += f";width:{100 * self.axis.at(span.end) - left:.4g}%"
         colour = kind.colour if span.colour is None else span.colour
-        return style + (f";--c:{_css_colour(colour)}" if colour != INK else "") + (f";--level:{level}" if level else "")
+        return (
+            style
+            + (f";--c:{_css_colour(colour)}" if colour != COLOUR_TEXT else "")
+            + (f";--level:{level}" if level else "")
+        )
 
 
 def _merge_narrow_spans(spans: Sequence[Span], width: float) -> list[Span]:
@@ -283,22 +287,22 @@ def _stack_levels(spans: Sequence[Span]) -> list[int]:
 
 # --- lanes of peers --------------------------------------------------------------------------------------------------
 
-ROLES = (
-    SpanKind("leader", "leads", colour=LEAD, told=True),
-    SpanKind("candidate", "asks for votes", "half", CALM, minor=True),
-    SpanKind("follower", "follows", "thin", CALM),
+ROLE_SPAN_KINDS = (
+    SpanKind("leader", "leads", colour=COLOUR_LEADER, told=True),
+    SpanKind("candidate", "asks for votes", "half", COLOUR_NEUTRAL, minor=True),
+    SpanKind("follower", "follows", "thin", COLOUR_NEUTRAL),
 )
-_DOES = {"leader": "leads", "candidate": "asks for votes", "follower": "follows"}
+_ROLE_VERBS = {"leader": "leads", "candidate": "asks for votes", "follower": "follows"}
 
 
 def role_spans(changes: Iterable[tuple[float, str, int]], end: float, zero_ms: int = 0) -> Iterator[Span]:
-    """Yield a span (of a kind in `ROLES`) for each period in which a peer had one Raft role. Each of `changes` is
+    """Yield a span (of a kind in `ROLE_SPAN_KINDS`) for each period in which a peer had one Raft role. Each of `changes` is
     (time, role, term), where the role "" means that the peer went down. `end` is where the lane ends. For `zero_ms`,
     see `Axis`."""
     for (begin, role, term), (until, _, _) in pairwise([*changes, (end, "", 0)]):
         if role:
             when = " to ".join(_format_utc(zero_ms, at)[11:] if zero_ms else f"{at:.3f}" for at in (begin, until))
-            text = f"{_DOES[role]} in term {term} ({when} {'UTC' if zero_ms else 's'})"
+            text = f"{_ROLE_VERBS[role]} in term {term} ({when} {'UTC' if zero_ms else 's'})"
             yield Span(
                 role, begin, until, text, {"leader": f"leads term {term}", "candidate": "asks for votes"}.get(role, "")
             )
@@ -339,8 +343,8 @@ class Grid:
         self.rows.append(Row(cells, at, bad, group))
 
     def shown(self) -> list[Row]:
-        """Return the rows that appear on a page: the last `ROWS_MAX`."""
-        return self.rows[-ROWS_MAX:]
+        """Return the rows that appear on a page: the last `MAX_TABLE_ROWS`."""
+        return self.rows[-MAX_TABLE_ROWS:]
 
     def markdown(self) -> str:
         """Render the table as Markdown, with the numeric columns aligned right."""
@@ -536,7 +540,11 @@ class Page:
             if is_unranked
             else self
         )
-        return _template().render(page=page, main=main, tabs=tabs, titled=_titled_chart, unfolded=UNFOLDED).lstrip()
+        return (
+            _template()
+            .render(page=page, main=main, tabs=tabs, titled=_titled_chart, unfolded=MAX_UNFOLDED_INCIDENTS)
+            .lstrip()
+        )
 
 
 def _read_asset(name: str) -> str:

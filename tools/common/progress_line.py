@@ -12,14 +12,14 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Self
 
-QUIET_S = 3.0
+SHOW_PROGRESS_AFTER_S = 3.0
 """How long the work must have run before the progress line appears."""
-REDRAW_S = 0.2
-ERASE = "\x1b[J"
+REDRAW_INTERVAL_S = 0.2
+ANSI_ERASE_BELOW = "\x1b[J"
 """Clears the screen from the cursor on."""
-_GO_BELOW = "\x1bD\x1b[A\x1b7\x1b[B\r"
+_ANSI_SAVE_CURSOR_GO_BELOW = "\x1bD\x1b[A\x1b7\x1b[B\r"
 """Scrolls if the cursor is in the last row, then saves its position, and goes to the start of the next row."""
-_GO_BACK = "\x1b8"
+_ANSI_RESTORE_CURSOR = "\x1b8"
 
 
 def _write_to_stderr(text: str) -> None:
@@ -59,8 +59,8 @@ class ProgressLine:
     def draw(self) -> None:
         """Show the line, unless the work has only just begun, or the line on the screen is recent."""
         now_s = _now_s()
-        is_recent = self._drawn_s is not None and now_s - self._drawn_s < REDRAW_S
-        if now_s - self._began_s < QUIET_S or is_recent or os.environ.get("TERM") == "dumb":
+        is_recent = self._drawn_s is not None and now_s - self._drawn_s < REDRAW_INTERVAL_S
+        if now_s - self._began_s < SHOW_PROGRESS_AFTER_S or is_recent or os.environ.get("TERM") == "dumb":
             return
         runs = "1 run" if self._runs == 1 else f"{self._runs} runs"
         if self._total is not None:
@@ -70,13 +70,13 @@ class ProgressLine:
         # A line that wraps could scroll the screen, and then the cursor would return to the wrong row.
         text = text[-max(shutil.get_terminal_size().columns - 1, 1) :]
         self._drawn_s = now_s
-        ProgressLine.write(f"{_GO_BELOW}{text}{ERASE}{_GO_BACK}")
+        ProgressLine.write(f"{_ANSI_SAVE_CURSOR_GO_BELOW}{text}{ANSI_ERASE_BELOW}{_ANSI_RESTORE_CURSOR}")
 
     def erase(self) -> None:
         """Remove the line, if it is shown."""
         if self._drawn_s is not None:
             self._drawn_s = None
-            ProgressLine.write(ERASE)
+            ProgressLine.write(ANSI_ERASE_BELOW)
 
 
 class StopReport(str):

@@ -21,9 +21,9 @@ from shardkv.raftlog.types import LogId
 if TYPE_CHECKING:
     from shardkv.ctrler.request_types import RecoveryRequest
 
-NO_COPY = "no copy: they begin empty"
-_FROM, _MORE, _NAMED = " from ", " more", 20
-_PART = re.compile(
+NO_COPY_SOURCE_NAME = "no copy: they begin empty"
+_FROM_WORD, _MORE_WORD, _MAX_NAMED_SHARDS = " from ", " more", 20
+_SHARD_SOURCE_PATTERN = re.compile(
     r"shards? (?P<shards>[\d, ]+?)(?P<more> and \d+ more)? from "
     r"(?:server-(?P<gid>\d+)-\d+ up to entry (?P<term>\d+):(?P<index>\d+)"
     r"|the backup of (?P<time>[\d-]+ [\d:]+) UTC|(?P<empty>no copy))"
@@ -42,8 +42,11 @@ def backup_source(began_ms: int) -> str:
 
 def format_shard_source(shards: Collection[int], source: str) -> str:
     """Say that these shards come from the source with this name."""
-    more = f" and {len(shards) - _NAMED}{_MORE}" if len(shards) > _NAMED else ""
-    return f"shard{'s' if len(shards) != 1 else ''} {', '.join(map(str, sorted(shards)[:_NAMED]))}{more}{_FROM}{source}"
+    more = f" and {len(shards) - _MAX_NAMED_SHARDS}{_MORE_WORD}" if len(shards) > _MAX_NAMED_SHARDS else ""
+    return (
+        f"shard{'s' if len(shards) != 1 else ''} "
+        f"{', '.join(map(str, sorted(shards)[:_MAX_NAMED_SHARDS]))}{more}{_FROM_WORD}{source}"
+    )
 
 
 class ShardOrigin(NamedTuple):
@@ -59,12 +62,12 @@ class ShardOrigin(NamedTuple):
 def may_include_shard(text: str, shard: int) -> bool:
     """Return whether the recovery's `text` names `shard` as recovered from a survivor, a backup or no copy, or could
     include it in "and N more"."""
-    return any(one["more"] or str(shard) in one["shards"].split(", ") for one in _PART.finditer(text))
+    return any(one["more"] or str(shard) in one["shards"].split(", ") for one in _SHARD_SOURCE_PATTERN.finditer(text))
 
 
 def named_shards(text: str) -> list[int]:
     """Return the shards that the recovery's `text` names as coming from a survivor, a backup or no copy."""
-    return [int(shard) for one in _PART.finditer(text) for shard in one["shards"].split(", ")]
+    return [int(shard) for one in _SHARD_SOURCE_PATTERN.finditer(text) for shard in one["shards"].split(", ")]
 
 
 def shards_from_live_groups(text: str) -> list[int]:
@@ -76,11 +79,11 @@ def shards_from_live_groups(text: str) -> list[int]:
 def source_of(text: str, shard: int) -> ShardOrigin | None:
     """Return where `shard` came from according to the recovery's `text`, or None if it was not recovered or came from a
     running group."""
-    found = next((one for one in _PART.finditer(text) if str(shard) in one["shards"].split(", ")), None)
+    found = next((one for one in _SHARD_SOURCE_PATTERN.finditer(text) if str(shard) in one["shards"].split(", ")), None)
     if found is None:
-        if _MORE + _FROM not in text:
+        if _MORE_WORD + _FROM_WORD not in text:
             return None
-        if text.count(_FROM) > 1 or (found := _PART.search(text)) is None:
+        if text.count(_FROM_WORD) > 1 or (found := _SHARD_SOURCE_PATTERN.search(text)) is None:
             return ShardOrigin()
     if found["time"]:
         return ShardOrigin(backup_ms=int(datetime.fromisoformat(found["time"]).replace(tzinfo=UTC).timestamp() * 1000))

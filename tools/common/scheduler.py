@@ -13,7 +13,7 @@ from typing import Any
 
 import trio
 
-PRIVATE_NAMES = (
+TRIO_PRIVATE_NAMES = (
     # the order of tasks
     "_run._ALLOW_DETERMINISTIC_SCHEDULING",
     "_run._r",
@@ -60,7 +60,7 @@ def check_private_names(*names: str) -> None:
 def seeded_scheduler(seed: int) -> Iterator[Random]:
     """Make `seed` determine the order in which Trio runs ready tasks during the block, and restore Trio's scheduler
     afterwards. Yield the scheduler's random generator. Raises `UnknownTrio`."""
-    check_private_names(*PRIVATE_NAMES)
+    check_private_names(*TRIO_PRIVATE_NAMES)
     run: Any = trio._core._run
     was_deterministic, state = run._ALLOW_DETERMINISTIC_SCHEDULING, run._r.getstate()
     run._ALLOW_DETERMINISTIC_SCHEDULING = True

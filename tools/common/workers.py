@@ -8,7 +8,7 @@ from multiprocessing import get_context
 from threading import Thread
 from time import sleep
 
-LOOK_S = 0.5
+PARENT_POLL_S = 0.5
 
 
 def pool(jobs: int | None, *, tasks_per_child: int | None = None) -> ProcessPoolExecutor:
@@ -30,5 +30,5 @@ def exit_with_parent(parent: int) -> None:
 
 def _watch_parent(parent: int) -> None:
     while os.getppid() == parent:
-        sleep(LOOK_S)
+        sleep(PARENT_POLL_S)
     os._exit(1)

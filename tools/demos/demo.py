@@ -38,7 +38,7 @@ import trio
 import shardkv
 from shardkv.ctrler.api import ControllerClient
 from shardkv.errors import leaves
-from shardkv.peer.admin import STATUS_S
+from shardkv.peer.admin import STATUS_CACHE_S
 from shardkv.places import peer_directories
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.tools.cluster.files.settings import share_token
@@ -48,17 +48,17 @@ from shardkv.tools.cluster.remote.peer_calls import controller_client, network, 
 from shardkv.tools.common.failed_test import Step
 from shardkv.tools.common.page import Card
 from shardkv.tools.inspect.cluster.reader_client import ask, peer_info
-from shardkv.tools.inspect.cluster.scenario_record import ORDERED, RECORD_FILE, KnownExit, ScenarioRecord
+from shardkv.tools.inspect.cluster.scenario_record import EXIT_ORDERED, RECORD_FILE, KnownExit, ScenarioRecord
 from shardkv.tools.inspect.report.verdict_page import Report, traces_of
 from shardkv.tools.inspect.verdict.run_checks import findings, judge
 from shardkv.tools.testkit.harness.snapshots import snapshot_processes
 from shardkv.user_files import write_private
 
-KEYS = 60
-QUERY_LIMIT_S = 2.0
-KVSRV_DOWN_S = 1.0
+DEMO_KEY_COUNT = 60
+MAX_QUERY_DURATION_S = 2.0
+KVSRV_DOWNTIME_S = 1.0
 
-Tell = Callable[[str], None]
+StepReporter = Callable[[str], None]
 
 
 class DemoFailed(Exception):
@@ -115,7 +115,7 @@ class DemoRun:
     kv: shardkv.Client
     ctl: ControllerClient
     rpc: RpcClient
-    tell: Tell
+    tell: StepReporter
     outcome: DemoResult
     begun: float = 0.0
     """When the test began, on the monotonic clock."""
@@ -127,7 +127,7 @@ class DemoRun:
 
     async def kill(self, peer: str) -> None:
         """Kill `peer`, and record the time, because its disk shows only its last sign of life."""
-        self.kills.append(KnownExit(time.time_ns() // 1_000_000, peer, "the demo killed it (kill -9)", ORDERED))
+        self.kills.append(KnownExit(time.time_ns() // 1_000_000, peer, "the demo killed it (kill -9)", EXIT_ORDERED))
         await self.cluster.kill(peer)
 
     async def request_counts(self) -> dict[str, int]:
@@ -138,7 +138,7 @@ class DemoRun:
 
 
 @asynccontextmanager
-async def demo_cluster(folder: Path, layout: Layout, tell: Tell, outcome: DemoResult) -> AsyncIterator[DemoRun]:
+async def demo_cluster(folder: Path, layout: Layout, tell: StepReporter, outcome: DemoResult) -> AsyncIterator[DemoRun]:
     """Start a new cluster in `folder`, and yield a `DemoRun` with its clients. All its processes are killed afterwards,
     whatever happens."""
     begun = time.monotonic()
@@ -162,13 +162,13 @@ def value_of(number: int) -> bytes:
     return f"value-{number:014}".encode()
 
 
-async def check_gets(at: DemoRun) -> None:
+async def check_gets(demo: DemoRun) -> None:
     """Get each key, and check its value and its version."""
-    for number in range(KEYS):
-        found = await at.kv.get(f"k{number}")
+    for number in range(DEMO_KEY_COUNT):
+        found = await demo.kv.get(f"k{number}")
         if found != (value_of(number), 1):
             raise DemoFailed(f"k{number} is {found}, but must be {value_of(number)!r} with version 1")
-        at.outcome.ops += 1
+        demo.outcome.ops += 1
 
 
 async def run_demo(
@@ -177,7 +177,7 @@ async def run_demo(
     peers: int,
     store: str,
     down: str,
-    tell: Tell,
+    tell: StepReporter,
     lease_reads: bool = False,
     copy_to: Path | None = None,
     kills: list[KnownExit] | None = None,
@@ -193,17 +193,17 @@ async def run_demo(
     layout = Layout(ctrl_peers=peers, groups=2, replicas=3, store=store, join=False, lease_reads=lease_reads)
     try:
         tell(f"Starting {peers} controller{'s' * (peers > 1)}, and groups 1 and 2 with 3 processes each.")
-        async with demo_cluster(folder, layout, tell, outcome) as at:
-            at.copy_to = copy_to
-            at.kills = [] if kills is None else kills
-            first = await at.ctl.query()
+        async with demo_cluster(folder, layout, tell, outcome) as demo:
+            demo.copy_to = copy_to
+            demo.kills = [] if kills is None else kills
+            first = await demo.ctl.query()
             shards = first.shards
             if set(shards) != {1}:
                 raise DemoFailed(f"group 1 must own all shards at the beginning: {shards}")
             tell(f"In configuration {first.num}, group 1 has all {len(shards)} shards.")
-            await (_kvsrv_scenario if store == "kvsrv" else _raft_scenario)(at)
-            outcome.findings += await at.cluster.damage()
-            await at.cluster.down()
+            await (_kvsrv_scenario if store == "kvsrv" else _raft_scenario)(demo)
+            outcome.findings += await demo.cluster.damage()
+            await demo.cluster.down()
         _verify_disks(folder, outcome, tell)
         outcome.passed = not outcome.findings and outcome.recovered
     except* (DemoFailed, Exception) as group:  # noqa: BLE001  # tidy: every error is a part of the result
@@ -216,27 +216,31 @@ def _directories(folder: Path) -> list[Path]:
     return peer_directories(folder)
 
 
-def _verify_disks(folder: Path, outcome: DemoResult, tell: Tell) -> None:
+def _verify_disks(folder: Path, outcome: DemoResult, tell: StepReporter) -> None:
     directories = _directories(folder)
     found = findings(directories)
-    wrong = [f"{place}: {finding}" for place, told in found.items() for finding in told]
+    wrong = [f"{place}: {finding}" for place, texts in found.items() for finding in texts]
     outcome.findings += wrong
     result = "found problems" if wrong else "found no damage and no lost write"
     tell(f"Stopped the cluster, checked all {len(directories)} disks, and {result}.")
 
 
 def write_page(
-    file: Path, folder: Path, told: Sequence[tuple[int, str]], kills: Sequence[KnownExit], problems: Sequence[str] = ()
+    file: Path,
+    folder: Path,
+    timed_lines: Sequence[tuple[int, str]],
+    kills: Sequence[KnownExit],
+    problems: Sequence[str] = (),
 ) -> None:
     """Write the run to `file` as an HTML page: whether it passed, what the peers' directories in `folder` show, and the
     steps of the scenario.
 
-    `told` has each step as (time in unix ms at which it was reported, text). The run has passed if there are no
+    `timed_lines` has each step as (time in unix ms at which it was reported, text). The run has passed if there are no
     `problems`.
     """
     # A step is reported when it is done, so it began when the previous one was reported. The first is reported at once.
-    begins_ms = [time_ms for time_ms, _ in (*told[:1], *told)]
-    steps = [Step(begin_ms, line) for begin_ms, (_, line) in zip(begins_ms, told, strict=False)]
+    begins_ms = [time_ms for time_ms, _ in (*timed_lines[:1], *timed_lines)]
+    steps = [Step(begin_ms, line) for begin_ms, (_, line) in zip(begins_ms, timed_lines, strict=False)]
     record = ScenarioRecord(time.time_ns() // 1_000_000, steps=steps, exits=list(kills))
     write_private(folder / RECORD_FILE, record.as_json())
     verdict = judge([folder])
@@ -266,147 +270,151 @@ class Baseline:
     requests: int
 
     @classmethod
-    async def now(cls, at: DemoRun) -> Baseline:
+    async def now(cls, demo: DemoRun) -> Baseline:
         """Return a baseline with the current time and request count."""
-        requests = await _total_requests(at)
+        requests = await _total_requests(demo)
         return cls(time.monotonic(), requests)
 
-    async def record_totals(self, at: DemoRun, lost: int) -> None:
+    async def record_totals(self, demo: DemoRun, lost: int) -> None:
         """Record the elapsed times and request counts in the run's result, both since the test began and since this
         baseline.
 
         `lost` is the number of requests that the killed peer had sent, since it cannot be asked any more.
         """
-        now, outcome = time.monotonic() - at.uncounted_s, at.outcome
-        outcome.seconds, outcome.ready_seconds = now - at.begun, now - self.at_s
-        outcome.rpcs = await _total_requests(at) + lost - at.uncounted_requests
+        now, outcome = time.monotonic() - demo.uncounted_s, demo.outcome
+        outcome.seconds, outcome.ready_seconds = now - demo.begun, now - self.at_s
+        outcome.rpcs = await _total_requests(demo) + lost - demo.uncounted_requests
         outcome.ready_rpcs = outcome.rpcs - self.requests
 
 
-async def _total_requests(at: DemoRun) -> int:
+async def _total_requests(demo: DemoRun) -> int:
     """Return the number of requests that the running peers and the clients have sent so far."""
-    return sum((await at.request_counts()).values()) + at.kv.requests_sent + at.ctl.requests_sent
+    return sum((await demo.request_counts()).values()) + demo.kv.requests_sent + demo.ctl.requests_sent
 
 
 @asynccontextmanager
-async def _pause_measuring(at: DemoRun) -> AsyncIterator[None]:
+async def _pause_measuring(demo: DemoRun) -> AsyncIterator[None]:
     """Stop the clocks and the count of requests for a step that the original test does not have."""
-    began, requests = time.monotonic(), await _total_requests(at)
+    began, requests = time.monotonic(), await _total_requests(demo)
     yield
-    await trio.sleep(STATUS_S)  # a status may be this old
-    at.uncounted_requests += await _total_requests(at) - requests
-    at.uncounted_s += time.monotonic() - began
+    await trio.sleep(STATUS_CACHE_S)  # a status may be this old
+    demo.uncounted_requests += await _total_requests(demo) - requests
+    demo.uncounted_s += time.monotonic() - began
 
 
-async def spread_puts(at: DemoRun) -> None:
+async def spread_puts(demo: DemoRun) -> None:
     """Put the demo's 60 new keys, and then get and check each of them."""
-    for number in range(KEYS):
-        if await at.kv.put(f"k{number}", value_of(number), 0) != 1:
+    for number in range(DEMO_KEY_COUNT):
+        if await demo.kv.put(f"k{number}", value_of(number), 0) != 1:
             raise DemoFailed(f"k{number} was not new")
-    await check_gets(at)
-    at.tell(f"A client wrote {KEYS} keys and read them back.")
+    await check_gets(demo)
+    demo.tell(f"A client wrote {DEMO_KEY_COUNT} keys and read them back.")
 
 
-async def choose_victim(at: DemoRun) -> tuple[str, str]:
+async def choose_victim(demo: DemoRun) -> tuple[str, str]:
     """Return the name of the controller to kill, and the name of the controllers' leader."""
-    leader = await at.cluster.leader(0)
-    followers = [name for name in at.cluster.addresses(0) if name != leader]
-    return (leader if at.outcome.down == "leader" else followers[0]), leader
+    leader = await demo.cluster.leader(0)
+    followers = [name for name in demo.cluster.addresses(0) if name != leader]
+    return (leader if demo.outcome.down == "leader" else followers[0]), leader
 
 
-async def join_and_leave(at: DemoRun) -> None:
+async def join_and_leave(demo: DemoRun) -> None:
     """Run the middle of the scenario, and check each step: group 2 joins, all keys are read, group 1 leaves, and the
     configuration is queried."""
-    tell, groups = at.tell, at.cluster
-    await at.ctl.join({2: list(groups.addresses(2).values())})
-    config = await at.ctl.query()
+    tell, groups = demo.tell, demo.cluster
+    await demo.ctl.join({2: list(groups.addresses(2).values())})
+    config = await demo.ctl.query()
     if 2 not in config.groups:
         raise DemoFailed("group 2 is not a member after its join")
     moved = config.shards.count(2)  # group 1 had all
     if moved != len(config.shards) // 2:
         raise DemoFailed(f"group 2 owns {moved} of {len(config.shards)} shards after its join")
-    when = "Then" if at.outcome.store == "kvsrv" else "While it was down,"
+    when = "Then" if demo.outcome.store == "kvsrv" else "While it was down,"
     tell(f"{when} group 2 joined and took over {moved} shards (configuration {config.num}).")
-    await check_gets(at)
-    tell(f"The client read all {KEYS} keys again. None was lost or changed.")
-    await at.ctl.leave([1])
+    await check_gets(demo)
+    tell(f"The client read all {DEMO_KEY_COUNT} keys again. None was lost or changed.")
+    await demo.ctl.leave([1])
     began = time.monotonic()
-    config = await at.ctl.query()
-    at.outcome.query_seconds = time.monotonic() - began
+    config = await demo.ctl.query()
+    demo.outcome.query_seconds = time.monotonic() - began
     if 1 in config.groups:
         raise DemoFailed("group 1 is still a member after it left")
-    if at.outcome.query_seconds > QUERY_LIMIT_S:
-        raise DemoFailed(f"the query took {at.outcome.query_seconds:.1f} s, at most {QUERY_LIMIT_S} s are allowed")
+    if demo.outcome.query_seconds > MAX_QUERY_DURATION_S:
+        raise DemoFailed(
+            f"the query took {demo.outcome.query_seconds:.1f} s, at most {MAX_QUERY_DURATION_S} s are allowed"
+        )
     tell(f"Group 1 left, so group 2 has all {config.shards.count(2)} shards (configuration {config.num}).")
 
 
-async def _snapshot_and_change(at: DemoRun) -> None:
+async def _snapshot_and_change(demo: DemoRun) -> None:
     """Make the controllers write a snapshot, and then commit one more configuration, so that a recovery needs both the
     snapshot and the log."""
-    await snapshot_processes(at.cluster, 0)
-    num = await at.ctl.move(0, 1)  # group 1 has this shard already
+    await snapshot_processes(demo.cluster, 0)
+    num = await demo.ctl.move(0, 1)  # group 1 has this shard already
     with trio.fail_after(15):  # a peer stores that an entry is committed with the next entry, which is the cleanup's
-        while (await at.ctl.status())["cleaned"] < num:
+        while (await demo.ctl.status())["cleaned"] < num:
             await trio.sleep(0.01)
-    await _check_same_state(at)
-    at.tell(f"The controllers saved a snapshot, and then logged configuration {num}, which moves no shard.")
+    await _check_same_state(demo)
+    demo.tell(f"The controllers saved a snapshot, and then logged configuration {num}, which moves no shard.")
 
 
-async def _raft_scenario(at: DemoRun) -> None:
-    outcome, cluster, tell = at.outcome, at.cluster, at.tell
-    victim, leader = await choose_victim(at)
-    ready = await Baseline.now(at)
-    await spread_puts(at)
-    async with _pause_measuring(at):
-        await _snapshot_and_change(at)
-    last_count = (await peer_statuses(at.rpc, {victim: cluster.address(victim)}))[victim]["requests_sent"]
-    await at.kill(victim)
+async def _raft_scenario(demo: DemoRun) -> None:
+    outcome, cluster, tell = demo.outcome, demo.cluster, demo.tell
+    victim, leader = await choose_victim(demo)
+    ready = await Baseline.now(demo)
+    await spread_puts(demo)
+    async with _pause_measuring(demo):
+        await _snapshot_and_change(demo)
+    last_count = (await peer_statuses(demo.rpc, {victim: cluster.address(victim)}))[victim]["requests_sent"]
+    await demo.kill(victim)
     outcome.killed = victim
     role = "the controllers' leader" if victim == leader else "a controller, but not their leader"
     tell(f"Killed {victim} with kill -9. It was {role}.")
-    await join_and_leave(at)
-    await ready.record_totals(at, last_count)
-    await _recover(at, victim)
+    await join_and_leave(demo)
+    await ready.record_totals(demo, last_count)
+    await _recover(demo, victim)
 
 
-async def _read_dead_disk(at: DemoRun) -> dict[str, Any]:
+async def _read_dead_disk(demo: DemoRun) -> dict[str, Any]:
     """Return what `inspect info` finds in the killed peer's directory, and make the copy that `DemoRun.copy_to` asks
     for."""
-    directory = at.cluster.folder / at.outcome.killed
-    if at.copy_to is not None:
-        await trio.to_thread.run_sync(list, ask("copy", directory, at.copy_to))
+    directory = demo.cluster.folder / demo.outcome.killed
+    if demo.copy_to is not None:
+        await trio.to_thread.run_sync(list, ask("copy", directory, demo.copy_to))
     return await trio.to_thread.run_sync(peer_info, directory)
 
 
-async def _recover(at: DemoRun, victim: str) -> None:
+async def _recover(demo: DemoRun, victim: str) -> None:
     """Restart the killed peer `victim`, and check that it recovers from its own disk. Then kill other controllers, so
     that the majority needs it, and check that the cluster still works."""
-    cluster, tell = at.cluster, at.tell
-    dead = await _read_dead_disk(at)
+    cluster, tell = demo.cluster, demo.tell
+    dead = await _read_dead_disk(demo)
     began = time.monotonic()
     await cluster.start(victim)
     said = await _recovered_event(cluster, victim)
     for key in ("last", "term", "applied", "config"):
         if said.get(key) != dead.get(key):
             raise DemoFailed(f"{victim} recovered {key} {said.get(key)}, its dead directory had {dead.get(key)}")
-    note_recovery(at.outcome, dead)
-    tell(at.outcome.recovery())
-    await _check_same_state(at)
-    at.outcome.recovery_seconds = time.monotonic() - began
-    num = (await at.ctl.query()).num
+    note_recovery(demo.outcome, dead)
+    tell(demo.outcome.recovery())
+    await _check_same_state(demo)
+    demo.outcome.recovery_seconds = time.monotonic() - began
+    num = (await demo.ctl.query()).num
     tell(f"{victim} caught up to configuration {num}, and now has the same state as the other controllers.")
-    others = [n for n in cluster.running(0) if n != victim][: (at.outcome.peers - 1) // 2]
+    others = [n for n in cluster.running(0) if n != victim][: (demo.outcome.peers - 1) // 2]
     for other in others:
-        await at.kill(other)
+        await demo.kill(other)
         needed = f", so there is no majority without {victim}" if other == others[-1] else ""
-        left = f"{len(cluster.running(0))} of {at.outcome.peers} controllers are left"
+        left = f"{len(cluster.running(0))} of {demo.outcome.peers} controllers are left"
         tell(f"Killed {other} with kill -9. {left}{needed}.")
-    await at.ctl.query(deadline_s=20)
-    if await at.ctl.join({1: list(cluster.addresses(1).values())}) != num + 1:
+    await demo.ctl.query(deadline_s=20)
+    if await demo.ctl.join({1: list(cluster.addresses(1).values())}) != num + 1:
         raise DemoFailed("the change after the recovery is not the next configuration")
-    await check_gets_uncounted(at)
-    tell(f"The cluster still works: group 1 joined again (configuration {num + 1}), and all {KEYS} keys are there.")
-    at.outcome.recovered = True
+    await check_gets_uncounted(demo)
+    tell(
+        f"The cluster still works: group 1 joined again (configuration {num + 1}), and all {DEMO_KEY_COUNT} keys are there."
+    )
+    demo.outcome.recovered = True
 
 
 def note_recovery(outcome: DemoResult, dead: dict[str, Any]) -> None:
@@ -415,11 +423,11 @@ def note_recovery(outcome: DemoResult, dead: dict[str, Any]) -> None:
     outcome.snapshot_index, outcome.replayed_entries = dead["recovers"]["snapshot"], dead["recovers"]["entries"]
 
 
-async def check_gets_uncounted(at: DemoRun) -> None:
+async def check_gets_uncounted(demo: DemoRun) -> None:
     """Check all keys like `check_gets`, but without counting the gets as operations of the scenario."""
-    ops = at.outcome.ops
-    await check_gets(at)
-    at.outcome.ops = ops
+    ops = demo.outcome.ops
+    await check_gets(demo)
+    demo.outcome.ops = ops
 
 
 async def _recovered_event(cluster: LocalCluster, name: str) -> dict[str, Any]:
@@ -432,13 +440,13 @@ async def _recovered_event(cluster: LocalCluster, name: str) -> dict[str, Any]:
     return events[order.index("recovered")]
 
 
-async def _check_same_state(at: DemoRun) -> None:
+async def _check_same_state(demo: DemoRun) -> None:
     """Wait until all running controllers have applied the same position, and check that their state hashes are equal.
     Raises `DemoFailed`."""
-    addresses = {n: at.cluster.address(n) for n in at.cluster.running(0)}
+    addresses = {n: demo.cluster.address(n) for n in demo.cluster.running(0)}
     with trio.move_on_after(15):
         while True:
-            statuses = [s for s in (await peer_statuses(at.rpc, addresses)).values() if s]
+            statuses = [s for s in (await peer_statuses(demo.rpc, addresses)).values() if s]
             applied = {tuple(s["applied"]) for s in statuses}
             if len(statuses) == len(addresses) and len(applied) == 1:
                 hashes = {s["state_hash"] for s in statuses}
@@ -449,21 +457,21 @@ async def _check_same_state(at: DemoRun) -> None:
     raise DemoFailed("the controller peers did not come to the same applied position in 15 s")
 
 
-async def _kvsrv_scenario(at: DemoRun) -> None:
+async def _kvsrv_scenario(demo: DemoRun) -> None:
     """Run the scenario with a kvsrv as the only controller. It is killed, and the join and the query wait until it has
     restarted."""
-    outcome, cluster, tell = at.outcome, at.cluster, at.tell
+    outcome, cluster, tell = demo.outcome, demo.cluster, demo.tell
     (victim,) = cluster.addresses(0)
-    ready = await Baseline.now(at)
-    await spread_puts(at)
-    last_count = (await peer_statuses(at.rpc, {victim: cluster.address(victim)}))[victim]["requests_sent"]
-    await at.kill(victim)
+    ready = await Baseline.now(demo)
+    await spread_puts(demo)
+    last_count = (await peer_statuses(demo.rpc, {victim: cluster.address(victim)}))[victim]["requests_sent"]
+    await demo.kill(victim)
     outcome.killed = victim
     tell(f"Killed {victim} with kill -9. It was the only controller, so the next change has to wait for its restart.")
-    restart_at = trio.current_time() + KVSRV_DOWN_S
+    restart_at = trio.current_time() + KVSRV_DOWNTIME_S
 
     async def come_back() -> None:
-        dead = await _read_dead_disk(at)
+        dead = await _read_dead_disk(demo)
         await trio.sleep_until(restart_at)
         restarted = time.monotonic()
         await cluster.start(victim)
@@ -478,6 +486,6 @@ async def _kvsrv_scenario(at: DemoRun) -> None:
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(come_back)
-        await join_and_leave(at)
-    await ready.record_totals(at, last_count)
+        await join_and_leave(demo)
+    await ready.record_totals(demo, last_count)
     outcome.recovered = True

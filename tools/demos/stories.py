@@ -55,8 +55,8 @@ def flip_bit(environment: Path, table: str, key: bytes, payload: bytes) -> int:
 
 # --- the cluster -----------------------------------------------------------------------------------------------------
 
-GROUP = 1
-PEERS = range(3)
+AFFECTED_GID = 1
+PEER_NUMBERS = range(3)
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,7 +81,7 @@ def write_story(name: str, folder: Path) -> list[Path]:
         raise FileExistsError(f"{folder} exists already")
 
     async def body(world: SimWorld) -> list[Path]:
-        cluster = SimCluster(world, controllers=3, replicas=3, shards=4, service=True, limits=LIMITS)
+        cluster = SimCluster(world, controllers=3, replicas=3, shards=4, service=True, limits=STORY_NODE_LIMITS)
         for gid in (1, 2):
             cluster.start_group(gid)
         cluster.store.start()
@@ -96,7 +96,7 @@ def write_story(name: str, folder: Path) -> list[Path]:
     return made
 
 
-LIMITS = NodeLimits(batch_operations=1, flush_idle_s=0.1)
+STORY_NODE_LIMITS = NodeLimits(batch_operations=1, flush_idle_s=0.1)
 """The peers' limits in a story. Each operation gets its own entry, and its effect is flushed to the state soon, so that
 the logs are easy to read."""
 
@@ -124,9 +124,9 @@ async def _warm_up_client(client: Client) -> None:
         await client._session.of(await finder.start()).enter(finder, urgent=False)
 
 
-def host_names(gid: int = GROUP) -> list[str]:
+def host_names(gid: int = AFFECTED_GID) -> list[str]:
     """Return the host names of the three peers of group `gid`."""
-    return [server_name(gid, peer) for peer in PEERS]
+    return [server_name(gid, peer) for peer in PEER_NUMBERS]
 
 
 def isolate_peer(world: SimWorld, name: str) -> None:
@@ -171,9 +171,9 @@ async def lost_vote(world: SimWorld, cluster: SimCluster) -> None:
 
     So there are two leaders in one term, and both acknowledge writes at the same positions.
     """
-    group = cluster.group(GROUP)
+    group = cluster.group(AFFECTED_GID)
     old = await group.wait_leader()
-    others = [peer for peer in PEERS if peer != old]
+    others = [peer for peer in PEER_NUMBERS if peer != old]
     backup = {place: disk.copy() for place, disk in world._disks.items() if place[0] in host_names()}
     isolate_peer(world, group.names[old])
     delay_candidacy(group, others[1])
@@ -201,9 +201,9 @@ async def full_disk(world: SimWorld, cluster: SimCluster) -> None:
 
     Puts are refused until there is space again, although the leader has space. Deletes are still accepted.
     """
-    group = cluster.group(GROUP)
+    group = cluster.group(AFFECTED_GID)
     leader = await group.wait_leader()
-    short = [peer for peer in PEERS if peer != leader]
+    short = [peer for peer in PEER_NUMBERS if peer != leader]
     for peer in short:
         group.peers[peer].node.no_space = True
     await trio.sleep(0.5)
@@ -226,9 +226,9 @@ async def partitioned_leader(world: SimWorld, cluster: SimCluster) -> None:
 
     It accepts writes that it can never commit, while the others elect a new leader. Then the power fails.
     """
-    group = cluster.group(GROUP)
+    group = cluster.group(AFFECTED_GID)
     old = await group.wait_leader()
-    others = [peer for peer in PEERS if peer != old]
+    others = [peer for peer in PEER_NUMBERS if peer != old]
     client = cluster.client(deadline_s=0.1)
     await _warm_up_client(client)
     for peer in others:
@@ -281,7 +281,7 @@ async def run_without_faults(world: SimWorld, cluster: SimCluster) -> None:
 
 def corrupt_last_put(folder: Path) -> None:
     """Flip a bit in a log entry of one peer: the last put."""
-    environment = folder / server_name(GROUP, 2) / "log"
+    environment = folder / server_name(AFFECTED_GID, 2) / "log"
     engine = LmdbEngine.open_readonly(environment, LOG_TABLES)
     try:
         with engine.read() as txn:

@@ -16,7 +16,7 @@ from types import MappingProxyType
 from typing import Literal
 
 from shardkv.config import ShardConfig
-from shardkv.ctrler.config_store import CURRENT, NEXT, unpack_change, unpack_config
+from shardkv.ctrler.config_store import CURRENT_CONFIG_KEY, NEXT_CHANGE_KEY, unpack_change, unpack_config
 from shardkv.places import peer_name
 from shardkv.raftlog.codec import CodecError
 from shardkv.tools.common.failure import Failure
@@ -231,7 +231,7 @@ def _keys_in_parts(parts: Iterable[Row]) -> Iterator[bytes]:
 
 
 def _parse_configurations(records: Mapping[bytes, tuple[bytes, int]]) -> tuple[ShardConfig | None, ShardConfig | None]:
-    current, change = records.get(CURRENT.encode()), records.get(NEXT.encode())
+    current, change = records.get(CURRENT_CONFIG_KEY.encode()), records.get(NEXT_CHANGE_KEY.encode())
     config = None if current is None else unpack_config(current[0])
     goal = None if change is None else unpack_change(change[0]).config
     # The record `next` stays after its change has come into force.

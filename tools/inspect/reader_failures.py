@@ -11,11 +11,11 @@ import re
 import signal
 
 from shardkv.store.engine import CommitFailed
-from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE
+from shardkv.tools.common.failure import EXIT_NEGATIVE, EXIT_UNREACHABLE
 
-_SPACE = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EROFS}
-_ERRORS = {*_SPACE, errno.ENOMEM, errno.EMFILE, errno.ENFILE, errno.EACCES, errno.EPERM}
-_SENT_BY_OTHERS = {signal.SIGKILL, signal.SIGTERM, signal.SIGHUP, signal.SIGINT, signal.SIGXCPU, signal.SIGXFSZ}
+_NO_SPACE_ERRNOS = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EROFS}
+_RESOURCE_ERRNOS = {*_NO_SPACE_ERRNOS, errno.ENOMEM, errno.EMFILE, errno.ENFILE, errno.EACCES, errno.EPERM}
+_EXTERNAL_KILL_SIGNALS = {signal.SIGKILL, signal.SIGTERM, signal.SIGHUP, signal.SIGINT, signal.SIGXCPU, signal.SIGXFSZ}
 
 
 def is_resource_error(error: BaseException | None) -> bool:
@@ -23,7 +23,9 @@ def is_resource_error(error: BaseException | None) -> bool:
     or permission, and not that the disk is damaged."""
     while error is not None:
         number = error.errno if isinstance(error, OSError) else getattr(error, "code", None)  # LMDB's have a code
-        if isinstance(error, MemoryError | CommitFailed) or number in _ERRORS:  # a reader commits only to its copies
+        if (
+            isinstance(error, MemoryError | CommitFailed) or number in _RESOURCE_ERRNOS
+        ):  # a reader commits only to its copies
             return True
         error = error.__cause__
     return False
@@ -32,10 +34,10 @@ def is_resource_error(error: BaseException | None) -> bool:
 def explain_signal(number: int, reader: str = "the reader") -> tuple[str, int]:
     """Return the message and the exit code after this signal has ended a reader."""
     name = signal.Signals(number).name
-    if number in _SENT_BY_OTHERS:
+    if number in _EXTERNAL_KILL_SIGNALS:
         hint = ", perhaps for lack of memory" if number == signal.SIGKILL else ""
-        return f"something killed {reader} with {name}{hint}", UNREACHABLE
-    return f"reading it killed {reader} with {name}: it is damaged", NEGATIVE
+        return f"something killed {reader} with {name}{hint}", EXIT_UNREACHABLE
+    return f"reading it killed {reader} with {name}: it is damaged", EXIT_NEGATIVE
 
 
 def explain_traceback(last_line: str) -> tuple[str, int]:
@@ -44,11 +46,11 @@ def explain_traceback(last_line: str) -> tuple[str, int]:
     Peers of all releases send that line.
     """
     if last_line.startswith("FileNotFoundError: [Errno 2] No usable temporary directory"):  # tidy: Python's words
-        return "the reader has no folder for temporary files: set TMPDIR where it runs", UNREACHABLE
+        return "the reader has no folder for temporary files: set TMPDIR where it runs", EXIT_UNREACHABLE
     if last_line.startswith(("ImportError", "ModuleNotFoundError")):
         advice = "If shardkv was upgraded under a running peer, restart that peer"
-        return f"the reader cannot load its code: {last_line}. {advice}", UNREACHABLE
+        return f"the reader cannot load its code: {last_line}. {advice}", EXIT_UNREACHABLE
     found = re.match(r"\w+Error: \[Errno (\d+)\]", last_line)
-    if last_line.startswith("MemoryError") or (found and int(found[1]) in _ERRORS):
-        return f"the reader lacks space, memory or permission: {last_line}", UNREACHABLE
-    return f"reading it failed: {last_line}", NEGATIVE
+    if last_line.startswith("MemoryError") or (found and int(found[1]) in _RESOURCE_ERRNOS):
+        return f"the reader lacks space, memory or permission: {last_line}", EXIT_UNREACHABLE
+    return f"reading it failed: {last_line}", EXIT_NEGATIVE

@@ -19,9 +19,9 @@ from pathlib import Path
 
 from shardkv.store.directory import has_owner
 from shardkv.store.read_guard import ReadGuard
-from shardkv.tools.common.failure import UNREACHABLE, Failure
+from shardkv.tools.common.failure import EXIT_UNREACHABLE, Failure
 
-_watched: list[list[ReadGuard]] = []
+_active_guards: list[list[ReadGuard]] = []
 
 
 class PeerStarted(Failure):
@@ -31,7 +31,7 @@ class PeerStarted(Failure):
         super().__init__(
             f"{directory}: its peer has started, or its files have changed, while it was read. "
             "What was read since then is dropped: run the command again",
-            UNREACHABLE,
+            EXIT_UNREACHABLE,
         )
 
 
@@ -44,13 +44,13 @@ def _check_guards(guards: list[ReadGuard]) -> None:
 def check_still_stopped() -> None:
     """Raise `PeerStarted` if a peer that is being read in any open `guard_against_start` block has started, or its
     files have changed unnoticed by LMDB's locks."""
-    for guards in _watched:
+    for guards in _active_guards:
         _check_guards(guards)
 
 
 def guard_of(path: Path) -> ReadGuard:
     """Return the guard for the environment at `path` in the innermost open `guard_against_start` block."""
-    return next(guard for guard in _watched[-1] if guard.path == path)
+    return next(guard for guard in _active_guards[-1] if guard.path == path)
 
 
 @contextmanager
@@ -66,7 +66,7 @@ def guard_against_start(paths: Iterable[Path]) -> Iterator[bool]:
     is_stopped = not any(map(has_owner, paths))
     if not is_stopped:
         guards = [ReadGuard(path, lock=True) for path in paths]
-    _watched.append(guards)
+    _active_guards.append(guards)
     try:
         yield is_stopped
     except Exception:  # tidy: it is raised again, unless it may come from pages that were overwritten
@@ -75,4 +75,4 @@ def guard_against_start(paths: Iterable[Path]) -> Iterator[bool]:
     else:
         _check_guards(guards)
     finally:
-        _watched.remove(guards)
+        _active_guards.remove(guards)

@@ -30,14 +30,21 @@ from typing import Any, NamedTuple, NoReturn
 from shardkv.raftlog.codec import CodecError
 from shardkv.store.engine import FormatMismatch, StoreError
 from shardkv.tools.inspect.disk.peer_directory import NothingToRead
-from shardkv.tools.inspect.messages.json_lines import NOTHING, REFUSED, WRONG, encode_line, write_error, write_object
+from shardkv.tools.inspect.messages.json_lines import (
+    EXIT_DAMAGED,
+    EXIT_NOTHING_TO_READ,
+    EXIT_QUERY_REFUSED,
+    encode_line,
+    write_error,
+    write_object,
+)
 from shardkv.tools.inspect.reader_failures import is_resource_error
 from shardkv.tools.inspect.stopped_peer_guard import PeerStarted
 from shardkv.tools.inspect.text.formatting import Row
 
-SPOOL_BYTES = 4 << 20
+MAX_IN_MEMORY_ANSWER_BYTES = 4 << 20
 """How much of a complete answer is kept in memory. The rest goes to a temporary file."""
-NICENESS = 5
+VIEWER_NICE_INCREMENT = 5
 """How much a reader lowers its priority when it runs for a remote caller, so that the peer itself goes first."""
 
 
@@ -102,7 +109,7 @@ VERBS = {
     "probe": Verb("disk.peer_directory:probe_records", over_network=False),
 }
 
-FILES = ("export", "machine")
+LOCAL_ONLY_OPTIONS = ("export", "machine")
 """Options that name a file or code. A caller over the network may not use them."""
 
 
@@ -143,17 +150,18 @@ def answer(verb: str, options: Row, places: list[str]) -> int:
             for one in objects:
                 write_object(one, checked=VERBS[verb].watches)
     except PeerStarted as started:
-        return write_error(started.message, NOTHING)
+        return write_error(started.message, EXIT_NOTHING_TO_READ)
     except (StoreError, CodecError) as error:
         is_own = not VERBS[verb].writes and is_resource_error(error)
         return write_error(
-            str(error), NOTHING if is_own or isinstance(error, NothingToRead | FormatMismatch) else WRONG
+            str(error),
+            EXIT_NOTHING_TO_READ if is_own or isinstance(error, NothingToRead | FormatMismatch) else EXIT_DAMAGED,
         )
     return 0
 
 
 def _write_when_complete(objects: Iterable[Row]) -> None:
-    with SpooledTemporaryFile(SPOOL_BYTES, "w+", encoding="utf-8") as file:
+    with SpooledTemporaryFile(MAX_IN_MEMORY_ANSWER_BYTES, "w+", encoding="utf-8") as file:
         for one in objects:
             if "progress" in one:  # it would be useless later
                 write_object(one)
@@ -166,16 +174,20 @@ def _write_when_complete(objects: Iterable[Row]) -> None:
 def answer_remote_caller(words: list[str]) -> int:
     """Answer a caller over the network, who may name no file and no code: `words` are verb, options and the peer's
     directory. Returns the exit code."""
-    os.nice(NICENESS)
+    os.nice(VIEWER_NICE_INCREMENT)
     signal.signal(signal.SIGTERM, _exit_on_signal)
     if len(words) != 3 or words[0] not in VERBS or not VERBS[words[0]].over_network:
-        return write_error(f"running peers do not answer {words[0]!r:.40}: name the peer's directory", REFUSED)
+        return write_error(
+            f"running peers do not answer {words[0]!r:.40}: name the peer's directory", EXIT_QUERY_REFUSED
+        )
     options = _parse_json_object(words[1])
     if options is None:
-        return write_error(f"the options are not a JSON object: {words[1]!r:.40}", REFUSED)
-    for name in FILES:
+        return write_error(f"the options are not a JSON object: {words[1]!r:.40}", EXIT_QUERY_REFUSED)
+    for name in LOCAL_ONLY_OPTIONS:
         if options.get(name) is not None:
-            return write_error(f"--{name} names a file: it needs the peer's directory, not its address", REFUSED)
+            return write_error(
+                f"--{name} names a file: it needs the peer's directory, not its address", EXIT_QUERY_REFUSED
+            )
     return answer(words[0], options, [words[2]])
 
 

@@ -16,9 +16,9 @@ from pathlib import Path
 from pkgutil import resolve_name
 from types import ModuleType
 
-TOP = ("tools", "store", "raftlog", "ctrler")
+OLD_TOP_LEVEL_PACKAGES = ("tools", "store", "raftlog", "ctrler")
 
-MOVED = {
+MOVED_MODULES = {
     "ctrler.clerk": "ctrler.api",
     "raftlog.net.tcp": "raftlog.net.tcp_client",
     "raftlog.net.sim": "tools.testkit.sim_cluster.network",
@@ -39,7 +39,7 @@ MOVED_PACKAGES = {
 }
 """Old packages that have moved with their modules. All other modules have the same name in `shardkv`."""
 
-NAMES = {
+OLD_NAMES_BY_MODULE = {
     "ctrler.clerk": {"ControllerClerk": "ctrler.api:ControllerClient"},
     "raftlog.machine": {
         "Outcome": "raftlog.machine:OperationOutcome",
@@ -75,7 +75,7 @@ def todays_name(old: str) -> str:
     for package, today in MOVED_PACKAGES.items():
         if f"{old}.".startswith(f"{package}."):
             return f"shardkv.{today}{old.removeprefix(package)}"
-    return f"shardkv.{MOVED.get(old, old)}"
+    return f"shardkv.{MOVED_MODULES.get(old, old)}"
 
 
 class OldImports(MetaPathFinder, Loader):
@@ -88,7 +88,7 @@ class OldImports(MetaPathFinder, Loader):
         """Return a spec for the old module `fullname`, or None if it is not an old module or the user's project has its
         own module of that name."""
         top, dot, _ = fullname.partition(".")
-        if top not in TOP or (dot and getattr(sys.modules.get(top), "__loader__", None) is not self):
+        if top not in OLD_TOP_LEVEL_PACKAGES or (dot and getattr(sys.modules.get(top), "__loader__", None) is not self):
             return None
         others = (other.find_spec(fullname, path) for other in sys.meta_path if other is not self)
         own = next(filter(None, others), None)
@@ -104,12 +104,13 @@ class OldImports(MetaPathFinder, Loader):
         return spec
 
     def exec_module(self, module: ModuleType) -> None:
-        """Fill `module` with the members of the corresponding current module, and with its old names from `NAMES`."""
+        """Fill `module` with the members of the corresponding current module, and with its old names from
+        `OLD_NAMES_BY_MODULE`."""
         today = import_module(todays_name(module.__name__))
         for name, value in vars(today).items():
             if not name.startswith("__") and not (hasattr(today, "__path__") and isinstance(value, ModuleType)):
                 setattr(module, name, value)
-        for name, place in NAMES.get(module.__name__, {}).items():
+        for name, place in OLD_NAMES_BY_MODULE.get(module.__name__, {}).items():
             setattr(module, name, resolve_name(f"shardkv.{place}"))
 
 

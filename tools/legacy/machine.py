@@ -79,13 +79,13 @@ class _Adapter(today.StateMachine):
         return self._old.state_hash(txn)
 
 
-OLD_SUBMIT = 1
+OLD_SUBMIT_METHOD = 1
 """The RPC method number that an old simulated client uses. That client's `once` returns the whole outcome, while
 current replies carry only part of it."""
 
 
 def old_reply(outcome: OperationOutcome) -> list[Any]:
-    """Encode `outcome` as the reply to an `OLD_SUBMIT` request."""
+    """Encode `outcome` as the reply to an `OLD_SUBMIT_METHOD` request."""
     match outcome:
         case Applied(reply, at):
             return [0, reply, *at]
@@ -98,6 +98,6 @@ def old_reply(outcome: OperationOutcome) -> list[Any]:
 
 
 def old_outcome(reply: list[Any]) -> OperationOutcome:
-    """Decode the reply to an `OLD_SUBMIT` request. This is the inverse of `old_reply`."""
+    """Decode the reply to an `OLD_SUBMIT_METHOD` request. This is the inverse of `old_reply`."""
     kind, value, *at = reply
     return Applied(value, LogId(*at)) if at else {1: NotLeader, 2: NotTaken, 3: Unknown}[kind](value)

@@ -27,18 +27,18 @@ def _split(proxy: Any, sides: Sequence[Iterable[str]]) -> None:
             _set_between(proxy, side - other, other - side, proxy._CUT)
 
 
-LOCAL_CLUSTER = (
+LOCAL_CLUSTER_MEMBERS = (
     *("add_group", "remove_group", "down", "kill_all", "status", "running", "peer"),
     *("address", "manifest", "process", "settings", "processes", "routes", "tell"),
     *("locked", "prepare", "start_one", "wait_leaders", "leader_of"),
 )
 """The members that `ProcessCluster` inherited from `LocalCluster` in the first release."""
 
-MEMBERS: dict[str, dict[str, Callable[[Any], Any]]] = {
+OLD_MEMBERS_BY_CLASS: dict[str, dict[str, Callable[[Any], Any]]] = {
     "Layout": {"retain_bases": lambda layout: layout.keep_exports},
     "ProcessCluster": {
         "clerk": lambda cluster: cluster.client,
-        **{name: attrgetter(f"_local.{name}") for name in LOCAL_CLUSTER},
+        **{name: attrgetter(f"_local.{name}") for name in LOCAL_CLUSTER_MEMBERS},
     },
     "Proxy": {
         "way": lambda proxy: proxy.link,
@@ -56,7 +56,7 @@ MEMBERS: dict[str, dict[str, Callable[[Any], Any]]] = {
 
 def with_old_members(cls: C) -> C:
     """Give the objects of a class their old members. `dir`, `help` and the API pages do not show them."""
-    members = MEMBERS[cls.__name__]
+    members = OLD_MEMBERS_BY_CLASS[cls.__name__]
 
     def old_member(self: object, name: str) -> Any:
         return members[name](self) if name in members else object.__getattribute__(self, name)
@@ -80,20 +80,20 @@ def layout_fields(fields: Mapping[str, Any]) -> dict[str, Any]:
 
 # --- faults and failpoints -------------------------------------------------------------------------------------------
 
-FAULTS = {
+OLD_FAULT_NAMES = {
     "partition-one": "partition-isolate",
     "partition-leader": "partition-isolate",
     "partition-halves": "partition-minority",
 }
 """The old fault names of `shardkv chaos --faults`, mapped to the current ones."""
 
-FAILPOINTS = {"image.": "snapshot.", "purge.": "compact.", "start.mend.": "start.repair."}
+OLD_FAILPOINT_PREFIXES = {"image.": "snapshot.", "purge.": "compact.", "start.mend.": "start.repair."}
 """The old prefixes of failpoint names, mapped to the current ones."""
 
 
 def failpoint_setting(text: str) -> str:
     """Return the failpoint setting `text` (NAME=ACTION) with an old name replaced by the current one."""
-    for old, new in FAILPOINTS.items():
+    for old, new in OLD_FAILPOINT_PREFIXES.items():
         if text.strip().startswith(old):
             return text.replace(old, new, 1)
     return text
@@ -101,7 +101,7 @@ def failpoint_setting(text: str) -> str:
 
 # --- JSON ------------------------------------------------------------------------------------------------------------
 
-KEYS = {
+OLD_JSON_KEYS_BY_COMMAND = {
     "status": {"refill": "needs_snapshot", "odd": "diverged", "mended": "repaired"},
     "diff": {"purged": "compacted"},
     "history": {"told_from": "start"},
@@ -112,7 +112,7 @@ KEYS = {
 
 def with_old_keys(command: str, row: Row) -> Row:
     """Return the JSON object `row` that `command` prints, with the old keys added."""
-    found = row | {old: row[new] for old, new in KEYS.get(command, {}).items() if new in row}
+    found = row | {old: row[new] for old, new in OLD_JSON_KEYS_BY_COMMAND.get(command, {}).items() if new in row}
     if command == "status" and "scrub" in row:
         found["scrub"] = {**row["scrub"], "mended": row["scrub"]["repaired"]}
     if command == "diff" and row.get("first_difference"):

@@ -7,18 +7,20 @@ from typing import Any
 
 from shardkv.raftlog.machine import OperationOutcome, plain
 from shardkv.tools.common.cuts import Cut, between
-from shardkv.tools.legacy.machine import OLD_SUBMIT, adapted, old_outcome
+from shardkv.tools.legacy.machine import OLD_SUBMIT_METHOD, adapted, old_outcome
 from shardkv.tools.testkit.sim_cluster import checks, client, faults
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster, start_cluster
 from shardkv.tools.testkit.sim_cluster.group import SimGroup, start_group
 from shardkv.tools.testkit.sim_cluster.world import Simulation as Simulation
 from shardkv.tools.testkit.sim_cluster.world import SimWorld
 
-_ALONE = Cut("cut", "one peer is cut off from everybody", lambda hosts, rng: between([hosts.peer], hosts.everybody))
-_FAULTS = {
+_ISOLATE_FROM_ALL_CUT = Cut(
+    "cut", "one peer is cut off from everybody", lambda hosts, rng: between([hosts.peer], hosts.everybody)
+)
+_OLD_FAULT_KINDS = {
     "crash": faults.FAULTS["crash"],
     "crash all": faults.FAULTS["crash-group"],
-    "cut": faults.cut_fault(_ALONE),
+    "cut": faults.cut_fault(_ISOLATE_FROM_ALL_CUT),
     "split": faults.FAULTS["split"],
     "pause": faults.FAULTS["pause"],
     "loss": faults.FAULTS["loss"],
@@ -47,10 +49,10 @@ class GroupClient(client.GroupClient):
     def __init__(self, group: SimGroup) -> None:
         super().__init__(group)
         if not group._world.net._real:  # real peers do not know it
-            self._method = OLD_SUBMIT
+            self._method = OLD_SUBMIT_METHOD
 
     def _decode_reply(self, reply: Any) -> OperationOutcome:
-        return old_outcome(reply) if self._method == OLD_SUBMIT else super()._decode_reply(reply)
+        return old_outcome(reply) if self._method == OLD_SUBMIT_METHOD else super()._decode_reply(reply)
 
     async def once(self, command: bytes) -> OperationOutcome:  # type: ignore[override]
         """Send `command` once to one peer, and return `Applied`, `NotLeader`, `NotTaken` or `Unknown`."""
@@ -61,13 +63,13 @@ async def trouble(
     group: SimGroup,
     seconds: float,
     *,
-    kinds: Iterable[str] = tuple(_FAULTS),
+    kinds: Iterable[str] = tuple(_OLD_FAULT_KINDS),
     every_s: float = 0.5,
     lasts_s: float = 1.0,
 ) -> dict[str, int]:
     """Inject faults into `group` for `seconds`, like `inject_faults` but with the old `kinds`. Return how many of each
     kind were injected."""
-    return await faults.inject([group], seconds, _FAULTS, list(kinds), every_s, lasts_s)
+    return await faults.inject([group], seconds, _OLD_FAULT_KINDS, list(kinds), every_s, lasts_s)
 
 
 async def settle(group: SimGroup, within_s: float = 30.0) -> None:

@@ -11,14 +11,14 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from shardkv.tools.testkit.history.history import Op
-from shardkv.tools.testkit.history.linearizability import MISSING, State, VersionedModel, VersionedSearch
+from shardkv.tools.testkit.history.linearizability import MISSING_KEY_STATE, State, VersionedModel, VersionedSearch
 from shardkv.tools.testkit.history.search import (
     IMPOSSIBLE,
     ClassifiedOps,
     Impossible,
-    Node,
     Search,
     SearchFrame,
+    SearchNode,
     Verdict,
     increment_count,
 )
@@ -62,7 +62,7 @@ class OldVersionedModel(VersionedModel):
         if op.version not in (None, state.version):
             return IMPOSSIBLE
         if op.op == "delete":
-            return MISSING if state.version > 0 else IMPOSSIBLE
+            return MISSING_KEY_STATE if state.version > 0 else IMPOSSIBLE
         return State(op.value, state.version + 1)
 
     def _classify_ops(self, ops: Sequence[Op]) -> ClassifiedOps:
@@ -88,18 +88,18 @@ class _OldSearch(VersionedSearch):
         """Keep all `counts` if there are deletes, because a delete can make a conditional write possible again."""
         return counts if self.deletes else super().relevant_counts(counts)
 
-    def next_unknown_ops(self, place: SearchFrame) -> list[tuple[Op, Node]]:
+    def next_unknown_ops(self, place: SearchFrame) -> list[tuple[Op, SearchNode]]:
         """Return the operations of unknown outcome that may be tried next, each with the node that it leads to. If all
         versions are known, a put is tried only if a next operation needs a higher version, and a delete only if one
         needs a lower version."""
         low, bits, counts, state = place.node
-        wanted = [_needs(state, self.known[index].op) for index in self.next_known_ops(low, bits)[0]]
+        wanted = [_required_version(state, self.known[index].op) for index in self.next_known_ops(low, bits)[0]]
         versions = [version for version in wanted if version is not None]
         lower = any(version < state.version for version in versions)
         if lower:
             versions += self.delete_versions  # which may have to be reached first
         helps = {"delete": lower, "put": any(version > state.version for version in versions)}
-        found: list[tuple[Op, Node]] = []
+        found: list[tuple[Op, SearchNode]] = []
         for number in (*self.by_version.get(None, ()), *self.by_version.get(state.version, ())):
             count, ops = counts[number], self.classes[number]
             if count == len(ops) or ops[count].start > place.until or (self.lazy and not helps[ops[count].op]):
@@ -110,7 +110,7 @@ class _OldSearch(VersionedSearch):
         return found
 
 
-def _needs(state: State, op: Op) -> int | None:
+def _required_version(state: State, op: Op) -> int | None:
     """Return a version at which the completed operation `op` would be possible, or None if it does not reveal one."""
     if op.result == "no key":
         return 0

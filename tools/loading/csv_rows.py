@@ -11,22 +11,24 @@ from itertools import islice
 from typing import Any, NamedTuple
 
 from shardkv.tools.common.json_rows import from_base64
-from shardkv.tools.loading.rows import BLANK, LINE_CHARACTERS, InputRow, InputWarnings
+from shardkv.tools.loading.rows import BLANK_CHARACTERS, MAX_LINE_CHARS, InputRow, InputWarnings
 from shardkv.user_files import BadLine, BadText, without_secrets
 
 DELIMITERS = ",;\t|"
-HEADER_LINES = 20
+MAX_HEADER_SEARCH_LINES = 20
 """The number of lines at the start of the input in which the header is searched for."""
 
-_ESCAPES = dict(zip("0bfnrtv\\\n" + DELIMITERS, "\0\b\f\n\r\t\v\\\n" + DELIMITERS, strict=True))
+_BACKSLASH_ESCAPES = dict(zip("0bfnrtv\\\n" + DELIMITERS, "\0\b\f\n\r\t\v\\\n" + DELIMITERS, strict=True))
 """The backslash escapes of PostgreSQL and MySQL exports: the character after the backslash, mapped to its meaning. `N`,
 for NULL, is handled separately."""
-_QUOTES = "quotes are removed as in CSV: use --quoting csv for a spreadsheet or CSV, --quoting none for unquoted text"
-_BACKSLASHES = (
+_QUOTES_REMOVED_WARNING = (
+    "quotes are removed as in CSV: use --quoting csv for a spreadsheet or CSV, --quoting none for unquoted text"
+)
+_BACKSLASHES_KEPT_WARNING = (
     "backslashes are kept: use --quoting csv for a spreadsheet or CSV, --quoting none for sqlite3 or psql -A, "
     "--quoting backslash for mysql or PostgreSQL's COPY"
 )
-_OPEN_HEADER = (
+_OPEN_HEADER_QUOTE_WARNING = (
     "a header cell has an open quote, but the next line is read as a row: use --quoting csv if the cell goes on"
 )
 
@@ -60,7 +62,7 @@ def csv_rows(
 ) -> Iterator[InputRow]:
     """Find the header in `lines`, and yield the rows below it. `lines` include their line endings, and the first has
     the number `first`. Raises `BadText`."""
-    csv.field_size_limit(LINE_CHARACTERS)
+    csv.field_size_limit(MAX_LINE_CHARS)
     header = _find_header(lines, first, columns, quoting, notes)
     used = key_at, value_at, expiry_at = [header.column(name) for name in (*columns, "expires_ms")]
     assert key_at is not None and value_at is not None
@@ -86,7 +88,7 @@ def csv_rows(
     except BadLine:  # it is from `lines`, which reads ahead
         raise
     except BadText as error:
-        hint = f"; {_OPEN_HEADER}" if not quoting and _has_open_quote(header.text) else ""
+        hint = f"; {_OPEN_HEADER_QUOTE_WARNING}" if not quoting and _has_open_quote(header.text) else ""
         raise BadText(f"line {table.line}: {error}{hint}") from None
 
 
@@ -106,7 +108,7 @@ class _TableParser:
         # Databases write tabs and bars without quoting. With commas, only a bare quote casts doubt on the others.
         self.is_doubtful = self.may_be_plain and header.delimiter in "\t|"
         if not self.is_doubtful:
-            notes.muted.add(_QUOTES)
+            notes.muted.add(_QUOTES_REMOVED_WARNING)
         self.ends_in_lf = not header.text.endswith(("\r", "\r\n"))
         # The header's number of fields, including empty ones at its end.
         self.fields = len(_split_cells(header.text.rstrip("\r\n") + "x", header.delimiter))
@@ -155,7 +157,7 @@ class _TableParser:
         to be skipped: it is empty, or is psql's row count."""
         width, delimiter = len(self.header.names), self.header.delimiter
         is_export = self.is_doubtful or self.quoting == "none"
-        if not "".join(cells).strip(BLANK):
+        if not "".join(cells).strip(BLANK_CHARACTERS):
             if is_export:
                 self._note("an empty row is skipped: if it ends the value above, export as CSV and use --quoting csv")
             return False
@@ -198,7 +200,7 @@ class _TableParser:
         if self.is_doubtful:  # it is read as CSV, but may be a database's export
             # Such an export writes escapes like \t and \N, which CSV leaves undecoded. The first test only saves time.
             if "\\" in text and re.search(r"\\[\\0bfnrtvN|]", f"{cells[self.key_at]} {cells[self.value_at]}"):
-                self._note(_BACKSLASHES)
+                self._note(_BACKSLASHES_KEPT_WARNING)
             # The header ends without a carriage return, so this one may belong to the value.
             if self.ends_in_lf and text.endswith(("\r", "\r\n")):
                 self._note("a carriage return is dropped: use --quoting none to keep it, or --quoting csv to confirm")
@@ -224,18 +226,18 @@ class _TableParser:
             or plain[self.key_at] != cells[self.key_at]
             or plain[self.value_at] != cells[self.value_at]
         ):
-            self._note(_QUOTES)
+            self._note(_QUOTES_REMOVED_WARNING)
         # A CSV writer doubles each quote in a cell. A bare one casts doubt on the quotes of all rows, so the note that
         # `__init__` has muted is reported after all. The first test only saves time.
         has_bare_quote = '"' in "".join(cells) and any(cell.replace('"', '""') not in text for cell in cells)
         if has_bare_quote:
-            self.notes.muted.discard(_QUOTES)
+            self.notes.muted.discard(_QUOTES_REMOVED_WARNING)
 
 
 def _unescaped(found: re.Match[str]) -> str:
-    if found[1] not in _ESCAPES and found[1] != "N":
+    if found[1] not in _BACKSLASH_ESCAPES and found[1] != "N":
         raise BadText(f"a backslash before {found[1]!r} is no escape: if backslashes are data, use --quoting none")
-    return "" if found[1] == "N" else "\\" + _ESCAPES[found[1]]
+    return "" if found[1] == "N" else "\\" + _BACKSLASH_ESCAPES[found[1]]
 
 
 def _may_hide_rows(cells: list[str], header: _Header) -> bool:
@@ -293,7 +295,7 @@ def _find_header(
     lines: Iterator[str], first: int, columns: Columns, quoting: str | None, notes: InputWarnings
 ) -> _Header:
     above: list[tuple[int, str]] = []
-    numbered = enumerate(islice(lines, HEADER_LINES), first)
+    numbered = enumerate(islice(lines, MAX_HEADER_SEARCH_LINES), first)
     for number, line in numbered:
         while quoting == "csv" and _has_open_quote(line) and (more := next(numbered, None)):
             number, line = more[0], line + more[1]
@@ -302,7 +304,7 @@ def _find_header(
             if all(set(_column_spellings(name)) & set(names) for name in columns):
                 _check_titles(above, number, delimiter, notes)
                 if not quoting and _has_open_quote(line):
-                    notes.add(number, _OPEN_HEADER)
+                    notes.add(number, _OPEN_HEADER_QUOTE_WARNING)
                 spaces = sum(unquoted.count(f"{delimiter} ") for unquoted in line.split('"')[::2])
                 return _Header(number, delimiter, spaces >= max(len(names) - 1, 1), names, line)
         above.append((number, line))

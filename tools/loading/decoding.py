@@ -7,11 +7,17 @@ import re
 from collections.abc import Iterator
 from typing import BinaryIO, cast
 
-from shardkv.tools.loading.rows import LINE_CHARACTERS, InputWarnings
+from shardkv.tools.loading.rows import MAX_LINE_CHARS, InputWarnings
 from shardkv.user_files import BadLine, exact_lines
 
-_COMPRESSED = {b"\x1f\x8b": "gzip", b"BZh": "bzip2", b"\xfd7zXZ": "xz", b"\x28\xb5\x2f\xfd": "zstd", b"PK\3\4": "zip"}
-_MARKS = (b"\xef\xbb\xbf", b"\xff\xfe", b"\xfe\xff")
+_COMPRESSION_BY_MAGIC = {
+    b"\x1f\x8b": "gzip",
+    b"BZh": "bzip2",
+    b"\xfd7zXZ": "xz",
+    b"\x28\xb5\x2f\xfd": "zstd",
+    b"PK\3\4": "zip",
+}
+_BYTE_ORDER_MARKS = (b"\xef\xbb\xbf", b"\xff\xfe", b"\xfe\xff")
 
 
 class _SniffingStream:
@@ -24,7 +30,7 @@ class _SniffingStream:
     def read(self, size: int) -> bytes | None:
         if data := self._stream.read(size):
             self.head = (self.head + data[:8])[:8]
-        if self._as_latin and (self.head.startswith(_MARKS) or 0 in self.head[:2]):
+        if self._as_latin and (self.head.startswith(_BYTE_ORDER_MARKS) or 0 in self.head[:2]):
             raise BadLine("it begins like Unicode text: omit --encoding")
         return data.decode("latin-1").encode() if data and self._as_latin else data
 
@@ -33,11 +39,11 @@ def decoded_lines(stream: BinaryIO, encoding: str | None, notes: InputWarnings) 
     """Yield the lines of `stream` as text, with their line endings. `encoding` must extend ASCII, and None means a
     Unicode encoding. Raises `BadLine` and `OSError`."""
     source = _SniffingStream(stream, encoding is not None)
-    lines = exact_lines(cast(BinaryIO, source), LINE_CHARACTERS)
+    lines = exact_lines(cast(BinaryIO, source), MAX_LINE_CHARS)
     try:
         yield from lines if encoding is None else _recoded(lines, encoding, notes)
     except BadLine as error:
-        if name := next((name for mark, name in _COMPRESSED.items() if source.head.startswith(mark)), ""):
+        if name := next((name for mark, name in _COMPRESSION_BY_MAGIC.items() if source.head.startswith(mark)), ""):
             raise BadLine(f"it is compressed with {name}: unpack it, or save a spreadsheet as CSV") from None
         if isinstance(error.__cause__, UnicodeDecodeError) and error.__cause__.encoding == "utf-8":
             raise BadLine(f"{error}, or name its encoding, such as --encoding windows-1252 for Excel's CSV") from None

@@ -14,13 +14,15 @@ from typing import IO
 from shardkv.tools.loading.rows import InputRow
 from shardkv.user_files import BadText
 
-PARTS = 256
+HASH_RANGE_COUNT = 256
 """The number of ranges into which the keys' hashes are divided. They are compared range by range, so that only one
 range is in memory."""
-MEMORY_BYTES = 8 << 20
+MAX_HASHES_IN_MEMORY_BYTES = 8 << 20
 """The total size of the keys' hashes above which they are moved to a temporary file."""
 
-_BOUNDS = [-sys.maxsize - 1 + part * 2 * (sys.maxsize + 1) // PARTS for part in range(PARTS + 1)]
+_HASH_RANGE_BOUNDS = [
+    -sys.maxsize - 1 + part * 2 * (sys.maxsize + 1) // HASH_RANGE_COUNT for part in range(HASH_RANGE_COUNT + 1)
+]
 
 
 def check_file(read: Callable[[], Iterable[list[InputRow]]]) -> int:
@@ -41,10 +43,12 @@ def check_file(read: Callable[[], Iterable[list[InputRow]]]) -> int:
 def _check_unsorted(read: Callable[[], Iterable[list[InputRow]]]) -> int:
     count = 0
     offsets: list[array[int]] = []
-    with SpooledTemporaryFile(MEMORY_BYTES) as file:
+    with SpooledTemporaryFile(MAX_HASHES_IN_MEMORY_BYTES) as file:
         for batch in read():
             hashes = array("q", sorted([hash(row[1]) for row in batch]))
-            offsets.append(array("q", [(count + bisect_left(hashes, bound)) * hashes.itemsize for bound in _BOUNDS]))
+            offsets.append(
+                array("q", [(count + bisect_left(hashes, bound)) * hashes.itemsize for bound in _HASH_RANGE_BOUNDS])
+            )
             file.write(hashes)
             count += len(batch)
         for repeated in _repeated_hashes(file, offsets):
@@ -53,7 +57,7 @@ def _check_unsorted(read: Callable[[], Iterable[list[InputRow]]]) -> int:
 
 
 def _repeated_hashes(file: IO[bytes], offsets: list[array[int]]) -> Iterator[set[int]]:
-    for part in range(PARTS):
+    for part in range(HASH_RANGE_COUNT):
         seen: set[int] = set()
         for batch in offsets:
             file.seek(batch[part])

@@ -6,13 +6,13 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 from shardkv.client.api import Client
-from shardkv.client.expiry_scan import AGREE_MS
+from shardkv.client.expiry_scan import CLOCK_TOLERANCE_MS
 from shardkv.client.in_flight import call_each
 from shardkv.errors import KvError, NoKey
 from shardkv.tools.loading.rows import InputRow
 from shardkv.wire.replies import Row, Versioned
 
-PREVIEW_KEYS = 128
+KEYS_PER_PREVIEW_READ = 128
 """The number of keys that are read in one request. It is small because each stored value may be large."""
 
 
@@ -38,9 +38,9 @@ class Preview:
         key that would be written, and 0 for the others. Raises `KvError`."""
         results = {}
         keys = list(rows)
-        for first in range(0, len(keys), PREVIEW_KEYS):
+        for first in range(0, len(keys), KEYS_PER_PREVIEW_READ):
             same_value = []
-            for key, found in (await kv.get_many(keys[first : first + PREVIEW_KEYS])).items():
+            for key, found in (await kv.get_many(keys[first : first + KEYS_PER_PREVIEW_READ])).items():
                 results[key] = int(isinstance(found, NoKey) or not keep_existing)
                 if not isinstance(found, Versioned):
                     self._record_missing_key(key, found)
@@ -76,9 +76,9 @@ class Preview:
         if expires_ms is None:
             return "would lose its expiry"
         # The store has measured the time that is left at some moment during the call, and by its own clock.
-        if expires_ms < asked_ms + left_s * 1000 - AGREE_MS:
+        if expires_ms < asked_ms + left_s * 1000 - CLOCK_TOLERANCE_MS:
             return "would expire earlier"
-        return "would expire later" if expires_ms > self.wall_ms() + left_s * 1000 + AGREE_MS else ""
+        return "would expire later" if expires_ms > self.wall_ms() + left_s * 1000 + CLOCK_TOLERANCE_MS else ""
 
     def summary(self) -> str:
         """Return the counts in words."""

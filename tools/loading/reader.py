@@ -10,7 +10,7 @@ from typing import BinaryIO
 from shardkv.tools.common.json_rows import parse_row
 from shardkv.tools.loading.csv_rows import Columns, csv_rows
 from shardkv.tools.loading.decoding import decoded_lines
-from shardkv.tools.loading.rows import BLANK, InputRow, InputWarnings, batches_of
+from shardkv.tools.loading.rows import BLANK_CHARACTERS, InputRow, InputWarnings, batches_of
 from shardkv.user_files import BadText
 
 
@@ -26,7 +26,7 @@ def read_batches(
     number, first = next(((at, line) for at, line in enumerate(lines, 1) if not _is_empty(line)), (0, ""))
     if not first:
         return
-    lines, sign = chain([first], lines), first.lstrip(BLANK)[0]
+    lines, sign = chain([first], lines), first.lstrip(BLANK_CHARACTERS)[0]
     if first.startswith("```"):
         raise BadText(f"line {number}: remove the lines with ```, which are Markdown")
     if sign == "[":
@@ -58,12 +58,12 @@ def _warn_if_truncated(lines: Iterator[str], first: int, is_pipe: bool, notes: I
 
 
 def _is_empty(line: str) -> bool:
-    return not line.strip(BLANK)
+    return not line.strip(BLANK_CHARACTERS)
 
 
 def _json_rows(lines: Iterator[str], first: int) -> Iterator[InputRow]:
     for number, line in enumerate(lines, first):
-        if line := line.strip(BLANK):
+        if line := line.strip(BLANK_CHARACTERS):
             try:
                 key, value, expires_ms = parse_row(line)
             except BadText as error:

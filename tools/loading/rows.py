@@ -13,9 +13,9 @@ third of the parsing time."""
 
 BATCH_ROWS, BATCH_BYTES = 16_384, 8 << 20
 """The limits of a batch: it ends when it reaches this number of rows, or this many bytes of values."""
-LINE_CHARACTERS = 8 * MAX_VALUE_BYTES
+MAX_LINE_CHARS = 8 * MAX_VALUE_BYTES
 """The maximum length of an input line. JSON needs up to six characters for each byte of a value."""
-BLANK = " \t\r\n\x1a\ufeff"
+BLANK_CHARACTERS = " \t\r\n\x1a\ufeff"
 """The characters that count as blank: a line of only these is empty. They include Ctrl-Z, with which some Windows
 programs end a file."""
 

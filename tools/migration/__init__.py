@@ -30,12 +30,12 @@ from contextlib import ExitStack, suppress
 from itertools import count
 from pathlib import Path
 
-from shardkv.peer.first_format import WORK, is_old_peer, needs_migration
+from shardkv.peer.first_format import MIGRATION_WORK_DIR_NAME, is_old_peer, needs_migration
 from shardkv.places import LOGS_FOLDER, MANIFEST_FILE, TOKEN_FILE, pid_file
 from shardkv.raftlog.net.address import address_text
 from shardkv.shell import command
 from shardkv.store.directory import OWNER_FILE, inheriting_owner, sync_directory, sync_file
-from shardkv.tools.cluster.errors import ClusterError, Tell
+from shardkv.tools.cluster.errors import ClusterError, ProgressCallback
 from shardkv.tools.cluster.files.settings import Manifest, write_manifest, write_peer_settings
 from shardkv.tools.cluster.files.toml_file import write_durably
 from shardkv.tools.cluster.local import LocalCluster
@@ -52,13 +52,13 @@ from shardkv.tools.migration.old_settings import (
     with_groups_from_data,
 )
 
-KEPT = "before-upgrade"
+ORIGINAL_FOLDER_NAME = "before-upgrade"
 """The folder inside the cluster's directory in which the original data is kept after the migration."""
-ANSWER_S = 1.0
+LISTEN_PROBE_TIMEOUT_S = 1.0
 """The connect timeout when probing whether an old peer still listens at an address."""
 
 
-def migrate(folder: Path, tell: Tell, *, accept_loss: bool = False) -> list[str]:
+def migrate(folder: Path, tell: ProgressCallback, *, accept_loss: bool = False) -> list[str]:
     """Migrate the cluster in `folder`, or finish a migration that was interrupted. Returns the result, as lines for
     people. With `accept_loss`, it proceeds even if acknowledged writes may be missing. Raises `ClusterError`,
     `SettingsError`, `StoreError` and `OSError`; the original is never lost."""
@@ -80,7 +80,9 @@ def migrate(folder: Path, tell: Tell, *, accept_loss: bool = False) -> list[str]
 
 
 def _is_committed(folder: Path) -> bool:
-    return (folder / WORK / "result").exists() and not (folder / WORK / "old").exists()
+    return (folder / MIGRATION_WORK_DIR_NAME / "result").exists() and not (
+        folder / MIGRATION_WORK_DIR_NAME / "old"
+    ).exists()
 
 
 def _keep_stopped(stack: ExitStack, folder: Path) -> None:
@@ -102,7 +104,7 @@ def _refuse_listening(folder: Path, manifest: Manifest) -> None:
     """Raise `ClusterError` if anything listens at a peer's address. The directories may be copies from other machines,
     where the peers are still accepting writes."""
     for address, name in known_addresses(folder, manifest).items():
-        with suppress(OSError), socket.create_connection(address, ANSWER_S):
+        with suppress(OSError), socket.create_connection(address, LISTEN_PROBE_TIMEOUT_S):
             raise ClusterError(
                 f"{name} is running at {address_text(address)}: stop all peers first. If {folder} has copies of their "
                 f"directories, copy them again"
@@ -121,12 +123,12 @@ def _refuse_data_elsewhere(folder: Path, directories: list[Path]) -> None:
             )
 
 
-def _prepare(folder: Path, tell: Tell, accept_loss: bool) -> None:
+def _prepare(folder: Path, tell: ProgressCallback, accept_loss: bool) -> None:
     """Build WORK/new and WORK/result. Changes nothing else."""
     manifest = read_old_manifest(folder)
     directories = [path for path in peer_paths(folder) if path.is_dir()]
     _check_folder(folder, manifest, directories)
-    work, new = folder / WORK, folder / WORK / "new"
+    work, new = folder / MIGRATION_WORK_DIR_NAME, folder / MIGRATION_WORK_DIR_NAME / "new"
     for path in (work, work / "old", new):
         with inheriting_owner(path):
             path.mkdir(0o700)
@@ -194,7 +196,7 @@ def _next_steps(folder: Path, manifest: Manifest) -> Iterator[str]:
 
 def _commit(folder: Path) -> None:
     """Take the old directories out of use, and copy the old files. Then commit the migration with a single rename."""
-    work, old = folder / WORK, folder / WORK / "old"
+    work, old = folder / MIGRATION_WORK_DIR_NAME, folder / MIGRATION_WORK_DIR_NAME / "old"
     for path in (folder / MANIFEST_FILE, *peer_paths(folder, ".toml")):
         if path.exists():
             sync_file(Path(shutil.copy(path, old)))
@@ -202,7 +204,7 @@ def _commit(folder: Path) -> None:
     moved = [path for path in (*peer_paths(folder), folder / LOGS_FOLDER) if os.path.lexists(path)]
     links = _make_links_absolute(folder, moved)
     _move(moved, old)
-    names = (KEPT if number == 1 else f"{KEPT}-{number}" for number in count(1))
+    names = (ORIGINAL_FOLDER_NAME if number == 1 else f"{ORIGINAL_FOLDER_NAME}-{number}" for number in count(1))
     kept = next(folder / name for name in names if not os.path.lexists(folder / name))
     result = "\n".join([(work / "result").read_text(encoding="utf-8"), *links])
     write_durably(work / "result", f"{result}\nthe original is in {kept}: delete it when you no longer need it")
@@ -218,7 +220,7 @@ def _make_links_absolute(folder: Path, moved: list[Path]) -> list[str]:
     for link in (*moved, *(inner for path in real for inner in sorted(path.rglob("*")))):
         if link.is_symlink() and not any(map((target := link.resolve()).is_relative_to, real)):
             if not link.readlink().is_absolute():
-                (new := folder / WORK / "link").symlink_to(target)
+                (new := folder / MIGRATION_WORK_DIR_NAME / "link").symlink_to(target)
                 new.replace(link)
                 sync_directory(link.parent)
             lines.append(
@@ -230,7 +232,7 @@ def _make_links_absolute(folder: Path, moved: list[Path]) -> list[str]:
 
 def _roll_back(folder: Path) -> None:
     """Undo a migration that was begun but not committed, if there is one."""
-    work, old = folder / WORK, folder / WORK / "old"
+    work, old = folder / MIGRATION_WORK_DIR_NAME, folder / MIGRATION_WORK_DIR_NAME / "old"
     if not work.exists() or _is_committed(folder):
         return
     (work / "result").unlink(missing_ok=True)  # before WORK/old goes: a result alone means that it was decided
@@ -241,7 +243,7 @@ def _roll_back(folder: Path) -> None:
 
 
 def _put_in_place(folder: Path) -> list[str]:
-    work = folder / WORK
+    work = folder / MIGRATION_WORK_DIR_NAME
     _move(sorted((work / "new").glob("*"), key=lambda path: (path.name == MANIFEST_FILE, path.is_file())), folder)
     lines = (work / "result").read_text(encoding="utf-8").splitlines()
     shutil.rmtree(work)

@@ -19,9 +19,9 @@ from shardkv.peer.raft_replica import create_peer
 from shardkv.peer.settings import PeerSettings
 from shardkv.raftlog import storage
 from shardkv.raftlog.machine import AppliedAt
-from shardkv.raftlog.types import ZERO
+from shardkv.raftlog.types import ZERO_LOG_ID
 from shardkv.store.lmdb_engine import LmdbEngine
-from shardkv.tools.cluster.errors import ClusterError, Tell
+from shardkv.tools.cluster.errors import ClusterError, ProgressCallback
 from shardkv.tools.cluster.files.settings import Manifest
 from shardkv.tools.inspect.disk.peer_directory import open_peer
 from shardkv.tools.inspect.disk.verify import verify_peer
@@ -36,7 +36,7 @@ from shardkv.wire.shard_copy import EMPTY_SUMMARY
 
 BATCH_BYTES = 4 << 20
 """The approximate amount of data written to a peer in one transaction."""
-TELL_S = 2.0
+PROGRESS_INTERVAL_S = 2.0
 """The interval between progress messages while keys are copied."""
 
 
@@ -58,7 +58,7 @@ class _NewPeer:
         """Install an empty copy of each shard that `config` assigns to this peer's group."""
         with self._state.write() as txn:
             for shard in config.shards_of(self._settings.gid):
-                reply = self._machine.control(txn, Install(shard, config.num, EMPTY_SUMMARY), AppliedAt(ZERO))
+                reply = self._machine.control(txn, Install(shard, config.num, EMPTY_SUMMARY), AppliedAt(ZERO_LOG_ID))
                 assert reply == [Code.OK], reply
 
     def add(self, rows: Mapping[int, list[Row]]) -> None:
@@ -90,9 +90,11 @@ def _controller_rows(manifest: Manifest, history: list[PastConfig]) -> list[Row]
     records = {config_store.config_key(past.config.num): config_store.pack_past(past) for past in history}
     if history:
         config, request, begun_ms, _ = history[-1]
-        records[config_store.NEXT] = config_store.pack_change(config_store.Change(config, request, b"", begun_ms))
-        records[config_store.CURRENT] = config_store.pack_config(config)
-        records[config_store.CLEANED] = config_store.pack_cleanup(config_store.Cleanup(config.num, frozenset()))
+        records[config_store.NEXT_CHANGE_KEY] = config_store.pack_change(
+            config_store.Change(config, request, b"", begun_ms)
+        )
+        records[config_store.CURRENT_CONFIG_KEY] = config_store.pack_config(config)
+        records[config_store.CLEANUP_KEY] = config_store.pack_cleanup(config_store.Cleanup(config.num, frozenset()))
     for gid, group in manifest.groups.items():
         if gid:
             addresses = dict(zip(manifest.names(gid), group.addresses, strict=True))
@@ -111,7 +113,7 @@ def _batches(rows: Iterable[Row]) -> Iterator[list[Row]]:
     yield batch
 
 
-def write_peers(new: Path, manifest: Manifest, old: OldCluster, tell: Tell) -> None:
+def write_peers(new: Path, manifest: Manifest, old: OldCluster, tell: ProgressCallback) -> None:
     """Create all peers in the folder `new`, with the keys and configurations of the old cluster."""
     config = old.history[-1].config if old.history else ShardConfig.initial(old.shards)
     with ExitStack() as stack:
@@ -123,7 +125,7 @@ def write_peers(new: Path, manifest: Manifest, old: OldCluster, tell: Tell) -> N
             peer.add({0: _controller_rows(manifest, old.history)})
         for peer in (peer for gid in config.groups for peer in groups[gid]):
             peer.create_owned_shards(config)
-        done, total, told = 0, old.totals.rows, time.monotonic()
+        done, total, reported_at = 0, old.totals.rows, time.monotonic()
         for batch in _batches(heapq.merge(*(copy.rows() for copy in old.copies))):
             parts: dict[int, dict[int, list[Row]]] = {}
             for row in batch:
@@ -133,15 +135,15 @@ def write_peers(new: Path, manifest: Manifest, old: OldCluster, tell: Tell) -> N
                 for peer in groups[gid]:
                     peer.add(rows)
             done += len(batch)
-            if done == total or time.monotonic() - told > TELL_S:
+            if done == total or time.monotonic() - reported_at > PROGRESS_INTERVAL_S:
                 tell(f"copied {done} of {total} keys")
-                told = time.monotonic()
+                reported_at = time.monotonic()
         for peers in groups.values():
             for peer in peers:
                 peer.finish()
 
 
-def verify(new: Path, manifest: Manifest, wanted: Totals, tell: Tell) -> None:
+def verify(new: Path, manifest: Manifest, wanted: Totals, tell: ProgressCallback) -> None:
     """Read back the peers in the folder `new`. Raise `ClusterError` unless they are intact and their row count and hash
     equal `wanted`."""
     groups: dict[int, set[Totals]] = {}

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import NamedTuple
 
-from shardkv.config import NOBODY, ShardConfig
+from shardkv.config import NO_OWNER_GID, ShardConfig
 from shardkv.ctrler.api import PastConfig
 from shardkv.ctrler.directory import server_names
 from shardkv.peer.first_format import state_tables_of
@@ -19,16 +19,24 @@ from shardkv.places import MANIFEST_FILE, peer_name, split_name
 from shardkv.raftlog import storage
 from shardkv.raftlog.codec import CodecError, array, loads, loads_stored, unpack_membership
 from shardkv.raftlog.machine import decode_operations
-from shardkv.raftlog.types import ZERO, EntryKind, LogId, Member, Membership, Mode
+from shardkv.raftlog.types import ZERO_LOG_ID, EntryKind, LogId, Member, Membership, Mode
 from shardkv.store.engine import ReadTxn, StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.stamp import Stamp, read_stamp
-from shardkv.tools.cluster.errors import ClusterError, Tell
+from shardkv.tools.cluster.errors import ClusterError, ProgressCallback
 from shardkv.tools.cluster.files.settings import Manifest
 from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask
-from shardkv.tools.migration.old_rules import DELETED, FROZEN, SERVING, OldMachine, OldShard, Totals, checked_shards
+from shardkv.tools.migration.old_rules import (
+    SHARD_DELETED,
+    SHARD_FROZEN,
+    SHARD_SERVING,
+    OldMachine,
+    OldShard,
+    Totals,
+    checked_shards,
+)
 
-_DAMAGE = (StoreError, CodecError, struct.error, OSError)
+_DAMAGE_ERRORS = (StoreError, CodecError, struct.error, OSError)
 
 
 # --- the old peers ---------------------------------------------------------------------------------------------------
@@ -57,8 +65,8 @@ class _OldPeer:
     stamp: Stamp | None = None
     log: _OldLog | None = None
     state: ReadTxn | None = None
-    applied: LogId = ZERO
-    membership: Membership = storage.EMPTY
+    applied: LogId = ZERO_LOG_ID
+    membership: Membership = storage.EMPTY_MEMBERSHIP
     """The group's membership as of `applied`. For a kvsrv, it is that server alone."""
     kvsrv: bool = False
     trouble: str = ""
@@ -83,7 +91,7 @@ def read_peer(stack: ExitStack, directory: Path, cluster: bytes | None) -> _OldP
         peer.stamp = own
         return txn
 
-    with suppress(*_DAMAGE):
+    with suppress(*_DAMAGE_ERRORS):
         # Controllers whose store is a single server (kvsrv) have no log.
         if gid == 0 and not (directory / "log").exists():
             peer.state, peer.kvsrv = opened("state", state_tables_of(0, with_log=False)), True
@@ -92,7 +100,7 @@ def read_peer(stack: ExitStack, directory: Path, cluster: bytes | None) -> _OldP
             return peer
     try:
         peer.log = _read_log(opened("log", storage.LOG_TABLES))
-    except _DAMAGE as error:
+    except _DAMAGE_ERRORS as error:
         peer.trouble = str(error)
     try:
         tables = state_tables_of(gid, with_log=True)
@@ -100,7 +108,7 @@ def read_peer(stack: ExitStack, directory: Path, cluster: bytes | None) -> _OldP
         peer.applied, peer.membership, _ = storage.read_applied(meta)
         slot = f"@{storage.read_slot(meta)}"
         peer.state = storage.SlotReadTxn(meta, {name.removesuffix(slot): name for name in tables})
-    except _DAMAGE as error:
+    except _DAMAGE_ERRORS as error:
         peer.trouble = peer.trouble or str(error)
     return peer
 
@@ -146,7 +154,7 @@ def _read_group(gid: int, peers: list[_OldPeer], shards: int | None) -> _OldGrou
             continue
         try:
             machine = OldMachine(peer.state, shards)
-        except _DAMAGE as error:
+        except _DAMAGE_ERRORS as error:
             peer.state, peer.trouble = None, str(error)
             continue
         for entry in storage.read_entries(log.txn, peer.applied.index + 1) if log is not None else ():
@@ -154,13 +162,13 @@ def _read_group(gid: int, peers: list[_OldPeer], shards: int | None) -> _OldGrou
                 machine.apply(op)
         voters = (peer.membership if log is None else log.membership).voters
         return _OldGroup(machine.shards, len(voters), _why_writes_may_be_lost(gid, peers, voters, end))
-    return _OldGroup({}, 0, _why_writes_may_be_lost(gid, peers, (), ZERO))
+    return _OldGroup({}, 0, _why_writes_may_be_lost(gid, peers, (), ZERO_LOG_ID))
 
 
 def _why_writes_may_be_lost(gid: int, peers: list[_OldPeer], voters: tuple[Member, ...], end: LogId) -> str:
     """Return why the group may lack acknowledged writes, or "" if it cannot. Every acknowledged write is in a majority
     of the logs, so the logs of half the voters are enough."""
-    troubles = {peer_name(gid, member.id): "it is missing" for member in voters}
+    problems = {peer_name(gid, member.id): "it is missing" for member in voters}
     sound = 0
     for peer in peers:
         # A kvsrv has no log: its state has all that it acknowledged. The disk of a learner or of a replaced peer is no
@@ -168,10 +176,10 @@ def _why_writes_may_be_lost(gid: int, peers: list[_OldPeer], voters: tuple[Membe
         counts = peer.kvsrv or (peer.log is not None and peer.log.complete)
         if counts and peer.stamp is not None and Member(peer.stamp.peer, peer.stamp.incarnation) in voters:
             sound += 1
-            troubles[peer.name] = peer.trouble
+            problems[peer.name] = peer.trouble
         else:
-            troubles[peer.name] = peer.trouble or "it does not have all that its peer has acknowledged"
-    listed = "; ".join(f"{name}: {trouble}" for name, trouble in sorted(troubles.items()) if trouble)
+            problems[peer.name] = peer.trouble or "it does not have all that its peer has acknowledged"
+    listed = "; ".join(f"{name}: {trouble}" for name, trouble in sorted(problems.items()) if trouble)
     if not peers:
         return f"group {gid} has no directory here"
     # Either nothing could be read, or a log has entries beyond `end` that no state leads up to.
@@ -203,7 +211,9 @@ class OldCluster:
         return Totals.of(copy.totals for copy in self.copies)
 
 
-def read_cluster(stack: ExitStack, directories: list[Path], manifest: Manifest | None, tell: Tell) -> OldCluster:
+def read_cluster(
+    stack: ExitStack, directories: list[Path], manifest: Manifest | None, tell: ProgressCallback
+) -> OldCluster:
     """Read the old peers in `directories`, and choose the newest copy of each shard. The rows can be read until `stack`
     is closed. Raises `ClusterError`."""
     peers = _read_peers(stack, directories, manifest, tell)
@@ -238,7 +248,7 @@ def read_cluster(stack: ExitStack, directories: list[Path], manifest: Manifest |
 
 
 def _read_peers(
-    stack: ExitStack, directories: list[Path], manifest: Manifest | None, tell: Tell
+    stack: ExitStack, directories: list[Path], manifest: Manifest | None, tell: ProgressCallback
 ) -> dict[int, list[_OldPeer]]:
     """Read the peers, and return them by group. Without a manifest, the first stamp decides which cluster is meant."""
     peers: dict[int, list[_OldPeer]] = {0: []}
@@ -273,7 +283,7 @@ def _count_shards(peers: Mapping[int, list[_OldPeer]], configs: list[ShardConfig
     than guess, because a wrong number would leave keys out."""
     counts = {len(config.shards): "the configuration" for config in configs}
     for peer in (peer for gid, some in peers.items() if gid for peer in some):
-        with suppress(*_DAMAGE):
+        with suppress(*_DAMAGE_ERRORS):
             if peer.state is not None and (stored := peer.state.get("group", b"format")) is not None:
                 counts.setdefault(array(loads_stored(stored), 2)[1], peer.name)
     if len(counts) > 1:
@@ -316,22 +326,26 @@ def _newest_copy(number: int, groups: Mapping[int, _OldGroup], configs: list[Sha
     """Return the copy of shard `number` to migrate, and whether it is certainly the newest, since exports may date from
     different times. `configs` holds the current configuration, and the next one if a change was running."""
     copies = {gid: group.shards[number] for gid, group in groups.items() if gid and number in group.shards}
-    whole = [gid for gid, copy in copies.items() if copy.state in (SERVING, FROZEN)]
+    whole = [gid for gid, copy in copies.items() if copy.state in (SHARD_SERVING, SHARD_FROZEN)]
     owners = [config.shards[number] for config in configs]
     if not whole:
         # Nothing is missing only if the shard has no owner, and the controllers that say so are complete.
-        return OldShard(), owners[0] == NOBODY and not groups[0].doubt
+        return OldShard(), owners[0] == NO_OWNER_GID and not groups[0].doubt
     # Both ends of a move have the same number, and the one that serves may have later writes.
-    gid = max(whole, key=lambda gid: (copies[gid].num, copies[gid].state == SERVING))
+    gid = max(whole, key=lambda gid: (copies[gid].num, copies[gid].state == SHARD_SERVING))
     copy = copies[gid]
     # The target may have served the shard since, and its disks cannot rule that out.
-    if copy.state == FROZEN and copy.target != NOBODY and (copy.target not in groups or groups[copy.target].doubt):
+    if (
+        copy.state == SHARD_FROZEN
+        and copy.target != NO_OWNER_GID
+        and (copy.target not in groups or groups[copy.target].doubt)
+    ):
         return copy, False
     # A copy is deleted only after its move, so a later deletion means that there was a newer copy.
-    moved_on = any(other.state == DELETED and other.num > copy.num for other in copies.values())
+    moved_on = any(other.state == SHARD_DELETED and other.num > copy.num for other in copies.values())
     # A shard with keys stays with its group even if a change gives it to nobody. A copy with a higher number is newer than
     # the controllers' disks.
-    in_force = gid in owners or NOBODY in owners or copy.num > configs[0].num
+    in_force = gid in owners or NO_OWNER_GID in owners or copy.num > configs[0].num
     return copy, in_force and not moved_on
 
 
@@ -339,9 +353,9 @@ def _finish_change(old: OldCluster, running: list[PastConfig]) -> None:
     """End the history with a configuration in which every key has an owner."""
     keys = old.totals.rows
     # A running change counts as finished, unless it might leave keys without an owner.
-    old.history += [past for past in running if not keys or NOBODY not in past.config.shards]
+    old.history += [past for past in running if not keys or NO_OWNER_GID not in past.config.shards]
     last = old.history[-1].config if old.history else ShardConfig.initial(old.shards)
-    if keys and NOBODY in last.shards:
+    if keys and NO_OWNER_GID in last.shards:
         # A join hands out all shards. The groups that were found join only if the configuration has none.
         groups = {gid: server_names(gid, size) for gid, size in old.sizes.items() if gid and not last.groups}
         now_ms = time.time_ns() // 1_000_000

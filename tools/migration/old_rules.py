@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from hashlib import blake2b
 from typing import Any, NamedTuple
 
-from shardkv.config import NOBODY
+from shardkv.config import NO_OWNER_GID
 from shardkv.machine.versioned import HASH_MODULUS, row_hash
 from shardkv.raftlog.codec import CodecError, array, loads, loads_stored
 from shardkv.raftlog.machine import Operation
@@ -24,11 +24,19 @@ Row = tuple[bytes, bytes]
 """A key, and its version and value as they are stored. Both releases store them alike, and hash them alike."""
 
 
-ABSENT, STAGING, SERVING, FROZEN, DELETED = range(5)
-_PUT, _DELETE, _FREEZE, _CHUNK, _INSTALL, _DELETE_SHARD, _KEEP = 1, 2, 16, 17, 18, 19, 20
-_SESSIONS_MAX, _WINDOW = 4096, 128
-_KEY_BYTES, _VALUE_BYTES = 400, 1 << 20
-_RECORD = struct.Struct(">BB6s8sQQ16s")
+SHARD_ABSENT, SHARD_STAGING, SHARD_SERVING, SHARD_FROZEN, SHARD_DELETED = range(5)
+_TAG_PUT, _TAG_DELETE, _TAG_FREEZE, _TAG_CHUNK, _TAG_INSTALL, _TAG_DELETE_SHARD, _TAG_KEEP_SHARD = (
+    1,
+    2,
+    16,
+    17,
+    18,
+    19,
+    20,
+)
+_MAX_SESSIONS_PER_SHARD, _SESSION_SEQ_WINDOW = 4096, 128
+_MAX_KEY_BYTES, _MAX_VALUE_BYTES = 400, 1 << 20
+_SHARD_RECORD_STRUCT = struct.Struct(">BB6s8sQQ16s")
 """The fixed part of an old shard record: version, state, num, incarnation, rows, size, hash. It is followed by the copy
 position of a staging shard, or the target of a frozen one."""
 
@@ -88,13 +96,13 @@ class OldShard:
     """A group's copy of a shard. Its rows are those under `scope` in `stored`, with `changed` on top (None: deleted).
     `target` is the group that it was frozen for."""
 
-    state: int = ABSENT
+    state: int = SHARD_ABSENT
     num: int = 0
     totals: Totals = field(default_factory=Totals)
     stored: ReadTxn | None = None
     scope: bytes = b""
     position: bytes = b""
-    target: int = NOBODY
+    target: int = NO_OWNER_GID
     changed: dict[bytes, bytes | None] = field(default_factory=dict)
     tick: int = 0
     horizon: int = 0
@@ -143,9 +151,13 @@ class OldShard:
         known = self.sessions.get(op.client)
         session = known or _Session(0, self.horizon)
         acked_below = max(session.acked_below, op.acked_below)
-        if op.seq in session.answered or op.as_of < session.horizon or not 0 <= op.seq - acked_below < _WINDOW:
+        if (
+            op.seq in session.answered
+            or op.as_of < session.horizon
+            or not 0 <= op.seq - acked_below < _SESSION_SEQ_WINDOW
+        ):
             return False
-        while known is None and len(self.sessions) >= _SESSIONS_MAX:
+        while known is None and len(self.sessions) >= _MAX_SESSIONS_PER_SHARD:
             oldest = min(self.sessions, key=lambda client: self.sessions[client].last_tick)
             self.horizon = max(self.horizon, self.sessions.pop(oldest).last_tick)
         self.tick += 1
@@ -164,7 +176,7 @@ class OldMachine:
 
     def __init__(self, state: ReadTxn | None, shards: int | None) -> None:
         self._count = shards
-        self.shards = {} if shards else {0: OldShard(SERVING)}
+        self.shards = {} if shards else {0: OldShard(SHARD_SERVING)}
         if state is not None:
             for key, payload in state.scan("shards"):
                 self.shards[int.from_bytes(key)] = _stored_shard(state, key, payload)
@@ -176,18 +188,18 @@ class OldMachine:
         except CodecError:
             return
         match command:
-            case [int(tag), bytes(key), bytes(value), None | int() as wanted] if tag == _PUT:
+            case [int(tag), bytes(key), bytes(value), None | int() as wanted] if tag == _TAG_PUT:
                 self._write(op, key, value, wanted)
-            case [int(tag), bytes(key), None | int() as wanted] if tag == _DELETE:
+            case [int(tag), bytes(key), None | int() as wanted] if tag == _TAG_DELETE:
                 self._write(op, key, None, wanted)
             case [int(tag), int(number), int(num), *rest] if self._count and number >= 0 and num > 0:
                 self._move(tag, number, num, rest)
 
     def _write(self, op: Operation, key: bytes, value: bytes | None, wanted: int | None) -> None:
-        if len(key) > _KEY_BYTES or len(value or b"") > _VALUE_BYTES or not 0 <= (wanted or 0) < 1 << 64:
+        if len(key) > _MAX_KEY_BYTES or len(value or b"") > _MAX_VALUE_BYTES or not 0 <= (wanted or 0) < 1 << 64:
             return
         shard = self.shards.get(old_shard_of(key, self._count or 1))
-        if shard is None or shard.state != SERVING or (op.client and not shard.admits(op)):
+        if shard is None or shard.state != SHARD_SERVING or (op.client and not shard.admits(op)):
             return
         version = int.from_bytes((shard.get(key) or b"")[:8])
         if wanted in (None, version):
@@ -197,51 +209,55 @@ class OldMachine:
         """Apply a command that moves shard `number` for configuration `num`. Ignore one that does not fit its state."""
         shard = self.shards.setdefault(number, OldShard())
         # A chunk is [the position that it follows, its encoded items]. A move begins with an empty one, as a probe.
-        items = array(loads(rest[1])) if tag == _CHUNK and len(rest) == 2 and rest[1] else []
+        items = array(loads(rest[1])) if tag == _TAG_CHUNK and len(rest) == 2 and rest[1] else []
         if num < shard.num:  # a late command of an earlier change
             return
         if items and items[0] <= rest[0]:  # a chunk must advance the position
             return
         # A newer change replaces what an earlier one has left, but never a served shard. The first release also accepted an
         # install without a chunk before it.
-        begins_a_copy = tag in (_CHUNK, _INSTALL) and num > shard.num and shard.state != SERVING
+        begins_a_copy = tag in (_TAG_CHUNK, _TAG_INSTALL) and num > shard.num and shard.state != SHARD_SERVING
         if begins_a_copy:
-            shard = self.shards[number] = OldShard(STAGING, num)
-        staging = (shard.state, shard.num) == (STAGING, num)
+            shard = self.shards[number] = OldShard(SHARD_STAGING, num)
+        staging = (shard.state, shard.num) == (SHARD_STAGING, num)
         match rest:
             # With the same number, this change has installed or kept the shard, and the freeze is late.
-            case [int(gid), list()] if tag == _FREEZE and shard.state == SERVING and num > shard.num:
-                if gid != NOBODY or not shard.totals.rows:  # only an empty shard may be left without an owner
-                    shard.state, shard.num, shard.target = FROZEN, num, gid
-            case [shard.position, bytes()] if tag == _CHUNK and staging:  # only the chunk that comes next
+            case [int(gid), list()] if tag == _TAG_FREEZE and shard.state == SHARD_SERVING and num > shard.num:
+                if gid != NO_OWNER_GID or not shard.totals.rows:  # only an empty shard may be left without an owner
+                    shard.state, shard.num, shard.target = SHARD_FROZEN, num, gid
+            case [shard.position, bytes()] if tag == _TAG_CHUNK and staging:  # only the chunk that comes next
                 shard.add_chunk(items)
-            case [[rows, _, of_rows, sessions, of_sessions, tick, horizon, last]] if tag == _INSTALL and staging:
+            case [[rows, _, of_rows, sessions, of_sessions, tick, horizon, last]] if tag == _TAG_INSTALL and staging:
                 # These are the source's totals and last position. An install that comes before the last chunk is ignored.
                 wanted = (rows, int.from_bytes(of_rows)), (sessions, int.from_bytes(of_sessions)), last
                 if (shard.totals, shard.arrived, shard.position) == wanted:
-                    shard.state, shard.tick, shard.horizon = SERVING, tick, horizon
+                    shard.state, shard.tick, shard.horizon = SHARD_SERVING, tick, horizon
                 elif shard.position >= last:  # all has arrived, but the totals differ: the copy begins again
-                    self.shards[number] = OldShard(STAGING, num)
+                    self.shards[number] = OldShard(SHARD_STAGING, num)
             # Only the source of a move is deleted. Its number stays, to shut out late commands.
-            case [] if tag == _DELETE_SHARD and shard.state == FROZEN:
-                self.shards[number] = OldShard(DELETED, num)
-            case [] if tag == _KEEP:
+            case [] if tag == _TAG_DELETE_SHARD and shard.state == SHARD_FROZEN:
+                self.shards[number] = OldShard(SHARD_DELETED, num)
+            case [] if tag == _TAG_KEEP_SHARD:
                 # Change `num` was to give the shard to nobody, but it stays. Raising its number shuts out a late freeze. A
                 # shard that is frozen for another group does not thaw: that group might serve it already.
-                if shard.state == SERVING or (shard.state, shard.num, shard.target) == (FROZEN, num, NOBODY):
-                    shard.state, shard.num = SERVING, num
+                if shard.state == SHARD_SERVING or (shard.state, shard.num, shard.target) == (
+                    SHARD_FROZEN,
+                    num,
+                    NO_OWNER_GID,
+                ):
+                    shard.state, shard.num = SHARD_SERVING, num
 
 
 def _stored_shard(state: ReadTxn, key: bytes, payload: bytes) -> OldShard:
     """Load an old shard from its record. Read all its rows and sessions, and raise `StoreError` unless they match the
     record."""
-    _, kind, num, incarnation, rows, _, digest = _RECORD.unpack_from(payload)
-    if kind == DELETED:
-        return OldShard(DELETED, int.from_bytes(num))
-    scope, tail = key + incarnation, payload[_RECORD.size :]
+    _, kind, num, incarnation, rows, _, digest = _SHARD_RECORD_STRUCT.unpack_from(payload)
+    if kind == SHARD_DELETED:
+        return OldShard(SHARD_DELETED, int.from_bytes(num))
+    scope, tail = key + incarnation, payload[_SHARD_RECORD_STRUCT.size :]
     shard = OldShard(kind, int.from_bytes(num), Totals(rows, int.from_bytes(digest)), state, scope)
-    shard.position = tail if kind == STAGING else b""
-    shard.target = array(loads_stored(tail), 2)[0] if kind == FROZEN else NOBODY
+    shard.position = tail if kind == SHARD_STAGING else b""
+    shard.target = array(loads_stored(tail), 2)[0] if kind == SHARD_FROZEN else NO_OWNER_GID
     sessions = 0
     for name, record in state.scan("sessions", scope, prefix_stop(scope)):
         if name == scope:

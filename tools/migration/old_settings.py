@@ -10,10 +10,10 @@ from shardkv.places import MANIFEST_FILE, PEER_PATTERN, SECRET_FILE, TOKEN_FILE,
 from shardkv.raftlog.net.address import Address, address_text, is_loopback, parse_address
 from shardkv.tools.cluster.files.settings import (
     CLUSTER_ID_BYTES,
-    FORMAT,
+    CONFIG_STORE_KINDS,
     MAX_EXPORTS,
     MAX_GROUP_PEERS,
-    STORES,
+    SETTINGS_FORMAT,
     GroupSpec,
     Manifest,
     new_cluster_id,
@@ -46,7 +46,7 @@ def read_old_manifest(folder: Path) -> Manifest | None:
             )
         return None
     found = TomlTable.read(folder / MANIFEST_FILE)
-    found.integer("format", FORMAT, FORMAT)
+    found.integer("format", SETTINGS_FORMAT, SETTINGS_FORMAT)
     local, groups = found.boolean("local", True), {}
     for gid, table in found.numbered_tables("groups", 1 << 16).items():
         fresh = GroupSpec.fresh(table.addresses("addresses"))
@@ -66,7 +66,7 @@ def read_old_manifest(folder: Path) -> Manifest | None:
         found.hex("cluster", CLUSTER_ID_BYTES),
         dict(sorted(groups.items())),
         checked_shards(found.integer("shards", 1, 1 << 16)),
-        found.choice("store", STORES, STORES[0]),
+        found.choice("store", CONFIG_STORE_KINDS, CONFIG_STORE_KINDS[0]),
         local=local,
         published=found.boolean("published", False),
         join=found.boolean("join", True),

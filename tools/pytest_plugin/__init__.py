@@ -22,7 +22,7 @@ import pytest
 
 from shardkv.tools.pytest_plugin.bytecode import use_installed_bytecode
 from shardkv.tools.pytest_plugin.failure_pages import add_failure_pages, note_failure, stop_timeout
-from shardkv.tools.pytest_plugin.fixtures import FIXTURES, add_fixtures
+from shardkv.tools.pytest_plugin.fixtures import FIXTURE_NAMES, add_fixtures
 from shardkv.tools.pytest_plugin.fixtures import shardkv_both as shardkv_both
 from shardkv.tools.pytest_plugin.fixtures import shardkv_cluster as shardkv_cluster
 from shardkv.tools.pytest_plugin.fixtures import shardkv_seed as shardkv_seed
@@ -47,7 +47,7 @@ pytest_plugins = (
 def __dir__() -> list[str]:
     """Hide the fixtures from pytest's discovery, because `add_fixtures` chooses which of them to register. They can
     still be imported from here."""
-    return [name for name in globals() if name not in FIXTURES]
+    return [name for name in globals() if name not in FIXTURE_NAMES]
 
 
 def pytest_addhooks(pluginmanager: pytest.PytestPluginManager) -> None:

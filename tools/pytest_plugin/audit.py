@@ -13,7 +13,7 @@ from shardkv.tools.pytest_plugin.items import state_if_any, state_of
 if TYPE_CHECKING:
     from shardkv.tools.testkit.audit.results import AuditResults
 
-RESTARTS = "shardkv_restarts"
+RESTART_COUNTS_REPORT_ATTR = "shardkv_restarts"
 """The attribute of a test's last report that holds its counts of audited restarts. Unlike the test's state, a report
 comes back from xdist workers."""
 
@@ -48,7 +48,7 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, None]:
         state.restarts.update(results.checks)
     state.audits.clear()  # they keep whole worlds in memory
     if state.reported and state.restarts:  # the runs of a sweep add up until its last one
-        setattr(report, RESTARTS, [[*kind, count] for kind, count in state.restarts.items()])
+        setattr(report, RESTART_COUNTS_REPORT_ATTR, [[*kind, count] for kind, count in state.restarts.items()])
         state.restarts.clear()
 
 
@@ -56,7 +56,9 @@ def pytest_terminal_summary(terminalreporter: Any) -> None:
     """Say how many checks of running peers and audits of restarts there were, and why others were left out."""
     gaps: dict[str, Counter[str]] = {kind: Counter() for kind in ("checked", "skipped", "fully", "partly", "not")}
     for reports in terminalreporter.stats.values():
-        for extent, gap, count in (row for report in reports for row in getattr(report, RESTARTS, ())):
+        for extent, gap, count in (
+            row for report in reports for row in getattr(report, RESTART_COUNTS_REPORT_ATTR, ())
+        ):
             gaps[extent][gap] += count
     checked, skipped = gaps.pop("checked"), gaps.pop("skipped")
     if checked or skipped:

@@ -12,7 +12,7 @@ import warnings
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
-BOTH = "shardkv_both"
+BOTH_FIXTURE_NAME = "shardkv_both"
 
 
 class _Names(NamedTuple):
@@ -32,7 +32,7 @@ def cluster_starters(functions: Mapping[str, Iterable[Any]], run_in_trio: Collec
     """
     names = {name: _names_in(bodies) for name, bodies in functions.items()}
     called = {name for used in names.values() for name in used.called}
-    factories = {BOTH}
+    factories = {BOTH_FIXTURE_NAME}
     starters: set[str] = set()
     for name, used in names.items():
         if used.read & factories:

@@ -28,8 +28,8 @@ if TYPE_CHECKING:
     from shardkv.tools.testkit.sim_cluster.point_sweep import PointSweep, PointSweepRun
     from shardkv.tools.testkit.world.sweeps.sweep import RunOutcome
 
-NOT_TRIED = "no crash was tried"
-USAGE = (
+NO_CRASH_TRIED_SUMMARY = "no crash was tried"
+MARKER_USAGE_MESSAGE = (
     'Write the marker like sim_cluster_sweep("server-0-*", 1, points="move.*", most=100, down_s=0). '
     "It takes names of peers and numbers of groups; `points` is a name or a list of names, "
     "`most` is None or at least 1, and `down_s` is 0 or more."
@@ -46,22 +46,24 @@ def pytest_runtest_protocol(item: pytest.Item) -> None:
 
     state = state_of(item)
     if real_or_sim_case(item).kind == "real":
-        state.verdict = SweepVerdict(f"{NOT_TRIED}: only the simulated half is swept")
+        state.verdict = SweepVerdict(f"{NO_CRASH_TRIED_SUMMARY}: only the simulated half is swept")
     elif not (uses_fixture(item, "world") or uses_fixture(item, "shardkv_sim")):
         problem = "sim_cluster_sweep needs the fixture `world` or `shardkv_sim`. For real processes, use `crash_at`."
-        state.verdict = SweepVerdict(NOT_TRIED, problem)
+        state.verdict = SweepVerdict(NO_CRASH_TRIED_SUMMARY, problem)
     elif item.get_closest_marker("sim_sweep") is not None:
-        state.verdict = SweepVerdict(NOT_TRIED, "sim_sweep and sim_cluster_sweep cannot be combined: write two tests.")
+        state.verdict = SweepVerdict(
+            NO_CRASH_TRIED_SUMMARY, "sim_sweep and sim_cluster_sweep cannot be combined: write two tests."
+        )
     elif _has_duplicate_markers(item):
         problem = "A test takes one sim_cluster_sweep. Give it several peers, groups and points, or write two tests."
-        state.verdict = SweepVerdict(NOT_TRIED, problem)
+        state.verdict = SweepVerdict(NO_CRASH_TRIED_SUMMARY, problem)
     elif (sweep := _parse_marker(marker)) is None:
-        state.verdict = SweepVerdict(NOT_TRIED, USAGE)
+        state.verdict = SweepVerdict(NO_CRASH_TRIED_SUMMARY, MARKER_USAGE_MESSAGE)
     elif (crash := option_value(item.config, "--sim-crash")) is not None:
         state.cluster_run = PointSweepRun(PlannedCrash.parse(crash), down_s=sweep.down_s)
         state.verdict = SweepVerdict(f"only {crash} was tried, as asked for")
     elif option_value(item.config, "--sim-points") not in (None, "all"):
-        state.cluster_run, state.verdict = PointSweepRun(), SweepVerdict(f"{NOT_TRIED}, as asked for")
+        state.cluster_run, state.verdict = PointSweepRun(), SweepVerdict(f"{NO_CRASH_TRIED_SUMMARY}, as asked for")
     else:
         state.verdict = None  # of an earlier run of this item
         state.verdict = _run_sweep(item, sweep)
@@ -76,9 +78,9 @@ def _has_duplicate_markers(item: pytest.Item) -> bool:
 
 def _parse_marker(marker: Any) -> PointSweep | None:
     """Build the sweep that `marker` describes, or return None if its arguments are invalid."""
-    from shardkv.tools.testkit.sim_cluster.point_sweep import MOST_CRASHES, PointSweep
+    from shardkv.tools.testkit.sim_cluster.point_sweep import DEFAULT_MAX_CRASHES, PointSweep
 
-    points, most = marker.kwargs.get("points", "*"), marker.kwargs.get("most", MOST_CRASHES)
+    points, most = marker.kwargs.get("points", "*"), marker.kwargs.get("most", DEFAULT_MAX_CRASHES)
     points = points if isinstance(points, list | tuple) and points else [points]
     down_s = marker.kwargs.get("down_s", 0)
     is_right = (
@@ -100,10 +102,10 @@ def _run_sweep(item: pytest.Item, sweep: PointSweep) -> SweepVerdict:
 
     def test(run: PointSweepRun) -> RunOutcome:
         state.cluster_run = run
-        ending, report = replay(item, progress)
+        outcome, report = replay(item, progress)
         if report is not None:
             reports[run] = report
-        return ending
+        return outcome
 
     if option_value(item.config, "--sim-points") == "all":
         sweep.most = sweep.most_failures = None
@@ -129,8 +131,8 @@ def _failure_lines(item: pytest.Item, sweep: PointSweep) -> list[str]:
     """Return report lines that show each distinct error once, with the first crash that caused it and a command to
     reproduce it."""
     by_error: dict[str, list[PointSweepRun]] = {}
-    for run, ending in sweep.failures:
-        by_error.setdefault(ending.error, []).append(run)
+    for run, outcome in sweep.failures:
+        by_error.setdefault(outcome.error, []).append(run)
     lines = []
     for error, (run, *others) in by_error.items():
         assert run.crash is not None and run.seed is not None
@@ -153,4 +155,4 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None, Any, None]:
     if state.verdict is not None and (missed := run.missed()):
         state.verdict.problem = missed
         if not state.verdict.failures:
-            state.verdict.summary = NOT_TRIED
+            state.verdict.summary = NO_CRASH_TRIED_SUMMARY

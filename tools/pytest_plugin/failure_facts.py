@@ -16,23 +16,23 @@ from types import FrameType
 from typing import TYPE_CHECKING, Any
 
 from shardkv.places import SECRET_FILE, TOKEN_FILE
-from shardkv.raftlog.net.access import HIDDEN, LIKE_A_TOKEN
+from shardkv.raftlog.net.access import REDACTED_TOKEN, TOKEN_PATTERN
 from shardkv.tools.common.cleanup_steps import first_cleanup_step
 from shardkv.tools.common.failed_test import FailedTest
 from shardkv.tools.common.failure_page import FailureMoment, show_failure
 from shardkv.tools.common.page import Page
 from shardkv.tools.pytest_plugin.items import PageSubject, file_of, repro_command
-from shardkv.user_files import TOKEN_FILE_BYTES, read_text, write_private
+from shardkv.user_files import MAX_TOKEN_FILE_BYTES, read_text, write_private
 
 if TYPE_CHECKING:
     import pytest
 
     from shardkv.tools.inspect.cluster.scenario_record import ScenarioRecord
 
-MESSAGE_MAX = 6000
+MAX_ERROR_MESSAGE_CHARS = 6000
 EXCERPT_LINES = 3
-LINE_MAX = 200
-PART_DIGITS = 8
+MAX_EXCERPT_LINE_CHARS = 200
+SECRET_FRAGMENT_DIGITS = 8
 """The number of consecutive digits of a token that count as a leak and are redacted. pytest shortens a long value to a
 dozen characters at each end."""
 
@@ -46,10 +46,10 @@ class Secrets:
         texts = []
         for file in (folder / name for folder in folders for name in (SECRET_FILE, TOKEN_FILE)):
             with suppress(OSError, ValueError):  # the test may have deleted it
-                texts.append(read_text(file, TOKEN_FILE_BYTES))
+                texts.append(read_text(file, MAX_TOKEN_FILE_BYTES))
         self._hides_all = bool(folders)
         texts += [os.environ.get("SHARDKV_TOKEN", ""), message if self._hides_all else ""]
-        self._tokens = {token.lower() for text in texts for token in LIKE_A_TOKEN.findall(text)}
+        self._tokens = {token.lower() for text in texts for token in TOKEN_PATTERN.findall(text)}
         # The tokens of a simulation repeat one byte, and so do many innocent numbers.
         self._parts = {part for token in self._tokens for part in _parts(token) if len(set(part)) > 2}
 
@@ -62,14 +62,14 @@ class Secrets:
             if digits is None or (digits.isdecimal() and len(digits) <= 14):
                 return match[0]
             is_known = digits.lower() in self._tokens or not self._parts.isdisjoint(_parts(digits))
-            return HIDDEN if is_known or (self._hides_all and LIKE_A_TOKEN.match(digits)) else digits
+            return REDACTED_TOKEN if is_known or (self._hides_all and TOKEN_PATTERN.match(digits)) else digits
 
         # The first two alternatives step over an escape, whose digits are no part of what follows it.
-        return re.sub(rf"\\u[0-9a-f]{{4}}|\\.|(?P<digits>[0-9a-fA-F]{{{PART_DIGITS},}})", checked, text)
+        return re.sub(rf"\\u[0-9a-f]{{4}}|\\.|(?P<digits>[0-9a-fA-F]{{{SECRET_FRAGMENT_DIGITS},}})", checked, text)
 
 
 def _parts(digits: str) -> Iterator[str]:
-    return (digits[at : at + PART_DIGITS].lower() for at in range(len(digits) - PART_DIGITS + 1))
+    return (digits[at : at + SECRET_FRAGMENT_DIGITS].lower() for at in range(len(digits) - SECRET_FRAGMENT_DIGITS + 1))
 
 
 def prepare_page(
@@ -136,14 +136,14 @@ def _message_of(error: BaseException) -> str:
 
 
 def _failed_test(item: pytest.Item, error: BaseException | None, message: str, subject: PageSubject) -> FailedTest:
-    if len(message) > MESSAGE_MAX:  # the end of a traceback says the most
-        message = f"{message[: MESSAGE_MAX // 2]}\n...\n{message[-MESSAGE_MAX // 2 :]}"
+    if len(message) > MAX_ERROR_MESSAGE_CHARS:  # the end of a traceback says the most
+        message = f"{message[: MAX_ERROR_MESSAGE_CHARS // 2]}\n...\n{message[-MAX_ERROR_MESSAGE_CHARS // 2 :]}"
     chain = [] if error is None else _chain_to_first_leaf(error)
     frames = [frame for one in chain for frame in walk_tb(one.__traceback__)]
     # A bug of a simulated peer does not pass through the test, but cancels it.
     in_test = _last_in_test(item, subject.interrupted_at()) or _last_in_test(item, frames)
-    raised_at = _place(frames[-1]) if frames and _is_worth_naming(frames[-1][0]) else ""
-    source = _place(in_test) if in_test else ""
+    raised_at = _file_and_line(frames[-1]) if frames and _is_worth_naming(frames[-1][0]) else ""
+    source = _file_and_line(in_test) if in_test else ""
     return FailedTest(
         item.nodeid,
         type(chain[-1]).__name__ if chain else "Failed",
@@ -172,14 +172,16 @@ def _is_worth_naming(frame: FrameType) -> bool:
     return not module.startswith(("_pytest.", "trio.", f"{ours}.tools.", f"{ours}.client.", f"{ours}.errors"))
 
 
-def _place(frame: tuple[FrameType, int]) -> str:
+def _file_and_line(frame: tuple[FrameType, int]) -> str:
     return f"{Path(frame[0].f_code.co_filename).name}:{frame[1]}"
 
 
 def _excerpt(frame: FrameType, number: int) -> str:
     """Return the last few source lines of the frame's function up to line `number`, with line numbers."""
     numbers = range(max(number - EXCERPT_LINES + 1, frame.f_code.co_firstlineno), number + 1)
-    code = dedent("\n".join(linecache.getline(frame.f_code.co_filename, at).rstrip()[:LINE_MAX] for at in numbers))
+    code = dedent(
+        "\n".join(linecache.getline(frame.f_code.co_filename, at).rstrip()[:MAX_EXCERPT_LINE_CHARS] for at in numbers)
+    )
     return "\n".join(
         f"{'>' if at == number else ' '} {at:>{len(str(number))}} {line}"
         for at, line in zip(numbers, code.split("\n"), strict=False)

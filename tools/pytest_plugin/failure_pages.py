@@ -25,17 +25,17 @@ import pytest
 from shardkv.tools.pytest_plugin.items import real_or_sim_case, state_of
 from shardkv.tools.pytest_plugin.options import option_value
 
-FOLDER = "shardkv-pages"
-SECTION = "shardkv page"
-PAGES_MAX = 20
+PAGES_FOLDER = "shardkv-pages"
+REPORT_SECTION_TITLE = "shardkv page"
+MAX_PAGES_PER_RUN = 20
 """The maximum number of pages per pytest run. One bug can fail hundreds of tests, and each page takes about half a
 second."""
-LIMIT_S = 20.0
+PAGE_RENDER_TIMEOUT_S = 20.0
 """How long one page may take."""
-PAGE = "shardkv_page"
+PAGE_REPORT_ATTR = "shardkv_page"
 """The report attribute that carries the page: a dict with the `key` of its test function, and the `html` or a
 `problem`. It has neither if the process has drawn a page for that function already."""
-_PLUGIN = "shardkv-failure-pages"
+_PLUGIN_NAME = "shardkv-failure-pages"
 
 
 class _TooSlow(BaseException):
@@ -45,7 +45,7 @@ class _TooSlow(BaseException):
 
 def add_failure_pages(config: pytest.Config) -> None:
     """Register the plugin that draws and writes the pages of this run."""
-    config.pluginmanager.register(_FailurePages(config), _PLUGIN)
+    config.pluginmanager.register(_FailurePages(config), _PLUGIN_NAME)
 
 
 def stop_timeout(item: pytest.Item) -> None:
@@ -57,34 +57,35 @@ def stop_timeout(item: pytest.Item) -> None:
 
 def note_failure(item: pytest.Item, call: Any, report: pytest.TestReport) -> None:
     """Write the records of a failed test's clusters, and keep what its page needs."""
-    state, pages = state_of(item), item.config.pluginmanager.get_plugin(_PLUGIN)
+    state, pages = state_of(item), item.config.pluginmanager.get_plugin(_PLUGIN_NAME)
     # The first failure has the page: one in the teardown would only replace it.
     subjects, state.page_subjects = state.page_subjects, []
     if not subjects or pages is None:
         return
     page = {"key": f"{item.nodeid.partition('[')[0]} {real_or_sim_case(item).kind}"}
-    setattr(report, PAGE, page)
-    with _at_most_one_line(page):
+    setattr(report, PAGE_REPORT_ATTR, page)
+    with _catching_page_errors(page):
         from shardkv.tools.pytest_plugin.failure_facts import prepare_page
 
         pages.waiting[report] = prepare_page(item, call, report, subjects)
 
 
 @contextmanager
-def _at_most_one_line(page: dict[str, str]) -> Iterator[None]:
+def _catching_page_errors(page: dict[str, str]) -> Iterator[None]:
     """Run a block for a limited time, and put whatever goes wrong in it into the page's `problem`."""
     try:
         with warnings.catch_warnings(action="ignore"), _time_limit():
             yield
     except _TooSlow:
-        page["problem"] = f"it took more than {LIMIT_S:g} s"
+        page["problem"] = f"it took more than {PAGE_RENDER_TIMEOUT_S:g} s"
     except (Exception, pytest.fail.Exception) as error:  # noqa: BLE001  # tidy: see the module's rule
         page["problem"] = _sendable(" ".join(f"{type(error).__name__}: {error}".split())[:300])
 
 
 @contextmanager
 def _time_limit() -> Iterator[None]:
-    """Raise `_TooSlow` in the block after `LIMIT_S`. Another alarm, such as pytest-timeout's, is suspended meanwhile."""
+    """Raise `_TooSlow` in the block after `PAGE_RENDER_TIMEOUT_S`. Another alarm, such as pytest-timeout's, is
+    suspended meanwhile."""
     if threading.current_thread() is not threading.main_thread():  # only that one gets signals
         yield
         return
@@ -96,7 +97,7 @@ def _time_limit() -> Iterator[None]:
     other_handler = signal.signal(signal.SIGALRM, interrupt)
     try:
         # It repeats, because the cleanup of an interrupted question waits for the reader, which may hang.
-        signal.setitimer(signal.ITIMER_REAL, LIMIT_S, 1.0)
+        signal.setitimer(signal.ITIMER_REAL, PAGE_RENDER_TIMEOUT_S, 1.0)
         yield
     finally:
         signal.setitimer(signal.ITIMER_REAL, 0)
@@ -110,7 +111,7 @@ def _sendable(text: str) -> str:
 
 
 def _over_limit() -> str:
-    return f"a run makes at most {PAGES_MAX}"
+    return f"a run makes at most {MAX_PAGES_PER_RUN}"
 
 
 class _FailurePages:
@@ -127,32 +128,32 @@ class _FailurePages:
     @pytest.hookimpl(tryfirst=True)  # before a worker sends the report
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         """Draw the page of a failure that has happened here, and write it unless this is a worker."""
-        if (page := getattr(report, PAGE, None)) is None:
+        if (page := getattr(report, PAGE_REPORT_ATTR, None)) is None:
             return
         draw = self.waiting.pop(report, None)
         if not report.failed:  # a plugin has changed its mind, and will run the test again
-            delattr(report, PAGE)
+            delattr(report, PAGE_REPORT_ATTR)
             return
         if draw is not None and page["key"] not in self._drawn:
             self._draw(draw, page)
         if not (hasattr(self._config, "workerinput") or option_value(self._config, "--sim-reports")):
-            delattr(report, PAGE)
-            report.sections.append((SECTION, self._publish(report.nodeid, page)))
+            delattr(report, PAGE_REPORT_ATTR)
+            report.sections.append((REPORT_SECTION_TITLE, self._publish(report.nodeid, page)))
 
     def _draw(self, draw: Callable[[], str], page: dict[str, str]) -> None:
         # Attempts count, not pages, so that the limit also bounds the time.
-        if len(self._drawn) >= PAGES_MAX:
+        if len(self._drawn) >= MAX_PAGES_PER_RUN:
             page["problem"] = _over_limit()
             return
         self._drawn.add(page["key"])
-        with _at_most_one_line(page):
+        with _catching_page_errors(page):
             page["html"] = _sendable(draw())
 
     def _publish(self, test: str, page: dict[str, str]) -> str:
         """Write a page if it is within the limits, and return the line for its report."""
         key = page["key"]
-        if "html" in page and key not in self._written and len(self._written) < PAGES_MAX:
-            with _at_most_one_line(page):
+        if "html" in page and key not in self._written and len(self._written) < MAX_PAGES_PER_RUN:
+            with _catching_page_errors(page):
                 self._written[key] = self._write(test, page["html"])
                 return f"its page: {self._written[key]}"
         self._left_out += 1
@@ -160,14 +161,14 @@ class _FailurePages:
             return f"no page: {page['problem']}"
         if key in self._written:
             return f"no page: an earlier failure of this test has {self._written[key]}"
-        if len(self._written) >= PAGES_MAX:
+        if len(self._written) >= MAX_PAGES_PER_RUN:
             return f"no page: {_over_limit()}"
         return "no page: that of an earlier failure of this test could not be made"
 
     def _write(self, test: str, html: str) -> Path:
         from shardkv.user_files import write_private
 
-        folder: Path = self._config._tmp_path_factory.getbasetemp() / FOLDER  # type: ignore[attr-defined]
+        folder: Path = self._config._tmp_path_factory.getbasetemp() / PAGES_FOLDER  # type: ignore[attr-defined]
         folder.mkdir(mode=0o700, exist_ok=True)
         stem = re.sub(r"[^A-Za-z0-9_]+", "-", test.partition("::")[2]).strip("-")[:100] or "test"
         names = (f"{stem}-{number}.html" if number > 1 else f"{stem}.html" for number in count(1))

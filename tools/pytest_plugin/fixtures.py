@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from shardkv.tools.testkit.world import World
     from shardkv.tools.testkit.world.faults import Plan
 
-FIXTURES = ("shardkv_seed", "shardkv_sim", "shardkv_cluster", "shardkv_both", "world")
+FIXTURE_NAMES = ("shardkv_seed", "shardkv_sim", "shardkv_cluster", "shardkv_both", "world")
 
 
 @pytest.fixture
@@ -120,10 +120,12 @@ def shardkv_both(
     else:
         import shardkv.tools.testkit.sim_cluster.fixture_cluster  # noqa: F401  # inside the world it would see stand-ins
         from shardkv.raftlog.net.access import Role
-        from shardkv.tools.testkit.sim_cluster.tcp import TOKENS
+        from shardkv.tools.testkit.sim_cluster.tcp import TOKENS_BY_ROLE
 
         with closing(_new_world(item, shardkv_seed)) as made, pytest.MonkeyPatch.context() as patch:
-            patch.setenv("SHARDKV_TOKEN", TOKENS[Role.ADMIN].text)  # where clients of a real cluster find theirs
+            patch.setenv(
+                "SHARDKV_TOKEN", TOKENS_BY_ROLE[Role.ADMIN].text
+            )  # where clients of a real cluster find theirs
             factory._world = made
             state.notes.append(lambda: [made.report()[0], format_repro_hint(item, shardkv_seed)])
             yield factory
@@ -139,12 +141,12 @@ def world(request: pytest.FixtureRequest, shardkv_seed: int) -> Iterator[World]:
     item = request.node
     with closing(_new_world(item, shardkv_seed)) as made:
         state_of(item).notes.append(lambda: [*_peers_down(made), *made.report(), format_repro_hint(item, shardkv_seed)])
-        state_of(item).remarks.append(lambda: _cluster_remarks(made._guest))
-        state_of(item).page_subjects.append(PageSubject(shardkv_seed, world=made, sweep_run=state_of(item).play))
+        state_of(item).remarks.append(lambda: _cluster_remarks(made._cluster_state))
+        state_of(item).page_subjects.append(PageSubject(shardkv_seed, world=made, sweep_run=state_of(item).sweep_run))
         yield made
         for text in made.net._blocked.leaks.values():
             warnings.warn(text, stacklevel=1)
-        cluster_world: Any = made._guest
+        cluster_world: Any = made._cluster_state
         if cluster_world is not None:
             cluster_world._check_faults()
 
@@ -161,9 +163,9 @@ def _new_world(item: pytest.Item, seed: int) -> World:
     state = state_of(item)
     plan, limit_s = state.plan or (_plan_from_marker(item), time_limit_of(item))
     made = state.world = World(seed, limit_s=limit_s, plan=plan, strict=option_value(item.config, "--sim-strict"))
-    state.audits.append(lambda: getattr(made._guest, "_audit", None))
-    if state.play is not None:
-        made._attach(state.play)
+    state.audits.append(lambda: getattr(made._cluster_state, "_audit", None))
+    if state.sweep_run is not None:
+        made._attach(state.sweep_run)
     return made
 
 
@@ -174,7 +176,7 @@ def _cluster_remarks(cluster_world: Any) -> list[str]:
 
 def _peers_down(world: World) -> list[str]:
     """Return report lines about the peers that are down in the world's simulated cluster, if it has one."""
-    cluster_world: Any = world._guest
+    cluster_world: Any = world._cluster_state
     return [] if cluster_world is None else cluster_world._format_down_peers(world.limit_s)
 
 
@@ -208,7 +210,7 @@ def add_fixtures(manager: pytest.PytestPluginManager) -> None:
         for fixture in _fixtures_of(plugin)
     }
     holder = ModuleType(__name__)
-    vars(holder).update({name: globals()[name] for name in FIXTURES if name not in taken})
+    vars(holder).update({name: globals()[name] for name in FIXTURE_NAMES if name not in taken})
     manager.register(holder, __name__)
 
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from shardkv import shell
 from shardkv.tools.legacy.names import legacy_options
-from shardkv.tools.pytest_plugin.options import LIMIT_S, option_name, option_value
+from shardkv.tools.pytest_plugin.options import DEFAULT_VIRTUAL_LIMIT_S, option_name, option_value
 
 if TYPE_CHECKING:
     from types import FrameType
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from shardkv.tools.testkit.world.sweeps.sweep_run import SweepRun
 
 FIXTURES_MODULE = "shardkv.tools.pytest_plugin.fixtures"
-HASH_SEED = os.environ.get("PYTHONHASHSEED", "").replace("random", "")
+PYTHON_HASH_SEED = os.environ.get("PYTHONHASHSEED", "").replace("random", "")
 """This process's PYTHONHASHSEED, which determines the order of sets. It is empty if the seed is random."""
 
 
@@ -85,7 +85,7 @@ class ItemState:
     """The value of the test's `shardkv_both` fixture."""
     plan: tuple[Plan, float] | None = None
     """A fault plan and a time limit that override the test's own in the next run."""
-    play: SweepRun | None = None
+    sweep_run: SweepRun | None = None
     """The current run of the sweep, which says where to inject the fault, if the test has the marker `sim_sweep`."""
     cluster_run: PointSweepRun | None = None
     """The current run of the sweep, which says where the cluster crashes, if the test has the marker
@@ -179,20 +179,22 @@ def time_limit_of(item: pytest.Item) -> float:
     if (limit := option_value(item.config, "--sim-limit")) is not None:
         return float(limit)
     marker = item.get_closest_marker("sim_limit")
-    return LIMIT_S if marker is None else float(marker.args[0])
+    return DEFAULT_VIRTUAL_LIMIT_S if marker is None else float(marker.args[0])
 
 
 def format_repro_hint(item: pytest.Item, seed: int) -> str:
     """Return the end of a failure report: the command that reproduces the test, and a hint about PYTHONHASHSEED if that
     is not set."""
     advice = "If it does not repeat, set PYTHONHASHSEED, for example to 0, and try the seeds again: it orders sets."
-    return repro_command(item, seed) + ("" if HASH_SEED else f"\n{advice}")
+    return repro_command(item, seed) + ("" if PYTHON_HASH_SEED else f"\n{advice}")
 
 
 def repro_command(item: pytest.Item, seed: int, points: str = "") -> str:
     """Return the shell command that reruns the test with `seed`. `points`, if given, is its value for
     `--sim-points`."""
-    return (f"PYTHONHASHSEED={HASH_SEED} " if HASH_SEED else "") + shell.command(repro_argv(item, seed, points))
+    return (f"PYTHONHASHSEED={PYTHON_HASH_SEED} " if PYTHON_HASH_SEED else "") + shell.command(
+        repro_argv(item, seed, points)
+    )
 
 
 def repro_argv(item: pytest.Item, seed: int, points: str = "") -> list[str]:
@@ -207,8 +209,8 @@ def repro_argv(item: pytest.Item, seed: int, points: str = "") -> list[str]:
         words += [option_name(config, "--sim-limit"), f"{limit:g}"]
     if option_value(config, "--sim-strict"):
         words.append(option_name(config, "--sim-strict"))
-    if (play := state_of(item).play) is not None and (
-        points := points or str(play) or option_value(config, "--sim-points")
+    if (sweep_run := state_of(item).sweep_run) is not None and (
+        points := points or str(sweep_run) or option_value(config, "--sim-points")
     ):
         words += [option_name(config, "--sim-points"), points]
     elif (run := state_of(item).cluster_run) is not None and run.crash is not None:

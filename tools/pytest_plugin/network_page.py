@@ -12,17 +12,17 @@ from shardkv.tools.common.cleanup_steps import first_cleanup_step
 from shardkv.tools.common.cuts import describe
 from shardkv.tools.common.failed_test import FailedTest, Step
 from shardkv.tools.common.failure_page import (
-    BEFORE_CLEANUP,
+    CLEANUP_BEGINS_TEXT,
     EVENTS_TAB,
-    STEP_KINDS,
+    STEP_SPAN_KINDS,
     FailureMoment,
     show_failure,
     step_lanes,
 )
-from shardkv.tools.common.page import BAD, Axis, Grid, Lane, Lanes, Page, Span, SpanKind
-from shardkv.tools.testkit.world.base.system import WALL_S
+from shardkv.tools.common.page import COLOUR_BAD, Axis, Grid, Lane, Lanes, Page, Span, SpanKind
+from shardkv.tools.testkit.world.base.system import START_WALL_TIME_S
 from shardkv.tools.testkit.world.base.user_code import SourceLine, is_installed
-from shardkv.tools.testkit.world.network import CUT_ENDS
+from shardkv.tools.testkit.world.network import CUT_ENDED_NOTE_PREFIX
 
 if TYPE_CHECKING:
     from shardkv.tools.testkit.world import Host, World
@@ -31,12 +31,12 @@ if TYPE_CHECKING:
 Event = tuple[str, float, str, str, bytes]
 """What a world's trace logs: kind, time, source, target, data. A note has its text as the source, and no target."""
 
-LAST_STEPS = 3
-_STATES = {"off": "is without power", "killed": "is killed", "paused": "is paused"}
+LAST_STEPS_SHOWN = 3
+_HOST_STATE_PHRASES = {"off": "is without power", "killed": "is killed", "paused": "is paused"}
 
-KINDS = (
+HOST_SPAN_KINDS = (
     SpanKind("fault", "a random fault", colour=3, told=True),
-    SpanKind("off", "without power", "half", BAD, told=True),
+    SpanKind("off", "without power", "half", COLOUR_BAD, told=True),
     SpanKind("killed", "its programs were killed", "half", 7, told=True),
     SpanKind("paused", "paused", "faint", 7, told=True),
     SpanKind("packet", "a packet arrives, here or from here", "line", 2),
@@ -46,7 +46,7 @@ KINDS = (
 def render_page(test: str, world: World, events: Sequence[Event]) -> str:
     """Return the page of `--sim-events`, as text. `events` are those of the world's trace."""
     axis = Axis(0.0, max(world.now(), 0.001), unit="s")
-    chart = Lanes("Hosts", _host_lanes(world, events, world.now()), KINDS, axis, timed=True)
+    chart = Lanes("Hosts", _host_lanes(world, events, world.now()), HOST_SPAN_KINDS, axis, timed=True)
     return Page(test, [chart, _event_table("What happened", events)], world.report()[0]).html()
 
 
@@ -63,7 +63,7 @@ def failure_page(test: FailedTest, errors: Sequence[BaseException], world: World
     ]
     steps = sorted([*notes, *_cluster_steps(world, errors)], key=lambda step: step.time_ms)
     raised_ms = next((step.time_ms for step in steps if step.is_cleanup), None)
-    moment = FailureMoment(1000 * end_s) if raised_ms is None else FailureMoment(raised_ms, BEFORE_CLEANUP)
+    moment = FailureMoment(1000 * end_s) if raised_ms is None else FailureMoment(raised_ms, CLEANUP_BEGINS_TEXT)
     failed_s = moment.time_ms / 1000
     states = {host: state for index, host, state in world._state_notes if index < cleanup}
     states = {host: state for host, state in states.items() if state != "up"}
@@ -74,7 +74,7 @@ def failure_page(test: FailedTest, errors: Sequence[BaseException], world: World
     table.add(f"{failed_s:.4f} s", f"the test fails: {test.headline()}", at=failed_s, bad=True)
     table.rows.sort(key=lambda row: round(row.at or 0, 9))
     lanes = [*step_lanes(steps, axis), *_host_lanes(world, events, end_s)]
-    chart = Lanes("Hosts", lanes, (*KINDS, *STEP_KINDS), axis, timed=True)
+    chart = Lanes("Hosts", lanes, (*HOST_SPAN_KINDS, *STEP_SPAN_KINDS), axis, timed=True)
     page = Page("", [chart, table], f"{world.report()[0]}. This page has the last {len(packets)} packets.")
     about_faults = " ".join(_describe_faults(world, sweep_run, states, steps, failed_s))
     moment = replace(moment, about_faults=about_faults, lanes=list(states))
@@ -89,13 +89,13 @@ def _source_in_program(line: SourceLine | None) -> str:
 
 def _cluster_steps(world: World, errors: Sequence[BaseException]) -> list[Step]:
     """Return the test's calls to a simulated cluster in this world, if it has one."""
-    cluster_world: Any = world._guest
+    cluster_world: Any = world._cluster_state
     if cluster_world is None:
         return []
     from shardkv.tools.testkit.harness.scenario import steps_of
 
     steps = steps_of(cluster_world._faults.lines, errors)
-    return [replace(step, time_ms=step.time_ms - 1000 * WALL_S) for step in steps]
+    return [replace(step, time_ms=step.time_ms - 1000 * START_WALL_TIME_S) for step in steps]
 
 
 def _describe_faults(
@@ -109,12 +109,14 @@ def _describe_faults(
             swept.append(
                 f"The host {crash.title}. On its disk then: {', '.join(crash.result) or 'all that was written'}."
             )
-    in_force = [f"{name} {_STATES[state]}" for name, state in states.items()]
+    in_force = [f"{name} {_HOST_STATE_PHRASES[state]}" for name, state in states.items()]
     if world.net._blocked:
         in_force.append(f"the cut {describe(world.net._blocked)}")
-    healed = (step.text for step in steps if step.is_cleanup and step.text.startswith(CUT_ENDS))
-    in_force += (f"the cut {text.removeprefix(CUT_ENDS)}" for text in healed)
-    in_force += (step.describe() for step in steps if step.until_ms > 1000 * (WALL_S + failed_s))  # of a cluster
+    healed = (step.text for step in steps if step.is_cleanup and step.text.startswith(CUT_ENDED_NOTE_PREFIX))
+    in_force += (f"the cut {text.removeprefix(CUT_ENDED_NOTE_PREFIX)}" for text in healed)
+    in_force += (
+        step.describe() for step in steps if step.until_ms > 1000 * (START_WALL_TIME_S + failed_s)
+    )  # of a cluster
     in_force += (
         f"the random fault {kind} of {host}" for kind, host, since, until in world.faults if since <= failed_s < until
     )
@@ -123,7 +125,7 @@ def _describe_faults(
         yield f"In force: {'; '.join(in_force)}."
     if not swept and not in_force:
         yield "No host was down, and no link was cut."
-        if last := [step.describe() for step in steps if not step.is_cleanup][-LAST_STEPS:]:
+        if last := [step.describe() for step in steps if not step.is_cleanup][-LAST_STEPS_SHOWN:]:
             yield f"The last steps: {'; '.join(last)}."
 
 

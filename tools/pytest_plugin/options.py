@@ -21,9 +21,9 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     import pytest
 
-LIMIT_S = 3600.0
+DEFAULT_VIRTUAL_LIMIT_S = 3600.0
 """How long a simulated test may take by default, in virtual seconds."""
-GROUP = ("shardkv", "simulated tests (shardkv)")
+PYTEST_OPTION_GROUP = ("shardkv", "simulated tests (shardkv)")
 
 
 def parse_seed_range(text: str) -> range:
@@ -71,7 +71,10 @@ OPTIONS: dict[str, dict[str, Any]] = {
     "--sim-limit": {
         "type": float,
         "metavar": "SECONDS",
-        "help": f"how many virtual seconds a simulated test may take (default: its marker sim_limit, or {LIMIT_S:g})",
+        "help": (
+            "how many virtual seconds a simulated test may take (default: its marker sim_limit, "
+            f"or {DEFAULT_VIRTUAL_LIMIT_S:g})"
+        ),
     },
     "--sim-strict": {
         "action": "store_true",
@@ -116,7 +119,7 @@ def fallback_name(option: str) -> str:
     return f"--shardkv-{option.removeprefix('--')}"
 
 
-NAMES = {name: option for option in OPTIONS for name in (option, fallback_name(option))}
+OPTION_BY_NAME = {name: option for option in OPTIONS for name in (option, fallback_name(option))}
 """The option that each name stands for."""
 
 
@@ -127,7 +130,7 @@ class PluginOptions:
     def __init__(self, config: pytest.Config, parser: Any) -> None:
         self._config = config
         self._parser = parser
-        self._group = parser.getgroup(*GROUP)
+        self._group = parser.getgroup(*PYTEST_OPTION_GROUP)
         self._add = self._group.addoption
         self._held: dict[str, Any] = {}
         """pytest's object for each of our names."""
@@ -143,7 +146,7 @@ class PluginOptions:
         return default
 
     def _value_under(self, name: str) -> Any:
-        default = OPTIONS[NAMES[name]].get("default")
+        default = OPTIONS[OPTION_BY_NAME[name]].get("default")
         found = getattr(self._config.option, self._held[name].dest, default) if name in self._held else default
         return self._kept.get(name, default) if found == default else found
 
@@ -158,7 +161,9 @@ class PluginOptions:
         names, _ = self._taken_names()
         rest: list[str] = []
         for arg in map(str, args):
-            is_value = rest and rest[-1] in NAMES.keys() - names and "action" not in OPTIONS[NAMES[rest[-1]]]
+            is_value = (
+                rest and rest[-1] in OPTION_BY_NAME.keys() - names and "action" not in OPTIONS[OPTION_BY_NAME[rest[-1]]]
+            )
             if is_value and not _may_be_test_path(arg):
                 rest.pop()
             else:
@@ -190,7 +195,7 @@ class PluginOptions:
 
     def _add_free_names(self) -> None:
         names, dests = self._taken_names()
-        for name, option in NAMES.items():
+        for name, option in OPTION_BY_NAME.items():
             if name in names:
                 continue
             attributes = {**OPTIONS[option], "dest": f"_{_dest(name)}" if _dest(name) in dests else _dest(name)}
@@ -246,8 +251,8 @@ def add_options(parser: pytest.Parser) -> None:
     """Prepare the options. With a parser that we do not know, add them at once and in the usual way."""
     config: Any = getattr(getattr(parser, "_processopt", None), "__self__", None)
     if config is None or not all(hasattr(parser, name) for name in ("_groups", "_anonymous")):
-        for name, option in NAMES.items():
-            parser.getgroup(*GROUP).addoption(name, **OPTIONS[option])
+        for name, option in OPTION_BY_NAME.items():
+            parser.getgroup(*PYTEST_OPTION_GROUP).addoption(name, **OPTIONS[option])
         return
     options = config._shardkv_options = PluginOptions(config, parser)
     if any(name.endswith("conftest.py") for name, _ in config.pluginmanager.list_name_plugin()):

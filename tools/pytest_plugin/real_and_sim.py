@@ -25,10 +25,10 @@ from shardkv.tools.pytest_plugin.items import (
 from shardkv.tools.pytest_plugin.options import seeds_to_run
 from shardkv.tools.pytest_plugin.trio_fixtures import left_out_fixtures, patch_pytest_trio, watch_failures
 
-REMARKS = "shardkv_remarks"
+REMARKS_REPORT_ATTR = "shardkv_remarks"
 """The remarks about a test are stored in this attribute of its pytest report. Unlike the test's state, the report also
 comes back from other processes, as with xdist."""
-FIXTURE_REMARKS = "shardkv_fixture_remarks"
+FIXTURE_REMARKS_REPORT_ATTR = "shardkv_fixture_remarks"
 """The report attribute for remarks about fixtures that did not run, as pairs of the fixture's source location and its
 remark. An `autouse` fixture reaches many tests, so the summary prints each pair only once."""
 
@@ -56,7 +56,7 @@ def pytest_runtest_makereport(item: pytest.Item, call: Any) -> Generator[None, A
         return
     report = outcome.get_result()
     if call.when == "call" and (fixture_remarks := _fixture_remarks(item)):
-        setattr(report, FIXTURE_REMARKS, fixture_remarks)
+        setattr(report, FIXTURE_REMARKS_REPORT_ATTR, fixture_remarks)
     if (state := state_if_any(item)) is None:
         return
     if call.when == "teardown":
@@ -66,7 +66,7 @@ def pytest_runtest_makereport(item: pytest.Item, call: Any) -> Generator[None, A
         if not report.failed:  # the report of a failure has them already
             remarks += _faults_on_disks(item)
         if remarks:
-            setattr(report, REMARKS, remarks)
+            setattr(report, REMARKS_REPORT_ATTR, remarks)
 
 
 def _fixture_remarks(item: pytest.Item) -> list[list[str]]:
@@ -96,14 +96,18 @@ def _faults_on_disks(item: pytest.Item) -> list[str]:
 def pytest_terminal_summary(terminalreporter: Any) -> None:
     """Print the remarks about tests at the end of pytest's output, including those about tests that have passed."""
     reports = [report for found in terminalreporter.stats.values() for report in found]
-    reports = [report for report in reports if hasattr(report, REMARKS) or hasattr(report, FIXTURE_REMARKS)]
+    reports = [
+        report
+        for report in reports
+        if hasattr(report, REMARKS_REPORT_ATTR) or hasattr(report, FIXTURE_REMARKS_REPORT_ATTR)
+    ]
     if reports:
         terminalreporter.section("shardkv remarks")
     tests_by_fixture: dict[tuple[str, str], list[str]] = {}
     for report in sorted(reports, key=lambda report: report.nodeid):
-        for remark in getattr(report, REMARKS, ()):
+        for remark in getattr(report, REMARKS_REPORT_ATTR, ()):
             terminalreporter.line(f"{report.nodeid}: {remark}")
-        for place, remark in getattr(report, FIXTURE_REMARKS, ()):
+        for place, remark in getattr(report, FIXTURE_REMARKS_REPORT_ATTR, ()):
             tests_by_fixture.setdefault((place, remark), []).append(report.nodeid)
     for (_, remark), (first, *others) in tests_by_fixture.items():
         tests = f"{first} and {len(others)} more" if others else first
@@ -121,7 +125,7 @@ def _run_real_or_simulated(item: Any, main: Any, *, clock: Any, instruments: Any
         pytest.fail("shardkv_both takes no clock or instrument: one half has real time, the other its world's", False)
     factory, error = state_of(item).factory, None
     assert factory is not None
-    factory._runs = True
+    factory._test_is_running = True
     further = {fixture.name: fixture.placeholder for fixture in left_out_fixtures(item) if not fixture.obstacle}
     if further:  # the test's own text does not show them, and they may be why it fails
         state_of(item).notes.insert(0, lambda: [f"fixtures from autouse or usefixtures: {', '.join(further)}"])

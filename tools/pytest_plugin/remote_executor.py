@@ -23,14 +23,14 @@ from shardkv.tools.legacy.names import legacy_options
 from shardkv.tools.pytest_plugin.items import is_simulated
 from shardkv.tools.pytest_plugin.options import fallback_name, option_value, seeds_of
 
-TESTS = 5
+TESTS_PER_TASK = 5
 """The number of tests in one remote task. Tests are batched because starting pytest takes a second."""
 
 Reports = tuple[list[dict[str, Any]], str]
 """The reports of some tests, and what pytest printed."""
 RemoteRuns = tuple[Executor, dict[str, Future[Reports]]]
 """The executor, and the future of each test's task by node id."""
-_ELSEWHERE = "_shardkv_elsewhere"
+_REMOTE_RUNS_CONFIG_ATTR = "_shardkv_elsewhere"
 """The attribute of pytest's config object that holds the `RemoteRuns`."""
 
 
@@ -50,10 +50,10 @@ def pytest_collection_finish(session: pytest.Session) -> None:
     session.items.sort(key=lambda item: not is_simulated(item))
     executor, options = _load_executor(name), _worker_options(config)
     tasks: dict[str, Future[Reports]] = {}
-    for first in range(0, len(tests), TESTS):
-        part = tests[first : first + TESTS]
+    for first in range(0, len(tests), TESTS_PER_TASK):
+        part = tests[first : first + TESTS_PER_TASK]
         tasks |= dict.fromkeys(part, executor.submit(run_tests, str(config.rootpath), options, part))
-    setattr(config, _ELSEWHERE, (executor, tasks))
+    setattr(config, _REMOTE_RUNS_CONFIG_ATTR, (executor, tasks))
 
 
 def _load_executor(name: str) -> Executor:
@@ -87,7 +87,7 @@ def _worker_options(config: pytest.Config) -> list[str]:
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_protocol(item: pytest.Item) -> bool | None:
     """Wait for the reports of a test that runs elsewhere."""
-    elsewhere: RemoteRuns | None = getattr(item.config, _ELSEWHERE, None)
+    elsewhere: RemoteRuns | None = getattr(item.config, _REMOTE_RUNS_CONFIG_ATTR, None)
     if elsewhere is None or item.nodeid not in elsewhere[1]:
         return None
     item.ihook.pytest_runtest_logstart(nodeid=item.nodeid, location=item.location)
@@ -110,7 +110,7 @@ def _deserialize_reports(
 
 def pytest_sessionfinish(session: pytest.Session) -> None:
     """Cancel the remote tasks that have not started, and shut the executor down."""
-    executor, tasks = getattr(session.config, _ELSEWHERE, (None, {}))
+    executor, tasks = getattr(session.config, _REMOTE_RUNS_CONFIG_ATTR, (None, {}))
     for task in tasks.values():
         task.cancel()
     if executor is not None:

@@ -27,10 +27,10 @@ def replay(item: Any, progress: ProgressLine) -> tuple[RunOutcome, pytest.TestRe
 
     from shardkv.tools.testkit.world.sweeps.sweep import RunOutcome, is_timeout
 
-    state, ending, properties = state_of(item), RunOutcome(), list(item.user_properties)
+    state, result, properties = state_of(item), RunOutcome(), list(item.user_properties)
     failed, state.reported = None, False
     for when, more in (("setup", {}), ("call", {}), ("teardown", {"nextitem": item.parent})):
-        if when == "call" and ending != RunOutcome():
+        if when == "call" and result != RunOutcome():
             continue
         hook = partial(getattr(item.ihook, f"pytest_runtest_{when}"), item=item, **more)
         call = CallInfo.from_call(hook, when, (pytest.exit.Exception, KeyboardInterrupt))  # type: ignore[arg-type]
@@ -39,12 +39,12 @@ def replay(item: Any, progress: ProgressLine) -> tuple[RunOutcome, pytest.TestRe
         except pytest.fail.Exception as error:
             if not is_timeout(error):
                 raise
-            ending = RunOutcome.of(error)._replace(stops=True)  # the fixtures still need their teardown
+            result = RunOutcome.of(error)._replace(stops=True)  # the fixtures still need their teardown
             continue
         if call.excinfo is not None or is_soft_failure(report):
             outcome = _run_outcome(call.excinfo, report)
-            if outcome.stops or not ending.error:
-                failed, ending = report, outcome
+            if outcome.stops or not result.error:
+                failed, result = report, outcome
     state.reported = True
     item.user_properties[:] = properties
     item._report_sections.clear()
@@ -52,8 +52,8 @@ def replay(item: Any, progress: ProgressLine) -> tuple[RunOutcome, pytest.TestRe
         vars(item).pop("_instance", None)
         item._obj = None
     item._initrequest()
-    progress.count_run(has_failed=bool(ending.error))
-    return ending, failed
+    progress.count_run(has_failed=bool(result.error))
+    return result, failed
 
 
 @contextmanager

@@ -24,7 +24,7 @@ from shardkv.tools.pytest_plugin.world_fixture import runs_in_world
 if TYPE_CHECKING:
     from shardkv.tools.testkit.world.faults import Plan
 
-SECONDS = 60.0
+SHRINK_TIME_LIMIT_S = 60.0
 """The time limit for the search for a smaller failing world."""
 
 
@@ -72,11 +72,13 @@ def _shrink(
         return reports
     if state.verdict is not None and state.verdict.problem:
         return reports
-    if (state.play is not None and state.play.cuts) or (state.cluster_run is not None and state.cluster_run.crash):
+    if (state.sweep_run is not None and state.sweep_run.cuts) or (
+        state.cluster_run is not None and state.cluster_run.crash
+    ):
         text = "A failure at a crash point is not shrunk: in a smaller world its number would mean another point."
         next(report for report in reports if report.failed).sections.append(("shrunk", text))
         return reports
-    until = time.monotonic() + SECONDS
+    until = time.monotonic() + SHRINK_TIME_LIMIT_S
     limit_s = world.limit_s if world._ended_s is None else min(world.limit_s, 2 * world._ended_s + 60)
 
     tried: dict[Plan, list[pytest.TestReport]] = {}

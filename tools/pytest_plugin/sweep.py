@@ -31,15 +31,15 @@ if TYPE_CHECKING:
     from shardkv.tools.testkit.world.sweeps.sweep import FailureCause, RunOutcome
     from shardkv.tools.testkit.world.sweeps.sweep_run import SweepRun
 
-MARKER = 'sim_sweep("host", ..., kinds=["crash"], recovery=False, most=500, runs=None)'
-SUMMARY = "shardkv_sweep"
+MARKER_SIGNATURE = 'sim_sweep("host", ..., kinds=["crash"], recovery=False, most=500, runs=None)'
+SUMMARY_REPORT_ATTR = "shardkv_sweep"
 """The report attribute that holds the sweep's summary of what was tried. Workers send it along with the report."""
-OF_CHECK_CRASHES = "shardkv_check_crashes"
+CHECK_CRASHES_REPORT_ATTR = "shardkv_check_crashes"
 """The report attribute that is set if the report's summary comes from `check_crashes`."""
-NEVER_TRIED = (
+CHECK_CRASHES_GAP_MESSAGE = (
     'check_crashes has left out: a kill and a restart, and then a power cut (sim_sweep tries that with "kill")'
 )
-OWN_WORLD = (
+UNSWEPT_WORLD_MESSAGE = (
     "sim_sweep has tried no point: it cannot crash a `World()` that the test makes itself. "
     "Use the fixture `world`, or remove the marker and call `check_crashes`."
 )
@@ -57,7 +57,7 @@ def pytest_runtest_protocol(item: pytest.Item) -> None:
         verdict = SweepVerdict("no point was tried: the test does not use the fixture `world`", problem)
     elif not _is_valid_marker(marker):
         verdict = SweepVerdict(
-            problem=f"The marker is {MARKER}: names of hosts, and `most` and `runs` are None or at least 1."
+            problem=f"The marker is {MARKER_SIGNATURE}: names of hosts, and `most` and `runs` are None or at least 1."
         )
     else:
         try:
@@ -120,8 +120,8 @@ def _run_sweep(item: pytest.Item, marker: Any, kinds: Sequence[str]) -> SweepVer
     state, points = state_of(item), option_value(item.config, "--sim-points")
     if points not in (None, "all"):
         cuts = [PlannedFault.parse(cut) for cut in points.split(",") if cut != "none"]
-        state.play = SweepRun(marker.args, cuts, kinds=kinds)
-        state.play.copies, state.play.alone = True, not cuts
+        state.sweep_run = SweepRun(marker.args, cuts, kinds=kinds)
+        state.sweep_run.copies, state.sweep_run.alone = True, not cuts
         return SweepVerdict(f"{'only ' + points if cuts else 'no point'} was tried, as asked for")
     sweep = Sweep(marker.args, **{**marker.kwargs, "kinds": _named_kinds(marker)})
     if points == "all":
@@ -137,13 +137,16 @@ def _run_sweep(item: pytest.Item, marker: Any, kinds: Sequence[str]) -> SweepVer
     ):
         sweep.run(partial(_run_unreported, item, progress, failed))
     verdict = SweepVerdict(sweep.summary(), sweep.problem, causes=sweep.causes())
-    state.play = SweepRun(marker.args, kinds=kinds)
+    state.sweep_run = SweepRun(marker.args, kinds=kinds)
     if sweep.timed_out is not None:
         verdict.failures = _timeout_lines(item, *sweep.timed_out, has_failures=bool(sweep.failures))
     if sweep.failures and (sweep.timed_out or not sweep.problem):  # one that is expected must not hide one that is not
-        state.play = min((play for play, _ in sweep.failures), key=lambda play: (not failed[play].failed, play.size()))
-        state.play.copies = True
-        verdict.fails_in = str(failed[state.play].when)
+        state.sweep_run = min(
+            (sweep_run for sweep_run, _ in sweep.failures),
+            key=lambda sweep_run: (not failed[sweep_run].failed, sweep_run.size()),
+        )
+        state.sweep_run.copies = True
+        verdict.fails_in = str(failed[state.sweep_run].when)
     elif sweep.first.stops:
         verdict.may_hang = True
         verdict.failures = [report.longreprtext for report in failed.values()]
@@ -157,10 +160,10 @@ def _run_sweep(item: pytest.Item, marker: Any, kinds: Sequence[str]) -> SweepVer
     return verdict
 
 
-def _timeout_lines(item: pytest.Item, run: SweepRun, ending: RunOutcome, *, has_failures: bool) -> list[str]:
+def _timeout_lines(item: pytest.Item, run: SweepRun, outcome: RunOutcome, *, has_failures: bool) -> list[str]:
     """Return report lines that say where a timeout hit and how to repeat that run, since the fault of that run may have
     made the program spin."""
-    where = f" was at {ending.place}, and" if ending.place else ""
+    where = f" was at {outcome.place}, and" if outcome.place else ""
     lines = [f"That run{where} is repeated by: {repro_command(item, run.seed, str(run))}"]
     return lines if has_failures else [*lines, "The events below are those of the run without a fault."]
 
@@ -168,18 +171,18 @@ def _timeout_lines(item: pytest.Item, run: SweepRun, ending: RunOutcome, *, has_
 def _failure_lines(item: pytest.Item, causes: Sequence[FailureCause]) -> list[str]:
     lines = []
     for cause in causes:
-        lines += ["", *cause.lines(), f"  {repro_command(item, cause.play.seed, str(cause.play))}"]
+        lines += ["", *cause.lines(), f"  {repro_command(item, cause.run.seed, str(cause.run))}"]
     return lines
 
 
 def _run_unreported(
-    item: pytest.Item, progress: ProgressLine, failed: dict[SweepRun, pytest.TestReport], play: SweepRun
+    item: pytest.Item, progress: ProgressLine, failed: dict[SweepRun, pytest.TestReport], sweep_run: SweepRun
 ) -> RunOutcome:
-    state_of(item).play = play
-    ending, report = replay(item, progress)
+    state_of(item).sweep_run = sweep_run
+    outcome, report = replay(item, progress)
     if report is not None:
-        failed[play] = report
-    return ending
+        failed[sweep_run] = report
+    return outcome
 
 
 def _active_world() -> Any:
@@ -213,7 +216,7 @@ def _raising_subtests_in_a_sweep(item: pytest.Item, failures: list[BaseException
     Subtests report themselves, so pytest would print each failed run, and the sweep would take it for a pass."""
     if (state := state_if_any(item)) is None:
         return nullcontext()
-    has_fault = bool(state.play and state.play.cuts) or bool(state.cluster_run and state.cluster_run.crash)
+    has_fault = bool(state.sweep_run and state.sweep_run.cuts) or bool(state.cluster_run and state.cluster_run.crash)
     if state.reported and not has_fault and not (state.verdict and state.verdict.fails_in):
         return nullcontext()
     from shardkv.tools.testkit.world.in_process_check import raising_subtests
@@ -239,10 +242,10 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None, Any, None]:
         and item.get_closest_marker("sim_sweep")
         and not uses_fixture(item, "world")
     ):
-        state_of(item).verdict = SweepVerdict(problem=OWN_WORLD)
+        state_of(item).verdict = SweepVerdict(problem=UNSWEPT_WORLD_MESSAGE)
         if all(mark.name != "sim_sweep" for mark in item.own_markers):
             with suppress(UserWarning):  # if warnings are errors, the problem stays
-                item.warn(UserWarning(OWN_WORLD))
+                item.warn(UserWarning(UNSWEPT_WORLD_MESSAGE))
                 state_of(item).verdict = SweepVerdict(
                     "no point was tried; not tried: crashes in the test's own `World()`"
                 )
@@ -258,8 +261,8 @@ def pytest_runtest_makereport(item: pytest.Item, call: Any) -> Generator[None, A
     report = outcome.get_result()
     # Any test may call `check_crashes`, also one without the marker. Of its three reports, only one gets the summary.
     if call.when == "call" and (summary := _check_crashes_summary()):
-        setattr(report, SUMMARY, summary)
-        setattr(report, OF_CHECK_CRASHES, True)
+        setattr(report, SUMMARY_REPORT_ATTR, summary)
+        setattr(report, CHECK_CRASHES_REPORT_ATTR, True)
     # There is no verdict for an ordinary test, nor for the runs before the last one.
     if (state := state_if_any(item)) is None or (verdict := state.verdict) is None:
         return
@@ -269,12 +272,12 @@ def pytest_runtest_makereport(item: pytest.Item, call: Any) -> Generator[None, A
     if report.when == "call":
         problem = verdict.problem
         # A run that has not reached its crash point proves nothing, even if it passes.
-        if state.play is not None and (missed := state.play.miss_reason()):
+        if state.sweep_run is not None and (missed := state.sweep_run.miss_reason()):
             problem = missed
-            if not state.play.expected:  # no sweep came before it: `--sim-points` asked for this run alone
+            if not state.sweep_run.expected:  # no sweep came before it: `--sim-points` asked for this run alone
                 verdict.summary = "no point was tried"
         # A summary of `check_crashes`, set above, stays.
-        vars(report).setdefault(SUMMARY, verdict.summary)
+        vars(report).setdefault(SUMMARY_REPORT_ATTR, verdict.summary)
     # The last run repeats a failed one, so it must fail in the same phase: by an exception, or softly, through a plugin
     # whose checks let the test go on.
     if report.when == verdict.fails_in and call.excinfo is None and not is_soft_failure(report):
@@ -295,13 +298,13 @@ def pytest_runtest_makereport(item: pytest.Item, call: Any) -> Generator[None, A
 
 def _explain_last_run(item: pytest.Item, state: ItemState, verdict: SweepVerdict, report: Any, call: Any) -> list[str]:
     """Return the lines that explain a failed run. Keep its folder if it had a crash, or if the failure names it."""
-    if (play := state.play) is None:
+    if (sweep_run := state.sweep_run) is None:
         return []
     lines: list[str] = []
     if state.world is not None:
-        if play.crashes or (play.folder and play.folder in report.longreprtext):
+        if sweep_run.crashes or (sweep_run.folder and sweep_run.folder in report.longreprtext):
             state.world._keep_folder()
-        lines += _failure_lines(item, verdict.causes) if verdict.causes else play.explanation()
+        lines += _failure_lines(item, verdict.causes) if verdict.causes else sweep_run.explanation()
     # `_is_doubt` marks a `NotSimulated` that only a strict world raises.
     if call.excinfo is not None and getattr(call.excinfo.value, "_is_doubt", False):
         lines.append("The world of a sweep is strict. With `world.strict = False` this is only a warning.")
@@ -310,10 +313,12 @@ def _explain_last_run(item: pytest.Item, state: ItemState, verdict: SweepVerdict
 
 def pytest_terminal_summary(terminalreporter: Any) -> None:
     """Say what was tried, also for the tests that have passed."""
-    reports = [report for found in terminalreporter.stats.values() for report in found if hasattr(report, SUMMARY)]
+    reports = [
+        report for found in terminalreporter.stats.values() for report in found if hasattr(report, SUMMARY_REPORT_ATTR)
+    ]
     if reports:
         terminalreporter.section("crash points")
     for report in sorted(reports, key=lambda report: report.nodeid):
-        terminalreporter.line(f"{report.nodeid}: {getattr(report, SUMMARY)}")
-    if any(hasattr(report, OF_CHECK_CRASHES) for report in reports):  # true of every call, so it is said once
-        terminalreporter.line(NEVER_TRIED)
+        terminalreporter.line(f"{report.nodeid}: {getattr(report, SUMMARY_REPORT_ATTR)}")
+    if any(hasattr(report, CHECK_CRASHES_REPORT_ATTR) for report in reports):  # true of every call, so it is said once
+        terminalreporter.line(CHECK_CRASHES_GAP_MESSAGE)

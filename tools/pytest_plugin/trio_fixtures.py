@@ -16,12 +16,14 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from shardkv.tools.pytest_plugin.cluster_starts import BOTH, cluster_starters
+from shardkv.tools.pytest_plugin.cluster_starts import BOTH_FIXTURE_NAME, cluster_starters
 from shardkv.tools.pytest_plugin.items import real_or_sim_case, uses_fixture
 
-TEST = "<the test>"
-NOT_AN_ARGUMENT = "pytest-trio runs it only if the test takes it as an argument, directly or through other fixtures"
-SECOND_CLUSTER = f"it would start a second cluster, and a test with {BOTH} can have only one"
+TEST_FUNCTION_KEY = "<the test>"
+NOT_AN_ARGUMENT_REASON = (
+    "pytest-trio runs it only if the test takes it as an argument, directly or through other fixtures"
+)
+SECOND_CLUSTER_REASON = f"it would start a second cluster, and a test with {BOTH_FIXTURE_NAME} can have only one"
 
 
 class LeftOutFixture(NamedTuple):
@@ -50,10 +52,14 @@ def left_out_fixtures(item: Any) -> list[LeftOutFixture]:
         if placeholder in needed and name not in info.initialnames:
             continue
         added = _with_dependencies([placeholder]) - running
-        if name not in item.funcargs or not real_or_sim_case(item).kind or BOTH not in _dependency_names(item, name):
-            obstacle = NOT_AN_ARGUMENT
+        if (
+            name not in item.funcargs
+            or not real_or_sim_case(item).kind
+            or BOTH_FIXTURE_NAME not in _dependency_names(item, name)
+        ):
+            obstacle = NOT_AN_ARGUMENT_REASON
         elif _would_start_second_cluster(item, values, running, added):
-            obstacle = SECOND_CLUSTER
+            obstacle = SECOND_CLUSTER_REASON
         else:
             obstacle = ""
             running |= added
@@ -97,12 +103,14 @@ def _definitions(item: Any, name: str) -> Iterator[Any]:
 def _would_start_second_cluster(item: Any, values: dict[str, Any], running: set[Any], added: set[Any]) -> bool:
     """Return whether the test has a cluster of its own, while the `added` fixtures start another one. That is usual for a
     test with a special layout in a file whose other tests share a fixture, and it must not begin to fail."""
-    functions = {name: [one.func for one in _definitions(item, name)] for name in values if name != BOTH}
-    functions[TEST] = [getattr(item.parent.obj, item.originalname, None)]  # pytest-trio has replaced `item.obj`
+    functions = {name: [one.func for one in _definitions(item, name)] for name in values if name != BOTH_FIXTURE_NAME}
+    functions[TEST_FUNCTION_KEY] = [
+        getattr(item.parent.obj, item.originalname, None)
+    ]  # pytest-trio has replaced `item.obj`
     placeholders = {name: value for name, value in values.items() if _is_placeholder(value)}
-    starters = cluster_starters(functions, {TEST, *placeholders})
-    starting = {placeholders[name] for name in starters - {TEST}}
-    return bool(starting & added) and (TEST in starters or bool(starting & running))
+    starters = cluster_starters(functions, {TEST_FUNCTION_KEY, *placeholders})
+    starting = {placeholders[name] for name in starters - {TEST_FUNCTION_KEY}}
+    return bool(starting & added) and (TEST_FUNCTION_KEY in starters or bool(starting & running))
 
 
 def patch_pytest_trio(patch: pytest.MonkeyPatch, further_fixtures: Sequence[Any] = ()) -> None:

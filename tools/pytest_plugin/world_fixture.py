@@ -24,16 +24,18 @@ import pytest
 
 from shardkv.tools.pytest_plugin.items import is_plugin_fixture, repro_argv, state_if_any, state_of, uses_fixture
 from shardkv.tools.pytest_plugin.options import fallback_name, option_value
-from shardkv.tools.pytest_plugin.real_and_sim import REMARKS
+from shardkv.tools.pytest_plugin.real_and_sim import REMARKS_REPORT_ATTR
 
 if TYPE_CHECKING:
     from shardkv.tools.pytest_plugin.network_page import Event
     from shardkv.tools.testkit.world import World
 
-OTHER_MARKS = ("trio", "anyio", "asyncio")
+OTHER_ASYNC_PLUGIN_MARKS = ("trio", "anyio", "asyncio")
 """The marks by which other async plugins recognize their tests."""
-ON_TRIO = 'a test with `world` runs on Trio; only the programs of `world.host(..., backend="asyncio")` run on asyncio'
-REPEATS = f"it repeats the case for Trio: {ON_TRIO}"
+RUNS_ON_TRIO_MESSAGE = (
+    'a test with `world` runs on Trio; only the programs of `world.host(..., backend="asyncio")` run on asyncio'
+)
+DUPLICATE_CASE_SKIP_REASON = f"it repeats the case for Trio: {RUNS_ON_TRIO_MESSAGE}"
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -85,7 +87,7 @@ def _skip_asyncio_duplicates(items: list[pytest.Function]) -> None:
         if others in twins and any(name.startswith("anyio_backend") for name in read):
             item._shardkv_has_trio_case = True  # type: ignore[attr-defined]
         elif others in twins:
-            item.add_marker(pytest.mark.skip(reason=REPEATS))
+            item.add_marker(pytest.mark.skip(reason=DUPLICATE_CASE_SKIP_REASON))
 
 
 def _has_asyncio_host(item: pytest.Function) -> bool:
@@ -112,7 +114,9 @@ def _as_sync_function(test: Callable[..., Any]) -> Callable[..., Any]:
 
     marks, takes_backend = getattr(test, "pytestmark", []), "anyio_backend" in inspect.signature(test).parameters
     plain.pytestmark = [  # type: ignore[attr-defined]
-        mark for mark in marks if mark.name not in OTHER_MARKS and (takes_backend or "anyio_backend" not in mark.args)
+        mark
+        for mark in marks
+        if mark.name not in OTHER_ASYNC_PLUGIN_MARKS and (takes_backend or "anyio_backend" not in mark.args)
     ]
     plain._shardkv_in_world = True  # type: ignore[attr-defined]
     plain._trio_test_runner_wrapped = True  # type: ignore[attr-defined]  # a mark of the whole module says "trio"
@@ -157,7 +161,7 @@ def _remarks(item: pytest.Function) -> Iterator[str]:
         if idle := sorted(kinds & {"reset", "silent-links", "clogged-links"}):
             yield f"the random faults {', '.join(idle)} have met no connection"
     if _anyio_backend_in(item.funcargs or {}) == "asyncio" and not _has_asyncio_host(item):
-        yield f"`anyio_backend` says asyncio, but {ON_TRIO}"
+        yield f"`anyio_backend` says asyncio, but {RUNS_ON_TRIO_MESSAGE}"
     yield from _remarks_on_fixtures(item)
 
 
@@ -202,9 +206,12 @@ def pytest_runtest_makereport(item: pytest.Function, call: Any) -> Generator[Non
         return
     report = outcome.get_result()
     if report.passed and hasattr(item, "_shardkv_has_trio_case") and not _has_asyncio_host(item):
-        report.outcome, report.longrepr = "skipped", (item.location[0], (item.location[1] or 0) + 1, REPEATS)
+        report.outcome, report.longrepr = (
+            "skipped",
+            (item.location[0], (item.location[1] or 0) + 1, DUPLICATE_CASE_SKIP_REASON),
+        )
     elif remarks := list(_remarks(item)):
-        setattr(report, REMARKS, remarks)
+        setattr(report, REMARKS_REPORT_ATTR, remarks)
 
 
 # --- what happened -------------------------------------------------------------------------------------------------------
@@ -243,7 +250,7 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, Any, None]:
         vars(item)["_shardkv_fixtures"] = {fixture: (fixture.func, fixture.argnames) for fixture in fixtures}
     yield
     if (state := state_if_any(item)) is not None:
-        state.world = state.play = state.cluster_run = None
+        state.world = state.sweep_run = state.cluster_run = None
 
 
 def _write_events(file: Path, test: str, world: World, events: list[Event]) -> None:
@@ -267,7 +274,7 @@ def _rerun_in_subprocess(item: pytest.Item, seed: int) -> list[str]:
     env["PYTHONHASHSEED"] = "1" if env.get("PYTHONHASHSEED") != "1" else "2"
     with TemporaryDirectory() as folder:
         file = Path(folder, "events")
-        words = repro_argv(item, seed, str(state_of(item).play or "") or "none")  # this run, not a whole sweep
+        words = repro_argv(item, seed, str(state_of(item).sweep_run or "") or "none")  # this run, not a whole sweep
         command = [sys.executable, "-m", *words, fallback_name("--sim-events"), str(file)]
         command.append(f"--basetemp={folder}/tmp")  # or each such run displaces the kept files of an earlier one
         done = subprocess.run(

@@ -21,20 +21,20 @@ from shardkv.peer.cut_entries import cut_files, format_omitted_note
 from shardkv.places import peer_name, split_name
 from shardkv.raftlog.codec import CodecError, dumps
 from shardkv.raftlog.storage import read_boot, read_clock, read_hard, read_time
-from shardkv.raftlog.types import ZERO, LogId, Mode
+from shardkv.raftlog.types import ZERO_LOG_ID, LogId, Mode
 from shardkv.shell import command
 from shardkv.store.engine import StoreError
 from shardkv.tools.backup.file import open_backup, utc_text
 from shardkv.tools.backup.source import OldShards, StoredShards, checked_rows
 from shardkv.tools.backup.spool import Spool
-from shardkv.tools.common.failure import USAGE, fail
+from shardkv.tools.common.failure import EXIT_USAGE, fail
 from shardkv.tools.common.recovery_text import backup_source, peer_source
 from shardkv.tools.inspect.cluster.discovery import discover_peers
 from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask
 from shardkv.tools.inspect.cluster.sibling_peers import read_peer_summary
 from shardkv.tools.inspect.disk.peer_directory import PeerView, open_peer
 from shardkv.tools.inspect.disk.stored_state import open_overlay_replayer
-from shardkv.wire.shard_copy import first_count
+from shardkv.wire.shard_copy import counter_base_of_config
 
 
 class ShardCopy(NamedTuple):
@@ -62,13 +62,13 @@ class RecoverySource:
     keys: Callable[[Collection[int]], OldShards]
     digest: bytes = b""
     gid: int = 0
-    last: LogId = ZERO
+    last: LogId = ZERO_LOG_ID
 
 
 def config_number_in(changes: int) -> int:
     """Return the number of the configuration that last raised a shard's change counter, given that counter
-    (`shardkv.wire.shard_copy.first_count`)."""
-    return changes // (first_count(3) - first_count(2))
+    (`shardkv.wire.shard_copy.counter_base_of_config`)."""
+    return changes // (counter_base_of_config(3) - counter_base_of_config(2))
 
 
 def survivor_source(
@@ -78,12 +78,12 @@ def survivor_source(
     closed. Raises `StoreError`."""
     assert view.log is not None, "a peer of a shard group has a log"
     time_ms = read_time(view.meta)
-    player = stack.enter_context(open_overlay_replayer(view))
-    for entry in player.catch_up(view.log):
+    replayer = stack.enter_context(open_overlay_replayer(view))
+    for entry in replayer.catch_up(view.log):
         time_ms = max(time_ms, entry.time_ms)
     clock = read_clock(view.log, read_boot(view.log))
-    keys = StoredShards(view.machine, player.view, lambda: max(time_ms, 0 if clock is None else clock.at(wall_ms())))
-    records = dict(enumerate(view.machine.records(player.view, slice(None))))
+    keys = StoredShards(view.machine, replayer.view, lambda: max(time_ms, 0 if clock is None else clock.at(wall_ms())))
+    records = dict(enumerate(view.machine.records(replayer.view, slice(None))))
     shards = {
         shard: ShardCopy(record.changes, arrival_config_num(record) if record.state is State.SERVING else 0)
         for shard, record in records.items()
@@ -93,19 +93,20 @@ def survivor_source(
     contents = [[shard, *copy, records[shard].hash.to_bytes(16, "big")] for shard, copy in shards.items()]
     when = f", whose last entry is from {utc_text(time_ms)}" if time_ms else ""
     with suppress(StoreError):  # the shards can be read without the hard state
-        if (owed := (hard := read_hard(view.log)).recover_to) > player.at and hard.mode is Mode.RECOVERING:
+        if (acknowledged := (hard := read_hard(view.log)).recover_to) > replayer.at and hard.mode is Mode.RECOVERING:
             when += (
-                f". ALSO the writes up to entry {owed.term}:{owed.index}, which this disk lacks: it is still recovering"
+                f". ALSO the writes up to entry {acknowledged.term}:{acknowledged.index}, which this disk lacks: "
+                "it is still recovering"
             )
     return RecoverySource(
-        peer_source(gid, peer, player.at),
+        peer_source(gid, peer, replayer.at),
         f"writes that never reached {name}{when}",
         shards,
         max(max(record.num, config_number_in(record.changes)) for record in records.values()),
         lambda wanted: _checked_shards(keys, wanted, len(records), name),
         blake2b(dumps([gid, contents]), digest_size=16).digest(),
         gid,
-        player.at,
+        replayer.at,
     )
 
 
@@ -185,11 +186,11 @@ def _open_directory_source(
 ) -> RecoverySource:
     peer = stack.enter_context(open_peer(path))
     if peer.stamp.cluster != cluster.id:
-        fail(f"{path} is a directory of another cluster", USAGE)
+        fail(f"{path} is a directory of another cluster", EXIT_USAGE)
     if peer.stamp.gid not in cluster.lost:
-        fail(f"{path} is the directory of {peer.name}, and group {peer.stamp.gid} is not named as lost", USAGE)
+        fail(f"{path} is the directory of {peer.name}, and group {peer.stamp.gid} is not named as lost", EXIT_USAGE)
     if peer.running:
-        fail(f"{peer.name} still runs on {path}: stop it first", USAGE)
+        fail(f"{peer.name} still runs on {path}: stop it first", EXIT_USAGE)
     try:
         return survivor_source(
             stack, peer.stamp.gid, peer.stamp.peer, stack.enter_context(peer.view(cluster.shards)), wall_ms
@@ -209,7 +210,7 @@ def _open_backup_source(
         with open_backup(path) as again:
             spool = stack.enter_context(closing(Spool(again, cluster.shards, wall_ms, wanted)))
         if spool.totals.digest != totals.digest:
-            fail(f"{path} has changed while it was read", USAGE)
+            fail(f"{path} has changed while it was read", EXIT_USAGE)
         return spool
 
     own = (header.cluster, header.shards) == (cluster.id, cluster.shards)

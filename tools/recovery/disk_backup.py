@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from pathlib import Path
 
-from shardkv.machine.pages import ENTRY_OVERHEAD_BYTES, ROW, fill_page
+from shardkv.machine.pages import ENTRY_OVERHEAD_BYTES, ROW_POSITION_PREFIX, fill_page
 from shardkv.tools.backup.file import CheckingWriter, Progress, ShardHead, Totals, no_progress
-from shardkv.tools.backup.target import Target, new_backup
+from shardkv.tools.backup.target import BackupTarget, new_backup
 from shardkv.tools.inspect.messages.time_query import KeyRange, ShardAt
 from shardkv.tools.inspect.point_in_time.cluster_state import cluster_at
 from shardkv.wire.limits import MAX_COPY_ROWS, MAX_PAGE_BYTES
@@ -15,7 +15,7 @@ from shardkv.wire.limits import MAX_COPY_ROWS, MAX_PAGE_BYTES
 
 def back_up_disks(
     paths: Sequence[Path],
-    file: Target,
+    file: BackupTarget,
     at_ms: int | None,
     without: Collection[int] = (),
     progress: Progress = no_progress,
@@ -39,7 +39,7 @@ def _batches(rows: Iterable[tuple[bytes, bytes]]) -> Iterator[list[tuple[bytes, 
     batch: list[tuple[bytes, bytes]] = []
     total = 0
     for key, payload in rows:
-        size = len(key) + len(payload) + len(ROW) + ENTRY_OVERHEAD_BYTES
+        size = len(key) + len(payload) + len(ROW_POSITION_PREFIX) + ENTRY_OVERHEAD_BYTES
         if batch and (total + size > MAX_PAGE_BYTES or len(batch) == MAX_COPY_ROWS):
             yield batch
             batch, total = [], 0

@@ -14,7 +14,7 @@ from typing import Any
 
 import trio
 
-from shardkv.client.group_caller import ATTEMPT_S
+from shardkv.client.group_caller import ATTEMPT_TIMEOUT_S
 from shardkv.client.router import Routing
 from shardkv.config import ShardConfig
 from shardkv.ctrler import api
@@ -22,21 +22,27 @@ from shardkv.ctrler.api import ControllerClient, RecordedRecovery, Repair
 from shardkv.ctrler.config_store import Change
 from shardkv.ctrler.fan_out import with_each
 from shardkv.ctrler.groups import ShardGroup
-from shardkv.ctrler.methods import TEXT_MAX
+from shardkv.ctrler.methods import MAX_DESCRIPTION_CHARS
 from shardkv.ctrler.move_types import ChangeOver, Move, UnexpectedReply
 from shardkv.ctrler.moves import Mover
-from shardkv.ctrler.rebuild import LOST_S, fetch_holdings, format_numbers, has_shards, require_repair_level
+from shardkv.ctrler.rebuild import (
+    LOST_GROUP_PROBE_TIMEOUT_S,
+    fetch_holdings,
+    format_numbers,
+    has_shards,
+    require_repair_level,
+)
 from shardkv.ctrler.recovery import OtherRecovery, require_all_left_out
-from shardkv.ctrler.repairs import RECOVERY, Repairs
+from shardkv.ctrler.repairs import RECOVERY_KIND, Repairs
 from shardkv.ctrler.request_types import Addresses, RecoveryOrder, RecoveryRequest
 from shardkv.errors import Maybe, Refused, Unavailable
 from shardkv.machine.shards import State
 from shardkv.peer.replica import wall_ms
 from shardkv.raftlog import features
-from shardkv.tools.backup.floor import MARGIN, floor_after, floor_for, min_config_number
+from shardkv.tools.backup.floor import SKIPPED_CONFIG_NUMBERS, floor_after, floor_for, min_config_number
 from shardkv.tools.backup.source import NoKeys, OldShards, ShardSource
 from shardkv.tools.common.recovery_text import (
-    NO_COPY,
+    NO_COPY_SOURCE_NAME,
     format_shard_source,
     named_shards,
     shards_from_live_groups,
@@ -46,11 +52,11 @@ from shardkv.tools.recovery.copies import RecoverySource, ShardCopy, config_numb
 from shardkv.wire.codes import Code, error
 from shardkv.wire.replies import Holdings
 
-DEADLINE_S = 60.0
+NO_PROGRESS_TIMEOUT_S = 60.0
 """How long a recovery may go without progress before it gives up."""
-LOOK_S = 0.1
+ROUTING_POLL_S = 0.1
 
-EMPTY = RecoverySource(NO_COPY, "ALL THEIR KEYS", {}, 0, lambda shards: NoKeys())
+EMPTY_SOURCE = RecoverySource(NO_COPY_SOURCE_NAME, "ALL THEIR KEYS", {}, 0, lambda shards: NoKeys())
 
 
 class NoMember(Refused):
@@ -113,12 +119,14 @@ class _RelayedGroup:
         self.wrong_servers: dict[str, str] = {}
 
     async def call(
-        self, method: int, args: list[Any], *, deadline_s: float | None, attempt_s: float = ATTEMPT_S
+        self, method: int, args: list[Any], *, deadline_s: float | None, attempt_s: float = ATTEMPT_TIMEOUT_S
     ) -> list[Any]:
         """Refuse the call, because the controllers relay only commands."""
         return error(Code.REFUSED, "it is at another level than the controllers")
 
-    async def command(self, command: bytes, *, deadline_s: float | None, attempt_s: float = ATTEMPT_S) -> list[Any]:
+    async def command(
+        self, command: bytes, *, deadline_s: float | None, attempt_s: float = ATTEMPT_TIMEOUT_S
+    ) -> list[Any]:
         """Send `command` to the group by way of the controllers, and return the group's reply."""
         return await api.pass_on(self._client, self.gid, command, deadline_s, attempt_s)
 
@@ -136,8 +144,8 @@ class Recovery:
         *,
         empty: bool = False,
         targets: Collection[int] = (),
-        silence_s: float = LOST_S,
-        deadline_s: float = DEADLINE_S,
+        silence_s: float = LOST_GROUP_PROBE_TIMEOUT_S,
+        deadline_s: float = NO_PROGRESS_TIMEOUT_S,
         tell: Callable[[str], None] = lambda line: None,
         wall_ms: Callable[[], int] = wall_ms,
     ) -> None:
@@ -148,7 +156,7 @@ class Recovery:
         # Of the backups of other clusters the first is taken, so only their order is part of the request.
         in_order = sorted(sources, key=lambda one: b"" if ShardCopy(-1) in one.shards.values() else one.digest)
         named = tuple((source.digest, source.name) for source in in_order)
-        self._asked = RecoveryRequest(b"", tuple(self._lost), tuple(sorted(targets)), named, empty)
+        self._request = RecoveryRequest(b"", tuple(self._lost), tuple(sorted(targets)), named, empty)
         """This recovery's request. It gets an id when it is sent to the controllers to be stored."""
         self._recorded: RecordedRecovery | None = None
         self._since = 0
@@ -208,7 +216,9 @@ class Recovery:
         if lost & repairs.left_out:  # the controllers that knew these groups' numbers are gone, as after a restore
             seen = [record.num for member in members.values() for record in member.shards.values()]
             # One margin less than a restore skips, so that a later restore is above this recovery.
-            plan.highest = min_config_number(floor_for(max([plan.highest, *seen]), 0, self._wall_ms())) - MARGIN
+            plan.highest = (
+                min_config_number(floor_for(max([plan.highest, *seen]), 0, self._wall_ms())) - SKIPPED_CONFIG_NUMBERS
+            )
         return plan
 
     def _is_posted(self, routing: Routing, made: Sequence[Repair]) -> bool:
@@ -225,18 +235,18 @@ class Recovery:
 
     def _recoveries_among(self, made: Sequence[Repair]) -> list[Repair]:
         """Select the repairs that recover one of the lost groups."""
-        return [repair for repair in made if repair.kind == RECOVERY and set(self._lost) & set(repair.lost)]
+        return [repair for repair in made if repair.kind == RECOVERY_KIND and set(self._lost) & set(repair.lost)]
 
     async def _require_own_request(self, made: Sequence[Repair], *, done: bool) -> None:
         """Raise `Refused` if another request recovers one of the groups or has done so, or if this one was cancelled."""
         lost = set(self._lost)
         records = [record for record in api.recoveries_in(await self._client.status()) if lost & set(record.asked.lost)]
         for record in records:
-            targets = self._asked.targets
+            targets = self._request.targets
             # A record has a number once its change is posted. That fixes the targets, so a rerun need not name them.
             if not targets and record.num:
                 targets = record.asked.targets
-            if not record.asked.is_same_recovery(self._asked._replace(targets=targets)):
+            if not record.asked.is_same_recovery(self._request._replace(targets=targets)):
                 raise OtherRecovery(record.asked, done=record.done)
         # All remaining records match this request. There is none if it is not stored yet, was cancelled, or the feature
         # level stores none.
@@ -246,7 +256,7 @@ class Recovery:
         # A request that this run has stored, or has seen stored, is missing after a cancellation. Until it has seen a
         # record, any id will do: an equal request of another run may have been stored first.
         ids = [record.asked.id for record in records]
-        if (self._asked.id and not ids) or (self._recorded and self._recorded.asked.id not in ids):
+        if (self._request.id and not ids) or (self._recorded and self._recorded.asked.id not in ids):
             raise Refused(f"this recovery was cancelled: {format_numbers('group', lost)} must be recovered again")
         self._recorded = own_record
 
@@ -265,7 +275,7 @@ class Recovery:
     def _has_sources_of(self, text: str) -> bool:
         """Return whether this request would take each shard named in a `Repair`'s `text` from the source that the text
         names."""
-        if len(text) >= TEXT_MAX:  # its last part may be cut off
+        if len(text) >= MAX_DESCRIPTION_CHARS:  # its last part may be cut off
             text = text.rpartition(";")[0]
         # `shards_from_live_groups` lists the shards that the repair took from a living member. Only a survivor has a `gid`.
         if any(self._best_source(n).gid for n in shards_from_live_groups(text) if n not in self._held):
@@ -306,7 +316,7 @@ class Recovery:
     def _best_source(self, shard: int) -> RecoverySource:
         offers = [source for source in self._sources if shard in source.shards]
         # The copy with the most changes is the last one. In a tie, a survivor wins over a backup, whose `gid` is 0.
-        return max(offers, key=lambda source: (source.shards[shard].changes, source.gid), default=EMPTY)
+        return max(offers, key=lambda source: (source.shards[shard].changes, source.gid), default=EMPTY_SOURCE)
 
     def _choose_sources(self, plan: Plan, shards: Sequence[int], members: dict[int, Holdings]) -> None:
         records = [record for found in members.values() for record in found.shards.values()]
@@ -321,7 +331,7 @@ class Recovery:
             # member's copy is taken only if it is later than every source's.
             if holder and (plan.posted is not None or changes > best.shards.get(shard, ShardCopy(-1)).changes):
                 plan.held[shard], plan.changes[shard] = holder, changes
-            elif best is not EMPTY or self._asked.empty:
+            elif best is not EMPTY_SOURCE or self._request.empty:
                 plan.sources[shard], plan.changes[shard] = best, best.shards.get(shard, ShardCopy(0)).changes
             else:
                 missing.append(shard)
@@ -349,7 +359,7 @@ class Recovery:
         if config is None:
             plan = await self._plan_again(plan)
             config = plan.posted or await self._post_change(plan, new_groups)
-        if self._asked.targets and (others := {config.shards[n] for n in plan.sources} - set(self._asked.targets)):
+        if self._request.targets and (others := {config.shards[n] for n in plan.sources} - set(self._request.targets)):
             raise Refused(
                 f"another request came first. Change {config.num} gives the shards to {format_numbers('group', others)}"
             )
@@ -373,10 +383,10 @@ class Recovery:
         plan.require_agreed_losses(agreed)
         await with_each(self._lost, self._require_silent)  # after the plan, which has waited for the controllers
         await last_check()
-        if level >= features.RECORDED_REQUESTS:
-            self._asked = self._asked._replace(id=self._request_id())
+        if level >= features.STORED_ADMIN_REQUESTS:
+            self._request = self._request._replace(id=self._request_id())
         self.stage = f"it is not known whether this run has given up {format_numbers('group', self._lost)}"
-        await api.retire(self._client, self._lost, plan.arrived, self._asked if self._asked.id else None)
+        await api.retire(self._client, self._lost, plan.arrived, self._request if self._request.id else None)
 
     def _request_id(self) -> bytes:
         return self._recorded.asked.id if self._recorded else self._client.request_id()
@@ -390,7 +400,7 @@ class Recovery:
     async def _wait(self, holds: Callable[[Routing], bool], what: str) -> Routing:
         with trio.move_on_after(self._deadline_s):
             while not holds(routing := await self._client.routing(deadline_s=None)):
-                await trio.sleep(LOOK_S)
+                await trio.sleep(ROUTING_POLL_S)
             return routing
         raise Maybe(f"{what} after {self._deadline_s:g} s")
 
@@ -411,7 +421,7 @@ class Recovery:
 
     async def _post_change(self, plan: Plan, new_groups: Addresses) -> ShardConfig:
         """Ask for the change, and return its configuration as soon as it is posted."""
-        text = "; ".join(what for what, _ in plan.lines())[:TEXT_MAX]
+        text = "; ".join(what for what, _ in plan.lines())[:MAX_DESCRIPTION_CHARS]
         order = RecoveryOrder(self._lost, new_groups, plan.highest, plan.held, text)
         try:
             async with trio.open_nursery() as nursery:

@@ -26,7 +26,7 @@ from shardkv.raftlog.storage import LOG_TABLES
 from shardkv.store.memory_engine import MemoryEngine
 from shardkv.tools.backup.file import BackupReader, Header
 from shardkv.tools.backup.first_state import FirstState, fill_restored_log
-from shardkv.tools.backup.floor import SINCE_MS, floor_for, min_config_number
+from shardkv.tools.backup.floor import FLOOR_EPOCH_MS, floor_for, min_config_number
 from shardkv.tools.backup.frames import BadFile
 from shardkv.tools.backup.restore import Installer, first_config, publish_config
 from shardkv.tools.backup.source import ShardSource
@@ -41,12 +41,12 @@ from shardkv.tools.testkit.sim_cluster.hardware import empty_state
 from shardkv.tools.testkit.sim_cluster.world import sub_rng
 from shardkv.wire.limits import MAX_PAGE_BYTES
 
-SHARE = 0.2
+BACKUP_SEED_SHARE = 0.2
 """The probability that a seed has backups."""
-_STREAM = 24476
+_BACKUP_RNG_SALT = 24476
 """A salt for the draw in `has_backups`. It is chosen so that seeds that tests or the table of planted bugs rely on get
 no backups."""
-EVERY_S = 2.0
+MEAN_BACKUP_PAUSE_S = 2.0
 """The mean pause between two backups, in seconds."""
 
 
@@ -56,7 +56,7 @@ class BackupBroken(AssertionError):
 
 def has_backups(seed: int) -> bool:
     """Return whether the run of `seed` takes backups."""
-    return sub_rng(seed, "trait", "backups", _STREAM).random() < SHARE
+    return sub_rng(seed, "trait", "backups", _BACKUP_RNG_SALT).random() < BACKUP_SEED_SHARE
 
 
 class CompletedBackup(NamedTuple):
@@ -73,27 +73,27 @@ class BackupOperator:
     def __init__(self, nemesis: Nemesis, history: History, ledger: Ledger) -> None:
         self._nemesis = nemesis
         self._world = nemesis.world
-        self._shape = shape = nemesis.shape
+        self._params = params = nemesis.params
         self._history = history
         self._ledger = ledger
         self._rng = nemesis.world.rng("backups")
-        self._router = nemesis.cluster.client(own_controller=None if shape.service else True)._router
+        self._router = nemesis.cluster.client(own_controller=None if params.service else True)._router
         self._has_restored = False
         self._taken: list[CompletedBackup] = []
         self._chosen = CompletedBackup(0.0, b"", {})
-        self._small_page = max(shape.page_bytes, shape.rows * (shape.value_bytes + 50) // 4)
-        self._highest = 0
+        self._small_page = max(params.page_bytes, params.rows * (params.value_bytes + 50) // 4)
+        self._highest_version = 0
         """The highest version that a restored cluster has issued so far."""
 
     def _wall_ms(self) -> int:
-        return SINCE_MS + int(self._world.now() * 1000)
+        return FLOOR_EPOCH_MS + int(self._world.now() * 1000)
 
     # --- backups -----------------------------------------------------------------------------------------------------
 
     async def run_during_faults(self) -> None:
         """Take backups at random intervals until cancelled. A backup that misses its deadline is abandoned."""
         while True:
-            await trio.sleep(self._rng.expovariate(1 / EVERY_S))
+            await trio.sleep(self._rng.expovariate(1 / MEAN_BACKUP_PAUSE_S))
             with suppress(Unavailable):
                 await self.take_backup(self._rng.choice((1.0, 10.0)))
                 self._nemesis.record_event("a backup during the faults")
@@ -111,9 +111,9 @@ class BackupOperator:
         except BadFile as error:
             raise BackupBroken(str(error)) from error
         self._taken.append(CompletedBackup(began, stream.getvalue(), rows))
-        if missing := [n for n in range(self._shape.rows) if b"row%d" % n not in rows]:
+        if missing := [n for n in range(self._params.rows) if b"row%d" % n not in rows]:
             raise BackupBroken(f"a backup lacks {len(missing)} rows that were there from the beginning")
-        for key in map(key_name, range(self._shape.keys)):
+        for key in map(key_name, range(self._params.keys)):
             number, row = self._history.begin("backup", "get", key, began), rows.get(key)
             value, version = (None, None) if row is None else (row.value, row.version)
             self._history.end(number, trio.current_time(), "ok" if row else "no key", value=value, version=version)
@@ -122,7 +122,7 @@ class BackupOperator:
         """Raise `BackupBroken` unless each shard of each backup is as of one moment. Call this after the clients have
         finished."""
         for taken in self._taken:
-            check_point_in_time(taken, self._history.ops, self._shape.shards)
+            check_point_in_time(taken, self._history.ops, self._params.shards)
 
     # --- restores ----------------------------------------------------------------------------------------------------
 
@@ -147,7 +147,7 @@ class BackupOperator:
                 group.start()
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(_crash_one_peer, cluster, self._world.rng("restore", name))
-                with trio.move_on_after(self._rng.expovariate(1 / (0.2 + 5 * self._shape.disk.commit_s[1]))):
+                with trio.move_on_after(self._rng.expovariate(1 / (0.2 + 5 * self._params.disk.commit_s[1]))):
                     # Interrupted at a random time: a restore must be repeatable.
                     await self._install_backup(cluster, keys, floor)
                 await self._install_backup(cluster, keys, floor)
@@ -157,14 +157,14 @@ class BackupOperator:
         self._nemesis.record_event("a backup is restored")
 
     def _new_cluster(self, name: str) -> SimCluster:
-        rng, shape = self._rng, self._shape
+        rng, params = self._rng, self._params
         cluster = SimCluster(
             self._world,
             controllers=1,
             replicas=rng.choice((1, 1, 3)),
             shards=rng.choice((1, 2, 5)),
             service=True,
-            config=shape.raft,
+            config=params.raft,
         )
         # Share the counter, because a client host with a name that is in use would cut off the old one.
         cluster._hosts = self._nemesis.cluster._hosts
@@ -209,13 +209,13 @@ class BackupOperator:
             # A key with an expiry time may be missing, because it may have expired since the backup.
             if row is None or found.get(key, row[:2] if row.expires_ms else None) != row[:2]:
                 raise BackupBroken(f"{key!r} is {found.get(key)!r:.60} after a restore, and {row!r:.60} in the backup")
-        highest = max([self._highest, *self._ledger.effects.values()])
-        for key in map(key_name, range(self._shape.keys)):
+        highest = max([self._highest_version, *self._ledger.effects.values()])
+        for key in map(key_name, range(self._params.keys)):
             with suppress(Maybe):
                 version = await kv.put(key, b"after a restore")
                 if version <= highest:
                     raise BackupBroken(f"after a restore {key!r} gets version {version}; {highest} was given out")
-                self._highest = max(self._highest, version)
+                self._highest_version = max(self._highest_version, version)
 
 
 async def _crash_one_peer(cluster: SimCluster, rng: Random) -> None:

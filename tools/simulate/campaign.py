@@ -19,7 +19,7 @@ from functools import partial
 from shardkv.tools.common.workers import exit_with_parent, pool
 from shardkv.tools.simulate.run import PASSED, SeedOutcome, run_seed
 
-COMPARE_EVERY = 25
+DETERMINISM_CHECK_EVERY = 25
 """One seed in this many is run again in a process with another PYTHONHASHSEED. The traces must be equal."""
 
 
@@ -65,7 +65,7 @@ def campaign(
     until: float | None = None,
     stop_at: int | None = None,
     invariants: bool = True,
-    compare_every: int = COMPARE_EVERY,
+    compare_every: int = DETERMINISM_CHECK_EVERY,
     told: Callable[[SeedOutcome], None] = lambda outcome: None,
 ) -> CampaignReport:
     """Run all `seeds` and return the totals. Stop early at the time `until` (of `time.monotonic`), or when `stop_at`

@@ -25,7 +25,7 @@ POLL_S = 1.0
 def extend_deadlines_for_catch_up(nemesis: Nemesis, limits: Sequence[trio.CancelScope]) -> Iterator[None]:
     """While the block runs, postpone the deadlines of `limits` by the time that peers spend saving entries that were
     committed before the block."""
-    disk, later = nemesis.shape.disk, nemesis.world.net.later
+    disk, later = nemesis.params.disk, nemesis.world.net.later
     entry_s = disk.commit_s[1] + disk.announce_s[1] + 2 * RELIABLE.delay_s[1]
     old = {
         group: max((peer.node.core.state.commit for peer in group.peers.values()), default=0)

@@ -14,7 +14,7 @@ import trio
 
 from shardkv.client import many
 from shardkv.client.api import Client
-from shardkv.config import MAX_NUM
+from shardkv.config import MAX_CONFIG_NUM
 from shardkv.errors import KvError, Maybe, NoKey, Refused, Unavailable, VersionMismatch
 from shardkv.raftlog.codec import loads
 from shardkv.raftlog.net.access import Role
@@ -41,7 +41,7 @@ from shardkv.wire.protocol import (
 FUZZ_PAUSE_S = 0.05
 """The mean pause between two calls of a fuzz client, in seconds."""
 
-Call = Callable[[], Awaitable[int]]
+WriteCall = Callable[[], Awaitable[int]]
 
 
 def key_name(number: int) -> bytes:
@@ -49,28 +49,28 @@ def key_name(number: int) -> bytes:
     return b"k%d" % number
 
 
-def unique_value(shape: SimParameters, client: str, number: int) -> bytes:
+def unique_value(params: SimParameters, client: str, number: int) -> bytes:
     """Return the unique value that `client` writes in its operation `number`, padded to the world's `value_bytes`."""
-    return f"{client}:{number}".encode().ljust(shape.value_bytes, b".")
+    return f"{client}:{number}".encode().ljust(params.value_bytes, b".")
 
 
-async def run_one_shot_clients(client: Client, shape: SimParameters, rng: Random) -> None:
-    """After a random delay, let `shape.crowd` new clients each write once within two seconds. Each leaves a session
+async def run_one_shot_clients(client: Client, params: SimParameters, rng: Random) -> None:
+    """After a random delay, let `params.crowd` new clients each write once within two seconds. Each leaves a session
     behind, which puts pressure on the shards' session limit."""
 
     async def one(number: int) -> None:
         await trio.sleep(rng.uniform(0, 2))
         with suppress(KvError):
             # A new `Client` has a session of its own.
-            await Client(client._router).put(f"crowd{number % 20}", b"from %d" % number, deadline_s=shape.deadline_s)
+            await Client(client._router).put(f"crowd{number % 20}", b"from %d" % number, deadline_s=params.deadline_s)
 
     await trio.sleep(rng.uniform(1, 10))
     async with trio.open_nursery() as nursery:
-        for number in range(shape.crowd):
+        for number in range(params.crowd):
             nursery.start_soon(one, number)
 
 
-METHODS = [one for one in Method if one not in (Method.PEER_MEMBERS, Method.PEER_ADD, Method.PEER_REMOVE)]
+FUZZED_METHODS = [one for one in Method if one not in (Method.PEER_MEMBERS, Method.PEER_ADD, Method.PEER_REMOVE)]
 """The RPC methods that a fuzz client draws from. Adding one would change the run of every seed that has a fuzz
 client."""
 
@@ -122,7 +122,7 @@ class FuzzClient:
     def random_call(self) -> tuple[int, list[Any]]:
         """Return a random method number and arguments for it, which are sometimes valid and sometimes not."""
         rng = self.rng
-        method = rng.choice((Method.WRITE, Method.WRITE, *METHODS, *range(32, 48), 99))
+        method = rng.choice((Method.WRITE, Method.WRITE, *FUZZED_METHODS, *range(32, 48), 99))
         shard = rng.choice((0, 1, self.random_number()))
         known: dict[int, list[Any]] = {
             Method.GET: [b"k0"],
@@ -149,7 +149,7 @@ class FuzzClient:
     def random_command(self) -> bytes:
         """Return a random encoded command. One in ten has a flipped bit."""
         rng = self.rng
-        key, num, shard = b"liar%d" % rng.randrange(9), rng.choice((1, 2, 9, MAX_NUM)), rng.randrange(2)
+        key, num, shard = b"liar%d" % rng.randrange(9), rng.choice((1, 2, 9, MAX_CONFIG_NUM)), rng.randrange(2)
         data = bytearray(
             encode_command(
                 rng.choice(
@@ -188,43 +188,43 @@ class RandomClient:
         self,
         name: str,
         client: Client,
-        shape: SimParameters,
+        params: SimParameters,
         history: History,
         rng: Random,
-        told: Callable[[str, str], None],
+        on_result: Callable[[str, str], None],
     ) -> None:
         self.name = name
-        self._told = told
+        self._on_result = on_result
         self.client = client
-        self.shape = shape
+        self.params = params
         self.history = history
         self.rng = rng
         self.ops = 0
-        self._seen: dict[bytes, int] = {}
+        self._seen_versions: dict[bytes, int] = {}
 
     async def run(self) -> None:
         """Do random operations, with random pauses between them, until cancelled."""
         while True:
-            await trio.sleep(self.rng.expovariate(1 / self.shape.think_s))
+            await trio.sleep(self.rng.expovariate(1 / self.params.think_s))
             await self.run_one_operation()
 
     async def run_one_operation(self) -> None:
         """Do a random operation."""
         self.ops += 1
-        key = key_name(self.rng.randrange(self.shape.keys))
+        key = key_name(self.rng.randrange(self.params.keys))
         what = self.rng.random()
-        if self.shape.scans and self.rng.random() < 0.06:
+        if self.params.scans and self.rng.random() < 0.06:
             await self.scan()
             return
-        if self.shape.many and self.rng.random() < 0.2:
-            keys = [key_name(number) for number in range(self.shape.keys) if self.rng.random() < 0.8]
+        if self.params.many and self.rng.random() < 0.2:
+            keys = [key_name(number) for number in range(self.params.keys) if self.rng.random() < 0.8]
             await (self.get_many(keys) if what < 0.5 else self.put_many(keys))
             return
-        version = None if self.rng.random() < 0.5 else self._seen.get(key, 0)
+        version = None if self.rng.random() < 0.5 else self._seen_versions.get(key, 0)
         if what < 0.45:
             await self.get(key)
-        elif what < 0.92 or not self.shape.deletes:
-            await self.put(key, unique_value(self.shape, self.name, self.ops), version)
+        elif what < 0.92 or not self.params.deletes:
+            await self.put(key, unique_value(self.params, self.name, self.ops), version)
         else:
             await self.delete(key, version)
 
@@ -232,41 +232,41 @@ class RandomClient:
         """Read `key`, and record the result. Return False if the cluster was unavailable."""
         number = self.history.begin(self.name, "get", key, trio.current_time())
         try:
-            value, version = await self.client.get(key, deadline_s=self.shape.deadline_s)
+            value, version = await self.client.get(key, deadline_s=self.params.deadline_s)
         except NoKey:
-            self._seen[key] = 0
+            self._seen_versions[key] = 0
             self._record_end(number, "no key")
             return True
         except Unavailable:
             self._record_end(number, "failed")
             return False
-        self._seen[key] = version
+        self._seen_versions[key] = version
         self._record_end(number, "ok", value=value, version=version)
         return True
 
     async def get_many(self, keys: Sequence[bytes]) -> None:
         """Read `keys` in one call. The history records one get for each key, lasting as long as the whole call."""
         numbers = {key: self.history.begin(self.name, "get", key, trio.current_time()) for key in keys}
-        for key, found in (await self.client.get_many(keys, deadline_s=self.shape.deadline_s)).items():
+        for key, found in (await self.client.get_many(keys, deadline_s=self.params.deadline_s)).items():
             if isinstance(found, NoKey):
-                self._seen[key] = 0
+                self._seen_versions[key] = 0
                 self._record_end(numbers[key], "no key")
             elif isinstance(found, Unavailable):
                 self._record_end(numbers[key], "failed")
             elif isinstance(found, KvError):
                 raise found
             else:
-                self._seen[key] = found.version
+                self._seen_versions[key] = found.version
                 self._record_end(numbers[key], "ok", value=found.value, version=found.version)
 
     async def put_many(self, keys: Sequence[bytes]) -> None:
         """Write a unique value to each of `keys` in one call. The history records one put for each key, lasting as long
         as the whole call."""
-        values = {key: unique_value(self.shape, f"{self.name}/{key.decode()}", self.ops) for key in keys}
+        values = {key: unique_value(self.params, f"{self.name}/{key.decode()}", self.ops) for key in keys}
         now = trio.current_time()
         numbers = {key: self.history.begin(self.name, "put", key, now, value=values[key], version=None) for key in keys}
         puts = many.Puts([*values], [*values], [*values.values()])  # `Client.put_many` would log each expected failure
-        for key, found in (await many.put_many(self.client, puts, None, self.shape.deadline_s)).items():
+        for key, found in (await many.put_many(self.client, puts, None, self.params.deadline_s)).items():
             if isinstance(found, Maybe):
                 self._record_end(numbers[key], "maybe")
             elif isinstance(found, Unavailable | Refused):
@@ -274,15 +274,15 @@ class RandomClient:
             elif isinstance(found, KvError):
                 raise found
             else:
-                self._seen[key] = found
+                self._seen_versions[key] = found
                 self._record_end(numbers[key], "ok", version=found)
 
     async def scan(self) -> None:
         """Scan all keys. In the history each key counts as a get that took as long as the scan."""
-        keys = [key_name(number) for number in range(self.shape.keys)]
+        keys = [key_name(number) for number in range(self.params.keys)]
         numbers = {key: self.history.begin(self.name, "get", key, trio.current_time()) for key in keys}
         found: dict[bytes, tuple[bytes, int]] = {}
-        scan = self.client.scan(prefix="k", deadline_s=self.shape.deadline_s)
+        scan = self.client.scan(prefix="k", deadline_s=self.params.deadline_s)
         # Tiny pages make even a scan of a few keys take several requests.
         scan._page_rows = self.rng.choice((1, 2, 1000))
         while True:
@@ -299,10 +299,10 @@ class RandomClient:
                 return
         for key, number in numbers.items():
             if key in found:
-                self._seen[key] = found[key][1]
+                self._seen_versions[key] = found[key][1]
                 self._record_end(number, "ok", value=found[key][0], version=found[key][1])
             else:
-                self._seen[key] = 0
+                self._seen_versions[key] = 0
                 self._record_end(number, "no key")
 
     async def put(self, key: bytes, value: bytes, version: int | None) -> bool:
@@ -310,30 +310,30 @@ class RandomClient:
         is unknown, or the cluster was unavailable or refused the write."""
         number = self.history.begin(self.name, "put", key, trio.current_time(), value=value, version=version)
         return await self._write(
-            number, key, lambda: self.client.put(key, value, version, deadline_s=self.shape.deadline_s)
+            number, key, lambda: self.client.put(key, value, version, deadline_s=self.params.deadline_s)
         )
 
     async def delete(self, key: bytes, version: int | None) -> bool:
         """Delete `key`, conditional on `version` unless that is None, and record the result. Return False if the
         outcome is unknown, or the cluster was unavailable or refused the delete."""
         number = self.history.begin(self.name, "delete", key, trio.current_time(), version=version)
-        deadline_s = self.shape.deadline_s
+        deadline_s = self.params.deadline_s
         return await self._write(
             number, key, lambda: self.client.delete(key, version, deadline_s=deadline_s), gone=True
         )
 
     def _record_end(self, number: int, result: str, *, value: bytes | None = None, version: int | None = None) -> None:
         self.history.end(number, trio.current_time(), result, value=value, version=version)
-        self._told(self.name, str(self.history[number]))
+        self._on_result(self.name, str(self.history[number]))
 
-    async def _write(self, number: int, key: bytes, call: Call, *, gone: bool = False) -> bool:
+    async def _write(self, number: int, key: bytes, call: WriteCall, *, gone: bool = False) -> bool:
         try:
             new = await call()
         except NoKey:
-            self._seen[key] = 0
+            self._seen_versions[key] = 0
             self._record_end(number, "no key")
         except VersionMismatch as error:
-            self._seen[key] = error.current
+            self._seen_versions[key] = error.current
             self._record_end(number, "mismatch", version=error.current)
         except Maybe:
             self._record_end(number, "maybe")
@@ -342,6 +342,6 @@ class RandomClient:
             self._record_end(number, "failed")
             return False
         else:
-            self._seen[key] = 0 if gone else new
+            self._seen_versions[key] = 0 if gone else new
             self._record_end(number, "ok", version=new)
         return True

@@ -18,7 +18,7 @@ from shardkv.errors import KvError, Refused
 from shardkv.tools.simulate.parameters import SimParameters
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster, SimController
 
-CANCELS, CANCEL_WITHIN_S = 0.4, 6.0
+CANCELLED_CHANGE_SHARE, CANCEL_WITHIN_S = 0.4, 6.0
 """The share of changes that are cancelled at a random moment, unless they have ended, and the latest such moment."""
 
 
@@ -84,7 +84,7 @@ class RemoteController:
     def __init__(self, cluster: SimCluster, rng: Random, answers: list[ChangeReply]) -> None:
         self._cluster, self._rng, self._answers = cluster, rng, answers
         self._client = cluster.controller_client()
-        self._late: Callable[[], Awaitable[int]] | None = None
+        self._resend_refused: Callable[[], Awaitable[int]] | None = None
 
     async def config(self) -> ShardConfig:
         """See `ConfigChangeApi`."""
@@ -107,18 +107,18 @@ class RemoteController:
         send = partial(change, request=request, deadline_s=20.0)
         failed: KvError | None = None
         async with trio.open_nursery() as nursery:
-            if self._rng.random() < CANCELS:
+            if self._rng.random() < CANCELLED_CHANGE_SHARE:
                 nursery.start_soon(self._cancel, request)
             try:
                 self._answers.append(ChangeReply(request, await send()))
             except KvError as error:
                 failed = error
             nursery.cancel_scope.cancel()
-        late, self._late = self._late, None
+        late, self._resend_refused = self._resend_refused, None
         # A change that was cancelled after it was posted has started, so it does not count as one that never happened.
         if isinstance(failed, Refused) and not is_cancelled_after_post(str(failed)):
             self._answers.append(ChangeReply(request, 0))
-            self._late = send
+            self._resend_refused = send
         # Resend the previous refused request, like a delayed duplicate. It must never take effect.
         if late is not None:
             with suppress(KvError):
@@ -136,9 +136,9 @@ class RandomReconfigurer:
     """A simulated operator who requests one random configuration change after another. If its controller's host
     crashes, it continues with a new controller on another host."""
 
-    def __init__(self, cluster: SimCluster, shape: SimParameters, rng: Random) -> None:
+    def __init__(self, cluster: SimCluster, params: SimParameters, rng: Random) -> None:
         self.cluster = cluster
-        self.shape = shape
+        self.params = params
         self.rng = rng
         self.done: dict[str, int] = {}
         self.answers: list[ChangeReply] = []
@@ -154,11 +154,11 @@ class RandomReconfigurer:
             with self._scope:
                 changes = self._new_controller()
                 while True:
-                    await trio.sleep(self.rng.expovariate(1 / self.shape.change_every_s))
+                    await trio.sleep(self.rng.expovariate(1 / self.params.change_every_s))
                     await self.request_random_change(changes)
 
     def _new_controller(self) -> ConfigChangeApi:
-        if self.shape.service:
+        if self.params.service:
             return RemoteController(self.cluster, self.rng, self.answers)
         self.controller = self.cluster._controller()
         return ClientSideController(self.cluster, self.controller.controller)

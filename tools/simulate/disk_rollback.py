@@ -19,11 +19,11 @@ from shardkv.tools.common.cuts import between
 from shardkv.tools.simulate.nemesis import Nemesis
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
 
-ANSWERS_MAX = 30
+MAX_UNDETECTED_HEARTBEATS = 30
 """In how many heartbeat intervals the leader may hear from a rolled-back peer before the peer must have detected the
 rollback. The leader sends a check in each, and no link loses more than half of them."""
 
-Disks = dict[tuple[str, str], MemoryDisk]
+DisksByPlace = dict[tuple[str, str], MemoryDisk]
 
 
 class DiskRollback:
@@ -37,10 +37,10 @@ class DiskRollback:
         self._name = group.names[peer]
         self._copy = {place: disk.copy() for place, disk in self._disks().items()}
 
-    def _disks(self) -> Disks:
+    def _disks(self) -> DisksByPlace:
         return {place: disk for place, disk in self._world._disks.items() if place[0] == self._name}
 
-    def _hard_state(self, disks: Disks) -> HardState:
+    def _hard_state(self, disks: DisksByPlace) -> HardState:
         with MemoryEngine(disks[self._name, "log"]).read() as txn:
             return read_hard(txn)
 
@@ -92,7 +92,7 @@ class DiskRollback:
         self._nemesis.start(self._group, self._peer)
         return noticed
 
-    def _swap_disks(self, disks: Disks) -> None:
+    def _swap_disks(self, disks: DisksByPlace) -> None:
         self._group.crash(self._peer)
         self._world._disks.update(disks)
 
@@ -118,7 +118,7 @@ class DiskRollback:
                 await self._world._until(over, 0.005)
             peer = self._group.peers.get(self._peer)
             answers += progress.context > context and peer is not None and peer.node.core.state.mode is Mode.VOTER
-            if answers > ANSWERS_MAX:
+            if answers > MAX_UNDETECTED_HEARTBEATS:
                 raise InvariantBroken(f"{self._name} lacks {acknowledged}, which it acknowledged, and nobody notices")
         return saved()
 

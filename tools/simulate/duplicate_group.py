@@ -14,7 +14,7 @@ from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
 
 
-class TwinAccepted(AssertionError):
+class DuplicateGroupAccepted(AssertionError):
     """The error for controllers that have accepted a duplicate group's addresses, and so would send clients there."""
 
 
@@ -22,24 +22,24 @@ def start_duplicate_group(cluster: SimCluster, gid: int, name: str = "twin", pee
     """Start and return an empty second group with the number `gid`, on hosts whose names end with `name`. The world's
     invariant monitor does not check it."""
     machine = partial(GroupMachine, cluster._shards)
-    twin = SimGroup(cluster._world, gid, peers, machine, config=cluster._config, level=FIRST_LEVEL)
-    twin.names = {peer: f"{old}-{name}" for peer, old in twin.names.items()}
-    twin._watched, twin._controllers = False, cluster.store._addresses
-    twin.start()
-    return twin
+    duplicate = SimGroup(cluster._world, gid, peers, machine, config=cluster._config, level=FIRST_LEVEL)
+    duplicate.names = {peer: f"{old}-{name}" for peer, old in duplicate.names.items()}
+    duplicate._watched, duplicate._controllers = False, cluster.store._addresses
+    duplicate.start()
+    return duplicate
 
 
-def addresses_by_name(twin: SimGroup) -> dict[str, str]:
-    """Return the addresses of the duplicate group `twin` by their regular peer names, as its peers would report them to
+def addresses_by_name(duplicate: SimGroup) -> dict[str, str]:
+    """Return the addresses of the duplicate group `duplicate` by their regular peer names, as its peers would report them to
     the controllers."""
-    return dict(zip(server_names(twin._gid, len(twin.names)), twin._addresses, strict=True))
+    return dict(zip(server_names(duplicate._gid, len(duplicate.names)), duplicate._addresses, strict=True))
 
 
-async def check_duplicate_refused(cluster: SimCluster, twin: SimGroup) -> None:
-    """Report the addresses of the duplicate group `twin` to the controllers, as its peers would, and raise
-    `TwinAccepted` if any is stored. The real group must be in the configuration and have an identity."""
-    controller, gid = cluster._controller().controller, twin._gid
+async def check_duplicate_refused(cluster: SimCluster, duplicate: SimGroup) -> None:
+    """Report the addresses of the duplicate group `duplicate` to the controllers, as its peers would, and raise
+    `DuplicateGroupAccepted` if any is stored. The real group must be in the configuration and have an identity."""
+    controller, gid = cluster._controller().controller, duplicate._gid
     with suppress(KvError):
-        await controller.directory.report(gid, addresses_by_name(twin))
-    if taken := {*(await controller.directory.addresses(gid)).values()} & {*twin._addresses}:
-        raise TwinAccepted(f"the controllers take {min(taken)} for a peer of group {gid}")
+        await controller.directory.report(gid, addresses_by_name(duplicate))
+    if taken := {*(await controller.directory.addresses(gid)).values()} & {*duplicate._addresses}:
+        raise DuplicateGroupAccepted(f"the controllers take {min(taken)} for a peer of group {gid}")

@@ -26,17 +26,25 @@ from shardkv.raftlog.state import Leader
 from shardkv.raftlog.types import Mode
 from shardkv.store.engine import EngineFenced
 from shardkv.store.memory_engine import MemoryDisk
-from shardkv.tools.common.cuts import ISOLATE, MINORITY, ONE_WAY, RING, SPLIT, Link, between
+from shardkv.tools.common.cuts import (
+    ISOLATE_PEER_CUT,
+    MINORITY_CUT,
+    ONE_WAY_CUT,
+    RANDOM_SPLIT_CUT,
+    RING_CUT,
+    Link,
+    between,
+)
 from shardkv.tools.simulate.config_changes import RandomReconfigurer
 from shardkv.tools.simulate.disk_rollback import DiskRollback
-from shardkv.tools.simulate.nemesis import Nemesis, PeerOf, SimFault
+from shardkv.tools.simulate.nemesis import GroupAndPeer, Nemesis, SimFault
 from shardkv.tools.simulate.parameters import draw_parameters
 from shardkv.tools.testkit.sim_cluster.cluster import SimKvServer
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
 from shardkv.tools.testkit.sim_cluster.tcp import TcpNetwork
 from shardkv.tools.testkit.sim_cluster.world import sub_rng
 
-SHARE = 0.35
+FAULT_SEED_SHARE = 0.35
 """The probability that a given kind of fault is enabled in a seed. Some bugs show only when other faults are absent."""
 
 FAULTS: dict[str, SimFault] = {}
@@ -61,7 +69,7 @@ def draw_faults(seed: int) -> list[SimFault]:
     found, tcp = [], draw_parameters(seed).tcp
     for one in FAULTS.values():
         rng = sub_rng(seed, "has fault", one.name)
-        if rng.random() < SHARE and (tcp or not one.tcp):
+        if rng.random() < FAULT_SEED_SHARE and (tcp or not one.tcp):
             found.append(replace(one, weight=one.weight * rng.choice((0.5, 1.0, 1.0, 2.0))))
     return found
 
@@ -69,7 +77,7 @@ def draw_faults(seed: int) -> list[SimFault]:
 # --- crashes and pauses ----------------------------------------------------------------------------------------------
 
 
-async def crash(nemesis: Nemesis, rng: Random, seconds: float, peers: list[PeerOf]) -> bool:
+async def crash(nemesis: Nemesis, rng: Random, seconds: float, peers: list[GroupAndPeer]) -> bool:
     """Crash `peers`, and restart them after `seconds`. If group 0 is a single server, it sometimes crashes too. Return
     whether the fault counts as having happened."""
     store = nemesis.cluster.store
@@ -80,7 +88,7 @@ async def crash(nemesis: Nemesis, rng: Random, seconds: float, peers: list[PeerO
         group.crash(peer)
     await trio.sleep(seconds)
     # If the faults have ended meanwhile, leave the peers down: the last phase decides which ones start.
-    if nemesis.resting:
+    if nemesis.faults_ended:
         return True
     if server:
         store.start()
@@ -146,8 +154,8 @@ async def crash_new_leaders(nemesis: Nemesis, rng: Random, seconds: float) -> bo
     before = len(known)
     async with trio.open_nursery() as nursery:
         with trio.move_on_after(2 * seconds):
-            while not nemesis.resting:
-                await nemesis.world._until(lambda: nemesis.resting or not _claimed_leaders(group) <= known, 0.005)
+            while not nemesis.faults_ended:
+                await nemesis.world._until(lambda: nemesis.faults_ended or not _claimed_leaders(group) <= known, 0.005)
                 for peer, term in sorted(_claimed_leaders(group) - known):
                     known.add((peer, term))
                     nursery.start_soon(soon, peer)
@@ -195,7 +203,7 @@ async def crash_at_a_commit(nemesis: Nemesis, rng: Random, seconds: float) -> bo
     return bool(died)
 
 
-async def pause(nemesis: Nemesis, seconds: float, peers: list[PeerOf]) -> bool:
+async def pause(nemesis: Nemesis, seconds: float, peers: list[GroupAndPeer]) -> bool:
     """Pause these peers, like SIGSTOP."""
     hosts = [group.peers[peer].host for group, peer in peers]
     for host in hosts:
@@ -254,7 +262,7 @@ async def set_a_wall_clock(nemesis: Nemesis, rng: Random, seconds: float) -> boo
 @register_fault("isolate a leader", 3.0)
 async def isolate_a_leader(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """Cut a leader off from its group, or from everybody."""
-    links = {link for group, peer in nemesis.leader(rng) for link in ISOLATE.draw(group._hosts(peer), rng)}
+    links = {link for group, peer in nemesis.leader(rng) for link in ISOLATE_PEER_CUT.draw(group._hosts(peer), rng)}
     return await nemesis.cut(seconds, links)
 
 
@@ -280,10 +288,10 @@ async def break_connections(nemesis: Nemesis, rng: Random, seconds: float) -> bo
 async def refuse_dials(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """Let a firewall reject some followers' connections to a leader. To them it looks killed, but it is up, and clients
     reach it. This does nothing over TCP, because the simulated sockets have no firewall."""
-    for group, leader in [] if nemesis.shape.tcp else nemesis.leader(rng):
+    for group, leader in [] if nemesis.params.tcp else nemesis.leader(rng):
         names, target = _some_followers(group, leader, rng), group.names[leader]
-        troubles = [(name, f"its dials to {target} are refused") for name in names]
-        with nemesis.world.net._firewall_rejecting(names, target), nemesis.recording_fault("cut", troubles):
+        affected = [(name, f"its dials to {target} are refused") for name in names]
+        with nemesis.world.net._firewall_rejecting(names, target), nemesis.recording_fault("cut", affected):
             await trio.sleep(seconds)
         return bool(names)
     return False
@@ -293,7 +301,7 @@ async def refuse_dials(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
 async def partition_leader_into_minority(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """Cut a leader and a minority of its group off from the rest. The rest may elect another leader."""
     for group, peer in nemesis.leader(rng):
-        links = MINORITY.draw(group._hosts(peer), rng)
+        links = MINORITY_CUT.draw(group._hosts(peer), rng)
         # The cut must last long enough for the other side to elect a leader.
         return await nemesis.cut(seconds + 2 * group._config.election_max_s, links)
     return False
@@ -348,7 +356,7 @@ async def depose_leader_during_save(nemesis: Nemesis, rng: Random, seconds: floa
             await nemesis.world._until(partial(_is_deposed, group, old, over), 0.01)
             over.set()
         await trio.sleep(0.5)
-        writer.conditions = nemesis.shape.disk
+        writer.conditions = nemesis.params.disk
         return True
     return False
 
@@ -360,13 +368,13 @@ def _is_deposed(group: SimGroup, old: int, over: trio.Event) -> bool:
 @register_fault("split", 2.0)
 async def partition_in_two(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """Divide all hosts into two sides."""
-    return await nemesis.cut(seconds, SPLIT.draw(nemesis.groups()[0]._hosts(), rng))
+    return await nemesis.cut(seconds, RANDOM_SPLIT_CUT.draw(nemesis.groups()[0]._hosts(), rng))
 
 
 @register_fault("ring", 1.0)
 async def ring_partition(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """Let each peer of a group reach a different majority."""
-    return await nemesis.cut(seconds, RING.draw(nemesis.group(rng)._hosts(), rng))
+    return await nemesis.cut(seconds, RING_CUT.draw(nemesis.group(rng)._hosts(), rng))
 
 
 @register_fault("one-way cut", 2.0)
@@ -374,7 +382,7 @@ async def one_way_cut(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """Cut a random peer's links in one direction: it does not hear its group, or its group does not hear it."""
     group = nemesis.group(rng)
     peer = rng.choice(list(group.names))
-    return await nemesis.cut(seconds, ONE_WAY.draw(group._hosts(peer), rng))
+    return await nemesis.cut(seconds, ONE_WAY_CUT.draw(group._hosts(peer), rng))
 
 
 @register_fault("cut a group from another", 1.5)
@@ -455,7 +463,7 @@ async def bad_disk(
     with nemesis.recording_fault("disk", [(group.names[peer], text) for group, peer in peers]):
         await trio.sleep(seconds)
     for writer in writers:
-        writer.conditions = nemesis.shape.disk
+        writer.conditions = nemesis.params.disk
     return bool(writers)
 
 
@@ -480,7 +488,7 @@ async def slow_state_commits(nemesis: Nemesis, rng: Random, seconds: float) -> b
     with nemesis.recording_fault("disk", [(alive.host.name, "state/ is slow") for alive in slow]):
         await trio.sleep(seconds)
     for alive in slow:
-        alive.state.conditions = nemesis.shape.disk
+        alive.state.conditions = nemesis.params.disk
     return bool(slow)
 
 
@@ -576,7 +584,7 @@ async def make_a_new_peer_on_an_emptied_disk(nemesis: Nemesis, rng: Random, seco
         group.crash(peer)
         await trio.sleep(seconds)
         # Once the faults are over, only the last phase starts peers.
-        if not nemesis.resting:
+        if not nemesis.faults_ended:
             group._start_new(peer)
         return True
     return False
@@ -587,7 +595,7 @@ async def make_a_new_peer_on_an_emptied_disk(nemesis: Nemesis, rng: Random, seco
 # majority: if more disks are damaged at once, acknowledged data may really be lost.
 
 
-def _choose_peer_to_damage(nemesis: Nemesis, rng: Random) -> PeerOf | None:
+def _choose_peer_to_damage(nemesis: Nemesis, rng: Random) -> GroupAndPeer | None:
     for group, peer in nemesis.random_peers(rng):
         name = group.names[peer]
         if name not in nemesis.damaged and nemesis.has_quorum_without(group, name):
@@ -744,7 +752,7 @@ async def compact(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
 
 def _controllers(nemesis: Nemesis) -> dict[str, RandomReconfigurer]:
     """Return the reconfigurers whose controller is running on a client's host, by host name."""
-    controllers = [(changer.controller, changer) for changer in nemesis.changers]
+    controllers = [(changer.controller, changer) for changer in nemesis.reconfigurers]
     return {found.host.name: changer for found, changer in controllers if found is not None and found.host.alive}
 
 
@@ -811,7 +819,7 @@ async def lose_a_group(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
         group.crash()
         nemesis.gone.add(group._gid)
         nemesis.lost |= set(group.names.values())
-        for changer in nemesis.changers:
+        for changer in nemesis.reconfigurers:
             changer.gone.add(group._gid)
         return True
     return False
@@ -833,7 +841,7 @@ def _serves_no_shards(nemesis: Nemesis, group: SimGroup, state: State) -> bool:
     if state not in states:
         return False
     known = [
-        read_routing(peer.machine, peer.node.view, nemesis.shape.shards)
+        read_routing(peer.machine, peer.node.view, nemesis.params.shards)
         for peer in store.peers.values()
         if isinstance(peer.machine, VersionedMachine)
         and not nemesis.is_lost_or_damaged(peer.host.name)  # the damage may be in these very records

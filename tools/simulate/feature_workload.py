@@ -23,9 +23,9 @@ from shardkv.tools.testkit.history.watch_and_lock_checks import (
 )
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 
-LOCK_S = (1.0, 3.0)
+LOCK_TTLS_S = (1.0, 3.0)
 """The two TTLs, in seconds, that the workload's locks choose from."""
-VISITORS = 3
+MAX_BRIEF_WATCHERS = 3
 """How many watchers there are that repeatedly connect, read a few changes and stop."""
 
 
@@ -47,7 +47,7 @@ class FeatureWorkload:
         self._added = self._perhaps_added = 0
         self._floods = floods
         self._watcher = MirroringWatcher()
-        self._visitors: list[MirroringWatcher] = []
+        self._brief_watchers: list[MirroringWatcher] = []
         self._returned: set[bytes] = set()
         self._holders = LockHolders(clocks_agree)
 
@@ -71,7 +71,7 @@ class FeatureWorkload:
                 nursery.start_soon(self._overflow_watch_history, self._client())
             kv = self._client()
             # Two tasks compete through one `Lock` object, unlike those of `_hold_lock`.
-            share = partial(self._hold_shared_lock, kv.lock("{r}lock", ttl=LOCK_S[1], deadline_s=10))
+            share = partial(self._hold_shared_lock, kv.lock("{r}lock", ttl=LOCK_TTLS_S[1], deadline_s=10))
             for _ in range(2):
                 nursery.start_soon(self._repeat, share, kv)
             self._watcher.connect(self._client())
@@ -149,17 +149,17 @@ class FeatureWorkload:
         """Let a watcher read a few changes and stop, possibly in the middle of the initial listing of keys. A later
         call resumes it from its position."""
         await trio.sleep(self._rng.uniform(1, 4))
-        if len(self._visitors) < VISITORS:
-            self._visitors.append(MirroringWatcher())
-            visitor = self._visitors[-1]
+        if len(self._brief_watchers) < MAX_BRIEF_WATCHERS:
+            self._brief_watchers.append(MirroringWatcher())
+            visitor = self._brief_watchers[-1]
         else:
-            visitor = self._rng.choice(self._visitors)
+            visitor = self._rng.choice(self._brief_watchers)
         visitor.connect(kv)
         for _ in range(self._rng.randint(1, 8)):
             await visitor.step()
 
     async def _hold_lock(self, kv: Client) -> None:
-        lock = kv.lock("{r}lock", ttl=self._rng.choice(LOCK_S), deadline_s=self._rng.choice((0, 10, 10)))
+        lock = kv.lock("{r}lock", ttl=self._rng.choice(LOCK_TTLS_S), deadline_s=self._rng.choice((0, 10, 10)))
         await self._holders.hold(kv, lock, self._rng.uniform(0, 0.5))
 
     async def _hold_shared_lock(self, lock: Lock, kv: Client) -> None:
@@ -178,12 +178,12 @@ class FeatureWorkload:
         # The key must expire in the end. If it does not, the phase runs out of time.
         while await kv.get("{r}expires", default=None, deadline_s=None) is not None:
             await trio.sleep(0.2)
-        for visitor in self._visitors:
+        for visitor in self._brief_watchers:
             visitor.connect(kv)
-        for watcher in (self._watcher, *self._visitors):
+        for watcher in (self._watcher, *self._brief_watchers):
             await watcher.catch_up(kv)
 
     @property
     def watch_resets(self) -> int:
         """The total number of resets that the watchers have received."""
-        return sum(watcher.resets for watcher in (self._watcher, *self._visitors))
+        return sum(watcher.resets for watcher in (self._watcher, *self._brief_watchers))

@@ -38,7 +38,7 @@ from shardkv.wire.protocol import (
     decode_command,
 )
 
-RIGHT_VALUE = b"the right value"
+CORRUPTIBLE_VALUE = b"the right value"
 """A marker value that the source of a move corrupts in the pages it sends, while `Ledger.wrong_pages` is set."""
 
 
@@ -69,8 +69,8 @@ class Ledger:
         self.copies: set[tuple[int, bytes]] = set()
         """The (group, scope) of each copy of a shard that received pages while `wrong_pages` was set."""
         self.wrong_pages = False
-        """While this is set, the sources of moves send another value instead of `RIGHT_VALUE`."""
-        self.least_page = 0
+        """While this is set, the sources of moves send another value instead of `CORRUPTIBLE_VALUE`."""
+        self.min_page_bytes = 0
         """The minimum page size in bytes that the source of a move uses, even if it is asked for less. 0 means no
         minimum."""
         self.damaged: set[tuple[int, int]] = set()
@@ -239,12 +239,12 @@ class RecordingMachine(GroupMachine):
         )
 
     def _page_bytes(self, max_bytes: int) -> int:
-        return max(max_bytes, self._ledger.least_page) if self._ledger.least_page else max_bytes
+        return max(max_bytes, self._ledger.min_page_bytes) if self._ledger.min_page_bytes else max_bytes
 
     def _maybe_corrupt_page(self, reply: list[Any], shard: int, num: int) -> list[Any]:
-        if self._ledger.wrong_pages and reply[0] == Code.OK and RIGHT_VALUE in reply[2]:
+        if self._ledger.wrong_pages and reply[0] == Code.OK and CORRUPTIBLE_VALUE in reply[2]:
             self._ledger.damaged.add((shard, num))
-            reply[2] = reply[2].replace(RIGHT_VALUE, RIGHT_VALUE.upper())
+            reply[2] = reply[2].replace(CORRUPTIBLE_VALUE, CORRUPTIBLE_VALUE.upper())
         return reply
 
 
@@ -271,11 +271,11 @@ def _shard_inconsistencies(machine: VersionedMachine, view: ReadTxn, shard: int)
         yield f"shard {shard}: {len(rows)} rows, its record says {record.rows}, or others"
     # The top bit of a row's first byte marks a row that expires.
     expiring = {versioned.expiry_key(scope, key, payload) for key, payload in rows if payload[0] & 0x80}
-    indexed = {key for key, _ in view.scan(versioned.EXPIRY, scope, prefix_stop(scope))}
+    indexed = {key for key, _ in view.scan(versioned.EXPIRY_TABLE, scope, prefix_stop(scope))}
     if expiring != indexed:
         yield f"shard {shard}: {len(expiring)} rows expire, its expiry index has {len(indexed)}, or others"
     counted = sessions.counters(view, scope)
     clients = [name for name, _ in sessions.export_sessions(view, scope) if len(name) == 8]
-    ordered = {key[-8:] for key, _ in view.scan(sessions.ORDER, scope, prefix_stop(scope))}
+    ordered = {key[-8:] for key, _ in view.scan(sessions.SESSION_ORDER_TABLE, scope, prefix_stop(scope))}
     if len(clients) != counted.sessions or ordered != set(clients):
         yield f"shard {shard}: {len(clients)} sessions, {len(ordered)} in the order, {counted.sessions} counted"

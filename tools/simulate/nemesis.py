@@ -24,10 +24,10 @@ from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.group import SimGroup, SimPeer
 from shardkv.tools.testkit.sim_cluster.world import SimWorld
 
-PeerOf = tuple[SimGroup, int]
+GroupAndPeer = tuple[SimGroup, int]
 """A peer as (group, peer number), whether it is running or not."""
 
-USUAL_WEIGHT = 23.0
+MEAN_TOTAL_FAULT_WEIGHT = 23.0
 """The average sum of the weights of a seed's faults. With this sum, a fault happens every `SimParameters.fault_every_s`
 seconds."""
 
@@ -65,14 +65,14 @@ class Nemesis:
         self,
         world: SimWorld,
         cluster: SimCluster,
-        shape: SimParameters,
-        changers: list[RandomReconfigurer],
+        params: SimParameters,
+        reconfigurers: list[RandomReconfigurer],
         faults: list[SimFault],
     ) -> None:
         self.world = world
         self.cluster = cluster
-        self.shape = shape
-        self.changers = changers
+        self.params = params
+        self.reconfigurers = reconfigurers
         self.faults = faults
         self.marks: dict[str, int] = {}
         """How often each fault happened, and other events that are worth counting."""
@@ -84,8 +84,8 @@ class Nemesis:
         """The damaged peers that are waiting for a replacement disk, and must not be started yet."""
         self.gone: set[int] = set()
         """The gids of groups that are permanently lost. They owned no shards."""
-        self.troubles: list[PeerFaultSpan] = []
-        self.resting = False
+        self.fault_spans: list[PeerFaultSpan] = []
+        self.faults_ended = False
         """Whether the faults are over. From then on, only the last phase of the run starts peers."""
         self._compacting: dict[Node, int] = {}
 
@@ -99,14 +99,14 @@ class Nemesis:
 
     async def _inject_repeatedly(self, fault: SimFault, nursery: trio.Nursery) -> None:
         rng = self.world.rng("fault", fault.name)
-        rate = fault.weight / USUAL_WEIGHT / self.shape.fault_every_s
+        rate = fault.weight / MEAN_TOTAL_FAULT_WEIGHT / self.params.fault_every_s
         number = 0
         while True:
             await trio.sleep(rng.expovariate(rate))
             number += 1
             # Each occurrence has its own generator, so that its draws do not shift the times of later ones.
             own = self.world.rng("fault", fault.name, number)
-            nursery.start_soon(self._inject_once, fault, own, rng.expovariate(1 / self.shape.fault_s))
+            nursery.start_soon(self._inject_once, fault, own, rng.expovariate(1 / self.params.fault_s))
 
     async def _inject_once(self, fault: SimFault, rng: Random, seconds: float) -> None:
         self.world._trace.add("fault", self.world.now(), fault.name, f"{seconds:.3f}")
@@ -143,7 +143,7 @@ class Nemesis:
             yield
         finally:
             end = self.world.now()
-            self.troubles += [PeerFaultSpan(peer, kind, begin, end, text) for peer, text in peers]
+            self.fault_spans += [PeerFaultSpan(peer, kind, begin, end, text) for peer, text in peers]
 
     # --- whom -----------------------------------------------------------------------------------------------------
 
@@ -155,7 +155,7 @@ class Nemesis:
         """A random group."""
         return rng.choice(self.groups())
 
-    def random_peers(self, rng: Random, count: int = 1, group: SimGroup | None = None) -> list[PeerOf]:
+    def random_peers(self, rng: Random, count: int = 1, group: SimGroup | None = None) -> list[GroupAndPeer]:
         """Up to `count` random peers of a group that are running."""
         group = group or self.group(rng)
         up = sorted(group.peers)
@@ -167,12 +167,12 @@ class Nemesis:
         assert isinstance(machine, VersionedMachine)
         return {machine.record(peer.node.view, shard).state for shard in range(machine.shard_count(peer.node.view))}
 
-    def leader(self, rng: Random) -> list[PeerOf]:
+    def leader(self, rng: Random) -> list[GroupAndPeer]:
         """Return the leader of a random group as a list of one, or an empty list if that group has no leader."""
         group = self.group(rng)
         return [(group, peer) for peer in group.leaders()[:1]]
 
-    def random_majority(self, rng: Random) -> list[PeerOf]:
+    def random_majority(self, rng: Random) -> list[GroupAndPeer]:
         """Return a majority of a random group, chosen from its running peers. If too few are running, return them
         all."""
         group = self.group(rng)
@@ -202,7 +202,7 @@ class Nemesis:
         """
         name = group.names[peer]
         away = name in self.away or (name in self.lost and not although_lost)
-        if self.resting or peer in group.peers or away:
+        if self.faults_ended or peer in group.peers or away:
             return False
         try:
             group.start(peer)
@@ -232,7 +232,7 @@ class Nemesis:
         finally:
             self._compacting[node] -= 1
             if not self._compacting[node]:
-                node.limits = self.shape.limits
+                node.limits = self.params.limits
 
 
 def describe_cuts(cuts: set[Link]) -> list[tuple[str, str]]:

@@ -12,26 +12,26 @@ from dataclasses import dataclass, replace
 from random import Random
 
 from shardkv.raftlog.config import RaftConfig
-from shardkv.raftlog.features import STORED_LEVELS
+from shardkv.raftlog.features import LEVEL_IN_MEMBERSHIP
 from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.net.access import Role
-from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
-from shardkv.store.writer import FAST_S
+from shardkv.raftlog.types import FIRST_LEVEL, HIGHEST_LEVEL
+from shardkv.store.writer import FAST_COMMIT_S
 from shardkv.tools.testkit.sim_cluster.disk import DiskConditions
 from shardkv.tools.testkit.sim_cluster.network import NetConditions
 from shardkv.tools.testkit.sim_cluster.world import sub_rng
 
-SLOWEST_S = 0.45
+MAX_COMMIT_TIME_S = 0.45
 """The longest time that a commit takes without a fault. With slower disks the last phase would not end in time."""
 
-EVENTS, TCP_EVENTS = 10_000, 7_000
+FAULT_PHASE_MAX_EVENTS, TCP_FAULT_PHASE_MAX_EVENTS = 10_000, 7_000
 """How many trace events end the fault phase of an ordinary world, without and with TCP. Over TCP an event costs about
 twice as much CPU time."""
-LONG_SHARE, LONG_TIMES = 0.1, 4
+LONG_RUN_SEED_SHARE, LONG_RUN_EVENT_FACTOR = 0.1, 4
 """The share of worlds that get a higher event limit, and the factor by which it is higher. Some bugs need a long
 run."""
 
-Streams = Callable[[str], Random]
+RngByProperty = Callable[[str], Random]
 """A function that returns the random generator for a property, given the property's name."""
 
 
@@ -150,10 +150,10 @@ class SimParameters:
         )
 
 
-def coverage_labels(shape: SimParameters) -> list[str]:
-    """Return a label for each notable property of the world `shape`, except its faults. A campaign counts these
+def coverage_labels(params: SimParameters) -> list[str]:
+    """Return a label for each notable property of the world `params`, except its faults. A campaign counts these
     labels."""
-    net = shape.net
+    net = params.net
     found = {
         "loss": net.request_loss > 0 or net.reply_loss > 0,
         "loss without a word": net.silent and (net.request_loss > 0 or net.reply_loss > 0),
@@ -161,43 +161,43 @@ def coverage_labels(shape: SimParameters) -> list[str]:
         "reordering": net.reorder > 0,
         "callers that read slowly": net.slow_reader > 0,
         "slow network": net.delay_s[1] > 0.01,
-        "slow disks": shape.disk.commit_s[1] > 0.01,
-        "commits as slow as elections": shape.disk.commit_s[1] > shape.raft.election_min_s / 2,
-        "saves on the loop's thread": shape.disk.at_once,
-        "turns with the delivery": shape.turns_at_once,
-        "clocks that drift": shape.drift > 0,
-        "lease reads": shape.lease_reads,
-        "time-outs that differ": shape.mixed_timeouts,
-        "no sessions": not shape.sessions,
-        "no sessions, sent again": shape.resend,
-        "sessions that are evicted": shape.sessions and shape.sessions_max < shape.clients,
-        "deletes": shape.deletes,
-        "shards that move": shape.groups > 1 and shape.changers > 0,
-        "scans": shape.scans,
-        "calls on many keys": shape.many,
-        "counters, transactions, expiry, watches and locks": shape.recipes,
-        "thousands of unrelated writes": shape.has_write_floods,
-        "large values": shape.value_bytes > 0,
-        "many rows": shape.rows > 0,
-        "more clients than sessions": shape.crowd > shape.sessions_max,
-        "wall clocks that differ": shape.wall_clocks_apart,
-        "several controllers at once": shape.changers > 1,
-        "one change on the heels of another": shape.changers > 0 and shape.change_every_s < 1,
-        "small pages of a move": shape.page_bytes < 1000,
-        "controller peers": shape.service,
-        "controllers that must ask what they did": not shape.service and not shape.store_sessions,
-        "a kvsrv as the store": shape.store == "kvsrv",
-        "leaders short of space at the end": shape.full_leaders,
-        "groups that form": shape.forming,
-        "a client that lies": shape.liar > Role.NOBODY,
-        "an upgrade": shape.upgrade,
-        "an upgrade from level 2": shape.upgrade and shape.old_level == STORED_LEVELS,
-        "our TCP code": shape.tcp,
-        "addresses of other groups": shape.wrong_addresses and shape.groups > 1,
-        "entries that wait to be applied": shape.limits.apply_s == 0,
-        "small logs and snapshots": shape.limits.log_bytes < 10_000,
-        "a peer that returns under load": shape.returning and shape.replicas > 2,
-        "a disk that holds one state": shape.returning and shape.replicas > 2 and shape.small_disk,
+        "slow disks": params.disk.commit_s[1] > 0.01,
+        "commits as slow as elections": params.disk.commit_s[1] > params.raft.election_min_s / 2,
+        "saves on the loop's thread": params.disk.at_once,
+        "turns with the delivery": params.turns_at_once,
+        "clocks that drift": params.drift > 0,
+        "lease reads": params.lease_reads,
+        "time-outs that differ": params.mixed_timeouts,
+        "no sessions": not params.sessions,
+        "no sessions, sent again": params.resend,
+        "sessions that are evicted": params.sessions and params.sessions_max < params.clients,
+        "deletes": params.deletes,
+        "shards that move": params.groups > 1 and params.changers > 0,
+        "scans": params.scans,
+        "calls on many keys": params.many,
+        "counters, transactions, expiry, watches and locks": params.recipes,
+        "thousands of unrelated writes": params.has_write_floods,
+        "large values": params.value_bytes > 0,
+        "many rows": params.rows > 0,
+        "more clients than sessions": params.crowd > params.sessions_max,
+        "wall clocks that differ": params.wall_clocks_apart,
+        "several controllers at once": params.changers > 1,
+        "one change on the heels of another": params.changers > 0 and params.change_every_s < 1,
+        "small pages of a move": params.page_bytes < 1000,
+        "controller peers": params.service,
+        "controllers that must ask what they did": not params.service and not params.store_sessions,
+        "a kvsrv as the store": params.store == "kvsrv",
+        "leaders short of space at the end": params.full_leaders,
+        "groups that form": params.forming,
+        "a client that lies": params.liar > Role.NOBODY,
+        "an upgrade": params.upgrade,
+        "an upgrade from level 2": params.upgrade and params.old_level == LEVEL_IN_MEMBERSHIP,
+        "our TCP code": params.tcp,
+        "addresses of other groups": params.wrong_addresses and params.groups > 1,
+        "entries that wait to be applied": params.limits.apply_s == 0,
+        "small logs and snapshots": params.limits.log_bytes < 10_000,
+        "a peer that returns under load": params.returning and params.replicas > 2,
+        "a disk that holds one state": params.returning and params.replicas > 2 and params.small_disk,
     }
     return [name for name, there in found.items() if there]
 
@@ -208,11 +208,11 @@ def draw_parameters(seed: int) -> SimParameters:
     def of(trait: str) -> Random:
         return sub_rng(seed, "trait", trait)
 
-    shape = _draw_from_streams(seed, of, tcp=of("tcp").random() < 0.27)
-    return _scale_down_for_tcp(shape) if shape.tcp else shape
+    params = _draw_from_streams(seed, of, tcp=of("tcp").random() < 0.27)
+    return _scale_down_for_tcp(params) if params.tcp else params
 
 
-def _draw_from_streams(seed: int, of: Streams, *, tcp: bool) -> SimParameters:
+def _draw_from_streams(seed: int, of: RngByProperty, *, tcp: bool) -> SimParameters:
     # Over TCP, group 0 must be the controller peers, as in production.
     store = "kvsrv" if of("store").random() < 0.12 and not tcp else "kvraft"
     sessions = of("sessions").random() < 0.75
@@ -256,7 +256,8 @@ def _draw_from_streams(seed: int, of: Streams, *, tcp: bool) -> SimParameters:
         wall_clocks_apart=of("wall clocks").random() < 0.5,
         fault_every_s=of("pace of faults").choice((0.3, 0.8, 2.0)),
         fault_s=of("length of faults").choice((0.3, 1.0, 2.5)),
-        events=(TCP_EVENTS if tcp else EVENTS) * (LONG_TIMES if of("long").random() < LONG_SHARE else 1),
+        events=(TCP_FAULT_PHASE_MAX_EVENTS if tcp else FAULT_PHASE_MAX_EVENTS)
+        * (LONG_RUN_EVENT_FACTOR if of("long").random() < LONG_RUN_SEED_SHARE else 1),
         turns_at_once=of("turns at once").random() < 0.5,
         returning=of("returning").random() < 0.3,
         small_disk=of("small disk").random() < 0.5,
@@ -265,7 +266,7 @@ def _draw_from_streams(seed: int, of: Streams, *, tcp: bool) -> SimParameters:
         liar=of("liar").choice((Role.NOBODY, Role.NOBODY, Role.READ, Role.WRITE)),
         wrong_addresses=of("wrong addresses").random() < 0.25,
         upgrade=service and of("upgrade").random() < 0.6,
-        old_level=of("old level").choice((FIRST_LEVEL, of("later level").randrange(FIRST_LEVEL + 1, LEVEL))),
+        old_level=of("old level").choice((FIRST_LEVEL, of("later level").randrange(FIRST_LEVEL + 1, HIGHEST_LEVEL))),
         tcp=tcp,
         net=_draw_network(of),
         disk=disk,
@@ -274,20 +275,20 @@ def _draw_from_streams(seed: int, of: Streams, *, tcp: bool) -> SimParameters:
     )
 
 
-def _scale_down_for_tcp(shape: SimParameters) -> SimParameters:
-    """Return `shape` with a smaller cluster and load. Over TCP, peers and calls cost several times as much, so the
+def _scale_down_for_tcp(params: SimParameters) -> SimParameters:
+    """Return `params` with a smaller cluster and load. Over TCP, peers and calls cost several times as much, so the
     largest cases are left to other seeds."""
     return replace(
-        shape,
+        params,
         controllers=3,
-        replicas=shape.replicas if shape.groups == 1 else min(shape.replicas, 3),
-        crowd=min(shape.crowd, 20),
-        think_s=max(shape.think_s, 0.1),
-        raft=replace(shape.raft, reads_max=RaftConfig().reads_max),  # all peers ask the controllers at once
+        replicas=params.replicas if params.groups == 1 else min(params.replicas, 3),
+        crowd=min(params.crowd, 20),
+        think_s=max(params.think_s, 0.1),
+        raft=replace(params.raft, reads_max=RaftConfig().reads_max),  # all peers ask the controllers at once
     )
 
 
-def _draw_raft_disk_and_rows(of: Streams) -> tuple[RaftConfig, DiskConditions, int]:
+def _draw_raft_disk_and_rows(of: RngByProperty) -> tuple[RaftConfig, DiskConditions, int]:
     raft = _draw_raft_config(of)
     disk, rows = _draw_disk(of, raft.election_min_s), of("rows").choice((0, 0, 0, 0, 0, 15, 40))
     if disk.commit_s[1] > raft.election_min_s / 2:
@@ -300,7 +301,7 @@ def _random_or_zero(rng: Random, most: float, share: float = 0.4) -> float:
     return rng.uniform(0, most) if rng.random() < share else 0.0
 
 
-def _draw_network(of: Streams) -> NetConditions:
+def _draw_network(of: RngByProperty) -> NetConditions:
     return NetConditions(
         delay_s=(0.001, of("net delay").choice((0.004, 0.004, 0.027))),
         request_loss=_random_or_zero(of("request loss"), 0.12),
@@ -313,19 +314,19 @@ def _draw_network(of: Streams) -> NetConditions:
     )
 
 
-def _draw_disk(of: Streams, election_min_s: float) -> DiskConditions:
+def _draw_disk(of: RngByProperty, election_min_s: float) -> DiskConditions:
     """Draw the disk's speed. In most worlds two commits fit into the shortest election timeout; in some, a single
     commit can take longer."""
     # 0.0034 s is two commits at the usual speed, each with its announcement.
     slow = min(of("slow disks").choice((1, 1, 10, 40, 100)), election_min_s / 0.0034)
     if of("disks slower than elections").random() < 0.08:
-        slow = min(of("how much slower").uniform(0.7, 1.4) * election_min_s, SLOWEST_S) / 0.0012
+        slow = min(of("how much slower").uniform(0.7, 1.4) * election_min_s, MAX_COMMIT_TIME_S) / 0.0012
     commit_s = (0.0003 * slow, 0.0012 * slow)
-    at_once = commit_s[1] < FAST_S and of("commits at once").random() < 0.6
+    at_once = commit_s[1] < FAST_COMMIT_S and of("commits at once").random() < 0.6
     return DiskConditions(commit_s=commit_s, announce_s=(0.0001 * slow, 0.0005 * slow), at_once=at_once)
 
 
-def _draw_raft_config(of: Streams) -> RaftConfig:
+def _draw_raft_config(of: RngByProperty) -> RaftConfig:
     """Draw Raft's timeouts and limits. The limits are sometimes tiny, to split what usually fits into one message or
     one save."""
     heartbeat = of("heartbeat").choice((0.05, 0.1, 0.1, 0.2))
@@ -346,7 +347,7 @@ def _draw_raft_config(of: Streams) -> RaftConfig:
     )
 
 
-def _draw_node_limits(of: Streams) -> NodeLimits:
+def _draw_node_limits(of: RngByProperty) -> NodeLimits:
     log_bytes = of("log bytes").choice((600, 2_000, 10_000, 16 << 20))
     limits = NodeLimits(
         batch_operations=of("batches").choice((1, 4, 128)),

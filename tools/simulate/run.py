@@ -25,7 +25,7 @@ from shardkv.errors import KvError, leaves
 from shardkv.machine.kv_machine import VersionedMachine
 from shardkv.machine.shards import State
 from shardkv.raftlog.net.access import Role
-from shardkv.raftlog.types import LEVEL, LogId
+from shardkv.raftlog.types import HIGHEST_LEVEL, LogId
 from shardkv.store.engine import StoreError
 from shardkv.tools.simulate.backups import BackupOperator, has_backups
 from shardkv.tools.simulate.catch_up_deadlines import extend_deadlines_for_catch_up
@@ -48,18 +48,18 @@ from shardkv.tools.testkit.sim_cluster.invariants import InvariantMonitor
 from shardkv.tools.testkit.sim_cluster.network import RELIABLE, SimHost
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate, sub_rng
 
-SAFETY_S = 15.0
-SAFETY_MAX_S = 300.0
-OPERATIONS = 200
-CONVERGE_S = 40.0
-"""The basic time limit in virtual seconds for each step after the faults. See also `COMMITS`."""
-COMMITS = 200
-"""How many commit times are added to `CONVERGE_S`. Shards move in small pages, and on slow disks each page takes 0.4
+FAULT_PHASE_MIN_S = 15.0
+FAULT_PHASE_MAX_S = 300.0
+FAULT_PHASE_MIN_OPERATIONS = 200
+RECOVERY_LIMIT_S = 40.0
+"""The basic time limit in virtual seconds for each step after the faults. See also `RECOVERY_EXTRA_COMMITS`."""
+RECOVERY_EXTRA_COMMITS = 200
+"""How many commit times are added to `RECOVERY_LIMIT_S`. Shards move in small pages, and on slow disks each page takes 0.4
 s."""
-VIRTUAL_MAX_S = 600.0
+RUN_MAX_VIRTUAL_S = 600.0
 """The limit in virtual seconds for all phases together; `FINAL_PHASES` get as much again. No limit counts the time
 granted by `shardkv.tools.simulate.catch_up_deadlines`."""
-CPU_MAX_S = 300.0
+RUN_MAX_CPU_S = 300.0
 """The CPU time limit of one seed. A seed that needs more has stopped advancing virtual time, and would never end."""
 
 PASSED, VIOLATION, NO_CONVERGENCE, CRASH = "passed", "violation", "no convergence", "crash"
@@ -100,7 +100,7 @@ def run_seed(
         simulate(
             lambda world: SeedRun(world, outcome, invariants, story).run(*phases),
             seed=seed,
-            limit_s=10 * VIRTUAL_MAX_S,  # the run's own limit comes first, and says what was missing
+            limit_s=10 * RUN_MAX_VIRTUAL_S,  # the run's own limit comes first, and says what was missing
             tcp=draw_parameters(seed).tcp,
         )
     except BaseException as group:  # tidy: any exception is the result of the seed
@@ -128,7 +128,7 @@ def _cpu_time_limit(cpu_s: float) -> Iterator[None]:
         soon(scope.cancel)
 
     before = signal.signal(signal.SIGPROF, over)
-    signal.setitimer(signal.ITIMER_PROF, cpu_s, CPU_MAX_S)
+    signal.setitimer(signal.ITIMER_PROF, cpu_s, RUN_MAX_CPU_S)
     try:
         with scope:
             yield
@@ -168,27 +168,27 @@ class SeedRun:
         self.world = world
         self.outcome = outcome
         self.invariants = invariants
-        self.shape: SimParameters = draw_parameters(world.seed)
+        self.params: SimParameters = draw_parameters(world.seed)
         faults = draw_faults(world.seed)
-        outcome.shape = f"{self.shape}; faults: {', '.join(fault.name for fault in faults) or 'none'}"
+        outcome.shape = f"{self.params}; faults: {', '.join(fault.name for fault in faults) or 'none'}"
         self.history = History()
-        self.ledger = Ledger(exactly_once=self.shape.sessions, strict=invariants)
+        self.ledger = Ledger(exactly_once=self.params.sessions, strict=invariants)
         self.watch = world._watch = InvariantMonitor(invariants=invariants)
         self.cluster = self._build_cluster()
         self.clients: list[RandomClient] = []
-        self.changers = [
-            RandomReconfigurer(self.cluster, self.shape, world.rng("changer", n)) for n in range(self.shape.changers)
+        self.reconfigurers = [
+            RandomReconfigurer(self.cluster, self.params, world.rng("changer", n)) for n in range(self.params.changers)
         ]
-        self.nemesis = Nemesis(world, self.cluster, self.shape, self.changers, faults)
-        calm = not (self.shape.drift or self.shape.wall_clocks_apart)
+        self.nemesis = Nemesis(world, self.cluster, self.params, self.reconfigurers, faults)
+        calm = not (self.params.drift or self.params.wall_clocks_apart)
         clocks_agree = calm and all(fault.name != "set a wall clock" for fault in faults)
-        self.recipes = FeatureWorkload(
+        self.feature_workload = FeatureWorkload(
             self.cluster,
             world.rng("recipes"),
-            self.shape.deadline_s,
+            self.params.deadline_s,
             clocks_agree,
-            self.shape.has_write_floods,
-            self.shape.extra_client_pause_factor,
+            self.params.has_write_floods,
+            self.params.extra_client_pause_factor,
         )
         self.upgrade = UpgradeOperator(self.cluster, self.nemesis)
         self.backups: BackupOperator | None = None
@@ -200,37 +200,37 @@ class SeedRun:
             story(self)
 
     def _build_cluster(self) -> SimCluster:
-        shape, ledger = self.shape, self.ledger
+        params, ledger = self.params, self.ledger
         cluster = SimCluster(
             self.world,
-            controllers=shape.controllers,
-            store=shape.store,
-            replicas=shape.replicas,
-            shards=shape.shards,
-            service=shape.service,
-            config=shape.raft,
-            limits=shape.limits,
-            lease_reads=shape.lease_reads,
-            sessions_max=shape.sessions_max,
-            store_sessions=shape.store_sessions,
-            page_bytes=shape.page_bytes,
-            forming=shape.forming,
+            controllers=params.controllers,
+            store=params.store,
+            replicas=params.replicas,
+            shards=params.shards,
+            service=params.service,
+            config=params.raft,
+            limits=params.limits,
+            lease_reads=params.lease_reads,
+            sessions_max=params.sessions_max,
+            store_sessions=params.store_sessions,
+            page_bytes=params.page_bytes,
+            forming=params.forming,
             machine_of=lambda shards, gid: RecordingMachine(shards, gid, ledger),
-            level=shape.old_level if shape.upgrade else LEVEL,
+            level=params.old_level if params.upgrade else HIGHEST_LEVEL,
         )
-        for gid in range(1, shape.groups + 1):
+        for gid in range(1, params.groups + 1):
             cluster.group(gid)
         for group in cluster._raft_groups():
-            group._mixes_timeouts = shape.mixed_timeouts
-        if shape.wrong_addresses:
-            cluster._listed = wrong_addresses(cluster, sub_rng(shape.seed, "wrong addresses"))
+            group._mixes_timeouts = params.mixed_timeouts
+        if params.wrong_addresses:
+            cluster._wrong_addresses = wrong_addresses(cluster, sub_rng(params.seed, "wrong addresses"))
         for name in [name for group in (*cluster._groups.values(), cluster.store) for name in group.names.values()]:
-            if shape.drift:
+            if params.drift:
                 self.world._clocks[name] = drifting_clock(
-                    sub_rng(shape.seed, "clock", name), shape.drift, self.world.now
+                    sub_rng(params.seed, "clock", name), params.drift, self.world.now
                 )
-            if shape.wall_clocks_apart:
-                self.world.wall_offsets_s[name] = random_wall_offset_s(sub_rng(shape.seed, "wall clock", name))
+            if params.wall_clocks_apart:
+                self.world.wall_offsets_s[name] = random_wall_offset_s(sub_rng(params.seed, "wall clock", name))
         return cluster
 
     # --- the phases -----------------------------------------------------------------------------------------------
@@ -238,18 +238,18 @@ class SeedRun:
     async def run(self, phases: Sequence[Phase] = PHASES, afterwards: Sequence[Phase] = FINAL_PHASES) -> None:
         """Run the faults, the recovery and `phases`, check the logs and the history, and then run the phases
         `afterwards`. Raise an exception if a check fails."""
-        self.world._disk_conditions = self.shape.disk
-        self.world._turns_at_once = self.shape.turns_at_once
+        self.world._disk_conditions = self.params.disk
+        self.world._turns_at_once = self.params.turns_at_once
         missing = None
         try:
-            with _cpu_time_limit(CPU_MAX_S), trio.fail_after(VIRTUAL_MAX_S) as self._whole_limit:
+            with _cpu_time_limit(RUN_MAX_CPU_S), trio.fail_after(RUN_MAX_VIRTUAL_S) as self._whole_limit:
                 await self._start_cluster_and_clients()
                 await self._run_safety_phase()
                 await self._run_liveness_phase()
                 await self._run_last_phases(phases)
                 self._check_end()
                 # The final phases run a new cluster, and get a time budget of their own.
-                self._whole_limit.deadline += VIRTUAL_MAX_S
+                self._whole_limit.deadline += RUN_MAX_VIRTUAL_S
                 await self._run_last_phases(afterwards)
         except* trio.TooSlowError:  # `wait_leader` raises this too, at its own limit
             missing = self._no_convergence_error(f"at {self.world.now():.0f} virtual s")
@@ -263,17 +263,19 @@ class SeedRun:
         for group in cluster._groups.values():
             group.start()
         await cluster._set_up(cluster._controller().controller)
-        if self.shape.rows:
-            row = b".".rjust(max(20, self.shape.value_bytes), b".")
-            found = await cluster.client(own_controller=True).put_many({f"row{n}": row for n in range(self.shape.rows)})
+        if self.params.rows:
+            row = b".".rjust(max(20, self.params.value_bytes), b".")
+            found = await cluster.client(own_controller=True).put_many(
+                {f"row{n}": row for n in range(self.params.rows)}
+            )
             assert all(isinstance(version, int) for version in found.values()), found
         # The network becomes unreliable only after the setup.
-        self.world.net.conditions = self.shape.net
-        for number in range(self.shape.clients):
-            client = cluster.client(sessions=self.shape.sessions, resend=self.shape.resend)
+        self.world.net.conditions = self.params.net
+        for number in range(self.params.clients):
+            client = cluster.client(sessions=self.params.sessions, resend=self.params.resend)
             rng = self.world.rng("client", number)
             self.clients.append(
-                RandomClient(f"c{number}", client, self.shape, self.history, rng, self._trace_client_event)
+                RandomClient(f"c{number}", client, self.params, self.history, rng, self._trace_client_event)
             )
 
     def _trace_client_event(self, client: str, text: str) -> None:
@@ -282,32 +284,32 @@ class SeedRun:
     async def _run_safety_phase(self) -> None:
         """Run the first phase, with faults, configuration changes and clients all at once.
 
-        It ends when both `SAFETY_S` and `OPERATIONS` are reached, or earlier after `SimParameters.events` trace events,
-        or after `SAFETY_MAX_S`.
+        It ends when both `FAULT_PHASE_MIN_S` and `FAULT_PHASE_MIN_OPERATIONS` are reached, or earlier after
+        `SimParameters.events` trace events, or after `FAULT_PHASE_MAX_S`.
         """
         began, trace = self.world.now(), self.world._trace
-        most = trace.count + self.shape.events
+        most = trace.count + self.params.events
         self._awaited = "the first phase is over"
         async with trio.open_nursery() as nursery:
-            tasks = [client.run for client in self.clients] + [changer.run for changer in self.changers]
+            tasks = [client.run for client in self.clients] + [changer.run for changer in self.reconfigurers]
             for task in (*tasks, self.nemesis.run, self._compare_replicas):
                 nursery.start_soon(task)
-            if self.shape.liar > Role.NOBODY:
-                nursery.start_soon(self._new_fuzz_client("liar", self.shape.liar).run)
+            if self.params.liar > Role.NOBODY:
+                nursery.start_soon(self._new_fuzz_client("liar", self.params.liar).run)
                 nursery.start_soon(self._new_fuzz_client("stranger", Role.NOBODY).run)
-            if self.shape.recipes:
-                nursery.start_soon(self.recipes.run)
-            if self.shape.upgrade:
-                nursery.start_soon(self.upgrade.run_during_faults, self.world.rng("upgrade"), SAFETY_S)
-            if has_backups(self.shape.seed):
+            if self.params.recipes:
+                nursery.start_soon(self.feature_workload.run)
+            if self.params.upgrade:
+                nursery.start_soon(self.upgrade.run_during_faults, self.world.rng("upgrade"), FAULT_PHASE_MIN_S)
+            if has_backups(self.params.seed):
                 self.backups = BackupOperator(self.nemesis, self.history, self.ledger)
                 nursery.start_soon(self.backups.run_during_faults)
-            if self.shape.crowd:
-                nursery.start_soon(run_one_shot_clients, self.clients[0].client, self.shape, self.world.rng("crowd"))
-            while self.world.now() - began < SAFETY_MAX_S and trace.count < most:
+            if self.params.crowd:
+                nursery.start_soon(run_one_shot_clients, self.clients[0].client, self.params, self.world.rng("crowd"))
+            while self.world.now() - began < FAULT_PHASE_MAX_S and trace.count < most:
                 await trio.sleep(0.5)
-                enough = sum(client.ops for client in self.clients) >= OPERATIONS
-                if enough and self.world.now() - began >= SAFETY_S:
+                enough = sum(client.ops for client in self.clients) >= FAULT_PHASE_MIN_OPERATIONS
+                if enough and self.world.now() - began >= FAULT_PHASE_MIN_S:
                     break
             nursery.cancel_scope.cancel()
 
@@ -318,7 +320,7 @@ class SeedRun:
             group._gid: tuple(group.names.values()) for group in (*self.cluster._groups.values(), self.cluster.store)
         }
         return FuzzClient(
-            self.world.net.rpc(host), groups, self.world.rng(name), role, self.shape.extra_client_pause_factor
+            self.world.net.rpc(host), groups, self.world.rng(name), role, self.params.extra_client_pause_factor
         )
 
     async def _compare_replicas(self) -> None:
@@ -337,7 +339,7 @@ class SeedRun:
         """Run the second phase: end the faults, keep only a random majority of each group running, and check that the
         cluster works again in time."""
         rng = self.world.rng("liveness")
-        self.nemesis.resting = True
+        self.nemesis.faults_ended = True
         self.world.net.heal()
         self.world.net.links.clear()
         self.world.net.conditions = RELIABLE
@@ -349,16 +351,16 @@ class SeedRun:
         await self._run_with_deadline("every group has a leader", self._wait_for_leaders)
         controller = self.cluster._controller().controller
         await self._run_with_deadline("the running change is finished", lambda: self._finish_pending_change(controller))
-        if self.shape.upgrade:
+        if self.params.upgrade:
             await self._run_with_deadline("the upgrade is finished", self._finish_upgrade)
         await self._run_with_deadline("a group is there", lambda: self._ensure_one_group(controller))
         await self._run_with_deadline(
             "every key can be read and written", lambda: self._wait_until_keys_served(controller)
         )
-        if self.shape.recipes and not self.nemesis.gone:
-            await self._run_with_deadline("a watch shows what is stored", self.recipes.check)
+        if self.params.recipes and not self.nemesis.gone:
+            await self._run_with_deadline("a watch shows what is stored", self.feature_workload.check)
         await self._run_with_deadline("what moved away is deleted", lambda: self._wait_for_shard_cleanup(controller))
-        if self.shape.returning:
+        if self.params.returning:
             await self._run_with_deadline("a peer that was away has caught up", lambda: self._run_catch_up_phase(rng))
         self._awaited = "the history of the configurations can be read"
         await self._check_configurations(controller)
@@ -369,19 +371,19 @@ class SeedRun:
                     self._require(not wrong, f"peer {number} of group {group._gid}: {wrong}")
 
     async def _run_last_phases(self, phases: Sequence[Phase]) -> None:
-        calm = PhaseContext(
+        context = PhaseContext(
             self.nemesis, self.clients, self.ledger, self.backups, self._use_every_key, self._reset_deadline
         )
         for phase in phases:
-            if phase in COSTLY_PHASES and self.world._trace.count > 2 * self.shape.events:
+            if phase in COSTLY_PHASES and self.world._trace.count > 2 * self.params.events:
                 continue
-            for what, step in phase(calm):
+            for what, step in phase(context):
                 await self._run_with_deadline(what, step)
 
     def _keep_a_quorum(self, group: SimGroup, rng: Random) -> None:
         good = [peer for peer, name in sorted(group.names.items()) if not self.nemesis.is_lost_or_damaged(name)]
         kept = set(rng.sample(good, group._membership.quorum))
-        if self.shape.full_leaders:  # the others must be a majority without the leader
+        if self.params.full_leaders:  # the others must be a majority without the leader
             kept.update([peer for peer in good if peer not in kept][:1])
         for peer in sorted(group.names):
             if peer not in kept:
@@ -393,7 +395,7 @@ class SeedRun:
             if peer not in group.peers:
                 group.start(peer)
             alive = group.peers[peer]
-            alive.log.conditions = alive.state.conditions = self.shape.disk
+            alive.log.conditions = alive.state.conditions = self.params.disk
             alive.host.resume()  # only now: the peer may begin a commit in this call, which must not hang or fail
             alive._fill_disk(None)
 
@@ -406,7 +408,9 @@ class SeedRun:
             raise self._no_convergence_error(f"{self._step_s:.0f} s after the last fault")
 
     def _reset_deadline(self) -> None:
-        self._step_s = CONVERGE_S + (COMMITS + 2 * self._max_uncommitted()) * self.shape.disk.commit_s[1]
+        self._step_s = (
+            RECOVERY_LIMIT_S + (RECOVERY_EXTRA_COMMITS + 2 * self._max_uncommitted()) * self.params.disk.commit_s[1]
+        )
         self._step_limit.deadline = trio.current_time() + self._step_s
 
     def _no_convergence_error(self, when: str) -> NoConvergence:
@@ -437,8 +441,8 @@ class SeedRun:
         forever.
         """
         for group in self.nemesis.groups():
-            node = group.peers[await group.wait_leader(CONVERGE_S + 1)].node
-            if self.shape.full_leaders and len(group.peers) > group._membership.quorum:
+            node = group.peers[await group.wait_leader(RECOVERY_LIMIT_S + 1)].node
+            if self.params.full_leaders and len(group.peers) > group._membership.quorum:
                 node.no_space = True
 
     async def _finish_pending_change(self, controller: Controller) -> None:
@@ -450,7 +454,7 @@ class SeedRun:
             running = True
             while running:
                 with suppress(KvError):
-                    if self.shape.service:
+                    if self.params.service:
                         routing = await client.routing(deadline_s=5.0)
                     else:
                         await controller.init_controller()
@@ -496,7 +500,7 @@ class SeedRun:
         lost."""
         for group in self.cluster._groups.values():
             while group._gid not in self.nemesis.gone:
-                leader = group.peers[await group.wait_leader(CONVERGE_S + 1)]
+                leader = group.peers[await group.wait_leader(RECOVERY_LIMIT_S + 1)]
                 if not self.nemesis.shard_states(leader) & {State.STAGING, State.FROZEN}:
                     break
                 with suppress(KvError):  # a leader without space hands over first
@@ -511,12 +515,12 @@ class SeedRun:
                 if (await controller.current())[0].groups:
                     return
                 await controller.join({gid: self.cluster._servers(gid)})
-                self.changers[0].count_change("join of the first, again")
+                self.reconfigurers[0].count_change("join of the first, again")
 
     async def _run_catch_up_phase(self, rng: Random) -> None:
         found = choose_down_peer(self.nemesis.groups(), self.nemesis.lost | self.nemesis.damaged, rng)
         if found is not None:
-            await CatchUpPhase(self.world, *found, small_disk=self.shape.small_disk).run()
+            await CatchUpPhase(self.world, *found, small_disk=self.params.small_disk).run()
             self.nemesis.record_event("a peer returned under load")
 
     async def _wait_until_keys_served(self, controller: Controller) -> None:
@@ -526,7 +530,7 @@ class SeedRun:
         when they clean up; in other worlds `controller` does.
         """
         async with trio.open_nursery() as nursery:
-            if not self.shape.service:
+            if not self.params.service:
                 nursery.start_soon(self._clean_up, controller)
             await self._use_every_key()
             nursery.cancel_scope.cancel()
@@ -539,11 +543,11 @@ class SeedRun:
 
     async def _use_every_key(self) -> None:
         for client in self.clients:
-            for number in range(self.shape.keys):
+            for number in range(self.params.keys):
                 while not await client.get(key_name(number)):
                     pass
                 client.ops += 1
-                while not await client.put(key_name(number), unique_value(self.shape, client.name, client.ops), None):
+                while not await client.put(key_name(number), unique_value(self.params, client.name, client.ops), None):
                     client.ops += 1
 
     # --- the verdict ----------------------------------------------------------------------------------------------
@@ -559,7 +563,7 @@ class SeedRun:
         require(not history or history[-1] == current, f"the last of the history is not the one in force: {current}")
         for before, after in pairwise(history):
             require(is_valid_successor(before, after), f"{after} does not follow from {before}")
-        for request, num in (answer for changer in self.changers for answer in changer.answers):
+        for request, num in (answer for changer in self.reconfigurers for answer in changer.answers):
             made = [past.config.num for past in pasts if past.request == request]
             require(
                 made == ([num] if num else []), f"request {request.hex()} made {made}, but its caller was told {num}"
@@ -597,12 +601,12 @@ class SeedRun:
         outcome.trace = self.world._trace.hexdigest()
         marks = {f"fault: {name}": count for name, count in self.nemesis.marks.items()}
         marks |= {f"core: {name}": count for name, count in self.watch.marks.items()}
-        marks |= {f"world: {name}": 1 for name in coverage_labels(self.shape)}
+        marks |= {f"world: {name}": 1 for name in coverage_labels(self.params)}
         for name, count in self.ledger.shard_move_labels().items():
             marks[name] = marks.get(name, 0) + count
-        if self.recipes.watch_resets:
-            marks["client: watch reset"] = self.recipes.watch_resets
-        for changer in self.changers:
+        if self.feature_workload.watch_resets:
+            marks["client: watch reset"] = self.feature_workload.watch_resets
+        for changer in self.reconfigurers:
             for name, count in changer.done.items():
                 marks[f"change: {name}"] = marks.get(f"change: {name}", 0) + count
         for op in self.history.ops:

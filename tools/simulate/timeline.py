@@ -6,18 +6,30 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator
 
 from shardkv.places import peer_name
-from shardkv.tools.common.page import BAD, ROLES, Axis, Grid, Lane, Lanes, Page, Span, SpanKind, group_name, role_spans
+from shardkv.tools.common.page import (
+    COLOUR_BAD,
+    ROLE_SPAN_KINDS,
+    Axis,
+    Grid,
+    Lane,
+    Lanes,
+    Page,
+    Span,
+    SpanKind,
+    group_name,
+    role_spans,
+)
 from shardkv.tools.simulate.run import PASSED, SeedOutcome, SeedRun
-from shardkv.tools.testkit.history.html_report import OPERATIONS, key_lanes, operation_span, shortened
+from shardkv.tools.testkit.history.html_report import OPERATION_SPAN_KINDS, key_lanes, operation_span, shortened
 
-KINDS = (
+SPAN_KINDS = (
     SpanKind("fault", "a fault", colour=3, told=True),
-    *ROLES,
-    SpanKind("crash", "crashes", "sign", BAD, "✕"),
+    *ROLE_SPAN_KINDS,
+    SpanKind("crash", "crashes", "sign", COLOUR_BAD, "✕"),
     SpanKind("pause", "paused", "over", told=True),
     SpanKind("disk", "its disk fails, is slow or is full", "over", 7, told=True),
     SpanKind("cut", "cut off from somebody", "under", 6, told=True),
-    *OPERATIONS,
+    *OPERATION_SPAN_KINDS,
 )
 
 
@@ -86,7 +98,11 @@ class SeedTimeline:
             events.add(f"{now:.4f}", text, at=now)
         return Page(
             f"Seed {outcome.seed}",
-            [Lanes("What happened", lanes, KINDS, axis, timed=True), *(key_lanes(ops, key) for key in failed), events],
+            [
+                Lanes("What happened", lanes, SPAN_KINDS, axis, timed=True),
+                *(key_lanes(ops, key) for key in failed),
+                events,
+            ],
             f"{outcome.shape}. {outcome.operations} operations in {outcome.virtual_s:.1f} virtual seconds.",
             outcome.verdict,
             outcome.verdict != PASSED,
@@ -99,7 +115,7 @@ class SeedTimeline:
             if name.startswith("server"):
                 spans = list(role_spans(changes, end))
                 spans += [Span("crash", at, None, f"crashes ({at:.3f} s)") for at, role, _ in changes if not role]
-                for one in self._run.nemesis.troubles:
+                for one in self._run.nemesis.fault_spans:
                     if one.peer == name:
                         text = f"{one.text} ({one.begin:.3f} to {one.end:.3f} s)"
                         spans.append(Span(one.kind, one.begin, one.end, text))

@@ -9,7 +9,7 @@ import trio
 
 from shardkv.ctrler.api import upgrade
 from shardkv.errors import KvError
-from shardkv.raftlog.types import LEVEL
+from shardkv.raftlog.types import HIGHEST_LEVEL
 from shardkv.tools.simulate.nemesis import Nemesis
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 
@@ -37,7 +37,7 @@ class UpgradeOperator:
         while True:
             await trio.sleep(rng.uniform(0, within_s / 2))
             with suppress(KvError):
-                await upgrade(client, LEVEL, rng.choice((0.05, 1.0, 20.0)))
+                await upgrade(client, HIGHEST_LEVEL, rng.choice((0.05, 1.0, 20.0)))
                 self._nemesis.record_event("an upgrade during the faults")
                 return
             if not persistent:
@@ -52,12 +52,12 @@ class UpgradeOperator:
                 before = await client.query()
                 if self._nemesis.gone & before.groups.keys():
                     return
-                await upgrade(client, LEVEL)
+                await upgrade(client, HIGHEST_LEVEL)
                 # If the configuration has changed meanwhile, `before` may list groups that the upgrade did not cover.
                 if await client.query() == before:
                     break
             await trio.sleep(0.5)
         for gid in (0, *before.groups):
             levels = [peer.level.committed() for peer in self._cluster.group(gid).peers.values()]
-            if LEVEL not in levels:
+            if HIGHEST_LEVEL not in levels:
                 raise UpgradeBroken(f"after the upgrade, the peers of group {gid} are at the levels {levels}")

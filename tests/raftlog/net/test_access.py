@@ -35,7 +35,7 @@ from shardkv.raftlog.net.frames import (
 )
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.net.tcp_link import ClientHandshake
-from shardkv.raftlog.net.tcp_server import NO_TOKEN, TcpServer
+from shardkv.raftlog.net.tcp_server import NO_TOKEN_MESSAGE, TcpServer
 from shardkv.raftlog.net.tcp_transport import TcpTransport
 
 PEER, USER, STRANGER = (Token(bytes([number]) * 32) for number in range(3))
@@ -164,7 +164,7 @@ async def test_a_recorded_proof_opens_no_second_connection_and_a_stranger_learns
                 Hello(ConnectionKind.PEER, b"another", 9, 1, 1, 2),
             ):
                 (told,) = await exchange(address, hello.encode())
-                assert decode_welcome(told) == Welcome(HandshakeStatus.DENIED, NO_TOKEN)
+                assert decode_welcome(told) == Welcome(HandshakeStatus.DENIED, NO_TOKEN_MESSAGE)
             nursery.cancel_scope.cancel()
 
 

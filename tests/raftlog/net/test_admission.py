@@ -10,7 +10,7 @@ from shardkv.raftlog.net.frames import ConnectionKind, Hello, encode_batch, enco
 from shardkv.raftlog.net.server_limits import ServerLimits
 from shardkv.raftlog.net.tcp_link import HandshakeRefused, dial
 from shardkv.raftlog.net.tcp_server import TcpServer
-from shardkv.tools.testkit.sim_cluster.tcp import ACCESS, TOKENS
+from shardkv.tools.testkit.sim_cluster.tcp import SIM_ACCESS_RULES, TOKENS_BY_ROLE
 from tests.raftlog.net.worlds import CLUSTER, GID, Requests
 
 REQUEST = encode_batch([encode_request(1, 1, [])])[0]
@@ -19,7 +19,9 @@ REQUEST = encode_batch([encode_request(1, 1, [])])[0]
 @pytest.fixture(params=["clients_max", "clients_of_token_max"])
 def server(world, request):
     """It has three places, and answers no request."""
-    made = TcpServer(CLUSTER, GID, 1, Requests(None), access=ACCESS, limits=ServerLimits(**{request.param: 3}))
+    made = TcpServer(
+        CLUSTER, GID, 1, Requests(None), access=SIM_ACCESS_RULES, limits=ServerLimits(**{request.param: 3})
+    )
     world.host("server", partial(made.serve, ("0.0.0.0", 7000)))
     return made
 
@@ -27,7 +29,7 @@ def server(world, request):
 async def connect(client):
     await trio.sleep(0.1)
     stream, _ = await dial(
-        ("server", 7000), Hello(ConnectionKind.CLIENT, CLUSTER, GID, client=client), TOKENS[Role.WRITE]
+        ("server", 7000), Hello(ConnectionKind.CLIENT, CLUSTER, GID, client=client), TOKENS_BY_ROLE[Role.WRITE]
     )
     return stream
 

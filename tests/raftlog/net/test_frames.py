@@ -12,11 +12,11 @@ from shardkv.raftlog.codec import CodecError, dumps
 from shardkv.raftlog.messages import Heartbeat
 from shardkv.raftlog.net.frames import (
     BATCH_BYTES,
-    BATCH_ITEMS,
+    MAX_BATCH_ITEMS,
     MAX_FRAME_BYTES,
     MAX_ITEM_BYTES,
     MAX_TERM,
-    PROTOCOLS,
+    PROTOCOL_VERSION_RANGE,
     ConnectionKind,
     Deframer,
     FrameError,
@@ -113,7 +113,7 @@ def test_without_a_common_version_the_refusal_names_both_ranges(offered: Any) ->
 
 
 def test_fields_of_later_versions_are_ignored() -> None:
-    lowest, highest = PROTOCOLS
+    lowest, highest = PROTOCOL_VERSION_RANGE
     row = [b"SKVR", [lowest, highest + 7], 2, b"cluster", 4, 0, 0, 0, b"token", b"nonce", 9, "h:1", "a later field"]
     known = Hello(ConnectionKind.CLIENT, b"cluster", 4, token=b"token", nonce=b"nonce", level=9, address="h:1")
     assert decode_hello(dumps(row)) == known
@@ -134,13 +134,13 @@ def test_another_version_of_the_protocol_is_told_apart_from_nonsense() -> None:
 @pytest.mark.parametrize(
     "row",
     [
-        [b"SKVR", list(PROTOCOLS), 3, b"", 0, 0, 0, 0],
-        [b"SKVR", list(PROTOCOLS), True, b"", 0, 0, 0, 0],
-        [b"SKVR", list(PROTOCOLS), 1, "", 0, 0, 0, 0],
-        [b"SKVR", list(PROTOCOLS), 1, b"", -1, 0, 0, 0],
-        [b"SKVR", list(PROTOCOLS), 1, b"", 0, 0, 1 << 63, 0],
-        [b"SKVR", list(PROTOCOLS), 1, b"", 0, 0, 0],
-        [b"SKVR", list(PROTOCOLS), 1, b"", None, 0, 0, 0],
+        [b"SKVR", list(PROTOCOL_VERSION_RANGE), 3, b"", 0, 0, 0, 0],
+        [b"SKVR", list(PROTOCOL_VERSION_RANGE), True, b"", 0, 0, 0, 0],
+        [b"SKVR", list(PROTOCOL_VERSION_RANGE), 1, "", 0, 0, 0, 0],
+        [b"SKVR", list(PROTOCOL_VERSION_RANGE), 1, b"", -1, 0, 0, 0],
+        [b"SKVR", list(PROTOCOL_VERSION_RANGE), 1, b"", 0, 0, 1 << 63, 0],
+        [b"SKVR", list(PROTOCOL_VERSION_RANGE), 1, b"", 0, 0, 0],
+        [b"SKVR", list(PROTOCOL_VERSION_RANGE), 1, b"", None, 0, 0, 0],
         [b"SKVR"],
         [],
     ],
@@ -231,15 +231,15 @@ def test_replies_to_puts_and_gets_are_encoded_as_any_other_value(call: int, body
 def test_a_batch_is_cut_into_frames_by_bytes_and_by_items() -> None:
     large = [encode_request(number, 1, [bytes(BATCH_BYTES // 3)]) for number in range(5)]
     assert [len(decode_requests(one[4:])) for one in encode_batch(large)] == [2, 2, 1]
-    small = [encode_message_bytes(Heartbeat(1, 1))] * (BATCH_ITEMS + 1)
-    assert [len(decode_messages(one[4:])) for one in encode_batch(small)] == [BATCH_ITEMS, 1]
+    small = [encode_message_bytes(Heartbeat(1, 1))] * (MAX_BATCH_ITEMS + 1)
+    assert [len(decode_messages(one[4:])) for one in encode_batch(small)] == [MAX_BATCH_ITEMS, 1]
     assert encode_batch([]) == []
 
 
 def test_a_frame_of_too_many_items_is_refused() -> None:
     row = encode_message_bytes(Heartbeat(1, 1))
-    with pytest.raises(CodecError, match=f"{BATCH_ITEMS + 1} items"):
-        decode_messages(b"\x99" + (BATCH_ITEMS + 1).to_bytes(2, "big") + row * (BATCH_ITEMS + 1))
+    with pytest.raises(CodecError, match=f"{MAX_BATCH_ITEMS + 1} items"):
+        decode_messages(b"\x99" + (MAX_BATCH_ITEMS + 1).to_bytes(2, "big") + row * (MAX_BATCH_ITEMS + 1))
 
 
 def test_the_largest_item_fits_into_a_frame_and_a_larger_one_is_refused() -> None:

@@ -17,7 +17,7 @@ from shardkv.raftlog.net import server_handshake
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.net.base import CallFailed
 from shardkv.raftlog.net.frames import (
-    PROTOCOL_LIMITS,
+    DEFAULT_FRAME_LIMITS,
     ConnectionKind,
     Hello,
     Welcome,
@@ -27,25 +27,25 @@ from shardkv.raftlog.net.frames import (
     encode_message_bytes,
     encode_request,
 )
-from shardkv.raftlog.net.keepalive import SILENT, SILENT_ROUNDS
+from shardkv.raftlog.net.keepalive import KEEPALIVE_TIMEOUT_MESSAGE, MAX_MISSED_KEEPALIVES
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.net.tcp_link import dial
 from shardkv.raftlog.net.tcp_server import TcpServer
 from shardkv.raftlog.net.tcp_transport import TcpTransport
-from shardkv.tools.testkit.sim_cluster.tcp import ACCESS, TOKENS
+from shardkv.tools.testkit.sim_cluster.tcp import SIM_ACCESS_RULES, TOKENS_BY_ROLE
 from shardkv.tools.testkit.world import LinkConditions, World
 from tests.raftlog.net.worlds import CLUSTER, GID, Inbox, Requests
 from tests.support.peers import record_link_events
 
 ADDRESS = ("server", 7000)
-TOKEN = TOKENS[Role.PEER]
+TOKEN = TOKENS_BY_ROLE[Role.PEER]
 BEAT = Heartbeat(1, 0)
 
 
 @pytest.fixture
 def server(world: World) -> TcpServer:
     """It answers no request."""
-    made = TcpServer(CLUSTER, GID, 1, Requests(None), Inbox(), lambda *_: "", access=ACCESS)
+    made = TcpServer(CLUSTER, GID, 1, Requests(None), Inbox(), lambda *_: "", access=SIM_ACCESS_RULES)
     world.host("server", partial(made.serve, ("0.0.0.0", 7000)))
     return made
 
@@ -76,7 +76,7 @@ def test_signs_are_agreed_in_the_handshake() -> None:
             hello = Hello(ConnectionKind.PEER, CLUSTER, GID, address=address, signs=signs)
             assert decode_hello(hello.encode()[4:]) == hello
         welcome = decode_welcome(Welcome(signs=signs).encode()[4:])
-        assert welcome.signs == signs and welcome.limits is PROTOCOL_LIMITS
+        assert welcome.signs == signs and welcome.limits is DEFAULT_FRAME_LIMITS
 
 
 @pytest.mark.parametrize("kind", ConnectionKind)
@@ -104,13 +104,13 @@ async def test_a_silent_peer_is_dialled_again_and_does_not_count_as_unreachable(
     """Its port refuses the new dials. But no connection broke, so they are no proof that it has just died."""
     told: list[Any] = []
     async with sending(told) as transport:
-        await trio.sleep(3 * SILENT_ROUNDS)
+        await trio.sleep(3 * MAX_MISSED_KEEPALIVES)
         assert told == [[], []]
         world.net._blackhole("server", world.here.name)
         world.net._blackhole(world.here.name, "server")
         world.net.hosts["server"].kill()
-        await trio.sleep(SILENT_ROUNDS + 2)
-        assert not transport.reaches(1) and told[0] == [] and SILENT in told[1][0]
+        await trio.sleep(MAX_MISSED_KEEPALIVES + 2)
+        assert not transport.reaches(1) and told[0] == [] and KEEPALIVE_TIMEOUT_MESSAGE in told[1][0]
         world.net.hosts["server"].start()
         await trio.sleep(1)
         assert transport.reaches(1)
@@ -134,7 +134,10 @@ async def test_a_call_waits_for_a_live_server_and_not_for_a_silent_one(world: Wo
         with pytest.raises(CallFailed, match="no answer"):
             await rpc.call("server:7000", 1, [], gid=GID, timeout_s=60)
         world.net._blackhole("server", world.here.name)
-        with pytest.raises(CallFailed, match=SILENT) as failed, trio.fail_after(SILENT_ROUNDS + 2):
+        with (
+            pytest.raises(CallFailed, match=KEEPALIVE_TIMEOUT_MESSAGE) as failed,
+            trio.fail_after(MAX_MISSED_KEEPALIVES + 2),
+        ):
             await rpc.call("server:7000", 1, [], gid=GID, timeout_s=60)
         assert failed.value.sent
 

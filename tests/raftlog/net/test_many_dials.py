@@ -8,7 +8,7 @@ import trio.testing
 
 from shardkv.raftlog.net import tcp_client
 from shardkv.raftlog.net.base import CallFailed
-from shardkv.raftlog.net.tcp_client import DIALS_AT_ONCE, TcpRpcClient
+from shardkv.raftlog.net.tcp_client import MAX_CONCURRENT_DIALS, TcpRpcClient
 
 
 def test_clients_take_turns_to_dial_and_a_silent_address_holds_up_no_other(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -29,7 +29,7 @@ def test_clients_take_turns_to_dial_and_a_silent_address_holds_up_no_other(monke
             for port in [1] * 50 + [2]:
                 nursery.start_soon(call, port)
             await trio.testing.wait_all_tasks_blocked()
-            assert begun == {1: DIALS_AT_ONCE, 2: 1}
+            assert begun == {1: MAX_CONCURRENT_DIALS, 2: 1}
             answered.set()
 
     monkeypatch.setattr(tcp_client, "dial", dial)

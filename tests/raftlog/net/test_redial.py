@@ -7,7 +7,7 @@ import trio
 
 from shardkv.raftlog.messages import Envelope, Heartbeat
 from shardkv.raftlog.net.address import parse_address
-from shardkv.raftlog.net.base import REDIALS_TOLD, Transport
+from shardkv.raftlog.net.base import MAX_REPORTED_REDIALS, Transport
 from shardkv.raftlog.net.tcp_transport import TcpTransport
 from shardkv.tools.proxy import open_proxy
 from tests.raftlog.net.worlds import Inbox, SimWorld, TcpWorld, World, play, play_tcp
@@ -35,13 +35,13 @@ def test_a_peer_that_has_died_is_unreachable_for_a_few_dials(kind: str) -> None:
     async def body(world: World) -> None:
         transport, _, told = await connected(world)
         await world.stop(1)
-        await until_told(told, 1 + REDIALS_TOLD)
+        await until_told(told, 1 + MAX_REPORTED_REDIALS)
         if isinstance(transport, TcpTransport):
-            while transport._links[1].failures <= REDIALS_TOLD:
+            while transport._links[1].failures <= MAX_REPORTED_REDIALS:
                 await trio.sleep(0.002)
         else:
             await trio.sleep(10)
-        assert told == [BROKEN, *[UNREACHABLE] * REDIALS_TOLD]
+        assert told == [BROKEN, *[UNREACHABLE] * MAX_REPORTED_REDIALS]
 
     play(kind, body)
 
@@ -85,7 +85,12 @@ def test_a_peer_that_answers_with_a_refusal_is_not_unreachable() -> None:
 
 @pytest.mark.parametrize(
     ("how", "expected"),
-    [("power cut", []), ("cut link", []), ("broken", [BROKEN]), ("rejected", [BROKEN, *[UNREACHABLE] * REDIALS_TOLD])],
+    [
+        ("power cut", []),
+        ("cut link", []),
+        ("broken", [BROKEN]),
+        ("rejected", [BROKEN, *[UNREACHABLE] * MAX_REPORTED_REDIALS]),
+    ],
 )
 def test_what_a_peer_notices_of_simulated_faults(how: str, expected: list[str]) -> None:
     async def body(world: World) -> None:

@@ -9,11 +9,11 @@ import trio
 
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.net.base import CallFailed, Unresolved
-from shardkv.raftlog.net.resolver import FALLBACK_S, LOOKUP_S, Resolver, connect_to_any
+from shardkv.raftlog.net.resolver import DNS_LOOKUP_TIMEOUT_S, USE_CACHED_ADDRESS_AFTER_S, Resolver, connect_to_any
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.net.tcp_server import TcpServer
 from shardkv.raftlog.net.tcp_transport import TcpTransport
-from shardkv.tools.testkit.sim_cluster.tcp import ACCESS, TOKENS
+from shardkv.tools.testkit.sim_cluster.tcp import SIM_ACCESS_RULES, TOKENS_BY_ROLE
 from shardkv.tools.testkit.world.net.dns import SimResolver
 from tests.raftlog.net.worlds import CLUSTER, GID, Inbox
 
@@ -42,7 +42,7 @@ async def serve():
         for request in requests:
             request.reply("here")
 
-    await TcpServer(CLUSTER, GID, 1, answer, Inbox(), lambda *_: "", about_peer=answer, access=ACCESS).serve(
+    await TcpServer(CLUSTER, GID, 1, answer, Inbox(), lambda *_: "", about_peer=answer, access=SIM_ACCESS_RULES).serve(
         ("0.0.0.0", 7000)
     )
 
@@ -50,7 +50,7 @@ async def serve():
 async def test_calls_share_a_slow_lookup_and_say_that_they_wait_for_it(world, dns):
     world.host("server", serve)
     dns.delay_s = 5
-    async with TcpRpcClient(token=TOKENS[Role.ADMIN]) as rpc:
+    async with TcpRpcClient(token=TOKENS_BY_ROLE[Role.ADMIN]) as rpc:
         call = partial(rpc.call, "server:7000", 1, [])
         with pytest.raises(CallFailed, match="DNS lookup"):
             await call(gid=GID, timeout_s=1)
@@ -84,13 +84,13 @@ ERRORS = (socket.EAI_AGAIN, socket.EAI_NONAME, socket.EAI_NODATA, socket.EAI_FAI
 @pytest.mark.parametrize(("delay_s", "error"), [(5, None), (1000, None), *((0, error) for error in ERRORS)])
 async def test_a_restarted_peer_is_reached_at_its_last_address(world, dns, delay_s, error):
     host = world.host("server", serve)
-    transport = TcpTransport(CLUSTER, GID, 0, 1, {1: ("server", 7000)}, Random(0), TOKENS[Role.PEER])
+    transport = TcpTransport(CLUSTER, GID, 0, 1, {1: ("server", 7000)}, Random(0), TOKENS_BY_ROLE[Role.PEER])
     async with trio.open_nursery() as nursery:
         nursery.start_soon(transport.run)
         await trio.sleep(1)
         dns.delay_s, dns.error = delay_s, error
         host.kill()
-        await trio.sleep(2 * LOOKUP_S)
+        await trio.sleep(2 * DNS_LOOKUP_TIMEOUT_S)
         assert not transport.reaches(1)
         host.restart()
         await trio.sleep(1)
@@ -104,7 +104,7 @@ async def test_a_late_answer_replaces_the_last_one_and_a_failure_does_not(world,
         resolve = partial(Resolver(nursery.start_soon).resolve, "server")
         assert await resolve() == old
         dns.delay_s, dns.alias = 5, "other"
-        with trio.fail_after(2 * FALLBACK_S):
+        with trio.fail_after(2 * USE_CACHED_ADDRESS_AFTER_S):
             assert await resolve() == old
         await trio.sleep(6)
         assert await resolve() == new

@@ -6,13 +6,13 @@ from typing import Any
 
 import trio
 
-from shardkv.raftlog.net.frames import AT_WORK, encode_batch, encode_request
-from shardkv.raftlog.net.keepalive import ALIVE, MOVING
-from shardkv.raftlog.net.tcp_client import WINDOW_BYTES, _Call, _Connection
+from shardkv.raftlog.net.frames import KEEPALIVE_CALL_ID, encode_batch, encode_request
+from shardkv.raftlog.net.keepalive import KEEPALIVE_ALIVE, KEEPALIVE_TRANSFERRING
+from shardkv.raftlog.net.tcp_client import UNANSWERED_WINDOW_BYTES, _Call, _Connection
 from tests.raftlog.net.worlds import GID, Requests, TcpWorld, play_tcp
 
 LARGE = 1 << 20
-FITTING = WINDOW_BYTES // LARGE - 1
+FITTING = UNANSWERED_WINDOW_BYTES // LARGE - 1
 """So many large requests have room at once: each is a little longer than its argument."""
 
 
@@ -71,10 +71,10 @@ def test_requests_of_any_size_have_time_while_their_bytes_move_and_not_because_t
         made.answered(*made.parse_replies(encode_batch([sign])[0], now)[0])
 
     for second in range(100):
-        hear(MOVING, second + 0.5)
+        hear(KEEPALIVE_TRANSFERRING, second + 0.5)
         made.expire_calls(second + 1.1)
     assert late(calls) == []
-    hear(ALIVE, 100.4)
+    hear(KEEPALIVE_ALIVE, 100.4)
     made.expire_calls(100.6)
     assert late(calls) == [1, 2, 3]
     assert all(call.failed is not None and call.failed.sent for call in calls)
@@ -99,7 +99,7 @@ def test_no_call_is_late_while_a_long_answer_comes_in_or_the_server_says_that_it
     made.heard(0.9, busy=True)
     made.expire_calls(1.5)
     made.heard(1.8, busy=False)
-    made.answered(AT_WORK, None)
+    made.answered(KEEPALIVE_CALL_ID, None)
     made.expire_calls(2.7)
     assert late(calls) == []
     made.expire_calls(2.9)

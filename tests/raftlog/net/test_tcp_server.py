@@ -24,9 +24,9 @@ from shardkv.raftlog.messages import AppendReply, Heartbeat, VoteReply
 from shardkv.raftlog.net import tcp_link
 from shardkv.raftlog.net.access import Access, Role, Token
 from shardkv.raftlog.net.base import Request, TooLong, WrongServer
-from shardkv.raftlog.net.client_connection import PAUSE_S, Quota
+from shardkv.raftlog.net.client_connection import FAULTY_TOKEN_PAUSE_S, Quota
 from shardkv.raftlog.net.frames import (
-    AT_WORK,
+    KEEPALIVE_CALL_ID,
     MAX_FRAME_BYTES,
     ConnectionKind,
     Deframer,
@@ -178,7 +178,7 @@ async def test_an_old_disk_that_speaks_version_6_may_ask_but_not_reply_while_its
                 while not inbox.envelopes:
                     await trio.lowlevel.checkpoint()
             assert [envelope.message for envelope in inbox.envelopes] == [beat]
-            monkeypatch.setattr("shardkv.raftlog.net.frames.PROTOCOLS", (5, 5))
+            monkeypatch.setattr("shardkv.raftlog.net.frames.PROTOCOL_VERSION_RANGE", (5, 5))
             with pytest.raises(tcp_link.HandshakeRefused, match="the membership says"):
                 await tcp_link.dial(address, PEER)
             nursery.cancel_scope.cancel()
@@ -418,7 +418,7 @@ async def test_large_requests_of_one_program_do_not_pile_up_before_those_of_anot
         await trio.testing.wait_all_tasks_blocked(0.05)
         assert len(requests.taken) == 3
         requests.taken[1].reply(None)
-        assert decode_replies(bytes(await streams[2].receive_some(100))[4:]) == [(AT_WORK, None)]
+        assert decode_replies(bytes(await streams[2].receive_some(100))[4:]) == [(KEEPALIVE_CALL_ID, None)]
         mock_clock.jump(2)
         await requests.wait_count(4)
 
@@ -435,7 +435,7 @@ async def test_a_token_waits_after_a_fault_and_others_do_not(mock_clock: trio.te
         await requests.wait_count(2)
         await trio.testing.wait_all_tasks_blocked(0.01)
         assert [request.method for request in requests.taken] == [6, 6]
-        mock_clock.jump(2 * PAUSE_S)
+        mock_clock.jump(2 * FAULTY_TOKEN_PAUSE_S)
         await requests.wait_count(3)
 
 
@@ -787,7 +787,7 @@ async def test_whoever_waits_for_large_writes_is_told_that_others_are_answered()
         deframer = Deframer()
         while not (bodies := deframer.feed(bytes(await waits.receive_some(4096)))):
             pass
-        assert decode_replies(bodies[0]) == [(AT_WORK, None)]
+        assert decode_replies(bodies[0]) == [(KEEPALIVE_CALL_ID, None)]
 
 
 # --- whom a client means ---------------------------------------------------------------------------------------------

@@ -89,7 +89,7 @@ def client_hello(name: str) -> bytes:
 async def test_many_handshakes_at_once_do_not_hold_the_event_loop(monkeypatch: pytest.MonkeyPatch) -> None:
     """900 of them in one pass take two seconds, enough for a group to elect another leader. These have begun one after
     another."""
-    monkeypatch.setattr(pending_connections, "STRANGER_GAP_S", 0)
+    monkeypatch.setattr(pending_connections, "UNKNOWN_TOKEN_TLS_GAP_S", 0)
     data, port = client_hello("peer"), server(certificate("server"))
     with trio.fail_after(30):
         async with trio.open_nursery() as nursery, AsyncExitStack() as stack:
@@ -112,7 +112,7 @@ async def test_a_peer_gets_through_a_flood_of_handshakes(
     mock_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
     """No time passes, so those that wait for their turn do so for ever. The newest ones are refused."""
-    monkeypatch.setattr(pending_connections, "TLS_GAP_S", pending_connections.STRANGER_GAP_S)
+    monkeypatch.setattr(pending_connections, "TLS_HANDSHAKE_GAP_S", pending_connections.UNKNOWN_TOKEN_TLS_GAP_S)
     data, troubles, waiting = client_hello(name), list[str](), 25
     port = server(certificate("server"), troubles=troubles)
     async with trio.open_nursery() as nursery, AsyncExitStack() as stack:
@@ -408,7 +408,7 @@ def test_files_that_could_not_be_used_are_read_again_later(tmp_path: Path, monke
     (tmp_path / "file").write_text("renewed")
     assert files.current() == files.current() == 1 and "not yet" in files.problem
     for _ in range(2):
-        clock[0] += tls.RETRY_S
+        clock[0] += tls.CERTIFICATE_RELOAD_RETRY_S
         assert files.current() == 2 and not files.problem
 
 

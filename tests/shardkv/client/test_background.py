@@ -21,7 +21,7 @@ import trio
 
 import shardkv
 from shardkv.client.loop import BackgroundLoop, loop
-from shardkv.client.session import WINDOW
+from shardkv.client.session import MAX_OPEN_WRITES_PER_SHARD
 from shardkv.raftlog.net import tcp_client
 from shardkv.wire.protocol import Method
 from tests.shardkv.served import LIMIT_S, Cluster
@@ -125,7 +125,7 @@ def test_what_asyncio_cancels_ends_on_trio_too(cluster: Cluster) -> None:
     async def body(kv: shardkv.Client) -> None:
         await kv.put("k", b"v")
         cluster.holding = True
-        writes = [asyncio.create_task(kv.put("k", b"lost", deadline_s=None)) for _ in range(WINDOW)]
+        writes = [asyncio.create_task(kv.put("k", b"lost", deadline_s=None)) for _ in range(MAX_OPEN_WRITES_PER_SHARD)]
         for _ in writes:
             await asyncio.to_thread(cluster.held.get, timeout=LIMIT_S)
         for write in writes:
@@ -161,7 +161,7 @@ def test_a_write_that_waits_keeps_few_objects(cluster: Cluster) -> None:
     async def body(kv: shardkv.Client) -> None:
         await kv.put("k", b"v")
         cluster.holding = True
-        writes = await start(kv, WINDOW)
+        writes = await start(kv, MAX_OPEN_WRITES_PER_SHARD)
         for _ in writes:
             await asyncio.to_thread(cluster.held.get, timeout=LIMIT_S)
         while any(

@@ -14,7 +14,7 @@ import trio.testing
 import shardkv
 from shardkv.client.api import Client
 from shardkv.client.in_flight import InFlightBytes
-from shardkv.client.session import WINDOW
+from shardkv.client.session import MAX_OPEN_WRITES_PER_SHARD
 from shardkv.config import shard_of
 from shardkv.errors import KvError, Maybe, NoKey, Refused, Unavailable, VersionMismatch
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
@@ -104,7 +104,7 @@ def test_a_call_ends_at_its_deadline_whatever_it_waits_for() -> None:
         assert await seconds_of(lambda: kv.get("k"), Unavailable) == pytest.approx(10.0, abs=0.01)
         assert await seconds_of(lambda: kv.put("k", b"w", deadline_s=2.0), KvError) == pytest.approx(2.0, abs=0.01)
         async with trio.open_nursery() as nursery:
-            for _ in range(WINDOW):
+            for _ in range(MAX_OPEN_WRITES_PER_SHARD):
                 nursery.start_soon(swallowed, lambda: kv.put("k", b"w", deadline_s=30.0))
             await trio.sleep(0.1)
             waited = await seconds_of(lambda: kv.put("k", b"w", deadline_s=2.0), Unavailable)

@@ -21,7 +21,7 @@ from shardkv.client import drivers, group_caller, scan
 from shardkv.client.api import find_token
 from shardkv.client.in_flight import InFlightBytes
 from shardkv.client.router import Router
-from shardkv.client.session import WINDOW, ShardSession
+from shardkv.client.session import MAX_OPEN_WRITES_PER_SHARD, ShardSession
 from shardkv.raftlog.codec import dumps, dumps_plain
 from shardkv.raftlog.net import tcp_shared
 from shardkv.raftlog.net.client_connection import ClientConnection
@@ -48,9 +48,9 @@ def cluster():
 @pytest.fixture
 def patient(monkeypatch):
     """No reply is late, however slow the machine is. A caller that nobody wakes ends the test."""
-    for name in ("FIRST_LATE_S", "SHORTEST_LATE_S"):
+    for name in ("INITIAL_RESEND_DELAY_S", "MIN_RESEND_DELAY_S"):
         monkeypatch.setattr(group_caller, name, 2 * LIMIT_S)
-    monkeypatch.setattr("shardkv.client.session.RECENT_S", 2 * LIMIT_S)
+    monkeypatch.setattr("shardkv.client.session.TICK_VALID_FOR_S", 2 * LIMIT_S)
 
 
 def ready(kv):
@@ -151,7 +151,7 @@ def test_the_loop_takes_over_only_what_is_missing_of_a_call_on_many_shards(conne
 
 @everywhere
 def test_a_late_write_without_a_session_is_waited_for_and_not_sent_again(cluster, connect, monkeypatch):
-    monkeypatch.setattr("shardkv.client.session.ATTEMPT_S", LIMIT_S)
+    monkeypatch.setattr("shardkv.client.session.ATTEMPT_TIMEOUT_S", LIMIT_S)
     with connect(cluster.address, sessions=False, deadline_s=None) as kv:
         ready(kv)
         run, late = kv.client._runtime.run, threading.Event()
@@ -165,7 +165,7 @@ def test_a_late_write_without_a_session_is_waited_for_and_not_sent_again(cluster
 
 @everywhere
 def test_a_lost_connection_is_a_maybe_only_for_a_write_that_was_on_it(cluster, connect, monkeypatch):
-    monkeypatch.setattr(tcp_shared, "REST_S", LIMIT_S)
+    monkeypatch.setattr(tcp_shared, "RESUME_WATCHING_AFTER_S", LIMIT_S)
     with connect(cluster.address, sessions=False) as kv:
         for version in range(1, 9):
             assert kv.put("k", b"v") == version
@@ -228,12 +228,15 @@ def test_callers_and_the_loop_share_a_session_and_a_few_connections(cluster, con
     """More writes than the window has places, and large ones, which only the loop sends."""
     with connect(cluster.address, deadline_s=None) as kv:
         ready(kv)
-        calls = [kv.start("put", "k", bytes(20_000 if number % 10 == 9 else 1)) for number in range(4 * WINDOW)]
-        assert sorted(call.result(LIMIT_S) for call in calls) == list(range(2, 4 * WINDOW + 2))
+        calls = [
+            kv.start("put", "k", bytes(20_000 if number % 10 == 9 else 1))
+            for number in range(4 * MAX_OPEN_WRITES_PER_SHARD)
+        ]
+        assert sorted(call.result(LIMIT_S) for call in calls) == list(range(2, 4 * MAX_OPEN_WRITES_PER_SHARD + 2))
     headers = [args[:3] for _, args in cluster.asked if len(args) == 5]
     assert len({client for client, _, _ in headers}) <= (1 if connect is on_trio else 2)
     assert len(cluster.connections) <= (1 if connect is on_trio else 4)
-    assert max(seq - acked for _, seq, acked in headers) < 2 * WINDOW
+    assert max(seq - acked for _, seq, acked in headers) < 2 * MAX_OPEN_WRITES_PER_SHARD
 
 
 @everywhere
@@ -263,7 +266,7 @@ def test_no_write_acknowledges_one_that_another_thread_is_just_beginning():
 
 
 def wires_of(client):
-    (wires,) = (wires for (_, gid), wires in client._router.rpc.wires.items() if gid == 1)
+    (wires,) = (wires for (_, gid), wires in client._router.rpc.shared_connections.items() if gid == 1)
     return wires
 
 
@@ -272,7 +275,7 @@ def test_paused_callers_hold_at_most_three_connections_and_the_loop_has_the_four
         kv.put("k", b"v")
         client = kv.opened()
         for _ in range(50):
-            for wire in wires_of(client)[: tcp_shared.LENT_MAX]:
+            for wire in wires_of(client)[: tcp_shared.MAX_LENT_CONNECTIONS]:
                 wire.take("paused")
             kv.add("n")
         held = [wire.is_held_by("paused") for wire in wires_of(client)]
@@ -328,7 +331,7 @@ def test_a_client_that_has_given_up_its_connection_comes_back_under_a_new_id(clu
 
 def test_if_a_peer_takes_no_further_connection_the_loop_gets_the_only_one(patient, monkeypatch):
     """Otherwise a thread that calls without a pause would keep a lock from being renewed."""
-    monkeypatch.setattr(tcp_shared, "FULL_S", LIMIT_S)
+    monkeypatch.setattr(tcp_shared, "LENDING_PAUSE_WHEN_FULL_S", LIMIT_S)
     cluster = Faulty(limits=ServerLimits(clients_max=1))
     try:
         with in_threads(cluster.address, deadline_s=LIMIT_S) as kv:
@@ -490,15 +493,15 @@ def test_the_background_writes_while_a_blocked_loop_has_all_places_of_the_sessio
     """A lock must be renewed then, too."""
 
     async def body(kv):
-        writes = [asyncio.create_task(kv.put("k", b"v")) for _ in range(WINDOW)]
+        writes = [asyncio.create_task(kv.put("k", b"v")) for _ in range(MAX_OPEN_WRITES_PER_SHARD)]
         await asyncio.sleep(0)
-        assert len(kv._session.of(0).open) == WINDOW
+        assert len(kv._session.of(0).open) == MAX_OPEN_WRITES_PER_SHARD
         with ThreadPoolExecutor(1) as pool:
             assert pool.submit(asyncio.run, kv.get_and_put("k", b"w")).result(LIMIT_S).value in (b"first", b"v")
         await asyncio.gather(*writes)
         assert len(kv._sessions_with_values()) == 1
         await kv._runtime.run(kv._release_cached_replies)
-        assert not kv._sessions_with_values() and (await kv.get("k")).version == WINDOW + 2
+        assert not kv._sessions_with_values() and (await kv.get("k")).version == MAX_OPEN_WRITES_PER_SHARD + 2
 
     with_asyncio(cluster, body)
 
@@ -516,12 +519,12 @@ def test_the_background_writes_also_if_the_loop_takes_all_places_just_before_it(
         with ThreadPoolExecutor(1) as pool:
             renewal = pool.submit(asyncio.run, kv.put("k", b"w"))
             assert chosen.wait(LIMIT_S)
-            writes = [asyncio.create_task(kv.put("k", b"v")) for _ in range(WINDOW)]
+            writes = [asyncio.create_task(kv.put("k", b"v")) for _ in range(MAX_OPEN_WRITES_PER_SHARD)]
             await asyncio.sleep(0)
-            assert len(kv._session.of(0).open) == WINDOW
+            assert len(kv._session.of(0).open) == MAX_OPEN_WRITES_PER_SHARD
             is_full.set()
             version = renewal.result(LIMIT_S)
-        assert sorted([version, *await asyncio.gather(*writes)]) == list(range(2, WINDOW + 3))
+        assert sorted([version, *await asyncio.gather(*writes)]) == list(range(2, MAX_OPEN_WRITES_PER_SHARD + 3))
 
     with_asyncio(cluster, body)
 
@@ -533,7 +536,7 @@ def test_writes_that_find_the_window_full_waste_no_numbers(cluster, patient):
     async def body(kv):
         session = kv._session.of(0)
         session.begin("slow")
-        for _ in range(WINDOW - 1):
+        for _ in range(MAX_OPEN_WRITES_PER_SHARD - 1):
             await kv.put("k", b"v")
         run, go = kv._runtime.run, asyncio.Event()
 
@@ -542,12 +545,12 @@ def test_writes_that_find_the_window_full_waste_no_numbers(cluster, patient):
             return await run(work)
 
         kv._runtime.run = later
-        writes = [asyncio.create_task(kv.put("k", b"v")) for _ in range(WINDOW + 1)]
+        writes = [asyncio.create_task(kv.put("k", b"v")) for _ in range(MAX_OPEN_WRITES_PER_SHARD + 1)]
         await asyncio.sleep(0)
         header = session.begin("renewed")
         session.leave("slow"), session.leave("renewed"), go.set()
         await asyncio.gather(*writes)
-        assert header.seq - header.acked_below == WINDOW
+        assert header.seq - header.acked_below == MAX_OPEN_WRITES_PER_SHARD
 
     with_asyncio(cluster, body)
 
@@ -671,7 +674,7 @@ def test_ctrl_c_while_a_thread_waits_keeps_the_connection(cluster, patient, monk
         monkeypatch.setattr(drivers, "_wait_readable", interrupt)
         with pytest.raises(KeyboardInterrupt):
             kv.put("k", b"lost")
-        assert kv.put("k", b"v") == 2 and len(cluster.connections) == 1 and not wire.holder and not wire.guests
+        assert kv.put("k", b"v") == 2 and len(cluster.connections) == 1 and not wire.holder and not wire.pending_calls
 
 
 @pytest.mark.medium
@@ -680,7 +683,9 @@ def test_a_handler_has_the_whole_client_while_its_thread_is_in_a_connection(clus
 
     def interrupted(wire, data):
         monkeypatch.setattr(tcp_shared.SharedConnection, "_send_nonblocking", some_of)
-        assert [kv.add("n") for _ in range(3 * WINDOW)] == [*range(2, 3 * WINDOW + 2)]
+        assert [kv.add("n") for _ in range(3 * MAX_OPEN_WRITES_PER_SHARD)] == [
+            *range(2, 3 * MAX_OPEN_WRITES_PER_SHARD + 2)
+        ]
         assert kv.put_many({"a": b"", "b": b""}) == {"a": 1, "b": 1}
         return some_of(wire, data)
 
@@ -688,7 +693,7 @@ def test_a_handler_has_the_whole_client_while_its_thread_is_in_a_connection(clus
     with shardkv.connect_sync(cluster.address, deadline_s=LIMIT_S) as kv:
         kv.add("n")
         monkeypatch.setattr(tcp_shared.SharedConnection, "_send_nonblocking", interrupted)
-        assert kv.add("n") == 3 * WINDOW + 2
+        assert kv.add("n") == 3 * MAX_OPEN_WRITES_PER_SHARD + 2
 
 
 def test_nobody_waits_for_the_bytes_of_a_caller():

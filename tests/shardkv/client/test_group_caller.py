@@ -10,7 +10,13 @@ import pytest
 import trio
 
 from shardkv.client.api import Client, make_group_client
-from shardkv.client.group_caller import FIRST_LATE_S, REPEATS_MAX, SHORTEST_LATE_S, GroupCaller, RttEstimator
+from shardkv.client.group_caller import (
+    INITIAL_RESEND_DELAY_S,
+    MAX_RESEND_BUDGET,
+    MIN_RESEND_DELAY_S,
+    GroupCaller,
+    RttEstimator,
+)
 from shardkv.errors import Maybe, NotANumber, Refused, Unavailable
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.raftlog.net.access import Access, Role, Token
@@ -160,7 +166,7 @@ def test_a_silent_group_is_not_asked_more_and_more() -> None:
         async with trio.open_nursery() as nursery:
             for _ in range(100):
                 nursery.start_soon(_unavailable, client)
-        assert len(taken) <= 100 + REPEATS_MAX, "each once, and a few again"
+        assert len(taken) <= 100 + MAX_RESEND_BUDGET, "each once, and a few again"
         taken.clear()
         with pytest.raises(Unavailable):
             await client.call(1, [], deadline_s=2.9)
@@ -229,10 +235,10 @@ def test_an_answer_while_another_request_is_out_leaves_open_what_that_one_did() 
 
 def test_an_answer_is_late_by_what_others_took() -> None:
     trip = RttEstimator()
-    assert trip.late_s == FIRST_LATE_S
+    assert trip.late_s == INITIAL_RESEND_DELAY_S
     for _ in range(50):
         trip.add(0.001)
-    assert trip.late_s == SHORTEST_LATE_S
+    assert trip.late_s == MIN_RESEND_DELAY_S
     for _ in range(50):
         trip.add(0.2)
     assert 0.29 < trip.late_s < 0.31
@@ -298,7 +304,7 @@ async def test_a_refusal_of_the_token_that_comes_late_is_no_group_of_exceptions(
     server = TcpServer(bytes(16), 0, 0, lambda requests: None, access=Access({}))
 
     async def late(stream: trio.SocketStream) -> None:
-        await trio.sleep(1.5 * FIRST_LATE_S)
+        await trio.sleep(1.5 * INITIAL_RESEND_DELAY_S)
         await server._handle_connection(stream)
 
     async with trio.open_nursery() as nursery, TcpRpcClient(token=TOKEN) as rpc:

@@ -13,7 +13,7 @@ import pytest
 import trio
 
 import shardkv
-from shardkv.client.session import WINDOW
+from shardkv.client.session import MAX_OPEN_WRITES_PER_SHARD
 from shardkv.client.sync import _run_to_completion
 from shardkv.tools.testkit.history.history import History
 from shardkv.tools.testkit.history.linearizability import check_history
@@ -63,7 +63,7 @@ class Program:
 
     def handler(self, rng, is_long):
         self.handled += 1
-        for _ in range(2 * WINDOW if is_long else 0):
+        for _ in range(2 * MAX_OPEN_WRITES_PER_SHARD if is_long else 0):
             self.add(rng, None)
         for _ in range(rng.randrange(3)):
             self.call(rng, None)
@@ -140,7 +140,7 @@ def test_calls_to_a_cluster_may_be_interrupted_anywhere(seed):
     async def nothing_is_held(client):
         with trio.fail_after(DEADLINE_S):  # the loop may still be ending the last call that was interrupted
             while (
-                any(wire.holder for wires in client._router.rpc.wires.values() for wire in wires)
+                any(wire.holder for wires in client._router.rpc.shared_connections.values() for wire in wires)
                 or any(client._session.of(shard).open for shard in range(2))
                 or any(room._outside or room._taken for room in client._in_flight.values())
             ):

@@ -11,7 +11,7 @@ from shardkv import txn
 from shardkv.client import group_caller
 from shardkv.client.api import Client, make_group_client
 from shardkv.client.in_flight import InFlightBytes, call_each
-from shardkv.client.session import RECENT_S, WINDOW
+from shardkv.client.session import MAX_OPEN_WRITES_PER_SHARD, TICK_VALID_FOR_S
 from shardkv.errors import Refused, Unavailable
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.raftlog.net.base import Request, TooLong
@@ -44,7 +44,7 @@ def test_new_and_idle_clients_get_a_sure_answer_after_sessions_were_dropped() ->
         await idle.add("runs")
         for number in range(8):
             await client_of(world, f"early{number}", group._addresses).add("runs")
-        await trio.sleep(RECENT_S)
+        await trio.sleep(TICK_VALID_FOR_S)
         world.net.conditions = NetConditions(delay_s=(0.03, 0.031))
         assert await idle.add("runs") == 10
         for number in range(5):
@@ -122,14 +122,14 @@ def steps_of_writes(at_once: int, writes: int) -> int:
 
 @pytest.mark.slow
 def test_writes_that_wait_for_their_session_cost_nothing_meanwhile() -> None:
-    assert steps_of_writes(1280, 1280) < 2 * steps_of_writes(WINDOW, 1280)
+    assert steps_of_writes(1280, 1280) < 2 * steps_of_writes(MAX_OPEN_WRITES_PER_SHARD, 1280)
 
 
 @pytest.mark.medium
 @pytest.mark.parametrize("call", ["get", "put"])
 def test_calls_without_a_session_wait_in_the_client_too(call: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """At the server they would time out. A write without a session then ends in `Maybe`."""
-    monkeypatch.setattr(group_caller, "ATTEMPTS_AT_ONCE", 20)
+    monkeypatch.setattr(group_caller, "MAX_CONCURRENT_ATTEMPTS", 20)
 
     async def body(world: SimWorld) -> None:
         server, kv = SlowServer(world), client_of(world, "client", ["server"], sessions=False)
@@ -149,7 +149,7 @@ def test_cancelled_writes_give_their_places_back_and_a_lock_goes_first() -> None
         for patience_s in (0.0001, 0.02):  # while the tick is asked for, and later
             with trio.move_on_after(patience_s):
                 async with trio.open_nursery() as nursery:
-                    for _ in range(3 * WINDOW):
+                    for _ in range(3 * MAX_OPEN_WRITES_PER_SHARD):
                         nursery.start_soon(kv.put, "k", b"v")
             assert (kv._session.of(0).open, kv._session.of(0)._entered) == ({}, 0)
         async with trio.open_nursery() as nursery:
@@ -222,7 +222,7 @@ def test_a_lock_goes_first_also_if_writes_wait_behind_many_reads(
     has_tick: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Those writes have all places of the session, or one of them asks for the tick."""
-    monkeypatch.setattr(group_caller, "ATTEMPTS_AT_ONCE", 20)
+    monkeypatch.setattr(group_caller, "MAX_CONCURRENT_ATTEMPTS", 20)
 
     async def body(world: SimWorld) -> None:
         SlowServer(world)
@@ -233,7 +233,7 @@ def test_a_lock_goes_first_also_if_writes_wait_behind_many_reads(
             for _ in range(800):
                 nursery.start_soon(kv.get, "k")
             await trio.sleep(0.01)
-            for _ in range(WINDOW):
+            for _ in range(MAX_OPEN_WRITES_PER_SHARD):
                 nursery.start_soon(kv.put, "k", b"v")
             await trio.sleep(0.01)
             assert await kv.here().put("lock", b"renewed", deadline_s=0.3) == 1

@@ -8,7 +8,7 @@ import trio
 
 import shardkv
 from shardkv.client.api import make_client
-from shardkv.client.router import QUERY, Routing, encode_routing
+from shardkv.client.router import QUERY_METHOD, Routing, encode_routing
 from shardkv.config import ShardConfig
 from shardkv.ctrler.api import ControllerClient
 from shardkv.raftlog.net.base import CallFailed
@@ -24,7 +24,7 @@ class Network:
 
     async def call(self, address, method, args, *, timeout_s=1, **options):
         await trio.sleep(0.1)
-        if method == QUERY and self.routing:
+        if method == QUERY_METHOD and self.routing:
             return [Code.OK, *encode_routing(self.routing)]
         await trio.sleep(timeout_s if self.drops and method != Method.PEER_INFO else 0)
         raise CallFailed(f"{address} is down", sent=False)
@@ -49,7 +49,7 @@ WAITS = {
 
 @pytest.fixture(autouse=True)
 def fewer_steps(monkeypatch):
-    monkeypatch.setattr("shardkv.client.router.RETRY_S", 1)
+    monkeypatch.setattr("shardkv.client.router.UNSERVED_RETRY_PAUSE_S", 1)
 
 
 async def warns_soon_and_then_rarely(nursery, caplog, wait, cause):
@@ -96,7 +96,7 @@ async def test_a_wait_with_a_deadline_only_raises(cause, nursery, autojump_clock
 async def test_a_watch_warns_if_a_full_disk_refuses_the_expiry_that_it_needs(nursery, autojump_clock, caplog):
     class Full(Network):
         async def call(self, address, method, args, **options):
-            if method == QUERY:
+            if method == QUERY_METHOD:
                 return await super().call(address, method, args, **options)
             await trio.sleep(0.5)
             return [Code.NO_SPACE]

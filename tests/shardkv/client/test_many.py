@@ -189,9 +189,9 @@ def test_a_batch_whose_reply_is_lost_takes_effect_once(sessions: bool) -> None:
     async def body(server: Server, kv: Client) -> None:
         losses = ["lost"]
         server.instead = lambda request: losses.pop() if losses and request.method == Method.WRITE else None
-        found = list((await kv.put_many(values_of(many.PUT_KEYS + 2))).values())
+        found = list((await kv.put_many(values_of(many.MAX_PUT_BATCH_KEYS + 2))).values())
         lost = [one for one in found if one != 1]
-        assert not lost if sessions else len(lost) in (2, many.PUT_KEYS) and isinstance(lost[0], Maybe)
+        assert not lost if sessions else len(lost) in (2, many.MAX_PUT_BATCH_KEYS) and isinstance(lost[0], Maybe)
         assert set((await kv.get_many(values_of(len(found)))).values()) == {(b"v", 1)}
 
     alone(body, sessions=sessions)
@@ -200,8 +200,8 @@ def test_a_batch_whose_reply_is_lost_takes_effect_once(sessions: bool) -> None:
 @pytest.fixture
 def small_batches(monkeypatch: pytest.MonkeyPatch) -> None:
     """So that a few hundred keys are a large call."""
-    monkeypatch.setattr(many, "PUT_KEYS", 2)
-    monkeypatch.setattr(many, "GET_KEYS", 2)
+    monkeypatch.setattr(many, "MAX_PUT_BATCH_KEYS", 2)
+    monkeypatch.setattr(many, "MAX_GET_BATCH_KEYS", 2)
 
 
 @pytest.mark.usefixtures("small_batches")

@@ -72,7 +72,7 @@ async def follow(kv: Client, known: dict[bytes, bytes]) -> None:
 def test_no_newest_state_is_missed_while_leaders_die_and_shards_move(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(watches, "RECENT_KEYS", 20)  # some watches must read the keys again
+    monkeypatch.setattr(watches, "MAX_RECENT_CHANGES", 20)  # some watches must read the keys again
 
     async def body(world: SimWorld) -> None:
         cluster = await start_cluster(world, groups=2, shards=4)
@@ -152,7 +152,7 @@ def test_waiting_watches_do_not_stand_in_the_way_of_their_client() -> None:
 
 @pytest.fixture
 def short_memory(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(watches, "RECENT_KEYS", 20)
+    monkeypatch.setattr(watches, "MAX_RECENT_CHANGES", 20)
 
 
 async def write_others(kv: Client) -> None:

@@ -10,8 +10,8 @@ import trio.testing
 
 from shardkv.client.api import Client, make_client
 from shardkv.client.connecting import connect
-from shardkv.client.controller_caller import OLD_S, ControllerCaller
-from shardkv.client.router import ASK_S, QUERY, Routing
+from shardkv.client.controller_caller import ADDRESSES_STALE_AFTER_S, ControllerCaller
+from shardkv.client.router import QUERY_LINGER_S, QUERY_METHOD, Routing
 from shardkv.config import ShardConfig, shard_of
 from shardkv.ctrler.api import ControllerClient
 from shardkv.errors import Maybe, Unavailable
@@ -152,7 +152,7 @@ def test_an_address_that_is_no_controller_any_more_is_dropped() -> None:
         for told in ((*controllers, "old"), (*controllers, "new")):
             cluster.group(0)._controllers = told
             await operator.status()
-            await trio.sleep(OLD_S)
+            await trio.sleep(ADDRESSES_STALE_AFTER_S)
             assert operator._group.addresses == told
 
     simulate(body)
@@ -165,7 +165,7 @@ def test_silent_controllers_are_not_asked_for_ever_if_no_call_needs_them() -> No
         kv = cluster.client(deadline_s=1.0)
         with pytest.raises(Unavailable, match="the controllers are silent"):
             await kv.get("k")
-        await trio.sleep(ASK_S + 1)
+        await trio.sleep(QUERY_LINGER_S + 1)
         sent = kv.requests_sent
         await trio.sleep(10)
         assert kv.requests_sent == sent
@@ -212,6 +212,6 @@ def test_other_peers_are_asked_also_if_the_known_controllers_refuse_at_once() ->
         world.net.conditions = NetConditions(delay_s=(1e-6, 1e-6), unreachable_s=(0.0, 0.0))
         caller = ControllerCaller(world.net.rpc(world._host("program")), ["gone"], rng=world.rng("program"))
         caller.peers = lambda: [(1, "server-1-0")]
-        await caller.call(QUERY, [None], deadline_s=5.0)
+        await caller.call(QUERY_METHOD, [None], deadline_s=5.0)
 
     simulate(body)

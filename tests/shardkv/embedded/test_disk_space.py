@@ -11,14 +11,14 @@ from pathlib import Path
 import pytest
 
 import shardkv
-from shardkv.embedded.folder import TABLES
-from shardkv.embedded.kvsrv_direct import RESERVE_BYTES
+from shardkv.embedded.folder import EMBEDDED_STORE_TABLES
+from shardkv.embedded.kvsrv_direct import DISK_RESERVE_BYTES
 from shardkv.store import lmdb_engine
 from shardkv.store.directory import end_ownership, take_ownership
 from shardkv.store.engine import CannotOpen
 from shardkv.store.held_files import HeldFiles
 from shardkv.store.lmdb_engine import LmdbEngine
-from shardkv.store.reserve import CLOSED_BYTES
+from shardkv.store.reserve import MIN_CLOSED_RESERVE_BYTES
 from tests.shardkv.embedded.conftest import store_of
 from tests.shardkv.embedded.modes import MODES
 from tests.support.client_programs import program_output
@@ -76,8 +76,8 @@ def test_a_closed_store_with_one_key_takes_less_than_a_quarter_of_a_mib(folder, 
         with shardkv.open_sync(folder, shared=shared) as kv:
             for _ in range(5):
                 kv.put("name", b"Ada")
-            assert spare(folder) > RESERVE_BYTES * 3 // 4
-        assert spare(folder) >= CLOSED_BYTES and taken(folder) < MIB // 4
+            assert spare(folder) > DISK_RESERVE_BYTES * 3 // 4
+        assert spare(folder) >= MIN_CLOSED_RESERVE_BYTES and taken(folder) < MIB // 4
 
 
 @pytest.mark.parametrize("size", [400_000, 4_000_000])
@@ -87,7 +87,7 @@ def test_a_closed_store_keeps_a_reserve_of_its_own_size_up_to_the_whole_one(fold
         for number in range(10):
             kv.put(str(number), bytes(size // 10))
         kv.put("last", b"")
-    wanted = min(size, RESERVE_BYTES)
+    wanted = min(size, DISK_RESERVE_BYTES)
     assert wanted * 3 // 4 < spare(folder) < wanted + 120_000
     before = (folder / "state/data.mdb").stat().st_mtime_ns
     with shardkv.open_sync(folder) as kv:
@@ -114,7 +114,7 @@ def test_only_the_last_sharer_gives_space_back(folder, other):
     other("kv.put('first', b'')")
     with shardkv.open_sync(folder, shared=True, deadline_s=60) as kv:
         kv.put_many({str(number): b"" for number in range(500)}, check=True)  # their keys fill much of owner.lock
-    assert spare(folder) > RESERVE_BYTES * 3 // 4
+    assert spare(folder) > DISK_RESERVE_BYTES * 3 // 4
     other("kv.close()")
     assert spare(folder) < MIB // 4 and taken(folder) < MIB // 3
 
@@ -158,7 +158,7 @@ def test_files_that_have_replaced_the_open_ones_are_not_cut(folder, shared):
         folder.rename(folder.with_name("old"))
         folder.with_name("new").rename(folder)
         kv.close()
-        assert spare(folder) > RESERVE_BYTES * 3 // 4
+        assert spare(folder) > DISK_RESERVE_BYTES * 3 // 4
 
 
 FORKS = """
@@ -178,7 +178,7 @@ print(os.stat(sys.argv[1] + "/state/data.mdb").st_blocks * 512)
 @pytest.mark.slow
 @both_modes
 def test_a_forked_child_gives_none_of_its_parents_space_back(folder, shared):
-    assert int(program_output(FORKS, folder, shared)) > RESERVE_BYTES and taken(folder) < MIB // 4
+    assert int(program_output(FORKS, folder, shared)) > DISK_RESERVE_BYTES and taken(folder) < MIB // 4
 
 
 @pytest.mark.system
@@ -304,9 +304,9 @@ def test_on_xfs_a_store_that_grows_in_large_commits_takes_little_more_than_its_s
     with small_disk(tmp_path / "disk", "xfs", 2000) as disk, shardkv.open_sync(disk / "s", shared=shared) as kv:
         for batch in range(4):
             kv.put_many({f"{batch}/{number}": bytes(100_000) for number in range(100)}, check=True)
-            assert spare(disk / "s") < 2 * RESERVE_BYTES + MIB // 8
+            assert spare(disk / "s") < 2 * DISK_RESERVE_BYTES + MIB // 8
         kv.close()
-        assert spare(disk / "s") < RESERVE_BYTES + MIB // 8
+        assert spare(disk / "s") < DISK_RESERVE_BYTES + MIB // 8
         with shardkv.open_sync(disk / "s") as again:
             assert sum(len(row.value) for row in again.scan()) == 40_000_000
 
@@ -372,6 +372,6 @@ def test_on_btrfs_a_reader_prepares_the_lock_file_too(tmp_path):
         with shardkv.open_sync(disk / "s") as kv:
             kv.put("k", b"v")
         (lock := Path(disk, "s/state/lock.mdb")).unlink()
-        with closing(LmdbEngine.open_readonly(lock.parent, TABLES)) as engine:
+        with closing(LmdbEngine.open_readonly(lock.parent, EMBEDDED_STORE_TABLES)) as engine:
             assert engine.records("rows") == 1
         assert not copies_on_write(lock)

@@ -22,9 +22,9 @@ import trio.testing
 
 import shardkv
 from shardkv import txn
-from shardkv.peer.kvsrv import WRITE
+from shardkv.peer.kvsrv import CLIENT_WRITE_FAILPOINTS
 from shardkv.store.caller_commits import SharedEngine
-from shardkv.store.data_file import FAILED_FILE, read_file_sizes
+from shardkv.store.data_file import FAILED_COMMIT_FILE, read_file_sizes
 from shardkv.store.failpoints import Failpoint, arm
 from shardkv.store.lmdb_engine import LmdbEngine
 from tests.shardkv.embedded.modes import MODES
@@ -52,7 +52,7 @@ def server_of(kv: shardkv.SyncClient) -> Any:
 def committers() -> list[threading.Thread]:
     """The thread of each commit from now on."""
     threads: list[threading.Thread] = []
-    WRITE.commit.set("noted", lambda: threads.append(threading.current_thread()))
+    CLIENT_WRITE_FAILPOINTS.commit.set("noted", lambda: threads.append(threading.current_thread()))
     return threads
 
 
@@ -138,7 +138,7 @@ def test_a_transaction_that_a_server_would_refuse_is_refused(kv: shardkv.SyncCli
 
 def test_while_the_disk_hangs_reads_see_the_last_commit_and_writers_wait_for_one_sync(kv: shardkv.SyncClient) -> None:
     store, threads = server_of(kv)._store, committers()
-    hangs, go = hang_once(WRITE.begin)
+    hangs, go = hang_once(CLIENT_WRITE_FAILPOINTS.begin)
     with ThreadPoolExecutor(9) as pool:
         try:
             own = pool.submit(kv.put, "k", b"v", deadline_s=0.001)
@@ -188,7 +188,7 @@ def test_a_short_file_gets_its_full_length(kv: shardkv.SyncClient, monkeypatch: 
     """LMDB leaves one only now and then, so this one is only said to be short."""
     lengthened = threading.Event()
     monkeypatch.setattr(SharedEngine, "is_file_short", lambda self: True)
-    monkeypatch.setattr(LmdbEngine, "_lengthen", lambda self: lengthened.set())
+    monkeypatch.setattr(LmdbEngine, "_extend_file", lambda self: lengthened.set())
     kv.put("k", b"v")
     assert lengthened.wait(30)
 
@@ -236,14 +236,14 @@ with shardkv.open_sync(sys.argv[1]) as kv:
 """
     done = subprocess.run([sys.executable, "-c", code, str(tmp_path)], capture_output=True, text=True, check=True)
     assert done.stdout.split() == ["Maybe", "Refused"]
-    assert (tmp_path / "state" / FAILED_FILE).exists()
+    assert (tmp_path / "state" / FAILED_COMMIT_FILE).exists()
     with shardkv.open_sync(tmp_path) as kv:
         assert kv.get("k").value == b"old"
 
 
 def test_close_waits_for_the_commit_of_another_thread(kv: shardkv.SyncClient, tmp_path: Path) -> None:
     server = server_of(kv)
-    hangs, go = hang_once(WRITE.commit)
+    hangs, go = hang_once(CLIENT_WRITE_FAILPOINTS.commit)
     with ThreadPoolExecutor(2) as pool:
         put = pool.submit(kv.put, "k", b"v")
         assert hangs.wait(30)

@@ -57,7 +57,7 @@ def test_threads_trio_and_asyncio_open_and_close_it_at_the_same_time(tmp_path, s
 
 
 async def test_a_watch_hears_of_the_writes_and_the_expiry_of_a_client_in_another_loop(tmp_path, monkeypatch, shared):
-    monkeypatch.setattr("shardkv.peer.server.WATCH_S", 3600)
+    monkeypatch.setattr("shardkv.peer.server.WATCH_LONG_POLL_S", 3600)
     async with shardkv.open(tmp_path, shared=shared) as kv, kv.watch("k") as watch:
         await anext(watch)
 
@@ -145,13 +145,15 @@ def test_a_store_that_was_deleted_is_created_anew_beside_its_old_client(tmp_path
 
 
 def test_a_client_stops_using_a_store_that_was_replaced_by_a_copy(tmp_path, monkeypatch, shared):
-    monkeypatch.setattr("shardkv.embedded.server.POLL_S", 3600 if shared else 0.01)  # a sharer checks at each write
+    monkeypatch.setattr(
+        "shardkv.embedded.server.DISK_CHECK_INTERVAL_S", 3600 if shared else 0.01
+    )  # a sharer checks at each write
     with shardkv.open_sync(tmp_path, shared=shared) as kv:
         kv.add("n")
         (tmp_path / "state").rename(tmp_path / "old")
         shutil.copytree(tmp_path / "old", tmp_path / "state")
         if not shared:
-            until(lambda: kv._presence.ready()._router.rpc._store._engine._over)
+            until(lambda: kv._presence.ready()._router.rpc._store._engine._fence_reason)
         for call in (lambda: kv.put("n", b"5"), lambda: kv.get("n")):
             with pytest.raises(shardkv.Refused, match="deleted, moved or replaced"):
                 call()

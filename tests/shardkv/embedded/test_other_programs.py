@@ -16,7 +16,7 @@ from click.testing import CliRunner
 
 import shardkv
 from shardkv.embedded import database
-from shardkv.embedded.kvsrv_direct import RESERVE_BYTES
+from shardkv.embedded.kvsrv_direct import DISK_RESERVE_BYTES
 from shardkv.store.directory import has_owner
 from shardkv.tools.cli.main import cli
 from tests.shardkv.embedded.conftest import store_of
@@ -43,7 +43,7 @@ def replace(file):
 @pytest.mark.parametrize("harm", [os.unlink, replace])
 @pytest.mark.parametrize("name", FILES)
 def test_an_idle_client_notices_and_lets_go_of_the_files(folder, monkeypatch, shared, harm, name):
-    monkeypatch.setattr("shardkv.embedded.server.POLL_S", 0.01)
+    monkeypatch.setattr("shardkv.embedded.server.DISK_CHECK_INTERVAL_S", 0.01)
     with shardkv.open_sync(folder, shared=shared) as kv:
         kv.add("n")
         harm(folder / "state" / name)
@@ -55,11 +55,11 @@ def test_an_idle_client_notices_and_lets_go_of_the_files(folder, monkeypatch, sh
 
 @pytest.mark.parametrize("harm", [os.unlink, replace])
 def test_a_shared_write_looks_at_the_data_file_only_after_its_directory_has_changed(folder, monkeypatch, harm):
-    monkeypatch.setattr("shardkv.embedded.server.POLL_S", 3600)
-    monkeypatch.setattr(database, "_TICK_NS", 50_000_000)
+    monkeypatch.setattr("shardkv.embedded.server.DISK_CHECK_INTERVAL_S", 3600)
+    monkeypatch.setattr(database, "_CTIME_GRANULARITY_NS", 50_000_000)
     with shardkv.open_sync(folder, shared=True) as kv:
         kv.add("n")
-        until(lambda: time.time_ns() - (folder / "state").stat().st_ctime_ns > database._TICK_NS)
+        until(lambda: time.time_ns() - (folder / "state").stat().st_ctime_ns > database._CTIME_GRANULARITY_NS)
         kv.add("n")
         with monkeypatch.context() as patched:
             patched.setattr(database, "identity_at", None)
@@ -71,7 +71,7 @@ def test_a_shared_write_looks_at_the_data_file_only_after_its_directory_has_chan
 
 @both_modes
 def test_no_second_process_writes_beside_one_that_has_not_noticed_yet(folder, other, monkeypatch, shared):
-    monkeypatch.setattr("shardkv.embedded.server.POLL_S", 3600)
+    monkeypatch.setattr("shardkv.embedded.server.DISK_CHECK_INTERVAL_S", 3600)
     add = "shardkv.open_sync(sys.argv[1], shared={}).__enter__().add('n')".format
     pairs = [FILES[1:], FILES[::2], *([FILES[:2]] if shared else [])]
     for number, names in enumerate([*zip(FILES), *pairs], 1):
@@ -96,7 +96,7 @@ def test_a_file_that_is_replaced_during_the_opening_is_opened_again(folder, monk
 
 @both_modes
 def test_a_holder_learns_that_its_lock_is_lost_with_the_files(folder, monkeypatch, shared):
-    monkeypatch.setattr("shardkv.embedded.server.POLL_S", 0.01)
+    monkeypatch.setattr("shardkv.embedded.server.DISK_CHECK_INTERVAL_S", 0.01)
     with shardkv.open_sync(folder, shared=shared) as kv:
         with pytest.raises(shardkv.LockLost), kv.lock("job", ttl=3600) as lock:
             replace(folder / "state/data.mdb")
@@ -104,7 +104,7 @@ def test_a_holder_learns_that_its_lock_is_lost_with_the_files(folder, monkeypatc
 
 
 async def test_a_block_whose_lock_is_lost_with_the_files_is_cancelled(folder, monkeypatch):
-    monkeypatch.setattr("shardkv.embedded.server.POLL_S", 0.01)
+    monkeypatch.setattr("shardkv.embedded.server.DISK_CHECK_INTERVAL_S", 0.01)
     async with shardkv.open(folder) as kv:
         with pytest.raises(shardkv.LockLost):
             async with kv.lock("job", ttl=3600):
@@ -173,9 +173,9 @@ def test_another_user_is_told_whose_store_it_is():
 @pytest.fixture
 def polls(monkeypatch):
     """A function that waits until a server has had some chances to commit."""
-    monkeypatch.setattr("shardkv.embedded.kvsrv_shared.IDLE_POLL_S", 0.001)
-    monkeypatch.setattr("shardkv.peer.kvsrv.POLL_S", 0.01)
-    monkeypatch.setattr("shardkv.peer.server.WATCH_S", 3600)
+    monkeypatch.setattr("shardkv.embedded.kvsrv_shared.IDLE_COMMIT_POLL_INTERVAL_S", 0.001)
+    monkeypatch.setattr("shardkv.peer.kvsrv.CLOCK_POLL_INTERVAL_S", 0.01)
+    monkeypatch.setattr("shardkv.peer.server.WATCH_LONG_POLL_S", 3600)
 
     def wait(kv):
         store, calls = store_of(kv), []
@@ -296,7 +296,7 @@ def refusal(write):
 @both_modes
 @pytest.mark.parametrize(("kind", "pace"), [("tmpfs", ()), ("ext4", ()), ("tmpfs", (1 << 20, 0.005))])
 def test_writes_are_refused_and_resume_and_gets_go_on(tmp_path, monkeypatch, shared, kind, pace):
-    monkeypatch.setattr("shardkv.peer.disk.POLL_S", 3600)  # so only the check before each commit helps
+    monkeypatch.setattr("shardkv.peer.disk.DISK_CHECK_INTERVAL_S", 3600)  # so only the check before each commit helps
     with small_disk(tmp_path / "disk", kind, 100) as disk, shardkv.open_sync(disk / "s", shared=shared) as kv:
         kv.put_many({f"old/{number}": b"" for number in range(2000)}, check=True)
         with kv.watch(prefix="new/") as watch:
@@ -322,7 +322,7 @@ def test_writes_are_refused_and_resume_and_gets_go_on(tmp_path, monkeypatch, sha
 @pytest.mark.system
 @both_modes
 def test_a_refused_write_leaves_no_trace_and_the_client_goes_on(tmp_path, monkeypatch, shared):
-    monkeypatch.setattr("shardkv.peer.disk.POLL_S", 3600)
+    monkeypatch.setattr("shardkv.peer.disk.DISK_CHECK_INTERVAL_S", 3600)
     with small_disk(tmp_path / "disk", "tmpfs", 100) as disk, shardkv.open_sync(disk / "s", shared=shared) as kv:
         kv.put("k/first", b"")
         with kv.watch(prefix="k/") as watch:
@@ -330,8 +330,8 @@ def test_a_refused_write_leaves_no_trace_and_the_client_goes_on(tmp_path, monkey
             position = watch.position
         with disk_filler(disk) as wait_until_full:
             wait_until_full()
-            written, _ = refusal(lambda number: kv.put(f"large/{number}", bytes(RESERVE_BYTES // 4)))
-            refusal(lambda number: kv.put("k/refused", bytes(RESERVE_BYTES // 4)))
+            written, _ = refusal(lambda number: kv.put(f"large/{number}", bytes(DISK_RESERVE_BYTES // 4)))
+            refusal(lambda number: kv.put("k/refused", bytes(DISK_RESERVE_BYTES // 4)))
         kv.put("k/after", b"")
         assert len(list(kv.scan(prefix="large/"))) == written
         with kv.watch(prefix="k/", after=position) as watch:

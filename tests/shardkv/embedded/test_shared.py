@@ -14,9 +14,9 @@ from click.testing import CliRunner
 
 import shardkv
 from shardkv.embedded.server import FolderServer
-from shardkv.embedded.shared_lock_queues import STARVED_S
+from shardkv.embedded.shared_lock_queues import WAITER_STARVED_AFTER_S
 from shardkv.store import multi_process
-from shardkv.store.data_file import note_failure
+from shardkv.store.data_file import record_failed_commit
 from shardkv.store.directory import has_owner, locked_by_others
 from shardkv.tools.cli.main import cli
 from tests.shardkv.embedded.conftest import store_of
@@ -61,7 +61,7 @@ def test_commands_work_on_a_kernel_that_cannot_share(kv, folder, monkeypatch):
 
 
 def test_a_watch_gets_only_the_changes_of_another_process(kv, other, monkeypatch):
-    monkeypatch.setattr("shardkv.peer.server.WATCH_S", 3600)
+    monkeypatch.setattr("shardkv.peer.server.WATCH_LONG_POLL_S", 3600)
     kv.put("w", b"")
     with kv.watch(prefix="w") as watch:
         next(watch)
@@ -88,8 +88,8 @@ def test_a_watch_that_has_missed_too_much_starts_over(kv, other):
 
 
 def test_a_stopped_writer_blocks_no_read_and_no_deadline_and_its_death_blocks_nobody(kv, other, monkeypatch, caplog):
-    monkeypatch.setattr("shardkv.embedded.server.WARN_S", 0.05)
-    monkeypatch.setattr("shardkv.peer.disk.POLL_S", 0.01)
+    monkeypatch.setattr("shardkv.embedded.server.WARN_AFTER_LOCK_WAIT_S", 0.05)
+    monkeypatch.setattr("shardkv.peer.disk.DISK_CHECK_INTERVAL_S", 0.01)
     kv.put("k", b"")
     watch = kv.watch(prefix="k")
     next(watch)
@@ -123,7 +123,7 @@ def test_a_stopped_writer_blocks_neither_a_close_nor_the_deadline_of_an_opening(
 
 
 def test_an_opening_without_a_deadline_warns_once_that_it_waits(other, folder, monkeypatch, caplog):
-    monkeypatch.setattr("shardkv.embedded.server.WARN_S", 0.05)
+    monkeypatch.setattr("shardkv.embedded.server.WARN_AFTER_LOCK_WAIT_S", 0.05)
     asked, ask = [], FolderServer._keep_waiting
     monkeypatch.setattr(FolderServer, "_keep_waiting", lambda server: asked.append(1) or ask(server))
     other("kv.add('n')")
@@ -150,12 +150,12 @@ def test_a_process_that_starts_after_a_step_of_the_wall_clock_has_the_same_time(
 
 
 def test_a_process_that_releases_a_lock_gives_way_to_a_waiter_of_another(kv, other, monkeypatch):
-    monkeypatch.setattr("shardkv.embedded.shared_lock_queues.GIVE_WAY_S", 3600)
+    monkeypatch.setattr("shardkv.embedded.shared_lock_queues.YIELD_LOCK_FOR_S", 3600)
     with kv.lock("job", ttl=3600):
         other.send("(lock := kv.lock('job', ttl=3600)).__enter__(), kv.add('n'), lock.__exit__(None, None, None)")
         until(lambda: locked_by_others(store_of(kv)._engine.owner, 1 << 40, 0))
         since = time.monotonic()
-        until(lambda: time.monotonic() > since + STARVED_S + 0.002)
+        until(lambda: time.monotonic() > since + WAITER_STARVED_AFTER_S + 0.002)
     with kv.lock("job", ttl=3600):
         assert kv.add("n") == 2
 
@@ -172,7 +172,7 @@ def test_after_the_failed_commit_of_another_process_the_file_is_synced_once(kv, 
     kv.add("n")
     assert other("arm('write.commit=error'), kv.add('n')").startswith("Maybe")
     engine, used = store_of(kv)._engine, []
-    note_failure(folder / "state", engine.last_txnid() + 1)
+    record_failed_commit(folder / "state", engine.last_txnid() + 1)
 
     class Spy:
         def __getattr__(self, name, env=engine._env):
@@ -192,11 +192,11 @@ def test_a_process_that_has_run_out_of_descriptors_still_writes(other):
 
 FORKS = """
 import os, signal, sys, threading, shardkv
-from shardkv.peer.kvsrv import WRITE
+from shardkv.peer.kvsrv import CLIENT_WRITE_FAILPOINTS
 
 kv, both, parent = shardkv.open_sync(sys.argv[1], shared=True, deadline_s=60), threading.Barrier(2), os.getpid()
 kv.add("n")
-WRITE.commit.set("hangs", lambda: os.getpid() == parent and (both.wait(), both.wait()))
+CLIENT_WRITE_FAILPOINTS.commit.set("hangs", lambda: os.getpid() == parent and (both.wait(), both.wait()))
 threading.Thread(target=kv.add, args=("n",)).start()
 both.wait()
 for uses in (0, 1, 2):

@@ -4,16 +4,22 @@ import pytest
 
 from shardkv.config import MAX_SHARDS
 from shardkv.machine import versioned
-from shardkv.machine.group_machine import GROUP, GroupMachine
+from shardkv.machine.group_machine import GROUP_TABLE, GroupMachine
 from shardkv.machine.kv_machine import KvMachine
-from shardkv.machine.pages import SESSION, check_entry
+from shardkv.machine.pages import SESSION_POSITION_PREFIX, check_entry
 from shardkv.raftlog.codec import CodecError, dumps
 from shardkv.store.engine import CorruptRecord
 from shardkv.wire.codes import Code
-from shardkv.wire.limits import CLOCK_GAP_MS, MAX_ENTRIES_BYTES, MAX_PAGE_BYTES, MAX_RESULT_BYTES, MAX_VALUE_BYTES
+from shardkv.wire.limits import (
+    MAX_CLOCK_SKEW_MS,
+    MAX_PAGE_BYTES,
+    MAX_RESULT_BYTES,
+    MAX_SHARD_CHUNK_BYTES,
+    MAX_VALUE_BYTES,
+)
 from shardkv.wire.protocol import (
-    IF_EARLIER,
-    IF_LATER,
+    IF_EXPIRY_EARLIER,
+    IF_EXPIRY_LATER,
     AddStep,
     AppendStep,
     Check,
@@ -32,7 +38,7 @@ from shardkv.wire.protocol import (
 from shardkv.wire.shard_copy import live_position
 from tests.shardkv.boxes import Box, install_empty
 
-SCOPE = bytes(versioned.SCOPE_BYTES)
+SCOPE = bytes(versioned.SHARD_KEY_PREFIX_BYTES)
 
 
 def do(box, *steps, checks=()):
@@ -81,13 +87,13 @@ def test_sums_and_stored_numbers_may_reach_the_ends_of_64_bits(number, inward):
 def test_the_same_time_is_neither_earlier_nor_later_and_the_present_time_removes_the_key():
     box = Box(KvMachine())
     do(box, SetStep(b"k", b"v", 100))
-    for only, ttl_ms in ((IF_LATER, 101), (IF_EARLIER, 99)):
+    for only, ttl_ms in ((IF_EXPIRY_LATER, 101), (IF_EXPIRY_EARLIER, 99)):
         assert do(box, ExpireIfStep(b"k", 100, only=only), ExpireIfStep(b"k", ttl_ms, only=only)) == [0, 1]
         do(box, ExpireIfStep(b"k", 100))
     assert do(box, ExpireIfStep(b"k", 0), GetStep(b"k"), ExpireIfStep(b"k", 5)) == [1, None, 0]
 
 
-@pytest.mark.parametrize(("gap_ms", "taken"), [(CLOCK_GAP_MS, True), (CLOCK_GAP_MS + 1, False)])
+@pytest.mark.parametrize(("gap_ms", "taken"), [(MAX_CLOCK_SKEW_MS, True), (MAX_CLOCK_SKEW_MS + 1, False)])
 def test_a_time_of_day_is_taken_only_if_the_groups_time_agrees(gap_ms, taken):
     box = Box(KvMachine())
     step = ExpireIfStep(b"k", 100, box.time_ms + 100 + gap_ms, value=b"v")
@@ -123,7 +129,7 @@ def test_a_scan_fills_its_page_exactly_and_steps_over_only_so_many_expired_keys(
 @pytest.mark.parametrize("payload", [bytes(7), b"\x80" + bytes(14)])
 def test_a_row_that_is_too_short_is_named_by_each_read_and_write(payload):
     box = Box(KvMachine())
-    put_row(box, versioned.ROWS, SCOPE + b"k", payload)
+    put_row(box, versioned.ROWS_TABLE, SCOPE + b"k", payload)
     for call in (
         lambda: box.get(b"k"),
         lambda: box.read(Method.SCAN, 0, b"", None, 9, 99),
@@ -137,7 +143,7 @@ def test_a_row_that_is_too_short_is_named_by_each_read_and_write(payload):
 def test_an_expiry_without_its_row_is_named():
     box = Box(KvMachine())
     do(box, SetStep(b"k", b"v", 0))
-    put_row(box, versioned.ROWS, SCOPE + b"k", None)
+    put_row(box, versioned.ROWS_TABLE, SCOPE + b"k", None)
     with pytest.raises(CorruptRecord, match="a time without a row"):
         box.do(Expire())
 
@@ -147,10 +153,10 @@ def test_the_identity_and_the_epoch_are_in_the_state_hash_and_damage_to_them_is_
     box = Box(GroupMachine(1))
     hashes = {box.hash}
     for number in (1, 2):
-        put_row(box, GROUP, key, dumps(number))
+        put_row(box, GROUP_TABLE, key, dumps(number))
         hashes.add(box.hash)
     assert len(hashes) == 3
-    put_row(box, GROUP, key, dumps("text"))
+    put_row(box, GROUP_TABLE, key, dumps("text"))
     with pytest.raises(CorruptRecord, match=key.decode()):
         assert box.hash
 
@@ -177,7 +183,7 @@ def test_no_read_is_answered_for_a_shard_that_is_not_served(call):
 
 
 def test_a_live_copy_starts_again_only_so_often_and_not_from_a_frozen_position(monkeypatch):
-    monkeypatch.setattr("shardkv.machine.group_machine.RESTARTS_MAX", 2)
+    monkeypatch.setattr("shardkv.machine.group_machine.MAX_COPY_RESTARTS", 2)
     box, live = Box(GroupMachine(1)), live_position(b"", 1)
     codes = []
     for _ in range(3):
@@ -188,13 +194,13 @@ def test_a_live_copy_starts_again_only_so_often_and_not_from_a_frozen_position(m
 
 
 def test_the_reply_that_a_session_keeps_may_fill_a_chunk():
-    check_entry(SESSION + bytes(16), bytes(MAX_ENTRIES_BYTES), 0, 1)
+    check_entry(SESSION_POSITION_PREFIX + bytes(16), bytes(MAX_SHARD_CHUNK_BYTES), 0, 1)
     with pytest.raises(CodecError, match="a reply of"):
-        check_entry(SESSION + bytes(16), bytes(MAX_ENTRIES_BYTES + 1), 0, 1)
+        check_entry(SESSION_POSITION_PREFIX + bytes(16), bytes(MAX_SHARD_CHUNK_BYTES + 1), 0, 1)
 
 
 def test_keys_still_expire_after_too_many_starts_were_dropped(monkeypatch):
-    monkeypatch.setattr("shardkv.machine.expiry.STARTS_MAX", 0)
+    monkeypatch.setattr("shardkv.machine.expiry.MAX_CACHED_SCAN_STARTS", 0)
     box = Box(KvMachine())
     do(box, SetStep(b"{k}1", b"v", 1), SetStep(b"{k}2", b"v", 2))
     for left in (1, 0):

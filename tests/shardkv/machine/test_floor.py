@@ -21,10 +21,10 @@ from shardkv.wire.protocol import (
     Transact,
     encode_command,
 )
-from shardkv.wire.shard_copy import EMPTY_SUMMARY, first_count, unpack_summary, with_floor
+from shardkv.wire.shard_copy import EMPTY_SUMMARY, counter_base_of_config, unpack_summary, with_floor
 from tests.shardkv.boxes import Box, install_empty, move
 
-FLOOR = first_count(7)
+FLOOR = counter_base_of_config(7)
 
 
 def group() -> Box:

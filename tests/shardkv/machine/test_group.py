@@ -4,9 +4,9 @@ from typing import Any
 
 import pytest
 
-from shardkv.config import MAX_NUM, ShardConfig, shard_of
+from shardkv.config import MAX_CONFIG_NUM, ShardConfig, shard_of
 from shardkv.machine import versioned
-from shardkv.machine.group_machine import RESTARTS_MAX, GroupMachine, stored_shards
+from shardkv.machine.group_machine import MAX_COPY_RESTARTS, GroupMachine, stored_shards
 from shardkv.machine.shards import State
 from shardkv.raftlog.codec import dumps
 from shardkv.raftlog.machine import Operation, StateMachine
@@ -151,7 +151,7 @@ def test_a_shard_that_belonged_to_nobody_remembers_that_it_forgot() -> None:
     assert (code, tick) == (Code.SESSION_EXPIRED, 3 << 40) and box.get(HERE[0]) == [Code.NO_KEY]
     assert send(box, 6, 1, Put(HERE[0], b"w", 0), as_of=tick) == [Code.OK, tick + 1, tick + 1]
     assert summary_without_source(1) == EMPTY_SUMMARY, "before the first change nobody can have written"
-    assert unpack_summary(list(summary_without_source(MAX_NUM))).tick == MAX_NUM << 40
+    assert unpack_summary(list(summary_without_source(MAX_CONFIG_NUM))).tick == MAX_CONFIG_NUM << 40
 
 
 def test_wrong_group_is_never_remembered_by_a_session() -> None:
@@ -298,11 +298,11 @@ def test_a_staging_does_not_begin_again_for_ever() -> None:
     b.do(InstallChunk(SHARD, 2, b"", b""))
     with b.engine.write() as txn:
         record = b.machine.record(txn, SHARD)
-        b.machine.put_record(txn, SHARD, record._replace(incarnation=record.incarnation + RESTARTS_MAX))
+        b.machine.put_record(txn, SHARD, record._replace(incarnation=record.incarnation + MAX_COPY_RESTARTS))
     before = b.hash
     assert b.do(Install(SHARD, 2, EMPTY_SUMMARY._replace(rows=1)))[0] == Code.REFUSED
     with b.engine.read() as txn:
-        assert b.machine.record(txn, SHARD).incarnation == 2 * 65536 + RESTARTS_MAX
+        assert b.machine.record(txn, SHARD).incarnation == 2 * 65536 + MAX_COPY_RESTARTS
     assert b.hash == before
 
 

@@ -161,7 +161,7 @@ def test_a_damaged_row_is_named() -> None:
     b = box()
     b.do(Put(b"k", b"v"))
     with b.engine.write() as txn:
-        txn.put(versioned.ROWS, bytes(10) + b"k", b"short")
+        txn.put(versioned.ROWS_TABLE, bytes(10) + b"k", b"short")
     with pytest.raises(CorruptRecord, match="rows"):
         b.get(b"k")
 

@@ -101,7 +101,7 @@ def tables(box):
 @pytest.mark.parametrize("seed", range(25))
 def test_a_copy_ends_equal_with_late_and_repeated_pages_new_leaders_and_lost_notes(monkeypatch, seed):
     rng = Random(seed)
-    monkeypatch.setattr(notes, "NOTES_BYTES", rng.choice((3000, 1 << 20)))
+    monkeypatch.setattr(notes, "MAX_NOTES_BYTES", rng.choice((3000, 1 << 20)))
     keys = [b"", *(b"%02d" % n for n in range(20))]
     copy, size = Copy(dict.fromkeys(keys[::2], b"v")), rng.choice((1, 100, 300))
     chunks = [copy.read(size)]
@@ -192,7 +192,7 @@ def test_the_largest_rows_and_patches_take_turns_and_fit_into_a_command():
 
 @pytest.mark.medium
 def test_the_memory_of_notes_is_bounded(monkeypatch):
-    monkeypatch.setattr(notes, "NOTES_BYTES", 1 << 20)
+    monkeypatch.setattr(notes, "MAX_NOTES_BYTES", 1 << 20)
     taken = notes.ChangedKeyNotes()
     for shard in range(2):
         taken.begin(shard, b"", 1, 0)
@@ -204,11 +204,11 @@ def test_the_memory_of_notes_is_bounded(monkeypatch):
         used = tracemalloc.get_traced_memory()[0]
     finally:
         tracemalloc.stop()
-    assert notes.NOTES_BYTES / 2 < used < notes.NOTES_BYTES
+    assert notes.MAX_NOTES_BYTES / 2 < used < notes.MAX_NOTES_BYTES
 
 
 @pytest.mark.parametrize(
-    ("later_ms", "end"), [(0, [Keep(0, 2)]), (0, [FREEZE, DeleteShard(0, 2)]), (notes.NOTES_MS, [Expire()])]
+    ("later_ms", "end"), [(0, [Keep(0, 2)]), (0, [FREEZE, DeleteShard(0, 2)]), (notes.NOTES_LIFETIME_MS, [Expire()])]
 )
 def test_notes_end_with_their_move_or_when_nobody_renews_them(later_ms, end):
     copy = Copy({b"a": b"1"})

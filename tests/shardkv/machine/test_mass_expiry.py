@@ -38,7 +38,7 @@ def rows(box: Box) -> list[int]:
 
 @pytest.mark.parametrize(("level", "removed"), [(FAIR_EXPIRY - 1, [12, 0, 0]), (FAIR_EXPIRY, [4, 4, 4])])
 def test_shards_share_an_expire_only_at_the_new_level(level, removed, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(expiry, "EXPIRE_ROWS", 12)
+    monkeypatch.setattr(expiry, "MAX_ROWS_PER_EXPIRE", 12)
     box = group_of(3, expired=90)
     box.level, before = level, rows(box)
     box.do(Expire())
@@ -48,7 +48,7 @@ def test_shards_share_an_expire_only_at_the_new_level(level, removed, monkeypatc
 @pytest.mark.medium
 @pytest.mark.parametrize("level", [FAIR_EXPIRY - 1, FAIR_EXPIRY])
 def test_a_peer_that_remembers_where_to_start_does_the_same_as_one_that_does_not(level, monkeypatch) -> None:
-    monkeypatch.setattr(expiry, "EXPIRE_ROWS", 3)
+    monkeypatch.setattr(expiry, "MAX_ROWS_PER_EXPIRE", 3)
     rng, fresh, running = Random(1), group_of(3), group_of(3)
     view, fresh.level = overlay.Overlay(running.engine), level
     for _ in range(600):
@@ -66,7 +66,7 @@ def test_a_peer_that_remembers_where_to_start_does_the_same_as_one_that_does_not
 
 @pytest.mark.pure
 def test_an_expire_does_not_step_over_earlier_removals(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(expiry, "EXPIRE_ROWS", 10)
+    monkeypatch.setattr(expiry, "MAX_ROWS_PER_EXPIRE", 10)
     box, seen, not_deleted = group_of(2, expired=300), [], overlay._not_deleted
     monkeypatch.setattr(overlay, "_not_deleted", lambda items: not_deleted(seen.append(one) or one for one in items))
     view = overlay.Overlay(box.engine)

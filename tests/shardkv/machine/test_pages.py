@@ -5,9 +5,17 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from shardkv.config import all_in_shard, shard_of
-from shardkv.machine.pages import ROW, SESSION, Page, Rows, checked_page, fill_page, store_rows
-from shardkv.machine.shards import NO_SHARD
-from shardkv.machine.versioned import EXPIRY, ROWS, ShardContents, encode_row, is_row, row_hash
+from shardkv.machine.pages import (
+    ROW_POSITION_PREFIX,
+    SESSION_POSITION_PREFIX,
+    Page,
+    Rows,
+    checked_page,
+    fill_page,
+    store_rows,
+)
+from shardkv.machine.shards import ABSENT_SHARD_RECORD
+from shardkv.machine.versioned import EXPIRY_TABLE, ROWS_TABLE, ShardContents, encode_row, is_row, row_hash
 from shardkv.raftlog.codec import CodecError
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.wire.limits import MAX_COPY_ROWS, MAX_KEY_BYTES, MAX_VALUE_BYTES
@@ -19,7 +27,7 @@ ODD = st.lists(st.sampled_from([b"\0", bytes(7), b"\1", b"\x7f", b"\x80"]), max_
 
 
 def encoded(rows: dict[bytes, bytes]) -> bytes:
-    return encode_entries([(ROW + key, rows[key]) for key in sorted(rows)])
+    return encode_entries([(ROW_POSITION_PREFIX + key, rows[key]) for key in sorted(rows)])
 
 
 @pytest.mark.medium
@@ -44,7 +52,7 @@ def test_a_page_is_refused_for_its_first_wrong_row(rows: dict[bytes, bytes], sha
 @pytest.mark.parametrize("expires_ms", [0, 5])
 def test_the_limits_of_keys_and_values_are_exact(expires_ms: int) -> None:
     key, value = bytes(MAX_KEY_BYTES), bytes(MAX_VALUE_BYTES)
-    assert checked_page(encoded({key: encode_row(1, value, expires_ms)}), b"", 0, 1).last == ROW + key
+    assert checked_page(encoded({key: encode_row(1, value, expires_ms)}), b"", 0, 1).last == ROW_POSITION_PREFIX + key
     for rows in ({key + b"k": encode_row(1, b"", expires_ms)}, {key: encode_row(1, value + b"v", expires_ms)}):
         with pytest.raises(CodecError):
             checked_page(encoded(rows), b"", 0, 1)
@@ -54,14 +62,14 @@ def test_the_limits_of_keys_and_values_are_exact(expires_ms: int) -> None:
 @given(st.dictionaries(KEYS, VALID))
 def test_a_page_is_stored_and_counted_like_its_rows(found: dict[bytes, bytes]) -> None:
     rows = Rows(sorted(found), [found[key] for key in sorted(found)])
-    contents = ShardContents(0, NO_SHARD)
-    first, second = (MemoryEngine(MemoryDisk((ROWS, EXPIRY))) for _ in range(2))
+    contents = ShardContents(0, ABSENT_SHARD_RECORD)
+    first, second = (MemoryEngine(MemoryDisk((ROWS_TABLE, EXPIRY_TABLE))) for _ in range(2))
     with first.write() as one, second.write() as other:
         store_rows(one, contents.scope, rows)
         for key, payload in found.items():
             contents.replace(other, key, None, payload)
-        assert [list(one.scan(table)) for table in (ROWS, EXPIRY)] == [
-            list(other.scan(table)) for table in (ROWS, EXPIRY)
+        assert [list(one.scan(table)) for table in (ROWS_TABLE, EXPIRY_TABLE)] == [
+            list(other.scan(table)) for table in (ROWS_TABLE, EXPIRY_TABLE)
         ]
     assert rows.size() == contents.size
     assert rows.hashes() == [row_hash(key, found[key]) for key in rows.keys]
@@ -69,10 +77,14 @@ def test_a_page_is_stored_and_counted_like_its_rows(found: dict[bytes, bytes]) -
 
 def test_a_page_ends_at_its_limits_and_skips_nothing() -> None:
     rows, session = [(b"..a", bytes(10)), (b"..b", bytes(100))], [(b"s", b"")]
-    entries = [(ROW + b"a", bytes(10)), (ROW + b"b", bytes(100)), (SESSION + b"s", b"")]
+    entries = [
+        (ROW_POSITION_PREFIX + b"a", bytes(10)),
+        (ROW_POSITION_PREFIX + b"b", bytes(100)),
+        (SESSION_POSITION_PREFIX + b"s", b""),
+    ]
     for max_bytes, count in ((0, 1), (145, 1), (146, 2), (163, 2), (164, 3)):
         assert fill_page(rows, max_bytes, 2, session) == (encode_entries(entries[:count]), entries[count - 1][0])
     assert fill_page([], 100) == Page(b"", b"")
     many = [(b"%05d" % n, b"") for n in range(MAX_COPY_ROWS + 1)]
     page = fill_page(many, 1 << 30, then=session)
-    assert (len(decode_entries(page.entries)), page.last) == (MAX_COPY_ROWS, ROW + many[-2][0])
+    assert (len(decode_entries(page.entries)), page.last) == (MAX_COPY_ROWS, ROW_POSITION_PREFIX + many[-2][0])

@@ -5,7 +5,7 @@ import pytest
 from shardkv.machine import expiry, live_pages
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.kv_machine import KvMachine
-from shardkv.machine.pages import ROW, SESSION, check_entry
+from shardkv.machine.pages import ROW_POSITION_PREFIX, SESSION_POSITION_PREFIX, check_entry
 from shardkv.raftlog import features
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.machine import plain
@@ -52,10 +52,10 @@ def do(box, *steps, checks=()):
 @pytest.mark.parametrize(
     ("command", "level"),
     [
-        (wrap_with_epoch(5, DELETE), features.REPAIRS),
-        (wrap_with_identity(5, DELETE), features.IDENTITIES),
-        (encode_command(Identify(5)), features.IDENTITIES),
-        (encode_command(Transact((), (ExpiryStep(b"k"),))), features.EXPIRY_STEPS),
+        (wrap_with_epoch(5, DELETE), features.CONTROLLER_REBUILDS),
+        (wrap_with_identity(5, DELETE), features.GROUP_IDENTITIES),
+        (encode_command(Identify(5)), features.GROUP_IDENTITIES),
+        (encode_command(Transact((), (ExpiryStep(b"k"),))), features.TRANSACTION_EXPIRY_STEPS),
     ],
     ids=["epoch", "identity", "identify", "step"],
 )
@@ -82,7 +82,7 @@ def test_after_a_rebuild_older_controllers_move_nothing_but_may_look_and_keys_st
     assert box.run(plain(wrap_with_epoch(5, freeze)))[0] == Code.OK
 
 
-@pytest.mark.parametrize("level", [features.FREEZES_TELL_TIME - 1, features.FREEZES_TELL_TIME])
+@pytest.mark.parametrize("level", [features.TIME_IN_FREEZE_REPLY - 1, features.TIME_IN_FREEZE_REPLY])
 def test_a_repeated_freeze_tells_the_present_time_from_its_level_on(level):
     box = serving()
     box.level = level
@@ -91,7 +91,7 @@ def test_a_repeated_freeze_tells_the_present_time_from_its_level_on(level):
     for time_ms in (1_000_000, 1_000_007):
         box.time_ms = time_ms
         times.append(unpack_summary(box.do(Freeze(0, 2, 2, ("b",), level))[1]).time_ms)
-    assert times[1] - times[0] == (7 if level >= features.FREEZES_TELL_TIME else 0)
+    assert times[1] - times[0] == (7 if level >= features.TIME_IN_FREEZE_REPLY else 0)
 
 
 @pytest.mark.parametrize(
@@ -157,7 +157,7 @@ def test_the_expiry_of_a_key_is_told_in_the_time_of_the_group_that_has_it_now():
 
 
 def test_one_expire_removes_only_so_many_bytes(monkeypatch):
-    monkeypatch.setattr(expiry, "EXPIRE_BYTES", 100)
+    monkeypatch.setattr(expiry, "MAX_BYTES_PER_EXPIRE", 100)
     box = Box(KvMachine())
     do(box, *(SetStep(key, bytes(84), 0) for key in (b"a", b"b", b"c")))  # a row has 16 more bytes
     assert (box.do(Expire()), box.rows()) == ([Code.OK, True], 1)
@@ -173,7 +173,7 @@ def test_a_chunk_without_entries_leaves_the_copy_where_it_is():
 @pytest.mark.parametrize("name", [bytes(8), bytes(16)])
 def test_only_a_session_may_have_the_name_of_one(name):
     payload = encode_session(Session(1, 0, 0, [])) if len(name) == 8 else b""
-    check_entry(SESSION + name, payload, 0, 1)
+    check_entry(SESSION_POSITION_PREFIX + name, payload, 0, 1)
     with pytest.raises(CodecError, match="not the position"):
         check_entry(b"\2" + name, payload, 0, 1)
 
@@ -191,7 +191,7 @@ def test_a_live_page_has_only_so_many_patches_and_the_last_one_of_a_frozen_shard
     for _ in range(2):
         _, patches, _, position, more = box.read(Method.READ_LIVE, 0, 2, position, 999, False)
         pages.append((len(decode_entries(patches)), more))
-    assert (pages, position) == ([(2, True), (1, False)], ROW + b"c")
+    assert (pages, position) == ([(2, True), (1, False)], ROW_POSITION_PREFIX + b"c")
 
 
 def test_a_key_is_missing_for_a_write_and_due_for_a_read_from_the_very_time_that_it_expires():

@@ -4,11 +4,11 @@ from itertools import product
 
 import pytest
 
-from shardkv.config import NOBODY
+from shardkv.config import NO_OWNER_GID
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.shards import (
-    NO_SHARD,
-    TABLE,
+    ABSENT_SHARD_RECORD,
+    TRANSITION_TABLE,
     Action,
     Event,
     Relation,
@@ -37,21 +37,21 @@ POSSIBLE = [
 
 
 def test_the_table_is_total_over_what_can_be_and_nothing_else() -> None:
-    assert set(TABLE) == set(POSSIBLE)
+    assert set(TRANSITION_TABLE) == set(POSSIBLE)
 
 
 def test_a_lower_num_is_always_stale() -> None:
-    assert {TABLE[key] for key in POSSIBLE if key[2] is Relation.LOWER} == {Action.STALE}
-    assert all(TABLE[key] is not Action.STALE for key in POSSIBLE if key[2] is not Relation.LOWER)
+    assert {TRANSITION_TABLE[key] for key in POSSIBLE if key[2] is Relation.LOWER} == {Action.STALE}
+    assert all(TRANSITION_TABLE[key] is not Action.STALE for key in POSSIBLE if key[2] is not Relation.LOWER)
 
 
 def test_only_what_is_served_is_frozen_and_only_at_a_higher_num() -> None:
-    found = [key for key in POSSIBLE if TABLE[key] is Action.FREEZE]
+    found = [key for key in POSSIBLE if TRANSITION_TABLE[key] is Action.FREEZE]
     assert found == [(State.SERVING, Event.FREEZE, Relation.HIGHER)]
 
 
 def test_a_delete_never_takes_what_is_served_and_a_revoke_only_what_its_own_num_brought() -> None:
-    found = {key for key in POSSIBLE if TABLE[key] is Action.DELETE and key[0] is State.SERVING}
+    found = {key for key in POSSIBLE if TRANSITION_TABLE[key] is Action.DELETE and key[0] is State.SERVING}
     assert found == {(State.SERVING, Event.REVOKE, Relation.SAME)}
 
 
@@ -68,7 +68,7 @@ def test_after_a_delete_nothing_is_installed_under_its_num(state: State) -> None
 def test_nothing_overwrites_what_is_served() -> None:
     for key in POSSIBLE:
         if key[0] is State.SERVING and key[1] is not Event.REVOKE:
-            assert TABLE[key] in (
+            assert TRANSITION_TABLE[key] in (
                 Action.STALE,
                 Action.REFUSE,
                 Action.AGAIN,
@@ -80,23 +80,27 @@ def test_nothing_overwrites_what_is_served() -> None:
 
 def test_an_install_replaces_every_dead_incarnation() -> None:
     for state in (State.ABSENT, State.STAGING, State.FROZEN, State.DELETED):
-        assert TABLE[state, Event.INSTALL, Relation.HIGHER] is Action.INSTALL_ANEW
-        assert TABLE[state, Event.CHUNK, Relation.HIGHER] is Action.STAGE
+        assert TRANSITION_TABLE[state, Event.INSTALL, Relation.HIGHER] is Action.INSTALL_ANEW
+        assert TRANSITION_TABLE[state, Event.CHUNK, Relation.HIGHER] is Action.STAGE
 
 
 def test_the_answers_at_the_same_num() -> None:
     same = Relation.SAME
-    assert TABLE[State.FROZEN, Event.FREEZE, same] is Action.AGAIN
-    assert TABLE[State.DELETED, Event.FREEZE, same] is Action.GONE
-    assert TABLE[State.DELETED, Event.DELETE, same] is Action.AGAIN
-    assert TABLE[State.SERVING, Event.INSTALL, same] is Action.AGAIN
-    assert TABLE[State.SERVING, Event.DELETE, same] is Action.INSTALLED
-    assert TABLE[State.STAGING, Event.DELETE, same] is Action.DELETE
-    assert TABLE[State.SERVING, Event.FREEZE, same] is Action.REFUSE  # what is kept stays kept
+    assert TRANSITION_TABLE[State.FROZEN, Event.FREEZE, same] is Action.AGAIN
+    assert TRANSITION_TABLE[State.DELETED, Event.FREEZE, same] is Action.GONE
+    assert TRANSITION_TABLE[State.DELETED, Event.DELETE, same] is Action.AGAIN
+    assert TRANSITION_TABLE[State.SERVING, Event.INSTALL, same] is Action.AGAIN
+    assert TRANSITION_TABLE[State.SERVING, Event.DELETE, same] is Action.INSTALLED
+    assert TRANSITION_TABLE[State.STAGING, Event.DELETE, same] is Action.DELETE
+    assert TRANSITION_TABLE[State.SERVING, Event.FREEZE, same] is Action.REFUSE  # what is kept stays kept
 
 
 def test_only_an_owner_keeps_and_only_under_the_change_that_took_it_away() -> None:
-    keeps = {(s, how) for (s, event, how), action in TABLE.items() if event is Event.KEEP and action is Action.KEEP}
+    keeps = {
+        (s, how)
+        for (s, event, how), action in TRANSITION_TABLE.items()
+        if event is Event.KEEP and action is Action.KEEP
+    }
     assert keeps == {(State.SERVING, Relation.HIGHER), (State.FROZEN, Relation.SAME)}
 
 
@@ -104,7 +108,7 @@ STEPS: dict[State, list[Command]] = {
     State.ABSENT: [],
     State.STAGING: [InstallChunk(0, 5, b"", b"")],
     State.SERVING: [Install(0, 5, EMPTY_SUMMARY)],
-    State.FROZEN: [Install(0, 4, EMPTY_SUMMARY), Freeze(0, 5, NOBODY, ())],
+    State.FROZEN: [Install(0, 4, EMPTY_SUMMARY), Freeze(0, 5, NO_OWNER_GID, ())],
     State.DELETED: [Install(0, 4, EMPTY_SUMMARY), Freeze(0, 5, 2, ("b",)), DeleteShard(0, 5)],
 }
 EVENTS: dict[Event, type] = {
@@ -146,7 +150,7 @@ def test_the_machine_does_what_the_table_says(state: State, event: Event, how: R
         Event.REVOKE: Revoke(0, num),
     }[event]
     before, was = box.hash, record_of(box)
-    code, after = OUTCOMES[TABLE[state, event, how]]
+    code, after = OUTCOMES[TRANSITION_TABLE[state, event, how]]
     reply = box.do(command)
     assert reply[0] == code
     if after is None:
@@ -216,6 +220,6 @@ def test_a_damaged_record_is_named_and_a_later_one_refused() -> None:
 
 def test_incarnations_are_used_once() -> None:
     assert incarnation_of(3) > incarnation_of(2, 65535)
-    assert copy_restart_count(NO_SHARD._replace(incarnation=incarnation_of(3, 7))) == 7
+    assert copy_restart_count(ABSENT_SHARD_RECORD._replace(incarnation=incarnation_of(3, 7))) == 7
     with pytest.raises(AssertionError, match="was started again 65536 times"):
         incarnation_of(3, 65536)

@@ -17,7 +17,7 @@ from shardkv.machine.shards import State
 from shardkv.raftlog.group_clock import StoredTime
 from shardkv.raftlog.integrity import Scrub
 from shardkv.raftlog.storage import LOG_TABLES, carry_clock, read_clock, write_clock
-from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
+from shardkv.raftlog.types import FIRST_LEVEL, HIGHEST_LEVEL
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.tools.cluster.procedures.folder_source import open_source
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
@@ -52,7 +52,7 @@ async def restart(group: SimGroup, down_s: float, *peers: int) -> None:
 
 @pytest.mark.medium
 @pytest.mark.parametrize(
-    ("step_s", "level", "replicas"), [(HOUR_S, LEVEL, 3), (-HOUR_S, FIRST_LEVEL, 3), (HOUR_S, LEVEL, 1)]
+    ("step_s", "level", "replicas"), [(HOUR_S, HIGHEST_LEVEL, 3), (-HOUR_S, FIRST_LEVEL, 3), (HOUR_S, HIGHEST_LEVEL, 1)]
 )
 def test_a_correction_in_an_idle_group_is_no_downtime(step_s: float, level: int, replicas: int) -> None:
     async def body(world: SimWorld) -> None:
@@ -101,7 +101,7 @@ def test_clocks_that_are_set_while_a_group_is_down(peers: tuple[int, ...], step_
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize(("level", "left_s"), [(LEVEL, 98), (FIRST_LEVEL, 94)])
+@pytest.mark.parametrize(("level", "left_s"), [(HIGHEST_LEVEL, 98), (FIRST_LEVEL, 94)])
 def test_peers_that_were_away_while_the_time_ran_slower_do_not_outvote_the_leader(level: int, left_s: float) -> None:
     """At the first level they may not say that they are behind: version 0.1.0 could not read it."""
 

@@ -8,9 +8,9 @@ from hypothesis import strategies as st
 
 from shardkv.config import shard_of
 from shardkv.machine import versioned
-from shardkv.machine.expiry import EXPIRE_ROWS
+from shardkv.machine.expiry import MAX_ROWS_PER_EXPIRE
 from shardkv.machine.group_machine import GroupMachine
-from shardkv.machine.kv_machine import EXPIRE_EVERY_MS, KvMachine
+from shardkv.machine.kv_machine import MIN_EXPIRE_INTERVAL_MS, KvMachine
 from shardkv.raftlog.machine import Alarm, Operation
 from shardkv.wire.codes import Code
 from shardkv.wire.limits import MAX_STEPS, MAX_VALUE_BYTES
@@ -111,7 +111,7 @@ def test_the_machine_does_what_the_model_does(commands: list[tuple[Put | Delete 
     with one.engine.read() as txn:
         record = one.machine.record(txn, 0)
         assert (record.changes, record.removed, record.time_ms) == (model.changes[0], model.removed[0], model.time[0])
-        assert len(list(txn.scan(versioned.EXPIRY))) == len(model.expires)
+        assert len(list(txn.scan(versioned.EXPIRY_TABLE))) == len(model.expires)
         assert record.rows == len(model)
 
 
@@ -266,7 +266,7 @@ def test_time_never_runs_back() -> None:
 
 def test_many_keys_expire_at_once_but_are_removed_in_steps() -> None:
     b = box()
-    count = 3 * EXPIRE_ROWS - 1
+    count = 3 * MAX_ROWS_PER_EXPIRE - 1
     for at in range(0, count, 100):
         do(b, *(SetStep(b"%06d" % number, b"v", 10) for number in range(at, min(at + 100, count))))
     b.time_ms += 10
@@ -286,7 +286,7 @@ def test_many_keys_expire_at_once_but_are_removed_in_steps() -> None:
                 break
             start = page[-1][0] + b"\0"
         assert not rows
-    assert left == [count - EXPIRE_ROWS, count - 2 * EXPIRE_ROWS, 0]
+    assert left == [count - MAX_ROWS_PER_EXPIRE, count - 2 * MAX_ROWS_PER_EXPIRE, 0]
 
 
 def test_a_frozen_shard_expires_nothing_and_takes_its_time_along() -> None:
@@ -321,22 +321,22 @@ def test_a_frozen_shard_waits_for_nothing() -> None:
     a.do(Keep(0, 2))
     assert a.get(b"k") == [Code.OK, b"v", 1]
     with a.engine.read() as txn:
-        assert a.machine.alarm(txn) == Alarm(a.time_ms + EXPIRE_EVERY_MS, encode_command(Expire()))
+        assert a.machine.alarm(txn) == Alarm(a.time_ms + MIN_EXPIRE_INTERVAL_MS, encode_command(Expire()))
 
 
 def test_one_expire_has_a_limit_over_all_shards() -> None:
     """Also for the shards behind the first one that has more than enough."""
     b = Box(GroupMachine(shards=3))
     install_empty(b, shards=3)
-    for number in range(4 * EXPIRE_ROWS):
+    for number in range(4 * MAX_ROWS_PER_EXPIRE):
         do(b, SetStep(b"%d" % number, b"v", 10))
     b.time_ms += 10
     with b.engine.read() as txn:
         before = sum(b.machine.record(txn, shard).rows for shard in range(3))
     assert b.do(Expire()) == [Code.OK, True]
     with b.engine.read() as txn:
-        assert sum(b.machine.record(txn, shard).rows for shard in range(3)) == before - EXPIRE_ROWS
-    assert all(b.get(b"%d" % number) == [Code.NO_KEY] for number in range(0, 4 * EXPIRE_ROWS, 50))
+        assert sum(b.machine.record(txn, shard).rows for shard in range(3)) == before - MAX_ROWS_PER_EXPIRE
+    assert all(b.get(b"%d" % number) == [Code.NO_KEY] for number in range(0, 4 * MAX_ROWS_PER_EXPIRE, 50))
 
 
 def test_a_small_transaction_does_no_huge_work() -> None:

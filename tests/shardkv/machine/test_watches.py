@@ -9,9 +9,9 @@ from trio.testing import wait_all_tasks_blocked
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.machine.watches import (
-    LENGTHS_MAX,
-    RECENT_KEYS,
-    SLICE,
+    MAX_DISTINCT_PREFIX_LENGTHS,
+    MAX_RECENT_CHANGES,
+    WAKEUPS_PER_YIELD,
     BufferedNotifications,
     RecentKeys,
     WaitingRequest,
@@ -54,7 +54,7 @@ class Peer:
 def test_changes_are_known_from_the_oldest_that_is_remembered_to_the_last():
     recent = RecentKeys(b"", 5)
     assert [recent.between(*span) for span in ((9, 9), (4, 5), (5, 6))] == [[], None, None]
-    last = 6 + RECENT_KEYS
+    last = 6 + MAX_RECENT_CHANGES
     recent.add_all((number, b"k") for number in range(6, last + 1))
     assert recent.between(6, 8) == [(7, b"k"), (8, b"k")]
     assert recent.between(last - 1, last) == [(last, b"k")]
@@ -112,7 +112,7 @@ async def test_a_request_ends_at_its_time_with_the_last_position_and_all_end_wit
 
 
 async def test_a_token_gets_half_of_the_places_that_others_leave(nursery, autojump_clock, monkeypatch):
-    monkeypatch.setattr("shardkv.machine.watches.WAITING_MAX", 8)
+    monkeypatch.setattr("shardkv.machine.watches.MAX_WAITING_REQUESTS", 8)
     peer = Peer(nursery)
 
     def places(token):
@@ -135,28 +135,32 @@ async def test_long_prefixes_are_cut_only_while_a_shard_has_too_many_lengths(nur
         peer.watchers.changed(0, [b"p" * (length - 1) + b"x"], 1)
         return name in dict(await peer.wakes())
 
-    for length in range(1, LENGTHS_MAX):
+    for length in range(1, MAX_DISTINCT_PREFIX_LENGTHS):
         peer.wait("q" * length + "*")
-    assert not await is_cut(LENGTHS_MAX + 9)  # the last free length
-    assert not await is_cut(LENGTHS_MAX + 9)
-    assert not await is_cut(LENGTHS_MAX - 1)
-    assert await is_cut(LENGTHS_MAX + 5)
-    peer.wait(key := "k" * (LENGTHS_MAX + 5))
+    assert not await is_cut(MAX_DISTINCT_PREFIX_LENGTHS + 9)  # the last free length
+    assert not await is_cut(MAX_DISTINCT_PREFIX_LENGTHS + 9)
+    assert not await is_cut(MAX_DISTINCT_PREFIX_LENGTHS - 1)
+    assert await is_cut(MAX_DISTINCT_PREFIX_LENGTHS + 5)
+    peer.wait(key := "k" * (MAX_DISTINCT_PREFIX_LENGTHS + 5))
     peer.watchers.changed(0, [key.encode(), b"q"], 2)
     assert dict(await peer.wakes()).keys() == {key, "q*"}
-    assert not await is_cut(LENGTHS_MAX + 5)
+    assert not await is_cut(MAX_DISTINCT_PREFIX_LENGTHS + 5)
 
 
 async def test_others_may_work_while_many_requests_are_woken(nursery, autojump_clock):
     peer = Peer(nursery)
-    for _ in range(3 * SLICE + 1):
+    for _ in range(3 * WAKEUPS_PER_YIELD + 1):
         peer.wait("a")
     peer.watchers.changed(0, [b"a"], 1)
     seen = set()
     for _ in range(10):
         await trio.lowlevel.checkpoint()
         seen.add(len(peer.woken))
-    assert 3 * SLICE + 1 in seen and seen & {SLICE, 2 * SLICE, 3 * SLICE}
+    assert 3 * WAKEUPS_PER_YIELD + 1 in seen and seen & {
+        WAKEUPS_PER_YIELD,
+        2 * WAKEUPS_PER_YIELD,
+        3 * WAKEUPS_PER_YIELD,
+    }
 
 
 @pytest.mark.parametrize("command", [Delete(b"k"), Expire(), Freeze(0, 2, 2, ("b",)), RaiseFloor(1 << 41)])

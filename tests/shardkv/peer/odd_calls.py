@@ -22,7 +22,7 @@ from shardkv.raftlog.codec import dumps
 from shardkv.raftlog.net.access import Access, Role, Token
 from shardkv.raftlog.net.address import address_text
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
-from shardkv.raftlog.types import LEVEL
+from shardkv.raftlog.types import HIGHEST_LEVEL
 from shardkv.store.engine import WriteTxn
 from shardkv.tools.cluster.processes import free_ports
 from shardkv.tools.testkit.state_machines.machine_peer import HostedMachine
@@ -62,19 +62,19 @@ COMMANDS: dict[Tag, list[Any]] = {
     Tag.DELETE: [b"k", 1],
     Tag.TRANSACT: [[], STEPS, [[3, b"k"], [7, [CHECK], [GET], [GET]]]],
     Tag.EXPIRE: [],
-    Tag.FREEZE: [0, 2, 2, ["nowhere"], LEVEL],
-    Tag.INSTALL_CHUNK: [0, 3, b"", b"", LEVEL],
-    Tag.INSTALL: [0, 1, pack_summary(EMPTY_SUMMARY), LEVEL],
+    Tag.FREEZE: [0, 2, 2, ["nowhere"], HIGHEST_LEVEL],
+    Tag.INSTALL_CHUNK: [0, 3, b"", b"", HIGHEST_LEVEL],
+    Tag.INSTALL: [0, 1, pack_summary(EMPTY_SUMMARY), HIGHEST_LEVEL],
     Tag.DELETE_SHARD: [0, 2],
     Tag.KEEP: [0, 2],
     Tag.REVOKE: [0, 2],
-    Tag.NOTE: [0, 2, LEVEL],
-    Tag.LIVE_CHUNK: [0, 3, b"", b"\2" + bytes(12), b"", b"", LEVEL],
+    Tag.NOTE: [0, 2, HIGHEST_LEVEL],
+    Tag.LIVE_CHUNK: [0, 3, b"", b"\2" + bytes(12), b"", b"", HIGHEST_LEVEL],
     Tag.RAISE_FLOOR: [5, 0],
     Tag.IN_EPOCH: [bytes(7) + b"\1", [int(Tag.LIST_SHARDS)]],
     Tag.LIST_SHARDS: [],
     Tag.IDENTIFY: [7, bytes(2)],
-    Tag.FOR_GROUP: [bytes(7) + b"\1", [int(Tag.INSTALL_CHUNK), 0, 3, b"", b"", LEVEL]],
+    Tag.FOR_GROUP: [bytes(7) + b"\1", [int(Tag.INSTALL_CHUNK), 0, 3, b"", b"", HIGHEST_LEVEL]],
 }
 """The fields of each command."""
 
@@ -108,7 +108,7 @@ def examples(address: str) -> dict[int, list[list[Any]]]:
         Method.PEER_REPLACE: [0, 2],
         Method.PEER_ADD: [1, 1],
         Method.PEER_REMOVE: [1],
-        Method.PEER_UPGRADE: [LEVEL],
+        Method.PEER_UPGRADE: [HIGHEST_LEVEL],
         Control.QUERY: [1],
         Control.HISTORY: [1, 2],
         Control.REQUEST: [request],
@@ -124,7 +124,7 @@ def examples(address: str) -> dict[int, list[list[Any]]]:
         Control.JOIN: [b"", [[1, [address]]]],
         Control.LEAVE: [b"", [9]],
         Control.MOVE: [b"", 0, 1],
-        Control.UPGRADE: [b"", LEVEL],
+        Control.UPGRADE: [b"", HIGHEST_LEVEL],
         Control.REBUILD: [b"", [[1, names]], [9]],
         Control.RECOVER: [b"", [9], [[1, names]], 1, [[0, 1]], "text"],
     }

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.peer.address_book import FILE, AddressBook
+from shardkv.peer.address_book import ADDRESS_BOOK_FILE, AddressBook
 from shardkv.peer.settings import PeerSettings
 
 
@@ -34,6 +34,6 @@ def test_what_the_operator_has_edited_since_counts(settings: PeerSettings) -> No
 
 def test_a_file_that_is_damaged_or_of_another_cluster_is_ignored(settings: PeerSettings) -> None:
     assert AddressBook(replace(settings, cluster=b"other")).peers == {0: "a:1", 1: "b:1"}
-    file = settings.directory / FILE
+    file = settings.directory / ADDRESS_BOOK_FILE
     file.write_bytes(file.read_bytes()[:-3])
     assert AddressBook(settings).controllers == ("old:1",)

@@ -8,16 +8,16 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from shardkv.peer.change_authors import Askers
+from shardkv.peer.change_authors import ChangeAuthorRecorder
 from shardkv.peer.tokens import Grant
-from shardkv.raftlog.authors import OPERATOR, PEER
+from shardkv.raftlog.authors import OPERATOR_AUTHOR, PEER_AUTHOR
 from shardkv.raftlog.net.access import Role, token_id
-from shardkv.raftlog.storage import JOURNAL_MAX
+from shardkv.raftlog.storage import MAX_JOURNAL_LINES
 from shardkv.wire.protocol import Method
 from tests.raftlog.lone_node import LoneNode
 
 GRANT = Grant("ops", bytes(32), Role.ADMIN, 0)
-AUTHORS = {b"a": OPERATOR, b"p": PEER}
+AUTHORS = {b"a": OPERATOR_AUTHOR, b"p": PEER_AUTHOR}
 LEAVE = 35
 
 
@@ -37,7 +37,7 @@ def call(method, token, *args):
 )
 async def test_only_a_leader_records_a_request_and_only_once_and_without_a_commit(autojump_clock, authors, token, name):
     peer = LoneNode()
-    askers = Askers(peer.node, authors, lambda: [GRANT])
+    askers = ChangeAuthorRecorder(peer.node, authors, lambda: [GRANT])
     askers.record(call(Method.PEER_REMOVE, token, 1))
     await peer.leading()
     commits = len(peer.log.steps)
@@ -53,20 +53,20 @@ async def test_only_a_leader_records_a_request_and_only_once_and_without_a_commi
 
 
 def recording():
-    """Return the `Askers` of a leader, and the list that receives its journal lines."""
+    """Return the `ChangeAuthorRecorder` of a leader, and the list that receives its journal lines."""
     lines = []
     state = SimpleNamespace(state=SimpleNamespace(term=2))
     node = SimpleNamespace(is_leader=lambda: True, core=state, note=lines.append, clock=trio.current_time)
-    return Askers(node, AUTHORS, lambda: [GRANT]), lines
+    return ChangeAuthorRecorder(node, AUTHORS, lambda: [GRANT]), lines
 
 
 @pytest.mark.medium
 async def test_a_caller_in_a_loop_neither_fills_the_journal_nor_hides_other_callers(autojump_clock):
     askers, lines = recording()
-    for number in range(2 * JOURNAL_MAX):
+    for number in range(2 * MAX_JOURNAL_LINES):
         askers.record(call(LEAVE, token_id(GRANT.verifier), b"%d" % number, [77]))
         await trio.sleep(1)
-    assert 256 <= len(lines) < JOURNAL_MAX / 10
+    assert 256 <= len(lines) < MAX_JOURNAL_LINES / 10
     assert lines[0] == "asked by token ops to let group 77 leave"
     assert lines[-1] == f"{lines[0]}; this caller asks so often that its next requests may not be listed"
     askers.record(call(LEAVE, b"a", b"id", [2]))

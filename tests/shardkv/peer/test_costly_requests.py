@@ -12,7 +12,7 @@ import pytest
 import trio
 
 from shardkv.machine.kv_machine import KvMachine
-from shardkv.machine.watches import WAITING_MAX, WaitingRequest, Watch, Watchers
+from shardkv.machine.watches import MAX_WAITING_REQUESTS, WaitingRequest, Watch, Watchers
 from shardkv.peer.server import GroupServer
 from shardkv.raftlog import sessions
 from shardkv.raftlog.codec import loads
@@ -115,7 +115,7 @@ def test_reads_of_callers_that_have_left_do_not_wait_behind_others() -> None:
 
 def test_large_sessions_are_not_kept_in_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     """8,192 of them, each with 128 unconfirmed replies of 1 KiB, would have taken 2 GB of each peer."""
-    monkeypatch.setattr(sessions, "KEPT_BYTES", 10_000)
+    monkeypatch.setattr(sessions, "MAX_CACHED_SESSION_BYTES", 10_000)
     machine, engine = serving_machine(1)
     get = encode_command(Transact((), (GetStep(b"k"),)))
     with engine.write() as txn:
@@ -271,7 +271,9 @@ def test_one_token_cannot_take_all_places_for_watches() -> None:
     async def body(world: SimWorld) -> None:
         watchers, watch = Watchers((await leading(world, NodeLimits())).node), Watch(0, b"k", exact=True)
         greedy = WaitingRequest(b"greedy", 99.0, lambda _: None, lambda _: None)
-        assert sum(bool(watchers.add(watch, greedy, 0)) for _ in range(WAITING_MAX)) == WAITING_MAX // 2
+        assert (
+            sum(bool(watchers.add(watch, greedy, 0)) for _ in range(MAX_WAITING_REQUESTS)) == MAX_WAITING_REQUESTS // 2
+        )
         assert watchers.add(watch, greedy._replace(token=b"modest"), 0)
         watchers.changed(0, [b"k"], 1)
         assert watchers.add(watch, greedy, 1)

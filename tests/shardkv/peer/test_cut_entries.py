@@ -73,7 +73,7 @@ def test_crashes_between_the_save_and_the_cut_leave_one_file(peer, monkeypatch):
             raise SystemExit
 
     with monkeypatch.context() as patch:
-        patch.setattr(failpoints, "OBSERVERS", [crash])
+        patch.setattr(failpoints, "FAILPOINT_OBSERVERS", [crash])
         for _ in range(2):
             with pytest.raises(SystemExit):
                 open_initial_state(peer)
@@ -115,7 +115,7 @@ def test_no_flipped_bit_or_missing_end_gives_a_wrong_entry_or_hides_a_lost_one(t
     file = tmp_path / save_cut_entries(tmp_path, 1, 0, BEHIND[:2])
     whole = file.read_bytes()
     counts = set()
-    for at in range(len(cut_entries.MAGIC), len(whole)):
+    for at in range(len(cut_entries.FILE_MAGIC), len(whole)):
         for data in (whole[:at], whole[:at] + bytes([whole[at] ^ 1]) + whole[at + 1 :]):
             file.write_bytes(data)
             try:
@@ -129,7 +129,7 @@ def test_no_flipped_bit_or_missing_end_gives_a_wrong_entry_or_hides_a_lost_one(t
 
 def test_a_file_of_a_newer_version_is_refused(tmp_path, monkeypatch):
     with monkeypatch.context() as patch:
-        patch.setattr(cut_entries, "VERSION", 2)
+        patch.setattr(cut_entries, "FILE_FORMAT_VERSION", 2)
         name = save_cut_entries(tmp_path, 1, 0, BEHIND)
     with pytest.raises(TooNew, match="has version 2"):
         read_cut_entries(tmp_path / name)

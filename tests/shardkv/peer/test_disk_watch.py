@@ -12,13 +12,13 @@ import trio
 import trio.testing
 
 from shardkv.machine.kv_machine import KvMachine
-from shardkv.peer.disk import POLL_S, SHRINK_LOG_BYTES, open_disk, open_shrunk, watch_disk
+from shardkv.peer.disk import DISK_CHECK_INTERVAL_S, MIN_LOG_SHRINK_GAIN_BYTES, open_disk, open_shrunk, watch_disk
 from shardkv.raftlog.storage import LOG_TABLES, fill_log
 from shardkv.raftlog.types import Member, Membership
 from shardkv.store.engine import WriteTxn
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
-from shardkv.store.space import SHRINK_BYTES
+from shardkv.store.space import MIN_SHRINK_GAIN_BYTES
 from shardkv.store.stamp import Stamp
 from shardkv.store.writer import CommitStalled, StallDetector
 from shardkv.tools.testkit.sim_cluster.disk import DiskConditions, SimWriter
@@ -52,7 +52,7 @@ def test_a_commit_that_does_not_return_is_fatal() -> None:
         began = trio.current_time()
         (error,) = await watched(writer, 5.0, 60.0)
         assert isinstance(error, CommitStalled) and "the disk hangs" in str(error)
-        assert 5.0 <= trio.current_time() - began <= 5.0 + 2 * POLL_S
+        assert 5.0 <= trio.current_time() - began <= 5.0 + 2 * DISK_CHECK_INTERVAL_S
 
     simulate(body)
 
@@ -72,7 +72,7 @@ def test_a_pause_between_two_looks_counts_as_one() -> None:
     async def body(world: SimWorld) -> None:
         writer = writer_of(world, commit_s=1e6)
         writer.submit(write, lambda _: None)
-        patience = StallDetector(3.0, POLL_S)
+        patience = StallDetector(3.0, DISK_CHECK_INTERVAL_S)
         for _ in range(3):
             assert writer.busy_since is not None
             patience.poll(writer.finished)
@@ -89,7 +89,7 @@ def test_a_state_is_shrunk_at_its_opening_where_that_helps_the_disk(tmp_path: Pa
     LmdbEngine.create(path, tables, stamp, lambda txn: None)
     engine = LmdbEngine.open(path, tables, stamp)
     with engine.write() as txn:
-        txn.put("rows", b"deleted", bytes(2 * SHRINK_BYTES))
+        txn.put("rows", b"deleted", bytes(2 * MIN_SHRINK_GAIN_BYTES))
         txn.put("rows", b"kept", b"v")
     with engine.write() as txn:
         txn.delete("rows", b"deleted")
@@ -104,7 +104,7 @@ def test_a_state_is_shrunk_at_its_opening_where_that_helps_the_disk(tmp_path: Pa
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("kept_bytes", [2 * SHRINK_BYTES, SHRINK_LOG_BYTES + SHRINK_BYTES])
+@pytest.mark.parametrize("kept_bytes", [2 * MIN_SHRINK_GAIN_BYTES, MIN_LOG_SHRINK_GAIN_BYTES + MIN_SHRINK_GAIN_BYTES])
 def test_a_log_that_was_long_is_shrunk_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kept_bytes: int) -> None:
     """Otherwise a group would have less room for good after a follower was away."""
     stamp, machine = Stamp("log", b"c" * 16, 0, 0, 1), KvMachine()
@@ -118,4 +118,4 @@ def test_a_log_that_was_long_is_shrunk_too(tmp_path: Path, monkeypatch: pytest.M
     monkeypatch.setattr(shutil, "disk_usage", lambda path: usage)
     disk = open_disk(tmp_path, stamp, machine, 0)
     with closing(disk.log), closing(disk.state):
-        assert (disk.log.info().used_bytes < SHRINK_BYTES) is (kept_bytes > SHRINK_LOG_BYTES)
+        assert (disk.log.info().used_bytes < MIN_SHRINK_GAIN_BYTES) is (kept_bytes > MIN_LOG_SHRINK_GAIN_BYTES)

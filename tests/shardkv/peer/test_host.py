@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.peer.replica import FATAL_EXIT
+from shardkv.peer.replica import FATAL_EXIT_CODE
 
 DIE = "import time; from shardkv.peer.replica import die; die('server-1-0', {on_event}, OSError('the disk hangs'))"
 
@@ -20,4 +20,4 @@ def test_a_peer_dies_whether_it_can_say_why_or_not(on_event: str) -> None:
     """Its standard error is on a full disk, or whoever should hear of it does not listen."""
     with Path("/dev/full").open("w") as full:
         done = subprocess.run([sys.executable, "-c", DIE.format(on_event=on_event)], stderr=full, timeout=60)
-    assert done.returncode == FATAL_EXIT
+    assert done.returncode == FATAL_EXIT_CODE

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from shardkv.machine.kv_machine import KvMachine
-from shardkv.peer.kvsrv import QUEUE_BYTES_MAX, QUEUE_MAX, KvServer
+from shardkv.peer.kvsrv import MAX_QUEUED_BYTES, MAX_QUEUED_OPERATIONS, KvServer
 from shardkv.peer.server import GroupServer
 from shardkv.raftlog.codec import dumps
 from shardkv.raftlog.machine import Applied, NotTaken, Operation, OperationOutcome, plain
@@ -36,13 +36,13 @@ def test_large_values_that_wait_are_refused_above_a_bound_and_all_others_are_com
     async def body(world: SimWorld) -> None:
         server, writer = served(world)
         outcomes: list[OperationOutcome] = []
-        count = 3 * QUEUE_BYTES_MAX // MAX_VALUE_BYTES
+        count = 3 * MAX_QUEUED_BYTES // MAX_VALUE_BYTES
         for number in range(count):
             server.submit(put(number, MAX_VALUE_BYTES), outcomes.append)
         refused = [outcome for outcome in outcomes if isinstance(outcome, NotTaken)]
         assert len(refused) == len(outcomes), "nothing is answered as applied before its commit"
         held = count - len(refused)
-        assert QUEUE_BYTES_MAX <= held * MAX_VALUE_BYTES <= QUEUE_BYTES_MAX + 2 * MAX_VALUE_BYTES
+        assert MAX_QUEUED_BYTES <= held * MAX_VALUE_BYTES <= MAX_QUEUED_BYTES + 2 * MAX_VALUE_BYTES
         await writer.drain()
         applied = [outcome for outcome in outcomes if isinstance(outcome, Applied)]
         assert len(applied) == held and writer.commits > 5, "no commit is a giant"
@@ -57,11 +57,11 @@ def test_more_small_operations_than_may_wait_are_refused() -> None:
     async def body(world: SimWorld) -> None:
         server, writer = served(world)
         outcomes: list[OperationOutcome] = []
-        for number in range(QUEUE_MAX + 10):
+        for number in range(MAX_QUEUED_OPERATIONS + 10):
             server.submit(put(number, 1), outcomes.append)
         assert 0 < len(outcomes) <= 10 and {type(outcome) for outcome in outcomes} == {NotTaken}
         server.close()
-        assert len(outcomes) > QUEUE_MAX
+        assert len(outcomes) > MAX_QUEUED_OPERATIONS
         await writer.drain()
 
     simulate(body)

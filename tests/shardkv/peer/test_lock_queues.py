@@ -158,7 +158,7 @@ def test_places_last_and_a_waiter_that_dies_with_the_key_keeps_its_ttl() -> None
 
 
 def test_an_expired_lock_is_taken_although_its_row_is_not_removed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(expiry, "EXPIRE_ROWS", 0)
+    monkeypatch.setattr(expiry, "MAX_ROWS_PER_EXPIRE", 0)
 
     async def body(world: SimWorld) -> None:
         kv = (await small_cluster(world)).client()
@@ -181,7 +181,7 @@ def test_waiters_without_a_place_still_get_the_lock_alone(what: str, monkeypatch
     elif what == "some old clients":
         monkeypatch.setattr(_QueuePosition, "ask", some_ask)
     else:
-        monkeypatch.setattr(lock_queues, "WAITING_MAX", 6)
+        monkeypatch.setattr(lock_queues, "MAX_WAITING_REQUESTS", 6)
 
     async def body(world: SimWorld) -> None:
         clients = await connected(await small_cluster(world), 8)

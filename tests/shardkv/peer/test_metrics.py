@@ -15,10 +15,10 @@ from prometheus_client.parser import text_string_to_metric_families as read_text
 
 from shardkv.machine.shards import ShardRecord, State
 from shardkv.peer.metrics import (
-    CALLERS_MAX,
+    MAX_HTTP_CONNECTIONS,
     OPEN_METRICS,
     PROMETHEUS_TEXT,
-    SHARDS_AT_ONCE,
+    SHARDS_COUNTED_PER_YIELD,
     MetricsServer,
     metrics_text,
     negotiate_format,
@@ -80,7 +80,7 @@ async def test_a_monitor_can_read_every_figure_and_the_peer_goes_on_meanwhile() 
             await stream.send_all(b"GET /metrics HTTP/1.1\r\n\r\n")
             text = b"".join([data async for data in stream]).decode().partition("\r\n\r\n")[2]
         nursery.cancel_scope.cancel()
-    assert max(steps) == SHARDS_AT_ONCE < len(RECORDS)
+    assert max(steps) == SHARDS_COUNTED_PER_YIELD < len(RECORDS)
     found = {
         (sample.name, *sample.labels.values()): sample.value
         for family in read_metrics(text)
@@ -164,7 +164,7 @@ async def test_a_flood_of_silent_callers_is_closed(mock_clock: trio.testing.Mock
             await trio.testing.wait_all_tasks_blocked(0.1)
             closed, _, _ = select(callers, [], [], 0)
         nursery.cancel_scope.cancel()
-    assert len(callers) - len(closed) == CALLERS_MAX
+    assert len(callers) - len(closed) == MAX_HTTP_CONNECTIONS
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ import trio
 from shardkv.ctrler.methods import METHODS as CONTROLLER_METHODS
 from shardkv.ctrler.methods import Control
 from shardkv.embedded.connection import Connection
-from shardkv.failures import FAILED
+from shardkv.failures import REQUEST_FAILED_PREFIX
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.raftlog.codec import dumps
 from shardkv.raftlog.net.access import Role
@@ -169,5 +169,5 @@ async def test_a_watch_whose_last_argument_is_used_unchecked_is_found(
     async with running("group", tmp_path) as peer:
         with pytest.raises(AssertionError, match=r"method 9 with \[0, b'', False\] as READ"):
             await send_methods(peer, peer, [Method.WATCH], Random(1))
-        assert FAILED in repr(peer.events)
+        assert REQUEST_FAILED_PREFIX in repr(peer.events)
         assert reply_code(await peer.call(Method.GET, [b"k"])) == Code.NO_KEY

@@ -4,15 +4,20 @@ import resource
 
 import pytest
 
-from shardkv.peer.open_files import OWN_FILES, REDIS_CONNECTIONS, allow_files, divide_file_limit
+from shardkv.peer.open_files import (
+    MAX_REDIS_CONNECTIONS,
+    RESERVED_DESCRIPTORS,
+    divide_file_limit,
+    raise_open_file_limit,
+)
 from shardkv.raftlog.net.server_limits import ServerLimits
 
 
-@pytest.mark.parametrize("redis", [0, REDIS_CONNECTIONS])
+@pytest.mark.parametrize("redis", [0, MAX_REDIS_CONNECTIONS])
 def test_the_shares_fit_and_leave_room_for_a_whole_group(redis):
     for files in range(128, 1500):
         limits, for_redis, warning = divide_file_limit(files, ServerLimits(), redis)
-        assert limits.connections_max + for_redis + OWN_FILES <= files and bool(for_redis) == bool(redis)
+        assert limits.connections_max + for_redis + RESERVED_DESCRIPTORS <= files and bool(for_redis) == bool(redis)
         assert (
             limits.connections_max - limits.clients_max >= 16 and 0 < limits.clients_of_token_max < limits.clients_max
         )
@@ -24,7 +29,7 @@ def test_the_shares_fit_and_leave_room_for_a_whole_group(redis):
 def test_the_figures_of_the_page():
     limits = divide_file_limit(128, ServerLimits(), 0).limits
     assert (limits.clients_max, limits.clients_of_token_max) == (48, 42)
-    assert divide_file_limit(11_024, ServerLimits(), REDIS_CONNECTIONS) == (ServerLimits(), 10_000, "")
+    assert divide_file_limit(11_024, ServerLimits(), MAX_REDIS_CONNECTIONS) == (ServerLimits(), 10_000, "")
 
 
 @pytest.mark.parametrize(
@@ -35,4 +40,4 @@ def test_the_soft_limit_is_raised_and_never_lowered(monkeypatch, soft, hard, rai
     calls = []
     monkeypatch.setattr(resource, "getrlimit", lambda which: (soft, hard))
     monkeypatch.setattr(resource, "setrlimit", lambda which, limits: calls.append(limits))
-    assert bool(allow_files(ServerLimits(), 0).warning) == warns and calls == raised
+    assert bool(raise_open_file_limit(ServerLimits(), 0).warning) == warns and calls == raised

@@ -17,7 +17,7 @@ import pytest
 
 from shardkv.peer import output
 from shardkv.peer.output import QueuedStream
-from shardkv.peer.replica import FATAL_EXIT
+from shardkv.peer.replica import FATAL_EXIT_CODE
 from shardkv.store.failpoints import EXIT_CODE
 from shardkv.tools.cluster.files.settings import write_peer_settings
 from shardkv.tools.cluster.layout import Layout
@@ -61,7 +61,7 @@ def blocked(request) -> Iterator[tuple[int, int]]:
 
 
 def test_a_line_is_written_when_print_returns(monkeypatch):
-    monkeypatch.setattr(output, "WRITE_S", LIMIT_S)
+    monkeypatch.setattr(output, "WRITE_WAIT_S", LIMIT_S)
     stream = QueuedStream(file := io.StringIO(), str)
     for number in range(20):
         print("line", number, file=stream)
@@ -70,7 +70,7 @@ def test_a_line_is_written_when_print_returns(monkeypatch):
 
 
 def test_lines_wait_for_a_blocked_reader_and_the_descriptor_stays_blocking(blocked, monkeypatch):
-    monkeypatch.setattr(output, "WRITE_S", 1e6)  # the caller must not wait at all
+    monkeypatch.setattr(output, "WRITE_WAIT_S", 1e6)  # the caller must not wait at all
     reader, writer = blocked
     with open(writer, "w", closefd=False) as file:
         stream = QueuedStream(file, str)
@@ -86,7 +86,7 @@ def test_lines_wait_for_a_blocked_reader_and_the_descriptor_stays_blocking(block
 
 
 def test_the_oldest_lines_are_dropped_and_counted_while_a_file_hangs(monkeypatch):
-    monkeypatch.setattr(output, "QUEUE_CHARACTERS", 12)
+    monkeypatch.setattr(output, "MAX_QUEUED_CHARACTERS", 12)
     stream = QueuedStream(file := HangingFile(), lambda text: f"<{text}>\n")
     print(100, file=stream)
     assert file.entered.wait(LIMIT_S)
@@ -102,7 +102,7 @@ def test_the_oldest_lines_are_dropped_and_counted_while_a_file_hangs(monkeypatch
 PROGRAM = """
 import logging, sys, threading, warnings
 from shardkv.peer.replica import die
-from shardkv.store.failpoints import UNNAMED
+from shardkv.store.failpoints import UNNAMED_WRITE_STEP
 from shardkv.tools.serve import main
 
 logging.basicConfig()
@@ -123,8 +123,8 @@ sys.exit(main([sys.argv[1], "--json", "--new", "--failpoints=job.begin=exit"], l
 ENDS = {
     "return": 0,
     "raise KeyError('a bug')": 1,
-    "die('peer', on_event, KeyError('a bug'))": FATAL_EXIT,
-    "UNNAMED.begin.reach()": EXIT_CODE,
+    "die('peer', on_event, KeyError('a bug'))": FATAL_EXIT_CODE,
+    "UNNAMED_WRITE_STEP.begin.reach()": EXIT_CODE,
 }
 
 
@@ -150,28 +150,30 @@ def test_a_peer_whose_output_nobody_reads_runs_and_ends_with_its_exit_code(tmp_p
 @pytest.mark.parametrize("blocked", ["pipe"], indirect=True)
 def test_the_line_of_a_failpoint_is_written_though_standard_error_is_blocked(tmp_path, blocked):
     with ExitStack() as undo:
-        peer = undo.enter_context(start(tmp_path, "UNNAMED.begin.reach()", stdout=subprocess.PIPE, stderr=blocked[1]))
+        peer = undo.enter_context(
+            start(tmp_path, "UNNAMED_WRITE_STEP.begin.reach()", stdout=subprocess.PIPE, stderr=blocked[1])
+        )
         undo.callback(peer.kill)
         lines = peer.communicate(timeout=LIMIT_S)[0].splitlines()
     assert [json.loads(line)["event"] for line in lines[-2:]] == ["leader", "failpoint"]
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("end", ["die('peer', report, OSError('it hangs'))", "UNNAMED.begin.reach()"])
+@pytest.mark.parametrize("end", ["die('peer', report, OSError('it hangs'))", "UNNAMED_WRITE_STEP.begin.reach()"])
 def test_a_sudden_exit_waits_for_the_queue(end):
     program = f"""
 import os, sys
 from shardkv.peer import output, replica
 from shardkv.peer.replica import die
-from shardkv.store.failpoints import UNNAMED
+from shardkv.store.failpoints import UNNAMED_WRITE_STEP
 from shardkv.tools import serve
 
 def wait(stream, timeout_s):
-    if timeout_s > output.WRITE_S:
+    if timeout_s > output.WRITE_WAIT_S:
         os.write(1, b"it waits")
     return True
 
-replica.FATAL_LOG_TIMEOUT_S = output.EXIT_S = {LIMIT_S}
+replica.FATAL_LOG_TIMEOUT_S = output.EXIT_FLUSH_TIMEOUT_S = {LIMIT_S}
 output.QueuedStream.wait, sys.stdout = wait, output.QueuedStream(sys.stderr, str)
 serve._arm_failpoints("job.begin=exit", report := serve.EventWriter(False))
 {end}

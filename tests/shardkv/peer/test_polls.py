@@ -6,16 +6,16 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from shardkv.client.controller_caller import ALL_S, ControllerCaller, digest_of
-from shardkv.client.router import STANDING
+from shardkv.client.controller_caller import ASK_ALL_TIMEOUT_S, ControllerCaller, digest_of
+from shardkv.client.router import GROUP_STANDING_METHOD
 from shardkv.peer.address_report import AddressReport
-from shardkv.peer.followers import ANSWERED_S
+from shardkv.peer.followers import RECENT_REPLY_WINDOW_S
 from shardkv.peer.standing import Retired, Standing, StoredHistory
-from shardkv.peer.tokens import ASK_S, TokenWatch
+from shardkv.peer.tokens import TOKEN_POLL_INTERVAL_S, TokenWatch
 from shardkv.raftlog.net.access import Access
 from shardkv.raftlog.net.base import CallFailed
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
-from shardkv.raftlog.types import LEVEL
+from shardkv.raftlog.types import HIGHEST_LEVEL
 from shardkv.testing import World, start_cluster
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Method
@@ -83,7 +83,7 @@ async def test_a_new_controller_outweighs_the_old_leader_at_the_next_poll(autoju
 
 async def test_a_silent_leader_delays_new_tokens_no_longer_than_asking_all_does(autojump_clock, idle):
     idle.replies |= {"a:1": None, "b:1": leader(tokens=["new"], hears=None)}
-    with trio.fail_after(ALL_S + 0.01):
+    with trio.fail_after(ASK_ALL_TIMEOUT_S + 0.01):
         await idle.poll()
     assert idle.tokens[-1] == ["new"]
 
@@ -114,7 +114,7 @@ async def test_a_peer_does_not_flood_controllers_that_hold_an_election(autojump_
 async def test_addresses_are_asked_for_as_soon_as_they_change(autojump_clock, idle, nursery):
     stored = []
     book = SimpleNamespace(controllers=ALL, set_controllers=stored.append)
-    replica = SimpleNamespace(book=book, rpc=idle, level=SimpleNamespace(committed=lambda: LEVEL))
+    replica = SimpleNamespace(book=book, rpc=idle, level=SimpleNamespace(committed=lambda: HIGHEST_LEVEL))
     nursery.start_soon(AddressReport(replica)._poll_controller_addresses, idle.caller)
     await trio.sleep(10.5)
     assert not stored
@@ -131,7 +131,7 @@ def test_a_leader_stops_speaking_for_a_follower_that_is_gone(monkeypatch, silent
     calls, call = [], TcpRpcClient.call
 
     def counted(self, address, method, args, **more):
-        if method != STANDING or args[0] == 1:  # a controller that is cut off asks all anyway
+        if method != GROUP_STANDING_METHOD or args[0] == 1:  # a controller that is cut off asks all anyway
             calls.append((address, method))
         return call(self, address, method, args, **more)
 
@@ -139,17 +139,17 @@ def test_a_leader_stops_speaking_for_a_follower_that_is_gone(monkeypatch, silent
         cluster = await start_cluster(world, groups=1, replicas=1)
         addresses = cluster.addresses(0)
         leads = addresses.pop(await cluster.leader(0))
-        await trio.sleep(3 * ASK_S)
+        await trio.sleep(3 * TOKEN_POLL_INTERVAL_S)
         calls.clear()
-        await trio.sleep(3 * ASK_S)
-        assert set(calls) == {(leads, STANDING)}
+        await trio.sleep(3 * TOKEN_POLL_INTERVAL_S)
+        assert set(calls) == {(leads, GROUP_STANDING_METHOD)}
         gone, address = addresses.popitem()
         if silently:
             world.net.partition([gone], cluster.addresses(0).keys() - {gone})
         else:
             await cluster.kill(gone)
-        await trio.sleep(ASK_S + 0.1 + silently * ANSWERED_S)
-        assert (address, STANDING) in calls
+        await trio.sleep(TOKEN_POLL_INTERVAL_S + 0.1 + silently * RECENT_REPLY_WINDOW_S)
+        assert (address, GROUP_STANDING_METHOD) in calls
 
     monkeypatch.setattr(TcpRpcClient, "call", counted)
     world = World(1)

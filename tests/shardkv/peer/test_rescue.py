@@ -24,14 +24,14 @@ from shardkv.ctrler.process import run_controller
 from shardkv.peer import disk, open_databases, rescue
 from shardkv.peer.open_databases import OpenDatabases
 from shardkv.peer.put_back import find_disk
-from shardkv.peer.replica import FATAL_EXIT
+from shardkv.peer.replica import FATAL_EXIT_CODE
 from shardkv.places import UNFINISHED_RESCUE_PREFIX, log_file, lost_disk_advice, pid_file, rescued_copy
 from shardkv.store import rescue as copying
 from shardkv.store.data_file import read_file_sizes
 from shardkv.store.directory import end_ownership, hold_directory, locked_directory, take_ownership
 from shardkv.store.engine import StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
-from shardkv.store.space import SEEMS_FULL
+from shardkv.store.space import SIMULATED_DISK_FULL_CHECKS
 from shardkv.store.stamp import Stamp
 from shardkv.tools import serve
 from shardkv.tools.cli import status as status_command
@@ -52,9 +52,9 @@ from tests.support.waiting import LIMIT_S, eventually, until
 
 @pytest.fixture(autouse=True)
 def short_pauses(monkeypatch):
-    monkeypatch.setattr(disk, "POLL_S", 0.02)
-    monkeypatch.setattr(rescue, "FIRST_TRY_S", 0)
-    monkeypatch.setattr(rescue, "RETRY_S", 0.02)
+    monkeypatch.setattr(disk, "DISK_CHECK_INTERVAL_S", 0.02)
+    monkeypatch.setattr(rescue, "DELAY_BEFORE_COPY_S", 0)
+    monkeypatch.setattr(rescue, "COPY_RETRY_PAUSE_S", 0.02)
 
 
 def put_a_copy_in_place(path: Path) -> None:
@@ -149,7 +149,7 @@ async def test_no_second_process_starts_from_old_files_beside_one_that_is_about_
 
 @pytest.mark.linux("open file description locks")
 def test_a_start_does_not_wait_for_an_flock_on_its_directory(tmp_path):
-    """As in `flock DIRECTORY shardkv serve`."""
+    """As in `flock DIRECTORY_ARGUMENT shardkv serve`."""
 
     def hold_twice():
         with hold_directory(tmp_path) as first, hold_directory(tmp_path) as second:
@@ -196,7 +196,7 @@ def test_a_file_with_a_leaked_page_is_copied_too(tmp_path):
 
 
 async def test_a_peer_that_is_stopped_before_its_next_look_saves_them_too(tmp_path, monkeypatch):
-    monkeypatch.setattr(disk, "POLL_S", 1e6)
+    monkeypatch.setattr(disk, "DISK_CHECK_INTERVAL_S", 1e6)
     async with running(tmp_path) as peer:
         await trio.testing.wait_all_tasks_blocked()
         shutil.rmtree(peer.directory / "log")
@@ -263,7 +263,7 @@ async def test_a_peer_ends_without_a_copy_if_its_whole_directory_goes_too(tmp_pa
 
 async def test_a_peer_that_cannot_copy_stays_alive_and_says_why(tmp_path):
     async with running(tmp_path) as peer, network(peer.manifest.cluster, peer.manifest.token) as rpc:
-        SEEMS_FULL.append(lambda: True)
+        SIMULATED_DISK_FULL_CHECKS.append(lambda: True)
         try:
             shutil.rmtree(peer.directory / "log")
             await eventually(lambda: peer.has_said("cannot copy"))
@@ -276,7 +276,7 @@ async def test_a_peer_that_cannot_copy_stays_alive_and_says_why(tmp_path):
             assert told.why not in reply, "its group would take it for a new peer"
             assert peer.error is None and not list(peer.directory.glob("*rescue*"))
         finally:
-            SEEMS_FULL.pop()
+            SIMULATED_DISK_FULL_CHECKS.pop()
     assert str(rescued_copy(peer.directory)) in peer.error
 
 
@@ -340,7 +340,7 @@ def delete_databases(*peers: Path) -> None:
         shutil.rmtree(path)
     for peer in peers:
         until(lambda peer=peer: not is_locked(pid_file(peer.parent, peer.name)))
-        assert f'"exit":{FATAL_EXIT}' in log_file(peer.parent, peer.name).read_text()
+        assert f'"exit":{FATAL_EXIT_CODE}' in log_file(peer.parent, peer.name).read_text()
 
 
 @pytest.mark.process
@@ -399,8 +399,8 @@ async def test_stopping_a_peer_does_not_kill_it_before_it_has_a_copy(tmp_path, m
         shutil.rmtree(directory / "log")
         await eventually(lambda: "cannot copy" in process.log_file.read_text())
         with monkeypatch.context() as patch:
-            patch.setattr(local, "END_S", 0.2)
-            patch.setattr(peer_calls, "PROBE_S", LIMIT_S)
+            patch.setattr(local, "EXIT_AFTER_SIGNAL_TIMEOUT_S", 0.2)
+            patch.setattr(peer_calls, "STATUS_TIMEOUT_S", LIMIT_S)
             for _ in range(2):  # a second SIGTERM would end it
                 with pytest.raises(ProcessError, match=r"server-1-0 still runs: .* cannot copy"):
                     await cluster.stop("server-1-0")

@@ -168,9 +168,9 @@ class Round:
     ],
 )
 async def test_no_acknowledged_write_is_lost(tmp_path, monkeypatch, phase, accident):
-    monkeypatch.setattr(disk, "POLL_S", 0.02)
-    monkeypatch.setattr(rescue, "FIRST_TRY_S", 0)
-    monkeypatch.setattr(rescue, "RETRY_S", 0.02)
+    monkeypatch.setattr(disk, "DISK_CHECK_INTERVAL_S", 0.02)
+    monkeypatch.setattr(rescue, "DELAY_BEFORE_COPY_S", 0)
+    monkeypatch.setattr(rescue, "COPY_RETRY_PAUSE_S", 0.02)
     peer = Peer(tmp_path / "cluster", "kvraft")
     async with network(peer.manifest.cluster, peer.manifest.token) as rpc:
         for name in ("archive", "disk"):

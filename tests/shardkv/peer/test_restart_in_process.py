@@ -10,10 +10,10 @@ import pytest
 import trio
 
 from shardkv.machine.kv_machine import KvMachine
-from shardkv.peer.disk import SET_ASIDE
+from shardkv.peer.disk import DAMAGED_STATE_DIR_NAME
 from shardkv.peer.host import host
-from shardkv.peer.raft_replica import DAMAGED_MAX, RaftReplica, create_peer, run_replicas
-from shardkv.peer.status import WRITES_LOST
+from shardkv.peer.raft_replica import MAX_STATE_REBUILDS, RaftReplica, create_peer, run_replicas
+from shardkv.peer.status import WRITES_LOST_HEALTH_PREFIX
 from shardkv.raftlog import rollback
 from shardkv.raftlog.types import LogId
 from shardkv.store.engine import CorruptRecord, StoreError
@@ -53,7 +53,9 @@ async def test_each_replica_is_told_what_the_one_before_found() -> None:
 
 
 async def test_a_state_that_is_damaged_again_and_again_ends_the_peer() -> None:
-    with pytest.raises(StoreError, match=f"was damaged {DAMAGED_MAX} times in 60 s, now: damage {DAMAGED_MAX}"):
+    with pytest.raises(
+        StoreError, match=f"was damaged {MAX_STATE_REBUILDS} times in 60 s, now: damage {MAX_STATE_REBUILDS}"
+    ):
         await lived(10)
 
 
@@ -116,10 +118,12 @@ async def test_a_damaged_record_erases_the_state_only_of_a_peer_that_has_seen_no
     tmp_path: Path, found: Callable[[RaftReplica], None]
 ) -> None:
     assert await starts_of(tmp_path / "plain", found) == 2
-    assert (tmp_path / "plain" / "peer" / SET_ASIDE).exists()
-    with pytest.raises(StoreError, match=f"^{WRITES_LOST}: two leaders, and .*wrong checksum. Copy its directory"):
+    assert (tmp_path / "plain" / "peer" / DAMAGED_STATE_DIR_NAME).exists()
+    with pytest.raises(
+        StoreError, match=f"^{WRITES_LOST_HEALTH_PREFIX}: two leaders, and .*wrong checksum. Copy its directory"
+    ):
         await starts_of(tmp_path / "forked", lambda replica: (fork(replica), found(replica)))
-    assert not (tmp_path / "forked" / "peer" / SET_ASIDE).exists()
+    assert not (tmp_path / "forked" / "peer" / DAMAGED_STATE_DIR_NAME).exists()
 
 
 async def test_a_fork_outlasts_restarts_until_its_file_is_deleted(tmp_path: Path) -> None:
@@ -148,10 +152,10 @@ async def test_a_fork_outlasts_restarts_until_its_file_is_deleted(tmp_path: Path
     await host(RaftReplica(spec, KvMachine(), lambda event: None), stop, Meanwhile)
     for _ in range(2):
         said = health_after_a_start()
-        assert said.startswith(WRITES_LOST) and "without the committed entry 1:7" in said
+        assert said.startswith(WRITES_LOST_HEALTH_PREFIX) and "without the committed entry 1:7" in said
     assert "delete the file `forked`" in said
     (spec.directory / "state").rename(tmp_path / "away")
-    with pytest.raises(StoreError, match=f"^{WRITES_LOST}: .*state is missing"):
+    with pytest.raises(StoreError, match=f"^{WRITES_LOST_HEALTH_PREFIX}: .*state is missing"):
         health_after_a_start()
     (tmp_path / "away").rename(spec.directory / "state")
     (spec.directory / "forked").unlink()
@@ -161,5 +165,5 @@ async def test_a_fork_outlasts_restarts_until_its_file_is_deleted(tmp_path: Path
 async def test_a_peer_that_has_seen_a_fork_does_not_restart_to_shrink_its_files(tmp_path: Path) -> None:
     assert await starts_of(tmp_path / "plain", RaftReplica.ask_to_shrink) == 2
     assert await starts_of(tmp_path / "before", lambda replica: (fork(replica), replica.ask_to_shrink())) == 1
-    with pytest.raises(StoreError, match=f"^{WRITES_LOST}: two leaders, and it has stopped to shrink"):
+    with pytest.raises(StoreError, match=f"^{WRITES_LOST_HEALTH_PREFIX}: two leaders, and it has stopped to shrink"):
         await starts_of(tmp_path / "meanwhile", lambda replica: (replica.ask_to_shrink(), fork(replica)))

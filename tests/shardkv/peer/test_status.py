@@ -4,7 +4,7 @@ import pytest
 import trio
 
 from shardkv.ctrler.process import create_controller, run_controller
-from shardkv.peer.status import BEFORE_LEVELS, HostStatus, PeerStatus, PortStatus, decode_status
+from shardkv.peer.status import LEVELS_OF_OLD_PEERS, HostStatus, PeerStatus, PortStatus, decode_status
 from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.remote.peer_calls import network, shut_down
 from shardkv.wire.codes import Code
@@ -47,7 +47,7 @@ KEYS_OF_68F5D17 = (
 
 def test_the_status_of_an_earlier_or_a_later_release_is_decoded():
     old = dict.fromkeys(KEYS_OF_68F5D17.split())
-    assert decode_status(old) == old | BEFORE_LEVELS
+    assert decode_status(old) == old | LEVELS_OF_OLD_PEERS
     later = old | {"version": "9.0.0", "level": 8, "level_max": 9, "later": True}
     assert decode_status(later) == later
 

@@ -12,10 +12,10 @@ import trio
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.peer.host import host
 from shardkv.peer.raft_replica import RaftReplica, create_peer
-from shardkv.raftlog.backlog import BACKLOG_S
+from shardkv.raftlog.backlog import MAX_BACKLOG_AGE_S
 from shardkv.raftlog.machine import Operation
 from shardkv.raftlog.net import access
-from shardkv.raftlog.node import GATHER_BYTES, GATHER_S
+from shardkv.raftlog.node import FOLLOWER_APPLY_BATCH_BYTES, FOLLOWER_APPLY_DELAY_S
 from shardkv.raftlog.sessions import Sessions
 from shardkv.raftlog.types import LogId, RaftRole
 from shardkv.tools.testkit.sim_cluster.disk import DiskConditions
@@ -185,7 +185,7 @@ async def follower_of_one_writer(world: SimWorld, value: bytes, puts: int) -> tu
 
 @pytest.mark.medium
 @pytest.mark.parametrize(
-    ("value", "turns"), [(b"v", range(1, 20)), (bytes(GATHER_BYTES), range(50, 61))], ids=["1", "8K"]
+    ("value", "turns"), [(b"v", range(1, 20)), (bytes(FOLLOWER_APPLY_BATCH_BYTES), range(50, 61))], ids=["1", "8K"]
 )
 def test_a_follower_applies_small_entries_together_and_large_ones_at_once(value: bytes, turns: range) -> None:
     async def body(world: SimWorld) -> None:
@@ -202,7 +202,7 @@ def test_a_follower_that_hears_nothing_more_applies_what_it_knows_to_be_committe
         leader, node, _ = await follower_of_one_writer(world, b"v", 5)
         leader.transport.send = lambda envelopes: None
         assert node.rsm.applied.index < node.core.state.commit
-        await trio.sleep(GATHER_S + 0.02)
+        await trio.sleep(FOLLOWER_APPLY_DELAY_S + 0.02)
         assert node.rsm.applied.index == node.core.state.commit
 
     simulate(body)
@@ -218,7 +218,7 @@ def test_a_follower_that_was_paused_while_it_gathered_takes_the_next_entries() -
         await trio.sleep(0.001)
         assert node.rsm.applied.index < node.core.state.delivered
         clock = node.clock
-        node.clock = lambda: clock() + 2 * BACKLOG_S
+        node.clock = lambda: clock() + 2 * MAX_BACKLOG_AGE_S
         node.at_once(node.deliver)([envelope for envelope in sent if envelope.to == node.core.state.me])
         assert node.core.state.log.last == leader.core.state.log.last
 

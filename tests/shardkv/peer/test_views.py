@@ -19,7 +19,7 @@ import trio.testing
 
 from shardkv.peer import disk_views
 from shardkv.peer.calls import Checker
-from shardkv.peer.disk_views import PAGE_BYTES, VIEWS_MAX, DiskViews
+from shardkv.peer.disk_views import MAX_OPEN_VIEWS, MAX_OUTPUT_PAGE_BYTES, DiskViews
 from shardkv.wire.codes import Code
 from shardkv.wire.methods import METHODS
 from shardkv.wire.protocol import Method
@@ -84,7 +84,7 @@ async def test_what_the_process_says_comes_in_bounded_pages_and_its_end_is_told(
         assert code == Code.OK
         pages, exit_code, complaint = await told(found, number)
         assert b"".join(pages) == f"{['log', '{}', str(tmp_path)]}\n".encode() + b"x" * 500000
-        assert max(map(len, pages)) <= PAGE_BYTES
+        assert max(map(len, pages)) <= MAX_OUTPUT_PAGE_BYTES
         assert (exit_code, complaint) == (3, "a why")
         assert (await ask(found, "more", number))[0] in (Code.BAD_REQUEST, Code.REFUSED)
 
@@ -105,7 +105,7 @@ async def test_a_silent_process_does_not_hold_up_the_answer(tmp_path: Path) -> N
 @pytest.mark.parametrize("how", ["closed", "forgotten", "stopped"])
 async def test_no_process_stays(tmp_path: Path, how: str, monkeypatch: pytest.MonkeyPatch) -> None:
     script, others = "time.sleep(1000)", children(os.getpid())  # a test before this one may have left a helper
-    monkeypatch.setattr(disk_views, "IDLE_S", 0.2 if how == "forgotten" else 1000)
+    monkeypatch.setattr(disk_views, "VIEW_IDLE_TIMEOUT_S", 0.2 if how == "forgotten" else 1000)
     async with viewing(script, tmp_path) as found:
         _, number = await ask(found, "open", ["info"])
         assert (await ask(found, "more", number))[0] == Code.OK
@@ -170,7 +170,7 @@ async def test_views_that_are_opened_at_once_start_one_reader(tmp_path: Path) ->
 async def test_the_reader_ends_when_no_view_is_open_and_comes_back(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(disk_views, "READER_IDLE_S", 0)
+    monkeypatch.setattr(disk_views, "FORK_SERVER_IDLE_TIMEOUT_S", 0)
     async with viewing(STAYS, tmp_path) as found:
         (first, _, reader), (second, _, _) = await opened(found), await opened(found)
         await ask(found, "close", first)
@@ -260,7 +260,7 @@ async def test_the_reader_and_its_views_end_when_the_peer_is_killed(
 
 async def test_too_many_views_and_strange_requests_are_refused(tmp_path: Path) -> None:
     async with viewing("import time; time.sleep(1000)", tmp_path) as found:
-        for _ in range(VIEWS_MAX):
+        for _ in range(MAX_OPEN_VIEWS):
             assert (await ask(found, "open", ["info"]))[0] == Code.OK
         assert (await ask(found, "open", ["info"]))[0] == Code.REFUSED
         for args in (

@@ -5,9 +5,9 @@ from types import SimpleNamespace
 import trio
 
 from shardkv.errors import Unavailable
-from shardkv.peer.followers import LOOK_S, FollowerWatch
-from shardkv.peer.status import PATIENCE_S, UNHEARD_S
-from shardkv.peer.tokens import ASK_S, TokenWatch
+from shardkv.peer.followers import LAG_SAMPLE_INTERVAL_S, FollowerWatch
+from shardkv.peer.status import CONTROLLERS_SILENT_LIMIT_S, PROBLEM_GRACE_PERIOD_S
+from shardkv.peer.tokens import TOKEN_POLL_INTERVAL_S, TokenWatch
 from shardkv.raftlog.net.access import Access
 from shardkv.raftlog.state import Leader, Progress
 
@@ -25,14 +25,14 @@ async def test_a_peer_says_once_that_it_does_not_hear_the_controllers(tmp_path, 
     nursery.start_soon(watch.run, said.append)
     await trio.sleep(60.5)
     answers[0] = False
-    await trio.sleep(UNHEARD_S - 1)
-    assert not said and watch.unheard_s() < UNHEARD_S
-    await trio.sleep(1 + ASK_S)
+    await trio.sleep(CONTROLLERS_SILENT_LIMIT_S - 1)
+    assert not said and watch.unheard_s() < CONTROLLERS_SILENT_LIMIT_S
+    await trio.sleep(1 + TOKEN_POLL_INTERVAL_S)
     assert len(said) == 1 and "removed tokens may still work here: nobody listens" in said[0]
     await trio.sleep(60)
     answers[0] = True
-    await trio.sleep(2 * ASK_S)
-    assert len(said) == 2 and "again" in said[1] and watch.unheard_s() <= ASK_S
+    await trio.sleep(2 * TOKEN_POLL_INTERVAL_S)
+    assert len(said) == 2 and "again" in said[1] and watch.unheard_s() <= TOKEN_POLL_INTERVAL_S
 
 
 async def test_a_leader_tells_a_lag_from_being_behind(autojump_clock, nursery):
@@ -44,8 +44,8 @@ async def test_a_leader_tells_a_lag_from_being_behind(autojump_clock, nursery):
         SimpleNamespace(core=SimpleNamespace(state=state), clock=trio.current_time, comparison=comparison)
     )
     nursery.start_soon(watch.run)
-    while trio.current_time() < PATIENCE_S + 2 * LOOK_S:
-        if trio.current_time() < PATIENCE_S:
+    while trio.current_time() < PROBLEM_GRACE_PERIOD_S + 2 * LAG_SAMPLE_INTERVAL_S:
+        if trio.current_time() < PROBLEM_GRACE_PERIOD_S:
             assert [one.problem for one in watch.followers()[:3]] == [None] * 3
         busy.match, state.commit = state.commit, state.commit + 1000
         busy.heard = stuck.heard = new.heard = other.heard = trio.current_time()
@@ -63,8 +63,8 @@ async def test_a_follower_on_a_slow_link_is_behind_while_bytes_move_and_cut_off_
         SimpleNamespace(core=SimpleNamespace(state=state), clock=trio.current_time, comparison=comparison)
     )
     nursery.start_soon(watch.run)
-    await trio.sleep(2 * PATIENCE_S)
+    await trio.sleep(2 * PROBLEM_GRACE_PERIOD_S)
     slow.moved = trio.current_time()
     assert watch.followers() == [(1, "behind", 5)]
-    await trio.sleep(PATIENCE_S + LOOK_S)
+    await trio.sleep(PROBLEM_GRACE_PERIOD_S + LAG_SAMPLE_INTERVAL_S)
     assert watch.followers() == [(1, "cut_off", 5)]

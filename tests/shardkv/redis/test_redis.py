@@ -30,12 +30,19 @@ from shardkv.redis import jobs, multi
 from shardkv.redis.actions import RedisError
 from shardkv.redis.calls import KeyCalls
 from shardkv.redis.commands import key_commands
-from shardkv.redis.connection import STRANGER_COMMANDS, BufferLimit, Connection
-from shardkv.redis.connection_commands import NAME_BYTES
-from shardkv.redis.jobs import KEYS_TOGETHER, STEPS_TOGETHER, Job
-from shardkv.redis.patterns import PATTERN_BYTES, glob
-from shardkv.redis.protocol import COMMAND_BYTES, LINE_BYTES, STRANGER_BYTES, TOO_LONG, CommandReader, encode
-from shardkv.redis.scripts import SCRIPTS
+from shardkv.redis.connection import MAX_COMMANDS_BEFORE_AUTH, BufferLimit, Connection
+from shardkv.redis.connection_commands import MAX_CLIENT_NAME_BYTES
+from shardkv.redis.jobs import KEYS_PER_READ_BATCH, MAX_STEPS_PER_TRANSACTION, Job
+from shardkv.redis.patterns import MAX_PATTERN_BYTES, glob
+from shardkv.redis.protocol import (
+    MAX_COMMAND_BYTES_BEFORE_AUTH,
+    MAX_INLINE_COMMAND_BYTES,
+    MAX_REDIS_COMMAND_BYTES,
+    TOO_LONG_COMMAND_NAME,
+    CommandReader,
+    encode,
+)
+from shardkv.redis.scripts import KNOWN_SCRIPTS_BY_SHA1
 from shardkv.tools.cluster.files.settings import new_token
 from shardkv.wire.codes import Code
 from shardkv.wire.limits import MAX_STEPS
@@ -176,7 +183,7 @@ def test_commands_in_one_go_do_the_same_as_one_by_one(shared: Cluster, peer: int
 
 
 def test_long_replies_and_long_commands(shared: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(jobs, "REPLY_BYTES", 4 << 20)
+    monkeypatch.setattr(jobs, "MAX_BATCH_REPLY_BYTES", 4 << 20)
     with redis_client(shared) as client:
         value = bytes(1 << 20)
         client.set("large", value)
@@ -217,7 +224,7 @@ def test_many_keys_are_read_some_at_a_time(shared: Cluster, monkeypatch: pytest.
     with redis_client(shared) as client:
         client.set("a", 1)
         assert client.exists(*["a"] * 300) == 300
-        assert max(sizes) <= KEYS_TOGETHER
+        assert max(sizes) <= KEYS_PER_READ_BATCH
         assert raw_reply(client, "WATCH", *range(MAX_STEPS + 1)).startswith("a client can watch at most")
 
 
@@ -257,7 +264,7 @@ def test_a_transaction_ends_between_two_commands() -> None:
 
 def test_a_delete_that_is_partly_done_does_not_say_that_nothing_was() -> None:
     client: Any = OneShard(lasts=1)
-    action = key_commands(int)[b"DEL"].do(*(b"%d" % number for number in range(STEPS_TOGETHER + 1)))
+    action = key_commands(int)[b"DEL"].do(*(b"%d" % number for number in range(MAX_STEPS_PER_TRANSACTION + 1)))
     [reply] = trio.run(Job(client, [action]).replies)
     assert str(reply).startswith("MAYBE ")
 
@@ -350,7 +357,7 @@ def test_a_scan_goes_on_over_any_connection(shared: Cluster) -> None:
 
 
 def test_a_quick_scan_does_not_end_a_slow_one(shared: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(redis_calls, "CURSORS", 4)
+    monkeypatch.setattr(redis_calls, "MAX_SCAN_CURSORS", 4)
     with redis_client(shared) as client:
         client.flushdb()
         names = {b"key%02d" % number for number in range(40)}
@@ -395,7 +402,7 @@ def test_patterns(pattern: str, fits: str, others: str) -> None:
 def test_no_pattern_takes_for_ever() -> None:
     assert not glob(b"*a" * 150 + b"b")[1](b"a" * 400)  # with backtracking this would never end
     with pytest.raises(RedisError, match="a pattern has at most"):
-        glob(b"?" * (PATTERN_BYTES + 1))
+        glob(b"?" * (MAX_PATTERN_BYTES + 1))
 
 
 # --- errors and limits -----------------------------------------------------------------------------------------------------
@@ -426,7 +433,9 @@ WORDS = st.sampled_from(
 )
 NAMES = [*key_commands(int), *KeyCalls().table, b"HELLO", b"CLIENT", b"CONFIG", b"COMMAND", b"INFO", b"SCRIPT", b"TIME"]
 NAMES += [b"MULTI", b"EXEC", b"WATCH", b"DISCARD", b"UNWATCH", b"EVAL"]
-SCRIPT_CALLS = st.tuples(st.just(b"EVALSHA"), st.sampled_from(sorted(SCRIPTS)), st.sampled_from(["0", "1"]))
+SCRIPT_CALLS = st.tuples(
+    st.just(b"EVALSHA"), st.sampled_from(sorted(KNOWN_SCRIPTS_BY_SHA1)), st.sampled_from(["0", "1"])
+)
 
 
 @settings(max_examples=60, suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow])
@@ -505,7 +514,7 @@ def test_people_can_type_commands(shared: Cluster) -> None:
         b"*1\r\n:1\r\n",
         b"*x\r\n",
         b"*1\r\n$" + b"1" * 40,
-        b"x" * LINE_BYTES,
+        b"x" * MAX_INLINE_COMMAND_BYTES,
     ],
 )
 def test_what_is_no_command_ends_the_connection(shared: Cluster, data: bytes) -> None:
@@ -513,10 +522,12 @@ def test_what_is_no_command_ends_the_connection(shared: Cluster, data: bytes) ->
 
 
 def test_a_stranger_may_not_send_much(shared: Cluster) -> None:
-    assert b"invalid bulk length" in exchange_bytes(shared, b"*1\r\n$%d\r\n" % (STRANGER_BYTES + 1), known=False)
+    assert b"invalid bulk length" in exchange_bytes(
+        shared, b"*1\r\n$%d\r\n" % (MAX_COMMAND_BYTES_BEFORE_AUTH + 1), known=False
+    )
 
 
-@pytest.mark.parametrize(("line", "replies"), [(b"a\n", STRANGER_COMMANDS), (b"\n", 0), (b"*0\r\n", 0)])
+@pytest.mark.parametrize(("line", "replies"), [(b"a\n", MAX_COMMANDS_BEFORE_AUTH), (b"\n", 0), (b"*0\r\n", 0)])
 def test_a_stranger_may_not_send_many_commands(shared: Cluster, line: bytes, replies: int) -> None:
     assert exchange_bytes(shared, line * 1000 + b"a\n", known=False).count(b"-NOAUTH") == replies
 
@@ -550,7 +561,7 @@ def test_what_follows_an_error_is_no_command(shared: Cluster) -> None:
 def test_a_command_that_is_too_long_gets_an_error_and_the_connection_stays(shared: Cluster) -> None:
     with redis_client(shared) as client:
         with client.pipeline(transaction=False) as pipe:
-            pipe.set("kept", 1).set("x", b"\r\nDEL kept\r\n" + bytes(COMMAND_BYTES)).get("kept")
+            pipe.set("kept", 1).set("x", b"\r\nDEL kept\r\n" + bytes(MAX_REDIS_COMMAND_BYTES)).get("kept")
             done, error, value = pipe.execute(raise_on_error=False)
         assert (done, value) == (True, b"1")
         assert "at most 4 MiB" in str(error)
@@ -567,14 +578,16 @@ def test_a_long_command_is_skipped_in_any_pieces(size: int) -> None:
     for at in range(0, len(data), size):
         reader.feed(data[at : at + size])
         found += iter(reader.next, None)
-    assert found == [[TOO_LONG], [b"GET", b"a"]]
+    assert found == [[TOO_LONG_COMMAND_NAME], [b"GET", b"a"]]
     assert reader.waiting == 0
 
 
 def test_a_connection_may_not_keep_much(shared: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(multi, "COMMAND_BYTES", 2000)
+    monkeypatch.setattr(multi, "MAX_REDIS_COMMAND_BYTES", 2000)
     with redis_client(shared) as client:
-        assert raw_reply(client, "CLIENT", "SETNAME", "n" * (NAME_BYTES + 1)).startswith("a name has at most")
+        assert raw_reply(client, "CLIENT", "SETNAME", "n" * (MAX_CLIENT_NAME_BYTES + 1)).startswith(
+            "a name has at most"
+        )
         assert raw_reply(client, "MULTI") == b"OK"
         replies = [raw_reply(client, "GET", "k" * 400) for _ in range(5)]
         assert replies[:3] == [b"QUEUED"] * 3

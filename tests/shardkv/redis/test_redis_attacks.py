@@ -27,8 +27,14 @@ from shardkv.redis import server as redis_server
 from shardkv.redis.actions import RedisError
 from shardkv.redis.calls import KeyCalls
 from shardkv.redis.connection import READABLE, BufferLimit, Connection, UnreadReplyLimit
-from shardkv.redis.protocol import COMMAND_BYTES, STRANGER_WORDS, CommandReader, _split_inline_command, encode
-from shardkv.redis.server import LARGE_AT_ONCE, LARGE_BYTES, _TokenQuota
+from shardkv.redis.protocol import (
+    MAX_REDIS_COMMAND_BYTES,
+    MAX_WORDS_BEFORE_AUTH,
+    CommandReader,
+    _split_inline_command,
+    encode,
+)
+from shardkv.redis.server import MAX_LARGE_COMMAND_BYTES, MAX_LARGE_COMMANDS_PER_TOKEN, _TokenQuota
 from shardkv.tools.cluster.files.settings import new_token
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Method
@@ -48,10 +54,10 @@ def cluster() -> Iterator[Cluster]:
 
 
 def test_a_stranger_may_not_send_many_words(cluster: Cluster) -> None:
-    assert b"invalid multibulk length" in exchange_bytes(cluster, b"*%d\r\n" % (STRANGER_WORDS + 1), known=False)
+    assert b"invalid multibulk length" in exchange_bytes(cluster, b"*%d\r\n" % (MAX_WORDS_BEFORE_AUTH + 1), known=False)
     reader = CommandReader()
     reader.feed(b"a " * 1000 + b"\n")
-    assert len(reader.next() or []) == STRANGER_WORDS
+    assert len(reader.next() or []) == MAX_WORDS_BEFORE_AUTH
 
 
 def test_a_refused_command_is_freed_at_once(cluster: Cluster) -> None:
@@ -72,7 +78,7 @@ class Turns(trio.abc.Instrument):
 
 
 def test_the_peer_goes_on_between_slow_connections(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(redis_server, "TURN_S", 0)
+    monkeypatch.setattr(redis_server, "SERVING_TIME_SLICE_S", 0)
     turns, seen = Turns(), set()
     slow: Any = SimpleNamespace(closed=trio.Event(), on_events=lambda _: seen.add(turns.count))
     trio.run(cluster.redis_servers[LEADER]._serve_each, [(slow, READABLE)] * 20, instruments=[turns])
@@ -154,7 +160,7 @@ def test_keys_are_read_alone_if_their_shard_has_moved(cluster: Cluster, monkeypa
 
 
 def test_commands_on_many_keys_need_a_place(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(redis_server, "LARGE_BYTES", 0)
+    monkeypatch.setattr(redis_server, "MAX_LARGE_COMMAND_BYTES", 0)
     with redis_client(cluster, OTHER) as client:
         for line in ("MGET a b", "EXISTS a b", "WATCH a b", "KEYS *", "SCAN 0", "DEL" + " a" * 200):
             assert "too many commands" in raw_reply(client, *line.split())
@@ -165,13 +171,13 @@ def test_a_token_has_few_places_and_gets_them_back() -> None:
     async def main() -> None:
         share, end = _TokenQuota(), trio.Event()
         async with trio.open_nursery() as nursery:
-            for _ in range(LARGE_AT_ONCE):
+            for _ in range(MAX_LARGE_COMMANDS_PER_TOKEN):
                 nursery.start_soon(share.run, 1, end.wait)
             await wait_all_tasks_blocked()
             with pytest.raises(RedisError, match="TRYAGAIN"):
                 await share.run(1, trio.lowlevel.checkpoint)
             end.set()
-        await share.run(LARGE_BYTES, end.wait)
+        await share.run(MAX_LARGE_COMMAND_BYTES, end.wait)
 
     trio.run(main, clock=MockClock(autojump_threshold=0))
 
@@ -229,9 +235,9 @@ def test_a_command_that_was_given_back_counts(cluster: Cluster) -> None:
 
 def test_few_long_commands_are_read_at_once(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise 150 clients that set values of 1 MiB would take hundreds of megabytes."""
-    monkeypatch.setattr(redis_connection, "ARRIVING_S", LIMIT_S)
-    monkeypatch.setattr(redis_connection, "PLACE_S", LIMIT_S)
-    places, command = ServerLimits().held_bytes_max // COMMAND_BYTES, encode([b"SET", b"a", bytes(70_000)], 2)
+    monkeypatch.setattr(redis_connection, "LONG_COMMAND_ARRIVAL_S", LIMIT_S)
+    monkeypatch.setattr(redis_connection, "LONG_COMMAND_SLOT_WAIT_S", LIMIT_S)
+    places, command = ServerLimits().held_bytes_max // MAX_REDIS_COMMAND_BYTES, encode([b"SET", b"a", bytes(70_000)], 2)
     with ExitStack() as stack, redis_client(cluster) as client:
         client.set("a", 1)
         cluster.holding = True
@@ -252,7 +258,7 @@ def test_few_long_commands_are_read_at_once(cluster: Cluster, monkeypatch: pytes
 def test_a_long_command_without_a_place_is_refused_and_a_reset_loses_no_place(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    places, server = ServerLimits().held_bytes_max // COMMAND_BYTES, cluster.redis_servers[LEADER]
+    places, server = ServerLimits().held_bytes_max // MAX_REDIS_COMMAND_BYTES, cluster.redis_servers[LEADER]
     with redis_client(cluster) as client:
         client.set("a", 1)
         cluster.holding = True
@@ -260,7 +266,7 @@ def test_a_long_command_without_a_place_is_refused_and_a_reset_loses_no_place(
         held = [cluster.held.get(timeout=LIMIT_S) for _ in range(places)]
         cluster.holding = False
         with monkeypatch.context() as patch:
-            patch.setattr(redis_connection, "PLACE_S", 0.01)
+            patch.setattr(redis_connection, "LONG_COMMAND_SLOT_WAIT_S", 0.01)
             assert "too many long commands" in raw_reply(client, "SET", "a", bytes(200_000))
         assert client.get("a") == b"1"
         for connection in connections:
@@ -273,7 +279,7 @@ def test_a_long_command_without_a_place_is_refused_and_a_reset_loses_no_place(
 
 def test_long_commands_that_never_arrive_give_their_places_back(cluster: Cluster) -> None:
     with ExitStack() as stack, redis_client(cluster) as client:
-        for _ in range(ServerLimits().held_bytes_max // COMMAND_BYTES):
+        for _ in range(ServerLimits().held_bytes_max // MAX_REDIS_COMMAND_BYTES):
             assert stack.enter_context(authenticated_socket(cluster, b"*1\r\n$100000\r\n")).recv(99) == b"+OK\r\n"
         assert client.set("a", bytes(200_000))
 
@@ -314,11 +320,11 @@ async def test_only_a_client_without_progress_is_disconnected(cluster: Cluster) 
 @pytest.mark.medium
 @pytest.mark.parametrize("command", [b"GET a\n", b"MGET a a\n"])
 def test_clients_that_read_wait_for_room(monkeypatch: pytest.MonkeyPatch, command: bytes) -> None:
-    """Their replies are also more than `UNREAD_TIMES` allows, so they must not all be kept."""
-    monkeypatch.setattr(redis_server, "STALLED_S", LIMIT_S)
-    monkeypatch.setattr(redis_server, "DEADLINE_S", LIMIT_S)
+    """Their replies are also more than `UNREAD_HARD_LIMIT_FACTOR` allows, so they must not all be kept."""
+    monkeypatch.setattr(redis_server, "STALLED_CLIENT_CHECK_S", LIMIT_S)
+    monkeypatch.setattr(redis_server, "COMMAND_DEADLINE_S", LIMIT_S)
     monkeypatch.setattr(redis_server, "ServerLimits", lambda: ServerLimits(unread_all_max=1 << 20))
-    monkeypatch.setattr(redis_server, "tune", small_buffers)
+    monkeypatch.setattr(redis_server, "set_keepalive_options", small_buffers)
     cluster, value = Cluster(), bytes(600_000)
     with ExitStack() as stack:
         stack.callback(cluster.end)
@@ -342,7 +348,7 @@ def small_buffers(stream: trio.SocketStream, _: float) -> None:
 
 @pytest.mark.medium
 def test_a_client_may_send_a_pipeline_before_it_reads(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(redis_server, "tune", small_buffers)
+    monkeypatch.setattr(redis_server, "set_keepalive_options", small_buffers)
     values = [bytes([number]) * 100_000 for number in range(100)]
     data = b"".join(encode([b"SET", b"a", value], 2) + b"GET a\n" for value in values)
     with authenticated_socket(cluster, data) as connection, connection.makefile("rb") as replies:
@@ -353,7 +359,7 @@ def test_a_client_may_send_a_pipeline_before_it_reads(cluster: Cluster, monkeypa
         connection.sendall(data)
 
 
-@pytest.mark.parametrize("sizes", [[], [1, 401], [COMMAND_BYTES]])
+@pytest.mark.parametrize("sizes", [[], [1, 401], [MAX_REDIS_COMMAND_BYTES]])
 def test_exec_does_nothing_after_a_failed_watch(cluster: Cluster, sizes: list[int]) -> None:
     watch = encode([b"watch", *map(bytes, sizes)], 2)
     found = exchange_bytes(cluster, watch + b"WATCH b\n" + b"MULTI\nINCR a\nEXEC\n" * 2 + b"QUIT\n")

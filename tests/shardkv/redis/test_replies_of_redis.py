@@ -116,7 +116,7 @@ def test_a_group_whose_time_is_far_off_does_not_change_how_long_a_key_lives(clus
 
 
 def test_before_the_upgrade(cluster: Cluster) -> None:
-    cluster.box.level = features.EXPIRY_STEPS - 1
+    cluster.box.level = features.TRANSACTION_EXPIRY_STEPS - 1
     with talking(cluster) as ask:
         assert ask("SET k 1 PXAT 2000000; PEXPIREAT k 3000000; PEXPIRETIME k") == ["OK", 1, 3_000_000]
         assert "shardkv upgrade" in ask("EXPIRE k 9 NX")[0]
@@ -129,7 +129,10 @@ def test_below_their_level_new_steps_leave_no_trace(cluster: Cluster, step: Any)
     """Not even in a session: a peer of the last release cannot decode them."""
     box, command = cluster.box, Transact((), (step,))
     assert decode_command(encode_command(command)) == command
-    for box.level, code in ((features.EXPIRY_STEPS - 1, Code.BAD_REQUEST), (features.EXPIRY_STEPS, Code.OK)):
+    for box.level, code in (
+        (features.TRANSACTION_EXPIRY_STEPS - 1, Code.BAD_REQUEST),
+        (features.TRANSACTION_EXPIRY_STEPS, Code.OK),
+    ):
         with box.engine.read() as txn:
             before = box.machine.state_hash(txn)
         assert box.run(Operation(7, 1, 1, 0, encode_command(command)))[0] == code

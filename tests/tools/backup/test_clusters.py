@@ -20,7 +20,7 @@ from shardkv.config import shard_of
 from shardkv.ctrler.config_store import RemoteStore
 from shardkv.errors import Unavailable
 from shardkv.peer.replica import wall_ms
-from shardkv.peer.tokens import ASK_S
+from shardkv.peer.tokens import TOKEN_POLL_INTERVAL_S
 from shardkv.raftlog.storage import LOG_TABLES, read_applied, write_compaction
 from shardkv.store.engine import CannotOpen
 from shardkv.store.lmdb_engine import LmdbEngine
@@ -316,7 +316,7 @@ async def test_only_exports_that_fit_together_are_imported_and_each_import_has_i
     async def with_late_controllers(*arguments):
         """The groups have then just asked for the tokens in vain, and pause before they ask again."""
         await before_controllers(*arguments)
-        await trio.sleep(ASK_S)
+        await trio.sleep(TOKEN_POLL_INTERVAL_S)
 
     for folder in ("first", "second"):
         monkeypatch.setattr(

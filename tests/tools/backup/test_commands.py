@@ -17,11 +17,11 @@ from shardkv.peer import replica
 from shardkv.store import lmdb_engine
 from shardkv.store.directory import end_ownership, take_ownership
 from shardkv.tools.backup import folder as backup_folder
-from shardkv.tools.backup.floor import MARGIN, SINCE_MS, floor_for, min_config_number
+from shardkv.tools.backup.floor import FLOOR_EPOCH_MS, SKIPPED_CONFIG_NUMBERS, floor_for, min_config_number
 from shardkv.tools.backup.spool import Spool
 from shardkv.tools.cli.main import cli
 from shardkv.tools.cluster.remote.unfinished import Situation, unfinished
-from shardkv.wire.shard_copy import first_count
+from shardkv.wire.shard_copy import counter_base_of_config
 from tests.store.other_process import READER, other_process
 from tests.support.cli import INIT, call, file_names
 
@@ -90,7 +90,7 @@ def test_the_advice_for_a_lost_group_is_in_the_order_of_doing():
 
 def test_two_restores_above_one_number_have_different_floors(file, tmp_path):
     first, second = (do("restore", file, "--folder", tmp_path / name, "--above", 1 << 52, "--json") for name in "xy")
-    assert (1 << 52) + first_count(MARGIN) < first["floor"] < second["floor"]
+    assert (1 << 52) + counter_base_of_config(SKIPPED_CONFIG_NUMBERS) < first["floor"] < second["floor"]
 
 
 def test_a_clock_that_is_behind_the_backup_is_named(file, tmp_path, monkeypatch):
@@ -141,19 +141,19 @@ def test_an_interrupted_restore_leaves_no_store_and_can_be_repeated(file, tmp_pa
     assert [path.name for path in (tmp_path / "new").iterdir()] == ["state"]
 
 
-@pytest.mark.parametrize("num", [0, 1, MARGIN - 1, MARGIN, 5000])
+@pytest.mark.parametrize("num", [0, 1, SKIPPED_CONFIG_NUMBERS - 1, SKIPPED_CONFIG_NUMBERS, 5000])
 def test_the_floor_is_above_what_the_original_and_earlier_restores_reach(num):
-    now = SINCE_MS + 10**9
+    now = FLOOR_EPOCH_MS + 10**9
     floor = floor_for(num, 7, now)
-    assert floor > first_count(num + MARGIN)
+    assert floor > counter_base_of_config(num + SKIPPED_CONFIG_NUMBERS)
     assert floor_for(num, 7, now + 1000) >= floor + 10**6
-    assert first_count(min_config_number(floor) + 1) - floor >= 1 << 40
+    assert counter_base_of_config(min_config_number(floor) + 1) - floor >= 1 << 40
     # A restored folder has no number.
-    assert floor_for(0, floor + 5, now) > first_count(min_config_number(floor) + MARGIN)
+    assert floor_for(0, floor + 5, now) > counter_base_of_config(min_config_number(floor) + SKIPPED_CONFIG_NUMBERS)
 
 
 def test_there_is_no_floor_without_a_clock_or_without_room():
-    for wall_ms, above in ((0, 0), (SINCE_MS, (1 << 63) - 1)):
+    for wall_ms, above in ((0, 0), (FLOOR_EPOCH_MS, (1 << 63) - 1)):
         with pytest.raises(Refused):
             floor_for(1, 0, wall_ms, above)
 
@@ -193,8 +193,8 @@ def test_a_restore_without_room_frees_it_and_no_leftover_stops_the_next(file, tm
     new = tmp_path / "new"
     with files_up_to(1 << 19):
         do("restore", file, "--folder", new, code=3)
-    assert [path.name for path in new.rglob("*")] == [backup_folder.UNFINISHED]
-    (left := new / backup_folder.UNFINISHED / "state").mkdir()
+    assert [path.name for path in new.rglob("*")] == [backup_folder.RESTORING_DIR_NAME]
+    (left := new / backup_folder.RESTORING_DIR_NAME / "state").mkdir()
     (left / "data.mdb").write_text("cut off")
     do("restore", file, "--folder", new)
     assert do("get", "a", "--dir", new) == "2"

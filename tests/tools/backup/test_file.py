@@ -6,10 +6,10 @@ from contextlib import closing
 
 import pytest
 
-from shardkv.config import MAX_NUM
+from shardkv.config import MAX_CONFIG_NUM
 from shardkv.machine.versioned import HASH_MODULUS, decode_row, encode_row, row_hash
-from shardkv.peer.tokens import NAME_MAX, TOKENS_MAX, Grant
-from shardkv.raftlog.codec import STORED_ITEMS, encode_head
+from shardkv.peer.tokens import MAX_TOKEN_NAME_CHARS, TOKENS_MAX, Grant
+from shardkv.raftlog.codec import MAX_STORED_ITEMS, encode_head
 from shardkv.raftlog.net.access import Role
 from shardkv.store.engine import FormatMismatch
 from shardkv.tools.backup import file as backup_file
@@ -128,8 +128,8 @@ def test_a_backup_has_no_sessions():
 
 
 def test_the_largest_header_and_pages_that_can_be_written_are_read():
-    tokens = (Grant("\U0001f511" * NAME_MAX, bytes(32), Role.ADMIN, 1 << 62),) * TOKENS_MAX
-    header, stream = Header(bytes(16), 1, MAX_NUM, WALL_MS, (9, 9, 9), tokens), io.BytesIO()
+    tokens = (Grant("\U0001f511" * MAX_TOKEN_NAME_CHARS, bytes(32), Role.ADMIN, 1 << 62),) * TOKENS_MAX
+    header, stream = Header(bytes(16), 1, MAX_CONFIG_NUM, WALL_MS, (9, 9, 9), tokens), io.BytesIO()
     rows = [(b"%04d" % n, encode_row(1, bytes(600), WALL_MS + MAX_TTL_MS)) for n in range(MAX_COPY_ROWS)]
     largest = (b"z" * MAX_KEY_BYTES, encode_row(1, bytes(MAX_VALUE_BYTES), WALL_MS))
     writer = BackupWriter(stream, header)
@@ -146,8 +146,8 @@ def test_a_frame_of_too_many_items_is_not_decoded(kind):
     writer = FrameWriter(stream, MAGIC)
     while (frame := frames._frame())[0] != kind:
         writer._frame(*frame)
-    writer._frame(kind, encode_head(4, STORED_ITEMS) + b"\x80" * STORED_ITEMS)
-    with pytest.raises(BadFile, match=f"more than {STORED_ITEMS} items"):
+    writer._frame(kind, encode_head(4, MAX_STORED_ITEMS) + b"\x80" * MAX_STORED_ITEMS)
+    with pytest.raises(BadFile, match=f"more than {MAX_STORED_ITEMS} items"):
         reader(stream.getvalue()).verify()
 
 

@@ -13,7 +13,7 @@ from click.testing import CliRunner
 
 from shardkv.config import shard_of
 from shardkv.machine.versioned import encode_row
-from shardkv.raftlog.types import LEVEL, ZERO
+from shardkv.raftlog.types import HIGHEST_LEVEL, ZERO_LOG_ID
 from shardkv.tools.backup import first_state, peer_directories
 from shardkv.tools.backup.file import BackupReader
 from shardkv.tools.backup.spool import Spool
@@ -53,7 +53,7 @@ def interrupt(folder, is_last_rename, data=None):
 
 @pytest.mark.parametrize(("groups", "replicas"), [(1, 3), (4, 1)])
 def test_each_peer_gets_the_keys_of_its_group_in_several_commits(tmp_path, monkeypatch, groups, replicas):
-    monkeypatch.setattr(first_state, "COMMIT_BYTES", 1)
+    monkeypatch.setattr(first_state, "MAX_TRANSACTION_BYTES", 1)
     done = Counter()
     cluster = prepare(
         tmp_path, backup_of(LARGE), replicas, groups, progress=lambda step, size: done.update({step: size})
@@ -98,14 +98,14 @@ def test_a_group_that_an_earlier_release_has_begun_stays_empty(tmp_path, monkeyp
         earlier.delattr(Restore, "create_group")
         interrupt(tmp_path, lambda path: path.match(last))
     cluster = prepare(tmp_path)
-    assert [started(cluster, name)[0] for name in cluster.manifest.names(1)] == [ZERO, ZERO]
+    assert [started(cluster, name)[0] for name in cluster.manifest.names(1)] == [ZERO_LOG_ID, ZERO_LOG_ID]
 
 
 def test_a_cluster_of_an_older_level_stays_empty(tmp_path, monkeypatch):
     with monkeypatch.context() as earlier:
-        earlier.setattr(local, "LEVEL", LEVEL - 1)
+        earlier.setattr(local, "HIGHEST_LEVEL", HIGHEST_LEVEL - 1)
         interrupt(tmp_path, lambda path: path.match("server-0-0/log"))
-    assert started(prepare(tmp_path), "server-1-0")[0] == ZERO
+    assert started(prepare(tmp_path), "server-1-0")[0] == ZERO_LOG_ID
 
 
 def change_a_value(patch):

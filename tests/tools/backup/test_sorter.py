@@ -71,7 +71,7 @@ def test_only_a_few_runs_are_in_memory_at_once(monkeypatch):
     monkeypatch.setattr(sorter.heapq, "merge", lambda *runs: merged.append(len(runs)) or merge(*runs))
     with spool_of(SMALL, 100, 1, 10) as spool:
         assert rows_of(spool, 0) == sorted(SMALL.items())
-    assert max(merged) == sorter.RUNS_AT_ONCE
+    assert max(merged) == sorter.MAX_RUNS_PER_MERGE
 
 
 @pytest.mark.parametrize("old", [3, 4])
@@ -100,7 +100,7 @@ def size_in_backup(rows):
 def test_the_temporary_file_is_about_as_large_as_the_backup(
     monkeypatch, count, key_bytes, value_bytes, old, new, factor
 ):
-    monkeypatch.setattr(runs, "IN_MEMORY_BYTES", 1)
+    monkeypatch.setattr(runs, "MAX_IN_MEMORY_BYTES", 1)
     rng = Random(1)
     rows = {rng.randbytes(key_bytes): encode_row(1, bytes(value_bytes)) for _ in range(count)}
     with spool_of(rows, old, new, 100) as spool:
@@ -118,7 +118,7 @@ def test_reading_on_does_not_begin_at_the_first_page_again(monkeypatch):
 
 
 def test_a_file_that_cannot_be_made_is_an_error_with_advice(monkeypatch, tmp_path):
-    monkeypatch.setattr(runs, "IN_MEMORY_BYTES", 1)
+    monkeypatch.setattr(runs, "MAX_IN_MEMORY_BYTES", 1)
     entry = (b"\0k", encode_row(1, b""))
     with closing(runs.RunFile(tmp_path / "gone")) as file, pytest.raises(CannotOpen, match=r"make room in .*gone"):
         file.append(runs.Run(), encode_entries([entry]), 1, entry)

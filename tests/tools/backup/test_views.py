@@ -10,7 +10,7 @@ import trio
 from shardkv.client.group_caller import GroupCaller
 from shardkv.errors import Refused, Unavailable
 from shardkv.machine.versioned import StoredRow
-from shardkv.peer.shard_views import IDLE_S, VIEWS_MAX
+from shardkv.peer.shard_views import MAX_OPEN_VIEWS, VIEW_IDLE_TIMEOUT_S
 from shardkv.raftlog.net.access import Role
 from shardkv.tools.backup.file import BackupReader, CheckingWriter, Header
 from shardkv.tools.backup.take import ClusterBackup
@@ -139,14 +139,14 @@ def test_views_are_limited_and_end_by_themselves():
         async def call(method, *args):
             return await group.call(method, list(args), deadline_s=2)
 
-        tickets = [bytes([number]) * 16 for number in range(VIEWS_MAX + 1)]
+        tickets = [bytes([number]) * 16 for number in range(MAX_OPEN_VIEWS + 1)]
         for ticket in tickets[:-1]:
             _, index, *_ = await call(Method.BACKUP_OPEN, 0, ticket)
         with pytest.raises(Unavailable, match="too much to do"):
             await call(Method.BACKUP_OPEN, 0, tickets[-1])
         assert await call(Method.BACKUP_PAGE, tickets[0], index + 1, b"", 1) == [Code.GONE]
         assert (await call(Method.BACKUP_PAGE, tickets[0], index, b"", 1))[0] == Code.OK
-        await trio.sleep(IDLE_S + 2)
+        await trio.sleep(VIEW_IDLE_TIMEOUT_S + 2)
         assert await call(Method.BACKUP_PAGE, tickets[0], index, b"", 1) == [Code.GONE]
         assert (await call(Method.BACKUP_OPEN, 0, tickets[-1]))[0] == Code.OK
         cluster.group(1).peers[0].node.no_space = True

@@ -13,7 +13,15 @@ from typing import Any
 import pytest
 
 from shardkv.tools.bench import redis
-from shardkv.tools.bench.etcd import MARK, BadOutput, go_workload, lua_script, put_transactions, read_output, syncs_of
+from shardkv.tools.bench.etcd import (
+    RESULT_LINE_PREFIX,
+    BadOutput,
+    go_workload,
+    lua_script,
+    put_transactions,
+    read_output,
+    syncs_of,
+)
 from shardkv.tools.bench.kv import measurement_warnings
 from shardkv.tools.bench.report import (
     Histogram,
@@ -27,7 +35,7 @@ from shardkv.tools.bench.report import (
     summarize_rounds,
     usage,
 )
-from shardkv.tools.bench.system import LOAD, Sample
+from shardkv.tools.bench.system import LOAD_GENERATOR_NAME, Sample
 from shardkv.tools.bench.workload import (
     Job,
     LoadPoint,
@@ -80,7 +88,7 @@ def test_json_has_no_more_digits_than_are_known_and_no_nan() -> None:
 
 
 def test_cpu_is_told_per_operation_and_role() -> None:
-    cpu = {"server-1-0": 0.5, "server-1-1": 0.2, "server-1-2": 0.2, "server-0-0": 9.0, LOAD: 0.1}
+    cpu = {"server-1-0": 0.5, "server-1-1": 0.2, "server-1-2": 0.2, "server-0-0": 9.0, LOAD_GENERATOR_NAME: 0.1}
     roles = {"server-1-0": "leader", "server-1-1": "follower", "server-1-2": "follower"}
     sample = Sample(Histogram.of([0.001] * 600), Histogram.of([0.002] * 400), 2.0, cpu, roles, requests=100, syncs=50)
     found = sample.figures()
@@ -190,7 +198,7 @@ OUTPUT = """Running 1s test @ http://127.0.0.1:2379
 {line}
 Requests/sec:   1500.00
 """
-LINE = MARK + '{"duration_us":2000000,"requests":3,"status":1,"socket":2,"latencies":[[1000,2],[4000,1]]}'
+LINE = RESULT_LINE_PREFIX + '{"duration_us":2000000,"requests":3,"status":1,"socket":2,"latencies":[[1000,2],[4000,1]]}'
 
 
 def test_what_wrk_prints_is_read() -> None:
@@ -200,7 +208,9 @@ def test_what_wrk_prints_is_read() -> None:
     assert found.latencies.quantile(1.0) == pytest.approx(0.004, rel=0.01)
 
 
-@pytest.mark.parametrize("line", ["", MARK + "nothing", MARK + '{"duration_us":1}', LINE + "\n" + LINE])
+@pytest.mark.parametrize(
+    "line", ["", RESULT_LINE_PREFIX + "nothing", RESULT_LINE_PREFIX + '{"duration_us":1}', LINE + "\n" + LINE]
+)
 def test_other_output_of_wrk_is_refused_by_name(line: str) -> None:
     with pytest.raises(BadOutput, match="the load generator printed"):
         read_output(OUTPUT.format(line=line))

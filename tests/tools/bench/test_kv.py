@@ -14,7 +14,7 @@ import trio
 from click.testing import CliRunner
 
 from shardkv.tools.bench import redis
-from shardkv.tools.bench.etcd import GO_PACKAGES, etcd_system, has_go_client
+from shardkv.tools.bench.etcd import DEBIAN_GO_PACKAGES, etcd_system, has_go_client
 from shardkv.tools.bench.kv import kv_charts, kv_grids, run_kv
 from shardkv.tools.bench.report import Report
 from shardkv.tools.bench.system import our_system
@@ -64,7 +64,7 @@ async def test_every_kind_of_client_is_measured(tmp_path: Path) -> None:
 
 @pytest.mark.system
 @pytest.mark.process
-@pytest.mark.skipif(not (shutil.which("etcd") and has_go_client()), reason=f"needs etcd-server, {GO_PACKAGES}")
+@pytest.mark.skipif(not (shutil.which("etcd") and has_go_client()), reason=f"needs etcd-server, {DEBIAN_GO_PACKAGES}")
 @pytest.mark.timeout(900)  # on a new machine Go compiles etcd's client first
 async def test_etcd_is_measured_beside_ours(tmp_path: Path) -> None:
     points = (
@@ -86,7 +86,9 @@ async def test_etcd_is_measured_beside_ours(tmp_path: Path) -> None:
 
 @pytest.mark.system
 @pytest.mark.process
-@pytest.mark.skipif(not all(map(shutil.which, redis.PROGRAMS)), reason="needs redis-server and redis-tools")
+@pytest.mark.skipif(
+    not all(map(shutil.which, redis.DEBIAN_PACKAGE_BY_PROGRAM)), reason="needs redis-server and redis-tools"
+)
 async def test_redis_is_measured_beside_ours_where_it_can_do_the_same(tmp_path: Path) -> None:
     points = (LoadPoint(Workload("put", 8)), LoadPoint(Workload("get", 8)), LoadPoint(Workload("50/50", 8)))
     report = await run_kv(tmp_path, tiny(*points), lambda line: None, another=redis.redis_system)

@@ -15,7 +15,7 @@ from shardkv.store.engine import StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.stamp import Stamp
 from shardkv.tools.chaos.places import PowerLossDisk, SmallDisk
-from shardkv.tools.chaos.power_loss_files import BLOCK, PowerLossFiles
+from shardkv.tools.chaos.power_loss_files import BLOCK_BYTES, PowerLossFiles
 
 TABLES = ("meta", "rows")
 STAMP = Stamp("state", bytes(16), 1, 0, 100)
@@ -49,13 +49,13 @@ def test_what_was_synced_stays_and_what_was_not_is_lost(tmp_path: Path) -> None:
 def test_each_block_is_lost_by_chance_and_what_is_left_is_durable(tmp_path: Path) -> None:
     files = PowerLossFiles(tmp_path)
     with a_file(files) as handle:
-        files.write("/f", b"a" * BLOCK * 100, 0, handle)
+        files.write("/f", b"a" * BLOCK_BYTES * 100, 0, handle)
         files.sync("/f")
-        files.write("/f", b"b" * BLOCK * 100, 0, handle)
+        files.write("/f", b"b" * BLOCK_BYTES * 100, 0, handle)
         lost = files.lose_unsynced(0.5, Random(1))
         assert 25 < lost < 75
-        blocks = [content(files)[at : at + BLOCK] for at in range(0, BLOCK * 100, BLOCK)]
-        assert blocks.count(b"a" * BLOCK) == lost and blocks.count(b"b" * BLOCK) == 100 - lost
+        blocks = [content(files)[at : at + BLOCK_BYTES] for at in range(0, BLOCK_BYTES * 100, BLOCK_BYTES)]
+        assert blocks.count(b"a" * BLOCK_BYTES) == lost and blocks.count(b"b" * BLOCK_BYTES) == 100 - lost
         before = content(files)
         assert files.lose_unsynced(1.0, Random(2)) == 0 and content(files) == before
 

@@ -11,12 +11,12 @@ import pytest
 import trio
 from click.testing import CliRunner
 
-from shardkv.raftlog.rollback import FORKED
+from shardkv.raftlog.rollback import FORKED_JOURNAL_LINE
 from shardkv.raftlog.storage import LOG_TABLES, JournalRecord, write_journal
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.chaos.arena import Arena
 from shardkv.tools.chaos.cluster import as_shardkv_system, saw_log_fork
-from shardkv.tools.chaos.disk_faults import STRUCK_S
+from shardkv.tools.chaos.disk_faults import TRIGGER_WAIT_S
 from shardkv.tools.chaos.load import KvWorkload, LoadClient, Meter
 from shardkv.tools.chaos.outcome import NO_CONVERGENCE, PASSED, VIOLATION, ChaosOutcome, ChaosPlan, summary
 from shardkv.tools.chaos.page import page
@@ -140,7 +140,7 @@ def commit(self, *args):
         committed(self, *args)
     except Exception:
         self._over = before
-        time.sleep({STRUCK_S + 1})  # or the gap in its log may end it, as if the error had done that
+        time.sleep({TRIGGER_WAIT_S + 1})  # or the gap in its log may end it, as if the error had done that
 LmdbEngine._commit = commit
 sys.exit(main(sys.argv[1:]))
 """
@@ -214,7 +214,7 @@ def test_a_fork_is_found_in_the_journal_of_a_peer_that_has_started_again(tmp_pat
     assert not saw_log_fork(peer)
     log = LmdbEngine.open(peer / "log", LOG_TABLES, None)
     with log.write() as txn:
-        write_journal(txn, [JournalRecord(2, 1, FORKED, 5, None), JournalRecord(3, 2, "start", 5, None)])
+        write_journal(txn, [JournalRecord(2, 1, FORKED_JOURNAL_LINE, 5, None), JournalRecord(3, 2, "start", 5, None)])
     log.close()
     assert saw_log_fork(peer)
 

@@ -7,7 +7,7 @@ from itertools import islice
 
 import pytest
 
-from shardkv.tools.chaos.fault import PAIRED, FaultKind
+from shardkv.tools.chaos.fault import PAIRABLE_FAULT_KINDS, FaultKind
 from shardkv.tools.chaos.faults import UnknownFault, all_faults, parse_fault_names
 from shardkv.tools.chaos.nemesis import fault_schedule
 
@@ -38,7 +38,7 @@ def test_names_are_unique_and_all_kinds_that_the_issue_asks_for_are_there() -> N
     every = all_faults()
     assert len({fault.name for fault in every}) == len(every)
     assert {fault.kind for fault in every} == set(FaultKind)
-    assert all(any(fault.kind is kind for fault in every) for kind in PAIRED)
+    assert all(any(fault.kind is kind for fault in every) for kind in PAIRABLE_FAULT_KINDS)
 
 
 def test_faults_are_chosen_by_name_and_by_kind() -> None:

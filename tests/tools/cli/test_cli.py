@@ -15,7 +15,7 @@ import pytest
 from shardkv.errors import Maybe, NoKey, Refused, Unavailable, VersionMismatch
 from shardkv.raftlog.net.tls import Certificate
 from shardkv.tools.cli.common import one_line_errors, printable
-from shardkv.tools.cli.main import NEED_LINUX, cli
+from shardkv.tools.cli.main import LINUX_ONLY_COMMANDS, cli
 from shardkv.tools.cluster.files.settings import read_manifest, read_settings, write_manifest
 from shardkv.tools.cluster.files.toml_file import SettingsError
 from shardkv.tools.common.failure import Failure
@@ -39,7 +39,9 @@ ALL = list(commands())
 
 
 def case(words: list[str]) -> object:
-    return pytest.param(words, marks=[pytest.mark.linux(f"shardkv {words[0]}")] if words[0] in NEED_LINUX else [])
+    return pytest.param(
+        words, marks=[pytest.mark.linux(f"shardkv {words[0]}")] if words[0] in LINUX_ONLY_COMMANDS else []
+    )
 
 
 @pytest.mark.parametrize("words", [case(words) for words, _ in ALL], ids=" ".join)

@@ -17,7 +17,7 @@ import trio
 
 import shardkv
 from shardkv.client.group_caller import GroupCaller
-from shardkv.tools.cli.interruptions import WHAT_GOES_ON
+from shardkv.tools.cli.interruptions import INTERRUPT_MESSAGE_BY_COMMAND
 from shardkv.tools.cluster.errors import ClusterError
 from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.processes import PeerProcess, child_environment
@@ -161,7 +161,7 @@ def place(tmp_path_factory):
 @pytest.fixture(autouse=True)
 def cluster(place, monkeypatch):
     """The tests share one cluster in ./shardkv-data. What a test makes beside it is named `new`."""
-    monkeypatch.setattr("shardkv.tools.cluster.procedures.renewal.ASK_S", 0.2)
+    monkeypatch.setattr("shardkv.tools.cluster.procedures.renewal.OLD_CONTROLLERS_TIMEOUT_S", 0.2)
     handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
     signal.signal(signal.SIGINT, signal.default_int_handler)
     with chdir(place):
@@ -217,7 +217,7 @@ def test_an_interrupted_command_says_what_goes_on_and_a_rerun_finishes_it(name):
 
 
 def test_each_text_belongs_to_a_command():
-    assert {f"shardkv {name}" for name in WHAT_GOES_ON} <= dict(commands()).keys()
+    assert {f"shardkv {name}" for name in INTERRUPT_MESSAGE_BY_COMMAND} <= dict(commands()).keys()
 
 
 def test_waiting_commands_name_the_fate_of_their_changes_and_let_a_peer_start():

@@ -12,7 +12,7 @@ from rich.table import Table
 
 import shardkv
 from shardkv.client.api import _resolve_cluster
-from shardkv.tools.cli.parameters import PAGE_OPTIONS
+from shardkv.tools.cli.parameters import HTML_OUTPUT_OPTIONS
 from shardkv.tools.cli.streams import rich_console
 from shardkv.tools.cluster.files.settings import need_manifest, read_settings
 from tests.support.cli import INIT, ROOT, call, file_names, serve
@@ -53,7 +53,7 @@ def test_the_rules_reach_every_command():
         assert not any(type(one.type) is click.Path for one in command.params), name
         if any(one.envvar == "SHARDKV_CONNECT" for one in command.params):
             assert {"folder", "connect"} <= {one.name for one in command.params}, name
-        assert all(one.opts[0] in PAGE_OPTIONS for one in command.params if "html" in one.name), name
+        assert all(one.opts[0] in HTML_OUTPUT_OPTIONS for one in command.params if "html" in one.name), name
 
 
 def test_a_dash_is_the_standard_stream_of_four_commands_and_no_other_file():

@@ -11,7 +11,7 @@ import pytest
 
 from shardkv.places import CA_FILE, MANIFEST_FILE, SECRET_FILE, TOKEN_FILE
 from shardkv.tools.cluster import processes
-from shardkv.tools.cluster.files.manifest import WORK, ManifestCache
+from shardkv.tools.cluster.files.manifest import MIGRATION_WORK_DIR_NAME, ManifestCache
 from shardkv.tools.cluster.files.settings import need_manifest, write_manifest
 from shardkv.tools.cluster.files.token_files import new_token
 from shardkv.tools.cluster.files.toml_file import SettingsError
@@ -144,14 +144,14 @@ def test_the_manifest_is_parsed_again_after_each_change_and_only_then(
         assert cluster.manifest is before
         change()
         assert cluster.manifest is not before and cluster.manifest == need_manifest(tmp_path)
-    (tmp_path / WORK).mkdir()
+    (tmp_path / MIGRATION_WORK_DIR_NAME).mkdir()
     with pytest.raises(SettingsError, match="its upgrade is not finished"):
         cluster.addresses()
 
 
 def test_the_last_free_ports_are_found_and_none_twice(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delenv(processes.PORTS_VARIABLE, raising=False)
-    monkeypatch.setattr(processes, "PORTS", range(100, 140))
+    monkeypatch.delenv(processes.PORT_SLICE_ENV_VAR, raising=False)
+    monkeypatch.setattr(processes, "PEER_PORT_RANGE", range(100, 140))
     monkeypatch.setattr(processes, "port_is_free", lambda host, port: port in (100, 110, 120, 130))
     assert sorted(processes.free_ports(3, frozenset({110}))) == [100, 120, 130]
     with pytest.raises(processes.ProcessError, match="fewer than 5 free ports"):

@@ -13,7 +13,7 @@ from click.testing import CliRunner
 
 from shardkv.client.router import Routing
 from shardkv.errors import Refused
-from shardkv.peer.status import PATIENCE_S, WRITES_LOST
+from shardkv.peer.status import PROBLEM_GRACE_PERIOD_S, WRITES_LOST_HEALTH_PREFIX
 from shardkv.places import split_name
 from shardkv.raftlog.net.base import Unresolved
 from shardkv.tools.cli import common
@@ -91,7 +91,7 @@ def test_a_cluster_that_is_well_is_told_so_at_once(status, old, listed):
         ({"needs_snapshot": True, "health": "no state"}, "recovering", 0, "no state"),
         ({"level": 3, "level_max": 3}, "too_old", 0, "its group refuses it"),
         ({"health": "short of space: " + "only deletes pass " * 9}, "unhealthy", 1, "short of space"),
-        ({"health": f"{WRITES_LOST}: two leaders"}, "unhealthy", 1, WRITES_LOST),
+        ({"health": f"{WRITES_LOST_HEALTH_PREFIX}: two leaders"}, "unhealthy", 1, WRITES_LOST_HEALTH_PREFIX),
         ({"controllers_unheard_s": 10.2}, "no_controllers", 1, "has not heard the controllers for 10 s"),
         ({"port": {"certificate": None, "refusing": "at most 3"}}, "refusing", 1, "refuses new clients: at most 3"),
     ],
@@ -120,7 +120,7 @@ def test_a_follower_that_is_always_a_second_late_is_not_behind(status):
             peers.said[1, peer] |= {"commit": at, "applied": [12, at]}
 
     peers.meanwhile = load
-    assert status(peers).code == 0 and 1 <= peers.took_s < PATIENCE_S
+    assert status(peers).code == 0 and 1 <= peers.took_s < PROBLEM_GRACE_PERIOD_S
 
 
 @pytest.mark.medium
@@ -139,7 +139,7 @@ def test_a_brief_election_is_no_reason(status, lasts_s, code):
     peers.meanwhile = lambda now: peers.said[1, 0].update(role="candidate" if now < lasts_s else "leader")
     told = status(peers)
     assert told.code == code and ("group 1: CANNOT SERVE, 3 of 3" in told.text) == bool(code)
-    assert peers.took_s <= 2 * PATIENCE_S
+    assert peers.took_s <= 2 * PROBLEM_GRACE_PERIOD_S
 
 
 @pytest.mark.parametrize(("lasts_s", "code"), [(2, 0), (60, 1)])

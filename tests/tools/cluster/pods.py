@@ -1,9 +1,10 @@
-"""Plays Kubernetes for docs/examples/kubernetes: `python -m tests.tools.cluster.pods STORY FOLDER`, as PID 1 of new
-namespaces for processes, mounts and the network. So nothing outside is changed or reached, and all pods end with it.
+"""Plays Kubernetes for docs/examples/kubernetes: `python -m tests.tools.cluster.pods BROWSER_EVENT_NAMES FOLDER`, as
+PID 1 of new namespaces for processes, mounts and the network. So nothing outside is changed or reached, and all pods
+end with it.
 
-Each pod gets a network, a host name, its mounts, its user and its variables from the manifests, and an address that is new.
-This process is a program in another Kubernetes namespace: the pods' short names do not resolve for it.
-The delays and time-outs of the probes are not kept: they would only test how fast this machine is.
+Each pod gets a network, a host name, its mounts, its user and its variables from the manifests, and an address that is
+new. This process is a program in another Kubernetes namespace: the pods' short names do not resolve for it. The delays
+and time-outs of the probes are not kept: they would only test how fast this machine is.
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from shardkv.ctrler.api import ControllerClient
-from shardkv.ctrler.change_queue import WANTED_S
+from shardkv.ctrler.change_queue import ABANDONED_AFTER_S
 from shardkv.errors import Maybe, Refused
 from shardkv.tools.cluster.remote.changes import (
     carry_out,
@@ -96,7 +96,7 @@ async def test_a_dropped_change_does_not_wait_and_never_begins(cluster, client) 
 async def test_the_change_of_a_killed_command_is_not_shown_as_waiting(cluster, client) -> None:
     with trio.move_on_after(1):
         await client.move(0, 1, request=b"id")
-    await trio.sleep(WANTED_S)
+    await trio.sleep(ABANDONED_AFTER_S)
     status = await client.status()
     assert (status["current"], status["waiting"], (await client.request_state(b"id"))[0]) == (1, [], "unknown")
 

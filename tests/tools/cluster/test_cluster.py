@@ -27,7 +27,15 @@ from shardkv.tools.cluster.files.settings import (
 from shardkv.tools.cluster.files.toml_file import SettingsError
 from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.local import LocalCluster, UpReport
-from shardkv.tools.cluster.processes import PORTS, LockHeld, PeerProcess, free_ports, is_locked, take_lock, write_pid
+from shardkv.tools.cluster.processes import (
+    PEER_PORT_RANGE,
+    LockHeld,
+    PeerProcess,
+    free_ports,
+    is_locked,
+    take_lock,
+    write_pid,
+)
 from tests.support.systems import before_each_sync
 
 SMALL = Layout(ctrl_peers=1, groups=1, replicas=2)
@@ -297,7 +305,7 @@ def test_a_held_pid_file_names_its_process(tmp_path: Path) -> None:
 
 def test_ports_are_different_and_below_those_of_outgoing_connections() -> None:
     ports = free_ports(20)
-    assert len(set(ports)) == 20 and all(port in PORTS for port in ports)
+    assert len(set(ports)) == 20 and all(port in PEER_PORT_RANGE for port in ports)
 
 
 def test_last_words_are_the_error_event_or_the_last_line(tmp_path: Path) -> None:

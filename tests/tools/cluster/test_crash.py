@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from shardkv.ctrler.api import ControllerClient
-from shardkv.ctrler.config_store import CURRENT, NEXT, unpack_change, unpack_config
+from shardkv.ctrler.config_store import CURRENT_CONFIG_KEY, NEXT_CHANGE_KEY, unpack_change, unpack_config
 from shardkv.errors import KvError
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.machine import decode_operations
@@ -39,7 +39,7 @@ def configurations_on_disk(folder: Path) -> tuple[int, int]:
                 entries = list(read_entries(txn))
         finally:
             engine.close()
-        nums = {NEXT: 0, CURRENT: 0}
+        nums = {NEXT_CHANGE_KEY: 0, CURRENT_CONFIG_KEY: 0}
         for entry in entries:
             if entry.kind is not EntryKind.COMMAND:
                 continue
@@ -48,11 +48,11 @@ def configurations_on_disk(folder: Path) -> tuple[int, int]:
                     command = decode_command(operation.command)
                 except CodecError:
                     continue
-                if isinstance(command, Put) and command.key == NEXT.encode():
-                    nums[NEXT] = max(nums[NEXT], unpack_change(command.value).config.num)
-                if isinstance(command, Put) and command.key == CURRENT.encode():
-                    nums[CURRENT] = max(nums[CURRENT], unpack_config(command.value).num)
-        found.append((entries[-1].id, nums[NEXT], nums[CURRENT]))
+                if isinstance(command, Put) and command.key == NEXT_CHANGE_KEY.encode():
+                    nums[NEXT_CHANGE_KEY] = max(nums[NEXT_CHANGE_KEY], unpack_change(command.value).config.num)
+                if isinstance(command, Put) and command.key == CURRENT_CONFIG_KEY.encode():
+                    nums[CURRENT_CONFIG_KEY] = max(nums[CURRENT_CONFIG_KEY], unpack_config(command.value).num)
+        found.append((entries[-1].id, nums[NEXT_CHANGE_KEY], nums[CURRENT_CONFIG_KEY]))
     electable = sorted(found)[len(found) // 2 :]
     return min(following for _, following, _ in electable), min(current for _, _, current in electable)
 

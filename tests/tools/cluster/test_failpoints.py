@@ -16,7 +16,7 @@ from shardkv.ctrler.api import ControllerClient, upgrade
 from shardkv.errors import KvError
 from shardkv.raftlog.net.base import CallFailed, RpcClient
 from shardkv.raftlog.storage import LOG_TABLES
-from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
+from shardkv.raftlog.types import FIRST_LEVEL, HIGHEST_LEVEL
 from shardkv.store.failpoints import EXIT_CODE, FAILPOINTS
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.cluster.layout import Layout
@@ -204,13 +204,13 @@ async def test_killed_at_every_place_in_every_role(tmp_path: Path, monkeypatch: 
 async def test_a_controller_killed_at_every_place_of_an_upgrade(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("shardkv.tools.cluster.local.LEVEL", FIRST_LEVEL)  # as an earlier release made it
+    monkeypatch.setattr("shardkv.tools.cluster.local.HIGHEST_LEVEL", FIRST_LEVEL)  # as an earlier release made it
     async with bench(tmp_path / "c", Layout(ctrl_peers=3, groups=2, replicas=2, join=False), monkeypatch) as it:
 
         async def upgrades() -> None:
             while True:
                 with suppress(KvError):
-                    await upgrade(it.ctl, LEVEL)
+                    await upgrade(it.ctl, HIGHEST_LEVEL)
                 await trio.sleep(0.1)
 
         async def joins_without_a_leader() -> None:
@@ -227,8 +227,8 @@ async def test_a_controller_killed_at_every_place_of_an_upgrade(
         it.acknowledged["k"] = b"v"
         for point in (f"upgrade.{step}.{at}" for step in ("controllers", "group") for at in ASKED):
             await it.strike(await it.role(0, "leader"), point, upgrades)
-        await upgrade(it.ctl, LEVEL)
-        assert group_levels(await it.cluster.status()) == {0: LEVEL, 1: LEVEL, 2: FIRST_LEVEL}
+        await upgrade(it.ctl, HIGHEST_LEVEL)
+        assert group_levels(await it.cluster.status()) == {0: HIGHEST_LEVEL, 1: HIGHEST_LEVEL, 2: FIRST_LEVEL}
         name = await it.role(0, "leader")
         for peer in it.cluster.addresses(0).keys() - {name}:  # the next leader goes on with the change at once
             await failpoints(it.rpc, it.cluster.address(peer), ["move.upgrade.done=kill"])
@@ -244,7 +244,7 @@ async def test_a_controller_killed_at_every_place_of_an_upgrade(
         with trio.fail_after(30):
             while 2 not in (await it.ctl.query(deadline_s=20)).groups:
                 await trio.sleep(0.02)
-        assert group_levels(await it.cluster.status()) == {0: LEVEL, 1: LEVEL, 2: LEVEL}
+        assert group_levels(await it.cluster.status()) == {0: HIGHEST_LEVEL, 1: HIGHEST_LEVEL, 2: HIGHEST_LEVEL}
         await it.check()
         assert it.hit == {name for name in FAILPOINTS if name.startswith(UPGRADE)}
 

@@ -16,13 +16,13 @@ import pytest
 import trio
 
 import shardkv
-from shardkv.client.lock import SURE
+from shardkv.client.lock import SAFE_TTL_FRACTION
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.store.engine import StoreError
 from shardkv.tools.backup import runs
 from shardkv.tools.backup.restore import Installer
 from shardkv.tools.backup.source import ShardSource, checked_rows
-from shardkv.tools.cli.lock import GRACE
+from shardkv.tools.cli.lock import GRACE_FRACTION_OF_TTL
 from shardkv.tools.cluster.errors import ClusterError
 from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.local import LocalCluster
@@ -268,7 +268,7 @@ def test_keys_are_sorted_only_if_needed_and_on_the_disk_of_the_cluster(
     with shardkv.open_sync(tmp_path / "notes") as kv:
         kv.put_many(dict.fromkeys(keys, b"1"))
     cluster, folders, make = tmp_path / "c", [], tempfile.TemporaryFile
-    monkeypatch.setattr(runs, "IN_MEMORY_BYTES", 1)
+    monkeypatch.setattr(runs, "MAX_IN_MEMORY_BYTES", 1)
     monkeypatch.setattr(tempfile, "TemporaryFile", lambda **options: folders.append(options["dir"]) or make(**options))
     with open_source(tmp_path / "notes", shards, cluster) as source:
         assert not folders
@@ -328,7 +328,7 @@ def test_a_command_ends_with_its_lock_and_so_does_what_it_has_started(copied: Co
 
 
 def test_the_command_is_killed_before_another_can_get_the_lock() -> None:
-    assert SURE + GRACE < 0.9  # the group's time may run a tenth faster
+    assert SAFE_TTL_FRACTION + GRACE_FRACTION_OF_TTL < 0.9  # the group's time may run a tenth faster
 
 
 @pytest.mark.linux("shardkv lock")

@@ -15,7 +15,7 @@ import pytest
 import trio
 
 from shardkv.peer.raft_replica import create_peer
-from shardkv.raftlog.types import LEVEL, NEAR
+from shardkv.raftlog.types import HIGHEST_LEVEL, MAX_INCARNATION_DISTANCE
 from shardkv.store.engine import CannotOpen
 from shardkv.tools.cluster.files.peer_directory import refuse_existing, with_disk_incarnation
 from shardkv.tools.cluster.files.settings import need_manifest, read_settings
@@ -131,7 +131,7 @@ def site(tmp_path: Path, at: list[str], monkeypatch: pytest.MonkeyPatch) -> Iter
 def test_no_procedure_needs_a_newer_file_than_those_of_the_first_day(site: Site, at: list[str]) -> None:
     for name in site.manifest.names():  # a cluster of the last release, which must be able to read the later files
         site.copy(name, site.first)
-        site.file(name).write_text(site.file(name).read_text().replace(f"level = {LEVEL}", "level = 5"))
+        site.file(name).write_text(site.file(name).read_text().replace(f"level = {HIGHEST_LEVEL}", "level = 5"))
         site.serve(name, "--new")
     site.until_well(*site.manifest.names())
     site.run("ctrl join 1")
@@ -256,9 +256,9 @@ def test_commands_find_the_controllers_through_the_other_peers_of_an_old_file(si
     [
         (1, -5, None, "without --new"),
         (1, 5, "peer replace server-1-0", "without --new"),
-        (1, -NEAR, "two groups with the number 1", "two groups with the number 1"),
-        (0, -NEAR, None, "ctrl renew"),
-        (0, NEAR, "move the old data away", "move the old data away"),
+        (1, -MAX_INCARNATION_DISTANCE, "two groups with the number 1", "two groups with the number 1"),
+        (0, -MAX_INCARNATION_DISTANCE, None, "ctrl renew"),
+        (0, MAX_INCARNATION_DISTANCE, "move the old data away", "move the old data away"),
     ],
 )
 def test_the_directory_says_which_disk_a_peer_is(tmp_path, gid, in_file, start, first_start):
@@ -287,7 +287,7 @@ def test_renewals_from_copies_of_one_file_make_controllers_that_are_strangers(si
         trio.run(renew_controllers, LocalCluster(desk := site.desk()))
         incarnations.append(read_settings(desk / "server-0-0.toml").incarnation)
     assert min(incarnations) == incarnations[0]
-    assert all(abs(one - other) > NEAR for one, other in combinations(incarnations, 2))
+    assert all(abs(one - other) > MAX_INCARNATION_DISTANCE for one, other in combinations(incarnations, 2))
 
 
 def test_after_a_renewal_status_offers_to_start_the_controllers_until_they_are_rebuilt(site: Site) -> None:

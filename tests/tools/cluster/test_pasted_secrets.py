@@ -10,7 +10,7 @@ import pytest
 
 from shardkv.places import read_contact
 from shardkv.tools.cluster.files.peer_file import read_settings, refuse_other_shards
-from shardkv.tools.cluster.files.setting_table import KEYS, FileKind
+from shardkv.tools.cluster.files.setting_table import SETTINGS_BY_FILE_KIND, FileKind
 from shardkv.tools.cluster.files.settings import GroupSpec, Manifest, read_manifest, write_manifest
 from shardkv.tools.cluster.files.toml_file import SettingsError
 from shardkv.tools.inspect.cluster.discovery import _describe_folder
@@ -51,7 +51,7 @@ def shows_a_secret(text: str) -> bool:
 
 def mistakes(good: str, file: FileKind) -> Iterator[str]:
     there = re.findall(r"(?m)^(\w+) = ", good)
-    for key in dict.fromkeys((*there, *(row.key for row in KEYS[file]), "unknown")):
+    for key in dict.fromkeys((*there, *(row.key for row in SETTINGS_BY_FILE_KIND[file]), "unknown")):
         for value in VALUES:
             line = f"{key} = {value}"
             yield (

@@ -26,7 +26,7 @@ from shardkv.tools import serve
 from shardkv.tools.cli.main import cli
 from shardkv.tools.cluster.files.peer_directory import is_empty, with_disk_incarnation
 from shardkv.tools.cluster.files.peer_options import read_options
-from shardkv.tools.cluster.files.setting_table import KEYS, FileKind, variable_name
+from shardkv.tools.cluster.files.setting_table import SETTINGS_BY_FILE_KIND, FileKind, variable_name
 from shardkv.tools.cluster.files.token_files import read_token
 from shardkv.tools.cluster.files.toml_file import SettingsError
 from shardkv.tools.cluster.procedures import empty_peer
@@ -87,7 +87,9 @@ def test_an_added_peer_accepts_the_incarnations_of_its_group_though_a_founder_is
 
 def test_no_variable_looks_like_one_that_kubernetes_sets_for_a_service() -> None:
     assert not [
-        row for row in KEYS[FileKind.OPTIONS] if re.search(r"_PORT(_|$)|_SERVICE_HOST$", variable_name(row.key))
+        row
+        for row in SETTINGS_BY_FILE_KIND[FileKind.OPTIONS]
+        if re.search(r"_PORT(_|$)|_SERVICE_HOST$", variable_name(row.key))
     ]
 
 
@@ -218,7 +220,9 @@ async def test_a_disk_that_is_put_back_while_the_peer_waits_is_not_touched(varia
 
     monkeypatch.setattr(empty_peer, "_decide_disk", meanwhile)
     with trio.fail_after(60):
-        assert not await empty_peer.make_disk(settings, lambda e: e["text"] == empty_peer.FILLED and stop.set(), stop)
+        assert not await empty_peer.make_disk(
+            settings, lambda e: e["text"] == empty_peer.DIRECTORY_FILLED_MESSAGE and stop.set(), stop
+        )
     assert len(asked) == 1 and [one.name for one in settings.directory.rglob("*")] == ["state"]
 
 

@@ -10,7 +10,7 @@ import pytest
 from shardkv.raftlog.net.address import parse_address
 from shardkv.tools.cluster import processes
 from shardkv.tools.cluster.port_locks import PortLocks, is_port_locked
-from shardkv.tools.cluster.processes import PORTS_VARIABLE, ProcessError, free_ports, port_is_free
+from shardkv.tools.cluster.processes import PORT_SLICE_ENV_VAR, ProcessError, free_ports, port_is_free
 from shardkv.tools.testkit.harness.process_cluster import ProcessCluster
 
 HOLDER = """
@@ -25,8 +25,8 @@ sys.stdin.read()
 def is_offered(port):
     """Whether a new cluster would get this port, if there were no other."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.delenv(PORTS_VARIABLE, raising=False)
-        patch.setattr(processes, "PORTS", range(port, port + 1))
+        patch.delenv(PORT_SLICE_ENV_VAR, raising=False)
+        patch.setattr(processes, "PEER_PORT_RANGE", range(port, port + 1))
         try:
             return free_ports(1) == [port]
         except ProcessError:

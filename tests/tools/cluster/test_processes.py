@@ -26,7 +26,7 @@ from shardkv.raftlog.codec import dumps
 from shardkv.raftlog.net.frames import ConnectionKind, Hello, encode_batch, encode_request
 from shardkv.raftlog.storage import LOG_TABLES
 from shardkv.store.lmdb_engine import LmdbEngine
-from shardkv.store.stamp import KEY
+from shardkv.store.stamp import STAMP_KEY
 from shardkv.tools.cli.main import cli
 from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.local import LocalCluster
@@ -179,7 +179,7 @@ def make_newer(path: Path) -> None:
     engine = LmdbEngine.open(path, LOG_TABLES, None)
     try:
         with engine.write() as txn:
-            txn.put("meta", KEY, cbor2.dumps([99, *cbor2.loads(txn.get("meta", KEY) or b"")[1:]]))
+            txn.put("meta", STAMP_KEY, cbor2.dumps([99, *cbor2.loads(txn.get("meta", STAMP_KEY) or b"")[1:]]))
     finally:
         engine.close()
 
@@ -260,7 +260,7 @@ async def test_an_interrupted_demo_leaves_nothing(tmp_path: Path, number: int) -
 
 @pytest.mark.slow
 async def test_a_join_names_the_group_that_it_waits_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("shardkv.tools.cli.ctrl.SILENT_S", 0.2)
+    monkeypatch.setattr("shardkv.tools.cli.ctrl.SLOW_GROUP_WARNING_S", 0.2)
     words = ("ctrl", "join", "2", "--address", "127.0.0.1:1", "--deadline", "2.5", "--dir", str(tmp_path / "c"))
     async with running_cluster(tmp_path / "c", SMALL):
         done = await trio.to_thread.run_sync(CliRunner().invoke, cli, words)

@@ -7,8 +7,8 @@ import pytest
 import trio
 
 from shardkv.client.api import make_client
-from shardkv.client.controller_caller import ALL_S
-from shardkv.client.router import QUERY, encode_routing
+from shardkv.client.controller_caller import ASK_ALL_TIMEOUT_S
+from shardkv.client.router import QUERY_METHOD, encode_routing
 from shardkv.errors import Refused, Unavailable
 from shardkv.raftlog.net.base import CallFailed, ReplyPending, WrongServer
 from shardkv.tools.cluster.remote.known_peers import KnownPeers
@@ -39,7 +39,7 @@ class Network(FakePeers):
                 raise WrongServer("another group")
             who = ["ab", self.empty[to], 9, [], [address(0, 0)], b""]
             return [int(Code.REFUSED), "it waits", who] if gid is None else NO_LEADER
-        if method == QUERY and to in self.replies:
+        if method == QUERY_METHOD and to in self.replies:
             return self.replies[to]
         return await super().call(to, method, args, gid=gid)
 
@@ -90,7 +90,7 @@ def test_a_peer_that_does_not_know_the_controllers_yet_is_asked_again(number):
 
 
 @both
-@pytest.mark.parametrize(("delay_s", "most_s"), [(0, 0.1), (99, ALL_S + 0.1)])
+@pytest.mark.parametrize(("delay_s", "most_s"), [(0, 0.1), (99, ASK_ALL_TIMEOUT_S + 0.1)])
 def test_a_dead_peer_costs_no_time_and_one_that_hangs_only_a_little(number, delay_s, most_s):
     peers = Network()
     peers.delays["gone:1"] = delay_s

@@ -12,7 +12,7 @@ import trio
 import shardkv
 from shardkv import disks
 from shardkv.machine.group_machine import GroupMachine
-from shardkv.raftlog.storage import HARD_COPY, LOG_TABLES
+from shardkv.raftlog.storage import HARD_STATE_COPY_KEY, LOG_TABLES
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.cluster.errors import ClusterError, WrongCall
 from shardkv.tools.cluster.layout import Layout
@@ -94,7 +94,7 @@ async def test_a_peer_repairs_its_log_gets_a_new_state_and_is_replaced(tmp_path:
             assert await kv.get("k7") == (b"value 7", 1) and (tmp_path / PEER / "state.damaged").is_dir()
 
             await cluster.kill(PEER)  # both copies of what it promised, and then all of it
-            for table, key in (("meta", b"hard"), ("journal", HARD_COPY)):
+            for table, key in (("meta", b"hard"), ("journal", HARD_STATE_COPY_KEY)):
                 damage_record(tmp_path / PEER, "log", table, key)
             with pytest.raises(ProcessError, match=f"shardkv peer replace {PEER}"):
                 await cluster.start(PEER)

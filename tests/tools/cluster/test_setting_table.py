@@ -5,8 +5,8 @@ from pathlib import Path
 
 from shardkv.peer.settings import PeerSettings, Tuning
 from shardkv.raftlog.net.access import Token
-from shardkv.tools.cluster.files.peer_file import FOLLOWS, read_settings, settings_text
-from shardkv.tools.cluster.files.setting_table import CLUSTER_WIDE, REQUIRED, TUNING
+from shardkv.tools.cluster.files.peer_file import MANAGED_KEY_COMMENT, read_settings, settings_text
+from shardkv.tools.cluster.files.setting_table import CLUSTER_WIDE_SETTINGS, REQUIRED, TUNING_SETTINGS
 from shardkv.tools.cluster.files.settings import GroupSpec, Manifest, read_manifest, write_manifest
 from shardkv.tools.cluster.layout import Layout
 
@@ -67,7 +67,8 @@ def test_the_files_of_up_with_every_option(tmp_path: Path) -> None:
     )
     assert peer == (
         f'format = 1\n{WHO}data = "server-1-2"\ncontrollers = ["127.0.0.1:1"]\nstore = "kvsrv"\nshards = 7\n'
-        f'lease_reads = true # {FOLLOWS}\nkeep_exports = 3 # {FOLLOWS}\nredis = "127.0.0.1:7002" # {FOLLOWS}\n{PEERS}'
+        f"lease_reads = true # {MANAGED_KEY_COMMENT}\nkeep_exports = 3 # {MANAGED_KEY_COMMENT}\n"
+        f'redis = "127.0.0.1:7002" # {MANAGED_KEY_COMMENT}\n{PEERS}'
     )
 
 
@@ -83,7 +84,7 @@ def test_the_file_of_a_peer_with_every_key(tmp_path: Path) -> None:
 
 
 def test_rows_and_fields_have_the_same_defaults() -> None:
-    assert {one.name for one in fields(Tuning)} <= {row.name for row in TUNING}
-    for row in CLUSTER_WIDE:
+    assert {one.name for one in fields(Tuning)} <= {row.name for row in TUNING_SETTINGS}
+    for row in CLUSTER_WIDE_SETTINGS:
         default = row.usual if row.default is REQUIRED else row.default
         assert {getattr(kind, row.name) for kind in (Layout, Manifest, PeerSettings)} == {default}, row.key

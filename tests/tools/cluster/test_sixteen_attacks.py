@@ -1,7 +1,7 @@
 """Sixteen attacks, each by the operator, by a program that may write, and by a stranger.
 
 All share one cluster, and attack the leader of its group of three. That peer has low limits, so that small bursts reach
-them. A peer logs at most `TROUBLES_MAX` different reasons in ten seconds, and these tests cause nearly so many.
+them. A peer logs at most `MAX_PROBLEMS_PER_WINDOW` different reasons in ten seconds, and these tests cause nearly so many.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import pytest
 import trio
 
 import shardkv
-from shardkv.config import MAX_NUM
+from shardkv.config import MAX_CONFIG_NUM
 from shardkv.raftlog.codec import MAX_INT
 from shardkv.raftlog.messages import Heartbeat
 from shardkv.raftlog.net.access import Role, Token
@@ -36,7 +36,7 @@ from shardkv.raftlog.net.frames import (
     frame,
 )
 from shardkv.raftlog.net.tcp_link import ClientHandshake
-from shardkv.raftlog.net.tcp_server import NO_TOKEN
+from shardkv.raftlog.net.tcp_server import NO_TOKEN_MESSAGE
 from shardkv.tools.testkit.harness.process_cluster import ProcessCluster
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Freeze, Method, Put, encode_command
@@ -112,7 +112,9 @@ class Target:
         line = self.connect(gid)
         welcome = line.greet(Hello(ConnectionKind.CLIENT, gid=gid), self.tokens[role])
         assert welcome == (
-            Welcome(cluster=self.cluster._local.manifest.cluster) if role else Welcome(HandshakeStatus.DENIED, NO_TOKEN)
+            Welcome(cluster=self.cluster._local.manifest.cluster)
+            if role
+            else Welcome(HandshakeStatus.DENIED, NO_TOKEN_MESSAGE)
         )
         return line
 
@@ -290,7 +292,7 @@ def test_identity_of_a_peer_cannot_be_taken_and_a_stranger_is_told_no_id(target:
     right = target.cluster._local.manifest.cluster
     for cluster, incarnation in ((bytes(16), 1), (right, 1), (right, MAX_INT - 1)):
         hello = Hello(ConnectionKind.PEER, cluster, 1, incarnation=incarnation)
-        assert target.connect().greet(hello, None) == Welcome(HandshakeStatus.DENIED, NO_TOKEN)
+        assert target.connect().greet(hello, None) == Welcome(HandshakeStatus.DENIED, NO_TOKEN_MESSAGE)
         for role in USERS:
             welcome = target.connect().greet(hello, target.tokens[role])
             assert welcome.answer is HandshakeStatus.DENIED and "only a peer" in welcome.reason
@@ -328,7 +330,7 @@ def test_a_replacement_is_for_the_operator_and_is_checked(target: Target, incarn
 
 
 def test_freeze_is_for_peers_and_cannot_be_sent_as_a_write(target: Target) -> None:
-    args = 0, 0, 0, 0, encode_command(Freeze(0, MAX_NUM, 77, ("127.0.0.1:1",)))
+    args = 0, 0, 0, 0, encode_command(Freeze(0, MAX_CONFIG_NUM, 77, ("127.0.0.1:1",)))
     target.only_for(Role.PEER, Method.MOVE, *args)
     target.only_for(Role.WRITE, Method.WRITE, *args)
     for role in USERS:

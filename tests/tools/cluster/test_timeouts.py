@@ -10,10 +10,10 @@ from click.testing import CliRunner
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.peer.raft_replica import health, raft_config
 from shardkv.raftlog.config import (
-    ELECTION_MOST_MS,
-    ELECTION_MS,
-    HEARTBEAT_MOST_MS,
-    HEARTBEAT_MS,
+    DEFAULT_ELECTION_TIMEOUT_MS,
+    DEFAULT_HEARTBEAT_MS,
+    MAX_ELECTION_TIMEOUT_MS,
+    MAX_HEARTBEAT_MS,
     RaftConfig,
     scale_timeouts,
 )
@@ -36,7 +36,9 @@ from tests.support.cluster_files import edit, prepare_cluster
 
 FAR = {"election_timeout_ms": 1000, "heartbeat_ms": 200}
 USUAL = RaftConfig()
-SLOWEST = scale_timeouts(USUAL, ELECTION_MOST_MS / ELECTION_MS, HEARTBEAT_MOST_MS / HEARTBEAT_MS)
+SLOWEST = scale_timeouts(
+    USUAL, MAX_ELECTION_TIMEOUT_MS / DEFAULT_ELECTION_TIMEOUT_MS, MAX_HEARTBEAT_MS / DEFAULT_HEARTBEAT_MS
+)
 
 
 def in_files(folder: Path) -> dict[str, tuple[int, int]]:
@@ -54,7 +56,10 @@ def init(folder: Path, options: str):
 def test_they_reach_the_core_and_change_nothing_else(tmp_path: Path) -> None:
     settings = prepare_cluster(tmp_path).settings(tmp_path, 1, 0)
     assert raft_config(settings) == USUAL
-    assert (USUAL.election_min_s, USUAL.heartbeat_s) == (ELECTION_MS / 1000, HEARTBEAT_MS / 1000)
+    assert (USUAL.election_min_s, USUAL.heartbeat_s) == (
+        DEFAULT_ELECTION_TIMEOUT_MS / 1000,
+        DEFAULT_HEARTBEAT_MS / 1000,
+    )
     far = raft_config(replace(settings, **FAR))
     assert (far.election_min_s, far.election_max_s, far.heartbeat_s) == pytest.approx((1, 2, 0.2))
     assert replace(far, election_min_s=0.3, election_max_s=0.6, heartbeat_s=0.1) == USUAL

@@ -11,13 +11,13 @@ import trio
 
 from shardkv.testing import Simulation, World
 from shardkv.tools.common.cuts import (
-    CLIENTS,
+    CLIENTS_CUT,
     CUTS,
-    ISOLATE,
-    MINORITY,
-    ONE_WAY,
-    RING,
-    SPLIT,
+    ISOLATE_PEER_CUT,
+    MINORITY_CUT,
+    ONE_WAY_CUT,
+    RANDOM_SPLIT_CUT,
+    RING_CUT,
     Cut,
     CutLinks,
     Hosts,
@@ -57,7 +57,7 @@ def test_a_cut_depends_on_the_seed_alone_and_is_between_the_hosts(cut: Cut, size
 
 
 def test_an_isolated_peer_reaches_nobody_of_its_group_and_sometimes_no_client() -> None:
-    found = drawn(ISOLATE, 3, peer=1)
+    found = drawn(ISOLATE_PEER_CUT, 3, peer=1)
     group = list(hosts(3).group)
     assert all(reached(links, group[1], group) == {group[1]} for links in found)
     assert {(group[1], "client-1") in links for links in found} == {True, False}
@@ -67,7 +67,7 @@ def test_an_isolated_peer_reaches_nobody_of_its_group_and_sometimes_no_client() 
 @pytest.mark.parametrize("size", range(3, 10))
 def test_a_peer_stays_with_a_minority_and_the_others_are_one_side(size: int) -> None:
     group = list(hosts(size).group)
-    for links in drawn(MINORITY, size):
+    for links in drawn(MINORITY_CUT, size):
         near = reached(links, group[0], group)
         assert len(near) == size // 2
         assert all(reached(links, other, group) == set(group) - near for other in set(group) - near)
@@ -76,7 +76,7 @@ def test_a_peer_stays_with_a_minority_and_the_others_are_one_side(size: int) -> 
 @pytest.mark.parametrize("size", range(3, 10))
 def test_in_a_ring_each_peer_reaches_a_majority_and_no_two_neighbours_the_same(size: int) -> None:
     group = list(hosts(size).group)
-    (links,) = {frozenset(found) for found in drawn(RING, size)}
+    (links,) = {frozenset(found) for found in drawn(RING_CUT, size)}
     near = [reached(set(links), peer, group) for peer in group]
     assert all(len(side) > size / 2 for side in near)
     assert all(one != other for one, other in pairwise(near))
@@ -84,12 +84,12 @@ def test_in_a_ring_each_peer_reaches_a_majority_and_no_two_neighbours_the_same(s
 
 def test_one_way_a_peer_is_heard_or_hears_but_not_both() -> None:
     to, by = {("server-1-0", "server-1-1")}, {("server-1-1", "server-1-0")}
-    assert {frozenset(links) for links in drawn(ONE_WAY, 2)} == {frozenset(to), frozenset(by)}
+    assert {frozenset(links) for links in drawn(ONE_WAY_CUT, 2)} == {frozenset(to), frozenset(by)}
 
 
 def test_a_split_has_two_sides_and_any_host_can_be_on_either() -> None:
     everybody = list(hosts(3).everybody)
-    found = drawn(SPLIT, 3)
+    found = drawn(RANDOM_SPLIT_CUT, 3)
     for links in found:
         sides = {frozenset(reached(links, host, everybody)) for host in everybody}
         assert len(sides) <= 2 and sum(map(len, sides)) == len(everybody)
@@ -99,7 +99,7 @@ def test_a_split_has_two_sides_and_any_host_can_be_on_either() -> None:
 def test_clients_lose_requests_replies_or_both_of_at_least_all_peers_but_one() -> None:
     group = set(hosts(3).group)
     kinds = set()
-    for links in drawn(CLIENTS, 3):
+    for links in drawn(CLIENTS_CUT, 3):
         requests = {target for source, target in links if source == "client-1"}
         replies = {source for source, target in links if target == "client-1"}
         assert len(requests | replies) >= 2 and requests | replies <= group

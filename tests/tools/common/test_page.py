@@ -12,8 +12,8 @@ import pytest
 from shardkv.tools.bench.page import page
 from shardkv.tools.bench.report import Report, format_median, spread_text
 from shardkv.tools.common.page import (
-    ROWS_MAX,
-    SPANS_MAX,
+    MAX_DRAWN_SPANS,
+    MAX_TABLE_ROWS,
     Axis,
     Bars,
     Card,
@@ -114,7 +114,7 @@ def test_many_spans_are_drawn_as_fewer_and_none_is_lost() -> None:
     many = [Span("up", n, n + 0.9, f"run {n}") for n in range(20_000)]
     long = Span("up", 30_000, 60_000, "the long one")
     drawn = [span for row in lanes(Lane("a", [*many, long]), end=60_000).rows() for _, span, _ in row["spans"]]
-    assert 100 < len(drawn) <= SPANS_MAX
+    assert 100 < len(drawn) <= MAX_DRAWN_SPANS
     assert (drawn[0].begin, drawn[-2].end, drawn[-1]) == (0, 19_999.9, long)
     assert sum(int(span.text.split("(")[1].split()[0]) for span in drawn[:-1]) == len(many)
 
@@ -144,8 +144,8 @@ def test_of_a_long_table_the_last_rows_are_shown() -> None:
     for number in range(10_000):
         grid.add(f"event {number}.", at=number)
     words = PageContents(Page("t", [grid]).html()).words
-    assert f"The last {ROWS_MAX} of 10000." in words
-    assert "event 9999." in words and f"event {10_000 - ROWS_MAX}." in words and "event 0." not in words
+    assert f"The last {MAX_TABLE_ROWS} of 10000." in words
+    assert "event 9999." in words and f"event {10_000 - MAX_TABLE_ROWS}." in words and "event 0." not in words
 
 
 def test_no_text_can_be_markup() -> None:

@@ -9,7 +9,7 @@ from click.testing import CliRunner
 
 from shardkv.testing import World
 from shardkv.tools.cli.main import cli
-from shardkv.tools.common.scheduler import PRIVATE_NAMES, UnknownTrio, seeded_scheduler
+from shardkv.tools.common.scheduler import TRIO_PRIVATE_NAMES, UnknownTrio, seeded_scheduler
 from shardkv.tools.testkit import world
 from shardkv.tools.testkit.sim_cluster.world import Simulation
 
@@ -43,7 +43,7 @@ def test_the_guard_knows_each_private_member_of_trio_that_a_world_uses() -> None
     used = set(re.findall(r"(?<!self)\.(_[a-z]\w+)", source))
     run = trio._core._run
     members = {name for kind in (run.Task, run.CancelScope, run.CancelStatus, run.Deadlines) for name in dir(kind)}
-    assert used & members <= {name.rpartition(".")[2] for name in PRIVATE_NAMES}
+    assert used & members <= {name.rpartition(".")[2] for name in TRIO_PRIVATE_NAMES}
 
 
 @pytest.mark.parametrize("name", ["_ALLOW_DETERMINISTIC_SCHEDULING", "Task._attempt_abort", "Deadlines"])

@@ -21,7 +21,7 @@ from typing import NamedTuple
 import trio
 
 from shardkv import disks
-from shardkv.tools.demos.stories import LIMITS
+from shardkv.tools.demos.stories import STORY_NODE_LIMITS
 from shardkv.tools.inspect.disk.entry_events import events_of
 from shardkv.tools.inspect.disk.peer_directory import open_peer
 from shardkv.tools.inspect.disk.undo_window import open_window
@@ -34,7 +34,7 @@ from shardkv.tools.testkit.sim_cluster.directories import write_directories
 from shardkv.tools.testkit.sim_cluster.world import simulate
 from tests.tools.inspect.helpers import read_in_process
 
-SMALL = replace(LIMITS, log_bytes=2500, keep_bytes=800, behind_bytes=0, flush_bytes=2500)
+SMALL = replace(STORY_NODE_LIMITS, log_bytes=2500, keep_bytes=800, behind_bytes=0, flush_bytes=2500)
 SLACK_MS = 30
 """An election shifts a group's clock by the delay of a message."""
 

@@ -61,7 +61,7 @@ def cluster():
 def test_keys_values_and_expiry_survive_the_round_trip(cluster, monkeypatch, old_peers):
     """The group's clock is decades from the wall clock."""
     if old_peers:
-        monkeypatch.setattr(methods, "_SCAN_EXPIRY", methods._SCAN)
+        monkeypatch.setattr(methods, "_CHECK_SCAN_EXPIRY_ARGS", methods._CHECK_SCAN_ARGS)
     began = data.wall_ms()
     with shardkv.connect_sync(cluster.address) as kv:
         kv.put_many(VALUES, check=True)
@@ -170,7 +170,7 @@ def test_a_failure_says_how_far_the_command_came(cluster, monkeypatch):
 
 
 def test_a_prefix_is_deleted_in_batches_and_an_empty_one_needs_confirming(monkeypatch):
-    monkeypatch.setattr(data, "DELETE_KEYS", 4)
+    monkeypatch.setattr(data, "DELETE_BATCH_SIZE", 4)
     run("load - --dir store --create", numbered(25))
     assert run("delete --prefix k1 --dir store").stdout == "deleted 10 keys\n"
     for wrong in ("--prefix=", "", "k00 --prefix k", "--prefix k --version 1"):

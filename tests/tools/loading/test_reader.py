@@ -282,7 +282,7 @@ def test_bad_input_is_refused_with_its_line(message):
 
 def test_a_repeated_key_is_found_across_batches_and_equal_hashes_are_no_error(monkeypatch):
     monkeypatch.setattr(rows, "BATCH_ROWS", 10)
-    monkeypatch.setattr(duplicates, "MEMORY_BYTES", 100)
+    monkeypatch.setattr(duplicates, "MAX_HASHES_IN_MEMORY_BYTES", 100)
     data = b"key,value\n" + b"".join(b"%d,v\n" % n for n in range(50))
     with pytest.raises(BadText, match="line 12 has the same key as line 11"):
         checked(data.partition(b"10,")[0] + b"9,w\n")

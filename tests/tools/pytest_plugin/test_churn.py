@@ -9,19 +9,19 @@ import trio
 from shardkv.testing import ClusterError, start_cluster
 from shardkv.tools.testkit.audit.running import RunningAudit
 from shardkv.tools.testkit.harness import churn
-from shardkv.tools.testkit.harness.churn_group import LATE_CRASH_S, ChurnedGroup
+from shardkv.tools.testkit.harness.churn_group import CRASH_POINT_GRACE_S, ChurnedGroup
 
 pytestmark = [pytest.mark.slow, pytest.mark.virtual]
 
-ALWAYS = [churn.CRASH_OF_ALL, churn.COMPACTION, churn.MEMBERS]
+ALWAYS = [churn.EVENT_CRASH_OF_ALL, churn.EVENT_COMPACTION, churn.EVENT_MEMBERSHIP_CHANGE]
 
 
 @pytest.mark.parametrize(
     ("gid", "layout", "expected"),
     [
-        (0, {}, churn.EVENTS),
-        (1, {"ctrl_peers": 1, "replicas": 3}, churn.EVENTS),
-        (0, {"ctrl_peers": 2}, [churn.ELECTION, *ALWAYS]),
+        (0, {}, churn.CHURN_EVENTS),
+        (1, {"ctrl_peers": 1, "replicas": 3}, churn.CHURN_EVENTS),
+        (0, {"ctrl_peers": 2}, [churn.EVENT_ELECTION, *ALWAYS]),
         (1, {"ctrl_peers": 1, "groups": 1}, ALWAYS),
     ],
 )
@@ -38,15 +38,15 @@ def test_it_reports_what_the_peers_have_gone_through(shardkv_sim, monkeypatch, g
         assert await cluster.churn(gid) == list(expected)
         assert cluster.addresses() == before and not cluster._active_faults()
         assert not any(one.recovering for one in (await cluster._progress(list(before))).values())
-        assert ("did not happen" in cluster._faults.remarks[-1]) == (expected != churn.EVENTS)
+        assert ("did not happen" in cluster._faults.remarks[-1]) == (expected != churn.CHURN_EVENTS)
 
     monkeypatch.setattr(RunningAudit, "committed", note)
     shardkv_sim(body)
     evidence = {
-        churn.TRUNCATION: "truncate",
-        churn.SNAPSHOT: "snapshot.flip",
-        churn.LOST_DATA: "RECOVERING",
-        churn.COMPACTION: "compact",
+        churn.EVENT_LOG_TRUNCATION: "truncate",
+        churn.EVENT_SNAPSHOT_INSTALLED: "snapshot.flip",
+        churn.EVENT_LOST_DATA: "RECOVERING",
+        churn.EVENT_COMPACTION: "compact",
     }
     assert {evidence[event] for event in expected if event in evidence} <= seen
 
@@ -72,7 +72,7 @@ async def test_long_logs_are_compacted_by_size_and_a_peer_that_was_down_needs_no
 
 def test_a_step_waits_briefly_for_a_late_crash_point_but_not_forever(shardkv_sim):
     async def append_later(group, leader):
-        await trio.sleep(LATE_CRASH_S / 2)
+        await trio.sleep(CRASH_POINT_GRACE_S / 2)
         await group.append(leader, 1)
 
     async def body(world):
@@ -106,7 +106,7 @@ def test_it_refuses_other_faults_and_can_be_repeated_after_a_cancellation(shardk
                 await cluster.churn(1)
             nursery.cancel_scope.cancel()
         for _ in range(2):  # the same seed must not repeat the ids of requests
-            assert churn.ELECTION in await cluster.churn(0)
+            assert churn.EVENT_ELECTION in await cluster.churn(0)
 
     shardkv_sim(body)
 

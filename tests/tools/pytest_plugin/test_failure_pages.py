@@ -366,7 +366,7 @@ import pytest, signal, time, warnings
 from shardkv.tools.common.page import Page
 from shardkv.tools.pytest_plugin import failure_pages
 
-failure_pages.PAGES_MAX = 5
+failure_pages.MAX_PAGES_PER_RUN = 5
 html = Page.html
 
 def troubled(page):

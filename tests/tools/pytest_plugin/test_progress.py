@@ -12,12 +12,15 @@ from contextlib import suppress
 import pytest
 
 from shardkv.tools.common import progress_line
-from shardkv.tools.common.progress_line import ERASE, ProgressLine
+from shardkv.tools.common.progress_line import ANSI_ERASE_BELOW, ProgressLine
 from tests.support.inner_pytest import failure_reports, run_pytest, run_test_file
 from tests.tools.installed import WITHOUT_HYPOTHESIS
 
 NEEDS_STRACE = pytest.mark.skipif(not shutil.which("strace"), reason="strace is not installed")
-AT_ONCE = "from shardkv.tools.common import progress_line\nprogress_line.QUIET_S = progress_line.REDRAW_S = 0\n"
+AT_ONCE = (
+    "from shardkv.tools.common import progress_line\n"
+    "progress_line.SHOW_PROGRESS_AFTER_S = progress_line.REDRAW_INTERVAL_S = 0\n"
+)
 SUITE = """
 import os, pathlib, pytest, signal, trio
 from shardkv.testing import check_crashes
@@ -69,7 +72,7 @@ def test_the_line_waits_fits_the_terminal_and_is_erased(monkeypatch) -> None:
         for now_s[0] in 1, 2, 4, 4.1:
             line.count_run(has_failed=now_s[0] == 2)
     drawn, erased = written
-    assert "\rh ?[2J: 3 runs, 1 failed, 4 s\x1b" in drawn and erased == ERASE
+    assert "\rh ?[2J: 3 runs, 1 failed, 4 s\x1b" in drawn and erased == ANSI_ERASE_BELOW
 
 
 def run_on_a_terminal(folder, *options):

@@ -91,13 +91,13 @@ LOST_WRITE = """
 from shardkv.machine import versioned
 from shardkv.wire.protocol import Put
 
-def forgetful(txn, contents, put, now_ms, apply=versioned.APPLY[Put], replies={}):
+def forgetful(txn, contents, put, now_ms, apply=versioned.APPLY_BY_COMMAND_TYPE[Put], replies={}):
     if put.value == b"3":
         return [replies[put.key][0], replies[put.key][1] + 1]
     replies[put.key] = apply(txn, contents, put, now_ms)
     return list(replies[put.key])
 
-versioned.APPLY[Put] = forgetful
+versioned.APPLY_BY_COMMAND_TYPE[Put] = forgetful
 """
 NO_FAULT = """
 async def test_it(shardkv_both):
@@ -249,7 +249,7 @@ def test_a_simulation_without_sockets_has_the_workload_too(shardkv_sim):
 
 DEADLY = """
 from shardkv.raftlog.core import RaftCore
-from shardkv.store.failpoints import OBSERVERS
+from shardkv.store.failpoints import FAILPOINT_OBSERVERS
 
 def in_a_commit(point, by):
     assert point.name != "snapshot.reset.commit", "a planted " + "bug"
@@ -270,7 +270,7 @@ async def test_it(shardkv_both):
 
 @HALVES
 @pytest.mark.pure
-@pytest.mark.parametrize("plant", ["OBSERVERS.append(in_a_commit)", "RaftCore.installed = after_a_commit"])
+@pytest.mark.parametrize("plant", ["FAILPOINT_OBSERVERS.append(in_a_commit)", "RaftCore.installed = after_a_commit"])
 def test_a_peer_that_dies_of_a_bug_fails_the_test_with_its_traceback(run, plant):
     said = run(DEADLY + plant, CATCHES_UP)
     assert "1 failed" in said and "a planted bug" in said and "TrioInternalError" not in said, said

@@ -9,9 +9,9 @@ from shardkv.machine.expiry import ExpiryDebt
 from shardkv.peer.lock_queues import _LockWaiter
 from shardkv.tools.simulate.parameters import draw_parameters
 from shardkv.tools.simulate.phases.expiry_and_lock_load import (
-    BUSY_LOCK,
-    LOADS,
-    MASS_EXPIRY,
+    BUSY_LOCK_SCENARIO,
+    LOAD_SCENARIOS,
+    MASS_EXPIRY_SCENARIO,
     LoadBroken,
     choose_loads,
     run_load,
@@ -33,7 +33,7 @@ def fails(what: str, text: str) -> None:
         play(what, 20)
 
 
-@pytest.mark.parametrize("what", LOADS)
+@pytest.mark.parametrize("what", LOAD_SCENARIOS)
 def test_seeds_draw_each_load_and_it_passes(what: str) -> None:
     assert sum(what in choose_loads(draw_parameters(seed)) for seed in range(200)) >= 5
     play(what, 3)
@@ -41,14 +41,14 @@ def test_seeds_draw_each_load_and_it_passes(what: str) -> None:
 
 def test_it_notices_writers_that_outrun_expiry(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ExpiryDebt, "take", lambda debt, term: 0)
-    fails(MASS_EXPIRY, "still stored")
+    fails(MASS_EXPIRY_SCENARIO, "still stored")
 
 
 def test_it_notices_a_lock_without_a_queue(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delitem(METHODS, Method.LOCK_TURN)
-    fails(BUSY_LOCK, "in the order")
+    fails(BUSY_LOCK_SCENARIO, "in the order")
 
 
 def test_it_notices_a_queue_that_waits_for_each_dead_waiter(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_LockWaiter, "is_present", lambda waiter, now: True)
-    fails(BUSY_LOCK, "unused")
+    fails(BUSY_LOCK_SCENARIO, "unused")

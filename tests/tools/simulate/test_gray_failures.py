@@ -14,8 +14,8 @@ from shardkv.raftlog.node import Node
 from shardkv.raftlog.snapshot import SnapshotReceiver
 from shardkv.tools.simulate.parameters import draw_parameters
 from shardkv.tools.simulate.phases.gray_failures import (
-    ANYWHERE,
-    OVER_TCP,
+    DRILLS_FOR_ANY_NETWORK,
+    TCP_ONLY_DRILLS,
     ProgressBroken,
     choose_gray_failures,
     run_gray_failure,
@@ -24,17 +24,17 @@ from shardkv.tools.testkit.sim_cluster.world import simulate
 
 pytestmark = pytest.mark.virtual
 
-SNAPSHOTS, SPACE, STATE = ANYWHERE
-NARROW, SILENT = OVER_TCP
+SNAPSHOTS, SPACE, STATE = DRILLS_FOR_ANY_NETWORK
+NARROW, SILENT = TCP_ONLY_DRILLS
 
 
 def play(what: str, seed: int = 1) -> None:
-    simulate(partial(run_gray_failure, what=what), seed=seed, tcp=what in OVER_TCP, limit_s=60)
+    simulate(partial(run_gray_failure, what=what), seed=seed, tcp=what in TCP_ONLY_DRILLS, limit_s=60)
 
 
 @pytest.mark.medium
 @pytest.mark.mostly_slow
-@pytest.mark.parametrize("what", ANYWHERE | OVER_TCP)
+@pytest.mark.parametrize("what", DRILLS_FOR_ANY_NETWORK | TCP_ONLY_DRILLS)
 def test_a_group_gets_through_each_drill_and_many_seeds_over_tcp_have_it(what: str) -> None:
     play(what)
     assert sum(what in choose_gray_failures(replace(draw_parameters(seed), tcp=True)) for seed in range(100)) >= 10

@@ -8,13 +8,18 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from shardkv.tools.recovery.recovery import EMPTY, NoMember, Recovery
-from shardkv.tools.simulate.duplicate_group import TwinAccepted
+from shardkv.tools.recovery.recovery import EMPTY_SOURCE, NoMember, Recovery
+from shardkv.tools.simulate.duplicate_group import DuplicateGroupAccepted
 from shardkv.tools.simulate.nemesis import Nemesis
 from shardkv.tools.simulate.parameters import draw_parameters
 from shardkv.tools.simulate.phases.counter_clients import CheckedCounter, WriteLost
-from shardkv.tools.simulate.phases.operator_procedures import CONTROLLERS, TWIN, OperationBroken, ProceduresPhase
-from shardkv.tools.simulate.run import CONVERGE_S
+from shardkv.tools.simulate.phases.operator_procedures import (
+    DUPLICATE_GROUP_ROUND,
+    LOSE_CONTROLLERS_ROUND,
+    OperationBroken,
+    ProceduresPhase,
+)
+from shardkv.tools.simulate.run import RECOVERY_LIMIT_S
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.world import simulate
 
@@ -30,7 +35,7 @@ def play_operations(seed, rounds=()):
         phase._rounds = rounds or phase._rounds
         for what, step in phase.steps():
             world.note(what)
-            with trio.move_on_after(CONVERGE_S) as limit:
+            with trio.move_on_after(RECOVERY_LIMIT_S) as limit:
                 await step()
             assert not limit.cancelled_caught, world._story[-4:]
         return nemesis.marks
@@ -49,10 +54,10 @@ def test_a_twin_that_rebuilt_controllers_list_is_found(monkeypatch):
     async def nobody(*args):
         return set()
 
-    assert play_operations(9, (TWIN, CONTROLLERS))[f"operations: {CONTROLLERS}"]
+    assert play_operations(9, (DUPLICATE_GROUP_ROUND, LOSE_CONTROLLERS_ROUND))[f"operations: {LOSE_CONTROLLERS_ROUND}"]
     monkeypatch.setattr("shardkv.ctrler.directory.foreign_peers", nobody)
-    with pytest.raises(TwinAccepted):
-        play_operations(9, (TWIN, CONTROLLERS))
+    with pytest.raises(DuplicateGroupAccepted):
+        play_operations(9, (DUPLICATE_GROUP_ROUND, LOSE_CONTROLLERS_ROUND))
 
 
 @pytest.mark.parametrize("refused", [2, 3])
@@ -70,11 +75,11 @@ async def test_a_recovery_may_be_refused_only_for_the_group_that_has_just_left(r
 
     monkeypatch.setattr(Recovery, "plan", plan)
     operations = object.__new__(ProceduresPhase)
-    operations._site = SimpleNamespace(
+    operations._deployment = SimpleNamespace(
         lost={2, 3}, live_gids=lambda: [1], controller_client=lambda: SimpleNamespace(routing=routing)
     )
     operations._rng, operations._world = Random(0), SimpleNamespace(_wall_ms=lambda host: 0)
-    operations._copies = dict.fromkeys((2, 3), EMPTY)
+    operations._copies = dict.fromkeys((2, 3), EMPTY_SOURCE)
     if refused == 2:
         await operations._recover_lost_groups()
         assert plans == [[2, 3], [3]]

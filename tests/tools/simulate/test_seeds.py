@@ -33,8 +33,8 @@ from shardkv.tools.simulate.parameters import draw_parameters
 from shardkv.tools.simulate.phases.drills import DrillContext
 from shardkv.tools.simulate.phases.order import PHASES, Phase
 from shardkv.tools.simulate.run import (
-    OPERATIONS,
-    SAFETY_S,
+    FAULT_PHASE_MIN_OPERATIONS,
+    FAULT_PHASE_MIN_S,
     NoConvergence,
     SeedOutcome,
     SeedRun,
@@ -60,7 +60,7 @@ QUICK = 17, 1015
 @pytest.fixture
 def whole(monkeypatch: pytest.MonkeyPatch) -> None:
     """For seeds that have found something late in their faults."""
-    monkeypatch.setattr("shardkv.tools.simulate.parameters.EVENTS", float("inf"))
+    monkeypatch.setattr("shardkv.tools.simulate.parameters.FAULT_PHASE_MAX_EVENTS", float("inf"))
 
 
 @pytest.mark.medium
@@ -70,9 +70,9 @@ def test_the_faults_end_when_a_world_has_had_its_events(monkeypatch: pytest.Monk
         await run._start_cluster_and_clients()
         began, before = world.now(), world._trace.count
         await run._run_safety_phase()
-        assert world.now() - began < SAFETY_S and world._trace.count - before >= 300
+        assert world.now() - began < FAULT_PHASE_MIN_S and world._trace.count - before >= 300
 
-    monkeypatch.setattr("shardkv.tools.simulate.parameters.EVENTS", 300)
+    monkeypatch.setattr("shardkv.tools.simulate.parameters.FAULT_PHASE_MAX_EVENTS", 300)
     simulate(body, seed=QUICK[0])
 
 
@@ -80,7 +80,11 @@ def test_the_faults_end_when_a_world_has_had_its_events(monkeypatch: pytest.Monk
 def test_a_seed_passes_and_plays_the_same_in_another_process_with_another_hash_seed() -> None:
     outcome = run_seed(18)
     assert outcome.verdict == "passed", f"{outcome.text}\n{outcome.shape}"
-    assert outcome.virtual_s >= SAFETY_S and outcome.operations >= OPERATIONS and outcome.steps > 1000
+    assert (
+        outcome.virtual_s >= FAULT_PHASE_MIN_S
+        and outcome.operations >= FAULT_PHASE_MIN_OPERATIONS
+        and outcome.steps > 1000
+    )
     assert outcome.trace == trace_in_subprocess(18, hash_seed=123)
 
 
@@ -91,14 +95,14 @@ def test_a_run_ends_after_the_phase_that_is_named_and_is_still_judged(monkeypatc
     async def note(run: SeedRun, phases: Sequence[Phase]) -> None:
         played.extend(phase.__name__ for phase in phases)
 
-    monkeypatch.setattr("shardkv.tools.simulate.parameters.EVENTS", 300)
+    monkeypatch.setattr("shardkv.tools.simulate.parameters.FAULT_PHASE_MAX_EVENTS", 300)
     monkeypatch.setattr(SeedRun, "_run_last_phases", note)
     monkeypatch.setattr(SeedRun, "_check_end", lambda run: played.append("judged"))
     every = [phase.__name__ for phase in PHASES]
     for until, expected in {
         "liveness": ["judged"],
         "downtime": ["_drill", "_downtime", "judged"],
-        None: [*every, "judged", "_operations"],
+        None: [*every, "judged", "_operator_procedures"],
     }.items():
         played.clear()
         assert (run_seed(QUICK[0], until=until).verdict, played) == ("passed", expected)
@@ -124,7 +128,7 @@ def test_the_operator_cancels_a_late_change_that_holds_up_the_upgrade() -> None:
 
 @pytest.mark.medium
 def test_a_seed_whose_virtual_time_stands_still_ends_too(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("shardkv.tools.simulate.run.CPU_MAX_S", 0.3)
+    monkeypatch.setattr("shardkv.tools.simulate.run.RUN_MAX_CPU_S", 0.3)
     outcome = run_seed(3)
     assert (outcome.verdict, outcome.text) == ("no convergence", "NoConvergence: no end after 0.3 s of CPU time")
     assert signal.getitimer(signal.ITIMER_PROF) == (0.0, 0.0)
@@ -155,7 +159,7 @@ def test_a_campaign_adds_up_and_compares() -> None:
     told: list[SeedOutcome] = []
     report = campaign(iter(QUICK), jobs=2, compare_every=2, told=told.append)
     assert (report.seeds, report.passed, report.compared, report.differing) == (2, 2, 1, [])
-    assert report.operations == sum(outcome.operations for outcome in told) > 2 * OPERATIONS
+    assert report.operations == sum(outcome.operations for outcome in told) > 2 * FAULT_PHASE_MIN_OPERATIONS
     assert report.marks["client: put ok"] == sum(outcome.marks["client: put ok"] for outcome in told)
 
 
@@ -259,9 +263,9 @@ def test_the_picture_has_a_lane_per_peer_and_the_events_their_times() -> None:
     assert {f"server-1-{peer}" for peer in range(shape.replicas)} | {"c0", "c1"} <= set(page.lanes)
     assert {name.removeprefix("fault: ") for name in outcome.marks if name.startswith("fault: ")} <= set(page.lanes)
     assert any(span.text.startswith("leads in term ") for span in page.spans) and "a put" in page.words
-    assert runs[0].nemesis.troubles
+    assert runs[0].nemesis.fault_spans
     said = [(span.lane, span.text.partition(" (")[0]) for span in page.spans]
-    assert all((trouble.peer, trouble.text) in said for trouble in runs[0].nemesis.troubles)
+    assert all((trouble.peer, trouble.text) in said for trouble in runs[0].nemesis.fault_spans)
     assert any("is leader in term" in line for line in lines) and any("fault: " in line for line in lines)
     assert [float(line.split()[0]) for line in lines] == sorted(float(line.split()[0]) for line in lines)
 
@@ -398,7 +402,7 @@ def test_a_wait_for_a_leader_that_runs_out_says_what_was_missing(monkeypatch: py
 
     monkeypatch.setattr(SeedRun, "_run_safety_phase", lose_a_majority)
     monkeypatch.setattr(SeedRun, "_keep_a_quorum", lambda run, group, rng: None)
-    monkeypatch.setattr("shardkv.tools.simulate.run.CONVERGE_S", 3.0)
+    monkeypatch.setattr("shardkv.tools.simulate.run.RECOVERY_LIMIT_S", 3.0)
     outcome = run_seed(SLOW_DISKS)
     assert (outcome.verdict, outcome.check) == ("no convergence", "NoConvergence")
     assert "not so that every group has a leader; group 1 has no leader, and 1 of 3 peers run" in outcome.text
@@ -406,5 +410,5 @@ def test_a_wait_for_a_leader_that_runs_out_says_what_was_missing(monkeypatch: py
 
 @pytest.mark.medium
 def test_a_run_whose_virtual_time_is_over_says_what_was_missing(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("shardkv.tools.simulate.run.VIRTUAL_MAX_S", 2.0)
+    monkeypatch.setattr("shardkv.tools.simulate.run.RUN_MAX_VIRTUAL_S", 2.0)
     assert run_seed(QUICK[0]).text.startswith("NoConvergence: at 2 virtual s it is not so that the first phase is over")

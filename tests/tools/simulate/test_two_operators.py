@@ -7,7 +7,11 @@ import sys
 
 import pytest
 
-from shardkv.tools.simulate.phases.two_operators import GROUPS, RECOVERIES, choose_operator_drill
+from shardkv.tools.simulate.phases.two_operators import (
+    GROUP_CHANGE_RACE_DRILL,
+    RECOVERY_RACE_DRILL,
+    choose_operator_drill,
+)
 from tests.mutants.operator_bugs import OPERATORS
 from tests.tools.simulate.operator_drills import run_in_new_world
 
@@ -16,7 +20,7 @@ pytestmark = pytest.mark.virtual
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
-@pytest.mark.parametrize("what", [RECOVERIES, GROUPS])
+@pytest.mark.parametrize("what", [RECOVERY_RACE_DRILL, GROUP_CHANGE_RACE_DRILL])
 def test_each_success_has_its_effect(what, seed):
     run_in_new_world(what, seed, tcp=seed == 3)
 
@@ -24,7 +28,11 @@ def test_each_success_has_its_effect(what, seed):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("bug", "what", "words"),
-    [(0, RECOVERIES, "after its question"), (1, RECOVERIES, "but the shards have"), (2, GROUPS, "undoes that")],
+    [
+        (0, RECOVERY_RACE_DRILL, "after its question"),
+        (1, RECOVERY_RACE_DRILL, "but the shards have"),
+        (2, GROUP_CHANGE_RACE_DRILL, "undoes that"),
+    ],
     ids=[bug.name for bug in OPERATORS],
 )
 def test_a_planted_bug_is_found_in_the_first_seeds(bug, what, words):
@@ -41,4 +49,4 @@ for seed in range(5):
 
 
 def test_the_first_seeds_have_both_drills():
-    assert {RECOVERIES, GROUPS} <= set(map(choose_operator_drill, range(5)))
+    assert {RECOVERY_RACE_DRILL, GROUP_CHANGE_RACE_DRILL} <= set(map(choose_operator_drill, range(5)))

@@ -12,10 +12,10 @@ from shardkv.tools.backup.file import open_backup, utc_text
 from shardkv.tools.backup.frames import BadFile
 from shardkv.tools.cli.common import print_json
 from shardkv.tools.cli.inspect.commands import print_rows
-from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE, warn
+from shardkv.tools.common.failure import EXIT_NEGATIVE, EXIT_UNREACHABLE, warn
 from shardkv.tools.common.json_rows import text_fields
 from shardkv.tools.inspect.messages.time_query import KeyRange, format_iso_time
-from shardkv.tools.inspect.point_in_time.backup_diff import Change, KeyChange, compare_backups
+from shardkv.tools.inspect.point_in_time.backup_diff import KeyChange, KeyChangeKind, compare_backups
 from shardkv.tools.inspect.point_in_time.cluster_state import KeyAt, cluster_at
 from shardkv.tools.inspect.text.formatting import Row, escape_unprintable, format_numbered, pluralize, quote_bytes
 
@@ -27,7 +27,7 @@ def backup_info(file: Path, as_json: bool) -> int:
             totals = reader.verify()
     except (BadFile, FormatMismatch, OSError) as error:
         warn(str(error))
-        return NEGATIVE if isinstance(error, BadFile) else UNREACHABLE
+        return EXIT_NEGATIVE if isinstance(error, BadFile) else EXIT_UNREACHABLE
     header = totals.header
     found = {
         "backup": str(file),
@@ -65,7 +65,7 @@ def _info_text(found: Row) -> str:
 
 def diff_backups(first: Path, second: Path, as_json: bool) -> int:
     """Print the keys in which two backups differ, and return the exit code. Raises `Failure`."""
-    counts = dict.fromkeys(get_args(Change), 0)
+    counts = dict.fromkeys(get_args(KeyChangeKind), 0)
     differs = False
     with cluster_at([first], None, KeyRange()) as old, cluster_at([second], None, KeyRange()) as new:
         if not as_json:
@@ -85,8 +85,8 @@ def diff_backups(first: Path, second: Path, as_json: bool) -> int:
         for limit in limits:
             click.echo(escape_unprintable(f"-- not known: {limit}"))
     if differs:
-        return NEGATIVE
-    return UNREACHABLE if limits else 0
+        return EXIT_NEGATIVE
+    return EXIT_UNREACHABLE if limits else 0
 
 
 def _show_change(found: KeyChange, as_json: bool) -> None:

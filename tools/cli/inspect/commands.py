@@ -2,7 +2,7 @@
 share.
 
 The subcommands are in the other modules of this folder. Each has a separate process read the disk (`reader_client`),
-and prints the result. To add a subcommand, write it there and give it a line in `SECTIONS`.
+and prints the result. To add a subcommand, write it there and give it a line in `INSPECT_COMMAND_SECTIONS`.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ import click
 from shardkv.errors import Unavailable
 from shardkv.tools.cli.common import LazyGroup, known_peers, print_json, with_cluster
 from shardkv.tools.cli.streams import rich_console
-from shardkv.tools.common.failure import UNREACHABLE, USAGE, fail, warn
+from shardkv.tools.common.failure import EXIT_UNREACHABLE, EXIT_USAGE, fail, warn
 from shardkv.tools.inspect.cluster.discovery import discover_peers
 from shardkv.tools.inspect.text.formatting import Row
 from shardkv.user_files import write_private
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from shardkv.tools.cluster.remote.running import RunningCluster
     from shardkv.tools.inspect.cluster.sibling_peers import PeerWithSiblings
 
-SECTIONS = {
+INSPECT_COMMAND_SECTIONS = {
     "What happened": {
         "verdict": ("verdict_commands:verdict", "Say what is wrong, why, and what to do. DIR alone does the same."),
         "log": ("peer_commands:log", "Show the log of a cluster or of a peer in words."),
@@ -102,7 +102,7 @@ class _InspectGroup(LazyGroup):
     name="inspect",
     cls=_InspectGroup,
     package="shardkv.tools.cli.inspect",
-    sections=SECTIONS,
+    sections=INSPECT_COMMAND_SECTIONS,
     subcommand_metavar="DIR | COMMAND [ARGS]...",
 )
 def inspect() -> None:
@@ -123,11 +123,15 @@ def inspect() -> None:
     """
 
 
-DIRECTORY = click.argument("directory", type=click.Path(path_type=Path), metavar="DIR")
-HEX = click.option("--hex", "in_hex", is_flag=True, help="Give and show keys in hex, and show complete values in hex.")
-LIMIT = click.option("--limit", default=100, show_default=True, type=click.IntRange(1), help="Show at most this many.")
-SHARD = click.option("--shard", type=click.IntRange(0), help="Only this shard.")
-REDACT = click.option(
+DIRECTORY_ARGUMENT = click.argument("directory", type=click.Path(path_type=Path), metavar="DIR")
+HEX_OPTION = click.option(
+    "--hex", "in_hex", is_flag=True, help="Give and show keys in hex, and show complete values in hex."
+)
+LIMIT_OPTION = click.option(
+    "--limit", default=100, show_default=True, type=click.IntRange(1), help="Show at most this many."
+)
+SHARD_OPTION = click.option("--shard", type=click.IntRange(0), help="Only this shard.")
+REDACT_VALUES_OPTION = click.option(
     "--redact-values", is_flag=True, help="With --html: replace each value by a salted hash. Keys stay readable."
 )
 
@@ -179,7 +183,7 @@ def path_arguments(command: Callable[..., None]) -> Callable[..., None]:
             if end.code or complete:
                 raise
         if not complete:
-            sys.exit(UNREACHABLE)
+            sys.exit(EXIT_UNREACHABLE)
 
     return with_paths
 
@@ -231,7 +235,7 @@ def write_page(file: Path, html: str) -> None:
     try:
         write_private(file, html)
     except OSError as error:
-        fail(f"{file} cannot be written: {error.strerror}", USAGE)
+        fail(f"{file} cannot be written: {error.strerror}", EXIT_USAGE)
 
 
 @contextmanager

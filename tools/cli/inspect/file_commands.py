@@ -9,8 +9,8 @@ import click
 
 from shardkv.peer.first_format import is_old_peer, upgrade_advice
 from shardkv.tools.cli.common import json_option
-from shardkv.tools.cli.inspect.commands import DIRECTORY, print_rows
-from shardkv.tools.common.failure import UNREACHABLE, fail, warn
+from shardkv.tools.cli.inspect.commands import DIRECTORY_ARGUMENT, print_rows
+from shardkv.tools.common.failure import EXIT_UNREACHABLE, fail, warn
 from shardkv.tools.inspect.cluster.reader_client import ask, is_address
 from shardkv.tools.inspect.text.formatting import Row
 
@@ -23,16 +23,16 @@ def _check_path_unused(context: click.Context, parameter: click.Parameter, value
 
 def _refuse_address(directory: Path) -> None:
     if is_address(directory):
-        fail(f"{directory} is an address, but this command needs the peer's directory", UNREACHABLE)
+        fail(f"{directory} is an address, but this command needs the peer's directory", EXIT_UNREACHABLE)
 
 
-PATH = click.Path(path_type=Path)
-NEW = click.argument("new", type=PATH, metavar="NEW", callback=_check_path_unused)
+PATH_PARAM_TYPE = click.Path(path_type=Path)
+NEW_DIRECTORY_ARGUMENT = click.argument("new", type=PATH_PARAM_TYPE, metavar="NEW", callback=_check_path_unused)
 
 
 @click.command()
-@DIRECTORY
-@click.argument("file", type=PATH, metavar="FILE", callback=_check_path_unused)
+@DIRECTORY_ARGUMENT
+@click.argument("file", type=PATH_PARAM_TYPE, metavar="FILE", callback=_check_path_unused)
 @json_option
 def export(directory: Path, file: Path, as_json: bool) -> None:
     """Save the directory of a stopped or running peer to the new FILE, with checksums.
@@ -50,8 +50,8 @@ def export(directory: Path, file: Path, as_json: bool) -> None:
 
 
 @click.command(name="import")
-@click.argument("file", type=PATH, metavar="FILE")
-@click.argument("directory", type=PATH, metavar="DIR", callback=_check_path_unused)
+@click.argument("file", type=PATH_PARAM_TYPE, metavar="FILE")
+@click.argument("directory", type=PATH_PARAM_TYPE, metavar="DIR", callback=_check_path_unused)
 @click.option(
     "--same-cluster", is_flag=True, help="Move the peer within its cluster. The old one must never run again."
 )
@@ -88,8 +88,8 @@ def _format_verified(found: Row) -> str:
 
 
 @click.command()
-@DIRECTORY
-@NEW
+@DIRECTORY_ARGUMENT
+@NEW_DIRECTORY_ARGUMENT
 @json_option
 def copy(directory: Path, new: Path, as_json: bool) -> None:
     """Copy the directory of a stopped or running peer to NEW, without unused space, and verify the copy.
@@ -103,8 +103,8 @@ def copy(directory: Path, new: Path, as_json: bool) -> None:
 
 
 @click.command()
-@DIRECTORY
-@NEW
+@DIRECTORY_ARGUMENT
+@NEW_DIRECTORY_ARGUMENT
 @click.option("--unsafe", is_flag=True, help="Also repair what loses data. The peer must then recover from its group.")
 @json_option
 def repair(directory: Path, new: Path, unsafe: bool, as_json: bool) -> None:

@@ -16,7 +16,7 @@ import click
 from shardkv.places import peer_name
 from shardkv.tools.cli.common import json_option, print_json
 from shardkv.tools.cli.inspect.commands import (
-    REDACT,
+    REDACT_VALUES_OPTION,
     expand_to_peers,
     path_arguments,
     print_rows,
@@ -24,7 +24,7 @@ from shardkv.tools.cli.inspect.commands import (
     write_page,
 )
 from shardkv.tools.cli.inspect.time_options import resolve_time_option
-from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE, USAGE, fail, warn
+from shardkv.tools.common.failure import EXIT_NEGATIVE, EXIT_UNREACHABLE, EXIT_USAGE, fail, warn
 from shardkv.tools.inspect.checks.doubts import AvailableDisks, format_doubts
 from shardkv.tools.inspect.cluster.discovery import discover_peers
 from shardkv.tools.inspect.cluster.group_history import GroupHistory, group_histories
@@ -50,7 +50,7 @@ from shardkv.tools.inspect.text.formatting import (
     format_time,
     no_log_message,
 )
-from shardkv.tools.inspect.text.time_parser import FORMS
+from shardkv.tools.inspect.text.time_parser import TIME_FORMATS_HELP
 from shardkv.tools.inspect.timeline.event import filter_events, last_event_time
 from shardkv.tools.inspect.timeline.merge_events import configurations, timeline_events
 from shardkv.tools.legacy.names import with_old_keys
@@ -94,9 +94,12 @@ def diff(directories: list[Path], gid: int | None, merge: bool, as_json: bool) -
 
         for path in directories:
             if not _is_backup(path):
-                fail(f"{path} is no readable backup file, and a backup is compared only with another one", UNREACHABLE)
+                fail(
+                    f"{path} is no readable backup file, and a backup is compared only with another one",
+                    EXIT_UNREACHABLE,
+                )
         if len(directories) != 2 or gid is not None or merge:
-            fail("give exactly two backups, and neither --group nor --merge", USAGE)
+            fail("give exactly two backups, and neither --group nor --merge", EXIT_USAGE)
         sys.exit(diff_backups(directories[0], directories[1], as_json))
     history, worst = _read_group_history(expand_to_peers(directories), gid)
     group, faults = compare_group(list(history.places.values()))
@@ -111,7 +114,7 @@ def diff(directories: list[Path], gid: int | None, merge: bool, as_json: bool) -
     done.not_compared = [peer_name(group.gid, peer) for peer in sorted(group.voters) if peer not in there]
     print_rows([{**asdict(one), "merge": True} for one in merged if merge], as_json, _merged_line)
     print_rows([with_old_keys("diff", asdict(done))], as_json, lambda _: "\n".join(_diff_summary_lines(done, history)))
-    sys.exit(max(worst, NEGATIVE if done.fatal or done.copies else 0))
+    sys.exit(max(worst, EXIT_NEGATIVE if done.fatal or done.copies else 0))
 
 
 def _is_backup(path: Path) -> bool:
@@ -133,15 +136,15 @@ def _read_group_history(directories: Sequence[Path], gid: int | None) -> tuple[G
     for head in (head for _, head in heads if head.store == "kvsrv"):
         warn(no_log_message(head.directory, bytes.fromhex(head.cluster)))
     heads = [(place, head) for place, head in heads if head.store != "kvsrv"]
-    check_same_cluster([head for _, head in heads], UNREACHABLE)
+    check_same_cluster([head for _, head in heads], EXIT_UNREACHABLE)
     groups = sorted({head.gid for _, head in heads})
     if len(groups) > 1:
-        fail(f"these are peers of the groups {', '.join(map(str, groups))}: choose one with --group", USAGE)
+        fail(f"these are peers of the groups {', '.join(map(str, groups))}: choose one with --group", EXIT_USAGE)
     logs, code = read_each(lambda place: read_trace(place, compared="log"), (at for at, _ in heads))
     if len(logs) < 2:
         if worst or code:
             sys.exit(max(worst, code))
-        fail(f"diff needs at least two peers{'' if gid is None else f' of group {gid}'}, not {len(logs)}", USAGE)
+        fail(f"diff needs at least two peers{'' if gid is None else f' of group {gid}'}, not {len(logs)}", EXIT_USAGE)
     names = [log.name for log in logs]
     named = {log.name if names.count(log.name) == 1 else log.head.directory: log for log in logs}
     return GroupHistory.from_traces(groups[0], named, compared=True), max(worst, code)
@@ -170,14 +173,18 @@ def _range_line(found: DiffRange) -> str:
     return text
 
 
-_ON_A_MAJORITY = {"yes": "and so committed", "no": "but not committed", "unknown": "but perhaps not committed"}
+_MAJORITY_COMMIT_PHRASES = {
+    "yes": "and so committed",
+    "no": "but not committed",
+    "unknown": "but perhaps not committed",
+}
 
 
 def _merged_line(found: Row) -> str:
     by = ", ".join(found["by"]) or "no peer"
     text = {
         "committed": f"committed, as stored by {by}",
-        "quorum": f"on a majority of {found['voters']} voters ({by}), " + _ON_A_MAJORITY[found["committed"]],
+        "quorum": f"on a majority of {found['voters']} voters ({by}), " + _MAJORITY_COMMIT_PHRASES[found["committed"]],
         "compacted": f"compacted at {by}: too few peers have it to compare",
         "short": f"only on {by}, of {found['voters']} voters: the merged log ends before it",
     }[found["state"]]
@@ -246,7 +253,7 @@ def config_history(directories: Sequence[Path], as_json: bool) -> None:
     """
     _, groups, worst = _read_traces_or_exit(directories)
     if 0 not in groups:
-        fail("none of these peers is a controller: only group 0 has the configurations", USAGE)
+        fail("none of these peers is a controller: only group 0 has the configurations", EXIT_USAGE)
     for config in configurations(groups):
         if as_json:
             print_json(asdict(config))
@@ -316,8 +323,8 @@ def _step_text(step: ShardMove, config: Configuration) -> str:
     type=click.Path(path_type=Path, dir_okay=False),
     help="Write the page of the verdict to this file.",
 )
-@REDACT
-@click.option("--since", metavar="TIME", help=f"Not before this time: {FORMS}.")
+@REDACT_VALUES_OPTION
+@click.option("--since", metavar="TIME", help=f"Not before this time: {TIME_FORMATS_HELP}.")
 @click.option("--until", metavar="TIME", help="Not after this time.")
 @click.option("--group", "gid", type=click.IntRange(0), help="Only this group.")
 @json_option
@@ -351,12 +358,12 @@ def timeline(
     traces, _, worst = _read_traces_or_exit(directories, gid, reads_old=True)
     old = old_disk_traces(read_each(read_trace, discover_peers(directories).aside)[0], traces)
     if gid is not None and all(trace.gid != gid for trace in (*traces, *old)):
-        fail(f"no peer of group {gid} was read", USAGE)
+        fail(f"no peer of group {gid} was read", EXIT_USAGE)
     found = timeline_events(traces, old)
     since_ms = resolve_time_option("--since", since, directories, bound=True, last_event_ms=last_event_time(found))
     until_ms = resolve_time_option("--until", until, directories, bound=True, last_event_ms=last_event_time(found))
     found = filter_events(found, since_ms, until_ms, gid)
-    worst = max(worst, NEGATIVE if any(event.kind == "clock" for event in found) else 0)
+    worst = max(worst, EXIT_NEGATIVE if any(event.kind == "clock" for event in found) else 0)
     if html_file is not None:
         from shardkv.tools.inspect.report.verdict_page import verdict_page
         from shardkv.tools.inspect.verdict.run_checks import judge

@@ -12,15 +12,15 @@ import click
 
 from shardkv.shell import command
 from shardkv.tools.cli.common import json_option
-from shardkv.tools.cli.inspect.commands import DIRECTORY, HEX, key_hex, print_rows, progress_bar
-from shardkv.tools.cli.inspect.state_commands import EXPORT, SHARDS, key_line
+from shardkv.tools.cli.inspect.commands import DIRECTORY_ARGUMENT, HEX_OPTION, key_hex, print_rows, progress_bar
+from shardkv.tools.cli.inspect.state_commands import EXPORT_OPTION, SHARDS_OPTION, key_line
 from shardkv.tools.cli.inspect.time_options import resolve_time_option
-from shardkv.tools.common.failure import NEGATIVE, USAGE, fail, warn
+from shardkv.tools.common.failure import EXIT_NEGATIVE, EXIT_USAGE, fail, warn
 from shardkv.tools.inspect.cluster.discovery import discover_peers
 from shardkv.tools.inspect.history.key_on_peer import KeyHistory, KeyQuery
 from shardkv.tools.inspect.history.mass_writes import MassWrite, mass_runs_of_key
-from shardkv.tools.inspect.history.write_run_names import SHARED_RUN, RunName, key_argument, undo_command
-from shardkv.tools.inspect.history.write_runs import PAUSE_MS, RunList, WriteRun
+from shardkv.tools.inspect.history.write_run_names import SHARED_RUN_WARNING, RunName, key_argument, undo_command
+from shardkv.tools.inspect.history.write_runs import MAX_PAUSE_IN_RUN_MS, RunList, WriteRun
 from shardkv.tools.inspect.messages.time_query import format_iso_time
 from shardkv.tools.inspect.text import time_parser
 from shardkv.tools.inspect.text.formatting import (
@@ -32,37 +32,39 @@ from shardkv.tools.inspect.text.formatting import (
     pluralize,
     quote_bytes,
 )
-from shardkv.tools.inspect.text.log_table import HEADER, LogTable, TerminalFilter
+from shardkv.tools.inspect.text.log_table import LOG_TABLE_HEADER, LogTable, TerminalFilter
 from shardkv.tools.legacy.names import with_old_keys
 from shardkv.wire.limits import is_shared_client
 
 if TYPE_CHECKING:
     from shardkv.tools.inspect.history.related_runs import RunsAroundKey
 
-SAVE = " > before.part && mv before.part before.jsonl"
+SAVE_TO_FILE_SUFFIX = " > before.part && mv before.part before.jsonl"
 """The shell suffix that redirects a command's output to before.jsonl through a temporary file. A rerun fails once the
 history has expired, and must not destroy the saved file."""
 
-HOW_TO_UNDO = """\
+HOW_TO_UNDO_HINT = """\
 -- To undo a run, paste its `inspect undo` command, which only saves a file. Then run `shardkv load undo.jsonl`.
 -- If an accident has several runs, add the names of the others to that one command."""
-NO_CLUSTER = (
+NEEDS_CLUSTER_DIR_HINT = (
     "-- For DIR, give a directory with peers of all groups. Check its list: a run may begin earlier in another group."
 )
 
 
 @click.command()
-@DIRECTORY
+@DIRECTORY_ARGUMENT
 @click.argument("key", metavar="[KEY]", required=False)
 @click.option("--prefix", help="Without KEY: list only the writes to keys that begin with this.")
 @click.option(
-    "--since", metavar="TIME", help=f"Without KEY: only runs that end at or after this time: {time_parser.FORMS}."
+    "--since",
+    metavar="TIME",
+    help=f"Without KEY: only runs that end at or after this time: {time_parser.TIME_FORMATS_HELP}.",
 )
 @click.option("--until", metavar="TIME", help="Without KEY: only runs that begin at or before this time.")
 @click.option("--group", "gid", type=click.IntRange(0), help="Without KEY: only runs with a write in this group.")
-@EXPORT
-@HEX
-@SHARDS
+@EXPORT_OPTION
+@HEX_OPTION
+@SHARDS_OPTION
 @json_option
 def history(
     directory: Path,
@@ -113,11 +115,11 @@ def history(
     command}].
     """
     if key is None and export is not None:
-        fail("--export needs a KEY: the list of all writes comes from the peers' recent past", USAGE)
+        fail("--export needs a KEY: the list of all writes comes from the peers' recent past", EXIT_USAGE)
     if key is not None and prefix is not None:
-        fail("give a KEY or --prefix, not both", USAGE)
+        fail("give a KEY or --prefix, not both", EXIT_USAGE)
     if key is not None and (since, until, gid) != (None, None, None):
-        fail("--since, --until and --group select runs: leave out the KEY, or use `inspect log --key`", USAGE)
+        fail("--since, --until and --group select runs: leave out the KEY, or use `inspect log --key`", EXIT_USAGE)
     wanted = bytes.fromhex(key_hex((prefix or "") if key is None else key, in_hex))
     if key is None:
         damaged = _show_recent_writes(
@@ -125,7 +127,7 @@ def history(
         )
     else:
         damaged = _show_key_history(directory, KeyQuery(wanted, in_hex, export, shards), as_json)
-    sys.exit(NEGATIVE if damaged else 0)
+    sys.exit(EXIT_NEGATIVE if damaged else 0)
 
 
 # --- the list of all writes ------------------------------------------------------------------------------------------
@@ -144,17 +146,19 @@ class _RunFilter(NamedTuple):
 
     def is_near(self, time_ms: int) -> bool:
         """Return whether a write at this time could begin or prolong a selected run."""
-        is_too_early = self.since_ms is not None and time_ms < self.since_ms - PAUSE_MS
-        return not is_too_early and (self.until_ms is None or time_ms <= self.until_ms + PAUSE_MS)
+        is_too_early = self.since_ms is not None and time_ms < self.since_ms - MAX_PAUSE_IN_RUN_MS
+        return not is_too_early and (self.until_ms is None or time_ms <= self.until_ms + MAX_PAUSE_IN_RUN_MS)
 
 
 def _parse_run_filter(directory: Path, since: str | None, until: str | None, gid: int | None) -> _RunFilter:
     if gid == 0:
-        fail("group 0 are the controllers, which store no keys: `inspect log --group 0` shows their entries", USAGE)
+        fail(
+            "group 0 are the controllers, which store no keys: `inspect log --group 0` shows their entries", EXIT_USAGE
+        )
     since_ms = resolve_time_option("--since", since, [directory], bound=True)
     until_ms = resolve_time_option("--until", until, [directory], bound=True)
     if since_ms is not None and until_ms is not None and since_ms > until_ms:
-        fail("--since is after --until", USAGE)
+        fail("--since is after --until", EXIT_USAGE)
     return _RunFilter(since_ms, until_ms, gid)
 
 
@@ -174,7 +178,7 @@ def _show_recent_writes(
     with progress_bar("replaying") as progress:
         found = list_recent_writes(directory, prefix, shards, progress, disks=disks)
     if selection.gid not in (None, *found.complete_after) and not found.damaged:
-        fail(f"there is no peer of group {selection.gid} here", USAGE)
+        fail(f"there is no peer of group {selection.gid} here", EXIT_USAGE)
     left_out = sum(not selection.has(run) for run in found.runs)
     found.runs = [run for run in found.runs if selection.has(run)]
     found.limits += limits_of_list(found, disks, prefix, selection.is_near)
@@ -204,7 +208,7 @@ def _show_recent_writes(
     if left_out:
         click.echo(f"-- not shown: {pluralize(left_out, 'run')} at other times or in other groups")
     if any(run.destroyed for run in found.runs):
-        click.echo("\n".join([HOW_TO_UNDO, *[NO_CLUSTER] * (not is_cluster)]))
+        click.echo("\n".join([HOW_TO_UNDO_HINT, *[NEEDS_CLUSTER_DIR_HINT] * (not is_cluster)]))
     if any(run.destroyed and is_shared_client(run.client) for run in found.runs):
         click.echo("-- One Redis connection can have several runs at the same time. The undo of each names the others.")
     click.echo("\n".join(_completeness_lines(found)))
@@ -259,7 +263,7 @@ def run_heading(run: WriteRun, in_hex: bool, mark: str = "") -> Iterator[str]:
 
 def _shared_lines(run: WriteRun) -> Iterator[str]:
     if run.is_shared:
-        advice = SHARED_RUN if run.destroyed else "the log cannot tell them apart"
+        advice = SHARED_RUN_WARNING if run.destroyed else "the log cannot tell them apart"
         yield f"    it may be the work of several programs: {advice}"
 
 
@@ -324,14 +328,17 @@ def _save_keys_command(run: WriteRun, directory: Path, prefix: bytes = b"") -> s
     key, in_hex = key_argument(run.prefix)
     return (
         command("shardkv inspect get", directory, key, at=format_iso_time(run.first_ms - 1), hex=in_hex, json=True)
-        + SAVE
+        + SAVE_TO_FILE_SUFFIX
     )
 
 
 def _scan_command(run: WriteRun, directory: Path, prefix: bytes) -> str:
     text, in_hex = key_argument(prefix)
     before = format_iso_time(run.first_ms - 1)
-    return command("shardkv inspect scan", directory, at=before, prefix=text or None, hex=in_hex, json=True) + SAVE
+    return (
+        command("shardkv inspect scan", directory, at=before, prefix=text or None, hex=in_hex, json=True)
+        + SAVE_TO_FILE_SUFFIX
+    )
 
 
 # --- one key ---------------------------------------------------------------------------------------------------------
@@ -418,7 +425,7 @@ def _operation_lines(found: KeyHistory) -> Iterable[str]:
     from shardkv.tools.inspect.history.key_in_cluster import relevant_operations
 
     rows = list(relevant_operations(found.operations))
-    yield HEADER if rows else "-- no operation on it was found"
+    yield LOG_TABLE_HEADER if rows else "-- no operation on it was found"
     table, peer = LogTable(), None
     for row in rows:
         if row["peer"] != peer:

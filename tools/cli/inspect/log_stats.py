@@ -14,7 +14,7 @@ import click
 
 from shardkv.tools.cli.common import print_json
 from shardkv.tools.cli.inspect.commands import expand_to_peers, progress_bar
-from shardkv.tools.common.failure import UNREACHABLE
+from shardkv.tools.common.failure import EXIT_UNREACHABLE
 from shardkv.tools.inspect.checks.doubts import AvailableDisks, doubts_of_peer, format_doubts
 from shardkv.tools.inspect.cluster.discovery import discover_peers
 from shardkv.tools.inspect.cluster.merged_log import ClusterLog
@@ -54,14 +54,14 @@ def _add_cluster(stats: LogStats, directory: Path, gid: int | None, wanted: Row)
     limits: list[str] = []
     places = [*expand_to_peers([directory], reads_old=True), *disks.scope.aside]
     log = ClusterLog(places, gid, report=limits.append, peers=disks)
-    if log.worst:
+    if log.worst_exit_code:
         limits.append("not all peers could be read")
     entries: Iterable[Row] = log.entries("sizes", wanted | {"limit": None})
     if wanted["tail"] is not None:
         entries = deque(entries, wanted["tail"])
     for entry in islice(entries, wanted["limit"]):
         stats.add(entry)
-    return log.worst, limits + log.limits + [doubt.sentence for doubt in disks.log_doubts(gid, wanted)]
+    return log.worst_exit_code, limits + log.limits + [doubt.sentence for doubt in disks.log_doubts(gid, wanted)]
 
 
 def _add_peer(stats: LogStats, peer: PeerWithSiblings, wanted: Row) -> tuple[int, list[str]]:
@@ -72,7 +72,7 @@ def _add_peer(stats: LogStats, peer: PeerWithSiblings, wanted: Row) -> tuple[int
         for entry in _entries(peer, wanted | reach | peer.query_options(wanted["shards"])):
             stats.add(entry)
     except Unreadable as error:
-        if error.exit_code == UNREACHABLE:
+        if error.exit_code == EXIT_UNREACHABLE:
             raise
         return error.exit_code, [*limits, error.message]
     return 0, limits + format_doubts(doubts_of_peer(peer, wanted["last"]))
@@ -83,5 +83,7 @@ def _entries(peer: PeerWithSiblings, wanted: Row) -> Iterator[Row]:
     for block in log_lines(peer.place, "sizes", **wanted, authors=True, names=peer.token_names):
         for entry in map(json.loads, block["text"].splitlines()):
             if "sizes" not in entry:
-                raise Unreadable(peer.place, "a peer before 0.10.0 has no --stats: give its directory", UNREACHABLE)
+                raise Unreadable(
+                    peer.place, "a peer before 0.10.0 has no --stats: give its directory", EXIT_UNREACHABLE
+                )
             yield entry | {"gid": gid, "fate": peer.commit_status(entry["term"], entry["index"]), "forked": False}

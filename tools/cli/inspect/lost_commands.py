@@ -12,7 +12,7 @@ import click
 
 from shardkv.tools.cli.common import json_option, print_json
 from shardkv.tools.cli.inspect.commands import progress_bar
-from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE
+from shardkv.tools.common.failure import EXIT_NEGATIVE, EXIT_UNREACHABLE
 from shardkv.tools.inspect.lost_writes.search import LostWrite, LostWrites, lost_writes
 from shardkv.tools.inspect.text.formatting import (
     Row,
@@ -54,8 +54,8 @@ def lost(directories: tuple[Path, ...], in_hex: bool, as_json: bool) -> None:
         for line in _report_lines(losses, in_hex):
             click.echo(escape_unprintable(line))
     if losses.writes:
-        sys.exit(NEGATIVE)
-    sys.exit(UNREACHABLE if losses.limits else 0)
+        sys.exit(EXIT_NEGATIVE)
+    sys.exit(EXIT_UNREACHABLE if losses.limits else 0)
 
 
 def _lost_write_json(write: LostWrite, in_hex: bool) -> Row:

@@ -19,35 +19,35 @@ from shardkv.raftlog.types import EntryKind
 from shardkv.shell import command
 from shardkv.tools.cli.common import json_option, print_json, print_table
 from shardkv.tools.cli.inspect.commands import (
-    DIRECTORY,
-    HEX,
-    SHARD,
+    DIRECTORY_ARGUMENT,
+    HEX_OPTION,
+    SHARD_OPTION,
     expand_to_peers,
     key_hex,
     path_arguments,
     peer_caveats,
     progress_bar,
 )
-from shardkv.tools.cli.inspect.state_commands import SHARDS, LogIndexType, parse_session_label
+from shardkv.tools.cli.inspect.state_commands import SHARDS_OPTION, LogIndexType, parse_session_label
 from shardkv.tools.cli.inspect.time_options import resolve_time_option
-from shardkv.tools.cli.legacy import FIRST, log_options
-from shardkv.tools.common.failure import NEGATIVE, warn
+from shardkv.tools.cli.legacy import LEGACY_FIRST_OPTION, log_options
+from shardkv.tools.common.failure import EXIT_NEGATIVE, warn
 from shardkv.tools.inspect.cluster.discovery import discover_peers
 from shardkv.tools.inspect.cluster.reader_client import ask, is_address, log_lines, peer_info, read_each
 from shardkv.tools.inspect.cluster.sibling_peers import PeerWithSiblings, unknown_author_warning
 from shardkv.tools.inspect.messages.configs import shard_config_in
 from shardkv.tools.inspect.text import time_parser
 from shardkv.tools.inspect.text.controller_records import shard_owner_lines
-from shardkv.tools.inspect.text.fixed_phrases import OWN_MACHINE
-from shardkv.tools.inspect.text.formatting import CLIENT_DIGITS, Row, escape_unprintable, format_time, pluralize
-from shardkv.tools.inspect.text.log_table import HEADER, LogTable, TerminalFilter, cluster_log_line
+from shardkv.tools.inspect.text.fixed_phrases import CUSTOM_STATE_MACHINE_NOTE
+from shardkv.tools.inspect.text.formatting import CLIENT_ID_HEX_DIGITS, Row, escape_unprintable, format_time, pluralize
+from shardkv.tools.inspect.text.log_table import LOG_TABLE_HEADER, LogTable, TerminalFilter, cluster_log_line
 from shardkv.wire.protocol import Command
 
-KINDS = [*(kind.name.lower() for kind in EntryKind), *(kind.__name__.lower() for kind in get_args(Command))]
-KINDS += ["copy", "drop", "lock", "renew", "unlock", "change", "addresses", "tokens", "repairs"]
+LOG_KIND_CHOICES = [*(kind.name.lower() for kind in EntryKind), *(kind.__name__.lower() for kind in get_args(Command))]
+LOG_KIND_CHOICES += ["copy", "drop", "lock", "renew", "unlock", "change", "addresses", "tokens", "repairs"]
 """The choices of `inspect log --kind`: the kinds of entries, the kinds of commands in them, and the other words that a
 log line may begin with."""
-FORMS = ("table", "jsonl", "json", "diag")
+LOG_OUTPUT_FORMATS = ("table", "jsonl", "json", "diag")
 
 
 # --- the peer as a whole ---------------------------------------------------------------------------------------------
@@ -92,9 +92,9 @@ def info(directories: list[Path], as_json: bool) -> None:
             print_json(peer)
         else:
             _print_info(place, peer)
-        lacks_state = peer["without_state"] not in (None, OWN_MACHINE)
+        lacks_state = peer["without_state"] not in (None, CUSTOM_STATE_MACHINE_NOTE)
         wrong = peer["records_wrong"] or lacks_state or (peer["recovers"] or {}).get("contradiction")
-        worst = max(worst, NEGATIVE if wrong or peer.get("without_log") else 0)
+        worst = max(worst, EXIT_NEGATIVE if wrong or peer.get("without_log") else 0)
     sys.exit(worst)
 
 
@@ -119,7 +119,9 @@ def _print_info(place: Path, found: Row) -> None:
     table = Table(Column(), Column(overflow="fold"), show_header=False)
     for key, value in found.items():
         if value is not None and key not in ("recovers", "starts"):
-            table.add_row(_LABELS.get(key, key), Text("\n".join(map(escape_unprintable, _info_lines(key, value)))))
+            table.add_row(
+                _INFO_ROW_LABELS.get(key, key), Text("\n".join(map(escape_unprintable, _info_lines(key, value))))
+            )
     print_table(table)
 
 
@@ -128,7 +130,7 @@ def _is_embedded(found: Row) -> bool:
 
 
 def _describe_peer_kind(found: Row) -> str:
-    if found["without_state"] == OWN_MACHINE:
+    if found["without_state"] == CUSTOM_STATE_MACHINE_NOTE:
         return f"a peer of group {found['gid']}, which runs a state machine of your own"
     if _is_embedded(found):
         return "an embedded store"
@@ -156,7 +158,7 @@ def _overview_lines(found: Row) -> Iterator[str]:
             yield f"  after that, its leader sent it {pluralize(count, 'snapshot')}"
 
 
-_LABELS = {"config": "config in the snapshot", "shards": "shards in the snapshot"}
+_INFO_ROW_LABELS = {"config": "config in the snapshot", "shards": "shards in the snapshot"}
 
 
 def _info_lines(key: str, value: Any) -> list[str]:
@@ -197,19 +199,23 @@ def _parse_session(context: click.Context, parameter: click.Parameter, value: st
     except ValueError as error:
         raise click.BadParameter(f"{value!r} is not CLIENT or CLIENT#SEQ, with the client in hex") from error
     # A table shows only the first digits of a client, so a short one also matches as a prefix.
-    return found | ({"client": client} if len(client) < CLIENT_DIGITS else {})
+    return found | ({"client": client} if len(client) < CLIENT_ID_HEX_DIGITS else {})
 
 
 @click.command()
-@DIRECTORY
+@DIRECTORY_ARGUMENT
 @click.option("--from", "first", default=0, type=LogIndexType(0), help="From this index on.")
-@FIRST
+@LEGACY_FIRST_OPTION
 @click.option("--to", "last", type=LogIndexType(0), help="Up to this index.")
 @click.option("--last", "--tail", "tail", type=click.IntRange(0), metavar="N", help="Only the last N entries.")
 @click.option("--limit", type=click.IntRange(1), metavar="N", help="Only the first N entries.")
-@click.option("--kind", type=click.Choice(KINDS), help="Only entries of this kind, or with an operation of this kind.")
+@click.option(
+    "--kind", type=click.Choice(LOG_KIND_CHOICES), help="Only entries of this kind, or with an operation of this kind."
+)
 @click.option("--term", type=click.IntRange(0), help="Only of this term.")
-@click.option("--since", "since_ms", type=_UnparsedTime(), help=f"Not before this time: {time_parser.FORMS}.")
+@click.option(
+    "--since", "since_ms", type=_UnparsedTime(), help=f"Not before this time: {time_parser.TIME_FORMATS_HELP}."
+)
 @click.option("--until", "until_ms", type=_UnparsedTime(), help="Not after this time.")
 @click.option("--key", help="Only with an operation on this key.")
 @click.option("--prefix", help="Only with an operation on a key that begins with this.")
@@ -217,7 +223,7 @@ def _parse_session(context: click.Context, parameter: click.Parameter, value: st
     "--by", metavar="AUTHOR", help="Only with an operation of this author: a token's name or id, or operator."
 )
 @click.option("--group", "gid", type=click.IntRange(0), help="Of a cluster, only this group.")
-@SHARD
+@SHARD_OPTION
 @click.option(
     "--session",
     callback=_parse_session,
@@ -229,8 +235,8 @@ def _parse_session(context: click.Context, parameter: click.Parameter, value: st
     help="For a state machine of your own: its `describe(command)` shows the commands.",
 )
 @click.option("--outcomes", is_flag=True, help="Also show what each operation did, by applying the log again.")
-@SHARDS
-@HEX
+@SHARDS_OPTION
+@HEX_OPTION
 @click.option("--raw", is_flag=True, help="Show the data of the entries in hex, not decoded.")
 @click.option("--redact", is_flag=True, help="Show a salted hash instead of each key and value.")
 @click.option("--count", is_flag=True, help="Only count the entries, by kind.")
@@ -239,7 +245,9 @@ def _parse_session(context: click.Context, parameter: click.Parameter, value: st
     is_flag=True,
     help="Only sum up: by kind, author, prefix and key; peak write rate, longest gap and largest entries.",
 )
-@click.option("--format", "form", type=click.Choice(FORMS), default="table", help="The output.  [default: table]")
+@click.option(
+    "--format", "form", type=click.Choice(LOG_OUTPUT_FORMATS), default="table", help="The output.  [default: table]"
+)
 @click.option("--json", "as_json", is_flag=True, help="The same as --format jsonl.")
 def log(
     directory: Path, gid: int | None, redact: bool, count: bool, stats: bool, form: str, as_json: bool, **rest: Any
@@ -301,10 +309,10 @@ def log(
         # The entry may be in a part that was not read (`limits`), or on a disk that is empty or missing (`lost`).
         warn("nothing was found, but not everything is known" if limits or scope.lost else "the log has no such entry")
     # Without this remark, a reader would take the list for all puts or deletes. Other forms are read by programs.
-    if (kind := wanted["kind"]) in _IN_TRANSACTIONS and listing_form == "table":
+    if (kind := wanted["kind"]) in _WRITES_SENT_AS_TRANSACTIONS and listing_form == "table":
         click.echo(
             TerminalFilter().text(
-                f"-- a {kind} in a transaction is of the kind transact, as is {_IN_TRANSACTIONS[kind]}"
+                f"-- a {kind} in a transaction is of the kind transact, as is {_WRITES_SENT_AS_TRANSACTIONS[kind]}"
             )
         )
     sys.exit(exit_code)
@@ -334,7 +342,7 @@ def _check_options(directory: Path, form: str, rest: Row, *, redact: bool, count
         )
 
 
-_IN_TRANSACTIONS = {
+_WRITES_SENT_AS_TRANSACTIONS = {
     "put": "one with a ttl or a lock, or of put_many or load",
     "delete": "one of delete --prefix, delete_many or a Redis client",
 }
@@ -389,7 +397,7 @@ def _print_cut_entries(file: Path, form: str, wanted: Row, counts: Counter[str])
     def lines() -> Iterator[str]:
         for row in ask("cut_log", file, form=form, **options):
             if form == "table" and not counts:
-                yield HEADER
+                yield LOG_TABLE_HEADER
             counts[row["kind"]] += 1
             if form != "count":
                 yield screen.text(row["text"]) if form == "table" else row["text"]
@@ -420,7 +428,7 @@ def _print_cluster_log(
     def lines() -> Iterator[str]:
         for row in islice(rows if wanted["tail"] is None else deque(rows, wanted["tail"]), wanted["limit"]):
             if form == "table" and not counts:
-                yield f"group{HEADER}"
+                yield f"group{LOG_TABLE_HEADER}"
             counts[row["kind"]] += 1
             yield screen.text(row["line"]) if form == "table" else row["line"]
 
@@ -429,7 +437,7 @@ def _print_cluster_log(
     for limit in whole.limits:
         # A remark on standard output would break the forms that programs read.
         click.echo(screen.text(escape_unprintable(f"-- {limit}")), err=form != "table")
-    return whole.worst, whole.limits
+    return whole.worst_exit_code, whole.limits
 
 
 def _count_blocks(blocks: Iterable[Row], counts: Counter[str], progress: Callable[[int, int], None]) -> Iterator[Row]:
@@ -486,7 +494,7 @@ def _write_blocks(blocks: Iterable[str], form: str) -> None:
 
 
 @click.command()
-@DIRECTORY
+@DIRECTORY_ARGUMENT
 @click.option("--from", "first", type=LogIndexType(0), help="Begin with this index.  [default: only new entries]")
 @json_option
 def follow(directory: Path, first: int | None, as_json: bool) -> None:
@@ -507,7 +515,7 @@ def follow(directory: Path, first: int | None, as_json: bool) -> None:
             elif "event" in row:
                 click.echo("-- " + " ".join(f"{k} {v}" if k != "event" else v for k, v in row.items()))
                 if row["event"] == "following":
-                    click.echo(HEADER)
+                    click.echo(LOG_TABLE_HEADER)
             else:
                 click.echo(screen.text(table.lines(row, "~" if row["again"] else " ")))
     except KeyboardInterrupt:

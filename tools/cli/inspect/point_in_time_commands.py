@@ -13,7 +13,7 @@ from pathlib import Path
 import click
 
 from shardkv.tools.cli.inspect.time_options import resolve_time_option
-from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE, warn
+from shardkv.tools.common.failure import EXIT_NEGATIVE, EXIT_UNREACHABLE, warn
 from shardkv.tools.common.json_rows import json_row
 from shardkv.tools.inspect.messages.time_query import KeyRange, format_iso_time
 from shardkv.tools.inspect.point_in_time.cluster_state import ClusterAt, KeyAt, cluster_at
@@ -24,7 +24,7 @@ from shardkv.tools.inspect.text.formatting import pluralize, quote_bytes
 def _open_cluster_at(paths: Sequence[Path], at: str | None, keys: KeyRange, shards: int | None) -> Iterator[ClusterAt]:
     """Yield the keys in the range `keys` of the cluster or backup in `paths`, as of the time `at`.
 
-    When the block ends, print the notes and limits, and exit with `UNREACHABLE` if the answer may be incomplete.
+    When the block ends, print the notes and limits, and exit with `PEER_UNREACHABLE` if the answer may be incomplete.
     """
     with cluster_at(paths, resolve_time_option("--at", at, paths), keys, shards=shards) as found:
         yield found
@@ -32,7 +32,7 @@ def _open_cluster_at(paths: Sequence[Path], at: str | None, keys: KeyRange, shar
     for line in (*found.notes, *(f"may be incomplete: {limit}" for limit in found.limits)):
         warn(line)
     if found.limits:
-        sys.exit(UNREACHABLE)
+        sys.exit(EXIT_UNREACHABLE)
 
 
 def _format_data(data: bytes, in_hex: bool, longest: int | None = None) -> str:
@@ -49,7 +49,7 @@ def _key_json(row: KeyAt) -> str:
 
 
 def get_at(paths: Sequence[Path], at: str | None, key: bytes, shards: int | None, in_hex: bool, as_json: bool) -> None:
-    """Print `key` as it was at the time `at` in the cluster or backup in `paths`. Exit with `NEGATIVE` if it did not
+    """Print `key` as it was at the time `at` in the cluster or backup in `paths`. Exit with `EXIT_NEGATIVE` if it did not
     exist."""
     with _open_cluster_at(paths, at, KeyRange(key, key + b"\0"), shards) as found:
         row, when = next(found.rows(), None), f"as of {format_iso_time(found.header.began_ms)}"
@@ -62,7 +62,7 @@ def get_at(paths: Sequence[Path], at: str | None, key: bytes, shards: int | None
                 else f"{when}\n{_describe_key(row, in_hex)}\n{_format_data(row.value, in_hex)}"
             )
     if row is None:
-        sys.exit(NEGATIVE)
+        sys.exit(EXIT_NEGATIVE)
 
 
 def sizes_at(

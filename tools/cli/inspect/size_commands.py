@@ -13,11 +13,11 @@ from shardkv.tools.common.json_rows import text_fields
 from shardkv.tools.inspect.point_in_time.prefix_sizes import prefix_sizes
 from shardkv.tools.inspect.text.formatting import Row, quote_bytes
 
-PAGE_ROWS = 50_000
+ROWS_PER_SCAN_PAGE = 50_000
 """The number of rows requested from a peer at a time. They are paged because each result, values included, is buffered
 in a temporary file."""
 
-_WILDCARDS = {"anything": "*", "digit": "[0-9]*", "nothing": ""}
+_PREFIX_WILDCARDS = {"anything": "*", "digit": "[0-9]*", "nothing": ""}
 
 
 def peer_value_lengths(
@@ -29,7 +29,7 @@ def peer_value_lengths(
     The objects that are not rows, such as each page's heading and end, are appended to `others`.
     """
     while start is not None:
-        for row in scan(start=start, limit=PAGE_ROWS):
+        for row in scan(start=start, limit=ROWS_PER_SCAN_PAGE):
             if "key" in row:
                 yield bytes.fromhex(row["key"]), row["bytes"]
             else:
@@ -54,7 +54,7 @@ def show_sizes(rows: Iterable[tuple[bytes, int]], prefix: bytes, limit: int, in_
     click.echo(f"{'bytes':>15} {'share':>6} {'keys':>11}  prefix")
     for part in found.largest:
         name = part.prefix.hex() if in_hex else quote_bytes(part.prefix, len(part.prefix))
-        line(part.size, part.keys, name + _WILDCARDS[part.followed_by])
+        line(part.size, part.keys, name + _PREFIX_WILDCARDS[part.followed_by])
     if other_keys := found.keys - sum(part.keys for part in found.largest):
         line(found.size - sum(part.size for part in found.largest), other_keys, "(others, beyond --limit)")
     line(found.size, found.keys, "(total of keys and values, in one replica)")

@@ -16,44 +16,52 @@ import click
 from shardkv.config import MAX_SHARDS
 from shardkv.places import PEER_PREFIX, example_peer, peer_directories
 from shardkv.tools.cli.common import json_option
-from shardkv.tools.cli.inspect.commands import DIRECTORY, HEX, LIMIT, SHARD, key_hex, peer_caveats, print_rows
+from shardkv.tools.cli.inspect.commands import (
+    DIRECTORY_ARGUMENT,
+    HEX_OPTION,
+    LIMIT_OPTION,
+    SHARD_OPTION,
+    key_hex,
+    peer_caveats,
+    print_rows,
+)
 from shardkv.tools.cli.inspect.size_commands import peer_value_lengths, show_sizes
 from shardkv.tools.cli.legacy import RenamedOption
-from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE, USAGE, fail, warn
+from shardkv.tools.common.failure import EXIT_NEGATIVE, EXIT_UNREACHABLE, EXIT_USAGE, fail, warn
 from shardkv.tools.inspect.cluster.discovery import is_folder
 from shardkv.tools.inspect.cluster.reader_client import ask
 from shardkv.tools.inspect.cluster.sibling_peers import PeerWithSiblings
 from shardkv.tools.inspect.messages.configs import shard_config_in
 from shardkv.tools.inspect.text.controller_records import format_record, shard_owner_lines
-from shardkv.tools.inspect.text.fixed_phrases import STORED_STATE
+from shardkv.tools.inspect.text.fixed_phrases import STORED_STATE_PHRASE
 from shardkv.tools.inspect.text.formatting import (
-    CLIENT_DIGITS,
+    CLIENT_ID_HEX_DIGITS,
     Row,
     escape_unprintable,
     format_time,
     pluralize,
     unhex_multiline_text,
 )
-from shardkv.tools.inspect.text.time_parser import END, FORMS
+from shardkv.tools.inspect.text.time_parser import END_KEYWORD, TIME_FORMATS_HELP
 from shardkv.tools.legacy.names import with_old_keys
 
-SHORT = 64
+MAX_LISTED_VALUE_CHARS = 64
 """The number of characters after which a value is truncated in a listing."""
 
-SHARDS = click.option(
+SHARDS_OPTION = click.option(
     "--shards",
     type=click.IntRange(1, MAX_SHARDS),
     help="The cluster's number of shards, if nothing at hand says it.",
 )
-THROUGH_LOG = click.option(
+THROUGH_LOG_OPTION = click.option(
     "--through-log", is_flag=True, help="Apply the committed rest of the log, in memory. Nothing is written."
 )
-AT = click.option(
+AT_TIME_OPTION = click.option(
     "--at",
     metavar="TIME",
-    help=f"Read a whole cluster as of this time: {FORMS}.",
+    help=f"Read a whole cluster as of this time: {TIME_FORMATS_HELP}.",
 )
-EXPORT = click.option(
+EXPORT_OPTION = click.option(
     "--export",
     cls=RenamedOption,
     type=click.Path(path_type=Path),
@@ -95,14 +103,14 @@ def _query_state(verb: str, directory: Path, shards: int | None, **options: Any)
 
 
 def _show_all(rows: Iterable[Row], as_json: bool, text: Callable[[Row], str]) -> None:
-    """Print `rows` like `print_rows`. If damaged records were left out, warn, and exit with `NEGATIVE` at the end."""
+    """Print `rows` like `print_rows`. If damaged records were left out, warn, and exit with `EXIT_NEGATIVE` at the end."""
     wrong = None
     for row in rows:
         print_rows([row], as_json, text)
         if wrong := row.get("unreadable"):
             warn(_skipped_records_text(wrong))
     if wrong:  # only now: the end of the answer may name the cause
-        sys.exit(NEGATIVE)
+        sys.exit(EXIT_NEGATIVE)
 
 
 def _skipped_records_text(wrong: list[str]) -> str:
@@ -126,7 +134,7 @@ def state_heading(row: Row) -> str:
 
 def _shorten(value: Any) -> str:
     text = value if isinstance(value, str) else json.dumps(value)
-    return text if len(text) <= SHORT else f"{text[:SHORT]}..."
+    return text if len(text) <= MAX_LISTED_VALUE_CHARS else f"{text[:MAX_LISTED_VALUE_CHARS]}..."
 
 
 # --- get and scan ----------------------------------------------------------------------------------------------------
@@ -146,25 +154,25 @@ def _is_for_a_cluster(paths: tuple[Path, ...], at: str | None) -> bool:
     if at is not None:
         return True
     if len(paths) > 1:
-        fail("several directories need --at TIME, or --at end", USAGE)
+        fail("several directories need --at TIME, or --at end", EXIT_USAGE)
     if not is_folder(paths[0]):
         from shardkv.tools.backup.file import is_backup
 
         return is_backup(paths[0])
     if peers := _peers_in(paths[0]):
         way = f"add --at end or --at TIME, or give that of one peer, such as {example_peer(peers)}"
-        fail(f"{paths[0]} is the directory of a cluster: {way}", UNREACHABLE)
+        fail(f"{paths[0]} is the directory of a cluster: {way}", EXIT_UNREACHABLE)
     return False
 
 
 @click.command()
-@DIRECTORY
+@DIRECTORY_ARGUMENT
 @click.argument("second", metavar="[DIR]... KEY")
 @click.argument("rest", nargs=-1, metavar="")
-@AT
-@HEX
-@THROUGH_LOG
-@SHARDS
+@AT_TIME_OPTION
+@HEX_OPTION
+@THROUGH_LOG_OPTION
+@SHARDS_OPTION
 @json_option
 def get(
     directory: Path, second: str, rest: tuple[str, ...], at: str | None, in_hex: bool, as_json: bool, **options: Any
@@ -220,18 +228,18 @@ def key_text(row: Row) -> str:
 
 
 @click.command()
-@DIRECTORY
+@DIRECTORY_ARGUMENT
 @click.argument("others", nargs=-1, type=click.Path(path_type=Path), metavar="[DIR]...")
-@AT
+@AT_TIME_OPTION
 @click.option("--prefix", default="", help="Only keys that begin with this.")
 @click.option("--start", default="", help="Only this key and those after it.")
 @click.option("--stop", help="Only keys before this one.")
 @click.option("--sizes", is_flag=True, help="Show which prefixes take the most space, in place of the keys.")
-@LIMIT
-@SHARD
-@HEX
-@THROUGH_LOG
-@SHARDS
+@LIMIT_OPTION
+@SHARD_OPTION
+@HEX_OPTION
+@THROUGH_LOG_OPTION
+@SHARDS_OPTION
 @json_option
 def scan(
     directory: Path,
@@ -270,7 +278,7 @@ def scan(
         show_sizes, prefix=bytes.fromhex(options["prefix"]), limit=options["limit"], in_hex=in_hex, as_json=as_json
     )
     if sizes and at is None and (others or _peers_in(directory)):
-        at = END
+        at = END_KEYWORD
     if _is_for_a_cluster(paths := (directory, *others), at):
         from shardkv.tools.cli.inspect.point_in_time_commands import scan_at, sizes_at
         from shardkv.tools.inspect.messages.time_query import KeyRange
@@ -302,7 +310,7 @@ def _sizes_of_peer(
     for remark in peer_caveats(peer):
         warn(remark)
     if wrong := [record for row in others for record in row.get("unreadable", ())]:
-        fail(_skipped_records_text(wrong), NEGATIVE)
+        fail(_skipped_records_text(wrong), EXIT_NEGATIVE)
 
 
 def row_line(row: Row, complete: bool) -> str:
@@ -325,20 +333,20 @@ def row_line(row: Row, complete: bool) -> str:
 
 def _parse_client(context: click.Context, parameter: click.Parameter, value: str) -> str:
     value = parse_session_label(value)[0]
-    if len(value) > CLIENT_DIGITS or not set(value) <= set("0123456789abcdef"):
-        raise click.BadParameter(f"a client has up to {CLIENT_DIGITS} hex digits, as `inspect log` shows it")
+    if len(value) > CLIENT_ID_HEX_DIGITS or not set(value) <= set("0123456789abcdef"):
+        raise click.BadParameter(f"a client has up to {CLIENT_ID_HEX_DIGITS} hex digits, as `inspect log` shows it")
     return value
 
 
 @click.command()
-@DIRECTORY
-@SHARD
+@DIRECTORY_ARGUMENT
+@SHARD_OPTION
 @click.option(
     "--client", default="", callback=_parse_client, help="Only clients whose number, in hex, begins with this."
 )
-@LIMIT
-@THROUGH_LOG
-@SHARDS
+@LIMIT_OPTION
+@THROUGH_LOG_OPTION
+@SHARDS_OPTION
 @json_option
 def sessions(directory: Path, as_json: bool, **options: Any) -> None:
     """List the clients' sessions in a peer's state, with the replies that are kept for repeated requests.
@@ -387,16 +395,16 @@ def _parse_index(context: click.Context, parameter: click.Parameter, value: str)
 
 
 @click.command()
-@DIRECTORY
+@DIRECTORY_ARGUMENT
 @click.option("--to-index", "to", required=True, callback=_parse_index, help="An index, or: applied, commit.")
-@EXPORT
+@EXPORT_OPTION
 @click.option("--uncommitted", is_flag=True, help="Allow an index that is not known to be committed.")
 @click.option("--key", help="Also show this key, as `get`.")
 @click.option("--scan", "scanned", is_flag=True, help="Also show the rows, as `scan`.")
 @click.option("--prefix", default="", help="With --scan: only keys that begin with this.")
-@LIMIT
-@HEX
-@SHARDS
+@LIMIT_OPTION
+@HEX_OPTION
+@SHARDS_OPTION
 @json_option
 def replay(
     directory: Path,
@@ -426,7 +434,7 @@ def replay(
     options["prefix"] = key_hex(prefix, in_hex) if scanned else None
     summary, *rows = _query_state("replay", directory, export=_path_argument(export), in_hex=in_hex, **options)
     _show_all([with_old_keys("replay", summary), *rows], as_json, lambda row: _replay_text(row, in_hex))
-    sys.exit(NEGATIVE if summary["findings"] else 0)
+    sys.exit(EXIT_NEGATIVE if summary["findings"] else 0)
 
 
 def _config_lines(found: Row) -> Iterator[str]:
@@ -467,6 +475,6 @@ def _replay_text(row: Row, complete: bool) -> str:
     else:
         how = "by its hash" if row["compared"] == "hash" else "row by row"
         lines.append(f"compared with {stored}, {how}: {'it differs' if row['findings'] else 'equal'}")
-        if row["start"].startswith(STORED_STATE):
+        if row["start"].startswith(STORED_STATE_PHRASE):
             lines.append("the log was not checked: that needs an export of an earlier index (--export)")
     return "\n".join([*lines, *(f"FINDING: {finding}" for finding in row["findings"])])

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
-from shardkv.tools.common.failure import USAGE, fail, warn
+from shardkv.tools.common.failure import EXIT_USAGE, fail, warn
 from shardkv.tools.inspect.cluster.sibling_peers import last_entry_time
 from shardkv.tools.inspect.text.formatting import format_time
-from shardkv.tools.inspect.text.time_parser import LAST_MS, parse_time
+from shardkv.tools.inspect.text.time_parser import MAX_TIME_MS, parse_time
 
 
 def resolve_time_option(
@@ -30,10 +30,10 @@ def resolve_time_option(
     try:
         time_ms = parse_time(text, end_ms, bound=bound)
     except ValueError as error:
-        fail(f"{option}: {error}", USAGE)
+        fail(f"{option}: {error}", EXIT_USAGE)
     if time_ms is None and bound:
         time_ms = end_ms()
-    if time_ms is not None and time_ms >= LAST_MS:
+    if time_ms is not None and time_ms >= MAX_TIME_MS:
         warn(f"{option} is after the year 9999: for milliseconds, write {time_ms // 1000}ms")
     elif time_ms is not None:
         warn(f"{option} is {format_time(time_ms) if time_ms else '1970-01-01 00:00:00.000'} UTC")

@@ -19,22 +19,22 @@ from shardkv.shell import command
 from shardkv.store.directory import sync_descriptor
 from shardkv.tools.cli.common import json_option, print_json
 from shardkv.tools.cli.data import wall_ms
-from shardkv.tools.cli.inspect.commands import DIRECTORY, key_hex, progress_bar
+from shardkv.tools.cli.inspect.commands import DIRECTORY_ARGUMENT, key_hex, progress_bar
 from shardkv.tools.cli.inspect.history_commands import describe_parts, format_key, run_heading
-from shardkv.tools.cli.inspect.state_commands import SHARDS
+from shardkv.tools.cli.inspect.state_commands import SHARDS_OPTION
 from shardkv.tools.cli.inspect.time_options import resolve_time_option
-from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE, USAGE, fail
+from shardkv.tools.common.failure import EXIT_NEGATIVE, EXIT_UNREACHABLE, EXIT_USAGE, fail
 from shardkv.tools.common.json_rows import json_row, text_fields
 from shardkv.tools.inspect.cluster.reader_client import is_address
-from shardkv.tools.inspect.history.write_run_names import UNDO_FILE, RunName, key_argument
+from shardkv.tools.inspect.history.write_run_names import UNDO_OUTPUT_FILE, RunName, key_argument
 from shardkv.tools.inspect.text.formatting import Row, escape_unprintable, format_time, pluralize
-from shardkv.tools.inspect.text.time_parser import FORMS
-from shardkv.tools.inspect.undo.plan import KeyUndo, Outcome, UndoPlan, UndoRequest, plan_undo
+from shardkv.tools.inspect.text.time_parser import TIME_FORMATS_HELP
+from shardkv.tools.inspect.undo.plan import KeyUndo, KeyUndoOutcome, UndoPlan, UndoRequest, plan_undo
 
-NAMED = 100
+MAX_KEYS_NAMED_PER_REASON = 100
 """The maximum number of skipped keys that the text output names for each reason."""
 
-_REASONS: dict[Outcome, str] = {
+_SKIP_REASON_TEXTS: dict[KeyUndoOutcome, str] = {
     "changed": "changed since by another write. If that is part of the accident, add the name of its run",
     "overwritten": "changed by another write, then DAMAGED AGAIN. --include-overwritten saves what that write left",
     "created": "created by the accident. A load deletes nothing, so delete these yourself",
@@ -52,14 +52,14 @@ def _parse_run_names(context: click.Context, parameter: click.Parameter, texts: 
 
 
 @click.command()
-@DIRECTORY
+@DIRECTORY_ARGUMENT
 @click.argument("names", nargs=-1, required=True, callback=_parse_run_names, metavar="RUN...")
 @click.option(
     "--output",
     type=click.Path(path_type=Path, dir_okay=False),
     help="Write the old values to this file, replacing it. Without this option, only report.",
 )
-@click.option("--since", metavar="TIME", help=f"Undo only the writes at or after this time: {FORMS}.")
+@click.option("--since", metavar="TIME", help=f"Undo only the writes at or after this time: {TIME_FORMATS_HELP}.")
 @click.option(
     "--until", metavar="TIME", help="Undo only the writes at or before this time. Later ones count as other writes."
 )
@@ -70,7 +70,7 @@ def _parse_run_names(context: click.Context, parameter: click.Parameter, texts: 
     help="If the runs wrote a key again after another write, save the key as that write left it.",
 )
 @click.option("--hex", "in_hex", is_flag=True, help="Give the prefix in hex, and show keys in hex in the text.")
-@SHARDS
+@SHARDS_OPTION
 @json_option
 def undo(
     directory: Path,
@@ -102,13 +102,13 @@ def undo(
     run (the other run that changed it last, or null); last: the count of each outcome, seen_until_ms complete limits [text].
     """
     if is_address(directory):
-        fail(f"{directory} is an address, but an undo is read from the directories of all groups", USAGE)
+        fail(f"{directory} is an address, but an undo is read from the directories of all groups", EXIT_USAGE)
     if output is not None and (output.is_symlink() or (output.exists() and not output.is_file())):
-        fail(f"--output must be a regular file, not {output}", USAGE)
+        fail(f"--output must be a regular file, not {output}", EXIT_USAGE)
     since_ms = resolve_time_option("--since", since, [directory], bound=True) or 0
     until_ms = resolve_time_option("--until", until, [directory], bound=True)
     if until_ms is not None and since_ms > until_ms:
-        fail("--since is after --until", USAGE)
+        fail("--since is after --until", EXIT_USAGE)
     wanted = bytes.fromhex(key_hex(prefix, in_hex))
     request = UndoRequest(
         names, wanted, since_ms, inf if until_ms is None else until_ms, wall_ms(), include_overwritten
@@ -126,7 +126,7 @@ def undo(
         if found.other_parts:  # they may be good writes, so they are neither a gap nor a limit
             click.echo(f"-- {describe_parts(found.other_parts)}", err=as_json)
             click.echo(_command_for_all_parts(found, request, directory, shards, output), err=as_json)
-    sys.exit(NEGATIVE if found.gaps else 0)
+    sys.exit(EXIT_NEGATIVE if found.gaps else 0)
 
 
 def _command_for_all_parts(
@@ -143,7 +143,7 @@ def _command_for_all_parts(
         hex=in_hex,
         include_overwritten=request.include_overwritten,
         shards=shards,
-        output=output or UNDO_FILE,
+        output=output or UNDO_OUTPUT_FILE,
     )
 
 
@@ -158,7 +158,7 @@ def _save_old_values(found: UndoPlan, file: Path) -> None:
         why = f"may be incomplete ({'; '.join(found.gaps)})" if found.gaps else "has no key to restore"
         fail(
             f"nothing was saved: this undo {why}, so it does not replace the older {file}. Give another --output",
-            UNREACHABLE,
+            EXIT_UNREACHABLE,
         )
     try:
         descriptor, part = mkstemp(".part", "undo-", file.parent)
@@ -173,13 +173,13 @@ def _save_old_values(found: UndoPlan, file: Path) -> None:
         finally:
             Path(part).unlink(missing_ok=True)
     except OSError as error:
-        fail(f"{file} cannot be written: {error.strerror}", USAGE)
+        fail(f"{file} cannot be written: {error.strerror}", EXIT_USAGE)
 
 
 def _json_rows(found: UndoPlan) -> Iterator[Row]:
     for key, outcome, _, other, _ in found.outcomes():
         yield {**text_fields("key", key), "outcome": outcome, "run": str(RunName.of(other.run)) if other else None}
-    counts = {outcome: found.counts[outcome] for outcome in get_args(Outcome)}
+    counts = {outcome: found.counts[outcome] for outcome in get_args(KeyUndoOutcome)}
     yield {
         **counts,
         "seen_until_ms": found.seen_until_ms,
@@ -208,20 +208,22 @@ def _report_lines(found: UndoPlan, request: UndoRequest, file: Path | None, in_h
 
 
 def _skipped_key_lines(found: UndoPlan, in_hex: bool, until_ms: float) -> Iterator[str]:
-    lines: dict[Outcome, list[str]] = {outcome: [] for outcome in _REASONS if found.counts[outcome]}
+    lines: dict[KeyUndoOutcome, list[str]] = {outcome: [] for outcome in _SKIP_REASON_TEXTS if found.counts[outcome]}
     unnamed = {outcome: Counter[RunName]() for outcome in lines}
     for key in found.outcomes() if lines else ():
-        if key.outcome in lines and len(lines[key.outcome]) < NAMED:
+        if key.outcome in lines and len(lines[key.outcome]) < MAX_KEYS_NAMED_PER_REASON:
             lines[key.outcome].append(_key_line(key, in_hex, found, until_ms))
         elif key.other:
             unnamed[key.outcome][RunName.of(key.other.run)] += 1
     for outcome, named in lines.items():
-        yield f"-- left out: {pluralize(found.counts[outcome], 'key')} {_REASONS[outcome]}"
+        yield f"-- left out: {pluralize(found.counts[outcome], 'key')} {_SKIP_REASON_TEXTS[outcome]}"
         yield from named
         if more := found.counts[outcome] - len(named):
             yield f"    and {more} more, which --json lists"
         # A forgotten run of the accident must not hide behind the limit.
-        yield from (f"    {count} of those in {name}" for name, count in unnamed[outcome].most_common(NAMED))
+        yield from (
+            f"    {count} of those in {name}" for name, count in unnamed[outcome].most_common(MAX_KEYS_NAMED_PER_REASON)
+        )
 
 
 def _key_line(key: KeyUndo, in_hex: bool, found: UndoPlan, until_ms: float) -> str:

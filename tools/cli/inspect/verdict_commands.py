@@ -12,10 +12,10 @@ import click
 
 from shardkv.shell import command, wrap_paragraph
 from shardkv.tools.cli.common import json_option, print_json
-from shardkv.tools.cli.inspect.commands import REDACT, path_arguments, progress_bar, write_page
-from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE, Failure
+from shardkv.tools.cli.inspect.commands import REDACT_VALUES_OPTION, path_arguments, progress_bar, write_page
+from shardkv.tools.common.failure import EXIT_NEGATIVE, EXIT_UNREACHABLE, Failure
 from shardkv.tools.inspect.checks.findings import Verdict
-from shardkv.tools.inspect.checks.incident import MASS_KINDS
+from shardkv.tools.inspect.checks.incident import MASS_WRITE_KINDS
 from shardkv.tools.inspect.cluster.discovery import discover_peers
 from shardkv.tools.inspect.report.verdict_text import finding_title, verdict_lines
 from shardkv.tools.inspect.text.formatting import Row, escape_unprintable
@@ -30,7 +30,7 @@ from shardkv.tools.inspect.verdict.run_checks import judge, verify_places
     type=click.Path(path_type=Path, dir_okay=False),
     help="Also write a page with the incidents, a chart and the log. It contains keys and values.",
 )
-@REDACT
+@REDACT_VALUES_OPTION
 @json_option
 def verdict(directories: list[Path], html_file: Path | None, redact_values: bool, as_json: bool) -> None:
     """Say what happened to a cluster, a peer or a folder, and what to do next. `shardkv inspect DIR` is the same.
@@ -90,7 +90,7 @@ def verdict(directories: list[Path], html_file: Path | None, redact_values: bool
 
 def _as_json(found: Verdict, further: str | None, *, is_plain: bool) -> Row:
     row = {key: value for key, value in asdict(found).items() if key != "gaps"}
-    incidents = {"found": row["incidents"], "not_looked_for": MASS_KINDS if is_plain else (), "command": further}
+    incidents = {"found": row["incidents"], "not_looked_for": MASS_WRITE_KINDS if is_plain else (), "command": further}
     return row | {"suspects": found.suspects, "incidents": incidents}
 
 
@@ -126,15 +126,15 @@ def _verify_file(file: Path) -> Row:
 
 
 def _exit_code(found: Verdict, directories: list[Path]) -> int:
-    """Return the exit code for the verdict `found`: `NEGATIVE` for a fault, `UNREACHABLE` if something was not checked,
-    and otherwise 0.
+    """Return the exit code for the verdict `found`: `EXIT_NEGATIVE` for a fault, `PEER_UNREACHABLE` if something was
+    not checked, and otherwise 0.
 
     If `directories` are single peers and not a cluster, the peers that were not seen do not count as unchecked.
     """
     if found.result == "faulty":
-        return NEGATIVE
+        return EXIT_NEGATIVE
     asked = [one for one in found.findings if one.kind != "not-seen" or discover_peers(directories).folders]
-    return UNREACHABLE if any(one.severity == "unchecked" for one in asked) else 0
+    return EXIT_UNREACHABLE if any(one.severity == "unchecked" for one in asked) else 0
 
 
 @click.command()
@@ -169,8 +169,8 @@ def verify(directories: list[Path], as_json: bool) -> None:
         _show_as_text(reports, listed, has_faults=has_faults)
     # A place that could not even be opened leaves the check incomplete, which outranks any damage that was found.
     if not all(report["opened"] for report in reports):
-        sys.exit(UNREACHABLE)
-    sys.exit(NEGATIVE if has_faults else 0)
+        sys.exit(EXIT_UNREACHABLE)
+    sys.exit(EXIT_NEGATIVE if has_faults else 0)
 
 
 def _is_listed(report: Row, given: list[Path]) -> bool:

@@ -7,7 +7,7 @@ import os
 from fnmatch import fnmatchcase
 from pathlib import Path
 
-from shardkv.peer.first_format import WORK
+from shardkv.peer.first_format import MIGRATION_WORK_DIR_NAME
 from shardkv.places import (
     CA_FILE,
     LOCK_FILE,
@@ -22,22 +22,25 @@ from shardkv.raftlog.net.access import Token
 from shardkv.store.directory import DATA_FILE, names_in_use, wrong_owner_hint
 from shardkv.tools.cluster.files.toml_file import SettingsError, as_settings_errors, write_durably
 from shardkv.tools.common.failure import warn
-from shardkv.user_files import TOKEN_FILE_BYTES, read_text
+from shardkv.user_files import MAX_TOKEN_FILE_BYTES, read_text
 
-REPLACED = ".replaced"
+REPLACED_PEER_SUFFIX = ".replaced"
 """The suffix that `shardkv peer replace` appends to a peer's old directory."""
-REMOVED = ".removed"
+REMOVED_PEER_SUFFIX = ".removed"
 """The suffix that `shardkv peer remove` appends to a removed peer's directory."""
-INSIDE = "replaced"
+INNER_REPLACED_FOLDER = "replaced"
 """The subfolder of a peer's directory that receives the old data if the directory itself cannot be renamed."""
-IGNORE_FILE = ".gitignore"
-OWN_NAMES = (
-    *(IGNORE_FILE, MANIFEST_FILE, SECRET_FILE, TOKEN_FILE, CA_FILE, "ca.key", PEER_PATTERN),
-    *(LOCK_FILE, LOGS_FOLDER, RUN_FOLDER, WORK, "before-upgrade*", ".*.new"),
+GITIGNORE_FILE = ".gitignore"
+CLUSTER_FILE_PATTERNS = (
+    *(GITIGNORE_FILE, MANIFEST_FILE, SECRET_FILE, TOKEN_FILE, CA_FILE, "ca.key", PEER_PATTERN),
+    *(LOCK_FILE, LOGS_FOLDER, RUN_FOLDER, MIGRATION_WORK_DIR_NAME, "before-upgrade*", ".*.new"),
 )
 """Glob patterns for everything that commands put into a cluster's directory."""
-SECRET_NAMES = (SECRET_FILE, TOKEN_FILE, "ca.key", PEER_PATTERN)
-COPY_NAMES = (*(f"{mark}{name.rstrip('*')}*" for name in SECRET_NAMES for mark in ("", "[.#]")), "*.token")
+SECRET_FILE_PATTERNS = (SECRET_FILE, TOKEN_FILE, "ca.key", PEER_PATTERN)
+SECRET_COPY_PATTERNS = (
+    *(f"{mark}{name.rstrip('*')}*" for name in SECRET_FILE_PATTERNS for mark in ("", "[.#]")),
+    "*.token",
+)
 """Patterns for the copies of secrets that editors and people leave there."""
 
 
@@ -75,22 +78,22 @@ def check_found_files(folder: Path) -> None:
     for name, role in ((SECRET_FILE, "secret"), (TOKEN_FILE, "operator's token")):
         if (path := folder / name).exists():
             with as_settings_errors(path):
-                Token.parse(read_text(path, TOKEN_FILE_BYTES))
+                Token.parse(read_text(path, MAX_TOKEN_FILE_BYTES))
             warn(f"{path} was there already, and is now the {role} of this cluster")
 
 
 def other_files(folder: Path) -> list[str]:
     """Return the names in `folder` that do not belong to a cluster, ignoring hidden files."""
     names = names_in_use(folder) if folder.is_dir() else ()
-    return [name for name in names if not any(fnmatchcase(name, pattern) for pattern in (*OWN_NAMES, ".*"))]
+    return [name for name in names if not any(fnmatchcase(name, pattern) for pattern in (*CLUSTER_FILE_PATTERNS, ".*"))]
 
 
 def ignore_in_git(folder: Path, *, quietly: bool = False) -> None:
     """Keep the cluster's files out of git. They are named one by one: the folder may have the user's files, too. An ignore
     file of the user's is not changed."""
-    path = folder / IGNORE_FILE
+    path = folder / GITIGNORE_FILE
     if not path.exists():
-        names = dict.fromkeys((*OWN_NAMES, *COPY_NAMES))
+        names = dict.fromkeys((*CLUSTER_FILE_PATTERNS, *SECRET_COPY_PATTERNS))
         lines = ["# Written by shardkv: the data and the secrets of a cluster.", *(f"/{name}" for name in names)]
         write_durably(path, "\n".join(lines) + "\n")
     elif not quietly and not _ignores_secrets(path):

@@ -19,7 +19,7 @@ from collections.abc import Container, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from shardkv.peer.first_format import WORK, is_old_peer, upgrade_advice
+from shardkv.peer.first_format import MIGRATION_WORK_DIR_NAME, is_old_peer, upgrade_advice
 from shardkv.peer.settings import PeerSettings, Tuning
 from shardkv.places import (
     CA_FILE,
@@ -36,17 +36,17 @@ from shardkv.raftlog.net.address import parse_address
 from shardkv.raftlog.types import FIRST_LEVEL
 from shardkv.store.directory import DATA_FILE
 from shardkv.tools.cluster.files.claim import ignore_in_git, other_owner_hint, refuse_other_data
-from shardkv.tools.cluster.files.peer_file import FORMAT, read_file, update_from_manifest
+from shardkv.tools.cluster.files.peer_file import SETTINGS_FORMAT, read_versioned_toml, update_from_manifest
 from shardkv.tools.cluster.files.setting_table import (
     CLUSTER_ID_BYTES,
-    KEYS,
+    CONFIG_STORE_KINDS,
     MAX_GID,
     MAX_GROUP_PEERS,
     MAX_INCARNATION,
     MAX_JSON_INTEGER,
     MAX_PEER,
     MAX_PORT,
-    STORES,
+    SETTINGS_BY_FILE_KIND,
     FileKind,
     fields_of,
     read_fields,
@@ -61,7 +61,7 @@ from shardkv.tools.cluster.files.token_files import (
 )
 from shardkv.tools.cluster.files.toml_edit import TomlEdit
 from shardkv.tools.cluster.files.toml_file import SettingsError
-from shardkv.user_files import TOML_BYTES
+from shardkv.user_files import MAX_TOML_FILE_BYTES
 
 
 @dataclass(frozen=True)
@@ -113,7 +113,7 @@ class Manifest(Tuning):
     cluster: bytes
     groups: Mapping[int, GroupSpec] = field(default_factory=dict)
     shards: int = 12
-    store: str = STORES[0]
+    store: str = CONFIG_STORE_KINDS[0]
     local: bool = True
     published: bool = False
     join: bool = True
@@ -194,7 +194,7 @@ class Manifest(Tuning):
         """Write the files of a group's peers, or bring them up to date. `routes` is keyed by peer name.
 
         Comments are kept, and so are all keys that the manifest does not set. Values that the operator has set for
-        `OPTIONAL_KEYS` are kept too, except for the keys in `overrule`. Returns a line for each other value that was
+        `OVERRIDABLE_KEYS` are kept too, except for the keys in `overrule`. Returns a line for each other value that was
         replaced. Raises `SettingsError` for a file with a mistake, and leaves it as it is.
 
         `up` creates the directories itself, so its files name no level, and version 0.1.0 can still read them.
@@ -217,12 +217,12 @@ def new_cluster_id() -> bytes:
 def read_manifest(folder: Path) -> Manifest | None:
     """Read the manifest of the cluster in `folder`, or return None if there is none. Raises `SettingsError`."""
     path = folder / MANIFEST_FILE
-    if not path.exists() and not (folder / WORK).exists():
+    if not path.exists() and not (folder / MIGRATION_WORK_DIR_NAME).exists():
         for directory in (folder.absolute(), *sorted(folder.glob(PEER_PATTERN))):
             if is_old_peer(directory):  # imported, or gathered without the settings
                 raise SettingsError(upgrade_advice(directory))
         return None
-    found = read_file(path, FORMAT)
+    found = read_versioned_toml(path, SETTINGS_FORMAT)
     groups = {}
     for gid, table in found.numbered_tables("groups", 1 << 16).items():
         addresses = table.addresses("addresses")
@@ -266,7 +266,9 @@ class ManifestCache:
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
-        self._paths = [folder / name for name in (MANIFEST_FILE, SECRET_FILE, TOKEN_FILE, CA_FILE, WORK)]
+        self._paths = [
+            folder / name for name in (MANIFEST_FILE, SECRET_FILE, TOKEN_FILE, CA_FILE, MIGRATION_WORK_DIR_NAME)
+        ]
         self._last: tuple[list[object], Manifest] | None = None
 
     def read(self) -> Manifest:
@@ -290,7 +292,7 @@ def _contents_or_errno(path: Path) -> bytes | int | None:
     try:
         with open(path, "rb", buffering=0) as file:  # noqa: PTH123  # `Path.open` takes twice as long
             size = os.fstat(file.fileno()).st_size
-            return file.read(min(size, TOML_BYTES) + 1)
+            return file.read(min(size, MAX_TOML_FILE_BYTES) + 1)
     except OSError as error:
         return error.errno
 
@@ -299,7 +301,7 @@ def write_manifest(folder: Path, manifest: Manifest) -> None:
     """Store `manifest` as `cluster.toml`, durably, and its tokens if they are not there. Comments in the file stay. Raises
     `SettingsError` if the folder has other data."""
     values = {
-        "format": FORMAT,
+        "format": SETTINGS_FORMAT,
         **written_values(FileKind.MANIFEST, manifest, folder),
         "groups": {
             str(gid): {
@@ -318,7 +320,7 @@ def write_manifest(folder: Path, manifest: Manifest) -> None:
     if is_new:
         refuse_other_data(folder)
     file = TomlEdit(folder / MANIFEST_FILE, values)
-    defaults = {row.key: row.default for row in KEYS[FileKind.MANIFEST]}
+    defaults = {row.key: row.default for row in SETTINGS_BY_FILE_KIND[FileKind.MANIFEST]}
     for key in {**file.values, **values}:
         if key in values or file.values[key] != defaults.get(key):  # a default that the operator has written stays
             file.set(key, values.get(key))

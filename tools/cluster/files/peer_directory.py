@@ -13,7 +13,7 @@ from pathlib import Path
 from shardkv.peer.first_format import refuse_old_peer
 from shardkv.peer.settings import PeerSettings
 from shardkv.places import RESCUE_MARKER_FILE, RESCUED_PREFIX, peer_name, scan_advice
-from shardkv.raftlog.types import NEAR
+from shardkv.raftlog.types import MAX_INCARNATION_DISTANCE
 from shardkv.store.directory import (
     DATA_FILE,
     InUse,
@@ -29,10 +29,10 @@ from shardkv.store.directory import (
 from shardkv.store.engine import CannotOpen, StoreError
 from shardkv.store.lmdb_engine import TEMPORARY_SUFFIX, LmdbEngine
 from shardkv.store.stamp import Stamp, read_stamp
-from shardkv.tools.cluster.files.claim import INSIDE, REPLACED
+from shardkv.tools.cluster.files.claim import INNER_REPLACED_FOLDER, REPLACED_PEER_SUFFIX
 from shardkv.tools.common.failure import warn
 
-OWN_NAMES = (
+PEER_DIRECTORY_ENTRIES = (
     "log",
     "state",
     "ballast",
@@ -130,7 +130,7 @@ def refuse_existing(settings: PeerSettings) -> None:
     """Raise `CannotOpen` if a peer that is about to start for the first time already has data. The data is not moved
     aside, because it may be the settings file that is outdated."""
     own = own_incarnation(settings)
-    if own is not None and abs(own - settings.incarnation) >= NEAR:
+    if own is not None and abs(own - settings.incarnation) >= MAX_INCARNATION_DISTANCE:
         raise CannotOpen(_incarnation_mismatch_text(settings, own))
     if (settings.directory / "log").exists():
         raise CannotOpen(f"{settings.directory} exists already: start the peer without --new")
@@ -138,7 +138,7 @@ def refuse_existing(settings: PeerSettings) -> None:
 
 def _incarnation_mismatch_text(settings: PeerSettings, own: int) -> str:
     head = f"{settings.directory} has incarnation {own}, and the settings say {settings.incarnation}"
-    if abs(own - settings.incarnation) < NEAR:
+    if abs(own - settings.incarnation) < MAX_INCARNATION_DISTANCE:
         return f"{head}: this disk was replaced. Put the newer one back, if you have it. {settings.lost_disk_advice()}"
     if settings.gid:
         return f"{head}: they are of two groups with the number {settings.gid}. Use the file that has made this disk"
@@ -164,7 +164,7 @@ def set_aside_path(directory: Path) -> Path:
     stays = stays or not os.access(directory.parent, os.W_OK)
     if not stays and os.geteuid() == 0 and directory.exists():  # a new directory would have another owner
         stays = directory.stat().st_uid not in (0, directory.parent.stat().st_uid)
-    place = directory / INSIDE if stays else directory.with_name(directory.name + REPLACED)
+    place = directory / INNER_REPLACED_FOLDER if stays else directory.with_name(directory.name + REPLACED_PEER_SUFFIX)
     if os.path.lexists(place) and (place.is_symlink() or not place.is_dir() or not _has_only_own_entries(place)):
         raise CannotOpen(f"{place} is not the old data of a peer: move it away")
     return place
@@ -208,7 +208,12 @@ def rotate_old_copies(place: Path) -> None:
 
 def _own_entries(directory: Path) -> list[Path]:
     entries = sorted(directory.iterdir()) if directory.exists() else []
-    named = [entry for name in OWN_NAMES for entry in entries if entry.name.lstrip(".").partition(".")[0] == name]
+    named = [
+        entry
+        for name in PEER_DIRECTORY_ENTRIES
+        for entry in entries
+        if entry.name.lstrip(".").partition(".")[0] == name
+    ]
     return named + [entry for entry in entries if entry.name.startswith(RESCUED_PREFIX)]
 
 

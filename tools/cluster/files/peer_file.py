@@ -9,14 +9,14 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from shardkv.peer.first_format import WORK, is_old_settings, upgrade_advice
+from shardkv.peer.first_format import MIGRATION_WORK_DIR_NAME, is_old_settings, upgrade_advice
 from shardkv.peer.settings import PeerSettings
 from shardkv.places import MANIFEST_FILE, settings_file
 from shardkv.raftlog.net.address import Address, address_text, is_loopback
 from shardkv.tools.cluster.files.setting_table import (
-    KEYS,
     MAX_GROUP_PEERS,
     MAX_INCARNATION,
+    SETTINGS_BY_FILE_KIND,
     FileKind,
     check_relations,
     read_fields,
@@ -26,20 +26,20 @@ from shardkv.tools.cluster.files.toml_edit import TomlEdit
 from shardkv.tools.cluster.files.toml_file import SettingsError, TomlTable, format_value, toml_text, write_durably
 from shardkv.user_files import read_toml, without_secrets
 
-FORMAT = 1
+SETTINGS_FORMAT = 1
 """The format number of `cluster.toml`, and of a peer's file that names no feature level."""
-LEVEL_FORMAT = 2
+SETTINGS_FORMAT_WITH_LEVEL = 2
 """The format number of a peer's file that names a feature level."""
-FOLLOWS = "kept up to date by shardkv; remove this comment to set your own"
-"""The comment that marks a value of `OPTIONAL_KEYS` as written by `up` rather than by the operator."""
-OPTIONAL_KEYS = tuple(row.key for row in KEYS[FileKind.PEER] if row.follows)
+MANAGED_KEY_COMMENT = "kept up to date by shardkv; remove this comment to set your own"
+"""The comment that marks a value of `OVERRIDABLE_KEYS` as written by `up` rather than by the operator."""
+OVERRIDABLE_KEYS = tuple(row.key for row in SETTINGS_BY_FILE_KIND[FileKind.PEER] if row.follows)
 """The keys that `up` keeps up to date in a peer's file, unless the operator has set another value."""
 
 
-def read_file(path: Path, newest: int) -> TomlTable:
+def read_versioned_toml(path: Path, newest: int) -> TomlTable:
     """Read a peer's file or `cluster.toml`. Raises `SettingsError` if its format is above `newest` or from the first
     release, or if an upgrade of its folder is unfinished."""
-    if (path.parent / WORK).exists():
+    if (path.parent / MIGRATION_WORK_DIR_NAME).exists():
         from shardkv.shell import command  # `get` and `put` load this module
 
         raise SettingsError(
@@ -54,7 +54,7 @@ def read_file(path: Path, newest: int) -> TomlTable:
 
 def read_settings(path: Path) -> PeerSettings:
     """Read the file of a peer. Raises `SettingsError`."""
-    found = read_file(path, LEVEL_FORMAT)
+    found = read_versioned_toml(path, SETTINGS_FORMAT_WITH_LEVEL)
     values = read_fields(FileKind.PEER, found)
     peers: dict[int, Address] = {}
     incarnations: dict[int, int] = {}
@@ -97,8 +97,8 @@ def refuse_other_shards(path: Path, settings: PeerSettings) -> None:
 def _check_settings(settings: PeerSettings, found: TomlTable) -> None:
     """Raise `SettingsError` if the settings do not fit together."""
     host = settings.listen[0]
-    if "level" in found and found.values["format"] < LEVEL_FORMAT:
-        raise found.key_error("level", f"a file with a level must have `format = {LEVEL_FORMAT}`")
+    if "level" in found and found.values["format"] < SETTINGS_FORMAT_WITH_LEVEL:
+        raise found.key_error("level", f"a file with a level must have `format = {SETTINGS_FORMAT_WITH_LEVEL}`")
     if settings.cert is None and (settings.key or settings.ca):
         raise found.key_error("cert", "is missing: `key` and `ca` need it")
     if settings.cert is None and settings.encrypt is not False and not is_loopback(host):
@@ -126,7 +126,7 @@ def _toml_values(settings: PeerSettings, base: Path) -> dict[str, Any]:
     if settings.listen == settings.peers[settings.peer]:
         del values["listen"]
     return {
-        "format": LEVEL_FORMAT if "level" in values else FORMAT,
+        "format": SETTINGS_FORMAT_WITH_LEVEL if "level" in values else SETTINGS_FORMAT,
         **values,
         "peers": {
             str(number): {"address": address_text(address), "incarnation": settings.incarnations[number]}
@@ -161,16 +161,16 @@ def update_from_manifest(path: Path, settings: PeerSettings, overrule: Container
     is_new = not path.exists()
     before = wanted if is_new else _toml_values(_read_own_settings(path, settings, local=local), base)
     file, replaced = TomlEdit(path, wanted), []
-    for key in dict.fromkeys((*wanted, *OPTIONAL_KEYS)):
+    for key in dict.fromkeys((*wanted, *OVERRIDABLE_KEYS)):
         there, value = file.values.get(key), wanted.get(key)
         if key in ("data", "level") or (key == "format" and file.values[key] >= wanted[key]) or there is value is None:
             continue
         differs = before.get(key) != value
-        if key in OPTIONAL_KEYS:
-            is_own = there is not None and key not in overrule and file.comment(key) != FOLLOWS
+        if key in OVERRIDABLE_KEYS:
+            is_own = there is not None and key not in overrule and file.comment(key) != MANAGED_KEY_COMMENT
             if is_own and (differs or value is None or file.comment(key)):
                 continue
-            file.set(key, value, FOLLOWS if local else "")
+            file.set(key, value, MANAGED_KEY_COMMENT if local else "")
         elif differs:
             file.set(key, value)
         if differs and there is not None and key not in overrule and key not in ("format", "routes"):

@@ -19,12 +19,12 @@ from shardkv.raftlog.net.access import Token
 from shardkv.raftlog.net.address import Address, parse_address
 from shardkv.tools.cluster.files.peer_file import settings_of
 from shardkv.tools.cluster.files.setting_table import (
-    BOOLEAN,
-    INCARNATIONS,
-    KEYS,
-    LIMITS,
+    BOOLEAN_KIND,
+    INCARNATIONS_KIND,
     MAX_GROUP_PEERS,
     REQUIRED,
+    SERVER_LIMITS_KIND,
+    SETTINGS_BY_FILE_KIND,
     FileKind,
     Setting,
     option_name,
@@ -38,10 +38,10 @@ from shardkv.tools.cluster.files.toml_file import (
     format_value,
     permission_warning,
 )
-from shardkv.user_files import TOKEN_FILE_BYTES, read_text, without_secrets
+from shardkv.user_files import MAX_TOKEN_FILE_BYTES, read_text, without_secrets
 
-PEER_NUMBER = re.compile(r"^\s*([0-9]{1,9})=")
-EVERYBODY = 0o004
+PEER_NUMBER_PREFIX_PATTERN = re.compile(r"^\s*([0-9]{1,9})=")
+WORLD_READABLE_BIT = 0o004
 """The permission bit that causes a warning about a secret's file. Group access is allowed, because that is how a pod's
 user reads a file that root owns."""
 
@@ -73,8 +73,11 @@ def read_options(
     about the secret files' permissions. `given` has the options by key, and overrides the variables. An empty text
     counts as unset. Raises `SettingsError`."""
     found = _OptionTable(Path("options"), {})
-    texts = {row.key: given.get(row.key, variables.get(variable_name(row.key), "")) for row in KEYS[FileKind.OPTIONS]}
-    for row in KEYS[FileKind.OPTIONS]:
+    texts = {
+        row.key: given.get(row.key, variables.get(variable_name(row.key), ""))
+        for row in SETTINGS_BY_FILE_KIND[FileKind.OPTIONS]
+    }
+    for row in SETTINGS_BY_FILE_KIND[FileKind.OPTIONS]:
         if text := texts[row.key].strip():
             found.values[row.key] = _parse_option_value(row, text)
         elif row.default is REQUIRED:
@@ -99,7 +102,7 @@ def read_options(
     settings = settings_of(
         found, {**values, "admin": admin.verifier}, peers, dict(zip(peers, incarnations, strict=True))
     )
-    return settings, [permission_warning(file, EVERYBODY) for file in (secret_file, admin_file)]
+    return settings, [permission_warning(file, WORLD_READABLE_BIT) for file in (secret_file, admin_file)]
 
 
 def _parse_peer_list(found: _OptionTable, text: str, addresses: Sequence[str]) -> dict[int, Address]:
@@ -109,7 +112,7 @@ def _parse_peer_list(found: _OptionTable, text: str, addresses: Sequence[str]) -
         raise found.key_error("peers", f"{len(addresses)} peers, at most {MAX_GROUP_PEERS} are allowed")
     peers: dict[int, Address] = {}
     for position, (part, address) in enumerate(zip(text.split(","), addresses, strict=False)):
-        number = int(prefix[1]) if (prefix := PEER_NUMBER.match(part)) else position
+        number = int(prefix[1]) if (prefix := PEER_NUMBER_PREFIX_PATTERN.match(part)) else position
         if number in peers:
             raise found.key_error("peers", f"has two addresses for peer {number}")
         peers[number] = parse_address(address)
@@ -134,14 +137,14 @@ def _own_number(found: _OptionTable, peer: int | None, numbers: Sequence[int], h
 def _parse_option_value(row: Setting, text: str) -> Any:
     """Convert an option's `text` to the value that a settings file would hold. Text that cannot be converted is
     returned as it is, for `row` to reject."""
-    if row.kind is BOOLEAN:
+    if row.kind is BOOLEAN_KIND:
         return {"true": True, "1": True, "false": False, "0": False}.get(text.lower(), text)
     if row.key in ("peers", "controllers"):  # a controller may get the same text for both
-        return ",".join(PEER_NUMBER.sub("", part) for part in text.split(","))
-    if row.kind is LIMITS:
+        return ",".join(PEER_NUMBER_PREFIX_PATTERN.sub("", part) for part in text.split(","))
+    if row.kind is SERVER_LIMITS_KIND:
         pairs = (part.partition("=") for part in text.removesuffix(",").split(","))
         return {key.strip(): _int_or_text(value.strip()) for key, _, value in pairs}
-    if row.kind is INCARNATIONS:
+    if row.kind is INCARNATIONS_KIND:
         return [_int_or_text(part.strip()) for part in text.split(",")]
     return _int_or_text(text) if isinstance(row.kind.allowed, range) else text
 
@@ -160,7 +163,7 @@ def _read_token_file(path: Path, most: int) -> list[Token]:
     with as_settings_errors(path):
         if path.name == "-" and not path.exists():
             raise ValueError("there is no such file, and standard input cannot be used here")
-        lines = read_text(path, TOKEN_FILE_BYTES).split()
+        lines = read_text(path, MAX_TOKEN_FILE_BYTES).split()
         if not 1 <= len(lines) <= most:
             raise ValueError(f"must have {'one token' if most == 1 else 'one or two secrets'}, not {len(lines)} words")
         return [Token.parse(line) for line in lines]

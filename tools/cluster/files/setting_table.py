@@ -1,8 +1,8 @@
 """The table of settings: one row for each key of a peer's file and of `cluster.toml`, and for each option of `serve`.
 
 Reading, writing, the checks of a `Layout`, and the options of `up`, `init` and `serve` come from the rows. Only
-`format`, `[peers]` and `[groups]` have none. To add a setting for a whole cluster, add a row to `TUNING`, and a field
-to `Tuning`.
+`format`, `[peers]` and `[groups]` have none. To add a setting for a whole cluster, add a row to `TUNING_SETTINGS`, and
+a field to `Tuning`.
 
 **The rule**: earlier releases refuse a key that they do not know. So a new key is not written while it has its default
 value.
@@ -17,15 +17,20 @@ from enum import Enum
 from pathlib import Path
 from typing import Any
 
-from shardkv.peer.settings import FOUNDS, PAST_BYTES
-from shardkv.raftlog.config import ELECTION_MOST_MS, ELECTION_MS, HEARTBEAT_MOST_MS, HEARTBEAT_MS
+from shardkv.peer.settings import BOOTSTRAP_MODES, DEFAULT_PAST_BYTES
+from shardkv.raftlog.config import (
+    DEFAULT_ELECTION_TIMEOUT_MS,
+    DEFAULT_HEARTBEAT_MS,
+    MAX_ELECTION_TIMEOUT_MS,
+    MAX_HEARTBEAT_MS,
+)
 from shardkv.raftlog.net.access import TOKEN_BYTES
 from shardkv.raftlog.net.address import address_text
-from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
+from shardkv.raftlog.types import FIRST_LEVEL, HIGHEST_LEVEL
 from shardkv.tools.cluster.files.toml_file import TomlTable
 
 CLUSTER_ID_BYTES = 16
-STORES = ("kvraft", "kvsrv")
+CONFIG_STORE_KINDS = ("kvraft", "kvsrv")
 MAX_SHARDS = 1 << 14
 MAX_GROUP_PEERS = 9
 MAX_EXPORTS = 10_000
@@ -70,9 +75,9 @@ def _relative_if_inside(path: Path, folder: Path) -> str:
 
 
 def _read_map_bytes(found: TomlTable, key: str) -> int:
-    from shardkv.store.map_size import LEAST_BYTES, MOST_BYTES
+    from shardkv.store.map_size import MAX_MAP_BYTES, MIN_MAP_BYTES
 
-    return found.integer(key, LEAST_BYTES, MOST_BYTES)
+    return found.integer(key, MIN_MAP_BYTES, MAX_MAP_BYTES)
 
 
 def _read_server_limits(found: TomlTable, key: str) -> dict[str, int]:
@@ -88,13 +93,13 @@ def _read_server_limits(found: TomlTable, key: str) -> dict[str, int]:
     return limits
 
 
-BOOLEAN = ValueKind(lambda table, key: table.boolean(key, False))
-INCARNATIONS = ValueKind(lambda table, key: table.integers(key, 1, MAX_INCARNATION))
-LIMITS = ValueKind(_read_server_limits, lambda limits, folder: dict(limits))
-_ADDRESS = ValueKind(TomlTable.address, lambda address, folder: address_text(address))
-_ADDRESSES = ValueKind(TomlTable.addresses, lambda addresses, folder: list(addresses))
-_FILE = ValueKind(TomlTable.file_path, _relative_if_inside)
-_DIRECTORY = ValueKind(lambda table, key: Path(os.path.realpath(table.directory(key))), _relative_if_inside)
+BOOLEAN_KIND = ValueKind(lambda table, key: table.boolean(key, False))
+INCARNATIONS_KIND = ValueKind(lambda table, key: table.integers(key, 1, MAX_INCARNATION))
+SERVER_LIMITS_KIND = ValueKind(_read_server_limits, lambda limits, folder: dict(limits))
+_ADDRESS_KIND = ValueKind(TomlTable.address, lambda address, folder: address_text(address))
+_ADDRESS_LIST_KIND = ValueKind(TomlTable.addresses, lambda addresses, folder: list(addresses))
+_FILE_PATH_KIND = ValueKind(TomlTable.file_path, _relative_if_inside)
+_DIRECTORY_PATH_KIND = ValueKind(lambda table, key: Path(os.path.realpath(table.directory(key))), _relative_if_inside)
 
 
 # --- the rows --------------------------------------------------------------------------------------------------------
@@ -146,33 +151,44 @@ class Setting:
         return self.kind.read(table, self.old_key) if self.old_key and self.old_key in table else self.default
 
 
-_CLUSTER = Setting("cluster", _hex(CLUSTER_ID_BYTES), serve="The cluster's id: 32 hex digits.")
-_SHARDS = Setting(
+_CLUSTER_ID_SETTING = Setting("cluster", _hex(CLUSTER_ID_BYTES), serve="The cluster's id: 32 hex digits.")
+_SHARDS_SETTING = Setting(
     "shards",
     integer(1, MAX_SHARDS),
     usual=12,
     up="Shards of a new cluster.",
     init="Number of shards. Only a restore changes it.",
 )
-_GID = Setting("gid", integer(0, MAX_GID), serve="The peer's group; 0 for the controllers.")
-_DATA = Setting("data", _DIRECTORY, field="directory", serve="Data directory. The peer writes nowhere else.")
-_LISTEN = Setting("listen", _ADDRESS, None, serve="The address to listen on.  [default: its own in --peers]")
-_CONTROLLERS = Setting("controllers", _ADDRESSES, serve="The addresses of the controllers, with commas.")
-_METRICS = Setting("metrics", _ADDRESS, None, serve="HTTP address for metrics and health probes.")
-_TLS = (
-    Setting("cert", _FILE, None, follows=True, old_key="certificate", serve="TLS certificate file."),
-    Setting("key", _FILE, None, follows=True, serve="TLS private key file."),
-    Setting("ca", _FILE, None, follows=True, serve="CA certificate file, to verify other peers."),
+_GID_SETTING = Setting("gid", integer(0, MAX_GID), serve="The peer's group; 0 for the controllers.")
+_DATA_DIR_SETTING = Setting(
+    "data", _DIRECTORY_PATH_KIND, field="directory", serve="Data directory. The peer writes nowhere else."
+)
+_LISTEN_SETTING = Setting(
+    "listen", _ADDRESS_KIND, None, serve="The address to listen on.  [default: its own in --peers]"
+)
+_CONTROLLERS_SETTING = Setting(
+    "controllers", _ADDRESS_LIST_KIND, serve="The addresses of the controllers, with commas."
+)
+_METRICS_SETTING = Setting("metrics", _ADDRESS_KIND, None, serve="HTTP address for metrics and health probes.")
+_TLS_SETTINGS = (
+    Setting("cert", _FILE_PATH_KIND, None, follows=True, old_key="certificate", serve="TLS certificate file."),
+    Setting("key", _FILE_PATH_KIND, None, follows=True, serve="TLS private key file."),
+    Setting("ca", _FILE_PATH_KIND, None, follows=True, serve="CA certificate file, to verify other peers."),
 )
 _STORE_HELP = "The configuration is kept by a Raft group (kvraft), or by one server (kvsrv)."
-_STORE = Setting(
-    "store", _choice(STORES), STORES[0], always=(FileKind.PEER, FileKind.MANIFEST), up=_STORE_HELP, init=_STORE_HELP
+_STORE_SETTING = Setting(
+    "store",
+    _choice(CONFIG_STORE_KINDS),
+    CONFIG_STORE_KINDS[0],
+    always=(FileKind.PEER, FileKind.MANIFEST),
+    up=_STORE_HELP,
+    init=_STORE_HELP,
 )
 
-TUNING = (
+TUNING_SETTINGS = (
     Setting(
         "lease_reads",
-        BOOLEAN,
+        BOOLEAN_KIND,
         False,
         always=(FileKind.MANIFEST,),
         follows=True,
@@ -189,16 +205,16 @@ TUNING = (
     ),
     Setting(
         "election_timeout_ms",
-        integer(ELECTION_MS, ELECTION_MOST_MS),
-        ELECTION_MS,
+        integer(DEFAULT_ELECTION_TIMEOUT_MS, MAX_ELECTION_TIMEOUT_MS),
+        DEFAULT_ELECTION_TIMEOUT_MS,
         follows=True,
         up="Minimum election timeout of a new cluster.",
         init="Minimum election timeout. Raise it for links between regions.",
     ),
     Setting(
         "heartbeat_ms",
-        integer(HEARTBEAT_MS, HEARTBEAT_MOST_MS),
-        HEARTBEAT_MS,
+        integer(DEFAULT_HEARTBEAT_MS, MAX_HEARTBEAT_MS),
+        DEFAULT_HEARTBEAT_MS,
         follows=True,
         up="The time between heartbeats in a new cluster; at most a third of the election timeout.",
         init="The time between heartbeats; at most a third of the election timeout.",
@@ -206,7 +222,7 @@ TUNING = (
     Setting(
         "past_bytes",
         integer(0, 1 << 40),
-        PAST_BYTES,
+        DEFAULT_PAST_BYTES,
         follows=True,
         up="Bytes of its recent past that each peer of a new cluster keeps for `inspect`; 0 for none.",
         init="Bytes of its recent past that each peer keeps for `inspect`; 0 for none.",
@@ -214,77 +230,77 @@ TUNING = (
 )
 """The settings that are chosen for a whole cluster, but that a single peer may override."""
 
-CLUSTER_WIDE = (_SHARDS, _STORE, *TUNING)
+CLUSTER_WIDE_SETTINGS = (_SHARDS_SETTING, _STORE_SETTING, *TUNING_SETTINGS)
 """The settings that pass from a command's options to the `Layout`, then to the `Manifest`, and then to each peer."""
 
-KEYS = {
+SETTINGS_BY_FILE_KIND = {
     FileKind.PEER: (
-        Setting("level", ValueKind(lambda table, key: table.version(key, LEVEL)), FIRST_LEVEL),
-        _CLUSTER,
+        Setting("level", ValueKind(lambda table, key: table.version(key, HIGHEST_LEVEL)), FIRST_LEVEL),
+        _CLUSTER_ID_SETTING,
         Setting("secret", ValueKind(TomlTable.token, lambda token, folder: token.text)),
         Setting("admin", _hex(TOKEN_BYTES)),
-        _GID,
+        _GID_SETTING,
         Setting("peer", integer(0, MAX_PEER)),
-        Setting("added", BOOLEAN, False),
-        _DATA,
-        _LISTEN,
-        _CONTROLLERS,
-        _STORE,
-        _SHARDS,
-        *_TLS,
-        *TUNING,
+        Setting("added", BOOLEAN_KIND, False),
+        _DATA_DIR_SETTING,
+        _LISTEN_SETTING,
+        _CONTROLLERS_SETTING,
+        _STORE_SETTING,
+        _SHARDS_SETTING,
+        *_TLS_SETTINGS,
+        *TUNING_SETTINGS,
         Setting("map_bytes", ValueKind(_read_map_bytes), None),
-        _METRICS,
-        Setting("redis", _ADDRESS, None, follows=True),
-        Setting("limits", LIMITS, {}),
+        _METRICS_SETTING,
+        Setting("redis", _ADDRESS_KIND, None, follows=True),
+        Setting("limits", SERVER_LIMITS_KIND, {}),
         Setting(
             "routes", ValueKind(TomlTable.routes, lambda routes, folder: dict(sorted(routes.items()))), {}, follows=True
         ),
     ),
     FileKind.MANIFEST: (
-        _CLUSTER,
-        Setting("local", BOOLEAN, True, always=(FileKind.MANIFEST,)),
-        Setting("published", BOOLEAN, False, always=(FileKind.MANIFEST,)),
-        Setting("join", BOOLEAN, True, always=(FileKind.MANIFEST,)),
-        _SHARDS,
-        _STORE,
-        *TUNING,
+        _CLUSTER_ID_SETTING,
+        Setting("local", BOOLEAN_KIND, True, always=(FileKind.MANIFEST,)),
+        Setting("published", BOOLEAN_KIND, False, always=(FileKind.MANIFEST,)),
+        Setting("join", BOOLEAN_KIND, True, always=(FileKind.MANIFEST,)),
+        _SHARDS_SETTING,
+        _STORE_SETTING,
+        *TUNING_SETTINGS,
         Setting("redis", integer(0, MAX_PORT), 0, always=(FileKind.MANIFEST,)),
         Setting("source", ValueKind(TomlTable.text), ""),
     ),
     FileKind.OPTIONS: (
-        _CLUSTER,
-        _GID,
+        _CLUSTER_ID_SETTING,
+        _GID_SETTING,
         Setting("peer", integer(0, MAX_PEER), None, serve="Peer number.  [default: from the host name's suffix -N]"),
         Setting(
             "peers",
-            _ADDRESSES,
+            _ADDRESS_LIST_KIND,
             serve="The addresses of peer 0, 1 and so on of its group, with commas. N=ADDRESS names peer N.",
         ),
-        _CONTROLLERS,
-        _DATA,
-        Setting("secret_file", _FILE, serve="File with the cluster secret, or two during a rotation."),
-        Setting("admin_file", _FILE, serve="File with the admin token."),
-        *_TLS,
-        _LISTEN,
-        _METRICS,
+        _CONTROLLERS_SETTING,
+        _DATA_DIR_SETTING,
+        Setting("secret_file", _FILE_PATH_KIND, serve="File with the cluster secret, or two during a rotation."),
+        Setting("admin_file", _FILE_PATH_KIND, serve="File with the admin token."),
+        *_TLS_SETTINGS,
+        _LISTEN_SETTING,
+        _METRICS_SETTING,
         Setting(
             "found",
-            _choice(FOUNDS),
+            _choice(BOOTSTRAP_MODES),
             "",
             serve="Bootstrap the group if it is new. With `cluster`, a shard group also makes the first configuration. "
             "Remove it after the first start.",
         ),
-        Setting("heal", BOOLEAN, False, serve="If the data directory is empty, rejoin the group and catch up."),
+        Setting("heal", BOOLEAN_KIND, False, serve="If the data directory is empty, rejoin the group and catch up."),
         Setting(
             "incarnations",
-            INCARNATIONS,
+            INCARNATIONS_KIND,
             (),
             serve="Comma-separated disk incarnations of --peers, if `init` or `ctrl renew` chose them.",
         ),
-        replace(_SHARDS, default=_SHARDS.usual, serve="The cluster's number of shards.  [default: 12]"),
-        *(replace(row, serve="As in a settings file.") for row in TUNING),
-        Setting("limits", LIMITS, {}, serve="The [limits] of a settings file, as KEY=NUMBER with commas."),
+        replace(_SHARDS_SETTING, default=_SHARDS_SETTING.usual, serve="The cluster's number of shards.  [default: 12]"),
+        *(replace(row, serve="As in a settings file.") for row in TUNING_SETTINGS),
+        Setting("limits", SERVER_LIMITS_KIND, {}, serve="The [limits] of a settings file, as KEY=NUMBER with commas."),
     ),
 }
 """The keys of each file, in the order in which they are written."""
@@ -296,14 +312,14 @@ KEYS = {
 def read_fields(file: FileKind, table: TomlTable) -> dict[str, Any]:
     """Read all settings of this kind of `file` from `table`, and return them by attribute name. Raises
     `SettingsError`."""
-    values = {row.name: row.read(table) for row in KEYS[file]}
+    values = {row.name: row.read(table) for row in SETTINGS_BY_FILE_KIND[file]}
     check_relations(table)
     return values
 
 
 def check_relations(table: TomlTable) -> None:
-    """Raise `SettingsError` if the values of a file for `TUNING` do not fit together."""
-    if found := _find_conflict({row.key: row.read(table) for row in TUNING}, str):
+    """Raise `SettingsError` if the values of a file for `TUNING_SETTINGS` do not fit together."""
+    if found := _find_conflict({row.key: row.read(table) for row in TUNING_SETTINGS}, str):
         raise table.key_error(*found)
 
 
@@ -311,7 +327,7 @@ def _find_conflict(values: Mapping[str, Any], named: Callable[[str], str]) -> tu
     """Return the name of a setting in `values` that conflicts with the others and the reason, or None. `named` turns a
     key into the name to show."""
     election, heartbeat, name = values["election_timeout_ms"], values["heartbeat_ms"], named("election_timeout_ms")
-    if values["lease_reads"] and election != ELECTION_MS:
+    if values["lease_reads"] and election != DEFAULT_ELECTION_TIMEOUT_MS:
         why = "a follower with a shorter timeout could elect another leader during the lease"
         return named("lease_reads"), f"cannot be used with {name} {election}: {why}"
     if 3 * heartbeat > election:
@@ -322,15 +338,15 @@ def _find_conflict(values: Mapping[str, Any], named: Callable[[str], str]) -> tu
 def written_values(file: FileKind, source: object, folder: Path) -> dict[str, Any]:
     """Return the TOML values, by key, that a `file` in `folder` stores for the attributes of `source`. Defaults are
     left out, unless the setting is always written."""
-    values = fields_of(source, KEYS[file])
+    values = fields_of(source, SETTINGS_BY_FILE_KIND[file])
     return {
         row.key: row.kind.write(values[row.name], folder)
-        for row in KEYS[file]
+        for row in SETTINGS_BY_FILE_KIND[file]
         if file in row.always or values[row.name] != row.default
     }
 
 
-def fields_of(source: object, rows: Iterable[Setting] = CLUSTER_WIDE) -> dict[str, Any]:
+def fields_of(source: object, rows: Iterable[Setting] = CLUSTER_WIDE_SETTINGS) -> dict[str, Any]:
     """Return the attributes of `source` that `rows` describe, by attribute name."""
     return {row.name: getattr(source, row.name) for row in rows}
 
@@ -346,9 +362,9 @@ def variable_name(key: str) -> str:
 
 
 def option_error_text(values: Mapping[str, Any]) -> str:
-    """Validate the `TUNING` options in `values`, and return a one-line error, or "" if they are valid."""
-    values = {row.key: values.get(row.key, row.default) for row in TUNING}
-    for row in TUNING:
+    """Validate the `TUNING_SETTINGS` options in `values`, and return a one-line error, or "" if they are valid."""
+    values = {row.key: values.get(row.key, row.default) for row in TUNING_SETTINGS}
+    for row in TUNING_SETTINGS:
         allowed, value = row.kind.allowed, values[row.key]
         if isinstance(allowed, range) and (type(value) is not int or value not in allowed):
             return f"{option_name(row.key)} {value}: it must be {allowed[0]}..{allowed[-1]}"

@@ -15,7 +15,7 @@ from shardkv.tools.cluster.files.toml_file import (
     write_durably,
 )
 from shardkv.tools.common.failure import warn
-from shardkv.user_files import TOKEN_FILE_BYTES, read_text, user_path
+from shardkv.user_files import MAX_TOKEN_FILE_BYTES, read_text, user_path
 
 
 def new_token(encrypt: bool | None = None) -> Token:
@@ -36,7 +36,7 @@ def operators_token() -> Token:
     return replace(_token_from_environment() or new_token(), encrypt=None)
 
 
-_shared: set[bytes] = set()
+_self_exported_tokens: set[bytes] = set()
 """The tokens that this process has put into SHARDKV_TOKEN itself."""
 
 
@@ -45,7 +45,7 @@ def share_token() -> None:
     of them need not be told which one it is. This sets SHARDKV_TOKEN, unless it is set already."""
     if not os.environ.get("SHARDKV_TOKEN"):
         token = new_token()
-        _shared.add(token.secret)
+        _self_exported_tokens.add(token.secret)
         os.environ["SHARDKV_TOKEN"] = token.text
 
 
@@ -60,7 +60,7 @@ def read_token(path: Path, ca: str | None = None) -> Token | None:
     if not path.exists():
         return None
     with as_settings_errors(path):
-        text = read_text(path, TOKEN_FILE_BYTES)
+        text = read_text(path, MAX_TOKEN_FILE_BYTES)
         has_two = path.name == SECRET_FILE and [len(word) >= 2 * TOKEN_BYTES for word in text.split()] == [True, True]
         first, *_ = map(Token.parse, text.split() if has_two else [text])
         return _with_authority(first, path.parent, ca)
@@ -102,7 +102,10 @@ def write_tokens(folder: Path, secret: Token | None, token: Token | None) -> Non
         write_durably(folder / SECRET_FILE, secret.text + "\n", secret=True)
     if token is not None and not (folder / TOKEN_FILE).exists():
         write_durably(folder / TOKEN_FILE, token.text + "\n", secret=True)
-        if token.secret not in _shared and token.secret.hex() in os.environ.get("SHARDKV_TOKEN", "").lower():
+        if (
+            token.secret not in _self_exported_tokens
+            and token.secret.hex() in os.environ.get("SHARDKV_TOKEN", "").lower()
+        ):
             warn(
                 "the token in SHARDKV_TOKEN is now the operator's token of this cluster, and may do everything. If that "
                 "was not meant, make the cluster again without the variable"

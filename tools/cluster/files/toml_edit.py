@@ -13,7 +13,7 @@ from shardkv.tools.cluster.files.toml_file import (
     toml_text,
     write_durably,
 )
-from shardkv.user_files import TOML_BYTES, parse_toml, read_text
+from shardkv.user_files import MAX_TOML_FILE_BYTES, parse_toml, read_text
 
 
 class TomlEdit:
@@ -27,7 +27,7 @@ class TomlEdit:
         self._path = path
         self._changed = new is not None and not path.exists()
         with as_settings_errors(path):
-            self._text = toml_text(new or {}) if self._changed else read_text(path, TOML_BYTES)
+            self._text = toml_text(new or {}) if self._changed else read_text(path, MAX_TOML_FILE_BYTES)
             self.values = parse_toml(self._text)
         self._document: Any = None
         self._is_plain = "#" not in self._text and self._text == _plain_text(self.values)

@@ -35,7 +35,7 @@ from shardkv.tools.cluster.remote.refresh import current_addresses, refresh_mani
 from shardkv.tools.cluster.remote.running import open_cluster
 from shardkv.tools.common.failure import warn
 
-CA_KEY = "ca.key"
+CA_KEY_FILE = "ca.key"
 
 
 def check_addresses_free(manifest: Manifest, addresses: Sequence[str], others: Iterable[str] = ()) -> None:
@@ -60,12 +60,12 @@ def certificates_for(folder: Path, manifest: Manifest, addresses: Mapping[str, s
     if not names:
         return {}
     try:
-        return certificate_files(names, ((folder / CA_FILE).read_bytes(), (folder / CA_KEY).read_bytes()))
+        return certificate_files(names, ((folder / CA_FILE).read_bytes(), (folder / CA_KEY_FILE).read_bytes()))
     except ImportError:
         raise WrongCall('to make the certificate of a new peer, first: pip install "shardkv[tls]"') from None
     except (OSError, ValueError, TypeError) as error:
         raise WrongCall(
-            f"no certificate can be signed with {folder / CA_KEY} ({error}): put the authority's key there, or your own "
+            f"no certificate can be signed with {folder / CA_KEY_FILE} ({error}): put the authority's key there, or your own "
             f"{names[0]}.crt and {names[0]}.key"
         ) from error
 

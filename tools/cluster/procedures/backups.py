@@ -18,23 +18,23 @@ from shardkv.client.group_caller import GroupCaller
 from shardkv.ctrler.api import overview
 from shardkv.ctrler.fan_out import with_each
 from shardkv.ctrler.tokens import change_tokens, read_tokens
-from shardkv.ctrler.upgrade import GROUP_S
+from shardkv.ctrler.upgrade import GROUP_UPGRADE_TIMEOUT_S
 from shardkv.errors import Refused
 from shardkv.peer.replica import wall_ms
 from shardkv.peer.settings import PeerSettings
 from shardkv.places import SECRET_FILE, Origin
 from shardkv.raftlog import features
 from shardkv.raftlog.net.base import RpcClient
-from shardkv.raftlog.types import LEVEL
+from shardkv.raftlog.types import HIGHEST_LEVEL
 from shardkv.store.engine import StoreError
 from shardkv.tools.backup.file import Progress, no_progress
 from shardkv.tools.backup.first_state import FirstState
 from shardkv.tools.backup.floor import floor_for, min_config_number
 from shardkv.tools.backup.peer_directories import create_restored_group
-from shardkv.tools.backup.restore import Groups, Installer, announce_restore, first_config, publish_config
+from shardkv.tools.backup.restore import GroupAddresses, Installer, announce_restore, first_config, publish_config
 from shardkv.tools.backup.source import ShardSource
 from shardkv.tools.backup.spool import Spool
-from shardkv.tools.backup.take import DEADLINE_S
+from shardkv.tools.backup.take import SHARD_PROGRESS_TIMEOUT_S
 from shardkv.tools.cluster.errors import ClusterError, WrongCall
 from shardkv.tools.cluster.files.settings import Manifest, write_manifest
 from shardkv.tools.cluster.local import LocalCluster
@@ -43,9 +43,9 @@ from shardkv.tools.cluster.remote.peer_calls import controller_client, network
 from shardkv.tools.cluster.remote.tokens import wait_for_tokens
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Method
-from shardkv.wire.replies import OK_FIELDS, decode_reply, level_in, reason_of, statuses_of
+from shardkv.wire.replies import OK_FIELD_COUNT_BY_METHOD, decode_reply, level_in, reason_of, statuses_of
 
-NOT_NEW = "a group has joined this cluster, and a restore is for a new one: nothing is overwritten"
+CLUSTER_NOT_NEW_MESSAGE = "a group has joined this cluster, and a restore is for a new one: nothing is overwritten"
 
 
 class Restore(KeySource):
@@ -59,7 +59,7 @@ class Restore(KeySource):
         *,
         above: int = 0,
         tokens: bool = False,
-        deadline_s: float = DEADLINE_S,
+        deadline_s: float = SHARD_PROGRESS_TIMEOUT_S,
         progress: Progress = no_progress,
     ) -> None:
         totals = keys.totals
@@ -81,10 +81,10 @@ class Restore(KeySource):
             raise WrongCall(f"--above {above}: this restore has begun with {self.floor}; use a new cluster")
         self.hash = str(Origin("restore", name, self.floor))
 
-    def create_group(self, peers: Sequence[PeerSettings], groups: Groups) -> None:
+    def create_group(self, peers: Sequence[PeerSettings], groups: GroupAddresses) -> None:
         """Create the directories of one group's `peers` with the backup's keys, so that `fill` finds these shards
         installed. Raises `ClusterError`."""
-        if peers[0].level != LEVEL:  # an earlier release has begun this cluster
+        if peers[0].level != HIGHEST_LEVEL:  # an earlier release has begun this cluster
             return
         gid = peers[0].gid
         owned = first_config(self.shards, groups, min_config_number(self.floor)).shards_of(gid)
@@ -96,10 +96,10 @@ class Restore(KeySource):
                 f"group {gid} is not restored: {error}. A rerun with the same backup finishes it"
             ) from error
 
-    async def announce(self, rpc: RpcClient, manifest: Manifest, groups: Groups, level: int) -> Groups:
+    async def announce(self, rpc: RpcClient, manifest: Manifest, groups: GroupAddresses, level: int) -> GroupAddresses:
         """Record the restore at the controllers (`restore.announce_restore`) if their `level` supports that, and return
         the groups to restore into. Raises `ClusterError` and `Refused`."""
-        if level < features.DUE_WORK:
+        if level < features.AWAITED_REBUILD_OR_RESTORE:
             return groups
         controller = in_process_controller(rpc, manifest, waits_for_space=True)
         with trio.move_on_after(self._deadline_s):
@@ -107,7 +107,7 @@ class Restore(KeySource):
         raise ClusterError(f"the controllers have not taken note of the restore in {self._deadline_s:g} s")
 
     async def fill(
-        self, rpc: RpcClient, manifest: Manifest, groups: Groups, level: int, tell: Callable[[str], None]
+        self, rpc: RpcClient, manifest: Manifest, groups: GroupAddresses, level: int, tell: Callable[[str], None]
     ) -> None:
         """Install the backup's shards in `groups`, restore its tokens if asked, and publish the first configuration.
         Raises `Unavailable` and `Refused`."""
@@ -116,7 +116,7 @@ class Restore(KeySource):
         config = first_config(self.shards, groups, min_config_number(self.floor))
         routing = await controller_client(rpc, manifest.controllers).routing(deadline_s=self._deadline_s)
         if 0 < (routing.next or routing.current).num < config.num:
-            raise WrongCall(NOT_NEW)
+            raise WrongCall(CLUSTER_NOT_NEW_MESSAGE)
         if unfinished := routing.current.num < config.num:
             targets = {gid: GroupCaller(rpc, gid, at, rng=SystemRandom()) for gid, at in groups.items()}
             source = ShardSource(self._keys, self.floor, lambda size: self._progress("writing", size))
@@ -133,20 +133,22 @@ class Restore(KeySource):
                 await publish_config(controller, config, groups, wall_ms, self._keys.totals.header.begun)
         if waiting.cancelled_caught:
             raise ClusterError(f"the controllers have not taken the configuration in {self._deadline_s:g} s")
-        if unfinished and level >= features.IDENTITIES:
+        if unfinished and level >= features.GROUP_IDENTITIES:
             with (
-                trio.move_on_after(GROUP_S),
+                trio.move_on_after(GROUP_UPGRADE_TIMEOUT_S),
                 suppress(Refused),
             ):  # the controllers would do it, but only when they next look
-                await with_each(sorted(groups), lambda gid: controller.directory.identify(gid, GROUP_S))
+                await with_each(sorted(groups), lambda gid: controller.directory.identify(gid, GROUP_UPGRADE_TIMEOUT_S))
 
 
 def _need_level(level: int) -> None:
-    if level < features.FLOORS:
-        raise Refused(f"a restore needs level {features.FLOORS}, and the cluster is at {level}: run `shardkv upgrade`")
+    if level < features.VERSION_FLOORS:
+        raise Refused(
+            f"a restore needs level {features.VERSION_FLOORS}, and the cluster is at {level}: run `shardkv upgrade`"
+        )
 
 
-async def restore_served(cluster: LocalCluster, restore: Restore, deadline_s: float = DEADLINE_S) -> None:
+async def restore_served(cluster: LocalCluster, restore: Restore, deadline_s: float = SHARD_PROGRESS_TIMEOUT_S) -> None:
     """Restore into a cluster of `shardkv init`, whose peers run and which no group has joined. Raises `WrongCall`,
     `Refused`, `Unavailable`."""
     with cluster.locked(there=True):
@@ -172,13 +174,13 @@ async def restore_served(cluster: LocalCluster, restore: Restore, deadline_s: fl
             await wait_for_tokens(rpc, manifest, manifest.names())
 
 
-async def _must_be_new(rpc: RpcClient, manifest: Manifest, groups: Groups, deadline_s: float) -> None:
+async def _must_be_new(rpc: RpcClient, manifest: Manifest, groups: GroupAddresses, deadline_s: float) -> None:
     routing = await controller_client(rpc, manifest.controllers).routing(deadline_s=deadline_s)
     if routing.current.num or routing.next is not None:
-        raise WrongCall(NOT_NEW)
+        raise WrongCall(CLUSTER_NOT_NEW_MESSAGE)
     for gid, addresses in groups.items():
         body = await GroupCaller(rpc, gid, addresses, rng=SystemRandom()).call(Method.STATUS, [], deadline_s=deadline_s)
-        reply = decode_reply(body, OK_FIELDS[Method.STATUS])
+        reply = decode_reply(body, OK_FIELD_COUNT_BY_METHOD[Method.STATUS])
         if reply.code is not Code.OK:
             raise Refused(f"group {gid}: {reason_of(reply)}")
         if len(rows := statuses_of(reply)) != manifest.shards:

@@ -32,12 +32,12 @@ from shardkv.ctrler import api
 from shardkv.ctrler.first_change import is_renewed
 from shardkv.errors import KvError
 from shardkv.machine.kv_machine import KvMachine
-from shardkv.peer.members import FIND_S, GroupMembers, admit_disk, find_members
+from shardkv.peer.members import FIND_MEMBERS_TIMEOUT_S, GroupMembers, admit_disk, find_members
 from shardkv.peer.raft_replica import create_peer
 from shardkv.peer.replica import Event
 from shardkv.peer.settings import PeerSettings
 from shardkv.peer.status import empty_peer_in
-from shardkv.peer.tokens import ASK_S
+from shardkv.peer.tokens import TOKEN_POLL_INTERVAL_S
 from shardkv.peer.waiting import Waiting
 from shardkv.places import peer_name
 from shardkv.raftlog.codec import CodecError, array
@@ -50,20 +50,24 @@ from shardkv.store.directory import make_directory
 from shardkv.store.engine import CannotOpen
 from shardkv.tools.cluster.errors import ClusterError
 from shardkv.tools.cluster.files.peer_directory import is_empty
-from shardkv.tools.cluster.procedures.replacement import negotiate_incarnation, with_present_members
+from shardkv.tools.cluster.procedures.replacement import negotiate_incarnation, with_current_members
 from shardkv.tools.cluster.remote.peer_calls import controller_client, network, peer_status
 from shardkv.wire.protocol import Method
 
-AGAIN_S = 0.5
+RETRY_INTERVAL_S = 0.5
 """The pause between two rounds of questions."""
-HEAL_S = 10.0
+HEAL_ATTEMPT_TIMEOUT_S = 10.0
 """The timeout of one attempt to heal or to join."""
-HEARD_S = 2.5 * ASK_S
+LISTEN_FOR_GROUPS_S = 2.5 * TOKEN_POLL_INTERVAL_S
 """How long new controllers need to hear from every running group that has had shards."""
 
-NEW, FORMED, FORMING = "is new", "has data", "has begun to form the group with an earlier disk of this peer"
-HEALS = "it heals as soon as a majority of its group without it agrees"
-FILLED = "files were put into its directory while it waited: start it again when they are complete"
+PEER_IS_NEW_TEXT, PEER_HAS_DATA_TEXT, PEER_IS_FORMING_TEXT = (
+    "is new",
+    "has data",
+    "has begun to form the group with an earlier disk of this peer",
+)
+WAITING_TO_HEAL_MESSAGE = "it heals as soon as a majority of its group without it agrees"
+DIRECTORY_FILLED_MESSAGE = "files were put into its directory while it waited: start it again when they are complete"
 
 
 class _MustWait(Exception):
@@ -114,10 +118,10 @@ async def wait_for_disk(
                     disk = await _decide_disk(rpc, settings, waiting)
                     if still_empty():
                         break
-                waiting.set_reason(FILLED, is_empty=False)
+                waiting.set_reason(DIRECTORY_FILLED_MESSAGE, is_empty=False)
             except (_MustWait, ClusterError, CallFailed) as why:
                 waiting.set_reason(str(why), awaits_replacement=isinstance(why, _ReplacementPending))
-            await trio.sleep(AGAIN_S)
+            await trio.sleep(RETRY_INTERVAL_S)
         ports.cancel_scope.cancel()
     return disk
 
@@ -125,7 +129,7 @@ async def wait_for_disk(
 async def _decide_disk(rpc: RpcClient, settings: PeerSettings, waiting: Waiting) -> tuple[PeerSettings, LogId | None]:
     await _require_own_address(rpc, settings, waiting, address_text(settings.peers[settings.peer]), "--peers")
     others = await _ask_others(rpc, settings)
-    if FORMED in others.values():
+    if PEER_HAS_DATA_TEXT in others.values():
         group = await find_members(rpc, settings.gid, map(address_text, settings.peers.values()))
         if group is not None and not group.membership.is_voter(settings.peer):
             return await _join_as_learner(rpc, settings, group, waiting)
@@ -134,9 +138,11 @@ async def _decide_disk(rpc: RpcClient, settings: PeerSettings, waiting: Waiting)
         return await _replace_lost_disk(rpc, settings, waiting)
     if not settings.found:
         raise _MustWait("no peer of its group with data answers. Only the first start of a new group needs --found")
-    if FORMING in others.values() and set(others.values()) <= {NEW, FORMING}:
+    if PEER_IS_FORMING_TEXT in others.values() and set(others.values()) <= {PEER_IS_NEW_TEXT, PEER_IS_FORMING_TEXT}:
         raise _MustWait("its disk was lost while its group formed. No peer has data: empty the directories of all")
-    if unsure := [f"{peer_name(settings.gid, peer)} {how}" for peer, how in sorted(others.items()) if how != NEW]:
+    if unsure := [
+        f"{peer_name(settings.gid, peer)} {how}" for peer, how in sorted(others.items()) if how != PEER_IS_NEW_TEXT
+    ]:
         raise _MustWait(f"it founds its group only if all other peers are new, but {', and '.join(unsure)}")
     if settings.gid:
         await _require_free_number(rpc, settings)
@@ -150,7 +156,7 @@ async def _require_own_address(
 ) -> None:
     place = f"{address}, which {source} names for peer {settings.peer}"
     try:
-        reply = await rpc.call(address, Method.PEER_DISK_IDS, [], gid=settings.gid, timeout_s=FIND_S)
+        reply = await rpc.call(address, Method.PEER_DISK_IDS, [], gid=settings.gid, timeout_s=FIND_MEMBERS_TIMEOUT_S)
     except CallFailed as failed:
         why = f" ({failed})" * isinstance(failed, TurnedAway)
         raise _AddressUnreachable(f"it does not reach itself at {place}{why}") from None
@@ -159,8 +165,8 @@ async def _require_own_address(
 
 
 async def _ask_others(rpc: RpcClient, settings: PeerSettings) -> dict[int, str]:
-    """Query all other members concurrently, and return a description of each one's state by peer number, such as `NEW`
-    or `FORMED`."""
+    """Query all other members concurrently, and return a description of each one's state by peer number, such as
+    `PEER_IS_NEW_TEXT` or `PEER_HAS_DATA_TEXT`."""
     states: dict[int, str] = {}
 
     async def ask(peer: int) -> None:
@@ -175,11 +181,11 @@ async def _ask_others(rpc: RpcClient, settings: PeerSettings) -> dict[int, str]:
 async def _ask_member(rpc: RpcClient, settings: PeerSettings, peer: int) -> str:
     address = address_text(settings.peers[peer])
     try:
-        reply = await rpc.call(address, Method.PEER_DISK_IDS, [], gid=settings.gid, timeout_s=FIND_S)
+        reply = await rpc.call(address, Method.PEER_DISK_IDS, [], gid=settings.gid, timeout_s=FIND_MEMBERS_TIMEOUT_S)
         if (empty := empty_peer_in(reply)) is not None:
             known_peers = {empty.peer}
         elif (disks := decode_disk_ids(*array(reply, 3)[1:])).formed:
-            return FORMED
+            return PEER_HAS_DATA_TEXT
         else:
             known_peers = set(disks.ids)
     except TurnedAway as refusal:
@@ -187,16 +193,19 @@ async def _ask_member(rpc: RpcClient, settings: PeerSettings, peer: int) -> str:
     except (CallFailed, CodecError):
         return "does not answer"
     if len(known_peers) > 1:
-        return FORMING
+        return PEER_IS_FORMING_TEXT
     # A new peer knows only itself, which shows who has answered.
-    return NEW if known_peers == {peer} else f"is not at {address}"
+    return PEER_IS_NEW_TEXT if known_peers == {peer} else f"is not at {address}"
 
 
 async def _require_free_number(rpc: RpcClient, settings: PeerSettings) -> None:
     gid, client = settings.gid, controller_client(rpc, settings.controllers)
     try:
-        members = (await client.routing(deadline_s=FIND_S)).addresses
-        due, retired = (await api.overview(client, FIND_S)).pending_work, (await api.repairs(client, FIND_S))[1]
+        members = (await client.routing(deadline_s=FIND_MEMBERS_TIMEOUT_S)).addresses
+        due, retired = (
+            (await api.overview(client, FIND_MEMBERS_TIMEOUT_S)).pending_work,
+            (await api.repairs(client, FIND_MEMBERS_TIMEOUT_S))[1],
+        )
     except KvError:
         raise _MustWait(f"the controllers must say that group {gid} is new, and do not answer") from None
     if gid in members or gid in retired:
@@ -206,11 +215,11 @@ async def _require_free_number(rpc: RpcClient, settings: PeerSettings) -> None:
 
 
 async def _require_no_history(waiting: Waiting) -> None:
-    """Raise `_MustWait` if a group that has had shards contacts this controller within `HEARD_S`. New controllers with
-    the old incarnations would mistake a returning old disk for one of their own."""
+    """Raise `_MustWait` if a group that has had shards contacts this controller within `LISTEN_FOR_GROUPS_S`. New
+    controllers with the old incarnations would mistake a returning old disk for one of their own."""
     if waiting.group_with_shards is None:
-        waiting.set_reason(f"it listens for {HEARD_S:g} s whether a group has had shards")
-        await trio.sleep(HEARD_S)
+        waiting.set_reason(f"it listens for {LISTEN_FOR_GROUPS_S:g} s whether a group has had shards")
+        await trio.sleep(LISTEN_FOR_GROUPS_S)
     if (gid := waiting.group_with_shards) is not None:
         raise _MustWait(f"group {gid} has had shards, so the controllers are not founded again: see `shardkv status`")
 
@@ -246,20 +255,22 @@ async def _join_as_learner(
     learner = replace(settings, incarnations={**settings.incarnations, peer: incarnation})
     others = [at for other, at in group.addresses.items() if other != peer]
     try:
-        return await admit_disk(rpc, learner, others, HEAL_S)
+        return await admit_disk(rpc, learner, others, HEAL_ATTEMPT_TIMEOUT_S)
     except KvError as why:
         raise _MustWait(f"it is a learner, and its group has not accepted its disk yet: {why}") from None
 
 
 async def _replace_lost_disk(rpc: RpcClient, settings: PeerSettings, waiting: Waiting) -> tuple[PeerSettings, LogId]:
-    present = await with_present_members(rpc, settings, settings.controllers)
-    _require_startable_incarnation(settings, present.incarnation)
+    current = await with_current_members(rpc, settings, settings.controllers)
+    _require_startable_incarnation(settings, current.incarnation)
     if not waiting.awaits_replacement:  # or the log would get two lines for each try
-        waiting.set_reason(HEALS, awaits_replacement=True)
+        waiting.set_reason(WAITING_TO_HEAL_MESSAGE, awaits_replacement=True)
     try:
-        agreed, at = await negotiate_incarnation(rpc, present, settings.controllers, HEAL_S, lambda line: None)
+        agreed, at = await negotiate_incarnation(
+            rpc, current, settings.controllers, HEAL_ATTEMPT_TIMEOUT_S, lambda line: None
+        )
     except ClusterError as why:
-        raise _ReplacementPending(f"{HEALS}. So far {why}") from None
+        raise _ReplacementPending(f"{WAITING_TO_HEAL_MESSAGE}. So far {why}") from None
     return replace(settings, incarnations={**settings.incarnations, settings.peer: agreed.incarnation}), at
 
 
@@ -268,16 +279,16 @@ async def join_first(settings: PeerSettings, on_event: Callable[[Event], None]) 
     leader. Run this alongside a peer of a shard group. Return as soon as a configuration exists, or if the group has
     had shards."""
     own, addresses = settings.address_of(settings.peer) or "", [address_text(at) for at in settings.peers.values()]
-    from_when, told = float("inf"), ""
+    from_when, last_reported = float("inf"), ""
     async with network(settings.cluster, settings.secret) as rpc:
         client = controller_client(rpc, settings.controllers)
         while True:
-            await trio.sleep(AGAIN_S)
+            await trio.sleep(RETRY_INTERVAL_S)
             earlier, from_when = from_when, float("inf")
             with suppress(KvError):
-                if (await client.query(deadline_s=FIND_S)).num:
+                if (await client.query(deadline_s=FIND_MEMBERS_TIMEOUT_S)).num:
                     return
-                from_when = min(earlier, trio.current_time() + HEARD_S)
+                from_when = min(earlier, trio.current_time() + LISTEN_FOR_GROUPS_S)
             status = await peer_status(rpc, own) if trio.current_time() >= from_when else None
             if status is None or (status["name"], status["role"]) != (settings.name, "leader"):
                 continue
@@ -287,6 +298,6 @@ async def join_first(settings: PeerSettings, on_event: Callable[[Event], None]) 
                 if status["applied"][0] == status["term"]:  # or it may have shards that it has not applied
                     await client.init({settings.gid: addresses})
             except KvError as refusal:
-                if (text := f"its group does not make the first configuration: {refusal}") != told:
-                    told = text
+                if (text := f"its group does not make the first configuration: {refusal}") != last_reported:
+                    last_reported = text
                     on_event({"event": "trouble", "text": text})

@@ -37,10 +37,10 @@ from shardkv.raftlog.net.base import RpcClient
 from shardkv.store.engine import ReadTxn, StoreError
 from shardkv.tools.backup.file import HashedPage
 from shardkv.tools.backup.floor import min_config_number
-from shardkv.tools.backup.restore import Groups, Installer, first_config, publish_config
+from shardkv.tools.backup.restore import GroupAddresses, Installer, first_config, publish_config
 from shardkv.tools.backup.sorter import Sorter
 from shardkv.tools.backup.source import ShardSource
-from shardkv.tools.backup.take import DEADLINE_S
+from shardkv.tools.backup.take import SHARD_PROGRESS_TIMEOUT_S
 from shardkv.tools.cluster.errors import ClusterError
 from shardkv.tools.cluster.files.settings import Manifest
 from shardkv.tools.cluster.old_keys import KeySource, in_process_controller
@@ -93,7 +93,7 @@ class FolderSource(KeySource):
         self.summary(0)
 
     async def fill(
-        self, rpc: RpcClient, manifest: Manifest, groups: Groups, level: int, tell: Callable[[str], None]
+        self, rpc: RpcClient, manifest: Manifest, groups: GroupAddresses, level: int, tell: Callable[[str], None]
     ) -> None:
         """Install the store's keys in `groups`, waiting for groups that do not answer. If the store was itself
         restored, also publish a first configuration whose number fits its version floor. Raises `StoreError`,
@@ -116,9 +116,10 @@ class FolderSource(KeySource):
         warn, because after enough writes a created shard looks like a copied one.
         """
         text = "a group has joined during the copy"
-        if level >= features.REPAIRS:
+        if level >= features.CONTROLLER_REBUILDS:
             held = {
-                gid: (await fetch_holdings(targets[gid], DEADLINE_S)).shards for gid in targets.keys() & config.shards
+                gid: (await fetch_holdings(targets[gid], SHARD_PROGRESS_TIMEOUT_S)).shards
+                for gid in targets.keys() & config.shards
             }
             lacking = 0
             for shard, gid in enumerate(config.shards):

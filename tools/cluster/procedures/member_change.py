@@ -18,28 +18,30 @@ from shardkv.peer.settings import PeerSettings
 from shardkv.places import peer_name
 from shardkv.raftlog import features
 from shardkv.raftlog.member_rules import format_already_added
-from shardkv.raftlog.refusals import NEEDS_UPGRADE
+from shardkv.raftlog.refusals import NEEDS_UPGRADE_TEXT
 from shardkv.raftlog.types import LogId
-from shardkv.tools.cluster.errors import ClusterError, Tell, WrongCall, if_interrupted
-from shardkv.tools.cluster.remote.health import STILL_COUNTS, GroupHealth
+from shardkv.tools.cluster.errors import ClusterError, ProgressCallback, WrongCall, if_interrupted
+from shardkv.tools.cluster.remote.health import PROBLEMS_THAT_STILL_VOTE, GroupHealth
 from shardkv.tools.cluster.remote.peer_calls import peer_status, peer_statuses
 from shardkv.tools.cluster.remote.running import RunningCluster
 from shardkv.tools.cluster.remote.survey import survey_group
 from shardkv.wire.protocol import Method
 
-AGREE_S = 30.0
+COMMIT_TIMEOUT_S = 30.0
 """How long a group may take to commit a change."""
-CONFIRM_S = 5.0
+CONFIRM_VOTER_TIMEOUT_S = 5.0
 """How long a group may take to confirm that a peer is already a voter."""
-ASK_AGAIN_S = 0.05
-GO_ON = "see `shardkv status`, or run this command again"
+MEMBERS_POLL_S = 0.05
+RERUN_ADVICE = "see `shardkv status`, or run this command again"
 
 
 class MemberChange:
     """The addition or removal of one peer. Its methods raise `ClusterError`, and `Refused` if the group does not allow
     the change."""
 
-    def __init__(self, remote: RunningCluster, gid: int, peer: int, tell: Tell, warn: Tell) -> None:
+    def __init__(
+        self, remote: RunningCluster, gid: int, peer: int, tell: ProgressCallback, warn: ProgressCallback
+    ) -> None:
         self.remote, self.gid, self.peer, self.name = remote, gid, peer, peer_name(gid, peer)
         self._tell, self._warn = tell, warn
         self.fate = "nothing was changed"
@@ -57,7 +59,7 @@ class MemberChange:
     async def members(self, since: int = 0) -> GroupMembers:
         """Return the group's committed members, waiting until its commit index is at least `since`."""
         listed = self.remote.known.listed[self.gid].values()
-        with trio.move_on_after(AGREE_S):
+        with trio.move_on_after(COMMIT_TIMEOUT_S):
             while True:
                 found = await self.remote.members(self.gid)
                 if found is not None and found.commit >= since:
@@ -65,14 +67,14 @@ class MemberChange:
                 if not since:
                     statuses = await peer_statuses(self.remote.rpc, {address: address for address in listed})
                     if statuses and all("members" not in status for status in statuses.values()):
-                        raise WrongCall(NEEDS_UPGRADE)
+                        raise WrongCall(NEEDS_UPGRADE_TEXT)
                     if not statuses:
                         break
-                await trio.sleep(ASK_AGAIN_S)
+                await trio.sleep(MEMBERS_POLL_S)
         raise Unavailable(f"group {self.gid} does not answer at {', '.join(listed)}")
 
     async def _commit(
-        self, found: GroupMembers, method: Method, *args: object, limit_s: float = AGREE_S
+        self, found: GroupMembers, method: Method, *args: object, limit_s: float = COMMIT_TIMEOUT_S
     ) -> GroupMembers:
         addresses = list(found.addresses.values())
         at = await change_members(self.remote.rpc, self.gid, addresses, method, [self.peer, *args], limit_s)
@@ -82,22 +84,22 @@ class MemberChange:
         """Make the peer a member at this address, unless it is one. Returns the members afterwards."""
         members, peer = found.membership, self.peer
         if (recorded := members.addition_of(peer)) is not None:
-            if address != (present := found.addresses.get(peer, recorded.address)):
-                raise WrongCall(format_already_added(peer, present))
+            if address != (current := found.addresses.get(peer, recorded.address)):
+                raise WrongCall(format_already_added(peer, current))
             address = recorded.address  # it may have moved since
-        elif peer in members.peers and members.level < features.RECORDED_REQUESTS:
+        elif peer in members.peers and members.level < features.STORED_ADMIN_REQUESTS:
             return found
         lowest = min(voter.incarnation for voter in members.voters)  # see `Membership.is_near`
         request = members.incarnation_of(peer) or lowest + secrets.randbelow(1 << 16), address, 0
         if members.is_voter(peer):
             try:
-                return await self._commit(found, Method.PEER_ADD, *request, limit_s=CONFIRM_S)
+                return await self._commit(found, Method.PEER_ADD, *request, limit_s=CONFIRM_VOTER_TIMEOUT_S)
             except Unavailable:
                 self._warn(f"no leader of group {self.gid} confirms that {self.name} is a voter: see `shardkv status`")
                 return found
         if peer not in members.peers:
             self._tell(f"group {self.gid} takes {self.name} as a learner")
-        self.fate = f"it is not known whether {self.name} is added: {GO_ON}"
+        self.fate = f"it is not known whether {self.name} is added: {RERUN_ADVICE}"
         found = await self._commit(found, Method.PEER_ADD, *request)
         self.fate = f"{self.name} stays a learner: run this command again, or `shardkv peer remove`"
         return self.require_member(found)
@@ -111,13 +113,13 @@ class MemberChange:
     async def admit(self, found: GroupMembers, settings: PeerSettings) -> tuple[PeerSettings, LogId]:
         """Ask the group to accept the new peer's disk. Return the peer's settings and the log position up to which it
         must recover (see `admit_disk`)."""
-        return await admit_disk(self.remote.rpc, settings, list(found.addresses.values()), AGREE_S)
+        return await admit_disk(self.remote.rpc, settings, list(found.addresses.values()), COMMIT_TIMEOUT_S)
 
     async def wait_until_voter(self, found: GroupMembers, check: Callable[[], None] = lambda: None) -> None:
         """Wait until the new peer has caught up and is a voter. There is no timeout, because a large state takes a long
         time. `check` is called before each poll, and should raise if waiting is pointless."""
         self._tell(f"{self.name} catches up; it becomes a voter also if this command is ended")
-        self.fate = f"the change continues, and {self.name} votes when it has caught up: {GO_ON}"
+        self.fate = f"the change continues, and {self.name} votes when it has caught up: {RERUN_ADVICE}"
         while not (members := found.membership).is_voter(self.peer):
             check()
             status = (
@@ -128,7 +130,7 @@ class MemberChange:
                     f"{self.name} runs from a disk that a later first start has shut out: "
                     "stop it, move its data away, and start it as a new peer"
                 )
-            await trio.sleep(ASK_AGAIN_S)
+            await trio.sleep(MEMBERS_POLL_S)
             found = self.require_member(await self.members(found.commit))
 
     async def remove(self, found: GroupMembers) -> GroupMembers:
@@ -136,7 +138,7 @@ class MemberChange:
         if not found.membership.has_removed(self.peer):
             refuse_if_quorum_needs(await survey_group(self.remote, self.gid), self.peer)
             self._tell(f"group {self.gid} removes {self.name}")
-            self.fate = f"it is not known whether {self.name} is removed: {GO_ON}"
+            self.fate = f"it is not known whether {self.name} is removed: {RERUN_ADVICE}"
             found = await self._commit(found, Method.PEER_REMOVE)
         self.fate = f"{self.name} is removed: run this command again to update the files"
         return found
@@ -149,7 +151,7 @@ def refuse_if_quorum_needs(group: GroupHealth, peer: int) -> None:
     if group.leader is None or peer not in group.working or not staying or group.survives(removed=peer) >= 0:
         return
     problems = ", ".join(
-        f"{peer_name(group.gid, other)} ({min(group.problems[other].keys() - STILL_COUNTS).value})"
+        f"{peer_name(group.gid, other)} ({min(group.problems[other].keys() - PROBLEMS_THAT_STILL_VOTE).value})"
         for other in sorted(staying - group.working)
     )
     raise Refused(

@@ -15,7 +15,7 @@ from pathlib import Path
 import trio
 
 from shardkv.errors import KvError, Unavailable
-from shardkv.peer.members import FIND_S, GroupMembers
+from shardkv.peer.members import FIND_MEMBERS_TIMEOUT_S, GroupMembers
 from shardkv.peer.settings import PeerSettings
 from shardkv.peer.status import EmptyPeer
 from shardkv.places import MANIFEST_FILE, peer_name, settings_file, split_name
@@ -26,7 +26,7 @@ from shardkv.raftlog.net.base import Denied
 from shardkv.shell import command
 from shardkv.store.directory import sync_directory
 from shardkv.tools.cluster.errors import ClusterError, WrongCall, if_interrupted
-from shardkv.tools.cluster.files.claim import REMOVED
+from shardkv.tools.cluster.files.claim import REMOVED_PEER_SUFFIX
 from shardkv.tools.cluster.files.peer_directory import own_incarnation, refuse_foreign, rotate_old_copies, set_aside
 from shardkv.tools.cluster.files.settings import Manifest, write_manifest
 from shardkv.tools.cluster.local import LocalCluster, UpReport
@@ -36,7 +36,7 @@ from shardkv.tools.cluster.procedures.added_peer_files import (
     write_certificates,
     write_new_peer_settings,
 )
-from shardkv.tools.cluster.procedures.member_change import ASK_AGAIN_S, MemberChange
+from shardkv.tools.cluster.procedures.member_change import MEMBERS_POLL_S, MemberChange
 from shardkv.tools.cluster.procedures.replacement import disk_lock
 from shardkv.tools.cluster.processes import PeerProcess, free_ports, is_vacant
 from shardkv.tools.cluster.remote.health import GroupHealth
@@ -46,7 +46,7 @@ from shardkv.tools.cluster.remote.running import RunningCluster, open_cluster
 from shardkv.tools.cluster.remote.survey import survey_group
 from shardkv.tools.common.failure import warn
 
-KNOWN_S = 10.0
+DISCOVERY_TIMEOUT_S = 10.0
 """How long a removal waits for the rest of the cluster to learn the addresses of the remaining peers."""
 
 
@@ -126,8 +126,8 @@ def _archive_peer_files(folder: Path, name: str) -> None:
     next command finishes this job as long as it exists."""
     if (folder / name).exists() and not PeerProcess(name, folder).is_running():
         with suppress(OSError):  # a mount point stays where it is
-            rotate_old_copies(folder / (name + REMOVED))
-            (folder / name).rename(folder / (name + REMOVED))
+            rotate_old_copies(folder / (name + REMOVED_PEER_SUFFIX))
+            (folder / name).rename(folder / (name + REMOVED_PEER_SUFFIX))
             sync_directory(folder)
     settings_file(folder, name).unlink()
 
@@ -183,7 +183,7 @@ def _address_for(change: _MemberAndFileChange, found: GroupMembers, given: str |
     used = frozenset(parse_address(address)[1] for address in change.cluster.addresses().values())
     address = given or f"127.0.0.1:{free_ports(1, used, change.cluster._port_locks)[0]}"
     check_addresses_free(manifest, [address], found.addresses.values())
-    if given and peer in found.membership.peers and found.membership.level < features.RECORDED_REQUESTS:
+    if given and peer in found.membership.peers and found.membership.level < features.STORED_ADMIN_REQUESTS:
         warn(f"{change.name} was added before, at an unknown address: start only one machine with this name")
     return address
 
@@ -193,7 +193,9 @@ async def _runs_without_files(change: _MemberAndFileChange, address: str) -> boo
     empty directory, or catching up."""
     empty: dict[str, EmptyPeer] = {}
     with suppress(Denied):
-        if status := (await peer_statuses(change.remote.rpc, {address: address}, FIND_S, empty=empty)).get(address):
+        if status := (
+            await peer_statuses(change.remote.rpc, {address: address}, FIND_MEMBERS_TIMEOUT_S, empty=empty)
+        ).get(address):
             return status["name"] == change.name and not settings_file(change.cluster.folder, change.name).exists()
     if (one := empty.get(address)) is not None and (name := peer_name(one.gid, one.peer)) != change.name:
         raise WrongCall(f"the peer at {address} is {name}, not {change.name}: {one.why}")
@@ -256,12 +258,12 @@ async def remove_peer(cluster: LocalCluster, name: str) -> None:
 
 
 async def _wait_until_discoverable(change: _MemberAndFileChange, found: GroupMembers) -> None:
-    """Wait, at most `KNOWN_S`, until the rest of the cluster can find the group without this peer. Otherwise removing
-    peers one after another could leave somebody with no valid address."""
+    """Wait, at most `DISCOVERY_TIMEOUT_S`, until the rest of the cluster can find the group without this peer.
+    Otherwise removing peers one after another could leave somebody with no valid address."""
     staying = {found.addresses[peer] for peer in found.reached & {*found.membership.voting} - {change.peer}}
-    with trio.move_on_after(KNOWN_S):
+    with trio.move_on_after(DISCOVERY_TIMEOUT_S):
         while not await _are_addresses_known(change, staying):
-            await trio.sleep(ASK_AGAIN_S)
+            await trio.sleep(MEMBERS_POLL_S)
         return
     change.cluster.tell(f"not everybody knows yet where the other peers of group {change.gid} are")
 
@@ -271,7 +273,7 @@ async def _are_addresses_known(change: _MemberAndFileChange, addresses: Collecti
     but that peer might fail."""
     if change.gid:
         with suppress(KvError):
-            routing = await change.remote.controllers.routing(deadline_s=KNOWN_S / 5)
+            routing = await change.remote.controllers.routing(deadline_s=DISCOVERY_TIMEOUT_S / 5)
             return set(addresses) <= set(routing.addresses.get(change.gid, addresses))
         return False
     return all(set(addresses) <= set(row["controllers"]) for row in running(await change.remote.peers()) if row["gid"])

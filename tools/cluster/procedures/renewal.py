@@ -20,7 +20,7 @@ from shardkv.errors import Unavailable
 from shardkv.peer.settings import PeerSettings
 from shardkv.places import MANIFEST_FILE, settings_file
 from shardkv.raftlog.net.base import was_turned_away
-from shardkv.raftlog.types import FIRST_LEVEL, NEAR
+from shardkv.raftlog.types import FIRST_LEVEL, MAX_INCARNATION_DISTANCE
 from shardkv.store.directory import has_owner
 from shardkv.store.engine import StoreError
 from shardkv.tools.cluster.errors import ClusterError, WrongCall
@@ -36,7 +36,13 @@ from shardkv.tools.cluster.files.settings import (
     write_peer_settings,
 )
 from shardkv.tools.cluster.files.stored_level import stamped_level
-from shardkv.tools.cluster.local import ASK_AGAIN_S, END_S, USABLE_S, LocalCluster, UpReport
+from shardkv.tools.cluster.local import (
+    CLUSTER_START_TIMEOUT_S,
+    EXIT_AFTER_SIGNAL_TIMEOUT_S,
+    POLL_INTERVAL_S,
+    LocalCluster,
+    UpReport,
+)
 from shardkv.tools.cluster.procedures.added_peer_files import (
     certificates_for,
     new_peer_settings,
@@ -47,9 +53,9 @@ from shardkv.tools.cluster.processes import has_data
 from shardkv.tools.cluster.remote.peer_calls import network, peer_statuses
 from shardkv.tools.cluster.remote.running import open_cluster
 
-ASK_S = 3.0
+OLD_CONTROLLERS_TIMEOUT_S = 3.0
 """How long to wait for the old controllers to answer before they count as not working."""
-MARGIN = 2 * NEAR
+INCARNATION_GAP = 2 * MAX_INCARNATION_DISTANCE
 """The minimum gap between the old and the new incarnations. It keeps them from counting as near each other, whatever
 `peer add` and `peer replace` did on other machines."""
 
@@ -69,9 +75,11 @@ def are_controllers_lost(cluster: LocalCluster) -> bool:
 async def refuse_if_working(manifest: Manifest) -> None:
     """Raise `WrongCall` if the controllers answer with a configuration."""
     async with open_cluster(manifest) as remote:
-        told = (await remote.search(0)).told
+        view = (await remote.search(0)).view
         try:
-            num = (told.routing if told else await remote.controllers.routing(deadline_s=ASK_S)).current.num
+            num = (
+                view.routing if view else await remote.controllers.routing(deadline_s=OLD_CONTROLLERS_TIMEOUT_S)
+            ).current.num
         except Unavailable as error:
             if was_turned_away(error):  # they may work
                 raise
@@ -108,11 +116,11 @@ def _with_new_incarnations(old: GroupSpec, known: Collection[int] = ()) -> Group
     last = max((*old.incarnations, *known))
     # Take only a part of the range, because later renewals need still greater incarnations.
     room = (MAX_JSON_INTEGER - last) // 4
-    if room < MARGIN << 16:  # that two renewals draw different numbers matters more than that jq can read them
+    if room < INCARNATION_GAP << 16:  # that two renewals draw different numbers matters more than that jq can read them
         room = (MAX_INCARNATION - last) // 16
-    if room < MARGIN:
+    if room < INCARNATION_GAP:
         raise ClusterError(f"the controllers have no greater incarnations than {last}")
-    drawn = (last + MARGIN + secrets.randbelow(room) for _ in old.peers)
+    drawn = (last + INCARNATION_GAP + secrets.randbelow(room) for _ in old.peers)
     return replace(old, incarnations=tuple(map(renewed_incarnation, drawn)), created=False)
 
 
@@ -146,7 +154,7 @@ async def start_controllers(cluster: LocalCluster) -> None:
     async with cluster._wait_for_lock():
         for name in cluster.manifest.names(0):
             cluster.start_one(name, report)
-    await cluster.leader(0, USABLE_S)
+    await cluster.leader(0, CLUSTER_START_TIMEOUT_S)
 
 
 def _check_directories(controllers: Sequence[PeerSettings]) -> None:
@@ -237,7 +245,10 @@ def _controllers_at(manifest: Manifest, addresses: tuple[str, ...], named: Colle
 async def _require_stopped(manifest: Manifest, here: Sequence[PeerSettings], addresses: Collection[str]) -> None:
     """Raise `WrongCall` if, after a short wait, a controller still uses a directory of `here`, or answers at
     `addresses` or at the addresses in `manifest`."""
-    asked, until = {at: at for at in (*manifest.controllers, *addresses)}, trio.current_time() + END_S
+    asked, until = (
+        {at: at for at in (*manifest.controllers, *addresses)},
+        trio.current_time() + EXIT_AFTER_SIGNAL_TIMEOUT_S,
+    )
     async with network(manifest.cluster, manifest.token) as rpc:
         while True:
             running = [one.name for one in here if has_owner(one.directory / "state", strict=True)]
@@ -247,7 +258,7 @@ async def _require_stopped(manifest: Manifest, here: Sequence[PeerSettings], add
                 return
             if trio.current_time() >= until:  # one that was told to stop takes a moment
                 raise WrongCall(f"{running[0]} still runs: stop all old controllers first (`shardkv peer stop NAME`)")
-            await trio.sleep(10 * ASK_AGAIN_S)
+            await trio.sleep(10 * POLL_INTERVAL_S)
 
 
 def note_repair(folder: Path, retired: Collection[int]) -> None:

@@ -33,7 +33,7 @@ from shardkv.places import peer_name, settings_file
 from shardkv.raftlog.net.access import Token
 from shardkv.raftlog.net.address import address_text
 from shardkv.raftlog.net.base import CallFailed, RpcClient
-from shardkv.raftlog.refusals import NO_MAJORITY
+from shardkv.raftlog.refusals import NO_MAJORITY_WITHOUT_PEER_TEXT
 from shardkv.raftlog.types import LogId
 from shardkv.shell import command
 from shardkv.store.directory import has_owner, make_directory
@@ -54,13 +54,15 @@ from shardkv.tools.cluster.remote.peer_calls import admit_replacement, leader_am
 from shardkv.tools.cluster.remote.refresh import merge_members
 from shardkv.tools.cluster.remote.running import RunningCluster
 
-REPLACE_S = 20.0
+REPLACE_TIMEOUT_S = 20.0
 """How long the group may take to accept the new disk."""
-AGAIN_S = 0.2
-NOT_KNOWN = "the group may still give up the old disk: see `shardkv status`, or run this command again"
+RETRY_INTERVAL_S = 0.2
+OUTCOME_UNKNOWN_MESSAGE = "the group may still give up the old disk: see `shardkv status`, or run this command again"
 
 
-async def replace_peer(cluster: LocalCluster, name: str, limit_s: float = REPLACE_S, *, fork: bool = False) -> LogId:
+async def replace_peer(
+    cluster: LocalCluster, name: str, limit_s: float = REPLACE_TIMEOUT_S, *, fork: bool = False
+) -> LogId:
     """Replace the disk of a peer that does not run. Returns the position up to which the peer must recover.
 
     For a cluster of `shardkv init`, the folder only needs the settings file of this peer. `fork` is as in
@@ -85,7 +87,7 @@ async def replace_peer(cluster: LocalCluster, name: str, limit_s: float = REPLAC
             if local:  # a mistake in a file raises now, before the group is asked
                 cluster.manifest.write_settings(cluster.folder, settings.gid, cluster.routes)
         listed = cluster.addresses().values() if manifest is not None and manifest.cluster == settings.cluster else ()
-        fate, old = NOT_KNOWN, own_incarnation(settings)
+        fate, old = OUTCOME_UNKNOWN_MESSAGE, own_incarnation(settings)
         async with network(settings.cluster, _token_of_caller(manifest, settings)) as rpc:
             settings, at = await negotiate_incarnation(
                 rpc, settings, [*settings.controllers, *listed], limit_s, cluster.tell, f"; {fate}"
@@ -159,7 +161,7 @@ def _with_next_incarnation(settings: PeerSettings, tried: int) -> PeerSettings:
     return replace(settings, incarnations={**settings.incarnations, settings.peer: incarnation})
 
 
-async def with_present_members(rpc: RpcClient, settings: PeerSettings, seeds: Sequence[str]) -> PeerSettings:
+async def with_current_members(rpc: RpcClient, settings: PeerSettings, seeds: Sequence[str]) -> PeerSettings:
     """Return `settings` with the group's current members, or unchanged if no peer reports them. `seeds` are addresses
     of any peers. Raises `WrongCall` if this peer was removed."""
     listed = {peer: address_text(address) for peer, address in settings.peers.items()}
@@ -184,14 +186,14 @@ async def negotiate_incarnation(
     asked, since the request may still take effect."""
     gid, peer, name, tried = settings.gid, settings.peer, settings.name, 0
     why = f"group {gid} has no leader that a majority without {name} follows"
-    settings = await with_present_members(rpc, settings, seeds)
+    settings = await with_current_members(rpc, settings, seeds)
     with trio.move_on_after(limit_s):
         while True:
             others = {peer_name(gid, other): address_text(at) for other, at in settings.peers.items() if other != peer}
             leader = await leader_among(rpc, others)
             if leader is None:
-                await trio.sleep(AGAIN_S)
-                settings = await with_present_members(rpc, settings, seeds)
+                await trio.sleep(RETRY_INTERVAL_S)
+                settings = await with_current_members(rpc, settings, seeds)
                 continue
             tell(f"{leader} asks its group to accept a new disk of {name}")
             # The group may have accepted the last one without our knowledge.
@@ -202,11 +204,11 @@ async def negotiate_incarnation(
                 return settings, LogId(*at)
             except Refused as refused:
                 why = str(refused)
-                if NO_MAJORITY in why:
+                if NO_MAJORITY_WITHOUT_PEER_TEXT in why:
                     break
             except CallFailed as failed:
                 why = str(failed)
-            await trio.sleep(AGAIN_S)
+            await trio.sleep(RETRY_INTERVAL_S)
     raise ClusterError(f"{name} was not replaced: {why}" + (doubt if tried else ""))
 
 
@@ -218,8 +220,8 @@ def _create_new_disk(cluster: LocalCluster, manifest: Manifest | None, settings:
     set_aside(settings.directory)
     if manifest is not None and manifest.local:
         for peer, listed in manifest.groups[gid].incarnation_by_peer.items():
-            told = settings.incarnations.get(peer, 0)
-            newest = told if peer == settings.peer else max(listed, told)  # it may be newer by now
+            reported = settings.incarnations.get(peer, 0)
+            newest = reported if peer == settings.peer else max(listed, reported)  # it may be newer by now
             manifest = manifest.with_group(gid, manifest.groups[gid].with_incarnation(peer, newest))
         write_manifest(folder, manifest)
         manifest.write_settings(folder, gid, cluster.routes)

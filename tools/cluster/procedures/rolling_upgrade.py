@@ -17,7 +17,7 @@ from shardkv.ctrler.api import CHANGE_DEADLINE_S, overview, upgrade
 from shardkv.errors import Maybe, Refused
 from shardkv.peer.first_format import old_directory_advice
 from shardkv.places import settings_file
-from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
+from shardkv.raftlog.types import FIRST_LEVEL, HIGHEST_LEVEL
 from shardkv.store.engine import FormatMismatch
 from shardkv.tools.cluster.files.settings import Manifest, read_settings
 from shardkv.tools.cluster.files.stored_level import committed_level
@@ -25,7 +25,7 @@ from shardkv.tools.cluster.processes import has_data
 from shardkv.tools.cluster.remote.peer_calls import PeerRow, group_levels, running
 from shardkv.tools.cluster.remote.running import RunningCluster
 
-LEARN_S = 5.0
+FOLLOWER_LEVEL_TIMEOUT_S = 5.0
 """How long to wait until the followers know the new level, too."""
 
 
@@ -47,33 +47,35 @@ async def raise_level(cluster: RunningCluster, tell: Callable[[str], None]) -> U
     `Refused` if the controllers do not begin, and `Unavailable` if they do not answer."""
     rows = await cluster.serving_peers()
     levels = group_levels(rows)
-    if levels.get(0, 0) >= LEVEL and (old := [row for row in running(rows) if row["level_max"] < LEVEL]):
+    if levels.get(0, 0) >= HIGHEST_LEVEL and (
+        old := [row for row in running(rows) if row["level_max"] < HIGHEST_LEVEL]
+    ):
         raise NotUpgraded(
             f"the cluster is at level {levels[0]}, but {_blocking_peers_text(old)}: restart it with the new one"
         )
     if (
-        all(levels.get(row["gid"], 0) >= LEVEL for row in rows)
+        all(levels.get(row["gid"], 0) >= HIGHEST_LEVEL for row in rows)
         and not (await overview(cluster.controllers)).groups_without_identity
     ):
         return UpgradeResult(levels[0], raised=False, unchecked=_blocking_peers_text(rows))
     if obstacles := _blocking_peers_text(rows):
-        raise NotUpgraded(f"level {LEVEL} needs every peer: {obstacles}. Nothing was changed")
-    tell(f"all {len(rows)} peers offer level {LEVEL}: raising it")
+        raise NotUpgraded(f"level {HIGHEST_LEVEL} needs every peer: {obstacles}. Nothing was changed")
+    tell(f"all {len(rows)} peers offer level {HIGHEST_LEVEL}: raising it")
     try:
-        await upgrade(cluster.controllers, LEVEL)
+        await upgrade(cluster.controllers, HIGHEST_LEVEL)
     except Maybe:
         raise NotUpgraded(
             f"no end after {CHANGE_DEADLINE_S:g} s. If it was waiting for a change (`shardkv ctrl status`), it is dropped. "
             "Otherwise it may continue: `shardkv status` shows the level, and a rerun finishes it"
         ) from None
     except Refused as refused:
-        if group_levels(await cluster.serving_peers()).get(0, LEVEL) < LEVEL:
+        if group_levels(await cluster.serving_peers()).get(0, HIGHEST_LEVEL) < HIGHEST_LEVEL:
             raise Refused(f"{refused}. Nothing was changed") from refused
         raise NotUpgraded(f"not finished: {refused}") from refused
-    with trio.move_on_after(LEARN_S):
-        while any(row["level"] < LEVEL for row in running(await cluster.serving_peers())):
+    with trio.move_on_after(FOLLOWER_LEVEL_TIMEOUT_S):
+        while any(row["level"] < HIGHEST_LEVEL for row in running(await cluster.serving_peers())):
             await trio.sleep(0.05)
-    return UpgradeResult(LEVEL, raised=True)
+    return UpgradeResult(HIGHEST_LEVEL, raised=True)
 
 
 def _blocking_peers_text(rows: Sequence[PeerRow]) -> str:
@@ -85,7 +87,7 @@ def _blocking_peers_text(rows: Sequence[PeerRow]) -> str:
             names.setdefault(f"no access ({row['denied']}) to", []).append(row["name"])
         elif "role" not in row:
             names.setdefault("no answer from", []).append(row["name"])
-        elif row["level_max"] < LEVEL:
+        elif row["level_max"] < HIGHEST_LEVEL:
             names.setdefault(f"version {row['version']} still runs on", []).append(row["name"])
     return "; ".join(f"{why} {', '.join(peers)}" for why, peers in names.items())
 

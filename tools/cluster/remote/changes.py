@@ -21,8 +21,8 @@ from shardkv.ctrler.refusals import cancelled_text, is_cancelled_refusal
 from shardkv.errors import KvError, Maybe, Refused, Unavailable, leaves
 from shardkv.shell import command
 
-POLL_S = 0.2
-LAST_CALLS_S = 3.0
+CHANGE_POLL_S = 0.2
+OUTCOME_QUERY_TIMEOUT_S = 3.0
 """How long the controllers get, after a deadline or Ctrl-C, to say what becomes of the change."""
 
 
@@ -151,7 +151,7 @@ async def _wait_for_change(goal: Goal, num: int, deadline_s: float) -> int:
     """Wait for change `num`. A second request would wait in the queue, and begin again what an operator has cancelled."""
     with trio.move_on_after(deadline_s):
         while (await goal.client.query(deadline_s=None)).num < num:
-            await trio.sleep(POLL_S)
+            await trio.sleep(CHANGE_POLL_S)
         (past,) = await goal.client.history(num, num, deadline_s=None)
         _, _, why = await goal.client.request_state(past.request, deadline_s=None)
         if not goal.holds_in(past.config) or (why and goal.addresses):  # a cancelled join may have moved some shards
@@ -170,7 +170,7 @@ async def _abandon_request(client: ControllerClient, request: bytes) -> int | Kv
     """Stop waiting for a request, and cancel it if it is still queued. The controllers record that, so a late copy
     starts nothing. Returns the number of its configuration if it is done, or else the error that says what becomes of it."""
     show = command("shardkv ctrl request", request.hex())
-    with trio.move_on_after(LAST_CALLS_S), suppress(KvError):
+    with trio.move_on_after(OUTCOME_QUERY_TIMEOUT_S), suppress(KvError):
         state, num, why = await client.request_state(request)
         while state is RequestState.WAITS:
             status = await client.status()
@@ -178,7 +178,7 @@ async def _abandon_request(client: ControllerClient, request: bytes) -> int | Kv
                 if num := await client.cancel(request):
                     return Maybe(f"change {num} had just begun, and was asked to stop: `{show}` shows how it ends")
                 return Dropped(f"the change had not begun, and was dropped, as `{show}` shows: a rerun asks again")
-            await trio.sleep(POLL_S)  # it is its turn
+            await trio.sleep(CHANGE_POLL_S)  # it is its turn
             state, num, why = await client.request_state(request)
         if state is RequestState.RUNS:
             return _still_running_error(num, request)

@@ -14,15 +14,22 @@ from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from shardkv.client.router import Routing
-from shardkv.peer.status import PATIENCE_S, UNHEARD_S, Follower, Member, Problem, failures_survived
+from shardkv.peer.status import (
+    CONTROLLERS_SILENT_LIMIT_S,
+    PROBLEM_GRACE_PERIOD_S,
+    Follower,
+    Member,
+    Problem,
+    failures_survived,
+)
 from shardkv.tools.cluster.remote.peer_calls import AnsweredRow, PeerRow, running, state_word
 from shardkv.tools.cluster.remote.unfinished import OperatorStep
 
-STILL_COUNTS = frozenset({Problem.UNHEALTHY, Problem.NO_CONTROLLERS, Problem.REFUSING})
+PROBLEMS_THAT_STILL_VOTE = frozenset({Problem.UNHEALTHY, Problem.NO_CONTROLLERS, Problem.REFUSING})
 """The problems with which a peer still votes and stores what its leader sends."""
-ABSENT = frozenset({Problem.DEAD, Problem.SILENT, Problem.PAUSED, Problem.EMPTY, Problem.RESCUING})
+ABSENT_PEER_PROBLEMS = frozenset({Problem.DEAD, Problem.SILENT, Problem.PAUSED, Problem.EMPTY, Problem.RESCUING})
 """The problems of a peer that has not reported its status. Each is also a possible `state` of its row."""
-NOT_REMOVED = (
+REMOVAL_UNCOMMITTED_MESSAGE = (
     "the newest log does not have it as a member, but no peer knows that its removal is committed: keep its files"
 )
 """The message for a peer whose removal is in the newest log but not known to be committed. The removal may still be
@@ -57,8 +64,8 @@ class GroupHealth:
 
     @property
     def working(self) -> frozenset[int]:
-        """The voters that count toward a majority: those with no problems other than `STILL_COUNTS`."""
-        return frozenset(peer for peer in self.voters if self.problems[peer].keys() <= STILL_COUNTS)
+        """The voters that count toward a majority: those with no problems other than `PROBLEMS_THAT_STILL_VOTE`."""
+        return frozenset(peer for peer in self.voters if self.problems[peer].keys() <= PROBLEMS_THAT_STILL_VOTE)
 
     @property
     def is_down(self) -> bool:
@@ -95,7 +102,7 @@ class GroupHealth:
         """Return whether the group has a problem that may go away by itself shortly, such as a running election."""
         if self.leader is None and _is_majority(running(self.rows), self.voters):
             return True
-        return any(found.keys() - ABSENT for found in self.problems.values())
+        return any(found.keys() - ABSENT_PEER_PROBLEMS for found in self.problems.values())
 
 
 def reported_members(rows: Iterable[PeerRow], listed: Iterable[int]) -> list[Member] | None:
@@ -113,9 +120,9 @@ def reported_members(rows: Iterable[PeerRow], listed: Iterable[int]) -> list[Mem
     best = max((row for row in running(rows) if row.get("members")), key=recency, default=None)
     if best is None:
         return None
-    told = [Member(*member[:3]) for member in best["members"]]
-    unknown = set(listed) - {member.peer for member in told} if best["mode"] == "recovering" else set()
-    return [*told, *(Member(peer, True, None) for peer in sorted(unknown))]
+    reported = [Member(*member[:3]) for member in best["members"]]
+    unknown = set(listed) - {member.peer for member in reported} if best["mode"] == "recovering" else set()
+    return [*reported, *(Member(peer, True, None) for peer in sorted(unknown))]
 
 
 def _is_majority(rows: Iterable[AnsweredRow], voters: frozenset[int]) -> bool:
@@ -127,9 +134,9 @@ def judge_group(gid: int, rows: Sequence[PeerRow], goal: int | None = None) -> G
     peer is behind if it has not applied the index `goal`, by default the leader's commit index."""
     members = [row for row in rows if row["state"] != "removed"]
     listed = [row["peer"] for row in members]
-    told = reported_members(rows, listed) or [Member(peer, True, None) for peer in listed]
-    voters = frozenset(member.peer for member in told if member.votes) & {row["peer"] for row in members}
-    learners = frozenset(member.peer for member in told if not member.votes)
+    reported = reported_members(rows, listed) or [Member(peer, True, None) for peer in listed]
+    voters = frozenset(member.peer for member in reported if member.votes) & {row["peer"] for row in members}
+    learners = frozenset(member.peer for member in reported if not member.votes)
     answering = running(members)
     leader = max((row for row in answering if row["role"] == "leader"), key=lambda row: row["term"], default=None)
     if not _is_majority(answering, voters):
@@ -137,10 +144,12 @@ def judge_group(gid: int, rows: Sequence[PeerRow], goal: int | None = None) -> G
     problems = {row["peer"]: {Problem(row["state"]): ""} for row in members if row["state"] != "running"}
     for row in answering:
         found = problems[row["peer"]] = dict(_own_problems(row, answering, len(voters)))
-        if leader is not None and found.keys() <= STILL_COUNTS:
+        if leader is not None and found.keys() <= PROBLEMS_THAT_STILL_VOTE:
             found.update(_follower_problems(row, leader, leader["commit"] if goal is None else goal))
     for peer in problems.keys() - voters - learners:  # no leader with the newest log sends it anything
-        problems[peer][min(problems[peer].keys() & ABSENT, default=Problem.CUT_OFF)] = NOT_REMOVED
+        problems[peer][min(problems[peer].keys() & ABSENT_PEER_PROBLEMS, default=Problem.CUT_OFF)] = (
+            REMOVAL_UNCOMMITTED_MESSAGE
+        )
     return GroupHealth(gid, rows, voters, learners, leader, problems)
 
 
@@ -159,7 +168,7 @@ def _own_problems(row: AnsweredRow, group: Sequence[AnsweredRow], voters: int) -
         yield Problem.UNHEALTHY, ""
     if why := row["port"].get("refusing"):
         yield Problem.REFUSING, f"refuses new clients: {why}"
-    if (unheard_s := row.get("controllers_unheard_s", 0)) >= UNHEARD_S:
+    if (unheard_s := row.get("controllers_unheard_s", 0)) >= CONTROLLERS_SILENT_LIMIT_S:
         yield (
             Problem.NO_CONTROLLERS,
             f"has not heard the controllers for {unheard_s:.0f} s: removed tokens may work here",
@@ -169,7 +178,7 @@ def _own_problems(row: AnsweredRow, group: Sequence[AnsweredRow], voters: int) -
 def _follower_problems(row: AnsweredRow, leader: AnsweredRow, goal: int) -> Iterator[tuple[Problem, str]]:
     """Yield the problem between the peer `row` and its `leader`, if any, with its message. Both statuses are checked,
     because only one side may have noticed."""
-    seen = {one.peer: one.problem for one in (Follower(*told[:3]) for told in leader.get("followers", ()))}
+    seen = {one.peer: one.problem for one in (Follower(*reported[:3]) for reported in leader.get("followers", ()))}
     problem = seen.get(row["peer"])
     word = "refused" if "refusal" in row or "refusal" in leader else "cut off"
     if (row["term"], row["leader"]) != (leader["term"], leader["peer"]):
@@ -180,7 +189,10 @@ def _follower_problems(row: AnsweredRow, leader: AnsweredRow, goal: int) -> Iter
         yield Problem.RECOVERING, f"its leader {leader['name']} does not count it yet"
     elif problem == Problem.BEHIND or row["applied"][1] < goal:
         lag = max(1, leader["commit"] - row["applied"][1])
-        yield Problem.BEHIND, f"behind for more than {PATIENCE_S:g} s; entries that it has not applied: {lag}"
+        yield (
+            Problem.BEHIND,
+            f"behind for more than {PROBLEM_GRACE_PERIOD_S:g} s; entries that it has not applied: {lag}",
+        )
 
 
 # --- shards ----------------------------------------------------------------------------------------------------------

@@ -24,11 +24,11 @@ if TYPE_CHECKING:
     from shardkv.raftlog.net.access import Token
 
 
-TOKEN_S = 6.0
+TOKEN_PROPAGATION_TIMEOUT_S = 6.0
 """How long to wait for the peers to learn of a new token, in seconds. They ask every 2 seconds."""
-PROBE_S = 2.0
+STATUS_TIMEOUT_S = 2.0
 """How long a peer may take to report its state. It may be in another region, and a first call takes several round trips."""
-POLL_S = 0.5
+REPEATED_STATUS_TIMEOUT_S = 0.5
 """The shorter status timeout for a caller that polls through the same client, which keeps connecting between the
 calls."""
 
@@ -80,8 +80,10 @@ def peer_row(gid: int, peer: int, address: str, status: PeerStatus | None, denie
 def with_absent_shards(shards: Sequence[list[Any]]) -> list[list[Any]]:
     """Return a peer's reported `shards` with an "absent" row for each shard that it left out. A peer always reports the
     last shard."""
-    told = {row[0]: row for row in shards}
-    return [told.get(shard) or [shard, "absent", 0, None, 0, 0, 0, 0] for shard in range(max(told, default=-1) + 1)]
+    reported = {row[0]: row for row in shards}
+    return [
+        reported.get(shard) or [shard, "absent", 0, None, 0, 0, 0, 0] for shard in range(max(reported, default=-1) + 1)
+    ]
 
 
 def state_word(row: Mapping[str, Any]) -> str:
@@ -130,7 +132,7 @@ async def _ask(rpc: RpcClient, address: str, method: Method, timeout_s: float, *
     return body
 
 
-async def peer_status(rpc: RpcClient, address: str, timeout_s: float = PROBE_S) -> PeerStatus | None:
+async def peer_status(rpc: RpcClient, address: str, timeout_s: float = STATUS_TIMEOUT_S) -> PeerStatus | None:
     """Fetch the status of the peer at `address`. Return None if it does not answer, or rejects the token."""
     with suppress(CallFailed):
         return await _status(rpc, address, timeout_s)
@@ -141,7 +143,7 @@ async def why_rescuing(rpc: RpcClient, address: str) -> str:
     """Return the message of the peer at `address` if it is saving its deleted files (`shardkv.peer.rescue`), or else
     ""."""
     try:
-        await _status(rpc, address, PROBE_S)
+        await _status(rpc, address, STATUS_TIMEOUT_S)
     except CallFailed as failed:
         if isinstance(failed, _PeerIsEmpty) and failed.peer.state is Problem.RESCUING:
             return failed.peer.why
@@ -153,9 +155,9 @@ async def _status(rpc: RpcClient, address: str, timeout_s: float, *, held: bool 
 
 
 async def wait_until_token_accepted(token: Token, addresses: Iterable[str]) -> None:
-    """Wait, at most `TOKEN_S`, until the peers at `addresses` accept the new `token`. Peers that do not answer are
-    skipped."""
-    with trio.move_on_after(TOKEN_S):
+    """Wait, at most `TOKEN_PROPAGATION_TIMEOUT_S`, until the peers at `addresses` accept the new `token`. Peers that do
+    not answer are skipped."""
+    with trio.move_on_after(TOKEN_PROPAGATION_TIMEOUT_S):
         async with network(b"", token) as rpc:
             for address in addresses:
                 while await _is_denied(rpc, address):
@@ -164,7 +166,7 @@ async def wait_until_token_accepted(token: Token, addresses: Iterable[str]) -> N
 
 async def _is_denied(rpc: RpcClient, address: str) -> bool:
     try:
-        await rpc.call(address, int(Method.PEER_STATUS), [], timeout_s=PROBE_S)
+        await rpc.call(address, int(Method.PEER_STATUS), [], timeout_s=STATUS_TIMEOUT_S)
     except Denied:
         return True
     except CallFailed:
@@ -175,7 +177,7 @@ async def _is_denied(rpc: RpcClient, address: str) -> bool:
 async def peer_statuses(
     rpc: RpcClient,
     addresses: Mapping[str, str],
-    timeout_s: float = PROBE_S,
+    timeout_s: float = STATUS_TIMEOUT_S,
     denied: dict[str, str] | None = None,
     empty: dict[str, EmptyPeer] | None = None,
     *,
@@ -219,7 +221,7 @@ def group_levels(rows: Sequence[PeerRow]) -> dict[int, int]:
     }
 
 
-async def leader_among(rpc: RpcClient, addresses: Mapping[str, str], timeout_s: float = PROBE_S) -> str | None:
+async def leader_among(rpc: RpcClient, addresses: Mapping[str, str], timeout_s: float = STATUS_TIMEOUT_S) -> str | None:
     """Return the name of the leader among the peers in `addresses`, or None if none claims to lead. A peer that answers
     at another peer's address does not count."""
     statuses = await peer_statuses(rpc, addresses, timeout_s)

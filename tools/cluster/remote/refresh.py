@@ -64,13 +64,13 @@ async def refresh_manifest(folder: Path) -> Routing | None:
 
     async def ask(gid: int, there: Sequence[str]) -> None:
         if (found := await find_members(cluster.rpc, gid, there)) is not None:
-            told = merge_members(found, groups[gid].address_by_peer if gid in groups else {})
-            groups[gid] = replace(told, created=gid in groups and groups[gid].created)
+            reported = merge_members(found, groups[gid].address_by_peer if gid in groups else {})
+            groups[gid] = replace(reported, created=gid in groups and groups[gid].created)
 
     async with open_cluster(manifest) as cluster:
-        if (search := await cluster.search(0)).told is None:
+        if (search := await cluster.search(0)).view is None:
             return None
-        routing, controllers = search.told.routing, [row["address"] for row in running(search.rows(0))]
+        routing, controllers = search.view.routing, [row["address"] for row in running(search.rows(0))]
         async with trio.open_nursery() as nursery:
             for gid, there in {**routing.addresses, 0: controllers}.items():
                 nursery.start_soon(ask, gid, there)

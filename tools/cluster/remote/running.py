@@ -23,7 +23,7 @@ from shardkv.tools.cluster.remote.known_peers import KnownPeers
 from shardkv.tools.cluster.remote.peer_calls import PeerRow, network, peer_statuses, shut_down
 from shardkv.tools.cluster.remote.search import PeerSearch
 
-CONTROLLERS_S = 5.0
+CONTROLLERS_TIMEOUT_S = 5.0
 """How long `serving_peers` waits for the controllers."""
 
 
@@ -76,7 +76,7 @@ class RunningCluster:
         """Like `peers`, but only for the controllers and the groups of the configuration, plus the seeds' groups if
         `with_seeds` is set. Raises `Unavailable` rather than leave out a group, for example if the controllers do not
         answer."""
-        gids = {0, *(await self.controllers.routing(deadline_s=CONTROLLERS_S)).addresses}
+        gids = {0, *(await self.controllers.routing(deadline_s=CONTROLLERS_TIMEOUT_S)).addresses}
         rows = await self.peers()
         gids |= {row["gid"] for row in rows if with_seeds and row["address"] in self.known.seeds}
         if missing := gids - {row["gid"] for row in rows}:

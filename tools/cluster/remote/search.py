@@ -21,7 +21,7 @@ from shardkv.raftlog.net.base import Denied, RpcClient
 from shardkv.tools.cluster.remote.health import judge_group, reported_members
 from shardkv.tools.cluster.remote.known_peers import KnownPeers
 from shardkv.tools.cluster.remote.peer_calls import (
-    PROBE_S,
+    STATUS_TIMEOUT_S,
     PeerRow,
     controller_client,
     peer_row,
@@ -29,7 +29,7 @@ from shardkv.tools.cluster.remote.peer_calls import (
     running,
 )
 
-ROUTING_S = 2.0
+ROUTING_TIMEOUT_S = 2.0
 """How long the controllers may take to return the configuration. They get twice as long if that may include an
 election."""
 
@@ -57,7 +57,7 @@ class PeerSearch:
 
     def __init__(self, rpc: RpcClient, known: KnownPeers, *, quick: bool) -> None:
         self._rpc, self._known, self._quick = rpc, known, quick
-        self.told: ControllerView | None = None
+        self.view: ControllerView | None = None
         """The controllers' view of the cluster, or None if they have no leader or did not answer."""
         self.gids: list[int] = []
         """The numbers of all groups that a file, a peer or the controllers have mentioned."""
@@ -106,7 +106,7 @@ class PeerSearch:
         empty: dict[str, EmptyPeer] = {}
         with suppress(Denied):
             statuses = await peer_statuses(
-                self._rpc, new, PROBE_S, denied, empty, held=self._quick, unresolved=self.unresolved
+                self._rpc, new, STATUS_TIMEOUT_S, denied, empty, held=self._quick, unresolved=self.unresolved
             )
             for address, status in statuses.items():
                 self._cluster = self._cluster or status["cluster"]
@@ -144,10 +144,10 @@ class PeerSearch:
         addresses = [*dict.fromkeys(row["address"] for row in (group.leader, *running(group.rows)) if row)]
         if group.leader is not None or (addresses and not self._quick and not group.is_down):
             with suppress(Unavailable):
-                self.told = await fetch_controller_view(
-                    controller_client(self._rpc, addresses), ROUTING_S * (1 if self._quick else 2)
+                self.view = await fetch_controller_view(
+                    controller_client(self._rpc, addresses), ROUTING_TIMEOUT_S * (1 if self._quick else 2)
                 )
-                self._named |= self.told.groups
+                self._named |= self.view.groups
 
     async def _find_members(self, gids: Sequence[int]) -> None:
         """Look for the members that have not answered, wherever somebody says that they are."""
@@ -161,7 +161,7 @@ class PeerSearch:
         Return whether any peer had to be asked."""
 
         async def ask(at: tuple[int, str]) -> None:
-            self._committed[at] = (await members_at(self._rpc, at[0], [at[1]], PROBE_S)).get(at[1])
+            self._committed[at] = (await members_at(self._rpc, at[0], [at[1]], STATUS_TIMEOUT_S)).get(at[1])
 
         new = [at for at in map(self._most_committed_peer, gids) if at[1] and at not in self._committed]
         async with trio.open_nursery() as nursery:
@@ -195,8 +195,8 @@ class PeerSearch:
     def _addresses_to_try(self, gid: int) -> list[str]:
         answers = self.answers.get(gid, {})
         missing = {peer: address for peer, address in self._members(gid).items() if peer not in answers}
-        told = [member for _, status in answers.values() for member in status.get("members", ())]
-        hints = [address for peer, _, address, *_ in told if peer in missing and address]
+        reported = [member for _, status in answers.values() for member in status.get("members", ())]
+        hints = [address for peer, _, address, *_ in reported if peer in missing and address]
         return [*hints, *filter(None, missing.values()), *self._named.get(gid, ())] if missing else []
 
     def _members(self, gid: int) -> dict[int, str]:
@@ -204,8 +204,8 @@ class PeerSearch:
         the file, or else one for each address that the controllers know."""
         listed = self._known.listed.get(gid, {})
         answered = [peer_row(gid, peer, *answer, None) for peer, answer in self.answers.get(gid, {}).items()]
-        if (told := reported_members(answered, [*listed, *(row["peer"] for row in answered)])) is not None:
-            members = self._remaining_peers(gid) | {member.peer: member.address or "" for member in told}
+        if (reported := reported_members(answered, [*listed, *(row["peer"] for row in answered)])) is not None:
+            members = self._remaining_peers(gid) | {member.peer: member.address or "" for member in reported}
             return {peer: listed.get(peer) or address for peer, address in members.items()}
         heard = {peer: address for (group, peer), (address, _) in self.empty.items() if group == gid}
         heard |= {row["peer"]: row["address"] for row in answered}

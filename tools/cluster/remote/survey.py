@@ -2,7 +2,7 @@
 peers' answers mean.
 
 If a problem may be transient, such as an election, a shard move or a lag, all peers are polled again for up to
-`PATIENCE_S`. At the end a client reads each shard, as a program would.
+`PROBLEM_GRACE_PERIOD_S`. At the end a client reads each shard, as a program would.
 """
 
 from __future__ import annotations
@@ -15,23 +15,23 @@ from random import SystemRandom
 import trio
 
 from shardkv.client.api import make_client
-from shardkv.client.controller_caller import ALL_S
+from shardkv.client.controller_caller import ASK_ALL_TIMEOUT_S
 from shardkv.client.in_flight import call_each
 from shardkv.ctrler import api
 from shardkv.ctrler.repairs import Repairs
 from shardkv.errors import KvError, Unavailable
-from shardkv.peer.status import PATIENCE_S, PeerStatus
+from shardkv.peer.status import PROBLEM_GRACE_PERIOD_S, PeerStatus
 from shardkv.places import peer_name
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.tools.cluster.remote.health import GroupHealth, Health, judge_group, unserved_shards
-from shardkv.tools.cluster.remote.peer_calls import PROBE_S, running, state_word
+from shardkv.tools.cluster.remote.peer_calls import STATUS_TIMEOUT_S, running, state_word
 from shardkv.tools.cluster.remote.running import RunningCluster
-from shardkv.tools.cluster.remote.search import ROUTING_S, ControllerView, fetch_controller_view
+from shardkv.tools.cluster.remote.search import ROUTING_TIMEOUT_S, ControllerView, fetch_controller_view
 from shardkv.tools.cluster.remote.unfinished import OperatorStep, Situation, gid_in, unfinished
 from shardkv.tools.common.recovery_text import BegunRecovery
 
-AGAIN_S = 0.1
-"""The pause between the first two polls. It doubles after each poll, up to half of `PROBE_S`."""
+FIRST_POLL_BACKOFF_S = 0.1
+"""The pause between the first two polls. It doubles after each poll, up to half of `STATUS_TIMEOUT_S`."""
 
 
 async def survey(cluster: RunningCluster, situation: Situation) -> Health:
@@ -48,7 +48,7 @@ async def left_to_do(cluster: RunningCluster, situation: Situation, *, is_up: bo
     with suppress(KvError):  # then only the directory's information is used
         if 0 not in situation.down:
             situation = await _with_controller_view(
-                situation, await fetch_controller_view(cluster.controllers, ROUTING_S)
+                situation, await fetch_controller_view(cluster.controllers, ROUTING_TIMEOUT_S)
             )
     if is_up and situation.num is None:
         # Controllers without a state elect a leader too, so only their statuses show that they never answer.
@@ -78,7 +78,9 @@ async def _probe_shard_reads(rpc: RpcClient, controllers: Sequence[str], health:
     routing = health.routing
     if routing is None or not routing.current.num:
         return health
-    kv = make_client(rpc, controllers, SystemRandom(), deadline_s=ALL_S + PATIENCE_S + health.election_s())
+    kv = make_client(
+        rpc, controllers, SystemRandom(), deadline_s=ASK_ALL_TIMEOUT_S + PROBLEM_GRACE_PERIOD_S + health.election_s()
+    )
     failed: dict[int, str] = {}
 
     async def read(shard: int) -> None:
@@ -105,24 +107,24 @@ async def _probe_shard_reads(rpc: RpcClient, controllers: Sequence[str], health:
     return replace(health, unserved=dict(sorted(unserved.items())), unreadable=unreadable)
 
 
-async def _with_controller_view(situation: Situation, told: ControllerView) -> Situation:
+async def _with_controller_view(situation: Situation, view: ControllerView) -> Situation:
     """Return `situation` extended with what the controllers know. Raises `Unavailable`."""
-    made, retired = await api.repairs(told.client, ROUTING_S)
-    status = await told.client.status(deadline_s=ROUTING_S) if retired & told.routing.addresses.keys() else {}
+    made, retired = await api.repairs(view.client, ROUTING_TIMEOUT_S)
+    status = await view.client.status(deadline_s=ROUTING_TIMEOUT_S) if retired & view.routing.addresses.keys() else {}
     return replace(
         situation,
-        num=told.routing.current.num,
-        due=told.overview.pending_work,
-        members=frozenset(told.routing.addresses),
+        num=view.routing.current.num,
+        due=view.overview.pending_work,
+        members=frozenset(view.routing.addresses),
         left_out=Repairs(made=tuple(made)).left_out,
         retired=frozenset(retired),
         recoveries=[BegunRecovery.of(one.asked) for one in api.recoveries_in(status) if not one.done],
-        nameless=told.overview.groups_without_identity,
+        nameless=view.overview.groups_without_identity,
     )
 
 
 async def _poll_until_settled(cluster: RunningCluster, situation: Situation, only: int | None = None) -> Health:
-    """Poll the cluster until no transient problem is left, or for about `PATIENCE_S`, and return its health. With
+    """Poll the cluster until no transient problem is left, or for about `PROBLEM_GRACE_PERIOD_S`, and return its health. With
     `only`, wait just for that group.
 
     Followers get that long to reach the first commit index that their leader reported. A shard counts as unserved only
@@ -130,7 +132,7 @@ async def _poll_until_settled(cluster: RunningCluster, situation: Situation, onl
     """
     goals: dict[int, int] = {}
     unserved: set[int] | None = None
-    until, longer_s, pause_s = trio.current_time() + PATIENCE_S, 0.0, AGAIN_S
+    until, longer_s, pause_s = trio.current_time() + PROBLEM_GRACE_PERIOD_S, 0.0, FIRST_POLL_BACKOFF_S
     while True:
         last = trio.current_time() >= until + longer_s
         health = await _poll_once(cluster, situation, goals)
@@ -141,12 +143,12 @@ async def _poll_until_settled(cluster: RunningCluster, situation: Situation, onl
         for gid, group in health.groups.items():
             if gid not in goals and group.leader is not None:
                 goals[gid] = group.leader["commit"]
-                until, last = trio.current_time() + PATIENCE_S, False
+                until, last = trio.current_time() + PROBLEM_GRACE_PERIOD_S, False
         watched = health if only is None else health.groups.get(only, health)
         if last or not watched.may_settle():
             return health
         await trio.sleep_until(min(until + longer_s, trio.current_time() + pause_s))
-        pause_s = min(2 * pause_s, PROBE_S / 2)
+        pause_s = min(2 * pause_s, STATUS_TIMEOUT_S / 2)
 
 
 async def _poll_once(cluster: RunningCluster, situation: Situation, goals: Mapping[int, int]) -> Health:
@@ -155,13 +157,13 @@ async def _poll_once(cluster: RunningCluster, situation: Situation, goals: Mappi
     found, retired = await cluster.search(quick=True), cluster.known.retired
     found.require_answer()
     routing, situation = None, replace(situation, members=frozenset())
-    if found.told is not None:
+    if found.view is not None:
         with suppress(Unavailable):
-            routing, situation = found.told.routing, await _with_controller_view(situation, found.told)
+            routing, situation = found.view.routing, await _with_controller_view(situation, found.view)
     groups = {gid: judge_group(gid, found.rows(gid), goals.get(gid)) for gid in found.gids}
     known = routing is not None and routing.current.num > 0
     silent = {gid for gid, group in groups.items() if all(state_word(row) == "silent" for row in group.rows)}
-    idle = groups.keys() - {0, *found.answers, *(found.told.groups if found.told else ())}
+    idle = groups.keys() - {0, *found.answers, *(found.view.groups if found.view else ())}
     unused = frozenset(gid for gid in idle if not groups[gid].members or (gid in silent and (known or gid in retired)))
     health = Health(groups, routing, {} if routing is None else unserved_shards(routing, groups), unused)
     health = replace(health, empty={peer_name(*peer): one.why for peer, (_, one) in sorted(found.empty.items())})
@@ -170,7 +172,7 @@ async def _poll_once(cluster: RunningCluster, situation: Situation, goals: Mappi
 
 
 def _complete_situation(
-    told: Situation, health: Health, retired: frozenset[int], old: Mapping[str, PeerStatus]
+    situation: Situation, health: Health, retired: frozenset[int], old: Mapping[str, PeerStatus]
 ) -> Situation:
     """Return the situation that the directory and the controllers describe, extended with what the peers' statuses in
     `health` show.
@@ -180,28 +182,30 @@ def _complete_situation(
     """
     # The controllers (group 0) are always needed. A given-up group matters as long as the configuration still has it.
     wanted = {
-        gid: group for gid, group in health.groups.items() if gid == 0 or gid in told.members or gid not in retired
+        gid: group for gid, group in health.groups.items() if gid == 0 or gid in situation.members or gid not in retired
     }
-    return _with_peer_states(_with_group_states(told, health, wanted), health, old)
+    return _with_peer_states(_with_group_states(situation, health, wanted), health, old)
 
 
-def _with_group_states(told: Situation, health: Health, groups: Mapping[int, GroupHealth]) -> Situation:
+def _with_group_states(situation: Situation, health: Health, groups: Mapping[int, GroupHealth]) -> Situation:
     """Add which of the `groups` that should run have a leader, are only stopped, or may be lost."""
     down = frozenset(gid for gid, group in groups.items() if group.is_down)
     with_dead_peers = {gid for gid in down if _has_dead_peer(groups[gid])}
     # `shardkv up` can start a local group again, unless the directory too shows it without a majority, or it has tried.
-    failing = {gid for gid in down if groups[gid].needs_one_of(told.lost | told.refused)}
-    maybe_lost = (told.down | failing) & down if told.local else down
+    failing = {gid for gid in down if groups[gid].needs_one_of(situation.lost | situation.refused)}
+    maybe_lost = (situation.down | failing) & down if situation.local else down
     blocking = _blocking_voters(health, groups)
-    stateless = (told.stateless & down) | {gid for gid, group in groups.items() if group.is_stateless(told.lost)}
+    stateless = (situation.stateless & down) | {
+        gid for gid, group in groups.items() if group.is_stateless(situation.lost)
+    }
     working = [group for gid, group in groups.items() if group.leader is not None and gid not in stateless]
     unresolved = [row for row in health.rows if row["address"] in health.unresolved]
     return replace(
-        told,
+        situation,
         groups=frozenset(groups),
         leading=frozenset(gid for gid, group in groups.items() if group.leader is not None),
         # Don't advise starting a group that may be lost, was given up, or was left out by a rebuild.
-        stopped=frozenset(with_dead_peers - told.down - stateless - told.retired - told.left_out),
+        stopped=frozenset(with_dead_peers - situation.down - stateless - situation.retired - situation.left_out),
         # Starting peers does not help a group that recovering voters block, or that has no state, even a local one.
         down=maybe_lost | set(map(gid_in, blocking)) | stateless,
         blocking=blocking,
@@ -235,29 +239,29 @@ def _serves_a_shard(status: PeerStatus) -> bool:
     return any(shard[1] == "serving" for shard in status["shards"])
 
 
-def _with_peer_states(told: Situation, health: Health, old: Mapping[str, PeerStatus]) -> Situation:
+def _with_peer_states(situation: Situation, health: Health, old: Mapping[str, PeerStatus]) -> Situation:
     """Add which peers run, which wait without a disk, and which answer though they were given up."""
     answering = running(row for group in health.groups.values() for row in group.rows)
     empty = [row for row in health.rows if row["state"] == "empty"]
     # Only shard groups count: the controllers (group 0) are never members of a configuration.
     serving_groups = {row["gid"] for row in answering if row["gid"] and _serves_a_shard(row)}
-    given_up = told.retired
+    given_up = situation.retired
     # A later rebuild forgets that a group was given up, but its peers still claim shards. Without a configuration (`num`
     # is 0 or None), the members are not known.
-    if told.num:
-        given_up = given_up | (serving_groups - told.members)
+    if situation.num:
+        given_up = given_up | (serving_groups - situation.members)
     returned = {address: peer_name(0, status["peer"]) for address, status in old.items()}
     returned |= {row["address"]: row["name"] for row in (*answering, *empty) if row["gid"] in given_up}
     # `unstarted` has the incarnations of controllers that `cluster.toml` does not know to have run. A commit proves it.
-    controllers_have_run = any(row["commit"] and row["incarnation"] in told.unstarted for row in answering)
+    controllers_have_run = any(row["commit"] and row["incarnation"] in situation.unstarted for row in answering)
     return replace(
-        told,
+        situation,
         # Served shards show that there was a configuration. Not so in a local cluster: `up --from` installs shards before
-        # the first one. There `told` has the answer from `cluster.toml`.
-        has_a_past=told.has_a_past or (bool(serving_groups) and not told.local),
+        # the first one. There `situation` has the answer from `cluster.toml`.
+        has_a_past=situation.has_a_past or (bool(serving_groups) and not situation.local),
         running=frozenset(row["name"] for row in answering),
         empty=frozenset(row["name"] for row in empty),
         rescuing=frozenset(row["name"] for row in health.rows if row["state"] == "rescuing"),
         returned=returned,
-        unstarted=() if controllers_have_run else told.unstarted,
+        unstarted=() if controllers_have_run else situation.unstarted,
     )

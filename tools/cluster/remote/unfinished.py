@@ -20,7 +20,7 @@ from shardkv.places import Origin, scan_advice, settings_file, split_name
 from shardkv.shell import Word, command
 from shardkv.tools.common.recovery_text import BegunRecovery
 
-NEW_ADDRESS = "HOST:PORT"
+NEW_ADDRESS_PLACEHOLDER = "HOST:PORT"
 
 
 @dataclass(frozen=True)
@@ -120,124 +120,132 @@ class OperatorStep(NamedTuple):
         return f"{self.text}: {self.advice}" if self.commands else self.text
 
 
-def unfinished(now: Situation) -> list[OperatorStep]:
+def unfinished(situation: Situation) -> list[OperatorStep]:
     """List what is unfinished, in the order in which it should be done. Later steps may show only when these are done."""
     steps = []
-    if now.returned:
-        peers = ", ".join(sorted(f"{name} at {address}" for address, name in now.returned.items()))
+    if situation.returned:
+        peers = ", ".join(sorted(f"{name} at {address}" for address, name in situation.returned.items()))
         text = (
             f"peers that were given up answer: {peers}. Stop them, and keep them off: what clients write there is lost"
         )
         steps.append(OperatorStep("returned", text))
-    if now.rescuing:  # all other advice must wait, since it may stop these peers
-        text = f"{', '.join(sorted(now.rescuing))}: still copying deleted files. Do not kill such a peer: it exits by itself"
+    if situation.rescuing:  # all other advice must wait, since it may stop these peers
+        text = (
+            f"{', '.join(sorted(situation.rescuing))}: still copying deleted files. Do not kill such a peer: "
+            "it exits by itself"
+        )
         return [*steps, OperatorStep("rescuing", text, is_due=False)]
-    for name, copy in sorted(now.rescued.items()):
-        if gid_in(name) not in now.retired:  # those must stay off
+    for name, copy in sorted(situation.rescued.items()):
+        if gid_in(name) not in situation.retired:  # those must stay off
             text = f"files of {name} were deleted or replaced. {put_back_advice(copy)}"
             steps.append(OperatorStep("rescued", text, is_due=False))
-    if (first := _initial_data_advice(now)) is not None:
+    if (first := _initial_data_advice(situation)) is not None:
         return [*steps, first]
-    if now.unresolved:
+    if situation.unresolved:
         text = (
-            f"{_format_groups(now.unresolved)}: peers were not asked, because their DNS lookups failed, "
+            f"{_format_groups(situation.unresolved)}: peers were not asked, because their DNS lookups failed, "
             "and they may well run. "
         )
         text += "First check this machine's name service, and the addresses"
         steps.append(OperatorStep("unresolved", text, is_due=False))
-        if now.is_unseen:  # nothing suggests that a peer is lost
+        if situation.is_unseen:  # nothing suggests that a peer is lost
             return steps
-    steps += _restart_steps(now)
-    steps += _lost_log_advice(now)
-    steps += _empty_peer_steps(now)
-    if (procedure := _next_repair(now) or _upgrade_advice(now)) is not None:
+    steps += _restart_steps(situation)
+    steps += _lost_log_advice(situation)
+    steps += _empty_peer_steps(situation)
+    if (procedure := _next_repair(situation) or _upgrade_advice(situation)) is not None:
         steps.append(procedure)
     return steps
 
 
-def _restart_steps(now: Situation) -> Iterator[OperatorStep]:
+def _restart_steps(situation: Situation) -> Iterator[OperatorStep]:
     """Advise how the peers of `shardkv up` that do not run come back, unless their groups have lost the majority."""
-    startable = sorted(now.dead - now.lost)
-    if now.stopped or startable:
+    startable = sorted(situation.dead - situation.lost)
+    if situation.stopped or startable:
         who = (
-            f"{_format_groups(now.stopped)}: most peers do not run"
-            if now.stopped
+            f"{_format_groups(situation.stopped)}: most peers do not run"
+            if situation.stopped
             else f"not running: {', '.join(startable)}"
         )
-        start = "Start them" if now.stopped or len(startable) > 1 else "Start it"
-        if _peers_of(now.stopped, set(now.refused)):
+        start = "Start them" if situation.stopped or len(startable) > 1 else "Start it"
+        if _peers_of(situation.stopped, set(situation.refused)):
             # Only `inspect` reads the disks. Its cure, such as swapping two directories back, may spare a recovery.
-            inspect = command("shardkv inspect", now.folder or Path())
+            inspect = command("shardkv inspect", situation.folder or Path())
             start = f"First run `{inspect}`, which says how to remove the cause of each error above. {start}"
-        elif _peers_of(now.stopped, set(now.errors)) or now.errors.keys() & startable:  # the start alone may fail again
+        elif (
+            _peers_of(situation.stopped, set(situation.errors)) or situation.errors.keys() & startable
+        ):  # the start alone may fail again
             start = f"Remove the cause of each error above, if you can. {start}"
         yield OperatorStep(
             "stopped",
-            who + (now.foreign or f". {start}"),
-            [command("shardkv up --detach", dir=now.folder)],
+            who + (situation.foreign or f". {start}"),
+            [command("shardkv up --detach", dir=situation.folder)],
             is_due=False,
         )
-    for name in sorted(now.dead & {*now.lost, *now.refused}):
+    for name in sorted(situation.dead & {*situation.lost, *situation.refused}):
         text = f"{name} has lost its log. If you have it, put it back as it was. Otherwise"
-        if name in now.refused:
+        if name in situation.refused:
             text = f"if {name} cannot start from its disk,"
-        replace = command("shardkv peer replace", name, dir=now.folder)
+        replace = command("shardkv peer replace", name, dir=situation.folder)
         yield OperatorStep("replace", f"{text} give it a new disk, which its group fills", [replace], is_due=False)
 
 
-def _lost_log_advice(now: Situation) -> Iterator[OperatorStep]:
+def _lost_log_advice(situation: Situation) -> Iterator[OperatorStep]:
     """Name the `lost` peers of groups without a majority, and what to try before a repair gives something up."""
-    names = _peers_of(now.down - now.retired, set(now.lost))
+    names = _peers_of(situation.down - situation.retired, set(situation.lost))
     if not names:
         return
-    has_kvsrv = now.has_kvsrv and gid_in(names[0]) == 0
+    has_kvsrv = situation.has_kvsrv and gid_in(names[0]) == 0
     what = "log" if not has_kvsrv else "state" if len(names) == 1 else "state or log"
     who = f"{names[0]} has lost its {what}" if len(names) == 1 else f"{', '.join(names)} have each lost their {what}"
     texts = [f"{who}. If you can, put it back as it was, or mount its disk"]
     # A rebuild needs nothing of a controller's state.
-    texts += [scan_advice(now.on_disk[name]) for name in names if name in now.with_state and gid_in(name)]
+    texts += [scan_advice(situation.on_disk[name]) for name in names if name in situation.with_state and gid_in(name)]
     yield OperatorStep("lost", ". ".join(texts), is_due=False)
 
 
-def _next_repair(now: Situation) -> OperatorStep | None:
+def _next_repair(situation: Situation) -> OperatorStep | None:
     """Return the first repair that is needed. A rebuild needs controllers, and a recovery needs a configuration."""
-    if 0 in now.down:
-        return _renewed_start_advice(now) or _renewal_step(now)
-    is_empty = now.num == 0 and not now.members
-    has_lost_configuration = is_empty and (now.due or now.has_a_past)  # a new cluster is empty, too
-    came_back = now.leading & now.members & (now.left_out - now.retired)
+    if 0 in situation.down:
+        return _renewed_start_advice(situation) or _renewal_step(situation)
+    is_empty = situation.num == 0 and not situation.members
+    has_lost_configuration = is_empty and (situation.due or situation.has_a_past)  # a new cluster is empty, too
+    came_back = situation.leading & situation.members & (situation.left_out - situation.retired)
     if has_lost_configuration or came_back:
-        return _rebuild_step(now)
-    if lost := now.members & (now.left_out | now.retired | now.down):
-        return _recovery_advice(now, lost)
+        return _rebuild_step(situation)
+    if lost := situation.members & (situation.left_out | situation.retired | situation.down):
+        return _recovery_advice(situation, lost)
     return None
 
 
-def _upgrade_advice(now: Situation) -> OperatorStep | None:
+def _upgrade_advice(situation: Situation) -> OperatorStep | None:
     """Advise `shardkv upgrade` if the groups differ in their feature levels, or some have no identity."""
     gids_by_level: dict[int, list[int]] = {}
-    for gid, level in now.levels.items():
+    for gid, level in situation.levels.items():
         gids_by_level.setdefault(level, []).append(gid)
     if len(gids_by_level) > 1:
         levels = ", ".join(f"{_format_groups(gids)} at level {level}" for level, gids in sorted(gids_by_level.items()))
         text = f"an upgrade was interrupted, or still runs ({levels}). When all peers run, finish it"
-        return OperatorStep("upgrade", text, [command("shardkv upgrade", dir=now.folder)], is_due=False)
-    if now.nameless:
-        text = f"{_format_groups(now.nameless)}: no identity yet. If that stays, see that the peers with its shards run, then"
-        return OperatorStep("identity", text, [command("shardkv upgrade", dir=now.folder)], is_due=False)
+        return OperatorStep("upgrade", text, [command("shardkv upgrade", dir=situation.folder)], is_due=False)
+    if situation.nameless:
+        text = (
+            f"{_format_groups(situation.nameless)}: no identity yet. If that stays, "
+            "see that the peers with its shards run, then"
+        )
+        return OperatorStep("identity", text, [command("shardkv upgrade", dir=situation.folder)], is_due=False)
     return None
 
 
-def _empty_peer_steps(now: Situation) -> Iterator[OperatorStep]:
-    if lost := frozenset(map(gid_in, now.empty)) & now.down - now.retired:
+def _empty_peer_steps(situation: Situation) -> Iterator[OperatorStep]:
+    if lost := frozenset(map(gid_in, situation.empty)) & situation.down - situation.retired:
         text = f"{_format_groups(lost)}: too many peers are empty to heal. If you have their disks, put them back. "
-        have_run = lost <= now.members | ({0} if now.has_a_past else set())
+        have_run = lost <= situation.members | ({0} if situation.has_a_past else set())
         text += "Otherwise: " if have_run else "If they have never run, start them with --found. Otherwise do not: "
-        if now.empty.issuperset(now.controllers) and not now.running:
+        if situation.empty.issuperset(situation.controllers) and not situation.running:
             text += "if all disks are lost, make a new cluster with `--found group`, and `shardkv restore` a backup"
         else:
             text += "see below"
-        if waiting := sorted(lost - now.members):
+        if waiting := sorted(lost - situation.members):
             pods = ", ".join(
                 f"`{command('kubectl delete pod -l', 'app=shardkv,group=' + str(gid))}`" for gid in waiting
             )
@@ -245,16 +253,16 @@ def _empty_peer_steps(now: Situation) -> Iterator[OperatorStep]:
         yield OperatorStep("empty", text, is_due=False)
 
 
-def _initial_data_advice(now: Situation) -> OperatorStep | None:
+def _initial_data_advice(situation: Situation) -> OperatorStep | None:
     """Advise how to finish an interrupted restore or `up --from`, or return None if there is none. Once the controllers
     have a configuration, `source` is trusted only in a `shardkv up` cluster, which has a single manifest."""
-    kind = Origin.parse(now.source).kind if now.local or now.num == 0 else ""
-    if now.due == "restore" or kind == "restore":
+    kind = Origin.parse(situation.source).kind if situation.local or situation.num == 0 else ""
+    if situation.due == "restore" or kind == "restore":
         text = "the restore was interrupted, or still runs. Finish it with the same backup"
-        return OperatorStep("restore", text, [command("shardkv restore BACKUP", dir=now.folder)])
+        return OperatorStep("restore", text, [command("shardkv restore BACKUP", dir=situation.folder)])
     if kind == "folder":
         text = "the first `up --from` was interrupted, or still runs. Finish it with the same folder"
-        return OperatorStep("up", text, [command("shardkv up --detach --from FOLDER", dir=now.folder)])
+        return OperatorStep("up", text, [command("shardkv up --detach --from FOLDER", dir=situation.folder)])
     return None
 
 
@@ -264,112 +272,120 @@ def unfinished_copy(source: str) -> str:
     return str(_initial_data_advice(Situation(local=True, source=source)) or "")
 
 
-def _renewed_start_advice(now: Situation) -> OperatorStep | None:
+def _renewed_start_advice(situation: Situation) -> OperatorStep | None:
     """Advise how to start the controllers that `ctrl renew` has just made, or return None if there are none. The text
     also covers controllers that have already run, because the rebuild may have used another copy of the files."""
-    if not now.unstarted:
+    if not situation.unstarted:
         return None
     from shardkv.ctrler.first_change import is_renewed  # it loads most of a peer
 
-    if not all(map(is_renewed, now.unstarted)):
+    if not all(map(is_renewed, situation.unstarted)):
         return None
-    found = command("", found="group", incarnations=",".join(map(str, now.unstarted)))
+    found = command("", found="group", incarnations=",".join(map(str, situation.unstarted)))
     text = (
         "the controllers that `ctrl renew` has made have no majority. If they have run before, start them from their own "
         "disks; renew them again only if most of those are lost. If they have never run, start each on its machine, so that "
         f"`ctrl rebuild` can follow. A peer without a settings file needs `{found}`"
     )
-    names = sorted(now.controllers.keys() - now.running - now.empty)
+    names = sorted(situation.controllers.keys() - situation.running - situation.empty)
     starts = [
-        command("shardkv serve", settings_file(now.folder or Path(), name), new=name not in now.on_disk)
+        command("shardkv serve", settings_file(situation.folder or Path(), name), new=name not in situation.on_disk)
         for name in names
     ]
     return OperatorStep("start", text + ". For the others" * bool(starts), starts, is_due=False)
 
 
-def _renewal_step(now: Situation) -> OperatorStep:
+def _renewal_step(situation: Situation) -> OperatorStep:
     """Advise `shardkv ctrl renew` for controllers without a majority. A surviving controller keeps its address, so that
     clients and returning machines can find the new controllers."""
-    blocked = _why_blocked(now, 0)
+    blocked = _why_blocked(situation, 0)
     text = blocked or "the controllers have no majority. If their peers can start from their own disks, start them"
     text += ". "
-    if not now.local:
-        how = "`--found group` and the --incarnations that it prints" if now.empty else "`serve --new`"
+    if not situation.local:
+        how = "`--found group` and the --incarnations that it prints" if situation.empty else "`serve --new`"
         text += f"After `ctrl renew`, start the new ones with {how}. "
-        text += "If peers were exchanged, this cluster.toml may be old: take the newest. " * (not now.running)
+        text += "If peers were exchanged, this cluster.toml may be old: take the newest. " * (not situation.running)
     text += "Make new ones" if blocked else "If most are lost for good, make new ones"
-    if now.local:
-        return OperatorStep("renew", text, [command("shardkv ctrl renew", dir=now.folder)], is_due=False)
-    at_hand = {*now.running, *now.on_disk, *now.empty}
-    kept = [at if name in at_hand else NEW_ADDRESS for name, at in now.controllers.items()]
-    renew = command("shardkv ctrl renew", ctrl=kept, dir=now.folder)
-    text += f" ({NEW_ADDRESS} is on a new machine)" * (NEW_ADDRESS in kept)
-    return OperatorStep("renew", text, [*_stop_commands(now, {0}), renew], is_due=False)
+    if situation.local:
+        return OperatorStep("renew", text, [command("shardkv ctrl renew", dir=situation.folder)], is_due=False)
+    at_hand = {*situation.running, *situation.on_disk, *situation.empty}
+    kept = [at if name in at_hand else NEW_ADDRESS_PLACEHOLDER for name, at in situation.controllers.items()]
+    renew = command("shardkv ctrl renew", ctrl=kept, dir=situation.folder)
+    text += f" ({NEW_ADDRESS_PLACEHOLDER} is on a new machine)" * (NEW_ADDRESS_PLACEHOLDER in kept)
+    return OperatorStep("renew", text, [*_stop_commands(situation, {0}), renew], is_due=False)
 
 
-def lost_groups_for_rebuild(now: Situation) -> list[int]:
+def lost_groups_for_rebuild(situation: Situation) -> list[int]:
     """Return the values of `ctrl rebuild --lost`: the shard groups for which it would wait in vain."""
-    return sorted(now.down - now.retired - {0})
+    return sorted(situation.down - situation.retired - {0})
 
 
-def _rebuild_step(now: Situation) -> OperatorStep:
+def _rebuild_step(situation: Situation) -> OperatorStep:
     text = "the controllers have no configuration, and wait for a rebuild"
-    if now.num:
-        text = f"{_format_groups(now.leading & now.left_out)} came back, but the last rebuild went on without that"
-    lost = lost_groups_for_rebuild(now)
+    if situation.num:
+        text = (
+            f"{_format_groups(situation.leading & situation.left_out)} came back, "
+            "but the last rebuild went on without that"
+        )
+    lost = lost_groups_for_rebuild(situation)
     text += f". Start {_format_groups(lost)} first, if the peers still have their disks, and leave out --lost" * bool(
         lost
     )
-    return OperatorStep("rebuild", text, [command("shardkv ctrl rebuild", lost=lost, dir=now.folder)])
+    return OperatorStep("rebuild", text, [command("shardkv ctrl rebuild", lost=lost, dir=situation.folder)])
 
 
-def _recovery_advice(now: Situation, lost: frozenset[int]) -> OperatorStep:
+def _recovery_advice(situation: Situation, lost: frozenset[int]) -> OperatorStep:
     """Advise how to finish or begin the recovery of the `lost` groups."""
     # A rebuild has gone on without the `left_out` groups, and a recovery has given up the `retired` ones. The others are
     # only down, and may come back.
-    waiting = lost & (now.left_out | now.retired)
+    waiting = lost & (situation.left_out | situation.retired)
     texts = [f"the shards of {_format_groups(waiting)} wait for a recovery"] if waiting else []
-    texts += [f"The {recovery.text} was interrupted, or still runs" for recovery in now.recoveries]
-    cancels = [command("shardkv ctrl cancel", recovery.id, dir=now.folder) for recovery in now.recoveries]
+    texts += [f"The {recovery.text} was interrupted, or still runs" for recovery in situation.recoveries]
+    cancels = [command("shardkv ctrl cancel", recovery.id, dir=situation.folder) for recovery in situation.recoveries]
     # A begun recovery goes on only with the same request. Unless that covers all lost groups, it must be cancelled.
-    if len(now.recoveries) == 1 and lost <= set(now.recoveries[0].lost):
-        begun = now.recoveries[0]
+    if len(situation.recoveries) == 1 and lost <= set(situation.recoveries[0].lost):
+        begun = situation.recoveries[0]
         texts.append(f"To use other copies or targets, first run `{cancels[0]}`. Otherwise finish it")
         copies = ["SAME_COPY"] * begun.copies
         again = command(
-            "shardkv recover", *begun.lost, from_=copies, empty=begun.empty, to=list(begun.targets), dir=now.folder
+            "shardkv recover",
+            *begun.lost,
+            from_=copies,
+            empty=begun.empty,
+            to=list(begun.targets),
+            dir=situation.folder,
         )
-        return OperatorStep("recover", ". ".join(texts), [*_stop_commands(now, lost), again])
+        return OperatorStep("recover", ". ".join(texts), [*_stop_commands(situation, lost), again])
 
     # For groups that are only down, say whether starting their peers can still help.
-    blocked = {gid: why for gid in sorted(lost - waiting) if (why := _why_blocked(now, gid))}
+    blocked = {gid: why for gid in sorted(lost - waiting) if (why := _why_blocked(situation, gid))}
     texts += blocked.values()
     if unsure := lost - waiting - set(blocked):
         texts.append(f"{_format_groups(unsure)}: no majority. If the peers can start from their own disks, start them")
-    sources, about_sources = _recovery_sources(now, lost)
+    sources, about_sources = _recovery_sources(situation, lost)
     texts += about_sources
     texts.append("If most are lost for good, recover the shards" if unsure else "Recover the shards")
 
-    commands = [*_stop_commands(now, lost), *cancels]
+    commands = [*_stop_commands(situation, lost), *cancels]
     target = None
-    if not now.members - lost:  # no member is left to take the shards
-        target, add_target = _recovery_target(now)
+    if not situation.members - lost:  # no member is left to take the shards
+        target, add_target = _recovery_target(situation)
         commands += add_target
         # In a local cluster `recover` itself creates and starts the target. One with a leader runs already.
-        if not now.local and target not in now.leading:
+        if not situation.local and target not in situation.leading:
             # Empty peers show that this cluster is started with options, not with settings files.
-            how = "--found group" if now.empty else "shardkv serve --new"
+            how = "--found group" if situation.empty else "shardkv serve --new"
             when = "Between `group add` and `recover`" if add_target else "Before `recover`"
             texts.append(f"{when}, start the peers of group {target} with `{how}`, and do not let it join")
-    commands.append(command("shardkv recover", *sorted(lost), from_=sources, to=target, dir=now.folder))
+    commands.append(command("shardkv recover", *sorted(lost), from_=sources, to=target, dir=situation.folder))
     # While all the groups may come back, a recovery is only advice.
     return OperatorStep("recover", ". ".join(texts), commands, is_due=bool(waiting))
 
 
-def _recovery_sources(now: Situation, lost: frozenset[int]) -> tuple[list[Word], list[str]]:
+def _recovery_sources(situation: Situation, lost: frozenset[int]) -> tuple[list[Word], list[str]]:
     """Return the values of `recover --from`, and sentences about those that are not at hand."""
-    survivors = _peers_of(lost - now.stateless, {*now.running, *now.on_disk} - now.lost)
-    sources: list[Word] = [now.on_disk.get(name) or (now.folder or Path()) / name for name in survivors]
+    survivors = _peers_of(lost - situation.stateless, {*situation.running, *situation.on_disk} - situation.lost)
+    sources: list[Word] = [situation.on_disk.get(name) or (situation.folder or Path()) / name for name in survivors]
     without_survivor = lost - {gid_in(name) for name in survivors}
     texts = []
     if without_survivor:
@@ -377,27 +393,29 @@ def _recovery_sources(now: Situation, lost: frozenset[int]) -> tuple[list[Word],
         texts.append(
             f"If there is no intact copy and no backup of {_format_groups(without_survivor)}, --empty gives up those keys"
         )
-    if refused := [name for name in survivors if name in now.refused]:  # the error need not come from its disk
+    if refused := [name for name in survivors if name in situation.refused]:  # the error need not come from its disk
         texts.append(f"If `recover` cannot read {' or '.join(refused)}, give it another copy or a backup instead")
-    elsewhere = [name for name in survivors if name not in now.on_disk]
+    elsewhere = [name for name in survivors if name not in situation.on_disk]
     if not elsewhere:
         return sources, texts
-    what = "the directory (--data)" if now.empty else "the directory"  # such peers have options, not settings files
+    what = (
+        "the directory (--data)" if situation.empty else "the directory"
+    )  # such peers have options, not settings files
     return sources, [
         *texts,
         f"A recovery needs a copy of {what} of {', '.join(elsewhere)} here, made when it has ended",
     ]
 
 
-def _why_blocked(now: Situation, gid: int) -> str:
+def _why_blocked(situation: Situation, gid: int) -> str:
     """Explain why this group cannot serve even if its peers run; "" if it may."""
-    if gid in now.stateless:
+    if gid in situation.stateless:
         return (
             f"{_format_groups([gid])} cannot serve: the logs are compacted, "
             "and no peer has a state to send to the others. Unless "
             "you can put the newest state/ of one peer back, waiting does not help"
         )
-    if not (names := _peers_of({gid}, set(now.blocking))):
+    if not (names := _peers_of({gid}, set(situation.blocking))):
         return ""
     return (
         f"{_format_groups([gid])} can elect no leader: "
@@ -407,21 +425,23 @@ def _why_blocked(now: Situation, gid: int) -> str:
     )
 
 
-def _recovery_target(now: Situation) -> tuple[int, list[str]]:
+def _recovery_target(situation: Situation) -> tuple[int, list[str]]:
     """Return the gid of the group that should take the shards when no member is left, and the commands needed to add
     that group."""
     # A group that is neither a member nor given up saves adding one.
-    if spare := now.groups - now.members - now.retired - {0}:
+    if spare := situation.groups - situation.members - situation.retired - {0}:
         # Prefer a group with a leader, which need not be started first.
-        return min(spare & now.leading or spare), []
+        return min(spare & situation.leading or spare), []
     # `cluster.toml` may be old, so the number must also exceed those that are known otherwise.
-    gid = max(now.highest, *now.groups, *now.members, *now.retired) + 1
-    add = command("shardkv group add", gid, address=",".join([NEW_ADDRESS] * 3), dir=now.folder)
-    return gid, [] if now.local else [add]
+    gid = max(situation.highest, *situation.groups, *situation.members, *situation.retired) + 1
+    add = command("shardkv group add", gid, address=",".join([NEW_ADDRESS_PLACEHOLDER] * 3), dir=situation.folder)
+    return gid, [] if situation.local else [add]
 
 
-def _stop_commands(now: Situation, gids: frozenset[int] | set[int]) -> Iterator[str]:
-    return (command("shardkv peer stop", name, dir=now.folder) for name in _peers_of(gids, set(now.running)))
+def _stop_commands(situation: Situation, gids: frozenset[int] | set[int]) -> Iterator[str]:
+    return (
+        command("shardkv peer stop", name, dir=situation.folder) for name in _peers_of(gids, set(situation.running))
+    )
 
 
 def _peers_of(gids: frozenset[int] | set[int], names: set[str]) -> list[str]:

@@ -11,12 +11,12 @@ from shardkv.tools.inspect.checks.findings import join_words
 from shardkv.tools.inspect.cluster.discovery import canonical_peer_path, is_run_by_serve, replace_command, start_command
 from shardkv.tools.inspect.messages.disk_facts import InspectedDisk
 
-OLD_COPY = (
+OLD_COPY_CAUSE = (
     "a directory was put back from an old copy, a machine was restored, or a disk has lost writes that it had confirmed"
 )
-BY_HAND = "directories were moved or copied by hand, or the wrong disk is mounted"
-UP = "`shardkv up --detach --dir DIR`"
-REBUILD = "`shardkv ctrl rebuild --dir DIR`"
+MOVED_BY_HAND_CAUSE = "directories were moved or copied by hand, or the wrong disk is mounted"
+START_CLUSTER_COMMAND = "`shardkv up --detach --dir DIR`"
+REBUILD_COMMAND = "`shardkv ctrl rebuild --dir DIR`"
 
 
 def replace_disk_command(disk: InspectedDisk) -> str:
@@ -30,16 +30,18 @@ def replace_disk_command(disk: InspectedDisk) -> str:
 def start_group_command(place: Path) -> str:
     """Return the command that starts the peer whose directory is `place`. In a cluster made by `shardkv up`, that
     command also starts the rest of its group."""
-    return start_command(place) if is_run_by_serve(place) else UP
+    return start_command(place) if is_run_by_serve(place) else START_CLUSTER_COMMAND
 
 
 def new_controllers_advice(place: Path) -> str:
     """Return advice on renewing and rebuilding lost controllers, worded as the second half of a sentence. `place` is
     the directory of any controller."""
     # A rebuild asks the shard groups, so they must run.
-    start = "start the new controllers as it says, and all other peers" if is_run_by_serve(place) else UP
+    start = (
+        "start the new controllers as it says, and all other peers" if is_run_by_serve(place) else START_CLUSTER_COMMAND
+    )
     return (
-        f"run `shardkv ctrl renew --dir DIR`, then {start}, then {REBUILD}. That loses the tokens "
+        f"run `shardkv ctrl renew --dir DIR`, then {start}, then {REBUILD_COMMAND}. That loses the tokens "
         "of your programs, but no key."
     )
 
@@ -50,7 +52,7 @@ def exclude_lost_groups(advice: str, lost: Sequence[int]) -> str:
     if not lost:
         return advice
     rebuild = command("shardkv ctrl rebuild", lost=list(lost), dir="DIR")
-    revised = advice.replace(REBUILD, f"`{rebuild}` (leave out --lost for a group that runs again)")
+    revised = advice.replace(REBUILD_COMMAND, f"`{rebuild}` (leave out --lost for a group that runs again)")
     return revised.replace("but no key.", "but no key of a running group.")
 
 

@@ -7,17 +7,17 @@ from pathlib import Path
 from typing import Literal, NamedTuple, cast
 
 from shardkv.places import MANIFEST_FILE
-from shardkv.raftlog.types import LEVEL
+from shardkv.raftlog.types import HIGHEST_LEVEL
 from shardkv.tools.inspect.checks.advice import new_controllers_advice
-from shardkv.tools.inspect.checks.findings import TOGETHER, Finding, Kind, join_words
+from shardkv.tools.inspect.checks.findings import WHOLE_CLUSTER_PLACE, Finding, Kind, join_words
 from shardkv.tools.inspect.checks.replica_group import ReplicaGroup
 from shardkv.tools.inspect.cluster.discovery import ClusterFolder
 from shardkv.tools.inspect.consistency_rules import RequiredMoveStep
 from shardkv.tools.inspect.messages.disk_facts import ControllerRecords
 from shardkv.tools.inspect.text.formatting import escape_unprintable, format_numbered
 
-ALL_BACK = "the directories of the whole group were put back from old copies"
-NEWEST = "Do not start the cluster. Keep copies. Put the newest directories of {0} back"
+GROUP_ROLLBACK_CAUSE = "the directories of the whole group were put back from old copies"
+RESTORE_NEWEST_ADVICE = "Do not start the cluster. Keep copies. Put the newest directories of {0} back"
 
 # --- groups that are older than the others ----------------------------------------------------------------------------
 
@@ -34,15 +34,17 @@ def stale_group(group: ReplicaGroup, missed: list[tuple[int, RequiredMoveStep]],
     evidence.append(f"no state and no log of {join_words(disk.label for disk in group.disks)} has that step")
     moved = format_numbered("shard", [shard for shard, _ in missed])
     text = f"it is older than the other groups: it has missed the moves of {moved}"
-    cause = ALL_BACK + ("" if with_controllers else ", or a change was cancelled with --accept-loss")
+    cause = GROUP_ROLLBACK_CAUSE + ("" if with_controllers else ", or a change was cancelled with --accept-loss")
     suspects = tuple(disk.label for disk in group.disks)
-    advice = f"{NEWEST.format(group.place)}, or all groups from one backup."
+    advice = f"{RESTORE_NEWEST_ADVICE.format(group.place)}, or all groups from one backup."
     return Finding("fault", "old-group", group.place, text, suspects, tuple(evidence), cause, advice)
 
 
 def _stale_controllers_advice(controllers: ReplicaGroup) -> str:
     otherwise = new_controllers_advice(controllers.disks[0].place)
-    return f"{NEWEST.format('the controllers')}. If those are lost, stop the controllers, and {otherwise}"
+    return (
+        f"{RESTORE_NEWEST_ADVICE.format('the controllers')}. If those are lost, stop the controllers, and {otherwise}"
+    )
 
 
 def stale_controllers(controllers: ReplicaGroup, posted: int, ahead: Mapping[int, int]) -> Finding:
@@ -50,7 +52,7 @@ def stale_controllers(controllers: ReplicaGroup, posted: int, ahead: Mapping[int
     such group to its latest change."""
     text = f"the controllers are older than the groups: they know no change after {posted}"
     evidence = tuple(f"group {gid} has done a step of change {num}" for gid, num in ahead.items())
-    cause = ALL_BACK if posted else "the controllers are new"
+    cause = GROUP_ROLLBACK_CAUSE if posted else "the controllers are new"
     advice = _stale_controllers_advice(controllers) if posted else ""
     return Finding("fault", "old-group", controllers.place, text, controllers.labels, evidence, cause, advice)
 
@@ -61,7 +63,7 @@ def controllers_before_rebuild(controllers: ReplicaGroup, later: Sequence[int]) 
     evidence = tuple(f"group {gid} has obeyed controllers of a later epoch" for gid in later)
     suspects = tuple(disk.label for disk in controllers.disks)
     advice = _stale_controllers_advice(controllers)
-    return Finding("fault", "old-group", controllers.place, text, suspects, evidence, ALL_BACK, advice)
+    return Finding("fault", "old-group", controllers.place, text, suspects, evidence, GROUP_ROLLBACK_CAUSE, advice)
 
 
 # --- changes and service ----------------------------------------------------------------------------------------------
@@ -72,31 +74,33 @@ def recorded_repair(place: str, kind: str, num: int, text: str) -> Finding:
     return Finding("note", cast("Kind", kind), place, f"configuration {num}: {escape_unprintable(text)}")
 
 
-def unfinished_change(place: str, stage: ControllerRecords, progress: Mapping[tuple[int, str], list[int]]) -> Finding:
+def unfinished_change(place: str, records: ControllerRecords, progress: Mapping[tuple[int, str], list[int]]) -> Finding:
     """Report a configuration change that has begun but is not finished. `progress` lists its shards by (gid, shard
     state)."""
     evidence = tuple(
         f"in the stored state of group {gid}: {format_numbered('shard', shards)} {state}"
         for (gid, state), shards in progress.items()
     )
-    moves = f": it moves {format_numbered('shard', stage.open)}" if stage.open else ""
-    text = f"change {stage.posted} is {'cancelled, but not over' if stage.cancelled else 'not finished'}{moves}"
+    moves = f": it moves {format_numbered('shard', records.open)}" if records.open else ""
+    text = f"change {records.posted} is {'cancelled, but not over' if records.cancelled else 'not finished'}{moves}"
     advice = "Nothing is lost. The controllers finish it when all groups run: see `shardkv ctrl status --dir DIR`."
-    if stage.retired & stage.groups.keys():  # a recovery waits for the operator
+    if records.retired & records.groups.keys():  # a recovery waits for the operator
         advice = ""
     return Finding("note", "unfinished-change", place, text, (), evidence, advice=advice)
 
 
-def cancelled_change(place: str, stage: ControllerRecords) -> Finding:
+def cancelled_change(place: str, records: ControllerRecords) -> Finding:
     """Report that the last configuration change was cancelled, and that the cancellation is complete."""
     stayed = (
-        f": {format_numbered('shard', stage.open)} did not move" if stage.open else ", after all its shards had moved"
+        f": {format_numbered('shard', records.open)} did not move"
+        if records.open
+        else ", after all its shards had moved"
     )
     advice = "`shardkv inspect config-history DIR` shows when. The note stays until the next change."
-    return Finding("note", "cancelled-change", place, f"change {stage.posted} was cancelled{stayed}", advice=advice)
+    return Finding("note", "cancelled-change", place, f"change {records.posted} was cancelled{stayed}", advice=advice)
 
 
-OUTAGES = {
+UNSERVED_REASON_TEXTS = {
     "lost": "until a recovery is finished",
     "down": "while group {number} has no majority",
     "moving": "until change {number} has gone on",
@@ -105,7 +109,8 @@ OUTAGES = {
 
 
 class UnservedReason(NamedTuple):
-    """The reason why a shard has no service. `number` is the group or the change that its text in `OUTAGES` names."""
+    """The reason why a shard has no service. `number` is the group or the change that its text in
+    `UNSERVED_REASON_TEXTS` names."""
 
     why: Literal["lost", "down", "moving", "stuck"]
     number: int = 0
@@ -113,20 +118,28 @@ class UnservedReason(NamedTuple):
 
 def unserved_shards(shards: Sequence[int], outage: UnservedReason) -> Finding:
     """Report that `shards` cannot be served, for the reason `outage`."""
-    why = OUTAGES[outage.why].format(number=outage.number)
-    return Finding("note", "not-served", TOGETHER, f"{format_numbered('shard', shards)} cannot be served {why}")
+    why = UNSERVED_REASON_TEXTS[outage.why].format(number=outage.number)
+    return Finding(
+        "note", "not-served", WHOLE_CLUSTER_PLACE, f"{format_numbered('shard', shards)} cannot be served {why}"
+    )
 
 
 def controllers_unavailable(lacking: Literal["majority", "configuration"]) -> Finding:
     """Report that the controllers cannot tell a client where the shards are."""
     text = f"no shard can be served to a new client while the controllers have no {lacking}"
-    return Finding("note", "not-served", TOGETHER, text)
+    return Finding("note", "not-served", WHOLE_CLUSTER_PLACE, text)
 
 
 def old_feature_level(level: int) -> Finding:
     """Report that the cluster's feature level can be raised."""
     advice = "When all peers run this release, and you will not go back: `shardkv upgrade --dir DIR`."
-    return Finding("note", "level", TOGETHER, f"it is at level {level}, and this release offers {LEVEL}", advice=advice)
+    return Finding(
+        "note",
+        "level",
+        WHOLE_CLUSTER_PLACE,
+        f"it is at level {level}, and this release offers {HIGHEST_LEVEL}",
+        advice=advice,
+    )
 
 
 # --- what was not checked ---------------------------------------------------------------------------------------------

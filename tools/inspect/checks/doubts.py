@@ -14,10 +14,10 @@ from itertools import combinations
 from pathlib import Path
 from typing import Literal, NamedTuple
 
-from shardkv.config import NOBODY, shard_of
+from shardkv.config import NO_OWNER_GID, shard_of
 from shardkv.places import split_name
 from shardkv.raftlog.types import LogId
-from shardkv.tools.common.failure import UNREACHABLE
+from shardkv.tools.common.failure import EXIT_UNREACHABLE
 from shardkv.tools.inspect.checks.findings import Finding
 from shardkv.tools.inspect.checks.member_check import ClassifiedDisks, classify_disks
 from shardkv.tools.inspect.checks.old_disks import OldDiskWrites, UnsharedWrite, compare_old_disk
@@ -36,11 +36,13 @@ from shardkv.tools.inspect.cluster.sibling_peers import PeerWithSiblings
 from shardkv.tools.inspect.consistency_rules import required_move_steps
 from shardkv.tools.inspect.messages.commit_proof import LogShape
 from shardkv.tools.inspect.messages.configs import Configuration
-from shardkv.tools.inspect.messages.disk_facts import CHANGES_MAX, DiskFacts
-from shardkv.tools.inspect.text.fixed_phrases import OWN_MACHINE
+from shardkv.tools.inspect.messages.disk_facts import MAX_CONFIGS_COMPARED, DiskFacts
+from shardkv.tools.inspect.text.fixed_phrases import CUSTOM_STATE_MACHINE_NOTE
 from shardkv.tools.inspect.text.formatting import Row, parse_displayed_key
 
-Kind = Literal["unread", "minority", "no-group", "other-groups", "fork", "old", "loss", "diverged", "behind", "aside"]
+DoubtKind = Literal[
+    "unread", "minority", "no-group", "other-groups", "fork", "old", "loss", "diverged", "behind", "aside"
+]
 """
 unread        a directory is missing, or cannot be read
 minority      the voters that were not read can commit alone
@@ -64,7 +66,7 @@ class Doubt(NamedTuple):
     is true if a disk is corrupt or two disks contradict each other.
     """
 
-    kind: Kind
+    kind: DoubtKind
     gid: int | None
     text: str
     is_damage: bool = False
@@ -84,7 +86,7 @@ class _ShardMoves(NamedTuple):
 
     def owners(self, shard: int | None = None) -> set[int]:
         """Return the groups that were ever assigned `shard`, or any shard if `shard` is None."""
-        return {new for _, moved, _, new in self.rows if shard in (None, moved)} - {NOBODY}
+        return {new for _, moved, _, new in self.rows if shard in (None, moved)} - {NO_OWNER_GID}
 
 
 class AvailableDisks(PeerCache):
@@ -112,18 +114,18 @@ class AvailableDisks(PeerCache):
     def _moves(self) -> _ShardMoves:
         known = committed_config(self._members.groups.get(0))
         # The disks' facts usually list all moves, which saves reading the controllers' logs.
-        if known and 0 < known.stage.current <= CHANGES_MAX:
+        if known and 0 < known.records.current <= MAX_CONFIGS_COMPARED:
             stages = (stage for facts in self.facts_of(0) for stage in facts.stages or ())
             latest = max(self._last_change(None), *(stage.posted for stage in stages))
             # Its moves come from the stored list of configurations, which may lack the last one.
             given = {shard: new for _, shard, _, new in known.changes}
-            if latest == known.stage.current and given == dict(enumerate(known.stage.owners)):
-                return _ShardMoves(known.stage.current, known.changes)
+            if latest == known.records.current and given == dict(enumerate(known.records.owners)):
+                return _ShardMoves(known.records.current, known.changes)
         owners: dict[int, int] = {}
         moves = []
         for config in self.configurations:
             for shard, gid in enumerate(config.shards):
-                if gid != (old := owners.get(shard, NOBODY)):
+                if gid != (old := owners.get(shard, NO_OWNER_GID)):
                     moves.append((config.num, shard, old, gid))
                     owners[shard] = gid
         return _ShardMoves(self.configurations[-1].num if self.configurations else 0, moves)
@@ -222,7 +224,7 @@ class AvailableDisks(PeerCache):
         doubts = [Doubt("unread", _gid_of(place), f"{place.name} is missing or empty") for place in self.scope.lost]
         for place, error in self.errors.items():
             # A peer that is only out of reach may be intact. Any other error is damage.
-            doubts.append(Doubt("unread", _gid_of(place), error.message, error.exit_code != UNREACHABLE))
+            doubts.append(Doubt("unread", _gid_of(place), error.message, error.exit_code != EXIT_UNREACHABLE))
         return [doubt for doubt in doubts if gids is None or doubt.gid in (None, *gids) or doubt.is_damage]
 
     def unread_folder_doubts(self) -> list[Doubt]:
@@ -268,9 +270,9 @@ class AvailableDisks(PeerCache):
         # A running peer may only have been read early, and a log without its state does not show compacted moves.
         if not known or not facts or any(one.running or one.shards is None for one in facts):
             return 0
-        if gid in known.stage.retired:  # its shards were taken without it
+        if gid in known.records.retired:  # its shards were taken without it
             return 0
-        steps = required_move_steps(known.changes, known.stage.current, {}).get(gid, {}).items()
+        steps = required_move_steps(known.changes, known.records.current, {}).get(gid, {}).items()
         missed = (
             step.num
             for shard, step in steps
@@ -282,7 +284,9 @@ class AvailableDisks(PeerCache):
         """Yield a doubt if the known configurations may omit a group: any group, or with `shard`, a group that has
         owned that shard."""
         if not self._moves.last:
-            if all(head.without_state == OWN_MACHINE for head in self.heads.values()):  # such a group has no cluster
+            if all(
+                head.without_state == CUSTOM_STATE_MACHINE_NOTE for head in self.heads.values()
+            ):  # such a group has no cluster
                 return
             why = "no controller was read"
             if 0 in self.gids:
@@ -362,27 +366,27 @@ class AvailableDisks(PeerCache):
 
     @cached_property
     def _mismatches(self) -> list[Doubt]:
-        doubts = list(mismatch_doubts(self._members, self.words))
+        doubts = list(mismatch_doubts(self._members, self.event_logs))
         if doubts and any(head.running for head in self.heads.values()):
             refresh_facts(self.disks.values())  # a running peer may lack something only because it was read early
-            doubts = list(mismatch_doubts(self._members, self.words))
+            doubts = list(mismatch_doubts(self._members, self.event_logs))
         return doubts
 
 
 def mismatch_doubts(
-    members: ClassifiedDisks, words: Mapping[Path, EventLogSummary | None], explained: Collection[int] = ()
+    members: ClassifiedDisks, event_logs: Mapping[Path, EventLogSummary | None], explained: Collection[int] = ()
 ) -> Iterator[Doubt]:
     """Yield a doubt for each group that, by the verdict's checks, has lost entries or has peers whose states differ.
 
-    `words` has the peers' event logs, which were read before their disks. The groups in `explained` are checked only
+    `event_logs` has the peers' event logs, which were read before their disks. The groups in `explained` are checked only
     against those event logs.
     """
     known = committed_config(members.groups.get(0))
     # A group that was given up is expected to have missed its moves.
-    in_use = {gid: group for gid, group in members.groups.items() if not known or gid not in known.stage.retired}
+    in_use = {gid: group for gid, group in members.groups.items() if not known or gid not in known.records.retired}
     missed = list(shard_check(in_use, known))
     for gid, group in members.groups.items():
-        events = ignore_disk_replacements(words, group.disks)
+        events = ignore_disk_replacements(event_logs, group.disks)
         compared = [] if gid in explained else list(compare_replicas(group))
         # A finding about the whole group is a fork or a majority's loss, so it counts by itself.
         of_all = [finding for finding in compared if finding.place == group.place]
@@ -410,7 +414,7 @@ def _stale_majority_findings(
 
 
 def _doubt_from_first_finding(
-    kind: Kind, group: ReplicaGroup, what: str, findings: Iterable[Finding]
+    kind: DoubtKind, group: ReplicaGroup, what: str, findings: Iterable[Finding]
 ) -> Iterator[Doubt]:
     if finding := next(iter(findings), None):
         where = "" if finding.place == group.place else f"{Path(finding.place).name}: "

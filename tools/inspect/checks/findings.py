@@ -24,7 +24,7 @@ Kind = Literal[
     "crashed", "behind", "uncommitted", "undecided", "forming", "recovering", "repaired", "no-space",
 ]  # fmt: skip
 
-TOGETHER = "all together"
+WHOLE_CLUSTER_PLACE = "all together"
 """The place of a finding that is about no single peer or group."""
 
 

@@ -10,8 +10,8 @@ from typing import Literal
 IncidentKind = Literal[
     "fault", "outage", "not-served", "no-space", "mass-delete", "mass-overwrite", "lost-contact", "ended-together"
 ]
-MASS_KINDS: tuple[IncidentKind, ...] = ("mass-delete", "mass-overwrite")
-_RANKS: dict[IncidentKind, int] = {
+MASS_WRITE_KINDS: tuple[IncidentKind, ...] = ("mass-delete", "mass-overwrite")
+_SEVERITY_RANK_BY_KIND: dict[IncidentKind, int] = {
     "fault": 0,
     "outage": 1,
     "not-served": 1,
@@ -62,14 +62,20 @@ def rank_incidents(incidents: Iterable[Incident]) -> tuple[Incident, ...]:
     """
 
     def rank(one: Incident) -> tuple[int, bool, bool, bool, int]:
-        is_outage = _RANKS[one.kind] == _RANKS["outage"]
+        is_outage = _SEVERITY_RANK_BY_KIND[one.kind] == _SEVERITY_RANK_BY_KIND["outage"]
         lasted_ms = 0
         if one.since_ms and one.until_ms:
             lasted_ms = one.until_ms - one.since_ms
         elif one.kind == "outage" and one.earliest_ms and one.latest_ms:
             lasted_ms = one.latest_ms - one.earliest_ms
         is_of_controllers, is_unproven = is_outage and one.groups == (0,), is_outage and bool(one.doubt)
-        return _RANKS[one.kind], is_of_controllers, is_unproven, not one.ongoing, -(one.keys or lasted_ms)
+        return (
+            _SEVERITY_RANK_BY_KIND[one.kind],
+            is_of_controllers,
+            is_unproven,
+            not one.ongoing,
+            -(one.keys or lasted_ms),
+        )
 
     return tuple(sorted(incidents, key=rank))
 

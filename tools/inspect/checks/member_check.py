@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Literal, NamedTuple
 
 from shardkv.places import MANIFEST_FILE, peer_name, split_name
-from shardkv.raftlog.types import NEAR
+from shardkv.raftlog.types import MAX_INCARNATION_DISTANCE
 from shardkv.tools.cluster.remote.unfinished import gid_in
 from shardkv.tools.inspect.checks import member_findings
 from shardkv.tools.inspect.checks.findings import Finding
@@ -21,7 +21,7 @@ from shardkv.tools.inspect.checks.shard_check import CommittedConfig
 from shardkv.tools.inspect.cluster.discovery import ClusterFolder, InspectScope
 from shardkv.tools.inspect.messages.disk_facts import DiskOwner, InspectedDisk
 
-Owned = Sequence[tuple[InspectedDisk, DiskOwner]]
+DisksWithOwners = Sequence[tuple[InspectedDisk, DiskOwner]]
 
 
 class OldDisk(NamedTuple):
@@ -82,7 +82,7 @@ def classify_disks(disks: Sequence[InspectedDisk], scope: InspectScope) -> Class
     return members
 
 
-def _main_cluster(owned: Owned, in_manifest: str | None) -> str | None:
+def _main_cluster(owned: DisksWithOwners, in_manifest: str | None) -> str | None:
     """Return the id of the cluster to judge: the one in `cluster.toml` if any disk belongs to it, or else the one that
     most disks belong to."""
     counts = Counter(owner.cluster for _, owner in owned)
@@ -91,7 +91,7 @@ def _main_cluster(owned: Owned, in_manifest: str | None) -> str | None:
     return max(counts, key=counts.__getitem__, default=in_manifest)
 
 
-def _form_groups(members: ClassifiedDisks, in_use: Owned) -> None:
+def _form_groups(members: ClassifiedDisks, in_use: DisksWithOwners) -> None:
     """Choose one disk for each peer, and fill in `groups`, `twins` and `forks`."""
     chosen: dict[tuple[int, int], InspectedDisk] = {}
     for disk, owner in sorted(in_use, key=lambda pair: _rank_disk(*pair)):
@@ -117,7 +117,7 @@ def _rank_disk(disk: InspectedDisk, owner: DiskOwner) -> tuple[int, bool, tuple[
     return owner.incarnation, disk.label == owner.name, log_end
 
 
-def _fork_of_duplicate(twin: InspectedDisk, gid: int, in_use: Owned) -> Finding | None:
+def _fork_of_duplicate(twin: InspectedDisk, gid: int, in_use: DisksWithOwners) -> Finding | None:
     for other, owner in in_use:
         if owner.gid == gid and other is not twin and (fork := fork_between(twin, other)):
             return fork
@@ -127,7 +127,7 @@ def _fork_of_duplicate(twin: InspectedDisk, gid: int, in_use: Owned) -> Finding 
 # --- disks in the wrong place -----------------------------------------------------------------------------------------
 
 
-def _foreign_disks(owned: Owned, main: str | None, in_manifest: str | None) -> Iterator[Finding]:
+def _foreign_disks(owned: DisksWithOwners, main: str | None, in_manifest: str | None) -> Iterator[Finding]:
     """Report it if the disks belong to several clusters, or to a different cluster from the one in `cluster.toml`."""
     by_cluster: dict[str, list[InspectedDisk]] = {}
     for disk, owner in owned:
@@ -143,7 +143,7 @@ def _foreign_disks(owned: Owned, main: str | None, in_manifest: str | None) -> I
         yield member_findings.foreign_manifest(in_manifest, main, tuple(disk.label for disk, _ in owned))
 
 
-def _duplicate_disks(owned: Owned, forked: Container[int]) -> Iterator[Finding]:
+def _duplicate_disks(owned: DisksWithOwners, forked: Container[int]) -> Iterator[Finding]:
     """Report each extra copy of a disk. The copy whose directory has the peer's name counts as the original."""
     originals: dict[DiskOwner, InspectedDisk] = {}
     for disk, owner in sorted(owned, key=lambda pair: pair[0].label != pair[1].name):
@@ -160,7 +160,7 @@ def _choose_between_copies(
     original_is_home = original.label == owner.name
     suspects = (copy.label,) if original_is_home else (original.label, copy.label)
     if is_forked:  # even the older copy may have writes that the newer one lacks
-        return suspects, member_findings.KEEP_BOTH
+        return suspects, member_findings.KEEP_BOTH_COPIES_ADVICE
     for old, new in ((original, copy), (copy, original)):
         if _is_newer(new, old) and new.label in suspects:  # moving the suspects away would give up the newer copy
             # If the older one has the peer's name, the newer one has to move too: into its place.
@@ -175,7 +175,7 @@ def _is_newer(one: InspectedDisk, other: InspectedDisk) -> bool:
     return bool(ours and theirs and ours.term >= theirs.term and (ours.last, ours.term) > (theirs.last, theirs.term))
 
 
-def _misplaced_disks(owned: Owned, lost: Sequence[Path]) -> Iterator[Finding]:
+def _misplaced_disks(owned: DisksWithOwners, lost: Sequence[Path]) -> Iterator[Finding]:
     """Report the disks that have to move to their peers' directories."""
     at_home = {owner for disk, owner in owned if disk.place.name == owner.name}
     for disk, owner in owned:
@@ -190,7 +190,7 @@ def _misplaced_disks(owned: Owned, lost: Sequence[Path]) -> Iterator[Finding]:
 
 
 def _find_old_disks(
-    ours: Owned, aside: Sequence[InspectedDisk], cluster: str | None, folders: Sequence[ClusterFolder]
+    ours: DisksWithOwners, aside: Sequence[InspectedDisk], cluster: str | None, folders: Sequence[ClusterFolder]
 ) -> tuple[dict[Path, OldDisk], dict[Path, Finding]]:
     """Return two dicts by path: the disks that no current member uses, and for each replaced disk the fault to report
     if its peer would start on it."""
@@ -210,7 +210,7 @@ def _find_old_disks(
 
 
 def _newest_incarnations(
-    owned: Owned, folders: Sequence[ClusterFolder], cluster: str | None
+    owned: DisksWithOwners, folders: Sequence[ClusterFolder], cluster: str | None
 ) -> dict[str, tuple[int, str]]:
     """Map each peer's name to its highest known incarnation and the source of that number (`cluster.toml` or a disk's
     log)."""
@@ -228,19 +228,20 @@ def _newest_incarnations(
     return newest
 
 
-def _replaced_disks(owned: Owned, newest: Mapping[str, tuple[int, str]]) -> Iterator[tuple[Path, Finding]]:
+def _replaced_disks(owned: DisksWithOwners, newest: Mapping[str, tuple[int, str]]) -> Iterator[tuple[Path, Finding]]:
     """Yield (path, fault) for each undamaged disk whose peer has a higher incarnation in `newest`."""
     for disk, owner in owned:
         own = owner.incarnation
         number, source = newest.get(owner.name, (0, ""))
         # A damaged disk is left to the check of damage, which skips old disks.
         if number > own and not disk.damage:
-            # Only controllers (group 0) are renewed. A replacement's incarnation would be within `NEAR` of a member's.
-            by_renewal = number - own >= NEAR and owner.gid == 0
+            # Only controllers (group 0) are renewed. A replacement's incarnation would be within
+            # `MAX_INCARNATION_DISTANCE` of a member's.
+            by_renewal = number - own >= MAX_INCARNATION_DISTANCE and owner.gid == 0
             yield disk.place, member_findings.replaced_disk(disk, owner, own, number, source, by_renewal=by_renewal)
 
 
-def _removed_peer_disks(owned: Owned) -> Iterator[OldDisk]:
+def _removed_peer_disks(owned: DisksWithOwners) -> Iterator[OldDisk]:
     """Yield the disks of removed peers. A peer counts as removed if any disk of its group has committed the removal."""
     for disk, owner in owned:
         for witness, its_owner in owned:
@@ -249,7 +250,7 @@ def _removed_peer_disks(owned: Owned) -> Iterator[OldDisk]:
                 break
 
 
-def _superseded_controller_disks(owned: Owned) -> Iterator[OldDisk]:
+def _superseded_controller_disks(owned: DisksWithOwners) -> Iterator[OldDisk]:
     """Yield the disks of controllers from before the last renewal.
 
     New controllers have the names of the old ones, and incarnations far above those of the last members. Their logs have
@@ -263,8 +264,10 @@ def _superseded_controller_disks(owned: Owned) -> Iterator[OldDisk]:
     for (disk, owner), voters in zip(controllers, memberships, strict=True):
         # Its own incarnation is not enough: a controller that was removed earlier may have a greater one than the new ones.
         incarnations = [owner.incarnation, *voters]
-        # A peer that is added or replaced gets an incarnation within `NEAR` of a member's.
-        is_related = any(abs(ours - theirs) < NEAR for ours, theirs in product(incarnations, present))
+        # A peer that is added or replaced gets an incarnation within `MAX_INCARNATION_DISTANCE` of a member's.
+        is_related = any(
+            abs(ours - theirs) < MAX_INCARNATION_DISTANCE for ours, theirs in product(incarnations, present)
+        )
         # An unrelated disk with greater incarnations is newer than that membership, not older.
         if not is_related and min(incarnations) < min(present):
             yield OldDisk(disk, "renewal")
@@ -274,7 +277,9 @@ def _voter_incarnations(disk: InspectedDisk) -> list[int]:
     return [number for _, number in disk.facts.members] if disk.facts else []
 
 
-def _would_start_on_old_disk(old: InspectedDisk, owner: DiskOwner, in_use: Owned, scope: InspectScope) -> bool:
+def _would_start_on_old_disk(
+    old: InspectedDisk, owner: DiskOwner, in_use: DisksWithOwners, scope: InspectScope
+) -> bool:
     """Return whether the peer would start on the replaced disk `old`.
 
     A peer that has moved to another machine leaves behind a disk with its name, and that disk does no harm.
@@ -300,8 +305,8 @@ def absent_members(
     """Report the members whose disk was not found: as lost if it should be in one of the given directories, otherwise
     as not seen."""
     # `known` is None if no controller can be read. A retired group was given up, so its disks are not missed.
-    retired = known.stage.retired if known else frozenset()
-    configured = known.stage.groups if known else {}
+    retired = known.records.retired if known else frozenset()
+    configured = known.records.groups if known else {}
     sizes = _group_sizes(groups, configured, retired)
     present = _present_names(disks, groups)
     missing: list[str] = []

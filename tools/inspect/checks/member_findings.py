@@ -7,15 +7,15 @@ from pathlib import Path
 
 from shardkv.places import MANIFEST_FILE, peer_name, split_name
 from shardkv.tools.cluster.remote.unfinished import gid_in
-from shardkv.tools.inspect.checks.advice import BY_HAND, lost_disk_advice, replace_disk_command
-from shardkv.tools.inspect.checks.findings import TOGETHER, Finding, join_words
+from shardkv.tools.inspect.checks.advice import MOVED_BY_HAND_CAUSE, lost_disk_advice, replace_disk_command
+from shardkv.tools.inspect.checks.findings import WHOLE_CLUSTER_PLACE, Finding, join_words
 from shardkv.tools.inspect.checks.peer_check import usable_voters
 from shardkv.tools.inspect.checks.replica_group import PeerLog, ReplicaGroup
 from shardkv.tools.inspect.cluster.discovery import replace_command
 from shardkv.tools.inspect.messages.disk_facts import DiskOwner, InspectedDisk
 from shardkv.tools.inspect.text.formatting import pluralize
 
-KEEP_BOTH = (
+KEEP_BOTH_COPIES_ADVICE = (
     "Keep both: their group has two histories, and "
     "`shardkv inspect lost DIR` lists the writes that the cluster's side lacks."
 )
@@ -31,14 +31,14 @@ def mixed_clusters(by_cluster: Mapping[str, Sequence[InspectedDisk]], suspects: 
     advice = (
         f"Move {join_words(suspects)} elsewhere, and put the cluster's own directories back: no other can start here."
     )
-    return Finding("fault", "foreign", TOGETHER, text, suspects, (), BY_HAND, advice)
+    return Finding("fault", "foreign", WHOLE_CLUSTER_PLACE, text, suspects, (), MOVED_BY_HAND_CAUSE, advice)
 
 
 def foreign_manifest(in_manifest: str | None, on_disks: str | None, suspects: tuple[str, ...]) -> Finding:
     """Report that `cluster.toml` and the disks name different clusters."""
     text = f"{MANIFEST_FILE} is of cluster {in_manifest!s:.8}, but the peers are of cluster {on_disks!s:.8}"
     advice = "Put settings and data of one cluster together."
-    return Finding("fault", "foreign", TOGETHER, text, suspects, (), BY_HAND, advice)
+    return Finding("fault", "foreign", WHOLE_CLUSTER_PLACE, text, suspects, (), MOVED_BY_HAND_CAUSE, advice)
 
 
 def duplicate_disks(
@@ -50,7 +50,7 @@ def duplicate_disks(
     if split_name(copy.label):
         text += ": one of them replaces another peer's"
     advice = f"Never run both: the peer would vote twice. {advice}"
-    return Finding("fault", "copy", TOGETHER, text, suspects, (), BY_HAND, advice)
+    return Finding("fault", "copy", WHOLE_CLUSTER_PLACE, text, suspects, (), MOVED_BY_HAND_CAUSE, advice)
 
 
 def move_either_advice(labels: Sequence[str]) -> str:
@@ -71,7 +71,7 @@ def misplaced_disk(disk: InspectedDisk, owner: DiskOwner, home: Path) -> Finding
     """Report a disk that is in the wrong directory. `home` is the directory in which its peer expects it."""
     advice = f"If it is that peer's newest directory, move it to {home}. Inspect again before you start it."
     text = f"it has the disk of {owner.name}"
-    return Finding("fault", "misplaced", str(disk.place), text, (disk.label,), (), BY_HAND, advice)
+    return Finding("fault", "misplaced", str(disk.place), text, (disk.label,), (), MOVED_BY_HAND_CAUSE, advice)
 
 
 def replaced_disk(
@@ -115,7 +115,7 @@ def peers_not_seen(names: Sequence[str], *, controllers: bool) -> Finding:
         unseen.append("the controllers")
     text = f"not at hand, and so not compared: {'; '.join(unseen)}"
     advice = "Give the directory of the whole cluster, copies of all peers in one directory, or --connect."
-    return Finding("unchecked", "not-seen", TOGETHER, text, advice=advice)
+    return Finding("unchecked", "not-seen", WHOLE_CLUSTER_PLACE, text, advice=advice)
 
 
 def recreated_disk(group: ReplicaGroup, log: PeerLog, witness: str, intact: Sequence[str]) -> Finding:

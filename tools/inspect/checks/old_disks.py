@@ -9,13 +9,13 @@ from typing import NamedTuple
 
 from shardkv.places import split_name
 from shardkv.store.directory import names_in_use
-from shardkv.tools.inspect.cluster.group_history import LAST_ONES, GroupHistory, first_kept_index
+from shardkv.tools.inspect.cluster.group_history import TAIL_ENTRIES_TO_COMPARE, GroupHistory, first_kept_index
 from shardkv.tools.inspect.cluster.peer_cache import PeerCache
 from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask, ask_each_or_empty, ask_or_empty
 from shardkv.tools.inspect.messages.commit_proof import LogShape
 from shardkv.tools.inspect.text.formatting import Row
 
-KEYS_MAX = 100_000
+MAX_UNSHARED_KEYS = 100_000
 """The most key changes to keep in memory for one old disk. If its unshared writes have more, they count as unknown."""
 
 
@@ -78,7 +78,7 @@ def _last_shared_index(place: Path, old: LogShape, group: GroupHistory, kept_fro
     # Positions show how far the logs can be equal. They do not show that for entries that the group has compacted.
     end = old.last.index if newest.holds(old.last) is not False else old.last_common_index(newest)
     # Copies of a group that ran apart count the same terms, so only the contents prove that they are equal.
-    edges = range(max(end - LAST_ONES, 0) + 1, end + 2)
+    edges = range(max(end - TAIL_ENTRIES_TO_COMPARE, 0) + 1, end + 2)
     sums = ask_each_or_empty("sums", [place, *group.places.values()], edges=list(edges)) if end else {}
     if end and not sums[place]:
         sums[place] = ask_or_empty("sums", place, edges=list(edges), log_only=True)
@@ -102,7 +102,7 @@ def _last_shared_index(place: Path, old: LogShape, group: GroupHistory, kept_fro
 
 def _writes_between(place: Path, after: int, last: int, shards: int | None) -> list[UnsharedWrite] | None:
     """Replay the entries of the old disk at `place` from `after` + 1 to `last`, and return their writes. Return None if
-    some cannot be read, or if they have more than `KEYS_MAX` key changes."""
+    some cannot be read, or if they have more than `MAX_UNSHARED_KEYS` key changes."""
     writes = []
     count = 0
     question: Row = {"shards": shards, "names": {}, "prefix": "", "key": None, "around": None, "values_of": []}
@@ -114,7 +114,7 @@ def _writes_between(place: Path, after: int, last: int, shards: int | None) -> l
                 if kind != "election":
                     writes.append(UnsharedWrite(time_ms, client, [bytes.fromhex(key) for key, _, _ in changes]))
                     count += len(changes)
-            if count > KEYS_MAX:
+            if count > MAX_UNSHARED_KEYS:
                 return None
     except Unreadable:
         return None

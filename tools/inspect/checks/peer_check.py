@@ -9,7 +9,7 @@ from pathlib import Path
 from shardkv.peer.cut_entries import cut_files
 from shardkv.peer.rescue_marker import is_marked
 from shardkv.places import peer_name, rescued_copy, split_name
-from shardkv.raftlog.types import REPAIRED, ZERO
+from shardkv.raftlog.types import REPAIR_LINE_PREFIX, ZERO_LOG_ID
 from shardkv.store.directory import DATA_FILE
 from shardkv.tools.cluster.remote.unfinished import gid_in
 from shardkv.tools.inspect.checks import peer_findings
@@ -114,7 +114,7 @@ def _choose_advice(disk: InspectedDisk, group: ReplicaGroup | None, kind: Kind, 
     if copy := rescued_copy(disk.place):
         return peer_findings.restore_copy_advice(copy)
     if group is None and whole and not has_peer_name:  # a damaged stray copy is no reason to restore a backup
-        return peer_findings.STRAY_COPY
+        return peer_findings.STRAY_COPY_ADVICE
 
     state_only = is_folder(disk.place / "state") and not is_folder(disk.place / "log")
     salvage = peer_findings.salvage_command(disk, state_only=state_only)
@@ -124,23 +124,27 @@ def _choose_advice(disk: InspectedDisk, group: ReplicaGroup | None, kind: Kind, 
     is_controller = _is_controller(disk)
     last_resort = peer_findings.sole_copy_advice(disk, is_controller=is_controller, state_only=state_only)
     if is_folder_or_kvsrv:
-        return f"{peer_findings.ONLY_PEER} {last_resort}" if is_controller else f"{peer_findings.ONLY_DISK} {salvage}"
+        return (
+            f"{peer_findings.SOLE_PEER_ADVICE} {last_resort}"
+            if is_controller
+            else f"{peer_findings.SOLE_DISK_ADVICE} {salvage}"
+        )
     # All its fellow members would be here, so none of them can be read.
     if group is None and whole:
-        return f"{peer_findings.GROUP_UNREADABLE} {last_resort}"
+        return f"{peer_findings.GROUP_UNREADABLE_ADVICE} {last_resort}"
     # The other controllers may be intact elsewhere. If they are not, what is left on this disk is of no use.
     if group is None and is_controller:
         return (
-            f"{peer_findings.PUT_FILES_BACK} "
+            f"{peer_findings.RESTORE_FILES_ADVICE} "
             f"{lost_disk_advice(0, disk.place, replace_disk_command(disk), (), 0, whole=False)}"
         )
     # It was given without its group, whose other disks may be intact elsewhere. A group of one voter has no others.
     if group is None or (len(group.disks) == 1 and group.size != 1 and not whole):
-        return f"{peer_findings.INSPECT_THE_GROUP} {salvage}"
+        return f"{peer_findings.INSPECT_GROUP_ADVICE} {salvage}"
     # With a size of 0, no disk names the voters, so no other is known. A whole log needs no other to make the state again.
     can_replay = is_only_state_damaged(disk) and disk.facts is not None and not disk.facts.base
     if group.size <= 1 and not can_replay:
-        return f"{peer_findings.ONLY_PEER} {last_resort}"
+        return f"{peer_findings.SOLE_PEER_ADVICE} {last_resort}"
     return _choose_advice_in_group(disk, group, kind, whole)
 
 
@@ -163,12 +167,12 @@ def _choose_advice_in_group(disk: InspectedDisk, group: ReplicaGroup, kind: Kind
         is_compacted = disk.facts and disk.facts.base
         if is_compacted and all(_needs_snapshot(log) for log in group.logs):
             otherwise = "" if group.gid else f" Otherwise {new_controllers_advice(disk.place)}"
-            return peer_findings.PUT_STATE_BACK + otherwise
-        return f"{peer_findings.START_FOR_NEW_STATE} {start_group_command(disk.place)}."
+            return peer_findings.RESTORE_STATE_ADVICE + otherwise
+        return f"{peer_findings.START_TO_REBUILD_STATE_ADVICE} {start_group_command(disk.place)}."
     # A start can repair corrupt records, but not the other kinds: missing files, or log/ and state/ that do not match.
     if kind == "damaged":
-        return f"{peer_findings.START_FOR_REPAIR} {if_lost}"
-    return f"{peer_findings.PUT_FILES_BACK} {if_lost}"
+        return f"{peer_findings.START_TO_REPAIR_ADVICE} {if_lost}"
+    return f"{peer_findings.RESTORE_FILES_ADVICE} {if_lost}"
 
 
 def is_only_state_damaged(disk: InspectedDisk) -> bool:
@@ -208,33 +212,33 @@ def no_state_left(group: ReplicaGroup) -> Iterator[Finding]:
 # --- the log of events ------------------------------------------------------------------------------------------------
 
 
-def event_log_findings(disk: InspectedDisk, words: EventLogSummary | None) -> Iterator[Finding]:
+def event_log_findings(disk: InspectedDisk, events: EventLogSummary | None) -> Iterator[Finding]:
     """Report the error that ended a peer, and a disk that is older than the peer's event log shows.
 
-    `words` is the summary of the event log, or None if there is none. It must have been read before the disk.
+    `events` is the summary of the event log, or None if there is none. It must have been read before the disk.
     """
     facts = disk.facts
     place = canonical_peer_path(disk.place)
-    death_is_logged = words is not None and words.dead
+    death_is_logged = events is not None and events.dead
     # `failed` are the databases whose last commit failed, which ends a peer. A logged death is reported below instead.
     if facts is not None and facts.failed and not death_is_logged:
         # A folder of `shardkv.open` has a cluster id of zeros.
         in_folder = disk.owner is not None and not any(bytes.fromhex(disk.owner.cluster))
         yield peer_findings.failed_commit(disk, facts.failed, in_folder=in_folder)
-    if words is None:
+    if events is None:
         return
-    if words.unreadable:
-        yield peer_findings.unreadable_events(disk, words)
+    if events.unreadable:
+        yield peer_findings.unreadable_events(disk, events)
     # A running peer has recovered from that error, even if its log of events shows no later start.
     runs_again = facts is not None and facts.running
     if death_is_logged and not runs_again:
-        yield peer_findings.died(disk, place, words)
+        yield peer_findings.died(disk, place, events)
     # The log was found by the directory's name, so it says nothing about another peer's disk in that directory.
     if disk.owner is not None and disk.owner.name == place.name:
-        yield from _older_than_event_log(disk, words)
+        yield from _older_than_event_log(disk, events)
 
 
-def _older_than_event_log(disk: InspectedDisk, words: EventLogSummary) -> Iterator[Finding]:
+def _older_than_event_log(disk: InspectedDisk, events: EventLogSummary) -> Iterator[Finding]:
     """Report an undamaged voter's disk that has forgotten a start or a term which its event log records."""
     facts = disk.facts
     # Without a log there are no numbers to compare, and a damaged disk has its own finding.
@@ -244,15 +248,15 @@ def _older_than_event_log(disk: InspectedDisk, words: EventLogSummary) -> Iterat
     # or migrated disk has had none, so the log of events is its predecessor's.
     if not facts.shape.counts or not facts.boot:
         return
-    if words.boot > facts.boot:
-        yield peer_findings.forgotten_starts(disk, facts.boot, words)
+    if events.boot > facts.boot:
+        yield peer_findings.forgotten_starts(disk, facts.boot, events)
     # A copy made during the last run has the right `boot`. With a greater one, the disk is newer than the log of events.
-    elif words.boot == facts.boot and words.term > facts.shape.term:
-        yield peer_findings.term_behind_event_log(disk, facts.shape.term, words)
+    elif events.boot == facts.boot and events.term > facts.shape.term:
+        yield peer_findings.term_behind_event_log(disk, facts.shape.term, events)
 
 
 def missing_event_logs(
-    disks: Iterable[InspectedDisk], words: Mapping[Path, EventLogSummary | None]
+    disks: Iterable[InspectedDisk], event_logs: Mapping[Path, EventLogSummary | None]
 ) -> Iterator[Finding]:
     """Report peers without a log of events: it was deleted, or the output of `shardkv serve` goes elsewhere."""
 
@@ -260,18 +264,18 @@ def missing_event_logs(
         has_run = disk.facts is not None and disk.facts.boot > 0
         return is_run_by_serve(disk.place) or (has_run and has_settings(disk.place))
 
-    if bare := [disk for disk in disks if words[disk.place] is None and should_have_one(disk)]:
+    if bare := [disk for disk in disks if event_logs[disk.place] is None and should_have_one(disk)]:
         yield peer_findings.missing_event_logs(bare)
 
 
-def stale_disk_starts(group: ReplicaGroup, words: Mapping[Path, EventLogSummary | None]) -> Iterator[Finding]:
+def stale_disk_starts(group: ReplicaGroup, event_logs: Mapping[Path, EventLogSummary | None]) -> Iterator[Finding]:
     """Report the peers that were at some time started on an old copy of their disk. The disk has been written to since,
-    so only the event logs in `words` still show it.
+    so only the event logs in `event_logs` still show it.
 
     Such a start is uncertain if it is marked `ahead`: the disk may have been a new one whose first start was not
     logged.
     """
-    relapsed = [(disk, events) for disk in group.disks if (events := words[disk.place]) and events.relapses]
+    relapsed = [(disk, events) for disk in group.disks if (events := event_logs[disk.place]) and events.stale_starts]
     # All were down at once, so none could catch up from another, and writes are lost.
     if together := _simultaneous_stale_starts(relapsed, group.size):
         yield peer_findings.all_on_stale_disks(
@@ -285,11 +289,11 @@ def stale_disk_starts(group: ReplicaGroup, words: Mapping[Path, EventLogSummary 
         suspects = tuple(disk.label for disk, _ in relapsed)
         yield peer_findings.majority_on_stale_disks(group, suspects, in_doubt=2 * certain <= group.size)
     for disk, events in relapsed:
-        yield peer_findings.started_on_stale_disk(disk, events.relapses[-1])
+        yield peer_findings.started_on_stale_disk(disk, events.stale_starts[-1])
 
 
 def _has_certain_stale_start(events: EventLogSummary) -> bool:
-    return not all(relapse.ahead for relapse in events.relapses)
+    return not all(relapse.ahead for relapse in events.stale_starts)
 
 
 def _simultaneous_stale_starts(
@@ -297,7 +301,7 @@ def _simultaneous_stale_starts(
 ) -> list[tuple[InspectedDisk, EventLogSummary, StaleDiskStart]]:
     """Return the latest starts on old copies before which all `size` peers were down at the same moment, or an empty
     list."""
-    starts = [(disk, events, relapse) for disk, events in relapsed for relapse in events.relapses]
+    starts = [(disk, events, relapse) for disk, events in relapsed for relapse in events.stale_starts]
     # A peer was down from `since_ms` to its start at `time_ms`. If such intervals overlap, they do so at the end of one.
     for moment in sorted((relapse.time_ms for _, _, relapse in starts), reverse=True):
         down = [
@@ -338,7 +342,7 @@ def allow_for_live_copy(fault: Finding, groups: Iterable[ReplicaGroup]) -> Findi
     return fault
 
 
-def notes(group: ReplicaGroup) -> Iterator[Finding]:
+def replica_notes(group: ReplicaGroup) -> Iterator[Finding]:
     """Yield the notes about a group's peers: conditions that are normal after crashes but may explain something, such
     as lagging logs, repairs, learners and pending membership changes."""
     for log in group.logs:
@@ -393,7 +397,7 @@ def _describe_replica_status(log: PeerLog, group: ReplicaGroup) -> Iterator[tupl
     commitment = group.commitment
     # A forming peer is new, and waits for all members to answer. A recovering one waits for entries that it has lost.
     if log.facts.mode == "forming":
-        yield "forming", peer_findings.FORMING
+        yield "forming", peer_findings.FORMING_PEER_NOTE
     elif log.facts.mode == "recovering":
         yield "recovering", peer_findings.describe_recovering(log.facts.recover_to)
     if log.facts.running:  # its log goes on, and was read at another moment than the others
@@ -403,8 +407,8 @@ def _describe_replica_status(log: PeerLog, group: ReplicaGroup) -> Iterator[tupl
         yield "behind", peer_findings.describe_lag(shape.last, commitment.last)
     if first_open <= shape.last.index:
         # If the first entry of the tail can never be committed, neither can those after it.
-        # The tail is not compacted, so it has a position: `ZERO` is only for the type checker.
-        is_doomed = commitment.commit_status(shape.position(first_open) or ZERO) == "no"
+        # The tail is not compacted, so it has a position: `ZERO_LOG_ID` is only for the type checker.
+        is_doomed = commitment.commit_status(shape.position(first_open) or ZERO_LOG_ID) == "no"
         yield peer_findings.describe_uncommitted_tail(first_open, shape.last.index, is_doomed=is_doomed)
 
 
@@ -420,7 +424,7 @@ def _describe_journal_trouble(log: PeerLog) -> Iterator[tuple[Kind, str]]:
         )
     for line in last_run:
         # The rest of such a name says what was repaired. Unlike a shortage, each repair or rollback is a note of its own.
-        if line.name.startswith(REPAIRED):
+        if line.name.startswith(REPAIR_LINE_PREFIX):
             yield "repaired", peer_findings.describe_journal_line(line)
         elif line.name == "went back in time":
             yield "went-back", peer_findings.describe_journal_line(line)

@@ -8,48 +8,55 @@ from pathlib import Path
 
 from shardkv.peer.rescue_marker import put_back_advice
 from shardkv.places import log_file
-from shardkv.raftlog.types import ZERO, LogId
+from shardkv.raftlog.types import ZERO_LOG_ID, LogId
 from shardkv.shell import command
 from shardkv.tools.cluster.remote.unfinished import gid_in
 from shardkv.tools.inspect.checks import replica_findings
-from shardkv.tools.inspect.checks.advice import BY_HAND, OLD_COPY, new_controllers_advice, recover_group_advice
-from shardkv.tools.inspect.checks.findings import TOGETHER, Finding, Kind, join_words
+from shardkv.tools.inspect.checks.advice import (
+    MOVED_BY_HAND_CAUSE,
+    OLD_COPY_CAUSE,
+    new_controllers_advice,
+    recover_group_advice,
+)
+from shardkv.tools.inspect.checks.findings import WHOLE_CLUSTER_PLACE, Finding, Kind, join_words
 from shardkv.tools.inspect.checks.replica_group import PeerLog, ReplicaGroup
 from shardkv.tools.inspect.cluster.discovery import canonical_peer_path, is_run_by_serve, start_command
 from shardkv.tools.inspect.cluster.event_log import EventLogSummary, StaleDiskStart
-from shardkv.tools.inspect.messages.disk_facts import InspectedDisk, JournalLine, Problem
-from shardkv.tools.inspect.text.fixed_phrases import OWN_MACHINE
+from shardkv.tools.inspect.messages.disk_facts import InspectedDisk, JournalLine, ProblemKind
+from shardkv.tools.inspect.text.fixed_phrases import CUSTOM_STATE_MACHINE_NOTE
 from shardkv.tools.inspect.text.formatting import format_position, format_time, pluralize
 
-EVIDENCE_MAX = 10
+MAX_EVIDENCE_LINES = 10
 
 # --- damage -----------------------------------------------------------------------------------------------------------
 
-STRAY_COPY = "No peer has a directory of this name. If it is a copy, move it elsewhere, and inspect again."
-ONLY_DISK = "No other disk has this data. Keep a copy. Restore a backup, or see what is left:"
-ONLY_PEER = "No other peer has this data. Keep a copy."
-GROUP_UNREADABLE = "No peer of its group can be read. Keep copies."
-INSPECT_THE_GROUP = "Keep a copy. If the peer has a group, inspect the whole cluster: the others may have everything."
-PUT_STATE_BACK = (
+STRAY_COPY_ADVICE = "No peer has a directory of this name. If it is a copy, move it elsewhere, and inspect again."
+SOLE_DISK_ADVICE = "No other disk has this data. Keep a copy. Restore a backup, or see what is left:"
+SOLE_PEER_ADVICE = "No other peer has this data. Keep a copy."
+GROUP_UNREADABLE_ADVICE = "No peer of its group can be read. Keep copies."
+INSPECT_GROUP_ADVICE = (
+    "Keep a copy. If the peer has a group, inspect the whole cluster: the others may have everything."
+)
+RESTORE_STATE_ADVICE = (
     "Its log is compacted, and no peer at hand can send it a state. Keep a copy. Put its newest state/ back."
 )
-PUT_FILES_BACK = "It cannot start like this. Keep a copy. Put its own newest files back."
-START_FOR_NEW_STATE = (
+RESTORE_FILES_ADVICE = "It cannot start like this. Keep a copy. Put its own newest files back."
+START_TO_REBUILD_STATE_ADVICE = (
     "Its log has all its promises. Keep a copy. It makes a new state when you start it with its group:"
 )
-START_FOR_REPAIR = "Keep a copy. Start it with its group: it repairs what it safely can, or refuses to start."
+START_TO_REPAIR_ADVICE = "Keep a copy. Start it with its group: it repairs what it safely can, or refuses to start."
 
 
 def damaged(disk: InspectedDisk, kind: Kind, cause: str, advice: str) -> Finding:
     """Report a disk's first damage, with the rest as evidence."""
     first, *rest = disk.damage
-    evidence = rest[:EVIDENCE_MAX]
-    if len(rest) > EVIDENCE_MAX:
-        evidence.append(f"... and {len(rest) - EVIDENCE_MAX} more")
+    evidence = rest[:MAX_EVIDENCE_LINES]
+    if len(rest) > MAX_EVIDENCE_LINES:
+        evidence.append(f"... and {len(rest) - MAX_EVIDENCE_LINES} more")
     return Finding("fault", kind, str(disk.place), first, (disk.label,), tuple(evidence), cause, advice)
 
 
-def kind_and_cause(problem: Problem, gone: list[str]) -> tuple[Kind, str]:
+def kind_and_cause(problem: ProblemKind, gone: list[str]) -> tuple[Kind, str]:
     """Return the finding's kind and the text of the likely cause for a `problem` from `verify`. `gone` names the
     databases whose file is missing."""
     if gone:
@@ -58,7 +65,7 @@ def kind_and_cause(problem: Problem, gone: list[str]) -> tuple[Kind, str]:
             f"{join_words(f'{kind}/' for kind in gone)} was deleted, or the directory was not copied completely",
         )
     if problem == "two-peers":
-        return "mixed", BY_HAND
+        return "mixed", MOVED_BY_HAND_CAUSE
     if problem in ("old-log", "old-state"):
         return "mixed", "log/ and state/ were copied at different moments, or one of them was put back from an old copy"
     return "damaged", "the disk, or a copy that was interrupted or made while the peer ran"
@@ -112,7 +119,7 @@ def older_release(disk: InspectedDisk) -> Finding:
 
 def custom_state_machine(disk: InspectedDisk) -> Finding:
     """Report a peer that runs a user's state machine."""
-    text = f"{OWN_MACHINE}: only its log and checksums were checked"
+    text = f"{CUSTOM_STATE_MACHINE_NOTE}: only its log and checksums were checked"
     return Finding("unchecked", "not-compared", str(disk.place), text)
 
 
@@ -143,16 +150,16 @@ def no_state(group: ReplicaGroup, stateless: Sequence[str]) -> Finding:
 
 # --- the log of events ------------------------------------------------------------------------------------------------
 
-UNLESS_NEW_DISKS = ", unless they were new disks whose first start is not in the log"
+UNLESS_NEW_DISKS_CAVEAT = ", unless they were new disks whose first start is not in the log"
 
 
 def failed_commit(disk: InspectedDisk, databases: Sequence[str], *, in_folder: bool) -> Finding:
     """Report the `databases` whose last commit failed. `in_folder` says that they belong to an embedded store
     (`shardkv.open`)."""
-    from shardkv.store.data_file import FAILED_FILE  # which imports LMDB
+    from shardkv.store.data_file import FAILED_COMMIT_FILE  # which imports LMDB
 
     text = f"it ended with an error: a commit to {join_words(f'{name}/' for name in databases)} failed"
-    evidence = tuple(f"{disk.place / name / FAILED_FILE} says so" for name in databases)
+    evidence = tuple(f"{disk.place / name / FAILED_COMMIT_FILE} says so" for name in databases)
     cause = "its disk was full, or could not be written"
     if in_folder:  # only a note, since its program has got the error
         advice = "Remove the cause, and open it again."
@@ -161,16 +168,16 @@ def failed_commit(disk: InspectedDisk, databases: Sequence[str], *, in_folder: b
     return Finding("fault", "died", str(disk.place), text, (disk.label,), evidence, cause, advice)
 
 
-def unreadable_events(disk: InspectedDisk, words: EventLogSummary) -> Finding:
+def unreadable_events(disk: InspectedDisk, events: EventLogSummary) -> Finding:
     """Report a log of events that cannot be read."""
-    text = f"it cannot be read, so {disk.label} was not compared with it: {words.unreadable}"
-    return Finding("unchecked", "unreadable", str(words.file), text)
+    text = f"it cannot be read, so {disk.label} was not compared with it: {events.unreadable}"
+    return Finding("unchecked", "unreadable", str(events.file), text)
 
 
-def died(disk: InspectedDisk, place: Path, words: EventLogSummary) -> Finding:
+def died(disk: InspectedDisk, place: Path, events: EventLogSummary) -> Finding:
     """Report the error with which a peer has ended. `place` is its directory, under the peer's name."""
-    death = words.deaths[-1]
-    evidence = (f"{words.file} says so at {format_time(death.time_ms)}",)
+    death = events.deaths[-1]
+    evidence = (f"{events.file} says so at {format_time(death.time_ms)}",)
     advice = f"Remove the cause, then run {start_command(place)}."
     if disk.damage and not death.ran:  # another start would be refused again
         advice = "See the fault of its disk above."
@@ -178,21 +185,21 @@ def died(disk: InspectedDisk, place: Path, words: EventLogSummary) -> Finding:
     return Finding("fault", "died", str(disk.place), text, (disk.label,), evidence, advice=advice)
 
 
-def forgotten_starts(disk: InspectedDisk, starts: int, words: EventLogSummary) -> Finding:
+def forgotten_starts(disk: InspectedDisk, starts: int, events: EventLogSummary) -> Finding:
     """Report a rolled-back disk that records only `starts` starts, fewer than the peer's event log."""
-    text = f"it went back in time: its disk knows only {pluralize(starts, 'start')} of {words.boot}"
-    return replica_findings.peer_rolled_back(disk, text, _last_start(words))
+    text = f"it went back in time: its disk knows only {pluralize(starts, 'start')} of {events.boot}"
+    return replica_findings.peer_rolled_back(disk, text, _last_start(events))
 
 
-def term_behind_event_log(disk: InspectedDisk, term: int, words: EventLogSummary) -> Finding:
+def term_behind_event_log(disk: InspectedDisk, term: int, events: EventLogSummary) -> Finding:
     """Report a disk that is in an earlier term than the log of events."""
     return replica_findings.forgotten_term(
-        disk, term, words.term, f"{_last_start(words)}, and term {words.term} after that"
+        disk, term, events.term, f"{_last_start(events)}, and term {events.term} after that"
     )
 
 
-def _last_start(words: EventLogSummary) -> str:
-    return f"{words.file} has its start number {words.boot} at {format_time(words.time_ms)}"
+def _last_start(events: EventLogSummary) -> str:
+    return f"{events.file} has its start number {events.boot} at {format_time(events.time_ms)}"
 
 
 def missing_event_logs(bare: Sequence[InspectedDisk]) -> Finding:
@@ -202,7 +209,7 @@ def missing_event_logs(bare: Sequence[InspectedDisk]) -> Finding:
     advice = f"Keep all that `shardkv serve` prints, for {place.name} in {log_file(place.parent, place.name)}."
     if not is_run_by_serve(place):
         advice = f"If you have moved {log_file(place.parent, place.name)} away, put it back."
-    return Finding("note", "no-log", TOGETHER, text, advice=advice)
+    return Finding("note", "no-log", WHOLE_CLUSTER_PLACE, text, advice=advice)
 
 
 def all_on_stale_disks(
@@ -213,7 +220,7 @@ def all_on_stale_disks(
         disk.label: f"{events.file} says at {format_time(relapse.time_ms)}: {relapse.text}"
         for disk, events, relapse in starts
     }
-    doubt = UNLESS_NEW_DISKS if in_doubt else ""
+    doubt = UNLESS_NEW_DISKS_CAVEAT if in_doubt else ""
     text = f"all its peers were started on old copies{doubt}: what was written after those copies is lost"
     advice = (
         "If you have the newer directories, keep them: add their paths to `shardkv inspect lost DIR`, which "
@@ -221,13 +228,13 @@ def all_on_stale_disks(
         "If you have restored a backup on purpose, move these files out of logs/."
     )
     return Finding(
-        "fault", "rolled-back", group.place, text, tuple(evidence), tuple(evidence.values()), OLD_COPY, advice
+        "fault", "rolled-back", group.place, text, tuple(evidence), tuple(evidence.values()), OLD_COPY_CAUSE, advice
     )
 
 
 def majority_on_stale_disks(group: ReplicaGroup, suspects: tuple[str, ...], *, in_doubt: bool) -> Finding:
     """Report that a majority was started on old copies."""
-    doubt = UNLESS_NEW_DISKS if in_doubt else ""
+    doubt = UNLESS_NEW_DISKS_CAVEAT if in_doubt else ""
     text = f"most of its peers were started on old copies{doubt}: no disk shows whether acknowledged writes were lost"
     advice = "Compare the latest writes with what your clients know. Then move these peers' files out of logs/."
     return Finding("unchecked", "went-back", group.place, text, suspects, advice=advice)
@@ -243,13 +250,13 @@ def started_on_stale_disk(disk: InspectedDisk, relapse: StaleDiskStart) -> Findi
 
 # --- what crashes leave -----------------------------------------------------------------------------------------------
 
-FORMING = "it is new, and does not vote until all peers of its group have answered"
+FORMING_PEER_NOTE = "it is new, and does not vote until all peers of its group have answered"
 
 
 def crashed(labels: Sequence[str], places: int) -> Finding:
     """Report the peers that have crashed, out of `places` in all."""
     who = f"all {places} peers" if len(labels) == places > 1 else join_words(labels)
-    return Finding("note", "crashed", TOGETHER, f"{who} crashed or got killed: no stop is recorded")
+    return Finding("note", "crashed", WHOLE_CLUSTER_PLACE, f"{who} crashed or got killed: no stop is recorded")
 
 
 def add_live_copy_hint(fault: Finding) -> Finding:
@@ -287,9 +294,9 @@ def pending_member_change(group: ReplicaGroup, newest: PeerLog, change: str, nam
 
 
 def describe_recovering(recover_to: LogId) -> str:
-    """Return the text for a recovering peer, which does not vote until its log reaches `recover_to` (`ZERO` if it does
+    """Return the text for a recovering peer, which does not vote until its log reaches `recover_to` (`ZERO_LOG_ID` if it does
     not know how much it has lost)."""
-    if recover_to == ZERO:
+    if recover_to == ZERO_LOG_ID:
         return "it went back in time and knows it: it does not vote until its group has filled it again"
     return f"it does not vote until it has the entries up to {format_position(recover_to)}"
 

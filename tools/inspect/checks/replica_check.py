@@ -23,7 +23,7 @@ from itertools import chain
 from pathlib import Path
 
 from shardkv.places import peer_name
-from shardkv.raftlog.types import ZERO, LogId
+from shardkv.raftlog.types import ZERO_LOG_ID, LogId
 from shardkv.tools.inspect.checks import replica_findings
 from shardkv.tools.inspect.checks.findings import Finding
 from shardkv.tools.inspect.checks.replica_group import PeerLog, ReplicaGroup
@@ -57,7 +57,7 @@ def group_lost_entries_of(group: ReplicaGroup, old: InspectedDisk) -> bool:
     if shape is None or shape.commit <= 1:
         return False
     # A shape has a position at its own commit index, so ZERO is only for the type.
-    committed = shape.position(shape.commit) or ZERO
+    committed = shape.position(shape.commit) or ZERO_LOG_ID
     # `holds` is None if the entry is compacted. A recovering or forming peer does not count: it may lack anything.
     lacking = [log for log in group.reread_logs if log.shape.holds(committed) is False and log.shape.counts]
     # "no" means that the group has committed other entries in its place.
@@ -77,7 +77,7 @@ def group_lost_entries_of(group: ReplicaGroup, old: InspectedDisk) -> bool:
 
 def _stored_commits(group: ReplicaGroup) -> list[tuple[LogId, PeerLog]]:
     """Return (position, log) for the last entry that each peer has stored as committed, highest position first."""
-    commits = [(log.shape.position(log.shape.commit) or ZERO, log) for log in group.logs]
+    commits = [(log.shape.position(log.shape.commit) or ZERO_LOG_ID, log) for log in group.logs]
     return sorted(commits, key=lambda commit: commit[0], reverse=True)
 
 
@@ -86,7 +86,7 @@ def _is_recovering_entry(log: PeerLog, at: LogId) -> bool:
     facts = log.facts
     if facts.mode == "recovering":
         # ZERO: it went back in time, and does not know how much it has lost. `highest` is how far its log has reached.
-        return facts.recover_to == ZERO or max(facts.recover_to, facts.highest) >= at
+        return facts.recover_to == ZERO_LOG_ID or max(facts.recover_to, facts.highest) >= at
     # A damaged peer is not recovering yet, but its next start finds the damage.
     return bool(log.disk.damage) and facts.highest >= at
 
@@ -274,7 +274,7 @@ def _different_histories(group: ReplicaGroup) -> Iterator[Finding]:
         for log in group.logs:
             if log.shape.holds(at) is not False:
                 continue
-            theirs = log.shape.position(log.shape.commit) or ZERO
+            theirs = log.shape.position(log.shape.commit) or ZERO_LOG_ID
             both_committed = theirs.index >= at.index or theirs.term > at.term
             rule = log_contradiction(at.term, terms.get(witness.label, math.inf), log.shape.last.term, both_committed)
             if rule == "both committed":

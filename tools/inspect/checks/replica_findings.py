@@ -8,14 +8,14 @@ from typing import NamedTuple
 
 from shardkv.raftlog.types import LogId
 from shardkv.shell import command
-from shardkv.tools.inspect.checks.advice import OLD_COPY, replace_disk_command
+from shardkv.tools.inspect.checks.advice import OLD_COPY_CAUSE, replace_disk_command
 from shardkv.tools.inspect.checks.findings import Finding, join_words
 from shardkv.tools.inspect.checks.replica_group import PeerLog, ReplicaGroup
 from shardkv.tools.inspect.cluster.discovery import is_run_by_serve
 from shardkv.tools.inspect.messages.disk_facts import InspectedDisk, JournalLine
 from shardkv.tools.inspect.text.formatting import format_position, format_time
 
-FORK = "a peer voted after it had forgotten a vote or entries, as it does on an old copy of its directory"
+FORK_CAUSE = "a peer voted after it had forgotten a vote or entries, as it does on an old copy of its directory"
 
 # --- a peer that went back in time ------------------------------------------------------------------------------------
 
@@ -41,7 +41,7 @@ def lost_entries(
     evidence = (_proof_by_commit(witness, at), *(log.describe_log_end() for log in lacking))
     text = f"committed {entries} not on a majority of the {group.size} voters: missing at {join_words(names)}"
     labels = tuple(log.label for log in suspects)
-    return Finding("fault", "rolled-back", group.place, text, labels, evidence, OLD_COPY, advice)
+    return Finding("fault", "rolled-back", group.place, text, labels, evidence, OLD_COPY_CAUSE, advice)
 
 
 def forgotten_election(group: ReplicaGroup, witness: PeerLog, lacking: Sequence[PeerLog]) -> Finding:
@@ -53,7 +53,7 @@ def forgotten_election(group: ReplicaGroup, witness: PeerLog, lacking: Sequence[
     how = "together: one" if names[1:] else "alone: it"
     advice = f"Do not start {join_words(names)} {how} has forgotten its vote. "
     advice += _staged_start_advice(group, [witness.label])
-    return Finding("fault", "rolled-back", group.place, text, names, evidence, OLD_COPY, advice)
+    return Finding("fault", "rolled-back", group.place, text, names, evidence, OLD_COPY_CAUSE, advice)
 
 
 def forgotten_term(disk: InspectedDisk, stored: int, reached: int, *evidence: str) -> Finding:
@@ -70,7 +70,7 @@ def peer_rolled_back(disk: InspectedDisk, text: str, *evidence: str) -> Finding:
         f"newest directory back. If that is lost, start the other peers and run {replace_disk_command(disk)}. "
         "Only if all peers were restored from one backup, start them all."
     )
-    return Finding("fault", "rolled-back", str(disk.place), text, (disk.label,), evidence, OLD_COPY, advice)
+    return Finding("fault", "rolled-back", str(disk.place), text, (disk.label,), evidence, OLD_COPY_CAUSE, advice)
 
 
 def advice_without_majority(group: ReplicaGroup, sound: Sequence[str]) -> str:
@@ -143,7 +143,9 @@ def forked_group(
     """Report a fork. `proofs` are lines of evidence against the `suspects`. The advice includes a command that lists
     the writes in the log `witness`."""
     evidence = (*sign.evidence, *proofs)
-    return Finding("fault", "forked", group.place, sign.text, suspects, evidence, FORK, _rescue_advice(group, witness))
+    return Finding(
+        "fault", "forked", group.place, sign.text, suspects, evidence, FORK_CAUSE, _rescue_advice(group, witness)
+    )
 
 
 def merge_forks(forks: Sequence[Finding]) -> Finding:

@@ -73,12 +73,12 @@ class ReplicaGroup:
         membership change. Empty if no disk records the voters."""
         agreed = max((log for log in self.logs if log.facts.members), key=lambda log: log.shape.commit, default=None)
         newest = max((log for log in self.logs if log.shape.voters), key=lambda log: log.shape.last, default=None)
-        electorates = []
+        voter_sets = []
         if agreed:
-            electorates.append(frozenset(peer for peer, _ in agreed.facts.members))
+            voter_sets.append(frozenset(peer for peer, _ in agreed.facts.members))
         if newest:
-            electorates.append(frozenset(peer for peer, _ in newest.shape.voters))
-        return electorates
+            voter_sets.append(frozenset(peer for peer, _ in newest.shape.voters))
+        return voter_sets
 
     @property
     def voters(self) -> frozenset[int]:

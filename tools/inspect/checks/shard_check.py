@@ -19,10 +19,10 @@ from shardkv.tools.inspect.messages.disk_facts import ControllerRecords, DiskFac
 
 
 class CommittedConfig(NamedTuple):
-    """The controllers' records (`stage`) as of their last entry that is certainly committed. `changes` has the shard
+    """The controllers' records (`records`) as of their last entry that is certainly committed. `changes` has the shard
     moves up to there, as (change, shard, old gid, new gid)."""
 
-    stage: ControllerRecords
+    records: ControllerRecords
     changes: tuple[tuple[int, int, int, int], ...]
 
 
@@ -34,11 +34,11 @@ def committed_config(controllers: ReplicaGroup | None) -> CommittedConfig | None
     for disk in controllers.disks:
         if disk.facts is None:
             continue
-        for number, stage in enumerate(disk.facts.stages or ()):
+        for number, stored in enumerate(disk.facts.stages or ()):
             # The first stage is the stored state.
-            if number == 0 or controllers.commitment.commit_status(stage.at) == "yes":
-                committed.append(CommittedConfig(stage, disk.facts.changes))
-    return max(committed, key=lambda records: records.stage.at, default=None)
+            if number == 0 or controllers.commitment.commit_status(stored.at) == "yes":
+                committed.append(CommittedConfig(stored, disk.facts.changes))
+    return max(committed, key=lambda records: records.records.at, default=None)
 
 
 def read_quorum(group: ReplicaGroup) -> list[DiskFacts]:
@@ -87,12 +87,12 @@ def shard_check(
     """
     # Group 0 is the controllers, which have no shards.
     shards = {gid: _stored_shards(group) for gid, group in groups.items() if gid != 0}
-    is_restoring = known is not None and (known.stage.due == "restore" or (has_restore and not known.stage.posted))
+    is_restoring = known is not None and (known.records.due == "restore" or (has_restore and not known.records.posted))
     if 0 in groups and not is_restoring:  # a restore fills the groups first, so they are rightly ahead
         # Controllers from before a rebuild may lack changes too. They get one fault, which names the rebuild.
         yield from list(_controllers_before_rebuild(groups)) or _stale_controllers(groups[0], shards)
     # Without controllers (`known` is None), a group is still shown to be old if another has taken over its shard.
-    required = required_move_steps(known.changes if known else (), known.stage.current if known else None, shards)
+    required = required_move_steps(known.changes if known else (), known.records.current if known else None, shards)
     for gid in shards:
         if missed := _missed_steps(groups[gid], required.get(gid, {})):
             yield cluster_findings.stale_group(groups[gid], missed, with_controllers=known is not None)
@@ -120,14 +120,14 @@ def knows_shard(peers: list[DiskFacts], shard: int) -> bool:
 def _possibly_committed_records(controllers: ReplicaGroup) -> list[ControllerRecords]:
     """Return all versions of their records that the controllers may have committed, or an empty list if too few
     controllers were read to know."""
-    return [stage for facts in read_quorum(controllers) for stage in facts.stages or ()]
+    return [records for facts in read_quorum(controllers) for records in facts.stages or ()]
 
 
 def _stale_controllers(controllers: ReplicaGroup, shards: Mapping[int, Mapping[int, ShardFacts]]) -> Iterator[Finding]:
     """Report it if a shard group has done a step of a change that the controllers have no record of."""
-    if not (stages := _possibly_committed_records(controllers)):
+    if not (all_records := _possibly_committed_records(controllers)):
         return
-    posted = max(stage.posted for stage in stages)
+    posted = max(records.posted for records in all_records)
     ahead = {}
     for gid, held in shards.items():
         last_change = max((record.num for record in held.values()), default=0)
@@ -139,10 +139,10 @@ def _stale_controllers(controllers: ReplicaGroup, shards: Mapping[int, Mapping[i
 
 def _controllers_before_rebuild(groups: Mapping[int, ReplicaGroup]) -> Iterator[Finding]:
     """Report controllers of a lower epoch than a group has seen, whatever the numbers of their changes."""
-    if not (stages := _possibly_committed_records(groups[0])):
+    if not (all_records := _possibly_committed_records(groups[0])):
         return
     # Each rebuild of the controllers raises the epoch, and the groups store the one that they obey.
-    epoch = max(stage.epoch for stage in stages)
+    epoch = max(records.epoch for records in all_records)
     ahead = []
     for gid, group in groups.items():
         if any(log.facts.epoch > epoch for log in group.logs):
@@ -154,7 +154,7 @@ def _controllers_before_rebuild(groups: Mapping[int, ReplicaGroup]) -> Iterator[
 def repair_notes(known: CommittedConfig | None, place: str) -> Iterator[Finding]:
     """Yield a note for each rebuild, recovery and restore."""
     if known is not None:
-        for kind, num, text in known.stage.repairs:
+        for kind, num, text in known.records.repairs:
             yield cluster_findings.recorded_repair(place, kind, num, text)
 
 
@@ -163,7 +163,7 @@ def frozen_shards(groups: Mapping[int, ReplicaGroup], known: CommittedConfig) ->
     records: list[tuple[int, ShardFacts]] = []
     for group in groups.values():
         records += [
-            (shard, record) for shard, record in _stored_shards(group).items() if record.num > known.stage.current
+            (shard, record) for shard, record in _stored_shards(group).items() if record.num > known.records.current
         ]
     served = {shard for shard, record in records if record.state == "serving"}
     return {shard for shard, record in records if record.state == "frozen"} - served
@@ -178,10 +178,10 @@ def shards_left_frozen(group: ReplicaGroup, known: CommittedConfig) -> set[int]:
     # A step that thaws the shard may be in a log that goes beyond that state. `moves` has the shards with unapplied steps.
     ahead = [facts for facts in peers if facts.shape and facts.shape.last.index > newest.applied.index]
     may_be_kept = {shard for facts in ahead for shard in facts.moves}
-    owned = {shard for shard, gid in enumerate(known.stage.owners) if gid == group.gid}
+    owned = {shard for shard, gid in enumerate(known.records.owners) if gid == group.gid}
     records = (newest.shards or {}).items()
     # A greater number is that of a change which still runs, and rightly keeps the shard frozen.
-    stuck = {shard for shard, record in records if record.state == "frozen" and record.num <= known.stage.current}
+    stuck = {shard for shard, record in records if record.state == "frozen" and record.num <= known.records.current}
     return (stuck & owned) - may_be_kept
 
 
@@ -190,7 +190,7 @@ def has_a_stray_copy(group: ReplicaGroup, known: CommittedConfig) -> bool:
     ordinary move, or has had its copy of a shard revoked by `--accept-loss`."""
     peers = [log.facts for log in group.logs]
     handed_over = {(shard, num) for num, shard, source, _ in known.changes if source == group.gid}
-    for shard, owner in enumerate(known.stage.owners):
+    for shard, owner in enumerate(known.records.owners):
         if group.gid in (0, owner):  # the controllers have no shards, and the owner's copy is the right one
             continue
         num, is_past_copying = last_change_reached(peers, shard)
@@ -199,7 +199,7 @@ def has_a_stray_copy(group: ReplicaGroup, known: CommittedConfig) -> bool:
         is_serving = record is not None and record.state == "serving"
         may_have_served = is_past_copying and (is_only_in_log or is_serving)
         # The step belongs to a change that still runs, or it gave the shard away.
-        is_ordinary_move = num > known.stage.current or (shard, num) in handed_over
+        is_ordinary_move = num > known.records.current or (shard, num) in handed_over
         if may_have_served and not is_ordinary_move:
             return True
     # A copy that `--accept-loss` has revoked is gone from the state. Only the entry that deleted it shows it.
@@ -210,13 +210,13 @@ def change_notes(groups: Mapping[int, ReplicaGroup], known: CommittedConfig | No
     """Yield a note on the last change, if it is unfinished or was cancelled."""
     if known is None:
         return
-    stage = known.stage
-    if stage.posted > stage.current:
-        yield cluster_findings.unfinished_change(groups[0].place, stage, _change_progress(groups, stage.posted))
+    records = known.records
+    if records.posted > records.current:
+        yield cluster_findings.unfinished_change(groups[0].place, records, _change_progress(groups, records.posted))
     # `open` shards are not where the last change wanted them. A late cancel leaves none. And a shard whose keys would belong
     # to no group stays without a cancel, which the controllers report as cancelled too.
-    elif stage.cancelled or stage.open:
-        yield cluster_findings.cancelled_change(groups[0].place, stage)
+    elif records.cancelled or records.open:
+        yield cluster_findings.cancelled_change(groups[0].place, records)
 
 
 def _change_progress(groups: Mapping[int, ReplicaGroup], num: int) -> dict[tuple[int, str], list[int]]:

@@ -8,15 +8,15 @@ from contextlib import suppress
 from itertools import takewhile
 from pathlib import Path
 
-from shardkv.tools.common.failure import UNREACHABLE
+from shardkv.tools.common.failure import EXIT_UNREACHABLE
 from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask, ask_each_or_empty, is_address
-from shardkv.tools.inspect.messages.disk_facts import DiskFacts, DiskOwner, InspectedDisk, Problem
+from shardkv.tools.inspect.messages.disk_facts import DiskFacts, DiskOwner, InspectedDisk, ProblemKind
 from shardkv.tools.inspect.messages.entry_digests import Digests
 from shardkv.tools.inspect.text.formatting import Row
 
-Progress = Callable[[int, int], None]
+ProgressCallback = Callable[[int, int], None]
 """A callback that receives (units done, total units)."""
-STEPS = 100
+PROGRESS_STEPS_PER_DISK = 100
 """The number of progress units that one disk counts for."""
 
 
@@ -27,7 +27,7 @@ def short_labels(places: Sequence[Path]) -> dict[Path, str]:
     return {place: name if uses[name] == 1 else str(place) for place, name in names.items()}
 
 
-def verify_disks(places: Sequence[Path], progress: Progress) -> list[InspectedDisk]:
+def verify_disks(places: Sequence[Path], progress: ProgressCallback) -> list[InspectedDisk]:
     """Verify the disk of each of `places` (directories or addresses), and return its problems and facts, in the same
     order."""
     labels = short_labels(places)
@@ -53,15 +53,18 @@ def verify_disks(places: Sequence[Path], progress: Progress) -> list[InspectedDi
                 # Reports of progress have "done" and "total". A place's last answer has neither.
                 if "total" in answer or place_is_done:
                     # The total is counted beforehand, so a running peer may exceed it.
-                    part = min(STEPS, STEPS * answer.get("done", 0) // (answer.get("total") or 1))
-                    progress(STEPS * len(disks) + part, STEPS * len(places))
+                    part = min(
+                        PROGRESS_STEPS_PER_DISK,
+                        PROGRESS_STEPS_PER_DISK * answer.get("done", 0) // (answer.get("total") or 1),
+                    )
+                    progress(PROGRESS_STEPS_PER_DISK * len(disks) + part, PROGRESS_STEPS_PER_DISK * len(places))
         except Unreadable as error:
             # Only the place that was being read is to blame. The next batch begins after it.
             # If all places have answered before the error, none is to blame.
             if len(disks) < batch_end:
                 failed = places[len(disks)]
                 # UNREACHABLE means that the disk was not opened, so it may be intact.
-                disks.append(InspectedDisk(failed, labels[failed], [error.why], error.exit_code != UNREACHABLE))
+                disks.append(InspectedDisk(failed, labels[failed], [error.why], error.exit_code != EXIT_UNREACHABLE))
     for disk in disks:
         # A damaged disk has given no facts. But beside other disks, its log may be the only proof of a loss. A place
         # with neither facts nor problems is a running peer of an older release, which cannot report facts.
@@ -82,7 +85,7 @@ def _disk_from_report(place: Path, label: str, answer: Row, digests: Digests) ->
     return InspectedDisk(place, label, texts, answer["opened"], owner, facts, None, digests, missing, kinds)
 
 
-def _problem_kind_from_text(text: str) -> Problem:
+def _problem_kind_from_text(text: str) -> ProblemKind:
     """Classify a finding by its text, for a running peer older than 0.6.0, which reports no kinds. Since the peer runs,
     its log/ and state/ are known to match."""
     if text.endswith(("when the peer runs", "the next start does it")):  # tidy: the words of those releases

@@ -15,10 +15,10 @@ from typing import Any, NamedTuple
 from shardkv.places import MANIFEST_FILE, RESCUE_MARKER_FILE, RESCUED_PREFIX, peer_name, settings_file, split_name
 from shardkv.shell import command
 from shardkv.store.directory import names_in_use
-from shardkv.tools.cluster.files.claim import INSIDE, REMOVED, REPLACED
+from shardkv.tools.cluster.files.claim import INNER_REPLACED_FOLDER, REMOVED_PEER_SUFFIX, REPLACED_PEER_SUFFIX
 from shardkv.user_files import read_toml, without_secrets
 
-DEPTH = 2
+MAX_MACHINE_FOLDER_DEPTH = 2
 """How many levels below a given directory to search for folders that each hold one machine's peers."""
 
 
@@ -105,7 +105,7 @@ class _ScopeBuilder:
     def add(self, path: Path) -> None:
         """Add the peers and folders found at one command-line `path`."""
         peers = _peers_in(path)
-        machines = [] if _is_peer(path) else list(_find_machine_folders(path, DEPTH))
+        machines = [] if _is_peer(path) else list(_find_machine_folders(path, MAX_MACHINE_FOLDER_DEPTH))
         # A `cluster.toml` alone is enough: all directories of its peers may be lost.
         is_cluster = peers or machines or (not _is_peer(path) and os.access(path / MANIFEST_FILE, os.F_OK))
         if not is_cluster:
@@ -133,14 +133,16 @@ class _ScopeBuilder:
     def _filter_old_and_lost(self, peers: list[Path], folders: list[ClusterFolder]) -> list[Path]:
         """Record a cluster's old disks in `aside` and its lost disks in `lost`, and return the remaining `peers`."""
         peers = [peer for peer in peers if not any(_is_being_created(peer, folder) for folder in folders)]
-        self.aside += [peer for peer in peers if peer.name.endswith((REPLACED, REMOVED))]
+        self.aside += [peer for peer in peers if peer.name.endswith((REPLACED_PEER_SUFFIX, REMOVED_PEER_SUFFIX))]
         lost = set(filter(_is_empty, peers))
         for folder in folders:
             lost.update(_absent_peer_directories(folder))
         self.lost += sorted(lost.difference(self.aside))
         present = [peer for peer in peers if peer not in self.aside and peer not in self.lost]
         for peer in present:  # an old disk may also be inside its successor's directory
-            self.aside += filter(_is_peer, (peer / INSIDE, *sorted(peer.glob(f"*{REPLACED}"))))
+            self.aside += filter(
+                _is_peer, (peer / INNER_REPLACED_FOLDER, *sorted(peer.glob(f"*{REPLACED_PEER_SUFFIX}")))
+            )
         return present
 
     def scope(self, given: tuple[Path, ...]) -> InspectScope:

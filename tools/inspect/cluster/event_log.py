@@ -12,17 +12,17 @@ from itertools import pairwise
 from pathlib import Path
 
 from shardkv.places import log_file, split_name
-from shardkv.tools.common.failure import USAGE
+from shardkv.tools.common.failure import EXIT_USAGE
 from shardkv.tools.inspect.cluster.discovery import canonical_peer_path
 from shardkv.tools.inspect.messages.disk_facts import InspectedDisk
 from shardkv.tools.inspect.text.formatting import Row
 
-TAIL_BYTES = 4 << 20
+EVENT_LOG_TAIL_BYTES = 4 << 20
 """How much of the end of an event log is read. The rest is ignored."""
-TRACEBACK = "Traceback (most recent call last):"
-SURVIVED = ("Exception ignored", "Exception in thread")
+TRACEBACK_HEADER = "Traceback (most recent call last):"
+NONFATAL_TRACEBACK_PREFIXES = ("Exception ignored", "Exception in thread")
 """Python prints one of these before the traceback of an exception that does not end the process."""
-TEXT_MAX = 500
+MAX_ERROR_TEXT_CHARS = 500
 
 
 @dataclass(frozen=True)
@@ -63,7 +63,7 @@ class EventLogSummary:
 
     `boot` (the number of starts) and `term` are what the peer found on its disk at its latest start, at `time_ms`.
     `term` is higher if the peer has been the leader since. `deaths` are the fatal errors, oldest first, and `dead` is
-    true if no event follows the last of them. `relapses` are the starts on old copies of the disk. `unreadable` says
+    true if no event follows the last of them. `stale_starts` are the starts on old copies of the disk. `unreadable` says
     why the file could not be read.
     """
 
@@ -73,7 +73,7 @@ class EventLogSummary:
     time_ms: int = 0
     deaths: tuple[FatalExit, ...] = ()
     dead: bool = False
-    relapses: tuple[StaleDiskStart, ...] = ()
+    stale_starts: tuple[StaleDiskStart, ...] = ()
     unreadable: str = ""
 
 
@@ -86,7 +86,7 @@ def read_event_log(directory: Path) -> EventLogSummary | None:
     file = log_file(directory.parent, directory.name)
     try:
         with file.open("rb") as stream:
-            stream.seek(max(0, stream.seek(0, os.SEEK_END) - TAIL_BYTES))
+            stream.seek(max(0, stream.seek(0, os.SEEK_END) - EVENT_LOG_TAIL_BYTES))
             return _summarize_events(file, stream.read().decode(errors="replace").splitlines())
     except (FileNotFoundError, NotADirectoryError):
         return None
@@ -95,28 +95,28 @@ def read_event_log(directory: Path) -> EventLogSummary | None:
 
 
 def ignore_disk_replacements(
-    words: Mapping[Path, EventLogSummary | None], disks: Iterable[InspectedDisk]
+    event_logs: Mapping[Path, EventLogSummary | None], disks: Iterable[InspectedDisk]
 ) -> dict[Path, EventLogSummary | None]:
-    """Return a copy of the event log summaries `words` without the apparent rollbacks that were really a change to a
+    """Return a copy of the event log summaries `event_logs` without the apparent rollbacks that were really a change to a
     new disk.
 
     A new disk counts its starts from 1 again, and its first start may be missing from the event log. The disk's journal
     has the time of that start, until the line is dropped for its age.
     """
-    found = dict(words)
+    found = dict(event_logs)
     for disk in disks:
-        if (said := found.get(disk.place)) is None:
+        if (summary := found.get(disk.place)) is None:
             continue
         journal = disk.facts.journal if disk.facts else ()
         first_ms = next((line.time_ms for line in journal if (line.boot, line.name) == (1, "start")), None)
-        if first_ms is not None and 0 < said.time_ms < first_ms:
-            said = replace(said, boot=0, term=0)
-        found[disk.place] = replace(said, relapses=tuple(_stale_starts_on_disk(said.relapses, first_ms)))
+        if first_ms is not None and 0 < summary.time_ms < first_ms:
+            summary = replace(summary, boot=0, term=0)
+        found[disk.place] = replace(summary, stale_starts=tuple(_stale_starts_on_disk(summary.stale_starts, first_ms)))
     return found
 
 
-def _stale_starts_on_disk(relapses: Iterable[StaleDiskStart], first_ms: int | None) -> Iterator[StaleDiskStart]:
-    for one in relapses:
+def _stale_starts_on_disk(stale_starts: Iterable[StaleDiskStart], first_ms: int | None) -> Iterator[StaleDiskStart]:
+    for one in stale_starts:
         if first_ms is None or first_ms > one.time_ms:  # the current disk's journal does not cover this start
             yield one
         elif first_ms <= one.since_ms:
@@ -130,7 +130,7 @@ def _summarize_events(file: Path, lines: list[str]) -> EventLogSummary:
     dead = running = False
     last_entry: list[int] = []
     deaths: list[FatalExit] = []
-    relapses: list[StaleDiskStart] = []
+    stale_starts: list[StaleDiskStart] = []
     plain_lines: list[str] = []  # since the last event
     for line in [*lines, '{"event": "end"}']:  # the added event reveals a traceback at the end of the file
         event = _parse_event(line)
@@ -150,14 +150,14 @@ def _summarize_events(file: Path, lines: list[str]) -> EventLogSummary:
         time_ms = _int_field(event, "time") or time_ms
         # Wrong settings end a new process before it reports "imported". That error does not belong to the process that
         # was killed before.
-        if kind == "imported" or (kind == "error" and (dead or event.get("exit") == USAGE)):
+        if kind == "imported" or (kind == "error" and (dead or event.get("exit") == EXIT_USAGE)):
             launched_ms = time_ms
             running = False
         if kind == "recovered":
             previous_last_entry = last_entry
             last_entry = _int_list_field(event, "last")
             if older := _stale_disk_evidence(event, boot, term):
-                relapses.append(StaleDiskStart(alive_ms, time_ms, older, ahead=last_entry > previous_last_entry))
+                stale_starts.append(StaleDiskStart(alive_ms, time_ms, older, ahead=last_entry > previous_last_entry))
             boot = _int_field(event, "boot")
             term = _int_field(event, "term")
             began_ms = time_ms
@@ -176,17 +176,17 @@ def _summarize_events(file: Path, lines: list[str]) -> EventLogSummary:
         # The added event does not show that the peer is alive.
         if kind != "end":
             dead = kind == "error"
-    return EventLogSummary(file, boot, term, began_ms, tuple(deaths), dead, tuple(relapses))
+    return EventLogSummary(file, boot, term, began_ms, tuple(deaths), dead, tuple(stale_starts))
 
 
 def _has_fatal_traceback(lines: Sequence[str]) -> bool:
     """Return whether `lines` contain a traceback that ended the process, that is, one not introduced by a prefix in
-    `SURVIVED`."""
+    `NONFATAL_TRACEBACK_PREFIXES`."""
     is_survived = False
     for before, line in pairwise(["", *lines]):
         # After an empty line comes a chained exception, which shares the fate of the one before.
-        if TRACEBACK in line and not line.lstrip().startswith("|"):  # that is a member of an exception group
-            is_survived = before.startswith(SURVIVED) or (is_survived and not before.strip())
+        if TRACEBACK_HEADER in line and not line.lstrip().startswith("|"):  # that is a member of an exception group
+            is_survived = before.startswith(NONFATAL_TRACEBACK_PREFIXES) or (is_survived and not before.strip())
             if not is_survived:
                 return True
     return False
@@ -228,8 +228,8 @@ def _exception_text(lines: list[str]) -> str:
 
 
 def _one_line(text: str) -> str:
-    if len(text) > TEXT_MAX:
-        text = text[:TEXT_MAX]
+    if len(text) > MAX_ERROR_TEXT_CHARS:
+        text = text[:MAX_ERROR_TEXT_CHARS]
         if text.count("`") % 2:  # half a command must not be run
             text = text.rpartition("`")[0]
         text = f"{text.rstrip()} ..."

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 from shardkv.tools.inspect.cluster.peer_traces import PeerTrace, read_trace
 from shardkv.tools.inspect.cluster.quick_compare import traces_if_logs_agree
 from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask_each_or_empty, is_address, log_lines
-from shardkv.tools.inspect.messages.commit_proof import CommitProof, Committed, LogShape
+from shardkv.tools.inspect.messages.commit_proof import CommitProof, CommitStatus, LogShape
 from shardkv.tools.inspect.messages.entry_digests import Digests
 from shardkv.tools.inspect.messages.json_lines import Elected, EntryEvent, MembersChanged
 from shardkv.tools.inspect.messages.peer_summary import PeerSummary
@@ -26,16 +26,16 @@ if TYPE_CHECKING:
     from shardkv.tools.inspect.messages.disk_facts import InspectedDisk
 
 T = TypeVar("T")
-BEFORE, AFTER = 2, 20
+ENTRIES_SHOWN_BEFORE_FORK, ENTRIES_SHOWN_AFTER_FORK = 2, 20
 """How many entries are shown before a fork, and how many from the fork onward."""
-LAST_ONES = 64
+TAIL_ENTRIES_TO_COMPARE = 64
 """How many of their last entries two logs are compared in. This many nearly always include a command, whose timestamp
 makes it unique to one history."""
-KEPT = 0
+RECENT_PAST_TERM = 0
 """The placeholder term of an `EntryRange` that exists only in the recent past. Those entries were applied, so they are
 committed."""
 
-_LINE = re.compile(r"^ *(\d+) .*", re.MULTILINE)
+_LOG_LINE_WITH_INDEX = re.compile(r"^ *(\d+) .*", re.MULTILINE)
 
 
 class ForkSide(NamedTuple):
@@ -232,7 +232,7 @@ class GroupHistory:
             positions = {self.shapes[name].position(index) for name in pair}
             if len(positions - {None}) > 1 or (
                 by_checksums
-                and self._checksums_differ(pair, range(max(index - LAST_ONES, 0) + 1, index + 2))
+                and self._checksums_differ(pair, range(max(index - TAIL_ENTRIES_TO_COMPARE, 0) + 1, index + 2))
                 and not any(read_trace(self.places[name], compared="log").head.is_installing_snapshot for name in pair)
             ):
                 yield pair
@@ -278,14 +278,14 @@ class GroupHistory:
         return [found[at] for at in sorted(found, key=lambda at: at[:-1])]
 
     @cached_property
-    def entry_events(self) -> list[tuple[EntryEvent, Committed]]:
+    def entry_events(self) -> list[tuple[EntryEvent, CommitStatus]]:
         """The events in all peers' entries (such as elections and membership changes), without duplicates, each with
         its commit status. Not every log can show what a membership entry changed, so a version that does is preferred.
         """
         said = [
             ((one.index, one.term, repr(one)), one, one.index <= trace.durable_commit)
             for trace in self.traces.values()
-            for one in trace.told
+            for one in trace.entry_events
         ]
         sure = {key for key, _, is_stored in said if is_stored}
         found = self.join(said, itemgetter(0), lambda one: isinstance(one[1], MembersChanged) and bool(one[1].change))
@@ -297,7 +297,7 @@ class GroupHistory:
     @property
     def leaders(self) -> dict[int, int]:
         """The leader of each term whose first entry is available, by term."""
-        return {told.term: told.leader for told, _ in self.entry_events if isinstance(told, Elected)}
+        return {event.term: event.leader for event, _ in self.entry_events if isinstance(event, Elected)}
 
     def comparison_table(self, cuts: Iterable[int] = ()) -> Iterator[tuple[int, int, list[EntryRange]]]:
         """Split all indexes into ranges in which nothing changes, and yield (first, last, sides) for each. `sides` has
@@ -338,7 +338,7 @@ class GroupHistory:
             if sides:
                 runs += sides
             elif keepers:
-                runs.append(EntryRange(first, last, KEPT, keepers))
+                runs.append(EntryRange(first, last, RECENT_PAST_TERM, keepers))
         return [run._replace(names=tuple(sorted(run.names))) for run in runs]
 
     @cached_property
@@ -384,7 +384,7 @@ class GroupHistory:
         An uncommitted tail that lost to other entries counts as forked, but the winning entries do not.
         """
         # Pasts whose checksums differ are decoded, and their runs have real terms. So no rival of a KEPT run is known.
-        if run.term == KEPT:
+        if run.term == RECENT_PAST_TERM:
             return {"fate": "yes", "forked": False}
         holders = set(run.names)
         own_side_lost = False
@@ -414,7 +414,7 @@ class GroupHistory:
             fate = self.commitment(*run.names).commit_status((run.term, index))
         return {"fate": fate, "forked": forked}
 
-    def _side_commit_status(self, sides: Sequence[EntryRange], side: EntryRange) -> Committed:
+    def _side_commit_status(self, sides: Sequence[EntryRange], side: EntryRange) -> CommitStatus:
         """Return whether `side`, one of the `sides` of a fork, is committed: "yes", "no" or "unknown". A side that some
         peer has compacted is committed, although no log can prove that any more."""
         compacted = [one for one in sides if any(one.first <= self.traces[name].base for name in one.names)]
@@ -447,9 +447,15 @@ def _lines_around(place: Path, index: int, style: Row) -> dict[int, str]:
     lines: list[tuple[int, str]] = []
     with suppress(Unreadable):
         for block in log_lines(
-            place, first=max(index - BEFORE, 0), last=index + AFTER - 1, kept=not is_address(place), **style
+            place,
+            first=max(index - ENTRIES_SHOWN_BEFORE_FORK, 0),
+            last=index + ENTRIES_SHOWN_AFTER_FORK - 1,
+            kept=not is_address(place),
+            **style,
         ):
-            lines += ((int(line[1]), line[0].replace("\t", "  ")) for line in _LINE.finditer(block["text"]))
+            lines += (
+                (int(line[1]), line[0].replace("\t", "  ")) for line in _LOG_LINE_WITH_INDEX.finditer(block["text"])
+            )
     return {
         at: "\n".join(f"term {text.split(None, 1)[-1]}" for _, text in some)
         for at, some in groupby(lines, key=itemgetter(0))

@@ -10,7 +10,7 @@ from typing import Literal
 
 from shardkv.tools.inspect.cluster.discovery import canonical_peer_path
 from shardkv.tools.inspect.cluster.event_log import EventLogSummary
-from shardkv.tools.inspect.cluster.scenario_record import ERROR, ORDERED, PLANNED, read_record
+from shardkv.tools.inspect.cluster.scenario_record import EXIT_AT_CRASH_POINT, EXIT_BY_ERROR, EXIT_ORDERED, read_record
 
 
 @dataclass(frozen=True)
@@ -45,9 +45,11 @@ def _recorded_ends(place: Path) -> Iterator[KnownEnd]:
     if (record := read_record(place.parent)) is None:
         return
     for known in record.exits:
-        if known.peer == place.name and known.how in (ORDERED, PLANNED):
+        if known.peer == place.name and known.how in (EXIT_ORDERED, EXIT_AT_CRASH_POINT):
             yield KnownEnd("kill", known.time_ms, f"is down: {known.why}")
-        elif known.peer == place.name and known.how == ERROR and record.is_virtual:  # a real peer logs its errors
+        elif (
+            known.peer == place.name and known.how == EXIT_BY_ERROR and record.is_virtual
+        ):  # a real peer logs its errors
             yield KnownEnd("error", known.time_ms, known.why.removeprefix("it ended with "))
     if place.name in record.running:
         yield KnownEnd("teardown", record.end_ms, "still runs when its test ends")

@@ -16,10 +16,10 @@ from typing import Any, TypeVar
 from shardkv.tools.inspect.cluster.group_history import EntryRange, GroupHistory
 from shardkv.tools.inspect.cluster.peer_traces import PeerTrace
 from shardkv.tools.inspect.consistency_rules import log_contradiction
-from shardkv.tools.inspect.messages.commit_proof import CommitProof, Committed
-from shardkv.tools.inspect.messages.json_lines import TRIES_MAX, MembersChanged
+from shardkv.tools.inspect.messages.commit_proof import CommitProof, CommitStatus
+from shardkv.tools.inspect.messages.json_lines import MAX_UNREADABLE_ENTRIES_IN_ROW, MembersChanged
 
-Version = tuple[int, EntryRange | None]
+EntryVersion = tuple[int, EntryRange | None]
 """One peer's version of some entries: (term, range). The range is None at the log's base, where the entry is compacted
 and only its term is known."""
 
@@ -64,7 +64,7 @@ class MergedRange:
     state: str
     by: list[str]
     voters: int
-    committed: Committed = "unknown"
+    committed: CommitStatus = "unknown"
 
     def _merge_key(self) -> tuple[Any, ...]:
         return self.term, self.state, self.by, self.voters, self.committed
@@ -84,10 +84,10 @@ class DiffSummary:
     not_compared: list[str] = field(default_factory=list)
 
 
-R = TypeVar("R", DiffRange, MergedRange)
+RangeT = TypeVar("RangeT", DiffRange, MergedRange)
 
 
-def _append_range(ranges: list[R], found: R) -> None:
+def _append_range(ranges: list[RangeT], found: RangeT) -> None:
     if ranges and ranges[-1]._merge_key() == found._merge_key():
         ranges[-1].last = found.last
     else:
@@ -149,7 +149,7 @@ def _range_boundaries(logs: Mapping[str, PeerTrace], lasts: Mapping[str, int], k
         # Of the entry at `base`, only the term is left. `durable_commit` and `commit` are the bounds in `_committed_by_term`.
         cuts |= {log.base, log.durable_commit + 1, log.head.commit + 1, lasts[name] + 1}
         cuts.update(index for gap in log.gaps for index in (gap["index"], gap["last"] + 1))
-        cuts.update(entry.index for entry in log.told if isinstance(entry, MembersChanged))
+        cuts.update(entry.index for entry in log.entry_events if isinstance(entry, MembersChanged))
     return cuts
 
 
@@ -164,7 +164,9 @@ def _merged_range(
     from there on."""
     options = [_rate_side_support(side, voters, logs, known) for side in sides]
     nothing = MergedRange(line.first, line.last, 0, "short", [], len(voters)), voters
-    best, voters = max(options, key=lambda option: (_RANKS[option[0].state], len(option[0].by)), default=nothing)
+    best, voters = max(
+        options, key=lambda option: (_MERGED_STATE_RANKS[option[0].state], len(option[0].by)), default=nothing
+    )
     if best.state != "short":
         return best, voters
     compacted_by = [name for name, log in logs.items() if log.base >= line.first]
@@ -187,7 +189,7 @@ def _disk_identity(log: PeerTrace) -> tuple[int, int]:
 def _last_index(log: PeerTrace) -> int:
     """Return the last index of a log, which may itself be damaged."""
     # A gap may end at a corrupt index far beyond the real end. So it counts only as far as a reader would try entries.
-    damaged = (min(gap["last"], gap["index"] + TRIES_MAX) for gap in log.gaps)
+    damaged = (min(gap["last"], gap["index"] + MAX_UNREADABLE_ENTRIES_IN_ROW) for gap in log.gaps)
     return int(max([log.base, *(run["last"] for run in log.runs), *damaged]))
 
 
@@ -195,7 +197,7 @@ def _compare_range(
     first: int, last: int, sides: Sequence[EntryRange], logs: Mapping[str, PeerTrace], lasts: Mapping[str, int]
 ) -> DiffRange:
     """Compare the logs in one range. `sides` are the different entries that they have there."""
-    versions: dict[str, Version] = {name: (run.term, run) for name in logs for run in sides if name in run.names}
+    versions: dict[str, EntryVersion] = {name: (run.term, run) for name in logs for run in sides if name in run.names}
     lacking = {name: log for name, log in logs.items() if name not in versions}
     missing, compacted, gaps = _why_lacking(first, lacking, lasts)
     for name in compacted:
@@ -254,11 +256,11 @@ def _committed_by_term(log: PeerTrace, index: int) -> float:
     return log.head.term if index <= (log.head.commit if log.head.running else log.durable_commit) else math.inf
 
 
-def _is_same_version(a: Version, b: Version) -> bool:
+def _is_same_version(a: EntryVersion, b: EntryVersion) -> bool:
     return a[0] == b[0] and (a[1] == b[1] or None in (a[1], b[1]))
 
 
-def _diverged_peers(versions: dict[str, Version]) -> list[str]:
+def _diverged_peers(versions: dict[str, EntryVersion]) -> list[str]:
     """Return the peers whose version differs from the one that more than half of them have. Empty if there is no such
     version."""
     for version in versions.values():
@@ -268,7 +270,7 @@ def _diverged_peers(versions: dict[str, Version]) -> list[str]:
     return []
 
 
-def _broken_rule(versions: dict[str, Version], committed: dict[str, float]) -> str:
+def _broken_rule(versions: dict[str, EntryVersion], committed: dict[str, float]) -> str:
     """Return a description of the Raft rule that these conflicting `versions` break, or "" if the conflict is only an
     uncommitted tail.
 
@@ -286,7 +288,7 @@ def _broken_rule(versions: dict[str, Version], committed: dict[str, float]) -> s
     return ""
 
 
-_RANKS = {"short": 0, "quorum": 1, "committed": 2}
+_MERGED_STATE_RANKS = {"short": 0, "quorum": 1, "committed": 2}
 
 
 def _rate_side_support(
@@ -295,7 +297,7 @@ def _rate_side_support(
     """Return a `MergedRange` that says how well one version of some entries (`side`) is supported: "committed",
     "quorum" or "short". Also return the voters from there on, given the `voters` before it."""
     # A membership counts from its own entry on, where `_range_boundaries` begins a range. Any log of the side has that entry.
-    memberships = (entry for entry in logs[side.names[0]].told if isinstance(entry, MembersChanged))
+    memberships = (entry for entry in logs[side.names[0]].entry_events if isinstance(entry, MembersChanged))
     voters = next((entry.voters for entry in memberships if entry.index == side.first), voters)
     peers = {_disk_identity(logs[name]): name for name in side.names}  # copies of one disk are one peer
     # One peer that has stored the commit (`durable_commit`) is proof enough, so no majority is needed.

@@ -18,10 +18,10 @@ from pathlib import Path
 from tempfile import TemporaryFile
 from typing import IO
 
-from shardkv.tools.common.failure import USAGE, fail, warn
+from shardkv.tools.common.failure import EXIT_USAGE, fail, warn
 from shardkv.tools.inspect.cluster.collect_facts import short_labels
 from shardkv.tools.inspect.cluster.discovery import InspectScope
-from shardkv.tools.inspect.cluster.group_history import KEPT, EntryRange, GroupHistory, count_later_renewals
+from shardkv.tools.inspect.cluster.group_history import RECENT_PAST_TERM, EntryRange, GroupHistory, count_later_renewals
 from shardkv.tools.inspect.cluster.peer_cache import PeerCache
 from shardkv.tools.inspect.cluster.peer_traces import PeerTrace, check_same_cluster, read_trace
 from shardkv.tools.inspect.cluster.quick_compare import traces_if_logs_agree
@@ -36,14 +36,14 @@ from shardkv.tools.inspect.cluster.sibling_peers import (
 from shardkv.tools.inspect.messages.peer_summary import PeerSummary
 from shardkv.tools.inspect.text.formatting import Row, no_log_message
 
-ALL_ENTRIES: Row = {"first": 0, **dict.fromkeys(("last", "tail", "key", "prefix", "shard", "shards"))}
+UNFILTERED_LOG_OPTIONS: Row = {"first": 0, **dict.fromkeys(("last", "tail", "key", "prefix", "shard", "shards"))}
 """Options for `ClusterLog.entries` that select every entry."""
 
 
 class ClusterLog:
     """The merged logs of the peers at `places`, or only of those in group `gid`.
 
-    Each read error is passed to `report`, and `worst` keeps the highest exit code. While entries are read, `limits`
+    Each read error is passed to `report`, and `worst_exit_code` keeps the highest exit code. While entries are read, `limits`
     collects warnings about entries that the disks no longer have, and `totals` counts each group's entries. `peers` can
     supply answers that are already cached. Raises `Failure` if the peers belong to several clusters.
     """
@@ -57,15 +57,17 @@ class ClusterLog:
         peers: PeerCache | None = None,
     ) -> None:
         self._peers = known = peers or PeerCache(InspectScope(tuple(places), (), (), ()))
-        heads, self.worst = read_each(lambda place: (place, known.heads.get(place) or read_peer_summary(place)), places)
+        heads, self.worst_exit_code = read_each(
+            lambda place: (place, known.heads.get(place) or read_peer_summary(place)), places
+        )
         self._heads = dict(heads)
         self._labels = labels or short_labels(places)
         self._gid = gid
         self._report = report
         self.totals: Counter[int] = Counter()
-        check_same_cluster(list(self._heads.values()), USAGE)
-        if gid is not None and not self.worst and all(head.gid != gid for head in self._heads.values()):
-            fail(f"there is no peer of group {gid} here", USAGE)
+        check_same_cluster(list(self._heads.values()), EXIT_USAGE)
+        if gid is not None and not self.worst_exit_code and all(head.gid != gid for head in self._heads.values()):
+            fail(f"there is no peer of group {gid} here", EXIT_USAGE)
         self.limits: list[str] = []
         self.histories: dict[int, GroupHistory] = {}
         """The history of each group that was read, by gid. For renewed controllers, that of the latest generation."""
@@ -167,7 +169,7 @@ class ClusterLog:
             )
         for problem in problems.values():
             self._report(problem.message)
-            self.worst = max(self.worst, problem.exit_code)
+            self.worst_exit_code = max(self.worst_exit_code, problem.exit_code)
 
     def _read_ranges(
         self, place: Path, runs: Sequence[EntryRange], form: str, wanted: Row, problems: dict[Path, Unreadable]
@@ -180,7 +182,7 @@ class ClusterLog:
         begins_before_log = not first_in_log or first < first_in_log.index
         # Compacted entries are in KEPT runs, unless the pasts differed and were decoded: then they have real terms, and
         # only the index shows them. A past is never decoded over the network, and a peer before 0.7.0 fails on "kept".
-        needs_past = any(run.term == KEPT for run in runs) or (not is_address(place) and begins_before_log)
+        needs_past = any(run.term == RECENT_PAST_TERM for run in runs) or (not is_address(place) and begins_before_log)
         if first > last:
             return
         options = wanted | {"first": first, "last": last, "kept": needs_past}
@@ -196,7 +198,7 @@ class ClusterLog:
                     run = runs[bisect_right(runs, row["index"], key=attrgetter("first")) - 1]
                     # A running peer may have replaced the entry since the logs were compared. A KEPT run has no term to
                     # compare, and its entries are committed.
-                    if run.term in (row["term"], KEPT):
+                    if run.term in (row["term"], RECENT_PAST_TERM):
                         yield row, run
         except Unreadable as error:
             problems.setdefault(place, error)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from shardkv.tools.inspect.text.formatting import Row, escape_unprintable
 
-NEWER_OPTIONS = {
+OPTIONS_UNKNOWN_TO_OLD_PEERS = {
     "log": ("outcomes", "shards", "prefix", "by", "authors", "names", "kept"),
 }
 """By query, the options that make peers of older releases fail. They are sent only if they are set."""
@@ -12,7 +12,11 @@ NEWER_OPTIONS = {
 
 def adapt_options(verb: str, options: Row) -> Row:
     """Return `options` without the unset ones that a peer of an older release would reject for `verb`."""
-    return {name: value for name, value in options.items() if value or name not in NEWER_OPTIONS.get(verb, ())}
+    return {
+        name: value
+        for name, value in options.items()
+        if value or name not in OPTIONS_UNKNOWN_TO_OLD_PEERS.get(verb, ())
+    }
 
 
 def upgrade_answer(verb: str, row: Row) -> Row:

@@ -28,7 +28,7 @@ class PeerCache:
     def __init__(self, scope: InspectScope, cluster: str | None = None) -> None:
         self.scope = scope
         # First, because a disk is never older than what its log of events says.
-        self.words = {place: read_event_log(place) for place in scope.places}
+        self.event_logs = {place: read_event_log(place) for place in scope.places}
         self.heads: dict[Path, PeerSummary] = {}
         self.errors: dict[Path, Unreadable] = {}
         for place, answer in ask_each("heading", scope.places).items():

@@ -9,8 +9,8 @@ from dataclasses import dataclass, field, replace
 from itertools import groupby, takewhile
 from pathlib import Path
 
-from shardkv.raftlog.types import RESTORED_AT
-from shardkv.tools.common.failure import NEGATIVE, USAGE, fail, warn
+from shardkv.raftlog.types import RESTORED_GROUP_BASE
+from shardkv.tools.common.failure import EXIT_NEGATIVE, EXIT_USAGE, fail, warn
 from shardkv.tools.inspect.cluster.event_log import read_event_log
 from shardkv.tools.inspect.cluster.known_ends import KnownEnd, known_ends
 from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask, ask_or_empty, is_address, read_each
@@ -31,15 +31,15 @@ class PeerTrace:
     """The history that one peer's disk records: its summary (`head`), and the rows of its trace, sorted into lists by
     type.
 
-    `told` has the events found in log entries. `runs` has the log's ranges of entries of one term, and `kept` those of
-    the recent past. The peer has entries, including compacted ones, from index `first` on. `problem` says why its
-    recent past reaches no further back.
+    `entry_events` has the events found in log entries. `runs` has the log's ranges of entries of one term, and `kept`
+    those of the recent past. The peer has entries, including compacted ones, from index `first` on. `problem` says why
+    its recent past reaches no further back.
     """
 
     head: PeerSummary
     journal: list[Row] = field(default_factory=list)
     runs: list[Row] = field(default_factory=list)
-    told: list[EntryEvent] = field(default_factory=list)
+    entry_events: list[EntryEvent] = field(default_factory=list)
     stored: list[ConfigRecord] = field(default_factory=list)
     current: list[Row] = field(default_factory=list)
     gaps: list[Row] = field(default_factory=list)
@@ -55,7 +55,7 @@ class PeerTrace:
     def origin(self) -> int:
         """The index just before the group's first entry: 0, unless the trace shows that the group was created by a
         restore."""
-        return RESTORED_AT.index if self.past_reaches_restore or self.head.base == RESTORED_AT else 0
+        return RESTORED_GROUP_BASE.index if self.past_reaches_restore or self.head.base == RESTORED_GROUP_BASE else 0
 
     @property
     def name(self) -> str:
@@ -136,7 +136,7 @@ def _fill_trace(trace: PeerTrace, answers: Iterable[Row]) -> None:
             trace.problem = answer.get("problem", "")
             trace.past_reaches_restore = answer.get("restored", False)
         elif event := parse_entry_event(answer):
-            trace.told.append(event)
+            trace.entry_events.append(event)
         elif answer["type"] in kinds:
             kinds[answer["type"]].append(answer)
 
@@ -196,16 +196,16 @@ def read_traces(places: Sequence[Path]) -> tuple[list[PeerTrace], int]:
     Raises `Failure` if the places belong to several clusters, or if two of them are the same peer.
     """
     traces, worst = _read_in_batches(places)
-    check_same_cluster([trace.head for trace in traces], USAGE)
+    check_same_cluster([trace.head for trace in traces], EXIT_USAGE)
     for trace in (trace for trace in traces if trace.gaps):
         more = f", and {len(trace.gaps) - 1} more gaps" if len(trace.gaps) > 1 else ""
         warn(f"{trace.head.directory}: {trace.gaps[0]['text']}{more}")
-        worst = max(worst, NEGATIVE)
+        worst = max(worst, EXIT_NEGATIVE)
     seen: dict[tuple[int, int], PeerTrace] = {}
     for trace in traces:
         twin = seen.setdefault((trace.gid, trace.head.peer), trace)
         if twin is not trace:
-            fail(f"{twin.head.directory} and {trace.head.directory} are both {trace.name}", USAGE)
+            fail(f"{twin.head.directory} and {trace.head.directory} are both {trace.name}", EXIT_USAGE)
     return [seen[key] for key in sorted(seen)], worst
 
 

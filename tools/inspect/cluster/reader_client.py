@@ -24,23 +24,23 @@ from shardkv.store.held_files import WriterFiles, writer_files
 from shardkv.store.semaphores import remove_unused_below
 from shardkv.systems import need_linux_or_macos, widen_pipe
 from shardkv.tools.cluster.fork_server import StartRequest, child_environment, fork_server
-from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE, Failure, warn
+from shardkv.tools.common.failure import EXIT_NEGATIVE, EXIT_UNREACHABLE, Failure, warn
 from shardkv.tools.inspect.cluster import older_releases
 from shardkv.tools.inspect.reader_failures import explain_signal, explain_traceback
 from shardkv.tools.inspect.stopped_peer_guard import PeerStarted
 from shardkv.tools.inspect.text.formatting import Row
 
-_DATABASES = ("log", "state")
-PIPE_BYTES = 1 << 20
+_DATABASE_FOLDERS = ("log", "state")
+ANSWER_PIPE_BUFFER_BYTES = 1 << 20
 """The size of the pipe from a reader process. It is large so that several readers can keep working while their answers
 are read in turn."""
-READERS_MAX = 4
+MAX_READER_PROCESSES = 4
 """The maximum number of processes that read one log in parallel."""
-ALONE = 50_000
+SINGLE_READER_MAX_ENTRIES = 50_000
 """A log with at most this many entries is read by a single process, because starting another takes as long as reading
 them."""
 
-_ADDRESS = re.compile(r"[^/\s]+:\d{1,5}")
+_HOST_PORT_PATTERN = re.compile(r"[^/\s]+:\d{1,5}")
 
 T = TypeVar("T")
 
@@ -52,14 +52,14 @@ class Unreadable(Failure):
     damaged, and 3 if there is nothing to read or the reader itself has failed.
     """
 
-    def __init__(self, place: str | Path, why: str, code: int = NEGATIVE) -> None:
+    def __init__(self, place: str | Path, why: str, code: int = EXIT_NEGATIVE) -> None:
         super().__init__(why if str(place) in why else f"{place}: {why}", code)
         self.why = why
 
 
 def is_address(place: str | Path) -> bool:
     """Return whether `place` is the HOST:PORT of a running peer. An existing path of that name takes precedence."""
-    return _ADDRESS.fullmatch(str(place)) is not None and not Path(place).exists()
+    return _HOST_PORT_PATTERN.fullmatch(str(place)) is not None and not Path(place).exists()
 
 
 def ask(verb: str, *places: str | Path, **options: Any) -> Generator[Row, None, None]:
@@ -74,7 +74,7 @@ def ask(verb: str, *places: str | Path, **options: Any) -> Generator[Row, None, 
         folder = mkdtemp(prefix="shardkv-inspect-")  # the process may die and leave them
     starts = [_start_fingerprint(place) for place in places]
     answer_pipe, stdout = _open_pipe()
-    complaint_pipe, stderr = _open_pipe()
+    stderr_pipe, stderr = _open_pipe()
     start = StartRequest([f"shardkv.tools.inspect.{module}"], words)
     exit_status = fork_server().start(start, stdout, stderr, environment={**child_environment(), "TMPDIR": folder})
     os.close(stdout)
@@ -97,27 +97,29 @@ def ask(verb: str, *places: str | Path, **options: Any) -> Generator[Row, None, 
             yield answer if module == "verbs" else older_releases.upgrade_answer(verb, answer)
     finally:
         answer_pipe.close()  # first, or a process with more to write would never end
-        with complaint_pipe, exit_status:
-            complaints = complaint_pipe.read().strip().splitlines()
+        with stderr_pipe, exit_status:
+            stderr_lines = stderr_pipe.read().strip().splitlines()
             status = exit_status.read()
         if folder:
             remove_unused_below(Path(folder))
             shutil.rmtree(folder, ignore_errors=True)
 
     if not status:  # the fork server reads no disk, so its end says nothing about this one
-        raise Unreadable(places[0], "the reader did not start, or its parent process has died: try again", UNREACHABLE)
+        raise Unreadable(
+            places[0], "the reader did not start, or its parent process has died: try again", EXIT_UNREACHABLE
+        )
     if (code := int(status)) < 0:  # killed by a signal
         for place, before in zip(places, starts, strict=True):
             # A peer that did not know of the reader may have overwritten the pages that were being read.
             if _start_fingerprint(place) != before or WriterFiles.OTHER in (
-                writer_files(Path(place, kind)) for kind in _DATABASES
+                writer_files(Path(place, kind)) for kind in _DATABASE_FOLDERS
             ):
-                raise Unreadable(place, PeerStarted(Path(place)).message, UNREACHABLE)
+                raise Unreadable(place, PeerStarted(Path(place)).message, EXIT_UNREACHABLE)
         raise Unreadable(places[0], *explain_signal(-code))
     # A process that fails cleanly writes an "error" line, which was raised above. So this is a crash, and the last line
     # of its traceback says why. Exempting UNREACHABLE is only defensive: it always comes with such a line.
-    if code not in (0, UNREACHABLE) or not line_is_whole:
-        raise Unreadable(places[0], *explain_traceback(complaints[-1] if complaints else f"exit code {code}"))
+    if code not in (0, EXIT_UNREACHABLE) or not line_is_whole:
+        raise Unreadable(places[0], *explain_traceback(stderr_lines[-1] if stderr_lines else f"exit code {code}"))
     if cut_off:
         raise Unreadable(places[0], cut_off)
 
@@ -158,13 +160,13 @@ def ask_each_or_empty(verb: str, places: Iterable[Path], **options: Any) -> dict
 
 def _start_fingerprint(place: str | Path) -> list[object]:
     """Return a value that is different after each start of the peer in this directory."""
-    return [owner_fingerprint(Path(place, kind)) for kind in _DATABASES]
+    return [owner_fingerprint(Path(place, kind)) for kind in _DATABASE_FOLDERS]
 
 
 def _open_pipe() -> tuple[TextIO, int]:
     """Open a pipe. Return the end to read text from, and the descriptor to write to."""
     source, target = os.pipe()
-    widen_pipe(source, PIPE_BYTES)
+    widen_pipe(source, ANSWER_PIPE_BUFFER_BYTES)
     return os.fdopen(source, encoding="utf-8"), target
 
 
@@ -215,7 +217,10 @@ def log_lines(place: Path, form: str = "table", **wanted: Any) -> Iterator[Row]:
             answers.append(stack.enter_context(closing(ask("log", place, form=form, **share, **wanted))))
             return next(answers[-1])
 
-        heading = start(readers=1 if needs_one_reader else min(READERS_MAX, os.cpu_count() or 1), alone=ALONE)
+        heading = start(
+            readers=1 if needs_one_reader else min(MAX_READER_PROCESSES, os.cpu_count() or 1),
+            alone=SINGLE_READER_MAX_ENTRIES,
+        )
         readers = heading.pop("readers")
         for turn in count():
             if turn == len(answers) < readers:  # the first turn of a further reader

@@ -16,12 +16,12 @@ from shardkv.client.api import find_token
 from shardkv.errors import leaves
 from shardkv.raftlog.net.base import NetworkError, RpcClient, TurnedAway
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
-from shardkv.tools.inspect.messages.json_lines import NOTHING, write_error
+from shardkv.tools.inspect.messages.json_lines import EXIT_NOTHING_TO_READ, write_error
 from shardkv.tools.inspect.reader_failures import explain_signal
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Method
 
-TIMEOUT_S = 10.0
+ANSWER_PAGE_TIMEOUT_S = 10.0
 """How long a peer may take for a page of the answer."""
 
 
@@ -30,7 +30,7 @@ class ViewRefused(Exception):
 
 
 async def _call(rpc: RpcClient, address: str, what: str, argument: Any) -> list[Any]:
-    body = await rpc.call(address, int(Method.PEER_VIEW), [what, argument], timeout_s=TIMEOUT_S)
+    body = await rpc.call(address, int(Method.PEER_VIEW), [what, argument], timeout_s=ANSWER_PAGE_TIMEOUT_S)
     if not isinstance(body, list) or not body or body[0] != int(Code.OK):
         raise ViewRefused(str(body[1]) if isinstance(body, list) and len(body) > 1 else f"it answered {body!r:.60}")
     return body[1:]
@@ -63,13 +63,13 @@ def main(arguments: list[str]) -> int:
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         code = 0
     except* TurnedAway as group:  # its text begins with the address
-        code = write_error(str(leaves(group)[0]), NOTHING)
+        code = write_error(str(leaves(group)[0]), EXIT_NOTHING_TO_READ)
     except* (NetworkError, OSError) as group:
-        code = write_error(f"{address} does not answer: {leaves(group)[0]}", NOTHING)
+        code = write_error(f"{address} does not answer: {leaves(group)[0]}", EXIT_NOTHING_TO_READ)
     except* ValueError as group:  # SHARDKV_TOKEN is not a valid token
-        code = write_error(str(leaves(group)[0]), NOTHING)
+        code = write_error(str(leaves(group)[0]), EXIT_NOTHING_TO_READ)
     except* ViewRefused as group:
-        code = write_error(f"{address}: {leaves(group)[0]}", NOTHING)
+        code = write_error(f"{address}: {leaves(group)[0]}", EXIT_NOTHING_TO_READ)
     return code
 
 

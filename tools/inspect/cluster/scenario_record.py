@@ -16,10 +16,10 @@ from shardkv.tools.common.failed_test import FailedTest, Step
 from shardkv.user_files import read_text
 
 RECORD_FILE = "test.json"
-RECORD_BYTES = 32 << 20
-LAST_MS = 253_402_300_799_000
+MAX_RECORD_FILE_BYTES = 32 << 20
+MAX_TIMESTAMP_MS = 253_402_300_799_000
 """The end of the year 9999. No number in a record is greater."""
-ORDERED, PLANNED, ERROR, UNEXPLAINED = "ordered", "planned", "error", "unexplained"
+EXIT_ORDERED, EXIT_AT_CRASH_POINT, EXIT_BY_ERROR, EXIT_UNEXPLAINED = "ordered", "planned", "error", "unexplained"
 """How a peer can end: at once by a step such as `kill`, at a crash point, by an error of its own, or in another way."""
 
 
@@ -27,8 +27,8 @@ ORDERED, PLANNED, ERROR, UNEXPLAINED = "ordered", "planned", "error", "unexplain
 class KnownExit:
     """The end of a peer's process as the test recorded it, which is more exact than what the disk shows.
 
-    `why` is worded to follow "is down: ". `how` is `ORDERED`, `PLANNED`, `ERROR` or `UNEXPLAINED`. `source` is the
-    source location of the test step that ordered it.
+    `why` is worded to follow "is down: ". `how` is `EXIT_ORDERED`, `EXIT_AT_CRASH_POINT`, `EXIT_BY_ERROR` or
+    `EXIT_UNEXPLAINED`. `source` is the source location of the test step that ordered it.
     """
 
     time_ms: int
@@ -93,7 +93,7 @@ def _read_file(file: Path, modified_ns: int) -> ScenarioRecord | None:
     """Parse the record in `file`, or return None if it is invalid. `modified_ns` is only part of the cache key, so that
     a changed file is read again."""
     try:
-        record: ScenarioRecord = _checked(ScenarioRecord, json.loads(read_text(file, RECORD_BYTES)))
+        record: ScenarioRecord = _checked(ScenarioRecord, json.loads(read_text(file, MAX_RECORD_FILE_BYTES)))
     except (ValueError, TypeError, KeyError, RecursionError):
         return None
     return record
@@ -111,6 +111,6 @@ def _checked(kind: Any, value: Any) -> Any:
     if type(None) in get_args(kind):
         return None if value is None else _checked(get_args(kind)[0], value)
     is_right_type = type(value) is kind or (kind, type(value)) == (float, int)
-    if not is_right_type or (kind in (int, float) and not 0 <= value <= LAST_MS):
+    if not is_right_type or (kind in (int, float) and not 0 <= value <= MAX_TIMESTAMP_MS):
         raise ValueError(f"{value!r:.40} is no {kind}")
     return value

@@ -17,7 +17,7 @@ from pathlib import Path
 
 from shardkv.peer.cut_entries import is_cut_file
 from shardkv.places import peer_directories, split_name
-from shardkv.raftlog.types import RESTORED_AT
+from shardkv.raftlog.types import RESTORED_GROUP_BASE
 from shardkv.tools.inspect.cluster.discovery import discover_peers
 from shardkv.tools.inspect.cluster.group_history import GroupHistory, describe_gaps
 from shardkv.tools.inspect.cluster.reader_client import (
@@ -28,7 +28,7 @@ from shardkv.tools.inspect.cluster.reader_client import (
     is_address,
     log_lines,
 )
-from shardkv.tools.inspect.messages.commit_proof import Committed
+from shardkv.tools.inspect.messages.commit_proof import CommitStatus
 from shardkv.tools.inspect.messages.configs import shard_config_in
 from shardkv.tools.inspect.messages.peer_summary import PeerSummary
 from shardkv.tools.inspect.text.formatting import Row
@@ -122,7 +122,7 @@ class PeerWithSiblings:
         at = own.position(self.committed + 1) if own else None
         return at is not None and self._group_history.commitment().commit_status(at) == "no"
 
-    def commit_status(self, term: int, index: int) -> Committed:
+    def commit_status(self, term: int, index: int) -> CommitStatus:
         """Return whether an entry of the peer's log is committed."""
         return "yes" if index <= self.stored_commit else self._group_history.commitment().commit_status((term, index))
 
@@ -143,7 +143,7 @@ class PeerWithSiblings:
         lack."""
         if self.summary is None or max(first, 1) > (base := self.summary.base.index):
             return {}, []
-        if self.summary.base == RESTORED_AT:  # its log has all entries that there ever were
+        if self.summary.base == RESTORED_GROUP_BASE:  # its log has all entries that there ever were
             return {}, []
         if not first:
             gone = self.summary.first.index - 1 if self.summary.first else base
@@ -157,7 +157,7 @@ class PeerWithSiblings:
         kept = ask_or_empty("kept", self.place)  # a running peer before 0.7.0 has kept nothing
         oldest = kept["first"] if kept.get("last") else base + 1
         problems = {self.summary.name: kept.get("problem", "")}
-        not_wanted = (0, max(first - 1, RESTORED_AT.index if kept.get("restored") else 0))
+        not_wanted = (0, max(first - 1, RESTORED_GROUP_BASE.index if kept.get("restored") else 0))
         return {"kept": oldest <= base}, describe_gaps(self.summary.gid, [not_wanted, (oldest, base)], base, problems)
 
 

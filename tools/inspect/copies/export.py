@@ -26,13 +26,13 @@ from operator import itemgetter
 from pathlib import Path
 from typing import IO, Any
 
-from shardkv.peer.first_format import SHARD_RECORD, STAMP_MAX, state_tables_of
+from shardkv.peer.first_format import MAX_OLD_STAMP_VERSION, OLD_SHARD_RECORD_PREFIX, state_tables_of
 from shardkv.places import Origin, peer_name
 from shardkv.raftlog import features
 from shardkv.raftlog.codec import CodecError, array, dumps, find_end, loads, unpack_membership
 from shardkv.raftlog.storage import level_of, read_applied, read_base, read_entries
 from shardkv.raftlog.types import EntryKind, Member, Membership
-from shardkv.store.data_file import GENERATION
+from shardkv.store.data_file import LMDB_MAJOR_VERSION
 from shardkv.store.directory import (
     has_owner,
     inheriting_owner,
@@ -43,7 +43,7 @@ from shardkv.store.directory import (
 )
 from shardkv.store.engine import MAX_KEY_BYTES, CannotOpen, FormatMismatch, ReadTxn, WriteTxn
 from shardkv.store.lmdb_engine import TEMPORARY_SUFFIX, LmdbEngine
-from shardkv.store.stamp import FORMAT_VERSION, KEY, PLAIN_VERSION, Stamp
+from shardkv.store.stamp import BASE_FORMAT_VERSION, FORMAT_VERSION, STAMP_KEY, Stamp
 from shardkv.tools.backup.frames import BadFile, FrameReader, FrameWriter, begins_with, too_new_error
 from shardkv.tools.cluster.files.settings import GroupSpec, Manifest, new_cluster_id, read_manifest, write_manifest
 from shardkv.tools.cluster.files.toml_file import SettingsError
@@ -60,25 +60,25 @@ from shardkv.tools.inspect.disk.peer_directory import (
 from shardkv.tools.inspect.disk.verify import verify_peer
 from shardkv.tools.inspect.text.formatting import Row
 
-MAGIC = b"SKVEXP\r\n"
-VERSION = 2
+EXPORT_MAGIC = b"SKVEXP\r\n"
+EXPORT_FORMAT_VERSION = 2
 """The newest format of exports. It differs from format 1 only in that a stamp may have a format above 2. Version 0.1.0
 would import such data with a lower stamp. An export that does not need it has format 1."""
-ITEMS_MAX = 4096
-"""The maximum number of CBOR items in a frame, and in a record of `_CBOR_TABLES`. It bounds memory: a decoded item may
-take 70 times its encoded length."""
-_CBOR_TABLES = ("meta", "entries", "journal", "group")
-_STAMP_TYPES = (str, bytes, int, int, int, str, int, int)
+MAX_CBOR_ITEMS = 4096
+"""The maximum number of CBOR items in a frame, and in a record of `_CBOR_ENCODED_TABLES`. It bounds memory: a decoded
+item may take 70 times its encoded length."""
+_CBOR_ENCODED_TABLES = ("meta", "entries", "journal", "group")
+_STAMP_FIELD_TYPES = (str, bytes, int, int, int, str, int, int)
 
 
 class ExportWriter(FrameWriter):
     """A writer of an export to a stream. Call `begin` for each table, `row` for each record, and `end` at the end."""
 
     def __init__(self, stream: IO[bytes], stamps: list[Stamp]) -> None:
-        super().__init__(stream, MAGIC)
+        super().__init__(stream, EXPORT_MAGIC)
         self._tables = self._records = 0
         self._here: int | None = None
-        version = VERSION if any(stamp.version > PLAIN_VERSION for stamp in stamps) else 1
+        version = EXPORT_FORMAT_VERSION if any(stamp.version > BASE_FORMAT_VERSION for stamp in stamps) else 1
         self._frame(b"H", dumps([version, [_pack_stamp(stamp) for stamp in stamps]]))
 
     def begin(self, kind: str, table: str) -> None:
@@ -115,21 +115,21 @@ class ExportReader(FrameReader):
     """
 
     def __init__(self, stream: IO[bytes], name: str) -> None:
-        super().__init__(stream, name, MAGIC, "an export")
+        super().__init__(stream, name, EXPORT_MAGIC, "an export")
         self.tables: list[list[str]] = []
         body = self._header()
         try:
-            version, rows = array(loads(body, ITEMS_MAX), 2)
-            if version not in range(1, VERSION + 1):
-                raise too_new_error(name, "export format", version, VERSION)
+            version, rows = array(loads(body, MAX_CBOR_ITEMS), 2)
+            if version not in range(1, EXPORT_FORMAT_VERSION + 1):
+                raise too_new_error(name, "export format", version, EXPORT_FORMAT_VERSION)
             self.stamps = [_unpack_stamp(row) for row in array(rows)]
         except CodecError as error:
-            raise self._bad(f"has an unreadable header: {error}", len(MAGIC)) from error
+            raise self._bad(f"has an unreadable header: {error}", len(EXPORT_MAGIC)) from error
         if (newest := max((stamp.version for stamp in self.stamps), default=0)) > FORMAT_VERSION:
             raise too_new_error(name, "data of format", newest, FORMAT_VERSION)
         kinds = [stamp.kind for stamp in self.stamps]
         if kinds not in (["state"], ["log", "state"]):
-            raise self._bad(f"has the environments {kinds!r:.60}, which no peer has", len(MAGIC))
+            raise self._bad(f"has the environments {kinds!r:.60}, which no peer has", len(EXPORT_MAGIC))
 
     def records(self) -> Iterator[tuple[str, str, bytes, bytes]]:
         """Yield (kind of the environment, table, key, payload) of each record, in the order of the file."""
@@ -144,7 +144,7 @@ class ExportReader(FrameReader):
                     case b"T" if in_table is None:  # a table begins
                         in_table = 0
                         last_key = b""
-                        kind, table = map(_expect_text, array(loads(body, ITEMS_MAX), 2))
+                        kind, table = map(_expect_text, array(loads(body, MAX_CBOR_ITEMS), 2))
                         self.tables.append([kind, table])
                     case b"R" if in_table is not None:  # a record: the length of its key, the key, the payload
                         key_end = 2 + int.from_bytes(body[:2], "big")
@@ -155,19 +155,23 @@ class ExportReader(FrameReader):
                             raise CodecError(f"a record whose key does not follow the one before: {key!r:.40}")
                         # Refuse a record that would take too much memory to decode. An item has at least one byte.
                         # A table of the state is named TABLE@SLOT. `find_end` raises if there are too many items.
-                        if len(body) - key_end > ITEMS_MAX and table.partition("@")[0] in _CBOR_TABLES:
-                            find_end(body, key_end, ITEMS_MAX)
+                        if len(body) - key_end > MAX_CBOR_ITEMS and table.partition("@")[0] in _CBOR_ENCODED_TABLES:
+                            find_end(body, key_end, MAX_CBOR_ITEMS)
                         in_table += 1
                         records += 1
                         last_key = key
                         yield kind, table, key, body[key_end:]
                     case b"E" if in_table is not None:  # the table ends
-                        if (said := loads(body, ITEMS_MAX)) != [in_table]:
+                        if (said := loads(body, MAX_CBOR_ITEMS)) != [in_table]:
                             raise CodecError(f"the table has {in_table} records, its end says {said!r:.40}")
                         in_table = None
                     case b"Z" if in_table is None:  # the trailer
                         # `_before` is the hash of all that precedes this frame.
-                        if loads(body, ITEMS_MAX) != [len(self.tables), records, self._before.digest()]:
+                        if loads(body, MAX_CBOR_ITEMS) != [
+                            len(self.tables),
+                            records,
+                            self._sha_before_trailer.digest(),
+                        ]:
                             raise CodecError("the counts or the SHA-256 in the trailer are wrong")
                         break
                     case _:
@@ -189,19 +193,19 @@ def _pack_stamp(stamp: Stamp) -> list[Any]:
 
 
 def _unpack_stamp(value: Any) -> Stamp:
-    row = array(value, len(_STAMP_TYPES))
-    if not all(type(item) is kind for item, kind in zip(row, _STAMP_TYPES, strict=True)) or len(row[1]) != 16:
+    row = array(value, len(_STAMP_FIELD_TYPES))
+    if not all(type(item) is kind for item, kind in zip(row, _STAMP_FIELD_TYPES, strict=True)) or len(row[1]) != 16:
         raise CodecError(f"not a stamp: {row!r:.80}")
     return Stamp(*row)
 
 
 # --- new directories -------------------------------------------------------------------------------------------------
 
-BATCH_ROWS = 4096
-BATCH_BYTES = 8 << 20
+WRITE_BATCH_ROWS = 4096
+WRITE_BATCH_BYTES = 8 << 20
 """How much is written in one transaction."""
 
-UNFINISHED = ".shardkv-unfinished" + TEMPORARY_SUFFIX
+UNFINISHED_DIR_SUFFIX = ".shardkv-unfinished" + TEMPORARY_SUFFIX
 """The suffix of a directory that is still being filled. Such a directory is deleted without asking, so no user should
 ever choose this suffix."""
 
@@ -224,7 +228,7 @@ def new_directory(
         make_directory(path.parent)
     except OSError as error:
         raise CannotOpen(f"{path} cannot be created: {error}") from error
-    temporary = path.with_name(path.name + UNFINISHED)
+    temporary = path.with_name(path.name + UNFINISHED_DIR_SUFFIX)
     with locked_directory(path.parent):
         try:
             shutil.rmtree(temporary, ignore_errors=True)
@@ -266,7 +270,7 @@ def make_environment(
     unless that version is too old to be written. `finish` is called with a final write transaction.
     """
     path = directory / stamp.kind
-    ours = replace(stamp, engine="lmdb", generation=GENERATION, version=max(stamp.version, PLAIN_VERSION))
+    ours = replace(stamp, engine="lmdb", generation=LMDB_MAJOR_VERSION, version=max(stamp.version, BASE_FORMAT_VERSION))
     LmdbEngine.create(path, tables, ours, lambda txn: None)
     engine = LmdbEngine.open(path, tables, ours)
     count = 0
@@ -289,12 +293,12 @@ def _write_batch(txn: WriteTxn, source: Iterator[Record]) -> tuple[int, bool]:
     size = rows = 0
     for table, key, payload in source:
         rows += 1
-        if (table, key) == ("meta", KEY):
+        if (table, key) == ("meta", STAMP_KEY):
             continue
         # "meta" already has the new stamp, and keys that sort before it cannot be appended.
         txn.put(table, key, payload, append=table != "meta")
         size += len(key) + len(payload)
-        if rows >= BATCH_ROWS or size >= BATCH_BYTES:
+        if rows >= WRITE_BATCH_ROWS or size >= WRITE_BATCH_BYTES:
             return rows, True
     return rows, False
 
@@ -323,10 +327,10 @@ def export_peer(directory: Path, file: Path) -> Row:
             temporary.touch(0o600, exist_ok=False)
         with temporary.open("wb") as stream:
             with open_peer(directory) as peer, peer.view() as view:
-                halves = _txns_by_environment(view)
+                txns = _txns_by_environment(view)
                 applied = None if view.log is None else read_applied(view.meta)[0].index
-                writer = ExportWriter(stream, [peer.stamps[kind] for kind in halves])
-                for kind, txn in halves.items():
+                writer = ExportWriter(stream, [peer.stamps[kind] for kind in txns])
+                for kind, txn in txns.items():
                     for table in peer.engines[kind].tables:
                         writer.begin(kind, table)
                         for key, payload in txn.scan(table):
@@ -375,7 +379,7 @@ def import_peer(
 
 def is_export(file: Path) -> bool:
     """Return whether this is a file that begins like an export."""
-    return begins_with(file, MAGIC)
+    return begins_with(file, EXPORT_MAGIC)
 
 
 def count_records(file: Path) -> int:
@@ -395,11 +399,11 @@ def _is_old_export(file: Path) -> bool:
         reader = ExportReader(stream, str(file))
         stamp = reader.stamps[-1]
         # The first release wrote no higher version. A low one proves nothing: later releases write it too.
-        if stamp.version > STAMP_MAX:
+        if stamp.version > MAX_OLD_STAMP_VERSION:
             return False
         for _, table, _, payload in reader.records():
             if table.partition("@")[0] == "shards":
-                return payload[:1] == SHARD_RECORD
+                return payload[:1] == OLD_SHARD_RECORD_PREFIX
         tables = {table for kind, table in reader.tables if kind == "state"}
         return tables == set(state_tables_of(stamp.gid, with_log=len(reader.stamps) == 2))
 
@@ -438,11 +442,12 @@ def copy_peer(directory: Path, new: Path) -> Row:
 
 # --- a cluster from exports ------------------------------------------------------------------------------------------
 
-NO_FLOOR = (
-    f"is from a cluster below level {features.FLOORS} (`shardkv upgrade`): the new one will give out again the versions "
+NO_VERSION_FLOOR_WARNING = (
+    f"is from a cluster below level {features.VERSION_FLOORS} (`shardkv upgrade`): "
+    "the new one will give out again the versions "
     "and lock tokens that came after the export, and it is not checked that the exports fit together"
 )
-OF_FOLDER = (
+EMBEDDED_STORE_WARNING = (
     "is from a folder of `shardkv.open`, and becomes a folder again. It will reuse the versions and lock tokens that came "
     "after the export; `shardkv backup --folder` and `shardkv restore` avoid that"
 )
@@ -457,7 +462,7 @@ def restore_peer(file: Path, directory: Path) -> Row:
         stamp = ExportReader(stream, str(file)).stamps[0]
     # A folder of `shardkv.open` has a cluster id of zeros.
     if (is_old := _is_old_export(file)) or not any(stamp.cluster):
-        warning = f"{file} {NO_FLOOR if is_old else OF_FOLDER}"
+        warning = f"{file} {NO_VERSION_FLOOR_WARNING if is_old else EMBEDDED_STORE_WARNING}"
         return {**import_peer(file, directory), "cluster": stamp.cluster.hex(), "warning": warning}
     folder = directory.parent
     name = peer_name(stamp.gid, stamp.peer)
@@ -466,7 +471,7 @@ def restore_peer(file: Path, directory: Path) -> Row:
         raise CannotOpen(f"{file} is an export of {name}: its directory must have that name ({folder / name})")
     manifest = _manifest_for(file, folder, stamp)
     # The controllers' level is the cluster's. They are imported first, and leave this origin if it has floors.
-    has_floor = manifest.origin.kind == "import" or level_of(stamp.version) >= features.FLOORS
+    has_floor = manifest.origin.kind == "import" or level_of(stamp.version) >= features.VERSION_FLOORS
     if has_floor:
         _check_stopped(folder, manifest)
 
@@ -480,7 +485,11 @@ def restore_peer(file: Path, directory: Path) -> Row:
         write_manifest(folder, _manifest_after_import_check(file, new, stamp, made) if has_floor else new)
 
     imported = import_peer(file, directory, manifest.cluster, admit)
-    return {**imported, "cluster": manifest.cluster.hex(), "warning": "" if has_floor else f"{file} {NO_FLOOR}"}
+    return {
+        **imported,
+        "cluster": manifest.cluster.hex(),
+        "warning": "" if has_floor else f"{file} {NO_VERSION_FLOOR_WARNING}",
+    }
 
 
 def _manifest_for(file: Path, folder: Path, stamp: Stamp) -> Manifest:

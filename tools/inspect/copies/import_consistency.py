@@ -14,15 +14,15 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from shardkv.raftlog.types import ZERO
+from shardkv.raftlog.types import ZERO_LOG_ID
 from shardkv.tools.inspect.consistency_rules import required_move_steps
 from shardkv.tools.inspect.disk.peer_directory import open_peer
 from shardkv.tools.inspect.disk.read_facts import read_facts, shards_in
 from shardkv.tools.inspect.disk.stored_state import open_overlay_replayer
 from shardkv.tools.inspect.messages.disk_facts import ControllerRecords, DiskFacts, ShardFacts
 
-Changes = Sequence[tuple[int, int, int, int]]
-Groups = Mapping[int, Mapping[int, ShardFacts]]
+ShardMoves = Sequence[tuple[int, int, int, int]]
+ShardsByGroup = Mapping[int, Mapping[int, ShardFacts]]
 
 
 class ConsistencyResult(NamedTuple):
@@ -52,11 +52,11 @@ def compare_imported_peers(directories: Mapping[int, Sequence[Path]]) -> Consist
     if newest is None or not newest.stages:  # without the controllers' records there is nothing to compare with
         return ConsistencyResult("", 0, 0)
     shards = len({shard for _, shard, _, _ in newest.changes})
-    stage = newest.stages[-1]
+    records = newest.stages[-1]
     happened = {gid: _shards(peer, shards) for gid, (peer, _) in ends.items() if peer}
     certainly_has = {gid: _shards(peer, shards) for gid, (_, peer) in ends.items() if peer}
     # The groups must have the steps of each change that may be in force.
-    misfits = [*_stale_group_problems(newest.changes, stage, {}, certainly_has)]
+    misfits = [*_stale_group_problems(newest.changes, records, {}, certainly_has)]
     # While too few controllers are imported to elect one, nothing is certain about them.
     if certain is not None and certain.stages:
         # And whatever a group may have done, the controllers and the other groups must have the steps before it.
@@ -66,7 +66,7 @@ def compare_imported_peers(directories: Mapping[int, Sequence[Path]]) -> Consist
         misfits += _stale_group_problems(
             certain.changes, certain.stages[-1], {gid: {} for gid in certainly_has} | happened, certainly_has
         )
-    return ConsistencyResult(misfits[0] if misfits else "", max(stage.posted, stage.current), shards)
+    return ConsistencyResult(misfits[0] if misfits else "", max(records.posted, records.current), shards)
 
 
 def _newest_and_oldest_electable(directories: Sequence[Path]) -> tuple[_ImportedPeer | None, _ImportedPeer | None]:
@@ -76,7 +76,7 @@ def _newest_and_oldest_electable(directories: Sequence[Path]) -> tuple[_Imported
     """
     peers = [_ImportedPeer(directory, DiskFacts.from_row(read_facts(directory))) for directory in directories]
     # A single configuration server has no log, and so no shape. It is its own quorum.
-    peers.sort(key=lambda peer: ZERO if peer.facts.shape is None else peer.facts.shape.last)
+    peers.sort(key=lambda peer: ZERO_LOG_ID if peer.facts.shape is None else peer.facts.shape.last)
     # A group may be in the manifest without any directory, as after an interrupted import.
     shape = peers[-1].facts.shape if peers else None
     quorum = 1 if shape is None else len(shape.voters) // 2 + 1
@@ -95,12 +95,14 @@ def _first_usable_peer(peers: Sequence[_ImportedPeer]) -> _ImportedPeer | None:
 
 def _shards(peer: _ImportedPeer, shards: int) -> Mapping[int, ShardFacts]:
     with open_peer(peer.directory) as opened, opened.view(shards or None) as view:
-        with open_overlay_replayer(view, to_the_end=True) as player:
-            return {row[0]: ShardFacts(*row[1:]) for row in shards_in(view.machine, player.view)}
+        with open_overlay_replayer(view, to_the_end=True) as replayer:
+            return {row[0]: ShardFacts(*row[1:]) for row in shards_in(view.machine, replayer.view)}
 
 
-def _stale_group_problems(changes: Changes, stage: ControllerRecords, happened: Groups, has: Groups) -> Iterator[str]:
-    for gid, steps in required_move_steps(changes, stage.current, happened).items():
+def _stale_group_problems(
+    changes: ShardMoves, records: ControllerRecords, happened: ShardsByGroup, has: ShardsByGroup
+) -> Iterator[str]:
+    for gid, steps in required_move_steps(changes, records.current, happened).items():
         # Nothing is certain about a group with too few imported peers to elect one.
         for shard, step in steps.items() if gid in has else ():
             record, (num, gains, other) = has[gid].get(shard, ShardFacts("absent", 0, 0)), step
@@ -111,12 +113,16 @@ def _stale_group_problems(changes: Changes, stage: ControllerRecords, happened: 
                 yield got if other else f"group {gid} is from before change {num}, which {done}"
 
 
-def _stale_controller_problems(changes: Changes, stage: ControllerRecords, happened: Groups) -> Iterator[str]:
+def _stale_controller_problems(
+    changes: ShardMoves, records: ControllerRecords, happened: ShardsByGroup
+) -> Iterator[str]:
     owners = {shard: new for _, shard, _, new in changes}
     for gid, held in happened.items():
         for shard, record in held.items():
             # A group learns of a change only after it is posted, and deletes a shard only after the change is in force.
-            if record.num > max(stage.posted, stage.current):
+            if record.num > max(records.posted, records.current):
                 yield f"the controllers are from before change {record.num}, which group {gid} knows"
-            elif record.num > stage.current and gid == owners.get(shard) and record.state not in ("serving", "frozen"):
+            elif (
+                record.num > records.current and gid == owners.get(shard) and record.state not in ("serving", "frozen")
+            ):
                 yield f"group {gid} has deleted shard {shard}, and the controllers are from before its move ended"

@@ -36,7 +36,7 @@ from typing import TypeVar
 from shardkv.raftlog.codec import CodecError, dumps, loads_stored, unpack_entry
 from shardkv.raftlog.group_clock import StoredTime
 from shardkv.raftlog.storage import (
-    EMPTY,
+    EMPTY_MEMBERSHIP,
     JournalRecord,
     fill_state,
     read_applied,
@@ -53,7 +53,7 @@ from shardkv.raftlog.storage import (
     write_hard,
     write_journal,
 )
-from shardkv.raftlog.types import REPAIRED, ZERO, HardState, LogId, Membership, Mode
+from shardkv.raftlog.types import REPAIR_LINE_PREFIX, ZERO_LOG_ID, HardState, LogId, Membership, Mode
 from shardkv.store.data_file import check_meta_pages, read_file_sizes
 from shardkv.store.directory import DATA_FILE, has_owner, inheriting_owner, sync_file
 from shardkv.store.engine import CannotOpen, DamagedFile, StoreError, WriteTxn
@@ -62,14 +62,14 @@ from shardkv.store.stamp import Stamp, TooNew, read_stamp
 from shardkv.tools.inspect.copies.export import Record, check_path_unused, make_environment, new_directory
 from shardkv.tools.inspect.disk.peer_directory import environments, structure_findings, tables_of
 from shardkv.tools.inspect.disk.verify import record_name, verify_peer
-from shardkv.tools.inspect.messages.disk_facts import NO_STATE
+from shardkv.tools.inspect.messages.disk_facts import EMPTY_STATE_FINDING_TEXT
 from shardkv.tools.inspect.stopped_peer_guard import PeerStarted, guard_against_start
 from shardkv.tools.inspect.text.formatting import Row, format_position
 
-SUMMARY_FILE = "repair.json"
-SAFE = ("whole", "drop-state")
+REPAIR_SUMMARY_FILE = "repair.json"
+LOSSLESS_REPAIR_WAYS = ("whole", "drop-state")
 """The repair methods that lose no data, and so do not need `--unsafe`."""
-BAD = (StoreError, CodecError)
+READ_ERRORS = (StoreError, CodecError)
 
 T = TypeVar("T")
 
@@ -99,7 +99,7 @@ class DamageSurvey:
     intent: tuple[LogId, Membership] | None
     last: int = 0
     last_id: LogId | None = None
-    good: LogId = ZERO
+    good: LogId = ZERO_LOG_ID
     at_applied: bool = False
     clock: StoredTime | None = None
 
@@ -142,20 +142,20 @@ def repair_peer(directory: Path, new: Path, unsafe: bool) -> Row:
             page_damage = {kind: structure_findings(path) for kind, path in paths.items()}
             # Unlike term and vote, a state can be filled again. So here an unclear commit is only a loss.
             unclear_state = _meta_page_problems(paths["state"])
-            halves = _open_environment_copies(stack, paths, new.absolute().parent)
-        survey = _survey_damage(directory, halves)
-        losses = [text for half in halves.values() for texts in half.bad.values() for text in texts]
+            envs = _open_environment_copies(stack, paths, new.absolute().parent)
+        survey = _survey_damage(directory, envs)
+        losses = [text for env in envs.values() for texts in env.bad.values() for text in texts]
         losses += unclear_state
         last_error = ""
-        for plan in _candidate_plans(survey, halves, losses):
-            if plan.way not in SAFE and not unsafe:
+        for plan in _candidate_plans(survey, envs, losses):
+            if plan.way not in LOSSLESS_REPAIR_WAYS and not unsafe:
                 # Without a damaged record, the way "whole" was tried first, and its error is the reason.
                 why = losses[0] if losses else last_error or "log and state do not fit together"
                 raise CannotOpen(f"{directory}: {why}: to repair the rest, give --unsafe")
             summary = _summary(directory, plan, survey, losses, page_damage)
             try:
-                _write_repaired_peer(halves, survey, plan, new, summary, paths["log"])
-            except BAD as error:
+                _write_repaired_peer(envs, survey, plan, new, summary, paths["log"])
+            except READ_ERRORS as error:
                 last_error = str(error)  # the next plan keeps less, and may leave the damage out
                 continue
             return summary
@@ -183,7 +183,7 @@ def _stamp_of(copy: Path, path: Path) -> Stamp | None:
     except TooNew as newer:
         # A newer format is not damage, and must not be repaired away. The user does not know the copy's path.
         raise TooNew(str(newer).replace(str(copy), str(path))) from newer
-    except BAD:
+    except READ_ERRORS:
         return None
 
 
@@ -194,7 +194,7 @@ def _open_environment_copies(stack: ExitStack, paths: dict[str, Path], beside: P
         beside.mkdir(0o700, parents=True, exist_ok=True)
     engines: dict[str, LmdbEngine] = {}
     stamps: dict[str, Stamp] = {}
-    halves: dict[str, DamagedEnvironment] = {}
+    envs: dict[str, DamagedEnvironment] = {}
     copies = {}
     for kind, path in paths.items():
         copies[kind] = Path(stack.enter_context(TemporaryDirectory(prefix=".repair-", dir=beside)))
@@ -217,7 +217,7 @@ def _open_environment_copies(stack: ExitStack, paths: dict[str, Path], beside: P
         tables = tables_of(stamp, with_log=True)
         try:
             engines[kind] = LmdbEngine.open_readonly(path, tables)
-        except BAD as error:
+        except READ_ERRORS as error:
             if kind == "log":
                 raise CannotOpen(
                     f"log/ is unreadable, and with it the vote: use `shardkv peer replace` ({error})"
@@ -227,24 +227,24 @@ def _open_environment_copies(stack: ExitStack, paths: dict[str, Path], beside: P
             LmdbEngine.create(path / "empty", tables, stamp, fill_state)
             engines[kind] = LmdbEngine.open_readonly(path / "empty", tables)
         stack.callback(engines[kind].close)
-        halves[kind] = DamagedEnvironment(kind, engines[kind], stamp, bad)
-    return halves
+        envs[kind] = DamagedEnvironment(kind, engines[kind], stamp, bad)
+    return envs
 
 
 def _read_or_none(read: Callable[[], T]) -> T | None:
     try:
         return read()
-    except BAD:
+    except READ_ERRORS:
         return None
 
 
-def _survey_damage(directory: Path, halves: dict[str, DamagedEnvironment]) -> DamageSurvey:
-    """Read all that is left, and note the damage in `halves`. Raise `CannotOpen` if term and vote are unknown."""
-    log, state = halves["log"], halves["state"]
+def _survey_damage(directory: Path, envs: dict[str, DamagedEnvironment]) -> DamageSurvey:
+    """Read all that is left, and note the damage in `envs`. Raise `CannotOpen` if term and vote are unknown."""
+    log, state = envs["log"], envs["state"]
     with log.engine.read() as txn, state.engine.read() as meta:
         try:
             hard = read_hard(txn)
-        except BAD as error:
+        except READ_ERRORS as error:
             raise CannotOpen(f"{directory}: term and vote are unknown ({error}): use `shardkv peer replace`") from error
         base = _read_or_none(lambda: read_base(txn))
         applied = _read_or_none(lambda: read_applied(meta)[:2])
@@ -257,44 +257,44 @@ def _survey_damage(directory: Path, halves: dict[str, DamagedEnvironment]) -> Da
         # base is left to move, as the peer's next start would do.
         if survey.intent is not None and applied is not None and survey.intent[0] == applied[0]:
             survey.base = survey.intent
-    for half in halves.values():
-        for table in half.engine.tables:
+    for env in envs.values():
+        for table in env.engine.tables:
             # A state has two sets of tables, NAME@0 and NAME@1, and `slot` says which is in use. The other has at most a
             # part of a snapshot, so damage in it loses nothing.
             # If `slot` cannot be read, either may be in use.
-            is_unused = half.kind == "state" and slot is not None and table.endswith(f"@{1 - slot}")
+            is_unused = env.kind == "state" and slot is not None and table.endswith(f"@{1 - slot}")
             if not is_unused:
-                _scan_table(half, table, survey)
+                _scan_table(env, table, survey)
     # The walk misses a record that is absent or cannot be decoded. A peer can do without boot, intent and clock.
     required = {"base": survey.base, "applied": survey.applied, "slot": slot}
     for name, value in required.items():
         if value is None:
-            half = log if name == "base" else state
-            half.bad.setdefault("meta", []).append(f"{half.kind}/meta, record {name}: missing or unreadable")
+            env = log if name == "base" else state
+            env.bad.setdefault("meta", []).append(f"{env.kind}/meta, record {name}: missing or unreadable")
     return survey
 
 
-def _scan_table(half: DamagedEnvironment, table: str, survey: DamageSurvey) -> None:
-    """Read every record of `table`, and record the damage in `half`. For the log's entries, also record in `survey` how
+def _scan_table(env: DamagedEnvironment, table: str, survey: DamageSurvey) -> None:
+    """Read every record of `table`, and record the damage in `env`. For the log's entries, also record in `survey` how
     far they are intact."""
     is_log = table == "entries"
     survey.good = survey.base[0] if is_log and survey.base else survey.good
     bad: list[str] = []
     try:
-        for key, payload in half.engine.salvage(table):
+        for key, payload in env.engine.salvage(table):
             if is_log:
                 problem = _survey_entry(survey, key, payload)
-            elif (half.kind, table, key) == ("log", "meta", b"clock"):
+            elif (env.kind, table, key) == ("log", "meta", b"clock"):
                 continue  # Raft does not depend on it, and the leader sends the time again
             else:
                 problem = "its checksum is wrong" if payload is None else ""
             if problem:
-                bad.append(f"{record_name(half.kind, table, key)}: {problem}")
+                bad.append(f"{record_name(env.kind, table, key)}: {problem}")
     except StoreError as error:
-        half.broken.add(table)
-        bad.append(f"{half.kind}/{error}")
+        env.broken.add(table)
+        bad.append(f"{env.kind}/{error}")
     if bad:
-        half.bad.setdefault(table, []).extend(bad)
+        env.bad.setdefault(table, []).extend(bad)
 
 
 def _survey_entry(survey: DamageSurvey, key: bytes, payload: bytes | None) -> str:
@@ -321,7 +321,7 @@ def _survey_entry(survey: DamageSurvey, key: bytes, payload: bytes | None) -> st
         if survey.applied is not None and at == survey.applied[0]:
             survey.at_applied = True
         return ""
-    if survey.base is None and survey.good == ZERO and at.index > 1:
+    if survey.base is None and survey.good == ZERO_LOG_ID and at.index > 1:
         # Without the base, a log that does not begin at entry 1 may be compacted, so its entries are not to blame. Once
         # `good` has moved, the log did begin there, and this is a real gap. No entry has the index 0.
         return ""
@@ -332,7 +332,7 @@ def _survey_entry(survey: DamageSurvey, key: bytes, payload: bytes | None) -> st
 
 
 def _candidate_plans(
-    survey: DamageSurvey, halves: dict[str, DamagedEnvironment], losses: list[str]
+    survey: DamageSurvey, envs: dict[str, DamagedEnvironment], losses: list[str]
 ) -> Iterator[RepairPlan]:
     """Yield the plans to try, beginning with the one that keeps the most."""
     hard = survey.hard
@@ -341,23 +341,23 @@ def _candidate_plans(
     # "whole", "drop-state" and "cut", the tests for None only narrow the types.
     if not losses and base is not None:
         yield RepairPlan("whole", base, survey.good.index, True, hard)
-    if halves["state"].bad and not halves["log"].bad and base is not None:
+    if envs["state"].bad and not envs["log"].bad and base is not None:
         dropped = ["state/: the log or the group fills it again"]
         yield RepairPlan("drop-state", base, survey.good.index, False, hard, dropped)
 
     # The other ways may drop committed entries, so the peer must not vote until it has them again.
-    to = _recovery_target(survey, is_broken="entries" in halves["log"].broken)
+    to = _recovery_target(survey, is_broken="entries" in envs["log"].broken)
     recovering = replace(hard, mode=Mode.RECOVERING, recover_to=to)
-    if not halves["state"].bad and survey.applied is not None:
+    if not envs["state"].bad and survey.applied is not None:
         yield _truncation_plan(survey, survey.applied, recovering)
     # Only a log that was never compacted, and has entries, can rebuild the state alone.
     # Damage in its other tables, such as the journal, does not hinder that.
-    if base is not None and base[0] == ZERO and not halves["log"].bad.get("entries") and survey.last:
+    if base is not None and base[0] == ZERO_LOG_ID and not envs["log"].bad.get("entries") and survey.last:
         commit = min(hard.commit, survey.last)
         dropped = ["state/: the log fills it again"]
         yield RepairPlan("replay", base, survey.last, False, replace(recovering, commit=commit), dropped)
     dropped = ["log/entries and state/: they come from the leader"]
-    yield RepairPlan("empty", (ZERO, EMPTY), 0, False, replace(recovering, commit=0), dropped)
+    yield RepairPlan("empty", (ZERO_LOG_ID, EMPTY_MEMBERSHIP), 0, False, replace(recovering, commit=0), dropped)
 
 
 def _recovery_target(survey: DamageSurvey, *, is_broken: bool) -> LogId:
@@ -365,7 +365,7 @@ def _recovery_target(survey: DamageSurvey, *, is_broken: bool) -> LogId:
     cannot be read to the end."""
     hard = survey.hard
     if went_back(hard):  # only its leader can name the position
-        return ZERO
+        return ZERO_LOG_ID
     stored = [record[0] for record in (survey.base, survey.applied) if record]
     index = max(survey.last, hard.commit, hard.recover_to.index, *(at.index for at in stored))
     # If another record names an index after the last entry, the log may have lost its end.
@@ -425,10 +425,10 @@ def _summary(
 
 
 def _write_repaired_peer(
-    halves: dict[str, DamagedEnvironment], survey: DamageSurvey, plan: RepairPlan, new: Path, summary: Row, like: Path
+    envs: dict[str, DamagedEnvironment], survey: DamageSurvey, plan: RepairPlan, new: Path, summary: Row, like: Path
 ) -> None:
     with new_directory(new, check=False, like=like) as made:
-        log, state = halves["log"], halves["state"]
+        log, state = envs["log"], envs["state"]
         base, _ = plan.base
         kept = _kept_log(log, base.index + 1, plan.last)
         make_environment(made, log.stamp, log.engine.tables, kept, lambda txn: _finish_log(txn, plan, survey, summary))
@@ -436,23 +436,23 @@ def _write_repaired_peer(
         make_environment(made, state.stamp, state.engine.tables, rows, None if plan.state else fill_state)
         findings = verify_peer(made).findings
         # NO_STATE is an empty state beside a compacted log. "drop-state" intends that: the group sends a snapshot.
-        if findings and not (plan.way == "drop-state" and findings == [NO_STATE]):
+        if findings and not (plan.way == "drop-state" and findings == [EMPTY_STATE_FINDING_TEXT]):
             raise CannotOpen(f"the result would be damaged: {findings[0]}")
-        with inheriting_owner(made / SUMMARY_FILE):
-            (made / SUMMARY_FILE).write_text(json.dumps(summary, indent=2) + "\n")
-        sync_file(made / SUMMARY_FILE)
+        with inheriting_owner(made / REPAIR_SUMMARY_FILE):
+            (made / REPAIR_SUMMARY_FILE).write_text(json.dumps(summary, indent=2) + "\n")
+        sync_file(made / REPAIR_SUMMARY_FILE)
 
 
-def _kept_log(half: DamagedEnvironment, first: int, last: int) -> Iterator[Record]:
-    yield from _intact_records(half, "journal")
-    for table, key, payload in _intact_records(half, "entries"):
+def _kept_log(env: DamagedEnvironment, first: int, last: int) -> Iterator[Record]:
+    yield from _intact_records(env, "journal")
+    for table, key, payload in _intact_records(env, "entries"):
         if first <= int.from_bytes(key, "big") <= last:
             yield table, key, payload
 
 
 def _finish_log(txn: WriteTxn, plan: RepairPlan, survey: DamageSurvey, summary: Row) -> None:
     hard = plan.hard
-    if plan.way not in SAFE:
+    if plan.way not in LOSSLESS_REPAIR_WAYS:
         # A start takes a log that ends before `log_end` for a loss, so that must follow the cut. `highest` bounds what the
         # peer may have acknowledged, so it never falls.
         last = txn.last("entries")
@@ -464,23 +464,25 @@ def _finish_log(txn: WriteTxn, plan: RepairPlan, survey: DamageSurvey, summary: 
     boot = survey.boot or max((record.boot for record in read_journal(txn)), default=0)
     txn.put("meta", b"boot", dumps(boot))
     write_clock(txn, survey.clock, boot)
-    write_journal(txn, [JournalRecord(summary["time_ms"], boot, f"{REPAIRED}{plan.way}", plan.hard.term, None)])
+    write_journal(
+        txn, [JournalRecord(summary["time_ms"], boot, f"{REPAIR_LINE_PREFIX}{plan.way}", plan.hard.term, None)]
+    )
 
 
-def _kept_state(half: DamagedEnvironment) -> Iterator[Record]:
+def _kept_state(env: DamagedEnvironment) -> Iterator[Record]:
     """Yield the intact records of the state's "meta" table and of the tables in the active slot.
 
     The other slot has at most a part of a snapshot, which is sent again.
     """
-    with half.engine.read() as txn:
+    with env.engine.read() as txn:
         slot = read_slot(txn)
-    for table in half.engine.tables:
+    for table in env.engine.tables:
         if not table.endswith(f"@{1 - slot}"):
-            yield from _intact_records(half, table)
+            yield from _intact_records(env, table)
 
 
-def _intact_records(half: DamagedEnvironment, table: str) -> Iterator[Record]:
+def _intact_records(env: DamagedEnvironment, table: str) -> Iterator[Record]:
     with suppress(StoreError):
-        for key, payload in half.engine.salvage(table):
+        for key, payload in env.engine.salvage(table):
             if payload is not None:
                 yield table, key, payload

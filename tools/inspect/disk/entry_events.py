@@ -8,9 +8,16 @@ from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
 
-from shardkv.ctrler.config_store import CURRENT, NEXT, config_key, unpack_change, unpack_config, unpack_past
-from shardkv.ctrler.repairs import REPAIRS, unpack_repairs
-from shardkv.machine.kv_machine import Control
+from shardkv.ctrler.config_store import (
+    CURRENT_CONFIG_KEY,
+    NEXT_CHANGE_KEY,
+    config_key,
+    unpack_change,
+    unpack_config,
+    unpack_past,
+)
+from shardkv.ctrler.repairs import REPAIRS_KEY, unpack_repairs
+from shardkv.machine.kv_machine import ShardMoveCommand
 from shardkv.raftlog.codec import CodecError, pack_membership
 from shardkv.raftlog.machine import Operation, decode_operations
 from shardkv.raftlog.types import Entry, EntryKind
@@ -38,21 +45,21 @@ from shardkv.wire.protocol import (
     split_epoch,
 )
 
-PAST = config_key(0)[: -len("0" * 15)].encode()
+PAST_CONFIG_KEY_PREFIX = config_key(0)[: -len("0" * 15)].encode()
 """The prefix of the keys under which the controllers keep old configurations."""
-PROBE = "probe"
+PROBE_MOVE_STEP = "probe"
 """The name of the move step for a chunk without rows, which only asks how much of the shard has arrived. The later
 pages of a live copy get this name too."""
-COPYING = (PROBE, "chunk", "note")
+COPY_ONLY_MOVE_STEPS = (PROBE_MOVE_STEP, "chunk", "note")
 """The move steps that only copy a shard, and do not change which group serves it."""
 
-_EVENT_PREFIXES = encoded_prefixes(lambda kind: issubclass(kind.cls, Control | ListShards))
-_ANY_PREFIX = re.compile(b"|".join(map(re.escape, _EVENT_PREFIXES)))
-_POSITIONS = {prefix[at]: at + 1 for prefix in _EVENT_PREFIXES for at in (0, 1)}
-_TO_POSITION = bytes(_POSITIONS.get(byte, 0) for byte in range(256))
+_EVENT_COMMAND_PREFIXES = encoded_prefixes(lambda kind: issubclass(kind.cls, ShardMoveCommand | ListShards))
+_EVENT_PREFIX_PATTERN = re.compile(b"|".join(map(re.escape, _EVENT_COMMAND_PREFIXES)))
+_PREFIX_BYTE_POSITIONS = {prefix[at]: at + 1 for prefix in _EVENT_COMMAND_PREFIXES for at in (0, 1)}
+_PREFIX_TRANSLATE_TABLE = bytes(_PREFIX_BYTE_POSITIONS.get(byte, 0) for byte in range(256))
 """A table for `bytes.translate` that maps the first byte of an event command's prefix to 1, its second byte to 2, and
 all others to 0. No byte can be both: in CBOR the first begins an array, and the second a number."""
-_STEP_NAMES = {InstallChunk: "chunk", LiveChunk: "chunk", DeleteShard: "delete"}
+_MOVE_STEP_NAMES = {InstallChunk: "chunk", LiveChunk: "chunk", DeleteShard: "delete"}
 
 
 def events_of(entry: Entry, *, controller: bool = False) -> list[EntryEvent]:
@@ -79,12 +86,12 @@ def events_of(entry: Entry, *, controller: bool = False) -> list[EntryEvent]:
 
 def _may_have_events(data: bytes) -> bool:
     # The first test rules out most entries, in a quarter of the time that the regular expression takes.
-    return b"\1\2" in data.translate(_TO_POSITION) and _ANY_PREFIX.search(data) is not None
+    return b"\1\2" in data.translate(_PREFIX_TRANSLATE_TABLE) and _EVENT_PREFIX_PATTERN.search(data) is not None
 
 
 def _shard_group_events(data: bytes) -> Iterator[EntryEvent]:
     epoch, bare = split_epoch(data)
-    match command := decode_command(data) if bare.startswith(_EVENT_PREFIXES) else None:
+    match command := decode_command(data) if bare.startswith(_EVENT_COMMAND_PREFIXES) else None:
         case ListShards() if epoch:
             yield NewEpoch(epoch)
         case Freeze(shard, num, gid):
@@ -92,12 +99,12 @@ def _shard_group_events(data: bytes) -> Iterator[EntryEvent]:
         case Install(shard, num, summary):
             yield Move("install", shard, num, rows=summary.rows)
         case InstallChunk(shard, num, _, b""):
-            yield Move(PROBE, shard, num)
+            yield Move(PROBE_MOVE_STEP, shard, num)
         # It must not be mistaken for the first rows, if those are compacted.
         case LiveChunk(shard, num, after) if after:
-            yield Move(PROBE, shard, num)
-        case _ if isinstance(command, Control):
-            yield Move(_STEP_NAMES.get(type(command), type(command).__name__.lower()), command.shard, command.num)
+            yield Move(PROBE_MOVE_STEP, shard, num)
+        case _ if isinstance(command, ShardMoveCommand):
+            yield Move(_MOVE_STEP_NAMES.get(type(command), type(command).__name__.lower()), command.shard, command.num)
 
 
 def _controller_events(operation: Operation) -> Iterator[EntryEvent]:
@@ -112,18 +119,18 @@ def _controller_events(operation: Operation) -> Iterator[EntryEvent]:
 def controller_record_event(key: bytes, value: bytes) -> EntryEvent | None:
     """Return the event that a controllers' record (`key` and `value`, from a put or from the state) represents, or None
     if it represents none. Raises `CodecError`."""
-    if key == REPAIRS.encode():
+    if key == REPAIRS_KEY.encode():
         return Repaired([[one.kind, one.num, one.text] for one in unpack_repairs(value).made])
-    if key == CURRENT.encode():
+    if key == CURRENT_CONFIG_KEY.encode():
         return config_record_of(unpack_config(value), "current")
-    if key == NEXT.encode():
+    if key == NEXT_CHANGE_KEY.encode():
         change = unpack_change(value)
         steps = {
             "installs": sorted(change.installs),
             "cancelled": change.cancelled.name.lower() if change.cancelled else "",
         }
         return config_record_of(change.config, "next", request=change.request.hex(), begun_ms=change.time_ms, **steps)
-    if key.startswith(PAST):
+    if key.startswith(PAST_CONFIG_KEY_PREFIX):
         past = unpack_past(value)
         return config_record_of(
             past.config, "past", request=past.request.hex(), time_ms=past.begun_ms, end_ms=past.in_force_ms

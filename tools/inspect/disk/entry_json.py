@@ -24,7 +24,7 @@ from shardkv.tools.inspect.disk.token_names import without_verifiers
 from shardkv.tools.inspect.text.formatting import Row, escape_unprintable, format_bytes
 from shardkv.wire.protocol import Command, KeyCommand, Put, Transact, decode_command, keys_of
 
-KIND_NAMES = {kind: kind.name.lower() for kind in EntryKind}
+ENTRY_KIND_NAMES = {kind: kind.name.lower() for kind in EntryKind}
 TOKEN_ID_BYTES = 8
 """The length of a token's id. The words for other authors, such as "admin", are all shorter."""
 COMMAND_NAMES = {kind: kind.__name__.lower() for kind in get_args(Command)}
@@ -70,7 +70,7 @@ class DisplayStyle:
         return EntryFormatter(controller=self.controller, show=show, members=self.members)
 
 
-PLAIN = DisplayStyle()
+DEFAULT_STYLE = DisplayStyle()
 
 
 class DecodedOperation(NamedTuple):
@@ -121,13 +121,13 @@ def entry_heading(entry: Entry) -> Row:
     return {
         "index": entry.id.index,
         "term": entry.id.term,
-        "kind": KIND_NAMES[entry.kind],
+        "kind": ENTRY_KIND_NAMES[entry.kind],
         "time_ms": entry.time_ms,
         "bytes": len(entry.data),
     }
 
 
-def describe_entry(entry: Entry, style: DisplayStyle, narrator: EntryFormatter) -> Row:
+def describe_entry(entry: Entry, style: DisplayStyle, formatter: EntryFormatter) -> Row:
     """Return the JSON object for `entry`. It has either a `text` or `operations` that each have one. In the raw style
     it has only `data` in hex instead."""
     entry = hide_token_verifiers(entry, style)
@@ -137,7 +137,9 @@ def describe_entry(entry: Entry, style: DisplayStyle, narrator: EntryFormatter) 
     try:
         match entry.kind:
             case EntryKind.COMMAND:
-                row["operations"] = [describe_operation(one, style, narrator) for one in decode_entry_operations(entry)]
+                row["operations"] = [
+                    describe_operation(one, style, formatter) for one in decode_entry_operations(entry)
+                ]
                 if row["operations"]:
                     return row
             case EntryKind.NOOP:
@@ -147,11 +149,11 @@ def describe_entry(entry: Entry, style: DisplayStyle, narrator: EntryFormatter) 
                 row["level"] = entry.level
     except CodecError as error:
         row["undecodable"] = "" if style.salt is not None else str(error)
-    row["text"] = narrator.lines(entry)[0]
+    row["text"] = formatter.lines(entry)[0]
     return row
 
 
-def describe_operation(one: DecodedOperation, style: DisplayStyle, narrator: EntryFormatter) -> Row:
+def describe_operation(one: DecodedOperation, style: DisplayStyle, formatter: EntryFormatter) -> Row:
     """Return an operation as an object.
 
     It has the client and sequence number of its session, its command with its fields, and its `text`. From level 3 on it
@@ -178,7 +180,7 @@ def describe_operation(one: DecodedOperation, style: DisplayStyle, narrator: Ent
         row |= {"command": "undecodable", "why": "" if style.salt is not None else why}
         return row | {
             "data": to_json_value(operation.command, style),
-            "text": narrator.format_encoded(operation.command),
+            "text": formatter.format_encoded(operation.command),
         }
     row["command"] = COMMAND_NAMES[type(command)]
     # All keys of a put, a delete or a transaction are in one shard.
@@ -187,7 +189,7 @@ def describe_operation(one: DecodedOperation, style: DisplayStyle, narrator: Ent
         row["shard"] = shard_of(command.key, style.shards)
     if not style.brief:
         _add_fields(row, command, style)
-    row["text"] = narrator.command(command)
+    row["text"] = formatter.command(command)
     return row
 
 
@@ -241,7 +243,7 @@ def _load_custom_describer(machine: str) -> Callable[[bytes], Any]:
     return found
 
 
-def to_json_value(value: Any, style: DisplayStyle = PLAIN) -> Any:
+def to_json_value(value: Any, style: DisplayStyle = DEFAULT_STYLE) -> Any:
     """Convert a value for JSON: bytes become text and stay whole, also inside lists and maps."""
     if type(value) is bytes:
         if style.salt is not None:

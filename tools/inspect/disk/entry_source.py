@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.storage import read_base
-from shardkv.raftlog.types import RESTORED_AT, Entry, EntryKind, Membership
+from shardkv.raftlog.types import RESTORED_GROUP_BASE, Entry, EntryKind, Membership
 from shardkv.store.engine import StoreError
 from shardkv.tools.inspect.disk.peer_directory import OpenPeer, open_log
 from shardkv.tools.inspect.disk.readable_entries import (
@@ -41,7 +41,7 @@ class EntrySource:
         self._window: UndoWindow | None = None
         with peer.log.read() as txn:
             self.low, self.high = self._logged = index_range(txn)
-        self._joint, self._kept_to, self._problem = self.low, 0, ""
+        self._first_log_index, self._kept_to, self._problem = self.low, 0, ""
         self._is_restored = False
         try:
             if back_to is not None:
@@ -54,15 +54,20 @@ class EntrySource:
             base = read_base(txn)[0].index
         if back_to > base:
             return
-        from shardkv.peer.past_format import Kind
+        from shardkv.peer.past_format import FrameKind
         from shardkv.tools.inspect.disk.undo_window import open_window  # which takes long to load
 
         self._kept_to = min(self.low - 1, base) if self.high else base
-        with nullcontext(opened) if opened else open_window(self._peer, None, [Kind.ENTRIES] * to_read) as window:
+        with nullcontext(opened) if opened else open_window(self._peer, None, [FrameKind.ENTRIES] * to_read) as window:
             earliest = window.checkpoint_for_index(back_to - 1)
-            self._is_restored = earliest == RESTORED_AT
+            self._is_restored = earliest == RESTORED_GROUP_BASE
             if (start := earliest.index) <= self._kept_to and start < base:
-                self._window, self._joint, self.low, self.high = window, base + 1, start + 1, max(self.high, base)
+                self._window, self._first_log_index, self.low, self.high = (
+                    window,
+                    base + 1,
+                    start + 1,
+                    max(self.high, base),
+                )
 
     def available_range(self) -> Row:
         """Return {first, last, problem}: the range of the available entries, and why some that the peer had kept may be
@@ -91,18 +96,18 @@ class EntrySource:
 
     def forwards(self, first: int, last: int) -> Iterator[Entry | Gap]:
         """Yield the entries first..last. `first` is at least `low`."""
-        if self._window is not None and first <= (end := min(last, self._joint - 1)):
+        if self._window is not None and first <= (end := min(last, self._first_log_index - 1)):
             try:
                 for entry in self._window.kept_entries(first, end):
                     first += 1
                     yield entry
             except StoreError as error:
                 yield Gap(first, end, str(error))
-        yield from readable_entries(self._log, max(first, self._joint), last)
+        yield from readable_entries(self._log, max(first, self._first_log_index), last)
 
     def members_before(self, index: int) -> Membership | None:
         """Return the membership before an entry, like `readable_entries.members_before`, but also from the recent past."""
-        if self._window is None or index >= self._joint:
+        if self._window is None or index >= self._first_log_index:
             return members_before(self._log, index)
         earlier = self.backwards(self.low, index - 1)
         return next((members_in(one) for one in earlier if one.kind is EntryKind.MEMBERSHIP), None)
@@ -110,9 +115,11 @@ class EntrySource:
     def backwards(self, first: int, last: int) -> Iterator[Entry]:
         """Yield the readable entries from `last` down to `first`."""
         yield from (
-            one for one in entries_backwards(self._log, max(first, self._joint), last) if isinstance(one, Entry)
+            one
+            for one in entries_backwards(self._log, max(first, self._first_log_index), last)
+            if isinstance(one, Entry)
         )
-        last = min(last, self._joint - 1)
+        last = min(last, self._first_log_index - 1)
         while self._window is not None and last >= first:
             start = max(self._window.checkpoint_for_index(last - 1).index + 1, first)
             yield from reversed(list(self._window.kept_entries(start, last)))

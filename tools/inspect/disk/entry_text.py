@@ -10,11 +10,11 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from typing import Any
 
-from shardkv.config import NOBODY, ShardConfig
+from shardkv.config import NO_OWNER_GID, ShardConfig
 from shardkv.places import peer_name
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.machine import decode_operations
-from shardkv.raftlog.types import GIVEN_UP, Entry, EntryKind, Membership
+from shardkv.raftlog.types import ABANDONED_DISK_ID, Entry, EntryKind, Membership
 from shardkv.store.engine import CorruptRecord, StoreError
 from shardkv.tools.inspect.disk.readable_entries import leader_in, members_in
 from shardkv.tools.inspect.text.formatting import (
@@ -27,10 +27,10 @@ from shardkv.tools.inspect.text.formatting import (
     quote_bytes,
 )
 from shardkv.wire.protocol import (
-    IF_EARLIER,
-    IF_EXPIRING,
-    IF_LASTING,
-    IF_LATER,
+    IF_EXPIRY_EARLIER,
+    IF_EXPIRY_LATER,
+    IF_HAS_EXPIRY,
+    IF_NO_EXPIRY,
     KEEP_TTL,
     STEPS,
     AddStep,
@@ -63,18 +63,18 @@ from shardkv.wire.protocol import (
 )
 from shardkv.wire.shard_copy import decode_entries, is_live_position
 
-Show = Callable[[bytes], str]
-HOLDER_BYTES = 16
+BytesFormatter = Callable[[bytes], str]
+LOCK_HOLDER_BYTES = 16
 """The length of the random value with which a client takes a lock."""
-_EXPIRE_IF = {
-    IF_LASTING: "it has no ttl",
-    IF_EXPIRING: "it has a ttl",
-    IF_LATER: "that is later",
-    IF_EARLIER: "that is earlier",
+_EXPIRE_CONDITION_TEXTS = {
+    IF_NO_EXPIRY: "it has no ttl",
+    IF_HAS_EXPIRY: "it has a ttl",
+    IF_EXPIRY_LATER: "that is later",
+    IF_EXPIRY_EARLIER: "that is earlier",
 }
-ROW = b"\0"
+CHUNK_ROW_PREFIX = b"\0"
 """The first byte of a row's name in a chunk of a shard."""
-LISTED_KEYS = 3
+MAX_LISTED_TXN_KEYS = 3
 """In the history of one key, a transaction's other keys are named if it has at most this many keys."""
 
 
@@ -90,13 +90,13 @@ class EntryFormatter:
         self,
         *,
         controller: bool = False,
-        show: Show | None = None,
-        hide: Show | None = None,
+        show: BytesFormatter | None = None,
+        hide: BytesFormatter | None = None,
         members: Callable[[Entry], str] | None = None,
     ) -> None:
         self._members = members
-        self._key: Show = show or (lambda key: quote_bytes(key, len(key)))
-        self._value: Show = hide or show or quote_bytes
+        self._key: BytesFormatter = show or (lambda key: quote_bytes(key, len(key)))
+        self._value: BytesFormatter = hide or show or quote_bytes
         self._hide = hide
         self._records = _ControllerRecordFormatter() if controller else None
 
@@ -171,7 +171,7 @@ class EntryFormatter:
             names = ", ".join(self._key(key) for key in sorted(command.keys) if wanted(key))
             return f"transact: (on {names}) {self._format_transaction(command)}"
         own = self._format_steps(step for step in command.steps if wanted(step.key))
-        if len(command.keys) <= LISTED_KEYS:
+        if len(command.keys) <= MAX_LISTED_TXN_KEYS:
             return f"transact: {own}, {self._format_steps(step for step in command.steps if not wanted(step.key))}"
         what = "puts of" if all(isinstance(step, SetStep) for step in command.steps) else "steps on"
         return f"transact: {own}, and {what} {pluralize(others, 'other key')}"
@@ -237,7 +237,7 @@ class EntryFormatter:
             case ExpireIfStep(_, ttl, _, only, new):
                 # The step may also store a `new` value. `only` has a bit for each condition.
                 text = f"let {key} expire in" if new is None else f"put {key} = {self._value(new)} for"
-                conditions = " and ".join(words for flag, words in _EXPIRE_IF.items() if only & flag)
+                conditions = " and ".join(words for flag, words in _EXPIRE_CONDITION_TEXTS.items() if only & flag)
                 return (
                     f"{text} {format_duration(ttl)} if {conditions}" if conditions else f"{text} {format_duration(ttl)}"
                 )
@@ -283,23 +283,25 @@ def _format_peer_change(peer: int, old: Membership, new: Membership) -> str:
     if added and added != added_before:
         # `disk` is the id of the disk that the group accepts for this learner. It goes back to 0 when the leader shuts out
         # a disk that was given up.
-        return {0: "has its old disk shut out", GIVEN_UP: "gives up its disk"}.get(added.disk, "has a disk admitted")
+        return {0: "has its old disk shut out", ABANDONED_DISK_ID: "gives up its disk"}.get(
+            added.disk, "has a disk admitted"
+        )
     # Replacing a member's disk raises its incarnation.
     return "" if old.incarnation_of(peer) == new.incarnation_of(peer) else "gets a new disk"
 
 
 def _is_conditional_batch(command: Transact) -> bool:
-    """Return whether `command` is just a bundle of more than `LISTED_KEYS` one-key transactions, as
+    """Return whether `command` is just a bundle of more than `MAX_LISTED_TXN_KEYS` one-key transactions, as
     `load --keep-existing` sends."""
     return (
         not (command.checks or command.otherwise)
-        and len(command.keys) > LISTED_KEYS
+        and len(command.keys) > MAX_LISTED_TXN_KEYS
         and all(isinstance(step, Transact) and len(step.keys) == 1 for step in command.steps)
     )
 
 
 def _is_lock_holder(value: bytes) -> bool:
-    return len(value) == HOLDER_BYTES and not is_text(value)
+    return len(value) == LOCK_HOLDER_BYTES and not is_text(value)
 
 
 def _format_condition(version: int | None) -> str:
@@ -344,7 +346,7 @@ def _format_chunk(entries: bytes) -> str:
         names = [name for name, _ in decode_entries(entries)]
     except CodecError:
         return "a part that cannot be decoded"
-    keys = sum(name.startswith(ROW) for name in names)
+    keys = sum(name.startswith(CHUNK_ROW_PREFIX) for name in names)
     # The controller sends an empty chunk as a probe, to learn where the copy stands.
     if not names:
         return "how much has arrived?"
@@ -355,7 +357,7 @@ def _format_live_row(chunk: LiveChunk, key: bytes) -> str | None:
     from shardkv.machine.versioned import version_of
 
     try:
-        payload = dict(decode_entries(chunk.patches) + decode_entries(chunk.entries)).get(ROW + key)
+        payload = dict(decode_entries(chunk.patches) + decode_entries(chunk.entries)).get(CHUNK_ROW_PREFIX + key)
         what = f"version {version_of(b'', key, payload)} of this key" if payload else "this key's removal"
     except (CodecError, CorruptRecord):
         return None
@@ -383,7 +385,7 @@ def _format_live_chunk(chunk: LiveChunk) -> str:
 
 
 def _format_group(gid: int) -> str:
-    return "no group" if gid == NOBODY else f"group {gid}"
+    return "no group" if gid == NO_OWNER_GID else f"group {gid}"
 
 
 # --- the controllers' records ----------------------------------------------------------------------------------------
@@ -433,9 +435,9 @@ class _ControllerRecordFormatter:
         if key == store.TOKENS:
             grants = (f"{grant.name} ({grant.role.name.lower()})" for grant in store.unpack_grants(value))
             return f"tokens are now: {', '.join(grants) or 'none'}"
-        if key == self._repairs.REPAIRS:
+        if key == self._repairs.REPAIRS_KEY:
             return self._format_repair(value)
-        if key == self._first.RESTORING:
+        if key == self._first.RESTORE_IN_PROGRESS_KEY:
             return f"a restore begins: {escape_unprintable(self._first.unpack_restoring(value)[0])}"
         # The other records exist once for each change, request or group: "config/NUM", "request/ID", "addresses/GID".
         if kind == "config":
@@ -506,7 +508,7 @@ def _format_moves(old: ShardConfig, new: ShardConfig) -> str:
 
 # --- outcomes --------------------------------------------------------------------------------------------------------
 
-_REFUSALS = {
+_REFUSAL_TEXTS = {
     "NO_KEY": "no such key",
     "VERSION": "the key has version {}",
     "WRONG_GROUP": "the shard is not served here",
@@ -526,7 +528,7 @@ def format_outcome(command: Command | None, outcome: Row) -> str:
     if code == "INSTALLED":  # the expected answer after a restore, which has written the shards into the peers' states
         return "no change: the shard is already installed"
     if code != "OK":
-        why = _REFUSALS[code].format(*fields) if code in _REFUSALS else " ".join([code, *map(str, fields)])
+        why = _REFUSAL_TEXTS[code].format(*fields) if code in _REFUSAL_TEXTS else " ".join([code, *map(str, fields)])
         return escape_unprintable(f"refused: {why}")
     if isinstance(command, Transact):
         return _format_txn_outcome(command, fields[0], outcome["effect"])

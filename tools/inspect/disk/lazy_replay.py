@@ -6,7 +6,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 
-from shardkv.config import NOBODY, shard_of
+from shardkv.config import NO_OWNER_GID, shard_of
 from shardkv.raftlog.codec import loads_stored
 from shardkv.raftlog.machine import Operation
 from shardkv.raftlog.storage import CorruptLog
@@ -16,7 +16,7 @@ from shardkv.tools.inspect.disk.stored_state import Replayer, check_applicable
 from shardkv.tools.inspect.disk.undo_window import UndoWindow
 from shardkv.wire.protocol import Command, Expire, Freeze, KeyCommand
 
-UNDO_SPEEDUP = 8
+UNDO_VS_REPLAY_SPEEDUP = 8
 """A rough lower bound on how many times faster it is to undo an entry's writes than to replay the entry."""
 
 
@@ -31,52 +31,52 @@ class Replay:
     With `shard`, it skips the clients' writes to all other shards, and may raise `NeedsAllShards`.
     """
 
-    def __init__(self, player: Replayer, shard: int | None = None) -> None:
-        self._player, self._shard = player, shard
-        self._shards = player.machine.shard_count(player.view)
+    def __init__(self, replayer: Replayer, shard: int | None = None) -> None:
+        self._replayer, self._shard = replayer, shard
+        self._shards = replayer.machine.shard_count(replayer.view)
         self._is_partial = False
-        self.at = player.at
+        self.at = replayer.at
         """The position of the last entry that was passed."""
 
     def state_before(self, index: int) -> Replayer:
         """Return a replayer with the state before the next entry, whose index is `index`. The caller may apply that
         entry to it."""
-        return self._player
+        return self._replayer
 
     def advance_past(self, entry: Entry) -> None:
         """Go past the next entry, whether the caller has applied it or not. Raises `StoreError`."""
-        if self._player.at.index < entry.id.index:
+        if self._replayer.at.index < entry.id.index:
             self._apply_entry(entry)
         self.at = entry.id
 
     def apply_operation(self, operation: Operation, command: Command | None) -> None:
         """Apply one operation of the current entry, unless it is a client's command for a shard that is skipped. Raises
         `NeedsAllShards` if its effect may depend on skipped writes."""
-        player = self._player
+        replayer = self._replayer
         if self._shard is None:
-            player.apply_operation(operation)
+            replayer.apply_operation(operation)
         elif isinstance(command, KeyCommand) and shard_of(command.key, self._shards) != self._shard:
             self._is_partial = True
         elif self._is_partial and isinstance(command, Expire):
             # All shards share its limit of rows, and the moment of a removal decides later versions. It is harmless only
             # if this shard has nothing to remove: it has lost no row, and none is left over.
-            rows = player.record(self._shard).rows
-            has_more = loads_stored(player.apply_operation(operation))[1]
-            if has_more or player.record(self._shard).rows != rows:
+            rows = replayer.record(self._shard).rows
+            has_more = loads_stored(replayer.apply_operation(operation))[1]
+            if has_more or replayer.record(self._shard).rows != rows:
                 raise NeedsAllShards
-        elif self._is_partial and isinstance(command, Freeze) and command.gid == NOBODY:
+        elif self._is_partial and isinstance(command, Freeze) and command.gid == NO_OWNER_GID:
             # It is refused unless that shard is empty, and an IDENTIFY depends on which shards the group holds.
             raise NeedsAllShards
         else:
-            player.apply_operation(operation)
+            replayer.apply_operation(operation)
 
     def _apply_entry(self, entry: Entry) -> None:
         if self._shard is None:
-            self._player.apply_entry(entry)
+            self._replayer.apply_entry(entry)
             return
-        for operation in self._player.begin_entry(entry):
+        for operation in self._replayer.begin_entry(entry):
             self.apply_operation(operation, decoded_operation(operation).command)
-        self._player.flush()
+        self._replayer.flush()
 
 
 class SkippingReplay(Replay):
@@ -88,30 +88,34 @@ class SkippingReplay(Replay):
     """
 
     def __init__(
-        self, player: Replayer, window: UndoWindow, entries: Callable[[int], Iterator[Entry]], shard: int | None = None
+        self,
+        replayer: Replayer,
+        window: UndoWindow,
+        entries: Callable[[int], Iterator[Entry]],
+        shard: int | None = None,
     ) -> None:
-        super().__init__(player, shard)
+        super().__init__(replayer, shard)
         self._window, self._entries = window, entries
-        self._following = entries(player.at.index + 1)
+        self._following = entries(replayer.at.index + 1)
         self._stack = ExitStack()
 
     def state_before(self, index: int) -> Replayer:
         """Return a replayer with the state before the entry at `index`. Replayers returned earlier become invalid.
         Raises `StoreError`."""
-        if flushed := self._checkpoint_to_skip_to(self._player.at.index, index - 1):
-            self._player.close()
+        if flushed := self._checkpoint_to_skip_to(self._replayer.at.index, index - 1):
+            self._replayer.close()
             self.close()
-            self._player = self._stack.enter_context(self._window.replayer_at(flushed))
+            self._replayer = self._stack.enter_context(self._window.replayer_at(flushed))
             self._following, self._is_partial = self._entries(flushed + 1), False
-        player = self._player
-        self._window.limit_memory(player.view)
-        while player.at.index < index - 1:
+        replayer = self._replayer
+        self._window.limit_memory(replayer.view)
+        while replayer.at.index < index - 1:
             if (entry := next(self._following, None)) is None:
-                raise CorruptLog(f"log/entries, record {player.at.index + 1} is missing")
-            if entry.id.index > player.at.index:  # the caller has applied the others
+                raise CorruptLog(f"log/entries, record {replayer.at.index + 1} is missing")
+            if entry.id.index > replayer.at.index:  # the caller has applied the others
                 self._apply_entry(entry)
-                self._window.limit_memory(player.view)
-        return player
+                self._window.limit_memory(replayer.view)
+        return replayer
 
     def advance_past(self, entry: Entry) -> None:
         """Go past the next entry. Raises `StoreError` if it could not be applied."""
@@ -122,7 +126,7 @@ class SkippingReplay(Replay):
         """Return the index of the last flush up to `wanted`, if restoring it is faster than a replay from `reached`."""
 
         def pays(index: int) -> bool:
-            return index > reached and (index - reached) * UNDO_SPEEDUP > self._window.stored_index - index
+            return index > reached and (index - reached) * UNDO_VS_REPLAY_SPEEDUP > self._window.stored_index - index
 
         if not pays(wanted):  # then no earlier index does, and the search for a flush is saved
             return None

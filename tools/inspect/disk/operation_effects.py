@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from shardkv.config import shard_of
 from shardkv.machine.shards import ShardRecord, scope_of
-from shardkv.machine.versioned import ROWS, StoredRow, decode_row
+from shardkv.machine.versioned import ROWS_TABLE, StoredRow, decode_row
 from shardkv.raftlog.machine import Operation
 from shardkv.tools.inspect.disk.entry_json import keys_in
 from shardkv.tools.inspect.disk.entry_text import format_outcome, has_written
@@ -55,32 +55,32 @@ class AppliedOperation(NamedTuple):
 
 
 def apply(
-    player: Replayer, operation: Operation, command: Command | None, *, rows_only: bool = False
+    replayer: Replayer, operation: Operation, command: Command | None, *, rows_only: bool = False
 ) -> AppliedOperation:
     """Apply one `operation` of the replayer's current entry, and return its effects. `command` is the decoded command,
     or None if it cannot be decoded.
 
     `rows_only` skips the session lookup, so the caller must not use the result's `outcome`.
     """
-    by_session = None if rows_only else player.effect_of_session(operation)
+    by_session = None if rows_only else replayer.effect_of_session(operation)
     if not (keys := keys_in(command)):
-        records = _affected_shard_records(player, command)
-        reply = player.apply_operation(operation)
+        records = _affected_shard_records(replayer, command)
+        reply = replayer.apply_operation(operation)
         return AppliedOperation(
             command,
             by_session,
             reply,
-            isinstance(command, Expire) or _affected_shard_records(player, command) != records,
+            isinstance(command, Expire) or _affected_shard_records(replayer, command) != records,
             [],
         )
-    view, machine = player.view, player.machine
+    view, machine = replayer.view, replayer.machine
     # All keys of a command are in one shard. No write changes its scope, so its record need not be settled.
     shard = shard_of(keys[0], machine.shard_count(view))
     scope = scope_of(shard, machine.record(view, shard))
     names = [scope + key for key in keys]
-    before = player.load_rows(names)
-    reply = player.apply_operation(operation)
-    after = [view.get(ROWS, name) for name in names]
+    before = replayer.load_rows(names)
+    reply = replayer.apply_operation(operation)
+    after = [view.get(ROWS_TABLE, name) for name in names]
     return AppliedOperation(
         command, by_session, reply, before != after, list(zip(keys, before, after, strict=True)), shard, scope
     )
@@ -93,14 +93,16 @@ def shard_for(command: Command, shards: int) -> int | None:
     return None if isinstance(command, GroupCommand) else command.shard
 
 
-def _affected_shard_records(player: Replayer, command: Command | None) -> ShardRecord | list[ShardRecord] | int | None:
+def _affected_shard_records(
+    replayer: Replayer, command: Command | None
+) -> ShardRecord | list[ShardRecord] | int | None:
     """Return the part of the state that shows whether a command of the controllers has had an effect."""
     if isinstance(command, Identify):
-        return player.machine.identity(player.view)
-    count = player.machine.shard_count(player.view)
+        return replayer.machine.identity(replayer.view)
+    count = replayer.machine.shard_count(replayer.view)
     if isinstance(command, RaiseFloor):
-        return [player.record(shard) for shard in range(count)]
+        return [replayer.record(shard) for shard in range(count)]
     shard = None if command is None else shard_for(command, count)
     if shard is None or shard >= count:
         return None
-    return player.record(shard)._replace(time_ms=0)
+    return replayer.record(shard)._replace(time_ms=0)

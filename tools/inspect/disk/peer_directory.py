@@ -45,15 +45,15 @@ from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.stamp import Stamp, TooNew, read_stamp
 from shardkv.tools.inspect.reader_failures import is_resource_error
 from shardkv.tools.inspect.stopped_peer_guard import guard_against_start, guard_of
-from shardkv.tools.inspect.text.fixed_phrases import OWN_MACHINE
+from shardkv.tools.inspect.text.fixed_phrases import CUSTOM_STATE_MACHINE_NOTE
 from shardkv.tools.inspect.text.formatting import no_log_message
 
-PROBLEMS_MAX = 10
+MAX_PROBLEMS_SHOWN_PER_FILE = 10
 """How many problems of one file are shown. One flipped bit can cause hundreds."""
-FILLED_BYTES_MAX = 1 << 40
+MAX_ZERO_PADDING_BYTES = 1 << 40
 """The most that a truncated file is padded by. A file that seems to lack more was not truncated: its last page number
 is damaged."""
-VIEWS_MAX = 20
+MAX_CONSISTENT_VIEW_ATTEMPTS = 20
 """How many times to try to begin reading log/ and state/ without the peer committing in between. After that, such a
 commit is accepted."""
 
@@ -175,8 +175,10 @@ def live_structure_findings(path: Path) -> list[str]:
 
 
 def _truncate_findings(path: Path, found: list[str]) -> list[str]:
-    more = [f"... and {len(found) - PROBLEMS_MAX} more"] if len(found) > PROBLEMS_MAX else []
-    return [f"{path.name}/: {problem}" for problem in found[:PROBLEMS_MAX] + more]
+    more = (
+        [f"... and {len(found) - MAX_PROBLEMS_SHOWN_PER_FILE} more"] if len(found) > MAX_PROBLEMS_SHOWN_PER_FILE else []
+    )
+    return [f"{path.name}/: {problem}" for problem in found[:MAX_PROBLEMS_SHOWN_PER_FILE] + more]
 
 
 # --- open it ---------------------------------------------------------------------------------------------------------
@@ -225,7 +227,7 @@ class OpenPeer:
     @property
     def has_custom_machine(self) -> bool:
         """Whether state/ is that of a user's state machine. Its engine is open, but there is no `view`."""
-        return self.without_state == OWN_MACHINE
+        return self.without_state == CUSTOM_STATE_MACHINE_NOTE
 
     def warning(self) -> dict[str, str]:
         """Return the extra key to add to an answer (see `verbs`): {"cut_off": text} if a file is truncated, or else
@@ -288,12 +290,12 @@ class OpenPeer:
         state = self.engines["state"]
         if "log" not in self.engines:
             return None, stack.enter_context(state.read())
-        for attempt in range(VIEWS_MAX + 1):
+        for attempt in range(MAX_CONSISTENT_VIEW_ATTEMPTS + 1):
             with ExitStack() as pair:
                 before = state.info().last_txnid
                 log = pair.enter_context(self.engines["log"].read())
                 meta = pair.enter_context(state.read())
-                if attempt == VIEWS_MAX or state.info().last_txnid == before:
+                if attempt == MAX_CONSISTENT_VIEW_ATTEMPTS or state.info().last_txnid == before:
                     stack.push(pair.pop_all())
                     return log, meta
         raise AssertionError("the last attempt is taken")
@@ -400,8 +402,8 @@ def _open(directory: Path, needed: tuple[str, ...], *, mixed: bool = False, cut:
         # We cannot interpret the tables of a user's state machine. `verify` passes `mixed`, and still checks their records.
         if "state" in engines and _custom_machine_tables(paths["state"]):
             if "state" in needed and not mixed:
-                raise NothingToRead(f"{directory}: {OWN_MACHINE}")
-            unusable["state"] = OWN_MACHINE
+                raise NothingToRead(f"{directory}: {CUSTOM_STATE_MACHINE_NOTE}")
+            unusable["state"] = CUSTOM_STATE_MACHINE_NOTE
         with _errors_as_damage(first_cut):
             without_state = unusable.get("state", "")
             without_log = unusable.get("log", "")
@@ -438,7 +440,7 @@ def _safe_path_to_open(stack: ExitStack, path: Path, *, stopped: bool, cut: bool
         check_structure(path)
     except DamagedFile as error:
         # Filling up helps only if the damage is a missing end.
-        if not cut or not 0 < shape.needed_bytes - shape.size_bytes <= FILLED_BYTES_MAX:
+        if not cut or not 0 < shape.needed_bytes - shape.size_bytes <= MAX_ZERO_PADDING_BYTES:
             raise
         lack = str(error)
     # A short file may also pass the check: a crash can leave one that lacks only unused pages.

@@ -13,10 +13,10 @@ from dataclasses import asdict
 from functools import partial
 from pathlib import Path
 
-from shardkv.config import NOBODY
+from shardkv.config import NO_OWNER_GID
 from shardkv.ctrler.config_store import (
-    CURRENT,
-    NEXT,
+    CURRENT_CONFIG_KEY,
+    NEXT_CHANGE_KEY,
     Cancel,
     config_key,
     request_key,
@@ -24,14 +24,14 @@ from shardkv.ctrler.config_store import (
     unpack_config,
     unpack_past,
 )
-from shardkv.ctrler.first_change import RESTORING, is_renewed, pending_work
-from shardkv.ctrler.repairs import REPAIRS, Repairs, unpack_repairs
+from shardkv.ctrler.first_change import RESTORE_IN_PROGRESS_KEY, is_renewed, pending_work
+from shardkv.ctrler.repairs import REPAIRS_KEY, Repairs, unpack_repairs
 from shardkv.machine.group_machine import stored_epoch
 from shardkv.machine.kv_machine import VersionedMachine
 from shardkv.machine.shards import State, arrival_config_num
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.storage import (
-    EMPTY,
+    EMPTY_MEMBERSHIP,
     CorruptLog,
     index_key,
     read_applied,
@@ -42,16 +42,16 @@ from shardkv.raftlog.storage import (
     read_intent,
     read_journal,
 )
-from shardkv.raftlog.types import ZERO, Entry, EntryKind, LogId, Membership, Mode
-from shardkv.store.data_file import FAILED_FILE, failed_commit
+from shardkv.raftlog.types import ZERO_LOG_ID, Entry, EntryKind, LogId, Membership, Mode
+from shardkv.store.data_file import FAILED_COMMIT_FILE, failed_commit
 from shardkv.store.engine import ReadTxn, StoreError
 from shardkv.tools.common.recovery_text import BegunRecovery
-from shardkv.tools.inspect.disk.entry_events import COPYING, events_of
+from shardkv.tools.inspect.disk.entry_events import COPY_ONLY_MOVE_STEPS, events_of
 from shardkv.tools.inspect.disk.peer_directory import OpenPeer, PeerView, open_log
 from shardkv.tools.inspect.disk.readable_entries import members_in
 from shardkv.tools.inspect.disk.stored_state import controller_record, open_overlay_replayer
 from shardkv.tools.inspect.messages.commit_proof import LogShape
-from shardkv.tools.inspect.messages.disk_facts import CHANGES_MAX
+from shardkv.tools.inspect.messages.disk_facts import MAX_CONFIGS_COMPARED
 from shardkv.tools.inspect.messages.json_lines import Elected, Move
 from shardkv.tools.inspect.text.formatting import Row
 
@@ -73,7 +73,7 @@ class UnappliedEntries:
             self.members[entry.index] = members_in(entry)
         for move in events_of(entry):
             if isinstance(move, Move):
-                reached = move.num, move.step not in COPYING
+                reached = move.num, move.step not in COPY_ONLY_MOVE_STEPS
                 self.moves[move.shard] = max(reached, self.moves.get(move.shard, reached))
 
 
@@ -89,7 +89,7 @@ def read_log_shape(directory: Path) -> Row:
 
 def log_shape(peer: OpenPeer) -> LogShape:
     """Read the shape of a peer's log. It needs no state/, and reads few entries. Raises `StoreError` and `CodecError`."""
-    applied = ZERO, EMPTY
+    applied = ZERO_LOG_ID, EMPTY_MEMBERSHIP
     with suppress(StoreError, CodecError), peer.view() as view:
         applied = read_applied(view.meta)[:2]
     with peer.log.read() as log:  # after the state, so that its term is not older than what was applied
@@ -107,12 +107,12 @@ def read_facts(directory: Path, with_state: bool = True) -> Row:
             with suppress(StoreError, CodecError), peer.view() as view:
                 return peer_facts(peer, view)
         with peer.log.read() as log:
-            return {**_identity(peer), **_log_facts(peer, log, (ZERO, EMPTY), None)}
+            return {**_identity(peer), **_log_facts(peer, log, (ZERO_LOG_ID, EMPTY_MEMBERSHIP), None)}
 
 
 def peer_facts(peer: OpenPeer, view: PeerView, unapplied: UnappliedEntries | None = None) -> Row:
     """Return the facts of a peer. `unapplied` saves reading the end of the log, if the caller has done that in this view."""
-    found, applied = _identity(peer), ZERO
+    found, applied = _identity(peer), ZERO_LOG_ID
     if view.log is not None:
         applied, members, state_hash = read_applied(view.meta)
         found |= _log_facts(peer, view.log, (applied, members), unapplied)
@@ -160,7 +160,7 @@ def _failed_commit_databases(peer: OpenPeer) -> Iterator[str]:
             continue
         with suppress(OSError), peer.log.read() as log:  # a later run may have written nothing to this database
             started_ms = max((line.time_ms for line in read_journal(log) if line.name == "start"), default=0)
-            if 1000 * (engine.path / FAILED_FILE).stat().st_mtime >= started_ms:
+            if 1000 * (engine.path / FAILED_COMMIT_FILE).stat().st_mtime >= started_ms:
                 yield kind
 
 
@@ -303,20 +303,22 @@ def _configurations(view: PeerView, applied: LogId, renewed: bool) -> Row:
     "stages" has a version of the controllers' records for the stored state, and for each later entry that changes them,
     committed or not. "changes" has the result of `_shard_moves`.
     """
-    with open_overlay_replayer(view) as player:
-        value = partial(controller_record, view.machine, player.view)
+    with open_overlay_replayer(view) as replayer:
+        value = partial(controller_record, view.machine, replayer.view)
 
         def read() -> tuple[bytes | None, ...]:
-            outcomes = (request_key(one.id) for one in unpack_repairs(value(REPAIRS)).asked)
-            return tuple(map(value, (CURRENT, NEXT, REPAIRS, RESTORING, *outcomes)))
+            outcomes = (request_key(one.id) for one in unpack_repairs(value(REPAIRS_KEY)).asked)
+            return tuple(
+                map(value, (CURRENT_CONFIG_KEY, NEXT_CHANGE_KEY, REPAIRS_KEY, RESTORE_IN_PROGRESS_KEY, *outcomes))
+            )
 
         records = read()
         stages = [{"at": applied, **_decode_controller_records(records, renewed)}]
-        for entry in player.catch_up(view.log):
+        for entry in replayer.catch_up(view.log):
             if records != (records := read()):
                 stages.append({"at": entry.id, **_decode_controller_records(records, renewed)})
         last = stages[-1]["current"]
-        past = ((num, value(config_key(num))) for num in range(max(last - CHANGES_MAX, 1), last + 1))
+        past = ((num, value(config_key(num))) for num in range(max(last - MAX_CONFIGS_COMPARED, 1), last + 1))
         owners = ((num, unpack_past(record).config.shards) for num, record in past if record is not None)
         return {"stages": stages, "changes": list(_shard_moves(owners, unpack_repairs(records[2])))}
 
@@ -339,7 +341,9 @@ def _decode_controller_records(records: tuple[bytes | None, ...], renewed: bool)
         "posted": num if change is None else change.config.num,
         "cancelled": change is not None and bool(change.cancelled),
         # These shards are not yet where the last change wants them. Before the first configuration, nobody owns any.
-        "open": [shard for shard, gid in enumerate(wanted_owners) if gid != (owners[shard] if owners else NOBODY)],
+        "open": [
+            shard for shard, gid in enumerate(wanted_owners) if gid != (owners[shard] if owners else NO_OWNER_GID)
+        ],
         "groups": [[gid, len(names)] for gid, names in groups.items()],
         "owners": owners,
         "accepts_loss": change is not None and change.cancelled is Cancel.ACCEPT_LOSS,
@@ -371,7 +375,7 @@ def _shard_moves(
     before: tuple[int, ...] = ()
     for num, shards in owners:
         for shard, gid in enumerate(shards):
-            old = before[shard] if before else NOBODY
+            old = before[shard] if before else NO_OWNER_GID
             if gid != old:
                 yield num if before and repairs.repair_for_config(num) is None else 1, shard, old, gid
         before = shards

@@ -11,12 +11,12 @@ from shardkv.raftlog.codec import array, loads, unpack_membership
 from shardkv.raftlog.storage import read_base, read_entries, read_hard
 from shardkv.raftlog.types import Entry, EntryKind, LogId, Membership
 from shardkv.store.engine import CorruptRecord, Engine, ReadTxn, StoreError
-from shardkv.tools.inspect.messages.json_lines import TRIES_MAX
+from shardkv.tools.inspect.messages.json_lines import MAX_UNREADABLE_ENTRIES_IN_ROW
 
-BATCH = 256
+READ_BATCH_ENTRIES = 256
 """Entries per read transaction. A person may read the output slowly, and that must not pin pages of a running
 peer."""
-BATCH_BYTES = 4 << 20
+READ_BATCH_BYTES = 4 << 20
 
 
 class Gap(NamedTuple):
@@ -65,8 +65,8 @@ def readable_bounds(txn: ReadTxn) -> tuple[LogId, LogId] | None:
 
 
 def _first_readable(txn: ReadTxn, among: range) -> LogId | None:
-    # A damaged key can make the range huge. After `TRIES_MAX` failures, the rest counts as unreadable.
-    for index in among[:TRIES_MAX]:
+    # A damaged key can make the range huge. After `MAX_UNREADABLE_ENTRIES_IN_ROW` failures, the rest counts as unreadable.
+    for index in among[:MAX_UNREADABLE_ENTRIES_IN_ROW]:
         with suppress(StoreError):
             for entry in read_entries(txn, index, index):
                 return entry.id
@@ -133,7 +133,7 @@ def read_batch(txn: ReadTxn, expected: int, last: int) -> list[Entry | Gap]:
                 batch.append(entry)
             expected = index + 1
             size += entry.size_bytes
-            if index >= last or len(batch) >= BATCH or size >= BATCH_BYTES:
+            if index >= last or len(batch) >= READ_BATCH_ENTRIES or size >= READ_BATCH_BYTES:
                 break
     except StoreError as error:
         # A scan ends at damage, but single entries after it can still be looked up.
@@ -148,8 +148,8 @@ def read_batch(txn: ReadTxn, expected: int, last: int) -> list[Entry | Gap]:
 
 def entries_backwards(engine: Engine, first: int, last: int) -> Iterator[Entry | Gap]:
     """Yield the `readable_entries` from `last` down to `first`."""
-    for end in range(last, first - 1, -BATCH):
-        yield from reversed(list(readable_entries(engine, max(first, end - BATCH + 1), end)))
+    for end in range(last, first - 1, -READ_BATCH_ENTRIES):
+        yield from reversed(list(readable_entries(engine, max(first, end - READ_BATCH_ENTRIES + 1), end)))
 
 
 def digest(entry: Entry) -> bytes:

@@ -18,10 +18,10 @@ from shardkv.tools.inspect.disk.peer_directory import NothingToRead, OpenPeer, P
 from shardkv.tools.inspect.disk.shard_count import shard_count
 from shardkv.tools.inspect.disk.undo_window import UndoWindow
 
-MEMORY_BYTES = 8 << 20
+SPILL_THRESHOLD_BYTES = 8 << 20
 """When the replayed changes reach this size, they move from memory to a temporary database."""
 
-_PRESENT, _DELETED = b"+", b"-"
+_PRESENT_ROW_MARKER, _DELETED_ROW_MARKER = b"+", b"-"
 
 
 @contextmanager
@@ -76,12 +76,12 @@ class SpillingWindow(UndoWindow):
         return Overlay(self._changes)
 
     def limit_memory(self, state: WriteTxn) -> None:
-        """Move a replay's changes to the temporary database if they exceed `MEMORY_BYTES`.
+        """Move a replay's changes to the temporary database if they exceed `SPILL_THRESHOLD_BYTES`.
 
         Call it between entries, with the replayer's view.
         """
         assert isinstance(state, Overlay) and self._changes is not None
-        if state.size_bytes <= MEMORY_BYTES:
+        if state.size_bytes <= SPILL_THRESHOLD_BYTES:
             return
         if self._changes.engine is None:
             path = Path(self._database.enter_context(TemporaryDirectory(prefix="shardkv-inspect-"))) / "changes"
@@ -93,7 +93,8 @@ class SpillingWindow(UndoWindow):
             for table, layer in state.frozen.items():
                 rows = sorted(layer.writes.items())
                 txn._put_rows(
-                    _temp_table_name(table), [(key, _DELETED if new is None else _PRESENT + new) for key, new in rows]
+                    _temp_table_name(table),
+                    [(key, _DELETED_ROW_MARKER if new is None else _PRESENT_ROW_MARKER + new) for key, new in rows],
                 )
         state.flushed()
 
@@ -136,12 +137,12 @@ class _OverlayTxn:
         change = self._changes.get(self._names[table], key)
         if change is None:
             return self._state.get(table, key)
-        return None if change == _DELETED else change[1:]
+        return None if change == _DELETED_ROW_MARKER else change[1:]
 
     def scan(
         self, table: str, start: bytes = b"", stop: bytes | None = None, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
         changes = self._changes.scan(self._names[table], start, stop, reverse=reverse)
-        upper = ((key, None if found == _DELETED else found[1:]) for key, found in changes)
+        upper = ((key, None if found == _DELETED_ROW_MARKER else found[1:]) for key, found in changes)
         both = merge_layers(upper, iter(self._state.scan(table, start, stop, reverse=reverse)), reverse=reverse)
         return ((key, payload) for key, payload in both if payload is not None)

@@ -22,7 +22,7 @@ from shardkv.machine.reasons import encoded_with_reason_text
 from shardkv.machine.shards import ShardRecord, State, scope_of
 from shardkv.raftlog.codec import CodecError, loads_stored
 from shardkv.raftlog.machine import AppliedAt, Operation, decode_operations
-from shardkv.raftlog.sessions import SESSIONS, BadSession, Replay, Session, Sessions, counters, decode_session
+from shardkv.raftlog.sessions import SESSIONS_TABLE, BadSession, Replay, Session, Sessions, counters, decode_session
 from shardkv.raftlog.storage import (
     CorruptLog,
     SlotEngine,
@@ -34,7 +34,7 @@ from shardkv.raftlog.storage import (
     read_intent,
     read_time,
 )
-from shardkv.raftlog.types import FIRST_LEVEL, ZERO, Entry, EntryKind, LogId
+from shardkv.raftlog.types import FIRST_LEVEL, ZERO_LOG_ID, Entry, EntryKind, LogId
 from shardkv.store.engine import CorruptRecord, ReadTxn, StoreError, WriteTxn
 from shardkv.store.overlay import Overlay, Readable
 from shardkv.store.records import prefix_stop, u64
@@ -43,15 +43,21 @@ from shardkv.tools.inspect.disk.peer_directory import NothingToRead, OpenPeer, P
 from shardkv.tools.inspect.disk.readable_entries import DamageSkippingTxn, index_range
 from shardkv.tools.inspect.disk.shard_count import ShardsUnknown, shard_count
 from shardkv.tools.inspect.disk.token_names import without_verifiers
-from shardkv.tools.inspect.text.formatting import CLIENT_DIGITS, Row, format_bytes, format_position, parse_displayed_key
+from shardkv.tools.inspect.text.formatting import (
+    CLIENT_ID_HEX_DIGITS,
+    Row,
+    format_bytes,
+    format_position,
+    parse_displayed_key,
+)
 from shardkv.wire.limits import MAX_KEY_BYTES
 from shardkv.wire.replies import decode_reply
 
-OVERLAY_BYTES_MAX = 256 << 20
+MAX_IN_MEMORY_REPLAY_BYTES = 256 << 20
 """The maximum size of the changes that a bounded `Replayer` without a `spill` engine keeps in memory."""
-SPILL_BYTES = 16 << 20
+REPLAY_SPILL_THRESHOLD_BYTES = 16 << 20
 """A `Replayer` with a `spill` engine writes its changes there once they exceed this size."""
-HELD = (State.STAGING, State.SERVING, State.FROZEN)
+SHARD_STATES_WITH_DATA = (State.STAGING, State.SERVING, State.FROZEN)
 """The states of a shard that has rows and sessions in this group. Clients get answers only while it is serving."""
 
 
@@ -140,10 +146,10 @@ class Replayer:
 
     def load_rows(self, names: list[bytes]) -> list[bytes | None]:
         """Return the payloads of these distinct rows, which the next operation is going to read."""
-        payloads = [self._overlay.get(versioned.ROWS, name) for name in names]
+        payloads = [self._overlay.get(versioned.ROWS_TABLE, name) for name in names]
         # This changes nothing, but a batch then reads from memory. For one row it costs more than it saves.
         if len(names) > 1:
-            self._overlay.restore(versioned.ROWS, list(zip(names, payloads, strict=True)))
+            self._overlay.restore(versioned.ROWS_TABLE, list(zip(names, payloads, strict=True)))
         return payloads
 
     def effect_of_session(self, operation: Operation) -> str | None:
@@ -163,14 +169,14 @@ class Replayer:
 
     def flush(self) -> None:
         """Write the pending session updates, and spill the changes if they are large. Call it between entries. Raises
-        `StoreError` if a bounded replayer without `spill` exceeds `OVERLAY_BYTES_MAX`."""
+        `StoreError` if a bounded replayer without `spill` exceeds `MAX_IN_MEMORY_REPLAY_BYTES`."""
         self._sessions.settle()
         if self._spill is None:
-            if self._bounded and self._overlay.size_bytes > OVERLAY_BYTES_MAX:
+            if self._bounded and self._overlay.size_bytes > MAX_IN_MEMORY_REPLAY_BYTES:
                 raise StoreError(
                     f"the log up to {format_position(self.at)} has too many effects for memory: use inspect replay"
                 )
-        elif self._overlay.size_bytes > SPILL_BYTES:
+        elif self._overlay.size_bytes > REPLAY_SPILL_THRESHOLD_BYTES:
             job = self._overlay.freeze()
             with self._spill.write() as txn:
                 job(txn)
@@ -199,10 +205,10 @@ def open_overlay_replayer(view: PeerView, *, to_the_end: bool = False) -> Iterat
     """Open a `Replayer` on the state in `view`, with its changes kept in memory. With `to_the_end`, first apply the
     whole log."""
     engine = SingleTxnEngine(view.state, ("meta", *view.machine.tables))
-    applied = ZERO if view.log is None else read_applied(view.meta)[0]  # a kvsrv has no log
-    with closing(Replayer(view.machine, engine, applied)) as player:
-        deque(player.catch_up(view.log) if to_the_end else (), 0)
-        yield player
+    applied = ZERO_LOG_ID if view.log is None else read_applied(view.meta)[0]  # a kvsrv has no log
+    with closing(Replayer(view.machine, engine, applied)) as replayer:
+        deque(replayer.catch_up(view.log) if to_the_end else (), 0)
+        yield replayer
 
 
 def log_continues_state(log: ReadTxn, applied: LogId) -> bool:
@@ -269,15 +275,17 @@ def open_state_view(
         stored = None if peer.is_kvsrv else read_applied(view.meta)[0]
         last = None if view.log is None else index_range(view.log)[1]
         known = shards is not None or peer.stamp.gid == 0
-        now = StateView(peer.name, peer.is_controller, stored, stored, False, view.state, view.machine, last, known)
+        state_view = StateView(
+            peer.name, peer.is_controller, stored, stored, False, view.state, view.machine, last, known
+        )
         if not through_log or view.log is None or stored is None:
-            yield now
+            yield state_view
             return
         commit = max(read_hard(view.log).commit, committed)
-        with open_overlay_replayer(view) as player:
-            for entry in player.catch_up(view.log, commit):
+        with open_overlay_replayer(view) as replayer:
+            for entry in replayer.catch_up(view.log, commit):
                 require_shard_count(peer, shards, entry)
-            yield replace(now, at=player.at, through_log=True, txn=player.view)
+            yield replace(state_view, at=replayer.at, through_log=True, txn=replayer.view)
 
 
 def require_shard_count(peer: OpenPeer, shards: int | None, entry: Entry) -> None:
@@ -301,9 +309,9 @@ def get(directory: Path, key: str, in_hex: bool, exact: bool = False, **options:
     The result has the fields of `StateView.heading` and of `resolve_key_row`, or with `exact` those of `key_row`.
     `options` are passed to `open_state_view`.
     """
-    with open_state(directory) as peer, open_state_view(peer, **options) as now:
-        row = (key_row if exact else resolve_key_row)(now, bytes.fromhex(key), in_hex)
-        return {**now.heading(), **peer.warning(), **row}
+    with open_state(directory) as peer, open_state_view(peer, **options) as state_view:
+        row = (key_row if exact else resolve_key_row)(state_view, bytes.fromhex(key), in_hex)
+        return {**state_view.heading(), **peer.warning(), **row}
 
 
 def scan(directory: Path, through_log: bool, shards: int | None, committed: int = 0, **bounds: Any) -> Iterator[Row]:
@@ -311,10 +319,10 @@ def scan(directory: Path, through_log: bool, shards: int | None, committed: int 
     `bounds`."""
     with (
         open_state(directory) as peer,
-        open_state_view(peer, through_log=through_log, shards=shards, committed=committed) as now,
+        open_state_view(peer, through_log=through_log, shards=shards, committed=committed) as state_view,
     ):
-        yield now.heading() | peer.warning()
-        yield from scan_rows(now, **bounds)
+        yield state_view.heading() | peer.warning()
+        yield from scan_rows(state_view, **bounds)
 
 
 def key_text(key: bytes, in_hex: bool) -> str:
@@ -322,32 +330,40 @@ def key_text(key: bytes, in_hex: bool) -> str:
     return key.hex() if in_hex else format_bytes(key, MAX_KEY_BYTES)
 
 
-def resolve_key_row(now: StateView, key: bytes, in_hex: bool) -> Row:
+def resolve_key_row(state_view: StateView, key: bytes, in_hex: bool) -> Row:
     """Return the `key_row` of `key`. If that key is missing, but a binary key exists that is displayed as this text
     (such as "0xff"), return the row of the binary key."""
-    row = key_row(now, key, in_hex)
-    other = row if row["found"] or in_hex else key_row(now, parse_displayed_key(key), in_hex)
+    row = key_row(state_view, key, in_hex)
+    other = row if row["found"] or in_hex else key_row(state_view, parse_displayed_key(key), in_hex)
     return other if other["found"] else row
 
 
-def key_row(now: StateView, key: bytes, in_hex: bool) -> Row:
+def key_row(state_view: StateView, key: bytes, in_hex: bool) -> Row:
     """Return a key with its shard, version and value.
 
     If it is not there, `found` is false, the version 0 and the value null. The shard is null if the number of shards is not
     known.
     """
-    shard = shard_of(key, now.machine.shard_count(now.txn))
-    record = now.machine.record(now.txn, shard)
-    row = {"key": key_text(key, in_hex), **_shard_row(shard, record), "shard": shard if now.shards_known else None}
+    shard = shard_of(key, state_view.machine.shard_count(state_view.txn))
+    record = state_view.machine.record(state_view.txn, shard)
+    row = {
+        "key": key_text(key, in_hex),
+        **_shard_row(shard, record),
+        "shard": shard if state_view.shards_known else None,
+    }
     scope = scope_of(shard, record)
-    found = versioned.live_row(now.txn, scope, key, record.time_ms) if record.state in HELD else None
+    found = (
+        versioned.live_row(state_view.txn, scope, key, record.time_ms)
+        if record.state in SHARD_STATES_WITH_DATA
+        else None
+    )
     if found is None:
         return {**row, "found": False, "version": 0, "bytes": 0, "value": None}
-    return {**row, "found": True, **_value_row(now, found, in_hex)}
+    return {**row, "found": True, **_value_row(state_view, found, in_hex)}
 
 
 def scan_rows(
-    now: StateView,
+    state_view: StateView,
     prefix: str = "",
     start: str = "",
     stop: str | None = None,
@@ -363,25 +379,27 @@ def scan_rows(
     """
     if not in_hex:
         prefix, start, stop = (
-            _resolve_prefix(now, prefix),
-            _resolve_bound(now, start),
-            stop and _resolve_bound(now, stop),
+            _resolve_prefix(state_view, prefix),
+            _resolve_bound(state_view, start),
+            stop and _resolve_bound(state_view, stop),
         )
-    txn = DamageSkippingTxn(now.txn)
-    now = replace(now, txn=txn)
+    txn = DamageSkippingTxn(state_view.txn)
+    state_view = replace(state_view, txn=txn)
     prefix_end = prefix_stop(bytes.fromhex(prefix))
     first = max(bytes.fromhex(prefix), bytes.fromhex(start))
     last = min(
         (one for one in (prefix_end, None if stop is None else bytes.fromhex(stop)) if one is not None), default=None
     )
-    streams = [_scan_shard(now, number, record, first, last) for number, record in held_shards(now, shard)]
+    streams = [
+        _scan_shard(state_view, number, record, first, last) for number, record in held_shards(state_view, shard)
+    ]
     count, following = 0, None
     for key, number, row in islice(merge(*streams), limit + 1):
         if count == limit:
             following = key.hex()
             break
-        record = now.machine.record(now.txn, number)
-        value = _value_row(now, row, in_hex)
+        record = state_view.machine.record(state_view.txn, number)
+        value = _value_row(state_view, row, in_hex)
         if not in_hex and parse_displayed_key(key) != key:  # a binary key is shown like it
             value["key_is_text"] = True
         yield {"key": key_text(key, in_hex), "shard": number, "state": record.state.name.lower(), **value}
@@ -389,19 +407,19 @@ def scan_rows(
     yield {"shown": count, "next": following, **_unreadable_records_row(txn)}
 
 
-def _resolve_prefix(now: StateView, typed: str) -> str:
+def _resolve_prefix(state_view: StateView, typed: str) -> str:
     """Return the prefix that the user meant by `typed`: the text itself if any key begins with it, and otherwise the
     binary prefix that is displayed as this text. Both are in hex."""
     meant = parse_displayed_key(bytes.fromhex(typed)).hex()
-    return typed if meant == typed or "key" in next(scan_rows(now, typed, limit=1, in_hex=True)) else meant
+    return typed if meant == typed or "key" in next(scan_rows(state_view, typed, limit=1, in_hex=True)) else meant
 
 
-def _resolve_bound(now: StateView, typed: str) -> str:
+def _resolve_bound(state_view: StateView, typed: str) -> str:
     """Return the range bound that the user meant by `typed`: the binary key that is displayed as this text if only that
     key exists, and otherwise the text itself. Both are in hex."""
 
     def has(key: str) -> bool:
-        return next(scan_rows(now, key, limit=1, in_hex=True)).get("key") == key
+        return next(scan_rows(state_view, key, limit=1, in_hex=True)).get("key") == key
 
     meant = parse_displayed_key(bytes.fromhex(typed)).hex()
     return meant if meant != typed and has(meant) and not has(typed) else typed
@@ -412,32 +430,32 @@ def _unreadable_records_row(txn: DamageSkippingTxn) -> Row:
 
 
 def _scan_shard(
-    now: StateView, shard: int, record: ShardRecord, start: bytes, stop: bytes | None
+    state_view: StateView, shard: int, record: ShardRecord, start: bytes, stop: bytes | None
 ) -> Iterator[tuple[bytes, int, versioned.StoredRow]]:
     scope = scope_of(shard, record)
     if stop is not None and stop <= start:
         return
     end = prefix_stop(scope) if stop is None else scope + stop
-    for key, payload in versioned.rows_from(now.txn, scope, scope + start, end):
+    for key, payload in versioned.rows_from(state_view.txn, scope, scope + start, end):
         row = versioned.decode_row(scope, key, payload)
         if not 0 < row.expires_ms <= record.time_ms:
             yield key, shard, row
 
 
-def held_shards(now: StateView, shard: int | None = None) -> Iterator[tuple[int, ShardRecord]]:
+def held_shards(state_view: StateView, shard: int | None = None) -> Iterator[tuple[int, ShardRecord]]:
     """Yield the shards that have rows and sessions here, in order; with `shard` at most this one.
 
     Raises `NothingToRead` if the cluster has no such shard.
     """
-    if not now.shards_known:
+    if not state_view.shards_known:
         return
     try:
-        checked = None if shard is None else now.machine.checked_shard(now.txn, shard)
+        checked = None if shard is None else state_view.machine.checked_shard(state_view.txn, shard)
     except CodecError as error:
         raise NothingToRead(str(error)) from error
-    for number in range(now.machine.shard_count(now.txn)) if checked is None else [checked]:
-        record = now.machine.record(now.txn, number)
-        if record.state in HELD:
+    for number in range(state_view.machine.shard_count(state_view.txn)) if checked is None else [checked]:
+        record = state_view.machine.record(state_view.txn, number)
+        if record.state in SHARD_STATES_WITH_DATA:
             yield number, record
 
 
@@ -445,11 +463,11 @@ def _shard_row(shard: int, record: ShardRecord) -> Row:
     return {"shard": shard, "state": record.state.name.lower(), "num": record.num, "gid": record.gid}
 
 
-def _value_row(now: StateView, row: versioned.StoredRow, in_hex: bool) -> Row:
+def _value_row(state_view: StateView, row: versioned.StoredRow, in_hex: bool) -> Row:
     version, data, expires_ms = row
-    data = without_verifiers(data) if now.is_controller else data
+    data = without_verifiers(data) if state_view.is_controller else data
     value: Any = data.hex() if in_hex else format_bytes(data, len(data))
-    if now.is_controller and not in_hex:
+    if state_view.is_controller and not in_hex:
         with suppress(CodecError):
             value = to_json_value(loads_stored(data))  # a record of the configuration
     expiry = {"expires_ms": expires_ms} if expires_ms else {}
@@ -465,13 +483,13 @@ def sessions(directory: Path, shard: int | None, client: str, limit: int, **opti
     Last comes {shown, more}, and `unreadable` as in `scan_rows`. `client` chooses the clients whose number begins with
     these hex digits. `options` are those of `open_state_view`.
     """
-    first, last = (bytes.fromhex(client.ljust(CLIENT_DIGITS, digit)) for digit in "0f")
-    with open_state(directory) as peer, open_state_view(peer, **options) as now:
-        yield now.heading() | peer.warning()
-        count, more, txn = 0, False, DamageSkippingTxn(now.txn)
-        for number, record in held_shards(now, shard):
+    first, last = (bytes.fromhex(client.ljust(CLIENT_ID_HEX_DIGITS, digit)) for digit in "0f")
+    with open_state(directory) as peer, open_state_view(peer, **options) as state_view:
+        yield state_view.heading() | peer.warning()
+        count, more, txn = 0, False, DamageSkippingTxn(state_view.txn)
+        for number, record in held_shards(state_view, shard):
             scope = scope_of(number, record)
-            found = counters(now.txn, scope)
+            found = counters(state_view.txn, scope)
             yield {
                 **_shard_row(number, record),
                 "tick": found.tick,
@@ -479,7 +497,7 @@ def sessions(directory: Path, shard: int | None, client: str, limit: int, **opti
                 "sessions": found.sessions,
             }
             # The counters have the key `scope`. A client's key is longer.
-            for key, payload in txn.scan(SESSIONS, scope + first, scope + last + b"\0"):
+            for key, payload in txn.scan(SESSIONS_TABLE, scope + first, scope + last + b"\0"):
                 if len(key) > len(scope) + len(first):
                     continue  # a long reply, which has a row of its own
                 if count == limit:
@@ -518,7 +536,7 @@ def reply_row(body: bytes | int, fields: int = 1) -> Row:
 def session_of(txn: ReadTxn, scope: bytes, client: int) -> Session | None:
     """Return the session of a client, None if it has none. Raises `CorruptRecord`."""
     key = scope + u64(client)
-    payload = txn.get(SESSIONS, key)
+    payload = txn.get(SESSIONS_TABLE, key)
     return None if payload is None else _decode_session(key, payload)
 
 
@@ -526,4 +544,4 @@ def _decode_session(key: bytes, payload: bytes) -> Session:
     try:
         return decode_session(payload)
     except BadSession as error:
-        raise CorruptRecord(SESSIONS, key, str(error)) from error
+        raise CorruptRecord(SESSIONS_TABLE, key, str(error)) from error

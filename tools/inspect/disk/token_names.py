@@ -7,18 +7,18 @@ from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
 
-from shardkv.peer.tokens import FILE, checked_grants
+from shardkv.peer.tokens import TOKEN_LIST_FILE, checked_grants
 from shardkv.raftlog import authors
 from shardkv.raftlog.codec import CodecError, loads_stored
 from shardkv.raftlog.net.access import token_id
-from shardkv.tools.inspect.text.fixed_phrases import OPERATOR, format_token_author
+from shardkv.tools.inspect.text.fixed_phrases import OPERATOR_AUTHOR, format_token_author
 
-_WORDS = {
+_SPECIAL_AUTHOR_NAMES = {
     None: "unknown",
-    authors.ANYBODY: "a caller without a token",
-    authors.LEADER: "the leader itself",
-    authors.PEER: "a peer",
-    authors.OPERATOR: OPERATOR,
+    authors.ANONYMOUS_AUTHOR: "a caller without a token",
+    authors.LEADER_AUTHOR: "the leader itself",
+    authors.PEER_AUTHOR: "a peer",
+    authors.OPERATOR_AUTHOR: OPERATOR_AUTHOR,
 }
 
 
@@ -31,13 +31,13 @@ def token_name(token: bytes | None, directory: Path, earlier: Mapping[str, str] 
     The names are from the peer's last list of tokens, and from `earlier`, which has older ones by their id in hex. A
     token that is in neither, because it was withdrawn, is shown by its id.
     """
-    if token is None or token in _WORDS:
-        return _WORDS[token]
+    if token is None or token in _SPECIAL_AUTHOR_NAMES:
+        return _SPECIAL_AUTHOR_NAMES[token]
     try:
-        changed_ns = (directory / FILE).stat().st_mtime_ns
+        changed_ns = (directory / TOKEN_LIST_FILE).stat().st_mtime_ns
     except OSError:
         changed_ns = 0
-    name = _load_token_names(directory / FILE, changed_ns).get(token) or (earlier or {}).get(token.hex())
+    name = _load_token_names(directory / TOKEN_LIST_FILE, changed_ns).get(token) or (earlier or {}).get(token.hex())
     return format_token_author(token.hex(), name)
 
 

@@ -11,10 +11,18 @@ from collections.abc import Container, Iterable, Iterator
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
-from shardkv.peer.past_format import FOLDER, Checkpoint, FlushRecord, Kind, checkpoint, corrupt_files, flushes_before
+from shardkv.peer.past_format import (
+    PAST_DIR_NAME,
+    Checkpoint,
+    FlushRecord,
+    FrameKind,
+    checkpoint,
+    corrupt_files,
+    flushes_before,
+)
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.storage import CorruptLog, read_applied, read_base, read_entries, read_time
-from shardkv.raftlog.types import ZERO, Entry, LogId
+from shardkv.raftlog.types import ZERO_LOG_ID, Entry, LogId
 from shardkv.store.engine import CorruptRecord, ReadTxn, WriteTxn
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.store.overlay import Overlay, Readable
@@ -26,7 +34,9 @@ from shardkv.tools.inspect.text.formatting import format_position, pluralize
 
 
 @contextmanager
-def open_window(peer: OpenPeer, shards: int | None = None, kinds: Iterable[Kind] = Kind) -> Iterator[UndoWindow]:
+def open_window(
+    peer: OpenPeer, shards: int | None = None, kinds: Iterable[FrameKind] = FrameKind
+) -> Iterator[UndoWindow]:
     """Open the window of a peer at this moment. Raises as `OpenPeer.view`, and `NothingToRead` for a kvsrv."""
     _ = peer.log
     shards = shard_count(peer, shards)
@@ -38,7 +48,7 @@ def undo_log_damage(directory: Path) -> str:
     """Return a description of the damage in the past/ of the peer in `directory`, or "". Such damage is not a fault:
     past/ is never synced, so a power cut can cause it."""
     try:
-        count = len(list(corrupt_files(DiskFiles(directory / FOLDER))))
+        count = len(list(corrupt_files(DiskFiles(directory / PAST_DIR_NAME))))
     except OSError as error:
         return f"the recent past cannot be read: {error.strerror}"
     return f"the recent past has {pluralize(count, 'corrupt file')}, so older history may be gone" if count else ""
@@ -50,7 +60,9 @@ class UndoWindow:
     Whether an entry after the stored state is committed is for the caller to check.
     """
 
-    def __init__(self, peer: OpenPeer, view: PeerView, shards: int | None, kinds: Iterable[Kind] = Kind) -> None:
+    def __init__(
+        self, peer: OpenPeer, view: PeerView, shards: int | None, kinds: Iterable[FrameKind] = FrameKind
+    ) -> None:
         assert view.log is not None
         self.view, self._peer, self._shards = view, peer, shards
         self._log: ReadTxn = view.log
@@ -64,7 +76,7 @@ class UndoWindow:
     def _read_pieces(self, kinds: Container[int]) -> Iterator[FlushRecord]:
         with suppress(OSError, CorruptRecord):
             stored = checkpoint(self.view.state, self.view.machine.tables)
-            for piece in flushes_before(DiskFiles(self._peer.directory / FOLDER), stored):
+            for piece in flushes_before(DiskFiles(self._peer.directory / PAST_DIR_NAME), stored):
                 yield self._stash_piece(piece._replace(frames=[frame for frame in piece.frames if frame[0] in kinds]))
 
     def _stash_piece(self, piece: FlushRecord) -> FlushRecord:
@@ -114,13 +126,13 @@ class UndoWindow:
 
     @property
     def first(self) -> LogId:
-        """The position of the earliest state. `ZERO` if the whole history is there."""
-        return ZERO if self._base == ZERO else self.checkpoint_for_index(0)
+        """The position of the earliest state. `ZERO_LOG_ID` if the whole history is there."""
+        return ZERO_LOG_ID if self._base == ZERO_LOG_ID else self.checkpoint_for_index(0)
 
     @property
     def time_ms(self) -> int:
         """The group's time in the earliest state, which is that of its last command. 0 if it has had none."""
-        return 0 if self._base == ZERO else self._checkpoint_before(self._pieces_to_undo(0)).time_ms
+        return 0 if self._base == ZERO_LOG_ID else self._checkpoint_before(self._pieces_to_undo(0)).time_ms
 
     def entries(self, first: int, last: int) -> Iterator[Entry]:
         """Yield the entries `first` to `last`, including compacted ones.
@@ -158,22 +170,24 @@ class UndoWindow:
         Raises `NothingToRead` outside the window, and `StoreError` for damage.
         """
         kept = self.checkpoint_for_index(index).index <= index
-        if not kept and self._base != ZERO:
+        if not kept and self._base != ZERO_LOG_ID:
             raise self._out_of_range_error(index)
         with closing(
             self._replayer_after_undo(self._pieces_to_undo(index)) if kept else self._empty_replayer()
-        ) as player:
+        ) as replayer:
             entries = self.kept_entries if kept and index <= self.stored_index else self.entries
-            for entry in entries(player.at.index + 1, index):
+            for entry in entries(replayer.at.index + 1, index):
                 require_shard_count(self._peer, self._shards, entry)
-                player.apply_entry(entry)
-                self.limit_memory(player.view)
-            if player.at.index != index:
-                raise NothingToRead(f"index {index} is not in the log: it ends at {player.at.index}")
-            yield player
+                replayer.apply_entry(entry)
+                self.limit_memory(replayer.view)
+            if replayer.at.index != index:
+                raise NothingToRead(f"index {index} is not in the log: it ends at {replayer.at.index}")
+            yield replayer
 
     def _empty_replayer(self) -> Replayer:
-        return Replayer(self.view.machine, self._overlay(MemoryEngine(MemoryDisk(self._tables))), ZERO, bounded=False)
+        return Replayer(
+            self.view.machine, self._overlay(MemoryEngine(MemoryDisk(self._tables))), ZERO_LOG_ID, bounded=False
+        )
 
     def _replayer_after_undo(self, pieces: list[FlushRecord]) -> Replayer:
         machine, at = self.view.machine, self._checkpoint_before(pieces).at
@@ -185,7 +199,9 @@ class UndoWindow:
         applied, _, state_hash = read_applied(state)
         can_hash = state_hash and (self._shards is not None or not self._peer.stamp.gid)
         if pieces and (applied != at or (can_hash and state_hash != machine.state_hash(state))):
-            raise CorruptLog(f"{FOLDER}/ does not lead back to the state that was stored at {format_position(at)}")
+            raise CorruptLog(
+                f"{PAST_DIR_NAME}/ does not lead back to the state that was stored at {format_position(at)}"
+            )
         return Replayer(machine, state, at, bounded=False)
 
     def _out_of_range_error(self, index: int) -> NothingToRead:
@@ -199,4 +215,4 @@ def _translate_decode_errors() -> Iterator[None]:
     try:
         yield
     except CodecError as error:
-        raise CorruptLog(f"{FOLDER}/ cannot be decoded, and can be deleted: {error}") from error
+        raise CorruptLog(f"{PAST_DIR_NAME}/ cannot be decoded, and can be deleted: {error}") from error

@@ -19,11 +19,11 @@ from typing import Literal
 from shardkv.machine import versioned
 from shardkv.machine.group_machine import GroupMachine, stored_shards
 from shardkv.machine.shards import scope_of
-from shardkv.peer.past_format import FOLDER, Kind, checkpoint, flushes_before
+from shardkv.peer.past_format import PAST_DIR_NAME, FrameKind, checkpoint, flushes_before
 from shardkv.raftlog.codec import MAX_INT, CodecError, loads_stored, unpack_entry
-from shardkv.raftlog.sessions import counters, tally
+from shardkv.raftlog.sessions import counters, recount_sessions
 from shardkv.raftlog.storage import (
-    EMPTY,
+    EMPTY_MEMBERSHIP,
     CorruptLog,
     read_applied,
     read_base,
@@ -33,10 +33,10 @@ from shardkv.raftlog.storage import (
     read_intent,
     read_journal,
 )
-from shardkv.raftlog.types import RESTORED_AT, ZERO, Entry, HardState, LogId
+from shardkv.raftlog.types import RESTORED_GROUP_BASE, ZERO_LOG_ID, Entry, HardState, LogId
 from shardkv.store.directory import has_owner
 from shardkv.store.engine import CorruptRecord, FormatMismatch, ReadTxn, StoreError
-from shardkv.store.records import OVERHEAD_BYTES, PROGRESS_RECORDS, prefix_stop
+from shardkv.store.records import RECORD_HEADER_BYTES, RECORDS_PER_PROGRESS_REPORT, prefix_stop
 from shardkv.store.segments import DiskFiles
 from shardkv.tools.inspect.disk.entry_events import events_of
 from shardkv.tools.inspect.disk.peer_directory import (
@@ -52,21 +52,21 @@ from shardkv.tools.inspect.disk.peer_directory import (
 )
 from shardkv.tools.inspect.disk.read_facts import UnappliedEntries, custom_machine_facts, peer_facts
 from shardkv.tools.inspect.disk.readable_entries import digest, index_range
-from shardkv.tools.inspect.disk.stored_state import HELD
+from shardkv.tools.inspect.disk.stored_state import SHARD_STATES_WITH_DATA
 from shardkv.tools.inspect.disk.undo_window import undo_log_damage
-from shardkv.tools.inspect.messages.disk_facts import NO_STATE, Problem
+from shardkv.tools.inspect.messages.disk_facts import EMPTY_STATE_FINDING_TEXT, ProblemKind
 from shardkv.tools.inspect.messages.json_lines import Move, write_object
 from shardkv.tools.inspect.reader_failures import is_resource_error
 from shardkv.tools.inspect.text.formatting import Row, format_bytes, format_position
 from shardkv.wire.limits import MAX_KEY_BYTES
 from shardkv.wire.protocol import Revoke, encoded_prefixes
 
-DIGESTS_BYTES = 1 << 16
+DIGEST_CHUNK_BYTES = 1 << 16
 """Digests are passed on in parts of this size."""
-TRIES = 3
+RUNNING_PEER_VERIFY_ATTEMPTS = 3
 """The maximum number of times that a running peer is checked. Real damage shows every time, whereas a finding caused by
 a concurrent write goes away."""
-(REVOKE,) = encoded_prefixes(lambda kind: kind.cls is Revoke)
+(REVOKE_COMMAND_PREFIX,) = encoded_prefixes(lambda kind: kind.cls is Revoke)
 
 
 @dataclass
@@ -86,28 +86,28 @@ class VerifyReport:
     digests: bytes = b""
     facts: Row | None = None
     log_missing: bool = False
-    kinds: dict[str, Problem] = field(default_factory=dict)
+    kinds: dict[str, ProblemKind] = field(default_factory=dict)
     """The kind of each finding, by its text. A finding that is not listed is of the kind "log"."""
     revokes: bool = False
 
-    def add(self, kind: Problem, texts: Iterable[str]) -> None:
+    def add(self, kind: ProblemKind, texts: Iterable[str]) -> None:
         """Add findings of one kind."""
         for text in texts:
             self.findings.append(text)
             self.kinds[text] = kind
 
 
-Compared = bool | Literal["all", "alone"]
+ComparisonDataWanted = bool | Literal["all", "alone"]
 """What a verification returns besides the findings. False: nothing. "alone": the facts. "all": the facts, and the
 digests of all entries, in parts. True, which a command older than 0.5.0 may send: the digests of the committed entries,
 at the end."""
 
 
 class _Progress:
-    """A counter of the records checked so far. Each update is passed to `tell` as {done, total}."""
+    """A counter of the records checked so far. Each update is passed to `emit` as {done, total}."""
 
-    def __init__(self, peer: OpenPeer, tell: Callable[[Row], object]) -> None:
-        self.tell = tell
+    def __init__(self, peer: OpenPeer, emit: Callable[[Row], object]) -> None:
+        self.emit = emit
         self._done = 0
         self._total = record_count(peer)
         if "log" in peer.engines:
@@ -116,10 +116,10 @@ class _Progress:
     def add(self, count: int) -> None:
         """Count this many more records as checked."""
         self._done += count
-        self.tell({"done": self._done, "total": self._total})
+        self.emit({"done": self._done, "total": self._total})
 
 
-def verify(*directories: Path, compared: Compared) -> Iterator[Row]:
+def verify(*directories: Path, compared: ComparisonDataWanted) -> Iterator[Row]:
     """Verify each of `directories`, and yield the fields of its `VerifyReport`. Before each report, any number of
     {done, total} and {first, digests} rows are written to the output."""
     for directory in directories:
@@ -128,7 +128,7 @@ def verify(*directories: Path, compared: Compared) -> Iterator[Row]:
 
 
 def verify_peer(
-    directory: Path, tell: Callable[[Row], object] = lambda progress: None, *, compared: Compared = False
+    directory: Path, emit: Callable[[Row], object] = lambda progress: None, *, compared: ComparisonDataWanted = False
 ) -> VerifyReport:
     """Find what is wrong with a peer's directory.
 
@@ -140,8 +140,8 @@ def verify_peer(
             report.add(_damage_of(name), structure_findings(path))
         if report.findings:
             return report
-        for _ in range(TRIES):
-            report, running = _verify_once(directory, tell, compared)
+        for _ in range(RUNNING_PEER_VERIFY_ATTEMPTS):
+            report, running = _verify_once(directory, emit, compared)
             if not report.findings or not running:
                 break
         return report
@@ -150,11 +150,13 @@ def verify_peer(
         return VerifyReport([str(error)], opened, log_missing=isinstance(error, LogMissing))
 
 
-def _damage_of(database: str) -> Problem:
+def _damage_of(database: str) -> ProblemKind:
     return "state" if database == "state" else "log"
 
 
-def _verify_once(directory: Path, tell: Callable[[Row], object], compared: Compared) -> tuple[VerifyReport, bool]:
+def _verify_once(
+    directory: Path, emit: Callable[[Row], object], compared: ComparisonDataWanted
+) -> tuple[VerifyReport, bool]:
     """Check a directory once. Return the report, and whether the peer runs."""
     report = VerifyReport()
     for name, path in environments(directory).items():
@@ -163,7 +165,7 @@ def _verify_once(directory: Path, tell: Callable[[Row], object], compared: Compa
         stamp = peer.stamp
         report.owner = (stamp.cluster.hex(), stamp.gid, stamp.peer, stamp.incarnation)
         report.add("two-peers", filter(None, [stamp_mismatch(peer.stamps)]))
-        progress = _Progress(peer, tell)
+        progress = _Progress(peer, emit)
         for name in peer.engines:
             report.add(_damage_of(name), damaged_records(peer, progress.add, name))
         if not report.findings:
@@ -177,7 +179,7 @@ def _verify_once(directory: Path, tell: Callable[[Row], object], compared: Compa
         return report, peer.running
 
 
-def _check_contents(peer: OpenPeer, report: VerifyReport, progress: _Progress, compared: Compared) -> None:
+def _check_contents(peer: OpenPeer, report: VerifyReport, progress: _Progress, compared: ComparisonDataWanted) -> None:
     with peer.view() as view:
         unapplied = None if view.log is None else _check_log(view.log, view.meta, report, progress, compared)
         if not report.findings:
@@ -186,7 +188,9 @@ def _check_contents(peer: OpenPeer, report: VerifyReport, progress: _Progress, c
             report.facts = peer_facts(peer, view, unapplied) | _undo_log_facts(peer.directory, view, report.revokes)
 
 
-def _check_custom_machine(peer: OpenPeer, report: VerifyReport, progress: _Progress, compared: Compared) -> None:
+def _check_custom_machine(
+    peer: OpenPeer, report: VerifyReport, progress: _Progress, compared: ComparisonDataWanted
+) -> None:
     """Check the log, and that it continues the state. What the state should hold, only the user's code knows."""
     with ExitStack() as stack:
         log, meta = peer.begin_reads(stack)
@@ -196,13 +200,13 @@ def _check_custom_machine(peer: OpenPeer, report: VerifyReport, progress: _Progr
             report.facts = custom_machine_facts(peer, log, meta, unapplied)
 
 
-def _wants_facts(report: VerifyReport, compared: Compared) -> bool:
+def _wants_facts(report: VerifyReport, compared: ComparisonDataWanted) -> bool:
     return isinstance(compared, str) and all(report.kinds.get(one) == "crash" for one in report.findings)
 
 
 # --- records ---------------------------------------------------------------------------------------------------------
 
-_CONTENTS = {
+_RECORD_DESCRIPTION_BY_TABLE = {
     "entries": "an entry of the log",
     "journal": "a line of the journal",
     "meta": "one of the peer's own numbers",
@@ -219,16 +223,16 @@ def record_count(peer: OpenPeer) -> int:
 
 
 def damaged_records(
-    peer: OpenPeer, told: Callable[[int], object] = lambda count: None, only: str = ""
+    peer: OpenPeer, on_progress: Callable[[int], object] = lambda count: None, only: str = ""
 ) -> Iterator[str]:
     """Yield a message for each record of `peer` that fails its check, saying what the record held.
 
-    All records are read: a damaged one does not hide others. `only` restricts this to "log" or "state". `told` receives
-    progress, as numbers of records.
+    All records are read: a damaged one does not hide others. `only` restricts this to "log" or "state". `on_progress`
+    receives progress, as numbers of records.
     """
     for kind, engine in peer.engines.items():
         for table in engine.tables if only in ("", kind) else ():
-            for key, error, record in engine.damaged(table, told):
+            for key, error, record in engine.damaged(table, on_progress):
                 yield f"{record_name(kind, table, key)}: {error}; {_describe_damaged_record(kind, table, record)}"
 
 
@@ -239,8 +243,11 @@ def record_name(kind: str, table: str, key: bytes) -> str:
 
 
 def _describe_damaged_record(kind: str, table: str, record: bytes) -> str:
-    payload = record[OVERHEAD_BYTES:]
-    text = f"it was {_CONTENTS.get(table.partition('@')[0], f'a record of {kind}/{table}')}, {len(payload)} bytes"
+    payload = record[RECORD_HEADER_BYTES:]
+    text = (
+        f"it was {_RECORD_DESCRIPTION_BY_TABLE.get(table.partition('@')[0], f'a record of {kind}/{table}')}, "
+        f"{len(payload)} bytes"
+    )
     if table != "entries":
         return text
     try:
@@ -254,7 +261,7 @@ def _describe_damaged_record(kind: str, table: str, record: bytes) -> str:
 
 
 def _check_log(
-    log: ReadTxn, meta: ReadTxn, report: VerifyReport, progress: _Progress, compared: Compared
+    log: ReadTxn, meta: ReadTxn, report: VerifyReport, progress: _Progress, compared: ComparisonDataWanted
 ) -> UnappliedEntries | None:
     """Add the log's findings and digests to `report`. Return what follows the stored state, or None if that was not read."""
     read_boot(log)  # raises if the record is damaged
@@ -278,7 +285,7 @@ def _check_log(
     # fault, so the base stands in for it. A state from before the base is a fault.
     at_applied = base if base.index == applied.index else None
     at_end = base if hard.log_end.index <= base.index else None
-    # See `Compared`. An applied entry is committed even if the stored commit index lags.
+    # See `ComparisonDataWanted`. An applied entry is committed even if the stored commit index lags.
     last_digested = {"all": MAX_INT, True: max(hard.commit, applied.index)}.get(compared, 0)
     for entry in read_entries(log):
         term, index = at = entry.id
@@ -288,23 +295,23 @@ def _check_log(
             )
             break
         last = at
-        if not index % PROGRESS_RECORDS:
-            progress.add(PROGRESS_RECORDS)
+        if not index % RECORDS_PER_PROGRESS_REPORT:
+            progress.add(RECORDS_PER_PROGRESS_REPORT)
         if index == applied.index:
             at_applied = at
         if index == hard.log_end.index:
             at_end = at
         if index <= last_digested:
             digests += digest(entry)
-            if len(digests) >= DIGESTS_BYTES and compared == "all":
-                progress.tell({"first": report.first, "digests": digests.hex()})
+            if len(digests) >= DIGEST_CHUNK_BYTES and compared == "all":
+                progress.emit({"first": report.first, "digests": digests.hex()})
                 report.first, digests = None, bytearray()
         # The facts need the memberships and moves that the stored state does not have yet.
         if index > applied.index:
             unapplied.add_entry(entry)
         # A revoke takes a shard even from a group that serves it, so writes may be lost. Searching the bytes first saves
         # decoding most entries.
-        if REVOKE in entry.data and _revokes_a_shard(entry):
+        if REVOKE_COMMAND_PREFIX in entry.data and _revokes_a_shard(entry):
             report.revokes = True
     else:  # after a break, `last` is not the end of the log
         for kind, text in _position_problems(base, applied, at_applied, last, at_end, hard):
@@ -344,19 +351,21 @@ def _undo_log_facts(directory: Path, view: PeerView, revokes: bool) -> Row:
     first = low if high else base + 1
     reaches_restore = False
     with suppress(OSError, StoreError, CodecError):
-        for piece in flushes_before(DiskFiles(directory / FOLDER), checkpoint(view.state, view.machine.tables)):
+        for piece in flushes_before(DiskFiles(directory / PAST_DIR_NAME), checkpoint(view.state, view.machine.tables)):
             first = min(first, piece.before.at.index + 1)
-            reaches_restore = piece.before.at == RESTORED_AT
-            frames = (payload for kind, payload in piece.frames if kind == Kind.ENTRIES)
+            reaches_restore = piece.before.at == RESTORED_GROUP_BASE
+            frames = (payload for kind, payload in piece.frames if kind == FrameKind.ENTRIES)
             # A piece is decoded only if it has the bytes of a revoke, which may also be part of a value.
-            if not revokes and any(REVOKE in payload for payload in frames):
-                revokes = any(REVOKE in entry.data and _revokes_a_shard(entry) for entry in piece.entries())
+            if not revokes and any(REVOKE_COMMAND_PREFIX in payload for payload in frames):
+                revokes = any(
+                    REVOKE_COMMAND_PREFIX in entry.data and _revokes_a_shard(entry) for entry in piece.entries()
+                )
     return {"kept": (first, base), "revokes": revokes, "past_reaches_restore": reaches_restore}
 
 
 def _position_problems(
     base: LogId, applied: LogId, at_applied: LogId | None, last: LogId, at_end: LogId | None, hard: HardState
-) -> Iterator[tuple[Problem, str]]:
+) -> Iterator[tuple[ProblemKind, str]]:
     """Yield the contradictions between the log, the hard state and the state.
 
     `at_applied` and `at_end` are the positions that the log has at the indexes of `applied` and `hard.log_end`.
@@ -380,13 +389,13 @@ def _position_problems(
 
 def _state_log_mismatch(
     base: LogId, applied: LogId, at_applied: LogId | None, last: LogId, *, has_its_end: bool
-) -> Iterator[tuple[Problem, str]]:
+) -> Iterator[tuple[ProblemKind, str]]:
     """Yield a problem if the log does not continue the state."""
     # The state is empty, and the entries that would rebuild it are compacted.
-    if applied == ZERO != base:
+    if applied == ZERO_LOG_ID != base:
         # A peer empties a damaged state/ on purpose, and waits for its leader's snapshot. If it was stopped meanwhile, it
         # needs no help, which is what the kind "crash" means.
-        yield "crash", NO_STATE
+        yield "crash", EMPTY_STATE_FINDING_TEXT
     elif applied.index < base.index:
         text = f"applied {format_position(applied)} is before the log's base {format_position(base)}"
         yield "old-state", f"state/ is older than log/: {text}"
@@ -407,7 +416,7 @@ def _state_hash_problems(view: PeerView) -> Iterator[str]:
     if view.log is None:
         return
     applied, membership, stored = read_applied(view.meta)
-    if membership == EMPTY and not stored:
+    if membership == EMPTY_MEMBERSHIP and not stored:
         return  # no state was written yet
     if isinstance(view.machine, GroupMachine) and stored_shards(view.state) is None:
         return  # the group has never had a shard: the hash covers only their number, which the state does not say
@@ -420,7 +429,7 @@ def _shard_problems(view: PeerView) -> Iterator[str]:
     """Check each shard's rows and sessions against the counts, sizes and hashes in its records."""
     for shard in range(view.machine.shard_count(view.state)):
         record = view.machine.record(view.state, shard)
-        if record.state not in HELD:
+        if record.state not in SHARD_STATES_WITH_DATA:
             continue
         scope = scope_of(shard, record)
         rows = size = total = 0
@@ -432,6 +441,6 @@ def _shard_problems(view: PeerView) -> Iterator[str]:
             expected = f"its record says {record.rows} of {record.size}, or a hash differs"
             yield f"shard {shard}: {rows} rows of {size} bytes, {expected}"
         kept = counters(view.state, scope)
-        sessions, sessions_hash = tally(view.state, scope)
+        sessions, sessions_hash = recount_sessions(view.state, scope)
         if (sessions, sessions_hash) != (kept.sessions, kept.hash):
             yield f"shard {shard}: {sessions} sessions of clients, its record says {kept.sessions}, or a hash differs"

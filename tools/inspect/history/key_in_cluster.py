@@ -15,7 +15,7 @@ from itertools import pairwise
 from operator import attrgetter, itemgetter
 from pathlib import Path
 
-from shardkv.tools.common.failure import UNREACHABLE
+from shardkv.tools.common.failure import EXIT_UNREACHABLE
 from shardkv.tools.inspect.checks.doubts import AvailableDisks, Doubt, doubts_of_peer
 from shardkv.tools.inspect.cluster.discovery import discover_peers
 from shardkv.tools.inspect.cluster.group_history import GroupHistory
@@ -31,15 +31,15 @@ from shardkv.tools.inspect.messages.progress import Progress, no_progress, sub_p
 from shardkv.tools.inspect.text.formatting import Row, parse_displayed_key
 from shardkv.wire.limits import is_shared_client
 
-_PHASES = {"freeze": 0, "livechunk": 0, "installchunk": 1, "install": 2}
+_MOVE_STEP_ORDER = {"freeze": 0, "livechunk": 0, "installchunk": 1, "install": 2}
 """The order of the steps of one change. All other operations come after them."""
-_ON_KEYS = ("put", "delete", "transact", "expire")
-_HANDOVERS = ("freeze", "install", "keep", "revoke")
-_NO_OUTCOME, _FROM_SESSION, _REPLAYED = range(3)
+_KEY_COMMAND_NAMES = ("put", "delete", "transact", "expire")
+_HANDOVER_COMMAND_NAMES = ("freeze", "install", "keep", "revoke")
+_NO_OUTCOME, _OUTCOME_FROM_SESSION, _OUTCOME_FROM_REPLAY = range(3)
 """How well the outcome of an operation is known."""
 
 
-def key_history(path: Path, question: KeyQuery, progress: Progress = no_progress) -> KeyHistory:
+def key_history(path: Path, query: KeyQuery, progress: Progress = no_progress) -> KeyHistory:
     """Read a key's history from the directory of a cluster or a peer, or from an address. Raises `Failure`.
 
     If the key has no history, but a binary key that is displayed as the same text has one, return that history. If both
@@ -56,9 +56,9 @@ def key_history(path: Path, question: KeyQuery, progress: Progress = no_progress
         _add_doubts(history, doubts_of_peer(peer))
         return history
 
-    found = answer(question)
-    if not question.in_hex and parse_displayed_key(question.key) != question.key:
-        other = answer(replace(question, key=parse_displayed_key(question.key)))
+    found = answer(query)
+    if not query.in_hex and parse_displayed_key(query.key) != query.key:
+        other = answer(replace(query, key=parse_displayed_key(query.key)))
         if _has_the_key(other) and not _has_the_key(found):
             return other
         if _has_the_key(other):
@@ -67,7 +67,7 @@ def key_history(path: Path, question: KeyQuery, progress: Progress = no_progress
 
 
 def _has_the_key(found: KeyHistory) -> bool:
-    return found.present["found"] or any(row["command"] in _ON_KEYS for row in found.operations)
+    return found.present["found"] or any(row["command"] in _KEY_COMMAND_NAMES for row in found.operations)
 
 
 def relevant_operations(operations: Iterable[Row]) -> Iterator[Row]:
@@ -77,8 +77,8 @@ def relevant_operations(operations: Iterable[Row]) -> Iterator[Row]:
     for row in operations:
         outcome = row["outcome"] or {}
         version = outcome.get("version_after")
-        hands_over = row["command"] in _HANDOVERS and outcome.get("code", "OK") == "OK"
-        if row["command"] in _ON_KEYS or (hands_over and (begun or version != 0)):
+        hands_over = row["command"] in _HANDOVER_COMMAND_NAMES and outcome.get("code", "OK") == "OK"
+        if row["command"] in _KEY_COMMAND_NAMES or (hands_over and (begun or version != 0)):
             yield row
             begun = True
 
@@ -86,11 +86,11 @@ def relevant_operations(operations: Iterable[Row]) -> Iterator[Row]:
 # --- a cluster -------------------------------------------------------------------------------------------------------
 
 
-def _cluster_history(path: Path, disks: AvailableDisks, question: KeyQuery, progress: Progress) -> KeyHistory:
+def _cluster_history(path: Path, disks: AvailableDisks, query: KeyQuery, progress: Progress) -> KeyHistory:
     """Ask each group for the key, join the answers, and add what the controllers and the list of writes say."""
-    if question.export is not None:
-        raise Unreadable(path, "--export is of one group: give the directory of one of its peers", UNREACHABLE)
-    check_same_cluster(list(disks.heads.values()), UNREACHABLE)
+    if query.export is not None:
+        raise Unreadable(path, "--export is of one group: give the directory of one of its peers", EXIT_UNREACHABLE)
+    check_same_cluster(list(disks.heads.values()), EXIT_UNREACHABLE)
     # Group 0, the controllers, is asked only if no shard group is at hand.
     shard_gids = [gid for gid in disks.gids if gid]
     histories = [disks.group(gid) for gid in shard_gids or disks.gids]
@@ -99,14 +99,14 @@ def _cluster_history(path: Path, disks: AvailableDisks, question: KeyQuery, prog
     settled_forks = set()
     for number, history in enumerate(histories):
         of_group = sub_progress(progress, number, 2 * len(histories))  # the second half is for the runs
-        if answers := _query_replicas(history, disks, question, errors, of_group):
+        if answers := _query_replicas(history, disks, query, errors, of_group):
             group = groups[history.gid] = _merge_replicas(history, disks.heads, answers)
             if len(answers) > 1 and history.all_agree:
                 disks.agreeing.add(history.gid)
             if group.operations and _has_read_all_fork_sides(history, answers):
                 settled_forks.add(history.gid)
     if not groups:
-        raise [*disks.errors.values(), *errors, Unreadable(path, "it has no directory of a peer", UNREACHABLE)][0]
+        raise [*disks.errors.values(), *errors, Unreadable(path, "it has no directory of a peer", EXIT_UNREACHABLE)][0]
 
     holders = {gid: group for gid, group in groups.items() if _has_had_the_shard(group)}
     # If no group at hand has had the shard, any answer will do to say so.
@@ -123,15 +123,13 @@ def _cluster_history(path: Path, disks: AvailableDisks, question: KeyQuery, prog
     answer.limits += _annotate_recoveries(disks.configurations, answer.operations, shard)
     lacks_past = bool(answer.limits)
     _add_doubts(
-        answer, disks.old_disk_doubts(lambda write: question.key in write.keys, lacks_past=lacks_past, shard=shard)
+        answer, disks.old_disk_doubts(lambda write: query.key in write.keys, lacks_past=lacks_past, shard=shard)
     )
 
     # Listing the runs takes another replay, so it is done only if a mass write may have touched the key.
     # Damage may hide a batch.
     if errors or disks.errors or answer.damaged or _may_be_in_a_mass_write(answer.operations, histories):
-        answer.writes = write_runs_on_disks(
-            disks, question.shards, key=question.key, progress=sub_progress(progress, 1, 2)
-        )
+        answer.writes = write_runs_on_disks(disks, query.shards, key=query.key, progress=sub_progress(progress, 1, 2))
         # The list calls such a group incomplete anyway. Its other limits must stay, because they qualify "complete".
         named = {doubt.text for doubt in doubts if doubt.kind in ("fork", "old")}.intersection(answer.limits)
         answer.writes.limits = [limit for limit in answer.writes.limits if limit not in named]
@@ -172,7 +170,7 @@ def _merge_groups(owner: KeyHistory, holders: Sequence[KeyHistory], errors: Sequ
     operations = list(_drop_repeated_expiries(row for _, row in placed))
     _reorder_live_copies(operations)
     # A peer that is only out of reach may be intact. Any other error is damage.
-    damaged = any(error.exit_code != UNREACHABLE for error in errors) or any(group.damaged for group in holders)
+    damaged = any(error.exit_code != EXIT_UNREACHABLE for error in errors) or any(group.damaged for group in holders)
     borrowed = any(group.is_borrowed for group in holders)
     return KeyHistory(owner.head, operations, owner.present, owner.now, all_limits, damaged, is_borrowed=borrowed)
 
@@ -201,7 +199,11 @@ def _reorder_live_copies(operations: list[Row]) -> None:
         carried = _version_after(copy)
         target = position
         # It passes only operations on the key: the steps of moves are ordered by their changes, not by clocks.
-        while target and (row := operations[target - 1])["command"] in _ON_KEYS and row["time_ms"] > copy["time_ms"]:
+        while (
+            target
+            and (row := operations[target - 1])["command"] in _KEY_COMMAND_NAMES
+            and row["time_ms"] > copy["time_ms"]
+        ):
             # A version is None if it is unknown, and two unknown ones prove nothing.
             if carried is not None and carried == _version_after(row):
                 break  # it carries this write, so it came later, whatever the clocks say
@@ -221,7 +223,7 @@ def _drop_repeated_expiries(operations: Iterable[Row]) -> Iterator[Row]:
             yield row
         if "num" not in row:  # not a step of a move
             # A key can expire again only after a new write, or if its first expiry was not committed.
-            may_have_written = _certainty_rank(row) < _REPLAYED or bool(row["outcome"]["version_after"])
+            may_have_written = _certainty_rank(row) < _OUTCOME_FROM_REPLAY or bool(row["outcome"]["version_after"])
             expired = row["committed"] if row["command"] == "expire" else expired and not may_have_written
 
 
@@ -241,7 +243,7 @@ def _ownership_rank(found: KeyHistory) -> tuple[bool, int, bool]:
 def _query_replicas(
     history: GroupHistory,
     disks: AvailableDisks,
-    question: KeyQuery,
+    query: KeyQuery,
     errors: list[Unreadable],
     progress: Progress,
 ) -> dict[Path, KeyHistory]:
@@ -259,7 +261,7 @@ def _query_replicas(
         )
         try:
             # Only the first replay reports progress: the others mostly borrow from it.
-            answer = peer_history(disks.peer(place), question, name, twin, no_progress if answers else progress)
+            answer = peer_history(disks.peer(place), query, name, twin, no_progress if answers else progress)
         except Unreadable as error:
             errors.append(error)
             continue
@@ -349,7 +351,7 @@ def _operation_id(row: Row) -> tuple[int, ...]:
 def _certainty_rank(row: Row) -> int:
     if row["outcome"] is None:
         return _NO_OUTCOME
-    return _FROM_SESSION if row["outcome"]["told_by"] == "session" else _REPLAYED
+    return _OUTCOME_FROM_SESSION if row["outcome"]["told_by"] == "session" else _OUTCOME_FROM_REPLAY
 
 
 def _with_sort_keys(group: KeyHistory) -> Iterator[tuple[tuple[int, int, int], Row]]:
@@ -358,7 +360,7 @@ def _with_sort_keys(group: KeyHistory) -> Iterator[tuple[tuple[int, int, int], R
     num = next((row["num"] - 1 for row in group.operations if "num" in row), _latest_key_state(group)["num"])
     for row in group.operations:
         num = max(num, row.get("num", 0))  # a late step of an old change keeps its place in the log
-        yield (num, _PHASES.get(row["command"], len(_PHASES)), row["time_ms"]), row
+        yield (num, _MOVE_STEP_ORDER.get(row["command"], len(_MOVE_STEP_ORDER)), row["time_ms"]), row
 
 
 def _annotate_recoveries(known: Sequence[Configuration], operations: Sequence[Row], shard: int) -> Iterator[str]:

@@ -54,7 +54,7 @@ class KeyHistory:
 
 def peer_history(
     peer: PeerWithSiblings,
-    question: KeyQuery,
+    query: KeyQuery,
     label: str = "",
     twin: KeyHistory | None = None,
     progress: Progress = no_progress,
@@ -65,8 +65,8 @@ def peer_history(
     `twin` is the answer of a replica whose log contains this peer's. Entries that the replica has replayed are not
     replayed again.
     """
-    options = {"key": question.key.hex(), "in_hex": question.in_hex, **peer.query_options(question.shards)}
-    export = None if question.export is None else str(question.export)
+    options = {"key": query.key.hex(), "in_hex": query.in_hex, **peer.query_options(query.shards)}
+    export = None if query.export is None else str(query.export)
     # A running peer before 0.10.0 refuses these options.
     newer = {} if is_address(peer.place) else {"known_from": twin and twin.replays_from, "progress": True}
     head, *rows, end = consume_progress(ask("history", peer.place, export=export, **options, **newer), progress)
@@ -75,9 +75,9 @@ def peer_history(
 
     # Without `in_hex`, `get` may take a text such as "0xff" for the binary key that is shown so. The history is of the
     # literal key. The option is sent only where it matters, because a running peer may be too old to know it.
-    if not question.in_hex and parse_displayed_key(question.key) != question.key:
+    if not query.in_hex and parse_displayed_key(query.key) != query.key:
         options["exact"] = True
-    options |= peer.query_options(question.shards, through_log=True)
+    options |= peer.query_options(query.shards, through_log=True)
     now = None
     # `stopped_at` is the index from which the replay was left to the twin, or None. `get` would replay that again.
     # But if the twin could not compute `now`, this peer tries.

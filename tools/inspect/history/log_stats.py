@@ -12,12 +12,12 @@ from typing import Generic, TypeVar
 from shardkv.tools.inspect.history.write_rate import WriteRate
 from shardkv.tools.inspect.text.formatting import Row, parse_displayed_key
 
-TOP = 10
+TOP_LIST_LENGTH = 10
 """The number of rows in each ranking, except that of the operation kinds, which is complete."""
-NAMES_MAX = 100_000
+MAX_TALLIED_NAMES = 100_000
 """The number of distinct names up to which a `Tally` counts exactly."""
 
-_SEGMENT = re.compile(rb"[^0-9A-Za-z\x80-\xff]*+[0-9A-Za-z\x80-\xff]++.", re.DOTALL)
+_KEY_SEGMENT_PATTERN = re.compile(rb"[^0-9A-Za-z\x80-\xff]*+[0-9A-Za-z\x80-\xff]++.", re.DOTALL)
 """The first word of a key, and the separator after it."""
 
 Name = TypeVar("Name", str, bytes)
@@ -50,7 +50,7 @@ class Tally(Generic[Name]):
         """Count one operation of `size` bytes."""
         found = self._sums.get(name)
         if found is None:
-            if len(self._sums) >= NAMES_MAX:
+            if len(self._sums) >= MAX_TALLIED_NAMES:
                 self._evict_lightest()
             found = self._sums[name] = _NameTotals(self.error)
         found.operations += 1
@@ -63,7 +63,7 @@ class Tally(Generic[Name]):
         self.error = sorted(map(at_most, self._sums.values()))[len(self._sums) // 2]
         self._sums = {name: found for name, found in self._sums.items() if at_most(found) > self.error}
 
-    def table(self, show: Callable[[Name], str], length: int | None = TOP) -> Row:
+    def table(self, show: Callable[[Name], str], length: int | None = TOP_LIST_LENGTH) -> Row:
         """Return {rows, more, error}: the heaviest names, whether there are others, and the `error`."""
         ranked = sorted(self._sums.items(), key=lambda item: (-self._weight(item[1]), item[0]))[:length]
         rows = [{"name": show(name), "operations": found.operations, "bytes": found.bytes} for name, found in ranked]
@@ -99,7 +99,7 @@ class LogStats:
         self._rate.add(entry["time_ms"], sum(len(operation["writes"]) for operation in operations))
         listed = {name: entry[name] for name in ("gid", "index", "term", "time_ms", "bytes")}
         ranked = entry["bytes"], -totals["entries"], listed | {"operations": len(operations)}
-        if len(self._largest) < TOP:
+        if len(self._largest) < TOP_LIST_LENGTH:
             heappush(self._largest, ranked)
         else:
             heappushpop(self._largest, ranked)
@@ -107,7 +107,7 @@ class LogStats:
     def _prefix_of(self, key: bytes) -> bytes:
         # A binary prefix may have been given as it is shown.
         prefix = self._prefix if key.startswith(self._prefix) else parse_displayed_key(self._prefix)
-        segment = _SEGMENT.match(key, len(prefix))
+        segment = _KEY_SEGMENT_PATTERN.match(key, len(prefix))
         return key[: segment.end() if segment else len(prefix)]
 
     def summary(self, show_key: Callable[[bytes], str]) -> Row:

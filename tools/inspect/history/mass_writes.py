@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from shardkv.tools.inspect.history.write_runs import PAUSE_MS, Groups, WriteRun, list_runs
+from shardkv.tools.inspect.history.write_runs import MAX_PAUSE_IN_RUN_MS, HistoriesByGroup, WriteRun, list_runs
 from shardkv.tools.inspect.messages.time_query import KeyRange, format_iso_time
 from shardkv.tools.inspect.text.formatting import format_numbered
 
-SINGLE_DELETES = 100
+MASS_DELETE_MIN_KEYS = 100
 """The number of single deletes from which a run counts as a mass delete, even though it has no batch."""
 
 
@@ -49,7 +49,11 @@ class MassWrite:
 
 
 def _is_mass_write(run: WriteRun) -> bool:
-    return bool(run.client) and run.kind in ("delete", "load") and run.named >= (2 if run.is_batch else SINGLE_DELETES)
+    return (
+        bool(run.client)
+        and run.kind in ("delete", "load")
+        and run.named >= (2 if run.is_batch else MASS_DELETE_MIN_KEYS)
+    )
 
 
 def mass_runs_of_key(runs: Iterable[WriteRun]) -> list[WriteRun]:
@@ -59,13 +63,18 @@ def mass_runs_of_key(runs: Iterable[WriteRun]) -> list[WriteRun]:
     return [run for run in own if "destroyed" in run.to_key] or own
 
 
-def mass_writes_at(groups: Groups, shards: int, at_ms: int, keys: KeyRange) -> list[MassWrite]:
+def mass_writes_at(groups: HistoriesByGroup, shards: int, at_ms: int, keys: KeyRange) -> list[MassWrite]:
     """Return the mass writes that are partly done at this time, and may concern these keys."""
 
     def is_under_way(run: WriteRun) -> bool:
         return run.kind in ("delete", "load") and run.first_ms <= at_ms < run.last_ms
 
-    if not any(map(is_under_way, list_runs(groups, shards, around=(at_ms - PAUSE_MS, at_ms + PAUSE_MS)).runs)):
+    if not any(
+        map(
+            is_under_way,
+            list_runs(groups, shards, around=(at_ms - MAX_PAUSE_IN_RUN_MS, at_ms + MAX_PAUSE_IN_RUN_MS)).runs,
+        )
+    ):
         return []  # the usual case, for which the whole past need not be replayed
     runs = (run for run in list_runs(groups, shards).runs if is_under_way(run) and _is_mass_write(run))
     return [MassWrite.of(run) for run in runs if (both := keys.within(run.prefix)).has(both.start)]

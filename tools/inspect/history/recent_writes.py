@@ -9,13 +9,19 @@ from math import inf
 from os.path import lexists
 from pathlib import Path
 
-from shardkv.tools.common.failure import UNREACHABLE, fail
+from shardkv.tools.common.failure import EXIT_UNREACHABLE, fail
 from shardkv.tools.inspect.checks.doubts import AvailableDisks, Doubt, doubts_of_peer
 from shardkv.tools.inspect.checks.old_disks import UnsharedWrite
 from shardkv.tools.inspect.cluster.discovery import discover_peers
 from shardkv.tools.inspect.cluster.peer_traces import check_same_cluster
 from shardkv.tools.inspect.cluster.reader_client import Unreadable, is_address
-from shardkv.tools.inspect.history.write_runs import PAUSE_MS, Groups, RunList, WriteObserver, list_runs
+from shardkv.tools.inspect.history.write_runs import (
+    MAX_PAUSE_IN_RUN_MS,
+    HistoriesByGroup,
+    RunList,
+    WriteObserver,
+    list_runs,
+)
 from shardkv.tools.inspect.messages.configs import Configuration
 from shardkv.tools.inspect.messages.progress import Progress, no_progress
 from shardkv.tools.inspect.text.formatting import no_log_message
@@ -26,7 +32,7 @@ def list_recent_writes(
     prefix: bytes,
     shards: int | None,
     progress: Progress = no_progress,
-    watcher: WriteObserver | None = None,
+    observer: WriteObserver | None = None,
     disks: AvailableDisks | None = None,
 ) -> RunList:
     """Return the recent runs of writes to keys that begin with `prefix`, and what is missing.
@@ -40,24 +46,28 @@ def list_recent_writes(
     """
     disks = disks or AvailableDisks(discover_peers([path]))
     heads, errors = disks.heads, list(disks.errors.values())
-    check_same_cluster(list(heads.values()), UNREACHABLE)
+    check_same_cluster(list(heads.values()), EXIT_UNREACHABLE)
     # Group 0 is the controllers, or the kvsrv that stands in for them.
     if not any(head.gid for head in heads.values()):
         for place, head in heads.items():
             if head.store == "kvsrv":  # or a folder of `shardkv.open`
-                fail(no_log_message(str(place), bytes.fromhex(head.cluster)), UNREACHABLE)
+                fail(no_log_message(str(place), bytes.fromhex(head.cluster)), EXIT_UNREACHABLE)
         if errors and not lexists(path) and not is_address(path):  # it may be a key, given without a directory
             fail(f"{errors[0].message}: the first argument is a directory, such as shardkv-data", errors[0].exit_code)
         # A peer that could not be read may be of a shard group, so its error comes first.
-        raise errors[0] if errors else Unreadable(path, "it has no peer of a shard group, and so no keys", UNREACHABLE)
+        raise (
+            errors[0]
+            if errors
+            else Unreadable(path, "it has no peer of a shard group, and so no keys", EXIT_UNREACHABLE)
+        )
 
-    listing = write_runs_on_disks(disks, shards, prefix=prefix, progress=progress, watcher=watcher)
+    listing = write_runs_on_disks(disks, shards, prefix=prefix, progress=progress, observer=observer)
     listing.limits += [doubt.text for doubt in disks.unread_folder_doubts()]
     # A group has None if there is no time after which all its writes are known.
     some_group_was_read = any(ms is not None for ms in listing.complete_after.values())
     some_group_was_read |= any(disks.faults(gid) for gid in disks.gids if gid)  # which has withdrawn that time
     if not (listing.runs or listing.damaged or some_group_was_read):  # an empty list would say that nobody wrote
-        fail("; ".join(listing.limits) or f"{path}: no log can be read", UNREACHABLE)
+        fail("; ".join(listing.limits) or f"{path}: no log can be read", EXIT_UNREACHABLE)
     return listing
 
 
@@ -82,7 +92,7 @@ def write_runs_on_disks(
     prefix: bytes = b"",
     key: bytes | None = None,
     progress: Progress = no_progress,
-    watcher: WriteObserver | None = None,
+    observer: WriteObserver | None = None,
 ) -> RunList:
     """Return the recent runs of writes on the disks of one cluster. The other arguments are those of `list_runs`."""
     groups = shard_groups(disks)
@@ -93,7 +103,7 @@ def write_runs_on_disks(
         key=key,
         names=disks.token_names,
         progress=progress,
-        watcher=watcher,
+        observer=observer,
     )
     doubts = disks.write_doubts()
     if not disks.scope.folders:
@@ -103,7 +113,7 @@ def write_runs_on_disks(
     return listing
 
 
-def shard_groups(disks: AvailableDisks) -> Groups:
+def shard_groups(disks: AvailableDisks) -> HistoriesByGroup:
     """Return the history of each readable shard group, by gid. Other groups that own shards in the last configuration
     map to None."""
     owners = disks.configurations[-1].shards if disks.configurations else ()
@@ -128,7 +138,7 @@ def _mark_incomplete(listing: RunList, doubt: Doubt, known: Sequence[Configurati
         left_ms = {gid: after.in_force_ms for config, after in pairwise(known) for gid in config.shards}
         unknown_until_ms = left_ms.get(doubt.gid) or inf
     for run in listing.runs:
-        run.whole &= unknown_until_ms <= run.first_ms - PAUSE_MS
+        run.whole &= unknown_until_ms <= run.first_ms - MAX_PAUSE_IN_RUN_MS
 
 
 def trim_to_separator(prefix: bytes) -> bytes:

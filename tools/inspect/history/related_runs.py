@@ -15,17 +15,17 @@ from typing import NamedTuple
 from shardkv.tools.inspect.history.mass_writes import mass_runs_of_key
 from shardkv.tools.inspect.history.recent_writes import trim_to_separator
 from shardkv.tools.inspect.history.write_run_names import RunName
-from shardkv.tools.inspect.history.write_runs import PAUSE_MS, WriteRun
+from shardkv.tools.inspect.history.write_runs import MAX_PAUSE_IN_RUN_MS, WriteRun
 from shardkv.tools.inspect.history.writers import Writer
 from shardkv.wire.limits import is_shared_client
 
-ACCIDENT_PAUSE_MS = 600_000
+MAX_PAUSE_IN_ACCIDENT_MS = 600_000
 """The longest pause within one accident: enough for a stalled download, or for somebody to run a command again."""
-LATEST_RUNS = 2
+LATEST_RUNS_WITH_UNDO = 2
 """Besides its mass writes, this many of the latest runs that wrote a key get an undo command in its history."""
-SMALL_RUNS_MAX = 20
+MAX_SMALL_RUNS_SHOWN = 20
 """Of the related runs that consist of single writes, a key's history shows only this many."""
-NAMES_MAX = 10
+MAX_RUN_NAMES_IN_COMMAND = 10
 """If an undo command would name more runs than this, it uses one name for each series of them where possible."""
 
 
@@ -56,7 +56,9 @@ def _is_same_work(run: WriteRun, other: WriteRun) -> bool:
     # A load sends a batch of one key as a put. But single writes are also what any application does all day.
     has_same_kind = run.kind == other.kind or {run.kind, other.kind} == {"put", "load"}
     # The Redis port splits one connection's writes by their groups, whatever their keys look like.
-    is_concurrent = run.writer != other.writer and other.overlaps(run.first_ms - PAUSE_MS, run.last_ms + PAUSE_MS)
+    is_concurrent = run.writer != other.writer and other.overlaps(
+        run.first_ms - MAX_PAUSE_IN_RUN_MS, run.last_ms + MAX_PAUSE_IN_RUN_MS
+    )
     return has_same_kind and (is_concurrent or _reaches_into(other, trim_to_separator(run.prefix)))
 
 
@@ -68,11 +70,11 @@ def _reaches_into(run: WriteRun, prefix: bytes) -> bool:
 
 def _chained_to(given: Sequence[WriteRun], candidates: Iterable[WriteRun]) -> set[WriteRun]:
     """Return the `given` runs, and the `candidates` that are linked to one of them by a chain of runs with no pause
-    longer than `ACCIDENT_PAUSE_MS`."""
+    longer than `MAX_PAUSE_IN_ACCIDENT_MS`."""
     chains: list[set[WriteRun]] = []
     end_ms = 0
     for run in sorted({*given, *candidates}, key=attrgetter("first_ms")):
-        if not chains or run.first_ms - end_ms > ACCIDENT_PAUSE_MS:
+        if not chains or run.first_ms - end_ms > MAX_PAUSE_IN_ACCIDENT_MS:
             chains.append(set())
         chains[-1].add(run)
         end_ms = max(end_ms, run.last_ms)
@@ -83,7 +85,7 @@ def names_of_parts(parts: Sequence[WriteRun], runs: Sequence[WriteRun]) -> list[
     """Return run names for an undo command that select `parts` and none of the other `runs`. Many parts are merged into
     one name for each kind and writer, if that selects nothing else."""
     names = list(map(RunName.of, parts))
-    if len(names) <= NAMES_MAX:
+    if len(names) <= MAX_RUN_NAMES_IN_COMMAND:
         return names
     spans: dict[tuple[str, Writer], RunName] = {}
     for name in names:
@@ -119,7 +121,7 @@ def runs_around_key(runs: Sequence[WriteRun], key: bytes) -> RunsAroundKey:
     # `to_key` has what a run did to the key: "created", or "destroyed" if it overwrote or removed it.
     wrote = [run for run in runs if run.to_key]
     mass_writes = mass_runs_of_key(wrote)
-    own = {*mass_writes, *wrote[-LATEST_RUNS:]}
+    own = {*mass_writes, *wrote[-LATEST_RUNS_WITH_UNDO:]}
     # If no run has destroyed a value of the key, one that created it may still have destroyed others.
     anchors = [run for run in wrote if run in own and "destroyed" in run.to_key] or [run for run in wrote if run in own]
     ranges = {trim_to_separator(run.prefix) for run in anchors} or {trim_to_separator(key)}
@@ -129,16 +131,16 @@ def runs_around_key(runs: Sequence[WriteRun], key: bytes) -> RunsAroundKey:
     in_parts: set[WriteRun] = set()
     for run in reversed(anchors):
         # An application that loads the key again and again gets one command for all its earlier loads.
-        if run.destroyed and (run not in in_parts or len(suspects) < LATEST_RUNS):
+        if run.destroyed and (run not in in_parts or len(suspects) < LATEST_RUNS_WITH_UNDO):
             suspects.append(run)
             parts[run] = [] if run in in_parts else other_parts([run], runs)
             in_parts.update(parts[run])
 
     related = [run for run in _related_runs(anchors, ranges, runs) if run not in parts and run not in in_parts]
     small = [run for run in related if not run.is_batch]
-    shown = {*nlargest(SMALL_RUNS_MAX // 2, small, key=attrgetter("destroyed"))}
+    shown = {*nlargest(MAX_SMALL_RUNS_SHOWN // 2, small, key=attrgetter("destroyed"))}
     rest = (run for run in small if run not in shown)
-    shown |= {*nsmallest(SMALL_RUNS_MAX - len(shown), rest, key=lambda run: _distance_ms(run, anchors))}
+    shown |= {*nsmallest(MAX_SMALL_RUNS_SHOWN - len(shown), rest, key=lambda run: _distance_ms(run, anchors))}
     # `commonprefix` is typed to return "" for an empty list. `ranges` is never empty, so `or` is for the type checker.
     prefix = commonprefix([*ranges]) or b""  # noqa: RUF071  # keys are not paths
     related = [run for run in related if run.is_batch or run in shown]
@@ -157,7 +159,9 @@ def _related_runs(anchors: Sequence[WriteRun], ranges: set[bytes], runs: Sequenc
     # Only batches prolong an accident. The single writes of a busy cluster would connect everything.
     batches = _chained_to(anchors, (run for run in candidates if run.is_batch))
     return [
-        run for run in candidates if run in batches or (batches and _distance_ms(run, batches) <= ACCIDENT_PAUSE_MS)
+        run
+        for run in candidates
+        if run in batches or (batches and _distance_ms(run, batches) <= MAX_PAUSE_IN_ACCIDENT_MS)
     ]
 
 

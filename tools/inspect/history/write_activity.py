@@ -9,7 +9,7 @@ from typing import NamedTuple
 from shardkv.tools.inspect.cluster.group_history import GroupHistory
 from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask
 
-TICK_MS = 100
+TIME_BUCKET_MS = 100
 
 
 class BulkRequests(NamedTuple):
@@ -25,7 +25,7 @@ class BulkRequests(NamedTuple):
 
 
 class TimeBucket(NamedTuple):
-    """The numbers of keys that requests wrote and deleted in the `TICK_MS` from `time_ms` on. They count the keys
+    """The numbers of keys that requests wrote and deleted in the `TIME_BUCKET_MS` from `time_ms` on. They count the keys
     named, whatever the outcome. `last` is the index of the bucket's last entry."""
 
     time_ms: int
@@ -67,7 +67,7 @@ def _read_group(group: GroupHistory, found: WriteActivity) -> None:
         if last <= done:
             continue
         try:
-            rows = ask("activity", trace.place, first=done + 1, last=last, tick_ms=TICK_MS)
+            rows = ask("activity", trace.place, first=done + 1, last=last, tick_ms=TIME_BUCKET_MS)
             ticks += [TimeBucket(**row)._replace(bulk=[BulkRequests(*one) for one in row["bulk"]]) for row in rows]
         except Unreadable as error:
             problem = error.message

@@ -13,14 +13,14 @@ from shardkv.tools.inspect.history.write_runs import WriteRun
 from shardkv.tools.inspect.history.writers import WRITER_PATTERN, Writer
 from shardkv.tools.inspect.text.formatting import is_text, parse_displayed_key
 
-UNDO_FILE = "undo.jsonl"
-SHARED_RUN = (
+UNDO_OUTPUT_FILE = "undo.jsonl"
+SHARED_RUN_WARNING = (
     "the log cannot tell apart a token's Redis connections, or its clients without a session. "
     "To undo only a part, give the undo --since, --until or --prefix"
 )
 """The warning that is shown for a run that may be the work of several programs (`WriteRun.is_shared`)."""
 
-_NAME = re.compile(rf"(put|load|delete|transaction)-({WRITER_PATTERN})-([0-9]{{1,14}})\+([0-9]{{1,14}})")
+_RUN_NAME_PATTERN = re.compile(rf"(put|load|delete|transaction)-({WRITER_PATTERN})-([0-9]{{1,14}})\+([0-9]{{1,14}})")
 
 
 class RunName(NamedTuple):
@@ -43,7 +43,7 @@ class RunName(NamedTuple):
     @classmethod
     def parse(cls, text: str) -> RunName:
         """Parse a run's name in its printed form. Raises `ValueError`."""
-        if not (found := _NAME.fullmatch(text)):
+        if not (found := _RUN_NAME_PATTERN.fullmatch(text)):
             raise ValueError(f"{text!r:.80} is not the name of a run, such as put-49cb75d3b2adbea1-1769860800250+12")
         kind, writer, first_ms, duration_ms = found.groups()
         return cls(kind, Writer.parse(writer), int(first_ms), int(first_ms) + int(duration_ms))
@@ -76,4 +76,4 @@ def undo_command(run: WriteRun, directory: Path, prefix: bytes = b"", others: It
     text, in_hex = key_argument(prefix)
     names = map(str, (RunName.of(run), *others))
     source = "DIR" if is_address(directory) else directory  # no running peer answers an undo
-    return command("shardkv inspect undo", source, *names, prefix=text or None, hex=in_hex, output=UNDO_FILE)
+    return command("shardkv inspect undo", source, *names, prefix=text or None, hex=in_hex, output=UNDO_OUTPUT_FILE)

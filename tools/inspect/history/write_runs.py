@@ -18,7 +18,7 @@ from pathlib import Path
 from tempfile import TemporaryFile
 from typing import IO, Any, NamedTuple, Protocol
 
-from shardkv.tools.common.failure import UNREACHABLE
+from shardkv.tools.common.failure import EXIT_UNREACHABLE
 from shardkv.tools.inspect.cluster.group_history import GroupHistory, first_kept_index
 from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask, is_address
 from shardkv.tools.inspect.cluster.reading_order import ReplicaCoverage, reading_order
@@ -27,18 +27,18 @@ from shardkv.tools.inspect.messages.progress import Progress, consume_progress, 
 from shardkv.tools.inspect.text.formatting import Row
 from shardkv.wire.limits import is_shared_client
 
-PAUSE_MS = 10_000
+MAX_PAUSE_IN_RUN_MS = 10_000
 """The longest pause within one run of writes. It equals a client's default deadline."""
-LOAD_PAUSE_MS = 3000
-"""The longest pause within one load, unless there was an election. It is shorter than `PAUSE_MS` because applications
-write batches all the time."""
-BESIDE_MS = 1000
+MAX_PAUSE_IN_LOAD_MS = 3000
+"""The longest pause within one load, unless there was an election. It is shorter than `MAX_PAUSE_IN_RUN_MS` because
+applications write batches all the time."""
+PUT_NEAR_LOAD_MS = 1000
 """A single put counts as part of a load by the same client if it is this close to the load, because a batch of one key
 is sent as a single put."""
 
-_TIME = attrgetter("time_ms")
+_TIME_SORT_KEY = attrgetter("time_ms")
 
-Groups = Mapping[int, GroupHistory | None]
+HistoriesByGroup = Mapping[int, GroupHistory | None]
 """The history of each shard group, by gid. None stands for a group none of whose peers was read."""
 
 
@@ -201,7 +201,7 @@ class WriteObserver(Protocol):
 
 
 def list_runs(
-    groups: Groups,
+    groups: HistoriesByGroup,
     shards: int | None,
     *,
     prefix: bytes = b"",
@@ -209,7 +209,7 @@ def list_runs(
     names: Mapping[str, str] | None = None,
     around: tuple[int, int] | None = None,
     progress: Progress = no_progress,
-    watcher: WriteObserver | None = None,
+    observer: WriteObserver | None = None,
 ) -> RunList:
     """Read the recent writes of `groups` to keys that begin with `prefix`, and return them as runs.
 
@@ -220,8 +220,8 @@ def list_runs(
     listing = RunList()
     watched = None if key is None else key.hex()
     options: Row = {"shards": shards, "prefix": prefix.hex(), "key": watched, "names": names or {}, "around": around}
-    if watcher:  # only then, because running peers of older releases refuse the option
-        options["values_of"] = watcher.clients
+    if observer:  # only then, because running peers of older releases refuse the option
+        options["values_of"] = observer.clients
     with ExitStack() as stack:
         # Each group has one file for its batches, and one for its single writes.
         files = {gid: [stack.enter_context(TemporaryFile("w+", encoding="utf-8")) for _ in range(2)] for gid in groups}
@@ -230,17 +230,21 @@ def list_runs(
             listing.complete_after[gid] = None
             if group and group.shapes:
                 after_ms = _read_group(group, options, files[gid], listing, of_group)
-                if watcher:
-                    watcher.on_group_read(group, after_ms)
-        batches = merge(*(_read_spooled_writes(file, gid, listing) for gid, (file, _) in files.items()), key=_TIME)
-        singles = merge(*(_read_spooled_writes(file, gid, listing) for gid, (_, file) in files.items()), key=_TIME)
+                if observer:
+                    observer.on_group_read(group, after_ms)
+        batches = merge(
+            *(_read_spooled_writes(file, gid, listing) for gid, (file, _) in files.items()), key=_TIME_SORT_KEY
+        )
+        singles = merge(
+            *(_read_spooled_writes(file, gid, listing) for gid, (_, file) in files.items()), key=_TIME_SORT_KEY
+        )
         # First, because a single put may belong to a load that begins after it.
-        runs = _group_into_runs(batches, watcher)
-        runs += _group_into_runs(_absorb_puts_into_loads(singles, runs, watcher), watcher)
+        runs = _group_into_runs(batches, observer)
+        runs += _group_into_runs(_absorb_puts_into_loads(singles, runs, observer), observer)
     listing.runs = sorted(runs, key=attrgetter("first_ms", "last_ms"))
     for run in runs:
         # Only a whole pause before it, in every group, shows that a run did not begin earlier.
-        pause_began_ms = run.first_ms - PAUSE_MS
+        pause_began_ms = run.first_ms - MAX_PAUSE_IN_RUN_MS
         run.whole = all(ms is not None and (ms == 0 or ms <= pause_began_ms) for ms in listing.complete_after.values())
     return listing
 
@@ -283,7 +287,7 @@ def _read_group(
         except Unreadable as error:
             listing.limits.append(error.message)
             # UNREACHABLE is a disk out of reach, which may be intact.
-            listing.damaged |= error.exit_code != UNREACHABLE
+            listing.damaged |= error.exit_code != EXIT_UNREACHABLE
 
     # The newest log is read to its end, which may have acknowledged writes that no disk proves committed.
     listing.committed[group.gid] = max(group.commitment().last.index, group.committed_by_now(newest))
@@ -326,13 +330,15 @@ def may_belong_to_a_load(groups: Iterable[GroupHistory], puts: Sequence[tuple[in
     """
     if not puts:
         return False
-    periods = {(client, time_ms // PAUSE_MS + offset) for client, time_ms in puts for offset in (-1, 0, 1)}
+    periods = {(client, time_ms // MAX_PAUSE_IN_RUN_MS + offset) for client, time_ms in puts for offset in (-1, 0, 1)}
     times = [time_ms for _, time_ms in puts]
     batches = (
-        batch for group in groups for batch in _read_batches(group, min(times) - PAUSE_MS, max(times) + PAUSE_MS)
+        batch
+        for group in groups
+        for batch in _read_batches(group, min(times) - MAX_PAUSE_IN_RUN_MS, max(times) + MAX_PAUSE_IN_RUN_MS)
     )
     try:
-        return any((batch["client"], batch["time_ms"] // PAUSE_MS) in periods for batch in batches)
+        return any((batch["client"], batch["time_ms"] // MAX_PAUSE_IN_RUN_MS) in periods for batch in batches)
     except Unreadable:
         return True
 
@@ -363,7 +369,7 @@ def _series(writes: LoggedWrite | WriteRun) -> tuple[Writer, str]:
     return writes.writer, writes.by if writes.writer.lacks_token else ""
 
 
-def _group_into_runs(writes: Iterable[LoggedWrite], watcher: WriteObserver | None) -> list[WriteRun]:
+def _group_into_runs(writes: Iterable[LoggedWrite], observer: WriteObserver | None) -> list[WriteRun]:
     """Group writes, which come in the order of their times, into runs."""
     runs: list[WriteRun] = []
     latest: dict[tuple[object, ...], WriteRun] = {}
@@ -375,29 +381,31 @@ def _group_into_runs(writes: Iterable[LoggedWrite], watcher: WriteObserver | Non
         run = latest.get(series := (one.kind, _series(one)))
         # An election since the load's last batch may have held up its client, so the longer pause applies then.
         is_hasty = run and one.kind == "load" and elected_ms <= run.last_ms
-        if run is None or one.time_ms - run.last_ms > (LOAD_PAUSE_MS if is_hasty else PAUSE_MS):
+        if run is None or one.time_ms - run.last_ms > (MAX_PAUSE_IN_LOAD_MS if is_hasty else MAX_PAUSE_IN_RUN_MS):
             run = WriteRun.starting_at(one)
             runs.append(run)
             latest[series] = run
         run.add(one)
-        if watcher:
-            watcher.on_write(run, one)
+        if observer:
+            observer.on_write(run, one)
     return runs
 
 
 def _absorb_puts_into_loads(
-    singles: Iterable[LoggedWrite], runs: Iterable[WriteRun], watcher: WriteObserver | None
+    singles: Iterable[LoggedWrite], runs: Iterable[WriteRun], observer: WriteObserver | None
 ) -> Iterator[LoggedWrite]:
-    """Add each single put within `BESIDE_MS` of a load of its client to that load, and yield all other writes."""
+    """Add each single put within `PUT_NEAR_LOAD_MS` of a load of its client to that load, and yield all other writes."""
     loads: dict[tuple[Writer, str], list[tuple[int, int, WriteRun]]] = {}
     for run in runs:
         if run.kind == "load":
-            loads.setdefault(_series(run), []).append((run.first_ms - BESIDE_MS, run.last_ms + BESIDE_MS, run))
+            loads.setdefault(_series(run), []).append(
+                (run.first_ms - PUT_NEAR_LOAD_MS, run.last_ms + PUT_NEAR_LOAD_MS, run)
+            )
     for one in singles:
         spans = loads.get(_series(one), []) if one.kind == "put" else []
         if (at := bisect_right(spans, one.time_ms, key=lambda span: span[0])) and one.time_ms <= spans[at - 1][1]:
             spans[at - 1][2].add(one)
-            if watcher:
-                watcher.on_write(spans[at - 1][2], one)
+            if observer:
+                observer.on_write(spans[at - 1][2], one)
         else:
             yield one

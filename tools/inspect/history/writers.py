@@ -10,11 +10,11 @@ from shardkv.raftlog import authors
 WRITER_PATTERN = r"[0-9a-f]{16}|token\.(?:[0-9a-f]{2})+|anybody|operator|peer|leader"
 
 # The log has words in place of the ids of these tokens.
-_WORDS = {
-    authors.ANYBODY.hex(): "anybody",
-    authors.OPERATOR.hex(): "operator",
-    authors.PEER.hex(): "peer",
-    authors.LEADER.hex(): "leader",
+_SPECIAL_TOKEN_NAMES = {
+    authors.ANONYMOUS_AUTHOR.hex(): "anybody",
+    authors.OPERATOR_AUTHOR.hex(): "operator",
+    authors.PEER_AUTHOR.hex(): "peer",
+    authors.LEADER_AUTHOR.hex(): "leader",
 }
 
 
@@ -38,7 +38,7 @@ class Writer(NamedTuple):
     @classmethod
     def parse(cls, text: str) -> Writer:
         """Read a text that matches `WRITER_PATTERN`."""
-        tokens = {word: token for token, word in _WORDS.items()}
+        tokens = {word: token for token, word in _SPECIAL_TOKEN_NAMES.items()}
         if text in tokens:
             return cls(0, tokens[text])
         _, dot, token = text.partition(".")
@@ -47,7 +47,7 @@ class Writer(NamedTuple):
     def __str__(self) -> str:
         if self.token is None:
             return f"{self.client:016x}"
-        return _WORDS.get(self.token, f"token.{self.token}")
+        return _SPECIAL_TOKEN_NAMES.get(self.token, f"token.{self.token}")
 
     @property
     def lacks_token(self) -> bool:

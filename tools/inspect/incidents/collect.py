@@ -20,7 +20,7 @@ from shardkv.tools.inspect.incidents.outages import cluster_state, find_outages
 from shardkv.tools.inspect.text.formatting import format_duration, pluralize
 from shardkv.tools.inspect.timeline.peer_runs import PeerRun
 
-_FAULTS: dict[Kind, str] = {
+_FAULT_TITLES: dict[Kind, str] = {
     "damaged": "The disk of {} is damaged",
     "missing": "Data of {} is missing",
     "died": "{} ended with an error",
@@ -42,7 +42,7 @@ def collect_incidents(
     found = [_fault_incident(finding, members) for finding in findings if finding.severity == "fault"]
     found += _unserved_shard_incidents(findings)
     # A group that has left may be stopped for good.
-    needed = [group for group in groups if not group.gid or known is None or group.gid in known.stage.groups]
+    needed = [group for group in groups if not group.gid or known is None or group.gid in known.records.groups]
     end_ms = max((run.alive_ms for group in needed for run in group.runs), default=0)
     state = cluster_state(needed)
     stops = cluster_shutdowns(needed)
@@ -67,7 +67,7 @@ def _fault_incident(finding: Finding, members: ClassifiedDisks) -> Incident:
     gids |= {parts[0] for parts in map(split_name, finding.suspects) if parts}
     return Incident(
         "fault",
-        _FAULTS.get(finding.kind, "A fault in {}").format(name if gids or finding.suspects else "the cluster"),
+        _FAULT_TITLES.get(finding.kind, "A fault in {}").format(name if gids or finding.suspects else "the cluster"),
         f"{finding.text}.",
         tuple(sorted(gids)),
         finding.suspects,
@@ -110,7 +110,7 @@ def _disk_full_incidents(group: GroupJournals) -> Iterator[Incident]:
     for time_ms, is_short, name in sorted(changes):
         names = tuple(sorted(short))
         short = short | {name} if is_short else short - {name}
-        if len(short) >= group.blocking:
+        if len(short) >= group.blocking_voters:
             since_ms = since_ms or int(time_ms)
         elif since_ms:
             until_ms = known_time_or_none(time_ms)

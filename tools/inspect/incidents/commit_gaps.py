@@ -17,16 +17,16 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from shardkv.places import peer_name
-from shardkv.raftlog.journal_lines import NO_MAJORITY_HEARD, PAUSED, Cause
+from shardkv.raftlog.journal_lines import NO_MAJORITY_HEARD, PAUSED_LINE_PREFIX, Cause
 from shardkv.tools.inspect.checks.replica_group import PeerLog
 from shardkv.tools.inspect.incidents.journal_index import GroupJournals, TermRecord, ends_leaderless, known_time_or_none
 from shardkv.tools.inspect.text.formatting import format_time
 from shardkv.tools.inspect.timeline.event_reasons import parse_line_numbers
-from shardkv.tools.inspect.timeline.peer_runs import DETECTION_MS
+from shardkv.tools.inspect.timeline.peer_runs import MAX_LEADER_LOSS_DETECTION_MS
 
-LONG_MS = 2000
+MIN_OUTAGE_MS = 2000
 """The shortest gap in commits that counts as an outage. A shorter one is an ordinary election."""
-FIRST_COMMIT_MS = 500
+FIRST_COMMIT_ALLOWANCE_MS = 500
 """The time that is allowed for a leader's first commit, after a majority follows it."""
 
 
@@ -70,15 +70,19 @@ def commit_gaps(group: GroupJournals, end_ms: int) -> Iterator[CommitGap]:
             pause = _OutageStart(
                 paused_ms, f"its leader was paused from {format_time(paused_ms)} to {format_time(resumed_ms)}"
             )
-            if min(onset.time_ms, until_ms if following else inf) <= resumed_ms + FIRST_COMMIT_MS:
+            if min(onset.time_ms, until_ms if following else inf) <= resumed_ms + FIRST_COMMIT_ALLOWANCE_MS:
                 onset = min(onset, pause)
             else:
                 yield CommitGap(
-                    pause, resumed_ms, paused_ms - DETECTION_MS, resumed_ms + DETECTION_MS, "that leader went on"
+                    pause,
+                    resumed_ms,
+                    paused_ms - MAX_LEADER_LOSS_DETECTION_MS,
+                    resumed_ms + MAX_LEADER_LOSS_DETECTION_MS,
+                    "that leader went on",
                 )
         likely = _last_follower_loss(group, number, trusts_crashes=True)
         # A proof is worth more than a slightly earlier beginning.
-        is_proved = until_ms - onset.time_ms >= max(LONG_MS, (until_ms - likely.time_ms) / 2)
+        is_proved = until_ms - onset.time_ms >= max(MIN_OUTAGE_MS, (until_ms - likely.time_ms) / 2)
         onset = onset if is_proved else min(onset, likely)
         first_ms = min(log.facts.journal[0].time_ms for log in group.logs)
         # The last leader has ended the outage before this one, if a majority followed it.
@@ -107,7 +111,7 @@ def _are_adjacent_terms(group: GroupJournals, number: int, following: int) -> bo
         return True
     # A majority would have followed it, and a follower saves that line with the leader's first entry.
     logs = [log for log in group.logs if log.shape.term >= following] if following else group.voters
-    return len({log.shape.peer for log in group.logs_covering_term(logs, number)}) >= group.blocking
+    return len({log.shape.peer for log in group.logs_covering_term(logs, number)}) >= group.blocking_voters
 
 
 def _first_commit_bounds(group: GroupJournals, number: int) -> tuple[float, float, str]:
@@ -121,17 +125,19 @@ def _first_commit_bounds(group: GroupJournals, number: int) -> tuple[float, floa
     elif term.lines:
         elected_ms = term.lines[0].time_ms
     else:  # a single vote may have come long after the election
-        elected_ms = min(votes) if len(votes) >= group.blocking else 0
+        elected_ms = min(votes) if len(votes) >= group.blocking_voters else 0
     majority = [elected_ms, *followed][: group.group.size // 2 + 1]
     has_majority = 2 * len(majority) > group.group.size
     who = "a peer" if term.leader is None else peer_name(group.gid, term.leader)
     end = f"{who} was elected in term {number} at {format_time(elected_ms)}"
-    return min([elected_ms, *followed]), max(majority) + FIRST_COMMIT_MS if has_majority else inf, end
+    return min([elected_ms, *followed]), max(majority) + FIRST_COMMIT_ALLOWANCE_MS if has_majority else inf, end
 
 
 def _pauses(term: TermRecord) -> Iterator[tuple[int, int]]:
     for line in term.lines:
-        if line.name.startswith(PAUSED) and (numbers := parse_line_numbers(line.name, PAUSED + "{}")):
+        if line.name.startswith(PAUSED_LINE_PREFIX) and (
+            numbers := parse_line_numbers(line.name, PAUSED_LINE_PREFIX + "{}")
+        ):
             yield line.time_ms - numbers[0], line.time_ms
 
 
@@ -143,10 +149,10 @@ def _served_until(group: GroupJournals, number: int) -> float:
         led_ms = term.run.alive_ms
     led_ms = max(led_ms, term.heartbeat_ms)
     for paused_ms, resumed_ms in reversed(list(_pauses(term))):
-        if led_ms - resumed_ms < DETECTION_MS:  # it had no time to notice that it was alone
+        if led_ms - resumed_ms < MAX_LEADER_LOSS_DETECTION_MS:  # it had no time to notice that it was alone
             led_ms = min(led_ms, paused_ms)
-    # A leader outlives its majority by at most `DETECTION_MS`. One that led for less may never have had one.
-    served_ms = led_ms - DETECTION_MS
+    # A leader outlives its majority by at most `MAX_LEADER_LOSS_DETECTION_MS`. One that led for less may never have had one.
+    served_ms = led_ms - MAX_LEADER_LOSS_DETECTION_MS
     if served_ms < min((time_ms for _, time_ms in term.votes), default=0):
         served_ms = 0
     answers = sorted(term.answers.values(), reverse=True)
@@ -184,7 +190,7 @@ def _last_follower_loss(group: GroupJournals, number: int, *, trusts_crashes: bo
         for log in group.logs_covering_term(group.logs, number)
         if log.shape.peer != term.leader and (log.shape.term >= number or log.label in group.group.labels)
     ]
-    if group.group.size < 2 or len({log.shape.peer for log in followers}) < group.blocking:
+    if group.group.size < 2 or len({log.shape.peer for log in followers}) < group.blocking_voters:
         return _OutageStart(inf)
     absences = {log.label: _follower_absence(group, log, number, trusts_crashes) for log in followers}
     left_ms = max(since_ms for since_ms, _ in absences.values())
@@ -200,7 +206,9 @@ def _last_follower_loss(group: GroupJournals, number: int, *, trusts_crashes: bo
     if term.run and not (term.run.has_crashed and term.lines[-1] is term.run.lines[-1]):
         return _OutageStart(inf)
     alive_ms = term.run.alive_ms if term.run else term.heartbeat_ms
-    if alive_ms > asked_ms + DETECTION_MS and left_ms > asked_ms:  # the others went on without that witness
+    if (
+        alive_ms > asked_ms + MAX_LEADER_LOSS_DETECTION_MS and left_ms > asked_ms
+    ):  # the others went on without that witness
         return _OutageStart(inf)
     evidence = f"{witness} asked for votes in vain from {format_time(known_time_or_none(asked_ms))} on"
     doubt = f"The peers that crashed may have run for longer, idle and cut off from {witness}."

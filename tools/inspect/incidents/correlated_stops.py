@@ -12,11 +12,11 @@ from shardkv.tools.inspect.checks.incident import Incident
 from shardkv.tools.inspect.incidents.crash_causes import crash_cause
 from shardkv.tools.inspect.incidents.journal_index import GroupJournals, known_time_or_none
 from shardkv.tools.inspect.text.formatting import format_duration
-from shardkv.tools.inspect.timeline.peer_runs import DETECTION_MS, PeerRun
+from shardkv.tools.inspect.timeline.peer_runs import MAX_LEADER_LOSS_DETECTION_MS, PeerRun
 
-IN_TURN_MS = 10_000
+SAME_SHUTDOWN_WINDOW_MS = 10_000
 """Peers that are stopped or started at most this far apart belong to one shutdown or start of the cluster."""
-TOGETHER_MS = 1000
+SAME_CRASH_WINDOW_MS = 1000
 """Peers whose absence is noticed at most this far apart count as having crashed together."""
 
 T = TypeVar("T")
@@ -54,9 +54,11 @@ def cluster_shutdowns(groups: Sequence[GroupJournals]) -> list[tuple[float, floa
         # An idle peer that was killed later has no later line either, so most groups must show a stop.
         stopped = [[run for run in runs if run.has_stopped] for runs in latest]
         if 2 * sum(map(bool, stopped)) > len(stopped):
-            stops = split_at_pauses((run.alive_ms for runs in stopped for run in runs), float, IN_TURN_MS)
-            starts = split_at_pauses((run.restart_ms for runs in stopped for run in runs), float, IN_TURN_MS)
-            found.add((float(stops[-1][0]), starts[0][-1] + DETECTION_MS))
+            stops = split_at_pauses((run.alive_ms for runs in stopped for run in runs), float, SAME_SHUTDOWN_WINDOW_MS)
+            starts = split_at_pauses(
+                (run.restart_ms for runs in stopped for run in runs), float, SAME_SHUTDOWN_WINDOW_MS
+            )
+            found.add((float(stops[-1][0]), starts[0][-1] + MAX_LEADER_LOSS_DETECTION_MS))
     return sorted(found)
 
 
@@ -85,14 +87,14 @@ def correlated_crashes(groups: Sequence[GroupJournals]) -> Iterator[Incident]:
     last_ms = max((one.alive_ms for one in final), default=0)
     joint: list[list[_Crash]] = []
     blackouts = (some for group in groups for some in _whole_group_crashes(group))
-    for chain in split_at_pauses(blackouts, _first_restart_ms, IN_TURN_MS):
+    for chain in split_at_pauses(blackouts, _first_restart_ms, SAME_SHUTDOWN_WINDOW_MS):
         whole = [one for some in chain for one in some]
         joint += [whole] if _crashes_overlap(whole) else chain
-    joint.append([one for one in final if one.missed_ms >= last_ms - TOGETHER_MS])
+    joint.append([one for one in final if one.missed_ms >= last_ms - SAME_CRASH_WINDOW_MS])
     joint = [some for some in joint if len(some) > 1]
     # Within one group, crashes that the others have seen are an outage, or were survived.
     missed = (one for one in crashes.difference(*joint) if one.missed_ms < inf)
-    for some in split_at_pauses(missed, lambda one: one.missed_ms, TOGETHER_MS):
+    for some in split_at_pauses(missed, lambda one: one.missed_ms, SAME_CRASH_WINDOW_MS):
         if len({one.gid for one in some}) > 1 and _crashes_overlap(some):
             joint.append(some)
     yield from (_crash_incident(some, members) for some in joint)
@@ -119,9 +121,10 @@ def _whole_group_crashes(group: GroupJournals) -> Iterator[list[_Crash]]:
             crashes = [
                 one
                 for one in crashes
-                if one.missed_ms >= last_ms - TOGETHER_MS and one.restart_ms <= start_ms + IN_TURN_MS
+                if one.missed_ms >= last_ms - SAME_CRASH_WINDOW_MS
+                and one.restart_ms <= start_ms + SAME_SHUTDOWN_WINDOW_MS
             ]
-            if len(crashes) >= max(group.blocking, 1 if group.group.size == len(runs) == 1 else 2):
+            if len(crashes) >= max(group.blocking_voters, 1 if group.group.size == len(runs) == 1 else 2):
                 yield crashes
 
 

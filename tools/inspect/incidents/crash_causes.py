@@ -9,8 +9,8 @@ from collections.abc import Iterable, Sequence
 from shardkv.tools.inspect.checks.findings import join_words
 from shardkv.tools.inspect.timeline.peer_runs import PeerRun
 
-UNKNOWN_CAUSE = "no stop or error is recorded, as after a power cut, the loss of a machine, or kill -9"
-ERRORS_MAX = 3
+UNKNOWN_CRASH_CAUSE_TEXT = "no stop or error is recorded, as after a power cut, the loss of a machine, or kill -9"
+MAX_QUOTED_ERRORS = 3
 """A cause quotes at most this many errors, the earliest ones."""
 
 
@@ -26,12 +26,14 @@ def crash_cause(runs: Iterable[PeerRun]) -> str:
         elif run.has_crashed:
             others[run.ending].add(run.disk.name)
     causes = list(map(_quote_error, similar_errors.values()))
-    if len(causes) > ERRORS_MAX:
-        causes[ERRORS_MAX:] = ["the timeline has more errors"]
+    if len(causes) > MAX_QUOTED_ERRORS:
+        causes[MAX_QUOTED_ERRORS:] = ["the timeline has more errors"]
     if killed := others["kill"]:
         causes.append(f"the test killed {join_words(sorted(killed))}")
     if unknown := others["unknown"]:
-        causes.append(f"for {join_words(sorted(unknown))}, {UNKNOWN_CAUSE}" if causes else UNKNOWN_CAUSE)
+        causes.append(
+            f"for {join_words(sorted(unknown))}, {UNKNOWN_CRASH_CAUSE_TEXT}" if causes else UNKNOWN_CRASH_CAUSE_TEXT
+        )
     return "; ".join(causes)
 
 

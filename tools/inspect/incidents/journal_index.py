@@ -8,14 +8,16 @@ from dataclasses import dataclass, field
 from math import inf
 from pathlib import Path
 
-from shardkv.raftlog.journal_lines import LAST_ANSWER, LAST_HEARTBEAT, LEADERLESS, Cause
+from shardkv.raftlog.journal_lines import LAST_HEARTBEAT, LAST_HEARTBEAT_ANSWER, LEADERLESS, Cause
 from shardkv.tools.inspect.checks.replica_group import PeerLog, ReplicaGroup
 from shardkv.tools.inspect.messages.disk_facts import JournalLine
 from shardkv.tools.inspect.timeline.event_reasons import parse_line_numbers
 from shardkv.tools.inspect.timeline.peer_runs import PeerRun
 
-_HEARTBEAT, _ANSWER = (form.partition("{")[0] for form in (LAST_HEARTBEAT, LAST_ANSWER))
-_CAUSES = frozenset(cause.value for cause in Cause)
+_LAST_HEARTBEAT_LINE_PREFIX, _LAST_ANSWER_LINE_PREFIX = (
+    form.partition("{")[0] for form in (LAST_HEARTBEAT, LAST_HEARTBEAT_ANSWER)
+)
+_ELECTION_CAUSE_NAMES = frozenset(cause.value for cause in Cause)
 
 
 @dataclass
@@ -46,12 +48,16 @@ class GroupJournals:
         self.group, self.gid = group, group.gid
         self.logs = [log for log in (*group.logs, *old) if log.facts.journal]
         self.voters = [log for log in group.logs if log.facts.journal and log.shape.peer in group.voters]
-        self.blocking = group.fault_tolerance + 1
+        self.blocking_voters = group.fault_tolerance + 1
         """The number of voters whose absence leaves the group without a majority."""
         self.runs_of = {log.label: runs[log.disk.place] for log in self.logs}
         self.runs = [run for its_runs in self.runs_of.values() for run in its_runs]
         self.in_term_order = {
-            log.label: [line for line in log.facts.journal if line.term and not line.name.startswith(_HEARTBEAT)]
+            log.label: [
+                line
+                for line in log.facts.journal
+                if line.term and not line.name.startswith(_LAST_HEARTBEAT_LINE_PREFIX)
+            ]
             for log in self.logs
         }
         """Each peer's journal, by label, without the lines that break the order of terms: a new disk's lines of term 0,
@@ -80,11 +86,13 @@ class GroupJournals:
                 term.heartbeat_ms = max(term.heartbeat_ms, run.lines[0].time_ms)
             elif name in ("candidate", "vote"):
                 term.votes.append((me if name == "candidate" else peer, time_ms))
-            elif name in _CAUSES:
+            elif name in _ELECTION_CAUSE_NAMES:
                 term.causes[me] = name
-            elif name.startswith(_HEARTBEAT) and (numbers := parse_line_numbers(name, LAST_HEARTBEAT)):
+            elif name.startswith(_LAST_HEARTBEAT_LINE_PREFIX) and (numbers := parse_line_numbers(name, LAST_HEARTBEAT)):
                 term.heartbeat_ms = max(term.heartbeat_ms, min(numbers[0], time_ms))
-            elif name.startswith(_ANSWER) and (numbers := parse_line_numbers(name, LAST_ANSWER)):
+            elif name.startswith(_LAST_ANSWER_LINE_PREFIX) and (
+                numbers := parse_line_numbers(name, LAST_HEARTBEAT_ANSWER)
+            ):
                 term.answers[peer] = numbers[1]
 
     def logs_covering_term(self, logs: Iterable[PeerLog], term: int) -> list[PeerLog]:

@@ -14,7 +14,7 @@ from typing import Literal
 
 from shardkv.tools.inspect.checks.findings import join_words
 from shardkv.tools.inspect.checks.incident import Incident
-from shardkv.tools.inspect.incidents.commit_gaps import LONG_MS, CommitGap, commit_gaps
+from shardkv.tools.inspect.incidents.commit_gaps import MIN_OUTAGE_MS, CommitGap, commit_gaps
 from shardkv.tools.inspect.incidents.crash_causes import crash_cause
 from shardkv.tools.inspect.incidents.journal_index import (
     GroupJournals,
@@ -23,12 +23,12 @@ from shardkv.tools.inspect.incidents.journal_index import (
     known_time_or_none,
 )
 from shardkv.tools.inspect.text.formatting import format_duration, format_time
-from shardkv.tools.inspect.timeline.peer_runs import DETECTION_MS, PeerRun
+from shardkv.tools.inspect.timeline.peer_runs import MAX_LEADER_LOSS_DETECTION_MS, PeerRun
 
 ClusterState = Literal["running", "torn down", "down"]
 """"running" if any peer is running, "torn down" if peers ran until a test's teardown, and otherwise "down"."""
 
-_ADVICE = (
+_ONGOING_OUTAGE_ADVICE = (
     "If the verdict has a fault in this group, follow its advice. Otherwise start the peers that are down, and see "
     "`shardkv status` for those that are paused or cut off."
 )
@@ -52,14 +52,14 @@ def find_outages(
     """
     last_runs = [group.runs_of[log.label][-1] for log in group.voters]
     # The group may have elected a leader while the other groups were being read.
-    if sum(not run.is_up for run in last_runs) < group.blocking:
+    if sum(not run.is_up for run in last_runs) < group.blocking_voters:
         end_ms = min(end_ms, max(run.alive_ms for run in group.runs))
     for gap in commit_gaps(group, end_ms):
         pending = _pending_shutdowns(group, gap, shutdowns)
         proven = list(_spans_outside(pending, gap))
         if not gap.end and state != "down" and _is_down_at_the_end(group, gap, last_runs):
             # A shutdown divides the outage, and only the part after it still lasts.
-            restarts = (start_ms - DETECTION_MS for _, start_ms in pending if start_ms < inf)
+            restarts = (start_ms - MAX_LEADER_LOSS_DETECTION_MS for _, start_ms in pending if start_ms < inf)
             restart_ms = max(restarts, default=0)
             yield from (_proven_outage(group, gap, *span) for span in proven if span[1] <= restart_ms)
             yield _lasting_outage(group, gap, last_runs, state, restart_ms)
@@ -87,7 +87,7 @@ def _spans_outside(shutdowns: Sequence[tuple[float, float]], gap: CommitGap) -> 
     since_ms = gap.onset.time_ms
     for stop_ms, start_ms in (*shutdowns, (inf, inf)):
         until_ms = min(stop_ms, gap.until_ms)
-        if until_ms - since_ms >= LONG_MS:
+        if until_ms - since_ms >= MIN_OUTAGE_MS:
             yield int(since_ms), int(until_ms)
         since_ms = max(since_ms, start_ms)
 
@@ -96,7 +96,9 @@ def _is_down_at_the_end(group: GroupJournals, gap: CommitGap, last_runs: Sequenc
     """Return whether the group is without a working leader when its journals end: its last leader has no successor, or
     too many voters are down or have no leader."""
     leaderless = {run.disk.peer for run in last_runs if run.is_up and ends_leaderless(run)}
-    return gap.leader in leaderless or len(leaderless) + sum(not run.is_up for run in last_runs) >= group.blocking
+    return (
+        gap.leader in leaderless or len(leaderless) + sum(not run.is_up for run in last_runs) >= group.blocking_voters
+    )
 
 
 # --- the peers that were down -----------------------------------------------------------------------------------------
@@ -112,7 +114,7 @@ def _runs_down_in(group: GroupJournals, gap: CommitGap, since_ms: float, until_m
     ended = [run for run in ended if run.disk.name in group.group.labels or run.alive_ms >= gap.earliest_ms]
     # A peer that ran before the outage and in it would have noticed that others were gone.
     has_witness = any(
-        run.started_ms < since_ms and (run.is_up or run.alive_ms >= since_ms + LONG_MS) for run in group.runs
+        run.started_ms < since_ms and (run.is_up or run.alive_ms >= since_ms + MIN_OUTAGE_MS) for run in group.runs
     )
 
     def was_down(run: PeerRun) -> bool:
@@ -142,12 +144,16 @@ def _names(runs: Iterable[PeerRun]) -> tuple[str, ...]:
 
 def _crashes_began_ms(group: GroupJournals, gap: CommitGap, down: Sequence[PeerRun]) -> int | None:
     """Return the earliest time at which crashes can have begun this outage, if they took the leader and its majority."""
-    if gap.last_seen_ms == inf or _count_peers(down) < group.blocking or not any(run.has_crashed for run in down):
+    if (
+        gap.last_seen_ms == inf
+        or _count_peers(down) < group.blocking_voters
+        or not any(run.has_crashed for run in down)
+    ):
         return None
     alive_by_peer: dict[int, int] = {}
     for run in down:
         alive_by_peer[run.disk.peer] = min(run.alive_ms, alive_by_peer.get(run.disk.peer, run.alive_ms))
-    majority_ran_ms = sorted(alive_by_peer.values())[group.blocking - 1]
+    majority_ran_ms = sorted(alive_by_peer.values())[group.blocking_voters - 1]
     # An idle follower's last sign of life may be very old. `earliest_ms` knows that its leader still had a majority.
     return int(max(gap.earliest_ms, min(majority_ran_ms, gap.last_seen_ms)))
 
@@ -177,7 +183,7 @@ def _describe_cause(group: GroupJournals, down: Sequence[PeerRun], earlier: Sequ
     causes = [crash_cause(ended)]
     if stopped := _names(run for run in ended if run.has_stopped):
         causes.append(f"{join_words(stopped)} got stopped")
-    if _count_peers(down) < group.blocking:
+    if _count_peers(down) < group.blocking_voters:
         # These look alike on a disk. So do a peer whose disk was not read, and one that died without being missed.
         who = "other peers" if down else "peers"
         causes.append(f"{who} did not answer, and no disk says why: they may have been paused, cut off or down")
@@ -202,7 +208,7 @@ def _proven_outage(group: GroupJournals, gap: CommitGap, since_ms: int, until_ms
     elif not gap.end:
         title, end = f"{title}, with no recovery recorded", "no later election is recorded"
     # The proof may cover only the end of the outage, after the first peer was back.
-    elif began_ms and since_ms - began_ms >= max(LONG_MS, (until_ms - since_ms) / 4):
+    elif began_ms and since_ms - began_ms >= max(MIN_OUTAGE_MS, (until_ms - since_ms) / 4):
         earliest_ms = began_ms
         most = format_duration((known_time_or_none(gap.latest_ms) or until_ms) - began_ms)
         title = f"{_subject(group)} down for up to {most}" if gap.onset.doubt else f"{title}, and up to {most}"
@@ -217,7 +223,7 @@ def _proven_outage(group: GroupJournals, gap: CommitGap, since_ms: int, until_ms
         known_time_or_none(earliest_ms),
         known_time_or_none(gap.latest_ms),
         ongoing=not gap.end,
-        advice=_advice_afterwards(down) if gap.end else _ADVICE,
+        advice=_advice_afterwards(down) if gap.end else _ONGOING_OUTAGE_ADVICE,
         doubt=gap.onset.doubt,
         evidence=(gap.onset.evidence, end),
         cause=_describe_cause(group, down),
@@ -231,7 +237,7 @@ def _unproven_outage(
     back. Only an upper bound on its length is known."""
     stop_ms = min((stop_ms for stop_ms, _ in shutdowns), default=inf)
     until_ms = min(stop_ms, gap.until_ms)
-    if not gap.end or until_ms - gap.last_seen_ms < LONG_MS:
+    if not gap.end or until_ms - gap.last_seen_ms < MIN_OUTAGE_MS:
         return
     down = _runs_down_in(group, gap, gap.last_seen_ms, until_ms)
     if (began_ms := _crashes_began_ms(group, gap, down)) is None:
@@ -245,7 +251,7 @@ def _unproven_outage(
         (group.gid,),
         _names(down),
         earliest_ms=began_ms,
-        latest_ms=latest_ms or int(until_ms) + LONG_MS,
+        latest_ms=latest_ms or int(until_ms) + MIN_OUTAGE_MS,
         advice=_advice_afterwards(down),
         doubt="A crash writes nothing, so the group may have run for most of that time, with nothing to write.",
         evidence=(f"its leader's last sign of life is at {format_time(int(gap.last_seen_ms))}", gap.end),
@@ -269,8 +275,8 @@ def _lasting_outage(
     since_ms = inf if gap.onset.doubt else gap.onset.time_ms
     evidence = gap.onset.evidence
     exact_ends = sorted(run.alive_ms for run in down if run.is_end_exact)
-    if len(exact_ends) >= group.blocking and exact_ends[group.blocking - 1] < since_ms:
-        since_ms = exact_ends[group.blocking - 1]
+    if len(exact_ends) >= group.blocking_voters and exact_ends[group.blocking_voters - 1] < since_ms:
+        since_ms = exact_ends[group.blocking_voters - 1]
         evidence = f"too many voters had ended by {format_time(since_ms)}"
     if since_ms < restart_ms:
         since_ms = restart_ms
@@ -294,5 +300,5 @@ def _lasting_outage(
         ongoing=True,
         evidence=(evidence,) if since_ms < inf else (),
         cause=_describe_cause(group, down, earlier),
-        advice=_ADVICE if state == "running" else "",
+        advice=_ONGOING_OUTAGE_ADVICE if state == "running" else "",
     )

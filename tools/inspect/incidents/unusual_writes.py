@@ -23,12 +23,12 @@ from shardkv.tools.inspect.checks.incident import Incident
 from shardkv.tools.inspect.cluster.group_history import GroupHistory
 from shardkv.tools.inspect.cluster.peer_cache import PeerCache
 from shardkv.tools.inspect.history.recent_writes import trim_to_separator
-from shardkv.tools.inspect.history.write_activity import TICK_MS, BulkRequests, WriteActivity
+from shardkv.tools.inspect.history.write_activity import TIME_BUCKET_MS, BulkRequests, WriteActivity
 from shardkv.tools.inspect.history.write_run_names import undo_command
 from shardkv.tools.inspect.history.write_runs import (
-    BESIDE_MS,
-    LOAD_PAUSE_MS,
-    PAUSE_MS,
+    MAX_PAUSE_IN_LOAD_MS,
+    MAX_PAUSE_IN_RUN_MS,
+    PUT_NEAR_LOAD_MS,
     LoggedWrite,
     RunList,
     WriteRun,
@@ -38,22 +38,22 @@ from shardkv.tools.inspect.history.writers import Writer
 from shardkv.tools.inspect.incidents.correlated_stops import split_at_pauses
 from shardkv.tools.inspect.text.formatting import format_duration, format_numbered, format_time, pluralize, quote_bytes
 
-KEYS_MIN = 100
+MIN_KEYS_FOR_INCIDENT = 100
 """The smallest number of deleted or overwritten values that counts as an incident."""
-HABIT = 4
+ROUTINE_MIN_REPEATS = 4
 """The number of repetitions from which a pattern of writes counts as routine."""
-STEADY_MS, SLOW_MS = 5000, 30_000
-"""A burst shorter than `STEADY_MS` never counts as steady work. One that lasts `SLOW_MS`, with fewer than `KEYS_MIN`
-keys per second, does."""
-PACE_MS = 500
+MIN_STEADY_BURST_MS, MIN_SLOW_BURST_MS = 5000, 30_000
+"""A burst shorter than `MIN_STEADY_BURST_MS` never counts as steady work. One that lasts `MIN_SLOW_BURST_MS`, with
+fewer than `MIN_KEYS_FOR_INCIDENT` keys per second, does."""
+MIN_PACED_PAUSE_MS = 500
 """A pause between requests of at least this length suggests paced application work: a bulk command does not wait that
 long."""
-SPIKE = 10
+SPIKE_RATE_FACTOR = 10
 """A second counts as a spike if it has at least this many times the burst's median number of keys."""
-REPLAYS_MAX = 4
+MAX_BURST_REPLAYS = 4
 """The maximum number of replays for one list of suspect bursts. Each replay must first restore an old state, so bursts
 that are close in time share one."""
-SAMPLE_KEYS = 200
+DELETE_SAMPLE_KEYS = 200
 """The sample of a burst of steady deletes has this many keys."""
 
 
@@ -73,7 +73,7 @@ class _Burst:
         """The enclosing burst if this one is a spike within it, or else None."""
         self.kind, client, self.token = requests[0][1][:3]
         self.writer = Writer.of(client, self.token)
-        self.first_ms, self.last_ms = requests[0][0], requests[-1][0] + TICK_MS - 1
+        self.first_ms, self.last_ms = requests[0][0], requests[-1][0] + TIME_BUCKET_MS - 1
         self.keys = sum(one.keys for _, one in requests)
         bounds = [bytes.fromhex(key) for _, one in requests for key in (one.lowest, one.highest)]
         self.range = trim_to_separator(commonprefix(bounds) or b"")  # noqa: RUF071  # keys are not paths
@@ -91,7 +91,7 @@ class _Burst:
         seconds: Counter[int] = Counter()
         for time_ms, one in self.requests:
             seconds[time_ms // 1000] += one.keys
-        if self.whole or len(seconds) < HABIT:
+        if self.whole or len(seconds) < ROUTINE_MIN_REPEATS:
             return []
         usual = median(seconds.values())
         # The lower bound also catches the ends of a spike that began or ended within a second.
@@ -99,7 +99,7 @@ class _Burst:
         return [
             _Burst(some, self)
             for some in split_at_pauses(high, itemgetter(0), 1000)
-            if max(seconds[time_ms // 1000] for time_ms, _ in some) >= SPIKE * usual
+            if max(seconds[time_ms // 1000] for time_ms, _ in some) >= SPIKE_RATE_FACTOR * usual
         ]
 
     def is_steady(self, whole_ms: int | None) -> bool:
@@ -107,18 +107,20 @@ class _Burst:
         of `whole_ms`, the time span of all the cluster's writes."""
         lasted_ms = self.last_ms - self.first_ms
         times = sorted({time_ms for time_ms, _ in self.requests})
-        if lasted_ms < STEADY_MS or len(times) < HABIT:
+        if lasted_ms < MIN_STEADY_BURST_MS or len(times) < ROUTINE_MIN_REPEATS:
             return False
-        is_paced = sum(b - a for a, b in pairwise(times) if b - a >= PACE_MS) > 0.8 * lasted_ms
-        is_paced &= sum(b - a >= PACE_MS for a, b in pairwise(times)) >= HABIT - 1  # one pause may be an election
-        is_slow = lasted_ms >= SLOW_MS and 1000 * self.keys < KEYS_MIN * lasted_ms
+        is_paced = sum(b - a for a, b in pairwise(times) if b - a >= MIN_PACED_PAUSE_MS) > 0.8 * lasted_ms
+        is_paced &= (
+            sum(b - a >= MIN_PACED_PAUSE_MS for a, b in pairwise(times)) >= ROUTINE_MIN_REPEATS - 1
+        )  # one pause may be an election
+        is_slow = lasted_ms >= MIN_SLOW_BURST_MS and 1000 * self.keys < MIN_KEYS_FOR_INCIDENT * lasted_ms
         # Fast deletes cannot go on forever unless keys are created too, which the replay will show.
         return is_paced or is_slow or (self.kind == "load" and whole_ms is not None and lasted_ms > 0.75 * whole_ms)
 
     def count_write(self, run: WriteRun, write: LoggedWrite) -> None:
         """Count a replayed write, if it is a part of this burst or creates keys beside it."""
         # A batch of one key is sent as a single put, which the counts of requests do not tell from other puts.
-        margin_ms = BESIDE_MS if write.kind != run.kind else 0
+        margin_ms = PUT_NEAR_LOAD_MS if write.kind != run.kind else 0
         if not self.first_ms - margin_ms <= write.time_ms <= self.last_ms + margin_ms:
             return
         # A running peer of 0.11.0 does not report tokens in a replay.
@@ -151,7 +153,7 @@ class _Burst:
         for spike in self.spikes:
             removed -= spike.removed
         unreplaced = sum(count for prefix, count in removed.items() if 2 * created[prefix] < count)
-        return unreplaced < min(KEYS_MIN, removed.total())
+        return unreplaced < min(MIN_KEYS_FOR_INCIDENT, removed.total())
 
     def spans_prefixes(self) -> bool:
         """Tell whether its keys have no common prefix, or lie under several longer ones, such as app/a/ and app/b/."""
@@ -164,14 +166,14 @@ class _Burst:
         """Return a late part of this burst to replay first, if the burst is long and may be consuming a queue.
         Otherwise return None. `written` counts the written keys by time bucket."""
         beside = {ms: keys for ms, keys in written.items() if keys and self.first_ms <= ms <= self.last_ms}
-        if self.keys < HABIT * SAMPLE_KEYS or 2 * sum(beside.values()) < self.keys:
+        if self.keys < ROUTINE_MIN_REPEATS * DELETE_SAMPLE_KEYS or 2 * sum(beside.values()) < self.keys:
             return None
         # A late part is the cheapest to replay. After the last put, a queue is only being drained.
         last_put_ms = max(beside)
         requests: list[tuple[int, BulkRequests]] = []
         keys = 0
         for time_ms, one in reversed(self.requests):
-            if keys >= SAMPLE_KEYS and requests[0][0] - time_ms > STEADY_MS:
+            if keys >= DELETE_SAMPLE_KEYS and requests[0][0] - time_ms > MIN_STEADY_BURST_MS:
                 break
             if time_ms <= last_put_ms:
                 requests.append((time_ms, one))
@@ -179,16 +181,16 @@ class _Burst:
         # The sample says nothing about deletes under other prefixes.
         sampled = {_top_prefix(one.lowest) for _, one in requests}
         elsewhere = sum(one.keys for _, one in self.requests if _top_prefix(one.lowest) not in sampled)
-        return _Burst(requests[::-1]) if elsewhere < KEYS_MIN else None
+        return _Burst(requests[::-1]) if elsewhere < MIN_KEYS_FOR_INCIDENT else None
 
     def destructive_run(self) -> WriteRun | None:
         """Return the burst's writes as a run if they look like an accident. Return None if they destroyed few values,
         consumed a queue, rewrote the same keys repeatedly, or are a spike in a burst that is itself reported."""
-        if (run := self.run) is None or run.destroyed < KEYS_MIN:
+        if (run := self.run) is None or run.destroyed < MIN_KEYS_FOR_INCIDENT:
             return None
         if self.whole and self.whole.destructive_run():  # which includes this spike
             return None
-        is_refresh = self.kind == "load" and self.first_keys.total() >= HABIT * len(self.first_keys)
+        is_refresh = self.kind == "load" and self.first_keys.total() >= ROUTINE_MIN_REPEATS * len(self.first_keys)
         return None if self.is_queue() or is_refresh else run
 
 
@@ -204,29 +206,35 @@ def _suspect_bursts(activity: WriteActivity) -> list[_Burst]:
     bursts: list[_Burst] = []
     for (kind, _), requests in series.items():
         for burst in map(
-            _Burst, split_at_pauses(requests, itemgetter(0), LOAD_PAUSE_MS if kind == "load" else PAUSE_MS)
+            _Burst,
+            split_at_pauses(requests, itemgetter(0), MAX_PAUSE_IN_LOAD_MS if kind == "load" else MAX_PAUSE_IN_RUN_MS),
         ):
             bursts += burst.spikes + ([] if kind == "load" and burst.is_steady(whole_ms) else [burst])
     # Up to half of a small load may be single puts.
-    return [one for one in bursts if one.keys >= KEYS_MIN // (2 if one.kind == "load" else 1)]
+    return [one for one in bursts if one.keys >= MIN_KEYS_FOR_INCIDENT // (2 if one.kind == "load" else 1)]
 
 
 def _is_routine(burst: _Burst, run: WriteRun, accidents: Mapping[_Burst, WriteRun]) -> bool:
-    """Return whether `run` is routine work: at least `HABIT` of the `accidents` destroyed about as many values, in the
-    same keys or by the same writer under the same prefix."""
+    """Return whether `run` is routine work: at least `ROUTINE_MIN_REPEATS` of the `accidents` destroyed about as many
+    values, in the same keys or by the same writer under the same prefix."""
 
     def first_like_it(belongs: Callable[[_Burst, WriteRun], bool]) -> list[WriteRun]:
         found = (its for other, its in accidents.items() if other.kind == burst.kind and belongs(other, its))
-        return list(islice((its for its in found if 2 * its.destroyed >= run.destroyed), HABIT))
+        return list(islice((its for its in found if 2 * its.destroyed >= run.destroyed), ROUTINE_MIN_REPEATS))
 
-    if len(first_like_it(lambda other, _: other.writer == burst.writer and other.range == burst.range != b"")) == HABIT:
+    if (
+        len(first_like_it(lambda other, _: other.writer == burst.writer and other.range == burst.range != b""))
+        == ROUTINE_MIN_REPEATS
+    ):
         return True
     # A job that is started again is a new client with the same token.
     repeats = first_like_it(
         lambda other, its: other.token == burst.token and its.lowest <= run.highest and run.lowest <= its.highest
     )
     # They must overlap each other too: one wide delete does not repeat several narrow ones.
-    return len(repeats) == HABIT and max(its.lowest for its in repeats) <= min(its.highest for its in repeats)
+    return len(repeats) == ROUTINE_MIN_REPEATS and max(its.lowest for its in repeats) <= min(
+        its.highest for its in repeats
+    )
 
 
 class _BurstObserver:
@@ -236,7 +244,9 @@ class _BurstObserver:
         self.clients: list[int] = []
         self._suspects: dict[int, list[_Burst]] = defaultdict(list)
         for one in suspects:
-            for second in range((one.first_ms - BESIDE_MS) // 1000, (one.last_ms + BESIDE_MS) // 1000 + 1):
+            for second in range(
+                (one.first_ms - PUT_NEAR_LOAD_MS) // 1000, (one.last_ms + PUT_NEAR_LOAD_MS) // 1000 + 1
+            ):
                 self._suspects[second].append(one)
 
     def on_group_read(self, group: GroupHistory, after_ms: int | None) -> None:
@@ -259,13 +269,17 @@ def mass_write_incidents(
 
     def replay(bursts: Sequence[_Burst]) -> Iterator[RunList]:
         for some in _batch_bursts_for_replay(bursts):
-            around = some[0].first_ms - BESIDE_MS, max(one.last_ms for one in some) + BESIDE_MS
-            watcher = _BurstObserver(some)
-            yield list_runs(written_groups, peers.shards, names=peers.token_names, around=around, watcher=watcher)
+            around = some[0].first_ms - PUT_NEAR_LOAD_MS, max(one.last_ms for one in some) + PUT_NEAR_LOAD_MS
+            observer = _BurstObserver(some)
+            yield list_runs(written_groups, peers.shards, names=peers.token_names, around=around, observer=observer)
 
     samples = _samples_of_steady_deletes(suspects, activity)
     listings = list(replay(list(samples.values())))
-    queues = [burst for burst, sample in samples.items() if sample.removed.total() >= KEYS_MIN and sample.is_queue()]
+    queues = [
+        burst
+        for burst, sample in samples.items()
+        if sample.removed.total() >= MIN_KEYS_FOR_INCIDENT and sample.is_queue()
+    ]
     suspects = [burst for burst in suspects if burst not in queues]
     listings += replay(suspects)
 
@@ -275,7 +289,7 @@ def mass_write_incidents(
     unknown += listings[-1].commit_limits(unusual)
     limits = [f"not known to the search for mass writes: {limit}" for limit in dict.fromkeys(unknown)]
     # Across several prefixes, the keys that were created meanwhile may have nothing to do with the deleted ones.
-    large = (burst for burst in suspects if burst.run and burst.run.removed >= KEYS_MIN)
+    large = (burst for burst in suspects if burst.run and burst.run.removed >= MIN_KEYS_FOR_INCIDENT)
     queues += (burst for burst in large if burst.is_queue() and burst.spans_prefixes())
     limits += map(_describe_passed_over, queues)
     if usual := len(accidents) - len(unusual):
@@ -305,7 +319,9 @@ def _describe_passed_over(burst: _Burst) -> str:
 
 def _batch_bursts_for_replay(suspects: Sequence[_Burst]) -> Iterator[list[_Burst]]:
     pauses = sorted((b - a for a, b in pairwise(sorted(one.first_ms for one in suspects))), reverse=True)
-    yield from split_at_pauses(suspects, lambda one: one.first_ms, max([PAUSE_MS, *pauses[REPLAYS_MAX - 1 :]]))
+    yield from split_at_pauses(
+        suspects, lambda one: one.first_ms, max([MAX_PAUSE_IN_RUN_MS, *pauses[MAX_BURST_REPLAYS - 1 :]])
+    )
 
 
 def _make_incident(run: WriteRun, directory: Path, known_ms: int) -> Incident:
@@ -315,7 +331,7 @@ def _make_incident(run: WriteRun, directory: Path, known_ms: int) -> Incident:
     verb = "deleted" if run.kind == "delete" else "overwrote"
     # Several programs may write with one token and no session, or through one client of the Redis port.
     title = f"{'One or more clients' if run.is_shared else 'One client'} {verb} {run.destroyed:,} keys"
-    is_whole = known_ms <= run.first_ms - PAUSE_MS
+    is_whole = known_ms <= run.first_ms - MAX_PAUSE_IN_RUN_MS
     lowest, highest = (quote_bytes(bytes.fromhex(key)) for key in (run.lowest, run.highest))
     return Incident(
         "mass-delete" if run.kind == "delete" else "mass-overwrite",

@@ -16,10 +16,10 @@ from typing import Any, NamedTuple
 from shardkv.tools.inspect.messages.disk_facts import InspectedDisk
 from shardkv.tools.inspect.text.formatting import Row
 
-LAST = 1 << 62
+STEP_UPPER_BOUND = 1 << 62
 """A number greater than any step, index or change count, for use as an open upper bound."""
 
-_TABLES = """
+_SCHEMA_SQL = """
 PRAGMA journal_mode = OFF; PRAGMA temp_store = FILE; PRAGMA cache_size = -8192;
 CREATE TABLE points (stretch, step, idx, changes, hash, removed, PRIMARY KEY (stretch, step)) WITHOUT ROWID;
 CREATE INDEX by_hash ON points (hash, stretch, changes);
@@ -30,7 +30,7 @@ CREATE TABLE hints (log, idx, time_ms, shard, key, num, operation, crc, author, 
 CREATE TABLE piles (pile, key, stretch, since);
 CREATE INDEX by_pile ON piles (pile, key);
 """
-_POINT = "SELECT step, idx, changes, hash, removed FROM points"
+_SELECT_CHECKPOINT_SQL = "SELECT step, idx, changes, hash, removed FROM points"
 
 
 class ShardCheckpoint(NamedTuple):
@@ -148,12 +148,12 @@ class SegmentDatabase:
     if there is no room for the temporary file."""
 
     def __init__(self) -> None:
-        self.stretches: list[HistorySegment] = []
+        self.segments: list[HistorySegment] = []
         self.unreplayed: list[UnreplayedWrites] = []
         self._numbers = count()
         self._db = sqlite3.connect("", check_same_thread=False)
         weakref.finalize(self, self._db.close)
-        self._db.executescript(_TABLES)
+        self._db.executescript(_SCHEMA_SQL)
 
     def add(self, disk: InspectedDisk, gid: int, committed: int, answer: Iterable[Row]) -> list[str]:
         """Store `answer`, the replayed history of `disk`, whose log is committed up to index `committed`. Return the
@@ -187,7 +187,7 @@ class SegmentDatabase:
                     self.unreplayed += (UnreplayedWrites(disk, gid, *span) for span in written.add_entry(row))
             else:
                 damage = row["damage"]
-        self.stretches += added
+        self.segments += added
         return damage
 
     def _store_possible_writes(self, log: int, row: Row) -> None:
@@ -196,111 +196,113 @@ class SegmentDatabase:
         hints = ((log, row["index"], row["time_ms"], shard, _bytes(key), *rest) for shard, key, *rest in row["hints"])
         self._db.executemany("INSERT OR IGNORE INTO hints VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)", hints)
 
-    def _store_row(self, stretch: HistorySegment, row: Row, committed: int) -> None:
-        stretch.steps += "point" in row
+    def _store_row(self, segment: HistorySegment, row: Row, committed: int) -> None:
+        segment.steps += "point" in row
         if point := row.get("begin") or row.get("point"):
-            self._db.execute("INSERT INTO points VALUES (?, ?, ?, ?, ?, ?)", (stretch.number, stretch.steps, *point))
-            stretch.committed = stretch.steps if point[0] <= committed else stretch.committed
+            self._db.execute("INSERT INTO points VALUES (?, ?, ?, ?, ?, ?)", (segment.number, segment.steps, *point))
+            segment.committed = segment.steps if point[0] <= committed else segment.committed
         written = row.get("time_ms"), row.get("by")
         cells = (
-            (stretch.number, bytes.fromhex(key), stretch.steps, version, expires_ms, *written, _bytes(value))
+            (segment.number, bytes.fromhex(key), segment.steps, version, expires_ms, *written, _bytes(value))
             for key, version, value, expires_ms in row.get("rows", ())
         )
         self._db.executemany("INSERT INTO cells VALUES (?, ?, ?, ?, ?, ?, ?, ?)", cells)
         if "spared" in row:
-            spared = ((stretch.number, bytes.fromhex(key), stretch.steps) for key in row["spared"])
+            spared = ((segment.number, bytes.fromhex(key), segment.steps) for key in row["spared"])
             self._db.executemany("INSERT OR IGNORE INTO spared VALUES (?, ?, ?)", spared)
         if "end" in row:
-            stretch.end = SegmentEnd(*row["end"])
+            segment.end = SegmentEnd(*row["end"])
 
     # --- logs --------------------------------------------------------------------------------------------------------
 
-    def _query_possible_writes(self, what: str, stretch: HistorySegment, where: str, *values: Any) -> list[Any]:
+    def _query_possible_writes(self, what: str, segment: HistorySegment, where: str, *values: Any) -> list[Any]:
         query = f"SELECT {what} FROM hints WHERE log = ? AND shard = ? AND idx > ? AND idx <= ? AND {where}"
-        bounds = stretch.log, stretch.shard, stretch.hinted, self.checkpoint(stretch, 0).at
+        bounds = segment.log, segment.shard, segment.hinted, self.checkpoint(segment, 0).at
         return self._db.execute(query, (*bounds, *values)).fetchall()
 
-    def served_from(self, stretch: HistorySegment, num: int) -> int | None:
-        """Return the log index, before the beginning of `stretch`, at which its group began to serve the shard under
+    def served_from(self, segment: HistorySegment, num: int) -> int | None:
+        """Return the log index, before the beginning of `segment`, at which its group began to serve the shard under
         change `num`. Return None if the available entries do not show it."""
-        found: int | None = self._query_possible_writes("min(idx)", stretch, "key IS NULL AND num = ?", num)[0][0]
+        found: int | None = self._query_possible_writes("min(idx)", segment, "key IS NULL AND num = ?", num)[0][0]
         return found
 
-    def possible_writes(self, stretch: HistorySegment, key: bytes, after: int) -> list[PossibleWrite]:
+    def possible_writes(self, segment: HistorySegment, key: bytes, after: int) -> list[PossibleWrite]:
         """Return the last two operations that may have written `key` between the index `after` and the beginning of
-        `stretch`, newest first."""
+        `segment`, newest first."""
         found = self._query_possible_writes(
-            "time_ms, author, crc", stretch, "key = ? AND idx > ? ORDER BY rowid DESC LIMIT 2", key, after
+            "time_ms, author, crc", segment, "key = ? AND idx > ? ORDER BY rowid DESC LIMIT 2", key, after
         )
         return [PossibleWrite(*hint) for hint in found]
 
     # --- points ------------------------------------------------------------------------------------------------------
 
-    def _last_checkpoint(self, stretch: HistorySegment, where: str, *values: Any) -> ShardCheckpoint | None:
-        query = f"{_POINT} WHERE stretch = ? AND {where} ORDER BY step DESC LIMIT 1"
-        found = self._db.execute(query, (stretch.number, *values)).fetchone()
+    def _last_checkpoint(self, segment: HistorySegment, where: str, *values: Any) -> ShardCheckpoint | None:
+        query = f"{_SELECT_CHECKPOINT_SQL} WHERE stretch = ? AND {where} ORDER BY step DESC LIMIT 1"
+        found = self._db.execute(query, (segment.number, *values)).fetchone()
         return None if found is None else ShardCheckpoint(*found)
 
-    def checkpoint(self, stretch: HistorySegment, step: int) -> ShardCheckpoint:
-        """Return the checkpoint of `stretch` after `step`, or its last one if `step` is beyond its end."""
-        found = self._last_checkpoint(stretch, "step <= ?", step)
+    def checkpoint(self, segment: HistorySegment, step: int) -> ShardCheckpoint:
+        """Return the checkpoint of `segment` after `step`, or its last one if `step` is beyond its end."""
+        found = self._last_checkpoint(segment, "step <= ?", step)
         assert found is not None, "each stretch has step 0"
         return found
 
     def last_checkpoint_until(
-        self, stretch: HistorySegment, *, index: int = LAST, changes: int = LAST
+        self, segment: HistorySegment, *, index: int = STEP_UPPER_BOUND, changes: int = STEP_UPPER_BOUND
     ) -> ShardCheckpoint | None:
-        """Return the last checkpoint of `stretch` whose log index is at most `index` and whose change count is at most
+        """Return the last checkpoint of `segment` whose log index is at most `index` and whose change count is at most
         `changes`, or None."""
-        return self._last_checkpoint(stretch, "idx <= ? AND changes <= ?", index, changes)
+        return self._last_checkpoint(segment, "idx <= ? AND changes <= ?", index, changes)
 
     def last_checkpoint_with_hash(
-        self, stretch: HistorySegment, digest: str, least: int, most: int
+        self, segment: HistorySegment, digest: str, least: int, most: int
     ) -> ShardCheckpoint | None:
-        """Return the last checkpoint of `stretch` with the hash `digest` and a change count from `least` to `most`, or
+        """Return the last checkpoint of `segment` with the hash `digest` and a change count from `least` to `most`, or
         None."""
-        query = f"{_POINT} INDEXED BY by_hash WHERE hash = ? AND stretch = ? AND changes BETWEEN ? AND ?"
-        found = self._db.execute(f"{query} ORDER BY step DESC LIMIT 1", (digest, stretch.number, least, most))
+        query = (
+            f"{_SELECT_CHECKPOINT_SQL} INDEXED BY by_hash WHERE hash = ? AND stretch = ? AND changes BETWEEN ? AND ?"
+        )
+        found = self._db.execute(f"{query} ORDER BY step DESC LIMIT 1", (digest, segment.number, least, most))
         return next((ShardCheckpoint(*point) for point in found), None)
 
     def last_shared_checkpoint(
-        self, stretch: HistorySegment, other: HistorySegment, until: int
+        self, segment: HistorySegment, other: HistorySegment, until: int
     ) -> tuple[int, int] | None:
-        """Find the last checkpoint of `stretch` that `other` also reaches by its step `until`. Return (step in
-        `stretch`, step in `other`), or None."""
+        """Find the last checkpoint of `segment` that `other` also reaches by its step `until`. Return (step in
+        `segment`, step in `other`), or None."""
         found: tuple[int, int] | None = self._db.execute(
             "SELECT a.step, b.step FROM points a CROSS JOIN points b INDEXED BY by_hash "
             "ON (b.hash, b.stretch, b.changes) = (a.hash, ?, a.changes) "
             "WHERE a.stretch = ? AND b.step <= ? ORDER BY a.step DESC, b.step DESC LIMIT 1",
-            (other.number, stretch.number, until),
+            (other.number, segment.number, until),
         ).fetchone()
         return found
 
     # --- keys --------------------------------------------------------------------------------------------------------
 
-    def key_state(self, stretch: HistorySegment, key: bytes, step: int) -> KeyState:
-        """Return the state of `key` after `step` of `stretch`. An expired key keeps its last value here."""
+    def key_state(self, segment: HistorySegment, key: bytes, step: int) -> KeyState:
+        """Return the state of `key` after `step` of `segment`. An expired key keeps its last value here."""
         found = self._db.execute(
             "SELECT step, version, expires_ms, time_ms, author, value FROM cells "
             "WHERE stretch = ? AND key = ? AND step <= ? ORDER BY step DESC LIMIT 1",
-            (stretch.number, key, step),
+            (segment.number, key, step),
         ).fetchone()
         return KeyState() if found is None else KeyState(*found)
 
-    def has_had(self, stretch: HistorySegment, key: bytes, cell: KeyState, until: int) -> bool:
-        """Return whether `key` had the value and version of `cell` at some step of `stretch` up to `until`."""
+    def has_had(self, segment: HistorySegment, key: bytes, state: KeyState, until: int) -> bool:
+        """Return whether `key` had the value and version of `state` at some step of `segment` up to `until`."""
         query = "SELECT 1 FROM cells WHERE stretch = ? AND key = ? AND step <= ? AND version = ? AND value = ?"
-        return self._db.execute(query, (stretch.number, key, until, cell.version, cell.value)).fetchone() is not None
+        return self._db.execute(query, (segment.number, key, until, state.version, state.value)).fetchone() is not None
 
-    def had_noop_delete(self, stretch: HistorySegment, key: bytes, first: int, last: int) -> bool:
+    def had_noop_delete(self, segment: HistorySegment, key: bytes, first: int, last: int) -> bool:
         """Return whether a delete of `key` had no effect right after one of the steps `first` to `last` of
-        `stretch`."""
+        `segment`."""
         query = "SELECT 1 FROM spared WHERE stretch = ? AND key = ? AND step BETWEEN ? AND ?"
-        return self._db.execute(query, (stretch.number, key, first, last)).fetchone() is not None
+        return self._db.execute(query, (segment.number, key, first, last)).fetchone() is not None
 
-    def writes_in(self, stretch: HistorySegment) -> Iterator[tuple[int, bytes]]:
+    def writes_in(self, segment: HistorySegment) -> Iterator[tuple[int, bytes]]:
         """Yield each write as (step, key), in order."""
-        return self._db.execute("SELECT step, key FROM cells WHERE stretch = ? ORDER BY step", (stretch.number,))
+        return self._db.execute("SELECT step, key FROM cells WHERE stretch = ? ORDER BY step", (segment.number,))
 
     def keys(self, *parts: tuple[HistorySegment, int, int]) -> Iterator[bytes]:
         """Yield, once each, the keys that are written in `parts`, which are (segment, first step, last step). Step 0
@@ -308,19 +310,19 @@ class SegmentDatabase:
         query = " UNION ".join(
             ["SELECT DISTINCT key FROM cells WHERE stretch = ? AND step BETWEEN ? AND ?"] * len(parts)
         )
-        values = [value for stretch, first, last in parts for value in (stretch.number, first, last)]
+        values = [value for segment, first, last in parts for value in (segment.number, first, last)]
         return (key for (key,) in self._db.execute(query, values))
 
     # --- results -----------------------------------------------------------------------------------------------------
 
-    def add_result(self, pile: str, key: bytes, stretch: HistorySegment, since: str) -> None:
-        """Add `key` of the segment `stretch` to the result list named `pile`. `since` is a `lineage.Since`, or
-        `UNSURE`."""
-        self._db.execute("INSERT INTO piles VALUES (?, ?, ?, ?)", (pile, key, stretch.number, since))
+    def add_result(self, pile: str, key: bytes, segment: HistorySegment, since: str) -> None:
+        """Add `key` of the segment `segment` to the result list named `pile`. `since` is a `lineage.Since`, or
+        `LOSS_UNPROVEN`."""
+        self._db.execute("INSERT INTO piles VALUES (?, ?, ?, ?)", (pile, key, segment.number, since))
 
     def results(self, pile: str) -> Iterator[tuple[bytes, HistorySegment, str]]:
         """Yield (key, segment, since) for each item of the result list named `pile`, in key order."""
-        by_number = {stretch.number: stretch for stretch in self.stretches}
+        by_number = {segment.number: segment for segment in self.segments}
         found = self._db.execute("SELECT key, stretch, since FROM piles WHERE pile = ? ORDER BY key", (pile,))
         return ((key, by_number[number], since) for key, number, since in found)
 

@@ -16,7 +16,7 @@ A *segment* is a period in which a group held the shard, and for which one disk 
 written a key, in an entry before the segment that cannot be replayed. The count of changes *jumps* at a recovery or a
 cancelled move.
 
-**The rule**: "lost" and "not written since" are reported only with a proof. Everything else is `UNSURE` or "unknown".
+**The rule**: "lost" and "not written since" are reported only with a proof. Everything else is `LOSS_UNPROVEN` or "unknown".
 """
 
 from __future__ import annotations
@@ -27,21 +27,21 @@ from typing import Literal, NamedTuple
 from zlib import crc32
 
 from shardkv.tools.inspect.lost_writes.database import (
-    LAST,
+    STEP_UPPER_BOUND,
     HistorySegment,
     KeyState,
     PossibleWrite,
     SegmentDatabase,
     ShardCheckpoint,
 )
-from shardkv.wire.shard_copy import first_count, is_continuous
+from shardkv.wire.shard_copy import counter_base_of_config, is_continuous
 
-Since = Literal["yes", "no", "unknown"]
-UNSURE = "unsure"
-"""The result used instead of a `Since` when a key differs from the mainline, but it is not known whether a write was
+WrittenSince = Literal["yes", "no", "unknown"]
+LOSS_UNPROVEN = "unsure"
+"""The result used instead of a `WrittenSince` when a key differs from the mainline, but it is not known whether a write was
 lost."""
 
-Place = tuple[int, int]
+MainlinePosition = tuple[int, int]
 """A position on a `Mainline`: (index into its `parts`, step within that part)."""
 
 
@@ -62,37 +62,37 @@ class Mainline:
     """The history of a shard that leads to the end of the segment `owner`. `parts` are its segments, oldest first, each
     with its last step that belongs to this history."""
 
-    def __init__(self, ledger: SegmentDatabase, owner: HistorySegment, others: Sequence[HistorySegment]) -> None:
-        self.ledger, self.owner = ledger, owner
+    def __init__(self, database: SegmentDatabase, owner: HistorySegment, others: Sequence[HistorySegment]) -> None:
+        self.database, self.owner = database, owner
         self.parts = [(owner, owner.steps)]
-        self.first = ledger.checkpoint(owner, 0)
+        self.first = database.checkpoint(owner, 0)
         while (earlier := self._find_predecessor(others)) is not None:
             self.parts.insert(0, earlier)
-            self.first = ledger.checkpoint(earlier[0], 0)
+            self.first = database.checkpoint(earlier[0], 0)
 
     def _find_predecessor(self, others: Sequence[HistorySegment]) -> tuple[HistorySegment, int] | None:
         """Return the segment among `others` that leads to the mainline's first checkpoint, and the step at which it
         gets there, or None."""
-        first, ledger = self.first, self.ledger
+        first, database = self.first, self.database
         used = {part for part, _ in self.parts}
-        unused = [stretch for stretch in others if stretch not in used]
+        unused = [segment for segment in others if segment not in used]
         # The one that reaches back furthest is tried first.
-        for stretch in sorted(unused, key=lambda stretch: ledger.checkpoint(stretch, 0).changes):
-            point = ledger.last_checkpoint_with_hash(stretch, first.hash, first.changes, first.changes)
+        for segment in sorted(unused, key=lambda segment: database.checkpoint(segment, 0).changes):
+            point = database.last_checkpoint_with_hash(segment, first.hash, first.changes, first.changes)
             if point and point.step:  # one that only begins there leads no further back
-                return stretch, point.step
+                return segment, point.step
         if not self.begins_at_recovery:
             return None
         # Across a jump of the count, only the hash tells.
         matches = []
-        for stretch in unused:
-            if point := ledger.last_checkpoint_with_hash(stretch, first.hash, 0, first.changes - 1):
-                matches.append((point, stretch))
+        for segment in unused:
+            if point := database.last_checkpoint_with_hash(segment, first.hash, 0, first.changes - 1):
+                matches.append((point, segment))
         if not matches:
             return None
         # A hash comes back if a key is put and deleted. The last match calls the fewest writes lost.
-        latest, stretch = max(matches, key=lambda match: (match[0].changes, match[0].step))
-        return stretch, latest.step
+        latest, segment = max(matches, key=lambda match: (match[0].changes, match[0].step))
+        return segment, latest.step
 
     @property
     def begins_at_recovery(self) -> bool:
@@ -102,68 +102,69 @@ class Mainline:
 
     def is_recovery_count(self, count: int) -> bool:
         """Return whether `count` is a change count that a recovery or a cancelled move has given to the shard."""
-        # A shard from an old copy counts on from its floor, which may be any number. Other jumps go to a `first_count`.
-        # 0 is not a jump: every shard begins there, and it is also the floor of one that has none.
-        floors = (stretch.end.floor for stretch, _ in self.parts)
+        # A shard from an old copy counts on from its floor, which may be any number. Other jumps go to a
+        # `counter_base_of_config`. 0 is not a jump: every shard begins there, and it is also the floor of one that has
+        # none.
+        floors = (segment.end.floor for segment, _ in self.parts)
         return count > 0 and (count in floors or not is_continuous(count - 1, count))
 
-    def merge_base(self, stretch: HistorySegment) -> tuple[int, Place] | None:
-        """Return the last step of `stretch` that is also on the mainline, and its position there. Return None if they
+    def merge_base(self, segment: HistorySegment) -> tuple[int, MainlinePosition] | None:
+        """Return the last step of `segment` that is also on the mainline, and its position there. Return None if they
         share no state."""
         for number, (part, until) in reversed(list(enumerate(self.parts))):
             if (
                 shared := (until, until)
-                if part is stretch
-                else self.ledger.last_shared_checkpoint(stretch, part, until)
+                if part is segment
+                else self.database.last_shared_checkpoint(segment, part, until)
             ):
                 return shared[0], (number, shared[1])
         return None
 
-    def position_at_count(self, changes: int) -> Place:
+    def position_at_count(self, changes: int) -> MainlinePosition:
         """Return the last position on the mainline whose change count is at most `changes`, or else the first
         position."""
         for number, (part, until) in reversed(list(enumerate(self.parts))):
-            if point := self.ledger.last_checkpoint_until(part, changes=changes):
+            if point := self.database.last_checkpoint_until(part, changes=changes):
                 return number, min(point.step, until)
         return 0, 0
 
-    def key_state(self, key: bytes, place: Place) -> KeyState:
+    def key_state(self, key: bytes, place: MainlinePosition) -> KeyState:
         """Return the state of `key` at the position `place` of the mainline."""
-        return self.ledger.key_state(self.parts[place[0]][0], key, place[1])
+        return self.database.key_state(self.parts[place[0]][0], key, place[1])
 
     def current_state(self, key: bytes) -> KeyState:
         """Return the committed state of `key` at the end of the mainline, as clients see it. An expired key counts as
         missing."""
-        found = self.ledger.key_state(self.owner, key, max(self.owner.committed, 0))
+        found = self.database.key_state(self.owner, key, max(self.owner.committed, 0))
         return KeyState() if found.value is None or has_expired(found, self.owner) else found
 
     def has_had(self, key: bytes, cell: KeyState) -> bool:
         """Return whether `key` ever had the value and version of `cell` on the mainline."""
-        return any(self.ledger.has_had(part, key, cell, until) for part, until in self.parts)
+        return any(self.database.has_had(part, key, cell, until) for part, until in self.parts)
 
-    def written_after(self, key: bytes, place: Place) -> Since:
+    def written_after(self, key: bytes, place: MainlinePosition) -> WrittenSince:
         """Return whether the mainline writes `key` after `place`: "yes", "no", or "unknown" if it does, but no such
         write is known to be committed."""
-        found: Since = "no"
+        found: WrittenSince = "no"
         for number, (part, until) in list(enumerate(self.parts))[place[0] :]:
             after = place[1] if number == place[0] else 0
-            if self.ledger.key_state(part, key, until).step > after:
-                if part is not self.owner or self.ledger.key_state(part, key, part.committed).step > after:
+            if self.database.key_state(part, key, until).step > after:
+                if part is not self.owner or self.database.key_state(part, key, part.committed).step > after:
                     return "yes"
                 found = "unknown"
         return found
 
-    def had_noop_delete_after(self, key: bytes, place: Place) -> bool:
+    def had_noop_delete_after(self, key: bytes, place: MainlinePosition) -> bool:
         """Return whether the mainline has a delete of `key` that had no effect, at `place` or later."""
         return any(
-            self.ledger.had_noop_delete(part, key, place[1] if number == place[0] else 0, until)
+            self.database.had_noop_delete(part, key, place[1] if number == place[0] else 0, until)
             for number, (part, until) in list(enumerate(self.parts))[place[0] :]
         )
 
 
-def has_expired(cell: KeyState, stretch: HistorySegment) -> bool:
-    """Return whether the key state `cell` had expired by the end of the segment `stretch`."""
-    return 0 < cell.expires_ms <= stretch.end.time_ms
+def has_expired(cell: KeyState, segment: HistorySegment) -> bool:
+    """Return whether the key state `cell` had expired by the end of the segment `segment`."""
+    return 0 < cell.expires_ms <= segment.end.time_ms
 
 
 def has_recovery_between(before: int, after: int) -> bool:
@@ -179,7 +180,7 @@ def _has_put(hints: Sequence[PossibleWrite], cell: KeyState) -> bool:
 
 
 class Branch:
-    """A history segment compared with the mainline `line`: the point at which the two fork, and the keys lost since.
+    """A history segment compared with the mainline `mainline`: the point at which the two fork, and the keys lost since.
     `origin` is given if the segment's group was given up.
 
     On the segment's side, `cut` is the last step that is not known to be off the mainline, or -1 if even its beginning
@@ -188,18 +189,18 @@ class Branch:
     Each index is None if it is not known.
     """
 
-    def __init__(self, line: Mainline, stretch: HistorySegment, origin: RecoverySource | None = None) -> None:
-        self.line, self.stretch, self._origin = line, stretch, origin
-        self._ledger = ledger = line.ledger
-        self.first, self.last = ledger.checkpoint(stretch, 0), ledger.checkpoint(stretch, max(stretch.committed, 0))
-        now = ledger.checkpoint(line.owner, LAST).changes
+    def __init__(self, mainline: Mainline, segment: HistorySegment, origin: RecoverySource | None = None) -> None:
+        self.mainline, self.segment, self._origin = mainline, segment, origin
+        self._database = database = mainline.database
+        self.first, self.last = database.checkpoint(segment, 0), database.checkpoint(segment, max(segment.committed, 0))
+        now = database.checkpoint(mainline.owner, STEP_UPPER_BOUND).changes
         self.jumped = has_recovery_between(self.last.changes, now)
         self._after: int | None = None
         self._line_after: int | None = None
-        self._place = line.position_at_count(self.last.changes if self.jumped else self.first.changes)
+        self._place = mainline.position_at_count(self.last.changes if self.jumped else self.first.changes)
         self._at_parting = self.jumped and self._checkpoint.changes <= self.last.changes
-        self.cut = stretch.steps
-        met = line.merge_base(stretch)
+        self.cut = segment.steps
+        met = mainline.merge_base(segment)
         self._met = met is not None
         if met is not None:
             self.cut, self._place, self._at_parting = *met, True
@@ -209,20 +210,20 @@ class Branch:
             # Equal hashes prove no more than this: the copy may have had a key and its deletion.
             self._after = origin.last
             self.cut = max(self._step_at(origin.last), met[0] if met else -1)
-        self.is_off = self.cut < stretch.committed
+        self.is_off = self.cut < segment.committed
 
     @property
     def _checkpoint(self) -> ShardCheckpoint:
-        return self._ledger.checkpoint(self.line.parts[self._place[0]][0], self._place[1])
+        return self._database.checkpoint(self.mainline.parts[self._place[0]][0], self._place[1])
 
     @property
     def _ending_change(self) -> int:
         """The number of the change that would have ended this segment: its recovery, or else the move that brought the
         shard here, if that was cancelled."""
-        return self.stretch.end.brought_by if self._origin is None else self._origin.num
+        return self.segment.end.brought_by if self._origin is None else self._origin.num
 
     def _step_at(self, index: int) -> int:
-        point = self._ledger.last_checkpoint_until(self.stretch, index=index)
+        point = self._database.last_checkpoint_until(self.segment, index=index)
         return -1 if point is None else point.step
 
     def _find_fork_by_logs(self) -> bool:
@@ -230,52 +231,54 @@ class Branch:
 
         It requires a part of the mainline that is the same copy of the shard, on another disk.
         """
-        stretch, ledger = self.stretch, self._ledger
-        copy = stretch.gid, stretch.end.brought_by
+        segment, database = self.segment, self._database
+        copy = segment.gid, segment.end.brought_by
         parts = [
             (number, *part)
-            for number, part in enumerate(self.line.parts)
+            for number, part in enumerate(self.mainline.parts)
             if (part[0].gid, part[0].end.brought_by) == copy
         ]
-        index = max((stretch.disk.digests.compare(part.disk.digests, LAST)[0] for _, part, _ in parts), default=0)
+        index = max(
+            (segment.disk.digests.compare(part.disk.digests, STEP_UPPER_BOUND)[0] for _, part, _ in parts), default=0
+        )
         if not index:
             return False
         self._after, self.cut = index, self._step_at(index)
         self._place, self._at_parting, self._line_after = (0, 0), False, index if parts[0][0] == 0 else None
         for number, part, until in parts:
-            if point := ledger.last_checkpoint_until(part, index=index):
+            if point := database.last_checkpoint_until(part, index=index):
                 self._place, self._at_parting = (number, min(point.step, until)), True
         return True
 
     def _find_fork_by_counts(self) -> None:
         """Narrow down the fork point by the shard's change counts, when neither a shared checkpoint nor the logs show
         it."""
-        stretch, first = self.stretch, self.line.first
+        segment, first = self.segment, self.mainline.first
         # The mainline is known from `first` on, and shares no checkpoint with this segment. So any with a higher count
         # is off it.
         if self.last.changes > first.changes:
-            point = self._ledger.last_checkpoint_until(stretch, changes=first.changes)
+            point = self._database.last_checkpoint_until(segment, changes=first.changes)
             self.cut = -1 if point is None else point.step
         # If the move that brought this copy is cancelled, its source jumps to this count. A copy that has reached it
         # itself, as a recovered one has, was not left behind by that jump.
-        count_if_cancelled = first_count(stretch.end.brought_by)
+        count_if_cancelled = counter_base_of_config(segment.end.brought_by)
         move_was_cancelled = self.last.changes < count_if_cancelled and is_continuous(count_if_cancelled, first.changes)
         # The target may not have heard of the cancellation. Then only the mainline's count, which has jumped, shows it.
-        if stretch.end.how == "revoked" or move_was_cancelled:
+        if segment.end.how == "revoked" or move_was_cancelled:
             # The mainline went on without this move, so all that was written here since the install is off it. An
             # `installed` segment begins with the install. Any other begins later, with a stored state that may already
             # have such writes, so the install is looked up in the entries before it.
-            if stretch.installed:
+            if segment.installed:
                 self._after = self.first.at
                 self.cut = 0
             else:
-                self._after = self._ledger.served_from(stretch, stretch.end.brought_by)
+                self._after = self._database.served_from(segment, segment.end.brought_by)
                 self.cut = -1
         if self.jumped:
             # On the mainline, the fork point is the entry with which its group began to serve the shard after the jump.
-            self._line_after = self._ledger.served_from(self.line.parts[0][0], self._ending_change)
-            line_begins_at_our_jump = self.line.begins_at_recovery and is_continuous(
-                first_count(self._ending_change), first.changes
+            self._line_after = self._database.served_from(self.mainline.parts[0][0], self._ending_change)
+            line_begins_at_our_jump = self.mainline.begins_at_recovery and is_continuous(
+                counter_base_of_config(self._ending_change), first.changes
             )
             # A backup has no index in this log. But if the mainline begins with its very state, the keys show the step.
             may_be_from_backup = self._origin is not None and self._origin.last is None
@@ -288,18 +291,18 @@ class Branch:
 
         Keys are compared because a backup shifts expiry times, so its hash may match no checkpoint.
         """
-        stretch, ledger, part = self.stretch, self._ledger, self.line.parts[0][0]
+        segment, database, part = self.segment, self._database, self.mainline.parts[0][0]
 
         def differs(key: bytes, step: int) -> bool:
-            ours, theirs = ledger.key_state(stretch, key, step), ledger.key_state(part, key, 0)
+            ours, theirs = database.key_state(segment, key, step), database.key_state(part, key, 0)
             # A key that has expired may be missing from the backup without any write.
             if theirs.value is None:
-                return ours.value is not None and not has_expired(ours, stretch)
+                return ours.value is not None and not has_expired(ours, segment)
             return not ours.same(theirs) or bool(ours.expires_ms) != bool(theirs.expires_ms)
 
         # `apart` counts the keys that differ. Before step 0 the segment has none, so all of the mainline's do.
-        apart, found = sum(1 for _ in ledger.keys((part, 0, 0))), stretch.steps
-        for step, written in groupby(ledger.writes_in(stretch), key=lambda one: one[0]):
+        apart, found = sum(1 for _ in database.keys((part, 0, 0))), segment.steps
+        for step, written in groupby(database.writes_in(segment), key=lambda one: one[0]):
             apart += sum(differs(key, step) - differs(key, step - 1) for _, key in written)
             found = found if apart else step
         return found
@@ -310,22 +313,22 @@ class Branch:
 
     def lost_keys(self) -> Iterator[tuple[bytes, str]]:
         """Yield (key, result) for each key whose last committed state on this branch is or may be lost. The result is a
-        `Since` (whether the mainline has written the key since) for a proven loss, and otherwise `UNSURE`."""
-        stretch, keys = self.stretch, self._ledger.keys
+        `WrittenSince` (whether the mainline has written the key since) for a proven loss, and otherwise `LOSS_UNPROVEN`."""
+        segment, keys = self.segment, self._database.keys
         if self._met or (self._after is not None and self.cut >= 0):
             yield from (
-                (key, self._written_since_fork(key)) for key in keys((stretch, self.cut + 1, stretch.committed))
+                (key, self._written_since_fork(key)) for key in keys((segment, self.cut + 1, segment.committed))
             )
             return
-        ours = stretch, 0, stretch.committed
+        ours = segment, 0, segment.committed
         self.is_off = self.is_off or any(map(self._is_lost_by_versions, keys(ours)))
-        for key in keys(ours, *((part, 0, until) for part, until in self.line.parts)):
+        for key in keys(ours, *((part, 0, until) for part, until in self.mainline.parts)):
             if (lost := self._is_lost(key)) is not False:
-                yield key, self._written_since_fork(key) if lost else UNSURE
+                yield key, self._written_since_fork(key) if lost else LOSS_UNPROVEN
 
     def key_state(self, key: bytes) -> KeyState:
         """Return the last committed state of `key` on this branch."""
-        return self._ledger.key_state(self.stretch, key, self.stretch.committed)
+        return self._database.key_state(self.segment, key, self.segment.committed)
 
     def lost_key_state(self, key: bytes) -> KeyState:
         """Return the last committed state of the lost `key` on this branch. If it was not replayed, take its author and
@@ -335,7 +338,7 @@ class Branch:
         if cell.step:
             return cell
         since_parting = self._possible_writes(key)
-        hints = since_parting or self._ledger.possible_writes(self.stretch, key, 0)
+        hints = since_parting or self._database.possible_writes(self.segment, key, 0)
         # A hint may be a write that failed. It counts if it has this very value, or if no other can have written the key.
         is_known = _has_put(hints, cell) or (since_parting is not None and len(since_parting) == 1)
         return cell._replace(time_ms=hints[0].time_ms, author=hints[0].author) if is_known else cell
@@ -343,19 +346,19 @@ class Branch:
     def _possible_writes(self, key: bytes) -> list[PossibleWrite] | None:
         """Return this branch's possible writes to `key` between the fork point and the segment's beginning. Return None
         if not all of those entries are available."""
-        if self._after is None or self._after < self.stretch.hinted:
+        if self._after is None or self._after < self.segment.hinted:
             return None
-        return self._ledger.possible_writes(self.stretch, key, self._after)
+        return self._database.possible_writes(self.segment, key, self._after)
 
     def _is_lost_by_versions(self, key: bytes) -> bool:
         """Return whether the versions alone prove that the mainline never had this branch's state of `key`."""
         ours = self.key_state(key)
         # A missing key has no version to compare, and an expired one is rightly gone.
-        if ours.value is None or has_expired(ours, self.stretch) or self.line.has_had(key, ours):
+        if ours.value is None or has_expired(ours, self.segment) or self.mainline.has_had(key, ours):
             return False
         place = self._place if self._at_parting else (0, 0)
-        theirs = self.line.key_state(key, place)
-        removed = self._checkpoint.removed if self._at_parting else self.line.first.removed
+        theirs = self.mainline.key_state(key, place)
+        removed = self._checkpoint.removed if self._at_parting else self.mainline.first.removed
         # Had the mainline overwritten or removed this state, it would have given out a greater number.
         return ours.version >= (removed if theirs.value is None else theirs.version)
 
@@ -363,7 +366,7 @@ class Branch:
         """Return whether this branch's state of `key` is lost, for the case that the state at the fork point is
         unknown. Return None if nothing proves it either way."""
         ours = self.key_state(key)
-        theirs = self.line.key_state(key, self._place)
+        theirs = self.mainline.key_state(key, self._place)
         hints = self._possible_writes(key)
         # Step 0 is not a write: it is the state with which the segment begins.
         written_off_the_line = ours.step > max(self.cut, 0)
@@ -379,7 +382,7 @@ class Branch:
             # That takes a hint: if missing entries were enough, every unchanged key would be in doubt.
             both_may_have_written = hints and not self._is_untouched(key)
             # If the cluster lacks the key now, nothing is lost: both sides lack it, or it had this value and removed it.
-            return None if both_may_have_written and self.line.current_state(key).value is not None else False
+            return None if both_may_have_written and self.mainline.current_state(key).value is not None else False
         return self._is_difference_a_loss(key, ours, theirs, hints)
 
     def _is_difference_a_loss(
@@ -390,11 +393,11 @@ class Branch:
         line_left_it_alone = self._is_untouched(key)
         # A delete here would have removed the key's version at the fork point. If that is unknown, it was at least 1.
         lowest_version = theirs.version if line_left_it_alone else 1
-        if ours.value is None and (lowest_version > self.last.removed or has_expired(theirs, self.stretch)):
+        if ours.value is None and (lowest_version > self.last.removed or has_expired(theirs, self.segment)):
             return False  # nobody has deleted it here: no removal has a number that high, or it has only expired
         # The mainline has had this very state at another checkpoint, so it has not missed the write. That says nothing
         # if only the expiry differs, which `has_had` does not compare.
-        if not ours.same(theirs) and self.line.has_had(key, ours):
+        if not ours.same(theirs) and self.mainline.has_had(key, ours):
             return False
         line_got_no_entry = self._after == 0  # the shard was recovered empty
         if _has_put(hints or (), ours) or (line_got_no_entry and ours.value is not None):
@@ -408,13 +411,13 @@ class Branch:
             return True
         return None
 
-    def _written_since_fork(self, key: bytes) -> Since:
+    def _written_since_fork(self, key: bytes) -> WrittenSince:
         """Return whether the mainline has written the lost `key` since the fork point: "yes", "no" or "unknown"."""
-        after = self.line.written_after(key, self._place)
+        after = self.mainline.written_after(key, self._place)
         if after != "no":
             return after
         ours = self.lost_key_state(key)
-        theirs = self.line.key_state(key, self._place)
+        theirs = self.mainline.key_state(key, self._place)
         if not self._is_untouched(key):
             # Between the fork point and `_place`, only the version or a hint can prove a write.
             both_exist = theirs.value is not None and ours.value is not None
@@ -426,7 +429,7 @@ class Branch:
             )
         # `had_noop_delete_after` sees deletes without effect from `_place` on. Before it, a hint that left the key
         # missing may be one.
-        if self.line.had_noop_delete_after(key, self._place) or (
+        if self.mainline.had_noop_delete_after(key, self._place) or (
             theirs.value is None and self._mainline_possible_writes(key)
         ):
             return "unknown"  # a delete may have found no key; without the loss, it would have removed it
@@ -438,39 +441,39 @@ class Branch:
     def _mainline_possible_writes(self, key: bytes) -> list[PossibleWrite] | None:
         """Return the mainline's possible writes to `key` between the fork point and the mainline's beginning. Return
         None if not all of those entries are available."""
-        part = self.line.parts[0][0]
+        part = self.mainline.parts[0][0]
         if self._line_after is None or self._line_after < part.hinted:
             return None
-        return self._ledger.possible_writes(part, key, self._line_after)
+        return self._database.possible_writes(part, key, self._line_after)
 
     def _is_untouched(self, key: bytes) -> bool:
         """Return whether the mainline has certainly not written `key` between the fork point and `_place`."""
-        line, first = self.line, self.line.first
+        mainline, first = self.mainline, self.mainline.first
         # `_place` is the fork point itself, so nothing lies between them.
         if self._at_parting:
             return True
         # The fork point may be anywhere before `_place`, so any write since the mainline's first checkpoint, (0, 0),
         # may follow it.
-        if self._place != (0, 0) and line.written_after(key, (0, 0)) != "no":
+        if self._place != (0, 0) and mainline.written_after(key, (0, 0)) != "no":
             return False
 
         # What remains is the time between the fork point and the mainline's first checkpoint, of which no state is
         # left.
-        theirs = line.key_state(key, (0, 0))
+        theirs = mainline.key_state(key, (0, 0))
         # `removed` is the number of the shard's last removal. At 0, a missing key cannot have been written and deleted.
         never_existed = theirs.value is None and first.removed == 0
         if self._mainline_possible_writes(key) == [] or never_existed:
             return True
         # Only the jump right after this segment counts: the key may have been written between two of them.
-        follows_our_jump = self.jumped and is_continuous(first_count(self._ending_change), first.changes)
+        follows_our_jump = self.jumped and is_continuous(counter_base_of_config(self._ending_change), first.changes)
         if theirs.value is None:
-            return follows_our_jump and line.is_recovery_count(first.removed)  # nothing was removed since the jump
+            return follows_our_jump and mainline.is_recovery_count(first.removed)  # nothing was removed since the jump
         if self._after is not None and self.cut >= 0:
             # This segment has the state at the fork point. No version comes back, so an equal state was not written
             # since.
-            at_parting = self._ledger.key_state(self.stretch, key, self.cut)
+            at_parting = self._database.key_state(self.segment, key, self.cut)
             return at_parting.same(theirs) and bool(at_parting.expires_ms) == bool(theirs.expires_ms)
         # A recovery (`_origin`) sets a floor above this segment's count, and each write since has a version above that.
         # A cancelled move sets none.
         below_the_floor = self._origin is not None and self.jumped and theirs.version <= self.last.changes
-        return below_the_floor or (follows_our_jump and line.begins_at_recovery)
+        return below_the_floor or (follows_our_jump and mainline.begins_at_recovery)

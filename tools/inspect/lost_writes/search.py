@@ -23,9 +23,9 @@ from pathlib import Path
 from shardkv.peer.cut_entries import cut_files, format_omitted_note
 from shardkv.places import peer_name
 from shardkv.shell import command
-from shardkv.tools.cluster.files.claim import REMOVED, REPLACED
+from shardkv.tools.cluster.files.claim import REMOVED_PEER_SUFFIX, REPLACED_PEER_SUFFIX
 from shardkv.tools.cluster.remote.unfinished import gid_in
-from shardkv.tools.common.failure import UNREACHABLE, fail
+from shardkv.tools.common.failure import EXIT_UNREACHABLE, fail
 from shardkv.tools.common.recovery_text import may_include_shard, source_of
 from shardkv.tools.inspect.checks.doubts import mismatch_doubts
 from shardkv.tools.inspect.checks.findings import join_words
@@ -33,20 +33,20 @@ from shardkv.tools.inspect.checks.member_check import classify_disks
 from shardkv.tools.inspect.checks.replica_check import have_forked
 from shardkv.tools.inspect.checks.replica_group import PeerLog, ReplicaGroup
 from shardkv.tools.inspect.checks.shard_check import committed_config
-from shardkv.tools.inspect.cluster.collect_facts import Progress, read_disk_facts, refresh_facts
+from shardkv.tools.inspect.cluster.collect_facts import ProgressCallback, read_disk_facts, refresh_facts
 from shardkv.tools.inspect.cluster.discovery import InspectScope, discover_peers
 from shardkv.tools.inspect.cluster.event_log import read_event_log
 from shardkv.tools.inspect.cluster.group_history import GroupHistory
 from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask
 from shardkv.tools.inspect.cluster.sibling_peers import PeerWithSiblings
-from shardkv.tools.inspect.lost_writes.database import LAST, HistorySegment, KeyState, SegmentDatabase
+from shardkv.tools.inspect.lost_writes.database import STEP_UPPER_BOUND, HistorySegment, KeyState, SegmentDatabase
 from shardkv.tools.inspect.lost_writes.disk_outline import DiskOutline, read_outline
 from shardkv.tools.inspect.lost_writes.lineage import (
-    UNSURE,
+    LOSS_UNPROVEN,
     Branch,
     Mainline,
     RecoverySource,
-    Since,
+    WrittenSince,
     has_expired,
     has_recovery_between,
 )
@@ -54,7 +54,7 @@ from shardkv.tools.inspect.lost_writes.precheck import OutlinedDisk, shards_in, 
 from shardkv.tools.inspect.messages.commit_proof import CommitProof
 from shardkv.tools.inspect.messages.disk_facts import InspectedDisk
 from shardkv.tools.inspect.text.formatting import format_numbered, pluralize, quote_bytes
-from shardkv.wire.shard_copy import first_count, is_continuous
+from shardkv.wire.shard_copy import counter_base_of_config, is_continuous
 
 
 @dataclass(frozen=True)
@@ -71,7 +71,7 @@ class LostWrite:
     """Who wrote it, in words. None if only a snapshot has the write."""
     time_ms: int | None
     """When it was written, in ms since 1970. None if only a snapshot has the write."""
-    written_since: Since
+    written_since: WrittenSince
     """Whether the cluster has written or deleted the key since the histories parted: ``"yes"``, ``"no"`` or ``"unknown"``."""
     current_value: bytes | None
     """What the cluster has instead. None if the key is missing."""
@@ -99,7 +99,7 @@ class LostWrites:
     """Warnings, as sentences, about what the search could not check or decide."""
 
 
-def lost_writes(paths: Iterable[Path], progress: Progress = lambda done, total: None) -> LostWrites:
+def lost_writes(paths: Iterable[Path], progress: ProgressCallback = lambda done, total: None) -> LostWrites:
     """Find the lost writes in directories of clusters and peers. Whatever cannot be read is listed in the result's
     `limits`.
 
@@ -108,7 +108,7 @@ def lost_writes(paths: Iterable[Path], progress: Progress = lambda done, total: 
     try:
         return _LostWriteSearch(discover_peers(paths)).run(progress)
     except sqlite3.OperationalError as error:
-        fail(f"the keys cannot be compared in a temporary file ({error}): set TMPDIR", UNREACHABLE)
+        fail(f"the keys cannot be compared in a temporary file ({error}): set TMPDIR", EXIT_UNREACHABLE)
 
 
 def _representative_log(group: ReplicaGroup) -> tuple[PeerLog | None, bool]:
@@ -140,26 +140,28 @@ class _LostWriteSearch:
     group, and `run` does the comparison."""
 
     def __init__(self, scope: InspectScope) -> None:
-        self.ledger = SegmentDatabase()
+        self.database = SegmentDatabase()
         self.limits: list[str] = []
-        self.words = {place: read_event_log(place) for place in scope.places}
+        self.event_logs = {place: read_event_log(place) for place in scope.places}
         disks = read_disk_facts([*scope.places, *scope.aside])
         # A disk has no owner if it cannot be read.
         if all(disk.owner is None for disk in disks):
             verdict = command("shardkv inspect verdict", scope.given[0])
-            fail(f"{scope.given[0]}: no directory of a peer can be read, see `{verdict}`", UNREACHABLE)
+            fail(f"{scope.given[0]}: no directory of a peer can be read, see `{verdict}`", EXIT_UNREACHABLE)
 
         # An old disk that is given by its own path is not `aside`, but is still not a member.
         in_use = [
-            disk for disk in disks if disk.place not in scope.aside and disk.place.suffix not in (REPLACED, REMOVED)
+            disk
+            for disk in disks
+            if disk.place not in scope.aside and disk.place.suffix not in (REPLACED_PEER_SUFFIX, REMOVED_PEER_SUFFIX)
         ]
         self.members = classify_disks(self._directories_in_use(in_use, scope), scope)
         if any(disk.facts and disk.facts.running for disk in in_use):
             refresh_facts(in_use)  # the cluster's side is chosen after all that counts as committed
 
         known = committed_config(self.members.groups.get(0))
-        self.stage = known and known.stage
-        self.retired = self.stage.retired if self.stage else frozenset()
+        self.records = known and known.records
+        self.retired = self.records.retired if self.records else frozenset()
         # `_choose_representatives` says what is missing of retired groups.
         gone = (path for path in scope.lost if gid_in(path.name) not in self.retired)
         self.limits += [f"{path} is missing or empty" for path in gone]
@@ -226,10 +228,10 @@ class _LostWriteSearch:
     def _choose_representatives(self) -> None:
         """Choose the disk that represents each group (`sides`), and fill in `sure`. Add a warning for each group of
         which too few disks were read."""
-        if self.stage is None:
+        if self.records is None:
             self.limits.append("no controller can be read, so it is not known which groups there are")
         # `targets` are the groups of an unfinished change, which may already serve shards.
-        expected = {*self.stage.groups, *self.stage.targets} if self.stage else set()
+        expected = {*self.records.groups, *self.records.targets} if self.records else set()
         # Controllers (0) store no keys, and a retired group is no longer part of the cluster, so neither has a side.
         for gid in sorted({*self.members.groups, *expected} - {0, *self.retired}):
             log, sure = _representative_log(self.members.groups.get(gid, ReplicaGroup(gid, ())))
@@ -251,20 +253,20 @@ class _LostWriteSearch:
         """
         named_groups: set[int | None] = {0}  # controllers store no keys
         # Listed writes already account for a mismatch between a group's disks.
-        for doubt in mismatch_doubts(self.members, self.words, explained=shown):
+        for doubt in mismatch_doubts(self.members, self.event_logs, explained=shown):
             # Peers that have diverged have the same entries and only different states, so no write is lost.
             if doubt.gid not in named_groups and doubt.kind != "diverged":
                 named_groups.add(doubt.gid)
                 yield f"{doubt.text}. Give its newer directories, if you have them"
 
-    def run(self, progress: Progress) -> LostWrites:
+    def run(self, progress: ProgressCallback) -> LostWrites:
         """Read the disks, and compare them shard by shard."""
         self._fill_database(progress)
         lost = _LostWriteCollection(self, "lost")
         kept = _LostWriteCollection(self, "kept")
         unserved = []
-        for shard, stretches in groupby(sorted(self.ledger.stretches, key=_shard), key=_shard):
-            if not self._compare_segments(list(stretches), lost, kept):
+        for shard, segments in groupby(sorted(self.database.segments, key=_shard), key=_shard):
+            if not self._compare_segments(list(segments), lost, kept):
                 unserved.append(shard)
         if unserved:
             self.limits.append(
@@ -278,7 +280,7 @@ class _LostWriteSearch:
         # Several shards of one disk can give the same limit.
         return LostWrites(lost, kept, tuple(dict.fromkeys(self.limits)))
 
-    def _fill_database(self, progress: Progress) -> None:
+    def _fill_database(self, progress: ProgressCallback) -> None:
         """Outline every disk, and replay the shards for which that does not rule out a loss."""
         # The cluster's side is read last: running peers go on meanwhile.
         logs = sorted(self.logs.values(), key=lambda log: self._is_representative(log.disk))
@@ -355,7 +357,7 @@ class _LostWriteSearch:
         """Return whether `shard` may have continued from an older copy, after a recovery or a rebuild of the
         controllers."""
         # Without controllers, no repair can be ruled out. An `epoch` above 0 shows that they were rebuilt.
-        return self.stage is None or bool(self.stage.epoch) or any(self._recovery_counts(shard))
+        return self.records is None or bool(self.records.epoch) or any(self._recovery_counts(shard))
 
     def _suspect_shards(self) -> set[int] | None:
         """Return the shards to replay, or None for all."""
@@ -400,33 +402,33 @@ class _LostWriteSearch:
         reaches = ours.first <= theirs.first and ours.replays_from <= theirs.replays_from
         return reaches and bool(self._is_prefix_of(other.disk, one.disk, theirs.last))
 
-    def holders(self, stretch: HistorySegment) -> list[str]:
-        """Return the labels of the disks that hold the history segment `stretch`: its own disk, and equivalent disks
+    def holders(self, segment: HistorySegment) -> list[str]:
+        """Return the labels of the disks that hold the history segment `segment`: its own disk, and equivalent disks
         that were not replayed."""
         # A twin may reach less far back, and so lack a segment that has ended before its first entry.
-        end = LAST if stretch.end.how == "held" else self.ledger.checkpoint(stretch, LAST).at
-        twins = (disk for disk in self.twins.get(stretch.disk.place, ()) if self.outlines[disk.place].first <= end)
-        return [disk.label for disk in (stretch.disk, *twins)]
+        end = STEP_UPPER_BOUND if segment.end.how == "held" else self.database.checkpoint(segment, STEP_UPPER_BOUND).at
+        twins = (disk for disk in self.twins.get(segment.disk.place, ()) if self.outlines[disk.place].first <= end)
+        return [disk.label for disk in (segment.disk, *twins)]
 
     def _unreplayed_caveats(self) -> Iterator[str]:
         """Yield a warning for each range of writes that no disk can replay, unless their shard has since left the group
         in an ordinary move."""
-        for span in self.ledger.unreplayed:
-            stretches = [stretch for stretch in self.ledger.stretches if stretch.shard == span.shard]
+        for span in self.database.unreplayed:
+            segments = [segment for segment in self.database.segments if segment.shard == span.shard]
             # Another disk of the group may have followed the same copy past these writes, up to the same move.
             is_replayed_elsewhere = any(
-                (stretch.gid, stretch.end.num) == (span.gid, span.num)
-                and stretch.end.how != "gap"
-                and self.ledger.checkpoint(stretch, LAST).at >= span.last
-                for stretch in stretches
+                (segment.gid, segment.end.num) == (span.gid, span.num)
+                and segment.end.how != "gap"
+                and self.database.checkpoint(segment, STEP_UPPER_BOUND).at >= span.last
+                for segment in segments
             )
             if is_replayed_elsewhere:
                 continue
             # The move has taken the writes along, unless the cluster has undone it or does not know of it.
-            of_cluster = (stretch for stretch in stretches if self._is_representative(stretch.disk))
+            of_cluster = (segment for segment in segments if self._is_representative(segment.disk))
             # Spans are noted for all shards, also for those that are not suspect, and so have no segments to judge by.
-            went_back = bool(stretches) and all(stretch.end.num < span.num for stretch in of_cluster)
-            recovered = any(count > first_count(span.num) for count in self._recovery_counts(span.shard))
+            went_back = bool(segments) and all(segment.end.num < span.num for segment in of_cluster)
+            recovered = any(count > counter_base_of_config(span.num) for count in self._recovery_counts(span.shard))
             # The move may be in a history that its group has lost. A retired group has no side, so it is never in `past`.
             is_off = span.disk.place not in self.past and span.gid not in self.retired
             # A revoked copy was deleted without handing its writes on.
@@ -437,15 +439,15 @@ class _LostWriteSearch:
                     f"lost. They cannot be replayed, because the state before them is gone: see `{log}`"
                 )
 
-    def _was_handed_on(self, stretch: HistorySegment) -> bool:
-        """Return whether the segment `stretch` is an ordinary part of the shard's past: the controllers gave the shard
+    def _was_handed_on(self, segment: HistorySegment) -> bool:
+        """Return whether the segment `segment` is an ordinary part of the shard's past: the controllers gave the shard
         to its group, the group's history includes its disk's, and no repair has taken the shard back."""
         controllers = self.members.groups.get(0, ReplicaGroup(0, ())).disks
         owned = {(num, shard, gid) for disk in controllers if disk.facts for num, shard, _, gid in disk.facts.changes}
         return (
-            stretch.disk.place in self.past
-            and not self._is_repaired(stretch.shard)
-            and (stretch.end.brought_by, stretch.shard, stretch.gid) in owned
+            segment.disk.place in self.past
+            and not self._is_repaired(segment.shard)
+            and (segment.end.brought_by, segment.shard, segment.gid) in owned
         )
 
     def _commit_index(self, log: PeerLog) -> int:
@@ -460,7 +462,7 @@ class _LostWriteSearch:
         try:
             answer = ask("writes", disk.place, shards=shards, only=None if only is None else sorted(only))
             rows = (row for some in answer for row in some["batch"])
-            damage = self.ledger.add(disk, _gid(disk), self._commit_index(log), rows)
+            damage = self.database.add(disk, _gid(disk), self._commit_index(log), rows)
         except Unreadable as error:
             damage = [error.why]
         self.limits += [f"{disk.label}: {text}" for text in damage]
@@ -472,28 +474,28 @@ class _LostWriteSearch:
         return GroupHistory.of(gid, [log.disk for log in self.logs.values() if _gid(log.disk) == gid]).commitment()
 
     def _compare_segments(
-        self, stretches: list[HistorySegment], lost: _LostWriteCollection, kept: _LostWriteCollection
+        self, segments: list[HistorySegment], lost: _LostWriteCollection, kept: _LostWriteCollection
     ) -> bool:
         """Compare the history segments of one shard, and add the results to `lost` and `kept`. Return False if the
         comparison is impossible because no group that was read serves the shard."""
         # A segment is "held" if the group still has the shard at the end of that log.
-        held = [stretch for stretch in stretches if stretch.end.how == "held" and self._is_representative(stretch.disk)]
+        held = [segment for segment in segments if segment.end.how == "held" and self._is_representative(segment.disk)]
         owner = max(held, key=self._ownership_rank, default=None)
         if owner is None:
-            return all(map(self._has_ended_empty, stretches))  # then there was nothing to lose
+            return all(map(self._has_ended_empty, segments))  # then there was nothing to lose
         # These copies came by the move for which the owner froze the shard, or later. `committed` counts their
         # committed changes, and is -1 if not even their beginning is committed. Without any, they equal the frozen copy.
-        successors = (stretch for stretch in stretches if stretch.end.brought_by >= owner.end.num)
-        if owner.end.frozen and any(stretch.committed > 0 for stretch in successors):
+        successors = (segment for segment in segments if segment.end.brought_by >= owner.end.num)
+        if owner.end.frozen and any(segment.committed > 0 for segment in successors):
             return False  # it has gone on at a group that is lost, and a recovery may still take it from there
 
-        line = Mainline(self.ledger, owner, stretches)
-        now = self.ledger.checkpoint(owner, LAST).changes
+        line = Mainline(self.database, owner, segments)
+        now = self.database.checkpoint(owner, STEP_UPPER_BOUND).changes
         # A segment of which nothing is committed has no acknowledged write to lose.
-        others = (stretch for stretch in stretches if stretch is not owner and stretch.committed >= 0)
-        branches = [Branch(line, stretch, self._recovery_source(stretch)) for stretch in others]
+        others = (segment for segment in segments if segment is not owner and segment.committed >= 0)
+        branches = [Branch(line, segment, self._recovery_source(segment)) for segment in others]
         starts = [
-            *(self.ledger.checkpoint(stretch, 0).changes for stretch in stretches),
+            *(self.database.checkpoint(segment, 0).changes for segment in segments),
             *self._recovery_counts(owner.shard),
         ]
         for branch in branches:
@@ -507,77 +509,77 @@ class _LostWriteSearch:
 
         # While the owner's group is forked, compare the other way round too, with the member that has got furthest.
         # As above, that needs something committed to lose.
-        off_the_line = (branch for branch in branches if branch.is_off and branch.stretch.gid == owner.gid)
-        rivals = [branch for branch in off_the_line if self._is_member(branch.stretch)]
+        off_the_line = (branch for branch in branches if branch.is_off and branch.segment.gid == owner.gid)
+        rivals = [branch for branch in off_the_line if self._is_member(branch.segment)]
         if rivals and owner.committed >= 0:
-            rival = max(rivals, key=lambda branch: branch.last.changes).stretch
-            kept.add(Branch(Mainline(self.ledger, rival, stretches), owner), doubtful=False)
+            rival = max(rivals, key=lambda branch: branch.last.changes).segment
+            kept.add(Branch(Mainline(self.database, rival, segments), owner), doubtful=False)
         return True
 
-    def _has_ended_empty(self, stretch: HistorySegment) -> bool:
+    def _has_ended_empty(self, segment: HistorySegment) -> bool:
         # The hash of a shard without keys is zero.
-        return stretch.end.how != "held" and self.ledger.checkpoint(stretch, LAST).hash == "0" * 32
+        return segment.end.how != "held" and self.database.checkpoint(segment, STEP_UPPER_BOUND).hash == "0" * 32
 
     def _is_doubtful(self, branch: Branch) -> bool:
         """Return whether there is any reason to doubt that `branch` is just an earlier part of the mainline."""
-        stretch = branch.stretch
+        segment = branch.segment
         # A former owner would have frozen the shard, an outside disk may be of another history, and a recovery or a
         # cancelled move (a jump) may have left writes behind.
         serves_beside_owner = (
-            self._is_representative(stretch.disk) and stretch.end.how == "held" and not stretch.end.frozen
+            self._is_representative(segment.disk) and segment.end.how == "held" and not segment.end.frozen
         )
-        is_stranger = not self._is_member(stretch) and stretch.disk.place not in self.past
-        return serves_beside_owner or is_stranger or (branch.jumped and not self._was_handed_on(stretch))
+        is_stranger = not self._is_member(segment) and segment.disk.place not in self.past
+        return serves_beside_owner or is_stranger or (branch.jumped and not self._was_handed_on(segment))
 
     def _note_undecided_writes(self, branch: Branch) -> None:
         """Add a warning if `branch` ends with writes that may have been committed, and that the cluster may lack."""
-        stretch = branch.stretch
-        may_be_lost = branch.is_off or stretch.gid in self.retired or self._may_have_committed_tail(branch)
-        first_undecided = max(stretch.committed, branch.cut) + 1
-        if may_be_lost and any(self.ledger.keys((stretch, first_undecided, LAST))):
+        segment = branch.segment
+        may_be_lost = branch.is_off or segment.gid in self.retired or self._may_have_committed_tail(branch)
+        first_undecided = max(segment.committed, branch.cut) + 1
+        if may_be_lost and any(self.database.keys((segment, first_undecided, STEP_UPPER_BOUND))):
             self.limits.append(
-                f"the log of {stretch.disk.label} ends with writes that are not known to be committed, and are not "
-                f"listed: see `{command('shardkv inspect log', stretch.disk.place)}`"
+                f"the log of {segment.disk.label} ends with writes that are not known to be committed, and are not "
+                f"listed: see `{command('shardkv inspect log', segment.disk.place)}`"
             )
 
     def _recovery_counts(self, shard: int) -> Iterator[int]:
         """Yield the change count that `shard` would have started from after each recovery that may have included it."""
-        for kind, num, text in self.stage.repairs if self.stage else ():
+        for kind, num, text in self.records.repairs if self.records else ():
             if kind == "recovery" and may_include_shard(text, shard):
-                yield first_count(num)
+                yield counter_base_of_config(num)
 
     def _may_have_committed_tail(self, branch: Branch) -> bool:
         """Return whether `branch` is on a disk that is not a current member's, and whose last entry its group may have
         committed."""
-        last = self.logs[branch.stretch.disk.place].shape.last
-        return not self._is_member(branch.stretch) and self._commitment(branch.stretch.gid).commit_status(last) != "no"
+        last = self.logs[branch.segment.disk.place].shape.last
+        return not self._is_member(branch.segment) and self._commitment(branch.segment.gid).commit_status(last) != "no"
 
-    def _ownership_rank(self, stretch: HistorySegment) -> tuple[int, int, bool]:
+    def _ownership_rank(self, segment: HistorySegment) -> tuple[int, int, bool]:
         """Return a sort key for copies of a shard that is highest for the copy that the cluster uses. After
         `--accept-loss` two copies have the same change number, and the right one has the higher change count."""
         # During a move, the frozen source and the serving target can be equal in number and count.
-        return stretch.end.num, self.ledger.checkpoint(stretch, LAST).changes, not stretch.end.frozen
+        return segment.end.num, self.database.checkpoint(segment, STEP_UPPER_BOUND).changes, not segment.end.frozen
 
-    def _recovery_source(self, stretch: HistorySegment) -> RecoverySource | None:
-        """Return the source of the first recovery of the shard after the segment `stretch`, if the segment's group was
+    def _recovery_source(self, segment: HistorySegment) -> RecoverySource | None:
+        """Return the source of the first recovery of the shard after the segment `segment`, if the segment's group was
         given up. Otherwise return None."""
         # A frozen copy may have gone on at another group, so a later recovery does not show where it parted from the
         # mainline.
-        if not self.stage or stretch.gid not in self.retired or stretch.end.frozen:
+        if not self.records or segment.gid not in self.retired or segment.end.frozen:
             return None
-        for _, num, text in self.stage.repairs:
+        for _, num, text in self.records.repairs:
             # Skip repairs from before the segment's end, and those that did not recover this shard from a lost group.
-            if num <= stretch.end.num or (source := source_of(text, stretch.shard)) is None:
+            if num <= segment.end.num or (source := source_of(text, segment.shard)) is None:
                 continue
-            if source.last is None or source.gid != stretch.gid:  # the copy was not made from this group's log
+            if source.last is None or source.gid != segment.gid:  # the copy was not made from this group's log
                 # An empty shard has none of this log's entries. Of a backup or another group's copy, that is unknown.
                 return RecoverySource(num, last=0 if source.is_empty else None, backup_ms=source.backup_ms)
             # With the very log that was copied, a shared checkpoint shows the fork point, and `Branch` need not go by
             # the index.
             at_hand = any(
                 self.logs[other.disk.place].shape.last == source.last
-                for other in self.ledger.stretches
-                if (other.gid, other.shard) == (stretch.gid, stretch.shard)
+                for other in self.database.segments
+                if (other.gid, other.shard) == (segment.gid, segment.shard)
             )
             return RecoverySource(num, last=source.last.index, at_hand=at_hand)
         return None
@@ -602,15 +604,15 @@ def _gid(disk: InspectedDisk) -> int:
     return disk.owner.gid
 
 
-def _shard(stretch: HistorySegment) -> int:
-    return stretch.shard
+def _shard(segment: HistorySegment) -> int:
+    return segment.shard
 
 
 class _LostWriteCollection(Collection[LostWrite]):
     """The lost writes of all branches as one collection, which is read from the temporary database in key order."""
 
     def __init__(self, search: _LostWriteSearch, name: str) -> None:
-        self._search, self._ledger, self._name = search, search.ledger, name
+        self._search, self._database, self._name = search, search.database, name
         self._branches: dict[HistorySegment, Branch] = {}
         self._later: dict[HistorySegment, list[Branch]] = {}
 
@@ -620,10 +622,12 @@ class _LostWriteCollection(Collection[LostWrite]):
         Undecided keys are added only if the branch is known to be off the mainline, or is `doubtful`. `again` says that
         the shard has had another loss since, which may have taken later writes with it.
         """
-        self._branches[branch.stretch] = branch
+        self._branches[branch.segment] = branch
         for key, word in branch.lost_keys():
-            if word != UNSURE or branch.is_off or doubtful:
-                self._ledger.add_result(self._name, key, branch.stretch, "unknown" if again and word == "no" else word)
+            if word != LOSS_UNPROVEN or branch.is_off or doubtful:
+                self._database.add_result(
+                    self._name, key, branch.segment, "unknown" if again and word == "no" else word
+                )
 
     def __len__(self) -> int:
         return self._count
@@ -636,17 +640,17 @@ class _LostWriteCollection(Collection[LostWrite]):
         return any(one == write for one in self)
 
     def __iter__(self) -> Iterator[LostWrite]:
-        for key, said in self._by_key():
-            yield from self._writes_of(key, said)
+        for key, results in self._by_key():
+            yield from self._writes_of(key, results)
 
-    def _writes_of(self, key: bytes, said: Sequence[tuple[Branch, str]]) -> Iterator[LostWrite]:
+    def _writes_of(self, key: bytes, results: Sequence[tuple[Branch, str]]) -> Iterator[LostWrite]:
         """Yield one write for each different state of a key that is certainly lost."""
         by_state: dict[tuple[object, ...], list[tuple[Branch, str]]] = {}
-        for branch, word in said:
-            if word != UNSURE:
-                cell = branch.key_state(key)
+        for branch, word in results:
+            if word != LOSS_UNPROVEN:
+                state_of_key = branch.key_state(key)
                 # A `LostWrite` has no version of its own, so states that differ only in that are listed once.
-                by_state.setdefault((cell.value, cell.expires_ms), []).append((branch, word))
+                by_state.setdefault((state_of_key.value, state_of_key.expires_ms), []).append((branch, word))
         writes = {state: self._make_lost_write(key, holders) for state, holders in by_state.items()}
         for state, write in writes.items():
             if write is None:
@@ -667,9 +671,9 @@ class _LostWriteCollection(Collection[LostWrite]):
         was lost."""
         counts: Counter[str] = Counter()
         examples: dict[str, bytes] = {}
-        for key, said in self._by_key():
-            unsure = {branch.stretch.disk.label for branch, word in said if word == UNSURE}
-            if unsure and not any(self._make_lost_write(key, [one]) for one in said if one[1] != UNSURE):
+        for key, results in self._by_key():
+            unsure = {branch.segment.disk.label for branch, word in results if word == LOSS_UNPROVEN}
+            if unsure and not any(self._make_lost_write(key, [one]) for one in results if one[1] != LOSS_UNPROVEN):
                 counts.update(unsure)
                 examples = dict.fromkeys(unsure, key) | examples
         for label, count in sorted(counts.items()):
@@ -680,67 +684,69 @@ class _LostWriteCollection(Collection[LostWrite]):
             )
 
     def _by_key(self) -> Iterator[tuple[bytes, list[tuple[Branch, str]]]]:
-        """Yield each key with the branches that name it, and the `Since` or `UNSURE` of each.
+        """Yield each key with the branches that name it, and the `WrittenSince` or `LOSS_UNPROVEN` of each.
 
         Leave out the states that a later part of the same lost history has overwritten, or only seen expire.
         """
-        for key, rows in groupby(self._ledger.results(self._name), key=lambda row: row[0]):
-            said = [(self._branches[stretch], word) for _, stretch, word in rows]
+        for key, rows in groupby(self._database.results(self._name), key=lambda row: row[0]):
+            results = [(self._branches[segment], word) for _, segment, word in rows]
             last = [
                 (branch, word)
-                for branch, word in said
+                for branch, word in results
                 if all(
                     _has_same_state(key, branch, later) or _expired_between(key, branch, later)
                     for later in self._continuing_branches(branch)
                 )
-                and not any(_expired_between(key, earlier, branch) for earlier, _ in said)
+                and not any(_expired_between(key, earlier, branch) for earlier, _ in results)
             ]
             if last:
                 yield key, last
 
     def _continuing_branches(self, branch: Branch) -> list[Branch]:
         """Return the other branches that continue the history of `branch`, and are off the mainline too."""
-        stretch, end, logs = branch.stretch, branch.last, self._search.logs
+        segment, end, logs = branch.segment, branch.last, self._search.logs
 
         def follows(other: Branch) -> bool:
-            if point := self._ledger.last_checkpoint_with_hash(other.stretch, end.hash, end.changes, end.changes):
+            if point := self._database.last_checkpoint_with_hash(other.segment, end.hash, end.changes, end.changes):
                 # It passes through this branch's end, and continues it only if it has committed more.
-                return point.step < other.stretch.committed
+                return point.step < other.segment.committed
             # Without a shared checkpoint, a later segment of the same group follows unless their logs are forked.
-            behind_a_gap = other.stretch.gid == stretch.gid and other.first.changes > end.changes
+            behind_a_gap = other.segment.gid == segment.gid and other.first.changes > end.changes
             behind_a_gap &= is_continuous(end.changes, other.first.changes)  # after a jump, it went on without this one
-            return behind_a_gap and not have_forked(logs[stretch.disk.place], logs[other.stretch.disk.place])
+            return behind_a_gap and not have_forked(logs[segment.disk.place], logs[other.segment.disk.place])
 
-        if stretch not in self._later:
-            of_shard = (other for other in self._branches.values() if other.stretch.shard == stretch.shard)
-            self._later[stretch] = [
+        if segment not in self._later:
+            of_shard = (other for other in self._branches.values() if other.segment.shard == segment.shard)
+            self._later[segment] = [
                 other for other in of_shard if other.is_off and other is not branch and follows(other)
             ]
-        return self._later[stretch]
+        return self._later[segment]
 
-    def _make_lost_write(self, key: bytes, said: Sequence[tuple[Branch, str]]) -> LostWrite | None:
-        """Return the `LostWrite` for the state of `key` that the branches in `said` share. Return None if the key is
+    def _make_lost_write(self, key: bytes, results: Sequence[tuple[Branch, str]]) -> LostWrite | None:
+        """Return the `LostWrite` for the state of `key` that the branches in `results` share. Return None if the key is
         missing both there and in the cluster."""
         # Prefer a branch that knows when the key was written, and so by whom.
-        branch = max((branch for branch, _ in said), key=lambda branch: branch.lost_key_state(key).time_ms or 0)
-        stretch = branch.stretch
-        cell = branch.lost_key_state(key)
-        now = branch.line.current_state(key)
+        branch = max((branch for branch, _ in results), key=lambda branch: branch.lost_key_state(key).time_ms or 0)
+        segment = branch.segment
+        state_of_key = branch.lost_key_state(key)
+        now = branch.mainline.current_state(key)
         # A lost delete, or a lost value that has expired, would leave the key missing too.
-        if now.value is None and (cell.value is None or has_expired(cell, stretch)):
+        if now.value is None and (state_of_key.value is None or has_expired(state_of_key, segment)):
             return None
         # "yes" and "no" each rest on a proof, so one branch is enough. A proved write outweighs the rest.
-        words = {word for _, word in said}
-        since: Since = "unknown"
+        words = {word for _, word in results}
+        since: WrittenSince = "unknown"
         if "yes" in words:
             since = "yes"
-        elif "no" in words and branch.line.owner.gid in self._search.sure:  # else a later write may be on other disks
+        elif (
+            "no" in words and branch.mainline.owner.gid in self._search.sure
+        ):  # else a later write may be on other disks
             since = "no"
         # The expiry is in the shard's own time, which is `ahead_ms` ahead of its group's. 0 means never.
-        expires_ms = cell.expires_ms - stretch.end.ahead_ms if cell.expires_ms else None
-        peers = tuple(sorted({label for branch, _ in said for label in self._search.holders(branch.stretch)}))
-        written = cell.value, expires_ms, cell.author, cell.time_ms, since
-        return LostWrite(key, *written, now.value, now.version, stretch.shard, stretch.gid, peers)
+        expires_ms = state_of_key.expires_ms - segment.end.ahead_ms if state_of_key.expires_ms else None
+        peers = tuple(sorted({label for branch, _ in results for label in self._search.holders(branch.segment)}))
+        written = state_of_key.value, expires_ms, state_of_key.author, state_of_key.time_ms, since
+        return LostWrite(key, *written, now.value, now.version, segment.shard, segment.gid, peers)
 
 
 def _has_written_after(key: bytes, branch: Branch, earlier: Iterable[Branch]) -> bool:
@@ -759,5 +765,5 @@ def _expired_between(key: bytes, branch: Branch, later: Branch) -> bool:
     return (
         is_continuous(branch.last.changes, later.first.changes)
         and later.key_state(key) == KeyState()
-        and has_expired(branch.key_state(key), branch.stretch)
+        and has_expired(branch.key_state(key), branch.segment)
     )

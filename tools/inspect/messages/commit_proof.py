@@ -24,11 +24,11 @@ from dataclasses import dataclass
 from operator import itemgetter
 from typing import Literal
 
-from shardkv.raftlog.types import ZERO, LogId
+from shardkv.raftlog.types import ZERO_LOG_ID, LogId
 from shardkv.tools.inspect.messages.json_lines import from_json
 from shardkv.tools.inspect.text.formatting import Row
 
-Committed = Literal["yes", "no", "unknown"]
+CommitStatus = Literal["yes", "no", "unknown"]
 
 
 @dataclass(frozen=True)
@@ -104,9 +104,9 @@ class CommitProof:
             before = dict(self._through)
             for log in self.logs:
                 self._add_commit(log, self.committed_through(log))
-        self.last = max((LogId(*at) for at in self._through.items()), default=ZERO)
+        self.last = max((LogId(*at) for at in self._through.items()), default=ZERO_LOG_ID)
 
-    def commit_status(self, at: tuple[int, int]) -> Committed:
+    def commit_status(self, at: tuple[int, int]) -> CommitStatus:
         """Return whether the entry at (term, index) is committed: "yes", "no" (it never can be) or "unknown"."""
         term, index = at
         if index <= self._through.get(term, 0):

@@ -8,18 +8,20 @@ from pathlib import Path
 from typing import Literal, NamedTuple
 
 from shardkv.places import peer_name
-from shardkv.raftlog.types import ZERO, LogId
+from shardkv.raftlog.types import ZERO_LOG_ID, LogId
 from shardkv.tools.common.recovery_text import BegunRecovery
 from shardkv.tools.inspect.messages.commit_proof import LogShape
 from shardkv.tools.inspect.messages.entry_digests import Digests
 from shardkv.tools.inspect.messages.json_lines import from_json
 from shardkv.tools.inspect.text.formatting import Row
 
-NO_STATE = "the state is empty and the beginning of the log is compacted: the group sends a snapshot when the peer runs"
-CHANGES_MAX = 256
+EMPTY_STATE_FINDING_TEXT = (
+    "the state is empty and the beginning of the log is compacted: the group sends a snapshot when the peer runs"
+)
+MAX_CONFIGS_COMPARED = 256
 """The number of most recent configurations against which the shard groups' disks are checked."""
 
-Problem = Literal["crash", "log", "state", "old-log", "old-state", "two-peers"]
+ProblemKind = Literal["crash", "log", "state", "old-log", "old-state", "two-peers"]
 """The kind of a problem that `verify` finds. "crash" can result from an ordinary crash, and the peer needs no help.
 "state" is damage in state/ alone, and "log" any other damage. The rest say in which way log/ and state/ do not belong
 together."""
@@ -103,8 +105,8 @@ class DiskFacts:
     base: int = 0
     boot: int = 0
     mode: str = "voter"
-    recover_to: LogId = ZERO
-    highest: LogId = ZERO
+    recover_to: LogId = ZERO_LOG_ID
+    highest: LogId = ZERO_LOG_ID
     members: tuple[tuple[int, int], ...] = ()
     learners: tuple[tuple[int, int], ...] = ()
     next_id: int = 0
@@ -173,9 +175,9 @@ class InspectedDisk:
     later: DiskFacts | None = None
     digests: Digests = field(default_factory=Digests)
     log_missing: bool = False
-    kinds: Mapping[str, Problem] = field(default_factory=dict)
+    kinds: Mapping[str, ProblemKind] = field(default_factory=dict)
 
-    def kind_of(self, problem: str) -> Problem:
+    def kind_of(self, problem: str) -> ProblemKind:
         """Return the kind of one of its problems."""
         return self.kinds.get(problem, "log")
 

@@ -10,9 +10,9 @@ from operator import eq
 from tempfile import SpooledTemporaryFile
 
 DIGEST_BYTES = 8
-CHUNK = 8192
+DIGESTS_PER_COMPARISON = 8192
 """The number of digests that are compared at a time."""
-SPOOL_BYTES = 1 << 18
+MAX_IN_MEMORY_DIGEST_BYTES = 1 << 18
 """The size beyond which a peer's digests move from memory to a temporary file."""
 
 
@@ -24,7 +24,7 @@ class Digests:
     """
 
     def __init__(self) -> None:
-        self._file = SpooledTemporaryFile(SPOOL_BYTES)  # noqa: SIM115
+        self._file = SpooledTemporaryFile(MAX_IN_MEMORY_DIGEST_BYTES)  # noqa: SIM115
         weakref.finalize(self, self._file.close)
         self._spans: list[list[int]] = []  # the first index, the last one, and the offset in the file
         self.last, self.read_later = 0, False
@@ -48,8 +48,8 @@ class Digests:
         """Yield the ranges of entries that both have, as (first, last, whether they are equal)."""
         done = 0
         for low, high in sorted((max(a[0], b[0]), min(a[1], b[1])) for a, b in product(self._spans, other._spans)):
-            for first in range(max(low, done + 1), high + 1, CHUNK):
-                done = min(first + CHUNK - 1, high)
+            for first in range(max(low, done + 1), high + 1, DIGESTS_PER_COMPARISON):
+                done = min(first + DIGESTS_PER_COMPARISON - 1, high)
                 ours, theirs = (memoryview(one.read(first, done)).cast("Q") for one in (self, other))
                 for same, some in [(True, ours)] if ours == theirs else groupby(map(eq, ours, theirs)):
                     yield first, (first := first + len(list(some))) - 1, same

@@ -16,10 +16,10 @@ from typing import Any, TypeVar, Union, cast, get_args, get_origin, get_type_hin
 from shardkv.tools.inspect.stopped_peer_guard import check_still_stopped
 from shardkv.tools.inspect.text.formatting import Row
 
-WRONG, REFUSED, NOTHING = 1, 2, 3
+EXIT_DAMAGED, EXIT_QUERY_REFUSED, EXIT_NOTHING_TO_READ = 1, 2, 3
 """The exit codes in an error line: the disk's contents are damaged, the query is not allowed, there is nothing to
 read."""
-TRIES_MAX = 10_000
+MAX_UNREADABLE_ENTRIES_IN_ROW = 10_000
 """The number of consecutive unreadable entries after which the rest of a log counts as unreadable."""
 
 T = TypeVar("T")
@@ -90,7 +90,7 @@ class EntryEvent:
 
     def as_row(self) -> Row:
         """Return the object from which `parse_entry_event` builds this event."""
-        return {"type": _NAMES[type(self)], **asdict(self)}
+        return {"type": _EVENT_NAMES_BY_TYPE[type(self)], **asdict(self)}
 
 
 @dataclass(frozen=True)
@@ -162,7 +162,7 @@ class ConfigRecord(EntryEvent):
     end_ms: int = 0
 
 
-_TYPES = {
+_EVENT_TYPES_BY_NAME = {
     "noop": Elected,
     "members": MembersChanged,
     "move": Move,
@@ -170,9 +170,9 @@ _TYPES = {
     "repair": Repaired,
     "config": ConfigRecord,
 }
-_NAMES = {kind: name for name, kind in _TYPES.items()}
+_EVENT_NAMES_BY_TYPE = {kind: name for name, kind in _EVENT_TYPES_BY_NAME.items()}
 
 
 def parse_entry_event(row: Row) -> EntryEvent | None:
     """Build an event from its object. Return None for a type of a later release."""
-    return from_json(_TYPES[row["type"]], row) if row["type"] in _TYPES else None
+    return from_json(_EVENT_TYPES_BY_NAME[row["type"]], row) if row["type"] in _EVENT_TYPES_BY_NAME else None

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
-from shardkv.raftlog.start_facts import FACTS, StartFacts, parse_start_facts
+from shardkv.raftlog.start_facts import START_FACTS_LINE_PREFIX, StartFacts, parse_start_facts
 from shardkv.tools.inspect.text.formatting import Row, escape_unprintable, pluralize
 
 
@@ -47,7 +47,7 @@ def starts_in_journal(journal: Iterable[Row]) -> list[Start]:
             starts.append(Start(line["boot"], line["time_ms"]))
         elif starts and line["name"] == "snapshot installed":
             starts[-1] = replace(starts[-1], snapshots_received=starts[-1].snapshots_received + 1)
-        elif starts and line["name"].startswith(FACTS) and (facts := parse_start_facts(line["name"])):
+        elif starts and line["name"].startswith(START_FACTS_LINE_PREFIX) and (facts := parse_start_facts(line["name"])):
             fields = {name: value for name, value in facts._asdict().items() if name != "problem"}
             starts[-1] = replace(starts[-1], **fields, text=escape_unprintable(_describe_recovery(facts, line["boot"])))
     return starts

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
 
-from shardkv.raftlog.types import ZERO, LogId
+from shardkv.raftlog.types import ZERO_LOG_ID, LogId
 from shardkv.tools.inspect.messages.commit_proof import LogShape
 from shardkv.tools.inspect.messages.json_lines import from_json
 from shardkv.tools.inspect.text.formatting import Row
@@ -30,10 +30,10 @@ class PeerSummary:
     store: str = "kvraft"
     term: int = 0
     commit: int = 0
-    base: LogId = ZERO
+    base: LogId = ZERO_LOG_ID
     first: LogId | None = None
-    last: LogId = ZERO
-    applied: LogId = ZERO
+    last: LogId = ZERO_LOG_ID
+    applied: LogId = ZERO_LOG_ID
     intent: LogId | None = None
     without_state: str = ""
     membership: list[list[int]] = field(default_factory=list)

@@ -9,7 +9,7 @@ from shardkv.tools.inspect.text.formatting import Row
 Progress = Callable[[int, int], None]
 """A callback that receives (units done, total units)."""
 
-REPORT_ENTRIES = 256
+PROGRESS_INTERVAL_ENTRIES = 256
 """The number of entries between two progress reports of a reader."""
 
 
@@ -25,8 +25,8 @@ def sub_progress(progress: Progress, number: int, parts: int) -> Progress:
 
 def progress_reports(done: int, total: int) -> list[Row]:
     """Return the progress rows that a reader adds to its answer after `done` of `total` entries: one every
-    `REPORT_ENTRIES` entries, and otherwise none."""
-    return [] if done % REPORT_ENTRIES else [{"progress": [min(done, total), total]}]
+    `PROGRESS_INTERVAL_ENTRIES` entries, and otherwise none."""
+    return [] if done % PROGRESS_INTERVAL_ENTRIES else [{"progress": [min(done, total), total]}]
 
 
 def consume_progress(answer: Iterable[Row], progress: Progress) -> Iterator[Row]:

@@ -9,14 +9,14 @@ from typing import IO
 
 from shardkv.wire.limits import MAX_KEY_BYTES
 
-_LENGTHS = Struct(">HI")
+_ROW_HEADER_STRUCT = Struct(">HI")
 
 
 def write_rows(file: IO[bytes], rows: Iterable[tuple[bytes, bytes]]) -> int:
     """Append (key, payload) pairs. Returns how many."""
     count = 0
     for key, payload in rows:
-        file.write(_LENGTHS.pack(len(key), len(payload)) + key + payload)
+        file.write(_ROW_HEADER_STRUCT.pack(len(key), len(payload)) + key + payload)
         count += 1
     return count
 
@@ -28,7 +28,7 @@ def iter_payload_offsets(file: IO[bytes], start: int, end: int) -> Iterator[tupl
     """
     descriptor = file.fileno()
     while start < end:
-        data = os.pread(descriptor, _LENGTHS.size + MAX_KEY_BYTES, start)
-        key_bytes, length = _LENGTHS.unpack_from(data)
-        start += _LENGTHS.size + key_bytes + length
-        yield data[_LENGTHS.size : _LENGTHS.size + key_bytes], length, start - length
+        data = os.pread(descriptor, _ROW_HEADER_STRUCT.size + MAX_KEY_BYTES, start)
+        key_bytes, length = _ROW_HEADER_STRUCT.unpack_from(data)
+        start += _ROW_HEADER_STRUCT.size + key_bytes + length
+        yield data[_ROW_HEADER_STRUCT.size : _ROW_HEADER_STRUCT.size + key_bytes], length, start - length

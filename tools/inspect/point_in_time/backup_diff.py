@@ -10,18 +10,18 @@ from typing import Literal, NamedTuple
 from shardkv.config import shard_of
 from shardkv.tools.inspect.point_in_time.cluster_state import ClusterAt, KeyAt
 
-SAME_EXPIRY_MS = 1000
+EXPIRY_TOLERANCE_MS = 1000
 """Expiry times at most this far apart count as equal. Each backup converts them from the shard's clock to the wall
 clock separately, so the results differ slightly."""
 
-Change = Literal["added", "removed", "expired", "changed", "expiry", "same", "not_compared"]
+KeyChangeKind = Literal["added", "removed", "expired", "changed", "expiry", "same", "not_compared"]
 
 
 class KeyChange(NamedTuple):
     """A key with its row in each backup, or None."""
 
     key: bytes
-    change: Change
+    change: KeyChangeKind
     first: KeyAt | None
     second: KeyAt | None
 
@@ -38,11 +38,11 @@ def compare_backups(first: ClusterAt, second: ClusterAt) -> Iterator[KeyChange]:
         )
 
 
-def _classify_change(old: KeyAt | None, new: KeyAt | None, second_ms: int) -> Change:
+def _classify_change(old: KeyAt | None, new: KeyAt | None, second_ms: int) -> KeyChangeKind:
     if old is None:
         return "added"
     if new is None:
         return "expired" if 0 < old.expires_ms <= second_ms else "removed"
     if old.value != new.value:
         return "changed"
-    return "same" if abs(old.expires_ms - new.expires_ms) <= SAME_EXPIRY_MS else "expiry"
+    return "same" if abs(old.expires_ms - new.expires_ms) <= EXPIRY_TOLERANCE_MS else "expiry"

@@ -24,7 +24,7 @@ from shardkv.store.engine import FormatMismatch
 from shardkv.tools.backup.file import Header, is_backup, open_backup
 from shardkv.tools.backup.frames import BadFile
 from shardkv.tools.backup.runs import default_temp_folder
-from shardkv.tools.common.failure import UNREACHABLE, USAGE, fail
+from shardkv.tools.common.failure import EXIT_UNREACHABLE, EXIT_USAGE, fail
 from shardkv.tools.inspect.checks.doubts import AvailableDisks
 from shardkv.tools.inspect.cluster.discovery import discover_peers
 from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask, ask_each, is_address
@@ -106,14 +106,14 @@ def cluster_at(
             name = f"{Path('/proc/self').resolve()}/fd/{file.fileno()}" if has_proc else file.name
             yield _ClusterQuery(paths, TimeQuery(at_ms, keys, shards or 0, name, for_backup), set(without)).read(file)
         elif len(paths) > 1 or at_ms is not None:
-            fail("a backup has only one state: give it alone, and without a time", USAGE)
+            fail("a backup has only one state: give it alone, and without a time", EXIT_USAGE)
         else:
             yield _read_backup(paths[0], keys, file)
 
 
 def _wanted_shards(keys: KeyRange, count: int) -> list[int]:
     if keys.shard is not None and keys.shard >= count:
-        fail(f"there is no shard {keys.shard}: the last one is {count - 1}", USAGE)
+        fail(f"there is no shard {keys.shard}: the last one is {count - 1}", EXIT_USAGE)
     return keys.shards(count)
 
 
@@ -127,40 +127,43 @@ def _read_backup(path: Path, keys: KeyRange, file: IO[bytes]) -> ClusterAt:
                     write_rows(file, (row for row in zip(*page.rows, strict=True) if keys.has(row[0])))
                     found.copies[head.shard] = found.copies.get(head.shard, new)._replace(end=file.tell())
     except (BadFile, FormatMismatch) as error:
-        fail(str(error), UNREACHABLE)
+        fail(str(error), EXIT_UNREACHABLE)
     file.flush()
     if missing := wanted & found.header.missing:
         found.limits.append(f"the backup was made without {format_numbered('shard', missing)}")
     if missing == wanted:
-        fail(found.limits[0], UNREACHABLE)
+        fail(found.limits[0], EXIT_UNREACHABLE)
     return found
 
 
 class _ClusterQuery:
     """One point-in-time query on the given directories of a cluster."""
 
-    def __init__(self, paths: Sequence[Path], question: TimeQuery, without: set[int]) -> None:
+    def __init__(self, paths: Sequence[Path], query: TimeQuery, without: set[int]) -> None:
         self._without = without
         self._unread: list[str] = []
         for path in paths:
             if is_address(path):
-                fail(f"{path} is an address, but a point in time is read from peers' directories", USAGE)
+                fail(f"{path} is an address, but a point in time is read from peers' directories", EXIT_USAGE)
             if not path.exists():
-                fail(f"{path} does not exist", UNREACHABLE)
-        self._at_hand = AvailableDisks(discover_peers(paths))
+                fail(f"{path} does not exist", EXIT_UNREACHABLE)
+        self._available = AvailableDisks(discover_peers(paths))
         self._disks = self._read_disk_ends()
-        self._group_0 = GroupDisks(0, self._disks_of_group(0), question) if self._disks_of_group(0) else None
-        self._controllers = self._read_controllers(question.at_ms)
-        counts = [self._controllers.shard_count, *(disk.shard_count for disk in self._disks.values()), question.shards]
+        self._group_0 = GroupDisks(0, self._disks_of_group(0), query) if self._disks_of_group(0) else None
+        self._controllers = self._read_controllers(query.at_ms)
+        counts = [self._controllers.shard_count, *(disk.shard_count for disk in self._disks.values()), query.shards]
         if not any(counts):
-            fail("no directory says how many shards the cluster has: add that of a controller", UNREACHABLE)
-        self._question = replace(question, shards=next(filter(None, counts)))
+            fail("no directory says how many shards the cluster has: add that of a controller", EXIT_UNREACHABLE)
+        self._query = replace(query, shards=next(filter(None, counts)))
         gids = sorted({disk.gid for disk in self._disks.values()} - {0})
-        self._groups = {gid: GroupDisks(gid, self._disks_of_group(gid), self._question) for gid in gids}
-        for gid in sorted(set(self._at_hand.gids) - without):
-            for pair in self._at_hand.forks(gid):
-                one, other = (self._at_hand.group(gid).places[name] for name in pair)
-                fail(f"{one} and {other} have different committed entries: give the disks of one history", UNREACHABLE)
+        self._groups = {gid: GroupDisks(gid, self._disks_of_group(gid), self._query) for gid in gids}
+        for gid in sorted(set(self._available.gids) - without):
+            for pair in self._available.forks(gid):
+                one, other = (self._available.group(gid).places[name] for name in pair)
+                fail(
+                    f"{one} and {other} have different committed entries: give the disks of one history",
+                    EXIT_UNREACHABLE,
+                )
 
     def _disks_of_group(self, gid: int) -> dict[Path, DiskEnd]:
         return {place: disk for place, disk in self._disks.items() if disk.gid == gid}
@@ -168,7 +171,7 @@ class _ClusterQuery:
     def _read_disk_ends(self) -> dict[Path, DiskEnd]:
         """Return how far each readable directory reaches, and record the directories that were not read. Raise
         `Failure` if none can be read, or if they belong to several clusters."""
-        scope = self._at_hand.scope
+        scope = self._available.scope
         now_ms = time.time_ns() // 1_000_000
         disks: dict[Path, DiskEnd] = {}
         for place, row in ask_each("disk_end", scope.places).items():
@@ -181,13 +184,13 @@ class _ClusterQuery:
             disks[place] = disk
             first = next(iter(disks))
             if disks[first].cluster != disk.cluster:
-                fail(f"{first} and {place} belong to different clusters: give the peers of one", USAGE)
+                fail(f"{first} and {place} belong to different clusters: give the peers of one", EXIT_USAGE)
         self._unread += [f"{path} is missing or empty" for path in scope.lost]
         # Old disks of replaced and removed peers, and further folders with peers.
         if others := [*scope.aside, *scope.beside]:
             self._unread.append(f"not read, unless you name them: {', '.join(map(str, others))}")
         if not disks:
-            fail("; ".join(self._unread), UNREACHABLE)
+            fail("; ".join(self._unread), EXIT_UNREACHABLE)
         return disks
 
     def _read_controllers(self, at_ms: int | None) -> ControllersAt:
@@ -201,7 +204,7 @@ class _ClusterQuery:
 
     def read(self, file: IO[bytes]) -> ClusterAt:
         """Read the wanted shards into `file`, and choose the copy of each that counts. Raise `Failure` if one is missing."""
-        wanted = _wanted_shards(self._question.keys, self._question.shards)
+        wanted = _wanted_shards(self._query.keys, self._query.shards)
         self._read_groups(wanted)
         chosen = {shard: authoritative_copy(shard, self._groups, self._controllers) for shard in wanted}
         missing = {shard: copy.gid for shard, copy in chosen.items() if isinstance(copy, MissingShard)}
@@ -209,9 +212,9 @@ class _ClusterQuery:
         copies = {shard: copy for shard, copy in chosen.items() if isinstance(copy, ShardAt)}
         # `_fail_for_missing_shards` has passed, so every shard belongs to a group that the user has left out.
         if not copies:
-            fail("--without: no shard is left to back up", USAGE)
+            fail("--without: no shard is left to back up", EXIT_USAGE)
 
-        at_ms = self._question.at_ms
+        at_ms = self._query.at_ms
         end_ms = max(disk.alive_ms for disk in self._disks.values())
         cluster = ClusterAt(file, self._backup_header(frozenset(missing), end_ms), copies, notes=self._unread)
         if at_ms is not None and at_ms > end_ms:
@@ -229,7 +232,7 @@ class _ClusterQuery:
     @property
     def _is_for_backup(self) -> bool:
         # Only a backup applies the entries that are not known to be committed.
-        return self._question.with_undecided
+        return self._query.with_undecided
 
     def _read_groups(self, shards: Sequence[int]) -> None:
         for gid, group in self._groups.items():
@@ -255,12 +258,12 @@ class _ClusterQuery:
                 self._add_doubts(cluster, group)
 
     def _add_doubts(self, cluster: ClusterAt, group: GroupDisks) -> None:
-        if group.found is None or group.gid not in self._at_hand.gids:
+        if group.found is None or group.gid not in self._available.gids:
             return
         owned = {shard for shard, gid in enumerate(self._controllers.owners) if gid == group.gid}
         # An old copy may have gone on without a shard that it had got by this time, or with one that it had lost.
         has_its_shards = all((copy.gid == group.gid) == (shard in owned) for shard, copy in cluster.copies.items())
-        for doubt in self._at_hand.faults(group.gid):
+        for doubt in self._available.faults(group.gid):
             # A group that has gone on after a loss has really had this state. So has one with a later commit.
             is_its_state = doubt.kind == "loss" or (doubt.kind == "old" and group.found.passed and has_its_shards)
             if is_its_state:
@@ -274,7 +277,7 @@ class _ClusterQuery:
         # The owner 0 stands for no group.
         groups = {gid: histories.get(gid) for gid in (*histories, *self._controllers.owners) if gid}
         knows_all_groups = bool(self._controllers.owners)
-        for write in mass_writes_at(groups, self._question.shards, at_ms, self._question.keys):
+        for write in mass_writes_at(groups, self._query.shards, at_ms, self._query.keys):
             text = replace(write, whole=write.whole and knows_all_groups).text
             yield f"this time is in the middle of {text}. Only to undo that, use {write.before}"
 
@@ -292,8 +295,8 @@ class _ClusterQuery:
         unexcused = {shard: gid for shard, gid in missing.items() if gid not in excused}
         if unexcused:
             reasons = self._why_missing(unexcused, unread)
-            when = f" as of {format_iso_time(self._question.at_ms)}" if self._question.at_ms else ""
-            fail(f"{format_numbered('shard', unexcused)} cannot be read{when}: {'; '.join(reasons)}", UNREACHABLE)
+            when = f" as of {format_iso_time(self._query.at_ms)}" if self._query.at_ms else ""
+            fail(f"{format_numbered('shard', unexcused)} cannot be read{when}: {'; '.join(reasons)}", EXIT_UNREACHABLE)
 
     def _why_missing(self, missing: Mapping[int, int | None], unread: set[int]) -> list[str]:
         """Say why shards are missing, and what to do. `unread` are the groups whose disks could not answer."""
@@ -342,7 +345,7 @@ class _ClusterQuery:
     def _next_install_times(self, shards: Collection[int]) -> list[int]:
         """Return the time at which each of `shards` was next installed on one of the disks, after the requested time.
         Return an empty list unless all of them were."""
-        if (at_ms := self._question.at_ms) is None:  # nothing comes after the end of the disks
+        if (at_ms := self._query.at_ms) is None:  # nothing comes after the end of the disks
             return []
         # The latest come first, so that each shard's earliest install stays in `times`.
         moves = sorted(
@@ -358,10 +361,10 @@ class _ClusterQuery:
         sizes = controllers.sizes or [len(group.voters) for group in self._groups.values()]
         return Header(
             bytes.fromhex(disks[0].cluster),
-            self._question.shards,
+            self._query.shards,
             max(controllers.highest, *(disk.highest for disk in disks)),
             # A backup must not claim a time after the end of the disks.
-            min(self._question.at_ms or max(disk.written_ms for disk in disks), end_ms),
+            min(self._query.at_ms or max(disk.written_ms for disk in disks), end_ms),
             (len(self._group_0.voters) if self._group_0 else 0, len(sizes), max(sizes, default=0)),
             unpack_grants(bytes.fromhex(controllers.tokens)) if controllers.tokens else (),
             missing,

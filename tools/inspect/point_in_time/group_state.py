@@ -16,7 +16,7 @@ from shardkv.tools.inspect.messages.json_lines import Move, from_json
 from shardkv.tools.inspect.messages.time_query import DiskEnd, GroupAt, KeyRange, ShardAt, format_iso_time
 from shardkv.tools.inspect.text.formatting import pluralize
 
-SKEW_MS = 1000
+STOP_TIME_TOLERANCE_MS = 1000
 """Groups whose disks end this close together count as stopped at the same time."""
 
 
@@ -39,8 +39,8 @@ class GroupDisks:
     """A reader of one group's state at a point in time, from the given disks of that group. After `read`, `found` is
     the state. If it is None, `problems` and `earliest_ms` say why."""
 
-    def __init__(self, gid: int, disks: Mapping[Path, DiskEnd], question: TimeQuery) -> None:
-        self.gid, self._question = gid, question
+    def __init__(self, gid: int, disks: Mapping[Path, DiskEnd], query: TimeQuery) -> None:
+        self.gid, self._query = gid, query
         held = {place: ReplicaCoverage(disk.shape.last.index, disk.shape.last.term) for place, disk in disks.items()}
         self.disks = {place: disks[place] for place in reading_order(held)}
         """The group's disks by path, with the most up-to-date log first, as in a Raft election."""
@@ -73,7 +73,7 @@ class GroupDisks:
         for place in self.disks:
             self._place = place
             try:
-                found = self._query_state(self._question.keys)
+                found = self._query_state(self._query.keys)
             except Unreadable as error:
                 self.problems.append(error.message)
                 continue
@@ -92,18 +92,18 @@ class GroupDisks:
 
     @property
     def _applies_undecided(self) -> bool:
-        return self._question.with_undecided and bool(self._newest.holds(self._log_shape.last))
+        return self._query.with_undecided and bool(self._newest.holds(self._log_shape.last))
 
     def _query_state(self, keys: KeyRange, index: int | None = None) -> GroupAt:
         (row,) = ask(
             "group_at",
             self._place,
-            shards=self._question.shards,
-            at_ms=self._question.at_ms or self._alive_ms,
+            shards=self._query.shards,
+            at_ms=self._query.at_ms or self._alive_ms,
             committed=self._commitment.committed_through(self._log_shape),
             with_undecided=self._applies_undecided,
             keys=[keys.start.hex(), None if keys.stop is None else keys.stop.hex(), keys.shard],
-            file=self._question.file,
+            file=self._query.file,
             index=index,
         )
         return from_json(GroupAt, row)
@@ -114,14 +114,14 @@ class GroupDisks:
         if self.found is None:
             return []
         last = max(self.found.index, self._commitment.committed_through(self._log_shape))
-        return [from_json(Move, row) for row in ask("handovers", self._place, shards=self._question.shards, last=last)]
+        return [from_json(Move, row) for row in ask("handovers", self._place, shards=self._query.shards, last=last)]
 
     def shard_after_steps(self, step: str, shard: int, nums: range) -> Iterator[ShardAt]:
         """Yield the state of `shard` just after each `step` ("freeze" or "install") whose change number is in `nums`.
         Raises `Unreadable`."""
         for move in self.shard_handovers:
             if (move.step, move.shard) == (step, shard) and move.num in nums:
-                yield from self._query_state(self._question.keys._replace(shard=shard), move.index).shards
+                yield from self._query_state(self._query.keys._replace(shard=shard), move.index).shards
 
     def _may_be_acknowledged(self) -> bool:
         """Return whether a quorum may have the first entry that is not known to be committed."""
@@ -139,7 +139,7 @@ class GroupDisks:
                 f"group {self.gid}: only {len(self._voting)} of {len(self.voters)} voters were read, so writes after "
                 f"{format_iso_time(self.disks[self._place].written_ms)} may be on the other disks"
             )
-        elif self._alive_ms < (self._question.at_ms or 0):
+        elif self._alive_ms < (self._query.at_ms or 0):
             yield self._early_end_warning()
         left_out = self._log_shape.last != self._newest.last or (self.found.undecided and not self._applies_undecided)
         if left_out and self._may_be_acknowledged():
@@ -157,7 +157,7 @@ class GroupDisks:
                 f"group {self.gid}: applied {pluralize(self.found.undecided, 'entry', 'entries')} not known to be "
                 "committed, because the end of a log can have acknowledged writes"
             )
-        if self.sees_every_commit and self._question.at_ms is None and self._alive_ms + SKEW_MS < as_of_ms:
+        if self.sees_every_commit and self._query.at_ms is None and self._alive_ms + STOP_TIME_TOLERANCE_MS < as_of_ms:
             yield self._early_end_warning()
         yield from map(format_omitted_note, self._cut_entry_files())
 

@@ -9,11 +9,11 @@ from heapq import nlargest
 from itertools import groupby
 from typing import NamedTuple
 
-_LETTERS = rb"A-Za-z\x80-\xff"
+_LETTER_BYTE_RANGES = rb"A-Za-z\x80-\xff"
 # A part ends with a separator, as in `user/7`, or where a number follows a word, as in `user7`. Either way its keys are
 # neighbours in the order of keys, so one part at a time is in memory.
-_PART = re.compile(
-    rb"[^0-9%b]*+(?:[%b]++(?P<digit>)(?=[0-9])|[0-9%b]*+(?P<anything>.)?)" % ((_LETTERS,) * 3), re.DOTALL
+_KEY_PART_PATTERN = re.compile(
+    rb"[^0-9%b]*+(?:[%b]++(?P<digit>)(?=[0-9])|[0-9%b]*+(?P<anything>.)?)" % ((_LETTER_BYTE_RANGES,) * 3), re.DOTALL
 )
 
 
@@ -41,7 +41,7 @@ def prefix_sizes(rows: Iterable[tuple[bytes, int]], prefix: bytes, limit: int) -
     total = SizeSummary()
 
     def part_of(row: tuple[bytes, int]) -> tuple[bytes, str]:
-        found = _PART.match(row[0], len(prefix))
+        found = _KEY_PART_PATTERN.match(row[0], len(prefix))
         assert found, "each piece of the pattern is optional"
         return row[0][: found.end()], found.lastgroup or "nothing"
 

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from itertools import chain
 from typing import NamedTuple
 
-from shardkv.config import NOBODY
+from shardkv.config import NO_OWNER_GID
 from shardkv.machine.shards import State
 from shardkv.tools.inspect.messages.time_query import ControllersAt, ShardAt
 from shardkv.tools.inspect.point_in_time.group_state import GroupDisks
@@ -44,13 +44,13 @@ def authoritative_copy(
     served_or_sent = (record for record in records if record.state == State.SERVING or record.target is not None)
     copy = max(served_or_sent, key=_rank_copy, default=None)
     if copy is None:  # a shard that no group owns is empty, not missing
-        return ShardAt(shard) if owner == NOBODY else MissingShard(owner)
+        return ShardAt(shard) if owner == NO_OWNER_GID else MissingShard(owner)
     # An owner that was not read may have newer rows. Only a copy from a later change than the controllers' overrules
     # it.
     if owner and not _was_read(owner, groups) and copy.num <= controllers.num:
         return MissingShard(owner)
     # The shard is not on its way to another group: it is served (None), or was frozen to belong to no group (NOBODY).
-    if copy.target is None or copy.target == NOBODY:
+    if copy.target is None or copy.target == NO_OWNER_GID:
         return _copy_unless_outdated(copy, groups, owner)
 
     # The shard was frozen for a move. Only the target can show that it has not been written there since.

@@ -13,7 +13,7 @@ from shardkv.peer.cut_entries import read_cut_entries
 from shardkv.places import peer_name
 from shardkv.raftlog.types import Entry
 from shardkv.store.engine import DamagedFile
-from shardkv.tools.inspect.disk.entry_json import KIND_NAMES, DisplayStyle
+from shardkv.tools.inspect.disk.entry_json import ENTRY_KIND_NAMES, DisplayStyle
 from shardkv.tools.inspect.disk.shard_count import ShardsUnknown
 from shardkv.tools.inspect.disk.token_names import token_name
 from shardkv.tools.inspect.queries.dump_log import BlockFormatter, EntryFilter
@@ -36,7 +36,7 @@ def dump_cut_entries(file: Path, form: str, **options: Any) -> Iterator[Row]:
 
     writer = BlockFormatter(peer_name(saved.gid, saved.peer), wanted, style, form, is_cut=True)
     for entry in _filter_entries(saved.entries, wanted, style):
-        yield {"kind": KIND_NAMES[entry.kind], "text": writer.text(entry, None)}
+        yield {"kind": ENTRY_KIND_NAMES[entry.kind], "text": writer.text(entry, None)}
 
     if saved.unreadable:
         raise DamagedFile(f"it is damaged: {pluralize(saved.unreadable, 'entry', 'entries')} cannot be read")

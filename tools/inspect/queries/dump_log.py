@@ -19,11 +19,11 @@ from typing import Any
 from shardkv.config import shard_of
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.storage import CorruptLog, read_base
-from shardkv.raftlog.types import RESTORED_AT, Entry, EntryKind
+from shardkv.raftlog.types import RESTORED_GROUP_BASE, Entry, EntryKind
 from shardkv.store.engine import StoreError
 from shardkv.tools.inspect.disk.entry_json import (
     COMMAND_NAMES,
-    KIND_NAMES,
+    ENTRY_KIND_NAMES,
     DecodedOperation,
     DisplayStyle,
     cbor_diagnostic,
@@ -41,7 +41,7 @@ from shardkv.tools.inspect.disk.shard_count import ShardsUnknown, shard_count
 from shardkv.tools.inspect.disk.token_names import token_name
 from shardkv.tools.inspect.queries.operation_sizes import operation_sizes
 from shardkv.tools.inspect.text.formatting import DAY_MS, Row, is_text, parse_displayed_key, quote_bytes
-from shardkv.tools.inspect.text.log_table import HEADER, LogTable, cluster_log_line
+from shardkv.tools.inspect.text.log_table import LOG_TABLE_HEADER, LogTable, cluster_log_line
 from shardkv.wire.protocol import KeyCommand, Transact
 
 
@@ -78,7 +78,7 @@ class EntryFilter:
     @cached_property
     def command(self) -> str | None:
         """The kind of operation to filter by: `kind`, or None if that is unset or names a kind of log entry."""
-        return None if self.kind in KIND_NAMES.values() else self.kind
+        return None if self.kind in ENTRY_KIND_NAMES.values() else self.kind
 
     @cached_property
     def filters_operations(self) -> bool:
@@ -114,7 +114,7 @@ class EntryFilter:
         if self.term is not None and entry.id.term != self.term:
             return False
         wants_entry_kind = self.kind is not None and self.command is None
-        if wants_entry_kind and self.kind != KIND_NAMES[entry.kind]:
+        if wants_entry_kind and self.kind != ENTRY_KIND_NAMES[entry.kind]:
             return False
         if self.since_ms is not None and entry.time_ms < self.since_ms:
             return False
@@ -231,9 +231,9 @@ def _resolve_times_of_day(wanted: EntryFilter, source: EntrySource) -> EntryFilt
 
 # --- a log as text ---------------------------------------------------------------------------------------------------
 
-BLOCK = 2048
+ENTRIES_PER_BLOCK = 2048
 """The number of log entries in one block, which is the unit of work that reader processes share."""
-BLOCK_CHARS = 1 << 20
+MAX_BLOCK_PART_CHARS = 1 << 20
 """The number of characters after which a block's text is split and sent in several parts."""
 
 
@@ -299,11 +299,13 @@ def dump_log(
         if style.controller:
             # One block bounds the cost. Without an older record, it says what the new one holds instead of what has
             # changed.
-            writer.feed_context(source.forwards(max(source.low, first - BLOCK), first - 1))
+            writer.feed_context(source.forwards(max(source.low, first - ENTRIES_PER_BLOCK), first - 1))
         if outcomes:  # all at once: a state stays open meanwhile, and a slow reader must not pin its pages
             yield from list(writer.block(_with_outcomes(peer, style, first, last, form), last))
         else:
-            yield from _format_blocks(writer, source, range(first + reader * BLOCK, last + 1, readers * BLOCK), last)
+            yield from _format_blocks(
+                writer, source, range(first + reader * ENTRIES_PER_BLOCK, last + 1, readers * ENTRIES_PER_BLOCK), last
+            )
         _raise_for_damage(writer.gaps)
 
 
@@ -317,7 +319,7 @@ def _format_blocks(writer: BlockFormatter, source: EntrySource, starts: range, l
     """Yield the formatted blocks that begin at the indexes `starts`, without outcomes. Stop when `writer` reaches its
     limit."""
     for start in starts:
-        end = min(start + BLOCK - 1, last)
+        end = min(start + ENTRIES_PER_BLOCK - 1, last)
         items = source.forwards(start, end)
         yield from writer.block((item if isinstance(item, Gap) else (item, None) for item in items), end)
         if not writer.left:
@@ -334,7 +336,7 @@ def _raise_for_damage(gaps: list[Gap]) -> None:
 def _follows_restore(peer: OpenPeer) -> bool:
     try:
         with peer.log.read() as txn:
-            return read_base(txn)[0] == RESTORED_AT
+            return read_base(txn)[0] == RESTORED_GROUP_BASE
     except StoreError:  # the entries can be listed without the base
         return False
 
@@ -355,7 +357,7 @@ def _heading(peer: OpenPeer, style: DisplayStyle, wanted: EntryFilter, low: int,
     # The controllers' keys and the commands of a user's state machine are in no shard anyway.
     if style.shards is None and not style.controller and style.machine is None:
         lines.append("-- the number of shards is not known, so keys are shown without theirs: give --shards")
-    return [*lines, HEADER]
+    return [*lines, LOG_TABLE_HEADER]
 
 
 def _with_outcomes(
@@ -399,7 +401,7 @@ class BlockFormatter:
     ) -> None:
         self._lines, self._is_cut = lines, is_cut
         self._peer, self._wanted, self._style, self._form = peer, wanted, style, form
-        self._narrator = style.make_formatter()
+        self._formatter = style.make_formatter()
         self._table = LogTable()
         self._encode = json.JSONEncoder().encode
         self.left = sys.maxsize if wanted.limit is None else wanted.limit
@@ -410,7 +412,7 @@ class BlockFormatter:
         entries."""
         for entry in found:
             if isinstance(entry, Entry):
-                self._narrator.lines(entry)
+                self._formatter.lines(entry)
 
     def block(self, found: Iterable[EntryWithOutcomes | Gap], end: int) -> Iterator[Row]:
         """Yield the matching entries of `found` as one block that ends at index `end`. A long block is yielded in
@@ -432,9 +434,9 @@ class BlockFormatter:
             entry, outcomes = item
             if not self._wanted.matches(entry, self._style):
                 if self._style.controller:
-                    self._narrator.lines(entry)  # as in `feed_context`
+                    self._formatter.lines(entry)  # as in `feed_context`
                 continue
-            counts[KIND_NAMES[entry.kind]] += 1
+            counts[ENTRY_KIND_NAMES[entry.kind]] += 1
             self.left, shown = self.left - 1, entry.id.index
             if self._lines:
                 rows.append(_prerender_line(self._row(entry, outcomes), self._lines))
@@ -444,7 +446,7 @@ class BlockFormatter:
                 size += len(lines[-1])
             if not self.left:
                 break
-            if size >= BLOCK_CHARS:
+            if size >= MAX_BLOCK_PART_CHARS:
                 yield part() | {"through": shown, "more": True}
                 lines, rows, counts, size = [], [], Counter(), 0
         yield part() | {"through": end, "more": False}
@@ -473,7 +475,7 @@ class BlockFormatter:
         return self._table.lines(row) if self._form == "table" else self._encode(row)
 
     def _row(self, entry: Entry, outcomes: list[Row | None] | None) -> Row:
-        row = {"peer": self._peer, **describe_entry(entry, self._style, self._narrator)}
+        row = {"peer": self._peer, **describe_entry(entry, self._style, self._formatter)}
         # Only a command entry that was decoded has "operations". For any other entry, `outcomes` is empty too.
         if outcomes is not None:
             for operation_row, outcome in zip(row.get("operations", ()), outcomes, strict=True):
@@ -492,7 +494,7 @@ class BlockFormatter:
                 command = operation.command
                 # A line may be cut, so a transaction that also has other keys is described again, with the wanted keys
                 # first.
-                if text := self._narrator.format_for_keys(command, wanted.matches_key):
+                if text := self._formatter.format_for_keys(command, wanted.matches_key):
                     operation_row["text"] = text
                 if outcomes is not None:
                     operation_row["outcome"] = outcome_for_keys(command, operation_row["outcome"], wanted.matches_key)

@@ -24,16 +24,22 @@ from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
 
-from shardkv.ctrler.config_store import CURRENT, NEXT, request_key, unpack_config, unpack_outcome
-from shardkv.ctrler.repairs import REPAIRS
+from shardkv.ctrler.config_store import CURRENT_CONFIG_KEY, NEXT_CHANGE_KEY, request_key, unpack_config, unpack_outcome
+from shardkv.ctrler.repairs import REPAIRS_KEY
 from shardkv.machine import versioned
 from shardkv.machine.shards import scope_of
 from shardkv.raftlog.codec import CodecError, pack_membership
 from shardkv.raftlog.storage import CorruptLog, read_applied, read_base, read_journal
-from shardkv.raftlog.types import ZERO, Entry, EntryKind
+from shardkv.raftlog.types import ZERO_LOG_ID, Entry, EntryKind
 from shardkv.store.engine import CorruptRecord, StoreError
 from shardkv.store.records import prefix_stop
-from shardkv.tools.inspect.disk.entry_events import COPYING, PAST, PROBE, controller_record_event, events_of
+from shardkv.tools.inspect.disk.entry_events import (
+    COPY_ONLY_MOVE_STEPS,
+    PAST_CONFIG_KEY_PREFIX,
+    PROBE_MOVE_STEP,
+    controller_record_event,
+    events_of,
+)
 from shardkv.tools.inspect.disk.entry_source import EntrySource
 from shardkv.tools.inspect.disk.entry_text import format_member_change
 from shardkv.tools.inspect.disk.peer_directory import OpenPeer, open_log
@@ -44,7 +50,7 @@ from shardkv.tools.inspect.messages.json_lines import MembersChanged, Move
 from shardkv.tools.inspect.queries import peer_info
 from shardkv.tools.inspect.text.formatting import Row
 
-BATCH = 512
+ENTRIES_PER_OBJECT = 512
 """The maximum number of sketch rows, or of entry digests, in one yielded object."""
 
 
@@ -74,12 +80,12 @@ def digest_rows(directory: Path) -> Iterator[Row]:
         rows: list[list[object]] = []
         for entry in EntrySource(peer, None):
             if isinstance(entry, Entry):
-                told = events_of(entry) if entry.kind is EntryKind.MEMBERSHIP else ()
-                voters = next((one.voters for one in told if isinstance(one, MembersChanged)), None)
+                events = events_of(entry) if entry.kind is EntryKind.MEMBERSHIP else ()
+                voters = next((one.voters for one in events if isinstance(one, MembersChanged)), None)
                 rows.append([entry.index, entry.term, digest(entry).hex(), entry.kind.name.lower(), voters])
             elif entry.damage:
                 rows.append([entry.first, entry.last, entry.text, "gap", None])
-            if len(rows) == BATCH:
+            if len(rows) == ENTRIES_PER_OBJECT:
                 yield {"rows": rows}
                 rows = []
         yield {"rows": rows}
@@ -169,7 +175,7 @@ def _entry_rows(
             continue
         term, index = entry.id
         # A run ends with its term, at a gap, or when it has enough digests for one object.
-        if run is None or run["term"] != term or run["last"] + 1 != index or len(digests) == BATCH:
+        if run is None or run["term"] != term or run["last"] + 1 != index or len(digests) == ENTRIES_PER_OBJECT:
             if run is not None:
                 yield run | {"digests": b"".join(digests).hex()}
                 digests.clear()
@@ -184,8 +190,8 @@ def _entry_rows(
         for event in events_of(entry, controller=decodes_records):
             # A copy takes many steps, and only its beginning is of interest: the first rows in the new group, or the first
             # note in the old one. A probe is a chunk without rows, or a later page of a live copy.
-            if isinstance(event, Move) and event.step in COPYING:
-                if event.step == PROBE or (event.shard, event.num) in begun_copies:
+            if isinstance(event, Move) and event.step in COPY_ONLY_MOVE_STEPS:
+                if event.step == PROBE_MOVE_STEP or (event.shard, event.num) in begun_copies:
                     continue
                 begun_copies.add((event.shard, event.num))
             # The entry only lists the members. What is new follows from the membership before it.
@@ -204,7 +210,7 @@ def _current_config_number(peer: OpenPeer) -> int:
     # Committed entries may have a newer one than the stored state. If they cannot be applied, the stored one counts.
     for through_log in ("log" in peer.engines, False):
         with suppress(CorruptLog, CorruptRecord, CodecError), open_state_view(peer, through_log=through_log) as now:
-            value = controller_record(now.machine, now.txn, CURRENT)
+            value = controller_record(now.machine, now.txn, CURRENT_CONFIG_KEY)
             return 0 if value is None else unpack_config(value).num
     return 0
 
@@ -218,12 +224,14 @@ def _stored_config_rows(peer: OpenPeer) -> Iterator[Row]:
             found = None if (data := value(key)) is None else controller_record_event(key.encode(), data)
             return None if found is None else found.as_row()
 
-        yield {**current, "next": record(NEXT)}
-        if repairs := record(REPAIRS):
+        yield {**current, "next": record(NEXT_CHANGE_KEY)}
+        if repairs := record(REPAIRS_KEY):
             # The state does not say which entry wrote the record, so it gets the state's position. A kvsrv has none.
-            yield repairs | (ZERO if peer.is_kvsrv else read_applied(view.meta)[0])._asdict()
+            yield repairs | (ZERO_LOG_ID if peer.is_kvsrv else read_applied(view.meta)[0])._asdict()
         scope = scope_of(0, view.machine.record(view.state, 0))
-        for key, _ in versioned.rows_from(view.state, scope, scope + PAST, prefix_stop(scope + PAST)):
+        for key, _ in versioned.rows_from(
+            view.state, scope, scope + PAST_CONFIG_KEY_PREFIX, prefix_stop(scope + PAST_CONFIG_KEY_PREFIX)
+        ):
             if past := record(key.decode()):
                 # Why a change was cancelled is stored with the outcome of its request, if it had one.
                 outcome = value(request_key(bytes.fromhex(past["request"])))

@@ -26,15 +26,15 @@ from shardkv.tools.inspect.text.formatting import Row
 
 T = TypeVar("T")
 
-POLL_S = 0.003
+POLL_INTERVAL_S = 0.003
 """The interval at which the log database's latest transaction id is polled. The log is read only if that id has
 changed."""
-ALIVE_S = 0.5
+LIVENESS_CHECK_INTERVAL_S = 0.5
 """The interval between checks of whether the peer is running, and whether its log files were replaced."""
-OPENING_S = 30.0
+OPEN_RETRY_TIMEOUT_S = 30.0
 """How long to retry opening a log whose peer is writing without seeing this reader. A peer that has lost a lock file
 usually does that for a second."""
-REMEMBERED = 8192
+MAX_REMEMBERED_ENTRIES = 8192
 """The number of shown entries whose terms are remembered, to detect from which index the log was overwritten."""
 
 
@@ -111,7 +111,7 @@ class LogTail:
             news.append(item)
             self._seen[item.id.index] = item.id.term
             self.next = item.id.index + 1
-            if len(self._seen) > REMEMBERED:
+            if len(self._seen) > MAX_REMEMBERED_ENTRIES:
                 del self._seen[next(iter(self._seen))]
         # A batch has a limited size. An empty one means that there is no more to read.
         is_complete = not batch or self.next > last
@@ -162,7 +162,7 @@ def follow(directory: Path, first: int | None = None) -> Iterator[Row]:
         peer, style, tail = _open(directory, opened, begin)
         name, running = peer.name, peer.running
         # `style.members` looks up earlier entries in `peer.log`, which `_reopen` closes.
-        narrator = replace(style, members=None).make_formatter()
+        formatter = replace(style, members=None).make_formatter()
         yield {"event": "following", "peer": name, "from": tail.next, "running": running}
         parent = os.getppid()
         checked_at = time.monotonic()
@@ -172,7 +172,7 @@ def follow(directory: Path, first: int | None = None) -> Iterator[Row]:
             try:
                 for item in tail.poll():
                     if isinstance(item, Entry):
-                        row = describe_entry(item, style, narrator)
+                        row = describe_entry(item, style, formatter)
                         yield {"peer": name, **row, "again": tail.mark_shown(item.id.index)}
                     else:
                         yield item
@@ -180,7 +180,7 @@ def follow(directory: Path, first: int | None = None) -> Iterator[Row]:
                 # The peer cannot see this reader: it was stopped when the log was opened, or has a new lock file.
                 _reopen(directory, opened, tail)
             now = time.monotonic()
-            if now - checked_at >= ALIVE_S:
+            if now - checked_at >= LIVENESS_CHECK_INTERVAL_S:
                 checked_at = now
                 # A peer that shrinks its log replaces the files, and the open ones no longer grow.
                 if (present := _log_inodes(directory)) and present != files:
@@ -192,7 +192,7 @@ def follow(directory: Path, first: int | None = None) -> Iterator[Row]:
             if now - idle_sent_at >= 1.0:
                 idle_sent_at = now
                 yield {"event": "idle"}
-            time.sleep(POLL_S)
+            time.sleep(POLL_INTERVAL_S)
 
 
 def _reopen(directory: Path, opened: ExitStack, tail: LogTail) -> None:
@@ -202,9 +202,10 @@ def _reopen(directory: Path, opened: ExitStack, tail: LogTail) -> None:
 def _open(directory: Path, opened: ExitStack, read: Callable[[OpenPeer], T]) -> T:
     """Close the log in `opened`, open it again, and return `read(peer)`.
 
-    Retry for up to `OPENING_S` on `PeerStarted`, which means that the pages that were read may have been overwritten.
+    Retry for up to `OPEN_RETRY_TIMEOUT_S` on `PeerStarted`, which means that the pages that were read may have been
+    overwritten.
     """
-    end = time.monotonic() + OPENING_S
+    end = time.monotonic() + OPEN_RETRY_TIMEOUT_S
     while True:
         with suppress(PeerStarted):  # each earlier read has had its own check
             opened.close()
@@ -217,7 +218,7 @@ def _open(directory: Path, opened: ExitStack, read: Callable[[OpenPeer], T]) -> 
         except PeerStarted:
             if time.monotonic() > end:
                 raise
-        time.sleep(POLL_S)
+        time.sleep(POLL_INTERVAL_S)
 
 
 def _log_inodes(directory: Path) -> list[int]:

@@ -33,7 +33,7 @@ from shardkv.raftlog.storage import (
     read_slot,
     state_tables,
 )
-from shardkv.raftlog.types import RESTORED_AT, Entry, EntryKind, LogId
+from shardkv.raftlog.types import RESTORED_GROUP_BASE, Entry, EntryKind, LogId
 from shardkv.store.engine import CorruptRecord, FormatMismatch, StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.inspect.copies.export import import_peer
@@ -44,7 +44,7 @@ from shardkv.tools.inspect.disk.operation_effects import apply
 from shardkv.tools.inspect.disk.peer_directory import NothingToRead, OpenPeer, PeerView, open_peer
 from shardkv.tools.inspect.disk.readable_entries import Gap, index_range, readable_entries
 from shardkv.tools.inspect.disk.stored_state import (
-    HELD,
+    SHARD_STATES_WITH_DATA,
     Replayer,
     log_continues_state,
     open_overlay_replayer,
@@ -184,11 +184,11 @@ class FullReplay:
         shard: int | None = None,
     ) -> None:
         self._peer, self._shards, self._export, self._since = peer, shards, export, since
-        self._done, self._whole_log = 0, whole_log
+        self._last_index_done, self._whole_log = 0, whole_log
         self._skips, self._shard = skips, shard
         self._replay: Replay | None = None
         self._held = ExitStack()  # what the player reads
-        self._blind: list[list[int]] = []
+        self._unknown_state_ranges: list[list[int]] = []
         self._is_restored = False
         self._limits: list[str] = []
         self.start = ""
@@ -200,7 +200,7 @@ class FullReplay:
         """Sentences for the user that say which parts of the history are missing or could not be replayed."""
         blind = (
             f"for entries {first}..{last} the state before them is gone: most outcomes and all expiries are not known"
-            for first, last in self._blind
+            for first, last in self._unknown_state_ranges
         )
         return [*self._limits, *blind]
 
@@ -278,10 +278,14 @@ class FullReplay:
 
         window = UndoWindow(source, view, self._shards)
         kept = self._undo_log_start(window, there, low)
-        self._is_restored |= there.base == RESTORED_AT or (kept == RESTORED_AT.index and window.first == RESTORED_AT)
-        if self._since > kept > self._done:  # the entries up to there are not wanted, so skipping them is no limit
-            self._done, self._replay = kept, None
-        elif self._done == 0 and low == 1:  # the log is complete, so it needs no stored state
+        self._is_restored |= there.base == RESTORED_GROUP_BASE or (
+            kept == RESTORED_GROUP_BASE.index and window.first == RESTORED_GROUP_BASE
+        )
+        if (
+            self._since > kept > self._last_index_done
+        ):  # the entries up to there are not wanted, so skipping them is no limit
+            self._last_index_done, self._replay = kept, None
+        elif self._last_index_done == 0 and low == 1:  # the log is complete, so it needs no stored state
             self._replay = self._start_from_empty(source, window, there)
             self.start = "an empty state"
             if source is not self._peer:  # the user is told that an export was used, and which
@@ -297,7 +301,7 @@ class FullReplay:
         yield from self._entries(source, view, min(there.stored.index, last))
 
         # Go on from this source's stored state, unless an earlier source has already led past it.
-        if self._done <= there.stored.index and self._continues(view, there):
+        if self._last_index_done <= there.stored.index and self._continues(view, there):
             self._skip_to(there.stored.index)
             self._held.close()
             player = stack.enter_context(open_overlay_replayer(view))
@@ -326,27 +330,29 @@ class FullReplay:
         """
         # The log continues at the replay's position, no unwanted entries are left to skip, and the state there is
         # known: it is that of the player, or the empty one.
-        if self._done + 1 >= max(low, self._since) and (self._replay is not None or self._done == 0):
+        if self._last_index_done + 1 >= max(low, self._since) and (
+            self._replay is not None or self._last_index_done == 0
+        ):
             return there.stored.index
         # The last state that can be restored before the next wanted entry, or else the earliest one.
-        kept = window.checkpoint_for_index(max(self._done, self._since - 1)).index
+        kept = window.checkpoint_for_index(max(self._last_index_done, self._since - 1)).index
         # A complete log is replayed from entry 1, unless a kept state before `since` is a shorter way.
         return there.stored.index if low == 1 and not 0 < kept < self._since else kept
 
     def _undo_log_steps(self, window: UndoWindow, stored: int) -> Iterator[ReplayStep | Replayer]:
         """Yield a `Replayer`, and then a step for each entry in `window` that has not been replayed yet, up to the
         index `stored`."""
-        if self._done < stored:
+        if self._last_index_done < stored:
             entries = partial(window.kept_entries, last=stored)
-            with window.replayer_at(self._done) as player, ExitStack() as stack:
+            with window.replayer_at(self._last_index_done) as player, ExitStack() as stack:
                 yield player
                 replay = Replay(player, self._shard)
                 if self._skips:
                     replay = stack.enter_context(closing(SkippingReplay(player, window, entries, self._shard)))
-                for entry in entries(self._done + 1):
+                for entry in entries(self._last_index_done + 1):
                     yield ReplayStep(entry, replay, window.view)
                     replay.advance_past(entry)
-            self._done, self._replay = stored, None
+            self._last_index_done, self._replay = stored, None
 
     def _check_continuity(self, view: PeerView, there: PeerExtent, name: str) -> None:
         """Check that the log in `view` has the same entry as the replay at the replay's current position.
@@ -391,7 +397,7 @@ class FullReplay:
 
         With `quietly`, entries before the start of the source's log are skipped as compacted, and not yielded as a gap.
         """
-        first = self._done + 1
+        first = self._last_index_done + 1
         if quietly:
             with source.log.read() as txn:
                 low, high = index_range(txn)
@@ -402,31 +408,33 @@ class FullReplay:
             if isinstance(item, Gap):
                 self._limits.append(item.text)
                 self.damaged |= item.damage
-                self.unknown += item.last - self._done
+                self.unknown += item.last - self._last_index_done
                 # Without the effects of these entries, the states after them are unknown.
-                self._done, self._replay = item.last, None
+                self._last_index_done, self._replay = item.last, None
                 yield item
                 continue
             require_shard_count(source, self._shards, item)
-            self._done = item.id.index
+            self._last_index_done = item.id.index
             if self._replay is None:
                 # Consecutive entries without a known state make one range, and so one sentence in `limits`.
-                if not self._blind or self._blind[-1][1] + 1 != self._done:
-                    self._blind.append([self._done, self._done])
-                self._blind[-1][1] = self._done
+                if not self._unknown_state_ranges or self._unknown_state_ranges[-1][1] + 1 != self._last_index_done:
+                    self._unknown_state_ranges.append([self._last_index_done, self._last_index_done])
+                self._unknown_state_ranges[-1][1] = self._last_index_done
                 self.unknown += 1
             yield ReplayStep(item, self._replay, later)
             if self._replay is not None:
                 self._replay.advance_past(item)
 
     def _skip_to(self, index: int) -> None:
-        if index > self._done:
-            if self._is_restored and index == RESTORED_AT.index:
+        if index > self._last_index_done:
+            if self._is_restored and index == RESTORED_GROUP_BASE.index:
                 self._limits.append("earlier writes, because the past begins with a restore from a backup")
             else:
-                self._limits.append(f"entries {self._done + 1}..{index} are compacted, and no export has them")
-            self.unknown += index - self._done
-            self._done, self._replay = index, None
+                self._limits.append(
+                    f"entries {self._last_index_done + 1}..{index} are compacted, and no export has them"
+                )
+            self.unknown += index - self._last_index_done
+            self._last_index_done, self._replay = index, None
 
     def _note_damage(self, text: str) -> None:
         self._limits.append(text)
@@ -461,7 +469,11 @@ def outcome_from_session(later: PeerView, operation: Operation, command: Command
         return None
     shard = shard_of(command.key, later.machine.shard_count(later.state))
     record = later.machine.record(later.state, shard)
-    session = session_of(later.state, scope_of(shard, record), operation.client) if record.state in HELD else None
+    session = (
+        session_of(later.state, scope_of(shard, record), operation.client)
+        if record.state in SHARD_STATES_WITH_DATA
+        else None
+    )
     reply = None if session is None else dict(session.replies).get(operation.seq)
     if reply is None:
         return None

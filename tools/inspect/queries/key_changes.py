@@ -15,7 +15,7 @@ from shardkv.tools.inspect.disk.stored_state import Replayer
 from shardkv.tools.inspect.disk.token_names import without_verifiers
 from shardkv.tools.inspect.queries.full_replay import ReplayStep, operations_of, outcomes_of
 from shardkv.tools.inspect.text.controller_records import format_record
-from shardkv.tools.inspect.text.formatting import PAGE_VALUE_BYTES, Row, format_multiline
+from shardkv.tools.inspect.text.formatting import BROWSER_VALUE_MAX_BYTES, Row, format_multiline
 
 
 def outcomes_with_values(step: ReplayStep, style: DisplayStyle) -> list[Row | None]:
@@ -67,4 +67,4 @@ def _format_value(key: bytes, value: bytes, style: DisplayStyle) -> str:
         with suppress(CodecError):
             fields = to_json_value(loads_stored(value))
             value = (format_record(key.decode(errors="replace"), fields) or json.dumps(fields)).encode()
-    return format_multiline(value, PAGE_VALUE_BYTES)
+    return format_multiline(value, BROWSER_VALUE_MAX_BYTES)

@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 
 from shardkv.config import shard_of
-from shardkv.ctrler.config_store import TOKENS, unpack_grants
+from shardkv.ctrler.config_store import TOKENS_KEY, unpack_grants
 from shardkv.machine import versioned
 from shardkv.machine.shards import scope_of
 from shardkv.peer.exports import kept_exports
@@ -22,13 +22,13 @@ from shardkv.raftlog.types import Entry, EntryKind
 from shardkv.store.engine import CorruptRecord, StoreError
 from shardkv.tools.inspect.disk.entry_json import DecodedOperation, DisplayStyle, decoded_operation, describe_operation
 from shardkv.tools.inspect.disk.entry_source import EntrySource
-from shardkv.tools.inspect.disk.entry_text import ROW, EntryFormatter, outcome_for_keys, steps_done
+from shardkv.tools.inspect.disk.entry_text import CHUNK_ROW_PREFIX, EntryFormatter, outcome_for_keys, steps_done
 from shardkv.tools.inspect.disk.lazy_replay import NeedsAllShards, Replay
 from shardkv.tools.inspect.disk.operation_effects import apply, shard_for
 from shardkv.tools.inspect.disk.peer_directory import OpenPeer, open_log, open_peer
 from shardkv.tools.inspect.disk.shard_count import ShardsUnknown, shard_count
 from shardkv.tools.inspect.disk.stored_state import (
-    HELD,
+    SHARD_STATES_WITH_DATA,
     Replayer,
     controller_record,
     key_row,
@@ -63,7 +63,7 @@ from shardkv.wire.protocol import (
 )
 from shardkv.wire.shard_copy import decode_entries
 
-_EXPIRE = encode_command(Expire())
+_ENCODED_EXPIRE_COMMAND = encode_command(Expire())
 
 
 def history(
@@ -128,8 +128,8 @@ def _history(
             present = key_row(now, name, in_hex)
         # The controllers' only shard is not one of the cluster's, so their operations are shown without it.
         style = DisplayStyle(in_hex=in_hex, shards=shards if peer.stamp.gid else None, controller=peer.stamp.gid == 0)
-        subject = _KeyTracker(name, head["shard"], count, here, style, style.make_formatter(), directory)
-        shard = subject.shard if one_shard else None
+        tracker = _KeyTracker(name, head["shard"], count, here, style, style.make_formatter(), directory)
+        shard = tracker.shard if one_shard else None
         past = FullReplay(peer, shards, None if export is None else Path(export), skips=skips, shard=shard)
         rows: list[Row] = []
         # A gap between exports is found only on the way. Stopping early would hide it, and `replays_from` would be wrong.
@@ -140,7 +140,7 @@ def _history(
         stopped_at = None
         for done, step in enumerate(stack.enter_context(closing(past.walk()))):
             if isinstance(step, Replayer):  # the replay goes on from another state
-                subject.track_expiry(step)
+                tracker.track_expiry(step)
             # A gap in the log is reported through `past.limits`.
             if not isinstance(step, ReplayStep):
                 continue
@@ -149,15 +149,15 @@ def _history(
                 yield from progress_reports(done, done + here.last - index)
             # The state before this entry is gone, so only a session may still remember an outcome.
             if step.replay is None:
-                rows += subject.operations_from_sessions(step)
+                rows += tracker.operations_from_sessions(step)
                 continue
             if index > last_replayed + 1:  # the entry before it is gone, or had no known state
                 replays_from = index
             if known_from is not None and index >= known_from:
                 stopped_at = index
                 break
-            if not skips or subject.may_concern(step.entry):
-                rows += subject.replay_entry(step.replay, step.entry)
+            if not skips or tracker.may_concern(step.entry):
+                rows += tracker.replay_entry(step.replay, step.entry)
             last_replayed = index
         if stopped_at is None and last_replayed < here.last:  # not even the last entry has a known state
             replays_from = here.last + 1
@@ -184,7 +184,7 @@ def token_names(directory: Path) -> Row:
 
 def _logged_grants(peer: OpenPeer) -> Iterator[Grant]:
     """Yield the grants of each list of tokens in a controller's recent past and log, oldest first."""
-    key = TOKENS.encode()
+    key = TOKENS_KEY.encode()
     for entry in EntrySource(peer):
         if not isinstance(entry, Entry) or key not in entry.data:  # searching the bytes saves decoding them
             continue
@@ -219,7 +219,7 @@ def _last_grants(peer: OpenPeer) -> tuple[Grant, ...] | None:
     with suppress(StoreError, CodecError):
         last = 0 if peer.is_kvsrv else read_extent(peer).last
         with open_state_view(peer, through_log=not peer.is_kvsrv, committed=last) as now:
-            grants = controller_record(now.machine, now.txn, TOKENS)
+            grants = controller_record(now.machine, now.txn, TOKENS_KEY)
         return () if grants is None else unpack_grants(grants)
     return None
 
@@ -229,7 +229,9 @@ def _is_from_clients(entry: Entry) -> bool:
     decoded."""
     try:
         # The fifth item of an operation is its command.
-        return all(not moves_shards(operation[4]) or operation[4] == _EXPIRE for operation in loads(entry.data))
+        return all(
+            not moves_shards(operation[4]) or operation[4] == _ENCODED_EXPIRE_COMMAND for operation in loads(entry.data)
+        )
     except (CodecError, TypeError, LookupError, AttributeError):  # it is not a list of operations
         return False
 
@@ -244,14 +246,14 @@ class _KeyTracker:
     shards: int
     here: PeerExtent
     style: DisplayStyle
-    narrator: EntryFormatter
+    formatter: EntryFormatter
     directory: Path
-    due_ms: int = versioned.NEVER_MS
+    due_ms: int = versioned.NEVER_EXPIRES_MS
     """The earliest entry time at which the key can expire."""
 
     def track_expiry(self, player: Replayer) -> None:
         """Update `due_ms` from the key's expiry time in the current state of `player`."""
-        self.due_ms = versioned.NEVER_MS
+        self.due_ms = versioned.NEVER_EXPIRES_MS
         if (row := self._stored_row(player)) and row.expires_ms:
             due_ms = row.expires_ms - player.record(self.shard).ahead_ms
             # The group's time never goes back, though that of its entries may.
@@ -325,7 +327,7 @@ class _KeyTracker:
             # A live copy also carries patches, for rows that have changed since they were copied.
             parts = (command.patches, command.entries) if isinstance(command, LiveChunk) else (command.entries,)
             try:
-                return any(name == ROW + self.key for part in parts for name, _ in decode_entries(part))
+                return any(name == CHUNK_ROW_PREFIX + self.key for part in parts for name, _ in decode_entries(part))
             except CodecError:  # nothing shows that it has the key
                 return False
         # `replay_entry` reports an expiry only if it hits this key. A NOTE only prepares a live copy, and stores nothing.
@@ -347,15 +349,16 @@ class _KeyTracker:
 
     def _version(self, player: Replayer) -> int | None:
         """Return the key's version: 0 if it is missing, None if the group does not hold the shard."""
-        if player.record(self.shard).state not in HELD:
+        if player.record(self.shard).state not in SHARD_STATES_WITH_DATA:
             return None
         row = self._stored_row(player)
         return 0 if row is None else row.version
 
     def _stored_row(self, player: Replayer) -> versioned.StoredRow | None:
-        """Return the key's row, unless it has expired. A shard is also `HELD` while it arrives or is frozen."""
+        """Return the key's row, unless it has expired. A shard is also `SHARD_STATES_WITH_DATA` while it arrives or is
+        frozen."""
         record = player.record(self.shard)
-        if record.state not in HELD:
+        if record.state not in SHARD_STATES_WITH_DATA:
             return None
         return versioned.live_row(player.view, scope_of(self.shard, record), self.key, record.time_ms)
 
@@ -379,9 +382,9 @@ class _KeyTracker:
         if self.style.controller and isinstance(one.command, Put):
             # The controllers' list of tokens has their verifiers, which are never shown.
             one = one._replace(command=one.command._replace(value=without_verifiers(one.command.value)))
-        said = describe_operation(one, self.style, self.narrator)
+        said = describe_operation(one, self.style, self.formatter)
         # A transaction or a live page may have many keys, so its description is narrowed to this key.
-        if text := self.narrator.format_for_key(one.command, self.key):
+        if text := self.formatter.format_for_key(one.command, self.key):
             said["text"], outcome = text, outcome_for_keys(one.command, outcome, self.key.__eq__)
         return {
             "index": index,

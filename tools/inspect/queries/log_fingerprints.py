@@ -21,7 +21,7 @@ from shardkv.tools.inspect.messages.entry_digests import DIGEST_BYTES
 from shardkv.tools.inspect.queries.event_trace import trace_header
 from shardkv.tools.inspect.text.formatting import Row
 
-_RECORDS = 2048
+_RECORDS_PER_TRANSACTION = 2048
 """The number of records read in one transaction. It is large because each yielded object costs a check of the peer's
 files."""
 
@@ -43,8 +43,8 @@ def _fingerprint_log(directory: Path) -> Iterator[Row]:
         yield trace_header(peer) | {"shape": asdict(log_shape(peer))}
         with peer.log.read() as txn:
             low, high = index_range(txn)
-        for first in range(low, high + 1, _RECORDS):
-            yield from _digests_by_term(peer.log, first, min(first + _RECORDS, high + 1))
+        for first in range(low, high + 1, _RECORDS_PER_TRANSACTION):
+            yield from _digests_by_term(peer.log, first, min(first + _RECORDS_PER_TRANSACTION, high + 1))
         yield EntrySource(peer, to_read=False).available_range()
 
 

@@ -11,7 +11,7 @@ from shardkv.machine.shards import State, arrival_config_num
 from shardkv.peer.exports import kept_exports
 from shardkv.raftlog.storage import CorruptLog
 from shardkv.raftlog.types import EntryKind
-from shardkv.tools.inspect.disk.entry_events import COPYING, events_of
+from shardkv.tools.inspect.disk.entry_events import COPY_ONLY_MOVE_STEPS, events_of
 from shardkv.tools.inspect.disk.entry_source import EntrySource
 from shardkv.tools.inspect.disk.peer_directory import open_peer
 from shardkv.tools.inspect.disk.readable_entries import Gap, digest
@@ -49,11 +49,11 @@ def summarize_moves(directory: Path, shards: int | None) -> Row:
             if entry.kind is EntryKind.COMMAND:
                 for event in events_of(entry):
                     # Steps that only copy rows do not hand a shard over.
-                    if isinstance(event, Move) and event.step not in COPYING:
+                    if isinstance(event, Move) and event.step not in COPY_ONLY_MOVE_STEPS:
                         steps.add((event.step, event.shard, event.num))
                 first_command = first_command or entry.index
                 time_ms = entry.time_ms
-        deque(view.state.scan(versioned.ROWS), 0)  # reads each row, so that a damaged one raises
+        deque(view.state.scan(versioned.ROWS_TABLE), 0)  # reads each row, so that a damaged one raises
         with window.replayer_at(here.last) as player:
             records = enumerate(player.machine.records(player.view, slice(None)))
         return {

@@ -9,10 +9,10 @@ from functools import partial
 from pathlib import Path
 
 from shardkv.config import NSHARDS
-from shardkv.peer.past_format import FOLDER
+from shardkv.peer.past_format import PAST_DIR_NAME
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.storage import (
-    EMPTY,
+    EMPTY_MEMBERSHIP,
     CorruptLog,
     hard_copies,
     read_applied,
@@ -36,10 +36,10 @@ from shardkv.tools.inspect.disk.verify import damaged_records, record_count
 from shardkv.tools.inspect.messages.peer_starts import starts_in_journal
 from shardkv.tools.inspect.text.formatting import Row, format_numbered, pluralize
 
-WRONG_MAX = 10
+MAX_DAMAGED_RECORDS_LISTED = 10
 """The maximum number of damaged records that `inspect info` lists by name."""
 
-KEYS = (
+INFO_JSON_KEYS = (
     *("name", "directory", "running", "cluster", "gid", "peer", "incarnation", "format", "engine", "store", "boot"),
     *("term", "vote", "mode", "recover_to", "highest", "hard_copies", "commit", "base", "first", "last", "applied"),
     *("membership", "learners", "additions"),
@@ -51,7 +51,7 @@ KEYS = (
 
 
 def info(directory: Path) -> Row:
-    """Return the object that `inspect info` shows for the peer in `directory`. It has all of `KEYS`.
+    """Return the object that `inspect info` shows for the peer in `directory`. It has all of `INFO_JSON_KEYS`.
 
     Fields that do not apply to this kind of peer are null. Positions are [term, index].
 
@@ -66,10 +66,10 @@ def info(directory: Path) -> Row:
     with open_either(directory) as peer:
         wrong = list(damaged_records(peer))
         row: Row = {
-            **dict.fromkeys(KEYS),
+            **dict.fromkeys(INFO_JSON_KEYS),
             **peer_summary(peer),
             "records": record_count(peer),
-            "records_wrong": wrong[:WRONG_MAX],
+            "records_wrong": wrong[:MAX_DAMAGED_RECORDS_LISTED],
             "checksums": f"{len(wrong)} records are wrong" if wrong else "all records pass",
         }
         if not peer.without_state:
@@ -135,7 +135,7 @@ def peer_summary(peer: OpenPeer) -> Row:
     }
     if peer.is_kvsrv:
         return {**row, "term": 0, "commit": 0, "base": [0, 0], "last": [0, 0], "applied": [0, 0]}
-    members = EMPTY
+    members = EMPTY_MEMBERSHIP
     # If one of log/ and state/ cannot be used, the other still gives its part.
     if not peer.without_log:
         with peer.log.read() as log:
@@ -188,11 +188,16 @@ def _group_addresses(peer: OpenPeer) -> list[tuple[int, list[str]]] | None:
 
     A group that has reported none gets the addresses in the configuration, which date from its join.
     """
-    from shardkv.ctrler.config_store import CURRENT, addresses_key, unpack_config, unpack_group  # which loads Trio
+    from shardkv.ctrler.config_store import (  # which loads Trio
+        CURRENT_CONFIG_KEY,
+        addresses_key,
+        unpack_config,
+        unpack_group,
+    )
 
     with suppress(StoreError, CodecError), open_state_view(peer, through_log="log" in peer.engines) as now:
         record = partial(controller_record, now.machine, now.txn)
-        groups = unpack_config(current).groups if (current := record(CURRENT)) else {}
+        groups = unpack_config(current).groups if (current := record(CURRENT_CONFIG_KEY)) else {}
         return [
             (gid, list(unpack_group(record(addresses_key(gid)), None)[0] or names)) for gid, names in groups.items()
         ]
@@ -207,7 +212,7 @@ def _undo_log_info(peer: OpenPeer) -> Row:
     """
     size = None
     with suppress(OSError):
-        size = sum(DiskFiles(peer.directory / FOLDER).sizes().values())
+        size = sum(DiskFiles(peer.directory / PAST_DIR_NAME).sizes().values())
     with open_window(peer, kinds=()) as window:
         return {"first": list(window.first), "time_ms": window.time_ms or None, "bytes": size}
 
@@ -227,9 +232,9 @@ def committed_configuration(peer: OpenPeer) -> Row:
 def configuration_at(now: StateView, shards: int | None) -> Row:
     """Return {num, next, json} for the controller state `now`: the number of the current configuration, the number of
     an unfinished change, and the configuration as JSON."""
-    from shardkv.ctrler.service import configuration  # which imports all of a peer
+    from shardkv.ctrler.service import describe_configuration  # which imports all of a peer
 
-    found = configuration(now.txn, shards or NSHARDS)
+    found = describe_configuration(now.txn, shards or NSHARDS)
     # Configuration 0 is made up from the number of shards alone. If that is a guess, it is not shown.
     return found | {"json": ""} if shards is None and found["num"] == 0 else found
 

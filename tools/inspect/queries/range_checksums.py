@@ -10,7 +10,7 @@ from itertools import pairwise
 from pathlib import Path
 from zlib import crc32
 
-from shardkv.peer.past_format import FOLDER, Kind, checkpoint, flushes_before
+from shardkv.peer.past_format import PAST_DIR_NAME, FrameKind, checkpoint, flushes_before
 from shardkv.raftlog.codec import dumps_plain, loads_stored, pack_entry
 from shardkv.raftlog.types import Entry
 from shardkv.store.segments import DiskFiles
@@ -63,9 +63,9 @@ def _encoded_ranges(peer: OpenPeer, edges: list[int]) -> Iterator[tuple[int, int
     yield from logged(last + 1, high)
     # If past/ cannot be read, the log gives what it has.
     with suppress(OSError):
-        for piece in flushes_before(DiskFiles(peer.directory / FOLDER), stored):
+        for piece in flushes_before(DiskFiles(peer.directory / PAST_DIR_NAME), stored):
             # The other frames of a piece, such as its old rows, hold no entries.
-            for payload in (payload for kind, payload in reversed(piece.frames) if kind == Kind.ENTRIES):
+            for payload in (payload for kind, payload in reversed(piece.frames) if kind == FrameKind.ENTRIES):
                 head_bytes, count = _parse_cbor_array_head(payload)
                 first = last - count + 1
                 if bisect_right(edges, first) == bisect_right(edges, last):
@@ -84,6 +84,6 @@ def _parse_cbor_array_head(frame: bytes) -> tuple[int, int]:
     array."""
     if frame[0] < 0x98:  # a count below 24 is part of the first byte
         return 1, frame[0] - 0x80
-    # After 0x98 the count has one byte, and after 0x99 two. No frame has more entries (`peer.past.FRAME_ITEMS`).
+    # After 0x98 the count has one byte, and after 0x99 two. No frame has more entries (`peer.past.MAX_FRAME_ITEMS`).
     head_bytes = 2 if frame[0] == 0x98 else 3
     return head_bytes, int.from_bytes(frame[1:head_bytes], "big")

@@ -18,8 +18,8 @@ from shardkv.tools.inspect.queries.write_counts import write_kind
 from shardkv.tools.inspect.text.formatting import Row
 from shardkv.wire.protocol import Delete, DeleteStep, Put, Transact, decode_command, encoded_prefixes
 
-_PUTS = encoded_prefixes(lambda kind: kind.cls is Put)
-_OTHER_WRITES = encoded_prefixes(lambda kind: kind.cls in (Delete, Transact))
+_PUT_COMMAND_PREFIXES = encoded_prefixes(lambda kind: kind.cls is Put)
+_DELETE_OR_TXN_PREFIXES = encoded_prefixes(lambda kind: kind.cls in (Delete, Transact))
 
 
 def count_requests(directory: Path, first: int, last: int, tick_ms: int) -> Iterator[Row]:
@@ -39,9 +39,9 @@ def count_requests(directory: Path, first: int, last: int, tick_ms: int) -> Iter
                 tick["last"] = entry.index
                 with suppress(CodecError):
                     for operation in decode_operations(entry.data):
-                        if operation.command.startswith(_PUTS):  # the usual case needs no decoding
+                        if operation.command.startswith(_PUT_COMMAND_PREFIXES):  # the usual case needs no decoding
                             tick["written"] += 1
-                        elif operation.command.startswith(_OTHER_WRITES):
+                        elif operation.command.startswith(_DELETE_OR_TXN_PREFIXES):
                             _count_operation(operation, tick, bulk)
             if tick["written"] or tick["deleted"]:
                 yield tick | {

@@ -42,11 +42,11 @@ from shardkv.wire.protocol import (
 )
 from shardkv.wire.protocol import Step as TransactionStep
 
-PAGE_BYTES = 1 << 20
+MAX_BATCH_BYTES = 1 << 20
 """The approximate size at which a page of rows, or a batch of objects, is ended and yielded."""
 
-_OBJECT_BYTES = 256
-_WHOLE = (State.SERVING, State.FROZEN)
+_ESTIMATED_OBJECT_BYTES = 256
+_COMPLETE_SHARD_STATES = (State.SERVING, State.FROZEN)
 
 
 def shard_history(directory: Path, shards: int | None, only: list[int] | None = None) -> Iterator[Row]:
@@ -57,10 +57,10 @@ def shard_history(directory: Path, shards: int | None, only: list[int] | None = 
     batch, size = [], 0
     for row in _history_segments(directory, shards, None if only is None else set(only)):
         batch.append(row)
-        size += _OBJECT_BYTES * (1 + len(row.get("hints", ()))) + sum(
-            len(one[2] or "") + _OBJECT_BYTES for one in row.get("rows", ())
+        size += _ESTIMATED_OBJECT_BYTES * (1 + len(row.get("hints", ()))) + sum(
+            len(one[2] or "") + _ESTIMATED_OBJECT_BYTES for one in row.get("rows", ())
         )
-        if size > PAGE_BYTES:
+        if size > MAX_BATCH_BYTES:
             yield {"batch": batch}
             batch, size = [], 0
     yield {"batch": batch}
@@ -85,14 +85,14 @@ def _history_segments(directory: Path, shards: int | None, only: set[int] | None
     """
     with open_peer(directory) as peer:
         past = FullReplay(peer, shard_count(peer, shards))
-        stretches = _OpenSegments(directory, only)
+        segments = _OpenSegments(directory, only)
         for step in past.walk():
             if isinstance(step, Replayer):
-                yield from stretches.resume_from(step)
+                yield from segments.resume_from(step)
             elif not isinstance(step, ReplayStep):
-                yield from stretches.end_all("gap")
+                yield from segments.end_all("gap")
             elif step.player is None:
-                yield from stretches.end_all("gap")
+                yield from segments.end_all("gap")
                 hints = list(_possible_writes(step.entry, step.later.machine.shard_count(step.later.state), directory))
                 yield _entry_row(step.entry) | {
                     "time_ms": step.entry.time_ms,
@@ -101,8 +101,8 @@ def _history_segments(directory: Path, shards: int | None, only: set[int] | None
                 }
             else:
                 yield _entry_row(step.entry)
-                yield from stretches.replay_entry(step.player, step.entry)
-        yield from stretches.end_all("held")
+                yield from segments.replay_entry(step.player, step.entry)
+        yield from segments.end_all("held")
         yield {"damage": past.limits if past.damaged else []}
 
 
@@ -118,7 +118,9 @@ def shard_change_counts(directory: Path, shards: int) -> Row:
         open_overlay_replayer(view, to_the_end=True) as player,
     ):
         records = enumerate(view.machine.records(player.view, slice(None)))
-        return {"changes": [[shard, record.changes] for shard, record in records if record.state in _WHOLE]}
+        return {
+            "changes": [[shard, record.changes] for shard, record in records if record.state in _COMPLETE_SHARD_STATES]
+        }
 
 
 def _entry_row(entry: Entry) -> Row:
@@ -183,7 +185,7 @@ class _OpenSegments:
         for shard, record in enumerate(player.machine.records(player.view, slice(None))):
             if shard in self._open and self._open[shard]._replace(incarnation=0) != record._replace(incarnation=0):
                 yield self._end(shard, "gap")
-            if shard not in self._open and record.state in _WHOLE:
+            if shard not in self._open and record.state in _COMPLETE_SHARD_STATES:
                 yield from self._begin(player, shard, record, installed=False)
 
     def end_all(self, how: str) -> list[Row]:
@@ -211,7 +213,7 @@ class _OpenSegments:
                 record = player.record(shard)
                 old = self._open.get(shard)
                 # A shard in any other state is still arriving, or is gone.
-                is_whole = record.state in _WHOLE
+                is_whole = record.state in _COMPLETE_SHARD_STATES
                 # A shard that arrived under another configuration is another copy, with a segment of its own.
                 if old is None or not is_whole or arrival_config_num(record) != arrival_config_num(old):
                     if old is not None:
@@ -242,7 +244,7 @@ class _OpenSegments:
         for key, payload in versioned.rows_from(player.view, scope, scope, prefix_stop(scope)):
             page.append(_key_row(key, versioned.decode_row(scope, key, payload)))
             size += len(key) + len(payload)
-            if size > PAGE_BYTES:
+            if size > MAX_BATCH_BYTES:
                 yield {"shard": shard, "rows": page}
                 page, size = [], 0
         yield {"shard": shard, "rows": page}

@@ -37,7 +37,7 @@ from shardkv.tools.inspect.disk.peer_directory import NothingToRead, OpenPeer, o
 from shardkv.tools.inspect.disk.readable_entries import readable_entries
 from shardkv.tools.inspect.disk.shard_count import shard_count
 from shardkv.tools.inspect.disk.stored_state import (
-    HELD,
+    SHARD_STATES_WITH_DATA,
     Replayer,
     StateView,
     key_text,
@@ -59,10 +59,10 @@ from shardkv.tools.inspect.queries.full_replay import (
     read_extent,
 )
 from shardkv.tools.inspect.queries.peer_info import configuration_at
-from shardkv.tools.inspect.text.fixed_phrases import STORED_STATE
+from shardkv.tools.inspect.text.fixed_phrases import STORED_STATE_PHRASE
 from shardkv.tools.inspect.text.formatting import Row, format_bytes, format_position
 
-DIFFERENCES_MAX = 10
+MAX_DIFFERENCES_SHOWN = 10
 """The maximum number of differences between the replayed and the stored state that are shown."""
 
 
@@ -297,7 +297,7 @@ def _replay_from_stored(peer: OpenPeer, target: ReplayTarget) -> Iterator[_Repla
         with open_overlay_replayer(view) as player:
             for entry in player.catch_up(view.log, to):
                 require_shard_count(peer, target.shards, entry)
-            yield _ReplayedState(here, player, f"{STORED_STATE}, as of index {stored.index}", stored.index)
+            yield _ReplayedState(here, player, f"{STORED_STATE_PHRASE}, as of index {stored.index}", stored.index)
 
 
 def _summary(then: StateView, reached: _ReplayedState, committed: int) -> Row:
@@ -344,7 +344,7 @@ def _compare_with_stored(peer: OpenPeer, here: PeerExtent, player: Replayer, fro
         with peer.view() as view:
             if read_applied(view.meta)[0] == here.stored:  # else a running peer has written its state again
                 row["compared"] = "rows"
-                findings += islice(differences(player.machine, player.view, view.state), DIFFERENCES_MAX)
+                findings += islice(differences(player.machine, player.view, view.state), MAX_DIFFERENCES_SHOWN)
     return {**row, "findings": findings}
 
 
@@ -356,13 +356,13 @@ def differences(machine: VersionedMachine, replayed: ReadTxn, stored: ReadTxn) -
         # A shard's incarnation selects the scope, which is the prefix under which its rows are stored.
         if a._replace(incarnation=0) != b._replace(incarnation=0):
             yield f"shard {shard}: stored is {_shard_text(b)}, the log gives {_shard_text(a)}"
-        if a.state not in HELD or b.state not in HELD:
+        if a.state not in SHARD_STATES_WITH_DATA or b.state not in SHARD_STATES_WITH_DATA:
             continue
         scopes = scope_of(shard, a), scope_of(shard, b)
-        for key, ours, theirs in _differing_rows(versioned.ROWS, (replayed, stored), scopes):
+        for key, ours, theirs in _differing_rows(versioned.ROWS_TABLE, (replayed, stored), scopes):
             texts = [_row_text(scope, key, row) for scope, row in zip(scopes, (ours, theirs), strict=True)]
             yield f"shard {shard}, key {key_text(key, False)}: stored is {texts[1]}, the log gives {texts[0]}"
-        for key, _, _ in _differing_rows(sessions.SESSIONS, (replayed, stored), scopes):
+        for key, _, _ in _differing_rows(sessions.SESSIONS_TABLE, (replayed, stored), scopes):
             # The scope alone is the key of the counters.
             what = f"session of client {key.hex()}" if key else "count of the sessions"
             yield f"shard {shard}: the log gives another {what}"
@@ -379,14 +379,14 @@ def _differing_rows(
     streams = [view.scan(table, scope, prefix_stop(scope)) for view, scope in zip(views, scopes, strict=True)]
     heads = [next(stream, None) for stream in streams]
     while True:
-        keys = [head[0][versioned.SCOPE_BYTES :] for head in heads if head is not None]
+        keys = [head[0][versioned.SHARD_KEY_PREFIX_BYTES :] for head in heads if head is not None]
         if not keys:
             return
         # Both scans are sorted, so a side that is not at the lowest key lacks that key.
         key = min(keys)
         payloads: list[bytes | None] = [None, None]
         for side, head in enumerate(heads):
-            if head is not None and head[0][versioned.SCOPE_BYTES :] == key:
+            if head is not None and head[0][versioned.SHARD_KEY_PREFIX_BYTES :] == key:
                 payloads[side] = head[1]
                 heads[side] = next(streams[side], None)
         if payloads[0] != payloads[1]:

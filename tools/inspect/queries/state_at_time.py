@@ -10,16 +10,23 @@ from functools import partial
 from pathlib import Path
 from typing import IO
 
-from shardkv.ctrler.config_store import CURRENT, NEXT, TOKENS, unpack_change, unpack_config, unpack_past
+from shardkv.ctrler.config_store import (
+    CURRENT_CONFIG_KEY,
+    NEXT_CHANGE_KEY,
+    TOKENS_KEY,
+    unpack_change,
+    unpack_config,
+    unpack_past,
+)
 from shardkv.machine import versioned
 from shardkv.machine.shards import State, arrival_config_num, recorded_shards, scope_of
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.storage import read_boot, read_clock, read_entries, read_time
-from shardkv.raftlog.types import RESTORED_AT, EntryKind
+from shardkv.raftlog.types import RESTORED_GROUP_BASE, EntryKind
 from shardkv.store.engine import StoreError
 from shardkv.store.records import prefix_stop
 from shardkv.tools.backup.floor import min_config_number
-from shardkv.tools.inspect.disk.entry_events import PAST, events_of
+from shardkv.tools.inspect.disk.entry_events import PAST_CONFIG_KEY_PREFIX, events_of
 from shardkv.tools.inspect.disk.peer_directory import NothingToRead, open_log, open_peer
 from shardkv.tools.inspect.disk.read_facts import log_shape
 from shardkv.tools.inspect.disk.shard_count import shard_count
@@ -69,15 +76,20 @@ def controllers_at(directory: Path, at_ms: int | None) -> Row:
     with open_peer(directory) as peer, peer.view() as view, open_overlay_replayer(view, to_the_end=True) as player:
         value = partial(controller_record, view.machine, player.view)
         # The cluster has no configuration yet, so all fields keep their defaults.
-        if (current := value(CURRENT)) is None:
+        if (current := value(CURRENT_CONFIG_KEY)) is None:
             return {}
         latest = unpack_config(current)
-        change = value(NEXT)
+        change = value(NEXT_CHANGE_KEY)
         scope = scope_of(0, view.machine.record(player.view, 0))
         # The search goes from the newest configuration back. If none was in force yet, `past` ends as the oldest one.
         # It stays None only if the history is empty.
         in_force = past = None
-        for key, payload in player.view.scan(versioned.ROWS, scope + PAST, prefix_stop(scope + PAST), reverse=True):
+        for key, payload in player.view.scan(
+            versioned.ROWS_TABLE,
+            scope + PAST_CONFIG_KEY_PREFIX,
+            prefix_stop(scope + PAST_CONFIG_KEY_PREFIX),
+            reverse=True,
+        ):
             past = unpack_past(versioned.decode_row(scope, key, payload).value)
             # Without a time, the newest one is wanted.
             if at_ms is None or past.in_force_ms <= at_ms:
@@ -91,7 +103,7 @@ def controllers_at(directory: Path, at_ms: int | None) -> Row:
                 # A change that is posted and not yet in force has used its number too.
                 highest=max(latest.num, unpack_change(change).config.num if change else 0),
                 sizes=tuple(map(len, latest.groups.values())),
-                tokens=(value(TOKENS) or b"").hex(),
+                tokens=(value(TOKENS_KEY) or b"").hex(),
                 # For a time before the oldest configuration, the caller uses its groups to suggest a time that works.
                 first_owners=past.config.shards if past and not in_force else (),
             )
@@ -158,7 +170,7 @@ def _position_at_time(window: UndoWindow, at_ms: int, committed: int, with_undec
             # If no entry has one either, nothing shows that the state is too late.
             times = (entry.time_ms for entry in window.entries(index + 1, last) if entry.time_ms)
             if (earliest_ms := start.time_ms or next(times, 0)) > at_ms:
-                return GroupAt(earliest_ms=earliest_ms, is_before_restore=start.at == RESTORED_AT)
+                return GroupAt(earliest_ms=earliest_ms, is_before_restore=start.at == RESTORED_GROUP_BASE)
         else:
             index = 0  # the whole history is there, so the search can begin with the empty state
     for entry in window.entries(index + 1, last):

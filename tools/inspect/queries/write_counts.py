@@ -15,7 +15,7 @@ from shardkv.machine.shards import arrival_config_num
 from shardkv.machine.versioned import decode_row
 from shardkv.raftlog.machine import Operation
 from shardkv.raftlog.storage import check_level
-from shardkv.raftlog.types import RESTORED_AT, Entry
+from shardkv.raftlog.types import RESTORED_GROUP_BASE, Entry
 from shardkv.tools.inspect.disk.entry_json import decoded_operation, keys_in
 from shardkv.tools.inspect.disk.lazy_replay import SkippingReplay
 from shardkv.tools.inspect.disk.operation_effects import apply
@@ -29,10 +29,10 @@ from shardkv.tools.inspect.queries.full_replay import extent_in_view, operations
 from shardkv.tools.inspect.text.formatting import Row
 from shardkv.wire.protocol import Delete, DeleteStep, KeyCommand, SetStep, Transact, encoded_prefixes
 
-PAGE_ROWS = 1000
+ROWS_PER_PAGE = 1000
 """The approximate number of rows in each object that `write_counts` yields."""
 
-(_TRANSACTION,) = encoded_prefixes(lambda kind: kind.cls is Transact)
+(_TRANSACT_COMMAND_PREFIX,) = encoded_prefixes(lambda kind: kind.cls is Transact)
 
 
 def write_counts(
@@ -72,7 +72,9 @@ def write_counts(
         times = (entry.time_ms for entry in window.entries(start + 1, last) if entry.time_ms)
         # The time matters only if the window begins later than the caller has asked for, and a quick scan does not
         # claim to be complete. If the first state has no time, that of the next entry stands in.
-        follows_restore = start == RESTORED_AT.index and window.first == RESTORED_AT  # nobody could write earlier
+        follows_restore = (
+            start == RESTORED_GROUP_BASE.index and window.first == RESTORED_GROUP_BASE
+        )  # nobody could write earlier
         start_ms = 0 if start == after or around or follows_restore else window.time_ms or next(times, None)
         end = start
         replay = None
@@ -102,7 +104,7 @@ def write_counts(
             if wanted in entry.data:
                 replay = replay or stack.enter_context(_replay_from(window, entry.index, last))
                 rows += _count_entry(replay.state_before(entry.index), entry, wanted, watched, author, values_of)
-            if len(rows) >= (PAGE_ROWS if values_of is None else 1):  # values may be large
+            if len(rows) >= (ROWS_PER_PAGE if values_of is None else 1):  # values may be large
                 yield {"rows": rows}
                 rows = []
         yield {"rows": rows}
@@ -118,7 +120,7 @@ def put_batch_times(directory: Path, after: int, since_ms: int, until_ms: int) -
     """
     with open_peer(directory) as peer, open_spilling_window(peer, None) as window:
         for entry in window.entries(_replay_start_index(window, after, None) + 1, extent_in_view(window.view).last):
-            if since_ms <= entry.time_ms <= until_ms and _TRANSACTION in entry.data:
+            if since_ms <= entry.time_ms <= until_ms and _TRANSACT_COMMAND_PREFIX in entry.data:
                 for operation, command, _ in operations_of(entry):
                     if isinstance(command, Transact) and write_kind(command)[0] == "load":
                         yield {"client": operation.client, "time_ms": entry.time_ms}

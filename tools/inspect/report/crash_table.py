@@ -6,13 +6,13 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 
-from shardkv.tools.cluster.files.claim import REPLACED
+from shardkv.tools.cluster.files.claim import REPLACED_PEER_SUFFIX
 from shardkv.tools.common.page import Grid
 from shardkv.tools.inspect.text.formatting import format_time
 from shardkv.tools.inspect.timeline.event import Event
-from shardkv.tools.inspect.timeline.merge_events import ENDS_LEADERSHIP
+from shardkv.tools.inspect.timeline.merge_events import LEADERSHIP_ENDING_EVENTS
 
-CRASHES_MAX = 20
+MAX_CRASHES_SHOWN = 20
 """The maximum number of crashes in the table. The most recent ones are shown."""
 
 
@@ -32,8 +32,8 @@ class Crashes:
         recovered."""
         run, later = (self._runs[crash.peer, (crash.boot or 0) + step] for step in (0, 1))
         recovery = list(_describe_recovery(later))
-        new_disk = self._runs[crash.peer.removesuffix(REPLACED), 1]
-        if crash.peer.endswith(REPLACED) and new_disk and not later:
+        new_disk = self._runs[crash.peer.removesuffix(REPLACED_PEER_SUFFIX), 1]
+        if crash.peer.endswith(REPLACED_PEER_SUFFIX) and new_disk and not later:
             recovery += [f"{new_disk[0].peer} is the same peer on a new disk:", *_describe_recovery(new_disk)]
         return [
             "\n".join(lines)
@@ -45,10 +45,10 @@ def crash_table(found: Sequence[Event]) -> Grid:
     """Build the table of crashes and recoveries from the ordered timeline events `found`."""
     crashes = Crashes(found)
     title = "Crashes and recoveries"
-    if len(crashes.events) > CRASHES_MAX:
-        title += f": the last {CRASHES_MAX} of {len(crashes.events)}"
+    if len(crashes.events) > MAX_CRASHES_SHOWN:
+        title += f": the last {MAX_CRASHES_SHOWN} of {len(crashes.events)}"
     grid = Grid(title, ["peer", "crashed or was killed (UTC)", "its last known role", "its recovery"], 4, tab="Crashes")
-    for crash in crashes.events[-CRASHES_MAX:]:
+    for crash in crashes.events[-MAX_CRASHES_SHOWN:]:
         grid.add(crash.peer, *crashes.describe_crash(crash))
     return grid
 
@@ -69,7 +69,9 @@ def _describe_time(crash: Event) -> Iterator[str]:
 
 
 def _describe_last_role(crash: Event, run: Sequence[Event], found: Sequence[Event]) -> Iterator[str]:
-    changes = [event.kind for event in run if event.kind in ("leader", *ENDS_LEADERSHIP) and event is not crash]
+    changes = [
+        event.kind for event in run if event.kind in ("leader", *LEADERSHIP_ENDING_EVENTS) and event is not crash
+    ]
     if changes[-1:] != ["leader"]:
         yield "follower" if changes[-1:] == ["follow"] else "not the leader"
         return

@@ -6,9 +6,9 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 from shardkv.places import split_name
-from shardkv.tools.common.failure_page import BEFORE_CLEANUP, FailureMoment
+from shardkv.tools.common.failure_page import CLEANUP_BEGINS_TEXT, FailureMoment
 from shardkv.tools.common.page import group_name
-from shardkv.tools.inspect.cluster.scenario_record import ERROR, ScenarioRecord
+from shardkv.tools.inspect.cluster.scenario_record import EXIT_BY_ERROR, ScenarioRecord
 from shardkv.tools.inspect.timeline.event import Event
 from shardkv.tools.inspect.timeline.scenario_events import is_teardown, peer_of_disk
 
@@ -23,13 +23,16 @@ def failure_moment(record: ScenarioRecord, events: Sequence[Event]) -> FailureMo
     of_peers = [(check, parts[0]) for check in causes if (parts := split_name(check.who))]
     moment = FailureMoment(record.raised_ms, since_ms=record.ready_ms)
     if any(step.is_cleanup for step in record.steps):
-        moment = replace(moment, what=BEFORE_CLEANUP)
+        moment = replace(moment, what=CLEANUP_BEGINS_TEXT)
     if of_peers:  # later failures of peers may only follow from the first
         check, gid = of_peers[0]
         what = f"{check.who} {check.text.partition(':')[0]}"
         moment = replace(moment, time_ms=check.time_ms, what=what, groups=[group_name(gid)], lanes=[check.who])
         # The error itself is then a traceback, or does not name the peer.
-        if any((known.peer, known.time_ms, known.how) == (check.who, check.time_ms, ERROR) for known in record.exits):
+        if any(
+            (known.peer, known.time_ms, known.how) == (check.who, check.time_ms, EXIT_BY_ERROR)
+            for known in record.exits
+        ):
             moment = replace(moment, headline=f"{check.who} {check.text}")
     elif causes:  # the operations contradict each other only when the last one has ended
         moment = replace(moment, time_ms=causes[-1].time_ms, what="the last of the offending operations ends")

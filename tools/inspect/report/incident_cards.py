@@ -12,19 +12,19 @@ from shardkv.shell import command
 from shardkv.tools.common.page import Axis, Card, group_name
 from shardkv.tools.inspect.checks.incident import Incident
 from shardkv.tools.inspect.cluster.discovery import discover_peers
-from shardkv.tools.inspect.history.write_run_names import UNDO_FILE
+from shardkv.tools.inspect.history.write_run_names import UNDO_OUTPUT_FILE
 from shardkv.tools.inspect.messages.configs import Configuration
 from shardkv.tools.inspect.messages.time_query import format_iso_time
 from shardkv.tools.inspect.report.crash_table import Crashes, time_of_day
 from shardkv.tools.inspect.text.formatting import format_duration, format_numbered, format_time, pluralize
 from shardkv.tools.inspect.timeline.event import Event
-from shardkv.tools.inspect.timeline.event_reasons import NO_MAJORITY
+from shardkv.tools.inspect.timeline.event_reasons import NO_MAJORITY_CAUSE
 
-LISTED_MAX = 100
+MAX_CARDS_PER_LIST = 100
 """The maximum number of cards in a list of lesser failures or of changes. The most recent ones are shown."""
-FORK_TAB = "Fork"
-_TONES = {"mass-delete": "warn", "mass-overwrite": "warn", "lost-contact": "warn", "ended-together": ""}
-_LABELS = {
+FORK_TAB_TITLE = "Fork"
+_TONE_BY_INCIDENT_KIND = {"mass-delete": "warn", "mass-overwrite": "warn", "lost-contact": "warn", "ended-together": ""}
+_LABEL_BY_INCIDENT_KIND = {
     "fault": "fault",
     "outage": "no majority",
     "not-served": "shards not served",
@@ -34,12 +34,12 @@ _LABELS = {
     "lost-contact": "leader out of reach",
     "ended-together": "crash",
 }
-_DEPOSED = {
+_DEPOSED_TEXT_BY_CAUSE = {
     "paused": "was paused, and another leader was elected meanwhile",
     "cut-off": "was cut off, and another leader was elected meanwhile",
     None: "did not notice at once that another leader was elected; its journal does not say why",
 }
-_ALONE = "stepped down, because it was cut off or its followers were down"
+_NO_MAJORITY_STEP_DOWN_TEXT = "stepped down, because it was cut off or its followers were down"
 
 
 @dataclass(frozen=True)
@@ -68,7 +68,7 @@ class CardBuilder:
     def incident(self, one: Incident) -> Card:
         """Build the card for the incident `one`."""
         since_ms, until_ms = (one.since_ms, one.until_ms) if one.since_ms else self._date_from_entries(one)
-        when, label = "no disk says when", _LABELS[one.kind]
+        when, label = "no disk says when", _LABEL_BY_INCIDENT_KIND[one.kind]
         if since_ms:
             when = _format_second(since_ms)
         elif one.earliest_ms:
@@ -89,13 +89,13 @@ class CardBuilder:
             one.title,
             f"Writes may be lost. Likely cause: {one.cause}." if one.finding == "forked" else one.text,
             when + " · no end is recorded" * one.ongoing,
-            _TONES.get(one.kind, "bad"),
+            _TONE_BY_INCIDENT_KIND.get(one.kind, "bad"),
             self._chart_span(since_ms, until_ms) if since_ms else None,
             self._chart_span(one.earliest_ms, one.latest_ms) if is_bounded else None,
             label,
             [group_name(gid) for gid in one.groups],
             one.peers,
-            FORK_TAB if self._fork_time_range(one) else "",
+            FORK_TAB_TITLE if self._fork_time_range(one) else "",
             [(word, text) for word, text in details if text],
             list(self._suggested_commands(one)),
             one.doubt,
@@ -128,7 +128,7 @@ class CardBuilder:
             yield "To undo it, save the old values", one.undo
             # Without --dir, the load would go to whichever cluster is the default.
             home = next((folder.path for folder in discover_peers(self.paths).folders if folder.cluster), "DIR")
-            yield "Then load them into the running cluster", command("shardkv load", UNDO_FILE, dir=home)
+            yield "Then load them into the running cluster", command("shardkv load", UNDO_OUTPUT_FILE, dir=home)
         elif one.earliest_ms:
             since, until = format_iso_time(one.earliest_ms), format_iso_time(one.latest_ms) if one.latest_ms else None
             group = one.groups[0] if len(one.groups) == 1 else None
@@ -142,8 +142,10 @@ class CardBuilder:
         failures = [*self._crash_cards(incidents), *self._deposed_leader_cards(incidents)]
         found: dict[str, Sequence[Card]] = {}
         for noun, cards in (("lesser failure", failures), ("change", list(self._change_cards()))):
-            last = f": the last {LISTED_MAX}" if len(cards) > LISTED_MAX else ""
-            found[pluralize(len(cards), noun) + last] = sorted(cards, key=lambda card: card.during or ())[-LISTED_MAX:]
+            last = f": the last {MAX_CARDS_PER_LIST}" if len(cards) > MAX_CARDS_PER_LIST else ""
+            found[pluralize(len(cards), noun) + last] = sorted(cards, key=lambda card: card.during or ())[
+                -MAX_CARDS_PER_LIST:
+            ]
         return found
 
     def _event_card(self, event: Event, title: str) -> Card:
@@ -178,11 +180,13 @@ class CardBuilder:
         for event in self.events:
             key = event.peer, event.term
             if event.kind == "deposed":
-                fates[key] = event, _DEPOSED[event.cause]
-            elif event.kind == "pause" or event.cause == NO_MAJORITY:
+                fates[key] = event, _DEPOSED_TEXT_BY_CAUSE[event.cause]
+            elif event.kind == "pause" or event.cause == NO_MAJORITY_CAUSE:
                 if not any(one.kind == "outage" and _overlaps(event, one) for one in incidents):
-                    fates.setdefault(key, (event, "was paused" if event.kind == "pause" else _ALONE))
-            elif event.kind == "stop" and key in fates and fates[key][1] == _ALONE:
+                    fates.setdefault(
+                        key, (event, "was paused" if event.kind == "pause" else _NO_MAJORITY_STEP_DOWN_TEXT)
+                    )
+            elif event.kind == "stop" and key in fates and fates[key][1] == _NO_MAJORITY_STEP_DOWN_TEXT:
                 del fates[key]  # the whole group was being stopped
         for event, what in fates.values():
             yield self._event_card(event, f"{event.peer}, the leader of term {event.term}, {what}.")

@@ -14,7 +14,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from shardkv.shell import command
-from shardkv.tools.cluster.files.claim import REMOVED
+from shardkv.tools.cluster.files.claim import REMOVED_PEER_SUFFIX
 from shardkv.tools.common.page import Widget, group_name
 from shardkv.tools.inspect.checks.incident import Incident
 from shardkv.tools.inspect.cluster.group_history import count_later_renewals
@@ -25,7 +25,7 @@ from shardkv.tools.inspect.report.log_excerpt import Excerpt
 from shardkv.tools.inspect.text.formatting import Row, escape_unprintable, format_ranges
 from shardkv.tools.inspect.timeline.merge_events import Event
 
-STORY = {
+BROWSER_EVENT_NAMES = {
     "leader": "election",
     "truncation": "truncation",
     "caught-up": "caught-up",
@@ -35,7 +35,9 @@ STORY = {
 }
 """The kinds of timeline events that the log browser shows between log entries, each mapped to the name that its script
 uses."""
-NOT_BY_KEY = "a filter by key does not find the key's expiries and moves; `shardkv inspect history` shows them"
+KEY_FILTER_LIMIT_NOTE = (
+    "a filter by key does not find the key's expiries and moves; `shardkv inspect history` shows them"
+)
 
 
 def log_browser(
@@ -56,7 +58,7 @@ def log_browser(
         f"{left_out:,} older entries are not listed or searched. `{command('shardkv inspect log', *paths)}` has all."
     )
     rest = {
-        "limits": [*map(escape_unprintable, dict.fromkeys(excerpt.limits)), NOT_BY_KEY],
+        "limits": [*map(escape_unprintable, dict.fromkeys(excerpt.limits)), KEY_FILTER_LIMIT_NOTE],
         "partial": partial if left_out > 0 else "",
         "names": {gid: group_name(gid) for gid in {0, *(trace.gid for trace in traces)}},
         "disks": [_encode_disk(trace, traces) for trace in logs],
@@ -76,11 +78,11 @@ def _encode_events(events: Sequence[Event]) -> Iterator[list[object]]:
     peers: dict[tuple[int, int, int, str, str], list[str]] = defaultdict(list)
     for event in events:
         # The script places events between the entries by their time, and 0 means that it is unknown.
-        if event.kind in STORY and event.time_ms:
+        if event.kind in BROWSER_EVENT_NAMES and event.time_ms:
             text = f"records: {event.text}" if event.kind == "journal" else event.text
             if event.kind == "crash" and event.is_interval:  # the row is placed at a time at which the peer still ran
                 text = f"is last seen here; it {text}"
-            peers[event.time_ms, event.gid, event.term, STORY[event.kind], text].append(event.peer)
+            peers[event.time_ms, event.gid, event.term, BROWSER_EVENT_NAMES[event.kind], text].append(event.peer)
     for (*fields, text), names in peers.items():
         who = names[0] if len(names) == 1 else f"each of {', '.join(sorted(names))}"
         yield [*fields, escape_unprintable(f"{who} {text}")]
@@ -105,12 +107,14 @@ def _encode_disk(trace: PeerTrace, traces: Sequence[PeerTrace]) -> Row:
     head = trace.head
     changes = [
         (head.base.index, head.voters),
-        *((one.index, one.voters) for one in trace.told if isinstance(one, MembersChanged)),
+        *((one.index, one.voters) for one in trace.entry_events if isinstance(one, MembersChanged)),
     ]
     return {
         "name": trace.name,
         # Only the directory's name shows that a peer was removed.
-        "label": escape_unprintable(Path(head.directory).name) if head.directory.endswith(REMOVED) else trace.name,
+        "label": escape_unprintable(Path(head.directory).name)
+        if head.directory.endswith(REMOVED_PEER_SUFFIX)
+        else trace.name,
         "log": f"{head.gid}/{count_later_renewals(head, (other.head for other in traces))}",
         "base": head.base.index,
         "last": head.last.index,

@@ -13,22 +13,22 @@ from operator import attrgetter, itemgetter
 from shardkv.tools.inspect.checks.doubts import AvailableDisks
 from shardkv.tools.inspect.checks.incident import Incident
 from shardkv.tools.inspect.cluster.group_history import Fork
-from shardkv.tools.inspect.cluster.merged_log import ALL_ENTRIES, ClusterLog
+from shardkv.tools.inspect.cluster.merged_log import UNFILTERED_LOG_OPTIONS, ClusterLog
 from shardkv.tools.inspect.cluster.peer_traces import PeerTrace
-from shardkv.tools.inspect.history.write_activity import TICK_MS, WriteActivity
-from shardkv.tools.inspect.text.formatting import PAGE_VALUE_BYTES, Row, format_ranges
+from shardkv.tools.inspect.history.write_activity import TIME_BUCKET_MS, WriteActivity
+from shardkv.tools.inspect.text.formatting import BROWSER_VALUE_MAX_BYTES, Row, format_ranges
 
-NEWEST = 10_000
+NEWEST_OPERATIONS_LISTED = 10_000
 """The number of the cluster's newest operations that the page aims to include. A transaction counts once for each of
 its keys."""
-CHARS_MAX = 32 << 20
+MAX_EXCERPT_JSON_CHARS = 32 << 20
 """The budget, in characters of JSON, that the shard groups share for their newest entries."""
-AROUND = 20
+ENTRIES_AROUND_INCIDENT = 20
 """The number of entries listed on each side of the time bucket in which an incident begins or ends."""
-WINDOWS_MAX = 24
+MAX_OLDER_RANGES = 24
 """The maximum number of ranges of older entries that are listed; the worst incidents come first. Each range needs a
 replay of its own."""
-TEXT_MAX = 1000
+MAX_OPERATION_TEXT_CHARS = 1000
 """The number of characters after which the description of an operation is truncated."""
 
 
@@ -62,9 +62,9 @@ def read_excerpt(
     names = {trace.place: trace.name for trace in traces if trace.head.last.index}
     if not names:
         return found
-    options = ALL_ENTRIES | hidden | {"outcomes": True}
+    options = UNFILTERED_LOG_OPTIONS | hidden | {"outcomes": True}
     # Only the shard groups divide the budget. The controllers, group 0, get one more share, or all if they are alone.
-    chars = CHARS_MAX // (len({trace.gid for trace in traces} - {0}) or 1)
+    chars = MAX_EXCERPT_JSON_CHARS // (len({trace.gid for trace in traces} - {0}) or 1)
     log = ClusterLog(list(names), None, names, found.limits.append, disks)
     rows = _newest_entries(log.entries("page", options | {"tail": _tail_lengths(activity)}, _encode_entry), chars)
     found.forks = {gid: list(history.forks(hidden)) for gid, history in log.histories.items()}
@@ -78,7 +78,9 @@ def read_excerpt(
             window.entries("page", options | {"first": first, "last": last}, _encode_entry), chars // 8
         )
     found.limits += _omission_notes(log.totals, rows, older)
-    values = "are redacted: equal hashes mean equal values" if hidden else f"are cut after {PAGE_VALUE_BYTES:,} bytes"
+    values = (
+        "are redacted: equal hashes mean equal values" if hidden else f"are cut after {BROWSER_VALUE_MAX_BYTES:,} bytes"
+    )
     found.limits += [*log.limits, f"values {values}"]
     rows = older + rows
     found.entries, found.total = [row["text"] for row in rows], log.totals.total()
@@ -90,18 +92,18 @@ def read_excerpt(
 
 
 def _tail_lengths(activity: WriteActivity) -> int:
-    """Return how many operations to read from the end of each group's log so that the cluster's `NEWEST` newest
-    operations are all included."""
+    """Return how many operations to read from the end of each group's log so that the cluster's
+    `NEWEST_OPERATIONS_LISTED` newest operations are all included."""
     groups = (
-        [(tick.time_ms, gid, tick.written + tick.deleted) for tick in ticks[-NEWEST:]]
+        [(tick.time_ms, gid, tick.written + tick.deleted) for tick in ticks[-NEWEST_OPERATIONS_LISTED:]]
         for gid, ticks in activity.ticks.items()
     )
     counts: Counter[int] = Counter()
     for _, gid, keys in merge(*map(reversed, groups), reverse=True):
         counts[gid] += keys
-        if counts.total() >= NEWEST and not activity.limits:
-            return min(max(counts.values()), NEWEST)
-    return NEWEST
+        if counts.total() >= NEWEST_OPERATIONS_LISTED and not activity.limits:
+            return min(max(counts.values()), NEWEST_OPERATIONS_LISTED)
+    return NEWEST_OPERATIONS_LISTED
 
 
 def _ranges_around_incidents(
@@ -109,17 +111,21 @@ def _ranges_around_incidents(
 ) -> Iterator[tuple[int, int, int]]:
     """Yield the ranges (group, first index, last index) that surround each (group, index) in `faults`, and the start
     and the end of each incident."""
-    yield from ((gid, index - AROUND, index + AROUND) for gid, index in faults)
+    yield from ((gid, index - ENTRIES_AROUND_INCIDENT, index + ENTRIES_AROUND_INCIDENT) for gid, index in faults)
     for one in incidents:
         for gid in one.groups:
             ticks = activity.ticks.get(gid, [])
             for time_ms in filter(None, (one.since_ms or one.earliest_ms, one.until_ms) if ticks else ()):
-                at = bisect_left(ticks, time_ms - time_ms % TICK_MS, key=attrgetter("time_ms"))
-                yield gid, (ticks[at - 1].last if at else 0) - AROUND, ticks[min(at, len(ticks) - 1)].last + AROUND
+                at = bisect_left(ticks, time_ms - time_ms % TIME_BUCKET_MS, key=attrgetter("time_ms"))
+                yield (
+                    gid,
+                    (ticks[at - 1].last if at else 0) - ENTRIES_AROUND_INCIDENT,
+                    ticks[min(at, len(ticks) - 1)].last + ENTRIES_AROUND_INCIDENT,
+                )
 
 
 def _merge_ranges(wanted: Iterable[tuple[int, int, int]], firsts: dict[int, int]) -> list[tuple[int, int, int]]:
-    """Return the first `WINDOWS_MAX` ranges (group, first, last) of `wanted`, sorted, with overlapping and nearby
+    """Return the first `MAX_OLDER_RANGES` ranges (group, first, last) of `wanted`, sorted, with overlapping and nearby
     ranges merged.
 
     Each range is first clipped to end before its group's index in `firsts`, because the entries from there on are
@@ -127,8 +133,8 @@ def _merge_ranges(wanted: Iterable[tuple[int, int, int]], firsts: dict[int, int]
     """
     cut = ((gid, max(first, 1), min(last, firsts.get(gid, 0) - 1)) for gid, first, last in wanted)
     joined: list[tuple[int, int, int]] = []
-    for gid, first, last in sorted([one for one in dict.fromkeys(cut) if one[1] <= one[2]][:WINDOWS_MAX]):
-        if joined and joined[-1][0] == gid and first <= joined[-1][2] + AROUND:
+    for gid, first, last in sorted([one for one in dict.fromkeys(cut) if one[1] <= one[2]][:MAX_OLDER_RANGES]):
+        if joined and joined[-1][0] == gid and first <= joined[-1][2] + ENTRIES_AROUND_INCIDENT:
             joined[-1] = gid, joined[-1][1], max(joined[-1][2], last)
         else:
             joined.append((gid, first, last))
@@ -176,7 +182,11 @@ def _encode_operations(row: Row) -> Iterator[list[object]]:
     if not row.get("operations"):
         yield [row["text"], "", "", None, "", [], None]
     for one in row.get("operations", ()):
-        text = one["text"] if len(one["text"]) <= TEXT_MAX else f"{one['text'][:TEXT_MAX]}..."
+        text = (
+            one["text"]
+            if len(one["text"]) <= MAX_OPERATION_TEXT_CHARS
+            else f"{one['text'][:MAX_OPERATION_TEXT_CHARS]}..."
+        )
         session, outcome = f"{one['client']}#{one['seq']}" if "client" in one else "", one.get("outcome") or {}
         keys = one["keys"] if "keys" in one else _keys_from_legacy_row(one)
         yield [text, one.get("by", ""), session, one.get("shard"), outcome.get("text"), keys, outcome.get("values")]

@@ -21,16 +21,16 @@ from graphlib import CycleError, TopologicalSorter
 from itertools import pairwise
 
 from shardkv.places import peer_name
-from shardkv.tools.common.failure import NEGATIVE, fail
+from shardkv.tools.common.failure import EXIT_NEGATIVE, fail
 from shardkv.tools.inspect.cluster.group_history import GroupHistory
 from shardkv.tools.inspect.cluster.peer_traces import PeerTrace
 from shardkv.tools.inspect.messages.json_lines import ConfigRecord, MembersChanged, Move
 from shardkv.tools.inspect.text.formatting import format_time
 from shardkv.tools.inspect.timeline.journal_events import journal_events
-from shardkv.tools.inspect.timeline.merge_events import ENDS_LEADERSHIP
+from shardkv.tools.inspect.timeline.merge_events import LEADERSHIP_ENDING_EVENTS
 from shardkv.tools.inspect.timeline.peer_runs import DiskRecord, find_runs
 
-PARSER = r"(?<host>\S+) (?<clock>\{.*\})\n(?<event>.*)"
+SHIVIZ_PARSER_REGEX = r"(?<host>\S+) (?<clock>\{.*\})\n(?<event>.*)"
 """The regular expression with which ShiViz parses the events. It is the first line of the file."""
 
 
@@ -51,7 +51,7 @@ class HostEvent:
 def shiviz_lines(groups: Collection[GroupHistory]) -> Iterator[str]:
     """Yield the lines of the ShiViz log for `groups`. Raises `Failure` if the journals and logs contradict each
     other."""
-    yield PARSER
+    yield SHIVIZ_PARSER_REGEX
     yield ""
     for node in order_with_vector_clocks(causal_graph(groups)):
         yield f"{node.host} {json.dumps(node.clock, sort_keys=True)}"
@@ -136,7 +136,7 @@ def _voters_before(term: int, trace: PeerTrace, group: Sequence[PeerTrace]) -> l
     """Return the voters, as [peer, incarnation], that the peer of `trace` knew when it stood for election in `term`."""
     changes: list[MembersChanged] = []
     for other in group:
-        for event in other.told:
+        for event in other.entry_events:
             # What this peer has compacted may still be in another log.
             was_in_its_log = other is trace or event.index <= trace.head.base.index
             # Entries of this term and later ones came after the election.
@@ -154,7 +154,7 @@ def _append_to_term(hosts: dict[str, list[HostEvent]], host: str, term: int, nod
     at = next((i for i, n in enumerate(nodes) if n.kind == "leader" and n.term == term), None)
     if at is None:
         return False
-    end = next((i for i in range(at + 1, len(nodes)) if nodes[i].kind in ENDS_LEADERSHIP), len(nodes))
+    end = next((i for i in range(at + 1, len(nodes)) if nodes[i].kind in LEADERSHIP_ENDING_EVENTS), len(nodes))
     # "holds" describes the log as it is now, so it stays last even if the journal shows no end of the leadership.
     end = next((i for i in range(at + 1, end) if nodes[i].kind == "holds"), end)
     nodes.insert(end, node)
@@ -186,7 +186,7 @@ def _add_shard_moves(groups: Collection[GroupHistory], hosts: dict[str, list[Hos
     """Add the steps of configuration changes at the leaders that appended them, and the edges between the steps."""
     by_step = _insert_steps(groups, hosts)
     for (step, shard, num), node in by_step.items():
-        for earlier in _EARLIER[step]:
+        for earlier in _PRECEDING_MOVE_STEPS[step]:
             # "next" (posted) and "current" (in force) are the controllers' steps, which are listed under shard 0.
             before = by_step.get((earlier, 0 if earlier in ("next", "current") else shard, num))
             if before is not None:  # `_insert_steps` may have left it out, and a shard without an owner is not frozen
@@ -221,12 +221,12 @@ def _insert_steps(
                 host, f"{format_time(event.time_ms)} entry {event.index}: {step} {where}", "entry", event.term
             )
             # Steps such as "chunk" have no edges. A repeat may come after later steps, so only the first entry counts.
-            if step in _EARLIER and key not in steps and _append_to_term(hosts, host, event.term, node):
+            if step in _PRECEDING_MOVE_STEPS and key not in steps and _append_to_term(hosts, host, event.term, node):
                 steps[key] = node
     return {(step, shard, num): node for (step, _, shard, num), node in steps.items()}
 
 
-_EARLIER: dict[str, tuple[str, ...]] = {
+_PRECEDING_MOVE_STEPS: dict[str, tuple[str, ...]] = {
     "next": (),
     "freeze": ("next",),
     "install": ("next", "freeze"),
@@ -247,7 +247,7 @@ def order_with_vector_clocks(nodes: Sequence[HostEvent]) -> list[HostEvent]:
         found = list(TopologicalSorter({node: node.after for node in nodes}).static_order())
     except CycleError as error:
         stuck = error.args[1][0]
-        fail(f"{stuck.host}: {stuck.text!r} would have to come before itself", NEGATIVE)
+        fail(f"{stuck.host}: {stuck.text!r} would have to come before itself", EXIT_NEGATIVE)
     for node in found:
         for before in node.after:
             for host, count in before.clock.items():

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from shardkv.tools.inspect.text.formatting import Row, format_duration, format_time, pluralize
 
-_TABLES = (  # the key in the summary, the title, what is counted, and what ranks the rows
+_STATS_TABLE_SPECS = (  # the key in the summary, the title, what is counted, and what ranks the rows
     ("kinds", "kind", "operations", "bytes"),
     ("authors", "author", "operations", "bytes"),
     ("prefixes", "prefix", "writes", "bytes"),
@@ -26,7 +26,7 @@ def stats_lines(summary: Row) -> Iterator[str]:
     if summary["forked"]:
         yield f"-- the logs fork, and all sides count: {summary['forked']:,} of the entries"
     yield from _rate_lines(summary)
-    for name, *words in _TABLES:
+    for name, *words in _STATS_TABLE_SPECS:
         if summary[name]["rows"]:
             yield from _table_lines(summary[name], *words)
     yield ""

@@ -11,12 +11,12 @@ from math import inf
 from operator import itemgetter
 
 from shardkv.places import peer_name
-from shardkv.tools.cluster.files.claim import REMOVED
-from shardkv.tools.common.failure_page import EVENTS_TAB, STEP_KINDS, step_lanes
+from shardkv.tools.cluster.files.claim import REMOVED_PEER_SUFFIX
+from shardkv.tools.common.failure_page import EVENTS_TAB, STEP_SPAN_KINDS, step_lanes
 from shardkv.tools.common.page import (
-    BAD,
-    QUIET,
-    ROLES,
+    COLOUR_BAD,
+    COLOUR_MUTED,
+    ROLE_SPAN_KINDS,
     Axis,
     Block,
     Grid,
@@ -33,13 +33,13 @@ from shardkv.tools.common.page import (
 from shardkv.tools.inspect.cluster.group_history import Fork, GroupHistory, group_histories
 from shardkv.tools.inspect.cluster.peer_traces import PeerTrace
 from shardkv.tools.inspect.cluster.scenario_record import ScenarioRecord
-from shardkv.tools.inspect.history.write_activity import TICK_MS, WriteActivity
-from shardkv.tools.inspect.incidents.correlated_stops import IN_TURN_MS
+from shardkv.tools.inspect.history.write_activity import TIME_BUCKET_MS, WriteActivity
+from shardkv.tools.inspect.incidents.correlated_stops import SAME_SHUTDOWN_WINDOW_MS
 from shardkv.tools.inspect.messages.commit_proof import CommitProof
 from shardkv.tools.inspect.messages.configs import Configuration
 from shardkv.tools.inspect.messages.json_lines import MembersChanged
 from shardkv.tools.inspect.report.crash_table import crash_table, time_of_day
-from shardkv.tools.inspect.report.incident_cards import FORK_TAB
+from shardkv.tools.inspect.report.incident_cards import FORK_TAB_TITLE
 from shardkv.tools.inspect.text.formatting import (
     escape_unprintable,
     format_duration,
@@ -49,62 +49,79 @@ from shardkv.tools.inspect.text.formatting import (
     pluralize,
 )
 from shardkv.tools.inspect.timeline.event import Event, last_event_time
-from shardkv.tools.inspect.timeline.event_reasons import NO_MAJORITY
-from shardkv.tools.inspect.timeline.scenario_events import FAILED_CHECK, NO_GROUP, STEP, TEST, WIPE, was_started_again
+from shardkv.tools.inspect.timeline.event_reasons import NO_MAJORITY_CAUSE
+from shardkv.tools.inspect.timeline.scenario_events import (
+    FAILED_CHECK_EVENT_KIND,
+    NO_GROUP,
+    STEP_EVENT_KIND,
+    TEST_ACTOR_NAME,
+    WIPE_EVENT_KIND,
+    was_started_again,
+)
 
-CONFIGS_MAX = 50
+MAX_CONFIG_LANES = 50
 """The maximum number of configurations that get a lane in the chart of shard owners. The most recent ones are shown."""
-OPEN_END = 0.08
+OPEN_CRASH_CHART_FRACTION = 0.08
 """The minimum fraction of the timeline that is drawn after a crash with no later start, so that the crash's open-ended
 bar is visible."""
-NOTICE_S = 1.0
+FOLLOWER_NOTICE_DELAY_S = 1.0
 """The time within which a running follower usually notices that its leader has stepped down."""
-COUNTS_MAX = 50_000
+MAX_WRITE_RATE_BUCKETS = 50_000
 """The maximum number of time buckets of write counts in the chart. In a long run, each bucket covers a longer time."""
-ROLE_AFTER = {
+ROLE_AFTER_EVENT = {
     **dict.fromkeys(("leader",), "leader"),
     **dict.fromkeys(("candidate", "pre-candidate"), "candidate"),
     **dict.fromkeys(("start", "follow", "step-down"), "follower"),
     **dict.fromkeys(("stop", "crash", "deposed"), ""),
 }
 """A peer's Raft role after each kind of event. "" means that no role is drawn."""
-SIGNS = (
+EVENT_MARKER_KINDS = (
     SpanKind("start", "starts", "sign", sign="►", minor=True),
     SpanKind("stop", "stops in good order", "sign", sign="■", minor=True),
-    SpanKind("crash", "found gone", "sign", BAD, "✕"),
-    SpanKind("error", "cannot start, or ends with an error", "sign", BAD, "!", minor=True),
-    SpanKind("pause", "a leader is paused", "sign", BAD, "‖", minor=True),
+    SpanKind("crash", "found gone", "sign", COLOUR_BAD, "✕"),
+    SpanKind("error", "cannot start, or ends with an error", "sign", COLOUR_BAD, "!", minor=True),
+    SpanKind("pause", "a leader is paused", "sign", COLOUR_BAD, "‖", minor=True),
     SpanKind(
-        "no-majority", "a leader steps down: it is cut off, or its followers are down", "sign", BAD, "⊘", minor=True
+        "no-majority",
+        "a leader steps down: it is cut off, or its followers are down",
+        "sign",
+        COLOUR_BAD,
+        "⊘",
+        minor=True,
     ),
     SpanKind("truncation", "drops entries that its leader has overruled", "sign", sign="✂", minor=True),
     SpanKind("members", "the members of the group change", "sign", sign="◆", minor=True),
 )
-KINDS = (
-    SpanKind("config", "a configuration is in force", "faint", QUIET, told=True, minor=True),
+PEER_CHART_SPAN_KINDS = (
+    SpanKind("config", "a configuration is in force", "faint", COLOUR_MUTED, told=True, minor=True),
     SpanKind("move", "shards move to their new groups", "half", 3, told=True, minor=True),
-    *ROLES,
-    *SIGNS,
+    *ROLE_SPAN_KINDS,
+    *EVENT_MARKER_KINDS,
     SpanKind(
-        "deposed", "another peer leads, and this one has not learned it yet", "half", QUIET, told=True, minor=True
+        "deposed",
+        "another peer leads, and this one has not learned it yet",
+        "half",
+        COLOUR_MUTED,
+        told=True,
+        minor=True,
     ),
-    SpanKind("down", "down, or cut off", "dotted", BAD, told=True),
-    SpanKind("unknown", "no disk says if it ran", "dashed", QUIET, told=True),
-    SpanKind("silent", "keeps no journal", "dashed", QUIET, minor=True),
-    SpanKind("gone", "has no directory that can be read", "faint", BAD, minor=True),
-    SpanKind("removed", "is no member any more", "faint", QUIET, minor=True),
-    SpanKind("frozen", "paused by the test", "half", QUIET, told=True, minor=True),
-    *STEP_KINDS,
+    SpanKind("down", "down, or cut off", "dotted", COLOUR_BAD, told=True),
+    SpanKind("unknown", "no disk says if it ran", "dashed", COLOUR_MUTED, told=True),
+    SpanKind("silent", "keeps no journal", "dashed", COLOUR_MUTED, minor=True),
+    SpanKind("gone", "has no directory that can be read", "faint", COLOUR_BAD, minor=True),
+    SpanKind("removed", "is no member any more", "faint", COLOUR_MUTED, minor=True),
+    SpanKind("frozen", "paused by the test", "half", COLOUR_MUTED, told=True, minor=True),
+    *STEP_SPAN_KINDS,
 )
-FAILS = "fails"
+TEST_FAILURE_EVENT_KIND = "fails"
 """The event kind of the row that shows a failed test's error in the table of events."""
-SIDES = (3, 4, 6, 7)
+FORK_SIDE_COLOURS = (3, 4, 6, 7)
 """The colours of the sides of a fork."""
-FATES = {"yes": "committed", "no": "never committed", "unknown": "not known to be committed"}
-LOG_KINDS = (
+COMMIT_STATUS_LABELS = {"yes": "committed", "no": "never committed", "unknown": "not known to be committed"}
+LOG_CHART_SPAN_KINDS = (
     SpanKind("entries", "entries of one term, in its colour", colour=2),
-    SpanKind("compacted", "compacted entries", colour=QUIET),
-    SpanKind("side", "entries of one side of a fork, in its colour", colour=SIDES[0]),
+    SpanKind("compacted", "compacted entries", colour=COLOUR_MUTED),
+    SpanKind("side", "entries of one side of a fork, in its colour", colour=FORK_SIDE_COLOURS[0]),
     SpanKind("fork", "the logs fork here", "sign", sign="▼"),
     SpanKind("applied", "their effects are in the state on disk", "under"),
     SpanKind("commit", "the peer's disk says: committed up to here", "line"),
@@ -134,7 +151,7 @@ def page(
     if len(shown) < len(found):
         text += f" Without a time: {len(found) - len(shown)} more."
     lanes = list(step_lanes(record.steps, axis)) if record else []
-    if offending := [event for event in shown if (event.kind, event.gid) == (FAILED_CHECK, NO_GROUP)]:
+    if offending := [event for event in shown if (event.kind, event.gid) == (FAILED_CHECK_EVENT_KIND, NO_GROUP)]:
         marks = [Span(one.kind, (one.time_ms - begin) / 1000, None, f"{one.peer}: {one.text}") for one in offending]
         lanes.append(Lane("clients", marks))
     lanes += _config_lanes(configs, begin, axis.end)
@@ -143,7 +160,16 @@ def page(
         lanes = [lane._replace(spans=[*lane.spans, *_fault_spans(record, lane.name, axis)]) for lane in lanes]
     rates = _write_rates(activity, begin) if activity and any(activity.ticks.values()) else None
     blocks: list[Block] = [
-        Lanes("Peers over time", lanes, KINDS, axis, _uncounted_writes_note(activity), True, rates, folds=True)
+        Lanes(
+            "Peers over time",
+            lanes,
+            PEER_CHART_SPAN_KINDS,
+            axis,
+            _uncounted_writes_note(activity),
+            True,
+            rates,
+            folds=True,
+        )
     ]
     if browser is not None:
         blocks.append(browser)
@@ -200,13 +226,16 @@ def time_axis(found: Sequence[Event], traces: Sequence[PeerTrace], record: Scena
         return Axis(0.0, max(record.end_ms - begin, 1) / 1000, unit="s", zero_ms=begin, is_virtual=record.is_virtual)
     open_ms = max((event.time_ms for event in found if event.is_interval and event.until_ms is None), default=0)
     is_running = any(trace.head.running for trace in traces)  # then a longer chart would show the future
-    edge = end if is_running else max(end, open_ms + round(OPEN_END * (end - begin)))
+    edge = end if is_running else max(end, open_ms + round(OPEN_CRASH_CHART_FRACTION * (end - begin)))
     return Axis(0.0, max(edge - begin, 1) / 1000, unit="s", zero_ms=begin)
 
 
 def _write_rates(activity: WriteActivity, begin: int) -> Rates:
-    step_ms = TICK_MS
-    while sum(len({tick.time_ms // step_ms for tick in ticks}) for ticks in activity.ticks.values()) > COUNTS_MAX:
+    step_ms = TIME_BUCKET_MS
+    while (
+        sum(len({tick.time_ms // step_ms for tick in ticks}) for ticks in activity.ticks.values())
+        > MAX_WRITE_RATE_BUCKETS
+    ):
         step_ms *= 10
     zero_ms = begin - begin % max(step_ms, 1000)
     counts: dict[str, list[tuple[int, int, int]]] = {}
@@ -297,15 +326,17 @@ def _peer_lanes(
     configured = {(int(gid), name) for config in configs for gid, names in config.groups.items() for name in names}
     for gid in sorted({trace.gid for trace in traces} | {gid for gid, _ in configured}):
         group = [trace for trace in traces if trace.gid == gid]
-        deserted = {event.term: event.time_ms for event in shown if event.gid == gid and event.cause == NO_MAJORITY}
+        step_down_times = {
+            event.term: event.time_ms for event in shown if event.gid == gid and event.cause == NO_MAJORITY_CAUSE
+        }
         # A configuration names the peers as of the group's join, so it counts only if no log names any.
         members = _members(group) or {name: True for its_gid, name in sorted(configured) if its_gid == gid}
         for trace in group:
             # Nothing shows that a peer was removed if no membership names it.
             is_member = members.get(peer_name(gid, trace.head.peer), True)
             # The old disk of a removed peer already says so in its name.
-            name = trace.name if is_member or trace.name.endswith(REMOVED) else f"{trace.name} (removed)"
-            yield Lane(name, _lifetime_spans(events[trace.name], deserted, begin, end), group_name(gid))
+            name = trace.name if is_member or trace.name.endswith(REMOVED_PEER_SUFFIX) else f"{trace.name} (removed)"
+            yield Lane(name, _lifetime_spans(events[trace.name], step_down_times, begin, end), group_name(gid))
         yield from _unread_peer_lanes(gid, group, members, end)
 
 
@@ -324,7 +355,9 @@ def _members(group: Sequence[PeerTrace]) -> dict[str, bool]:
     of the newest log."""
     found: dict[str, bool] = {}
     for trace in sorted(group, key=lambda trace: trace.head.last):
-        told = ((one.index, [*one.voters, *one.learners]) for one in trace.told if isinstance(one, MembersChanged))
+        told = (
+            (one.index, [*one.voters, *one.learners]) for one in trace.entry_events if isinstance(one, MembersChanged)
+        )
         # A log that was never compacted has no voters at its base, which must not count as the removal of all.
         for members in filter(None, dict(sorted([(trace.head.base.index, trace.head.voters), *told])).values()):
             found = dict.fromkeys(found, False) | {peer_name(trace.gid, peer): True for peer, _ in members}
@@ -336,16 +369,16 @@ def _removed_peer_names(group: Sequence[PeerTrace], members: Mapping[str, bool])
     return {name for trace in group if not members.get(name := peer_name(trace.gid, trace.head.peer), True)}
 
 
-def _lifetime_spans(events: Sequence[Event], deserted: Mapping[int, int], begin: int, end: float) -> list[Span]:
+def _lifetime_spans(events: Sequence[Event], step_down_times: Mapping[int, int], begin: int, end: float) -> list[Span]:
     """Return the bars and markers for one disk's lane, from its `events`.
 
-    `deserted` maps a term to the time at which its leader stepped down for lack of a majority.
+    `step_down_times` maps a term to the time at which its leader stepped down for lack of a majority.
     """
 
     def at(time_ms: int | None) -> float:
         return end if time_ms is None else (time_ms - begin) / 1000
 
-    signs = {FAILED_CHECK, *(kind.name for kind in SIGNS)}
+    signs = {FAILED_CHECK_EVENT_KIND, *(kind.name for kind in EVENT_MARKER_KINDS)}
     starts_ms = [event.time_ms for event in events if event.kind == "start"]
     bars: list[Span] = []
     marks: list[Span] = []
@@ -357,17 +390,19 @@ def _lifetime_spans(events: Sequence[Event], deserted: Mapping[int, int], begin:
         if event.kind == "leader" and not event.boot:
             text = f"was elected in term {event.term}; how long it led is unknown, because its journal is missing"
             bars.append(Span("unknown", since, until, text, f"term {event.term}, end unknown"))
-        elif event.kind in ROLE_AFTER:
-            role = ROLE_AFTER[event.kind], event.term
+        elif event.kind in ROLE_AFTER_EVENT:
+            role = ROLE_AFTER_EVENT[event.kind], event.term
             if not role_changes or role_changes[-1][1:] != role:  # a peer without a majority asks again and again
                 role_changes.append((since, *role))
         # Being deposed lasts until the peer learns of it, so it is a bar. A step-down has a sign only if the leader has
         # missed its majority. A crash whose time is known is not an interval, and gets a plain sign.
         if event.kind == "deposed":
             bars.append(Span("deposed", since, until, event.text, (event.cause or "deposed").replace("-", " ")))
-        elif event.cause == NO_MAJORITY:
-            if stops.get(event.boot, inf) - event.time_ms > IN_TURN_MS:  # or else its whole group was being stopped
-                marks.append(Span(NO_MAJORITY, since, None, event.text))
+        elif event.cause == NO_MAJORITY_CAUSE:
+            if (
+                stops.get(event.boot, inf) - event.time_ms > SAME_SHUTDOWN_WINDOW_MS
+            ):  # or else its whole group was being stopped
+                marks.append(Span(NO_MAJORITY_CAUSE, since, None, event.text))
         elif event.kind == "crash" and event.is_interval:
             # A crash leaves no record. It probably happened between the last sign of life and when the peer was missed
             # or started again. Its sign is where it was noticed, since any earlier time would be a guess.
@@ -378,7 +413,7 @@ def _lifetime_spans(events: Sequence[Event], deserted: Mapping[int, int], begin:
                 bars.append(Span("down", missed, until, "is probably down, unless it is cut off"))
             if event.likely_until_ms or event.until_ms:
                 marks.append(Span("crash", missed, None, event.text))
-        elif event.kind == WIPE:
+        elif event.kind == WIPE_EVENT_KIND:
             bars.insert(0, Span("silent", 0.0, since, event.text, "its journal was wiped"))
         elif event.kind in signs:
             if event.kind == "crash":
@@ -388,21 +423,21 @@ def _lifetime_spans(events: Sequence[Event], deserted: Mapping[int, int], begin:
     # An empty lane would look like a peer that never ran.
     if not role_changes:
         bars.append(Span("silent", 0.0, end, "has no journal of its starts and votes"))
-    for since, until, term in _silences(role_changes, {term: at(ms) for term, ms in deserted.items()}, end):
+    for since, until, term in _silences(role_changes, {term: at(ms) for term, ms in step_down_times.items()}, end):
         insort(role_changes, (since, "", term), key=itemgetter(0))
         bars.append(Span("unknown", since, until, "has not missed its leader: it may be paused", "silent"))
     return [*role_spans(role_changes, end, begin), *bars, *marks]
 
 
 def _silences(
-    role_changes: Sequence[tuple[float, str, int]], deserted: Mapping[int, float], end: float
+    role_changes: Sequence[tuple[float, str, int]], step_down_times: Mapping[int, float], end: float
 ) -> list[tuple[float, float, int]]:
     """Return (start, end, term) for each period in which a peer still appears to follow a leader that has stepped down,
     so that the peer may have been paused."""
     silences = []
     for (since, role, term), (until, _, _) in pairwise([*role_changes, (end, "", 0)]):
-        if role == "follower" and since < deserted.get(term, inf) < until - NOTICE_S:
-            silences.append((deserted[term], until, term))
+        if role == "follower" and since < step_down_times.get(term, inf) < until - FOLLOWER_NOTICE_DELAY_S:
+            silences.append((step_down_times[term], until, term))
     return silences
 
 
@@ -424,7 +459,14 @@ def _draw_logs(groups: Mapping[int, GroupHistory], forks: Mapping[int, Sequence[
         spans.append(Span("commit", commit / most, None, f"knows that 1 to {commit} are committed"))
         heading = f"{group_name(trace.gid)}, {most:,} entries"
         lanes.append(Lane(trace.name, spans if base else spans[1:], heading, entries=most))
-    return Lanes("Logs on disk", lanes, LOG_KINDS, Axis(0, 1), "Click on a log to read its entries there.", tab="Peers")
+    return Lanes(
+        "Logs on disk",
+        lanes,
+        LOG_CHART_SPAN_KINDS,
+        Axis(0, 1),
+        "Click on a log to read its entries there.",
+        tab="Peers",
+    )
 
 
 def _mark_forks(trace: PeerTrace, forks: Sequence[Fork], most: int, known: CommitProof) -> Iterator[Span]:
@@ -436,7 +478,7 @@ def _mark_forks(trace: PeerTrace, forks: Sequence[Fork], most: int, known: Commi
                 at, end, name = (fork.at - 1) / most, trace.head.last.index / most, _fork_side_name(number)
                 text = f"is on {name} of the fork at entry {fork.at}"
                 if any(known.commit_status((other.term, fork.at)) != "no" for other in fork.sides if other is not side):
-                    yield Span("side", at, end, text, name, SIDES[number % len(SIDES)])
+                    yield Span("side", at, end, text, name, FORK_SIDE_COLOURS[number % len(FORK_SIDE_COLOURS)])
                 yield Span("fork", at, None, f"parts from other logs at entry {fork.at}")
 
 
@@ -448,11 +490,12 @@ def _fork_table(group: GroupHistory, fork: Fork) -> Grid:
     """Return a table that shows the entries of each side of `fork` side by side, starting a little before the fork."""
     known = group.commitment()
     heads = [
-        f"{_fork_side_name(number)}: {', '.join(side.names)} ({FATES[known.commit_status((side.term, fork.at))]})"
+        f"{_fork_side_name(number)}: {', '.join(side.names)} "
+        f"({COMMIT_STATUS_LABELS[known.commit_status((side.term, fork.at))]})"
         for number, side in enumerate(fork.sides)
     ]
     title = f"The logs of group {group.gid} fork at entry {fork.at}"
-    grid = Grid(title, ["entry", *heads], 1 + len(heads), tab=FORK_TAB)
+    grid = Grid(title, ["entry", *heads], 1 + len(heads), tab=FORK_TAB_TITLE)
     for index in sorted({index for side in fork.sides for index in side.lines}):
         grid.add(str(index), *(side.lines.get(index, "") for side in fork.sides), bad=index == fork.at)
     last = max(trace.head.last.index for trace in group.traces.values())
@@ -464,7 +507,7 @@ def _fork_table(group: GroupHistory, fork: Fork) -> Grid:
 def _draw_shard_owners(configs: Sequence[Configuration]) -> Lanes:
     """Return the chart of which group owns which shard, with a lane for each of the most recent configurations."""
     lanes = []
-    for config in configs[-CONFIGS_MAX:]:
+    for config in configs[-MAX_CONFIG_LANES:]:
         spans = []
         for gid, run in groupby(range(len(config.shards)), key=config.shards.__getitem__):
             shards = list(run)
@@ -474,8 +517,8 @@ def _draw_shard_owners(configs: Sequence[Configuration]) -> Lanes:
         posted = "" if config.finished else " (posted)"
         lanes.append(Lane(f"configuration {config.num}{posted}", spans))
     groups = sorted({gid for config in configs for gid in config.shards})
-    kinds = [SpanKind(str(gid), f"group {gid}" if gid else "no group", colour=gid or QUIET) for gid in groups]
-    text = f"The last {CONFIGS_MAX} of {len(configs)} configurations." if len(configs) > CONFIGS_MAX else ""
+    kinds = [SpanKind(str(gid), f"group {gid}" if gid else "no group", colour=gid or COLOUR_MUTED) for gid in groups]
+    text = f"The last {MAX_CONFIG_LANES} of {len(configs)} configurations." if len(configs) > MAX_CONFIG_LANES else ""
     return Lanes(
         "Which group owns which shard", lanes, kinds, Axis(0, len(configs[-1].shards), unit="shard"), text, tab="Shards"
     )
@@ -487,20 +530,20 @@ def _event_table(events: Sequence[Event], axis: Axis, record: ScenarioRecord | N
     failure = record.failure if record else None
     sources = {(round(step.time_ms), step.text): step.describe() for step in record.steps} if record else {}
     if record and failure:
-        end = Event(record.raised_ms, TEST, NO_GROUP, FAILS, 0, failure.headline())
+        end = Event(record.raised_ms, TEST_ACTOR_NAME, NO_GROUP, TEST_FAILURE_EVENT_KIND, 0, failure.headline())
         events = sorted([*events, end], key=Event.sort_time)
     else:  # the demo reports its steps afterwards, so they have no exact times
-        events = [event for event in events if event.kind != STEP]
+        events = [event for event in events if event.kind != STEP_EVENT_KIND]
     clock = "virtual" if axis.is_virtual else "UTC"
     grid = Grid(EVENTS_TAB, [f"time ({clock})", "peer", "event", "term", "what happened"], 5)
     for event in events:
         # A test is short, and the date of a simulated one is invented.
         time = time_of_day(event.time_ms) if failure else format_time(event.time_ms)
-        text = sources[event.time_ms, event.text] if event.kind == STEP else event.text
+        text = sources[event.time_ms, event.text] if event.kind == STEP_EVENT_KIND else event.text
         grid.add(
             *(time, event.peer, event.kind, str(event.term or ""), text),
             at=max((event.time_ms or event.order_ms) - axis.zero_ms, 0) / 1000,
-            bad=event.kind in ("crash", "error", FAILED_CHECK, FAILS),
+            bad=event.kind in ("crash", "error", FAILED_CHECK_EVENT_KIND, TEST_FAILURE_EVENT_KIND),
             group="" if event.gid == NO_GROUP else group_name(event.gid),
         )
     return grid

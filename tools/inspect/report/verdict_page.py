@@ -13,7 +13,7 @@ from shardkv.tools.common.page import Grid, Note, Page
 from shardkv.tools.inspect.checks.doubts import AvailableDisks, format_doubts
 from shardkv.tools.inspect.checks.findings import Verdict
 from shardkv.tools.inspect.checks.incident import Incident, distinct_incidents, rank_incidents
-from shardkv.tools.inspect.cluster.collect_facts import Progress
+from shardkv.tools.inspect.cluster.collect_facts import ProgressCallback
 from shardkv.tools.inspect.cluster.discovery import discover_peers
 from shardkv.tools.inspect.cluster.group_history import group_histories
 from shardkv.tools.inspect.cluster.peer_traces import PeerTrace, old_disk_traces, readable_traces
@@ -26,8 +26,8 @@ from shardkv.tools.inspect.report.log_browser import log_browser
 from shardkv.tools.inspect.report.log_excerpt import read_excerpt
 from shardkv.tools.inspect.report.timeline_page import page, time_axis
 from shardkv.tools.inspect.report.verdict_text import (
-    COLUMNS,
-    HEADS,
+    PEER_TABLE_COLUMNS,
+    SEVERITY_LABELS,
     describe_coverage,
     finding_details,
     finding_title,
@@ -99,11 +99,16 @@ class Report:
 
     def _with_verdict(self, whole: Page) -> Page:
         verdict = self.verdict
-        peers = Grid("Peers", COLUMNS, 2)
+        peers = Grid("Peers", PEER_TABLE_COLUMNS, 2)
         for peer in verdict.peers:
             peers.add(*peer_table_row(peer, verdict), bad=peer.name in verdict.suspects)
         notes = [
-            Note(HEADS[one.severity], finding_title(one, verdict), list(finding_details(one)), one.severity == "fault")
+            Note(
+                SEVERITY_LABELS[one.severity],
+                finding_title(one, verdict),
+                list(finding_details(one)),
+                one.severity == "fault",
+            )
             for one in verdict.findings
         ]
         words, bad = short_headline(verdict)
@@ -177,7 +182,7 @@ def _command_paths(places: Sequence[Path]) -> list[Path]:
 def verdict_page(
     verdict: Verdict,
     traces: Sequence[PeerTrace],
-    progress: Progress = lambda done, total: None,
+    progress: ProgressCallback = lambda done, total: None,
     *,
     redact: bool = False,
 ) -> Page:

@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Container, Iterator
 from pathlib import Path
 
-from shardkv.tools.inspect.checks.findings import TOGETHER, Finding, InspectedPeer, Verdict, join_words
+from shardkv.tools.inspect.checks.findings import WHOLE_CLUSTER_PLACE, Finding, InspectedPeer, Verdict, join_words
 from shardkv.tools.inspect.checks.incident import distinct_incidents
 from shardkv.tools.inspect.text.formatting import format_position, format_time, pluralize
 
-COLUMNS = ("peer", "state", "term", "last entry", "committed")
-NAMED_MAX = 4
-INCIDENTS_MAX = 4
-HEADS = {"fault": "FAULT", "unchecked": "NOT CHECKED", "note": "note"}
-_RESERVATIONS = {
+PEER_TABLE_COLUMNS = ("peer", "state", "term", "last entry", "committed")
+MAX_CRASHED_PEERS_NAMED = 4
+MAX_INCIDENTS_LISTED = 4
+SEVERITY_LABELS = {"fault": "FAULT", "unchecked": "NOT CHECKED", "note": "note"}
+_HEADLINE_CAVEATS = {
     "accepted-loss": "a loss was accepted",
     "not-served": "some shards are not served",
     "not-read": "some directories were not read",
@@ -62,7 +62,7 @@ def short_headline(verdict: Verdict) -> tuple[str, bool | None]:
     """Return the `headline` in a few words, and whether that is bad news (None if it is neither good nor bad)."""
     kinds = {found.kind for found in verdict.findings}
     words = {"fine": [], "partial": ["partly checked"], "faulty": ["faulty"]}[verdict.result]
-    words += [text for kind, text in _RESERVATIONS.items() if kind in kinds and verdict.result != "faulty"]
+    words += [text for kind, text in _HEADLINE_CAVEATS.items() if kind in kinds and verdict.result != "faulty"]
     if verdict.result == "fine" and "unreadable" in kinds:
         words.append("some history is unreadable")
     return ("; ".join(words).capitalize(), verdict.result == "faulty" or None) if words else ("Fine", False)
@@ -88,7 +88,7 @@ def describe_coverage(verdict: Verdict) -> str:
 
 
 def peer_table_row(peer: InspectedPeer, verdict: Verdict) -> tuple[str, ...]:
-    """Return the cells of `peer` for the table of peers, in the order of `COLUMNS`."""
+    """Return the cells of `peer` for the table of peers, in the order of `PEER_TABLE_COLUMNS`."""
     state = {None: "not usable", True: "running", False: "stopped"}[peer.running]
     if peer.name in verdict.suspects:
         state += ", suspect"
@@ -102,7 +102,11 @@ def finding_title(found: Finding, verdict: Verdict) -> str:
     # A missing directory may not be among the peers, but its name is the peer's.
     place = names.get(found.place) or (Path(found.place).name if found.kind == "missing" else found.place)
     # TOGETHER is the place of a finding about no single peer or group.
-    return found.text if found.text.startswith(found.place) or found.place == TOGETHER else f"{place}: {found.text}"
+    return (
+        found.text
+        if found.text.startswith(found.place) or found.place == WHOLE_CLUSTER_PLACE
+        else f"{place}: {found.text}"
+    )
 
 
 def finding_details(found: Finding) -> Iterator[tuple[str, str]]:
@@ -118,13 +122,13 @@ def _format_crash_counts(counts: dict[str, int]) -> str:
     """Return a sentence that says how many crashes the journals record. `counts` is by peer name, and the peers are
     named if there are only a few."""
     named = f": {join_words(f'{count} of {name}' for name, count in counts.items())}" if counts else ""
-    who = named if len(counts) <= NAMED_MAX else f" on {len(counts)} peers"
+    who = named if len(counts) <= MAX_CRASHED_PEERS_NAMED else f" on {len(counts)} peers"
     return f"The journals record {pluralize(sum(counts.values()), 'crash', 'crashes')}{who}."
 
 
 def _incident_lines(verdict: Verdict) -> Iterator[str]:
     incidents = distinct_incidents(verdict.incidents)
-    for one in incidents[:INCIDENTS_MAX]:
+    for one in incidents[:MAX_INCIDENTS_LISTED]:
         when = ""
         if one.since_ms:
             when = f", from {format_time(one.since_ms)}{' or earlier' * bool(one.doubt)}"
@@ -136,7 +140,7 @@ def _incident_lines(verdict: Verdict) -> Iterator[str]:
             yield f"  {'cause:':<14}{one.cause}"
         if one.undo:
             yield f"  {'to undo it:':<14}`{one.undo}`"
-    if (more := len(incidents) - INCIDENTS_MAX) > 0:
+    if (more := len(incidents) - MAX_INCIDENTS_LISTED) > 0:
         yield f"incident  and {more} more, which --json and --html list"
 
 
@@ -163,7 +167,7 @@ def verdict_lines(verdict: Verdict, further: str | None = None) -> Iterator[str]
         its_details = list(finding_details(finding))
         if needs_space or its_details:  # only one-line findings are printed without a blank line between them
             yield ""
-        yield f"{HEADS[finding.severity]}  {finding_title(finding, verdict)}"
+        yield f"{SEVERITY_LABELS[finding.severity]}  {finding_title(finding, verdict)}"
         yield from (f"  {word + ':':<14}{text}" for word, text in its_details)
         needs_space = bool(its_details)
     yield ""
@@ -176,7 +180,7 @@ def verdict_lines(verdict: Verdict, further: str | None = None) -> Iterator[str]
 
 
 def _peer_table(verdict: Verdict) -> Iterator[str]:
-    rows = [COLUMNS, *(peer_table_row(peer, verdict) for peer in verdict.peers)]
+    rows = [PEER_TABLE_COLUMNS, *(peer_table_row(peer, verdict) for peer in verdict.peers)]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     for row in rows:
         yield "  " + "  ".join(map(str.ljust, row, widths)).rstrip()

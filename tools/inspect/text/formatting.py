@@ -14,9 +14,9 @@ from typing import Any
 Row = dict[str, Any]
 """One JSON object in the result of a query, as `--json` prints it."""
 DAY_MS = 86_400_000
-PAGE_VALUE_BYTES = 1000
+BROWSER_VALUE_MAX_BYTES = 1000
 """The number of bytes of a value that the log browser shows."""
-CLIENT_DIGITS = 16
+CLIENT_ID_HEX_DIGITS = 16
 """How many hex digits a client's number has."""
 
 
@@ -104,8 +104,8 @@ def format_numbered(noun: str, numbers: Iterable[int]) -> str:
     return f"{noun}s {', '.join(parts[:-1])} and {parts[-1]}" if len(parts) > 1 else f"{noun}s {parts[0]}"
 
 
-_BARE = re.compile(r"[\w@%+:./{}#-]+")
-_ESCAPES = str.maketrans({"\n": "\\n", "\r": "\\r", "\t": "\\t", "\\": "\\\\", "'": "\\'"})
+_UNQUOTED_WORD_PATTERN = re.compile(r"[\w@%+:./{}#-]+")
+_SHELL_ESCAPES = str.maketrans({"\n": "\\n", "\r": "\\r", "\t": "\\t", "\\": "\\\\", "'": "\\'"})
 
 
 def quote_bytes(data: bytes, longest: int = 64) -> str:
@@ -116,10 +116,12 @@ def quote_bytes(data: bytes, longest: int = 64) -> str:
     """
     text = format_bytes(data, longest)
     if text.startswith("0x") and (lines := _text_with_breaks(data, longest)):
-        return "$'" + lines.translate(_ESCAPES) + "'"
+        return "$'" + lines.translate(_SHELL_ESCAPES) + "'"
     # A value that was cut has a space, and finding that is much faster than the pattern.
     bare = (
-        " " not in text and _BARE.fullmatch(text) and not (data.startswith(b"0x") and parse_displayed_key(data) != data)
+        " " not in text
+        and _UNQUOTED_WORD_PATTERN.fullmatch(text)
+        and not (data.startswith(b"0x") and parse_displayed_key(data) != data)
     )
     return text if bare else "'" + text.replace("'", "'\\''") + "'"
 
@@ -129,7 +131,7 @@ def _text_with_breaks(data: bytes, longest: int) -> str:
     return ""."""
     with suppress(UnicodeDecodeError):
         text, _ = utf_8_decode(data[:longest], "strict", len(data) <= longest)
-        if not text.isprintable() and text.translate(_ESCAPES).isprintable():
+        if not text.isprintable() and text.translate(_SHELL_ESCAPES).isprintable():
             return text if len(data) <= longest else f"{text}... ({len(data)} bytes)"
     return ""
 

@@ -16,14 +16,16 @@ from textwrap import wrap
 from shardkv.tools.inspect.text.fixed_phrases import is_token_or_operator
 from shardkv.tools.inspect.text.formatting import Row, escape_unprintable, format_time
 
-HEADER = "  index term time (UTC)   operation"
-CLIENT_SHOWN = 6
+LOG_TABLE_HEADER = "  index term time (UTC)   operation"
+CLIENT_ID_DIGITS_SHOWN = 6
 """How many hex digits of a client's number are shown."""
 
-_COLUMNS = re.compile(r"[ \d!~:.-]+ ")
-_DISPENSABLE = [re.compile(one) for one in (r"shard \d+", r"\[\w+#\d+\]", "by the operator")]
-_FATES = {"no": "[never committed]", "unknown": "[not known to be committed]"}
-_DATE = re.compile(r"-- (?<=^-- )(\d{4}-\d\d-\d\d)\n", re.MULTILINE)  # with ^ first, the search is many times slower
+_LEADING_COLUMNS_PATTERN = re.compile(r"[ \d!~:.-]+ ")
+_DROPPABLE_ANNOTATIONS = [re.compile(one) for one in (r"shard \d+", r"\[\w+#\d+\]", "by the operator")]
+_COMMIT_STATUS_MARKS = {"no": "[never committed]", "unknown": "[not known to be committed]"}
+_DATE_LINE_PATTERN = re.compile(
+    r"-- (?<=^-- )(\d{4}-\d\d-\d\d)\n", re.MULTILINE
+)  # with ^ first, the search is many times slower
 
 
 class LogTable:
@@ -70,7 +72,7 @@ def cluster_log_line(form: str, row: Row) -> Row:
 def _fork_and_commit_marks(row: Row) -> str:
     """Return the marks of an entry in a cluster's log: its side of a fork, and whether it may be uncommitted."""
     side = [escape_unprintable(f"[fork: on {', '.join(row['peers'])}]")] if row.get("forked") else []
-    return "  ".join([*side, *filter(None, [_FATES.get(row.get("fate", ""))])])
+    return "  ".join([*side, *filter(None, [_COMMIT_STATUS_MARKS.get(row.get("fate", ""))])])
 
 
 def operation_text(operation: Row) -> str:
@@ -84,12 +86,12 @@ def operation_text(operation: Row) -> str:
         after.append(f"-> {'outcome not known' if outcome is None else outcome.get('text', outcome['code'])}")
     if "by" in operation:
         after.append(escape_unprintable(f"by {operation['by']}"))
-    if operation.get("fate") in _FATES:
-        after.append(_FATES[operation["fate"]])
+    if operation.get("fate") in _COMMIT_STATUS_MARKS:
+        after.append(_COMMIT_STATUS_MARKS[operation["fate"]])
     if "shard" in operation:
         after.append(f"shard {operation['shard']}")
     if "client" in operation:
-        after.append(f"[{operation['client'][:CLIENT_SHOWN]}#{operation['seq']}]")
+        after.append(f"[{operation['client'][:CLIENT_ID_DIGITS_SHOWN]}#{operation['seq']}]")
     words = str(operation["text"])
     return f"{words}\t{'  '.join(after)}" if after else words
 
@@ -108,7 +110,7 @@ class TerminalFilter:
     def text(self, lines: str) -> str:
         """Return `lines` ready to print: without repeated date lines, with the tabs replaced, and fitted to the
         terminal's width if that applies."""
-        lines = _DATE.sub(self._date_if_new, lines)
+        lines = _DATE_LINE_PATTERN.sub(self._date_if_new, lines)
         if self._width is None:
             return lines.replace("\t", "  ")
         return "\n".join([fit_to_width(line, self._width, fold=self._fold) for line in lines.split("\n")])
@@ -132,7 +134,7 @@ def fit_to_width(line: str, width: int, *, fold: bool = False) -> str:
         return "\n".join(wrap(line, max(width, 20), subsequent_indent="-- ", break_on_hyphens=False))
     parts = [part for part in after.split("  ") if part]
     if not fold:
-        for dispensable in _DISPENSABLE:
+        for dispensable in _DROPPABLE_ANNOTATIONS:
             if cell_len("  ".join([words, *parts])) > width:
                 parts = [part for part in parts if not dispensable.fullmatch(part)]
     if cell_len(whole := "  ".join([words, *parts])) <= width:
@@ -140,7 +142,7 @@ def fit_to_width(line: str, width: int, *, fold: bool = False) -> str:
     if cell_len(words) > width:
         words = set_cell_size(words, max(width - 3, 0)) + "..."
     # The rest lines up with the operation, after the columns of index, term and time.
-    columns = _COLUMNS.match(words)
+    columns = _LEADING_COLUMNS_PATTERN.match(words)
     # A line without such columns gets a small indent. On a narrow screen, half of the width stays for the text.
     indent = " " * min(columns.end() if columns else 2, width // 2)
     rest = wrap("  ".join(parts), width, initial_indent=indent, subsequent_indent=indent, break_on_hyphens=False)

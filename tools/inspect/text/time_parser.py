@@ -7,13 +7,15 @@ from collections.abc import Callable
 from contextlib import suppress
 from datetime import UTC, datetime, time, timedelta
 
-END = "end"
-FORMS = "2026-01-31T12:00:00, 12:00:00 (both UTC by default), '5m ago', seconds since 1970, 1769860800000ms, or end"
+END_KEYWORD = "end"
+TIME_FORMATS_HELP = (
+    "2026-01-31T12:00:00, 12:00:00 (both UTC by default), '5m ago', seconds since 1970, 1769860800000ms, or end"
+)
 _EPOCH = datetime.fromtimestamp(0, UTC)
-LAST_MS = 253_402_300_800_000
+MAX_TIME_MS = 253_402_300_800_000
 """The end of the year 9999 in ms since 1970, which is the upper limit for a point in time."""
-_UNITS_S = {"s": 1, "m": 60, "min": 60, "h": 3600, "d": 86_400}
-_AGO = re.compile(r"(\d+(?:\.\d+)?) ?(s|m|min|h|d)(?: ago)?")
+_SECONDS_PER_UNIT = {"s": 1, "m": 60, "min": 60, "h": 3600, "d": 86_400}
+_RELATIVE_TIME_PATTERN = re.compile(r"(\d+(?:\.\d+)?) ?(s|m|min|h|d)(?: ago)?")
 
 
 def parse_time(value: str | float | datetime, end_ms: Callable[[], int] = int, *, bound: bool = False) -> int | None:
@@ -25,17 +27,17 @@ def parse_time(value: str | float | datetime, end_ms: Callable[[], int] = int, *
     The result is rounded down, and must be a date after 1970. With `bound`, which is for the ends of a range, it is
     rounded to the nearest millisecond and may be any number.
     """
-    if value == END:
+    if value == END_KEYWORD:
         return None
     try:
         micros = _parse_micros(value, end_ms)
         if bound:
             return round(micros / 1000)
-        if 0 < micros // 1000 < LAST_MS:
+        if 0 < micros // 1000 < MAX_TIME_MS:
             return micros // 1000
     except (ValueError, OverflowError):
         pass
-    raise ValueError(f"{value!r:.60} is not a time: give {FORMS}")
+    raise ValueError(f"{value!r:.60} is not a time: give {TIME_FORMATS_HELP}")
 
 
 def _parse_micros(value: str | float | datetime, end_ms: Callable[[], int]) -> int:
@@ -47,8 +49,8 @@ def _parse_micros(value: str | float | datetime, end_ms: Callable[[], int]) -> i
     text = str(value).removesuffix(" UTC")
     if re.fullmatch(r"\d{12,}ms", text):  # a shorter one would look like a duration
         return int(text[:-2]) * 1000
-    if ago := _AGO.fullmatch(text):
-        return _parse_micros(datetime.now(UTC) - timedelta(seconds=float(ago[1]) * _UNITS_S[ago[2]]), end_ms)
+    if ago := _RELATIVE_TIME_PATTERN.fullmatch(text):
+        return _parse_micros(datetime.now(UTC) - timedelta(seconds=float(ago[1]) * _SECONDS_PER_UNIT[ago[2]]), end_ms)
     zone = UTC if text == (text := text.removesuffix(" local")) else None
     if re.match(r"\d\d:", text):
         of_day = time.fromisoformat(text)

@@ -9,18 +9,25 @@ import re
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from shardkv.raftlog.journal_lines import ASKED, COMPACTED, COMPACTED_OFTEN, NO_MAJORITY_HEARD, PAUSED, Cause
+from shardkv.raftlog.journal_lines import (
+    COMPACTED_LINE_PREFIX,
+    NO_MAJORITY_HEARD,
+    PAUSED_LINE_PREFIX,
+    REPEATED_COMPACTION_PREFIX,
+    REQUEST_LINE_PREFIX,
+    Cause,
+)
 from shardkv.tools.inspect.text.formatting import Row, format_duration
 
-_CAUSES = {
+_ELECTION_CAUSES = {
     Cause.TIMEOUT.value: ("timeout", "a timeout, peer {peer} sent no heartbeat"),
     Cause.DEAD_LEADER.value: ("dead-leader", "a dead leader, peer {peer} could no longer be reached"),
     Cause.HAND_OVER.value: ("hand-over", "a hand-over by peer {peer}"),
     Cause.START.value: ("start", "a start, it has known no leader since"),
 }
-EXPLAINING = {*_CAUSES, NO_MAJORITY_HEARD}
+REASON_LINE_NAMES = {*_ELECTION_CAUSES, NO_MAJORITY_HEARD}
 """The names of the journal lines that give the reason for another event, and so do not become events themselves."""
-NO_MAJORITY = "no-majority"
+NO_MAJORITY_CAUSE = "no-majority"
 """The `cause` of a leader's step-down when too few followers answered it."""
 
 
@@ -47,8 +54,8 @@ def election_reasons(journal: Sequence[Row], me: int) -> dict[tuple[int, int], R
     number, term)."""
     found = {}
     for line in journal:
-        if line["name"] in _CAUSES:
-            cause, words = _CAUSES[line["name"]]
+        if line["name"] in _ELECTION_CAUSES:
+            cause, words = _ELECTION_CAUSES[line["name"]]
             if cause == "timeout" and line["peer"] is None:
                 words = f"a timeout, it knew no leader of term {line['term'] - 1}"
             elif cause == "timeout" and line["peer"] == me:
@@ -65,7 +72,7 @@ def step_down_reason(before: Row | None, *, was_paused: bool) -> Reason:
     if was_paused:
         return Reason("paused", ", after its pause")
     if before is not None and before["name"] == NO_MAJORITY_HEARD:
-        return Reason(NO_MAJORITY, ": it has not heard a majority of its group for too long")
+        return Reason(NO_MAJORITY_CAUSE, ": it has not heard a majority of its group for too long")
     return Reason()
 
 
@@ -74,17 +81,21 @@ def describe_journal_note(name: str) -> tuple[str, str, int] | None:
 
     Return the event's kind, its text, and how many ms before the line it began, or None for any other line.
     """
-    if name.startswith(ASKED):
+    if name.startswith(REQUEST_LINE_PREFIX):
         return "request", f"is {name}", 0
     words, _, digits = name.rpartition(" ")
     if not (digits.isascii() and digits.isdecimal() and len(digits) < 20):
         return None
     return {
-        PAUSED: (
+        PAUSED_LINE_PREFIX: (
             "pause",
             f"is paused while it leads: its process does not run for {format_duration(int(digits))} or more",
             int(digits),
         ),
-        COMPACTED: ("compaction", f"compacts its log up to entry {digits}", 0),
-        COMPACTED_OFTEN: ("compaction", f"compacts its log up to entry {digits}, after more compactions not listed", 0),
+        COMPACTED_LINE_PREFIX: ("compaction", f"compacts its log up to entry {digits}", 0),
+        REPEATED_COMPACTION_PREFIX: (
+            "compaction",
+            f"compacts its log up to entry {digits}, after more compactions not listed",
+            0,
+        ),
     }.get(f"{words} ")

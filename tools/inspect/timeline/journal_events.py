@@ -8,20 +8,20 @@ from math import inf
 
 from shardkv.raftlog.journal_lines import (
     CAUGHT_UP,
-    DROPPED,
-    LAST_ANSWER,
+    DROPPED_ENTRIES,
     LAST_HEARTBEAT,
+    LAST_HEARTBEAT_ANSWER,
     LEADERLESS,
-    SNAPSHOT_AT,
-    SNAPSHOT_REPLACES,
-    UNREACHABLE,
+    PEER_UNREACHABLE,
+    SNAPSHOT_LAST_INDEX,
+    SNAPSHOT_REPLACED_ENTRIES,
 )
-from shardkv.raftlog.start_facts import FACTS
+from shardkv.raftlog.start_facts import START_FACTS_LINE_PREFIX
 from shardkv.tools.inspect.messages.peer_starts import starts_in_journal
 from shardkv.tools.inspect.text.formatting import Row, format_time
 from shardkv.tools.inspect.timeline.event import Event
 from shardkv.tools.inspect.timeline.event_reasons import (
-    EXPLAINING,
+    REASON_LINE_NAMES,
     Reason,
     describe_journal_note,
     election_reasons,
@@ -30,10 +30,10 @@ from shardkv.tools.inspect.timeline.event_reasons import (
 )
 from shardkv.tools.inspect.timeline.peer_runs import DiskRecord, PeerRun, StrayError
 
-AT_ONCE_MS = 100
+IMMEDIATE_STEP_DOWN_MS = 100
 """The time within which a leader's step-down counts as an immediate reaction to another event, such as the end of a
 pause."""
-_WORDS = {
+_TEXT_BY_JOURNAL_LINE = {
     "start": "starts, number {boot}",
     "stop": "stops cleanly",
     "pre-candidate": "asks whether it could win an election after term {term}",
@@ -96,7 +96,7 @@ def _run_events(gid: int, disk: DiskRecord, run: Sequence[Row]) -> Iterator[Even
     are merged into each event."""
     elections = election_reasons(run, disk.peer)
     is_candidate = False
-    resumed_ms = -AT_ONCE_MS  # no pause yet
+    resumed_ms = -IMMEDIATE_STEP_DOWN_MS  # no pause yet
     # A heartbeat does not tell a peer that it is behind, so it may have written this line too early. The last one counts.
     superseded = [line for line in run if parse_line_numbers(line["name"], CAUGHT_UP)][:-1]
     for number, line in enumerate(run):
@@ -116,7 +116,7 @@ def _run_events(gid: int, disk: DiskRecord, run: Sequence[Row]) -> Iterator[Even
         elif name == "follow" and line["peer"] is None:  # it has become a follower, and knows no leader
             words = "stops asking for votes" if is_candidate else "steps down"
             # A leader that steps down right after a pause has lost its leadership by that pause.
-            has_just_resumed = event.time_ms <= resumed_ms + AT_ONCE_MS
+            has_just_resumed = event.time_ms <= resumed_ms + IMMEDIATE_STEP_DOWN_MS
             # A full journal drops its oldest lines, so its first run may begin with this one.
             reason = step_down_reason(before[-1] if before else None, was_paused=has_just_resumed)
             event = _with_reason(replace(event, kind="step-down", text=f"{words} in term {event.term}"), reason)
@@ -130,21 +130,28 @@ def _run_events(gid: int, disk: DiskRecord, run: Sequence[Row]) -> Iterator[Even
 
 
 def _belongs_to_another_event(name: str) -> bool:
-    # "alive", `UNREACHABLE` and the last heartbeat or answer date a crash. `EXPLAINING` lines give the cause of an
-    # election or a step-down, `FACTS` describe a start, and the rest an installed snapshot. `LEADERLESS` repeats what
-    # the requests for votes show.
-    if name in ("alive", UNREACHABLE, LEADERLESS) or name in EXPLAINING or name.startswith(FACTS):
+    # "alive", `PEER_UNREACHABLE` and the last heartbeat or answer date a crash. `REASON_LINE_NAMES` lines give the
+    # cause of an election or a step-down, `START_FACTS_LINE_PREFIX` describe a start, and the rest an installed
+    # snapshot. `LEADERLESS` repeats what the requests for votes show.
+    if (
+        name in ("alive", PEER_UNREACHABLE, LEADERLESS)
+        or name in REASON_LINE_NAMES
+        or name.startswith(START_FACTS_LINE_PREFIX)
+    ):
         return True
-    return any(parse_line_numbers(name, form) for form in (LAST_HEARTBEAT, LAST_ANSWER, SNAPSHOT_AT, SNAPSHOT_REPLACES))
+    return any(
+        parse_line_numbers(name, form)
+        for form in (LAST_HEARTBEAT, LAST_HEARTBEAT_ANSWER, SNAPSHOT_LAST_INDEX, SNAPSHOT_REPLACED_ENTRIES)
+    )
 
 
 def _line_event(gid: int, peer: str, line: Row) -> Event:
     """Return the event for one journal line, without details from other lines. An unknown line is shown unchanged."""
     name, time_ms = line["name"], line["time_ms"]
-    kind = name if name in _WORDS else "journal"
-    text = _WORDS.get(name, "{name} in term {term}").format_map(line)
+    kind = name if name in _TEXT_BY_JOURNAL_LINE else "journal"
+    text = _TEXT_BY_JOURNAL_LINE.get(name, "{name} in term {term}").format_map(line)
     event = Event(time_ms, peer, gid, kind, line["term"], text, line["peer"], boot=line["boot"])
-    if numbers := parse_line_numbers(name, DROPPED):
+    if numbers := parse_line_numbers(name, DROPPED_ENTRIES):
         # Another peer's copy may still be committed later (figure 8 of the Raft paper), or was before a rollback.
         text = f"drops {_format_entry_range(*numbers)} from its log: overruled by the leader of term {event.term}"
         return replace(event, kind="truncation", text=text, index=numbers[0], last_index=numbers[1])
@@ -168,11 +175,11 @@ def _snapshot_event(event: Event, before: Sequence[Row]) -> Event:
     `before` it."""
     text, index = "has installed a snapshot of the state, which its leader sent", None
     for line in before:
-        if numbers := parse_line_numbers(line["name"], SNAPSHOT_AT):
+        if numbers := parse_line_numbers(line["name"], SNAPSHOT_LAST_INDEX):
             index = numbers[0]
             text += f", up to entry {index}"
-        # This line follows the `SNAPSHOT_AT` of its snapshot. Without that, it may be about an earlier one.
-        elif index and (numbers := parse_line_numbers(line["name"], SNAPSHOT_REPLACES)):
+        # This line follows the `SNAPSHOT_LAST_INDEX` of its snapshot. Without that, it may be about an earlier one.
+        elif index and (numbers := parse_line_numbers(line["name"], SNAPSHOT_REPLACED_ENTRIES)):
             text += f"; that replaces its {_format_entry_range(*numbers)}, which it did not know to be committed"
     return replace(event, kind="snapshot", text=text, index=index)
 

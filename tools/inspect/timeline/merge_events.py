@@ -27,7 +27,7 @@ from shardkv.ctrler.refusals import parse_cancel_cause
 from shardkv.places import peer_name
 from shardkv.tools.inspect.cluster.group_history import GroupHistory, count_later_renewals, group_histories
 from shardkv.tools.inspect.cluster.peer_traces import PeerTrace
-from shardkv.tools.inspect.messages.commit_proof import Committed
+from shardkv.tools.inspect.messages.commit_proof import CommitStatus
 from shardkv.tools.inspect.messages.configs import Configuration, ShardMove, configuration_of
 from shardkv.tools.inspect.messages.json_lines import (
     ConfigRecord,
@@ -41,8 +41,8 @@ from shardkv.tools.inspect.messages.json_lines import (
 )
 from shardkv.tools.inspect.text.formatting import escape_unprintable, format_duration, format_numbered, format_ranges
 from shardkv.tools.inspect.timeline.event import Event as Event
-from shardkv.tools.inspect.timeline.event_reasons import NO_MAJORITY
-from shardkv.tools.inspect.timeline.journal_events import AT_ONCE_MS, journal_events, stray_error_event
+from shardkv.tools.inspect.timeline.event_reasons import NO_MAJORITY_CAUSE
+from shardkv.tools.inspect.timeline.journal_events import IMMEDIATE_STEP_DOWN_MS, journal_events, stray_error_event
 from shardkv.tools.inspect.timeline.peer_runs import DiskRecord, find_runs
 
 # --- events ----------------------------------------------------------------------------------------------------------
@@ -92,7 +92,7 @@ def _disks_by_raft_group(
         yield None if renewals else groups.get(gid), some
 
 
-_ELECTION_STEPS = {"candidate": 1, "vote": 2, "leader": 3, "follow": 4}
+_ELECTION_STEP_ORDER = {"candidate": 1, "vote": 2, "leader": 3, "follow": 4}
 
 
 def _merged_journals(disks: Sequence[PeerTrace]) -> list[Event]:
@@ -112,7 +112,7 @@ def _merged_journals(disks: Sequence[PeerTrace]) -> list[Event]:
 
 
 def _election_stage(event: Event) -> tuple[int, int]:
-    return event.term, _ELECTION_STEPS.get(event.kind, 0)
+    return event.term, _ELECTION_STEP_ORDER.get(event.kind, 0)
 
 
 def _add_entry_events(journals: Sequence[Event], entries: Sequence[Event]) -> list[Event]:
@@ -147,7 +147,7 @@ def _with_configurations(group: GroupHistory, journals: Sequence[Event]) -> list
     return [with_configuration(event) if event.kind == "caught-up" else event for event in journals]
 
 
-ENDS_LEADERSHIP = ("follow", "step-down", "start", "stop", "crash", "candidate", "pre-candidate")
+LEADERSHIP_ENDING_EVENTS = ("follow", "step-down", "start", "stop", "crash", "candidate", "pre-candidate")
 """The kinds of events after which a peer is not the leader."""
 
 
@@ -173,21 +173,21 @@ def _deposed_leader_events(group: Sequence[Event]) -> Iterator[Event]:
             continue
         cause, end = _why_leader_was_unaware(by_peer[old.peer][after:], new)
         # A leader that has noticed at once needs no explanation. Without an `end`, it has never noticed.
-        if end is None or end.time_ms > new.time_ms + AT_ONCE_MS:
+        if end is None or end.time_ms > new.time_ms + IMMEDIATE_STEP_DOWN_MS:
             yield Event(
                 new.time_ms,
                 old.peer,
                 old.gid,
                 "deposed",
                 old.term,
-                f"has not learned yet that {new.peer} leads term {new.term}: {_WHY_UNAWARE[cause]}",
+                f"has not learned yet that {new.peer} leads term {new.term}: {_DEPOSED_REASON_TEXTS[cause]}",
                 until_ms=end.time_ms if end else None,
                 cause=cause,
                 is_interval=True,
             )
 
 
-_WHY_UNAWARE = {
+_DEPOSED_REASON_TEXTS = {
     None: "its journal does not say why",
     "paused": "it is paused",
     "cut-off": "it is cut off from the majority",
@@ -208,10 +208,10 @@ def _why_leader_was_unaware(since_elected: Iterable[Event], successor: Event) ->
         # Only a pause that lasted until the election explains it. A pause also loses the majority, so it comes first.
         if event.kind == "pause" and (event.until_ms or 0) >= successor.time_ms:
             cause = "paused"
-        elif event.cause == NO_MAJORITY and cause is None:
+        elif event.cause == NO_MAJORITY_CAUSE and cause is None:
             cause = "cut-off"
         # A peer that is cut off campaigns, and learns nothing.
-        elif event.kind in ENDS_LEADERSHIP and cause != "cut-off":
+        elif event.kind in LEADERSHIP_ENDING_EVENTS and cause != "cut-off":
             return cause, event
     return cause, None
 
@@ -254,9 +254,9 @@ def _unknown_leader_name(group: GroupHistory) -> str:
 
 # --- clocks ----------------------------------------------------------------------------------------------------------
 
-STEP_MS = 1000
+CLOCK_SKEW_TOLERANCE_MS = 1000
 """The clock difference, or backward jump of a clock, up to which no clock event is reported."""
-LATE_VOTE_MS = 10_000
+MAX_LATE_VOTE_MS = 10_000
 """How long after an election was won a peer may still cast its vote in it. Only a later vote counts as evidence of
 clock skew."""
 
@@ -265,14 +265,14 @@ def _clock_skew_events(group: Sequence[PeerTrace]) -> Iterator[Event]:
     """Yield events for clocks that went back, and for the greatest difference between each two peers' clocks."""
     for trace in group:
         for before, after in pairwise(trace.journal):
-            if after["time_ms"] < before["time_ms"] - STEP_MS:
+            if after["time_ms"] < before["time_ms"] - CLOCK_SKEW_TOLERANCE_MS:
                 text = f"its clock went back by {format_duration(before['time_ms'] - after['time_ms'])}"
                 yield Event(after["time_ms"], trace.name, trace.gid, "clock", after["term"], text)
     worst: dict[tuple[str, str], tuple[int, int, int]] = {}
     for ahead, behind, by_ms, time_ms, term in _clock_differences(group):
-        worst[ahead, behind] = max(worst.get((ahead, behind), (STEP_MS, 0, 0)), (by_ms, time_ms, term))
+        worst[ahead, behind] = max(worst.get((ahead, behind), (CLOCK_SKEW_TOLERANCE_MS, 0, 0)), (by_ms, time_ms, term))
     for (ahead, behind), (by_ms, time_ms, term) in worst.items():
-        if by_ms > STEP_MS:
+        if by_ms > CLOCK_SKEW_TOLERANCE_MS:
             text = f"its clock is ahead of {behind}'s, by {format_duration(by_ms)} or more"
             yield Event(time_ms, ahead, group[0].gid, "clock", term, text)
 
@@ -298,7 +298,7 @@ def _clock_differences(group: Sequence[PeerTrace]) -> Iterator[tuple[str, str, i
                 yield leader, trace.name, led_ms - time_ms, led_ms, term
             # A vote comes before the win, unless the others were a majority without it. So only a much later one is proof.
             elif name == "vote":
-                yield trace.name, leader, time_ms - led_ms - LATE_VOTE_MS, time_ms, term
+                yield trace.name, leader, time_ms - led_ms - MAX_LATE_VOTE_MS, time_ms, term
         for run, later in pairwise(trace.runs):  # a leader has the entries of earlier terms before it is elected
             # An entry has its leader's time, so both leaders must be known to compare their clocks.
             if run["term"] in won and later["term"] in won:
@@ -327,13 +327,15 @@ def _entry_events(group: GroupHistory, disks: Sequence[PeerTrace], journals: Seq
             shown.add((kind, text))
         leader = leaders.get(entry.term)
         name = _unknown_leader_name(group) if leader is None else peer_name(gid, leader)
-        doubt = "" if isinstance(entry, Elected) else _DOUBTS[committed]  # an election is a fact without a commit
+        doubt = (
+            "" if isinstance(entry, Elected) else _COMMIT_STATUS_SUFFIXES[committed]
+        )  # an election is a fact without a commit
         # A promotion's entry has no time, so it is placed where its learner had caught up.
         order_ms = promotions.get((entry.term, entry.index), 0)
         yield Event(entry.time_ms, name, gid, kind, entry.term, text + doubt, index=entry.index, order_ms=order_ms)
 
 
-def _described_entries(group: GroupHistory) -> Iterator[tuple[EntryEvent, Committed, tuple[str, str]]]:
+def _described_entries(group: GroupHistory) -> Iterator[tuple[EntryEvent, CommitStatus, tuple[str, str]]]:
     """Yield (entry, commit status, (kind, text)) for each entry of `group` that becomes a timeline event.
 
     Committed entries come first, so that if a step was repeated, the repeat that took effect is the one shown.
@@ -356,7 +358,9 @@ def _learner_promotions(group: GroupHistory, disks: Sequence[PeerTrace]) -> Iter
     """Yield ((term, index), time) for each entry that promotes a learner to a voter. The time is when that learner had
     caught up."""
     # An entry that can never be committed does not count as the predecessor of the next membership.
-    changes = (told for told, committed in group.entry_events if isinstance(told, MembersChanged) and committed != "no")
+    changes = (
+        event for event, committed in group.entry_events if isinstance(event, MembersChanged) and committed != "no"
+    )
     for (before, change), disk in product(pairwise(changes), disks):
         member = [disk.head.peer, disk.head.incarnation]
         if member in before.learners and member in change.voters:
@@ -403,7 +407,7 @@ def _election_times(journals: Sequence[Event]) -> dict[int, int]:
     times: dict[int, int] = {}
     decided: set[int] = set()
     for event in sorted(journals, key=Event.sort_time):
-        if event.kind in _ELECTION_STEPS and event.term not in decided:
+        if event.kind in _ELECTION_STEP_ORDER and event.term not in decided:
             if event.kind != "follow":
                 times[event.term] = event.time_ms
             if event.kind in ("leader", "follow"):
@@ -411,10 +415,14 @@ def _election_times(journals: Sequence[Event]) -> dict[int, int]:
     return times
 
 
-_DOUBTS = {"yes": "", "unknown": " (not known to be committed)", "no": " (not committed: it had no effect)"}
+_COMMIT_STATUS_SUFFIXES = {
+    "yes": "",
+    "unknown": " (not known to be committed)",
+    "no": " (not committed: it had no effect)",
+}
 
 
-def _config_writes(group: GroupHistory) -> Iterator[tuple[ConfigRecord, Committed]]:
+def _config_writes(group: GroupHistory) -> Iterator[tuple[ConfigRecord, CommitStatus]]:
     """Yield (put, commit status) for each put of a controller record in `group`, except those that were refused.
 
     A put names the version that its controller has read, and versions only grow. So a put is refused if an earlier
@@ -432,7 +440,7 @@ def _config_writes(group: GroupHistory) -> Iterator[tuple[ConfigRecord, Committe
                     named_so_far[key] = put.version
 
 
-_STEPS = {
+_MOVE_STEP_TEXTS = {
     "note": "its copy begins, and it is still served",
     "freeze": "frozen, for group {gid}",
     "chunk": "its first rows arrive",
@@ -443,23 +451,26 @@ _STEPS = {
 }
 
 
-def _describe_entry(told: EntryEvent) -> tuple[str, str] | None:
-    match told:
+def _describe_entry(event: EntryEvent) -> tuple[str, str] | None:
+    match event:
         case Elected():
-            return "leader", f"leads term {told.term}, by its first entry: its journal is missing"
+            return "leader", f"leads term {event.term}, by its first entry: its journal is missing"
         case MembersChanged():
-            voters, learners = (format_ranges(peer for peer, _ in some) for some in (told.voters, told.learners))
+            voters, learners = (format_ranges(peer for peer, _ in some) for some in (event.voters, event.learners))
             members = f"the voters are the peers {voters}" + (f", learners {learners}" if learners else "")
-            change = f"{escape_unprintable(told.change)}: " if told.change else ""
-            return "members", f"{change}{members}, at level {told.level}"
+            change = f"{escape_unprintable(event.change)}: " if event.change else ""
+            return "members", f"{change}{members}, at level {event.level}"
         case NewEpoch(epoch):
             return "rebuild", f"obeys rebuilt controllers from now on, and no older ones (epoch {epoch})"
         case Move(step, shard, num):
-            return "move", f"shard {shard}, configuration {num}: {_STEPS.get(step, step).format_map(vars(told))}"
+            return (
+                "move",
+                f"shard {shard}, configuration {num}: {_MOVE_STEP_TEXTS.get(step, step).format_map(vars(event))}",
+            )
     return None
 
 
-CANCELS = {
+CANCEL_REASON_TEXTS = {
     "yes": "by an operator",
     "accept_loss": "by an operator, who accepts that writes are lost",
     "silence": "a group did not accept its new shards, or has lost its old ones",
@@ -467,33 +478,33 @@ CANCELS = {
 """The description of each reason for cancelling a configuration change, keyed by the names in `config_store.Cancel`."""
 
 
-def _describe_config_write(told: ConfigRecord, before: ConfigRecord | None) -> tuple[str, str] | None:
+def _describe_config_write(record: ConfigRecord, before: ConfigRecord | None) -> tuple[str, str] | None:
     """Return the kind and text of the timeline event for a write of a controller record, or None if it makes no event.
 
     `before` is the previous committed write of the record `next`.
     """
-    num = told.num
+    num = record.num
     # If this change's earlier writes are compacted, `before` is missing or of another change, and says nothing of it.
     asked, installs = (before.shards, before.installs) if before and before.num == num else ([], [])
-    if told.record == "current":
+    if record.record == "current":
         without = (
             f", without moving {format_numbered('shard', stayed)}"
-            if (stayed := _unmoved_shards(asked, told.shards))
+            if (stayed := _unmoved_shards(asked, record.shards))
             else ""
         )
         return "in-force", f"configuration {num} is in force{without}"
     # A record `past` only keeps a configuration for later.
-    if told.record != "next":
+    if record.record != "next":
         return None
     # After the post, `next` is written again to cancel the change, or to allow more installs.
-    if told.cancelled:
-        return "cancel", f"the change to configuration {num} is cancelled: {CANCELS[told.cancelled]}"
-    if told.installs:
+    if record.cancelled:
+        return "cancel", f"the change to configuration {num} is cancelled: {CANCEL_REASON_TEXTS[record.cancelled]}"
+    if record.installs:
         return (
             "move",
-            f"configuration {num}: {format_numbered('shard', {*told.installs} - {*installs})} may now be installed",
+            f"configuration {num}: {format_numbered('shard', {*record.installs} - {*installs})} may now be installed",
         )
-    return "config", f"configuration {num} is posted: {_format_shard_owners(told.shards)}"
+    return "config", f"configuration {num} is posted: {_format_shard_owners(record.shards)}"
 
 
 def _unmoved_shards(asked: Sequence[int], decided: Sequence[int]) -> list[int]:
@@ -546,7 +557,7 @@ def _add_stored_next_config(configs: dict[int, Configuration], traces: Sequence[
                 change = from_json(ConfigRecord, state["next"])
                 config = configs.setdefault(change.num, configuration_of(change))
                 config.stayed = config.stayed or _unmoved_shards(change.shards, config.shards)
-                config.cancelled = config.cancelled or CANCELS.get(change.cancelled, "")
+                config.cancelled = config.cancelled or CANCEL_REASON_TEXTS.get(change.cancelled, "")
 
 
 def _add_repairs(configs: Mapping[int, Configuration], controllers: GroupHistory) -> None:
@@ -606,7 +617,7 @@ def _stored_configs(traces: Sequence[PeerTrace]) -> Iterator[Configuration]:
             config = replace(configuration_of(record), posted_ms=record.time_ms or None, finished=finished)
             config.in_force_ms = (record.end_ms or None) if finished else None
             # `why` is empty unless the change was cancelled. It names no cause if an operator did that.
-            config.cancelled = parse_cancel_cause(record.why) or (CANCELS["yes"] if record.why else "")
+            config.cancelled = parse_cancel_cause(record.why) or (CANCEL_REASON_TEXTS["yes"] if record.why else "")
             yield config
 
 
@@ -630,7 +641,7 @@ def _add_posted_config(record: ConfigRecord, configs: dict[int, Configuration], 
         config.seq = record.seq if record.client else None
     # A post in doubt is marked by `config.committed`. A cancellation has no such mark, so it must be certain.
     if record.cancelled and committed:
-        config.cancelled = CANCELS[record.cancelled]
+        config.cancelled = CANCEL_REASON_TEXTS[record.cancelled]
         # A change can be cancelled again, to accept a loss. The first time counts.
         config.cancelled_ms = config.cancelled_ms or record.time_ms or None
     config.stayed = _unmoved_shards(record.shards, config.shards)

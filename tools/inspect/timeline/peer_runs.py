@@ -18,16 +18,16 @@ from dataclasses import dataclass, replace
 from math import inf
 from typing import Literal, NamedTuple
 
-from shardkv.raftlog.config import ELECTION_MOST_MS, RaftConfig
-from shardkv.raftlog.journal_lines import LAST_ANSWER, LAST_HEARTBEAT, UNREACHABLE, Cause
+from shardkv.raftlog.config import MAX_ELECTION_TIMEOUT_MS, RaftConfig
+from shardkv.raftlog.journal_lines import LAST_HEARTBEAT, LAST_HEARTBEAT_ANSWER, PEER_UNREACHABLE, Cause
 from shardkv.tools.inspect.cluster.known_ends import KnownEnd
 from shardkv.tools.inspect.cluster.peer_traces import PeerTrace
 from shardkv.tools.inspect.messages.disk_facts import JournalLine
 from shardkv.tools.inspect.timeline.event_reasons import parse_line_numbers
 
-DETECTION_MS = round(1000 * RaftConfig().idle_heartbeat_s) + 2 * ELECTION_MOST_MS
+MAX_LEADER_LOSS_DETECTION_MS = round(1000 * RaftConfig().idle_heartbeat_s) + 2 * MAX_ELECTION_TIMEOUT_MS
 """The longest time that a running follower takes to notice that its leader is gone, whatever its settings."""
-EXIT_MS = 1000
+MAX_EXIT_DELAY_MS = 1000
 """The longest time that a peer takes to exit after logging a fatal error. If its journal continues for longer, the peer
 has survived the error."""
 
@@ -199,7 +199,7 @@ def _run_that_had(end: KnownEnd, runs: Iterable[PeerRun]) -> PeerRun | None:
 def _has_survived(run: PeerRun, end: KnownEnd) -> bool:
     if run.ending in ("running", "stop"):
         return True
-    return end.is_exact and run.lines[-1].time_ms > end.time_ms + EXIT_MS
+    return end.is_exact and run.lines[-1].time_ms > end.time_ms + MAX_EXIT_DELAY_MS
 
 
 def _with_known_end(run: PeerRun, end: KnownEnd) -> PeerRun:
@@ -211,7 +211,9 @@ def _with_known_end(run: PeerRun, end: KnownEnd) -> PeerRun:
 
 # --- what the other disks know ----------------------------------------------------------------------------------------
 
-_HEARTBEAT, _ANSWER = (form.partition("{")[0] for form in (LAST_HEARTBEAT, LAST_ANSWER))
+_LAST_HEARTBEAT_PREFIX, _LAST_ANSWER_PREFIX = (
+    form.partition("{")[0] for form in (LAST_HEARTBEAT, LAST_HEARTBEAT_ANSWER)
+)
 
 
 class _LifeEvidence:
@@ -252,17 +254,17 @@ class _LifeEvidence:
             # It has given up on a leader only if it followed one in this run: a restart says nothing of the leader.
             elif name == "pre-candidate" and followed == (boot, term):
                 self._given_up[term] = min(self._given_up.get(term, time_ms), time_ms)
-            elif name == UNREACHABLE:
+            elif name == PEER_UNREACHABLE:
                 self._failed_dials[peer].append(MissedContact(time_ms, f"{disk.name} could not reach it"))
             # `peer` led the term before, and may be the candidate itself. The other causes of an election, a hand-over
             # and a start, do not mean that a leader was missed.
             elif name in (Cause.DEAD_LEADER, Cause.TIMEOUT) and peer != disk.peer:
                 self._successions[peer].append(MissedContact(time_ms, f"{disk.name} began an election to succeed it"))
-            elif name.startswith(_HEARTBEAT) and (numbers := parse_line_numbers(name, LAST_HEARTBEAT)):
+            elif name.startswith(_LAST_HEARTBEAT_PREFIX) and (numbers := parse_line_numbers(name, LAST_HEARTBEAT)):
                 # The group's time may be ahead of the wall clocks, but no heartbeat arrives before it is sent.
                 self._led_until[term] = max(self._led_until[term], min(numbers[0], time_ms))
                 self._heartbeats_from = min(self._heartbeats_from, term)
-            elif name.startswith(_ANSWER) and (numbers := parse_line_numbers(name, LAST_ANSWER)):
+            elif name.startswith(_LAST_ANSWER_PREFIX) and (numbers := parse_line_numbers(name, LAST_HEARTBEAT_ANSWER)):
                 # The numbers are the follower's incarnation, and when the heartbeat that it answered was sent.
                 self._answers[peer, numbers[0]].append((time_ms, numbers[1]))
 
@@ -296,7 +298,7 @@ class _LifeEvidence:
     def _estimate_last_heartbeat(self, terms_led: Iterable[int]) -> int:
         """Estimate a leader's last heartbeat for releases before 0.10.0, which have not recorded it."""
         terms = (term for term in terms_led if term < self._heartbeats_from)
-        return max((self._given_up.get(term, 0) - DETECTION_MS for term in terms), default=0)
+        return max((self._given_up.get(term, 0) - MAX_LEADER_LOSS_DETECTION_MS for term in terms), default=0)
 
     def _replaced_at(self, disk: DiskRecord) -> float:
         """Return the time at which a later disk of the same peer was first used, or infinity. Evidence about the peer

@@ -7,17 +7,17 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from shardkv.places import split_name
-from shardkv.tools.inspect.cluster.scenario_record import ORDERED, KnownExit, ScenarioRecord
+from shardkv.tools.inspect.cluster.scenario_record import EXIT_ORDERED, KnownExit, ScenarioRecord
 from shardkv.tools.inspect.timeline.event import Event
-from shardkv.tools.inspect.timeline.peer_runs import EXIT_MS, PeerRun
+from shardkv.tools.inspect.timeline.peer_runs import MAX_EXIT_DELAY_MS, PeerRun
 
-TEST = "the test"
+TEST_ACTOR_NAME = "the test"
 """The name that the timeline's peer column shows for the steps of a test."""
 NO_GROUP = -1
 """The `gid` of events that belong to no group: a test's steps and clients' events."""
-STEP, FAILED_CHECK, WIPE = "step", "failed-check", "wipe"
+STEP_EVENT_KIND, FAILED_CHECK_EVENT_KIND, WIPE_EVENT_KIND = "step", "failed-check", "wipe"
 """The kinds of events that come only from a test's record, and not from a disk."""
-UNORDERED = "unordered"
+UNPLANNED_CRASH_CAUSE = "unordered"
 """The `cause` of a crash that the test's record knows about, but that no step of the test directly caused."""
 
 
@@ -31,9 +31,11 @@ def merge_scenario(disk_events: Sequence[Event], record: ScenarioRecord) -> list
         # The teardown kills one peer after the other, and the last ones may still react to that.
         events = [event for event in events if event.time_ms <= record.end_ms and not is_teardown(event)]
     _explain_crashes(events, record.exits)
-    steps = [Event(round(step.time_ms), TEST, NO_GROUP, STEP, 0, step.text) for step in record.steps]
-    events += (_record_event(wipe.time_ms, wipe.peer, WIPE, wipe.why) for wipe in record.wipes)
-    events += (_record_event(check.time_ms, check.who, FAILED_CHECK, check.text) for check in record.checks)
+    steps = [
+        Event(round(step.time_ms), TEST_ACTOR_NAME, NO_GROUP, STEP_EVENT_KIND, 0, step.text) for step in record.steps
+    ]
+    events += (_record_event(wipe.time_ms, wipe.peer, WIPE_EVENT_KIND, wipe.why) for wipe in record.wipes)
+    events += (_record_event(check.time_ms, check.who, FAILED_CHECK_EVENT_KIND, check.text) for check in record.checks)
     return sorted([*steps, *events], key=Event.sort_time)
 
 
@@ -65,7 +67,7 @@ def _explain_crashes(events: list[Event], exits: Sequence[KnownExit]) -> None:
         if event.kind == "crash" and event.run is not None:
             unmatched.setdefault(peer_of_disk(event.peer), []).append((index, event.run))
     for known in sorted(exits, key=lambda known: known.time_ms):
-        text, cause = f"is down: {known.why}", None if known.how == ORDERED else UNORDERED
+        text, cause = f"is down: {known.why}", None if known.how == EXIT_ORDERED else UNPLANNED_CRASH_CAUSE
         crashes = unmatched.get(known.peer, [])
         crash = next((crash for crash in crashes if _may_end_at(crash[1], known.time_ms)), None)
         if crash is None:  # its journal is wiped, or it is a kvsrv, which keeps none
@@ -82,5 +84,5 @@ def _explain_crashes(events: list[Event], exits: Sequence[KnownExit]) -> None:
 
 def _may_end_at(run: PeerRun, time_ms: int) -> bool:
     # The last run on a replaced disk has no next start, but the record has dated it.
-    last_ms = run.alive_ms + EXIT_MS if run.is_end_exact else run.restart_ms
+    last_ms = run.alive_ms + MAX_EXIT_DELAY_MS if run.is_end_exact else run.restart_ms
     return run.started_ms <= time_ms <= min(last_ms, run.restart_ms)

@@ -16,7 +16,7 @@ from shardkv.tools.inspect.history.write_runs import LoggedWrite, WriteRun
 from shardkv.tools.inspect.history.writers import Writer
 
 
-class Meaning(NamedTuple):
+class ResolvedRunName(NamedTuple):
     """The full run `names`, with tokens, that one name given by the user resolves to.
 
     If `is_certain` is false, the given name is ambiguous: it means only one of `names`. `names` is empty if the disks
@@ -59,7 +59,7 @@ class OldNameResolver:
             if has_prefix and self._since_ms <= write.time_ms <= self._until_ms:
                 self._selected[name].setdefault(run.writer, set()).add(write.time_ms)
 
-    def meanings(self) -> Mapping[RunName, Meaning]:
+    def meanings(self) -> Mapping[RunName, ResolvedRunName]:
         """Return the full names that each given name resolves to. Call this after all writes have been observed."""
         candidates = {name: self._candidates(name) for name in self._given}
         # Runs of several tokens can have one name. Whoever gives it once for each of them means them all.
@@ -67,7 +67,7 @@ class OldNameResolver:
         meanings = {}
         for name, names in candidates.items():
             undecided = [one for one in names if one not in certain and self._adds_writes(name, one, certain)]
-            meanings[name] = Meaning(names, is_certain=len(undecided) <= 1)
+            meanings[name] = ResolvedRunName(names, is_certain=len(undecided) <= 1)
         return meanings
 
     def _candidates(self, name: RunName) -> list[RunName]:

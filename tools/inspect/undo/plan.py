@@ -18,24 +18,24 @@ from pathlib import Path
 from typing import Literal, NamedTuple
 
 from shardkv.machine.versioned import StoredRow
-from shardkv.tools.common.failure import UNREACHABLE, USAGE, fail
+from shardkv.tools.common.failure import EXIT_UNREACHABLE, EXIT_USAGE, fail
 from shardkv.tools.inspect.checks.doubts import AvailableDisks
 from shardkv.tools.inspect.checks.old_disks import UnsharedWrite
 from shardkv.tools.inspect.cluster.discovery import discover_peers
 from shardkv.tools.inspect.cluster.reader_client import ask_each_or_empty
 from shardkv.tools.inspect.history.recent_writes import list_recent_writes
 from shardkv.tools.inspect.history.related_runs import names_of_parts, other_parts
-from shardkv.tools.inspect.history.write_run_names import SHARED_RUN, RunName
-from shardkv.tools.inspect.history.write_runs import PAUSE_MS, RunList, WriteRun
+from shardkv.tools.inspect.history.write_run_names import SHARED_RUN_WARNING, RunName
+from shardkv.tools.inspect.history.write_runs import MAX_PAUSE_IN_RUN_MS, RunList, WriteRun
 from shardkv.tools.inspect.messages.configs import Configuration
 from shardkv.tools.inspect.messages.progress import Progress
 from shardkv.tools.inspect.messages.time_query import format_iso_time
-from shardkv.tools.inspect.point_in_time.group_state import SKEW_MS
+from shardkv.tools.inspect.point_in_time.group_state import STOP_TIME_TOLERANCE_MS
 from shardkv.tools.inspect.text.formatting import Row, escape_unprintable
 from shardkv.tools.inspect.undo.old_names import OldNameResolver
 from shardkv.tools.inspect.undo.writes_by_key import KeyWrite, KeyWrites
 
-Outcome = Literal["saved", "changed", "overwritten", "created", "expired", "absent", "unproven"]
+KeyUndoOutcome = Literal["saved", "changed", "overwritten", "created", "expired", "absent", "unproven"]
 
 
 class UndoRequest(NamedTuple):
@@ -61,7 +61,7 @@ class KeyUndo(NamedTuple):
     """
 
     key: bytes
-    outcome: Outcome
+    outcome: KeyUndoOutcome
     old: StoredRow | None = None
     other: KeyWrite | None = None
     is_own: bool = False
@@ -73,16 +73,16 @@ def plan_undo(directory: Path, request: UndoRequest, shards: int | None, progres
     block. Raises `Failure`."""
     resolver = OldNameResolver(request.names, request.prefix, request.since_ms, request.until_ms)
     if any(name.writer.lacks_token for name in request.names):
-        list_recent_writes(directory, b"", shards, watcher=resolver)
+        list_recent_writes(directory, b"", shards, observer=resolver)
     try:
         with closing(KeyWrites(resolver.meanings(), request.since_ms, request.until_ms)) as writes:
             disks = AvailableDisks(discover_peers([directory]))
             # Before the writes, so that running peers show no later end than was read.
             ends = {gid: [*ask_each_or_empty("disk_end", disks.places_of(gid)).values()] for gid in disks.gids if gid}
-            listing = list_recent_writes(directory, request.prefix, shards, progress, watcher=writes, disks=disks)
+            listing = list_recent_writes(directory, request.prefix, shards, progress, observer=writes, disks=disks)
             yield UndoPlan(request, writes, listing, disks, ends)
     except sqlite3.OperationalError as error:
-        fail(f"the temporary file cannot be written ({error}): set TMPDIR", UNREACHABLE)
+        fail(f"the temporary file cannot be written ({error}): set TMPDIR", EXIT_UNREACHABLE)
 
 
 class UndoPlan:
@@ -148,7 +148,7 @@ class UndoPlan:
                 undone = takewhile(attrgetter("chosen"), reversed(widened))
                 reverted.update(write.run for write in undone if write.stray)
         if reverted:
-            fail(escape_unprintable(self._advice_for_old_names(reverted)), USAGE)
+            fail(escape_unprintable(self._advice_for_old_names(reverted)), EXIT_USAGE)
 
     def _advice_for_old_names(self, reverted: set[WriteRun]) -> str:
         authors = {run.writer: run.by for run in (*self._named, *reverted)}
@@ -188,7 +188,7 @@ class UndoPlan:
         def matters(write: UnsharedWrite) -> bool:
             may_be_named = any(
                 name.writer.client == write.client
-                and name.first_ms - PAUSE_MS <= write.time_ms <= name.last_ms + PAUSE_MS
+                and name.first_ms - MAX_PAUSE_IN_RUN_MS <= write.time_ms <= name.last_ms + MAX_PAUSE_IN_RUN_MS
                 for name in self._request.names
             )
             may_be_named &= self._request.since_ms <= write.time_ms <= self._request.until_ms
@@ -203,7 +203,7 @@ class UndoPlan:
         for run in self.runs:
             # A single request has a single sender.
             if run.is_shared and self._writes.requests[run] > 1:
-                yield f"whether one program made all of {RunName.of(run)}: {SHARED_RUN}"
+                yield f"whether one program made all of {RunName.of(run)}: {SHARED_RUN_WARNING}"
 
     def _decide_key(self, key: bytes, writes: Sequence[KeyWrite]) -> KeyUndo:
         """Decide whether the old value of `key` can be restored, given all its `writes`, oldest first."""
@@ -266,13 +266,13 @@ class UndoPlan:
         last_ms = max(name.last_ms for name in self._request.names)
         # The names may be from this very disk, so only a pause shows that the runs have ended.
         if self._is_minority(gid):
-            last_ms += PAUSE_MS
+            last_ms += MAX_PAUSE_IN_RUN_MS
         last_ms = int(min(last_ms, self._request.until_ms))
         if self._configs and gid not in self._configs[-1].shards:
             left = [after.in_force_ms for config, after in pairwise(self._configs) if gid in config.shards]
             last_ms = min(last_ms, max((time_ms or last_ms for time_ms in left), default=last_ms))
         # Groups that crash together end a little apart. A follower may lack a write however recent its last one is.
-        return last_ms if self._is_minority(gid) else last_ms - SKEW_MS
+        return last_ms if self._is_minority(gid) else last_ms - STOP_TIME_TOLERANCE_MS
 
     def _advice_after(self, after_ms: int) -> str:
         has_later_writes = any(min(name.last_ms, self._request.until_ms) > after_ms for name in self._request.names)
@@ -293,14 +293,14 @@ class UndoPlan:
         why = "; ".join([*self.gaps, *self.limits])
         for name in self._request.names:
             if name not in self._writes.seen and why:
-                fail(f"these disks do not show the run {name}: {why}", UNREACHABLE)
+                fail(f"these disks do not show the run {name}: {why}", EXIT_UNREACHABLE)
             if name not in self._writes.seen:
                 with_prefix = " with this prefix" if self._request.prefix else ""
-                fail(f"there is no run {name}{with_prefix}: `shardkv inspect history DIR` lists the runs", USAGE)
+                fail(f"there is no run {name}{with_prefix}: `shardkv inspect history DIR` lists the runs", EXIT_USAGE)
         if not self.counts and not self._writes.has_strays:
-            fail(self._why_no_write_is_selected(), USAGE)
+            fail(self._why_no_write_is_selected(), EXIT_USAGE)
         if self.counts["unproven"] and not self.counts["saved"]:
-            fail(f"the disks cannot prove the old values: {why}", UNREACHABLE)
+            fail(f"the disks cannot prove the old values: {why}", EXIT_UNREACHABLE)
 
     def _why_no_write_is_selected(self) -> str:
         first_ms = min(name.first_ms for name in self._request.names)

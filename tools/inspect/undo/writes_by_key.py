@@ -14,15 +14,15 @@ from shardkv.machine.versioned import StoredRow
 from shardkv.tools.inspect.cluster.group_history import GroupHistory
 from shardkv.tools.inspect.history.write_run_names import RunName
 from shardkv.tools.inspect.history.write_runs import LoggedWrite, WriteRun
-from shardkv.tools.inspect.undo.old_names import Meaning
+from shardkv.tools.inspect.undo.old_names import ResolvedRunName
 
-_TABLES = """
+_CREATE_TABLES_SQL = """
 PRAGMA journal_mode = OFF;
 CREATE TABLE writes (key, entry, operation, run, chosen, stray, committed, time_ms, gid, shard, arrived, remains, old);
 CREATE TABLE old_rows (version, value, expires_ms);
 """
 # The clocks of two groups may differ, so the order is that of the shard's moves, and then that of the log.
-_IN_ORDER = """
+_WRITES_BY_KEY_SQL = """
 SELECT key, run, chosen, stray, committed, time_ms, gid, shard, arrived, remains, old FROM writes
 WHERE key IN (SELECT key FROM writes WHERE chosen OR stray) ORDER BY key, arrived, entry, operation
 """
@@ -59,7 +59,7 @@ class KeyWrites:
     `sqlite3.OperationalError` if the disk is full.
     """
 
-    def __init__(self, meanings: Mapping[RunName, Meaning], since_ms: int, until_ms: float) -> None:
+    def __init__(self, meanings: Mapping[RunName, ResolvedRunName], since_ms: int, until_ms: float) -> None:
         self.names = [name for meaning in meanings.values() for name in meaning.names]
         """The full run names that the user's names resolve to."""
         self.unresolved = [name for name, meaning in meanings.items() if not meaning.names]
@@ -81,7 +81,7 @@ class KeyWrites:
         self._meanings, self._since_ms, self._until_ms = meanings, since_ms, until_ms
         self._numbers: dict[WriteRun, int] = {}
         self._db = sqlite3.connect("")
-        self._db.executescript(_TABLES)
+        self._db.executescript(_CREATE_TABLES_SQL)
 
     def on_group_read(self, group: GroupHistory, after_ms: int | None) -> None:
         """Record `group`, and the time `after_ms` after which its writes are known."""
@@ -142,7 +142,7 @@ class KeyWrites:
     def by_key(self) -> Iterator[tuple[bytes, list[KeyWrite]]]:
         """Yield the keys with a chosen or stray write in order, each with all its writes, oldest first."""
         runs = list(self._numbers)
-        for key, rows in groupby(self._db.execute(_IN_ORDER), itemgetter(0)):
+        for key, rows in groupby(self._db.execute(_WRITES_BY_KEY_SQL), itemgetter(0)):
             yield key, [KeyWrite(runs[row[1]], *row[2:]) for row in rows]
 
     def close(self) -> None:

@@ -11,13 +11,13 @@ from collections.abc import Container, Iterator, Sequence
 from dataclasses import replace
 
 from shardkv.places import split_name
-from shardkv.raftlog.types import LEVEL
+from shardkv.raftlog.types import HIGHEST_LEVEL
 from shardkv.tools.cluster.remote.unfinished import Situation, gid_in, lost_groups_for_rebuild, unfinished
 from shardkv.tools.inspect.checks import cluster_findings
 from shardkv.tools.inspect.checks.advice import exclude_lost_groups
 from shardkv.tools.inspect.checks.cluster_findings import UnservedReason
-from shardkv.tools.inspect.checks.findings import TOGETHER, Finding
-from shardkv.tools.inspect.checks.member_check import ClassifiedDisks, Owned
+from shardkv.tools.inspect.checks.findings import WHOLE_CLUSTER_PLACE, Finding
+from shardkv.tools.inspect.checks.member_check import ClassifiedDisks, DisksWithOwners
 from shardkv.tools.inspect.checks.peer_check import is_only_state_damaged
 from shardkv.tools.inspect.checks.replica_group import ReplicaGroup
 from shardkv.tools.inspect.checks.shard_check import CommittedConfig, frozen_shards, shards_left_frozen
@@ -39,7 +39,7 @@ def add_next_steps(
     """
     now = _cluster_situation(disks, scope, members, known, earlier)
     steps = [
-        Finding("fault" if step.is_due else "note", "unfinished", TOGETHER, step.text, advice=step.advice)
+        Finding("fault" if step.is_due else "note", "unfinished", WHOLE_CLUSTER_PLACE, step.text, advice=step.advice)
         for step in unfinished(now)
     ]
     # Each of them was made from one group, and could not take into account that other groups are lost too.
@@ -62,7 +62,7 @@ def _cluster_situation(
     usable = [(disk, owner) for disk, owner in ours if not disk.damage and str(disk.place) not in refused]
     now = _situation_from_disks(usable, members, earlier)
     if known is not None:
-        now = _with_controller_records(now, known.stage, usable)
+        now = _with_controller_records(now, known.records, usable)
     # Only a folder with a readable `cluster.toml` names its cluster.
     if (folder := next((folder for folder in scope.folders if folder.cluster), None)) is not None:
         now = replace(
@@ -79,7 +79,7 @@ def _cluster_situation(
     return replace(now, levels=_feature_levels(members, {0, *now.members}))
 
 
-def _situation_from_disks(usable: Owned, members: ClassifiedDisks, earlier: Sequence[Finding]) -> Situation:
+def _situation_from_disks(usable: DisksWithOwners, members: ClassifiedDisks, earlier: Sequence[Finding]) -> Situation:
     blocking = frozenset(_blocking_recovering_voters(members))
     # With "no-state", the logs are there, but each peer waits for a snapshot that none can send.
     without_state = {finding.place for finding in earlier if finding.kind == "no-state"}
@@ -98,29 +98,31 @@ def _situation_from_disks(usable: Owned, members: ClassifiedDisks, earlier: Sequ
     )
 
 
-def _running_disks(owned: Owned) -> Owned:
+def _running_disks(owned: DisksWithOwners) -> DisksWithOwners:
     return [(disk, owner) for disk, owner in owned if disk.facts and disk.facts.running]
 
 
-def _with_controller_records(now: Situation, stage: ControllerRecords, usable: Owned) -> Situation:
+def _with_controller_records(now: Situation, records: ControllerRecords, usable: DisksWithOwners) -> Situation:
     """Return `now`, updated from the records that the controllers have committed."""
     # Controllers with an outdated configuration count as lost. Those without any are new, and wait for a rebuild.
-    are_outdated = now.has_a_past and stage.current != 0
+    are_outdated = now.has_a_past and records.current != 0
     return replace(
         now,
-        num=stage.current,
-        due=stage.due,
+        num=records.current,
+        due=records.due,
         # `targets` are the groups of a change that is not yet in force.
-        members=stage.targets | stage.groups.keys(),
-        left_out=stage.left_out,
-        retired=stage.retired,
-        recoveries=stage.recoveries,
+        members=records.targets | records.groups.keys(),
+        left_out=records.left_out,
+        retired=records.retired,
+        recoveries=records.recoveries,
         down=now.down | ({0} if are_outdated else set()),
-        returned={str(disk.place): owner.name for disk, owner in _running_disks(usable) if owner.gid in stage.retired},
+        returned={
+            str(disk.place): owner.name for disk, owner in _running_disks(usable) if owner.gid in records.retired
+        },
     )
 
 
-def _are_unstarted_controllers(incarnations: Sequence[int], ours: Owned, *, are_down: bool) -> bool:
+def _are_unstarted_controllers(incarnations: Sequence[int], ours: DisksWithOwners, *, are_down: bool) -> bool:
     """Return whether the controllers with these `incarnations` were created by `ctrl renew`, and no available disk
     suggests that they have run."""
     from shardkv.ctrler.first_change import is_renewed  # which loads most of a peer
@@ -136,7 +138,7 @@ def _are_unstarted_controllers(incarnations: Sequence[int], ours: Owned, *, are_
     return all(map(is_renewed, incarnations)) and not elected and not rebuilt
 
 
-def _with_unstarted_controllers(now: Situation, incarnations: Sequence[int], usable: Owned) -> Situation:
+def _with_unstarted_controllers(now: Situation, incarnations: Sequence[int], usable: DisksWithOwners) -> Situation:
     """Return `now` with the controllers marked as down, and without the disks of their predecessors, which have the
     same names."""
     new = {owner.name for _, owner in usable if owner.incarnation in incarnations}
@@ -230,14 +232,14 @@ def _unserved_shards(
     moving = frozen_shards(members.groups, known)
     stuck = {shard for group in members.groups.values() for shard in shards_left_frozen(group, known)}
     shards: dict[UnservedReason, list[int]] = defaultdict(list)
-    for shard, gid in enumerate(known.stage.owners):
+    for shard, gid in enumerate(known.records.owners):
         # A rebuild has gone on without the group, or a recovery has given it up.
         if gid in now.left_out | now.retired:
             shards[UnservedReason("lost")].append(shard)
         elif gid in now.down - {0}:  # as an owner, 0 is no group, and not the controllers
             shards[UnservedReason("down", gid)].append(shard)
         elif shard in moving:
-            shards[UnservedReason("moving", known.stage.posted)].append(shard)
+            shards[UnservedReason("moving", known.records.posted)].append(shard)
         elif shard in stuck:
             shards[UnservedReason("stuck", gid)].append(shard)
     return shards
@@ -247,5 +249,5 @@ def _old_feature_level(now: Situation) -> Iterator[Finding]:
     """Yield a finding if all groups are at the same feature level, and this release offers a higher one."""
     levels = set(now.levels.values())
     # Different levels are an upgrade that has not finished, which `unfinished` reports.
-    if len(levels) == 1 and (level := levels.pop()) < LEVEL:
+    if len(levels) == 1 and (level := levels.pop()) < HIGHEST_LEVEL:
         yield cluster_findings.old_feature_level(level)

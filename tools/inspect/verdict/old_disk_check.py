@@ -77,10 +77,10 @@ def retired_group_notes(
     # Only the controllers know which groups are retired, and none of them could be read.
     if known is None:
         return
-    for gid in sorted(known.stage.retired):
+    for gid in sorted(known.records.retired):
         own = [disk for disk in disks if gid_of(disk, cluster) == gid]
         # A retired group stays in the configuration until its recovery is finished.
-        yield old_disk_findings.retired_group(gid, own, awaits_recovery=gid in known.stage.groups)
+        yield old_disk_findings.retired_group(gid, own, awaits_recovery=gid in known.records.groups)
 
 
 def accepted_loss(
@@ -106,14 +106,14 @@ def accepted_loss(
 
     keys = _count_lost_keys(scope, gids, has_faults=bool(faults))
     # These are the recorded acts of the operator: recoveries, `--accept-loss`, and giving up a disk.
-    deeds = old_disk_findings.loss_accepting_actions(known.stage if known else None, abandoned)
+    actions = old_disk_findings.loss_accepting_actions(known.records if known else None, abandoned)
     # `gids` may have retired groups, which are not among `members.groups`.
     revoked = any(log.facts.revokes for gid in gids & members.groups.keys() for log in members.groups[gid].logs)
     # The controllers forget `--accept-loss` at the next change. Then only the lost keys show it, or, if not all writes
     # can be read (`limits`), the entry that has revoked the shard.
-    if deeds or keys.total or (revoked and keys.limits):
+    if actions or keys.total or (revoked and keys.limits):
         # Running peers do not replay their logs for a caller, so over the network a count of 0 means nothing.
-        yield old_disk_findings.accepted_loss(deeds, keys, over_network=any(map(is_address, scope.places)))
+        yield old_disk_findings.accepted_loss(actions, keys, over_network=any(map(is_address, scope.places)))
 
 
 def _former_shard_owners(
@@ -121,7 +121,7 @@ def _former_shard_owners(
 ) -> set[int]:
     """Return the groups in which a finished recovery or a cancelled move may have left writes behind."""
     # A retired group leaves the configuration when its recovery is finished.
-    recovered = {disk.owner.gid for disk in retired if disk.owner and disk.owner.gid not in known.stage.groups}
+    recovered = {disk.owner.gid for disk in retired if disk.owner and disk.owner.gid not in known.records.groups}
     return recovered | {gid for gid, group in members.groups.items() if has_a_stray_copy(group, known)}
 
 

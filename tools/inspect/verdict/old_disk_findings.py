@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from shardkv.tools.inspect.checks.advice import OLD_COPY
-from shardkv.tools.inspect.checks.findings import TOGETHER, Finding, join_words
+from shardkv.tools.inspect.checks.advice import OLD_COPY_CAUSE
+from shardkv.tools.inspect.checks.findings import WHOLE_CLUSTER_PLACE, Finding, join_words
 from shardkv.tools.inspect.checks.member_check import OldDisk
 from shardkv.tools.inspect.checks.replica_group import ReplicaGroup
 from shardkv.tools.inspect.messages.disk_facts import ControllerRecords, InspectedDisk
 from shardkv.tools.inspect.text.formatting import format_numbered, pluralize
 
-LISTING = "`shardkv inspect lost DIR` lists the keys."
-WHAT = {
+LIST_LOST_KEYS_ADVICE = "`shardkv inspect lost DIR` lists the keys."
+OLD_DISK_DESCRIPTIONS = {
     "replaced": "the old disk of a replaced peer",
     "removed": "{name} was removed from its group, as the log of {who} says",
     "renewal": "the disk of a controller from before the present ones",
@@ -34,7 +34,7 @@ def disk_set_aside(old: OldDisk, *, is_ahead: bool, is_compared: bool) -> Findin
     """Return a note about the old disk `old`. `is_ahead` means that it has committed entries that its group lacks, and
     `is_compared` that it was compared with its group."""
     disk = old.disk
-    what = WHAT[old.why].format(name=disk.owner and disk.owner.name, who=old.who)
+    what = OLD_DISK_DESCRIPTIONS[old.why].format(name=disk.owner and disk.owner.name, who=old.who)
     if is_ahead:
         standing = "it has committed entries that its group lacks"
     elif disk.facts is None:
@@ -51,8 +51,8 @@ def group_rolled_back(group: ReplicaGroup, disk: InspectedDisk) -> Finding:
         f"{disk.label} is no member, but none of the members knows that",
         *(log.describe_log_end() for log in group.logs),
     )
-    advice = f"Do not start the group. Keep copies, and put its newest directories back. {LISTING}"
-    return Finding("fault", "rolled-back", group.place, text, group.labels, evidence, OLD_COPY, advice)
+    advice = f"Do not start the group. Keep copies, and put its newest directories back. {LIST_LOST_KEYS_ADVICE}"
+    return Finding("fault", "rolled-back", group.place, text, group.labels, evidence, OLD_COPY_CAUSE, advice)
 
 
 def retired_group(gid: int, disks: Sequence[InspectedDisk], *, awaits_recovery: bool) -> Finding:
@@ -64,21 +64,21 @@ def retired_group(gid: int, disks: Sequence[InspectedDisk], *, awaits_recovery: 
     return Finding("note", "given-up", f"group {gid}", text, (), evidence, advice=advice)
 
 
-def loss_accepting_actions(stage: ControllerRecords | None, abandoned: Sequence[InspectedDisk]) -> list[str]:
+def loss_accepting_actions(records: ControllerRecords | None, abandoned: Sequence[InspectedDisk]) -> list[str]:
     """Return a phrase for each recorded action by which the operator accepted a loss: a recovery, `--accept-loss`, or
     giving up one of the `abandoned` disks."""
     changes = []
-    if stage is not None:
-        changes = [f"the recovery in change {num}" for kind, num, _ in stage.repairs if kind == "recovery"]
-        if stage.accepts_loss:
-            changes.append(f"change {stage.posted} with --accept-loss")
+    if records is not None:
+        changes = [f"the recovery in change {num}" for kind, num, _ in records.repairs if kind == "recovery"]
+        if records.accepts_loss:
+            changes.append(f"change {records.posted} with --accept-loss")
     return changes + [f"giving up {disk.label}" for disk in abandoned]
 
 
-def accepted_loss(deeds: Sequence[str], keys: LostKeys, *, over_network: bool) -> Finding:
-    """Return the note that the operator accepted a loss by the actions `deeds`, with the number of lost keys if that is
+def accepted_loss(actions: Sequence[str], keys: LostKeys, *, over_network: bool) -> Finding:
+    """Return the note that the operator accepted a loss by the actions `actions`, with the number of lost keys if that is
     known."""
-    text = f"a loss was accepted by {join_words(deeds) or 'giving up a copy of a shard'}: "
+    text = f"a loss was accepted by {join_words(actions) or 'giving up a copy of a shard'}: "
     if keys.total:
         holders = format_numbered("group", keys.holders)
         text += f"the cluster lacks writes of {pluralize(keys.total, 'key')}, which disks of {holders} have"
@@ -90,5 +90,5 @@ def accepted_loss(deeds: Sequence[str], keys: LostKeys, *, over_network: bool) -
         text += (
             "the directories at hand have 0 keys with writes that the cluster lacks, but lost ones may have had more"
         )
-    advice = f"{LISTING} The note stays while a disk has these writes." if keys.total else ""
-    return Finding("note", "accepted-loss", TOGETHER, text, (), keys.limits, advice=advice)
+    advice = f"{LIST_LOST_KEYS_ADVICE} The note stays while a disk has these writes." if keys.total else ""
+    return Finding("note", "accepted-loss", WHOLE_CLUSTER_PLACE, text, (), keys.limits, advice=advice)

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import get_args
 
 from shardkv.places import Origin, split_name
-from shardkv.raftlog.types import RESTORED_AT
+from shardkv.raftlog.types import RESTORED_GROUP_BASE
 from shardkv.tools.inspect.checks import cluster_findings, member_check, peer_check, shard_check
 from shardkv.tools.inspect.checks.disk_runs import runs_by_place
 from shardkv.tools.inspect.checks.findings import Finding, InspectedPeer, Result, Severity, Verdict
@@ -20,7 +20,7 @@ from shardkv.tools.inspect.checks.member_check import ClassifiedDisks
 from shardkv.tools.inspect.checks.replica_check import compare_replicas, revise_rollback_advice
 from shardkv.tools.inspect.checks.replica_group import PeerLog, ReplicaGroup
 from shardkv.tools.inspect.checks.shard_check import CommittedConfig
-from shardkv.tools.inspect.cluster.collect_facts import Progress, read_disk_facts, refresh_facts, verify_disks
+from shardkv.tools.inspect.cluster.collect_facts import ProgressCallback, read_disk_facts, refresh_facts, verify_disks
 from shardkv.tools.inspect.cluster.discovery import InspectScope, discover_peers
 from shardkv.tools.inspect.cluster.event_log import EventLogSummary, ignore_disk_replacements, read_event_log
 from shardkv.tools.inspect.cluster.reader_client import is_address
@@ -31,7 +31,7 @@ from shardkv.tools.inspect.timeline.peer_runs import PeerRun
 from shardkv.tools.inspect.verdict import old_disk_check
 from shardkv.tools.inspect.verdict.next_steps import add_next_steps
 
-NO_CLUSTER = bytes(16).hex()
+EMBEDDED_STORE_CLUSTER_ID = bytes(16).hex()
 """The cluster id of an embedded store (`shardkv.open`), which belongs to no cluster: all zeros."""
 
 
@@ -40,7 +40,7 @@ class _CheckInputs:
     """Everything that was read from the disks, classified for the checks."""
 
     scope: InspectScope
-    words: Mapping[Path, EventLogSummary | None]
+    event_logs: Mapping[Path, EventLogSummary | None]
     """The summary of each place's event log, or None if it has none."""
     members: ClassifiedDisks
     known: CommittedConfig | None
@@ -58,7 +58,7 @@ class _CheckInputs:
         return self.members.groups.values()
 
 
-def judge(paths: Iterable[Path], progress: Progress = lambda done, total: None) -> Verdict:
+def judge(paths: Iterable[Path], progress: ProgressCallback = lambda done, total: None) -> Verdict:
     """Run all checks on `paths`, and return the verdict. A path is the directory of a cluster, a peer or an embedded
     store, or the address of a running peer.
 
@@ -67,40 +67,40 @@ def judge(paths: Iterable[Path], progress: Progress = lambda done, total: None) 
     return _judge_scope(discover_peers(paths), progress)[0]
 
 
-def _judge_scope(scope: InspectScope, progress: Progress) -> tuple[Verdict, list[InspectedDisk]]:
+def _judge_scope(scope: InspectScope, progress: ProgressCallback) -> tuple[Verdict, list[InspectedDisk]]:
     """Run all checks on `scope`. Return the verdict, and the disks that are neither old nor retired."""
-    reading = _read_inputs(scope, progress)
-    return _make_verdict(reading, _run_checks(reading)), reading.disks
+    inputs = _read_inputs(scope, progress)
+    return _make_verdict(inputs, _run_checks(inputs)), inputs.disks
 
 
-def _run_checks(reading: _CheckInputs) -> list[Finding]:
+def _run_checks(inputs: _CheckInputs) -> list[Finding]:
     """Run all checks.
 
     Their order matters in two ways. A check that is given `findings` draws on all those above it. And findings of one
     severity are shown in the order in which they are added.
     """
-    scope, members, known = reading.scope, reading.members, reading.known
+    scope, members, known = inputs.scope, inputs.members, inputs.known
 
     # 1. Compare the disks. This comes first because it may renew `InspectedDisk.later`, which other checks use, and
     # because they leave out what a mismatch already explains.
-    mismatches = _confirmed_mismatches(reading)
+    mismatches = _confirmed_mismatches(inputs)
     about_old_disks = [
         *old_disk_check.old_disk_notes(members, mismatches),
-        *old_disk_check.retired_group_notes(known, reading.retired, members.cluster),
-        *old_disk_check.accepted_loss(scope, members, known, reading.retired, mismatches),
+        *old_disk_check.retired_group_notes(known, inputs.retired, members.cluster),
+        *old_disk_check.accepted_loss(scope, members, known, inputs.retired, mismatches),
     ]
 
     # 2. Collect what is lost or wrong.
-    findings = list(_damage_findings(reading))
+    findings = list(_damage_findings(inputs))
     findings += members.findings
-    findings += member_check.absent_members(reading.disks, scope, members.groups, known)
+    findings += member_check.absent_members(inputs.disks, scope, members.groups, known)
     findings += mismatches
-    findings += _event_log_findings(reading.disks, reading.groups, reading.words, mismatches)
-    findings += _stale_starts_of_duplicates(reading)
+    findings += _event_log_findings(inputs.disks, inputs.groups, inputs.event_logs, mismatches)
+    findings += _stale_starts_of_duplicates(inputs)
 
     # 3. Correct the advice of step 2, which looks at one peer at a time. Whether a group can still replace a peer depends
     # on all its missing, damaged and rolled-back ones together.
-    for group in reading.groups:
+    for group in inputs.groups:
         findings = revise_rollback_advice(group, findings)
 
     # 4. Describe the state of the cluster. `_unchecked_notes` must know whether anything is wrong so far.
@@ -110,28 +110,28 @@ def _run_checks(reading: _CheckInputs) -> list[Finding]:
     findings += _unchecked_notes(scope, members, findings)
     findings += shard_check.change_notes(members.groups, known)
     findings += shard_check.repair_notes(known, "group 0")
-    findings = _with_next_steps(reading, findings)
+    findings = _with_next_steps(inputs, findings)
 
     # 5. Add the notes on which no check depends.
-    findings += peer_check.crash_notes(reading.groups, len(reading.disks), reading.runs)
-    findings += _peer_notes(reading, mismatches)
+    findings += peer_check.crash_notes(inputs.groups, len(inputs.disks), inputs.runs)
+    findings += _peer_notes(inputs, mismatches)
     findings += (finding for finding in about_old_disks if finding.kind == "set-aside")
-    findings += peer_check.missing_event_logs(reading.disks, reading.words)
+    findings += peer_check.missing_event_logs(inputs.disks, inputs.event_logs)
     return findings
 
 
-def _read_inputs(scope: InspectScope, progress: Progress) -> _CheckInputs:
+def _read_inputs(scope: InspectScope, progress: ProgressCallback) -> _CheckInputs:
     """Read the disks and event logs of all places in `scope`, and separate the old disks and those of retired groups
     from the rest."""
     # The event logs are read first, so that no disk is older than what its event log says.
-    words = {place: read_event_log(place) for place in scope.places}
+    event_logs = {place: read_event_log(place) for place in scope.places}
     all_disks = verify_disks([*scope.places, *scope.aside], progress)
-    words = ignore_disk_replacements(words, all_disks)
+    event_logs = ignore_disk_replacements(event_logs, all_disks)
 
     # Only the controllers know which groups are retired. So sort once to find them, and again without those groups.
     members = member_check.classify_disks(all_disks, scope)
     known = shard_check.committed_config(members.groups.get(0))
-    retired_gids = known.stage.retired if known else frozenset()
+    retired_gids = known.records.retired if known else frozenset()
     retired = [disk for disk in all_disks if old_disk_check.gid_of(disk, members.cluster) in retired_gids]
     disks = [disk for disk in all_disks if old_disk_check.gid_of(disk, members.cluster) not in retired_gids]
     if retired:
@@ -140,32 +140,32 @@ def _read_inputs(scope: InspectScope, progress: Progress) -> _CheckInputs:
     old_places = {old.disk.place for old in members.old}
     disks = [disk for disk in disks if disk.place not in old_places]
     return _CheckInputs(
-        scope, words, members, known, all_disks, retired, disks, runs_by_place(all_disks, members, words)
+        scope, event_logs, members, known, all_disks, retired, disks, runs_by_place(all_disks, members, event_logs)
     )
 
 
 # --- the checks -------------------------------------------------------------------------------------------------------
 
 
-def _confirmed_mismatches(reading: _CheckInputs) -> list[Finding]:
+def _confirmed_mismatches(inputs: _CheckInputs) -> list[Finding]:
     """Return the faults that a comparison of the disks finds. If there are any while a peer is running, read the disks
     again and repeat the comparison."""
-    mismatches = list(_mismatches(reading))
-    if mismatches and any(disk.facts and disk.facts.running for disk in reading.disks):
-        refresh_facts(reading.disks)  # a running peer may lack something only because it was read early
-        mismatches = list(_mismatches(reading))
-    return [peer_check.allow_for_live_copy(fault, reading.groups) for fault in mismatches]
+    mismatches = list(_mismatches(inputs))
+    if mismatches and any(disk.facts and disk.facts.running for disk in inputs.disks):
+        refresh_facts(inputs.disks)  # a running peer may lack something only because it was read early
+        mismatches = list(_mismatches(inputs))
+    return [peer_check.allow_for_live_copy(fault, inputs.groups) for fault in mismatches]
 
 
-def _mismatches(reading: _CheckInputs) -> Iterator[Finding]:
+def _mismatches(inputs: _CheckInputs) -> Iterator[Finding]:
     """Yield the faults that show only when disks are compared: first within each group, then between the groups."""
-    members = reading.members
+    members = inputs.members
     for group in members.groups.values():
         yield from _with_fork_of_duplicate(list(compare_replicas(group)), members.forks.get(group.gid))
         yield from peer_check.no_state_left(group)
         yield from member_check.recreated_disks(group)
-    has_restore = any(one.local and Origin.parse(one.source).kind == "restore" for one in reading.scope.folders)
-    yield from shard_check.shard_check(members.groups, reading.known, has_restore=has_restore)
+    has_restore = any(one.local and Origin.parse(one.source).kind == "restore" for one in inputs.scope.folders)
+    yield from shard_check.shard_check(members.groups, inputs.known, has_restore=has_restore)
 
 
 def _with_fork_of_duplicate(faults: list[Finding], fork: Finding | None) -> list[Finding]:
@@ -177,36 +177,36 @@ def _with_fork_of_duplicate(faults: list[Finding], fork: Finding | None) -> list
     return [fork, *(replace(fault, advice=fork.advice) if fault.place == fork.place else fault for fault in faults)]
 
 
-def _damage_findings(reading: _CheckInputs) -> Iterator[Finding]:
-    whole_clusters = {folder.path for folder in reading.scope.folders if folder.whole}
-    for disk in reading.disks:
+def _damage_findings(inputs: _CheckInputs) -> Iterator[Finding]:
+    whole_clusters = {folder.path for folder in inputs.scope.folders if folder.whole}
+    for disk in inputs.disks:
         yield from peer_check.damage_findings(
-            disk, _group_of(disk, reading.members), disk.place.parent in whole_clusters
+            disk, _group_of(disk, inputs.members), disk.place.parent in whole_clusters
         )
 
 
 def _event_log_findings(
     disks: Iterable[InspectedDisk],
     groups: Iterable[ReplicaGroup],
-    words: Mapping[Path, EventLogSummary | None],
+    event_logs: Mapping[Path, EventLogSummary | None],
     mismatches: Iterable[Finding],
 ) -> Iterator[Finding]:
     """Yield the findings from the peers' event logs, except those that `mismatches` already cover."""
     reported = {fault.place for fault in mismatches}
     for disk in disks:
-        for finding in peer_check.event_log_findings(disk, words[disk.place]):
+        for finding in peer_check.event_log_findings(disk, event_logs[disk.place]):
             # A rollback needs no second proof, but no mismatch says why a peer died.
             if finding.kind == "died" or finding.place not in reported:
                 yield finding
     for group in groups:
-        yield from peer_check.stale_disk_starts(group, words)
+        yield from peer_check.stale_disk_starts(group, event_logs)
 
 
-def _stale_starts_of_duplicates(reading: _CheckInputs) -> Iterator[Finding]:
+def _stale_starts_of_duplicates(inputs: _CheckInputs) -> Iterator[Finding]:
     """Yield a fault for each group whose duplicate disks (`twins`) show that their peers were all started on old
     copies."""
-    for gid, twins in reading.members.twins.items():
-        for finding in peer_check.stale_disk_starts(ReplicaGroup(gid, twins), reading.words):
+    for gid, twins in inputs.members.twins.items():
+        for finding in peer_check.stale_disk_starts(ReplicaGroup(gid, twins), inputs.event_logs):
             # The lesser findings are about single peers or a majority, and duplicate disks are not members.
             if finding.severity == "fault":
                 yield finding
@@ -226,39 +226,39 @@ def _unchecked_notes(scope: InspectScope, members: ClassifiedDisks, earlier: Seq
     return unchecked
 
 
-def _with_next_steps(reading: _CheckInputs, earlier: Sequence[Finding]) -> list[Finding]:
+def _with_next_steps(inputs: _CheckInputs, earlier: Sequence[Finding]) -> list[Finding]:
     # Retired groups matter here: a recovery reads their disks, and their peers must not run. A disk that was set aside
     # no longer stands for its peer.
-    retired = [disk for disk in reading.retired if disk.place not in reading.scope.aside]
-    return add_next_steps([*reading.disks, *retired], reading.scope, reading.members, reading.known, earlier)
+    retired = [disk for disk in inputs.retired if disk.place not in inputs.scope.aside]
+    return add_next_steps([*inputs.disks, *retired], inputs.scope, inputs.members, inputs.known, earlier)
 
 
-def _peer_notes(reading: _CheckInputs, mismatches: Sequence[Finding]) -> Iterator[Finding]:
+def _peer_notes(inputs: _CheckInputs, mismatches: Sequence[Finding]) -> Iterator[Finding]:
     """Yield the notes about conditions that are normal after a crash, except for the groups and disks that have one of
     `mismatches`."""
     faulty = {fault.place for fault in mismatches}
     refused = {fault.place for fault in mismatches if fault.kind == "missing"}  # new disks: see `recreated_disks`
-    for group in reading.groups:
+    for group in inputs.groups:
         if group.place not in faulty:
-            yield from (note for note in peer_check.notes(group) if note.place not in refused)
+            yield from (note for note in peer_check.replica_notes(group) if note.place not in refused)
 
 
 # --- the summary ------------------------------------------------------------------------------------------------------
 
 
-def _make_verdict(reading: _CheckInputs, findings: Sequence[Finding]) -> Verdict:
-    findings = [replace(finding, advice=reading.scope.fill_dir_in_advice(finding.advice)) for finding in findings]
+def _make_verdict(inputs: _CheckInputs, findings: Sequence[Finding]) -> Verdict:
+    findings = [replace(finding, advice=inputs.scope.fill_dir_in_advice(finding.advice)) for finding in findings]
     findings.sort(key=lambda finding: get_args(Severity).index(finding.severity))
     worst = findings[0].severity if findings else "note"
     results: dict[Severity, Result] = {"fault": "faulty", "unchecked": "partial", "note": "fine"}
     return Verdict(
         result=results[worst],
-        cluster=None if reading.members.cluster == NO_CLUSTER else reading.members.cluster,
-        configuration=reading.known.stage.current if reading.known else None,
-        peers=tuple(_inspected_peer(disk, reading) for disk in reading.all_disks),
+        cluster=None if inputs.members.cluster == EMBEDDED_STORE_CLUSTER_ID else inputs.members.cluster,
+        configuration=inputs.known.records.current if inputs.known else None,
+        peers=tuple(_inspected_peer(disk, inputs) for disk in inputs.all_disks),
         findings=tuple(findings),
-        incidents=collect_incidents(reading.members, reading.known, findings, reading.runs),
-        gaps=tuple(gap for group in reading.groups for gap in _uncompared_ranges(group)),
+        incidents=collect_incidents(inputs.members, inputs.known, findings, inputs.runs),
+        gaps=tuple(gap for group in inputs.groups for gap in _uncompared_ranges(group)),
     )
 
 
@@ -274,7 +274,7 @@ def _uncompared_ranges(group: ReplicaGroup) -> Iterator[str]:
 def _last_unavailable_index(log: PeerLog) -> int:
     """Return the highest index that is compacted and cannot be read from this peer for a comparison, or 0 if there is
     none."""
-    if log.shape.first == RESTORED_AT:  # there never were entries before it
+    if log.shape.first == RESTORED_GROUP_BASE:  # there never were entries before it
         return 0
     # The entries up to `base` are compacted. `kept` is the range of those that the peer still has in its recent past, which
     # is not compared over the network.
@@ -291,8 +291,8 @@ def _group_of(disk: InspectedDisk, members: ClassifiedDisks) -> ReplicaGroup | N
     return members.groups.get(disk.owner.gid) if disk.owner else None
 
 
-def _inspected_peer(disk: InspectedDisk, reading: _CheckInputs) -> InspectedPeer:
-    group = _group_of(disk, reading.members)
+def _inspected_peer(disk: InspectedDisk, inputs: _CheckInputs) -> InspectedPeer:
+    group = _group_of(disk, inputs.members)
     gid, peer = (disk.owner.gid, disk.owner.peer) if disk.owner else (None, None)
     running, shape = (disk.facts.running, disk.facts.shape) if disk.facts else (None, None)
     if shape is None:  # its log is unreadable, or it is a kvsrv or a folder, which have none
@@ -302,7 +302,7 @@ def _inspected_peer(disk: InspectedDisk, reading: _CheckInputs) -> InspectedPeer
         committed = group.commitment.committed_through(shape)
     else:
         committed = shape.commit
-    runs = reading.runs[disk.place]
+    runs = inputs.runs[disk.place]
     crashes = sum(run.has_crashed for run in runs) if runs else None  # without a journal, nothing is known
     return InspectedPeer(disk.label, str(disk.place), gid, peer, running, shape.term, shape.last, committed, crashes)
 
@@ -313,20 +313,22 @@ def _inspected_peer(disk: InspectedDisk, reading: _CheckInputs) -> InspectedPeer
 def compare_group(places: Sequence[Path]) -> tuple[ReplicaGroup, list[Finding]]:
     """Read the peers of one group at `places`. Return the group, and the faults between its peers that can be found
     without comparing every record."""
-    words = {place: read_event_log(place) for place in places}
+    event_logs = {place: read_event_log(place) for place in places}
     disks = read_disk_facts(places)
-    words = ignore_disk_replacements(words, disks)
+    event_logs = ignore_disk_replacements(event_logs, disks)
     members = member_check.classify_disks(disks, InspectScope(tuple(places), (), (), ()))
     group = next(iter(members.groups.values()), ReplicaGroup(0, ()))
     if any(compare_replicas(group)) and any(log.facts.running for log in group.logs):
         refresh_facts(disks)  # as in `_confirmed_mismatches`
     faults = [fault for fault in compare_replicas(group) if fault.kind != "diverged"]
-    rollbacks = [fault for fault in _event_log_findings(disks, [group], words, faults) if fault.kind == "rolled-back"]
+    rollbacks = [
+        fault for fault in _event_log_findings(disks, [group], event_logs, faults) if fault.kind == "rolled-back"
+    ]
     return group, faults + rollbacks
 
 
 def verify_places(
-    paths: Iterable[Path], progress: Progress = lambda done, total: None
+    paths: Iterable[Path], progress: ProgressCallback = lambda done, total: None
 ) -> tuple[list[Row], tuple[str, ...]]:
     """Run all checks on `paths`, and return the result for `verify`: a row for each place, and `Verdict.gaps`.
 

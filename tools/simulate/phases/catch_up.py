@@ -27,19 +27,20 @@ from shardkv.tools.testkit.sim_cluster.network import RELIABLE
 from shardkv.tools.testkit.sim_cluster.world import SimWorld
 from shardkv.wire.protocol import Put, encode_command
 
-PAUSE_S = 0.004
+WRITE_PAUSE_S = 0.004
 """The pause between two writes, in seconds."""
-DELAY_S = (0.025, 0.035)
+SLOW_LINK_DELAY_S = (0.025, 0.035)
 """The range of delays of messages to and from the returning peer. A snapshot takes two such delays and a few
 commits."""
-STATE_COMMIT_S = (0.025, 0.035)
+SLOW_STATE_COMMIT_S = (0.025, 0.035)
 """The range of commit times of the returning peer's `state/`. It is so slow that clients write more during a snapshot
 than a log keeps in memory."""
-LOG_BYTES = 4_000
-RESERVE_BYTES = 100
-CAUGHT_UP = 16
-"""How many entries the peer may lag and still count as caught up. With `DELAY_S`, it always lags by about this many."""
-WRITE = encode_command(Put(b"no such key", bytes(200), 1 << 40))
+COMPACT_AT_LOG_BYTES = 4_000
+SNAPSHOT_RESERVE_BYTES = 100
+CAUGHT_UP_MAX_LAG_ENTRIES = 16
+"""How many entries the peer may lag and still count as caught up. With `SLOW_LINK_DELAY_S`, it always lags by about
+this many."""
+LOG_FILLER_COMMAND = encode_command(Put(b"no such key", bytes(200), 1 << 40))
 """A command that fails, because no key has this version. It only leaves an entry in the log."""
 
 
@@ -59,15 +60,15 @@ class CatchUpPhase:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._write)
             # Wait until the leader has compacted well past the peer's log, so that the peer needs a snapshot.
-            while self._leader_log_start() <= self._last_stored_entry() + 2 * CAUGHT_UP:
-                await trio.sleep(PAUSE_S)
+            while self._leader_log_start() <= self._last_stored_entry() + 2 * CAUGHT_UP_MAX_LAG_ENTRIES:
+                await trio.sleep(WRITE_PAUSE_S)
             if self.small_disk:
                 self._shrink_disk()
             self.group.start(self.peer)
             if not self.small_disk:  # dropping its state takes that long anyway
-                self.group.peers[self.peer].state.conditions = DiskConditions(commit_s=STATE_COMMIT_S)
-            while self._entries_behind() > CAUGHT_UP:
-                await trio.sleep(PAUSE_S)
+                self.group.peers[self.peer].state.conditions = DiskConditions(commit_s=SLOW_STATE_COMMIT_S)
+            while self._entries_behind() > CAUGHT_UP_MAX_LAG_ENTRIES:
+                await trio.sleep(WRITE_PAUSE_S)
             nursery.cancel_scope.cancel()
         if self.small_disk:
             await self._send_stale_snapshot_request()
@@ -75,11 +76,11 @@ class CatchUpPhase:
     async def _send_stale_snapshot_request(self) -> None:
         """Send the leader a stale reply in which the peer asks for a snapshot, timed to arrive just after a write."""
         self.world.net.links.clear()
-        await trio.sleep(4 * DELAY_S[1])
+        await trio.sleep(4 * SLOW_LINK_DELAY_S[1])
         written = trio.Event()
         for leader in self.group.leaders():
             node = self.group.peers[leader].node
-            node.submit(plain(WRITE), lambda outcome: written.set())
+            node.submit(plain(LOG_FILLER_COMMAND), lambda outcome: written.set())
             await written.wait()
             if leader != self.peer:
                 old = HeartbeatReply(node.core.state.term, 0, needs_snapshot=True)
@@ -92,7 +93,10 @@ class CatchUpPhase:
         sizes = {name: getattr(usual, name) for name in ("window_messages", "window_bytes", "append_bytes_max")}
         group._config = replace(group._config, effects_bytes_max=usual.effects_bytes_max, **sizes)
         group._limits = NodeLimits(
-            log_bytes=LOG_BYTES, keep_bytes=0, flush_idle_s=0.05, snapshot_reserve_bytes=RESERVE_BYTES
+            log_bytes=COMPACT_AT_LOG_BYTES,
+            keep_bytes=0,
+            flush_idle_s=0.05,
+            snapshot_reserve_bytes=SNAPSHOT_RESERVE_BYTES,
         )
         self.world._disk_conditions = DiskConditions()
         for name, alive in group.peers.items():
@@ -100,13 +104,13 @@ class CatchUpPhase:
             alive.log.conditions = alive.state.conditions = DiskConditions()
             alive._fill_disk(None)
             links = ((group.names[name], group.names[self.peer]), (group.names[self.peer], group.names[name]))
-            self.world.net.links |= dict.fromkeys(links, replace(RELIABLE, delay_s=DELAY_S))
+            self.world.net.links |= dict.fromkeys(links, replace(RELIABLE, delay_s=SLOW_LINK_DELAY_S))
 
     async def _write(self) -> None:
         while True:
             for leader in self.group.leaders():
-                self.group.peers[leader].node.submit(plain(WRITE), lambda outcome: None)
-            await trio.sleep(PAUSE_S)
+                self.group.peers[leader].node.submit(plain(LOG_FILLER_COMMAND), lambda outcome: None)
+            await trio.sleep(WRITE_PAUSE_S)
 
     def _leader_log_start(self) -> int:
         return max((self.group.peers[peer].node.core.state.sendable_after for peer in self.group.leaders()), default=0)
@@ -123,7 +127,7 @@ class CatchUpPhase:
         states = [alive.node.rsm.live.size_bytes(alive.machine.tables) for alive in self.group.peers.values()]
         disk = self.world._disks[self.group.names[self.peer], "state"]
         usual = max(disk.used_bytes, disk.tables["meta"].size_bytes + max(states)) + max(states) // 2
-        disk.capacity_bytes = max(usual, self._peak_state_bytes()) + RESERVE_BYTES
+        disk.capacity_bytes = max(usual, self._peak_state_bytes()) + SNAPSHOT_RESERVE_BYTES
 
     def _peak_state_bytes(self) -> int:
         """Return the largest size that the peer's state reaches while it applies its own log, measured on copies of its

@@ -17,9 +17,17 @@ import trio
 
 from shardkv.client.api import Client, make_client
 from shardkv.client.controller_caller import ControllerCaller
-from shardkv.config import NOBODY, ShardConfig
+from shardkv.config import NO_OWNER_GID, ShardConfig
 from shardkv.ctrler.api import rebuild
-from shardkv.ctrler.config_store import CLEANED, CURRENT, Cleanup, config_key, pack_cleanup, pack_config, pack_past
+from shardkv.ctrler.config_store import (
+    CLEANUP_KEY,
+    CURRENT_CONFIG_KEY,
+    Cleanup,
+    config_key,
+    pack_cleanup,
+    pack_config,
+    pack_past,
+)
 from shardkv.ctrler.controller import Controller
 from shardkv.ctrler.directory import server_names
 from shardkv.ctrler.move_types import UnexpectedReply
@@ -29,7 +37,7 @@ from shardkv.machine.group_machine import stored_epoch
 from shardkv.machine.kv_machine import KvMachine, VersionedMachine
 from shardkv.machine.shards import State
 from shardkv.peer.standing import Standing, read_own_past
-from shardkv.raftlog.types import LEVEL
+from shardkv.raftlog.types import HIGHEST_LEVEL
 from shardkv.tools.simulate.clients import RandomClient
 from shardkv.tools.simulate.ledger import served_shards
 from shardkv.tools.simulate.nemesis import Nemesis
@@ -39,10 +47,13 @@ from shardkv.tools.testkit.sim_cluster.group import SimGroup
 from shardkv.tools.testkit.sim_cluster.network import RELIABLE
 from shardkv.tools.testkit.sim_cluster.world import sub_rng
 
-REBUILT, MID_MOVE = "the controllers are rebuilt", "the controllers are rebuilt in the middle of a move"
-CAME_BACK = "old controllers come back after a rebuild"
-SHARE = 0.4
-OLD_S = 3.0
+REBUILT_EVENT, REBUILT_MID_MOVE_EVENT = (
+    "the controllers are rebuilt",
+    "the controllers are rebuilt in the middle of a move",
+)
+OLD_CONTROLLERS_BACK_EVENT = "old controllers come back after a rebuild"
+REBUILD_SEED_SHARE = 0.4
+OLD_CONTROLLERS_MOVE_S = 3.0
 """How long the old controllers try to move a shard."""
 
 
@@ -50,19 +61,19 @@ class RebuildBroken(AssertionError):
     """A rebuild has given a wrong configuration, or somebody has obeyed the old controllers."""
 
 
-def has_rebuild(shape: SimParameters) -> bool:
-    """Return whether the world `shape` ends with a rebuild of the controllers. It never does if a disk may be nearly
+def has_rebuild(params: SimParameters) -> bool:
+    """Return whether the world `params` ends with a rebuild of the controllers. It never does if a disk may be nearly
     full."""
-    return not shape.ends_nearly_full and sub_rng(shape.seed, "trait", "rebuild").random() < SHARE
+    return not params.ends_nearly_full and sub_rng(params.seed, "trait", "rebuild").random() < REBUILD_SEED_SHARE
 
 
 def with_new_controllers(
-    cluster: SimCluster, name: str = "new", *, renewed: bool = False, level: int = LEVEL
+    cluster: SimCluster, name: str = "new", *, renewed: bool = False, level: int = HIGHEST_LEVEL
 ) -> SimCluster:
     """Return a copy of `cluster` with the same groups, and three empty controller peers that are started on new hosts.
     With `renewed` they know that they come from `shardkv ctrl renew`; otherwise they just have empty disks."""
     new = copy(cluster)
-    new._service, new._listed, new._renewed = True, {}, renewed
+    new._service, new._wrong_addresses, new._renewed = True, {}, renewed
     store = new.store = SimGroup(
         cluster._world, 0, 3, KvMachine, config=cluster._config, service=new._serve_controller, level=level
     )
@@ -103,7 +114,7 @@ class RebuildPhase:
             on_loss()
             self._new = with_new_controllers(self._old)
             await self._check_join_refused(config)
-            self._world.net.conditions = self._nemesis.shape.net
+            self._world.net.conditions = self._nemesis.params.net
             nursery.start_soon(self._crash_leaders)
             if self._rng.random() < 0.3:  # the old controllers come back early, and race with the rebuild
                 self._old.store.start(*self._were_up)
@@ -113,7 +124,7 @@ class RebuildPhase:
         for group in (*map(self._old.group, self._alive), self._new.group(0)):
             group._controllers = self._new.store._addresses
         await self._wait_until_config_served()
-        self._nemesis.record_event(MID_MOVE if mid_move else REBUILT)
+        self._nemesis.record_event(REBUILT_MID_MOVE_EVENT if mid_move else REBUILT_EVENT)
 
     async def _lose_controllers(self, controller: Controller, config: ShardConfig) -> bool:
         """Crash all controllers, usually in the middle of a move that this starts. Return whether a shard was still
@@ -158,7 +169,7 @@ class RebuildPhase:
         gid = self._rng.choice(self._alive)
         # Skip the check on slow disks, where the controllers' leader that heard the groups may have been replaced. Also
         # skip it for a group that has all shards, because its join would hide no data.
-        calm = self._nemesis.shape.disk.commit_s[1] < self._nemesis.shape.raft.election_min_s / 10
+        calm = self._nemesis.params.disk.commit_s[1] < self._nemesis.params.raft.election_min_s / 10
         if calm and len(await self._served_shards(gid)) < len(config.shards):
             with suppress(Refused):
                 await self._new.controller_client().init({gid: self._old.group(gid)._addresses}, deadline_s=None)
@@ -208,7 +219,7 @@ class RebuildPhase:
         client = self._new.controller_client()
         while True:
             config = await client.query(deadline_s=None)
-            if NOBODY in config.shards or self._nemesis.gone & config.groups.keys():
+            if NO_OWNER_GID in config.shards or self._nemesis.gone & config.groups.keys():
                 raise RebuildBroken(f"the rebuild has given up shards that a living group has: {config}")
             served = {gid: await self._served_shards(gid) for gid in self._alive}
             tidy = not self._shard_states() & {State.STAGING, State.FROZEN}
@@ -235,14 +246,14 @@ class RebuildPhase:
         ahead = await self._inflate_config_number(controller, config)
         shard = self._rng.randrange(len(config.shards))
         targets = [gid for gid in ahead.groups if gid != ahead.shards[shard]]
-        with trio.move_on_after(OLD_S), suppress(KvError, UnexpectedReply):
+        with trio.move_on_after(OLD_CONTROLLERS_MOVE_S), suppress(KvError, UnexpectedReply):
             await (controller.move(shard, self._rng.choice(targets)) if targets else controller.init_controller())
         router._adopt_routing(await controller.query())
         if (await router.config()).num == ahead.num or await self._has_any_shard_moved(config):
             raise RebuildBroken(f"a client or a group has obeyed controllers that are older than {config}")
         if self._old._service and await self._accepted_token_lists(self._old.group(self._alive[0]), self._old):
             raise RebuildBroken("a peer takes the tokens of the old controllers")
-        self._nemesis.record_event(CAME_BACK)
+        self._nemesis.record_event(OLD_CONTROLLERS_BACK_EVENT)
 
     async def _inflate_config_number(self, controller: Controller, config: ShardConfig) -> ShardConfig:
         groups = {gid: tuple(names) for gid, names in group_addresses(self._old).items() if gid in self._alive}
@@ -250,8 +261,8 @@ class RebuildPhase:
         past = (await controller.records.past(1))._replace(config=ahead)
         for gid, addresses in group_addresses(self._old).items():
             await controller.directory.report(gid, addresses)
-        records = {CLEANED: pack_cleanup(Cleanup(ahead.num, frozenset())), config_key(ahead.num): pack_past(past)}
-        for key, value in {**records, CURRENT: pack_config(ahead)}.items():
+        records = {CLEANUP_KEY: pack_cleanup(Cleanup(ahead.num, frozenset())), config_key(ahead.num): pack_past(past)}
+        for key, value in {**records, CURRENT_CONFIG_KEY: pack_config(ahead)}.items():
             while (stored := await controller.records.get(key))[0] != value:
                 with suppress(KvError):
                     await controller.records.store.put(key, value, stored[1])
@@ -273,7 +284,7 @@ class RebuildPhase:
         await change(deadline_s=None)
         await self._wait_until_config_served()
         self._old.store.start(*self._were_up)
-        shape = self._nemesis.shape
+        params = self._nemesis.params
         for client in self._clients:
             router = self._new.client()._router
-            client.client = Client(router, deadline_s=None, sessions=shape.sessions, resend=shape.resend)
+            client.client = Client(router, deadline_s=None, sessions=params.sessions, resend=params.resend)

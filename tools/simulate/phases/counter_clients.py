@@ -20,9 +20,9 @@ from shardkv.errors import KvError, NoKey
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.tcp import FirstAttemptDriver
 
-KEYS = 3
-THINK_S = 0.3
-DEADLINE_S = 2.0
+KEYS_PER_CLIENT = 3
+MEAN_WRITE_PAUSE_S = 0.3
+CLIENT_DEADLINE_S = 2.0
 
 
 class WriteLost(AssertionError):
@@ -70,7 +70,7 @@ class CheckedCounter:
 def connect(cluster: SimCluster, controllers: Sequence[str], rng: Random) -> Client:
     """Return a client on a new host that knows only the addresses `controllers`. The world must use TCP."""
     rpc = cluster._world.net.rpc(cluster._client_host("program"))
-    kv = make_client(rpc, controllers, rng, deadline_s=DEADLINE_S)
+    kv = make_client(rpc, controllers, rng, deadline_s=CLIENT_DEADLINE_S)
     kv._use(Runtime.with_driver(kv, FirstAttemptDriver(rpc)))  # type: ignore[arg-type]
     return kv
 
@@ -81,7 +81,7 @@ class CounterClient:
     def __init__(self, name: str, kv: Client, rng: Random) -> None:
         self.name = name
         self.kv = kv
-        self.counters = [CheckedCounter(f"{name}/{number}") for number in range(KEYS)]
+        self.counters = [CheckedCounter(f"{name}/{number}") for number in range(KEYS_PER_CLIENT)]
         self._rng = rng
 
     def known_addresses(self) -> set[str]:
@@ -93,7 +93,7 @@ class CounterClient:
     async def run(self) -> None:
         """Increment random counters until cancelled, ignoring failed calls."""
         while True:
-            await trio.sleep(self._rng.uniform(0, 2 * THINK_S))
+            await trio.sleep(self._rng.uniform(0, 2 * MEAN_WRITE_PAUSE_S))
             with suppress(KvError):
                 await self._rng.choice(self.counters).increment(self.kv)
 

@@ -19,9 +19,9 @@ from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.places import peer_name
 from shardkv.raftlog.codec import unpack_log_id
-from shardkv.raftlog.refusals import TOO_FEW
+from shardkv.raftlog.refusals import NO_MAJORITY_TEXT
 from shardkv.raftlog.storage import SlotReadTxn, read_slot
-from shardkv.raftlog.types import LEVEL, Member, Membership
+from shardkv.raftlog.types import HIGHEST_LEVEL, Member, Membership
 from shardkv.store.engine import CannotOpen
 from shardkv.store.memory_engine import MemoryEngine
 from shardkv.tools.inspect.disk.peer_directory import PeerView
@@ -107,7 +107,7 @@ class Deployment:
         cluster, old = self.cluster, self.controllers
         old.crash()
         new = cluster.store = self._assign_hosts(
-            SimGroup(self.world, 0, 3, KvMachine, service=cluster._serve_controller, level=LEVEL)
+            SimGroup(self.world, 0, 3, KvMachine, service=cluster._serve_controller, level=HIGHEST_LEVEL)
         )
         cluster._renewed = True
         emptied = self._rng.sample(sorted(old.names), min(kept, len(old.names)))
@@ -117,7 +117,7 @@ class Deployment:
                 self.world._disks.pop((old.names[before], kind), None)
         self.old.append((old, sorted(old.names.keys() - emptied)))
         new._incarnations = {peer: renewed_incarnation(least + self._rng.getrandbits(60)) for peer in new.names}
-        new._membership = Membership(tuple(Member(*one) for one in new._incarnations.items()), level=LEVEL)
+        new._membership = Membership(tuple(Member(*one) for one in new._incarnations.items()), level=HIGHEST_LEVEL)
         new._controllers = new._addresses
         new.start()
         for group in map(cluster.group, self.live_gids()):
@@ -142,7 +142,7 @@ class Deployment:
             if code_in(reply) is Code.OK:
                 return reply
             # Too few reachable peers is a passing state, so retry. Any other refusal is a bug.
-            if TOO_FEW not in reason_in(reply):
+            if NO_MAJORITY_TEXT not in reason_in(reply):
                 raise MembersBroken(f"group {group._gid} refuses {method.name} {args}: {reason_in(reply)}")
             await trio.sleep(0.1)
 

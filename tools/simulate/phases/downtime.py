@@ -15,28 +15,30 @@ import trio
 from shardkv.config import shard_of
 from shardkv.ctrler.controller import Controller
 from shardkv.errors import Maybe, NoKey
-from shardkv.raftlog.group_clock import DRIFT
+from shardkv.raftlog.group_clock import MAX_SLEW_RATE
 from shardkv.tools.simulate.nemesis import Nemesis
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
 from shardkv.tools.testkit.sim_cluster.world import sub_rng
 
-RESTART, SUSPEND = "clocks are corrected before a full restart", "a group is suspended"
-SHARE = 0.5
+RESTART_SCENARIO, SUSPEND_SCENARIO = "clocks are corrected before a full restart", "a group is suspended"
+DOWNTIME_SEED_SHARE = 0.5
 """The probability that a seed has a downtime, either a restart or a suspension."""
 
-LONG, BRIEF = b"{time}long", b"{time}brief"
-LONG_S = 1000.0
-READERS = 5
+LONG_TTL_KEY, SHORT_TTL_KEY = b"{time}long", b"{time}brief"
+LONG_TTL_S = 1000.0
+CONCURRENT_READERS = 5
 
 
-class TimeBroken(AssertionError):
+class ExpiryBroken(AssertionError):
     """A key has expired too early, or was read too late."""
 
 
 def choose_downtime(seed: int) -> str:
-    """Return the kind of downtime that `seed` has: `RESTART`, `SUSPEND`, or "" for none."""
+    """Return the kind of downtime that `seed` has: `RESTART_SCENARIO`, `SUSPEND_SCENARIO`, or "" for none."""
     rng = sub_rng(seed, "trait", "downtime")
-    return rng.choice((RESTART, RESTART, SUSPEND)) if rng.random() < SHARE else ""
+    return (
+        rng.choice((RESTART_SCENARIO, RESTART_SCENARIO, SUSPEND_SCENARIO)) if rng.random() < DOWNTIME_SEED_SHARE else ""
+    )
 
 
 class DowntimePhase:
@@ -49,37 +51,37 @@ class DowntimePhase:
         self._controller = controller
         self._rng = rng
         self._kv = nemesis.cluster.client()
-        shape = nemesis.shape
-        self._speed = (1 + DRIFT) / (1 - shape.drift)
+        params = nemesis.params
+        self._speed = (1 + MAX_SLEW_RATE) / (1 - params.drift)
         """The largest factor by which a group's time may run faster or slower than the world's."""
-        self._slack_s = 1 + 4 * shape.disk.commit_s[1]
+        self._slack_s = 1 + 4 * params.disk.commit_s[1]
         """The tolerance in seconds for time that a peer loses when it stores the group's time, and when it passes it to
         a candidate."""
 
     async def run(self, what: str) -> None:
         """Write a long-lived and a short-lived key, cause the downtime `what`, and check that only the short-lived key
-        has expired, and that the other has the right TTL left. Raises `TimeBroken`."""
+        has expired, and that the other has the right TTL left. Raises `ExpiryBroken`."""
         config = (await self._controller.init_controller()).current
-        group = self._nemesis.cluster.group(config.shards[shard_of(LONG, len(config.shards))])
-        long_began, long_ended = await self._put_expiring(LONG, LONG_S)
+        group = self._nemesis.cluster.group(config.shards[shard_of(LONG_TTL_KEY, len(config.shards))])
+        long_began, long_ended = await self._put_expiring(LONG_TTL_KEY, LONG_TTL_S)
         await self._step_wall_clocks(group)
         brief_s = 1 + self._slack_s
-        _, brief_ended = await self._put_expiring(BRIEF, brief_s)
+        _, brief_ended = await self._put_expiring(SHORT_TTL_KEY, brief_s)
         away_s = brief_s * self._speed + self._slack_s + self._rng.uniform(0, 3)
         async with trio.open_nursery() as nursery:
             # The group stays away 0.2 s longer, so that the reads are already waiting when it returns.
-            nursery.start_soon(self._restart if what == RESTART else self._suspend, group, away_s + 0.2)
+            nursery.start_soon(self._restart if what == RESTART_SCENARIO else self._suspend, group, away_s + 0.2)
             await trio.sleep(away_s)
-            for _ in range(READERS):
+            for _ in range(CONCURRENT_READERS):
                 nursery.start_soon(self._check_key_expired, self._rng.random() < 0.5, brief_s, brief_ended)
         asked = self._world.now()
         left_s = 0.0
         with suppress(NoKey):
-            left_s = await self._kv.ttl(LONG) or 0.0
-        least_s = LONG_S - (self._world.now() - long_began) * self._speed - self._slack_s
-        most_s = LONG_S - (asked - long_ended) / self._speed + self._slack_s
+            left_s = await self._kv.ttl(LONG_TTL_KEY) or 0.0
+        least_s = LONG_TTL_S - (self._world.now() - long_began) * self._speed - self._slack_s
+        most_s = LONG_TTL_S - (asked - long_ended) / self._speed + self._slack_s
         if not least_s <= left_s <= most_s:
-            raise TimeBroken(f"{what}: a key has {left_s:.1f} s left, not {least_s:.1f} to {most_s:.1f} s")
+            raise ExpiryBroken(f"{what}: a key has {left_s:.1f} s left, not {least_s:.1f} to {most_s:.1f} s")
         self._nemesis.record_event(what)
 
     async def _put_expiring(self, key: bytes, ttl_s: float) -> tuple[float, float]:
@@ -118,8 +120,8 @@ class DowntimePhase:
     async def _check_key_expired(self, scan: bool, ttl_s: float, written: float) -> None:
         asked = self._world.now()
         if scan:
-            there = bool([row async for row in self._kv.scan(prefix=BRIEF)])
+            there = bool([row async for row in self._kv.scan(prefix=SHORT_TTL_KEY)])
         else:
-            there = await self._kv.get(BRIEF, default=None) is not None
+            there = await self._kv.get(SHORT_TTL_KEY, default=None) is not None
         if there:
-            raise TimeBroken(f"a key for {ttl_s:.1f} s was read after {asked - written:.1f} s")
+            raise ExpiryBroken(f"a key for {ttl_s:.1f} s was read after {asked - written:.1f} s")

@@ -20,30 +20,30 @@ from shardkv.ctrler.directory import server_names
 from shardkv.errors import KvError, Maybe, NoKey, Refused, VersionMismatch
 from shardkv.machine.kv_machine import VersionedMachine
 from shardkv.machine.shards import State
-from shardkv.tools.simulate.ledger import RIGHT_VALUE, Ledger
+from shardkv.tools.simulate.ledger import CORRUPTIBLE_VALUE, Ledger
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
 
-WRONG_PAGES_S = 3.0
+CORRUPT_PAGES_DURATION_S = 3.0
 """How long a source keeps sending corrupt pages after the first copy was refused."""
-COPIES_MAX = 12
-"""The most copies of a shard that are allowed during `WRONG_PAGES_S`. A controller that backs off makes four, and two
-controllers may be working."""
+MAX_SHARD_COPY_ATTEMPTS = 12
+"""The most copies of a shard that are allowed during `CORRUPT_PAGES_DURATION_S`. A controller that backs off makes
+four, and two controllers may be working."""
 
 
 async def create_key(cluster: SimCluster, key: str) -> None:
-    """Write `RIGHT_VALUE` to the new `key`, and retry until it is there. Where shards keep few sessions, an attempt may
+    """Write `CORRUPTIBLE_VALUE` to the new `key`, and retry until it is there. Where shards keep few sessions, an attempt may
     end with `Maybe`."""
     client = cluster.client()
     while not await has_key(cluster, key):
         with suppress(Maybe, VersionMismatch):
-            await client.put(key, RIGHT_VALUE, 0)
+            await client.put(key, CORRUPTIBLE_VALUE, 0)
 
 
 async def has_key(cluster: SimCluster, key: str) -> bool:
     """Return whether `key` exists and has the value that `create_key` writes."""
     try:
-        return (await cluster.client().get(key)).value == RIGHT_VALUE
+        return (await cluster.client().get(key)).value == CORRUPTIBLE_VALUE
     except NoKey:
         return False
 
@@ -79,56 +79,58 @@ class DrillContext:
         return shard, self.rng.choice(targets)
 
 
-async def send_corrupt_pages(scene: DrillContext) -> bool:
+async def send_corrupt_pages(context: DrillContext) -> bool:
     """Move a shard while its source sends corrupt rows for a while. The target must refuse them, and the controller
     must back off between copies. Return False if no move is possible."""
-    move, ledger = await scene.prepare_move(), scene.ledger
+    move, ledger = await context.prepare_move(), context.ledger
     if move is None:
         return False
     ledger.wrong_pages = True
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(scene.controller.move, *move)
+        nursery.start_soon(context.controller.move, *move)
         # A second copy shows that the first was refused.
         while len(ledger.copies) < 2:
             await trio.sleep(0.05)
-        await trio.sleep(WRONG_PAGES_S)
-        assert len(ledger.copies) <= COPIES_MAX, f"a shard was copied {len(ledger.copies)} times in {WRONG_PAGES_S} s"
+        await trio.sleep(CORRUPT_PAGES_DURATION_S)
+        assert len(ledger.copies) <= MAX_SHARD_COPY_ATTEMPTS, (
+            f"a shard was copied {len(ledger.copies)} times in {CORRUPT_PAGES_DURATION_S} s"
+        )
         ledger.wrong_pages = False
-    assert await has_key(scene.cluster, "drill"), "a wrong row was installed"
+    assert await has_key(context.cluster, "drill"), "a wrong row was installed"
     return True
 
 
-async def cancel_a_waiting_change(scene: DrillContext) -> bool:
+async def cancel_a_waiting_change(context: DrillContext) -> bool:
     """Start a move to a group that is down, and cancel it from another controller, which the first one must notice.
     Return False if no move is possible."""
-    move = await scene.prepare_move()
+    move = await context.prepare_move()
     if move is None:
         return False
-    target, other = scene.cluster.group(move[1]), scene.cluster._controller().controller
+    target, other = context.cluster.group(move[1]), context.cluster._controller().controller
     up = sorted(target.peers)
     target.crash()
 
     async def cancel() -> None:
         while (await other.read_state()).running is None:
             await trio.sleep(0.05)
-        await trio.sleep(scene.rng.uniform(0.0, 2.0))
+        await trio.sleep(context.rng.uniform(0.0, 2.0))
         await other.cancel()
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(cancel)
         with suppress(Refused):
-            await scene.controller.move(*move)
-    assert await has_key(scene.cluster, "drill")
+            await context.controller.move(*move)
+    assert await has_key(context.cluster, "drill")
     target.start(*up)
     return True
 
 
-async def start_cloned_cluster(scene: DrillContext) -> bool:
+async def start_cloned_cluster(context: DrillContext) -> bool:
     """Start a second cluster from copies of the disks. It must have the last write, and never write into the first one.
 
     No simulated server refuses a caller from the other cluster. Real servers do, as a second defence.
     """
-    old = scene.cluster
+    old = context.cluster
     if not isinstance(old.store, SimGroup):
         return False
     await create_key(old, "drill")
@@ -136,7 +138,7 @@ async def start_cloned_cluster(scene: DrillContext) -> bool:
     for group in new._raft_groups():
         await group.wait_leader(float("inf"))
     with suppress(KvError):  # its controllers still have the old cluster's addresses
-        await new.client(deadline_s=1.0).put("drill restored", RIGHT_VALUE, 0)
+        await new.client(deadline_s=1.0).put("drill restored", CORRUPTIBLE_VALUE, 0)
     controller = new._controller().controller
     for gid, group in new._groups.items():
         await controller.directory.report(
@@ -150,25 +152,25 @@ async def start_cloned_cluster(scene: DrillContext) -> bool:
     return True
 
 
-async def stop_source_before_cleanup(scene: DrillContext) -> bool:
+async def stop_source_before_cleanup(context: DrillContext) -> bool:
     """Move a shard, and crash its old group before that has deleted its copy. Then move the shard again: the second
     group must still delete its own copy. Return False if there are not three suitable groups."""
-    config = (await scene.controller.init_controller()).current
-    shard = scene.rng.randrange(len(config.shards))
-    others = [gid for gid in scene.alive if gid in config.groups and gid != config.shards[shard]]
-    if len(others) < 2 or config.shards[shard] not in scene.alive:
+    config = (await context.controller.init_controller()).current
+    shard = context.rng.randrange(len(config.shards))
+    others = [gid for gid in context.alive if gid in config.groups and gid != config.shards[shard]]
+    if len(others) < 2 or config.shards[shard] not in context.alive:
         return False
-    source, second = scene.cluster.group(config.shards[shard]), scene.cluster.group(others[0])
+    source, second = context.cluster.group(config.shards[shard]), context.cluster.group(others[0])
     up = sorted(source.peers)
     second_has = partial(has_shard, second, shard)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(scene.controller.move, shard, second._gid)
+        nursery.start_soon(context.controller.move, shard, second._gid)
         await second._world._until(lambda: second_has(State.SERVING), 0.001)
         source.crash()
-    await scene.controller.move(shard, others[1])
+    await context.controller.move(shard, others[1])
     while second_has(State.FROZEN):
         with suppress(KvError):
-            await scene.controller.cleaner.clean()
+            await context.controller.cleaner.clean()
         await trio.sleep(0.1)
     source.start(*up)
     return True
@@ -176,7 +178,7 @@ async def stop_source_before_cleanup(scene: DrillContext) -> bool:
 
 Drill = Callable[[DrillContext], Awaitable[bool]]
 
-THREE_GROUPS: dict[str, Drill] = {"a source is switched off before it has deleted": stop_source_before_cleanup}
+THREE_GROUP_DRILLS: dict[str, Drill] = {"a source is switched off before it has deleted": stop_source_before_cleanup}
 """The drills that need three groups. Few worlds have three, so each of them gets such a drill if it has no other."""
 
 DRILLS: dict[str, Drill] = {

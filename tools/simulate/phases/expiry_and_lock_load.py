@@ -26,15 +26,15 @@ from shardkv.tools.testkit.sim_cluster.group import SimGroup
 from shardkv.tools.testkit.sim_cluster.network import NetConditions
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, sub_rng
 
-FIRST_GID = 75
-BATCH, BATCHES = 2000, 4
+FIRST_SCENARIO_GID = 75
+KEYS_PER_BATCH, CACHE_FILL_BATCHES = 2000, 4
 """The number of keys in each `put_many` that fills the cache, and the number of such calls."""
-SLOWER_DISK = DiskConditions(commit_s=(0.03, 0.04))
+MASS_EXPIRY_DISK = DiskConditions(commit_s=(0.03, 0.04))
 """The disk for the mass expiry. Computation takes no virtual time, so with fast disks the whole cache would be filled
 before the second EXPIRE is due."""
-LOST_WAITERS_S = 2.2
+MAX_LOST_WAITER_DELAY_S = 2.2
 """The longest total time for which waiters that were cut off may leave the lock unused."""
-TURNS = 3
+LOCK_TURNS_PER_CLIENT = 3
 
 
 class LoadBroken(AssertionError):
@@ -53,7 +53,7 @@ def expired_row_count(group: SimGroup, peer: int) -> int:
     rows = 0
     for shard, record in enumerate(machine.records(node.view, slice(None))):
         scope = scope_of(shard, record)
-        rows += sum(1 for _ in node.view.scan(versioned.EXPIRY, scope, scope + u64(record.time_ms + 1)))
+        rows += sum(1 for _ in node.view.scan(versioned.EXPIRY_TABLE, scope, scope + u64(record.time_ms + 1)))
     return rows
 
 
@@ -73,10 +73,13 @@ async def _mass_expiry(cluster: SimCluster, group: SimGroup, rng: Random) -> Non
     await cache.put(name, b"a dead holder", ttl=ttl_s)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(stand_by)
-        for batch in range(BATCHES):
-            await cache.put_many({f"{batch}/{number}": b"" for number in range(BATCH)}, ttl=0.001, check=True)
+        for batch in range(CACHE_FILL_BATCHES):
+            await cache.put_many({f"{batch}/{number}": b"" for number in range(KEYS_PER_BATCH)}, ttl=0.001, check=True)
             rows = expired_row_count(group, leader)
-            _require(rows <= 2 * BATCH, f"{rows} of {(batch + 1) * BATCH} rows have expired and are still stored")
+            _require(
+                rows <= 2 * KEYS_PER_BATCH,
+                f"{rows} of {(batch + 1) * KEYS_PER_BATCH} rows have expired and are still stored",
+            )
     await trio.sleep(2)
     _require(
         not any(expired_row_count(group, peer) for peer in group.peers), "expired rows stay although nobody writes"
@@ -94,11 +97,11 @@ async def _contended_lock(cluster: SimCluster, group: SimGroup, rng: Random) -> 
 
     async def work(number: int, kv: Client, scope: trio.CancelScope) -> None:
         with scope:
-            for _ in range(TURNS):
+            for _ in range(LOCK_TURNS_PER_CLIENT):
                 async with kv.lock("busy", ttl=30):
                     turns.append((number, trio.current_time()))
                     await trio.sleep(0.05)  # long enough for the previous holder to queue again
-        if len(turns) == TURNS * fates.count("stays"):
+        if len(turns) == LOCK_TURNS_PER_CLIENT * fates.count("stays"):
             nursery.cancel_scope.cancel()
 
     async with trio.open_nursery() as nursery, cluster.client().lock("busy", ttl=30):
@@ -118,32 +121,37 @@ async def _contended_lock(cluster: SimCluster, group: SimGroup, rng: Random) -> 
                 scope.cancel()
         released = trio.current_time()
     order, wanted = [number for number, _ in turns], [number for number, fate in enumerate(fates) if fate == "stays"]
-    _require(order == wanted * TURNS, f"waiters came in the order {wanted}, and got the lock in the order {order}")
+    _require(
+        order == wanted * LOCK_TURNS_PER_CLIENT,
+        f"waiters came in the order {wanted}, and got the lock in the order {order}",
+    )
     unused_s = sum(max(later - at - 0.2, 0) for at, later in pairwise([released, *(at for _, at in turns)]))
-    allowed_s = LOST_WAITERS_S if "is cut off" in fates else 0  # tidy: a name in a list
+    allowed_s = MAX_LOST_WAITER_DELAY_S if "is cut off" in fates else 0  # tidy: a name in a list
     _require(unused_s <= allowed_s, f"a lock was unused for {unused_s:.1f} s, with the waiters {fates}")
 
 
-MASS_EXPIRY, BUSY_LOCK = "many keys expire", "many clients wait for a lock"
-LOADS: dict[str, tuple[Callable[[SimCluster, SimGroup, Random], Awaitable[None]], float]] = {
-    MASS_EXPIRY: (_mass_expiry, 0.1),
-    BUSY_LOCK: (_contended_lock, 0.4),
+MASS_EXPIRY_SCENARIO, BUSY_LOCK_SCENARIO = "many keys expire", "many clients wait for a lock"
+LOAD_SCENARIOS: dict[str, tuple[Callable[[SimCluster, SimGroup, Random], Awaitable[None]], float]] = {
+    MASS_EXPIRY_SCENARIO: (_mass_expiry, 0.1),
+    BUSY_LOCK_SCENARIO: (_contended_lock, 0.4),
 }
 """Each load by name: its function, and the probability that a world has it."""
 
 
-def choose_loads(shape: SimParameters) -> list[str]:
-    """Return the names of the loads that the world `shape` runs. Worlds over TCP get none, because they are expensive
+def choose_loads(params: SimParameters) -> list[str]:
+    """Return the names of the loads that the world `params` runs. Worlds over TCP get none, because they are expensive
     enough already."""
-    drawn = [what for what, (_, share) in LOADS.items() if sub_rng(shape.seed, "trait", what).random() < share]
-    return [] if shape.tcp else drawn
+    drawn = [
+        what for what, (_, share) in LOAD_SCENARIOS.items() if sub_rng(params.seed, "trait", what).random() < share
+    ]
+    return [] if params.tcp else drawn
 
 
 async def run_load(world: SimWorld, what: str, hosts: count[int]) -> None:
     """Run the load named `what` on a new cluster. The network of `world` must be reliable. `hosts` is the counter that
     numbers client hosts. Raises `LoadBroken`."""
-    rng, gid = world.rng(what), FIRST_GID + list(LOADS).index(what)
-    world._disk_conditions = SLOWER_DISK if what == MASS_EXPIRY else DiskConditions()
+    rng, gid = world.rng(what), FIRST_SCENARIO_GID + list(LOAD_SCENARIOS).index(what)
+    world._disk_conditions = MASS_EXPIRY_DISK if what == MASS_EXPIRY_SCENARIO else DiskConditions()
     cluster = SimCluster(world, store="kvsrv", replicas=rng.choice((1, 3)), shards=rng.choice((1, 4, 12)))
     cluster._hosts = hosts
     # The usual name belongs to a host of the world's main cluster.
@@ -152,7 +160,7 @@ async def run_load(world: SimWorld, what: str, hosts: count[int]) -> None:
     group = cluster.start_group(gid)
     await cluster._controller().controller.init_config({gid: cluster._servers(gid)})
     try:
-        await LOADS[what][0](cluster, group, rng)
+        await LOAD_SCENARIOS[what][0](cluster, group, rng)
     finally:  # if a peer died, report that rather than the timeout that it caused
         for _, error in group._died:
             raise error

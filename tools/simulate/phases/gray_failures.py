@@ -19,18 +19,18 @@ from shardkv.machine.kv_machine import KvMachine
 from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.member_changes import add_member
 from shardkv.raftlog.state import Leader
-from shardkv.raftlog.types import LEVEL, LogId, Member
+from shardkv.raftlog.types import HIGHEST_LEVEL, LogId, Member
 from shardkv.tools.simulate.parameters import SimParameters
 from shardkv.tools.testkit.sim_cluster.disk import DiskConditions
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
 from shardkv.tools.testkit.sim_cluster.tcp import TcpNetwork
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, sub_rng
 
-FIRST_GID = 90
-MOST_TIMES = 1.3
+FIRST_DRILL_GID = 90
+MAX_TRAFFIC_OVERHEAD_FACTOR = 1.3
 """The most bytes that a slow link may carry, as a multiple of the payload."""
-SHORT_LOG = NodeLimits(log_bytes=100_000, keep_bytes=0, behind_bytes=0, flush_idle_s=0.05)
-LITTLE_PENDING = NodeLimits(flush_bytes=20_000, pending_bytes=60_000)
+SHORT_LOG_LIMITS = NodeLimits(log_bytes=100_000, keep_bytes=0, behind_bytes=0, flush_idle_s=0.05)
+SMALL_FLUSH_BACKLOG_LIMITS = NodeLimits(flush_bytes=20_000, pending_bytes=60_000)
 
 
 class ProgressBroken(AssertionError):
@@ -45,7 +45,7 @@ class DrillGroup:
         self.world, self.rng = world, rng
         leases = rng.random() < 0.4
         self.group = SimGroup(
-            world, gid, rng.choice((3, 3, 5)), KvMachine, limits=limits, lease_reads=leases, level=LEVEL
+            world, gid, rng.choice((3, 3, 5)), KvMachine, limits=limits, lease_reads=leases, level=HIGHEST_LEVEL
         )
         self.client = world._host(f"client-of-{gid}")
         self.kv = make_group_client(world.net.rpc(self.client), self.group._addresses, rng, gid=gid, deadline_s=None)
@@ -96,13 +96,13 @@ class DrillGroup:
             raise ProgressBroken(f"{what} in {limit_s:.0f} s: {error!r}") from None
 
 
-async def _throttled_links(stage: DrillGroup) -> None:
+async def _throttled_links(drill_group: DrillGroup) -> None:
     """Check that writes, a scan and filling a new peer finish over narrow links, without an election and without much
     data being resent.
 
     Either one item takes longer than any timeout, or many small ones do together. The group is busy or idle beforehand.
     """
-    rng, kv, group, net = stage.rng, stage.kv, stage.group, stage.tcp()
+    rng, kv, group, net = drill_group.rng, drill_group.kv, drill_group.group, drill_group.tcp()
     bytes_per_s, count = rng.choice((125_000, 250_000)), rng.choice((1, 2, 4, 100))
     data = {f"k{number}": rng.randbytes(4 * bytes_per_s // count) for number in range(count)}
 
@@ -113,146 +113,151 @@ async def _throttled_links(stage: DrillGroup) -> None:
         else:
             for key, value in data.items():
                 await kv.put(key, value)
-        await stage.wait_caught_up()
+        await drill_group.wait_caught_up()
 
     async def scan() -> None:
         assert {row.key.decode(): row.value async for row in kv.scan(prefix="k")} == data
 
     async def fill() -> None:
-        new = await stage.add_learner()
-        net._bandwidths.update({link: bytes_per_s for link in stage.links() if group.names[new] in link})
-        await stage.world._until(lambda: group.peers[new].node.core.state.membership.is_voter(new), 0.05)
+        new = await drill_group.add_learner()
+        net._bandwidths.update({link: bytes_per_s for link in drill_group.links() if group.names[new] in link})
+        await drill_group.world._until(lambda: group.peers[new].node.core.state.membership.is_voter(new), 0.05)
 
-    _, others = await stage.leader_and_followers()
-    term, size = stage.term(), 4 * bytes_per_s
+    _, others = await drill_group.leader_and_followers()
+    term, size = drill_group.term(), 4 * bytes_per_s
     # Sometimes the client or one follower keeps its full bandwidth. "" spares nobody.
-    spared = rng.choice(("", "", stage.client.name, group.names[others[0]]))
-    net._bandwidths.update({link: bytes_per_s for link in stage.links() if spared not in link})
+    spared = rng.choice(("", "", drill_group.client.name, group.names[others[0]]))
+    net._bandwidths.update({link: bytes_per_s for link in drill_group.links() if spared not in link})
     for what, work in (("writes", write), ("a scan", scan), ("a new peer", fill)):
         await trio.sleep(rng.choice((0.0, rng.uniform(1, 2))))
         before: Counter[tuple[str, str]] = net.wire.net._carried.copy()
-        async with stage.time_limit(20, f"no end of {what} of {size} bytes at {bytes_per_s} bytes a second"):
+        async with drill_group.time_limit(20, f"no end of {what} of {size} bytes at {bytes_per_s} bytes a second"):
             await work()
         await trio.sleep(1)
-        if stage.term() != term:
+        if drill_group.term() != term:
             raise ProgressBroken(f"an election for {what} at {bytes_per_s} bytes a second, though nothing was lost")
         carried = net.wire.net._carried - before
-        if carried[link := max(stage.links(), key=lambda link: carried[link])] > MOST_TIMES * size:
+        if (
+            carried[link := max(drill_group.links(), key=lambda link: carried[link])]
+            > MAX_TRAFFIC_OVERHEAD_FACTOR * size
+        ):
             raise ProgressBroken(f"{carried[link]} bytes went from {link[0]} to {link[1]} for {what} of {size} bytes")
 
 
-async def _blackholed_connections(stage: DrillGroup) -> None:
+async def _blackholed_connections(drill_group: DrillGroup) -> None:
     """Make connections silently drop all data, and check that a write still reaches all peers, exactly once. This hits
     all connections, or those to or from the leader, and no kernel notices."""
-    leader, _ = await stage.leader_and_followers()
-    version = (await stage.kv.get("small")).version
-    end = stage.rng.choice((None, 0, 1))
-    for link in stage.links():
-        if end is None or link[end] == stage.group.names[leader]:
-            stage.tcp().wire.net._blackhole(*link)
-    async with stage.time_limit(25, "a write has not reached all peers after connections went silent"):
-        written = await stage.kv.put("small", b"after")
-        await stage.wait_caught_up()
+    leader, _ = await drill_group.leader_and_followers()
+    version = (await drill_group.kv.get("small")).version
+    end = drill_group.rng.choice((None, 0, 1))
+    for link in drill_group.links():
+        if end is None or link[end] == drill_group.group.names[leader]:
+            drill_group.tcp().wire.net._blackhole(*link)
+    async with drill_group.time_limit(25, "a write has not reached all peers after connections went silent"):
+        written = await drill_group.kv.put("small", b"after")
+        await drill_group.wait_caught_up()
     assert written == version + 1, f"a write on a silent connection made version {written} of version {version}"
 
 
-async def _two_snapshots(stage: DrillGroup) -> None:
+async def _two_snapshots(drill_group: DrillGroup) -> None:
     """Check that a voter gets a snapshot while a learner with a slow disk is still receiving one. Other peers crash, so
     that no write can commit without that voter."""
-    group = stage.group
-    leader, (away, *others) = await stage.leader_and_followers()
+    group = drill_group.group
+    leader, (away, *others) = await drill_group.leader_and_followers()
     group.crash(away)
     for number in range(4):
-        # This exceeds `SHORT_LOG`, so the crashed voter and the learner will both need a snapshot.
-        await stage.kv.put(f"k{number}", bytes(270_000))
+        # This exceeds `SHORT_LOG_LIMITS`, so the crashed voter and the learner will both need a snapshot.
+        await drill_group.kv.put(f"k{number}", bytes(270_000))
     await trio.sleep(0.5)
-    learner = await stage.add_learner()
+    learner = await drill_group.add_learner()
     group.peers[learner].state.conditions = DiskConditions(commit_s=(3.0, 4.0))
     role = group.peers[leader].node.core.state.role
     assert isinstance(role, Leader)
-    await stage.world._until(lambda: role.progress[learner].snapshot_at is not None, 0.05)
+    await drill_group.world._until(lambda: role.progress[learner].snapshot_at is not None, 0.05)
     group.start(away)
-    await stage.world._until(lambda: group.peers[away].node.core.state.leader == leader, 0.01)
+    await drill_group.world._until(lambda: group.peers[away].node.core.state.leader == leader, 0.01)
     group.crash(*others[: len(others) // 2 + 1])
-    async with stage.time_limit(5, "a voter has got no snapshot beside that of a learner, so there was no write"):
-        await stage.kv.put("small", b"after")
+    async with drill_group.time_limit(5, "a voter has got no snapshot beside that of a learner, so there was no write"):
+        await drill_group.kv.put("small", b"after")
 
 
-async def _short_of_space(stage: DrillGroup) -> None:
+async def _short_of_space(drill_group: DrillGroup) -> None:
     """Check a group in which one peer is short of disk space.
 
     It starts as the leader, and must hand over. Then others crash until every majority needs it, so that puts must be
     refused and deletes accepted. When one of them returns, puts must work again.
     """
-    group, kv = stage.group, stage.kv
-    short, _ = await stage.leader_and_followers()
+    group, kv = drill_group.group, drill_group.kv
+    short, _ = await drill_group.leader_and_followers()
     group.peers[short].node.no_space = True
     await trio.sleep(1)
-    async with stage.time_limit(5, "a leader that is short of space has not handed over"):
-        _, others = await stage.leader_and_followers()
+    async with drill_group.time_limit(5, "a leader that is short of space has not handed over"):
+        _, others = await drill_group.leader_and_followers()
     dead = [peer for peer in others if peer != short][: len(group.names) // 2]
     group.crash(*dead)
     await trio.sleep(2)
     with suppress(Unavailable):
         await kv.put("new", b"", deadline_s=2)
         raise ProgressBroken(f"a put was accepted, though peer {short} is short of space and {dead} are dead")
-    async with stage.time_limit(5, "a group that is short of space has not deleted a key"):
+    async with drill_group.time_limit(5, "a group that is short of space has not deleted a key"):
         await kv.delete("small")
     group.start(dead[0])
     await trio.sleep(2)
-    async with stage.time_limit(5, "a majority has room again, but there was no write"):
+    async with drill_group.time_limit(5, "a majority has room again, but there was no write"):
         await kv.put("new", b"")
 
 
-async def _slow_state_commits(stage: DrillGroup) -> None:
+async def _slow_state_commits(drill_group: DrillGroup) -> None:
     """Check that writes go on when the leader's `state/` is very slow while its log is not: it must hand over. In a
     group of five, one follower is just as slow, so not every successor will do."""
-    leader, others = await stage.leader_and_followers()
-    for peer in [leader, *others][: len(stage.group.names) // 2]:
-        stage.group.peers[peer].state.conditions = DiskConditions(commit_s=(20.0, 25.0))
-    async with stage.time_limit(12, "a leader with a slow state/ has not handed over to a peer that can write"):
+    leader, others = await drill_group.leader_and_followers()
+    for peer in [leader, *others][: len(drill_group.group.names) // 2]:
+        drill_group.group.peers[peer].state.conditions = DiskConditions(commit_s=(20.0, 25.0))
+    async with drill_group.time_limit(12, "a leader with a slow state/ has not handed over to a peer that can write"):
         for number in range(20):
-            await stage.kv.put(f"k{number}", bytes(10_000))
+            await drill_group.kv.put(f"k{number}", bytes(10_000))
 
 
 Drill = Callable[[DrillGroup], Awaitable[None]]
 
-ANYWHERE: dict[str, tuple[Drill, NodeLimits]] = {
-    "a voter and a learner need snapshots": (_two_snapshots, SHORT_LOG),
+DRILLS_FOR_ANY_NETWORK: dict[str, tuple[Drill, NodeLimits]] = {
+    "a voter and a learner need snapshots": (_two_snapshots, SHORT_LOG_LIMITS),
     "a peer is short of space beside a dead one": (_short_of_space, NodeLimits()),
-    "only the state/ of a leader is slow": (_slow_state_commits, LITTLE_PENDING),
+    "only the state/ of a leader is slow": (_slow_state_commits, SMALL_FLUSH_BACKLOG_LIMITS),
 }
-OVER_TCP: dict[str, tuple[Drill, NodeLimits]] = {
-    "links have little bandwidth": (_throttled_links, SHORT_LOG),
+TCP_ONLY_DRILLS: dict[str, tuple[Drill, NodeLimits]] = {
+    "links have little bandwidth": (_throttled_links, SHORT_LOG_LIMITS),
     "connections swallow their bytes": (_blackholed_connections, NodeLimits()),
 }
-SHARE, TCP_SHARE = 0.3, 0.5
+DRILL_SEED_SHARE, TCP_DRILL_SEED_SHARE = 0.3, 0.5
 """The probability that a world has a given drill: for those that run anywhere, and for those that need TCP."""
 
 
-def choose_gray_failures(shape: SimParameters) -> list[str]:
-    """Return the names of the gray-failure drills that the world `shape` runs."""
-    shares = dict.fromkeys(ANYWHERE, SHARE) | dict.fromkeys(OVER_TCP if shape.tcp else (), TCP_SHARE)
-    return [what for what, share in shares.items() if sub_rng(shape.seed, "trait", what).random() < share]
+def choose_gray_failures(params: SimParameters) -> list[str]:
+    """Return the names of the gray-failure drills that the world `params` runs."""
+    shares = dict.fromkeys(DRILLS_FOR_ANY_NETWORK, DRILL_SEED_SHARE) | dict.fromkeys(
+        TCP_ONLY_DRILLS if params.tcp else (), TCP_DRILL_SEED_SHARE
+    )
+    return [what for what, share in shares.items() if sub_rng(params.seed, "trait", what).random() < share]
 
 
 async def run_gray_failure(world: SimWorld, what: str) -> None:
     """Run the drill named `what` on a new group. The network of `world` must be reliable. Raises `ProgressBroken`, or
     any error that ended a peer."""
-    drills = ANYWHERE | OVER_TCP
+    drills = DRILLS_FOR_ANY_NETWORK | TCP_ONLY_DRILLS
     drill, limits = drills[what]
-    await run_on_new_group(world, FIRST_GID + list(drills).index(what), what, drill, limits)
+    await run_on_new_group(world, FIRST_DRILL_GID + list(drills).index(what), what, drill, limits)
 
 
 async def run_on_new_group(world: SimWorld, gid: int, what: str, drill: Drill, limits: NodeLimits) -> None:
     """Run one scripted fault scenario: start a new group `gid` with fast disks, run `drill` on it, and end the group.
     `what` is the drill's name, from which its random choices are seeded."""
     disks, world._disk_conditions = world._disk_conditions, DiskConditions()
-    stage = DrillGroup(world, gid, world.rng(what), limits)
-    stage.group.start()
-    await drill(stage)
-    for _, error in stage.group._died:
+    drill_group = DrillGroup(world, gid, world.rng(what), limits)
+    drill_group.group.start()
+    await drill(drill_group)
+    for _, error in drill_group.group._died:
         raise error
-    stage.group.crash()
-    stage.client.alive = False
+    drill_group.group.crash()
+    drill_group.client.alive = False
     world._disk_conditions = disks

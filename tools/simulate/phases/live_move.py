@@ -12,7 +12,7 @@ from typing import Any
 
 import trio
 
-from shardkv.client.group_caller import ATTEMPT_S, GroupCaller
+from shardkv.client.group_caller import ATTEMPT_TIMEOUT_S, GroupCaller
 from shardkv.config import ShardConfig
 from shardkv.ctrler.config_store import Change
 from shardkv.ctrler.groups import ShardGroup
@@ -20,7 +20,7 @@ from shardkv.ctrler.move_types import Move
 from shardkv.ctrler.moves import Mover
 from shardkv.ctrler.shard_sizes import ShardSizes
 from shardkv.raftlog.limits import NodeLimits
-from shardkv.raftlog.types import LEVEL
+from shardkv.raftlog.types import HIGHEST_LEVEL
 from shardkv.tools.simulate.ledger import Ledger, RecordingMachine
 from shardkv.tools.testkit.sim_cluster.disk import DiskConditions
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
@@ -28,12 +28,12 @@ from shardkv.tools.testkit.sim_cluster.world import SimWorld
 from shardkv.wire.protocol import DeleteStep, ExpireStep, Install, SetStep, Step, Transact, encode_command
 from shardkv.wire.shard_copy import EMPTY_SUMMARY
 
-SHARE = 0.3
+LIVE_MOVE_SEED_SHARE = 0.3
 """The probability that a seed has this phase."""
-GIDS = (9001, 9002)
-KEYS = 40
+SOURCE_AND_TARGET_GIDS = (9001, 9002)
+KEYS_IN_SHARD = 40
 PAGE_BYTES = 300
-WRITES = 60
+MAX_WRITER_TXNS = 60
 """The number of transactions after which the writer stops, which keeps the phase cheap."""
 
 
@@ -42,7 +42,9 @@ class _DuplicatingCaller(GroupCaller):
 
     _sent: tuple[bytes, ...] = ()
 
-    async def command(self, command: bytes, *, deadline_s: float | None, attempt_s: float = ATTEMPT_S) -> list[Any]:
+    async def command(
+        self, command: bytes, *, deadline_s: float | None, attempt_s: float = ATTEMPT_TIMEOUT_S
+    ) -> list[Any]:
         """See `GroupCaller.command`."""
         if self._sent and self._rng.random() < 0.3:
             await super().command(self._rng.choice(self._sent), deadline_s=deadline_s, attempt_s=attempt_s)
@@ -57,13 +59,13 @@ class LiveMovePhase:
     def __init__(self, world: SimWorld, rng: Random, count: Callable[[str], None], *, strict: bool = True) -> None:
         self._world, self._rng, self._count = world, rng, count
         self._ledger = Ledger(exactly_once=False, strict=strict)
-        self._groups = [self._new_group(gid) for gid in GIDS]
+        self._groups = [self._new_group(gid) for gid in SOURCE_AND_TARGET_GIDS]
 
     def _new_group(self, gid: int) -> SimGroup:
-        peers = self._rng.choice((1, 3, 3) if gid == GIDS[0] else (1, 1, 3))
+        peers = self._rng.choice((1, 3, 3) if gid == SOURCE_AND_TARGET_GIDS[0] else (1, 1, 3))
         limits = NodeLimits(log_bytes=2000, keep_bytes=0, flush_bytes=500)
         return SimGroup(
-            self._world, gid, peers, lambda: RecordingMachine(1, gid, self._ledger), limits=limits, level=LEVEL
+            self._world, gid, peers, lambda: RecordingMachine(1, gid, self._ledger), limits=limits, level=HIGHEST_LEVEL
         )
 
     def _group_callers(self, name: str) -> list[GroupCaller]:
@@ -87,7 +89,7 @@ class LiveMovePhase:
 
     async def _fill_and_move(self) -> None:
         source, _ = self._group_callers("writer")
-        rows = tuple(SetStep(b"%02d" % key, bytes(20), self._random_ttl_ms()) for key in range(KEYS))
+        rows = tuple(SetStep(b"%02d" % key, bytes(20), self._random_ttl_ms()) for key in range(KEYS_IN_SHARD))
         await self._groups[1].wait_leader(float("inf"))
         for command in (Install(0, 1, EMPTY_SUMMARY), Transact((), rows)):
             await source.command(encode_command(command), deadline_s=None)
@@ -104,7 +106,7 @@ class LiveMovePhase:
                 self._groups[0].start()
             await self._move("second")
             nursery.cancel_scope.cancel()
-        assert list(self._ledger.serving[0]) == [GIDS[1]], "the target does not serve the shard"
+        assert list(self._ledger.serving[0]) == [SOURCE_AND_TARGET_GIDS[1]], "the target does not serve the shard"
         for mark in self._ledger.shard_move_labels():
             self._count(mark)
 
@@ -112,18 +114,18 @@ class LiveMovePhase:
         return self._rng.choice((None, None, self._rng.randrange(50, 2000), 10**9))
 
     def _random_txn_step(self) -> Step:
-        key = b"%02d" % self._rng.randrange(KEYS + 2)
+        key = b"%02d" % self._rng.randrange(KEYS_IN_SHARD + 2)
         steps: list[Step] = [
             SetStep(key, self._rng.randbytes(20), self._random_ttl_ms()),
             ExpireStep(key, self._random_ttl_ms()),
         ]
-        return self._rng.choice([*steps, DeleteStep(key), DeleteStep(b"%02d" % (KEYS - 1))])
+        return self._rng.choice([*steps, DeleteStep(key), DeleteStep(b"%02d" % (KEYS_IN_SHARD - 1))])
 
     async def _write(self, source: GroupCaller) -> None:
         # Start only when the copy has begun, so that the limited number of writes overlaps with it.
         await self._world._until(lambda: bool(self._ledger.live_chunks), 0.01)
         count = self._rng.choice((1, 3, 3, 20))
-        for _ in range(WRITES):
+        for _ in range(MAX_WRITER_TXNS):
             command = Transact((), tuple(self._random_txn_step() for _ in range(count)))
             await source.command(encode_command(command), deadline_s=None)
 

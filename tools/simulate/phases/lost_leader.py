@@ -18,18 +18,18 @@ import trio
 
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.raftlog.config import RaftConfig
-from shardkv.raftlog.types import LEVEL
+from shardkv.raftlog.types import HIGHEST_LEVEL
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
 from shardkv.tools.testkit.sim_cluster.tcp import TcpNetwork
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, sub_rng
 
-PHASE = "connections to a leader break, and then it is lost"
-SHARE = 0.5
+PHASE_EVENT_NAME = "connections to a leader break, and then it is lost"
+LOST_LEADER_SEED_SHARE = 0.5
 """The probability that a seed has this phase."""
 GID = 99
-LEADERS = 2
-BREAKS = 4
-"""How many times the connections to each leader break before it is lost. `LEADERS` leaders are lost, one after
+LEADERS_TO_LOSE = 2
+CONNECTION_BREAKS_PER_LEADER = 4
+"""How many times the connections to each leader break before it is lost. `LEADERS_TO_LOSE` leaders are lost, one after
 another."""
 
 
@@ -39,7 +39,7 @@ class FailoverBroken(AssertionError):
 
 def has_lost_leader_phase(seed: int) -> bool:
     """Return whether the run of `seed` includes `LostLeaderPhase`."""
-    return sub_rng(seed, "trait", "lost leader").random() < SHARE
+    return sub_rng(seed, "trait", "lost leader").random() < LOST_LEADER_SEED_SHARE
 
 
 class LostLeaderPhase:
@@ -49,7 +49,9 @@ class LostLeaderPhase:
     def __init__(self, world: SimWorld, config: RaftConfig, rng: Random, mixes_timeouts: bool = False) -> None:
         self._world = world
         self._rng = rng
-        self._group = group = SimGroup(world, GID, rng.choice((3, 3, 4, 5)), KvMachine, config=config, level=LEVEL)
+        self._group = group = SimGroup(
+            world, GID, rng.choice((3, 3, 4, 5)), KvMachine, config=config, level=HIGHEST_LEVEL
+        )
         group._other_lease = {peer for peer in group.names if rng.random() < 0.4}
         group._mixes_timeouts = mixes_timeouts
         self._config = group._slowest_config
@@ -62,9 +64,9 @@ class LostLeaderPhase:
     def steps(self) -> Iterator[tuple[str, Callable[[], Awaitable[None]]]]:
         """Yield the phase's steps in order, each as (what is true when it ends, async function). A step may raise
         `FailoverBroken`."""
-        for _ in range(LEADERS):
+        for _ in range(LEADERS_TO_LOSE):
             yield "the last group has a leader", self._start
-            for _ in range(BREAKS):
+            for _ in range(CONNECTION_BREAKS_PER_LEADER):
                 yield "connections to a leader have broken", self._break_connections
             if self._can_reject:
                 yield "a minority has found its leader again", self._firewall_a_minority

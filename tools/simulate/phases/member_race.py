@@ -21,20 +21,20 @@ from shardkv.peer.members import GroupMembers
 from shardkv.peer.settings import PeerSettings
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.net.address import parse_address
-from shardkv.raftlog.types import LEVEL, LogId, Membership
+from shardkv.raftlog.types import HIGHEST_LEVEL, LogId, Membership
 from shardkv.tools.cluster.errors import ClusterError
 from shardkv.tools.cluster.procedures.member_change import MemberChange
 from shardkv.tools.cluster.remote.known_peers import KnownPeers
 from shardkv.tools.cluster.remote.running import open_cluster
 from shardkv.tools.simulate.phases.members import MembersBroken
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
-from shardkv.tools.testkit.sim_cluster.tcp import CLUSTER, TOKENS, TcpHost
+from shardkv.tools.testkit.sim_cluster.tcp import SIM_CLUSTER_ID, TOKENS_BY_ROLE, TcpHost
 from shardkv.tools.testkit.sim_cluster.world import SimWorld
 
-PHASE = "two operators add and remove one peer"
+PHASE_EVENT_NAME = "two operators add and remove one peer"
 GID = 196
 
-Command = Callable[[MemberChange, GroupMembers], Awaitable[object]]
+MemberCommand = Callable[[MemberChange, GroupMembers], Awaitable[object]]
 
 
 class MemberRace:
@@ -42,13 +42,13 @@ class MemberRace:
 
     def __init__(self, world: SimWorld, rng: Random) -> None:
         self._world, self._rng = world, rng
-        self._group = group = SimGroup(world, GID, rng.choice((2, 3)), KvMachine, level=LEVEL)
+        self._group = group = SimGroup(world, GID, rng.choice((2, 3)), KvMachine, level=HIGHEST_LEVEL)
         group._watched = False  # the invariant monitor assumes one disk per peer
         self._peer = len(group.names)
         self._known = KnownPeers(
-            group._addresses, {GID: dict(enumerate(group._addresses))}, CLUSTER, TOKENS[Role.ADMIN]
+            group._addresses, {GID: dict(enumerate(group._addresses))}, SIM_CLUSTER_ID, TOKENS_BY_ROLE[Role.ADMIN]
         )
-        self._desks = [world._host(f"desk-{GID}-{number}") for number in range(2)]
+        self._operator_hosts = [world._host(f"desk-{GID}-{number}") for number in range(2)]
         rpc = world.net.rpc(world._host(f"client-{GID}-0"))
         self._kv = make_group_client(rpc, group._addresses, rng, gid=GID, deadline_s=None)
         self._writes = 0
@@ -66,7 +66,7 @@ class MemberRace:
             yield "only the last disk of a learner votes", self._start_both_incarnations
         yield "two operators have removed one peer", self._race_removal
 
-    async def _retry_command(self, desk: TcpHost, command: Command) -> None:
+    async def _retry_command(self, operator_host: TcpHost, command: MemberCommand) -> None:
         """Run a command until it succeeds. The first runs may be interrupted."""
 
         async def run() -> None:
@@ -78,16 +78,16 @@ class MemberRace:
         while True:
             await trio.sleep(self._rng.choice((0.001, 0.001, 0.05, 0.5)))
             with trio.move_on_after(limits.pop() if limits else float("inf")), suppress(Refused, Unavailable):
-                return await desk.machine.run(run)
+                return await operator_host.machine.run(run)
 
-    async def _race_commands(self, *commands: Command) -> Membership:
+    async def _race_commands(self, *commands: MemberCommand) -> Membership:
         """Run the two `commands` concurrently, together with a write and perhaps a crash of the leader. Return the
         committed membership afterwards."""
         group = self._group
         async with trio.open_nursery() as nursery:
-            for desk, command in zip(self._desks, commands, strict=True):
-                assert isinstance(desk, TcpHost)
-                nursery.start_soon(self._retry_command, desk, command)
+            for operator_host, command in zip(self._operator_hosts, commands, strict=True):
+                assert isinstance(operator_host, TcpHost)
+                nursery.start_soon(self._retry_command, operator_host, command)
             nursery.start_soon(self._write)
             await trio.sleep(10 ** self._rng.uniform(-2, 0))
             for leader in group.leaders()[: self._rng.randrange(2)]:
@@ -130,7 +130,7 @@ class MemberRace:
         """Let both operators do the new peer's first start from the same settings file. Check that the two disks get
         different incarnations, and that the group keeps the higher one."""
         peer, address, written = self._peer, parse_address(min(self._added)), dict((await self._write()).learners)
-        settings = PeerSettings(CLUSTER, GID, peer, Path(), address, {peer: address}, written)
+        settings = PeerSettings(SIM_CLUSTER_ID, GID, peer, Path(), address, {peer: address}, written)
 
         async def first_start(change: MemberChange, found: GroupMembers) -> None:
             made, at = await change.admit(found, settings)
@@ -163,7 +163,7 @@ class MemberRace:
             raise MembersBroken(f"`peer add --wait` has succeeded, but peer {self._peer} is no voter")
 
     async def _race_removal(self) -> None:
-        others: list[Command] = [MemberChange.remove, partial(self._peer_add, "a"), partial(self._peer_add, "b")]
+        others: list[MemberCommand] = [MemberChange.remove, partial(self._peer_add, "a"), partial(self._peer_add, "b")]
         members = await self._race_commands(MemberChange.remove, self._rng.choice(others))
         self._require_one_success()
         if not members.has_removed(self._peer) or members.additions:

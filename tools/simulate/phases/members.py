@@ -18,7 +18,7 @@ from shardkv.errors import KvError
 from shardkv.raftlog import features
 from shardkv.raftlog.codec import unpack_log_id
 from shardkv.raftlog.messages import Envelope, RequestVote
-from shardkv.raftlog.refusals import TOO_FEW
+from shardkv.raftlog.refusals import NO_MAJORITY_TEXT
 from shardkv.raftlog.state import CoreState
 from shardkv.raftlog.types import Membership
 from shardkv.tools.simulate.clients import RandomClient
@@ -33,14 +33,14 @@ from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Method
 from shardkv.wire.replies import code_in, reason_in
 
-SHARE = 0.8
+MEMBER_CHANGE_SEED_SHARE = 0.8
 """The probability of this phase in a world that allows it. About a third of all worlds do."""
-FAULTS_S = 8.0
+CHANGES_UNDER_FAULTS_S = 8.0
 """How long members are changed while faults are injected."""
-MOST_VOTERS = 5
+MAX_GROUP_VOTERS = 5
 POLL_S = 0.02
 
-KINDS = (
+PHASE_FAULT_KINDS = (
     *("crash one", "crash a leader", "crash a majority", "crash new leaders", "crash at a commit", "pause"),
     *(
         "pause a leader",
@@ -60,11 +60,11 @@ class MembersBroken(AssertionError):
     """A group has other members than it should, or a removed peer has disturbed it."""
 
 
-def has_member_changes(shape: SimParameters) -> bool:
-    """Return whether the world `shape` has the membership phase. It never does if a disk may be nearly full, or after a
+def has_member_changes(params: SimParameters) -> bool:
+    """Return whether the world `params` has the membership phase. It never does if a disk may be nearly full, or after a
     rebuild."""
-    possible = not (shape.ends_nearly_full or has_rebuild(shape))
-    return possible and sub_rng(shape.seed, "trait", "members").random() < SHARE
+    possible = not (params.ends_nearly_full or has_rebuild(params))
+    return possible and sub_rng(params.seed, "trait", "members").random() < MEMBER_CHANGE_SEED_SHARE
 
 
 def changeable_groups(nemesis: Nemesis) -> list[SimGroup]:
@@ -72,7 +72,7 @@ def changeable_groups(nemesis: Nemesis) -> list[SimGroup]:
     return [
         group
         for group in nemesis.groups()
-        if (group._gid or nemesis.shape.service)
+        if (group._gid or nemesis.params.service)
         and any(peer.level.committed() >= features.MEMBER_CHANGES for peer in group.peers.values())
     ]
 
@@ -137,7 +137,7 @@ class MembershipPhase:
         """Remove `peer` from the group. Retry while the group refuses because faults have left too few voters
         working."""
         while code_in(reply := await self._call_group(Method.PEER_REMOVE, peer)) is not Code.OK:
-            if TOO_FEW not in reason_in(reply):
+            if NO_MAJORITY_TEXT not in reason_in(reply):
                 raise MembersBroken(f"group {self._group._gid} does not remove peer {peer}: {reason_in(reply)}")
             await trio.sleep(0.1)
         self._members.discard(peer)
@@ -165,7 +165,7 @@ class MembershipPhase:
         rng, size = self._rng, len(self._members)
         if rng.random() < 0.2:  # the operator adds a learner, and then decides against it
             await self._remove(await self._add_learner(start=rng.random() < 0.5))
-        elif size == 1 or (size < MOST_VOTERS and rng.random() < 0.5):
+        elif size == 1 or (size < MAX_GROUP_VOTERS and rng.random() < 0.5):
             await self._add_voter()
         else:
             leaders = [peer for peer in self._group.leaders() if peer in self._members and rng.random() < 0.5]
@@ -208,7 +208,7 @@ class MembershipPhase:
             if not self._nemesis.is_lost_or_damaged(name):
                 group.start(peer)
                 alive = group.peers[peer]
-                alive.log.conditions = alive.state.conditions = self._nemesis.shape.disk
+                alive.log.conditions = alive.state.conditions = self._nemesis.params.disk
                 alive.host.resume()
 
     async def _remove_lost_peers(self) -> None:
@@ -220,24 +220,24 @@ class MembershipPhase:
 
     async def _change_during_faults(self) -> None:
         outer, group = self._nemesis, self._group
-        faults = [FAULTS[name] for name in self._rng.sample(KINDS, len(KINDS) // 2)]
-        nemesis = Nemesis(self._world, outer.cluster, outer.shape, [], faults)
+        faults = [FAULTS[name] for name in self._rng.sample(PHASE_FAULT_KINDS, len(PHASE_FAULT_KINDS) // 2)]
+        nemesis = Nemesis(self._world, outer.cluster, outer.params, [], faults)
         # Marking the other groups as gone aims all faults at this one.
         nemesis.gone = {other._gid for other in outer.cluster._raft_groups() if other is not group}
-        nemesis.lost, nemesis.marks, nemesis.troubles = outer.lost | outer.damaged, outer.marks, outer.troubles
-        self._world.net.conditions = outer.shape.net
+        nemesis.lost, nemesis.marks, nemesis.fault_spans = outer.lost | outer.damaged, outer.marks, outer.fault_spans
+        self._world.net.conditions = outer.params.net
 
         async def faults_and_clients() -> None:
-            with trio.move_on_after(FAULTS_S):
+            with trio.move_on_after(CHANGES_UNDER_FAULTS_S):
                 async with trio.open_nursery() as nursery:
                     for task in (nemesis.run, *(client.run for client in self._clients[:2])):
                         nursery.start_soon(task)
-            nemesis.resting = True
+            nemesis.faults_ended = True
             self._end_faults()
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(faults_and_clients)
-            while not nemesis.resting:
+            while not nemesis.faults_ended:
                 await self._change_at_random()
                 await trio.sleep(self._rng.expovariate(1 / 0.7))
         await self._wait_for_agreement()

@@ -18,7 +18,7 @@ from random import Random
 
 import trio
 
-from shardkv.client.router import FRESH_S, Routing
+from shardkv.client.router import ROUTING_REFRESH_INTERVAL_S, Routing
 from shardkv.ctrler import api
 from shardkv.ctrler.recovery import OtherRecovery
 from shardkv.ctrler.refusals import is_no_answer_refusal
@@ -26,7 +26,7 @@ from shardkv.errors import KvError, Maybe, Refused, Unavailable
 from shardkv.tools.recovery.copies import RecoverySource
 from shardkv.tools.recovery.recovery import NoMember, Recovery
 from shardkv.tools.simulate.duplicate_group import (
-    TwinAccepted,
+    DuplicateGroupAccepted,
     addresses_by_name,
     check_duplicate_refused,
     start_duplicate_group,
@@ -40,18 +40,26 @@ from shardkv.tools.testkit.sim_cluster.group import SimGroup
 from shardkv.tools.testkit.sim_cluster.network import RELIABLE
 from shardkv.tools.testkit.sim_cluster.world import sub_rng
 
-SHARE = 0.5
+PROCEDURES_SEED_SHARE = 0.5
 """The probability of this phase in a world with real peers."""
-ROUNDS = 3
-PEER_HEARS_S = 10.0
+ACCIDENT_ROUNDS = 3
+ABANDONED_PEER_EXIT_LIMIT_S = 10.0
 """The time within which a peer of an abandoned group must exit, if it can reach a controller that knows of that. It
 allows six seconds, plus the time to finish a dial that began during a cut."""
-CLIENT_HEARS_S = 2 * FRESH_S + 3.0
+CLIENT_LEARNS_PEER_LIMIT_S = 2 * ROUTING_REFRESH_INTERVAL_S + 3.0
 """The time within which an active client must learn of a new peer: the peer reports itself, and the client refreshes
-every `FRESH_S`."""
+every `ROUTING_REFRESH_INTERVAL_S`."""
 
-CONTROLLERS, GROUPS, BOTH = "the controllers are lost", "groups are lost", "groups are lost with the controllers"
-TWIN, RETURN, NOTHING = "a second group takes a number", "old machines boot again", "a peer is exchanged in peace"
+LOSE_CONTROLLERS_ROUND, LOSE_GROUPS_ROUND, LOSE_GROUPS_AND_CTRLS_ROUND = (
+    "the controllers are lost",
+    "groups are lost",
+    "groups are lost with the controllers",
+)
+DUPLICATE_GROUP_ROUND, OLD_MACHINES_BOOT_EVENT, NO_ACCIDENT_ROUND = (
+    "a second group takes a number",
+    "old machines boot again",
+    "a peer is exchanged in peace",
+)
 
 
 class OperationBroken(AssertionError):
@@ -59,9 +67,9 @@ class OperationBroken(AssertionError):
     controller that it must not."""
 
 
-def has_procedures_phase(shape: SimParameters) -> bool:
-    """Return whether the world `shape` ends with `ProceduresPhase`. Only worlds over TCP can."""
-    return shape.tcp and sub_rng(shape.seed, "trait", "operations").random() < SHARE
+def has_procedures_phase(params: SimParameters) -> bool:
+    """Return whether the world `params` ends with `ProceduresPhase`. Only worlds over TCP can."""
+    return params.tcp and sub_rng(params.seed, "trait", "operations").random() < PROCEDURES_SEED_SHARE
 
 
 class ProceduresPhase:
@@ -76,13 +84,23 @@ class ProceduresPhase:
             world.net.hosts[host]._crash_peer()
             world.net.crash(host)
         world._disk_conditions = DiskConditions()
-        self._site = site = Deployment(nemesis.cluster, rng)
+        self._deployment = site = Deployment(nemesis.cluster, rng)
         nemesis.cluster, nemesis.gone = site.cluster, site.lost
-        self._rounds = rng.sample((CONTROLLERS, GROUPS, BOTH, BOTH, TWIN, NOTHING), ROUNDS)
+        self._rounds = rng.sample(
+            (
+                LOSE_CONTROLLERS_ROUND,
+                LOSE_GROUPS_ROUND,
+                LOSE_GROUPS_AND_CTRLS_ROUND,
+                LOSE_GROUPS_AND_CTRLS_ROUND,
+                DUPLICATE_GROUP_ROUND,
+                NO_ACCIDENT_ROUND,
+            ),
+            ACCIDENT_ROUNDS,
+        )
         self._programs: list[CounterClient] = []
         self._copies: dict[int, RecoverySource] = {}
         self._stack = ExitStack()
-        self._twins: list[SimGroup] = []
+        self._duplicates: list[SimGroup] = []
 
     def steps(self) -> Iterator[tuple[str, Callable[[], Awaitable[None]]]]:
         """Yield the phase's steps in order, each as (what is true when it ends, async function)."""
@@ -91,12 +109,15 @@ class ProceduresPhase:
             for what in self._rounds:
                 yield f"the operator is done after {what}", partial(self._run_under_load, self._run_round, what)
                 yield f"all programs work after {what}", self._check_all_clients_work
-                if what in (CONTROLLERS, GROUPS, BOTH):
-                    yield f"{RETURN} and do no harm", partial(self._run_under_load, self._boot_old_machines)
-                    yield f"all programs work after {RETURN}", self._check_all_clients_work
+                if what in (LOSE_CONTROLLERS_ROUND, LOSE_GROUPS_ROUND, LOSE_GROUPS_AND_CTRLS_ROUND):
+                    yield (
+                        f"{OLD_MACHINES_BOOT_EVENT} and do no harm",
+                        partial(self._run_under_load, self._boot_old_machines),
+                    )
+                    yield f"all programs work after {OLD_MACHINES_BOOT_EVENT}", self._check_all_clients_work
 
     async def _set_up(self) -> None:
-        site = self._site
+        site = self._deployment
         gids = [site.add_group() for _ in range(2)]
         await site.controller_client().init({gid: site.cluster._servers(gid) for gid in gids}, deadline_s=None)
         for _ in range(2):
@@ -105,7 +126,7 @@ class ProceduresPhase:
     def _new_counter_client(self, controllers: Sequence[str]) -> CounterClient:
         name = f"program{len(self._programs)}"
         self._programs.append(
-            CounterClient(name, connect(self._site.cluster, controllers, self._rng), self._world.rng(name))
+            CounterClient(name, connect(self._deployment.cluster, controllers, self._rng), self._world.rng(name))
         )
         return self._programs[-1]
 
@@ -119,17 +140,23 @@ class ProceduresPhase:
     # --- a round -----------------------------------------------------------------------------------------------------
 
     async def _run_round(self, what: str) -> None:
-        site, rng = self._site, self._rng
-        lost = rng.sample(site.live_gids(), rng.randint(1, len(site.live_gids()))) if what in (GROUPS, BOTH) else []
-        renewed = what in (CONTROLLERS, BOTH)
+        site, rng = self._deployment, self._rng
+        lost = (
+            rng.sample(site.live_gids(), rng.randint(1, len(site.live_gids())))
+            if what in (LOSE_GROUPS_ROUND, LOSE_GROUPS_AND_CTRLS_ROUND)
+            else []
+        )
+        renewed = what in (LOSE_CONTROLLERS_ROUND, LOSE_GROUPS_AND_CTRLS_ROUND)
         changed = site.cluster.group(rng.choice((0, *site.live_gids())))
-        if what == TWIN:
+        if what == DUPLICATE_GROUP_ROUND:
             await self._start_duplicate_group()
         moving, exchanging = trio.CancelScope(), trio.CancelScope()
         async with trio.open_nursery() as nursery:
-            if what != NOTHING or rng.random() < 0.5:
+            if what != NO_ACCIDENT_ROUND or rng.random() < 0.5:
                 nursery.start_soon(self._move_shards, moving)
-            nursery.start_soon(self._replace_peer, changed, exchanging, what in (NOTHING, TWIN))
+            nursery.start_soon(
+                self._replace_peer, changed, exchanging, what in (NO_ACCIDENT_ROUND, DUPLICATE_GROUP_ROUND)
+            )
             await trio.sleep(rng.uniform(0, 1.5))
             if lost or renewed:
                 moving.cancel()
@@ -141,7 +168,7 @@ class ProceduresPhase:
         self._nemesis.record_event(f"operations: {what}")
 
     async def _move_shards(self, scope: trio.CancelScope) -> None:
-        site, rng, control = self._site, self._rng, self._site.controller_client()
+        site, rng, control = self._deployment, self._rng, self._deployment.controller_client()
         with scope:
             while True:
                 with suppress(KvError):
@@ -154,41 +181,46 @@ class ProceduresPhase:
                         await control.move(rng.randrange(len(config.shards)), gid)
                 await trio.sleep(rng.uniform(0, 0.3))
 
-    async def _replace_peer(self, group: SimGroup, scope: trio.CancelScope, peace: bool) -> None:
-        """Replace the oldest peer of `group`, unless `scope` is cancelled. With `peace` (nothing is lost in this
+    async def _replace_peer(self, group: SimGroup, scope: trio.CancelScope, no_accident: bool) -> None:
+        """Replace the oldest peer of `group`, unless `scope` is cancelled. With `no_accident` (nothing is lost in this
         round), check that the clients learn of the new peer even if none of their calls fails."""
         with scope:
             await trio.sleep(self._rng.uniform(0, 1))
-            address = await self._site.replace_oldest_peer(group)
+            address = await self._deployment.replace_oldest_peer(group)
             self._nemesis.record_event("operations: a peer is exchanged")
-            if not peace:
+            if not no_accident:
                 return
-            with trio.move_on_after(CLIENT_HEARS_S):
+            with trio.move_on_after(CLIENT_LEARNS_PEER_LIMIT_S):
                 while not all(address in program.known_addresses() for program in self._programs[:2]):
                     await trio.sleep(0.2)
                 return
             # Clients need not know the peers of a group that is outside the configuration.
-            if not group._gid or group._gid in (await self._site.controller_client().query(deadline_s=None)).groups:
-                raise OperationBroken(f"a program that works has not heard of {address} in {CLIENT_HEARS_S:g} s")
+            if (
+                not group._gid
+                or group._gid in (await self._deployment.controller_client().query(deadline_s=None)).groups
+            ):
+                raise OperationBroken(
+                    f"a program that works has not heard of {address} in {CLIENT_LEARNS_PEER_LIMIT_S:g} s"
+                )
 
     async def _start_duplicate_group(self) -> None:
         """Start a second group with a gid that is in use, and check that the controllers refuse it. It keeps running
         through later rounds."""
-        site = self._site
+        site = self._deployment
         while (routing := await site.controller_client().routing(deadline_s=None)).next is not None:
             await trio.sleep(POLL_S)
         gid = self._rng.choice(routing.current.shards)
         # Give the duplicate a peer number that the real group lacks. If empty controllers accept its address, no report
         # of the real group will then overwrite it and hide the bug.
         peers = max(site.cluster.group(gid).names) + 2
-        twin = start_duplicate_group(site.cluster, gid, f"twin{len(self._twins)}", peers)
-        self._twins.append(twin)
+        twin = start_duplicate_group(site.cluster, gid, f"twin{len(self._duplicates)}", peers)
+        self._duplicates.append(twin)
         await check_duplicate_refused(site.cluster, twin)
 
     # --- accidents ---------------------------------------------------------------------------------------------------
 
     async def _lose_and_recover(self, lost: Sequence[int], renewed: bool) -> None:
-        site, rng = self._site, self._rng
+        site, rng = self._deployment, self._rng
         for group in map(site.cluster.group, lost):
             group.crash()
             copies = [
@@ -201,10 +233,10 @@ class ProceduresPhase:
             self._wipe_abandoned_groups()
             site.replace_controllers(kept=rng.choice((0, 1, 1, 1, 3)))
         spare = [site.add_group()] if len(site.live_gids()) < 2 else []
-        self._world.net.conditions = self._nemesis.shape.net
+        self._world.net.conditions = self._nemesis.params.net
         if renewed:
             await self._check_join_refused(rng.choice(spare or site.live_gids()))
-            for twin in self._twins:  # its own peers may not know the new controllers, or be between two tries
+            for twin in self._duplicates:  # its own peers may not know the new controllers, or be between two tries
                 with suppress(KvError):
                     await site.controller_client().report(twin._gid, addresses_by_name(twin))
             await self._rebuild_controllers()
@@ -222,26 +254,28 @@ class ProceduresPhase:
     def _can_find_controllers(self, program: CounterClient) -> bool:
         """Return whether the client `program` knows the address of a current controller or of a peer in a live group.
         If not, the operator has to restart it."""
-        site, known = self._site, program.known_addresses()
+        site, known = self._deployment, program.known_addresses()
         return any(known & set(site.cluster.group(gid)._addresses) for gid in (0, *site.live_gids()))
 
     def _wipe_abandoned_groups(self) -> None:
         """Shut down the abandoned shard groups for good, as the manual demands before a rebuild: rebuilt controllers do
         not know that those groups were given up."""
-        for group, _ in self._site.old:
+        for group, _ in self._deployment.old:
             if group._gid:
                 group.crash()
-        self._site.old = [(group, peers) for group, peers in self._site.old if not group._gid]
+        self._deployment.old = [(group, peers) for group, peers in self._deployment.old if not group._gid]
 
     async def _check_join_refused(self, gid: int) -> None:
         """Check that renewed controllers refuse a first configuration with group `gid`, as when the operator forgets
         the rebuild."""
         with suppress(Refused):
-            await self._site.controller_client().init({gid: self._site.cluster._servers(gid)}, deadline_s=None)
+            await self._deployment.controller_client().init(
+                {gid: self._deployment.cluster._servers(gid)}, deadline_s=None
+            )
             raise OperationBroken(f"renewed controllers let group {gid} join, and all keys look missing")
 
     async def _rebuild_controllers(self) -> None:
-        site = self._site
+        site = self._deployment
         while True:
             groups, patience_s = site.addresses(sorted(site.cluster._groups)), self._rng.choice((0.3, 60.0, 60.0))
             try:
@@ -257,7 +291,7 @@ class ProceduresPhase:
     async def _recover_lost_groups(self) -> None:
         """Run the recovery until the configuration contains no lost group. The command is sometimes interrupted and run
         again."""
-        site, rng = self._site, self._rng
+        site, rng = self._deployment, self._rng
         while True:
             routing = await site.controller_client().routing(deadline_s=None)
             if not (lost := self._lost_groups_in(routing)):
@@ -288,7 +322,7 @@ class ProceduresPhase:
             await trio.sleep(0.1)
 
     def _lost_groups_in(self, routing: Routing) -> list[int]:
-        return sorted(self._site.lost & {*routing.current.groups, *(routing.next or routing.current).groups})
+        return sorted(self._deployment.lost & {*routing.current.groups, *(routing.next or routing.current).groups})
 
     # --- old machines ------------------------------------------------------------------------------------------------
 
@@ -297,7 +331,7 @@ class ProceduresPhase:
 
         At first the old groups are cut off from the current controllers, so a new client has to avoid them by itself.
         """
-        site, rng = self._site, self._rng
+        site, rng = self._deployment, self._rng
         present = site.controllers._addresses
         given_up = [group for group, _ in site.old if group._gid]
         names = [name for group in given_up for name in group.names.values()]
@@ -309,15 +343,17 @@ class ProceduresPhase:
                 site.boot(group, peers)
             await trio.sleep(2.0)
             await self._new_counter_client(addresses).write_all()
-        with trio.move_on_after(PEER_HEARS_S):
+        with trio.move_on_after(ABANDONED_PEER_EXIT_LIMIT_S):
             while self._zombie_peers(given_up):
                 await trio.sleep(POLL_S)
-        if deaf := self._zombie_peers(given_up):
-            raise OperationBroken(f"{deaf} still run, although they were given up, and know a controller of today")
-        self._nemesis.record_event(f"operations: {RETURN}")
+        if still_running := self._zombie_peers(given_up):
+            raise OperationBroken(
+                f"{still_running} still run, although they were given up, and know a controller of today"
+            )
+        self._nemesis.record_event(f"operations: {OLD_MACHINES_BOOT_EVENT}")
 
     def _zombie_peers(self, groups: Sequence[SimGroup]) -> list[str]:
-        present = set(self._site.controllers._addresses)
+        present = set(self._deployment.controllers._addresses)
         peers = [peer for group in groups for peer in group.peers.values()]
         return [peer.host.name for peer in peers if peer.replica and present & set(peer.replica.controllers())]
 
@@ -326,9 +362,9 @@ class ProceduresPhase:
     async def _check_all_clients_work(self) -> None:
         """Check that the long-running clients can write all their keys, that a new client reads them all, and that no
         peer has died."""
-        site = self._site
+        site = self._deployment
         await self._recover_lost_groups()  # a join of a group that was then lost may have waited at the controllers
-        if self._twins:  # a program that is sent to one would hang, which hides the cause
+        if self._duplicates:  # a program that is sent to one would hang, which hides the cause
             await self._check_no_twin_is_listed()
         for program in self._programs[:2]:
             await program.write_all()
@@ -344,7 +380,7 @@ class ProceduresPhase:
                 raise OperationBroken(f"peers of group {group._gid} have ended: {group._died}")
 
     async def _check_no_twin_is_listed(self) -> None:
-        routing = await self._site.controller_client().routing(deadline_s=None)
-        for twin in self._twins:
+        routing = await self._deployment.controller_client().routing(deadline_s=None)
+        for twin in self._duplicates:
             if twin._gid in routing.current.groups and set(twin._addresses) & set(routing.addresses[twin._gid]):
-                raise TwinAccepted(f"the controllers send clients to a second group {twin._gid}")
+                raise DuplicateGroupAccepted(f"the controllers send clients to a second group {twin._gid}")

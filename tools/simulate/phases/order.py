@@ -30,13 +30,14 @@ from shardkv.tools.simulate.phases import (
     races,
     two_operators,
 )
-from shardkv.tools.simulate.phases.drills import DRILLS, THREE_GROUPS, DrillContext
+from shardkv.tools.simulate.phases.drills import DRILLS, THREE_GROUP_DRILLS, DrillContext
 from shardkv.tools.testkit.sim_cluster.world import SimWorld
 
-DRILL_SHARE = 0.7
-SLOW_COMMIT_S, SLOW_PAGE_BYTES = 0.1, 300
-"""On disks whose commits can take longer than `SLOW_COMMIT_S`, a drill's pages have at least `SLOW_PAGE_BYTES`. A drill
-may copy a shard twice, and with one record in each page that takes more commits than a step has time for."""
+DRILL_SEED_SHARE = 0.7
+SLOW_DISK_COMMIT_S, SLOW_DISK_MIN_PAGE_BYTES = 0.1, 300
+"""On disks whose commits can take longer than `SLOW_DISK_COMMIT_S`, a drill's pages have at least
+`SLOW_DISK_MIN_PAGE_BYTES`. A drill may copy a shard twice, and with one record in each page that takes more commits
+than a step has time for."""
 
 Steps = Iterator[tuple[str, Callable[[], Awaitable[None]]]]
 """The steps of a phase in order, each as (what is true when it ends, async function). Each step has its own time
@@ -60,81 +61,81 @@ class PhaseContext:
 Phase = Callable[[PhaseContext], Steps]
 
 
-def _drill(calm: PhaseContext) -> Steps:
-    nemesis, shape, cluster = calm.nemesis, calm.nemesis.shape, calm.nemesis.cluster
+def _drill(context: PhaseContext) -> Steps:
+    nemesis, params, cluster = context.nemesis, context.nemesis.params, context.nemesis.cluster
     rng = nemesis.world.rng("drill")
-    if rng.random() < DRILL_SHARE:
+    if rng.random() < DRILL_SEED_SHARE:
         drills = DRILLS
-    elif shape.groups >= 3:
-        drills = THREE_GROUPS  # few worlds have three groups, so each of them gets a drill
+    elif params.groups >= 3:
+        drills = THREE_GROUP_DRILLS  # few worlds have three groups, so each of them gets a drill
     else:
         drills = {}
-    if shape.ends_nearly_full or not drills:
+    if params.ends_nearly_full or not drills:
         return
     name = rng.choice(list(drills))
     alive = sorted(cluster._groups.keys() - nemesis.gone)
-    scene = DrillContext(cluster, cluster._controller().controller, calm.ledger, alive, rng)
+    drill_context = DrillContext(cluster, cluster._controller().controller, context.ledger, alive, rng)
 
     async def drill() -> None:
-        calm.ledger.least_page = SLOW_PAGE_BYTES if shape.disk.commit_s[1] > SLOW_COMMIT_S else 0
-        if await drills[name](scene):
+        context.ledger.min_page_bytes = SLOW_DISK_MIN_PAGE_BYTES if params.disk.commit_s[1] > SLOW_DISK_COMMIT_S else 0
+        if await drills[name](drill_context):
             nemesis.record_event(name)
-        calm.ledger.least_page = 0
+        context.ledger.min_page_bytes = 0
 
     yield name, drill
 
 
-def _downtime(calm: PhaseContext) -> Steps:
-    nemesis = calm.nemesis
-    if (what := downtime.choose_downtime(nemesis.shape.seed)) and not nemesis.shape.ends_nearly_full:
+def _downtime(context: PhaseContext) -> Steps:
+    nemesis = context.nemesis
+    if (what := downtime.choose_downtime(nemesis.params.seed)) and not nemesis.params.ends_nearly_full:
         phase = downtime.DowntimePhase(nemesis, nemesis.cluster._controller().controller, nemesis.world.rng("downtime"))
         yield f"keys are read after {what}", partial(phase.run, what)
 
 
-def _outages(calm: PhaseContext) -> Steps:
-    nemesis = calm.nemesis
-    for what in outage.choose_outages(nemesis.shape):
+def _outages(context: PhaseContext) -> Steps:
+    nemesis = context.nemesis
+    for what in outage.choose_outages(nemesis.params):
         phase = outage.OutagePhase(nemesis, nemesis.cluster._controller().controller, nemesis.world.rng(what))
         yield f"calls end when {what}", partial(phase.run, what)
 
 
-def _restores(calm: PhaseContext) -> Steps:
-    if (backups := calm.backups) is not None:
+def _restores(context: PhaseContext) -> Steps:
+    if (backups := context.backups) is not None:
         yield "there is a backup", backups.choose
         backups.check()
         for name in ("restored once", "restored twice"):
             yield f"a backup is {name}", partial(backups.restore, name.replace(" ", "-"))
 
 
-def _rebuild(calm: PhaseContext) -> Steps:
-    """Yield the steps of the controller rebuild, if the world has one. Worlds with `_operations` skip it, because that
-    phase rebuilds controllers itself."""
-    if controller_rebuild.has_rebuild(calm.nemesis.shape) and not operator_procedures.has_procedures_phase(
-        calm.nemesis.shape
+def _rebuild(context: PhaseContext) -> Steps:
+    """Yield the steps of the controller rebuild, if the world has one. Worlds with `_operator_procedures` skip it,
+    because that phase rebuilds controllers itself."""
+    if controller_rebuild.has_rebuild(context.nemesis.params) and not operator_procedures.has_procedures_phase(
+        context.nemesis.params
     ):
-        phase = controller_rebuild.RebuildPhase(calm.nemesis, calm.clients, calm.nemesis.world.rng("rebuild"))
-        yield "the controllers are rebuilt", partial(phase.rebuild, calm.restart_limit)
+        phase = controller_rebuild.RebuildPhase(context.nemesis, context.clients, context.nemesis.world.rng("rebuild"))
+        yield "the controllers are rebuilt", partial(phase.rebuild, context.restart_limit)
         yield "the old controllers have tried their luck", phase.revive_old_controllers
         yield "the new controllers have moved a shard", phase.use_new_controllers
-        yield "every key can be read and written after the rebuild", calm.use_every_key
+        yield "every key can be read and written after the rebuild", context.use_every_key
 
 
-def _members(calm: PhaseContext) -> Steps:
-    nemesis = calm.nemesis
-    drawn = members.has_member_changes(nemesis.shape) and not operator_procedures.has_procedures_phase(nemesis.shape)
+def _members(context: PhaseContext) -> Steps:
+    nemesis = context.nemesis
+    drawn = members.has_member_changes(nemesis.params) and not operator_procedures.has_procedures_phase(nemesis.params)
     if drawn and (groups := members.changeable_groups(nemesis)):
         rng = nemesis.world.rng("members")
-        yield from members.MembershipPhase(nemesis, rng.choice(groups), calm.clients, rng).steps()
-        yield "every key can be read and written at the new members", calm.use_every_key
+        yield from members.MembershipPhase(nemesis, rng.choice(groups), context.clients, rng).steps()
+        yield "every key can be read and written at the new members", context.use_every_key
 
 
-def _lost_leader(calm: PhaseContext) -> Steps:
-    world, shape = calm.nemesis.world, calm.nemesis.shape
-    if lost_leader.has_lost_leader_phase(shape.seed):
+def _lost_leader(context: PhaseContext) -> Steps:
+    world, params = context.nemesis.world, context.nemesis.params
+    if lost_leader.has_lost_leader_phase(params.seed):
         yield from lost_leader.LostLeaderPhase(
-            world, shape.raft, world.rng("lost leader"), shape.mixed_timeouts
+            world, params.raft, world.rng("lost leader"), params.mixed_timeouts
         ).steps()
-        calm.nemesis.record_event(lost_leader.PHASE)
+        context.nemesis.record_event(lost_leader.PHASE_EVENT_NAME)
 
 
 async def _run_with_old_peers_paused(world: SimWorld, drill: Callable[[], Awaitable[None]]) -> None:
@@ -147,70 +148,70 @@ async def _run_with_old_peers_paused(world: SimWorld, drill: Callable[[], Awaita
     await drill()
 
 
-def _half_working(calm: PhaseContext) -> Steps:
+def _gray_failures(context: PhaseContext) -> Steps:
     """Yield a step for each of the world's drills from `gray_failures`."""
-    world = calm.nemesis.world
-    for what in gray_failures.choose_gray_failures(calm.nemesis.shape):
+    world = context.nemesis.world
+    for what in gray_failures.choose_gray_failures(context.nemesis.params):
         yield (
             f"a group goes on when {what}",
             partial(_run_with_old_peers_paused, world, partial(gray_failures.run_gray_failure, world, what)),
         )
-        calm.nemesis.record_event(what)
+        context.nemesis.record_event(what)
 
 
-def _bad_moment(calm: PhaseContext) -> Steps:
+def _scripted_race(context: PhaseContext) -> Steps:
     """Yield the step for the world's race from `races`, if it has one."""
-    world, hosts = calm.nemesis.world, calm.nemesis.cluster._hosts
-    if what := races.choose_race(calm.nemesis.shape):
-        drill = partial(races.run_race, world, what, hosts, strict=calm.ledger.strict)
+    world, hosts = context.nemesis.world, context.nemesis.cluster._hosts
+    if what := races.choose_race(context.nemesis.params):
+        drill = partial(races.run_race, world, what, hosts, strict=context.ledger.strict)
         yield f"a cluster goes on when {what}", partial(_run_with_old_peers_paused, world, drill)
-        calm.nemesis.record_event(what)
+        context.nemesis.record_event(what)
 
 
-def _everyday(calm: PhaseContext) -> Steps:
+def _expiry_and_lock_load(context: PhaseContext) -> Steps:
     """Yield a step for each of the world's loads from `expiry_and_lock_load`."""
-    world, hosts = calm.nemesis.world, calm.nemesis.cluster._hosts
-    for what in expiry_and_lock_load.choose_loads(calm.nemesis.shape):
+    world, hosts = context.nemesis.world, context.nemesis.cluster._hosts
+    for what in expiry_and_lock_load.choose_loads(context.nemesis.params):
         yield (
             f"a group keeps up when {what}",
             partial(_run_with_old_peers_paused, world, partial(expiry_and_lock_load.run_load, world, what, hosts)),
         )
-        calm.nemesis.record_event(what)
+        context.nemesis.record_event(what)
 
 
-def _live_move(calm: PhaseContext) -> Steps:
-    world, rng = calm.nemesis.world, calm.nemesis.world.rng("live move")
-    if rng.random() < live_move.SHARE:
-        phase = live_move.LiveMovePhase(world, rng, calm.ledger.other_moves.append, strict=calm.ledger.strict)
+def _live_move(context: PhaseContext) -> Steps:
+    world, rng = context.nemesis.world, context.nemesis.world.rng("live move")
+    if rng.random() < live_move.LIVE_MOVE_SEED_SHARE:
+        phase = live_move.LiveMovePhase(world, rng, context.ledger.other_moves.append, strict=context.ledger.strict)
         yield "a shard has moved while it was written", partial(_run_with_old_peers_paused, world, phase.run)
 
 
-def _two_operators(calm: PhaseContext) -> Steps:
-    nemesis = calm.nemesis
-    if what := two_operators.choose_operator_drill(nemesis.shape.seed):
+def _two_operators(context: PhaseContext) -> Steps:
+    nemesis = context.nemesis
+    if what := two_operators.choose_operator_drill(nemesis.params.seed):
         drill = partial(two_operators.run_operator_drill, nemesis.cluster, what)
         yield f"each success has its effect when {what}", partial(_run_with_old_peers_paused, nemesis.world, drill)
         nemesis.record_event(what)
 
 
-def _member_race(calm: PhaseContext) -> Steps:
-    world = calm.nemesis.world
-    if calm.nemesis.shape.tcp:
+def _member_race(context: PhaseContext) -> Steps:
+    world = context.nemesis.world
+    if context.nemesis.params.tcp:
         for number, (what, step) in enumerate(member_race.MemberRace(world, world.rng("member race")).steps()):
             # Pause only before the first step. Later, that would pause this phase's own group too.
             yield what, step if number else partial(_run_with_old_peers_paused, world, step)
-        calm.nemesis.record_event(member_race.PHASE)
+        context.nemesis.record_event(member_race.PHASE_EVENT_NAME)
 
 
-def _comebacks(calm: PhaseContext) -> Steps:
+def _peer_recovery(context: PhaseContext) -> Steps:
     """Yield a step for each of the world's drills from `peer_recovery`."""
-    world = calm.nemesis.world
-    for what in peer_recovery.choose_recovery_drills(calm.nemesis.shape):
+    world = context.nemesis.world
+    for what in peer_recovery.choose_recovery_drills(context.nemesis.params):
         yield (
             f"a majority serves when {what}",
             partial(_run_with_old_peers_paused, world, partial(peer_recovery.run_recovery_drill, world, what)),
         )
-        calm.nemesis.record_event(what)
+        context.nemesis.record_event(what)
 
 
 PHASES: tuple[Phase, ...] = (
@@ -221,13 +222,13 @@ PHASES: tuple[Phase, ...] = (
     _rebuild,
     _members,
     _lost_leader,
-    _half_working,
-    _bad_moment,
-    _everyday,
+    _gray_failures,
+    _scripted_race,
+    _expiry_and_lock_load,
     _live_move,
     _two_operators,
     _member_race,
-    _comebacks,
+    _peer_recovery,
 )
 """The phases that follow the faults, in the order in which they run."""
 
@@ -245,10 +246,10 @@ def phases_until(last: str) -> tuple[Phase, ...]:
     return PHASES[: names.index(last)]
 
 
-def _operations(calm: PhaseContext) -> Steps:
-    if operator_procedures.has_procedures_phase(calm.nemesis.shape):
-        yield from operator_procedures.ProceduresPhase(calm.nemesis, calm.nemesis.world.rng("operations")).steps()
+def _operator_procedures(context: PhaseContext) -> Steps:
+    if operator_procedures.has_procedures_phase(context.nemesis.params):
+        yield from operator_procedures.ProceduresPhase(context.nemesis, context.nemesis.world.rng("operations")).steps()
 
 
-FINAL_PHASES: tuple[Phase, ...] = (_operations,)
+FINAL_PHASES: tuple[Phase, ...] = (_operator_procedures,)
 """The phases that destroy the world's cluster, and therefore run only after it has been checked."""

@@ -14,9 +14,9 @@ from random import Random
 import trio
 
 from shardkv.client.api import Client, make_client
-from shardkv.client.group_caller import FIRST_LATE_S
+from shardkv.client.group_caller import INITIAL_RESEND_DELAY_S
 from shardkv.client.in_flight import call_each
-from shardkv.client.watch import SILENT_S, STEP_S
+from shardkv.client.watch import LEADER_PROBE_TIMEOUT_S, REQUEST_DEADLINE_S
 from shardkv.config import shard_of
 from shardkv.ctrler.controller import Controller
 from shardkv.errors import Maybe
@@ -27,29 +27,38 @@ from shardkv.tools.simulate.parameters import SimParameters
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
 from shardkv.tools.testkit.sim_cluster.world import sub_rng
 
-ONE_CONTROLLER = "the only controller that a client was given is gone"
-NO_CONTROLLERS = "a group loses its leader while all controllers are down"
-AGED = "a new client writes to a shard that has forgotten sessions"
-SHARE = 0.5
+KNOWN_CTRL_LOST_SCENARIO = "the only controller that a client was given is gone"
+ALL_CTRLS_DOWN_SCENARIO = "a group loses its leader while all controllers are down"
+EVICTED_SESSIONS_SCENARIO = "a new client writes to a shard that has forgotten sessions"
+OUTAGE_SEED_SHARE = 0.5
 """The probability of each outage, in a world that allows it."""
 
-KEY, LOCK = b"{outage}key", b"{outage}lock"
-AWAY_S = (0.1, 2.0, SILENT_S + STEP_S + 1)
+TEST_KEY, TEST_LOCK_KEY = b"{outage}key", b"{outage}lock"
+LEADER_DOWNTIMES_S = (0.1, 2.0, LEADER_PROBE_TIMEOUT_S + REQUEST_DEADLINE_S + 1)
 """The choices for how long the leader stays down. The longest makes the requests of a watch time out once."""
-AGED_SESSIONS_MAX = 50
-"""The largest session limit for which the `AGED` outage runs. Overflowing a larger one would take too long."""
+MAX_SESSIONS_TO_OVERFLOW = 50
+"""The largest session limit for which the `EVICTED_SESSIONS_SCENARIO` outage runs. Overflowing a larger one would take
+too long."""
 
 
 class ClientBroken(AssertionError):
     """A client has failed a call that it had to finish."""
 
 
-def choose_outages(shape: SimParameters) -> list[str]:
-    """Return the names of the outages that the world `shape` runs. There are none if a disk may be nearly full."""
-    possible = {ONE_CONTROLLER: shape.service, NO_CONTROLLERS: True, AGED: shape.sessions_max <= AGED_SESSIONS_MAX}
-    if shape.ends_nearly_full:
+def choose_outages(params: SimParameters) -> list[str]:
+    """Return the names of the outages that the world `params` runs. There are none if a disk may be nearly full."""
+    possible = {
+        KNOWN_CTRL_LOST_SCENARIO: params.service,
+        ALL_CTRLS_DOWN_SCENARIO: True,
+        EVICTED_SESSIONS_SCENARIO: params.sessions_max <= MAX_SESSIONS_TO_OVERFLOW,
+    }
+    if params.ends_nearly_full:
         return []
-    return [what for what, can in possible.items() if can and sub_rng(shape.seed, "trait", what).random() < SHARE]
+    return [
+        what
+        for what, can in possible.items()
+        if can and sub_rng(params.seed, "trait", what).random() < OUTAGE_SEED_SHARE
+    ]
 
 
 class OutagePhase:
@@ -66,9 +75,9 @@ class OutagePhase:
     async def run(self, what: str) -> None:
         """Run the outage named `what`. Raises `ClientBroken`, or the error of a client's call."""
         phases: dict[str, Callable[[], Awaitable[bool]]] = {
-            ONE_CONTROLLER: self._lose_only_known_controller,
-            NO_CONTROLLERS: self._lose_all_controllers,
-            AGED: self._overflow_sessions,
+            KNOWN_CTRL_LOST_SCENARIO: self._lose_only_known_controller,
+            ALL_CTRLS_DOWN_SCENARIO: self._lose_all_controllers,
+            EVICTED_SESSIONS_SCENARIO: self._overflow_sessions,
         }
         if await phases[what]():
             self._nemesis.record_event(what)
@@ -95,7 +104,7 @@ class OutagePhase:
         given = await group.wait_leader(float("inf"))
         rpc = self._world.net.rpc(self._cluster._client_host())
         kv = make_client(rpc, [group.names[given]], self._rng, deadline_s=None)
-        await kv.get(KEY, default=None)
+        await kv.get(TEST_KEY, default=None)
         await trio.sleep(0.1)  # the client fetches the other addresses in the background
         group.crash(given)
         await kv._router.refresh()
@@ -103,10 +112,10 @@ class OutagePhase:
 
     async def _lose_all_controllers(self) -> bool:
         config = (await self._controller.init_controller()).current
-        shard = shard_of(KEY, len(config.shards))
+        shard = shard_of(TEST_KEY, len(config.shards))
         group, controllers, kv = self._cluster.group(config.shards[shard]), self._cluster.store, self._cluster.client()
         up = sorted(controllers.peers) if isinstance(controllers, SimGroup) else []
-        await kv.put(KEY, b"before")
+        await kv.put(TEST_KEY, b"before")
         async with trio.open_nursery() as nursery:
             async with trio.open_nursery() as calls:
                 calls.start_soon(self._watch, kv)
@@ -114,9 +123,9 @@ class OutagePhase:
                 leader = await group.wait_leader(float("inf"))
                 controllers.crash()
                 group.crash(leader)
-                calls.start_soon(kv.get, KEY)
+                calls.start_soon(kv.get, TEST_KEY)
                 calls.start_soon(self._write_under_a_lock, kv)
-                await trio.sleep(self._rng.choice(AWAY_S))
+                await trio.sleep(self._rng.choice(LEADER_DOWNTIMES_S))
                 group.start(leader)
                 nursery.start_soon(self._start_controllers_if_moving, group, shard, up)
             nursery.cancel_scope.cancel()
@@ -124,13 +133,13 @@ class OutagePhase:
         return True
 
     async def _watch(self, kv: Client) -> None:
-        async for change in kv.watch(KEY):
+        async for change in kv.watch(TEST_KEY):
             if change.value == b"after":
                 return
 
     async def _write_under_a_lock(self, kv: Client) -> None:
-        async with kv.lock(LOCK, ttl=600) as lock:
-            await kv.put(KEY, b"after", lock=lock)
+        async with kv.lock(TEST_LOCK_KEY, ttl=600) as lock:
+            await kv.put(TEST_KEY, b"after", lock=lock)
 
     async def _start_controllers_if_moving(self, group: SimGroup, shard: int, controllers: list[int]) -> None:
         """Check every 5 s whether `shard` has stopped being served by `group`, and if so start `controllers`. A change
@@ -150,16 +159,18 @@ class OutagePhase:
 
     async def _overflow_sessions(self) -> bool:
         router, net = self._cluster.client()._router, self._world.net
-        visitors = [Client(router, deadline_s=None) for _ in range(self._nemesis.shape.sessions_max + 1)]
+        visitors = [Client(router, deadline_s=None) for _ in range(self._nemesis.params.sessions_max + 1)]
         while visitors:  # they may evict each other's sessions; each retry writes a new value
-            ended = await call_each(visitors, lambda kv: kv.put(KEY, self._rng.randbytes(8)))
+            ended = await call_each(visitors, lambda kv: kv.put(TEST_KEY, self._rng.randbytes(8)))
             visitors = [kv for kv, outcome in ended.items() if isinstance(outcome, Maybe)]
         host = self._cluster._client_host()
         # Delay the replies for so long that the client sends its first write twice.
         for name in net.hosts:
-            net.links[name, host.name] = replace(net.conditions, delay_s=(2 * FIRST_LATE_S, 3 * FIRST_LATE_S))
+            net.links[name, host.name] = replace(
+                net.conditions, delay_s=(2 * INITIAL_RESEND_DELAY_S, 3 * INITIAL_RESEND_DELAY_S)
+            )
         try:
-            await self._cluster.client(host).put(KEY, b"first")
+            await self._cluster.client(host).put(TEST_KEY, b"first")
         except Maybe as maybe:
             raise ClientBroken(f"the first write of a client ended in Maybe, and nobody else wrote: {maybe}") from None
         return True

@@ -18,88 +18,90 @@ from shardkv.tools.simulate.phases.operator_procedures import has_procedures_pha
 from shardkv.tools.testkit.sim_cluster.disk import DiskConditions
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, sub_rng
 
-FIRST_GID = 197
-LATE_FLUSH = NodeLimits(flush_idle_s=60.0)
+FIRST_DRILL_GID = 197
+LATE_FLUSH_LIMITS = NodeLimits(flush_idle_s=60.0)
 """Limits that delay the writing of state/. The last entries are then only in the log, so damage to them is a real loss."""
 STEP_DOWN_S = 2.0
 """After this many seconds of silence, a leader considers a peer gone, and steps down if it has no majority left."""
 
 
-async def _failed_replacement(stage: DrillGroup) -> None:
+async def _failed_replacement(drill_group: DrillGroup) -> None:
     """Check that a group still serves after the replacement of a peer's disk has failed halfway.
 
     A leader that is cut off appends the replacement, so no other peer gets that entry. The peer returns with its old disk
     and becomes the leader. Other peers then crash, so that it needs the former leader for a majority.
 
-    `stage` provides the simulated Raft group and a client of it.
+    `drill_group` provides the simulated Raft group and a client of it.
     """
-    group = stage.group
-    old_leader, (returning, *others) = await stage.leader_and_followers()
+    group = drill_group.group
+    old_leader, (returning, *others) = await drill_group.leader_and_followers()
     group.crash(returning)
     await trio.sleep(STEP_DOWN_S)
-    await stage.kv.put("small", b"before")
-    async with stage.time_limit(30, "the peers without the replacement have not elected the old disk"):
-        with stage.world.cut(between([group.names[old_leader]], [*group.names.values(), stage.client.name])):
+    await drill_group.kv.put("small", b"before")
+    async with drill_group.time_limit(30, "the peers without the replacement have not elected the old disk"):
+        with drill_group.world.cut(
+            between([group.names[old_leader]], [*group.names.values(), drill_group.client.name])
+        ):
             await admit_replacement(group.peers[old_leader].node, returning, group._incarnations[returning] + 1, 0.5)
             group.start(returning)
-            await stage.kv.put("small", b"meanwhile")
+            await drill_group.kv.put("small", b"meanwhile")
             while (leader := await group.wait_leader(float("inf"))) != returning:
                 node = group.peers[leader].node
                 node.core.transfer(returning, node.clock())
                 await trio.sleep(0.5)
             group.crash(*others[: len(group.names) // 2])
-            await trio.sleep(stage.rng.choice((0.0, STEP_DOWN_S)))
-    async with stage.time_limit(20, "a majority has not served after a failed replacement"):
-        await stage.kv.put("small", b"after")
+            await trio.sleep(drill_group.rng.choice((0.0, STEP_DOWN_S)))
+    async with drill_group.time_limit(20, "a majority has not served after a failed replacement"):
+        await drill_group.kv.put("small", b"after")
 
 
-async def _crash_while_healing(stage: DrillGroup) -> None:
+async def _crash_while_healing(drill_group: DrillGroup) -> None:
     """Check that a peer that has just recovered from a damaged log counts for a majority, without the help of a further
     write.
 
     The intact voters elect a leader, and some crash before they store its first entry. The recovered peer must then
     complete the majority that answers a get.
 
-    `stage` provides the simulated Raft group and a client of it.
+    `drill_group` provides the simulated Raft group and a client of it.
     """
-    group = stage.group
-    _, (damaged, *others) = await stage.leader_and_followers()
-    await trio.sleep(stage.rng.uniform(0.0, 0.3))
+    group = drill_group.group
+    _, (damaged, *others) = await drill_group.leader_and_followers()
+    await trio.sleep(drill_group.rng.uniform(0.0, 0.3))
     group.crash(damaged, *others)
     with trio.move_on_after(0.1):
-        await stage.kv.put("unanswered", b"")  # the longest log decides who is elected
-    log = stage.world._disks[group.names[damaged], "log"]
+        await drill_group.kv.put("unanswered", b"")  # the longest log decides who is elected
+    log = drill_group.world._disks[group.names[damaged], "log"]
     log.corrupt("entries", log.tables["entries"].keys[-1])
     await trio.sleep(STEP_DOWN_S)
     group.start()
     doomed = others[: len(group.names) // 2]
-    async with stage.time_limit(30, "the intact peers have not elected a leader"):
-        await stage.world._until(lambda: len(group.peers) == len(group.names), 0.01)
+    async with drill_group.time_limit(30, "the intact peers have not elected a leader"):
+        await drill_group.world._until(lambda: len(group.peers) == len(group.names), 0.01)
         for peer in doomed:
             group.peers[peer].log.conditions = DiskConditions(commit_s=(0.05, 0.08))
-        await stage.world._until(lambda: bool(group.leaders()), 0.01)
+        await drill_group.world._until(lambda: bool(group.leaders()), 0.01)
     group.crash(*doomed)
     await trio.sleep(STEP_DOWN_S)
     if group.peers[damaged].node.core.state.mode is Mode.RECOVERING:  # not yet healed, so there is no majority
         group.start()
-    async with stage.time_limit(20, "a majority with a healed peer has not answered a get"):
-        await stage.kv.get("small")
+    async with drill_group.time_limit(20, "a majority with a healed peer has not answered a get"):
+        await drill_group.kv.get("small")
 
 
-async def _deleted_files(stage: DrillGroup) -> None:
+async def _deleted_files(drill_group: DrillGroup) -> None:
     """Check that no write is lost if files of running peers are deleted, or replaced by old ones, while a client writes.
 
     It may hit the whole group. Each peer must rescue its files and exit, and its next start must put them back.
     """
-    group, rng, disks = stage.group, stage.rng, stage.world._disks
-    await stage.leader_and_followers()
+    group, rng, disks = drill_group.group, drill_group.rng, drill_group.world._disks
+    await drill_group.leader_and_followers()
     archive = {place: disk.copy() for place, disk in disks.items() if place[0] in group.names.values()}
     victims = rng.sample(sorted(group.names), rng.randint(1, len(group.names)))
     keys = [f"key/{number:02}" for number in range(20)]
 
     async def write() -> None:
         for key in keys:
-            await stage.kv.put(key, b"")
+            await drill_group.kv.put(key, b"")
             await trio.sleep(0.1)
 
     async def hit_and_supervise(peer: int) -> None:
@@ -110,13 +112,13 @@ async def _deleted_files(stage: DrillGroup) -> None:
                 del disks[place]
             else:
                 disks[place] = archive[place]
-        await stage.world._until(lambda: peer not in group.peers, 0.05)
+        await drill_group.world._until(lambda: peer not in group.peers, 0.05)
         # This exit is expected. Any error left in `_died` fails the drill.
         group._died[:] = [(who, why) for who, why in group._died if who != peer or not isinstance(why, StoreError)]
         await trio.sleep(rng.uniform(0.0, 1.0))
         group.start(peer)
 
-    async with stage.time_limit(40, "a majority has not served after files were deleted"):
+    async with drill_group.time_limit(40, "a majority has not served after files were deleted"):
         async with trio.open_nursery() as nursery:
             for peer in victims:
                 nursery.start_soon(hit_and_supervise, peer)
@@ -124,7 +126,7 @@ async def _deleted_files(stage: DrillGroup) -> None:
         spared = sorted(group.names.keys() - victims)
         for peer in spared[: len(group.names) // 2]:  # so that the answer depends on the rescued disks
             group.crash(peer)
-        stored = [row.key.decode() async for row in stage.kv.scan(prefix="key/")]
+        stored = [row.key.decode() async for row in drill_group.kv.scan(prefix="key/")]
     assert stored == keys, f"acknowledged writes are lost after a rescue: {sorted({*keys} - {*stored})}"
 
 
@@ -133,25 +135,25 @@ DRILLS: dict[str, Drill] = {
     "the old disk returns after a failed replacement": _failed_replacement,
     "files of running peers are deleted": _deleted_files,
 }
-SHARE = 0.5
+DRILL_SEED_SHARE = 0.5
 """The probability that a simulation includes a given drill, if that drill is possible in it."""
 
 
-def choose_recovery_drills(shape: SimParameters) -> list[str]:
+def choose_recovery_drills(params: SimParameters) -> list[str]:
     """Choose the scripted fault scenarios with which one random simulation ends, and return their names (keys of `DRILLS`).
     In each scenario a crashed peer comes back at an awkward moment.
 
-    `shape` holds the simulation's settings, and its seed decides the choice.
+    `params` holds the simulation's settings, and its seed decides the choice.
     """
 
     def is_chosen(what: str) -> bool:
-        if DRILLS[what] is not _crash_while_healing and not shape.tcp:
+        if DRILLS[what] is not _crash_while_healing and not params.tcp:
             return False  # only real peers check which disk a message comes from, and watch their files
         if DRILLS[what] is _deleted_files:
             return not has_procedures_phase(
-                shape
+                params
             )  # that phase comes later, and its regression seeds would take another course
-        return sub_rng(shape.seed, "trait", what).random() < SHARE
+        return sub_rng(params.seed, "trait", what).random() < DRILL_SEED_SHARE
 
     return list(filter(is_chosen, DRILLS))
 
@@ -162,4 +164,4 @@ async def run_recovery_drill(world: SimWorld, what: str) -> None:
 
     The simulated network must be reliable. Raises `ProgressBroken` if a running majority does not serve.
     """
-    await run_on_new_group(world, FIRST_GID + list(DRILLS).index(what), what, DRILLS[what], LATE_FLUSH)
+    await run_on_new_group(world, FIRST_DRILL_GID + list(DRILLS).index(what), what, DRILLS[what], LATE_FLUSH_LIMITS)

@@ -16,21 +16,21 @@ from itertools import count
 import trio
 
 from shardkv.client.group_caller import GroupCaller
-from shardkv.ctrler.config_store import NEXT, ConfigStore
+from shardkv.ctrler.config_store import NEXT_CHANGE_KEY, ConfigStore
 from shardkv.errors import Maybe, Refused, VersionMismatch
 from shardkv.machine.shards import State
 from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.machine import Applied, OperationOutcome, plain
 from shardkv.raftlog.net.access import Role
-from shardkv.raftlog.types import LEVEL
+from shardkv.raftlog.types import HIGHEST_LEVEL
 from shardkv.tools.common.cuts import between
 from shardkv.tools.simulate.disk_rollback import DiskRollback
 from shardkv.tools.simulate.faults import corrupt_entry_of_bare_majority
-from shardkv.tools.simulate.ledger import RIGHT_VALUE, Ledger, RecordingMachine
+from shardkv.tools.simulate.ledger import CORRUPTIBLE_VALUE, Ledger, RecordingMachine
 from shardkv.tools.simulate.nemesis import Nemesis
 from shardkv.tools.simulate.parameters import SimParameters, draw_parameters
 from shardkv.tools.simulate.phases.drills import (
-    THREE_GROUPS,
+    THREE_GROUP_DRILLS,
     DrillContext,
     cancel_a_waiting_change,
     create_key,
@@ -51,47 +51,47 @@ from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Freeze, Method, Put, encode_command
 from shardkv.wire.replies import Versioned, code_in
 
-GIDS = 71, 72, 73
+DRILL_GIDS = 71, 72, 73
 """The gids of a drill's groups. No other group in a world uses them, so the world's invariant monitor can check these
 groups too."""
-TTL_S = 1.0
-WAITING = 3
+EXPIRING_KEY_TTL_S = 1.0
+WRITES_AT_CUT_OFF_LEADER = 3
 
 
-async def _prepare_move(scene: DrillContext) -> tuple[int, int]:
-    move = await scene.prepare_move()
+async def _prepare_move(context: DrillContext) -> tuple[int, int]:
+    move = await context.prepare_move()
     assert move is not None, "the cluster has two groups"
     return move
 
 
-async def _group_leader_follower(scene: DrillContext) -> tuple[SimGroup, int, int]:
+async def _group_leader_follower(context: DrillContext) -> tuple[SimGroup, int, int]:
     """Return the group that owns the drill's keys, its leader, and a random follower."""
-    config, _ = await scene.controller.current()
-    group = scene.cluster.group(config.shards[config.shard_of("drill")])
+    config, _ = await context.controller.current()
+    group = context.cluster.group(config.shards[config.shard_of("drill")])
     leader = await group.wait_leader(float("inf"))
-    return group, leader, scene.rng.choice(sorted(group.peers.keys() - {leader}))
+    return group, leader, context.rng.choice(sorted(group.peers.keys() - {leader}))
 
 
-def _new_nemesis(scene: DrillContext) -> Nemesis:
-    world = scene.cluster._world
-    return Nemesis(world, scene.cluster, draw_parameters(world.seed), [], [])
+def _new_nemesis(context: DrillContext) -> Nemesis:
+    world = context.cluster._world
+    return Nemesis(world, context.cluster, draw_parameters(world.seed), [], [])
 
 
-async def cancel_after_the_install(scene: DrillContext) -> None:
+async def cancel_after_the_install(context: DrillContext) -> None:
     """Kill a controller as soon as the target of its move serves the shard, and then cancel the change. Check that the
     source does not serve the shard again."""
-    move = await _prepare_move(scene)
-    first, target = scene.cluster._controller(), scene.cluster.group(move[1])
+    move = await _prepare_move(context)
+    first, target = context.cluster._controller(), context.cluster.group(move[1])
     async with trio.open_nursery() as nursery:
         nursery.start_soon(first.controller.move, *move)
         await target._world._until(partial(has_shard, target, move[0], State.SERVING), 0.001)
         first.host.alive = False
         nursery.cancel_scope.cancel()
-    await scene.cluster.client().put("{drill}moved", RIGHT_VALUE)
-    assert await has_key(scene.cluster, "{drill}moved"), "the source answers a get, while the target takes puts"
-    await scene.controller.cancel()
-    await scene.controller.init_controller()
-    assert await has_key(scene.cluster, "drill")
+    await context.cluster.client().put("{drill}moved", CORRUPTIBLE_VALUE)
+    assert await has_key(context.cluster, "{drill}moved"), "the source answers a get, while the target takes puts"
+    await context.controller.cancel()
+    await context.controller.init_controller()
+    assert await has_key(context.cluster, "drill")
 
 
 class _DelayedConfigStore:
@@ -113,7 +113,7 @@ class _DelayedConfigStore:
 
     async def put(self, key: str, value: bytes, version: int) -> int:
         """See `ConfigStore`."""
-        if key != NEXT or self._posted:
+        if key != NEXT_CHANGE_KEY or self._posted:
             return await self._store.put(key, value, version)
         self._posted = True
         if self._arrives:
@@ -127,61 +127,61 @@ class _DelayedConfigStore:
             raise Maybe("the first attempt may have changed the version") from error
 
 
-async def race_two_controllers(scene: DrillContext, *, arrives: bool) -> None:
+async def race_two_controllers(context: DrillContext, *, arrives: bool) -> None:
     """Stall one controller's post of a move, while another controller moves the shard there and back.
 
     With `arrives`, the post has taken effect, and the groups must refuse the first controller's late steps. Otherwise
     it was lost, and the first controller must notice that and post again.
     """
-    shard, target = await _prepare_move(scene)
-    source = (await scene.controller.current())[0].shards[shard]
+    shard, target = await _prepare_move(context)
+    source = (await context.controller.current())[0].shards[shard]
 
     async def there_and_back() -> None:
         # If the post has arrived, the other controller finishes that move itself before it moves the shard back.
         if not arrives:
-            await scene.controller.move(shard, target)
-        await scene.controller.move(shard, source)
+            await context.controller.move(shard, target)
+        await context.controller.move(shard, source)
 
-    slow = scene.cluster._controller().controller
+    slow = context.cluster._controller().controller
     slow.records.store = _DelayedConfigStore(slow.records.store, there_and_back, arrives=arrives)
     num = await slow.move(shard, target)
-    config, _ = await scene.controller.current()
+    config, _ = await context.controller.current()
     assert config.shards[shard] == (source if arrives else target), (
         f"a lost post counts as change {num}, and has moved nothing"
     )
-    assert await has_key(scene.cluster, "drill")
+    assert await has_key(context.cluster, "drill")
 
 
-async def move_before_an_expiry(scene: DrillContext) -> None:
+async def move_before_an_expiry(context: DrillContext) -> None:
     """Move a shard with a key that has a TTL, and check that the key expires at its new group without any further
     write."""
-    move, kv = await _prepare_move(scene), scene.cluster.client()
-    await kv.put("{drill}expires", b"", ttl=TTL_S)
-    await scene.controller.move(*move)
-    await trio.sleep(TTL_S + 0.5)
+    move, kv = await _prepare_move(context), context.cluster.client()
+    await kv.put("{drill}expires", b"", ttl=EXPIRING_KEY_TTL_S)
+    await context.controller.move(*move)
+    await trio.sleep(EXPIRING_KEY_TTL_S + 0.5)
     gone = False
     with trio.move_on_after(1.0):
         gone = await kv.get("{drill}expires", default=None) is None
     assert gone, "a key that has moved does not expire"
 
 
-async def resume_watch_after_overflow(scene: DrillContext) -> None:
+async def resume_watch_after_overflow(context: DrillContext) -> None:
     """Change a watched key while the watcher is disconnected, and then more other keys than a peer's watch history
     holds. Check that the resumed watcher still learns of the change."""
-    kv, watcher = scene.cluster.client(), MirroringWatcher()
+    kv, watcher = context.cluster.client(), MirroringWatcher()
     for flooded in (False, True):
-        await replace_watched_key(kv, scene.rng)
+        await replace_watched_key(kv, context.rng)
         if flooded:
             await overflow_watch_history(kv)
         watcher.connect(kv)
         await watcher.catch_up(kv)
 
 
-async def snapshot_before_a_flush(scene: DrillContext) -> None:
+async def snapshot_before_a_flush(context: DrillContext) -> None:
     """Make a follower install a snapshot while its last applied write is only in memory. Check that nothing of that
     unflushed write leaks into the new state."""
-    cluster = scene.cluster
-    group, number, other = await _group_leader_follower(scene)
+    cluster = context.cluster
+    group, number, other = await _group_leader_follower(context)
     leader, follower = group.peers[number].node, group.peers[other]
     node = follower.node
 
@@ -203,68 +203,68 @@ async def snapshot_before_a_flush(scene: DrillContext) -> None:
             await trio.sleep(0.05)
     await caught_up()
     for peer in group.peers.values():
-        scene.ledger.check_state_hash(group._gid, peer.node.rsm.applied, peer.node.rsm.state_hash())
+        context.ledger.check_state_hash(group._gid, peer.node.rsm.applied, peer.node.rsm.state_hash())
 
 
-async def roll_back_past_a_write(scene: DrillContext) -> None:
+async def roll_back_past_a_write(context: DrillContext) -> None:
     """Restart a follower from a copy of its disks that lacks an acknowledged write. Check that it detects the rollback
     and catches up."""
-    group, _, peer = await _group_leader_follower(scene)
-    copy = DiskRollback(_new_nemesis(scene), group, peer)
-    await create_key(scene.cluster, "drill")
+    group, _, peer = await _group_leader_follower(context)
+    copy = DiskRollback(_new_nemesis(context), group, peer)
+    await create_key(context.cluster, "drill")
     await trio.sleep(group._config.heartbeat_s)
     assert await copy.roll_back(), "the peer was not put back"
     await group._world._until(lambda: group.peers[peer].node.core.state.electable, 0.05)
     copy.mark_caught_up()
 
 
-async def damage_the_only_copy(scene: DrillContext) -> None:
+async def damage_the_only_copy(context: DrillContext) -> None:
     """Let only the leader and one follower store a write, then crash the leader and corrupt the follower's entry. Check
     that the write is not lost."""
-    group, _, peer = await _group_leader_follower(scene)
-    await create_key(scene.cluster, "{drill}before")
+    group, _, peer = await _group_leader_follower(context)
+    await create_key(context.cluster, "{drill}before")
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(corrupt_entry_of_bare_majority, _new_nemesis(scene), group, peer, 0.2)
+        nursery.start_soon(corrupt_entry_of_bare_majority, _new_nemesis(context), group, peer, 0.2)
         await trio.sleep(0.01)
-        await create_key(scene.cluster, "drill")
-    assert await has_key(scene.cluster, "drill"), "a write is lost"
+        await create_key(context.cluster, "drill")
+    assert await has_key(context.cluster, "drill"), "a write is lost"
 
 
-async def send_freeze_as_client(scene: DrillContext) -> None:
+async def send_freeze_as_client(context: DrillContext) -> None:
     """Send, as an ordinary client write, exactly the freeze command that the next change would send. Check that the
     source group refuses it."""
-    shard, target = await _prepare_move(scene)
-    config, _ = await scene.controller.current()
-    source, host = scene.cluster.group(config.shards[shard]), scene.cluster._client_host()
+    shard, target = await _prepare_move(context)
+    config, _ = await context.controller.current()
+    source, host = context.cluster.group(config.shards[shard]), context.cluster._client_host()
     host.role = Role.WRITE
-    freeze = Freeze(shard, config.num + 1, target, scene.cluster._servers(target), level=LEVEL)
-    caller = GroupCaller(source._world.net.rpc(host), source._gid, source._addresses, rng=scene.rng)
+    freeze = Freeze(shard, config.num + 1, target, context.cluster._servers(target), level=HIGHEST_LEVEL)
+    caller = GroupCaller(source._world.net.rpc(host), source._gid, source._addresses, rng=context.rng)
     reply = await caller.call(Method.WRITE, [0, 0, 0, 0, encode_command(freeze)], deadline_s=None)
     is_refused = "is sent as MOVE" in str(reply)  # tidy: this tests the message
     assert is_refused, f"group {source._gid} took a freeze as a write: {reply}"
-    assert await has_key(scene.cluster, "drill")
+    assert await has_key(context.cluster, "drill")
 
 
-async def write_before_the_last_leave(scene: DrillContext) -> None:
+async def write_before_the_last_leave(context: DrillContext) -> None:
     """Ask all groups to leave while they are empty, but write a key just before the change is posted. Check that a
     group stays, and keeps the key."""
-    slow = scene.cluster._controller().controller
+    slow = context.cluster._controller().controller
     slow.records.store = _DelayedConfigStore(
-        slow.records.store, partial(create_key, scene.cluster, "drill"), arrives=False
+        slow.records.store, partial(create_key, context.cluster, "drill"), arrives=False
     )
     with suppress(Refused):
-        await slow.leave(scene.alive)
-    assert (await scene.controller.current())[0].groups, "the last group has left with a key"
-    assert await has_key(scene.cluster, "drill")
+        await slow.leave(context.alive)
+    assert (await context.controller.current())[0].groups, "the last group has left with a key"
+    assert await has_key(context.cluster, "drill")
 
 
-async def lose_a_reply_before_a_move(scene: DrillContext) -> None:
+async def lose_a_reply_before_a_move(context: DrillContext) -> None:
     """Drop the reply to an increment, and move the counter's shard. Check that the target recognizes the client's
     retry, and does not add again."""
-    shard, target = await _prepare_move(scene)
-    source = scene.cluster.group((await scene.controller.current())[0].shards[shard])
-    host = scene.cluster._client_host()
-    kv, sums = scene.cluster.client(host), []
+    shard, target = await _prepare_move(context)
+    source = context.cluster.group((await context.controller.current())[0].shards[shard])
+    host = context.cluster._client_host()
+    kv, sums = context.cluster.client(host), []
 
     async def add() -> None:
         sums.append(await kv.add("{drill}sum", 1))
@@ -274,33 +274,33 @@ async def lose_a_reply_before_a_move(scene: DrillContext) -> None:
         with source._world.cut((name, host.name) for name in source.names.values()):
             nursery.start_soon(add)
             await trio.sleep(0.1)
-            await scene.controller.move(shard, target)
+            await context.controller.move(shard, target)
     assert sums == [1, 2], f"two additions of 1 gave {sums}"
 
 
-async def overwrite_waiting_writes(scene: DrillContext) -> None:
+async def overwrite_waiting_writes(context: DrillContext) -> None:
     """Submit writes to a leader that is cut off, and let the next leader overwrite their log entries. Check that the
     lost writes do not get the replies of the entries that replaced them."""
-    group, old, _ = await _group_leader_follower(scene)
+    group, old, _ = await _group_leader_follower(context)
     node = group.peers[old].node
     outcomes: list[OperationOutcome] = []
     with group._world.cut(between([group.names[old]], group.names.values())):
-        for _ in range(WAITING):
+        for _ in range(WRITES_AT_CUT_OFF_LEADER):
             node.submit(plain(encode_command(Put(b"{drill}lost", b"", None))), outcomes.append)
             await trio.sleep(0.01)
-        for number in range(WAITING):
-            await create_key(scene.cluster, f"{{drill}}{number}")
-    await group._world._until(lambda: len(outcomes) == WAITING, 0.05)
+        for number in range(WRITES_AT_CUT_OFF_LEADER):
+            await create_key(context.cluster, f"{{drill}}{number}")
+    await group._world._until(lambda: len(outcomes) == WRITES_AT_CUT_OFF_LEADER, 0.05)
     assert not any(isinstance(one, Applied) for one in outcomes), (
         f"writes that were overwritten got replies: {outcomes}"
     )
 
 
-async def read_at_a_new_leader(scene: DrillContext) -> None:
+async def read_at_a_new_leader(context: DrillContext) -> None:
     """Cut off a leader when only it knows that a write is committed, and read from the next leader before that knows it
     too. Check that the read sees the write."""
-    group, old, _ = await _group_leader_follower(scene)
-    await create_key(scene.cluster, "{drill}before")
+    group, old, _ = await _group_leader_follower(context)
+    await create_key(context.cluster, "{drill}before")
     world, written = group._world, trio.Event()
     with ExitStack() as stack:
 
@@ -308,22 +308,22 @@ async def read_at_a_new_leader(scene: DrillContext) -> None:
             stack.enter_context(world.cut(between([group.names[old]], group.names.values())))
             written.set()
 
-        group.peers[old].node.submit(plain(encode_command(Put(b"drill", RIGHT_VALUE, 0))), cut)
+        group.peers[old].node.submit(plain(encode_command(Put(b"drill", CORRUPTIBLE_VALUE, 0))), cut)
         await written.wait()
         await world._until(lambda: bool({*group.leaders()} - {old}), 0.001)
         new = max({*group.leaders()} - {old})
         for peer in group.peers.values():
             # Slow logs delay the new leader's first commit, so that the read arrives before it.
             peer.log.conditions = DiskConditions(commit_s=(0.05, 0.05))
-        rpc = world.net.rpc(scene.cluster._client_host())
-        caller = GroupCaller(rpc, group._gid, [group._addresses[new]], rng=scene.rng)
+        rpc = world.net.rpc(context.cluster._client_host())
+        caller = GroupCaller(rpc, group._gid, [group._addresses[new]], rng=context.rng)
         reply = await caller.call(Method.GET, [b"drill"], deadline_s=None)
     assert code_in(reply) is Code.OK, f"a new leader does not show an acknowledged write: {reply}"
 
 
 Race = Callable[[DrillContext], Awaitable[object]]
 
-THREE_PEERS: dict[str, Race] = {
+THREE_PEER_RACES: dict[str, Race] = {
     "a snapshot comes before a flush": snapshot_before_a_flush,
     "a follower is put back behind a write": roll_back_past_a_write,
     "the only copy of a write is damaged": damage_the_only_copy,
@@ -343,15 +343,15 @@ RACES: dict[str, Race] = {
     "a waiting change is cancelled without controller peers": cancel_a_waiting_change,
     "a key is written while the last group leaves": write_before_the_last_leave,
     "a reply is lost before a move": lose_a_reply_before_a_move,
-    **THREE_PEERS,
-    **THREE_GROUPS,
+    **THREE_PEER_RACES,
+    **THREE_GROUP_DRILLS,
 }
 
 
-def choose_race(shape: SimParameters) -> str:
-    """Return the name of the race that the world `shape` runs. Worlds over TCP get "", because they are expensive
+def choose_race(params: SimParameters) -> str:
+    """Return the name of the race that the world `params` runs. Worlds over TCP get "", because they are expensive
     enough already."""
-    return "" if shape.tcp else sub_rng(shape.seed, "trait", "bad moment").choice(list(RACES))
+    return "" if params.tcp else sub_rng(params.seed, "trait", "bad moment").choice(list(RACES))
 
 
 async def run_race(world: SimWorld, what: str, hosts: count[int], *, strict: bool = True) -> None:
@@ -362,13 +362,13 @@ async def run_race(world: SimWorld, what: str, hosts: count[int], *, strict: boo
     cluster = SimCluster(
         world,
         store="kvsrv",
-        replicas=3 if what in THREE_PEERS else rng.choice((1, 1, 3)),
+        replicas=3 if what in THREE_PEER_RACES else rng.choice((1, 1, 3)),
         shards=rng.choice((1, 4)),
         limits=NodeLimits(behind_bytes=0),
         machine_of=lambda shards, gid: RecordingMachine(shards, gid, ledger),
     )
     cluster._hosts = hosts
-    gids = list(GIDS[: 3 if what in THREE_GROUPS else 2])
+    gids = list(DRILL_GIDS[: 3 if what in THREE_GROUP_DRILLS else 2])
     # The usual name belongs to a host of the world's main cluster.
     cluster.store.names = {0: f"{cluster.store.names[0]}-moment"}
     cluster.store.start()

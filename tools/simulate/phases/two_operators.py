@@ -16,7 +16,7 @@ import trio
 from shardkv.config import shard_of
 from shardkv.errors import KvError, Maybe, Refused, Unavailable
 from shardkv.raftlog import features
-from shardkv.raftlog.types import LEVEL
+from shardkv.raftlog.types import HIGHEST_LEVEL
 from shardkv.tools.cluster.remote.changes import Dropped, Goal, join_goal, leave_goal, reach_goal
 from shardkv.tools.recovery.copies import RecoverySource
 from shardkv.tools.recovery.recovery import Recovery
@@ -26,11 +26,13 @@ from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.disk import DiskConditions
 from shardkv.tools.testkit.sim_cluster.world import sub_rng
 
-RECOVERIES, GROUPS = "two operators recover a group", "two operators add and remove a group"
+RECOVERY_RACE_DRILL, GROUP_CHANGE_RACE_DRILL = "two operators recover a group", "two operators add and remove a group"
 SHARDS = 6
-KEYS = [next(key for n in count() if shard_of(key := b"k%d" % n, SHARDS) == shard) for shard in range(SHARDS)]
+ONE_KEY_PER_SHARD = [
+    next(key for n in count() if shard_of(key := b"k%d" % n, SHARDS) == shard) for shard in range(SHARDS)
+]
 
-Copy = tuple[RecoverySource | None, bytes | None]
+SourceAndValue = tuple[RecoverySource | None, bytes | None]
 """A disk copy to recover from, and the value that its keys have. (None, None) stands for `recover --empty`."""
 
 
@@ -40,7 +42,7 @@ class FalseReport(AssertionError):
 
 def choose_operator_drill(seed: int) -> str:
     """Return the name of the two-operator drill that `seed` runs, or "" if it has none."""
-    return sub_rng(seed, "trait", "two operators").choice((RECOVERIES, GROUPS, ""))
+    return sub_rng(seed, "trait", "two operators").choice((RECOVERY_RACE_DRILL, GROUP_CHANGE_RACE_DRILL, ""))
 
 
 class TwoOperators:
@@ -51,9 +53,9 @@ class TwoOperators:
         self._rng = world.rng("two operators")
         world._disk_conditions = DiskConditions()
         # Sometimes use the last feature level at which the cluster does not store the arguments of a recovery.
-        level = self._rng.choice((features.RECORDED_REQUESTS - 1, LEVEL, LEVEL, LEVEL))
+        level = self._rng.choice((features.STORED_ADMIN_REQUESTS - 1, HIGHEST_LEVEL, HIGHEST_LEVEL, HIGHEST_LEVEL))
         cluster = SimCluster(world, replicas=1, shards=SHARDS, service=True, level=level)
-        self._site = Deployment(beside, self._rng, cluster, first_machine=1000)
+        self._deployment = Deployment(beside, self._rng, cluster, first_machine=1000)
         self._kv = cluster.client()
         self._written = b""
         self._cancelled = False
@@ -64,11 +66,11 @@ class TwoOperators:
 
     async def run(self, what: str) -> None:
         """Start the cluster, and run the drill named `what`. Raises `FalseReport` or `WriteLost`."""
-        site = self._site
+        site = self._deployment
         gids = [site.add_group() for _ in range(2)]
         await site.controller_client().init({gid: site.cluster._servers(gid) for gid in gids}, deadline_s=None)
         with ExitStack() as stack:
-            await (self._race_recoveries(stack) if what == RECOVERIES else self._race_group_changes())
+            await (self._race_recoveries(stack) if what == RECOVERY_RACE_DRILL else self._race_group_changes())
         for group in site.cluster._raft_groups():
             group.crash()
 
@@ -77,24 +79,24 @@ class TwoOperators:
             for operator in operators:
                 nursery.start_soon(operator)
             await trio.sleep(self._rng.uniform(0, 1.5))
-            for leader in self._site.controllers.leaders() if self._rng.random() < 0.3 else ():
-                self._site.controllers.crash(leader)
-                self._site.controllers.start(leader)
+            for leader in self._deployment.controllers.leaders() if self._rng.random() < 0.3 else ():
+                self._deployment.controllers.crash(leader)
+                self._deployment.controllers.start(leader)
 
     async def _until_no_change_runs(self) -> None:
-        while (await self._site.controller_client().routing(deadline_s=None)).next is not None:
+        while (await self._deployment.controller_client().routing(deadline_s=None)).next is not None:
             await trio.sleep(POLL_S)
 
     # --- `shardkv recover 2` -----------------------------------------------------------------------------------------
 
     async def _race_recoveries(self, stack: ExitStack) -> None:
-        rng, group = self._rng, self._site.cluster.group(2)
-        copies: list[Copy] = [(None, None)]
+        rng, group = self._rng, self._deployment.cluster.group(2)
+        copies: list[SourceAndValue] = [(None, None)]
 
         async def write_and_copy() -> None:
             group.start()
             self._written += b"+"
-            await self._kv.put_many(dict.fromkeys(KEYS, self._written), check=True)
+            await self._kv.put_many(dict.fromkeys(ONE_KEY_PER_SHARD, self._written), check=True)
             copies.append((recovery_source(group, 0, SHARDS, stack), self._written))
 
         await write_and_copy()
@@ -104,16 +106,16 @@ class TwoOperators:
         group.crash()
         await self._run_concurrently(*(partial(self._try_to_recover, rng.choice(copies)) for _ in range(2)))
         # A cancel must clear any half-finished recovery.
-        if 2 in (await self._site.controller_client().query(deadline_s=None)).groups:
+        if 2 in (await self._deployment.controller_client().query(deadline_s=None)).groups:
             await self._cancel()
             await self._until_no_change_runs()
         for copy in rng.sample(copies, len(copies)):
             with suppress(Refused):
                 await self._recover(copy, trio.lowlevel.checkpoint)
-        if 2 in (await self._site.controller_client().query(deadline_s=None)).groups:
+        if 2 in (await self._deployment.controller_client().query(deadline_s=None)).groups:
             raise FalseReport("no recovery is accepted after the cancel")
 
-    async def _try_to_recover(self, copy: Copy) -> None:
+    async def _try_to_recover(self, copy: SourceAndValue) -> None:
         rng = self._rng
         for _ in range(rng.randint(1, 4)):
             with trio.move_on_after(rng.uniform(0.3, 1.2)), suppress(KvError):
@@ -124,10 +126,10 @@ class TwoOperators:
     async def _cancel(self) -> None:
         self._cancelled = True
         with suppress(Refused):
-            await self._site.controller_client().cancel(deadline_s=None)
+            await self._deployment.controller_client().cancel(deadline_s=None)
 
-    async def _recover(self, copy: Copy, question: Callable[[], Awaitable[None]]) -> None:
-        (source, value), control, announced = copy, self._site.controller_client(), self._written
+    async def _recover(self, copy: SourceAndValue, question: Callable[[], Awaitable[None]]) -> None:
+        (source, value), control, announced = copy, self._deployment.controller_client(), self._written
         wall_ms = partial(self._world._wall_ms, "operator")
         recovery = Recovery(control, [2], [source] if source else [], empty=not source, silence_s=0.5, wall_ms=wall_ms)
         if plan := await recovery.plan():
@@ -136,7 +138,7 @@ class TwoOperators:
         if self._written != announced:
             raise FalseReport("a recovery has lost writes that were acknowledged after its question")
         shards = (await control.query(1)).shards_of(2)
-        rows = {shard: await self._kv.get(KEYS[shard], default=None) for shard in shards}
+        rows = {shard: await self._kv.get(ONE_KEY_PER_SHARD[shard], default=None) for shard in shards}
         right = {shard for shard, row in rows.items() if (row and row.value) == value}
         copied = plan.sources if plan else ()
         promised = copied if self._cancelled else shards  # a cancel keeps what was copied
@@ -146,7 +148,7 @@ class TwoOperators:
     # --- `shardkv group add 2` and `shardkv group remove 2` ----------------------------------------------------------
 
     async def _race_group_changes(self) -> None:
-        program = CounterClient("program", self._site.cluster.client(deadline_s=10), self._rng)
+        program = CounterClient("program", self._deployment.cluster.client(deadline_s=10), self._rng)
         await program.write_all()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(program.run)
@@ -154,32 +156,34 @@ class TwoOperators:
             await self._until_no_change_runs()
             nursery.cancel_scope.cancel()
         await program.write_all()
-        history = await self._site.controller_client().history(deadline_s=None)
-        for said, goal, first, last in self._successes:
+        history = await self._deployment.controller_client().history(deadline_s=None)
+        for outcome_word, goal, first, last in self._successes:
             if not any(goal.holds_in(past.config) for past in history[first - 1 : max(first, last)]):
-                raise FalseReport(f"group 2 has {said}, says a command, but the earlier change {first} undoes that")
+                raise FalseReport(
+                    f"group 2 has {outcome_word}, says a command, but the earlier change {first} undoes that"
+                )
         if late := [past.config.num for past in history if past.request in self._dropped]:
             raise FalseReport(f"change {late[0]} was carried out, although its command has called it dropped")
 
     async def _stall_changes(self) -> None:
         """Crash group 1 for a moment, so that changes have to wait for it."""
-        group = self._site.cluster.group(1)
+        group = self._deployment.cluster.group(1)
         await trio.sleep(self._rng.uniform(0, 0.5))
         group.crash()
         await trio.sleep(self._rng.uniform(0.5, 2))
         group.start()
 
     async def _add_and_remove(self) -> None:
-        rng, control, requests = self._rng, self._site.controller_client(), []
-        goals = {"joined": join_goal(control, 2, self._site.cluster._servers(2)), "left": leave_goal(control, 2)}
+        rng, control, requests = self._rng, self._deployment.controller_client(), []
+        goals = {"joined": join_goal(control, 2, self._deployment.cluster._servers(2)), "left": leave_goal(control, 2)}
 
         async def ask(goal: Goal, request: bytes, deadline_s: float) -> int:
             requests.append(request)
             return await goal.ask(request=request, deadline_s=deadline_s)
 
-        for said in rng.choices(list(goals), k=10):
+        for outcome_word in rng.choices(list(goals), k=10):
             await trio.sleep(rng.uniform(0, 0.2))
-            goal, before = goals[said], await control.routing(deadline_s=None)
+            goal, before = goals[outcome_word], await control.routing(deadline_s=None)
             with trio.move_on_after(rng.choice((0.05, 0.3, 2.0))), suppress(Maybe, Refused, Unavailable):
                 try:
                     await reach_goal(goal._replace(ask=partial(ask, goal)), rng.choice((0.3, 10.0)))
@@ -187,7 +191,7 @@ class TwoOperators:
                     self._dropped.append(requests[-1])
                     continue
                 last = (await control.query(deadline_s=None)).num
-                self._successes.append((said, goal, (before.next or before.current).num, last))
+                self._successes.append((outcome_word, goal, (before.next or before.current).num, last))
 
 
 async def run_operator_drill(beside: SimCluster, what: str) -> None:

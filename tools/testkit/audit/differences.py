@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from shardkv.raftlog.log import LogView
 from shardkv.raftlog.state import CoreState
 from shardkv.raftlog.storage import hard_copies, read_boot, read_intent
-from shardkv.raftlog.types import ZERO, Entry, LogId
+from shardkv.raftlog.types import ZERO_LOG_ID, Entry, LogId
 from shardkv.store.engine import ReadTxn
 from shardkv.tools.inspect.text.formatting import format_position
 from shardkv.tools.testkit.audit.facts import Facts, contrast, format_membership, format_voting_mode, vote_facts
@@ -57,7 +57,7 @@ def record_differences(log: ReadTxn, live: CoreState, highest: LogId) -> Iterato
     needs. `highest` is an entry that has been durable."""
     copies, _ = hard_copies(log)
     # A save during an installation stores no end, and it stays so until the next save.
-    right_ends = (live.log.last, ZERO) if live.snapshots_installed else (live.log.last,)
+    right_ends = (live.log.last, ZERO_LOG_ID) if live.snapshots_installed else (live.log.last,)
     if len(copies) != 2 or copies[0] != copies[1]:
         yield "it would not have two equal copies of its term and vote"
     elif copies[0].highest < highest:

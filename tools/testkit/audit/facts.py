@@ -9,7 +9,7 @@ from typing import NamedTuple
 from zlib import crc32
 
 from shardkv.config import NSHARDS
-from shardkv.ctrler.service import configuration
+from shardkv.ctrler.service import describe_configuration
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.kv_machine import KvMachine, VersionedMachine
 from shardkv.raftlog.machine import StateMachine
@@ -18,9 +18,9 @@ from shardkv.store.engine import ReadTxn
 from shardkv.tools.inspect.text.formatting import format_position
 
 Facts = dict[str, str]
-SHORT = 50
+MAX_UNABRIDGED_CHARS = 50
 """The length up to which `contrast` leaves values unabridged, because they can be compared at a glance."""
-_LIST = re.compile(r"(?P<name>\w+ \[|\()(?P<items>(?:'[^']*'|[^]')])*)")
+_BRACKETED_LIST_PATTERN = re.compile(r"(?P<name>\w+ \[|\()(?P<items>(?:'[^']*'|[^]')])*)")
 """A list in brackets with the word before it, or one in parentheses. A quoted address may have brackets of its own."""
 
 
@@ -68,7 +68,7 @@ def format_voting_mode(hard: HardState) -> str:
 def state_facts(machine: StateMachine, view: ReadTxn, time_ms: int, members: Membership) -> Facts:
     """Return the state's hash, time and members at the end of a log replay, as `Facts`."""
     state = f"hash {machine.state_hash(view).hex()}"
-    if isinstance(machine, KvMachine) and (config := configuration(view, NSHARDS))["num"]:
+    if isinstance(machine, KvMachine) and (config := describe_configuration(view, NSHARDS))["num"]:
         unfinished = f" with change {config['next']} unfinished" if config["next"] else ""
         state = f"configuration {config['num']}{unfinished} ({state})"
     return {
@@ -117,7 +117,7 @@ def _format_peers(members: Sequence[Member]) -> str:
 
 def contrast(first: str, second: str) -> tuple[str, str]:
     """Shorten two long descriptions to what differs: "..." replaces the items that both have in the same list."""
-    if min(len(first), len(second)) <= SHORT:
+    if min(len(first), len(second)) <= MAX_UNABRIDGED_CHARS:
         return first, second
     common = _list_items(first) & _list_items(second)
 
@@ -125,10 +125,10 @@ def contrast(first: str, second: str) -> tuple[str, str]:
         items = ["..." if (listed["name"], item) in common else item for item in listed["items"].split(", ")]
         return f"{listed['name']}{', '.join(item for item, _ in groupby(items))}"
 
-    shortened = _LIST.sub(without_common, first), _LIST.sub(without_common, second)
+    shortened = _BRACKETED_LIST_PATTERN.sub(without_common, first), _BRACKETED_LIST_PATTERN.sub(without_common, second)
     # They may differ only in their order.
     return (first, second) if shortened[0] == shortened[1] else shortened
 
 
 def _list_items(description: str) -> set[tuple[str, str]]:
-    return {(name, item) for name, items in _LIST.findall(description) for item in items.split(", ")}
+    return {(name, item) for name, items in _BRACKETED_LIST_PATTERN.findall(description) for item in items.split(", ")}

@@ -17,7 +17,7 @@ from contextlib import contextmanager
 from shardkv.store.engine import WriteTxn
 from shardkv.store.lmdb_engine import LmdbEngine
 
-META_BYTES = 152
+LMDB_META_PAGE_USED_BYTES = 152
 """The used part of a meta page. It ends with the number of the commit; see `shardkv.store.data_file`."""
 
 
@@ -68,4 +68,7 @@ class OverwriteDetector:
         return pages
 
     def _read_meta_pages(self) -> list[bytes]:
-        return [os.pread(self._engine.files.data, META_BYTES, at) for at in (0, self._engine._page_size_bytes)]
+        return [
+            os.pread(self._engine.files.data, LMDB_META_PAGE_USED_BYTES, at)
+            for at in (0, self._engine._page_size_bytes)
+        ]

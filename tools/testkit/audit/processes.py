@@ -13,7 +13,7 @@ from contextlib import ExitStack, closing, suppress
 from functools import partial
 from pathlib import Path
 
-from shardkv.peer.hardware import OnStarted, no_audit
+from shardkv.peer.hardware import NodeStartedCallback, no_audit
 from shardkv.peer.settings import PeerSettings
 from shardkv.places import RUN_FOLDER
 from shardkv.raftlog.machine import StateMachine
@@ -25,7 +25,7 @@ from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.cluster.processes import LockHeld, is_locked, take_lock
 from shardkv.tools.testkit.audit.results import AuditResults, LiveCheck, RestartResult
 
-FILE = f"{RUN_FOLDER}/audit"
+AUDIT_RESULTS_FILE = f"{RUN_FOLDER}/audit"
 AUDIT_MODULE = "shardkv.tools.testkit.audit.restart"
 """The module that a peer imports only if its start is audited."""
 
@@ -35,7 +35,7 @@ class AuditFile:
     results."""
 
     def __init__(self, folder: Path) -> None:
-        self._path = folder / FILE
+        self._path = folder / AUDIT_RESULTS_FILE
         self._lock: int | None = None
         self._read_bytes = 0
         self._results = AuditResults()
@@ -78,9 +78,9 @@ class AuditFile:
                 self._path.unlink()
 
 
-def audit_if_asked(folder: Path, settings: PeerSettings, machine: StateMachine) -> OnStarted:
+def audit_if_asked(folder: Path, settings: PeerSettings, machine: StateMachine) -> NodeStartedCallback:
     """Begin the audit of a real peer's start, if a test runs the cluster in `folder`."""
-    path = folder / FILE
+    path = folder / AUDIT_RESULTS_FILE
     if not (os.access(path, os.R_OK | os.W_OK) and is_locked(path)):
         return no_audit
     from shardkv.tools.testkit.audit.restart import begin_audit  # an ordinary start must not load the disk reader

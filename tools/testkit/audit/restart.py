@@ -13,13 +13,13 @@ import sys
 from contextlib import suppress
 from functools import partial
 
-from shardkv.peer.hardware import OnStarted, no_audit
+from shardkv.peer.hardware import NodeStartedCallback, no_audit
 from shardkv.raftlog.machine import StateMachine
 from shardkv.raftlog.node import Node
 from shardkv.raftlog.rsm import Rsm
-from shardkv.raftlog.sessions import SESSIONS_MAX
+from shardkv.raftlog.sessions import MAX_SESSIONS_PER_SCOPE
 from shardkv.raftlog.storage import went_back
-from shardkv.raftlog.types import ZERO, HardState, LogId, Mode
+from shardkv.raftlog.types import ZERO_LOG_ID, HardState, LogId, Mode
 from shardkv.store.engine import Engine
 from shardkv.tools.inspect.text.formatting import format_position
 from shardkv.tools.testkit.audit.facts import (
@@ -33,12 +33,18 @@ from shardkv.tools.testkit.audit.facts import (
 )
 from shardkv.tools.testkit.audit.results import LiveCheck, ReportResult, RestartResult
 from shardkv.tools.testkit.audit.running import RunningAudit, TrialStart
-from shardkv.tools.testkit.audit.stored import UNREADABLE, DiskContents, hard_state_for_log_end, read_stored, replay
+from shardkv.tools.testkit.audit.stored import (
+    DISK_READ_ERRORS,
+    DiskContents,
+    hard_state_for_log_end,
+    read_stored,
+    replay,
+)
 
-NO_LOG, ENDED = "log/ was unreadable", "the peer ended in its start"
-DAMAGED_LOG, LOST_STATE = "log/ was damaged", "state/ was damaged or lost"
-OWN_MACHINE, NO_REPLAY = "the state machine is the test's own", "the replay did not finish"
-DEPEND_ON_STATE = ("snapshot", "commit index", "committed members")
+GAP_LOG_UNREADABLE, GAP_PEER_EXITED = "log/ was unreadable", "the peer ended in its start"
+GAP_LOG_DAMAGED, GAP_STATE_LOST = "log/ was damaged", "state/ was damaged or lost"
+GAP_CUSTOM_STATE_MACHINE, GAP_REPLAY_UNFINISHED = "the state machine is the test's own", "the replay did not finish"
+STATE_DEPENDENT_FACTS = ("snapshot", "commit index", "committed members")
 
 
 def begin_audit(
@@ -48,7 +54,7 @@ def begin_audit(
     machine: StateMachine,
     report: ReportResult,
     trial_start: TrialStart | None = None,
-) -> OnStarted:
+) -> NodeStartedCallback:
     """Read the disk of a peer that is about to start, and return the function to call with its node.
 
     Pass None as `log` or `state` for a database that cannot be opened. The caller may close both afterwards.
@@ -64,16 +70,16 @@ def begin_audit(
 
 def _read_before_start(
     peer: str, log: Engine | None, state: Engine | None, machine: StateMachine, report: ReportResult
-) -> OnStarted:
+) -> NodeStartedCallback:
     stored = None
-    with suppress(*UNREADABLE):
+    with suppress(*DISK_READ_ERRORS):
         stored = None if log is None else read_stored(log, state)
     if stored is None:
-        report(RestartResult(peer, "not", NO_LOG, is_update=False))
+        report(RestartResult(peer, "not", GAP_LOG_UNREADABLE, is_update=False))
         return no_audit
     if stored.starts == 0:  # a new disk has nothing to recover, so this counts as no restart
         return partial(_check_first_start, peer, report)
-    report(RestartResult(peer, "not", ENDED, is_update=False))
+    report(RestartResult(peer, "not", GAP_PEER_EXITED, is_update=False))
     return _RestartAudit(peer, stored, _expected_states(stored, state, machine), report).compare
 
 
@@ -81,7 +87,7 @@ def _check_first_start(peer: str, report: ReportResult, node: Node) -> None:
     """Check that a peer on an empty disk does not vote yet. Each founder of a group begins with an entry, so this peer has
     joined later, and may stand in for a disk that has voted and acknowledged entries."""
     state = node.core.state
-    if state.log.last == ZERO and state.mode is Mode.VOTER:
+    if state.log.last == ZERO_LOG_ID and state.mode is Mode.VOTER:
         report(
             LiveCheck(peer, "promises", difference="it starts on an empty disk, but may vote before it has caught up")
         )
@@ -106,17 +112,17 @@ class _RestartAudit:
         self._start = node.core.state.boot
         after = read_stored(node.log.engine, rsm.writer.engine)
         # The peer may have found damage in a record that the audit does not read.
-        was_emptied = self._before.applied is None or after.applied == ZERO != self._before.applied
+        was_emptied = self._before.applied is None or after.applied == ZERO_LOG_ID != self._before.applied
         self._compare_with_old_disk(running, was_emptied)
         self._compare_with_new_disk(running, after)
         if self._gap:  # the repaired disk says what there is to replay
             self._states = _expected_states(after, rsm.writer.engine, rsm.machine)
-        if new_machine_like(rsm.machine) is None or rsm.sessions_max != SESSIONS_MAX:
-            self._report_result(OWN_MACHINE)
+        if new_machine_like(rsm.machine) is None or rsm.sessions_max != MAX_SESSIONS_PER_SCOPE:
+            self._report_result(GAP_CUSTOM_STATE_MACHINE)
         elif not self._states:
-            self._report_result(LOST_STATE)
+            self._report_result(GAP_STATE_LOST)
         else:
-            self._report_result(NO_REPLAY)
+            self._report_result(GAP_REPLAY_UNFINISHED)
             self._await_replay(rsm, running.last)
 
     def _compare_with_old_disk(self, running: RaftFields, was_emptied: bool) -> None:
@@ -124,13 +130,13 @@ class _RestartAudit:
         if before.starts is not None:
             self._record_differences({"earlier starts": str(before.starts)}, {"earlier starts": str(self._start - 1)})
         if before.raft is None:
-            self._gap, expected = DAMAGED_LOG, vote_facts(hard_state_for_log_end(before.hard, running.last))
+            self._gap, expected = GAP_LOG_DAMAGED, vote_facts(hard_state_for_log_end(before.hard, running.last))
             self._check_lost_entries(running)
         elif was_emptied and before.is_installing:  # only the lost state knew whether the log had to be replaced
-            self._gap, expected = LOST_STATE, vote_facts(hard_state_for_log_end(before.hard, running.last))
+            self._gap, expected = GAP_STATE_LOST, vote_facts(hard_state_for_log_end(before.hard, running.last))
         elif was_emptied:
-            self._gap = LOST_STATE
-            expected = {name: words for name, words in before.raft.facts().items() if name not in DEPEND_ON_STATE}
+            self._gap = GAP_STATE_LOST
+            expected = {name: words for name, words in before.raft.facts().items() if name not in STATE_DEPENDENT_FACTS}
         else:
             expected = before.raft.facts()
         self._record_differences(expected, running.facts())
@@ -164,7 +170,7 @@ class _RestartAudit:
             if was_replaced or rsm.applied.index >= last.index:
                 rsm.on_applied = None
             if not was_replaced and (expected := self._states.get(rsm.applied)):
-                with suppress(*UNREADABLE):  # the test has damaged the state meanwhile
+                with suppress(*DISK_READ_ERRORS):  # the test has damaged the state meanwhile
                     self._record_differences(expected, state_facts(rsm.machine, rsm.view, rsm.time_ms, rsm.membership))
                     self._report_result()
 

@@ -7,10 +7,10 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Literal, NamedTuple
 
-Extent = Literal["not", "partly", "fully"]
-Subject = Literal["promises", "logs", "states"]
-UNCHECKED = "no write before the restart was checked"
-SHOWN_MAX = 3
+AuditExtent = Literal["not", "partly", "fully"]
+CheckSubject = Literal["promises", "logs", "states"]
+GAP_NO_WRITE_CHECKED = "no write before the restart was checked"
+MAX_FAILURES_SHOWN = 3
 """How many wrong restarts a failure describes. One bug usually spoils them all."""
 
 
@@ -21,7 +21,7 @@ class RestartResult(NamedTuple):
     """
 
     peer: str
-    extent: Extent
+    extent: AuditExtent
     gap: str = ""
     differences: Sequence[str] = ()
     start: int = 0
@@ -34,7 +34,7 @@ class LiveCheck(NamedTuple):
     """One comparison of a running peer with its disk. `skipped` says why it could not be made."""
 
     peer: str
-    subject: Subject
+    subject: CheckSubject
     skipped: str = ""
     difference: str = ""
     time_ms: int = 0
@@ -76,7 +76,7 @@ class AuditResults:
         else:
             # After a start that has ended early, the disk is still that of the run before.
             if peer not in self._latest or peer in self._skipped:
-                self._skipped_before[peer] = self._skipped.pop(peer, UNCHECKED)
+                self._skipped_before[peer] = self._skipped.pop(peer, GAP_NO_WRITE_CHECKED)
             self._latest[peer] = len(self.restarts)
             self.restarts.append(result)
 
@@ -90,13 +90,13 @@ class AuditResults:
         """Describe the failed checks and wrong restarts that no earlier call has described."""
         wrong = [place for place, one in enumerate(self.restarts) if one.differences and place not in self._reported]
         self._reported.update(wrong)
-        lines = [f"{one.peer} would not recover: {one.difference}" for one in self._failed_checks[:SHOWN_MAX]]
+        lines = [f"{one.peer} would not recover: {one.difference}" for one in self._failed_checks[:MAX_FAILURES_SHOWN]]
         self._failed_checks.clear()
-        for result in (self.restarts[place] for place in wrong[:SHOWN_MAX]):
+        for result in (self.restarts[place] for place in wrong[:MAX_FAILURES_SHOWN]):
             lines.append(f"different states: start {result.start} of {result.peer} did not recover what its disk held")
             lines += [f"  {difference}" for difference in result.differences]
-        if len(wrong) > SHOWN_MAX:
-            lines.append(f"further wrong restarts: {len(wrong) - SHOWN_MAX}")
+        if len(wrong) > MAX_FAILURES_SHOWN:
+            lines.append(f"further wrong restarts: {len(wrong) - MAX_FAILURES_SHOWN}")
         return lines
 
     def check(self) -> None:

@@ -19,11 +19,11 @@ from typing import NamedTuple
 from shardkv.raftlog.messages import AppendReply, Envelope, HeartbeatReply, RequestVote, SnapshotReply, VoteReply
 from shardkv.raftlog.node import Node
 from shardkv.raftlog.recovery import read_initial_state
-from shardkv.raftlog.rsm import FLUSH, Rsm
-from shardkv.raftlog.snapshot import FLIP
+from shardkv.raftlog.rsm import FLUSH_STEP, Rsm
+from shardkv.raftlog.snapshot import SWITCH_SLOT_STEP
 from shardkv.raftlog.state import CoreState
 from shardkv.raftlog.storage import read_applied, read_base, read_entries, read_hard
-from shardkv.raftlog.types import ZERO, HardState, InitialState, LogId, Membership
+from shardkv.raftlog.types import ZERO_LOG_ID, HardState, InitialState, LogId, Membership
 from shardkv.store.engine import Engine, EngineFenced, StoreError
 from shardkv.store.failpoints import DurableStep
 from shardkv.store.lmdb_engine import LmdbEngine
@@ -35,19 +35,22 @@ from shardkv.tools.testkit.audit.differences import (
 )
 from shardkv.tools.testkit.audit.facts import Facts, new_machine_like, snapshot_facts
 from shardkv.tools.testkit.audit.overwrites import OverwriteDetector
-from shardkv.tools.testkit.audit.results import LiveCheck, ReportResult, Subject
+from shardkv.tools.testkit.audit.results import CheckSubject, LiveCheck, ReportResult
 from shardkv.tools.testkit.audit.votes import wrong_votes
 
 TrialStart = Callable[[Engine, Engine], InitialState]
 """A function that runs the real startup code on a copy of log/ and state/. A real peer has none, because it would hit
 the failpoints of `crash_at`."""
 
-LOG_BYTES_MAX = 256 << 10
+MAX_AUDITED_LOG_BYTES = 256 << 10
 """The log size above which the audit does not read the log back, because that would delay the peer's heartbeats."""
-ROWS_MAX = 64
+MAX_AUDITED_ROWS_PER_TABLE = 64
 """How many of a flush's rows are read back from each table."""
-LONG_LOG, DAMAGED = f"the log had over {LOG_BYTES_MAX >> 10} KiB", "the running peer's disk was damaged"
-OVERWRITTEN = "the running peer's file was overwritten from outside"
+SKIP_REASON_LONG_LOG, SKIP_REASON_DAMAGED = (
+    f"the log had over {MAX_AUDITED_LOG_BYTES >> 10} KiB",
+    "the running peer's disk was damaged",
+)
+SKIP_REASON_OVERWRITTEN = "the running peer's file was overwritten from outside"
 
 
 class _PendingWrite(NamedTuple):
@@ -66,7 +69,7 @@ class RunningAudit:
         self._has_stopped = self._is_damaged = self._was_long = False
         self._voted = live.term, live.vote
         self._acknowledged = 0, 0
-        self._highest = ZERO
+        self._highest = ZERO_LOG_ID
         """The greatest entry that has been durable in this run."""
         self._storing: dict[DurableStep, _PendingWrite] = {}
         self._situation: object = None
@@ -106,17 +109,19 @@ class RunningAudit:
         state_hash = rsm.state_hash() if new_machine_like(rsm.machine) else None
         facts = snapshot_facts(rsm.applied, members, state_hash, rsm.time_ms)
         layers = rsm.overlay.frozen.items()
-        rows = [(table, *row) for table, layer in layers for row in islice(layer.writes.items(), ROWS_MAX)]
-        self._storing[FLUSH] = _PendingWrite(facts, rows)
+        rows = [
+            (table, *row) for table, layer in layers for row in islice(layer.writes.items(), MAX_AUDITED_ROWS_PER_TABLE)
+        ]
+        self._storing[FLUSH_STEP] = _PendingWrite(facts, rows)
         # Only a simulated disk is sure to have the old state still.
         if self._trial_start is not None and state_hash and self._is_sampled("replay"):
             self._check_unless_long_log(
-                "states", f"at {FLUSH.begin.name} and a replay", self._replay_differences(facts)
+                "states", f"at {FLUSH_STEP.begin.name} and a replay", self._replay_differences(facts)
             )
 
     def installing(self, at: LogId, membership: Membership, state_hash: bytes, time_ms: int) -> None:
         """Remember what this installation must store."""
-        self._storing[FLIP] = _PendingWrite(snapshot_facts(at, membership, state_hash, time_ms))
+        self._storing[SWITCH_SLOT_STEP] = _PendingWrite(snapshot_facts(at, membership, state_hash, time_ms))
 
     def committed(self, step: DurableStep) -> None:
         """Read back what a start would find after this commit."""
@@ -125,13 +130,13 @@ class RunningAudit:
             return
         if live.log.base.index < live.durability.stable <= live.log.last.index:
             self._highest = max(self._highest, live.stable_id())
-        is_replaced = step is FLUSH and (live.installing is not None or live.needs_snapshot)
+        is_replaced = step is FLUSH_STEP and (live.installing is not None or live.needs_snapshot)
         if (storing := self._storing.pop(step, None)) and not is_replaced:
             self._check("states", moment, self._state_differences(storing))
         # Only the real start can read a half-installed snapshot. The installation's last commit is checked in any case.
         is_readable = live.installing is None or self._trial_start is not None
         has_become_long = (
-            live.log.bytes > LOG_BYTES_MAX and not self._was_long
+            live.log.bytes > MAX_AUDITED_LOG_BYTES and not self._was_long
         )  # a crash may come before the next sample
         if is_readable and (self._is_sampled(moment) or has_become_long):
             self._check_unless_long_log("logs", moment, self._log_differences())
@@ -151,18 +156,18 @@ class RunningAudit:
         count = self._counts[event] = self._counts[event] + 1
         return count == 1 or (count.bit_count() == 1 and count.bit_length() % 2 == 0)
 
-    def _check_unless_long_log(self, subject: Subject, moment: str, differences: Iterator[str]) -> None:
-        if self._live.log.bytes > LOG_BYTES_MAX:
+    def _check_unless_long_log(self, subject: CheckSubject, moment: str, differences: Iterator[str]) -> None:
+        if self._live.log.bytes > MAX_AUDITED_LOG_BYTES:
             self._was_long = True
-            self._report(LiveCheck(self._peer, subject, skipped=LONG_LOG))
+            self._report(LiveCheck(self._peer, subject, skipped=SKIP_REASON_LONG_LOG))
         else:
             self._check(subject, moment, differences)
 
-    def _check(self, subject: Subject, moment: str, differences: Iterator[str]) -> None:
+    def _check(self, subject: CheckSubject, moment: str, differences: Iterator[str]) -> None:
         if self._has_stopped:
             return
         if self._is_damaged:
-            self._report(LiveCheck(self._peer, subject, skipped=DAMAGED))
+            self._report(LiveCheck(self._peer, subject, skipped=SKIP_REASON_DAMAGED))
             return
         if self._skip_if_overwritten(subject):  # first, because reading a mixture of two files can kill the process
             return
@@ -181,17 +186,17 @@ class RunningAudit:
             self._has_stopped = True  # the peer is dead, and nothing that it sends will arrive
         except StoreError:  # a bad checksum may be the test's doing, and the peer must find it by itself
             self._is_damaged = True
-            self._report(LiveCheck(self._peer, subject, skipped=DAMAGED))
+            self._report(LiveCheck(self._peer, subject, skipped=SKIP_REASON_DAMAGED))
         else:
             self._has_stopped = True
             self._report(LiveCheck(self._peer, subject, difference=f"after a crash {moment}, {wrong}"))
 
-    def _skip_if_overwritten(self, subject: Subject) -> bool:
+    def _skip_if_overwritten(self, subject: CheckSubject) -> bool:
         """Report the check as skipped if it reads a database that somebody else has overwritten, and return whether it
         was skipped."""
         is_overwritten = any(detector.is_overwritten() for detector in self._detectors[subject])
         if is_overwritten:
-            self._report(LiveCheck(self._peer, subject, skipped=OVERWRITTEN))
+            self._report(LiveCheck(self._peer, subject, skipped=SKIP_REASON_OVERWRITTEN))
         return is_overwritten
 
     def _broken_promises(self, term: int, index: int) -> Iterator[str]:

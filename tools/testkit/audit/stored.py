@@ -21,12 +21,12 @@ from shardkv.raftlog.storage import (
     read_slot,
     read_time,
 )
-from shardkv.raftlog.types import ZERO, Entry, EntryKind, HardState, LogId, Membership
+from shardkv.raftlog.types import ZERO_LOG_ID, Entry, EntryKind, HardState, LogId, Membership
 from shardkv.store.engine import Engine, ReadTxn, StoreError
 from shardkv.tools.inspect.disk.stored_state import Replayer
 from shardkv.tools.testkit.audit.facts import Facts, RaftFields, state_facts
 
-UNREADABLE = (StoreError, CodecError, OSError)
+DISK_READ_ERRORS = (StoreError, CodecError, OSError)
 
 
 @dataclass
@@ -47,13 +47,13 @@ def read_stored(log: Engine, state: Engine | None) -> DiskContents:
     with log.read() as txn:
         stored = DiskContents(read_hard(txn))
         if state is not None:
-            with suppress(*UNREADABLE), state.read() as meta:
+            with suppress(*DISK_READ_ERRORS), state.read() as meta:
                 stored.applied = read_applied(meta)[0]
-        with suppress(*UNREADABLE):
+        with suppress(*DISK_READ_ERRORS):
             stored.starts = read_boot(txn)
-        with suppress(*UNREADABLE):
+        with suppress(*DISK_READ_ERRORS):
             stored.is_installing = read_intent(txn) is not None
-            stored.raft = _raft_fields(txn, stored.hard, stored.applied or ZERO)
+            stored.raft = _raft_fields(txn, stored.hard, stored.applied or ZERO_LOG_ID)
     return stored
 
 
@@ -98,11 +98,11 @@ def replay(raft: RaftFields, state: Engine, machine: VersionedMachine) -> dict[L
     with state.read() as meta:
         slot, time_ms, applied = read_slot(meta), read_time(meta), read_applied(meta)[0]
     states = {}
-    with closing(Replayer(machine, SlotEngine(state, machine.tables, slot), applied)) as player:
+    with closing(Replayer(machine, SlotEngine(state, machine.tables, slot), applied)) as replayer:
         for index, members in ((raft.hard.commit, raft.committed_members), (raft.last.index, raft.members)):
-            for entry in raft.entries[player.at.index - raft.base.index : index - raft.base.index]:
-                player.apply_entry(entry)
+            for entry in raft.entries[replayer.at.index - raft.base.index : index - raft.base.index]:
+                replayer.apply_entry(entry)
                 if entry.kind is EntryKind.COMMAND:
                     time_ms = max(time_ms, entry.time_ms)
-            states[player.at] = state_facts(machine, player.view, time_ms, members)
+            states[replayer.at] = state_facts(machine, replayer.view, time_ms, members)
     return states

@@ -26,18 +26,18 @@ from typing import Any, NamedTuple
 
 from shardkv.tools.testkit.check_crashes.folder import is_in_folder
 from shardkv.tools.testkit.check_crashes.source_lines import source_line
-from shardkv.tools.testkit.check_crashes.strace_parser import BUFFERED
+from shardkv.tools.testkit.check_crashes.strace_parser import BUFFERED_WRITE_MARK
 
-BEFORE, AFTER = "before", "after"
-TURNS = {BEFORE: (1,), AFTER: (1, 2, 3, 10, 100)}
+BEFORE_WRITE, AFTER_WRITE = "before", "after"
+INTERRUPTED_WRITE_NUMBERS = {BEFORE_WRITE: (1,), AFTER_WRITE: (1, 2, 3, 10, 100)}
 """Which writes of each source line (the first, the second, ...) get an interrupt before or after them. Not all do,
 because `json.dump` writes once for each token."""
-MOST_WRITES = 20_000
+MAX_HOOKED_WRITES = 20_000
 """The number of writes after which the hooks remove themselves, so that they cannot slow a program down until it times
 out."""
-ANNOUNCEMENT = f"{BUFFERED} buffered write ".encode()
-_PATH = "_shardkv_path"
-_LAYERS = ("raw", "gzip_file", "fileobj", "_fp", "_fileobj", "raw")
+WRITE_POINT_MARK_PREFIX = f"{BUFFERED_WRITE_MARK} buffered write ".encode()
+_CACHED_PATH_ATTRIBUTE = "_shardkv_path"
+_INNER_FILE_ATTRIBUTES = ("raw", "gzip_file", "fileobj", "_fp", "_fileobj", "raw")
 """The attributes that lead from a buffer to its real file, also through `gzip`, `bz2`, `lzma` and `zipfile`."""
 
 
@@ -72,29 +72,29 @@ class BufferedWrites:
     def remarks(self) -> list[str]:
         """Return remarks for the summary that say which writes were not tried as interrupt points."""
         remarks = []
-        if any(moment == AFTER and turn > 3 for (moment, _), turn in self._turns.items()):
-            remarks.append(f"at most {len(TURNS[AFTER])} buffered writes of each source line")
-        if self._writes > MOST_WRITES:
-            remarks.append(f"no buffered write after the first {MOST_WRITES:,}")
+        if any(moment == AFTER_WRITE and turn > 3 for (moment, _), turn in self._turns.items()):
+            remarks.append(f"at most {len(INTERRUPTED_WRITE_NUMBERS[AFTER_WRITE])} buffered writes of each source line")
+        if self._writes > MAX_HOOKED_WRITES:
+            remarks.append(f"no buffered write after the first {MAX_HOOKED_WRITES:,}")
         return remarks
 
     def path_of(self, file: Any) -> str:
         """Return the path of `file` relative to the tested folder, or "" if its writes are not interrupt points."""
         attributes = file.__dict__
-        if _PATH not in attributes:
-            attributes[_PATH] = ""
+        if _CACHED_PATH_ATTRIBUTE not in attributes:
+            attributes[_CACHED_PATH_ATTRIBUTE] = ""
             with suppress(AttributeError, OSError, ValueError):  # it is closed, or has no real file
-                attributes[_PATH] = self._find_path(file)
-        return str(attributes[_PATH])
+                attributes[_CACHED_PATH_ATTRIBUTE] = self._find_path(file)
+        return str(attributes[_CACHED_PATH_ATTRIBUTE])
 
     def _find_path(self, file: Any) -> str:
         buffer = file.buffer if isinstance(file, io.TextIOWrapper) else file
         raw = buffer
-        for layer in _LAYERS:
+        for layer in _INNER_FILE_ATTRIBUTES:
             raw = getattr(raw, layer, raw)
         if not isinstance(raw, io.FileIO):  # the `fileno` of another class may have effects, as in a spooled file
             return ""
-        buffer.__dict__[_PATH] = ""  # or text would count again when it is passed on
+        buffer.__dict__[_CACHED_PATH_ATTRIBUTE] = ""  # or text would count again when it is passed on
         path = os.readlink(f"/proc/self/fd/{raw.fileno()}")
         return os.path.relpath(path, self._folder) if is_in_folder(self._folder, path) else ""
 
@@ -106,19 +106,19 @@ class BufferedWrites:
         """
         point, messages = self._count_write(moment) if self.is_armed else None, []
         if point and self._chosen in (None, point):
-            messages.append(ANNOUNCEMENT + json.dumps([self.path_of(file), point]).encode())
+            messages.append(WRITE_POINT_MARK_PREFIX + json.dumps([self.path_of(file), point]).encode())
             if self._chosen:
                 self.remove()
         return map(partial(os.write, self._marks), messages)
 
     def _count_write(self, moment: str) -> WritePoint | None:
-        self._writes += moment == AFTER
-        if self._writes > MOST_WRITES:
+        self._writes += moment == AFTER_WRITE
+        if self._writes > MAX_HOOKED_WRITES:
             self.remove()
             return None
         line = source_line(sys._getframe(1), 0)
         turn = self._turns[moment, line] = self._turns[moment, line] + 1
-        return WritePoint(turn, moment, line) if turn in TURNS[moment] else None
+        return WritePoint(turn, moment, line) if turn in INTERRUPTED_WRITE_NUMBERS[moment] else None
 
 
 class _WriteHook:
@@ -141,12 +141,12 @@ class _WriteHook:
         if file is None or not self._writes.path_of(file):
             return self._original.__get__(file, owner)
         method = MethodType(self._function, file)
-        [*_] = self._writes.announce_point(BEFORE, file)  # in `file.write(compute())`, this interrupts `compute`
+        [*_] = self._writes.announce_point(BEFORE_WRITE, file)  # in `file.write(compute())`, this interrupts `compute`
         return method
 
     def _write(self, file: object, /, *args: object, **keywords: object) -> object:
         written = self._original(file, *args, **keywords)
-        [*_] = self._writes.announce_point(AFTER, file)
+        [*_] = self._writes.announce_point(AFTER_WRITE, file)
         return written
 
 

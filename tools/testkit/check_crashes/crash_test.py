@@ -17,11 +17,11 @@ from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple, TypeVar
 
 from shardkv.tools.testkit.check_crashes.folder import Tree, read_times, read_tree, write_tree
-from shardkv.tools.testkit.check_crashes.forks import DIES, HANGS, ForkRunner
+from shardkv.tools.testkit.check_crashes.forks import CAUSE_PROCESS_DIED, CAUSE_TIMEOUT, ForkRunner
 from shardkv.tools.testkit.check_crashes.functions import (
     ForkFailure,
-    Function,
     Misuse,
+    UserFunction,
     call,
     has_busy_threads,
     refusal_error,
@@ -30,45 +30,47 @@ from shardkv.tools.testkit.check_crashes.functions import (
 from shardkv.tools.testkit.check_crashes.inherited_state import InheritedState
 from shardkv.tools.testkit.check_crashes.injector import Injector
 from shardkv.tools.testkit.check_crashes.replay import Acknowledged, Replay
-from shardkv.tools.testkit.check_crashes.side_effects import CROSSED
+from shardkv.tools.testkit.check_crashes.side_effects import CROSS_FOLDER_RENAME_HINT
 from shardkv.tools.testkit.check_crashes.source_lines import mark_lines
 from shardkv.tools.testkit.check_crashes.strace_parser import (
-    ACKNOWLEDGED,
-    LINE,
-    READY,
-    RETURNED,
+    ACKNOWLEDGED_MARK,
+    READY_MARK,
+    RETURNED_MARK,
+    SOURCE_LINE_MARK,
     CheckTraceParser,
     TraceParser,
     open_files_mark,
 )
 from shardkv.tools.testkit.powercut.disk import BEGIN, Mark
-from shardkv.tools.testkit.powercut.recording import SHARED_FILES, BadTrace
-from shardkv.tools.testkit.world.in_process_check import NOT_STRICT, CleanExit, takes_returned_flag
+from shardkv.tools.testkit.powercut.recording import MMAPPED_FILE_SUFFIXES, BadTrace
+from shardkv.tools.testkit.world.in_process_check import NOT_STRICT_HINT, CleanExit, takes_returned_flag
 
-WATCHED_CHECKS = 10
+MAX_TRACED_CHECKS = 10
 """The maximum number of checks that run under strace. Tracing stops as soon as a check has looked at the folder."""
-ACKNOWLEDGE = "Write `action(acknowledge)`, call `acknowledge(value)` in it, and write `check(returned, acknowledged)`"
-ACTION, RECOVERY = "setup or the action", "the recovery"
-W = TypeVar("W", bound=TraceParser)
-Marker = Callable[[str], None]
+ACKNOWLEDGE_USAGE_HINT = (
+    "Write `action(acknowledge)`, call `acknowledge(value)` in it, and write `check(returned, acknowledged)`"
+)
+ACTION_LABEL, RECOVERY_LABEL = "setup or the action", "the recovery"
+ParserT = TypeVar("ParserT", bound=TraceParser)
+MarkWriter = Callable[[str], None]
 
 
 class StateAfterFault(NamedTuple):
-    """The files that a fault has left (`tree`), and what the program had promised by then (`owed`).
+    """The files that a fault has left (`tree`), and what the program had promised by then (`promised`).
 
-    The program had acknowledged the first `owed.acknowledged` of the `values`.
+    The program had acknowledged the first `promised.acknowledged` of the `values`.
     """
 
     tree: Tree
-    owed: Acknowledged
+    promised: Acknowledged
     values: list[object]
 
 
 @dataclass
 class RecordedRun:
-    """The record of one run of the action or of the recovery. `who` says which of the two."""
+    """The record of one run of the action or of the recovery. `label` says which of the two."""
 
-    who: str
+    label: str
     start: StateAfterFault
     end: Replay
     values: list[object]
@@ -78,7 +80,7 @@ class RecordedRun:
     times: dict[str, tuple[int, int]] = field(default_factory=dict)
     """The access and change times of the files after `setup`, by path."""
     gaps: set[str] = field(default_factory=set)
-    bounds: list[str] = field(default_factory=list)
+    limit_remarks: list[str] = field(default_factory=list)
     """Remarks for the summary about buffered writes that were not tried as interrupt points."""
     ending: str = ""
     """How the run has ended after an injected fault. Empty if the function returned normally."""
@@ -115,19 +117,19 @@ class CrashTest:
 
     forks: ForkRunner
     before: Tree
-    action: Function
-    check: Function
-    setup: Function | None
-    recover: Function | None
+    action: UserFunction
+    check: UserFunction
+    setup: UserFunction | None
+    recover: UserFunction | None
     runs: int
     strict: bool
     runner: asyncio.Runner | None = None
 
     def __post_init__(self) -> None:
         self.warnings: dict[str, None] = {}
-        self.real = [self.before]
+        self.real_trees = [self.before]
         """The folder before `setup`, after it, and after the action. Files take their times from these."""
-        self._memory, self._random = InheritedState(self.check), random.getstate()
+        self._inherited, self._random = InheritedState(self.check), random.getstate()
         self._arguments = (
             2 if requires_argument(self.check, 1, "acknowledged") else int(takes_returned_flag(self.check))
         )
@@ -136,53 +138,55 @@ class CrashTest:
 
     # --- in the forks ----------------------------------------------------------------------------------------------------
 
-    def _run_program(self, who: str, injector: Injector | None, names_lines: bool, probe: _TraceHandle) -> list[object]:
-        """Run `setup` and the action, or else the recovery, depending on `who`. This is called inside the fork.
+    def _run_program(
+        self, who: str, injector: Injector | None, names_lines: bool, handle: _TraceHandle
+    ) -> list[object]:
+        """Run `setup` and the action, or else the recovery, depending on `label`. This is called inside the fork.
 
         Return five items: which of the check's variables the run has changed, what it raised after a fault, what could
         not be tested, the times of the files after `setup`, and remarks on the buffered writes that were not tried.
         """
-        self._memory.clear_caches()
+        self._inherited.clear_caches()
         function, changed, times = partial(call, self.runner, self.recover or self.action), [], {}
-        if who == ACTION:
+        if who == ACTION_LABEL:
             random.setstate(self._random)  # a fork reseeds `random`
             if self.setup:
                 call(self.runner, self.setup)
                 times = {} if injector and injector.fault else read_times(self.forks.folder)
-            changed = self._memory.changed(self._memory.first)
-            arguments = [partial(_acknowledge, probe.mark)] if requires_argument(self.action, 0, "acknowledge") else []
+            changed = self._inherited.changed(self._inherited.initial_fingerprints)
+            arguments = [partial(_acknowledge, handle.mark)] if requires_argument(self.action, 0, "acknowledge") else []
             function = partial(call, self.runner, self.action, *arguments)
-        probe.mark(READY)
+        handle.mark(READY_MARK)
         if names_lines:
-            mark_lines(probe.trace, probe.marks.fileno(), lambda text: probe.mark(LINE + text))
+            mark_lines(handle.trace, handle.marks.fileno(), lambda text: handle.mark(SOURCE_LINE_MARK + text))
         raised, gaps = "", list[str]()
         if injector:
             raised, gaps = injector.run(function, self.runner)
         else:
             function()
-        if who == ACTION:
+        if who == ACTION_LABEL:
             if not raised:
-                probe.mark(RETURNED)
-            changed += self._memory.changed(self._memory.first)
+                handle.mark(RETURNED_MARK)
+            changed += self._inherited.changed(self._inherited.initial_fingerprints)
             gaps += ["what threads do after the action returns (join them in it)"] if has_busy_threads() else []
         return [changed, raised, gaps, times, injector.coverage_gaps() if injector else []]
 
-    def _check(self, owed: Acknowledged, values: list[object]) -> list[int | str]:
+    def _check(self, promised: Acknowledged, values: list[object]) -> list[int | str]:
         """Run the user's recovery, if any, and then the check. This is called inside the fork.
 
         Return the indexes of the variables that the check has changed, followed by a remark if it ended with
         `sys.exit(0)`.
         """
-        self._memory.clear_caches()
+        self._inherited.clear_caches()
         if self.recover:
             call(self.runner, self.recover)
-        was = self._memory.fingerprints() if self.recover else self._memory.first
-        arguments = owed.returned, values[: owed.acknowledged]
+        was = self._inherited.fingerprints() if self.recover else self._inherited.initial_fingerprints
+        arguments = promised.returned, values[: promised.acknowledged]
         if (result := call(self.runner, self.check, *arguments[: self._arguments])) is False:
             raise AssertionError("the check returned False")
         if not isinstance(result, bool | CleanExit | None):
             raise Misuse(f"check_crashes: the check returned {result!r:.60}: use `assert`, or return True or False")
-        return [*self._memory.changed(was), *([result.remark] if isinstance(result, CleanExit) else [])]
+        return [*self._inherited.changed(was), *([result.remark] if isinstance(result, CleanExit) else [])]
 
     # --- in the test -----------------------------------------------------------------------------------------------------
 
@@ -191,19 +195,19 @@ class CrashTest:
         list the points at which faults of these `kinds` could be injected."""
         __tracebackhide__ = True
         if self._arguments == 2 and list(inspect.signature(self.check).parameters)[1:2] == ["returned"]:
-            raise TypeError(f"check_crashes: the check's arguments are in the wrong order. {ACKNOWLEDGE}")
-        run = self._record(ACTION, StateAfterFault(self.before, Acknowledged(), []), kinds)
+            raise TypeError(f"check_crashes: the check's arguments are in the wrong order. {ACKNOWLEDGE_USAGE_HINT}")
+        run = self._record(ACTION_LABEL, StateAfterFault(self.before, Acknowledged(), []), kinds)
         if not run.end.has_changed:
             raise refusal_error(f"the action changed no file in {self.forks.folder}, so no power cut can harm it")
         if run.times:
-            ready = next(at for at, step in enumerate(run.parser.steps) if step.action == Mark(READY))
+            ready = next(at for at, step in enumerate(run.parser.steps) if step.action == Mark(READY_MARK))
             tree = Replay(run.parser, Acknowledged(), set()).advance_to(ready).tree()
-            self.real.append({name: one._replace(times_ns=run.times.get(name)) for name, one in tree.items()})
-        self.real.append(read_tree(self.forks.folder))
+            self.real_trees.append({name: one._replace(times_ns=run.times.get(name)) for name, one in tree.items()})
+        self.real_trees.append(read_tree(self.forks.folder))
         if bool(run.values) != (self._arguments == 2):
             what = "the check does not take the values" if run.values else "the action acknowledged nothing"
-            self._warn_or_refuse(f"{what}. {ACKNOWLEDGE}")
-        failure = self.check_state(StateAfterFault(tree := run.end.tree(), run.end.owed, run.values))
+            self._warn_or_refuse(f"{what}. {ACKNOWLEDGE_USAGE_HINT}")
+        failure = self.check_state(StateAfterFault(tree := run.end.tree(), run.end.promised, run.values))
         self._flag_changed_variables(run.changed)
         if failure:
             text = (
@@ -217,7 +221,7 @@ class CrashTest:
         """Run the user's recovery function on the files of `state` without a fault, and record its file calls. Also list
         the points at which faults of these `kinds` could be injected."""
         __tracebackhide__ = True
-        return self._record(RECOVERY, state, kinds)
+        return self._record(RECOVERY_LABEL, state, kinds)
 
     def _record(self, who: str, start: StateAfterFault, kinds: Sequence[str]) -> RecordedRun:
         __tracebackhide__ = True
@@ -226,8 +230,8 @@ class CrashTest:
             injector = Injector(self.forks.folder, lists_writes="interrupt" in kinds)
         run = self._run(who, start, injector, names_lines=True)
         trees = read_tree(self.forks.folder), run.end.tree()
-        real, told = ({(name, one[name].content) for name in one} for one in trees)
-        for name in sorted(name for name, _ in real ^ told if not name.endswith(SHARED_FILES)):
+        real, replayed = ({(name, one[name].content) for name in one} for one in trees)
+        for name in sorted(name for name, _ in real ^ replayed if not name.endswith(MMAPPED_FILE_SUFFIXES)):
             raise refusal_error(
                 f"{name!r} is not as the recording says. It was changed by a process that the action did not start, by "
                 "an unknown call, or by two writes at the same moment"
@@ -239,37 +243,37 @@ class CrashTest:
                 "the modes of files during the action, because something unrecorded, such as an ACL, has set one"
             )
             run.parser.forget_modes()
-            run.end = Replay(run.parser, start.owed, set()).advance_to(len(run.parser.steps))
+            run.end = Replay(run.parser, start.promised, set()).advance_to(len(run.parser.steps))
         return run
 
     def rerun(self, run: RecordedRun, injector: Injector, *, names_lines: bool) -> RecordedRun:
         """Repeat a recorded run from the same files, with the fault of `injector`. The folder stays as the run leaves it.
         With `names_lines`, the source line of each file call is recorded too."""
         __tracebackhide__ = True
-        return self._run(run.who, run.start, injector, names_lines=names_lines)
+        return self._run(run.label, run.start, injector, names_lines=names_lines)
 
     def _run(self, who: str, start: StateAfterFault, injector: Injector | None, *, names_lines: bool) -> RecordedRun:
         __tracebackhide__ = True
-        write_tree(self.forks.folder, start.tree, *self.real)
-        result, watcher = self._run_traced(
+        write_tree(self.forks.folder, start.tree, *self.real_trees)
+        result, parser = self._run_traced(
             partial(self._run_program, who, injector, names_lines), start.tree, TraceParser, who, injector
         )
-        is_struck = bool(injector and injector.struck)
-        if isinstance(result, ForkFailure) and not (is_struck and result.cause in (DIES, HANGS)):
+        is_struck = bool(injector and injector.faulted_call)
+        if isinstance(result, ForkFailure) and not (is_struck and result.cause in (CAUSE_PROCESS_DIED, CAUSE_TIMEOUT)):
             raise _error_without_a_fault(who, result, injector)
-        marks = [one.action.text for one in watcher.steps if one.moment is BEGIN and isinstance(one.action, Mark)]
-        values = [*start.values, *(literal_eval(text[1:]) for text in marks if text[0] == ACKNOWLEDGED)]
+        marks = [one.action.text for one in parser.steps if one.moment is BEGIN and isinstance(one.action, Mark)]
+        values = [*start.values, *(literal_eval(text[1:]) for text in marks if text[0] == ACKNOWLEDGED_MARK)]
         run = RecordedRun(
-            who, start, Replay(watcher, start.owed, set()).advance_to(len(watcher.steps)), values, injector
+            who, start, Replay(parser, start.promised, set()).advance_to(len(parser.steps)), values, injector
         )
         if not isinstance(result, ForkFailure):
-            run.changed, raised, gaps, run.times, run.bounds = result
+            run.changed, raised, gaps, run.times, run.limit_remarks = result
             run.ending, run.gaps = raised and f"raise {raised}", {*gaps, *(injector.gaps if injector else ())}
-        elif result.cause == HANGS:
-            run.hang = result._replace(title=f"{'the action' if who == ACTION else who} hangs: {result.title}")
+        elif result.cause == CAUSE_TIMEOUT:
+            run.hang = result._replace(title=f"{'the action' if who == ACTION_LABEL else who} hangs: {result.title}")
         else:
             run.ending = "the process ends"
-        if self.forks.has_killed_children and who == ACTION:
+        if self.forks.has_killed_children and who == ACTION_LABEL:
             run.gaps.add("what child processes do after the action returns (wait for them in it)")
         return run
 
@@ -277,60 +281,60 @@ class CrashTest:
         self,
         function: Callable[[_TraceHandle], object],
         tree: Tree,
-        kind: type[W],
+        kind: type[ParserT],
         who: str,
         injector: Injector | None = None,
-    ) -> tuple[Any, W]:
+    ) -> tuple[Any, ParserT]:
         def marked() -> object:
             if scratch:
                 os.environ["TMPDIR"] = tempfile.tempdir = scratch
             if injector:
-                injector.connect(probe.marks.fileno())
-            probe.mark(open_files_mark())
-            return function(probe)
+                injector.connect(handle.marks.fileno())
+            handle.mark(open_files_mark())
+            return function(handle)
 
         __tracebackhide__ = True
         with ExitStack() as stack:
             trace = Path(stack.enter_context(tempfile.NamedTemporaryFile(prefix="trace-")).name)
-            probe, scratch = _TraceHandle(trace, stack.enter_context(Path(os.devnull).open("wb", 0))), ""
+            handle, scratch = _TraceHandle(trace, stack.enter_context(Path(os.devnull).open("wb", 0))), ""
             if injector and injector.fault:  # after a fault, even a correct program may leave a temporary file
                 scratch = stack.enter_context(tempfile.TemporaryDirectory())
-            watcher = kind(self.forks.folder, tree, probe.marks.fileno())
-            result = self.forks.record(marked, trace, probe.marks.fileno(), kind.also, injector)
+            parser = kind(self.forks.folder, tree, handle.marks.fileno())
+            result = self.forks.record(marked, trace, handle.marks.fileno(), kind.extra_calls, injector)
             try:
-                if not isinstance(result, ForkFailure) or (injector and injector.struck):
-                    watcher.read(trace)
+                if not isinstance(result, ForkFailure) or (injector and injector.faulted_call):
+                    parser.read(trace)
             except BadTrace as error:
                 raise refusal_error(str(error)) from None
-        for escape in watcher.outside_changes()[:1]:
-            if injector and injector.fault and injector.struck:
-                fault = injector.fault.describe(injector.struck) if self.strict else injector.fault.kind
+        for escape in parser.outside_changes()[:1]:
+            if injector and injector.fault and injector.faulted_call:
+                fault = injector.fault.describe(injector.faulted_call) if self.strict else injector.fault.kind
                 self._warn_or_refuse(
                     f"{who} {escape} after a fault ({fault}). That is outside of the folder, and is not undone"
                 )
             elif not (injector and injector.fault) or self.strict:
                 self._warn_or_refuse(f"{who} {escape}. That is outside of the folder, so no power cut undoes it")
-        return result, watcher
+        return result, parser
 
     def check_state(self, state: StateAfterFault) -> ForkFailure | None:
         """Write the files of `state` into the folder, and run the user's recovery and check on them in a new forked
         process. Return the failure, or None if the check passes."""
         __tracebackhide__ = True
-        write_tree(self.forks.folder, state.tree, *self.real)
+        write_tree(self.forks.folder, state.tree, *self.real_trees)
         self._checks += 1
-        check = partial(self._check, state.owed, state.values)
-        if self._has_looked or self._checks > WATCHED_CHECKS:
+        check = partial(self._check, state.promised, state.values)
+        if self._has_looked or self._checks > MAX_TRACED_CHECKS:
             result = self.forks.run(check)
         else:
-            result, watcher = self._run_traced(lambda _: check(), state.tree, CheckTraceParser, "the check")
-            self._has_looked, self._opened = watcher.has_looked, watcher.opened
+            result, parser = self._run_traced(lambda _: check(), state.tree, CheckTraceParser, "the check")
+            self._has_looked, self._opened = parser.has_looked, parser.opened
         if isinstance(result, ForkFailure):
             if result.ends_test:
                 raise result.error()
             return result
         self._exits.update(one for one in result if isinstance(one, str))
         self._changed_by_checks.update(changed := [one for one in result if isinstance(one, int)])
-        for variable in (self._memory.variables[at] for at in changed):
+        for variable in (self._inherited.variables[at] for at in changed):
             if variable.is_direct:
                 text = f"the check changes `{variable.name}`, but only in its own process: the test will not see that"
                 self.warnings[text] = None
@@ -343,7 +347,7 @@ class CrashTest:
         is_unread = not has_failed and bool(self._written) and not self._written & self._opened
         if not self._has_looked and not has_failed:
             self._warn_or_refuse(f"the check never looked at a file in {self.forks.folder}. Let it read from the disk")
-        if is_unread and self._memory.can_cache:
+        if is_unread and self._inherited.can_cache:
             name = min(self._written)
             self._warn_or_refuse(
                 f"the check did not open {name!r}, so a cache may have answered. Make new objects in it"
@@ -353,7 +357,7 @@ class CrashTest:
     def _flag_changed_variables(self, changed: list[int]) -> None:
         __tracebackhide__ = True
         for at in changed:
-            variable = self._memory.variables[at]
+            variable = self._inherited.variables[at]
             # Otherwise it is a cache that the check refills.
             if variable.is_direct or at not in self._changed_by_checks:
                 self._warn_or_refuse(
@@ -366,18 +370,18 @@ class CrashTest:
     def _warn_or_refuse(self, text: str, *, is_certain: bool = True) -> None:
         __tracebackhide__ = True
         if self.strict and is_certain:
-            raise refusal_error(f"{text}. {NOT_STRICT}")
+            raise refusal_error(f"{text}. {NOT_STRICT_HINT}")
         self.warnings[text] = None
 
 
 def _error_without_a_fault(who: str, failure: ForkFailure, injector: Injector | None) -> BaseException:
     """Return the exception for a run that has failed before any fault struck."""
     error: BaseException
-    if failure.side_effect == CROSSED and not failure.ends_test:
-        error = refusal_error(f"{who} cannot be judged. {CROSSED}")
+    if failure.side_effect == CROSS_FOLDER_RENAME_HINT and not failure.ends_test:
+        error = refusal_error(f"{who} cannot be judged. {CROSS_FOLDER_RENAME_HINT}")
         error.__cause__ = failure.error()
         return error
-    if failure.cause == DIES:
+    if failure.cause == CAUSE_PROCESS_DIED:
         advice = "It must return, raise or call sys.exit: after os._exit nobody can tell whether it succeeded"
         failure = failure._replace(title=f"check_crashes: {who} did not return: {failure.title}. {advice}")
     error = failure.error()
@@ -388,10 +392,10 @@ def _error_without_a_fault(who: str, failure: ForkFailure, injector: Injector | 
     return error
 
 
-def _acknowledge(mark: Marker, value: object) -> None:
+def _acknowledge(mark: MarkWriter, value: object) -> None:
     with suppress(ValueError, SyntaxError):
         if literal_eval(text := repr(value)) == value:
-            return mark(ACKNOWLEDGED + text)
+            return mark(ACKNOWLEDGED_MARK + text)
     raise Misuse(
         "check_crashes: acknowledge takes numbers, strings, bytes, None, and tuples, lists, sets and dicts of these, "
         f"not {value!r:.60}"

@@ -19,17 +19,17 @@ from types import ModuleType
 from typing import NamedTuple
 
 from shardkv.tools.testkit.check_crashes.functions import refusal_error
-from shardkv.tools.testkit.powercut.disk import SOCKET, make_link
-from shardkv.tools.testkit.powercut.program import FILES_BYTES_MAX
+from shardkv.tools.testkit.powercut.disk import SOCKET_LINK_TARGET, make_link
+from shardkv.tools.testkit.powercut.program import MAX_FOLDER_BYTES
 
-_ENDINGS = (signal.SIGTERM, signal.SIGHUP)
+_TERMINATION_SIGNALS = (signal.SIGTERM, signal.SIGHUP)
 
 
 class Entry(NamedTuple):
     """One item of a directory tree.
 
     `content` is bytes for a file, None for a directory, and a str for a symbolic link (its target) or a socket
-    (`SOCKET`). Hard links have the same `inode`.
+    (`SOCKET_LINK_TARGET`). Hard links have the same `inode`.
     """
 
     content: bytes | str | None
@@ -76,7 +76,7 @@ def moved_aside(folder: Path) -> Iterator[Tree]:
         before, mode, undo = read_tree(folder), folder.stat().st_mode, ExitStack()
     except PermissionError as error:
         raise refusal_error(f"{error.filename} cannot be read, and each state needs a copy of it") from None
-    for name in (name for name, entry in before.items() if entry.content == SOCKET):
+    for name in (name for name, entry in before.items() if entry.content == SOCKET_LINK_TARGET):
         raise refusal_error(f"{folder / name} is a socket, whose server a copy would lack. Start the server in `setup`")
     with _raise_on_termination():
         try:
@@ -125,7 +125,7 @@ def _raise_terminated(number: int, _: object) -> None:
 def restore_signals() -> None:
     """Give SIGTERM and SIGHUP their default action back, if `moved_aside` has replaced it. Each forked process calls this
     first."""
-    for number in _ENDINGS:
+    for number in _TERMINATION_SIGNALS:
         if signal.getsignal(number) is _raise_terminated:
             signal.signal(number, signal.SIG_DFL)
 
@@ -138,7 +138,7 @@ def _raise_on_termination() -> Iterator[None]:
         yield
         return
     try:
-        for number in _ENDINGS:
+        for number in _TERMINATION_SIGNALS:
             if signal.getsignal(number) is signal.SIG_DFL:
                 signal.signal(number, _raise_terminated)
         yield
@@ -155,7 +155,9 @@ def _defer_signals() -> Iterator[None]:
     """Delay SIGINT, SIGALRM (from pytest-timeout), SIGTERM and SIGHUP until the block ends. This works only in the main
     thread."""
     numbers = (
-        (signal.SIGINT, signal.SIGALRM, *_ENDINGS) if threading.current_thread() is threading.main_thread() else ()
+        (signal.SIGINT, signal.SIGALRM, *_TERMINATION_SIGNALS)
+        if threading.current_thread() is threading.main_thread()
+        else ()
     )
     with ExitStack() as later, ExitStack() as handlers:
         for number in (number for number in numbers if signal.getsignal(number) is not None):
@@ -189,15 +191,15 @@ def read_tree(folder: Path) -> Tree:
     tree, size_bytes, paths = {}, 0, sorted(folder.iterdir())
     for path in paths:
         status = path.lstat()
-        if (size_bytes := size_bytes + status.st_size) > FILES_BYTES_MAX:
-            raise refusal_error(f"{folder} has over {FILES_BYTES_MAX >> 20} MiB, and is written once for each state")
+        if (size_bytes := size_bytes + status.st_size) > MAX_FOLDER_BYTES:
+            raise refusal_error(f"{folder} has over {MAX_FOLDER_BYTES >> 20} MiB, and is written once for each state")
         content: bytes | str | None = None
         if stat.S_ISDIR(status.st_mode):
             paths += sorted(path.iterdir())
         elif stat.S_ISLNK(status.st_mode):
             content = os.readlink(path)
         elif stat.S_ISSOCK(status.st_mode):
-            content = SOCKET
+            content = SOCKET_LINK_TARGET
         elif stat.S_ISREG(status.st_mode):
             content = path.read_bytes()
         else:

@@ -23,11 +23,11 @@ from shardkv.tools.testkit.world.base.current import NotSimulated
 from shardkv.tools.testkit.world.in_process_check import as_clean_exit, is_failure
 from shardkv.tools.testkit.world.sweeps.sweep import RunOutcome
 
-Function = Callable[..., object]
-OUR_FILES = __file__.removesuffix("functions.py")
-NOT_ON_TRIO = ("no running event loop", "no current event loop", "trio.run received unrecognized yield")
+UserFunction = Callable[..., object]
+OWN_SOURCE_DIRECTORY = __file__.removesuffix("functions.py")
+ASYNCIO_ON_TRIO_MESSAGES = ("no running event loop", "no current event loop", "trio.run received unrecognized yield")
 """Parts of the error messages that appear when Trio runs a coroutine that was written for asyncio."""
-noted_errors: list[BaseException] = []
+thread_and_subtest_errors: list[BaseException] = []
 """In a forked process, this collects the errors of threads and subtests. They make the run fail even if its function
 returns."""
 
@@ -48,7 +48,7 @@ def refusal_error(text: str) -> NotSimulated:
     return NotSimulated(f"check_crashes: {text}")
 
 
-def requires_argument(function: Function, position: int, name: str) -> bool:
+def requires_argument(function: UserFunction, position: int, name: str) -> bool:
     """Return whether `function` has a required positional parameter at index `position`.
 
     A decorator may supply arguments itself, so a parameter of a wrapped function counts only if it is called `name`.
@@ -61,7 +61,7 @@ def requires_argument(function: Function, position: int, name: str) -> bool:
     return False
 
 
-def call(runner: asyncio.Runner | None, function: Function, *args: object) -> object:
+def call(runner: asyncio.Runner | None, function: UserFunction, *args: object) -> object:
     """Call one of the user's functions. Without a runner, an async one runs on Trio. `sys.exit(0)` counts as a return."""
     pid = os.getpid()
     try:
@@ -72,7 +72,7 @@ def call(runner: asyncio.Runner | None, function: Function, *args: object) -> ob
         return as_clean_exit(error)
 
 
-def _call(runner: asyncio.Runner | None, function: Function, *args: object) -> object:
+def _call(runner: asyncio.Runner | None, function: UserFunction, *args: object) -> object:
     result = function(*args)
     if inspect.isgenerator(result) or inspect.isasyncgen(result):
         raise Misuse(f"check_crashes: {function!r} returns a generator, whose code would never run")
@@ -85,7 +85,7 @@ def _call(runner: asyncio.Runner | None, function: Function, *args: object) -> o
     try:
         return runner.run(awaited()) if runner else trio.run(awaited)
     except (RuntimeError, TypeError) as error:
-        if not runner and any(words in str(error) for words in NOT_ON_TRIO):
+        if not runner and any(words in str(error) for words in ASYNCIO_ON_TRIO_MESSAGES):
             raise NeedsAsyncio from None
         raise
 
@@ -141,11 +141,11 @@ class ForkFailure(NamedTuple):
     @classmethod
     def of(cls, error: BaseException) -> ForkFailure:
         """Build the description of the exception `error`. This is called in the fork."""
-        ending, told = RunOutcome.of(error), traceback.TracebackException.from_exception(error)
-        told.stack[:] = [frame for frame in told.stack if not frame.filename.startswith(OUR_FILES)]
+        ending, trace = RunOutcome.of(error), traceback.TracebackException.from_exception(error)
+        trace.stack[:] = [frame for frame in trace.stack if not frame.filename.startswith(OWN_SOURCE_DIRECTORY)]
         classes = [_class_id(kind) for kind in type(error).__mro__]
         ends_test = isinstance(error, NotSimulated | Misuse) or not is_failure(error)
-        stack = "".join(told.format()).removesuffix(f"AssertionError: {error}\n")  # or pytest's details come twice
+        stack = "".join(trace.format()).removesuffix(f"AssertionError: {error}\n")  # or pytest's details come twice
         return cls(ending.error, ending.cause, stack, str(error), classes, ends_test, explain_side_effect(error))
 
     def error(self) -> BaseException:

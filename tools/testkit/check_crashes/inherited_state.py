@@ -37,7 +37,7 @@ class InheritedState(ModuleState):
     def __init__(self, check: Callable[..., object]) -> None:
         super().__init__()
         self.variables = [Variable("the check itself", lambda: check)]
-        self._home: dict[str, Any] | None = None
+        self._check_globals: dict[str, Any] | None = None
         seen = {}
         for variable in self.variables:
             if id(value := variable.read()) not in seen:
@@ -48,7 +48,7 @@ class InheritedState(ModuleState):
         caches = [one for one in (*gc.get_objects(), *seen.values()) if type(one) is _lru_cache_wrapper]
         self.caches = [one for one in caches if one.cache_info().currsize and not _is_tool_cache(one)]
         self.variables = [one for one in self.variables if type(one.read()) not in (FunctionType, ModuleType)]
-        self.first = self.fingerprints()
+        self.initial_fingerprints = self.fingerprints()
 
     def clear_caches(self) -> None:
         """Empty the inherited `functools` caches, so that they are as in a new process."""
@@ -86,11 +86,13 @@ class InheritedState(ModuleState):
 
     def _variables_of_function(self, function: FunctionType, by: Variable) -> Iterator[Variable]:
         code, space = function.__code__, function.__globals__
-        if not is_user_code(space, code.co_filename) and (self._home is not None or hasattr(function, "__wrapped__")):
+        if not is_user_code(space, code.co_filename) and (
+            self._check_globals is not None or hasattr(function, "__wrapped__")
+        ):
             yield by._replace(read=partial(vars(function).get, "__wrapped__"))
             return
-        is_direct = self._home is None or (space is self._home and bool(code.co_freevars))
-        self._home = self._home or space
+        is_direct = self._check_globals is None or (space is self._check_globals and bool(code.co_freevars))
+        self._check_globals = self._check_globals or space
         names, cells = _names_in_code(code), zip(code.co_freevars, function.__closure__ or (), strict=True)
         defaults = dict(
             zip(code.co_varnames[: code.co_argcount][::-1], (function.__defaults__ or ())[::-1], strict=False)
@@ -100,7 +102,7 @@ class InheritedState(ModuleState):
             *(by._replace(name=name, read=partial(_cell_contents, cell)) for name, cell in cells),
             *(by._replace(name=name, read=partial(defaults.get, name)) for name in defaults),
             *(
-                Variable(name, partial(space.get, name), is_direct, space is self._home)
+                Variable(name, partial(space.get, name), is_direct, space is self._check_globals)
                 for name in sorted(names.variables)
             ),
         ]

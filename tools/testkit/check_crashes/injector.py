@@ -22,20 +22,22 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from shardkv.tools.testkit.check_crashes.buffered import ANNOUNCEMENT, BufferedWrites, WritePoint
+from shardkv.tools.testkit.check_crashes.buffered import WRITE_POINT_MARK_PREFIX, BufferedWrites, WritePoint
 from shardkv.tools.testkit.check_crashes.exit_handlers import ExitHandlers
 from shardkv.tools.testkit.check_crashes.folder import is_in_folder
-from shardkv.tools.testkit.check_crashes.functions import Misuse, noted_errors
+from shardkv.tools.testkit.check_crashes.functions import Misuse, thread_and_subtest_errors
 from shardkv.tools.testkit.check_crashes.seccomp import InterceptedCall, install_filter, receive
 from shardkv.tools.testkit.world.base.current import NotSimulated
-from shardkv.tools.testkit.world.base.user_code import TOOLS
+from shardkv.tools.testkit.world.base.user_code import TEST_TOOL_PACKAGES
 from shardkv.tools.testkit.world.sweeps.sweep import RunOutcome
 
-NO_SHORT_WRITES = "short writes, because pidfd_getfd is not permitted here (in Docker, use --cap-add SYS_PTRACE)"
-NOT_JOINED = "the exit during a thread's work: this Python does not wait for a thread whose join() was interrupted"
-_ON_DESCRIPTORS = {"close": "close", "fsync": "fsync", "fdatasync": "fsync", "ftruncate": "truncate"}
-_ON_DESCRIPTORS |= {"fallocate": "allocate"}
-_ON_PATHS = {
+NO_SHORT_WRITES_REMARK = "short writes, because pidfd_getfd is not permitted here (in Docker, use --cap-add SYS_PTRACE)"
+THREAD_NOT_JOINED_REMARK = (
+    "the exit during a thread's work: this Python does not wait for a thread whose join() was interrupted"
+)
+_DESCRIPTOR_CALL_VERBS = {"close": "close", "fsync": "fsync", "fdatasync": "fsync", "ftruncate": "truncate"}
+_DESCRIPTOR_CALL_VERBS |= {"fallocate": "allocate"}
+_PATH_CALL_ARGUMENTS = {
     **dict.fromkeys(("open", "creat"), ("open", None, 0)),
     **dict.fromkeys(("openat", "openat2"), ("open", 0, 1)),
     "mkdir": ("mkdir", None, 0),
@@ -55,7 +57,7 @@ _ON_PATHS = {
 """For each system call that takes a path: its name in reports, and the positions of the directory descriptor (or None) and
 of the path among its arguments."""
 _AT_FDCWD = -100
-_ARMED, _STRUCK = 0, 1
+_ARMED_FLAG_INDEX, _INJECTED_FLAG_INDEX = 0, 1
 
 
 class FileCall(NamedTuple):
@@ -130,7 +132,7 @@ class Injector:
         """In the fork: the program's `atexit` handlers, if the fault ends the program."""
         self._lists_writes = lists_writes
         self._writes: BufferedWrites | None = None
-        self.struck: FileCall | None = None
+        self.faulted_call: FileCall | None = None
         self.gaps: set[str] = set()
         self._count, self._listener, self._fails_next = 0, -1, ""
 
@@ -155,7 +157,10 @@ class Injector:
         os.close(listener)
         handler = signal.getsignal(signal.SIGINT)
         package = str(getattr(getattr(handler, "func", handler), "__module__", "")).partition(".")[0]
-        if handler in (signal.SIG_IGN, None) or package in (*TOOLS, "asyncio"):  # the test's, and not the program's
+        if handler in (signal.SIG_IGN, None) or package in (
+            *TEST_TOOL_PACKAGES,
+            "asyncio",
+        ):  # the test's, and not the program's
             signal.signal(signal.SIGINT, signal.default_int_handler)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGINT])
         point = self.fault.point if self.fault else None
@@ -178,22 +183,22 @@ class Injector:
         handlers = ExitHandlers()  # only now: a handler of `setup` may be the test's own cleanup of the folder
         try:
             try:
-                self._flags[_ARMED] = True
+                self._flags[_ARMED_FLAG_INDEX] = True
                 if self._writes:
                     self._writes.is_armed = True
                 function()
             finally:
                 if os.getpid() == pid:  # a fork of the program may also leave through here
-                    self._flags[_ARMED] = self._flags[_STRUCK]
+                    self._flags[_ARMED_FLAG_INDEX] = self._flags[_INJECTED_FLAG_INDEX]
                     signal.signal(signal.SIGINT, lambda *_: None)  # the signal for another thread's call may be late
         except BaseException as error:  # tidy: a program may answer a fault with any exception
-            if not self._flags[_STRUCK] or os.getpid() != pid or isinstance(error, NotSimulated | Misuse):
+            if not self._flags[_INJECTED_FLAG_INDEX] or os.getpid() != pid or isinstance(error, NotSimulated | Misuse):
                 raise
             raised = RunOutcome.of(error).error
-        if self.fault and self._flags[_STRUCK]:
+        if self.fault and self._flags[_INJECTED_FLAG_INDEX]:
             if raised or self.fault.kind == "interrupt":
                 gaps, self.due_handlers = _run_interpreter_shutdown(runner), handlers
-            noted_errors.clear()
+            thread_and_subtest_errors.clear()
         return raised, gaps
 
     # --- in the test -----------------------------------------------------------------------------------------------------
@@ -215,13 +220,13 @@ class Injector:
         elif request := receive(self._listener):
             call = None
             with suppress(OSError, OverflowError, struct.error):  # a bad descriptor or address; the kernel reports it
-                call = self._parse_file_call(request, position) if self._flags[_ARMED] else None
+                call = self._parse_file_call(request, position) if self._flags[_ARMED_FLAG_INDEX] else None
             request.answer(self._record_and_inject(request, call, pid) if call else None)
 
     def _parse_file_call(self, request: InterceptedCall, position: int) -> FileCall | None:
         name, arguments, size_bytes = request.name, request.arguments, 0
-        if name in _ON_PATHS:
-            verb, path = _ON_PATHS[name][0], _path(request)
+        if name in _PATH_CALL_ARGUMENTS:
+            verb, path = _PATH_CALL_ARGUMENTS[name][0], _path(request)
             flags = _open_flags(request) if verb == "open" else 0
             is_new = not os.path.lexists(path) and os.path.isdir(os.path.dirname(path))  # noqa: PTH112, PTH120
             if (flags & os.O_CREAT and is_new) or flags & os.O_TMPFILE == os.O_TMPFILE:  # type: ignore[attr-defined, unused-ignore]
@@ -229,7 +234,10 @@ class Injector:
             needs_space = verb == "create" or (verb in ("mkdir", "link") and is_new)
             is_inside = is_in_folder(self._folder, path) and not (path == self._folder and verb == "mkdir")
         else:
-            verb, path = _ON_DESCRIPTORS.get(name, "write"), os.readlink(f"/proc/{request.thread}/fd/{arguments[0]}")
+            verb, path = (
+                _DESCRIPTOR_CALL_VERBS.get(name, "write"),
+                os.readlink(f"/proc/{request.thread}/fd/{arguments[0]}"),
+            )
             if name == "write" and path == os.devnull:
                 return _announced_write(request, position)
             if (is_inside := is_in_folder(self._folder, path)) and verb == "write":
@@ -246,14 +254,14 @@ class Injector:
         kernel carry out the call."""
         if call.point:
             self.write_points.append(call.point)
-            if self.fault and not self.struck:  # a run with a fault announces only the chosen point
-                self.struck, self._flags[_STRUCK] = call, True
+            if self.fault and not self.faulted_call:  # a run with a fault announces only the chosen point
+                self.faulted_call, self._flags[_INJECTED_FLAG_INDEX] = call, True
                 _interrupt(request, pid)
             return None
         self.calls.append(call)
         if not (fault := self.fault) or fault.point or not calls_affected_by(fault.kind, [call]):
             return None
-        if self.struck:
+        if self.faulted_call:
             if call.verb == "write" and call.path == self._fails_next:
                 self._fails_next = ""
                 return -errno.ENOSPC
@@ -267,10 +275,12 @@ class Injector:
                 result = _write_a_part(request, call.size_bytes // 2)
             except OSError as error:
                 is_forbidden = error.errno in (errno.EPERM, errno.ENOSYS)
-                self.gaps.add(NO_SHORT_WRITES if is_forbidden else f"a short write, which failed: {error.strerror}")
+                self.gaps.add(
+                    NO_SHORT_WRITES_REMARK if is_forbidden else f"a short write, which failed: {error.strerror}"
+                )
                 return None
             self._fails_next = call.path if fault.fails == "once" else ""
-        self.struck, self._flags[_STRUCK] = call, True
+        self.faulted_call, self._flags[_INJECTED_FLAG_INDEX] = call, True
         if fault.kind == "interrupt":
             _interrupt(request, pid)
         return result
@@ -280,9 +290,9 @@ def _announced_write(request: InterceptedCall, position: int) -> FileCall | None
     """Return the buffered write that an intercepted write to /dev/null announces, or None if it is not an
     announcement."""
     _, address, size_bytes, *_ = request.arguments
-    if request.read_memory(address, min(size_bytes, len(ANNOUNCEMENT))) != ANNOUNCEMENT:
+    if request.read_memory(address, min(size_bytes, len(WRITE_POINT_MARK_PREFIX))) != WRITE_POINT_MARK_PREFIX:
         return None
-    path, fields = json.loads(request.read_memory(address, size_bytes).removeprefix(ANNOUNCEMENT))
+    path, fields = json.loads(request.read_memory(address, size_bytes).removeprefix(WRITE_POINT_MARK_PREFIX))
     point = WritePoint(*fields)
     return FileCall(f"buffered write {point.turn} to", path, False, 0, request.thread, position, point)
 
@@ -290,7 +300,7 @@ def _announced_write(request: InterceptedCall, position: int) -> FileCall | None
 def _path(request: InterceptedCall) -> str:
     """Return the real, absolute path that an intercepted system call refers to. Only `open` and `truncate` follow a
     symbolic link at the end of the path."""
-    verb, directory, path_argument = _ON_PATHS[request.name]
+    verb, directory, path_argument = _PATH_CALL_ARGUMENTS[request.name]
     base, thread = _AT_FDCWD if directory is None else ctypes.c_int(request.arguments[directory]).value, request.thread
     text = os.fsdecode(request.read_memory(request.arguments[path_argument], 4096).partition(b"\0")[0])
     path = Path(f"/proc/{thread}/cwd" if base == _AT_FDCWD else f"/proc/{thread}/fd/{base}", text)
@@ -352,4 +362,4 @@ def _run_interpreter_shutdown(runner: asyncio.Runner | None) -> list[str]:
     ]
     while any(thread.ident in sys._current_frames() for thread in left):
         select.poll().poll(5)
-    return [NOT_JOINED] if left else []
+    return [THREAD_NOT_JOINED_REMARK] if left else []

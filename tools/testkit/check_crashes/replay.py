@@ -14,13 +14,13 @@ from random import Random
 from typing import Any, NamedTuple
 
 from shardkv.tools.testkit.check_crashes.folder import Entry, Tree
-from shardkv.tools.testkit.check_crashes.strace_parser import ACKNOWLEDGED, READY, TraceParser
+from shardkv.tools.testkit.check_crashes.strace_parser import ACKNOWLEDGED_MARK, READY_MARK, TraceParser
 from shardkv.tools.testkit.powercut import disk as tape
-from shardkv.tools.testkit.powercut.rules import ONE_SIDED, TOO_MUCH
+from shardkv.tools.testkit.powercut.rules import ONE_SIDED_RENAME_REMARK, TOO_MANY_STATES_REMARK
 from shardkv.tools.testkit.world.disk.call_log import CallLog
 from shardkv.tools.testkit.world.disk.model import (
+    MAX_PAGE_VERSIONS_IN_SWEEP,
     PAGE_BYTES,
-    SWEPT_VERSIONS,
     Directory,
     DirectoryTree,
     File,
@@ -30,7 +30,7 @@ from shardkv.tools.testkit.world.disk.model import (
 )
 from shardkv.tools.testkit.world.disk.states import DiskState, DiskStates, UnsyncedChanges
 
-CHANGES = (tape.Write, tape.Resize, tape.NameChanges, tape.Chmod)
+FILE_CHANGE_ACTIONS = (tape.Write, tape.Resize, tape.NameChanges, tape.Chmod)
 
 
 class Acknowledged(NamedTuple):
@@ -40,25 +40,25 @@ class Acknowledged(NamedTuple):
     acknowledged: int = 0
 
 
-def crash_points(watcher: TraceParser) -> list[int]:
+def crash_points(parser: TraceParser) -> list[int]:
     """Return the indexes of the steps before which the power is cut, in the order in which to try them.
 
     The end of the recording comes first. The other points alternate between source lines, so that a short sample covers
     many lines.
     """
-    steps = watcher.steps
-    first = steps.index(next(step for step in steps if step.action == tape.Mark(READY))) + 1
+    steps = parser.steps
+    first = steps.index(next(step for step in steps if step.action == tape.Mark(READY_MARK))) + 1
     cuts = [at for at in range(first, len(steps)) if _is_sync_or_ack(steps[at]) or _is_change(steps[at])]
     Random(0).shuffle(cuts)
     seen, turn = Counter[tuple[str, type]](), {}
     for at in cuts:
-        seen[place := (watcher.lines[steps[at].call], type(steps[at].action))] += 1
+        seen[place := (parser.lines[steps[at].call], type(steps[at].action))] += 1
         turn[at] = seen[place]
     return [len(steps), *sorted(cuts, key=turn.__getitem__)]
 
 
 def _is_change(step: tape.Step) -> bool:
-    return step.moment is tape.BEGIN and isinstance(step.action, CHANGES)
+    return step.moment is tape.BEGIN and isinstance(step.action, FILE_CHANGE_ACTIONS)
 
 
 def _is_sync_or_ack(step: tape.Step) -> bool:
@@ -74,24 +74,24 @@ def _is_sync_or_ack(step: tape.Step) -> bool:
 class Replay:
     """The modelled disk after the first `cut` steps of a recording.
 
-    `owed` is what the program has acknowledged so far. Descriptions of the cases that the model does not try are added
+    `promised` is what the program has acknowledged so far. Descriptions of the cases that the model does not try are added
     to `gaps`.
     """
 
-    def __init__(self, watcher: TraceParser, owed: Acknowledged, gaps: set[str]) -> None:
-        self.parser, self.owed, self.cut, self._gaps = watcher, owed, 0, gaps
+    def __init__(self, parser: TraceParser, promised: Acknowledged, gaps: set[str]) -> None:
+        self.parser, self.promised, self.cut, self._gaps = parser, promised, 0, gaps
         self.has_changed = self._is_ready = False
         self.written: set[int] = set()
-        """The inodes of the files that were written since `READY`."""
+        """The inodes of the files that were written since `READY_MARK`."""
         self._names, self._log = DirectoryTree(), CallLog()
-        self._nodes: dict[int | None, Node] = {tape.ROOT: self._names.root}
-        self._paths: dict[int | None, str] = {tape.ROOT: "."}
+        self._nodes: dict[int | None, Node] = {tape.ROOT_NODE: self._names.root}
+        self._paths: dict[int | None, str] = {tape.ROOT_NODE: "."}
         self._when: dict[tuple[int, tape.CallPhase], int] = {}
         self._name_calls: dict[int, int] = {}
         self._since_sync: dict[File, list[tape.Step]] = {}
         self._modes: dict[Node, int | None] = {}
         self._remarks: list[str] = []
-        self._half: list[tuple[int, str, int | None]] = []
+        self._first_half_of_rename: list[tuple[int, str, int | None]] = []
 
     def advance_to(self, cut: int) -> Replay:
         """Apply the steps up to, but not including, the index `cut`, and return self. A replay cannot go backwards."""
@@ -105,14 +105,14 @@ class Replay:
         self._when.setdefault((step.call, step.moment), len(self._when))
         if self._is_ready and begins and not isinstance(action, tape.Sync | tape.Chmod):
             self.has_changed |= _is_change(step)
-            self._gaps.update([ONE_SIDED] if self._names.unsynced_targets else [])
+            self._gaps.update([ONE_SIDED_RENAME_REMARK] if self._names.unsynced_targets else [])
         match action:
             case tape.NewNode(node, True, _, mode) if begins:
                 self._nodes[node] = Directory()
                 self._modes[self._nodes[node]] = mode
             case tape.NewNode(node, _, target, mode) if begins:
                 self._paths[node] = "a file without a name"
-                self._nodes[node] = Symlink(target) if target else File(most_versions=SWEPT_VERSIONS)
+                self._nodes[node] = Symlink(target) if target else File(most_versions=MAX_PAGE_VERSIONS_IN_SWEEP)
                 self._modes[self._nodes[node]] = mode
             case tape.Chmod(node, mode) if begins:
                 self._log_call(step, f"chmod {self._paths[node]} ({mode:o})")
@@ -125,17 +125,17 @@ class Replay:
                 began = self._when[step.call, tape.BEGIN]
                 self._log_call(step, f"fsync {self._paths[node]}")
                 self._sync(self._nodes[node], lambda call: self._when.get((call, tape.END), began) < began)
-            case tape.Mark(text) if begins and text == READY:
+            case tape.Mark(text) if begins and text == READY_MARK:
                 for file in list(self._since_sync):
                     self._sync(file, lambda _: True)
                 self._names.sync_all()
                 self._log, self._is_ready, self.written = CallLog(), True, set()
-            case tape.Mark(text) if begins and text[0] == ACKNOWLEDGED:
+            case tape.Mark(text) if begins and text[0] == ACKNOWLEDGED_MARK:
                 self._log_call(step, f"acknowledge {text[1:41]}")
-                self.owed = Acknowledged(self.owed.returned, self.owed.acknowledged + 1)
+                self.promised = Acknowledged(self.promised.returned, self.promised.acknowledged + 1)
             case tape.Mark() if begins:
                 self._log.add("return", None)
-                self.owed = Acknowledged(True, self.owed.acknowledged)
+                self.promised = Acknowledged(True, self.promised.acknowledged)
 
     def _log_call(self, step: tape.Step, text: str) -> None:
         self._log.add(text if text.isprintable() else repr(text), self.parser.lines.get(step.call))
@@ -171,9 +171,9 @@ class Replay:
                 file.write(step.action.offset, step.action.data, synced=step.moment is tape.END)
 
     def _change_names(self, step: tape.Step, action: tape.NameChanges) -> None:
-        named = [*((action.directory, name, node) for name, node in action.names), *self._half]
-        self._half = named if action.other is not None and not self._half else []
-        if self._half:  # a rename between directories comes as two steps
+        named = [*((action.directory, name, node) for name, node in action.names), *self._first_half_of_rename]
+        self._first_half_of_rename = named if action.other is not None and not self._first_half_of_rename else []
+        if self._first_half_of_rename:  # a rename between directories comes as two steps
             return
         paths, changes = [], []
         for where, name, node in named:
@@ -219,7 +219,7 @@ class Replay:
             return
         states = DiskStates(self._unsynced, Random(0))
         yield from (state for _, state in states)
-        self._gaps.update([] if states.exact else [TOO_MUCH])
+        self._gaps.update([] if states.exact else [TOO_MANY_STATES_REMARK])
 
     def tree(self, state: DiskState | None = None) -> Tree:
         """Return the files that are left in the crash state `state`. With None, nothing is lost."""
@@ -263,8 +263,8 @@ class KillReplay(Replay):
     Here a state is the number of bytes of that write that were stored, or None.
     """
 
-    def __init__(self, watcher: TraceParser, owed: Acknowledged, gaps: set[str]) -> None:
-        super().__init__(watcher, owed, set())  # the limits of the disk model do not matter here
+    def __init__(self, parser: TraceParser, promised: Acknowledged, gaps: set[str]) -> None:
+        super().__init__(parser, promised, set())  # the limits of the disk model do not matter here
 
     def _next_write(self) -> tape.Write | None:
         for step in self.parser.steps[self.cut : self.cut + 1]:

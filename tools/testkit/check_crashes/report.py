@@ -11,44 +11,44 @@ from shardkv.tools.testkit.check_crashes.crash_test import CrashTest, RecordedRu
 from shardkv.tools.testkit.check_crashes.folder import write_tree
 from shardkv.tools.testkit.check_crashes.sweeps import BaseSweep, FaultSweep, InterruptSweep, KillSweep, PowerCutSweep
 from shardkv.tools.testkit.world.base.current import active
-from shardkv.tools.testkit.world.in_process_check import SHOWN, replace_kept_folder
+from shardkv.tools.testkit.world.in_process_check import MAX_CAUSES_SHOWN, replace_kept_folder
 from shardkv.tools.testkit.world.sweeps.sweep import is_interruption
 
-KINDS: dict[str, tuple[type[BaseSweep], str]] = {
+SWEEPS_BY_FAULT_KIND: dict[str, tuple[type[BaseSweep], str]] = {
     "crash": (PowerCutSweep, "a power cut"),
     "kill": (KillSweep, "a kill"),
     "interrupt": (InterruptSweep, "an interrupt (Ctrl-C)"),
     "disk-full": (FaultSweep, "a full disk"),
 }
 """For each kind of fault: the class of its sweep, and its name in reports."""
-NOT_COMBINED = "left out: a kill and a restart, and then a power cut"
+KINDS_NOT_COMBINED_REMARK = "left out: a kill and a restart, and then a power cut"
 
 
-def run_sweeps(trial: CrashTest, kinds: tuple[str, ...]) -> str:
+def run_sweeps(test: CrashTest, kinds: tuple[str, ...]) -> str:
     """Run one crash test on real files: try each of the `kinds` of fault ("crash" for a power cut, "kill", "interrupt" or
     "disk-full") at many points of the user's program.
 
-    `trial` holds the user's functions: the action to test, and the check that verifies the files after a fault. Return a
+    `test` holds the user's functions: the action to test, and the check that verifies the files after a fault. Return a
     summary of what was tried if the check always passes. Otherwise raise `AssertionError` with a report of the failures.
     """
     __tracebackhide__ = True
     progress = ProgressLine("check_crashes")
-    sweeps = {kind: KINDS[kind][0](trial, kind, progress) for kind in kinds}
+    sweeps = {kind: SWEEPS_BY_FAULT_KIND[kind][0](test, kind, progress) for kind in kinds}
     unfinished = list(sweeps.values())
     try:
         with progress:
-            action = trial.record_action(kinds)
+            action = test.record_action(kinds)
             while unfinished:
                 unfinished[0].run(action)
                 del unfinished[0]
-            return _summarize_or_fail(trial, sweeps, action, progress)
+            return _summarize_or_fail(test, sweeps, action, progress)
     except BaseException as error:  # tidy: it is raised again
         if is_interruption(error):
-            error.add_note(_stop_report(trial, sweeps, unfinished))
+            error.add_note(_stop_report(test, sweeps, unfinished))
         raise
 
 
-def _stop_report(trial: CrashTest, sweeps: dict[str, BaseSweep], unfinished: list[BaseSweep]) -> StopReport:
+def _stop_report(test: CrashTest, sweeps: dict[str, BaseSweep], unfinished: list[BaseSweep]) -> StopReport:
     """Return a report of what the sweeps had found when Ctrl-C or a timeout stopped them. `unfinished[0]` was
     running."""
     if unfinished:
@@ -58,30 +58,30 @@ def _stop_report(trial: CrashTest, sweeps: dict[str, BaseSweep], unfinished: lis
         lines.append(f"{kind}: {'not tried' if sweep in unfinished[1:] else sweep.summary([])}")
     for sweep in sweeps.values():
         if sweep.failures:
-            lines += ["", *_format_failures(trial, sweep)]
+            lines += ["", *_format_failures(test, sweep)]
     return StopReport("\n".join(lines).rstrip())
 
 
 def _summarize_or_fail(
-    trial: CrashTest, sweeps: dict[str, BaseSweep], action: RecordedRun, progress: ProgressLine
+    test: CrashTest, sweeps: dict[str, BaseSweep], action: RecordedRun, progress: ProgressLine
 ) -> str:
     """Return the summary of the finished sweeps, or raise `AssertionError` with their failures."""
     __tracebackhide__ = True
     kinds = tuple(sweeps)
     failed = [sweep for sweep in sweeps.values() if sweep.failures]
-    remarks = trial.remarks(has_failed=bool(failed))
+    remarks = test.remarks(has_failed=bool(failed))
     lines = [("" if kinds == ("crash",) else f"{kind}: ") + sweep.summary(remarks) for kind, sweep in sweeps.items()]
     if "crash" in kinds and "kill" in kinds:  # two lines with "all" could be taken for all their combinations
-        lines[kinds.index("crash")] += f"; {NOT_COMBINED}"
+        lines[kinds.index("crash")] += f"; {KINDS_NOT_COMBINED_REMARK}"
     summary = "\n".join(lines)
     active.summaries.append((summary, not failed and all(sweep.is_exhaustive for sweep in sweeps.values())))
     if not failed:
         return summary
     lines = []
     for sweep in failed:
-        lines += _format_failures(trial, sweep)
+        lines += _format_failures(test, sweep)
         if sweep.kind == "crash":
-            kill = sweeps.get("kill") or KillSweep(trial, "kill", progress)
+            kill = sweeps.get("kill") or KillSweep(test, "kill", progress)
             try:
                 if "kill" not in sweeps:
                     kill.run(action)
@@ -91,15 +91,15 @@ def _summarize_or_fail(
     raise AssertionError("\n".join([*lines, summary])) from failed[0].causes()[0].failure.error()
 
 
-def _format_failures(trial: CrashTest, sweep: BaseSweep) -> list[str]:
+def _format_failures(test: CrashTest, sweep: BaseSweep) -> list[str]:
     causes, lines = sweep.causes(), []
-    for failed in causes[:SHOWN]:
+    for failed in causes[:MAX_CAUSES_SHOWN]:
         replace_kept_folder(copy := tempfile.mkdtemp(prefix="crash-"), f"{sweep.kind} {failed.failure.cause}")
-        write_tree(Path(copy, "folder"), failed.tree, *trial.real)
+        write_tree(Path(copy, "folder"), failed.tree, *test.real_trees)
         lines += [failed.failure.title, *(f"  {line}" for line in failed.calls)]
         lines += [f"  a copy of that folder: {copy}/folder", ""]
-    lines[0] = f"the check fails after {KINDS[sweep.kind][1]}: {lines[0]}"
-    return [*lines, *(f"also: {failed.failure.title}" for failed in causes[SHOWN:])]
+    lines[0] = f"the check fails after {SWEEPS_BY_FAULT_KIND[sweep.kind][1]}: {lines[0]}"
+    return [*lines, *(f"also: {failed.failure.title}" for failed in causes[MAX_CAUSES_SHOWN:])]
 
 
 def _format_kill_result(kill: BaseSweep) -> str:

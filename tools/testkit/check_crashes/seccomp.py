@@ -16,8 +16,8 @@ from typing import NamedTuple
 
 from shardkv.tools.testkit.check_crashes.functions import refusal_error
 
-_EVERYWHERE = {"openat2": 437}
-_X86_64 = _EVERYWHERE | {
+_COMMON_SYSCALL_NUMBERS = {"openat2": 437}
+_X86_64_SYSCALL_NUMBERS = _COMMON_SYSCALL_NUMBERS | {
     "open": 2,
     "creat": 85,
     "openat": 257,
@@ -45,7 +45,7 @@ _X86_64 = _EVERYWHERE | {
     "symlink": 88,
     "symlinkat": 266,
 }
-_GENERIC = _EVERYWHERE | {
+_GENERIC_SYSCALL_NUMBERS = _COMMON_SYSCALL_NUMBERS | {
     "openat": 56,
     "close": 57,
     "fsync": 82,
@@ -65,19 +65,25 @@ _GENERIC = _EVERYWHERE | {
     "linkat": 37,
     "symlinkat": 36,
 }
-_MACHINES = {
-    "x86_64": (0xC000003E, 317, _X86_64),
-    "aarch64": (0xC00000B7, 277, _GENERIC),
-    "riscv64": (0xC00000F3, 277, _GENERIC),
+_SYSCALLS_BY_ARCHITECTURE = {
+    "x86_64": (0xC000003E, 317, _X86_64_SYSCALL_NUMBERS),
+    "aarch64": (0xC00000B7, 277, _GENERIC_SYSCALL_NUMBERS),
+    "riscv64": (0xC00000F3, 277, _GENERIC_SYSCALL_NUMBERS),
 }
 """For each processor: its `AUDIT_ARCH` value, the number of the system call `seccomp`, and those of the file calls."""
-_ARCH, _SECCOMP, _NUMBERS = _MACHINES.get(os.uname().machine, (0, 0, {}))
-_NAMES = {number: name for name, number in _NUMBERS.items()}
+_AUDIT_ARCH, _SYS_SECCOMP, _SYSCALL_NUMBERS = _SYSCALLS_BY_ARCHITECTURE.get(os.uname().machine, (0, 0, {}))
+_SYSCALL_NAMES = {number: name for name, number in _SYSCALL_NUMBERS.items()}
 _PIDFD_OPEN, _PIDFD_GETFD, _PR_SET_NO_NEW_PRIVS, _SET_MODE_FILTER = 434, 438, 38, 1
-_NEW_LISTENER, _WAIT_KILLABLE_RECV = 8, 32
-_LOAD, _JUMP_IF_EQUAL, _RETURN, _ALLOW, _NOTIFY = 0x20, 0x15, 0x06, 0x7FFF0000, 0x7FC00000
-_RECEIVE, _SEND, _CONTINUE = 0xC0502100, 0xC0182101, 1
-_NOTIFICATION, _RESPONSE = struct.Struct("QIIiIQ6Q"), struct.Struct("QqiI")
+_FILTER_FLAG_NEW_LISTENER, _WAIT_KILLABLE_RECV = 8, 32
+_BPF_LOAD, _BPF_JUMP_IF_EQUAL, _BPF_RETURN, _SECCOMP_RET_ALLOW, _SECCOMP_RET_USER_NOTIF = (
+    0x20,
+    0x15,
+    0x06,
+    0x7FFF0000,
+    0x7FC00000,
+)
+_IOCTL_NOTIF_RECV, _IOCTL_NOTIF_SEND, _NOTIF_FLAG_CONTINUE = 0xC0502100, 0xC0182101, 1
+_NOTIFICATION_STRUCT, _RESPONSE_STRUCT = struct.Struct("QIIiIQ6Q"), struct.Struct("QqiI")
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
@@ -91,18 +97,20 @@ def install_filter() -> int:
     """Install a seccomp filter that makes each later file call of this process wait for an answer. Return the descriptor
     from which another process takes these calls with `receive`."""
     needs = 'the kinds "interrupt" and "disk-full" need'
-    if not _ARCH or struct.calcsize("P") != 8:
-        raise refusal_error(f"{needs} a 64-bit Python on one of {', '.join(_MACHINES)}")
-    count = len(_NAMES)
-    code = [(_LOAD, 0, 0, 4), (_JUMP_IF_EQUAL, 0, count + 1, _ARCH), (_LOAD, 0, 0, 0)]
-    code += [(_JUMP_IF_EQUAL, count - at, 0, number) for at, number in enumerate(_NAMES)]
-    code += [(_RETURN, 0, 0, _ALLOW), (_RETURN, 0, 0, _NOTIFY)]
+    if not _AUDIT_ARCH or struct.calcsize("P") != 8:
+        raise refusal_error(f"{needs} a 64-bit Python on one of {', '.join(_SYSCALLS_BY_ARCHITECTURE)}")
+    count = len(_SYSCALL_NAMES)
+    code = [(_BPF_LOAD, 0, 0, 4), (_BPF_JUMP_IF_EQUAL, 0, count + 1, _AUDIT_ARCH), (_BPF_LOAD, 0, 0, 0)]
+    code += [(_BPF_JUMP_IF_EQUAL, count - at, 0, number) for at, number in enumerate(_SYSCALL_NAMES)]
+    code += [(_BPF_RETURN, 0, 0, _SECCOMP_RET_ALLOW), (_BPF_RETURN, 0, 0, _SECCOMP_RET_USER_NOTIF)]
     instructions = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *instruction) for instruction in code))
     program = ctypes.create_string_buffer(struct.pack("HP", len(code), ctypes.addressof(instructions)))
     _libc.prctl(_PR_SET_NO_NEW_PRIVS, *map(ctypes.c_ulong, (1, 0, 0, 0)))
     try:
         # Without the second flag, SIGINT would make a write to a file fail with EINTR, which never happens for real.
-        return _syscall(_SECCOMP, _SET_MODE_FILTER, _NEW_LISTENER | _WAIT_KILLABLE_RECV, ctypes.addressof(program))
+        return _syscall(
+            _SYS_SECCOMP, _SET_MODE_FILTER, _FILTER_FLAG_NEW_LISTENER | _WAIT_KILLABLE_RECV, ctypes.addressof(program)
+        )
     except OSError as error:
         if error.errno == errno.EBUSY:
             raise refusal_error(
@@ -124,9 +132,9 @@ class InterceptedCall(NamedTuple):
     def answer(self, result: int | None = None) -> None:
         """Let the blocked system call continue. Without `result`, the kernel carries it out. Otherwise the call is skipped
         and returns `result`; a negative result is an errno."""
-        fields = (0, 0, _CONTINUE) if result is None else (max(result, 0), min(result, 0), 0)
+        fields = (0, 0, _NOTIF_FLAG_CONTINUE) if result is None else (max(result, 0), min(result, 0), 0)
         with suppress(FileNotFoundError):  # the thread was killed
-            fcntl.ioctl(self.listener, _SEND, _RESPONSE.pack(self.id, *fields))
+            fcntl.ioctl(self.listener, _IOCTL_NOTIF_SEND, _RESPONSE_STRUCT.pack(self.id, *fields))
 
     def read_memory(self, address: int, size_bytes: int) -> bytes:
         """Read `size_bytes` at `address` from the memory of the calling process. The result is shorter if it reaches a page
@@ -153,7 +161,7 @@ def receive(listener: int) -> InterceptedCall | None:
     """Take the next intercepted system call from the seccomp descriptor `listener`. Return None if a signal has withdrawn
     the call."""
     try:
-        fields = _NOTIFICATION.unpack(fcntl.ioctl(listener, _RECEIVE, bytes(_NOTIFICATION.size)))
+        fields = _NOTIFICATION_STRUCT.unpack(fcntl.ioctl(listener, _IOCTL_NOTIF_RECV, bytes(_NOTIFICATION_STRUCT.size)))
     except (FileNotFoundError, InterruptedError):
         return None
-    return InterceptedCall(listener, fields[0], fields[1], _NAMES[fields[3]], list(fields[6:]))
+    return InterceptedCall(listener, fields[0], fields[1], _SYSCALL_NAMES[fields[3]], list(fields[6:]))

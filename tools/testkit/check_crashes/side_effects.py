@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-OWN_FILE_SYSTEM = "check_crashes treats the folder as a file system of its own"
+INJECTED_EXDEV_MESSAGE = "check_crashes treats the folder as a file system of its own"
 """The message of the `EXDEV` error that `check_crashes` injects for a rename into or out of the folder."""
-CROSSED = (
+CROSS_FOLDER_RENAME_HINT = (
     "A rename into or out of the folder failed with EXDEV, as it does only between two file systems. Create temporary "
     "files beside their target. If the program always has one file system, let `setup` point TMPDIR and "
     "`tempfile.tempdir` into the folder"
 )
-KILLED = (
+CHILD_KILLED_HINT = (
     "The program killed a process with SIGKILL. `subprocess.run` does that 0.25 s after Ctrl-C, but a terminal does not. "
     "To test only the command, begin the action with `signal.signal(signal.SIGINT, lambda *_: None)`"
 )
-WITHDRAWN = (
+EINTR_HINT = (
     'The kinds "interrupt" and "disk-full" make each file call wait. A signal that the program handles, such as a '
     "timer's, can end that wait with EINTR, which a real disk does not do. Stop the timer, or call "
     "`signal.siginterrupt(number, False)` after installing its handler"
@@ -25,10 +25,10 @@ def explain_side_effect(error: BaseException) -> str:
     ""."""
     errors = [error]
     for one in errors:
-        if isinstance(one, OSError) and one.strerror is OWN_FILE_SYSTEM:
-            return CROSSED
+        if isinstance(one, OSError) and one.strerror is INJECTED_EXDEV_MESSAGE:
+            return CROSS_FOLDER_RENAME_HINT
         if isinstance(one, InterruptedError):
-            return WITHDRAWN
+            return EINTR_HINT
         causes = one.exceptions if isinstance(one, BaseExceptionGroup) else [one.__cause__, _error_context(one)]
         errors += [cause for cause in causes if cause is not None and cause not in errors]
     return ""

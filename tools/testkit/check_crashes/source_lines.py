@@ -17,15 +17,15 @@ from pathlib import Path
 from types import FrameType
 from typing import Any
 
-from shardkv.tools.testkit.check_crashes.functions import OUR_FILES
-from shardkv.tools.testkit.check_crashes.strace_parser import ANONYMOUS
+from shardkv.tools.testkit.check_crashes.functions import OWN_SOURCE_DIRECTORY
+from shardkv.tools.testkit.check_crashes.strace_parser import ANONYMOUS_MMAP_FLAG
 from shardkv.tools.testkit.world.base.user_code import SourceLine, is_installed, is_stdlib_or_tool
 
 
-def is_user_code(space: dict[str, Any], file: str) -> bool:
-    """Return whether the code in `file`, whose globals are `space`, is the user's: not Python's, a tool's or an
+def is_user_code(module_globals: dict[str, Any], file: str) -> bool:
+    """Return whether the code in `file`, whose globals are `module_globals`, is the user's: not Python's, a tool's or an
     installed package's."""
-    return not (is_stdlib_or_tool(space.get("__name__") or "", file) or is_installed(file))
+    return not (is_stdlib_or_tool(module_globals.get("__name__") or "", file) or is_installed(file))
 
 
 @cache
@@ -35,7 +35,9 @@ def _is_traced(module: str, file: str) -> bool:
 
 
 def _is_harness_file(file: str) -> bool:
-    return file.startswith(OUR_FILES) and file != f"{OUR_FILES}buffered.py"  # the program itself calls those hooks
+    return (
+        file.startswith(OWN_SOURCE_DIRECTORY) and file != f"{OWN_SOURCE_DIRECTORY}buffered.py"
+    )  # the program itself calls those hooks
 
 
 def source_line(frame: FrameType | None, number: int) -> str:
@@ -63,7 +65,7 @@ def mark_lines(trace: Path, marks: int, mark: Callable[[str], None]) -> None:
     with trace.open("rb") as file:
         view = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
     # A mark must not count as a call, or two threads would keep marking each other's marks.
-    is_a_call = re.compile(rb"(?m)^\d+ +(?!write\(%d,|mmap\(.*%s)\w+\(" % (marks, ANONYMOUS))
+    is_a_call = re.compile(rb"(?m)^\d+ +(?!write\(%d,|mmap\(.*%s)\w+\(" % (marks, ANONYMOUS_MMAP_FLAG))
     by_profile = sys.gettrace() is not None  # coverage or a debugger has the more exact hook
     install, frontier = sys.setprofile if by_profile else sys.settrace, 0
 

@@ -15,9 +15,9 @@ from pathlib import Path
 
 from shardkv.tools.testkit.check_crashes.folder import Tree, open_descriptors
 from shardkv.tools.testkit.powercut.disk import Action, CallPhase, Chmod, Mark, NewNode, Resize, Step, Write
-from shardkv.tools.testkit.powercut.program import FILES_BYTES_MAX
+from shardkv.tools.testkit.powercut.program import MAX_FOLDER_BYTES
 from shardkv.tools.testkit.powercut.recording import (
-    SHARED_FILES,
+    MMAPPED_FILE_SUFFIXES,
     BadTrace,
     Syscall,
     _OpenFile,
@@ -26,10 +26,19 @@ from shardkv.tools.testkit.powercut.recording import (
     parse_syscalls,
 )
 
-INHERITED, LINE, READY, ACKNOWLEDGED, RETURNED, BUFFERED, NOTE, EXITING = "ILRAEBNX"
-"""The first character of each kind of mark. Faults are injected only after `READY`. `EXITING` comes before the
+(
+    INHERITED_FDS_MARK,
+    SOURCE_LINE_MARK,
+    READY_MARK,
+    ACKNOWLEDGED_MARK,
+    RETURNED_MARK,
+    BUFFERED_WRITE_MARK,
+    NOTE_MARK,
+    EXITING_MARK,
+) = "ILRAEBNX"
+"""The first character of each kind of mark. Faults are injected only after `READY_MARK`. `EXITING_MARK` comes before the
 program's `atexit` handlers run."""
-ANONYMOUS = b"MAP_ANONYMOUS"
+ANONYMOUS_MMAP_FLAG = b"MAP_ANONYMOUS"
 """The flag of an `mmap` that has no file. Python makes such calls whenever its stack grows."""
 
 
@@ -38,7 +47,7 @@ def open_files_mark() -> str:
 
     The test's process cannot list them itself, because libraries close descriptors when a process forks.
     """
-    return INHERITED + json.dumps(
+    return INHERITED_FDS_MARK + json.dumps(
         [(number, path, os.get_inheritable(number)) for number, path in open_descriptors().items()]
     )
 
@@ -53,7 +62,7 @@ def _lines(trace: Path, positions: dict[int, int]) -> Iterator[str]:
             while line[-1] not in b"\0\n" and (more := file.readline(len(line))):
                 line += more
             is_cut_off = b"???" in line or b"<detached" in line or not line[-1]  # by the kill at the end
-            is_only_memory = ANONYMOUS in line and b"<unfinished" not in line  # a second half needs its first
+            is_only_memory = ANONYMOUS_MMAP_FLAG in line and b"<unfinished" not in line  # a second half needs its first
             if not is_cut_off and not is_only_memory:
                 positions[len(positions)] = position
                 yield line.decode("ascii")
@@ -83,7 +92,7 @@ class TraceParser(_RecordingBuilder):
     `before` is the contents of `folder` at the start, and `marks` is the descriptor to which the fork writes its marks.
     """
 
-    also: tuple[str, ...] = ("sendto", "sendmsg", "umask", "chmod", "fchmod", "fchmodat", "fchmodat2")
+    extra_calls: tuple[str, ...] = ("sendto", "sendmsg", "umask", "chmod", "fchmod", "fchmodat", "fchmodat2")
 
     def __init__(self, folder: Path, before: Tree, marks: int) -> None:
         super().__init__(str(folder), None, _Process(str(folder), {marks: _OpenFile(marks=True)}, umask=_umask()))
@@ -92,11 +101,11 @@ class TraceParser(_RecordingBuilder):
         self.positions: dict[int, int] = {}
         """The offset at which each system call begins in the trace file, by the call's number."""
         self.threads: set[int] = set()
-        """The ids of the threads that have added steps to the recording since the mark `READY`."""
+        """The ids of the threads that have added steps to the recording since the mark `READY_MARK`."""
         self.notes: dict[str, None] = {}
-        """The hints for a failure report that the fork has sent since the mark `READY`, as an ordered set."""
+        """The hints for a failure report that the fork has sent since the mark `READY_MARK`, as an ordered set."""
         self._escapes: list[str] = []
-        self._before_exit: tuple[set[str], list[str]] | None = None  # `outside` and `_escapes` at `EXITING`
+        self._before_exit: tuple[set[str], list[str]] | None = None  # `outside` and `_escapes` at `EXITING_MARK`
         self._marked: dict[int, list[tuple[int, str]]] = {0: []}  # positions and lines, by thread; 0 has those of all
         self._mapped: set[int | None] = set()
         logs = [one for one in logging.root.handlers if type(one).__module__ == "_pytest.logging"]
@@ -128,13 +137,13 @@ class TraceParser(_RecordingBuilder):
             self.add_call(begins, call)
             if begins and len(self.steps) > count:
                 threads[call.number] = call.thread
-                if self.steps[-1].action not in (Mark(READY), Mark(RETURNED)):
+                if self.steps[-1].action not in (Mark(READY_MARK), Mark(RETURNED_MARK)):
                     self.threads.add(call.thread)
         self.end()
         self._marked[0].sort()
         self.lines = {call: self.line_at(thread, self.positions[call]) for call, thread in threads.items()}
-        if max(self._sizes.values(), default=0) > FILES_BYTES_MAX:
-            raise BadTrace(f"a file has over {FILES_BYTES_MAX >> 20} MiB, and is written once for each state")
+        if max(self._sizes.values(), default=0) > MAX_FOLDER_BYTES:
+            raise BadTrace(f"a file has over {MAX_FOLDER_BYTES >> 20} MiB, and is written once for each state")
         self.steps = [one for one in self.steps if not self._changes_mapped_file(one.action)]
 
     def line_at(self, thread: int, position: int) -> str:
@@ -175,8 +184,8 @@ class TraceParser(_RecordingBuilder):
         return True
 
     def _changes_mapped_file(self, action: Action) -> bool:
-        """Return whether `action` changes a memory-mapped file of `SHARED_FILES`, whose crash states would only crowd
-        out others."""
+        """Return whether `action` changes a memory-mapped file of `MMAPPED_FILE_SUFFIXES`, whose crash states would
+        only crowd out others."""
         return isinstance(action, Write | Resize) and action.file in self._mapped
 
     def outside_changes(self) -> list[str]:
@@ -228,7 +237,7 @@ class TraceParser(_RecordingBuilder):
     def _on_mmap(self, call: Syscall) -> None:
         super()._on_mmap(call)
         opened = self._process.files.get(int(call.arguments.split(", ")[4]))
-        if opened and opened.path.endswith(SHARED_FILES) and "PROT_WRITE" in call.arguments:
+        if opened and opened.path.endswith(MMAPPED_FILE_SUFFIXES) and "PROT_WRITE" in call.arguments:
             self._mapped.add(opened.node)
 
     def _on_write(self, call: Syscall) -> list[Action]:
@@ -238,23 +247,23 @@ class TraceParser(_RecordingBuilder):
         if not opened.marks:
             return super()._on_write(call)
         text = os.fsdecode(call.strings()[0])
-        if text == READY:
+        if text == READY_MARK:
             self.threads.clear()
             self.notes.clear()
-        elif text[0] == INHERITED:
+        elif text[0] == INHERITED_FDS_MARK:
             for number, path, is_kept in json.loads(text[1:]):
                 self._process.set(number, _OpenFile(path=path, marks=number == call.descriptor()), not is_kept)
                 if number in (1, 2):
                     self._output.add(path)
-        elif text[0] == LINE:
+        elif text[0] == SOURCE_LINE_MARK:
             position, _, line = text[1:].partition(" ")
             for thread in (call.thread, 0):
                 self._marked.setdefault(thread, []).append((int(position), line))
-        elif text[0] == NOTE:
+        elif text[0] == NOTE_MARK:
             self.notes[text[1:]] = None
-        elif text == EXITING:
+        elif text == EXITING_MARK:
             self._before_exit = set(self.outside), list(self._escapes)
-        return [Mark(text)] if text[0] in (READY, ACKNOWLEDGED, RETURNED) else []
+        return [Mark(text)] if text[0] in (READY_MARK, ACKNOWLEDGED_MARK, RETURNED_MARK) else []
 
     _on_symlinkat = _on_symlink
     _on_unlinkat = _on_unlink
@@ -270,7 +279,7 @@ class CheckTraceParser(TraceParser):
     No faults are injected into a check, so it may make calls that the disk model does not support.
     """
 
-    also = (*TraceParser.also, "%file")
+    extra_calls = (*TraceParser.extra_calls, "%file")
 
     def __init__(self, folder: Path, before: Tree, marks: int) -> None:
         super().__init__(folder, before, marks)

@@ -17,20 +17,20 @@ from typing import Any, NamedTuple
 from shardkv.tools.common.progress_line import ProgressLine
 from shardkv.tools.testkit.check_crashes.crash_test import CrashTest, RecordedRun, StateAfterFault
 from shardkv.tools.testkit.check_crashes.folder import Tree, read_tree
-from shardkv.tools.testkit.check_crashes.forks import HANGS
+from shardkv.tools.testkit.check_crashes.forks import CAUSE_TIMEOUT
 from shardkv.tools.testkit.check_crashes.functions import ForkFailure, refusal_error
 from shardkv.tools.testkit.check_crashes.injector import FileCall, FileCallFault, Injector, calls_affected_by
 from shardkv.tools.testkit.check_crashes.replay import Acknowledged, KillReplay, Replay, crash_points
-from shardkv.tools.testkit.check_crashes.side_effects import KILLED
-from shardkv.tools.testkit.world.sweeps.sweep import AFTER_A_FAILURE
+from shardkv.tools.testkit.check_crashes.side_effects import CHILD_KILLED_HINT
+from shardkv.tools.testkit.world.sweeps.sweep import RUNS_AFTER_FAILURE
 
 RUNS_PER_RECOVERY = 10
-SWALLOWED = (
+SWALLOWED_ERROR_HINT = (
     "The action raised nothing, so `returned` is true. If the program returns its errors, raise them in the action, "
     "or use `acknowledge`."
 )
-DIFFERS = "some calls, because the file calls differ from run to run"
-ESCAPES_AT_EXIT = "an atexit handler changed something outside of the folder, which is not undone"
+CALLS_DIFFER_REMARK = "some calls, because the file calls differ from run to run"
+ATEXIT_OUTSIDE_CHANGE_REMARK = "an atexit handler changed something outside of the folder, which is not undone"
 
 
 class FailedState(NamedTuple):
@@ -49,13 +49,13 @@ class FailedState(NamedTuple):
 class BaseSweep(ABC):
     """The base of all sweeps, which collects the failures of the check. Subclasses produce the faults.
 
-    `trial` runs the user's functions, and `kind` names the kind of fault, such as "kill".
+    `test` runs the user's functions, and `kind` names the kind of fault, such as "kill".
     """
 
     unit = "disk state"
 
-    def __init__(self, trial: CrashTest, kind: str, progress: ProgressLine) -> None:
-        self.trial, self.kind, self._progress = trial, kind, progress
+    def __init__(self, test: CrashTest, kind: str, progress: ProgressLine) -> None:
+        self.test, self.kind, self._progress = test, kind, progress
         self.failures = Counter[str]()
         self._smallest: dict[str, FailedState] = {}
         self._count, self._gaps, self._is_sample, self._has_threads = 0, set[str](), False, False
@@ -83,15 +83,15 @@ class BaseSweep(ABC):
         of the files, and try a second fault during each recovery.
         """
         __tracebackhide__ = True
-        trial = self.trial
+        test = self.test
         self._gaps |= action.gaps
         self._has_threads = action.has_threads
-        self._sweep(action, trial.runs, [])
-        if not trial.recover or self.failures:
+        self._sweep(action, test.runs, [])
+        if not test.recover or self.failures:
             return
         first, *others = range(len(self._passed))
-        chosen = [first, *sorted(random.Random(0).sample(others, min(len(others), trial.runs // RUNS_PER_RECOVERY)))]
-        self._sweep_recoveries(chosen, trial.runs)
+        chosen = [first, *sorted(random.Random(0).sample(others, min(len(others), test.runs // RUNS_PER_RECOVERY)))]
+        self._sweep_recoveries(chosen, test.runs)
 
     def _sweep_recoveries(self, chosen: Sequence[int], runs: int) -> None:
         """Share `runs` faults among the recoveries from the `chosen` states of `_passed`."""
@@ -101,7 +101,7 @@ class BaseSweep(ABC):
             if self.failures:
                 break
             state, calls = self._passed[at]()
-            recovery = self.trial.record_recovery(state, [self.kind])
+            recovery = self.test.record_recovery(state, [self.kind])
             self._has_threads |= recovery.has_threads
             self._sweep(recovery, (until - self._count) // (len(chosen) - done), [*calls, "then, in the recovery:"])
             self._recoveries += 1
@@ -142,7 +142,7 @@ class BaseSweep(ABC):
         if self.failures:
             parts.append(f"the check fails in {self.failures.total()}")
         elif self._is_sample:
-            parts.append(f"for more, set `runs=` above {self.trial.runs}")
+            parts.append(f"for more, set `runs=` above {self.test.runs}")
         return "; ".join(
             [*parts, *sorted(self._remarks), *remarks, *(f"not tried: {gap}" for gap in sorted(self._gaps))]
         )
@@ -154,8 +154,8 @@ class PowerCutSweep(BaseSweep):
     replay: type[Replay] = Replay
 
     def _rebuild_state(self, run: RecordedRun, cut: int, loss: Any) -> tuple[StateAfterFault, list[str]]:
-        replay = self.replay(run.parser, run.start.owed, set()).advance_to(cut)
-        return StateAfterFault(replay.tree(loss), replay.owed, run.values), replay.explain(loss)[1]
+        replay = self.replay(run.parser, run.start.promised, set()).advance_to(cut)
+        return StateAfterFault(replay.tree(loss), replay.promised, run.values), replay.explain(loss)[1]
 
     def _sweep(self, run: RecordedRun, runs: int, earlier: list[str]) -> None:
         """Run the user's check on at most `runs` of the states in which a power cut can leave the files during `run`, one
@@ -167,37 +167,37 @@ class PowerCutSweep(BaseSweep):
         """
         __tracebackhide__ = True
         waiting, most, end = dict.fromkeys(crash_points(run.parser), 0), 2, len(run.parser.steps)
-        if not earlier:  # `trial` has checked the state in which the action returned and nothing is lost
-            self._seen.add(_state_key(run.end.tree(), run.end.owed))
+        if not earlier:  # `test` has checked the state in which the action returned and nothing is lost
+            self._seen.add(_state_key(run.end.tree(), run.end.promised))
             self._passed.append(partial(self._rebuild_state, run, end, None))
             self._count, runs = 1, runs - 1
         while waiting:
-            replay = self.replay(run.parser, run.start.owed, self._gaps)
+            replay = self.replay(run.parser, run.start.promised, self._gaps)
             for_the_end = runs // 4 if end in waiting else 0
             share = min(most, max((runs - for_the_end) // len(waiting), 1))
             for cut in sorted(islice(waiting, max(runs - for_the_end, 1))):
                 left, done = max(share, for_the_end) if cut == end else share, waiting.pop(cut)
                 for at, loss in islice(enumerate(replay.advance_to(cut).states()), done, None):
-                    if (key := _state_key(tree := replay.tree(loss), replay.owed)) in self._seen:
+                    if (key := _state_key(tree := replay.tree(loss), replay.promised)) in self._seen:
                         continue
-                    if not runs or HANGS in self.failures:
+                    if not runs or CAUSE_TIMEOUT in self.failures:
                         self._is_sample = True
                         return
                     if not left:
                         waiting[cut] = at
                         break
                     self._seen.add(key)
-                    failure = self.trial.check_state(StateAfterFault(tree, replay.owed, run.values))
+                    failure = self.test.check_state(StateAfterFault(tree, replay.promised, run.values))
                     self._count, runs, left = self._count + 1, runs - 1, left - 1
                     self._progress.count_run(has_failed=failure is not None)
                     if failure:
                         if not self.failures:  # a smaller state may fail, too
-                            runs, left = min(runs, 2 * AFTER_A_FAILURE), AFTER_A_FAILURE
+                            runs, left = min(runs, 2 * RUNS_AFTER_FAILURE), RUNS_AFTER_FAILURE
                         lost, calls = replay.explain(loss)
                         self._record_failure(
                             FailedState((lost, cut), failure, [*earlier, *calls, *_side_effect_notes(run)], tree)
                         )
-                    elif self.trial.recover and not earlier:
+                    elif self.test.recover and not earlier:
                         self._passed.append(partial(self._rebuild_state, run, cut, loss))
             most *= 4
 
@@ -230,44 +230,48 @@ class FaultSweep(BaseSweep):
         """Repeat `run` with each of the first `runs` faults, and note the outcomes."""
         __tracebackhide__ = True
         for fault in faults:
-            if not runs or HANGS in self.failures:
+            if not runs or CAUSE_TIMEOUT in self.failures:
                 self._is_sample = True
                 break
             runs -= 1
-            struck, state, failure = self._try(run, fault, names_lines=False)
+            faulted_run, state, failure = self._try(run, fault, names_lines=False)
             self._progress.count_run(has_failed=failure is not None)
-            assert struck.injector is not None
-            self._gaps |= struck.gaps
-            self._has_threads |= struck.has_threads
-            if struck.parser.changes_outside_at_exit():
-                self._remarks.add(ESCAPES_AT_EXIT)
-            if not struck.injector.struck:
-                if not struck.injector.gaps:
-                    self._gaps.add(DIFFERS)
+            assert faulted_run.injector is not None
+            self._gaps |= faulted_run.gaps
+            self._has_threads |= faulted_run.has_threads
+            if faulted_run.parser.changes_outside_at_exit():
+                self._remarks.add(ATEXIT_OUTSIDE_CHANGE_REMARK)
+            if not faulted_run.injector.faulted_call:
+                if not faulted_run.injector.gaps:
+                    self._gaps.add(CALLS_DIFFER_REMARK)
                 continue
             self._count += 1
-            line = self._planned_line(run, struck, fault)
+            line = self._planned_line(run, faulted_run, fault)
             if failure:
                 if not self.failures:
-                    runs = min(runs, AFTER_A_FAILURE)
-                failed = FailedState((0, self._count), failure, [*earlier, *_format_calls(struck, line)], state.tree)
+                    runs = min(runs, RUNS_AFTER_FAILURE)
+                failed = FailedState(
+                    (0, self._count), failure, [*earlier, *_format_calls(faulted_run, line)], state.tree
+                )
                 self._record_failure(self._add_source_lines(run, fault, failed, earlier, line))
-            elif self.trial.recover and not earlier and (key := _state_key(state.tree, state.owed)) not in self._seen:
+            elif (
+                self.test.recover and not earlier and (key := _state_key(state.tree, state.promised)) not in self._seen
+            ):
                 self._seen.add(key)
-                self._passed.append(partial(_stored_state, state, _format_calls(struck, line)))
+                self._passed.append(partial(_stored_state, state, _format_calls(faulted_run, line)))
 
-    def _planned_line(self, run: RecordedRun, struck: RecordedRun, fault: FileCallFault) -> str:
+    def _planned_line(self, run: RecordedRun, faulted_run: RecordedRun, fault: FileCallFault) -> str:
         """Return the source line of the call that `fault` targets in the fault-free recording `run`.
 
-        If the faulted run `struck` made different calls up to that point, record that for the summary and return "".
+        If the faulted run `faulted_run` made different calls up to that point, record that for the summary and return "".
         """
         if fault.point:
             return fault.point.line
-        assert run.injector and struck.injector
+        assert run.injector and faulted_run.injector
         planned = calls_affected_by(self.kind, run.injector.calls)[: fault.number + 1]
-        made = calls_affected_by(self.kind, struck.injector.calls)[: fault.number + 1]
+        made = calls_affected_by(self.kind, faulted_run.injector.calls)[: fault.number + 1]
         if [call.verb for call in planned] != [call.verb for call in made]:
-            self._gaps.add(DIFFERS)
+            self._gaps.add(CALLS_DIFFER_REMARK)
             return ""
         return _source_line_of(run, planned[-1])
 
@@ -289,12 +293,12 @@ class FaultSweep(BaseSweep):
         self, run: RecordedRun, fault: FileCallFault, *, names_lines: bool
     ) -> tuple[RecordedRun, StateAfterFault, ForkFailure | None]:
         __tracebackhide__ = True
-        folder = self.trial.forks.folder
-        struck = self.trial.rerun(run, Injector(folder, fault), names_lines=names_lines)
-        state = StateAfterFault(read_tree(folder), struck.end.owed, struck.values)
-        if struck.injector is None or not struck.injector.struck:
-            return struck, state, None
-        return struck, state, struck.hang or self.trial.check_state(state)
+        folder = self.test.forks.folder
+        faulted_run = self.test.rerun(run, Injector(folder, fault), names_lines=names_lines)
+        state = StateAfterFault(read_tree(folder), faulted_run.end.promised, faulted_run.values)
+        if faulted_run.injector is None or not faulted_run.injector.faulted_call:
+            return faulted_run, state, None
+        return faulted_run, state, faulted_run.hang or self.test.check_state(state)
 
     def _add_source_lines(
         self, run: RecordedRun, fault: FileCallFault, failed: FailedState, earlier: list[str], line: str
@@ -311,19 +315,19 @@ class FaultSweep(BaseSweep):
         the repetition finds none.
         """
         __tracebackhide__ = True
-        if failed.failure.cause in (HANGS, *self.failures):
+        if failed.failure.cause in (CAUSE_TIMEOUT, *self.failures):
             return failed
-        struck, state, failure = self._try(run, fault, names_lines=True)
+        faulted_run, state, failure = self._try(run, fault, names_lines=True)
         if not failure or failure.cause != failed.failure.cause:
             return failed
-        return FailedState(failed.size, failure, [*earlier, *_format_calls(struck, line)], state.tree)
+        return FailedState(failed.size, failure, [*earlier, *_format_calls(faulted_run, line)], state.tree)
 
 
 class InterruptSweep(FaultSweep):
     """A sweep of SIGINT, first at system calls and then, with the runs that are left over, at buffered writes."""
 
-    def __init__(self, trial: CrashTest, kind: str, progress: ProgressLine) -> None:
-        super().__init__(trial, kind, progress)
+    def __init__(self, test: CrashTest, kind: str, progress: ProgressLine) -> None:
+        super().__init__(test, kind, progress)
         self._runs_of_action = 0
         self._writing_recoveries: list[tuple[RecordedRun, list[str]]] = []
 
@@ -339,11 +343,11 @@ class InterruptSweep(FaultSweep):
         """Run the sweep over the system calls of `action`, and then spend the remaining runs on its buffered writes."""
         __tracebackhide__ = True
         super().run(action)
-        runs, known_states = self.trial.runs, len(self._passed)
+        runs, known_states = self.test.runs, len(self._passed)
         left_for_recoveries = runs - (self._count - self._runs_of_action)
         self._sweep_writes(action, runs - self._runs_of_action, [])
         until = self._count + left_for_recoveries
-        if self.trial.recover and not self.failures:
+        if self.test.recover and not self.failures:
             new_states = range(known_states, len(self._passed))
             self._sweep_recoveries(new_states[: left_for_recoveries // RUNS_PER_RECOVERY], left_for_recoveries)
         for recovery, earlier in self._writing_recoveries:
@@ -352,16 +356,16 @@ class InterruptSweep(FaultSweep):
     def _sweep_writes(self, run: RecordedRun, runs: int, earlier: list[str]) -> None:
         __tracebackhide__ = True
         assert run.injector is not None
-        self._remarks.update(run.bounds)
+        self._remarks.update(run.limit_remarks)
         in_turns = sorted(run.injector.write_points, key=lambda point: point.turn)
         faults = [FileCallFault(self.kind, 0, point=point) for point in in_turns]
-        self._try_each(run, faults, min(runs, AFTER_A_FAILURE) if self.failures else runs, earlier)
+        self._try_each(run, faults, min(runs, RUNS_AFTER_FAILURE) if self.failures else runs, earlier)
 
 
 def _side_effect_notes(run: RecordedRun) -> list[str]:
     """Return the report's lines on what `check_crashes` itself may have caused in `run`."""
     is_interrupted = run.injector and run.injector.fault and run.injector.fault.kind == "interrupt"
-    return [f"{note}." for note in run.parser.notes if note != KILLED or is_interrupted]
+    return [f"{note}." for note in run.parser.notes if note != CHILD_KILLED_HINT or is_interrupted]
 
 
 def _stored_state(state: StateAfterFault, calls: list[str]) -> tuple[StateAfterFault, list[str]]:
@@ -379,26 +383,26 @@ def _format_calls(run: RecordedRun, line: str) -> list[str]:
     `run` may have been recorded without source lines. `line` is then shown instead: the source line of the same call in the
     earlier execution without a fault, or "" if that is not known either.
     """
-    assert run.injector and run.injector.fault and run.injector.struck
-    call, steps, positions = run.injector.struck, run.parser.steps, run.parser.positions
+    assert run.injector and run.injector.fault and run.injector.faulted_call
+    call, steps, positions = run.injector.faulted_call, run.parser.steps, run.parser.positions
     cut = next((at for at, step in enumerate(steps) if positions.get(step.call, 0) >= call.position), len(steps))
-    replay = Replay(run.parser, run.start.owed, set()).advance_to(cut)
+    replay = Replay(run.parser, run.start.promised, set()).advance_to(cut)
     replay.add_remark(
         f"-- {run.injector.fault.describe(call)}, at {_source_line_of(run, call) or line or 'an unknown line'} --"
     )
     lines = replay.advance_to(len(steps)).calls()
     if run.ending:
         lines.append(f"      {run.ending}")
-    elif run.end.owed.returned > run.start.owed.returned:
-        lines.append(SWALLOWED)
+    elif run.end.promised.returned > run.start.promised.returned:
+        lines.append(SWALLOWED_ERROR_HINT)
     return [*lines, *_side_effect_notes(run)]
 
 
-def _state_key(tree: Tree, owed: Acknowledged) -> bytes:
+def _state_key(tree: Tree, promised: Acknowledged) -> bytes:
     """Return a hash that identifies one state after a fault. It covers the files (`tree`) and how far the program under
-    test had reported success (`owed`: whether it had returned, and how many values it had acknowledged). States that the
+    test had reported success (`promised`: whether it had returned, and how many values it had acknowledged). States that the
     user's check cannot tell apart have the same hash, so that only one of them is checked."""
-    digest, first = blake2b(repr(owed).encode(), digest_size=16), dict[int, str]()
+    digest, first = blake2b(repr(promised).encode(), digest_size=16), dict[int, str]()
     for name, (content, inode, mode, _) in tree.items():
         data = content if isinstance(content, bytes) else b""
         digest.update(repr((name, first.setdefault(inode, name), len(data) or content, mode)).encode())

@@ -18,7 +18,7 @@ from shardkv.tools.cluster.errors import WrongCall
 
 T = TypeVar("T")
 
-DROP_HOOK = "_warn_unawaited_coroutine"
+UNAWAITED_COROUTINE_HOOK = "_warn_unawaited_coroutine"
 """CPython calls this function of `warnings` with each coroutine that is dropped unstarted. Unlike the warning itself,
 that call does not depend on the test's warning filters."""
 
@@ -39,7 +39,7 @@ class ForgottenAwaits:
     @contextmanager
     def watching(self) -> Iterator[None]:
         """Report the calls that are dropped during the block, and those that are still unstarted at its end."""
-        warn, depth = getattr(warnings, DROP_HOOK), sys.get_coroutine_origin_tracking_depth()
+        warn, depth = getattr(warnings, UNAWAITED_COROUTINE_HOOK), sys.get_coroutine_origin_tracking_depth()
 
         def on_drop(call: CoroutineType[Any, Any, Any]) -> None:
             if self._is_forgotten(call):
@@ -47,7 +47,7 @@ class ForgottenAwaits:
             else:
                 warn(call)
 
-        setattr(warnings, DROP_HOOK, on_drop)
+        setattr(warnings, UNAWAITED_COROUTINE_HOOK, on_drop)
         sys.set_coroutine_origin_tracking_depth(max(depth, 1))
         try:
             yield
@@ -55,7 +55,7 @@ class ForgottenAwaits:
             sys.set_coroutine_origin_tracking_depth(depth)
             # A traceback, a global or a reference cycle can keep a call alive beyond its test.
             alive = [found for found in gc.get_objects() if type(found) is CoroutineType]
-            setattr(warnings, DROP_HOOK, warn)
+            setattr(warnings, UNAWAITED_COROUTINE_HOOK, warn)
             for call in filter(self._is_forgotten, alive):
                 self._report(_format_missing_await(call))
                 call.close()

@@ -14,17 +14,17 @@ import trio
 
 from shardkv.ctrler.api import ControllerClient, PastConfig, RequestState
 from shardkv.errors import KvError, NoKey
-from shardkv.peer.admin import STATUS_S
+from shardkv.peer.admin import STATUS_CACHE_S
 from shardkv.raftlog.net.base import CallFailed, RpcClient
 from shardkv.tools.testkit.harness.progress import Progress, leader_with_quorum
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Method
-from shardkv.wire.replies import OK_FIELDS, ShardStatus, decode_reply, statuses_of
+from shardkv.wire.replies import OK_FIELD_COUNT_BY_METHOD, ShardStatus, decode_reply, statuses_of
 
-LIMIT_S = 10.0
-CLEANUP_S = 1.0
+CHECK_TIMEOUT_S = 10.0
+CLEANUP_WAIT_S = 1.0
 """How long the check waits for a pending cleanup, if no fault is active."""
-UNCHECKED = "the workload did not check where the shards are"
+CHECK_SKIPPED_REMARK = "the workload did not check where the shards are"
 
 
 class CheckedCluster(Protocol):
@@ -59,16 +59,16 @@ class ChangeCheck:
 
     async def run(self) -> ChangeFindings:
         """Check the cluster as it is now."""
-        with trio.move_on_after(LIMIT_S):
+        with trio.move_on_after(CHECK_TIMEOUT_S):
             try:
                 if not (found := await self._collect_findings()).violations:
                     return found
                 # A real peer repeats its status for a moment, and one that has just restarted shows an old state.
-                await trio.sleep(2 * STATUS_S)
+                await trio.sleep(2 * STATUS_CACHE_S)
                 return await self._collect_findings()
             except KvError as error:
                 return _skipped_check(f"the controllers did not answer ({error})")
-        return _skipped_check(f"the cluster did not answer within {LIMIT_S:g} s")
+        return _skipped_check(f"the cluster did not answer within {CHECK_TIMEOUT_S:g} s")
 
     async def _collect_findings(self) -> ChangeFindings:
         addresses = self._cluster.addresses(0)
@@ -98,7 +98,7 @@ class ChangeCheck:
 
     async def _wait_for_cleanup(self, control: ControllerClient) -> tuple[int, str]:
         """Return the number of the configuration in force, and what is still pending, or ""."""
-        until = trio.current_time() + CLEANUP_S
+        until = trio.current_time() + CLEANUP_WAIT_S
         while True:
             status = await control.status()
             if status["next"] != status["current"]:  # the test's own, which it may want to find running
@@ -107,7 +107,7 @@ class ChangeCheck:
                 return status["current"], ""
             if trio.current_time() >= until or self._cluster._active_faults():
                 return status["current"], "a cleanup was pending"
-            await trio.sleep(STATUS_S)
+            await trio.sleep(STATUS_CACHE_S)
 
     async def _has_outcome(self, control: ControllerClient, past: PastConfig) -> bool:
         if past.request and past.config.num not in self._with_outcome:
@@ -148,11 +148,11 @@ class ChangeCheck:
                     body = await self._rpc.call(cluster.addresses(gid)[leader], Method.STATUS, [], gid=gid)
                 except CallFailed:
                     break
-                reply = decode_reply(body, OK_FIELDS[Method.STATUS])
+                reply = decode_reply(body, OK_FIELD_COUNT_BY_METHOD[Method.STATUS])
                 return statuses_of(reply) if reply.code is Code.OK else None
-            await trio.sleep(STATUS_S)
+            await trio.sleep(STATUS_CACHE_S)
         return None
 
 
 def _skipped_check(why: str) -> ChangeFindings:
-    return ChangeFindings([], [f"{UNCHECKED}: {why}"])
+    return ChangeFindings([], [f"{CHECK_SKIPPED_REMARK}: {why}"])

@@ -19,11 +19,19 @@ import trio
 from shardkv.config import ShardConfig
 from shardkv.errors import leaves
 from shardkv.tools.cluster.errors import ClusterError, WrongCall
-from shardkv.tools.testkit.harness.churn_group import LIMIT_S, ChurnedGroup, ChurnTarget
+from shardkv.tools.testkit.harness.churn_group import EPISODE_TIMEOUT_S, ChurnedGroup, ChurnTarget
 from shardkv.tools.testkit.harness.shard_mover import MoveRequest, ShardMover
 from shardkv.tools.testkit.harness.workload import CheckingClients, checking_clients
 
-EVENTS = ELECTION, CRASH_OF_ALL, TRUNCATION, COMPACTION, SNAPSHOT, LOST_DATA, MEMBERS = (
+CHURN_EVENTS = (
+    EVENT_ELECTION,
+    EVENT_CRASH_OF_ALL,
+    EVENT_LOG_TRUNCATION,
+    EVENT_COMPACTION,
+    EVENT_SNAPSHOT_INSTALLED,
+    EVENT_LOST_DATA,
+    EVENT_MEMBERSHIP_CHANGE,
+) = (
     "election during a change",
     "crash of all",
     "dropped entries",
@@ -32,13 +40,13 @@ EVENTS = ELECTION, CRASH_OF_ALL, TRUNCATION, COMPACTION, SNAPSHOT, LOST_DATA, ME
     "lost data",
     "change of members",
 )
-PACE = 0.1
+CLIENT_RATE_FRACTION = 0.1
 """The share of their usual rate at which the clients work. At the full rate they would take most of the CPU time."""
-WRITES_OF_A_CHANGE = 5
+CONTROLLER_WRITES_PER_CHANGE = 5
 """The number of writes that the controllers make for one configuration change: the change, its installs, its history,
 its outcome, and that it is in force."""
-SHARD_WRITES_OF_A_CHANGE = 2
-BEFORE_EPISODES, AFTER_EPISODES = "before its first episode", "in the checks after its last episode"
+SHARD_GROUP_WRITES_PER_CHANGE = 2
+STAGE_BEFORE_EPISODES, STAGE_AFTER_EPISODES = "before its first episode", "in the checks after its last episode"
 
 Episode = Callable[[str], Awaitable[None]]
 """One fault scenario of a churn: an async function that takes the name of the group's leader."""
@@ -51,15 +59,15 @@ async def churn(cluster: ChurnTarget, gid: int, seed: int) -> list[str]:
     cluster._faults.lines.append(title := f"churn of group {gid} with seed {seed}")
     run = None
     try:
-        async with checking_clients(cluster, LIMIT_S, False, PACE) as load:
+        async with checking_clients(cluster, EPISODE_TIMEOUT_S, False, CLIENT_RATE_FRACTION) as load:
             run = _Churn(cluster, gid, Random(seed), load)
             await run.run()
     except Exception as error:  # tidy: raises it again
-        error.add_note(f"The {title} failed {BEFORE_EPISODES if run is None else run.stage}.")
+        error.add_note(f"The {title} failed {STAGE_BEFORE_EPISODES if run is None else run.stage}.")
         raise
-    happened = [event for event in EVENTS if event in run.happened]
+    happened = [event for event in CHURN_EVENTS if event in run.happened]
     remark = f"{title}: {', '.join(happened)}; {len(run.group.crashes)} of {run.group.traps} crash points reached"
-    if left_out := [event for event in EVENTS if event not in happened]:
+    if left_out := [event for event in CHURN_EVENTS if event not in happened]:
         remark += f"; did not happen: {', '.join(left_out)}"
     cluster._faults.remarks.append(remark)
     return happened
@@ -74,7 +82,7 @@ class _Churn:
         self.group = ChurnedGroup(cluster, gid, rng)
         self._can_spare_a_peer = len(self.group.peers) >= 3
         self.happened: set[str] = set()
-        self.stage = BEFORE_EPISODES
+        self.stage = STAGE_BEFORE_EPISODES
         """How far the churn has come, in words for the note on its failure."""
 
     async def run(self) -> None:
@@ -90,7 +98,7 @@ class _Churn:
             async with self._time_limit(f'the episode "{name}"'):
                 await episode(leader)
                 leader = await self.group.wait_until_healthy()
-        self.stage = AFTER_EPISODES
+        self.stage = STAGE_AFTER_EPISODES
         if self._can_move:
             async with self._time_limit("the last check"):
                 await self._mover.check()
@@ -99,7 +107,7 @@ class _Churn:
     def _episodes(self) -> list[tuple[str, Episode]]:
         episodes: dict[str, Episode] = {"a compaction": self._compaction}
         if self._can_move:
-            for write in range(1, 1 + (SHARD_WRITES_OF_A_CHANGE if self._gid else WRITES_OF_A_CHANGE)):
+            for write in range(1, 1 + (SHARD_GROUP_WRITES_PER_CHANGE if self._gid else CONTROLLER_WRITES_PER_CHANGE)):
                 episodes[f"a crash after write {write} of a change"] = partial(self._interrupted_change, write)
             if not self._gid:
                 episodes["a cancelled change"] = self._cancelled_change
@@ -119,7 +127,7 @@ class _Churn:
     async def _time_limit(self, name: str) -> AsyncIterator[None]:
         __tracebackhide__ = True
         self._mover.obstacle = ""
-        with trio.move_on_after(LIMIT_S):
+        with trio.move_on_after(EPISODE_TIMEOUT_S):
             try:
                 yield
             except ExceptionGroup as errors:
@@ -129,7 +137,7 @@ class _Churn:
         peers = [f"{peer}: {progress}" for peer, progress in self.group.progress.items()]
         # The faults come first: a change that waits for a group that is down is no fault of the controllers.
         details = filter(None, [*self._cluster._active_faults(), self._mover.obstacle, *peers])
-        headline = f"the churn is stuck: {name} did not end in {LIMIT_S:g} s"
+        headline = f"the churn is stuck: {name} did not end in {EPISODE_TIMEOUT_S:g} s"
         # The context is the time limit's own cancellation, which says nothing about the cluster.
         raise AssertionError("\n  ".join([headline, *details])) from None
 
@@ -219,7 +227,7 @@ class _Churn:
             await self.group.crash_during(write_and_catch_up, follower, self._random_crash_point("flush", "compact"))
         await self.group.wait_until_healthy()
         await self._cluster.snapshot(self._gid)
-        self.happened.add(COMPACTION)
+        self.happened.add(EVENT_COMPACTION)
 
     async def _truncation(self, leader: str) -> None:
         """Hold an election on unequal disks with a peer whose log is longer but older. That peer then drops its entries."""
@@ -235,7 +243,7 @@ class _Churn:
         await self.group.start(successor)
         await self.group.wait_until_healthy()
         if own and cut_off and cut_off.last >= own[-1]:
-            self.happened.add(TRUNCATION)
+            self.happened.add(EVENT_LOG_TRUNCATION)
 
     async def _missed_membership_change(self, leader: str) -> None:
         """Let a snapshot with other members replace a log that reaches further, in an older term."""
@@ -252,18 +260,18 @@ class _Churn:
         follower = self.group.follower(await self.group.leader())
         async with self.group.crashing_at(follower, "save.done"):  # it has the new members, but not their commit
             await self._cluster.remove_peer(added)
-        self.happened.add(MEMBERS)
+        self.happened.add(EVENT_MEMBERSHIP_CHANGE)
 
     async def _membership_change(self, leader: str) -> None:
         await self._cluster.remove_peer(await self._cluster.add_peer(self._gid))
-        self.happened.add(MEMBERS)
+        self.happened.add(EVENT_MEMBERSHIP_CHANGE)
 
     async def _crash_in_snapshot_install(self, peer: str, point: str) -> None:
         """Start a peer that needs a snapshot, and crash it at a point of the installation."""
         await self.group.crash_during(self.group.wait_until_healthy, peer, point)
         await self.group.wait_until_healthy()
         if self.group.progress[peer].installed or "snapshot.flip.done" in self.group.crashes:
-            self.happened.add(SNAPSHOT)
+            self.happened.add(EVENT_SNAPSHOT_INSTALLED)
 
     async def _damaged_log(self, leader: str) -> None:
         # The damage must hit an entry that state/ does not have yet, or the repair would lose nothing.
@@ -284,7 +292,7 @@ class _Churn:
         await self._crash_in_snapshot_install(
             peer, self._random_crash_point("snapshot.stage", "snapshot.intent", "snapshot.reset")
         )
-        self.happened.add(LOST_DATA)
+        self.happened.add(EVENT_LOST_DATA)
 
     async def _lost_disk(self, leader: str) -> None:
         await self._cluster.snapshot(self._gid)  # so that one installation runs to its end
@@ -292,7 +300,7 @@ class _Churn:
         await self._cluster.wipe(leader)
         await self.group.leader()
         await self._cluster.replace(leader)
-        self.happened.add(LOST_DATA)
+        self.happened.add(EVENT_LOST_DATA)
 
     async def _crash_of_all(self, leader: str) -> None:
         await self._write_or_move()  # for the starts to replay
@@ -303,12 +311,12 @@ class _Churn:
             await self._restart_all()
             await self._mover.refresh_status(move)
             if move.begun_as and not (move.acknowledged_as or move.refusal):
-                self.happened.add(ELECTION)
+                self.happened.add(EVENT_ELECTION)
 
     async def _restart_all(self) -> None:
         if self._cluster._running(self._gid):
             await self._cluster.crash_group(self._gid)
-        self.happened.add(CRASH_OF_ALL)
+        self.happened.add(EVENT_CRASH_OF_ALL)
         # One peer crashes again, with a vote in a term of which it has no entry.
         await self.group.crash_during(self.group.leader, self._rng.choice(self.group.peers), "save.done")
 

@@ -13,18 +13,18 @@ from typing import Any, Literal, Protocol
 
 import trio
 
-from shardkv.peer.admin import STATUS_S
+from shardkv.peer.admin import STATUS_CACHE_S
 from shardkv.tools.cluster.cut_file import DiskFaults
 from shardkv.tools.testkit.harness.crash_points import POLL_S, CrashTrap
 from shardkv.tools.testkit.harness.progress import Progress, leader_with_quorum
 from shardkv.tools.testkit.harness.snapshots import Compact
 from shardkv.tools.testkit.harness.workload import WorkloadTarget
 
-LIMIT_S = 60.0
+EPISODE_TIMEOUT_S = 60.0
 """The timeout for one episode, which usually takes a few seconds."""
-LATE_CRASH_S = 0.5
+CRASH_POINT_GRACE_S = 0.5
 """How long a step waits for its crash point after its work is done. A follower may get there later than the majority."""
-SLOW_SAVE_S = 0.15
+SLOW_DISK_DELAY_S = 0.15
 """The disk delay of the slow follower in `stop_during_a_save`. It is longer than a leadership transfer, and shorter
 than an election timeout."""
 
@@ -78,7 +78,7 @@ class ChurnedGroup:
     async def leader(self) -> str:
         """Wait for a leader that a majority follows."""
         while True:
-            await trio.sleep(STATUS_S)  # first, or a peer might repeat a status from before the call
+            await trio.sleep(STATUS_CACHE_S)  # first, or a peer might repeat a status from before the call
             self.progress = await self._cluster._progress(self._cluster._running(self._gid))
             if leader := leader_with_quorum(self.progress, self._cluster._reaches):
                 return leader
@@ -148,7 +148,7 @@ class ChurnedGroup:
         # A peer that has just restarted cannot take over, so the leader must choose another one.
         slow = self._started_last if self._started_last not in ("", leader) else self.follower(leader)
         async with self._healing_disks():
-            await self._cluster.slow_disk(slow, SLOW_SAVE_S)
+            await self._cluster.slow_disk(slow, SLOW_DISK_DELAY_S)
             # Another follower then has the entry before the leader, which must not count its own copy yet.
             await self._cluster.slow_disk(leader, 2 * POLL_S)
             await self.append(leader, 1)
@@ -165,7 +165,7 @@ class ChurnedGroup:
         lines.append(f"crash_at {peer} {point}")
         async with self._cluster._arm_crash_point(peer, point, occurrence) as trap:
             yield trap
-            with trio.move_on_after(LATE_CRASH_S):
+            with trio.move_on_after(CRASH_POINT_GRACE_S):
                 while not trap.has_struck():
                     await trio.sleep(POLL_S)
         if trap.has_struck():

@@ -22,36 +22,36 @@ import shardkv
 from shardkv.config import ShardConfig
 from shardkv.ctrler.api import ControllerClient
 from shardkv.errors import KvError
-from shardkv.peer.admin import STATUS_S
+from shardkv.peer.admin import STATUS_CACHE_S
 from shardkv.places import peer_name, split_name
 from shardkv.store.engine import CorruptRecord
 from shardkv.tools.cluster.cut_file import Cuts, DiskFaults
 from shardkv.tools.cluster.errors import ClusterError, WrongCall
-from shardkv.tools.cluster.local import USABLE_S
-from shardkv.tools.cluster.procedures.replacement import REPLACE_S
+from shardkv.tools.cluster.local import CLUSTER_START_TIMEOUT_S
+from shardkv.tools.cluster.procedures.replacement import REPLACE_TIMEOUT_S
 from shardkv.tools.common.cuts import between
 from shardkv.tools.inspect.api import Disks, Peer
 from shardkv.tools.testkit.harness.awaits import explain_wrong_loop
 from shardkv.tools.testkit.harness.churn import churn
 from shardkv.tools.testkit.harness.crash_points import (
-    KILLED,
-    OCCURRENCE_MAX,
+    DOWN_REASON_KILLED,
+    DOWN_REASON_POWER_CUT,
+    MAX_CRASH_OCCURRENCE,
     POLL_S,
-    POWER_CUT,
-    REACH_S,
+    REACH_CRASH_POINT_TIMEOUT_S,
     CrashTrap,
     crash_point_descriptions,
     format_sweep_reason,
 )
 from shardkv.tools.testkit.harness.damage import (
-    Chooser,
+    RecordChooser,
     choose_applied_position,
     choose_last_entry,
     choose_stored_config,
 )
 from shardkv.tools.testkit.harness.fault_log import FaultLog
 from shardkv.tools.testkit.harness.progress import Progress, leader_with_quorum
-from shardkv.tools.testkit.harness.snapshots import SNAPSHOT_S, Compact
+from shardkv.tools.testkit.harness.snapshots import SNAPSHOT_TIMEOUT_S, Compact
 from shardkv.tools.testkit.harness.workload import CheckingClients, checking_clients
 
 State = Literal["running", "paused", "down"]
@@ -197,7 +197,7 @@ class Cluster(ABC):
         self._check_group_exists(gid)
         with _time_limit(limit_s):
             while (leader := leader_with_quorum(await self._progress(self._running(gid)), self._reaches)) is None:
-                await trio.sleep(STATUS_S)
+                await trio.sleep(STATUS_CACHE_S)
             return leader
         raise ClusterError(f"group {gid} has no leader after {limit_s:g} s")
 
@@ -248,7 +248,7 @@ class Cluster(ABC):
         """
         goals: dict[tuple[int, ...], int] = {}
         while True:
-            await trio.sleep(STATUS_S)  # first, or a peer might repeat a status from before the call
+            await trio.sleep(STATUS_CACHE_S)  # first, or a peer might repeat a status from before the call
             running = {gid: self._running(gid) for gid in sorted(gids)}
             progress = await self._progress([name for names in running.values() for name in names])
             leaders, steps = {}, 0
@@ -276,7 +276,7 @@ class Cluster(ABC):
         """Kill one peer, as `kill -9` does. The other peers see its connections close."""
         __tracebackhide__ = True
         with self._injecting_fault("kill", name, is_up=True):
-            self._faults.record_kill([name], KILLED)
+            self._faults.record_kill([name], DOWN_REASON_KILLED)
             await self._kill(name)
 
     async def stop(self, name: str) -> None:
@@ -290,7 +290,7 @@ class Cluster(ABC):
         write to the peer's log or state is torn or undone."""
         __tracebackhide__ = True
         with self._injecting_fault("power_cut", name, is_up=True):
-            self._faults.record_kill([name], POWER_CUT)
+            self._faults.record_kill([name], DOWN_REASON_POWER_CUT)
             await self._power_cut(name)
 
     async def crash_group(self, gid: int) -> list[str]:
@@ -301,11 +301,11 @@ class Cluster(ABC):
         if not (names := [name for name in self.addresses(gid) if self._state(name) != "down"]):
             raise ClusterError(f"no peer of group {gid} runs")
         with self._injecting_fault(f"crash_group {gid}", names[0], named=False):
-            self._faults.record_kill(names, POWER_CUT)
+            self._faults.record_kill(names, DOWN_REASON_POWER_CUT)
             await self._power_cut(*names)
         return names
 
-    async def start(self, name: str, limit_s: float = USABLE_S) -> None:
+    async def start(self, name: str, limit_s: float = CLUSTER_START_TIMEOUT_S) -> None:
         """Start a peer that is down, with the data on its disk. The call returns when the peer runs, or when it has crashed
         at a point that `crash_at` has set. Outside of `shardkv_both`, a process that does not start raises `ProcessError`.
 
@@ -340,7 +340,7 @@ class Cluster(ABC):
             self._resume(name)
 
     def crash_at(
-        self, name: str, point: str, *, occurrence: int = 1, limit_s: float = REACH_S
+        self, name: str, point: str, *, occurrence: int = 1, limit_s: float = REACH_CRASH_POINT_TIMEOUT_S
     ) -> AbstractAsyncContextManager[None]:
         """Make a peer die, as by `kill -9`, when it reaches a named point in its code: `async with cluster.crash_at(name,
         point)`. `docs/testing/crash-points.md` lists the points. Leaving the block waits until the peer has crashed, at
@@ -363,8 +363,8 @@ class Cluster(ABC):
             near = get_close_matches(str(point), known)
             hint = f"did you mean {' or '.join(near)}?" if near else "docs/testing/crash-points.md lists them"
             raise WrongCall(f"there is no point {point!r}: {hint}")
-        if type(occurrence) is not int or not 1 <= occurrence <= OCCURRENCE_MAX:
-            raise WrongCall(f"occurrence={occurrence!r}: it must be a whole number, 1..{OCCURRENCE_MAX}")
+        if type(occurrence) is not int or not 1 <= occurrence <= MAX_CRASH_OCCURRENCE:
+            raise WrongCall(f"occurrence={occurrence!r}: it must be a whole number, 1..{MAX_CRASH_OCCURRENCE}")
         _time_limit(limit_s)
         if self._faults.strict and not is_new and self._state(name) == "paused":
             raise ClusterError(f"{name} cannot take a crash point: it is paused")
@@ -497,7 +497,7 @@ class Cluster(ABC):
             if self._untriggered_disk_errors not in self._faults.checks:
                 self._faults.checks.append(self._untriggered_disk_errors)
 
-    async def heal_disk(self, name: str, limit_s: float = REACH_S) -> None:
+    async def heal_disk(self, name: str, limit_s: float = REACH_CRASH_POINT_TIMEOUT_S) -> None:
         """Repair the disk of a peer: end its `slow_disk`, `disk_full` and `disk_error`. After `disk_error`, the call first
         waits until a write has failed and the peer is down, at most `limit_s` seconds. The test must then `start` the peer.
         """
@@ -538,16 +538,18 @@ class Cluster(ABC):
             {peer: peer_faults for peer, peer_faults in {**self._disk_faults, name: faults}.items() if any(peer_faults)}
         )
         await trio.lowlevel.checkpoint()
-        with _time_limit(REACH_S):
+        with _time_limit(REACH_CRASH_POINT_TIMEOUT_S):
             while faults.is_full != was_full and self._state(name) == "running":
                 progress = await self._progress(self._running(self._gid_of(name)))
                 leader = leader_with_quorum(progress, self._reaches)
                 must_know = (name, leader) if leader and self._reaches(leader, name) else (name,)
                 if all(peer in progress and (name in progress[peer].no_space) == faults.is_full for peer in must_know):
                     break
-                await trio.sleep(STATUS_S)
+                await trio.sleep(STATUS_CACHE_S)
             return
-        raise ClusterError(f"{name} or its leader has not noticed the change of its free space after {REACH_S:g} s")
+        raise ClusterError(
+            f"{name} or its leader has not noticed the change of its free space after {REACH_CRASH_POINT_TIMEOUT_S:g} s"
+        )
 
     async def wipe(self, name: str) -> None:
         """Erase the disk of a peer that is down. The peer cannot start again until `replace` gives it a new disk."""
@@ -566,7 +568,7 @@ class Cluster(ABC):
         __tracebackhide__ = True
         if part not in ("log", "state"):
             raise WrongCall(f'part={part!r}: it must be "log" or "state"')
-        choose: Chooser = choose_last_entry
+        choose: RecordChooser = choose_last_entry
         what = "last entry"
         if part == "state":
             choose = choose_stored_config if self._service and self._gid_of(name) == 0 else choose_applied_position
@@ -582,7 +584,7 @@ class Cluster(ABC):
                 raise ClusterError(f"the {what} of {name} is damaged already") from None
         await trio.lowlevel.checkpoint()
 
-    async def replace(self, name: str, limit_s: float = REPLACE_S) -> None:
+    async def replace(self, name: str, limit_s: float = REPLACE_TIMEOUT_S) -> None:
         """Give a peer that is down an empty disk and start it, as `shardkv peer replace` does.
 
         A majority of the peer's group must agree without it; otherwise the peer keeps its old disk. The call waits until
@@ -591,10 +593,10 @@ class Cluster(ABC):
         """
         __tracebackhide__ = True
         if name in self._failing:  # the peer may not have exited yet
-            await self._heal_disk(name, REACH_S)
+            await self._heal_disk(name, REACH_CRASH_POINT_TIMEOUT_S)
         with self._injecting_fault("replace", name, is_up=False):
             if name in self._disk_faults:
-                await self._heal_disk(name, REACH_S)
+                await self._heal_disk(name, REACH_CRASH_POINT_TIMEOUT_S)
             self._faults.ended += 1
             await self._replace(name, limit_s)
             gid = self._gid_of(name)
@@ -603,7 +605,7 @@ class Cluster(ABC):
                     progress = (await self._progress([name])).get(name)
                     if (progress and not progress.recovering) or not all(self._reaches(name, peer) for peer in up):
                         break
-                    await trio.sleep(STATUS_S)
+                    await trio.sleep(STATUS_CACHE_S)
             if limit.cancelled_caught:
                 raise ClusterError(f"the new disk of {name} is not filled after {limit_s:g} s")
 
@@ -629,7 +631,7 @@ class Cluster(ABC):
         self._controller_address(name)
         return await self._stored_config(name)
 
-    async def snapshot(self, gid: int, limit_s: float = SNAPSHOT_S) -> None:
+    async def snapshot(self, gid: int, limit_s: float = SNAPSHOT_TIMEOUT_S) -> None:
         """Make each running peer of a group write a snapshot and compact its log, and wait until that is durable.
 
         The group first commits an empty entry, so that the snapshot is newer than the log of any peer that is down now.
@@ -646,7 +648,7 @@ class Cluster(ABC):
 
     # --- members -----------------------------------------------------------------------------------------------------
 
-    async def add_peer(self, gid: int, limit_s: float = USABLE_S) -> str:
+    async def add_peer(self, gid: int, limit_s: float = CLUSTER_START_TIMEOUT_S) -> str:
         """Add a new peer to a group and start it, as `shardkv peer add` does. Wait until it has become a voter, and return
         its name. The new peer gets the group's next number, never that of an earlier peer. If it crashes at a point that
         `crash_at` has set, the call returns at once, and the peer becomes a voter after its next `start`."""
@@ -665,7 +667,7 @@ class Cluster(ABC):
         used = filter(None, map(split_name, (*self.addresses(gid), *self._removed)))
         return peer_name(gid, 1 + max((peer for group, peer in used if group == gid), default=-1))
 
-    async def remove_peer(self, name: str, limit_s: float = USABLE_S) -> None:
+    async def remove_peer(self, name: str, limit_s: float = CLUSTER_START_TIMEOUT_S) -> None:
         """Remove a peer from its group, as `shardkv peer remove` does, whether the peer runs or not. The peer exits, and is
         no longer in `addresses`. The group refuses if it would have no working majority without the peer."""
         __tracebackhide__ = True
@@ -834,7 +836,7 @@ class Cluster(ABC):
     def _has_disk(self, name: str) -> bool: ...
 
     @abstractmethod
-    def _flip_bit(self, name: str, part: str, choose: Chooser) -> bool:
+    def _flip_bit(self, name: str, part: str, choose: RecordChooser) -> bool:
         """Flip the last bit of the chosen record in the peer's "log" or "state". Return False if none is chosen."""
 
     @abstractmethod

@@ -7,14 +7,18 @@ from typing import Protocol
 
 from shardkv.store.failpoints import FAILPOINTS
 
-REACH_S = 10.0
+REACH_CRASH_POINT_TIMEOUT_S = 10.0
 """When a block of `crash_at` ends, the peer has this many seconds left to reach its crash point."""
 POLL_S = 0.01
-OCCURRENCE_MAX = 999_999_999
+MAX_CRASH_OCCURRENCE = 999_999_999
 """The largest `occurrence` that `crash_at` accepts: a failpoint's setting cannot express a larger count."""
 
-KILLED, STOPPED, POWER_CUT = "the test killed it", "the test stopped it", "the test cut its power"
-REMOVED = "the test removed it from its group"
+DOWN_REASON_KILLED, DOWN_REASON_STOPPED, DOWN_REASON_POWER_CUT = (
+    "the test killed it",
+    "the test stopped it",
+    "the test cut its power",
+)
+DOWN_REASON_REMOVED = "the test removed it from its group"
 
 
 def crash_point_descriptions() -> dict[str, str]:

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from shardkv.ctrler.config_store import CURRENT
+from shardkv.ctrler.config_store import CURRENT_CONFIG_KEY
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.machine.shards import scope_of
-from shardkv.machine.versioned import ROWS
+from shardkv.machine.versioned import ROWS_TABLE
 from shardkv.raftlog.storage import SlotReadTxn, read_applied, read_slot
 from shardkv.store.engine import ReadTxn
 
 Record = tuple[str, bytes]
-Chooser = Callable[[ReadTxn], Record | None]
+RecordChooser = Callable[[ReadTxn], Record | None]
 """A function that picks the record to corrupt. It reads that record, and so raises `CorruptRecord` if it is already
 damaged, because a second bit flip would repair it."""
 
@@ -33,5 +33,5 @@ def choose_stored_config(state: ReadTxn) -> Record:
     """Choose a controller's current configuration in state/, or `choose_applied_position` if none is stored yet."""
     machine, slot = KvMachine(), read_slot(state)
     tables = {table: f"{table}@{slot}" for table in machine.tables}
-    key = scope_of(0, machine.record(SlotReadTxn(state, tables), 0)) + CURRENT.encode()
-    return choose_applied_position(state) if state.get(tables[ROWS], key) is None else (tables[ROWS], key)
+    key = scope_of(0, machine.record(SlotReadTxn(state, tables), 0)) + CURRENT_CONFIG_KEY.encode()
+    return choose_applied_position(state) if state.get(tables[ROWS_TABLE], key) is None else (tables[ROWS_TABLE], key)

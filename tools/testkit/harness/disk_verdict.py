@@ -10,7 +10,7 @@ from pathlib import Path
 from shardkv.tools.inspect.checks.findings import Finding
 from shardkv.tools.inspect.verdict.run_checks import judge
 
-EXPLAINED_BY = {
+FAULT_CALLS_BY_FINDING = {
     "damaged": ("damage",),
     "missing": ("wipe",),
     "died": ("damage", "disk_error"),
@@ -36,6 +36,6 @@ def unexpected_disk_findings(disks: Callable[[], AbstractContextManager[Path]], 
 
 def was_injected(finding: Finding, calls: Sequence[str]) -> bool:
     """Return whether the lines of a fault log explain a finding."""
-    causes = EXPLAINED_BY.get(finding.kind, ())
+    causes = FAULT_CALLS_BY_FINDING.get(finding.kind, ())
     harmed = {words[1] for words in map(str.split, calls) if words[0] in causes}
     return bool(finding.suspects) and harmed.issuperset(finding.suspects)

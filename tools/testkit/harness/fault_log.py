@@ -14,14 +14,14 @@ from typing import TypeVar
 
 from shardkv.tools.cluster.errors import WrongCall
 from shardkv.tools.common.cleanup_steps import note_next_step
-from shardkv.tools.inspect.cluster.scenario_record import ORDERED, KnownExit
+from shardkv.tools.inspect.cluster.scenario_record import EXIT_ORDERED, KnownExit
 from shardkv.tools.testkit.harness.awaits import ForgottenAwaits
 
 T = TypeVar("T")
 
-_CALLED_THROUGH = (__name__.partition(".")[0], "contextlib", "trio", "outcome")
+_SKIPPED_FRAME_PACKAGES = (__name__.partition(".")[0], "contextlib", "trio", "outcome")
 """The packages whose frames can lie between a test and the record of its call."""
-_RUNNERS = ("pytest_trio", "_pytest", "pluggy", "threading", "concurrent", "asyncio")
+_TEST_RUNNER_PACKAGES = ("pytest_trio", "_pytest", "pluggy", "threading", "concurrent", "asyncio")
 """The packages that run tests and tasks. If the search for the test's line reaches one of their frames, it has
 failed."""
 
@@ -36,8 +36,12 @@ def calling_source() -> str:
     frame: FrameType | None = sys._getframe(1)
     while frame is not None:
         package = str(frame.f_globals.get("__name__")).partition(".")[0]
-        if package not in _CALLED_THROUGH:
-            return "" if package in _RUNNERS else f"{PurePath(frame.f_code.co_filename).name}:{frame.f_lineno}"
+        if package not in _SKIPPED_FRAME_PACKAGES:
+            return (
+                ""
+                if package in _TEST_RUNNER_PACKAGES
+                else f"{PurePath(frame.f_code.co_filename).name}:{frame.f_lineno}"
+            )
         frame = frame.f_back
     return ""
 
@@ -88,7 +92,9 @@ class FaultLog:
 
     def record_kill(self, peers: Iterable[str], why: str) -> None:
         """Record that the fault in the log's latest line takes `peers` down, for the reason `why`."""
-        self.kills += (KnownExit(self.lines.times_ms[-1], peer, why, ORDERED, self.lines.sources[-1]) for peer in peers)
+        self.kills += (
+            KnownExit(self.lines.times_ms[-1], peer, why, EXIT_ORDERED, self.lines.sources[-1]) for peer in peers
+        )
 
     def report_mistakes(self, mistakes: Iterable[str]) -> None:
         """Report the mistakes, if any, one sentence each: raise `WrongCall` if the log is strict, and warn otherwise."""

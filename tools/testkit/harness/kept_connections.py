@@ -14,7 +14,7 @@ from shardkv.raftlog.net.base import RpcClient
 from shardkv.tools.cluster.files.settings import Manifest
 from shardkv.tools.cluster.remote.peer_calls import network
 
-_KEPT: ContextVar[RpcClient | None] = ContextVar("kept connections", default=None)
+_SHARED_RPC_CLIENT: ContextVar[RpcClient | None] = ContextVar("kept connections", default=None)
 
 
 @asynccontextmanager
@@ -24,14 +24,14 @@ async def keeping_connections(manifest: Manifest) -> AsyncIterator[None]:
     The test's other tasks do not get it, because their calls could outlast the block. The block may use only this cluster.
     """
     async with network(manifest.cluster, manifest.token) as rpc:
-        before = _KEPT.set(rpc)
+        before = _SHARED_RPC_CLIENT.set(rpc)
         try:
             yield
         finally:
-            _KEPT.reset(before)
+            _SHARED_RPC_CLIENT.reset(before)
 
 
 def connections_to(manifest: Manifest) -> AbstractAsyncContextManager[RpcClient]:
     """Provide a client of the cluster's peers for a block: the shared one if there is one, and otherwise a new one."""
-    kept = _KEPT.get()
+    kept = _SHARED_RPC_CLIENT.get()
     return network(manifest.cluster, manifest.token) if kept is None else nullcontext(kept)

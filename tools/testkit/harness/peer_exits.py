@@ -6,10 +6,10 @@ import time
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
-from shardkv.tools.cluster.local import LAST_WORDS_S
+from shardkv.tools.cluster.local import TRACEBACK_WRITE_WAIT_S
 from shardkv.tools.cluster.processes import POLL_S, PeerProcess, _parse_event, last_error
-from shardkv.tools.inspect.cluster.event_log import TRACEBACK
-from shardkv.tools.testkit.harness.crash_points import STOPPED, format_crash_reason
+from shardkv.tools.inspect.cluster.event_log import TRACEBACK_HEADER
+from shardkv.tools.testkit.harness.crash_points import DOWN_REASON_STOPPED, format_crash_reason
 
 
 class PeerExit(NamedTuple):
@@ -65,7 +65,7 @@ def unexpected_exits(process: PeerProcess, ended_by_test: Mapping[tuple[str, int
         # bug can still strike.
         if "failpoint" in last:
             yield PeerExit(time_ms, process.name, format_crash_reason(last["failpoint"]["point"]), is_planned=True)
-        elif (text := _traceback(run)) and ordered_end in ("", STOPPED) and "stopped" not in last:
+        elif (text := _traceback(run)) and ordered_end in ("", DOWN_REASON_STOPPED) and "stopped" not in last:
             if run is runs[-1]:  # a traceback has no time of its own, but this one is the file's last write
                 time_ms = max(time_ms, process.log_file.stat().st_mtime_ns // 10**6)
             why = last_error(text)
@@ -81,8 +81,9 @@ def unexpected_exits(process: PeerProcess, ended_by_test: Mapping[tuple[str, int
 
 
 def _read_process_logs(process: PeerProcess) -> tuple[bool, list[_ProcessLog]]:
-    """Return whether the peer runs, and the runs in its log file. After a traceback, give it `LAST_WORDS_S` to exit."""
-    until = time.monotonic() + LAST_WORDS_S
+    """Return whether the peer runs, and the runs in its log file. After a traceback, give it `TRACEBACK_WRITE_WAIT_S`
+    to exit."""
+    until = time.monotonic() + TRACEBACK_WRITE_WAIT_S
     while True:
         is_running = process.is_running()
         runs = _split_by_process(process.log_file.read_bytes())
@@ -112,4 +113,4 @@ def _split_by_process(log: bytes) -> list[_ProcessLog]:
 
 def _traceback(run: _ProcessLog) -> str:
     text = "".join(run.text)
-    return text.rstrip() if TRACEBACK in text else ""
+    return text.rstrip() if TRACEBACK_HEADER in text else ""

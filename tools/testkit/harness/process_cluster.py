@@ -31,19 +31,19 @@ from shardkv.store.data_file import table_names
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.reserve import release_reserve
 from shardkv.store.semaphores import remove_unused_below
-from shardkv.tools.cluster.cut_file import DISK_ERROR, CutFile, Cuts, DiskFaults
+from shardkv.tools.cluster.cut_file import DISK_ERROR_EVENT, CutFile, Cuts, DiskFaults
 from shardkv.tools.cluster.errors import ClusterError, WrongCall
-from shardkv.tools.cluster.files.claim import REMOVED as REMOVED_SUFFIX
+from shardkv.tools.cluster.files.claim import REMOVED_PEER_SUFFIX as REMOVED_SUFFIX
 from shardkv.tools.cluster.files.peer_file import write_peer_settings
 from shardkv.tools.cluster.files.settings import share_token
 from shardkv.tools.cluster.fork_server import fork_server
 from shardkv.tools.cluster.layout import Layout
-from shardkv.tools.cluster.local import END_S, USABLE_S, LocalCluster, UpReport
+from shardkv.tools.cluster.local import CLUSTER_START_TIMEOUT_S, EXIT_AFTER_SIGNAL_TIMEOUT_S, LocalCluster, UpReport
 from shardkv.tools.cluster.port_locks import PortLocks
 from shardkv.tools.cluster.procedures.members import add_peer, remove_peer
 from shardkv.tools.cluster.procedures.replacement import replace_peer
 from shardkv.tools.cluster.processes import PeerProcess, ProcessError, has_data
-from shardkv.tools.cluster.remote.peer_calls import POLL_S, network, peer_statuses
+from shardkv.tools.cluster.remote.peer_calls import REPEATED_STATUS_TIMEOUT_S, network, peer_statuses
 from shardkv.tools.cluster.traps import ProcessTrap, armed_trap, fatal_failpoint
 from shardkv.tools.inspect.api import Disks, Peer, open_peer
 from shardkv.tools.inspect.api import open as open_disks
@@ -54,15 +54,15 @@ from shardkv.tools.testkit.harness.awaits import explain_wrong_loop
 from shardkv.tools.testkit.harness.cluster import Cluster, State, removed_peer_error
 from shardkv.tools.testkit.harness.controller_clients import ConnectsForEachCall
 from shardkv.tools.testkit.harness.crash_points import (
-    KILLED,
-    POWER_CUT,
-    REMOVED,
-    STOPPED,
+    DOWN_REASON_KILLED,
+    DOWN_REASON_POWER_CUT,
+    DOWN_REASON_REMOVED,
+    DOWN_REASON_STOPPED,
     CrashTrap,
     format_crash_reason,
     format_down_peers,
 )
-from shardkv.tools.testkit.harness.damage import Chooser
+from shardkv.tools.testkit.harness.damage import RecordChooser
 from shardkv.tools.testkit.harness.fault_log import now_ms
 from shardkv.tools.testkit.harness.kept_connections import connections_to, keeping_connections
 from shardkv.tools.testkit.harness.peer_exits import PeerExit, unexpected_exits
@@ -70,7 +70,7 @@ from shardkv.tools.testkit.harness.progress import Progress
 from shardkv.tools.testkit.harness.scenario import complete_record
 from shardkv.tools.testkit.harness.snapshots import Compact, compacting, snapshot_processes
 from shardkv.tools.testkit.harness.stored_config import read_stored_config
-from shardkv.tools.testkit.harness.watchdog import KILL_S, Watchdog, kill_peers, peers_in
+from shardkv.tools.testkit.harness.watchdog import KILL_TIMEOUT_S, Watchdog, kill_peers, peers_in
 from shardkv.wire.protocol import Method
 
 T = TypeVar("T")
@@ -158,7 +158,7 @@ class ProcessCluster(Cluster):
             self._check_group_exists(gid)
         return self._local.addresses(gid)
 
-    async def up(self, layout: Layout, limit_s: float = USABLE_S) -> UpReport:
+    async def up(self, layout: Layout, limit_s: float = CLUSTER_START_TIMEOUT_S) -> UpReport:
         """Start the peers that are down, and wait until each group has a leader.
 
         Pass `cluster.layout`, the description of the groups and peers that the cluster was created with, as `layout`.
@@ -204,7 +204,7 @@ class ProcessCluster(Cluster):
     async def _leader(self, gid: int, limit_s: float) -> str:
         return await self._local.leader(gid, limit_s)
 
-    async def _kill(self, name: str, why: str = KILLED) -> None:
+    async def _kill(self, name: str, why: str = DOWN_REASON_KILLED) -> None:
         self._lock_ports()
         await self._local.kill(name)
         self._ended_by_test[name, self._local.process(name).log_start] = why
@@ -212,7 +212,7 @@ class ProcessCluster(Cluster):
     async def _stop(self, name: str) -> None:
         self._lock_ports()
         await self._local.stop(name)
-        self._ended_by_test[name, self._local.process(name).log_start] = STOPPED
+        self._ended_by_test[name, self._local.process(name).log_start] = DOWN_REASON_STOPPED
 
     async def _power_cut(self, *names: str) -> None:
         self._lock_ports()
@@ -220,7 +220,7 @@ class ProcessCluster(Cluster):
         processes = [self._local.process(name) for name in names]
         for process in processes:
             process.signal(signal.SIGKILL)
-            self._ended_by_test[process.name, process.log_start] = POWER_CUT
+            self._ended_by_test[process.name, process.log_start] = DOWN_REASON_POWER_CUT
         for process in processes:
             await process.kill()
 
@@ -245,7 +245,7 @@ class ProcessCluster(Cluster):
         self._removed_settings[name] = self._local.settings(name)
         await remove_peer(self._local, name)
         self._local.processes[name] = process  # its log still counts for the report
-        self._ended_by_test.setdefault((name, process.log_start), REMOVED)
+        self._ended_by_test.setdefault((name, process.log_start), DOWN_REASON_REMOVED)
 
     async def _flush_now(self, gids: Sequence[int]) -> None:
         """Ask the running peers of these groups to write their state to disk now, so that `settle` need not wait for their
@@ -257,11 +257,11 @@ class ProcessCluster(Cluster):
 
         async def ask(rpc: RpcClient, name: str) -> None:
             with suppress(CallFailed):
-                await rpc.call(addresses[name], Method.PEER_FLUSH, [], timeout_s=POLL_S)
+                await rpc.call(addresses[name], Method.PEER_FLUSH, [], timeout_s=REPEATED_STATUS_TIMEOUT_S)
 
         if self._service:
             with suppress(KvError):  # controllers without a leader change nothing
-                status = await self._status_client.status(deadline_s=POLL_S)
+                status = await self._status_client.status(deadline_s=REPEATED_STATUS_TIMEOUT_S)
                 if status["next"] != status["cleaned"] or status["left"]:
                     return
         manifest, addresses = self._local.manifest, self.addresses()
@@ -275,7 +275,7 @@ class ProcessCluster(Cluster):
 
     async def _start(self, name: str, limit_s: float) -> None:
         if self._traps and fatal_failpoint(process := self._local.process(name)):
-            await process.wait_ended(END_S)  # it has logged its failpoint, but may still be dying
+            await process.wait_ended(EXIT_AFTER_SIGNAL_TIMEOUT_S)  # it has logged its failpoint, but may still be dying
         async with self._starting(name):
             await self._local.start(name, limit_s, fork=True)
 
@@ -289,7 +289,7 @@ class ProcessCluster(Cluster):
             try:
                 if not process.start(file, fork=True, wait=True):
                     raise ClusterError(f"{name} runs already")
-                self._ended_by_test[name, process.log_start] = REMOVED
+                self._ended_by_test[name, process.log_start] = DOWN_REASON_REMOVED
                 await process.wait_event("listening", limit_s)
             finally:
                 file.unlink(missing_ok=True)  # commands would take it for an unfinished removal
@@ -318,7 +318,7 @@ class ProcessCluster(Cluster):
 
     def _pause(self, name: str) -> None:
         self._local.pause(name)
-        until = time.monotonic() + END_S
+        until = time.monotonic() + EXIT_AFTER_SIGNAL_TIMEOUT_S
         while self._state(name) == "running" and time.monotonic() < until:  # the signal takes a moment
             time.sleep(0.001)
 
@@ -340,7 +340,7 @@ class ProcessCluster(Cluster):
     def _watch_disk_error(self, name: str) -> Callable[[], bool]:
         process = self._local.process(name)
         since = process.log_file.stat().st_size
-        return lambda: any(event.get("event") == DISK_ERROR for event in process.events(since))
+        return lambda: any(event.get("event") == DISK_ERROR_EVENT for event in process.events(since))
 
     def _has_disk(self, name: str) -> bool:
         return has_data(self.folder / name)
@@ -349,7 +349,7 @@ class ProcessCluster(Cluster):
         remove_unused_below(self.folder / name)
         shutil.rmtree(self.folder / name)
 
-    def _flip_bit(self, name: str, part: str, choose: Chooser) -> bool:
+    def _flip_bit(self, name: str, part: str, choose: RecordChooser) -> bool:
         path = self.folder / name / part
         tables = sorted({"meta"}.union(*table_names(path)))
         with closing(LmdbEngine.open(path, tables, None)) as engine, engine.write() as txn:
@@ -492,7 +492,7 @@ class ProcessCluster(Cluster):
             for database in self.folder.glob(f"{PEER_PREFIX}*/*/"):
                 release_reserve(database)
         if left:
-            raise ProcessError(f"still there {KILL_S:.0f} s after kill -9: {', '.join(sorted(left))}")
+            raise ProcessError(f"still there {KILL_TIMEOUT_S:.0f} s after kill -9: {', '.join(sorted(left))}")
 
     def _kill_processes(self) -> set[str]:
         """Kill the peers, including those that a command has added. Return the names of any that are left."""

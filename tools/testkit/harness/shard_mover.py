@@ -23,12 +23,12 @@ from shardkv.tools.inspect.text.formatting import format_numbered
 
 T = TypeVar("T")
 
-ABANDON_CHANCE = 0.8
-REPEAT_CHANCE = 0.3
+ABANDON_REQUEST_PROBABILITY = 0.8
+RESEND_REQUEST_PROBABILITY = 0.3
 POLL_S, POLL_MAX_S = 0.01, 0.2
-RETRY_S = 5.0
+CALL_RETRY_AFTER_S = 5.0
 """The deadline after which an unanswered call is retried with the controllers' current addresses."""
-SHOWN_MAX = 5
+MAX_VIOLATIONS_SHOWN = 5
 
 
 @dataclass
@@ -102,7 +102,7 @@ class ShardMover:
 
     async def _move_one_shard(self, config: ShardConfig) -> None:
         # The first request is always abandoned, so that the test's first fault meets a change that nobody asks for.
-        abandons = not self._moves or self._rng.random() < ABANDON_CHANCE
+        abandons = not self._moves or self._rng.random() < ABANDON_REQUEST_PROBABILITY
         move = self.plan(config)
         if abandons:
             await self.send_and_abandon(move)
@@ -111,7 +111,7 @@ class ShardMover:
             await self.refresh_status(move)
         else:
             await self._send(move)
-        if self._rng.random() < REPEAT_CHANCE and (earlier := self._checkable_moves()):
+        if self._rng.random() < RESEND_REQUEST_PROBABILITY and (earlier := self._checkable_moves()):
             await self._send(self._rng.choice(earlier))
 
     def plan(self, config: ShardConfig) -> MoveRequest:
@@ -129,7 +129,9 @@ class ShardMover:
         self.obstacle = f"{move} did not end"
         while True:
             try:
-                num = await self._control.move(move.shard, move.gid, request=move.request, deadline_s=RETRY_S)
+                num = await self._control.move(
+                    move.shard, move.gid, request=move.request, deadline_s=CALL_RETRY_AFTER_S
+                )
                 move.acknowledged_as.add(num)
             except (Maybe, Unavailable):
                 await trio.sleep(POLL_S)
@@ -171,7 +173,7 @@ class ShardMover:
         """Repeat a call that changes nothing until it is answered."""
         while True:
             try:
-                return await call(deadline_s=RETRY_S)
+                return await call(deadline_s=CALL_RETRY_AFTER_S)
             except (Unavailable, Refused) as error:
                 self.obstacle = f"the controllers did not answer ({error})"
             await trio.sleep(POLL_MAX_S)
@@ -201,7 +203,9 @@ def contradictions(moves: Sequence[MoveRequest], history: Sequence[PastConfig]) 
     recorded = defaultdict(list)
     for past in history:
         recorded[past.request].append(past.config)
-    return [f"{move} {wrong}" for move in moves if (wrong := move.contradiction(recorded[move.request]))][:SHOWN_MAX]
+    return [f"{move} {wrong}" for move in moves if (wrong := move.contradiction(recorded[move.request]))][
+        :MAX_VIOLATIONS_SHOWN
+    ]
 
 
 def _backoff_delays_s() -> Iterator[float]:

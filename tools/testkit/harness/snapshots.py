@@ -14,7 +14,7 @@ from shardkv.tools.testkit.harness.kept_connections import connections_to
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Method
 
-SNAPSHOT_S = 30.0
+SNAPSHOT_TIMEOUT_S = 30.0
 POLL_S = 0.01
 
 Compact = Callable[[str, int, bool], Awaitable[tuple[bool, int]]]
@@ -56,7 +56,7 @@ async def snapshot_group(gid: int, running: Callable[[], list[str]], compact: Co
 
 
 async def snapshot_processes(
-    cluster: LocalCluster, gid: int, limit_s: float = SNAPSHOT_S, left_out: Sequence[str] = ()
+    cluster: LocalCluster, gid: int, limit_s: float = SNAPSHOT_TIMEOUT_S, left_out: Sequence[str] = ()
 ) -> None:
     """Make the real processes of group `gid` write a snapshot and compact their logs, and wait until they have. Peers that
     are down, paused or named in `left_out` are skipped."""

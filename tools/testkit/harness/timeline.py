@@ -9,18 +9,24 @@ from pathlib import Path
 from shardkv.tools.common.failure import Failure
 from shardkv.tools.inspect.cluster.discovery import discover_peers
 from shardkv.tools.inspect.cluster.peer_traces import old_disk_traces, readable_traces
-from shardkv.tools.inspect.cluster.scenario_record import ERROR, ScenarioRecord
+from shardkv.tools.inspect.cluster.scenario_record import EXIT_BY_ERROR, ScenarioRecord
 from shardkv.tools.inspect.report.timeline_text import timeline_lines
 from shardkv.tools.inspect.timeline.merge_events import Event, timeline_events
-from shardkv.tools.inspect.timeline.scenario_events import FAILED_CHECK, STEP, UNORDERED, WIPE, merge_scenario
+from shardkv.tools.inspect.timeline.scenario_events import (
+    FAILED_CHECK_EVENT_KIND,
+    STEP_EVENT_KIND,
+    UNPLANNED_CRASH_CAUSE,
+    WIPE_EVENT_KIND,
+    merge_scenario,
+)
 
-DETAILS = ("pre-candidate", "candidate", "vote", "follow", "move", "compaction", "request")
+HIDDEN_DETAIL_EVENT_KINDS = ("pre-candidate", "candidate", "vote", "follow", "move", "compaction", "request")
 """The timeline leaves out these kinds of events, because they would drown the others. `shardkv inspect timeline` shows
 them."""
-ENDS = ("crash", "stop", "error", WIPE)
+HIDDEN_EXIT_EVENT_KINDS = ("crash", "stop", "error", WIPE_EVENT_KIND)
 """The kinds of events about a peer's exit or wipe. The timeline leaves them out if the test caused them, because the
 test's step already says the same."""
-SET_UP = ("leader", "in-force")
+SHOWN_SETUP_EVENT_KINDS = ("leader", "in-force")
 """Only these kinds of events are shown from the time before the cluster was ready."""
 
 
@@ -37,7 +43,7 @@ def format_test_timeline(folder: Path, record: ScenarioRecord) -> list[str]:
     except (Failure, OSError) as error:
         gaps = [f"the story lacks the events of the peers: {error}"]
     events = [
-        replace(event, term=0) if event.cause == UNORDERED else event
+        replace(event, term=0) if event.cause == UNPLANNED_CRASH_CAUSE else event
         for event in merge_scenario(disk_events, record)
         if _is_shown(event, record)
     ]
@@ -45,13 +51,16 @@ def format_test_timeline(folder: Path, record: ScenarioRecord) -> list[str]:
 
 
 def _is_shown(event: Event, record: ScenarioRecord) -> bool:
-    if event.kind == FAILED_CHECK:  # the line of a peer's exit names its bug already
+    if event.kind == FAILED_CHECK_EVENT_KIND:  # the line of a peer's exit names its bug already
         return all(
-            (known.peer, known.time_ms, known.how) != (event.peer, event.time_ms, ERROR) for known in record.exits
+            (known.peer, known.time_ms, known.how) != (event.peer, event.time_ms, EXIT_BY_ERROR)
+            for known in record.exits
         )
-    if event.kind == STEP or event.cause == UNORDERED:
+    if event.kind == STEP_EVENT_KIND or event.cause == UNPLANNED_CRASH_CAUSE:
         return True
     # Without a time, a change of members would appear too early.
-    if event.kind in (*DETAILS, *ENDS) or (event.kind == "members" and not event.time_ms):
+    if event.kind in (*HIDDEN_DETAIL_EVENT_KINDS, *HIDDEN_EXIT_EVENT_KINDS) or (
+        event.kind == "members" and not event.time_ms
+    ):
         return False
-    return event.sort_time() >= record.ready_ms or event.kind in SET_UP
+    return event.sort_time() >= record.ready_ms or event.kind in SHOWN_SETUP_EVENT_KINDS

@@ -20,8 +20,8 @@ from typing import Any, Protocol
 import trio
 
 from shardkv.client.api import Client
-from shardkv.client.group_caller import ATTEMPT_S
-from shardkv.client.router import QUERY, QUERY_FIELDS, Routing, routing_of
+from shardkv.client.group_caller import ATTEMPT_TIMEOUT_S
+from shardkv.client.router import QUERY_METHOD, QUERY_REPLY_FIELDS, Routing, routing_of
 from shardkv.config import shard_of
 from shardkv.ctrler.api import ControllerClient
 from shardkv.errors import Maybe, NoKey, Refused, Unavailable, leaves
@@ -33,18 +33,18 @@ from shardkv.tools.testkit.harness.fault_log import FaultLog
 from shardkv.tools.testkit.harness.shard_mover import ShardMover
 from shardkv.tools.testkit.history.history import FOREVER, History, Op
 from shardkv.tools.testkit.history.linearizability import judge
-from shardkv.tools.testkit.history.search import SHOWN
+from shardkv.tools.testkit.history.search import MAX_CONFLICT_OPS_SHOWN
 from shardkv.wire.codes import Code
 from shardkv.wire.replies import decode_reply
 
-CLIENTS = {"client-1": 0.7, "client-2": 0.7, "reader": 0.0}
+PUT_FRACTION_BY_CLIENT = {"client-1": 0.7, "client-2": 0.7, "reader": 0.0}
 """The fraction of each client's operations that are puts, by its name. The others are gets."""
 OPERATIONS_PER_S = 100
 """All clients together do about this many operations per second, if the cluster answers at once."""
-DEADLINE_S = 10.0
-PAUSE_S = 0.1
+CLIENT_DEADLINE_S = 10.0
+POLL_AND_RETRY_PAUSE_S = 0.1
 """The clients wait this many seconds between two reads of the configuration, and before they repeat a failed operation."""
-NOTHING = "no operation of the workload succeeded"
+NO_SUCCESS_MESSAGE = "no operation of the workload succeeded"
 
 
 class WorkloadTarget(CheckedCluster, Protocol):
@@ -140,7 +140,10 @@ class CheckingClients:
         async def ask(name: str, address: str) -> None:
             before, start = self._newest, self._now()
             with suppress(CallFailed):
-                reply = decode_reply(await rpc.call(address, QUERY, [None], gid=0, timeout_s=ATTEMPT_S), QUERY_FIELDS)
+                reply = decode_reply(
+                    await rpc.call(address, QUERY_METHOD, [None], gid=0, timeout_s=ATTEMPT_TIMEOUT_S),
+                    QUERY_REPLY_FIELDS,
+                )
                 if reply.code is Code.OK:
                     answers.append(routing := routing_of(reply))
                     description = f"configuration {routing.current.num}"
@@ -175,11 +178,13 @@ class CheckingClients:
         Each client does at least one operation on each key, and finishes any that it has begun. `rng` chooses the
         operations and the pauses, and `task_status` is told when the clients have been started.
         """
-        mean_pause_s = len(CLIENTS) * len(self._keys) / (OPERATIONS_PER_S * self._pace)
+        mean_pause_s = len(PUT_FRACTION_BY_CLIENT) * len(self._keys) / (OPERATIONS_PER_S * self._pace)
 
         async def use(client: str, key: bytes) -> None:
             while True:
-                answered = await self._run_operation(client, "put" if rng.random() < CLIENTS[client] else "get", key)
+                answered = await self._run_operation(
+                    client, "put" if rng.random() < PUT_FRACTION_BY_CLIENT[client] else "get", key
+                )
                 self._answered += answered
                 if answered and not self._stopping.is_set():
                     self.succeeded += 1
@@ -188,10 +193,10 @@ class CheckingClients:
 
         async with trio.open_nursery() as nursery:
             for key in self._keys:
-                for client in CLIENTS:
+                for client in PUT_FRACTION_BY_CLIENT:
                     nursery.start_soon(use, client, key)
             task_status.started()
-            while not await self._stops_within(PAUSE_S / self._pace):
+            while not await self._stops_within(POLL_AND_RETRY_PAUSE_S / self._pace):
                 await self._read_configuration()
         self._stopped.set()
 
@@ -204,7 +209,7 @@ class CheckingClients:
         self._waits_for.add(shard)
         for step in steps:
             while not await step():
-                await trio.sleep(PAUSE_S)
+                await trio.sleep(POLL_AND_RETRY_PAUSE_S)
         self._waits_for.remove(shard)
 
     async def _on_all_keys(self, *steps: tuple[str, str]) -> None:
@@ -244,7 +249,7 @@ class CheckingClients:
         if silent := self._format_unanswered(limit_s):
             faults = ", ".join(self._cluster._active_faults())
             hint = f". Still in force: {faults}" if faults else ""
-            raise ClusterError(f"{NOTHING}: it could not begin, because {silent}{hint}")
+            raise ClusterError(f"{NO_SUCCESS_MESSAGE}: it could not begin, because {silent}{hint}")
         rng = self._cluster._workload_rng()
         if reconfigure:
             self._mover = ShardMover(self._cluster.controller_client(), rng, lambda: self._cluster._settling > 0)
@@ -285,7 +290,7 @@ class CheckingClients:
         wrong += [violation for violation in self._findings.violations if violation not in wrong]
         remarks += self._findings.remarks
         if not self._answered:
-            wrong.append(f"{NOTHING} in its block: give the cluster time to serve there")
+            wrong.append(f"{NO_SUCCESS_MESSAGE} in its block: give the cluster time to serve there")
         elif not self.succeeded:
             remarks.append("the workload's operations succeeded only after its block: give them time inside it")
             # If the test has ended a fault, late answers do not show that the cluster served while the fault lasted.
@@ -312,7 +317,7 @@ class CheckingClients:
         is_cancelled = all(isinstance(leaf, trio.Cancelled) for leaf in leaves(error))
         wrong = self._violations()
         if is_cancelled and not self._answered:
-            wrong.append(f"{NOTHING} before it was cancelled")
+            wrong.append(f"{NO_SUCCESS_MESSAGE} before it was cancelled")
         if wrong:
             raise AssertionError("\n".join(wrong)) from (None if is_cancelled else error)
         how = f"{type(leaves(error)[0]).__name__} ended the workload after {self.succeeded} operations"
@@ -341,7 +346,7 @@ class CheckingClients:
         if (verdict := judge(self.history)).failed:
             worst = verdict.failed[0]
             offending += dict.fromkeys(
-                (*worst.conflict[:SHOWN], *worst.stuck[:1]) if worst.verdict == "illegal" else ()
+                (*worst.conflict[:MAX_CONFLICT_OPS_SHOWN], *worst.stuck[:1]) if worst.verdict == "illegal" else ()
             )
             what = "is not linearizable: a read was stale, or a write was lost or applied twice"
             violations.append(
@@ -404,8 +409,8 @@ async def checking_clients(
     prefix = b"workload-%d" % lines.count(begins)
     async with AsyncExitStack() as stack:
         clients = {}
-        for name in CLIENTS:
-            made = cluster.client(deadline_s=DEADLINE_S)  # that of `start_cluster` needs no `async with`
+        for name in PUT_FRACTION_BY_CLIENT:
+            made = cluster.client(deadline_s=CLIENT_DEADLINE_S)  # that of `start_cluster` needs no `async with`
             clients[name] = made if isinstance(made, Client) else await stack.enter_async_context(made)
         load, error = CheckingClients(cluster, clients), None
         load._pace = pace

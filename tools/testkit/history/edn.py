@@ -12,9 +12,9 @@ from collections.abc import Iterator
 from fractions import Fraction
 from typing import Any
 
-from shardkv.tools.testkit.history.history import DEPTH_MAX, TOO_DEEP, BadHistory, to_hashable
+from shardkv.tools.testkit.history.history import MAX_NESTING_DEPTH, TOO_DEEP_MESSAGE, BadHistory, to_hashable
 
-TOKEN = re.compile(
+TOKEN_PATTERN = re.compile(
     r"""(?P<skip>[\s,]+|;[^\n]*)"""
     r"""|(?P<open>\#\{|\#::?[^\s{}]*\s*\{|[\[({])|(?P<close>[\])}])"""
     r"""|(?P<text>"(?:[^"\\]|\\.)*+")"""
@@ -23,11 +23,11 @@ TOKEN = re.compile(
     r"""|(?P<atom>\\(?:\w+|\S)|[^\s,;()\[\]{}"]+)""",
     re.DOTALL,
 )
-CLOSES = {"(": ")", "[": "]", "{": "}"}
-INTEGER, DECIMAL = re.compile(r"[+-]?\d+N?"), re.compile(r"[+-]?\d+(\.\d*)?([eE][+-]?\d+)?M?")
-RATIO = re.compile(r"[+-]?\d+/[1-9]\d*")
-CONSTANTS = {"nil": None, "true": True, "false": False, "##Inf": float("inf"), "##-Inf": -float("inf")}
-DISCARD = object()
+CLOSING_BRACKETS = {"(": ")", "[": "]", "{": "}"}
+INTEGER_PATTERN, DECIMAL_PATTERN = re.compile(r"[+-]?\d+N?"), re.compile(r"[+-]?\d+(\.\d*)?([eE][+-]?\d+)?M?")
+RATIO_PATTERN = re.compile(r"[+-]?\d+/[1-9]\d*")
+LITERAL_VALUES = {"nil": None, "true": True, "false": False, "##Inf": float("inf"), "##-Inf": -float("inf")}
+DISCARD_NEXT_VALUE = object()
 """The parser's marker for `#_` or `^`, which means that the next value is to be dropped."""
 
 
@@ -38,7 +38,7 @@ def read_edn(text: str) -> Iterator[Any]:
     items: list[Any] = []  # of the innermost open collection, or of the top level
     try:
         while place < len(text):
-            token = TOKEN.match(text, place)
+            token = TOKEN_PATTERN.match(text, place)
             if token is None:
                 raise ValueError(f"no EDN: {text[place : place + 20]!r}")
             word = token[0]
@@ -47,24 +47,24 @@ def read_edn(text: str) -> Iterator[Any]:
                     outer.append((word, items))
                     items = []
                     # This loop does not recurse, but `to_hashable` and the code that prints values do.
-                    if len(outer) > DEPTH_MAX:
-                        raise ValueError(TOO_DEEP)
+                    if len(outer) > MAX_NESTING_DEPTH:
+                        raise ValueError(TOO_DEEP_MESSAGE)
                 case "close":
                     # The bracket is the last character of an opening token such as `#{`.
-                    if not outer or CLOSES[outer[-1][0][-1]] != word:
+                    if not outer or CLOSING_BRACKETS[outer[-1][0][-1]] != word:
                         raise ValueError(f"{word} closes nothing")
                     opened, before = outer.pop()
                     _append_unless_discarded(before, _build_collection(opened, items))
                     items = before
                 case "discard":  # `#_` comments out the next value, and `^` makes it metadata
-                    items.append(DISCARD)
+                    items.append(DISCARD_NEXT_VALUE)
                 case "printed":  # not EDN, so it stays text
                     _append_unless_discarded(items, word)
                 case "text" | "atom":
                     _append_unless_discarded(items, _parse_atom(word))
             place = token.end()
-            # A `DISCARD` must stay until the value that it cancels has come.
-            has_whole_value = not outer and items and items[-1] is not DISCARD
+            # A `DISCARD_NEXT_VALUE` must stay until the value that it cancels has come.
+            has_whole_value = not outer and items and items[-1] is not DISCARD_NEXT_VALUE
             if has_whole_value:
                 yield from items
                 items.clear()
@@ -75,7 +75,7 @@ def read_edn(text: str) -> Iterator[Any]:
 
 
 def _append_unless_discarded(items: list[Any], value: Any) -> None:
-    if items and items[-1] is DISCARD:
+    if items and items[-1] is DISCARD_NEXT_VALUE:
         items.pop()
     else:
         items.append(value)
@@ -99,13 +99,13 @@ def _parse_atom(word: str) -> Any:
     if word[0] == '"':
         # Unlike in JSON, a string may contain raw line breaks.
         return json.loads(word, strict=False)
-    if word in CONSTANTS:
-        return CONSTANTS[word]
-    if INTEGER.fullmatch(word):
+    if word in LITERAL_VALUES:
+        return LITERAL_VALUES[word]
+    if INTEGER_PATTERN.fullmatch(word):
         return int(word.rstrip("N"))
-    if DECIMAL.fullmatch(word):
+    if DECIMAL_PATTERN.fullmatch(word):
         return float(word.rstrip("M"))
-    if RATIO.fullmatch(word):
+    if RATIO_PATTERN.fullmatch(word):
         return Fraction(word)
     # What is left is a character (\c), a keyword or a symbol.
     return word[1:] if word[0] == "\\" else word.lstrip(":")

@@ -1,8 +1,8 @@
 """Histories: records of the operations that clients sent, with their times and results.
 
-`docs/reference/history-format.md` describes the file format of `shardkv check`: one JSON object per line. `OPERATION`
-and `KEY_VALUE` are its fields. `shardkv.tools.testkit.history.history_file` reads a whole file, in this format or in
-Jepsen's.
+`docs/reference/history-format.md` describes the file format of `shardkv check`: one JSON object per line.
+`OPERATION_FIELDS` and `KV_OPERATION_FIELDS` are its fields. `shardkv.tools.testkit.history.history_file` reads a whole
+file, in this format or in Jepsen's.
 
 The rules of keys with versions: a missing key has version 0. The first put gives it any version that is greater than
 all that the key ever had, and each further put adds 1.
@@ -19,11 +19,11 @@ from enum import Enum
 from typing import Any, Final
 
 FOREVER = float("inf")
-OPS = ("get", "put", "delete")
+KV_OP_NAMES = ("get", "put", "delete")
 """The names of the operations of a key/value store with versions."""
-RESULTS = ("ok", "no key", "mismatch", "maybe", "failed")
+KV_RESULTS = ("ok", "no key", "mismatch", "maybe", "failed")
 """The possible results of a get, put or delete."""
-OTHER_RESULTS = ("ok", "refused", "maybe", "failed")
+NON_KV_RESULTS = ("ok", "refused", "maybe", "failed")
 """The possible results of any operation other than get, put and delete."""
 
 
@@ -69,7 +69,7 @@ class Op:
             # A transaction's answer repeats its steps, with what the reads have found.
             steps = self.value if self.answer is NOT_TOLD else self.answer
             return f"{client}: {_format_txn_steps(steps)} -> {self.result} {self._format_times()}"
-        elif self.op not in OPS and self.value is not None:
+        elif self.op not in KV_OP_NAMES and self.value is not None:
             # Not for a get, whose value is its outcome, nor for a delete, which takes none.
             asked += f" {format_value(self.value)}"
         if self.version is not None:
@@ -183,7 +183,7 @@ class History:
         """
         op = self._ops[number]
         # The reply to a write may have an empty value.
-        is_told = value is not None and not (op.op in OPS and value in (b"", ""))
+        is_told = value is not None and not (op.op in KV_OP_NAMES and value in (b"", ""))
         if op.op != "get" and is_told and answer is NOT_TOLD and to_hashable(value) != op.value:
             op = OpWithDroppedValue(op.client, op.op, op.key, op.value, op.version, op.start, happened=op.happened)
         self._ops[number] = replace(
@@ -214,13 +214,15 @@ class History:
 
 # --- the file format ------------------------------------------------------------------------------------------------
 
-OPERATION = frozenset(("client", "op", "key", "key_hex", "value", "start", "end", "result", "happened", "answer"))
+OPERATION_FIELDS = frozenset(
+    ("client", "op", "key", "key_hex", "value", "start", "end", "result", "happened", "answer")
+)
 """The JSON fields that a history file allows for an operation other than get, put and delete."""
-KEY_VALUE = (OPERATION | {"value_hex", "version", "now"}) - {"answer"}
+KV_OPERATION_FIELDS = (OPERATION_FIELDS | {"value_hex", "version", "now"}) - {"answer"}
 """The JSON fields that a history file allows for a get, put or delete."""
-DEPTH_MAX = 100
+MAX_NESTING_DEPTH = 100
 """How deeply lists and maps may be nested."""
-TOO_DEEP = f"lists and maps are nested more than {DEPTH_MAX} deep"
+TOO_DEEP_MESSAGE = f"lists and maps are nested more than {MAX_NESTING_DEPTH} deep"
 
 
 def _reject_duplicate_fields(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
@@ -231,20 +233,20 @@ def _reject_duplicate_fields(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     return found
 
 
-DECODER = json.JSONDecoder(object_pairs_hook=_reject_duplicate_fields)
+STRICT_JSON_DECODER = json.JSONDecoder(object_pairs_hook=_reject_duplicate_fields)
 
 
 def check_depth(value: Any) -> None:
-    """Raise `BadHistory` if the decoded JSON `value` is nested more than `DEPTH_MAX` levels deep."""
+    """Raise `BadHistory` if the decoded JSON `value` is nested more than `MAX_NESTING_DEPTH` levels deep."""
     inner = [value]
-    for _ in range(DEPTH_MAX + 1):
+    for _ in range(MAX_NESTING_DEPTH + 1):
         containers = [item for item in inner if isinstance(item, dict | list)]
         if not containers:
             return
         inner = []
         for container in containers:
             inner.extend(container.values() if isinstance(container, dict) else container)
-    raise BadHistory(TOO_DEEP)
+    raise BadHistory(TOO_DEEP_MESSAGE)
 
 
 def to_line(op: Op) -> str:
@@ -252,7 +254,7 @@ def to_line(op: Op) -> str:
     row: dict[str, Any] = {"client": op.client, "op": op.op}
     _set_bytes_field(row, "key", op.key)
     if op.value is not None:
-        if op.op in OPS:
+        if op.op in KV_OP_NAMES:
             _set_bytes_field(row, "value", op.value)
         else:
             row["value"] = _to_json_value(op.value)
@@ -302,7 +304,7 @@ def parse_op(row: dict[str, Any], ops: tuple[str, ...]) -> Op:
     Raises `ValueError` if it is invalid, or if it has a field that the checker would silently ignore.
     """
     kind = check_operation_name(row.get("op"), ops)
-    unknown = sorted(set(row) - (KEY_VALUE if kind in OPS else OPERATION))
+    unknown = sorted(set(row) - (KV_OPERATION_FIELDS if kind in KV_OP_NAMES else OPERATION_FIELDS))
     if unknown:
         raise BadHistory(f"unknown field {unknown[0]!r}")
     start = _parse_time(row, "start")
@@ -310,7 +312,7 @@ def parse_op(row: dict[str, Any], ops: tuple[str, ...]) -> Op:
     if end < start:
         raise BadHistory(f"it ends at {end} before it starts at {start}")
     result = "maybe" if row.get("result") is None else row["result"]
-    results = RESULTS if kind in OPS else OTHER_RESULTS
+    results = KV_RESULTS if kind in KV_OP_NAMES else NON_KV_RESULTS
     if result not in results:
         raise BadHistory(f"result is one of {', '.join(results)}, not {result!r:.40}")
     happened = row.get("happened")
@@ -321,7 +323,7 @@ def parse_op(row: dict[str, Any], ops: tuple[str, ...]) -> Op:
         result = "maybe"  # the client got no reply, so an "ok" only repeats `happened`
     client = str(row.get("client", ""))
     key = _parse_bytes(row, "key")
-    if kind not in OPS:
+    if kind not in KV_OP_NAMES:
         value = to_hashable(row.get("value"))
         answer = to_hashable(row.get("answer", NOT_TOLD))
         # Other objects have no versions, and need a key only if there are several.

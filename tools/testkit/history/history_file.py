@@ -12,10 +12,10 @@ from typing import IO, Any, NamedTuple
 
 from shardkv.tools.testkit.history.edn import read_edn
 from shardkv.tools.testkit.history.history import (
-    DECODER,
-    DEPTH_MAX,
+    MAX_NESTING_DEPTH,
     NOT_TOLD,
-    TOO_DEEP,
+    STRICT_JSON_DECODER,
+    TOO_DEEP_MESSAGE,
     BadHistory,
     Op,
     check_depth,
@@ -27,13 +27,13 @@ from shardkv.tools.testkit.history.models import is_built_in_model
 from shardkv.tools.testkit.history.search import Model
 from shardkv.user_files import text_lines
 
-BYTES_MAX = 1 << 30
+MAX_HISTORY_BYTES = 1 << 30
 """The maximum size of a history file, both before and after decompression."""
-TOO_LARGE = "a history has at most 1 GiB: divide it by keys"
-JSON = re.compile(r'\s*(\[\s*)?\{\s*"')
-EDN = re.compile(r"\s*([;#^(]|\[\s*[\]{#;^]|\{\s*[^\s\"}])")
-TABLE = re.compile(r".*\s:(invoke|ok|fail|info)\s+:")
-SPACE = re.compile(r"[\s,]*")
+TOO_LARGE_MESSAGE = "a history has at most 1 GiB: divide it by keys"
+JSON_START_PATTERN = re.compile(r'\s*(\[\s*)?\{\s*"')
+EDN_START_PATTERN = re.compile(r"\s*([;#^(]|\[\s*[\]{#;^]|\{\s*[^\s\"}])")
+JEPSEN_TABLE_PATTERN = re.compile(r".*\s:(invoke|ok|fail|info)\s+:")
+SEPARATOR_PATTERN = re.compile(r"[\s,]*")
 
 
 class ParsedHistory(NamedTuple):
@@ -47,15 +47,15 @@ class ParsedHistory(NamedTuple):
 def read_history_text(file: IO[bytes]) -> str:
     """Return the text of `file`, decompressing gzip if needed. Raises `BadHistory` if it is too large, `BadText` or
     `OSError`."""
-    return "\n".join(text_lines(BytesIO(_read_decompressed(file)), BYTES_MAX, BYTES_MAX))
+    return "\n".join(text_lines(BytesIO(_read_decompressed(file)), MAX_HISTORY_BYTES, MAX_HISTORY_BYTES))
 
 
 def _read_decompressed(file: IO[bytes]) -> bytes:
     if file.seekable():
         begin, size = file.tell(), file.seek(0, SEEK_END)
         file.seek(begin)
-        if size - begin > BYTES_MAX:
-            raise BadHistory(TOO_LARGE)
+        if size - begin > MAX_HISTORY_BYTES:
+            raise BadHistory(TOO_LARGE_MESSAGE)
     data = _read_limited(file)
     if data[:2] != b"\x1f\x8b":
         return data
@@ -69,8 +69,8 @@ def _read_limited(file: IO[bytes] | gzip.GzipFile) -> bytes:
     parts, size = [], 0
     while part := file.read(1 << 20):
         parts.append(part)
-        if (size := size + len(part)) > BYTES_MAX:
-            raise BadHistory(TOO_LARGE)
+        if (size := size + len(part)) > MAX_HISTORY_BYTES:
+            raise BadHistory(TOO_LARGE_MESSAGE)
     return b"".join(parts)
 
 
@@ -79,12 +79,12 @@ def parse_history(text: str, model: Model, *, by_key: bool = False) -> ParsedHis
 
     With `by_key`, each value of a Jepsen event is a pair [KEY, VALUE].
     """
-    # JSON is tested first, because `EDN` also matches an array of objects.
-    if not JSON.match(text):
-        if EDN.match(text):
+    # JSON is tested first, because `EDN_START_PATTERN` also matches an array of objects.
+    if not JSON_START_PATTERN.match(text):
+        if EDN_START_PATTERN.match(text):
             return _from_jepsen(EventConverter(read_edn(text), model, by_key=by_key), model)
         # A row of the table has its type near the start, and a file may be one huge line.
-        if TABLE.match(text[:200]):
+        if JEPSEN_TABLE_PATTERN.match(text[:200]):
             raise BadHistory("line 1: this is Jepsen's table for people: use the history.edn beside it")
     # Text of no known format also comes here, and gets the error of the JSON decoder.
     rows = list(_json_rows(text))
@@ -142,8 +142,8 @@ def _json_rows(text: str) -> Iterator[tuple[str, dict[str, Any]]]:
     """
     end = counted_until = 0
     line = 1
-    # `SPACE` always matches, if only the empty text. Its test is for the type checker.
-    while (space := SPACE.match(text, end)) and (begin := space.end()) < len(text):
+    # `SEPARATOR_PATTERN` always matches, if only the empty text. Its test is for the type checker.
+    while (space := SEPARATOR_PATTERN.match(text, end)) and (begin := space.end()) < len(text):
         line += text.count("\n", counted_until, begin)
         counted_until = begin
         value, end = _json_value(text, begin, line)
@@ -158,9 +158,9 @@ def _json_rows(text: str) -> Iterator[tuple[str, dict[str, Any]]]:
 def _json_value(text: str, begin: int, line: int) -> tuple[Any, int]:
     """Decode the value at offset `begin`, which is on `line`, and return it with its end. Raises `BadHistory`."""
     try:
-        value, end = DECODER.raw_decode(text, begin)
+        value, end = STRICT_JSON_DECODER.raw_decode(text, begin)
         # Counting brackets is cheaper than walking through each value.
-        may_be_too_deep = text.count("[", begin, end) + text.count("{", begin, end) > DEPTH_MAX
+        may_be_too_deep = text.count("[", begin, end) + text.count("{", begin, end) > MAX_NESTING_DEPTH
         if may_be_too_deep:
             check_depth(value)
     except json.JSONDecodeError as error:
@@ -169,7 +169,9 @@ def _json_value(text: str, begin: int, line: int) -> tuple[Any, int]:
         may_span_lines = text.startswith(("[", "{\n"), begin)
         raise BadHistory(f"line {error.lineno if may_span_lines else line}: no JSON: {error.msg}") from error
     except RecursionError as error:
-        raise BadHistory(f"line {line}: {TOO_DEEP}") from error
-    except ValueError as error:  # such as the `BadHistory` of `DECODER` and `check_depth`, which names no line
+        raise BadHistory(f"line {line}: {TOO_DEEP_MESSAGE}") from error
+    except (
+        ValueError
+    ) as error:  # such as the `BadHistory` of `STRICT_JSON_DECODER` and `check_depth`, which names no line
         raise BadHistory(f"line {line}: {error}") from error
     return value, end

@@ -9,29 +9,41 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
-from shardkv.tools.common.page import BAD, QUIET, Axis, Block, Card, Grid, Lane, Lanes, Page, Span, SpanKind
-from shardkv.tools.testkit.history.history import FOREVER, NOT_TOLD, OPS, Op, format_value
+from shardkv.tools.common.page import (
+    COLOUR_BAD,
+    COLOUR_MUTED,
+    Axis,
+    Block,
+    Card,
+    Grid,
+    Lane,
+    Lanes,
+    Page,
+    Span,
+    SpanKind,
+)
+from shardkv.tools.testkit.history.history import FOREVER, KV_OP_NAMES, NOT_TOLD, Op, format_value
 from shardkv.tools.testkit.history.search import KeyVerdict, Verdict, format_headline, format_reasons
 
-AROUND = 60
+MAX_OPS_DRAWN_PER_KEY = 60
 """The maximum number of a key's operations that are drawn around the failure."""
-KEYS_SHOWN = 5
-LONGEST = 240
+MAX_KEYS_SHOWN = 5
+MAX_TEXT_LENGTH = 240
 """The length above which an operation's text is shortened."""
-OPERATIONS = (
+OPERATION_SPAN_KINDS = (
     SpanKind("get", "a get", colour=2),
     SpanKind("put", "a put", colour=5),
     SpanKind("delete", "a delete", colour=4),
     SpanKind("done", "an operation", colour=5),
-    SpanKind("refused", "no effect: it was refused", colour=QUIET),
-    SpanKind("failed", "no effect: it failed", "faint", QUIET),
+    SpanKind("refused", "no effect: it was refused", colour=COLOUR_MUTED),
+    SpanKind("failed", "no effect: it failed", "faint", COLOUR_MUTED),
     SpanKind("maybe", "nobody knows whether it took effect", "half", 3),
     SpanKind("conflict", "the smallest part that is wrong", colour=3),
-    SpanKind("wrong", "no order of the operations explains this answer", colour=BAD),
+    SpanKind("wrong", "no order of the operations explains this answer", colour=COLOUR_BAD),
 )
-KINDS = (SpanKind("state", "the value that the key must have had", "faint", 5), *OPERATIONS)
-WORDS = {"ok": "{}", "illegal": "not {}", "unknown": "undecided"}
-MEANING = {
+ALL_SPAN_KINDS = (SpanKind("state", "the value that the key must have had", "faint", 5), *OPERATION_SPAN_KINDS)
+VERDICT_TEMPLATES = {"ok": "{}", "illegal": "not {}", "unknown": "undecided"}
+RULE_EXPLANATIONS = {
     "linearizable": "A history is linearizable if one order of its operations explains every answer. In this order, an "
     "operation that began after another one had ended comes after it."
 }
@@ -41,13 +53,16 @@ def render_history(history: Sequence[Op], verdict: Verdict, title: str = "histor
     """Return the HTML page for `history` and its `verdict`. It shows the keys that failed or, if none did, the busiest
     keys."""
     keys = verdict.failed or sorted(verdict.keys, key=lambda key: -key.ops)
-    shown = keys[:KEYS_SHOWN]
+    shown = keys[:MAX_KEYS_SHOWN]
     text = (
-        f"{sum(key.ops for key in verdict.keys)} operations, keys: {len(verdict.keys)}. {MEANING.get(verdict.rule, '')}"
+        f"{sum(key.ops for key in verdict.keys)} operations, keys: {len(verdict.keys)}. "
+        f"{RULE_EXPLANATIONS.get(verdict.rule, '')}"
     )
     if len(keys) > len(shown):
         text += f" {len(keys) - len(shown)} more keys are not shown."
-    findings = [line for key in verdict.failed[:KEYS_SHOWN] for line in (format_headline(key), *format_reasons(key))]
+    findings = [
+        line for key in verdict.failed[:MAX_KEYS_SHOWN] for line in (format_headline(key), *format_reasons(key))
+    ]
     blocks: list[Block] = []
     cards = []
     for number, key in enumerate(shown):
@@ -62,7 +77,7 @@ def render_history(history: Sequence[Op], verdict: Verdict, title: str = "histor
             blocks.append(_operations_table(lanes, tab))
         if verdict.failed:
             cards.append(_violation_card(key, lanes, tab, is_chart=not number))
-    word = WORDS[verdict.verdict].format(verdict.rule)
+    word = VERDICT_TEMPLATES[verdict.verdict].format(verdict.rule)
     stuck = (op for key in verdict.failed if key.verdict == "illegal" for op in key.stuck)
     top = next((f"No order explains {shortened(str(op))}" for op in stuck), f"The history is {word}.")
     is_bad = verdict.verdict != "ok"
@@ -88,7 +103,10 @@ def _wrong_operations_table(key: KeyVerdict) -> Iterator[Grid]:
     """Yield a table of the operations that the chart marks as wrong, if there are any. A short bar has no room for its
     label."""
     grid = Grid("The operations that are wrong", ["operation", "why"], 2)
-    for op in sorted({*key.conflict[:AROUND], *key.stuck[:AROUND]}, key=lambda op: (op.start, op.client)):
+    for op in sorted(
+        {*key.conflict[:MAX_OPS_DRAWN_PER_KEY], *key.stuck[:MAX_OPS_DRAWN_PER_KEY]},
+        key=lambda op: (op.start, op.client),
+    ):
         why = "no order explains this answer" if op in key.stuck else "it is in the smallest part that is wrong"
         grid.add(shortened(str(op)), why, bad=op in key.stuck)
     if key.verdict == "illegal" and grid.rows:
@@ -102,7 +120,7 @@ def operation_span(op: Op, end: float, wrong: str = "", number: int | None = Non
     `number` is its position in the order that was found, if it has one. `wrong` is "wrong" or "conflict" to highlight
     it as part of a violation.
     """
-    done = op.op if op.op in OPS else "done"
+    done = op.op if op.op in KV_OP_NAMES else "done"
     kind = wrong or {"ok": done, "maybe": "maybe", "failed": "failed"}.get(op.result, "refused")
     text = str(op).removeprefix(f"{format_value(op.client)}: ")
     label = f"wrong: {_operation_label(op)}" if wrong == "wrong" else _operation_label(op)
@@ -117,7 +135,7 @@ def key_lanes(history: Sequence[Op], key: KeyVerdict) -> Lanes:
     ops = sorted((op for op in history if op.key == key.key), key=lambda op: op.start)
     near = _ops_around_failure(ops, key)
     # The wrong operations are drawn even outside of the window. `stuck` are those that could not come next.
-    shown = list(dict.fromkeys([*near, *key.conflict, *key.stuck[:AROUND]]))
+    shown = list(dict.fromkeys([*near, *key.conflict, *key.stuck[:MAX_OPS_DRAWN_PER_KEY]]))
     # There may be nothing to show: the verdict on transactions has the empty key, whatever keys they were recorded with.
     begin = min((op.start for op in shown), default=0.0)
     end = max((op.end if op.end != FOREVER else op.start for op in shown), default=1.0)
@@ -131,8 +149,8 @@ def key_lanes(history: Sequence[Op], key: KeyVerdict) -> Lanes:
         lanes.append(Lane(name, [span for span in _value_spans(key, end) if span.until > begin]))
     lanes.extend(_client_lanes(shown, key, end))
     subject = f"Key {format_value(key.key)}" if key.key else "All operations"
-    title = f"{subject}: {WORDS[key.verdict].format(key.model._rule)}"
-    return Lanes(title, lanes, KINDS, Axis(begin, end, unit="s"), _caption(key, len(shown), len(ops)))
+    title = f"{subject}: {VERDICT_TEMPLATES[key.verdict].format(key.model._rule)}"
+    return Lanes(title, lanes, ALL_SPAN_KINDS, Axis(begin, end, unit="s"), _caption(key, len(shown), len(ops)))
 
 
 def _client_lanes(shown: Sequence[Op], key: KeyVerdict, end: float) -> Iterator[Lane]:
@@ -179,17 +197,19 @@ def _value_span(text: str, since: float, until: float) -> Span:
 
 def shortened(text: str) -> str:
     """Cut out the middle of a long text. Otherwise a page with many large values has tens of megabytes."""
-    return text if len(text) <= LONGEST else f"{text[: LONGEST // 2]} ... {text[-LONGEST // 3 :]}"
+    return (
+        text if len(text) <= MAX_TEXT_LENGTH else f"{text[: MAX_TEXT_LENGTH // 2]} ... {text[-MAX_TEXT_LENGTH // 3 :]}"
+    )
 
 
 def _ops_around_failure(ops: list[Op], key: KeyVerdict) -> list[Op]:
-    if len(ops) <= AROUND or not key.stuck:
-        return ops[:AROUND]
+    if len(ops) <= MAX_OPS_DRAWN_PER_KEY or not key.stuck:
+        return ops[:MAX_OPS_DRAWN_PER_KEY]
     # Stuck transactions may have another key than `ops`, and begin after all of them.
     at = next((i for i, op in enumerate(ops) if op.start >= min(s.start for s in key.stuck)), len(ops))
     # Two thirds of the window show what led to the failure, and the rest what followed. At either end it stays full.
-    first = max(0, min(at - AROUND * 2 // 3, len(ops) - AROUND))
-    return ops[first : first + AROUND]
+    first = max(0, min(at - MAX_OPS_DRAWN_PER_KEY * 2 // 3, len(ops) - MAX_OPS_DRAWN_PER_KEY))
+    return ops[first : first + MAX_OPS_DRAWN_PER_KEY]
 
 
 def _operation_label(op: Op) -> str:

@@ -25,11 +25,11 @@ from shardkv.tools.testkit.history.linearizability import VersionedModel
 from shardkv.tools.testkit.history.models import is_built_in_model
 from shardkv.tools.testkit.history.search import Model
 
-EVENTS = {"invoke": "", "ok": "ok", "fail": "failed", "info": "maybe"}
+RESULT_BY_EVENT_TYPE = {"invoke": "", "ok": "ok", "fail": "failed", "info": "maybe"}
 """For each `:type` of a Jepsen event, the result that it gives the operation."""
-USED = frozenset(("type", "f", "value", "process", "time", "key", "index", "error", "exception", "node"))
+KNOWN_EVENT_FIELDS = frozenset(("type", "f", "value", "process", "time", "key", "index", "error", "exception", "node"))
 """The fields of an event that are either read or known to be irrelevant. Any other field is reported as unused."""
-OURS = frozenset(("answer", "result", "version", "now", "happened"))
+NATIVE_OUTCOME_FIELDS = frozenset(("answer", "result", "version", "now", "happened"))
 """The fields that hold an outcome in shardkv's own format. An `:ok` event with one is refused, because it would be
 ignored."""
 
@@ -43,9 +43,13 @@ def _without_nemesis(forms: Iterable[Any]) -> list[tuple[int, Event]]:
         # A file has its events one after another, or all in one list.
         events.extend(form if isinstance(form, tuple | list) else (form,))
     for number, event in enumerate(events, 1):
-        if not isinstance(event, dict) or not isinstance(kind := event.get("type"), str) or kind not in EVENTS:
+        if (
+            not isinstance(event, dict)
+            or not isinstance(kind := event.get("type"), str)
+            or kind not in RESULT_BY_EVENT_TYPE
+        ):
             raise BadHistory(
-                f"event {number} has no :type of {', '.join(EVENTS)}: {format_value(to_hashable(event)):.80}"
+                f"event {number} has no :type of {', '.join(RESULT_BY_EVENT_TYPE)}: {format_value(to_hashable(event)):.80}"
             )
     return [(number, event) for number, event in enumerate(events, 1) if event.get("process") != "nemesis"]
 
@@ -97,15 +101,15 @@ class EventConverter:
             return
         name = check_operation_name(name, ops)
         # Only an :ok has an answer that could be missed. On other events, such a field is only listed as unused.
-        if event["type"] == "ok" and (ours := OURS.intersection(event)):
+        if event["type"] == "ok" and (ours := NATIVE_OUTCOME_FIELDS.intersection(event)):
             raise BadHistory(f":{min(ours)} would not be checked: in a history of Jepsen the answer is in :value")
-        self.unused.update(map(format_value, event.keys() - USED))
+        self.unused.update(map(format_value, event.keys() - KNOWN_EVENT_FIELDS))
         key, value = self._key_and_value(event, name)
         if event["type"] == "invoke":
             self._running[client] = len(self.ops)
             self.ops.append(Op(client, name, key or b"", self._invoke_argument(name, value), start=time))
         else:
-            self._end_operation(client, name, key, value, EVENTS[event["type"]], time)
+            self._end_operation(client, name, key, value, RESULT_BY_EVENT_TYPE[event["type"]], time)
 
     def _end_operation(self, client: str, name: str, key: bytes | None, value: Any, result: str, time: float) -> None:
         """End the client's running operation. Raises `BadHistory` if it has none that fits."""
@@ -192,16 +196,16 @@ class _UniqueNames:
 
     def __init__(self) -> None:
         self._names: dict[tuple[type, Any], str] = {}
-        self._invoke_argument: set[str] = set()
+        self._used_names: set[str] = set()
 
     def name_for(self, value: Any) -> str:
         """Return the string that stands for `value`. The same value always gets the same string."""
         if (name := self._names.get((type(value), value))) is None:
             name = value if isinstance(value, str) else format_value(value)
-            while name in self._invoke_argument:
+            while name in self._used_names:
                 name += "'"
             self._names[type(value), value] = name
-            self._invoke_argument.add(name)
+            self._used_names.add(name)
         return name
 
 

@@ -20,9 +20,9 @@ from typing import NamedTuple
 
 from shardkv.tools.testkit.history.history import (
     FOREVER,
+    KV_OP_NAMES,
+    KV_RESULTS,
     NOT_TOLD,
-    OPS,
-    RESULTS,
     BadHistory,
     Op,
     OpWithDroppedValue,
@@ -31,19 +31,19 @@ from shardkv.tools.testkit.history.history import (
 )
 from shardkv.tools.testkit.history.search import (
     IMPOSSIBLE,
-    STEPS_MAX,
+    MAX_SEARCH_STEPS_PER_KEY,
     ClassifiedOps,
     Impossible,
     KnownOp,
     Model,
-    Node,
     Search,
     SearchFrame,
+    SearchNode,
     increment_count,
 )
 from shardkv.tools.testkit.history.search import Verdict as Verdict
 
-OPAQUE = b"\0opaque"
+UNREAD_VALUE = b"\0opaque"
 """The placeholder for all values that nobody has read."""
 
 
@@ -72,8 +72,8 @@ def check_history(history: Iterable[Op], model: Model | None = None) -> None:
     if type(model) is VersionedModel:
         for op in ops:
             # The result of an operation that did not happen is never used.
-            if op.result not in RESULTS and op.happened is not False:
-                raise BadHistory(f"the result is one of {', '.join(RESULTS)}, not {op.result!r} ({op})")
+            if op.result not in KV_RESULTS and op.happened is not False:
+                raise BadHistory(f"the result is one of {', '.join(KV_RESULTS)}, not {op.result!r} ({op})")
     verdict = judge(ops, model)
     # An ignored result only makes a pass meaningless, so a failure is reported first.
     if verdict.verdict != "ok":
@@ -96,7 +96,7 @@ def _why_ignored(op: Op, model: Model) -> str:
     if type(model) is VersionedModel:  # a subclass may read other fields
         if op.op == "get":
             return _why_get_ignored(op)
-        return "" if op.op in OPS else _why_no_put(op)
+        return "" if op.op in KV_OP_NAMES else _why_not_a_put(op)
     return _why_other_model_ignores(op, model)
 
 
@@ -139,7 +139,7 @@ def _why_get_ignored(op: Op) -> str:
     return ""
 
 
-def _why_no_put(op: Op) -> str:
+def _why_not_a_put(op: Op) -> str:
     """Return why `op`, whose name is not get, put or delete, cannot be treated as a put. Return "" if it can."""
     if op.value is None:
         return f"{op.op!r} counts as a put, but has no value to write: use get, put and delete, or another model"
@@ -162,7 +162,7 @@ def _why_value_dropped(op: Op) -> str:
     return ""
 
 
-def judge(history: Iterable[Op], model: Model | None = None, *, steps_max: int = STEPS_MAX) -> Verdict:
+def judge(history: Iterable[Op], model: Model | None = None, *, steps_max: int = MAX_SEARCH_STEPS_PER_KEY) -> Verdict:
     """Check a history, and return the verdict. The search takes at most `steps_max` steps for each key."""
     return (model or VersionedModel())._judge(history, steps_max=steps_max)
 
@@ -188,7 +188,7 @@ class State(NamedTuple):
         return version == self.version or (not self.exact and version > self.version)
 
 
-MISSING = State(None, 0)
+MISSING_KEY_STATE = State(None, 0)
 
 
 class VersionedModel(Model):
@@ -198,7 +198,7 @@ class VersionedModel(Model):
     greater version, as the first one after a restore does.
     """
 
-    ops = OPS
+    ops = KV_OP_NAMES
     reads = ("get",)
 
     def __init__(
@@ -218,7 +218,7 @@ class VersionedModel(Model):
         return op.result not in ("maybe", "failed")
 
     def _initial_state(self, key: bytes) -> State:
-        found: State = self.initial.get(key, MISSING)
+        found: State = self.initial.get(key, MISSING_KEY_STATE)
         return found
 
     def _apply_known(self, state: State, op: Op) -> State | Impossible:
@@ -276,7 +276,7 @@ class VersionedModel(Model):
                 known.append(KnownOp(replace(op, result="ok", end=FOREVER), op))
             else:
                 # No answer can tell unread values apart, so their puts share a class.
-                unknown[op.op, op.version, op.value if readers else OPAQUE].append(op)
+                unknown[op.op, op.version, op.value if readers else UNREAD_VALUE].append(op)
         return ClassifiedOps.sorted_by_start(known, unknown.values())
 
     def _uses_of_values(self, ops: Sequence[Op]) -> tuple[dict[bytes | None, list[Op]], dict[bytes | None, int]]:
@@ -306,8 +306,8 @@ def _with_inferred_version(put: Op, read: list[Op], jumps: bool) -> Op:
     """Return `put` with the version that it produced, if its reply, its condition or one of the gets in `read` reveals
     that."""
     # A put with version 0 creates the key, which may then get any greater version.
-    told = [put.now, put.version + 1 if put.version and not jumps else None, *(get.now for get in read)]
-    return replace(put, now=next((version for version in told if version is not None), None))
+    version_hints = [put.now, put.version + 1 if put.version and not jumps else None, *(get.now for get in read)]
+    return replace(put, now=next((version for version in version_hints if version is not None), None))
 
 
 def apply_known_op(state: State, op: Op, jumps: bool = False) -> State | Impossible:
@@ -422,7 +422,7 @@ class VersionedSearch(Search):
             self.by_version[op.version].append(number)
 
     def step(self, state: State, op: Op) -> State | Impossible:
-        """Return the state after the known operation `op`, with an unread value replaced by `OPAQUE`, or
+        """Return the state after the known operation `op`, with an unread value replaced by `UNREAD_VALUE`, or
         `IMPOSSIBLE`."""
         after = apply_known_op(state, op, self.jumps)
         # An unchanged state has no new value to replace.
@@ -433,20 +433,20 @@ class VersionedSearch(Search):
         counted = (*self.by_version.get(None, ()), *(self.by_version.get(0, ()) if self.deletes else ()))
         return tuple(counts[number] for number in counted)
 
-    def next_unknown_ops(self, place: SearchFrame) -> list[tuple[Op, Node]]:
-        """Return the unknown operations that are worth trying next at `place`, each with the node to which it leads."""
-        low, bits, counts, state = place.node
+    def next_unknown_ops(self, frame: SearchFrame) -> list[tuple[Op, SearchNode]]:
+        """Return the unknown operations that are worth trying next at `frame`, each with the node to which it leads."""
+        low, bits, counts, state = frame.node
         wanted = _NeededStates()
         for index in self.next_known_ops(low, bits)[0]:
             wanted.add(state, self.known[index].op)
         if wanted.gone or any(version > state.version for version in wanted.versions):
             # A delete helps with both, but the version that it expects may have to be reached first.
             wanted.versions += self.delete_versions
-        options: list[tuple[Op, Node]] = []
+        options: list[tuple[Op, SearchNode]] = []
         for number in self._applicable_classes(state):
             count = counts[number]
             ops = self.classes[number]
-            if count == len(ops) or ops[count].start > place.until:
+            if count == len(ops) or ops[count].start > frame.until:
                 continue  # the class is used up, or a known operation must come before its next one
             op = ops[count]
             after = apply_write(state, op, self.jumps)
@@ -466,5 +466,5 @@ class VersionedSearch(Search):
         return found
 
     def _mask_unread_value(self, state: State) -> State:
-        """Replace a value that nobody reads by `OPAQUE`, so that such states count as the same."""
-        return state if state.value is None or state.value in self.read else state._replace(value=OPAQUE)
+        """Replace a value that nobody reads by `UNREAD_VALUE`, so that such states count as the same."""
+        return state if state.value is None or state.value in self.read else state._replace(value=UNREAD_VALUE)

@@ -303,26 +303,26 @@ class QueueModel(Model):
         dequeues = [op for op, _, _ in plain.known if op.op == "dequeue" and op.result == "ok"]
         # A dequeue can be matched with its enqueue only if the value is unique.
         removed_by = {op.answer: op for op in dequeues if added[op.answer] == 1}
-        stays, known = _known_enqueues(plain, added, removed_by)
+        intervals, known = _known_enqueues(plain, added, removed_by)
         proven_stays, unknown = _unknown_enqueues(ops, added, removed_by)
-        stays += proven_stays
-        possible = _dequeues_possible(stays, added, removed_by)
-        for op, told, _ in plain.known:
+        intervals += proven_stays
+        possible = _dequeues_possible(intervals, added, removed_by)
+        for op, recorded, _ in plain.known:
             if op.op == "dequeue":
                 # An operation that ends before it begins fails the search at once. The lowest `rank` is tried first.
-                known.append(KnownOp(op if possible(op) else replace(op, end=-FOREVER), told, rank=-FOREVER))
-        return ClassifiedOps.sorted_by_start([*_narrow_enqueue_times(stays), *known], plain.unknown + unknown)
+                known.append(KnownOp(op if possible(op) else replace(op, end=-FOREVER), recorded, rank=-FOREVER))
+        return ClassifiedOps.sorted_by_start([*_narrow_enqueue_times(intervals), *known], plain.unknown + unknown)
 
 
 class QueuedInterval(NamedTuple):
     """The time that a unique value spent in the queue.
 
-    `came` is its enqueue as the search uses it, and `told` is the same enqueue as it was recorded. `out_start` and
+    `enqueue` is its enqueue as the search uses it, and `recorded` is the same enqueue as it was recorded. `out_start` and
     `out_end` are the times of its dequeue, or `FOREVER` if it has none.
     """
 
-    came: Op
-    told: Op
+    enqueue: Op
+    recorded: Op
     out_start: float
     out_end: float
 
@@ -346,20 +346,20 @@ def _known_enqueues(
     """
     has_unknown_dequeue = any(ops[0].op == "dequeue" for ops in plain.unknown)
     may_leave_unseen = has_unknown_dequeue or any(_dequeues_unknown_value(one.op) for one in plain.known)
-    stays: list[QueuedInterval] = []
+    intervals: list[QueuedInterval] = []
     others: list[KnownOp] = []
-    for op, told, _ in plain.known:
+    for op, recorded, _ in plain.known:
         if op.op != "enqueue":
             continue
         if op.value in removed_by:
             dequeue = removed_by[op.value]
-            stays.append(QueuedInterval(op, told, dequeue.start, dequeue.end))
+            intervals.append(QueuedInterval(op, recorded, dequeue.start, dequeue.end))
         elif not may_leave_unseen and added[op.value] == 1:
-            stays.append(QueuedInterval(op, told, FOREVER, FOREVER))  # no dequeue can have taken it
+            intervals.append(QueuedInterval(op, recorded, FOREVER, FOREVER))  # no dequeue can have taken it
         else:
             # Nobody knows when its value left, so it is tried after those whose order is known.
-            others.append(KnownOp(op, told, rank=FOREVER))
-    return stays, others
+            others.append(KnownOp(op, recorded, rank=FOREVER))
+    return intervals, others
 
 
 def _unknown_enqueues(
@@ -370,7 +370,7 @@ def _unknown_enqueues(
     Return a `QueuedInterval` for each one that a dequeue proves to have happened, and the groups of equivalent enqueues
     that the search must still try.
     """
-    stays: list[QueuedInterval] = []
+    intervals: list[QueuedInterval] = []
     classes: list[list[Op]] = []
     unseen: list[Op] = []
     for op in ops:
@@ -379,7 +379,7 @@ def _unknown_enqueues(
                 # If the dequeue ended before the enqueue began, `max` keeps the enqueue possible, so the dequeue is
                 # blamed.
                 done = replace(op, result="ok", end=max(op.start, dequeue.end))
-                stays.append(QueuedInterval(done, op, dequeue.start, dequeue.end))
+                intervals.append(QueuedInterval(done, op, dequeue.start, dequeue.end))
             elif added[op.value] > 1:
                 # A dequeue may have got this value from either enqueue.
                 classes.append([op])
@@ -388,53 +388,53 @@ def _unknown_enqueues(
     # A value that nobody has seen can only explain what a dequeue without an answer took, and any of them will do.
     if unseen and any(map(_dequeues_unknown_value, ops)):
         classes.append(unseen)
-    return stays, classes
+    return intervals, classes
 
 
-def _narrow_enqueue_times(stays: Sequence[QueuedInterval]) -> Iterator[KnownOp]:
-    """Yield the enqueues of `stays` with their time spans narrowed by the FIFO rule.
+def _narrow_enqueue_times(intervals: Sequence[QueuedInterval]) -> Iterator[KnownOp]:
+    """Yield the enqueues of `intervals` with their time spans narrowed by the FIFO rule.
 
     A value was enqueued after all values that were dequeued before it, and before all values that were dequeued after
     it.
     """
-    deadlines = _enqueue_deadlines(stays)
-    first_out_first = sorted(stays, key=lambda stay: stay.out_end)
-    latest_start = [*accumulate((stay.came.start for stay in first_out_first), max)]
+    deadlines = _enqueue_deadlines(intervals)
+    first_out_first = sorted(intervals, key=lambda interval: interval.out_end)
+    latest_start = [*accumulate((interval.enqueue.start for interval in first_out_first), max)]
     left_before = 0  # how many values certainly left before this one
-    for stay in sorted(stays, key=lambda stay: stay.out_start):
-        # Equal times count as concurrent. The bound is defensive: the loop stops at `stay` itself, unless its dequeue was
+    for interval in sorted(intervals, key=lambda interval: interval.out_start):
+        # Equal times count as concurrent. The bound is defensive: the loop stops at `interval` itself, unless its dequeue was
         # recorded with an end before its start.
-        while left_before < len(stays) and first_out_first[left_before].out_end < stay.out_start:
+        while left_before < len(intervals) and first_out_first[left_before].out_end < interval.out_start:
             left_before += 1
-        start = max(stay.came.start, latest_start[left_before - 1] if left_before else -FOREVER)
-        narrow = replace(stay.came, start=start, end=min(stay.came.end, deadlines[stay.told]))
+        start = max(interval.enqueue.start, latest_start[left_before - 1] if left_before else -FOREVER)
+        narrow = replace(interval.enqueue, start=start, end=min(interval.enqueue.end, deadlines[interval.recorded]))
         # The search first tries the enqueues in the order in which their values left.
-        yield KnownOp(narrow, stay.told, rank=stay.out_end)
+        yield KnownOp(narrow, interval.recorded, rank=interval.out_end)
 
 
-def _enqueue_deadlines(stays: Sequence[QueuedInterval]) -> dict[Op, float]:
+def _enqueue_deadlines(intervals: Sequence[QueuedInterval]) -> dict[Op, float]:
     """Return for each enqueue the earliest end among the enqueues whose values certainly left after its own."""
-    last_out_first = sorted(stays, key=lambda stay: -stay.out_start)
-    earliest_end = [*accumulate((stay.came.end for stay in last_out_first), min)]
+    last_out_first = sorted(intervals, key=lambda interval: -interval.out_start)
+    earliest_end = [*accumulate((interval.enqueue.end for interval in last_out_first), min)]
     deadlines = {}
     left_after = 0
-    for stay in sorted(stays, key=lambda stay: -stay.out_end):
-        while left_after < len(stays) and last_out_first[left_after].out_start > stay.out_end:
+    for interval in sorted(intervals, key=lambda interval: -interval.out_end):
+        while left_after < len(intervals) and last_out_first[left_after].out_start > interval.out_end:
             left_after += 1
-        deadlines[stay.told] = earliest_end[left_after - 1] if left_after else FOREVER
+        deadlines[interval.recorded] = earliest_end[left_after - 1] if left_after else FOREVER
     return deadlines
 
 
 def _dequeues_possible(
-    stays: Sequence[QueuedInterval], added: Mapping[Any, int], left: Mapping[Any, Op]
+    intervals: Sequence[QueuedInterval], added: Mapping[Any, int], left: Mapping[Any, Op]
 ) -> Callable[[Op], bool]:
     """Return a quick test that is False for a dequeue that is impossible in any order of the operations.
 
     A dequeued value must have been enqueued in time, and a unique value must not have been dequeued twice. A dequeue
     cannot find the queue empty if some value was in it during the whole call.
     """
-    came = {stay.told.value: stay.came for stay in stays}
-    there = sorted((stay.came.end, stay.out_start) for stay in stays)
+    came = {interval.recorded.value: interval.enqueue for interval in intervals}
+    there = sorted((interval.enqueue.end, interval.out_start) for interval in intervals)
     until = [*accumulate((end for _, end in there), max)]
 
     def possible(op: Op) -> bool:

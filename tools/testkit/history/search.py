@@ -26,7 +26,7 @@ from shardkv.tools.testkit.history.history import FOREVER, NOT_TOLD, Op, format_
 
 T = TypeVar("T")
 
-STEPS_MAX = 3_000_000
+MAX_SEARCH_STEPS_PER_KEY = 3_000_000
 """How many steps the search may take for one key. After that, the verdict is "unknown"."""
 
 
@@ -117,14 +117,14 @@ def format_reasons(key: KeyVerdict) -> Iterator[str]:
         yield from (f"cannot follow: {op}" for op in key.stuck[:5])
     if key.conflict:
         yield "the smallest part that is wrong:"
-        yield from (f"  {place}. {op}" for place, op in enumerate(key.conflict[:SHOWN], 1))
-        if len(key.conflict) > SHOWN:
-            yield f"  and {len(key.conflict) - SHOWN} more"
+        yield from (f"  {place}. {op}" for place, op in enumerate(key.conflict[:MAX_CONFLICT_OPS_SHOWN], 1))
+        if len(key.conflict) > MAX_CONFLICT_OPS_SHOWN:
+            yield f"  and {len(key.conflict) - MAX_CONFLICT_OPS_SHOWN} more"
 
 
-SHOWN = 20
+MAX_CONFLICT_OPS_SHOWN = 20
 """How many operations of a conflict are printed."""
-EXPLAINED = 3
+MAX_KEYS_WITH_CONFLICT = 3
 """The maximum number of keys with a violation for which a minimal conflict is searched."""
 
 
@@ -162,7 +162,7 @@ class Model:
         and `client`."""
         raise NotImplementedError
 
-    def _judge(self, history: Iterable[Op], *, steps_max: int = STEPS_MAX) -> Verdict:
+    def _judge(self, history: Iterable[Op], *, steps_max: int = MAX_SEARCH_STEPS_PER_KEY) -> Verdict:
         """Check a history, key by key. The search takes at most `steps_max` steps for each."""
         by_key: dict[bytes, list[Op]] = defaultdict(list)
         for op in history:
@@ -171,7 +171,7 @@ class Model:
         failed = 0
         for key, ops in sorted(by_key.items()):
             verdict = self._new_search(key, ops, steps_max).run()
-            if verdict.verdict == "illegal" and failed < EXPLAINED:
+            if verdict.verdict == "illegal" and failed < MAX_KEYS_WITH_CONFLICT:
                 failed += 1
                 verdict = replace(verdict, conflict=ConflictMinimizer(self, key, ops).smallest(verdict.stuck))
             found.append(verdict)
@@ -292,12 +292,12 @@ class KnownOp(NamedTuple):
     """An operation that certainly happened.
 
     `op` is the form that the search uses, whose time span may have been narrowed. If it ends before it begins, the
-    history is impossible. `told` is the operation as it was recorded. If several may come next, the search tries the
+    history is impossible. `recorded` is the operation as it was recorded. If several may come next, the search tries the
     lowest `rank` first.
     """
 
     op: Op
-    told: Op
+    recorded: Op
     rank: float = 0.0
 
 
@@ -323,7 +323,7 @@ class ClassifiedOps(NamedTuple):
 # --- the search ------------------------------------------------------------------------------------------------------
 
 
-Node = tuple[int, int, tuple[int, ...], Any]
+SearchNode = tuple[int, int, tuple[int, ...], Any]
 """A position in the search: (all operations before this number are done, a bit mask of those after it that are done,
 how many operations of each class have happened, the state)."""
 
@@ -338,8 +338,8 @@ class SearchFrame:
     be.
     """
 
-    node: Node
-    options: list[tuple[Op, Node]]
+    node: SearchNode
+    options: list[tuple[Op, SearchNode]]
     until: float
     blocked: bool
     complete: bool
@@ -370,40 +370,40 @@ class Search:
         """Search until a valid order is found, all orders have failed, or the steps are used up. Return the key's
         verdict."""
         total = len(self.known)
-        impossible = [known.told for known in self.known if known.op.start > known.op.end]  # see `KnownOp`
+        impossible = [known.recorded for known in self.known if known.op.start > known.op.end]  # see `KnownOp`
         if impossible:
             return KeyVerdict(self.model, self.key, "illegal", total, stuck=tuple(impossible))
         path: list[Op] = []
-        place = self.frame_for((0, 0, (0,) * len(self.classes), self.model._initial_state(self.key)))
+        frame = self.frame_for((0, 0, (0,) * len(self.classes), self.model._initial_state(self.key)))
         # If the search fails, the verdict shows the dead end that explains the most known operations.
         best_done = -1
         best_path: list[Op] = []
-        best_node = place.node
-        stack = [place]
+        best_node = frame.node
+        stack = [frame]
         while stack:
-            place = stack[-1]
-            low, bits = place.node[:2]
+            frame = stack[-1]
+            low, bits = frame.node[:2]
             # All known operations are explained. The remaining unknown ones need not have happened.
             if low == total:
-                return self._verdict("ok", path, place.node)
-            if not place.options and not place.complete:
+                return self._verdict("ok", path, frame.node)
+            if not frame.options and not frame.complete:
                 # Unknown operations are tried only after all known ones have failed here.
-                place.options = self.next_unknown_ops(place)
-                place.complete = True
+                frame.options = self.next_unknown_ops(frame)
+                frame.complete = True
             out_of_steps = self.left <= 0
-            if not place.options or out_of_steps:
+            if not frame.options or out_of_steps:
                 done = low + bits.bit_count()
                 if done > best_done:
                     best_done = done
                     best_path = list(path)
-                    best_node = place.node
+                    best_node = frame.node
                 if out_of_steps:
                     return self._verdict("unknown", best_path, best_node)
                 stack.pop()
                 if path:  # no operation leads to the first place
                     path.pop()
                 continue
-            op, after = place.options.pop()
+            op, after = frame.options.pop()
             self.left -= 1
             if self._is_new(after):
                 path.append(op)
@@ -419,35 +419,37 @@ class Search:
         of them."""
         return counts
 
-    def frame_for(self, node: Node) -> SearchFrame:
+    def frame_for(self, node: SearchNode) -> SearchFrame:
         """Return the frame for `node`, with the known operations that may come next."""
         low, bits, counts, state = node
         indexes, until = self.next_known_ops(low, bits)
         if self.ranked and len(indexes) > 1:
             indexes.sort(key=lambda index: self.known[index].rank)
-        options: list[tuple[Op, Node]] = []
+        options: list[tuple[Op, SearchNode]] = []
         blocked = False
         for index in reversed(indexes):
-            op, told, _ = self.known[index]
+            op, recorded, _ = self.known[index]
             after = self.step(state, op)
             if after is IMPOSSIBLE:
                 blocked = True
             # The first of the rules above. A read that reveals something, such as a version, does change the state.
             elif self.silent[index] and (after is state or after == state):
-                return SearchFrame(node, [(told, (*_mark_done(low, bits, index), counts, state))], until, False, True)
+                return SearchFrame(
+                    node, [(recorded, (*_mark_done(low, bits, index), counts, state))], until, False, True
+                )
             else:
-                options.append((told, (*_mark_done(low, bits, index), counts, after)))
+                options.append((recorded, (*_mark_done(low, bits, index), counts, after)))
         return SearchFrame(node, options, until, blocked, not self.classes)
 
-    def next_unknown_ops(self, place: SearchFrame) -> list[tuple[Op, Node]]:
+    def next_unknown_ops(self, frame: SearchFrame) -> list[tuple[Op, SearchNode]]:
         """Return the unknown operations that may come next, each with the node to which it leads."""
-        if self.commutes and not place.blocked:
+        if self.commutes and not frame.blocked:
             return []  # they can as well come later
-        low, bits, counts, state = place.node
-        options: list[tuple[Op, Node]] = []
+        low, bits, counts, state = frame.node
+        options: list[tuple[Op, SearchNode]] = []
         for number, ops in enumerate(self.classes):
             count = counts[number]
-            if count == len(ops) or ops[count].start > place.until:
+            if count == len(ops) or ops[count].start > frame.until:
                 continue
             after = self.model._apply_unknown(state, ops[count])
             if after is not IMPOSSIBLE and after != state:
@@ -481,7 +483,7 @@ class Search:
                 first[same] = index
         return found if len(first) == len(found) else sorted(first.values())
 
-    def _is_new(self, node: Node) -> bool:
+    def _is_new(self, node: SearchNode) -> bool:
         """Remember `node` and return True, unless its position was reached with the same or fewer unknown operations."""
         low, bits, counts, state = node
         used = self.relevant_counts(counts)
@@ -493,8 +495,8 @@ class Search:
         known.append(used)
         return True
 
-    def _verdict(self, word: str, path: list[Op], node: Node) -> KeyVerdict:
-        stuck = [self.known[index].told for index in self.next_known_ops(*node[:2])[0]]
+    def _verdict(self, word: str, path: list[Op], node: SearchNode) -> KeyVerdict:
+        stuck = [self.known[index].recorded for index in self.next_known_ops(*node[:2])[0]]
         steps = self.steps_max - self.left
         return KeyVerdict(self.model, self.key, word, len(self.known), steps, tuple(path), tuple(stuck))
 
@@ -514,10 +516,10 @@ def _mark_done(low: int, bits: int, index: int) -> tuple[int, int]:
 
 # --- the smallest part that is wrong ---------------------------------------------------------------------------------
 
-TRY_STEPS = 20_000
-CONFLICT_STEPS = 200_000
+MAX_STEPS_PER_MINIMIZE_TRY = 20_000
+MAX_MINIMIZE_STEPS_PER_KEY = 200_000
 """The maximum number of search steps for minimizing the conflict of one key (about a second). One try gets
-`TRY_STEPS`."""
+`MAX_STEPS_PER_MINIMIZE_TRY`."""
 
 
 class ConflictMinimizer:
@@ -532,7 +534,7 @@ class ConflictMinimizer:
         self.model = model
         self.key = key
         self.ops = sorted(ops, key=lambda op: op.start)
-        self.left = CONFLICT_STEPS
+        self.left = MAX_MINIMIZE_STEPS_PER_KEY
 
     def smallest(self, stuck: Sequence[Op]) -> tuple[Op, ...]:
         """Return the conflict, ordered by start, or () if that takes too long. `stuck` is where the search ended."""
@@ -622,7 +624,7 @@ class ConflictMinimizer:
         """
         if self.left <= 0:
             return False
-        found = model._new_search(self.key, weak + facts, min(self.left, TRY_STEPS)).run()
+        found = model._new_search(self.key, weak + facts, min(self.left, MAX_STEPS_PER_MINIMIZE_TRY)).run()
         # A try that fails before its first step must use up the budget too.
         self.left -= found.steps + 1
         return found.verdict == "illegal"

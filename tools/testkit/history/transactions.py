@@ -33,9 +33,9 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 from shardkv.tools.testkit.history.history import FOREVER, NOT_TOLD, Op, format_value, to_hashable
-from shardkv.tools.testkit.history.search import STEPS_MAX, KeyVerdict, Model, Verdict
+from shardkv.tools.testkit.history.search import MAX_SEARCH_STEPS_PER_KEY, KeyVerdict, Model, Verdict
 
-FORBIDDEN = {
+FORBIDDEN_ANOMALIES = {
     "read uncommitted": ("G0",),
     "read committed": ("G0", "G1a", "G1b", "G1c"),
     "snapshot isolation": ("G0", "G1a", "G1b", "G1c", "G-single", "G-nonadjacent"),
@@ -43,10 +43,10 @@ FORBIDDEN = {
 }
 """The anomalies that each isolation level forbids. "strict serializable" is not listed: it forbids all, including
 real-time ones."""
-NEVER = ("internal", "impossible read")
+ALWAYS_FORBIDDEN_ANOMALIES = ("internal", "impossible read")
 """The anomalies that no isolation level allows. If one occurs, the dependency graph is meaningless and is not built."""
 
-CYCLES = (
+CYCLE_PATTERNS = (
     ("G0", "ww", ("ww",)),
     ("G1c", "wr", ("ww", "wr")),
     ("G-single", "rw", ("ww", "wr")),
@@ -55,9 +55,9 @@ CYCLES = (
 """The kinds of cycle to look for, worst first: the anomaly's name, the kind of one required edge, and the kinds allowed
 for the rest."""
 
-REPORTED = 10
+MAX_REPORTED_ANOMALIES = 10
 """The maximum number of anomalies in a verdict."""
-VISITED_MAX = 2_000_000
+MAX_VISITED_EDGES = 2_000_000
 """How many edges the search for short cycles may follow."""
 
 
@@ -114,8 +114,10 @@ class AppendModel(Model):
     ) -> None:
         super().__init__()
         self.initial = {to_hashable(key): to_hashable(list(elements)) for key, elements in (initial or {}).items()}
-        if isolation not in (*FORBIDDEN, "strict serializable"):
-            raise ValueError(f"isolation is one of {', '.join((*FORBIDDEN, 'strict serializable'))}, not {isolation!r}")
+        if isolation not in (*FORBIDDEN_ANOMALIES, "strict serializable"):
+            raise ValueError(
+                f"isolation is one of {', '.join((*FORBIDDEN_ANOMALIES, 'strict serializable'))}, not {isolation!r}"
+            )
         self._rule = isolation
 
     def _has_answer(self, op: Op) -> bool:
@@ -140,17 +142,17 @@ class AppendModel(Model):
             "the keys of transactions: lists of one name are the same list" if op.key else super()._unchecked_detail(op)
         )
 
-    def _judge(self, history: Iterable[Op], *, steps_max: int = STEPS_MAX) -> Verdict:
+    def _judge(self, history: Iterable[Op], *, steps_max: int = MAX_SEARCH_STEPS_PER_KEY) -> Verdict:
         """Check all transactions together. Raises `ValueError` if an element was appended twice."""
         transactions = _Transactions([*map(_with_logged_outcome, history)], self.initial)
-        forbidden = FORBIDDEN.get(self._rule)
+        forbidden = FORBIDDEN_ANOMALIES.get(self._rule)
         count = len(transactions.ops)
         found = [
             KeyVerdict(self, b"", "illegal", count, stuck=one.ops, conflict=one.ops, why=(one.name, *one.why))
             for one in transactions.anomalies(self._rule)
-            if forbidden is None or one.name in (*forbidden, *NEVER)
+            if forbidden is None or one.name in (*forbidden, *ALWAYS_FORBIDDEN_ANOMALIES)
         ]
-        return Verdict(found[:REPORTED] or [KeyVerdict(self, b"", "ok", count)])
+        return Verdict(found[:MAX_REPORTED_ANOMALIES] or [KeyVerdict(self, b"", "ok", count)])
 
 
 def _appends(steps: Iterable[Step]) -> list[Step]:
@@ -171,13 +173,13 @@ def _with_logged_outcome(op: Op) -> Op:
 def parse_steps(op: Op) -> list[Step]:
     """Parse the steps of a transaction. Reads whose result nobody knows are left out. Raises `ValueError`."""
     steps: list[Step] = []
-    told = op.result == "ok" and op.answer is not NOT_TOLD
-    for step in (op.answer if told else op.value) or ():
+    has_answer = op.result == "ok" and op.answer is not NOT_TOLD
+    for step in (op.answer if has_answer else op.value) or ():
         match step:
             case ("append", key, element):
                 steps.append(Step(key, element))
             case ("r" | "read", key, None | tuple() as found):
-                if told:
+                if has_answer:
                     steps.append(Step(key, None, found or ()))
             case _:
                 raise ValueError(
@@ -235,8 +237,8 @@ class _Transactions:
         if not wrong:
             wrong += [one for read in self.reads for one in self._read_anomalies(*read)]
         yield from wrong
-        if not any(one.name in NEVER for one in wrong):
-            graph = _DependencyGraph(self, realtime=isolation not in FORBIDDEN)
+        if not any(one.name in ALWAYS_FORBIDDEN_ANOMALIES for one in wrong):
+            graph = _DependencyGraph(self, realtime=isolation not in FORBIDDEN_ANOMALIES)
             yield from graph.anomalies(snapshots=isolation == "snapshot isolation")
 
     def _internal_anomalies(self, *, repeatable: bool) -> Iterator[Anomaly]:
@@ -426,7 +428,7 @@ class _DependencyGraph:
 
     def _worst_anomaly(self, group: set[int]) -> tuple[str, list[tuple[int, Edge]]]:
         for suffix, more in (("", ()), ("-realtime", ("rt",))):
-            for name, first, others in CYCLES:
+            for name, first, others in CYCLE_PATTERNS:
                 inner = next(_strongly_connected_components(self.edges, {"", first, *others, *more}, group), None)
                 if inner is not None and (cycle := self._find_cycle(first, {"", *others, *more}, inner)):
                     return name + suffix, self._without_helper_nodes(cycle)
@@ -497,7 +499,7 @@ class _DependencyGraph:
         best: list[tuple[int, Edge]] = []
         best_size = len(self.ops) + 1  # in transactions; moments do not count
         # Each beginning costs a search of the group. At the limit, the best cycle so far has to do, or none.
-        visited_limit = self.visited + VISITED_MAX
+        visited_limit = self.visited + MAX_VISITED_EDGES
         for _, number, edge in sorted(begins, key=lambda begin: begin[:2]):
             # No transaction has an edge to itself, so a cycle has at least two.
             is_shortest_possible = best_size == 2

@@ -1,7 +1,7 @@
 """Clients that check watches and locks, for the simulation and for `shardkv chaos`. They use only the public client
 calls.
 
-All their keys are in one shard. The watched ones begin with `PREFIX`.
+All their keys are in one shard. The watched ones begin with `WATCHED_KEY_PREFIX`.
 """
 
 from __future__ import annotations
@@ -14,13 +14,13 @@ from shardkv import txn
 from shardkv.client.api import Client
 from shardkv.client.lock import Lock
 from shardkv.client.watch import Watch
-from shardkv.machine.watches import RECENT_KEYS
+from shardkv.machine.watches import MAX_RECENT_CHANGES
 from shardkv.wire.replies import Change
 from shardkv.wire.shard_copy import is_continuous
 
-PREFIX = b"{r}"
-ITEM = PREFIX + b"a-"
-FLOOD_KEYS = 250
+WATCHED_KEY_PREFIX = b"{r}"
+ITEM_KEY_PREFIX = WATCHED_KEY_PREFIX + b"a-"
+KEYS_PER_FLOOD_TXN = 250
 
 
 class RecipeBroken(AssertionError):
@@ -34,21 +34,21 @@ def require(holds: bool, text: str) -> None:
 
 
 async def replace_watched_key(kv: Client, rng: Random) -> None:
-    """Replace the one key that begins with `ITEM` by a new random key, in one transaction.
+    """Replace the one key that begins with `ITEM_KEY_PREFIX` by a new random key, in one transaction.
 
     Keys are never reused, so a later write cannot hide a delete that a watch has missed.
     """
-    head, new = await kv.get(PREFIX + b"head", default=None), ITEM + b"%d" % rng.getrandbits(60)
+    head, new = await kv.get(WATCHED_KEY_PREFIX + b"head", default=None), ITEM_KEY_PREFIX + b"%d" % rng.getrandbits(60)
     old = [] if head is None else [txn.delete(head.value)]
-    unchanged = txn.check(PREFIX + b"head", version=0 if head is None else head.version)
-    await kv.txn(txn.put(new, b""), *old, txn.put(PREFIX + b"head", new), when=[unchanged])
+    unchanged = txn.check(WATCHED_KEY_PREFIX + b"head", version=0 if head is None else head.version)
+    await kv.txn(txn.put(new, b""), *old, txn.put(WATCHED_KEY_PREFIX + b"head", new), when=[unchanged])
 
 
 async def overflow_watch_history(kv: Client) -> None:
     """Write and delete more unwatched keys than a peer's history of recent changes holds. That takes ten log
     entries."""
-    keys = [b"f%s%d" % (PREFIX, number) for number in range(FLOOD_KEYS)]
-    for _ in range(RECENT_KEYS // (2 * FLOOD_KEYS) + 1):
+    keys = [b"f%s%d" % (WATCHED_KEY_PREFIX, number) for number in range(KEYS_PER_FLOOD_TXN)]
+    for _ in range(MAX_RECENT_CHANGES // (2 * KEYS_PER_FLOOD_TXN) + 1):
         await kv.txn(*[txn.put(key, b"") for key in keys])
         await kv.txn(*[txn.delete(key) for key in keys])
 
@@ -67,7 +67,7 @@ class MirroringWatcher:
 
     def connect(self, kv: Client) -> None:
         """Open a new watch on `kv` that resumes at the saved position, as a restarted process would."""
-        self._watch = kv.watch(prefix=PREFIX, after=self.position)
+        self._watch = kv.watch(prefix=WATCHED_KEY_PREFIX, after=self.position)
         self._from_the_start, self._before_reset = not self.position, {}
 
     async def step(self) -> None:
@@ -96,7 +96,7 @@ class MirroringWatcher:
 
     async def catch_up(self, kv: Client) -> None:
         """Apply changes until the copy equals what a scan of the watched keys returns."""
-        while {row.key: row.value async for row in kv.scan(prefix=PREFIX, deadline_s=None)} != self.copy:
+        while {row.key: row.value async for row in kv.scan(prefix=WATCHED_KEY_PREFIX, deadline_s=None)} != self.copy:
             with trio.move_on_after(0.5):
                 while True:
                     await self.step()
@@ -106,7 +106,7 @@ class MirroringWatcher:
         while True:
             await self.step()
             # Within one answer the new item may come before the delete of the old one.
-            items = [key for key in self.copy if key.startswith(ITEM)]
+            items = [key for key in self.copy if key.startswith(ITEM_KEY_PREFIX)]
             require(len(items) <= 2 or not self._from_the_start, f"a watch has missed a delete: it has {items}")
             if rng.random() < 0.03:
                 await trio.sleep(rng.uniform(0, 3))
@@ -142,7 +142,7 @@ class LockHolders:
             self._inside.append(lock)
             try:
                 await trio.sleep(seconds)
-                self._tokens[await kv.put(PREFIX + b"guarded", b"%d" % token, lock=lock)] = token
+                self._tokens[await kv.put(WATCHED_KEY_PREFIX + b"guarded", b"%d" % token, lock=lock)] = token
             finally:
                 self._inside.remove(lock)
 

@@ -37,7 +37,6 @@ from typing import Any, Protocol
 from shardkv.tools.testkit.powercut.disk import (
     BEGIN,
     END,
-    Choice,
     Disk,
     LossUnit,
     Mark,
@@ -46,13 +45,14 @@ from shardkv.tools.testkit.powercut.disk import (
     Resize,
     SocketData,
     Step,
+    SurvivingVersions,
     Sync,
     Tree,
     Write,
 )
-from shardkv.tools.testkit.powercut.rules import ONE_SIDED
+from shardkv.tools.testkit.powercut.rules import ONE_SIDED_RENAME_REMARK
 
-PATIENCE_S = 60.0
+CHECK_TIMEOUT_S = 60.0
 """The timeout for checking one state. A check that takes longer counts as a failure."""
 
 
@@ -60,12 +60,12 @@ PATIENCE_S = 60.0
 class CheckTask:
     """A crash state to check: its files (`tree`), and what the program had promised before the cut (`owed`).
 
-    `told` is called from a worker thread with the list of problems, which is empty if the check passes.
+    `on_result` is called from a worker thread with the list of problems, which is empty if the check passes.
     """
 
     tree: Tree
     owed: dict[str, Any]
-    told: Callable[[list[str]], None]
+    on_result: Callable[[list[str]], None]
 
 
 class StateChecker(Protocol):
@@ -107,7 +107,7 @@ class CheckerPool:
                 continue
             try:
                 task.tree.write(root)
-                task.told(check.find_problems(root, task.owed))
+                task.on_result(check.find_problems(root, task.owed))
                 shutil.rmtree(root)
             except BaseException as error:  # noqa: BLE001  # tidy: it is raised where the tasks come from
                 self.failed = error
@@ -139,19 +139,19 @@ def open_checker_pool(make_check: Callable[[], StateChecker], name: str, jobs: i
     Each state is written to a temporary folder called `name`, which is the name of the recorded directory.
     """
     with tempfile.TemporaryDirectory(prefix="powercut-", dir=scratch_folder()) as folder:
-        working = CheckerPool(make_check, Path(folder), name, jobs)
+        pool = CheckerPool(make_check, Path(folder), name, jobs)
         try:
-            yield working
+            yield pool
         finally:
-            working.close()
+            pool.close()
 
 
-MIXED_PER_CUT = 8
+RANDOM_STATES_PER_CUT = 8
 """The number of random ("mixed") states to try at each cut."""
-PREFIXES_PER_TURN = 6
+LOSSLESS_STATES_PER_ROUND = 6
 """How many states of the kind "all" `prioritize_states` takes for every one state of each other kind."""
 
-_NAME = re.compile(r"(\d+):(all|none|lost|only|torn|short|mixed|every)(?::(\d+))?")
+_STATE_NAME_PATTERN = re.compile(r"(\d+):(all|none|lost|only|torn|short|mixed|every)(?::(\d+))?")
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -168,32 +168,32 @@ class CrashState:
     @classmethod
     def parse(cls, text: str) -> CrashState:
         """Parse a name such as "12:lost:3", as `str` writes it. Raises `ValueError` if it is malformed."""
-        found = _NAME.fullmatch(text)
+        found = _STATE_NAME_PATTERN.fullmatch(text)
         if found is None:
             raise ValueError(
                 f"{text!r} names no state: it is CUT:all, CUT:none or CUT:lost|only|torn|short|mixed|every:NUMBER"
             )
         return cls(int(found[1]), found[2], int(found[3] or 0))
 
-    def surviving_versions(self, disk: Disk, recording: Recording, seed: int) -> Choice:
+    def surviving_versions(self, disk: Disk, recording: Recording, seed: int) -> SurvivingVersions:
         """Return which version of each unsynced unit survives in this state. `disk` must have been replayed up to
         `cut`.
 
         Raises `ValueError` if there is no such state.
         """
-        atoms = disk.loss_units()
-        if self.kind in ("lost", "only") and not self.number < len(atoms):
-            raise ValueError(f"{self}: only {len(atoms)} things were not durable then")
+        units = disk.loss_units()
+        if self.kind in ("lost", "only") and not self.number < len(units):
+            raise ValueError(f"{self}: only {len(units)} things were not durable then")
         match self.kind:
             case "all":
                 return {}
             case "none":
-                return dict.fromkeys(atoms, 0)
+                return dict.fromkeys(units, 0)
             case "lost":
-                return {list(atoms)[self.number]: 0}
+                return {list(units)[self.number]: 0}
             case "only":
-                kept = list(atoms)[self.number]
-                return {atom: 0 for atom in atoms if atom != kept}
+                kept = list(units)[self.number]
+                return {unit: 0 for unit in units if unit != kept}
             case "torn":
                 written = disk.units_of_call(recording.steps[self.cut - 1].call)
                 return dict(list(written.items())[self.number :])
@@ -207,11 +207,11 @@ class CrashState:
                 rng = Random(f"{seed}/{self.cut}/{self.number}")
                 share = rng.choice((0.1, 0.5, 0.9))
                 return {
-                    atom: newest if rng.random() < share else rng.randrange(newest) for atom, newest in atoms.items()
+                    unit: newest if rng.random() < share else rng.randrange(newest) for unit, newest in units.items()
                 }
 
 
-def _intermediate_lengths(disk: Disk) -> list[Choice]:
+def _intermediate_lengths(disk: Disk) -> list[SurvivingVersions]:
     return [{LossUnit(node, "size"): at} for node, file in disk.files.items() for at in range(1, len(file.sizes))]
 
 
@@ -263,9 +263,9 @@ def model_gaps(recording: Recording) -> list[str]:
     disk.gaps.clear()
     for step in recording.steps[recording.before :]:
         if disk.unsynced_targets and step.moment is BEGIN and _is_crash_point(step):
-            disk.gaps.add(ONE_SIDED)
+            disk.gaps.add(ONE_SIDED_RENAME_REMARK)
         disk.apply_step(step)
-    return sorted(disk.gaps | {ONE_SIDED} if disk.unsynced_targets else disk.gaps)
+    return sorted(disk.gaps | {ONE_SIDED_RENAME_REMARK} if disk.unsynced_targets else disk.gaps)
 
 
 def candidate_states(recording: Recording) -> Iterator[CrashState]:
@@ -300,19 +300,19 @@ def _lossy_states_at(cut: int, disk: Disk) -> Iterator[CrashState]:
     for kind in ("lost", "only") if count > 1 else ():
         yield from (CrashState(cut, kind, number) for number in range(count))
     if count > 2:
-        yield from (CrashState(cut, "mixed", number) for number in range(MIXED_PER_CUT))
+        yield from (CrashState(cut, "mixed", number) for number in range(RANDOM_STATES_PER_CUT))
 
 
 def prioritize_states(
-    recording: Recording, seed: int, stakes: Mapping[str, Sequence[int]] | None = None
+    recording: Recording, seed: int, promise_cuts: Mapping[str, Sequence[int]] | None = None
 ) -> list[CrashState]:
     """Return all candidate states in the order in which to check them, shuffled by `seed`.
 
-    Each round takes one state of each kind, but `PREFIXES_PER_TURN` of the kind "all" (a prefix of the recording). So a
-    long campaign covers every prefix, and a short one has some of each kind.
+    Each round takes one state of each kind, but `LOSSLESS_STATES_PER_ROUND` of the kind "all" (a prefix of the
+    recording). So a long campaign covers every prefix, and a short one has some of each kind.
 
-    `stakes` lists, for each kind of promise, the cuts at which the program makes it. Each round also takes one "all" or
-    "none" state from each of those lists.
+    `promise_cuts` lists, for each kind of promise, the cuts at which the program makes it. Each round also takes one
+    "all" or "none" state from each of those lists.
     """
     kinds: dict[str, list[CrashState]] = {}
     for one in candidate_states(recording):
@@ -320,16 +320,16 @@ def prioritize_states(
     rng = Random(seed)
     drawn = {kind: rng.sample(kinds[kind], len(kinds[kind])) for kind in sorted(kinds)}
     prefixes = drawn.get("all", [])
-    queues = [prefixes[at::PREFIXES_PER_TURN] for at in range(PREFIXES_PER_TURN)]
+    queues = [prefixes[at::LOSSLESS_STATES_PER_ROUND] for at in range(LOSSLESS_STATES_PER_ROUND)]
     queues += [drawn[kind] for kind in drawn if kind != "all"]
-    for name in sorted(stakes or {}):
-        cuts = set((stakes or {})[name])
+    for name in sorted(promise_cuts or {}):
+        cuts = set((promise_cuts or {})[name])
         found = [one for kind in ("all", "none") for one in drawn.get(kind, []) if one.cut in cuts]
         queues.append(rng.sample(found, len(found)))
     return list(dict.fromkeys(one for turn in zip_longest(*queues) for one in turn if one is not None))
 
 
-SHOWN = 6
+MAX_LOSSES_SHOWN = 6
 """The maximum number of lost units that a failure report names."""
 
 
@@ -357,7 +357,7 @@ class RecordedProgram:
     target: str
     seed: int
     recording: Recording
-    make_witness: Callable[[], PromiseTracker]
+    make_tracker: Callable[[], PromiseTracker]
     make_check: Callable[[], StateChecker]
     gaps: tuple[str, ...] = ()
     """Descriptions of what the recording does not capture, for the report."""
@@ -418,28 +418,28 @@ def run_campaign(
     states: int,
     jobs: int,
     keep: Path | None = None,
-    told: Callable[[int], None] = lambda distinct: None,
+    on_progress: Callable[[int], None] = lambda distinct: None,
 ) -> CampaignReport:
     """Check about `states` distinct crash states of `recorded`, or all if there are fewer, and return the report.
 
-    The files of each failed state are saved below `keep`. `told` is a progress callback, which receives the number of
+    The files of each failed state are saved below `keep`. `on_result` is a progress callback, which receives the number of
     distinct states so far.
     """
     began = monotonic()
     recording = recorded.recording
-    covered, stakes = _scan_recording(recorded)
-    plan = prioritize_states(recording, seed, stakes)
+    covered, promise_cuts = _scan_recording(recorded)
+    plan = prioritize_states(recording, seed, promise_cuts)
     every = exhaustive_cuts(recording, states)
     rest = [CrashState(cut, "every", number) for cut, count in every.items() for number in range(count)]
     report = CampaignReport(recorded.target, seed, len(recording.steps), _count_by_kind(plan + rest), covered=covered)
     seen: set[tuple[str, str]] = set()
     contents: set[str] = set()
     cuts: set[int] = set()
-    with open_checker_pool(recorded.make_check, recording.root, jobs) as working:
+    with open_checker_pool(recorded.make_check, recording.root, jobs) as pool:
         for left in (iter(plan), iter(rest)):
             while (every or len(contents) < states) and (batch := list(islice(left, max(64, states - len(contents))))):
-                work = _Batch(recording, recorded.make_witness(), seed, report, keep, working)
-                work.run(sorted(batch), seen, contents, lambda: told(len(contents)))
+                work = _Batch(recording, recorded.make_tracker(), seed, report, keep, pool)
+                work.run(sorted(batch), seen, contents, lambda: on_progress(len(contents)))
                 cuts.update(state.cut for state in batch)
     report.gaps = [*model_gaps(recording), *recorded.gaps]
     report.points, report.complete = len(cuts), bool(every) and not report.gaps
@@ -454,20 +454,20 @@ def _scan_recording(recorded: RecordedProgram) -> tuple[dict[str, int], dict[str
 
     The cuts are grouped by the name of the promise that changed or, for a mark, by its text without a trailing number.
     """
-    witness = recorded.make_witness()
-    before = witness.owed()
-    stakes: dict[str, list[int]] = {}
+    tracker = recorded.make_tracker()
+    before = tracker.owed()
+    promise_cuts: dict[str, list[int]] = {}
     for cut, step in enumerate(recorded.recording.steps, 1):
-        witness.apply_step(step)
+        tracker.apply_step(step)
         if isinstance(step.action, Mark | SocketData):
-            owed = witness.owed()
+            owed = tracker.owed()
             for name in owed:
                 if owed[name] != before[name]:
-                    stakes.setdefault(name, []).append(cut)
+                    promise_cuts.setdefault(name, []).append(cut)
             before = owed
         if isinstance(step.action, Mark) and step.moment is BEGIN:
-            stakes.setdefault(step.action.text.rstrip(" 0123456789\n"), []).append(cut)
-    return witness.covered(), stakes
+            promise_cuts.setdefault(step.action.text.rstrip(" 0123456789\n"), []).append(cut)
+    return tracker.covered(), promise_cuts
 
 
 def _count_by_kind(states: Sequence[CrashState]) -> dict[str, int]:
@@ -480,18 +480,18 @@ class _Batch:
     def __init__(
         self,
         recording: Recording,
-        witness: PromiseTracker,
+        tracker: PromiseTracker,
         seed: int,
         report: CampaignReport,
         keep: Path | None,
-        working: CheckerPool,
+        pool: CheckerPool,
     ) -> None:
         self.recording = recording
-        self.witness = witness
+        self.tracker = tracker
         self.seed = seed
         self.report = report
         self.keep = keep
-        self.working = working
+        self.pool = pool
         self.disk = Disk()
         self.at = 0
 
@@ -500,21 +500,21 @@ class _Batch:
         batch: Sequence[CrashState],
         seen: set[tuple[str, str]],
         contents: set[str],
-        told: Callable[[], None],
+        on_progress: Callable[[], None],
     ) -> None:
         """Build each state of `batch`, which must be sorted by cut, and queue it for checking unless it is in `seen`.
 
-        This updates `seen` and `contents` (the digests of the files), and calls `told` after each queued state.
+        This updates `seen` and `contents` (the digests of the files), and calls `on_result` after each queued state.
         """
         kinds = Counter(self.report.kinds)
         self.report.looked = dict(sorted((Counter(self.report.looked) + Counter(_count_by_kind(batch))).items()))
         for state in batch:
             while self.at < state.cut:
                 self.disk.apply_step(self.recording.steps[self.at])
-                self.witness.apply_step(self.recording.steps[self.at])
+                self.tracker.apply_step(self.recording.steps[self.at])
                 self.at += 1
             choice = state.surviving_versions(self.disk, self.recording, self.seed)
-            tree, owed = self.disk.surviving_tree(choice), self.witness.owed()
+            tree, owed = self.disk.surviving_tree(choice), self.tracker.owed()
             key = (tree.digest, repr(owed))
             if key in seen:
                 continue
@@ -523,12 +523,12 @@ class _Batch:
                 contents.add(key[0])
                 kinds[state.kind] += 1
             self.report.recovered += 1
-            self.working.put(CheckTask(tree, owed, self._result_callback(state, choice, tree, owed)))
-            told()
+            self.pool.put(CheckTask(tree, owed, self._result_callback(state, choice, tree, owed)))
+            on_progress()
         self.report.kinds = dict(sorted(kinds.items()))
 
     def _result_callback(
-        self, state: CrashState, choice: Choice, tree: Tree, owed: dict[str, Any]
+        self, state: CrashState, choice: SurvivingVersions, tree: Tree, owed: dict[str, Any]
     ) -> Callable[[list[str]], None]:
         lost = self._format_losses(choice)
 
@@ -544,9 +544,9 @@ class _Batch:
 
         return told
 
-    def _format_losses(self, choice: Choice) -> list[str]:
-        """Describe the unsynced units that are lost with `choice`, naming at most `SHOWN` of them."""
-        paths, atoms = self.disk.paths(), self.disk.loss_units()
-        gone = [atom for atom in atoms if choice.get(atom, atoms[atom]) < atoms[atom]]
-        words = [self.disk.describe_loss(atom, paths) for atom in gone[:SHOWN]]
-        return [*words, f"and {len(gone) - SHOWN} more"] if len(gone) > SHOWN else words
+    def _format_losses(self, choice: SurvivingVersions) -> list[str]:
+        """Describe the unsynced units that are lost with `choice`, naming at most `MAX_LOSSES_SHOWN` of them."""
+        paths, units = self.disk.paths(), self.disk.loss_units()
+        gone = [unit for unit in units if choice.get(unit, units[unit]) < units[unit]]
+        words = [self.disk.describe_loss(unit, paths) for unit in gone[:MAX_LOSSES_SHOWN]]
+        return [*words, f"and {len(gone) - MAX_LOSSES_SHOWN} more"] if len(gone) > MAX_LOSSES_SHOWN else words

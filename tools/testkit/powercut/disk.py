@@ -9,7 +9,7 @@ The program's output (a `Mark`, or bytes to a socket) may be seen by others from
 docs/reference/disk-model.md has the rules.
 
 A *node* is the number of a file or directory, like an inode. A `LossUnit` is the smallest piece that a crash can revert
-to an older version. A `Choice` says which version of each unit is on the disk.
+to an older version. A `SurvivingVersions` says which version of each unit is on the disk.
 """
 
 from __future__ import annotations
@@ -27,15 +27,15 @@ from typing import NamedTuple
 
 from shardkv.tools.testkit.powercut.rules import (
     SECTOR_BYTES,
-    TOO_MUCH,
+    TOO_MANY_STATES_REMARK,
     calls_made_durable,
     lengths_to_try,
     unsynced_targets,
 )
 
-ROOT = 0
+ROOT_NODE = 0
 """The node of the directory that is recorded. It is durable from the start."""
-SOCKET = "\0socket"
+SOCKET_LINK_TARGET = "\0socket"
 """The file of a Unix socket counts as a symbolic link with this target, which no real link can have."""
 
 
@@ -149,7 +149,7 @@ class Recording:
     """The paths outside of the folder that the program has written to. Some may have been deleted since."""
 
 
-ZEROS = bytes(SECTOR_BYTES)
+ZERO_SECTOR = bytes(SECTOR_BYTES)
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -168,7 +168,7 @@ class LossUnit:
         return f"{self.kind} {self.number}" if self.kind != "size" else self.kind
 
 
-Choice = Mapping[LossUnit, int]
+SurvivingVersions = Mapping[LossUnit, int]
 """The version of each unit that survives a crash. 0 is the durable version, and a unit that is not listed has its
 newest."""
 
@@ -188,7 +188,7 @@ class File:
     def newest_sector(self, sector: int) -> bytes:
         """Return the current contents of `sector`, including unsynced writes."""
         versions = self.pending.get(sector)
-        return versions[-1][1] if versions else self.durable.get(sector, ZEROS)
+        return versions[-1][1] if versions else self.durable.get(sector, ZERO_SECTOR)
 
     @property
     def newest_size_bytes(self) -> int:
@@ -254,7 +254,7 @@ class Tree:
             if path.is_symlink():
                 entries[name] = str(path.readlink())
             elif path.is_socket():
-                entries[name] = SOCKET
+                entries[name] = SOCKET_LINK_TARGET
             elif path.is_dir():
                 entries[name] = None
             elif path.is_file():
@@ -282,9 +282,9 @@ class Tree:
 
 
 def make_link(path: Path, target: str) -> None:
-    """Create a symbolic link to `target` at `path`. If the target is the marker `SOCKET`, create the file of a Unix socket
-    on which nobody listens."""
-    if target == SOCKET:
+    """Create a symbolic link to `target` at `path`. If the target is the marker `SOCKET_LINK_TARGET`, create the file
+    of a Unix socket on which nobody listens."""
+    if target == SOCKET_LINK_TARGET:
         os.mknod(path, stat.S_IFSOCK | 0o755)
     else:
         path.symlink_to(target)
@@ -295,7 +295,7 @@ class Disk:
 
     def __init__(self) -> None:
         self.files: dict[int, File] = {}
-        self.directories: dict[int, Directory] = {ROOT: Directory()}
+        self.directories: dict[int, Directory] = {ROOT_NODE: Directory()}
         self.links: dict[int, str] = {}
         self.gaps: set[str] = set()
         self.unsynced_targets: set[int] = set()
@@ -340,11 +340,11 @@ class Disk:
             case Write(file=file, synced=True):
                 self._make_file_durable(self.files[file], lambda other: other == call)
             case Sync(node):
-                beside = self._covered.get(call, frozenset())
+                concurrent = self._covered.get(call, frozenset())
                 if node in self.files:
-                    self._make_file_durable(self.files[node], lambda other: other < call and other not in beside)
+                    self._make_file_durable(self.files[node], lambda other: other < call and other not in concurrent)
                 elif node in self.directories:
-                    self._make_names_durable(node, beside, call)
+                    self._make_names_durable(node, concurrent, call)
             case _:
                 pass
 
@@ -365,14 +365,14 @@ class Disk:
         if size_bytes < file.newest_size_bytes:
             for sector in sorted(file.durable.keys() | file.pending.keys()):
                 kept = max(0, min(SECTOR_BYTES, size_bytes - sector * SECTOR_BYTES))
-                if kept < SECTOR_BYTES and (before := file.newest_sector(sector)) != ZEROS:
-                    after = before[:kept] + ZEROS[kept:]
+                if kept < SECTOR_BYTES and (before := file.newest_sector(sector)) != ZERO_SECTOR:
+                    after = before[:kept] + ZERO_SECTOR[kept:]
                     file.pending.setdefault(sector, []).append((call, after))
         if size_bytes != file.newest_size_bytes:
             sizes, are_all = lengths_to_try(file.newest_size_bytes, size_bytes)
             file.sizes += [(call, size) for size in sizes]
             if not are_all:
-                self.gaps.add(TOO_MUCH)
+                self.gaps.add(TOO_MANY_STATES_REMARK)
 
     def _make_file_durable(self, file: File, is_covered: Callable[[int], bool]) -> None:
         for sector in list(file.pending):
@@ -388,8 +388,8 @@ class Disk:
             file.size_bytes = file.sizes[upto - 1][1]
             file.sizes = file.sizes[upto:]
 
-    def _make_names_durable(self, node: int, beside: frozenset[int], call: int) -> None:
-        synced = {at: names for at, names in self.directories[node].pending if at < call and at not in beside}
+    def _make_names_durable(self, node: int, concurrent: frozenset[int], call: int) -> None:
+        synced = {at: names for at, names in self.directories[node].pending if at < call and at not in concurrent}
         targets = (one.other for one in synced.values() if one.other is not None and one.names[-1][1] is None)
         self.unsynced_targets = unsynced_targets(self.unsynced_targets, node, targets)
         about: dict[int, set[tuple[int, str]]] = {}
@@ -414,16 +414,16 @@ class Disk:
             if file.sizes:
                 found[LossUnit(node, "size")] = len(file.sizes)
         for node, directory in self.directories.items():
-            atoms = [self._name_change_unit(node, at) for at in range(len(directory.pending))]
-            found.update({atom: 1 for atom in atoms if atom.node == node})
+            units = [self._name_change_unit(node, at) for at in range(len(directory.pending))]
+            found.update({unit: 1 for unit in units if unit.node == node})
         return found
 
     def count(self, most: int) -> int:
         """Return the number of possible crash states, capped at `most`. Sectors beyond a file's end are ignored."""
-        names = sum(atom.kind == "names" for atom in self.loss_units())
+        names = sum(unit.kind == "names" for unit in self.loss_units())
         return min(prod(sum(file.combination_counts(most)) for file in self.files.values()) << names, most)
 
-    def combination(self, number: int) -> Choice:
+    def combination(self, number: int) -> SurvivingVersions:
         """Return the versions that survive in crash state `number`, which counts from 0 to below `count`."""
         choice = {}
         for node, file in self.files.items():
@@ -434,8 +434,8 @@ class Disk:
             choice[LossUnit(node, "size")] = version
             for sector, versions in sorted(file.pending.items()):
                 own, choice[LossUnit(node, "sector", sector)] = divmod(own, len(versions) + 1)
-        names = (atom for atom in self.loss_units() if atom.kind == "names")
-        return choice | {atom: number >> at & 1 for at, atom in enumerate(names)}
+        names = (unit for unit in self.loss_units() if unit.kind == "names")
+        return choice | {unit: number >> at & 1 for at, unit in enumerate(names)}
 
     def _name_change_unit(self, node: int, at: int) -> LossUnit:
         """Return the loss unit for unsynced change `at` of the directory `node`.
@@ -459,11 +459,11 @@ class Disk:
                         found[LossUnit(node, "sector", sector)] = at
         return dict(sorted(found.items()))
 
-    def surviving_tree(self, choice: Choice) -> Tree:
+    def surviving_tree(self, choice: SurvivingVersions) -> Tree:
         """Return the files that a crash leaves if the versions in `choice` survive."""
-        return Tree(dict(self._walk("", ROOT, choice)))
+        return Tree(dict(self._walk("", ROOT_NODE, choice)))
 
-    def _walk(self, prefix: str, node: int, choice: Choice) -> Iterator[tuple[str, Contents | str | None]]:
+    def _walk(self, prefix: str, node: int, choice: SurvivingVersions) -> Iterator[tuple[str, Contents | str | None]]:
         for name, child in sorted(self._names(node, choice).items()):
             path = prefix + name
             if child in self.files:
@@ -474,7 +474,7 @@ class Disk:
                 yield path, None
                 yield from self._walk(f"{path}/", child, choice)
 
-    def _names(self, node: int, choice: Choice) -> dict[str, int]:
+    def _names(self, node: int, choice: SurvivingVersions) -> dict[str, int]:
         directory = self.directories[node]
         names = dict(directory.durable)
         for at, (_, change) in enumerate(directory.pending):
@@ -482,7 +482,7 @@ class Disk:
                 _apply_name_changes(names, change)
         return names
 
-    def _contents(self, node: int, choice: Choice) -> Contents:
+    def _contents(self, node: int, choice: SurvivingVersions) -> Contents:
         file = self.files[node]
         size = file.newest_size_bytes
         if file.sizes and (version := choice.get(LossUnit(node, "size"))) is not None:
@@ -493,16 +493,16 @@ class Disk:
             _put_sector(data, sector, durable)
         for sector, versions in file.pending.items():
             version = choice.get(LossUnit(node, "sector", sector), len(versions))
-            _put_sector(data, sector, versions[version - 1][1] if version else file.durable.get(sector, ZEROS))
+            _put_sector(data, sector, versions[version - 1][1] if version else file.durable.get(sector, ZERO_SECTOR))
         return Contents(bytes(data.rstrip(b"\0")), size)
 
-    def describe_loss(self, atom: LossUnit, paths: Mapping[int, str]) -> str:
-        """Describe the unit `atom` for a report of what a crash has lost. `paths` is the result of the method
+    def describe_loss(self, unit: LossUnit, paths: Mapping[int, str]) -> str:
+        """Describe the unit `unit` for a report of what a crash has lost. `paths` is the result of the method
         `paths`."""
-        if atom.kind != "names":
-            return f"{paths.get(atom.node, 'a file without a name')}: {atom}"
-        _, change = self.directories[atom.node].pending[atom.number]
-        folder = f"{paths[atom.node]}/" if atom.node in paths else ""
+        if unit.kind != "names":
+            return f"{paths.get(unit.node, 'a file without a name')}: {unit}"
+        _, change = self.directories[unit.node].pending[unit.number]
+        folder = f"{paths[unit.node]}/" if unit.node in paths else ""
         new = [f"{folder}{name} is new" for name, node in change.names if node is not None]
         old = [f"{folder}{name} was removed" for name, node in change.names if node is None]
         return " and ".join([*new, *old])
@@ -517,7 +517,7 @@ class Disk:
                 if child in self.directories:
                     walk(f"{prefix}{name}/", child)
 
-        walk("", ROOT)
+        walk("", ROOT_NODE)
         return found
 
 

@@ -17,13 +17,13 @@ from pathlib import Path
 from typing import Any
 
 from shardkv.tools.cluster.processes import last_line
-from shardkv.tools.testkit.powercut.campaign import PATIENCE_S, RecordedProgram
+from shardkv.tools.testkit.powercut.campaign import CHECK_TIMEOUT_S, RecordedProgram
 from shardkv.tools.testkit.powercut.disk import BEGIN, Disk, Mark, NameChanges, Recording, Resize, Step, Tree, Write
-from shardkv.tools.testkit.powercut.recording import SHARED_FILES, BadTrace, read_recording, record
+from shardkv.tools.testkit.powercut.recording import MMAPPED_FILE_SUFFIXES, BadTrace, read_recording, record
 
-FILES_BYTES_MAX = 16 << 20
+MAX_FOLDER_BYTES = 16 << 20
 """The maximum size of a tested program's folder, all of which is written out for each crash state."""
-MOST_NAMED = 5
+MAX_PATHS_SHOWN = 5
 
 
 class CheckFails(Exception):
@@ -68,11 +68,11 @@ class CommandCheck:
                 capture_output=True,
                 text=True,
                 errors="replace",
-                timeout=PATIENCE_S,
+                timeout=CHECK_TIMEOUT_S,
                 env=_environment(root),
             )
         except subprocess.TimeoutExpired:
-            return [f"the check took longer than {PATIENCE_S:.0f} s"]
+            return [f"the check took longer than {CHECK_TIMEOUT_S:.0f} s"]
         said = last_line(done.stderr) or last_line(done.stdout)
         return [said or f"exit code {done.returncode}"] if done.returncode else []
 
@@ -118,8 +118,8 @@ def skipped_folders(folder: Path) -> list[str]:
 
 def format_paths(paths: Sequence[str]) -> str:
     """Quote the first few paths, and count the others."""
-    others = f" and {len(paths) - MOST_NAMED} more" if len(paths) > MOST_NAMED else ""
-    return ", ".join(map(repr, paths[:MOST_NAMED])) + others
+    others = f" and {len(paths) - MAX_PATHS_SHOWN} more" if len(paths) > MAX_PATHS_SHOWN else ""
+    return ", ".join(map(repr, paths[:MAX_PATHS_SHOWN])) + others
 
 
 def _describe_recreated_folders(folder: Path, root: Path) -> tuple[str, ...]:
@@ -146,24 +146,24 @@ def _describe_unrecorded_changes(recording: Recording, root: Path) -> tuple[str,
     disk = Disk()
     for step in recording.steps:
         disk.apply_step(step)
-    if sum(file.newest_size_bytes for file in disk.files.values()) > 4 * FILES_BYTES_MAX:
+    if sum(file.newest_size_bytes for file in disk.files.values()) > 4 * MAX_FOLDER_BYTES:
         return ()  # sparse files can be too large to read
     try:
         real = Tree.read(root)
     except PermissionError:
         return ()
     names = sorted({name for name, _ in disk.surviving_tree({}).entries.items() ^ real.entries.items()})
-    wrong = [name for name in names if not name.endswith(SHARED_FILES)][:1]
+    wrong = [name for name in names if not name.endswith(MMAPPED_FILE_SUFFIXES)][:1]
     return tuple(f"the changes of {name!r}, which ends up otherwise than the recording says" for name in wrong)
 
 
 def _check_without_cut(recorded: RecordedProgram, root: Path) -> None:
-    disk, witness = Disk(), recorded.make_witness()
+    disk, tracker = Disk(), recorded.make_tracker()
     for step in recorded.recording.steps:
         disk.apply_step(step)
-        witness.apply_step(step)
+        tracker.apply_step(step)
     disk.surviving_tree({}).write(root)
-    if wrong := recorded.make_check().find_problems(root, witness.owed()):
+    if wrong := recorded.make_check().find_problems(root, tracker.owed()):
         raise CheckFails(f"the check fails on the files as the program left them, without a power cut: {wrong[0]}")
 
 
@@ -183,10 +183,10 @@ def _environment(root: Path) -> dict[str, str]:
 
 def _copy(folder: Path, root: Path) -> None:
     size = sum(path.stat().st_size for path in _files(folder))
-    if size > FILES_BYTES_MAX:
+    if size > MAX_FOLDER_BYTES:
         raise BadTrace(
             f"{folder} has {size >> 20} MiB of files, and all are copied for each state: run this in a folder with at most "
-            f"{FILES_BYTES_MAX >> 20} MiB"
+            f"{MAX_FOLDER_BYTES >> 20} MiB"
         )
     first: dict[tuple[int, int], str] = {}
 

@@ -3,8 +3,8 @@
 
 It follows all of the program's processes, and tracks the file that each descriptor refers to. Operations that the disk
 model does not support raise `BadTrace` and are never ignored: writes through a memory map or `splice`, renames out of
-the folder, and new symbolic links. The calls in `REFUSED` are made to fail with ENOSYS, so that the program falls back
-to ordinary writes.
+the folder, and new symbolic links. The calls in `REFUSED_SYSCALLS` are made to fail with ENOSYS, so that the program
+falls back to ordinary writes.
 
 A line of the trace is `PID name(arguments) = result`. If another thread's call came in between, it has two halves:
 `PID name(arguments <unfinished ...>` and `PID <... name resumed>rest) = result`. All strings are in hex (`-xx`), so
@@ -25,8 +25,8 @@ from pathlib import Path
 from shardkv.tools.testkit.powercut.disk import (
     BEGIN,
     END,
-    ROOT,
-    SOCKET,
+    ROOT_NODE,
+    SOCKET_LINK_TARGET,
     Action,
     Chmod,
     Contents,
@@ -42,7 +42,7 @@ from shardkv.tools.testkit.powercut.disk import (
     Write,
 )
 
-FILES = (
+FILE_SYSCALLS = (
     *("open", "openat", "openat2", "creat", "close", "close_range", "dup", "dup2", "dup3", "fcntl", "ioctl"),
     *("lseek", "read", "readv", "write", "writev", "pwrite64", "pwritev", "pwritev2"),
     *("fsync", "fdatasync", "sync", "syncfs", "mmap", "splice", "bind"),
@@ -50,20 +50,20 @@ FILES = (
     *("mkdir", "mkdirat", "rename", "renameat", "renameat2", "unlink", "unlinkat", "rmdir"),
     *("link", "linkat", "symlink", "symlinkat", "chdir", "fchdir"),
 )
-PROCESSES = ("clone", "clone3", "fork", "vfork", "execve", "execveat")
-SOCKETS = ("accept", "accept4", "connect", "sendto", "sendmsg", "recvfrom", "recvmsg", "socket")
-REFUSED = ("sendfile", "copy_file_range", "io_uring_setup", "io_setup")
+PROCESS_SYSCALLS = ("clone", "clone3", "fork", "vfork", "execve", "execveat")
+SOCKET_SYSCALLS = ("accept", "accept4", "connect", "sendto", "sendmsg", "recvfrom", "recvmsg", "socket")
+REFUSED_SYSCALLS = ("sendfile", "copy_file_range", "io_uring_setup", "io_setup")
 """Calls that write to files in ways that a trace does not show. Programs must be able to do without them."""
 
-OPTIONS = (
+STRACE_OPTIONS = (
     *("-f", "-xx", "-s", str(1 << 26), "-e", "signal=none"),
-    *("-e", f"inject={','.join(REFUSED)}:error=ENOSYS"),
+    *("-e", f"inject={','.join(REFUSED_SYSCALLS)}:error=ENOSYS"),
 )
 
-_LINE = re.compile(r"(\d+) +(?:<\.\.\. (\w+) resumed>(.*)|(\w+)\((.*))", re.DOTALL)
-_END = re.compile(r"^(.*)\)\s+= (-?\d+|0x[0-9a-f]+|\?)(?: [^\"]*)?$", re.DOTALL)
-_UNFINISHED = " <unfinished ...>"
-_QUOTED = re.compile(r'"([^"]*)"')
+_TRACE_LINE_PATTERN = re.compile(r"(\d+) +(?:<\.\.\. (\w+) resumed>(.*)|(\w+)\((.*))", re.DOTALL)
+_CALL_RESULT_PATTERN = re.compile(r"^(.*)\)\s+= (-?\d+|0x[0-9a-f]+|\?)(?: [^\"]*)?$", re.DOTALL)
+_UNFINISHED_CALL_SUFFIX = " <unfinished ...>"
+_QUOTED_STRING_PATTERN = re.compile(r'"([^"]*)"')
 
 
 class BadTrace(Exception):
@@ -87,7 +87,7 @@ class Syscall:
 
     def strings(self) -> list[bytes]:
         """Return all string arguments, decoded from hex, in order."""
-        return [_unhex(text) for text in _QUOTED.findall(self.arguments)]
+        return [_unhex(text) for text in _QUOTED_STRING_PATTERN.findall(self.arguments)]
 
     def numbers_after_strings(self) -> list[int]:
         """Return the numeric arguments that follow the last string or list."""
@@ -109,11 +109,11 @@ def parse_syscalls(lines: Iterable[str], *, failed: bool = False) -> Iterator[tu
     unfinished write the beginning is yielded.
     """
     waiting: dict[str, tuple[int, str, str]] = {}
-    told: list[tuple[bool, int]] = []
+    moments: list[tuple[bool, int]] = []
     found: dict[int, Syscall] = {}
     for number, line in enumerate(lines):
         line = line.rstrip("\n")
-        match = _LINE.match(line)
+        match = _TRACE_LINE_PATTERN.match(line)
         if match is None:
             if line and not re.match(r"\d+ +(\+\+\+|---)", line):
                 raise BadTrace(f"line {number + 1} of the trace: {line[:80]!r}")
@@ -124,50 +124,50 @@ def parse_syscalls(lines: Iterable[str], *, failed: bool = False) -> Iterator[tu
             arguments = before + rest
         else:
             began = number
-            told.append((True, began))
-            if arguments.endswith(_UNFINISHED):
-                waiting[pid] = (began, name, arguments.removesuffix(_UNFINISHED))
+            moments.append((True, began))
+            if arguments.endswith(_UNFINISHED_CALL_SUFFIX):
+                waiting[pid] = (began, name, arguments.removesuffix(_UNFINISHED_CALL_SUFFIX))
                 continue
-        end = _END.match(arguments)
+        end = _CALL_RESULT_PATTERN.match(arguments)
         if end is None:
             raise BadTrace(f"line {number + 1} of the trace has no result: {line[:80]!r}")
         result = -1 if end[2] == "?" else int(end[2], 8 if name == "umask" else 0)
         found[began] = Syscall(began, int(pid), name, end[1], result)
-        told.append((False, began))
+        moments.append((False, began))
     for pid, (began, name, arguments) in waiting.items():
         if name in ("write", "writev", "pwrite64", "pwritev", "pwritev2"):  # cut off by the end: it may have written
-            size = sum(len(text) // 4 for text in _QUOTED.findall(arguments))
+            size = sum(len(text) // 4 for text in _QUOTED_STRING_PATTERN.findall(arguments))
             found[began] = Syscall(began, int(pid), name, arguments, size)
-    for begins, began in told:
+    for begins, began in moments:
         if began in found and (failed or found[began].result >= 0):
             yield begins, found[began]
 
 
-SHARED_FILES = ("lock.mdb", "-shm")
+MMAPPED_FILE_SUFFIXES = ("lock.mdb", "-shm")
 """The name suffixes of the files that LMDB and SQLite write through a memory map, and recreate after a crash."""
 
 _STANDARD_OUTPUT = 1
-_DESCRIPTOR = re.compile(r"/proc/(self|thread-self|\d+)/fd/(\d+)")
-_READS = frozenset({"read", "readv", "recvfrom", "recvmsg"})
+_PROC_FD_PATH_PATTERN = re.compile(r"/proc/(self|thread-self|\d+)/fd/(\d+)")
+_READ_SYSCALLS = frozenset({"read", "readv", "recvfrom", "recvmsg"})
 
 
 def strace_command(
-    trace: Path, command: Sequence[str] | int, *, sockets: bool = False, also: Sequence[str] = ()
+    trace: Path, command: Sequence[str] | int, *, sockets: bool = False, extra_calls: Sequence[str] = ()
 ) -> list[str]:
     """Return the strace command line that runs `command`, or attaches to it if it is a pid, and writes to `trace`.
 
-    `also` names additional system calls to trace. Raises `FileNotFoundError` if strace is not installed.
+    `extra_calls` names additional system calls to trace. Raises `FileNotFoundError` if strace is not installed.
     """
     strace = shutil.which("strace")
     if strace is None:
         raise FileNotFoundError("strace is not installed: it records the system calls (Debian: apt-get install strace)")
-    names = (*FILES, *PROCESSES, *REFUSED, *also, *(SOCKETS if sockets else ()))
+    names = (*FILE_SYSCALLS, *PROCESS_SYSCALLS, *REFUSED_SYSCALLS, *extra_calls, *(SOCKET_SYSCALLS if sockets else ()))
     wanted = ",".join(
         name if name[0] == "%" else f"?{name}" for name in names
     )  # newer processors lack some, such as open
     without_data = "readv" if sockets else "read,readv"  # what comes from a file is not needed
     target = ["-p", str(command)] if isinstance(command, int) else ["-qq", "--seccomp-bpf", "--", *command]
-    return [strace, *OPTIONS, "-e", f"raw={without_data}", "-e", f"trace={wanted}", "-o", str(trace), *target]
+    return [strace, *STRACE_OPTIONS, "-e", f"raw={without_data}", "-e", f"trace={wanted}", "-o", str(trace), *target]
 
 
 def record(
@@ -212,13 +212,13 @@ def parse_recording(
     first = _Process(str(Path.cwd() if before is None else root))
     if marks is None:
         first.files[_STANDARD_OUTPUT] = _OpenFile(marks=True)
-    watcher = _RecordingBuilder(str(root), None if marks is None else str(marks), first)
-    watcher.start(before or Tree({}))
-    there = len(watcher.steps)
+    builder = _RecordingBuilder(str(root), None if marks is None else str(marks), first)
+    builder.start(before or Tree({}))
+    there = len(builder.steps)
     for begins, call in parse_syscalls(lines):
-        watcher.add_call(begins, call)
-    watcher.end()
-    return Recording(root.name, tuple(watcher.steps), there, tuple(sorted(watcher.outside | watcher.outside_folders)))
+        builder.add_call(begins, call)
+    builder.end()
+    return Recording(root.name, tuple(builder.steps), there, tuple(sorted(builder.outside | builder.outside_folders)))
 
 
 @dataclass(slots=True)
@@ -239,31 +239,31 @@ class _OpenFile:
 class _Process:
     """A traced process, shared by all its threads.
 
-    `folder` is its working directory, `files` has its open descriptors, and `private` lists those that are
+    `folder` is its working directory, `files` has its open descriptors, and `close_on_exec` lists those that are
     close-on-exec.
     """
 
     folder: str
     files: dict[int, _OpenFile] = field(default_factory=dict)
-    private: set[int] = field(default_factory=set)
+    close_on_exec: set[int] = field(default_factory=set)
     umask: int = 0
 
     def fork(self) -> _Process:
         """Return a child process that shares this process's open files."""
-        return _Process(self.folder, dict(self.files), set(self.private), self.umask)
+        return _Process(self.folder, dict(self.files), set(self.close_on_exec), self.umask)
 
-    def set(self, descriptor: int, opened: _OpenFile | None, private: bool) -> None:
-        """Make `descriptor` refer to `opened`, or stop tracking it if that is None. `private` means close-on-exec."""
+    def set(self, descriptor: int, opened: _OpenFile | None, close_on_exec: bool) -> None:
+        """Make `descriptor` refer to `opened`, or stop tracking it if that is None. `close_on_exec` means close-on-exec."""
         self.close(descriptor)
         if opened is not None:
             self.files[descriptor] = opened
-            if private:
-                self.private.add(descriptor)
+            if close_on_exec:
+                self.close_on_exec.add(descriptor)
 
     def close(self, descriptor: int) -> None:
         """Forget `descriptor`, if it is tracked."""
         self.files.pop(descriptor, None)
-        self.private.discard(descriptor)
+        self.close_on_exec.discard(descriptor)
 
 
 def _write_flags(call: Syscall) -> set[str]:
@@ -304,7 +304,7 @@ class _RecordingBuilder:
         self._created: set[str] = set()
         self._root = root
         self._marks = marks
-        self._nodes = ROOT
+        self._nodes = ROOT_NODE
         self._paths: dict[str, int] = {}
         self._sizes: dict[int, int] = {}
         self.targets: dict[int, str] = {}
@@ -349,7 +349,7 @@ class _RecordingBuilder:
         only at its end.
         """
         self._process = self._processes.setdefault(call.thread, self._first)
-        if begins == (call.name not in _READS):
+        if begins == (call.name not in _READ_SYSCALLS):
             self._note_outside(call)
             handler = getattr(self, f"_on_{call.name}", None)
             actions: list[Action] = [] if handler is None else list(handler(call) or ())
@@ -409,7 +409,7 @@ class _RecordingBuilder:
     _on_clone3 = _on_fork = _on_vfork = _on_clone
 
     def _on_execve(self, call: Syscall) -> None:
-        for descriptor in list(self._process.private):
+        for descriptor in list(self._process.close_on_exec):
             self._process.close(descriptor)
 
     _on_execveat = _on_execve
@@ -458,7 +458,7 @@ class _RecordingBuilder:
         read as they are after the recording. `is_last` says that the link is the last part of the path being resolved."""
         if self._is_inside(path):
             target = self._links.get(path) or self.targets.get(self._paths.get(path, -1), "")
-            return "" if target == SOCKET else target
+            return "" if target == SOCKET_LINK_TARGET else target
         if path == "/proc/self/cwd":
             return self._process.folder
         if f"{path}/".startswith("/proc/"):
@@ -471,7 +471,7 @@ class _RecordingBuilder:
 
     def _file_of_fd_path(self, path: str) -> _OpenFile:
         """Return the open file that a path like /proc/self/fd/3 stands for, or an empty `_OpenFile` if it is not known."""
-        if not (match := _DESCRIPTOR.fullmatch(path)):
+        if not (match := _PROC_FD_PATH_PATTERN.fullmatch(path)):
             return _OpenFile()
         process = self._processes.get(int(match[1])) if match[1].isdigit() else self._process
         return process.files.get(int(match[2]), _OpenFile()) if process else _OpenFile()
@@ -494,7 +494,7 @@ class _RecordingBuilder:
         if not self._is_inside(path):
             return None
         parent, _, name = path.rpartition("/")
-        return (ROOT if parent == self._root else self._node(parent)), name
+        return (ROOT_NODE if parent == self._root else self._node(parent)), name
 
     def _create_at(self, path: str, is_directory: bool, target: str = "") -> list[Action]:
         if not self._is_inside(path):
@@ -635,7 +635,7 @@ class _RecordingBuilder:
         elif again.node is not None:
             opened.node, opened.path = again.node, again.path
         elif path == self._root:
-            opened.node = ROOT
+            opened.node = ROOT_NODE
         elif self._is_inside(path):
             if path not in self._paths and "O_CREAT" in flags:
                 actions = self._create_at(path, False)
@@ -654,7 +654,7 @@ class _RecordingBuilder:
         first, last, flags = call.arguments.split(", ")
         for descriptor in [each for each in self._process.files if int(first, 0) <= each <= int(last, 0)]:
             if "CLOEXEC" in flags:
-                self._process.private.add(descriptor)
+                self._process.close_on_exec.add(descriptor)
             else:
                 self._process.close(descriptor)
 
@@ -678,11 +678,11 @@ class _RecordingBuilder:
         elif "FICLONE" in call.arguments:
             raise BadTrace("a file was cloned: that is not modelled")
 
-    def _set_close_on_exec(self, descriptor: int, private: bool) -> None:
-        if private and descriptor in self._process.files:
-            self._process.private.add(descriptor)
+    def _set_close_on_exec(self, descriptor: int, close_on_exec: bool) -> None:
+        if close_on_exec and descriptor in self._process.files:
+            self._process.close_on_exec.add(descriptor)
         else:
-            self._process.private.discard(descriptor)
+            self._process.close_on_exec.discard(descriptor)
 
     def _on_lseek(self, call: Syscall) -> None:
         if (opened := self._process.files.get(call.descriptor())) is not None:
@@ -772,7 +772,7 @@ class _RecordingBuilder:
             return
         if opened.node in self._unnamed:
             self._unnamed[opened.node] = True
-        elif not opened.path.endswith(SHARED_FILES):
+        elif not opened.path.endswith(MMAPPED_FILE_SUFFIXES):
             raise BadTrace(f"{opened.path} is written through memory: that cannot be recorded")
 
     def _on_sync(self, call: Syscall) -> list[Action]:
@@ -806,7 +806,7 @@ class _RecordingBuilder:
         if not has_path:
             return []
         self._created.add(path := self._path(replace(call, arguments=f'"{rest}')))
-        return self._create_at(path, False, SOCKET)
+        return self._create_at(path, False, SOCKET_LINK_TARGET)
 
     _on_sendto = _on_sendmsg = _on_write
 

@@ -13,11 +13,13 @@ from typing import TypeVar
 T = TypeVar("T")
 
 SECTOR_BYTES = 512
-MOST_TEARS = 512
+MAX_TORN_LENGTHS = 512
 """Roughly the maximum number of intermediate lengths that are tried for a file that has grown in one call."""
 
-ONE_SIDED = "the loss of a rename between two folders of which only the source was synced (sync the target, too)"
-TOO_MUCH = "some states of very many or very large unsynced changes"
+ONE_SIDED_RENAME_REMARK = (
+    "the loss of a rename between two folders of which only the source was synced (sync the target, too)"
+)
+TOO_MANY_STATES_REMARK = "some states of very many or very large unsynced changes"
 
 
 def torn_lengths(before_bytes: int, after_bytes: int) -> range:
@@ -29,11 +31,11 @@ def torn_lengths(before_bytes: int, after_bytes: int) -> range:
 def lengths_to_try(before_bytes: int, after_bytes: int) -> tuple[list[int], bool]:
     """Return the file lengths to try for a call that changes the length from `before_bytes` to `after_bytes`.
 
-    The second result is False if there are more than `MOST_TEARS` possible lengths. The caller then reports the gap
-    `TOO_MUCH`.
+    The second result is False if there are more than `MAX_TORN_LENGTHS` possible lengths. The caller then reports the gap
+    `TOO_MANY_STATES_REMARK`.
     """
     ends = torn_lengths(before_bytes, after_bytes)
-    return [*ends[:: max(len(ends) // MOST_TEARS, 1)], after_bytes], len(ends) <= MOST_TEARS
+    return [*ends[:: max(len(ends) // MAX_TORN_LENGTHS, 1)], after_bytes], len(ends) <= MAX_TORN_LENGTHS
 
 
 def calls_made_durable(synced: Collection[int], newest_first: Iterable[tuple[int, Set[Hashable]]]) -> set[int]:
@@ -56,6 +58,6 @@ def unsynced_targets(before: set[T], synced: T, targets: Iterable[T]) -> set[T]:
 
     `before` is the previous result, and `targets` are the directories into which files were renamed from `synced`. If
     the set is not empty when the program does anything but sync, or when it ends, the caller reports the gap
-    `ONE_SIDED`.
+    `ONE_SIDED_RENAME_REMARK`.
     """
     return before.union(targets) - {synced}

@@ -47,7 +47,7 @@ class ClusterFactory:
         self._folder, self._seed = Path(), 0
         self._world: World | None = None
         """The simulated world, or None in the run on real processes."""
-        self._runs = False
+        self._test_is_running = False
         """Whether the pytest plugin is currently running the test."""
         self._faults = FaultLog(strict=True)
         self._cluster: Cluster | None = None
@@ -82,7 +82,7 @@ class ClusterFactory:
     @asynccontextmanager
     async def _run_cluster(self, layout: Layout) -> AsyncIterator[Cluster]:
         __tracebackhide__ = True
-        if not self._runs:
+        if not self._test_is_running:
             raise WrongCall("shardkv_both works only in a test that pytest-trio runs, not anyio or pytest-asyncio")
         if self._cluster is not None:
             raise WrongCall("shardkv_both starts one cluster for each test, and this test has had its cluster")
@@ -118,7 +118,7 @@ class ClusterFactory:
             for process in cluster._local.processes.values():
                 yield from unexpected_exits(process, cluster._ended_by_test)
         elif self._simulated_half is not None:
-            yield from self._simulated_half._peer_ends
+            yield from self._simulated_half._peer_exits
 
     @asynccontextmanager
     async def _run_real_cluster(self, layout: Layout) -> AsyncIterator[Cluster]:

@@ -18,7 +18,7 @@ from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
 
-State = tuple[str, dict[str, list[tuple[bytes, bytes]]]]
+MachineState = tuple[str, dict[str, list[tuple[bytes, bytes]]]]
 """A state hash, and the rows of each table."""
 
 
@@ -94,11 +94,11 @@ def _check_group(group: SimGroup, rows: bool) -> None:
             )
 
 
-def _read_state(machine: StateMachine, view: ReadTxn, rows: bool) -> State:
+def _read_state(machine: StateMachine, view: ReadTxn, rows: bool) -> MachineState:
     return machine.state_hash(view).hex(), {table: list(view.scan(table)) for table in machine.tables if rows}
 
 
-def _check_states_equal(who: str, one: State, two: State) -> None:
+def _check_states_equal(who: str, one: MachineState, two: MachineState) -> None:
     for table, found in one[1].items():
         other = two[1][table]
         differing = sorted(set(found) ^ set(other))[:4]
@@ -106,7 +106,7 @@ def _check_states_equal(who: str, one: State, two: State) -> None:
     assert one[0] == two[0], f"{who} have different state hashes: {one[0]} and {two[0]}"
 
 
-def _replayed_state(group: SimGroup, witness: GroupWitness, upto: LogId, rows: bool) -> State | None:
+def _replayed_state(group: SimGroup, witness: GroupWitness, upto: LogId, rows: bool) -> MachineState | None:
     """Replay the committed log up to `upto` on a new state machine, and return its state. Return None if `witness` has
     not seen all of those entries."""
     entries = [witness.committed.get(index) for index in range(1, upto.index + 1)]

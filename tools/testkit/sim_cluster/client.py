@@ -15,8 +15,8 @@ from shardkv.peer.server import GroupServer
 from shardkv.raftlog.machine import Applied, Operation, OperationOutcome, StateMachine
 from shardkv.raftlog.net.base import Request
 from shardkv.raftlog.node import Node
-from shardkv.raftlog.types import ZERO
-from shardkv.tools.legacy.machine import OLD_SUBMIT, old_reply
+from shardkv.raftlog.types import ZERO_LOG_ID
+from shardkv.tools.legacy.machine import OLD_SUBMIT_METHOD, old_reply
 from shardkv.tools.testkit.sim_cluster.world import SimWorld
 from shardkv.tools.testkit.state_machines.client import CommandClient
 from shardkv.tools.testkit.state_machines.machine_peer import HostedMachine
@@ -37,7 +37,7 @@ class CommandServer:
             self._node.submit(Operation(*request.args), partial(self._reply, request))
 
     def _reply(self, request: Request, outcome: OperationOutcome) -> None:
-        if request.method == OLD_SUBMIT:
+        if request.method == OLD_SUBMIT_METHOD:
             request.reply(old_reply(outcome))
         elif isinstance(outcome, Applied) and type(outcome.reply) is not bytes:
             # The client would take it for an error, and send the command again and again.
@@ -71,5 +71,5 @@ class GroupClient(CommandClient):
     def _decode_reply(self, reply: Any) -> OperationOutcome:
         match reply:
             case [Code.OK, returned]:  # the state machine returned something other than bytes
-                return Applied(returned, ZERO)
+                return Applied(returned, ZERO_LOG_ID)
         return super()._decode_reply(reply)

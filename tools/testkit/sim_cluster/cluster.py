@@ -32,10 +32,10 @@ from shardkv.ctrler.tokens import change_tokens
 from shardkv.errors import Refused
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.kv_machine import KvMachine
-from shardkv.peer.admin import STATUS_S
+from shardkv.peer.admin import STATUS_CACHE_S
 from shardkv.peer.calls import Gate, refuse_unknown
 from shardkv.peer.kvsrv import KvServer
-from shardkv.peer.members import ATTEMPT_S
+from shardkv.peer.members import MEMBER_CHANGE_RESEND_S
 from shardkv.peer.server import GroupServer
 from shardkv.peer.tokens import Grant
 from shardkv.raftlog.codec import unpack_log_id
@@ -43,17 +43,17 @@ from shardkv.raftlog.config import RaftConfig
 from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.net.base import RpcClient
-from shardkv.raftlog.sessions import SESSIONS_MAX
-from shardkv.raftlog.types import LEVEL, LogId, Member, Membership
-from shardkv.tools.cluster.procedures.members import KNOWN_S
+from shardkv.raftlog.sessions import MAX_SESSIONS_PER_SCOPE
+from shardkv.raftlog.types import HIGHEST_LEVEL, LogId, Member, Membership
+from shardkv.tools.cluster.procedures.members import DISCOVERY_TIMEOUT_S
 from shardkv.tools.legacy.names import with_old_members
 from shardkv.tools.testkit.harness.controller_clients import pinned_controller_client
-from shardkv.tools.testkit.harness.crash_points import REMOVED, format_crash_reason
+from shardkv.tools.testkit.harness.crash_points import DOWN_REASON_REMOVED, format_crash_reason
 from shardkv.tools.testkit.sim_cluster.crashable import CrashableGroups
 from shardkv.tools.testkit.sim_cluster.directories import DiskCopies
 from shardkv.tools.testkit.sim_cluster.disk import SimWriter
 from shardkv.tools.testkit.sim_cluster.group import (
-    ON_READY,
+    CLUSTER_READY_CALLBACKS,
     SimGroup,
     SimPeer,
     _RunningPeers,
@@ -61,7 +61,7 @@ from shardkv.tools.testkit.sim_cluster.group import (
     server_name,
 )
 from shardkv.tools.testkit.sim_cluster.network import SimHost
-from shardkv.tools.testkit.sim_cluster.tcp import TOKENS, FirstAttemptDriver, TcpNetwork
+from shardkv.tools.testkit.sim_cluster.tcp import TOKENS_BY_ROLE, FirstAttemptDriver, TcpNetwork
 from shardkv.tools.testkit.sim_cluster.world import SimWorld
 from shardkv.tools.testkit.sim_cluster.world_adapter import WorldAdapter, sim_world_of
 from shardkv.tools.testkit.world import World
@@ -138,16 +138,16 @@ class SimCluster(CrashableGroups):
         config: RaftConfig | None = None,
         limits: NodeLimits | None = None,
         lease_reads: bool = False,
-        sessions_max: int = SESSIONS_MAX,
+        sessions_max: int = MAX_SESSIONS_PER_SCOPE,
         store_sessions: bool = True,
         page_bytes: int = MAX_PAGE_BYTES,
         forming: bool = False,
         machine_of: Callable[[int, int], GroupMachine] = lambda shards, gid: GroupMachine(shards),
-        level: int = LEVEL,
+        level: int = HIGHEST_LEVEL,
     ) -> None:
         super().__init__()
         self._world, self._faults, self._copies = world, world._faults, DiskCopies(world)
-        self._left, self._seed = {}, world.seed
+        self._removed_peers, self._seed = {}, world.seed
         self._lease_reads = lease_reads
         self._sessions_max = sessions_max
         self._store_sessions = store_sessions
@@ -162,7 +162,7 @@ class SimCluster(CrashableGroups):
         self._level = level
         """The feature level that each group begins with."""
         self._groups: dict[int, SimGroup] = {}
-        self._listed: dict[int, tuple[str, ...]] = {}
+        self._wrong_addresses: dict[int, tuple[str, ...]] = {}
         """Deliberately wrong addresses to give the controllers, by gid: old ones, or ones that belong to another group
         by now."""
         self._id = b""
@@ -273,15 +273,16 @@ class SimCluster(CrashableGroups):
         """Start and return a clone of this cluster on new hosts, from copies of the disks of the running peers. `name`
         becomes its cluster id. The caller must still tell its controllers the addresses of its groups."""
         new = copy(self)
-        new._id, new._listed = name.encode(), {}
+        new._id, new._wrong_addresses = name.encode(), {}
         new.store = self.group(0)._start_copy(name, KvMachine, new._serve_controller if self._service else None)
         machine = partial(GroupMachine, self._shards)
         new._groups = {gid: group._start_copy(name, machine) for gid, group in self._groups.items() if group.peers}
         return new
 
     def _servers(self, gid: int) -> tuple[str, ...]:
-        """Return the addresses to give the controllers for group `gid`: those in `_listed`, or else the real ones."""
-        return self._listed.get(gid) or self.group(gid)._addresses
+        """Return the addresses to give the controllers for group `gid`: those in `_wrong_addresses`, or else the real
+        ones."""
+        return self._wrong_addresses.get(gid) or self.group(gid)._addresses
 
     def _client_host(self, kind: str = "client") -> SimHost:
         """Start a new host for a client."""
@@ -326,7 +327,7 @@ class SimCluster(CrashableGroups):
         configuration from their store itself, as in the labs. That is the default in a cluster without controller
         peers.
         """
-        self._world._has_patient_client |= deadline_s is None
+        self._world._has_client_without_deadline |= deadline_s is None
         machine = host or self._client_host()
         rpc: Any = self._world.net.rpc(machine)
         rng = self._world.rng("clerk", machine.name)
@@ -383,23 +384,23 @@ class SimCluster(CrashableGroups):
             name = server_name(gid, peer)
             if any(self._down().get(name) == format_crash_reason(point) for _, point in self._awaited):
                 return name
-            await trio.sleep(STATUS_S)
+            await trio.sleep(STATUS_CACHE_S)
         if gid and self._service and not self._world.net._real:  # real peers report their addresses themselves
             await self.controller_client().report(gid, self.addresses(gid))
         return group.names[peer]
 
     async def _remove_peer(self, name: str) -> None:
         group, peer = self._find(name)
-        with trio.move_on_after(KNOWN_S):
+        with trio.move_on_after(DISCOVERY_TIMEOUT_S):
             while not group._gid and not self._all_know_controllers(
                 {at for one, at in self.addresses(0).items() if one != name}
             ):
-                await trio.sleep(STATUS_S)
+                await trio.sleep(STATUS_CACHE_S)
         await self._change_members(group, Method.PEER_REMOVE, peer)
         if peer in group.peers:
             await self._stop(name)
-            self._world._down[name] = REMOVED
-        self._left.setdefault(name, (_copy_with_current_members(group), peer))
+            self._world._down[name] = DOWN_REASON_REMOVED
+        self._removed_peers.setdefault(name, (_copy_with_current_members(group), peer))
         group.names.pop(peer, None)
         self._members_changed(group)
 
@@ -413,7 +414,7 @@ class SimCluster(CrashableGroups):
         host = self._client_host()
         rng = self._world.rng("members", host.name)
         caller = GroupCaller(self._world.net.rpc(host), group._gid, group._addresses, rng=rng)
-        reply = await caller.call(method, list(args), deadline_s=None, late_s=ATTEMPT_S)
+        reply = await caller.call(method, list(args), deadline_s=None, late_s=MEMBER_CHANGE_RESEND_S)
         if code_in(reply) is not Code.OK:
             raise Refused(reason_in(reply))
         return unpack_log_id(reply[1])
@@ -446,7 +447,7 @@ class SimCluster(CrashableGroups):
         await self.controller_client().init({gid: self._servers(gid) for gid in self._groups if join or gid == 1})
         if self._faults.strict:
             await self.settle()
-        for tell in ON_READY:
+        for tell in CLUSTER_READY_CALLBACKS:
             tell(self._world, self._raft_groups)
 
     async def _set_up(self, controller: Controller) -> ShardConfig:
@@ -457,7 +458,9 @@ class SimCluster(CrashableGroups):
         await self.group(1).wait_leader()
         await controller.init_config({1: self._servers(1)})
         if self._world.net._real:  # real peers get the tokens of programs from the controllers
-            grants = {role.name: Grant(role.name, TOKENS[role].verifier, role, 0) for role in (Role.READ, Role.WRITE)}
+            grants = {
+                role.name: Grant(role.name, TOKENS_BY_ROLE[role].verifier, role, 0) for role in (Role.READ, Role.WRITE)
+            }
             await change_tokens(controller.records, lambda known: known.update(grants))
         return (await controller.current())[0]
 

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 
 import trio
 
-from shardkv.store.failpoints import OBSERVERS, Failpoint
+from shardkv.store.failpoints import FAILPOINT_OBSERVERS, Failpoint
 from shardkv.tools.testkit.harness.crash_points import format_crash_reason
 from shardkv.tools.testkit.sim_cluster.group import SimGroup, SimPeer
 from shardkv.tools.testkit.sim_cluster.tcp import TcpHost
@@ -37,11 +37,11 @@ def watching_all_points(
                 seen(group, peer, point.name)
                 return
 
-    OBSERVERS.append(observe)
+    FAILPOINT_OBSERVERS.append(observe)
     try:
         yield
     finally:
-        OBSERVERS.remove(observe)
+        FAILPOINT_OBSERVERS.remove(observe)
 
 
 def _peer_at_point(group: SimGroup, by: object) -> int | None:

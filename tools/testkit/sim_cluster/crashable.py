@@ -14,18 +14,23 @@ from tempfile import TemporaryDirectory
 import trio
 
 from shardkv.config import ShardConfig
-from shardkv.peer.followers import short_followers
+from shardkv.peer.followers import followers_short_of_space
 from shardkv.places import split_name
 from shardkv.raftlog.types import Mode
 from shardkv.store.engine import StoreError
 from shardkv.store.memory_engine import MemoryEngine
 from shardkv.tools.cluster.cut_file import Cuts, DiskFaults
 from shardkv.tools.cluster.errors import ClusterError, WrongCall
-from shardkv.tools.cluster.local import HAND_OVER_S
+from shardkv.tools.cluster.local import GRACEFUL_SHUTDOWN_TIMEOUT_S
 from shardkv.tools.inspect.api import DiskError, Disks, Peer
 from shardkv.tools.testkit.harness.cluster import Cluster, State, removed_peer_error
-from shardkv.tools.testkit.harness.crash_points import KILLED, POWER_CUT, STOPPED, CrashTrap
-from shardkv.tools.testkit.harness.damage import Chooser
+from shardkv.tools.testkit.harness.crash_points import (
+    DOWN_REASON_KILLED,
+    DOWN_REASON_POWER_CUT,
+    DOWN_REASON_STOPPED,
+    CrashTrap,
+)
+from shardkv.tools.testkit.harness.damage import RecordChooser
 from shardkv.tools.testkit.harness.progress import Progress
 from shardkv.tools.testkit.harness.snapshots import Compact, snapshot_group
 from shardkv.tools.testkit.harness.stored_config import read_stored_config
@@ -44,7 +49,7 @@ class CrashableGroups(Cluster):
     _world: SimWorld
     _shards: int
     _copies: DiskCopies
-    _left: dict[str, tuple[SimGroup, int]]
+    _removed_peers: dict[str, tuple[SimGroup, int]]
     """For each removed peer, by name: a copy of its group with the members at the time of removal, and the peer's
     number in it."""
 
@@ -91,7 +96,9 @@ class CrashableGroups(Cluster):
             its = group.peers[peer].node.status()
             voters = tuple(group.names.get(member.id, "") for member in its.membership.voters)
             indexes = its.commit, its.flushed.index, its.last.index
-            short = ([peer] if group.peers[peer].node.no_space else []) + short_followers(group.peers[peer].node)
+            short = ([peer] if group.peers[peer].node.no_space else []) + followers_short_of_space(
+                group.peers[peer].node
+            )
             recovering, no_space = its.mode is Mode.RECOVERING, tuple(group.names.get(one, "") for one in short)
             found[name] = Progress(
                 its.role.name.lower(),
@@ -106,14 +113,14 @@ class CrashableGroups(Cluster):
         return found
 
     async def _kill(self, name: str) -> None:
-        kill(*self._find(name), KILLED)
+        kill(*self._find(name), DOWN_REASON_KILLED)
         await trio.lowlevel.checkpoint()
 
     async def _stop(self, name: str) -> None:
         group, peer = self._find(name)
         alive = group.peers[peer]
         alive.host.resume()
-        with trio.move_on_after(HAND_OVER_S):
+        with trio.move_on_after(GRACEFUL_SHUTDOWN_TIMEOUT_S):
             if isinstance(alive.host, TcpHost):
                 alive.host.stop.set()
                 await self._world._until(lambda: not alive.host.alive, 0.01)
@@ -121,11 +128,11 @@ class CrashableGroups(Cluster):
                 await alive.node.stop()
                 await alive.log.drain()
         if peer in group.peers:  # also if a sweep has crashed and restarted it meanwhile
-            kill(group, peer, STOPPED)
+            kill(group, peer, DOWN_REASON_STOPPED)
 
     async def _power_cut(self, *names: str) -> None:
         for name in names:
-            kill(*self._find(name), POWER_CUT, powered=False)
+            kill(*self._find(name), DOWN_REASON_POWER_CUT, powered=False)
         await trio.lowlevel.checkpoint()
 
     async def _flush_now(self, gids: Sequence[int]) -> None:
@@ -134,7 +141,7 @@ class CrashableGroups(Cluster):
 
     async def _start(self, name: str, limit_s: float) -> None:
         __tracebackhide__ = True
-        group, peer = self._left.get(name) or self._find(name)
+        group, peer = self._removed_peers.get(name) or self._find(name)
         if peer in group.peers:
             raise ClusterError(f"{name} runs already")
         try:
@@ -166,7 +173,7 @@ class CrashableGroups(Cluster):
         self._world.net.hosts[name].resume()
 
     def _cut(self, cuts: Cuts) -> None:
-        net, links = self._world.net, permutations([*self.addresses(), *self._left], 2)
+        net, links = self._world.net, permutations([*self.addresses(), *self._removed_peers], 2)
         delays = {link: cuts.delay_s(*link) for link in links}
         net._blocked.mend(link for link in delays if self._cuts.delay_s(*link) == inf)
         net._blocked.cut(link for link, late_s in delays.items() if late_s == inf)
@@ -199,7 +206,7 @@ class CrashableGroups(Cluster):
         group, peer = self._find(name)
         group._lose_disks(peer)
 
-    def _flip_bit(self, name: str, part: str, choose: Chooser) -> bool:
+    def _flip_bit(self, name: str, part: str, choose: RecordChooser) -> bool:
         disk = self._world._disks[name, part]
         with MemoryEngine(disk).read() as txn:
             chosen = choose(txn)

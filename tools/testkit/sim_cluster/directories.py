@@ -14,16 +14,16 @@ from types import MappingProxyType
 from typing import Any
 
 from shardkv.peer.cut_entries import save_cut_entries
-from shardkv.peer.past_format import FOLDER as PAST_FOLDER
+from shardkv.peer.past_format import PAST_DIR_NAME as PAST_FOLDER
 from shardkv.places import MANIFEST_FILE
 from shardkv.raftlog.storage import format_of
-from shardkv.raftlog.types import LEVEL
+from shardkv.raftlog.types import HIGHEST_LEVEL
 from shardkv.store.directory import DATA_FILE
 from shardkv.store.engine import StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.memory_engine import MemoryDisk
 from shardkv.store.segments import DiskFiles
-from shardkv.store.stamp import KEY as STAMP_KEY
+from shardkv.store.stamp import STAMP_KEY as STAMP_KEY
 from shardkv.store.stamp import Stamp
 from shardkv.tools.inspect.api import DiskError, Disks, Entry, Peer, State, open_peer
 from shardkv.tools.inspect.api import open as open_disks
@@ -48,7 +48,12 @@ def write_directories(groups: Iterable[SimGroup], folder: Path) -> list[Path]:
             for kind in ("log", "state"):
                 if (disk := world._disks.get((name, kind))) is not None:
                     stamp = Stamp(
-                        kind, cluster_id(world), group._gid, peer, group._incarnations[peer], version=format_of(LEVEL)
+                        kind,
+                        cluster_id(world),
+                        group._gid,
+                        peer,
+                        group._incarnations[peer],
+                        version=format_of(HIGHEST_LEVEL),
                     )
                     LmdbEngine.create(folder / name / kind, tuple(disk.tables), stamp, partial(_copy_records, disk))
                     made.add(folder / name)
@@ -86,7 +91,7 @@ class DiskCopies:
     def __init__(self, world: SimWorld, folder: Path | None = None) -> None:
         self._id = cluster_id(world)
         self._folder = folder
-        self._marks: dict[Path, list[tuple[int, int]]] = {}
+        self._fingerprints: dict[Path, list[tuple[int, int]]] = {}
         world._changed_copies = self.changed
         if world._faults.strict:  # the same test runs on real peers, where the change has an effect without a start
             world._faults.checks.append(self.changed)
@@ -99,7 +104,7 @@ class DiskCopies:
                 self._folder = Path(mkdtemp(prefix="shardkv-disks-"))
                 atexit.register(shutil.rmtree, self._folder, ignore_errors=True)
             folder = Path(mkdtemp(prefix="copy-", dir=self._folder))
-            self._marks |= {place: _file_fingerprints(place) for place in write_copies(groups, folder)}
+            self._fingerprints |= {place: _file_fingerprints(place) for place in write_copies(groups, folder)}
             if whole:
                 head = f'# Copies of simulated disks: they can be read, not started.\ncluster = "{self._id.hex()}"\n'
                 (folder / MANIFEST_FILE).write_text(
@@ -114,24 +119,26 @@ class DiskCopies:
         try:
             yield folder
         finally:
-            self._marks = {place: marks for place, marks in self._marks.items() if place.parent != folder}
+            self._fingerprints = {place: marks for place, marks in self._fingerprints.items() if place.parent != folder}
             shutil.rmtree(folder)
 
     def copy_peer(self, name: str, groups: Sequence[SimGroup], *, running: bool) -> Peer:
         """Copy the disks of `groups`, and open the copy of peer `name`. The other peers are copied too, because their
         disks show what is committed. Raises `DiskError`."""
         with unpatched():
-            return _Copy(**{**vars(open_peer(self.write(groups) / name)), "running": running})
+            return _CopiedPeer(**{**vars(open_peer(self.write(groups) / name)), "running": running})
 
     def changed(self, name: str | None = None) -> list[str]:
         """Return a message for each copy whose log or state the test has changed or deleted, for peer `name` or for all
         peers. Each copy is reported once."""
         with unpatched():
             places = [
-                at for at, marks in self._marks.items() if name in (None, at.name) and _file_fingerprints(at) != marks
+                at
+                for at, marks in self._fingerprints.items()
+                if name in (None, at.name) and _file_fingerprints(at) != marks
             ]
         for place in places:
-            del self._marks[place]
+            del self._fingerprints[place]
         way = "which has no effect on the simulated peer: use `cluster.wipe` or `cluster.damage`"
         return [f"the test has changed a copy of the disk of {place.name}, {way}" for place in places]
 
@@ -152,11 +159,11 @@ def open_copies(folder: Path, is_running: Callable[[str], bool]) -> Disks:
     peer is up."""
     with unpatched():
         found = open_disks(folder)
-    peers = {name: _Copy(**{**vars(peer), "running": is_running(name)}) for name, peer in found.peers.items()}
-    return _AllCopies(**{**vars(found), "peers": MappingProxyType(peers)})
+    peers = {name: _CopiedPeer(**{**vars(peer), "running": is_running(name)}) for name, peer in found.peers.items()}
+    return _CopiedDisks(**{**vars(found), "peers": MappingProxyType(peers)})
 
 
-class _AllCopies(Disks):
+class _CopiedDisks(Disks):
     """A `Disks` whose methods use real files and processes, even when called from inside a `World`."""
 
     configurations = unpatched()(Disks.configurations)
@@ -166,7 +173,7 @@ class _AllCopies(Disks):
 
 
 @dataclass(frozen=True)
-class _Copy(Peer):
+class _CopiedPeer(Peer):
     """A `Peer` on a copied disk whose methods use real files and processes, even when called from inside a `World`."""
 
     def entries(self, first: int = 0, last: int | None = None) -> Iterator[Entry]:

@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 import trio
 
 from shardkv.store.engine import EngineFenced, StoreError, WriteTxn
-from shardkv.store.failpoints import UNNAMED, DurableStep
+from shardkv.store.failpoints import UNNAMED_WRITE_STEP, DurableStep
 from shardkv.store.memory_engine import MemoryEngine
 from shardkv.store.writer import SPACE_POLL_S
 
@@ -42,8 +42,8 @@ class DiskConditions:
     """Whether `submit_inline` commits without a delay, except for stalls."""
 
 
-_Job = tuple[Callable[[WriteTxn], Any], Callable[[Any], Any], float, DurableStep]
-KEPT_COMMITS = 8
+_WriteJob = tuple[Callable[[WriteTxn], Any], Callable[[Any], Any], float, DurableStep]
+RESERVE_HELD_BACK_COMMITS = 8
 """How many commits of a simulated reserve are held back for votes and for work already in progress."""
 
 
@@ -80,11 +80,11 @@ class SimWriter:
         """How many more commits fit into the reserve after another program has filled the disk. None if the disk is not
         full."""
         self.waits_for_space = False
-        self._looks = 0
+        self._space_polls = 0
         self.before_commit: Callable[[], Any] = lambda: None
         """A hook that `commit_inline` calls just before it commits, as in `ThreadWriter`."""
-        self._jobs: deque[_Job] = deque()
-        self._kept: _Job | None = None
+        self._jobs: deque[_WriteJob] = deque()
+        self._inline_job: _WriteJob | None = None
         self._result: Any = None
         self._running = False
         self._ends = 0.0
@@ -105,11 +105,11 @@ class SimWriter:
     @property
     def finished(self) -> int:
         """See `Writer.finished`."""
-        return self.commits + self._looks
+        return self.commits + self._space_polls
 
     def missing_bytes(self) -> int:
         """See `Writer.missing_bytes`."""
-        return int(self.room is not None and self.room <= KEPT_COMMITS)
+        return int(self.room is not None and self.room <= RESERVE_HELD_BACK_COMMITS)
 
     def stuck(self) -> bool:
         """Return whether the disk counts as hanging: the running commit needs more than another 0.5 s."""
@@ -121,12 +121,12 @@ class SimWriter:
         """See `Writer.submit`."""
         if self._fenced:
             return
-        if self._kept is not None:
-            kept, self._kept = self._kept, None
+        if self._inline_job is not None:
+            kept, self._inline_job = self._inline_job, None
             self._queue(kept)
-        self._queue((job, on_done, trio.current_time(), step or UNNAMED))
+        self._queue((job, on_done, trio.current_time(), step or UNNAMED_WRITE_STEP))
 
-    def _queue(self, item: _Job) -> None:
+    def _queue(self, item: _WriteJob) -> None:
         if self._idle.is_set():
             self._idle = trio.Event()
         self._jobs.append(item)
@@ -142,11 +142,11 @@ class SimWriter:
         if not free or (conditions.stall and self._rng.random() < conditions.stall):
             self.submit(job, on_done, step)
             return
-        self._kept = (job, on_done, trio.current_time(), step or UNNAMED)
+        self._inline_job = (job, on_done, trio.current_time(), step or UNNAMED_WRITE_STEP)
 
     def commit_inline(self) -> bool:
         """See `Writer.commit_inline`. `trap` may end the peer after the commit."""
-        kept, self._kept = self._kept, None
+        kept, self._inline_job = self._inline_job, None
         if kept is not None:
             self.before_commit()
         if kept is None or self._fenced or not self._run_job(kept):
@@ -171,7 +171,7 @@ class SimWriter:
     def _commit(self) -> None:
         self.waits_for_space = self.room == 0 and not self._fenced
         if self.waits_for_space:
-            self._looks += 1
+            self._space_polls += 1
             self._idle.set()  # for `drain`
             self._idle = trio.Event()
             self._later(SPACE_POLL_S, self._commit)
@@ -179,7 +179,7 @@ class SimWriter:
             result = self._result
             self._later(self._rng.uniform(*self.conditions.announce_s), lambda: self._notify_done(result))
 
-    def _run_job(self, item: _Job) -> bool:
+    def _run_job(self, item: _WriteJob) -> bool:
         """Do one job now, and put its result into `_result`. Returns False if it failed or the peer is dead."""
         job, _, _, step = item
         try:
@@ -222,7 +222,7 @@ class SimWriter:
         """See `Writer.fence`."""
         self._fenced = True
         self._engine.fence()
-        self._kept = None
+        self._inline_job = None
         self._jobs.clear()
         self._idle.set()
 

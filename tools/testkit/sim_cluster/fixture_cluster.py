@@ -17,7 +17,7 @@ from shardkv.places import split_name
 from shardkv.store.errors import StoreError
 from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.testkit.harness.await_checks import AwaitCheckedCluster
-from shardkv.tools.testkit.harness.crash_points import KILLED, POWER_CUT, STOPPED
+from shardkv.tools.testkit.harness.crash_points import DOWN_REASON_KILLED, DOWN_REASON_POWER_CUT, DOWN_REASON_STOPPED
 from shardkv.tools.testkit.harness.fault_log import FaultLog
 from shardkv.tools.testkit.harness.peer_exits import PeerExit
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
@@ -42,7 +42,7 @@ class SimulatedHalf(AwaitCheckedCluster, SimCluster):  # type: ignore[misc]  # t
         )
         self._copies = DiskCopies(inner, folder)
         self._layout = layout
-        self._peer_ends: list[PeerExit] = []
+        self._peer_exits: list[PeerExit] = []
         self._fatal_bug: PeerExit | None = None
         """The exception in a peer that ended the whole simulation, or None."""
         self._test_was_at: list[tuple[FrameType, int]] = []
@@ -70,13 +70,18 @@ class SimulatedHalf(AwaitCheckedCluster, SimCluster):  # type: ignore[misc]  # t
         Most bugs of a peer end the whole simulation at once, but a failed assertion in a commit only ends that peer. `seen`
         are the errors that were recorded before.
         """
-        if kind != "crash" or (why := self._down().get(name)) in (None, KILLED, STOPPED, POWER_CUT):
+        if kind != "crash" or (why := self._down().get(name)) in (
+            None,
+            DOWN_REASON_KILLED,
+            DOWN_REASON_STOPPED,
+            DOWN_REASON_POWER_CUT,
+        ):
             return
         died = [error for group in self._raft_groups() for peer, error in group._died if error not in seen]
         seen.update(died)
         bugs = (error for error in died if not isinstance(error, StoreError | OSError))
         text = "".join(line for error in bugs for line in traceback.format_exception(error)).rstrip()
-        self._peer_ends.append(PeerExit(int(time.time() * 1000), name, str(why), text, is_planned=not died))
+        self._peer_exits.append(PeerExit(int(time.time() * 1000), name, str(why), text, is_planned=not died))
 
     def _record_fatal_bug(self, test: trio.lowlevel.Task, host: str, error: Exception) -> None:
         if self._fatal_bug is None and split_name(host):

@@ -31,35 +31,41 @@ from shardkv.peer.settings import PeerSettings
 from shardkv.peer.shard_views import ShardViews
 from shardkv.places import peer_name
 from shardkv.raftlog.config import (
-    ELECTION_MOST_MS,
-    ELECTION_MS,
-    HEARTBEAT_MOST_MS,
-    HEARTBEAT_MS,
+    DEFAULT_ELECTION_TIMEOUT_MS,
+    DEFAULT_HEARTBEAT_MS,
+    MAX_ELECTION_TIMEOUT_MS,
+    MAX_HEARTBEAT_MS,
     RaftConfig,
     scale_timeouts,
 )
 from shardkv.raftlog.levels import GroupLevel, Level
 from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.machine import StateMachine
-from shardkv.raftlog.membership import ANSWER_S, Formation, admit_replacement, fill_log_forming, read_disk_ids
+from shardkv.raftlog.membership import (
+    FORMATION_REPLY_TIMEOUT_S,
+    Formation,
+    admit_replacement,
+    fill_log_forming,
+    read_disk_ids,
+)
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.net.base import Request, RequestSink
 from shardkv.raftlog.node import Node
-from shardkv.raftlog.sessions import SESSIONS_MAX
+from shardkv.raftlog.sessions import MAX_SESSIONS_PER_SCOPE
 from shardkv.raftlog.storage import LOG_TABLES, fill_log, fill_log_recovering
-from shardkv.raftlog.types import LEVEL, MAX_VOTERS, InitialState, LogId, Member, Membership
+from shardkv.raftlog.types import HIGHEST_LEVEL, MAX_VOTERS, InitialState, LogId, Member, Membership
 from shardkv.store.engine import CannotOpen, CorruptRecord, ReadTxn, StoreError
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.tools.cluster.cut_file import DiskFaults
 from shardkv.tools.common.cuts import Hosts
-from shardkv.tools.testkit.harness.crash_points import STOPPED
+from shardkv.tools.testkit.harness.crash_points import DOWN_REASON_STOPPED
 from shardkv.tools.testkit.sim_cluster.client import CommandServer, GroupClient
 from shardkv.tools.testkit.sim_cluster.disk import SimWriter
 from shardkv.tools.testkit.sim_cluster.hardware import SimHardware, empty_state, restore_rescued_copy
 from shardkv.tools.testkit.sim_cluster.network import SimHost
 from shardkv.tools.testkit.sim_cluster.node import SimNode
 from shardkv.tools.testkit.sim_cluster.real_peer import clear_peer_files, start_real_peer
-from shardkv.tools.testkit.sim_cluster.tcp import CLUSTER, PORT, TOKENS, TcpHost
+from shardkv.tools.testkit.sim_cluster.tcp import PEER_PORT, SIM_CLUSTER_ID, TOKENS_BY_ROLE, TcpHost
 from shardkv.tools.testkit.sim_cluster.world import SimWorld
 from shardkv.tools.testkit.sim_cluster.world_adapter import sim_world_of
 from shardkv.tools.testkit.world import World
@@ -98,7 +104,7 @@ class SimPeer:
     @property
     def level(self) -> Level:
         """The feature level of the peer's group. All simulated peers run the same version of the program."""
-        return GroupLevel(self.node, lambda peer: LEVEL) if self.replica is None else self.replica.level
+        return GroupLevel(self.node, lambda peer: HIGHEST_LEVEL) if self.replica is None else self.replica.level
 
     def _fill_disk(self, commits: int | None) -> None:
         """Simulate another program filling the peer's disk: each database's reserve lasts for `commits` more commits.
@@ -161,7 +167,7 @@ class SimGroup:
         config: RaftConfig | None = None,
         limits: NodeLimits | None = None,
         lease_reads: bool = False,
-        sessions_max: int = SESSIONS_MAX,
+        sessions_max: int = MAX_SESSIONS_PER_SCOPE,
         compare: bool = False,
         forming: bool = False,
         service: Callable[[SimGroup, int, SimPeer], Any] | None = None,
@@ -273,9 +279,12 @@ class SimGroup:
         config = self._config
         if not self._mixes_timeouts:
             return config
-        elections = min(ELECTION_MOST_MS / ELECTION_MS, 2 * ELECTION_MOST_MS / 1000 / config.election_max_s)
-        longest_s = min(config.idle_heartbeat_s, config.election_min_s * HEARTBEAT_MOST_MS / ELECTION_MS)
-        heartbeat_s = min(longest_s, config.heartbeat_s * min(elections, HEARTBEAT_MOST_MS / HEARTBEAT_MS))
+        elections = min(
+            MAX_ELECTION_TIMEOUT_MS / DEFAULT_ELECTION_TIMEOUT_MS,
+            2 * MAX_ELECTION_TIMEOUT_MS / 1000 / config.election_max_s,
+        )
+        longest_s = min(config.idle_heartbeat_s, config.election_min_s * MAX_HEARTBEAT_MS / DEFAULT_ELECTION_TIMEOUT_MS)
+        heartbeat_s = min(longest_s, config.heartbeat_s * min(elections, MAX_HEARTBEAT_MS / DEFAULT_HEARTBEAT_MS))
         return replace(scale_timeouts(config, elections, 1), heartbeat_s=heartbeat_s)
 
     def _config_at_start(self, name: str, boot: int) -> RaftConfig:
@@ -340,17 +349,17 @@ class SimGroup:
         known = [other for other in self._known[host.name] if other in self.names]
         config = self._config_at_start(host.name, self._world._boots[host.name])
         return PeerSettings(
-            CLUSTER,
+            SIM_CLUSTER_ID,
             self._gid,
             peer,
             host.machine.folder,
-            ("0.0.0.0", PORT),
-            {other: (self.names[other], PORT) for other in known},
+            ("0.0.0.0", PEER_PORT),
+            {other: (self.names[other], PEER_PORT) for other in known},
             {other: self._incarnations[other] for other in known},
             tuple(self._controllers),
             shards=machine._shards if isinstance(machine, GroupMachine) else NSHARDS,
-            secret=TOKENS[Role.PEER],
-            admin=TOKENS[Role.ADMIN].verifier,
+            secret=TOKENS_BY_ROLE[Role.PEER],
+            admin=TOKENS_BY_ROLE[Role.ADMIN].verifier,
             lease_reads=self._reads_by_lease(peer, config),
             level=self._membership.level,
             config=config,
@@ -386,7 +395,7 @@ class SimGroup:
             if error is not None:
                 return died(error)
             if host.stop.is_set():
-                self._world._down[host.name] = STOPPED
+                self._world._down[host.name] = DOWN_REASON_STOPPED
             return self.crash(peer)
 
         start_real_peer(
@@ -502,7 +511,7 @@ class SimGroup:
 
         async def ask(peer: int) -> list[Any]:
             found: list[Any] = await rpc.call(
-                self.names[peer], Method.PEER_DISK_IDS, [], gid=self._gid, timeout_s=ANSWER_S
+                self.names[peer], Method.PEER_DISK_IDS, [], gid=self._gid, timeout_s=FORMATION_REPLY_TIMEOUT_S
             )
             return found
 
@@ -627,7 +636,7 @@ class SimGroup:
         return leader if followers >= self._membership.quorum else None
 
 
-ON_READY: list[Callable[[SimWorld, Callable[[], list[SimGroup]]], None]] = []
+CLUSTER_READY_CALLBACKS: list[Callable[[SimWorld, Callable[[], list[SimGroup]]], None]] = []
 """Callbacks that get the world and a function that lists its groups, just before `start_group` or `start_cluster`
 returns. This is how a sweep finds the groups of a test."""
 
@@ -637,8 +646,8 @@ def start_group(
 ) -> SimGroup:
     """Start a group of peers that run your own state machine. `machine` is called for each start of a peer. `options` are
     further arguments of `SimGroup`. The group begins at the newest level, as real peers do."""
-    group = SimGroup(sim_world_of(world), gid, peers, machine, **{"level": LEVEL, **options})
+    group = SimGroup(sim_world_of(world), gid, peers, machine, **{"level": HIGHEST_LEVEL, **options})
     group.start()
-    for tell in ON_READY:
+    for tell in CLUSTER_READY_CALLBACKS:
         tell(group._world, lambda: [group])
     return group

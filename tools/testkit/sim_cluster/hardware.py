@@ -11,7 +11,7 @@ from typing import Any
 
 from shardkv.peer import cut_entries
 from shardkv.peer.disk import PeerDisk, PeerEngine, open_or_renew_state
-from shardkv.peer.hardware import Hardware, OnStarted, no_audit
+from shardkv.peer.hardware import Hardware, NodeStartedCallback, no_audit
 from shardkv.peer.open_databases import OpenDatabases
 from shardkv.peer.put_back import LogProgress
 from shardkv.peer.replica import Event
@@ -19,12 +19,12 @@ from shardkv.peer.settings import PeerSettings
 from shardkv.raftlog.config import RaftConfig
 from shardkv.raftlog.core import RaftCore
 from shardkv.raftlog.machine import StateMachine
-from shardkv.raftlog.recovery import ConfigAfter, recover
+from shardkv.raftlog.recovery import ConfigAfterReplay, recover
 from shardkv.raftlog.rsm import Rsm
 from shardkv.raftlog.storage import fill_state, state_tables
 from shardkv.raftlog.types import Entry, InitialState
 from shardkv.store.engine import CannotOpen, Engine, StoreError, Writer
-from shardkv.store.failpoints import OBSERVERS
+from shardkv.store.failpoints import FAILPOINT_OBSERVERS
 from shardkv.store.memory_engine import MAP_SIZE_BYTES, MemoryDisk, MemoryEngine
 from shardkv.store.segments import MemoryFiles
 from shardkv.tools.testkit.audit.restart import begin_audit
@@ -72,15 +72,15 @@ def restore_rescued_copy(world: SimWorld, host: str) -> None:
     disks = world._disks
     if (saved := disks.get((host, "rescued/log"))) is None:
         return
-    if (present := disks.get((host, "log"))) is not None and not _read_promises(saved).is_at_or_after(
-        _read_promises(present)
+    if (present := disks.get((host, "log"))) is not None and not _read_log_progress(saved).is_at_or_after(
+        _read_log_progress(present)
     ):
         raise CannotOpen(f"the log/ of {host} has a start, a vote or an entry that its rescued copy lacks")
     for kind in ("log", "state"):
         disks[host, kind] = disks.pop((host, f"rescued/{kind}"))
 
 
-def _read_promises(log: MemoryDisk) -> LogProgress:
+def _read_log_progress(log: MemoryDisk) -> LogProgress:
     with MemoryEngine(log.copy()).read() as txn:
         return LogProgress.read(txn)
 
@@ -117,7 +117,7 @@ class SimHardware(Hardware):
         self._sessions_max = sessions_max
         self._died = died
 
-    def audit(self, settings: PeerSettings | None, machine: StateMachine) -> OnStarted:
+    def audit(self, settings: PeerSettings | None, machine: StateMachine) -> NodeStartedCallback:
         """See `Hardware`."""
         world, name = self._world, self._host.name
         if world._audit is None:
@@ -129,14 +129,14 @@ class SimHardware(Hardware):
     def _trial_start(self, log: Engine, state: Engine) -> InitialState:
         """Run the real recovery on a copy of a running peer's disks."""
         # Remove the failpoint observers, or a trap or a sweep would mistake this trial for a real start of the peer.
-        observers, OBSERVERS[:] = OBSERVERS[:], []
+        observers, FAILPOINT_OBSERVERS[:] = FAILPOINT_OBSERVERS[:], []
         try:
             return recover(_copy_with_free_space(log), _copy_with_free_space(state), self.wall_ms())
         finally:
-            OBSERVERS[:] = observers
+            FAILPOINT_OBSERVERS[:] = observers
 
     def open(
-        self, settings: PeerSettings, machine: StateMachine, damage: str, config_after: ConfigAfter | None
+        self, settings: PeerSettings, machine: StateMachine, damage: str, config_after: ConfigAfterReplay | None
     ) -> PeerDisk:
         """See `Hardware`."""
         return self.recover(machine, damage, settings.directory, config_after, len(settings.peers) == 1)
@@ -146,7 +146,7 @@ class SimHardware(Hardware):
         machine: StateMachine,
         damage: str,
         directory: Path | None = None,
-        config_after: ConfigAfter | None = None,
+        config_after: ConfigAfterReplay | None = None,
         alone: bool = False,
     ) -> PeerDisk:
         """Open and recover this host's simulated disks, as a peer does at startup. Without a `directory` the peer has
@@ -170,7 +170,7 @@ class SimHardware(Hardware):
         saves = self._world._cut_entries.setdefault(self._host.name, [])
         if saves[-1:] != [entries]:
             saves.append(entries)
-        return f"{cut_entries.STEM}.{len(saves)}"
+        return f"{cut_entries.CUT_FILE_STEM}.{len(saves)}"
 
     def databases(self, settings: PeerSettings, disk: PeerDisk) -> OpenDatabases:
         """See `Hardware`."""

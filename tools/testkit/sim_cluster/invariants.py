@@ -15,7 +15,7 @@ from shardkv.raftlog.codec import loads, unpack_entry, unpack_hard_state, unpack
 from shardkv.raftlog.config import RaftConfig
 from shardkv.raftlog.core import RaftCore
 from shardkv.raftlog.invariants import (
-    ALL_BYTES,
+    NO_BYTE_LIMIT,
     GroupWitness,
     InvariantBroken,
     capture_core,
@@ -34,7 +34,7 @@ from shardkv.raftlog.messages import (
     SnapshotReply,
     VoteReply,
 )
-from shardkv.raftlog.state import NOTHING, Effects, Follower, Leader
+from shardkv.raftlog.state import NO_EFFECTS, Effects, Follower, Leader
 from shardkv.raftlog.storage import CorruptLog, index_key, read_base, read_entries
 from shardkv.raftlog.types import HardState, InitialState, LogId, Membership, Mode, PeerId
 from shardkv.store.engine import CorruptRecord
@@ -158,8 +158,8 @@ class MonitoredCore(RaftCore):
         super().__init__(me, config, initial, rng, now)
         self._watch = watch
         self._gid = gid
-        self._told: tuple[str, int] = ("", 0)
-        self._led = 0
+        self._reported_role: tuple[str, int] = ("", 0)
+        self._last_led_term = 0
         self._witness = witness
         self._disk = disk
         self._clock = clock
@@ -173,17 +173,17 @@ class MonitoredCore(RaftCore):
         self._watch.steps += 1
         if (
             self._watch.on_role is not None
-            and (now := (self.state.role_name.name.lower(), self.state.term)) != self._told
+            and (now := (self.state.role_name.name.lower(), self.state.term)) != self._reported_role
         ):
-            self._told = now
+            self._reported_role = now
             self._watch.on_role(self._gid, self.state.me, *now)
         if self._watch.invariants:
             check(self)
             self._before = check_step(self._before, self)
             self._witness.observe(self)
             self._check_lease()
-            if isinstance(self.state.role, Leader) and self._led < self.state.term:
-                self._led = self.state.term
+            if isinstance(self.state.role, Leader) and self._last_led_term < self.state.term:
+                self._last_led_term = self.state.term
                 self._check_leases_of_others()
 
     # --- calls that change it --------------------------------------------------------------------------------------
@@ -293,7 +293,7 @@ class MonitoredCore(RaftCore):
         """See `RaftCore.take_effects`. All promises in the messages are checked. If there are no effects, nothing has
         changed, and the check after the next call is enough."""
         effects = super().take_effects()
-        if effects is NOTHING:
+        if effects is NO_EFFECTS:
             return effects
         if self._watch.invariants:
             check_effects(self, effects)
@@ -408,7 +408,7 @@ class MonitoredCore(RaftCore):
             return  # a record was damaged on purpose: the peer that reads it will notice
         except CorruptLog as wrong:
             raise InvariantBroken(f"peer {self.state.me}: {wrong}") from wrong
-        wanted = [entry.id for entry in log.slice(first, stable, ALL_BYTES)]
+        wanted = [entry.id for entry in log.slice(first, stable, NO_BYTE_LIMIT)]
         for at in wanted:
             if at not in found:
                 raise InvariantBroken(f"peer {self.state.me} counts {at} as durable, its disk has no such entry")

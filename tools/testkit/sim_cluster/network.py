@@ -32,7 +32,7 @@ from shardkv.raftlog.messages import Request as PeerRequest
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.net.base import (
     DEFAULT_CALL_TIMEOUT_S,
-    REDIALS_TOLD,
+    MAX_REPORTED_REDIALS,
     CallFailed,
     EnvelopeSink,
     ReplyPending,
@@ -41,7 +41,7 @@ from shardkv.raftlog.net.base import (
     WrongServer,
 )
 from shardkv.raftlog.net.frames import MAX_ITEM_BYTES, encode_message_bytes, encode_reply, encode_request
-from shardkv.raftlog.net.tcp_transport import BACKOFF_S
+from shardkv.raftlog.net.tcp_transport import REDIAL_BACKOFF_RANGE_S
 from shardkv.tools.common.cuts import CutLinks, between, partition_links
 from shardkv.tools.testkit.world.base.seeds import sub_rng
 from shardkv.tools.testkit.world.base.virtual_time import VirtualClock
@@ -456,7 +456,7 @@ class SimTransport:
         Only a refused dial has an effect, because simulated messages need no connection."""
         net, source = self.net, self.host.name
         rng = sub_rng(failures, "dial", source, name, net.clock.now)
-        pause_s = BACKOFF_S[0] * 2 ** (failures - 1) * rng.uniform(0.5, 1.0) if failures else 0.0
+        pause_s = REDIAL_BACKOFF_RANGE_S[0] * 2 ** (failures - 1) * rng.uniform(0.5, 1.0) if failures else 0.0
 
         def arrive() -> None:
             host = net.hosts[name]
@@ -467,7 +467,7 @@ class SimTransport:
         def back() -> None:
             if self.host.alive and net.reaches(name, source) and not self.host.hold(back):
                 self.on_unreachable(peer)
-                if failures + 1 < REDIALS_TOLD:
+                if failures + 1 < MAX_REPORTED_REDIALS:
                     self._dial(peer, name, failures + 1)
 
         net.later(pause_s + rng.uniform(*net.conditions_of(source, name).delay_s), arrive)

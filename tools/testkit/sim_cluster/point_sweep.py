@@ -15,15 +15,15 @@ from typing import NamedTuple
 
 from shardkv.tools.testkit.harness.crash_points import format_sweep_reason
 from shardkv.tools.testkit.sim_cluster.crash_points import kill_all, watching_all_points
-from shardkv.tools.testkit.sim_cluster.group import ON_READY, SimGroup
+from shardkv.tools.testkit.sim_cluster.group import CLUSTER_READY_CALLBACKS, SimGroup
 from shardkv.tools.testkit.sim_cluster.world import SimWorld
 from shardkv.tools.testkit.world.base.seeds import sub_rng
 from shardkv.tools.testkit.world.sweeps.sweep import RunOutcome
 
-MOST_CRASHES = 100
-MOST_FAILURES = 20
+DEFAULT_MAX_CRASHES = 100
+DEFAULT_MAX_FAILURES = 20
 
-Target = str | int
+CrashTarget = str | int
 """The peers that a sweep crashes: a name pattern, whose peers crash one at a time, or a gid, whose peers crash
 together."""
 
@@ -92,8 +92,8 @@ class PointSweepRun:
                 self.seed, world._on_prepared = world.seed, self._mark_setup_done
                 stack.enter_context(watching_all_points(groups, self._on_point_reached))
 
-            ON_READY.append(ready)
-            stack.callback(ON_READY.remove, ready)
+            CLUSTER_READY_CALLBACKS.append(ready)
+            stack.callback(CLUSTER_READY_CALLBACKS.remove, ready)
             try:
                 yield
             finally:
@@ -143,11 +143,11 @@ class PointSweepRun:
 class PointSweep:
     """All runs of one test. `points` are patterns for names of points. A limit of None is no limit."""
 
-    targets: Sequence[Target]
+    targets: Sequence[CrashTarget]
     points: Sequence[str]
-    most: int | None = MOST_CRASHES
+    most: int | None = DEFAULT_MAX_CRASHES
     down_s: float = 0.0
-    most_failures: int | None = MOST_FAILURES
+    most_failures: int | None = DEFAULT_MAX_FAILURES
     failures: list[tuple[PointSweepRun, RunOutcome]] = field(default_factory=list)
     problem: str = ""
     """Why the sweep itself fails, regardless of the test's assertions, or "" if it does not."""
@@ -254,12 +254,12 @@ class PointSweep:
         return "; ".join(parts)
 
 
-def _format_target(target: Target) -> str:
+def _format_target(target: CrashTarget) -> str:
     return f"group {target}" if isinstance(target, int) else target
 
 
 def _select_crashes(
-    visits: Sequence[PointVisit], targets: Sequence[Target], points: Sequence[str]
+    visits: Sequence[PointVisit], targets: Sequence[CrashTarget], points: Sequence[str]
 ) -> list[PlannedCrash]:
     """Return a planned crash for each of `visits` that matches `targets` and the patterns `points`, in time order."""
     chosen = (

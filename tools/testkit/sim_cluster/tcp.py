@@ -29,10 +29,10 @@ from shardkv.tools.testkit.sim_cluster.network import RELIABLE, NetConditions, S
 from shardkv.tools.testkit.world import Host, HostCrashed, LinkConditions, World
 from shardkv.tools.testkit.world.base.current import HOST, active, unpatched
 
-CLUSTER = bytes(16)
-PORT = 7000
-TOKENS = {role: Token(bytes([role]) * TOKEN_BYTES, encrypt=False) for role in Role}
-ACCESS = Access({token.verifier: role for role, token in TOKENS.items() if role is not Role.NOBODY})
+SIM_CLUSTER_ID = bytes(16)
+PEER_PORT = 7000
+TOKENS_BY_ROLE = {role: Token(bytes([role]) * TOKEN_BYTES, encrypt=False) for role in Role}
+SIM_ACCESS_RULES = Access({token.verifier: role for role, token in TOKENS_BY_ROLE.items() if role is not Role.NOBODY})
 
 
 @lru_cache
@@ -48,17 +48,17 @@ class PeerMachine(Host):
 
     peer: TcpHost | None = None
     lost_folder = False
-    _agreeing = _has_current_folder = _has_foreign_code = False
+    _is_syncing_state = _has_current_folder = _has_foreign_code = False
 
     @contextmanager
     def syncing_state(self) -> Iterator[bool]:
         """Guard a block that copies a change of run state between this machine and its peer, in either direction. Yield
         False if such a block is already running, so that the change is not echoed back."""
-        before, self._agreeing = self._agreeing, True
+        before, self._is_syncing_state = self._is_syncing_state, True
         try:
             yield not before
         finally:
-            self._agreeing = before
+            self._is_syncing_state = before
 
     def start(self) -> None:
         """See `Host.start`. Check for a deleted folder first, because starting recreates it."""
@@ -120,14 +120,16 @@ class TcpHost(SimHost):
                 await self.machine.run(unless_dead)
         except Exception as error:  # tidy: raises it again
             # The error ends the whole world, and its traceback does not name the host, so report the host first.
-            cluster_world: Any = self.machine._world._guest
+            cluster_world: Any = self.machine._world._cluster_state
             if cluster_world is not None:
                 cluster_world._on_bug(self.name, error)
             raise
 
     def serve(self, gid: int, requests: RequestSink) -> None:
         """See `SimHost.serve`. A real peer opens its port itself."""
-        self.run(partial(TcpServer(CLUSTER, gid, 0, requests, access=ACCESS).serve, ("0.0.0.0", PORT)))
+        self.run(
+            partial(TcpServer(SIM_CLUSTER_ID, gid, 0, requests, access=SIM_ACCESS_RULES).serve, ("0.0.0.0", PEER_PORT))
+        )
 
     def died(self) -> None:
         """See `SimHost.died`."""
@@ -153,7 +155,7 @@ class TcpCaller:
 
     def __init__(self, host: TcpHost) -> None:
         self._host = host
-        self._client = TcpRpcClient(CLUSTER, token=TOKENS[host.role])
+        self._client = TcpRpcClient(SIM_CLUSTER_ID, token=TOKENS_BY_ROLE[host.role])
         self._ready = trio.Event()
         host.run(self._keep_client_open)
 
@@ -217,7 +219,7 @@ class FirstAttemptDriver(TrioDriver):
 
 
 def _with_port(address: str) -> str:
-    return address if ":" in address else f"{address}:{PORT}"
+    return address if ":" in address else f"{address}:{PEER_PORT}"
 
 
 class TcpNetwork(SimNetwork):
@@ -277,7 +279,12 @@ class TcpNetwork(SimNetwork):
         """See `SimNetwork._break`. Both ends get a reset."""
         hosts = self.wire.net.hosts
         for end in list(hosts[source]._ports.ends):
-            if end.connected and not end.dead and end.remote[1] == PORT and end.remote[0] in hosts[target].addresses:
+            if (
+                end.connected
+                and not end.dead
+                and end.remote[1] == PEER_PORT
+                and end.remote[0] in hosts[target].addresses
+            ):
                 end.answer_with_reset()
                 end.fail(errno.ECONNRESET)
 

@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 import trio
 
 from shardkv.errors import leaves
-from shardkv.peer.settings import PAST_BYTES
+from shardkv.peer.settings import DEFAULT_PAST_BYTES
 from shardkv.raftlog.types import Entry
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.store.segments import MemoryFiles
@@ -35,10 +35,10 @@ from shardkv.tools.testkit.world.base.virtual_time import run_virtual
 
 T = TypeVar("T")
 
-WALL_MS = 1_800_000_000_000
+START_WALL_TIME_MS = 1_800_000_000_000
 """The wall time at virtual time 0, in ms."""
 
-JUST_BEFORE = 1 - 1e-9
+HANG_REPORT_LIMIT_SHARE = 1 - 1e-9
 """The share of a test's time limit at which its waiting tasks are recorded for the report. At the limit itself they are
 cancelled."""
 
@@ -64,7 +64,7 @@ class SimWorld:
         self._cut_entries: dict[str, list[Sequence[Entry]]] = {}
         """For each host, the entries that each repair has cut from its log (`shardkv.peer.cut_entries`)."""
         self._pasts: dict[str, MemoryFiles] = {}
-        self._past_bytes = PAST_BYTES
+        self._past_bytes = DEFAULT_PAST_BYTES
         self._clocks: dict[str, Callable[[], float]] = {}
         """The monotonic clocks of hosts whose clock runs too fast or too slow."""
         self.wall_offsets_s: dict[str, float] = {}
@@ -95,7 +95,7 @@ class SimWorld:
         self._changed_copies: Callable[[str], list[str]] = lambda name: []
         """A function that returns a sentence for each copy of the named peer's disk that the test has changed, once per
         copy. Starting that peer is then a mistake, because the change does not reach its simulated disk."""
-        self._has_patient_client = False
+        self._has_client_without_deadline = False
         nursery.start_soon(self.net.pump)
 
     def rng(self, *purpose: Any) -> Random:
@@ -146,7 +146,7 @@ class SimWorld:
 
     def _wall_ms(self, name: str) -> int:
         """Wall time as a host sees it, which may be any time since 1970."""
-        return max(0, WALL_MS + int((self._clock(name)() + self.wall_offsets_s.get(name, 0.0)) * 1000))
+        return max(0, START_WALL_TIME_MS + int((self._clock(name)() + self.wall_offsets_s.get(name, 0.0)) * 1000))
 
     def _host(self, name: str) -> SimHost:
         """Start a host with this name. An older host of the same name is gone."""
@@ -193,7 +193,9 @@ class SimWorld:
         """Return the first lines of a failed test's report: the peers that are down, and a hint if `limit_s` ran out
         and a client had no deadline."""
         hint = "cluster.client() has no deadline here, so its calls wait for ever: give it `deadline_s`"
-        return format_down_peers(self._down) + ([hint] if self._has_patient_client and self.now() >= limit_s else [])
+        return format_down_peers(self._down) + (
+            [hint] if self._has_client_without_deadline and self.now() >= limit_s else []
+        )
 
     def _check_faults(self) -> None:
         """Report, at the end of a test, its misused faults and those that had no effect."""
@@ -297,7 +299,9 @@ class Simulation:
             self._world = world
             world._watch, world._audit = InvariantMonitor(), self._audit
             root = trio.lowlevel.current_task()
-            world.net.later(self.limit_s * JUST_BEFORE, lambda: places.extend(hangs.format_waiting_tasks(root)))
+            world.net.later(
+                self.limit_s * HANG_REPORT_LIMIT_SHARE, lambda: places.extend(hangs.format_waiting_tasks(root))
+            )
             try:
                 result = await body(world)
                 self._audit.check()

@@ -19,12 +19,12 @@ from shardkv.tools.testkit.audit.results import AuditResults
 from shardkv.tools.testkit.sim_cluster.disk import DiskConditions
 from shardkv.tools.testkit.sim_cluster.invariants import InvariantMonitor
 from shardkv.tools.testkit.sim_cluster.network import RELIABLE
-from shardkv.tools.testkit.sim_cluster.tcp import TOKENS, PeerMachine, TcpHost, TcpNetwork
+from shardkv.tools.testkit.sim_cluster.tcp import TOKENS_BY_ROLE, PeerMachine, TcpHost, TcpNetwork
 from shardkv.tools.testkit.sim_cluster.world import SimWorld
 from shardkv.tools.testkit.world import Host, LinkConditions, World
 from shardkv.tools.testkit.world.base.current import host_or_none, this_host
 
-LOSS = 0.1
+PACKET_LOSS_SHARE = 0.1
 """The share of packets that a cluster's fault `loss` drops. It is the same as for a world's fault `loss`."""
 
 
@@ -34,10 +34,10 @@ class NetworkAdapter(TcpNetwork):
 
     def __init__(self, wire: World, rng: Random) -> None:
         super().__init__(wire, rng)
-        self._token = TOKENS[Role.ADMIN].text
+        self._token = TOKENS_BY_ROLE[Role.ADMIN].text
 
     def _conditions_for_link(self, source: str, target: str, usual: LinkConditions) -> LinkConditions:
-        return usual if self.conditions is RELIABLE else replace(usual, loss=max(usual.loss, LOSS))
+        return usual if self.conditions is RELIABLE else replace(usual, loss=max(usual.loss, PACKET_LOSS_SHARE))
 
     def _host_and_client_names(self) -> tuple[list[str], list[str]]:
         hosts = self.wire.net.hosts
@@ -122,7 +122,7 @@ def sim_world_of(world: SimWorld | World) -> SimWorld:
             "this world does not run: start peers in the test, which must get `world` as its own or a fixture's argument, "
             "or in the function that `world.run` gets. For real and simulated peers in one test, use shardkv_both"
         )
-    if world._guest is None:
-        world._guest = WorldAdapter(world)
-    assert isinstance(world._guest, WorldAdapter)
-    return world._guest
+    if world._cluster_state is None:
+        world._cluster_state = WorldAdapter(world)
+    assert isinstance(world._cluster_state, WorldAdapter)
+    return world._cluster_state

@@ -16,13 +16,13 @@ from shardkv.client.group_caller import error_after_lost_reply
 from shardkv.errors import Maybe, Refused, Unavailable
 from shardkv.raftlog.machine import Applied, NotLeader, NotTaken, Operation, OperationOutcome, Unknown, plain
 from shardkv.raftlog.net.base import CallFailed, RpcClient, TooLong, TurnedAway, Untrusted
-from shardkv.raftlog.types import ZERO
+from shardkv.raftlog.types import ZERO_LOG_ID
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Method
 
-ANSWER_S = 1.0
+PEER_REPLY_TIMEOUT_S = 1.0
 """The timeout for one peer's reply to a command."""
-PAUSE_S = (0.01, 0.05)
+RETRY_DELAY_RANGE_S = (0.01, 0.05)
 """The range of the random delay before a command is retried."""
 
 
@@ -77,7 +77,7 @@ class CommandClient:
                     raise error_after_lost_reply(Refused(outcome.why)) if uncertain else Refused(outcome.why)
                 self.retries += 1
                 self._on_retry()
-                await trio.sleep(self._rng.uniform(*PAUSE_S))
+                await trio.sleep(self._rng.uniform(*RETRY_DELAY_RANGE_S))
             return outcome.reply
 
     async def once(self, command: bytes) -> bytes:
@@ -104,7 +104,7 @@ class CommandClient:
         self._refusing.discard(peer)
         try:
             reply = await self._rpc.call(
-                self._addresses[peer], self._method, list(operation), gid=self._gid, timeout_s=ANSWER_S
+                self._addresses[peer], self._method, list(operation), gid=self._gid, timeout_s=PEER_REPLY_TIMEOUT_S
             )
         except CallFailed as error:
             # An untrusted peer may be replaced.
@@ -121,7 +121,7 @@ class CommandClient:
     def _decode_reply(self, reply: Any) -> OperationOutcome:
         match reply:
             case bytes():
-                return Applied(reply, ZERO)  # a reply does not say where the command is in the log
+                return Applied(reply, ZERO_LOG_ID)  # a reply does not say where the command is in the log
             case [Code.NOT_LEADER, int() | None as leader, _]:
                 return NotLeader(leader)
             case [Code.NO_SPACE]:

@@ -27,21 +27,21 @@ from importlib import import_module
 from shardkv.raftlog.hooks import hooks_of
 from shardkv.raftlog.machine import AppliedAt, StateMachine, plain
 from shardkv.raftlog.sessions import apply_operation
-from shardkv.raftlog.types import LEVEL, LogId
+from shardkv.raftlog.types import HIGHEST_LEVEL, LogId
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.tools.legacy.names import legacy_options
 
-DAY_S = 86400
+SUBPROCESS_CLOCK_AHEAD_S = 86400
 """How far the wall clock of the subprocess is set ahead, to reveal a state machine that reads the clock."""
-SHOWN = 80
+MAX_CHARS_SHOWN = 80
 """The maximum number of characters of a command or a reply in an error message."""
-SNAPSHOT_PERIOD = 7
+MISSED_COMMAND_PERIOD = 7
 """In some runs an object misses every 7th command, so seven runs let it miss each command once. It is a prime,
 so that a run does not miss the same command of a short round each time."""
-SNAPSHOT_COMMANDS = 100
+MAX_COMMANDS_IN_SNAPSHOT_RUN = 100
 """Most runs with snapshots execute only this many of the first commands, to keep the check of a long list fast."""
 
-Outcome = list[str]
+CommandOutcome = list[str]
 """The result of executing one command: the reply, the machine's state hash, and a hash of all rows."""
 
 
@@ -68,7 +68,9 @@ def check_machine(machine: Callable[[], StateMachine], commands: Iterable[bytes]
     _check_same_outcomes(found, once, elsewhere, "in another process", why)
 
 
-def _check_snapshots(machine: Callable[[], StateMachine], commands: Sequence[bytes], once: list[Outcome]) -> None:
+def _check_snapshots(
+    machine: Callable[[], StateMachine], commands: Sequence[bytes], once: list[CommandOutcome]
+) -> None:
     """Check that the commands give the outcomes `once` even if each machine object misses some of them, as after a
     snapshot."""
     __tracebackhide__ = True
@@ -86,10 +88,10 @@ def _snapshot_runs(commands: Sequence[bytes]) -> Iterator[Sequence[Hashable]]:
     # A stale cache needs one command to fill it, one to be missed, and one to show it.
     if len(commands) < 3:
         return
-    places = range(min(len(commands), SNAPSHOT_COMMANDS))
+    places = range(min(len(commands), MAX_COMMANDS_IN_SNAPSHOT_RUN))
     # One object misses single commands, and sees all those around them.
-    for first in places[1:-1][:SNAPSHOT_PERIOD]:
-        missed = places[first::SNAPSHOT_PERIOD]
+    for first in places[1:-1][:MISSED_COMMAND_PERIOD]:
+        missed = places[first::MISSED_COMMAND_PERIOD]
         yield ["other" if place in missed else "main" for place in places]
     # Several objects take turns, so each misses a stretch. A cache that every write drops is stale only if all writes between
     # two reads are missed.
@@ -102,7 +104,7 @@ def _snapshot_runs(commands: Sequence[bytes]) -> Iterator[Sequence[Hashable]]:
 
 def execute_commands(
     machine: Callable[[], StateMachine], commands: Sequence[bytes], executors: Sequence[Hashable] | None = None
-) -> list[Outcome]:
+) -> list[CommandOutcome]:
     """Execute `commands` on one set of tables, and return their outcomes. Raises `AssertionError` if one raises an
     exception.
 
@@ -124,7 +126,7 @@ def execute_commands(
         one = living.pop(label) if last_use[label] == index else living[label]
         with engine.write() as txn:
             try:
-                reply = apply_operation(one, txn, plain(command), AppliedAt(LogId(1, index), 0, LEVEL))
+                reply = apply_operation(one, txn, plain(command), AppliedAt(LogId(1, index), 0, HIGHEST_LEVEL))
             except Exception as error:  # tidy: whatever it is, it would end the peer
                 raise AssertionError(
                     f"{_describe_command(commands, index)} raised {type(error).__name__}: {error}"
@@ -137,12 +139,12 @@ def execute_commands(
 
 
 def _check_same_outcomes(
-    commands: Sequence[bytes], once: list[Outcome], again: list[Outcome], when: str, rule: str
+    commands: Sequence[bytes], once: list[CommandOutcome], again: list[CommandOutcome], when: str, rule: str
 ) -> None:
     __tracebackhide__ = True
     for index, (one, other) in enumerate(zip(once, again, strict=True), 1):
         if one[0] != other[0]:
-            what = f"the reply {other[0]:.{SHOWN}} and not {one[0]:.{SHOWN}}"
+            what = f"the reply {other[0]:.{MAX_CHARS_SHOWN}} and not {one[0]:.{MAX_CHARS_SHOWN}}"
         elif one != other:
             what = "another state"
         else:
@@ -151,10 +153,10 @@ def _check_same_outcomes(
 
 
 def _describe_command(commands: Sequence[bytes], index: int) -> str:
-    return f"command {index} of {len(commands)}, {commands[index - 1]!r:.{SHOWN}},"
+    return f"command {index} of {len(commands)}, {commands[index - 1]!r:.{MAX_CHARS_SHOWN}},"
 
 
-def _execute_in_subprocess(machine: Callable[[], StateMachine], commands: Sequence[bytes]) -> list[Outcome]:
+def _execute_in_subprocess(machine: Callable[[], StateMachine], commands: Sequence[bytes]) -> list[CommandOutcome]:
     module, name = machine.__module__, machine.__qualname__
     if module == "__main__" or not name.isidentifier():
         raise TypeError(f"{module}.{name} must be a class or function at the top of a module that can be imported")
@@ -174,7 +176,7 @@ def _execute_in_subprocess(machine: Callable[[], StateMachine], commands: Sequen
     )
     if done.returncode:
         raise AssertionError(f"in another process: {(done.stderr.strip() or 'no error message').splitlines()[-1]}")
-    found: list[Outcome] = json.loads(done.stdout.splitlines()[-1])
+    found: list[CommandOutcome] = json.loads(done.stdout.splitlines()[-1])
     return found
 
 
@@ -182,8 +184,8 @@ def main() -> None:
     """Act as the subprocess of `check_machine`: execute the commands from standard input, and print their outcomes as
     JSON."""
     now, now_ns = time.time, time.time_ns
-    time.time = lambda: now() + DAY_S
-    time.time_ns = lambda: now_ns() + DAY_S * 10**9
+    time.time = lambda: now() + SUBPROCESS_CLOCK_AHEAD_S
+    time.time_ns = lambda: now_ns() + SUBPROCESS_CLOCK_AHEAD_S * 10**9
     module, _, name = sys.argv[1].partition(":")
     machine = getattr(import_module(module), name)
     print(json.dumps(execute_commands(machine, [bytes.fromhex(command) for command in json.load(sys.stdin)])))

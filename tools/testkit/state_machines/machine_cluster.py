@@ -24,7 +24,7 @@ from shardkv.tools.cluster.errors import ClusterError
 from shardkv.tools.cluster.files.settings import GroupSpec, Manifest, new_cluster_id
 from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.local import LocalCluster
-from shardkv.tools.cluster.processes import ROOT, PeerProcess, free_ports
+from shardkv.tools.cluster.processes import SHARDKV_IMPORT_ROOT, PeerProcess, free_ports
 from shardkv.tools.cluster.remote.peer_calls import peer_statuses
 from shardkv.tools.legacy.names import legacy_options
 from shardkv.tools.testkit.harness.awaits import explain_wrong_loop
@@ -32,9 +32,9 @@ from shardkv.tools.testkit.harness.process_cluster import ProcessCluster
 from shardkv.tools.testkit.state_machines.client import CommandClient
 from shardkv.tools.testkit.state_machines.machine_peer import create_machine_peer
 
-GID = 0
-ANSWER_S = 30.0
-EQUAL_S = 30.0
+MACHINE_GID = 0
+DEFAULT_CALL_DEADLINE_S = 30.0
+CATCH_UP_TIMEOUT_S = 30.0
 """The default timeout for all peers to have applied the same commands."""
 
 
@@ -53,12 +53,12 @@ class LocalMachineCluster(LocalCluster):
         peer = ("-m", "shardkv.tools.testkit.state_machines.machine_peer", f"{module}:{self.machine.__qualname__}")
         process.program = (*legacy_options("-m"), *peer)
         home = Path(inspect.getfile(self.machine)).absolute().parents[module.count(".")]
-        process.environment["PYTHONPATH"] = os.pathsep.join((str(ROOT), str(home)))
+        process.environment["PYTHONPATH"] = os.pathsep.join((str(SHARDKV_IMPORT_ROOT), str(home)))
         return process
 
     def _planned(self, layout: Layout) -> Manifest:
         addresses = tuple(f"127.0.0.1:{port}" for port in free_ports(layout.ctrl_peers, locks=self._port_locks))
-        return Manifest(new_cluster_id(), {GID: GroupSpec.fresh(addresses)}, layout.shards, layout.store)
+        return Manifest(new_cluster_id(), {MACHINE_GID: GroupSpec.fresh(addresses)}, layout.shards, layout.store)
 
     def _create_data(self, manifest: Manifest, gid: int, level: int) -> None:
         for peer in range(len(manifest.groups[gid].addresses)):
@@ -73,7 +73,9 @@ class LocalMachineCluster(LocalCluster):
         """Do nothing: without controllers, there is no list of tokens."""
 
 
-async def compare_state_hashes(rpc: RpcClient, addresses: Mapping[str, str], limit_s: float = EQUAL_S) -> str:
+async def compare_state_hashes(
+    rpc: RpcClient, addresses: Mapping[str, str], limit_s: float = CATCH_UP_TIMEOUT_S
+) -> str:
     """Wait until all peers have applied the same commands, and compare their state hashes.
 
     Return "" if they are equal, or a description of the mismatch or of the timeout after `limit_s`.
@@ -103,7 +105,7 @@ class ProcessGroup(ProcessCluster):
         self._local.machine, self._local.failpoints = machine, self._failpoints
         self._local._port_locks = self._port_locks
 
-    async def call(self, command: bytes, deadline_s: float = ANSWER_S) -> bytes:
+    async def call(self, command: bytes, deadline_s: float = DEFAULT_CALL_DEADLINE_S) -> bytes:
         """Send a command until there is a reply, and return that. The command takes effect exactly once.
 
         Raises `ClusterError` if a peer has ended because of an error, or if there is no reply after `deadline_s`. The
@@ -111,7 +113,7 @@ class ProcessGroup(ProcessCluster):
         was lost before.
         """
         async with TcpRpcClient(token=find_token()) as rpc:
-            client = CommandClient(rpc, self.controllers, SystemRandom(), self._check_no_peer_died, gid=GID)
+            client = CommandClient(rpc, self.controllers, SystemRandom(), self._check_no_peer_died, gid=MACHINE_GID)
             with trio.move_on_after(deadline_s):
                 return await client.call(command)
         raise ClusterError(f"no reply to {command!r:.80} after {deadline_s:.0f} s")

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     import trio
 
 
-Machine = Callable[[], StateMachine]
+MachineFactory = Callable[[], StateMachine]
 
 
 class HostedMachine(VersionedMachine):
@@ -114,14 +114,14 @@ class HostedMachine(VersionedMachine):
         return []
 
 
-def load_machine_class(name: str) -> Machine:
+def load_machine_class(name: str) -> MachineFactory:
     """Import and return the class that `name` gives as "module:Class". Raises `ImportError` or `AttributeError`."""
     module, _, attribute = name.partition(":")
-    found: Machine = getattr(import_module(module), attribute)
+    found: MachineFactory = getattr(import_module(module), attribute)
     return found
 
 
-def create_machine_peer(spec: PeerSettings, machine: Machine, *, forming: bool = False) -> None:
+def create_machine_peer(spec: PeerSettings, machine: MachineFactory, *, forming: bool = False) -> None:
     """Create the data directory of a peer that runs the user's `machine`. See `create_peer`."""
     create_peer(spec, HostedMachine(machine()), forming=forming)
 

@@ -8,7 +8,7 @@ from shardkv.raftlog import sessions
 from shardkv.raftlog.machine import AppliedAt, SessionRefusal, StateMachine
 from shardkv.store.engine import ReadTxn, WriteTxn
 
-_SCOPE = b"all"
+_SHARED_SESSION_SCOPE = b"all"
 """The single scope in which the sessions of all clients are stored."""
 
 
@@ -54,7 +54,7 @@ class SimpleMachine(StateMachine):
 
     def scope(self, txn: ReadTxn, command: bytes) -> bytes | None:
         """Return the same session scope for every command, so that all clients' sessions are stored together."""
-        return _SCOPE
+        return _SHARED_SESSION_SCOPE
 
     def refuse(self, why: SessionRefusal, tick: int) -> bytes:
         """Return the reply to a command that its session has refused, for example because the session has expired."""

@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import trio
 
-from shardkv.tools.common.cuts import CLIENTS, CUTS, Cut, Hosts
-from shardkv.tools.testkit.world.files.crash_points import AFTER_A_SEND
+from shardkv.tools.common.cuts import CLIENTS_CUT, CUTS, Cut, Hosts
+from shardkv.tools.testkit.world.files.crash_points import POINT_AFTER_SEND
 from shardkv.tools.testkit.world.net.connection_faults import can_break_at_a_packet
 from shardkv.tools.testkit.world.net.tcp import TcpEndpoint
 
@@ -25,39 +25,39 @@ if TYPE_CHECKING:
     from shardkv.tools.testkit.world.host import Host
     from shardkv.tools.testkit.world.world import World
 
-SHORTEST_S = 0.1
+MIN_SHRUNK_FAULT_S = 0.1
 """The shortest duration to which a fault is reduced when a failing plan is shrunk."""
-AT_A_MOMENT = 0.8
+AIMED_CRASH_PROBABILITY = 0.8
 """The fraction of crashes and kills that wait for a crash point: a file call or a send. The others strike at their
 scheduled time."""
-TWICE = 0.25
+CRASH_IN_RESTART_PROBABILITY = 0.25
 """The fraction of crashes and kills of a host with files that strike a second time while its program is restarting."""
-SEND_PATIENCE_S = 0.05
+SHORT_CRASH_POINT_WAIT_S = 0.05
 """The short timeout for a crash that waits for a crash point, as during a restart, or for a send of a host that has no
 files."""
-DOWN = ("crash", "kill")
-MOST_STRIKES = 8
+HOST_DOWN_KINDS = ("crash", "kill")
+MAX_CRASHES_PER_FAULT = 8
 """The maximum number of times that one crash or kill fault takes a host down, if faults overlap."""
-PATIENCE_S = (0.5, 2.0)
+CRASH_POINT_WAIT_RANGE_S = (0.5, 2.0)
 """The range of how long each repeated crash or kill waits for a crash point. A client may need a second to retry."""
-RESTART_S = (0.001, 0.02)
+RESTART_DELAY_RANGE_S = (0.001, 0.02)
 """The range of how long a host stays down between repeated crashes or kills."""
-STAYS_DOWN = 0.03
+STAY_DOWN_PROBABILITY = 0.03
 """The probability that, after a repeated crash or kill, the host stays down for the rest of the fault instead of
 restarting."""
-ALL_AGAIN = 0.8
+GROUP_RECRASH_PROBABILITY = 0.8
 """The probability that a repeated crash again hits all hosts that first lost their power together, instead of only
 one."""
-PROMISES = (1, 2, 2, 3)
+SYNCED_SENDS_BEFORE_CRASH = (1, 2, 2, 3)
 """The choices for how many times a host may sync and then send before it is crashed.
 
 Always crashing at the first such send would never let an exchange get far.
 """
-IN_A_SYNC = ("in fsync", "in fdatasync")
-AT_A_PACKET = 0.3
+FSYNC_POINT_NAMES = ("in fsync", "in fdatasync")
+BREAK_AT_PACKET_PROBABILITY = 0.3
 """A random fault that waits for a packet breaks the connection of each packet with this probability."""
 
-Aim = Callable[[str, float], float]
+CrashPointChooser = Callable[[str, float], float]
 """A function that takes the name and the weight of a crash point, and returns the probability of crashing there."""
 FaultStarter = Callable[["World", str, Random], Callable[[], None]]
 """A function that starts a fault, given the world, the name of the target host and a random generator. It returns a
@@ -132,7 +132,7 @@ def _disk_fault(world: World, name: str, what: str, owner: object, **state: Any)
 
 
 def _slow_disk(world: World, name: str, rng: Random) -> Callable[[], None]:
-    return _disk_fault(world, name, "is slow", world.net.hosts[name]._system.pace, slow=True)
+    return _disk_fault(world, name, "is slow", world.net.hosts[name]._system.latency, slow=True)
 
 
 def _disk_full(world: World, name: str, rng: Random) -> Callable[[], None]:
@@ -150,7 +150,7 @@ def _partition(cut: Cut, world: World, name: str, rng: Random) -> Callable[[], N
     everybody = list(world.net.hosts)
     group = everybody[1:] if len(everybody) > 3 else everybody  # the test's own host is the first
     clients = [world.here.name]
-    if cut is CLIENTS and not world.here._ports.has_connected:
+    if cut is CLIENTS_CUT and not world.here._ports.has_connected:
         ports = world.net._ports.values()
         found = [host.name for host in ports if host.has_connected and not host.has_listened]
         servers = [host.name for host in ports if host.has_listened]
@@ -169,7 +169,7 @@ def _break_connections(kind: str, world: World, name: str, rng: Random) -> Calla
 
     def at_a_packet(end: TcpEndpoint, when: str, is_arriving: bool) -> None:
         is_chosen = name in (end.host.name, end.remote_host.name) and can_break_at_a_packet(end, kind)
-        if is_chosen and rng.random() < AT_A_PACKET:
+        if is_chosen and rng.random() < BREAK_AT_PACKET_PROBABILITY:
             stop_waiting()
             net._break(end, kind)
 
@@ -202,11 +202,11 @@ FAULTS: dict[str, FaultStarter] = {
     **{name: partial(_partition, cut) for name, cut in CUTS.items()},
 }
 """The function that starts each kind of fault, by name. `docs/reference/faults.md` describes the kinds."""
-USUAL = tuple(FAULTS)
+DEFAULT_FAULT_KINDS = tuple(FAULTS)
 """The kinds of fault that are injected unless the test names others. Never add a kind, or existing seeded tests would
 change."""
-OF_DISKS: dict[str, FaultStarter] = {"slow-disk": _slow_disk, "disk-full": _disk_full, "disk-error": _disk_error}
-FAULTS |= OF_DISKS
+DISK_FAULTS: dict[str, FaultStarter] = {"slow-disk": _slow_disk, "disk-full": _disk_full, "disk-error": _disk_error}
+FAULTS |= DISK_FAULTS
 FAULTS |= {kind: partial(_break_connections, kind) for kind in ("reset", "silent-links", "clogged-links")}
 FAULTS |= {"unreachable": _unreachable, "dns-error": _dns_error}
 
@@ -247,7 +247,7 @@ def draw_overlapping(
     Crashes with the same start time are one power cut of several hosts.
     """
     faults: list[Fault] = []
-    downs, at_s, until_s = [kind for kind in DOWN if kind in kinds], begin_s, begin_s + seconds
+    downs, at_s, until_s = [kind for kind in HOST_DOWN_KINDS if kind in kinds], begin_s, begin_s + seconds
 
     def add(kind: str, names: Iterable[str], first_s: float, length_s: float) -> None:
         last_s = round(min(first_s + length_s, until_s), 3)
@@ -263,7 +263,7 @@ def draw_overlapping(
             other = "ring" if "ring" in kinds and rng.random() < 0.75 else other
         elif downs:
             add(rng.choice(downs), [rng.choice(hosts)], during_s, length_s)
-        if other not in DOWN:
+        if other not in HOST_DOWN_KINDS:
             add(other, [rng.choice(hosts)], during_s, length_s)
     return _separate_conflicts(fault for fault in faults if fault.begin_s < until_s)
 
@@ -277,7 +277,7 @@ def _separate_conflicts(faults: Iterable[Fault]) -> Iterator[Fault]:
         what = (
             ("loss", "")
             if fault.kind in ("loss", "slow")
-            else ("crash" if fault.kind in DOWN else fault.kind, fault.host)
+            else ("crash" if fault.kind in HOST_DOWN_KINDS else fault.kind, fault.host)
         )
         end_s = min(fault.end_s, round(next_s.get(what, inf) - 0.001, 3))
         if end_s >= fault.begin_s:
@@ -294,7 +294,7 @@ async def inject(world: World, faults: Iterable[Fault], *, overlapping: Sequence
     together: dict[tuple[str, float], list[Host]] = {}
     async with trio.open_nursery() as nursery:
         for fault in faults:
-            if overlapping and fault.kind in DOWN:
+            if overlapping and fault.kind in HOST_DOWN_KINDS:
                 group = together.setdefault((fault.kind, fault.begin_s), [])
                 group.append(world.net.hosts[fault.host])
                 nursery.start_soon(_crash_or_kill_repeatedly, world, fault, group, overlapping)
@@ -322,14 +322,16 @@ async def _crash_or_kill(world: World, fault: Fault, rng: Random) -> None:
     early and taken down again, because a program's recovery must be crash-safe too.
     """
     host, length_s = world.net.hosts[fault.host], fault.end_s - fault.begin_s
-    moments, strike = host._moments, partial(FAULTS[fault.kind], world, fault.host, rng)
-    patience_s = length_s / 2 if moments.uses_files else min(length_s / 2, SEND_PATIENCE_S) * moments.has_sent
+    crash_points, strike = host._crash_points, partial(FAULTS[fault.kind], world, fault.host, rng)
+    timeout_s = (
+        length_s / 2 if crash_points.uses_files else min(length_s / 2, SHORT_CRASH_POINT_WAIT_S) * crash_points.has_sent
+    )
     try:
-        await _inject_at_next_point(host, strike, rng, patience_s if rng.random() < AT_A_MOMENT else 0.0)
-        if moments.uses_files and rng.random() < TWICE:
+        await _inject_at_next_point(host, strike, rng, timeout_s if rng.random() < AIMED_CRASH_PROBABILITY else 0.0)
+        if crash_points.uses_files and rng.random() < CRASH_IN_RESTART_PROBABILITY:
             await trio.sleep_until(fault.end_s - length_s / 4)
             host.start()
-            await _inject_at_next_point(host, strike, rng, min(length_s / 8, SEND_PATIENCE_S))
+            await _inject_at_next_point(host, strike, rng, min(length_s / 8, SHORT_CRASH_POINT_WAIT_S))
         await trio.sleep_until(fault.end_s)
     finally:
         host.start()
@@ -345,20 +347,28 @@ async def _crash_or_kill_repeatedly(world: World, fault: Fault, group: list[Host
     await trio.sleep_until(fault.begin_s)
     host, kind, before = world.net.hosts[fault.host], fault.kind, ""
     rng = world.rng("fault", kind, fault.begin_s, host.name)
-    turns = cycle([kind, *(other for other in DOWN if other != kind and other in kinds and len(group) == 1)])
+    turns = cycle([kind, *(other for other in HOST_DOWN_KINDS if other != kind and other in kinds and len(group) == 1)])
 
     def strike(kind: str, victims: list[Host]) -> None:
         for victim in sorted(victims, key=lambda victim: victim is host):  # this one last: the call may be its own
             FAULTS[kind](world, victim.name, rng)
 
     try:
-        for kind in islice(turns, MOST_STRIKES):
-            act = partial(strike, kind, group if not before or rng.random() < ALL_AGAIN else [host])
-            patience_s = rng.uniform(*PATIENCE_S) if before or len(group) == 1 else rng.random() * SEND_PATIENCE_S
-            await _inject_at_next_point(
-                host, act, rng, min(patience_s, fault.end_s - world.now()), _choose_crash_target(kind, before, rng)
+        for kind in islice(turns, MAX_CRASHES_PER_FAULT):
+            act = partial(strike, kind, group if not before or rng.random() < GROUP_RECRASH_PROBABILITY else [host])
+            timeout_s = (
+                rng.uniform(*CRASH_POINT_WAIT_RANGE_S)
+                if before or len(group) == 1
+                else rng.random() * SHORT_CRASH_POINT_WAIT_S
             )
-            back_s = fault.end_s if rng.random() < STAYS_DOWN else world.now() + rng.uniform(*RESTART_S)
+            await _inject_at_next_point(
+                host, act, rng, min(timeout_s, fault.end_s - world.now()), _choose_crash_target(kind, before, rng)
+            )
+            back_s = (
+                fault.end_s
+                if rng.random() < STAY_DOWN_PROBABILITY
+                else world.now() + rng.uniform(*RESTART_DELAY_RANGE_S)
+            )
             await trio.sleep_until(min(back_s, fault.end_s))
             if back_s >= fault.end_s:
                 break
@@ -369,38 +379,38 @@ async def _crash_or_kill_repeatedly(world: World, fault: Fault, group: list[Host
         host.start()
 
 
-def _choose_crash_target(kind: str, before: str, rng: Random) -> Aim | None:
-    """Return an `Aim` that picks the most harmful crash point for a strike of this `kind`, after one of the kind
-    `before`.
+def _choose_crash_target(kind: str, before: str, rng: Random) -> CrashPointChooser | None:
+    """Return an `CrashPointChooser` that picks the most harmful crash point for a strike of this `kind`, after one of
+    the kind `before`.
 
     None means that any crash point will do.
     """
-    if rng.random() >= AT_A_MOMENT:
+    if rng.random() >= AIMED_CRASH_PROBABILITY:
         return None
     if (before, kind) == ("kill", "crash"):  # crash once it has reported data that may be unsynced
-        return lambda what, weight: what == AFTER_A_SEND
+        return lambda what, weight: what == POINT_AFTER_SEND
     if kind == "kill" and rng.random() < 0.75:  # kill it between a write and its sync
-        return lambda what, weight: 0.5 * (what in IN_A_SYNC)
-    synced, left = False, rng.choice(PROMISES)
+        return lambda what, weight: 0.5 * (what in FSYNC_POINT_NAMES)
+    synced, left = False, rng.choice(SYNCED_SENDS_BEFORE_CRASH)
 
     def at_a_promise(what: str, weight: float) -> float:
         """Return True once the host has synced and then sent a packet the chosen number of times."""
         nonlocal synced, left
-        left -= synced and what == AFTER_A_SEND
-        synced = what in IN_A_SYNC or (synced and what != AFTER_A_SEND)
+        left -= synced and what == POINT_AFTER_SEND
+        synced = what in FSYNC_POINT_NAMES or (synced and what != POINT_AFTER_SEND)
         return left <= 0
 
     return at_a_promise
 
 
 async def _inject_at_next_point(
-    host: Host, strike: Callable[[], object], rng: Random, patience_s: float, aim: Aim | None = None
+    host: Host, strike: Callable[[], object], rng: Random, timeout_s: float, aim: CrashPointChooser | None = None
 ) -> None:
-    """Call `strike` at one of the next crash points of `host`, which `aim` may choose, or after `patience_s` at the
+    """Call `strike` at one of the next crash points of `host`, which `aim` may choose, or after `timeout_s` at the
     latest."""
-    if host._running and patience_s > 0:
-        with trio.move_on_after(patience_s):
-            await host._moments.inject_at_next_point(strike, rng, aim)
+    if host._running and timeout_s > 0:
+        with trio.move_on_after(timeout_s):
+            await host._crash_points.inject_at_next_point(strike, rng, aim)
             return
     strike()
 
@@ -430,7 +440,7 @@ def _simpler_plans(plan: Plan, hosts: Sequence[str]) -> Iterator[Plan]:
         yield Plan(tuple(other for other in faults if other is not fault), off)
     for fault in faults:
         half_s = round((fault.end_s - fault.begin_s) / 2, 3)
-        if half_s >= SHORTEST_S:
+        if half_s >= MIN_SHRUNK_FAULT_S:
             shorter = fault._replace(end_s=round(fault.begin_s + half_s, 3))
             yield Plan(tuple(shorter if other is fault else other for other in faults), off)
 

@@ -15,7 +15,7 @@ from shardkv.tools.testkit.world.base import tasks
 from shardkv.tools.testkit.world.base.current import HOST, HostCrashed, refuse
 from shardkv.tools.testkit.world.base.fidelity_warnings import FidelityWarnings
 from shardkv.tools.testkit.world.base.system import System
-from shardkv.tools.testkit.world.disk.model import SWEPT_VERSIONS, VERSIONS
+from shardkv.tools.testkit.world.disk.model import MAX_PAGE_VERSIONS, MAX_PAGE_VERSIONS_IN_SWEEP
 from shardkv.tools.testkit.world.files.folder import HostFolder
 from shardkv.tools.testkit.world.files.host_files import HostFiles
 from shardkv.tools.testkit.world.net.ports import PortBinding, Ports
@@ -57,8 +57,8 @@ class Host:
         self._system = System(world._simulation, name, len(world.net.hosts), self)
         self._system.has_current_folder = self._has_current_folder
         self._files = self._system.parts[HostFiles] = HostFiles(self._system, world._disks)
-        self._moments = self._files.moments
-        self._ports = self._system.parts[Ports] = Ports(self._system, world.net, addresses, self._moments)
+        self._crash_points = self._files.crash_points
+        self._ports = self._system.parts[Ports] = Ports(self._system, world.net, addresses, self._crash_points)
         self.up = False
         """Whether the host has power. Its system then answers packets, even while no program runs."""
         self._running = False
@@ -74,7 +74,7 @@ class Host:
         self._recovers = False
         """Whether the test has cut the host's power after a program had run. Later programs may be a recovery, which
         need not sync."""
-        self._life = 0
+        self._start_count = 0
         """How many times the host has been started."""
         self._nursery: trio.Nursery | None = None
         self._ready = trio.Event()
@@ -96,7 +96,9 @@ class Host:
 
     def _add_disk(self, path: Path) -> None:
         """Give the host a simulated disk in the new real directory `path`, which also becomes its working directory."""
-        self._files.disk = HostFolder(path, VERSIONS if self._world._sweep is None else SWEPT_VERSIONS)
+        self._files.disk = HostFolder(
+            path, MAX_PAGE_VERSIONS if self._world._sweep is None else MAX_PAGE_VERSIONS_IN_SWEEP
+        )
         self._system.current_folder = str(path)
 
     # --- programs ----------------------------------------------------------------------------------------------------
@@ -110,8 +112,8 @@ class Host:
                 self._files.disk.ensure_exists()
             self._ready = trio.Event()
             self._record_state("up", "starts")
-            self._life += 1
-            self._system.in_context(self._world._spawn, self._run_root_task, self._life, self._ready)
+            self._start_count += 1
+            self._system.in_context(self._world._spawn, self._run_root_task, self._start_count, self._ready)
 
     def _become_test_host(self, nursery: trio.Nursery) -> None:
         """Make this the host of the test itself, whose tasks run in `nursery`. It has no root task of its own, and
@@ -129,9 +131,9 @@ class Host:
             self._system.in_context(self._start_program, self._nursery, self._programs[-1])
 
     def _start_program(self, nursery: trio.Nursery, program: AsyncFn) -> None:
-        run, play = program, self._world._sweep
-        if play is not None and play.cuts:
-            run = partial(run_excusing_late_errors, play, self.name, program)
+        run, sweep_run = program, self._world._sweep
+        if sweep_run is not None and sweep_run.cuts:
+            run = partial(run_excusing_late_errors, sweep_run, self.name, program)
         if self._process is None:
             nursery.start_soon(run, name=program)
         else:
@@ -140,7 +142,7 @@ class Host:
     def _watch_module_state(self, program: partial[Any]) -> None:
         self._has_run = True
         if self._files.disk is not None:
-            self._system.doubts.modules.watch(program)
+            self._system.fidelity_warnings.modules.watch(program)
 
     @overload
     async def run(self, program: Callable[..., Awaitable[T]], *args: Any) -> T: ...
@@ -169,7 +171,7 @@ class Host:
                 with scope:
                     call = _call_and_await if self._process is None else partial(self._process.run, _call_and_await)
                     result = await acapture(call, program, *args)
-                if self._system.pace.busy_until_s > self._world.now():  # its last sync takes time, too
+                if self._system.latency.busy_until_s > self._world.now():  # its last sync takes time, too
                     await trio.lowlevel.cancel_shielded_checkpoint()
             finally:
                 over.set()
@@ -179,7 +181,7 @@ class Host:
         if life is None:
             raise HostCrashed(f"{self.name} is down")
         self._watch_module_state(partial(program, *args))
-        changes, syncs = self._moments.changes, self._system.pace.syncs
+        changes, syncs = self._crash_points.changes, self._system.latency.syncs
         self._system.in_context(life.start_soon, to_its_end)
         self._runs[over] = None
         try:
@@ -193,16 +195,16 @@ class Host:
             await trio.sleep_forever()
         assert result is not None
         value = result.unwrap()
-        is_unsynced = self._moments.changes > changes and self._system.pace.syncs == syncs
+        is_unsynced = self._crash_points.changes > changes and self._system.latency.syncs == syncs
         if is_unsynced and not self._recovers and HOST.get(None) is not self._system:
-            self._moments.on_unsynced_return()
+            self._crash_points.on_unsynced_return()
         return value
 
     def unhandled_errors(self) -> list[str]:
         """Return a line for each class and place of the exceptions that were raised so far in asyncio callbacks, and in
         tasks that nobody has awaited. asyncio only logs them, so they fail no test by themselves. A Trio host has none,
         because there they end the world."""
-        errors, loop = FidelityWarnings(unhandled=dict(self._system.doubts.unhandled)), self._system.loop
+        errors, loop = FidelityWarnings(unhandled=dict(self._system.fidelity_warnings.unhandled)), self._system.loop
         for error, at_s in loop.unretrieved_errors() if loop is not None else ():
             errors.note_error(error, at_s)
         return list(errors.report(self.name))
@@ -213,7 +215,7 @@ class Host:
 
         `ready` is set when the programs have been started.
         """
-        if life != self._life or not self._running:
+        if life != self._start_count or not self._running:
             ready.set()  # it was down again before this task had its first turn
             return
         self._system.root = trio.lowlevel.current_task()
@@ -222,8 +224,8 @@ class Host:
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             if self._new_process is not None:
-                self._process = self._new_process(self._system, life, self._moments.must_yield)
-            self._system.doubts.modules.restart()
+                self._process = self._new_process(self._system, life, self._crash_points.must_yield)
+            self._system.fidelity_warnings.modules.restart()
             for program in self._programs:
                 self._watch_module_state(program)
                 self._start_program(nursery, program)
@@ -247,10 +249,10 @@ class Host:
         __tracebackhide__ = True
         if self._running:
             self._check_it_can_end()
-            self._record_state("killed", f"is killed{self._moments.where}")
-            claims = self._end()
-            self._ports.close(claims)
-            self._files.warn(self._system.doubts.at_kill(self.name))
+            self._record_state("killed", f"is killed{self._crash_points.where}")
+            bindings = self._end()
+            self._ports.close(bindings)
+            self._files.warn(self._system.fidelity_warnings.at_kill(self.name))
 
     def crash(self) -> None:
         """Cut its power: its processes end at once. Other hosts hear nothing. Only when it is up again, it answers packets
@@ -258,18 +260,18 @@ class Host:
         __tracebackhide__ = True
         if self.up:
             self._check_it_can_end()
-            self._recovers |= self._has_run and not self._moments.where
-            self._moments.before_explicit_crash()
-            self._record_state("off", f"crashes{self._moments.where}")
-            claims = self._end()
-            self._ports.on_power_loss(claims, sent_arrives=bool(self._moments.where))
+            self._recovers |= self._has_run and not self._crash_points.where
+            self._crash_points.before_explicit_crash()
+            self._record_state("off", f"crashes{self._crash_points.where}")
+            bindings = self._end()
+            self._ports.on_power_loss(bindings, sent_arrives=bool(self._crash_points.where))
             self.up = False
             self._lose_files()
-            self._files.warn(self._system.doubts.at_crash(self.name))
+            self._files.warn(self._system.fidelity_warnings.at_crash(self.name))
 
     def _check_it_can_end(self) -> None:
         __tracebackhide__ = True
-        if self._moments.callbacks:
+        if self._crash_points.callbacks:
             raise refuse(
                 f"the end of {self.name} inside of a callback of SQLite", "end it before or after the statement"
             )
@@ -277,16 +279,18 @@ class Host:
     def _lose_files(self) -> None:
         __tracebackhide__ = True
         assert self._files.disk is not None
-        play = self._world._sweep
+        sweep_run = self._world._sweep
         self._files.handles.remove_scratch()
-        self._files.disk.check_matches_model(self.name, swept=play is not None)
-        if play is not None and play.decides_loss(self._files):
-            lost = play.lose_files(self._files, self._files.disk, self._life)
+        self._files.disk.check_matches_model(self.name, swept=sweep_run is not None)
+        if sweep_run is not None and sweep_run.decides_loss(self._files):
+            lost = sweep_run.lose_files(self._files, self._files.disk, self._start_count)
         else:
-            lost = self._files.disk.crash(self._world.rng("disk", self.name, self._life, self._world.now()))
+            lost = self._files.disk.crash(self._world.rng("disk", self.name, self._start_count, self._world.now()))
         if lost:
-            call, line = self._moments.last_call
-            if line is not None and " at " not in self._moments.where:  # tidy: only so that a report has one line less
+            call, line = self._crash_points.last_call
+            if (
+                line is not None and " at " not in self._crash_points.where
+            ):  # tidy: only so that a report has one line less
                 self._world.note(f"the last file call of {self.name} was {call}, at {line}")
             self._world.note(f"{self.name} had not synced everything: {', '.join(lost)}")
 
@@ -294,14 +298,14 @@ class Host:
         """End the host's programs and close their files. Return the port bindings that they had."""
         assert self is not self._world.here, "the host of the test itself cannot go down"
         self._running = self.paused = False
-        claims = self._ports.release_all()
+        bindings = self._ports.release_all()
         self._end_tasks(self._world._spawn)
-        self._moments.end()
-        self._system.pace.end()
+        self._crash_points.end()
+        self._system.latency.end()
         self._files.handles.close_after_kill(self.folder, with_leftovers=self._has_foreign_code)
         self._system.current_folder = str(self.folder)
         self._world._clock.at_host = None
-        return claims
+        return bindings
 
     def _end_tasks(self, start: Callable[..., None]) -> None:
         """Mark all the host's tasks as dead, and use `start` to spawn the task that unwinds them."""
@@ -315,7 +319,7 @@ class Host:
 
     async def _unwind_dead_tasks(self, root: trio.lowlevel.Task, remains: list[object], runs: list[trio.Event]) -> None:
         await tasks.unwind_tree(
-            root, remains, self._system.on_asyncio or (self._has_foreign_code and self._moments.uses_files)
+            root, remains, self._system.on_asyncio or (self._has_foreign_code and self._crash_points.uses_files)
         )
         for over in runs:  # a program that never got to run has not set it
             over.set()

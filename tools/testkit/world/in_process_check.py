@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 import trio
 
 from shardkv.tools.common.progress_line import ProgressLine, StopReport
-from shardkv.tools.testkit.world.asyncio.patches import NEEDS_ASYNCIO
+from shardkv.tools.testkit.world.asyncio.patches import NEEDS_ASYNCIO_HINT
 from shardkv.tools.testkit.world.base.current import HostCrashed, NotSimulated, active, unpatched
 from shardkv.tools.testkit.world.base.module_state import ModuleState
 from shardkv.tools.testkit.world.base.user_code import first_user_line, is_stdlib_or_tool
@@ -31,28 +31,28 @@ from shardkv.tools.testkit.world.sweeps.sweep import RunOutcome, Sweep, is_inter
 from shardkv.tools.testkit.world.sweeps.sweep_run import SweepRun
 from shardkv.tools.testkit.world.world import World
 
-SHOWN = 3
+MAX_CAUSES_SHOWN = 3
 """The maximum number of distinct causes of failure that a report explains in full."""
-NO_CHANGE = (
+NO_FILE_CHANGED_MESSAGE = (
     "check_crashes: the function changed no file in its current folder, so no power cut can harm it. "
     "Give it relative paths, or pass the folder of its files as `folder=`."
 )
-USE_FOLDER = "`check_crashes(..., folder=tmp_path)` records a real process, and checks each state in a new one."
-BEGAN_EMPTY = "check_crashes: each run begins in a new, empty folder. Create files in `setup`, or pass `folder=`."
-ONLY_A_KILL = 'test a kill alone, with `folder=` and kinds="kill".'
-MOST_WORK = 5000
+USE_FOLDER_HINT = "`check_crashes(..., folder=tmp_path)` records a real process, and checks each state in a new one."
+EMPTY_FOLDER_HINT = "check_crashes: each run begins in a new, empty folder. Create files in `setup`, or pass `folder=`."
+TEST_ONLY_KILLS_HINT = 'test a kill alone, with `folder=` and kinds="kill".'
+MAX_WATCHED_MODULE_OBJECTS = 5000
 """The number of objects above which watching module variables is too slow, and is done only in the run without a power
 cut."""
-NOT_STRICT = "If that does no harm, `check_crashes(..., strict=False)` makes it a warning."
-FROM_MEMORY = (
+NOT_STRICT_HINT = "If that does no harm, `check_crashes(..., strict=False)` makes it a warning."
+READ_FROM_DISK_HINT = (
     "Let it read from the disk each time, with relative paths, and not from a cache or an object made earlier."
 )
-LATER_TIMES = (
+ADVANCED_MTIMES_NOTE = (
     "check_crashes: all files were given a later modification time first, because the check may have a cache that "
     "compares times. If the check tests the times themselves, pass `folder=`."
 )
 
-_kept: dict[tuple[str, str], str] = {}
+_kept_failure_folders: dict[tuple[str, str], str] = {}
 """The saved copy of the failing folder for each (test, cause).
 
 Hypothesis makes a test fail many times and shows only the last failure, so the earlier copies are deleted.
@@ -79,7 +79,9 @@ def check_in_process(
     sweep = test.run_sweep(sweep)
     if test.vacuous_check_reason and not sweep.failures and not sweep.problem:
         if strict:
-            raise NotSimulated(f"check_crashes: {test.vacuous_check_reason}. {FROM_MEMORY} {NOT_STRICT} {USE_FOLDER}")
+            raise NotSimulated(
+                f"check_crashes: {test.vacuous_check_reason}. {READ_FROM_DISK_HINT} {NOT_STRICT_HINT} {USE_FOLDER_HINT}"
+            )
         warnings.warn(f"check_crashes: {test.vacuous_check_reason}", stacklevel=3)
     active.summaries.append((sweep.summary(), sweep.is_exhaustive and not sweep.failures))
     if sweep.problem:
@@ -87,18 +89,20 @@ def check_in_process(
     if not sweep.failures:
         return sweep.summary()
     causes, lines, errors = sweep.causes(), [], []
-    for cause in causes[:SHOWN]:
-        cause.play.copies = True
-        test.run(cause.play)
+    for cause in causes[:MAX_CAUSES_SHOWN]:
+        cause.run.copies = True
+        test.run(cause.run)
         errors.append(test.error)
         lines += [*cause.lines(), ""]
-    lines += [f"also: {cause.error}" for cause in causes[SHOWN:]]
+    lines += [f"also: {cause.error}" for cause in causes[MAX_CAUSES_SHOWN:]]
     failure = AssertionError("the check fails after a power cut: " + "\n".join([*lines, sweep.summary()]))
-    if all(any(crash.result for crash in cause.play.crashes) for cause in causes):
-        failure.add_note(f"A kill was not tried. If the program promises no more than to survive that, {ONLY_A_KILL}")
+    if all(any(crash.result for crash in cause.run.crashes) for cause in causes):
+        failure.add_note(
+            f"A kill was not tried. If the program promises no more than to survive that, {TEST_ONLY_KILLS_HINT}"
+        )
     else:
         failure.add_note(
-            f"The program does not survive a kill either, since it fails with no write lost. So {ONLY_A_KILL}"
+            f"The program does not survive a kill either, since it fails with no write lost. So {TEST_ONLY_KILLS_HINT}"
         )
     raise failure from errors[0]
 
@@ -113,14 +117,14 @@ class _CrashTest:
     error: BaseException | None = None
     """The exception that the check raised in the latest run, or None."""
     caches: list[Any] = field(default_factory=list)
-    first_looks: ReadLog = field(default_factory=ReadLog)
+    first_read_log: ReadLog = field(default_factory=ReadLog)
     """The files that the check has opened or looked up in the run without a power cut."""
     has_looked: bool = False
     has_opened: bool = False
     cached: str = ""
     cache: str = ""
     """The message from `ReadLog.find_cache` if the check seems to answer from a cache, or else ""."""
-    touches: bool = False
+    advances_mtimes: bool = False
     """Whether all files get a later modification time before the check, so that a cache which compares times reads them
     again."""
     began_empty: bool = False
@@ -150,13 +154,13 @@ class _CrashTest:
         """
         __tracebackhide__ = True
         self._run_with_progress(sweep)
-        if not sweep.failures and not sweep.problem and self.first_looks.unread_files() and self._has_mtime_cache():
-            self.touches, self.cached, sweep = True, "", Sweep(most=sweep.most, runs=sweep.runs)
+        if not sweep.failures and not sweep.problem and self.first_read_log.unread_files() and self._has_mtime_cache():
+            self.advances_mtimes, self.cached, sweep = True, "", Sweep(most=sweep.most, runs=sweep.runs)
             self._run_with_progress(sweep)
         sweep.remarks += (["the folder began empty"] if self.began_empty else []) + sorted(self.exits)
-        if self.first_looks.unread_files() and not self.has_opened:
+        if self.first_read_log.unread_files() and not self.has_opened:
             sweep.remarks.append("the check opened no file")
-            for line in list(self.first_looks.loaders)[:1]:
+            for line in list(self.first_read_log.loaders)[:1]:
                 sweep.gaps.add(f"the files' contents, for which {line} may have a cache (use `folder=`)")
         return sweep
 
@@ -164,9 +168,9 @@ class _CrashTest:
         """Run the sweep. If Ctrl-C or a timeout ends it, its exception gets a note with the results so far."""
         __tracebackhide__ = True
 
-        def counted_run(play: SweepRun) -> RunOutcome:
+        def counted_run(run: SweepRun) -> RunOutcome:
             __tracebackhide__ = True
-            ending = self.run(play)
+            ending = self.run(run)
             progress.count_run(has_failed=bool(ending.error))
             return ending
 
@@ -182,47 +186,47 @@ class _CrashTest:
     def _has_mtime_cache(self) -> bool:
         """Return whether the user's check seems to have a cache that reads a file again only if its modification time has
         changed."""
-        if self.first_looks.loaders and not self.first_looks.suspects:
+        if self.first_read_log.loaders and not self.first_read_log.suspects:
             return False
-        probe = replace(self, touches=True)
+        probe = replace(self, advances_mtimes=True)
         try:
             probe.run(SweepRun(()))
         except BaseException as error:  # tidy: a check of the times themselves fails here
             if not is_failure(error):
                 raise
-            if all(isinstance(result, bool | None) for result in self.first_looks.suspect_results().values()):
+            if all(isinstance(result, bool | None) for result in self.first_read_log.suspect_results().values()):
                 return False
-        return len(probe.first_looks.opened) > len(self.first_looks.opened)
+        return len(probe.first_read_log.opened) > len(self.first_read_log.opened)
 
-    def run(self, play: SweepRun) -> RunOutcome:
+    def run(self, run: SweepRun) -> RunOutcome:
         __tracebackhide__ = True
         world = World()
-        world._attach(play)
+        world._attach(run)
         world.strict, self.returned, self.error = self.strict, False, None
         self._clear_caches()
         try:
-            world.run(self._main, world.host("program"), play)
+            world.run(self._main, world.host("program"), run)
             ending = RunOutcome() if self.error is None else RunOutcome.of(self.error)
-            if play.copies:
+            if run.copies:
                 replace_kept_folder(world._keep_folder(), ending.cause)
         except NotSimulated as error:
             if error._is_doubt:
                 if error._is_about_memory:
                     error.add_note("To tell the check what was acknowledged, use a list that is local to the test.")
-                error.add_note(NOT_STRICT)
-            error.add_note(USE_FOLDER)
+                error.add_note(NOT_STRICT_HINT)
+            error.add_note(USE_FOLDER_HINT)
             raise
         except Exception as error:  # tidy: it only adds advice
-            if NEEDS_ASYNCIO in (notes := getattr(error, "__notes__", [])):
-                notes[notes.index(NEEDS_ASYNCIO)] = f"asyncio needs `folder=`: {USE_FOLDER}"
+            if NEEDS_ASYNCIO_HINT in (notes := getattr(error, "__notes__", [])):
+                notes[notes.index(NEEDS_ASYNCIO_HINT)] = f"asyncio needs `folder=`: {USE_FOLDER_HINT}"
             elif self.began_empty or isinstance(error, FileNotFoundError):
-                error.add_note(BEGAN_EMPTY)
+                error.add_note(EMPTY_FOLDER_HINT)
             raise
         finally:
             world.close()
         return ending
 
-    async def _main(self, host: Host, play: SweepRun) -> None:
+    async def _main(self, host: Host, run: SweepRun) -> None:
         __tracebackhide__ = True
 
         async def act(action: Callable[[], object]) -> None:
@@ -230,44 +234,44 @@ class _CrashTest:
             await _call(action)
             if not active.dying:  # it may have caught what ends it
                 self.returned = True
-                host._moments.sweep_point("after it has returned")
+                host._crash_points.sweep_point("after it has returned")
 
         assert host._files.disk is not None
-        play.paused = play.owns_last_cut = True
-        modules = host._system.doubts.modules
+        run.paused = run.owns_last_cut = True
+        modules = host._system.fidelity_warnings.modules
         modules.is_on = not self.is_large
-        before = None if play.cuts else MemorySnapshot(self.check)
+        before = None if run.cuts else MemorySnapshot(self.check)
         if self.setup is not None:
             await host.run(_call, self.setup)
             host._files.disk.sync_all()
             host._files.disk.log = None
-        play.paused, self.began_empty = False, not any(host.folder.iterdir())
+        run.paused, self.began_empty = False, not any(host.folder.iterdir())
         with suppress(HostCrashed):
             await host.run(act, self.action)
-        play.paused = True
-        if not play.struck:
-            if not play.cuts and host._files.disk.log is None:
+        run.paused = True
+        if not run.struck:
+            if not run.cuts and host._files.disk.log is None:
                 host._files.disk.check_matches_model(host.name, swept=True)  # C code may have written
-                raise AssertionError(NO_CHANGE)
+                raise AssertionError(NO_FILE_CHANGED_MESSAGE)
             host.crash()
             host.start()
             await host._world._clock.wait_until_idle()
-        self.is_large |= modules.work > MOST_WORK
+        self.is_large |= modules.work > MAX_WATCHED_MODULE_OBJECTS
         modules.is_on = False  # no crash follows the check
-        if self.touches:
+        if self.advances_mtimes:
             _advance_mtimes(host.folder)
-        await self._check(host, play, before)
+        await self._check(host, run, before)
 
-    async def _check(self, host: Host, play: SweepRun, before: MemorySnapshot | None) -> None:
+    async def _check(self, host: Host, run: SweepRun, before: MemorySnapshot | None) -> None:
         __tracebackhide__ = True
         arguments = [self.returned] if takes_returned_flag(self.check) else []
-        result, looks = None, ReadLog()
-        play.relative_paths.looks = looks
-        if not play.cuts:
-            self.first_looks = looks
+        result, read_log = None, ReadLog()
+        run.relative_paths.read_log = read_log
+        if not run.cuts:
+            self.first_read_log = read_log
         self._clear_caches()
         try:
-            noting = nullcontext() if before is None else looks.trace_loaders(before, MemorySnapshot(self.check))
+            noting = nullcontext() if before is None else read_log.trace_loaders(before, MemorySnapshot(self.check))
             with raising_subtests(failed_subtests := list[BaseException]()), noting:
                 result = await host.run(_call, self.check, *arguments)
             if failed_subtests:  # the check has caught what a real subtest would never have raised
@@ -277,9 +281,9 @@ class _CrashTest:
         except BaseException as error:  # tidy: `pytest.fail` raises no `Exception`
             if not is_failure(error):
                 raise
-            if self.touches:
-                error.add_note(LATER_TIMES)
-            if not play.cuts:
+            if self.advances_mtimes:
+                error.add_note(ADVANCED_MTIMES_NOTE)
+            if not run.cuts:
                 error.add_note("check_crashes: the check fails although the function returned and no write was lost.")
                 raise
             self.error = error
@@ -289,13 +293,13 @@ class _CrashTest:
             self.exits.add(result.remark)
         elif not isinstance(result, bool | None):
             raise TypeError(f"check_crashes: the check returned {result!r:.60}: use `assert`, or return True or False")
-        self.has_looked |= bool(looks.counts)
-        self.cache = self.cache or looks.find_cache(host.folder)
-        self.has_opened |= bool(looks.opened)
-        del looks.counts[""]  # an import may look at the folder itself
-        first_counts, has_lost = self.first_looks.counts, any(crash.result for crash in play.crashes)
-        if self.returned and not has_lost and looks.counts.total() < first_counts.total():  # the names may differ
-            self.cached = next(iter(first_counts - looks.counts))
+        self.has_looked |= bool(read_log.counts)
+        self.cache = self.cache or read_log.find_cache(host.folder)
+        self.has_opened |= bool(read_log.opened)
+        del read_log.counts[""]  # an import may look at the folder itself
+        first_counts, has_lost = self.first_read_log.counts, any(crash.result for crash in run.crashes)
+        if self.returned and not has_lost and read_log.counts.total() < first_counts.total():  # the names may differ
+            self.cached = next(iter(first_counts - read_log.counts))
 
 
 def _getpid(host: HostFiles, real: Callable[[], int]) -> int:
@@ -304,10 +308,10 @@ def _getpid(host: HostFiles, real: Callable[[], int]) -> int:
 
     A check may compare it with a pid file.
     """
-    if (play := host.disks.sweep) is not None and play.relative_paths.looks is not None:
+    if (run := host.disks.sweep) is not None and run.relative_paths.read_log is not None:
         caller = sys._getframe(2)
         if not is_stdlib_or_tool(caller.f_globals.get("__name__") or "", caller.f_code.co_filename):
-            play.gaps.add("a new process id after the crash (use `folder=`)")
+            run.gaps.add("a new process id after the crash (use `folder=`)")
     return real()
 
 
@@ -402,6 +406,6 @@ def replace_kept_folder(folder: str, cause: str) -> None:
     """Register `folder` as the saved evidence for `cause` in the current pytest test, and delete the one that it
     replaces."""
     if test := os.environ.get("PYTEST_CURRENT_TEST"):
-        if earlier := _kept.get((test, cause)):
+        if earlier := _kept_failure_folders.get((test, cause)):
             shutil.rmtree(earlier, ignore_errors=True)
-        _kept[test, cause] = folder
+        _kept_failure_folders[test, cause] = folder

@@ -15,7 +15,7 @@ from shardkv.tools.testkit.world.net.links import LinkConditions, Links
 from shardkv.tools.testkit.world.net.ports import Ports
 from shardkv.tools.testkit.world.net.tcp import TcpEndpoint
 
-CUT_ENDS = "this cut ends: "
+CUT_ENDED_NOTE_PREFIX = "this cut ends: "
 
 
 class Network(Links):
@@ -53,7 +53,7 @@ class Network(Links):
         if closed := self._blocked.mend(
             (self._check_host_name(source), self._check_host_name(target)) for source, target in links
         ):
-            self._note(f"{CUT_ENDS}{describe(closed)}")
+            self._note(f"{CUT_ENDED_NOTE_PREFIX}{describe(closed)}")
 
     def block(self, source: str, target: str) -> None:
         """Packets from one host to another disappear. The other direction stays as it is."""

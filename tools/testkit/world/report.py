@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
-MOST_HOSTS = 5
+MAX_DIAGRAM_HOSTS = 5
 """The maximum number of hosts in the diagram. With more, their columns do not fit, and the packets are shown as a
 list."""
-COLUMN = 17
-PACKETS = 14
+DIAGRAM_COLUMN_WIDTH = 17
+PACKETS_IN_DIAGRAM = 14
 """How many of the latest packets the diagram shows."""
 
 
@@ -35,14 +35,14 @@ def format_sequence_diagram(packets: Iterable[Packet], hosts: Iterable[str]) -> 
     """
     packets = list(packets)
     names = [name for name in hosts if any(name in packet.hosts for packet in packets)]
-    if len(names) > MOST_HOSTS:
+    if len(names) > MAX_DIAGRAM_HOSTS:
         for packet in packets:
             yield f"{packet.time_s:11.4f} s  {packet.source} -> {packet.target}  {packet.kind} {packet.size}".rstrip()
         return
-    yield (" " * 15 + "".join(f"{name[: COLUMN - 2]:{COLUMN}}" for name in names)).rstrip()
+    yield (" " * 15 + "".join(f"{name[: DIAGRAM_COLUMN_WIDTH - 2]:{DIAGRAM_COLUMN_WIDTH}}" for name in names)).rstrip()
     for packet in packets:
-        line = list("|".ljust(COLUMN) * len(names))
-        start, end = (names.index(name) * COLUMN for name in packet.hosts)
+        line = list("|".ljust(DIAGRAM_COLUMN_WIDTH) * len(names))
+        start, end = (names.index(name) * DIAGRAM_COLUMN_WIDTH for name in packet.hosts)
         text = f" {packet.kind} {packet.size}".rstrip() + " "
         if start == end:
             line[start + 1 : start + 1 + len(text)] = text

@@ -34,7 +34,7 @@ def _refuse_time_travel() -> None:
     refuse("travelling with time-machine", "use host.set_clock(ahead_s=...) or trio.sleep")
 
 
-_TIME_MACHINE: dict[str, Any] = getattr(import_optional("_time_machine"), "__dict__", {})
+_TIME_MACHINE_FUNCTIONS: dict[str, Any] = getattr(import_optional("_time_machine"), "__dict__", {})
 """The functions of time-machine's C extension by name, or {} if it is not installed. A program may import it later,
 inside the world."""
 
@@ -58,8 +58,8 @@ def block_conflicting_tools() -> Iterator[None]:
         for name, target in (
             ("patch", _refuse_time_travel),
             ("patch_if_needed", _refuse_time_travel),  # up to 2.16
-            ("unpatch", lambda: afterwards.callback(_TIME_MACHINE["unpatch"])),
+            ("unpatch", lambda: afterwards.callback(_TIME_MACHINE_FUNCTIONS["unpatch"])),
         ):
-            if name in _TIME_MACHINE:
-                undo.enter_context(BuiltinRedirect(_TIME_MACHINE[name], target))
+            if name in _TIME_MACHINE_FUNCTIONS:
+                undo.enter_context(BuiltinRedirect(_TIME_MACHINE_FUNCTIONS[name], target))
         yield

@@ -23,7 +23,7 @@ import trio
 
 from shardkv.tools.common.cleanup_steps import note_next_step
 from shardkv.tools.common.exception_groups import unwrap_single
-from shardkv.tools.common.fault_names import OF_CONNECTIONS, resolve_fault_kinds
+from shardkv.tools.common.fault_names import CONNECTION_FAULTS, resolve_fault_kinds
 from shardkv.tools.common.scheduler import seeded_scheduler
 from shardkv.tools.testkit.world import tool_conflicts
 from shardkv.tools.testkit.world.asyncio import patches as asyncio_standins
@@ -35,9 +35,9 @@ from shardkv.tools.testkit.world.base.time_calls import patch_datetime
 from shardkv.tools.testkit.world.base.user_code import SourceLine, calling_line
 from shardkv.tools.testkit.world.base.virtual_time import VirtualClock, run_virtual
 from shardkv.tools.testkit.world.faults import (
+    DEFAULT_FAULT_KINDS,
+    DISK_FAULTS,
     FAULTS,
-    OF_DISKS,
-    USUAL,
     Fault,
     Plan,
     draw_faults,
@@ -55,31 +55,31 @@ from shardkv.tools.testkit.world.net.dns import SimResolver
 from shardkv.tools.testkit.world.net.links import LinkConditions
 from shardkv.tools.testkit.world.net.socket_calls import SocketFactory
 from shardkv.tools.testkit.world.network import Network
-from shardkv.tools.testkit.world.report import PACKETS, Packet, format_sequence_diagram
+from shardkv.tools.testkit.world.report import PACKETS_IN_DIAGRAM, Packet, format_sequence_diagram
 from shardkv.tools.testkit.world.sweeps.cancellable import Cancellable, MarkedCalls
 from shardkv.tools.testkit.world.sweeps.file_points import FileKillPoints
 from shardkv.tools.testkit.world.sweeps.packets import PacketPoints
-from shardkv.tools.testkit.world.sweeps.sweep_run import FINE, SweepRun
+from shardkv.tools.testkit.world.sweeps.sweep_run import FINE_POINT_SERIES, SweepRun
 from shardkv.tools.testkit.world.sweeps.thread_points import ThreadPoints
 
 T = TypeVar("T")
-H = TypeVar("H", bound=Host)
+HostT = TypeVar("HostT", bound=Host)
 
-LIMIT_S = 3600.0
+DEFAULT_TIME_LIMIT_S = 3600.0
 """The default time limit of a world, in virtual seconds."""
-GRACE_S = 60.0
+SHUTDOWN_GRACE_S = 60.0
 """How long the programs on hosts may take to stop when the test has ended. Then they are killed."""
-MOST_TURNS = 1_000_000
+MAX_STEPS_WITHOUT_TIME = 1_000_000
 """The number of task steps without any advance of virtual time after which the world fails as livelocked."""
-REACTION_ROUNDS = 1000
+MAX_FAULT_REACTION_ROUNDS = 1000
 """The maximum number of scheduler rounds in which hosts may react to a sweep's fault after the test has returned.
 
 A limit is needed because a task that polls never becomes idle.
 """
-COLLECT_EVERY = 5000
+EVENTS_PER_GC = 5000
 """The number of trace events between two garbage collections. Automatic collection is off, so that runs are
 reproducible."""
-ALL_EVERY = 10 * COLLECT_EVERY
+EVENTS_PER_FULL_GC = 10 * EVENTS_PER_GC
 """The number of trace events between two full garbage collections.
 
 The collections in between look only at young objects, because a long run has many long-lived ones.
@@ -102,12 +102,12 @@ class _Clock(VirtualClock):
         self._turns = 0
 
     def task_scheduled(self, task: trio.lowlevel.Task) -> None:
-        """Count the task steps since virtual time last advanced, and report a livelock at `MOST_TURNS`."""
+        """Count the task steps since virtual time last advanced, and report a livelock at `MAX_STEPS_WITHOUT_TIME`."""
         self._quiet_until = 0.0
         if self.now != self._moved_s:
             self._moved_s, self._turns = self.now, 0
         self._turns += 1
-        if self._turns == MOST_TURNS:
+        if self._turns == MAX_STEPS_WITHOUT_TIME:
             self.on_standstill(task)
 
     async def let_others_run(self, most_rounds: int) -> None:
@@ -131,8 +131,8 @@ class _Clock(VirtualClock):
             if host is not self.at_host and host.has_current_folder:
                 self.at_host = host
                 enter_host_cwd(host)
-            if host.pace.busy_until_s > self.now:
-                host.pace.defer_task(task)
+            if host.latency.busy_until_s > self.now:
+                host.latency.defer_task(task)
 
 
 class _EventTrace(Trace):
@@ -141,7 +141,7 @@ class _EventTrace(Trace):
 
     def __init__(self) -> None:
         super().__init__()
-        self.latest: deque[tuple[float, str, str, str, bytes]] = deque(maxlen=PACKETS)
+        self.latest: deque[tuple[float, str, str, str, bytes]] = deque(maxlen=PACKETS_IN_DIAGRAM)
         """The latest packets, for the report, as (time, kind, source, target, data)."""
 
     def add(self, kind: str, now: float, source: str, target: str, data: bytes = b"") -> None:
@@ -149,8 +149,8 @@ class _EventTrace(Trace):
         super().add(kind, now, source, target, data)
         if target:
             self.latest.append((now, kind, source, target, data))
-        if self.count % COLLECT_EVERY == 0:
-            gc.collect(1 if self.count % ALL_EVERY else 2)
+        if self.count % EVENTS_PER_GC == 0:
+            gc.collect(1 if self.count % EVENTS_PER_FULL_GC else 2)
 
 
 class World:
@@ -168,7 +168,7 @@ class World:
         seed: int = 1,
         *,
         conditions: LinkConditions | None = None,
-        limit_s: float = LIMIT_S,
+        limit_s: float = DEFAULT_TIME_LIMIT_S,
         plan: Plan | None = None,
         strict: bool = False,
     ) -> None:
@@ -205,10 +205,10 @@ class World:
         self._made: list[str] = []
         """The names of the hosts that `host` has made."""
         self._has_asyncio_host = False
-        self._guest: object = None
+        self._cluster_state: object = None
         """The state of the simulated shardkv cluster that was started in this world, if any."""
         self.here = self._new_host("test", (), Host)
-        self._simulation.here = self.here._system
+        self._simulation.test_host = self.here._system
 
     def rng(self, *purpose: Any) -> Random:
         """Return a new seeded random generator for one purpose. Drawing from it does not affect any other generator.
@@ -259,7 +259,7 @@ class World:
             host.start()
         return host
 
-    def _new_host(self, name: str, addresses: tuple[str, ...], kind: type[H]) -> H:
+    def _new_host(self, name: str, addresses: tuple[str, ...], kind: type[HostT]) -> HostT:
         if name in self.net.hosts:
             raise ValueError(f"there is a host called {name!r} already")
         host = kind(self, name, addresses or (self.net._next_address(),))
@@ -298,7 +298,7 @@ class World:
         seconds: float,
         *,
         hosts: Iterable[Host | str] = (),
-        kinds: Sequence[str] = USUAL,
+        kinds: Sequence[str] = DEFAULT_FAULT_KINDS,
         every_s: float = 5.0,
         lasts_s: float = 5.0,
         overlap: bool = False,
@@ -322,7 +322,7 @@ class World:
         names = self._fault_targets(hosts, kinds)
         # All hosts that `host` has not made are peers of a cluster, which keep nothing in their hosts' folders.
         own = [name for name in names if name in self._made]
-        if not own and (of_disks := [kind for kind in kinds if kind in OF_DISKS]):
+        if not own and (of_disks := [kind for kind in kinds if kind in DISK_FAULTS]):
             raise ValueError(f"{of_disks[0]!r} does not reach the disks of peers: use `inject_faults(cluster, ...)`")
         begin_s = self.now()
         if self._plan is None:
@@ -345,7 +345,7 @@ class World:
         # A single name must not be split into its letters.
         chosen = self.net._check_host_names(hosts if isinstance(hosts, str) else [getattr(h, "name", h) for h in hosts])
         # The test's own host cannot go down, but its connections can break. That needs its name in `hosts`.
-        may_hit_test = bool(chosen) and set(kinds) <= set(OF_CONNECTIONS)
+        may_hit_test = bool(chosen) and set(kinds) <= set(CONNECTION_FAULTS)
         names = [name for name in chosen or self.net.hosts if name != self.here.name or may_hit_test]
         if not names:
             raise ValueError("faults need a host other than the test's own: make one with `world.host`")
@@ -358,7 +358,7 @@ class World:
 
         A peer keeps nothing in its host's folder, so the fault would have no effect there.
         """
-        if fault.kind not in OF_DISKS or fault.host in own:
+        if fault.kind not in DISK_FAULTS or fault.host in own:
             return fault
         return fault._replace(host=self.rng("disk fault", fault.begin_s).choice(own))
 
@@ -395,7 +395,7 @@ class World:
             patch_datetime(),
             self._deterministic_runtime(),
             patches.apply_patches(),
-            import_hooks.patch_on_import(asyncio_standins.LIBRARIES),
+            import_hooks.patch_on_import(asyncio_standins.LIBRARY_PATCHES),
             databases.patch_lmdb(),
             database_points.patch_database_methods(),
             tasks.silence_dead_finalizers(),
@@ -415,28 +415,28 @@ class World:
             raise error
         self.net._check_links()
         for host in self.net.hosts.values():
-            host._files.warn(host._system.doubts.at_end(host.name))
+            host._files.warn(host._system.fidelity_warnings.at_end(host.name))
         return found[0]
 
-    def _attach(self, play: SweepRun) -> None:
-        """Make this world the run `play` of a sweep, and connect the sweep's hooks.
+    def _attach(self, sweep_run: SweepRun) -> None:
+        """Make this world the run `sweep_run` of a sweep, and connect the sweep's hooks.
 
         A sweep of crashes makes the world strict, because a crash that loses less than a real one must not count as
         tried.
         """
-        play.begin(self.seed, self._made)
-        self._sweep = play
-        play.attach(self._simulation)
-        marked = MarkedCalls(play)
-        packets = PacketPoints(play, self.net, self.net.hosts, marked)
+        sweep_run.begin(self.seed, self._made)
+        self._sweep = sweep_run
+        sweep_run.attach(self._simulation)
+        marked = MarkedCalls(sweep_run)
+        packets = PacketPoints(sweep_run, self.net, self.net.hosts, marked)
         packets.watch()
-        self._disks.stopper = FileKillPoints(play, self.net.hosts)
-        if "pause" in play.kinds:
-            self._simulation.threads = ThreadPoints(play, packets)
-        if "cancel" in play.kinds:
+        self._disks.kill_sweeper = FileKillPoints(sweep_run, self.net.hosts)
+        if "pause" in sweep_run.kinds:
+            self._simulation.threads = ThreadPoints(sweep_run, packets)
+        if "cancel" in sweep_run.kinds:
             self._marked = marked
-        if "crash" in play.kinds:
-            self._disks.sweep, self.strict = play, True
+        if "crash" in sweep_run.kinds:
+            self._disks.sweep, self.strict = sweep_run, True
 
     async def _let_hosts_react(self) -> None:
         """Let the hosts finish what a sweep's fault has begun, when the test has passed. Only the first call does that.
@@ -445,7 +445,7 @@ class World:
         if self._sweep is not None and self._sweep.fault and not self._has_reacted:
             self._has_reacted = self._sweep.hosts_are_reacting = True
             try:
-                await self._clock.let_others_run(REACTION_ROUNDS)
+                await self._clock.let_others_run(MAX_FAULT_REACTION_ROUNDS)
             finally:
                 self._sweep.hosts_are_reacting = False
 
@@ -461,7 +461,7 @@ class World:
         tasks.watch_spawns()
         if self._sweep is not None:
             trio.lowlevel.add_instrument(self._sweep)
-        if self._marked is not None and self._marked.play.is_counting_points(series=FINE):
+        if self._marked is not None and self._marked.run.is_counting_points(series=FINE_POINT_SERIES):
             trio.lowlevel.add_instrument(self._marked)
         trio.socket.set_custom_socket_factory(SocketFactory())
         trio.socket.set_custom_hostname_resolver(SimResolver(self.net))
@@ -481,12 +481,12 @@ class World:
                     if self._sweep is not None:
                         self._sweep.end(self._disks)
                     elif self._made:
-                        active.unswept += 1
+                        active.unswept_worlds += 1
                     # Nobody would check what a later crash does.
-                    self._sweep = self._disks.sweep = self._disks.stopper = None
+                    self._sweep = self._disks.sweep = self._disks.kill_sweeper = None
                     for host in self.net.hosts.values():
                         host.resume()
-                    self._clock.later(GRACE_S, partial(self._end_hosts, clockwork))
+                    self._clock.later(SHUTDOWN_GRACE_S, partial(self._end_hosts, clockwork))
                     self._simulation.nursery.cancel_scope.cancel()
             clockwork.cancel_scope.cancel()
         active.world = None  # the rest of the run is Trio's own business
@@ -499,11 +499,11 @@ class World:
 
     def _fail_on_time_limit(self, root: trio.lowlevel.Task) -> None:
         self._simulation.fail(hangs.time_limit_error(self.limit_s, hangs.format_waiting_tasks(root)))
-        self._clock.later(2 * GRACE_S, partial(self._interrupt, root))
+        self._clock.later(2 * SHUTDOWN_GRACE_S, partial(self._interrupt, root))
 
     def _interrupt(self, root: trio.lowlevel.Task) -> None:
         hangs.interrupt_shielded(root, self._simulation.errors[0])
-        self._clock.later(GRACE_S, partial(self._interrupt, root))
+        self._clock.later(SHUTDOWN_GRACE_S, partial(self._interrupt, root))
 
     def _end_hosts(self, clockwork: trio.Nursery) -> None:
         for host in self.net.hosts.values():
@@ -520,7 +520,7 @@ class World:
         at = f"{state} virtual s, {self._trace.count} events, trace {self._trace.hexdigest()}"
         lines = [f"seed {self.seed}: {at}"]
         lines += [f"{at_s:11.4f} s  {text}" for at_s, text in self._story]
-        lines += [line for host in self.net.hosts.values() for line in host._system.doubts.report(host.name)]
+        lines += [line for host in self.net.hosts.values() for line in host._system.fidelity_warnings.report(host.name)]
         if self._trace.latest:
             packets = [Packet(*fields[:4], fields[4].decode()) for fields in self._trace.latest]
             lines += ["the last packets:", *format_sequence_diagram(packets, self.net.hosts)]

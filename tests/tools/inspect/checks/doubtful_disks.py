@@ -14,7 +14,7 @@ import trio
 
 from shardkv.config import shard_of
 from shardkv.places import log_file
-from shardkv.tools.demos.stories import LIMITS
+from shardkv.tools.demos.stories import STORY_NODE_LIMITS
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.directories import write_directories
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
@@ -69,7 +69,7 @@ def _simulate_and_save(folder: Path, fork_at: str | None) -> None:
     """Write the disks at each moment. Or go another way from the moment `fork_at` on, and write only the end of that."""
 
     async def body(world: SimWorld) -> None:
-        cluster = SimCluster(world, controllers=1, replicas=3, shards=SHARDS, service=True, limits=LIMITS)
+        cluster = SimCluster(world, controllers=1, replicas=3, shards=SHARDS, service=True, limits=STORY_NODE_LIMITS)
         for gid in (0, 1, 2):
             cluster.group(gid).start()
         controllers, kv, group = cluster.controller_client(), cluster.client(), cluster.group(2)

@@ -10,7 +10,7 @@ import pytest
 from shardkv.raftlog.codec import dumps, pack_membership
 from shardkv.raftlog.types import Entry, EntryKind, LogId, Member, Membership
 from shardkv.tools.inspect.checks.findings import Finding
-from shardkv.tools.inspect.checks.peer_check import notes
+from shardkv.tools.inspect.checks.peer_check import replica_notes
 from shardkv.tools.inspect.checks.replica_group import ReplicaGroup
 from shardkv.tools.inspect.cluster.collect_facts import read_disk_facts
 from shardkv.tools.inspect.verdict.run_checks import judge
@@ -27,7 +27,7 @@ def notes_of(places: list[Path], running: bool) -> list[Finding]:
     for disk in disks:
         assert disk.facts and disk.facts.shape
         disk.facts = replace(disk.facts, running=running, shape=replace(disk.facts.shape, running=running))
-    return list(notes(ReplicaGroup(1, disks)))
+    return list(replica_notes(ReplicaGroup(1, disks)))
 
 
 @pytest.mark.parametrize("running", [False, True])
@@ -94,7 +94,7 @@ def test_the_answer_of_an_older_peer_does_not_turn_an_addition_into_a_removal(tm
         write_peers(tmp_path, PeerBuilder(0, and_a_write(log), 9), PeerBuilder(1, log, 10), PeerBuilder(2, log, 10))
     )
     disks[0].facts = replace(disks[0].facts, last_learners=None, members_at=None)
-    assert [one.kind for one in notes(ReplicaGroup(1, disks)) if "server-1-3" in one.text] == ["learner"]
+    assert [one.kind for one in replica_notes(ReplicaGroup(1, disks)) if "server-1-3" in one.text] == ["learner"]
 
 
 @pytest.mark.parametrize("killed_before", [False, True])

@@ -14,7 +14,7 @@ import trio
 
 from shardkv.raftlog.storage import LOG_TABLES, read_base, read_hard, write_hard, write_intent
 from shardkv.store.lmdb_engine import LmdbEngine
-from shardkv.tools.demos.stories import LIMITS, _put_keys_with, _warm_up_client, wait_until
+from shardkv.tools.demos.stories import STORY_NODE_LIMITS, _put_keys_with, _warm_up_client, wait_until
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.directories import write_directories
 from shardkv.tools.testkit.sim_cluster.world import simulate
@@ -29,7 +29,7 @@ def old_leader(tmp_path_factory: pytest.TempPathFactory):
     folder = tmp_path_factory.mktemp("old-leader")
 
     async def body(world) -> str:
-        limits = replace(LIMITS, keep_bytes=0, behind_bytes=0)
+        limits = replace(STORY_NODE_LIMITS, keep_bytes=0, behind_bytes=0)
         cluster = SimCluster(world, replicas=3, shards=2, service=True, limits=limits)
         for gid in (0, 1):
             cluster.group(gid).start()

@@ -12,7 +12,7 @@ from shardkv.ctrler.first_change import renewed_incarnation
 from shardkv.raftlog import authors
 from shardkv.raftlog.codec import dumps, pack_membership
 from shardkv.raftlog.machine import encode_operations, plain
-from shardkv.raftlog.types import GIVEN_UP, Addition, Entry, EntryKind, LogId, Member, Membership
+from shardkv.raftlog.types import ABANDONED_DISK_ID, Addition, Entry, EntryKind, LogId, Member, Membership
 from shardkv.wire.protocol import Put, SetStep, Transact, encode_command
 from tests.tools.inspect.helpers import run
 from tests.tools.inspect.peer_builder import MEMBERS, NOON_MS, PeerBuilder, command, commands, noop
@@ -27,7 +27,7 @@ def rows(verb: str, *words: object) -> list[dict[str, Any]]:
     return [json.loads(line) for line in out.splitlines()]
 
 
-def put(index: int, ms: int, key: bytes, *more: bytes, by: bytes = authors.OPERATOR) -> Entry:
+def put(index: int, ms: int, key: bytes, *more: bytes, by: bytes = authors.OPERATOR_AUTHOR) -> Entry:
     steps = tuple(SetStep(one, b"v", None) for one in (key, *more))
     operation = plain(encode_command(Transact((), steps) if more else Put(key, b"v")))
     operation.token = by
@@ -132,7 +132,13 @@ def test_the_disks_of_a_new_learner_are_not_told_as_replacements(tmp_path: Path)
         found = Membership(MEMBERS.voters, (Member(3, incarnation),), additions=(Addition(3, "h:1", disk),))
         return Entry(LogId(2, index), EntryKind.MEMBERSHIP, dumps(pack_membership(found)), NOON_MS, found.level)
 
-    log = [members(2, 103, 0), members(3, 104, 77), members(4, 104, GIVEN_UP), members(5, 105, 0), members(6, 106, 88)]
+    log = [
+        members(2, 103, 0),
+        members(3, 104, 77),
+        members(4, 104, ABANDONED_DISK_ID),
+        members(5, 105, 0),
+        members(6, 106, 88),
+    ]
     PeerBuilder(0, log, 6).write(tmp_path)
     said = [row["text"].split("; now")[0].removeprefix("membership: server-1-3 ") for row in rows("log", tmp_path)]
     assert said[1].startswith("added as a learner at h:1")

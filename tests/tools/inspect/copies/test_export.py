@@ -20,8 +20,8 @@ from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.backup.frames import FrameWriter
 from shardkv.tools.cli.inspect.commands import inspect
 from shardkv.tools.inspect.copies.export import (
-    ITEMS_MAX,
-    MAGIC,
+    EXPORT_MAGIC,
+    MAX_CBOR_ITEMS,
     BadFile,
     ExportReader,
     ExportWriter,
@@ -111,13 +111,13 @@ def test_a_length_is_checked_before_it_is_read() -> None:
             return super().read(size)
 
     with pytest.raises(BadFile, match="4294967295 bytes"):
-        ExportReader(Greedy(MAGIC + b"H" + b"\xff" * 4), "x")
+        ExportReader(Greedy(EXPORT_MAGIC + b"H" + b"\xff" * 4), "x")
 
 
 @pytest.mark.parametrize("place", ["H", "T", "E", "Z", "meta", "entries", "journal", "group@1"])
 def test_items_are_counted_before_they_are_decoded(place: str) -> None:
-    many, stream = dumps([[]] * ITEMS_MAX), io.BytesIO()
-    writer = FrameWriter(stream, MAGIC) if place == "H" else ExportWriter(stream, [stamp("state")])
+    many, stream = dumps([[]] * MAX_CBOR_ITEMS), io.BytesIO()
+    writer = FrameWriter(stream, EXPORT_MAGIC) if place == "H" else ExportWriter(stream, [stamp("state")])
     if isinstance(writer, ExportWriter) and place not in ("T", "Z"):
         writer.begin("state", place)
         writer.row(b"k", many)

@@ -17,7 +17,7 @@ from shardkv.raftlog.group_clock import StoredTime
 from shardkv.raftlog.messages import AppendEntries, Envelope, RequestVote, VoteReply
 from shardkv.raftlog.recovery import recover
 from shardkv.raftlog.storage import (
-    HARD_COPY,
+    HARD_STATE_COPY_KEY,
     LOG_TABLES,
     append_entries,
     read_boot,
@@ -162,7 +162,7 @@ def test_without_log_and_state_only_the_promises_stay(peer: Path, tmp_path: Path
 
 def test_an_unreadable_hard_state_is_refused_even_so(peer: Path, tmp_path: Path) -> None:
     damage_record(peer, "log", "meta", b"hard")
-    damage_record(peer, "log", "journal", HARD_COPY)
+    damage_record(peer, "log", "journal", HARD_STATE_COPY_KEY)
     with pytest.raises(CannotOpen, match="use `shardkv peer replace`"):
         repair_peer(peer, tmp_path / "new", unsafe=True)
     assert not (tmp_path / "new").exists()

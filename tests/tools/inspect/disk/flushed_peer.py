@@ -9,7 +9,7 @@ from random import Random
 from shardkv.config import shard_of
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.peer.past import PastKeeper
-from shardkv.peer.past_format import FOLDER
+from shardkv.peer.past_format import PAST_DIR_NAME
 from shardkv.raftlog.machine import Operation, encode_operations, plain
 from shardkv.raftlog.storage import LOG_TABLES, SlotEngine, bootstrap_entry, write_applied, write_compaction, write_time
 from shardkv.raftlog.types import Entry, EntryKind, LogId
@@ -80,7 +80,7 @@ class LoggingGroup(Box):
             entries.append(Entry(LogId(2, index), EntryKind.COMMAND, encode_operations(operations), time_ms))
         directory = PeerBuilder(0, entries[1:], len(entries)).write(folder)
         machine = GroupMachine(SHARDS)
-        keeper = PastKeeper(DiskFiles(directory / FOLDER), machine.tables, 1 << 24)
+        keeper = PastKeeper(DiskFiles(directory / PAST_DIR_NAME), machine.tables, 1 << 24)
         with closing(LmdbEngine.open(directory / "state", TABLES, None)) as state:
             live, time_ms = SlotEngine(state, machine.tables, 0), 0
             for done, last in zip([0, *flushes], flushes, strict=False):

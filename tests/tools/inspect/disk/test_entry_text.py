@@ -16,7 +16,7 @@ from shardkv.ctrler.config_store import Cancel, Change, ChangeOutcome
 from shardkv.raftlog import sessions
 from shardkv.raftlog.machine import Operation, encode_operations
 from shardkv.raftlog.types import Entry, EntryKind, LogId
-from shardkv.tools.cli.inspect.peer_commands import KINDS
+from shardkv.tools.cli.inspect.peer_commands import LOG_KIND_CHOICES
 from shardkv.tools.inspect.disk.entry_text import EntryFormatter, format_outcome
 from shardkv.tools.inspect.disk.peer_directory import open_peer
 from shardkv.tools.inspect.queries.state_at_index import ReplayTarget, open_replayed_state
@@ -93,7 +93,7 @@ def test_each_step_of_a_change_is_told_once(tmp_path: Path) -> None:
         ),
         (p.Transact((p.Check(b"job", 4),), (p.ExpireStep(b"job", 900),)), "renew job for 900 ms if it has version 4"),
         (
-            p.Transact((), (p.ExpireIfStep(b"job", 900, only=p.IF_LATER), p.ExpiryStep(b"job"))),
+            p.Transact((), (p.ExpireIfStep(b"job", 900, only=p.IF_EXPIRY_LATER), p.ExpiryStep(b"job"))),
             "transact: let job expire in 900 ms if that is later, get the expiry of job",
         ),
         (
@@ -117,7 +117,7 @@ def test_each_step_of_a_change_is_told_once(tmp_path: Path) -> None:
 )
 def test_a_command_in_words_begins_with_a_kind(one: p.Command, text: str) -> None:
     assert EntryFormatter().lines(command(2, 2, one)) == [text]
-    assert text.split()[0].rstrip(":") in KINDS
+    assert text.split()[0].rstrip(":") in LOG_KIND_CHOICES
 
 
 def test_no_text_on_a_disk_commands_the_terminal(tmp_path: Path) -> None:

@@ -9,7 +9,7 @@ from textwrap import dedent
 
 import pytest
 
-from shardkv.config import NOBODY
+from shardkv.config import NO_OWNER_GID
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.peer.past_format import FlushRecord
 from shardkv.tools.inspect.disk.lazy_replay import Replay, SkippingReplay
@@ -106,7 +106,7 @@ def need_not_wait_for_deleted_keys(group: LoggingGroup) -> None:
 
 def keeps_a_shard_that_has_keys(group: LoggingGroup) -> None:
     group.after(10, Put(FOREIGN, b"v"))
-    group.after(10, Freeze(0, 2, NOBODY, ()), DeleteShard(0, 2), Identify(7, bytes(2)))
+    group.after(10, Freeze(0, 2, NO_OWNER_GID, ()), DeleteShard(0, 2), Identify(7, bytes(2)))
 
 
 COMPLETE, AFTER_A_SNAPSHOT = ([2],), ([3], 3, 3)

@@ -157,7 +157,7 @@ def test_what_cannot_be_a_key_or_a_client_is_a_usage_error(peer: Path) -> None:
 
 
 def test_a_log_with_more_effects_than_fit_in_memory_is_refused(peer: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(stored_state, "OVERLAY_BYTES_MAX", 100)
+    monkeypatch.setattr(stored_state, "MAX_IN_MEMORY_REPLAY_BYTES", 100)
     with open_peer(peer) as opened, pytest.raises(StoreError, match="too many effects for memory"):
         with stored_state.open_state_view(opened, through_log=True):
             pass

@@ -13,9 +13,9 @@ import pytest
 import trio
 
 from shardkv.peer import past_format
-from shardkv.peer.past import SPARE_BYTES, PastKeeper
+from shardkv.peer.past import MIN_FREE_DISK_BYTES, PastKeeper
 from shardkv.store.segments import DiskFiles, MemoryFiles
-from shardkv.tools.demos.stories import LIMITS
+from shardkv.tools.demos.stories import STORY_NODE_LIMITS
 from shardkv.tools.inspect.disk.peer_directory import NothingToRead, open_peer
 from shardkv.tools.inspect.disk.stored_state import StateView, scan_rows
 from shardkv.tools.inspect.disk.undo_window import open_window
@@ -26,7 +26,7 @@ from tests.tools.inspect.helpers import run
 
 pytestmark = pytest.mark.virtual
 
-SMALL = replace(LIMITS, log_bytes=1500, keep_bytes=300, behind_bytes=0, flush_bytes=1500)
+SMALL = replace(STORY_NODE_LIMITS, log_bytes=1500, keep_bytes=300, behind_bytes=0, flush_bytes=1500)
 
 
 def contents(machine, txn) -> tuple:
@@ -137,12 +137,12 @@ def test_damage_anywhere_only_shortens_the_window(whole, tmp_path):
 
 
 def test_a_last_frame_whose_length_is_too_large_counts_if_its_checksum_is_right():
-    good = past_format.frame(past_format.Kind.END, b"")
+    good = past_format.frame(past_format.FrameKind.END, b"")
     assert list(past_format._parse_frames(good[:2] + b"\4" + good[3:])) == list(past_format._parse_frames(good)) != []
 
 
 def test_corruption_is_told_from_a_write_in_progress():
-    good, files = past_format.frame(past_format.Kind.ROWS, b"some rows") * 3, MemoryFiles()
+    good, files = past_format.frame(past_format.FrameKind.ROWS, b"some rows") * 3, MemoryFiles()
     files.files = {size: bytearray(good[:size]) for size in range(len(good) + 1)}
     assert not list(past_format.corrupt_files(files))
     places = [at for at in range(len(good)) if at % (len(good) // 3) not in range(2, 6)]  # not the lengths
@@ -198,7 +198,7 @@ def test_the_past_gives_way_when_the_disk_is_short_of_space(tmp_path, monkeypatc
         files.append(number, bytes(1000))
     assert not any(path.stat().st_mode & 0o077 for path in tmp_path.rglob("*"))
     keeper = PastKeeper(files, (), 1 << 20)
-    for free, left in ((SPARE_BYTES, [1, 2, 3]), (SPARE_BYTES - 1, [2, 3]), (0, [])):
+    for free, left in ((MIN_FREE_DISK_BYTES, [1, 2, 3]), (MIN_FREE_DISK_BYTES - 1, [2, 3]), (0, [])):
         monkeypatch.setattr(files, "free_bytes", lambda free=free: free)
         keeper.trim()
         assert list(files.sizes()) == left and keeper.size_bytes == 1000 * len(left)
@@ -236,7 +236,7 @@ def test_writes_that_keep_failing_leave_no_files(tmp_path):
 def test_the_past_gives_way_to_a_snapshot(fits):
     class Small(MemoryFiles):
         def free_bytes(self) -> int:
-            return SPARE_BYTES + (10**6 if fits else 20_000)
+            return MIN_FREE_DISK_BYTES + (10**6 if fits else 20_000)
 
     async def body(world) -> bool:
         files = world._pasts["server-1-2"] = Small()

@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from shardkv import disks
-from shardkv.peer.past import FRAME_BYTES, _read_frame
+from shardkv.peer.past import TARGET_FRAME_BYTES, _read_frame
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.tools.inspect.disk.peer_directory import open_peer
 from shardkv.tools.inspect.disk.undo_window import open_window
@@ -96,4 +96,7 @@ def test_old_rows_are_those_that_single_reads_find():
             txn._put_rows("t", list(stored.items()))
             found = _read_frame(txn, "t", keys)
         assert found == [stored.get(key) for key in keys[: len(found)]]
-        assert len(found) == len(keys) or FRAME_BYTES <= sum(map(len, filter(None, found))) < FRAME_BYTES + 100_000
+        assert (
+            len(found) == len(keys)
+            or TARGET_FRAME_BYTES <= sum(map(len, filter(None, found))) < TARGET_FRAME_BYTES + 100_000
+        )

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from shardkv.machine.versioned import ROWS
+from shardkv.machine.versioned import ROWS_TABLE
 from shardkv.raftlog.storage import LOG_TABLES
 from shardkv.store.lmdb_engine import LmdbEngine
-from shardkv.store.map_size import DEFAULT_BYTES
+from shardkv.store.map_size import DEFAULT_MAP_BYTES
 from shardkv.tools.cli.inspect.commands import inspect
 from shardkv.tools.inspect.verdict.run_checks import findings
 from tests.measure.long_log import make_long_log
@@ -38,7 +38,7 @@ def test_info_has_a_verdict_on_all_checksums_and_the_real_map(tmp_path: Path) ->
     whole = runner.invoke(inspect, ["info", str(peer), "--json"])
     told = json.loads(whole.stdout)
     assert (whole.exit_code, told["checksums"], told["records_wrong"]) == (0, "all records pass", [])
-    assert told["log_map_bytes"] == told["state_map_bytes"] == DEFAULT_BYTES and told["records"] > 10
+    assert told["log_map_bytes"] == told["state_map_bytes"] == DEFAULT_MAP_BYTES and told["records"] > 10
     damage_record(peer, "log", "entries", (8).to_bytes(8, "big"))
     wrong = runner.invoke(inspect, ["info", str(peer), "--json"])
     told = json.loads(wrong.stdout)
@@ -62,7 +62,7 @@ def test_the_pages_of_a_running_peer_are_looked_at_on_an_online_copy(tmp_path: P
 
 
 @pytest.mark.parametrize("flip", [True, False])
-@pytest.mark.parametrize("table", [ROWS, "sessions"])
+@pytest.mark.parametrize("table", [ROWS_TABLE, "sessions"])
 def test_rows_and_sessions_are_held_against_their_counts(tmp_path: Path, table: str, flip: bool) -> None:
     past = make_modelled_log(3)
     directory = past.write(tmp_path, 20, 25)

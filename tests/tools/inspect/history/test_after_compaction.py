@@ -17,8 +17,8 @@ import trio
 from shardkv import disks
 from shardkv.peer.past_format import FlushRecord
 from shardkv.raftlog.net.access import Role, Token
-from shardkv.tools.cli.inspect.commands import SECTIONS
-from shardkv.tools.demos.stories import LIMITS
+from shardkv.tools.cli.inspect.commands import INSPECT_COMMAND_SECTIONS
+from shardkv.tools.demos.stories import STORY_NODE_LIMITS
 from shardkv.tools.inspect.cluster import group_history
 from shardkv.tools.inspect.cluster.sibling_peers import PeerWithSiblings
 from shardkv.tools.inspect.queries.follow_log import follow
@@ -35,7 +35,7 @@ def play(folder: Path, value: bytes = b"paid", ends: int = 1, final: bytes = b""
     """Writes `before` and `after` a compaction. Returns a time at which "order" existed."""
 
     async def body(world) -> float:
-        limits = replace(LIMITS, keep_bytes=0, behind_bytes=0)
+        limits = replace(STORY_NODE_LIMITS, keep_bytes=0, behind_bytes=0)
         cluster = SimCluster(world, replicas=2, shards=2, service=True, limits=limits)
         for gid in (0, 1, 2):
             cluster.group(gid).start()
@@ -106,7 +106,9 @@ COPIES = {
 
 def test_every_verb_is_asked() -> None:
     lines = [*(words for words, _, _ in QUESTIONS.values()), *";".join(COPIES.values()).split(";"), "follow"]
-    assert {line.split()[0] for line in lines} == {verb for section in SECTIONS.values() for verb in section}
+    assert {line.split()[0] for line in lines} == {
+        verb for section in INSPECT_COMMAND_SECTIONS.values() for verb in section
+    }
 
 
 @pytest.mark.parametrize("way", COPIES)

@@ -81,7 +81,7 @@ def test_damage_is_named_beside_the_sums(folder: Path, place: str) -> None:
 
 
 def test_an_estimate_is_called_one(folder: Path, monkeypatch) -> None:
-    monkeypatch.setattr(log_stats, "NAMES_MAX", 3)
+    monkeypatch.setattr(log_stats, "MAX_TALLIED_NAMES", 3)
     assert "an estimate: each one, listed or not, may have up to 1 more writes" in run("log", folder, "--stats")[1]
 
 
@@ -91,7 +91,7 @@ def test_keys_are_not_shown_to_somebody_who_asks_to_redact_them(folder: Path) ->
 
 @pytest.mark.parametrize("seed", range(3))
 def test_a_full_tally_stays_small_and_within_its_error(monkeypatch, seed: int) -> None:
-    monkeypatch.setattr(log_stats, "NAMES_MAX", 50)
+    monkeypatch.setattr(log_stats, "MAX_TALLIED_NAMES", 50)
     rng, tally, truth = Random(seed), log_stats.Tally("bytes"), Counter()
     for _ in range(5000):
         name, size = str(int(rng.paretovariate(0.3))), rng.randrange(100)

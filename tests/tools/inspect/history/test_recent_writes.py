@@ -70,7 +70,7 @@ async def accident(kv, rng: Random, made: Counter) -> None:
 @pytest.mark.parametrize("seed", range(3))
 def test_the_counts_of_random_accidents_add_up_to_the_writes_that_were_made(tmp_path, monkeypatch, seed: int) -> None:
     if seed:  # as for a past that is too large for memory
-        monkeypatch.setattr(spilling_window, "MEMORY_BYTES", 5000)
+        monkeypatch.setattr(spilling_window, "SPILL_THRESHOLD_BYTES", 5000)
     rng, made = Random(seed), Counter()
 
     async def story(world, cluster) -> None:
@@ -276,7 +276,7 @@ def test_a_prefix_skips_the_entries_between_its_writes(tmp_path, monkeypatch) ->
     run_write_scenario(tmp_path, story)
     replayed, go_to = [], Replayer.begin_entry
     monkeypatch.setattr(Replayer, "begin_entry", lambda player, entry: replayed.append(entry) or go_to(player, entry))
-    monkeypatch.setattr(spilling_window, "MEMORY_BYTES", 0)
+    monkeypatch.setattr(spilling_window, "SPILL_THRESHOLD_BYTES", 0)
     assert totals(listed_runs(tmp_path, "--prefix", "{a}/rare")[0]) == [1, 2, 0]
     assert not [entry for entry in replayed if b"busy" in entry.data]
 
@@ -295,7 +295,7 @@ def test_a_filter_selects_whole_runs(accidents) -> None:
 
 @pytest.mark.parametrize("key", [None, b"user/15"])
 def test_the_progress_of_a_replay_only_grows(accidents, monkeypatch, key: bytes | None) -> None:
-    monkeypatch.setattr(progress, "REPORT_ENTRIES", 1)
+    monkeypatch.setattr(progress, "PROGRESS_INTERVAL_ENTRIES", 1)
     shares = []
     with read_in_process():
         if key is None:

@@ -8,7 +8,14 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.raftlog.journal_lines import LAST_HEARTBEAT, LEADERLESS, NO_MAJORITY_HEARD, PAUSED, UNREACHABLE, Cause
+from shardkv.raftlog.journal_lines import (
+    LAST_HEARTBEAT,
+    LEADERLESS,
+    NO_MAJORITY_HEARD,
+    PAUSED_LINE_PREFIX,
+    PEER_UNREACHABLE,
+    Cause,
+)
 from shardkv.raftlog.types import Membership
 from shardkv.tools.cli.inspect import verdict_commands
 from shardkv.tools.common.failure import fail
@@ -232,7 +239,7 @@ BACK = [
     journal_record(30_001, "follow", 3, 1, 2),
     journal_record(31_000, "stop", 3, boot=2),
 ]
-ASKS = [*FOLLOWS, journal_record(10_000, UNREACHABLE, 2, 0), journal_record(10_000, "pre-candidate", 2)]
+ASKS = [*FOLLOWS, journal_record(10_000, PEER_UNREACHABLE, 2, 0), journal_record(10_000, "pre-candidate", 2)]
 WINS = [journal_record(30_000, "leader", 3, 1), journal_record(31_000, "stop", 3)]
 WINS_AGAIN = [journal_record(30_000, "leader", 3, 1, 2), BACK[2]]
 LAST_HEARD = journal_record(10_000, LAST_HEARTBEAT.format(NOON_MS + 9500), 2, 0)
@@ -275,7 +282,7 @@ JOURNALS = {
         None,
     ),
     "all are paused": (
-        [[*LEADS, journal_record(9000, f"{PAUSED}4000", 2)], FOLLOWS, FOLLOWS],
+        [[*LEADS, journal_record(9000, f"{PAUSED_LINE_PREFIX}4000", 2)], FOLLOWS, FOLLOWS],
         "Group 1 was down for at least 4.0 s",
     ),
 }
@@ -382,7 +389,7 @@ def test_the_crash_of_a_group_of_one_is_an_outage_of_unknown_length(tmp_path, mo
 @pytest.mark.parametrize(("apart_ms", "wanted"), [(50, [("server-1-1", "server-2-1")]), (5000, [])])
 def test_peers_of_two_groups_ended_together_if_they_were_missed_together(tmp_path, apart_ms, wanted):
     for gid in (1, 2):
-        journal = [*LEADS, journal_record(gid * apart_ms, UNREACHABLE, 2, 1), journal_record(31_000, "stop", 2)]
+        journal = [*LEADS, journal_record(gid * apart_ms, PEER_UNREACHABLE, 2, 1), journal_record(31_000, "stop", 2)]
         PeerBuilder(0, gid=gid, journal=journal).write(tmp_path)
         PeerBuilder(1, gid=gid, journal=[*FOLLOWS, BACK[0], journal_record(31_000, "stop", 2, boot=2)]).write(tmp_path)
     assert [one.peers for one in judge([tmp_path]).incidents if one.kind == "ended-together"] == wanted

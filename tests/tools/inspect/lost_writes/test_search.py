@@ -164,7 +164,7 @@ def check(folder: Path, name: str, seed: int, logs: str) -> tuple[int, int]:
     rng, compact = Random(f"{name} {seed}"), logs not in ("whole", "kept")
 
     async def body(world) -> tuple[Accident, dict]:
-        limits = stories.LIMITS
+        limits = stories.STORY_NODE_LIMITS
         if logs != "whole":
             world._past_bytes = {"kept": world._past_bytes, "kept a little": 6000}.get(logs, 0)
             size, keep = (rng.choice((600, 2000)), 100) if logs != "long" else (40_000, 20_000)
@@ -402,7 +402,7 @@ def test_a_shard_that_was_revoked_after_a_compaction_is_never_called_fine(tmp_pa
             await kv.put(IN[1], bytes(9000))
         await accident.accepted_loss(returns=True)
 
-    folder = played(tmp_path, script, 1, replace(stories.LIMITS, log_bytes=40_000, keep_bytes=20_000), past)
+    folder = played(tmp_path, script, 1, replace(stories.STORY_NODE_LIMITS, log_bytes=40_000, keep_bytes=20_000), past)
     code, text = lost(folder)
     assert (code, "server-2-0 has writes to shard 0 in entries" in text) == ((1, False) if past else (3, True))
 
@@ -440,7 +440,9 @@ def test_a_removed_peer_that_shares_no_entry_is_doubted_only_if_its_group_may_ha
             await accident.cluster.client().put(KEYS[0], bytes(200))
         await accident.move(2)
 
-    folder = played(tmp_path, script, 3, replace(stories.LIMITS, log_bytes=600, keep_bytes=100, behind_bytes=0), False)
+    folder = played(
+        tmp_path, script, 3, replace(stories.STORY_NODE_LIMITS, log_bytes=600, keep_bytes=100, behind_bytes=0), False
+    )
     (tmp_path / "old" / "server-1-2").rename(folder / "server-1-2.removed")
     code, text = lost(folder)
     assert (code != 0, "server-1-2.removed" in text) == (rolled_back > 0, rolled_back > 0), text

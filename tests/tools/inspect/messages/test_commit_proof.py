@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from shardkv.raftlog.codec import dumps, pack_membership
-from shardkv.raftlog.types import ZERO, Entry, EntryKind, LogId, Member, Membership
+from shardkv.raftlog.types import ZERO_LOG_ID, Entry, EntryKind, LogId, Member, Membership
 from shardkv.tools.inspect.messages.commit_proof import CommitProof, LogShape
 from tests.tools.inspect.helpers import commitment_of, run
 from tests.tools.inspect.peer_builder import CLUSTER, MEMBERS, PeerBuilder, commands, noop
@@ -16,7 +16,7 @@ from tests.tools.inspect.peer_builder import CLUSTER, MEMBERS, PeerBuilder, comm
 
 def log(peer: int, terms: str, term: int, commit: int = 1, voters: int = 3, base: int = 0, **more: object) -> LogShape:
     """`terms` has a digit for each entry."""
-    at = [ZERO, *(LogId(int(digit), index) for index, digit in enumerate(terms, 1))][base:]
+    at = [ZERO_LOG_ID, *(LogId(int(digit), index) for index, digit in enumerate(terms, 1))][base:]
     ends = tuple({one.term: one for one in at}.values())
     shape = LogShape(peer, 1, term, max(commit, base), at[0], ends, tuple((number, 1) for number in range(voters)))
     return replace(shape, **more)

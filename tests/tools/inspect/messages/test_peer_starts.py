@@ -19,10 +19,10 @@ from shardkv.errors import KvError, Refused
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.peer.disk import open_disk
 from shardkv.raftlog.integrity import Scrub
-from shardkv.raftlog.start_facts import FACTS
-from shardkv.raftlog.types import FIRST_LEVEL, LEVEL, LogId
+from shardkv.raftlog.start_facts import START_FACTS_LINE_PREFIX
+from shardkv.raftlog.types import FIRST_LEVEL, HIGHEST_LEVEL, LogId
 from shardkv.store.stamp import Stamp
-from shardkv.tools.demos.stories import LIMITS
+from shardkv.tools.demos.stories import STORY_NODE_LIMITS
 from shardkv.tools.inspect.cluster.reader_client import peer_info
 from shardkv.tools.testkit.harness.crash_points import crash_point_descriptions
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
@@ -55,7 +55,7 @@ def start(directory: Path, gather=config_after) -> disks.Start:
 def test_every_command_tells_a_start_and_older_ones_are_not_recorded(tmp_path: Path) -> None:
     journal = [
         journal_record(0, "start", 1),
-        journal_record(0, FACTS + "[]", 1),
+        journal_record(0, START_FACTS_LINE_PREFIX + "[]", 1),
         journal_record(1, "snapshot installed", 1),
     ]
     found = start(directory := PeerBuilder(0, LOG, 5, gid=0, journal=journal).write(tmp_path))
@@ -66,7 +66,7 @@ def test_every_command_tells_a_start_and_older_ones_are_not_recorded(tmp_path: P
     with read_in_process():
         run(directory, "--html", tmp_path / "page.html")
         for text in (run("info", directory)[1], run("timeline", directory)[1], (tmp_path / "page.html").read_text()):
-            assert found.text in text and FACTS not in text
+            assert found.text in text and START_FACTS_LINE_PREFIX not in text
         old = json.loads(run("info", directory, "--json")[1])["starts"][0]
     assert (old["clean"], old["snapshots_received"], found.snapshots_received) == (None, 1, 0)
     assert "not recorded" in old["text"]
@@ -91,7 +91,7 @@ class Crashes:
     is copied into `folder`."""
 
     def __init__(self, world, folder: Path, spared: set[str], **options) -> None:
-        limits = replace(LIMITS, log_bytes=900, keep_bytes=0, behind_bytes=0, flush_bytes=900)
+        limits = replace(STORY_NODE_LIMITS, log_bytes=900, keep_bytes=0, behind_bytes=0, flush_bytes=900)
         self.cluster = SimCluster(world, replicas=1, shards=2, service=True, limits=limits, **options)
         self.group, self.ctrl = self.cluster.group(0), self.cluster.controller_client()
         self.folder, self.reached, self.held, self.spared = folder, set(), set(), spared
@@ -165,8 +165,8 @@ async def the_rare_steps(it: Crashes) -> None:
     """Forming, an upgrade, a cancelled change, a clean stop, and repairs."""
     world, names = it.cluster._world, it.group.names
     await it.fill()
-    await it.until("upgrade.group.done", partial(upgrade, it.ctrl, LEVEL))
-    await upgrade(it.ctrl, LEVEL)
+    await it.until("upgrade.group.done", partial(upgrade, it.ctrl, HIGHEST_LEVEL))
+    await upgrade(it.ctrl, HIGHEST_LEVEL)
 
     def cut_off(peer: int, point: str) -> None:
         if point == "config.next.done" and not installing.is_set():  # now its first shard raises its level

@@ -65,7 +65,7 @@ def folder(tmp_path_factory):
 
 @pytest.mark.parametrize("place", ["plain", "plain.backup", "store"])
 def test_the_largest_prefixes_come_first(folder, monkeypatch, place: str) -> None:
-    monkeypatch.setattr(size_commands, "PAGE_ROWS", 2)
+    monkeypatch.setattr(size_commands, "ROWS_PER_SCAN_PAGE", 2)
     *parts, total = objects("scan", folder / place, "--sizes", "--limit", 2)
     assert [tuple(part.values()) for part in parts] == [("img/", "anything", 2, 812), ("user", "digit", 2, 32)]
     assert total == {"total_keys": len(VALUES), "total_bytes": sum(map(len, [*VALUES, *VALUES.values()]))}

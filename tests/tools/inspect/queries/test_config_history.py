@@ -10,14 +10,14 @@ import pytest
 
 from shardkv.ctrler.api import PastConfig
 from shardkv.ctrler.config_store import (
-    NEXT,
+    NEXT_CHANGE_KEY,
     Cancel,
     Change,
     config_key,
     pack_change,
     pack_past,
 )
-from shardkv.machine.kv_machine import Control, KvMachine, kvsrv_tables
+from shardkv.machine.kv_machine import KvMachine, ShardMoveCommand, kvsrv_tables
 from shardkv.raftlog.machine import AppliedAt, plain
 from shardkv.raftlog.sessions import apply_operation
 from shardkv.raftlog.types import Entry, LogId
@@ -114,10 +114,10 @@ def changes(folder: Path) -> list[str]:
 def test_a_change_that_is_cancelled_is_told_so_and_each_of_its_steps_once(tmp_path: Path) -> None:
     change, decided = Change(SECOND), SECOND.keeping(FIRST, set(MOVED[1:]))
     installs = change._replace(installs=frozenset(MOVED[:1]))
-    lost_race = Put(NEXT.encode(), pack_change(installs._replace(installs=frozenset(MOVED))), 3)
+    lost_race = Put(NEXT_CHANGE_KEY.encode(), pack_change(installs._replace(installs=frozenset(MOVED))), 3)
     steps = [
         *(
-            Put(NEXT.encode(), pack_change(one), 2 + n)
+            Put(NEXT_CHANGE_KEY.encode(), pack_change(one), 2 + n)
             for n, one in enumerate((installs, installs._replace(cancelled=Cancel.YES)))
         ),
         lost_race,
@@ -179,7 +179,7 @@ def test_every_command_of_a_hand_over_is_one_of_those_that_are_looked_for() -> N
         LiveChunk(70, 2, b"", b"", b"", b""),
     )
     commands += tuple(command._replace(level=1) for command in commands[:3])
-    assert set(map(type, commands)) == set(get_args(Control))
+    assert set(map(type, commands)) == set(get_args(ShardMoveCommand))
     steps = [move.step for one in commands for move in events_of(entry_of(2, 2, one))]
     assert steps == [
         "freeze",

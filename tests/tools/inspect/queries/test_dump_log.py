@@ -19,7 +19,7 @@ from shardkv.raftlog.machine import Operation, encode_operations
 from shardkv.raftlog.types import Entry, EntryKind, LogId
 from shardkv.tools.cli.inspect.commands import inspect
 from shardkv.tools.inspect.disk.entry_json import cbor_diagnostic, redacted
-from shardkv.tools.inspect.queries.dump_log import BLOCK
+from shardkv.tools.inspect.queries.dump_log import ENTRIES_PER_BLOCK
 from shardkv.tools.inspect.text.formatting import format_time
 from shardkv.wire.protocol import Delete, Freeze, Put, encode_command
 from tests.tools.inspect.peer_builder import NOON_MS, PeerBuilder, noop
@@ -184,20 +184,20 @@ def test_a_condition_that_is_none_is_a_usage_error(peer: Path, options: list[str
 
 @pytest.mark.slow
 def test_a_long_log_is_read_by_several_and_told_in_order(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    last = 5 * BLOCK + 3
+    last = 5 * ENTRIES_PER_BLOCK + 3
     peer = PeerBuilder(0, [made(index) for index in range(2, last + 1)], commit=last).write(tmp_path)
     alone = list(reader.log_lines(peer, "jsonl"))
-    monkeypatch.setattr(reader, "ALONE", 0)
+    monkeypatch.setattr(reader, "SINGLE_READER_MAX_ENTRIES", 0)
     monkeypatch.setattr(reader.os, "cpu_count", lambda: 3)
     together = list(reader.log_lines(peer, "jsonl"))
     assert together == alone and sum(len(block["text"].splitlines()) for block in together) == last
     assert together[-1]["through"] == together[-1]["last"] == last
-    damage_record(peer, "log", "entries", (2 * BLOCK + 5).to_bytes(8, "big"))
+    damage_record(peer, "log", "entries", (2 * ENTRIES_PER_BLOCK + 5).to_bytes(8, "big"))
     told = []
-    with pytest.raises(reader.Unreadable, match=f"entry {2 * BLOCK + 5} cannot be read: its checksum"):
+    with pytest.raises(reader.Unreadable, match=f"entry {2 * ENTRIES_PER_BLOCK + 5} cannot be read: its checksum"):
         for block in reader.log_lines(peer, "jsonl"):
             told += [json.loads(line)["index"] for line in block["text"].splitlines()]
-    assert told == [index for index in range(1, last + 1) if index != 2 * BLOCK + 5], "all but this one"
+    assert told == [index for index in range(1, last + 1) if index != 2 * ENTRIES_PER_BLOCK + 5], "all but this one"
 
 
 def test_a_block_of_large_values_comes_in_parts(tmp_path: Path) -> None:

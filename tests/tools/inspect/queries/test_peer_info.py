@@ -10,7 +10,7 @@ import pytest
 import trio
 
 import shardkv
-from shardkv.ctrler.config_store import FORMAT, addresses_key
+from shardkv.ctrler.config_store import RECORD_FORMAT_VERSION, addresses_key
 from shardkv.raftlog.codec import dumps
 from shardkv.testing import SimpleMachine
 from shardkv.tools.testkit.sim_cluster.directories import write_directories
@@ -88,7 +88,7 @@ def test_the_first_line_says_how_the_last_run_ended(tmp_path: Path) -> None:
 
 
 def test_a_controllers_records_are_shown_as_configurations_with_the_present_servers(tmp_path: Path) -> None:
-    report = Put(addresses_key(1).encode(), dumps([FORMAT, {"added": "localhost:1"}, CLUSTER]), 0)
+    report = Put(addresses_key(1).encode(), dumps([RECORD_FORMAT_VERSION, {"added": "localhost:1"}, CLUSTER]), 0)
     steps = [put_next_config(FIRST, 0), put_current_config(FIRST, 0), put_next_config(SECOND, 1), report]
     peer = PeerBuilder(0, [command(2 + n, 2, one) for n, one in enumerate(steps)], 5, gid=0).write(tmp_path)
     with read_in_process():

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from shardkv.machine.group_machine import GroupMachine
-from shardkv.machine.versioned import ROWS
+from shardkv.machine.versioned import ROWS_TABLE
 from shardkv.raftlog.storage import LOG_TABLES, SlotEngine, index_key, read_applied, write_applied, write_intent
 from shardkv.raftlog.types import LogId
 from shardkv.store.lmdb_engine import LmdbEngine
@@ -43,11 +43,11 @@ def replay(directory: Path, *options: object) -> tuple[int, list[dict[str, Any]]
 
 
 @pytest.mark.mostly_slow
-@pytest.mark.parametrize("spill_bytes", [stored_state.SPILL_BYTES, 200], ids=["in memory", "spilled"])
+@pytest.mark.parametrize("spill_bytes", [stored_state.REPLAY_SPILL_THRESHOLD_BYTES, 200], ids=["in memory", "spilled"])
 def test_every_index_has_the_hash_of_applying_step_by_step(
     past: ModelledLog, tmp_path: Path, spill_bytes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(stored_state, "SPILL_BYTES", spill_bytes)
+    monkeypatch.setattr(stored_state, "REPLAY_SPILL_THRESHOLD_BYTES", spill_bytes)
     directory = past.write(tmp_path, APPLIED, COMMIT)
     for index, state_hash in past.hashes():
         row = summary(directory, index)
@@ -158,7 +158,7 @@ def test_keys_and_rows_as_of_then(past: ModelledLog, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("flip", [True, False])
-@pytest.mark.parametrize("table", [ROWS, "sessions"])
+@pytest.mark.parametrize("table", [ROWS_TABLE, "sessions"])
 def test_a_row_that_the_log_does_not_give_is_a_finding(
     past: ModelledLog, tmp_path: Path, table: str, flip: bool
 ) -> None:

@@ -89,7 +89,7 @@ def test_a_redacted_page_does_not_quote_an_undecodable_command(tmp_path: Path) -
         assert outcome.startswith("refused: BAD_REQUEST") and ("secret" in outcome) == (not options)
 
 
-@pytest.mark.parametrize(("limit", "most"), [("NEWEST", 10), ("CHARS_MAX", 1500)])
+@pytest.mark.parametrize(("limit", "most"), [("NEWEST_OPERATIONS_LISTED", 10), ("MAX_EXCERPT_JSON_CHARS", 1500)])
 def test_the_page_says_what_it_leaves_out(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, limit: str, most: int
 ) -> None:
@@ -226,7 +226,7 @@ def test_events_stand_between_the_entries_and_the_chart_chooses_a_range(tab: Tab
 
 @pytest.mark.system
 def test_one_selection_drives_all_panes_and_lives_in_the_url(tab: Tab, tmp_path: Path, monkeypatch) -> None:
-    monkeypatch.setattr(log_excerpt, "NEWEST", 10)
+    monkeypatch.setattr(log_excerpt, "NEWEST_OPERATIONS_LISTED", 10)
     with read_in_process():
         file = page_of(outage_and_delete(tmp_path, EVIL.encode() + b"/"))
     tab.resize(1440, 900)

@@ -14,7 +14,13 @@ from unittest import mock
 import pytest
 
 from shardkv import disks
-from shardkv.raftlog.journal_lines import CAUGHT_UP, DROPPED, LAST_ANSWER, LAST_HEARTBEAT, UNREACHABLE
+from shardkv.raftlog.journal_lines import (
+    CAUGHT_UP,
+    DROPPED_ENTRIES,
+    LAST_HEARTBEAT,
+    LAST_HEARTBEAT_ANSWER,
+    PEER_UNREACHABLE,
+)
 from shardkv.raftlog.types import LogId
 from shardkv.tools.common.failure import Failure
 from shardkv.tools.inspect.cluster import peer_traces
@@ -166,10 +172,10 @@ def first_crash(folder: Path, *journals: list) -> disks.Event:
 @pytest.mark.parametrize(
     ("lines", "since_ms", "likely_ms"),
     [
-        ([LAST_HEARTBEAT.format(NOON_MS + 59_500), UNREACHABLE], 59_500, NOON_MS + 60_000),
+        ([LAST_HEARTBEAT.format(NOON_MS + 59_500), PEER_UNREACHABLE], 59_500, NOON_MS + 60_000),
         ([LAST_HEARTBEAT.format(NOON_MS + 7000)], 7000, None),
         ([LAST_HEARTBEAT.format(NOON_MS + 99_000)], 60_000, None),
-        ([LAST_ANSWER.format(77, NOON_MS + 59_000)], 55_000, None),
+        ([LAST_HEARTBEAT_ANSWER.format(77, NOON_MS + 59_000)], 55_000, None),
         ([], 55_000, None),
     ],
     ids=["killed", "the follower was paused", "the group's time is ahead", "of another disk", "an older release"],
@@ -256,7 +262,7 @@ def test_the_page_follows_a_crash_to_the_end_of_its_recovery(tmp_path: Path) -> 
     ]
     journal += [
         journal_record(950, name, 3, 1, boot=2)
-        for name in ("follow", DROPPED.format(7, 8), CAUGHT_UP.format(9), "stop")
+        for name in ("follow", DROPPED_ENTRIES.format(7, 8), CAUGHT_UP.format(9), "stop")
     ]
     table = html(tmp_path, PeerBuilder(0, LOG, 8, journal=journal).write(tmp_path)).partition("Crashes and recoveries")[
         2

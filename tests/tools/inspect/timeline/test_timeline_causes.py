@@ -7,8 +7,8 @@ import pytest
 import trio
 
 from shardkv.ctrler.methods import METHODS, Control
-from shardkv.peer.change_authors import CHANGES
-from shardkv.raftlog.journal_lines import COMPACTED_OFTEN, NO_MAJORITY_HEARD, PAUSED, Cause
+from shardkv.peer.change_authors import CHANGE_DESCRIBER_BY_METHOD
+from shardkv.raftlog.journal_lines import NO_MAJORITY_HEARD, PAUSED_LINE_PREFIX, REPEATED_COMPACTION_PREFIX, Cause
 from shardkv.testing import ProcessCluster
 from shardkv.tools.testkit.sim_cluster.cluster import start_cluster
 from shardkv.tools.testkit.sim_cluster.world import simulate
@@ -108,7 +108,11 @@ def two_leaders(folder, old_end, cause=()):
 @pytest.mark.parametrize(
     ("lines", "cause", "words"),
     [
-        ([f"{PAUSED}2900", NO_MAJORITY_HEARD], "paused", "was paused, and another leader was elected meanwhile"),
+        (
+            [f"{PAUSED_LINE_PREFIX}2900", NO_MAJORITY_HEARD],
+            "paused",
+            "was paused, and another leader was elected meanwhile",
+        ),
         ([NO_MAJORITY_HEARD], "cut-off", "was cut off, and another leader was elected meanwhile"),
         ([], None, "did not notice at once that another leader was elected; its journal does not say why"),
     ],
@@ -155,7 +159,13 @@ def test_of_an_older_releases_elections_no_cause_is_claimed(tmp_path):
 
 
 def test_merged_compactions_say_so_and_a_line_that_cannot_be_understood_is_shown_as_it_is(tmp_path):
-    names = ["start", f"{COMPACTED_OFTEN}7", f"{PAUSED}soon", "election cause: of a later release", "stop"]
+    names = [
+        "start",
+        f"{REPEATED_COMPACTION_PREFIX}7",
+        f"{PAUSED_LINE_PREFIX}soon",
+        "election cause: of a later release",
+        "stop",
+    ]
     PeerBuilder(0, journal=[journal_record(ms, name, 1) for ms, name in enumerate(names)]).write(tmp_path)
     assert [one["text"] for one in timeline(tmp_path, "compaction", "pause", "journal")] == [
         "compacts its log up to entry 7, after more compactions not listed",
@@ -176,7 +186,7 @@ def test_the_verdict_counts_the_crashes_that_the_timeline_lists(tmp_path):
 
 def test_each_call_that_changes_the_configuration_has_words():
     changes = {method for method, row in METHODS.items() if row.way is Dispatch.CHANGE} | {Control.CANCEL}
-    assert {method for method in CHANGES if method in set(Control)} == changes
+    assert {method for method in CHANGE_DESCRIBER_BY_METHOD if method in set(Control)} == changes
 
 
 @pytest.mark.medium

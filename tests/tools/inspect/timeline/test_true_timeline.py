@@ -8,7 +8,7 @@ from math import inf
 import pytest
 
 from shardkv import disks
-from shardkv.tools.cluster.files.claim import REMOVED
+from shardkv.tools.cluster.files.claim import REMOVED_PEER_SUFFIX
 from shardkv.tools.inspect.incidents import collect, commit_gaps, crash_causes, outages
 from shardkv.tools.inspect.report.timeline_page import page
 from shardkv.tools.inspect.timeline import merge_events
@@ -100,7 +100,7 @@ def check_peers_and_cause(history, one, begin_ms, end_ms):
     down = []
     for at, run in enumerate(runs):
         back_ms = next((later.facts[0].time_ms for later in runs[at + 1 :] if later.peer == run.peer), inf)
-        is_removed = run.disk and run.disk.endswith(REMOVED) and run.facts[-1].time_ms < begin_ms - 2000
+        is_removed = run.disk and run.disk.endswith(REMOVED_PEER_SUFFIX) and run.facts[-1].time_ms < begin_ms - 2000
         if run.disk and not is_removed and run.facts[-1].time_ms <= end_ms and back_ms > begin_ms:
             down.append(run)
     down = [run for run in down if run.disk in one.peers or not run.died_unseen]
@@ -208,7 +208,7 @@ def check_chart(history, chart):
 
     lanes = {lane.name.removesuffix(" (removed)"): lane for lane in chart.lanes if lane.name.startswith("server-0-")}
     led = sorted(span for lane in lanes.values() for span in spans(lane, "leader"))
-    assert all(one[1] <= later[0] + merge_events.AT_ONCE_MS for one, later in pairwise(led)), (
+    assert all(one[1] <= later[0] + merge_events.IMMEDIATE_STEP_DOWN_MS for one, later in pairwise(led)), (
         "two leaders are drawn at once"
     )
     end_ms = chart.axis.zero_ms + int(1000 * chart.axis.end)
@@ -250,14 +250,14 @@ def test_the_comparison_finds_invented_and_missed_outages(tmp_path, monkeypatch)
     compare(history)
     for module, name, bug, complaint in (
         (collect, "cluster_shutdowns", lambda groups: [], "a shutdown is an incident"),
-        (outages, "LONG_MS", 60_000, "an outage is missed"),
+        (outages, "MIN_OUTAGE_MS", 60_000, "an outage is missed"),
         (
             commit_gaps,
             "_leader_step_down",
             lambda term, _: commit_gaps._OutageStart(term.lines[0].time_ms),
             "an outage is invented",
         ),
-        (outages, "crash_cause", lambda runs: crash_causes.UNKNOWN_CAUSE, "the cause is wrong"),
+        (outages, "crash_cause", lambda runs: crash_causes.UNKNOWN_CRASH_CAUSE_TEXT, "the cause is wrong"),
         (outages, "_names", lambda runs: (), "the peers are wrong"),
         (outages, "_unproven_outage", lambda *args: (), "an outage is missed"),
     ):

@@ -12,7 +12,7 @@ from random import Random
 import trio
 
 from shardkv.raftlog.state import Leader
-from shardkv.tools.cluster.files.claim import REMOVED, REPLACED
+from shardkv.tools.cluster.files.claim import REMOVED_PEER_SUFFIX, REPLACED_PEER_SUFFIX
 from shardkv.tools.testkit.sim_cluster.cluster import start_cluster
 from shardkv.tools.testkit.sim_cluster.directories import write_directories
 from shardkv.tools.testkit.sim_cluster.invariants import InvariantMonitor, MonitoredCore
@@ -384,14 +384,14 @@ class History:
     async def _replace(self, name: str) -> None:
         await self._kill(name)
         await self._idle()
-        self._set_aside(name, name + REPLACED if self.chosen or self.rng.random() < 0.7 else None)
+        self._set_aside(name, name + REPLACED_PEER_SUFFIX if self.chosen or self.rng.random() < 0.7 else None)
         await self.cluster.replace(name)
 
     async def _remove(self, name: str) -> None:
         await self.cluster.add_peer(0)
         await self._kill(name)
         await self._idle()
-        self._set_aside(name, name + REMOVED)
+        self._set_aside(name, name + REMOVED_PEER_SUFFIX)
         await self.cluster.remove_peer(name)
 
     def _set_aside(self, name: str, directory: str | None) -> None:

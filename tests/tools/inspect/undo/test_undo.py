@@ -26,7 +26,7 @@ from shardkv.tools.inspect.history.write_run_names import RunName
 from shardkv.tools.loading.writer import Writer
 from shardkv.tools.testkit.sim_cluster.directories import write_directories
 from shardkv.tools.testkit.sim_cluster.network import RELIABLE, UNRELIABLE
-from shardkv.tools.testkit.sim_cluster.world import WALL_MS
+from shardkv.tools.testkit.sim_cluster.world import START_WALL_TIME_MS
 from tests.support.campaigns import CAMPAIGN
 from tests.tools.inspect.helpers import run
 from tests.tools.inspect.undo.undo_helpers import FILE, PATIENT, Tokens, names, show_life, undo_output, undone
@@ -42,7 +42,7 @@ HOUR_S = 3600
 @pytest.fixture(autouse=True)
 def an_hour_later(tmp_path, monkeypatch) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(undo_commands, "wall_ms", lambda: WALL_MS + HOUR_S * 1000)
+    monkeypatch.setattr(undo_commands, "wall_ms", lambda: START_WALL_TIME_MS + HOUR_S * 1000)
 
 
 class Model:
@@ -172,7 +172,7 @@ def test_a_repeated_load_and_a_delete_are_undone_together(accident) -> None:
 
 
 def test_the_first_run_alone_names_the_later_ones_even_beyond_the_named_keys(accident, monkeypatch) -> None:
-    monkeypatch.setattr(undo_commands, "NAMED", 2)
+    monkeypatch.setattr(undo_commands, "MAX_KEYS_NAMED_PER_REASON", 2)
     _, load, again, _, delete, _ = names(accident)
     report = undo_output(accident, load)
     assert "0 keys can be restored" in report and again in report and f"9 of those in {delete}" in report

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from shardkv.client.session import ClientSession
 from shardkv.peer.server import GroupServer
-from shardkv.raftlog.authors import OPERATOR
+from shardkv.raftlog.authors import OPERATOR_AUTHOR
 from shardkv.tools.common.json_rows import parse_row
 from shardkv.tools.testkit.sim_cluster import group
 from tests.tools.inspect.helpers import read_in_process, run
@@ -64,7 +64,7 @@ class Tokens:
 
     def get(self, host: bytes, default: bytes) -> bytes:
         """Return the token of a host. A peer asks this as it would ask a mapping."""
-        return self._of_hosts.get(host, OPERATOR)
+        return self._of_hosts.get(host, OPERATOR_AUTHOR)
 
     def client(self, cluster, token: int, way: str = "no session"):
         """Return a client with a "session", with "no session", or like one of the Redis "port"."""

@@ -18,7 +18,7 @@ from shardkv.raftlog.codec import loads
 from shardkv.raftlog.storage import read_applied, read_base, read_entries, read_hard
 from shardkv.raftlog.types import EntryKind, Mode
 from shardkv.store.memory_engine import MemoryEngine
-from shardkv.tools.demos.stories import LIMITS, isolate_peer, put_keys
+from shardkv.tools.demos.stories import STORY_NODE_LIMITS, isolate_peer, put_keys
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.directories import write_directories
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
@@ -63,7 +63,9 @@ def record_cluster(seed: int, folder: Path, rounds: int) -> Recording:
     """Every third seed has groups of five, and every other one compacts its logs."""
 
     async def body(world: SimWorld) -> Recording:
-        limits = replace(LIMITS, log_bytes=900, keep_bytes=200, behind_bytes=0) if seed % 2 else LIMITS
+        limits = (
+            replace(STORY_NODE_LIMITS, log_bytes=900, keep_bytes=200, behind_bytes=0) if seed % 2 else STORY_NODE_LIMITS
+        )
         cluster = SimCluster(world, replicas=5 if seed % 3 == 2 else 3, shards=4, service=True, limits=limits)
         script = _FaultScript(world, cluster, folder, Random(seed))
         await script.run(rounds)

@@ -33,7 +33,7 @@ from shardkv.tools.backup.source import ShardSource
 from shardkv.tools.backup.spool import Spool
 from shardkv.tools.backup.take import ClusterBackup
 from shardkv.tools.cluster.files.settings import GroupSpec, Manifest, write_manifest
-from shardkv.tools.cluster.procedures.renewal import MARGIN
+from shardkv.tools.cluster.procedures.renewal import INCARNATION_GAP
 from shardkv.tools.recovery.copies import RecoverySource, TargetCluster, open_sources
 from shardkv.tools.recovery.recovery import Recovery
 from shardkv.tools.simulate.phases.deployment import Deployment, recovery_source
@@ -289,7 +289,7 @@ class _Operator:
         truth.kept = [] if site.lost else truth.kept
         truth.accepted = False
         site.replace_controllers(
-            kept=0, least=MARGIN + max(site.controllers._incarnations[peer] for peer in site.controllers.names)
+            kept=0, least=INCARNATION_GAP + max(site.controllers._incarnations[peer] for peer in site.controllers.names)
         )
         self.changed.discard(0)
         await site.controllers.wait_leader()

@@ -15,7 +15,7 @@ import pytest
 
 import shardkv
 from shardkv.machine.group_machine import GroupMachine
-from shardkv.machine.shards import SHARDS, encode_record
+from shardkv.machine.shards import SHARDS_TABLE, encode_record
 from shardkv.raftlog.storage import SlotEngine, read_applied, write_applied
 from shardkv.raftlog.types import LogId, Mode
 from shardkv.store.lmdb_engine import LmdbEngine
@@ -157,7 +157,7 @@ def test_a_state_that_differs_is_mended_by_a_start(site: AdviceCluster) -> None:
         machine = GroupMachine(2)
         with SlotEngine(state, machine.tables, 0).write() as txn:
             record = machine.record(txn, 0)
-            txn.put(SHARDS, u16(0), encode_record(record._replace(ahead_ms=record.ahead_ms + 1)))
+            txn.put(SHARDS_TABLE, u16(0), encode_record(record._replace(ahead_ms=record.ahead_ms + 1)))
             state_hash = machine.state_hash(txn)
         with state.write() as txn:
             write_applied(txn, *read_applied(txn)[:2], state_hash)

@@ -27,7 +27,7 @@ from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.processes import PeerProcess, child_environment
 from shardkv.tools.cluster.remote.unfinished import Situation, unfinished
 from shardkv.tools.inspect.checks.peer_findings import no_state
-from shardkv.tools.inspect.cluster.event_log import TEXT_MAX, read_event_log
+from shardkv.tools.inspect.cluster.event_log import MAX_ERROR_TEXT_CHARS, read_event_log
 from tests.support.backups import backup_bytes
 from tests.support.cli import call, serve
 from tests.support.clusters import clients
@@ -366,7 +366,7 @@ def test_with_three_logs_gone_each_tool_says_it_once_and_inspect_names_a_rebuild
 def test_a_long_error_is_cut_before_a_command_and_says_so(tmp_path):
     file = PeerProcess("server-1-0", tmp_path).log_file
     file.parent.mkdir()
-    start = "x" * (TEXT_MAX - 20)
+    start = "x" * (MAX_ERROR_TEXT_CHARS - 20)
     file.write_text(json.dumps({"event": "error", "text": f"{start} `shardkv recover 1 --from backup`"}))
     assert read_event_log(tmp_path / "server-1-0").deaths[0].why == f"{start} ..."
 

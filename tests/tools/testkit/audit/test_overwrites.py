@@ -101,4 +101,4 @@ async def test_an_old_log_under_a_running_follower_is_skipped(shardkv_cluster):
         await cluster.kill(leader)  # the election needs the follower's vote, and every vote is checked
         await cluster.start(leader)
         assert (await kv.get("key")).value == b"value"
-        await eventually(lambda: cluster._audit.results().checks["skipped", running.OVERWRITTEN])
+        await eventually(lambda: cluster._audit.results().checks["skipped", running.SKIP_REASON_OVERWRITTEN])

@@ -124,4 +124,4 @@ def test_no_damaged_or_missing_record_raises_a_false_alarm(point):
             assert not world._audit.take_failure(), (kind, table, key, is_deleted)
         return {result.gap for result in world._audit.restarts}
 
-    assert Simulation(1, 60)(body) >= {"", restart.DAMAGED_LOG, restart.LOST_STATE}
+    assert Simulation(1, 60)(body) >= {"", restart.GAP_LOG_DAMAGED, restart.GAP_STATE_LOST}

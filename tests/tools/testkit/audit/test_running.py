@@ -8,10 +8,10 @@ import trio
 from shardkv.raftlog import election, maintenance, node, recovery, rsm, snapshot, storage
 from shardkv.raftlog.core import RaftCore
 from shardkv.raftlog.state import CoreState
-from shardkv.raftlog.types import ZERO, LogId
+from shardkv.raftlog.types import ZERO_LOG_ID, LogId
 from shardkv.testing import Simulation, start_cluster
 from shardkv.tools.testkit.audit import running
-from shardkv.tools.testkit.audit.results import UNCHECKED, AuditResults, LiveCheck, RestartResult
+from shardkv.tools.testkit.audit.results import GAP_NO_WRITE_CHECKED, AuditResults, LiveCheck, RestartResult
 from shardkv.tools.testkit.sim_cluster.hardware import SimHardware
 
 pytestmark = pytest.mark.medium
@@ -40,11 +40,11 @@ def promise_at_once(state, to, message, index=0, promise=CoreState.promise):
 
 def one_copy(txn, save, journal):
     storage.write_save(txn, save, journal)
-    txn.delete("journal", storage.HARD_COPY)
+    txn.delete("journal", storage.HARD_STATE_COPY_KEY)
 
 
 def compaction_without_members(txn, base, membership, **more):
-    return storage.write_compaction(txn, base, storage.EMPTY, **more)
+    return storage.write_compaction(txn, base, storage.EMPTY_MEMBERSHIP, **more)
 
 
 def compaction_without_base(txn, base, **_):
@@ -60,8 +60,8 @@ def other_rows(txn, table, rows, put=storage.SlotWriteTxn._put_rows, **more):
     ("bug", "words"),
     [
         (saving(vote=None), r"save.done, its vote would be none, not peer \d"),
-        (saving(highest=ZERO), "save.done, a repair would not know that it has once stored entry"),
-        (saving(log_end=ZERO), "save.done, a repair would not know that its log has reached"),
+        (saving(highest=ZERO_LOG_ID), "save.done, a repair would not know that it has once stored entry"),
+        (saving(log_end=ZERO_LOG_ID), "save.done, a repair would not know that its log has reached"),
         ((CoreState, "promise", promise_at_once), r"as it acknowledges entry \d+, it would lack that entry"),
         ((node, "write_save", one_copy), "save.done, it would not have two equal copies"),
         ((rsm, "write_time", lambda *_: None), "flush.done, its state's time would be 0 ms"),
@@ -168,15 +168,15 @@ def test_right_peers_pass_checks_of_each_kind():
     assert results.checks.keys() == {("checked", "promises"), ("checked", "logs"), ("checked", "states")}
 
 
-@pytest.mark.parametrize("reason", [running.LONG_LOG, running.DAMAGED])
+@pytest.mark.parametrize("reason", [running.SKIP_REASON_LONG_LOG, running.SKIP_REASON_DAMAGED])
 def test_what_cannot_be_checked_is_counted_as_skipped(reason):
     async def body(world):
         cluster = await start_cluster(world, ctrl_peers=1, groups=1, replicas=1, shards=1)
-        if reason == running.DAMAGED:
+        if reason == running.SKIP_REASON_DAMAGED:
             world._disks["server-1-0", "log"].corrupt("meta", b"hard")
             world._disks["server-1-0", "log"].corrupt("meta", b"boot")
         else:
-            await cluster.client().put("large", bytes(running.LOG_BYTES_MAX))
+            await cluster.client().put("large", bytes(running.MAX_AUDITED_LOG_BYTES))
         await cluster.settle()
         await cluster.kill("server-1-0")
         await cluster.start("server-1-0")
@@ -193,4 +193,4 @@ def test_a_restart_is_fully_audited_only_after_a_checked_run():
     for checks in [], [LiveCheck("a", "logs", "why"), LiveCheck("a", "logs")], [], [LiveCheck("a", "logs")]:
         for result in *checks, RestartResult("a", "not", is_update=False), RestartResult("a", "fully"):
             results.add(result)
-    assert [one.gap for one in results.restarts] == [UNCHECKED, "why", "why", ""]
+    assert [one.gap for one in results.restarts] == [GAP_NO_WRITE_CHECKED, "why", "why", ""]

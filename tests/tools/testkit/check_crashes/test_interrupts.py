@@ -112,7 +112,7 @@ def test_the_buffered_writes_of_a_worker_thread_are_points(sweep):
 
 def test_the_points_are_bounded_and_the_summary_says_so(sweep, monkeypatch):
     assert sweep(*functions("rename")) == "interrupt: all 10 runs; at most 5 buffered writes of each source line"
-    monkeypatch.setattr(buffered, "MOST_WRITES", 2)
+    monkeypatch.setattr(buffered, "MAX_HOOKED_WRITES", 2)
     assert sweep(*functions("rename")) == "interrupt: all 7 runs; no buffered write after the first 2"
 
 
@@ -179,4 +179,6 @@ def test_an_exit_handler_that_writes_elsewhere_gets_only_a_remark(sweep, tmp_pat
         atexit.register((tmp_path / "history").write_text, "bye")
         rename(NEW)
 
-    assert sweeps.ESCAPES_AT_EXIT in sweep(lambda: rename(OLD), action, lambda: from_json() in (OLD, NEW), runs=1)
+    assert sweeps.ATEXIT_OUTSIDE_CHANGE_REMARK in sweep(
+        lambda: rename(OLD), action, lambda: from_json() in (OLD, NEW), runs=1
+    )

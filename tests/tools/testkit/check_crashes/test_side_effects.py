@@ -98,6 +98,6 @@ def test_anonymous_memory_counts_for_no_limit(sweep, monkeypatch):
             mmap.mmap(-1, 4096).close()
         put("f", text)
 
-    monkeypatch.setattr(forks, "MOST_CALLS", 1000)
-    monkeypatch.setattr(forks, "MOST_WRITTEN_BYTES", 80_000)
+    monkeypatch.setattr(forks, "MAX_RECORDED_CALLS", 1000)
+    monkeypatch.setattr(forks, "MAX_RECORDED_BYTES", 80_000)
     assert sweep(*save_and_load_case(save), kinds="kill") == "kill: all 5 disk states"

@@ -14,7 +14,7 @@ import pytest
 from shardkv.testing import NotSimulated
 from shardkv.tools.testkit.check_crashes.forks import ForkRunner
 from shardkv.tools.testkit.check_crashes.replay import Acknowledged, Replay
-from shardkv.tools.testkit.check_crashes.strace_parser import READY, TraceParser
+from shardkv.tools.testkit.check_crashes.strace_parser import READY_MARK, TraceParser
 from shardkv.tools.testkit.powercut.disk import BEGIN, END, Mark, NameChanges, NewNode, Step, Sync, Write
 from tests.support.pages import ROOT
 from tests.tools.testkit.check_crashes.corpus import CASES, sync
@@ -56,7 +56,7 @@ def test_the_states_are_those_of_the_brute_force_model(sweep, folder, monkeypatc
 )
 def test_a_sync_does_not_cover_a_call_that_is_made_while_it_runs(node, late, left):
     actions = [
-        Mark(READY),
+        Mark(READY_MARK),
         NewNode(1, False),
         NameChanges(0, (("f", 1),)),
         Sync(0),
@@ -120,7 +120,9 @@ def test_ten_times_the_calls_take_at_most_ten_times_the_memory(sweep, monkeypatc
 
 
 @pytest.mark.system
-@pytest.mark.parametrize(("limit", "value", "size"), [("MOST_CALLS", 500, 1), ("MOST_WRITTEN_BYTES", 1 << 20, 50_000)])
+@pytest.mark.parametrize(
+    ("limit", "value", "size"), [("MAX_RECORDED_CALLS", 500, 1), ("MAX_RECORDED_BYTES", 1 << 20, 50_000)]
+)
 def test_a_recording_is_stopped_at_its_limit(sweep, monkeypatch, tmp_path, limit, value, size):
     def action():
         fd = os.open("f", os.O_WRONLY | os.O_CREAT)

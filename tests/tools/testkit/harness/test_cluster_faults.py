@@ -93,10 +93,10 @@ async def test_a_stop_is_orderly_a_kill_is_not_and_a_power_cut_is_silent(shardkv
     def is_silent():
         if isinstance(cluster, SimCluster):
             return not cluster._world._machine(A).up
-        monkeypatch.setattr(cut_file, "CUT_RULES", rules := [])
-        monkeypatch.setattr(cut_file, "OBSERVERS", [])
-        monkeypatch.setattr(cut_file, "ON_STARTED", [])
-        monkeypatch.setattr(cut_file, "SEEMS_FULL", [])
+        monkeypatch.setattr(cut_file, "LINK_FAULT_RULES", rules := [])
+        monkeypatch.setattr(cut_file, "FAILPOINT_OBSERVERS", [])
+        monkeypatch.setattr(cut_file, "NODE_STARTED_HOOKS", [])
+        monkeypatch.setattr(cut_file, "SIMULATED_DISK_FULL_CHECKS", [])
         assert cut_file.obey_cuts(cluster.folder, "server-0-0", print)
         return rules[0](cluster.addresses()[A], False) == inf
 
@@ -192,7 +192,7 @@ def test_cuts_of_a_test_that_is_gone_are_not_obeyed(tmp_path):
     shutil.copytree(tmp_path / "tested", tmp_path / "left")
     cuts.close()
     assert not cut_file.obey_cuts(tmp_path / "left", A, print)
-    assert not (cut_file.CUT_RULES or cut_file.OBSERVERS or cut_file.SEEMS_FULL)
+    assert not (cut_file.LINK_FAULT_RULES or cut_file.FAILPOINT_OBSERVERS or cut_file.SIMULATED_DISK_FULL_CHECKS)
 
 
 async def test_real_peers_refuse_what_they_cannot_do(tmp_path, autojump_clock):

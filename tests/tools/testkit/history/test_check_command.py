@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from shardkv.tools.cli.main import cli
-from shardkv.tools.testkit.history.history import FOREVER, OPS, BadHistory, Op, to_line
+from shardkv.tools.testkit.history.history import FOREVER, KV_OP_NAMES, BadHistory, Op, to_line
 from shardkv.tools.testkit.history.html_report import render_history
 from shardkv.tools.testkit.history.linearizability import judge
 from tests.support.histories import read_history
@@ -96,7 +96,7 @@ times = st.floats(0, 1e6, allow_nan=False)
 
 @pytest.mark.medium
 @given(
-    st.sampled_from(OPS),
+    st.sampled_from(KV_OP_NAMES),
     texts,
     texts,
     st.none() | st.integers(0, 9),

@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from shardkv.tools.testkit.history.history import FOREVER, Op
-from shardkv.tools.testkit.history.linearizability import MISSING, State, apply_known_op, apply_write, judge
+from shardkv.tools.testkit.history.linearizability import MISSING_KEY_STATE, State, apply_known_op, apply_write, judge
 from shardkv.tools.testkit.history.search import IMPOSSIBLE
 from tests.tools.testkit.history.call_budget import at_most_calls
 
@@ -96,7 +96,7 @@ def made(
     rng: random.Random, clients: int, count: int, *, maybe: float = 0.0, kinds: tuple[str, ...] = KINDS
 ) -> list[Op]:
     """A history of a store that is linearizable by construction: every operation takes effect at an instant inside it."""
-    state, free, ops = MISSING, [0.0] * clients, []
+    state, free, ops = MISSING_KEY_STATE, [0.0] * clients, []
     number = 0
     plans = []
     for _ in range(count):
@@ -201,7 +201,7 @@ def explained_by_brute_force(ops: list[Op]) -> bool:
                 return True
         return False
 
-    return go(frozenset(), frozenset(), MISSING)
+    return go(frozenset(), frozenset(), MISSING_KEY_STATE)
 
 
 @pytest.mark.medium

@@ -13,7 +13,7 @@ import pytest
 from shardkv.tools.testkit.history.history import FOREVER, NOT_TOLD, Op
 from shardkv.tools.testkit.history.html_report import render_history
 from shardkv.tools.testkit.history.linearizability import judge
-from shardkv.tools.testkit.history.transactions import FORBIDDEN, AppendModel
+from shardkv.tools.testkit.history.transactions import FORBIDDEN_ANOMALIES, AppendModel
 from tests.tools.testkit.history.call_budget import at_most_calls
 
 pytestmark = pytest.mark.virtual
@@ -54,7 +54,9 @@ ANOMALIES = {
 def test_an_anomaly_has_its_name(name: str) -> None:
     found = judge(ANOMALIES[name], AppendModel())
     assert name in [key.why[0] for key in found.failed], str(found)
-    allowed = [level for level, names in FORBIDDEN.items() if name not in (*names, "internal", "impossible read")]
+    allowed = [
+        level for level, names in FORBIDDEN_ANOMALIES.items() if name not in (*names, "internal", "impossible read")
+    ]
     for level in allowed:
         assert name not in [key.why[0] for key in judge(ANOMALIES[name], AppendModel(isolation=level)).failed]
 
@@ -98,14 +100,14 @@ def test_an_unknown_transaction_counts_as_a_whole_once_a_part_was_read() -> None
     assert judge(ops, AppendModel()).failed[0].why[0] == "G-single"
 
 
-@pytest.mark.parametrize("level", [*FORBIDDEN, "strict serializable"])
+@pytest.mark.parametrize("level", [*FORBIDDEN_ANOMALIES, "strict serializable"])
 def test_the_steps_of_a_transaction_keep_their_order(level: str) -> None:
     both, other = txn(append("x", 1), append("x", 2)), txn(append("x", 3))
     for ops in ([txn(r("x", 1), append("x", 1))], [both, other, txn(r("x", 2, 1, 3))], [both, txn(r("x", 2))]):
         assert judge(ops, AppendModel(isolation=level)).verdict == "illegal"
 
 
-@pytest.mark.parametrize("level", [*FORBIDDEN, "strict serializable"])
+@pytest.mark.parametrize("level", [*FORBIDDEN_ANOMALIES, "strict serializable"])
 def test_a_second_read_may_see_more_only_below_snapshot_isolation(level: str) -> None:
     ops = [txn(append("x", 1)), txn(r("x"), r("x", 1), append("x", 2), r("x", 1, 2))]
     assert judge(ops, AppendModel(isolation=level)).verdict == ("ok" if level.startswith("read") else "illegal")

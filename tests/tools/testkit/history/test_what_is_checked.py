@@ -161,7 +161,7 @@ def test_a_get_of_a_model_of_ones_own_is_checked(model):
 
 
 def test_a_history_is_limited_also_after_it_is_unpacked(monkeypatch):
-    monkeypatch.setattr(history_file, "BYTES_MAX", 500)
+    monkeypatch.setattr(history_file, "MAX_HISTORY_BYTES", 500)
     for data in (b" " * 501, gzip.compress(b" " * 501)):
         code, output = run(data)
         assert code == 2 and "at most 1 GiB" in output

@@ -5,7 +5,7 @@ from __future__ import annotations
 from shardkv.tools.testkit.powercut.disk import (
     BEGIN,
     END,
-    ROOT,
+    ROOT_NODE,
     Action,
     Disk,
     Mark,
@@ -25,7 +25,7 @@ SECTOR = 512
 class ManualRecording:
     def __init__(self) -> None:
         self.steps: list[Step] = []
-        self._nodes = ROOT
+        self._nodes = ROOT_NODE
         self._calls = 0
 
     def begin(self, *actions: Action) -> int:
@@ -39,10 +39,10 @@ class ManualRecording:
     def call(self, *actions: Action) -> None:
         self.end(self.begin(*actions))
 
-    def file(self, name: str, directory: int = ROOT) -> int:
+    def file(self, name: str, directory: int = ROOT_NODE) -> int:
         return self._create_node(name, directory, is_directory=False)
 
-    def directory(self, name: str, directory: int = ROOT) -> int:
+    def directory(self, name: str, directory: int = ROOT_NODE) -> int:
         return self._create_node(name, directory, is_directory=True)
 
     def _create_node(self, name: str, directory: int, *, is_directory: bool) -> int:
@@ -59,7 +59,7 @@ class ManualRecording:
     def sync(self, node: int) -> None:
         self.call(Sync(node))
 
-    def rename(self, old: str, new: str, node: int, directory: int = ROOT) -> None:
+    def rename(self, old: str, new: str, node: int, directory: int = ROOT_NODE) -> None:
         self.call(NameChanges(directory, ((old, None), (new, node))))
 
     def mark(self, text: str) -> None:

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from shardkv.tools.testkit.powercut.disk import ROOT, Contents, Disk, LossUnit, NameChanges, Sync, Write
+from shardkv.tools.testkit.powercut.disk import ROOT_NODE, Contents, Disk, LossUnit, NameChanges, Sync, Write
 from tests.tools.testkit.powercut.manual_recording import SECTOR, ManualRecording, sector
 
 
@@ -43,7 +43,7 @@ def test_a_synced_file_without_a_synced_name_may_be_gone_but_never_half_there() 
     tape.write(file, 0, b"x")
     tape.sync(file)
     assert files(tape.disk()) == {None, b"x"}
-    tape.sync(ROOT)
+    tape.sync(ROOT_NODE)
     assert files(tape.disk()) == {b"x"}
 
 
@@ -52,7 +52,7 @@ def test_a_large_write_tears_between_any_two_sectors() -> None:
     file = tape.file("a")
     tape.write(file, 0, sector("a") * 3)
     tape.sync(file)
-    tape.sync(ROOT)
+    tape.sync(ROOT_NODE)
     tape.write(file, 0, sector("b") * 3)
     assert files(tape.disk()) == {b"".join(s) for s in product((sector("a"), sector("b")), repeat=3)}
 
@@ -62,7 +62,7 @@ def test_writes_of_one_sector_keep_their_order_and_those_of_two_do_not() -> None
     file = tape.file("a")
     tape.write(file, 0, sector("a") * 2)
     tape.sync(file)
-    tape.sync(ROOT)
+    tape.sync(ROOT_NODE)
     tape.write(file, 0, b"1")
     tape.write(file, 1, b"2")
     tape.write(file, SECTOR, b"3")
@@ -75,7 +75,7 @@ def test_a_synced_descriptor_makes_its_own_bytes_durable_and_no_others() -> None
     file = tape.file("a")
     tape.write(file, 0, sector("a") * 2)
     tape.sync(file)
-    tape.sync(ROOT)
+    tape.sync(ROOT_NODE)
     tape.write(file, SECTOR, sector("b"))
     tape.write(file, 0, b"!", synced=True)
     assert files(tape.disk()) == {b"!" + sector("a")[1:] + tail for tail in (sector("a"), sector("b"))}
@@ -84,7 +84,7 @@ def test_a_synced_descriptor_makes_its_own_bytes_durable_and_no_others() -> None
 def test_a_synced_write_may_be_lost_until_it_returns() -> None:
     tape = ManualRecording()
     file = tape.file("a")
-    tape.sync(ROOT)
+    tape.sync(ROOT_NODE)
     call = tape.begin(Write(file, 0, b"x", synced=True))
     assert {found or None for found in files(tape.disk())} == {None, b"\0", b"x"}
     tape.end(call)
@@ -96,7 +96,7 @@ def test_a_sync_does_not_cover_a_write_that_ran_beside_it() -> None:
     file = tape.file("a")
     tape.write(file, 0, sector("a") * 2)
     tape.sync(file)
-    tape.sync(ROOT)
+    tape.sync(ROOT_NODE)
     beside = tape.begin(Write(file, 0, sector("b")))
     sync = tape.begin(Sync(file))
     tape.end(beside)
@@ -109,7 +109,7 @@ def test_a_rename_is_all_or_nothing() -> None:
     tape = ManualRecording()
     file = tape.file("new")
     tape.sync(file)
-    tape.sync(ROOT)
+    tape.sync(ROOT_NODE)
     tape.rename("new", "old", file)
     assert {tuple(name for name, _ in state) for state in every_state(tape.disk())} == {("new",), ("old",)}
 
@@ -118,7 +118,7 @@ def test_names_in_a_directory_that_was_not_synced_may_be_gone_though_the_directo
     tape = ManualRecording()
     folder = tape.directory("d")
     tape.file("f", folder)
-    tape.sync(ROOT)
+    tape.sync(ROOT_NODE)
     assert {tuple(name for name, _ in state) for state in every_state(tape.disk())} == {("d",), ("d", "d/f")}
 
 
@@ -129,7 +129,7 @@ def test_a_file_that_was_cut_off_shows_zeros_when_it_grows_again() -> None:
     tape.resize(file, 2)
     tape.resize(file, 4)
     tape.sync(file)
-    tape.sync(ROOT)
+    tape.sync(ROOT_NODE)
     assert files(tape.disk()) == {b"ab\0\0"}
 
 
@@ -145,7 +145,7 @@ def test_the_newest_versions_together_are_what_a_reader_sees(writes: list[tuple[
     disk = tape.disk()
     assert _whole(disk.surviving_tree({}).entries["a"]) == bytes(expected)
     tape.sync(file)
-    tape.sync(ROOT)
+    tape.sync(ROOT_NODE)
     assert files(tape.disk()) == {bytes(expected)}
 
 
@@ -171,7 +171,7 @@ def test_a_rename_into_another_directory_is_all_or_nothing_and_one_sync_is_enoug
     tape = ManualRecording()
     folders = tape.directory("d"), tape.directory("e")
     file = tape.file("a", folders[0])
-    for node in (ROOT, *folders):
+    for node in (ROOT_NODE, *folders):
         tape.sync(node)
     moved(tape, file, *folders)
     before, after = ("d", "d/a", "e"), ("d", "e", "e/b")
@@ -184,7 +184,7 @@ def test_a_rename_into_another_directory_is_all_or_nothing_and_one_sync_is_enoug
 def test_a_synced_rename_into_another_directory_leaves_no_older_name_behind() -> None:
     tape = ManualRecording()
     folders = tape.directory("d"), tape.directory("e")
-    tape.sync(ROOT)
+    tape.sync(ROOT_NODE)
     moved(tape, tape.file("a", folders[0]), *folders)
     tape.sync(folders[1])
     assert {tuple(name for name, _ in state) for state in every_state(tape.disk())} == {("d", "e", "e/b")}

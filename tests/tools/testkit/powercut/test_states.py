@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from shardkv.tools.testkit.powercut.campaign import (
-    PREFIXES_PER_TURN,
+    LOSSLESS_STATES_PER_ROUND,
     CrashState,
     RecordedProgram,
     candidate_states,
@@ -14,9 +14,9 @@ from shardkv.tools.testkit.powercut.campaign import (
     prioritize_states,
     run_campaign,
 )
-from shardkv.tools.testkit.powercut.disk import BEGIN, ROOT, Disk, Mark, NameChanges, Recording, Tree
+from shardkv.tools.testkit.powercut.disk import BEGIN, ROOT_NODE, Disk, Mark, NameChanges, Recording, Tree
 from shardkv.tools.testkit.powercut.program import OutputTracker
-from shardkv.tools.testkit.powercut.rules import MOST_TEARS, TOO_MUCH
+from shardkv.tools.testkit.powercut.rules import MAX_TORN_LENGTHS, TOO_MANY_STATES_REMARK
 from tests.tools.testkit.powercut.manual_recording import SECTOR, ManualRecording, sector
 
 
@@ -33,7 +33,7 @@ def saver(*, file_synced: bool = True, name_synced: bool = True, marked_last: bo
             tape.sync(file)
         tape.rename("new", "document", file)
         if name_synced:
-            tape.sync(ROOT)
+            tape.sync(ROOT_NODE)
         if marked_last:
             tape.mark(letter)
     return tape.recording()
@@ -72,7 +72,7 @@ def test_each_step_that_is_left_out_is_found(left_out: str) -> None:
 def test_the_power_is_not_cut_between_the_two_names_of_a_rename() -> None:
     tape = ManualRecording()
     folder, file = tape.directory("d"), tape.file("a")
-    tape.call(NameChanges(folder, (("b", file),), ROOT), NameChanges(ROOT, (("a", None),), folder))
+    tape.call(NameChanges(folder, (("b", file),), ROOT_NODE), NameChanges(ROOT_NODE, (("a", None),), folder))
     recording, disk, at = tape.recording(), Disk(), 0
     for state in sorted(candidate_states(recording)):
         for step in recording.steps[at : state.cut]:
@@ -87,7 +87,7 @@ def test_a_write_over_the_document_in_place_is_found_torn() -> None:
     file = tape.file("document")
     tape.write(file, 0, sector("a") * 3)
     tape.sync(file)
-    tape.sync(ROOT)
+    tape.sync(ROOT_NODE)
     tape.mark("a")
     tape.write(file, 0, sector("b") * 3)
     tape.sync(file)
@@ -124,7 +124,7 @@ def test_the_moments_at_which_something_is_owed_come_in_the_first_turns() -> Non
     recording = saver()
     cuts = [at for at, step in enumerate(recording.steps, 1) if isinstance(step.action, Mark) and step.moment is BEGIN]
     first = prioritize_states(recording, 1, {f"mark {cut}": [cut] for cut in cuts})
-    assert {state.cut for state in first[: PREFIXES_PER_TURN + 6 + len(cuts)]} >= set(cuts)
+    assert {state.cut for state in first[: LOSSLESS_STATES_PER_ROUND + 6 + len(cuts)]} >= set(cuts)
     assert sorted(first) == sorted(candidate_states(recording))
 
 
@@ -152,18 +152,18 @@ def test_a_campaign_is_complete_only_with_every_combination_also_after_the_last_
 def appending(sectors: int) -> ManualRecording:
     tape = ManualRecording()
     file = tape.file("log")
-    tape.sync(ROOT)
+    tape.sync(ROOT_NODE)
     tape.write(file, 0, sector("a") * sectors)
     return tape
 
 
 def test_a_small_sample_cuts_a_large_append_short_and_the_lengths_are_bounded() -> None:
-    tape = appending(4 * MOST_TEARS)
+    tape = appending(4 * MAX_TORN_LENGTHS)
     recording, disk = tape.recording(), tape.disk()
     state = next(state for state in prioritize_states(recording, 1)[:12] if state.kind == "short")
     data, size_bytes = disk.surviving_tree(state.surviving_versions(disk, recording, 1)).entries["log"]
-    assert data == b"a" * size_bytes and 0 < size_bytes < 4 * MOST_TEARS * SECTOR
-    assert max(disk.loss_units().values()) < 2 * MOST_TEARS and model_gaps(recording) == [TOO_MUCH]
+    assert data == b"a" * size_bytes and 0 < size_bytes < 4 * MAX_TORN_LENGTHS * SECTOR
+    assert max(disk.loss_units().values()) < 2 * MAX_TORN_LENGTHS and model_gaps(recording) == [TOO_MANY_STATES_REMARK]
     assert model_gaps(Recording("disk", recording.steps, before=len(recording.steps))) == []
 
 

@@ -144,7 +144,7 @@ async def the_controllers_are_lost(cluster: SimCluster) -> None:
     controllers = cluster.store
     assert isinstance(controllers, SimGroup)
     async with emptied(controllers, controllers.names, found="cluster", heal=True):
-        await trio.sleep(empty_peer.HEARD_S + 2)
+        await trio.sleep(empty_peer.LISTEN_FOR_GROUPS_S + 2)
         assert not controllers.peers, "it has made a disk"
         health = await status(cluster, cluster.group(1)._addresses)
         assert "group 1 has had shards" in health.empty["server-0-0"]
@@ -182,7 +182,7 @@ def test_a_first_start_in_any_order_makes_a_configuration_only_if_asked(seed: in
                 nursery.start_soon(partial(start_empty, group, peer, found=found, heal=True))
                 await trio.sleep(rng.choice((0, 0.01, 1)) * rng.random())
         await cluster.group(1).wait_leader()
-        await trio.sleep(empty_peer.HEARD_S + 3)
+        await trio.sleep(empty_peer.LISTEN_FOR_GROUPS_S + 3)
         assert await read(cluster) == ("served as empty" if found == "cluster" else "unavailable")
 
     simulate(body, seed=seed, tcp=True, limit_s=120)

@@ -7,7 +7,7 @@ import trio
 
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.peer.members import change_members
-from shardkv.raftlog.types import LEVEL
+from shardkv.raftlog.types import HIGHEST_LEVEL
 from shardkv.store.engine import CorruptRecord, StoreError
 from shardkv.testing import SimpleMachine
 from shardkv.tools.legacy.sim import GroupClient as OldClient
@@ -131,7 +131,7 @@ class Counter(SimpleMachine):
         return count
 
 
-@pytest.mark.parametrize("level", [2, LEVEL - 1])
+@pytest.mark.parametrize("level", [2, HIGHEST_LEVEL - 1])
 def test_a_users_machine_runs_at_the_level_of_an_earlier_release_also_for_the_first_client(level) -> None:
     async def body(world: SimWorld) -> None:
         group = start_group(world, Counter, 1, level=level)

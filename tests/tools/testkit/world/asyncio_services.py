@@ -26,7 +26,7 @@ import websockets
 from aiohttp import web
 
 from shardkv.testing import World
-from shardkv.tools.testkit.world.faults import USUAL
+from shardkv.tools.testkit.world.faults import DEFAULT_FAULT_KINDS
 
 NETWORK_ERRORS = (OSError, EOFError, aiohttp.ClientError, httpx.TransportError, websockets.WebSocketException)
 
@@ -156,7 +156,7 @@ def run_under_faults(name, seed):
     async def main():
         server = world.host("server", service.serve, backend="asyncio")
         world.host("client", client, backend="asyncio")
-        await world.inject_faults(6, kinds=(*USUAL, "slow-disk"), every_s=0.5, lasts_s=0.5)
+        await world.inject_faults(6, kinds=(*DEFAULT_FAULT_KINDS, "slow-disk"), every_s=0.5, lasts_s=0.5)
         await world.inject_faults(4, kinds=("crash", "kill"), every_s=1, lasts_s=0.2, overlap=seed % 2 == 0)
         before = len(confirmed)
         await trio.sleep(3)

@@ -6,7 +6,7 @@ import os
 from itertools import combinations, pairwise, product
 from random import Random
 
-from shardkv.tools.testkit.powercut.disk import ROOT, NameChanges
+from shardkv.tools.testkit.powercut.disk import ROOT_NODE, NameChanges
 from tests.tools.testkit.powercut.manual_recording import ManualRecording
 
 OLD = b"o" * 600
@@ -18,7 +18,7 @@ class BruteForce:
 
     def __init__(self):
         self.tape = ManualRecording()
-        self.folders = {"": ROOT, "d": self.tape.directory("d")}
+        self.folders = {"": ROOT_NODE, "d": self.tape.directory("d")}
         self.names, self.name_calls, self.durable, self.contents = {}, [], set(), {}
         for call in (("create", "a"), ("write", "a", 0, OLD), ("sync", "a"), ("sync", "")):
             self.do(*call)

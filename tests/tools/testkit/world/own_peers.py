@@ -16,7 +16,7 @@ from shardkv.peer.hardware import Hardware
 from shardkv.peer.host import run_peer
 from shardkv.peer.settings import PeerSettings
 from shardkv.raftlog.machine import StateMachine
-from shardkv.raftlog.recovery import ConfigAfter, recover
+from shardkv.raftlog.recovery import ConfigAfterReplay, recover
 from shardkv.raftlog.storage import LOG_TABLES, fill_log, fill_log_recovering
 from shardkv.raftlog.types import LogId
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
@@ -43,7 +43,7 @@ class InMemory(Hardware):
             fill_log(txn, spec.membership) if recover_to is None else fill_log_recovering(txn, recover_to)
 
     def open(
-        self, settings: PeerSettings, machine: StateMachine, damage: str, config_after: ConfigAfter | None
+        self, settings: PeerSettings, machine: StateMachine, damage: str, config_after: ConfigAfterReplay | None
     ) -> PeerDisk:
         log, state = map(MemoryEngine, self._disks)
         return PeerDisk(log, state, recover(log, state, self.wall_ms(), "", config_after))

@@ -26,7 +26,7 @@ import trio
 
 from shardkv.testing import HostCrashed, NotSimulated, World
 from shardkv.tools.testkit.world.asyncio import internals as asyncio_internals
-from shardkv.tools.testkit.world.base.tasks import Unending
+from shardkv.tools.testkit.world.base.tasks import UnkillableTask
 from tests.support.inner_pytest import run_sweep
 
 virtual_sleep = vars(time)["sleep"]  # only called in a world, where it takes no real time
@@ -148,7 +148,7 @@ def test_time_passes_while_a_task_polls_but_not_forever(monkeypatch):
             await asyncio.sleep(0)
         return task.result()
 
-    monkeypatch.setattr("shardkv.tools.testkit.world.asyncio.process.MOST_SPINS", 2000)
+    monkeypatch.setattr("shardkv.tools.testkit.world.asyncio.process.MAX_SPINS_WITHOUT_WAIT", 2000)
     assert run(polls, asyncio.to_thread(str, 1)) == "1"
     with pytest.raises(AssertionError, match=r"(?s)loop of app never waits.*polls \(.*test_asyncio.py"):
         run(polls, forever())
@@ -250,11 +250,11 @@ async def test_a_host_may_go_down_or_the_world_end_at_any_turn_of_its_start(worl
 def test_nothing_runs_after_the_write_at_which_a_sweep_crashes():
     async def test(world):
         async def program():
-            life = host._life
+            life = host._start_count
             _, writer = await asyncio.open_connection("echo", 7)
             with closing(writer):
                 writer.write(b"x")
-                alive.append(host._life == life)
+                alive.append(host._start_count == life)
 
         world.host("echo", serve_echo, backend="asyncio")
         await trio.sleep(1)
@@ -319,7 +319,7 @@ def test_a_task_that_outlives_its_host_is_an_error():
 
     world = World()
     host = world.host("app", program, backend="asyncio")
-    with pytest.raises(Unending):
+    with pytest.raises(UnkillableTask):
         world.run(trio.sleep, 1)
 
 

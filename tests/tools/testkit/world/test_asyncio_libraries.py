@@ -12,7 +12,7 @@ import pytest
 import trio
 
 import shardkv
-from shardkv.client.background import closing
+from shardkv.client.background import closing_clients
 from shardkv.testing import World, settle, start_cluster
 from tests.support.campaigns import CAMPAIGN
 
@@ -82,7 +82,7 @@ def test_our_client_against_a_simulated_cluster(seed):
         assert len(one) > before[0] and len(two) > before[1]
         await host.run(check, cluster, one + two)
 
-    world, others = World(seed, limit_s=100), set(closing())
+    world, others = World(seed, limit_s=100), set(closing_clients())
     world.run(main)
-    assert closing() <= others
+    assert closing_clients() <= others
     assert not [line for line in world.report() if "unhandled" in line]

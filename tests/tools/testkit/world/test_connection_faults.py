@@ -12,11 +12,11 @@ from contextlib import suppress
 import pytest
 import trio
 
-from shardkv.tools.common.fault_names import OF_CONNECTIONS, resolve_fault_kinds
+from shardkv.tools.common.fault_names import CONNECTION_FAULTS, resolve_fault_kinds
 from shardkv.tools.pytest_plugin.options import parse_crash_points
 from shardkv.tools.testkit.world import LinkConditions, World
-from shardkv.tools.testkit.world.faults import FAULTS, USUAL, Fault, Plan, shrink_plan
-from shardkv.tools.testkit.world.sweeps.sweep_run import KINDS, PlannedFault, SweepRun
+from shardkv.tools.testkit.world.faults import DEFAULT_FAULT_KINDS, FAULTS, Fault, Plan, shrink_plan
+from shardkv.tools.testkit.world.sweeps.sweep_run import SWEEP_FAULT_KINDS, PlannedFault, SweepRun
 from tests.support.inner_pytest import run_one_play, run_sweep
 
 
@@ -110,11 +110,11 @@ async def test_a_server_gets_no_reset_from_a_client_that_gives_up_connecting(wor
     assert await server.run(serve) == b""
 
 
-SEEN = dict(zip(OF_CONNECTIONS, ("ECONNRESET", "silent", "full", "EHOSTUNREACH", "no name"), strict=True))
+SEEN = dict(zip(CONNECTION_FAULTS, ("ECONNRESET", "silent", "full", "EHOSTUNREACH", "no name"), strict=True))
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("kind", OF_CONNECTIONS)
+@pytest.mark.parametrize("kind", CONNECTION_FAULTS)
 @pytest.mark.parametrize("victim", ["server", "test"])
 async def test_a_random_fault_reaches_short_connections_and_ends(world, kind, victim) -> None:
     async def keep_asking(name):
@@ -141,9 +141,9 @@ async def test_a_random_fault_reaches_short_connections_and_ends(world, kind, vi
 
 def test_the_default_kinds_are_those_of_earlier_releases() -> None:
     cuts = ("isolate", "minority", "ring", "one-way", "split", "clients")
-    assert ("crash", "kill", "pause", "clock", "loss", "slow", *cuts) == USUAL
+    assert ("crash", "kill", "pause", "clock", "loss", "slow", *cuts) == DEFAULT_FAULT_KINDS
     assert resolve_fault_kinds("all", FAULTS) == (
-        *USUAL,
+        *DEFAULT_FAULT_KINDS,
         "slow-disk",
         "disk-full",
         "disk-error",
@@ -177,7 +177,7 @@ async def one_request(world, seen):
     seen.append(await ask())
 
 
-@pytest.mark.parametrize("kind", OF_CONNECTIONS)
+@pytest.mark.parametrize("kind", CONNECTION_FAULTS)
 def test_a_sweep_tries_a_kind_before_and_after_each_packet(kind) -> None:
     sweep = run_sweep(one_request, seen := [], hosts=["server"], kinds=[kind])
     points = {"reset": 7, "dns-error": 1, "silent-links": 5, "clogged-links": 4}.get(kind, 6)
@@ -245,7 +245,7 @@ def test_shrinking_keeps_a_host_without_which_the_test_fails_anyway() -> None:
 
 
 def test_the_option_for_one_point_knows_all_kinds() -> None:
-    assert all(parse_crash_points(f"3:{kind}") for kind in KINDS if kind != "crash")
+    assert all(parse_crash_points(f"3:{kind}") for kind in SWEEP_FAULT_KINDS if kind != "crash")
 
 
 @pytest.mark.parametrize("backend", ["trio", "asyncio"])

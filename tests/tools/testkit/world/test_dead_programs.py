@@ -104,13 +104,13 @@ def test_it_takes_no_port_and_sees_no_ordinary_error() -> None:
 def test_it_does_not_go_on_behind_a_wait_that_had_ended() -> None:
     async def main(world):
         async def program():
-            life = host._life
+            life = host._start_count
             for _ in range(2):
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(trio.lowlevel.checkpoint)
                     await trio.lowlevel.checkpoint()
-                    lives.append((life, host._life))
-                lives.append((life, host._life))
+                    lives.append((life, host._start_count))
+                lives.append((life, host._start_count))
 
         host = world.host("a", program)
         for count in range(30):

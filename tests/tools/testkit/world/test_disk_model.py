@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from shardkv.tools.testkit.world.disk.model import ALL, DirectoryTree, File, NameChange
+from shardkv.tools.testkit.world.disk.model import KEEP_ALL, DirectoryTree, File, NameChange
 from shardkv.tools.testkit.world.disk.states import DiskStates, UnsyncedChanges
 
 
@@ -28,9 +28,9 @@ def after_each_power_cut(*, synced: bool) -> set[bytes]:
     for _, state in DiskStates(UnsyncedChanges(replaced(synced=synced)), rng):
         names = replaced(synced=synced)
         left = UnsyncedChanges(names).surviving_content(state)
-        names.crash(rng, ALL, state.lost)
+        names.crash(rng, KEEP_ALL, state.lost)
         file = names.root.names["data"]
-        file.crash(rng, ALL, left.get(file))
+        file.crash(rng, KEEP_ALL, left.get(file))
         found.add(file.read(0, file.size_bytes))
     return found
 

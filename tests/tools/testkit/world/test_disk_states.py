@@ -10,7 +10,7 @@ import pytest
 
 from shardkv.testing import HostCrashed, check_crashes
 from shardkv.tools.testkit.powercut.campaign import model_gaps
-from shardkv.tools.testkit.powercut.rules import ONE_SIDED
+from shardkv.tools.testkit.powercut.rules import ONE_SIDED_RENAME_REMARK
 from tests.support.inner_pytest import run_sweep
 from tests.tools.testkit.world.brute_force import after, do, files_in, prepare, random_program
 
@@ -55,7 +55,9 @@ def test_the_models_agree_on_growth_and_on_renames_between_folders(calls, has_ga
         check=lambda returned: tried[returned].add(files_in(Path())),
     )
     assert tried[True] == model.states() == model.states_of_powercut()
-    assert summary.split("; not tried: ")[1:] == model_gaps(model.tape.recording()) == [ONE_SIDED] * has_gap
+    assert (
+        summary.split("; not tried: ")[1:] == model_gaps(model.tape.recording()) == [ONE_SIDED_RENAME_REMARK] * has_gap
+    )
 
 
 @pytest.mark.medium
@@ -91,7 +93,9 @@ def test_a_sample_begins_with_all_lost_all_kept_and_single_names() -> None:
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("limit", ["host.SWEPT_VERSIONS", "disk.model.REPLACED_PAGES", "disk.states.TORN_PAGES"])
+@pytest.mark.parametrize(
+    "limit", ["host.MAX_PAGE_VERSIONS_IN_SWEEP", "disk.model.MAX_DELETED_FILE_PAGES", "disk.states.MAX_PAGES_TO_TEAR"]
+)
 def test_a_limit_of_the_model_is_named(limit, monkeypatch) -> None:
     def program():
         for name in "abc":

@@ -11,9 +11,13 @@ import pytest
 import trio
 
 from shardkv.tools.testkit.world.sweeps import sweep as sweeps
-from shardkv.tools.testkit.world.sweeps.file_points import IN_A_RUN, NO_KILLS
-from shardkv.tools.testkit.world.sweeps.sweep_run import AT_FILES, ONLY_OWN_CUTS, SweepRun
-from shardkv.tools.testkit.world.sweeps.thread_points import ABANDONED, IN_A_THREAD
+from shardkv.tools.testkit.world.sweeps.file_points import KILL_DURING_RUN_REMARK, KILL_NOT_IN_KINDS_REMARK
+from shardkv.tools.testkit.world.sweeps.sweep_run import (
+    FILE_CALL_POINT_SERIES,
+    UNTRIED_CUTS_AFTER_KILL_REMARK,
+    SweepRun,
+)
+from shardkv.tools.testkit.world.sweeps.thread_points import ABANDONABLE_THREAD_REMARK, SYNC_IN_SAME_THREAD_REMARK
 from tests.support.inner_pytest import run_one_play, run_pytest, run_sweep, run_test_file
 from tests.support.pages import ROOT
 from tests.tools.testkit.world import record_servers
@@ -40,18 +44,18 @@ def test_the_marker_of_the_chapter_fails_exactly_the_wrong_servers(bug, backend,
 @pytest.mark.parametrize("kind", ["crash", "reset"])
 def test_a_sweep_without_kills_names_the_gap(kind) -> None:
     sweep = run_sweep(keeps_records, TRUSTS_ITS_FILES, kinds=[kind])
-    assert not sweep.failures and sweep.gaps == {NO_KILLS}
+    assert not sweep.failures and sweep.gaps == {KILL_NOT_IN_KINDS_REMARK}
 
 
 def test_the_report_names_the_paused_thread() -> None:
     (cause,) = run_sweep(keeps_records, EARLY_RETRY, kinds=["pause"]).causes()
-    assert "a thread of server is paused for up to 65 s before it calls sync, at record_servers.py" in cause.play.fault
+    assert "a thread of server is paused for up to 65 s before it calls sync, at record_servers.py" in cause.run.fault
 
 
 def test_only_a_sweep_of_recoveries_adds_a_power_cut_of_its_own_after_a_kill() -> None:
     test = partial(keeps_records, bug=TRUSTS_ITS_FILES, crashes=False)
     sweep = run_sweep(test, kinds=["crash", "kill"])
-    assert not sweep.failures and ONLY_OWN_CUTS in sweep.gaps
+    assert not sweep.failures and UNTRIED_CUTS_AFTER_KILL_REMARK in sweep.gaps
     ((play, _),) = run_sweep(test, kinds=["crash", "kill"], recovery=True, most_failures=1).failures
     assert re.fullmatch(r"k\d:kill,\d:lost", str(play))
 
@@ -93,11 +97,15 @@ def test_a_test_that_is_not_deterministic_after_a_kill_only_has_a_gap() -> None:
         host.crash()
 
     sweep = run_sweep(test, count(1), kinds=["kill"])
-    assert not sweep.problem and sweep.gaps == {sweeps.DIFFERS} and "0 of 3 power cuts" in sweep.summary()
+    assert (
+        not sweep.problem
+        and sweep.gaps == {sweeps.NONDETERMINISTIC_TEST_REMARK}
+        and "0 of 3 power cuts" in sweep.summary()
+    )
 
 
 def test_the_states_of_a_large_write_do_not_crowd_out_the_kills(monkeypatch) -> None:
-    monkeypatch.setattr(sweeps, "RUNS", 20)
+    monkeypatch.setattr(sweeps, "DEFAULT_RUN_BUDGET", 20)
     summary = run_sweep(note_what_is_left, {}, 8000, kinds=["crash", "kill"]).summary()
     assert "3 of 3 power cuts after a kill or pause, a sample of" in summary
 
@@ -109,7 +117,7 @@ def test_no_kill_strikes_at_a_file_call_while_the_test_runs_something_there(back
         await world.host("server", save_once, backend=backend).run((trio if backend == "trio" else asyncio).sleep, 1)
 
     run_one_play(play := SweepRun((), kinds=["kill"]), test, seed=seed)
-    assert not play.points(AT_FILES) and play.gaps == {IN_A_RUN}
+    assert not play.points(FILE_CALL_POINT_SERIES) and play.gaps == {KILL_DURING_RUN_REMARK}
 
 
 def test_only_a_thread_that_syncs_for_a_request_is_paused() -> None:
@@ -137,8 +145,11 @@ def test_only_a_thread_that_syncs_for_a_request_is_paused() -> None:
         await trio.sleep(0.1)
 
     run_one_play(play := SweepRun((), kinds=["pause"]), test)
-    (number,) = play.points_to_try(series=AT_FILES)
-    assert ".save, at" in play.points(AT_FILES)[number - 1].where and {IN_A_THREAD, ABANDONED} <= play.gaps
+    (number,) = play.points_to_try(series=FILE_CALL_POINT_SERIES)
+    assert (
+        ".save, at" in play.points(FILE_CALL_POINT_SERIES)[number - 1].where
+        and {SYNC_IN_SAME_THREAD_REMARK, ABANDONABLE_THREAD_REMARK} <= play.gaps
+    )
 
 
 def test_a_sync_after_a_message_that_gets_no_reply_is_a_gap() -> None:

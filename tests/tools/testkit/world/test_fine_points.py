@@ -10,14 +10,14 @@ import trio
 import trustme
 
 from shardkv.tools.testkit.world import LinkConditions
-from shardkv.tools.testkit.world.sweeps.sweep_run import PAUSE_S, PlannedFault, SweepRun
+from shardkv.tools.testkit.world.sweeps.sweep_run import PAUSE_DURATION_S, PlannedFault, SweepRun
 from tests.support.inner_pytest import run_one_play, run_sweep, run_test_file
 from tests.tools.testkit.world.real_faults.programs import NETWORK, echo
 
 RARELY = 1e-9
 
 
-async def ask(world, seen, split=RARELY, deadline_s=2 * PAUSE_S):
+async def ask(world, seen, split=RARELY, deadline_s=2 * PAUSE_DURATION_S):
     """Note the run's fault, and each piece of the reply."""
     world.net.conditions = LinkConditions(split=split)
     world.host("server", trio.serve_tcp, echo, 7)

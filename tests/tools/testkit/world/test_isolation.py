@@ -21,7 +21,7 @@ import pytest
 import trio
 
 from shardkv.tools.testkit.world import NotSimulated, World
-from shardkv.tools.testkit.world.base.system import WALL_S
+from shardkv.tools.testkit.world.base.system import START_WALL_TIME_S
 
 DAY_S = 86400
 
@@ -70,7 +70,7 @@ def test_so_is_one_that_was_kept_between_two_worlds(generation):
     kept = datetime.now
     if generation is not None:
         gc.collect(generation)
-    assert World().run(main, kept) == World().run(main, kept) == WALL_S
+    assert World().run(main, kept) == World().run(main, kept) == START_WALL_TIME_S
     assert kept.__self__ is datetime and abs(kept().timestamp() - time.time()) < DAY_S
 
 
@@ -174,7 +174,7 @@ print(World().run(use), trio.run(use) != World().run(use))
 @pytest.mark.slow
 def test_libraries_that_first_meet_datetime_in_a_world_work_there_and_afterwards():
     done = subprocess.run([sys.executable, "-c", LIBRARIES], capture_output=True, text=True)
-    assert done.stdout == f"{WALL_S} True\n", done.stderr
+    assert done.stdout == f"{START_WALL_TIME_S} True\n", done.stderr
 
 
 def wait_in_a_queue():

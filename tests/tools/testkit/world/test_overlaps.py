@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from shardkv.testing import World
-from shardkv.tools.testkit.world.faults import USUAL, Plan
+from shardkv.tools.testkit.world.faults import DEFAULT_FAULT_KINDS, Plan
 from tests.tools.testkit.world.overlaps import catching_seeds, forgotten_vote, run_seed, unsynced_recovery
 
 pytestmark = pytest.mark.virtual
@@ -17,7 +17,7 @@ CATCHING = {forgotten_vote: [9, 39], unsynced_recovery: [1, 6, 8]}
 """Some seeds that catch each mistake. If a change of the faults moves them, the campaign below shows new ones."""
 
 
-def played(kinds=USUAL, plan=None) -> World:
+def played(kinds=DEFAULT_FAULT_KINDS, plan=None) -> World:
     """Only a and b may be hit."""
     world = World(plan=plan)
     for name in "abc":

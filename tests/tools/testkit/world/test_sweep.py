@@ -15,7 +15,7 @@ import trio
 
 from shardkv.testing import HostCrashed, World
 from shardkv.tools.pytest_plugin.options import parse_crash_points
-from shardkv.tools.testkit.world.disk.model import LOSSES
+from shardkv.tools.testkit.world.disk.model import NAMED_CRASH_LOSSES
 from shardkv.tools.testkit.world.sweeps.sweep_run import SweepRun
 from tests.support.inner_pytest import run_one_play, run_pytest, run_sweep, run_test_file
 
@@ -82,7 +82,7 @@ def test_what_the_last_file_call_leaves_is_tried_however_the_test_ends(how, endi
         assert (host.folder / "note").read_text() in ("old", "new")
 
     sweep = run_sweep(test)
-    assert sweep.causes()[0].play.added_faults == ("crash" not in ending)
+    assert sweep.causes()[0].run.added_faults == ("crash" not in ending)
     play = min((play for play, _ in sweep.failures if play.added_faults), key=SweepRun.size)
     assert play.struck[0].where.startswith(" after its file call")
     assert ("add `host.crash()`" in sweep.summary()) == ("crash" not in ending and how != "run")
@@ -330,7 +330,9 @@ def test_calls_that_cannot_be_points_are_named() -> None:
 
 
 def test_the_option_knows_each_loss() -> None:
-    assert [parse_crash_points(f"1:{loss}") for loss in LOSSES] == [f"1:{loss}" for loss in LOSSES]
+    assert [parse_crash_points(f"1:{loss}") for loss in NAMED_CRASH_LOSSES] == [
+        f"1:{loss}" for loss in NAMED_CRASH_LOSSES
+    ]
 
 
 def test_a_purpose_gives_the_same_numbers_at_each_call() -> None:

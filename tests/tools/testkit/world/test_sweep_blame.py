@@ -9,7 +9,13 @@ import trio
 
 from shardkv.testing import HostCrashed
 from shardkv.tools.testkit.world.sweeps import sweep as sweeps
-from shardkv.tools.testkit.world.sweeps.sweep_run import NO_LOSS_NEEDED, OWN_CUT, PAUSE_S, PlannedFault, SweepRun
+from shardkv.tools.testkit.world.sweeps.sweep_run import (
+    NO_LOSS_NEEDED,
+    PAUSE_DURATION_S,
+    POINT_AT_TESTS_OWN_CRASH,
+    PlannedFault,
+    SweepRun,
+)
 from tests.support.inner_pytest import run_one_play, run_sweep
 from tests.tools.testkit.world.record_servers import NO_DIRECTORY_SYNC, keeps_records
 
@@ -48,9 +54,9 @@ async def call(host, timeout_s=1):
 def test_the_tests_own_power_cut_leads_the_report(limits) -> None:
     sweep = run_sweep(keeps_records, NO_DIRECTORY_SYNC, kinds=ALL_FOUR, **limits)
     (cause,) = sweep.causes()
-    assert cause.play is sweep.failures[0][0]
-    assert next(cause.play.explanation()).startswith(f"server crashes{OWN_CUT}")
-    assert repeat(cause.play, keeps_records, NO_DIRECTORY_SYNC).error
+    assert cause.run is sweep.failures[0][0]
+    assert next(cause.run.explanation()).startswith(f"server crashes{POINT_AT_TESTS_OWN_CRASH}")
+    assert repeat(cause.run, keeps_records, NO_DIRECTORY_SYNC).error
 
 
 @pytest.mark.parametrize("limits", [{"most_failures": 1}, {"runs": 20}])
@@ -70,7 +76,7 @@ def test_an_added_fault_is_not_blamed_if_a_later_state_of_the_own_power_cut_is_e
     sweep = run_sweep(test, kinds=ALL_FOUR, **limits)
     assert sweep.failures[0][0].added_faults == 1
     (cause,) = sweep.causes()
-    assert cause.play.added_faults == 0 and repeat(cause.play, test).error
+    assert cause.run.added_faults == 0 and repeat(cause.run, test).error
 
 
 def test_each_passing_state_of_the_own_power_cut_has_its_recovery_swept_when_an_added_fault_fails() -> None:
@@ -106,11 +112,11 @@ def test_the_report_of_a_pause_shows_no_loss_that_the_failure_does_not_need(seed
         host = world.host("server", serve, handle)
         await call("server", 100)
         host.crash()
-        if world.now() > PAUSE_S:
+        if world.now() > PAUSE_DURATION_S:
             raise AssertionError("late")  # `assert` would put the time into the message, which names the cause here
 
     (cause,) = run_sweep(test, kinds=["crash", "pause"], most_failures=1, seed=seed).causes()
-    assert "is paused" in cause.play.fault and not any(crash.result for crash in cause.play.crashes)
+    assert "is paused" in cause.run.fault and not any(crash.result for crash in cause.run.crashes)
 
 
 @pytest.mark.slow
@@ -131,7 +137,7 @@ def test_the_losses_after_a_fault_are_reported_only_if_the_failure_needs_them(ki
             raise AssertionError("wrong")
 
     (cause,) = run_sweep(test, kinds=["crash", kind], most_failures=1).causes()
-    assert any(crash.result for crash in cause.play.crashes) and repeat(cause.play, test).error
+    assert any(crash.result for crash in cause.run.crashes) and repeat(cause.run, test).error
     report = "\n".join(cause.lines())
     assert ("after the crash: log" in report) == needs_loss
     assert (NO_LOSS_NEEDED in report) != needs_loss
@@ -142,7 +148,7 @@ def test_without_crash_the_own_power_cut_is_no_point_but_the_summary_suspects_it
         return run_sweep(keeps_records, NO_DIRECTORY_SYNC, kinds=["kill"], most_failures=1, seed=seed)
 
     sweep = next(sweep for sweep in map(sweep_with, range(1, 20)) if not sweep.first.error)
-    assert sweep.causes()[0].play.fault and sweeps.OWN_CUT_ALONE in sweep.summary()
+    assert sweep.causes()[0].run.fault and sweeps.OWN_CRASH_ALONE_REMARK in sweep.summary()
 
 
 async def logs_a_request(world, size, left):
@@ -171,7 +177,7 @@ def one_later_cut(monkeypatch):
 @pytest.mark.parametrize("size", [600, 60_000])
 def test_the_states_after_a_kill_are_few_and_keep_their_names(size, one_later_cut) -> None:
     sweep = run_sweep(logs_a_request, size, few := {}, kinds=["kill"])
-    assert sweep.has_taken_shortcuts and sweeps.TORN_FILES in sweep.summary()
+    assert sweep.has_taken_shortcuts and sweeps.UNTRIED_TORN_FILES_REMARK in sweep.summary()
     states = {name: files for name, files in few.items() if "," in name}
     (torn,) = (states.pop(name) for name in list(states) if name.endswith("torn1"))
     assert torn.keys() == {"log", "other"} and not {b"", b"x" * size} & set(torn.values())
@@ -200,9 +206,9 @@ def test_retries_that_multiply_are_held_back_but_the_pause_keeps_its_length() ->
     ends = []
     test_args = (requests := [], lambda world: ends.append(world.now()))
     sweep = run_sweep(forwards_to_a_backend, *test_args, hosts=["backend"], kinds=["pause"], most=3)
-    assert not sweep.failures and sweep.has_taken_shortcuts and sweeps.HELD_RETRIES in sweep.summary()
-    assert max(ends) > PAUSE_S
-    assert sweeps.MOST_RETRIES < max(map(requests.count, set(requests))) < 2 * sweeps.MOST_RETRIES
+    assert not sweep.failures and sweep.has_taken_shortcuts and sweeps.HELD_RETRIES_REMARK in sweep.summary()
+    assert max(ends) > PAUSE_DURATION_S
+    assert sweeps.MAX_RETRIES_IN_PAUSE < max(map(requests.count, set(requests))) < 2 * sweeps.MAX_RETRIES_IN_PAUSE
 
 
 @pytest.mark.slow
@@ -217,14 +223,14 @@ def test_a_failure_with_retries_held_back_counts_only_if_its_command_repeats_it(
         host.crash()
         held.append(world._sweep.has_held_retries)
         is_lost = len(world._sweep.cuts) == 2 and not (host.folder / "log").exists()
-        assert not (is_lost and world.now() > PAUSE_S and (fails_anyway or held[-1])), "late"
+        assert not (is_lost and world.now() > PAUSE_DURATION_S and (fails_anyway or held[-1])), "late"
 
     held = []
     sweep = run_sweep(test, kinds=["pause"], most=3)
     assert any(held) and not sweep.problem and bool(sweep.failures) == fails_anyway
     for cause in sweep.causes():
-        assert re.fullmatch(r"\d+:pause,1:lost", str(cause.play)) and not cause.play.has_held_retries
-        assert repeat(cause.play, test).error
+        assert re.fullmatch(r"\d+:pause,1:lost", str(cause.run)) and not cause.run.has_held_retries
+        assert repeat(cause.run, test).error
 
 
 @pytest.mark.slow

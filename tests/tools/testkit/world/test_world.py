@@ -224,7 +224,7 @@ def test_a_task_that_never_sleeps_is_found(monkeypatch: pytest.MonkeyPatch) -> N
         while True:
             await trio.lowlevel.checkpoint()
 
-    monkeypatch.setattr("shardkv.tools.testkit.world.world.MOST_TURNS", 1000)
+    monkeypatch.setattr("shardkv.tools.testkit.world.world.MAX_STEPS_WITHOUT_TIME", 1000)
     with pytest.raises(AssertionError, match=r"stands still: .* test: .*busy \(.*test_world.py:\d+\)"):
         World().run(busy)
 

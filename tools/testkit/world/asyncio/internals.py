@@ -17,7 +17,7 @@ from typing import Any
 
 from shardkv.tools.testkit.world.base.current import NotSimulated
 
-_SKIPPED = SimpleNamespace(_cancelled=True)
+_CANCELLED_DUMMY_HANDLE = SimpleNamespace(_cancelled=True)
 
 
 class _ReadyQueue(deque[Any]):
@@ -34,7 +34,7 @@ class _ReadyQueue(deque[Any]):
 
     def popleft(self) -> Any:
         self._loop.due.append(super().popleft())
-        return _SKIPPED
+        return _CANCELLED_DUMMY_HANDLE
 
 
 class SteppedLoop(BaseSelectorEventLoop):

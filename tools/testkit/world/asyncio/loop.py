@@ -19,18 +19,18 @@ import trio
 from outcome import acapture
 
 from shardkv.tools.testkit.world.asyncio import internals
-from shardkv.tools.testkit.world.asyncio.patches import OWN_LOOP, loops, seeded_hash
+from shardkv.tools.testkit.world.asyncio.patches import USE_HOST_LOOP_HINT, loops, seeded_hash
 from shardkv.tools.testkit.world.asyncio.selector import Selector
 from shardkv.tools.testkit.world.asyncio.threads import SimThreadPool, resolve_future
 from shardkv.tools.testkit.world.base.current import HOST, active, refuse
-from shardkv.tools.testkit.world.base.patches import NO_PROCESSES
+from shardkv.tools.testkit.world.base.patches import NO_PROCESSES_HINT
 from shardkv.tools.testkit.world.base.system import System
 from shardkv.tools.testkit.world.base.tasks import hide_current_task
 from shardkv.tools.testkit.world.net.ports import Ports
 
 Args = TypeVarTuple("Args")
 
-THREADS = 32
+DEFAULT_POOL_THREADS = 32
 """The size of the default thread pool. Python's own depends on the number of CPUs, which must not influence a seeded
 run."""
 
@@ -88,15 +88,15 @@ class Loop(internals.SteppedLoop):
         """
         self._failed: WeakKeyDictionary[asyncio.Task[Any], None] = WeakKeyDictionary()
         self._is_quiet = False
-        self._executor = ThreadPoolExecutor(THREADS)
-        self._ties: tuple[float, dict[float, float]] = -inf, {}
+        self._executor = ThreadPoolExecutor(DEFAULT_POOL_THREADS)
+        self._latest_deadlines: tuple[float, dict[float, float]] = -inf, {}
         """The time of the last `call_later`, and for each delay the latest deadline that was assigned at that time."""
         loops[self] = None
 
     # --- for programs: see `asyncio.AbstractEventLoop` ---------------------------------------------------------------
 
-    run_forever = run_until_complete = stop = _refusing_method("running or stopping the event loop", OWN_LOOP)
-    subprocess_exec = subprocess_shell = _refusing_method("a subprocess", NO_PROCESSES)
+    run_forever = run_until_complete = stop = _refusing_method("running or stopping the event loop", USE_HOST_LOOP_HINT)
+    subprocess_exec = subprocess_shell = _refusing_method("a subprocess", NO_PROCESSES_HINT)
     create_unix_connection = create_unix_server = _refusing_method("a Unix socket", "use TCP or UDP")
     connect_read_pipe = connect_write_pipe = _refusing_method("a pipe in asyncio", "use socket.socketpair")
 
@@ -129,9 +129,9 @@ class Loop(internals.SteppedLoop):
         Timers with equal delays fire in the order in which they were set, as they do on a real clock, which advances
         between the calls.
         """
-        if self._ties[0] != self.time():
-            self._ties = self.time(), {}
-        now, latest = self._ties
+        if self._latest_deadlines[0] != self.time():
+            self._latest_deadlines = self.time(), {}
+        now, latest = self._latest_deadlines
         latest[delay] = nextafter(latest[delay], inf) if delay in latest else now + delay
         return self.call_at(latest[delay], callback, *args, context=context)
 
@@ -273,7 +273,7 @@ class Loop(internals.SteppedLoop):
         self._is_quiet = True
 
     def _report_task_error(self, error: BaseException, task: object) -> None:
-        self.host.doubts.note_error(error, getattr(task, "_failed_s", self.host.simulation.clock.now))
+        self.host.fidelity_warnings.note_error(error, getattr(task, "_failed_s", self.host.simulation.clock.now))
 
     def unretrieved_errors(self) -> list[tuple[BaseException, float]]:
         """Return the errors of failed tasks that nobody has awaited so far, each with the time of the failure. asyncio has

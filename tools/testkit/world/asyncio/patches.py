@@ -21,12 +21,18 @@ from shardkv.tools.testkit.world.base.current import active, host_or_none, refus
 from shardkv.tools.testkit.world.base.import_hooks import AttributePatch, ModulePatches
 from shardkv.tools.testkit.world.base.patches import patch_class_attribute, patch_function, refusing_stub
 
-OWN_LOOP = 'give the async function to world.host(..., backend="asyncio"), which has its own loop'
-NEEDS_ASYNCIO = (
+USE_HOST_LOOP_HINT = 'give the async function to world.host(..., backend="asyncio"), which has its own loop'
+NEEDS_ASYNCIO_HINT = (
     'This code ran on Trio. Run it on a host with an asyncio loop: world.host(name, ..., backend="asyncio").'
 )
-NO_LOOP = ("no running event loop", "There is no current event loop", "trio.run received unrecognized yield")
-NEEDS_TRIO = 'This code needs Trio, but ran on a host with backend="asyncio". Call it from the test, or on a Trio host.'
+NO_EVENT_LOOP_MESSAGES = (
+    "no running event loop",
+    "There is no current event loop",
+    "trio.run received unrecognized yield",
+)
+NEEDS_TRIO_HINT = (
+    'This code needs Trio, but ran on a host with backend="asyncio". Call it from the test, or on a Trio host.'
+)
 
 
 def add_backend_hint(error: BaseException) -> None:
@@ -38,9 +44,9 @@ def add_backend_hint(error: BaseException) -> None:
     modules = [str(frame.f_globals.get("__name__")) for frame, _ in traceback.walk_tb(error.__traceback__)]
     if any(module.endswith("world.asyncio.process") for module in modules):
         if str(error).startswith(("must be called from async context", "Task got bad yield")):
-            error.add_note(NEEDS_TRIO)
-    elif str(error).startswith(NO_LOOP) or "asyncio.events" in modules:
-        error.add_note(NEEDS_ASYNCIO)
+            error.add_note(NEEDS_TRIO_HINT)
+    elif str(error).startswith(NO_EVENT_LOOP_MESSAGES) or "asyncio.events" in modules:
+        error.add_note(NEEDS_ASYNCIO_HINT)
 
 
 _hashes: dict[int, tuple[int, object]] = {}
@@ -86,10 +92,12 @@ def _refuse_other_loop(what: str, /, *args: object, **options: object) -> NoRetu
     for coroutine in filter(inspect.iscoroutine, args):
         coroutine.close()  # or Python would add a warning
     if (host := host_or_none()) is not None and not host.on_asyncio:
-        error = OSError(errno.EBADF, f"{what} is not simulated: {OWN_LOOP}")  # programs of 0.6.0 may catch this
-        error.add_note(NEEDS_ASYNCIO)
+        error = OSError(
+            errno.EBADF, f"{what} is not simulated: {USE_HOST_LOOP_HINT}"
+        )  # programs of 0.6.0 may catch this
+        error.add_note(NEEDS_ASYNCIO_HINT)
         raise error
-    raise refuse(what, OWN_LOOP)
+    raise refuse(what, USE_HOST_LOOP_HINT)
 
 
 def _as_completed(fs: Any, *, timeout: float | None = None, real: Any = asyncio.as_completed) -> Any:
@@ -112,7 +120,7 @@ def _record_logged_error(logger: logging.Logger, record: logging.LogRecord, real
             return  # servers such as uvicorn also log the exceptions with which a world ends their tasks
         error = record.exc_info[1] if isinstance(record.exc_info, tuple) else None
         if error is not None and record.levelno >= logging.WARNING and logger.name != "asyncio":
-            host.doubts.note_error(error, host.simulation.clock.now, is_handled=True)
+            host.fidelity_warnings.note_error(error, host.simulation.clock.now, is_handled=True)
     real(logger, record)
 
 
@@ -130,7 +138,7 @@ def _shutdown_executor(executor: ThreadPoolExecutor, wait: bool = True, *, cance
     _real_shutdown(executor, wait, cancel_futures=cancel_futures)
     for loop in [] if active.dying else list(loops):
         host, pool = loop.host, loop.pools.get(executor)
-        if pool is not None and host.loop is loop and host_or_none() in (host, host.simulation.here):
+        if pool is not None and host.loop is loop and host_or_none() in (host, host.simulation.test_host):
             if cancel_futures:
                 pool.cancel_queued()
             if wait:
@@ -200,7 +208,7 @@ def _uvloop_patches(module: Any) -> Iterator[AttributePatch]:
         yield module, "run", _dispatch_by_backend(module.run, refusal)
 
 
-LIBRARIES: ModulePatches = {
+LIBRARY_PATCHES: ModulePatches = {
     "anyio._backends._asyncio": _anyio_patches,
     "grpc.aio": _grpc_patches,
     "uvloop": _uvloop_patches,

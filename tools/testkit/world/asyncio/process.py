@@ -22,18 +22,18 @@ from shardkv.tools.testkit.world.asyncio.loop import Loop
 from shardkv.tools.testkit.world.base import hangs
 from shardkv.tools.testkit.world.base.current import HostDown, active
 from shardkv.tools.testkit.world.base.system import System
-from shardkv.tools.testkit.world.base.tasks import MOST_AWAITS, Unending, as_dead_host
+from shardkv.tools.testkit.world.base.tasks import MAX_AWAITS_WHILE_DYING, UnkillableTask, as_dead_host
 
 T = TypeVar("T")
 
-SPINS, SPINS_S = 100, 0.001
-"""The virtual time that passes for every `SPINS` loop iterations without a wait.
+SPINS_PER_TIME_STEP, SPIN_TIME_STEP_S = 100, 0.001
+"""The virtual time that passes for every `SPINS_PER_TIME_STEP` loop iterations without a wait.
 
 Without it, time would never advance for programs that poll with `sleep(0)`, as anyio also does when it cancels.
 """
-LATE_S = 0.001
+MAX_WAKEUP_DELAY_S = 0.001
 """The event loop may notice a ready socket this many seconds late, if a timer is due by then."""
-MOST_SPINS = 1_000_000
+MAX_SPINS_WITHOUT_WAIT = 1_000_000
 """The number of loop iterations without a wait after which the world fails with a busy-loop error."""
 
 
@@ -113,14 +113,14 @@ class LoopProcess:
                 loop.run_next()
                 while loop.due and not self._must_yield():
                     loop.run_next()
-            if self._host.pace.busy_until_s > self._host.simulation.clock.now:
+            if self._host.latency.busy_until_s > self._host.simulation.clock.now:
                 spins = 0
             if self._must_yield():
                 await trio.lowlevel.checkpoint()
-            if spins and spins % SPINS == 0 and not loop.due:
-                if spins == MOST_SPINS:
+            if spins and spins % SPINS_PER_TIME_STEP == 0 and not loop.due:
+                if spins == MAX_SPINS_WITHOUT_WAIT:
                     self._host.simulation.fail(hangs.busy_loop_error(self._host))
-                await trio.sleep(SPINS_S * (1000 if spins > MOST_SPINS else 1))
+                await trio.sleep(SPIN_TIME_STEP_S * (1000 if spins > MAX_SPINS_WITHOUT_WAIT else 1))
 
     def _must_yield(self) -> bool:
         return active.dying or self._host.power.paused or self._ends_turn()
@@ -132,7 +132,11 @@ class LoopProcess:
         await self._sleep_until(until)
         # A real loop takes time to wake up, so a packet and a timer can share an iteration. Only the packet waits for that.
         left_s = until - trio.current_time()
-        if 0 < left_s < LATE_S and not self.loop.has_new_work and left_s < LATE_S * self._lateness.random():
+        if (
+            0 < left_s < MAX_WAKEUP_DELAY_S
+            and not self.loop.has_new_work
+            and left_s < MAX_WAKEUP_DELAY_S * self._lateness.random()
+        ):
             await self._sleep_until(until)
 
     async def _sleep_until(self, until: float) -> None:
@@ -193,14 +197,14 @@ class LoopProcess:
                 with as_current_task(task):
                     if not self.loop.contexts.get(task, copy_context()).run(_unwind, task.get_coro()):
                         text = f"a task was to end with {self._host.name}, but it catches BaseException and goes on"
-                        self._host.simulation.fail(Unending(text))
+                        self._host.simulation.fail(UnkillableTask(text))
 
 
 def _unwind(coroutine: Any) -> bool:
-    """Throw `HostDown` into `coroutine` at each await until it ends. Return False if it still runs after `MOST_AWAITS`
-    tries."""
+    """Throw `HostDown` into `coroutine` at each await until it ends. Return False if it still runs after
+    `MAX_AWAITS_WHILE_DYING` tries."""
     with suppress(BaseException):  # tidy: however it ended, it is dead
-        for _ in range(MOST_AWAITS):
+        for _ in range(MAX_AWAITS_WHILE_DYING):
             coroutine.throw(HostDown())
         return False
     return True

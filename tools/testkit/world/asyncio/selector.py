@@ -10,7 +10,7 @@ from selectors import EVENT_READ, EVENT_WRITE, SelectorKey, SelectSelector
 from typing import Any
 
 from shardkv.tools.testkit.world.base.current import raise_os_error, refuse
-from shardkv.tools.testkit.world.net.sockets import FIRST_FD, Socket
+from shardkv.tools.testkit.world.net.sockets import FIRST_SIMULATED_FD, Socket
 from shardkv.tools.testkit.world.net.waiting import Waitable
 
 
@@ -34,7 +34,7 @@ class Selector(SelectSelector):
         key = super().register(fileobj, events, data)
         if key.fd not in self._sockets:
             super().unregister(fileobj)
-            if key.fd >= FIRST_FD:
+            if key.fd >= FIRST_SIMULATED_FD:
                 raise_os_error(errno.EBADF)
             raise refuse("waiting for a real file or socket in asyncio", "use sockets that the program makes in Python")
         waits = self._watched[key.fd] = self._sockets[key.fd].waits

@@ -20,7 +20,7 @@ from shardkv.tools.testkit.world.asyncio.internals import no_running_loop
 from shardkv.tools.testkit.world.base.current import host_or_none, this_host
 from shardkv.tools.testkit.world.base.system import System
 
-HANDOVER_S = (0.00005, 0.001)
+THREAD_HANDOFF_RANGE_S = (0.00005, 0.001)
 """The range of the delay before a thread starts a job, and again before the loop gets its result.
 
 Without these delays no packet could arrive in between, and races would stay hidden.
@@ -40,7 +40,7 @@ class _Once(partial[Any]):
         if self.result is None:
             host, self.is_running = this_host(), True
             self.result = capture(super().__call__)
-            self.is_running, self.ends_s = False, host.simulation.clock.now + host.pace.asleep_s
+            self.is_running, self.ends_s = False, host.simulation.clock.now + host.latency.asleep_s
         return copy(self.result).unwrap()
 
 
@@ -81,11 +81,11 @@ class SimThreadPool:
         jobs = [*self._taken.items(), *((job, future) for job, future in self._jobs if not future.cancelled())]
         if host_or_none() is not host:
             if any(job.result is None for job, _ in jobs):
-                host.doubts.was_not_awaited = True
+                host.fidelity_warnings.was_not_awaited = True
             return
         if any(job.is_running for job, _ in jobs):
             raise RuntimeError("cannot join current thread")
-        pace, now = host.pace, host.simulation.clock.now
+        pace, now = host.latency, host.simulation.clock.now
         caller = pace.in_thread, pace.asleep_s, sniffio.thread_local.name
         free_s = [now] * self.working
         for job, future in jobs:
@@ -120,12 +120,12 @@ class SimThreadPool:
             __tracebackhide__ = True
             if is_first:
                 await trio.to_thread.run_sync(self._initializer, limiter=limiter)
-            await trio.sleep(self._rng.uniform(*HANDOVER_S))
+            await trio.sleep(self._rng.uniform(*THREAD_HANDOFF_RANGE_S))
             return await trio.to_thread.run_sync(job, limiter=limiter)
 
         self._taken[job] = future
         result = await acapture(work)
-        await trio.sleep(self._rng.uniform(*HANDOVER_S))
+        await trio.sleep(self._rng.uniform(*THREAD_HANDOFF_RANGE_S))
         del self._taken[job]
         resolve_future(future, result)
 

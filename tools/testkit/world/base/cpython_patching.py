@@ -23,10 +23,10 @@ from typing import Any
 
 from shardkv.tools.testkit.world.base.current import NotSimulated
 
-TAKES_TUPLE_AND_DICT = 0x1 | 0x2
+METH_VARARGS_AND_KEYWORDS = 0x1 | 0x2
 """CPython's flags `METH_VARARGS | METH_KEYWORDS`, for a C function that takes a tuple of arguments and a dict of
 keywords."""
-ANY_BUFFER = 0x11C
+PYBUF_FULL_RO = 0x11C
 """CPython's flag `PyBUF_FULL_RO`, which requests a read-only view of any kind of buffer."""
 
 
@@ -51,14 +51,14 @@ def _c_api_function(name: str, result: Any, *arguments: Any) -> Any:
 
 
 _new_function = _c_api_function("PyCFunction_NewEx", py_object, c_void_p, c_void_p, c_void_p)
-_keep = _c_api_function("Py_IncRef", None, py_object)
-_let_go = _c_api_function("Py_DecRef", None, py_object)
+_incref = _c_api_function("Py_IncRef", None, py_object)
+_decref = _c_api_function("Py_DecRef", None, py_object)
 _type_modified = _c_api_function("PyType_Modified", None, py_object)
 _get_buffer = _c_api_function("PyObject_GetBuffer", c_int, py_object, c_void_p, c_int)
 _release_buffer = _c_api_function("PyBuffer_Release", None, c_void_p)
-_CALL = ctypes.cast(_c_api_function("PyObject_Call", None), c_void_p).value
+_PYOBJECT_CALL_ADDRESS = ctypes.cast(_c_api_function("PyObject_Call", None), c_void_p).value
 
-_definitions: dict[int, _PyMethodDef] = {}
+_replacement_method_defs: dict[int, _PyMethodDef] = {}
 """The replacement `PyMethodDef` for the address of each real one.
 
 They are never freed, because another thread may be inside a call when a world ends.
@@ -102,18 +102,20 @@ class BuiltinRedirect:
         self._real = fields.definition, fields.owner, fields.vectorcall
         # A function whose `self` is a module is printed and pickled by its name, as before.
         self._owner = type("module", (ModuleType,), {"__call__": staticmethod(target)})(function.__module__ or "")
-        if fields.definition not in _definitions:
+        if fields.definition not in _replacement_method_defs:
             real = _PyMethodDef.from_address(fields.definition)
-            _definitions[fields.definition] = _PyMethodDef(real.name, _CALL, TAKES_TUPLE_AND_DICT, real.doc)
-        self._ours = ctypes.addressof(_definitions[fields.definition]), id(self._owner), None
+            _replacement_method_defs[fields.definition] = _PyMethodDef(
+                real.name, _PYOBJECT_CALL_ADDRESS, METH_VARARGS_AND_KEYWORDS, real.doc
+            )
+        self._ours = ctypes.addressof(_replacement_method_defs[fields.definition]), id(self._owner), None
 
     def __enter__(self) -> None:
-        _keep(self._owner)  # the garbage collector counts the function's reference
+        _incref(self._owner)  # the garbage collector counts the function's reference
         self._write(self._ours)
 
     def __exit__(self, *args: object) -> None:
         self._write(self._real)
-        _let_go(self._owner)
+        _decref(self._owner)
 
     def _write(self, values: tuple[Any, Any, Any]) -> None:
         fields = self._fields
@@ -141,7 +143,7 @@ def with_metaclass(cls: type, metaclass: type) -> Iterator[None]:
 def address_of(buffer: Any) -> int:
     """Return the memory address of the bytes of `buffer`, such as a `memoryview`, without reading them."""
     view = (c_void_p * 16)()  # room for a `Py_buffer`, which begins with the address
-    _get_buffer(buffer, view, ANY_BUFFER)
+    _get_buffer(buffer, view, PYBUF_FULL_RO)
     address = int(view[0] or 0)
     _release_buffer(view)
     return address

@@ -22,9 +22,9 @@ if TYPE_CHECKING:
     from shardkv.tools.testkit.world.base.system import EventLoop, Simulation, System
 
 HOST: ContextVar[System | None] = ContextVar("simulated_host", default=None)
-DEBUGGER = ("pydevd", "_pydev", "debugpy")
+DEBUGGER_MODULE_PREFIXES = ("pydevd", "_pydev", "debugpy")
 """The name prefixes of the modules of the debuggers of PyCharm and VS Code."""
-ON_ASYNCIO = {
+ASYNCIO_EQUIVALENTS = {
     "trio.to_thread.run_sync": "asyncio.to_thread",
     "trio.sleep": "asyncio.sleep",
     "trio.move_on_after": "asyncio.timeout",
@@ -48,7 +48,7 @@ class _ActiveWorld:
     """The Trio task that is running the callbacks of an asyncio loop, and is hidden from Trio meanwhile."""
     dying = False
     """Whether the running code belongs to a crashed host, and is only executing its `finally` blocks."""
-    unswept = 0
+    unswept_worlds = 0
     """How many worlds with hosts have run outside of a sweep."""
 
     def __init__(self) -> None:
@@ -95,7 +95,7 @@ def host_or_none() -> System | None:
     world = active.world
     if world is None or _this_thread() != active.thread or ("pydevd" in sys.modules and _is_called_by_debugger()):
         return None
-    return HOST.get() or (world.here if active.loop is None else active.loop.host)
+    return HOST.get() or (world.test_host if active.loop is None else active.loop.host)
 
 
 def _is_called_by_debugger() -> bool:
@@ -107,7 +107,7 @@ def _is_called_by_debugger() -> bool:
     frame: FrameType | None = sys._getframe(1)
     # Trio's loop; its callers are outside of the world.
     while frame is not None and frame.f_code.co_name != "unrolled_run":
-        if str(frame.f_globals.get("__name__")).startswith(DEBUGGER):
+        if str(frame.f_globals.get("__name__")).startswith(DEBUGGER_MODULE_PREFIXES):
             return True
         frame = frame.f_back
     return False
@@ -142,7 +142,7 @@ def refuse(what: str, instead: str) -> NotSimulated:
     This also fails the running world with that error, because the program might catch it.
     """
     if (host := host_or_none()) is not None and host.on_asyncio:
-        for name, other in ON_ASYNCIO.items():
+        for name, other in ASYNCIO_EQUIVALENTS.items():
             instead = instead.replace(name, other)
     error = NotSimulated(f"{what} is not possible in a simulated world: {instead}")
     if active.world is not None:

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from shardkv.tools.testkit.world.base.module_state import ModuleState
 from shardkv.tools.testkit.world.base.user_code import first_user_line
 
-MOST_NAMED = 3
+MAX_NAMES_PER_WARNING = 3
 
 
 class FidelityWarning(NamedTuple):
@@ -31,7 +31,7 @@ class FidelityWarnings:
     modules: ModuleState = field(default_factory=ModuleState)
     written: dict[str, None] = field(default_factory=dict)
     """The files outside of the host's folder that its programs have changed."""
-    not_told: dict[str, None] = field(default_factory=dict)
+    not_yet_reported: dict[str, None] = field(default_factory=dict)
     """The files in `written` that no warning has named yet."""
     read: dict[str, None] = field(default_factory=dict)
     shared: dict[str, str] = field(default_factory=dict)
@@ -69,8 +69,8 @@ class FidelityWarnings:
 
     def at_crash(self, host: str) -> Iterator[FidelityWarning]:
         """Yield the warnings that apply when the host named `host` loses power, including those of `at_kill`."""
-        files, databases = sorted(self.not_told), list(self.unsynced)
-        self.not_told.clear()
+        files, databases = sorted(self.not_yet_reported), list(self.unsynced)
+        self.not_yet_reported.clear()
         self.unsynced.clear()
         if files:
             yield FidelityWarning(
@@ -106,5 +106,5 @@ class FidelityWarnings:
 
 
 def _format_first_names(names: list[str]) -> str:
-    more = f" and {len(names) - MOST_NAMED} more" if len(names) > MOST_NAMED else ""
-    return ", ".join(names[:MOST_NAMED]) + more
+    more = f" and {len(names) - MAX_NAMES_PER_WARNING} more" if len(names) > MAX_NAMES_PER_WARNING else ""
+    return ", ".join(names[:MAX_NAMES_PER_WARNING]) + more

@@ -18,14 +18,14 @@ import trio
 from shardkv.tools.testkit.world.base import tasks
 from shardkv.tools.testkit.world.base.virtual_time import VirtualClock
 
-SYNC_S = (0.0002, 0.002)
+FSYNC_DURATION_RANGE_S = (0.0002, 0.002)
 """The range of the duration of an fsync."""
-SLOWER_S = (0.01, 0.2)
+SLOW_DISK_EXTRA_RANGE_S = (0.01, 0.2)
 """The range of the extra time that an fsync takes on a slow disk."""
-HELD_UP_S = (0.002, 0.006)
+STALL_AFTER_SEND_RANGE_S = (0.002, 0.006)
 """The range of a host's stall between a send and a sync. With the default latency, the packet arrives during the
 stall."""
-HOLD_UPS = 2
+MAX_STALLS_AFTER_SEND = 2
 """How many stalls a host gets until it next syncs right after a send. The limit keeps other programs from being slowed
 down."""
 
@@ -46,23 +46,23 @@ class HostLatency:
         much."""
         self._waiting: list[tuple[trio.lowlevel.Task, Any]] = []
         self._sent_s = -1.0
-        self._hold_ups = HOLD_UPS
+        self._stalls_left = MAX_STALLS_AFTER_SEND
         self._syncing = {"fsync", "fdatasync"}
         """The names of the functions that have synced in a thread."""
         self._thread_function = ""
 
     def after_send(self) -> None:
         """Record that a program that uses files has sent a packet, and possibly stall the host before it can sync."""
-        if self._hold_ups and self._rng.random() < 0.5:
-            self._hold_ups -= 1
-            self._stay_busy_for(self._rng.uniform(*HELD_UP_S))
+        if self._stalls_left and self._rng.random() < 0.5:
+            self._stalls_left -= 1
+            self._stay_busy_for(self._rng.uniform(*STALL_AFTER_SEND_RANGE_S))
         self._sent_s = max(self._clock.now, self.busy_until_s)
 
     def note_sync(self) -> None:
         """Count an fsync, and charge its duration to the running simulated thread, or else to the whole host."""
         self.syncs += 1
-        if self._clock.now <= self._sent_s + SYNC_S[0]:
-            self._hold_ups = HOLD_UPS
+        if self._clock.now <= self._sent_s + FSYNC_DURATION_RANGE_S[0]:
+            self._stalls_left = MAX_STALLS_AFTER_SEND
         seconds = self.next_sync_s()
         if self.in_thread:
             self._syncing.add(self._thread_function)
@@ -72,7 +72,9 @@ class HostLatency:
 
     def next_sync_s(self) -> float:
         """Return a random duration for the next fsync."""
-        return self._rng.uniform(*SYNC_S) + (self._rng.uniform(*SLOWER_S) if self.slow else 0.0)
+        return self._rng.uniform(*FSYNC_DURATION_RANGE_S) + (
+            self._rng.uniform(*SLOW_DISK_EXTRA_RANGE_S) if self.slow else 0.0
+        )
 
     def thread_start_delay_s(self, function: Any) -> float:
         """Return the delay before a thread starts to run `function`.
@@ -81,7 +83,9 @@ class HostLatency:
         of the sync.
         """
         return (
-            self._rng.choice((0.0, self._rng.uniform(*HELD_UP_S))) if function_name(function) in self._syncing else 0.0
+            self._rng.choice((0.0, self._rng.uniform(*STALL_AFTER_SEND_RANGE_S)))
+            if function_name(function) in self._syncing
+            else 0.0
         )
 
     def on_thread_start(self, function: Any) -> None:
@@ -102,10 +106,10 @@ class HostLatency:
         """Skip the step of `task` that Trio is about to run, and reschedule it for when the host is no longer busy."""
         tasks.skip_turn(task, partial(self._park_task, task))
 
-    def _park_task(self, task: trio.lowlevel.Task, told: Any) -> None:
+    def _park_task(self, task: trio.lowlevel.Task, next_send: Any) -> None:
         if not self._waiting:
             self._clock.later(self.busy_until_s - self._clock.now, self._wake)
-        self._waiting.append((task, told))
+        self._waiting.append((task, next_send))
 
     def end(self) -> None:
         """Clear the host's busy time and wake its deferred tasks, because its programs have ended."""
@@ -114,8 +118,8 @@ class HostLatency:
 
     def _wake(self) -> None:
         waiting, self._waiting = self._waiting, []
-        for task, told in waiting:
-            trio.lowlevel.reschedule(task, told)
+        for task, next_send in waiting:
+            trio.lowlevel.reschedule(task, next_send)
 
 
 def function_name(function: Any) -> str:

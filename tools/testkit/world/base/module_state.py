@@ -26,18 +26,18 @@ from typing import Any, NamedTuple
 
 from shardkv.tools.testkit.world.base.user_code import is_installed, is_stdlib_or_tool
 
-MOST_PASSED = 20_000
+MAX_SEARCHED_OBJECTS = 20_000
 """The maximum number of objects that the search traverses to find the functions that they hold."""
-MOST_COMPARED = 100_000
+MAX_FINGERPRINT_OBJECTS = 100_000
 """The maximum number of objects in one fingerprint. Beyond that, only the lengths of containers are compared."""
-SHARED_FROM = 200
+LARGE_FINGERPRINT_OBJECTS = 200
 """The size of a fingerprint above which its objects count only for the first variable that reaches them.
 
 In an ORM, every variable reaches the same large graph of objects.
 """
-ATOMS = frozenset({int, float, complex, bool, str, bytes, type(None)})
-CONTAINERS = (list, tuple, set, frozenset, deque)
-HOLDERS = ("types", "collections", "queue", "argparse", "weakref", "_thread")
+SCALAR_TYPES = frozenset({int, float, complex, bool, str, bytes, type(None)})
+CONTAINER_TYPES = (list, tuple, set, frozenset, deque)
+STDLIB_DATA_HOLDER_MODULES = ("types", "collections", "queue", "argparse", "weakref", "_thread")
 """The standard modules whose objects hold a program's data in their attributes."""
 
 
@@ -51,7 +51,7 @@ class _Variable(NamedTuple):
     """The number of the call of `ModuleState.watch` that found this variable."""
 
 
-_Shared = dict[int, tuple[int, Any]]
+_SharedObjectsById = dict[int, tuple[int, Any]]
 """The objects that an earlier large fingerprint has already covered. For each one's id: a sequence number, and the
 object."""
 
@@ -107,14 +107,14 @@ class ModuleState:
         self._may_appear: dict[frozenset[str], dict[str, tuple[Mapping[str, Any], set[str]]]] = {}
         """The data for detecting new attributes. For each set of attribute names that the programs assign: each
         module's or class's namespace, with the names that it had at the start."""
-        self._told: set[str] = set()
+        self._reported: set[str] = set()
         self.caches: list[Any] = []
         """The functions with `functools.cache` that the programs may call."""
         self.is_on = True
         self.work = 0
         """The number of objects that the searches and fingerprints have visited so far."""
         self._searches = 0
-        self._shared: _Shared = {}
+        self._shared: _SharedObjectsById = {}
         self.restart()
 
     def restart(self) -> None:
@@ -132,7 +132,7 @@ class ModuleState:
     def changed_variables(self) -> list[str]:
         """Return the names of the watched variables that have changed since a program started. No name is returned
         twice."""
-        shared: defaultdict[int, _Shared] = defaultdict(dict)
+        shared: defaultdict[int, _SharedObjectsById] = defaultdict(dict)
         changed = {
             label
             for label, (space, name, first, search) in self._variables.items()
@@ -141,8 +141,8 @@ class ModuleState:
         for assigned, spaces in self._may_appear.items():
             for owner, (space, old) in spaces.items():
                 changed.update(f"{owner}.{name}" for name in (space.keys() - old) & assigned if space[name] is not None)
-        changed -= self._told
-        self._told.update(changed)
+        changed -= self._reported
+        self._reported.update(changed)
         return sorted(changed)
 
     def _is_user_module(self, module: Any) -> bool:
@@ -171,8 +171,8 @@ class ModuleState:
         waiting: deque[Any] = deque([program])
         while waiting:
             for found in self._referents(waiting.popleft()):
-                has_room = len(held) < MOST_PASSED or type(found) is FunctionType
-                if has_room and type(found) not in ATOMS and id(found) not in held:
+                has_room = len(held) < MAX_SEARCHED_OBJECTS or type(found) is FunctionType
+                if has_room and type(found) not in SCALAR_TYPES and id(found) not in held:
                     held[id(found)] = found
                     waiting.append(found)
             if not waiting:
@@ -236,7 +236,7 @@ class ModuleState:
         Yield the value of each variable that the search has not visited yet.
         """
         given = [getattr(each, "__self__", each) for each in (program.func, *program.args)]
-        objects = {id(each) for each in given if type(each) not in ATOMS and type(each) not in (list, dict, set)}
+        objects = {id(each) for each in given if type(each) not in SCALAR_TYPES and type(each) not in (list, dict, set)}
         for owner, space in list(self._spaces.items()):
             names = {name for name in self._globals.get(owner, ()) if name in space or name in self._assigned}
             names |= self._attributes.intersection(space) if owner in self._with_attributes else set()
@@ -245,7 +245,7 @@ class ModuleState:
                 if name.startswith("__"):
                     continue
                 # A number or a text that this code only reads is a setting, which the test may change.
-                if type(space.get(name)) not in ATOMS or name in self._assigned:
+                if type(space.get(name)) not in SCALAR_TYPES or name in self._assigned:
                     self._watch_variable(label, space, name)
                 if label not in self._looked_at:
                     self._looked_at.add(label)
@@ -258,14 +258,14 @@ class ModuleState:
 
     # --- fingerprints ----------------------------------------------------------------------------------------------------
 
-    def _fingerprint(self, value: Any, shared: _Shared) -> int:
+    def _fingerprint(self, value: Any, shared: _SharedObjectsById) -> int:
         marks: list[Any] = []
         seen: dict[int, Any] = {}
-        compared: _Shared = {}
+        compared: _SharedObjectsById = {}
         waiting = deque([value])
         while waiting:
             thing = waiting.popleft()
-            if type(thing) in ATOMS:
+            if type(thing) in SCALAR_TYPES:
                 marks.append(repr(thing) if type(thing) in (float, complex) else thing)
             elif id(thing) in shared:
                 marks.append((shared[id(thing)][0],))
@@ -274,10 +274,10 @@ class ModuleState:
                 mark, parts = self._summary_and_children(thing)
                 marks.append(mark)
                 before = len(waiting)
-                waiting.extend(islice(parts, max(MOST_COMPARED - len(marks) - before, 0)))
+                waiting.extend(islice(parts, max(MAX_FINGERPRINT_OBJECTS - len(marks) - before, 0)))
                 if len(waiting) > before:
                     compared[id(thing)] = len(shared) + len(compared), thing
-        if len(marks) > SHARED_FROM:
+        if len(marks) > LARGE_FINGERPRINT_OBJECTS:
             shared.update(compared)
         self.work += len(marks)
         return hash(tuple(marks))
@@ -288,7 +288,7 @@ class ModuleState:
         kind = type(thing)
         if issubclass(kind, dict):
             return dict.__len__(thing), (part for item in dict.items(thing) for part in item)
-        if issubclass(kind, CONTAINERS):
+        if issubclass(kind, CONTAINER_TYPES):
             return len(thing), thing
         if kind in (bytearray, array, count):
             return repr(thing) if kind is count else bytes(thing), ()
@@ -302,7 +302,11 @@ class ModuleState:
             return kind, gc.get_referents(thing)
         if issubclass(kind, type | ModuleType | FunctionType):
             return kind, ()
-        if self._is_user_module(kind.__module__) or kind.__module__ in HOLDERS or issubclass(kind, Mapping):
+        if (
+            self._is_user_module(kind.__module__)
+            or kind.__module__ in STDLIB_DATA_HOLDER_MODULES
+            or issubclass(kind, Mapping)
+        ):
             if hasattr(thing, "__dict__"):  # CPython makes it when it is first asked for
                 return kind, [vars(thing)]
             return kind, gc.get_referents(thing)

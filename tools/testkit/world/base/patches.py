@@ -34,38 +34,38 @@ from shardkv.tools.testkit.world.base.cpython_patching import BuiltinRedirect, c
 from shardkv.tools.testkit.world.base.current import host_or_none, refuse
 from shardkv.tools.testkit.world.base.latency import function_name
 from shardkv.tools.testkit.world.base.system import System
-from shardkv.tools.testkit.world.base.user_code import SIMULATOR
+from shardkv.tools.testkit.world.base.user_code import SIMULATOR_PACKAGE
 
-OnHost = Callable[..., Any]
+HostHandler = Callable[..., Any]
 
-REPLACED: dict[int, tuple[Any, Any]] = {}
+REPLACED_FUNCTIONS: dict[int, tuple[Any, Any]] = {}
 """The functions that a world replaces in all modules. For the id of each real function: that function, and its
 stand-in."""
 
 
-def patch_function(real: Any, part: type = System) -> Callable[[OnHost], OnHost]:
+def patch_function(real: Any, part: type = System) -> Callable[[HostHandler], HostHandler]:
     """Return a decorator that registers a function as the replacement of `real` for programs on a simulated host.
 
     The replacement gets an extra first argument: the calling host's component of the class `part`.
     """
 
-    def decorate(on_host: OnHost) -> OnHost:
+    def decorate(on_host: HostHandler) -> HostHandler:
         @functools.wraps(real)
         def stand_in(*args: Any, **kwargs: Any) -> Any:
             __tracebackhide__ = True  # an error in a program should be shown where the program is
             host = host_or_none()
             return real(*args, **kwargs) if host is None else on_host(host.parts[part], *args, **kwargs)
 
-        REPLACED[id(real)] = (real, stand_in)
+        REPLACED_FUNCTIONS[id(real)] = (real, stand_in)
         return on_host
 
     return decorate
 
 
-REDIRECTS: list[BuiltinRedirect] = []
+BUILTIN_REDIRECTS: list[BuiltinRedirect] = []
 
 
-def intercept(function: Any, on_host: OnHost, part: type = System) -> None:
+def intercept(function: Any, on_host: HostHandler, part: type = System) -> None:
     """Register `on_host` to handle calls of the built-in `function` from a simulated host, through whatever reference
     they are made.
 
@@ -82,7 +82,7 @@ def intercept(function: Any, on_host: OnHost, part: type = System) -> None:
         host = host_or_none()
         return real(*args, **kwargs) if host is None else on_host(host.parts[part], real, *args, **kwargs)
 
-    REDIRECTS.append(BuiltinRedirect(function, stand_in))
+    BUILTIN_REDIRECTS.append(BuiltinRedirect(function, stand_in))
 
 
 _REPLACED_IN_CLASSES: list[tuple[type, str, Any]] = []
@@ -134,24 +134,24 @@ async def _run_sync(
     thread = object()
     await limiter.acquire_on_behalf_of(thread)
     try:
-        if waits_s := host.pace.thread_start_delay_s(sync_fn):
+        if waits_s := host.latency.thread_start_delay_s(sync_fn):
             with trio.CancelScope(shield=True):
                 await trio.sleep(waits_s)
         if (watcher := host.simulation.threads) is not None:
             await watcher.before_call(host, function_name(sync_fn), can_be_abandoned=abandon_on_cancel)
-        host.pace.on_thread_start(sync_fn)
+        host.latency.on_thread_start(sync_fn)
         context = contextvars.copy_context()
         context.run(sniffio.current_async_library_cvar.set, None)
         library, sniffio.thread_local.name = sniffio.thread_local.name, None
-        host.pace.in_thread = True
+        host.latency.in_thread = True
         try:
             return context.run(sync_fn, *args)
         finally:
-            host.pace.in_thread = False
+            host.latency.in_thread = False
             if watcher is not None:
                 watcher.after_call(host)
             sniffio.thread_local.name = library
-            slept_s, host.pace.asleep_s = host.pace.asleep_s, 0.0
+            slept_s, host.latency.asleep_s = host.latency.asleep_s, 0.0
             with trio.CancelScope(shield=not abandon_on_cancel):
                 await trio.sleep(slept_s)
     finally:
@@ -193,26 +193,26 @@ def refusing_stub(real: Callable[..., Any], what: str, instead: str) -> Callable
     return stand_in
 
 
-_NO_THREADS = (
+_NO_THREADS_HINT = (
     "use trio.to_thread.run_sync for work that ends and needs no socket, and a task for a loop or a server. "
     "If a library starts the thread, use an async one instead. "
     "To test only the files of a threaded program, call check_crashes(..., folder=tmp_path) outside of a world"
 )
-NO_PROCESSES = "run the other program as a host of its own, or start it before the world"
+NO_PROCESSES_HINT = "run the other program as a host of its own, or start it before the world"
 _start: Any
 for _start in (_thread.start_new_thread, os.fork, os.forkpty, os.posix_spawn, os.posix_spawnp, os.system):
-    _instead = _NO_THREADS if _start is _thread.start_new_thread else NO_PROCESSES
-    REPLACED[id(_start)] = (_start, refusing_stub(_start, f"{_start.__name__}()", _instead))
+    _instead = _NO_THREADS_HINT if _start is _thread.start_new_thread else NO_PROCESSES_HINT
+    REPLACED_FUNCTIONS[id(_start)] = (_start, refusing_stub(_start, f"{_start.__name__}()", _instead))
 _start = trio.lowlevel.start_thread_soon  # it may have an idle thread, and start none
-REPLACED[id(_start)] = (
+REPLACED_FUNCTIONS[id(_start)] = (
     _start,
     refusing_stub(_start, "a real thread", "write trio.to_thread.run_sync where it is called"),
 )
 
-ATTRIBUTES: tuple[tuple[Any, str, Any], ...] = (
+REPLACED_ATTRIBUTES: tuple[tuple[Any, str, Any], ...] = (
     (random.Random, "seed", _random_seed),
-    (threading.Thread, "start", refusing_stub(threading.Thread.start, "a real thread", _NO_THREADS)),
-    (subprocess.Popen, "__init__", refusing_stub(subprocess.Popen.__init__, "a real process", NO_PROCESSES)),
+    (threading.Thread, "start", refusing_stub(threading.Thread.start, "a real thread", _NO_THREADS_HINT)),
+    (subprocess.Popen, "__init__", refusing_stub(subprocess.Popen.__init__, "a real process", NO_PROCESSES_HINT)),
     *((shutil, name, False) for name in vars(shutil) if name.startswith("_USE_CP_")),  # it hides errors of these
     (shutil, "_HAS_FCOPYFILE", False),  # macOS would copy in C, unseen
     (tempfile, "_name_sequence", None),
@@ -224,12 +224,12 @@ ATTRIBUTES: tuple[tuple[Any, str, Any], ...] = (
 
 # --- replacing -----------------------------------------------------------------------------------------------------------
 
-_names: dict[str, tuple[ModuleType, list[str]]] = {}
+_replaced_globals_by_module: dict[str, tuple[ModuleType, list[str]]] = {}
 """A cache for each scanned module, by name: the module, and those of its globals that refer to a replaced function."""
-_modules: list[object] = []
-"""The contents of `sys.modules` when `_places` was last computed."""
-_places: list[tuple[ModuleType, str]] = []
-"""The (module, global name) pairs, in all of `_modules`, that refer to a replaced function."""
+_scanned_modules: list[object] = []
+"""The contents of `sys.modules` when `_globals_to_swap` was last computed."""
+_globals_to_swap: list[tuple[ModuleType, str]] = []
+"""The (module, global name) pairs, in all of `_scanned_modules`, that refer to a replaced function."""
 
 
 def _swap_in_modules(table: dict[int, Any]) -> None:
@@ -239,21 +239,24 @@ def _swap_in_modules(table: dict[int, Any]) -> None:
     """
     modules = list(sys.modules.values())
     # A sweep runs thousands of worlds with the same modules, and this comparison needs no loop in Python.
-    if len(modules) != len(_modules) or any(map(operator.is_not, modules, _modules)):
-        _places[:] = _references_to_swap(table)
-        _modules[:] = modules
-    for module, key in _places:
+    if len(modules) != len(_scanned_modules) or any(map(operator.is_not, modules, _scanned_modules)):
+        _globals_to_swap[:] = _references_to_swap(table)
+        _scanned_modules[:] = modules
+    for module, key in _globals_to_swap:
         if (found := table.get(id(vars(module).get(key)))) is not None:
             vars(module)[key] = found
 
 
 def _references_to_swap(table: dict[int, Any]) -> Iterator[tuple[ModuleType, str]]:
     for name, module in list(sys.modules.items()):
-        known = _names.get(name)
+        known = _replaced_globals_by_module.get(name)
         if known is None or known[0] is not module:
-            if not isinstance(module, ModuleType) or name.startswith(SIMULATOR):  # it keeps the real functions
+            if not isinstance(module, ModuleType) or name.startswith(SIMULATOR_PACKAGE):  # it keeps the real functions
                 continue
-            known = _names[name] = (module, [key for key, value in list(vars(module).items()) if id(value) in table])
+            known = _replaced_globals_by_module[name] = (
+                module,
+                [key for key, value in list(vars(module).items()) if id(value) in table],
+            )
         for key in known[1]:
             yield module, key
 
@@ -264,11 +267,11 @@ def _rehash_os_supports() -> None:
     A function that is changed in place has a different hash, and a stand-in is a different object. Programs look them
     up in these sets, and take other code paths if they are missing.
     """
-    stand_ins = {id(stand_in) for _, stand_in in REPLACED.values()}
+    stand_ins = {id(stand_in) for _, stand_in in REPLACED_FUNCTIONS.values()}
     for functions in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks, os.supports_effective_ids):
         real = [function for function in functions if id(function) not in stand_ins]
         functions.clear()
-        functions.update(real, (vars(os)[function.__name__] for function in real if id(function) in REPLACED))
+        functions.update(real, (vars(os)[function.__name__] for function in real if id(function) in REPLACED_FUNCTIONS))
 
 
 def setattr_with_undo(undo: ExitStack, owner: Any, name: str, stand_in: Any) -> None:
@@ -283,7 +286,7 @@ def _patch_objects() -> Iterator[None]:
     with ExitStack() as undo:
         for cls, name, stand_in in _REPLACED_IN_CLASSES:
             setattr_with_undo(undo, cls, name, stand_in)
-        for redirect in REDIRECTS:
+        for redirect in BUILTIN_REDIRECTS:
             undo.enter_context(redirect)
         yield
 
@@ -291,11 +294,11 @@ def _patch_objects() -> Iterator[None]:
 @contextmanager
 def apply_patches() -> Iterator[None]:
     """Install all registered stand-ins for the duration of the block, and restore the real functions afterwards."""
-    there = {key: stand_in for key, (_, stand_in) in REPLACED.items()}
-    back = {id(stand_in): real for real, stand_in in REPLACED.values()}
-    kept = [(owner, name, getattr(owner, name)) for owner, name, _ in ATTRIBUTES]
+    there = {key: stand_in for key, (_, stand_in) in REPLACED_FUNCTIONS.items()}
+    back = {id(stand_in): real for real, stand_in in REPLACED_FUNCTIONS.values()}
+    kept = [(owner, name, getattr(owner, name)) for owner, name, _ in REPLACED_ATTRIBUTES]
     _swap_in_modules(there)
-    for owner, attribute, stand_in in ATTRIBUTES:
+    for owner, attribute, stand_in in REPLACED_ATTRIBUTES:
         setattr(owner, attribute, stand_in)
     try:
         with _patch_objects():

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-WALL_S = 1_800_000_000.0
+START_WALL_TIME_S = 1_800_000_000.0
 """Wall time when a world begins: 15 January 2027, 08:00 UTC."""
 
 
@@ -35,7 +35,7 @@ class Simulation:
     trace: Trace
     rng: Callable[..., Random]
     note: Callable[[str], None]
-    here: System = field(init=False)
+    test_host: System = field(init=False)
     """The host on which the test function itself runs."""
     nursery: trio.Nursery | None = None
     errors: list[BaseException] = field(default_factory=list)
@@ -104,8 +104,8 @@ class System:
     def __init__(self, simulation: Simulation, name: str, number: int, power: PowerSwitch) -> None:
         self.simulation, self.name, self.number, self.power = simulation, name, number, power
         self.rng = simulation.rng("host", name)
-        self.pace = HostLatency(simulation.clock, simulation.rng("moments", name))
-        self.doubts = FidelityWarnings()
+        self.latency = HostLatency(simulation.clock, simulation.rng("moments", name))
+        self.fidelity_warnings = FidelityWarnings()
         self.speed: DriftingClock | None = None
         """The host's own clock if its speed has been set, or None if it follows the world's clock."""
         self.wall_offset_s = 0.0
@@ -140,10 +140,10 @@ class System:
     def monotonic_s(self) -> float:
         """Return the value of `time.monotonic` on this host."""
         now = self.simulation.clock.now
-        if self.pace.busy_until_s > now and HOST.get() is self:  # the program has just synced
-            now = self.pace.busy_until_s
-        return (now if self.speed is None else self.speed.to_host_time(now)) + self.pace.asleep_s
+        if self.latency.busy_until_s > now and HOST.get() is self:  # the program has just synced
+            now = self.latency.busy_until_s
+        return (now if self.speed is None else self.speed.to_host_time(now)) + self.latency.asleep_s
 
     def wall_s(self) -> float:
         """Return the value of `time.time` on this host."""
-        return WALL_S + self.wall_offset_s + self.monotonic_s()
+        return START_WALL_TIME_S + self.wall_offset_s + self.monotonic_s()

@@ -22,17 +22,17 @@ from outcome import Error, Value
 
 from shardkv.tools.testkit.world.base.current import HOST, HostDown, active
 
-MOST_AWAITS = 1000
+MAX_AWAITS_WHILE_DYING = 1000
 """How many times a task that is being killed may await something in its `finally` blocks before the simulator gives
 up."""
-MOST_ROUNDS = 10_000
-ACQUIRES = {
+MAX_UNWIND_ROUNDS = 10_000
+TRIO_ACQUIRE_CODE_OBJECTS = {
     acquire.__code__
     for acquire in (trio.Lock.acquire, trio.Semaphore.acquire, trio.CapacityLimiter.acquire_on_behalf_of)
 }
 
 
-class Unending(RuntimeError):
+class UnkillableTask(RuntimeError):
     """Raised if a task of a crashed host cannot be ended, because it catches every exception and keeps running."""
 
 
@@ -92,8 +92,8 @@ def skip_turn(task: trio.lowlevel.Task, keep: Callable[[Any], None]) -> None:
     `keep` receives the outcome that Trio was about to send to the task, and must reschedule the task with it later.
     """
 
-    def turn(told: Any) -> Any:
-        keep(told)
+    def turn(next_send: Any) -> Any:
+        keep(next_send)
         return _sleep_message()
 
     if not isinstance(task.coro, _DyingCoroutine):
@@ -121,9 +121,9 @@ class _PausedCoroutine(_CoroutineProxy):
         self._missed: Any = None
         _replace_coroutine(task, self)
 
-    def send(self, told: Any) -> Any:
-        """Save the outcome `told` that Trio sends to the task, and put the task to sleep without running it."""
-        self.asleep, self._missed = True, told
+    def send(self, next_send: Any) -> Any:
+        """Save the outcome `next_send` that Trio sends to the task, and put the task to sleep without running it."""
+        self.asleep, self._missed = True, next_send
         return _sleep_message()
 
     def release(self) -> None:
@@ -157,14 +157,14 @@ class _DyingCoroutine(_CoroutineProxy):
         lock."""
         _replace_coroutine(task, self)
 
-    def send(self, told: Any) -> Any:
+    def send(self, next_send: Any) -> Any:
         """Unwind the task instead of running its next step. Return a message for Trio if it has to wait before it can
         end."""
         active.dying = True
         try:
             if inspect.getcoroutinestate(self.coro) == inspect.CORO_CREATED:
                 self.coro.close()
-            elif (message := self._unwind(succeeded=isinstance(told, Value))) is not None:
+            elif (message := self._unwind(succeeded=isinstance(next_send, Value))) is not None:
                 return message
             while self._too_late:
                 _release_acquired(self._too_late.pop())
@@ -180,7 +180,7 @@ class _DyingCoroutine(_CoroutineProxy):
 
         `succeeded` says that the await at which it is suspended had completed successfully.
         """
-        for _ in range(MOST_AWAITS):
+        for _ in range(MAX_AWAITS_WHILE_DYING):
             try:
                 message = self.coro.send(self._host_down_outcome(succeeded))
             except BaseException as error:  # noqa: BLE001  # tidy: however it ended, it is dead
@@ -191,7 +191,7 @@ class _DyingCoroutine(_CoroutineProxy):
             if not _abort_wait(message):
                 return _sleep_message()
             succeeded = not hasattr(message, "abort_func")
-        raise Unending(f"{self.task.name} was to end with its host, but it catches BaseException and goes on")
+        raise UnkillableTask(f"{self.task.name} was to end with its host, but it catches BaseException and goes on")
 
     def _host_down_outcome(self, succeeded: bool) -> Value[None] | Error:
         down, nurseries = HostDown(), self.task.child_nurseries
@@ -218,7 +218,7 @@ def _release_acquired(down: HostDown) -> None:
     all hosts share the thread limiter.
     """
     for (frame, _), (called, _) in pairwise(traceback.walk_tb(down.__traceback__)):
-        if frame.f_code in ACQUIRES and called.f_code.co_name != "checkpoint_if_cancelled":
+        if frame.f_code in TRIO_ACQUIRE_CODE_OBJECTS and called.f_code.co_name != "checkpoint_if_cancelled":
             names = frame.f_locals
             with suppress(RuntimeError, ValueError):  # a `finally` block has done it
                 if "borrower" in names:
@@ -264,7 +264,7 @@ def _close_generators(remains: list[object]) -> None:
         closing: Any = generator.aclose()
         with suppress(BaseException):  # tidy: however it ended, it is dead
             message = closing.send(None)
-            for _ in range(MOST_AWAITS):
+            for _ in range(MAX_AWAITS_WHILE_DYING):
                 _abort_wait(message)
                 message = closing.send(Error(HostDown()))
 
@@ -303,7 +303,7 @@ async def unwind_tree(root: trio.lowlevel.Task, remains: list[object], collect: 
     """
     parent = root.parent_nursery
     assert parent is not None
-    for _ in range(MOST_ROUNDS):
+    for _ in range(MAX_UNWIND_ROUNDS):
         if root not in parent.child_tasks:
             with as_dead_host():
                 _close_generators(remains)
@@ -318,7 +318,7 @@ async def unwind_tree(root: trio.lowlevel.Task, remains: list[object], collect: 
             elif task._abort_func is not None:
                 task._attempt_abort(_raise_host_down)
         await trio.lowlevel.cancel_shielded_checkpoint()
-    raise Unending(f"the tasks below {root.name} do not end")
+    raise UnkillableTask(f"the tasks below {root.name} do not end")
 
 
 @contextmanager

@@ -8,9 +8,9 @@ from functools import cache
 from types import CodeType, FrameType
 from typing import NamedTuple
 
-SIMULATOR = "shardkv.tools.testkit.world"
-STANDARD = (f"{sysconfig.get_path('stdlib')}/", "<frozen ")
-TOOLS = (__name__.partition(".")[0], "trio", "outcome", "anyio", "pytest", "_pytest", "hypothesis")
+SIMULATOR_PACKAGE = "shardkv.tools.testkit.world"
+STDLIB_PATH_PREFIXES = (f"{sysconfig.get_path('stdlib')}/", "<frozen ")
+TEST_TOOL_PACKAGES = (__name__.partition(".")[0], "trio", "outcome", "anyio", "pytest", "_pytest", "hypothesis")
 """The packages that run a program under test, and are not part of it."""
 
 
@@ -22,8 +22,10 @@ def is_installed(file: str) -> bool:
 @cache
 def is_stdlib_or_tool(module: str, file: str) -> bool:
     """Return whether the module named `module`, with the source `file`, is in the standard library or in one of
-    `TOOLS`."""
-    return module.partition(".")[0] in TOOLS or (file.startswith(STANDARD) and not is_installed(file))
+    `TEST_TOOL_PACKAGES`."""
+    return module.partition(".")[0] in TEST_TOOL_PACKAGES or (
+        file.startswith(STDLIB_PATH_PREFIXES) and not is_installed(file)
+    )
 
 
 class SourceLine(NamedTuple):

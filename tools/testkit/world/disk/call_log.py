@@ -12,8 +12,8 @@ from shardkv.tools.testkit.powercut.rules import SECTOR_BYTES
 from shardkv.tools.testkit.world.base.user_code import SourceLine
 from shardkv.tools.testkit.world.disk.model import File
 
-MOST_CALLS = 10_000
-SHOWN = 25
+MAX_LOGGED_CALLS = 10_000
+MAX_CALLS_SHOWN = 25
 """How many of the latest calls a report shows. It also shows up to this many lost calls from before those."""
 
 
@@ -37,7 +37,7 @@ class CallLog:
     """The recent file calls on one disk, for failure reports."""
 
     def __init__(self) -> None:
-        self._calls: deque[_LoggedCall] = deque(maxlen=MOST_CALLS)
+        self._calls: deque[_LoggedCall] = deque(maxlen=MAX_LOGGED_CALLS)
         self._unsynced: dict[File, list[_LoggedCall]] = {}
         self._count = self.lost = 0
 
@@ -94,7 +94,7 @@ class CallLog:
     def lines(self) -> list[str]:
         """Format the latest calls, and the lost ones before them, as lines for a report."""
         calls = list(self._calls)
-        shown = [call for call in calls[:-SHOWN] if call.fate][-SHOWN:] + calls[-SHOWN:]
+        shown = [call for call in calls[:-MAX_CALLS_SHOWN] if call.fate][-MAX_CALLS_SHOWN:] + calls[-MAX_CALLS_SHOWN:]
         width, lines, last = max((len(call.text) for call in shown), default=0), [], 0
         for call in shown:
             if call.number > last + 1:

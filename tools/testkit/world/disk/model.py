@@ -18,28 +18,28 @@ from typing import NamedTuple
 from shardkv.tools.testkit.powercut.rules import SECTOR_BYTES, calls_made_durable, torn_lengths, unsynced_targets
 
 PAGE_BYTES = 4096
-VERSIONS = 8
+MAX_PAGE_VERSIONS = 8
 """The maximum number of older versions that are kept of a page or of a file's length: the durable one, and the most
 recent ones."""
-SWEPT_VERSIONS = 128
-"""The value that replaces `VERSIONS`, the limit on the older versions kept of a page or a length, during a sweep."""
-TORN_PAGES = 64
+MAX_PAGE_VERSIONS_IN_SWEEP = 128
+"""The value that replaces `MAX_PAGE_VERSIONS`, the limit on the older versions kept of a page or a length, during a sweep."""
+MAX_PAGES_TO_TEAR = 64
 """The most unsynced pages that a file may have for a crash to tear them by sector. With more, each page is lost or kept
 whole."""
-TEARS = 8
+MAX_TEAR_ATTEMPTS = 8
 """How many times the crash state of a file that should be torn is redrawn, if it came out as all kept or all lost."""
-REPLACED_PAGES = 4096
+MAX_DELETED_FILE_PAGES = 4096
 """The maximum number of pages kept of files that were deleted or replaced without a directory sync.
 
 Beyond that, the oldest of those calls are made durable, but never the last two.
 """
-ALL, NOTHING, A_PART = HOW_MUCH = ("all", "nothing", "a part")
-LOSSES = {
-    "lost": (NOTHING, NOTHING),
-    "kept": (ALL, ALL),
-    "torn1": (ALL, A_PART),
-    "torn2": (A_PART, A_PART),
-    "torn3": (A_PART, ""),
+KEEP_ALL, KEEP_NOTHING, KEEP_PART = KEEP_CHOICES = ("all", "nothing", "a part")
+NAMED_CRASH_LOSSES = {
+    "lost": (KEEP_NOTHING, KEEP_NOTHING),
+    "kept": (KEEP_ALL, KEEP_ALL),
+    "torn1": (KEEP_ALL, KEEP_PART),
+    "torn2": (KEEP_PART, KEEP_PART),
+    "torn3": (KEEP_PART, ""),
 }
 """The named kinds of crash. For each: how much it keeps of the unsynced directory changes, and of the unsynced bytes.
 
@@ -60,8 +60,8 @@ class File:
     time_s: float = 0.0
     """The file's modification time when one of its names was removed. With `mode`, it is restored if a crash brings the
     name back."""
-    most_versions: int = VERSIONS
-    forgot: bool = False
+    most_versions: int = MAX_PAGE_VERSIONS
+    has_dropped_versions: bool = False
     """Whether old versions have been dropped since the last sync, because there were more than `most_versions`."""
     _older: dict[int, list[bytes]] = field(default_factory=dict)
     """The earlier versions of the pages that are not synced. The first is the durable one."""
@@ -73,7 +73,7 @@ class File:
         versions.append(version)  # type: ignore[arg-type]
         if len(versions) > self.most_versions:
             del versions[1]
-            self.forgot = True
+            self.has_dropped_versions = True
 
     def read(self, begin: int, end: int) -> bytes:
         """Return the bytes from `begin` to `end`, which must be within one page. The result stops at the end of the
@@ -119,7 +119,7 @@ class File:
         """Make the file's contents and length durable, except for the pages whose earlier sync has failed."""
         self._older.clear()
         self._sizes.clear()
-        self.forgot = self.forgot and bool(self._failed)
+        self.has_dropped_versions = self.has_dropped_versions and bool(self._failed)
 
     def is_synced(self) -> bool:
         """Return whether the file has no unsynced changes, so that a crash would leave it as it is."""
@@ -139,19 +139,19 @@ class File:
     def crash(self, rng: Random, how: str = "", left: tuple[int, dict[int, bytes]] | None = None) -> list[int] | None:
         """Apply a power cut to the file, which keeps all, nothing or a part of its unsynced changes.
 
-        The amount is random unless `how` names one of `HOW_MUCH`, or `left` gives the surviving length and pages.
+        The amount is random unless `how` names one of `KEEP_CHOICES`, or `left` gives the surviving length and pages.
         Return the numbers of the pages that have changed, or None if neither a page nor the length has.
         """
         older, sizes = self.unsynced()
         self._failed.clear()
         self.sync()
-        tries = TEARS if how == A_PART else 0
-        if (not older and len(sizes) == 1) or (left is None and (how := how or rng.choice(HOW_MUCH)) == ALL):
+        tries = MAX_TEAR_ATTEMPTS if how == KEEP_PART else 0
+        if (not older and len(sizes) == 1) or (left is None and (how := how or rng.choice(KEEP_CHOICES)) == KEEP_ALL):
             return None
         kept = sizes[-1], {number: self.pages.get(number, b"").rstrip(b"\0") for number in older}
         left = left or self._draw_crash_state(older, sizes, rng, how)
         for _ in range(tries):
-            if _trim_zeros(*left) not in (kept, _trim_zeros(*self._draw_crash_state(older, sizes, rng, NOTHING))):
+            if _trim_zeros(*left) not in (kept, _trim_zeros(*self._draw_crash_state(older, sizes, rng, KEEP_NOTHING))):
                 break
             left = self._draw_crash_state(older, sizes, rng, how)
         self.size_bytes, pages = left
@@ -163,18 +163,18 @@ class File:
         self, older: dict[int, list[bytes]], sizes: list[int], rng: Random, how: str
     ) -> tuple[int, dict[int, bytes]]:
         """Return a length and contents of the unsynced pages that a crash may leave: the durable ones if `how` is
-        `NOTHING`, or else random ones."""
-        size_bytes = sizes[0] if how == NOTHING else _draw_size(sizes, rng)
-        only_shorter = how == A_PART and size_bytes < sizes[-1] and rng.random() < 0.5
+        `KEEP_NOTHING`, or else random ones."""
+        size_bytes = sizes[0] if how == KEEP_NOTHING else _draw_size(sizes, rng)
+        only_shorter = how == KEEP_PART and size_bytes < sizes[-1] and rng.random() < 0.5
         pages = {}
         for number, versions in sorted(older.items()):
             page = newest = self.pages.get(number, b"")
-            if how == NOTHING:
+            if how == KEEP_NOTHING:
                 page = versions[0]
             elif not only_shorter:
                 page = (
                     _tear_page([*versions, newest], rng)
-                    if len(older) <= TORN_PAGES
+                    if len(older) <= MAX_PAGES_TO_TEAR
                     else rng.choice((*versions, newest))
                 )
             pages[number] = page[: max(size_bytes - number * PAGE_BYTES, 0)]
@@ -275,7 +275,7 @@ class DirectoryTree:
         if isinstance(before, File):
             self._replaced.append((self.count, len(before.pages) + 1))
             self._replaced_pages += len(before.pages) + 1
-            while self._replaced_pages > REPLACED_PAGES and len(self._replaced) > 2:
+            while self._replaced_pages > MAX_DELETED_FILE_PAGES and len(self._replaced) > 2:
                 call, pages = self._replaced.popleft()
                 self._replaced_pages -= pages
                 self._forgotten.update(change.directory for change in self.pending.get(call, ()))
@@ -283,8 +283,8 @@ class DirectoryTree:
 
     @property
     def has_dropped_history(self) -> bool:
-        """Whether some call was made durable only because of the limit `REPLACED_PAGES`, so that some crash states are
-        missed."""
+        """Whether some call was made durable only because of the limit `MAX_DELETED_FILE_PAGES`, so that some crash
+        states are missed."""
         return bool(self._forgotten)
 
     def sync(self, directory: Directory, name: str | None = None, but: Collection[int] = ()) -> None:
@@ -332,17 +332,17 @@ class DirectoryTree:
     def crash(self, rng: Random, how: str = "", losing: Collection[int] = ()) -> set[int]:
         """Apply a power cut, which keeps all, none or some of the unsynced calls. Return the numbers of the lost calls.
 
-        The amount is random unless `how` names one of `HOW_MUCH`. The calls at the positions `losing` in `pending` are
+        The amount is random unless `how` names one of `KEEP_CHOICES`. The calls at the positions `losing` in `pending` are
         always lost.
         """
         self._forgotten.clear()
         lost_calls = set()
-        how = (how or rng.choice(HOW_MUCH)) if self.pending else ALL
+        how = (how or rng.choice(KEEP_CHOICES)) if self.pending else KEEP_ALL
         calls, self.pending = self.pending, {}
         lost: set[tuple[Directory, str]] = set()
         for at, (call, changes) in enumerate(calls.items()):
             about = {change[:2] for change in changes}
-            if how == NOTHING or at in losing or about & lost or (how == A_PART and rng.random() < 0.5):
+            if how == KEEP_NOTHING or at in losing or about & lost or (how == KEEP_PART and rng.random() < 0.5):
                 lost |= about
                 lost_calls.add(call)
             else:

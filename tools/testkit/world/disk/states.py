@@ -12,9 +12,9 @@ from random import Random
 from typing import NamedTuple
 
 from shardkv.tools.testkit.powercut.rules import SECTOR_BYTES, lengths_to_try
-from shardkv.tools.testkit.world.disk.model import PAGE_BYTES, TORN_PAGES, Directory, DirectoryTree, File, Node
+from shardkv.tools.testkit.world.disk.model import MAX_PAGES_TO_TEAR, PAGE_BYTES, Directory, DirectoryTree, File, Node
 
-MOST_REPEATS = 20_000
+MAX_DUPLICATES_IN_A_ROW = 20_000
 """The number of consecutive combinations without a new state after which the enumeration gives up."""
 
 
@@ -40,8 +40,8 @@ class _UnsyncedFile:
 
     def __init__(self, file: File) -> None:
         older, sizes = file.unsynced()
-        self.block_bytes = SECTOR_BYTES if len(older) <= TORN_PAGES else PAGE_BYTES
-        self.exact = self.block_bytes == SECTOR_BYTES and not file.forgot
+        self.block_bytes = SECTOR_BYTES if len(older) <= MAX_PAGES_TO_TEAR else PAGE_BYTES
+        self.exact = self.block_bytes == SECTOR_BYTES and not file.has_dropped_versions
         self.pages = {number: [*older[number], file.pages.get(number, b"")] for number in sorted(older)}
         self.starts = [page * PAGE_BYTES + at for page in self.pages for at in range(0, PAGE_BYTES, self.block_bytes)]
         self.lengths = sizes[:1]
@@ -200,7 +200,7 @@ class DiskStates:
                 else:
                     number += 1
                     yield f"state{number}", state
-            elif (repeats := repeats + 1) == MOST_REPEATS:
+            elif (repeats := repeats + 1) == MAX_DUPLICATES_IN_A_ROW:
                 self.exact = False
                 return
 

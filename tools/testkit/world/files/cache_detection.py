@@ -20,18 +20,20 @@ from types import CodeType, FrameType, FunctionType
 from typing import Any
 
 from shardkv.tools.testkit.world.base.current import unpatched
-from shardkv.tools.testkit.world.base.module_state import ATOMS, MOST_COMPARED, ModuleState
-from shardkv.tools.testkit.world.base.user_code import TOOLS, SourceLine, is_installed, is_stdlib_or_tool
+from shardkv.tools.testkit.world.base.module_state import MAX_FINGERPRINT_OBJECTS, SCALAR_TYPES, ModuleState
+from shardkv.tools.testkit.world.base.user_code import TEST_TOOL_PACKAGES, SourceLine, is_installed, is_stdlib_or_tool
 
-READS = frozenset({"read", "read_text", "read_bytes", "readline", "readlines", "load", "safe_load"})
-STORES = frozenset({"STORE_ATTR", "STORE_SUBSCR", "STORE_GLOBAL"})
+FILE_READING_FUNCTION_NAMES = frozenset(
+    {"read", "read_text", "read_bytes", "readline", "readlines", "load", "safe_load"}
+)
+STORE_OPCODES = frozenset({"STORE_ATTR", "STORE_SUBSCR", "STORE_GLOBAL"})
 
 
 def can_cache(*codes: CodeType) -> bool:
     """Return whether these code objects both call a file-reading function and store a value, and so could cache a
     file's contents."""
-    reads = any(READS.intersection(code.co_names) for code in codes)
-    return reads and any(step.opname in STORES for code in codes for step in dis.get_instructions(code))
+    reads = any(FILE_READING_FUNCTION_NAMES.intersection(code.co_names) for code in codes)
+    return reads and any(step.opname in STORE_OPCODES for code in codes for step in dis.get_instructions(code))
 
 
 class MemorySnapshot(ModuleState):
@@ -53,7 +55,7 @@ class MemorySnapshot(ModuleState):
         """Return whether the objects of this module are recorded. All are, except those of the standard library and of test
         tools: a cache is often a library's object."""
         package = str(module).partition(".")[0]
-        return package not in sys.stdlib_module_names and package not in TOOLS
+        return package not in sys.stdlib_module_names and package not in TEST_TOOL_PACKAGES
 
     def _summary_and_children(self, thing: Any) -> tuple[Any, Iterable[Any]]:
         """Return a summary of an object, and the objects that it holds. A proxy, such as Flask's `request`, is not asked
@@ -68,13 +70,13 @@ class MemorySnapshot(ModuleState):
         """Yield the id of each object that can be reached from `roots`, with a hash of what it holds directly."""
         waiting = list(roots)
         seen: dict[int, Any] = {}
-        while waiting and len(seen) < MOST_COMPARED:
+        while waiting and len(seen) < MAX_FINGERPRINT_OBJECTS:
             if id(thing := waiting.pop()) not in seen and id(thing) not in self._unchanged:
                 seen[id(thing)] = thing
                 mark, inside = self._summary_and_children(thing)
-                parts = list(islice(inside, MOST_COMPARED))
-                waiting += [part for part in parts if type(part) not in ATOMS]
-                yield id(thing), hash((mark, *(part if type(part) in ATOMS else id(part) for part in parts)))
+                parts = list(islice(inside, MAX_FINGERPRINT_OBJECTS))
+                waiting += [part for part in parts if type(part) not in SCALAR_TYPES]
+                yield id(thing), hash((mark, *(part if type(part) in SCALAR_TYPES else id(part) for part in parts)))
                 yield from ((id(part), 0) for part in parts if type(part) in (str, bytes) and part is not thing)
 
     def has_changed(self, before: MemorySnapshot, frame: FrameType, result: object) -> bool:
@@ -86,7 +88,9 @@ class MemorySnapshot(ModuleState):
             return True  # the variables of a library's modules are in no snapshot
         closures = [function for function in self._functions if function.__code__ is code]
         with unpatched():
-            roots = [thing for thing in (*frame.f_locals.values(), *named, *closures) if type(thing) not in ATOMS]
+            roots = [
+                thing for thing in (*frame.f_locals.values(), *named, *closures) if type(thing) not in SCALAR_TYPES
+            ]
             used = [key for key, _ in self._walk([*roots, result]) if key in self._hashes]
         if any(self._hashes[key] != before._hashes.get(key) for key in used):
             return True
@@ -132,7 +136,7 @@ class ReadLog:
                 sys.setprofile(None)
             elif (
                 event == "return"
-                and READS.intersection(frame.f_code.co_names)
+                and FILE_READING_FUNCTION_NAMES.intersection(frame.f_code.co_names)
                 and not is_stdlib_or_tool(frame.f_globals.get("__name__") or "", frame.f_code.co_filename)
             ):
                 line = SourceLine(frame.f_code, frame.f_lineno)

@@ -23,17 +23,17 @@ from shardkv.tools.testkit.world.disk.call_log import CallLog
 if TYPE_CHECKING:
     from shardkv.tools.testkit.world.files.host_files import CrashSweeper, HostFiles
 
-CHANCES = (0.3, 0.15, 0.05)
+CRASH_PROBABILITY_CHOICES = (0.3, 0.15, 0.05)
 """The choices for the probability of crashing at each crash point. The small ones let a crash reach the end of a long
 series of calls."""
-WEIGHTS = {"open": 0.5, "fsync": 2.0, "fdatasync": 2.0}
+CRASH_WEIGHT_BY_CALL = {"open": 0.5, "fsync": 2.0, "fdatasync": 2.0}
 """The factor on the crash probability for each file call (1 by default). The most is at stake just before a sync
 completes."""
-AFTER_A_SEND = "after a send"
-AFTER_A_CALL = "after its file call"
-AROUND_A_SYNC = ("in fsync", "in fdatasync", "in sync", AFTER_A_CALL)
+POINT_AFTER_SEND = "after a send"
+POINT_AFTER_FILE_CALL = "after its file call"
+POINTS_AROUND_SYNC = ("in fsync", "in fdatasync", "in sync", POINT_AFTER_FILE_CALL)
 """The names of the crash points at which the syncs that follow a rename may still be in progress, or come next."""
-AFTER_A_RUN = " after `host.run` has returned without any sync"
+POINT_AFTER_UNSYNCED_RUN = " after `host.run` has returned without any sync"
 
 
 class _PendingCrash(NamedTuple):
@@ -53,8 +53,8 @@ class CrashPoints:
 
     def __init__(self, host: HostFiles) -> None:
         self._host = host
-        self._pace, self._clock = host.system.pace, host.system.simulation.clock
-        self.trap: _PendingCrash | None = None
+        self._latency, self._clock = host.system.latency, host.system.simulation.clock
+        self.pending_crash: _PendingCrash | None = None
         self.uses_files = False
         self.callbacks = 0
         """The number of database calls and callbacks from SQLite that are in progress. No crash can be injected inside
@@ -69,7 +69,7 @@ class CrashPoints:
         ""."""
         self._changed = False
         """Whether the host has changed its disk since its last send."""
-        self._uncut: tuple[SourceLine | None, bool] | None = None
+        self._call_without_point: tuple[SourceLine | None, bool] | None = None
         """The source line of a file call that no crash point has followed yet, and whether it was made in a thread.
         None if there is none."""
 
@@ -80,33 +80,35 @@ class CrashPoints:
 
         This also returns if the host goes down for another reason.
         """
-        chance = rng.choice(CHANCES)
-        trap = self.trap = _PendingCrash(strike, aim or (lambda what, weight: weight * chance), rng, trio.Event())
+        chance = rng.choice(CRASH_PROBABILITY_CHOICES)
+        pending = self.pending_crash = _PendingCrash(
+            strike, aim or (lambda what, weight: weight * chance), rng, trio.Event()
+        )
         try:
-            await trap.over.wait()
+            await pending.over.wait()
         finally:
-            if self.trap is trap:
-                self.trap = None
+            if self.pending_crash is pending:
+                self.pending_crash = None
 
     def before_file_call(self, name: str, *paths: str) -> None:
         """Offer a crash point before the file call `name`, which is about to change `paths` in the host's folder, and
         log the call."""
         self.uses_files = True
         self.last_call = name, calling_line(sys._getframe(1))
-        self.before_change(f"in {name}", WEIGHTS.get(name, 1.0))
+        self.before_change(f"in {name}", CRASH_WEIGHT_BY_CALL.get(name, 1.0))
         self.log_call(name, *paths)
 
     def log_call(self, call: str, *paths: str) -> None:
         """Log the file call `call` on `paths` for a sweep's report, and note that a crash point is due after it."""
-        host, play, stopper = self._host, self._host.disks.sweep, self._host.disks.stopper
-        is_swept = play is not None and play.crashes_host(host)
+        host, run, stopper = self._host, self._host.disks.sweep, self._host.disks.kill_sweeper
+        is_swept = run is not None and run.crashes_host(host)
         if host.disk is None or not (is_swept or (stopper is not None and stopper.needs_call_log(host))):
             return
         line, host.disk.log = calling_line(sys._getframe(1)), host.disk.log or CallLog()
         host.disk.log.add(f"{call} {' -> '.join(path or '.' for path in paths)}".rstrip(), line)
-        if play is not None:
-            self._uncut = line, host.system.pace.in_thread
-            play.relative_paths.note_changed(host, *paths)
+        if run is not None:
+            self._call_without_point = line, host.system.latency.in_thread
+            run.relative_paths.note_changed(host, *paths)
 
     @property
     def is_swept(self) -> bool:
@@ -116,16 +118,16 @@ class CrashPoints:
     @property
     def is_watched(self) -> bool:
         """Whether a sweep or a pending random crash is currently using this host's crash points."""
-        return self.trap is not None or self.is_swept
+        return self.pending_crash is not None or self.is_swept
 
     def must_yield(self) -> bool:
         """Return whether the host's asyncio loop must yield before its next callback, because it is busy or a crash
         point is due."""
-        return self._pace.busy_until_s > self._clock.now or (self._uncut is not None and self.is_swept)
+        return self._latency.busy_until_s > self._clock.now or (self._call_without_point is not None and self.is_swept)
 
     def _active_sweep(self) -> CrashSweeper | None:
-        play = self._host.disks.sweep
-        return play if play is not None and play.has_points_now(self._host) else None
+        run = self._host.disks.sweep
+        return run if run is not None and run.has_points_now(self._host) else None
 
     def before_change(self, what: str, weight: float = 1.0) -> None:
         """Offer a crash point called `what` to sweeps and random crashes, just before a change of the disk.
@@ -152,7 +154,7 @@ class CrashPoints:
             self.note_uncovered_calls("calls inside callbacks of SQLite")
         elif where := self.offer_power_cut(what):
             self.cut_power(where)
-        if (stopper := self._host.disks.stopper) is not None and (where := stopper.offer_kill(self._host, what)):
+        if (stopper := self._host.disks.kill_sweeper) is not None and (where := stopper.offer_kill(self._host, what)):
             self._inject(partial(self._restart, self._host.system.power.kill), where)
 
     def offer_power_cut(self, what: str) -> str:
@@ -161,13 +163,13 @@ class CrashPoints:
         Return "" if it does not. Otherwise return a description of the point, which the caller must pass to
         `cut_power`.
         """
-        if (play := self._active_sweep()) is None:
+        if (run := self._active_sweep()) is None:
             return ""
         if not tasks.is_running_under(self._host.system.root):
             self.note_uncovered_calls("calls in tasks that outlive their host")
             return ""
-        self._uncut = None
-        return where if play.offer_crash(self._host, where := format_with_line(what), what) else ""
+        self._call_without_point = None
+        return where if run.offer_crash(self._host, where := format_with_line(what), what) else ""
 
     def cut_power(self, where: str) -> NoReturn:
         """Crash the host for a sweep at the point described by `where`, restart it, and raise `HostDown`."""
@@ -179,17 +181,17 @@ class CrashPoints:
 
         The point is offered only if a crash could lose something, or would restart a program.
         """
-        if self._uncut is None or (play := self._active_sweep()) is None:
+        if self._call_without_point is None or (run := self._active_sweep()) is None:
             return
-        host, (line, in_thread) = self._host, self._uncut
+        host, (line, in_thread) = self._host, self._call_without_point
         if in_thread and task._next_send_fn is not None:  # it is only on its way from one thread to the next
             return
-        self._uncut, where = None, f" {AFTER_A_CALL}{f' at {line}' if line else ''}"
+        self._call_without_point, where = None, f" {POINT_AFTER_FILE_CALL}{f' at {line}' if line else ''}"
         assert host.disk is not None
         if (
             host.system.root is not None
             and (host.system.has_programs or not host.disk.is_synced())
-            and play.offer_crash(host, where, AFTER_A_CALL)
+            and run.offer_crash(host, where, POINT_AFTER_FILE_CALL)
         ):
             self._cut_from_outside(task, where)
 
@@ -198,11 +200,11 @@ class CrashPoints:
 
         `host.run` still returns normally. This stands in for a final power cut that the test has left out.
         """
-        host, play = self._host, self._active_sweep()
-        if play is None or play.struck or play.owns_last_cut or host.disk is None or host.system.root is None:
+        host, run = self._host, self._active_sweep()
+        if run is None or run.struck or run.owns_last_cut or host.disk is None or host.system.root is None:
             return
-        if not host.disk.is_synced() and play.offer_crash(host, AFTER_A_RUN):
-            self._cut_from_outside(host.system.root, AFTER_A_RUN)
+        if not host.disk.is_synced() and run.offer_crash(host, POINT_AFTER_UNSYNCED_RUN):
+            self._cut_from_outside(host.system.root, POINT_AFTER_UNSYNCED_RUN)
 
     def _cut_from_outside(self, task: trio.lowlevel.Task, where: str) -> None:
         with suppress(HostDown):
@@ -211,7 +213,7 @@ class CrashPoints:
 
     def before_explicit_crash(self) -> None:
         """Offer a sweep point just before the test itself cuts the power, if the disk has unsynced changes."""
-        stopper, disk = self._host.disks.stopper, self._host.disk
+        stopper, disk = self._host.disks.kill_sweeper, self._host.disk
         if stopper is not None and disk is not None and not self.where and not disk.is_synced():
             stopper.before_explicit_crash(self._host)
 
@@ -229,17 +231,17 @@ class CrashPoints:
         """Let a pending random crash strike at the point called `what`, with its probability scaled by `weight`. Raises
         `HostDown` if it does."""
         if (
-            (trap := self.trap) is not None
+            (pending := self.pending_crash) is not None
             and not self.callbacks
             and tasks.is_running_under(self._host.system.root)
-            and trap.rng.random() < trap.chance(what, weight)
+            and pending.rng.random() < pending.chance(what, weight)
         ):
-            self._inject(trap.strike, format_with_line(what))
+            self._inject(pending.strike, format_with_line(what))
 
     def note_uncovered_calls(self, calls: str) -> None:
         """Tell the active sweep, for its summary, that no crash can be injected at the calls that `calls` describes."""
-        if (play := self._active_sweep()) is not None:
-            play.gaps.add(calls)
+        if (run := self._active_sweep()) is not None:
+            run.gaps.add(calls)
 
     def _inject(self, strike: Callable[[], object], where: str) -> NoReturn:
         self.where = where
@@ -253,18 +255,18 @@ class CrashPoints:
     def end(self) -> None:
         """Reset the state after the host's programs have ended, and wake the task that is waiting in
         `inject_at_next_point`."""
-        if self.trap is not None:
-            self.trap.over.set()
-        self.trap, self._changed, self._uncut = None, False, None
+        if self.pending_crash is not None:
+            self.pending_crash.over.set()
+        self.pending_crash, self._changed, self._call_without_point = None, False, None
 
     def after_send(self) -> None:
         """Offer a crash point just after a program has sent a packet. A host that uses files may also be stalled
         here."""
         self.has_sent = True
-        self.sweep_point(AFTER_A_SEND)
-        self.random_crash_point(AFTER_A_SEND)
+        self.sweep_point(POINT_AFTER_SEND)
+        self.random_crash_point(POINT_AFTER_SEND)
         if self.uses_files:
-            self._pace.after_send()
+            self._latency.after_send()
 
 
 def format_with_line(what: str) -> str:

@@ -20,27 +20,27 @@ from shardkv.tools.testkit.world.files.databases import lmdb, pragma, real_execu
 from shardkv.tools.testkit.world.files.host_files import HostFiles, files_or_none
 from shardkv.tools.testkit.world.files.locations import locate_file
 
-MAY_COMMIT = re.compile(r"\b(COMMIT|END|RELEASE)\b", re.IGNORECASE)
-WRITES = re.compile(r"\b(INSERT|UPDATE|DELETE|CREATE|DROP|ALTER|REPLACE\s+INTO)\b", re.IGNORECASE)
-NO_KEYWORDS = re.compile(r"""(['"`]).*?\1|\[.*?\]|--[^\n]*|/\*.*?\*/|[:@$]\w+""", re.DOTALL)
-TEMP = 1
+SQL_COMMIT_PATTERN = re.compile(r"\b(COMMIT|END|RELEASE)\b", re.IGNORECASE)
+SQL_WRITE_PATTERN = re.compile(r"\b(INSERT|UPDATE|DELETE|CREATE|DROP|ALTER|REPLACE\s+INTO)\b", re.IGNORECASE)
+SQL_LITERAL_OR_COMMENT_PATTERN = re.compile(r"""(['"`]).*?\1|\[.*?\]|--[^\n]*|/\*.*?\*/|[:@$]\w+""", re.DOTALL)
+SQLITE_TEMP_DATABASE_INDEX = 1
 """SQLite's index of the database that holds temporary tables."""
-EXECUTES = ("execute", "executemany", "executescript")
+SQLITE_EXECUTE_METHODS = ("execute", "executemany", "executescript")
 Method = Callable[..., Any]
 
 
-def _run_uninterrupted(moments: CrashPoints, real: Method, /, *args: Any, **options: Any) -> Any:
+def _run_uninterrupted(crash_points: CrashPoints, real: Method, /, *args: Any, **options: Any) -> Any:
     """Call `real` with crash points disabled, because a database cannot be closed while it is calling back into
     Python."""
     __tracebackhide__ = True
-    moments.callbacks += 1
+    crash_points.callbacks += 1
     try:
         return real(*args, **options)
     finally:
-        moments.callbacks -= 1
+        crash_points.callbacks -= 1
 
 
-def _execute_by_row(moments: CrashPoints, real: Method, cursor: Any, sql: str, rows: Any, /) -> Any:
+def _execute_by_row(crash_points: CrashPoints, real: Method, cursor: Any, sql: str, rows: Any, /) -> Any:
     """Run SQLite's `executemany` with a crash point before each further row, if it is outside of a transaction and
     commits each row.
 
@@ -54,35 +54,35 @@ def _execute_by_row(moments: CrashPoints, real: Method, cursor: Any, sql: str, r
         for number, row in enumerate(rows, 1):
             # The point before the first row is that of the call itself.
             if number > 1 and not cursor.connection.in_transaction:
-                if where := moments.offer_power_cut(f"in executemany of SQLite, before row {number}"):
+                if where := crash_points.offer_power_cut(f"in executemany of SQLite, before row {number}"):
                     return
-                moments.log_call(f"SQLite: the same for row {number}")
+                crash_points.log_call(f"SQLite: the same for row {number}")
             yield row
 
-    _run_uninterrupted(moments, real, cursor, sql, until_the_cut())
+    _run_uninterrupted(crash_points, real, cursor, sql, until_the_cut())
     if where:
-        moments.cut_power(where)
+        crash_points.cut_power(where)
     return cursor
 
 
-def _execute_by_statement(moments: CrashPoints, real: Method, cursor: Any, script: Any, /) -> Any:
+def _execute_by_statement(crash_points: CrashPoints, real: Method, cursor: Any, script: Any, /) -> Any:
     """Run SQLite's `executescript` one statement at a time, with a crash point before each statement that may
     commit."""
     __tracebackhide__ = True
     if not isinstance(script, str) or "\0" in script:
         return real(cursor, script)  # which raises the right error
     connection, commits = cursor.connection, cursor.connection.in_transaction
-    _run_uninterrupted(moments, real, cursor, "")  # it commits an open transaction
+    _run_uninterrupted(crash_points, real, cursor, "")  # it commits an open transaction
     for number, statement in enumerate(_split_statements(script), 1):
         # The call's own point covers the first statement, unless a commit has come in between. Inside a transaction, all
         # crashes before the commit leave the same data.
-        if (number > 1 or commits) and (not connection.in_transaction or MAY_COMMIT.search(statement)):
-            moments.before_change(f"in executescript of SQLite, before statement {number}")
-        moments.log_call(f"SQLite: {_shorten_sql(statement)}")
+        if (number > 1 or commits) and (not connection.in_transaction or SQL_COMMIT_PATTERN.search(statement)):
+            crash_points.before_change(f"in executescript of SQLite, before statement {number}")
+        crash_points.log_call(f"SQLite: {_shorten_sql(statement)}")
         if connection.in_transaction:
-            _run_uninterrupted(moments, _run_in_transaction, connection, statement)
+            _run_uninterrupted(crash_points, _run_in_transaction, connection, statement)
         else:
-            _run_uninterrupted(moments, real, cursor, statement)
+            _run_uninterrupted(crash_points, real, cursor, statement)
     return cursor
 
 
@@ -164,9 +164,9 @@ def _note_untracked_database(host: HostFiles, database: str, written: str = "") 
     test.
     """
     __tracebackhide__ = True
-    host.moments.note_uncovered_calls(f"calls of {database} on a database that the program did not open itself")
+    host.crash_points.note_uncovered_calls(f"calls of {database} on a database that the program did not open itself")
     # `owns_last_cut` is set only by `check_crashes`.
-    if written and (play := host.disks.sweep) and play.owns_last_cut:
+    if written and (run := host.disks.sweep) and run.owns_last_cut:
         text = f"{host.name} writes to the database {written}, which was opened before the call and outlives each crash"
         host.warn([FidelityWarning(f"{text}: open it in `setup`, and again in `check`")])
 
@@ -175,14 +175,15 @@ def _note_connection(host: HostFiles, owner: Any, sql: object = "", *args: objec
     __tracebackhide__ = True
     connection = owner.connection if isinstance(owner, sqlite3.Cursor) else owner
     if getattr(connection, "_simulated_host", None) is not host:
-        writes = isinstance(sql, str) and bool(WRITES.search(NO_KEYWORDS.sub(" ", sql)))
+        writes = isinstance(sql, str) and bool(SQL_WRITE_PATTERN.search(SQL_LITERAL_OR_COMMENT_PATTERN.sub(" ", sql)))
         if writes:
             with suppress(sqlite3.Error):  # of a script, the keywords are all that is known
                 steps = real_execute(sqlite3.Cursor(connection), f"EXPLAIN {sql}", *args).fetchall()
                 # The opcode Transaction has the database's number, and then whether it writes. Its name is bytes if the
                 # connection's `text_factory` says so.
                 writes = any(
-                    step[1] in ("Transaction", b"Transaction") and step[2] != TEMP and step[3] for step in steps
+                    step[1] in ("Transaction", b"Transaction") and step[2] != SQLITE_TEMP_DATABASE_INDEX and step[3]
+                    for step in steps
                 )
         file = pragma(connection, "database_list")[0][2] if writes else ""
         # `folder` is None for a file outside of all simulated disks.
@@ -194,7 +195,7 @@ def _lmdb_begin(
 ) -> Any:
     __tracebackhide__ = True
     host = files_or_none() if write and not active.dying else None
-    if host is not None and host.moments.is_swept and environment not in host.handles.databases:
+    if host is not None and host.crash_points.is_swept and environment not in host.handles.databases:
         _note_untracked_database(host, "LMDB", environment.path())
     return _real_begin(environment, db, parent, write, *args, **more)
 
@@ -217,14 +218,14 @@ def _wrap_method(database: str, cls: type, name: str) -> Method:
             host is None
             or host.disk is None
             or active.dying
-            or not (host.system.pace.in_thread or host.moments.is_watched)
+            or not (host.system.latency.in_thread or host.crash_points.is_watched)
         ):
             return real(*args, **options)
-        if name in EXECUTES and cls is not sqlite3.Cursor:
+        if name in SQLITE_EXECUTE_METHODS and cls is not sqlite3.Cursor:
             # A connection's methods are shortcuts for a new cursor's, and `in_parts` needs that cursor.
             return getattr(sqlite3.Connection.cursor(args[0]), name)(*args[1:], **options)
         # A commit takes time only in a thread, and only if a database was opened on the host's disk.
-        if not host.system.pace.in_thread or not host.disk.has_databases:
+        if not host.system.latency.in_thread or not host.disk.has_databases:
             return with_points(host, *args, **options)
         before = _commit_counter(host, args[0])
         # Only asyncio hosts refuse this wait. On Trio hosts it is documented to end with "database is locked".
@@ -236,56 +237,60 @@ def _wrap_method(database: str, cls: type, name: str) -> Method:
         else:
             has_committed = after != before
         if has_committed:
-            host.system.pace.asleep_s += host.system.pace.next_sync_s()
+            host.system.latency.asleep_s += host.system.latency.next_sync_s()
         return result
 
     def with_points(host: HostFiles, /, *args: Any, **options: Any) -> Any:
         __tracebackhide__ = True
         # A thread also comes here if nobody needs points. `method` has tested `disk`: here that is for the type checker.
-        if host.disk is None or not (moments := host.moments).is_watched:
+        if host.disk is None or not (crash_points := host.crash_points).is_watched:
             return real(*args, **options)
         # A sweep must report a connection that this host has not opened, since no crash closes it.
-        if database == "SQLite" and moments.is_swept:
+        if database == "SQLite" and crash_points.is_swept:
             _note_connection(host, *args)
         # The host has no database open, so this one is somebody else's, and gets no points.
         if not host.handles.databases:
             _note_untracked_database(host, database)
             return real(*args, **options)
-        moments.before_change(f"in {call} of {database}")
+        crash_points.before_change(f"in {call} of {database}")
         # A script may be long, and in a sweep its statements are logged one by one. Without SQL, `real` raises the error.
         has_statement = name in ("execute", "executemany") and args[1:]
-        moments.log_call(f"{database}: {_shorten_sql(args[1]) if has_statement else call}")
+        crash_points.log_call(f"{database}: {_shorten_sql(args[1]) if has_statement else call}")
         # A database writes its files in C, unseen by the simulated disk. The summary must admit that gap.
         if host.disk.has_databases:
-            moments.note_uncovered_calls(
+            crash_points.note_uncovered_calls(
                 f"points inside {database}, and the loss of its commits (use `check_crashes(..., folder=)`)"
             )
-        may_crash_inside = moments.is_swept and not moments.callbacks  # a database cannot be closed while it calls back
+        may_crash_inside = (
+            crash_points.is_swept and not crash_points.callbacks
+        )  # a database cannot be closed while it calls back
         run = in_parts.get(name, _run_uninterrupted) if may_crash_inside else _run_uninterrupted
-        return run(moments, real, *args, **options)
+        return run(crash_points, real, *args, **options)
 
     return method
 
 
 def _methods_to_patch() -> Iterator[tuple[str, type, str]]:
     if sqlite3 is not None:
-        yield from (("SQLite", cls, name) for cls in (sqlite3.Connection, sqlite3.Cursor) for name in EXECUTES)
+        yield from (
+            ("SQLite", cls, name) for cls in (sqlite3.Connection, sqlite3.Cursor) for name in SQLITE_EXECUTE_METHODS
+        )
         yield from (("SQLite", sqlite3.Connection, name) for name in ("commit", "__exit__", "backup", "blobopen"))
     if lmdb is not None:
         yield from (("LMDB", lmdb.Transaction, name) for name in ("commit", "__exit__"))
 
 
-_REPLACED = [(cls, name, _wrap_method(database, cls, name)) for database, cls, name in _methods_to_patch()]
+_PATCHED_METHODS = [(cls, name, _wrap_method(database, cls, name)) for database, cls, name in _methods_to_patch()]
 if lmdb is not None:
     _real_begin = lmdb.Environment.begin
-    _REPLACED.append((lmdb.Environment, "begin", _lmdb_begin))
+    _PATCHED_METHODS.append((lmdb.Environment, "begin", _lmdb_begin))
 
 
 @contextmanager
 def patch_database_methods() -> Iterator[None]:
     """Replace the methods of SQLite and LMDB with wrappers that add crash points, for the duration of the block."""
     with ExitStack() as undo:
-        for cls, name, method in _REPLACED:
+        for cls, name, method in _PATCHED_METHODS:
             undo.callback(set_in_class, cls, name, vars(cls)[name])
             set_in_class(cls, name, method)
         yield

@@ -23,7 +23,7 @@ from shardkv.tools.testkit.world.files.host_files import HostFiles, files_or_non
 from shardkv.tools.testkit.world.files.locations import locate_file, note_written
 from shardkv.tools.testkit.world.files.wrong_folder import record_read
 
-TAKE_CALLBACKS = (
+METHODS_TAKING_CALLBACKS = (
     "create_function",
     "create_collation",
     "set_authorizer",
@@ -31,7 +31,7 @@ TAKE_CALLBACKS = (
     "set_trace_callback",
     "backup",
 )
-TAKE_AGGREGATES = ("create_aggregate", "create_window_function")
+METHODS_TAKING_AGGREGATES = ("create_aggregate", "create_window_function")
 
 
 def import_optional(name: str) -> Any:
@@ -56,10 +56,10 @@ def _register_files(host: HostFiles, file: str, *others: str, writes: bool = Tru
     if writes:
         note_written(host, place)
     if folder is not None:
-        if folder is host.disk and (play := host.disks.sweep) is not None:
-            play.relative_paths.note_changed(host, place.path)
+        if folder is host.disk and (run := host.disks.sweep) is not None:
+            run.relative_paths.note_changed(host, place.path)
             if above := folder.unsynced_folder(place.path):
-                host.moments.note_uncovered_calls(
+                host.crash_points.note_uncovered_calls(
                     f"the loss of the unsynced folder {above}, because it holds a database"
                 )
         folder.trust_database_files(
@@ -70,7 +70,7 @@ def _register_files(host: HostFiles, file: str, *others: str, writes: bool = Tru
 def _register_database(host: HostFiles, database: Any, close: Any) -> None:
     if host.disk is not None:
         host.handles.databases[database] = close
-        host.moments.uses_files = True
+        host.crash_points.uses_files = True
 
 
 # --- SQLite --------------------------------------------------------------------------------------------------------------
@@ -105,7 +105,7 @@ def _inspect_before_close(host: HostFiles, connection: Any) -> None:
                 )
         for _, name, file in databases if connection.total_changes else ():
             if how := _unsafe_setting(connection, name):
-                host.doubts.unsynced[f"{locate_file(host, file).path} with {how}"] = None
+                host.fidelity_warnings.unsynced[f"{locate_file(host, file).path} with {how}"] = None
 
 
 def _is_in_host_folder(host: HostFiles, file: str) -> bool:
@@ -163,7 +163,7 @@ class _TrackedConnection:
             _inspect_before_close(host, self)
 
 
-def _without_crash_points(moments: CrashPoints, function: Any, *, makes_aggregate: bool = False) -> Any:
+def _without_crash_points(crash_points: CrashPoints, function: Any, *, makes_aggregate: bool = False) -> Any:
     """Wrap `function`, a callback for SQLite, so that no crash is injected while it runs.
 
     SQLite continues after a callback whatever it raises, so the connection must not be closed there. With
@@ -171,12 +171,12 @@ def _without_crash_points(moments: CrashPoints, function: Any, *, makes_aggregat
     """
 
     def callback(*args: Any) -> Any:
-        moments.callbacks += 1
+        crash_points.callbacks += 1
         try:
             result = function(*args)
         finally:
-            moments.callbacks -= 1
-        return _AggregateProxy(moments, result) if makes_aggregate else result
+            crash_points.callbacks -= 1
+        return _AggregateProxy(crash_points, result) if makes_aggregate else result
 
     return callback
 
@@ -184,8 +184,8 @@ def _without_crash_points(moments: CrashPoints, function: Any, *, makes_aggregat
 class _AggregateProxy:
     """A wrapper for a program's SQLite aggregate object, which disables crash points while SQLite calls its methods."""
 
-    def __init__(self, moments: CrashPoints, real: Any) -> None:
-        self._moments, self._real = moments, real
+    def __init__(self, crash_points: CrashPoints, real: Any) -> None:
+        self._moments, self._real = crash_points, real
 
     def __getattr__(self, name: str) -> Any:
         return _without_crash_points(self._moments, getattr(self._real, name))
@@ -199,7 +199,7 @@ def _wrap_callback_setter(name: str) -> Any:
         def marked(value: Any) -> Any:
             if host is None or not callable(value) or isinstance(value, sqlite3.Connection):
                 return value
-            return _without_crash_points(host.moments, value, makes_aggregate=name in TAKE_AGGREGATES)
+            return _without_crash_points(host.crash_points, value, makes_aggregate=name in METHODS_TAKING_AGGREGATES)
 
         __tracebackhide__ = True
         host = vars(self).get("_simulated_host")
@@ -209,7 +209,7 @@ def _wrap_callback_setter(name: str) -> Any:
     return method
 
 
-for _name in (*TAKE_CALLBACKS, *TAKE_AGGREGATES):
+for _name in (*METHODS_TAKING_CALLBACKS, *METHODS_TAKING_AGGREGATES):
     setattr(_TrackedConnection, _name, _wrap_callback_setter(_name))
 
 
@@ -272,7 +272,9 @@ class _LmdbEnvironmentMeta(type):
         files = (f"{path}/data.mdb", f"{path}/lock.mdb") if flags["subdir"] else (path, f"{path}-lock")
         _register_files(host, *files, writes=not flags["readonly"])
         if not flags["readonly"] and (not flags["sync"] or not flags["metasync"] or flags["map_async"]):
-            host.doubts.unsynced[f"{locate_file(host, path).path} without sync or metasync, or with map_async"] = None
+            host.fidelity_warnings.unsynced[
+                f"{locate_file(host, path).path} without sync or metasync, or with map_async"
+            ] = None
         _register_database(host, environment, cls.close)  # type: ignore[attr-defined]
         return environment
 

@@ -13,7 +13,7 @@ from typing import Any
 
 from shardkv.tools.testkit.world.base.current import raise_os_error, this_host
 from shardkv.tools.testkit.world.files.descriptors import unpatched_builtin
-from shardkv.tools.testkit.world.files.file_calls import Call, after_name_change, before_change
+from shardkv.tools.testkit.world.files.file_calls import RealCall, after_name_change, before_change
 from shardkv.tools.testkit.world.files.host_files import HostFiles, intercept, patch_function
 from shardkv.tools.testkit.world.files.locations import (
     FileLocation,
@@ -27,7 +27,7 @@ from shardkv.tools.testkit.world.files.wrong_folder import record_read
 _real_utime = unpatched_builtin(os.utime)
 
 
-def _create_entry(host: HostFiles, place: FileLocation, name: str, call: Call, *, linked: bool = False) -> None:
+def _create_entry(host: HostFiles, place: FileLocation, name: str, call: RealCall, *, linked: bool = False) -> None:
     __tracebackhide__ = True
     folder, path = place
     if before_change(host, folder, name, path) and folder is not None and folder.node_at(path) is None:
@@ -46,13 +46,13 @@ def _create_entry(host: HostFiles, place: FileLocation, name: str, call: Call, *
         after_name_change(host, place)
 
 
-def _mkdir(host: HostFiles, call: Call, path: Any, mode: int = 0o777, *, dir_fd: int | None = None) -> None:
+def _mkdir(host: HostFiles, call: RealCall, path: Any, mode: int = 0o777, *, dir_fd: int | None = None) -> None:
     __tracebackhide__ = True
     _create_entry(host, locate_file(host, path, dir_fd), "mkdir", partial(call, path, mode, dir_fd=dir_fd))
 
 
 def _symlink(
-    host: HostFiles, call: Call, src: Any, dst: Any, *args: Any, dir_fd: int | None = None, **options: Any
+    host: HostFiles, call: RealCall, src: Any, dst: Any, *args: Any, dir_fd: int | None = None, **options: Any
 ) -> None:
     __tracebackhide__ = True
     _create_entry(
@@ -60,7 +60,7 @@ def _symlink(
     )
 
 
-def _link(host: HostFiles, call: Call, src: Any, dst: Any, **options: Any) -> None:
+def _link(host: HostFiles, call: RealCall, src: Any, dst: Any, **options: Any) -> None:
     __tracebackhide__ = True
     old, new = locate_file(host, src, options.get("src_dir_fd")), locate_file(host, dst, options.get("dst_dir_fd"))
     if old.path.startswith("/proc/") and (fd := old.path.rpartition("/")[2]).isdigit():  # a file from O_TMPFILE
@@ -81,7 +81,7 @@ def _check_same_disk(old: FileLocation, new: FileLocation) -> None:
             folder.rescan_database_files(path)
 
 
-def _remove(host: HostFiles, call: Call, path: Any, *, dir_fd: int | None = None) -> None:
+def _remove(host: HostFiles, call: RealCall, path: Any, *, dir_fd: int | None = None) -> None:
     __tracebackhide__ = True
     folder, inside = place = locate_file(host, path, dir_fd)
     before_change(host, folder, call.__name__, inside)
@@ -91,13 +91,13 @@ def _remove(host: HostFiles, call: Call, path: Any, *, dir_fd: int | None = None
     call(path, dir_fd=dir_fd)
     if call.__name__ != "rmdir":
         note_removed(host, place)
-    host.handles.scratch.pop(inside, None)
+    host.handles.temp_files.pop(inside, None)
     if folder is not None and inside:
         folder.remove(inside)
         after_name_change(host, place)
 
 
-def _rename(host: HostFiles, call: Call, src: Any, dst: Any, **options: Any) -> None:
+def _rename(host: HostFiles, call: RealCall, src: Any, dst: Any, **options: Any) -> None:
     __tracebackhide__ = True
     old, new = locate_file(host, src, options.get("src_dir_fd")), locate_file(host, dst, options.get("dst_dir_fd"))
     before_change(host, old.folder, call.__name__, old.path, new.path)
@@ -126,14 +126,14 @@ for _function in (os.rename, os.replace):
 # --- modes, owners and times: durable at once ------------------------------------------------------------------------------
 
 
-def _call_if_alive(host: HostFiles, call: Call, *args: Any, **options: Any) -> Any:
+def _call_if_alive(host: HostFiles, call: RealCall, *args: Any, **options: Any) -> Any:
     __tracebackhide__ = True
     this_host()
-    host.moments.sweep_point(f"in {call.__name__}")
+    host.crash_points.sweep_point(f"in {call.__name__}")
     return call(*args, **options)
 
 
-def _utime(host: HostFiles, call: Call, path: Any, times: Any = None, **options: Any) -> None:
+def _utime(host: HostFiles, call: RealCall, path: Any, times: Any = None, **options: Any) -> None:
     __tracebackhide__ = True
     is_now = times is None and "ns" not in options and locate_file(host, path, options.get("dir_fd")).folder is not None
     _call_if_alive(host, call, path, (host.system.wall_s(),) * 2 if is_now else times, **options)
@@ -147,15 +147,20 @@ for _name in ("chmod", "fchmod", "chown", "fchown", "lchown", "setxattr", "remov
 
 # --- locks: a dead program takes none ------------------------------------------------------------------------------------
 
-LOCKING = (fcntl.F_SETLK, fcntl.F_SETLKW, getattr(fcntl, "F_OFD_SETLK", 37), getattr(fcntl, "F_OFD_SETLKW", 38))
+FCNTL_LOCK_COMMANDS = (
+    fcntl.F_SETLK,
+    fcntl.F_SETLKW,
+    getattr(fcntl, "F_OFD_SETLK", 37),
+    getattr(fcntl, "F_OFD_SETLKW", 38),
+)
 
 
-def _fcntl(host: HostFiles, call: Call, fd: Any, command: int, *args: Any) -> Any:
+def _fcntl(host: HostFiles, call: RealCall, fd: Any, command: int, *args: Any) -> Any:
     __tracebackhide__ = True
     if sys.platform == "darwin" and command == fcntl.F_FULLFSYNC:  # what a careful program calls there
         os.fsync(fd)
         return 0
-    if command in LOCKING:
+    if command in FCNTL_LOCK_COMMANDS:
         this_host()
     return call(fd, command, *args)
 
@@ -190,7 +195,7 @@ class _SortedScandir:
     close = __exit__
 
 
-def _list_directory(host: HostFiles, call: Call, path: Any = None) -> Any:
+def _list_directory(host: HostFiles, call: RealCall, path: Any = None) -> Any:
     __tracebackhide__ = True
     record_read(host, "." if path is None else path, lists=True)
     return call(path)

@@ -20,9 +20,9 @@ from weakref import WeakValueDictionary
 from shardkv.tools.testkit.world.base.current import raise_os_error, refuse, unpatched
 from shardkv.tools.testkit.world.disk.call_log import CallLog
 from shardkv.tools.testkit.world.disk.model import (
-    A_PART,
-    ALL,
-    LOSSES,
+    KEEP_ALL,
+    KEEP_PART,
+    NAMED_CRASH_LOSSES,
     PAGE_BYTES,
     Directory,
     DirectoryTree,
@@ -61,7 +61,7 @@ class HostFolder:
         self._by_inode: WeakValueDictionary[int, Node] = WeakValueDictionary()
         self._by_inode[self.path.stat().st_ino] = self._names.root
         self._nameless: dict[int, File] = {}
-        self._put_there: dict[str, int] = {}
+        self._unsynced_databases: dict[str, int] = {}
         """The database files that a program has copied or moved into place without a sync, by path, with a hash of
         their contents."""
         with unpatched():
@@ -138,15 +138,15 @@ class HostFolder:
 
     def remove(self, path: str) -> None:
         """Record in the model that the entry at `path` was removed."""
-        self._put_there.pop(path, None)
+        self._unsynced_databases.pop(path, None)
         self._names.change(self._name_change(path, None))
 
     def rename(self, old: str, new: str) -> None:
         """Record in the model that `old` was renamed to `new`. Nothing changes if both are hard links to the same
         file."""
         if (node := self.node_at(old)) is None or node is not self.node_at(new):
-            self._put_there.pop(old, None)
-            self._put_there.pop(new, None)
+            self._unsynced_databases.pop(old, None)
+            self._unsynced_databases.pop(new, None)
             self._names.change(self._name_change(old, None), self._name_change(new, node))
 
     def sync(self, node: Node | None) -> None:
@@ -216,12 +216,12 @@ class HostFolder:
         for path in paths:
             self.rescan_database_files(path)
             if path == paths[0] and self._is_at_risk(path):
-                self._put_there[path] = self._hash(path)
+                self._unsynced_databases[path] = self._hash(path)
             else:
                 self._mark_trusted(path)
 
     def _mark_trusted(self, path: str) -> None:
-        self._put_there.pop(path, None)
+        self._unsynced_databases.pop(path, None)
         if isinstance(node := self.node_at(path), File):
             node.trusted, node.pages = True, {}
             node.sync()
@@ -259,7 +259,11 @@ class HostFolder:
             elif isinstance(node, File) and not real.exists():
                 self.remove(path)
                 self.make_path_durable(path)
-            elif path in self._put_there and isinstance(node, File) and self._hash(path) != self._put_there[path]:
+            elif (
+                path in self._unsynced_databases
+                and isinstance(node, File)
+                and self._hash(path) != self._unsynced_databases[path]
+            ):
                 self._mark_trusted(path)
 
     # --- a crash ---------------------------------------------------------------------------------------------------------
@@ -302,23 +306,23 @@ class HostFolder:
     def crash(self, rng: Random, loss: str = "", state: DiskState | None = None) -> list[str]:
         """Apply a power cut to the model and to the real folder. Return lines that describe what has changed.
 
-        What survives of the unsynced changes is given by `state`, or else by the key `loss` of `LOSSES`, or else is
-        random.
+        What survives of the unsynced changes is given by `state`, or else by the key `loss` of `NAMED_CRASH_LOSSES`, or
+        else is random.
         """
         before = dict(self._names.walk())
         self._nameless.clear()
-        of_names, of_bytes = LOSSES.get(loss, ("", "")) if state is None else (ALL, ALL)
+        of_names, of_bytes = NAMED_CRASH_LOSSES.get(loss, ("", "")) if state is None else (KEEP_ALL, KEEP_ALL)
         left = {} if state is None else self.unsynced().surviving_content(state)
         lost_calls = self._names.crash(rng, of_names, () if state is None else state.lost)
         after = dict(self._names.walk())
         files = (node for node in (*after.values(), *before.values()) if isinstance(node, File))
         was = {file: File(dict(file.pages), file.size_bytes) for file in files if not file.is_synced()}
         if loss and len(was) == 1:
-            of_bytes = of_bytes or A_PART
+            of_bytes = of_bytes or KEEP_PART
         changed = {file: pages for file in was if (pages := file.crash(rng, of_bytes, left.get(file))) is not None}
         with unpatched():
             self._apply_to_real_folder(before, after, changed)
-        for path in list(self._put_there):
+        for path in list(self._unsynced_databases):
             self._mark_trusted(path)
         if self.log is not None:
             self.log.mark_lost_calls(lost_calls, {file: was[file] for file in changed})

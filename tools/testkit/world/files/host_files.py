@@ -28,7 +28,7 @@ class RelativePaths:
         that host."""
         self.of_the_test: set[str] = set()
         """The absolute paths of the real files that the test itself has written."""
-        self.looks: ReadLog | None = None
+        self.read_log: ReadLog | None = None
         """The log in which reads and lookups in the hosts' folders are recorded, or None while they are not
         recorded."""
 
@@ -84,7 +84,7 @@ class WorldDisks:
     """The real directory that contains the hosts' folders."""
     sweep: CrashSweeper | None = None
     """The current run of a sweep of power cuts, or None outside of such a sweep."""
-    stopper: KillSweeper | None = None
+    kill_sweeper: KillSweeper | None = None
     """The hook that lets a sweep of any kind kill a host at a file call, or None outside of a sweep."""
 
 
@@ -92,14 +92,19 @@ class HostFiles:
     """The file-related state of one host: its disk, its open handles and its crash points."""
 
     def __init__(self, system: System, disks: WorldDisks) -> None:
-        self.system, self.disks, self.name, self.doubts = system, disks, system.name, system.doubts
+        self.system, self.disks, self.name, self.fidelity_warnings = (
+            system,
+            disks,
+            system.name,
+            system.fidelity_warnings,
+        )
         self.disk: HostFolder | None = None
         """The host's folder and disk model. It is None only for the test's own host, which uses the real files."""
         self.handles = OpenHandles()
-        self.moments = CrashPoints(self)
+        self.crash_points = CrashPoints(self)
 
     def warn(self, doubts: Iterable[FidelityWarning]) -> None:
-        """Report `doubts`, the reasons why the test may pass although the real program would fail.
+        """Report `fidelity_warnings`, the reasons why the test may pass although the real program would fail.
 
         In a strict world the first one raises `NotSimulated`. Otherwise each becomes a Python warning.
         """

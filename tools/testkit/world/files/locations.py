@@ -11,13 +11,13 @@ from types import FrameType
 from typing import Any, NamedTuple
 
 from shardkv.tools.testkit.world.base import linux
-from shardkv.tools.testkit.world.base.user_code import SIMULATOR
-from shardkv.tools.testkit.world.files.descriptors import DELETED, path_of, unpatched_builtin
+from shardkv.tools.testkit.world.base.user_code import SIMULATOR_PACKAGE
+from shardkv.tools.testkit.world.files.descriptors import DELETED_PATH_SUFFIX, path_of, unpatched_builtin
 from shardkv.tools.testkit.world.files.folder import HostFolder
 from shardkv.tools.testkit.world.files.host_files import HostFiles
 
-SYSTEM = ("/dev/", "/proc/", "/sys/")
-PYTHONS = tuple(f"{prefix}/lib" for prefix in (sys.prefix, sys.base_prefix))
+SYSTEM_PATH_PREFIXES = ("/dev/", "/proc/", "/sys/")
+PYTHON_LIB_PREFIXES = tuple(f"{prefix}/lib" for prefix in (sys.prefix, sys.base_prefix))
 
 
 _open, _close = unpatched_builtin(os.open), unpatched_builtin(os.close)
@@ -72,10 +72,10 @@ def _outside_data_path(host: HostFiles, place: FileLocation) -> str | None:
         return None
     path = place.path if place.folder is None else f"{place.folder.path}/{place.path}"
     bytecode = [_resolve_path(f"{sys.pycache_prefix}/.", None)] if sys.pycache_prefix else []
-    if any(f"{path}/".startswith(f"{scratch}/") for scratch in (*host.handles.scratch, *filter(None, bytecode))):
+    if any(f"{path}/".startswith(f"{scratch}/") for scratch in (*host.handles.temp_files, *filter(None, bytecode))):
         return None
-    is_data = path.startswith("/dev/shm/") or (path.startswith("/") and not path.startswith(SYSTEM))
-    return path if is_data and not path.endswith(DELETED) and "/__pycache__" not in path else None
+    is_data = path.startswith("/dev/shm/") or (path.startswith("/") and not path.startswith(SYSTEM_PATH_PREFIXES))
+    return path if is_data and not path.endswith(DELETED_PATH_SUFFIX) and "/__pycache__" not in path else None
 
 
 def note_scratch(host: HostFiles, place: FileLocation) -> None:
@@ -91,10 +91,10 @@ def note_scratch(host: HostFiles, place: FileLocation) -> None:
     ):
         return
     frame: FrameType | None = sys._getframe(1)
-    while frame is not None and str(frame.f_globals.get("__package__")).startswith(SIMULATOR):
+    while frame is not None and str(frame.f_globals.get("__package__")).startswith(SIMULATOR_PACKAGE):
         frame = frame.f_back
     if frame is not None and frame.f_globals is vars(tempfile):
-        host.handles.scratch[place.path] = os.lstat(place.path)
+        host.handles.temp_files[place.path] = os.lstat(place.path)
 
 
 def note_written(host: HostFiles, place: FileLocation) -> None:
@@ -102,9 +102,9 @@ def note_written(host: HostFiles, place: FileLocation) -> None:
     folder."""
     if (path := _outside_data_path(host, place)) is not None:
         _note_shared(host, path)
-        host.doubts.written[path] = host.doubts.not_told[path] = None
-    elif host.disk is None and (play := host.disks.sweep) is not None:
-        play.relative_paths.of_the_test.add(place.path)
+        host.fidelity_warnings.written[path] = host.fidelity_warnings.not_yet_reported[path] = None
+    elif host.disk is None and (run := host.disks.sweep) is not None:
+        run.relative_paths.of_the_test.add(place.path)
 
 
 def note_removed(host: HostFiles, place: FileLocation) -> None:
@@ -112,10 +112,10 @@ def note_removed(host: HostFiles, place: FileLocation) -> None:
 
     An outside file that the host had written itself counts as temporary, and needs no warning any more.
     """
-    if host.handles.scratch.pop(place.path, None) is None and (path := _outside_data_path(host, place)) is not None:
-        if path in host.doubts.written:
-            del host.doubts.written[path]
-            host.doubts.not_told.pop(path, None)
+    if host.handles.temp_files.pop(place.path, None) is None and (path := _outside_data_path(host, place)) is not None:
+        if path in host.fidelity_warnings.written:
+            del host.fidelity_warnings.written[path]
+            host.fidelity_warnings.not_yet_reported.pop(path, None)
         else:
             note_written(host, place)
 
@@ -124,17 +124,17 @@ def note_read(host: HostFiles, place: FileLocation) -> None:
     """Record that a program on `host` has opened the file at `place` for reading, in order to report reads outside of
     its folder."""
     if place.folder is host.disk:
-        host.moments.uses_files = True
+        host.crash_points.uses_files = True
     elif (
         (path := _outside_data_path(host, place)) is not None
-        and not path.startswith(PYTHONS)
+        and not path.startswith(PYTHON_LIB_PREFIXES)
         and not path.endswith(".py")
     ):
         _note_shared(host, path)
-        host.doubts.read[path] = None
+        host.fidelity_warnings.read[path] = None
 
 
 def _note_shared(host: HostFiles, path: str) -> None:
     for other in host.disks.hosts.values():
-        if other is not host and path in other.doubts.written:
-            host.doubts.shared.setdefault(path, other.name)
+        if other is not host and path in other.fidelity_warnings.written:
+            host.fidelity_warnings.shared.setdefault(path, other.name)

@@ -24,19 +24,19 @@ def record_read(
     Warn if the test itself looks in its own working directory for a name that a host has written in its folder.
     """
     __tracebackhide__ = True
-    if (play := host.disks.sweep) is None:
+    if (run := host.disks.sweep) is None:
         return
-    if (looks := play.relative_paths.looks) is not None and (place := locate_file(host, path, folder_fd)).folder:
+    if (read_log := run.relative_paths.read_log) is not None and (place := locate_file(host, path, folder_fd)).folder:
         file = place.folder.node_at(place.path)
-        looks.add(place.path, opens=not (lists or asks), has_contents=isinstance(file, File) and file.size_bytes > 0)
-    elif looks is not None:
-        looks.opens_elsewhere |= not (lists or asks)
+        read_log.add(place.path, opens=not (lists or asks), has_contents=isinstance(file, File) and file.size_bytes > 0)
+    elif read_log is not None:
+        read_log.opens_elsewhere |= not (lists or asks)
     if host.disk is not None or folder_fd is not None:
         return
     name = ""
     with suppress(TypeError):
         name = os.path.normpath(os.fsdecode(path))
-    known = play.relative_paths
+    known = run.relative_paths
     if name == "." and lists:
         owner = next(iter(known.of_hosts.values()), None)
     else:
@@ -45,7 +45,7 @@ def record_read(
         return
     if (whole := os.path.realpath(Path(name).absolute())).startswith(f"{host.disks.folder}/"):
         return
-    play.gaps.add(f"{name!r} of {owner}, where the test reads {name!r} of its own current folder")
+    run.gaps.add(f"{name!r} of {owner}, where the test reads {name!r} of its own current folder")
     if name != "." and os.path.lexists(whole) and whole not in known.of_the_test:  # it may hold the expected result
         return
     text = (

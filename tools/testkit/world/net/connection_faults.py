@@ -6,7 +6,7 @@ import errno
 
 from shardkv.tools.testkit.world.net.tcp import TcpEndpoint
 
-EFFECTS = {
+BREAK_DESCRIPTIONS = {
     "reset": "is reset",
     "silent-links": "goes silent",
     "clogged-links": "goes silent, with full send buffers",
@@ -16,9 +16,9 @@ EFFECTS = {
 
 
 def can_break(end: TcpEndpoint, kind: str) -> bool:
-    """Return whether a fault of this `kind` (a key of `EFFECTS`, such as "reset" or "silent-links") can hit the simulated
-    TCP connection of which `end` is one side. The connection must be open and lead to another host. An unfinished attempt
-    to connect can fail, but cannot go silent."""
+    """Return whether a fault of this `kind` (a key of `BREAK_DESCRIPTIONS`, such as "reset" or "silent-links") can hit
+    the simulated TCP connection of which `end` is one side. The connection must be open and lead to another host. An
+    unfinished attempt to connect can fail, but cannot go silent."""
     return (
         not end.is_disconnected
         and end.remote_host is not end.host
@@ -52,5 +52,5 @@ def break_connection(end: TcpEndpoint, kind: str) -> None:
 
 def describe_break(end: TcpEndpoint, kind: str) -> str:
     """Return the sentence for a failed test's report that says how a simulated TCP connection was broken. `end` is one side
-    of the connection, and `kind` is the kind of fault, a key of `EFFECTS` such as "reset"."""
-    return f"the connection between {end.label} and {end.remote_host.name}:{end.remote[1]} {EFFECTS[kind]}"
+    of the connection, and `kind` is the kind of fault, a key of `BREAK_DESCRIPTIONS` such as "reset"."""
+    return f"the connection between {end.label} and {end.remote_host.name}:{end.remote[1]} {BREAK_DESCRIPTIONS[kind]}"

@@ -13,7 +13,11 @@ from shardkv.tools.testkit.world.base.current import this_host
 from shardkv.tools.testkit.world.net.links import Links
 from shardkv.tools.testkit.world.net.ports import Ports
 
-KINDS = ((socket.SOCK_STREAM, socket.IPPROTO_TCP), (socket.SOCK_DGRAM, socket.IPPROTO_UDP), (socket.SOCK_RAW, 0))
+ADDRINFO_SOCKET_KINDS = (
+    (socket.SOCK_STREAM, socket.IPPROTO_TCP),
+    (socket.SOCK_DGRAM, socket.IPPROTO_UDP),
+    (socket.SOCK_RAW, 0),
+)
 """The (socket type, protocol) pairs that `getaddrinfo` returns for each address."""
 
 
@@ -51,7 +55,7 @@ class SimResolver(trio.abc.HostnameResolver):
             if family not in (0, kind_of_address):
                 continue
             address: Any = (ip, number, 0, 0) if kind_of_address is socket.AF_INET6 else (ip, number)
-            for kind, protocol in KINDS:
+            for kind, protocol in ADDRINFO_SOCKET_KINDS:
                 if type in (0, kind) and proto in (0, protocol):
                     found.append((kind_of_address, kind, protocol, "", address))
         if not found:

@@ -47,7 +47,7 @@ class LinkConditions:
     does not strike inside a write either."""
 
 
-LOOPBACK = LinkConditions(latency_s=(0.00001, 0.00003), split=0.0)
+LOOPBACK_CONDITIONS = LinkConditions(latency_s=(0.00001, 0.00003), split=0.0)
 """The conditions for the packets that a host sends to itself."""
 
 
@@ -107,7 +107,7 @@ class Links:
     def _conditions_between(self, source: Ports, target: Ports) -> LinkConditions:
         """Return the current link conditions for packets from `source` to `target`."""
         if source is target:
-            return LOOPBACK
+            return LOOPBACK_CONDITIONS
         usual = self.links.get((source.name, target.name), self.conditions) if self.links else self.conditions
         return usual if self._adjust is None else self._adjust(source.name, target.name, usual)
 
@@ -117,8 +117,8 @@ class Links:
         conditions = self._conditions_between(source, target)
         shortest, longest = conditions.latency_s
         taken = shortest + (longest - shortest) * self._rng.random()
-        if source.pace.busy_until_s > self._clock.now:  # it is sent when the program's sync has ended
-            taken += source.pace.busy_until_s - self._clock.now
+        if source.latency.busy_until_s > self._clock.now:  # it is sent when the program's sync has ended
+            taken += source.latency.busy_until_s - self._clock.now
         if conditions.bytes_per_s != float("inf"):
             key, now = (source.name, target.name), self._clock.now
             free = max(now, self._busy_until.get(key, 0.0)) + size / conditions.bytes_per_s

@@ -13,10 +13,10 @@ from shardkv.tools.testkit.world.base.patches import patch_function
 from shardkv.tools.testkit.world.base.system import System
 from shardkv.tools.testkit.world.base.time_calls import block_thread
 from shardkv.tools.testkit.world.net.ports import Ports
-from shardkv.tools.testkit.world.net.sockets import FIRST_FD
+from shardkv.tools.testkit.world.net.sockets import FIRST_SIMULATED_FD
 
-INSTEAD = "use trio.lowlevel.wait_readable"
-ALWAYS_TOLD = select.POLLERR | select.POLLHUP | select.POLLNVAL
+WAIT_READABLE_HINT = "use trio.lowlevel.wait_readable"
+ALWAYS_REPORTED_EVENTS = select.POLLERR | select.POLLHUP | select.POLLNVAL
 
 _real_select, _real_poll = select.select, select.poll
 
@@ -37,22 +37,22 @@ def _wait_or_refuse(host: System, what: str, fds: list[int], seconds: float | No
     Waiting for a simulated socket, or forever for nothing, raises `NotSimulated`. Real descriptors are waited for by
     calling `really`, whose result is returned. A timeout counts as a sleep.
     """
-    if any(fd >= FIRST_FD for fd in fds) or (seconds is None and not fds):
-        raise refuse(f"waiting in {what}", f"it would stop all hosts; {INSTEAD}")
+    if any(fd >= FIRST_SIMULATED_FD for fd in fds) or (seconds is None and not fds):
+        raise refuse(f"waiting in {what}", f"it would stop all hosts; {WAIT_READABLE_HINT}")
     found = really() if fds else None
     if seconds is not None and not any(found or ()):
-        block_thread(host, f"waiting {seconds:g} s in {what}", seconds, INSTEAD)
+        block_thread(host, f"waiting {seconds:g} s in {what}", seconds, WAIT_READABLE_HINT)
     return found
 
 
 @patch_function(select.select)
 def _select(host: System, read: Iterable[Any], write: Iterable[Any], odd: Iterable[Any], timeout: Any = None) -> Any:
     asked = list(read), list(write), list(odd)
-    real = [[file for file in files if _fileno(file) < FIRST_FD] for files in asked]
+    real = [[file for file in files if _fileno(file) < FIRST_SIMULATED_FD] for files in asked]
     ready = _real_select(real[0], real[1], real[2], 0)
     masks = select.POLLIN | select.POLLHUP | select.POLLERR, select.POLLOUT | select.POLLERR, 0
     fds = [_fileno(file) for files in asked for file in files]
-    events = {fd: _poll_events(host, fd) for fd in fds if fd >= FIRST_FD}
+    events = {fd: _poll_events(host, fd) for fd in fds if fd >= FIRST_SIMULATED_FD}
     if select.POLLNVAL in events.values():
         raise_os_error(errno.EBADF)
     found = tuple(
@@ -89,9 +89,9 @@ class _Poll:
         socket is refused."""
         host, real, found = host_or_none(), _real_poll(), []
         for fd, mask in self._masks.items():
-            if host is None or fd < FIRST_FD:
+            if host is None or fd < FIRST_SIMULATED_FD:
                 real.register(fd, mask)
-            elif events := _poll_events(host, fd) & (mask | ALWAYS_TOLD):
+            elif events := _poll_events(host, fd) & (mask | ALWAYS_REPORTED_EVENTS):
                 found.append((fd, events))
         if host is None:
             return real.poll(timeout)

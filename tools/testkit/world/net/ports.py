@@ -12,9 +12,9 @@ from shardkv.tools.testkit.world.base.system import System
 from shardkv.tools.testkit.world.net.links import Address, Links
 from shardkv.tools.testkit.world.net.tcp import Listener, SocketOptions, TcpEndpoint
 from shardkv.tools.testkit.world.net.udp import UdpPort
-from shardkv.tools.testkit.world.net.waiting import ANYWHERE
+from shardkv.tools.testkit.world.net.waiting import WILDCARD_ADDRESSES
 
-FIRST_PORT = 32768
+FIRST_EPHEMERAL_PORT = 32768
 """The lowest ephemeral port, from which ports are assigned to sockets that do not choose one."""
 TIME_WAIT_S = 60.0
 """How long a port stays busy after a connection that this side has ended, unless SO_REUSEADDR is set."""
@@ -22,20 +22,20 @@ TIME_WAIT_S = 60.0
 
 @dataclass(eq=False, slots=True)
 class PortBinding:
-    """A socket's binding to an address and port. `both` is true for a dual-stack IPv6 socket, which also receives IPv4
-    traffic."""
+    """A socket's binding to an address and port. `is_dual_stack` is true for a dual-stack IPv6 socket, which also
+    receives IPv4 traffic."""
 
     address: Address
     options: SocketOptions
-    both: bool
+    is_dual_stack: bool
     user: Listener | UdpPort | None = None
 
     def covers(self, address: str) -> bool:
         """Return whether this binding receives what is sent to the IP `address`."""
         own = self.address[0]
-        if own not in ANYWHERE:
+        if own not in WILDCARD_ADDRESSES:
             return own == address
-        return self.both or (":" in own) == (":" in address)
+        return self.is_dual_stack or (":" in own) == (":" in address)
 
     def overlaps(self, other: PortBinding) -> bool:
         """Return whether this binding and `other` cover a common IP address."""
@@ -67,75 +67,75 @@ class Ports:
     """The network stack of one host: its IP addresses, its bound ports and its TCP connections."""
 
     def __init__(self, system: System, net: Links, addresses: tuple[str, ...], watcher: SendWatcher) -> None:
-        self.name, self.power, self.pace, self._rng = system.name, system.power, system.pace, system.rng
+        self.name, self.power, self.latency, self._rng = system.name, system.power, system.latency, system.rng
         self.net, self.addresses, self.watcher = net, addresses, watcher
         self.ends: dict[TcpEndpoint, None] = {}
         self.has_connected = self.has_listened = False
         """Whether the host has ever listened on a port. With `has_connected` (it has addressed another host), this
         tells servers from clients."""
-        self._claims: dict[tuple[str, int], list[PortBinding]] = {}
+        self._bindings: dict[tuple[str, int], list[PortBinding]] = {}
         self._busy_ports: dict[int, float] = {}
-        self._next_port = FIRST_PORT
+        self._next_port = FIRST_EPHEMERAL_PORT
 
     def release_all(self) -> list[PortBinding]:
         """Unbind all ports because the host's programs are ending. Return the bindings, for `close` or
         `on_power_loss`."""
-        claims = [claim for claims in self._claims.values() for claim in claims]
-        self._claims.clear()
-        return claims
+        bindings = [binding for bindings in self._bindings.values() for binding in bindings]
+        self._bindings.clear()
+        return bindings
 
-    def close(self, claims: list[PortBinding]) -> None:
-        """Close all TCP connections and the sockets of `claims`, as the kernel does for killed programs."""
+    def close(self, bindings: list[PortBinding]) -> None:
+        """Close all TCP connections and the sockets of `bindings`, as the kernel does for killed programs."""
         for end in list(self.ends):
             end.close()
-        for claim in claims:
-            if claim.user is not None:
-                claim.user.close()
+        for binding in bindings:
+            if binding.user is not None:
+                binding.user.close()
 
-    def on_power_loss(self, claims: list[PortBinding], *, sent_arrives: bool) -> None:
+    def on_power_loss(self, bindings: list[PortBinding], *, sent_arrives: bool) -> None:
         """Drop all connections and UDP ports without telling the other sides, because the host has lost power.
 
         `sent_arrives` says whether packets that were already sent still arrive. See `TcpEndpoint.on_power_loss`.
         """
         for end in self.ends:
             end.on_power_loss(sent_arrives=sent_arrives)
-        for claim in claims:
-            if isinstance(claim.user, UdpPort):
-                claim.user.close()
+        for binding in bindings:
+            if isinstance(binding.user, UdpPort):
+                binding.user.close()
         self.ends.clear()
         self._busy_ports.clear()
 
     def bind_port(self, protocol: str, address: Address, options: SocketOptions, *, both: bool = False) -> PortBinding:
         """Bind a port; port 0 stands for any that is free. Raises `OSError`."""
         ip, port = address
-        if ip not in ANYWHERE and ip not in self.addresses and ip != "::1" and not ip.startswith("127."):
+        if ip not in WILDCARD_ADDRESSES and ip not in self.addresses and ip != "::1" and not ip.startswith("127."):
             raise_os_error(errno.EADDRNOTAVAIL)
         self.has_listened |= protocol == "udp" and port != 0
         port = port or self._free_port(protocol)
-        claim = PortBinding((ip, port), options, both)
-        self.check_port_free(protocol, claim)
+        binding = PortBinding((ip, port), options, both)
+        self.check_port_free(protocol, binding)
         if protocol == "tcp" and not options.get((socket.SOL_SOCKET, socket.SO_REUSEADDR)) and self._is_busy(port):
             raise_os_error(errno.EADDRINUSE)
-        self._claims.setdefault((protocol, port), []).append(claim)
-        return claim
+        self._bindings.setdefault((protocol, port), []).append(binding)
+        return binding
 
-    def check_port_free(self, protocol: str, claim: PortBinding) -> None:
-        """Raise EADDRINUSE if the binding `claim` conflicts with that of another socket."""
-        for other in self._claims.get((protocol, claim.address[1]), ()):
-            if other is not claim and other.overlaps(claim) and not other.can_share_port(claim):
+    def check_port_free(self, protocol: str, binding: PortBinding) -> None:
+        """Raise EADDRINUSE if the binding `binding` conflicts with that of another socket."""
+        for other in self._bindings.get((protocol, binding.address[1]), ()):
+            if other is not binding and other.overlaps(binding) and not other.can_share_port(binding):
                 raise_os_error(errno.EADDRINUSE)
 
-    def release(self, protocol: str, claim: PortBinding) -> None:
-        """Unbind the port of `claim`, whose socket was closed."""
-        claims = self._claims.get((protocol, claim.address[1]), [])
-        if claim in claims:
-            claims.remove(claim)
+    def release(self, protocol: str, binding: PortBinding) -> None:
+        """Unbind the port of `binding`, whose socket was closed."""
+        bindings = self._bindings.get((protocol, binding.address[1]), [])
+        if binding in bindings:
+            bindings.remove(binding)
 
     def _free_port(self, protocol: str) -> int:
         while True:
             port = self._next_port
-            self._next_port = port + 1 if port < 60999 else FIRST_PORT
-            if not self._claims.get((protocol, port)):
+            self._next_port = port + 1 if port < 60999 else FIRST_EPHEMERAL_PORT
+            if not self._bindings.get((protocol, port)):
                 return port
 
     def free_tcp_port(self) -> int:
@@ -152,27 +152,29 @@ class Ports:
         return any(end.local[1] == port for end in self.ends)
 
     def _bindings_at(self, protocol: str, address: Address) -> list[PortBinding]:
-        claims = [claim for claim in self._claims.get((protocol, address[1]), ()) if claim.covers(address[0])]
-        exact = [claim for claim in claims if claim.address[0] == address[0]]
-        return exact or claims
+        bindings = [binding for binding in self._bindings.get((protocol, address[1]), ()) if binding.covers(address[0])]
+        exact = [binding for binding in bindings if binding.address[0] == address[0]]
+        return exact or bindings
 
     def listener_at(self, address: Address) -> Listener | None:
         """Return the listener that gets a connection to `address`, or None. If several share it (SO_REUSEPORT), one is
         chosen at random."""
-        listeners = [claim.user for claim in self._bindings_at("tcp", address) if isinstance(claim.user, Listener)]
+        listeners = [
+            binding.user for binding in self._bindings_at("tcp", address) if isinstance(binding.user, Listener)
+        ]
         if not listeners:
             return None
         return listeners[0] if len(listeners) == 1 else self._rng.choice(listeners)
 
     def udp_port_at(self, address: Address) -> UdpPort | None:
         """Return the UDP socket that receives a datagram sent to `address`, or None."""
-        found = [claim.user for claim in self._bindings_at("udp", address) if isinstance(claim.user, UdpPort)]
+        found = [binding.user for binding in self._bindings_at("udp", address) if isinstance(binding.user, UdpPort)]
         return found[-1] if found else None
 
     def source_address_for(self, target: str) -> str:
         """Return the source IP address of this host's packets to the IP address `target`. Raises ENETUNREACH if it has
         none of that family."""
-        if target.startswith("127.") or target in ("::1", *ANYWHERE):
+        if target.startswith("127.") or target in ("::1", *WILDCARD_ADDRESSES):
             return "::1" if ":" in target else "127.0.0.1"
         if target in self.addresses:
             return target

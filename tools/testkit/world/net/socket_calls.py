@@ -13,7 +13,7 @@ import trio
 
 from shardkv.tools.testkit.world.base.current import host_or_none
 from shardkv.tools.testkit.world.base.patches import (
-    OnHost,
+    HostHandler,
     intercept,
     patch_class_attribute,
     patch_function,
@@ -22,7 +22,7 @@ from shardkv.tools.testkit.world.base.patches import (
 from shardkv.tools.testkit.world.base.system import System
 from shardkv.tools.testkit.world.net.dns import SimResolver
 from shardkv.tools.testkit.world.net.ports import Ports
-from shardkv.tools.testkit.world.net.sockets import FIRST_FD, RealSocket, Socket, TrioSocket, socket_pair
+from shardkv.tools.testkit.world.net.sockets import FIRST_SIMULATED_FD, RealSocket, Socket, TrioSocket, socket_pair
 
 
 def _resolver(host: System) -> SimResolver:
@@ -102,12 +102,12 @@ def _notify_closing(host: System, sock: Any) -> None:
     _real_notify_closing(sock) if found is None else found.waits.wake_for_close()
 
 
-def _patch_fd_call(real: Callable[..., Any], name: str) -> OnHost:
+def _patch_fd_call(real: Callable[..., Any], name: str) -> HostHandler:
     """Patch `real`, such as `os.read`, to call the socket's method `name` if it is given the descriptor of a simulated
     socket."""
 
     def on_host(host: System, fd: int, *args: Any) -> Any:
-        if fd < FIRST_FD:
+        if fd < FIRST_SIMULATED_FD:
             return real(fd, *args)
         found = host.part(Ports).net._sockets.get(fd)
         return getattr(found, name)(*args) if found else real(-1, *args)  # which raises the right error

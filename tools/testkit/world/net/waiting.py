@@ -12,7 +12,7 @@ from typing import NoReturn
 import trio
 from outcome import Error
 
-ANYWHERE = ("0.0.0.0", "::")
+WILDCARD_ADDRESSES = ("0.0.0.0", "::")
 """The IPv4 and IPv6 wildcard addresses, which stand for all addresses of a host."""
 
 

@@ -12,7 +12,7 @@ import trio
 from shardkv.tools.testkit.world.base import hangs
 from shardkv.tools.testkit.world.base.current import HOST, active, this_host
 from shardkv.tools.testkit.world.base.user_code import calling_line
-from shardkv.tools.testkit.world.sweeps.sweep_run import FINE, SweepRun
+from shardkv.tools.testkit.world.sweeps.sweep_run import FINE_POINT_SERIES, SweepRun
 
 
 class MarkedCalls(trio.abc.Instrument):
@@ -22,8 +22,8 @@ class MarkedCalls(trio.abc.Instrument):
     the wake-up is a callback, and so has a point after it. On Trio, this instrument adds that point.
     """
 
-    def __init__(self, play: SweepRun) -> None:
-        self.play = play
+    def __init__(self, run: SweepRun) -> None:
+        self.run = run
         self.open: list[Cancellable] = []
 
     def open_on_host(self, host: str) -> list[Cancellable]:
@@ -49,7 +49,9 @@ class MarkedCalls(trio.abc.Instrument):
             if call._is_pending and isinstance(getattr(task._next_send, "error", None), trio.Cancelled):
                 call.cancelled |= call._has_task(task)
             # Without a wake-up since the host's last step, this point would equal the one after that step.
-            if call._has_new_wake_up and call._is_chosen("when a task is woken but has not run", series=FINE):
+            if call._has_new_wake_up and call._is_chosen(
+                "when a task is woken but has not run", series=FINE_POINT_SERIES
+            ):
                 call._cancel_if_it_awaits()
 
 
@@ -75,9 +77,9 @@ class Cancellable:
     def __enter__(self) -> Cancellable:
         if self._calls is None:
             return self
-        self._play, self._host = self._calls.play, this_host()
+        self._run, self._host = self._calls.run, this_host()
         self._line = str(calling_line(sys._getframe(1)))
-        self._play.marked_lines.setdefault(self._line, False)
+        self._run.marked_lines.setdefault(self._line, False)
         self._calls.open.append(self)
         self._host.after_a_step.append(self._after_a_step)
         if active.loop is None:
@@ -94,7 +96,7 @@ class Cancellable:
     def _after_a_step(self) -> None:
         """Offer a cancellation point after a task of the host has run up to its next wait, where a real deadline could
         pass."""
-        self._play.marked_lines[self._line] = True
+        self._run.marked_lines[self._line] = True
         self._has_new_wake_up = False
         if self._is_chosen():
             self._cancel()
@@ -105,14 +107,14 @@ class Cancellable:
 
         `when` is added to the point's description.
         """
-        if not self._play.is_counting_points(series=series):  # walking the stack is expensive
+        if not self._run.is_counting_points(series=series):  # walking the stack is expensive
             return False
         where = hangs.format_await_site(self._task, self._outer_nurseries)
         return self._offer_cancel(f"{where}, {when}" if when else where, series=series)
 
     def _offer_cancel(self, where: str, *, series: str = "") -> bool:
-        if is_chosen := bool(self._play.offer_fault(self._host.name, f" {where}", ("cancel",), series=series)):
-            self._play.record_fault(f"a marked call on {self._host.name} is cancelled {where}")
+        if is_chosen := bool(self._run.offer_fault(self._host.name, f" {where}", ("cancel",), series=series)):
+            self._run.record_fault(f"a marked call on {self._host.name} is cancelled {where}")
         return is_chosen
 
     def _cancel(self) -> None:

@@ -23,21 +23,21 @@ NETWORK_ERRORS = (ConnectionError, IncompleteReadError, socket.gaierror, ssl.SSL
 error.
 """
 NETWORK_ERRNOS = (errno.ETIMEDOUT, errno.ENOTCONN, errno.EHOSTUNREACH, errno.ENETUNREACH)
-STOPS = (trio.Cancelled, HostDown, KeyboardInterrupt, GeneratorExit)
+TASK_ENDING_EXCEPTIONS = (trio.Cancelled, HostDown, KeyboardInterrupt, GeneratorExit)
 
 
-async def run_excusing_late_errors(play: SweepRun, host: str, program: Callable[[], Awaitable[object]]) -> None:
+async def run_excusing_late_errors(run: SweepRun, host: str, program: Callable[[], Awaitable[object]]) -> None:
     """Run a host's program, and turn an exception that the test's end may have caused into a remark."""
     __tracebackhide__ = True
     try:
         await program()
     except BaseException as error:  # tidy: `pytest.fail` raises no `Exception`
-        if not play.hosts_are_reacting:
+        if not run.hosts_are_reacting:
             raise
         members = _leaf_errors(error)
-        if any(isinstance(member, STOPS) for member in members) or _is_from_network(error, set()):
+        if any(isinstance(member, TASK_ENDING_EXCEPTIONS) for member in members) or _is_from_network(error, set()):
             raise
-        play.late_remark = play.late_remark or (
+        run.late_remark = run.late_remark or (
             f"{host} raised {members[0]!r:.200} after the test had returned "
             "(to make that a failure, wait a moment before the test ends)"
         )

@@ -18,11 +18,18 @@ from shardkv.tools.testkit.world.net.ports import Ports
 from shardkv.tools.testkit.world.net.tcp import TcpEndpoint
 from shardkv.tools.testkit.world.sweeps.cancellable import MarkedCalls
 from shardkv.tools.testkit.world.sweeps.retry_limit import RetryLimit
-from shardkv.tools.testkit.world.sweeps.sweep_run import FINE, ONLY_BY_NAME, PAUSE_S, SweepRun
+from shardkv.tools.testkit.world.sweeps.sweep_run import (
+    FINE_POINT_SERIES,
+    KILL_AND_PAUSE_KINDS,
+    PAUSE_DURATION_S,
+    SweepRun,
+)
 
-IN_PARTS = "TCP may deliver a write in parts. To leave that out: world.net.conditions = LinkConditions(split=0)"
-UNWRITTEN = "The sweep dropped data that the host had written. What the host did after that write is not undone."
-READ_S = 0.001
+SPLIT_WRITE_HINT = "TCP may deliver a write in parts. To leave that out: world.net.conditions = LinkConditions(split=0)"
+DROPPED_WRITE_HINT = (
+    "The sweep dropped data that the host had written. What the host did after that write is not undone."
+)
+PACKET_READ_DELAY_S = 0.001
 """The time within which a program is sure to have seen a packet that has arrived, even on an asyncio loop that wakes up
 late."""
 
@@ -48,10 +55,10 @@ class PacketPoints:
     """The hooks that offer the packets and DNS lookups of one run to the sweep run `play` as points, and inject the
     chosen fault."""
 
-    def __init__(self, play: SweepRun, net: Links, hosts: Mapping[str, ProcessControl], marked: MarkedCalls) -> None:
-        self._play, self._net, self._hosts, self._marked = play, net, hosts, marked
-        self._breaks = tuple(kind for kind in connection_faults.EFFECTS if kind in play.kinds)
-        self._stops = tuple(kind for kind in ONLY_BY_NAME if kind in play.kinds)
+    def __init__(self, run: SweepRun, net: Links, hosts: Mapping[str, ProcessControl], marked: MarkedCalls) -> None:
+        self._run, self._net, self._hosts, self._marked = run, net, hosts, marked
+        self._breaks = tuple(kind for kind in connection_faults.BREAK_DESCRIPTIONS if kind in run.kinds)
+        self._stops = tuple(kind for kind in KILL_AND_PAUSE_KINDS if kind in run.kinds)
         self._due_replies: dict[TcpEndpoint, trio.Event] = {}
         """The client endpoints that are waiting for a reply to their latest data, oldest first, each with an event that
         the reply sets."""
@@ -66,34 +73,34 @@ class PacketPoints:
         if sender.is_server:
             if sender.peer is not None and sender.peer in self._due_replies:
                 self._due_replies.pop(sender.peer).set()
-        elif sender.remote_host is not sender.host and self._play.targets_host(sender.remote_host.name):
+        elif sender.remote_host is not sender.host and self._run.targets_host(sender.remote_host.name):
             self._due_replies[sender] = self._due_replies.pop(sender, trio.Event())
 
     def watch(self) -> None:
         """Install the network hooks that the run's kinds of fault need."""
         if self._breaks or self._stops:
             self._net._packet_watchers.append(self._between_packets)
-        if self._breaks or self._stops or "cancel" in self._play.kinds:
+        if self._breaks or self._stops or "cancel" in self._run.kinds:
             self._net._intercepts_data = self._before_data_arrives
         if "reset" in self._breaks:
             self._net._before_accept = self._before_accept
-        if "dns-error" in self._play.kinds:
+        if "dns-error" in self._run.kinds:
             self._net._fails_lookup = self._offer_dns_error
 
     # --- where the points are ------------------------------------------------------------------------------------------
 
     def _offer_dns_error(self, asker: Ports, target: Ports) -> bool:
         host = self._first_swept_host(target, asker)
-        if fails := bool(host and self._play.offer_fault(host, f" at a lookup of {target.name}", ("dns-error",))):
-            self._play.record_fault(f"a lookup of {target.name} by {asker.name} fails")
+        if fails := bool(host and self._run.offer_fault(host, f" at a lookup of {target.name}", ("dns-error",))):
+            self._run.record_fault(f"a lookup of {target.name} by {asker.name} fails")
         return fails
 
     def _before_accept(self, end: TcpEndpoint) -> None:
-        if kind := self._offer_break(end, ("reset",), "before it is accepted", series=FINE):
+        if kind := self._offer_break(end, ("reset",), "before it is accepted", series=FINE_POINT_SERIES):
             connection_faults.break_connection(end, kind)
 
     def _between_packets(self, end: TcpEndpoint, when: str, is_arriving: bool) -> None:
-        if self._play.struck:
+        if self._run.struck:
             return
         if kind := self._offer_break(end, self._breaks, when):
             connection_faults.break_connection(end, kind)
@@ -107,7 +114,7 @@ class PacketPoints:
         """Offer the points of the data that is about to arrive. Return whether a fault has taken over its delivery."""
         if "pause" in self._stops:
             self._note_request_or_reply(sender)
-        if self._play.struck:
+        if self._run.struck:
             return False
         data = f"data from {sender.host.name}"
         if self._offer_sender_stop(sender, 0, f"when {data} is about to be written"):
@@ -116,13 +123,13 @@ class PacketPoints:
             when = f"when {part} of {data} has arrived"
             for strikes in (self._offer_mid_packet_break, self._offer_sender_stop, self._offer_reader_cancel):
                 if strikes(sender, size, when):
-                    self._play.advice.append(IN_PARTS)
+                    self._run.advice.append(SPLIT_WRITE_HINT)
                     return True
         return False
 
     def _first_swept_host(self, *hosts: Ports) -> str:
-        names = [host.name for host in hosts if host.name in (self._play.hosts or self._play.made)]
-        self._play.active.update(names)
+        names = [host.name for host in hosts if host.name in (self._run.hosts or self._run.made)]
+        self._run.active.update(names)
         return names[0] if names else ""
 
     # --- broken connections and cancellations --------------------------------------------------------------------------
@@ -133,12 +140,12 @@ class PacketPoints:
         kinds = tuple(kind for kind in kinds if connection_faults.can_break_at_a_packet(end, kind))
         if not kinds or not (host := self._first_swept_host(end.host, end.remote_host)):
             return ""
-        if kind := self._play.offer_fault(host, f" {when}", kinds, series=series):
-            self._play.record_fault(f"{connection_faults.describe_break(end, kind)}, {when}")
+        if kind := self._run.offer_fault(host, f" {when}", kinds, series=series):
+            self._run.record_fault(f"{connection_faults.describe_break(end, kind)}, {when}")
         return kind
 
     def _offer_mid_packet_break(self, sender: TcpEndpoint, size: int, when: str) -> bool:
-        if kind := self._offer_break(sender, self._breaks, when, series=FINE):
+        if kind := self._offer_break(sender, self._breaks, when, series=FINE_POINT_SERIES):
             sender.stall_after(size)
             connection_faults.break_connection(sender, kind)
             sender.send_stalled()  # on a silent connection it gets lost, and TCP begins to wait
@@ -146,10 +153,10 @@ class PacketPoints:
 
     def _offer_reader_cancel(self, sender: TcpEndpoint, size: int, when: str) -> bool:
         for call in self._marked.open_on_host(sender.remote_host.name):
-            if call._is_chosen(when, series=FINE):
+            if call._is_chosen(when, series=FINE_POINT_SERIES):
                 sender.stall_after(size)
-                self._net._clock.later(READ_S, call._cancel_if_it_awaits)
-                self._net._clock.later(READ_S, sender.send_stalled)
+                self._net._clock.later(PACKET_READ_DELAY_S, call._cancel_if_it_awaits)
+                self._net._clock.later(PACKET_READ_DELAY_S, sender.send_stalled)
                 return True
         return False
 
@@ -158,26 +165,26 @@ class PacketPoints:
     def _offer_stop(self, host: Ports, end: TcpEndpoint, when: str, *, series: str = "") -> str:
         """Offer a point for killing or pausing the programs of `host`. Return "kill" or "pause" if the caller must do
         that, or else ""."""
-        if not self._stops or end.host is end.remote_host or host.name not in self._play.made:
+        if not self._stops or end.host is end.remote_host or host.name not in self._run.made:
             return ""
         processes = self._hosts[host.name]
         if not processes._running or processes.paused or not self._first_swept_host(host):
             return ""
-        if kind := self._play.offer_fault(host.name, f" {when}", self._stops, series=series):
-            effect = "is killed and restarted" if kind == "kill" else f"is paused for {PAUSE_S:g} s"
+        if kind := self._run.offer_fault(host.name, f" {when}", self._stops, series=series):
+            effect = "is killed and restarted" if kind == "kill" else f"is paused for {PAUSE_DURATION_S:g} s"
             other = end.remote_host if host is end.host else end.host
-            self._play.record_fault(f"{host.name} {effect}, at its connection with {other.name}, {when}")
+            self._run.record_fault(f"{host.name} {effect}, at its connection with {other.name}, {when}")
         return kind
 
     def _offer_sender_stop(self, sender: TcpEndpoint, size: int, when: str) -> bool:
         """Offer to kill or pause `sender`'s host as if it had written only `[:size]` of its next packet. Return whether
         that was done."""
-        if not (kind := self._offer_stop(sender.host, sender, when, series=FINE if size else "")):
+        if not (kind := self._offer_stop(sender.host, sender, when, series=FINE_POINT_SERIES if size else "")):
             return False
         sender.stall_after(size)
         if kind == "kill":
             sender.drop_stalled_data()
-            self._play.advice.append(UNWRITTEN)
+            self._run.advice.append(DROPPED_WRITE_HINT)
         self._stop(sender.host, kind, afterwards=sender.send_stalled)
         return True
 
@@ -188,10 +195,10 @@ class PacketPoints:
             afterwards()
         else:
             processes.pause()
-            self._net._packet_watchers.append(RetryLimit(self._play, host, self._net._clock.now + PAUSE_S))
-            self._net._clock.later(PAUSE_S, partial(self._end_pause, processes, afterwards))
+            self._net._packet_watchers.append(RetryLimit(self._run, host, self._net._clock.now + PAUSE_DURATION_S))
+            self._net._clock.later(PAUSE_DURATION_S, partial(self._end_pause, processes, afterwards))
 
     def _end_pause(self, processes: ProcessControl, afterwards: Callable[[], None]) -> None:
-        self._play.outlasts_pause = not self._play.has_ended
+        self._run.outlasts_pause = not self._run.has_ended
         processes.resume()
         afterwards()

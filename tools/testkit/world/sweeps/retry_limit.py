@@ -19,7 +19,7 @@ from shardkv.tools.testkit.world.net.ports import Ports
 from shardkv.tools.testkit.world.net.tcp import TcpEndpoint
 from shardkv.tools.testkit.world.sweeps.sweep_run import SweepRun
 
-LAST_RETRIES_S = 2.0
+RELEASE_BEFORE_PAUSE_END_S = 2.0
 """How long before the end of a pause the held-back hosts are released, so that a live request is waiting when it
 ends."""
 
@@ -34,10 +34,10 @@ class RetryLimit:
 
     def __call__(self, end: TcpEndpoint, when: str, is_arriving: bool) -> None:
         """Count a packet if it opens a connection, and hold its host back if there were too many."""
-        release_s = self.end_s - LAST_RETRIES_S
+        release_s = self.end_s - RELEASE_BEFORE_PAUSE_END_S
         if end.connected or end.host is self.paused or end.net._clock.now >= release_s:
             return
         self.run.retries += end.remote_host is self.paused
         if self.run.most_retries is not None and self.run.retries > self.run.most_retries:
             self.run.has_held_retries = True
-            end.host.pace.wait_until(release_s)
+            end.host.latency.wait_until(release_s)

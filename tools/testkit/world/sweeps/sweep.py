@@ -19,52 +19,54 @@ from functools import partial
 from itertools import islice
 from typing import NamedTuple
 
-from shardkv.tools.testkit.powercut.rules import TOO_MUCH
+from shardkv.tools.testkit.powercut.rules import TOO_MANY_STATES_REMARK
 from shardkv.tools.testkit.world.base.current import HostCrashed
 from shardkv.tools.testkit.world.base.seeds import sub_rng
 from shardkv.tools.testkit.world.base.user_code import is_installed, is_stdlib_or_tool
-from shardkv.tools.testkit.world.disk.model import LOSSES
+from shardkv.tools.testkit.world.disk.model import NAMED_CRASH_LOSSES
 from shardkv.tools.testkit.world.disk.states import DiskState, DiskStates
 from shardkv.tools.testkit.world.sweeps.sweep_run import (
-    AT_FILES,
-    FINE,
-    KINDS,
-    ONLY_BY_NAME,
-    OWN_CUT,
-    PAUSE_S,
+    FILE_CALL_POINT_SERIES,
+    FINE_POINT_SERIES,
+    KILL_AND_PAUSE_KINDS,
+    PAUSE_DURATION_S,
+    POINT_AT_TESTS_OWN_CRASH,
+    SWEEP_FAULT_KINDS,
     FaultPoint,
     PlannedFault,
     SweepRun,
     swept_kinds,
 )
 
-MOST_POINTS = 500
-MOST_FAILURES = 20
-RUNS = 1000
-RUNS_PER_POINT = len(LOSSES)
-RUNS_PER_LATER_CUT = 20
+DEFAULT_MAX_POINTS = 500
+DEFAULT_MAX_FAILED_POINTS = 20
+DEFAULT_RUN_BUDGET = 1000
+RUNS_PER_POINT = len(NAMED_CRASH_LOSSES)
+RUNS_PER_CUT_AFTER_KILL = 20
 """The run budget for each power cut that follows a kill or a pause.
 
 It is enough for the coarse states of a few unsynced files and names. Most such power cuts have three.
 """
-AFTER_A_FAILURE = 30
+RUNS_AFTER_FAILURE = 30
 """How many more states of a point are tried after one has failed, in search of a simpler failure."""
-MOST_RETRIES = 80
+MAX_RETRIES_IN_PAUSE = 80
 """The number of connections to a paused host after which further ones are held back. One client that retries once a
 second stays below it."""
-MOST_REPEATED_RETRIES = 4
-"""The lower limit that replaces `MOST_RETRIES` when a pause that has passed is repeated for each state of a later power
-cut."""
-HELD_RETRIES = "all retries during a pause (some clients were held back)"
-TORN_FILES = "most torn files and combined losses after a kill or pause"
-OWN_CUT_ALONE = 'the test\'s own power cut without another fault, which may be enough (add "crash" to `kinds`)'
-MORE_OWN_STATES = "further states of the test's own power cut, which may be enough without another fault"
-UNCAUGHT = (
+MAX_RETRIES_IN_REPEATED_PAUSE = 4
+"""The lower limit that replaces `MAX_RETRIES_IN_PAUSE` when a pause that has passed is repeated for each state of a
+later power cut."""
+HELD_RETRIES_REMARK = "all retries during a pause (some clients were held back)"
+UNTRIED_TORN_FILES_REMARK = "most torn files and combined losses after a kill or pause"
+OWN_CRASH_ALONE_REMARK = 'the test\'s own power cut without another fault, which may be enough (add "crash" to `kinds`)'
+MORE_OWN_CRASH_STATES_REMARK = "further states of the test's own power cut, which may be enough without another fault"
+UNCAUGHT_CRASH_HINT = (
     "The sweep crashes what `host.run` runs. Put the call inside `with contextlib.suppress(HostCrashed):`. "
     "If it is a check, call the function itself, inside `with contextlib.chdir(host.folder):`."
 )
-DIFFERS = "some points at file calls or after a kill or pause, because the test differs from run to run"
-NO_POINT = {
+NONDETERMINISTIC_TEST_REMARK = (
+    "some points at file calls or after a kill or pause, because the test differs from run to run"
+)
+NO_POINT_REASONS = {
     "crash": "no program sends anything, or changes a file in its folder",
     "cancel": "no call inside of `with world.cancellable():` ran",
     "dns-error": "no host looked up the name of another",
@@ -118,7 +120,7 @@ class FailureCause(NamedTuple):
     """One distinct way in which a swept test fails: the simplest such run, its error, the number of `others`, and
     `advice` for the user."""
 
-    play: SweepRun
+    run: SweepRun
     error: str
     others: int
     advice: str
@@ -127,7 +129,7 @@ class FailureCause(NamedTuple):
         """Yield the lines that report this failure: the error, the fault that led to it, and how many other runs failed
         alike."""
         yield self.error
-        yield from (f"  {line}" for line in (*self.play.explanation(), self.advice) if line)
+        yield from (f"  {line}" for line in (*self.run.explanation(), self.advice) if line)
         if self.others:
             yield f"  the same failure in {_pluralize(self.others, 'more run')}"
 
@@ -158,7 +160,11 @@ class _PointProgress:
     @property
     def is_own_cut(self) -> bool:
         """Whether this point is a power cut that the test makes itself, with no injected fault before it."""
-        return not self.before.cuts and not self.series and self.before.found[self.number - 1].where == OWN_CUT
+        return (
+            not self.before.cuts
+            and not self.series
+            and self.before.found[self.number - 1].where == POINT_AT_TESTS_OWN_CRASH
+        )
 
     @classmethod
     def of(cls, before: SweepRun, number: int, series: str) -> _PointProgress:
@@ -180,14 +186,14 @@ class _Stage:
     chosen: list[_PointProgress] = field(default_factory=list)
     waiting: deque[_PointProgress] = field(default_factory=deque)
 
-    def add(self, plays: Sequence[SweepRun], most: int | None, *, series: str = "") -> None:
-        self.choose([(play, number) for play in plays for number in play.points_to_try(series=series)], most, series)
+    def add(self, runs: Sequence[SweepRun], most: int | None, *, series: str = "") -> None:
+        self.choose([(run, number) for run in runs for number in run.points_to_try(series=series)], most, series)
 
     def choose(self, points: list[tuple[SweepRun, int]], most: int | None, series: str = "") -> None:
         self.found += len(points)
         if most is not None and len(points) > (room := most - len(self.chosen)):
             points = _sample(points, room, series)
-        new = [_PointProgress.of(play, number, series) for play, number in points]
+        new = [_PointProgress.of(run, number, series) for run, number in points]
         new.sort(key=lambda point: not point.is_own_cut)
         self.chosen += new
         self.waiting.extendleft(reversed(new))
@@ -208,12 +214,12 @@ class Sweep:
 
     hosts: Sequence[str] = ()
     recovery: bool = False
-    most: int | None = MOST_POINTS
+    most: int | None = DEFAULT_MAX_POINTS
     runs: int | None = None
     kinds: Sequence[str] = ("crash",)
     """The kinds of fault as the test has named them. A kind that it names directly must have a point at which it can be
     injected; one that comes from a name like "connections" need not."""
-    most_failures: int | None = MOST_FAILURES
+    most_failures: int | None = DEFAULT_MAX_FAILED_POINTS
     """The number of failing points after which the sweep stops, or None for no limit."""
     takes_shortcuts: bool = True
     """Whether the sweep limits the retries during a pause, and the disk states that it tries after a kill or a
@@ -243,14 +249,14 @@ class Sweep:
     _outlasts_a_pause: bool = False
     _has_late_remark: bool = False
 
-    def run(self, play: Callable[[SweepRun], RunOutcome]) -> None:
-        """Run the whole sweep. `play` must run the test once in a new world that is attached to the `SweepRun` it is
+    def run(self, run_test: Callable[[SweepRun], RunOutcome]) -> None:
+        """Run the whole sweep. `run` must run the test once in a new world that is attached to the `SweepRun` it is
         given.
 
         If Ctrl-C or a timeout ends the sweep, `summary` and `causes` describe the runs until then.
         """
         __tracebackhide__ = True
-        self.first = play(first := SweepRun(self.hosts, kinds=swept_kinds(self.kinds)))
+        self.first = run_test(first := SweepRun(self.hosts, kinds=swept_kinds(self.kinds)))
         if self.first.stops:
             self.problem = f"The sweep was stopped in its first run, which has no fault: {self.first.error}"
             self._is_interrupted = True
@@ -267,63 +273,68 @@ class Sweep:
         if self.recovery:
             self._stages.append(_Stage("points of the recoveries, each up to its first send"))
         most = self._most_points()
-        steps = deque([partial(self._try_series, first, series, most) for series in ("", FINE, AT_FILES)])
+        steps = deque(
+            [
+                partial(self._try_series, first, series, most)
+                for series in ("", FINE_POINT_SERIES, FILE_CALL_POINT_SERIES)
+            ]
+        )
         steps.append(partial(self._try_later_cuts, most))
         try:
             while steps:
-                steps.popleft()(play)
-            self._look_for_smaller_losses(play)
-            self._try_without_losses(play)
+                steps.popleft()(run_test)
+            self._look_for_smaller_losses(run_test)
+            self._try_without_losses(run_test)
         except BaseException as error:  # tidy: it is raised again
             self._stopped, self._is_interrupted = True, is_interruption(error)
             for step in steps:  # now they only count their points, for the summary
-                step(play)
+                step(run_test)
             raise
         if self.failures and first.has_unswept_own_cut:
-            self.gaps.add(OWN_CUT_ALONE)
+            self.gaps.add(OWN_CRASH_ALONE_REMARK)
         if self._faults["pause"] and not self._outlasts_a_pause and not self.failures and not self._is_interrupted:
-            self.gaps.add(f"late replies (the test never outlasts a pause, which takes {PAUSE_S:g} s)")
+            self.gaps.add(f"late replies (the test never outlasts a pause, which takes {PAUSE_DURATION_S:g} s)")
 
     def _try_series(
-        self, first: SweepRun, series: str, most: int | None, play: Callable[[SweepRun], RunOutcome]
+        self, first: SweepRun, series: str, most: int | None, run_test: Callable[[SweepRun], RunOutcome]
     ) -> None:
         """Try one series of the points that the `first` run has found."""
         __tracebackhide__ = True
-        if series == AT_FILES:
+        if series == FILE_CALL_POINT_SERIES:
             at_files = _Stage("kills or pauses at file calls")
-            at_files.add([first], most, series=AT_FILES)
-            self._try_final_stage(at_files, RUNS_PER_POINT, play)
+            at_files.add([first], most, series=FILE_CALL_POINT_SERIES)
+            self._try_final_stage(at_files, RUNS_PER_POINT, run_test)
         else:
             self._stages[0].add([first], most, series=series)
-            self._try_pending_points(most, play)
+            self._try_pending_points(most, run_test)
 
-    def _try_later_cuts(self, most: int | None, play: Callable[[SweepRun], RunOutcome]) -> None:
+    def _try_later_cuts(self, most: int | None, run_test: Callable[[SweepRun], RunOutcome]) -> None:
         """Try the power cuts that follow the kills and pauses that have passed."""
         __tracebackhide__ = True
         later_cuts = _Stage("power cuts after a kill or pause")
         later_cuts.choose(self._later_cuts[::-1], most)  # those after a fault at a file call come first
-        self._try_final_stage(later_cuts, RUNS_PER_LATER_CUT if self.takes_shortcuts else RUNS_PER_POINT, play)
+        self._try_final_stage(later_cuts, RUNS_PER_CUT_AFTER_KILL if self.takes_shortcuts else RUNS_PER_POINT, run_test)
 
-    def _try_pending_points(self, most: int | None, play: Callable[[SweepRun], RunOutcome]) -> None:
+    def _try_pending_points(self, most: int | None, run_test: Callable[[SweepRun], RunOutcome]) -> None:
         """Try the test's waiting points, and those of their recoveries, until the runs are used up."""
         __tracebackhide__ = True
         own, *recoveries = self._stages
         while own.waiting and not self._stopped and (left := self._run_budget() - self._runs) > 0:
-            passed = self._run_round_robin(own, -(-left // len(self._stages)), play)
+            passed = self._run_round_robin(own, -(-left // len(self._stages)), run_test)
             for stage in recoveries:
                 stage.add(passed, most)
-                self._run_round_robin(stage, self._run_budget() - self._runs, play)
+                self._run_round_robin(stage, self._run_budget() - self._runs, run_test)
 
-    def _try_final_stage(self, stage: _Stage, runs_per_point: int, play: Callable[[SweepRun], RunOutcome]) -> None:
+    def _try_final_stage(self, stage: _Stage, runs_per_point: int, run_test: Callable[[SweepRun], RunOutcome]) -> None:
         """Try a stage that comes after the test's points and their recoveries."""
         __tracebackhide__ = True
         if stage.found:
             self._stages.append(stage)
             # The states of one large write can use up all runs before this stage begins.
             self._least_bound = max(self._least_bound, self._runs + runs_per_point * len(stage.chosen))
-            self._run_round_robin(stage, self._run_budget() - self._runs, play)
+            self._run_round_robin(stage, self._run_budget() - self._runs, run_test)
 
-    def _look_for_simpler_failures(self, play: Callable[[SweepRun], RunOutcome]) -> None:
+    def _look_for_simpler_failures(self, run_test: Callable[[SweepRun], RunOutcome]) -> None:
         """Try more states of the test's own power cuts while some failure is blamed on an injected fault, which may not
         be needed.
 
@@ -336,50 +347,52 @@ class Sweep:
             stage.waiting.remove(point)
             stage.waiting.appendleft(point)
             self._runs_for_own_cuts += 1
-            if passed := self._try_next_fault(stage.waiting, play):
+            if passed := self._try_next_fault(stage.waiting, run_test):
                 self._stages[1].add(passed, self._most_points())  # their recoveries
 
     def _suspected_own_cut(self) -> _PointProgress | None:
         """Return a power cut of the test itself whose next state may show that a reported fault is not needed to fail,
         or None."""
-        if self._runs_for_own_cuts == AFTER_A_FAILURE or not any(cause.play.added_faults for cause in self.causes()):
+        if self._runs_for_own_cuts == RUNS_AFTER_FAILURE or not any(cause.run.added_faults for cause in self.causes()):
             return None
         return next((point for point in self._stages[0].waiting if point.is_own_cut), None)
 
-    def _look_for_smaller_losses(self, play: Callable[[SweepRun], RunOutcome]) -> None:
+    def _look_for_smaller_losses(self, run_test: Callable[[SweepRun], RunOutcome]) -> None:
         """Try the states of the test's own power cut after each kill or pause that is to be reported.
 
         In that run the seed has chosen the loss, so its report could blame a log that has nothing to do with the failure."""
         __tracebackhide__ = True
-        until = min(self._runs + AFTER_A_FAILURE, self._run_budget())
-        for run in (cause.play for cause in self.causes()):
-            is_cheap_stop = len(run.cuts) == 1 and run.cuts[0].loss in ONLY_BY_NAME and run.retries <= MOST_RETRIES
+        until = min(self._runs + RUNS_AFTER_FAILURE, self._run_budget())
+        for run in (cause.run for cause in self.causes()):
+            is_cheap_stop = (
+                len(run.cuts) == 1 and run.cuts[0].loss in KILL_AND_PAUSE_KINDS and run.retries <= MAX_RETRIES_IN_PAUSE
+            )
             if not is_cheap_stop or not any(crash.lost_calls for crash in run.crashes):
                 continue
-            own_cuts = (number for number, point in enumerate(run.found, 1) if point.where == OWN_CUT)
+            own_cuts = (number for number, point in enumerate(run.found, 1) if point.where == POINT_AT_TESTS_OWN_CRASH)
             waiting = deque(_PointProgress.of(run, number, "") for number in own_cuts)
             for point in waiting:
                 point.limits_retries = False
             failed_points = self._failed_points
             while waiting and self._runs < until and not self.problem:
-                self._try_next_fault(waiting, play)
+                self._try_next_fault(waiting, run_test)
             self._failed_points = failed_points  # these runs only explain a point that is counted already
 
-    def _try_without_losses(self, play: Callable[[SweepRun], RunOutcome]) -> None:
+    def _try_without_losses(self, run_test: Callable[[SweepRun], RunOutcome]) -> None:
         """Repeat each fault that is to be reported, with later power cuts that lose nothing.
 
         If the test then fails in the same way, the report leaves their losses out. A run's cuts cannot show that: they
         choose the state of only one host, and none after a fault of a connection."""
         __tracebackhide__ = True
-        for run in (cause.play for cause in self.causes()):
+        for run in (cause.run for cause in self.causes()):
             if self.problem or self._runs >= self._run_budget():
                 return
             has_losses = any(crash.result for crash in run.crashes)
-            if not run.fault or run.added_faults != 1 or not has_losses or run.retries > MOST_RETRIES:
+            if not run.fault or run.added_faults != 1 or not has_losses or run.retries > MAX_RETRIES_IN_PAUSE:
                 continue
             lossless = SweepRun(self.hosts, run.cuts[:1], run.expected[:1], run.kinds)
             lossless.keeps_later_changes = True
-            ending = play(lossless)
+            ending = run_test(lossless)
             self._runs += 1
             if ending.stops:  # a timeout strikes only once, and the failures are known already
                 return
@@ -389,7 +402,7 @@ class Sweep:
     def _kinds_without_points(self, first: SweepRun) -> str:
         found = {kind for point in _main_points(first) for kind in point.kinds or ["crash"]}
         for kind in (kind for kind in first.kinds if kind not in found):
-            why = NO_POINT.get(kind, "no connection between two hosts has a point for it")
+            why = NO_POINT_REASONS.get(kind, "no connection between two hosts has a point for it")
             if kind == "cancel" or kind in self.kinds:
                 return f"The sweep has no point for {kind!r}: {why}."
             self.gaps.add(f"{kind} ({why})")
@@ -402,32 +415,34 @@ class Sweep:
     def _run_budget(self) -> int:
         # Without `runs`, each point gets a run for each kind of loss. A test with few points gets more, unless `most` asks
         # for a short sweep.
-        least = RUNS if self.most is None else min(RUNS, RUNS_PER_POINT * self.most)
+        least = DEFAULT_RUN_BUDGET if self.most is None else min(DEFAULT_RUN_BUDGET, RUNS_PER_POINT * self.most)
         shares = 1 + self.recovery
         points = max(len(stage.chosen) for stage in self._stages[:shares])
         bound = max(shares * least, shares * RUNS_PER_POINT * points, self._least_bound)
         return self.runs or (bound if self.most is None else min(bound, shares * RUNS_PER_POINT * self.most))
 
-    def _run_round_robin(self, stage: _Stage, runs: int, play: Callable[[SweepRun], RunOutcome]) -> list[SweepRun]:
+    def _run_round_robin(self, stage: _Stage, runs: int, run_test: Callable[[SweepRun], RunOutcome]) -> list[SweepRun]:
         """Spend up to `runs` runs on the waiting points of `stage`, in turn. Return the passed runs whose recoveries
         are to be swept."""
         __tracebackhide__ = True
         passed, until = [], self._runs + runs
         while stage.waiting and self._runs < until and not self._stopped:
             failures = len(self.failures)
-            passed += self._try_next_fault(stage.waiting, play)
+            passed += self._try_next_fault(stage.waiting, run_test)
             if len(self.failures) > failures:
-                self._look_for_simpler_failures(play)
+                self._look_for_simpler_failures(run_test)
         return passed
 
-    def _try_next_fault(self, waiting: deque[_PointProgress], play: Callable[[SweepRun], RunOutcome]) -> list[SweepRun]:
+    def _try_next_fault(
+        self, waiting: deque[_PointProgress], run_test: Callable[[SweepRun], RunOutcome]
+    ) -> list[SweepRun]:
         """Run the next fault of the first waiting point, and move the point to the end if it has more.
 
         Returns that run if its recovery is to be swept."""
         __tracebackhide__ = True
         point = waiting[0]
         before, this = point.before, self._plan_run(point)
-        ending = play(this)
+        ending = run_test(this)
         if ending.stops:
             self.problem = f"The sweep was stopped at {this}: {ending.error}"
             self.timed_out = this, ending
@@ -437,9 +452,9 @@ class Sweep:
             if before.cuts:  # with all retries the disk is another one, so its states begin again
                 point.next, point.tried, point.repeats = PlannedFault(point.number, "lost"), [], False
             return []
-        elif this.miss_reason() and not ending.error and (this.series == AT_FILES or before.fault):
+        elif this.miss_reason() and not ending.error and (this.series == FILE_CALL_POINT_SERIES or before.fault):
             # A test of kills and pauses has to be deterministic only in its packets, and only up to its fault.
-            self.gaps.add(DIFFERS)
+            self.gaps.add(NONDETERMINISTIC_TEST_REMARK)
             self._runs += 1
             waiting.popleft()
             return []
@@ -450,13 +465,15 @@ class Sweep:
             return []
         has_passed = ending == RunOutcome()
         has_recovery = self.recovery and not before.cuts and has_passed and not point.repeats and not this.fault
-        if this.cuts[-1].loss in ONLY_BY_NAME and has_passed:
+        if this.cuts[-1].loss in KILL_AND_PAUSE_KINDS and has_passed:
             # Without `recovery`, a test need not survive a second fault that it does not cause itself.
             found = enumerate(this.found, 1)
-            self._later_cuts += [(this, at) for at, later in found if self.recovery or later.where == OWN_CUT]
+            self._later_cuts += [
+                (this, at) for at, later in found if self.recovery or later.where == POINT_AT_TESTS_OWN_CRASH
+            ]
         self._record_outcome(point, this, ending)
         waiting.popleft()
-        if point.next is not None and not 0 < point.failed_at <= len(point.tried) - AFTER_A_FAILURE:
+        if point.next is not None and not 0 < point.failed_at <= len(point.tried) - RUNS_AFTER_FAILURE:
             waiting.append(point)
         self._stopped |= self._failed_points == self.most_failures
         return [this] if has_recovery else []
@@ -467,11 +484,11 @@ class Sweep:
         assert point.next is not None
         expected = [*before.expected, before.points(point.series)]
         # Another limit on the retries leads to other times and traces after the pause.
-        if self.takes_shortcuts and before.retries > MOST_REPEATED_RETRIES:
+        if self.takes_shortcuts and before.retries > MAX_RETRIES_IN_REPEATED_PAUSE:
             expected.pop()
         run = SweepRun(self.hosts, (*before.cuts, point.next), expected, before.kinds)
         if self.takes_shortcuts and point.limits_retries:
-            run.most_retries = MOST_REPEATED_RETRIES if before.cuts else MOST_RETRIES
+            run.most_retries = MAX_RETRIES_IN_REPEATED_PAUSE if before.cuts else MAX_RETRIES_IN_PAUSE
         return run
 
     def _needs_all_retries(self, point: _PointProgress, run: SweepRun, ending: RunOutcome) -> bool:
@@ -503,7 +520,7 @@ class Sweep:
             self._states += not point.repeats and not ending.skipped
         self.gaps |= this.gaps
         if this.has_held_retries:
-            self.gaps.add(HELD_RETRIES)
+            self.gaps.add(HELD_RETRIES_REMARK)
         if this.late_remark and not self._has_late_remark:
             self._has_late_remark = True
             self.remarks.append(this.late_remark)
@@ -525,12 +542,12 @@ class Sweep:
         is_bounded = self.takes_shortcuts and bool(point.before.fault)
         yield from self._few_states(point, states) if is_bounded else _planned_cuts(point, states, states)
         if not states.exact:
-            self.gaps.add(TOO_MUCH)
+            self.gaps.add(TOO_MANY_STATES_REMARK)
         point.repeats = True
-        for loss in LOSSES if point.loses_later else ():
+        for loss in NAMED_CRASH_LOSSES if point.loses_later else ():
             if is_bounded and loss in ("torn2", "torn3"):
                 continue
-            if loss not in point.tried and (loss == "kept" or len(point.tried) < len(LOSSES)):
+            if loss not in point.tried and (loss == "kept" or len(point.tried) < len(NAMED_CRASH_LOSSES)):
                 yield PlannedFault(point.number, loss)
 
     def _few_states(self, point: _PointProgress, states: DiskStates) -> list[PlannedFault]:
@@ -540,18 +557,18 @@ class Sweep:
         first_states = list(islice(states, len(coarse) + 2))
         if len(first_states) <= len(coarse) + 1:
             return list(_planned_cuts(point, states, first_states))
-        self.gaps.add(TORN_FILES)
+        self.gaps.add(UNTRIED_TORN_FILES_REMARK)
         # This loss tears every unsynced file, so a log cannot draw the only tear away from the file that matters.
         return [*_planned_cuts(point, states, coarse), PlannedFault(point.number, "torn1")]
 
     def causes(self) -> list[FailureCause]:
         """Return one `FailureCause` for each distinct way in which the test has failed, the simplest first."""
         alike: dict[str, list[tuple[SweepRun, RunOutcome]]] = {}
-        for play, ending in sorted(self.failures, key=lambda failure: failure[0].size()):
-            alike.setdefault(ending.cause or ending.error, []).append((play, ending))
+        for run, ending in sorted(self.failures, key=lambda failure: failure[0].size()):
+            alike.setdefault(ending.cause or ending.error, []).append((run, ending))
         return [
-            FailureCause(play, ending.error, len(others), UNCAUGHT * ending.is_uncaught_crash)
-            for (play, ending), *others in alike.values()
+            FailureCause(run, ending.error, len(others), UNCAUGHT_CRASH_HINT * ending.is_uncaught_crash)
+            for (run, ending), *others in alike.values()
         ]
 
     @property
@@ -563,7 +580,7 @@ class Sweep:
     @property
     def has_taken_shortcuts(self) -> bool:
         """Whether `takes_shortcuts` has left something out."""
-        return not self.gaps.isdisjoint((HELD_RETRIES, TORN_FILES))
+        return not self.gaps.isdisjoint((HELD_RETRIES_REMARK, UNTRIED_TORN_FILES_REMARK))
 
     @property
     def is_exhaustive(self) -> bool:
@@ -601,7 +618,7 @@ class Sweep:
             parts.append("stopped early")
         untried = [*self._unfinished_points(), *sorted(self.gaps)]
         if self._suspected_own_cut():
-            untried.insert(0, MORE_OWN_STATES)
+            untried.insert(0, MORE_OWN_CRASH_STATES_REMARK)
         gaps = [f"not tried: {gap}" for gap in untried]
         return "; ".join([*parts, *self._kinds_left_out(), *self.remarks, *gaps])
 
@@ -621,7 +638,7 @@ class Sweep:
         if self._states or not faults:  # "0 disk states" only if the text would be empty otherwise
             counts.append(_pluralize(self._states, "disk state"))
         if faults:
-            by_kind = ", ".join(f"{self._faults[kind]} {kind}" for kind in KINDS if self._faults[kind])
+            by_kind = ", ".join(f"{self._faults[kind]} {kind}" for kind in SWEEP_FAULT_KINDS if self._faults[kind])
             counts.append(f"{_pluralize(faults, 'fault')} ({by_kind})")
         text = " and ".join(counts)
         # Not every run counts: for example, it may skip itself or repeat a state.
@@ -633,7 +650,7 @@ class Sweep:
         """Return a remark that "kill" and "pause" were not tried, if the test has named a group such as "all" and not
         those kinds."""
         # No group includes these kinds, not even "all".
-        left_out = [kind for kind in ONLY_BY_NAME if kind not in self.kinds]
+        left_out = [kind for kind in KILL_AND_PAUSE_KINDS if kind not in self.kinds]
         names_a_group = "all" in self.kinds or "connections" in self.kinds
         return [f"left out unless `kinds` names them: {', '.join(left_out)}"] if left_out and names_a_group else []
 
@@ -656,7 +673,7 @@ def _pluralize(count: int, thing: str) -> str:
 
 def _main_points(first: SweepRun) -> list[FaultPoint]:
     """Return the points of the first run without the fine ones, which add no host and no kind of fault."""
-    return [*first.found, *first.points(AT_FILES)]
+    return [*first.found, *first.points(FILE_CALL_POINT_SERIES)]
 
 
 def _explain_no_points(first: SweepRun) -> str:
@@ -699,7 +716,7 @@ def _sample(points: list[tuple[SweepRun, int]], most: int, series: str) -> list[
     seen: Counter[tuple[str, str]] = Counter()
     turn = {}
     for at in order:
-        play, number = points[at]
-        seen[place := play.points(series)[number - 1][:2]] += 1
-        turn[at] = seen[place], place[1] != OWN_CUT
+        run, number = points[at]
+        seen[place := run.points(series)[number - 1][:2]] += 1
+        turn[at] = seen[place], place[1] != POINT_AT_TESTS_OWN_CRASH
     return [points[at] for at in sorted(sorted(order, key=turn.__getitem__)[:most])]

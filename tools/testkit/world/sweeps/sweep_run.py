@@ -20,14 +20,18 @@ from typing import NamedTuple
 
 import trio
 
-from shardkv.tools.common.fault_names import OF_CONNECTIONS, resolve_fault_kinds
-from shardkv.tools.testkit.powercut.rules import ONE_SIDED
+from shardkv.tools.common.fault_names import CONNECTION_FAULTS, resolve_fault_kinds
+from shardkv.tools.testkit.powercut.rules import ONE_SIDED_RENAME_REMARK
 from shardkv.tools.testkit.world.base.current import HOST
 from shardkv.tools.testkit.world.base.system import Simulation
 from shardkv.tools.testkit.world.disk.call_log import CallLog
-from shardkv.tools.testkit.world.disk.model import LOSSES
+from shardkv.tools.testkit.world.disk.model import NAMED_CRASH_LOSSES
 from shardkv.tools.testkit.world.disk.states import DiskState, DiskStates
-from shardkv.tools.testkit.world.files.crash_points import AFTER_A_RUN, AFTER_A_SEND, AROUND_A_SYNC
+from shardkv.tools.testkit.world.files.crash_points import (
+    POINT_AFTER_SEND,
+    POINT_AFTER_UNSYNCED_RUN,
+    POINTS_AROUND_SYNC,
+)
 from shardkv.tools.testkit.world.files.folder import HostFolder
 from shardkv.tools.testkit.world.files.host_files import (
     HostFiles,
@@ -35,27 +39,33 @@ from shardkv.tools.testkit.world.files.host_files import (
     WorldDisks,
 )
 
-ALL = ("crash", *OF_CONNECTIONS, "cancel")
+KINDS_IN_GROUP_ALL = ("crash", *CONNECTION_FAULTS, "cancel")
 """The kinds of fault that "all" stands for. Never add one, because it would fail existing tests that did not ask for
 it."""
-ONLY_BY_NAME = ("kill", "pause")
-KINDS = (*ALL, *ONLY_BY_NAME)
+KILL_AND_PAUSE_KINDS = ("kill", "pause")
+SWEEP_FAULT_KINDS = (*KINDS_IN_GROUP_ALL, *KILL_AND_PAUSE_KINDS)
 """The kinds of fault that a sweep can try."""
-PAUSE_S = 65.0
+PAUSE_DURATION_S = 65.0
 """The length of a pause. It outlasts the usual timeouts, which go up to a minute."""
-OTHER_CUTS = "all combinations with the test's own power cuts"
-ONLY_OWN_CUTS = "power cuts at every point after a kill (only a `host.crash()` of the test is sure to be tried)"
-OWN_CUT = " at the test's own power cut"
+UNTRIED_COMBINATIONS_REMARK = "all combinations with the test's own power cuts"
+UNTRIED_CUTS_AFTER_KILL_REMARK = (
+    "power cuts at every point after a kill (only a `host.crash()` of the test is sure to be tried)"
+)
+POINT_AT_TESTS_OWN_CRASH = " at the test's own power cut"
 NO_LOSS_NEEDED = "The test also fails in this way if its power cuts after that fault lose nothing."
-MOST_COPIES = 3
-FINE, AT_FILES = "f", "k"
+MAX_FOLDER_COPIES = 3
+FINE_POINT_SERIES, FILE_CALL_POINT_SERIES = "f", "k"
 """The prefixes of the numbers of fine points and of points at file calls, as in "f2". Ordinary points have no
 prefix."""
 
 
 def swept_kinds(named: Sequence[str]) -> tuple[str, ...]:
     """Expand the groups among the kinds that a test has named. Raises `ValueError` for an unknown name."""
-    return tuple(kind for name in named for kind in (ALL if name == "all" else resolve_fault_kinds([name], KINDS)))
+    return tuple(
+        kind
+        for name in named
+        for kind in (KINDS_IN_GROUP_ALL if name == "all" else resolve_fault_kinds([name], SWEEP_FAULT_KINDS))
+    )
 
 
 class FaultPoint(NamedTuple):
@@ -78,8 +88,8 @@ class FaultPoint(NamedTuple):
 class PlannedFault(NamedTuple):
     """A fault to inject at the point `number` (counted from 1) of `series`.
 
-    For a power cut, `loss` names the disk state: a key of `LOSSES`, or a name from `DiskStates`. For any other fault,
-    it is the fault's kind.
+    For a power cut, `loss` names the disk state: a key of `NAMED_CRASH_LOSSES`, or a name from `DiskStates`. For any
+    other fault, it is the fault's kind.
     """
 
     number: int
@@ -92,13 +102,13 @@ class PlannedFault(NamedTuple):
     def parse(cls, text: str) -> PlannedFault:
         """Read what `str` has written, such as "13:kept" or "f2:reset"."""
         point, loss = text.split(":")
-        number = point.lstrip(FINE + AT_FILES)
+        number = point.lstrip(FINE_POINT_SERIES + FILE_CALL_POINT_SERIES)
         return cls(int(number), loss, series=point.removesuffix(number))
 
     @property
     def is_power_cut(self) -> bool:
         """Whether `loss` names a disk state, and not a kind of fault."""
-        return self.loss not in KINDS
+        return self.loss not in SWEEP_FAULT_KINDS
 
     @property
     def point(self) -> str:
@@ -170,7 +180,7 @@ class SweepRun(trio.abc.Instrument):
         self.found: list[FaultPoint] = []
         """The points reached since the last injected fault. After a crash, only those of the crashed host count, up to
         its first send."""
-        self._in_series: dict[str, list[FaultPoint]] = {FINE: [], AT_FILES: []}
+        self._in_series: dict[str, list[FaultPoint]] = {FINE_POINT_SERIES: [], FILE_CALL_POINT_SERIES: []}
         """The fine points and the points at file calls, by series. They are collected only in the run without a
         fault."""
         self.replies: dict[int, trio.Event | None] = {}
@@ -240,14 +250,14 @@ class SweepRun(trio.abc.Instrument):
     def sweeps_later_crash(self, host: HostFiles) -> bool:
         """Return whether the test's own power cut of `host` counts as a point now, because a kill or a pause has been
         injected before it."""
-        has_stopped = len(self.struck) == 1 and self.cuts[0].loss in ONLY_BY_NAME
+        has_stopped = len(self.struck) == 1 and self.cuts[0].loss in KILL_AND_PAUSE_KINDS
         return has_stopped and not self._difference and self.targets_host(host.name)
 
     def decides_loss(self, host: HostFiles) -> bool:
         """Return whether this run, through `lose_files`, must decide what a power cut of `host` loses now."""
         if self.keeps_later_changes and self.fault:
             return True
-        is_reported = len(self.struck) > 1 or (bool(self.struck) and self.series == AT_FILES)
+        is_reported = len(self.struck) > 1 or (bool(self.struck) and self.series == FILE_CALL_POINT_SERIES)
         return self.crashes_host(host) or (is_reported and self.targets_host(host.name))
 
     def crashes_host(self, host: HostFiles) -> bool:
@@ -263,20 +273,20 @@ class SweepRun(trio.abc.Instrument):
     def after_task_step(self, task: trio.lowlevel.Task) -> None:
         """Offer the crash and cancellation points that follow a step of `task`. Trio calls this after each step."""
         if not self.owns_last_cut and (host := task.context.get(HOST)) is not None:
-            host.part(HostFiles).moments.after_task_step(task)
+            host.part(HostFiles).crash_points.after_task_step(task)
             for watcher in () if host.on_asyncio else list(host.after_a_step):
                 watcher()
 
     def offer_crash(self, host: HostFiles, where: str, what: str = "") -> bool:
         """Register a crash point of `host`, and return whether this run crashes there. `what` names the point, and
         `where` describes it."""
-        if what not in AROUND_A_SYNC:
+        if what not in POINTS_AROUND_SYNC:
             self._check_renames(host)
         if self.series and not self.struck:  # it still watches them, since that decides where an asyncio loop yields
             return False
         if cut := self._record_point(host.name, where):
             self._due = cut
-        elif self.struck and what == AFTER_A_SEND:
+        elif self.struck and what == POINT_AFTER_SEND:
             self._recovered = True
         return cut is not None
 
@@ -342,7 +352,7 @@ class SweepRun(trio.abc.Instrument):
         """Record a gap for the summary if `host` continues after a rename of which only the source directory was
         synced."""
         if not self.cuts and host.disk is not None and host.disk.has_one_sided_rename:
-            self.gaps.add(ONE_SIDED)
+            self.gaps.add(ONE_SIDED_RENAME_REMARK)
 
     def points_to_try(self, *, series: str = "") -> list[int]:
         """Return the numbers of the points of `series` at which later runs should inject a fault.
@@ -351,11 +361,13 @@ class SweepRun(trio.abc.Instrument):
         point. A thread's point is tried only if the thread synced and the pending reply arrived.
         """
         if series:
-            threads = self.replies if series == AT_FILES else {}
+            threads = self.replies if series == FILE_CALL_POINT_SERIES else {}
             idle = {at for at, reply in threads.items() if reply is None or not reply.is_set()}
             return [at for at in range(1, len(self.points(series)) + 1) if at not in idle]
         last = {point.host: point for point in self.found if not point.kinds}
-        return [at for at, one in enumerate(self.found, 1) if one.where != AFTER_A_RUN or one is last[one.host]]
+        return [
+            at for at, one in enumerate(self.found, 1) if one.where != POINT_AFTER_UNSYNCED_RUN or one is last[one.host]
+        ]
 
     def lose_files(self, host: HostFiles, disk: HostFolder, life: int) -> list[str]:
         """Apply a power cut, injected or the test's own, to the `disk` of `host`, and record it for the report.
@@ -363,7 +375,7 @@ class SweepRun(trio.abc.Instrument):
         Return lines that describe what has changed. `life` is the number of times that the host has started.
         """
         cut, self._due = self._due, None
-        state, where, log = None, host.moments.where, disk.log or CallLog()
+        state, where, log = None, host.crash_points.where, disk.log or CallLog()
         loss = self._loss_of(host)
         self._check_renames(host)
         if cut is not None:
@@ -372,19 +384,23 @@ class SweepRun(trio.abc.Instrument):
             self.loses_later = True
             is_point = not where and self.sweeps_later_crash(host)  # other runs try its states
             if self.cuts and not is_point:
-                self.gaps.add(OTHER_CUTS)
+                self.gaps.add(UNTRIED_COMBINATIONS_REMARK)
         if cut is None and not where:
             self.before_checks = len(self.found)
         rng = host.system.simulation.rng(
             "disk", host.system.number, life, loss, *(cut.number for cut in self.cuts[: len(self.struck)])
         )
-        result = disk.crash(rng, loss if loss in LOSSES or not loss else rng.choice(list(LOSSES)[2:]), state)
+        result = disk.crash(
+            rng, loss if loss in NAMED_CRASH_LOSSES or not loss else rng.choice(list(NAMED_CRASH_LOSSES)[2:]), state
+        )
         if cut is not None or result:
             copy = None
-            if self.copies and (cut is not None or len(self.crashes) < MOST_COPIES):
+            if self.copies and (cut is not None or len(self.crashes) < MAX_FOLDER_COPIES):
                 disk.copy_to(copy := disk.path.with_name(f"{host.name}.crash-{len(self.crashes) + 1}"))
             self.crashes.append(
-                CrashRecord(f"{host.name} crashes{where or OWN_CUT}", log.lines(), log.lost, result, copy)
+                CrashRecord(
+                    f"{host.name} crashes{where or POINT_AT_TESTS_OWN_CRASH}", log.lines(), log.lost, result, copy
+                )
             )
         return result
 
@@ -394,15 +410,15 @@ class SweepRun(trio.abc.Instrument):
         if self.fault and len(self.struck) == 1:
             return "kept" if self.keeps_later_changes else ""
         if not self.struck:  # the test's own power cut is a point, so other runs try its other states
-            return "" if host.moments.where or self.alone else "kept"
+            return "" if host.crash_points.where or self.alone else "kept"
         loss = self.cuts[len(self.struck) - 1].loss
         return loss if loss == "lost" or host.name == self.struck[-1].host else ""
 
     def _state_of(self, cut: PlannedFault, host: HostFiles, disk: HostFolder) -> DiskState | None:
-        """Return the `DiskState` that `cut` names. Return None if its loss is one of `LOSSES`, or if there is no such
-        state."""
+        """Return the `DiskState` that `cut` names. Return None if its loss is one of `NAMED_CRASH_LOSSES`, or if there
+        is no such state."""
         rng = host.system.simulation.rng("states", cut.number)
-        if cut.loss in LOSSES:
+        if cut.loss in NAMED_CRASH_LOSSES:
             self.states = DiskStates(disk.unsynced(), rng) if cut.loss == "lost" and cut is self.cuts[-1] else None
             return None
         unsynced = disk.unsynced()
@@ -420,14 +436,14 @@ class SweepRun(trio.abc.Instrument):
         never synced."""
         self.folder, self.has_ended = str(disks.folder), True
         if self.left_unsynced is not None and not self.left_unsynced.is_synced():
-            self.gaps.add(ONLY_OWN_CUTS)
+            self.gaps.add(UNTRIED_CUTS_AFTER_KILL_REMARK)
         for line, has_waited in self.marked_lines.items():
             if not has_waited and not self.cuts:
                 self.gaps.add(f"cancelling the work of the marked block at {line} (the block awaits nothing)")
         last = {point.host: point.where for point in self.found if not point.kinds}
         for host in filter(self.has_points_now, () if self.cuts else disks.hosts.values()):
             self._check_renames(host)
-            if host.disk is not None and not host.disk.is_synced() and last.get(host.name) != AFTER_A_RUN:
+            if host.disk is not None and not host.disk.is_synced() and last.get(host.name) != POINT_AFTER_UNSYNCED_RUN:
                 self.gaps.add(
                     f"whether the last changes of {host.name} are durable (they are not synced when the test ends: "
                     "add `host.crash()` before its checks)"
@@ -450,7 +466,7 @@ class SweepRun(trio.abc.Instrument):
     @property
     def added_faults(self) -> int:
         """How many faults the sweep has added. Choosing what the test's own power cut loses adds none."""
-        return sum(point.where != OWN_CUT for point in self.struck)
+        return sum(point.where != POINT_AT_TESTS_OWN_CRASH for point in self.struck)
 
     def size(self) -> tuple[str | int, ...]:
         """Return a sort key for failed runs. A smaller key means a failure that is easier to understand."""
