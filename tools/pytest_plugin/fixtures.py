@@ -6,7 +6,7 @@ import inspect
 import sys
 import warnings
 from collections.abc import Callable, Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
@@ -105,6 +105,7 @@ def shardkv_both(
     if why := both_fixture_error(item):
         pytest.fail(why, False)
     _check_trio()
+    _start_fork_server(real_or_sim_case(item).kind)
     from shardkv.tools.testkit.sim_cluster.both import ClusterFactory
 
     factory = state.factory = ClusterFactory()
@@ -149,6 +150,17 @@ def world(request: pytest.FixtureRequest, shardkv_seed: int) -> Iterator[World]:
         cluster_world: Any = made._cluster_state
         if cluster_world is not None:
             cluster_world._check_faults()
+
+
+def _start_fork_server(half: str) -> None:
+    """Let the fork server import what this half of a test needs, while this process imports the test kit."""
+    from shardkv.tools.cluster.fork_server import fork_server, load_peer_program
+
+    with suppress(OSError):  # the call that needs the server tries again, and reports the error
+        if half == "real":
+            load_peer_program()
+        elif sys.platform in ("linux", "darwin"):  # simulated peers need no process, but the check of their disks does
+            fork_server().load("shardkv.tools.inspect.verbs", "shardkv.tools.inspect.disk.verify").close()
 
 
 def _real_cluster_audit(factory: ClusterFactory) -> AuditResults | None:

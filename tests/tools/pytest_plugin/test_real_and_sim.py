@@ -12,6 +12,7 @@ import pytest
 from pytest_trio.plugin import TrioFixture
 
 from shardkv import disks
+from shardkv.tools.cluster.fork_server import PEER_MODULES, ForkServer
 from shardkv.tools.pytest_plugin.trio_fixtures import patch_pytest_trio
 from tests.support.inner_pytest import failure_reports, run_pytest, run_test_file, use_installed_tools
 from tests.support.pages import ROOT, SAVED
@@ -244,3 +245,23 @@ def test_the_older_fixtures_warn(tmp_path):
         "cannot run in the virtual time" in found["test_real_in_world"] and "torn down" in found["test_real_in_world"]
     )
     assert "has no deadline" in found["test_waits"]
+
+
+@pytest.fixture
+def preloaded(monkeypatch):
+    """The modules that the fork server has been asked to import."""
+    modules = []
+    load = ForkServer.load
+
+    def note(server, *names):
+        modules.extend(names)
+        return load(server, *names)
+
+    monkeypatch.setattr(ForkServer, "load", note)
+    return modules
+
+
+async def test_the_fork_server_imports_before_the_cluster_starts(preloaded, shardkv_both):
+    is_real = shardkv_both._world is None
+    assert (PEER_MODULES[-1] in preloaded) == is_real
+    assert ("shardkv.tools.inspect.verbs" in preloaded) != is_real
