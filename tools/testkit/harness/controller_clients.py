@@ -55,6 +55,8 @@ class ConnectsForEachCall(ControllerClient):
         async with connections_to(manifest) as rpc:
             sent_before = rpc.requests_sent
             client = ControllerClient(rpc, manifest.controllers)
+            # These addresses are current. Otherwise each call would ask a controller for them again.
+            client._group.add_addresses(manifest.controllers)
             if self._only is not None:
                 client = pinned_controller_client(rpc, self._only, SystemRandom())
             elif self._leader is not None and self._leader in manifest.controllers:

@@ -261,7 +261,7 @@ def test_the_real_controller_client_keeps_its_leader_from_one_event_loop_to_the_
             before = control.requests_sent
             cluster.run(control.query)
             sent.append(control.requests_sent - before)
-        assert min(sent) <= 2  # the query, and a question for the addresses; to ask all three would take more
+        assert min(sent) == 1  # only the query: the client knows both the leader and the addresses
 
 
 @pytest.mark.medium
