@@ -6,6 +6,7 @@ from random import Random
 import pytest
 import trio
 
+from shardkv.client.group_caller import BACKOFF_RANGE_S, initial_backoff_s
 from shardkv.testing import ClusterError, start_cluster
 from shardkv.tools.testkit.audit.running import RunningAudit
 from shardkv.tools.testkit.harness import churn
@@ -27,10 +28,16 @@ ALWAYS = [churn.EVENT_CRASH_OF_ALL, churn.EVENT_COMPACTION, churn.EVENT_MEMBERSH
 )
 def test_it_reports_what_the_peers_have_gone_through(shardkv_sim, monkeypatch, gid, layout, expected):
     seen, committed = set(), RunningAudit.committed
+    begin_audit = RunningAudit.__init__
+    pauses_of_peers = set()
 
     def note(audit, step):
         seen.update([step.name, audit._live.mode.name, *audit._live.marks])
         committed(audit, step)
+
+    def note_start(audit, *args):
+        pauses_of_peers.add(initial_backoff_s.get())
+        begin_audit(audit, *args)
 
     async def body(world):
         cluster = await start_cluster(world, **{"replicas": 1, "shards": 2} | layout)
@@ -41,7 +48,9 @@ def test_it_reports_what_the_peers_have_gone_through(shardkv_sim, monkeypatch, g
         assert ("did not happen" in cluster._faults.remarks[-1]) == (expected != churn.CHURN_EVENTS)
 
     monkeypatch.setattr(RunningAudit, "committed", note)
+    monkeypatch.setattr(RunningAudit, "__init__", note_start)
     shardkv_sim(body)
+    assert pauses_of_peers == {BACKOFF_RANGE_S[0]}  # no peer has inherited the slow retries of the churn's own calls
     evidence = {
         churn.EVENT_LOG_TRUNCATION: "truncate",
         churn.EVENT_SNAPSHOT_INSTALLED: "snapshot.flip",

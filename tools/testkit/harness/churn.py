@@ -9,15 +9,17 @@ event only if it has seen the evidence.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager
 from functools import partial
 from random import Random
 
 import trio
 
+from shardkv.client.group_caller import initial_backoff_s
 from shardkv.config import ShardConfig
 from shardkv.errors import leaves
+from shardkv.peer.admin import STATUS_CACHE_S
 from shardkv.tools.cluster.errors import ClusterError, WrongCall
 from shardkv.tools.testkit.harness.churn_group import EPISODE_TIMEOUT_S, ChurnedGroup, ChurnTarget
 from shardkv.tools.testkit.harness.shard_mover import MoveRequest, ShardMover
@@ -169,12 +171,14 @@ class _Churn:
             await self.group.append(await self.group.leader(), 2)
             return
         move, _ = await self._plan_move()
-        await self._mover.send_and_abandon(move)
+        with _retrying_slowly():
+            await self._mover.send_and_abandon(move)
         await self._end_change(move)
 
     async def _end_change(self, move: MoveRequest) -> None:
         __tracebackhide__ = True
-        await self._mover.wait_until_idle()
+        with _retrying_slowly():
+            await self._mover.wait_until_idle()
         await self._mover.refresh_status(move)
         self._mover.obstacle = ""
         # Now, because the next move of this shard would erase the traces.
@@ -319,6 +323,20 @@ class _Churn:
         self.happened.add(EVENT_CRASH_OF_ALL)
         # One peer crashes again, with a vote in a term of which it has no entry.
         await self.group.crash_during(self.group.leader, self._rng.choice(self.group.peers), "save.done")
+
+
+@contextmanager
+def _retrying_slowly() -> Iterator[None]:
+    """Make the block's calls pause longer while the controllers have no leader. After the churn's crashes, an election
+    often takes half a second.
+
+    Start no peer in the block: a simulated one would inherit the longer pause.
+    """
+    before = initial_backoff_s.set(STATUS_CACHE_S)
+    try:
+        yield
+    finally:
+        initial_backoff_s.reset(before)
 
 
 def _check_no_violations(violations: list[str]) -> None:

@@ -20,7 +20,7 @@ from typing import Any, Protocol
 import trio
 
 from shardkv.client.api import Client
-from shardkv.client.group_caller import ATTEMPT_TIMEOUT_S
+from shardkv.client.group_caller import ATTEMPT_TIMEOUT_S, BACKOFF_RANGE_S, initial_backoff_s
 from shardkv.client.router import QUERY_METHOD, QUERY_REPLY_FIELDS, Routing, routing_of
 from shardkv.config import shard_of
 from shardkv.ctrler.api import ControllerClient
@@ -179,6 +179,8 @@ class CheckingClients:
         operations and the pauses, and `task_status` is told when the clients have been started.
         """
         mean_pause_s = len(PUT_FRACTION_BY_CLIENT) * len(self._keys) / (OPERATIONS_PER_S * self._pace)
+        # Slow clients also retry slowly while a group has no leader.
+        initial_backoff_s.set(BACKOFF_RANGE_S[0] / self._pace)
 
         async def use(client: str, key: bytes) -> None:
             while True:
