@@ -485,7 +485,7 @@ class BulkWriteWorkload:
         self.written_bytes = 0
         self._pause_s = BULK_WRITERS * BULK_VALUE_BYTES / bytes_per_s
         self._possible: dict[int, set[int]] = {}
-        """For each key, the numbers of the values that it may have now."""
+        """For each key, the numbers of the values that it may have now. 0 stands for a missing key."""
 
     async def work(self, client: LoadClient) -> None:
         """Write forever, with several writers."""
@@ -501,7 +501,7 @@ class BulkWriteWorkload:
                 number += 1
                 # `BULK_KEYS` is a multiple of `BULK_WRITERS`, so no two writers share a key.
                 key = (number * BULK_WRITERS + writer) % BULK_KEYS
-                possible = self._possible.setdefault(key, set())
+                possible = self._possible.setdefault(key, {0})
                 possible.add(number)  # before the put: a cancelled write may still take effect
                 try:
                     await kv.put(b"bulk-%d" % key, (b"%d:" % number).ljust(BULK_VALUE_BYTES, b"."))
@@ -528,6 +528,6 @@ class BulkWriteWorkload:
                     wrong.append(f"bulk-{key} cannot be read at the end: {error}")
                     continue
                 found = int(value.partition(b":")[0])
-                if found not in (possible or {0}):
+                if found not in possible:
                     wrong.append(f"bulk-{key} has value {found}; it can be {sorted(possible)[:5]}")
         return wrong

@@ -13,7 +13,7 @@ import pytest
 import trio
 import trio.testing
 
-from shardkv.errors import NoKey, VersionMismatch
+from shardkv.errors import Maybe, NoKey, VersionMismatch
 from shardkv.tools.chaos.load import (
     BULK_KEYS,
     BulkWriteWorkload,
@@ -115,6 +115,23 @@ def test_a_large_write_that_is_lost_is_found(lies_from: int | None) -> None:
 
     wrong = trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
     assert len(wrong) == (lies_from is not None), wrong
+
+
+class Unreachable(Liar):
+    async def put(self, key, value, version=None):
+        await trio.sleep(0.001)
+        raise Maybe("no reply")
+
+
+def test_a_key_may_be_missing_if_none_of_its_large_writes_was_acknowledged():
+    async def main():
+        bulk = BulkWriteWorkload(20e6)
+        client = LyingClient("bulk", (Unreachable(None),), {}, Random(1), Meter())
+        with trio.move_on_after(0.1):
+            await bulk.work(client)
+        return await bulk.judge(client)
+
+    assert trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0)) == []
 
 
 def test_the_meter_counts_by_the_second_and_who_was_blocked() -> None:
