@@ -52,6 +52,14 @@ def test_each_command_is_there_with_its_options_and_exit_codes() -> None:
     assert "--retain-bases" not in PAGES["docs/reference/commands.md"]
 
 
+def test_no_help_text_names_a_key_that_does_not_exist():
+    source = "".join(path.read_text() for path in (ROOT / "tools").rglob("*.py"))
+    known = {*re.findall(r'"(\w+)"', source), *re.findall(r"\w+", (ROOT / "tests/surface/surface.txt").read_text())}
+    named = {word for _, command in commands() for word in re.findall(r"\b[a-z]*_[a-z_]+\b", command.help or "")}
+    # A word that begins with an underscore is the common ending of several keys.
+    assert [word for word in named - known if not (word[0] == "_" and any(key.endswith(word) for key in known))] == []
+
+
 def unknown_calls(text: str) -> list[str]:
     """The calls in backticks whose command or option does not exist. tests/test_pages.py checks those in blocks."""
     tree = dict(commands())
