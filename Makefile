@@ -182,7 +182,7 @@ build/api/api.md: setup
 	@rm -rf build/api
 	$(SPHINX) -b markdown docs/api build/api
 
-api: build/api/api.md ## Write docs/reference/api*.md anew from the docstrings
+api: build/api/api.md ## Regenerate docs/reference/api*.md from the docstrings
 	cp build/api/api*.md docs/reference
 
 docs: build/api/api.md ## Check that docs/reference/api*.md are up to date, and build all pages as a site: build/docs/index.html

@@ -421,7 +421,7 @@ def test_an_old_directory_does_not_replace_an_upgraded_cluster(cases):
     call("upgrade", "--dir", folder)
     shutil.rmtree(folder / "server-1-0")
     (folder / "before-upgrade/server-1-0").rename(folder / "server-1-0")
-    assert "server-0-0 has the present format" in refused(folder)
+    assert "server-0-0 has the current format" in refused(folder)
 
 
 # --- running clusters, and kills -------------------------------------------------------------------------------------

@@ -352,7 +352,7 @@ def watch(key: str | None, prefix: str | None, folder: Path, connect: str | None
             None if key is None else argument_bytes(key), prefix=None if prefix is None else argument_bytes(prefix)
         ):
             if reset:
-                print_json({"reset": True}) if as_json else warn("changes were missed: the present state follows")
+                print_json({"reset": True}) if as_json else warn("changes were missed: the current state follows")
             elif as_json:
                 shown = {"value": None} if value is None else _json_fields("value", value)
                 print_json({**_json_fields("key", found), "version": version, **shown})

@@ -342,8 +342,8 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         if layout.source is not None and (manifest.published or not manifest.source):
             raise ClusterError(f"{self.folder}: there is a cluster already, and --from is for a new one")
         if manifest.source != layout.source_hash and manifest.origin.kind != "import":
-            anew = f"Or run `shardkv down`, delete {self.folder} and start anew"
-            raise ClusterError(f"{self.folder}: {unfinished(self._situation())[0]}. {anew}")
+            start_over = f"Or run `shardkv down`, delete {self.folder} and start again"
+            raise ClusterError(f"{self.folder}: {unfinished(self._situation())[0]}. {start_over}")
         if layout.source is not None and layout.source.shards != manifest.shards:
             raise ClusterError(f"{self.folder}: --from is for {layout.source.shards} shards, not {manifest.shards}")
 

@@ -162,7 +162,7 @@ def _check_folder(folder: Path, manifest: Manifest | None, directories: list[Pat
         state = directory / "state"
         if not is_old_peer(directory) and state.is_dir() and not structure_findings(state):
             raise ClusterError(
-                f"{directory} has the present format, but other files in {folder} have that of the first release: "
+                f"{directory} has the current format, but other files in {folder} have that of the first release: "
                 f"remove those that do not belong to this cluster"
             )
     if manifest is None:

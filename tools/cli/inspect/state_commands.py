@@ -121,7 +121,7 @@ def state_heading(row: Row) -> str:
     """Return the heading of a state query's result, which says at which log position the state is, and how many later
     entries it lacks."""
     if row["at"] is None:
-        return "the present state"
+        return "the current state"
     (term, index), stored = row["at"], row["stored"]
     text, later = f"at index {index}, term {term}", (row.get("last") or 0) - index
     if row["through_log"]:

@@ -16,7 +16,7 @@ LIST_LOST_KEYS_ADVICE = "`shardkv inspect lost DIR` lists the keys."
 OLD_DISK_DESCRIPTIONS = {
     "replaced": "the old disk of a replaced peer",
     "removed": "{name} was removed from its group, as the log of {who} says",
-    "renewal": "the disk of a controller from before the present ones",
+    "renewal": "the disk of a controller from before the current ones",
     "aside": "an old disk that was set aside",
 }
 

@@ -192,7 +192,7 @@ class SimWorld:
     def _format_down_peers(self, limit_s: float) -> list[str]:
         """Return the first lines of a failed test's report: the peers that are down, and a hint if `limit_s` ran out
         and a client had no deadline."""
-        hint = "cluster.client() has no deadline here, so its calls wait for ever: give it `deadline_s`"
+        hint = "cluster.client() has no deadline here, so its calls wait forever: give it `deadline_s`"
         return format_down_peers(self._down) + (
             [hint] if self._has_client_without_deadline and self.now() >= limit_s else []
         )
