@@ -52,6 +52,7 @@ def test_each_command_is_there_with_its_options_and_exit_codes() -> None:
     assert "--retain-bases" not in PAGES["docs/reference/commands.md"]
 
 
+@pytest.mark.medium
 def test_no_help_text_names_a_key_that_does_not_exist():
     source = "".join(path.read_text() for path in (ROOT / "tools").rglob("*.py"))
     known = {*re.findall(r'"(\w+)"', source), *re.findall(r"\w+", (ROOT / "tests/surface/surface.txt").read_text())}
