@@ -154,7 +154,7 @@ test-system: test-tools ## Run the tests that need more of the machine, also the
 	$(PY) -m pytest -m "$(SYSTEM_TESTS)" -rs -n 2 --dist loadgroup $(ARGS)
 	@$(MAKE) --no-print-directory docs
 
-new-python: .venv/python$(NEW_VERSION)/ready
+new-python: .venv/python$(NEW_VERSION)/ready ## Make the environment for `make test-new-python`
 
 .venv/python$(NEW_VERSION)/ready: pyproject.toml $(PINS) Makefile | setup
 	@export PATH="$$PWD/.venv/conda$(NEW_VERSION)/bin:$$PATH"; \
@@ -192,11 +192,11 @@ docs: build/api/api.md ## Check that docs/reference/api*.md are up to date, and 
 
 check: lint types test test-medium smoke scenarios simulate ## Lint, types, tests, scenarios and some seeds
 
-lint: setup
+lint: setup ## Check the code and its formatting with ruff
 	$(PY) -m ruff check .
 	$(PY) -m ruff format --check .
 
-types: setup
+types: setup ## Check the types with mypy
 	$(PY) -m mypy
 	$(PY) -m mypy --platform darwin --cache-dir .mypy_cache/darwin -p shardkv
 	$(PY) -m mypy docs/examples/client/count_runs.py docs/examples/client/notes.py docs/examples/controllers/test_controllers.py
