@@ -67,7 +67,7 @@ class GroupView:
     members: tuple[int, ...] = ()
     """The members' numbers; none if it does not know them."""
     identity: int | None = None
-    """The group's identity: 0 if it has none, and None if the peer has not answered."""
+    """The group's identity: 0 if it has none, and None if the peer has not reported it."""
 
     @property
     def has_answered(self) -> bool:

@@ -149,7 +149,7 @@ class StartedAttempt(NamedTuple):
 
 
 WARN_AFTER_WAIT_S = 5.0
-"""How long a wait must last before it is logged. A shorter one may be just an election."""
+"""How long a wait without a deadline must last before it is logged. A shorter one may be just an election."""
 MIN_WARNING_INTERVAL_S = 60.0
 """The least time between two warnings of a client."""
 

@@ -11,9 +11,10 @@ after the freeze counts as a removal with a much greater number (`GroupMachine._
 from an old copy has a *floor*, above all versions that it has lost. A key whose version is below it goes on from the
 floor.
 
-**Time.** A key has expired if its time is not after `ShardRecord.time_ms`. Only commands that deal with such keys move
-this time, and they take it from their log entry. So all peers agree, and no key comes back. `expiry` removes the rows.
-A read that finds a key whose time has come, but which has not expired yet, raises `ExpiryDue`.
+**Time.** A key has expired if its time is not after `ShardRecord.time_ms`. Only commands that deal with expiring keys
+move this time, and the freeze of a shard that has ever had such keys. They take it from their log entry. So all peers
+agree, and no key comes back. `expiry.remove_expired` removes the rows. A read that finds a key whose time has come, but
+which has not expired yet, raises `ExpiryDue`.
 
 Each shard has a hash: the sum of `row_hash` over its rows, modulo 2^128. A change only adds or subtracts the rows
 that it touches. The hash does not depend on the order of the changes.
