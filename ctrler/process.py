@@ -40,7 +40,7 @@ def create_controller(settings: PeerSettings, recover_to: LogId | None = None, *
 
 
 def group_clients(rpc: RpcClient) -> Callable[[int, tuple[str, ...]], GroupCaller]:
-    """Return a `GroupOf` that reuses its clients, so that each remembers which peer leads its group."""
+    """Return a `GroupClientFactory` that reuses its clients, so that each remembers which peer leads its group."""
     known: dict[tuple[int, tuple[str, ...]], GroupCaller] = {}
     rng = SystemRandom()
 

@@ -22,7 +22,7 @@ def config_after(state: Engine, entries: Sequence[Entry]) -> tuple[int, int | No
     """Return the numbers of the configuration and of the running change (or None) once `entries` are applied to `state`.
 
     The entries are applied only in memory, and `state` stays as it is. The peer applies them for real later in its start,
-    possibly together with entries from a leader. This implements `shardkv.raftlog.recovery.ConfigAfter`.
+    possibly together with entries from a leader. This implements `shardkv.raftlog.recovery.ConfigAfterReplay`.
     """
     machine = KvMachine()
     with state.read() as txn:

@@ -1,7 +1,7 @@
 """The level from which a group has each feature. Code compares a level with these names, and never with a number.
 
 `shardkv.raftlog.levels` says what a level is. A new feature gets the highest level if that level is still unreleased;
-otherwise `LEVEL` in `shardkv.raftlog.types` and `FORMAT_VERSION` in `shardkv.store.stamp` rise by one.
+otherwise `HIGHEST_LEVEL` in `shardkv.raftlog.types` and `FORMAT_VERSION` in `shardkv.store.stamp` rise by one.
 """
 
 from typing import Final

@@ -46,7 +46,7 @@ class CommitStalled(StoreError):
 class StallDetector:
     """The detector of a job that takes too long.
 
-    Call `poll` every `look_s` seconds. It counts the calls and not the time, so a pause of the process is not taken for a
+    Call `poll` every `poll_s` seconds. It counts the calls and not the time, so a pause of the process is not taken for a
     slow disk."""
 
     def __init__(self, limit_s: float, poll_s: float) -> None:

@@ -53,13 +53,13 @@ class ServerLimits:
     """The size of a client's unread replies at which the server stops reading from that client."""
     unread_all_max: int = 32 << 20
     """The total size of all clients' unread replies at which the server stops reading, except from clients with less
-    than `LARGE_BYTES` unread."""
+    than `LARGE_BACKLOG_BYTES` unread."""
     unread_bytes_max: int = 64 << 20
     """A client with more unread replies is disconnected. This is higher than the limit at which it waits, because
     requests that were already read are still answered. All clients together may have this plus `unread_all_max`. Above
     that, the token with the most unread bytes loses the clients that do not read."""
     arriving_bytes_max: int = 64 << 20
-    """Bytes of incomplete requests, of all clients. Only requests longer than `RECEIVE_BYTES` count. Above this
+    """Bytes of incomplete requests, of all clients. Only requests longer than `RECV_BUFFER_BYTES` count. Above this
     limit, the token with the most such bytes loses the client whose request began first."""
     held_bytes_max: int = 32 << 20
     """Bytes of one token's long frames that have arrived and are not handled yet. Above this, its clients wait."""

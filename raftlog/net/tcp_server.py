@@ -153,7 +153,7 @@ class TcpServer:
         """A callback that says whether the given peer and incarnation belong to a different group with the same gid."""
         self.members: Callable[[], object] = object
         """A callback that returns a value standing for the current membership. The answers of `refusal`,
-        `is_from_another_group` and `level` don't change as long as that value doesn't."""
+        `is_stranger` and `level` don't change as long as that value doesn't."""
         self.on_bug: Callable[[Exception], str] | None = None
         """Called with an unexpected exception from decoding requests, and returns the reason for closing that
         connection. If it is None, `serve` raises the exception."""
@@ -169,17 +169,10 @@ class TcpServer:
         self._certificate = certificate
         self._envelopes = envelopes
         self._refusal = refusal
-        self._problem_limiter = ProblemRateLimiter(on_trouble)
+        self._problem_limiter = limiter = ProblemRateLimiter(on_trouble)
         self._limits = limits or ServerLimits()
         self._handshake = ServerHandshake(
-            cluster,
-            access,
-            certificate,
-            encrypt,
-            self._limits,
-            self.counts,
-            self._problem_limiter,
-            self._answer_handshake,
+            cluster, access, certificate, encrypt, self._limits, self.counts, limiter, self._answer_handshake
         )
         self._answered: dict[ClientConnection, None] = {}
         self._dispatching = False

@@ -108,7 +108,7 @@ class AsyncioDriver:
                     first_deadline = call.until
             self._wake_at(min(now + shortest_wait_s, first_deadline))
             shared.send(peer_calls)
-            # The connection has ended (`why`), or the socket has not taken all bytes (`rest`). Only the client's loop
+            # The connection has ended (`why`), or the socket has not taken all bytes (`unsent_bytes`). Only the client's loop
             # connects again, or waits until it can send.
             if shared.why or shared.unsent_bytes:
                 self._return_connection(shared)

@@ -435,7 +435,7 @@ class _Transaction:
         if not cell.version or step.only & ~conditions_met:
             return 0
         cell.expires_ms = new_ms
-        # That time has passed. Scans for expired rows do not look back (`expiry.Starts`), so such a row would stay.
+        # That time has passed. Scans for expired rows do not look back (`expiry.ExpiryScanStarts`), so such a row would stay.
         if new_ms <= self._time_ms:
             self._run_step(DeleteStep(step.key), cell)
         return 1

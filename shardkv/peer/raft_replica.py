@@ -185,10 +185,8 @@ class RaftReplica(Replica):
         self._log = hardware.writer(disk.log, "log", self.fatal, stall_s=settings.config.storage_stall_s)
         state = hardware.writer(disk.state, "state", self.fatal)
         self.engines = (disk.log, disk.state)
-        self.writers = (
-            (self._log, STATE_COMMIT_TIMEOUT_S),
-            (state, STATE_COMMIT_TIMEOUT_S),
-        )  # the core watches the saves of log/
+        # The Raft core has a timeout of its own for the saves of log/.
+        self.writers = ((self._log, STATE_COMMIT_TIMEOUT_S), (state, STATE_COMMIT_TIMEOUT_S))
         self.rsm = hardware.rsm(machine, state)
         self._past = PastKeeper(hardware.past_files(settings), machine.tables, settings.past_bytes)
         self._past.attach(self.rsm)

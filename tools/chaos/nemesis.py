@@ -82,7 +82,7 @@ def fault_schedule(faults: Sequence[ChaosFault], seed: int) -> Iterator[tuple[in
 
 class ChaosNemesis:
     """The fault injector of a chaos run, which runs one step after another on `arena`. `now` returns the seconds since
-    the run began. `on_band` is called with the record of each finished step."""
+    the run began. `on_step` is called with the record of each finished step."""
 
     def __init__(
         self,

@@ -60,7 +60,7 @@ INSPECT_COMMAND_SECTIONS = {
         "repair": ("file_commands:repair", "Copy what is readable in a damaged directory."),
     },
 }
-"""The subcommands of `shardkv inspect`, grouped as `--help` lists them. `cli.common.Sections` describes the format."""
+"""The subcommands of `shardkv inspect`, grouped as `--help` lists them. `cli.common.CommandSections` describes the format."""
 
 
 class _InspectGroup(LazyGroup):

@@ -166,7 +166,7 @@ class ExportReader(FrameReader):
                             raise CodecError(f"the table has {in_table} records, its end says {said!r:.40}")
                         in_table = None
                     case b"Z" if in_table is None:  # the trailer
-                        # `_before` is the hash of all that precedes this frame.
+                        # `_sha_before_trailer` is the hash of all that precedes this frame.
                         if loads(body, MAX_CBOR_ITEMS) != [
                             len(self.tables),
                             records,

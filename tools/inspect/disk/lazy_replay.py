@@ -25,7 +25,7 @@ class NeedsAllShards(Exception):
 
 
 class Replay:
-    """A replay of consecutive entries that gives the state before each, starting from the state of `player`. It applies
+    """A replay of consecutive entries that gives the state before each, starting from the state of `replayer`. It applies
     each entry that the caller has not applied itself.
 
     With `shard`, it skips the clients' writes to all other shards, and may raise `NeedsAllShards`.

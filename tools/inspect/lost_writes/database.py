@@ -316,7 +316,7 @@ class SegmentDatabase:
     # --- results -----------------------------------------------------------------------------------------------------
 
     def add_result(self, pile: str, key: bytes, segment: HistorySegment, since: str) -> None:
-        """Add `key` of the segment `segment` to the result list named `pile`. `since` is a `lineage.Since`, or
+        """Add `key` of the segment `segment` to the result list named `pile`. `since` is a `lineage.WrittenSince`, or
         `LOSS_UNPROVEN`."""
         self._db.execute("INSERT INTO piles VALUES (?, ?, ?, ?)", (pile, key, segment.number, since))
 

@@ -288,9 +288,7 @@ class Host:
             lost = self._files.disk.crash(self._world.rng("disk", self.name, self._start_count, self._world.now()))
         if lost:
             call, line = self._crash_points.last_call
-            if (
-                line is not None and " at " not in self._crash_points.where
-            ):  # tidy: only so that a report has one line less
+            if line is not None and " at " not in self._crash_points.where:  # tidy: only to save a line of the report
                 self._world.note(f"the last file call of {self.name} was {call}, at {line}")
             self._world.note(f"{self.name} had not synced everything: {', '.join(lost)}")
 

@@ -28,7 +28,7 @@ KILL_IN_CALLBACK_REMARK = "kills at file calls inside callbacks of SQLite, or in
 
 
 class FileKillPoints:
-    """The `KillSweeper` of one sweep run, which offers the hosts' file calls to `play` as points for a kill."""
+    """The `KillSweeper` of one sweep run, which offers the hosts' file calls to `run` as points for a kill."""
 
     def __init__(self, run: SweepRun, hosts: Mapping[str, ProcessControl]) -> None:
         self._run, self._hosts = run, hosts

@@ -52,7 +52,7 @@ class ProcessControl(Protocol):
 
 
 class PacketPoints:
-    """The hooks that offer the packets and DNS lookups of one run to the sweep run `play` as points, and inject the
+    """The hooks that offer the packets and DNS lookups of one run to the sweep run `run` as points, and inject the
     chosen fault."""
 
     def __init__(self, run: SweepRun, net: Links, hosts: Mapping[str, ProcessControl], marked: MarkedCalls) -> None:

@@ -181,8 +181,7 @@ class SweepRun(trio.abc.Instrument):
         """The points reached since the last injected fault. After a crash, only those of the crashed host count, up to
         its first send."""
         self._in_series: dict[str, list[FaultPoint]] = {FINE_POINT_SERIES: [], FILE_CALL_POINT_SERIES: []}
-        """The fine points and the points at file calls, by series. They are collected only in the run without a
-        fault."""
+        """The fine points and the points at file calls, by series. They are collected only in a fault-free run."""
         self.replies: dict[int, trio.Event | None] = {}
         """For each point before a call in a thread, by number: the event of the reply that a client was waiting for, or
         None if the thread did not sync.
@@ -204,11 +203,9 @@ class SweepRun(trio.abc.Instrument):
         self.advice: list[str] = []
         """Hints about the injected fault, which the report shows if the run fails."""
         self.hosts_are_reacting = False
-        """Whether the test has returned, and the hosts are still getting to run in order to react to the injected
-        fault."""
+        """Whether the test has returned, and the hosts still run so that they can react to the injected fault."""
         self.late_remark = ""
-        """A remark for the summary about the first exception that a host raised after the test had returned, and that
-        was excused."""
+        """A remark for the summary about the first excused exception that a host raised after the test returned."""
         self.gaps: set[str] = set()
         """Descriptions of the cases that a sweep of this test does not try, for the summary."""
         self.paused = False

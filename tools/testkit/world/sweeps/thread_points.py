@@ -24,7 +24,7 @@ ABANDONABLE_THREAD_REMARK = "pauses of a thread that syncs with `abandon_on_canc
 
 
 class ThreadPoints:
-    """The world's `ThreadWatcher`, which offers the calls in simulated threads to the sweep run `play` as points for a
+    """The world's `ThreadWatcher`, which offers the calls in simulated threads to the sweep run `run` as points for a
     pause."""
 
     def __init__(self, run: SweepRun, packets: PacketPoints) -> None:
