@@ -123,7 +123,7 @@ class BackgroundLoop:
     """The background loop. It starts with the first call, in about a millisecond, and ends with the process."""
 
     def __init__(self) -> None:
-        self._door = ProcessLocal(dict[None, LoopInbox], lambda inbox: inbox[None].leave() if inbox else None)
+        self._inbox = ProcessLocal(dict[None, LoopInbox], lambda inbox: inbox[None].leave() if inbox else None)
         """The running loop's inbox, under the key None. It is a dictionary because `setdefault` is atomic."""
         self._exiting = ProcessLocal(set[LoopInbox])
 
@@ -132,7 +132,7 @@ class BackgroundLoop:
 
         Raises `OSError` or `RuntimeError` if the loop cannot start; the next call tries again. Callers that come at the same
         time start a thread each, and all but one of these end at once. So none of them waits for another."""
-        if not self._door():
+        if not self._inbox():
             _check_threads()
             failures: SimpleQueue[BaseException | None] = SimpleQueue()
             Thread(target=self._main, args=(failures,), name="shardkv", daemon=True).start()
@@ -140,16 +140,16 @@ class BackgroundLoop:
                 raise failure
             if failure is not None:
                 raise RuntimeError(f"the thread of shardkv cannot start: {failure!r}") from failure
-        return self._door()[None]
+        return self._inbox()[None]
 
     def is_loop_thread(self) -> bool:
         """Return whether this is the loop's thread."""
-        return bool(inbox := self._door()) and inbox[None].thread.ident == get_ident()
+        return bool(inbox := self._inbox()) and inbox[None].thread.ident == get_ident()
 
     def end(self) -> None:
         """Close all clients, and end the loop. If a daemon thread still runs when the process exits, Python stops it
         anywhere, and could then wait forever for a lock that it held."""
-        if (inbox := self._door().get(None)) is not None:
+        if (inbox := self._inbox().get(None)) is not None:
             self._exiting().add(inbox)
             inbox.soon(inbox.end)
             if not self.is_loop_thread():
@@ -171,7 +171,7 @@ class BackgroundLoop:
     async def _run(self, failures: SimpleQueue[BaseException | None]) -> None:
         async with trio.open_nursery() as nursery:
             inbox = LoopInbox(nursery)
-            is_first = self._door().setdefault(None, inbox) is inbox
+            is_first = self._inbox().setdefault(None, inbox) is inbox
             failures.put(None)
             if is_first:
                 await inbox.serve()

@@ -64,16 +64,16 @@ def leave_short(path: Path) -> None:
 
 def test_a_healthy_file_may_be_shorter_than_its_meta_page_says_and_is_opened(path: Path) -> None:
     leave_short(path)
-    shape = read_file_sizes(path)
-    assert shape.size_bytes < shape.needed_bytes, "LMDB writes such pages now: the walk at open has lost its reason"
+    sizes = read_file_sizes(path)
+    assert sizes.size_bytes < sizes.needed_bytes, "LMDB writes such pages now: the walk at open has lost its reason"
     check_structure(path)
     with opened_readonly(path) as engine:
         assert content(engine, "a") == {}
     with opened(path) as engine:
         put(engine, "a", (b"k", b"v"))
         assert content(engine, "a") == {b"k": b"v"}
-    shape = read_file_sizes(path)
-    assert shape.size_bytes >= shape.needed_bytes
+    sizes = read_file_sizes(path)
+    assert sizes.size_bytes >= sizes.needed_bytes
 
 
 def test_a_file_cut_off_inside_a_large_value_is_refused_and_left_as_it_is(path: Path) -> None:
@@ -100,8 +100,8 @@ def test_a_commit_lengthens_the_file_so_that_the_next_open_need_not_walk_it(path
             with engine.write() as txn:
                 txn.put("a", b"big", bytes(3_000_000))
                 txn.delete("a", b"big")
-            shape = read_file_sizes(path)
-            assert shape.size_bytes >= shape.needed_bytes
+            sizes = read_file_sizes(path)
+            assert sizes.size_bytes >= sizes.needed_bytes
     assert verify_pages(path) == []
 
 

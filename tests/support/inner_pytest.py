@@ -35,9 +35,9 @@ def failure_reports(said):
     return dict(zip(parts[1::2], parts[2::2], strict=True))
 
 
-def run_one_play(play, test, *args, seed=1):
+def run_once(run, test, *args, seed=1):
     world = World(seed)
-    world._attach(play)
+    world._attach(run)
     try:
         world.run(test, world, *args)
     except (AssertionError, NotSimulated) as error:
@@ -51,7 +51,7 @@ def run_one_play(play, test, *args, seed=1):
 
 def run_sweep(test, *args, seed=1, **options):
     sweep = Sweep(**options)
-    sweep.run(lambda play: run_one_play(play, test, *args, seed=seed))
+    sweep.run(lambda run: run_once(run, test, *args, seed=seed))
     return sweep
 
 

@@ -233,9 +233,9 @@ class HistoryWorkload(Workload):
     given, each operation is also written to it as a line."""
 
     def __init__(
-        self, shape: KvWorkloadOptions | None = None, file: TextIO | None = None, model: Model | None = None
+        self, options: KvWorkloadOptions | None = None, file: TextIO | None = None, model: Model | None = None
     ) -> None:
-        self.shape = shape or KvWorkloadOptions()
+        self.shape = options or KvWorkloadOptions()
         self.verdict: Verdict | None = None
         """The checker's verdict on the history, or None before `judge` has run."""
         self._verdict_lines: list[str] = []
@@ -289,11 +289,11 @@ class KvWorkload(HistoryWorkload):
 
     async def work(self, client: LoadClient) -> None:
         """See `Workload`."""
-        shape = self.shape
+        options = self.shape
         seen: SeenVersions = {}
-        async with self._connect(client, shape.deadline_s) as kv:
+        async with self._connect(client, options.deadline_s) as kv:
             while True:
-                key = await self._pause_and_choose_key(client, shape.keys)
+                key = await self._pause_and_choose_key(client, options.keys)
                 await self._run_operation(client, kv, self._draw_operation(client, kv, key, seen), seen)
 
     @staticmethod

@@ -86,7 +86,7 @@ def simulate(
         executor=None if executor is None else import_object("--executor", executor)(),
         until=None if minutes is None else time.monotonic() + 60 * minutes,
         invariants=not no_invariants,
-        told=lambda outcome: _print_outcome(outcome, as_json),
+        on_outcome=lambda outcome: _print_outcome(outcome, as_json),
     )
     _print_totals(report, marks, as_json)
     if report.failures:

@@ -50,8 +50,8 @@ class OldVersionedModel(VersionedModel):
             return state if right else IMPOSSIBLE
         after = IMPOSSIBLE if op.op == "get" else self._apply_unknown(state, op)
         if after is not IMPOSSIBLE:
-            told = state.version if op.op == "delete" else after.version
-            return after if op.result == "ok" and op.now in (None, told) else IMPOSSIBLE
+            reported = state.version if op.op == "delete" else after.version
+            return after if op.result == "ok" and op.now in (None, reported) else IMPOSSIBLE
         if op.result == "no key":
             return state if state.version == 0 else IMPOSSIBLE
         right = op.result == "mismatch" and state.version > 0 and op.now in (None, state.version)

@@ -66,10 +66,10 @@ def campaign(
     stop_at: int | None = None,
     invariants: bool = True,
     compare_every: int = DETERMINISM_CHECK_EVERY,
-    told: Callable[[SeedOutcome], None] = lambda outcome: None,
+    on_outcome: Callable[[SeedOutcome], None] = lambda outcome: None,
 ) -> CampaignReport:
     """Run all `seeds` and return the totals. Stop early at the time `until` (of `time.monotonic`), or when `stop_at`
-    seeds have failed. `told` is called with each outcome.
+    seeds have failed. `on_outcome` is called with each outcome.
 
     `jobs` seeds run at the same time, in processes of this machine or on `executor`. Each of its workers must be a
     process that runs one seed at a time. The executor stays open.
@@ -93,7 +93,7 @@ def campaign(
             done, running = wait(running, return_when=FIRST_COMPLETED)
             for outcome in sorted((future.result() for future in done), key=lambda found: found.seed):
                 report.add(outcome)
-                told(outcome)
+                on_outcome(outcome)
                 # A remainder of 1 includes the first seed, so that even a short campaign checks determinism.
                 if compare_every and report.seeds % compare_every == 1:
                     _compare_traces(outcome, report)

@@ -275,12 +275,12 @@ def test_paused_callers_hold_at_most_three_connections_and_the_loop_has_the_four
         kv.put("k", b"v")
         client = kv.opened()
         for _ in range(50):
-            for wire in wires_of(client)[: tcp_shared.MAX_LENT_CONNECTIONS]:
-                wire.take("paused")
+            for shared in wires_of(client)[: tcp_shared.MAX_LENT_CONNECTIONS]:
+                shared.take("paused")
             kv.add("n")
-        held = [wire.is_held_by("paused") for wire in wires_of(client)]
-        for wire in wires_of(client):
-            wire.give_back("paused")
+        held = [shared.is_held_by("paused") for shared in wires_of(client)]
+        for shared in wires_of(client):
+            shared.give_back("paused")
         assert held == [True, True, True, False]
         assert kv.get("n").value == b"50" and len(cluster.connections) == 4
 
@@ -323,10 +323,10 @@ def test_a_client_that_loses_a_spare_connection_keeps_its_other_one(patient, mon
 def test_a_client_that_has_given_up_its_connection_comes_back_under_a_new_id(cluster, patient):
     with in_threads(cluster.address, deadline_s=LIMIT_S) as kv:
         ready(kv)
-        (wire,) = wires_of(kv.client)
-        before, wire.why = wire.rpc._ids[wire.peer], "it is silent"
+        (shared,) = wires_of(kv.client)
+        before, shared.why = shared.rpc._ids[shared.peer], "it is silent"
         kv.get("k")
-        assert wire.rpc._ids[wire.peer] != before
+        assert shared.rpc._ids[shared.peer] != before
 
 
 def test_if_a_peer_takes_no_further_connection_the_loop_gets_the_only_one(patient, monkeypatch):
@@ -336,15 +336,15 @@ def test_if_a_peer_takes_no_further_connection_the_loop_gets_the_only_one(patien
     try:
         with in_threads(cluster.address, deadline_s=LIMIT_S) as kv:
             ready(kv)
-            (wire,) = wires_of(kv.client)
-            wire.take("busy")
+            (shared,) = wires_of(kv.client)
+            shared.take("busy")
             for deadline_s in growing_deadlines(0.5):
                 kv.in_loop = 0
                 with pytest.raises(shardkv.Unavailable) as refused:
                     kv.get("k", deadline_s=deadline_s)
                 if "at most 1" in str(refused.value):
                     break
-            wire.give_back("busy")
+            shared.give_back("busy")
             assert kv.get("k") == (b"first", 1) and kv.in_loop == 2
     finally:
         cluster.end()
@@ -453,7 +453,7 @@ def test_the_calls_of_one_turn_leave_together(cluster, patient, monkeypatch):
     async def body(kv):
         write, sizes = tcp_shared.SharedConnection._write, []
         monkeypatch.setattr(
-            tcp_shared.SharedConnection, "_write", lambda wire, some: sizes.append(len(some)) or write(wire, some)
+            tcp_shared.SharedConnection, "_write", lambda shared, some: sizes.append(len(some)) or write(shared, some)
         )
         await asyncio.gather(*(kv.get("k") for _ in range(64)))
         assert sum(sizes) == 64 and len(sizes) <= 3
@@ -594,9 +594,9 @@ def test_a_closed_client_leaves_no_file_open(cluster, connect):
 
 
 def test_ctrl_c_while_a_frame_is_half_sent_ends_only_that_call(cluster, monkeypatch):
-    def half(wire, data):
+    def half(shared, data):
         monkeypatch.undo()
-        wire.socket.send(data[:7])
+        shared.socket.send(data[:7])
         raise KeyboardInterrupt
 
     with shardkv.connect_sync(cluster.address) as kv:
@@ -669,25 +669,27 @@ def test_ctrl_c_while_a_thread_waits_keeps_the_connection(cluster, patient, monk
 
     with shardkv.connect_sync(cluster.address, deadline_s=None) as kv:
         kv.put("k", b"first")
-        (wire,), wait = wires_of(kv.opened()), drivers._wait_readable
+        (shared,), wait = wires_of(kv.opened()), drivers._wait_readable
         cluster.faults.append(cluster.held.put)
         monkeypatch.setattr(drivers, "_wait_readable", interrupt)
         with pytest.raises(KeyboardInterrupt):
             kv.put("k", b"lost")
-        assert kv.put("k", b"v") == 2 and len(cluster.connections) == 1 and not wire.holder and not wire.pending_calls
+        assert (
+            kv.put("k", b"v") == 2 and len(cluster.connections) == 1 and not shared.holder and not shared.pending_calls
+        )
 
 
 @pytest.mark.medium
 def test_a_handler_has_the_whole_client_while_its_thread_is_in_a_connection(cluster, patient, monkeypatch):
     """It makes more writes than a session has places. No reply counts as late, so nothing is mended by a time-out."""
 
-    def interrupted(wire, data):
+    def interrupted(shared, data):
         monkeypatch.setattr(tcp_shared.SharedConnection, "_send_nonblocking", some_of)
         assert [kv.add("n") for _ in range(3 * MAX_OPEN_WRITES_PER_SHARD)] == [
             *range(2, 3 * MAX_OPEN_WRITES_PER_SHARD + 2)
         ]
         assert kv.put_many({"a": b"", "b": b""}) == {"a": 1, "b": 1}
-        return some_of(wire, data)
+        return some_of(shared, data)
 
     some_of = tcp_shared.SharedConnection._send_nonblocking
     with shardkv.connect_sync(cluster.address, deadline_s=LIMIT_S) as kv:

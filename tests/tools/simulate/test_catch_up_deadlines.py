@@ -23,9 +23,9 @@ DISK = DiskConditions(commit_s=(0.09, 0.1), announce_s=(0.001, 0.002))
 
 def add_a_peer(monkeypatch, raft: RaftConfig, new_disk: DiskConditions) -> float:
     """How long it takes, in a group whose log has an entry for each put."""
-    shape = replace(draw_parameters(1), groups=1, replicas=1, shards=1, rows=0, clients=0, disk=DISK, raft=raft)
-    shape = replace(shape, limits=NodeLimits(batch_operations=1), upgrade=False, forming=False, wrong_addresses=False)
-    monkeypatch.setattr(swarm, "draw_parameters", lambda seed: shape)
+    params = replace(draw_parameters(1), groups=1, replicas=1, shards=1, rows=0, clients=0, disk=DISK, raft=raft)
+    params = replace(params, limits=NodeLimits(batch_operations=1), upgrade=False, forming=False, wrong_addresses=False)
+    monkeypatch.setattr(swarm, "draw_parameters", lambda seed: params)
     monkeypatch.setattr(swarm, "RECOVERY_LIMIT_S", LIMIT_S)
     monkeypatch.setattr(swarm, "RECOVERY_EXTRA_COMMITS", 0)
 

@@ -16,13 +16,13 @@ pytestmark = pytest.mark.virtual
 
 def play(seed: int, *, tcp: bool = False, mixed: bool = False) -> dict[str, int]:
     async def body(world: SimWorld) -> dict[str, int]:
-        world._watch, world._turns_at_once = InvariantMonitor(), shape.turns_at_once
-        for _, step in LostLeaderPhase(world, shape.raft, world.rng("lost leader"), mixed).steps():
+        world._watch, world._turns_at_once = InvariantMonitor(), params.turns_at_once
+        for _, step in LostLeaderPhase(world, params.raft, world.rng("lost leader"), mixed).steps():
             await step()
         return world._watch.marks
 
-    shape = draw_parameters(seed)
-    return simulate(body, seed=seed, disk=shape.disk, tcp=tcp, limit_s=300 if mixed else 100)
+    params = draw_parameters(seed)
+    return simulate(body, seed=seed, disk=params.disk, tcp=tcp, limit_s=300 if mixed else 100)
 
 
 @pytest.mark.medium

@@ -157,7 +157,7 @@ def test_another_kind_of_fault_changes_nothing_in_worlds_that_do_not_have_it(mon
 @pytest.mark.slow
 def test_a_campaign_adds_up_and_compares() -> None:
     told: list[SeedOutcome] = []
-    report = campaign(iter(QUICK), jobs=2, compare_every=2, told=told.append)
+    report = campaign(iter(QUICK), jobs=2, compare_every=2, on_outcome=told.append)
     assert (report.seeds, report.passed, report.compared, report.differing) == (2, 2, 1, [])
     assert report.operations == sum(outcome.operations for outcome in told) > 2 * FAULT_PHASE_MIN_OPERATIONS
     assert report.marks["client: put ok"] == sum(outcome.marks["client: put ok"] for outcome in told)
@@ -180,7 +180,7 @@ def test_seeds_play_the_same_on_two_workers_of_dask() -> None:
         n_workers=2, threads_per_worker=1, dashboard_address=None, host="127.0.0.1"
     ) as machines:
         with distributed.Client(machines) as client, client.get_executor(pure=False) as executor:
-            campaign(iter(range(4)), jobs=2, executor=executor, compare_every=0, told=told.append)
+            campaign(iter(range(4)), jobs=2, executor=executor, compare_every=0, on_outcome=told.append)
             pids = set(client.run(os.getpid).values())
     assert len(pids) == 2 and os.getpid() not in pids
     assert {outcome.seed: outcome.trace for outcome in told} == {seed: run_seed(seed).trace for seed in range(4)}
@@ -259,8 +259,8 @@ def test_the_picture_has_a_lane_per_peer_and_the_events_their_times() -> None:
 
     outcome = run_seed(5, story=attach, until="liveness")
     page = PageContents(story.html(outcome))
-    shape = draw_parameters(5)
-    assert {f"server-1-{peer}" for peer in range(shape.replicas)} | {"c0", "c1"} <= set(page.lanes)
+    params = draw_parameters(5)
+    assert {f"server-1-{peer}" for peer in range(params.replicas)} | {"c0", "c1"} <= set(page.lanes)
     assert {name.removeprefix("fault: ") for name in outcome.marks if name.startswith("fault: ")} <= set(page.lanes)
     assert any(span.text.startswith("leads in term ") for span in page.spans) and "a put" in page.words
     assert runs[0].nemesis.fault_spans

@@ -344,15 +344,15 @@ def _scan_command(run: WriteRun, directory: Path, prefix: bytes) -> str:
 # --- one key ---------------------------------------------------------------------------------------------------------
 
 
-def _show_key_history(directory: Path, question: KeyQuery, as_json: bool) -> bool:
+def _show_key_history(directory: Path, query: KeyQuery, as_json: bool) -> bool:
     """Print the output of `shardkv inspect history` for one key: each operation on the key that the cluster or peer in
-    `directory` still knows. `question` holds the key and the command's options. Return whether corrupt data on a disk has
+    `directory` still knows. `query` holds the key and the command's options. Return whether corrupt data on a disk has
     made the history incomplete."""
     from shardkv.tools.inspect.history.key_in_cluster import key_history  # which takes long to load
     from shardkv.tools.inspect.history.related_runs import runs_around_key
 
     with progress_bar("replaying") as progress:
-        found = key_history(directory, question, progress)
+        found = key_history(directory, query, progress)
     if unread := discover_peers([directory]).beside:
         warn(f"not read: {', '.join(map(str, unread))}. Ask each one separately")
     if as_json:
@@ -366,18 +366,18 @@ def _show_key_history(directory: Path, question: KeyQuery, as_json: bool) -> boo
         ]
         print_rows((with_old_keys("history", row) for row in (*rows, end)), as_json, str)
         return found.damaged
-    screen = TerminalFilter(whole=question.in_hex, fold=True)
-    around = None if found.writes is None else runs_around_key(found.writes.runs, question.key)
+    screen = TerminalFilter(whole=query.in_hex, fold=True)
+    around = None if found.writes is None else runs_around_key(found.writes.runs, query.key)
     # Commands bypass the screen, which would fold them.
     for line in _state_lines(found):
         click.echo(screen.text(line))
     if around and found.writes:
-        for line in _accident_lines(around, found.writes, directory, question.in_hex):
+        for line in _accident_lines(around, found.writes, directory, query.in_hex):
             click.echo(line)
     for lines in _operation_lines(found):
         click.echo(screen.text(lines))
     if around:
-        click.echo("\n".join(_further_command_lines(around, directory, question.in_hex)))
+        click.echo("\n".join(_further_command_lines(around, directory, query.in_hex)))
     return found.damaged
 
 

@@ -371,9 +371,10 @@ def _print_peer_log(peer: PeerWithSiblings, form: str, wanted: Row, counts: Coun
     shown = sys.stdout.isatty() and form != "count"  # then a bar would be in the way
     with nullcontext(lambda done, total: None) if shown else progress_bar("entries") as progress:
         blocks = _count_blocks(log_lines(peer.place, form, **wanted), counts, progress)
-        screen = TerminalFilter(whole=wanted["in_hex"] or wanted["raw"])
+        terminal_filter = TerminalFilter(whole=wanted["in_hex"] or wanted["raw"])
         _write_blocks(
-            _table_lines(blocks, peer, screen) if form == "table" else (block["text"] for block in blocks), form
+            _table_lines(blocks, peer, terminal_filter) if form == "table" else (block["text"] for block in blocks),
+            form,
         )
     # With --last, the heading omits compacted entries. With --from, only `gaps` say why the recent past lacks them.
     in_heading = form == "table" and counts and wanted["tail"] is None and not wanted["first"]
@@ -392,7 +393,7 @@ def _print_cut_entries(file: Path, form: str, wanted: Row, counts: Counter[str])
     options = dict(wanted)
     if options.pop("outcomes"):
         raise click.UsageError("--outcomes needs a directory: the entries of this file follow a gap")
-    screen = TerminalFilter(whole=wanted["in_hex"] or wanted["raw"])
+    terminal_filter = TerminalFilter(whole=wanted["in_hex"] or wanted["raw"])
 
     def lines() -> Iterator[str]:
         for row in ask("cut_log", file, form=form, **options):
@@ -400,7 +401,7 @@ def _print_cut_entries(file: Path, form: str, wanted: Row, counts: Counter[str])
                 yield LOG_TABLE_HEADER
             counts[row["kind"]] += 1
             if form != "count":
-                yield screen.text(row["text"]) if form == "table" else row["text"]
+                yield terminal_filter.text(row["text"]) if form == "table" else row["text"]
 
     _write_blocks(lines(), form)
 
@@ -416,7 +417,7 @@ def _print_cluster_log(
     disks = AvailableDisks(discover_peers([directory]))
     # `aside` has the old disks of replaced and removed peers, whose entries count too.
     whole = ClusterLog([*expand_to_peers([directory], reads_old=True), *disks.scope.aside], gid, peers=disks)
-    screen = TerminalFilter(whole=wanted["in_hex"] or wanted["raw"])
+    terminal_filter = TerminalFilter(whole=wanted["in_hex"] or wanted["raw"])
     read_as = "jsonl" if "json" in form else "brief"
 
     def as_line(row: Row) -> Row:
@@ -430,13 +431,13 @@ def _print_cluster_log(
             if form == "table" and not counts:
                 yield f"group{LOG_TABLE_HEADER}"
             counts[row["kind"]] += 1
-            yield screen.text(row["line"]) if form == "table" else row["line"]
+            yield terminal_filter.text(row["line"]) if form == "table" else row["line"]
 
     _write_blocks(lines(), form)
     whole.limits += format_doubts(disks.log_doubts(gid, wanted))
     for limit in whole.limits:
         # A remark on standard output would break the forms that programs read.
-        click.echo(screen.text(escape_unprintable(f"-- {limit}")), err=form != "table")
+        click.echo(terminal_filter.text(escape_unprintable(f"-- {limit}")), err=form != "table")
     return whole.worst_exit_code, whole.limits
 
 
@@ -447,28 +448,30 @@ def _count_blocks(blocks: Iterable[Row], counts: Counter[str], progress: Callabl
         yield block
 
 
-def _table_lines(blocks: Iterable[Row], peer: PeerWithSiblings, screen: TerminalFilter) -> Iterator[str]:
+def _table_lines(blocks: Iterable[Row], peer: PeerWithSiblings, terminal_filter: TerminalFilter) -> Iterator[str]:
     """Yield the text of a peer's log table: the heading, the lines of `blocks`, and a closing remark if some entries
     are not known to be committed."""
     last, begun = 0, False
     for block in blocks:
         if block["text"] and not begun:
             begun = True
-            yield screen.text("\n".join(block.get("heading", ())))
+            yield terminal_filter.text("\n".join(block.get("heading", ())))
         # `shown` is the index of the last entry that a block shows. A block may show none.
         last = block.get("shown", 0) or last
-        yield screen.text(block["text"])
+        yield terminal_filter.text(block["text"])
     # Nothing was found, so no heading has said where the log begins.
     if not begun and peer.summary is not None and (base := peer.summary.base.index):
         yield f"-- entries up to {base} may be compacted"
     # `stored_commit` is checked first, because `committed` may have to read the other peers' disks.
     if peer.summary is not None and last > peer.stored_commit and last > peer.committed:
         if peer.tail_is_lost:
-            yield screen.text(
+            yield terminal_filter.text(
                 f"-- the entries after {peer.committed} were never committed: the group has gone on without them"
             )
         else:
-            yield screen.text(f"-- the disks at hand do not show that the entries after {peer.committed} are committed")
+            yield terminal_filter.text(
+                f"-- the disks at hand do not show that the entries after {peer.committed} are committed"
+            )
 
 
 def _write_blocks(blocks: Iterable[str], form: str) -> None:
@@ -505,7 +508,7 @@ def follow(directory: Path, first: int | None, as_json: bool) -> None:
     --json: one object per line, as of `log`, with again; or event (following truncated compacted unreadable stopped
     started), from, to.
     """
-    table, screen = LogTable(), TerminalFilter()
+    table, terminal_filter = LogTable(), TerminalFilter()
     try:
         for row in ask("follow", directory, first=first):
             if row.get("event") == "idle":
@@ -517,6 +520,6 @@ def follow(directory: Path, first: int | None, as_json: bool) -> None:
                 if row["event"] == "following":
                     click.echo(LOG_TABLE_HEADER)
             else:
-                click.echo(screen.text(table.lines(row, "~" if row["again"] else " ")))
+                click.echo(terminal_filter.text(table.lines(row, "~" if row["again"] else " ")))
     except KeyboardInterrupt:
         sys.exit(0)

@@ -217,8 +217,8 @@ def all_on_stale_disks(
 ) -> Finding:
     """Report that a whole group was started on old copies."""
     evidence = {
-        disk.label: f"{events.file} says at {format_time(relapse.time_ms)}: {relapse.text}"
-        for disk, events, relapse in starts
+        disk.label: f"{events.file} says at {format_time(stale_start.time_ms)}: {stale_start.text}"
+        for disk, events, stale_start in starts
     }
     doubt = UNLESS_NEW_DISKS_CAVEAT if in_doubt else ""
     text = f"all its peers were started on old copies{doubt}: what was written after those copies is lost"
@@ -240,10 +240,10 @@ def majority_on_stale_disks(group: ReplicaGroup, suspects: tuple[str, ...], *, i
     return Finding("unchecked", "went-back", group.place, text, suspects, advice=advice)
 
 
-def started_on_stale_disk(disk: InspectedDisk, relapse: StaleDiskStart) -> Finding:
+def started_on_stale_disk(disk: InspectedDisk, stale_start: StaleDiskStart) -> Finding:
     """Report that one peer was started on an old copy."""
-    text = f"at {format_time(relapse.time_ms)} it was started on an old copy: {relapse.text}"
-    if relapse.ahead:
+    text = f"at {format_time(stale_start.time_ms)} it was started on an old copy: {stale_start.text}"
+    if stale_start.ahead:
         text += ", unless that was a new disk whose first start is not in its log"
     return Finding("note", "went-back", str(disk.place), text)
 

@@ -105,9 +105,9 @@ def _trace_after_restart(trace: PeerTrace) -> PeerTrace:
     return replace(trace, head=head) if fits else PeerTrace(head, place=trace.place, first=index + 1)
 
 
-def compare_logs(history: GroupHistory, known: CommitProof) -> tuple[list[DiffRange], list[MergedRange], DiffSummary]:
+def compare_logs(history: GroupHistory, proof: CommitProof) -> tuple[list[DiffRange], list[MergedRange], DiffSummary]:
     """Compare the logs in `history`. Return the ranges of the diff table, the merged log that a majority has (up to its
-    first "short" range), and the summary. `known` proves which entries are committed."""
+    first "short" range), and the summary. `proof` proves which entries are committed."""
     history.traces = {name: _trace_after_restart(log) for name, log in history.traces.items()}
     logs = history.traces
     lasts = {name: _last_index(log) for name, log in logs.items()}
@@ -116,7 +116,7 @@ def compare_logs(history: GroupHistory, known: CommitProof) -> tuple[list[DiffRa
     merged: list[MergedRange] = []
     # The merged log begins with the voters of the log that reaches back furthest.
     voters = min(logs.values(), key=lambda log: log.base).head.voters
-    for first, last, sides in history.comparison_table(_range_boundaries(logs, lasts, known)):
+    for first, last, sides in history.comparison_table(_range_boundaries(logs, lasts, proof)):
         line = _compare_range(first, last, sides, logs, lasts)
         # The cuts also make ranges at index 0 and beyond the longest log, where there are no entries.
         is_within_logs = 0 < first <= max(lasts.values())
@@ -128,7 +128,7 @@ def compare_logs(history: GroupHistory, known: CommitProof) -> tuple[list[DiffRa
             summary.entries += last - first + 1
         # The merged log ends at the first entry that no majority has.
         if not merged or merged[-1].state != "short":
-            merged_line, voters = _merged_range(line, sides, voters, logs, known)
+            merged_line, voters = _merged_range(line, sides, voters, logs, proof)
             _append_range(merged, merged_line)
     summary.fatal = any(line.fatal for line in ranges)
     summary.first_difference = next((line for line in ranges if line.state not in ("agree", "compacted")), None)
@@ -142,9 +142,9 @@ def _duplicate_disks(logs: dict[str, PeerTrace]) -> list[list[str]]:
     return [[firsts[_disk_identity(log)], name] for name, log in logs.items() if firsts[_disk_identity(log)] != name]
 
 
-def _range_boundaries(logs: Mapping[str, PeerTrace], lasts: Mapping[str, int], known: CommitProof) -> set[int]:
+def _range_boundaries(logs: Mapping[str, PeerTrace], lasts: Mapping[str, int], proof: CommitProof) -> set[int]:
     """Return the indexes at which the result may change, so that a range can be judged by its first index."""
-    cuts = {index for shape in known.logs for index in (shape.first.index, known.committed_through(shape) + 1)}
+    cuts = {index for shape in proof.logs for index in (shape.first.index, proof.committed_through(shape) + 1)}
     for name, log in logs.items():
         # Of the entry at `base`, only the term is left. `durable_commit` and `commit` are the bounds in `_committed_by_term`.
         cuts |= {log.base, log.durable_commit + 1, log.head.commit + 1, lasts[name] + 1}
@@ -158,11 +158,11 @@ def _merged_range(
     sides: Sequence[EntryRange],
     voters: list[list[int]],
     logs: Mapping[str, PeerTrace],
-    known: CommitProof,
+    proof: CommitProof,
 ) -> tuple[MergedRange, list[list[int]]]:
     """Return the range of the merged log for the diff `line`, using the best supported of its `sides`, and the voters
     from there on."""
-    options = [_rate_side_support(side, voters, logs, known) for side in sides]
+    options = [_rate_side_support(side, voters, logs, proof) for side in sides]
     nothing = MergedRange(line.first, line.last, 0, "short", [], len(voters)), voters
     best, voters = max(
         options, key=lambda option: (_MERGED_STATE_RANKS[option[0].state], len(option[0].by)), default=nothing
@@ -292,7 +292,7 @@ _MERGED_STATE_RANKS = {"short": 0, "quorum": 1, "committed": 2}
 
 
 def _rate_side_support(
-    side: EntryRange, voters: list[list[int]], logs: Mapping[str, PeerTrace], known: CommitProof
+    side: EntryRange, voters: list[list[int]], logs: Mapping[str, PeerTrace], proof: CommitProof
 ) -> tuple[MergedRange, list[list[int]]]:
     """Return a `MergedRange` that says how well one version of some entries (`side`) is supported: "committed",
     "quorum" or "short". Also return the voters from there on, given the `voters` before it."""
@@ -307,5 +307,5 @@ def _rate_side_support(
     voting = [name for identity, name in peers.items() if list(identity) in voters]
     state = "quorum" if len(voting) > len(voters) // 2 else "short"
     # A majority alone does not prove a commit (figure 8 of the Raft paper).
-    committed = known.commit_status((side.term, side.first))
+    committed = proof.commit_status((side.term, side.first))
     return MergedRange(side.first, side.last, side.term, state, voting, len(voters), committed), voters

@@ -199,9 +199,9 @@ def _open_environment_copies(stack: ExitStack, paths: dict[str, Path], beside: P
     for kind, path in paths.items():
         copies[kind] = Path(stack.enter_context(TemporaryDirectory(prefix=".repair-", dir=beside)))
         shutil.copyfile(path / DATA_FILE, copies[kind] / DATA_FILE)
-        shape = read_file_sizes(path)
+        sizes = read_file_sizes(path)
         # LMDB maps the file, so reading beyond the end of a truncated one would kill the process with SIGBUS.
-        os.truncate(copies[kind] / DATA_FILE, max(shape.size_bytes, shape.needed_bytes))
+        os.truncate(copies[kind] / DATA_FILE, max(sizes.size_bytes, sizes.needed_bytes))
         if (stamp := _stamp_of(copies[kind], path)) is not None:
             stamps[kind] = stamp
     if not stamps:

@@ -145,11 +145,11 @@ def structure_findings(path: Path) -> list[str]:
 
 def _page_problems(path: Path) -> list[str]:
     try:
-        shape = read_file_sizes(path)
+        sizes = read_file_sizes(path)
         check_meta_pages(path)
         problems = verify_pages(path)
-        if problems and shape.size_bytes < shape.needed_bytes:
-            problems.insert(0, f"{path / DATA_FILE} is damaged: {format_truncated(shape)}")
+        if problems and sizes.size_bytes < sizes.needed_bytes:
+            problems.insert(0, f"{path / DATA_FILE} is damaged: {format_truncated(sizes)}")
     except (StoreError, OSError) as error:
         if is_resource_error(error):
             raise
@@ -435,22 +435,22 @@ def _safe_path_to_open(stack: ExitStack, path: Path, *, stopped: bool, cut: bool
         _check_lock_writable(path)
         check_structure(path)
         return path, ""
-    shape, lack = read_file_sizes(path), ""
+    sizes, lack = read_file_sizes(path), ""
     try:
         check_structure(path)
     except DamagedFile as error:
         # Filling up helps only if the damage is a missing end.
-        if not cut or not 0 < shape.needed_bytes - shape.size_bytes <= MAX_ZERO_PADDING_BYTES:
+        if not cut or not 0 < sizes.needed_bytes - sizes.size_bytes <= MAX_ZERO_PADDING_BYTES:
             raise
         lack = str(error)
     # A short file may also pass the check: a crash can leave one that lacks only unused pages.
-    if shape.size_bytes >= shape.needed_bytes:
+    if sizes.size_bytes >= sizes.needed_bytes:
         return path, ""
     whole = Path(stack.enter_context(TemporaryDirectory(prefix="shardkv-inspect-")))
     try:
         shutil.copyfile(path / DATA_FILE, whole / DATA_FILE)
-        os.truncate(whole / DATA_FILE, shape.size_bytes - shape.size_bytes % shape.page_bytes)  # half a page hides keys
-        os.truncate(whole / DATA_FILE, shape.needed_bytes)
+        os.truncate(whole / DATA_FILE, sizes.size_bytes - sizes.size_bytes % sizes.page_bytes)  # half a page hides keys
+        os.truncate(whole / DATA_FILE, sizes.needed_bytes)
     except OSError as error:
         raise NothingToRead(
             f"{lack or path}: it is read from a copy, which cannot be made ({error}): set TMPDIR"

@@ -51,24 +51,24 @@ class SpillingWindow(UndoWindow):
         self._changes: _ChangesOnDisk | None = None
         self._database = stack.enter_context(ExitStack())
 
-    def _stash_piece(self, piece: FlushRecord) -> FlushRecord:
-        places = self._places[piece.after] = []
+    def _stash_piece(self, record: FlushRecord) -> FlushRecord:
+        places = self._places[record.after] = []
         try:
-            for kind, payload in piece.frames:
+            for kind, payload in record.frames:
                 places.append((kind, len(payload), self._file.tell()))
                 while payload:
                     payload = payload[self._file.write(payload) :]
         except OSError as error:  # the caller would take it for the end of the past
             raise NothingToRead(f"the temporary file cannot be written ({error.strerror}): set TMPDIR") from error
-        return piece._replace(frames=[])
+        return record._replace(frames=[])
 
-    def _load_piece(self, piece: FlushRecord) -> FlushRecord:
-        places = self._places[piece.after]
-        return piece._replace(frames=[(kind, os.pread(self._file.fileno(), size, at)) for kind, size, at in places])
+    def _load_piece(self, record: FlushRecord) -> FlushRecord:
+        places = self._places[record.after]
+        return record._replace(frames=[(kind, os.pread(self._file.fileno(), size, at)) for kind, size, at in places])
 
     def _old_rows(self, pieces: list[FlushRecord]) -> Iterator[tuple[str, list[tuple[bytes, bytes | None]]]]:
-        for piece in pieces:
-            yield from self._load_piece(piece).rows()
+        for record in pieces:
+            yield from self._load_piece(record).rows()
 
     def _overlay(self, state: Readable) -> Overlay:
         self._database.close()  # that of the previous replayer

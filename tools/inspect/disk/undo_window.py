@@ -76,22 +76,22 @@ class UndoWindow:
     def _read_pieces(self, kinds: Container[int]) -> Iterator[FlushRecord]:
         with suppress(OSError, CorruptRecord):
             stored = checkpoint(self.view.state, self.view.machine.tables)
-            for piece in flushes_before(DiskFiles(self._peer.directory / PAST_DIR_NAME), stored):
-                yield self._stash_piece(piece._replace(frames=[frame for frame in piece.frames if frame[0] in kinds]))
+            for record in flushes_before(DiskFiles(self._peer.directory / PAST_DIR_NAME), stored):
+                yield self._stash_piece(record._replace(frames=[frame for frame in record.frames if frame[0] in kinds]))
 
-    def _stash_piece(self, piece: FlushRecord) -> FlushRecord:
+    def _stash_piece(self, record: FlushRecord) -> FlushRecord:
         """Return the form in which a piece is kept until `_load_piece` needs its frames. `SpillingWindow` overrides both."""
-        return piece
+        return record
 
-    def _load_piece(self, piece: FlushRecord) -> FlushRecord:
-        return piece
+    def _load_piece(self, record: FlushRecord) -> FlushRecord:
+        return record
 
     def _old_rows(self, pieces: list[FlushRecord]) -> Iterator[tuple[str, list[tuple[bytes, bytes | None]]]]:
         """Yield the rows to restore in order to undo these pieces, with their tables."""
         # An overlay takes each key once much faster than again and again.
         oldest: dict[str, dict[bytes, bytes | None]] = {}
-        for piece in pieces:
-            for table, rows in piece.rows():
+        for record in pieces:
+            for table, rows in record.rows():
                 oldest.setdefault(table, {}).update(rows)
         return ((table, list(rows.items())) for table, rows in oldest.items())
 
@@ -105,9 +105,9 @@ class UndoWindow:
     def _pieces_to_undo(self, index: int) -> list[FlushRecord]:
         """Return the flush records, newest first, that must be undone to reach a state at or before `index`. Return all
         of them if none reaches back that far."""
-        while self._checkpoint_before(self._pieces).at.index > index and (piece := next(self._older, None)):
-            self._pieces.append(piece)
-        return [piece for piece in self._pieces if piece.after.at.index > index]
+        while self._checkpoint_before(self._pieces).at.index > index and (record := next(self._older, None)):
+            self._pieces.append(record)
+        return [record for record in self._pieces if record.after.at.index > index]
 
     def _checkpoint_before(self, pieces: list[FlushRecord]) -> Checkpoint:
         return pieces[-1].before if pieces else self._stored
@@ -120,9 +120,9 @@ class UndoWindow:
     def checkpoint_for_time(self, time_ms: int) -> Checkpoint:
         """Return the last restorable flushed state at or before the group time `time_ms`. If there is none, return the
         earliest restorable state."""
-        while not 0 < self._checkpoint_before(self._pieces).time_ms <= time_ms and (piece := next(self._older, None)):
-            self._pieces.append(piece)
-        return self._checkpoint_before([piece for piece in self._pieces if not 0 < piece.after.time_ms <= time_ms])
+        while not 0 < self._checkpoint_before(self._pieces).time_ms <= time_ms and (record := next(self._older, None)):
+            self._pieces.append(record)
+        return self._checkpoint_before([record for record in self._pieces if not 0 < record.after.time_ms <= time_ms])
 
     @property
     def first(self) -> LogId:
@@ -158,10 +158,10 @@ class UndoWindow:
         """
         if self.checkpoint_for_index(first - 1).index >= first:
             raise self._out_of_range_error(first)
-        for piece in reversed(self._pieces_to_undo(first - 1)):
-            if piece.before.at.index < last:
+        for record in reversed(self._pieces_to_undo(first - 1)):
+            if record.before.at.index < last:
                 with _translate_decode_errors():
-                    yield from (entry for entry in self._load_piece(piece).entries() if first <= entry.index <= last)
+                    yield from (entry for entry in self._load_piece(record).entries() if first <= entry.index <= last)
 
     @contextmanager
     def replayer_at(self, index: int) -> Iterator[Replayer]:

@@ -138,9 +138,9 @@ class Mainline:
         found = self.database.key_state(self.owner, key, max(self.owner.committed, 0))
         return KeyState() if found.value is None or has_expired(found, self.owner) else found
 
-    def has_had(self, key: bytes, cell: KeyState) -> bool:
-        """Return whether `key` ever had the value and version of `cell` on the mainline."""
-        return any(self.database.has_had(part, key, cell, until) for part, until in self.parts)
+    def has_had(self, key: bytes, key_state: KeyState) -> bool:
+        """Return whether `key` ever had the value and version of `key_state` on the mainline."""
+        return any(self.database.has_had(part, key, key_state, until) for part, until in self.parts)
 
     def written_after(self, key: bytes, place: MainlinePosition) -> WrittenSince:
         """Return whether the mainline writes `key` after `place`: "yes", "no", or "unknown" if it does, but no such
@@ -162,9 +162,9 @@ class Mainline:
         )
 
 
-def has_expired(cell: KeyState, segment: HistorySegment) -> bool:
-    """Return whether the key state `cell` had expired by the end of the segment `segment`."""
-    return 0 < cell.expires_ms <= segment.end.time_ms
+def has_expired(key_state: KeyState, segment: HistorySegment) -> bool:
+    """Return whether the key state `key_state` had expired by the end of the segment `segment`."""
+    return 0 < key_state.expires_ms <= segment.end.time_ms
 
 
 def has_recovery_between(before: int, after: int) -> bool:
@@ -173,10 +173,10 @@ def has_recovery_between(before: int, after: int) -> bool:
     return before < after and not is_continuous(before, after)
 
 
-def _has_put(hints: Sequence[PossibleWrite], cell: KeyState) -> bool:
-    """Return whether the newest of the possible writes `hints` is a put of the value in `cell`, judging by its
+def _has_put(hints: Sequence[PossibleWrite], key_state: KeyState) -> bool:
+    """Return whether the newest of the possible writes `hints` is a put of the value in `key_state`, judging by its
     checksum."""
-    return bool(hints) and cell.value is not None and hints[0].crc == crc32(cell.value)
+    return bool(hints) and key_state.value is not None and hints[0].crc == crc32(key_state.value)
 
 
 class Branch:
@@ -333,15 +333,15 @@ class Branch:
     def lost_key_state(self, key: bytes) -> KeyState:
         """Return the last committed state of the lost `key` on this branch. If it was not replayed, take its author and
         time from the possible writes, where they identify it."""
-        cell = self.key_state(key)
+        key_state = self.key_state(key)
         # A replayed write has its author and time. A key of the stored state, at step 0, has neither.
-        if cell.step:
-            return cell
+        if key_state.step:
+            return key_state
         since_parting = self._possible_writes(key)
         hints = since_parting or self._database.possible_writes(self.segment, key, 0)
         # A hint may be a write that failed. It counts if it has this very value, or if no other can have written the key.
-        is_known = _has_put(hints, cell) or (since_parting is not None and len(since_parting) == 1)
-        return cell._replace(time_ms=hints[0].time_ms, author=hints[0].author) if is_known else cell
+        is_known = _has_put(hints, key_state) or (since_parting is not None and len(since_parting) == 1)
+        return key_state._replace(time_ms=hints[0].time_ms, author=hints[0].author) if is_known else key_state
 
     def _possible_writes(self, key: bytes) -> list[PossibleWrite] | None:
         """Return this branch's possible writes to `key` between the fork point and the segment's beginning. Return None

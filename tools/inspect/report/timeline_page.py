@@ -469,7 +469,7 @@ def _draw_logs(groups: Mapping[int, GroupHistory], forks: Mapping[int, Sequence[
     )
 
 
-def _mark_forks(trace: PeerTrace, forks: Sequence[Fork], most: int, known: CommitProof) -> Iterator[Span]:
+def _mark_forks(trace: PeerTrace, forks: Sequence[Fork], most: int, proof: CommitProof) -> Iterator[Span]:
     """Yield the spans that mark the forks in the log of `trace`. Its side of a fork gets a colour of its own, unless
     all other sides were never committed."""
     for fork in forks:
@@ -477,7 +477,7 @@ def _mark_forks(trace: PeerTrace, forks: Sequence[Fork], most: int, known: Commi
             if trace.name in side.names:
                 at, end, name = (fork.at - 1) / most, trace.head.last.index / most, _fork_side_name(number)
                 text = f"is on {name} of the fork at entry {fork.at}"
-                if any(known.commit_status((other.term, fork.at)) != "no" for other in fork.sides if other is not side):
+                if any(proof.commit_status((other.term, fork.at)) != "no" for other in fork.sides if other is not side):
                     yield Span("side", at, end, text, name, FORK_SIDE_COLOURS[number % len(FORK_SIDE_COLOURS)])
                 yield Span("fork", at, None, f"parts from other logs at entry {fork.at}")
 

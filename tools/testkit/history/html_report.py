@@ -219,7 +219,7 @@ def _operation_label(op: Op) -> str:
         case "put", "ok" | "maybe":
             return f"put {format_value(op.value)}"
         case _, "ok" | "maybe":
-            told = op.value if op.answer is NOT_TOLD else op.answer
-            return op.op if told is None or op.op == "txn" else f"{op.op} {format_value(told)}"
+            result = op.value if op.answer is NOT_TOLD else op.answer
+            return op.op if result is None or op.op == "txn" else f"{op.op} {format_value(result)}"
         case _:
             return op.result

@@ -186,16 +186,16 @@ class PointSweep:
         if not self._tried:
             self.problem = self.problem or "The test skipped itself after every crash, so it checked none."
 
-    def _record_result(self, crash: PlannedCrash, run: PointSweepRun, ending: RunOutcome) -> None:
-        self.problem = f"The sweep was stopped at {crash}: {ending.error}" if ending.stops else run.missed()
+    def _record_result(self, crash: PlannedCrash, run: PointSweepRun, outcome: RunOutcome) -> None:
+        self.problem = f"The sweep was stopped at {crash}: {outcome.error}" if outcome.stops else run.missed()
         if self.problem:
             return
-        if ending.skipped:
+        if outcome.skipped:
             self._skipped += 1
             return
         self._tried.append(crash)
-        if ending.error:
-            self.failures.append((run, ending))
+        if outcome.error:
+            self.failures.append((run, outcome))
         elif run.still_down():
             self._not_restarted += 1
 

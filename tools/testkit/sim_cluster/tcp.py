@@ -228,14 +228,14 @@ class TcpNetwork(SimNetwork):
 
     _real = True
 
-    def __init__(self, wire: World, rng: Random, conditions: NetConditions = RELIABLE) -> None:
+    def __init__(self, tcp_world: World, rng: Random, conditions: NetConditions = RELIABLE) -> None:
         super().__init__(rng, conditions)
         self.pump = trio.lowlevel.checkpoint  # the `World` runs its own pump
-        self.wire = wire
+        self.wire = tcp_world
         self._bandwidths: dict[tuple[str, str], float] = {}
         """The bandwidth in bytes per second of each link that has a limit, by (source, target)."""
-        self._blocked = wire.net._blocked
-        wire.net._adjust = self._conditions_with_delay
+        self._blocked = tcp_world.net._blocked
+        tcp_world.net._adjust = self._conditions_with_delay
 
     def _conditions_with_delay(self, source: str, target: str, usual: LinkConditions) -> LinkConditions:
         link = self._conditions_for_link(source, target, usual)

@@ -236,7 +236,7 @@ def simulate(
 ) -> T:
     """Run `body(world)` in virtual time and return its result. Raises `trio.TooSlowError` after `limit_s` virtual
     seconds. With `tcp` the peers are the real ones, on simulated sockets, which takes longer."""
-    wire = World(seed, limit_s=2 * limit_s) if tcp else None
+    tcp_world = World(seed, limit_s=2 * limit_s) if tcp else None
 
     async def main() -> T:
         __tracebackhide__ = True
@@ -245,22 +245,22 @@ def simulate(
         with trio.fail_after(limit_s):
             async with trio.open_nursery() as nursery:
                 rng = sub_rng(seed, "net")
-                network = SimNetwork(rng, net) if wire is None else TcpNetwork(wire, rng, net)
+                network = SimNetwork(rng, net) if tcp_world is None else TcpNetwork(tcp_world, rng, net)
                 world = SimWorld(seed, nursery, network, disk or DiskConditions())
-                if wire is not None:
-                    wire._trace.log = lambda *event: network.on_event(*event)
+                if tcp_world is not None:
+                    tcp_world._trace.log = lambda *event: network.on_event(*event)
                 found.append(await body(world))
                 nursery.cancel_scope.cancel()
         return found[0]
 
     with seeded_scheduler(seed) as scheduler:
-        if wire is None:
+        if tcp_world is None:
             return run_virtual(main)
-        wire.net._failures_yield = False  # it only takes time
+        tcp_world.net._failures_yield = False  # it only takes time
         try:
-            return wire.run(main)
+            return tcp_world.run(main)
         finally:
-            wire.close()
+            tcp_world.close()
 
 
 class Simulation:

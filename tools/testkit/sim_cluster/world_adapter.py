@@ -32,8 +32,8 @@ class NetworkAdapter(TcpNetwork):
     """The `TcpNetwork` of a cluster inside a user's `World`. Only peers have hosts of their own: a client is on the
     host that creates it. Cuts go through the world, which reports them and knows all hosts."""
 
-    def __init__(self, wire: World, rng: Random) -> None:
-        super().__init__(wire, rng)
+    def __init__(self, tcp_world: World, rng: Random) -> None:
+        super().__init__(tcp_world, rng)
         self._token = TOKENS_BY_ROLE[Role.ADMIN].text
 
     def _conditions_for_link(self, source: str, target: str, usual: LinkConditions) -> LinkConditions:
@@ -78,27 +78,30 @@ class NetworkAdapter(TcpNetwork):
 class WorldAdapter(SimWorld):
     """A `SimWorld` backed by a `World`, so that simulated groups can run among that world's hosts."""
 
-    def __init__(self, wire: World) -> None:
-        assert wire._simulation.nursery is not None
+    def __init__(self, tcp_world: World) -> None:
+        assert tcp_world._simulation.nursery is not None
         super().__init__(
-            wire.seed, wire._simulation.nursery, NetworkAdapter(wire, wire.rng("cluster")), DiskConditions()
+            tcp_world.seed,
+            tcp_world._simulation.nursery,
+            NetworkAdapter(tcp_world, tcp_world.rng("cluster")),
+            DiskConditions(),
         )
-        self._wire = wire
+        self._tcp_world = tcp_world
         self._watch, self._audit = InvariantMonitor(), AuditResults()
-        self.now = wire.now
+        self.now = tcp_world.now
 
     def note(self, text: str) -> None:
         """See `SimWorld.note`."""
-        self._wire.note(text)
+        self._tcp_world.note(text)
 
     @contextmanager
     def cut(self, links: Iterable[tuple[str, str]]) -> Iterator[None]:
         """See `SimWorld.cut`. The world's report has one line for all links."""
-        new = self._wire.net.cut(links)
+        new = self._tcp_world.net.cut(links)
         try:
             yield
         finally:
-            self._wire.net.mend(new)
+            self._tcp_world.net.mend(new)
 
     def _machine(self, name: str) -> Host:
         host = self.net.hosts[name]

@@ -17,7 +17,7 @@ from shardkv.tools.pytest_plugin.options import parse_crash_points
 from shardkv.tools.testkit.world import LinkConditions, World
 from shardkv.tools.testkit.world.faults import DEFAULT_FAULT_KINDS, FAULTS, Fault, Plan, shrink_plan
 from shardkv.tools.testkit.world.sweeps.sweep_run import SWEEP_FAULT_KINDS, PlannedFault, SweepRun
-from tests.support.inner_pytest import run_one_play, run_sweep
+from tests.support.inner_pytest import run_once, run_sweep
 
 
 async def echo():
@@ -207,7 +207,7 @@ def test_a_sweep_says_what_it_cannot_try() -> None:
     assert "no call inside of `with world.cancellable():` ran" in run_sweep(by_address, kinds=["cancel"]).problem
     assert "'idle' has no point for reset" in run_sweep(one_request, [], hosts=["idle"], kinds=["reset"]).problem
     assert not run_sweep(one_request, [], hosts=["test", "server"], kinds=["reset"]).problem
-    run_one_play(play := SweepRun((), [PlannedFault(1, "cancel")], kinds=["reset"]), one_request, [])
+    run_once(play := SweepRun((), [PlannedFault(1, "cancel")], kinds=["reset"]), one_request, [])
     assert play.miss_reason() == "Point 1 has no cancel: it is for reset."
 
 
@@ -234,7 +234,7 @@ def test_the_line_of_a_cancelled_call_is_that_of_the_task_that_does_the_work(how
     async def test(world):
         await world.host("client", backend="trio" if how == "nursery" else "asyncio").run(program, world)
 
-    run_one_play(play := SweepRun((), kinds=["cancel"]), test)
+    run_once(play := SweepRun((), kinds=["cancel"]), test)
     assert f" at test_connection_faults.py:{work.__code__.co_firstlineno + 1} (work)" in [at.where for at in play.found]
 
 

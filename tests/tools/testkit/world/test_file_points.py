@@ -18,7 +18,7 @@ from shardkv.tools.testkit.world.sweeps.sweep_run import (
     SweepRun,
 )
 from shardkv.tools.testkit.world.sweeps.thread_points import ABANDONABLE_THREAD_REMARK, SYNC_IN_SAME_THREAD_REMARK
-from tests.support.inner_pytest import run_one_play, run_pytest, run_sweep, run_test_file
+from tests.support.inner_pytest import run_once, run_pytest, run_sweep, run_test_file
 from tests.support.pages import ROOT
 from tests.tools.testkit.world import record_servers
 from tests.tools.testkit.world.record_servers import BUGS, EARLY_RETRY, TRUSTS_ITS_FILES, keeps_records, send, sync
@@ -56,8 +56,8 @@ def test_only_a_sweep_of_recoveries_adds_a_power_cut_of_its_own_after_a_kill() -
     test = partial(keeps_records, bug=TRUSTS_ITS_FILES, crashes=False)
     sweep = run_sweep(test, kinds=["crash", "kill"])
     assert not sweep.failures and UNTRIED_CUTS_AFTER_KILL_REMARK in sweep.gaps
-    ((play, _),) = run_sweep(test, kinds=["crash", "kill"], recovery=True, most_failures=1).failures
-    assert re.fullmatch(r"k\d:kill,\d:lost", str(play))
+    ((run, _),) = run_sweep(test, kinds=["crash", "kill"], recovery=True, most_failures=1).failures
+    assert re.fullmatch(r"k\d:kill,\d:lost", str(run))
 
 
 async def save_once(size=1):
@@ -116,8 +116,8 @@ def test_no_kill_strikes_at_a_file_call_while_the_test_runs_something_there(back
     async def test(world):
         await world.host("server", save_once, backend=backend).run((trio if backend == "trio" else asyncio).sleep, 1)
 
-    run_one_play(play := SweepRun((), kinds=["kill"]), test, seed=seed)
-    assert not play.points(FILE_CALL_POINT_SERIES) and play.gaps == {KILL_DURING_RUN_REMARK}
+    run_once(run := SweepRun((), kinds=["kill"]), test, seed=seed)
+    assert not run.points(FILE_CALL_POINT_SERIES) and run.gaps == {KILL_DURING_RUN_REMARK}
 
 
 def test_only_a_thread_that_syncs_for_a_request_is_paused() -> None:
@@ -144,11 +144,11 @@ def test_only_a_thread_that_syncs_for_a_request_is_paused() -> None:
         host.restart()
         await trio.sleep(0.1)
 
-    run_one_play(play := SweepRun((), kinds=["pause"]), test)
-    (number,) = play.points_to_try(series=FILE_CALL_POINT_SERIES)
+    run_once(run := SweepRun((), kinds=["pause"]), test)
+    (number,) = run.points_to_try(series=FILE_CALL_POINT_SERIES)
     assert (
-        ".save, at" in play.points(FILE_CALL_POINT_SERIES)[number - 1].where
-        and {SYNC_IN_SAME_THREAD_REMARK, ABANDONABLE_THREAD_REMARK} <= play.gaps
+        ".save, at" in run.points(FILE_CALL_POINT_SERIES)[number - 1].where
+        and {SYNC_IN_SAME_THREAD_REMARK, ABANDONABLE_THREAD_REMARK} <= run.gaps
     )
 
 

@@ -11,7 +11,7 @@ import trustme
 
 from shardkv.tools.testkit.world import LinkConditions
 from shardkv.tools.testkit.world.sweeps.sweep_run import PAUSE_DURATION_S, PlannedFault, SweepRun
-from tests.support.inner_pytest import run_one_play, run_sweep, run_test_file
+from tests.support.inner_pytest import run_once, run_sweep, run_test_file
 from tests.tools.testkit.world.real_faults.programs import NETWORK, echo
 
 RARELY = 1e-9
@@ -62,11 +62,11 @@ def test_fine_points_come_last_and_displace_no_other_point() -> None:
 def test_the_name_of_a_fine_point_repeats_its_run() -> None:
     run_sweep(ask, runs := {}, kinds=["reset"])
     (name,) = [name for name, pieces in runs.items() if pieces == (b"abc",)]
-    run_one_play(play := SweepRun((), [PlannedFault.parse(name)], kinds=["reset"]), ask, again := {})
+    run_once(play := SweepRun((), [PlannedFault.parse(name)], kinds=["reset"]), ask, again := {})
     assert again == {name: (b"abc",)}
     fault, advice = play.explanation()
     assert "all but the last byte of data from server" in fault and "split=0" in advice
-    run_one_play(play := SweepRun((), [PlannedFault.parse("f9:reset")], kinds=["reset"]), ask, {})
+    run_once(play := SweepRun((), [PlannedFault.parse("f9:reset")], kinds=["reset"]), ask, {})
     assert play.miss_reason() == "There is no point f9: this run has 5."
 
 

@@ -17,7 +17,7 @@ from shardkv.testing import HostCrashed, World
 from shardkv.tools.pytest_plugin.options import parse_crash_points
 from shardkv.tools.testkit.world.disk.model import NAMED_CRASH_LOSSES
 from shardkv.tools.testkit.world.sweeps.sweep_run import SweepRun
-from tests.support.inner_pytest import run_one_play, run_pytest, run_sweep, run_test_file
+from tests.support.inner_pytest import run_once, run_pytest, run_sweep, run_test_file
 
 
 async def once(world, program):
@@ -45,8 +45,8 @@ def test_each_file_call_statement_and_send_is_a_point() -> None:
             db.execute("CREATE TABLE t (x)")
             db.commit()
 
-    run_one_play(play := SweepRun(()), once, program)
-    assert [re.split(",| at ", point.where)[0].strip() for point in play.found] == [
+    run_once(run := SweepRun(()), once, program)
+    assert [re.split(",| at ", point.where)[0].strip() for point in run.found] == [
         *("in open", "in write", "in fsync", "in chmod", "in replace", "after its file call"),
         *("before a send", "after a send", "after a send"),
         *("in execute of SQLite", "in commit of SQLite", "after its file call"),
@@ -83,11 +83,11 @@ def test_what_the_last_file_call_leaves_is_tried_however_the_test_ends(how, endi
 
     sweep = run_sweep(test)
     assert sweep.causes()[0].run.added_faults == ("crash" not in ending)
-    play = min((play for play, _ in sweep.failures if play.added_faults), key=SweepRun.size)
-    assert play.struck[0].where.startswith(" after its file call")
+    run = min((run for run, _ in sweep.failures if run.added_faults), key=SweepRun.size)
+    assert run.struck[0].where.startswith(" after its file call")
     assert ("add `host.crash()`" in sweep.summary()) == ("crash" not in ending and how != "run")
-    assert parse_crash_points(str(play)).startswith("4:state")
-    assert run_one_play(SweepRun((), [play.cuts[0]._replace(known=None)]), test).error, "its name repeats it"
+    assert parse_crash_points(str(run)).startswith("4:state")
+    assert run_once(SweepRun((), [run.cuts[0]._replace(known=None)]), test).error, "its name repeats it"
 
 
 def test_a_save_without_a_sync_fails_although_the_test_has_no_power_cut() -> None:
@@ -99,9 +99,9 @@ def test_a_save_without_a_sync_fails_although_the_test_has_no_power_cut() -> Non
                 await host.run(os.sync)
             assert (host.folder / "note").exists()
 
-    ((play, _),) = run_sweep(test, False).failures
-    assert "has returned without any sync" in next(play.explanation())
-    assert run_one_play(SweepRun((), play.cuts), test, False).error, "its name repeats it"
+    ((run, _),) = run_sweep(test, False).failures
+    assert "has returned without any sync" in next(run.explanation())
+    assert run_once(SweepRun((), run.cuts), test, False).error, "its name repeats it"
     assert run_sweep(test, True).summary() == "3 of 3 points of a, all 5 disk states"
 
 
@@ -250,9 +250,9 @@ def test_only_a_crash_in_the_recovery_shows_that_it_is_not_safe() -> None:
 
     assert not run_sweep(test).failures
     sweep = run_sweep(test, recovery=True, most=8, most_failures=1)
-    ((play, _),) = sweep.failures
-    assert play.struck[1].where.startswith((" in write", " in sync"))
-    assert run_one_play(SweepRun((), play.cuts), test).error, "its cuts repeat it"
+    ((run, _),) = sweep.failures
+    assert run.struck[1].where.startswith((" in write", " in sync"))
+    assert run_once(SweepRun((), run.cuts), test).error, "its cuts repeat it"
     assert re.match(r"7 of 7 points of a, and \d of \d\d points of the recoveries.*stopped early", sweep.summary())
     assert "a sample of 9 disk states" in run_sweep(test, recovery=True, runs=9).summary()
 

@@ -16,7 +16,7 @@ from shardkv.tools.testkit.world.sweeps.sweep_run import (
     PlannedFault,
     SweepRun,
 )
-from tests.support.inner_pytest import run_one_play, run_sweep
+from tests.support.inner_pytest import run_once, run_sweep
 from tests.tools.testkit.world.record_servers import NO_DIRECTORY_SYNC, keeps_records
 
 pytestmark = pytest.mark.medium
@@ -26,7 +26,7 @@ ALL_FOUR = ["crash", "kill", "pause", "connections"]
 def repeat(run, test, *args):
     """Run the test as the printed command does, which has only the names of the faults."""
     cuts = [PlannedFault.parse(name) for name in str(run).split(",")]
-    return run_one_play(SweepRun(run.hosts, cuts, kinds=run.kinds), test, *args)
+    return run_once(SweepRun(run.hosts, cuts, kinds=run.kinds), test, *args)
 
 
 async def serve(handle):
