@@ -41,7 +41,7 @@ LONG_READ_TIME_PER_TURN_S = 0.001
 
 PURGE_ABANDONED_ABOVE_READS, PURGE_ABANDONED_INTERVAL_S = 256, 0.1
 """While more than `PURGE_ABANDONED_ABOVE_READS` long reads wait, those whose callers have left are removed every
-`WAITER_SWEEP_INTERVAL_S` seconds. They count towards no limit, and their arguments take memory."""
+`PURGE_ABANDONED_INTERVAL_S` seconds. They count towards no limit, and their arguments take memory."""
 
 _NOT_READ_YET: Any = object()
 

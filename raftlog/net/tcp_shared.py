@@ -310,7 +310,7 @@ class SharedRpcClient(TcpRpcClient):
     # --- for any thread ----------------------------------------------------------------------------------------------
 
     def may_lend(self, peer: Peer) -> bool:
-        """Return whether connections to `peer` may be lent, which is false for `DEADLINE_FOR_MAX_KEYS_S` after a
+        """Return whether connections to `peer` may be lent, which is false for `LENDING_PAUSE_WHEN_FULL_S` after a
         further one could not be opened."""
         return peer not in self._full_until or self._full_until[peer] < self.now()
 

@@ -204,8 +204,8 @@ class Connection(InProcessNetwork):
     def _hand_off(self, command: KeyCommand, deadline_s: float | None) -> list[Any] | None:
         """Give a write to the writer thread, and wait for its reply. Return None if the caller must send a request."""
         assert isinstance(self._store, SharedKvServer)
-        # The engine has failed or is closed (`_fence_reason`), this process was forked, or the files were deleted: a request raises
-        # the right error. To check only the data file is cheaper, and enough to lose no write.
+        # The engine has failed or is closed (`_fence_reason`), this process was forked, or the files were deleted: a
+        # request raises the right error. To check only the data file is cheaper, and enough to lose no write.
         if self._store._engine._fence_reason or self._process != os.getpid() or self._server.is_gone(only_data=True):
             return None
         handoff = Handoff(command)

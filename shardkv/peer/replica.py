@@ -132,7 +132,7 @@ class Replica(ABC):
         self.trouble(reword_token_refusal(text))
 
     def failed(self, text: str, error: BaseException) -> None:
-        """Log that a bug has failed a request (`shardkv.failures.Log`). Repeats of the same message are
+        """Log that a bug has failed a request (`shardkv.failures.FailureLogger`). Repeats of the same message are
         rate-limited."""
         self._failures(text)
 

@@ -230,7 +230,7 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None, Any, None]:
 
     The marker of a class or module may be meant for its other tests, so an inherited marker causes only a warning.
     """
-    before = getattr(_active_world(), "unswept", 0)
+    before = getattr(_active_world(), "unswept_worlds", 0)
     failed_subtests: list[BaseException] = []
     with _raising_subtests_in_a_sweep(item, failed_subtests):
         outcome = yield
@@ -238,7 +238,7 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None, Any, None]:
     if failed_subtests and outcome.excinfo is None and hasattr(outcome, "force_exception"):
         outcome.force_exception(failed_subtests[0])
     if (
-        getattr(_active_world(), "unswept", 0) != before
+        getattr(_active_world(), "unswept_worlds", 0) != before
         and item.get_closest_marker("sim_sweep")
         and not uses_fixture(item, "world")
     ):

@@ -116,7 +116,7 @@ def test_the_workload_catches_a_lost_write(run):
 
 NO_SESSIONS = """
 from shardkv.raftlog import sessions
-sessions.judge = lambda *args: None
+sessions.judge_operation = lambda *args: None
 """
 LOST_REPLY = """
 async def test_it(shardkv_both):
