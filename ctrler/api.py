@@ -16,11 +16,11 @@ import trio
 
 from shardkv.client.controller_caller import ControllerCaller
 from shardkv.client.group_caller import ATTEMPT_TIMEOUT_S, LongWaitWarnings
-from shardkv.client.router import QUERY_REPLY_FIELDS, Routing, routing_of
+from shardkv.client.router import QUERY_REPLY_FIELDS, Routing, decode_routing_reply
 from shardkv.config import MAX_CONFIG_NUM, ShardConfig
 from shardkv.ctrler.methods import (
     METHODS,
-    Control,
+    ControllerMethod,
     checked_gid,
     checked_peers,
     checked_recovery_request,
@@ -34,7 +34,7 @@ from shardkv.ctrler.request_types import (
 )
 from shardkv.errors import Maybe, NoKey, Refused
 from shardkv.peer.tokens import Grant, grants_of
-from shardkv.raftlog.codec import CodecError, array, short_repr
+from shardkv.raftlog.codec import CodecError, checked_array, short_repr
 from shardkv.raftlog.net.access import Role, Token
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.shell import command
@@ -44,7 +44,7 @@ from shardkv.wire.methods import (
     Dispatch,
 )
 from shardkv.wire.protocol import Method
-from shardkv.wire.replies import Reply, decode_reply, level_in, number_of, reason_of
+from shardkv.wire.replies import Reply, decode_reply, level_in, reason_of, version_number_of
 
 REQUEST_ID_BYTES = 16
 """The length of the request ids that the client makes."""
@@ -113,10 +113,14 @@ class Overview(NamedTuple):
 
 def checked_repair(value: Any) -> Repair:
     """Decode `[kind, after, num, [lost gid, ...], text]`. Raises `CodecError` if it is malformed."""
-    kind, after, num, lost, text = array(value, 5)
+    kind, after, num, lost, text = checked_array(value, 5)
     numbers = (checked_int(field, 0, MAX_CONFIG_NUM, "a number") for field in (after, num))
     return Repair(
-        checked_text(kind), next(numbers), next(numbers), tuple(map(checked_gid, array(lost))), checked_text(text)
+        checked_text(kind),
+        next(numbers),
+        next(numbers),
+        tuple(map(checked_gid, checked_array(lost))),
+        checked_text(text),
     )
 
 
@@ -151,8 +155,8 @@ class PastConfig(NamedTuple):
 def _decode_history(reply: Reply) -> list[PastConfig]:
     """Decode an OK reply to HISTORY. Raises `CodecError` if it is malformed."""
     history = []
-    for row in array(reply.fields[0]):
-        num, text, request, begun_ms, in_force_ms = array(row, 5)
+    for row in checked_array(reply.fields[0]):
+        num, text, request, begun_ms, in_force_ms = checked_array(row, 5)
         if type(text) is not str or any(type(field) is not int for field in (num, begun_ms, in_force_ms)):
             raise CodecError(f"not a past configuration: {short_repr(row)}")
         try:
@@ -196,7 +200,7 @@ def _decode_status(reply: Reply) -> dict[str, Any]:
 
 def recoveries_in(status: Mapping[str, Any]) -> list[RecordedRecovery]:
     """Return the recoveries in a result of `ControllerClient.status`; none if that release does not report them."""
-    rows = (array(row, 3) for row in array(status.get("recoveries", [])))
+    rows = (checked_array(row, 3) for row in checked_array(status.get("recoveries", [])))
     return [RecordedRecovery(checked_recovery_request(asked), num, done) for asked, num, done in rows]
 
 
@@ -240,7 +244,7 @@ class ControllerClient:
 
     async def _call(
         self,
-        method: Control,
+        method: ControllerMethod,
         args: list[Any],
         fields: int,
         deadline_s: float | None,
@@ -271,7 +275,7 @@ class ControllerClient:
         `deadline_s` limits the whole call, `attempt_s` limits the wait for one controller, and after `late_s` without a
         reply the request is sent again.
         """
-        effect = METHODS[method].way is Dispatch.CHANGE or method is Control.CANCEL
+        effect = METHODS[method].way is Dispatch.CHANGE or method is ControllerMethod.CANCEL
         began = trio.current_time()
         await self._group.choose(deadline_s)
         if deadline_s is not None:
@@ -286,7 +290,7 @@ class ControllerClient:
 
         With `num`, return the configuration of that number instead, or raise `NoKey`.
         """
-        return routing_of(await self._call(Control.QUERY, [num], QUERY_REPLY_FIELDS, deadline_s))
+        return decode_routing_reply(await self._call(ControllerMethod.QUERY, [num], QUERY_REPLY_FIELDS, deadline_s))
 
     async def query(self, num: int | None = None, *, deadline_s: float | None = DEADLINE_S) -> ShardConfig:
         """Return the current configuration, or the one with the number `num`. Raises `NoKey` if there is none with this
@@ -304,7 +308,7 @@ class ControllerClient:
 
         If a configuration exists already, nothing changes. Returns the number of the current configuration.
         """
-        return await self._change(Control.INIT, [_encode_groups(groups)], request, deadline_s)
+        return await self._change(ControllerMethod.INIT, [_encode_groups(groups)], request, deadline_s)
 
     async def join(
         self,
@@ -316,23 +320,25 @@ class ControllerClient:
         """Add groups to the cluster, and wait until they have received their share of the shards. `groups` maps each group
         number to the addresses of its peers. Returns the number of the new configuration. Raises `Refused`, for example if
         a group is a member already."""
-        return await self._change(Control.JOIN, [_encode_groups(groups)], request, deadline_s)
+        return await self._change(ControllerMethod.JOIN, [_encode_groups(groups)], request, deadline_s)
 
     async def leave(
         self, gids: Sequence[int], *, request: bytes | None = None, deadline_s: float | None = CHANGE_DEADLINE_S
     ) -> int:
         """Remove the groups with these numbers, and wait until the other groups have received their shards. Returns the
         number of the new configuration. Raises `Refused`, for example if a group is not a member."""
-        return await self._change(Control.LEAVE, [list(gids)], request, deadline_s)
+        return await self._change(ControllerMethod.LEAVE, [list(gids)], request, deadline_s)
 
     async def move(
         self, shard: int, gid: int, *, request: bytes | None = None, deadline_s: float | None = CHANGE_DEADLINE_S
     ) -> int:
         """Give one shard to the group `gid`, and wait until it has moved. Returns the number of the new configuration.
         Raises `Refused`, for example if the group is not a member."""
-        return await self._change(Control.MOVE, [shard, gid], request, deadline_s)
+        return await self._change(ControllerMethod.MOVE, [shard, gid], request, deadline_s)
 
-    async def _change(self, method: Control, args: list[Any], request: bytes | None, deadline_s: float | None) -> int:
+    async def _change(
+        self, method: ControllerMethod, args: list[Any], request: bytes | None, deadline_s: float | None
+    ) -> int:
         # A change may take long, so each controller gets more time for it than for other calls.
         known = request if request is not None else self.request_id()
         try:
@@ -341,7 +347,7 @@ class ControllerClient:
             show, cancel = command("shardkv ctrl request", known.hex()), command("shardkv ctrl cancel", known.hex())
             text = f"`{show}` shows what becomes of it, and `{cancel}` cancels it"
             raise Maybe(f"the change did not end in {deadline_s or 0:g} s and may continue: {text}") from late
-        return number_of(reply)
+        return version_number_of(reply)
 
     async def cancel(
         self, request: bytes | None = None, *, accept_loss: bool = False, deadline_s: float | None = DEADLINE_S
@@ -358,25 +364,25 @@ class ControllerClient:
         wanted: bytes | int | None = request
         if wanted is None:  # name the change, or a repeat of this call could cancel the next one
             wanted = _change_to_cancel(await self.status(deadline_s=deadline_s))
-        return number_of(await self._call(Control.CANCEL, [wanted, accept_loss], 1, deadline_s))
+        return version_number_of(await self._call(ControllerMethod.CANCEL, [wanted, accept_loss], 1, deadline_s))
 
     async def request_state(
         self, request: bytes, *, deadline_s: float | None = DEADLINE_S
     ) -> tuple[RequestState, int, str]:
         """Return the state of a requested change, its number (0 if it has none), and the reason if it was cancelled."""
-        return _decode_request_state(await self._call(Control.REQUEST, [request], 3, deadline_s))
+        return _decode_request_state(await self._call(ControllerMethod.REQUEST, [request], 3, deadline_s))
 
     async def forget(self, gid: int, *, deadline_s: float | None = DEADLINE_S) -> None:
         """Stop the cleanup at a group that has left and is gone forever. Raises `Refused` if it is still a member."""
-        await self._call(Control.FORGET, [gid], 0, deadline_s)
+        await self._call(ControllerMethod.FORGET, [gid], 0, deadline_s)
 
     async def tokens(self, *, deadline_s: float | None = DEADLINE_S) -> tuple[Grant, ...]:
         """List the access tokens that the cluster accepts, each with its name, role and hash, but not the token itself."""
-        return grants_of(await self._call(Control.TOKENS, [], 1, deadline_s))
+        return grants_of(await self._call(ControllerMethod.TOKENS, [], 1, deadline_s))
 
     async def grant(self, name: str, token: Token, role: Role, *, deadline_s: float | None = DEADLINE_S) -> None:
         """Make the cluster accept an access token. Only its hash is sent. Raises `Refused` if another token has the name."""
-        await self._call(Control.GRANT, [name, token.verifier, int(role)], 0, deadline_s)
+        await self._call(ControllerMethod.GRANT, [name, token.verifier, int(role)], 0, deadline_s)
 
     async def withdraw(self, name: str, *, deadline_s: float | None = DEADLINE_S) -> None:
         """Make the cluster refuse the named access token from now on. Raises `Refused` if there is no such token."""
@@ -386,7 +392,7 @@ class ControllerClient:
 
         existed = await exists()
         try:
-            await self._call(Control.WITHDRAW, [name], 0, deadline_s)
+            await self._call(ControllerMethod.WITHDRAW, [name], 0, deadline_s)
         except Refused:
             if not existed or await exists():  # otherwise the first reply was lost, and the repeat found nothing
                 raise
@@ -394,7 +400,7 @@ class ControllerClient:
     async def status(self, *, deadline_s: float | None = DEADLINE_S) -> dict[str, Any]:
         """Return the progress of the changes and of the cleanup. The docstring of `shardkv.ctrler.methods` lists the
         keys, under STATUS."""
-        return _decode_status(await self._call(Control.STATUS, [], 1, deadline_s))
+        return _decode_status(await self._call(ControllerMethod.STATUS, [], 1, deadline_s))
 
     async def history(
         self, first: int = 1, last: int | None = None, *, deadline_s: float | None = DEADLINE_S
@@ -404,22 +410,24 @@ class ControllerClient:
         history: list[PastConfig] = []
         for start in range(first, end + 1, HISTORY_PAGE_SIZE):
             args = [start, min(start + HISTORY_PAGE_SIZE - 1, end)]
-            history += _decode_history(await self._call(Control.HISTORY, args, 1, deadline_s))
+            history += _decode_history(await self._call(ControllerMethod.HISTORY, args, 1, deadline_s))
         return history
 
     async def report(self, gid: int, names: Mapping[str, str], *, deadline_s: float | None = DEADLINE_S) -> None:
         """Tell the controllers where peers of the group `gid` listen. `names` maps each peer's name to its address."""
-        await self._call(Control.REPORT, [gid, dict(names)], 0, deadline_s)
+        await self._call(ControllerMethod.REPORT, [gid, dict(names)], 0, deadline_s)
 
 
-async def upgrade(client: ControllerClient, level: int, deadline_s: float | None = CHANGE_DEADLINE_S) -> None:
-    """Raise the controllers and all groups to `level` (`shardkv.ctrler.upgrade`).
+async def upgrade_cluster_level(
+    client: ControllerClient, level: int, deadline_s: float | None = CHANGE_DEADLINE_S
+) -> None:
+    """Raise the controllers and all groups to `level` (`shardkv.ctrler.upgrade_cluster_level`).
 
     The caller must have checked that the programs of all peers support it. Raises `Refused`, `Maybe` or `Unavailable`,
     and may be called again after any of them.
     """
     await client._call(
-        Control.UPGRADE, [client.request_id(), level], 1, deadline_s, CHANGE_ATTEMPT_TIMEOUT_S, CHANGE_RESEND_S
+        ControllerMethod.UPGRADE, [client.request_id(), level], 1, deadline_s, CHANGE_ATTEMPT_TIMEOUT_S, CHANGE_RESEND_S
     )
 
 
@@ -432,30 +440,32 @@ async def rebuild(
     `Maybe` or `Unavailable`, and may be called again after each.
     """
     args = [client.request_id(), _encode_peers(groups), sorted(lost)]
-    return number_of(
-        await client._call(Control.REBUILD, args, 1, deadline_s, CHANGE_ATTEMPT_TIMEOUT_S, CHANGE_RESEND_S)
+    return version_number_of(
+        await client._call(ControllerMethod.REBUILD, args, 1, deadline_s, CHANGE_ATTEMPT_TIMEOUT_S, CHANGE_RESEND_S)
     )
 
 
 async def repairs(client: ControllerClient, deadline_s: float | None = DEADLINE_S) -> tuple[list[Repair], set[int]]:
     """Return the posted repairs, the oldest first, and the retired groups. An earlier release reports none."""
-    reply = decode_reply(await client._ask(Control.REPAIRS, [], deadline_s), 2)
+    reply = decode_reply(await client._ask(ControllerMethod.REPAIRS, [], deadline_s), 2)
     if reply.code is Code.BAD_REQUEST:  # controllers of an earlier release lack this method
         return [], set()
     if reply.code is not Code.OK:
         raise Refused(reason_of(reply))
-    return [checked_repair(row) for row in array(reply.fields[0])], set(map(checked_gid, array(reply.fields[1])))
+    return [checked_repair(row) for row in checked_array(reply.fields[0])], set(
+        map(checked_gid, checked_array(reply.fields[1]))
+    )
 
 
 async def overview(client: ControllerClient, deadline_s: float | None = DEADLINE_S) -> Overview:
     """Return the controllers' `Overview`, which is empty if their release lacks it. Raises `Unavailable` or `Refused`."""
-    reply = decode_reply(await client._ask(Control.OVERVIEW, [], deadline_s), 4)
+    reply = decode_reply(await client._ask(ControllerMethod.OVERVIEW, [], deadline_s), 4)
     if reply.code is Code.BAD_REQUEST:
         return Overview("", "", {}, ())
     if reply.code is not Code.OK:
         raise Refused(reason_of(reply))
     pending, source, peers, without_identity = reply.fields
-    gids = tuple(map(checked_gid, array(without_identity)))
+    gids = tuple(map(checked_gid, checked_array(without_identity)))
     return Overview(checked_text(pending), checked_text(source), checked_peers(peers), gids)
 
 
@@ -471,7 +481,10 @@ async def retire(
     refuse conflicting recoveries. Raises `Refused` or `Unavailable`, and may be called again.
     """
     await client._call(
-        Control.RETIRE, [list(gids), [list(move) for move in arrived], *([asked] if asked else [])], 0, DEADLINE_S
+        ControllerMethod.RETIRE,
+        [list(gids), [list(move) for move in arrived], *([asked] if asked else [])],
+        0,
+        DEADLINE_S,
     )
 
 
@@ -483,17 +496,21 @@ async def recover(client: ControllerClient, order: RecoveryOrder, request: bytes
     """
     held = [list(item) for item in sorted(order.held.items())]
     args = [request, list(order.lost), _encode_peers(order.new_groups), order.highest, held, order.text]
-    return number_of(await client._call(Control.RECOVER, args, 1, None, CHANGE_ATTEMPT_TIMEOUT_S, CHANGE_RESEND_S))
+    return version_number_of(
+        await client._call(ControllerMethod.RECOVER, args, 1, None, CHANGE_ATTEMPT_TIMEOUT_S, CHANGE_RESEND_S)
+    )
 
 
-async def pass_on(
+async def forward_command_to_group(
     client: ControllerClient, gid: int, command: bytes, deadline_s: float | None, attempt_s: float
 ) -> list[Any]:
     """Send an encoded command to a group through the controllers (see `PassOn`), and return the undecoded reply.
 
     `attempt_s` limits the wait for one controller. Raises `Unavailable` after `deadline_s` seconds.
     """
-    return await client._group.call(Control.PASS_ON, [gid, command], deadline_s=deadline_s, attempt_s=attempt_s)
+    return await client._group.call(
+        ControllerMethod.PASS_ON, [gid, command], deadline_s=deadline_s, attempt_s=attempt_s
+    )
 
 
 async def cluster_level(client: ControllerClient) -> int:

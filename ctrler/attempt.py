@@ -14,11 +14,11 @@ import trio
 
 from shardkv.config import ShardConfig
 from shardkv.ctrler.cleanup import CLEANUP_TASK_TIMEOUT_S
-from shardkv.ctrler.config_store import Cancel, Change, CleanupTask
+from shardkv.ctrler.config_store import CancelMode, Change, CleanupTask
 from shardkv.ctrler.copy_progress import CopyProgress
 from shardkv.ctrler.directory import GroupDirectory
-from shardkv.ctrler.fan_out import until_error
-from shardkv.ctrler.first_change import wait_for_groups
+from shardkv.ctrler.fan_out import run_all_until_error
+from shardkv.ctrler.first_change import wait_until_groups_shown_unused
 from shardkv.ctrler.groups import RetiredGroup, shards_in_state
 from shardkv.ctrler.move_types import MOVE_ERRORS, ChangeOutdated, Move, MoveStep, UnexpectedReply
 from shardkv.ctrler.moves import Mover
@@ -151,7 +151,7 @@ class Attempt:
 
         self._progress.trouble = ""
         try:
-            await until_error([do_next_move] * len(moves), MOVE_ERRORS)
+            await run_all_until_error([do_next_move] * len(moves), MOVE_ERRORS)
         except UnexpectedReply as error:
             self._progress.trouble = str(error)
             raise
@@ -168,7 +168,7 @@ class Attempt:
         """
         try:
             groups = await directory.groups(self._change.config)
-            await wait_for_groups(self._change.config, groups, self._progress.note_step)
+            await wait_until_groups_shown_unused(self._change.config, groups, self._progress.note_step)
         except Unavailable as silence:
             raise ChangeOutdated("it may be cancelled by now, or have new addresses") from silence
         except UnexpectedReply as error:
@@ -226,7 +226,7 @@ class Attempt:
                 try:
                     await skip_versions(source, shard, num)
                 except (Unavailable, Refused) as error:
-                    if change.cancelled is not Cancel.ACCEPT_LOSS:
+                    if change.cancelled is not CancelMode.ACCEPT_LOSS:
                         await trio.sleep(CLEANUP_TASK_TIMEOUT_S)
                         raise ChangeOutdated("the source may be retired by now, or have new addresses") from error
                     skipped.add(source.gid)

@@ -9,7 +9,7 @@ from operator import itemgetter
 import trio
 
 from shardkv.config import NO_OWNER_GID, ShardConfig
-from shardkv.ctrler.config_store import CLEANUP_KEY, Cleanup, CleanupTask, pack_cleanup, unpack_cleanup
+from shardkv.ctrler.config_store import CLEANUP_KEY, CleanupRecord, CleanupTask, pack_cleanup, unpack_cleanup
 from shardkv.ctrler.directory import GroupDirectory
 from shardkv.ctrler.groups import ShardGroup, shard_statuses
 from shardkv.ctrler.records import Records
@@ -43,10 +43,10 @@ class Cleaner:
         self.unreachable: set[int] = set()
         """The groups that did not answer. They are skipped until a cleanup that does not directly follow a change."""
 
-    async def read_cleanup(self) -> tuple[Cleanup, int]:
+    async def read_cleanup(self) -> tuple[CleanupRecord, int]:
         """Return the record `cleaned` and its version."""
         value, version = await self._records.get(CLEANUP_KEY, newest=False)
-        return (Cleanup(0, frozenset()) if value is None else unpack_cleanup(value)), version
+        return (CleanupRecord(0, frozenset()) if value is None else unpack_cleanup(value)), version
 
     async def clean(self, current: int | None = None, *, after_change: bool = False) -> bool:
         """Clean up the changes up to `current`, and do the tasks that earlier cleanups left. Return whether all are done.
@@ -70,11 +70,11 @@ class Cleaner:
                 if self._repairs().repair_for_config(num) is None:
                     tasks |= await self._tasks_for_change(num)
             tasks -= await self._do_tasks(tasks)
-            now = Cleanup(max(cleanup.num, current), tasks)
+            now = CleanupRecord(max(cleanup.num, current), tasks)
             if now == cleanup or await self._put_cleanup(now, version):
                 return not tasks
 
-    async def _put_cleanup(self, cleanup: Cleanup, version: int) -> bool:
+    async def _put_cleanup(self, cleanup: CleanupRecord, version: int) -> bool:
         RECORD_CLEANUP_STEP.begin.reach()
         if not await self._records.try_put(CLEANUP_KEY, pack_cleanup(cleanup), version):
             return False
@@ -145,7 +145,7 @@ class Cleaner:
                     if group.gid in self.unreachable:
                         return
                     try:
-                        if await finish_cleanup(group, task, CLEANUP_TASK_TIMEOUT_S):
+                        if await try_cleanup_task(group, task, CLEANUP_TASK_TIMEOUT_S):
                             done.add(task)
                     except Unavailable:
                         self.unreachable.add(group.gid)
@@ -164,7 +164,7 @@ class Cleaner:
         await self.change_tasks(lambda tasks: frozenset(task for task in tasks if task.gid != gid))
 
 
-async def finish_cleanup(group: ShardGroup, task: CleanupTask, deadline_s: float) -> bool:
+async def try_cleanup_task(group: ShardGroup, task: CleanupTask, deadline_s: float) -> bool:
     """Do one task. Return True if it is done or no longer needed, and False if the group refuses.
 
     Raises `Unavailable` if the group does not answer in time.

@@ -17,7 +17,7 @@ The keys are text. The values are CBOR arrays that begin with the format's versi
     restoring         see `shardkv.ctrler.first_change`
 
 * The shards in `next` are those that their target groups may already serve. A shard is added before the first INSTALL
-  is sent for it, and after its probe. Many that are created empty are added together. `cancelled` is a `Cancel`.
+  is sent for it, and after its probe. Many that are created empty are added together. `cancelled` is a `CancelMode`.
   Both only grow, and no shard is added after the change was cancelled.
 * A change writes its records in this order: `next`, `config/<num>`, `request/...`, `current`, `cleaned`. A crash can
   interrupt it anywhere. Each step may be repeated.
@@ -35,18 +35,18 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, assert_never
 
 import trio
 
-from shardkv.client.session import get_result, result_of
+from shardkv.client.session import decode_get_reply, result_of
 from shardkv.config import MAX_CONFIG_NUM, MAX_GID, ShardConfig
 from shardkv.ctrler.api import PastConfig
 from shardkv.errors import Maybe, NoKey, Unavailable
 from shardkv.machine.kv_machine import VersionedMachine
 from shardkv.peer.tokens import Grant, checked_grants
-from shardkv.raftlog.authors import leader_operation
-from shardkv.raftlog.codec import CodecError, array, dumps, loads_stored
+from shardkv.raftlog.authors import operation_authored_by_leader
+from shardkv.raftlog.codec import CodecError, checked_array, dumps, loads_stored
 from shardkv.raftlog.machine import Applied, NotLeader, NotTaken, OperationOutcome, ReplicatedStateMachine, Unknown
-from shardkv.wire.limits import checked_int, checked_num, checked_shard
+from shardkv.wire.limits import checked_config_num, checked_int, checked_shard
 from shardkv.wire.protocol import Method, Put, checked_identity, encode_command
-from shardkv.wire.replies import OK_FIELD_COUNT_BY_METHOD, Versioned, decode_reply, number_of
+from shardkv.wire.replies import OK_FIELD_COUNT_BY_METHOD, Versioned, decode_reply, version_number_of
 
 if TYPE_CHECKING:  # a controller restarts faster without it
     from shardkv.client.api import Client
@@ -75,7 +75,7 @@ def addresses_key(gid: int) -> str:
     return f"addresses/{gid:010d}"
 
 
-class Cancel(IntEnum):
+class CancelMode(IntEnum):
     """The ways in which a change can be cancelled. A change's stored value can only rise."""
 
     NO = 0
@@ -102,7 +102,7 @@ class Change(NamedTuple):
     """The time at which the change began, in milliseconds since 1970."""
     installs: frozenset[int] = frozenset()
     """The shards for which an INSTALL may have been sent. A cancel must ask the target before it takes one back."""
-    cancelled: Cancel = Cancel.NO
+    cancelled: CancelMode = CancelMode.NO
     """Whether the change is cancelled, and by whom."""
 
 
@@ -124,7 +124,7 @@ class CleanupTask(NamedTuple):
     keep: bool = False
 
 
-class Cleanup(NamedTuple):
+class CleanupRecord(NamedTuple):
     """The record `cleaned`: the changes up to `num` are cleaned up, except for `tasks`.
 
     A shard may have one task for each change, and none of them replaces another.
@@ -136,12 +136,12 @@ class Cleanup(NamedTuple):
 
 def unpack_record(value: bytes, fields: int) -> list[Any]:
     """Return a record's fields without its format version. Raises `CodecError` for another version or count."""
-    row = array(loads_stored(value))
+    row = checked_array(loads_stored(value))
     if row[:1] != [RECORD_FORMAT_VERSION]:
         raise CodecError(
             f"a record has format {(row or [None])[0]!r:.20}; this program knows format {RECORD_FORMAT_VERSION}"
         )
-    return array(row, fields + 1)[1:]
+    return checked_array(row, fields + 1)[1:]
 
 
 @lru_cache(maxsize=4)
@@ -167,14 +167,14 @@ def pack_change(change: Change) -> bytes:
 def unpack_change(value: bytes) -> Change:
     """Decode the record `next`. Raises `CodecError` if it is malformed."""
     text, request, nonce, time_ms, installs, cancelled = unpack_record(value, 6)
-    shards = frozenset(checked_shard(shard) for shard in array(installs))
+    shards = frozenset(checked_shard(shard) for shard in checked_array(installs))
     return Change(
         _decode_config(text),
         request,
         nonce,
         time_ms,
         shards,
-        Cancel(checked_int(cancelled, 0, max(Cancel), "a cancel")),
+        CancelMode(checked_int(cancelled, 0, max(CancelMode), "a cancel")),
     )
 
 
@@ -188,12 +188,12 @@ def unpack_config(value: bytes) -> ShardConfig:
     return _decode_config(unpack_record(value, 1)[0])
 
 
-def pack_past(past: PastConfig) -> bytes:
+def pack_past_config(past: PastConfig) -> bytes:
     """Encode a record `config/<num>`."""
     return dumps([RECORD_FORMAT_VERSION, past.config.to_json(), past.request, past.begun_ms, past.in_force_ms])
 
 
-def unpack_past(value: bytes) -> PastConfig:
+def unpack_past_config(value: bytes) -> PastConfig:
     """Decode a record `config/<num>`. Raises `CodecError` if it is malformed."""
     text, request, time_ms, end_ms = unpack_record(value, 4)
     return PastConfig(_decode_config(text), request, time_ms, end_ms)
@@ -210,7 +210,7 @@ def pack_outcome(outcome: ChangeOutcome) -> bytes:
 
 def unpack_outcome(value: bytes) -> ChangeOutcome:
     """Decode a record `request/<hex id>`. Raises `CodecError` if it is malformed."""
-    if len(array(loads_stored(value))) == 2:
+    if len(checked_array(loads_stored(value))) == 2:
         return ChangeOutcome(checked_int(unpack_record(value, 1)[0], 0, MAX_CONFIG_NUM, "a number"))
     num, why = unpack_record(value, 2)
     if type(num) is not int or type(why) is not str:
@@ -218,21 +218,23 @@ def unpack_outcome(value: bytes) -> ChangeOutcome:
     return ChangeOutcome(num, why)
 
 
-def pack_cleanup(cleanup: Cleanup) -> bytes:
+def pack_cleanup(cleanup: CleanupRecord) -> bytes:
     """Encode the record `cleaned`."""
     return dumps([RECORD_FORMAT_VERSION, cleanup.num, [list(task) for task in sorted(cleanup.tasks)]])
 
 
-def unpack_cleanup(value: bytes) -> Cleanup:
+def unpack_cleanup(value: bytes) -> CleanupRecord:
     """Decode the record `cleaned`. Raises `CodecError` if it is malformed."""
     num, rows = unpack_record(value, 2)
     tasks = set()
-    for row in array(rows):
-        gid, shard, of, keep = array(row, 4)
+    for row in checked_array(rows):
+        gid, shard, of, keep = checked_array(row, 4)
         tasks.add(
-            CleanupTask(checked_int(gid, 1, MAX_GID, "a group"), checked_shard(shard), checked_num(of), keep is True)
+            CleanupTask(
+                checked_int(gid, 1, MAX_GID, "a group"), checked_shard(shard), checked_config_num(of), keep is True
+            )
         )
-    return Cleanup(checked_int(num, 0, MAX_CONFIG_NUM, "a number"), frozenset(tasks))
+    return CleanupRecord(checked_int(num, 0, MAX_CONFIG_NUM, "a number"), frozenset(tasks))
 
 
 def pack_grants(grants: Iterable[Grant]) -> bytes:
@@ -250,7 +252,7 @@ def pack_addresses(addresses: dict[str, str], cluster: bytes, identity: int = 0)
     return dumps([RECORD_FORMAT_VERSION, dict(sorted(addresses.items())), cluster, *([identity] if identity else [])])
 
 
-def unpack_group(value: bytes | None, cluster: bytes | None) -> tuple[dict[str, str], int]:
+def unpack_addresses_and_identity(value: bytes | None, cluster: bytes | None) -> tuple[dict[str, str], int]:
     """Decode a record `addresses/<gid>` to {peer name: address} and the group's identity, 0 if it has none.
 
     Returns no addresses and 0 if `value` is None, or if the record was written by a cluster with another id than
@@ -259,7 +261,7 @@ def unpack_group(value: bytes | None, cluster: bytes | None) -> tuple[dict[str, 
     """
     if value is None:
         return {}, 0
-    addresses, written_in, *more = unpack_record(value, 3 if len(array(loads_stored(value))) == 4 else 2)
+    addresses, written_in, *more = unpack_record(value, 3 if len(checked_array(loads_stored(value))) == 4 else 2)
     if type(addresses) is not dict or any(type(k) is not str or type(v) is not str for k, v in addresses.items()):
         raise CodecError(f"not the addresses of a group: {addresses!r:.60}")
     if cluster not in (None, written_in):
@@ -333,20 +335,20 @@ class LocalStore:
             if not self._group.is_leader():
                 raise Unavailable("this peer does not lead")
             await trio.sleep(BUSY_READ_RETRY_S)
-        row = get_result(decode_reply(result, OK_FIELD_COUNT_BY_METHOD[Method.GET]))
+        row = decode_get_reply(decode_reply(result, OK_FIELD_COUNT_BY_METHOD[Method.GET]))
         if row is None:
             raise NoKey(f"no such key: {key!r}")
         return row
 
     async def put(self, key: str, value: bytes, version: int) -> int:
         """Write as `ConfigStore.put` does. The write is proposed only once, so it needs no session."""
-        operation = leader_operation(encode_command(Put(key.encode(), value, version)))
+        operation = operation_authored_by_leader(encode_command(Put(key.encode(), value, version)))
         answer = _ResultFuture()
         self._group.submit(operation, answer.set)
         outcome: OperationOutcome = await answer.wait()
         match outcome:
             case Applied(reply=body):
-                return result_of(decode_reply(body, 1), number_of)
+                return result_of(decode_reply(body, 1), version_number_of)
             case Unknown(why):
                 raise Maybe(why)
             case NotLeader() | NotTaken():

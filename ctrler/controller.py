@@ -39,25 +39,30 @@ from shardkv.ctrler.cleanup import CLEANUP_TASK_TIMEOUT_S, Cleaner
 from shardkv.ctrler.config_store import (
     CURRENT_CONFIG_KEY,
     NEXT_CHANGE_KEY,
-    Cancel,
+    CancelMode,
     Change,
     ChangeOutcome,
-    Cleanup,
+    CleanupRecord,
     ConfigStore,
     config_key,
     pack_change,
     pack_config,
     pack_outcome,
-    pack_past,
+    pack_past_config,
     request_key,
 )
 from shardkv.ctrler.copy_progress import CopyProgress
 from shardkv.ctrler.directory import GroupClientFactory, GroupDirectory, server_names
 from shardkv.ctrler.fan_out import in_batches
-from shardkv.ctrler.first_change import PENDING_WORK_TEXT, RESTORE_IN_PROGRESS_KEY, pending_work, require_unused_groups
+from shardkv.ctrler.first_change import (
+    REBUILD_OR_RESTORE_ADVICE,
+    RESTORE_IN_PROGRESS_KEY,
+    awaited_rebuild_or_restore,
+    require_unused_groups,
+)
 from shardkv.ctrler.groups import held_shards
 from shardkv.ctrler.move_types import ChangeOutdated, ChangeOver, Move, MoveStep, SourceEmptied, UnexpectedReply
-from shardkv.ctrler.records import ConfigState, Records, num_of
+from shardkv.ctrler.records import ConfigState, Records, config_num_or_raise
 from shardkv.ctrler.refusals import cancelled_text
 from shardkv.ctrler.repairs import (
     REBUILD_KIND,
@@ -68,7 +73,7 @@ from shardkv.ctrler.repairs import (
     unpack_repairs,
 )
 from shardkv.ctrler.running_change import RunningChange
-from shardkv.ctrler.upgrade import admit_group
+from shardkv.ctrler.upgrade import check_and_raise_joiner_level
 from shardkv.errors import Maybe, NoKey, Refused, Unavailable, VersionMismatch
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.types import HIGHEST_LEVEL
@@ -242,7 +247,7 @@ class Controller:
                     posted = await self._post(state, new, request)
             if posted is not None:
                 try:
-                    return num_of(await self._finish(posted))
+                    return config_num_or_raise(await self._finish(posted))
                 except Unavailable as error:
                     raise Maybe(f"change {new.num} has begun, and some controller will finish it: {error}") from error
 
@@ -301,7 +306,7 @@ class Controller:
         change = state.change  # not `running`, which is None if another controller has finished it already
         assert change is not None, "no change was posted"
         num = change.config.num
-        cleanup: Cleanup | None = None
+        cleanup: CleanupRecord | None = None
         while state.running is not None and state.running.config.num == num:
             with trio.CancelScope() as self._change_scope:
                 try:
@@ -379,7 +384,7 @@ class Controller:
         """
         RECORD_HISTORY_STEP.begin.reach()
         past = PastConfig(wanted, change.request, change.time_ms, self._wall_ms())
-        ours = await self.records.create(config_key(wanted.num), pack_past(past))
+        ours = await self.records.create(config_key(wanted.num), pack_past_config(past))
         decided = wanted if ours else (await self.records.past(wanted.num)).config
         if change.request:
             await self.records.create(
@@ -408,7 +413,7 @@ class Controller:
         first while a rebuild or a restore is pending.
         """
         if not old.num and (pending := await self.pending_rebuild_or_restore()):
-            raise Refused(PENDING_WORK_TEXT[pending])
+            raise Refused(REBUILD_OR_RESTORE_ADVICE[pending])
         try:
             new = make(old)
         except ValueError as error:
@@ -452,7 +457,7 @@ class Controller:
         group = await self.directory.group(gid)
         attempt_s = JOINING_GROUP_CHECK_TIMEOUT_S / max(1, len(group.addresses))
         try:
-            await admit_group(group, self._level(), JOINING_GROUP_CHECK_TIMEOUT_S, attempt_s)
+            await check_and_raise_joiner_level(group, self._level(), JOINING_GROUP_CHECK_TIMEOUT_S, attempt_s)
         except Unavailable:
             if group.wrong_servers:
                 raise Refused(
@@ -511,13 +516,13 @@ class Controller:
         """
         if (await self.records.current(newest=False))[0].num:
             return ""
-        return pending_work(
+        return awaited_rebuild_or_restore(
             self._renewed, self.repairs().epoch, (await self.records.get(RESTORE_IN_PROGRESS_KEY, newest=False))[0]
         )
 
     # --- cancels ------------------------------------------------------------------------------------------------------
 
-    async def cancel(self, wanted: Cancel = Cancel.YES, *, num: int | None = None) -> int:
+    async def cancel(self, wanted: CancelMode = CancelMode.YES, *, num: int | None = None) -> int:
         """Mark the running change as cancelled, and return its number. With `num`, cancel only the change of that number.
 
         This does not wait: the controller that carries out the change then ends it, and `shardkv.ctrler.moves` says where
@@ -540,7 +545,7 @@ class Controller:
     async def _cancel_because(self, num: int, why: str) -> None:
         """Cancel change `num` on the controller's own decision, and remember `why` for the reply to the client."""
         self._causes = {num: why}
-        await self.cancel(Cancel.SILENCE, num=num)
+        await self.cancel(CancelMode.SILENCE, num=num)
 
     async def cancel_if_involves(self, state: ConfigState, gids: Collection[int]) -> bool:
         """Cancel the change that runs in `state` if one of `gids` joins, or gets or gives a shard. Return whether it
@@ -579,7 +584,7 @@ class Controller:
 
     async def finish_repair(self, posted: ConfigState) -> int:
         """Carry out the repair from `post_repair`, and return its number. Raises `Refused` if it is cancelled."""
-        return num_of(await self._finish(posted))
+        return config_num_or_raise(await self._finish(posted))
 
     async def change_repairs(self, change: Callable[[Repairs], Repairs]) -> None:
         """Replace the record `repairs` by `change(record)`.
@@ -613,7 +618,7 @@ def _outcome(change: Change, decided: ShardConfig, causes: Mapping[int, str]) ->
     stay = [(gid, old_gid) for gid, old_gid in zip(asked.shards, decided.shards, strict=True) if gid != old_gid]
     if num in causes:
         why = causes[num]
-    elif change.cancelled is Cancel.SILENCE:
+    elif change.cancelled is CancelMode.SILENCE:
         why = "a group did not do its step, and only the previous leading controller knew why: see `shardkv status`"
     # An operator's cancel needs no reason. Without a cancel, a shard stays only if its keys would belong to nobody.
     elif change.cancelled or any(gid != NO_OWNER_GID for gid, _ in stay):

@@ -15,12 +15,12 @@ import trio
 
 from shardkv.client.throttle import Throttle
 from shardkv.ctrler.copy_progress import Action, CopyProgress, page_size_bytes
-from shardkv.ctrler.fan_out import until_error
-from shardkv.ctrler.freeze_limit import FreezeLimit
+from shardkv.ctrler.fan_out import run_all_until_error
+from shardkv.ctrler.freeze_limit import FrozenBytesLimit
 from shardkv.ctrler.groups import ShardGroup
 from shardkv.ctrler.move_calls import CopyRefused, MoveCalls
 from shardkv.ctrler.move_types import MOVE_ERRORS
-from shardkv.raftlog.window import INITIAL_PAGE_WINDOW_BYTES, Window, track_slow_bytes
+from shardkv.raftlog.window import INITIAL_PAGE_WINDOW_BYTES, Window, track_slow_link_waits
 from shardkv.wire.replies import ShardPage, ShardStatus
 from shardkv.wire.shard_copy import is_live_position
 
@@ -37,7 +37,7 @@ class Copier:
 
     def __init__(self, page_bytes: int, status_of: ShardStatusGetter | None) -> None:
         self._status_of = status_of
-        self._limit = FreezeLimit()
+        self._limit = FrozenBytesLimit()
         self._page = Window(page_bytes, INITIAL_PAGE_WINDOW_BYTES)
         """The size of a page, adapted to the copy's speed. All shards share it, as their pages wait behind each other."""
         self._rest, self._live_rest = Throttle(), Throttle()
@@ -136,14 +136,14 @@ class Copier:
                     return
                 calls.report_waiting(calls.source, "read")
 
-        await until_error([read, send], MOVE_ERRORS, both)
+        await run_all_until_error([read, send], MOVE_ERRORS, both)
         if copy.action is not Action.DONE:
             copy.pages_ended(trio.current_time())
 
     async def _send(self, copy: CopyProgress, calls: MoveCalls, page: ShardPage, read_s: float) -> None:
         rest = await self._throttle(copy, calls)
         size, began = page_size_bytes(page), trio.current_time()
-        with track_slow_bytes() as slow_at:
+        with track_slow_link_waits() as slow_at:
             reply = await calls.send(copy.position, page)
         # Reading and sending overlap, so the slower one counts. Sending counts only while its bytes waited for a slow
         # link (`slow_at`). The rest is the target's commit, which a smaller page would not speed up.

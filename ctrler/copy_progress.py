@@ -49,7 +49,7 @@ The rules behind the table:
 1. **Only the target ends a copy**, by saying that it serves the shard. Another controller may get there first, at any
    time.
 2. **The target answers before the freeze**, also after a wait. So a dead target does not take the shard out of service.
-3. **A copy ends once faults stop**, however fast clients write: `MAX_SENT_SIZE_MULTIPLE` and `MAX_LIVE_COPY_RESTARTS`
+3. **A copy ends once faults stop**, however fast clients write: `MAX_SENT_TO_SHARD_SIZE_RATIO` and `MAX_LIVE_COPY_RESTARTS`
    bound a live copy, and no row leads back from FREEZE to a live copy.
 """
 
@@ -64,18 +64,18 @@ from shardkv.wire.limits import MAX_COPY_ROWS
 from shardkv.wire.replies import ShardPage, ShardStatus
 from shardkv.wire.shard_copy import EMPTY_SUMMARY, Summary, is_frozen_position, is_live_position
 
-MAX_SENT_SIZE_MULTIPLE = 3
+MAX_SENT_TO_SHARD_SIZE_RATIO = 3
 """The multiple of its shard's initial size that a live copy may send before it falls back."""
 MAX_LIVE_COPY_RESTARTS = 3
 """The number of restarts, because the source lost track of the changed keys, at which a live copy falls back."""
-TRACK_CHANGES_INTERVAL_S = 3.0
+RENEW_CHANGE_TRACKING_INTERVAL_S = 3.0
 """The interval at which a live copy repeats the NOTE command. That makes a restarted peer of the source track changed
 keys again, in case it becomes the leader."""
 MAX_CATCH_UP_PAGES = 4
 """The most pages with which a copy may catch up just before its freeze. Other copies wait meanwhile."""
 MAX_FROZEN_BYTES_PER_GROUP = 2 << 20
 """The freeze limit: the frozen bytes that one group may send or receive at a time. A larger shard moves alone."""
-CAUGHT_UP_FREEZE_SHARE_BYTES = MAX_FROZEN_BYTES_PER_GROUP // 4
+CAUGHT_UP_COPY_FREEZE_COST_BYTES = MAX_FROZEN_BYTES_PER_GROUP // 4
 """The most that a live copy counts in the freeze limit once it has caught up, since little is left to send."""
 REFUSALS_BEFORE_BACKOFF = 2
 """The number of refused copies of a shard after which the controller pauses before each further one."""
@@ -162,7 +162,7 @@ class CopyProgress:
         self._planned = 0
         """The estimated bytes of all pages when the live copy began, or 0 if none has."""
         self._sent = 0
-        """The bytes that the live copy has sent. See `MAX_SENT_SIZE_MULTIPLE`."""
+        """The bytes that the live copy has sent. See `MAX_SENT_TO_SHARD_SIZE_RATIO`."""
         self._losses = 0
         self._caught_up = False
         """Whether the last page gave the target all that the source had when the page was read."""
@@ -205,7 +205,7 @@ class CopyProgress:
     def tracking_started(self, rows: int, size: int, now: float) -> None:
         """Record that the source tracks the changed keys, and that the shard has `rows` keys and `size` bytes."""
         self._assert_action(Action.NOTE)
-        self.size, self._note_at = size, now + TRACK_CHANGES_INTERVAL_S
+        self.size, self._note_at = size, now + RENEW_CHANGE_TRACKING_INTERVAL_S
         if not self.position and fits_a_page(rows, size, self._page_bytes):
             self.action = Action.RESERVE
             return
@@ -326,7 +326,7 @@ class CopyProgress:
         self._sent += 1 if self._held_up else size
         self._caught_up = not page.more
         self.phase = Phase.COPYING if page.entries and page.more else Phase.CATCHING_UP
-        if page.more and self._sent > MAX_SENT_SIZE_MULTIPLE * self._planned:
+        if page.more and self._sent > MAX_SENT_TO_SHARD_SIZE_RATIO * self._planned:
             self._fall_back("clients write faster than it is copied")
 
     # --- how to do an action -----------------------------------------------------------------------------------------
@@ -355,7 +355,7 @@ class CopyProgress:
     @property
     def room_bytes(self) -> int:
         """The shard's share of the freeze limit: its size, or less if most of it is copied already."""
-        return min(self.size, CAUGHT_UP_FREEZE_SHARE_BYTES) if self._caught_up else self.size
+        return min(self.size, CAUGHT_UP_COPY_FREEZE_COST_BYTES) if self._caught_up else self.size
 
     @property
     def room_timeout_s(self) -> float:
@@ -364,7 +364,7 @@ class CopyProgress:
         A live copy that has caught up must soon send the latest writes, or the source's notes would overflow. Any other
         copy waits without limit.
         """
-        return TRACK_CHANGES_INTERVAL_S if self._caught_up else inf
+        return RENEW_CHANGE_TRACKING_INTERVAL_S if self._caught_up else inf
 
     @property
     def waits_for_room(self) -> bool:

@@ -11,7 +11,7 @@ import trio
 
 from shardkv.client.group_caller import ATTEMPT_TIMEOUT_S
 from shardkv.config import MAX_SERVERS, ShardConfig
-from shardkv.ctrler.config_store import addresses_key, pack_addresses, unpack_group
+from shardkv.ctrler.config_store import addresses_key, pack_addresses, unpack_addresses_and_identity
 from shardkv.ctrler.groups import (
     GROUP_CALL_TIMEOUT_S,
     GroupInEpoch,
@@ -21,11 +21,11 @@ from shardkv.ctrler.groups import (
     ShardGroup,
     UnreachableGroup,
 )
-from shardkv.ctrler.identities import any_has_identity, foreign_peers
+from shardkv.ctrler.identities import any_has_identity, peers_of_another_group
 from shardkv.ctrler.records import Records
 from shardkv.ctrler.repairs import Repairs
 from shardkv.errors import Refused, Unavailable
-from shardkv.places import peer_name, split_name
+from shardkv.places import parse_peer_name, peer_name
 from shardkv.raftlog import features
 from shardkv.store.records import u16
 from shardkv.wire.codes import Code
@@ -54,7 +54,7 @@ def _merge_addresses(
     dropped, until the group's leader reports its members.
     """
     # A report may use any name. One that is not like "server-1-0" gets -1: it has no number to ask `removed` about.
-    numbers = {name: (split_name(name) or (0, -1))[1] for name in known if name not in reported}
+    numbers = {name: (parse_peer_name(name) or (0, -1))[1] for name in known if name not in reported}
     others = sorted((name for name, peer in numbers.items() if peer < 0 or not removed(peer)), key=numbers.__getitem__)
     return {name: known[name] for name in others[max(0, len(others) + len(reported) - MAX_SERVERS) :]} | dict(reported)
 
@@ -92,7 +92,7 @@ class GroupDirectory:
     async def _read_group(self, gid: int, *, newest: bool = False) -> tuple[dict[str, str], int, int]:
         """Return a group's addresses, its identity or 0, and the record's version. Without `newest`, they may be stale."""
         value, version = await self._records.get(addresses_key(gid), newest=newest)
-        return *unpack_group(value, self._cluster), version
+        return *unpack_addresses_and_identity(value, self._cluster), version
 
     async def group(self, gid: int) -> ShardGroup:
         """Return a client that calls the stored addresses, and adds the epoch and the identity where they are needed.
@@ -187,7 +187,7 @@ class GroupDirectory:
 
         While the number was unused, or the controllers were empty, two groups may have reported under it.
         """
-        if foreign := await foreign_peers(known, named, lambda address: self.group_at(gid, (address,))):
+        if foreign := await peers_of_another_group(known, named, lambda address: self.group_at(gid, (address,))):
             await self._report(
                 gid, {name: at for name, at in known.items() if name not in foreign}, False, lambda _: True
             )

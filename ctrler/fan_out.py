@@ -26,7 +26,7 @@ async def for_all(items: Iterable[T], work: Callable[[T], Awaitable[object]]) ->
             nursery.start_soon(work, item)
 
 
-async def until_error(
+async def run_all_until_error(
     tasks: Iterable[Callable[[], Awaitable[object]]],
     expected: tuple[type[Exception], ...],
     scope: trio.CancelScope | None = None,
@@ -51,7 +51,7 @@ async def until_error(
         raise errors[0]
 
 
-async def with_each(groups: Sequence[T], work: Callable[[T], Awaitable[object]]) -> None:
+async def for_all_groups_joining_errors(groups: Sequence[T], work: Callable[[T], Awaitable[object]]) -> None:
     """Run `work` for all groups concurrently, each to its end. Join any `Refused` and `Unavailable` into one `Refused`."""
     problems: list[str] = []
 

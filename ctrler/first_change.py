@@ -23,9 +23,9 @@ from shardkv.config import ShardConfig
 from shardkv.ctrler.config_store import RECORD_FORMAT_VERSION, unpack_record
 from shardkv.ctrler.fan_out import for_all, in_batches
 from shardkv.ctrler.groups import GROUP_CALL_TIMEOUT_S, ShardGroup, held_shards
-from shardkv.ctrler.move_types import MoveStep, ReportStep, UnexpectedReply
+from shardkv.ctrler.move_types import MoveStep, MoveStepReporter, UnexpectedReply
 from shardkv.errors import Refused, Unavailable
-from shardkv.raftlog.codec import CodecError, array, dumps, short_repr
+from shardkv.raftlog.codec import CodecError, checked_array, dumps, short_repr
 from shardkv.wire.codes import Code
 from shardkv.wire.replies import ShardStatus, statuses_of
 
@@ -42,11 +42,11 @@ LAGGING_PEER_WAIT_S = 2.0
 """The time that a lagging peer gets to show all its shards of the first configuration, before its group counts as used."""
 
 RESTORE_IN_PROGRESS_KEY = "restoring"
-PENDING_WORK_TEXT = {
+REBUILD_OR_RESTORE_ADVICE = {
     "rebuild": "these controllers were renewed, and a first configuration would hide all keys: run `shardkv ctrl rebuild`",
     "restore": "the restore of this cluster is not finished: run `shardkv restore` again with the same backup",
 }
-"""The advice to the operator for each result of `pending_work`."""
+"""The advice to the operator for each result of `awaited_rebuild_or_restore`."""
 
 _RENEWED_MARK_MODULUS = 1 << 32
 _RENEWED_INCARNATION_MARK = 0x72656E77
@@ -71,12 +71,12 @@ def pack_restoring(source: str, gids: Collection[int]) -> bytes:
 def unpack_restoring(value: bytes | None) -> tuple[str, list[int]]:
     """Decode the record `restoring`. A missing one gives "" and no groups. Raises `CodecError` if it is malformed."""
     source, gids = ("", []) if value is None else unpack_record(value, 2)
-    if type(source) is not str or any(type(gid) is not int for gid in array(gids)):
+    if type(source) is not str or any(type(gid) is not int for gid in checked_array(gids)):
         raise CodecError(f"not the name of a backup and its groups: {short_repr([source, gids])}")
     return source, gids
 
 
-def pending_work(renewed: bool, epoch: int, restoring: bytes | None) -> str:
+def awaited_rebuild_or_restore(renewed: bool, epoch: int, restoring: bytes | None) -> str:
     """Return what controllers without a configuration must wait for, or "" if the cluster is new.
 
     That is "restore" if the record `restoring` exists. It is "rebuild" if they were `renewed`, or if a rebuild has begun
@@ -140,7 +140,7 @@ async def require_unused_groups(
     """Raise `Refused` if the first configuration would hide shards of an earlier one. Call this before the post.
 
     `groups` are clients of the groups that are to join. `used_groups` are the groups whose peers have reported that they
-    held shards. A joining group that does not answer passes here, and `wait_for_groups` checks it later.
+    held shards. A joining group that does not answer passes here, and `wait_until_groups_shown_unused` checks it later.
     """
     old = set(used_groups) - config.groups.keys()
 
@@ -160,7 +160,9 @@ async def require_unused_groups(
         raise Refused(f"group {min(old)} has had shards: {UNFINISHED_COPY_ADVICE}. Otherwise {REBUILD_ADVICE}")
 
 
-async def wait_for_groups(config: ShardConfig, groups: Sequence[ShardGroup], report: ReportStep) -> None:
+async def wait_until_groups_shown_unused(
+    config: ShardConfig, groups: Sequence[ShardGroup], report: MoveStepReporter
+) -> None:
     """Wait until each group of the first configuration has shown that it holds no shards of an earlier one.
 
     Call this before any shard is created. `report` is told which groups are being waited for.

@@ -18,7 +18,7 @@ MAX_YIELD_TO_FROZEN_S = 1.0
 """The longest pause per page with which a live copy lets frozen shards go first. Its own writes pile up meanwhile."""
 
 
-class FreezeLimit:
+class FrozenBytesLimit:
     """The frozen bytes at each group. In all methods, `gids` are a shard's source and target, and `size` its bytes."""
 
     def __init__(self) -> None:

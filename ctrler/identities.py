@@ -9,8 +9,8 @@ group's addresses.
   the configuration gives it. A group keeps its first identity forever, so the step can be repeated, even by rebuilt
   controllers.
 * Anybody may report addresses under a number that is not a member's. So a join, a rebuild or a recovery first removes
-  the stored peers that are not of the group which it names (`foreign_peers`). That needs an answer from a named peer.
-  `shardkv.ctrler.rebuild_peers` decides which peers a rebuild names.
+  the stored peers that are not of the group which it names (`peers_of_another_group`). That needs an answer from a
+  named peer. `shardkv.ctrler.rebuild_peers` decides which peers a rebuild names.
 * New addresses of a member are accepted only if a peer at one of them shows the member's identity. If the member has
   none yet, as just after its join, the group at the known addresses is given one first. Until then, a second group that
   reports under this number can still take the joining group's place, if that one does not answer. This is safe, because
@@ -36,7 +36,7 @@ from shardkv.ctrler.fan_out import for_all
 from shardkv.ctrler.groups import GROUP_CALL_TIMEOUT_S, ShardGroup
 from shardkv.errors import Refused, Unavailable
 from shardkv.peer.members import decode_members
-from shardkv.places import split_name
+from shardkv.places import parse_peer_name
 from shardkv.raftlog.codec import CodecError
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Method
@@ -103,7 +103,7 @@ async def group_views(addresses: Iterable[str], peer_at: Callable[[str], ShardGr
     return views
 
 
-async def foreign_peers(
+async def peers_of_another_group(
     known: Mapping[str, str], named: Collection[str], peer_at: Callable[[str], ShardGroup]
 ) -> set[str]:
     """Return the names in `known`, {peer name: address}, that are not of the same group as the peers at `named`.
@@ -124,7 +124,7 @@ async def foreign_peers(
         if view.identity == 0 and any(other.identity for other in own):
             return True  # if it merely lagged, it would share an address with the group
         # Only its number is left to judge by. The group may know it under another address.
-        parts = split_name(name)
+        parts = parse_peer_name(name)
         return bool(members) and parts is not None and parts[1] not in members
 
     return {name for name, address in unnamed.items() if is_foreign(name, views[address])}

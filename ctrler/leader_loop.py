@@ -15,7 +15,7 @@ import trio
 
 from shardkv.ctrler.change_queue import ChangeQueue, QueuedChange
 from shardkv.ctrler.controller import Controller
-from shardkv.ctrler.fan_out import with_each
+from shardkv.ctrler.fan_out import for_all_groups_joining_errors
 from shardkv.ctrler.groups import GROUP_CALL_TIMEOUT_S
 from shardkv.ctrler.move_types import UnexpectedReply
 from shardkv.ctrler.rebuild import Rebuild
@@ -30,14 +30,14 @@ from shardkv.ctrler.request_types import (
     Recover,
     Upgrade,
 )
-from shardkv.ctrler.upgrade import GROUP_UPGRADE_TIMEOUT_S, raise_cluster
-from shardkv.errors import KvError, NoKey, Refused, leaves
+from shardkv.ctrler.upgrade import GROUP_UPGRADE_TIMEOUT_S, raise_cluster_level
+from shardkv.errors import KvError, NoKey, Refused, flatten_exception_group
 from shardkv.failures import FailureLogger, log_or_reraise
 from shardkv.peer.calls import Call
 from shardkv.raftlog.codec import CodecError
-from shardkv.raftlog.levels import Level
+from shardkv.raftlog.levels import FeatureLevelControl
 from shardkv.wire.codes import Code, bad_request, error
-from shardkv.wire.replies import decode_reply, number_of, reason_of
+from shardkv.wire.replies import decode_reply, reason_of, version_number_of
 
 CLEANUP_RETRY_S = 2.0
 """The first pause before an incomplete cleanup is tried again."""
@@ -61,7 +61,7 @@ class LeaderLoop:
     def __init__(
         self,
         controller: Controller,
-        level: Level,
+        level: FeatureLevelControl,
         *,
         used_groups: dict[int, dict[str, str]],
         callers: dict[int, list[str]],
@@ -126,15 +126,15 @@ class LeaderLoop:
         try:
             replies.append(await work())
         except* CodecError as problems:
-            replies.append(bad_request(leaves(problems)[0]))
+            replies.append(bad_request(flatten_exception_group(problems)[0]))
         except* Refused as refusals:
-            replies.append(error(Code.REFUSED, str(leaves(refusals)[0])))
+            replies.append(error(Code.REFUSED, str(flatten_exception_group(refusals)[0])))
         except* NoKey:
             # For example, a query names a configuration that the history lacks.
             replies.append(error(Code.NO_KEY))
         except* (KvError, UnexpectedReply) as others:
             # The work may be partly done, and a repeat continues it.
-            replies.append(error(Code.MAYBE, str(leaves(others)[0])))
+            replies.append(error(Code.MAYBE, str(flatten_exception_group(others)[0])))
         except* Exception as bugs:  # noqa: BLE001  # tidy: `log_or_reraise` raises those that must end the peer
             # A bug goes first, so that no expected error hides it.
             if isinstance(what, str):
@@ -179,7 +179,7 @@ class LeaderLoop:
                 last_logged = reason_of(reply)
                 self._on_event({"event": "trouble", "text": f"controller: {last_logged}"})
             await trio.sleep(CLEANUP_RETRY_S / 4)
-        return number_of(reply)
+        return version_number_of(reply)
 
     async def _with_cleanup(self, work: Callable[[], Any], what: Call | str) -> list[Any]:
         """Run `work` as `guarded` does, and keep cleaning up meanwhile.
@@ -210,7 +210,7 @@ class LeaderLoop:
         A group usually gets it with its first shard, so this is needed only after an upgrade, a rebuild or a restore.
         """
         if gids := await self.controller.directory.groups_without_identity():
-            await with_each(gids, lambda gid: self.controller.directory.identify(gid, deadline_s))
+            await for_all_groups_joining_errors(gids, lambda gid: self.controller.directory.identify(gid, deadline_s))
         return [int(Code.OK)]
 
     async def _clean(self, current: int | None) -> list[Any]:
@@ -230,7 +230,9 @@ class LeaderLoop:
             self.finish_queued(queued, reply)
         sent = decode_reply(reply, 1)
         if sent.code is Code.OK:  # the client does not wait for the cleanup
-            await self.guarded(partial(self.controller.cleaner.clean, number_of(sent), after_change=True), _CLEANUP_JOB)
+            await self.guarded(
+                partial(self.controller.cleaner.clean, version_number_of(sent), after_change=True), _CLEANUP_JOB
+            )
         return sent.code is not Code.MAYBE
 
     async def _carry_out(self, request: ChangeRequest) -> list[Any]:
@@ -247,7 +249,7 @@ class LeaderLoop:
                 num = await controller.move(shard, gid, request_id)
             case Upgrade(level=level):
                 current = (await controller.init_controller()).current
-                await raise_cluster(self._level, await controller.directory.groups(current), level)
+                await raise_cluster_level(self._level, await controller.directory.groups(current), level)
                 return [*await self._identify(GROUP_UPGRADE_TIMEOUT_S), current.num]
             case RebuildConfig(request_id, named, lost):
                 rebuild = Rebuild(controller, named, self._used_groups, lost, self._level, self._callers)

@@ -86,12 +86,12 @@ from shardkv.ctrler.request_types import (
 )
 from shardkv.errors import Refused
 from shardkv.peer.tokens import checked_grant
-from shardkv.raftlog.codec import CodecError, array, short_repr
+from shardkv.raftlog.codec import CodecError, checked_array, short_repr
 from shardkv.raftlog.net.access import Role
 from shardkv.wire.limits import checked_int, checked_level, checked_shard
 from shardkv.wire.methods import METHODS as GROUP_METHODS
 from shardkv.wire.methods import (
-    Arguments,
+    ArgumentsChecker,
     Dispatch,
     Methods,
     MethodSpec,
@@ -103,7 +103,7 @@ from shardkv.wire.methods import (
 from shardkv.wire.protocol import number, optional
 
 
-class Control(IntEnum):
+class ControllerMethod(IntEnum):
     """The numbers of the controllers' methods on the network."""
 
     QUERY = QUERY_METHOD
@@ -149,9 +149,9 @@ def checked_groups(value: Any) -> dict[int, tuple[str, ...]]:
     Raises `CodecError` if the list is malformed or empty, or if a group has no address or too many.
     """
     groups: dict[int, tuple[str, ...]] = {}
-    for item in array(value):
-        gid, addresses = array(item, 2)
-        servers = tuple(array(addresses))
+    for item in checked_array(value):
+        gid, addresses = checked_array(item, 2)
+        servers = tuple(checked_array(addresses))
         if not 0 < len(servers) <= MAX_SERVERS or any(type(a) is not str or len(a) > MAX_NAME_BYTES for a in servers):
             raise CodecError(f"group {gid!r:.20} needs 1..{MAX_SERVERS} addresses, not {short_repr(addresses)}")
         groups[checked_gid(gid)] = servers
@@ -162,7 +162,7 @@ def checked_groups(value: Any) -> dict[int, tuple[str, ...]]:
 
 def checked_gids(value: Any) -> list[int]:
     """Return `value` as a list of group numbers. Raises `CodecError` if the list is empty or has an invalid number."""
-    gids = [checked_gid(gid) for gid in array(value)]
+    gids = [checked_gid(gid) for gid in checked_array(value)]
     if not gids:
         raise CodecError("no group is named")
     return gids
@@ -195,36 +195,38 @@ def checked_text(value: Any) -> str:
 
 def checked_recovery_request(value: Any) -> RecoveryRequest:
     """Decode a recovery request from an array. Raises `CodecError` if it is malformed or its id is empty."""
-    request, lost, targets, sources, empty = array(value, 5)
+    request, lost, targets, sources, empty = checked_array(value, 5)
     if not checked_request(request) or type(empty) is not bool:
         raise CodecError(f"not the request of a recovery: {short_repr(value)}")
-    pairs = (array(pair, 2) for pair in array(sources))
+    pairs = (checked_array(pair, 2) for pair in checked_array(sources))
     named = tuple((checked_request(digest), checked_text(name)) for digest, name in pairs)
-    return RecoveryRequest(request, tuple(checked_gids(lost)), tuple(map(checked_gid, array(targets))), named, empty)
+    return RecoveryRequest(
+        request, tuple(checked_gids(lost)), tuple(map(checked_gid, checked_array(targets))), named, empty
+    )
 
 
 def _retire_fields(args: list[Any]) -> list[Any]:
     """Check RETIRE's arguments, and return the fields of `RetireGroups`. Earlier releases omit the last one."""
-    gids, arrived, *asked = array(args, 3 if args[2:] else 2)
+    gids, arrived, *asked = checked_array(args, 3 if args[2:] else 2)
     return [checked_gids(gids), checked_moves(arrived), checked_recovery_request(asked[0]) if asked else None]
 
 
 def checked_peers(value: Any) -> dict[int, dict[str, str]]:
     """Decode `[[gid, {peer name: address}], ...]`, which may be empty. Raises `CodecError` if it is malformed."""
-    pairs = (array(pair, 2) for pair in array(value))
+    pairs = (checked_array(pair, 2) for pair in checked_array(value))
     return {checked_gid(gid): checked_names(names) for gid, names in pairs}
 
 
 def checked_moves(value: Any) -> frozenset[tuple[int, int]]:
     """Decode `[[shard, number of the change that moved it], ...]`. Raises `CodecError` if it is malformed."""
-    pairs = (array(pair, 2) for pair in array(value))
+    pairs = (checked_array(pair, 2) for pair in checked_array(value))
     return frozenset((checked_shard(shard), checked_int(num, 1, MAX_CONFIG_NUM, "a number")) for shard, num in pairs)
 
 
 def _recover_fields(args: list[Any]) -> list[Any]:
     """Check RECOVER's arguments, and return the fields of `Recover`."""
-    request, lost, peers, highest, held, text = array(args, 6)
-    pairs = (array(pair, 2) for pair in array(held))
+    request, lost, peers, highest, held, text = checked_array(args, 6)
+    pairs = (checked_array(pair, 2) for pair in checked_array(held))
     owners = {checked_shard(shard): checked_gid(gid) for shard, gid in pairs}
     highest = checked_int(highest, 0, MAX_CONFIG_NUM, "a number")
     order = RecoveryOrder(
@@ -240,7 +242,7 @@ def _standing_fields(args: list[Any]) -> list[Any]:
     conclude that the controllers run an earlier release.
     """
     try:
-        gid, names = array(args, 2)
+        gid, names = checked_array(args, 2)
         is_shard_group = checked_int(gid, 0, MAX_GID, "a group") != 0
         return [gid, checked_names(names) if is_shard_group and names is not None else None]
     except CodecError as problem:
@@ -257,7 +259,7 @@ def _token_name(value: Any) -> str:
     return value
 
 
-def _method_row(role: Role, kind: Callable[..., ChangeRequest | DirectRequest], fields: Arguments) -> MethodSpec:
+def _method_row(role: Role, kind: Callable[..., ChangeRequest | DirectRequest], fields: ArgumentsChecker) -> MethodSpec:
     """Make a row of `METHODS` for callers with at least this `role`.
 
     `fields` checks the arguments from the network. Its values become a tuple of type `kind`, the handler's only argument.
@@ -275,38 +277,44 @@ METHODS: Methods = {
         method: row if row.way in (Dispatch.PEER, Dispatch.MEMBERS) else row._replace(role=Role.PEER)
         for method, row in GROUP_METHODS.items()
     },
-    Control.QUERY: _method_row(Role.READ, Query, positional_args(optional(_check_config_number))),
-    Control.STATUS: _method_row(Role.READ, GetStatus, positional_args()),
-    Control.HISTORY: _method_row(
+    ControllerMethod.QUERY: _method_row(Role.READ, Query, positional_args(optional(_check_config_number))),
+    ControllerMethod.STATUS: _method_row(Role.READ, GetStatus, positional_args()),
+    ControllerMethod.HISTORY: _method_row(
         Role.READ, GetHistory, positional_args(_check_config_number, optional(_check_config_number))
     ),
-    Control.REQUEST: _method_row(Role.READ, GetRequestState, positional_args(checked_request)),
-    Control.REPAIRS: _method_row(Role.READ, ListRepairs, ignore_args),
-    Control.OVERVIEW: _method_row(Role.READ, GetOverview, positional_args()),
-    Control.CANCEL: _method_row(
+    ControllerMethod.REQUEST: _method_row(Role.READ, GetRequestState, positional_args(checked_request)),
+    ControllerMethod.REPAIRS: _method_row(Role.READ, ListRepairs, ignore_args),
+    ControllerMethod.OVERVIEW: _method_row(Role.READ, GetOverview, positional_args()),
+    ControllerMethod.CANCEL: _method_row(
         Role.ADMIN, CancelChange, positional_args(_checked_cancel_target, lambda accept_loss: accept_loss is True)
     ),
-    Control.FORGET: _method_row(Role.ADMIN, ForgetGroup, positional_args(checked_gid)),
-    Control.TOKENS: _method_row(Role.ADMIN, ListTokens, ignore_args),
-    Control.GRANT: _method_row(Role.ADMIN, GrantToken, lambda args: [checked_grant([*array(args, 3), 0])]),
-    Control.WITHDRAW: _method_row(Role.ADMIN, WithdrawToken, positional_args(_token_name)),
-    Control.RETIRE: _method_row(Role.ADMIN, RetireGroups, _retire_fields),
-    Control.PASS_ON: _method_row(Role.ADMIN, PassOn, positional_args(checked_gid, of_type(bytes, "a command"))),
-    Control.REPORT: _method_row(Role.PEER, ReportAddresses, positional_args(checked_gid, checked_names)),
-    Control.MEMBERS: _method_row(
+    ControllerMethod.FORGET: _method_row(Role.ADMIN, ForgetGroup, positional_args(checked_gid)),
+    ControllerMethod.TOKENS: _method_row(Role.ADMIN, ListTokens, ignore_args),
+    ControllerMethod.GRANT: _method_row(
+        Role.ADMIN, GrantToken, lambda args: [checked_grant([*checked_array(args, 3), 0])]
+    ),
+    ControllerMethod.WITHDRAW: _method_row(Role.ADMIN, WithdrawToken, positional_args(_token_name)),
+    ControllerMethod.RETIRE: _method_row(Role.ADMIN, RetireGroups, _retire_fields),
+    ControllerMethod.PASS_ON: _method_row(
+        Role.ADMIN, PassOn, positional_args(checked_gid, of_type(bytes, "a command"))
+    ),
+    ControllerMethod.REPORT: _method_row(Role.PEER, ReportAddresses, positional_args(checked_gid, checked_names)),
+    ControllerMethod.MEMBERS: _method_row(
         Role.PEER,
         ReportMembers,
         positional_args(checked_gid, checked_names, list_of(_check_peer_number), _check_peer_number),
     ),
-    Control.STANDING: _method_row(Role.PEER, GetStanding, _standing_fields),
-    Control.INIT: _method_row(Role.ADMIN, Init, positional_args(checked_request, checked_groups)),
-    Control.JOIN: _method_row(Role.ADMIN, Join, positional_args(checked_request, checked_groups)),
-    Control.LEAVE: _method_row(Role.ADMIN, Leave, positional_args(checked_request, checked_gids)),
-    Control.MOVE: _method_row(Role.ADMIN, MoveShard, positional_args(checked_request, checked_shard, checked_gid)),
-    Control.UPGRADE: _method_row(Role.ADMIN, Upgrade, positional_args(checked_request, checked_level)),
-    Control.REBUILD: _method_row(
+    ControllerMethod.STANDING: _method_row(Role.PEER, GetStanding, _standing_fields),
+    ControllerMethod.INIT: _method_row(Role.ADMIN, Init, positional_args(checked_request, checked_groups)),
+    ControllerMethod.JOIN: _method_row(Role.ADMIN, Join, positional_args(checked_request, checked_groups)),
+    ControllerMethod.LEAVE: _method_row(Role.ADMIN, Leave, positional_args(checked_request, checked_gids)),
+    ControllerMethod.MOVE: _method_row(
+        Role.ADMIN, MoveShard, positional_args(checked_request, checked_shard, checked_gid)
+    ),
+    ControllerMethod.UPGRADE: _method_row(Role.ADMIN, Upgrade, positional_args(checked_request, checked_level)),
+    ControllerMethod.REBUILD: _method_row(
         Role.ADMIN, RebuildConfig, positional_args(checked_request, checked_peers, list_of(checked_gid))
     ),
-    Control.RECOVER: _method_row(Role.ADMIN, Recover, _recover_fields),
+    ControllerMethod.RECOVER: _method_row(Role.ADMIN, Recover, _recover_fields),
 }
 """The methods of a controller peer: the role that each needs, how it is served, and its checks (`shardkv.wire.methods`)."""

@@ -4,7 +4,7 @@ docs/internals/protocol.md lists the commands.
 
 **The rule**: each step has the number of the change, and may be repeated by several controllers at the same time. If
 a group does not answer, the controller tries again for as long as it takes. In between it reads the change from the
-store again (`StoredChange.check`), in case another controller has finished or cancelled it.
+store again (`RunningChangeRecord.check`), in case another controller has finished or cancelled it.
 
 **A shard moves only between groups of the same feature level.** The commands name the cluster's level, and a group at
 another level refuses them. If its level is lower, the controller then raises it (`shardkv.ctrler.upgrade`).
@@ -30,9 +30,9 @@ from shardkv.ctrler.move_types import (
     ChangeOver,
     Move,
     MoveStep,
-    ReportStep,
+    MoveStepReporter,
+    RunningChangeRecord,
     SourceEmptied,
-    StoredChange,
     UnexpectedReply,
 )
 from shardkv.ctrler.upgrade import upgrade_refusal
@@ -60,13 +60,13 @@ from shardkv.wire.replies import (
     OK_FIELD_COUNT_BY_METHOD,
     Reply,
     ShardPage,
+    copy_resume_position_of,
     decode_reply,
     live_page_of,
-    ok_fields,
-    position_of,
+    ok_field_count,
     reason_of,
     shard_page_of,
-    size_of,
+    shard_size_of,
     summary_of,
 )
 from shardkv.wire.shard_copy import Summary
@@ -126,8 +126,8 @@ class MoveCalls:
         *,
         num: int,
         level: int,
-        stored: StoredChange,
-        report_step: ReportStep,
+        stored: RunningChangeRecord,
+        report_step: MoveStepReporter,
         now: Callable[[], float],
     ) -> None:
         self.shard, self._source, self._target = move
@@ -162,7 +162,7 @@ class MoveCalls:
     async def track_changes(self) -> tuple[int, int]:
         """Tell the source to track which keys change. Return the shard's number of keys and its bytes."""
         return self._decode_source_reply(
-            size_of, await self.command(self.source, "note", Note(self.shard, self._num)), "note"
+            shard_size_of, await self.command(self.source, "note", Note(self.shard, self._num)), "note"
         )
 
     async def read_live(self, after: bytes, window: Window, rows_first: bool) -> ShardPage:
@@ -197,7 +197,7 @@ class MoveCalls:
             chunk = LiveChunk(self.shard, self._num, after, page.last, page.patches, page.entries)
         reply = await self.command(self.target, "copy", chunk)
         if reply.code is Code.OK and page.patches is not None:
-            return PageReply(page.last, self._decode(size_of, reply, self.target, "copy")[1], bool(reply.tick))
+            return PageReply(page.last, self._decode(shard_size_of, reply, self.target, "copy")[1], bool(reply.tick))
         return PageReply(self._decode_position(reply, "copy"), None, bool(reply.tick))
 
     async def install(self, summary: Summary) -> bytes | None:
@@ -294,7 +294,7 @@ class MoveCalls:
             return group.command(encode_command(self._with_time_since_freeze(command)), **timeouts)
 
         self.report_waiting(group, step)
-        return await self._retry_until_answered(group, step, ask, ok_fields(command))
+        return await self._retry_until_answered(group, step, ask, ok_field_count(command))
 
     def _with_time_since_freeze(self, command: Handover | DeleteShard | Keep) -> Handover | DeleteShard | Keep:
         """Add the time since the freeze to an INSTALL, so that keys keep ageing. Return other commands unchanged."""
@@ -338,7 +338,7 @@ class MoveCalls:
             await trio.sleep(NO_SPACE_RETRY_S)
 
     async def _check_progress(self, group: ShardGroup, step: str, began: float, why: str = "did not answer") -> None:
-        """Return if it is still worth waiting for a step since `began`. Otherwise raise as `StoredChange.check` does.
+        """Return if it is still worth waiting for a step since `began`. Otherwise raise as `RunningChangeRecord.check` does.
 
         If the target holds up a frozen or partly copied shard for `SILENT_TARGET_TIMEOUT_S`, cancel the change; `why`
         says what the target did. But if it may already serve the shard, only ask the operator, through the status, to
@@ -370,7 +370,7 @@ class MoveCalls:
             return None
         if reply.code not in (Code.OK, Code.RESUME):
             raise self._unexpected_reply_error(self.target, step, reply)
-        return self._decode(position_of, reply, self.target, step)
+        return self._decode(copy_resume_position_of, reply, self.target, step)
 
     def _decode_source_reply(self, decode: Callable[[Reply], T], reply: Reply, step: str) -> T:
         if reply.code is Code.GONE:

@@ -34,11 +34,11 @@ class MoveStep:
     no_space: bool = False
 
 
-ReportStep = Callable[[MoveStep | None, int], None]
+MoveStepReporter = Callable[[MoveStep | None, int], None]
 """A function that gets the step that a shard waits for (None if it waits for no group), and the shard's number."""
 
 
-class StoredChange(Protocol):
+class RunningChangeRecord(Protocol):
     """The moves' access to the record `next`, from which they learn that their change was cancelled or has ended."""
 
     async def check(self, group: ShardGroup) -> None:

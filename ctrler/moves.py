@@ -8,7 +8,7 @@ the change is cancelled.
 **If the change is cancelled**, a shard stays at its source only if the target certainly does not serve it. That is
 known in these cases:
 
-* No INSTALL was sent. A controller records this in the store before it sends one (`StoredChange.record_install`).
+* No INSTALL was sent. A controller records this in the store before it sends one (`RunningChangeRecord.record_install`).
 * The target has accepted a delete with the change's number. After this it refuses the INSTALL.
 * The target does not answer, and an operator accepts that writes there are lost.
 
@@ -23,11 +23,11 @@ from math import inf
 
 import trio
 
-from shardkv.ctrler.config_store import Cancel, Change
+from shardkv.ctrler.config_store import CancelMode, Change
 from shardkv.ctrler.copier import Copier, ShardStatusGetter
 from shardkv.ctrler.copy_progress import CopyProgress
 from shardkv.ctrler.move_calls import CopyRefused, MoveCalls
-from shardkv.ctrler.move_types import Move, ReportStep, StoredChange, UnexpectedReply
+from shardkv.ctrler.move_types import Move, MoveStepReporter, RunningChangeRecord, UnexpectedReply
 from shardkv.raftlog.types import HIGHEST_LEVEL
 from shardkv.wire.limits import MAX_PAGE_BYTES
 from shardkv.wire.shard_copy import summary_without_source
@@ -35,7 +35,7 @@ from shardkv.wire.shard_copy import summary_without_source
 KEEP_SHARD_TIMEOUT_S = 5.0
 """How long to wait for a source to confirm that it keeps a shard. After that the change ends without its answer, and
 the cleanup tells it later."""
-ACCEPT_LOSS_TIMEOUT_S = 5.0
+TARGET_WAIT_AFTER_LOSSY_CANCEL_S = 5.0
 """How long to wait for a target after a cancel that accepts data loss. It applies once per group, not to each shard."""
 PARTIAL_COPY_POLL_S = 1.0
 """The interval of probes for a shard of the first configuration that `shardkv up --from` has partly copied."""
@@ -53,8 +53,8 @@ class Mover:
     def __init__(
         self,
         change: Change,
-        stored: StoredChange,
-        report_step: ReportStep,
+        stored: RunningChangeRecord,
+        report_step: MoveStepReporter,
         now: Callable[[], float],
         page_bytes: int = MAX_PAGE_BYTES,
         level: int = HIGHEST_LEVEL,
@@ -74,7 +74,8 @@ class Mover:
         self._probed: dict[int, bytes | None] = {}
         """The answers that `probe` got from `MoveCalls.probe`, by shard, so that `move` need not ask again."""
         self._lost: set[int] = set()
-        """The targets that have not answered for `ACCEPT_LOSS_TIMEOUT_S`. They are not asked again for their other shards."""
+        """The targets that have not answered for `TARGET_WAIT_AFTER_LOSSY_CANCEL_S`. They are not asked again for their
+        other shards."""
 
     async def move(self, move: Move) -> bool:
         """Move or create one shard. Return False only if it stays, because it holds keys and would get no owner."""
@@ -150,7 +151,9 @@ class Mover:
         if move.shard in self._change.installs:
             withdrawn = None
             if move.target.gid not in self._lost:
-                with trio.move_on_after(ACCEPT_LOSS_TIMEOUT_S if self._change.cancelled is Cancel.ACCEPT_LOSS else inf):
+                with trio.move_on_after(
+                    TARGET_WAIT_AFTER_LOSSY_CANCEL_S if self._change.cancelled is CancelMode.ACCEPT_LOSS else inf
+                ):
                     withdrawn = await calls.withdraw()
             if withdrawn is None:
                 self._lost.add(move.target.gid)
@@ -171,7 +174,7 @@ class Mover:
         calls = self._new_calls(move, lambda: False)
         try:
             with trio.move_on_after(KEEP_SHARD_TIMEOUT_S):
-                return await calls.keep(may_refuse=self._change.cancelled is Cancel.ACCEPT_LOSS)
+                return await calls.keep(may_refuse=self._change.cancelled is CancelMode.ACCEPT_LOSS)
             return False
         finally:
             calls.clear_waiting()

@@ -12,12 +12,12 @@ from shardkv.client.group_caller import GroupCaller
 from shardkv.ctrler.first_change import is_renewed
 from shardkv.ctrler.methods import METHODS
 from shardkv.ctrler.service import ControllerService, describe_configuration
-from shardkv.ctrler.start_config import config_after
+from shardkv.ctrler.start_config import config_nums_after_replay
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.peer.hardware import Hardware
 from shardkv.peer.host import host
 from shardkv.peer.kvsrv_replica import KvsrvReplica, create_kvsrv
-from shardkv.peer.raft_replica import RaftReplica, create_peer, run_replicas
+from shardkv.peer.raft_replica import RaftReplica, create_peer_directory, run_replica_with_restarts
 from shardkv.peer.replica import Event, Replica, wall_ms
 from shardkv.peer.server import GroupServer
 from shardkv.peer.settings import PeerSettings
@@ -25,7 +25,9 @@ from shardkv.raftlog.net.base import RpcClient
 from shardkv.raftlog.types import LogId
 
 
-def create_controller(settings: PeerSettings, recover_to: LogId | None = None, *, forming: bool = False) -> None:
+def create_controller_directory(
+    settings: PeerSettings, recover_to: LogId | None = None, *, forming: bool = False
+) -> None:
     """Create the data directory of a new controller peer. Raises `CannotOpen` if it exists already.
 
     By default the peer can vote at once, which is only safe if its whole group is created together. With `forming`, it
@@ -36,10 +38,10 @@ def create_controller(settings: PeerSettings, recover_to: LogId | None = None, *
     if settings.is_kvsrv:
         create_kvsrv(settings, KvMachine())
     else:
-        create_peer(settings, KvMachine(), recover_to, forming=forming)
+        create_peer_directory(settings, KvMachine(), recover_to, forming=forming)
 
 
-def group_clients(rpc: RpcClient) -> Callable[[int, tuple[str, ...]], GroupCaller]:
+def caching_group_client_factory(rpc: RpcClient) -> Callable[[int, tuple[str, ...]], GroupCaller]:
     """Return a `GroupClientFactory` that reuses its clients, so that each remembers which peer leads its group."""
     known: dict[tuple[int, tuple[str, ...]], GroupCaller] = {}
     rng = SystemRandom()
@@ -62,7 +64,7 @@ async def run_controller(
         return ControllerService(
             replica.node,
             replica.machine,
-            group_clients(replica.rpc),
+            caching_group_client_factory(replica.rpc),
             server.not_leader,
             nonce=SystemRandom().randbytes(12),
             shards=settings.shards,
@@ -75,8 +77,12 @@ async def run_controller(
             replica=replica,
         )
 
-    kind = KvsrvReplica if settings.is_kvsrv else partial(RaftReplica, hardware=hardware, config_after=config_after)
-    await run_replicas(
+    kind = (
+        KvsrvReplica
+        if settings.is_kvsrv
+        else partial(RaftReplica, hardware=hardware, config_after=config_nums_after_replay)
+    )
+    await run_replica_with_restarts(
         lambda **after: kind(
             settings, KvMachine(), on_event, partial(describe_configuration, shards=settings.shards), **after
         ),

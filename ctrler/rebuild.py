@@ -26,25 +26,25 @@ from shardkv.config import NO_OWNER_GID, ShardConfig
 from shardkv.ctrler.api import Repair
 from shardkv.ctrler.config_store import CleanupTask
 from shardkv.ctrler.controller import Controller
-from shardkv.ctrler.fan_out import for_all, in_batches, with_each
-from shardkv.ctrler.first_change import PENDING_WORK_TEXT
+from shardkv.ctrler.fan_out import for_all, for_all_groups_joining_errors, in_batches
+from shardkv.ctrler.first_change import REBUILD_OR_RESTORE_ADVICE
 from shardkv.ctrler.groups import GroupInEpoch, ShardGroup
 from shardkv.ctrler.rebuild_peers import RebuildPeers
 from shardkv.ctrler.records import ConfigState
 from shardkv.ctrler.refusals import format_no_answer
 from shardkv.ctrler.repairs import CONFIG_NUMBER_MARGIN, REBUILD_KIND
 from shardkv.ctrler.request_types import Addresses
-from shardkv.ctrler.upgrade import raise_cluster, raise_group
+from shardkv.ctrler.upgrade import raise_cluster_level, raise_group_level
 from shardkv.errors import Refused, Unavailable
 from shardkv.machine.shards import State
 from shardkv.places import peer_name
 from shardkv.raftlog import features
-from shardkv.raftlog.levels import Level
+from shardkv.raftlog.levels import FeatureLevelControl
 from shardkv.raftlog.net.base import was_turned_away
 from shardkv.shell import command
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import ListShards, Method, encode_command
-from shardkv.wire.replies import Holding, Holdings, decode_reply, holdings_of, level_in, ok_fields, reason_of
+from shardkv.wire.replies import Holding, Holdings, decode_reply, holdings_of, level_in, ok_field_count, reason_of
 
 REPAIR_CALL_TIMEOUT_S = 10.0
 """How long a rebuild or a recovery waits for each answer of a group."""
@@ -75,7 +75,7 @@ def format_numbers(word: str, numbers: Collection[int]) -> str:
     return f"{noun} {', '.join(map(str, ordered[:20]))}{more}"
 
 
-def require_repair_level(level: int, what: str) -> None:
+def require_feature_level_for_repair(level: int, what: str) -> None:
     """Raise `Refused` if `level` is too low for repairs. `what` names the repair, such as "a rebuild"."""
     if level < features.CONTROLLER_REBUILDS:
         raise Refused(
@@ -89,7 +89,7 @@ async def fetch_holdings(group: ShardGroup, deadline_s: float = REPAIR_CALL_TIME
     Raises `Unavailable` if it does not answer, `Refused` if it refuses, and `CodecError` if its reply is malformed.
     """
     command = ListShards()
-    reply = decode_reply(await group.command(encode_command(command), deadline_s=deadline_s), ok_fields(command))
+    reply = decode_reply(await group.command(encode_command(command), deadline_s=deadline_s), ok_field_count(command))
     if reply.code is not Code.OK:
         raise Refused(f"group {group.gid} does not list its shards: {reason_of(reply)}")
     return holdings_of(reply)
@@ -108,7 +108,7 @@ async def has_shards(group: ShardGroup, deadline_s: float = LOST_GROUP_PROBE_TIM
 
 
 @dataclass
-class Decision:
+class OwnershipDecision:
     """The owners that a rebuild has found, and the work that follows from them."""
 
     owners: list[int] = field(default_factory=list)
@@ -123,14 +123,14 @@ class Decision:
 
 def decide_owners(
     shards: int, answers: Mapping[int, Holdings], lost: Collection[int], retired: Collection[int] = ()
-) -> Decision:
+) -> OwnershipDecision:
     """Work out the owner of each of the cluster's `shards` from the groups' `answers`.
 
     A shard whose latest copy may be at a `lost` group is assigned to a lost group, until a recovery. `retired` groups own
     nothing any more. Raises `OwnerUnknown` if a group that was not asked may own a shard, and `Refused` if the groups
     contradict each other.
     """
-    decision = Decision()
+    decision = OwnershipDecision()
     unclear: list[int] = []
     hints: dict[int, tuple[str, ...]] = {}
     by_shard = _records_by_shard(answers)
@@ -202,7 +202,7 @@ def _owner(shard: int, records: Mapping[int, Holding], asked: Collection[int], l
     newest = copies[holder]
     # A frozen record's `gid` is the target of its move. It is NOBODY if the last group was leaving.
     has_target = newest.state == State.FROZEN and newest.gid != NO_OWNER_GID
-    if has_target and _may_have_arrived(holder, records, asked, lost):
+    if has_target and _target_may_have_served(holder, records, asked, lost):
         return None  # the target may have accepted writes that the frozen copy lacks
     return holder
 
@@ -226,7 +226,7 @@ def _newest_holder(shard: int, copies: Mapping[int, Holding]) -> int:
     return holder
 
 
-def _may_have_arrived(
+def _target_may_have_served(
     source: int, records: Mapping[int, Holding], asked: Collection[int], lost: Collection[int]
 ) -> bool:
     """Return whether the target may have served a shard whose newest known copy is frozen at `source`."""
@@ -254,7 +254,7 @@ def _may_have_arrived(
 
 class _Survey(NamedTuple):
     answers: dict[int, Holdings]
-    decision: Decision
+    decision: OwnershipDecision
 
 
 class Rebuild:
@@ -272,7 +272,7 @@ class Rebuild:
         named: Addresses,
         used_groups: Addresses,
         lost: Collection[int],
-        level: Level,
+        level: FeatureLevelControl,
         callers: Mapping[int, Collection[str]] = MappingProxyType({}),
     ) -> None:
         self._controller = controller
@@ -294,7 +294,7 @@ class Rebuild:
         for again.
         """
         controller = self._controller
-        require_repair_level(self._level.committed(), "a rebuild")
+        require_feature_level_for_repair(self._level.committed(), "a rebuild")
         current = (await controller.init_controller()).current
         # A repeated request gets the outcome of the first one.
         if (done := await controller.records.replay(request)) is not None:
@@ -302,7 +302,7 @@ class Rebuild:
         async with controller.records.recording_refusal(request):
             # During an unfinished restore the groups may hold only a part of the backup.
             if await controller.pending_rebuild_or_restore() == "restore":
-                raise Refused(PENDING_WORK_TEXT["restore"])
+                raise Refused(REBUILD_OR_RESTORE_ADVICE["restore"])
             self._require_rebuild_allowed(current)
             survey = await self._survey_in_new_epoch(request, now_ms)
         groups = self._groups()
@@ -318,7 +318,7 @@ class Rebuild:
         self._require_no_stand_in(trial)
         # The new controllers' files may be from before an upgrade. Below their groups' level they could move no shard.
         if self._highest > self._level.committed():
-            await raise_cluster(self._level, [], self._highest)
+            await raise_cluster_level(self._level, [], self._highest)
         seen_epochs = [self._controller.repairs().epoch, *(held.epoch for held in trial.answers.values())]
         epoch = _epoch_after(seen_epochs, now_ms, request)
         await self._controller.change_repairs(lambda repairs: repairs._replace(epoch=epoch))
@@ -383,8 +383,8 @@ class Rebuild:
         self._lost |= self._retired & current.groups.keys()
 
     async def _check_groups(self) -> None:
-        await with_each(list(self._groups()), self._peers.require_one_group)
-        await with_each(sorted(self._lost & self._groups().keys()), self._require_lost)
+        await for_all_groups_joining_errors(list(self._groups()), self._peers.require_one_group)
+        await for_all_groups_joining_errors(sorted(self._lost & self._groups().keys()), self._require_lost)
 
     def _require_no_stand_in(self, survey: _Survey) -> None:
         """Raise `Refused` if shards may look lost only because a group that has left answers for a silent one."""
@@ -423,7 +423,7 @@ class Rebuild:
                 # Without a hint, the owner can only become known if one of its peers calls the controllers.
                 if not unclear.hints and trio.current_time() >= until:
                     # The owner may have called meanwhile, under a number for which another group has answered.
-                    await with_each(list(answers), self._peers.require_one_group)
+                    await for_all_groups_joining_errors(list(answers), self._peers.require_one_group)
                     raise
                 await trio.sleep(0.1)
 
@@ -434,7 +434,7 @@ class Rebuild:
         async def ask(gid: int) -> None:
             group = self._controller.directory.group_at(gid, tuple(groups[gid].values()))
             try:
-                await raise_group(group, self._level.committed(), REPAIR_CALL_TIMEOUT_S)
+                await raise_group_level(group, self._level.committed(), REPAIR_CALL_TIMEOUT_S)
                 level = level_in(await group.call(Method.PEER_INFO, [], deadline_s=REPAIR_CALL_TIMEOUT_S))
                 answers[gid] = await fetch_holdings(GroupInEpoch(group, epoch))
                 # A group that never held a shard may have been created at any level, which says nothing about the
@@ -456,7 +456,7 @@ class Rebuild:
             raise Refused(format_no_answer(format_numbers("group", silent), REPAIR_CALL_TIMEOUT_S, advice))
         return dict(sorted(answers.items()))
 
-    def _description(self, answers: Collection[int], members: Collection[int], decision: Decision) -> str:
+    def _description(self, answers: Collection[int], members: Collection[int], decision: OwnershipDecision) -> str:
         """Describe the rebuild in one line, for the history. `answers` are the groups that listed their shards."""
         parts = [f"rebuilt from {format_numbers('group', answers) if answers else 'no group'}"]
         if decision.undone:

@@ -24,7 +24,7 @@ from shardkv.ctrler.config_store import (
     unpack_change,
     unpack_config,
     unpack_outcome,
-    unpack_past,
+    unpack_past_config,
 )
 from shardkv.errors import Maybe, NoKey, Refused, VersionMismatch
 
@@ -89,7 +89,7 @@ class Records:
         if num == 0:
             return PastConfig(self._initial, b"", 0, 0)
         value, _ = await self.store.get(config_key(num), newest=newest)
-        return unpack_past(value)
+        return unpack_past_config(value)
 
     # --- conditional writes ------------------------------------------------------------------------------------------
 
@@ -138,9 +138,9 @@ class Records:
         return None if value is None else unpack_outcome(value)
 
     async def replay(self, request: bytes) -> int | None:
-        """Answer a repeated request from its stored outcome, as `num_of` does. Return None if it has none."""
+        """Answer a repeated request from its stored outcome, as `config_num_or_raise` does. Return None if it has none."""
         outcome = await self.outcome_of(request)
-        return None if outcome is None else num_of(outcome)
+        return None if outcome is None else config_num_or_raise(outcome)
 
     async def refuse(self, request: bytes, why: str) -> None:
         """Store a refusal, so that no repeat makes a change. Do nothing if the id is empty or has an outcome already."""
@@ -164,7 +164,7 @@ class Records:
             raise
 
 
-def num_of(outcome: ChangeOutcome) -> int:
+def config_num_or_raise(outcome: ChangeOutcome) -> int:
     """Return the number of a successful change. Raises `Refused`, with the stored reason, for any other outcome."""
     if outcome.cancelled:
         raise Refused(outcome.cancelled)

@@ -22,11 +22,16 @@ from shardkv.ctrler.api import RecordedRecovery, Repair
 from shardkv.ctrler.config_store import CleanupTask
 from shardkv.ctrler.controller import Controller
 from shardkv.ctrler.groups import MAX_GROUP_CALL_TIMEOUT_S, ShardGroup
-from shardkv.ctrler.rebuild import REPAIR_CALL_TIMEOUT_S, fetch_holdings, format_numbers, require_repair_level
+from shardkv.ctrler.rebuild import (
+    REPAIR_CALL_TIMEOUT_S,
+    fetch_holdings,
+    format_numbers,
+    require_feature_level_for_repair,
+)
 from shardkv.ctrler.records import ConfigState
 from shardkv.ctrler.repairs import CONFIG_NUMBER_MARGIN, REBUILD_KIND, RECOVERY_KIND, Repairs, skip_versions
 from shardkv.ctrler.request_types import RecoveryOrder, RecoveryRequest
-from shardkv.ctrler.upgrade import raise_group
+from shardkv.ctrler.upgrade import raise_group_level
 from shardkv.errors import Maybe, Refused, Unavailable
 from shardkv.machine.shards import State
 from shardkv.raftlog import features
@@ -36,7 +41,7 @@ from shardkv.wire.protocol import Install, InstallChunk, Keep, ListShards, decod
 from shardkv.wire.replies import decode_reply
 
 
-def require_all_left_out(gids: Collection[int], current: ShardConfig, repairs: Repairs) -> None:
+def require_all_or_no_left_out_groups(gids: Collection[int], current: ShardConfig, repairs: Repairs) -> None:
     """Raise `Refused` unless `gids` has all or none of the members that the last rebuild left out.
 
     A rebuild cannot tell which of them has which shard. So an omitted one might come back, and serve a shard that was
@@ -85,12 +90,12 @@ async def recorded_recoveries(controller: Controller) -> list[RecordedRecovery]:
                 recoveries.append(RecordedRecovery(asked, outcome.num, done))
         elif state.running is not None and state.running.request == asked.id:
             recoveries.append(RecordedRecovery(asked, state.running.config.num, done))
-        elif not _is_overtaken(asked, state, repairs):
+        elif not _is_overtaken_by_other_recovery(asked, state, repairs):
             recoveries.append(RecordedRecovery(asked, 0, done))
     return recoveries
 
 
-def _is_overtaken(unposted: RecoveryRequest, state: ConfigState, repairs: Repairs) -> bool:
+def _is_overtaken_by_other_recovery(unposted: RecoveryRequest, state: ConfigState, repairs: Repairs) -> bool:
     """Return whether another recovery of this request's groups runs, or has already removed them."""
     lost = set(unposted.lost)
     other_nums = {
@@ -115,12 +120,12 @@ async def retire(
     `arrived` has the moves into them that are known to have finished, as (shard, num). `asked` is stored if the `level`
     allows it. Raises `Refused`, for example if a different recovery of one of them was requested first.
     """
-    require_repair_level(level, "a recovery")
+    require_feature_level_for_repair(level, "a recovery")
     current, _ = await controller.current()
     # Number 0 is the empty configuration of new controllers, which do not know what shards the groups had.
     if not current.num:
         raise Refused("these controllers have no configuration: run `shardkv ctrl rebuild` first")
-    require_all_left_out(gids, current, controller.repairs())
+    require_all_or_no_left_out_groups(gids, current, controller.repairs())
     if level < features.STORED_ADMIN_REQUESTS:
         asked = None  # the programs of a lower level could not decode a record with requests
     if asked is not None:
@@ -180,7 +185,7 @@ async def recover(controller: Controller, order: RecoveryOrder, request: bytes, 
             posted = await controller.post_repair(repair, config, request, copied)
     num = await controller.finish_repair(posted)
     if not controller.repairs().left_out.isdisjoint(lost):  # the rebuild has kept frozen copies for this recovery
-        await _delete_frozen(controller, config, copied)
+        await _queue_frozen_copy_cleanup(controller, config, copied)
     return num
 
 
@@ -194,7 +199,7 @@ async def _require_no_other_recovery(controller: Controller, lost: Collection[in
             raise OtherRecovery(other.asked)
 
 
-async def _delete_frozen(controller: Controller, config: ShardConfig, shards: Collection[int]) -> None:
+async def _queue_frozen_copy_cleanup(controller: Controller, config: ShardConfig, shards: Collection[int]) -> None:
     """Add cleanup tasks for the frozen copies that earlier moves have left of these recovered `shards`."""
     tasks: set[CleanupTask] = set()
     for group in await controller.directory.groups(config):
@@ -272,7 +277,7 @@ async def _prepare_target(
     held = {shard for shard, gid in order.held.items() if gid == group.gid}
     try:
         # A new group may begin at a lower level, and groups refuse a move between levels.
-        await raise_group(group, level, REPAIR_CALL_TIMEOUT_S)
+        await raise_group_level(group, level, REPAIR_CALL_TIMEOUT_S)
         if held:
             await _serve_again(controller, group, held, num)
     except Unavailable as silence:
@@ -299,7 +304,7 @@ async def _serve_again(controller: Controller, group: ShardGroup, shards: Collec
             raise Refused(f"group {group.gid} does not keep shard {shard}: {reply.why}")
 
 
-async def pass_on(controller: Controller, gid: int, command: bytes) -> list[Any]:
+async def forward_command_to_group(controller: Controller, gid: int, command: bytes) -> list[Any]:
     """Forward an encoded command of `shardkv recover` to the group `gid`, and return the reply.
 
     The command may list the group's shards, or copy or install a shard that the running recovery gives to this group. Any

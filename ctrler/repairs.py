@@ -25,7 +25,7 @@ from shardkv.ctrler.groups import MAX_GROUP_CALL_TIMEOUT_S, ShardGroup
 from shardkv.ctrler.methods import checked_gid, checked_moves, checked_recovery_request
 from shardkv.ctrler.request_types import RecoveryRequest
 from shardkv.errors import Refused
-from shardkv.raftlog.codec import array, dumps, loads_stored
+from shardkv.raftlog.codec import checked_array, dumps, loads_stored
 from shardkv.shell import command
 from shardkv.wire.codes import Code
 from shardkv.wire.limits import checked_int
@@ -107,13 +107,15 @@ def unpack_repairs(value: bytes | None) -> Repairs:
     """Decode the record `repairs`. A missing one counts as empty. Raises `CodecError` if it is malformed."""
     if value is None:
         return Repairs()
-    epoch, retired, arrived, made, *asked = unpack_record(value, 5 if len(array(loads_stored(value))) == 6 else 4)
+    epoch, retired, arrived, made, *asked = unpack_record(
+        value, 5 if len(checked_array(loads_stored(value))) == 6 else 4
+    )
     return Repairs(
         checked_int(epoch, 0, MAX_EPOCH, "an epoch"),
-        frozenset(map(checked_gid, array(retired))),
+        frozenset(map(checked_gid, checked_array(retired))),
         checked_moves(arrived),
-        tuple(map(checked_repair, array(made))),
-        tuple(map(checked_recovery_request, array(asked[0]))) if asked else (),
+        tuple(map(checked_repair, checked_array(made))),
+        tuple(map(checked_recovery_request, checked_array(asked[0]))) if asked else (),
     )
 
 

@@ -1,11 +1,11 @@
 """A named tuple for each request to the controllers, whose fields explain its arguments.
 
 On the network, the arguments of a request are a CBOR array. The table `METHODS` in `shardkv.ctrler.methods` checks that
-array and builds the tuple, and `shardkv.ctrler.service` answers it. A `ChangeRequest` waits in the leader's queue for its
-turn. A `DirectRequest` does not wait, so it is also answered while a change runs.
+array and builds the tuple, and `shardkv.ctrler.service` answers it. A `ChangeRequest` waits in the leader's queue for
+its turn. A `DirectRequest` does not wait, so it is also answered while a change runs.
 
-To add a request, give it a number in `Control`, a row in `METHODS`, and a tuple in one of the two unions at the end of this
-module. mypy then reports the `match` in `service` or `leader_loop` that lacks its case.
+To add a request, give it a number in `ControllerMethod`, a row in `METHODS`, and a tuple in one of the two unions at
+the end of this module. mypy then reports the `match` in `service` or `leader_loop` that lacks its case.
 """
 
 from __future__ import annotations

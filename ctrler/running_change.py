@@ -16,7 +16,7 @@ from shardkv.errors import Refused
 
 
 class RunningChange:
-    """The `StoredChange` of the change that runs in `state`.
+    """The `RunningChangeRecord` of the change that runs in `state`.
 
     `cancel(reason)` must cancel the change, and may raise `Refused` if it has ended.
     """

@@ -18,7 +18,7 @@ from typing import Any, assert_never
 
 import trio
 
-from shardkv.client.controller_caller import digest_of
+from shardkv.client.controller_caller import hash_addresses
 from shardkv.client.router import Routing, encode_routing
 from shardkv.config import MAX_SERVERS, ShardConfig
 from shardkv.ctrler.api import RequestState
@@ -27,20 +27,20 @@ from shardkv.ctrler.config_store import (
     CURRENT_CONFIG_KEY,
     NEXT_CHANGE_KEY,
     TOKENS_KEY,
-    Cancel,
+    CancelMode,
     LocalStore,
     addresses_key,
+    unpack_addresses_and_identity,
     unpack_change,
     unpack_config,
     unpack_grants,
-    unpack_group,
 )
 from shardkv.ctrler.controller import Controller, NotRunning
 from shardkv.ctrler.copy_progress import Phase
 from shardkv.ctrler.directory import GroupClientFactory
-from shardkv.ctrler.first_change import PENDING_WORK_TEXT, RESTORE_IN_PROGRESS_KEY, unpack_restoring
+from shardkv.ctrler.first_change import REBUILD_OR_RESTORE_ADVICE, RESTORE_IN_PROGRESS_KEY, unpack_restoring
 from shardkv.ctrler.leader_loop import LEADER_REPLACED_TEXT, LeaderLoop
-from shardkv.ctrler.recovery import pass_on, recorded_recoveries, retire
+from shardkv.ctrler.recovery import forward_command_to_group, recorded_recoveries, retire
 from shardkv.ctrler.refusals import CANCELLED_BEFORE_START_TEXT
 from shardkv.ctrler.repairs import REPAIRS_KEY, Repairs, unpack_repairs
 from shardkv.ctrler.request_types import (
@@ -67,12 +67,12 @@ from shardkv.ctrler.tokens import change_tokens, read_tokens
 from shardkv.errors import Maybe, Refused
 from shardkv.failures import FailureLogger
 from shardkv.machine.kv_machine import KvMachine, VersionedMachine
-from shardkv.peer.calls import Call, refuse_unknown
+from shardkv.peer.calls import Call, refuse_unknown_method
 from shardkv.peer.replica import Replica
-from shardkv.peer.standing import StoredHistory
+from shardkv.peer.standing import StoredEpochAndShardUse
 from shardkv.peer.tokens import Grant
 from shardkv.raftlog.codec import CodecError
-from shardkv.raftlog.levels import Level
+from shardkv.raftlog.levels import FeatureLevelControl
 from shardkv.raftlog.machine import NotLeader, ReplicatedStateMachine, Unknown
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.node import Node
@@ -109,7 +109,7 @@ def read_routing(machine: VersionedMachine, view: ReadTxn, shards: int, cluster:
     addresses = {}
     for gid in sorted(set(current.groups) | (set(following.groups) if following is not None else set())):
         stored = None if gid in repairs.retired else record(addresses_key(gid))
-        addresses[gid] = tuple(unpack_group(stored, cluster)[0].values())
+        addresses[gid] = tuple(unpack_addresses_and_identity(stored, cluster)[0].values())
     return Routing(current, following, addresses, repairs.epoch if current.num else 0)
 
 
@@ -150,7 +150,7 @@ class ControllerService:
         nonce: bytes,
         shards: int,
         wall_ms: Callable[[], int],
-        level: Level,
+        level: FeatureLevelControl,
         page_bytes: int = MAX_PAGE_BYTES,
         cluster: bytes = b"",
         on_event: Callable[[dict[str, Any]], None] = lambda event: None,
@@ -211,7 +211,7 @@ class ControllerService:
             case [request] if isinstance(request, DirectRequest):
                 self._on_direct_request(request, call)
             case _:
-                refuse_unknown(call)
+                refuse_unknown_method(call)
 
     def _on_direct_request(self, request: DirectRequest, call: Call) -> None:
         """Answer the most frequent requests from this peer's state. For others, start a task or redirect to the leader."""
@@ -282,12 +282,12 @@ class ControllerService:
     def _repairs(self, view: ReadTxn) -> Repairs:
         return unpack_repairs(_read_record(self.machine, view, REPAIRS_KEY))
 
-    def past(self, view: ReadTxn) -> StoredHistory:
+    def past(self, view: ReadTxn) -> StoredEpochAndShardUse:
         """Return the controllers' epoch in this view. It is 0 without a configuration, or if the records are damaged."""
         with suppress(CodecError):
             if _read_record(self.machine, view, CURRENT_CONFIG_KEY) is not None:
-                return StoredHistory(self._repairs(view).epoch)
-        return StoredHistory()
+                return StoredEpochAndShardUse(self._repairs(view).epoch)
+        return StoredEpochAndShardUse()
 
     def broken(self) -> str:
         """Describe the leader's jobs whose last run failed because of a bug, for the health report. Return "" if none did."""
@@ -319,7 +319,7 @@ class ControllerService:
         if self._replica and self._replica.hears_all():
             # This peer leads, and all other members answer it. So no rebuilt controller can be at these addresses, and a
             # peer that knows just these need ask only the leader.
-            reply.append(digest_of(self._replica.controllers()))
+            reply.append(hash_addresses(self._replica.controllers()))
         return reply
 
     def _note_used_group(self, gid: int, addresses: dict[str, str]) -> None:
@@ -392,7 +392,7 @@ class ControllerService:
             case ReportAddresses(gid, addresses):
                 return await self._store_address_report(gid, addresses)
             case PassOn(gid, command):
-                return await pass_on(controller, gid, command)
+                return await forward_command_to_group(controller, gid, command)
             case RetireGroups(gids, arrived, recovery):
                 await retire(controller, gids, arrived, recovery, self._level.committed())
             # STANDING and the list of tokens come here only at a new leader, whose state may still be behind.
@@ -476,7 +476,7 @@ class ControllerService:
         else:
             return await self._cancel_request(wanted)
         with suppress(NotRunning):
-            await self.controller.cancel(Cancel.ACCEPT_LOSS if accept_loss else Cancel.YES, num=num)
+            await self.controller.cancel(CancelMode.ACCEPT_LOSS if accept_loss else CancelMode.YES, num=num)
         return num
 
     async def _cancel_request(self, request_id: bytes) -> int:
@@ -495,9 +495,8 @@ class ControllerService:
             raise Maybe("the change is just beginning, or being cancelled; ask again")
         if all(asked.id != request_id for asked in self.controller.repairs().asked):
             raise Refused("no change of this request waits or runs")
-        await self.controller.records.refuse(
-            request_id, CANCELLED_BEFORE_START_TEXT
-        )  # a recovery that is stored, but not posted
+        # A recovery that is stored, but not posted.
+        await self.controller.records.refuse(request_id, CANCELLED_BEFORE_START_TEXT)
         return 0
 
     async def _cancel_waiting(self, queued: QueuedChange[Call]) -> None:
@@ -529,7 +528,9 @@ class ControllerService:
     async def _status(self) -> dict[str, Any]:
         """Collect the reply to STATUS. The docstring of `shardkv.ctrler.methods` describes the keys."""
         status = await self.controller.status()
-        pending = "" if status.next else PENDING_WORK_TEXT.get(await self.controller.pending_rebuild_or_restore(), "")
+        pending = (
+            "" if status.next else REBUILD_OR_RESTORE_ADVICE.get(await self.controller.pending_rebuild_or_restore(), "")
+        )
         now = trio.current_time()
         steps = [[s.shard, s.step, s.gid, round(now - s.since, 3)] for s in status.steps]
         moved = [copy.size for copy in status.copies.values() if copy.phase is Phase.MOVED]

@@ -11,7 +11,7 @@ import trio
 
 from shardkv.ctrler.fan_out import for_all
 from shardkv.ctrler.groups import GROUP_CALL_TIMEOUT_S, MAX_GROUP_CALL_TIMEOUT_S, ShardGroup, held_shards
-from shardkv.ctrler.move_types import ChangeOutdated, ChangeOver, Move, StoredChange
+from shardkv.ctrler.move_types import ChangeOutdated, ChangeOver, Move, RunningChangeRecord
 from shardkv.errors import KvError, Unavailable
 from shardkv.raftlog.codec import CodecError
 from shardkv.wire.codes import Code
@@ -26,7 +26,7 @@ class ShardSizes:
     """A cache of the shard sizes that the source groups report. A wrong size can slow a move down, but loses no
     data."""
 
-    def __init__(self, stored: StoredChange) -> None:
+    def __init__(self, stored: RunningChangeRecord) -> None:
         self._stored = stored
         self._known: dict[int, dict[int, ShardStatus]] = {}
         self._until: dict[int, float] = {}
@@ -35,7 +35,7 @@ class ShardSizes:
     async def status_of(self, group: ShardGroup, shard: int) -> ShardStatus | None:
         """Return a shard's size and state, or None if the answering peer does not hold it, for example because it lags.
 
-        Waits for an unreachable group, and meanwhile raises as `StoredChange.check` does.
+        Waits for an unreachable group, and meanwhile raises as `RunningChangeRecord.check` does.
         """
         async with self._turns[group.gid]:
             if trio.current_time() >= self._until.get(group.gid, -inf):

@@ -13,11 +13,11 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from shardkv.client.group_caller import ATTEMPT_TIMEOUT_S
-from shardkv.ctrler.fan_out import with_each
+from shardkv.ctrler.fan_out import for_all_groups_joining_errors
 from shardkv.ctrler.groups import ShardGroup
 from shardkv.errors import Maybe, Refused, Unavailable
 from shardkv.raftlog.codec import CodecError
-from shardkv.raftlog.levels import Level, NotRaised
+from shardkv.raftlog.levels import FeatureLevelControl, NotRaised
 from shardkv.store.failpoints import remote_step
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Method
@@ -30,7 +30,9 @@ GROUP_UPGRADE_TIMEOUT_S = 10.0
 """How long to wait for a group to raise its level. Changes wait meanwhile."""
 
 
-async def raise_group(group: ShardGroup, level: int, deadline_s: float, attempt_s: float = ATTEMPT_TIMEOUT_S) -> None:
+async def raise_group_level(
+    group: ShardGroup, level: int, deadline_s: float, attempt_s: float = ATTEMPT_TIMEOUT_S
+) -> None:
     """Raise a group to `level`, if it is lower. Raises `Refused` if it cannot, and `Unavailable` after `deadline_s`."""
     UPGRADE_GROUP_STEP.begin.reach()
     body = await group.call(Method.PEER_UPGRADE, [level], deadline_s=deadline_s, attempt_s=attempt_s)
@@ -43,7 +45,7 @@ async def raise_group(group: ShardGroup, level: int, deadline_s: float, attempt_
     UPGRADE_GROUP_STEP.done.reach()
 
 
-async def admit_group(group: ShardGroup, level: int, deadline_s: float, attempt_s: float) -> None:
+async def check_and_raise_joiner_level(group: ShardGroup, level: int, deadline_s: float, attempt_s: float) -> None:
     """Check that a joining group can run at the cluster's `level`, and try to raise it to that.
 
     Raises `Refused` if its level is higher or cannot be raised, and `Unavailable` if none of its peers answers.
@@ -55,10 +57,10 @@ async def admit_group(group: ShardGroup, level: int, deadline_s: float, attempt_
         )
     if group_level < level:
         with suppress(Unavailable):  # it has no leader yet; its level is then raised before it gets its first shard
-            await raise_group(group, level, deadline_s, attempt_s)
+            await raise_group_level(group, level, deadline_s, attempt_s)
 
 
-async def raise_cluster(own: Level, groups: Sequence[ShardGroup], level: int) -> None:
+async def raise_cluster_level(own: FeatureLevelControl, groups: Sequence[ShardGroup], level: int) -> None:
     """Raise the controllers' level, `own`, to `level`, and then that of these groups. No change may run meanwhile.
 
     Raises `Maybe` if the upgrade must be asked for again, and `Refused`, with their names, if the controllers or some
@@ -70,7 +72,7 @@ async def raise_cluster(own: Level, groups: Sequence[ShardGroup], level: int) ->
     except NotRaised as refusal:
         raise (Maybe if refusal.later else Refused)(f"the controllers: {refusal}") from refusal
     UPGRADE_CONTROLLERS_STEP.done.reach()
-    await with_each(groups, lambda group: raise_group(group, level, GROUP_UPGRADE_TIMEOUT_S))
+    await for_all_groups_joining_errors(groups, lambda group: raise_group_level(group, level, GROUP_UPGRADE_TIMEOUT_S))
 
 
 def upgrade_refusal(reply: Reply, group: ShardGroup, level: int) -> str:

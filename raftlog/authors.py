@@ -23,7 +23,7 @@ OPERATOR_AUTHOR: Final = b"admin"
 """A caller with the operator's token."""
 
 
-def leader_operation(command: bytes) -> Operation:
+def operation_authored_by_leader(command: bytes) -> Operation:
     """Return an operation of the leader itself. It has no session."""
     operation = plain(command)
     operation.token = LEADER_AUTHOR

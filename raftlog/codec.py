@@ -45,7 +45,7 @@ from shardkv.raftlog.types import (
     LogId,
     Member,
     Membership,
-    Mode,
+    VotingMode,
 )
 
 # The first item of a message is its tag. The numbers are a part of the protocol.
@@ -98,7 +98,7 @@ def dumps(value: Any) -> bytes:
     return cbor2.dumps(value)
 
 
-def dumps_plain(value: Any) -> bytes:
+def dumps_interrupt_safe(value: Any) -> bytes:
     """Encode like `dumps`, but safely on a thread of the user's program, where Ctrl-C can arrive.
 
     For each list, cbor2 calls Python code and ignores its exceptions, so a Ctrl-C that comes then would be lost. For
@@ -198,11 +198,11 @@ def find_end(data: bytes, at: int, items_max: int) -> int:
             missing += (argument, 2 * argument, 1)[major - 4]
             has_map = has_map or major == 5
         if seen + missing > items_max:
-            raise CodecError(too_many_items(items_max))
+            raise CodecError(too_many_items_message(items_max))
     return at
 
 
-def too_many_items(items_max: int) -> str:
+def too_many_items_message(items_max: int) -> str:
     """Return the error message for a value with more than `items_max` items. The Redis port searches other peers'
     replies for it, so its wording must not change."""
     return f"a value of more than {items_max} items"
@@ -235,14 +235,15 @@ def loads(data: bytes, items_max: int | None = None) -> Any:
     return value
 
 
-MAX_STORED_ITEMS = MAX_ENTRY_BYTES
+MAX_CBOR_ITEMS_FROM_DISK = MAX_ENTRY_BYTES
 """The maximum number of CBOR items in a file, a frame of a file, or a record. Nothing that is stored has more items
 than fit into a log entry. An item of one byte can take 70 bytes of memory once decoded."""
 
 
 def loads_stored(data: bytes) -> Any:
-    """Decode bytes from a disk, with at most `MAX_STORED_ITEMS` items: a valid checksum does not prove who wrote them."""
-    return loads(data, MAX_STORED_ITEMS)
+    """Decode bytes from a disk, with at most `MAX_CBOR_ITEMS_FROM_DISK` items: a valid checksum does not prove who
+    wrote them."""
+    return loads(data, MAX_CBOR_ITEMS_FROM_DISK)
 
 
 def _int(value: Any) -> int:
@@ -263,7 +264,7 @@ def _bytes(value: Any) -> bytes:
     return value
 
 
-def array(value: Any, length: int | None = None) -> list[Any]:
+def checked_array(value: Any, length: int | None = None) -> list[Any]:
     """Check that `value` is an array, of `length` items if this is given."""
     if type(value) is not list:
         raise CodecError(f"not an array: {short_repr(value)}")
@@ -279,7 +280,7 @@ def pack_log_id(log_id: LogId) -> list[int]:
 
 def unpack_log_id(value: Any) -> LogId:
     """Decode a position. Raises `CodecError`."""
-    term, index = array(value, 2)
+    term, index = checked_array(value, 2)
     return LogId(_int(term), _int(index))
 
 
@@ -302,7 +303,7 @@ _MEMBERSHIP_ENTRY_KIND = int(EntryKind.MEMBERSHIP)
 def unpack_entry(value: Any) -> Entry:
     """Decode an entry. Raises `CodecError`, also if its data is too long, or is an invalid membership. The data of an
     unknown level is not looked at: the caller must refuse such an entry."""
-    term, index, kind, level, time_ms, data = array(value, 6)
+    term, index, kind, level, time_ms, data = checked_array(value, 6)
     for number in (term, index, level, time_ms):
         if type(number) is not int or not 0 <= number < MAX_INT:
             raise CodecError(f"not an integer in range: {short_repr(number)}")
@@ -330,21 +331,21 @@ def unpack_membership(value: Any) -> Membership:
 
     def members(items: Any) -> tuple[Member, ...]:
         decoded = []
-        for item in array(items):
-            peer, incarnation = array(item, 2)
+        for item in checked_array(items):
+            peer, incarnation = checked_array(item, 2)
             decoded.append(Member(_int(peer), _int(incarnation)))
         return tuple(decoded)
 
     # The full form is [voters, learners, level, next id, additions]. Each of the last three exists only from some level
     # on, and the last two are written only if they are needed. Above `HIGHEST_LEVEL` their meaning is not known.
-    level = _int(value[2]) if len(array(value)) > 2 else FIRST_LEVEL
+    level = _int(value[2]) if len(checked_array(value)) > 2 else FIRST_LEVEL
     has_additions = features.STORED_ADMIN_REQUESTS <= level <= HIGHEST_LEVEL and len(value) == 5
     numbered = has_additions or (features.MEMBER_CHANGES <= level <= HIGHEST_LEVEL and len(value) == 4)
-    additions = tuple(map(_unpack_addition, array(value[4]))) if has_additions else ()
+    additions = tuple(map(_unpack_addition, checked_array(value[4]))) if has_additions else ()
     plain_length = 3 if level >= features.LEVEL_IN_MEMBERSHIP else 2
     # An unknown level must decode, so that the caller can ask for a newer program instead of reporting damage.
     # If it is `numbered`, its length is checked already.
-    voters, learners = array(value, None if level > HIGHEST_LEVEL or numbered else plain_length)[:2]
+    voters, learners = checked_array(value, None if level > HIGHEST_LEVEL or numbered else plain_length)[:2]
     try:
         # With 0 for the next id, `Membership` takes the one after its highest member.
         return Membership(members(voters), members(learners), level, _int(value[3]) if numbered else 0, additions)
@@ -355,7 +356,7 @@ def unpack_membership(value: Any) -> Membership:
 
 
 def _unpack_addition(value: Any) -> Addition:
-    peer, address, disk = array(value, 3)
+    peer, address, disk = checked_array(value, 3)
     if type(address) is not str or not address.isprintable():
         raise CodecError(f"not an address: {short_repr(address)}")
     return Addition(_int(peer), address, _int(disk))
@@ -367,15 +368,15 @@ def pack_hard_state(hard: HardState) -> list[Any]:
     return [*row, pack_log_id(hard.recover_to), pack_log_id(hard.highest), pack_log_id(hard.log_end)]
 
 
-_MODES_BY_NUMBER = {int(mode): mode for mode in Mode}
+_MODES_BY_NUMBER = {int(mode): mode for mode in VotingMode}
 
 
 def unpack_hard_state(value: Any) -> HardState:
     """Decode a hard state. Raises `CodecError`. In format 1 it had no `highest` and no `log_end`."""
-    items = array(value)
+    items = checked_array(value)
     if len(items) == 5:
         items = [*items, [0, 0], [0, 0]]
-    term, vote, commit, mode, recover_to, highest, ends = array(items, 7)
+    term, vote, commit, mode, recover_to, highest, ends = checked_array(items, 7)
     if type(mode) is not int or mode not in _MODES_BY_NUMBER:
         raise CodecError(f"unknown mode of a peer: {short_repr(mode)}")
     return HardState(
@@ -390,7 +391,7 @@ def unpack_hard_state(value: Any) -> HardState:
 
 
 def _unpack_snapshot(value: Any) -> tuple[int, LogId]:
-    incarnation, log_id = array(value, 2)
+    incarnation, log_id = checked_array(value, 2)
     return (_int(incarnation), unpack_log_id(log_id))
 
 
@@ -426,7 +427,7 @@ def encode_message(message: Message) -> list[Any]:
 
 
 def _decode_append_entries(term: Any, prev: Any, entries: Any, commit: Any, context: Any) -> Message:
-    items = tuple(unpack_entry(e) for e in array(entries))
+    items = tuple(unpack_entry(e) for e in checked_array(entries))
     return AppendEntries(_int(term), unpack_log_id(prev), items, _int(commit), _int(context))
 
 
@@ -519,7 +520,7 @@ _MESSAGE_DECODERS_BY_TAG: dict[int, tuple[int, Callable[..., Message]]] = {
 
 def decode_message(value: Any) -> Message:
     """Return the message for an array. Raises `CodecError`."""
-    items = array(value)
+    items = checked_array(value)
     if not items or type(items[0]) is not int or items[0] not in _MESSAGE_DECODERS_BY_TAG:
         raise CodecError(f"unknown message: {short_repr(items[0]) if items else 'an empty array'}")
     length, decode = _MESSAGE_DECODERS_BY_TAG[items[0]]

@@ -56,8 +56,8 @@ from shardkv.raftlog.messages import (
     VoteReply,
 )
 from shardkv.raftlog.state import (
-    LOST_PROBE,
     NO_EFFECTS,
+    PROBE_PRESUMED_LOST,
     Candidate,
     CoreState,
     Effects,
@@ -68,7 +68,16 @@ from shardkv.raftlog.state import (
     Save,
     SendMode,
 )
-from shardkv.raftlog.types import Entry, InitialState, LogId, Membership, Mode, PeerId, Proposal, ReplacementRefused
+from shardkv.raftlog.types import (
+    Entry,
+    InitialState,
+    LogId,
+    Membership,
+    PeerId,
+    Proposal,
+    ReplacementRefused,
+    VotingMode,
+)
 
 INFINITY = float("inf")
 
@@ -257,7 +266,7 @@ class RaftCore:
                 case AppendEntries() | Heartbeat() | SnapshotChunk():
                     state.mark("old leader told")
                     # The sender may lead again in a newer term, and would then use this reply.
-                    counts = state.mode is Mode.VOTER
+                    counts = state.mode is VotingMode.VOTER
                     state.send(sender, HeartbeatReply(state.term, 0, 0, counts, state.no_space, state.needs_snapshot))
                 case _:
                     pass  # a reply to a message of an older term
@@ -315,7 +324,7 @@ class RaftCore:
         state = self.state
         # A reply to a message that this leader does not remember shows that it went back in time.
         if rollback.is_reply_to_forgotten_message(state, leader, message):
-            rollback.resign(state, now)
+            rollback.resign_after_rollback(state, now)
         elif isinstance(message, AppendReply):
             leadership.on_append_reply(state, leader, sender, message, now)
             # A refusal, or less in a heartbeat's reply than was acknowledged, may show that the follower went back.
@@ -393,7 +402,7 @@ class RaftCore:
             self.state.no_space = alarm
             self.state.note("no space" if alarm else "space again")
             if isinstance(self.state.role, Leader):
-                leadership.hand_over_for_space(self.state, self.state.role, self.state.now)
+                leadership.hand_over_if_short_of_space(self.state, self.state.role, self.state.now)
 
     def short_of_space(self) -> bool:
         """Return whether writes that need space must be refused: this peer is short of disk space, or it leads a group in
@@ -495,7 +504,7 @@ class RaftCore:
         if state.needs_snapshot or state.installing is not None or state.went_back:
             return
         if min(state.stable_id(), state.log.id_at(state.commit)) >= state.recover_to:
-            state.mode = Mode.VOTER
+            state.mode = VotingMode.VOTER
             state.vote = state.me if state.vote is None else state.vote
             state.durability.hard_changed()
             state.note("recovered")
@@ -505,13 +514,13 @@ class RaftCore:
         too, which shows that this peer is not an old member that has lost its disk. The peer has sent no vote or
         acknowledgement before, and its first one waits until this change is saved."""
         state = self.state
-        assert state.mode is Mode.FORMING, f"only a new peer can be formed, not a {state.mode.name.lower()} one"
-        state.mode = Mode.VOTER
+        assert state.mode is VotingMode.FORMING, f"only a new peer can be formed, not a {state.mode.name.lower()} one"
+        state.mode = VotingMode.VOTER
         state.durability.hard_changed()
         state.reset_election_timer(now)
         state.note("formed")
         if state.formed_before:
-            rollback.enter_rollback(state)
+            rollback.enter_rolled_back_mode(state)
 
     def storage_failed(self) -> None:
         """Tell the core that the disk has failed or hangs. The peer stops leading, campaigning and voting, and the node
@@ -546,7 +555,7 @@ class RaftCore:
     def keep_from(self, now: float) -> int:
         """Return the index of the oldest entry that compaction should keep, because a peer that is behind and was heard
         lately still needs it. If no peer is behind, this is the index after the last entry."""
-        return leadership.keep_from(self.state, now)
+        return leadership.oldest_index_followers_need(self.state, now)
 
     def deleting_below(self, first: int) -> None:
         """Stop asking for the entries below `first`, which are about to be deleted from the disk."""
@@ -577,26 +586,26 @@ class RaftCore:
         role = self.state.role
         if isinstance(role, Leader) and peer in role.progress and role.progress[peer].send_mode is SendMode.SNAPSHOT:
             role.progress[peer].probe(role.progress[peer].match + 1)
-            role.progress[peer].probe_sent = LOST_PROBE
+            role.progress[peer].probe_sent = PROBE_PRESUMED_LOST
 
     def may_drop_state(self, peer: PeerId, at: int, now: float) -> bool:
         """Return whether `peer` may delete its state to make room for a snapshot at index `at`. Only a leader can allow
         this, and only if a majority has the data without that peer."""
         role = self.state.role
-        return isinstance(role, Leader) and leadership.may_drop_state(self.state, role, peer, at, now)
+        return isinstance(role, Leader) and leadership.follower_may_drop_state(self.state, role, peer, at, now)
 
     def drop_state(self) -> bool:
         """Give up this follower's state to make room for a snapshot, if that is possible now. After True, the caller must
         empty state/."""
-        return follower.drop_state(self.state)
+        return follower.drop_state_for_snapshot_space(self.state)
 
     def begin_install(self, at: LogId) -> bool:
-        """Begin to install the completely received snapshot of position `at`. Return False if it is not needed, or cannot
-        be installed now (see `follower.begin_install`).
+        """Begin to install the completely received snapshot of position `at`. Return False if it is not needed, or
+        cannot be installed now (see `follower.begin_install`).
 
-        If the result is true, the caller must make the snapshot the peer's stored state and let the stored log begin after
-        `at` (`write_intent`, `write_slot_switch` and `write_reset` of `shardkv.raftlog.storage`). Then it must call
-        `installed`.
+        If the result is true, the caller must make the snapshot the peer's stored state and let the stored log begin
+        after `at` (`write_snapshot_install_intent`, `write_slot_switch` and `write_log_reset_to_snapshot` of
+        `shardkv.raftlog.storage`). Then it must call `installed`.
         """
         return follower.begin_install(self.state, at)
 
@@ -625,7 +634,7 @@ class RaftCore:
                 leadership.begin_read_round(state, state.role, state.now)
             leadership.replicate(state, state.role, state.now)
         # Before the save is put together, so that it includes the new mode.
-        if state.mode is Mode.RECOVERING:
+        if state.mode is VotingMode.RECOVERING:
             self._maybe_recovered()
         # `save_due` is false during a save (rule 1). A disk that has failed or hangs (`stalled`) gets no more.
         save = self._begin_save() if state.durability.save_due and not state.stalled else None

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from shardkv.raftlog import features
 from shardkv.raftlog.follower import end_idle
-from shardkv.raftlog.group_clock import VoterTime
+from shardkv.raftlog.group_clock import VoterClockOffsets
 from shardkv.raftlog.journal_lines import Cause
 from shardkv.raftlog.messages import RequestVote, VoteReply
 from shardkv.raftlog.state import Candidate, CoreState, Follower, Leader
@@ -195,7 +195,7 @@ def on_vote_reply(state: CoreState, sender: PeerId, message: VoteReply, now: flo
         group_ahead_ms = message.time_ms - own_ms if message.time_ms else None
         # While a voter was away, the time may have run slower. Its guess would cut the life of keys written since.
         guess_ms = min(message.wall_ms, own_ms) if message.behind else message.wall_ms
-        state.voters[sender] = VoterTime(group_ahead_ms, guess_ms - own_ms)  # also if this peer has won already
+        state.voters[sender] = VoterClockOffsets(group_ahead_ms, guess_ms - own_ms)  # also if this peer has won already
     # The reply is late if the campaign is over, or in its other phase. A pre-vote must never count as a vote.
     if not isinstance(role, Candidate) or role.pre != message.pre:
         return False

@@ -19,7 +19,7 @@ from __future__ import annotations
 
 from shardkv.raftlog import election, follower
 from shardkv.raftlog.messages import LeaderLost
-from shardkv.raftlog.state import INFINITY, Candidate, CoreState, Follower, LossReport
+from shardkv.raftlog.state import INFINITY, Candidate, CoreState, Follower, LeaderLostReport
 from shardkv.raftlog.types import PeerId
 
 PRE_VOTE_TURNS_PER_HEARTBEAT = 4
@@ -50,7 +50,7 @@ def on_unreachable(state: CoreState, peer: PeerId, now: float) -> None:
 def on_leader_lost(state: CoreState, sender: PeerId, message: LeaderLost, now: float) -> None:
     """Record that `sender` can no longer reach the leader of this term. This peer may find the same only a moment
     later."""
-    state.loss.reports[sender] = LossReport(message.term, message.last, now)
+    state.loss.reports[sender] = LeaderLostReport(message.term, message.last, now)
     _schedule_pre_vote(state, now)
 
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 from shardkv.raftlog import features, rollback
 from shardkv.raftlog.messages import AppendEntries, AppendReply, Envelope, Heartbeat, HeartbeatReply, SnapshotChunk
 from shardkv.raftlog.state import INFINITY, Candidate, CoreState, Follower, Leader
-from shardkv.raftlog.types import ZERO_LOG_ID, Entry, LogId, Membership, Mode, PeerId
+from shardkv.raftlog.types import ZERO_LOG_ID, Entry, LogId, Membership, PeerId, VotingMode
 
 
 def on_leader_contact(state: CoreState, leader: PeerId, now: float, silence_s: float = 0.0) -> Follower:
@@ -93,9 +93,9 @@ def on_append_entries(state: CoreState, sender: PeerId, message: AppendEntries, 
     state.raise_commit(min(message.commit, match))  # entries beyond `match` may be an older leader's
     if not message.entries and message.commit and state.went_back:
         # An empty append with a commit index is a release: it names the position from which this peer may vote again.
-        rollback.on_release(state, message.prev)
+        rollback.on_release_from_rollback(state, message.prev)
     # A recovering or forming peer takes entries, but must not count for a majority.
-    reply = AppendReply(state.term, match, context=message.context, counts=state.mode is Mode.VOTER)
+    reply = AppendReply(state.term, match, context=message.context, counts=state.mode is VotingMode.VOTER)
     state.promise(sender, reply, match)
 
 
@@ -117,7 +117,7 @@ def _refuse_append(state: CoreState, sender: PeerId, message: AppendEntries, hin
         # An empty append names a position that this peer has acknowledged. If that is missing, it may have gone back.
         rollback.on_missing_acknowledged(state, message.prev)
     reply = AppendReply(
-        state.term, None, message.prev.index, hint, conflict_term, message.context, state.mode is Mode.VOTER
+        state.term, None, message.prev.index, hint, conflict_term, message.context, state.mode is VotingMode.VOTER
     )
     if message.entries:
         state.send(sender, reply)
@@ -150,8 +150,8 @@ def on_heartbeat(state: CoreState, sender: PeerId, message: Heartbeat, now: floa
     last = state.log.last
     # This peer has acknowledged `commit`, so a shorter log proves that its disk is an old copy. In the other modes it
     # proves nothing: the peer may have cut damaged entries, or have a new disk.
-    if message.commit > last.index and state.mode is Mode.VOTER:
-        rollback.enter_rollback(state)
+    if message.commit > last.index and state.mode is VotingMode.VOTER:
+        rollback.enter_rolled_back_mode(state)
     # While a snapshot replaces the log, nothing in that log is newly committed.
     if state.installing is None:
         # This peer may have lost what it had acknowledged, and have an old tail there: only this leader's log counts.
@@ -165,7 +165,7 @@ def on_heartbeat(state: CoreState, sender: PeerId, message: Heartbeat, now: floa
 
 def _reply_to_heartbeat(state: CoreState, leader: PeerId, role: Follower, context: int) -> None:
     match = min(role.match, state.durability.stable) if state.durability.hard_durable else 0
-    counts = state.mode is Mode.VOTER
+    counts = state.mode is VotingMode.VOTER
     reply = HeartbeatReply(state.term, match, context, counts, state.no_space, state.needs_snapshot, role.match)
     state.send(leader, reply)
 
@@ -204,7 +204,7 @@ def begin_install(state: CoreState, at: LogId) -> bool:
     return True
 
 
-def drop_state(state: CoreState) -> bool:
+def drop_state_for_snapshot_space(state: CoreState) -> bool:
     """Mark the state as deleted, to make room for a snapshot. The peer keeps its log, but applies nothing until then.
 
     Return False, and change nothing, if the peer is not a follower or is installing a snapshot.

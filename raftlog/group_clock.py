@@ -75,7 +75,7 @@ STORE_TIME_WHILE_ALARM_SET = StoreThreshold(200, 10_000)
 """The threshold for storing the time in a commit of its own while the state machine has an alarm pending."""
 
 
-class VoterTime(NamedTuple):
+class VoterClockOffsets(NamedTuple):
     """A voter's view of the time, as offsets in ms from this candidate's own guess. `group_ahead_ms` is the offset of
     the group's time, or None unless the voter has heard it recently. `guess_ahead_ms` is the offset of the voter's
     guess."""
@@ -132,7 +132,7 @@ class GroupClock:
         """Return `known_time_ms`, or the wall time if this peer knows nothing better."""
         return self.known_time_ms() or self._wall_ms()
 
-    def begin(self, last_ms: int, voters: Sequence[VoterTime]) -> None:
+    def begin(self, last_ms: int, voters: Sequence[VoterClockOffsets]) -> None:
         """Begin a term as its leader. `last_ms` is the latest time in the log, `voters` are the other peers that voted."""
         known = [voter.group_ahead_ms for voter in voters if voter.group_ahead_ms is not None]
         if self.fresh_time_ms():

@@ -2,7 +2,7 @@
 
 A member keeps its number when its disk is replaced. The leader appends an entry E that gives the member a higher
 *incarnation*, and the new disk is made when E is committed (`shardkv.raftlog.membership`). The old disk may still come
-back. The transport asks `refusal` before it passes a message to the Raft core.
+back. The transport asks `reason_to_ignore_sender` before it passes a message to the Raft core.
 
 **The rules of this module**, for a peer that has E in its log:
 
@@ -39,7 +39,9 @@ class Sender(NamedTuple):
     """Whether the sender's program follows rule 3. Programs before 0.9.0 do not promise that."""
 
 
-def refusal(committed: Membership, latest: Membership, sender: Sender, *, request: bool, first: int = 0) -> str:
+def reason_to_ignore_sender(
+    committed: Membership, latest: Membership, sender: Sender, *, request: bool, first: int = 0
+) -> str:
     """Return why a peer must ignore `sender`, a removed member or a replaced disk, or "" if it need not. `request` says
     whether the question is about requests (`messages.Request`) or about replies.
 

@@ -34,8 +34,15 @@ from shardkv.raftlog.messages import Envelope, StateHash
 from shardkv.raftlog.net.base import Transport
 from shardkv.raftlog.node_time import NodeTime
 from shardkv.raftlog.rsm import Rsm
-from shardkv.raftlog.storage import HARD_STATE_COPY_KEY, LOG_TABLES, append_entries, format_of, index_key, write_base
-from shardkv.raftlog.types import ZERO_LOG_ID, LogId, Membership, Mode, PeerId
+from shardkv.raftlog.storage import (
+    HARD_STATE_COPY_KEY,
+    LOG_TABLES,
+    append_entries,
+    format_version_for_level,
+    index_key,
+    write_base,
+)
+from shardkv.raftlog.types import ZERO_LOG_ID, LogId, Membership, PeerId, VotingMode
 from shardkv.store.engine import CorruptRecord, EngineFenced, StoreError, Writer, WriteTxn
 from shardkv.store.failpoints import durable_step
 from shardkv.store.scrub import Scrubber
@@ -143,7 +150,7 @@ def _stop_damaged_peer(node: _IntegrityNode, damage: CorruptRecord) -> None:
         node.fatal(damage)
 
 
-class NodeComparison(HashComparison):
+class NodeStateHashChecker(HashComparison):
     """The `HashComparison` of a running node. If the node's state has diverged, the node stops with `StateDiffers`,
     unless `heal` is off. A peer that has seen a fork stops even then: it could lead, and serve a state that the
     majority lacks."""
@@ -330,7 +337,7 @@ class Scrub:
             case b"boot":
                 self._submit_repair(lambda txn: txn.put("meta", key, dumps(state.boot)))
             # A forming peer needs its disk ids. Its next start must see the damage, and refuse (`read_disk_ids`).
-            case b"disks" if state.mode is Mode.FORMING:
+            case b"disks" if state.mode is VotingMode.FORMING:
                 return _OUTCOME_NOT_REPAIRED
             # An intent matters only during an installation, and none is under way. A formed peer needs no disk ids.
             case b"intent" | b"disks":
@@ -338,7 +345,7 @@ class Scrub:
                 return _OUTCOME_DELETED
             case _ if key == STAMP_KEY and stamp is not None:
                 self._submit_repair(
-                    lambda txn: write_stamp(txn, replace(stamp, version=format_of(log.membership.level)))
+                    lambda txn: write_stamp(txn, replace(stamp, version=format_version_for_level(log.membership.level)))
                 )
             case _:
                 return _OUTCOME_NOT_REPAIRED  # its content is not known here: a later release may have written it

@@ -1,11 +1,11 @@
 """What must always be true of a Raft core and of a group, as code. Tests and simulations run these checks after every
 step.
 
-`check` looks at one core, `check_step` at its change since the last check, and `check_effects` at what it returns.
-`GroupWitness` watches all cores of a group, and remembers what they must never contradict (figure 3).
+`check` looks at one core, `check_transition` at its change since the last check, and `check_effects` at what it returns.
+`GroupHistoryChecker` watches all cores of a group, and remembers what they must never contradict (figure 3).
 
 **The rule of this module**: a check reads a core and never changes it. It looks only at entries above the commit
-index, so it costs the same for a long log. Only `GroupWitness.check_logs` compares whole logs.
+index, so it costs the same for a long log. Only `GroupHistoryChecker.check_logs` compares whole logs.
 """
 
 from __future__ import annotations
@@ -183,7 +183,7 @@ def _check_progress(core: RaftCore, peer: PeerId, progress: Progress, last: int)
 
 
 class CoreCapture(NamedTuple):
-    """A copy of a core's state at an earlier time, for `check_step`. `tail` holds a leader's entries above `commit`.
+    """A copy of a core's state at an earlier time, for `check_transition`. `tail` holds a leader's entries above `commit`.
     `rounds` holds the (context, index) of the waiting read rounds, of which the first `confirmed` are confirmed.
     `counting` lists the peers that count for a majority while reads wait."""
 
@@ -240,7 +240,7 @@ def _capture_read_rounds(state: CoreState) -> tuple[tuple[tuple[int, int], ...],
     return rounds, len(role.confirmed), tuple(peer for peer, p in role.progress.items() if p.counts)
 
 
-def check_step(before: CoreCapture, core: RaftCore) -> CoreCapture:
+def check_transition(before: CoreCapture, core: RaftCore) -> CoreCapture:
     """Check the change from `before` to now, after any number of calls. Returns the core as it is now. Raises
     `InvariantBroken`. After a restart, begin with a new `capture_core`."""
     after = capture_core(core)
@@ -384,7 +384,7 @@ def check_effects(core: RaftCore, effects: Effects) -> None:
 # --- a group -----------------------------------------------------------------------------------------------------
 
 
-class GroupWitness:
+class GroupHistoryChecker:
     """A checker's record of a group's leaders and committed entries so far. Its cores must never contradict the record,
     even after crashes and restarts.
 

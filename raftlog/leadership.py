@@ -21,7 +21,7 @@ from shardkv.raftlog.codec import dumps, loads, pack_membership, unpack_membersh
 from shardkv.raftlog.messages import AppendEntries, AppendReply, Heartbeat, HeartbeatReply, SnapshotReply, TransferNow
 from shardkv.raftlog.refusals import NO_MAJORITY_WITHOUT_PEER_TEXT
 from shardkv.raftlog.state import (
-    LOST_PROBE,
+    PROBE_PRESUMED_LOST,
     CoreState,
     EntriesWanted,
     Leader,
@@ -45,7 +45,7 @@ def become_leader(state: CoreState, now: float) -> None:
     state.terms_without_leader = 0
     state.note("leader", state.me)
     state.last_leader = (state.term, state.me)
-    refresh_members(state, leader, now)
+    sync_progress_with_membership(state, leader, now)
     append_empty(state, leader)
 
 
@@ -54,7 +54,7 @@ def append_empty(state: CoreState, leader: Leader) -> LogId:
     return _append(state, leader, [Proposal(dumps([state.me, state.boot]), 0, EntryKind.NOOP)])[0]
 
 
-def refresh_members(state: CoreState, leader: Leader, now: float) -> None:
+def sync_progress_with_membership(state: CoreState, leader: Leader, now: float) -> None:
     """Keep a `Progress` for each other member, and for nobody else.
 
     A peer with a new incarnation gets a fresh one, and does not count for a majority until it reports that it has caught
@@ -107,7 +107,7 @@ def propose(
             room -= len(proposal.data) + 32
             outcomes.extend(_append(state, leader, [proposal]))
             if proposal.kind is EntryKind.MEMBERSHIP:
-                refresh_members(state, leader, now)
+                sync_progress_with_membership(state, leader, now)
     return outcomes
 
 
@@ -226,7 +226,7 @@ def on_entries_read(
         progress.acknowledged = max(progress.acknowledged, prev)
     if not entries:
         progress.probe(progress.match + 1)
-        progress.probe_sent = LOST_PROBE
+        progress.probe_sent = PROBE_PRESUMED_LOST
     elif progress.next == wanted.first and _may_send(state, progress):
         state.send(wanted.peer, AppendEntries(state.term, prev, entries, state.commit, leader.context))
         size = sum(e.size_bytes for e in entries)
@@ -234,7 +234,7 @@ def on_entries_read(
         leader.ask_due = min(leader.ask_due, now + state.config.read_hedge_s)
 
 
-def keep_from(state: CoreState, now: float) -> int:
+def oldest_index_followers_need(state: CoreState, now: float) -> int:
     """Return the index of the oldest entry that a peer which is behind still needs, or the index after the last entry if no
     peer is behind.
 
@@ -357,7 +357,7 @@ def _advance_match(state: CoreState, leader: Leader, progress: Progress, match: 
     if progress.send_mode is SendMode.SNAPSHOT and match < state.sendable_after:
         return  # a reply to an append from before the snapshot
     oldest = progress.oldest()
-    if oldest is not None and oldest is not LOST_PROBE and match > progress.match:
+    if oldest is not None and oldest is not PROBE_PRESUMED_LOST and match > progress.match:
         took_s = state.now - oldest.at
         # Only a part was acknowledged, or the append was sent again: it took at least as long as the last one.
         progress.took_s = took_s if oldest.last <= match else max(took_s, progress.took_s)
@@ -396,11 +396,11 @@ def on_heartbeat_time(state: CoreState, leader: Leader, now: float) -> None:
     leader.next_heartbeat = now + state.config.heartbeat_s
     leader.ask_due = float("inf")
     leader.transfer_asked = False
-    hand_over_for_state(state, leader, now)
-    hand_over_for_space(state, leader, now)
-    needed = keep_from(state, now)
+    hand_over_if_state_lost(state, leader, now)
+    hand_over_if_short_of_space(state, leader, now)
+    needed = oldest_index_followers_need(state, now)
     leader.keep_from = needed if needed < state.commit else 0
-    broadcast(state, leader, now)
+    broadcast_heartbeat(state, leader, now)
 
 
 def _is_idle(state: CoreState, leader: Leader, now: float) -> bool:
@@ -434,7 +434,7 @@ def end_idle(state: CoreState, leader: Leader) -> None:
                 progress.heard = now
 
 
-def broadcast(state: CoreState, leader: Leader, now: float) -> None:
+def broadcast_heartbeat(state: CoreState, leader: Leader, now: float) -> None:
     """Send a heartbeat to all other peers."""
     leader.context_for_all = next_heartbeat_round(leader, now)
     _send_heartbeats(state, leader, sorted(leader.progress.items()), leader.context)
@@ -474,7 +474,7 @@ def next_heartbeat_round(leader: Leader, now: float) -> int:
     return leader.context
 
 
-ASK_ALL_PEERS_READ_ROUNDS = 8
+ASK_ALL_ROUNDS_AFTER_SLOW_READ = 8
 """A read usually asks only a bare majority to confirm the leader. After a read that had to ask all peers in the end, this
 many further rounds ask all peers at once. On a slow or lossy network most reads would have to."""
 
@@ -493,8 +493,8 @@ def send_hedge_heartbeat(state: CoreState, leader: Leader, now: float) -> None:
     if read_late or append_late:
         state.mark("read hedged" if read_late else "append asked for")
         if read_late:
-            leader.wide_rounds = ASK_ALL_PEERS_READ_ROUNDS
-        broadcast(state, leader, now)
+            leader.wide_rounds = ASK_ALL_ROUNDS_AFTER_SLOW_READ
+        broadcast_heartbeat(state, leader, now)
 
 
 def has_quorum(state: CoreState, leader: Leader, now: float) -> bool:
@@ -553,7 +553,7 @@ def begin_read_round(state: CoreState, leader: Leader, now: float) -> None:
     asked = None if leader.wide_rounds else _choose_read_quorum(state, leader, now)
     leader.wide_rounds = max(0, leader.wide_rounds - 1)
     if asked is None:
-        broadcast(state, leader, now)
+        broadcast_heartbeat(state, leader, now)
     else:
         _send_heartbeats(state, leader, asked, next_heartbeat_round(leader, now))
     leader.rounds.append(ReadRound(leader.context, state.commit, now, tokens))
@@ -631,7 +631,7 @@ HANDOVER_RETRY_ELECTION_TIMEOUTS = 5
 """After a failed handover, a leader that is short of space waits this many times `election_max_s` before it tries again."""
 
 
-def hand_over_for_space(state: CoreState, leader: Leader, now: float) -> None:
+def hand_over_if_short_of_space(state: CoreState, leader: Leader, now: float) -> None:
     """If this leader is short of disk space, hand the leadership to a voter that can take writes. During a handover all
     writes are refused, even the deletes that would free space. So after a failed handover the leader waits for a while
     before it tries again."""
@@ -653,7 +653,7 @@ def hand_over_for_space(state: CoreState, leader: Leader, now: float) -> None:
         begin_transfer(state, leader, min(others)[1], now)
 
 
-def hand_over_for_state(state: CoreState, leader: Leader, now: float) -> None:
+def hand_over_if_state_lost(state: CoreState, leader: Leader, now: float) -> None:
     """If this leader has lost its state, hand over to a voter that has one, as soon as there is such a voter.
 
     Such a peer leads only if nobody else could win, because it alone had the end of the log. Until it has handed over, the
@@ -688,7 +688,7 @@ def _quorum_lacks_space(state: CoreState, leader: Leader) -> bool:
     return with_room < members.quorum
 
 
-def may_drop_state(state: CoreState, leader: Leader, peer: PeerId, at: int, now: float) -> bool:
+def follower_may_drop_state(state: CoreState, leader: Leader, peer: PeerId, at: int, now: float) -> bool:
     """Return whether the follower `peer` may delete its state, to make room for a snapshot at the index `at`.
 
     Not counting `peer`, a majority must have their data and all entries up to `at`, and must have been heard lately. A new

@@ -41,7 +41,7 @@ class NotRaised(Exception):
         self.later = later
 
 
-class Level(Protocol):
+class FeatureLevelControl(Protocol):
     """The interface through which a peer reads and raises its group's feature level."""
 
     def committed(self) -> int:
@@ -54,14 +54,15 @@ class Level(Protocol):
         ...
 
 
-def check_offered(level: int) -> None:
+def check_level_supported(level: int) -> None:
     """Raise `NotRaised` unless this program offers the level."""
     if not FIRST_LEVEL <= level <= HIGHEST_LEVEL:
         raise NotRaised(f"this peer offers levels up to {HIGHEST_LEVEL}, not {level}", later=False)
 
 
-class GroupLevel:
-    """The `Level` of a Raft group. `offered(peer)` is the highest level of another member, None if it is not connected.
+class GroupLevelControl:
+    """The `FeatureLevelControl` of a Raft group. `offered(peer)` is the highest level of another member, None if it is
+    not connected.
 
     An unreachable member does not block the change: `shardkv upgrade` has asked all peers before, and a group that
     joins later has no choice.
@@ -72,12 +73,12 @@ class GroupLevel:
         self._offered = offered
 
     def committed(self) -> int:
-        """See `Level`."""
+        """See `FeatureLevelControl`."""
         return self._node.core.state.committed_level
 
     async def raise_to(self, level: int) -> None:
-        """See `Level`. Only the leader can raise it."""
-        check_offered(level)
+        """See `FeatureLevelControl`. Only the leader can raise it."""
+        check_level_supported(level)
         with trio.move_on_after(RAISE_LEVEL_TIMEOUT_S):
             while self.committed() < level:
                 if not self._node.is_leader():

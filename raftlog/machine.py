@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from enum import IntEnum
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
 
-from shardkv.raftlog.codec import CodecError, array, dumps, loads, short_repr
+from shardkv.raftlog.codec import CodecError, checked_array, dumps, loads, short_repr
 from shardkv.raftlog.types import LogId, PeerId
 from shardkv.store.engine import ReadTxn, WriteTxn
 
@@ -69,7 +69,7 @@ def encode_operations(operations: Sequence[Operation]) -> bytes:
 def decode_operations(data: bytes) -> list[Operation]:
     """Decode the operations of an entry. Raises `CodecError`."""
     operations = []
-    for item in array(loads(data)):
+    for item in checked_array(loads(data)):
         if type(item) is list and len(item) == 6:
             token = item.pop()
             if type(token) is not bytes or len(token) > _MAX_TOKEN_ID_BYTES:
@@ -84,7 +84,7 @@ def decode_operations(data: bytes) -> list[Operation]:
 
 def operation_of(item: Any) -> Operation:
     """Decode one operation, as it is in a request: without a token. Raises `CodecError`."""
-    client, seq, acked_below, as_of, command = item if type(item) is list and len(item) == 5 else array(item, 5)
+    client, seq, acked_below, as_of, command = item if type(item) is list and len(item) == 5 else checked_array(item, 5)
     if (
         type(client) is type(seq) is type(acked_below) is type(as_of) is int
         and 0 <= client | seq | acked_below | as_of < _UINT64_LIMIT

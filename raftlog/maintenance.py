@@ -6,8 +6,8 @@ still has every entry that state/ lacks.
 **Compaction has two steps.** First, the log's base moves forward. This saves memory, and the next start reads less.
 Second, the old entries are deleted from the disk. The second step waits while another peer still needs them: a live
 peer that is behind, or one that is getting a snapshot. Otherwise a slow follower would need the next snapshot as soon
-as it had installed the last one. Followers keep these entries too (`Heartbeat.keep_from`), so a new leader can go on
-without sending a snapshot.
+as it had installed the last one. Followers keep these entries too (`Heartbeat.oldest_index_followers_need`), so a new
+leader can go on without sending a snapshot.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ class _MaintenanceNode(Protocol):
     def journal_with(self, name: str) -> list[JournalRecord]: ...
 
 
-class _KeptRange(NamedTuple):
+class _RangeKeptForLaggingPeers(NamedTuple):
     """The compacted entries `first` to `last`, which stay on disk for peers that are behind."""
 
     first: int
@@ -82,7 +82,7 @@ class Maintenance:
         self._flush_began = 0.0
         self._first = self._find_first_stored()
         """The log on disk has no entry below this index."""
-        self._kept: deque[_KeptRange] = deque()
+        self._kept: deque[_RangeKeptForLaggingPeers] = deque()
         """The compacted entries that are still on disk, oldest first: one range for each compaction."""
 
     def _find_first_stored(self) -> int:
@@ -167,7 +167,9 @@ class Maintenance:
             index -= max((index - log.base.index) // 2, 1)
         if index <= log.base.index:
             return
-        self._kept.append(_KeptRange(log.base.index + 1, index, log.bytes_between(log.base.index, index)))
+        self._kept.append(
+            _RangeKeptForLaggingPeers(log.base.index + 1, index, log.bytes_between(log.base.index, index))
+        )
         self.compacting = True
         self.before_compaction(node.rsm.flushed.index, partial(self._write, index))
 

@@ -76,7 +76,9 @@ async def _wait_for_ready_leader(node: Node) -> Leader | None:
     context = leader.context
 
     def ready() -> bool:
-        return leadership.may_change_membership(state, leader) and member_rules.is_confirmed(state, leader, context)
+        return leadership.may_change_membership(state, leader) and member_rules.is_leadership_confirmed(
+            state, leader, context
+        )
 
     node.leader()  # an idle group sends heartbeats again
     return leader if await _wait_while_leading(node, leader, ready, MEMBER_CHANGE_STEP_TIMEOUT_S) else None

@@ -56,7 +56,7 @@ def is_from_another_group(state: CoreState, first: Membership, peer: PeerId, inc
     return not agreed.is_near(incarnation)
 
 
-def is_confirmed(state: CoreState, leader: Leader, context: int) -> bool:
+def is_leadership_confirmed(state: CoreState, leader: Leader, context: int) -> bool:
     """Return whether a majority has answered a heartbeat after round `context`."""
     members = state.membership
     return sum(_has_answered(state, leader, voter, context) for voter in members.voting) >= members.quorum
@@ -191,9 +191,8 @@ def promote(state: CoreState, leader: Leader, now: float) -> None:
     ready = _has_caught_up(state, leader.progress[new.id], now) and len(members.voters) < MAX_VOTERS
     if ready and leadership.may_change_membership(state, leader):
         promoted = replace(members, voters=tuple(sorted((*members.voters, new))), learners=tuple(others))
-        if (
-            added := members.addition_of(new.id)
-        ) and added.disk == ABANDONED_DISK_ID:  # or it would stay a learner forever
+        # Or it would stay a learner forever.
+        if (added := members.addition_of(new.id)) and added.disk == ABANDONED_DISK_ID:
             _propose_membership(state, leader, _members_with_addition(members, new, added._replace(disk=0)), 0, now)
         elif isinstance(_propose_membership(state, leader, promoted, 0, now), LogId):
             state.mark("learner promoted")

@@ -7,7 +7,7 @@ have two leaders, or committed entries could be lost. From its disk alone, it lo
 other members have shown that it can do no harm.
 
 **A new group.** `shardkv serve --new` makes a directory with a random *disk id*. The peer is *forming*
-(`Mode.FORMING`). It asks all other members for the disk ids that they know, again and again, and takes two steps.
+(`VotingMode.FORMING`). It asks all other members for the disk ids that they know, again and again, and takes two steps.
 Both are saved.
 
 1. *It gets the list* of all members' disk ids. Either all other members have answered in one round, and each has told
@@ -26,8 +26,9 @@ It ends with `DiskWasLost`.
 * *A member that is down while the others form* later needs only one formed peer that has it in its list.
 * *If a disk is lost while the group forms*, it may be refused too. Nothing is stored yet, so create all directories
   of the group again.
-* *A peer that is alone in its group* is a voter at once. If the group has grown and the peer's settings do not show it, the
-  peer ends with `DiskWasLost` at the first call of a later member, before it takes a message (`refuse_if_outgrown`).
+* *A peer that is alone in its group* is a voter at once. If the group has grown and the peer's settings do not show it,
+  the peer ends with `DiskWasLost` at the first call of a later member, before it takes a message
+  (`refuse_if_called_by_unknown_member`).
 
 `shardkv up` makes all directories before any peer starts. These peers are voters from the beginning and have no list.
 The same is true of replaced peers. They answer only that the group is formed, and this refuses every peer without a
@@ -62,7 +63,7 @@ from typing import Any
 
 import trio
 
-from shardkv.raftlog.codec import MAX_INT, CodecError, array, dumps, loads_stored
+from shardkv.raftlog.codec import MAX_INT, CodecError, checked_array, dumps, loads_stored
 from shardkv.raftlog.net.base import CallFailed
 from shardkv.raftlog.node import Node
 from shardkv.raftlog.refusals import NO_MAJORITY_WITHOUT_PEER_TEXT
@@ -75,7 +76,7 @@ from shardkv.raftlog.storage import (
     write_base,
     write_hard,
 )
-from shardkv.raftlog.types import ZERO_LOG_ID, HardState, LogId, Membership, Mode, PeerId, ReplacementRefused
+from shardkv.raftlog.types import ZERO_LOG_ID, HardState, LogId, Membership, PeerId, ReplacementRefused, VotingMode
 from shardkv.store.engine import CorruptRecord, ReadTxn, StoreError, WriteTxn
 from shardkv.store.failpoints import durable_step
 
@@ -110,7 +111,7 @@ def _pack_ids(ids: Mapping[PeerId, int]) -> list[list[int]]:
 
 
 def _unpack_ids(value: Any) -> dict[PeerId, int]:
-    pairs = [array(item, 2) for item in array(value)]
+    pairs = [checked_array(item, 2) for item in checked_array(value)]
     if any(type(number) is not int for pair in pairs for number in pair):
         raise CodecError("a list of disk ids has something else than integers")
     return dict(pairs)
@@ -123,9 +124,9 @@ DISK_IDS_KEY = b"disks"
 """The record in the table meta of log/: [[peer, disk id], ...], of this peer alone or of all members."""
 
 
-def fill_log_forming(txn: WriteTxn, membership: Membership, me: PeerId, disk_id: int) -> None:
+def init_log_of_forming_peer(txn: WriteTxn, membership: Membership, me: PeerId, disk_id: int) -> None:
     """Fill log/ of a peer that `serve --new` creates. `disk_id` is random."""
-    mode = Mode.VOTER if membership.peers == (me,) else Mode.FORMING
+    mode = VotingMode.VOTER if membership.peers == (me,) else VotingMode.FORMING
     write_hard(txn, HardState(term=1, vote=None, commit=1, mode=mode))
     write_base(txn, ZERO_LOG_ID, EMPTY_MEMBERSHIP)
     txn.put("meta", b"boot", dumps(0))
@@ -138,23 +139,25 @@ def write_disk_ids(txn: WriteTxn, ids: Mapping[PeerId, int]) -> None:
     txn.put("meta", DISK_IDS_KEY, dumps(_pack_ids(ids)))
 
 
-def read_disk_ids(txn: ReadTxn, mode: Mode) -> DiskIds:
+def read_disk_ids(txn: ReadTxn, mode: VotingMode) -> DiskIds:
     """Read the disk ids of a peer in this mode. Raises `CorruptLog` if a forming peer cannot read them; other peers
     do not need them."""
     try:
         payload = txn.get("meta", DISK_IDS_KEY)
         ids = {} if payload is None else _unpack_ids(loads_stored(payload))
     except (CorruptRecord, CodecError) as error:
-        if mode is Mode.FORMING:
+        if mode is VotingMode.FORMING:
             raise CorruptLog(f"a new peer may not vote if its record meta/disks is unreadable: {error}") from error
         ids = {}
-    return DiskIds(ids, mode is not Mode.FORMING)
+    return DiskIds(ids, mode is not VotingMode.FORMING)
 
 
 # --- a new group: the steps ------------------------------------------------------------------------------------------
 
 
-def next_disk_ids(me: PeerId, mine: DiskIds, members: Sequence[PeerId], answers: Mapping[PeerId, DiskIds]) -> DiskIds:
+def disk_ids_after_answers(
+    me: PeerId, mine: DiskIds, members: Sequence[PeerId], answers: Mapping[PeerId, DiskIds]
+) -> DiskIds:
     """Return what a forming peer knows after a round of `answers`: the same as before, the list of all members, or that it
     is formed. Raises `DiskWasLost`."""
     has_list = len(mine.ids) == len(members)
@@ -177,11 +180,15 @@ def next_disk_ids(me: PeerId, mine: DiskIds, members: Sequence[PeerId], answers:
     return DiskIds(mine.ids, formed=all_have_lists)
 
 
-def refuse_if_outgrown(state: CoreState, disk_ids: DiskIds, caller: PeerId) -> None:
+def refuse_if_called_by_unknown_member(state: CoreState, disk_ids: DiskIds, caller: PeerId) -> None:
     """Raise `DiskWasLost` if this peer has formed its group alone, and is called by a member that it has never added. No
     member is added without the only voter, so that was an earlier disk."""
     members = state.membership
-    if tuple(disk_ids.ids) == members.voting == (state.me,) and state.mode is Mode.VOTER and caller >= members.next_id:
+    if (
+        tuple(disk_ids.ids) == members.voting == (state.me,)
+        and state.mode is VotingMode.VOTER
+        and caller >= members.next_id
+    ):
         raise DiskWasLost(f"its group has a peer {caller}, which this disk has never added")
 
 
@@ -214,7 +221,7 @@ class Formation:
         while not self.disk_ids.formed:
             answers = await self._poll_members([peer for peer in members if peer != state.me])
             self.waits_for = tuple(peer for peer in members if peer != state.me and peer not in answers)
-            disk_ids = next_disk_ids(state.me, self.disk_ids, members, answers)
+            disk_ids = disk_ids_after_answers(state.me, self.disk_ids, members, answers)
             if disk_ids.ids != self.disk_ids.ids:
                 await self._save(disk_ids.ids)
             if disk_ids.formed:
@@ -234,7 +241,7 @@ class Formation:
 
         async def one(peer: PeerId) -> None:
             try:
-                disk_ids = decode_disk_ids(*array(await self._ask(peer), 2))
+                disk_ids = decode_disk_ids(*checked_array(await self._ask(peer), 2))
             except (CallFailed, CodecError):
                 return
             if disk_ids.formed or peer in disk_ids.ids:

@@ -30,7 +30,7 @@ from shardkv.raftlog import features
 from shardkv.raftlog.backlog import Backlog
 from shardkv.raftlog.core import RaftCore
 from shardkv.raftlog.group_clock import STORE_TIME_ALWAYS, STORE_TIME_WITH_OTHER_COMMIT
-from shardkv.raftlog.integrity import NodeComparison
+from shardkv.raftlog.integrity import NodeStateHashChecker
 from shardkv.raftlog.leadership import ProposalRefusal
 from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.machine import (
@@ -66,7 +66,7 @@ from shardkv.raftlog.storage import (
     UnknownLevel,
     check_level,
     read_batch,
-    write_clock,
+    write_group_and_wall_time,
     write_journal,
     write_save,
 )
@@ -77,12 +77,12 @@ from shardkv.raftlog.types import (
     ZERO_LOG_ID,
     LogId,
     Membership,
-    Mode,
     PeerId,
     Proposal,
     RaftRole,
     ReplacementRefused,
     Shortage,
+    VotingMode,
 )
 from shardkv.store.engine import CorruptRecord, ReadTxn, StoreError, Writer, WriteTxn
 from shardkv.store.failpoints import UNNAMED_WRITE_STEP, durable_step
@@ -93,7 +93,7 @@ class NodeStatus:
     """A node's role, term and log positions at one moment. A position is an index, unless its type is `LogId`."""
 
     role: RaftRole
-    mode: Mode
+    mode: VotingMode
     recover_to: LogId | None
     needs_snapshot: bool
     term: int
@@ -116,7 +116,7 @@ class NodeStatus:
     boot: int
 
 
-DEDUPLICATE_FROM_ENTRIES = 16
+MIN_BACKLOG_TO_DEDUPLICATE_RETRIES = 16
 """While at least this many proposed entries wait to be applied, a leader checks whether a new operation is a client's retry
 of a waiting one. A group that keeps up saves that work."""
 
@@ -188,7 +188,7 @@ class Node:
         compare: bool = True,
     ) -> None:
         self.core = core
-        self.comparison = NodeComparison(self)
+        self.comparison = NodeStateHashChecker(self)
         rsm.on_state_hash = self.comparison.broadcast_hash if compare else None
         self.rsm = rsm
         self.log = log
@@ -338,7 +338,7 @@ class Node:
         """Propose to raise the group's level.
 
         Nothing happens if that is not possible now, for example because this peer does not lead.
-        `shardkv.raftlog.levels.GroupLevel` repeats this call and waits for the commit, so use that instead.
+        `shardkv.raftlog.levels.GroupLevelControl` repeats this call and waits for the commit, so use that instead.
         """
         self.core.propose_level(level, self.time_ms(), self.clock())
         self._ring()
@@ -370,7 +370,7 @@ class Node:
         elif len(self._submitted) >= self.limits.queue_operations or self._submitted_bytes >= self.limits.queue_bytes:
             done(NotTaken(Shortage.BUSY))
         else:
-            if len(self.rsm.waiters) >= DEDUPLICATE_FROM_ENTRIES and (operation.client or idempotent):
+            if len(self.rsm.waiters) >= MIN_BACKLOG_TO_DEDUPLICATE_RETRIES and (operation.client or idempotent):
                 done = self.rsm.repeats.expect(operation, done)
             self._submitted.append((operation, done))
             self._submitted_bytes += submitted_size(operation)
@@ -433,7 +433,7 @@ class Node:
         return NodeStatus(
             role=state.role_name,
             mode=state.mode,
-            recover_to=state.recover_to if state.mode is Mode.RECOVERING else None,
+            recover_to=state.recover_to if state.mode is VotingMode.RECOVERING else None,
             needs_snapshot=state.needs_snapshot,
             term=state.term,
             vote=state.vote,
@@ -812,7 +812,7 @@ class Node:
 
         def job(txn: WriteTxn) -> None:
             write_save(txn, save, journal)
-            write_clock(txn, stored, boot)
+            write_group_and_wall_time(txn, stored, boot)
 
         submit(job, lambda _: self._saved(save.ticket), SAVE_STEP)
 
@@ -913,7 +913,7 @@ class Node:
 
         def job(txn: WriteTxn) -> None:
             write_journal(txn, journal)
-            write_clock(txn, stored, boot)
+            write_group_and_wall_time(txn, stored, boot)
 
         self.log.submit(job, lambda _: None, FINAL_JOURNAL_WRITE_STEP)
         self._stopping = True

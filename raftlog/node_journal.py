@@ -19,7 +19,7 @@ from shardkv.raftlog.journal_lines import CAUGHT_UP, LAST_HEARTBEAT, LAST_HEARTB
 from shardkv.raftlog.messages import AppendEntries, Envelope, Heartbeat, SnapshotChunk
 from shardkv.raftlog.state import CoreState, JournalEvent, Leader
 from shardkv.raftlog.storage import JournalRecord
-from shardkv.raftlog.types import Mode, PeerId
+from shardkv.raftlog.types import PeerId, VotingMode
 
 SAME_DISCONNECT_WINDOW_S = 1.0
 """Failed attempts to connect that are less than this far apart count as one lost connection. The transport reports
@@ -42,7 +42,7 @@ class NodeJournal:
         self._unreachable_at: dict[PeerId, float] = {}
         self._losses: Counter[PeerId] = Counter()
         self._losses_term = 0
-        self.is_catching_up = state.boot > 1 or state.mode is Mode.RECOVERING
+        self.is_catching_up = state.boot > 1 or state.mode is VotingMode.RECOVERING
         self._goal = 0
         """The index that this peer must reach to count as caught up; the leader has committed at least this much. The
         goal is final once the leader's first entries have arrived."""

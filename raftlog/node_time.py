@@ -10,14 +10,14 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Protocol
 
-from shardkv.raftlog.authors import leader_operation
+from shardkv.raftlog.authors import operation_authored_by_leader
 from shardkv.raftlog.core import RaftCore
 from shardkv.raftlog.group_clock import STORE_TIME_IN_OWN_COMMIT, STORE_TIME_WHILE_ALARM_SET, GroupClock, StoreThreshold
 from shardkv.raftlog.hooks import hooks_of
 from shardkv.raftlog.machine import Alarm, Applied, Operation, OperationOutcome
 from shardkv.raftlog.rsm import Rsm
 from shardkv.raftlog.state import Leader
-from shardkv.raftlog.storage import read_clock, write_clock
+from shardkv.raftlog.storage import read_group_and_wall_time, write_group_and_wall_time
 from shardkv.store.engine import Writer
 from shardkv.store.failpoints import DurableStep
 
@@ -53,7 +53,7 @@ class NodeTime:
         self._node, self._save_step = node, save_step
         state = node.core.state
         with node.log.engine.read() as txn:
-            clock = GroupClock(node.clock, node.wall_ms, read_clock(txn, state.boot))
+            clock = GroupClock(node.clock, node.wall_ms, read_group_and_wall_time(txn, state.boot))
         state.guess_ms = clock.guess_ms
         state.time_ms = lambda: self.now_ms() if isinstance(state.role, Leader) else clock.fresh_time_ms()
         state.hear_time = lambda time_ms: clock.follow(time_ms, state.term)
@@ -87,7 +87,7 @@ class NodeTime:
         limits nothing is written.
         """
         if (stored := self.group_clock.take_time_to_store(threshold)) is not None:
-            job = partial(write_clock, stored=stored, boot=self._node.core.state.boot)
+            job = partial(write_group_and_wall_time, stored=stored, boot=self._node.core.state.boot)
             self._node.log.submit(job, lambda _: None, self._save_step)
 
     def note_save(self, now: float) -> None:
@@ -117,7 +117,7 @@ class NodeTime:
             # Peers that are down would mistake this jump for time that has passed. A new entry makes their logs
             # shorter than the others, and then their estimate of the time does not count in an election.
             # Without an alarm there is no such command, and nothing that could expire early.
-            node.submit(leader_operation(alarm.command), lambda _: None)
+            node.submit(operation_authored_by_leader(alarm.command), lambda _: None)
         # While the state machine waits for a time, the stored one is also renewed when it is merely old.
         self.store(STORE_TIME_IN_OWN_COMMIT if alarm is None else STORE_TIME_WHILE_ALARM_SET)
 
@@ -147,4 +147,4 @@ class NodeTime:
                 self.alarm = Alarm(self.now_ms() + ALARM_RETRY_MS, alarm.command)
 
         self._alarm_proposed = True
-        self._node.queue_own(leader_operation(alarm.command), done)
+        self._node.queue_own(operation_authored_by_leader(alarm.command), done)

@@ -50,26 +50,26 @@ from shardkv.raftlog.storage import (
     CorruptLog,
     JournalRecord,
     StateLost,
-    carry_clock,
+    awaits_release_after_rollback,
+    carry_clock_over_restart,
     check_level,
-    hard_copies,
     index_key,
     journal_record,
     read_applied,
     read_base,
-    read_boot,
-    read_clock,
     read_entries,
+    read_group_and_wall_time,
     read_hard,
-    read_intent,
+    read_hard_state_copies,
     read_journal,
-    read_slot,
-    read_time,
-    went_back,
+    read_last_applied_time,
+    read_live_slot,
+    read_snapshot_install_intent,
+    read_start_count,
     write_base,
     write_hard,
     write_journal,
-    write_reset,
+    write_log_reset_to_snapshot,
 )
 from shardkv.raftlog.types import (
     REPAIR_LINE_PREFIX,
@@ -80,18 +80,18 @@ from shardkv.raftlog.types import (
     InitialState,
     LogId,
     Membership,
-    Mode,
+    VotingMode,
 )
 from shardkv.store.engine import CorruptRecord, Engine, ReadTxn, StoreError, WriteTxn
 from shardkv.store.failpoints import durable_step
-from shardkv.store.stamp import BASE_FORMAT_VERSION, owner_of, raise_stamp
+from shardkv.store.stamp import BASE_FORMAT_VERSION, raise_format_version, stamped_peer_and_incarnation
 
 RECORD_START_STEP = durable_step("start", "a starting peer records its start")
 FINISH_INSTALL_STEP = durable_step("start.redo", "an interrupted installation is finished")
 REPAIR_LOG_STEP = durable_step("start.repair", "a damaged log is repaired")
 
 
-ConfigAfterReplay = Callable[[Engine, Sequence[Entry]], tuple[int, int | None]]
+ConfigNumsAfterReplayReader = Callable[[Engine, Sequence[Entry]], tuple[int, int | None]]
 """A callback for a controller. It returns the number of the configuration, and that of an unfinished change or None, as
 they will be once state/ has applied the given entries."""
 
@@ -108,7 +108,7 @@ def recover(
     state: Engine,
     time_ms: int,
     renewed: str = "",
-    config_after: ConfigAfterReplay | None = None,
+    config_after: ConfigNumsAfterReplayReader | None = None,
     alone: bool = False,
     save_cut: CutEntriesSaver | None = None,
 ) -> InitialState:
@@ -121,7 +121,7 @@ def recover(
     Raises `StateLost` if state/ cannot be used, `CorruptLog` for damage that cannot be repaired, and what `save_cut`
     raises. Then nothing was changed, except that an interrupted installation may have been finished.
     """
-    applied = _stored_state(state)
+    applied = _state_position_and_membership(state)
     earlier_notes = [f"state/ was emptied: {renewed}"] if renewed else []
     earlier_notes += _finish_installation(log, applied[0])
 
@@ -144,12 +144,12 @@ def recover(
 # --- reading the disk ----------------------------------------------------------------------------------------------
 
 
-def _stored_state(state: Engine) -> LogBase:
+def _state_position_and_membership(state: Engine) -> LogBase:
     """Return the position and the membership of state/. Raises `StateLost` if a record that describes state/ is bad."""
     try:
         with state.read() as txn:
-            read_slot(txn)
-            read_time(txn)
+            read_live_slot(txn)
+            read_last_applied_time(txn)
             return read_applied(txn)[:2]
     except (CorruptLog, CorruptRecord) as error:
         raise StateLost(f"state/ cannot be used: {error}") from error
@@ -159,7 +159,7 @@ def _finish_installation(log: Engine, applied: LogId) -> list[str]:
     """Finish or drop the installation of a snapshot that a crash has interrupted. Return a note if there was one."""
     try:
         with log.read() as txn:
-            intent = read_intent(txn)
+            intent = read_snapshot_install_intent(txn)
         if intent is None:
             return []
         state_has_snapshot = intent[0] == applied
@@ -167,7 +167,7 @@ def _finish_installation(log: Engine, applied: LogId) -> list[str]:
             FINISH_INSTALL_STEP.begin.reach()
             if state_has_snapshot:
                 # The crash came after state/ had switched over. The old state is gone, so the log must follow.
-                write_reset(wtxn, *intent)
+                write_log_reset_to_snapshot(wtxn, *intent)
             else:
                 # It came before. The snapshot was not acknowledged yet, so the leader will send it again.
                 wtxn.delete("meta", b"intent")
@@ -182,8 +182,8 @@ def _read_intact_log(log: Engine, applied: LogId) -> InitialState:
     """Call `read_initial_state`, and also raise for damaged records that it can do without, so that they are repaired."""
     with log.read() as txn:
         initial = read_initial_state(txn, applied)
-        read_intent(txn)
-        _, bad_copies = hard_copies(txn)
+        read_snapshot_install_intent(txn)
+        _, bad_copies = read_hard_state_copies(txn)
     if bad_copies:
         raise bad_copies[0]
     return initial
@@ -225,7 +225,7 @@ def read_initial_state(txn: ReadTxn, applied: LogId) -> InitialState:
         raise CorruptLog(f"applied is {applied}, but the log has {stored} there")
     if hard.commit > last.index:
         raise CorruptLog(f"commit {hard.commit} is past the last entry {last}")
-    return InitialState(hard, base, membership, entries, applied, read_boot(txn), needs_snapshot=needs_snapshot)
+    return InitialState(hard, base, membership, entries, applied, read_start_count(txn), needs_snapshot=needs_snapshot)
 
 
 def _check_order(base: LogId, entries: Sequence[Entry]) -> LogId:
@@ -250,15 +250,15 @@ def _record_start(log: Engine, initial: InitialState, facts: StartFacts, time_ms
     hard = replace(initial.hard, log_end=last, highest=max(initial.hard.highest, last))
 
     with log.read() as txn:
-        lines = [] if initial.clean else _last_sign_of_life(txn, initial, time_ms)
+        lines = [] if initial.clean else _crash_time_journal_line(txn, initial, time_ms)
     events = ["start", facts.name(), *(f"{REPAIR_LINE_PREFIX}{note:.200}" for note in initial.repaired)]
     lines += [JournalRecord(time_ms, boot, event, hard.term, None) for event in events]
 
     with log.write() as wtxn:
         RECORD_START_STEP.begin.reach()
-        raise_stamp(wtxn, BASE_FORMAT_VERSION)
+        raise_format_version(wtxn, BASE_FORMAT_VERSION)
         wtxn.put("meta", b"boot", dumps(boot))
-        carry_clock(wtxn, boot)
+        carry_clock_over_restart(wtxn, boot)
         write_hard(wtxn, hard)
         write_journal(wtxn, lines)
         RECORD_START_STEP.commit.reach()
@@ -267,7 +267,7 @@ def _record_start(log: Engine, initial: InitialState, facts: StartFacts, time_ms
 
 
 def _start_facts(
-    initial: InitialState, notes: tuple[str, ...], state: Engine, config_after: ConfigAfterReplay | None
+    initial: InitialState, notes: tuple[str, ...], state: Engine, config_after: ConfigNumsAfterReplayReader | None
 ) -> StartFacts:
     """Describe for the journal what this start recovers from its own disk."""
     base = initial.base.index
@@ -298,14 +298,18 @@ def _stopped_cleanly(txn: ReadTxn) -> bool:
         return False  # to assume a crash only makes the scrub hurry
 
 
-def _last_sign_of_life(log: ReadTxn, initial: InitialState, now_ms: int) -> list[JournalRecord]:
+def _crash_time_journal_line(log: ReadTxn, initial: InitialState, now_ms: int) -> list[JournalRecord]:
     """Return a journal line that dates the crash by the last entry, unless the journal has a later line.
 
     Once the peer has caught up, its log no longer shows where it ended.
     """
     entry_ms = next((entry.time_ms for entry in reversed(initial.entries) if entry.time_ms), 0)
     with suppress(CorruptRecord):  # the line is only a hint
-        if entry_ms and (clock := read_clock(log, initial.boot)) and (last_line := log.last("journal", index_key(1))):
+        if (
+            entry_ms
+            and (clock := read_group_and_wall_time(log, initial.boot))
+            and (last_line := log.last("journal", index_key(1)))
+        ):
             # An entry has the group's time, and the journal has this machine's.
             wall_ms = min(entry_ms + clock.wall_ms - clock.time_ms, now_ms)
             if wall_ms > journal_record(*last_line).time_ms:
@@ -350,7 +354,7 @@ def _repair(log: Engine, applied: LogBase, alone: bool, save_cut: CutEntriesSave
         notes = [str(finding) for finding in _repair_meta(txn)]
         hard = read_hard(txn)
         # Only in a file can damage change a key, and so break the order that searches rely on.
-        if isinstance(log, _FileEngine) and _has_misplaced_key(log):
+        if isinstance(log, _SalvageableEngine) and _has_misplaced_key(log):
             notes += _restore_order(log, txn)
         entries = _read_entries(txn, applied[0])
         notes += [str(finding) for finding in entries.bad]
@@ -362,7 +366,7 @@ def _repair(log: Engine, applied: LogBase, alone: bool, save_cut: CutEntriesSave
             # A damaged record has its note already. A missing end has none yet.
             if not entries.bad:
                 notes.append(f"log/entries ends at {last.index}, it had reached {reached}")
-            _refuse_if_only_voter(entries, base, last, alone, owner_of(txn))
+            _refuse_if_only_voter(entries, base, last, alone, stamped_peer_and_incarnation(txn))
             hard = _recovering_hard_state(hard, entries)
 
         # Readable entries behind the damage may be the only copies, if this peer is the only voter after all.
@@ -379,11 +383,11 @@ def _repair(log: Engine, applied: LogBase, alone: bool, save_cut: CutEntriesSave
 
 def _repair_meta(txn: WriteTxn) -> Iterator[Finding]:
     """Yield what is wrong with the hard state and with the number of starts, and repair that number."""
-    _, bad_copies = hard_copies(txn)
+    _, bad_copies = read_hard_state_copies(txn)
     for error in bad_copies:  # `_write_repaired` writes both again
         yield Finding(error.table, error.key, error.why)
     try:
-        read_boot(txn)
+        read_start_count(txn)
     except StoreError as error:
         # Each start writes its number into the journal too, in the same transaction.
         boots = []
@@ -395,21 +399,21 @@ def _repair_meta(txn: WriteTxn) -> Iterator[Finding]:
 
 
 @runtime_checkable
-class _FileEngine(Protocol):
+class _SalvageableEngine(Protocol):
     """An engine whose keys are stored in a file, where damage can put them out of order."""
 
     def salvage(self, table: str) -> Iterator[tuple[bytes, bytes | None]]:
         """Yield each committed key and payload in stored order, with None for the payload of a damaged record."""
 
 
-def _has_misplaced_key(log: _FileEngine) -> bool:
+def _has_misplaced_key(log: _SalvageableEngine) -> bool:
     try:
         return any(key >= next_key for (key, _), (next_key, _) in pairwise(log.salvage("entries")))
     except StoreError:
         return False  # missing records are found as a gap, or by `log_end`
 
 
-def _restore_order(log: _FileEngine, txn: WriteTxn) -> list[str]:
+def _restore_order(log: _SalvageableEngine, txn: WriteTxn) -> list[str]:
     """Write the entries again, with an empty record in the place of each damaged one. Return a note on each of those.
 
     A search can go astray at a misplaced key. The repair would then cut readable entries unseen, or read in a circle.
@@ -502,7 +506,7 @@ def _choose_base(txn: ReadTxn, entries: _SurvivingEntries, applied: LogBase, rea
 
     is_intent_damaged = False
     try:
-        intent = read_intent(txn)
+        intent = read_snapshot_install_intent(txn)
     except StoreError:
         is_intent_damaged = True
     else:
@@ -553,7 +557,7 @@ def _last_contiguous_id(entries: _SurvivingEntries, base: LogId) -> LogId:
 
 def _recovering_hard_state(hard: HardState, entries: _SurvivingEntries) -> HardState:
     """Return the hard state of a peer that has lost entries: it recovers up to the greatest position that it ever had."""
-    if hard.mode is Mode.FORMING:
+    if hard.mode is VotingMode.FORMING:
         return hard  # it has acknowledged nothing yet
 
     greatest_readable = max((entry.id for entry in entries.good.values()), default=ZERO_LOG_ID)
@@ -561,10 +565,10 @@ def _recovering_hard_state(hard: HardState, entries: _SurvivingEntries) -> HardS
     if hard.highest == ZERO_LOG_ID:
         # Format 1 has no `highest`. But no entry has a later term than the peer, so this is not too low.
         to = max(to, LogId(hard.term, entries.last_index))
-    if went_back(hard):
+    if awaits_release_after_rollback(hard):
         # An old copy does not know what it has forgotten. Only its leader may name the position.
         return replace(hard, highest=to)
-    return replace(hard, mode=Mode.RECOVERING, recover_to=to, highest=to)
+    return replace(hard, mode=VotingMode.RECOVERING, recover_to=to, highest=to)
 
 
 def _refuse_if_only_voter(
@@ -577,7 +581,7 @@ def _refuse_if_only_voter(
     A damaged log allows only a guess. A wrong one never endangers Raft: whatever members the rest names, the peer neither
     votes nor leads until it has all lost positions again. Nor does it destroy readable entries, which are saved.
     """
-    kept, latest = _memberships(entries, base, last)
+    kept, latest = _kept_and_last_readable_membership(entries, base, last)
     has_entries_behind_damage = max(entries.good, default=0) > last.index
     if owner is None or not latest.voters:
         # The disk does not say whose it is, or every membership is lost. A single member must be this peer. With no
@@ -598,7 +602,9 @@ def _refuse_if_only_voter(
         raise CorruptLog(f"{damage}; {doubt}no other peer has these entries")
 
 
-def _memberships(entries: _SurvivingEntries, base: LogBase, last: LogId) -> tuple[Membership, Membership]:
+def _kept_and_last_readable_membership(
+    entries: _SurvivingEntries, base: LogBase, last: LogId
+) -> tuple[Membership, Membership]:
     """Return the membership at `last`, and the last readable one, which may come after the damage."""
     kept = latest = base[1]
     for index, entry in entries.good.items():

@@ -19,8 +19,9 @@ that recovers from damage knows that it lacks entries. For it, only a position b
 
 **The way back.**
 
-1. The follower saves that it is recovering, to a position that it does not know yet (`CoreState.went_back`). Then it
-   sends a *report* with each reply to a heartbeat, to every leader.
+1. The follower saves that it is recovering, to a position that it does not know yet
+   (`CoreState.awaits_release_after_rollback`). Then it sends a *report* with each reply to a heartbeat, to every
+   leader.
 2. The leader forgets what the peer has acknowledged, and appends an empty entry E. It does not count the peer any more,
    whatever late replies say. It *fills* the peer, that is, sends it the missing entries, like any other peer that is
    behind.
@@ -64,7 +65,7 @@ from __future__ import annotations
 from shardkv.raftlog import leadership
 from shardkv.raftlog.messages import AppendEntries, AppendReply, HeartbeatReply, SnapshotReply
 from shardkv.raftlog.state import CoreState, Follower, Leader, Progress
-from shardkv.raftlog.types import ZERO_LOG_ID, Entry, LogId, Mode, PeerId
+from shardkv.raftlog.types import ZERO_LOG_ID, Entry, LogId, PeerId, VotingMode
 
 ROLLBACK_JOURNAL_LINE = "went back in time"
 """The name of the journal line, and of the mark for tests, with which a peer records that it runs on an old copy of its
@@ -77,7 +78,7 @@ FORKED_JOURNAL_LINE = "forked"
 # --- the peer that went back -----------------------------------------------------------------------------------------
 
 
-def enter_rollback(state: CoreState) -> None:
+def enter_rolled_back_mode(state: CoreState) -> None:
     """Act on proof that this peer went back in time: stop voting and counting, unless every majority needs it."""
     if state.went_back:
         return
@@ -85,7 +86,7 @@ def enter_rollback(state: CoreState) -> None:
     state.mark(ROLLBACK_JOURNAL_LINE)
     state.note(ROLLBACK_JOURNAL_LINE)
     if not _is_needed_for_quorum(state):
-        state.mode, state.recover_to = Mode.RECOVERING, ZERO_LOG_ID
+        state.mode, state.recover_to = VotingMode.RECOVERING, ZERO_LOG_ID
         state.durability.hard_changed()
 
 
@@ -101,11 +102,11 @@ def _is_needed_for_quorum(state: CoreState) -> bool:
 def on_missing_acknowledged(state: CoreState, acknowledged: LogId) -> None:
     """Handle the absence from the log of `acknowledged`, a position that this peer has acknowledged. Enter the rollback
     state if that proves that the disk is an old copy."""
-    if state.mode is Mode.VOTER:
-        enter_rollback(state)
+    if state.mode is VotingMode.VOTER:
+        enter_rolled_back_mode(state)
     elif acknowledged > max(state.highest, state.recover_to):
-        if state.mode is Mode.RECOVERING:
-            enter_rollback(state)
+        if state.mode is VotingMode.RECOVERING:
+            enter_rolled_back_mode(state)
         else:  # a new disk in the place of a lost one looks the same, but is never formed
             state.formed_before = True
 
@@ -116,7 +117,7 @@ def report_rollback(state: CoreState, leader: PeerId, context: int) -> None:
     state.promise(leader, AppendReply(state.term, None, context=context, counts=False))
 
 
-def on_release(state: CoreState, at: LogId) -> None:
+def on_release_from_rollback(state: CoreState, at: LogId) -> None:
     """Recover up to `at`, which is committed and in the log. `RaftCore._maybe_recovered` does the rest."""
     state.recover_to = max(at, state.highest)
     state.durability.hard_changed()
@@ -183,13 +184,13 @@ def is_reply_to_forgotten_message(
     return reply.prev_index > last or (not reply.prev_index and reply.conflict_term == state.term)
 
 
-def resign(state: CoreState, now: float) -> None:
+def resign_after_rollback(state: CoreState, now: float) -> None:
     """Make a leader that went back in time leave its term and drop its uncommitted entries, because other peers may
     have different entries at those positions."""
     state.enter_term(state.term + 1, now)
     if state.commit < state.log.last.index:
         state.truncate(state.commit + 1)
-    enter_rollback(state)
+    enter_rolled_back_mode(state)
 
 
 # --- contradictions --------------------------------------------------------------------------------------------------
@@ -208,7 +209,9 @@ def contradicts(state: CoreState, sender: PeerId, entries: tuple[Entry, ...], no
                 on_committed_conflict(state, sender, ours.id)
             return index <= state.commit
         if ours != entry and entry.id.term == state.term:
-            state.send(sender, AppendReply(state.term, None, conflict_term=state.term, counts=state.mode is Mode.VOTER))
+            state.send(
+                sender, AppendReply(state.term, None, conflict_term=state.term, counts=state.mode is VotingMode.VOTER)
+            )
             state.enter_term(state.term + 1, now)  # its further entries would seem to follow ours
             return True
     return False

@@ -41,10 +41,10 @@ from shardkv.raftlog.storage import (
     SlotEngine,
     check_level,
     read_applied,
-    read_slot,
-    read_time,
+    read_last_applied_time,
+    read_live_slot,
     write_applied,
-    write_time,
+    write_last_applied_time,
 )
 from shardkv.raftlog.types import Entry, EntryKind, LogId, Membership
 from shardkv.store.engine import ReadTxn, Writer, WriteTxn
@@ -158,9 +158,9 @@ class Rsm:
 
     def _open(self) -> None:
         with self.writer.engine.read() as txn:
-            self.slot = read_slot(txn)
+            self.slot = read_live_slot(txn)
             self.applied, self.membership, _ = read_applied(txn)
-            self.time_ms = read_time(txn)
+            self.time_ms = read_last_applied_time(txn)
             """The group's time at `applied`."""
         self.flushed = self.applied
         self._unrecorded: list[Entry] = []
@@ -274,7 +274,7 @@ class Rsm:
         def store(txn: WriteTxn) -> None:
             write(live.on(txn))
             write_applied(txn, applied, membership, state_hash)
-            write_time(txn, time_ms)
+            write_last_applied_time(txn, time_ms)
 
         def job(txn: WriteTxn) -> None:
             if record is None:

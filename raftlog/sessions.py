@@ -151,7 +151,7 @@ class Session:
         return [(seq, reply) for seq, reply in self.replies if isinstance(reply, int) and reply != DROPPED_REPLY_LENGTH]
 
 
-class Replay(NamedTuple):
+class StoredReply(NamedTuple):
     """The stored result of an operation that was applied before: its reply, or the length of the reply if that has a
     row of its own."""
 
@@ -311,9 +311,9 @@ class Sessions:
         # A repeat (rule 2). A number stands for a long reply.
         return _read_reply(txn, key, op.seq) if isinstance(verdict.reply, int) else verdict.reply
 
-    def verdict(self, op: Operation) -> Replay | SessionRefusal | None:
-        """Return what `apply` would do with `op` now: a `Replay`, a refusal, or None if it would be applied (see
-        `judge_operation`). Unlike `lookup`, this needs no `settle` first."""
+    def verdict(self, op: Operation) -> StoredReply | SessionRefusal | None:
+        """Return what `apply` would do with `op` now: a `StoredReply`, a refusal, or None if it would be applied (see
+        `judge_operation`). Unlike `preview_operation_outcome`, this needs no `settle` first."""
         scope = self._machine.scope(self._txn, op.command) if op.client else None
         if scope is None:
             return None
@@ -408,7 +408,7 @@ def apply_operation(
     return reply
 
 
-def judge_operation(found: Counters, session: Session | None, op: Operation) -> Replay | SessionRefusal | None:
+def judge_operation(found: Counters, session: Session | None, op: Operation) -> StoredReply | SessionRefusal | None:
     """Decide what to do with `op`: repeat a reply, refuse it, or apply it (None). A pure function of the scope's counters
     and the client's session."""
     acked_below = op.acked_below
@@ -417,7 +417,7 @@ def judge_operation(found: Counters, session: Session | None, op: Operation) -> 
         horizon = session.horizon
         for seq, reply in session.replies:
             if seq == op.seq:
-                return SessionRefusal.EXPIRED if reply == DROPPED_REPLY_LENGTH else Replay(reply)
+                return SessionRefusal.EXPIRED if reply == DROPPED_REPLY_LENGTH else StoredReply(reply)
         if session.acked_below > acked_below:
             acked_below = session.acked_below
     if op.as_of < horizon:
@@ -429,14 +429,14 @@ def judge_operation(found: Counters, session: Session | None, op: Operation) -> 
     return None
 
 
-def lookup(txn: ReadTxn, scope: bytes, op: Operation) -> Replay | SessionRefusal | None:
-    """Return what would happen to `op` in `scope` now: a `Replay` with the old reply, a refusal, or None if it would be
+def preview_operation_outcome(txn: ReadTxn, scope: bytes, op: Operation) -> StoredReply | SessionRefusal | None:
+    """Return what would happen to `op` in `scope` now: a `StoredReply` with the old reply, a refusal, or None if it would be
     applied (see `judge_operation`). Changes nothing."""
     key = scope + u64(op.client)
     payload = txn.get(SESSIONS_TABLE, key)
     found = judge_operation(counters(txn, scope), None if payload is None else _decode_stored_session(key, payload), op)
-    if isinstance(found, Replay) and isinstance(found.reply, int):
-        return Replay(_read_reply(txn, key, op.seq))
+    if isinstance(found, StoredReply) and isinstance(found.reply, int):
+        return StoredReply(_read_reply(txn, key, op.seq))
     return found
 
 
@@ -516,7 +516,7 @@ def export_sessions(txn: ReadTxn, scope: bytes, after: bytes | None = None) -> I
         yield key[len(scope) :], payload
 
 
-def last_session(txn: ReadTxn, scope: bytes) -> bytes | None:
+def last_exported_row_name(txn: ReadTxn, scope: bytes) -> bytes | None:
     """Return the name of the last row that `export_sessions` would return; None if there is no session."""
     found = txn.last(SESSIONS_TABLE, scope + b"\0" * 8, prefix_stop(scope))
     return None if found is None else found[0][len(scope) :]

@@ -19,7 +19,7 @@ work deletes rows in between. So a snapshot's name contains the number of the co
 again. The sender gives up if the space for that becomes short (`snapshot_reserve_bytes`), or if the receiver is silent.
 
 **Space.** The first chunk says how large the state is. If the receiver has no space for it beside its own state, it
-asks the leader whether it may delete its own first (`leadership.may_drop_state`). If it may not, or if even that is
+asks the leader whether it may delete its own first (`leadership.follower_may_drop_state`). If it may not, or if even that is
 not enough, it says so and waits. It goes on voting meanwhile. The size is only an estimate, so the receiver checks
 its free space before each commit. A commit without space would end the peer.
 
@@ -38,7 +38,7 @@ from typing import Any, Protocol
 
 import trio
 
-from shardkv.raftlog.codec import CodecError, array, dumps, encode_head, loads
+from shardkv.raftlog.codec import CodecError, checked_array, dumps, encode_head, loads
 from shardkv.raftlog.core import RaftCore
 from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.machine import StateMachine
@@ -53,12 +53,12 @@ from shardkv.raftlog.storage import (
     SlotEngine,
     SlotReadTxn,
     read_applied,
-    read_slot,
-    read_time,
-    write_intent,
+    read_last_applied_time,
+    read_live_slot,
     write_journal,
-    write_reset,
+    write_log_reset_to_snapshot,
     write_slot_switch,
+    write_snapshot_install_intent,
     write_state_dropped,
 )
 from shardkv.raftlog.types import ZERO_LOG_ID, LogId, Membership, PeerId
@@ -84,15 +84,15 @@ class SnapshotReader:
     def __init__(self, txn: NumberedReadTxn, tables: Sequence[str], incarnation: int) -> None:
         self.tables = tables
         self.at, self.membership, self.state_hash = read_applied(txn)
-        self.time_ms = read_time(txn)
+        self.time_ms = read_last_applied_time(txn)
         content = blake2b(u64(incarnation) + u64(txn.txnid), digest_size=8)
         self.name: SnapshotName = (int.from_bytes(content.digest(), "big") >> 1, self.at)
-        slot = read_slot(txn)
+        slot = read_live_slot(txn)
         self._view = SlotReadTxn(txn, {t: f"{t}@{slot}" for t in tables})
 
     def chunk(self, after: bytes = b"") -> tuple[bytes, bytes | None]:
         """Return the chunk after the row `after`, and the `after` of the next chunk; None if this is the last one. `after`
-        is the `row_name` of the previous chunk's last row; empty for the first chunk."""
+        is the `encode_row_cursor` of the previous chunk's last row; empty for the first chunk."""
         table_at, start = (after[0], after[1:] + b"\0") if after else (0, b"")
         rows: list[bytes] = []
         size, end = 0, (b"", b"")
@@ -120,19 +120,19 @@ class SnapshotReader:
 _byte_string_header = lru_cache(maxsize=4096)(partial(encode_head, 2))
 
 
-def row_name(tables: Sequence[str], table: str, key: bytes) -> bytes:
+def encode_row_cursor(tables: Sequence[str], table: str, key: bytes) -> bytes:
     """Return the name of a row in `SnapshotReply.after`: one byte for the table, then the key."""
     return bytes([tables.index(table)]) + key
 
 
 def unpack_chunk(data: bytes, tables: Sequence[str]) -> tuple[bytes, int, list[tuple[str, bytes, bytes]]]:
     """Decode the state's hash, the group's time and the rows of a chunk. Raises `CodecError`."""
-    state_hash, time_ms, rows = array(loads(data), 3)
+    state_hash, time_ms, rows = checked_array(loads(data), 3)
     if type(state_hash) is not bytes or type(time_ms) is not int:
         raise CodecError(f"not the head of a chunk: {state_hash!r:.60}, {time_ms!r:.60}")
     found = []
-    for row in array(rows):
-        table, key, payload = row if type(row) is list and len(row) == 3 else array(row, 3)
+    for row in checked_array(rows):
+        table, key, payload = row if type(row) is list and len(row) == 3 else checked_array(row, 3)
         if table not in tables or type(key) is not bytes or type(payload) is not bytes:
             raise CodecError(f"not a row of a snapshot: {row!r:.80}")
         found.append((table, key, payload))
@@ -152,7 +152,7 @@ def clear_slot(writer: Writer, tables: Sequence[str], slot: int, on_done: Callab
     """Delete all rows of the slot that is not live, in bounded transactions."""
 
     def job(txn: WriteTxn) -> bool:
-        assert read_slot(txn) != slot, f"slot {slot} is live"
+        assert read_live_slot(txn) != slot, f"slot {slot} is live"
         return any(
             txn.delete_range(f"{t}@{slot}", b"", None, limit=MAX_ROWS_CLEARED_PER_COMMIT) == MAX_ROWS_CLEARED_PER_COMMIT
             for t in tables
@@ -193,7 +193,7 @@ class SnapshotHost(Protocol):
         ...
 
     def drop_state(self) -> bool:
-        """See `RaftCore.drop_state`. Nothing is flushed until `state_dropped`."""
+        """See `RaftCore.drop_state_for_snapshot_space`. Nothing is flushed until `state_dropped`."""
         ...
 
     def state_dropped(self) -> None:
@@ -319,7 +319,7 @@ class SnapshotReceiver:
     def _slots(self) -> tuple[SlotEngine, SlotEngine]:
         """Return the live slot and the other one."""
         with self.state.engine.read() as txn:
-            live = read_slot(txn)
+            live = read_live_slot(txn)
         tables = self.machine.tables
         return SlotEngine(self.state.engine, tables, live), SlotEngine(self.state.engine, tables, 1 - live)
 
@@ -409,7 +409,7 @@ class SnapshotReceiver:
         def taken() -> None:
             self.wanted += 1
             if rows:
-                self.after = row_name(self.machine.tables, *rows[-1][:2])
+                self.after = encode_row_cursor(self.machine.tables, *rows[-1][:2])
             if chunk.last:
                 self._install(sender, chunk, state_hash, time_ms)
             else:
@@ -476,7 +476,7 @@ class SnapshotReceiver:
             journal = self.host.journal_with("snapshot installed")
 
             def job(txn: WriteTxn) -> None:
-                write_reset(txn, at, membership)
+                write_log_reset_to_snapshot(txn, at, membership)
                 write_journal(txn, journal)
 
             self.log.submit(job, acknowledge, RESET_LOG_STEP)
@@ -489,7 +489,7 @@ class SnapshotReceiver:
                 SWITCH_SLOT_STEP,
             )
 
-        self.log.submit(lambda txn: write_intent(txn, at, membership), flip, INSTALL_INTENT_STEP)
+        self.log.submit(lambda txn: write_snapshot_install_intent(txn, at, membership), flip, INSTALL_INTENT_STEP)
 
     def _notify_committed(self, step: DurableStep) -> None:
         if self.observer is not None:
@@ -501,7 +501,7 @@ class SnapshotReceiver:
 
 SEND_CHUNK_FAILPOINT = failpoint("snapshot.send", "a chunk of a snapshot was read, and not sent yet")
 
-READ_AHEAD_AFTER_S = 0.005
+READ_AHEAD_IF_NO_REPLY_S = 0.005
 """If a reply takes longer, the receiver is probably committing. The sender then reads the chunks of its next commit."""
 READ_AHEAD_PAUSE_S = 0.001
 """The pause between two chunks that the sender reads ahead, which leaves time for the node's other work."""
@@ -666,7 +666,7 @@ class SnapshotSender:
                 return has_replied
 
     async def _read_until_reply(self, chunks: _ReadAhead) -> None:
-        pause_s = READ_AHEAD_AFTER_S
+        pause_s = READ_AHEAD_IF_NO_REPLY_S
         while chunks.has_room(MAX_CHUNK_COMMIT_BYTES):
             with trio.move_on_after(pause_s):
                 await self._moved.wait()

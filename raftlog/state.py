@@ -18,11 +18,21 @@ from random import Random
 from typing import Any, NamedTuple
 
 from shardkv.raftlog.config import RaftConfig
-from shardkv.raftlog.group_clock import VoterTime
+from shardkv.raftlog.group_clock import VoterClockOffsets
 from shardkv.raftlog.journal_lines import DROPPED_ENTRIES, PAUSED_LINE_PREFIX
 from shardkv.raftlog.log import LogView
 from shardkv.raftlog.messages import AppendEntries, Envelope, Message
-from shardkv.raftlog.types import ZERO_LOG_ID, Entry, HardState, InitialState, LogId, Membership, Mode, PeerId, RaftRole
+from shardkv.raftlog.types import (
+    ZERO_LOG_ID,
+    Entry,
+    HardState,
+    InitialState,
+    LogId,
+    Membership,
+    PeerId,
+    RaftRole,
+    VotingMode,
+)
 from shardkv.raftlog.window import Window
 
 INFINITY = float("inf")
@@ -77,7 +87,7 @@ class Leader:
     context_for_all: int = 0
     """The last heartbeat round that went to all peers."""
     keep_from: int = 0
-    """See `Heartbeat.keep_from`. Computed at each regular heartbeat."""
+    """See `Heartbeat.oldest_index_followers_need`. Computed at each regular heartbeat."""
     wide_rounds: int = 0
     """The number of upcoming read rounds that ask all peers at once, because a recent round had to ask them all in the
     end."""
@@ -125,7 +135,7 @@ class ReadRound:
 RoleState = Follower | Candidate | Leader
 
 
-class LossReport(NamedTuple):
+class LeaderLostReport(NamedTuple):
     """Another peer's `LeaderLost` message, and when it arrived."""
 
     term: int
@@ -142,7 +152,7 @@ class LeaderLoss:
     """The term and the id of the last leader that has said that it uses no lease."""
     lost: bool = False
     """Whether the leader in `without_lease` is unreachable, and no leader has been heard since."""
-    reports: dict[PeerId, LossReport] = field(default_factory=dict)
+    reports: dict[PeerId, LeaderLostReport] = field(default_factory=dict)
     turn_at: float = INFINITY
     """When this peer asks for pre-votes. A new term, or a message of the leader, cancels that."""
     gives_way_until: float = -INFINITY
@@ -180,7 +190,7 @@ class SentAppend(NamedTuple):
         return self.last > received and self.context < context and self.at <= before
 
 
-LOST_PROBE = SentAppend(1 << 63, 0, float("-inf"), -1)
+PROBE_PRESUMED_LOST = SentAppend(1 << 63, 0, float("-inf"), -1)
 """A probe that counts as lost when the peer answers its next heartbeat."""
 
 
@@ -264,7 +274,7 @@ class Progress:
             self.inflight_bytes -= self.inflight.popleft().size_bytes
         self.next = max(self.next, self.match + 1)
         probe = self.probe_sent
-        answered = probe is LOST_PROBE or (probe is not None and self.match >= probe.last)
+        answered = probe is PROBE_PRESUMED_LOST or (probe is not None and self.match >= probe.last)
         if self.send_mode is SendMode.SNAPSHOT or (self.send_mode is SendMode.PROBE and answered):
             self.send_mode, self.probe_sent = SendMode.STREAM, None
 
@@ -309,7 +319,7 @@ class Save(NamedTuple):
     entries: tuple[Entry, ...]
 
 
-class Promise(NamedTuple):
+class MessageAwaitingDurability(NamedTuple):
     """A message that waits until the hard state of `generation` and the log up to `index` are durable. It is dropped
     if the term changes. Without an `envelope` it is the peer's vote for itself."""
 
@@ -335,7 +345,7 @@ class Durability:
         self.dirty: int | None = None
         self.in_flight: Save | None = None
         self.in_flight_since: float | None = None
-        self.promises: list[Promise] = []
+        self.promises: list[MessageAwaitingDurability] = []
         self._tickets = 0
         self._in_flight_generation = 0
         self._cut: int | None = None  # the lowest truncation since the current save began
@@ -403,15 +413,15 @@ class Durability:
 
     def hold(self, term: int, index: int, envelope: Envelope | None) -> None:
         """Keep a promise until it may be sent."""
-        self.promises.append(Promise(term, self.generation, index, envelope))
+        self.promises.append(MessageAwaitingDurability(term, self.generation, index, envelope))
 
-    def release(self, term: int) -> list[Promise]:
+    def release(self, term: int) -> list[MessageAwaitingDurability]:
         """Remove and return the promises of this term that may be sent now, in order. Promises of other terms are
         dropped."""
         if not self.promises:
             return []
-        ready: list[Promise] = []
-        waiting: list[Promise] = []
+        ready: list[MessageAwaitingDurability] = []
+        waiting: list[MessageAwaitingDurability] = []
         for promise in self.promises:
             if promise.term != term:
                 continue
@@ -538,7 +548,7 @@ class CoreState:
         """The group's time, 0 unless this peer leads or has heard it lately."""
         self.hear_time: Callable[[int], None] = lambda time_ms: None
         """Called with the time in each heartbeat of the leader."""
-        self.voters: dict[PeerId, VoterTime] = {}
+        self.voters: dict[PeerId, VoterClockOffsets] = {}
         """What the peers that voted for this one last said about the time."""
         self.outbox: list[Envelope] = []
         self.reads_done: list[ReadDone] = []
@@ -552,7 +562,7 @@ class CoreState:
         self.snapshots_installed = 0
         self.times_gone_back = 0
         """How often this peer has found, since it started, that its disk is an old copy."""
-        restarted = initial.boot > 1 or hard.mode is Mode.RECOVERING
+        restarted = initial.boot > 1 or hard.mode is VotingMode.RECOVERING
         self.quiet_until = now + config.election_max_s if restarted else now
         # A new group has no leader that could still be alive, so nobody has to wait `election_min_s` for it.
         self.election_deadline = self.quiet_until + self._timeout() - config.election_min_s
@@ -611,13 +621,13 @@ class CoreState:
     @property
     def went_back(self) -> bool:
         """Whether this peer went back in time, and waits for a leader to release it (`shardkv.raftlog.rollback`)."""
-        return self.mode is Mode.RECOVERING and self.recover_to == ZERO_LOG_ID
+        return self.mode is VotingMode.RECOVERING and self.recover_to == ZERO_LOG_ID
 
     @property
     def may_vote(self) -> bool:
         """Whether this peer has lost nothing, and its disk works. Its own membership does not count: it may be a voter, and
         not know it yet."""
-        return self.mode is Mode.VOTER and not self.stalled and not self.slow and self.installing is None
+        return self.mode is VotingMode.VOTER and not self.stalled and not self.slow and self.installing is None
 
     @property
     def superseded(self) -> bool:
@@ -639,7 +649,7 @@ class CoreState:
     def may_campaign(self) -> bool:
         """Whether this peer is electable, and no save is under way: a new term could not be saved now. A peer without a
         state may campaign too, because it may be the only one that has the end of the log (see
-        `leadership.hand_over_for_state`)."""
+        `leadership.hand_over_if_state_lost`)."""
         return self.electable and self.durability.in_flight is None
 
     @property

@@ -9,9 +9,10 @@ encodes the payloads, and the store adds a checksum to each.
 * *Effects in state/* are written with `applied`.
 * *The base* moves in the transaction that compacts the log, and never beyond the `applied` that is durable in state/.
   A start does not need the entries at or below it (`shardkv.raftlog.maintenance` says who does).
-* *The stamp* of a database has the format of the highest level that was ever stored in it (`mark_level`).
-* *The installation of a snapshot* changes both databases, so it has steps: (0) `write_intent`, (1) `write_slot_switch`,
-  (2) `write_reset`, (3) acknowledge the snapshot.
+* *The stamp* of a database has the format of the highest level that was ever stored in it
+  (`raise_format_version_to_level`).
+* *The installation of a snapshot* changes both databases, so it has steps: (0) `write_snapshot_install_intent`, (1)
+  `write_slot_switch`, (2) `write_log_reset_to_snapshot`, (3) acknowledge the snapshot.
 
 `shardkv.raftlog.recovery` finishes an installation that was interrupted. It repairs damage, or refuses to start.
 
@@ -34,9 +35,9 @@ from shardkv.raftlog import features
 from shardkv.raftlog.codec import (
     MAX_INT,
     CodecError,
-    array,
+    checked_array,
     dumps,
-    dumps_plain,
+    dumps_interrupt_safe,
     loads_stored,
     pack_entry,
     pack_hard_state,
@@ -59,11 +60,17 @@ from shardkv.raftlog.types import (
     HardState,
     LogId,
     Membership,
-    Mode,
     PeerId,
+    VotingMode,
 )
 from shardkv.store.engine import CorruptRecord, Engine, EngineInfo, ReadTxn, StoreError, WriteTxn
-from shardkv.store.stamp import BASE_FORMAT_VERSION, FORMAT_VERSION, TooNew, owner_of, raise_stamp
+from shardkv.store.stamp import (
+    BASE_FORMAT_VERSION,
+    FORMAT_VERSION,
+    TooNew,
+    raise_format_version,
+    stamped_peer_and_incarnation,
+)
 
 T = TypeVar("T")
 
@@ -106,29 +113,30 @@ def check_level(entry: Entry) -> None:
         raise UnknownLevel(f"entry {entry.term}:{entry.index}", entry.level)
 
 
-def format_of(level: int) -> int:
+def format_version_for_level(level: int) -> int:
     """Return the format version of a database that holds something of this level. No program opens a higher version than it
     knows."""
     return BASE_FORMAT_VERSION + level - FIRST_LEVEL
 
 
-assert format_of(HIGHEST_LEVEL) == FORMAT_VERSION, (
+assert format_version_for_level(HIGHEST_LEVEL) == FORMAT_VERSION, (
     "raise both together, or a peer refuses the directory that it has made"
 )
 
 
-def level_of(version: int) -> int:
-    """Return the level of a format version: the inverse of `format_of`. Formats older than levels have the first level."""
+def level_of_format_version(version: int) -> int:
+    """Return the level of a format version: the inverse of `format_version_for_level`. Formats older than levels have
+    the first level."""
     return FIRST_LEVEL + max(version - BASE_FORMAT_VERSION, 0)
 
 
-def mark_level(txn: WriteTxn, level: int) -> None:
+def raise_format_version_to_level(txn: WriteTxn, level: int) -> None:
     """Raise the database's format version, so that programs without this level refuse to open it.
 
     Call this in a transaction that stores something of the level. Nothing is written below `features.LEVEL_IN_MEMBERSHIP`.
     """
     if level >= features.LEVEL_IN_MEMBERSHIP:
-        raise_stamp(txn, format_of(level))
+        raise_format_version(txn, format_version_for_level(level))
 
 
 @dataclass(frozen=True, slots=True)
@@ -160,7 +168,7 @@ def bootstrap_entry(membership: Membership) -> Entry:
     return Entry(LogId(1, 1), EntryKind.MEMBERSHIP, dumps(pack_membership(membership)), 0, membership.level)
 
 
-def fill_log(txn: WriteTxn, membership: Membership) -> None:
+def init_log_of_new_voter(txn: WriteTxn, membership: Membership) -> None:
     """Fill the empty log/ of a new peer that may vote at once: term 1, and a first entry with `membership`."""
     write_hard(txn, HardState(term=1, vote=None, commit=1))
     write_base(txn, ZERO_LOG_ID, EMPTY_MEMBERSHIP)
@@ -168,14 +176,14 @@ def fill_log(txn: WriteTxn, membership: Membership) -> None:
     append_entries(txn, [bootstrap_entry(membership)])
 
 
-def fill_log_recovering(txn: WriteTxn, recover_to: LogId) -> None:
+def init_log_of_recovering_peer(txn: WriteTxn, recover_to: LogId) -> None:
     """Fill the empty log/ of a peer whose disk was lost. It does not vote until it has the log up to `recover_to`."""
-    write_hard(txn, HardState(mode=Mode.RECOVERING, recover_to=recover_to))
+    write_hard(txn, HardState(mode=VotingMode.RECOVERING, recover_to=recover_to))
     write_base(txn, ZERO_LOG_ID, EMPTY_MEMBERSHIP)
     txn.put("meta", b"boot", dumps(0))
 
 
-def fill_state(txn: WriteTxn) -> None:
+def init_empty_state(txn: WriteTxn) -> None:
     """Fill the empty state/ of a new peer, which has applied no entry."""
     write_applied(txn, ZERO_LOG_ID, EMPTY_MEMBERSHIP, b"")
     txn.put("meta", b"slot", dumps(0))
@@ -203,12 +211,12 @@ def _unpack_number(value: Any) -> int:
 
 
 def _unpack_position(value: Any) -> tuple[LogId, Membership]:
-    at, membership = array(value, 2)
+    at, membership = checked_array(value, 2)
     return unpack_log_id(at), unpack_membership(membership)
 
 
 def _unpack_applied(value: Any) -> tuple[LogId, Membership, bytes]:
-    at, membership, state_hash = array(value, 3)
+    at, membership, state_hash = checked_array(value, 3)
     if type(state_hash) is not bytes:
         raise CodecError(f"not a hash: {state_hash!r:.40}")
     return unpack_log_id(at), unpack_membership(membership), state_hash
@@ -221,7 +229,7 @@ def write_hard(txn: WriteTxn, hard: HardState) -> None:
     txn.put("journal", HARD_STATE_COPY_KEY, payload)
 
 
-def hard_copies(txn: ReadTxn) -> tuple[list[HardState], list[CorruptRecord]]:
+def read_hard_state_copies(txn: ReadTxn) -> tuple[list[HardState], list[CorruptRecord]]:
     """Return the readable copies of the hard state, and an error for each damaged one, or for two that differ."""
     copies, errors = [], []
     for table, key in (("meta", b"hard"), ("journal", HARD_STATE_COPY_KEY)):
@@ -238,18 +246,18 @@ def hard_copies(txn: ReadTxn) -> tuple[list[HardState], list[CorruptRecord]]:
     return copies, errors
 
 
-def went_back(hard: HardState) -> bool:
+def awaits_release_after_rollback(hard: HardState) -> bool:
     """Return whether the peer went back in time, and waits for its leader to name the position from which it may vote
     again.
 
     No repair may choose that position, because the peer's own disk does not show what it has forgotten.
     """
-    return hard.mode is Mode.RECOVERING and hard.recover_to == ZERO_LOG_ID
+    return hard.mode is VotingMode.RECOVERING and hard.recover_to == ZERO_LOG_ID
 
 
 def read_hard(txn: ReadTxn) -> HardState:
     """Read the hard state from log/. If its copies differ, the newer counts. Raises `HardStateLost` if none is readable."""
-    copies, errors = hard_copies(txn)
+    copies, errors = read_hard_state_copies(txn)
     if not copies:
         why = errors[0].why if errors else "missing"
         raise HardStateLost(f"record meta/hard, the hard state, and its copy are unreadable ({why})")
@@ -260,21 +268,23 @@ def read_hard(txn: ReadTxn) -> HardState:
         return newest  # the other is damaged or missing, as always in format 1
     # Within one term and vote it may be unclear which copy is newer, so take the cautious value of each field: the peer
     # recovers if either copy says so, and to the further position. `ZERO_LOG_ID` stays, because only a leader may replace it
-    # (`went_back`).
-    recovering = any(hard.mode is Mode.RECOVERING for hard in copies)
+    # (`awaits_release_after_rollback`).
+    recovering = any(hard.mode is VotingMode.RECOVERING for hard in copies)
     return replace(
         newest,
         commit=max(hard.commit for hard in copies),
         # `min` prefers VOTER to FORMING: a peer forms first, so the voter's copy is the newer one.
-        mode=Mode.RECOVERING if recovering else min(hard.mode for hard in copies),
-        recover_to=ZERO_LOG_ID if any(map(went_back, copies)) else max(hard.recover_to for hard in copies),
+        mode=VotingMode.RECOVERING if recovering else min(hard.mode for hard in copies),
+        recover_to=ZERO_LOG_ID
+        if any(map(awaits_release_after_rollback, copies))
+        else max(hard.recover_to for hard in copies),
         highest=max(hard.highest for hard in copies),
     )
 
 
 def write_base(txn: WriteTxn, base: LogId, membership: Membership) -> None:
     """Write the log's base, and the membership there."""
-    mark_level(txn, membership.level)
+    raise_format_version_to_level(txn, membership.level)
     txn.put("meta", b"base", dumps([pack_log_id(base), pack_membership(membership)]))
 
 
@@ -283,7 +293,7 @@ def read_base(txn: ReadTxn) -> tuple[LogId, Membership]:
     return _read(txn, b"base", _unpack_position)
 
 
-def read_boot(txn: ReadTxn) -> int:
+def read_start_count(txn: ReadTxn) -> int:
     """Read from log/ how often the peer has started."""
     return _read(txn, b"boot", _unpack_number)
 
@@ -291,7 +301,7 @@ def read_boot(txn: ReadTxn) -> int:
 def write_applied(txn: WriteTxn, applied: LogId, membership: Membership, state_hash: bytes) -> None:
     """Write to state/ the last applied position, with the membership and the state's hash there. The effects of the entries
     must be in the same transaction."""
-    mark_level(txn, membership.level)
+    raise_format_version_to_level(txn, membership.level)
     txn.put("meta", b"applied", dumps([pack_log_id(applied), pack_membership(membership), state_hash]))
 
 
@@ -300,49 +310,49 @@ def read_applied(txn: ReadTxn) -> tuple[LogId, Membership, bytes]:
     return _read(txn, b"applied", _unpack_applied)
 
 
-def write_time(txn: WriteTxn, time_ms: int) -> None:
+def write_last_applied_time(txn: WriteTxn, time_ms: int) -> None:
     """Write to state/ the group's time at the last applied entry."""
     txn.put("meta", b"time", dumps(time_ms))
 
 
-def read_time(txn: ReadTxn) -> int:
+def read_last_applied_time(txn: ReadTxn) -> int:
     """Read from state/ the group's time at the last applied entry. Return 0 if none is stored."""
     return 0 if txn.get("meta", b"time") is None else _read(txn, b"time", _unpack_number)
 
 
-def write_clock(txn: WriteTxn, stored: StoredTime | None, boot: int = 0) -> None:
+def write_group_and_wall_time(txn: WriteTxn, stored: StoredTime | None, boot: int = 0) -> None:
     """Store the pair of times from which a restarted peer estimates the group's time. Do nothing if it is None.
 
     `boot` is the number of the peer's current start, counted from 1, or 0 for a server without a Raft log.
     """
     if stored is not None:
-        txn.put("meta", b"clock", dumps_plain([*stored, boot]))
+        txn.put("meta", b"clock", dumps_interrupt_safe([*stored, boot]))
 
 
-def read_clock(txn: ReadTxn, boot: int = 0) -> StoredTime | None:
-    """Read the times that `write_clock` has stored with this `boot`.
+def read_group_and_wall_time(txn: ReadTxn, boot: int = 0) -> StoredTime | None:
+    """Read the times that `write_group_and_wall_time` has stored with this `boot`.
 
     Return None if the record is missing or damaged, or belongs to another start. In that last case version 0.1.0 has run
     since, which does not keep the record up to date.
     """
     try:
-        time_ms, wall_ms, its_boot = _read(txn, b"clock", lambda value: [*map(_unpack_number, array(value, 3))])
+        time_ms, wall_ms, its_boot = _read(txn, b"clock", lambda value: [*map(_unpack_number, checked_array(value, 3))])
     except (CorruptLog, CorruptRecord):
         return None
     return StoredTime(time_ms, wall_ms) if its_boot == boot else None
 
 
-def carry_clock(txn: WriteTxn, boot: int) -> None:
-    """Carry the record of `write_clock` over to the start `boot`.
+def carry_clock_over_restart(txn: WriteTxn, boot: int) -> None:
+    """Carry the record of `write_group_and_wall_time` over to the start `boot`.
 
     The record is kept only if it belongs to the start just before. Otherwise it is outdated, and is deleted.
     """
-    stored = read_clock(txn, boot - 1)
+    stored = read_group_and_wall_time(txn, boot - 1)
     txn.delete("meta", b"clock")
-    write_clock(txn, stored, boot)
+    write_group_and_wall_time(txn, stored, boot)
 
 
-def read_slot(txn: ReadTxn) -> int:
+def read_live_slot(txn: ReadTxn) -> int:
     """Read which slot of state/ is live: 0 or 1."""
     slot = _read(txn, b"slot", _unpack_number)
     if slot not in (0, 1):
@@ -350,7 +360,7 @@ def read_slot(txn: ReadTxn) -> int:
     return slot
 
 
-def read_intent(txn: ReadTxn) -> tuple[LogId, Membership] | None:
+def read_snapshot_install_intent(txn: ReadTxn) -> tuple[LogId, Membership] | None:
     """Read the position and membership of a snapshot whose installation has begun but not finished. Return None if there is
     none."""
     return None if txn.get("meta", b"intent") is None else _read(txn, b"intent", _unpack_position)
@@ -403,8 +413,8 @@ def read_journal(txn: ReadTxn) -> Iterator[JournalRecord]:
 def journal_record(key: bytes, payload: bytes) -> JournalRecord:
     """Decode a row of the table "journal". Raises `CorruptRecord` if it is not a valid journal line."""
     try:
-        row = array(loads_stored(payload))
-        time_ms, boot, name, term, peer, owner = array([*row, None] if len(row) == 5 else row, 6)
+        row = checked_array(loads_stored(payload))
+        time_ms, boot, name, term, peer, owner = checked_array([*row, None] if len(row) == 5 else row, 6)
         if type(name) is not str:
             raise CodecError(f"not a name: {name!r:.40}")
         peer, owner = (None if number is None else _unpack_number(number) for number in (peer, owner))
@@ -421,7 +431,7 @@ def append_entries(txn: WriteTxn, entries: Sequence[Entry], *, append: bool = Tr
     `append=False` they may have any index."""
     for entry in entries:
         if entry.kind is EntryKind.MEMBERSHIP:
-            mark_level(txn, entry.level)
+            raise_format_version_to_level(txn, entry.level)
         txn.put("entries", index_key(entry.id.index), dumps(pack_entry(entry)), append=append)
 
 
@@ -447,7 +457,7 @@ def write_journal(txn: WriteTxn, records: Sequence[JournalRecord]) -> None:
     if not records:
         return
     number = _journal_end(txn)
-    owner = owner_of(txn)
+    owner = stamped_peer_and_incarnation(txn)
     for record in records:
         name = record.name
         if name.startswith(COMPACTED_LINE_PREFIX) and _is_compaction(txn, number) and _is_compaction(txn, number - 1):
@@ -503,23 +513,24 @@ def write_compaction(
     return txn.delete_range("entries", b"", stop, limit=MAX_ROWS_PER_COMPACTION_COMMIT) < MAX_ROWS_PER_COMPACTION_COMMIT
 
 
-def write_intent(txn: WriteTxn, at: LogId, membership: Membership) -> None:
+def write_snapshot_install_intent(txn: WriteTxn, at: LogId, membership: Membership) -> None:
     """Record in log/ that the snapshot of `at` is about to be installed, so that a start after a crash can finish that.
-    `write_slot_switch` and `write_reset` follow."""
-    mark_level(txn, membership.level)
+    `write_slot_switch` and `write_log_reset_to_snapshot` follow."""
+    raise_format_version_to_level(txn, membership.level)
     txn.put("meta", b"intent", dumps([pack_log_id(at), pack_membership(membership)]))
 
 
 def write_slot_switch(
     txn: WriteTxn, slot: int, at: LogId, membership: Membership, state_hash: bytes, time_ms: int = 0
 ) -> None:
-    """Make `slot`, which holds a received snapshot, the live one. Call this between `write_intent` and `write_reset`.
+    """Make `slot`, which holds a received snapshot, the live one. Call this between `write_snapshot_install_intent` and
+    `write_log_reset_to_snapshot`.
 
     `membership`, `state_hash` and the group's `time_ms` are those at the snapshot's position `at`.
     """
     txn.put("meta", b"slot", dumps(slot))
     write_applied(txn, at, membership, state_hash)
-    write_time(txn, time_ms)
+    write_last_applied_time(txn, time_ms)
 
 
 def write_state_dropped(txn: WriteTxn, slot: int) -> None:
@@ -531,7 +542,7 @@ def write_state_dropped(txn: WriteTxn, slot: int) -> None:
     write_applied(txn, ZERO_LOG_ID, EMPTY_MEMBERSHIP, b"")
 
 
-def write_reset(txn: WriteTxn, at: LogId, membership: Membership) -> bool:
+def write_log_reset_to_snapshot(txn: WriteTxn, at: LogId, membership: Membership) -> bool:
     """Make the installed snapshot's position `at` the log's base: the last write of an installation, after
     `write_slot_switch`.
 

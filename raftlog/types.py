@@ -192,7 +192,7 @@ class Membership:
         return None
 
 
-class Mode(IntEnum):
+class VotingMode(IntEnum):
     """Whether a peer may vote. A part of the hard state."""
 
     VOTER = 0
@@ -215,7 +215,7 @@ class HardState:
     term: int = 0
     vote: PeerId | None = None
     commit: int = 0
-    mode: Mode = Mode.VOTER
+    mode: VotingMode = VotingMode.VOTER
     recover_to: LogId = ZERO_LOG_ID
     """The position from which a recovering peer votes and counts again. `ZERO_LOG_ID` if the peer went back in time, and its
     leader has not named the position yet (`shardkv.raftlog.rollback`)."""

@@ -16,27 +16,27 @@ MAX_WINDOW_GROWTH_FACTOR = 4
 """One measurement raises a window to at most this multiple of the bytes that were in flight, because a link may be
 faster for a short burst."""
 
-_slow_link_times: ContextVar[list[float]] = ContextVar("slow_at")
+_slow_link_wait_timestamps: ContextVar[list[float]] = ContextVar("slow_at")
 
 
 @contextmanager
-def track_slow_bytes() -> Iterator[list[float]]:
+def track_slow_link_waits() -> Iterator[list[float]]:
     """Yield a list of the times at which the calls of this block still waited for bytes on a slow link.
 
     A write's time counts for its window only up to the last of them. After that it waits for commits, and slow commits need
     a large window.
     """
     times: list[float] = []
-    before = _slow_link_times.set(times)
+    before = _slow_link_wait_timestamps.set(times)
     try:
         yield times
     finally:
-        _slow_link_times.reset(before)
+        _slow_link_wait_timestamps.reset(before)
 
 
-def note_slow_bytes(at: float) -> None:
-    """Add a time to the list of the calling task's `track_slow_bytes`, if it has one."""
-    _slow_link_times.get([]).append(at)
+def note_slow_link_wait(at: float) -> None:
+    """Add a time to the list of the calling task's `track_slow_link_waits`, if it has one."""
+    _slow_link_wait_timestamps.get([]).append(at)
 
 
 class Window:

@@ -23,7 +23,7 @@ HAS_SEQPACKET_SOCKETS = sys.platform == "linux"
 _LENGTH_PREFIX_BYTES = 4
 
 
-class Channel:
+class SocketPair:
     """A new socket pair. The caller passes `theirs` to the other process, and is responsible for closing both
     sockets."""
 

@@ -68,8 +68,8 @@ class SeveralShards(Refused):
     """The keys of a transaction are in several shards. Give them the same hash tag, for example `{7}`."""
 
 
-def leaves(error: BaseException) -> list[BaseException]:
+def flatten_exception_group(error: BaseException) -> list[BaseException]:
     """List all errors in an exception group, also in groups inside it, in order. For a plain error, only that error."""
     if isinstance(error, BaseExceptionGroup):
-        return [leaf for inner in error.exceptions for leaf in leaves(inner)]
+        return [leaf for inner in error.exceptions for leaf in flatten_exception_group(inner)]
     return [error]

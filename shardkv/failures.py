@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from traceback import walk_tb
 
-from shardkv.errors import leaves
+from shardkv.errors import flatten_exception_group
 from shardkv.store.errors import StoreError
 
 FailureLogger = Callable[[str, BaseException], None]
@@ -59,7 +59,7 @@ def log_or_reraise(error: BaseException, what: str, log: FailureLogger | None) -
     it must end the peer. Without a `log` every error does, so that a simulation fails."""
     if log is None or is_fatal_to_peer(error):
         raise error
-    first = leaves(error)[0]
+    first = flatten_exception_group(error)[0]
     # The error's own text is left out: it may have a value or a token in it.
     places = " < ".join(
         f"{module}:{line}" for module, line in reversed(_traceback_locations(first)[-LOGGED_TRACEBACK_FRAMES:])

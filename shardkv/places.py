@@ -25,7 +25,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from shardkv.raftlog.net.access import without_tokens
+from shardkv.raftlog.net.access import redact_tokens
 from shardkv.raftlog.net.address import address_list
 from shardkv.user_files import read_toml, without_secrets
 
@@ -36,13 +36,13 @@ SECRET_FILE = "cluster.secret"
 TOKEN_FILE = "admin.token"
 CA_FILE = "ca.crt"
 LOCK_FILE = "lock"
-EPOCH_FILE, RETIRED_FILE, FORKED_FILE = "epoch", "retired", "forked"
+EPOCH_FILE, GROUP_RETIRED_FILE, LOG_FORKED_FILE = "epoch", "retired", "forked"
 """The files in a peer's directory that record the controllers' epoch and a retired group (`shardkv.peer.standing`), and
 a fork of the log."""
 RESCUED_PREFIX, UNFINISHED_RESCUE_PREFIX = "rescued-", "unfinished-rescue-"
 """The name prefixes of a finished and an unfinished copy of a peer's deleted files, in its directory
 (`shardkv.peer.rescue`)."""
-RESCUE_MARKER_FILE = "put-back"
+PUT_BACK_MARKER_FILE = "put-back"
 """The file beside a rescued copy that lets the next start put it back. See `shardkv.peer.rescue_marker`."""
 LOGS_FOLDER = "logs"
 RUN_FOLDER = "run"
@@ -57,7 +57,7 @@ def peer_name(gid: int, peer: int) -> str:
     return f"{PEER_PREFIX}{gid}-{peer}"
 
 
-def split_name(name: str) -> tuple[int, int] | None:
+def parse_peer_name(name: str) -> tuple[int, int] | None:
     """Return the group and the peer in a `peer_name`. None if `name` is not a peer's name."""
     parts = name.removeprefix(PEER_PREFIX).split("-")
     if len(parts) != 2 or not all(part.isascii() and part.isdecimal() for part in parts):
@@ -86,10 +86,10 @@ def peer_directories(folder: Path) -> list[Path]:
     return sorted(path for path in folder.glob(PEER_PATTERN) if path.is_dir())
 
 
-def example_peer(directories: Sequence[Path]) -> Path:
+def peer_directory_to_suggest(directories: Sequence[Path]) -> Path:
     """Choose the directory to suggest in a message: if possible a current peer of a shard group, since those have the
     keys."""
-    return max(directories, key=lambda path: min((split_name(path.name) or (-1,))[0], 1))
+    return max(directories, key=lambda path: min((parse_peer_name(path.name) or (-1,))[0], 1))
 
 
 def rescued_copies(directory: Path) -> list[Path]:
@@ -117,7 +117,7 @@ def lost_disk_advice(name: str, folder: Path | None) -> str:
         replace = "move everything out of its directory, and start it with --heal"
     else:
         replace = f"run `{command('shardkv peer replace', name, dir=folder)}`"
-    otherwise = lost_majority_advice((split_name(name) or (0,))[0], folder)
+    otherwise = lost_majority_advice((parse_peer_name(name) or (0,))[0], folder)
     return (
         f"If the other peers are a majority of its group, {replace}. If not, as in a group of one or two, {otherwise}"
     )
@@ -140,7 +140,7 @@ def lost_majority_advice(gid: int, folder: Path | None) -> str:
     )
 
 
-def scan_advice(directory: Path) -> str:
+def read_remaining_keys_advice(directory: Path) -> str:
     """Return advice on reading the keys that remain in the `directory` of a shard group's peer that has lost only its
     log."""
     from shardkv.shell import command  # `get` and `put` load this module
@@ -149,26 +149,26 @@ def scan_advice(directory: Path) -> str:
     return f"Keep a copy of {directory}: its state/ may have newer keys than any backup, and `{scan}` reads them"
 
 
-class Contacts(tuple[str, ...]):
+class ControllerAddresses(tuple[str, ...]):
     """Where to look for the controllers: addresses from a file that may be old, or from a command line. `others` are the
     group and the address of the file's other peers: these can tell where the controllers are now."""
 
     others: Sequence[tuple[int, str]] = ()
 
 
-def read_contact(folder: Path) -> tuple[tuple[str, ...], bytes]:
+def read_controllers_and_cluster_id(folder: Path) -> tuple[tuple[str, ...], bytes]:
     """Read all that a client needs of the manifest: the addresses of the controllers, and the cluster's id.
 
     Other keys are not checked, so a client can also use the directory of a later release. Raises `ValueError`."""
     try:
         match read_toml(folder / MANIFEST_FILE):
             case {"cluster": str(cluster), "groups": {"0": {"addresses": listed}, **groups}}:
-                contacts = Contacts(address_list(listed))
+                contacts = ControllerAddresses(address_list(listed))
                 contacts.others = list(_listed_peers(groups))
                 return contacts, bytes.fromhex(cluster)
         raise ValueError("`cluster` or `groups.0.addresses` is missing")
     except OSError as error:
-        given, why = without_tokens(str(folder)), without_tokens(str(error))
+        given, why = redact_tokens(str(folder)), redact_tokens(str(error))
         raise ValueError(f"{given!r:.80} is neither host:port nor the directory of a cluster: {why}") from None
     except ValueError as error:
         raise ValueError(f"{folder / MANIFEST_FILE}: {without_secrets(str(error))}") from None
@@ -182,7 +182,7 @@ def _listed_peers(groups: Mapping[Any, Any]) -> Iterator[tuple[int, str]]:
                 yield from [(int(gid), address) for address in address_list(group["addresses"])]
 
 
-class Origin(NamedTuple):
+class InitialDataSource(NamedTuple):
     """The `source` of cluster.toml in parts: where the first keys of a cluster come from.
 
     kind     name                            number
@@ -198,7 +198,7 @@ class Origin(NamedTuple):
     number: int = 0
 
     @classmethod
-    def parse(cls, source: str) -> Origin:
+    def parse(cls, source: str) -> InitialDataSource:
         """Parse the `source` string of cluster.toml. This is the inverse of `str`."""
         match source.split(":"):
             case ["restore" | "import" as kind, name, number] if number.isdecimal():

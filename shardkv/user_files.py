@@ -71,7 +71,7 @@ def text_lines(stream: BinaryIO, limit: int, line_limit: int) -> Iterator[str]:
         yield "".join(begun)
 
 
-def exact_lines(stream: BinaryIO, line_limit: int) -> Iterator[str]:
+def lines_with_endings(stream: BinaryIO, line_limit: int) -> Iterator[str]:
     """Yield lines as `text_lines` does, for data of any size in which a line break may be part of a value: each line keeps
     its own end."""
     rest, number = "", 1
@@ -219,7 +219,7 @@ def parse_toml(text: str) -> dict[str, Any]:
     try:
         return tomllib.loads(text)
     except ValueError as error:  # also for a number with thousands of digits
-        raise BadText(f"not TOML: {without_secrets(str(error))}{_pasted_text_hint(text, str(error))}") from None
+        raise BadText(f"not TOML: {without_secrets(str(error))}{_copy_paste_error_hint(text, str(error))}") from None
 
 
 def without_secrets(text: str) -> str:
@@ -244,7 +244,7 @@ def without_secrets(text: str) -> str:
     return re.sub(rf"(?:[\w+/]|{re.escape(REDACTED_TOKEN)})+", checked, re.sub(in_groups, REDACTED_TOKEN, text))
 
 
-def _pasted_text_hint(text: str, message: str) -> str:
+def _copy_paste_error_hint(text: str, message: str) -> str:
     """Return a hint if the line that the parser names was copied from a page, or has a word processor's quotes and spaces."""
     at = re.search(r"at line (\d+)", message)  # tidy: tomllib's words
     line = text.split("\n")[int(at[1]) - 1] if at else ""

@@ -1,11 +1,12 @@
 """Commits in a program's own threads, which take turns with a writer thread.
 
-A program's thread can be interrupted between any two lines: by Ctrl-C, by a signal handler, or by a `__del__`. These may
-raise, wait for another thread, or use the database themselves. So:
+A program's thread can be interrupted between any two lines: by Ctrl-C, by a signal handler, or by a `__del__`. These
+may raise, wait for another thread, or use the database themselves. So:
 
 **The rule of this module**: such a thread holds no lock while it runs Python code. It first collects its writes in a
-`DraftTxn`, which reads the last commit. Then one call into C takes the turn, writes, commits, and passes the turn on. Python
-runs signal handlers only before and after that call. If another commit came in between, the draft is void.
+`BufferedWriteTxn`, which reads the last commit. Then one call into C takes the turn, writes, commits, and passes the
+turn on. Python runs signal handlers only before and after that call. If another commit came in between, the draft is
+void.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from shardkv.store.data_file import record_failed_commit
 from shardkv.store.engine import MAX_KEY_BYTES, CommitFailed, EngineInfo, NumberedReadTxn, StoreError, WriteTxn
 from shardkv.store.failpoints import DurableStep, Failpoint
 from shardkv.store.lmdb_engine import LmdbEngine, _format_lmdb_error, _WriteTxn
-from shardkv.store.records import open_record, seal
+from shardkv.store.records import add_checksum_header, verify_and_unwrap_record
 
 _LMDB_TRANSACTION: Any = lmdb.Transaction
 LMDB_IS_C_EXTENSION = isinstance(_LMDB_TRANSACTION.commit, MethodDescriptorType)
@@ -44,7 +45,7 @@ class _CommitTurn:
         self.until_passed.acquire()
 
 
-class DraftTxn:
+class BufferedWriteTxn:
     """A transaction that buffers its writes in memory, on top of the last commit. It has the `get`, `put` and `delete`
     of a `WriteTxn`. Call `end` before committing the draft, and also if it is discarded."""
 
@@ -69,7 +70,7 @@ class DraftTxn:
             record = self._txn.get(key, None, self._dbs[table])
         except lmdb.Error as error:
             raise StoreError(f"table {table!r}: {error}") from error
-        return None if record is None else open_record(table, key, record)
+        return None if record is None else verify_and_unwrap_record(table, key, record)
 
     def put(self, table: str, key: bytes, payload: bytes) -> None:
         """See `WriteTxn.put`."""
@@ -99,7 +100,7 @@ class DraftTxn:
                 _LMDB_TRANSACTION.put,
                 txns,
                 (key,),
-                (seal(table, key, payload),),
+                (add_checksum_header(table, key, payload),),
                 *_DEFAULT_PUT_ARGUMENTS,
                 (dbs[table],),
             )
@@ -145,16 +146,16 @@ class SharedEngine:
 
     # --- in a program's thread -----------------------------------------------------------------------------------
 
-    def draft(self) -> DraftTxn:
+    def draft(self) -> BufferedWriteTxn:
         """Begin a draft above the last commit. Raises `StoreError`."""
         turn = self._turn  # first, so that the draft reads no commit that is older than the turn
         self._engine._check()
         try:
-            return DraftTxn(turn, self._engine._env.begin(), self._dbs)
+            return BufferedWriteTxn(turn, self._engine._env.begin(), self._dbs)
         except lmdb.Error as error:
             raise StoreError(f"{self._engine.path}: {error}") from error
 
-    def commit(self, draft: DraftTxn, step: DurableStep, before: Iterable[object]) -> bool:
+    def commit(self, draft: BufferedWriteTxn, step: DurableStep, before: Iterable[object]) -> bool:
         """Make `draft` durable. Return False, with nothing written, if another commit has taken the draft's turn. The
         iterable `before` is consumed just before the commit, and must run no Python code. Raises `CommitFailed`; then
         the engine is fenced."""

@@ -22,10 +22,10 @@ from shardkv.store.directory import (
     LOCK_FILE,
     OWNER_FILE,
     WRITER_CLAIM_OFFSET,
+    chown_new_paths_like_parent,
     close_on_fork,
     end_ownership,
     identity_at,
-    inheriting_owner,
     is_any_replaced,
     lock_range,
     locked_by_others,
@@ -62,7 +62,7 @@ class HeldFiles:
         directory = identity_at(path)
         self.data = _hold_open(path / DATA_FILE, 0, until)
         """A descriptor of data.mdb, for reading."""
-        with inheriting_owner(path / LOCK_FILE):
+        with chown_new_paths_like_parent(path / LOCK_FILE):
             self._lock = _hold_open(path / LOCK_FILE, os.O_CREAT | (os.O_RDWR if HAS_SEMAPHORES else 0), until)
         self.places = database_paths(path)
         self.identities: list[Identity] = [directory, *map(file_identity, (self.data, self._lock, owner))]
@@ -93,9 +93,8 @@ class HeldFiles:
         """Keep other writers off both files, on macOS. owner.lock does not, because it may have been replaced."""
         try:
             fcntl.flock(self.data, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            fcntl.lockf(
-                self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, WRITER_CLAIM_OFFSET
-            )  # there `flock` would meet LMDB's locks
+            # There `flock` would meet LMDB's locks.
+            fcntl.lockf(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, WRITER_CLAIM_OFFSET)
         except BlockingIOError:
             raise self._other_files_error() from None
 
@@ -124,7 +123,7 @@ class HeldFiles:
         Such a process uses that file together with a different set of files, so some were deleted or replaced since it
         opened them. Each process locks before it checks, so two never miss each other.
         """
-        byte = _claim_byte(self.identities)
+        byte = _claim_byte_offset(self.identities)
         for handle in handles:
             lock_range(handle, fcntl.F_RDLCK, byte, 1)
             if _has_other_claim(handle, byte):
@@ -137,7 +136,7 @@ class HeldFiles:
         )
 
 
-class WriterFiles(Enum):
+class WriterLockFileStatus(Enum):
     """Whether the process that writes to a data file uses the lock files that are currently in its directory."""
 
     UNKNOWN = auto()
@@ -148,19 +147,19 @@ class WriterFiles(Enum):
     """The writer's lock files were deleted or replaced."""
 
 
-def writer_files(path: Path) -> WriterFiles:
+def writer_lock_file_status(path: Path) -> WriterLockFileStatus:
     """Return whether the writer of the database at `path` uses the current lock files, judging by the byte locks on
     data.mdb."""
     with suppress(OSError), (path / DATA_FILE).open("rb") as data:
-        byte = _claim_byte(list(map(identity_at, database_paths(path))))
+        byte = _claim_byte_offset(list(map(identity_at, database_paths(path))))
         if _has_other_claim(data.fileno(), byte):
-            return WriterFiles.OTHER
+            return WriterLockFileStatus.OTHER
         if locked_by_others(data.fileno(), byte, 1):
-            return WriterFiles.SAME
-    return WriterFiles.UNKNOWN
+            return WriterLockFileStatus.SAME
+    return WriterLockFileStatus.UNKNOWN
 
 
-def _claim_byte(identities: list[Identity]) -> int:
+def _claim_byte_offset(identities: list[Identity]) -> int:
     """Return the offset of the byte that a writer locks if its `database_paths` have these `identities`. Processes of
     older releases lock the same byte."""
     return WRITER_CLAIM_OFFSET + 1 + crc32(repr([identity and identity[1] for identity in identities]).encode())
@@ -184,5 +183,5 @@ def _refuse_if_read_here(path: Path) -> None:
     """Raise `CannotOpen` if this process reads the database. py-lmdb would refuse too, but then closing our descriptor of
     lock.mdb would end that reader's locks."""
     with suppress(OSError):  # only Linux and macOS can tell
-        if is_mapped(path) and path.resolve() not in inherited.abandoned_paths:
+        if is_mapped(path) and path.resolve() not in inherited.fork_inherited_env_paths:
             raise CannotOpen(f"{path} is already open in this process")

@@ -19,12 +19,12 @@ from typing import Any
 
 from shardkv.store.engine import CannotOpen
 
-abandoned_paths: set[Path] = set()
+fork_inherited_env_paths: set[Path] = set()
 """The real paths of the LMDB environments that this process has inherited through a fork."""
 _patch_locks_by_pid: dict[int, threading.Lock] = {}
 
 
-def pin(env: object, until: ExitStack) -> None:
+def keep_env_from_being_freed(env: object, until: ExitStack) -> None:
     """Keep Python from freeing, and thereby closing, an environment. This also holds at the exit of a forked process."""
     import ctypes  # slow to load
 
@@ -34,13 +34,13 @@ def pin(env: object, until: ExitStack) -> None:
 
 @contextmanager
 def allow_reopen_after_fork(path: Path) -> Iterator[None]:
-    """Let py-lmdb, in this block, open the path even if it is `abandoned_paths`.
+    """Let py-lmdb, in this block, open the path even if it is `fork_inherited_env_paths`.
 
     Raises `CannotOpen` if the installed py-lmdb tracks its open files in a way that cannot be patched, and refuses to
     open the path.
     """
     listing: Any = sys.modules.get("lmdb._envid")
-    if not (abandoned_paths and path.resolve() in abandoned_paths):
+    if not (fork_inherited_env_paths and path.resolve() in fork_inherited_env_paths):
         yield
         return
     if not hasattr(listing, "_file_key"):

@@ -27,7 +27,7 @@ from shardkv.store.engine import (
     bad_key,
 )
 from shardkv.store.overlay import Item, Layer
-from shardkv.store.records import open_record, open_records, seal
+from shardkv.store.records import add_checksum_header, verify_and_unwrap_record, verify_and_unwrap_records
 
 MAP_SIZE_BYTES = 1 << 40
 PAGE_SIZE_BYTES = 4096
@@ -216,13 +216,13 @@ class MemoryReadTxn:
     def get(self, table: str, key: bytes) -> bytes | None:
         """See `ReadTxn.get`."""
         record = self._record(table, key)
-        return None if record is None else open_record(table, key, record)
+        return None if record is None else verify_and_unwrap_record(table, key, record)
 
     def scan(
         self, table: str, start: bytes = b"", stop: bytes | None = None, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
         """See `ReadTxn.scan`."""
-        return open_records(table, self._scan_records(table, start, stop, reverse=reverse), None)
+        return verify_and_unwrap_records(table, self._scan_records(table, start, stop, reverse=reverse), None)
 
     def last(self, table: str, start: bytes = b"", stop: bytes | None = None) -> tuple[bytes, bytes] | None:
         """See `ReadTxn.last`."""
@@ -256,7 +256,7 @@ class MemoryWriteTxn(MemoryReadTxn):
             last = next(self._scan_records(table, b"", None, reverse=True), None)
             if last is not None and key <= last[0]:
                 raise StoreError(f"append to {table!r}: key {key.hex()} is not above the last, {last[0].hex()}")
-        self._put(table, key, seal(table, key, payload))
+        self._put(table, key, add_checksum_header(table, key, payload))
 
     def _put_rows(self, table: str, rows: Sequence[tuple[bytes, bytes]], *, append: bool = False) -> None:
         """See `WriteTxn._put_rows`."""

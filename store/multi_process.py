@@ -26,7 +26,7 @@ from pathlib import Path
 from typing import Any
 
 from shardkv.store import inherited
-from shardkv.store.data_file import FAILED_COMMIT_FILE, failed_commit, read_file_sizes
+from shardkv.store.data_file import FAILED_COMMIT_FILE, read_failed_commit_txnid, read_file_sizes
 from shardkv.store.directory import (
     _FLOCK_STRUCT,
     DATA_FILE,
@@ -94,7 +94,7 @@ def why_not_shareable(path: Path) -> str:
     if _lacks_descriptor_locks():
         return "this kernel lacks open file description locks"
     try:
-        _system_identity()
+        _boot_and_pid_namespace_id()
         kind = _file_system(next(place for place in (path, *path.parents) if place.exists()))
     except OSError as error:
         return f"{error.filename} cannot be read{wrong_owner_hint(error)}"
@@ -121,7 +121,7 @@ def _file_system(path: Path) -> str:
     return ""  # such as a subvolume of Btrfs
 
 
-def _system_identity() -> str:
+def _boot_and_pid_namespace_id() -> str:
     """Return a text that is equal for processes that have the same process ids, which LMDB relies on, and the same boot
     clock."""
     spaces = [Path("/proc/self/ns", name) for name in ("pid", "time")]
@@ -229,7 +229,7 @@ class MultiProcessEngine(LmdbEngine):
             lmdb_locks = locks.enter_context(ExitStack())
             files = HeldFiles(path, owner, lmdb_locks)
             env = _open_env(path, len(tables), map_bytes, create=False, readers=readers, spare=1)
-            inherited.pin(env, locks)
+            inherited.keep_env_from_being_freed(env, locks)
             undo.callback(env.close)
             env.reader_check()
             env.begin().abort()
@@ -258,7 +258,10 @@ class MultiProcessEngine(LmdbEngine):
             with self._write_lock():
                 del self.waiting[thread]
                 with super().write() as txn:
-                    if os.access(self._failed_file, os.F_OK) and failed_commit(self.path) == self.last_txnid() + 1:
+                    if (
+                        os.access(self._failed_file, os.F_OK)
+                        and read_failed_commit_txnid(self.path) == self.last_txnid() + 1
+                    ):
                         # The disk may have the meta page of that commit, whose pages this one is about to overwrite. LMDB has
                         # restored the old meta page, but only in the page cache.
                         self._env.sync(True)
@@ -374,14 +377,14 @@ def _agreed_map_bytes(path: Path, owner: int, is_first: bool) -> int:
     The first sharer writes its choices, and the others read them. Raises `CannotOpen` if this process cannot join."""
     if is_first:
         os.ftruncate(owner, _PID_FIELD_BYTES)  # it keeps its first block, which a full disk would not give back
-        choices = {"system": _system_identity(), "map_bytes": map_size(read_file_sizes(path).needed_bytes)}
+        choices = {"system": _boot_and_pid_namespace_id(), "map_bytes": map_size(read_file_sizes(path).needed_bytes)}
         os.pwrite(owner, json.dumps(choices).encode().ljust(_SCRATCH_OFFSET - _PID_FIELD_BYTES), _PID_FIELD_BYTES)
     try:
         found = json.loads(os.pread(owner, _SCRATCH_OFFSET - _PID_FIELD_BYTES, _PID_FIELD_BYTES))
         system, map_bytes = found["system"], int(found["map_bytes"])
     except (ValueError, KeyError, TypeError):
         raise CannotOpen(f"{path} has an unreadable owner.lock: close the store in all processes first") from None
-    if system != _system_identity():
+    if system != _boot_and_pid_namespace_id():
         raise CannotOpen(
             f"{path} is in use in another container or on another machine: to share data there, use a cluster"
         )

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from shardkv.store.directory import DATA_FILE, LOCK_FILE, database_fingerprint, identity_at
-from shardkv.store.held_files import Identity, WriterFiles, writer_files
+from shardkv.store.held_files import Identity, WriterLockFileStatus, writer_lock_file_status
 
 if TYPE_CHECKING:  # a command that leaves the reading to other processes starts faster without the engine
     from shardkv.store.lmdb_engine import LmdbEngine
@@ -33,8 +33,8 @@ class ReadGuard:
         self.path = path
         self._fingerprint = database_fingerprint(path)
         self._data, lock_file = _identity(path / DATA_FILE), _identity(path / LOCK_FILE)
-        self._writer = writer_files(path) if lock else WriterFiles.UNKNOWN
-        self.lock = lock and self._writer is not WriterFiles.OTHER
+        self._writer = writer_lock_file_status(path) if lock else WriterLockFileStatus.UNKNOWN
+        self.lock = lock and self._writer is not WriterLockFileStatus.OTHER
         """Whether the reader must take LMDB's locks."""
         self._lock_file = lock_file
 
@@ -44,7 +44,7 @@ class ReadGuard:
             engine = open_it(self.lock)
             undo.callback(engine.close)
             # A writer has checked its own lock file, and a slow commit of it would look like a stale one.
-            if not (self.lock and self._writer is WriterFiles.UNKNOWN and _lock_file_lags(engine)):
+            if not (self.lock and self._writer is WriterLockFileStatus.UNKNOWN and _lock_file_lags(engine)):
                 self._lock_file = self._lock_file or _identity(self.path / LOCK_FILE)  # the opening may have made it
                 undo.pop_all()
                 return engine

@@ -51,7 +51,7 @@ def _head_crc(table: str, key_bytes: int) -> int:
     return crc32(len(name).to_bytes(2, "big") + name + key_bytes.to_bytes(2, "big"))
 
 
-def seal(table: str, key: bytes, payload: bytes) -> bytes:
+def add_checksum_header(table: str, key: bytes, payload: bytes) -> bytes:
     """Return the record to store for `payload` under `key` in `table`: the payload with a version and a checksum before
     it."""
     return (_SHIFTED_RECORD_VERSION + crc32(payload, crc32(key, _head_crc(table, len(key))))).to_bytes(
@@ -60,8 +60,8 @@ def seal(table: str, key: bytes, payload: bytes) -> bytes:
 
 
 def seal_records(table: str, rows: Iterable[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
-    """Yield (key, record) for each (key, payload) in `rows`. This is `seal` in bulk, without a function call for each
-    record."""
+    """Yield (key, record) for each (key, payload) in `rows`. This is `add_checksum_header` in bulk, without a function
+    call for each record."""
     key_bytes, head = -1, 0
     for key, payload in rows:
         if len(key) != key_bytes:
@@ -73,7 +73,7 @@ def seal_records(table: str, rows: Iterable[tuple[bytes, bytes]]) -> Iterator[tu
         )
 
 
-def open_record(table: str, key: bytes, record: bytes) -> bytes:
+def verify_and_unwrap_record(table: str, key: bytes, record: bytes) -> bytes:
     """Return the payload of a record. Raises `CorruptRecord` if the record is damaged."""
     payload = record[RECORD_HEADER_BYTES:]
     computed = crc32(payload, crc32(key, _head_crc(table, len(key))))
@@ -82,12 +82,12 @@ def open_record(table: str, key: bytes, record: bytes) -> bytes:
     return payload
 
 
-def open_records(
+def verify_and_unwrap_records(
     table: str, records: Iterable[tuple[bytes, bytes]], stop: bytes | None
 ) -> Iterator[tuple[bytes, bytes]]:
     """Yield the (key, payload) of each (key, record), until a key is `stop` or greater.
 
-    It does what `open_record` does, without a call for each record."""
+    It does what `verify_and_unwrap_record` does, without a call for each record."""
     key_bytes, head = -1, 0
     for key, record in records:
         if stop is not None and key >= stop:

@@ -5,7 +5,7 @@ refilled while the disk has space. It outlives its process.
 
 Two things give space back (`LmdbEngine._trim`). A commit that outgrows the reserve makes XFS allocate up to the file's size
 again, and XFS keeps that space in a file that has a reserve. And an embedded store that is closed keeps only
-`reserve_when_closed`. In both cases the reserve that stays becomes a part of the file's length.
+`reserve_bytes_when_closed`. In both cases the reserve that stays becomes a part of the file's length.
 
 **The rule of this module**: a commit begins only if `Reserve.commit_shortfall` finds space for it. LMDB does not tell
 how many pages a commit will write, so that is an estimate (`_needed_bytes`). A commit that fails all the same is fatal.
@@ -39,7 +39,7 @@ _MIN_COMMIT_OVERHEAD_BYTES = 16 << 10
 _FALLOC_FL_KEEP_SIZE = 1  # FALLOC_FL_KEEP_SIZE
 
 
-def reserve_when_closed(size_bytes: int, used_bytes: int) -> int:
+def reserve_bytes_when_closed(size_bytes: int, used_bytes: int) -> int:
     """Return how much of a reserve of `size_bytes` a closed database keeps: enough for a copy of each of its pages."""
     return min(size_bytes, max(MIN_CLOSED_RESERVE_BYTES, used_bytes))
 
@@ -66,7 +66,7 @@ class Reserve:
     may be called from any thread."""
 
     def __init__(self, engine: LmdbEngine, size_bytes: int = RESERVE_BYTES, *, may_be_small: bool = False) -> None:
-        """`may_be_small` lets a database that has only its `reserve_when_closed` commit on a full disk."""
+        """`may_be_small` lets a database that has only its `reserve_bytes_when_closed` commit on a full disk."""
         self._engine, self._size_bytes, self._may_be_small = engine, size_bytes, may_be_small
         engine.most_spare_bytes = size_bytes
         self._file = engine.path / DATA_FILE
@@ -88,7 +88,7 @@ class Reserve:
         freed = info.free_pages * info.page_size_bytes // 2
         least = self._size_bytes // 4
         if self._may_be_small:
-            least = min(least, reserve_when_closed(self._size_bytes, used) * 3 // 8)
+            least = min(least, reserve_bytes_when_closed(self._size_bytes, used) * 3 // 8)
         return max(0, need - freed - room, min(need, least) - room)
 
     def missing_bytes(self) -> int:

@@ -11,7 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Protocol
 
-from shardkv.store.directory import inheriting_owner
+from shardkv.store.directory import chown_new_paths_like_parent
 from shardkv.store.space import disk_free
 
 SEGMENT_FILE_SUFFIX = ".seg"
@@ -60,7 +60,7 @@ class DiskFiles:
         except FileNotFoundError:
             for finished in (number - 2, number - 1):
                 self._release_page_cache(finished)
-            with inheriting_owner(self._folder, path):
+            with chown_new_paths_like_parent(self._folder, path):
                 self._folder.mkdir(0o700, exist_ok=True)
                 handle = os.open(path, flags | os.O_CREAT, 0o600)
         try:

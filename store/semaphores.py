@@ -61,7 +61,7 @@ def remove_all_unused() -> None:
     """Remove unused semaphores as `remove_unused` does, for each lock file that has a hard link in the user's temporary
     folder. No other thread may be opening a database."""
     if HAS_SEMAPHORES:
-        _remove_unused(list(_links()))
+        _remove_unused(list(_list_lock_file_links()))
 
 
 def _remove_unused(lock_files: list[Path]) -> None:
@@ -70,7 +70,7 @@ def _remove_unused(lock_files: list[Path]) -> None:
         with suppress(OSError):
             asked.add(identity_at(lock_file))
             _remove_if_unused(lock_file, b"")
-    links = _links()
+    links = _list_lock_file_links()
     counts = Counter(status.st_ino for status in links.values())
     for link, status in links.items():
         with suppress(OSError, ValueError):  # another process has removed the link, or it is a stray file
@@ -92,7 +92,7 @@ def _remove_if_unused(lock_file: Path, noted: bytes) -> None:
     with lock_file.open("rb", buffering=0) as file:
         own = noted or _read_name_suffix(file.fileno())
         # Never lock a copy: a process that waits for the lock then trusts the names, and removes them at its end.
-        if not _existing_names(own) or not _is_made_for(own, file.fileno()):
+        if not _existing_names(own) or not _is_name_derived_from_file(own, file.fileno()):
             return
         checked = file_identity(file.fileno())
     with lock_file.open("r+b", buffering=0) as file:
@@ -101,7 +101,8 @@ def _remove_if_unused(lock_file: Path, noted: bytes) -> None:
         fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, 0)  # each user of the database has a lock on this byte
         names = _existing_names(own)
         if (now := _read_name_suffix(handle)) and now != own:
-            if _is_made_for(now, handle):  # another process has opened the database since, and was killed too
+            # Another process has opened the database since, and was killed too.
+            if _is_name_derived_from_file(now, handle):
                 names += _existing_names(now)
             else:  # a copy was written over the file, so hide its names from a process that waits
                 os.pwrite(handle, os.pread(handle, _LOCK_FILE_HEADER_BYTES, 0).replace(now, own), 0)
@@ -115,9 +116,9 @@ def free_abandoned(lock_file: int) -> bool:
     The caller must have excluded all other writers, and not have opened the database yet."""
     if not HAS_SEMAPHORES or not (names := _existing_names(_read_name_suffix(lock_file))):
         return True
-    if not _is_made_for(names[0], lock_file):
+    if not _is_name_derived_from_file(names[0], lock_file):
         return False
-    freed = [name for name in names if _free(name)]
+    freed = [name for name in names if _release_if_stuck(name)]
     # The table of readers may be held by a reader that is only paused. Its semaphore then lets two in from now on.
     return not any(name.startswith(b"/MDBr") for name in freed)
 
@@ -128,7 +129,7 @@ def open_database(path: Path, open_it: Callable[[], T], failure: type[Exception]
         return open_it()
     opened = _open_with_retries(open_it, failure)
     with suppress(OSError):  # it has a link already, or is on another volume
-        _link(path / LOCK_FILE)
+        _hard_link_lock_file(path / LOCK_FILE)
     return opened
 
 
@@ -145,7 +146,7 @@ def _open_with_retries(open_it: Callable[[], T], failure: type[Exception]) -> T:
     return open_it()
 
 
-def _free(name: bytes) -> bool:
+def _release_if_stuck(name: bytes) -> bool:
     """Release the semaphore `name` if it stays taken for about a second, and return whether it did. A running reader
     holds a semaphore only for a moment."""
     with _open_semaphore(name) as semaphore:
@@ -216,14 +217,14 @@ def _links_folder() -> Path:
     return Path(temporary, "shardkv-lock-files")
 
 
-def _link(lock_file: Path) -> None:
+def _hard_link_lock_file(lock_file: Path) -> None:
     # Through LMDB's own descriptor, because closing another one would end its locks. A reader without locks has none.
     if (handle := descriptor_of(lock_file)) is not None and (ending := _read_name_suffix(handle)):
         (folder := _links_folder()).mkdir(0o700, exist_ok=True)
         (folder / ending.hex()).hardlink_to(lock_file)  # in hex, because APFS ignores case
 
 
-def _links() -> dict[Path, os.stat_result]:
+def _list_lock_file_links() -> dict[Path, os.stat_result]:
     found = {}
     with suppress(OSError):
         for link in _links_folder().iterdir():
@@ -247,7 +248,7 @@ _FNV_OFFSET_BASIS, _FNV_PRIME, _UINT64_MASK = 0xCBF29CE484222325, 0x100000001B3,
 _FNV_PRIME_INVERSE = pow(_FNV_PRIME, -1, 1 << 64)
 
 
-def _is_made_for(name: bytes, lock_file: int) -> bool:
+def _is_name_derived_from_file(name: bytes, lock_file: int) -> bool:
     """Return whether LMDB has derived a semaphore's name from this file. One in 2**32 other names passes too.
 
     The name is the FNV-1a hash of the device (4 bytes), 4 bytes of padding, and the inode (8 bytes). The padding is not

@@ -32,7 +32,7 @@ ALARM_HYSTERESIS_FACTOR = 1.25
 """The low-space alarm ends when the free space reaches its threshold times this factor."""
 SHRINK_BELOW_FREE_BYTES = int(ALARM_HYSTERESIS_FACTOR * DISK_ALARM_THRESHOLD_BYTES)
 """No database is shrunk while the disk has at least this much free space."""
-FREE_AFTER_COPY_BYTES = 4 << 20
+MIN_FREE_AFTER_COPY_BYTES = 4 << 20
 """The disk space that must remain free after a database has been copied, for example to shrink it."""
 _UNLIMITED_BYTES = 1 << 50
 
@@ -76,7 +76,7 @@ def shrinking_helps(engine: Engine, disk_free_bytes: int, least_bytes: int = MIN
     return (
         disk_free_bytes < SHRINK_BELOW_FREE_BYTES
         and freed >= least_bytes
-        and copy + FREE_AFTER_COPY_BYTES <= disk_free_bytes
+        and copy + MIN_FREE_AFTER_COPY_BYTES <= disk_free_bytes
     )
 
 
@@ -120,7 +120,7 @@ def _advice_to_delete(spaces: Sequence[Space], disk_left: int, wanted: int) -> s
     # Deletes need space too, so a nearly full disk gets no such advice. Room for a copy of all keys is enough. For a
     # large database, half of the alarm's threshold counts as enough: a rule of thumb, which still gives the advice
     # after a fast load has overshot the alarm.
-    has_room_to_delete = disk_left >= min(live + FREE_AFTER_COPY_BYTES, DISK_ALARM_THRESHOLD_BYTES // 2)
+    has_room_to_delete = disk_left >= min(live + MIN_FREE_AFTER_COPY_BYTES, DISK_ALARM_THRESHOLD_BYTES // 2)
     # At 0, deleting all keys would not be enough. At `live`, no key stands in the way of shrinking.
     if 0 < may_stay < live and has_room_to_delete:
         return f", or delete {_mib_rounded_up(live - may_stay)} of its {_mib_rounded_up(live)} MiB of keys"

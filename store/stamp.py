@@ -16,7 +16,7 @@ from shardkv.store.engine import CorruptRecord, FormatMismatch, ReadTxn, WriteTx
 
 FORMAT_VERSION = 9
 """The newest format that this program reads. A database gets it with the first record that an older program must not
-read (`raise_stamp`)."""
+read (`raise_format_version`)."""
 
 BASE_FORMAT_VERSION = 2
 """The format of a database that has no record which needs a newer format. In format 1, log/ has no second copy of the
@@ -70,7 +70,7 @@ def write_stamp(txn: WriteTxn, stamp: Stamp) -> None:
     txn.put("meta", STAMP_KEY, cbor2.dumps([*row, stamp.gid, stamp.peer, stamp.incarnation]))
 
 
-def raise_stamp(txn: WriteTxn, version: int) -> None:
+def raise_format_version(txn: WriteTxn, version: int) -> None:
     """Raise the stamp's format version to at least `version`, in the transaction that first needs that format. A
     damaged stamp is left as it is, because no program opens such a database."""
     try:
@@ -81,7 +81,7 @@ def raise_stamp(txn: WriteTxn, version: int) -> None:
         txn.put("meta", STAMP_KEY, cbor2.dumps([version, *row[1:]]))
 
 
-def owner_of(txn: ReadTxn) -> tuple[int, int] | None:
+def stamped_peer_and_incarnation(txn: ReadTxn) -> tuple[int, int] | None:
     """Return the peer's number and incarnation in the stamp; None if the stamp cannot be read."""
     try:
         payload = txn.get("meta", STAMP_KEY)

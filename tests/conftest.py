@@ -15,7 +15,7 @@ import pytest
 import trio
 
 from shardkv.compiled import libraries
-from shardkv.tools.cluster.files.settings import share_token
+from shardkv.tools.cluster.files.settings import set_token_env_for_new_clusters
 from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.processes import PORT_SLICE_ENV_VAR
 from shardkv.tools.pytest_plugin.items import real_or_sim_case
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from tests.support.used_cluster import UsedCluster
 
 pytest.register_assert_rewrite("tests.support", "tests.tools.inspect.verdict.advice_cluster")
-share_token()
+set_token_env_for_new_clusters()
 
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:  # started by a script, with `&`: some tests press Ctrl-C
     signal.signal(signal.SIGINT, signal.default_int_handler)

@@ -95,7 +95,7 @@ MAX_IN_FLIGHT_BYTES = 16 << 20
 """The number of bytes in flight on a connection above which the proxy stops reading from it. This slows a fast sender
 down, as a real network would."""
 THROTTLED_CHUNK_BYTES = 4 << 10
-BANDWIDTH_CATCH_UP_S = 0.03
+MAX_THROTTLE_LAG_MADE_UP_S = 0.03
 """How much lost time a link with limited bandwidth makes up for if the proxy runs late. Such a link sends chunks of
 `THROTTLED_CHUNK_BYTES`."""
 
@@ -133,7 +133,7 @@ class ProxyLink:
             size, rate = len(data) - done, self.conditions.bytes_per_s
             if rate != float("inf"):
                 size = min(size, THROTTLED_CHUNK_BYTES)
-                self._busy_until = max(self._busy_until, trio.current_time() - BANDWIDTH_CATCH_UP_S) + size / rate
+                self._busy_until = max(self._busy_until, trio.current_time() - MAX_THROTTLE_LAG_MADE_UP_S) + size / rate
                 await trio.sleep_until(self._busy_until)
             await self.wait_open()
             await target.send_all(data[done : done + size])
@@ -141,7 +141,7 @@ class ProxyLink:
             done += size
 
 
-class Handshake:
+class HandshakeFrameCounts:
     """How many frames each side of a connection sends before it is open: one, or two if the server asks for a proof."""
 
     def __init__(self) -> None:
@@ -153,7 +153,7 @@ class Handshake:
             self.frames += decode_welcome(answer).answer is HandshakeStatus.PROVE
 
 
-class Flow:
+class OneWayFrameFlow:
     """The frames of one connection in one direction. `run` returns when the source has ended the connection and all frames
     have arrived."""
 
@@ -162,7 +162,7 @@ class Flow:
         link: ProxyLink,
         source: trio.abc.ReceiveStream,
         target: trio.abc.SendStream,
-        handshake: Handshake | None = None,
+        handshake: HandshakeFrameCounts | None = None,
         *,
         answers: bool = False,
     ) -> None:
@@ -170,7 +170,7 @@ class Flow:
         caller."""
         self._link = link
         self._swallows = link.swallows
-        self._handshake = handshake or Handshake()
+        self._handshake = handshake or HandshakeFrameCounts()
         self._answers = answers
         self._source = source
         self._target = target
@@ -255,9 +255,9 @@ class Flow:
         self._wake()
 
 
-class ByteFlow(Flow):
-    """A `Flow` that carries plain bytes instead of frames. Nothing is lost or reordered: lost or cut-off bytes arrive
-    later, as with TCP."""
+class ByteFlow(OneWayFrameFlow):
+    """A `OneWayFrameFlow` that carries plain bytes instead of frames. Nothing is lost or reordered: lost or cut-off
+    bytes arrive later, as with TCP."""
 
     async def _read_source(self) -> None:
         link = self._link
@@ -431,11 +431,11 @@ async def _dial(address: str) -> trio.SocketStream | None:
 async def _relay_frames(there: ProxyLink, back: ProxyLink, near: trio.SocketStream, far: trio.SocketStream) -> None:
     """Carry frames both ways until one side ends the connection and the other one can notice it."""
     async with trio.open_nursery() as nursery:
-        handshake = Handshake()
+        handshake = HandshakeFrameCounts()
 
         async def flow(link: ProxyLink, other: ProxyLink, source: trio.SocketStream, target: trio.SocketStream) -> None:
             try:
-                await Flow(link, source, target, handshake, answers=link is back).run()
+                await OneWayFrameFlow(link, source, target, handshake, answers=link is back).run()
                 news = link
             except* (trio.BrokenResourceError, FrameError):
                 news = other  # the target ended the connection, so the source has to hear of it

@@ -49,15 +49,15 @@ from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from shardkv.errors import leaves
+from shardkv.errors import flatten_exception_group
 from shardkv.peer.first_format import old_directory_advice
 from shardkv.peer.output import run_with_queued_output, wait_for_output
 from shardkv.peer.settings import PeerSettings
 from shardkv.raftlog.net.address import CannotListen, is_loopback
 from shardkv.shell import command
-from shardkv.store.directory import inheriting_owner
+from shardkv.store.directory import chown_new_paths_like_parent
 from shardkv.systems import end_on_sigint, end_on_sigterm, raise_on_sigint
-from shardkv.tools.cluster.files.peer_file import read_settings, refuse_other_shards
+from shardkv.tools.cluster.files.peer_file import read_settings, refuse_shard_count_mismatch
 from shardkv.tools.cluster.files.toml_file import SettingsError, permission_warning
 
 if TYPE_CHECKING:
@@ -108,7 +108,7 @@ FAILPOINTS_WARNING = (
     "failpoints are enabled (--failpoints or SHARDKV_FAILPOINTS), and can make this peer exit, wait or fail"
 )
 
-FOUND_OPTION_WARNING = (
+REMOVE_FOUNDING_FLAG_WARNING = (
     "remove --found once the cluster serves: with it, losing the controllers' disks can begin a new cluster"
 )
 
@@ -121,12 +121,12 @@ DISK_VIEWER_COMMAND = (
     "--viewer",
 )
 """The command that starts the reader that shows a peer's disk to callers (`shardkv.peer.disk_views`)."""
-EXPORT_COMMAND = (sys.executable, "-P", "-m", "shardkv.tools.inspect.verbs", "export", "{}")
+PRE_COMPACTION_EXPORT_COMMAND = (sys.executable, "-P", "-m", "shardkv.tools.inspect.verbs", "export", "{}")
 """The command that writes an export before the log is compacted (`shardkv.peer.exports`)."""
 
 
 RunPeer = Callable[..., Awaitable[None]]
-PeerKind = Callable[[PeerSettings], tuple[RunPeer, Callable[[PeerSettings], None]]]
+PeerRunAndCreateFactory = Callable[[PeerSettings], tuple[RunPeer, Callable[[PeerSettings], None]]]
 """A function that takes a peer's settings, and returns the function that runs the peer and the one that creates its
 directory."""
 
@@ -193,7 +193,7 @@ def serve(
     as_json: bool = False,
     new: bool = False,
     failpoints: str | None = None,
-    host: PeerKind | None = None,
+    host: PeerRunAndCreateFactory | None = None,
 ) -> int:
     """Run the peer of a settings file until it is told to end. Returns the exit code.
 
@@ -202,7 +202,7 @@ def serve(
     * `new`: first create its data directory, which must not exist. Do this only once in the life of a peer.
     * `failpoints`: set these, separated by commas, and allow calls to set others. "" sets none yet. If this is None,
       the variable SHARDKV_FAILPOINTS is used.
-    * `host`: a `PeerKind` that runs another kind of peer, for tests.
+    * `host`: a `PeerRunAndCreateFactory` that runs another kind of peer, for tests.
     """
     report = EventWriter(as_json, file.stem if isinstance(file, Path) else "")
     run = partial(_check_and_serve, file, report, new, failpoints, host)
@@ -227,7 +227,11 @@ def _peer_signal_handlers() -> Iterator[None]:
 
 
 def _check_and_serve(
-    file: Path | Mapping[str, str], report: EventWriter, new: bool, failpoints: str | None, host: PeerKind | None
+    file: Path | Mapping[str, str],
+    report: EventWriter,
+    new: bool,
+    failpoints: str | None,
+    host: PeerRunAndCreateFactory | None,
 ) -> int:
     """Read and check the settings, then run the peer. For the arguments see `serve`."""
     if not __debug__:
@@ -237,7 +241,10 @@ def _check_and_serve(
     try:
         settings, warnings = _load_settings(file)
         settings = replace(
-            settings, view_command=DISK_VIEWER_COMMAND, export_command=EXPORT_COMMAND, failpoints=failpoints is not None
+            settings,
+            view_command=DISK_VIEWER_COMMAND,
+            export_command=PRE_COMPACTION_EXPORT_COMMAND,
+            failpoints=failpoints is not None,
         )
         folder = file.absolute().parent if isinstance(file, Path) else None
         settings = replace(settings, settings_folder=folder, has_file=folder is not None)
@@ -252,7 +259,13 @@ def _check_and_serve(
     insecure = INSECURE_WARNING if settings.encrypt is False and not is_loopback(settings.listen[0]) else ""
     warnings = [text for text in (*warnings, insecure) if text]
     return _serve(
-        settings, report, file if isinstance(file, Path) else None, new, failpoints, host or _peer_kind, warnings
+        settings,
+        report,
+        file if isinstance(file, Path) else None,
+        new,
+        failpoints,
+        host or _peer_run_and_create_functions,
+        warnings,
     )
 
 
@@ -263,7 +276,7 @@ def _load_settings(file: Path | Mapping[str, str]) -> tuple[PeerSettings, list[s
 
         return read_options(file, os.environ, os.uname().nodename)
     settings = read_settings(file)
-    refuse_other_shards(file, settings)
+    refuse_shard_count_mismatch(file, settings)
     return settings, [permission_warning(file)]
 
 
@@ -273,7 +286,7 @@ def _serve(
     file: Path | None,
     new: bool,
     failpoints: str | None,
-    host: PeerKind,
+    host: PeerRunAndCreateFactory,
     warnings: list[str],
 ) -> int:
     """Prepare the process, run the peer (`_start`), and turn its errors into an exit code."""
@@ -282,14 +295,14 @@ def _serve(
     run, create = host(settings)
     from shardkv.peer.hardware import AUDIT_HOOKS
     from shardkv.store.engine import StoreError
-    from shardkv.tools.cluster.cut_file import obey_cuts
+    from shardkv.tools.cluster.cut_file import obey_fault_file
     from shardkv.tools.testkit.audit.processes import audit_if_asked
 
     if failpoints is not None and (wrong := _arm_failpoints(failpoints, report)):
         return report.fail(f"{settings.name}: --failpoints: {wrong}", EXIT_USAGE)
     if failpoints is not None:
         warnings = [*warnings, f"{FAILPOINTS_WARNING}; set now: {failpoints or 'none'}"]
-    if file and is_loopback(settings.listen[0]) and obey_cuts(file.absolute().parent, settings.name, report):
+    if file and is_loopback(settings.listen[0]) and obey_fault_file(file.absolute().parent, settings.name, report):
         warnings = [*warnings, "a test may cut this peer off from others, or break its disk: it obeys run/cuts"]
     if file and is_loopback(settings.listen[0]):
         AUDIT_HOOKS[:] = [partial(audit_if_asked, file.absolute().parent)]
@@ -308,9 +321,9 @@ def _serve(
             _create_first_disk(settings, create)
         trio.run(_run_until_signal, partial(_start, run, file), settings, report)
     except* StoreError as group:
-        code = report.fail(f"{settings.name}: {leaves(group)[0]}", EXIT_STORAGE_ERROR)
+        code = report.fail(f"{settings.name}: {flatten_exception_group(group)[0]}", EXIT_STORAGE_ERROR)
     except* OSError as group:
-        error = leaves(group)[0]
+        error = flatten_exception_group(group)[0]
         code = report.fail(
             f"{settings.name}: {error}", EXIT_CANNOT_LISTEN if isinstance(error, CannotListen) else EXIT_STORAGE_ERROR
         )
@@ -324,7 +337,7 @@ async def _start(
     given as options. Raises `StoreError`, `OSError` and `CannotListen`."""
     import trio
 
-    from shardkv.peer.put_back import put_back
+    from shardkv.peer.put_back import put_back_rescued_copy
     from shardkv.peer.rescue import rescuing_after_errors
     from shardkv.peer.rescue_marker import consume_marker
     from shardkv.tools.cluster.files.peer_directory import (
@@ -337,17 +350,17 @@ async def _start(
     # 1. An empty directory may be a lost disk, which knew the peer's votes. So the peer never just makes a new one: with a
     #    settings file the operator decides (`--new`, `peer replace`), and without one the peer's group does.
     if file is not None:
-        _require_data(settings, file)
+        _require_nonempty_data_directory(settings, file)
     elif is_empty(settings.directory):
-        from shardkv.tools.cluster.procedures.empty_peer import make_disk
+        from shardkv.tools.cluster.procedures.empty_peer import create_data_when_allowed
 
-        if not await make_disk(settings, on_event, stop):
+        if not await create_data_when_allowed(settings, on_event, stop):
             on_event({"event": "stopped"})
             return
 
     with single_process_lock(settings.directory):
         # 2. If the last process has rescued its deleted files, that copy is the disk. From here on it would be stale.
-        if done := put_back(settings.directory):
+        if done := put_back_rescued_copy(settings.directory):
             on_event({"event": "repaired", "text": done})
         require_database(settings)
         consume_marker(settings.directory)
@@ -356,19 +369,20 @@ async def _start(
         on_disk = with_disk_incarnation(settings)
 
         if settings.found:
-            on_event({"event": "trouble", "text": FOUND_OPTION_WARNING})
+            on_event({"event": "trouble", "text": REMOVE_FOUNDING_FLAG_WARNING})
         async with rescuing_after_errors(on_disk, on_event), trio.open_nursery() as nursery:
             if settings.gid and settings.found == "cluster":
-                from shardkv.tools.cluster.procedures.empty_peer import join_first
+                from shardkv.tools.cluster.procedures.empty_peer import create_first_config_when_leader
 
-                nursery.start_soon(join_first, settings, on_event)
+                nursery.start_soon(create_first_config_when_leader, settings, on_event)
             # 4. Open and repair log/ and state/ (`shardkv.peer.disk`, `shardkv.raftlog.recovery`).
-            # 5. Open the ports, and serve (`shardkv.peer.host`). `run_replicas` goes back to step 4 if that cures a fault.
+            # 5. Open the ports, and serve (`shardkv.peer.host`). `run_replica_with_restarts` goes back to step 4 if
+            # that cures a fault.
             await run(on_disk, on_event=on_event, stop=stop)
             nursery.cancel_scope.cancel()
 
 
-def _require_data(settings: PeerSettings, file: Path) -> None:
+def _require_nonempty_data_directory(settings: PeerSettings, file: Path) -> None:
     """Raise `CannotOpen`, with the ways out, if the peer's directory is missing or empty."""
     from shardkv.store.engine import CannotOpen
     from shardkv.tools.cluster.processes import data_lost_text, has_data
@@ -383,7 +397,7 @@ def _create_first_disk(settings: PeerSettings, create: Callable[[PeerSettings], 
     """Carry out `--new`. Raises `CannotOpen` if the directory has the data of this peer or of another one."""
     from shardkv.tools.cluster.files.peer_directory import refuse_existing, refuse_foreign
 
-    with inheriting_owner(*reversed(settings.directory.parents)):
+    with chown_new_paths_like_parent(*reversed(settings.directory.parents)):
         settings.directory.parent.mkdir(parents=True, exist_ok=True)
     refuse_existing(settings)
     refuse_foreign(settings)
@@ -393,27 +407,27 @@ def _create_first_disk(settings: PeerSettings, create: Callable[[PeerSettings], 
 def _arm_failpoints(failpoints: str, report: EventWriter) -> str:
     """Set the failpoints. Returns what is wrong, or ""."""
     from shardkv.store.failpoints import EXIT_HOOKS, BadFailpoint, arm
-    from shardkv.tools.legacy.names import failpoint_setting
+    from shardkv.tools.legacy.names import translate_old_failpoint_setting
 
     EXIT_HOOKS[:] = [lambda point: report({"event": "failpoint", "point": point}), lambda point: wait_for_output()]
     try:
         for one in filter(None, failpoints.split(",")):
-            arm(failpoint_setting(one))
+            arm(translate_old_failpoint_setting(one))
     except BadFailpoint as error:
         return str(error)
     return ""
 
 
-def _peer_kind(settings: PeerSettings) -> tuple[RunPeer, Callable[[PeerSettings], None]]:
+def _peer_run_and_create_functions(settings: PeerSettings) -> tuple[RunPeer, Callable[[PeerSettings], None]]:
     """Return the function that runs a peer with these `settings`, and the one that creates its directory."""
     if settings.gid == 0:
-        from shardkv.ctrler.process import create_controller, run_controller
+        from shardkv.ctrler.process import create_controller_directory, run_controller
 
-        return run_controller, partial(_create_directory, create_controller)
+        return run_controller, partial(_create_directory, create_controller_directory)
     from shardkv.peer.host import run_peer
-    from shardkv.peer.raft_replica import create_peer
+    from shardkv.peer.raft_replica import create_peer_directory
 
-    return run_peer, partial(_create_directory, create_peer)
+    return run_peer, partial(_create_directory, create_peer_directory)
 
 
 def _create_directory(create: Callable[..., None], settings: PeerSettings) -> None:
@@ -424,10 +438,10 @@ def _create_directory(create: Callable[..., None], settings: PeerSettings) -> No
         return
     import trio
 
-    from shardkv.peer.members import admit_first_disk
+    from shardkv.peer.members import request_first_disk_admission
     from shardkv.tools.cluster.files.peer_directory import refuse_existing, set_aside
 
-    admitted, at = trio.run(admit_first_disk, settings)
+    admitted, at = trio.run(request_first_disk_admission, settings)
     refuse_existing(settings)
     set_aside(settings.directory)  # a crash may have left a state/ of an earlier incarnation
     create(admitted, recover_to=at)
@@ -469,7 +483,7 @@ def prepare(arguments: Sequence[str]) -> None:
         import_module(module)
 
 
-def main(arguments: list[str] | None = None, host: PeerKind | None = None) -> int:
+def main(arguments: list[str] | None = None, host: PeerRunAndCreateFactory | None = None) -> int:
     """Run a peer from the command line that `shardkv up` uses, and return the exit code: `python -m shardkv.tools.serve
     FILE [--json] [--new] [--failpoints[=SPEC,...]] [--pid-fd=N]`."""
     end_on_sigterm()

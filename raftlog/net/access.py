@@ -89,7 +89,7 @@ class Token:
         raise ValueError(f"a token is {2 * TOKEN_BYTES} hex digits")
 
 
-def without_tokens(text: str) -> str:
+def redact_tokens(text: str) -> str:
     """Redact everything in `text` that looks like a token, so that an error message can quote it. Call this before
     truncating the text."""
     return TOKEN_PATTERN.sub(REDACTED_TOKEN, text)
@@ -100,7 +100,7 @@ def token_id(verifier: bytes) -> bytes:
     return sha256(b"id" + verifier).digest()[:8]
 
 
-class Access:
+class AcceptedTokens:
     """The verifiers that a server accepts, each with its role."""
 
     def __init__(self, roles: Mapping[bytes, Role]) -> None:

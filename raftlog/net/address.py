@@ -5,7 +5,7 @@ from __future__ import annotations
 import ipaddress
 from collections.abc import Iterable, Mapping
 
-from shardkv.raftlog.net.access import without_tokens
+from shardkv.raftlog.net.access import redact_tokens
 
 Address = tuple[str, int]
 
@@ -17,7 +17,7 @@ class CannotListen(OSError):
 def parse_address(text: str) -> Address:
     """Split `host:port` or `[IPv6]:port`. Raises `ValueError`, which says what is wrong."""
     host, _, port = text.rpartition(":")
-    text = without_tokens(text)  # for the errors: it may be a URL with a password
+    text = redact_tokens(text)  # for the errors: it may be a URL with a password
     if host.startswith("[") and host.endswith("]"):
         host = host[1:-1]
     elif ":" in host:

@@ -22,11 +22,11 @@ from shardkv.raftlog.net.server_limits import ServerLimits
 from shardkv.raftlog.net.tcp_link import Outbox, ProblemRateLimiter
 from shardkv.raftlog.net.tls import Stream
 
-FAULTY_TOKEN_PAUSE_S = 0.1
+TOKEN_PAUSE_AFTER_CLIENT_FAULT_S = 0.1
 """While other tokens are served too, a token waits this long after one of its clients was disconnected for a fault."""
 REQUEST_OVERHEAD_BYTES = 1 << 10
 """The approximate memory that an unanswered request takes in addition to its own bytes."""
-ABANDONED_REQUEST_DELAY_S = 50e-6
+ADMIT_DELAY_PER_ABANDONED_REQUEST_S = 50e-6
 """How long new clients of a token are delayed for each request that is still unanswered when a client of that token
 disconnects. Such requests count toward no limit, and the peer needs time to drop them."""
 LARGE_BACKLOG_BYTES = 64 << 10
@@ -81,7 +81,7 @@ class Quota:
         its replies."""
         self.unanswered_bytes = 0
         self.new_clients_from = -math.inf
-        """The time until which new clients of this token must wait (see `ABANDONED_REQUEST_DELAY_S`)."""
+        """The time until which new clients of this token must wait (see `ADMIT_DELAY_PER_ABANDONED_REQUEST_S`)."""
         self.held_bytes = 0
         """The bytes that count toward `ServerLimits.held_bytes_max`. They are counted even if no other token is being
         served."""
@@ -110,7 +110,7 @@ class Quota:
                 while self._is_full() and others():
                     await trio.sleep(self._turn_s)
                 # Most work for a request is done after it was taken. In a long wait, most work was for others.
-                self.pause(min(self._worked_s() - began, FAULTY_TOKEN_PAUSE_S))
+                self.pause(min(self._worked_s() - began, TOKEN_PAUSE_AFTER_CLIENT_FAULT_S))
                 if self._is_ahead():
                     await trio.sleep_until(self._even_at)
 
@@ -216,7 +216,7 @@ class ClientConnection:
         the statistics."""
         if not self.closed:
             self.closed = True
-            self.quota.pause(FAULTY_TOKEN_PAUSE_S)  # or it could connect and do the same again at once
+            self.quota.pause(TOKEN_PAUSE_AFTER_CLIENT_FAULT_S)  # or it could connect and do the same again at once
             self._counts.cut[about or "protocol"] += 1
             self._problem_limiter(f"the connection of client {self.who} is closed: {why}", about or why)
             self._scope.cancel()
@@ -276,7 +276,7 @@ class ClientConnection:
         self.outbox = Outbox(0)  # a request that waits keeps this client in memory, but must not keep its replies
         quota = self.quota
         quota.new_clients_from = (
-            max(quota.new_clients_from, trio.current_time()) + self.outstanding * ABANDONED_REQUEST_DELAY_S
+            max(quota.new_clients_from, trio.current_time()) + self.outstanding * ADMIT_DELAY_PER_ABANDONED_REQUEST_S
         )
         self.count_requests(-self.outstanding, -self.outstanding_bytes)
         self._resume_postponed()

@@ -19,10 +19,10 @@ import cbor2
 from shardkv.raftlog.codec import (
     MAX_INT,
     CodecError,
-    array,
+    checked_array,
     decode_message,
     dumps,
-    dumps_plain,
+    dumps_interrupt_safe,
     encode_head,
     encode_message,
     find_end,
@@ -37,7 +37,7 @@ MAGIC = b"SKVR"
 PROTOCOL_VERSION_RANGE = (5, 6)
 """The lowest and the highest version that this program speaks. Tokens need version 4, and idle groups need version
 5."""
-NO_STALE_CAMPAIGN_PROTOCOL = 6
+NO_STALE_DISK_CAMPAIGN_VERSION = 6
 """A peer that offers this version of the protocol promises that it never campaigns with a disk that its own log shows to be
 replaced (`shardkv.raftlog.incarnations.Sender.yields`). The frames are the same as in version 5."""
 MAX_FRAME_BYTES = 8 << 20
@@ -255,7 +255,7 @@ def _decode_limits(rest: list[Any]) -> FrameLimits:
 
 def _decode_handshake(body: bytes) -> list[Any]:
     try:
-        row = array(loads(body))
+        row = checked_array(loads(body))
     except CodecError as error:
         raise FrameError(f"no handshake: {error}") from error
     if row[:1] != [MAGIC]:
@@ -367,7 +367,7 @@ def _batch_frame(batch: list[bytes], size: int) -> bytes:
 
 
 def _decode_items(body: bytes) -> list[Any]:
-    items = array(loads(body))
+    items = checked_array(loads(body))
     _check_count(len(items))
     return items
 
@@ -418,7 +418,7 @@ def encode_reply(call: int, body: Any) -> bytes:
 
 def _encode_within_limit(row: list[Any]) -> bytes:
     try:
-        encoded = dumps_plain(row)
+        encoded = dumps_interrupt_safe(row)
     except (cbor2.CBOREncodeError, TypeError, ValueError, RecursionError) as error:
         raise CodecError(f"not CBOR: {error}") from error
     return _check_item_size(encoded)
@@ -465,10 +465,10 @@ def decode_requests(body: bytes) -> list[tuple[int, int, list[Any]]]:
     """Return (call id, method, args) of each request of a frame. Raises `CodecError`."""
     found = []
     for item in _decode_items(body):
-        call, method, args = array(item, 3)
+        call, method, args = checked_array(item, 3)
         if type(call) is not int or type(method) is not int or not 0 <= call < CALL_ID_LIMIT:
             raise CodecError(f"no request: number {short_repr(call)}, method {short_repr(method)}")
-        found.append((call, method, array(args)))
+        found.append((call, method, checked_array(args)))
     return found
 
 
@@ -476,7 +476,7 @@ def decode_replies(body: bytes) -> list[tuple[int, Any]]:
     """Return (call id, body) of each reply of a frame. Raises `CodecError`."""
     found = []
     for item in _decode_items(body):
-        call, reply = array(item, 2)
+        call, reply = checked_array(item, 2)
         if type(call) is not int:
             raise CodecError(f"no reply: number {short_repr(call)}")
         found.append((call, reply))

@@ -52,7 +52,7 @@ class SlowArrivalTimer:
         return is_due
 
 
-class Silence:
+class ServerSilenceDetector:
     """A detector for a server that has stopped sending keepalives. Call `asked.set()` when something is sent, and set
     `heard`, from any thread, when something arrives. Neither reads a clock, and an idle connection has no timer."""
 

@@ -9,7 +9,7 @@ from socket import MSG_PEEK
 
 import trio
 
-from shardkv.raftlog.net.access import NONCE_BYTES, Access, Role, is_proven, server_proof, transcript
+from shardkv.raftlog.net.access import NONCE_BYTES, AcceptedTokens, Role, is_proven, server_proof, transcript
 from shardkv.raftlog.net.client_connection import (
     PortCounts,
 )
@@ -69,7 +69,7 @@ class ServerHandshake:
     given role, and returns the status and the reason for a refusal. `TcpServer` describes the other fields."""
 
     cluster: bytes
-    access: Access | None
+    access: AcceptedTokens | None
     certificate: Certificate | None
     encrypt: bool | None
     limits: ServerLimits

@@ -46,7 +46,7 @@ from shardkv.raftlog.net.frames import (
     encode_batch,
     encode_request,
 )
-from shardkv.raftlog.net.keepalive import KEEPALIVE_TIMEOUT_MESSAGE, Silence
+from shardkv.raftlog.net.keepalive import KEEPALIVE_TIMEOUT_MESSAGE, ServerSilenceDetector
 from shardkv.raftlog.net.resolver import Resolver
 from shardkv.raftlog.net.tcp_link import (
     LINK_FAULT_RULES,
@@ -56,7 +56,7 @@ from shardkv.raftlog.net.tcp_link import (
     wait_out_link_faults,
 )
 from shardkv.raftlog.net.tls import Stream, WrongCertificate
-from shardkv.raftlog.window import note_slow_bytes
+from shardkv.raftlog.window import note_slow_link_wait
 from shardkv.store.process_local import ProcessLocal, notice_fork
 
 MAX_CONCURRENT_DIALS = 16
@@ -67,10 +67,10 @@ UNANSWERED_WINDOW_BYTES = 4 << 20
 WINDOW_EXEMPT_REQUEST_BYTES = 4 << 10
 """The size up to which a request bypasses `UNANSWERED_WINDOW_BYTES`: it waits neither for room, nor behind requests
 that do."""
-LARGE_REPLY_FRAME_BYTES = 64 << 10
+EXTEND_TIMEOUTS_FRAME_BYTES = 64 << 10
 """The frame size above which a received frame extends the timeouts of the other calls, whose replies were queued behind
 it."""
-SLOW_PARTIAL_FRAME_BYTES = 1 << 10
+EXTEND_TIMEOUTS_PARTIAL_FRAME_BYTES = 1 << 10
 """The frame size above which a partly received frame extends the timeouts of the connection's calls."""
 TRANSFER_GRACE_S = 0.5
 """The minimum time for which sent calls do not time out after part of a large reply has arrived, or after the server
@@ -149,7 +149,7 @@ class _Connection:
         working."""
         self.slow_at = float("-inf")
         """When the server last sent a `KEEPALIVE_TRANSFERRING` keepalive."""
-        self.silence = Silence()
+        self.silence = ServerSilenceDetector()
         self.wake = trio.Event()
         self.closed = False
         self.why = ""
@@ -304,13 +304,15 @@ class _Connection:
         bodies = self._deframer.feed(data)
         if len(bodies) == 1:
             self.heard(
-                now, busy=len(bodies[0]) > LARGE_REPLY_FRAME_BYTES or self._deframer.wanted > SLOW_PARTIAL_FRAME_BYTES
+                now,
+                busy=len(bodies[0]) > EXTEND_TIMEOUTS_FRAME_BYTES
+                or self._deframer.wanted > EXTEND_TIMEOUTS_PARTIAL_FRAME_BYTES,
             )
             return decode_replies(bodies[0])
         self.heard(
             now,
-            busy=self._deframer.wanted > SLOW_PARTIAL_FRAME_BYTES
-            or any(len(body) > LARGE_REPLY_FRAME_BYTES for body in bodies),
+            busy=self._deframer.wanted > EXTEND_TIMEOUTS_PARTIAL_FRAME_BYTES
+            or any(len(body) > EXTEND_TIMEOUTS_FRAME_BYTES for body in bodies),
         )
         return [reply for body in bodies for reply in decode_replies(body)]
 
@@ -492,7 +494,7 @@ class TcpRpcClient:
             return await connection.wait(number, call)
         finally:
             if connection.slow_at > began:
-                note_slow_bytes(connection.slow_at)
+                note_slow_link_wait(connection.slow_at)
 
     async def _expire_calls(self) -> None:
         """Fail every call at its deadline."""
@@ -568,8 +570,8 @@ class TcpRpcClient:
     def _count_if_lost(self, ended: _Connection) -> None:
         """Count the peer in `peers_lost`, unless another connection to it is open."""
         is_failed_dial_of_controller = ended.gid == 0 and ended.stream is None  # clients repeat these again and again
-        # After each loss, a router asks a group for new controllers (`GROUP_REFRESHES_AFTER_LOSS`), so needless counts
-        # would keep a second connection open. A connection without a gid calls no group.
+        # After each loss, a router asks a group for new controllers (`REFRESHES_VIA_GROUP_AFTER_DISCONNECT`), so
+        # needless counts would keep a second connection open. A connection without a gid calls no group.
         if ended.gid is None or is_failed_dial_of_controller:
             return
         to_same_peer = (

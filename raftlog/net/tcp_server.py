@@ -22,13 +22,13 @@ from shardkv.raftlog.codec import CodecError, read_head
 from shardkv.raftlog.incarnations import Sender
 from shardkv.raftlog.messages import Envelope
 from shardkv.raftlog.messages import Request as PeerRequest
-from shardkv.raftlog.net.access import Access, Role
+from shardkv.raftlog.net.access import AcceptedTokens, Role
 from shardkv.raftlog.net.address import Address, address_text
 from shardkv.raftlog.net.admission import Admission
 from shardkv.raftlog.net.base import EnvelopeSink, RequestSink
 from shardkv.raftlog.net.client_connection import (
-    FAULTY_TOKEN_PAUSE_S,
     LARGE_BACKLOG_BYTES,
+    TOKEN_PAUSE_AFTER_CLIENT_FAULT_S,
     ClientConnection,
     PortCounts,
     Quota,
@@ -36,7 +36,7 @@ from shardkv.raftlog.net.client_connection import (
 )
 from shardkv.raftlog.net.frames import (
     MAX_HANDSHAKE_BYTES,
-    NO_STALE_CAMPAIGN_PROTOCOL,
+    NO_STALE_DISK_CAMPAIGN_VERSION,
     ConnectionKind,
     Deframer,
     FrameError,
@@ -111,7 +111,7 @@ class _LoopPassBudget:
 
 
 def _sender_from_hello(hello: Hello) -> Sender:
-    return Sender(hello.sender, hello.incarnation, yields=hello.protocol >= NO_STALE_CAMPAIGN_PROTOCOL)
+    return Sender(hello.sender, hello.incarnation, yields=hello.protocol >= NO_STALE_DISK_CAMPAIGN_VERSION)
 
 
 class TcpServer:
@@ -138,7 +138,7 @@ class TcpServer:
         on_trouble: Callable[[str], None] = lambda text: None,
         limits: ServerLimits | None = None,
         about_peer: RequestSink | None = None,
-        access: Access | None = None,
+        access: AcceptedTokens | None = None,
         certificate: Certificate | None = None,
         encrypt: bool | None = False,
         level: Callable[[], int] = lambda: FIRST_LEVEL,
@@ -505,7 +505,7 @@ class TcpServer:
                 client.is_sending = True
                 while quota.held_bytes > self._limits.held_bytes_max and client not in self._arriving:
                     client.queued = True
-                    await trio.sleep(FAULTY_TOKEN_PAUSE_S)
+                    await trio.sleep(TOKEN_PAUSE_AFTER_CLIENT_FAULT_S)
                 client.queued = False
                 held = self._arriving.get(client, 0) if len(data) >= deframer.missing else 0
                 quota.held_bytes += held
@@ -528,9 +528,8 @@ class TcpServer:
                 client.queued = True
                 await client.quota.wait(lambda: trio.current_time() < self._others_until)
                 client.queued = False
-            while (
-                self._pass.spent_s > CLIENT_TIME_PER_LOOP_PASS_S
-            ):  # clients must not starve Raft's messages and timers
+            # Clients must not starve Raft's messages and timers.
+            while self._pass.spent_s > CLIENT_TIME_PER_LOOP_PASS_S:
                 await self._pass.wait()
             began = trio.current_time()
             cpu_began = thread_time() if serves_others else 0.0  # only the quota needs this system call

@@ -2,8 +2,8 @@
 
 `SharedRpcClient` is a `TcpRpcClient`: its loop dials, shakes hands, and makes calls as usual. But a connection without
 calls is free. A caller in another thread may take it, write a request and read the reply, without waking the loop. Such
-a call is a `DirectCall`. If its reply is late, the loop gets the connection, and takes the call over
-(`DirectCall.resume`).
+a call is a `BorrowedConnectionCall`. If its reply is late, the loop gets the connection, and takes the call over
+(`BorrowedConnectionCall.resume`).
 
 **The rules**:
 
@@ -37,7 +37,7 @@ loop."""
 LENDING_PAUSE_WHEN_FULL_S = 5.0
 """How long lending is suspended after a further connection to a peer could not be opened, because the loop then needs
 the existing ones."""
-RESUME_WATCHING_AFTER_S = 1.0
+LOOP_WATCHES_IDLE_SOCKET_AFTER_S = 1.0
 """How long direct calls must have paused before the loop resumes watching a connection that it does not hold."""
 CONNECTION_CLOSED_MESSAGE = "the connection was closed"
 
@@ -45,7 +45,7 @@ Peer = tuple[str, int | None]
 """A server's address and its gid."""
 
 
-class DirectCall:
+class BorrowedConnectionCall:
     """A call that a thread makes on a borrowed connection, outside the loop. `shared` is set just before the thread tries
     to take that connection."""
 
@@ -105,7 +105,7 @@ class SharedConnection:
         self.peer = connection.address, connection.gid
         self.socket = socket.socket(fileno=stream.socket.detach())
         self.socket.setblocking(False)
-        self.pending_calls: dict[int, DirectCall] = {}
+        self.pending_calls: dict[int, BorrowedConnectionCall] = {}
         self.why = ""
         """Why the connection has ended; "" while it is open."""
         self.is_hung_up = False
@@ -146,17 +146,17 @@ class SharedConnection:
 
     # --- for its holder ----------------------------------------------------------------------------------------------
 
-    def send(self, direct_calls: Sequence[DirectCall]) -> None:
+    def send(self, direct_calls: Sequence[BorrowedConnectionCall]) -> None:
         """Send the requests of the direct calls `pending_calls` in one write, unless the connection has ended."""
         self._run_guarded(self._send, direct_calls)
 
-    def read(self) -> list[DirectCall] | None:
+    def read(self) -> list[BorrowedConnectionCall] | None:
         """Return the direct calls whose replies have arrived. None if there was nothing to read.
 
         Call this before sending a write request. The server may have closed the connection while nobody was watching,
         and a write that was never sent is known to have had no effect.
         """
-        answered: list[DirectCall] | None = self._run_guarded(self._read)
+        answered: list[BorrowedConnectionCall] | None = self._run_guarded(self._read)
         return answered
 
     def _run_guarded(self, work: Callable[..., Any], *args: Any) -> Any:
@@ -181,7 +181,7 @@ class SharedConnection:
             return result
         return None
 
-    def _send(self, direct_calls: Sequence[DirectCall]) -> None:
+    def _send(self, direct_calls: Sequence[BorrowedConnectionCall]) -> None:
         for direct_call in direct_calls:
             direct_call.sent = True
             self.pending_calls[direct_call.number] = direct_call
@@ -201,7 +201,7 @@ class SharedConnection:
         except BlockingIOError:
             return 0
 
-    def _read(self) -> list[DirectCall] | None:
+    def _read(self) -> list[BorrowedConnectionCall] | None:
         try:
             data = self.socket.recv(RECEIVE_BYTES)
         except BlockingIOError:
@@ -272,7 +272,7 @@ class SharedConnection:
             self._visited = True
             while self._visited and not self.is_held_by(self.rpc):
                 self._visited, self._wanted = False, trio.Event()
-                with trio.move_on_after(RESUME_WATCHING_AFTER_S):
+                with trio.move_on_after(LOOP_WATCHES_IDLE_SOCKET_AFTER_S):
                     await self._wanted.wait()
 
     def close(self) -> None:
@@ -413,9 +413,8 @@ class SharedRpcClient(TcpRpcClient):
             return
         if connection.is_hung_up:  # a full peer closes spare connections, and leaves the last one
             return
-        for shared in self.shared_connections.get(
-            peer, ()
-        ):  # if the link is silent, each would take seconds to find that out
+        # If the link is silent, each would take seconds to find that out.
+        for shared in self.shared_connections.get(peer, ()):
             if not shared.holder and shared.take(self):
                 shared.why = connection.why
                 shared.free_if_idle()

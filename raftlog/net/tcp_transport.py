@@ -35,7 +35,7 @@ from shardkv.raftlog.net.frames import (
     decode_replies,
     encode_message_bytes,
 )
-from shardkv.raftlog.net.keepalive import KEEPALIVE_TIMEOUT_MESSAGE, KEEPALIVE_TRANSFERRING, Silence
+from shardkv.raftlog.net.keepalive import KEEPALIVE_TIMEOUT_MESSAGE, KEEPALIVE_TRANSFERRING, ServerSilenceDetector
 from shardkv.raftlog.net.resolver import Resolver
 from shardkv.raftlog.net.tcp_link import (
     LINK_FAULT_RULES,
@@ -74,7 +74,7 @@ class _PeerLink:
         self.connected = False
         self.refusal = ""
         """The error message of the last dial if the peer rejected our secret, or else ""."""
-        self.silence = Silence()
+        self.silence = ServerSilenceDetector()
         self.redials = 0
         """How many more failed dials will be reported to `on_unreachable`."""
         self.delayed: deque[bytes] = deque()

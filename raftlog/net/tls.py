@@ -35,7 +35,7 @@ T = TypeVar("T")
 TLS_HANDSHAKE_FIRST_BYTE = b"\x16"
 """The first byte of a TLS connection. The first frame of a plain one is too short to begin with it."""
 SNI_SEARCH_BYTES = 1 << 10
-"""How many bytes at the start of a connection are searched for the `server_name` (SNI)."""
+"""How many bytes at the start of a connection are searched for the `sni_name_for_token` (SNI)."""
 READ_BYTES = 64 << 10
 CERTIFICATE_RELOAD_RETRY_S = 5.0
 """Files that could not be used are read again after this time. For example, a certificate may not be valid yet."""
@@ -57,7 +57,7 @@ class WrongCertificate(ConnectionError):
 class TlsStream(trio.abc.AsyncResource):
     """An encrypted connection. `raw` and `socket` are the connection below it. `certificate` is the hash of the
     server's certificate. `seal` encrypts data; the results must be sent in the order of the calls. `name` is a caller's
-    `server_name`."""
+    `sni_name_for_token`."""
 
     def __init__(
         self, raw: trio.SocketStream, context: ssl.SSLContext, certificate: bytes = b"", name: str | None = None
@@ -262,7 +262,7 @@ def _load_certificate(cert: Path, key: Path | None, ca: Path | None) -> _LoadedC
         own = _presented_certificate(caller, context)
     except ssl.SSLError as error:
         raise ValueError(
-            f"{cert} is not accepted: {_rejection_reason(error)}{_skipped_block_hint(cert, ca)}"
+            f"{cert} is not accepted: {_rejection_reason(error)}{_skipped_pem_block_hint(cert, ca)}"
         ) from error
     ends = [(_expires_s(one), cert.name) for one in (own, *chain.get_ca_certs(binary_form=True))]
     if ca is not None:
@@ -274,10 +274,10 @@ def _why_unusable(cert: Path, key: Path, certificates: int, error: ssl.SSLError)
     """Explain why OpenSSL could not load a certificate and key from `cert` and `key`. `certificates` is the number of
     certificates in `cert`."""
     if error.reason in (None, "PEM_LIB"):  # it has found nothing that it can read as a key
-        return f"{key} has no key that fits the certificate, or the key needs a password{_skipped_block_hint(key)}"
+        return f"{key} has no key that fits the certificate, or the key needs a password{_skipped_pem_block_hint(key)}"
     if error.reason not in _KEY_MISMATCH_REASONS:
         return f"{cert} is not accepted: {error.reason}"
-    if skipped := _skipped_block_hint(cert):
+    if skipped := _skipped_pem_block_hint(cert):
         return f"{cert} does not begin with the certificate of its key{skipped}"
     if certificates > 1:
         return (
@@ -286,7 +286,7 @@ def _why_unusable(cert: Path, key: Path, certificates: int, error: ssl.SSLError)
     return f"{key} has no key that fits the certificate in {cert}"
 
 
-def _skipped_block_hint(*paths: Path | None) -> str:
+def _skipped_pem_block_hint(*paths: Path | None) -> str:
     """Return a hint for an error, if one of these files has a block that OpenSSL does not see."""
     for path in filter(None, paths):
         text = _pem_text(path)
@@ -379,9 +379,11 @@ def _read_authority(ca: Path | None) -> ssl.SSLContext:
         context.load_verify_locations(ca)
     except ssl.SSLError as error:
         if error.reason != "NO_CERTIFICATE_OR_CRL_FOUND":
-            raise ValueError(f"{ca} has a damaged certificate or key{_skipped_block_hint(ca)}") from error
+            raise ValueError(f"{ca} has a damaged certificate or key{_skipped_pem_block_hint(ca)}") from error
     if not context.cert_store_stats()["x509"]:
-        raise ValueError(f"{ca} has no certificate: no line is -----BEGIN CERTIFICATE-----{_skipped_block_hint(ca)}")
+        raise ValueError(
+            f"{ca} has no certificate: no line is -----BEGIN CERTIFICATE-----{_skipped_pem_block_hint(ca)}"
+        )
     return context
 
 
@@ -396,14 +398,14 @@ def caller_context(ca: Path | None) -> ssl.SSLContext:
     return _reloading_ca_context(ca).current()
 
 
-def server_name(token: bytes) -> str:
+def sni_name_for_token(token: bytes) -> str:
     """Return the name by which a caller asks for the server (SNI). It has the id of the caller's token, so the server knows
     whose handshake this is before it works on it. Everybody on the way can read it."""
     return f"{token.hex()}.shardkv"
 
 
 def token_id_from_sni(first_bytes: bytes) -> bytes:
-    """Return the id in the `server_name` at the beginning of a connection; b"" if there is none."""
+    """Return the id in the `sni_name_for_token` at the beginning of a connection; b"" if there is none."""
     found = _SNI_TOKEN_ID_PATTERN.search(first_bytes)
     return bytes.fromhex(found[1].decode()) if found else b""
 
@@ -421,7 +423,7 @@ async def encrypt_if_wanted(raw: trio.SocketStream, token: Token | None) -> Stre
     encrypt, ca = (None, None) if token is None else (token.encrypt, token.ca)
     if encrypt is False or (encrypt is None and is_same_machine(raw)):
         return raw
-    name = None if token is None else server_name(token_id(token.verifier))
+    name = None if token is None else sni_name_for_token(token_id(token.verifier))
     try:
         stream = TlsStream(raw, caller_context(ca), name=name)
     except ValueError as error:

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 from shardkv import txn
 from shardkv.client import many
-from shardkv.client.controller_caller import router_of
+from shardkv.client.controller_caller import make_router
 from shardkv.client.core import _USE_CLIENT_DEADLINE, CLOSE_CLEANUP_TIMEOUT_S, ClientCore
 from shardkv.client.group_caller import GroupCaller
 from shardkv.client.lock import ActiveHolds, Lock
@@ -30,7 +30,7 @@ from shardkv.client.options import find_token as find_token
 from shardkv.client.router import Router, SingleGroupRouter
 from shardkv.client.runtime import Runtime
 from shardkv.client.scan import Scan
-from shardkv.client.session import get_result, read_result
+from shardkv.client.session import decode_get_reply, decode_read_reply
 from shardkv.client.sync_lock import SyncLock
 from shardkv.client.watch import LeaderMonitors, Watch
 from shardkv.errors import KvError, LockLost, Maybe, NoKey, VersionMismatch, _add_retry_advice
@@ -39,9 +39,9 @@ from shardkv.store.records import prefix_stop
 from shardkv.txn import TxnResult
 from shardkv.wire.arguments import (
     VERSION_IS_NOT_TTL_HINT,
+    build_transact_command,
+    checked_row_limit,
     key_bytes,
-    row_limit,
-    transaction,
     ttl_ms,
     value_bytes,
     version_number,
@@ -117,7 +117,7 @@ class Client(ClientCore):
             await self._runtime.before_look()
         found = False if self.look is None else self.look(raw)
         if found is False:
-            found = get_result(await self._run_read(Method.GET, [raw], raw, deadline_s))
+            found = decode_get_reply(await self._run_read(Method.GET, [raw], raw, deadline_s))
         if found is not None:
             return found
         if default is _NO_DEFAULT:
@@ -259,7 +259,7 @@ class Client(ClientCore):
         """Return how many seconds are left until a key expires; None if it does not. Raises `NoKey` if it is missing."""
         raw = key_bytes(key)
         reply = await self._run_read(Method.TTL, [raw], raw, deadline_s)
-        left_ms = read_result(reply, ttl_ms_of)
+        left_ms = decode_read_reply(reply, ttl_ms_of)
         return None if left_ms is None else left_ms / 1000
 
     async def txn(
@@ -275,7 +275,7 @@ class Client(ClientCore):
         All keys must be in one shard, otherwise this raises `SeveralShards`. Raises `NotANumber` if a step adds to a value
         that is not a number, `Unavailable` if nothing was written, and `Maybe` if the outcome is unknown.
         """
-        command = transaction(when, steps, otherwise)
+        command = build_transact_command(when, steps, otherwise)
         if not (command.checks or command.steps or command.otherwise):
             return txn.TxnResult(True, [])
         try:
@@ -350,7 +350,7 @@ class Client(ClientCore):
         Returns all keys, or those that begin with `prefix`, or those with start <= key < stop, but at most `limit`.
         The deadline is for each page. `TypeError` if a prefix is combined with `start` or `stop`.
         """
-        most = row_limit(limit)
+        most = checked_row_limit(limit)
         if prefix is None:
             low, high = key_bytes(start), None if stop is None else key_bytes(stop)
         elif start or stop is not None:
@@ -431,7 +431,7 @@ def make_client(
     resend: bool = False,
 ) -> Client:
     """Create a client over any network. `controllers` are the addresses of some controllers. For the rest see `Options`."""
-    router = router_of(rpc, controllers, rng)
+    router = make_router(rpc, controllers, rng)
     return Client(router, deadline_s=deadline_s, sessions=sessions, resend=resend)
 
 

@@ -15,8 +15,8 @@ from contextlib import suppress
 from math import inf
 from typing import Any
 
-from shardkv.client.drivers import MAX_CALLS_PER_CONNECTION, MAX_READS_AFTER_TIMEOUT, Call
-from shardkv.raftlog.net.tcp_shared import DirectCall, Peer, SharedConnection, SharedRpcClient
+from shardkv.client.drivers import MAX_CALLS_PER_CONNECTION, MAX_SOCKET_READS_AFTER_TIMEOUT, Call
+from shardkv.raftlog.net.tcp_shared import BorrowedConnectionCall, Peer, SharedConnection, SharedRpcClient
 
 
 class AsyncioDriver:
@@ -195,7 +195,7 @@ class AsyncioDriver:
     def _wake_overdue(self) -> None:
         self._timer_at, self._timer, now = inf, None, self.now()
         for shared in list(self._held.values()):
-            for _ in range(MAX_READS_AFTER_TIMEOUT):
+            for _ in range(MAX_SOCKET_READS_AFTER_TIMEOUT):
                 if (answered := shared.read()) is None:
                     break
                 self._wake(answered)
@@ -211,6 +211,6 @@ async def _wait_for_all(calls: Sequence[_AsyncioCall]) -> None:
         await call.future
 
 
-class _AsyncioCall(DirectCall):
+class _AsyncioCall(BorrowedConnectionCall):
     __slots__ = ("future",)
     future: asyncio.Future[None]

@@ -1,6 +1,6 @@
 """Opens, runs and closes a client for asyncio or plain threads, all in the shared background `loop`.
 
-Only the first attempt of a request is made outside Trio (`first_attempt`). `Background` runs the rest of a client's
+Only the first attempt of a request is made outside Trio (`first_attempt`). `BackgroundCallRunner` runs the rest of a client's
 work in the loop, and returns the result or the exception to the caller's thread.
 
 **The rule**: callers only post requests to the loop, and wait for answers. So a caller that is paused or interrupted
@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, TypeVar, cast
 import trio
 
 from shardkv.client.loop import PROCESS_EXITING_MESSAGE, LoopInbox, SimulatedLoopInbox, loop
-from shardkv.errors import Maybe, leaves
+from shardkv.errors import Maybe, flatten_exception_group
 from shardkv.raftlog.net.base import report
 from shardkv.store.process_local import ProcessLocal
 
@@ -40,7 +40,7 @@ class Runner(Protocol):
     def __call__(self, work: Callable[[], Awaitable[T]], /) -> Awaitable[T]: ...
 
 
-def run_here(work: Callable[[], Awaitable[T]], /) -> Awaitable[T]:
+def run_in_current_loop(work: Callable[[], Awaitable[T]], /) -> Awaitable[T]:
     """Run `work` directly, as the `Runner` of callers that are in the client's loop."""
     return work()
 
@@ -66,10 +66,10 @@ async def resume_sent_call(run: Runner, work: Callable[[], Awaitable[T]]) -> T:
 
 
 def _is_cancellation(error: BaseException) -> bool:
-    return all(isinstance(leaf, trio.Cancelled) for leaf in leaves(error))
+    return all(isinstance(leaf, trio.Cancelled) for leaf in flatten_exception_group(error))
 
 
-closing_clients: ProcessLocal[set[Background]] = ProcessLocal(set)
+closing_clients: ProcessLocal[set[BackgroundCallRunner]] = ProcessLocal(set)
 """The clients whose closing was requested and has not finished. There may be no caller that waits for it."""
 
 
@@ -77,7 +77,7 @@ async def no_op() -> None:
     """Do nothing, for a caller that only wants the client to be open."""
 
 
-class Background:
+class BackgroundCallRunner:
     """The runner of the calls of one client. The first call opens its network. If that fails, the calls that wait get the
     error, and the next one tries again.
 
@@ -231,7 +231,7 @@ class Background:
                 self._failure = error
                 report("a client has failed, and is closed", error)
             while self._early:
-                _deliver_outcome(self._early.pop()[1], None, leaves(error)[0])
+                _deliver_outcome(self._early.pop()[1], None, flatten_exception_group(error)[0])
         finally:
             self._stop = None
             self._close()

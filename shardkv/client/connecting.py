@@ -12,7 +12,7 @@ from typing import Any, Generic, NoReturn, ParamSpec, TypeVar, Unpack
 import trio
 
 from shardkv.client.api import Client, make_client
-from shardkv.client.background import Background, no_op
+from shardkv.client.background import BackgroundCallRunner, no_op
 from shardkv.client.options import Options, Where, _resolve_cluster, find_token
 from shardkv.client.runtime import Runtime
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
@@ -58,7 +58,7 @@ class _AsyncOnlyContext(Generic[T]):
         raise AttributeError(f"there is no {name!r} before the client is open: {vars(self).get('_advice')}")
 
 
-def _unopened(
+def _make_unopened_client(
     kind: type[TcpRpcClient],
     addresses: tuple[str, ...],
     *,
@@ -101,7 +101,7 @@ async def connect(where: Where, **options: Unpack[Options]) -> AsyncIterator[Cli
     """
     addresses, options = _resolve_cluster(where, options)
     kind = TcpRpcClient if trio.lowlevel.in_trio_run() else SharedRpcClient
-    async with open_client(*_unopened(kind, addresses, **options)) as client:
+    async with open_client(*_make_unopened_client(kind, addresses, **options)) as client:
         yield client
 
 
@@ -120,7 +120,7 @@ async def open_client(network: AbstractAsyncContextManager[Any], client: Client)
                 finally:
                     client._router.is_closed = True
     else:
-        background = Background(network, client._before_close)
+        background = BackgroundCallRunner(network, client._before_close)
         driver = None
         try:
             await background.run_from_asyncio(no_op)

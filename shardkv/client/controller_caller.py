@@ -9,7 +9,7 @@ given address turns out to be a peer of a shard group, the controllers that it n
 Only the new ones know better. So peers and clients ask all (`ask_all`), and the highest epoch wins. A controller that
 does not lead adds its epoch to NOT_LEADER, so one new controller is enough to outweigh the old ones.
 
-A leader that is in contact with all its members ends its reply to STANDING with the `digest_of` their addresses. If
+A leader that is in contact with all its members ends its reply to STANDING with the `hash_addresses` their addresses. If
 these are exactly the addresses that a peer knows, no new controller is at any of them, so `poll` asks only the leader
 until its reply changes.
 """
@@ -26,17 +26,17 @@ from typing import Any
 
 import trio
 
-from shardkv.client.group_caller import ATTEMPT_TIMEOUT_S, Attempt, GroupCaller, StartedAttempt, _AttemptRequest
+from shardkv.client.group_caller import ATTEMPT_TIMEOUT_S, AttemptOutcome, GroupCaller, StartedAttempt, _AttemptRequest
 from shardkv.client.router import (
     QUERY_METHOD,
     QUERY_REPLY_FIELDS,
     ROUTING_REFRESH_INTERVAL_S,
     Router,
     Routing,
-    routing_of,
+    decode_routing_reply,
 )
 from shardkv.errors import Refused, Unavailable
-from shardkv.places import Contacts
+from shardkv.places import ControllerAddresses
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.net.base import CallFailed, RpcClient, WrongServer
 from shardkv.wire.codes import Code
@@ -47,7 +47,7 @@ ADDRESSES_STALE_AFTER_S = 60.0
 """The age at which the controllers' addresses are stale, so that the next call asks for them again."""
 ADDRESS_RETRY_INTERVAL_S = 1.0
 """The least time between two requests for the addresses while the controllers do not answer."""
-PEERS_PER_SEARCH = 3
+PEERS_ASKED_PER_CONTROLLER_SEARCH = 3
 """How many other peers each search for the controllers asks. Successive searches rotate through the peers."""
 PEERS_IN_FIRST_SEARCH = 64
 """How many peers the first search asks if no controller from the cluster's file has answered. Most addresses in that
@@ -56,17 +56,17 @@ ASK_ALL_TIMEOUT_S = 1.0
 """How long `ask_all` waits for a controller that neither answers nor refuses the connection. It may be the only new one."""
 ASK_ALL_RETRY_S = 0.2
 """The pause before `ask_all` asks a silent controller again, in case the request was lost. It doubles each time."""
-LEADER_POLL_TIMEOUT_S = 0.05
+ASK_LEADER_ALONE_TIMEOUT_S = 0.05
 """How much of `ASK_ALL_TIMEOUT_S` a `poll` waits for the leader alone. Over slower links it always asks all controllers."""
 ONLY_OLD_CONTROLLERS_REASON = "only those from before the last `shardkv ctrl rebuild` have a leader"
 
-ReplyAgeReader = Callable[[list[Any]], tuple[int, int]]
+ReplyEpochAndConfigNumReader = Callable[[list[Any]], tuple[int, int]]
 """A function that extracts the epoch and the configuration number from an OK reply. It raises `CodecError`."""
 ReferralFollower = Callable[[str], Awaitable[Sequence[str]]]
 """A function that returns the addresses to try in place of an address at which no controller listens."""
 
 
-def digest_of(addresses: Sequence[str]) -> int:
+def hash_addresses(addresses: Sequence[str]) -> int:
     """Hash a set of addresses to a number. Every release accepts one number at the end of a reply, but no list."""
     return int.from_bytes(blake2b("\n".join(sorted(set(addresses))).encode(), digest_size=7).digest(), "big")
 
@@ -80,10 +80,10 @@ class ControllerCaller(GroupCaller):
 
     def __init__(self, rpc: RpcClient, addresses: Sequence[str], *, rng: Random) -> None:
         super().__init__(rpc, 0, addresses, rng=rng)
-        listed = addresses.others if isinstance(addresses, Contacts) else ()
+        listed = addresses.others if isinstance(addresses, ControllerAddresses) else ()
         self.peers: Callable[[], Sequence[tuple[int, str]]] = lambda: listed
         """A function that returns the group and the address of other peers of the cluster."""
-        self._is_unsure = isinstance(addresses, Contacts)
+        self._is_unsure = isinstance(addresses, ControllerAddresses)
         """Whether the addresses come from a file or a command line, and may not be those of controllers."""
         self._guides: set[str] = set()
         """The given addresses at which a peer of a shard group has named the controllers."""
@@ -122,7 +122,7 @@ class ControllerCaller(GroupCaller):
         repeatable: bool = False,
         late_s: float | None = None,
         begun: StartedAttempt | None = None,
-    ) -> Attempt:
+    ) -> AttemptOutcome:
         """See `GroupCaller.attempt`."""
         now = trio.current_time()
         addresses_are_old = now >= self._told_at + self._old_s
@@ -153,7 +153,9 @@ class ControllerCaller(GroupCaller):
             summary = "" if may_take_any_time else f"found no leader among the controllers{named_by}: "
             self.why = summary + "; ".join(reasons)
 
-    async def answer(self, request: _AttemptRequest, server: str, began: float, reply: Awaitable[Any]) -> Attempt:
+    async def answer(
+        self, request: _AttemptRequest, server: str, began: float, reply: Awaitable[Any]
+    ) -> AttemptOutcome:
         """See `GroupCaller.answer`."""
         attempt = await super().answer(request, server, began, reply)
         self._failures = {**self._failures, server: attempt.why} if attempt.reply is None else {}
@@ -180,7 +182,7 @@ class ControllerCaller(GroupCaller):
         self.addresses = tuple(address for address in self.addresses if address not in addresses)
 
     async def ask_all(
-        self, method: int, args: list[Any], age_of: ReplyAgeReader, wait_s: float = ASK_ALL_TIMEOUT_S
+        self, method: int, args: list[Any], age_of: ReplyEpochAndConfigNumReader, wait_s: float = ASK_ALL_TIMEOUT_S
     ) -> list[Any] | None:
         """Ask all controllers at once, and the leaders that they name, until each has answered or failed, or for `wait_s`.
         Returns the newest OK reply, whose sender gets the next calls. None if there is none of the highest epoch."""
@@ -197,12 +199,12 @@ class ControllerCaller(GroupCaller):
         self.denied, self._turned_away = {}, {}  # as after any reply of the group
         return reply
 
-    async def poll(self, method: int, args: list[Any], age_of: ReplyAgeReader) -> list[Any] | None:
+    async def poll(self, method: int, args: list[Any], age_of: ReplyEpochAndConfigNumReader) -> list[Any] | None:
         """Like `ask_all`, for a single task that repeats the same request. While the leader's reply stays the same and
         confirms the addresses, only the leader is asked."""
         until = trio.current_time() + ASK_ALL_TIMEOUT_S
         if self._confirms_addresses(self._confirmed, self.addresses):
-            with trio.move_on_after(LEADER_POLL_TIMEOUT_S), suppress(CallFailed, CodecError):
+            with trio.move_on_after(ASK_LEADER_ALONE_TIMEOUT_S), suppress(CallFailed, CodecError):
                 body = await self.rpc.call(self.likely_leader, method, args, gid=0, timeout_s=ASK_ALL_TIMEOUT_S)
                 if reply_array(body) == self._confirmed:
                     self._told_at = trio.current_time()
@@ -210,13 +212,15 @@ class ControllerCaller(GroupCaller):
         self._confirmed = None
         self._unconfirmed.unpark_all()
         began = trio.current_time()
-        reply = await self.ask_all(method, args, age_of, max(until - began, ASK_ALL_TIMEOUT_S - LEADER_POLL_TIMEOUT_S))
-        is_fast = trio.current_time() - began < LEADER_POLL_TIMEOUT_S
+        reply = await self.ask_all(
+            method, args, age_of, max(until - began, ASK_ALL_TIMEOUT_S - ASK_LEADER_ALONE_TIMEOUT_S)
+        )
+        is_fast = trio.current_time() - began < ASK_LEADER_ALONE_TIMEOUT_S
         self._confirmed = reply if is_fast and self._confirms_addresses(reply, self.addresses) else None
         return reply
 
     def _confirms_addresses(self, reply: list[Any] | None, addresses: Sequence[str]) -> bool:
-        return reply is not None and reply[-1] == digest_of(addresses) and self._answered == set(addresses)
+        return reply is not None and reply[-1] == hash_addresses(addresses) and self._answered == set(addresses)
 
     async def wait_while_confirmed(self, addresses: Sequence[str]) -> None:
         """Wait while `poll` keeps confirming that the controllers are at `addresses`. Return at once if it does not."""
@@ -310,9 +314,11 @@ class ControllerCaller(GroupCaller):
             self._searched_at = trio.current_time()
             # The group of a guide is not known, so the call names none.
             peers = [*self.peers(), *((None, address) for address in sorted(self._guides))]
-            first = self._turns * PEERS_PER_SEARCH
+            first = self._turns * PEERS_ASKED_PER_CONTROLLER_SEARCH
             self._turns += 1
-            others = [peers[(first + n) % len(peers)] for n in range(min(PEERS_PER_SEARCH, len(peers)))]
+            others = [
+                peers[(first + n) % len(peers)] for n in range(min(PEERS_ASKED_PER_CONTROLLER_SEARCH, len(peers)))
+            ]
             self._ask([(0, self.addresses[self._turns % len(self.addresses)]), *others], replace=False)
 
     def _ask(self, peers: Sequence[tuple[int | None, str]], *, replace: bool) -> None:
@@ -331,9 +337,8 @@ class ControllerCaller(GroupCaller):
         Without `replace` they are only added to the known ones: while the controllers are silent, there is no way to
         tell which peer has the newest settings.
         """
-        timeout_s = (
-            2 * ASK_ALL_TIMEOUT_S if gid is None else ATTEMPT_TIMEOUT_S
-        )  # a call without a group needs a new connection
+        # A call without a group needs a new connection.
+        timeout_s = 2 * ASK_ALL_TIMEOUT_S if gid is None else ATTEMPT_TIMEOUT_S
         try:
             body = reply_array(await self.rpc.call(address, Method.PEER_INFO, [], gid=gid, timeout_s=timeout_s))
             # A peer with an empty directory answers NOT_LEADER for its group, but names the controllers in a call without a
@@ -358,14 +363,19 @@ class ControllerCaller(GroupCaller):
 
 
 def _routing_in(reply: list[Any]) -> Routing:
-    return routing_of(decode_reply(reply, QUERY_REPLY_FIELDS))
+    return decode_routing_reply(decode_reply(reply, QUERY_REPLY_FIELDS))
 
 
 class _BroadcastQuery:
     """One request that is sent to all controllers. The replies collected so far are kept if `run` is cancelled."""
 
     def __init__(
-        self, rpc: RpcClient, method: int, args: list[Any], age_of: ReplyAgeReader, follow: ReferralFollower
+        self,
+        rpc: RpcClient,
+        method: int,
+        args: list[Any],
+        age_of: ReplyEpochAndConfigNumReader,
+        follow: ReferralFollower,
     ) -> None:
         self._rpc, self._method, self._args, self._age_of, self._follow_referral = rpc, method, args, age_of, follow
         self.epochs: dict[str, int] = {}
@@ -405,7 +415,7 @@ class _BroadcastQuery:
             nursery.cancel_scope.cancel()
 
 
-def router_of(rpc: RpcClient, addresses: Sequence[str], rng: Random) -> Router:
+def make_router(rpc: RpcClient, addresses: Sequence[str], rng: Random) -> Router:
     """Create a router that asks these controllers."""
     control = ControllerCaller(rpc, addresses, rng=rng)
 

@@ -31,7 +31,7 @@ from shardkv.client.router import (
 )
 from shardkv.client.runtime import Runtime
 from shardkv.client.scan import decode_scan_page, page_args
-from shardkv.client.session import ClientSession, ShardSession, Write, encoded, get_result, result_of
+from shardkv.client.session import ClientSession, ShardSession, Write, decode_get_reply, encoded, result_of
 from shardkv.errors import Maybe, Refused, Unavailable
 from shardkv.wire.arguments import deadline_seconds
 from shardkv.wire.codes import Code
@@ -41,8 +41,8 @@ from shardkv.wire.replies import (
     Reply,
     TxnOutcome,
     Versioned,
-    number_of,
     outcome_of,
+    version_number_of,
 )
 
 CLOSE_CLEANUP_TIMEOUT_S = 1.0
@@ -91,10 +91,10 @@ class ClientCore:
     async def _run_write(self, command: Put | Delete, deadline_s: Any) -> int:
         """Do a `_write` from the caller's thread."""
         if (direct := self._runtime.direct) and (reply := direct(command, self._deadline(deadline_s))):
-            return result_of(reply, number_of)
+            return result_of(reply, version_number_of)
         if (first := self._runtime.first) is not None:
             limit = self._deadline(deadline_s)
-            return await first.run_one(WriteRequest(first, command, encoded(command), number_of, limit))
+            return await first.run_one(WriteRequest(first, command, encoded(command), version_number_of, limit))
         return await self._write_runner(deadline_s, [command.key])(
             partial(self._write, command, deadline_s, self._runtime.now())
         )
@@ -113,7 +113,7 @@ class ClientCore:
     # --- in the client's loop ----------------------------------------------------------------------------------------
 
     async def _get(self, raw: bytes, deadline_s: float | None) -> Versioned | None:
-        return get_result(await self._read(Method.GET, [raw], raw, deadline_s))
+        return decode_get_reply(await self._read(Method.GET, [raw], raw, deadline_s))
 
     async def _read(
         self,
@@ -149,7 +149,7 @@ class ClientCore:
     ) -> Awaitable[int]:
         """Run a single-key write in the client's loop, and return the version in its reply."""
         assert not isinstance(command, Transact), "that is for `_transact`"
-        return self._send(command, encoded(command), number_of, self._deadline(deadline_s), began)
+        return self._send(command, encoded(command), version_number_of, self._deadline(deadline_s), began)
 
     async def _transact(
         self, command: Transact, deadline_s: Any = _USE_CLIENT_DEADLINE, began: float | None = None

@@ -16,11 +16,11 @@ import trio
 from shardkv.raftlog.net.base import CallFailed, ReplyPending
 from shardkv.raftlog.net.frames import encode_request
 from shardkv.raftlog.net.tcp_client import TcpRpcClient, _Call, _Connection
-from shardkv.raftlog.net.tcp_shared import DirectCall, Peer, SharedConnection, SharedRpcClient
+from shardkv.raftlog.net.tcp_shared import BorrowedConnectionCall, Peer, SharedConnection, SharedRpcClient
 
 MAX_CALLS_PER_CONNECTION = 512
 """The most calls that a driver puts on one connection. Further calls go to the client's loop, where they queue."""
-MAX_READS_AFTER_TIMEOUT = 64
+MAX_SOCKET_READS_AFTER_TIMEOUT = 64
 """The most extra reads of a socket before its calls count as late. The caller may have been busy while the replies
 arrived."""
 
@@ -179,7 +179,11 @@ class ThreadDriver:
 
     def _wait(self, shared: SharedConnection, until: float) -> None:
         late_reads = 0
-        while shared.pending_calls and not (shared.why or shared.unsent_bytes) and late_reads < MAX_READS_AFTER_TIMEOUT:
+        while (
+            shared.pending_calls
+            and not (shared.why or shared.unsent_bytes)
+            and late_reads < MAX_SOCKET_READS_AFTER_TIMEOUT
+        ):
             if (left_s := until - self.now()) > 0:
                 _wait_readable(shared.socket, left_s)
                 shared.read()
@@ -199,7 +203,7 @@ class _ReadyAwaitable:
 _ALREADY_DONE = _ReadyAwaitable()
 
 
-class _ThreadCall(DirectCall):
+class _ThreadCall(BorrowedConnectionCall):
     __slots__ = ()
 
     def drop(self) -> None:

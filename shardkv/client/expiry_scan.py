@@ -10,9 +10,9 @@ import trio
 from shardkv.client.api import Client
 from shardkv.client.in_flight import MAX_REQUESTS_IN_FLIGHT, call_each
 from shardkv.client.scan import Scan, _MergeState, decode_scan_page, page_args
-from shardkv.client.session import read_result
+from shardkv.client.session import decode_read_reply
 from shardkv.errors import KvError, NoKey
-from shardkv.raftlog.codec import array
+from shardkv.raftlog.codec import checked_array
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Method
 from shardkv.wire.replies import Page, Reply, Row, ttl_ms_of
@@ -47,7 +47,7 @@ class ExpiryScan(Scan):
             reply = await self._read(Method.SCAN, [*page_args(shard, start, self._stop, most, in_flight), True], shard)
             if reply.code is Code.BAD_REQUEST:
                 return None
-            times = read_result(reply, partial(_pop_expiry_times, asked_ms, self._wall_ms()))
+            times = decode_read_reply(reply, partial(_pop_expiry_times, asked_ms, self._wall_ms()))
             rows, after = decode_scan_page(reply, in_flight, trio.current_time() - began)
             return Page([_with_expiry(row, times.get(row.key)) for row in rows], after)
 
@@ -60,13 +60,12 @@ class ExpiryScan(Scan):
         Leave out keys that are gone by then."""
 
         async def ask(row: Row) -> Row:
-            left_ms = read_result(await self._read(Method.TTL, [row.key], row.key), ttl_ms_of)
+            left_ms = decode_read_reply(await self._read(Method.TTL, [row.key], row.key), ttl_ms_of)
             return _with_expiry(row, None if left_ms is None else self._wall_ms() + left_ms)
 
         rows = []
-        for first in range(
-            0, len(page.rows), MAX_REQUESTS_IN_FLIGHT
-        ):  # so that an unreachable group costs one deadline
+        # So that an unreachable group costs one deadline.
+        for first in range(0, len(page.rows), MAX_REQUESTS_IN_FLIGHT):
             for found in (await call_each(page.rows[first : first + MAX_REQUESTS_IN_FLIGHT], ask)).values():
                 if not isinstance(found, KvError):
                     rows.append(found)
@@ -78,7 +77,7 @@ class ExpiryScan(Scan):
 def _pop_expiry_times(asked_ms: int, answered_ms: int, reply: Reply) -> dict[bytes, int]:
     """Remove the expiry from the rows of a reply, and return it as wall time. `decode_scan_page` checks the rest."""
     times = {}
-    for row in array(reply.fields[0]):
+    for row in checked_array(reply.fields[0]):
         match row:
             case list([bytes(key), _, _, int(left_ms), int(at_ms)]):
                 agrees = asked_ms - CLOCK_TOLERANCE_MS <= at_ms - left_ms <= answered_ms + CLOCK_TOLERANCE_MS

@@ -30,7 +30,7 @@ from shardkv.raftlog.net.frames import MIN_FRAME_LIMIT_BYTES
 from shardkv.store.process_local import notice_fork
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import KeyCommand, Method
-from shardkv.wire.replies import OK_FIELD_COUNT_BY_METHOD, Reply, decode_reply, ok_fields
+from shardkv.wire.replies import OK_FIELD_COUNT_BY_METHOD, Reply, decode_reply, ok_field_count
 
 T = TypeVar("T")
 
@@ -253,7 +253,7 @@ class WriteRequest(Request[T]):
         return header.seq - header.acked_below < MAX_OPEN_WRITES_PER_SHARD
 
     def evaluate_reply(self, now: float) -> bool:
-        if self._evaluate_reply(_WRITE_METHOD, ok_fields(self._command), now):
+        if self._evaluate_reply(_WRITE_METHOD, ok_field_count(self._command), now):
             self._write.note(self._reply, self._call.began)  # the reply may have waited in a blocked loop
             self._leave_session()
         return self.is_over

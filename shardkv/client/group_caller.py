@@ -64,7 +64,7 @@ _SHARD_MOVE_METHODS = (Method.MOVE, Method.READ_SHARD, Method.READ_LIVE)
 
 
 @dataclass(frozen=True, slots=True)
-class Attempt:
+class AttemptOutcome:
     """The outcome of one attempt.
 
     * `reply`: None if there was no reply, or if the peer does not lead.
@@ -82,7 +82,7 @@ class Attempt:
     denied: bool = False
 
 
-def next_attempt_s(attempt_s: float, attempt: Attempt) -> float:
+def next_attempt_timeout_s(attempt_s: float, attempt: AttemptOutcome) -> float:
     """Return how long the attempt after this one may take."""
     return min(2 * attempt_s, MAX_ATTEMPT_TIMEOUT_S) if attempt.timed_out else attempt_s
 
@@ -263,7 +263,7 @@ class GroupCaller:
         repeatable: bool = False,
         late_s: float | None = None,
         begun: StartedAttempt | None = None,
-    ) -> Attempt:
+    ) -> AttemptOutcome:
         """Send a request to the peer that probably leads. If it does not, `likely_leader` changes.
 
         Only a `repeatable` request may be sent more than once during the attempt, and then also to other peers.
@@ -365,7 +365,7 @@ class GroupCaller:
 
     async def _attempt_with_repeats(
         self, request: _AttemptRequest, server: str, began: float, begun: StartedAttempt | None
-    ) -> Attempt:
+    ) -> AttemptOutcome:
         try:
             reply = self._send_or_resume(request, server, request.late_s, begun, keep=True)
             return await self.answer(request, server, began, reply)
@@ -380,7 +380,9 @@ class GroupCaller:
         """Send the request to one peer. Await the result for the reply."""
         return self.rpc.call(server, request.method, request.args, gid=self.gid, timeout_s=timeout_s, keep=keep)
 
-    async def answer(self, request: _AttemptRequest, server: str, began: float, reply: Awaitable[Any]) -> Attempt:
+    async def answer(
+        self, request: _AttemptRequest, server: str, began: float, reply: Awaitable[Any]
+    ) -> AttemptOutcome:
         """Await `reply` from `server`, update the likely leader, and return the outcome. Raises `ReplyPending` if it is
         only late."""
         try:
@@ -392,31 +394,31 @@ class GroupCaller:
             raise
         # The request is longer than the server allows, and was not sent. Another attempt would not help, so this is final.
         except TooLong as failed:
-            return Attempt([int(Code.REFUSED), str(failed)], uncertain=False, why="")
+            return AttemptOutcome([int(Code.REFUSED), str(failed)], uncertain=False, why="")
         except CallFailed as failed:
             return self._note_failure(request, server, failed)
         except CodecError as error:
             self._skip_peer(server)
-            return Attempt(None, uncertain=True, why=f"{server} replied in another format: {error}")
+            return AttemptOutcome(None, uncertain=True, why=f"{server} replied in another format: {error}")
         code = code_in(answer)
         if code is Code.NOT_LEADER:
             self._redirect(server, leader_in(answer))
-            return Attempt(None, uncertain=False, why=f"{server} does not lead group {self.gid}")
+            return AttemptOutcome(None, uncertain=False, why=f"{server} does not lead group {self.gid}")
         if code is Code.LATER:  # it leads, so there is no use in asking another peer
             await trio.sleep(BUSY_LEADER_PAUSE_S * self._rng.uniform(0.5, 1.0))
-            return Attempt(None, uncertain=False, why=f"{server} has too much to do")
+            return AttemptOutcome(None, uncertain=False, why=f"{server} has too much to do")
         # The peer cannot tell the outcome, for example because it has lost the lead after it took the request.
         if code is Code.MAYBE:
             self._skip_peer(server)
-            return Attempt(None, uncertain=True, why=f"{server}: {reason_in(answer)}")
+            return AttemptOutcome(None, uncertain=True, why=f"{server}: {reason_in(answer)}")
         now = trio.current_time()
         self.record_reply(server, request.method, now, now - began)
         if code is Code.NOT_YET:
             # This peer has not applied the freeze yet, and may be cut off for long. Any that has can serve the page.
             self._skip_peer(server)
-        return Attempt(answer, False, "")
+        return AttemptOutcome(answer, False, "")
 
-    def _note_failure(self, request: _AttemptRequest, server: str, failed: CallFailed) -> Attempt:
+    def _note_failure(self, request: _AttemptRequest, server: str, failed: CallFailed) -> AttemptOutcome:
         """Record why a peer has not replied, turn to the next peer, and return the outcome."""
         self._turned_away.pop(server, None)
         if isinstance(failed, TurnedAway):
@@ -428,7 +430,7 @@ class GroupCaller:
         self._skip_peer(server)
         # The microsecond allows for rounding in the sums of times.
         timed_out = trio.current_time() >= request.until - 1e-6
-        return Attempt(
+        return AttemptOutcome(
             None, uncertain=failed.sent, why=str(failed), timed_out=timed_out, unreachable=not timed_out, denied=denied
         )
 
@@ -515,7 +517,7 @@ class GroupCaller:
                     silent_since = trio.current_time()
                 elif self.waits is not None:
                     self.waits.warn(f"group {self.gid} is silent: {self.why}", self.refusal(), silent_since)
-                attempt_s = next_attempt_s(attempt_s, attempt)
+                attempt_s = next_attempt_timeout_s(attempt_s, attempt)
                 await trio.sleep(self.pause(failures))
         raise self._timed_out(
             Maybe if effect and uncertain else Unavailable, deadline_s, may_take_any_time=late_s is not None
@@ -561,9 +563,9 @@ class _RepeatedRequest:
         """The peers that were asked for a page on a connection, and have not answered."""
         self._gone: set[str] = set()
         """The peers that cannot be reached."""
-        self._ended, self._next = trio.open_memory_channel[tuple[str, Attempt]](float("inf"))
+        self._ended, self._next = trio.open_memory_channel[tuple[str, AttemptOutcome]](float("inf"))
 
-    async def run(self, server: str, began: float, first: ReplyPending) -> Attempt:
+    async def run(self, server: str, began: float, first: ReplyPending) -> AttemptOutcome:
         """Return the outcome of the first request that got a useful reply.
 
         It is `uncertain` if another one may have taken effect."""
@@ -610,7 +612,7 @@ class _RepeatedRequest:
             self._send(nursery, caller.likely_leader)
         return caller.peer_after(server)
 
-    async def _first_answer(self, nursery: trio.Nursery, server: str) -> Attempt:
+    async def _first_answer(self, nursery: trio.Nursery, server: str) -> AttemptOutcome:
         """Repeat the request until a leader replies, no peer can be reached, or all requests have failed."""
         caller = self._caller
         request = self._request

@@ -12,7 +12,7 @@ import trio
 
 from shardkv.client.router import format_timeout
 from shardkv.errors import KvError, Maybe, Unavailable
-from shardkv.raftlog.window import INITIAL_PAGE_WINDOW_BYTES, TARGET_IN_FLIGHT_S, Window, track_slow_bytes
+from shardkv.raftlog.window import INITIAL_PAGE_WINDOW_BYTES, TARGET_IN_FLIGHT_S, Window, track_slow_link_waits
 from shardkv.wire.limits import MAX_PAGE_BYTES
 
 MAX_REQUESTS_IN_FLIGHT = 64
@@ -61,7 +61,7 @@ class InFlightBytes:
         taken = await self.enter(size, deadline_s)
         silent, under_way, began = False, self._taken, trio.current_time()
         try:
-            with track_slow_bytes() as slow_at:
+            with track_slow_link_waits() as slow_at:
                 result = await call()
         except (Unavailable, Maybe):
             silent = True

@@ -39,7 +39,7 @@ from shardkv.client.group_caller import task_retries_forever, undecodable_reply_
 from shardkv.client.loop import current_loop_scheduler
 from shardkv.client.router import Router, with_clock_hint
 from shardkv.client.runtime import Runtime
-from shardkv.client.session import read_result
+from shardkv.client.session import decode_read_reply
 from shardkv.client.watch import LEADER_PROBE_INTERVAL_S, LEADER_PROBE_TIMEOUT_S, LeaderMonitors, Watch
 from shardkv.errors import _RETRY_ADVICE, KvError, LockHeld, LockLost, Maybe, Unavailable
 from shardkv.raftlog.codec import CodecError
@@ -47,8 +47,8 @@ from shardkv.systems import boot_clock
 from shardkv.wire.arguments import deadline_seconds, key_bytes, ttl_ms
 from shardkv.wire.codes import Code
 from shardkv.wire.limits import LOCK_LONG_POLL_S
-from shardkv.wire.protocol import Check, Method, Step, Turn
-from shardkv.wire.replies import OK_FIELD_COUNT_BY_METHOD, Reply, Versioned, code_in, decode_reply, number_of
+from shardkv.wire.protocol import Check, LockTurnAction, Method, Step
+from shardkv.wire.replies import OK_FIELD_COUNT_BY_METHOD, Reply, Versioned, code_in, decode_reply, version_number_of
 
 RETRY_PAUSE_S = 0.1
 """How long to wait if the servers cannot take the request, for example because their disks are full."""
@@ -64,7 +64,7 @@ QUEUE_REQUEST_RESEND_S = 0.2
 """The delay before resending a queue request that the leader should answer at once."""
 LEAVE_QUEUE_TIMEOUT_S = 1.0
 """How long a waiter tries to leave the leader's queue. The leader would soon skip it anyway."""
-PROBE_DELAY_PER_WAITER_S = 1.0
+LEADER_PROBE_DELAY_PER_WAITER_S = 1.0
 """How long a client waits, per waiter ahead of it, before it checks that the leader is alive. So a long queue sends no
 more of these checks than a short one."""
 
@@ -266,8 +266,8 @@ class _QueuePosition:
     async def ask(self) -> int | None:
         """Join the leader's queue, or refresh the place in it. Returns roughly how many waiters are ahead, or None if
         the peer has no queue for this waiter, as before 0.7.0. Raises `Unavailable`."""
-        reply = await self._send(Turn.ASK, self._client.deadline_s)
-        return read_result(reply, number_of) if reply.code is Code.OK else None
+        reply = await self._send(LockTurnAction.ASK, self._client.deadline_s)
+        return decode_read_reply(reply, version_number_of) if reply.code is Code.OK else None
 
     async def wait(self, ahead: int) -> bool:
         """Wait until no waiter is ahead, and return True. Returns False if the leader or the shard is gone; call `ask`
@@ -277,10 +277,10 @@ class _QueuePosition:
         while ahead and (group := router.group(router.shard_of(self._key), ahead=False)) is not None:
             # At its deadline the caller must know whether the group is silent.
             quiet_until = min(
-                trio.current_time() + (ahead - 1) * PROBE_DELAY_PER_WAITER_S,
+                trio.current_time() + (ahead - 1) * LEADER_PROBE_DELAY_PER_WAITER_S,
                 self._give_up_at - LEADER_PROBE_TIMEOUT_S - 2 * LEADER_PROBE_INTERVAL_S,
             )
-            args, reply = self._arguments(Turn.WAIT), None
+            args, reply = self._arguments(LockTurnAction.WAIT), None
             with self._client._leader_monitors.waiting_at(group, quiet_until):
                 reply = (
                     await group.attempt(
@@ -293,7 +293,7 @@ class _QueuePosition:
             if reply is None or code_in(reply) is not Code.OK:
                 break
             try:
-                ahead = number_of(decode_reply(reply, OK_FIELD_COUNT_BY_METHOD[Method.LOCK_TURN]))
+                ahead = version_number_of(decode_reply(reply, OK_FIELD_COUNT_BY_METHOD[Method.LOCK_TURN]))
             except CodecError as error:
                 raise undecodable_reply_error(error) from error
         self._is_connected = not ahead
@@ -302,13 +302,13 @@ class _QueuePosition:
     async def leave(self) -> None:
         """Leave the leader's queue. Give up silently if the leader does not answer soon."""
         with suppress(KvError, RuntimeError):  # the client may be closed
-            await self._send(Turn.LEAVE, LEAVE_QUEUE_TIMEOUT_S)
+            await self._send(LockTurnAction.LEAVE, LEAVE_QUEUE_TIMEOUT_S)
 
-    def _arguments(self, what: Turn) -> list[Any]:
+    def _arguments(self, what: LockTurnAction) -> list[Any]:
         left_s = min(max(self._give_up_at - trio.current_time(), 0), 2 * LOCK_LONG_POLL_S)  # it asks again before that
         return [self._key, self._value, int(what), int(left_s * 1000)]
 
-    async def _send(self, what: Turn, deadline_s: float | None) -> Reply:
+    async def _send(self, what: LockTurnAction, deadline_s: float | None) -> Reply:
         args = self._arguments(what)
         return await self._client._read(
             Method.LOCK_TURN, args, self._key, deadline_s, ask_again_s=QUEUE_REQUEST_RESEND_S
@@ -575,9 +575,8 @@ class _Hold:
 
     async def _wait_until_remaining(self, seconds: float) -> None:
         while (more_s := self.left_s() - seconds) > 0:
-            await trio.sleep(
-                min(more_s + 1e-6, CLOCK_CHECK_INTERVAL_S)
-            )  # a little more, or rounding could keep the time from passing
+            # A little more, or rounding could keep the time from passing.
+            await trio.sleep(min(more_s + 1e-6, CLOCK_CHECK_INTERVAL_S))
 
     async def _renew(self) -> None:
         """Renew the lock whenever a third of its safe time has passed. Cancel the hold if it turns out to be lost."""

@@ -21,7 +21,7 @@ from typing import Any, cast
 
 import trio
 
-from shardkv.errors import leaves
+from shardkv.errors import flatten_exception_group
 from shardkv.store.process_local import ProcessLocal, file_identity
 
 now = perf_counter
@@ -133,7 +133,7 @@ class BackgroundLoop:
         Raises `OSError` or `RuntimeError` if the loop cannot start; the next call tries again. Callers that come at the same
         time start a thread each, and all but one of these end at once. So none of them waits for another."""
         if not self._inbox():
-            _check_threads()
+            _refuse_if_exiting_or_gevent()
             failures: SimpleQueue[BaseException | None] = SimpleQueue()
             Thread(target=self._main, args=(failures,), name="shardkv", daemon=True).start()
             if isinstance(failure := failures.get(), OSError):
@@ -164,7 +164,7 @@ class BackgroundLoop:
         try:
             trio.run(self._run, failures, clock=_LoopClock())
         except BaseException as error:  # tidy: the thread that starts the loop gets it
-            failures.put(leaves(error)[0])
+            failures.put(flatten_exception_group(error)[0])
             if self.is_loop_thread():
                 raise
 
@@ -179,7 +179,7 @@ class BackgroundLoop:
                 inbox.leave()
 
 
-def _check_threads() -> None:
+def _refuse_if_exiting_or_gevent() -> None:
     if sys.is_finalizing():
         raise RuntimeError(PROCESS_EXITING_MESSAGE)
     monkey = sys.modules.get("gevent.monkey")
@@ -203,7 +203,7 @@ def current_loop_scheduler() -> Callable[..., object]:
     return soon
 
 
-class _AfterAtexit:
+class _LoopStopperAfterAtexit:
     """An object that ends the loop after all functions of `atexit`, whenever they were registered.
 
     Python drops their arguments when it has called the last one, and only then stops the daemon threads."""
@@ -214,4 +214,4 @@ class _AfterAtexit:
 
 
 loop = BackgroundLoop()
-atexit.register(id, _AfterAtexit())
+atexit.register(id, _LoopStopperAfterAtexit())

@@ -30,13 +30,22 @@ from shardkv.client.first_attempt import MAX_FIRST_ATTEMPT_BYTES, FirstAttempts,
 from shardkv.client.in_flight import MAX_BYTES_IN_FLIGHT, MAX_REQUESTS_IN_FLIGHT, InFlightBytes, call_each
 from shardkv.client.router import Router
 from shardkv.client.runtime import Runtime
-from shardkv.client.session import encoded, get_result, read_result
+from shardkv.client.session import decode_get_reply, decode_read_reply, encoded
 from shardkv.config import shard_of
 from shardkv.errors import _RETRY_ADVICE, KvError, Maybe, NoKey, Refused, Unavailable, _add_retry_advice
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import KeyCommand, Method, Put, SetStep, Step, Transact
 from shardkv.wire.put_batches import encode_puts
-from shardkv.wire.replies import Reply, TxnOutcome, Versioned, as_number, gets_of, number_of, outcome_of, versions_of
+from shardkv.wire.replies import (
+    Reply,
+    TxnOutcome,
+    Versioned,
+    as_number,
+    get_many_results_of,
+    outcome_of,
+    version_number_of,
+    versions_of,
+)
 
 K = TypeVar("K")
 T = TypeVar("T")
@@ -48,11 +57,11 @@ MAX_GET_BATCH_KEYS = 500
 MAX_KEYS_IN_FLIGHT, DEADLINE_FOR_MAX_KEYS_S = 4096, 10.0
 """The most keys in flight to a group, and the shortest deadline that allows that many. A shorter deadline allows fewer,
 or a request would use it up waiting behind the others."""
-MIN_BATCHES_IN_FLIGHT = 4
+MIN_BATCHES_PER_IN_FLIGHT_LIMIT = 4
 """How many full batches must fit within the limit on keys in flight. This caps the size of a batch."""
 REFUSED_BATCH_PARTS = 16
 """Into how many parts a refused batch is divided."""
-KEYS_SORTED_PER_YIELD = 4096
+KEYS_SHARDED_PER_YIELD = 4096
 """How many keys are sorted into shards before the loop lets other tasks run."""
 MAX_FIRST_ATTEMPT_KEYS = 1024
 """The most keys for which the caller makes first attempts. A larger call runs entirely in the client's loop, since the
@@ -193,7 +202,7 @@ class _Batch(NamedTuple):
     """The bytes that it counts in `InFlightBytes`; 0 if that is not known yet."""
 
 
-class _SilenceTracker:
+class _UnresponsiveShardTracker:
     """Which shards, or which groups, have answered nothing for the length of a deadline."""
 
     def __init__(self) -> None:
@@ -216,11 +225,11 @@ class _BatchedCall(Generic[T]):
         self._found: dict[bytes, T | KvError] = {}
         self._shard_count = client._router.shard_count
         self._run = self._first_run = run
-        self._shards, self._groups = _SilenceTracker(), _SilenceTracker()
+        self._shards, self._groups = _UnresponsiveShardTracker(), _UnresponsiveShardTracker()
         at_once = MAX_KEYS_IN_FLIGHT
         if limit is not None and limit < DEADLINE_FOR_MAX_KEYS_S:
             at_once = int(max(MAX_REQUESTS_IN_FLIGHT, MAX_KEYS_IN_FLIGHT * limit / DEADLINE_FOR_MAX_KEYS_S))
-        self._batch_keys = at_once // MIN_BATCHES_IN_FLIGHT
+        self._batch_keys = at_once // MIN_BATCHES_PER_IN_FLIGHT_LIMIT
         self._key_bytes = MAX_BYTES_IN_FLIGHT // at_once
         """The minimum number of bytes that each key counts in `InFlightBytes`."""
 
@@ -294,10 +303,10 @@ class _BatchedCall(Generic[T]):
             self._found.update(dict.fromkeys(keys, error))
             return
         by_shard: defaultdict[int, list[bytes]] = defaultdict(list)
-        for first in range(0, len(keys), KEYS_SORTED_PER_YIELD):
+        for first in range(0, len(keys), KEYS_SHARDED_PER_YIELD):
             if first:
                 await trio.lowlevel.checkpoint()
-            self._sort_into_shards(keys[first : first + KEYS_SORTED_PER_YIELD], by_shard)
+            self._sort_into_shards(keys[first : first + KEYS_SHARDED_PER_YIELD], by_shard)
         groups = self._by_group(by_shard)
         await call_each(groups, lambda gid: self._finish(self._make_batches(groups[gid])), at_once=len(groups))
 
@@ -428,7 +437,7 @@ class _BatchedPuts(_BatchedCall[int]):
         # A plain put cannot have a ttl.
         if len(keys) == 1 and self.ttl_ms is None:
             put = Put(keys[0], value)
-            return put, encoded(put), lambda reply: [number_of(reply)]
+            return put, encoded(put), lambda reply: [version_number_of(reply)]
         command = Transact((), (SetStep(keys[0], value, self.ttl_ms),))
         return command, encode_puts(keys, self.values, self.ttl_ms), partial(versions_of, len(keys))
 
@@ -486,7 +495,9 @@ class _BatchedGets(_BatchedCall[Versioned | None]):
         shard, keys, moved, request, _ = batch
         in_flight = self._client._in_flight[self._owner(shard)]
         if moved or len(keys) == 1:  # unlike GET_MANY, a GET follows a shard that moves, and waits for it
-            row = get_result(await request.complete()) if request else await self._client._get(keys[0], self._limit)
+            row = (
+                decode_get_reply(await request.complete()) if request else await self._client._get(keys[0], self._limit)
+            )
             self._found[keys[0]] = row
             if row is not None:
                 in_flight.learn_size(len(row.value))
@@ -497,7 +508,7 @@ class _BatchedGets(_BatchedCall[Versioned | None]):
         postponed: list[bytes] = []
         elsewhere: list[bytes] = []
         size_bytes = 0
-        for key, result in zip(keys, read_result(reply, partial(gets_of, len(keys))), strict=True):
+        for key, result in zip(keys, decode_read_reply(reply, partial(get_many_results_of, len(keys))), strict=True):
             if not isinstance(result, Code):
                 self._found[key] = result
                 if result is not None:

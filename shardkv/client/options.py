@@ -11,8 +11,14 @@ from typing import (
     TypedDict,
 )
 
-from shardkv.places import CA_FILE, DEFAULT_CLUSTER_DIR, TOKEN_FILE, Contacts, read_contact
-from shardkv.raftlog.net.access import REDACTED_TOKEN, Token, without_tokens
+from shardkv.places import (
+    CA_FILE,
+    DEFAULT_CLUSTER_DIR,
+    TOKEN_FILE,
+    ControllerAddresses,
+    read_controllers_and_cluster_id,
+)
+from shardkv.raftlog.net.access import REDACTED_TOKEN, Token, redact_tokens
 from shardkv.raftlog.net.address import address_list
 from shardkv.raftlog.net.tls import caller_context
 from shardkv.user_files import MAX_TOKEN_FILE_BYTES, read_text, user_path
@@ -49,7 +55,7 @@ class Options(TypedDict, total=False):
     """Other addresses to dial: the client dials `routes[address]` instead of `address`."""
 
 
-class _Unshown(str):
+class _RedactedTokenText(str):
     """A token's text whose `repr` is redacted, because pytest prints the arguments of each function in a traceback."""
 
     def __repr__(self) -> str:
@@ -77,19 +83,19 @@ def find_token(
         path = user_path(ca).absolute()
         caller_context(path)  # to report a bad file now, and not at the first connection
     except ValueError as error:
-        raise ValueError(without_tokens(str(error))) from None  # a token may have been given as the path
+        raise ValueError(redact_tokens(str(error))) from None  # a token may have been given as the path
     return replace(token, ca=path)
 
 
 def _default_token(folder: Path) -> Token | None:
     """Read the token from SHARDKV_TOKEN, or else from the cluster's directory. A `ValueError` names its source."""
-    if text := _Unshown(os.environ.get("SHARDKV_TOKEN", "")):
+    if text := _RedactedTokenText(os.environ.get("SHARDKV_TOKEN", "")):
         try:
             return Token.parse(text)
         except ValueError as error:
             raise ValueError(f"SHARDKV_TOKEN: {error}") from None
     try:
-        return Token.parse(_Unshown(read_text(folder / TOKEN_FILE, MAX_TOKEN_FILE_BYTES)))
+        return Token.parse(_RedactedTokenText(read_text(folder / TOKEN_FILE, MAX_TOKEN_FILE_BYTES)))
     except OSError:  # the file is optional, and so is the directory
         return None
     except ValueError as error:
@@ -110,8 +116,8 @@ def _resolve_cluster(where: Where, options: Options) -> tuple[tuple[str, ...], O
         raise TypeError(f"there is no option {unknown[0]!r}: the options are {', '.join(Options.__annotations__)}")
     folder = None
     try:
-        # `Contacts` also list other peers that can name the controllers. `address_list` would drop those.
-        addresses = where if isinstance(where, Contacts) else address_list(where)
+        # `ControllerAddresses` also list other peers that can name the controllers. `address_list` would drop those.
+        addresses = where if isinstance(where, ControllerAddresses) else address_list(where)
     except ValueError:  # no address, so it may be the cluster's directory
         if not isinstance(where, str | os.PathLike):
             raise
@@ -119,9 +125,9 @@ def _resolve_cluster(where: Where, options: Options) -> tuple[tuple[str, ...], O
         looks_like_address = isinstance(where, str) and ":" in where and "/" not in where
         if looks_like_address and not folder.exists():
             raise  # say what is wrong with the address, and not that a directory is missing
-        addresses, cluster = read_contact(folder)
+        addresses, cluster = read_controllers_and_cluster_id(folder)
         options = {**options, "cluster": cluster}  # the directory says which cluster is meant, whatever the option says
     if (token := find_token(folder, options.get("token"), options.get("ca"))) is not None:
         # With None instead of "", `connect` would look for an authority again, without knowing this directory.
-        options = {**options, "token": _Unshown(token.text), "ca": token.ca or ""}
+        options = {**options, "token": _RedactedTokenText(token.text), "ca": token.ca or ""}
     return addresses, options

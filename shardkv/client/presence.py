@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 from weakref import WeakSet
 
-from shardkv.client.background import Background, no_op
+from shardkv.client.background import BackgroundCallRunner, no_op
 from shardkv.store.process_local import ProcessLocal
 
 C = TypeVar("C")
@@ -23,7 +23,7 @@ class ProcessClient(Generic[C]):
     """The client of one process. Until it `is_ready`, a caller must wait for its opening."""
 
     client: C
-    background: Background
+    background: BackgroundCallRunner
     is_ready: bool
 
 
@@ -44,7 +44,7 @@ class Presence(Generic[C]):
     def here(self) -> ProcessClient[C]:
         """Return the client of this process, which may not be open yet."""
         process = os.getpid()
-        _presences_in_use().add(self)
+        _live_clients_by_process().add(self)
         present = self._by_process.get(process) or self._by_process.setdefault(process, self._make())
         if self._is_closed:  # checked last, so that `close` cannot miss a new client
             raise RuntimeError("this client is closed")
@@ -95,12 +95,12 @@ def _set_aside_inherited_clients(presences: WeakSet[Presence[Any]]) -> None:
                 presence._by_process[-id(present)] = presence._by_process.pop(process)
 
 
-_presences_in_use = ProcessLocal(WeakSet[Presence[Any]], _set_aside_inherited_clients)
+_live_clients_by_process = ProcessLocal(WeakSet[Presence[Any]], _set_aside_inherited_clients)
 
 
 @dataclass(slots=True)
 class _Closer:
-    backgrounds: list[Background]
+    backgrounds: list[BackgroundCallRunner]
 
     def __del__(self) -> None:
         for background in self.backgrounds:

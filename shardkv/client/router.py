@@ -37,16 +37,16 @@ from shardkv.client.group_caller import (
     LongWaitWarnings,
     StartedAttempt,
     has_no_deadline,
-    next_attempt_s,
+    next_attempt_timeout_s,
     undecodable_reply_error,
 )
 from shardkv.config import ShardConfig, shard_of
 from shardkv.errors import KvError, Maybe, Refused, Unavailable
-from shardkv.raftlog.codec import CodecError, array
+from shardkv.raftlog.codec import CodecError, checked_array
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Method
-from shardkv.wire.replies import OK_FIELD_COUNT_BY_METHOD, Hint, Reply, decode_reply, hint_of
+from shardkv.wire.replies import OK_FIELD_COUNT_BY_METHOD, Hint, Reply, decode_reply, wrong_group_hint_of
 
 # --- the configuration, from the controllers -------------------------------------------------------------------------
 
@@ -68,7 +68,7 @@ GROUP_STANDING_METHOD = 54
 """The method with which a peer asks the controllers whether its group is still part of the cluster. See
 `shardkv.peer.standing`."""
 
-OLD_CONTROLLERS_REASON = "they are older than the last `shardkv ctrl rebuild`"
+PRE_REBUILD_CONTROLLERS_REASON = "they are older than the last `shardkv ctrl rebuild`"
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,13 +100,13 @@ def encode_routing(routing: Routing) -> list[Any]:
 
 def decode_routing(fields: list[Any]) -> Routing:
     """Decode the fields of the OK reply to QUERY. Raises `CodecError`."""
-    current, following, addresses = array(fields, QUERY_REPLY_FIELDS)
+    current, following, addresses = checked_array(fields, QUERY_REPLY_FIELDS)
     if type(current) is not str or type(following) not in (str, type(None)):
         raise CodecError("no configuration: not a text")
     known: dict[int, tuple[str, ...]] = {}
-    for item in array(addresses):
-        gid, servers = array(item, 2)
-        if type(gid) is not int or any(type(s) is not str for s in array(servers)):
+    for item in checked_array(addresses):
+        gid, servers = checked_array(item, 2)
+        if type(gid) is not int or any(type(s) is not str for s in checked_array(servers)):
             raise CodecError(f"the addresses of a group must be text, not {servers!r:.80}")
         known[gid] = tuple(servers)
     try:
@@ -117,7 +117,7 @@ def decode_routing(fields: list[Any]) -> Routing:
         raise CodecError(f"not a configuration: {error}") from error
 
 
-def routing_of(reply: Reply) -> Routing:
+def decode_routing_reply(reply: Reply) -> Routing:
     """Decode the OK reply to QUERY. Raises `CodecError`."""
     return replace(decode_routing(list(reply.fields)), _epoch=reply.tick or 0)
 
@@ -133,7 +133,7 @@ QUERY_LINGER_S = 10.0
 ROUTING_REFRESH_INTERVAL_S = 3.0
 """How often a client that makes calls asks all controllers."""
 
-GROUP_REFRESHES_AFTER_LOSS = 3
+REFRESHES_VIA_GROUP_AFTER_DISCONNECT = 3
 """How many refreshes after a lost connection first ask the group that the client is calling for the controllers. Its
 peer may have restarted with the addresses of new controllers, which the old ones do not know. If every refresh did
 this, a busy caller would keep a second connection open."""
@@ -175,7 +175,7 @@ class Router:
         """The time from which a call must trigger `refresh_if_due`. Any thread may read it."""
         self._peers_lost: int | None = 0
         self._group_looks = 0
-        """How many of the next looks ask a group first. See `GROUP_REFRESHES_AFTER_LOSS`."""
+        """How many of the next looks ask a group first. See `REFRESHES_VIA_GROUP_AFTER_DISCONNECT`."""
         self.spare_s = inf
         """How long a query may wait for a silent controller: half of the remaining deadline of the last call that
         waited for a query."""
@@ -226,7 +226,7 @@ class Router:
             self.look_at = trio.current_time() + ROUTING_REFRESH_INTERVAL_S
             lost = getattr(self.rpc, "peers_lost", None)  # without connections, no restart is noticed
             if lost is None or lost != self._peers_lost:
-                self._peers_lost, self._group_looks = lost, GROUP_REFRESHES_AFTER_LOSS
+                self._peers_lost, self._group_looks = lost, REFRESHES_VIA_GROUP_AFTER_DISCONNECT
             self.rpc.start_soon(partial(take, group if self._group_looks else None))
             self._group_looks = max(self._group_looks - 1, 0)
 
@@ -499,7 +499,7 @@ class GroupFinder:
             if group.is_crowded and late_s is None and not urgent and begun is None:
                 await group.wait_turn()
             attempt = await group.attempt(method, args, attempt_s, repeatable=True, late_s=late_s, begun=begun)
-            attempt_s, begun = next_attempt_s(attempt_s, attempt), None
+            attempt_s, begun = next_attempt_timeout_s(attempt_s, attempt), None
             if attempt.reply is None:
                 await self.pause_after_silence(group)
                 continue
@@ -529,7 +529,7 @@ class GroupFinder:
         """Handle a WRONG_GROUP reply: follow its hint, or start a query to the controllers."""
         self._why = f"shard {self.shard} is moving"
         try:
-            hint = hint_of(reply)
+            hint = wrong_group_hint_of(reply)
         except CodecError as error:
             raise undecodable_reply_error(error) from error
         self.router.skip_unlisted_peer(group)

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Literal, NoReturn, Self
 
 import trio
 
-from shardkv.client.background import Background, Runner, run_here
+from shardkv.client.background import BackgroundCallRunner, Runner, run_in_current_loop
 from shardkv.client.drivers import Driver, ThreadDriver, TrioDriver
 from shardkv.client.first_attempt import FirstAttempts, Retrier
 from shardkv.client.loop import now
@@ -51,7 +51,7 @@ class Runtime:
     The fields are plain values, so that a get or a put needs no extra function call to dispatch.
     """
 
-    run: Runner = run_here
+    run: Runner = run_in_current_loop
     """The function that runs work in the client's loop."""
     now: Callable[[], float] = trio.current_time
     """The clock of the client's loop, readable from the caller's thread."""
@@ -80,7 +80,7 @@ class Runtime:
         return cls.with_driver(client, TrioDriver(network))
 
     @classmethod
-    def on_asyncio(cls, client: Retrier, background: Background, driver: Driver | None) -> Self:
+    def on_asyncio(cls, client: Retrier, background: BackgroundCallRunner, driver: Driver | None) -> Self:
         """Make the runtime for asyncio tasks. An embedded store has no `driver`."""
         if isinstance(network := background.network, InProcessNetwork):
             return cls(background.run_from_asyncio, now, look=network.read_direct)
@@ -88,7 +88,7 @@ class Runtime:
         return cls(background.run_from_asyncio, now, FirstAttempts(client, driver))
 
     @classmethod
-    def in_threads(cls, client: Retrier, background: Background) -> Self:
+    def in_threads(cls, client: Retrier, background: BackgroundCallRunner) -> Self:
         """Make the runtime for callers that block their thread."""
         if not isinstance(network := background.network, InProcessNetwork):
             assert isinstance(network, SharedRpcClient)
@@ -109,7 +109,7 @@ class Runtime:
         return Runtime(now=self.now, look=self.look, before_look=self.before_look)
 
     def close(self) -> None:
-        """Refuse further calls. Only a client on Trio needs this: a closed `Background` refuses them itself."""
+        """Refuse further calls. Only a client on Trio needs this: a closed `BackgroundCallRunner` refuses them itself."""
         self.run, self.first = _raise_closed, None
 
 

@@ -15,7 +15,7 @@ from shardkv.client.first_attempt import ReadRequest
 from shardkv.client.in_flight import MAX_REQUESTS_IN_FLIGHT, InFlightBytes, call_each
 from shardkv.client.router import Router
 from shardkv.client.runtime import Runtime
-from shardkv.client.session import read_result
+from shardkv.client.session import decode_read_reply
 from shardkv.errors import KvError
 from shardkv.wire.limits import MAX_PAGE_ROWS
 from shardkv.wire.protocol import Method
@@ -49,7 +49,7 @@ def page_args(shard: int, start: bytes, stop: bytes | None, limit: int, in_fligh
 
 def decode_scan_page(reply: Reply, in_flight: InFlightBytes, seconds: float) -> Page:
     """Decode the reply to a SCAN that took `seconds`, and let `in_flight` estimate the next page from it."""
-    page = read_result(reply, page_of)
+    page = decode_read_reply(reply, page_of)
     size = sum(map(len, map(_ROW_KEY, page.rows))) + sum(map(len, map(_ROW_VALUE, page.rows)))
     in_flight.learn_size(size)
     in_flight.page.record_round_trip(size, seconds)

@@ -29,10 +29,10 @@ import trio
 
 from shardkv.client.group_caller import (
     ATTEMPT_TIMEOUT_S,
-    Attempt,
+    AttemptOutcome,
     GroupCaller,
     StartedAttempt,
-    next_attempt_s,
+    next_attempt_timeout_s,
     undecodable_reply_error,
 )
 from shardkv.client.router import GroupFinder
@@ -46,9 +46,9 @@ from shardkv.wire.replies import (
     Versioned,
     decode_reply,
     has_values,
-    number_of,
-    ok_fields,
+    ok_field_count,
     reason_of,
+    version_number_of,
     versioned_of,
 )
 
@@ -59,7 +59,7 @@ T = TypeVar("T")
 MAX_OPEN_WRITES_PER_SHARD = 64
 """The most operations of one client on one shard at the same time. The servers accept more."""
 
-TICK_VALID_FOR_S = 10.0
+SESSION_TICK_FRESH_FOR_S = 10.0
 """How long a tick counts as recent. It is too old only after 4,096 other clients have written to the shard."""
 
 
@@ -84,7 +84,7 @@ class ShardSession:
     as_of: int = 0
     open: dict[object, int] = field(default_factory=dict)
     recent_until: float = -inf
-    """The time until which the known tick counts as recent. See `TICK_VALID_FOR_S`."""
+    """The time until which the known tick counts as recent. See `SESSION_TICK_FRESH_FOR_S`."""
     values: tuple[int, bytes] | None = None
     """The sequence number and a key of the last write whose cached reply contains a value; None once that reply is
     acknowledged."""
@@ -142,8 +142,8 @@ class ShardSession:
                 reply = await finder.read(Method.TICK, [finder.shard], urgent=True)
                 # A server that does not know this call refuses it. Then the reply to the write carries the tick.
                 with suppress(CodecError):
-                    self.record_tick(number_of(reply) if reply.code is Code.OK else None)
-                self.recent_until = trio.current_time() + TICK_VALID_FOR_S
+                    self.record_tick(version_number_of(reply) if reply.code is Code.OK else None)
+                self.recent_until = trio.current_time() + SESSION_TICK_FRESH_FOR_S
 
     def admit_waiters(self) -> None:
         """Give the free places to writes that wait."""
@@ -262,8 +262,8 @@ def failure_of(reply: Reply, *, uncertain: bool = False) -> KvError:
             return Maybe("an earlier attempt may have deleted the key") if uncertain else NoKey("no such key")
         case Code.VERSION:
             if uncertain:
-                return Maybe(f"the key has version {number_of(reply)}; an earlier attempt may have written it")
-            return VersionMismatch(number_of(reply))
+                return Maybe(f"the key has version {version_number_of(reply)}; an earlier attempt may have written it")
+            return VersionMismatch(version_number_of(reply))
         case Code.NO_SPACE:
             return Unavailable(
                 "the servers are short of disk space, or have reached `map_bytes`: only deletes are accepted, "
@@ -287,7 +287,7 @@ def result_of(reply: Reply, decode: Callable[[Reply], T], *, uncertain: bool = F
     raise failure_of(reply, uncertain=uncertain)
 
 
-def read_result(reply: Reply, decode: Callable[[Reply], T]) -> T:
+def decode_read_reply(reply: Reply, decode: Callable[[Reply], T]) -> T:
     """Decode a read's reply as `result_of` does, but turn a `CodecError` into `Refused`, so that only `KvError` is
     raised."""
     try:
@@ -296,9 +296,9 @@ def read_result(reply: Reply, decode: Callable[[Reply], T]) -> T:
         raise undecodable_reply_error(error) from error
 
 
-def get_result(reply: Reply) -> Versioned | None:
+def decode_get_reply(reply: Reply) -> Versioned | None:
     """Decode the reply to a GET into its value and version; None if the key is missing. Raises `KvError`."""
-    return None if reply.code is Code.NO_KEY else read_result(reply, versioned_of)
+    return None if reply.code is Code.NO_KEY else decode_read_reply(reply, versioned_of)
 
 
 class Write:
@@ -332,7 +332,7 @@ class Write:
         # If the deadline ends this call, the write may still be on its way.
         before, self.uncertain = self.uncertain, True
         try:
-            attempt: Attempt = await group.attempt(
+            attempt: AttemptOutcome = await group.attempt(
                 Method.WRITE,
                 [*self.header, self.data],
                 self.attempt_s,
@@ -342,14 +342,14 @@ class Write:
         except Refused:
             self.uncertain = before
             raise
-        self.attempt_s = next_attempt_s(self.attempt_s, attempt)
+        self.attempt_s = next_attempt_timeout_s(self.attempt_s, attempt)
         self.uncertain = before or attempt.uncertain
         if attempt.reply is None:
             if self.uncertain and not self.repeatable:
                 raise Maybe(f"the write was sent without a session, and cannot be repeated: {attempt.why}")
             return None
         try:
-            reply = decode_reply(attempt.reply, ok_fields(self.command))
+            reply = decode_reply(attempt.reply, ok_field_count(self.command))
         except CodecError as error:
             raise Maybe(f"the write was sent, but group {group.gid} replied in another format: {error}") from error
         self.note(reply, trio.current_time())
@@ -365,7 +365,7 @@ class Write:
         value."""
         if self.session is not None and reply.tick is not None:
             self.session.record_tick(reply.tick)
-            self.session.recent_until = now + TICK_VALID_FOR_S
+            self.session.recent_until = now + SESSION_TICK_FRESH_FOR_S
             if reply.code is Code.OK and (self.session.values or type(self.command) is Transact):
                 self._track_retained_reply(self.session, reply)
 

@@ -9,8 +9,8 @@ from types import TracebackType
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar, Unpack
 
 from shardkv.client.api import Client
-from shardkv.client.background import Background
-from shardkv.client.connecting import _unopened
+from shardkv.client.background import BackgroundCallRunner
+from shardkv.client.connecting import _make_unopened_client
 from shardkv.client.options import Options, Where, _resolve_cluster
 from shardkv.client.presence import PerProcess, Presence, ProcessClient
 from shardkv.client.runtime import Runtime
@@ -29,8 +29,8 @@ def connect_sync(where: Where, **options: Unpack[Options]) -> SyncClient:
     """Connect to a cluster from a script or a thread: `with shardkv.connect_sync("127.0.0.1:7000") as kv`. Without
     `with`, it is closed by `close`, when it is dropped, or at the exit. The arguments are those of `connect`."""
     addresses, options = _resolve_cluster(where, options)
-    _unopened(SharedRpcClient, addresses, **options)  # raises now if an option is wrong
-    return SyncClient(partial(_unopened, SharedRpcClient, addresses, **options))
+    _make_unopened_client(SharedRpcClient, addresses, **options)  # raises now if an option is wrong
+    return SyncClient(partial(_make_unopened_client, SharedRpcClient, addresses, **options))
 
 
 def _run_to_completion(call: Coroutine[Any, Any, T]) -> T:
@@ -63,10 +63,12 @@ def _per_process_method(
     return call
 
 
-def _in_threads(make: Callable[[], tuple[AbstractAsyncContextManager[Any], Client]]) -> ProcessClient[Client]:
+def _make_client_for_threads(
+    make: Callable[[], tuple[AbstractAsyncContextManager[Any], Client]],
+) -> ProcessClient[Client]:
     """Create a client for the threads of this process. Nothing is opened yet."""
     network, client = make()
-    background = Background(network, client._before_close)
+    background = BackgroundCallRunner(network, client._before_close)
     client._use(Runtime.in_threads(client, background))
     # A folder is opened before the first deadline begins. A connection is made within it.
     return ProcessClient(client, background, is_ready=isinstance(network, SharedRpcClient))
@@ -165,7 +167,7 @@ class SyncClient:
 
     def __init__(self, make: Callable[[], tuple[AbstractAsyncContextManager[Any], Client]]) -> None:
         """`make` returns a client and its network. The network must be opened before the first call."""
-        self._presence = Presence(partial(_in_threads, make))
+        self._presence = Presence(partial(_make_client_for_threads, make))
 
     def opened(self) -> Client:
         """Return the `Client` that does the work in this process. After this call, dropping this object does not close

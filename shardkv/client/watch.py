@@ -26,7 +26,7 @@ import trio
 
 from shardkv.client.group_caller import GroupCaller, task_retries_forever, undecodable_reply_error
 from shardkv.client.scan import PageReader, Scan
-from shardkv.client.session import failure_of, read_result
+from shardkv.client.session import decode_read_reply, failure_of
 from shardkv.errors import Maybe, Unavailable
 from shardkv.raftlog.codec import CodecError
 from shardkv.store.records import prefix_stop
@@ -42,9 +42,9 @@ from shardkv.wire.replies import (
     changes_of,
     code_in,
     decode_reply,
-    number_of,
+    version_number_of,
 )
-from shardkv.wire.shard_copy import is_continuous
+from shardkv.wire.shard_copy import is_without_counter_jump
 
 LONG_POLL_TIMEOUT_S = WATCH_LONG_POLL_S + 5.0
 """How long a long poll waits for its reply. After that, the request or its reply must have been lost."""
@@ -52,7 +52,7 @@ LEADER_PROBE_INTERVAL_S = 0.5
 """How often a client asks a group who leads, while requests wait there. An election takes about as long."""
 LEADER_PROBE_TIMEOUT_S = 2.0
 """A group that has not said who leads after this time is silent."""
-REQUEST_DEADLINE_S = 10.0
+NON_POLL_REQUEST_DEADLINE_S = 10.0
 """The deadline of each of a watch's other requests. The request is retried if the caller is still waiting."""
 RETRY_PAUSE_S = 0.2
 """The pause that keeps a watch from busy-looping, for example before it rereads a shard's keys twice in a row."""
@@ -266,7 +266,7 @@ class Watch:
         """Ask for the current position of a shard."""
         args = [number, self._prefix, self._exact, None]
         reply = await self._client._read(Method.WATCH, args, number, deadline_s, ask_again_s=LEADER_PROBE_INTERVAL_S)
-        return read_result(reply, changes_of).position
+        return decode_read_reply(reply, changes_of).position
 
     async def _read_state(self, scan: Scan) -> None:
         """Read the next row of the initial scan, and queue the row before it as a change."""
@@ -296,7 +296,7 @@ class Watch:
         try:
             try:
                 await self._until_closed(partial(step, shard))
-            except Unavailable as error:  # after `REQUEST_DEADLINE_S`, or at once for a full disk
+            except Unavailable as error:  # after `NON_POLL_REQUEST_DEADLINE_S`, or at once for a full disk
                 self._client._router.waits.warn(str(error), error._refusal)
                 await trio.sleep(RETRY_PAUSE_S)
         except trio.Cancelled:  # the client starts no more steps, so nothing else would wake the caller
@@ -330,9 +330,9 @@ class Watch:
         elif answer.code is not Code.BEHIND:
             # Only BEHIND can be handled here: the peer cannot continue at our position, and reports its current one.
             raise failure_of(answer)
-        elif shard.is_whole and is_continuous(shard.position, present := number_of(answer)):
-            # Only ordinary changes lie between the two positions (`is_continuous`), and the peer has forgotten them. The
-            # caller's versions are known, so read the keys and compare them.
+        elif shard.is_whole and is_without_counter_jump(shard.position, present := version_number_of(answer)):
+            # Only ordinary changes lie between the two positions (`is_without_counter_jump`), and the peer has
+            # forgotten them. The caller's versions are known, so read the keys and compare them.
             shard.comparing = _PageCursor(self._prefix, present, set(shard.versions))
             # Otherwise a shard that changes faster than it is read would be read without a pause.
             await trio.sleep(RETRY_PAUSE_S if shard.was_read else 0)
@@ -343,11 +343,11 @@ class Watch:
         """Find the group as every call does, and ask for the changes so far. None if the peer is too old for that."""
         has_learned = shard.learning is None
         args = [shard.number, self._prefix, self._exact, shard.position]
-        reply = await self._client._read(Method.CHANGES, args, shard.number, REQUEST_DEADLINE_S)
+        reply = await self._client._read(Method.CHANGES, args, shard.number, NON_POLL_REQUEST_DEADLINE_S)
         # An old peer lacks CHANGES, and denies unknown methods to all but admins. A WATCH finds the group instead, and
         # raises if the error has another cause.
         if reply.code in (Code.BAD_REQUEST, Code.DENIED):
-            await self._fetch_position(shard.number, REQUEST_DEADLINE_S)
+            await self._fetch_position(shard.number, NON_POLL_REQUEST_DEADLINE_S)
             shard.is_found = shard.may_wait = True
             return None
         answer = _decode_changes(reply)
@@ -385,7 +385,9 @@ class Watch:
 
     async def _page(self, shard: _WatchedShard, pages: _PageCursor) -> tuple[list[Row], bool]:
         """Read the next page at the cursor `pages`, and advance it. Return the rows, and whether they are the last."""
-        rows, after = await self._client._page(shard.number, pages.start, self._stop, MAX_PAGE_ROWS, REQUEST_DEADLINE_S)
+        rows, after = await self._client._page(
+            shard.number, pages.start, self._stop, MAX_PAGE_ROWS, NON_POLL_REQUEST_DEADLINE_S
+        )
         pages.start = after or pages.start
         return rows, after is None
 
@@ -471,9 +473,8 @@ class LeaderMonitors:
                     await trio.sleep(LEADER_PROBE_INTERVAL_S)
                     continue
                 try:
-                    await group.call(
-                        Method.TTL, [b""], deadline_s=LEADER_PROBE_TIMEOUT_S
-                    )  # only a leader replies, with a few bytes
+                    # Only a leader replies, with a few bytes.
+                    await group.call(Method.TTL, [b""], deadline_s=LEADER_PROBE_TIMEOUT_S)
                     leader = group.likely_leader
                 except Exception:  # noqa: BLE001  # tidy: the next request of each watch meets it, too
                     leader = None

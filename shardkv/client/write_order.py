@@ -17,13 +17,13 @@ from typing import TypeVar
 
 import trio
 
-from shardkv.client.background import Background
+from shardkv.client.background import BackgroundCallRunner
 from shardkv.client.loop import now
 from shardkv.errors import Unavailable
 
 T = TypeVar("T")
 
-BULK_WAIT_DEADLINE_FRACTION = 0.5
+WAIT_FOR_BULK_DEADLINE_FRACTION = 0.5
 """The fraction of its deadline for which a write waits for an earlier `put_many`.
 
 The rest is for the write itself, which queues behind the rows that are in flight.
@@ -33,7 +33,7 @@ The rest is for the write itself, which queues behind the rows that are in fligh
 class WriteOrder:
     """The runner of the writes that do not commit in their caller's thread."""
 
-    def __init__(self, background: Background) -> None:
+    def __init__(self, background: BackgroundCallRunner) -> None:
         self._background = background
         self.unfinished: dict[int, set[_OrderedWrite]] = {}
         """The writes in the loop, by thread. A thread that has any must not commit a write itself."""
@@ -44,7 +44,7 @@ class WriteOrder:
         """Run the write `work` in the loop, after this thread's earlier writes, and block until it ends.
 
         `keys` are all keys that it reads or writes, and `is_bulk` marks a `put_many`. Raises `Unavailable` if an
-        earlier write outlasts `limit` seconds. See `Background.run_blocking`.
+        earlier write outlasts `limit` seconds. See `BackgroundCallRunner.run_blocking`.
         """
         write = _OrderedWrite(self.unfinished.setdefault(get_ident(), set()), keys, is_bulk)
         try:
@@ -84,7 +84,7 @@ class _OrderedWrite:
 
     async def _wait(self, deadline: float) -> None:
         await trio.lowlevel.checkpoint()  # the tasks of one turn begin in any order
-        with trio.move_on_after(max(0.0, deadline - trio.current_time()) * BULK_WAIT_DEADLINE_FRACTION):
+        with trio.move_on_after(max(0.0, deadline - trio.current_time()) * WAIT_FOR_BULK_DEADLINE_FRACTION):
             for write in self._earlier:
                 if write._has_begun:
                     await write._ended.wait()

@@ -225,9 +225,8 @@ class Connection(InProcessNetwork):
         # client, a daemon thread ends here, without a traceback.
         loop.exit_daemon_thread()
         if self._is_closed or self._server.over:
-            raise Maybe(
-                self._server.over or _CLIENT_CLOSED_MESSAGE
-            )  # also if it was withdrawn: the same error as in `call`
+            # Also if it was withdrawn: the same error as in `call`.
+            raise Maybe(self._server.over or _CLIENT_CLOSED_MESSAGE)
         # `waited_s` is 0 unless the writer is waiting for the write lock, which another process may hold.
         why = format_lock_holder(self._server.folder) if self._store.waited_s() else "the disk is slow"
         kind = Unavailable if is_withdrawn else Maybe  # the writer may still commit a write that it has claimed

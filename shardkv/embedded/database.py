@@ -19,9 +19,9 @@ from shardkv.embedded.folder import (
     STATE_DIR_NAME,
     as_client_errors,
     create_if_missing,
-    open_for_keys,
+    open_and_upgrade_store,
 )
-from shardkv.embedded.forks import no_fork
+from shardkv.embedded.forks import delay_forks
 from shardkv.embedded.kvsrv_direct import DatabaseState
 from shardkv.embedded.kvsrv_shared import SharedDatabaseState
 from shardkv.errors import Unavailable
@@ -103,7 +103,7 @@ class Database:
         with self._closing:
             if self in _registry().databases:
                 self.common.fail(f"{self.folder} was replaced, or a commit to it has failed")
-                with no_fork():
+                with delay_forks():
                     self.common.writable.close()
                 with _registry().lock:
                     _registry().databases.remove(self)
@@ -116,7 +116,7 @@ def acquire(folder: Path, shared: bool, now: Callable[[], float], keep_waiting: 
     `keep_waiting` is polled, and False gives up. Raises `Refused` or `Unavailable`.
     """
     with as_client_errors(), ExitStack() as turn:
-        with no_fork():
+        with delay_forks():
             create_if_missing(folder)
         identity = identity_at(folder / STATE_DIR_NAME)
         with _registry().lock:
@@ -145,7 +145,7 @@ def _open_current_files(
         database = Database(folder, _open(folder, shared, now, keep_waiting))
         if not database.is_gone():
             return database
-        with no_fork():
+        with delay_forks():
             database.common.writable.close()
 
 
@@ -170,18 +170,18 @@ def _open(folder: Path, shared: bool, now: Callable[[], float], keep_waiting: Ca
             # Processes join one at a time, because the first one checks and repairs the file, and starts the clock.
             locked.enter_context(write_lock(folder / STATE_DIR_NAME, keep_waiting))
         # A child would keep the file locks of a half-open database, and shut out other processes.
-        locked.enter_context(no_fork())
+        locked.enter_context(delay_forks())
         if shared:
             joined = MultiProcessEngine.join(
                 folder / STATE_DIR_NAME,
                 EMBEDDED_STORE_TABLES,
                 EMBEDDED_STORE_STAMP,
-                lambda: open_for_keys(folder).close(),
+                lambda: open_and_upgrade_store(folder).close(),
             )
             undo.callback(joined.close)
             common = SharedDatabaseState(joined, _wall_ms)
         else:
-            engine = open_for_keys(folder)
+            engine = open_and_upgrade_store(folder)
             undo.callback(engine.close)
             common = DatabaseState(engine, _wall_ms, now)
         undo.pop_all()

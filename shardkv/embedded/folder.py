@@ -9,11 +9,11 @@ from pathlib import Path
 
 from shardkv.errors import Refused, Unavailable
 from shardkv.machine.kv_machine import KvMachine, kvsrv_tables
-from shardkv.peer.disk import open_shrunk
-from shardkv.peer.kvsrv import time_at_start
+from shardkv.peer.disk import open_shrinking_if_needed
+from shardkv.peer.kvsrv import group_time_if_started_at
 from shardkv.places import MANIFEST_FILE
-from shardkv.raftlog.storage import format_of, mark_level
-from shardkv.store.directory import names_in_use, wrong_owner_hint
+from shardkv.raftlog.storage import format_version_for_level, raise_format_version_to_level
+from shardkv.store.directory import list_non_ignored_names, wrong_owner_hint
 from shardkv.store.engine import CannotOpen, FormatMismatch, StoreError
 from shardkv.store.lmdb_engine import TEMPORARY_SUFFIX, LmdbEngine
 from shardkv.store.stamp import Stamp, read_stamp
@@ -41,7 +41,7 @@ def check_store_path(folder: Path) -> None:
         if not folder.is_dir():
             raise Refused(f"{folder} is a file: give the name of a folder")
         # Hidden files, such as .DS_Store, appear in folders that their users take for empty.
-        names = {name for name in names_in_use(folder) if not name.startswith(".")}
+        names = {name for name in list_non_ignored_names(folder) if not name.startswith(".")}
     except PermissionError as denied:
         if owner_hint := wrong_owner_hint(denied):  # it belongs to another Unix user
             raise PermissionError(denied.errno, f"{denied.strerror}{owner_hint}") from denied
@@ -52,9 +52,8 @@ def check_store_path(folder: Path) -> None:
         raise Refused(
             f"{folder} belongs to a cluster, as one peer: give the cluster's directory to --dir or shardkv.connect"
         )
-    others = names - {
-        STATE_DIR_NAME + TEMPORARY_SUFFIX
-    }  # that is a store whose creation is under way, or was interrupted
+    # That is a store whose creation is under way, or was interrupted.
+    others = names - {STATE_DIR_NAME + TEMPORARY_SUFFIX}
     if others and STATE_DIR_NAME not in names:  # only a new store needs an empty folder
         raise Refused(f"{folder} has other files, such as {min(others)!r:.60}: give a new folder")
 
@@ -77,7 +76,7 @@ def open_folder(folder: Path) -> LmdbEngine:
     something else, and `Unavailable` if the store is in use or damaged, or cannot be written."""
     with as_client_errors():
         create_if_missing(folder)
-        return open_shrunk(folder / STATE_DIR_NAME, EMBEDDED_STORE_TABLES, EMBEDDED_STORE_STAMP)
+        return open_shrinking_if_needed(folder / STATE_DIR_NAME, EMBEDDED_STORE_TABLES, EMBEDDED_STORE_STAMP)
 
 
 def create_if_missing(folder: Path) -> None:
@@ -87,25 +86,28 @@ def create_if_missing(folder: Path) -> None:
     try:
         if not state.exists():
             LmdbEngine.create(
-                state, EMBEDDED_STORE_TABLES, EMBEDDED_STORE_STAMP, partial(mark_level, level=EMBEDDED_FEATURE_LEVEL)
+                state,
+                EMBEDDED_STORE_TABLES,
+                EMBEDDED_STORE_STAMP,
+                partial(raise_format_version_to_level, level=EMBEDDED_FEATURE_LEVEL),
             )
     except CannotOpen:
         if not state.exists():  # otherwise another process was faster
             raise
 
 
-def open_for_keys(folder: Path) -> LmdbEngine:
+def open_and_upgrade_store(folder: Path) -> LmdbEngine:
     """Open an embedded store to read and write its keys, and raise it to `EMBEDDED_FEATURE_LEVEL` if it is older. It
     has no peers to wait for."""
     engine = open_folder(folder)
     try:
         with engine.read() as view:
             KvMachine().alarm(view)  # a server cannot start if these records are damaged
-            time_at_start(KvMachine(), view, 0)
+            group_time_if_started_at(KvMachine(), view, 0)
             stamp = read_stamp(view, str(folder / STATE_DIR_NAME))
-        if stamp.version < format_of(EMBEDDED_FEATURE_LEVEL):
+        if stamp.version < format_version_for_level(EMBEDDED_FEATURE_LEVEL):
             with engine.write() as txn:
-                mark_level(txn, EMBEDDED_FEATURE_LEVEL)
+                raise_format_version_to_level(txn, EMBEDDED_FEATURE_LEVEL)
     except StoreError as problem:
         engine.close()
         raise Unavailable(str(problem)) from problem

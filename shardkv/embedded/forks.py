@@ -27,7 +27,7 @@ _forking_threads = ProcessLocal(set[int])
 
 
 @contextmanager
-def no_fork() -> Iterator[None]:
+def delay_forks() -> Iterator[None]:
     """Make other threads wait for the end of this block before they fork. Do not nest it."""
     thread = get_ident()
     _threads_blocking_fork().add(thread)

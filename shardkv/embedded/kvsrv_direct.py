@@ -15,8 +15,8 @@ from typing import Any, Literal
 from shardkv.client.loop import current_loop_scheduler
 from shardkv.machine import reasons, versioned
 from shardkv.machine.kv_machine import EXPIRY_DUE_REPLY, KvMachine
-from shardkv.machine.shards import State, scope_of
-from shardkv.machine.watches import RecentKeys, Watchers
+from shardkv.machine.shards import State, shard_key_prefix
+from shardkv.machine.watches import RecentlyChangedKeys, Watchers
 from shardkv.peer.kvsrv import CLIENT_WRITE_FAILPOINTS, KvServer, QueuedOperation
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.group_clock import (
@@ -27,16 +27,24 @@ from shardkv.raftlog.group_clock import (
     StoreThreshold,
 )
 from shardkv.raftlog.machine import Alarm, AppliedAt, plain
-from shardkv.raftlog.storage import read_clock, write_clock
+from shardkv.raftlog.storage import read_group_and_wall_time, write_group_and_wall_time
 from shardkv.store.caller_commits import LMDB_IS_C_EXTENSION, SharedEngine
 from shardkv.store.engine import Engine, ReadTxn, StoreError, WriteTxn
 from shardkv.store.lmdb_engine import LmdbEngine
-from shardkv.store.reserve import Reserve, reserve_when_closed
+from shardkv.store.reserve import Reserve, reserve_bytes_when_closed
 from shardkv.store.space import SpaceMonitor, format_shortage
 from shardkv.store.writer import CLOSE_TIMEOUT_S, ThreadWriter, _Job, _NoSpace
 from shardkv.wire.codes import Code
 from shardkv.wire.limits import COMMAND_BYTES_MAX
-from shardkv.wire.protocol import Expire, KeyCommand, Method, Transact, decode_command, encode_command, level_of
+from shardkv.wire.protocol import (
+    Expire,
+    KeyCommand,
+    Method,
+    Transact,
+    decode_command,
+    encode_command,
+    required_feature_level,
+)
 from shardkv.wire.replies import Versioned
 
 EXPIRE_COMMANDS_ON_CLOSE = 32
@@ -82,17 +90,17 @@ class DatabaseState:
     def __init__(self, engine: LmdbEngine, wall_ms: Callable[[], int], now: Callable[[], float]) -> None:
         """For the two clocks see `GroupClock`."""
         self.engine = engine
-        engine.closed_spare_bytes = partial(reserve_when_closed, DISK_RESERVE_BYTES)
+        engine.closed_spare_bytes = partial(reserve_bytes_when_closed, DISK_RESERVE_BYTES)
         self.turns = SharedEngine(engine, CLOSE_TIMEOUT_S)
         self.writable: Engine = self.turns
         """The engine for any number of writer threads."""
         self.wall_ms, self.now = wall_ms, now
         with engine.read() as txn:
             record = KvMachine().record(txn, 0)
-            self.clock = GroupClock(now, wall_ms, read_clock(txn))
+            self.clock = GroupClock(now, wall_ms, read_group_and_wall_time(txn))
         assert record.state is State.SERVING, "the only shard of a kvsrv never moves"
         self.clock.begin(record.time_ms, ())
-        self.recent = {0: RecentKeys(scope_of(0, record), record.changes)}
+        self.recent = {0: RecentlyChangedKeys(shard_key_prefix(0, record), record.changes)}
         self.servers: set[DirectKvServer] = set()
         self._reserve: Reserve | None = None
         self.safe_bytes = 0
@@ -160,7 +168,7 @@ class DirectKvServer(KvServer):
         ):
             lacks = self._common.missing_bytes
             self.writer.submit(
-                lambda txn: write_clock(txn, None if lacks(txn, False) else stored),
+                lambda txn: write_group_and_wall_time(txn, None if lacks(txn, False) else stored),
                 lambda _: None,
                 CLIENT_WRITE_FAILPOINTS,
             )
@@ -233,12 +241,12 @@ class DirectKvServer(KvServer):
                     return None
                 txn: Any = draft  # the commands of clients scan nothing
                 record = self.machine.record(txn, 0)
-                contents = versioned.ShardContents(0, record)
+                contents = versioned.PendingShardCounts(0, record)
                 reply = versioned.APPLY_BY_COMMAND_TYPE[type(command)](txn, contents, command, now_ms + record.ahead_ms)
                 self.machine.put_record(txn, 0, contents.record())
                 # The clock's time is stored only now and then. None: it is not due.
                 stored = self._clock.peek_time_to_store(STORE_TIME_WITH_OTHER_COMMIT)
-                write_clock(txn, stored)
+                write_group_and_wall_time(txn, stored)
                 # A small commit fits into the disk space that was set aside, which saves the estimate. If space lacks, a
                 # request finds out whether the write may still be done, as a delete may.
                 fits_reserve = (
@@ -278,12 +286,14 @@ class DirectKvServer(KvServer):
             # the store's feature level.
             data = encode_command(command)
             return (
-                len(data) <= COMMAND_BYTES_MAX and decode_command(data) == command and level_of(command) <= self._level
+                len(data) <= COMMAND_BYTES_MAX
+                and decode_command(data) == command
+                and required_feature_level(command) <= self._level
             )
         except CodecError:
             return False
 
-    def _notify_loop(self, changes: _Changes | None, contents: versioned.ShardContents) -> None:
+    def _notify_loop(self, changes: _Changes | None, contents: versioned.PendingShardCounts) -> None:
         """Wake the loop if it has something to do after a commit. `changes` is None if there may have been no commit."""
         expiry_ms = None
         if contents.next_expiry_ms != versioned.NEVER_EXPIRES_MS:

@@ -28,14 +28,14 @@ import trio
 from shardkv.embedded.handoffs import Handoff, HandoffWriter
 from shardkv.embedded.kvsrv_direct import _EXPIRE_COMMAND, DatabaseState, DirectKvServer
 from shardkv.machine import reasons, versioned
-from shardkv.machine.watches import MAX_RECENT_CHANGES, RecentKeys, Watch
+from shardkv.machine.watches import MAX_RECENT_CHANGES, RecentlyChangedKeys, Watch
 from shardkv.peer.kvsrv import CLIENT_WRITE_FAILPOINTS, QueuedOperation
 from shardkv.raftlog.group_clock import STORE_TIME_IN_OWN_COMMIT, STORE_TIME_WITH_OTHER_COMMIT, GroupClock
 from shardkv.raftlog.machine import Alarm, Applied, AppliedAt, NotLeader, Operation, OperationOutcome, Unknown, plain
-from shardkv.raftlog.storage import write_clock
+from shardkv.raftlog.storage import write_group_and_wall_time
 from shardkv.store.engine import CorruptRecord, ReadTxn, StoreError, WriteTxn
 from shardkv.store.multi_process import MultiProcessEngine
-from shardkv.store.records import RECORD_HEADER_BYTES, open_record, seal, u16, u64
+from shardkv.store.records import RECORD_HEADER_BYTES, add_checksum_header, u16, u64, verify_and_unwrap_record
 from shardkv.store.writer import _NoSpace
 from shardkv.systems import boot_clock
 from shardkv.wire.limits import MAX_KEY_BYTES
@@ -52,8 +52,8 @@ CLOSE_LOCK_WAIT_LIMIT_S = 0.5
 """A server that closes does not wait for a commit that has waited this long for the write lock."""
 
 _CLOCK_STRUCT = Struct("=dd")
-_KEY_RING_OFFSET = 64
-_KEY_RING_SLOT_BYTES = 2 + RECORD_HEADER_BYTES + MAX_KEY_BYTES
+_CHANGED_KEYS_RING_OFFSET = 64
+_CHANGED_KEYS_RING_SLOT_BYTES = 2 + RECORD_HEADER_BYTES + MAX_KEY_BYTES
 
 
 class SharedClock(GroupClock):
@@ -67,13 +67,15 @@ class SharedClock(GroupClock):
         super().__init__(boot_clock, wall_ms, own._stored)
 
     def _publish(self) -> bool:
-        return self._engine.write_scratch(0, seal("clock", b"", _CLOCK_STRUCT.pack(*self._own._known)))
+        return self._engine.write_scratch(0, add_checksum_header("clock", b"", _CLOCK_STRUCT.pack(*self._own._known)))
 
     def _published(self) -> tuple[float, float]:
         for _ in range(1000):  # a concurrent write can tear a read
             try:
                 return _CLOCK_STRUCT.unpack(
-                    open_record("clock", b"", self._engine.read_scratch(0, RECORD_HEADER_BYTES + _CLOCK_STRUCT.size))
+                    verify_and_unwrap_record(
+                        "clock", b"", self._engine.read_scratch(0, RECORD_HEADER_BYTES + _CLOCK_STRUCT.size)
+                    )
                 )
             except CorruptRecord:
                 time.sleep(0.001)
@@ -116,17 +118,19 @@ class SharedDatabaseState(DatabaseState):
         keys = recent.newest(recent.last - after)
         first = recent.last - len(keys) + 1
         slots = [
-            (u16(len(key)) + seal("ring", u64(n), key)).ljust(_KEY_RING_SLOT_BYTES) for n, key in enumerate(keys, first)
+            (u16(len(key)) + add_checksum_header("ring", u64(n), key)).ljust(_CHANGED_KEYS_RING_SLOT_BYTES)
+            for n, key in enumerate(keys, first)
         ]
         start = first % MAX_RECENT_CHANGES
         if not (
             self.engine.write_scratch(
-                _KEY_RING_OFFSET + start * _KEY_RING_SLOT_BYTES, b"".join(slots[: MAX_RECENT_CHANGES - start])
+                _CHANGED_KEYS_RING_OFFSET + start * _CHANGED_KEYS_RING_SLOT_BYTES,
+                b"".join(slots[: MAX_RECENT_CHANGES - start]),
             )
-            and self.engine.write_scratch(_KEY_RING_OFFSET, b"".join(slots[MAX_RECENT_CHANGES - start :]))
+            and self.engine.write_scratch(_CHANGED_KEYS_RING_OFFSET, b"".join(slots[MAX_RECENT_CHANGES - start :]))
         ):
             # A slot may have the key of a dead writer. Without the ring, watches read their keys again.
-            self.engine.truncate_scratch(_KEY_RING_OFFSET)
+            self.engine.truncate_scratch(_CHANGED_KEYS_RING_OFFSET)
 
     def catch_up(self, upto: int) -> None:
         """Learn the keys of the committed changes up to number `upto`, as far as the ring still has them."""
@@ -134,25 +138,28 @@ class SharedDatabaseState(DatabaseState):
             recent = self.recent[0]
             if recent.last < upto:
                 found = self._read_ring(max(recent.last, upto - MAX_RECENT_CHANGES) + 1, upto)
-                if recent.last != upto - len(found):  # the ring has lost some, and `RecentKeys` can have no gap
-                    recent = RecentKeys(recent.scope, upto - len(found))
+                # The ring has lost some, and `RecentlyChangedKeys` can have no gap.
+                if recent.last != upto - len(found):
+                    recent = RecentlyChangedKeys(recent.scope, upto - len(found))
                 recent.add_all(found)
                 self.recent[0] = recent
 
     def _read_ring(self, first: int, last: int) -> list[tuple[int, bytes]]:
         """Read these changes, without the oldest ones if their slots were overwritten."""
         start, count = first % MAX_RECENT_CHANGES, last - first + 1
-        data = self.engine.read_scratch(_KEY_RING_OFFSET + start * _KEY_RING_SLOT_BYTES, count * _KEY_RING_SLOT_BYTES)
+        data = self.engine.read_scratch(
+            _CHANGED_KEYS_RING_OFFSET + start * _CHANGED_KEYS_RING_SLOT_BYTES, count * _CHANGED_KEYS_RING_SLOT_BYTES
+        )
         if start + count > MAX_RECENT_CHANGES:
             data += self.engine.read_scratch(
-                _KEY_RING_OFFSET, (start + count - MAX_RECENT_CHANGES) * _KEY_RING_SLOT_BYTES
+                _CHANGED_KEYS_RING_OFFSET, (start + count - MAX_RECENT_CHANGES) * _CHANGED_KEYS_RING_SLOT_BYTES
             )
         found = []
         with suppress(CorruptRecord):
             for number in range(last, first - 1, -1):
-                at = (number - first) * _KEY_RING_SLOT_BYTES + 2
+                at = (number - first) * _CHANGED_KEYS_RING_SLOT_BYTES + 2
                 length = RECORD_HEADER_BYTES + int.from_bytes(data[at - 2 : at])
-                found.append((number, open_record("ring", u64(number), data[at : at + length])))
+                found.append((number, verify_and_unwrap_record("ring", u64(number), data[at : at + length])))
         return found[::-1]
 
 
@@ -261,14 +268,14 @@ class SharedKvServer(DirectKvServer):
                 CLIENT_WRITE_FAILPOINTS.begin.reach()
                 record = self.machine.record(txn, 0)
                 self._common.catch_up(record.changes)
-                contents = versioned.ShardContents(0, record, self._common.recent[0])
+                contents = versioned.PendingShardCounts(0, record, self._common.recent[0])
                 now_ms = self._common.clock.advance() + record.ahead_ms
                 replies = [
                     versioned.APPLY_BY_COMMAND_TYPE[type(handoff.command)](txn, contents, handoff.command, now_ms)
                     for handoff in claimed
                 ]
                 self.machine.put_record(txn, 0, contents.record())
-                write_clock(txn, self._clock.take_time_to_store(STORE_TIME_WITH_OTHER_COMMIT))
+                write_group_and_wall_time(txn, self._clock.take_time_to_store(STORE_TIME_WITH_OTHER_COMMIT))
                 # The disk lacks space, if all these writes count as growing. Raising aborts the transaction.
                 if self._common.missing_bytes(txn, True):
                     contents.recent.forget_after(record.changes)  # they are in memory, so the abort does not undo them

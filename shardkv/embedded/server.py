@@ -26,7 +26,7 @@ from shardkv.embedded.folder import EMBEDDED_FEATURE_LEVEL, STATE_DIR_NAME, as_c
 from shardkv.embedded.kvsrv_direct import DirectKvServer
 from shardkv.embedded.kvsrv_shared import SharedKvServer
 from shardkv.embedded.shared_lock_queues import SharedLockQueues
-from shardkv.errors import leaves
+from shardkv.errors import flatten_exception_group
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.peer.disk import DISK_CHECK_INTERVAL_S, STATE_COMMIT_TIMEOUT_S, watch_disk
 from shardkv.peer.server import GroupServer
@@ -253,7 +253,7 @@ class FolderServer:
                         fatal=self._fail,
                     )
             except* StoreError as problems:  # a commit has just failed
-                self._fail(leaves(problems)[0])
+                self._fail(flatten_exception_group(problems)[0])
         if self._process == os.getpid() and database.is_gone():  # its locks would keep others from the new files
             self.gone.set()
             await _close_off_user_loop(database.close)

@@ -22,7 +22,7 @@ from shardkv.systems import boot_clock
 
 WAITER_STARVED_AFTER_S = 0.05
 """A queue gives way only to a waiter that has waited this long. Passing a lock to another process takes a poll."""
-YIELD_LOCK_FOR_S = 0.1
+YIELD_TO_OTHER_PROCESS_FOR_S = 0.1
 """How long a queue leaves a free lock to another process's waiter. That process may be stopped."""
 
 _TICKET_KEY_BITS, _TICKET_TIME_BITS = 22, 40
@@ -55,7 +55,7 @@ class SharedLockQueues(LockQueues):
         self._publish_ticket(key, first)
         if queue.offered is None and first is not None:
             since = self._free_since.setdefault(key, now)
-            until = min(since + YIELD_LOCK_FOR_S, (since + first.deadline) / 2)
+            until = min(since + YIELD_TO_OTHER_PROCESS_FOR_S, (since + first.deadline) / 2)
             start, stop = (
                 _ticket(key, 0),
                 min(self._tickets[key][1], _ticket(key, boot_clock() - WAITER_STARVED_AFTER_S)),

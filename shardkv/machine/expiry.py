@@ -10,11 +10,11 @@ from collections.abc import Iterator
 from itertools import islice
 
 from shardkv.machine.versioned import (
-    BYTES_PER_ROW_OF_WORK,
+    BYTES_COSTING_ONE_ROW_REMOVAL,
     EXPIRY_TABLE,
     ROWS_TABLE,
     SHARD_KEY_PREFIX_BYTES,
-    ShardContents,
+    PendingShardCounts,
 )
 from shardkv.store.engine import CorruptRecord, ReadTxn, WriteTxn
 from shardkv.store.records import prefix_stop, u64
@@ -22,10 +22,10 @@ from shardkv.store.records import prefix_stop, u64
 MAX_ROWS_PER_EXPIRE = 256
 """The most rows that one EXPIRE removes. That takes a few milliseconds."""
 
-MAX_BYTES_PER_EXPIRE = MAX_ROWS_PER_EXPIRE * BYTES_PER_ROW_OF_WORK
+MAX_BYTES_PER_EXPIRE = MAX_ROWS_PER_EXPIRE * BYTES_COSTING_ONE_ROW_REMOVAL
 """`remove_expired` removes no further row after this many bytes."""
 
-NEW_TTL_ROWS_PER_EXPIRE = MAX_ROWS_PER_EXPIRE * 3 // 4
+TTL_WRITES_PER_EXTRA_EXPIRE = MAX_ROWS_PER_EXPIRE * 3 // 4
 """While there is a backlog, the leader proposes one EXPIRE for this many new rows that expire. So the backlog shrinks."""
 
 MAX_CACHED_SCAN_STARTS = 256
@@ -57,11 +57,11 @@ class ExpiryDebt:
 
     def take(self, term: int) -> int:
         """Return how many EXPIREs the leader of this term must propose now, and deduct their rows."""
-        count, self.rows = divmod(self.rows, NEW_TTL_ROWS_PER_EXPIRE)
+        count, self.rows = divmod(self.rows, TTL_WRITES_PER_EXTRA_EXPIRE)
         return count if term == self._term else 0
 
 
-def first_expiries(txn: ReadTxn, starts: ExpiryScanStarts) -> Iterator[tuple[bytes, int]]:
+def earliest_expiry_by_scope(txn: ReadTxn, starts: ExpiryScanStarts) -> Iterator[tuple[bytes, int]]:
     """Yield each scope that has expiring keys, in order, with its earliest expiry."""
     start = b""
     for scope in sorted(starts):
@@ -78,7 +78,7 @@ def _first_expiries_between(txn: ReadTxn, start: bytes | None, stop: bytes | Non
 
 
 def remove_expired(
-    txn: WriteTxn, shards: list[ShardContents], limit: int, starts: ExpiryScanStarts
+    txn: WriteTxn, shards: list[PendingShardCounts], limit: int, starts: ExpiryScanStarts
 ) -> tuple[int, bool]:
     """Remove at most `limit` rows that have expired by their shard's time, one from each shard in turn.
 
@@ -100,8 +100,8 @@ def remove_expired(
 
 
 def _expired_round_robin(
-    txn: ReadTxn, shards: list[ShardContents], starts: ExpiryScanStarts
-) -> Iterator[tuple[ShardContents, bytes]]:
+    txn: ReadTxn, shards: list[PendingShardCounts], starts: ExpiryScanStarts
+) -> Iterator[tuple[PendingShardCounts, bytes]]:
     scans = deque((contents, _scan_expired(txn, contents, starts)) for contents in shards)
     while scans:
         contents, scan = scans.popleft()
@@ -110,6 +110,8 @@ def _expired_round_robin(
             scans.append((contents, scan))
 
 
-def _scan_expired(txn: ReadTxn, contents: ShardContents, starts: ExpiryScanStarts) -> Iterator[tuple[bytes, bytes]]:
+def _scan_expired(
+    txn: ReadTxn, contents: PendingShardCounts, starts: ExpiryScanStarts
+) -> Iterator[tuple[bytes, bytes]]:
     scope = contents.scope
     yield from txn.scan(EXPIRY_TABLE, starts.get(scope, scope), scope + u64(contents.time_ms + 1))

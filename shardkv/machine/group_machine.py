@@ -27,15 +27,15 @@ from typing import Any
 from shardkv.config import MAX_SHARDS, NO_OWNER_GID, NSHARDS
 from shardkv.machine import versioned
 from shardkv.machine.kv_machine import ShardMoveCommand, VersionedMachine
-from shardkv.machine.live_pages import checked_chunk, live_reply, store_patches
-from shardkv.machine.move_refusals import wrong_copy, wrong_identity, wrong_state
+from shardkv.machine.live_pages import answer_read_live, checked_chunk, store_patches
+from shardkv.machine.move_refusals import copy_mismatch_reply, wrong_identity_reply, wrong_state_reply
 from shardkv.machine.pages import (
     ROW_POSITION_PREFIX,
     SESSION_POSITION_PREFIX,
     CheckedPage,
     checked_page,
     read_page,
-    shard_reply,
+    read_shard_page_reply,
     store_rows,
 )
 from shardkv.machine.shards import (
@@ -46,14 +46,14 @@ from shardkv.machine.shards import (
     ShardRecord,
     State,
     arrival_config_num,
+    compare_config_nums,
     copy_restart_count,
     incarnation_of,
     recorded_shards,
-    relation,
-    scope_of,
+    shard_key_prefix,
 )
 from shardkv.raftlog import features, sessions
-from shardkv.raftlog.codec import CodecError, array, dumps, loads_stored
+from shardkv.raftlog.codec import CodecError, checked_array, dumps, loads_stored
 from shardkv.raftlog.machine import AppliedAt, mypyc_attr
 from shardkv.store.engine import CorruptRecord, FormatMismatch, ReadTxn, WriteTxn
 from shardkv.store.records import prefix_stop
@@ -123,7 +123,7 @@ class GroupMachine(VersionedMachine):
     def shard_count(self, txn: ReadTxn) -> int:
         """Return the number of shards. Raises `FormatMismatch` if the disk has another number, or a newer format."""
         if not self._checked:
-            stored = stored_shards(txn)
+            stored = stored_shard_count(txn)
             if stored is not None and stored != self._shards:
                 raise FormatMismatch(
                     f"the group was made with {stored} shards; this peer is started with {self._shards}"
@@ -151,7 +151,7 @@ class GroupMachine(VersionedMachine):
         for at in range(0, len(command.shards), 2):
             shard = int.from_bytes(command.shards[at : at + 2], "big")
             if shard >= self.shard_count(txn) or self.record(txn, shard).state not in (State.SERVING, State.FROZEN):
-                return wrong_identity(shard)
+                return wrong_identity_reply(shard)
         if not self.identity(txn):
             txn.put(GROUP_TABLE, _IDENTITY_KEY, dumps(command.identity))
         return [int(Code.OK), self.identity(txn)]
@@ -188,12 +188,12 @@ class GroupMachine(VersionedMachine):
         Returns the reply."""
         try:
             shard = self.checked_shard(txn, command.shard)
-            patches, page = _decode_carried_rows(command, self.shard_count(txn))
+            patches, page = _decode_rows_in_chunk(command, self.shard_count(txn))
         except CodecError as problem:
             return bad_request(problem)
         record = self.record(txn, shard)
         event = _EVENT_BY_COMMAND_TYPE[type(command)]
-        action = TRANSITION_TABLE[record.state, event, relation(command.num, record.num)]
+        action = TRANSITION_TABLE[record.state, event, compare_config_nums(command.num, record.num)]
         if refusal := _refusal(action, event.name.lower(), shard, command.num, record):
             return refusal
         match action:
@@ -224,7 +224,7 @@ class GroupMachine(VersionedMachine):
                 return self._stage_live(txn, record, command, patches, page)
             # A live copy begins: track the keys that change from now on. The controller plans by the size in the reply.
             case Note():
-                self.notes.begin(shard, scope_of(shard, record), at.position.index, at.time_ms)
+                self.notes.begin(shard, shard_key_prefix(shard, record), at.position.index, at.time_ms)
                 return [int(Code.OK), record.rows, record.size]
             case Install():
                 if action is Action.AGAIN:
@@ -275,7 +275,7 @@ class GroupMachine(VersionedMachine):
 
     def _mark_as_garbage(self, txn: WriteTxn, shard: int, record: ShardRecord) -> None:
         self.notes.shards.pop(shard, None)
-        txn.put(GARBAGE_TABLE, scope_of(shard, record), b"")
+        txn.put(GARBAGE_TABLE, shard_key_prefix(shard, record), b"")
 
     def _stage(self, txn: WriteTxn, shard: int, record: ShardRecord, after: bytes, page: CheckedPage) -> list[Any]:
         # A page may be late or repeated, or follow a lost one. Tell the controller where the copy ends.
@@ -310,7 +310,7 @@ class GroupMachine(VersionedMachine):
 
     def _store_page(self, txn: WriteTxn, shard: int, record: ShardRecord, page: CheckedPage) -> ShardRecord:
         """Write a page's rows and sessions, and return the record with the new counts."""
-        scope, rows = scope_of(shard, record), page.rows
+        scope, rows = shard_key_prefix(shard, record), page.rows
         store_rows(txn, scope, rows)
         if page.sessions:
             sessions.import_sessions(txn, scope, page.sessions)
@@ -335,8 +335,8 @@ class GroupMachine(VersionedMachine):
             # When the change has used up its incarnations, the copy stays, and is never served.
             if restarts <= MAX_COPY_RESTARTS:
                 self._stage_anew(txn, shard, record, incarnation_of(record.num, restarts), record.num)
-            return wrong_copy(shard, staged, wanted)
-        scope = scope_of(shard, record)
+            return copy_mismatch_reply(shard, staged, wanted)
+        scope = shard_key_prefix(shard, record)
         sessions.finish_import(txn, scope, wanted.tick, wanted.horizon)
         # The clocks of two groups differ, so the shard keeps its own time. It has none if no key ever had a ttl.
         ahead_ms = wanted.time_ms - now_ms if wanted.time_ms else 0
@@ -344,7 +344,7 @@ class GroupMachine(VersionedMachine):
         return [int(Code.OK)]
 
     def _ensure_format(self, txn: WriteTxn) -> None:
-        if stored_shards(txn) is None:
+        if stored_shard_count(txn) is None:
             txn.put(GROUP_TABLE, _FORMAT_KEY, dumps([TABLES_FORMAT_VERSION, self._shards]))
 
     # --- reading a shard that moves ----------------------------------------------------------------------------------
@@ -366,8 +366,8 @@ class GroupMachine(VersionedMachine):
             return error(
                 Code.REFUSED, f"shard {shard} is {record.state.name.lower()} at num {num}: nothing to hand over"
             )
-        page = read_page(txn, scope_of(shard, record), after, max_bytes)
-        return shard_reply(summary_of(txn, shard, record), page, after)
+        page = read_page(txn, shard_key_prefix(shard, record), after, max_bytes)
+        return read_shard_page_reply(summary_of(txn, shard, record), page, after)
 
     def read_live(
         self, txn: ReadTxn, shard: int, num: int, after: bytes, max_bytes: int, rows_first: bool
@@ -376,11 +376,13 @@ class GroupMachine(VersionedMachine):
         record = self.record(txn, self.checked_shard(txn, shard))
         if is_frozen_position(after):
             raise CodecError("not the position of a live copy")
-        action = TRANSITION_TABLE[record.state, Event.FREEZE, relation(num, record.num)]
+        action = TRANSITION_TABLE[record.state, Event.FREEZE, compare_config_nums(num, record.num)]
         if refusal := _refusal(action, "copy", shard, num, record):
             return refusal
         end = summary_of(txn, shard, record).last if record.state is State.FROZEN else None
-        return live_reply(txn, self.notes.for_shard(shard, scope_of(shard, record)), end, after, max_bytes, rows_first)
+        return answer_read_live(
+            txn, self.notes.for_shard(shard, shard_key_prefix(shard, record)), end, after, max_bytes, rows_first
+        )
 
     # --- garbage -----------------------------------------------------------------------------------------------------
 
@@ -402,7 +404,7 @@ class GroupMachine(VersionedMachine):
         return txn.last(GARBAGE_TABLE) is not None
 
 
-def _decode_carried_rows(command: ShardMoveCommand, shards: int) -> tuple[list[tuple[bytes, bytes]], CheckedPage]:
+def _decode_rows_in_chunk(command: ShardMoveCommand, shards: int) -> tuple[list[tuple[bytes, bytes]], CheckedPage]:
     """Decode the patches and the entries of a command; only chunks have any. Raises `CodecError`."""
     if isinstance(command, LiveChunk):
         return checked_chunk(command, shards)
@@ -420,7 +422,7 @@ def _refusal(action: Action, step: str, shard: int, num: int, record: ShardRecor
         case Action.INSTALLED:
             return error(Code.INSTALLED)
         case Action.REFUSE:
-            return wrong_state(step, shard, num, record)
+            return wrong_state_reply(step, shard, num, record)
     return None
 
 
@@ -429,13 +431,13 @@ def _with_current_time(record: ShardRecord, now_ms: int) -> ShardRecord:
     return record._replace(time_ms=max(record.time_ms, now_ms + record.ahead_ms)) if record.time_ms else record
 
 
-def stored_shards(txn: ReadTxn) -> int | None:
+def stored_shard_count(txn: ReadTxn) -> int | None:
     """Return the stored number of shards, or None before the first shard. Raises `FormatMismatch` for a newer format."""
     payload = txn.get(GROUP_TABLE, _FORMAT_KEY)
     if payload is None:
         return None
     try:
-        version, shards = array(loads_stored(payload), 2)
+        version, shards = checked_array(loads_stored(payload), 2)
         if version != TABLES_FORMAT_VERSION:
             raise FormatMismatch(
                 f"the group's tables have format {version!r:.20}; this is format {TABLES_FORMAT_VERSION}"
@@ -456,12 +458,12 @@ def stored_epoch(txn: ReadTxn) -> int:
 
 def summary_of(txn: ReadTxn, shard: int, record: ShardRecord) -> Summary:
     """Summarize the contents of a shard, or of its unfinished copy."""
-    scope = scope_of(shard, record)
+    scope = shard_key_prefix(shard, record)
     counters = sessions.counters(txn, scope)
     # Sessions follow the rows in a copy, so a row is last only if there is no session.
     if record.state is State.STAGING:
         last = record.position
-    elif counters.sessions and (client := sessions.last_session(txn, scope)) is not None:
+    elif counters.sessions and (client := sessions.last_exported_row_name(txn, scope)) is not None:
         last = SESSION_POSITION_PREFIX + client
     elif record.rows and (key := versioned.last_key(txn, scope)) is not None:
         last = ROW_POSITION_PREFIX + key

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 
 from shardkv.config import shard_of
 from shardkv.machine import expiry, reasons, versioned
-from shardkv.machine.move_refusals import wrong_identity
+from shardkv.machine.move_refusals import wrong_identity_reply
 from shardkv.machine.notes import ChangedKeyNotes
 from shardkv.machine.shards import (
     SHARDS_TABLE,
@@ -28,9 +28,9 @@ from shardkv.machine.shards import (
     decode_record,
     encode_record,
     recorded_shards,
-    scope_of,
+    shard_key_prefix,
 )
-from shardkv.machine.watches import BufferedNotifications, RecentKeys, Watch, Watchers
+from shardkv.machine.watches import BufferedNotifications, RecentlyChangedKeys, Watch, Watchers
 from shardkv.raftlog import features, sessions
 from shardkv.raftlog.codec import CodecError, dumps, dumps_numbers
 from shardkv.raftlog.hooks import Hooks
@@ -56,18 +56,18 @@ from shardkv.wire.protocol import (
     LiveChunk,
     Method,
     Note,
+    ProposerKind,
     Put,
     RaiseFloor,
     Revoke,
-    Sender,
     Tag,
     Transact,
     decode_command,
     encode_command,
     encoded_prefixes,
     grows,
-    level_of,
     moves_shards,
+    required_feature_level,
     split_epoch,
     target_identity,
 )
@@ -81,7 +81,7 @@ MIN_EXPIRE_INTERVAL_MS = 50
 """The shortest time between two EXPIREs, unless rows are left to remove. One EXPIRE looks at every shard."""
 
 TRANSACTION_WEIGHT = 16
-"""The cost of a transaction relative to a put. Even a short one can rewrite `MAX_WORK_BYTES`, which takes about 20
+"""The cost of a transaction relative to a put. Even a short one can rewrite `MAX_TXN_READ_WRITE_BYTES`, which takes about 20
 ms."""
 
 EXPIRY_DUE_REPLY = error(Code.LATER)
@@ -93,7 +93,7 @@ OLD_EPOCH_REASON = "the controllers were rebuilt, and these are older ones: stop
 
 _SERVING_OR_FROZEN = (State.SERVING, State.FROZEN)
 _SERVING, _GET = State.SERVING, Method.GET  # Python 3.11 takes long to find the member of an enum
-_SENDER_CONTROLLERS = Sender.CONTROLLERS
+_SENDER_CONTROLLERS = ProposerKind.CONTROLLERS
 _EXPIRE_COMMAND = encode_command(Expire())
 _LIGHT_COMMAND_PREFIXES = encoded_prefixes(lambda kind: kind.light)
 _SESSION_REFUSAL_TEXTS = {
@@ -111,17 +111,17 @@ class _CachedShard(NamedTuple):
 
 
 @lru_cache(maxsize=4)
-def _absent_hash_input(shards: int) -> tuple[bytes, list[int]]:
+def _hash_input_if_all_shards_absent(shards: int) -> tuple[bytes, list[int]]:
     """Return the bytes that `state_hash` hashes if all shards are absent, and the offset of each shard's part."""
     parts = [dumps([shard, int(State.ABSENT), 0, None, []]) for shard in range(shards)]
     return b"".join(parts), [0, *accumulate(map(len, parts))]
 
 
-def _not_sharded() -> list[Any]:
+def _not_sharded_reply() -> list[Any]:
     return error(Code.BAD_REQUEST, "this server is not sharded: it keeps all keys")
 
 
-def _too_new_reason(data: bytes, command: Command | CodecError, level: int) -> str:
+def _command_too_new_reason(data: bytes, command: Command | CodecError, level: int) -> str:
     """Return the error text if feature level `level` lacks this command, otherwise "". "Unknown command" is what the
     programs of that level reply."""
     if isinstance(command, CodecError):
@@ -136,7 +136,7 @@ def _too_new_reason(data: bytes, command: Command | CodecError, level: int) -> s
     if level < kind.since:
         return f"unknown command {int(kind.code)}"
     # Every level has transactions, but some kinds of steps came later.
-    if type(command) is Transact and level < level_of(command):
+    if type(command) is Transact and level < required_feature_level(command):
         return f"level {level} does not have this step: run `shardkv upgrade`"
     return ""
 
@@ -153,7 +153,7 @@ class VersionedMachine:
     def __init__(self) -> None:
         self.tables: tuple[str, ...] = (SHARDS_TABLE, versioned.ROWS_TABLE, versioned.EXPIRY_TABLE, *sessions.TABLES)
         self._shard_cache: dict[int, _CachedShard] = {}
-        self._changing: dict[int, versioned.ShardContents] = {}
+        self._changing: dict[int, versioned.PendingShardCounts] = {}
         """The shards whose records `settle` must write."""
         self._last: tuple[bytes, Command | CodecError, int] = b"", CodecError("no command"), 0
         """The last result of `_decode`: `scope` and `apply` need the same command one after the other."""
@@ -164,7 +164,7 @@ class VersionedMachine:
         self._starts: tuple[ReadTxn | None, expiry.ExpiryScanStarts] = None, {}
         """The view in which the starts of expiry scans were found, and those starts."""
         self._debt = expiry.ExpiryDebt()
-        self._recent: dict[int, RecentKeys] = {}
+        self._recent: dict[int, RecentlyChangedKeys] = {}
         self.notes = ChangedKeyNotes()
         self.watchers: Watchers | BufferedNotifications | None = None
         """The server's requests that wait for a change. None without a server, as when a tool replays a log."""
@@ -177,17 +177,17 @@ class VersionedMachine:
 
     def control(self, txn: WriteTxn, command: ShardMoveCommand, at: AppliedAt) -> list[Any]:
         """Apply a command that moves a shard. Returns the reply."""
-        return _not_sharded()
+        return _not_sharded_reply()
 
     def read_shard(self, txn: ReadTxn, shard: int, num: int, after: bytes, max_bytes: int) -> list[Any]:
         """Answer READ_SHARD with a page of a frozen shard. Raises `CodecError`."""
-        return _not_sharded()
+        return _not_sharded_reply()
 
     def read_live(
         self, txn: ReadTxn, shard: int, num: int, after: bytes, max_bytes: int, rows_first: bool
     ) -> list[Any]:
         """Answer READ_LIVE with a page of a live copy. Raises `CodecError`."""
-        return _not_sharded()
+        return _not_sharded_reply()
 
     def enter_epoch(self, txn: WriteTxn, epoch: int) -> bool:
         """Record the epoch of a controller's command. Return False if the group has seen a higher one."""
@@ -199,11 +199,11 @@ class VersionedMachine:
 
     def identify(self, txn: WriteTxn, command: Identify) -> list[Any]:
         """Apply IDENTIFY. Returns the reply."""
-        return _not_sharded()
+        return _not_sharded_reply()
 
     def list_shards(self, txn: ReadTxn) -> list[Any]:
         """Answer LIST_SHARDS."""
-        return _not_sharded()
+        return _not_sharded_reply()
 
     def default_record(self) -> ShardRecord:
         """Return the record to assume for a shard that has none stored."""
@@ -235,7 +235,7 @@ class VersionedMachine:
         An older program does not recognize a newer command at all, so no session may remember it
         (`shardkv.raftlog.sessions`).
         """
-        return not _too_new_reason(command, self._decode(txn, command)[1], level)
+        return not _command_too_new_reason(command, self._decode(txn, command)[1], level)
 
     def _state_replaced(self) -> None:
         """Drop the notes after a snapshot was installed (`shardkv.raftlog.rsm`): they lack the entries that it skipped."""
@@ -248,7 +248,7 @@ class VersionedMachine:
         _, found, shard = last if last[0] is command else self._decode(txn, command)
         # Peers with an older program refuse a command above the entry's level, and all peers must reach the same state.
         # `HIGHEST_LEVEL`, this program's highest, has every command, so the call is saved there.
-        if at.level < HIGHEST_LEVEL and (why := _too_new_reason(command, found, at.level)):
+        if at.level < HIGHEST_LEVEL and (why := _command_too_new_reason(command, found, at.level)):
             return dumps(error(Code.BAD_REQUEST, why))
         if self.notes.shards:  # a live copy runs, and marks each change with its entry
             self.notes.begin_entry(at.position.index, at.time_ms)
@@ -261,7 +261,7 @@ class VersionedMachine:
             # Only the shard's first command since `settle` reads its record.
             begun = self._open_shard(txn, shard)
             if isinstance(begun, ShardRecord):
-                return dumps(wrong_group(begun))
+                return dumps(wrong_group_reply(begun))
             contents = begun
         before = contents.changes
         reply = work(txn, contents, found, at.time_ms + contents.ahead_ms)
@@ -290,7 +290,7 @@ class VersionedMachine:
         assert not isinstance(decoded, KeyCommand), "those are in `versioned.APPLY_BY_COMMAND_TYPE`"
         # The controllers name the group that they mean, because another group may have the same number.
         if (identity := target_identity(command)) and identity != self.identity(txn):
-            return dumps(wrong_identity())
+            return dumps(wrong_identity_reply())
         epoch = split_epoch(command)[0]
         # A step of a move without an epoch has epoch 0, so it is refused after a rebuild. An EXPIRE has none either, but
         # comes from the group itself.
@@ -346,16 +346,16 @@ class VersionedMachine:
         """Convert a reply of `apply` to the form that is sent, with its reason in words."""
         return reasons.encoded_with_reason_text(reply)
 
-    def _open_shard(self, txn: ReadTxn, shard: int) -> versioned.ShardContents | ShardRecord:
+    def _open_shard(self, txn: ReadTxn, shard: int) -> versioned.PendingShardCounts | ShardRecord:
         """Open a shard's contents for changes until `settle`. If this group does not serve it, return only its record."""
         record = self.record(txn, shard)
         if record.state is not _SERVING:
             return record
         recent = self._recent.get(shard)
         # After a move or a snapshot, the remembered keys do not lead up to this record: watches would miss changes.
-        if recent is None or (recent.scope, recent.last) != (scope_of(shard, record), record.changes):
-            recent = self._recent[shard] = RecentKeys(scope_of(shard, record), record.changes)
-        contents = self._changing[shard] = versioned.ShardContents(shard, record, recent)
+        if recent is None or (recent.scope, recent.last) != (shard_key_prefix(shard, record), record.changes):
+            recent = self._recent[shard] = RecentlyChangedKeys(shard_key_prefix(shard, record), record.changes)
+        contents = self._changing[shard] = versioned.PendingShardCounts(shard, record, recent)
         contents.notes = self.notes.for_shard(shard, contents.scope)
         return contents
 
@@ -374,7 +374,7 @@ class VersionedMachine:
         """
         served = []
         view, starts = self._starts
-        for scope, first in expiry.first_expiries(txn, starts if view is txn else {}):
+        for scope, first in expiry.earliest_expiry_by_scope(txn, starts if view is txn else {}):
             shard = int.from_bytes(scope[:2], "big")
             _, record, present = self._cached_shard(txn, shard)
             # Rows of another incarnation are garbage, and those of a frozen or staged shard must match their summary.
@@ -387,11 +387,11 @@ class VersionedMachine:
         """Expire the due keys of all shards, but remove only a limited number of rows. Return whether more are left."""
         if self._starts[0] is not txn:  # the starts of the scans hold only for the view that they were found in
             self._starts = txn, {}
-        due: list[tuple[int, int, int, versioned.ShardContents]] = []
+        due: list[tuple[int, int, int, versioned.PendingShardCounts]] = []
         for shard, due_ms, first_ms in self._expiries(txn):
             if due_ms <= at.time_ms:
                 contents = self._open_shard(txn, shard)
-                assert isinstance(contents, versioned.ShardContents)
+                assert isinstance(contents, versioned.PendingShardCounts)
                 # Advancing the shard's time is what expires its keys. Their rows may be removed by a later EXPIRE.
                 contents.time_ms = max(contents.time_ms, at.time_ms + contents.ahead_ms)
                 due.append((first_ms, shard, contents.changes, contents))
@@ -424,7 +424,7 @@ class VersionedMachine:
             return None
         return Alarm(max(self._next_expiry_ms, self._expire_after_ms), _EXPIRE_COMMAND)
 
-    def _notify_watchers(self, shard: int, contents: versioned.ShardContents, count: int) -> None:
+    def _notify_watchers(self, shard: int, contents: versioned.PendingShardCounts, count: int) -> None:
         """Wake the requests that wait for the last `count` changes."""
         if self.watchers is not None and self.watchers.waiting:
             self.watchers.changed(shard, contents.recent.newest(count), contents.changes)
@@ -454,13 +454,13 @@ class VersionedMachine:
         """
         shards = self.shard_count(txn)
         digest = blake2b(dumps([shards]), digest_size=16)
-        (absent, begins), hashed = _absent_hash_input(shards), 0
+        (absent, begins), hashed = _hash_input_if_all_shards_absent(shards), 0
         for shard in self._held_shards(txn):
             digest.update(absent[begins[hashed] : begins[shard]])
             record, hashed = self.record(txn, shard), shard + 1
             items: list[Any] = [shard, int(record.state), record.num, record.gid, list(record.addresses)]
             if record.state in _SERVING_OR_FROZEN:
-                counters = sessions.counters(txn, scope_of(shard, record))
+                counters = sessions.counters(txn, shard_key_prefix(shard, record))
                 items += [record.rows, record.size, record.digest, record.changes, record.removed]
                 items += [record.time_ms, record.ahead_ms]
                 items += [counters.tick, counters.horizon, counters.sessions, counters.digest]
@@ -500,7 +500,7 @@ class VersionedMachine:
                 case Method.TICK:
                     _, record, scope = self._cached_shard(txn, self.checked_shard(txn, args[0]))
                     tick = sessions.counters(txn, scope).tick
-                    return [int(Code.OK), tick] if record.state is _SERVING else wrong_group(record)
+                    return [int(Code.OK), tick] if record.state is _SERVING else wrong_group_reply(record)
                 case Method.IDENTITY:
                     return [int(Code.OK), self.identity(txn)]
                 case Method.STATUS:
@@ -518,7 +518,7 @@ class VersionedMachine:
         shard = shard_of(key, self.shard_count(txn))
         _, record, scope = self._cached_shard(txn, shard)
         if record.state is not _SERVING:
-            return wrong_group(record)
+            return wrong_group_reply(record)
         return versioned.get(txn, scope, key, record.time_ms, now_ms and now_ms + record.ahead_ms)
 
     def ttl(self, txn: ReadTxn, key: bytes, now_ms: int, *, as_time: bool = False) -> list[Any]:
@@ -526,7 +526,7 @@ class VersionedMachine:
         shard = shard_of(key, self.shard_count(txn))
         _, record, scope = self._cached_shard(txn, shard)
         if record.state is not _SERVING:
-            return wrong_group(record)
+            return wrong_group_reply(record)
         row = versioned.live_row(txn, scope, key, record.time_ms, now_ms and now_ms + record.ahead_ms)
         if row is None:
             return error(Code.NO_KEY)
@@ -543,12 +543,12 @@ class VersionedMachine:
         watch = Watch(shard, prefix, exact)
         _, record, scope = self._cached_shard(txn, shard)
         if record.state is not _SERVING:
-            return wrong_group(record)
+            return wrong_group_reply(record)
         if after is None:  # a new watch only asks for the position at which to begin
             return [int(Code.OK), record.changes, []]
         recent = self._recent.get(shard)
         if recent is None or recent.scope != scope:
-            recent = RecentKeys(scope, record.changes)  # this peer has seen no change of this incarnation
+            recent = RecentlyChangedKeys(scope, record.changes)  # this peer has seen no change of this incarnation
         changed_keys = recent.between(after, record.changes)
         if changed_keys is None:  # not all of them are remembered, so the client must read its keys again
             return error(Code.BEHIND, record.changes)
@@ -610,9 +610,9 @@ class VersionedMachine:
         shard = self.checked_shard(txn, shard)
         record = self.record(txn, shard)
         if record.state is not _SERVING:
-            return wrong_group(record)
+            return wrong_group_reply(record)
         now_ms = now_ms and now_ms + record.ahead_ms
-        scope, ahead_ms = scope_of(shard, record), record.ahead_ms if expiry else None
+        scope, ahead_ms = shard_key_prefix(shard, record), record.ahead_ms if expiry else None
         return versioned.scan(txn, scope, start, stop, limit, max_bytes, record.time_ms, now_ms, ahead_ms)
 
     def shard_table(self, txn: ReadTxn, *, held: bool = False) -> list[ShardStatus]:
@@ -622,7 +622,7 @@ class VersionedMachine:
             record = self.record(txn, shard)
             # Each peer removes the rows of a dead incarnation in its own time, so they are not counted.
             live = record.state in _SERVING_OR_FROZEN
-            counters = sessions.counters(txn, scope_of(shard, record)) if live else sessions.Counters()
+            counters = sessions.counters(txn, shard_key_prefix(shard, record)) if live else sessions.Counters()
             has = (record.rows, record.size, counters.sessions, counters.tick)
             table.append(ShardStatus(shard, record.state.name.lower(), record.num, record.gid, *has))
         return table
@@ -648,18 +648,18 @@ class VersionedMachine:
         payload = txn.get(SHARDS_TABLE, u16(shard))
         if payload is None:
             missing = self.default_record()
-            return _CachedShard(b"", missing, scope_of(shard, missing))
+            return _CachedShard(b"", missing, shard_key_prefix(shard, missing))
         known = self._shard_cache.get(shard)
         if known is None or known.payload != payload:
             record = decode_record(shard, payload)
-            self._shard_cache[shard] = known = _CachedShard(payload, record, scope_of(shard, record))
+            self._shard_cache[shard] = known = _CachedShard(payload, record, shard_key_prefix(shard, record))
         return known
 
     def put_record(self, txn: WriteTxn, shard: int, record: ShardRecord) -> None:
         """Store the shard's record."""
         payload = encode_record(record)
         txn.put(SHARDS_TABLE, u16(shard), payload)
-        self._shard_cache[shard] = _CachedShard(payload, record, scope_of(shard, record))
+        self._shard_cache[shard] = _CachedShard(payload, record, shard_key_prefix(shard, record))
 
     def checked_shard(self, txn: ReadTxn, shard: Any) -> int:
         """Return `shard` if there is such a shard. Raises `CodecError`."""
@@ -694,7 +694,7 @@ class VersionedMachine:
         return last
 
 
-def wrong_group(record: ShardRecord) -> list[Any]:
+def wrong_group_reply(record: ShardRecord) -> list[Any]:
     """Make the reply for a shard that is not served here. It says where the shard went, if that is known."""
     if record.gid is None:
         return error(Code.WRONG_GROUP, record.num, None, None)

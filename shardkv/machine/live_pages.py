@@ -1,8 +1,9 @@
 """The pages of a live copy: a shard is copied to another group while its source still serves it.
 
-Such a copy is at a *live position* (`shardkv.wire.shard_copy.live_position`): a position among the rows, and a mark
-(`shardkv.machine.notes`). A page has further rows, and *patches* for the copied keys that have changed after the mark.
-A patch is the current row, or an empty payload if the key is gone.
+Such a copy is at a *live position*
+(`shardkv.wire.shard_copy.encode_live_copy_position`): a position among the rows, and a mark (`shardkv.machine.notes`).
+A page has further rows, and *patches* for the copied keys that have changed after the mark. A patch is the current row,
+or an empty payload if the key is gone.
 
 **The rule**: each key up to the position is the same at source and target, or has changed at the source after the mark.
 A page leads from one position for which this holds to the next, and the target takes it only at the first. So pages may
@@ -16,7 +17,7 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-from shardkv.machine.notes import ShardNotes
+from shardkv.machine.notes import ShardChangedKeys
 from shardkv.machine.pages import (
     ENTRY_OVERHEAD_BYTES,
     ROW_POSITION_PREFIX,
@@ -28,13 +29,19 @@ from shardkv.machine.pages import (
     read_page,
 )
 from shardkv.machine.shards import ShardRecord
-from shardkv.machine.versioned import HASH_MODULUS, ROWS_TABLE, ShardContents, last_key
+from shardkv.machine.versioned import HASH_MODULUS, ROWS_TABLE, PendingShardCounts, last_key
 from shardkv.raftlog.codec import CodecError
 from shardkv.store.engine import ReadTxn, WriteTxn
 from shardkv.wire.codes import Code, error
 from shardkv.wire.limits import MAX_COPY_ROWS, MAX_SHARD_CHUNK_BYTES
 from shardkv.wire.protocol import LiveChunk
-from shardkv.wire.shard_copy import decode_entries, encode_entries, is_frozen_position, live_position, split_position
+from shardkv.wire.shard_copy import (
+    decode_entries,
+    encode_entries,
+    encode_live_copy_position,
+    is_frozen_position,
+    split_position,
+)
 
 # --- at the source ---------------------------------------------------------------------------------------------------
 
@@ -47,7 +54,7 @@ class _Patches(NamedTuple):
     complete: bool
 
 
-def _read_patches(txn: ReadTxn, notes: ShardNotes, position: bytes, mark: int, max_bytes: int) -> _Patches:
+def _read_patches(txn: ReadTxn, notes: ShardChangedKeys, position: bytes, mark: int, max_bytes: int) -> _Patches:
     """Read the patches after `mark` for the keys up to `position`: as many as fit, but at least one if there is any."""
     patches: list[tuple[bytes, bytes]] = []
     room = max_bytes
@@ -61,8 +68,13 @@ def _read_patches(txn: ReadTxn, notes: ShardNotes, position: bytes, mark: int, m
     return _Patches(encode_entries(sorted(patches)), notes.until, True)
 
 
-def live_reply(
-    txn: ReadTxn, notes: ShardNotes | None, frozen_end: bytes | None, after: bytes, max_bytes: int, rows_first: bool
+def answer_read_live(
+    txn: ReadTxn,
+    notes: ShardChangedKeys | None,
+    frozen_end: bytes | None,
+    after: bytes,
+    max_bytes: int,
+    rows_first: bool,
 ) -> list[Any]:
     """Answer READ_LIVE with the patches and rows that follow the live position `after`.
 
@@ -97,7 +109,7 @@ def live_reply(
         reached = min(position, frozen_end)  # the last copied keys may be gone
         more = position < frozen_end
     else:
-        reached = live_position(position, patches.mark)
+        reached = encode_live_copy_position(position, patches.mark)
         more = position < end or not patches.complete
     return [int(Code.OK), patches.entries, page.entries, reached, more]
 
@@ -121,7 +133,7 @@ def checked_chunk(chunk: LiveChunk, shards: int) -> tuple[list[tuple[bytes, byte
 
 def store_patches(txn: WriteTxn, shard: int, record: ShardRecord, patches: list[tuple[bytes, bytes]]) -> ShardRecord:
     """Patch the rows of a copy, and their expiry index, which no digest covers. Returns the record with the new counts."""
-    contents = ShardContents(shard, record)
+    contents = PendingShardCounts(shard, record)
     for key, payload in patches:
         old = txn.get(ROWS_TABLE, contents.scope + key)
         if payload:

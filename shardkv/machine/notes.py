@@ -19,32 +19,32 @@ NOTES_LIFETIME_MS = 600_000
 
 _NOTE_OVERHEAD_BYTES = 360
 """The memory of a note, without the bytes of its key."""
-_MARK_COUNT_BITS = 32
+_MARK_CHANGE_COUNTER_BITS = 32
 
 
-def _mark_after_entry(index: int) -> int:
+def _change_mark_after_log_entry(index: int) -> int:
     """Return a mark above all changes of this entry, and below those of the next."""
-    return (index + 1) << _MARK_COUNT_BITS
+    return (index + 1) << _MARK_CHANGE_COUNTER_BITS
 
 
-class ShardNotes:
+class ShardChangedKeys:
     """The notes of one shard. They cover all changes after the mark `since`, up to the mark `until`."""
 
     def __init__(self, scope: bytes, index: int) -> None:
         self.scope = scope
-        self.since = self.until = _mark_after_entry(index)
+        self.since = self.until = _change_mark_after_log_entry(index)
         self.sent = 0
         """The mark of the last page that this peer has sent. It only serves to estimate the target's work."""
         self.renewed_ms = 0
         self.max_bytes = MAX_NOTES_BYTES
-        self._mark = _mark_after_entry(index - 1)
+        self._mark = _change_mark_after_log_entry(index - 1)
         self._bytes = 0
         self._keys: OrderedDict[bytes, tuple[int, int]] = OrderedDict()
 
     def begin_entry(self, index: int) -> None:
         """Give the following changes the marks of the entry `index`."""
-        if self.until != _mark_after_entry(index):
-            self._mark, self.until = _mark_after_entry(index - 1), _mark_after_entry(index)
+        if self.until != _change_mark_after_log_entry(index):
+            self._mark, self.until = _change_mark_after_log_entry(index - 1), _change_mark_after_log_entry(index)
 
     def add(self, key: bytes, old_bytes: int) -> None:
         """Note a change of a key whose row had `old_bytes`. Drop the oldest notes beyond `max_bytes`."""
@@ -78,16 +78,16 @@ class ChangedKeyNotes:
     """The notes of all shards of one peer."""
 
     def __init__(self) -> None:
-        self.shards: dict[int, ShardNotes] = {}
+        self.shards: dict[int, ShardChangedKeys] = {}
         self._index = 0
 
     def begin(self, shard: int, scope: bytes, index: int, now_ms: int) -> None:
         """Start to track the keys of `shard` that change after the log entry `index`. Existing notes are kept, and
         their lifetime is renewed."""
-        notes = self.shards[shard] = self.for_shard(shard, scope) or ShardNotes(scope, index)
+        notes = self.shards[shard] = self.for_shard(shard, scope) or ShardChangedKeys(scope, index)
         notes.renewed_ms = now_ms
 
-    def for_shard(self, shard: int, scope: bytes) -> ShardNotes | None:
+    def for_shard(self, shard: int, scope: bytes) -> ShardChangedKeys | None:
         """Return the notes for this incarnation of a shard, if there are any."""
         notes = self.shards.get(shard)
         return notes if notes is not None and notes.scope == scope else None

@@ -26,7 +26,7 @@ from shardkv.machine.versioned import (
     VERSION_BYTES,
     encode_row,
     expiry_key,
-    is_row,
+    is_valid_row_payload,
     row_hashes,
 )
 from shardkv.raftlog import sessions
@@ -91,7 +91,7 @@ def read_page(txn: ReadTxn, scope: bytes, after: bytes, max_bytes: int, *, with_
     return fill_page(rows, max_bytes, SHARD_KEY_PREFIX_BYTES, then)
 
 
-def shard_reply(summary: Summary, page: Page, after: bytes) -> list[Any]:
+def read_shard_page_reply(summary: Summary, page: Page, after: bytes) -> list[Any]:
     """Make the OK reply to READ_SHARD, for the page that follows position `after`."""
     last = page.last or after
     return [int(Code.OK), pack_summary(summary), page.entries, last, last < summary.last]
@@ -158,7 +158,7 @@ def _all_valid(rows: Rows, shard: int, shards: int) -> bool:
         and min(lengths) >= VERSION_BYTES
         and max(lengths) <= VERSION_BYTES + MAX_VALUE_BYTES
         and min(payloads) >= SMALLEST_ENCODED_ROW
-        and all(is_row(payload, MAX_VALUE_BYTES) for _, payload in rows.expiring())
+        and all(is_valid_row_payload(payload, MAX_VALUE_BYTES) for _, payload in rows.expiring())
         and all_in_shard(keys, shard, shards)
     )
 
@@ -167,7 +167,7 @@ def check_entry(position: bytes, payload: bytes, shard: int, shards: int) -> Non
     """Raise `CodecError` unless the entry can belong to `shard`, one of `shards`."""
     kind, name = position[:1], position[1:]
     if kind == ROW_POSITION_PREFIX and len(name) <= MAX_KEY_BYTES:
-        if shard_of(name, shards) != shard or not is_row(payload, MAX_VALUE_BYTES):
+        if shard_of(name, shards) != shard or not is_valid_row_payload(payload, MAX_VALUE_BYTES):
             raise CodecError(f"not a row of shard {shard}: {name!r:.60}")
     elif (
         kind == SESSION_POSITION_PREFIX and len(name) == 16

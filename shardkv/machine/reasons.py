@@ -16,7 +16,7 @@ from shardkv.raftlog.codec import dumps, loads_stored
 from shardkv.wire.codes import VALUE_TOO_LONG_PHRASE, Code, error
 
 
-class Reason(IntEnum):
+class ImpossibleTxnReason(IntEnum):
     """The reasons why a transaction is impossible. Each docstring begins with the details that follow the number."""
 
     WORK = 1
@@ -34,18 +34,18 @@ class Reason(IntEnum):
 
 
 _CODE_AND_TEXT_BY_REASON: dict[int, tuple[Code, str]] = {
-    Reason.WORK: (Code.TOO_LARGE, "a transaction reads and writes at most {} bytes"),
-    Reason.RESULT: (Code.TOO_LARGE, "a transaction returns at most {} bytes"),
-    Reason.VALUE: (Code.TOO_LARGE, "{!r:.60}" + VALUE_TOO_LONG_PHRASE + "{} bytes"),
-    Reason.SUM: (Code.NOT_A_NUMBER, "{!r:.60} would not fit into 64 bits"),
-    Reason.NO_INTEGER: (Code.NOT_A_NUMBER, "{!r:.60} is not an integer"),
-    Reason.LONG_INTEGER: (Code.NOT_A_NUMBER, "{!r:.60} is not an integer of 64 bits"),
+    ImpossibleTxnReason.WORK: (Code.TOO_LARGE, "a transaction reads and writes at most {} bytes"),
+    ImpossibleTxnReason.RESULT: (Code.TOO_LARGE, "a transaction returns at most {} bytes"),
+    ImpossibleTxnReason.VALUE: (Code.TOO_LARGE, "{!r:.60}" + VALUE_TOO_LONG_PHRASE + "{} bytes"),
+    ImpossibleTxnReason.SUM: (Code.NOT_A_NUMBER, "{!r:.60} would not fit into 64 bits"),
+    ImpossibleTxnReason.NO_INTEGER: (Code.NOT_A_NUMBER, "{!r:.60} is not an integer"),
+    ImpossibleTxnReason.LONG_INTEGER: (Code.NOT_A_NUMBER, "{!r:.60} is not an integer of 64 bits"),
 }
 _REPLY_CODES_WITH_REASON = frozenset(int(code) for code, _ in _CODE_AND_TEXT_BY_REASON.values())
 _ENCODED_CODES_WITH_REASON = frozenset(dumps(code) for code in _REPLY_CODES_WITH_REASON)
 
 
-def impossible_txn_reply(reason: Reason, *details: bytes | int) -> list[Any]:
+def impossible_txn_reply(reason: ImpossibleTxnReason, *details: bytes | int) -> list[Any]:
     """Return the error reply for a transaction that cannot be done, with a numbered reason, as feature level 2 stores
     it."""
     return error(_CODE_AND_TEXT_BY_REASON[reason][0], [int(reason), *details])
@@ -59,9 +59,9 @@ def with_reason_text(reply: list[Any]) -> list[Any]:
     return [reply[0], _CODE_AND_TEXT_BY_REASON[reason][1].format(*details), *reply[2:]]
 
 
-def is_overflow(why: str) -> bool:
-    """Return whether these are the words of `Reason.SUM`."""
-    return why.endswith(_CODE_AND_TEXT_BY_REASON[Reason.SUM][1].partition("}")[2])
+def is_sum_overflow_reason(why: str) -> bool:
+    """Return whether these are the words of `ImpossibleTxnReason.SUM`."""
+    return why.endswith(_CODE_AND_TEXT_BY_REASON[ImpossibleTxnReason.SUM][1].partition("}")[2])
 
 
 def encoded_with_reason_text(reply: bytes) -> bytes:

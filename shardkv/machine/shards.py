@@ -42,7 +42,7 @@ from struct import Struct
 from struct import error as StructError
 from typing import NamedTuple
 
-from shardkv.raftlog.codec import CodecError, array, dumps, loads_stored
+from shardkv.raftlog.codec import CodecError, checked_array, dumps, loads_stored
 from shardkv.store.engine import CorruptRecord, FormatMismatch, ReadTxn
 from shardkv.store.records import u16
 
@@ -93,7 +93,7 @@ class Event(Enum):
     REVOKE = auto()
 
 
-class Relation(Enum):
+class ConfigNumComparison(Enum):
     """An event's number compared with the record's: it is outdated, belongs to the latest move, or begins a later one."""
 
     LOWER = "<"
@@ -181,24 +181,31 @@ _ACTIONS_FOR_HIGHER_NUM: dict[tuple[State, Event], Action] = {
     (State.DELETED, Event.KEEP): Action.REFUSE,
 }
 
-TRANSITION_TABLE: dict[tuple[State, Event, Relation], Action] = {
+TRANSITION_TABLE: dict[tuple[State, Event, ConfigNumComparison], Action] = {
     # An absent shard has number 0, and events start at 1. So for an absent shard all numbers are higher.
-    **{(state, event, Relation.LOWER): Action.STALE for state in State if state is not State.ABSENT for event in Event},
-    **{(state, event, Relation.SAME): action for (state, event), action in _ACTIONS_FOR_SAME_NUM.items()},
-    **{(state, event, Relation.HIGHER): action for (state, event), action in _ACTIONS_FOR_HIGHER_NUM.items()},
+    **{
+        (state, event, ConfigNumComparison.LOWER): Action.STALE
+        for state in State
+        if state is not State.ABSENT
+        for event in Event
+    },
+    **{(state, event, ConfigNumComparison.SAME): action for (state, event), action in _ACTIONS_FOR_SAME_NUM.items()},
+    **{
+        (state, event, ConfigNumComparison.HIGHER): action for (state, event), action in _ACTIONS_FOR_HIGHER_NUM.items()
+    },
 }
 TRANSITION_TABLE |= {
     (state, Event.REVOKE, how): do for (state, event, how), do in TRANSITION_TABLE.items() if event is Event.DELETE
 }
-TRANSITION_TABLE[State.SERVING, Event.REVOKE, Relation.SAME] = Action.DELETE
+TRANSITION_TABLE[State.SERVING, Event.REVOKE, ConfigNumComparison.SAME] = Action.DELETE
 """The action for each combination that can occur."""
 
 
-def relation(num: int, stored: int) -> Relation:
+def compare_config_nums(num: int, stored: int) -> ConfigNumComparison:
     """Compare an event's `num` with the number that is `stored` in the shard's record."""
     if num == stored:
-        return Relation.SAME
-    return Relation.LOWER if num < stored else Relation.HIGHER
+        return ConfigNumComparison.SAME
+    return ConfigNumComparison.LOWER if num < stored else ConfigNumComparison.HIGHER
 
 
 def format_transitions() -> str:
@@ -206,7 +213,7 @@ def format_transitions() -> str:
     heads = ["state", "num", *(event.name.lower() for event in Event)]
     lines = [heads]
     for state in State:
-        for comparison in Relation:
+        for comparison in ConfigNumComparison:
             if (state, Event.FREEZE, comparison) in TRANSITION_TABLE:
                 lines.append(
                     [
@@ -270,7 +277,7 @@ def recorded_shards(txn: ReadTxn) -> list[int]:
     return [int.from_bytes(key, "big") for key, _ in txn.scan(SHARDS_TABLE)]
 
 
-def scope_of(shard: int, record: ShardRecord) -> bytes:
+def shard_key_prefix(shard: int, record: ShardRecord) -> bytes:
     """Return the scope of the shard's current incarnation, which keeps it apart from leftovers of earlier ones."""
     return _SHARD_KEY_PREFIX_STRUCT.pack(shard, record.incarnation)
 
@@ -342,8 +349,8 @@ def decode_record(shard: int, payload: bytes) -> ShardRecord:
         if state is State.STAGING:
             return record._replace(position=tail)
         if state in (State.FROZEN, State.DELETED):
-            gid, addresses = array(loads_stored(tail), 2)
-            return record._replace(gid=gid, addresses=tuple(array(addresses)))
+            gid, addresses = checked_array(loads_stored(tail), 2)
+            return record._replace(gid=gid, addresses=tuple(checked_array(addresses)))
     except (StructError, ValueError, CodecError) as error:
         raise CorruptRecord(SHARDS_TABLE, key, str(error)) from error
     return record

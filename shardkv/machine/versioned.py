@@ -30,10 +30,10 @@ from hashlib import blake2b
 from struct import Struct
 from typing import Any, NamedTuple
 
-from shardkv.machine.notes import ShardNotes
-from shardkv.machine.reasons import Reason, impossible_txn_reply
-from shardkv.machine.shards import ShardRecord, scope_of
-from shardkv.machine.watches import RecentKeys
+from shardkv.machine.notes import ShardChangedKeys
+from shardkv.machine.reasons import ImpossibleTxnReason, impossible_txn_reply
+from shardkv.machine.shards import ShardRecord, shard_key_prefix
+from shardkv.machine.watches import RecentlyChangedKeys
 from shardkv.store.engine import CorruptRecord, ReadTxn, WriteTxn
 from shardkv.store.records import prefix_stop, u64
 from shardkv.wire.codes import Code
@@ -43,8 +43,8 @@ from shardkv.wire.limits import (
     MAX_PAGE_BYTES,
     MAX_PAGE_ROWS,
     MAX_RESULT_BYTES,
+    MAX_TXN_READ_WRITE_BYTES,
     MAX_VALUE_BYTES,
-    MAX_WORK_BYTES,
 )
 from shardkv.wire.protocol import (
     IF_EXPIRY_EARLIER,
@@ -80,7 +80,7 @@ SHARD_KEY_PREFIX_BYTES = 10
 NEVER_EXPIRES_MS = 1 << 62
 """An expiry time that stands for "never": it is later than any real one."""
 
-BYTES_PER_ROW_OF_WORK = 4096
+BYTES_COSTING_ONE_ROW_REMOVAL = 4096
 """The number of bytes whose removal costs as much as that of one more row. It weights large rows in the work of an
 EXPIRE."""
 
@@ -148,7 +148,7 @@ def version_of(scope: bytes, key: bytes, payload: bytes) -> int:
     return version if version < _HAS_EXPIRY_BIT else version - _HAS_EXPIRY_BIT
 
 
-def is_row(payload: bytes, most: int) -> bool:
+def is_valid_row_payload(payload: bytes, most: int) -> bool:
     """Return whether bytes from another group are a valid row with a value of at most `most` bytes."""
     try:
         version, value, _ = decode_row(b"", b"", payload)
@@ -160,7 +160,7 @@ def is_row(payload: bytes, most: int) -> bool:
 # --- the contents of a shard -----------------------------------------------------------------------------------------
 
 
-class ShardContents:
+class PendingShardCounts:
     """A shard's counts while commands change it, so that its record is written once. `recent` gets the changed keys."""
 
     __slots__ = (
@@ -180,8 +180,8 @@ class ShardContents:
         "time_ms",
     )
 
-    def __init__(self, shard: int, record: ShardRecord, recent: RecentKeys | None = None) -> None:
-        self.scope = scope_of(shard, record)
+    def __init__(self, shard: int, record: ShardRecord, recent: RecentlyChangedKeys | None = None) -> None:
+        self.scope = shard_key_prefix(shard, record)
         self.rows = record.rows
         self.size = record.size
         self.hash = record.hash
@@ -193,9 +193,9 @@ class ShardContents:
         self.next_expiry_ms = NEVER_EXPIRES_MS
         """The earliest time at which one of the rows written here expires."""
         self.expiring = 0
-        """How many rows that expire were added here. See `BYTES_PER_ROW_OF_WORK`. A renewal adds none."""
-        self.recent = recent if recent is not None else RecentKeys(self.scope, record.changes)
-        self.notes: ShardNotes | None = None
+        """How many rows that expire were added here. See `BYTES_COSTING_ONE_ROW_REMOVAL`. A renewal adds none."""
+        self.recent = recent if recent is not None else RecentlyChangedKeys(self.scope, record.changes)
+        self.notes: ShardChangedKeys | None = None
         """The notes, during a live copy. Unlike `recent`, they also get the keys of which only the expiry changes."""
         self._before = record
 
@@ -245,8 +245,8 @@ class ShardContents:
         if new[0] & 0x80:
             name = expiry_key(scope, key, new)
             txn.put(EXPIRY_TABLE, name, b"")
-            before = 1 + len(old) // BYTES_PER_ROW_OF_WORK if old is not None and old[0] & 0x80 else 0
-            self.expiring += max(1 + len(new) // BYTES_PER_ROW_OF_WORK - before, 0)
+            before = 1 + len(old) // BYTES_COSTING_ONE_ROW_REMOVAL if old is not None and old[0] & 0x80 else 0
+            self.expiring += max(1 + len(new) // BYTES_COSTING_ONE_ROW_REMOVAL - before, 0)
             self.next_expiry_ms = min(
                 self.next_expiry_ms, int.from_bytes(name[SHARD_KEY_PREFIX_BYTES : SHARD_KEY_PREFIX_BYTES + 8], "big")
             )
@@ -278,7 +278,7 @@ def expiry_key(scope: bytes, key: bytes, payload: bytes) -> bytes:
 # --- single keys -----------------------------------------------------------------------------------------------------
 
 
-def put(txn: WriteTxn, contents: ShardContents, command: Put, now_ms: int) -> list[Any]:
+def put(txn: WriteTxn, contents: PendingShardCounts, command: Put, now_ms: int) -> list[Any]:
     """Store a value. Returns the reply [OK, new version], [NO_KEY] or [VERSION, current version]."""
     key, value, expected = command
     old = contents.current(txn, key, now_ms)
@@ -291,7 +291,7 @@ def put(txn: WriteTxn, contents: ShardContents, command: Put, now_ms: int) -> li
     return [_OK, version]
 
 
-def delete(txn: WriteTxn, contents: ShardContents, command: Delete, now_ms: int) -> list[Any]:
+def delete(txn: WriteTxn, contents: PendingShardCounts, command: Delete, now_ms: int) -> list[Any]:
     """Delete a key. Returns the reply [OK, deleted version], [NO_KEY] or [VERSION, current version]."""
     key, expected = command
     old = contents.current(txn, key, now_ms)
@@ -310,7 +310,7 @@ def delete(txn: WriteTxn, contents: ShardContents, command: Delete, now_ms: int)
 class _ImpossibleStep(Exception):
     """A step cannot be done. The transaction has no effect, and this is the reply."""
 
-    def __init__(self, reason: Reason, *details: bytes | int) -> None:
+    def __init__(self, reason: ImpossibleTxnReason, *details: bytes | int) -> None:
         super().__init__(reason)
         self.reply = impossible_txn_reply(reason, *details)
 
@@ -330,7 +330,7 @@ class _KeyState:
 class _Transaction:
     """The steps of a transaction, in memory until `commit`."""
 
-    def __init__(self, txn: WriteTxn, contents: ShardContents, now_ms: int) -> None:
+    def __init__(self, txn: WriteTxn, contents: PendingShardCounts, now_ms: int) -> None:
         self._txn = txn
         self._contents = contents
         self._now_ms = now_ms
@@ -351,8 +351,8 @@ class _Transaction:
 
     def _count_work(self, value: bytes) -> None:
         self._work_bytes += len(value)
-        if self._work_bytes > MAX_WORK_BYTES:
-            raise _ImpossibleStep(Reason.WORK, MAX_WORK_BYTES)
+        if self._work_bytes > MAX_TXN_READ_WRITE_BYTES:
+            raise _ImpossibleStep(ImpossibleTxnReason.WORK, MAX_TXN_READ_WRITE_BYTES)
 
     def load(self, parts: Sequence[Check | Step]) -> None:
         """Read the keys of these checks or steps. Expired keys are removed now, so that their removal cannot change the
@@ -375,7 +375,7 @@ class _Transaction:
         self._result_bytes += 32
         result = self._run_step(step, self._key_state(step.key))
         if self._result_bytes > MAX_RESULT_BYTES:
-            raise _ImpossibleStep(Reason.RESULT, MAX_RESULT_BYTES)
+            raise _ImpossibleStep(ImpossibleTxnReason.RESULT, MAX_RESULT_BYTES)
         return result
 
     def _run_step(self, step: Step, cell: _KeyState) -> Any:
@@ -395,7 +395,7 @@ class _Transaction:
                 # Redis' INCRBY is this step, and fails if the sum leaves the signed 64-bit range.
                 number = self._parse_integer(key, cell) + amount
                 if not -(1 << 63) <= number < 1 << 63:
-                    raise _ImpossibleStep(Reason.SUM, key)
+                    raise _ImpossibleStep(ImpossibleTxnReason.SUM, key)
                 self._write(cell, b"%d" % number)
                 return number
             case AppendStep(key, tail):
@@ -466,7 +466,7 @@ class _Transaction:
     def _write_within_limit(self, key: bytes, cell: _KeyState, value: bytes) -> int:
         """Write a value that a step has built, and return its length. Raises `_ImpossibleStep` if it is too long."""
         if len(value) > MAX_VALUE_BYTES:
-            raise _ImpossibleStep(Reason.VALUE, key, len(value))
+            raise _ImpossibleStep(ImpossibleTxnReason.VALUE, key, len(value))
         self._write(cell, value)
         return len(value)
 
@@ -478,10 +478,10 @@ class _Transaction:
         digits = text[1:] if text[:1] == b"-" else text
         # Accept what Redis' INCR does: a signed 64-bit number (at most 19 digits), without leading zeros, and not "-0".
         if not 0 < len(digits) <= 19 or not digits.isdigit() or (digits[:1] == b"0" and text != b"0"):
-            raise _ImpossibleStep(Reason.NO_INTEGER, key)
+            raise _ImpossibleStep(ImpossibleTxnReason.NO_INTEGER, key)
         number = int(text)
         if not -(1 << 63) <= number < 1 << 63:
-            raise _ImpossibleStep(Reason.LONG_INTEGER, key)
+            raise _ImpossibleStep(ImpossibleTxnReason.LONG_INTEGER, key)
         return number
 
     def commit(self, steps: Sequence[Step]) -> None:
@@ -502,7 +502,7 @@ class _Transaction:
                 contents.changed(key)
 
 
-def _put_all(txn: WriteTxn, contents: ShardContents, steps: Sequence[Step]) -> list[int] | None:
+def _put_all(txn: WriteTxn, contents: PendingShardCounts, steps: Sequence[Step]) -> list[int] | None:
     """Do steps that only store values, as those of `put_many` do, in a third of the time of `_Transaction`.
 
     Returns the new versions. Returns None, and changes nothing, if there is another kind of step, a key comes twice or
@@ -521,7 +521,7 @@ def _put_all(txn: WriteTxn, contents: ShardContents, steps: Sequence[Step]) -> l
         if ttl_ms is not None or (old is not None and (len(old) < VERSION_BYTES or old[0] & 0x80)):
             return None
         work_bytes += len(value) if old is None else len(value) + len(old)
-        if work_bytes > MAX_WORK_BYTES:
+        if work_bytes > MAX_TXN_READ_WRITE_BYTES:
             return None  # this count includes the versions, so `_Transaction` decides with the exact one
         rows[key] = name, old, value
     if len(rows) < len(steps):  # a key comes twice
@@ -543,7 +543,7 @@ def _put_all(txn: WriteTxn, contents: ShardContents, steps: Sequence[Step]) -> l
     return versions
 
 
-def transact(txn: WriteTxn, contents: ShardContents, command: Transact, now_ms: int) -> list[Any]:
+def transact(txn: WriteTxn, contents: PendingShardCounts, command: Transact, now_ms: int) -> list[Any]:
     """Do a transaction. Returns the reply [OK, [all checks hold, result of each step ...]]. If a step is impossible, the
     reply is an error with a reason (`shardkv.machine.reasons`), and nothing has changed."""
     if not command.checks and (versions := _put_all(txn, contents, command.steps)):

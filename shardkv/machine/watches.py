@@ -4,11 +4,11 @@ Each change in a shard has a number, `ShardRecord.changes`. A client that watche
 everything, its *position*. The peer answers with the newest state of each key that changed later. If there is none, the
 request waits.
 
-`RecentKeys` remembers which keys changed last. It is not a part of the state: each peer collects it while it applies the
-log, so the next leader usually has it, too. A client whose position is older must read the keys again.
+`RecentlyChangedKeys` remembers which keys changed last. It is not a part of the state: each peer collects it while it
+applies the log, so the next leader usually has it, too. A client whose position is older must read the keys again.
 
-`Watchers` are the requests that wait. They cost nothing until one of their keys changes. Changes of other keys move their
-position, so a request that waits never falls behind.
+`Watchers` are the requests that wait. They cost nothing until one of their keys changes. Changes of other keys move
+their position, so a request that waits never falls behind.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ MAX_RECENT_CHANGES = 2048
 """How many changes of a shard a peer remembers."""
 
 
-class RecentKeys:
+class RecentlyChangedKeys:
     """The numbers and keys of the last changes in one incarnation of a shard. One thread may add while another one
     reads."""
 
@@ -167,9 +167,8 @@ class Watchers:
     def changed(self, shard: int, keys: Sequence[bytes], last: int) -> None:
         """Wake the requests that watch these keys, which changed in this order. `last` is the number of the last change."""
         notified_up_to = self._notified_up_to
-        if shard in notified_up_to and notified_up_to[shard] < last - len(
-            keys
-        ):  # a snapshot has brought the changes in between
+        # A snapshot has brought the changes in between.
+        if shard in notified_up_to and notified_up_to[shard] < last - len(keys):
             self.wake_all(shard)
         for number, key in enumerate(keys, last - len(keys) + 1):
             if shard not in notified_up_to:

@@ -18,16 +18,16 @@ from typing import Any
 
 import trio
 
-from shardkv.peer.members import GroupMembers, members_at
+from shardkv.peer.members import GroupMembers, ask_peers_for_members
 from shardkv.peer.settings import PeerSettings
 from shardkv.raftlog import features
-from shardkv.raftlog.codec import CodecError, array, dumps, loads_stored
+from shardkv.raftlog.codec import CodecError, checked_array, dumps, loads_stored
 from shardkv.raftlog.member_rules import is_from_another_group
 from shardkv.raftlog.net.address import address_text, parse_address
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.raftlog.net.tcp_transport import TcpTransport
 from shardkv.raftlog.state import CoreState
-from shardkv.store.directory import inheriting_owner
+from shardkv.store.directory import chown_new_paths_like_parent
 from shardkv.wire.methods import checked_address
 
 ADDRESS_BOOK_FILE = "addresses"
@@ -62,21 +62,21 @@ class AddressBook:
 
     def _load(self, stored: Any) -> None:
         settings = self._settings
-        cluster, rows, given, controllers = array(stored, 4)
+        cluster, rows, given, controllers = checked_array(stored, 4)
         if cluster != settings.cluster:
             return
-        for peer, was, address in (array(row, 3) for row in array(rows)):
+        for peer, was, address in (checked_array(row, 3) for row in checked_array(rows)):
             if type(peer) is int and peer != settings.peer and was == settings.address_of(peer):
                 self.peers[peer] = checked_address(address)
         if given == list(settings.controllers):
-            self.controllers = tuple(map(checked_address, array(controllers)))
+            self.controllers = tuple(map(checked_address, checked_array(controllers)))
 
     def _save(self) -> None:
         settings = self._settings
         rows = [[peer, settings.address_of(peer), address] for peer, address in sorted(self.peers.items())]
         with suppress(OSError):
             beside = self._file.with_suffix(".new")
-            with inheriting_owner(beside):
+            with chown_new_paths_like_parent(beside):
                 beside.write_bytes(dumps([settings.cluster, rows, list(settings.controllers), list(self.controllers)]))
             beside.replace(self._file)
 
@@ -178,7 +178,7 @@ class MemberWatch:
 
     async def _ask_for_members(self, peers: Sequence[int]) -> list[GroupMembers]:
         addresses = [self._book.peers[peer] for peer in peers if peer in self._book.peers]
-        answers = await members_at(self._rpc, self._settings.gid, addresses)
+        answers = await ask_peers_for_members(self._rpc, self._settings.gid, addresses)
         return list(answers.values())
 
     def _candidate_addresses(self, peer: int, answers: Sequence[GroupMembers]) -> list[str]:
@@ -203,7 +203,7 @@ class MemberWatch:
         # Without a new address there is nothing to try. And a member that lags may have named a peer that is removed.
         if set(addresses) <= set(present) or self._state.committed_membership.has_removed(peer):
             return
-        answers = await members_at(self._rpc, self._settings.gid, [*present, *addresses])
+        answers = await ask_peers_for_members(self._rpc, self._settings.gid, [*present, *addresses])
         for address in (*present, *addresses):
             if address in answers and answers[address].peer == peer:
                 self._use_address(peer, address)

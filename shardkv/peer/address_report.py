@@ -15,11 +15,11 @@ import trio
 from shardkv.client.controller_caller import ControllerCaller
 from shardkv.client.router import REPORT_ADDRESSES_METHOD, REPORT_MEMBERS_METHOD
 from shardkv.errors import Refused, Unavailable
-from shardkv.peer.calls import Call, refuse_unknown
+from shardkv.peer.calls import Call, refuse_unknown_method
 from shardkv.peer.members import PEER_REPLY_TIMEOUT_S
 from shardkv.peer.replica import Replica
 from shardkv.peer.shard_check import check_shard_count
-from shardkv.peer.standing import StoredHistory, read_own_past
+from shardkv.peer.standing import StoredEpochAndShardUse, read_stored_epoch_and_shard_use
 from shardkv.places import peer_name
 from shardkv.raftlog import features
 from shardkv.raftlog.codec import CodecError
@@ -38,7 +38,7 @@ CONTROLLER_ADDRESS_POLL_S = 2.0
 """How often a peer asks where the controllers are, unless their leader confirms the addresses that it knows."""
 
 
-class AddressReport:
+class AddressReporter:
     """The `Service` of a peer of a shard group."""
 
     def __init__(self, replica: Replica) -> None:
@@ -46,15 +46,15 @@ class AddressReport:
 
     def on_request(self, call: Call) -> None:
         """Refuse the call, since this service has no methods."""
-        refuse_unknown(call)
+        refuse_unknown_method(call)
 
     def broken(self) -> str:
         """Return "", since a bug in this service ends the peer. See `Service`."""
         return ""
 
-    def past(self, view: ReadTxn) -> StoredHistory:
+    def past(self, view: ReadTxn) -> StoredEpochAndShardUse:
         """Return this peer's stored history for `shardkv inspect`. See `Service`."""
-        return read_own_past(view)
+        return read_stored_epoch_and_shard_use(view)
 
     async def run(self) -> None:
         """Run until the peer ends."""

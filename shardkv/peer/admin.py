@@ -14,7 +14,7 @@ from shardkv.peer.calls import Call
 from shardkv.peer.disk_views import DiskViews
 from shardkv.peer.replica import Replica
 from shardkv.peer.status import BriefStatus, HostStatus, Levels, PeerInfo, PeerStatus, PortStatus
-from shardkv.raftlog.levels import Level, NotRaised
+from shardkv.raftlog.levels import FeatureLevelControl, NotRaised
 from shardkv.raftlog.member_changes import add_member, remove_member
 from shardkv.raftlog.member_rules import CHANGE_IN_PROGRESS_REFUSAL, admitted_incarnation
 from shardkv.raftlog.membership import admit_replacement
@@ -46,12 +46,14 @@ def set_failpoints(specs: list[str], *, allowed: bool) -> list[Any]:
     return [int(Code.OK), [[p.name, p.what, p.spec, p.reached] for p in FAILPOINTS.values()]]
 
 
-def levels_of(level: Level) -> Levels:
+def level_info_fields(level: FeatureLevelControl) -> Levels:
     """Return the keys of PEER_INFO that an upgrade needs."""
     return {"version": VERSION, "level": level.committed(), "level_max": HIGHEST_LEVEL}
 
 
-async def answer_upgrade(level: Level, node: Node, address_of: Callable[[int], str | None], call: Call) -> None:
+async def answer_upgrade(
+    level: FeatureLevelControl, node: Node, address_of: Callable[[int], str | None], call: Call
+) -> None:
     """Answer PEER_UPGRADE. A peer that does not lead names the leader, because the caller may lack its address."""
     led = node.is_leader()  # then it may propose the level, and NOT_LEADER would say that nothing has happened
     try:
@@ -76,7 +78,7 @@ async def answer_replace(node: Node, call: Call) -> None:
         call.reply([int(Code.OK), list(outcome)])
 
 
-async def answer_change(node: Node, address_of: Callable[[int], str | None], call: Call) -> None:
+async def answer_add_or_remove_member(node: Node, address_of: Callable[[int], str | None], call: Call) -> None:
     """Answer PEER_ADD or PEER_REMOVE."""
     if not node.is_leader():
         leader = node.leader()
@@ -151,7 +153,7 @@ class Admin:
             "incarnation": settings.incarnation,
             "controllers": list(self._replica.controllers()),
             "boot": self._replica.boot,
-            **levels_of(self._replica.level),
+            **level_info_fields(self._replica.level),
         }
 
     def brief_status(self) -> BriefStatus:

@@ -1,9 +1,9 @@
-"""How a request becomes a call: `Gate` checks the sender's role, and `Checker` the arguments, each against the method's
-`MethodSpec` (its *row* in `shardkv.wire.methods`). Handlers get a `Call`, never the request.
+"""How a request becomes a call: `PermissionFilter` checks the sender's role, and `ArgumentChecker` the arguments, each
+against the method's `MethodSpec` (its *row* in `shardkv.wire.methods`). Handlers get a `Call`, never the request.
 
-**The rule**: all work for a call is done through it: at once by the `Checker`, in a callback by `Call.run`, in a task
-by `Call.start`. So an error fails this call and nothing else (`shardkv.failures`). Reads and writes inline `Call.run`,
-to save time.
+**The rule**: all work for a call is done through it: at once by the `ArgumentChecker`, in a callback by `Call.run`, in
+a task by `Call.start`. So an error fails this call and nothing else (`shardkv.failures`). Reads and writes inline
+`Call.run`, to save time.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from shardkv.raftlog.machine import Caller, ReplicatedStateMachine
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.net.base import Request, RequestSink
 from shardkv.store.engine import ReadTxn
-from shardkv.wire.codes import Code, bad_request, error, unknown_method
+from shardkv.wire.codes import Code, bad_request, error, unknown_method_reply
 from shardkv.wire.methods import Methods, MethodSpec
 
 
-class Gate:
+class PermissionFilter:
     """A filter that passes on the requests that the sender's token allows, and refuses the others. A method that is not
     in `methods` needs the role ADMIN."""
 
@@ -123,12 +123,12 @@ class Call:
             self.reply(body)
 
 
-def refuse_unknown(request: Request | Call) -> None:
+def refuse_unknown_method(request: Request | Call) -> None:
     """Refuse a method that this peer does not have."""
-    request.reply(unknown_method(request.method))
+    request.reply(unknown_method_reply(request.method))
 
 
-class Checker:
+class ArgumentChecker:
     """A filter that gives `serve` the calls whose arguments are right, and refuses the others. For `log` see
     `shardkv.failures.log_or_reraise`."""
 
@@ -142,7 +142,7 @@ class Checker:
         for request in requests:
             row = self.methods.get(request.method)
             if row is None:
-                refuse_unknown(request)
+                refuse_unknown_method(request)
                 continue
             try:
                 args = row.arguments(request.args)

@@ -35,7 +35,7 @@ CHANGE_DESCRIBER_BY_METHOD: Mapping[int, Callable[[list[Any]], str]] = {
     Method.PEER_REMOVE: lambda args: f"remove peer {args[0]}",
     Method.PEER_REPLACE: lambda args: f"replace the disk of peer {args[0]}",
     Method.PEER_TRANSFER: lambda args: f"hand over to peer {args[0]}",
-    # These are the numbers of `shardkv.ctrler.methods.Control`, which this layer may not import.
+    # These are the numbers of `shardkv.ctrler.methods.ControllerMethod`, which this layer may not import.
     33: lambda args: f"begin with {_format_groups([gid for gid, _ in args[1]])}",
     34: lambda args: f"let {_format_groups([gid for gid, _ in args[1]])} join",
     35: lambda args: f"let {_format_groups(args[1])} leave",

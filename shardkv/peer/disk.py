@@ -5,7 +5,7 @@
     past/             the recent past, only for `shardkv inspect` (`shardkv.peer.past`)
     rescued-TIME/     a copy of log/ and state/, made because they were deleted while the peer ran (`shardkv.peer.rescue`)
     KIND.leftover-N/  what lay in the place of such a copy (`shardkv.peer.leftovers`)
-    cut-entries.N     readable entries that a repair has cut from the log (`shardkv.peer.cut_entries`)
+    cut-entries.N     readable entries that a repair has cut from the log (`shardkv.peer.entries_cut_by_repair`)
     state.damaged/    the last damaged state/, kept for people who want to examine it
 
 **The rule**: if log/ cannot be repaired, the peer does not start (see `shardkv.raftlog.recovery`). It may have voted
@@ -33,26 +33,26 @@ import trio
 
 from shardkv.peer.cut_entries import save_cut_entries
 from shardkv.peer.first_format import refuse_old_peer
-from shardkv.places import FORKED_FILE
+from shardkv.places import LOG_FORKED_FILE
 from shardkv.raftlog.integrity import fork_error
 from shardkv.raftlog.log import LogView
 from shardkv.raftlog.machine import StateMachine
-from shardkv.raftlog.recovery import ConfigAfterReplay, recover
+from shardkv.raftlog.recovery import ConfigNumsAfterReplayReader, recover
 from shardkv.raftlog.storage import (
     LOG_TABLES,
     CorruptLog,
     HardStateLost,
     StateLost,
-    fill_state,
+    init_empty_state,
     read_base,
     read_entries,
     state_tables,
 )
 from shardkv.raftlog.types import ZERO_LOG_ID, InitialState
 from shardkv.store.data_file import read_file_sizes
-from shardkv.store.directory import inheriting_owner, sync_directory, sync_file
+from shardkv.store.directory import chown_new_paths_like_parent, sync_directory, sync_file
 from shardkv.store.engine import CannotOpen, CorruptRecord, DamagedFile, Engine, StoreError, Writer
-from shardkv.store.lmdb_engine import LmdbEngine, open_engines
+from shardkv.store.lmdb_engine import LmdbEngine, writable_engines_open_in
 from shardkv.store.map_size import map_size
 from shardkv.store.space import MIN_SHRINK_GAIN_BYTES, SpaceMonitor, disk_free, format_shortage, shrinking_helps
 from shardkv.store.stamp import Stamp
@@ -101,7 +101,7 @@ def open_disk(
     time_ms: int,
     damage: str = "",
     map_bytes: int | None = None,
-    config_after: ConfigAfterReplay | None = None,
+    config_after: ConfigNumsAfterReplayReader | None = None,
     alone: bool = False,
     way_out: str = "",
 ) -> PeerDisk:
@@ -116,9 +116,9 @@ def open_disk(
     """
     path, of_state = directory / "state", replace(stamp, kind="state")
     with ExitStack() as undo:
-        undo.callback(_close_unless_gone, directory, open_engines(directory))
+        undo.callback(_close_unless_files_deleted, directory, writable_engines_open_in(directory))
         try:
-            log = open_shrunk(directory / "log", LOG_TABLES, stamp, map_bytes=map_bytes)
+            log = open_shrinking_if_needed(directory / "log", LOG_TABLES, stamp, map_bytes=map_bytes)
             state, initial = open_or_renew_state(
                 log,
                 directory,
@@ -137,32 +137,32 @@ def open_disk(
     return PeerDisk(log, state, initial)
 
 
-def _close_unless_gone(directory: Path, open_before: Sequence[LmdbEngine]) -> None:
+def _close_unless_files_deleted(directory: Path, open_before: Sequence[LmdbEngine]) -> None:
     """Close what a failed start has opened, unless that may be the last copy of its data."""
-    engines = [engine for engine in open_engines(directory) if engine not in open_before]
+    engines = [engine for engine in writable_engines_open_in(directory) if engine not in open_before]
     if not any(engine.files.has_lost_data() for engine in engines):
         for engine in engines:
             engine.close()
 
 
-def store_fork(directory: Path, seen: str) -> None:
+def record_log_fork(directory: Path, seen: str) -> None:
     """Durably record that the peer has seen a fork of its log, so writes may be lost (`CoreState.forked`). `seen`
     describes the fork. Raises `OSError`."""
-    with inheriting_owner(directory / FORKED_FILE):
-        (directory / FORKED_FILE).write_text(f"{seen}\n")
-    sync_file(directory / FORKED_FILE)
+    with chown_new_paths_like_parent(directory / LOG_FORKED_FILE):
+        (directory / LOG_FORKED_FILE).write_text(f"{seen}\n")
+    sync_file(directory / LOG_FORKED_FILE)
     sync_directory(directory)
 
 
-def stored_fork(directory: Path) -> str:
-    """Return a description of the fork that `store_fork` has recorded; "" if there is none, or the loss was accepted.
+def read_recorded_log_fork(directory: Path) -> str:
+    """Return a description of the fork that `record_log_fork` has recorded; "" if there is none, or the loss was accepted.
     Raises `CannotOpen`."""
     try:
-        seen = " ".join((directory / FORKED_FILE).read_text(errors="replace").split())[:200]
+        seen = " ".join((directory / LOG_FORKED_FILE).read_text(errors="replace").split())[:200]
     except FileNotFoundError:
         return ""
     except OSError as error:
-        raise CannotOpen(f"{directory / FORKED_FILE}: {error.strerror}") from None
+        raise CannotOpen(f"{directory / LOG_FORKED_FILE}: {error.strerror}") from None
     return f"before this start, {seen or 'it saw a fork'}"
 
 
@@ -180,7 +180,7 @@ def open_or_renew_state(
             return opened("")
         except _UNUSABLE_STATE_ERRORS as error:
             damage = str(error)
-    if directory is not None and (forked := stored_fork(directory)):
+    if directory is not None and (forked := read_recorded_log_fork(directory)):
         raise fork_error(forked, damage)
     _check_state_rebuildable(log, damage)
     renew()
@@ -190,7 +190,7 @@ def open_or_renew_state(
 
 def _renew_state(path: Path, stamp: Stamp, machine: StateMachine, map_bytes: int | None) -> None:
     _set_aside(path)
-    LmdbEngine.create(path, state_tables(machine.tables), stamp, fill_state, map_size_bytes=map_bytes)
+    LmdbEngine.create(path, state_tables(machine.tables), stamp, init_empty_state, map_size_bytes=map_bytes)
 
 
 def _open_and_recover(
@@ -200,13 +200,13 @@ def _open_and_recover(
     machine: StateMachine,
     time_ms: int,
     map_bytes: int | None,
-    config_after: ConfigAfterReplay | None,
+    config_after: ConfigNumsAfterReplayReader | None,
     alone: bool,
     renewed: str,
 ) -> tuple[LmdbEngine, InitialState]:
     if not path.is_dir():
         raise DamagedFile(f"{path} is missing")
-    state = open_shrunk(path, state_tables(machine.tables), stamp, map_bytes=map_bytes)
+    state = open_shrinking_if_needed(path, state_tables(machine.tables), stamp, map_bytes=map_bytes)
     save_cut = partial(save_cut_entries, path.parent, stamp.gid, stamp.peer)
     try:
         return state, recover(log, state, time_ms, renewed, config_after, alone, save_cut)
@@ -215,7 +215,7 @@ def _open_and_recover(
         raise
 
 
-def open_shrunk(
+def open_shrinking_if_needed(
     path: Path,
     tables: Sequence[str],
     stamp: Stamp,

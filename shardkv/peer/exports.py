@@ -21,7 +21,7 @@ from typing import Any
 
 import trio
 
-from shardkv.store.directory import inheriting_owner, sync_directory
+from shardkv.store.directory import chown_new_paths_like_parent, sync_directory
 
 EXPORTS_DIR_NAME = "exports"
 """The folder of the exports, inside the peer's directory."""
@@ -41,7 +41,7 @@ def kept_exports(directory: Path) -> dict[int, Path]:
     return dict(sorted(found.items()))
 
 
-class ExportKeeper:
+class PreCompactionExporter:
     """The task that writes the exports of one peer and deletes old ones."""
 
     def __init__(self, directory: Path, command: Sequence[str], keep: int, trouble: Callable[[str], Any]) -> None:
@@ -70,7 +70,7 @@ class ExportKeeper:
 
     async def _export_and_prune(self, applied: int) -> None:
         folder = self._directory / EXPORTS_DIR_NAME
-        with inheriting_owner(folder):
+        with chown_new_paths_like_parent(folder):
             folder.mkdir(0o700, exist_ok=True)
         for leftover in (*folder.glob("*.new"), *folder.glob(UNFINISHED_EXPORT_FILE)):
             leftover.unlink()

@@ -25,7 +25,7 @@ _OLD_KVSRV_TABLES = ("shards", "rows", "sessions", "session_order")
 _OLD_GROUP_TABLES = (*_OLD_KVSRV_TABLES, "garbage", "group")
 
 
-def state_tables_of(gid: int, *, with_log: bool) -> tuple[str, ...]:
+def first_release_state_tables(gid: int, *, with_log: bool) -> tuple[str, ...]:
     """Return the tables that state/ had in the first release, for a peer of group `gid`. Without a log, the peer is a
     kvsrv."""
     if not with_log:
@@ -40,7 +40,9 @@ def is_old_peer(directory: Path) -> bool:
     """Return whether this is a peer's directory of the first release. LMDB does not open it, so it may be damaged."""
     from shardkv.store.data_file import table_names  # which loads LMDB; the settings do without
 
-    kinds = [set(state_tables_of(gid, with_log=with_log)) for gid, with_log in ((0, False), (0, True), (1, True))]
+    kinds = [
+        set(first_release_state_tables(gid, with_log=with_log)) for gid, with_log in ((0, False), (0, True), (1, True))
+    ]
     return any(names in kinds for names in table_names(directory / "state"))
 
 

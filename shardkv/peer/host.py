@@ -12,30 +12,30 @@ from typing import Protocol
 
 import trio
 
-from shardkv.errors import leaves
+from shardkv.errors import flatten_exception_group
 from shardkv.failures import log_or_reraise
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.shards import ShardRecord
-from shardkv.peer.address_report import AddressReport
+from shardkv.peer.address_report import AddressReporter
 from shardkv.peer.admin import Admin
-from shardkv.peer.calls import Call, Checker, Gate, refuse_unknown
+from shardkv.peer.calls import ArgumentChecker, Call, PermissionFilter, refuse_unknown_method
 from shardkv.peer.change_authors import ChangeAuthorRecorder
 from shardkv.peer.disk import watch_disk
 from shardkv.peer.disk_views import DiskViews
 from shardkv.peer.hardware import Hardware
 from shardkv.peer.metrics import MetricsServer
 from shardkv.peer.open_files import MAX_REDIS_CONNECTIONS, raise_open_file_limit
-from shardkv.peer.ports import access_of, authors_of, listen, reword_token_refusal
-from shardkv.peer.raft_replica import RaftReplica, run_replicas
+from shardkv.peer.ports import builtin_token_roles, listen, log_authors_by_token_id, reword_token_refusal
+from shardkv.peer.raft_replica import RaftReplica, run_replica_with_restarts
 from shardkv.peer.replica import Event, Replica, wall_ms
-from shardkv.peer.rescue import rescue
+from shardkv.peer.rescue import copy_deleted_databases_and_fail
 from shardkv.peer.server import GroupServer
 from shardkv.peer.settings import PeerSettings
 from shardkv.peer.shard_views import ShardViews
-from shardkv.peer.standing import Standing, StoredHistory, refuse_if_retired
+from shardkv.peer.standing import ControllerCheckIn, StoredEpochAndShardUse, refuse_if_retired
 from shardkv.peer.status import HostStatus
 from shardkv.peer.tokens import TokenWatch
-from shardkv.raftlog.net.access import Access
+from shardkv.raftlog.net.access import AcceptedTokens
 from shardkv.raftlog.net.address import Address, address_text
 from shardkv.raftlog.net.server_limits import ServerLimits
 from shardkv.raftlog.net.tcp_server import TcpServer
@@ -52,7 +52,7 @@ class Service(Protocol):
         """Handle a call to one of the controllers' methods."""
         ...
 
-    def past(self, view: ReadTxn) -> StoredHistory:
+    def past(self, view: ReadTxn) -> StoredEpochAndShardUse:
         """Return what the peer's state says about epochs and shards."""
         ...
 
@@ -75,7 +75,8 @@ async def host(
     """Run a replica until `stop` is set, then hand over leadership, write everything to the disk, and close it.
 
     `methods` has the specs of all methods, including the service's. Returns early if the replica sets its `damage` or
-    `shrink`. Raises `CannotListen` if a port cannot be opened, and `StoreError` after a `rescue` of deleted files.
+    `shrink`. Raises `CannotListen` if a port cannot be opened, and `StoreError` after a
+    `copy_deleted_databases_and_fail` of deleted files.
     """
     try:  # every read of the state machine's tables belongs in here, so that damage leads to a new state/
         replica.report_recovered()
@@ -83,11 +84,11 @@ async def host(
             async with replica.rpc, trio.open_nursery() as tasks:
                 await _Host(replica, stop, tasks, make_service, methods).run()
     except* CorruptRecord as found:
-        if not replica.start_over(str(leaves(found)[0])):
+        if not replica.start_over(str(flatten_exception_group(found)[0])):
             raise
     gone = replica.gone or replica.databases.gone()  # it may have been stopped just after the deletion
     if replica.gone or (gone and replica.settings.directory.exists()):
-        await rescue(replica, gone)
+        await copy_deleted_databases_and_fail(replica, gone)
     for writer, _ in replica.writers:
         writer.close()
     replica.close()
@@ -112,7 +113,7 @@ class _Host:
         self._replica = replica
         self._stop = stop
         self._tasks = tasks
-        self._access = access_of(settings)
+        self._access = builtin_token_roles(settings)
         redis = 0 if settings.redis is None else MAX_REDIS_CONNECTIONS
         self._limits, self._redis_max, few_files = raise_open_file_limit(ServerLimits(**settings.limits), redis)
         if few_files:
@@ -130,12 +131,12 @@ class _Host:
             replica.machine,
             replica.address_of,
             self._on_non_group_call,
-            authors_of(settings),
+            log_authors_by_token_id(settings),
             methods=methods,
             log=replica.failed,
         )
         about_peer = {method: row for method, row in METHODS.items() if row.way is Dispatch.PEER}
-        without_group = Checker(self._on_non_group_call, about_peer, replica.failed)
+        without_group = ArgumentChecker(self._on_non_group_call, about_peer, replica.failed)
         self._shards = None
         if isinstance(replica, RaftReplica) and settings.gid:
             self._shards = ShardViews(replica.node, self._server)
@@ -144,11 +145,11 @@ class _Host:
             settings.cluster,
             settings.gid,
             settings.peer,
-            replica.at_once(Gate(self._server.on_requests, methods)),
+            replica.at_once(PermissionFilter(self._server.on_requests, methods)),
             replica.envelopes,
             replica.refusal,
             replica.trouble,
-            about_peer=replica.at_once(Gate(without_group.on_requests, METHODS)),
+            about_peer=replica.at_once(PermissionFilter(without_group.on_requests, METHODS)),
             access=self._access,
             certificate=settings.certificate,
             encrypt=settings.encrypt,
@@ -165,8 +166,12 @@ class _Host:
             replica.machine.shard_count(txn)  # raises if the disk has another number
         if replica.controllers() and (self._access is not None or settings.gid):
             me = {settings.name: address_text(settings.peers[settings.peer])}
-            standing = Standing(replica.to_controllers, settings.gid, me, self._read_own_past, settings.directory)
-            self._tokens = TokenWatch(self._access or Access({}), standing, settings.directory, self._port.check_tokens)
+            standing = ControllerCheckIn(
+                replica.to_controllers, settings.gid, me, self._read_own_past, settings.directory
+            )
+            self._tokens = TokenWatch(
+                self._access or AcceptedTokens({}), standing, settings.directory, self._port.check_tokens
+            )
             replica.store_tokens = self._tokens.store_again
             if settings.gid:  # a group that was given up must not open its port
                 await tasks.start(self._tokens.run, replica.call_trouble)
@@ -188,9 +193,9 @@ class _Host:
         tasks.start_soon(self._stop_when, replica.removed)
         await replica.run(tasks)
 
-    def _read_own_past(self) -> StoredHistory:
+    def _read_own_past(self) -> StoredEpochAndShardUse:
         with self._replica.reading() as txn:
-            return StoredHistory() if self._service is None else self._service.past(txn)
+            return StoredEpochAndShardUse() if self._service is None else self._service.past(txn)
 
     def _service_failure(self) -> str:
         return "" if self._service is None else self._service.broken()
@@ -212,7 +217,9 @@ class _Host:
         if not isinstance(replica, RaftReplica):
             return None
         return ChangeAuthorRecorder(
-            replica.node, authors_of(replica.settings), lambda: self._tokens._grants if self._tokens else ()
+            replica.node,
+            log_authors_by_token_id(replica.settings),
+            lambda: self._tokens._grants if self._tokens else (),
         )
 
     def _on_non_group_call(self, call: Call) -> None:
@@ -224,7 +231,7 @@ class _Host:
         elif way in (Dispatch.CONTROL, Dispatch.CHANGE) and self._service is not None:
             self._service.on_request(call)
         elif not self._admin.on_request(call):
-            refuse_unknown(call)
+            refuse_unknown_method(call)
 
     def _shard_records(self, shards: slice) -> list[ShardRecord]:
         with self._replica.reading() as txn:
@@ -281,7 +288,7 @@ class _Host:
         # Wait for a second look: an `rm` or a `tar` may be on its way to the data files, and only open ones can be rescued.
         is_due = has_lost_locks and self._had_lost_locks and not replica.shrink.is_set()
         self._had_lost_locks = has_lost_locks
-        if is_due and not replica.forked():  # after a fork, `run_replicas` would end the peer
+        if is_due and not replica.forked():  # after a fork, `run_replica_with_restarts` would end the peer
             replica.trouble("a lock file was deleted or replaced: it opens its databases again")
             replica.store_lists()
             replica.shrink.set()
@@ -303,7 +310,7 @@ async def run_peer(
 ) -> None:
     """Run a peer of a shard group until `stop` is set."""
     refuse_if_retired(settings.gid, settings.directory)
-    await run_replicas(
+    await run_replica_with_restarts(
         lambda **after: RaftReplica(settings, GroupMachine(settings.shards), on_event, hardware=hardware, **after),
-        lambda replica: host(replica, stop, lambda replica, server: AddressReport(replica)),
+        lambda replica: host(replica, stop, lambda replica, server: AddressReporter(replica)),
     )

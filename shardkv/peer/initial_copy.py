@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 from shardkv.machine.shards import ABSENT_SHARD_RECORD, SHARDS_TABLE, ShardRecord, State, decode_record
 from shardkv.machine.versioned import ROWS_TABLE
-from shardkv.raftlog.storage import read_time
+from shardkv.raftlog.storage import read_last_applied_time
 from shardkv.raftlog.types import Entry
 from shardkv.store.engine import ReadTxn
 from shardkv.store.overlay import Layers
@@ -22,7 +22,7 @@ not part of it."""
 _OWNED_SHARD_STATES = (State.SERVING, State.FROZEN)
 
 
-class InitialCopy:
+class InitialCopyDetector:
     """A detector of the initial copy. The copy begins when a new group has staged more than `large_bytes`. It ends at a
     pause, or at the first flush in which no shard arrives."""
 
@@ -58,8 +58,8 @@ class InitialCopy:
 
 
 def _follows_a_pause(txn: ReadTxn, entries: Sequence[Entry]) -> bool:
-    # `read_time` is the group's time at the previous flush. A flush without entries shows no pause.
-    return max((entry.time_ms for entry in entries), default=0) > read_time(txn) + COPY_ENDS_AFTER_IDLE_MS
+    # `read_last_applied_time` is the group's time at the previous flush. A flush without entries shows no pause.
+    return max((entry.time_ms for entry in entries), default=0) > read_last_applied_time(txn) + COPY_ENDS_AFTER_IDLE_MS
 
 
 def _installs_a_shard(txn: ReadTxn, changed: dict[bytes, ShardRecord]) -> bool:

@@ -32,7 +32,7 @@ from shardkv.raftlog.group_clock import (
     StoredTime,
     StoreThreshold,
 )
-from shardkv.raftlog.levels import check_offered
+from shardkv.raftlog.levels import check_level_supported
 from shardkv.raftlog.machine import (
     Alarm,
     Applied,
@@ -46,7 +46,7 @@ from shardkv.raftlog.machine import (
     plain,
 )
 from shardkv.raftlog.sessions import Sessions
-from shardkv.raftlog.storage import mark_level, read_clock, write_clock
+from shardkv.raftlog.storage import raise_format_version_to_level, read_group_and_wall_time, write_group_and_wall_time
 from shardkv.raftlog.types import HIGHEST_LEVEL, LogId, PeerId, Shortage
 from shardkv.store.engine import ReadTxn, Writer, WriteTxn
 from shardkv.store.failpoints import durable_step
@@ -69,14 +69,14 @@ CLOCK_POLL_INTERVAL_S = 1.0
 QueuedOperation = tuple[Operation, Callable[[OperationOutcome], Any]]
 
 
-def time_at_start(machine: VersionedMachine, txn: ReadTxn, wall_ms: int) -> int:
+def group_time_if_started_at(machine: VersionedMachine, txn: ReadTxn, wall_ms: int) -> int:
     """Return the group time, in ms, at which a server would begin if it started on this database at the wall time
     `wall_ms`."""
-    stored = read_clock(txn)
-    return max(_latest_ms(machine, txn), wall_ms if stored is None else stored.at(wall_ms))
+    stored = read_group_and_wall_time(txn)
+    return max(_latest_shard_time_ms(machine, txn), wall_ms if stored is None else stored.at(wall_ms))
 
 
-def _latest_ms(machine: VersionedMachine, txn: ReadTxn) -> int:
+def _latest_shard_time_ms(machine: VersionedMachine, txn: ReadTxn) -> int:
     return max(machine.record(txn, shard).time_ms for shard in range(machine.shard_count(txn)))
 
 
@@ -101,8 +101,8 @@ class KvServer:
         self.machine = machine
         self._now = clock or clock_with_suspends()
         with writer.engine.read() as txn:
-            self._clock = GroupClock(self._now, wall_ms, read_clock(txn))
-            self._clock.begin(_latest_ms(machine, txn), ())
+            self._clock = GroupClock(self._now, wall_ms, read_group_and_wall_time(txn))
+            self._clock.begin(_latest_shard_time_ms(machine, txn), ())
             self._alarm = machine.alarm(txn)
             """The machine's next timer, such as the next expiry of a key; None if there is none."""
         self._alarm_set = trio.Event()
@@ -138,22 +138,24 @@ class KvServer:
         """Store the clock in a commit of its own, if a key is waiting to expire and the stored time is off by more than
         the threshold `threshold`."""
         if self._alarm is not None and (stored := self._time_to_store(threshold)) is not None:
-            self.writer.submit(partial(write_clock, stored=stored), lambda _: None, CLIENT_WRITE_FAILPOINTS)
+            self.writer.submit(
+                partial(write_group_and_wall_time, stored=stored), lambda _: None, CLIENT_WRITE_FAILPOINTS
+            )
 
     def committed(self) -> int:
-        """See `shardkv.raftlog.levels.Level`."""
+        """See `shardkv.raftlog.levels.FeatureLevelControl`."""
         return self._level
 
     async def raise_to(self, level: int) -> None:
-        """See `shardkv.raftlog.levels.Level`."""
-        check_offered(level)
+        """See `shardkv.raftlog.levels.FeatureLevelControl`."""
+        check_level_supported(level)
         stored = trio.Event()
 
         def done(_: None) -> None:
             self._level = max(self._level, level)
             stored.set()
 
-        self.writer.submit(lambda txn: mark_level(txn, level), done, CLIENT_WRITE_FAILPOINTS)
+        self.writer.submit(lambda txn: raise_format_version_to_level(txn, level), done, CLIENT_WRITE_FAILPOINTS)
         await stored.wait()
 
     async def run_alarms(self) -> None:
@@ -217,7 +219,7 @@ class KvServer:
         self.machine.watchers = changes  # the others belong to this thread
 
         def job(txn: WriteTxn) -> tuple[list[bytes], Alarm | None]:
-            write_clock(txn, stored)
+            write_group_and_wall_time(txn, stored)
             return self._apply(txn, batch, at)
 
         def committed(found: tuple[list[bytes], Alarm | None] | None) -> None:

@@ -10,13 +10,13 @@ from functools import partial
 import trio
 
 from shardkv.machine.kv_machine import VersionedMachine, kvsrv_tables
-from shardkv.peer.disk import open_shrunk
+from shardkv.peer.disk import open_shrinking_if_needed
 from shardkv.peer.kvsrv import KvServer
 from shardkv.peer.open_databases import OpenDatabases
 from shardkv.peer.replica import ConfigReader, Event, Replica, wall_ms
 from shardkv.peer.settings import PeerSettings
 from shardkv.peer.status import ReplicaStatus
-from shardkv.raftlog.storage import level_of, mark_level
+from shardkv.raftlog.storage import level_of_format_version, raise_format_version_to_level
 from shardkv.store.engine import CorruptRecord, DamagedFile, ReadTxn
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.reserve import Reserve
@@ -26,7 +26,7 @@ from shardkv.store.writer import ThreadWriter
 
 def create_kvsrv(settings: PeerSettings, machine: VersionedMachine) -> None:
     """Create the directory of a kvsrv. Raises `CannotOpen` if it exists."""
-    fill = partial(mark_level, level=settings.level)
+    fill = partial(raise_format_version_to_level, level=settings.level)
     LmdbEngine.create(
         settings.directory / "state",
         kvsrv_tables(machine),
@@ -51,19 +51,20 @@ class KvsrvReplica(Replica):
         *,
         shrink_from: float = 0.0,
     ) -> None:
-        """Open the disk. Raises `StoreError`. `shrink_from` is for `run_replicas`; a kvsrv never restarts to shrink."""
+        """Open the disk. Raises `StoreError`. `shrink_from` is for `run_replica_with_restarts`; a kvsrv never restarts
+        to shrink."""
         super().__init__(settings, machine, on_event)
         path = settings.directory / "state"
         tables, stamp = kvsrv_tables(machine), settings.stamp("state")
         try:
-            self._engine = open_shrunk(path, tables, stamp, map_bytes=settings.map_bytes)
+            self._engine = open_shrinking_if_needed(path, tables, stamp, map_bytes=settings.map_bytes)
         except (DamagedFile, CorruptRecord) as error:
             raise DamagedFile(f"{error}. If you have the file, put it back. {settings.lost_disk_advice()}") from error
         self.databases = OpenDatabases(settings.directory, (self._engine,))
         self._writer = ThreadWriter(self._engine, self.fatal, name="state", reserve=Reserve(self._engine))
         self.engines, self.writers = (self._engine,), ((self._writer, settings.config.storage_stall_s),)
         with self.reading() as txn:
-            level = level_of(read_stamp(txn, str(path)).version)
+            level = level_of_format_version(read_stamp(txn, str(path)).version)
         self.node = self.level = KvServer(machine, self._writer, wall_ms, level)
         self._config_of = config_of
 

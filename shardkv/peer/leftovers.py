@@ -16,9 +16,9 @@ from contextlib import closing, suppress
 from itertools import count
 from pathlib import Path
 
-from shardkv.peer.rescue_marker import installed_databases, is_source
+from shardkv.peer.rescue_marker import databases_already_put_back, is_source_of_rescued_copy
 from shardkv.places import UNFINISHED_RESCUE_PREFIX
-from shardkv.store.data_file import check_pages, table_names
+from shardkv.store.data_file import check_pages_if_truncated, table_names
 from shardkv.store.directory import DATA_FILE, LOCK_FILE, OWNER_FILE, has_writer, sync_directory
 from shardkv.store.engine import StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
@@ -38,18 +38,20 @@ def move_aside(database: Path) -> Path:
     return place
 
 
-def delete_sources(directory: Path) -> None:
+def delete_leftovers_already_copied(directory: Path) -> None:
     """Delete the leftovers from which the installed copy was made. Call it before the marker is consumed.
 
     It raises nothing. After a crash in it, do not call it again: it reads all the data, so a supervisor may have taken the
     start for a hang, and would do so each time."""
-    installed = installed_databases(directory)
+    installed = databases_already_put_back(directory)
     with suppress(OSError, StoreError):
         sources = [
             leftover
             for database in installed
             for leftover in directory.glob(f"{database.name}{_LEFTOVER_SUFFIX}*")
-            if not leftover.is_symlink() and is_source(directory, database.name, leftover) and not has_writer(leftover)
+            if not leftover.is_symlink()
+            and is_source_of_rescued_copy(directory, database.name, leftover)
+            and not has_writer(leftover)
         ]
         if sources and all(map(_is_sound, installed)):
             for source in sources:
@@ -59,7 +61,7 @@ def delete_sources(directory: Path) -> None:
 def _is_sound(database: Path) -> bool:
     """Return whether an unused database has all its records, with right checksums. Raises `StoreError` or `OSError`."""
     tables = sorted(set[str]().union(*table_names(database)))
-    if not tables or check_pages(database) is not None:
+    if not tables or check_pages_if_truncated(database) is not None:
         return False
     with closing(LmdbEngine.open_readonly(database, tables, lock=False, check=False)) as engine:
         return all(payload is not None for table in tables for _, payload in engine.salvage(table))

@@ -24,15 +24,15 @@ import trio
 from shardkv.config import shard_of
 from shardkv.failures import FailureLogger, log_or_reraise
 from shardkv.machine import versioned
-from shardkv.machine.kv_machine import VersionedMachine, wrong_group
-from shardkv.machine.shards import State, scope_of
+from shardkv.machine.kv_machine import VersionedMachine, wrong_group_reply
+from shardkv.machine.shards import State, shard_key_prefix
 from shardkv.machine.watches import MAX_WAITING_REQUESTS, WaitingRequest, Watch, Watchers
 from shardkv.peer.calls import Call
 from shardkv.raftlog.group_clock import MAX_SLEW_RATE
 from shardkv.raftlog.machine import ReplicatedStateMachine
 from shardkv.wire.codes import Code, error
 from shardkv.wire.limits import LOCK_LONG_POLL_S
-from shardkv.wire.protocol import Turn
+from shardkv.wire.protocol import LockTurnAction
 
 OFFER_TIMEOUT_S = 0.9
 """How long after a reply a waiter must ask again, or else be skipped."""
@@ -122,7 +122,7 @@ class LockQueues:
             call.reply(self._not_leader(self._group.leader()))
         elif not self._machine.shard_count(self._group.view):
             call.reply(error(Code.BAD_REQUEST, "this state machine has no keys"))
-        elif what == Turn.LEAVE:
+        elif what == LockTurnAction.LEAVE:
             self._finish(key, value)
             if key in self._queues:
                 self._advance(self._queues[key])
@@ -154,7 +154,7 @@ class LockQueues:
         waiter.call, waiter.since, waiter.deadline = call, now, now + left_ms / 1000
         self._advance(queue)
         if waiter.call is not None:
-            if what == Turn.WAIT:
+            if what == LockTurnAction.WAIT:
                 call.rest(resting=True)
             else:
                 queue.answer(waiter, now)
@@ -181,9 +181,9 @@ class LockQueues:
         view, now = self._group.view, trio.current_time()
         record = self._machine.record(view, shard)
         if record.state is not State.SERVING:
-            return wrong_group(record)
+            return wrong_group_reply(record)
         time_ms = max(record.time_ms, self._group.time_ms() + record.ahead_ms)
-        row = versioned.live_row(view, scope_of(shard, record), key, time_ms)
+        row = versioned.live_row(view, shard_key_prefix(shard, record), key, time_ms)
         if now >= queue.sweep_at:
             self._expire_waiters(queue, now)
         if row is not None:

@@ -18,7 +18,7 @@ from shardkv.client.group_caller import GroupCaller
 from shardkv.errors import Refused, Unavailable
 from shardkv.peer.settings import PeerSettings
 from shardkv.raftlog import features
-from shardkv.raftlog.codec import MAX_INT, CodecError, array, pack_membership, unpack_log_id, unpack_membership
+from shardkv.raftlog.codec import MAX_INT, CodecError, checked_array, pack_membership, unpack_log_id, unpack_membership
 from shardkv.raftlog.net.address import address_text
 from shardkv.raftlog.net.base import CallFailed, RpcClient
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
@@ -65,16 +65,16 @@ class GroupMembers:
 
 def decode_members(fields: Any) -> GroupMembers:
     """Decode the result of `GroupMembers.encode`. Raises `CodecError`."""
-    peer, commit, membership, rows = array(fields, 4)
+    peer, commit, membership, rows = checked_array(fields, 4)
     addresses, reached = {}, set()
-    for number, address, connected in (array(row, 3) for row in array(rows)):
+    for number, address, connected in (checked_array(row, 3) for row in checked_array(rows)):
         addresses[checked_int(number, 0, MAX_INT, "a peer")] = checked_address(address)
         reached |= {number} if connected is True else set()
     numbers = checked_int(peer, 0, MAX_INT, "a peer"), checked_int(commit, 0, MAX_INT, "an index")
     return GroupMembers(*numbers, unpack_membership(membership), addresses, frozenset(reached))
 
 
-async def members_at(
+async def ask_peers_for_members(
     rpc: RpcClient, gid: int, addresses: Iterable[str], timeout_s: float = PEER_REPLY_TIMEOUT_S
 ) -> dict[str, GroupMembers]:
     """Ask a group's peers at these addresses for the members, all at once. Return the answers by address.
@@ -127,7 +127,7 @@ async def _crawl_members(rpc: RpcClient, gid: int, seeds: Iterable[str]) -> dict
     to_ask = list(seeds)
     while to_ask:
         asked.update(to_ask)
-        answers |= await members_at(rpc, gid, to_ask, FIND_MEMBERS_TIMEOUT_S)
+        answers |= await ask_peers_for_members(rpc, gid, to_ask, FIND_MEMBERS_TIMEOUT_S)
         named = {address for answer in answers.values() for address in answer.addresses.values()}
         to_ask = sorted(named - asked)
     return answers
@@ -162,11 +162,11 @@ async def _request_change(
     if code_in(reply) is Code.OK:
         with suppress(CodecError):
             incarnation = checked_int(reply[2], 1, MAX_INT, "an incarnation") if reply[2:] else None
-            return unpack_log_id(array(reply[:2], 2)[1]), incarnation
+            return unpack_log_id(checked_array(reply[:2], 2)[1]), incarnation
     raise Refused(NEEDS_UPGRADE_TEXT if is_unknown_method(reason_in(reply)) else reason_in(reply))
 
 
-async def admit_disk(
+async def request_disk_admission(
     rpc: RpcClient, settings: PeerSettings, seeds: Sequence[str], deadline_s: float
 ) -> tuple[PeerSettings, LogId]:
     """Have the group accept a new disk of its learner. Returns the settings for the disk, and the position up to which it
@@ -187,12 +187,12 @@ async def admit_disk(
                 raise
 
 
-async def admit_first_disk(settings: PeerSettings) -> tuple[PeerSettings, LogId]:
-    """Call `admit_disk` for `serve --new` of a peer that was added. Raises `CannotOpen` unless the peer is still a learner.
-    A voter whose disk is lost must not come back like this."""
+async def request_first_disk_admission(settings: PeerSettings) -> tuple[PeerSettings, LogId]:
+    """Call `request_disk_admission` for `serve --new` of a peer that was added. Raises `CannotOpen` unless the peer is
+    still a learner. A voter whose disk is lost must not come back like this."""
     seeds = [address_text(address) for peer, address in settings.peers.items() if peer != settings.peer]
     try:
         async with TcpRpcClient(settings.cluster, settings.routes, settings.secret) as rpc:
-            return await admit_disk(rpc, settings, seeds, DISK_ADMISSION_TIMEOUT_S)
+            return await request_disk_admission(rpc, settings, seeds, DISK_ADMISSION_TIMEOUT_S)
     except (Refused, Unavailable, ValueError) as error:
         raise CannotOpen(f"its group has not agreed to a new disk: {error}") from error

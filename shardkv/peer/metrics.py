@@ -18,7 +18,7 @@ import trio
 
 from shardkv.failures import FailureLogger, log_or_reraise
 from shardkv.machine.shards import ShardRecord
-from shardkv.peer.status import BriefStatus, Follower, Member, Problem, failures_survived
+from shardkv.peer.status import BriefStatus, Follower, Member, Problem, further_failures_tolerated
 
 MAX_HTTP_REQUEST_BYTES, HTTP_REQUEST_TIMEOUT_S = 8 << 10, 5.0
 """The longest request, and how many seconds it may take with its answer."""
@@ -108,7 +108,7 @@ def _member_families(status: BriefStatus, voters: set[int]) -> Iterator[MetricFa
     members = sorted([leader, *followers])
     working_voters = sum(member.peer in voters and member.problem is None for member in members)
     # Negative if the working voters are no majority any more.
-    spare = failures_survived(len(voters), working_voters)
+    spare = further_failures_tolerated(len(voters), working_voters)
     yield "shardkv_survives_failures", "gauge", "How many more voters of its group may fail.", _sample(max(0, spare))
     lags: list[Sample] = [({"member": member.peer}, member.lag) for member in members]
     yield "shardkv_member_lag_entries", "gauge", "Committed entries that a member lacks.", lags
@@ -168,7 +168,7 @@ def not_ready_reason(status: BriefStatus) -> str:
     return "" if status["leader"] is not None else "its group has no leader that it knows"
 
 
-class ProbeServer:
+class DisklessPeerProbeServer:
     """The HTTP server of a peer without a disk. It answers the probes, and its only metric says that the peer is
     unhealthy.
 
@@ -226,7 +226,7 @@ class ProbeServer:
         return head.encode() + (b"" if method == "HEAD" else body)
 
 
-class MetricsServer(ProbeServer):
+class MetricsServer(DisklessPeerProbeServer):
     """The HTTP server of a peer with a disk. `records` gives the records of some shards. For `lag` see `Replica.lag`."""
 
     def __init__(

@@ -16,8 +16,8 @@ from contextlib import suppress
 from itertools import filterfalse
 
 from shardkv.machine.group_machine import GroupMachine
-from shardkv.peer.initial_copy import InitialCopy
-from shardkv.peer.past_format import FrameKind, checkpoint, frame
+from shardkv.peer.initial_copy import InitialCopyDetector
+from shardkv.peer.past_format import FrameKind, compute_checkpoint, frame
 from shardkv.raftlog.codec import pack_entry
 from shardkv.raftlog.rsm import Rsm
 from shardkv.raftlog.types import Entry
@@ -28,14 +28,14 @@ from shardkv.store.space import DISK_ALARM_THRESHOLD_BYTES
 
 MIN_FREE_DISK_BYTES = 4 * DISK_ALARM_THRESHOLD_BYTES
 """The free disk space that the past must leave, shrinking if necessary. It is more than any space alarm needs."""
-LARGE_COPY_BUDGET_DIVISOR = 128
+SKIP_INITIAL_COPY_BUDGET_DIVISOR = 128
 """The divisor of the budget that gives the size above which an initial copy counts as large, and is not recorded."""
 TARGET_FRAME_BYTES, MAX_FRAME_ITEMS = 256 << 10, 2048
 """The size and the number of items at which a frame ends, whichever comes first. Old values are never all in memory: a
 few deletes can remove gigabytes."""
 
 
-class PastKeeper:
+class UndoLogWriter:
     """The writer of one peer's undo log, past/. It covers the state machine's `tables`, and keeps at most `budget`
     bytes."""
 
@@ -45,14 +45,14 @@ class PastKeeper:
         """Why the last flush was not recorded; "" if it was."""
         self._files, self._tables = files, tables
         self._segments: Segments | None = None
-        self._initial_copy: InitialCopy | None = None
+        self._initial_copy: InitialCopyDetector | None = None
         self._lock = threading.Lock()
 
     def attach(self, rsm: Rsm) -> None:
         """Record the flushes of `rsm`. Call this before it applies an entry."""
         self.trim()
         if isinstance(rsm.machine, GroupMachine) and not self.size_bytes:
-            self._initial_copy = InitialCopy(self.budget // LARGE_COPY_BUDGET_DIVISOR)
+            self._initial_copy = InitialCopyDetector(self.budget // SKIP_INITIAL_COPY_BUDGET_DIVISOR)
         if self.budget:
             rsm.record_flush, rsm.make_room = self._record_flush, self.trim
 
@@ -114,7 +114,7 @@ class PastKeeper:
         return "the disk is short of space" if room < self.budget else "one flush was larger than past_bytes"
 
     def _frames_before_flush(self, txn: ReadTxn, entries: Sequence[Entry], changes: Layers) -> Iterator[bytes]:
-        yield frame(FrameKind.BEGIN, checkpoint(txn, self._tables))
+        yield frame(FrameKind.BEGIN, compute_checkpoint(txn, self._tables))
         packed, size = [], 0
         for entry in entries:
             packed.append(pack_entry(entry))
@@ -130,7 +130,7 @@ class PastKeeper:
             yield from _cached_row_frames(table, keys, list(map(layer.old.__getitem__, keys)))
 
     def _frames_after_flush(self, txn: ReadTxn) -> Iterator[bytes]:
-        yield frame(FrameKind.END, checkpoint(txn, self._tables))
+        yield frame(FrameKind.END, compute_checkpoint(txn, self._tables))
 
 
 def _cached_row_frames(table: str, keys: list[bytes], payloads: list[bytes | None]) -> Iterator[bytes]:
@@ -146,12 +146,12 @@ def _old_rows(txn: ReadTxn, table: str, keys: list[bytes]) -> Iterator[bytes]:
     """Yield ROWS frames with the payloads that these sorted `keys` of `table` have in `txn`, before the flush."""
     done = 0
     while done < len(keys):
-        payloads = _read_frame(txn, table, keys[done : done + MAX_FRAME_ITEMS])
+        payloads = _read_old_rows_for_frame(txn, table, keys[done : done + MAX_FRAME_ITEMS])
         yield frame(FrameKind.ROWS, [table, keys[done : done + len(payloads)], payloads])
         done += len(payloads)
 
 
-def _read_frame(txn: ReadTxn, table: str, keys: list[bytes]) -> list[bytes | None]:
+def _read_old_rows_for_frame(txn: ReadTxn, table: str, keys: list[bytes]) -> list[bytes | None]:
     """Read the payloads of as many of these sorted keys as fit into a frame. A shard that arrives is a long run of new keys:
     one seek shows that none of them is stored."""
     payloads: list[bytes | None] = []

@@ -20,8 +20,16 @@ from typing import Any, NamedTuple
 from zlib import crc32
 
 from shardkv.machine.group_machine import GARBAGE_TABLE
-from shardkv.raftlog.codec import CodecError, array, dumps, dumps_plain, loads_stored, unpack_entry, unpack_log_id
-from shardkv.raftlog.storage import read_applied, read_slot, read_time
+from shardkv.raftlog.codec import (
+    CodecError,
+    checked_array,
+    dumps,
+    dumps_interrupt_safe,
+    loads_stored,
+    unpack_entry,
+    unpack_log_id,
+)
+from shardkv.raftlog.storage import read_applied, read_last_applied_time, read_live_slot
 from shardkv.raftlog.types import Entry, LogId
 from shardkv.store.engine import ReadTxn
 from shardkv.store.records import prefix_stop
@@ -52,27 +60,28 @@ class Checkpoint(NamedTuple):
     digest: bytes
 
 
-def checkpoint(txn: ReadTxn, tables: Sequence[str]) -> Checkpoint:
+def compute_checkpoint(txn: ReadTxn, tables: Sequence[str]) -> Checkpoint:
     """Compute the checkpoint of the live slot of state/. Removing the rows of a deleted shard changes neither position nor
     state hash, so the digest also covers how far that has come. Raises `StoreError`."""
     applied, _, state_hash = read_applied(txn)
-    parts: list[Any] = [state_hash, read_slot(txn)]
+    parts: list[Any] = [state_hash, read_live_slot(txn)]
     for scope, _ in (
         list(islice(txn.scan(GARBAGE_TABLE, reverse=True), _GARBAGE_SCOPES_IN_DIGEST))
         if GARBAGE_TABLE in tables
         else ()
     ):
         parts += [next(txn.scan(table, scope, prefix_stop(scope)), (None,))[0] for table in tables]
-    return Checkpoint(applied, read_time(txn), blake2b(dumps(parts), digest_size=16).digest())
+    return Checkpoint(applied, read_last_applied_time(txn), blake2b(dumps(parts), digest_size=16).digest())
 
 
 def frame(kind: FrameKind, value: Any) -> bytes:
     """Encode one frame."""
-    payload = dumps_plain(value) if kind is FrameKind.ENTRIES else dumps(value)  # it copies long data only once
+    # It copies long data only once.
+    payload = dumps_interrupt_safe(value) if kind is FrameKind.ENTRIES else dumps(value)
     return _FRAME_HEADER_STRUCT.pack(_FRAME_FORMAT_VERSION, kind, len(payload), crc32(payload, kind)) + payload
 
 
-class FlushRecord(NamedTuple):
+class FlushUndoRecord(NamedTuple):
     """The undo record (*piece*) of one flush. Its methods decode its frames, and raise `CodecError`."""
 
     before: Checkpoint
@@ -84,7 +93,7 @@ class FlushRecord(NamedTuple):
 
     def entries(self) -> list[Entry]:
         """Return the entries after `before`, up to `after`."""
-        found = [unpack_entry(one) for some in self._decode_frames(FrameKind.ENTRIES) for one in array(some)]
+        found = [unpack_entry(one) for some in self._decode_frames(FrameKind.ENTRIES) for one in checked_array(some)]
         first = self.before.at.index + 1
         if first + len(found) != self.after.at.index + 1 or any(one.index != n for n, one in enumerate(found, first)):
             raise CodecError(f"{PAST_DIR_NAME}/ lacks some of the entries {first}..{self.after.at.index}")
@@ -94,14 +103,16 @@ class FlushRecord(NamedTuple):
         """Yield, frame by frame, a table and some of its keys with their payloads at `before`. None means that the key did
         not exist."""
         for value in self._decode_frames(FrameKind.ROWS):
-            table, keys, payloads = array(value, 3)
-            types = {*map(type, array(keys))} | ({*map(type, array(payloads, len(keys)))} - {type(None)})
+            table, keys, payloads = checked_array(value, 3)
+            types = {*map(type, checked_array(keys))} | (
+                {*map(type, checked_array(payloads, len(keys)))} - {type(None)}
+            )
             if type(table) is not str or types - {bytes}:
                 raise CodecError(f"{PAST_DIR_NAME}/ has rows that are not bytes")
             yield table, list(zip(keys, payloads, strict=True))
 
 
-def flushes_before(files: Files, state: Checkpoint) -> Iterator[FlushRecord]:
+def undo_records_leading_to(files: Files, state: Checkpoint) -> Iterator[FlushUndoRecord]:
     """Yield the undo records that lead up to `state` without a gap, newest first. Raises `OSError`."""
     for number in reversed(files.sizes()):
         with suppress(FileNotFoundError):  # a running peer has deleted it
@@ -136,7 +147,7 @@ def _parse_frames(data: bytes) -> Iterator[tuple[int, bytes | None]]:
             yield kind, None
 
 
-def _parse_flushes(data: bytes) -> Iterator[FlushRecord]:
+def _parse_flushes(data: bytes) -> Iterator[FlushUndoRecord]:
     """Yield the undamaged pieces of one file."""
     frames: list[tuple[int, bytes]] = []
     for kind, payload in _parse_frames(data):
@@ -146,14 +157,14 @@ def _parse_flushes(data: bytes) -> Iterator[FlushRecord]:
             frames = [(kind, payload)]
         elif kind == FrameKind.END and frames:
             with suppress(CodecError):
-                yield FlushRecord(_decode_checkpoint(frames[0][1]), _decode_checkpoint(payload), frames[1:])
+                yield FlushUndoRecord(_decode_checkpoint(frames[0][1]), _decode_checkpoint(payload), frames[1:])
             frames = []
         elif frames:
             frames.append((kind, payload))
 
 
 def _decode_checkpoint(payload: bytes) -> Checkpoint:
-    at, time_ms, digest = array(loads_stored(payload), 3)
+    at, time_ms, digest = checked_array(loads_stored(payload), 3)
     if type(time_ms) is not int or not 0 <= time_ms < 1 << 63 or type(digest) is not bytes:
         raise CodecError("not a checkpoint")
     return Checkpoint(unpack_log_id(at), time_ms, digest)

@@ -8,7 +8,7 @@ import trio
 
 from shardkv.peer.settings import PeerSettings
 from shardkv.raftlog.authors import OPERATOR_AUTHOR, PEER_AUTHOR
-from shardkv.raftlog.net.access import Access, Role, Token, token_id
+from shardkv.raftlog.net.access import AcceptedTokens, Role, Token, token_id
 from shardkv.raftlog.net.address import Address, CannotListen, address_text
 from shardkv.raftlog.net.tcp_server import UNKNOWN_TOKEN_MESSAGE
 
@@ -37,17 +37,17 @@ def _verifiers(secret: Token) -> list[bytes]:
     return [Token(one).verifier for one in (secret.secret, secret.second) if one]
 
 
-def access_of(settings: PeerSettings) -> Access | None:
+def builtin_token_roles(settings: PeerSettings) -> AcceptedTokens | None:
     """Return the built-in tokens with their roles: the cluster's secret for peers, and the operator's token.
 
     Return None if the cluster has no secret, so that everybody may do everything."""
     if settings.secret is None:
         return None
     peers = dict.fromkeys(_verifiers(settings.secret), Role.PEER)
-    return Access(peers | ({settings.admin: Role.ADMIN} if settings.admin else {}))
+    return AcceptedTokens(peers | ({settings.admin: Role.ADMIN} if settings.admin else {}))
 
 
-def authors_of(settings: PeerSettings) -> dict[bytes, bytes] | None:
+def log_authors_by_token_id(settings: PeerSettings) -> dict[bytes, bytes] | None:
     """Map the id of each built-in token to the word by which log entries name its holder: `PEER_AUTHOR` or `OPERATOR_AUTHOR`.
 
     Return None if the cluster has no secret, and so uses no tokens."""

@@ -1,7 +1,8 @@
-"""Which files are a peer's disk after a rescue (`find_disk`), and how a start puts a rescued copy back (`put_back`).
+"""Which files are a peer's disk after a rescue (`find_disk`), and how a start puts a rescued copy back
+(`put_back_rescued_copy`).
 
-**The rule**: a stale copy never returns, because the peer would forget votes and acknowledged writes. In any doubt nothing
-is moved, and the operator decides. docs/internals/rescue.md has the argument.
+**The rule**: a stale copy never returns, because the peer would forget votes and acknowledged writes. In any doubt
+nothing is moved, and the operator decides. docs/internals/rescue.md has the argument.
 """
 
 from __future__ import annotations
@@ -12,10 +13,10 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from shardkv.peer.leftovers import delete_sources, move_aside
+from shardkv.peer.leftovers import delete_leftovers_already_copied, move_aside
 from shardkv.peer.rescue_marker import DATABASE_KINDS, manual_restore_advice, marked_databases
 from shardkv.places import rescued_copies
-from shardkv.raftlog.storage import LOG_TABLES, read_boot, read_hard
+from shardkv.raftlog.storage import LOG_TABLES, read_hard, read_start_count
 from shardkv.raftlog.types import LogId, PeerId
 from shardkv.store.directory import DATA_FILE, InUse, has_writer, is_mount_point, sync_directory
 from shardkv.store.engine import CannotOpen, ReadTxn, StoreError
@@ -36,7 +37,7 @@ class LogProgress(NamedTuple):
     def read(cls, log: ReadTxn) -> LogProgress:
         """Read the progress of a log/ from the transaction `log`. Raises `StoreError`."""
         hard = read_hard(log)
-        return cls(read_boot(log), hard.term, hard.vote, hard.highest)
+        return cls(read_start_count(log), hard.term, hard.vote, hard.highest)
 
     def is_at_or_after(self, other: LogProgress) -> bool:
         """Return whether `other` can be the current or an earlier state of this log/."""
@@ -99,7 +100,9 @@ def _put_back_refusal(directory: Path, marked: Mapping[str, Path]) -> str:
         return "a server without a log cannot tell whether the copy is newer than the files in its place"
     # A state/ holds no promises, so an unreadable one is no objection.
     with suppress(StoreError, OSError):
-        if "state" in rivals and _owner(directory / "state") != _owner(marked["state"]):
+        if "state" in rivals and _database_peer_identity(directory / "state") != _database_peer_identity(
+            marked["state"]
+        ):
             return "the state/ in its directory is of another disk than the copy"
     return _log_replacement_refusal(directory / "log", marked["log"]) if "log" in rivals else ""
 
@@ -107,7 +110,7 @@ def _put_back_refusal(directory: Path, marked: Mapping[str, Path]) -> str:
 def _log_replacement_refusal(present: Path, rescued: Path) -> str:
     """Say why replacing the `present` log/ could make the peer forget a promise; "" if it cannot."""
     try:
-        if _owner(present) != _owner(rescued):
+        if _database_peer_identity(present) != _database_peer_identity(rescued):
             return "the log/ in its directory is of another disk than the copy"
         if not _read_progress(rescued).is_at_or_after(_read_progress(present)):
             return "the log/ in its directory has a start, a vote or an entry that the copy lacks"
@@ -125,7 +128,7 @@ def _has_file(database: Path) -> bool:
     return True
 
 
-def _owner(database: Path) -> tuple[bytes, int, int, int]:
+def _database_peer_identity(database: Path) -> tuple[bytes, int, int, int]:
     with closing(LmdbEngine.open_readonly(database, ("meta",), lock=False)) as engine, engine.read() as txn:
         stamp = read_stamp(txn, str(database))
     return stamp.cluster, stamp.gid, stamp.peer, stamp.incarnation
@@ -138,17 +141,18 @@ def _read_progress(log: Path) -> LogProgress:
 
 def _progress_of_copies(directory: Path, copies: Sequence[Path]) -> list[LogProgress]:
     """Read the promises of each copy. Raises `StoreError` unless they can be compared with those of the directory's log/."""
-    if any(_owner(copy / "log") != _owner(directory / "log") for copy in copies):
+    if any(_database_peer_identity(copy / "log") != _database_peer_identity(directory / "log") for copy in copies):
         raise StoreError("a copy is of another disk")
     return [_read_progress(copy / "log") for copy in copies]
 
 
-def put_back(directory: Path) -> str:
-    """Move the peer's rescued copy into place, if it has one. Return a line for its log, or "" if there was nothing to do.
+def put_back_rescued_copy(directory: Path) -> str:
+    """Move the peer's rescued copy into place, if it has one. Return a line for its log, or "" if there was nothing to
+    do.
 
-    The caller holds the directory (`hold_directory`), and consumes the marker before it opens a database. Folders are
-    renamed, durably, and only the copy's sources are deleted. After a crash or an `OSError`, call this again. Raises
-    `CannotOpen` if the peer may not start.
+    The caller holds the directory (`try_hold_directory_exclusively`), and consumes the marker before it opens a
+    database. Folders are renamed, durably, and only the copy's sources are deleted. After a crash or an `OSError`, call
+    this again. Raises `CannotOpen` if the peer may not start.
     """
     disk = find_disk(directory)
     if disk.refusal:
@@ -171,7 +175,7 @@ def put_back(directory: Path) -> str:
     # The disk is complete now. If the folder has other files, it stays.
     with suppress(OSError):
         disk.copy.rmdir()
-    delete_sources(directory)
+    delete_leftovers_already_copied(directory)
     names = " and ".join(place.name for place in leftovers if os.path.lexists(place))
     kept = f". What lay there is kept as {names}, which you can delete" if names else ""
     return f"its rescued copy {disk.copy.name} was put back{kept}"

@@ -1,7 +1,7 @@
 """The replica of a peer of a Raft group: log/, state/, the Raft node, and its connections to the other peers.
 
-state/ contains no promises. If it turns out to be damaged, the replica ends, and `run_replicas` starts the next one in
-the same process with an empty state/. A peer that has seen a fork ends instead, and keeps its data.
+state/ contains no promises. If it turns out to be damaged, the replica ends, and `run_replica_with_restarts` starts the
+next one in the same process with an empty state/. A peer that has seen a fork ends instead, and keeps its data.
 """
 
 from __future__ import annotations
@@ -17,49 +17,56 @@ import trio
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.kv_machine import VersionedMachine
 from shardkv.peer.address_book import MemberWatch
-from shardkv.peer.admin import answer_change, answer_replace, answer_upgrade
+from shardkv.peer.admin import answer_add_or_remove_member, answer_replace, answer_upgrade
 from shardkv.peer.calls import Call
-from shardkv.peer.disk import STATE_COMMIT_TIMEOUT_S, store_fork, stored_fork
-from shardkv.peer.exports import ExportKeeper
+from shardkv.peer.disk import STATE_COMMIT_TIMEOUT_S, read_recorded_log_fork, record_log_fork
+from shardkv.peer.exports import PreCompactionExporter
 from shardkv.peer.followers import LAG_SAMPLE_INTERVAL_S, FollowerWatch, followers_short_of_space
 from shardkv.peer.hardware import Hardware
 from shardkv.peer.members import GroupMembers, decode_members
-from shardkv.peer.past import PastKeeper
+from shardkv.peer.past import UndoLogWriter
 from shardkv.peer.replica import ConfigReader, Event, Replica
 from shardkv.peer.settings import PeerSettings
 from shardkv.peer.status import ROLLED_BACK_NOTE, WRITES_LOST_HEALTH_PREFIX, ReplicaStatus
 from shardkv.raftlog import incarnations
-from shardkv.raftlog.codec import CodecError, array
+from shardkv.raftlog.codec import CodecError, checked_array
 from shardkv.raftlog.config import DEFAULT_ELECTION_TIMEOUT_MS, DEFAULT_HEARTBEAT_MS, RaftConfig, scale_timeouts
 from shardkv.raftlog.integrity import FORK_RECOVERY_ADVICE, Scrub, fork_error
-from shardkv.raftlog.levels import GroupLevel
+from shardkv.raftlog.levels import GroupLevelControl
 from shardkv.raftlog.member_rules import is_from_another_group
 from shardkv.raftlog.membership import (
     FORMATION_REPLY_TIMEOUT_S,
     DiskWasLost,
     Formation,
-    fill_log_forming,
+    init_log_of_forming_peer,
     read_disk_ids,
-    refuse_if_outgrown,
+    refuse_if_called_by_unknown_member,
 )
 from shardkv.raftlog.net.base import CallFailed, RequestSink
 from shardkv.raftlog.net.tcp_server import TcpServer
 from shardkv.raftlog.net.tcp_transport import TcpTransport
 from shardkv.raftlog.node import Node
-from shardkv.raftlog.recovery import ConfigAfterReplay
-from shardkv.raftlog.storage import LOG_TABLES, fill_log, fill_log_recovering, fill_state, read_applied, state_tables
-from shardkv.raftlog.types import DISK_ID_BITS, ZERO_LOG_ID, InitialState, LogId, Mode
+from shardkv.raftlog.recovery import ConfigNumsAfterReplayReader
+from shardkv.raftlog.storage import (
+    LOG_TABLES,
+    init_empty_state,
+    init_log_of_new_voter,
+    init_log_of_recovering_peer,
+    read_applied,
+    state_tables,
+)
+from shardkv.raftlog.types import DISK_ID_BITS, ZERO_LOG_ID, InitialState, LogId, VotingMode
 from shardkv.store.engine import CannotOpen, FormatMismatch, ReadTxn, StoreError, WriteTxn
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Method
 from shardkv.wire.replies import code_in, level_in, reply_array
 
-CATCH_UP_TIMEOUT_S = 0.5
+MAX_LAG_TO_COUNT_CAUGHT_UP_S = 0.5
 """The time within which a follower must apply what its leader has committed, to count as caught up."""
 
 
-def create_peer(
+def create_peer_directory(
     settings: PeerSettings,
     machine: VersionedMachine | None = None,
     recover_to: LogId | None = None,
@@ -84,16 +91,18 @@ def create_peer(
 
     def fill(txn: WriteTxn) -> None:
         if recover_to is not None:
-            fill_log_recovering(txn, recover_to)
+            init_log_of_recovering_peer(txn, recover_to)
         elif forming:
-            fill_log_forming(txn, settings.membership, settings.peer, SystemRandom().getrandbits(DISK_ID_BITS))
+            init_log_of_forming_peer(txn, settings.membership, settings.peer, SystemRandom().getrandbits(DISK_ID_BITS))
         else:
-            fill_log(txn, settings.membership)
+            init_log_of_new_voter(txn, settings.membership)
 
     create = partial(LmdbEngine.create, map_size_bytes=settings.map_bytes)
     steps = [partial(create, log, LOG_TABLES, settings.stamp("log"), fill)]
     if not state.exists():
-        steps.insert(int(log_first), partial(create, state, state_tables(tables), settings.stamp("state"), fill_state))
+        steps.insert(
+            int(log_first), partial(create, state, state_tables(tables), settings.stamp("state"), init_empty_state)
+        )
     for step in steps:
         step()
 
@@ -125,10 +134,10 @@ def health(node: Node, shortage: str = "") -> str:
         )
     if state.needs_snapshot:
         return "no state: waits for a snapshot"
-    if state.mode is Mode.FORMING:
+    if state.mode is VotingMode.FORMING:
         return "new: it may vote when all other peers of its group have answered"
     # It has lost its disk or a part of its log, and may not vote until its log has reached this position.
-    if state.mode is Mode.RECOVERING:
+    if state.mode is VotingMode.RECOVERING:
         return f"recovering to {state.recover_to.term}:{state.recover_to.index}"
     # The peers compare hashes of their states. Only a majority with equal ones shows which peer is wrong.
     if (at := comparison.diverged.get(state.me)) is not None:
@@ -164,7 +173,7 @@ class RaftReplica(Replica):
         damage: str = "",
         shrink_from: float = float("-inf"),
         hardware: Hardware | None = None,
-        config_after: ConfigAfterReplay | None = None,
+        config_after: ConfigNumsAfterReplayReader | None = None,
     ) -> None:
         """Open and recover the disk. Raises `StoreError`; nothing is lost then.
 
@@ -188,7 +197,7 @@ class RaftReplica(Replica):
         # The Raft core has a timeout of its own for the saves of log/.
         self.writers = ((self._log, STATE_COMMIT_TIMEOUT_S), (state, STATE_COMMIT_TIMEOUT_S))
         self.rsm = hardware.rsm(machine, state)
-        self._past = PastKeeper(hardware.past_files(settings), machine.tables, settings.past_bytes)
+        self._past = UndoLogWriter(hardware.past_files(settings), machine.tables, settings.past_bytes)
         self._past.attach(self.rsm)
         with disk.log.read() as txn:
             disk_ids = read_disk_ids(txn, disk.initial.hard.mode)
@@ -211,9 +220,9 @@ class RaftReplica(Replica):
         )
         # If a new state differs from the others again, the disk is not the reason. So do not replace it twice.
         self.node.comparison.heal = not damage
-        self.node.core.state.forked, self.node.on_fork = stored_fork(settings.directory), self._store_fork
+        self.node.core.state.forked, self.node.on_fork = read_recorded_log_fork(settings.directory), self._store_fork
         self.envelopes = self.node.at_once(self.node.deliver)
-        self.level = GroupLevel(self.node, lambda peer: self._offered(peer))
+        self.level = GroupLevelControl(self.node, lambda peer: self._offered(peer))
         self._scrub = Scrub(self.node, settings.stamp("log"), hurry=not disk.initial.clean)
         self._followers = FollowerWatch(self.node)
         self._forming = Formation(self.node, disk_ids, self._ask_disk_ids)
@@ -224,7 +233,7 @@ class RaftReplica(Replica):
 
     def _store_fork(self, text: str) -> None:
         try:
-            store_fork(self.settings.directory, text)
+            record_log_fork(self.settings.directory, text)
         except OSError as error:
             self.trouble(f"{WRITES_LOST_HEALTH_PREFIX}, and its next start will forget that: {error}")
 
@@ -297,7 +306,9 @@ class RaftReplica(Replica):
     def refusal(self, sender: incarnations.Sender, request: bool) -> str:
         """See `Replica`."""
         state, first = self.node.core.state, self.settings.lowest_incarnation(sender.id)
-        return incarnations.refusal(state.committed_membership, state.membership, sender, request=request, first=first)
+        return incarnations.reason_to_ignore_sender(
+            state.committed_membership, state.membership, sender, request=request, first=first
+        )
 
     def denied_by_group(self) -> str:
         """See `Replica`."""
@@ -333,9 +344,9 @@ class RaftReplica(Replica):
             goal = decode_members(reply[1:]).commit
         except (CallFailed, CodecError):
             return "it cannot reach its leader"
-        with trio.move_on_after(CATCH_UP_TIMEOUT_S):
+        with trio.move_on_after(MAX_LAG_TO_COUNT_CAUGHT_UP_S):
             while self.rsm.applied.index < goal:
-                await trio.sleep(CATCH_UP_TIMEOUT_S / 50)
+                await trio.sleep(MAX_LAG_TO_COUNT_CAUGHT_UP_S / 50)
             return ""
         return f"it is behind: entries that it has not applied: {goal - self.rsm.applied.index}"
 
@@ -353,7 +364,7 @@ class RaftReplica(Replica):
         if is_from_another_group(state, self.settings.ancestors, peer, incarnation):
             return True
         try:
-            refuse_if_outgrown(state, self._forming.disk_ids, peer)
+            refuse_if_called_by_unknown_member(state, self._forming.disk_ids, peer)
         except DiskWasLost as lost:
             self.fatal(self._with_advice(lost))
             return True
@@ -371,7 +382,7 @@ class RaftReplica(Replica):
             case Method.PEER_UPGRADE:
                 call.start(tasks, answer_upgrade, self.level, self.node, self.address_of, call)
             case Method.PEER_ADD | Method.PEER_REMOVE:
-                call.start(tasks, answer_change, self.node, self.address_of, call)
+                call.start(tasks, answer_add_or_remove_member, self.node, self.address_of, call)
             case Method.PEER_MEMBERS:
                 call.reply([int(Code.OK), *self.members().encode()])
             case Method.PEER_COMPACT:
@@ -446,7 +457,9 @@ class RaftReplica(Replica):
         """See `Replica`."""
         settings = self.settings
         if settings.keep_exports:
-            exports = ExportKeeper(settings.directory, settings.export_command, settings.keep_exports, self.trouble)
+            exports = PreCompactionExporter(
+                settings.directory, settings.export_command, settings.keep_exports, self.trouble
+            )
             self.node.maintenance.before_compaction = exports.before_compaction
             tasks.start_soon(exports.run)
         for task in (self._transport.run, self._form_group, self._report_roles, self._scrub.run, self._followers.run):
@@ -467,7 +480,7 @@ class RaftReplica(Replica):
         if code_in(info := reply_array(await ask(Method.PEER_INFO))) is not Code.OK:
             return []  # it has no disk yet, and so no level
         theirs, ours = level_in(info), self.level.committed()
-        answer = array(await ask(Method.PEER_DISK_IDS))[1:]
+        answer = checked_array(await ask(Method.PEER_DISK_IDS))[1:]
         if theirs != ours and answer[:1] == [False] and len(self._forming.disk_ids.ids) == 1:
             raise FormatMismatch(
                 f"it was created at level {ours}, and peer {peer} of its group at {theirs}. Nothing is stored yet: "
@@ -543,7 +556,7 @@ MIN_SHRINK_INTERVAL_S = 60.0
 """The shortest time between two restarts that shrink files."""
 
 
-async def run_replicas(
+async def run_replica_with_restarts(
     make: Callable[..., Replica], run: Callable[[Replica], Awaitable[None]], first: Replica | None = None
 ) -> None:
     """Run one replica after another in this process, as long as each ends for a reason that the next one repairs: state/

@@ -39,7 +39,7 @@ from shardkv.peer.tokens import TOKEN_LIST_FILE as TOKENS_FILE
 from shardkv.places import EPOCH_FILE
 from shardkv.raftlog import features
 from shardkv.raftlog.incarnations import Sender
-from shardkv.raftlog.levels import Level
+from shardkv.raftlog.levels import FeatureLevelControl
 from shardkv.raftlog.machine import ReplicatedStateMachine
 from shardkv.raftlog.net.base import EnvelopeSink, RequestSink
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
@@ -86,7 +86,7 @@ class Replica(ABC):
     """One peer's copy of its group's state."""
 
     node: ReplicatedStateMachine
-    level: Level
+    level: FeatureLevelControl
     engines: Sequence[PeerEngine]
     """Its databases. The last one is state/."""
     databases: OpenDatabases

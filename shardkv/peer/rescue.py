@@ -17,16 +17,16 @@ from typing import NoReturn
 
 import trio
 
-from shardkv.errors import leaves
-from shardkv.peer.disk import store_fork
+from shardkv.errors import flatten_exception_group
+from shardkv.peer.disk import record_log_fork
 from shardkv.peer.open_databases import OpenDatabases
 from shardkv.peer.replica import Event, Replica
 from shardkv.peer.rescue_marker import put_back_advice
 from shardkv.peer.settings import PeerSettings
-from shardkv.peer.waiting import Waiting
+from shardkv.peer.waiting import NotServingStandIn
 from shardkv.raftlog.net.address import CannotListen
 from shardkv.store.engine import StoreError
-from shardkv.store.lmdb_engine import open_engines
+from shardkv.store.lmdb_engine import writable_engines_open_in
 
 DELAY_BEFORE_COPY_S = 0.25
 """The pause before the copy. An `rm -r` of the whole directory can end in this time, and would fail if a new folder
@@ -35,7 +35,7 @@ COPY_RETRY_PAUSE_S = 2.0
 """The pause after a copy has failed."""
 
 
-async def rescue(replica: Replica, gone: list[str]) -> NoReturn:
+async def copy_deleted_databases_and_fail(replica: Replica, gone: list[str]) -> NoReturn:
     """Copy the open databases of a stopped replica, and then end the peer with a `StoreError` that says what happened.
 
     `gone` names the databases that were deleted or replaced: "log" or "state". The copy is retried until it succeeds, or
@@ -43,7 +43,7 @@ async def rescue(replica: Replica, gone: list[str]) -> NoReturn:
 
     async def copy() -> Path:
         if forked := replica.forked():  # the file that remembers this may be deleted too
-            store_fork(replica.settings.directory, forked)
+            record_log_fork(replica.settings.directory, forked)
         replica.store_lists()
         return await replica.databases.copy()
 
@@ -54,17 +54,19 @@ async def rescue(replica: Replica, gone: list[str]) -> NoReturn:
 
 @asynccontextmanager
 async def rescuing_after_errors(settings: PeerSettings, on_event: Callable[[Event], None]) -> AsyncIterator[None]:
-    """Run a peer in this block. If it fails while it has deleted files open, `rescue` these before it ends.
+    """Run a peer in this block. If it fails while it has deleted files open, `copy_deleted_databases_and_fail` these
+    before it ends.
 
-    The deletion itself can make a start fail, before there is a replica that would notice it."""
+    The deletion itself can make a start fail, before there is a replica that would notice it.
+    """
     try:
         yield
     except Exception as error:  # tidy: whatever ends the peer, its open files may be the last copy of its data
-        engines = open_engines(settings.directory)
+        engines = writable_engines_open_in(settings.directory)
         databases = OpenDatabases(settings.directory, engines)
         if not (gone := databases.gone()):
             raise
-        on_event({"event": "trouble", "text": str(leaves(error)[0])})
+        on_event({"event": "trouble", "text": str(flatten_exception_group(error)[0])})
 
         def close() -> None:
             for engine in engines:
@@ -81,7 +83,7 @@ async def _rescue(
     close: Callable[[], None],
 ) -> NoReturn:
     cause = f"files of {' and '.join(f'{name}/' for name in gone)} were deleted, moved or replaced while the peer ran"
-    waiting = Waiting(settings, on_event, is_rescuing=True)
+    waiting = NotServingStandIn(settings, on_event, is_rescuing=True)
     waiting.set_reason(f"{cause}. It has stopped serving, and copies its open files: do not kill it")
     async with trio.open_nursery() as ports:
         with suppress(CannotListen):  # the copy matters more
@@ -95,7 +97,9 @@ async def _rescue(
     raise StoreError(outcome)
 
 
-async def _retry(copy: Callable[[], Awaitable[Path]], directory: Path, waiting: Waiting, cause: str) -> Path | None:
+async def _retry(
+    copy: Callable[[], Awaitable[Path]], directory: Path, waiting: NotServingStandIn, cause: str
+) -> Path | None:
     """Retry `copy` until it succeeds. Return its folder, or None if the peer's whole directory is gone.
 
     After each failure, `waiting` gets a new reason. It begins with `cause`, which says which files were lost."""

@@ -16,8 +16,8 @@ from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
-from shardkv.places import RESCUE_MARKER_FILE, rescued_copies
-from shardkv.store.directory import DATA_FILE, OWNER_FILE, inheriting_owner, sync_directory, sync_file
+from shardkv.places import PUT_BACK_MARKER_FILE, rescued_copies
+from shardkv.store.directory import DATA_FILE, OWNER_FILE, chown_new_paths_like_parent, sync_directory, sync_file
 
 DATABASE_KINDS = ("log", "state")
 _MARKER_BYTES_MAX = 512
@@ -49,9 +49,9 @@ def write_marker(copy: Path, sources: Mapping[str, str] | None = None) -> None:
     for path in (*files.values(), copy):
         sync_file(path)  # a change time must survive a power cut too
     fingerprints = {kind: _fingerprint(file) for kind, file in files.items()}
-    marker = copy.parent / RESCUE_MARKER_FILE
+    marker = copy.parent / PUT_BACK_MARKER_FILE
     marker.unlink(missing_ok=True)
-    with inheriting_owner(marker), marker.open("x", encoding="ascii") as stream:
+    with chown_new_paths_like_parent(marker), marker.open("x", encoding="ascii") as stream:
         record = {"copy": copy.name, "folder": _fingerprint(copy), "files": fingerprints, "sources": sources or {}}
         json.dump(record, stream)
     sync_file(marker)
@@ -60,9 +60,9 @@ def write_marker(copy: Path, sources: Mapping[str, str] | None = None) -> None:
 
 def consume_marker(directory: Path) -> None:
     """Delete the marker durably, because the peer is about to outdate its copy. Raises `OSError`."""
-    if (directory / RESCUE_MARKER_FILE).exists():
+    if (directory / PUT_BACK_MARKER_FILE).exists():
         sync_directory(directory)  # a start that was killed may have left its last rename unsynced
-        (directory / RESCUE_MARKER_FILE).unlink()
+        (directory / PUT_BACK_MARKER_FILE).unlink()
         sync_directory(directory)
 
 
@@ -84,7 +84,7 @@ def marked_databases(copy: Path) -> dict[str, Path]:
     return {}
 
 
-def installed_databases(directory: Path) -> list[Path]:
+def databases_already_put_back(directory: Path) -> list[Path]:
     """List the databases of the marked copy if all are in their places now, and no writer has opened them."""
     with suppress(OSError, ValueError):
         match _read_marker(directory):
@@ -95,7 +95,7 @@ def installed_databases(directory: Path) -> list[Path]:
     return []
 
 
-def is_source(directory: Path, kind: str, database: Path) -> bool:
+def is_source_of_rescued_copy(directory: Path, kind: str, database: Path) -> bool:
     """Return whether the marked copy of this kind was made from the data file of `database`, as that file is now."""
     with suppress(OSError, ValueError):
         match _read_marker(directory):
@@ -105,7 +105,7 @@ def is_source(directory: Path, kind: str, database: Path) -> bool:
 
 
 def _read_marker(directory: Path) -> object:
-    marker = directory / RESCUE_MARKER_FILE
+    marker = directory / PUT_BACK_MARKER_FILE
     if not marker.is_file() or marker.stat().st_size > _MARKER_BYTES_MAX:
         return None
     return json.loads(marker.read_bytes())

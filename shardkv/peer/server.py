@@ -21,12 +21,12 @@ import trio
 
 from shardkv.client.throttle import MIN_THROTTLED_PAGE_BYTES
 from shardkv.failures import FailureLogger
-from shardkv.machine.expiry import NEW_TTL_ROWS_PER_EXPIRE
+from shardkv.machine.expiry import TTL_WRITES_PER_EXTRA_EXPIRE
 from shardkv.machine.kv_machine import EXPIRY_DUE_REPLY, VersionedMachine
 from shardkv.machine.watches import WaitingRequest, Watch, Watchers
-from shardkv.peer.calls import Call, Checker, refuse_unknown
+from shardkv.peer.calls import ArgumentChecker, Call, refuse_unknown_method
 from shardkv.peer.lock_queues import LockQueues
-from shardkv.raftlog.authors import ANONYMOUS_AUTHOR, leader_operation
+from shardkv.raftlog.authors import ANONYMOUS_AUTHOR, operation_authored_by_leader
 from shardkv.raftlog.machine import (
     Applied,
     NotLeader,
@@ -66,7 +66,7 @@ BUSY_THRESHOLD_CALLS, BUSY_WINDOW_MS = 32, 500
 """The threshold for being busy with clients: between `BUSY_THRESHOLD_CALLS` and twice as many calls within
 `BUSY_WINDOW_MS`, which is about 100 per second."""
 
-_EXPIRE_OPERATION = leader_operation(encode_command(Expire()))
+_EXPIRE_OPERATION = operation_authored_by_leader(encode_command(Expire()))
 
 
 class GroupServer:
@@ -80,13 +80,13 @@ class GroupServer:
         group: ReplicatedStateMachine,
         machine: VersionedMachine,
         address_of: Callable[[int], str | None],
-        extra: Callable[[Call], None] = refuse_unknown,
+        extra: Callable[[Call], None] = refuse_unknown_method,
         authors: Mapping[bytes, bytes] | None = None,
         *,
         methods: Methods = METHODS,
         log: FailureLogger | None = None,
     ) -> None:
-        self._checker = Checker(self._serve, methods, log)
+        self._checker = ArgumentChecker(self._serve, methods, log)
         self._now_ms = 0
         """The group's time when the current batch of requests arrived; 0 until a read has needed it."""
         self._authors = authors
@@ -198,7 +198,7 @@ class GroupServer:
 
         def done(outcome: OperationOutcome) -> None:
             if isinstance(outcome, NotTaken):
-                self._debt.add(NEW_TTL_ROWS_PER_EXPIRE, term)
+                self._debt.add(TTL_WRITES_PER_EXTRA_EXPIRE, term)
 
         for _ in range(self._debt.take(term)):
             self.group.submit(_EXPIRE_OPERATION, done)
@@ -270,7 +270,7 @@ class GroupServer:
             try:
                 # The debt counts the rows with a ttl for which no EXPIRE was proposed yet. Pay it before the reply, so
                 # that the writer's next request follows the EXPIREs in the log.
-                if self._debt.rows >= NEW_TTL_ROWS_PER_EXPIRE and isinstance(outcome, Applied):
+                if self._debt.rows >= TTL_WRITES_PER_EXTRA_EXPIRE and isinstance(outcome, Applied):
                     self._propose_owed_expires(outcome.at.term)
                 body = self.encode(outcome)
                 if call.method == _WRITE:

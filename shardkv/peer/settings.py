@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from shardkv.store.stamp import Stamp
 
 
-DEFAULT_PAST_BYTES = 128 << 20
+DEFAULT_UNDO_LOG_BYTES = 128 << 20
 
 BOOTSTRAP_MODES = ("cluster", "group")
 """The values of `PeerSettings.found`. With "cluster", a new shard group also makes the cluster's first configuration."""
@@ -39,7 +39,7 @@ class Tuning:
     """The shortest election timeout. The longest is twice that."""
     heartbeat_ms: int = DEFAULT_HEARTBEAT_MS
     """The time between two heartbeats of a leader."""
-    past_bytes: int = DEFAULT_PAST_BYTES
+    past_bytes: int = DEFAULT_UNDO_LOG_BYTES
     """How much of its recent past a peer keeps for `shardkv inspect`. With 0 it keeps none."""
 
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 from contextlib import suppress
 
 from shardkv.client.controller_caller import ControllerCaller
-from shardkv.client.router import QUERY_METHOD, QUERY_REPLY_FIELDS, routing_of
+from shardkv.client.router import QUERY_METHOD, QUERY_REPLY_FIELDS, decode_routing_reply
 from shardkv.errors import Refused
 from shardkv.raftlog.codec import CodecError
 from shardkv.store.engine import FormatMismatch
@@ -21,6 +21,6 @@ async def check_shard_count(controllers: ControllerCaller, shards: int) -> None:
     with suppress(Refused, CodecError):
         body = await controllers.call(QUERY_METHOD, [None], deadline_s=None)
         if code_in(body) is Code.OK:
-            theirs = len(routing_of(decode_reply(body, QUERY_REPLY_FIELDS)).current.shards)
+            theirs = len(decode_routing_reply(decode_reply(body, QUERY_REPLY_FIELDS)).current.shards)
             if theirs != shards:
                 raise FormatMismatch(f"the controllers have {theirs} shards, but its settings say `shards = {shards}`")

@@ -16,9 +16,9 @@ from typing import Any
 import trio
 
 from shardkv.machine import versioned
-from shardkv.machine.kv_machine import wrong_group
+from shardkv.machine.kv_machine import wrong_group_reply
 from shardkv.machine.pages import ROW_POSITION_PREFIX, read_page
-from shardkv.machine.shards import ShardRecord, State, scope_of
+from shardkv.machine.shards import ShardRecord, State, shard_key_prefix
 from shardkv.peer.calls import Call
 from shardkv.peer.server import GroupServer
 from shardkv.raftlog.codec import CodecError
@@ -106,7 +106,7 @@ class ShardViews:
         if not isinstance(found, ShardRecord):
             return self._not_leader(found.leader if isinstance(found, NotLeader) else None)
         if found.state is not State.SERVING:
-            return wrong_group(found)
+            return wrong_group_reply(found)
         if self._node.no_space:
             return error(Code.NO_SPACE)
         with self._node.rsm.live.read() as txn:
@@ -119,7 +119,7 @@ class ShardViews:
         with self._node.rsm.live.read() as txn, trio.move_on_after(MAX_VIEW_AGE_S) as scope:
             record = self._machine.record(txn, shard)
             if record.state is not State.SERVING:
-                call.reply(wrong_group(record))
+                call.reply(wrong_group_reply(record))
                 return
             view = _ShardView(shard, record, read_applied(txn)[0].index, txn, trio.current_time(), scope)
             self._views[ticket] = view
@@ -144,7 +144,7 @@ class ShardViews:
                 view.scope.cancel()
                 return [int(Code.OK), b"", b"", False]
             view.used_at = trio.current_time()
-            return [int(Code.OK), *rows_page(view.txn, scope_of(view.shard, view.record), after, max_bytes)]
+            return [int(Code.OK), *rows_page(view.txn, shard_key_prefix(view.shard, view.record), after, max_bytes)]
 
         def answer(found: Any) -> None:
             call.reply(self._page_reply(found) if type(found) is list else error(Code.GONE))

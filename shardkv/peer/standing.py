@@ -25,12 +25,12 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from shardkv.client.controller_caller import ControllerCaller
-from shardkv.client.router import GROUP_STANDING_METHOD, LIST_TOKENS_METHOD, OLD_CONTROLLERS_REASON
+from shardkv.client.router import GROUP_STANDING_METHOD, LIST_TOKENS_METHOD, PRE_REBUILD_CONTROLLERS_REASON
 from shardkv.config import MAX_CONFIG_NUM
 from shardkv.errors import Refused
-from shardkv.machine.group_machine import stored_epoch, stored_shards
-from shardkv.places import EPOCH_FILE, RETIRED_FILE
-from shardkv.store.directory import inheriting_owner
+from shardkv.machine.group_machine import stored_epoch, stored_shard_count
+from shardkv.places import EPOCH_FILE, GROUP_RETIRED_FILE
+from shardkv.store.directory import chown_new_paths_like_parent
 from shardkv.store.engine import CannotOpen, ReadTxn
 from shardkv.wire.codes import Code
 from shardkv.wire.limits import checked_int
@@ -47,20 +47,20 @@ class Retired(CannotOpen):
 
 def refuse_if_retired(gid: int, directory: Path) -> None:
     """Raise `Retired` if the peer's directory says that its group was given up."""
-    if (directory / RETIRED_FILE).exists():
+    if (directory / GROUP_RETIRED_FILE).exists():
         raise Retired(gid)
 
 
-class StoredHistory(NamedTuple):
+class StoredEpochAndShardUse(NamedTuple):
     """What a peer's state says: the highest epoch in it, and whether its group has had shards."""
 
     epoch: int = 0
     had_shards: bool = False
 
 
-def read_own_past(view: ReadTxn) -> StoredHistory:
-    """Read the `StoredHistory` of a peer of a shard group, from its state."""
-    return StoredHistory(stored_epoch(view), stored_shards(view) is not None)
+def read_stored_epoch_and_shard_use(view: ReadTxn) -> StoredEpochAndShardUse:
+    """Read the `StoredEpochAndShardUse` of a peer of a shard group, from its state."""
+    return StoredEpochAndShardUse(stored_epoch(view), stored_shard_count(view) is not None)
 
 
 def _epoch_and_config_num(reply: list[Any]) -> tuple[int, int]:
@@ -68,7 +68,7 @@ def _epoch_and_config_num(reply: list[Any]) -> tuple[int, int]:
     return checked_int(epoch, 0, MAX_EPOCH, "an epoch"), checked_int(num, 0, MAX_CONFIG_NUM, "a number")
 
 
-class Standing:
+class ControllerCheckIn:
     """One peer's periodic check with the controllers: whether to trust them, whether its group is retired, and which
     tokens are valid.
 
@@ -80,7 +80,7 @@ class Standing:
         controllers: ControllerCaller,
         gid: int,
         me: Mapping[str, str],
-        past: Callable[[], StoredHistory],
+        past: Callable[[], StoredEpochAndShardUse],
         directory: Path | None,
     ) -> None:
         self._controllers = controllers
@@ -125,7 +125,7 @@ class Standing:
             raise Refused("they have no configuration: if they are new, run `shardkv ctrl rebuild`")
         self._check_epoch(epoch)
         if retired is True:  # the field is unchecked, and no other value may end the peer forever
-            self._store(RETIRED_FILE, f"{Retired(self._gid)}\n")
+            self._store(GROUP_RETIRED_FILE, f"{Retired(self._gid)}\n")
             raise Retired(self._gid)
         if has_configuration or tokens is not None:  # controllers that wait for a rebuild take no tokens away
             take([] if tokens is None else tokens)
@@ -144,12 +144,12 @@ class Standing:
         if epoch < max(self.epoch, self._past().epoch, self._controllers.epoch):
             # An old leader answers every call, so the caller would never turn to another address by itself.
             self._controllers.likely_leader = self._controllers.peer_after(self._controllers.likely_leader)
-            raise Refused(OLD_CONTROLLERS_REASON)
+            raise Refused(PRE_REBUILD_CONTROLLERS_REASON)
 
     def _store(self, name: str, text: str) -> None:
         if self._directory is not None:
             with suppress(OSError):  # the controllers say it again
                 beside = self._directory / f"{name}.new"
-                with inheriting_owner(beside):
+                with chown_new_paths_like_parent(beside):
                     beside.write_text(text, encoding="ascii")
                 beside.replace(self._directory / name)

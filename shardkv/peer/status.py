@@ -60,7 +60,7 @@ class Follower(NamedTuple):
     """How many committed entries it lacks."""
 
 
-def failures_survived(voters: int, working: int) -> int:
+def further_failures_tolerated(voters: int, working: int) -> int:
     """Return how many more of the `working` voters may fail while a quorum of `voters` remains. Negative if the quorum
     is lost already."""
     return working - (voters // 2 + 1)
@@ -123,7 +123,7 @@ class ScrubStatus(TypedDict):
     repaired: int
 
 
-class PastStatus(TypedDict):
+class UndoLogStatus(TypedDict):
     """The status of the recent past that the peer keeps (`shardkv.peer.past`)."""
 
     bytes: int
@@ -164,7 +164,7 @@ class ReplicaStatus(TypedDict):
     needs_snapshot: NotRequired[bool]
     repaired: NotRequired[list[str]]
     """What the last start has repaired."""
-    past: NotRequired[PastStatus]
+    past: NotRequired[UndoLogStatus]
     scrub: NotRequired[ScrubStatus]
     members: NotRequired[list[list[Any]]]
     """The group's membership in its log, as `Member`s."""
@@ -223,7 +223,7 @@ def decode_status(reply: object) -> PeerStatus | None:
     return cast(PeerStatus, status) if status.keys() >= PeerStatus.__required_keys__ else None
 
 
-class EmptyPeer(NamedTuple):
+class DisklessPeerStatus(NamedTuple):
     """What a peer without a disk reports in place of a status (`shardkv.peer.waiting`).
 
     `peers` has the addresses of its group, as its settings have them. `nonce` distinguishes its process from any other.
@@ -240,7 +240,7 @@ class EmptyPeer(NamedTuple):
     state: Problem = Problem.EMPTY
 
 
-def empty_peer_in(reply: Any) -> EmptyPeer | None:
+def decode_diskless_peer_refusal(reply: Any) -> DisklessPeerStatus | None:
     """Decode the refusal of a peer without a disk. Return None for any other reply."""
     match reply:
         case [
@@ -250,5 +250,5 @@ def empty_peer_in(reply: Any) -> EmptyPeer | None:
         ]:
             if all(type(at) is str for at in (*peers, *controllers)):
                 state = Problem.RESCUING if more[:1] == [Problem.RESCUING] else Problem.EMPTY
-                return EmptyPeer(why, cluster, gid, peer, peers, controllers, nonce, state)
+                return DisklessPeerStatus(why, cluster, gid, peer, peers, controllers, nonce, state)
     return None

@@ -18,14 +18,14 @@ import trio
 from shardkv.client.group_caller import BACKOFF_RANGE_S, initial_backoff_s
 from shardkv.errors import Refused, Unavailable
 from shardkv.peer.status import CONTROLLERS_SILENT_LIMIT_S
-from shardkv.raftlog.codec import CodecError, array, dumps, loads_stored
-from shardkv.raftlog.net.access import TOKEN_BYTES, Access, Role
-from shardkv.store.directory import inheriting_owner
+from shardkv.raftlog.codec import CodecError, checked_array, dumps, loads_stored
+from shardkv.raftlog.net.access import TOKEN_BYTES, AcceptedTokens, Role
+from shardkv.store.directory import chown_new_paths_like_parent
 from shardkv.wire.limits import checked_int
 from shardkv.wire.replies import Reply
 
 if TYPE_CHECKING:
-    from shardkv.peer.standing import Standing
+    from shardkv.peer.standing import ControllerCheckIn
 
 TOKEN_POLL_INTERVAL_S = 2.0
 """How often a peer asks for the list, in seconds."""
@@ -49,7 +49,7 @@ class Grant(NamedTuple):
 
 def checked_grant(value: Any) -> Grant:
     """Decode and check one stored token. Raises `CodecError`."""
-    name, verifier, role, made_ms = array(value, 4)
+    name, verifier, role, made_ms = checked_array(value, 4)
     if type(name) is not str or not 0 < len(name) <= MAX_TOKEN_NAME_CHARS or not name.isprintable():
         raise CodecError(f"the name of a token is 1 to {MAX_TOKEN_NAME_CHARS} printable characters")
     if type(verifier) is not bytes or len(verifier) != TOKEN_BYTES:
@@ -64,7 +64,7 @@ def checked_grant(value: Any) -> Grant:
 
 def checked_grants(value: Any) -> tuple[Grant, ...]:
     """Decode and check a list of stored tokens. Raises `CodecError`."""
-    rows = array(value)
+    rows = checked_array(value)
     if len(rows) > TOKENS_MAX:
         raise CodecError(f"{len(rows)} tokens; at most {TOKENS_MAX}")
     return tuple(checked_grant(row) for row in rows)
@@ -78,7 +78,9 @@ def grants_of(reply: Reply) -> tuple[Grant, ...]:
 class TokenWatch:
     """The task that keeps one peer's list of tokens up to date. It calls `changed` after each change."""
 
-    def __init__(self, access: Access, standing: Standing, directory: Path, changed: Callable[[], None]) -> None:
+    def __init__(
+        self, access: AcceptedTokens, standing: ControllerCheckIn, directory: Path, changed: Callable[[], None]
+    ) -> None:
         self._access = access
         self._standing = standing
         self._file = directory / TOKEN_LIST_FILE
@@ -147,7 +149,7 @@ class TokenWatch:
             beside = self._file.with_suffix(".new")
             beside.unlink(missing_ok=True)
             # Whoever has a verifier could impersonate a server, and learn the token of a client that connects to it.
-            with inheriting_owner(beside):
+            with chown_new_paths_like_parent(beside):
                 beside.touch(0o600)
             beside.write_bytes(dumps([list(grant) for grant in self._grants]))
             beside.replace(self._file)

@@ -5,7 +5,7 @@ decided that it may create a disk. Or the peer's files were deleted, and `shardk
 
 **The rule**: these ports accept no Raft message, answer no call with OK, and write nothing. So to its group and to
 clients the peer looks like one that is down. Only a call about the peer itself gets the reply `[REFUSED, reason,
-identity]`, which `shardkv.peer.status.empty_peer_in` decodes.
+identity]`, which `shardkv.peer.status.decode_diskless_peer_refusal` decodes.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from typing import Any
 import trio
 
 from shardkv.client.router import GROUP_STANDING_METHOD
-from shardkv.peer.metrics import ProbeServer
-from shardkv.peer.ports import access_of, listen, reword_token_refusal
+from shardkv.peer.metrics import DisklessPeerProbeServer
+from shardkv.peer.ports import builtin_token_roles, listen, reword_token_refusal
 from shardkv.peer.replica import Event
 from shardkv.peer.settings import PeerSettings
 from shardkv.peer.status import Problem
@@ -31,7 +31,7 @@ from shardkv.wire.protocol import Method
 EMPTY_DIRECTORY_REASON = "its directory is empty"
 
 
-class Waiting:
+class NotServingStandIn:
     """A stand-in that tells the peer's log, its callers and its monitors why the peer does not serve.
 
     `on_event` writes to the log. `is_rescuing` is True for a peer that saves its deleted files, and False for an empty
@@ -75,12 +75,12 @@ class Waiting:
             settings.peer,
             self._answer_group_calls,
             about_peer=self._answer_peer_calls,
-            access=access_of(settings),
+            access=builtin_token_roles(settings),
             certificate=settings.certificate,
             encrypt=settings.encrypt,
         )
         if settings.metrics is not None:
-            await listen(tasks, "metrics", ProbeServer(self._why_not_ready).serve, settings.metrics)
+            await listen(tasks, "metrics", DisklessPeerProbeServer(self._why_not_ready).serve, settings.metrics)
         await listen(tasks, "listen", port.serve, settings.listen)
 
     async def _why_not_ready(self) -> str:

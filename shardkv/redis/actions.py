@@ -14,8 +14,8 @@ from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 from shardkv.errors import KvError, Maybe, NotANumber, Refused, SeveralShards, Unavailable
-from shardkv.machine.reasons import is_overflow
-from shardkv.raftlog.codec import too_many_items
+from shardkv.machine.reasons import is_sum_overflow_reason
+from shardkv.raftlog.codec import too_many_items_message
 from shardkv.raftlog.net.access import Role
 from shardkv.wire.limits import MAX_CBOR_ITEMS_PER_COMMAND, MAX_STEPS
 from shardkv.wire.protocol import Method, Put, SetStep, Step, Transact
@@ -45,11 +45,11 @@ def error_of(error: KvError) -> RedisError:
             return RedisError(f"MAYBE the write may have taken effect, or may still do so: {error}")
         case Unavailable():
             return RedisError(f"CLUSTERDOWN nothing was done: {error}")
-        case NotANumber() if is_overflow(str(error)):
+        case NotANumber() if is_sum_overflow_reason(str(error)):
             return RedisError("ERR increment or decrement would overflow")
         case NotANumber():
             return RedisError(NOT_AN_INTEGER_ERROR)
-        case Refused() if str(error).endswith(too_many_items(MAX_CBOR_ITEMS_PER_COMMAND)):
+        case Refused() if str(error).endswith(too_many_items_message(MAX_CBOR_ITEMS_PER_COMMAND)):
             return RedisError("ERR too many commands with a condition for one transaction: 200 always fit")
         case SeveralShards():
             return RedisError("CROSSSLOT Keys in request don't hash to the same slot")
@@ -89,7 +89,7 @@ class Action(NamedTuple):
 
     If `read` is GET or TTL, all steps only read, and `GetStep`s need only what that method returns. `needs_ttl` means
     that the reply says when a key expires. `loud` means that the library that sends the command hides ordinary errors
-    (see `as_connection_error`).
+    (see `as_loading_error`).
     """
 
     steps: tuple[Step, ...]
@@ -108,7 +108,7 @@ class QueuedCommand(NamedTuple):
     on_keys: bool
 
 
-def as_connection_error(reply: Any) -> Any:
+def as_loading_error(reply: Any) -> Any:
     """Turn a MAYBE, CLUSTERDOWN or TRYAGAIN error into a LOADING error, for a `loud` action. Other replies are
     unchanged.
 

@@ -12,7 +12,7 @@ import trio
 
 from shardkv.client.api import Client
 from shardkv.client.in_flight import call_each
-from shardkv.client.session import read_result
+from shardkv.client.session import decode_read_reply
 from shardkv.errors import Maybe, Refused, Unavailable
 from shardkv.machine.shards import State
 from shardkv.raftlog.net.access import Role
@@ -26,7 +26,7 @@ from shardkv.redis.actions import (
     size_of,
 )
 from shardkv.redis.databases import DATABASE_KEY_PREFIX, database_of, prefix_of
-from shardkv.redis.patterns import glob, matching_keys
+from shardkv.redis.patterns import compile_glob, matching_keys
 from shardkv.store.records import prefix_stop
 from shardkv.wire.limits import MAX_KEY_BYTES, MAX_STEPS, MAX_TTL_MS
 from shardkv.wire.protocol import Check, DeleteStep, ExpireStep, GetStep, Method, Transact
@@ -48,7 +48,7 @@ class _KeySearch:
     """A paged search for the keys of one Redis database that match a glob pattern."""
 
     def __init__(self, pattern: bytes, database: int) -> None:
-        begin, self._matches = glob(pattern)
+        begin, self._matches = compile_glob(pattern)
         self._prefix = prefix_of(database) + begin
         self._database = database
         self._pattern_bytes = len(pattern)
@@ -96,7 +96,7 @@ async def _delete_keys(client: Client, keys: tuple[bytes, ...]) -> None:
         await _delete_keys(client, keys[half:])
 
 
-class KeyCalls:
+class MultiCallCommandHandlers:
     """The handlers of the commands that need several calls of a client, and are not atomic. The functions in `table`
     take the client first, and `database` as a keyword."""
 
@@ -138,9 +138,8 @@ class KeyCalls:
         number = int(cursor or b"0")
         given = _scan_options(options)
         search = _KeySearch(given[b"MATCH"], database)
-        rows_left = min(
-            int(given[b"COUNT"]), MAX_KEYS_PER_SCAN
-        )  # COUNT limits the rows that are looked at, not the matches
+        # COUNT limits the rows that are looked at, not the matches.
+        rows_left = min(int(given[b"COUNT"]), MAX_KEYS_PER_SCAN)
         shard, start = self._resolve_cursor(number)
         if given[b"TYPE"].lower() != b"string":  # there are no other types here
             return [b"0", []]
@@ -187,7 +186,7 @@ class KeyCalls:
         for shard in shards:
             if shard not in keys and router.owner(shard):
                 await client._page(shard, b"", b"", 1)  # finds the group, and its leader, which knows the newest state
-                statuses = read_result(await client._read(Method.STATUS, [], shard), statuses_of)
+                statuses = decode_read_reply(await client._read(Method.STATUS, [], shard), statuses_of)
                 keys.update((one.shard, one.rows) for one in statuses if one.state == State.SERVING.name.lower())
         counts = Counter[int]()
         for shard in filter(keys.get, keys):  # a shard knows only how many keys all databases have together

@@ -20,7 +20,7 @@ from shardkv.redis.actions import (
     build_replies,
     parse_integer,
 )
-from shardkv.redis.calls import KeyCalls
+from shardkv.redis.calls import MultiCallCommandHandlers
 from shardkv.redis.connection import (
     Connection,
 )
@@ -30,7 +30,7 @@ from shardkv.wire.limits import MAX_STEPS
 from shardkv.wire.protocol import Check, Transact
 
 
-class _Runner(Protocol):
+class _RedisServerInterface(Protocol):
     """The part of `shardkv.redis.server.RedisServer` that these commands use. That class describes the methods."""
 
     def check_role(self, connection: Connection, needed: Role) -> None: ...
@@ -39,13 +39,20 @@ class _Runner(Protocol):
     def start_large_call(self, connection: Connection, words: Sequence[bytes], *call: Any) -> None: ...
 
 
-def eval_script(runner: _Runner, calls: KeyCalls, connection: Connection, text: bytes, *words: bytes) -> Any:
+def eval_script(
+    runner: _RedisServerInterface, calls: MultiCallCommandHandlers, connection: Connection, text: bytes, *words: bytes
+) -> Any:
     """Do EVAL script number-of-keys key ... argument ..., if the script is a known one."""
     return evalsha(runner, calls, connection, known_script_sha(text), *words)
 
 
 def evalsha(
-    runner: _Runner, calls: KeyCalls, connection: Connection, digest: bytes, count: bytes, *words: bytes
+    runner: _RedisServerInterface,
+    calls: MultiCallCommandHandlers,
+    connection: Connection,
+    digest: bytes,
+    count: bytes,
+    *words: bytes,
 ) -> Any:
     """Do EVALSHA sha1 number-of-keys key ... argument ..."""
     script = KNOWN_SCRIPTS_BY_SHA1.get(digest.lower())
@@ -62,14 +69,14 @@ def evalsha(
     return runner.start_action(connection, script.do(*words))
 
 
-def watch(runner: _Runner, connection: Connection, *keys: bytes) -> None:
+def watch(runner: _RedisServerInterface, connection: Connection, *keys: bytes) -> None:
     """Do WATCH key ...: begin to read the versions of these keys."""
     if connection.queued is not None:
         raise RedisError("ERR WATCH inside MULTI is not allowed")
     runner.start_large_call(connection, keys, multi.watch, connection, keys)
 
 
-def exec_queued(runner: _Runner, connection: Connection, *words: bytes) -> Any:
+def exec_queued(runner: _RedisServerInterface, connection: Connection, *words: bytes) -> Any:
     """Do the commands since MULTI as one transaction, if no watched key has changed."""
     commands, watched = multi.end(connection, words)
     actions = multi.actions_of(connection, commands)

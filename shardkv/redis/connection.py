@@ -27,7 +27,7 @@ UNREAD_HARD_LIMIT_FACTOR = 8
 so they may exceed the soft limit."""
 LONG_COMMAND_SLOT_WAIT_S = 3.0
 """How long a long command waits for a slot before it is refused. Its client would soon give up, and send it again."""
-LONG_COMMAND_ARRIVAL_S = 1.0
+LONG_COMMAND_MAX_SLOT_HOLD_S = 1.0
 """How long a long command may take to arrive before it gives up its slot to the next one. Then only `BufferLimit`
 limits it."""
 MAX_COMMANDS_BEFORE_AUTH = 16
@@ -314,15 +314,15 @@ class Connection:
     async def acquire_slot(self, places: trio.Semaphore, scope: trio.CancelScope) -> None:
         """Wait for a slot in `places`, resume reading the long command, and hold the slot until it is done.
 
-        The slot is released early if the command takes longer than `LONG_COMMAND_ARRIVAL_S` to arrive. If none is free within
-        `LONG_COMMAND_SLOT_WAIT_S`, the command is dropped.
+        The slot is released early if the command takes longer than `LONG_COMMAND_MAX_SLOT_HOLD_S` to arrive. If none is
+        free within `LONG_COMMAND_SLOT_WAIT_S`, the command is dropped.
         """
         with scope, trio.move_on_after(LONG_COMMAND_SLOT_WAIT_S) as waiting:
             async with places:
                 await trio.lowlevel.checkpoint_if_cancelled()
                 waiting.deadline = inf
                 self.finish([])
-                with trio.move_on_after(LONG_COMMAND_ARRIVAL_S):
+                with trio.move_on_after(LONG_COMMAND_MAX_SLOT_HOLD_S):
                     await self._moved.park()
                 if self.busy and not self._long:
                     await self._moved.park()

@@ -35,7 +35,7 @@ def database_of(key: bytes) -> int:
     return _DATABASE_BY_KEY_PREFIX.get(key[: key.find(b":") + 1], 0)
 
 
-def in_database(action: Action, database: int) -> Action:
+def with_database_key_prefix(action: Action, database: int) -> Action:
     """Return `action` with the prefix of `database` added to each of its keys."""
     return action._replace(steps=_prefixed(action.steps, _KEY_PREFIX_BY_DATABASE[database])) if database else action
 

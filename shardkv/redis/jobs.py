@@ -9,7 +9,7 @@ from typing import Any
 
 from shardkv.client.api import Client
 from shardkv.client.in_flight import call_each
-from shardkv.client.session import get_result, read_result
+from shardkv.client.session import decode_get_reply, decode_read_reply
 from shardkv.config import shard_of
 from shardkv.errors import KvError, Maybe, NoKey, NotANumber, Refused, SeveralShards, Unavailable
 from shardkv.redis.actions import (
@@ -52,14 +52,14 @@ async def _get_first_keys(client: Client, keys: Sequence[bytes]) -> list[KeyRead
     """
     if len(keys) > 1:
         reply = await client._read(Method.GET_MANY, [list(keys)], keys[0])
-        if rows := read_result(reply, reads_of):  # empty if this group does not serve the first key
+        if rows := decode_read_reply(reply, reads_of):  # empty if this group does not serve the first key
             return rows
     reply = await client._read(Method.GET, [keys[0]], keys[0])  # unlike GET_MANY, this follows a shard that has moved
-    row = get_result(reply)
+    row = decode_get_reply(reply)
     return [None if row is None else KeyRead(*row)]
 
 
-class Job:
+class ActionBatch:
     """A batch of actions of one kind, which run through a shardkv client.
 
     In each shard their steps form a transaction, in the order of the actions. There is no order between shards, so
@@ -151,7 +151,7 @@ class Job:
         try:
             # An `ExpiryStep` asks for the moment at which the key expires, any other for the time that is left.
             key, method = key_bytes(step.key), Method.EXPIRY if isinstance(step, ExpiryStep) else Method.TTL
-            ms = read_result(await self._client._read(method, [key], key), ttl_ms_of)
+            ms = decode_read_reply(await self._client._read(method, [key], key), ttl_ms_of)
             # Give the result that the step would have in a transaction. For a missing key it stays None.
             self._results[number] = ms if method is Method.EXPIRY else KeyRead(b"", 0, ms)
         except NoKey:

@@ -9,7 +9,7 @@ from typing import Any
 from shardkv.client.api import Client
 from shardkv.redis.actions import Action, QueuedCommand, RedisError, Results, Unsupported, build_replies, size_of
 from shardkv.redis.connection import Connection
-from shardkv.redis.databases import in_database, parse_database, prefix_of
+from shardkv.redis.databases import parse_database, prefix_of, with_database_key_prefix
 from shardkv.redis.jobs import read_atomically, read_watched_versions
 from shardkv.redis.protocol import EXEC_ABORTED_REPLY, MAX_REDIS_COMMAND_BYTES
 from shardkv.wire.limits import MAX_STEPS
@@ -100,7 +100,7 @@ def actions_of(connection: Connection, queued: Sequence[QueuedCommand]) -> list[
     for do, words, on_keys in queued:
         try:
             if on_keys:
-                actions.append(in_database(do(*words), database))
+                actions.append(with_database_key_prefix(do(*words), database))
                 continue
             if do is select:
                 database = parse_database(*words)

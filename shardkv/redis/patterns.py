@@ -21,7 +21,7 @@ _GLOB_METACHARACTER = re.compile(rb"[*?\[\\]")
 _GLOB_TOKEN = re.compile(rb"\*+|\?|\[(\^?(?:\\.|[^\]]-.|[^\]])*)\]?|\\?(.)", re.DOTALL)
 
 
-def glob(pattern: bytes) -> tuple[bytes, Callable[[bytes], Any]]:
+def compile_glob(pattern: bytes) -> tuple[bytes, Callable[[bytes], Any]]:
     """Compile a Redis glob pattern. Returns the literal prefix of all matching keys, and a function that tests a key
     with that prefix.
 

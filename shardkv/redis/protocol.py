@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Any
 
-from shardkv.raftlog.net.access import without_tokens
+from shardkv.raftlog.net.access import redact_tokens
 from shardkv.redis.actions import ARGUMENT_OVERHEAD_BYTES, RedisError
 
 MAX_WORDS_BEFORE_AUTH = 10
@@ -217,7 +217,7 @@ def encode(value: Any, protocol: int) -> bytes:
         case str():
             return b"+%b\r\n" % value.encode()
         case RedisError():  # its text may quote the client's words: a token, or a line break that would end the reply
-            return b"-%b\r\n" % " ".join(without_tokens(str(value)).split()).encode()
+            return b"-%b\r\n" % " ".join(redact_tokens(str(value)).split()).encode()
         case dict():  # RESP2 has no maps, so it gets keys and values in one array
             items = [item for pair in value.items() for item in pair]
             head = b"*%d\r\n" % len(items) if protocol == 2 else b"%%%d\r\n" % len(value)

@@ -64,13 +64,13 @@ def _add_if_present(key: bytes, amount: bytes) -> Action:
     return Action((step,), lambda found: next(iter(as_outcome(found[0]).results), None), loud=True)
 
 
-def _extend_lock(*words: bytes) -> Action:
+def _refuse_extend_lock_in_multi(*words: bytes) -> Action:
     """Refuse the script that extends a lock inside MULTI. It needs two calls, so outside MULTI `KeyCalls.extend` runs
     it instead."""
     raise Unsupported("ERR this script is not possible between MULTI and EXEC")
 
 
-EXTEND_LOCK_SCRIPT = CommandSpec(_extend_lock, 3, 4, Role.WRITE)
+EXTEND_LOCK_SCRIPT = CommandSpec(_refuse_extend_lock_in_multi, 3, 4, Role.WRITE)
 _RELEASE_LOCK_SCRIPT, _RENEW_LOCK_SCRIPT = (
     CommandSpec(_release_lock, 2, 2, Role.WRITE),
     CommandSpec(_renew_lock, 3, 3, Role.WRITE),

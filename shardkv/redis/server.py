@@ -38,7 +38,7 @@ from shardkv.client.router import Router
 from shardkv.client.session import ClientSession
 from shardkv.errors import KvError, Maybe
 from shardkv.failures import log_or_reraise
-from shardkv.raftlog.net.access import Access, Role, Token, token_id
+from shardkv.raftlog.net.access import AcceptedTokens, Role, Token, token_id
 from shardkv.raftlog.net.address import Address
 from shardkv.raftlog.net.base import RequestSink
 from shardkv.raftlog.net.server_limits import ServerLimits
@@ -54,7 +54,7 @@ from shardkv.redis.actions import (
     QueuedCommand,
     RedisError,
     Results,
-    as_connection_error,
+    as_loading_error,
     build_replies,
     error_of,
     join_steps,
@@ -62,7 +62,7 @@ from shardkv.redis.actions import (
     size_of,
     split_results,
 )
-from shardkv.redis.calls import KeyCalls
+from shardkv.redis.calls import MultiCallCommandHandlers
 from shardkv.redis.commands import key_commands
 from shardkv.redis.compound_commands import eval_script, evalsha, exec_queued, watch
 from shardkv.redis.connection import (
@@ -83,8 +83,8 @@ from shardkv.redis.connection_commands import (
     script_command,
     set_name,
 )
-from shardkv.redis.databases import in_database
-from shardkv.redis.jobs import MAX_STEPS_PER_TRANSACTION, Job, ReplyTooLarge
+from shardkv.redis.databases import with_database_key_prefix
+from shardkv.redis.jobs import MAX_STEPS_PER_TRANSACTION, ActionBatch, ReplyTooLarge
 from shardkv.redis.protocol import MAX_REDIS_COMMAND_BYTES, TOO_LONG_COMMAND_NAME, encode
 from shardkv.wire.codes import Code
 from shardkv.wire.limits import MAX_PAGE_ROWS
@@ -94,23 +94,23 @@ from shardkv.wire.replies import (
     KeyRead,
     Reply,
     decode_reply,
-    number_of,
     outcome_of,
     reads_of,
     reason_of,
     ttl_ms_of,
+    version_number_of,
     versioned_of,
 )
 
 COMMAND_DEADLINE_S = 4.0
 """How long a command may take. Clients give up after about five seconds, and then send it again."""
-CLIENTS_PER_TOKEN = 8
+FORWARDING_CLIENTS_PER_TOKEN = 8
 """How many shardkv clients, each with its own session, send the commands of one token to other peers."""
 MAX_EPOLL_EVENTS = 128
 """How many connections to take from `epoll` at a time."""
 SERVING_TIME_SLICE_S = 0.002
 """How long the port serves connections before it lets the peer's other tasks run."""
-MAX_LARGE_COMMANDS_PER_TOKEN, MAX_LARGE_COMMAND_BYTES = 3, 8 << 20
+MAX_MULTI_KEY_COMMANDS_PER_TOKEN, MAX_MULTI_KEY_BYTES_PER_TOKEN = 3, 8 << 20
 """The most multi-key commands of one token that run at once, and the most bytes of keys in its running and waiting ones
 together."""
 TRY_AGAIN_ERROR = "TRYAGAIN nothing was done: too many commands on many keys, or unread replies, wait for this token"
@@ -157,7 +157,10 @@ def clients_of(rpc: TcpRpcClient, controllers: Sequence[str], rng: Random, user:
     first = make_client(
         rpc if user is None else rpc.with_secret(user.secret), controllers, rng, deadline_s=COMMAND_DEADLINE_S
     )
-    clients = first, *(Client(first._router, deadline_s=COMMAND_DEADLINE_S) for _ in range(CLIENTS_PER_TOKEN - 1))
+    clients = (
+        first,
+        *(Client(first._router, deadline_s=COMMAND_DEADLINE_S) for _ in range(FORWARDING_CLIENTS_PER_TOKEN - 1)),
+    )
     for client in clients:  # each serves many connections, which `inspect undo` must be able to see in the log
         client._session = ClientSession(rng, shared=True)
     return clients
@@ -179,10 +182,10 @@ def _decode_all_reads(count: int, reply: Reply) -> Results | None:
 
 
 def _decode_write_results(steps: Sequence[Step], command: Put | Transact, reply: Reply) -> Results:
-    return [number_of(reply)] if isinstance(command, Put) else split_results(steps, outcome_of(command, reply))
+    return [version_number_of(reply)] if isinstance(command, Put) else split_results(steps, outcome_of(command, reply))
 
 
-def _replies_in(reply: Reply, decode: Decoder, actions: Sequence[Action]) -> list[Any] | None:
+def _to_redis_replies(reply: Reply, decode: Decoder, actions: Sequence[Action]) -> list[Any] | None:
     """Convert the local node's `reply` to the Redis replies of `actions`. Returns None if the request had no effect,
     and must go through a client instead."""
     if reply.code is Code.MAYBE:
@@ -204,7 +207,7 @@ class _TokenQuota:
     def __init__(self, room: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint, long_places: int = 1) -> None:
         self.long_places = trio.Semaphore(long_places)
         self._room = room
-        self._places = trio.Semaphore(MAX_LARGE_COMMANDS_PER_TOKEN)
+        self._places = trio.Semaphore(MAX_MULTI_KEY_COMMANDS_PER_TOKEN)
         self._size = 0
 
     async def run(self, size: int, call: Callable[..., Awaitable[Any]], *args: Any) -> Any:
@@ -212,7 +215,7 @@ class _TokenQuota:
 
         Raises `RedisError` if too many bytes are waiting already, or the wait exceeds `COMMAND_DEADLINE_S`.
         """
-        if self._size + size > MAX_LARGE_COMMAND_BYTES:
+        if self._size + size > MAX_MULTI_KEY_BYTES_PER_TOKEN:
             raise RedisError(TRY_AGAIN_ERROR)
         self._size += size
         try:
@@ -241,7 +244,7 @@ class RedisServer:
         wall_ms: Callable[[], int],
         *,
         node: tuple[int, RequestSink] | None = None,
-        access: Access | None = None,
+        access: AcceptedTokens | None = None,
         limits: ServerLimits | None = None,
         connections_max: float = inf,
         on_trouble: Callable[[str], None] = lambda text: None,
@@ -259,7 +262,7 @@ class RedisServer:
         self._node = node
         self._access = access
         self._actions = key_commands(wall_ms, level)
-        self._calls = KeyCalls()
+        self._calls = MultiCallCommandHandlers()
         self._others = self._other_commands(wall_ms)
         self._count = 0
         self._open: dict[int, Connection] = {}
@@ -477,7 +480,7 @@ class RedisServer:
 
     def start_action(self, connection: Connection, action: Action) -> None:
         """Begin an action, together with those of the same kind that the client has sent after it."""
-        actions = [in_database(action, connection.database)]
+        actions = [with_database_key_prefix(action, connection.database)]
         # More commands have come. `busy` tells `begin` that a bug from here on may have lost some of them.
         if connection.reader.waiting:
             connection.busy = True
@@ -523,7 +526,7 @@ class RedisServer:
             action: Action = entry.do(*words[1:])
         except RedisError:
             return None
-        return in_database(action, connection.database) if action.read is read else None
+        return with_database_key_prefix(action, connection.database) if action.read is read else None
 
     def _ask_node(self, connection: Connection, actions: Sequence[Action]) -> bool:
         """Let this peer's own node do some actions, as one request. Returns False if that is not possible."""
@@ -535,7 +538,9 @@ class RedisServer:
 
         def answered(body: Any) -> None:
             try:
-                replies = _replies_in(decode_reply(body, OK_FIELD_COUNT_BY_METHOD.get(method, 1)), decode, actions)
+                replies = _to_redis_replies(
+                    decode_reply(body, OK_FIELD_COUNT_BY_METHOD.get(method, 1)), decode, actions
+                )
             except Exception as problem:  # noqa: BLE001  # tidy: `log_or_reraise` raises those that must end the peer
                 replies = [self._report_bug(problem, may_write=not actions[0].read)] * len(actions)
             if replies is not None:
@@ -590,16 +595,17 @@ class RedisServer:
         """Do actions through the user's client, and finish them. `large` ones first wait for the token's `_TokenQuota`."""
 
         async def job() -> list[Any]:
-            return await Job(connection.client, actions, connection.closed.is_set).replies()
+            return await ActionBatch(connection.client, actions, connection.closed.is_set).replies()
 
         keys = [step.key for action in actions for step in action.steps]
-        # Each key that is read may bring 1 MiB. Writes are small while `Job` needs one transaction in a shard for them.
+        # Each key that is read may bring 1 MiB. Writes are small while `ActionBatch` needs one transaction in a shard
+        # for them.
         most_keys_if_small = 1 if actions[0].read else MAX_STEPS_PER_TRANSACTION
         large = large or len(keys) > most_keys_if_small
         try:
             replies = await (self._quotas[connection.token].run(size_of(keys), job) if large else job())
         except KvError as error:
-            replies = [error_of(error)] * len(actions)  # a precaution: `Job` makes replies of its calls' errors
+            replies = [error_of(error)] * len(actions)  # a precaution: `ActionBatch` makes replies of its calls' errors
         except RedisError as error:
             replies = [RedisError(*error.args)] * len(actions)  # see `begin`
             if isinstance(error, ReplyTooLarge) and len(actions) > 1:  # we have joined them, and each may fit alone
@@ -692,7 +698,7 @@ class RedisServer:
             for others in self._clients.values():  # the controllers may be down
                 clients[0]._router.learn_from(others[0]._router)
             self._clients[token] = clients
-        connection.client = self._clients[token][connection.number % CLIENTS_PER_TOKEN]
+        connection.client = self._clients[token][connection.number % FORWARDING_CLIENTS_PER_TOKEN]
         connection.reader.limit_bytes = min(MAX_REDIS_COMMAND_BYTES, self._limits.frame_bytes_max)
         self._unauthenticated.pop(connection, None)
         connection.known.set()
@@ -750,5 +756,5 @@ def _shard_of(router: Router, action: Action) -> int | None:
 def _finish_actions(connection: Connection, actions: Sequence[Action], replies: Sequence[Any]) -> None:
     connection.finish(
         # There are no replies if the actions are done again `one_by_one`.
-        [as_connection_error(reply) if action.loud else reply for action, reply in zip(actions, replies, strict=False)]
+        [as_loading_error(reply) if action.loud else reply for action, reply in zip(actions, replies, strict=False)]
     )

@@ -71,7 +71,7 @@ def deadline_seconds(deadline_s: float | None) -> float | None:
     return deadline_s
 
 
-def transaction(when: Iterable[Check], steps: tuple[Step, ...], otherwise: Iterable[Step]) -> Transact:
+def build_transact_command(when: Iterable[Check], steps: tuple[Step, ...], otherwise: Iterable[Step]) -> Transact:
     """Check the arguments of `txn`, and make its command."""
     command = Transact(tuple(when), steps, tuple(otherwise))
     for check in command.checks:
@@ -100,7 +100,7 @@ def amount_number(amount: Any) -> int:
         raise Refused(str(error)) from error
 
 
-def row_limit(limit: Any) -> int | None:
+def checked_row_limit(limit: Any) -> int | None:
     """Check and return how many rows a scan may return, or None for all."""
     if limit is not None and (type(limit) is not int or limit < 0):
         raise TypeError(f"the limit of a scan must be None or an int of 0 or more, not {limit!r:.60}")

@@ -109,12 +109,12 @@ def bad_request(problem: BaseException) -> list[Any]:
     return error(codes.get(type(problem), Code.BAD_REQUEST), str(problem)[:MAX_REASON_CHARS])
 
 
-def unknown_method(method: object) -> list[Any]:
+def unknown_method_reply(method: object) -> list[Any]:
     """Make the reply to a method that this peer lacks. Callers recognize an older peer by this text, so it must not
     change."""
     return error(Code.BAD_REQUEST, f"{_UNKNOWN_METHOD} {method!r:.40}")
 
 
 def is_unknown_method(why: str) -> bool:
-    """Return whether `why` is the reason that `unknown_method` gives."""
+    """Return whether `why` is the reason that `unknown_method_reply` gives."""
     return _UNKNOWN_METHOD in why

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from shardkv.config import MAX_CONFIG_NUM, MAX_NAME_BYTES, MAX_SERVERS, MAX_SHARDS
 from shardkv.raftlog import features
-from shardkv.raftlog.codec import MAX_INT, CodecError, array, short_repr
+from shardkv.raftlog.codec import MAX_INT, CodecError, checked_array, short_repr
 from shardkv.raftlog.types import MAX_COMMAND_BYTES, MAX_ENTRY_BYTES
 
 MAX_KEY_BYTES = 400
@@ -35,7 +35,7 @@ MAX_COPY_ROWS = 2_000
 MAX_RESULT_BYTES = MAX_VALUE_BYTES + 1024
 """The most bytes that a transaction returns. Each result counts 32 bytes more than its value."""
 
-MAX_WORK_BYTES = 4 << 20
+MAX_TXN_READ_WRITE_BYTES = 4 << 20
 """The most bytes that a transaction reads and writes."""
 
 MAX_STEPS = 512
@@ -110,7 +110,7 @@ def checked_shard(value: Any) -> int:
     return checked_int(value, 0, MAX_SHARDS - 1, "a shard")
 
 
-def checked_num(value: Any) -> int:
+def checked_config_num(value: Any) -> int:
     """Return `value` if it can be the number of a configuration that moves shards."""
     return checked_int(value, 1, MAX_CONFIG_NUM, "the number of a change")
 
@@ -120,14 +120,14 @@ def checked_level(value: Any) -> int:
     return checked_int(value, features.LEVEL_IN_MEMBERSHIP, 1 << 16, "a level")
 
 
-def checked_position(value: Any) -> bytes:
+def checked_shard_position(value: Any) -> bytes:
     """Return `value` if it can be a position among the entries of a shard."""
     return checked_bytes(value, MAX_KEY_BYTES + 1, "a position")
 
 
 def checked_addresses(value: Any) -> tuple[str, ...]:
     """Return `value` as the addresses of a group."""
-    found = tuple(array(value))
+    found = tuple(checked_array(value))
     if len(found) > MAX_SERVERS or any(type(a) is not str or len(a) > MAX_NAME_BYTES for a in found):
         raise CodecError(f"a group has at most {MAX_SERVERS} addresses, all text; not {short_repr(value)}")
     return found

@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping
 from enum import Enum, auto
 from typing import Any, NamedTuple
 
-from shardkv.raftlog.codec import MAX_INT, CodecError, array, short_repr
+from shardkv.raftlog.codec import MAX_INT, CodecError, checked_array, short_repr
 from shardkv.raftlog.machine import operation_of
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.net.address import parse_address
@@ -24,14 +24,14 @@ from shardkv.wire.limits import (
     MAX_KEY_BYTES,
     MAX_PAGE_BYTES,
     MAX_PAGE_ROWS,
+    checked_config_num,
     checked_int,
     checked_key,
     checked_level,
-    checked_num,
-    checked_position,
     checked_shard,
+    checked_shard_position,
 )
-from shardkv.wire.protocol import Field, Method, Turn, number, optional
+from shardkv.wire.protocol import FieldChecker, LockTurnAction, Method, number, optional
 from shardkv.wire.shard_copy import checked_copy_position
 
 MAX_ARGUMENT_BYTES = 1 << 10
@@ -39,9 +39,9 @@ MAX_ARGUMENT_BYTES = 1 << 10
 and BAD_REQUEST above it."""
 MAX_PEER_NUMBER = (1 << 31) - 1
 """The highest number of a peer."""
-TICKET_BYTES = 16
+BACKUP_OR_LOCK_TICKET_BYTES = 16
 """The length of a ticket: the id that a backup gives to its view of a shard, or a lock waiter's value."""
-MAX_VIEW_COMMAND_BYTES = 16 << 10
+MAX_PEER_VIEW_COMMAND_BYTES = 16 << 10
 """The longest command of a PEER_VIEW, in bytes."""
 
 
@@ -70,7 +70,7 @@ class Dispatch(Enum):
 
 _READ_ONLY_DISPATCHES = (Dispatch.READ, Dispatch.READ_ANYWHERE, Dispatch.WATCH, Dispatch.BACKUP)
 
-Arguments = Callable[[list[Any]], list[Any]]
+ArgumentsChecker = Callable[[list[Any]], list[Any]]
 """A function that checks and converts all arguments of a call. It raises `CodecError`, or `Refused` to cause that
 reply."""
 
@@ -81,7 +81,7 @@ class MethodSpec(NamedTuple):
 
     role: Role
     way: Dispatch
-    arguments: Arguments
+    arguments: ArgumentsChecker
 
     @property
     def only_reads(self) -> bool:
@@ -95,12 +95,12 @@ Methods = Mapping[int, MethodSpec]
 # --- checks ----------------------------------------------------------------------------------------------------------
 
 
-def positional_args(*checks: Field) -> Arguments:
+def positional_args(*checks: FieldChecker) -> ArgumentsChecker:
     """Return a function that checks an argument list with exactly one argument for each of `checks`."""
     if len(checks) == 1:  # most reads, in half the time
         (only,) = checks
-        return lambda args: [only(args[0] if len(args) == 1 else array(args, 1))]
-    return lambda args: [check(value) for check, value in zip(checks, array(args, len(checks)), strict=True)]
+        return lambda args: [only(args[0] if len(args) == 1 else checked_array(args, 1))]
+    return lambda args: [check(value) for check, value in zip(checks, checked_array(args, len(checks)), strict=True)]
 
 
 def ignore_args(args: list[Any]) -> list[Any]:
@@ -108,12 +108,12 @@ def ignore_args(args: list[Any]) -> list[Any]:
     return []
 
 
-def list_of(check: Field) -> Field:
+def list_of(check: FieldChecker) -> FieldChecker:
     """Return a function that checks an array by applying `check` to each item."""
-    return lambda value: [check(item) for item in array(value)]
+    return lambda value: [check(item) for item in checked_array(value)]
 
 
-def of_type(kind: type, what: str) -> Field:
+def of_type(kind: type, what: str) -> FieldChecker:
     """Make the check for any value of this type. `what` names it in the error."""
 
     def check(value: Any) -> Any:
@@ -151,7 +151,7 @@ def _key_arg(value: Any) -> bytes:
 
 
 def _keys_arg(value: Any) -> list[bytes]:
-    if len(array(value)) > MAX_PAGE_ROWS:
+    if len(checked_array(value)) > MAX_PAGE_ROWS:
         raise CodecError(f"{len(value)} keys; at most {MAX_PAGE_ROWS}")
     return [_key_arg(key) for key in value]
 
@@ -168,8 +168,8 @@ def _page_bytes_arg(value: Any) -> int:
 
 
 def _ticket_arg(value: Any) -> bytes:
-    if type(value) is not bytes or len(value) != TICKET_BYTES:
-        raise CodecError(f"a ticket is {TICKET_BYTES} bytes, not {short_repr(value)}")
+    if type(value) is not bytes or len(value) != BACKUP_OR_LOCK_TICKET_BYTES:
+        raise CodecError(f"a ticket is {BACKUP_OR_LOCK_TICKET_BYTES} bytes, not {short_repr(value)}")
     return value
 
 
@@ -197,17 +197,17 @@ def _next_leader_args(args: list[Any]) -> list[Any]:
     return [args[0] if len(args) == 1 and isinstance(args[0], int) else None]
 
 
-def _view_args(args: list[Any]) -> list[Any]:
-    what, argument = array(args, 2)
+def _peer_view_args(args: list[Any]) -> list[Any]:
+    what, argument = checked_array(args, 2)
     if what in ("more", "close"):
         return [what, of_type(int, "the number of a view")(argument)]
     if what != "open":
         raise CodecError(f"a view takes open, more or close, not {short_repr(what)}")
-    words = array(argument)
+    words = checked_array(argument)
     if not all(type(word) is str and "\0" not in word for word in words):
         raise CodecError("the words of a view must be strings")
-    if not words or sum(len(word.encode("utf-8", "replace")) for word in words) > MAX_VIEW_COMMAND_BYTES:
-        raise CodecError(f"a view needs 1 or more words, with at most {MAX_VIEW_COMMAND_BYTES} bytes together")
+    if not words or sum(len(word.encode("utf-8", "replace")) for word in words) > MAX_PEER_VIEW_COMMAND_BYTES:
+        raise CodecError(f"a view needs 1 or more words, with at most {MAX_PEER_VIEW_COMMAND_BYTES} bytes together")
     return [what, words]
 
 
@@ -216,7 +216,7 @@ _CHECK_WATCH_ARGS = positional_args(
     checked_shard, _key_arg, of_type(bool, "`exact`"), optional(number(0, (1 << 64) - 1, "the position of a watch"))
 )
 _CHECK_LOCK_TURN_ARGS = positional_args(
-    _key_arg, _ticket_arg, number(0, len(Turn) - 1, "`what`"), number(0, MAX_INT - 1, "the time left, in ms,")
+    _key_arg, _ticket_arg, number(0, len(LockTurnAction) - 1, "`what`"), number(0, MAX_INT - 1, "the time left, in ms,")
 )
 _SCAN_FIELD_CHECKS = (
     checked_shard,
@@ -230,17 +230,17 @@ _CHECK_SCAN_ARGS, _CHECK_SCAN_EXPIRY_ARGS = (
     positional_args(*_SCAN_FIELD_CHECKS, of_type(bool, "`expiry`")),
 )
 _CHECK_READ_SHARD_ARGS = positional_args(
-    checked_shard, checked_num, lambda after: checked_position(_checked_size(after)), _page_bytes_arg
+    checked_shard, checked_config_num, lambda after: checked_shard_position(_checked_size(after)), _page_bytes_arg
 )
 _CHECK_READ_LIVE_ARGS = positional_args(
     checked_shard,
-    checked_num,
+    checked_config_num,
     lambda after: checked_copy_position(_checked_size(after)),
     _page_bytes_arg,
     of_type(bool, "`rows_first`"),
 )
 _CHECK_BACKUP_PAGE_ARGS = positional_args(
-    _ticket_arg, number(0, MAX_INT - 1, "the index of a view"), optional(checked_position), _page_bytes_arg
+    _ticket_arg, number(0, MAX_INT - 1, "the index of a view"), optional(checked_shard_position), _page_bytes_arg
 )
 
 
@@ -272,7 +272,7 @@ METHODS: Methods = {
     Method.PEER_TRANSFER: MethodSpec(Role.ADMIN, Dispatch.PEER, _next_leader_args),
     Method.PEER_SHUTDOWN: MethodSpec(Role.ADMIN, Dispatch.PEER, ignore_args),
     Method.PEER_FAILPOINTS: MethodSpec(Role.ADMIN, Dispatch.PEER, list_of(of_type(str, "a failpoint"))),
-    Method.PEER_VIEW: MethodSpec(Role.ADMIN, Dispatch.PEER, _view_args),
+    Method.PEER_VIEW: MethodSpec(Role.ADMIN, Dispatch.PEER, _peer_view_args),
     Method.PEER_COMPACT: MethodSpec(
         Role.ADMIN, Dispatch.PEER, positional_args(number(0, MAX_INT - 1, "an index"), of_type(bool, "`prepare`"))
     ),

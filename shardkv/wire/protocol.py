@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 
 from shardkv.config import MAX_CONFIG_NUM, MAX_GID, MAX_SHARDS
 from shardkv.raftlog import features
-from shardkv.raftlog.codec import CodecError, array, dumps, dumps_plain, loads, short_repr
+from shardkv.raftlog.codec import CodecError, checked_array, dumps, dumps_interrupt_safe, loads, short_repr
 from shardkv.raftlog.types import FIRST_LEVEL, HIGHEST_LEVEL
 from shardkv.wire.limits import (
     INT64_MAX,
@@ -31,12 +31,12 @@ from shardkv.wire.limits import (
     TooLarge,
     checked_addresses,
     checked_bytes,
+    checked_config_num,
     checked_int,
     checked_key,
     checked_level,
-    checked_num,
-    checked_position,
     checked_shard,
+    checked_shard_position,
     checked_value,
     checked_version,
 )
@@ -86,7 +86,7 @@ class Method(IntEnum):
     PEER_FLUSH = 83
 
 
-class Turn(IntEnum):
+class LockTurnAction(IntEnum):
     """What a LOCK_TURN request wants: ASK for its place in a lock's queue now, WAIT until its turn comes, or LEAVE the
     queue."""
 
@@ -95,7 +95,7 @@ class Turn(IntEnum):
     LEAVE = 2
 
 
-CONTROL_METHODS = range(32, 64)
+CONTROLLER_METHOD_NUMBERS = range(32, 64)
 """The calls of the controllers, which `shardkv.ctrler.methods` defines."""
 
 VERSION = 1
@@ -363,7 +363,7 @@ Command = KeyCommand | Handover | DeleteShard | Keep | Revoke | GroupCommand
 # --- the table of commands and steps ---------------------------------------------------------------------------------
 
 
-class Sender(Enum):
+class ProposerKind(Enum):
     """Who proposes a command."""
 
     CLIENTS = auto()
@@ -371,7 +371,7 @@ class Sender(Enum):
     CONTROLLERS = auto()
 
 
-Field = Callable[[Any], Any]
+FieldChecker = Callable[[Any], Any]
 """A function that checks one decoded item, and returns the field. Raises `CodecError`."""
 
 
@@ -383,13 +383,13 @@ def _never(result: Any) -> bool:
     return False
 
 
-class Kind(NamedTuple):
+class CommandOrStepSpec(NamedTuple):
     """The spec of one type of command or step, which is encoded as `[code, field ...]`."""
 
     cls: type[Any]
     code: int
-    fields: tuple[Field, ...]
-    sender: Sender = Sender.CLIENTS
+    fields: tuple[FieldChecker, ...]
+    sender: ProposerKind = ProposerKind.CLIENTS
     since: int = FIRST_LEVEL
     """The first feature level that has this command or step (`shardkv.raftlog.features`)."""
     together: Callable[..., None] | None = None
@@ -407,21 +407,21 @@ class Kind(NamedTuple):
     """For a step: a function that says, from the step's result, whether it has written."""
 
 
-def number(least: int, most: int, what: str) -> Field:
+def number(least: int, most: int, what: str) -> FieldChecker:
     """Make the check for an integer from `least` to `most`. `what` names it in the error."""
     return lambda value: checked_int(value, least, most, what)
 
 
-def optional(field: Field) -> Field:
+def optional(field: FieldChecker) -> FieldChecker:
     """Return a check that accepts None, or whatever `field` accepts."""
     return lambda value: None if value is None else field(value)
 
 
-def _tuple_field(field: Field) -> Field:
+def _tuple_field(field: FieldChecker) -> FieldChecker:
     return lambda values: tuple(map(field, values))
 
 
-def _ttl_field(least: int) -> Field:
+def _ttl_field(least: int) -> FieldChecker:
     return number(least, MAX_TTL_MS, "a time until a key expires, in ms,")
 
 
@@ -441,12 +441,12 @@ def _checked_shard_list(value: Any) -> bytes:
 
 
 def _decode_check(value: Any) -> Check:
-    key, version, wanted = array(value, 3)
+    key, version, wanted = checked_array(value, 3)
     return Check(checked_key(key), checked_version(version), None if wanted is None else checked_value(wanted))
 
 
 def _decode_step(value: Any) -> Step:
-    code, *items = array(value) or [None]
+    code, *items = checked_array(value) or [None]
     kind = _STEP_KIND_BY_CODE.get(code) if type(code) is int else None
     if kind is None or len(kind.fields) != len(items):
         raise CodecError(f"not a step of a transaction: {short_repr(value)}")
@@ -455,26 +455,26 @@ def _decode_step(value: Any) -> Step:
 
 
 def _decode_unnested_step(value: Any) -> Step:
-    if array(value)[:1] == [STEPS[Transact].code]:
+    if checked_array(value)[:1] == [STEPS[Transact].code]:
         raise CodecError(NESTED_TOO_DEEP_MESSAGE)
     return _decode_step(value)
 
 
 def _check_step_count(checks: Any, steps: Any, otherwise: Any) -> None:
-    if not 0 < len(array(checks)) + len(array(steps)) + len(array(otherwise)) <= MAX_STEPS:
+    if not 0 < len(checked_array(checks)) + len(checked_array(steps)) + len(checked_array(otherwise)) <= MAX_STEPS:
         raise TooLarge(f"a transaction must have 1..{MAX_STEPS} checks and steps")
 
 
-def _check_floor_level(shard: Any, num: Any, summary: Any, level: int) -> None:
+def _check_summary_fits_level(shard: Any, num: Any, summary: Any, level: int) -> None:
     if level < features.VERSION_FLOORS:
-        array(summary, 11)
+        checked_array(summary, 11)
 
 
 def _any_step_grows(command: Transact) -> bool:
     return any(STEPS[type(step)].grows(step) for step in (*command.steps, *command.otherwise))
 
 
-def _kinds_by_class(*kinds: Kind) -> dict[type, Kind]:
+def _kinds_by_class(*kinds: CommandOrStepSpec) -> dict[type, CommandOrStepSpec]:
     assert len({kind.code for kind in kinds}) == len(kinds), "two rows have one code"
     assert all(len(kind.fields) == len(kind.cls._fields) for kind in kinds), "each field needs its check"
     assert all(kind.since <= HIGHEST_LEVEL for kind in kinds), (
@@ -483,43 +483,43 @@ def _kinds_by_class(*kinds: Kind) -> dict[type, Kind]:
     return {kind.cls: kind for kind in kinds}
 
 
-_SHARD_AND_NUM_CHECKS = (checked_shard, checked_num)
-_SENDER_CONTROLLERS = Sender.CONTROLLERS
+_SHARD_AND_NUM_CHECKS = (checked_shard, checked_config_num)
+_SENDER_CONTROLLERS = ProposerKind.CONTROLLERS
 
 COMMANDS = _kinds_by_class(
-    Kind(Put, Tag.PUT, (checked_key, checked_value, checked_version), light=True),
-    Kind(Delete, Tag.DELETE, (checked_key, checked_version), grows=_never, light=True),
-    Kind(
+    CommandOrStepSpec(Put, Tag.PUT, (checked_key, checked_value, checked_version), light=True),
+    CommandOrStepSpec(Delete, Tag.DELETE, (checked_key, checked_version), grows=_never, light=True),
+    CommandOrStepSpec(
         Transact,
         Tag.TRANSACT,
         (_tuple_field(_decode_check), _tuple_field(_decode_step), _tuple_field(_decode_step)),
         together=_check_step_count,
         grows=_any_step_grows,
     ),
-    Kind(Expire, Tag.EXPIRE, (), Sender.LEADER, grows=_never),
-    Kind(
+    CommandOrStepSpec(Expire, Tag.EXPIRE, (), ProposerKind.LEADER, grows=_never),
+    CommandOrStepSpec(
         Freeze,
         Tag.FREEZE,
         (*_SHARD_AND_NUM_CHECKS, number(0, MAX_GID, "a group"), checked_addresses, int),
         _SENDER_CONTROLLERS,
         grows=_never,
     ),
-    Kind(
+    CommandOrStepSpec(
         InstallChunk,
         Tag.INSTALL_CHUNK,
-        (*_SHARD_AND_NUM_CHECKS, checked_position, _checked_chunk, int),
+        (*_SHARD_AND_NUM_CHECKS, checked_shard_position, _checked_chunk, int),
         _SENDER_CONTROLLERS,
     ),
-    Kind(
+    CommandOrStepSpec(
         Install,
         Tag.INSTALL,
         (*_SHARD_AND_NUM_CHECKS, unpack_summary, int),
         _SENDER_CONTROLLERS,
-        together=_check_floor_level,
+        together=_check_summary_fits_level,
         grows=_never,
         ok_fields=0,
     ),
-    Kind(
+    CommandOrStepSpec(
         Note,
         Tag.NOTE,
         (*_SHARD_AND_NUM_CHECKS, int),
@@ -528,7 +528,7 @@ COMMANDS = _kinds_by_class(
         grows=_never,
         ok_fields=2,
     ),
-    Kind(
+    CommandOrStepSpec(
         LiveChunk,
         Tag.LIVE_CHUNK,
         (*_SHARD_AND_NUM_CHECKS, checked_copy_position, checked_copy_position, _checked_chunk, _checked_chunk, int),
@@ -536,10 +536,12 @@ COMMANDS = _kinds_by_class(
         since=features.LIVE_MOVES,
         ok_fields=2,
     ),
-    Kind(DeleteShard, Tag.DELETE_SHARD, _SHARD_AND_NUM_CHECKS, _SENDER_CONTROLLERS, grows=_never, ok_fields=0),
-    Kind(Keep, Tag.KEEP, _SHARD_AND_NUM_CHECKS, _SENDER_CONTROLLERS, grows=_never, ok_fields=0),
-    Kind(Revoke, Tag.REVOKE, _SHARD_AND_NUM_CHECKS, _SENDER_CONTROLLERS, grows=_never, ok_fields=0),
-    Kind(
+    CommandOrStepSpec(
+        DeleteShard, Tag.DELETE_SHARD, _SHARD_AND_NUM_CHECKS, _SENDER_CONTROLLERS, grows=_never, ok_fields=0
+    ),
+    CommandOrStepSpec(Keep, Tag.KEEP, _SHARD_AND_NUM_CHECKS, _SENDER_CONTROLLERS, grows=_never, ok_fields=0),
+    CommandOrStepSpec(Revoke, Tag.REVOKE, _SHARD_AND_NUM_CHECKS, _SENDER_CONTROLLERS, grows=_never, ok_fields=0),
+    CommandOrStepSpec(
         RaiseFloor,
         Tag.RAISE_FLOOR,
         (number(1, counter_base_of_config(MAX_CONFIG_NUM), "a floor"), optional(checked_shard)),
@@ -548,7 +550,7 @@ COMMANDS = _kinds_by_class(
         grows=_never,
         ok_fields=0,
     ),
-    Kind(
+    CommandOrStepSpec(
         ListShards,
         Tag.LIST_SHARDS,
         (),
@@ -557,7 +559,7 @@ COMMANDS = _kinds_by_class(
         grows=_never,
         ok_fields=3,
     ),
-    Kind(
+    CommandOrStepSpec(
         Identify,
         Tag.IDENTIFY,
         (checked_identity, _checked_shard_list),
@@ -570,13 +572,13 @@ COMMANDS = _kinds_by_class(
 (`wrap_with_epoch`, `wrap_with_identity`)."""
 
 STEPS = _kinds_by_class(
-    Kind(GetStep, 1, (checked_key,), result=list, writes=_never),
-    Kind(SetStep, 2, (checked_key, checked_value, optional(_ttl_field(KEEP_TTL)))),
-    Kind(DeleteStep, 3, (checked_key,), grows=_never, writes=bool),
-    Kind(AddStep, 4, (checked_key, number(-1 - INT64_MAX, INT64_MAX, "an amount"))),
-    Kind(AppendStep, 5, (checked_key, checked_value)),
-    Kind(ExpireStep, 6, (checked_key, optional(_ttl_field(0))), grows=_never, result=bool, writes=bool),
-    Kind(
+    CommandOrStepSpec(GetStep, 1, (checked_key,), result=list, writes=_never),
+    CommandOrStepSpec(SetStep, 2, (checked_key, checked_value, optional(_ttl_field(KEEP_TTL)))),
+    CommandOrStepSpec(DeleteStep, 3, (checked_key,), grows=_never, writes=bool),
+    CommandOrStepSpec(AddStep, 4, (checked_key, number(-1 - INT64_MAX, INT64_MAX, "an amount"))),
+    CommandOrStepSpec(AppendStep, 5, (checked_key, checked_value)),
+    CommandOrStepSpec(ExpireStep, 6, (checked_key, optional(_ttl_field(0))), grows=_never, result=bool, writes=bool),
+    CommandOrStepSpec(
         Transact,
         7,
         (_tuple_field(_decode_check), _tuple_field(_decode_unnested_step), _tuple_field(_decode_unnested_step)),
@@ -585,7 +587,7 @@ STEPS = _kinds_by_class(
         result=list,
         writes=_never,  # its steps do
     ),
-    Kind(
+    CommandOrStepSpec(
         ExpireIfStep,
         25,
         (
@@ -599,7 +601,7 @@ STEPS = _kinds_by_class(
         grows=lambda step: step.value is not None,
         writes=bool,
     ),
-    Kind(ExpiryStep, 26, (checked_key,), since=features.TRANSACTION_EXPIRY_STEPS, writes=_never),
+    CommandOrStepSpec(ExpiryStep, 26, (checked_key,), since=features.TRANSACTION_EXPIRY_STEPS, writes=_never),
 )
 """All steps of transactions, by their class."""
 
@@ -607,7 +609,7 @@ _COMMAND_KIND_BY_TAG = {int(kind.code): kind for kind in COMMANDS.values()}
 _STEP_KIND_BY_CODE = {kind.code: kind for kind in STEPS.values()}
 
 
-def level_of(command: Command) -> int:
+def required_feature_level(command: Command) -> int:
     """Return the first level that has this command, and all its steps."""
     return _level_of_steps(command) if type(command) is Transact else COMMANDS[type(command)].since
 
@@ -619,7 +621,7 @@ def _level_of_steps(command: Transact) -> int:
     return level
 
 
-def encoded_prefixes(which: Callable[[Kind], bool]) -> tuple[bytes, ...]:
+def encoded_prefixes(which: Callable[[CommandOrStepSpec], bool]) -> tuple[bytes, ...]:
     """Return the byte prefixes with which the commands that `which` selects begin, when they are encoded without an
     epoch.
 
@@ -633,7 +635,7 @@ def encoded_prefixes(which: Callable[[Kind], bool]) -> tuple[bytes, ...]:
     return tuple(found)
 
 
-_CLIENT_COMMAND_PREFIXES = encoded_prefixes(lambda kind: kind.sender is Sender.CLIENTS)
+_CLIENT_COMMAND_PREFIXES = encoded_prefixes(lambda kind: kind.sender is ProposerKind.CLIENTS)
 _NON_GROWING_PREFIXES = encoded_prefixes(lambda kind: kind.grows is _never)
 _MAYBE_GROWING_PREFIXES = encoded_prefixes(lambda kind: kind.grows not in (_never, _always))
 
@@ -698,13 +700,13 @@ def encode_command(command: Command) -> bytes:
     """Encode a command. Limits are checked when it is decoded."""
     tag = int(COMMANDS[type(command)].code)
     if isinstance(command, Transact):
-        return dumps_plain([tag, *_pack_transaction(command)])
+        return dumps_interrupt_safe([tag, *_pack_transaction(command)])
     if isinstance(command, (Put, Delete)):
-        return dumps_plain([tag, *command])
+        return dumps_interrupt_safe([tag, *command])
     fields: tuple[Any, ...] = command
     if isinstance(command, Handover) and command.level < features.LEVEL_IN_MOVE_COMMANDS:
         fields = fields[:-1]
-    return dumps_plain([tag, *map(_pack_field, fields)])
+    return dumps_interrupt_safe([tag, *map(_pack_field, fields)])
 
 
 def _pack_field(field: Any) -> Any:
@@ -735,7 +737,7 @@ def decode_command(data: bytes) -> Command:
 def _decode_wrapped(data: bytes) -> Command:
     epoch, data = _unwrap(_EPOCH_WRAPPER_PREFIX, data)
     identity, data = _unwrap(_IDENTITY_WRAPPER_PREFIX, data)
-    command = _build_command(array(loads(data, MAX_CBOR_ITEMS_PER_COMMAND)))
+    command = _build_command(checked_array(loads(data, MAX_CBOR_ITEMS_PER_COMMAND)))
     if epoch is not None and (COMMANDS[type(command)].sender is not _SENDER_CONTROLLERS or not 0 < epoch <= MAX_EPOCH):
         raise CodecError(f"only a command of the controllers has an epoch, in 1..{MAX_EPOCH}")
     if identity is not None and not (identity and isinstance(command, Handover | DeleteShard)):
@@ -791,7 +793,7 @@ def _build_command(items: list[Any]) -> Command:
     return command
 
 
-def _build_from_fields(kind: Kind, items: list[Any]) -> Any:
+def _build_from_fields(kind: CommandOrStepSpec, items: list[Any]) -> Any:
     if kind.together is not None:
         kind.together(*items)
     return tuple.__new__(kind.cls, map(call, kind.fields, items))

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from shardkv.config import MAX_CONFIG_NUM, MAX_GID
-from shardkv.raftlog.codec import CodecError, array, loads, short_repr
+from shardkv.raftlog.codec import CodecError, checked_array, loads, short_repr
 from shardkv.raftlog.types import FIRST_LEVEL
 from shardkv.wire.codes import FIELD_COUNT_BY_ERROR_CODE, MAX_REASON_CHARS, Code
 from shardkv.wire.limits import (
@@ -54,7 +54,7 @@ class Reply:
 
 def reply_array(body: Any) -> list[Any]:
     """Return the array in a reply's body. The body of a reply to WRITE may be the bytes from the log. Raises `CodecError`."""
-    return array(loads(body) if type(body) is bytes else body)
+    return checked_array(loads(body) if type(body) is bytes else body)
 
 
 def decode_reply(body: Any, fields: int) -> Reply:
@@ -88,15 +88,15 @@ OK_FIELD_COUNT_BY_METHOD: dict[Method, int] = {
     Method.BACKUP_OPEN: 6,
     Method.BACKUP_PAGE: 3,
 }
-"""How many fields the OK reply of each call has. For WRITE see `ok_fields`."""
+"""How many fields the OK reply of each call has. For WRITE see `ok_field_count`."""
 
 
-def ok_fields(command: Command) -> int:
+def ok_field_count(command: Command) -> int:
     """Return how many fields the OK reply to a command has."""
     return COMMANDS[type(command)].ok_fields
 
 
-def number_of(reply: Reply) -> int:
+def version_number_of(reply: Reply) -> int:
     """Decode the version in the OK reply to a put or a delete, or in VERSION.
 
     Also the tick of TICK and the position in BEHIND."""
@@ -117,7 +117,7 @@ class Hint(NamedTuple):
     addresses: tuple[str, ...] | None
 
 
-def hint_of(reply: Reply) -> Hint:
+def wrong_group_hint_of(reply: Reply) -> Hint:
     """Decode the hint in a WRONG_GROUP reply. Raises `CodecError`."""
     num, gid, addresses = reply.fields
     return Hint(
@@ -248,7 +248,7 @@ def _decode_ttl_ms(value: Any) -> int | None:
 
 
 def _decode_row(row: Any) -> tuple[bytes, bytes | None, int]:
-    key, value, version = array(row, 3)
+    key, value, version = checked_array(row, 3)
     if value is None:
         return checked_key(key), None, checked_int(version, 0, _UINT64_MAX, "a version")
     return checked_key(key), checked_value(value), checked_int(version, 1, _UINT64_MAX, "a version")
@@ -259,7 +259,7 @@ def page_of(reply: Reply) -> Page:
     listed, more = reply.fields
     rows: list[Row] = []
     key: bytes | None = None
-    for row in array(listed):
+    for row in checked_array(listed):
         # The checks of `_decode_row` are written out, so that a valid row costs no call of it.
         key, value, version = row if type(row) is list and len(row) == 3 else _decode_row(row)
         if (
@@ -282,11 +282,11 @@ def page_of(reply: Reply) -> Page:
 def changes_of(reply: Reply) -> Changes:
     """Decode the OK reply to WATCH or CHANGES."""
     changes: list[Change] = []
-    for row in array(reply.fields[1]):
+    for row in checked_array(reply.fields[1]):
         key, value, version = _decode_row(row)
         changes.append(Change(key, value, version))
     complete = len(reply.fields) > 2 and _decode_bool(reply.fields[2], "whether the changes are complete")
-    return Changes(number_of(reply), changes, complete)
+    return Changes(version_number_of(reply), changes, complete)
 
 
 # --- transactions -----------------------------------------------------------------------------------------------------
@@ -319,14 +319,14 @@ def outcome_of(command: Transact, reply: Reply) -> TxnOutcome:
 
 def versions_of(count: int, reply: Reply) -> list[int]:
     """Decode the OK reply to a transaction of `count` `SetStep`s without checks."""
-    held, *versions = array(reply.fields[0], count + 1)
+    held, *versions = checked_array(reply.fields[0], count + 1)
     if held is not True or set(map(type, versions)) != {int}:
         raise CodecError(f"not the versions of {count} keys: {short_repr(reply.fields[0])}")
     return versions
 
 
 def _decode_outcome(command: Transact, value: Any) -> TxnOutcome:
-    items = array(value)
+    items = checked_array(value)
     held = _decode_bool(items[0] if items else None, "whether the checks held")
     if not held and not command.checks:
         raise CodecError("a check has failed in a transaction that has none")
@@ -340,7 +340,7 @@ def _decode_step_result(step: Step, value: Any) -> StepResult:
     if isinstance(step, GetStep):
         if value is None:
             return None
-        data, version, ttl_ms = array(value, 3)
+        data, version, ttl_ms = checked_array(value, 3)
         return KeyRead(checked_value(data), _decode_int(version, "a version"), _decode_ttl_ms(ttl_ms))
     if isinstance(step, Transact):
         return _decode_outcome(step, value)
@@ -372,10 +372,10 @@ def reads_of(reply: Reply) -> list[KeyRead | None]:
     """Decode the OK reply to GET_MANY as the results of `GetStep`s without `ttl_ms`, up to the first key that was not
     read."""
     reads: list[KeyRead | None] = []
-    for one in array(reply.fields[0]):
-        code = code_in(array(one))
+    for one in checked_array(reply.fields[0]):
+        code = code_in(checked_array(one))
         if code is Code.OK:
-            _, value, version = array(one, 3)
+            _, value, version = checked_array(one, 3)
             reads.append(KeyRead(checked_value(value), _decode_int(version, "a version")))
         elif code is Code.NO_KEY:
             reads.append(None)
@@ -384,13 +384,13 @@ def reads_of(reply: Reply) -> list[KeyRead | None]:
     return reads
 
 
-def gets_of(count: int, reply: Reply) -> list[Versioned | Code | None]:
+def get_many_results_of(count: int, reply: Reply) -> list[Versioned | Code | None]:
     """Decode the OK reply to a GET_MANY of `count` keys.
 
     None for a missing key; LATER or WRONG_GROUP for one that was not read."""
     found: list[Versioned | Code | None] = []
-    for one in array(reply.fields[0], count):
-        code = code_in(array(one))
+    for one in checked_array(reply.fields[0], count):
+        code = code_in(checked_array(one))
         if code is _OK and len(one) == 3 and type(one[1]) is bytes and type(one[2]) is int:
             found.append(Versioned(one[1], one[2]))
         elif code in (Code.NO_KEY, Code.LATER, Code.WRONG_GROUP):
@@ -470,10 +470,10 @@ def holdings_of(reply: Reply) -> Holdings:
     epoch, rows, groups = reply.fields
     if type(rows) is not bytes:
         raise CodecError(f"not a list of shards: {short_repr(rows)}")
-    pairs = (array(pair, 2) for pair in array(groups))
+    pairs = (checked_array(pair, 2) for pair in checked_array(groups))
     addresses = {_decode_int(gid, "a group"): checked_addresses(at) for gid, at in pairs}
     shards = {}
-    for shard, *fields, gid, changes in (array(row, 6) for row in array(loads(rows))):
+    for shard, *fields, gid, changes in (checked_array(row, 6) for row in checked_array(loads(rows))):
         state, num, brought_by, changes = (_decode_int(field, "a number of a shard") for field in (*fields, changes))
         if gid is not None and _decode_int(gid, "a group") and gid not in addresses:
             raise CodecError(f"no addresses of group {gid}")
@@ -483,11 +483,12 @@ def holdings_of(reply: Reply) -> Holdings:
 
 def statuses_of(reply: Reply) -> list[ShardStatus]:
     """Decode the OK reply to STATUS."""
-    return [_decode_shard_status(row) for row in array(reply.fields[0])]
+    return [_decode_shard_status(row) for row in checked_array(reply.fields[0])]
 
 
 def _decode_shard_status(row: Any) -> ShardStatus:
-    shard, state, num, gid, rows, size, sessions, tick = array(array(row)[:8], 8)  # a later release may add more
+    # A later release may add more.
+    shard, state, num, gid, rows, size, sessions, tick = checked_array(checked_array(row)[:8], 8)
     numbers = (num, 0 if gid is None else gid, rows, size, sessions, tick)
     if type(state) is not str or any(type(number) is not int for number in numbers):
         raise CodecError(f"not the state of a shard: {short_repr(row)}")
@@ -499,7 +500,7 @@ def summary_of(reply: Reply) -> Summary:
     return unpack_summary(reply.fields[0])
 
 
-def position_of(reply: Reply) -> bytes:
+def copy_resume_position_of(reply: Reply) -> bytes:
     """Decode where the copy of a shard continues, from RESUME or from the OK reply to INSTALL_CHUNK."""
     return checked_copy_position(reply.fields[0])
 
@@ -520,6 +521,6 @@ def live_page_of(reply: Reply) -> ShardPage:
     return ShardPage(entries, checked_copy_position(reached), _decode_bool(more, "`more`"), bool(reply.tick), patches)
 
 
-def size_of(reply: Reply) -> tuple[int, int]:
+def shard_size_of(reply: Reply) -> tuple[int, int]:
     """Decode the numbers of keys and bytes of a shard or its copy, from the OK reply to NOTE or LIVE_CHUNK."""
     return _decode_int(reply.fields[0], "a number of keys"), _decode_int(reply.fields[1], "a size")

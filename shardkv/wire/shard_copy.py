@@ -6,11 +6,11 @@ from collections.abc import Sequence
 from operator import lt
 from typing import Any, NamedTuple
 
-from shardkv.raftlog.codec import CodecError, array, dumps, loads_stored, short_repr
+from shardkv.raftlog.codec import CodecError, checked_array, dumps, loads_stored, short_repr
 from shardkv.wire.limits import (
     INT64_MAX,
     checked_int,
-    checked_position,
+    checked_shard_position,
 )
 
 
@@ -47,7 +47,7 @@ def counter_base_of_config(num: int) -> int:
     return 0 if num == 1 else num << _COUNTER_BITS_PER_CONFIG
 
 
-def is_continuous(before: int, after: int) -> bool:
+def is_without_counter_jump(before: int, after: int) -> bool:
     """Return whether a shard can have gone from change number `before` to `after` by ordinary changes, without a jump
     to a `counter_base_of_config`."""
     return before <= after and before >> _COUNTER_BITS_PER_CONFIG == after >> _COUNTER_BITS_PER_CONFIG
@@ -86,14 +86,16 @@ def pack_summary(summary: Summary) -> list[Any]:
 
 def unpack_summary(value: Any) -> Summary:
     """Decode a summary. Raises `CodecError`."""
-    items, floor = (value[:11], value[11]) if len(array(value)) == 12 else (value, 0)
-    rows, size, digest, sessions, session_digest, tick, horizon, changes, removed, time_ms, last = array(items, 11)
+    items, floor = (value[:11], value[11]) if len(checked_array(value)) == 12 else (value, 0)
+    rows, size, digest, sessions, session_digest, tick, horizon, changes, removed, time_ms, last = checked_array(
+        items, 11
+    )
     for number in (rows, size, sessions, tick, horizon, changes, removed, time_ms, floor):
         checked_int(number, 0, INT64_MAX, "a number of a summary")
     for found in (digest, session_digest):
         if type(found) is not bytes or len(found) != 16:
             raise CodecError(f"a hash must be 16 bytes, not {short_repr(found)}")
-    at = checked_position(last)
+    at = checked_shard_position(last)
     return Summary(rows, size, digest, sessions, session_digest, tick, horizon, changes, removed, time_ms, at, floor)
 
 
@@ -104,7 +106,7 @@ def encode_entries(entries: Sequence[tuple[bytes, bytes]]) -> bytes:
 
 def split_entries(data: bytes) -> tuple[list[bytes], list[bytes]]:
     """Decode the positions and the payloads of a chunk. Raises `CodecError`, also if the positions do not ascend."""
-    items = array(loads_stored(data)) if data else []
+    items = checked_array(loads_stored(data)) if data else []
     if len(items) % 2 or set(map(type, items)) - {bytes}:
         raise CodecError("a chunk must be an array of positions and payloads")
     positions = items[::2]
@@ -125,7 +127,7 @@ _LIVE_POSITION_PREFIX = b"\2"
 _CHANGE_MARK_BYTES = 12
 
 
-def live_position(position: bytes, mark: int) -> bytes:
+def encode_live_copy_position(position: bytes, mark: int) -> bytes:
     """Encode the position of a copy that has the rows up to `position`, with all their changes up to `mark`."""
     return _LIVE_POSITION_PREFIX + mark.to_bytes(_CHANGE_MARK_BYTES, "big") + position
 
@@ -141,7 +143,7 @@ def is_frozen_position(position: bytes) -> bool:
 
 
 def split_position(position: bytes) -> tuple[bytes, int]:
-    """Split a `live_position` into its position and its mark. An ordinary position has the mark 0."""
+    """Split a `encode_live_copy_position` into its position and its mark. An ordinary position has the mark 0."""
     if not is_live_position(position):
         return position, 0
     return position[1 + _CHANGE_MARK_BYTES :], int.from_bytes(position[1 : 1 + _CHANGE_MARK_BYTES], "big")
@@ -150,7 +152,7 @@ def split_position(position: bytes) -> tuple[bytes, int]:
 def checked_copy_position(value: Any) -> bytes:
     """Return `value` if it is an ordinary or a live position. Raises `CodecError`."""
     if type(value) is not bytes or value < _LIVE_POSITION_PREFIX:
-        return checked_position(value)
-    if len(value) <= _CHANGE_MARK_BYTES or checked_position(split_position(value)[0])[:1] > b"\0":
+        return checked_shard_position(value)
+    if len(value) <= _CHANGE_MARK_BYTES or checked_shard_position(split_position(value)[0])[:1] > b"\0":
         raise CodecError(f"not the position of a copy: {short_repr(value)}")
     return value

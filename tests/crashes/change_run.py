@@ -18,7 +18,7 @@ from shardkv.ctrler.api import RequestState
 from shardkv.ctrler.config_store import CLEANUP_KEY, unpack_cleanup
 from shardkv.ctrler.directory import server_names
 from shardkv.ctrler.service import _read_record, read_routing
-from shardkv.errors import Maybe, Refused, Unavailable, leaves
+from shardkv.errors import Maybe, Refused, Unavailable, flatten_exception_group
 from shardkv.raftlog.limits import NodeLimits
 from shardkv.tools.common.scheduler import seeded_scheduler
 from shardkv.tools.simulate.ledger import Ledger, RecordingMachine
@@ -329,7 +329,7 @@ def run_change(
                     result = await (Restart if change == "snapshot" else ChangeRun)(world, change, shards, choose).run()
                     nursery.cancel_scope.cancel()
         except Exception as error:  # noqa: BLE001  # tidy: a peer's own error is a finding, too
-            first = leaves(error)[0]
+            first = flatten_exception_group(error)[0]
             result = str(first) if isinstance(first, CheckFailed) else f"{type(first).__name__}: {first}"
         ended(result)
         return result

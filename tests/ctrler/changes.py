@@ -2,7 +2,7 @@
 
 from shardkv.config import ShardConfig
 from shardkv.ctrler.controller import Controller
-from shardkv.ctrler.records import num_of
+from shardkv.ctrler.records import config_num_or_raise
 
 
 async def change_config_to(controller: Controller, new: ShardConfig, request: bytes = b"") -> bool:
@@ -14,5 +14,5 @@ async def change_config_to(controller: Controller, new: ShardConfig, request: by
     posted = await controller._post(state, new, request)
     if posted is None:
         return False
-    num_of(await controller._finish(posted))
+    config_num_or_raise(await controller._finish(posted))
     return True

@@ -2,9 +2,9 @@
 
 import trio
 
-from shardkv.ctrler.methods import METHODS, Control
+from shardkv.ctrler.methods import METHODS, ControllerMethod
 from shardkv.ctrler.service import ControllerService
-from shardkv.peer.calls import Checker
+from shardkv.peer.calls import ArgumentChecker
 from shardkv.raftlog.net.access import Role
 from shardkv.wire.codes import Code, error
 
@@ -45,7 +45,7 @@ class Peer:
 
     def send(self, method, *args, role=Role.ADMIN):
         request = Request(method, args, role)
-        Checker(self.service.on_request, METHODS).on_requests([request])
+        ArgumentChecker(self.service.on_request, METHODS).on_requests([request])
         return request
 
     async def ask(self, method, *args):
@@ -55,7 +55,7 @@ class Peer:
         return request.body
 
     async def status(self):
-        return (await self.ask(Control.STATUS))[1]
+        return (await self.ask(ControllerMethod.STATUS))[1]
 
 
 async def started(rig, *gids, **options):
@@ -70,6 +70,6 @@ async def blocked(rig):
     """Change 2 waits for group 3. Returns the controller and that request."""
     peer = await started(rig, 1, 2)
     rig[3].down = True
-    join = peer.send(Control.JOIN, b"join", [[3, ["at-3"]]])
+    join = peer.send(ControllerMethod.JOIN, b"join", [[3, ["at-3"]]])
     await trio.sleep(1)
     return peer, join

@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 import trio
 
-from shardkv.ctrler.methods import Control
+from shardkv.ctrler.methods import ControllerMethod
 from shardkv.errors import Refused
 from shardkv.raftlog.net.access import Role, Token
 from shardkv.tools.testkit.sim_cluster.cluster import start_cluster
@@ -51,7 +51,7 @@ def test_the_repeats_of_a_cancel_leave_the_next_change_alone() -> None:
     async def body(operator: Operator) -> None:
         await operator.join_a_stopped_group(3)
         await operator.join_a_stopped_group(4, REQUEST)
-        operator.lose_replies(Control.CANCEL)
+        operator.lose_replies(ControllerMethod.CANCEL)
         assert await operator.client.cancel(accept_loss=True) == 2
         operator.cluster.start_group(4)
         await trio.sleep(10)
@@ -79,7 +79,7 @@ def test_a_late_repeat_of_a_refused_change_is_refused() -> None:
 def test_a_token_is_withdrawn_without_an_error_if_the_reply_is_lost() -> None:
     async def body(operator: Operator) -> None:
         await operator.client.grant("web", Token(bytes(32)), Role.WRITE)
-        operator.lose_replies(Control.WITHDRAW)
+        operator.lose_replies(ControllerMethod.WITHDRAW)
         await operator.client.withdraw("web")
         assert await operator.client.tokens() == ()
         with pytest.raises(Refused, match="there is no token"):

@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from shardkv.client.group_caller import GroupCaller
-from shardkv.ctrler.config_store import NEXT_CHANGE_KEY, Cancel
+from shardkv.ctrler.config_store import NEXT_CHANGE_KEY, CancelMode
 from shardkv.ctrler.controller import Controller
 from shardkv.ctrler.move_calls import SILENT_TARGET_TIMEOUT_S, MoveCalls
 from shardkv.errors import Maybe, Refused, Unavailable
@@ -201,7 +201,7 @@ def test_what_the_target_may_serve_goes_back_only_if_the_loss_is_accepted(monkey
             steps = (await controller.status()).steps
             assert not told and steps and {step.step for step in steps} == {"withdraw"}
             assert len(await served_shards(cluster, 1)) == 4 - len(steps)
-            await controller.cancel(Cancel.ACCEPT_LOSS)
+            await controller.cancel(CancelMode.ACCEPT_LOSS)
         assert told == ["change 2 was cancelled"]
         assert len(await served_shards(cluster, 1)) == 4
         await check_serves_all_keys(cluster)

@@ -6,9 +6,9 @@ import pytest
 import trio
 
 from shardkv.ctrler.attempt import MAX_CONCURRENT_MOVES
-from shardkv.ctrler.config_store import Cancel
+from shardkv.ctrler.config_store import CancelMode
 from shardkv.ctrler.move_types import UnexpectedReply
-from shardkv.ctrler.moves import ACCEPT_LOSS_TIMEOUT_S
+from shardkv.ctrler.moves import TARGET_WAIT_AFTER_LOSSY_CANCEL_S
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.world import simulate
 from shardkv.wire.codes import Code
@@ -39,8 +39,8 @@ def test_a_lost_group_is_waited_for_once_and_a_living_one_keeps_its_shards(monke
             nursery.start_soon(record_outcome, controller.join({gid: cluster._servers(gid) for gid in (1, 2)}), told)
             await trio.sleep(5)
             assert len((await controller.read_state()).running.installs) == SHARDS
-            await controller.cancel(Cancel.ACCEPT_LOSS)
-            await trio.sleep(1.5 * ACCEPT_LOSS_TIMEOUT_S)
+            await controller.cancel(CancelMode.ACCEPT_LOSS)
+            await trio.sleep(1.5 * TARGET_WAIT_AFTER_LOSSY_CANCEL_S)
             config, _ = await controller.current()
             assert config.num == 1 and set(config.shards) == {0, 2}
         assert "cancelled" in told[0]
@@ -52,7 +52,7 @@ async def is_refused_and_cancelled(cluster, controller, shard):
     with pytest.raises(UnexpectedReply, match="probe"):
         await controller.join({1: cluster._servers(1)})
     num = await controller.cancel()
-    with trio.fail_after(ACCEPT_LOSS_TIMEOUT_S):
+    with trio.fail_after(TARGET_WAIT_AFTER_LOSSY_CANCEL_S):
         config = (await controller.init_controller()).current
     assert config.num == num and config.shards[shard] == 0
 

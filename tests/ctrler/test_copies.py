@@ -8,8 +8,12 @@ import trio
 from shardkv.client.throttle import MIN_THROTTLED_PAGE_BYTES
 from shardkv.config import ShardConfig
 from shardkv.ctrler.attempt import MAX_CONCURRENT_MOVES
-from shardkv.ctrler.copy_progress import MAX_FROZEN_BYTES_PER_GROUP, MAX_LIVE_COPY_RESTARTS, TRACK_CHANGES_INTERVAL_S
-from shardkv.ctrler.freeze_limit import MAX_YIELD_TO_FROZEN_S, FreezeLimit
+from shardkv.ctrler.copy_progress import (
+    MAX_FROZEN_BYTES_PER_GROUP,
+    MAX_LIVE_COPY_RESTARTS,
+    RENEW_CHANGE_TRACKING_INTERVAL_S,
+)
+from shardkv.ctrler.freeze_limit import MAX_YIELD_TO_FROZEN_S, FrozenBytesLimit
 from shardkv.ctrler.move_calls import SILENT_TARGET_TIMEOUT_S
 from shardkv.raftlog.features import LIVE_MOVES
 from shardkv.raftlog.window import INITIAL_PAGE_WINDOW_BYTES
@@ -135,7 +139,7 @@ async def test_a_controller_stops_when_a_source_has_deleted_what_another_one_has
 
 
 async def test_a_group_has_room_up_to_the_limit_and_for_any_one_shard(autojump_clock):
-    limit = FreezeLimit()
+    limit = FrozenBytesLimit()
     assert limit.has_room([1, 2], 2 * MAX_FROZEN_BYTES_PER_GROUP)
     with limit.reserve([1, 2], 1):
         assert limit.has_room([2, 3], MAX_FROZEN_BYTES_PER_GROUP - 1) and not limit.has_room(
@@ -171,10 +175,10 @@ async def test_a_shard_that_waited_for_room_is_not_frozen_if_its_target_has_died
 async def test_a_live_copy_gives_way_to_a_frozen_shard_and_keeps_catching_up_until_there_is_room(rig):
     controller = await with_pages(rig, 2)
     rig[1].fill(2, 1, ROW)
-    slowly(rig[2], Install, 1, 3 * MAX_YIELD_TO_FROZEN_S + TRACK_CHANGES_INTERVAL_S + 1.5)
+    slowly(rig[2], Install, 1, 3 * MAX_YIELD_TO_FROZEN_S + RENEW_CHANGE_TRACKING_INTERVAL_S + 1.5)
     leave = await rig.begin(controller.leave, [1], wait_s=MAX_YIELD_TO_FROZEN_S / 2)
     assert (rig[2].got(LiveChunk), [one.shard for one in (await controller.status()).steps]) == ([], [2])
-    await trio.sleep(2 * MAX_YIELD_TO_FROZEN_S + TRACK_CHANGES_INTERVAL_S)
+    await trio.sleep(2 * MAX_YIELD_TO_FROZEN_S + RENEW_CHANGE_TRACKING_INTERVAL_S)
     assert (rig[1].shards(), rig[2].rows(0), len(rig[1].got(Note))) == ([0], 2, 2)
     assert (await leave.end(), rig.warnings) == (2, [])
 

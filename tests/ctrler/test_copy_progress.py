@@ -15,9 +15,9 @@ from shardkv.ctrler.copy_progress import (
     MAX_CATCH_UP_PAGES,
     MAX_FROZEN_BYTES_PER_GROUP,
     MAX_LIVE_COPY_RESTARTS,
-    MAX_SENT_SIZE_MULTIPLE,
+    MAX_SENT_TO_SHARD_SIZE_RATIO,
+    RENEW_CHANGE_TRACKING_INTERVAL_S,
     RESTART_COPY_PAGE,
-    TRACK_CHANGES_INTERVAL_S,
     Action,
     CopyProgress,
     fits_a_page,
@@ -25,15 +25,15 @@ from shardkv.ctrler.copy_progress import (
 from shardkv.raftlog.features import LIVE_MOVES
 from shardkv.wire.limits import MAX_COPY_ROWS
 from shardkv.wire.replies import ShardPage, ShardStatus
-from shardkv.wire.shard_copy import EMPTY_SUMMARY, live_position
+from shardkv.wire.shard_copy import EMPTY_SUMMARY, encode_live_copy_position
 
 pytestmark = pytest.mark.virtual
 
 PAGE, SMALL, LARGE = 100, 10, 101
 HALF, END = b"\0m", b"\0z"
-LIVE = live_position(HALF, 1)
+LIVE = encode_live_copy_position(HALF, 1)
 POSITIONS = b"", LIVE, HALF, END
-TIMES = 0.0, TRACK_CHANGES_INTERVAL_S
+TIMES = 0.0, RENEW_CHANGE_TRACKING_INTERVAL_S
 """Each NOTE is at 0, so the next one is due only at the second time."""
 WITH_ROOM = Action.CATCH_UP, Action.RECHECK, Action.FREEZE, Action.COPY_FROZEN, Action.INSTALL, Action.RESTART
 
@@ -97,7 +97,7 @@ def faults(copy):
         case Action.MEASURE:
             return [event("measured", None, 0.0)]
         case Action.COPY_LIVE | Action.CATCH_UP | Action.COPY_FROZEN:
-            late = ROWS._replace(last=live_position(HALF, 0))
+            late = ROWS._replace(last=encode_live_copy_position(HALF, 0))
             return [
                 *sent(copy, RESTART_COPY_PAGE),
                 *(events for position in POSITIONS for events in sent(copy, late, at=position)),
@@ -205,7 +205,7 @@ def test_a_shard_is_small_up_to_a_full_page():
 
 def test_a_live_copy_rests_for_one_size_of_its_shard_and_falls_back_beyond_several_unless_it_has_caught_up():
     copy, throttled = live_copy(), []
-    for _ in range(MAX_SENT_SIZE_MULTIPLE):
+    for _ in range(MAX_SENT_TO_SHARD_SIZE_RATIO):
         throttled.append(copy.is_throttled)
         copy.page_sent(ROWS._replace(entries=bytes(LARGE)), LIVE, None, PAGE)
     assert (throttled[:2], copy.fallback) == ([True, False], "")
@@ -218,16 +218,16 @@ def test_a_live_copy_rests_for_one_size_of_its_shard_and_falls_back_beyond_sever
 @pytest.mark.parametrize(("page", "falls_back"), [(DELETES, True), (ROWS._replace(entries=b"x"), False)])
 def test_a_full_page_of_short_patches_counts_as_half_a_page(page, falls_back):
     copy = live_copy()
-    for _ in range(2 * MAX_SENT_SIZE_MULTIPLE + 1):
+    for _ in range(2 * MAX_SENT_TO_SHARD_SIZE_RATIO + 1):
         copy.page_sent(page, LIVE, None, PAGE)
     assert bool(copy.fallback) == falls_back
 
 
 def test_a_page_that_the_target_has_not_taken_counts_for_nothing():
     copy = live_copy()
-    for _ in range(MAX_SENT_SIZE_MULTIPLE + MAX_LIVE_COPY_RESTARTS):
+    for _ in range(MAX_SENT_TO_SHARD_SIZE_RATIO + MAX_LIVE_COPY_RESTARTS):
         for page in (ROWS, RESTART_COPY_PAGE):
-            copy.page_sent(page, live_position(END, 2), None, PAGE)
+            copy.page_sent(page, encode_live_copy_position(END, 2), None, PAGE)
     assert (copy.copied, copy.fallback, copy.is_throttled) == (0, "", True)
 
 
@@ -258,8 +258,8 @@ def test_only_a_copy_that_has_caught_up_twice_is_frozen():
 def test_a_copy_that_has_begun_stays_live_and_keeps_its_phase_if_the_shard_shrinks():
     copy = live_copy()
     copy.page_sent(DELETES, LIVE, None, PAGE)
-    copy.pages_ended(TRACK_CHANGES_INTERVAL_S)
-    copy.tracking_started(0, SMALL, TRACK_CHANGES_INTERVAL_S)
+    copy.pages_ended(RENEW_CHANGE_TRACKING_INTERVAL_S)
+    copy.tracking_started(0, SMALL, RENEW_CHANGE_TRACKING_INTERVAL_S)
     assert (copy.action, copy.phase) == (Action.COPY_LIVE, "catching up")
 
 
@@ -270,7 +270,7 @@ def test_a_live_copy_that_another_controller_has_frozen_waits_for_no_room_and_is
     assert (copy.action, copy.waits_for_room) == (Action.RESERVE, False)
     copy.reserved(waited=False)
     copy.frozen(EMPTY_SUMMARY._replace(size=2 * MAX_FROZEN_BYTES_PER_GROUP, last=END))
-    for _ in range(2 * MAX_SENT_SIZE_MULTIPLE):
+    for _ in range(2 * MAX_SENT_TO_SHARD_SIZE_RATIO):
         copy.page_sent(ROWS, LIVE, None, PAGE)
     assert (copy.phase, copy.fallback) == ("frozen", "")
     copy.page_sent(RESTART_COPY_PAGE, b"", None, PAGE)

@@ -6,10 +6,16 @@ import pytest
 import trio
 
 from shardkv.config import MAX_CONFIG_NUM
-from shardkv.ctrler.config_store import NEXT_CHANGE_KEY, Cancel, CleanupTask
+from shardkv.ctrler.config_store import NEXT_CHANGE_KEY, CancelMode, CleanupTask
 from shardkv.ctrler.first_change import RESTORE_IN_PROGRESS_KEY, pack_restoring
 from shardkv.ctrler.rebuild import WAIT_FOR_MORE_GROUPS_S, OwnerUnknown, Rebuild, decide_owners
-from shardkv.ctrler.recovery import pass_on, recorded_recoveries, recover, require_all_left_out, retire
+from shardkv.ctrler.recovery import (
+    forward_command_to_group,
+    recorded_recoveries,
+    recover,
+    require_all_or_no_left_out_groups,
+    retire,
+)
 from shardkv.ctrler.repairs import CONFIG_NUMBER_MARGIN, REPAIRS_KEY
 from shardkv.ctrler.request_types import RecoveryOrder, RecoveryRequest
 from shardkv.errors import Maybe, Refused, Unavailable
@@ -60,7 +66,7 @@ async def install(controller, *shards):
     config = (await controller.read_state()).running.config
     for shard in shards:
         command = encode_command(Install(shard, config.num, EMPTY_SUMMARY))
-        assert await pass_on(controller, config.shards[shard], command) == [0]
+        assert await forward_command_to_group(controller, config.shards[shard], command) == [0]
 
 
 async def rebuild(rig, *named, lost=(), heard=None, request=b""):
@@ -318,11 +324,11 @@ async def test_a_shard_that_a_retired_target_may_have_served_goes_back_with_high
 async def test_versions_are_not_raised_if_the_target_lives_or_the_source_is_retired_too(rig):
     controller = await interrupted_move(rig, Install, 1, 2)
     rig[2].down = True
-    await controller.cancel(Cancel.ACCEPT_LOSS)
+    await controller.cancel(CancelMode.ACCEPT_LOSS)
     job = await rig.begin(controller.init_controller)
     await job.kill()
     await give_up(controller, 1, 2)
-    await controller.cancel(Cancel.YES)
+    await controller.cancel(CancelMode.YES)
     await controller.init_controller()
     assert not rig[1].got(RaiseFloor)
 
@@ -343,7 +349,7 @@ async def test_such_a_shard_stays_frozen_until_its_source_has_raised_the_version
 @on_fakes
 async def test_an_accepted_loss_asks_a_silent_source_only_once_to_raise_versions(rig):
     controller = await rig.cluster(1, 2)
-    await rig.post((await rig.config()).leave([1]), installs=frozenset([0, 2]), cancelled=Cancel.ACCEPT_LOSS)
+    await rig.post((await rig.config()).leave([1]), installs=frozenset([0, 2]), cancelled=CancelMode.ACCEPT_LOSS)
     await give_up(controller, 2)
     rig[1].before(RaiseFloor, silence)
     await controller.init_controller()
@@ -401,7 +407,7 @@ async def test_only_the_copies_of_the_running_recovery_are_passed_on(rig):
 
     async def passed(command, gid=1):
         try:
-            return (await pass_on(controller, gid, encode_command(command)))[0] == Code.OK
+            return (await forward_command_to_group(controller, gid, encode_command(command)))[0] == Code.OK
         except Refused:
             return False
 
@@ -656,7 +662,7 @@ async def test_groups_that_are_left_out_wait_for_another_rebuild_or_one_recovery
         await give_up(controller, 3)
     with pytest.raises(Refused, match=r"needs group [34], which is lost"):
         await controller.leave([4])
-    require_all_left_out([3, 4], await rig.config(), rig.solo.repairs())
+    require_all_or_no_left_out_groups([3, 4], await rig.config(), rig.solo.repairs())
     await controller.move(0, 2)
     await give_up(controller, 1)
     await rebuild(rig, 2, 3, 4)

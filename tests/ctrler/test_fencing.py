@@ -11,12 +11,12 @@ import trio
 
 from shardkv.client.api import make_client
 from shardkv.client.controller_caller import ASK_ALL_TIMEOUT_S, ControllerCaller
-from shardkv.client.group_caller import Attempt, GroupCaller
+from shardkv.client.group_caller import AttemptOutcome, GroupCaller
 from shardkv.client.router import ROUTING_REFRESH_INTERVAL_S
 from shardkv.ctrler import api
 from shardkv.errors import Unavailable
-from shardkv.peer.standing import Retired, Standing, StoredHistory
-from shardkv.places import Contacts
+from shardkv.peer.standing import ControllerCheckIn, Retired, StoredEpochAndShardUse
+from shardkv.places import ControllerAddresses
 from shardkv.raftlog.net.base import TurnedAway
 from shardkv.tools.simulate.duplicate_group import start_duplicate_group
 from shardkv.tools.simulate.phases.controller_rebuild import group_addresses, with_new_controllers
@@ -56,7 +56,7 @@ def client_of(cluster, addresses, deadline_s=5.0):
 
 async def ask_as_group_2(cluster, addresses):
     caller = ControllerCaller(rpc_of(cluster), addresses, rng=cluster._world.rng("peer"))
-    await Standing(caller, 2, {}, lambda: StoredHistory(0, True), None).ask(print, 0.0)
+    await ControllerCheckIn(caller, 2, {}, lambda: StoredEpochAndShardUse(0, True), None).ask(print, 0.0)
 
 
 @pytest.mark.medium
@@ -259,7 +259,7 @@ def test_a_client_with_an_old_file_finds_the_controllers_through_the_other_peers
     async def body(world):
         cluster = await start_cluster(world, groups=1, replicas=1, shards=1)
         await cluster.client().put("key", b"value")
-        contacts = Contacts(["gone"])
+        contacts = ControllerAddresses(["gone"])
         contacts.others = [(1, address) for address in cluster.group(1)._addresses]
         kv = make_client(cluster.controller_client()._group.rpc, contacts, Random(1))
         assert (await kv.get("key")).value == b"value"
@@ -285,7 +285,7 @@ async def test_a_refusal_stays_the_cause_while_other_peers_are_asked(autojump_cl
             await trio.sleep(0.01)
             raise TurnedAway("another authority")
 
-    contacts = Contacts(["controller:1"])
+    contacts = ControllerAddresses(["controller:1"])
     contacts.others = others
     with pytest.raises(Unavailable, match="were refused") as caught:
         await api.ControllerClient(Refusing(), contacts).query(deadline_s=3)
@@ -295,7 +295,7 @@ async def test_a_refusal_stays_the_cause_while_other_peers_are_asked(autojump_cl
 @pytest.mark.medium
 def test_controllers_that_other_peers_name_are_compared_before_a_call():
     async def body(old, new):
-        contacts = Contacts(["gone"])
+        contacts = ControllerAddresses(["gone"])
         contacts.others = [(gid, old.group(gid)._addresses[0]) for gid in (2, 1)]
         old.group(1)._controllers, old.group(2)._controllers = new.controllers, old.controllers
         num = (await new.controller_client().query()).num
@@ -348,7 +348,7 @@ def test_a_client_leaves_a_second_group_also_if_that_names_another_owner(monkeyp
 
         async def answer(self, request, server, *more):
             attempt = await right(self, request, server, *more)
-            return Attempt(refusal, False, "") if server in twin._addresses else attempt
+            return AttemptOutcome(refusal, False, "") if server in twin._addresses else attempt
 
         monkeypatch.setattr(GroupCaller, "answer", answer)
         caller = kv._router._groups[1]

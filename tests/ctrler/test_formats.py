@@ -8,9 +8,14 @@ import pytest
 from shardkv.config import MAX_NAME_BYTES, MAX_SERVERS, ShardConfig
 from shardkv.ctrler import api
 from shardkv.ctrler.api import ControllerClient
-from shardkv.ctrler.config_store import RECORD_FORMAT_VERSION, unpack_config, unpack_group, unpack_outcome
+from shardkv.ctrler.config_store import (
+    RECORD_FORMAT_VERSION,
+    unpack_addresses_and_identity,
+    unpack_config,
+    unpack_outcome,
+)
 from shardkv.ctrler.first_change import unpack_restoring
-from shardkv.ctrler.methods import MAX_DESCRIPTION_CHARS, METHODS, Control
+from shardkv.ctrler.methods import MAX_DESCRIPTION_CHARS, METHODS, ControllerMethod
 from shardkv.errors import Maybe, Refused
 from shardkv.raftlog.codec import CodecError, dumps
 from shardkv.wire.codes import Code, error
@@ -36,33 +41,33 @@ def retire(request, empty):
 @pytest.mark.parametrize(
     ("method", "good", "bad"),
     [
-        (Control.REQUEST, [[bytes(64)]], [[bytes(65)], ["text"]]),
+        (ControllerMethod.REQUEST, [[bytes(64)]], [[bytes(65)], ["text"]]),
         (
-            Control.JOIN,
+            ControllerMethod.JOIN,
             [[b"", [[1, addresses]]] for addresses in ([NAME], MOST)],
             [[b"", []], *([b"", [[1, addresses]]] for addresses in ([], [NAME + "n"], [*MOST, "n"], [b"a"]))],
         ),
-        (Control.LEAVE, [[b"", [1]]], [[b"", []], [b"", [0]]]),
+        (ControllerMethod.LEAVE, [[b"", [1]]], [[b"", []], [b"", [0]]]),
         (
-            Control.REPORT,
+            ControllerMethod.REPORT,
             [[1, {NAME: NAME}], [1, dict.fromkeys(MOST, "a")]],
             [[1, names] for names in (["a"], {"a": b"a"}, {NAME + "n": "a"}, dict.fromkeys([*MOST, "n"], "a"))],
         ),
         (
-            Control.RECOVER,
+            ControllerMethod.RECOVER,
             [recover("t" * 2 * MAX_DESCRIPTION_CHARS)],
             [*map(recover, ("t" * (2 * MAX_DESCRIPTION_CHARS + 1), b"t", "a\nb"))],
         ),
-        (Control.RETIRE, [retire(b"r", True)], [retire(b"", True), retire(b"r", 1)]),
-        (Control.WITHDRAW, [["web"]], [[7]]),
-        (Control.STANDING, [[0, "ignored"], [1, None]], [[1, "names"]]),
+        (ControllerMethod.RETIRE, [retire(b"r", True)], [retire(b"", True), retire(b"r", 1)]),
+        (ControllerMethod.WITHDRAW, [["web"]], [[7]]),
+        (ControllerMethod.STANDING, [[0, "ignored"], [1, None]], [[1, "names"]]),
     ],
 )
 def test_arguments_are_taken_up_to_their_limits(method, good, bad):
     for args in good:
         assert METHODS[method].arguments(args)
     for args in bad:
-        with pytest.raises(Refused if method in (Control.WITHDRAW, Control.STANDING) else CodecError):
+        with pytest.raises(Refused if method in (ControllerMethod.WITHDRAW, ControllerMethod.STANDING) else CodecError):
             METHODS[method].arguments(args)
 
 
@@ -71,7 +76,7 @@ def test_arguments_are_taken_up_to_their_limits(method, good, bad):
     [
         (unpack_config, [["{}"], [7]]),
         (unpack_outcome, [["1", "why"], [1, b"why"], [-1]]),
-        (partial(unpack_group, cluster=b""), [[["a"], b""], [{1: "a"}, b""], [{"a": 1}, b""]]),
+        (partial(unpack_addresses_and_identity, cluster=b""), [[["a"], b""], [{1: "a"}, b""], [{"a": 1}, b""]]),
         (unpack_restoring, [[b"backup", [1]], ["backup", ["1"]]]),
     ],
 )

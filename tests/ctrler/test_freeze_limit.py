@@ -50,7 +50,7 @@ def test_large_shards_are_frozen_one_after_the_other(monkeypatch, shard_bytes, a
 
 
 def test_only_the_groups_of_a_frozen_shard_wait():
-    limit, large = freeze_limit.FreezeLimit(), 2 * freeze_limit.MAX_FROZEN_BYTES_PER_GROUP
+    limit, large = freeze_limit.FrozenBytesLimit(), 2 * freeze_limit.MAX_FROZEN_BYTES_PER_GROUP
     with limit.reserve((1, 2), large):
         assert limit.has_room((3, 4), large) and not limit.has_room((5, 2), 1)
     assert limit.has_room((5, 2), large)

@@ -11,7 +11,7 @@ import trio
 
 from shardkv.ctrler import api
 from shardkv.ctrler.first_change import is_renewed, pack_restoring, renewed_incarnation
-from shardkv.ctrler.methods import Control
+from shardkv.ctrler.methods import ControllerMethod
 from shardkv.errors import Refused
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.shards import State
@@ -165,10 +165,10 @@ def test_an_upgrade_gives_an_identity_only_to_the_group_that_holds_the_shards():
         await control.report(1, {"server-1-0": twin._addresses[0]})
         assert not identity_of(real) and not (await api.overview(control)).groups_without_identity
         with pytest.raises(Refused, match="group 1 at server-1-0-twin: it does not hold shard 0"):
-            await api.upgrade(control, HIGHEST_LEVEL)
+            await api.upgrade_cluster_level(control, HIGHEST_LEVEL)
         assert not identity_of(twin) and (await api.overview(control)).groups_without_identity == (1,)
         await control.report(1, {"server-1-0": real._addresses[0]})
-        await api.upgrade(control, HIGHEST_LEVEL)
+        await api.upgrade_cluster_level(control, HIGHEST_LEVEL)
         assert identity_of(real) and not (await api.overview(control)).groups_without_identity
         await check_duplicate_refused(cluster, twin)
 
@@ -187,7 +187,8 @@ def test_renewed_controllers_want_a_rebuild_from_all_groups_that_work_and_then_k
         assert (await api.overview(control)).pending_work == "rebuild" and "ctrl rebuild" in (await control.status())[
             "trouble"
         ]
-        await control._group.call(Control.STANDING, [2, group_addresses(old)[2]], deadline_s=5)  # as its peers do
+        # As its peers do.
+        await control._group.call(ControllerMethod.STANDING, [2, group_addresses(old)[2]], deadline_s=5)
         assert (await api.overview(control)).peers == {2: group_addresses(old)[2]}
         with pytest.raises(Refused, match="group 2 answers, and has shards: leave out --lost 2"):
             await api.rebuild(control, group_addresses(old), [2])

@@ -7,7 +7,7 @@ from collections.abc import Awaitable
 import pytest
 import trio
 
-from shardkv.ctrler.config_store import Cancel
+from shardkv.ctrler.config_store import CancelMode
 from shardkv.ctrler.controller import Controller
 from shardkv.errors import Refused
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
@@ -23,7 +23,7 @@ from tests.support.reconfiguration import (
 pytestmark = pytest.mark.virtual
 
 
-async def cancelled(controller: Controller, change: Awaitable[int], how: Cancel = Cancel.YES) -> None:
+async def cancelled(controller: Controller, change: Awaitable[int], how: CancelMode = CancelMode.YES) -> None:
     """Begin the change, and cancel it after 5 s."""
     told: list[str] = []
     async with trio.open_nursery() as nursery:
@@ -40,7 +40,7 @@ def test_a_group_that_was_given_up_forgets_its_shard_though_another_try_was_canc
     async def body(cluster: SimCluster, controller: Controller) -> None:
         hook_move_step(monkeypatch, "install", cluster.group(2).crash, after=True)
         groups = {2: cluster._servers(2)}
-        await cancelled(controller, controller.join(groups), Cancel.ACCEPT_LOSS)
+        await cancelled(controller, controller.join(groups), CancelMode.ACCEPT_LOSS)
         await cancelled(controller, controller.join(groups))
         cluster.group(2).start()
         while not await served_shards(cluster, 2):  # it knows nothing yet

@@ -9,8 +9,8 @@ import trio
 from click.testing import CliRunner
 
 from shardkv.client.group_caller import GroupCaller
-from shardkv.ctrler.copy_progress import MAX_FROZEN_BYTES_PER_GROUP, TRACK_CHANGES_INTERVAL_S
-from shardkv.ctrler.freeze_limit import FreezeLimit
+from shardkv.ctrler.copy_progress import MAX_FROZEN_BYTES_PER_GROUP, RENEW_CHANGE_TRACKING_INTERVAL_S
+from shardkv.ctrler.freeze_limit import FrozenBytesLimit
 from shardkv.ctrler.move_calls import MoveCalls
 from shardkv.ctrler.shard_sizes import ShardSizes
 from shardkv.errors import Refused
@@ -176,7 +176,7 @@ def test_a_rolling_restart_of_the_source_does_not_restart_the_copy():
     async def roll(scene, number):
         if number in (3, 9, 15):
             await restart(scene, number // 6)
-            await trio.sleep(TRACK_CHANGES_INTERVAL_S)
+            await trio.sleep(RENEW_CHANGE_TRACKING_INTERVAL_S)
 
     assert moved(roll, keys=200, replicas=3).restarts == 0
 
@@ -242,7 +242,7 @@ def test_a_move_ends_soon_although_its_patches_are_only_deletes_of_large_rows():
 @pytest.mark.medium
 def test_a_copy_that_waits_for_its_freeze_keeps_catching_up(monkeypatch):
     full = [True]
-    monkeypatch.setattr(FreezeLimit, "has_room", lambda *args: not full)
+    monkeypatch.setattr(FrozenBytesLimit, "has_room", lambda *args: not full)
 
     async def make_room(scene, number):
         if number == 25:
@@ -254,8 +254,8 @@ def test_a_copy_that_waits_for_its_freeze_keeps_catching_up(monkeypatch):
 
 @pytest.mark.medium
 def test_a_copy_that_a_frozen_shard_slows_down_does_not_fall_back(monkeypatch):
-    limit, frozen = FreezeLimit(), ExitStack()
-    monkeypatch.setattr("shardkv.ctrler.copier.FreezeLimit", lambda: limit)
+    limit, frozen = FrozenBytesLimit(), ExitStack()
+    monkeypatch.setattr("shardkv.ctrler.copier.FrozenBytesLimit", lambda: limit)
 
     async def hold_up(scene, number):
         if number == 1:

@@ -10,7 +10,7 @@ from shardkv.ctrler.config_store import (
     CLEANUP_KEY,
     CURRENT_CONFIG_KEY,
     NEXT_CHANGE_KEY,
-    Cancel,
+    CancelMode,
     CleanupTask,
     config_key,
 )
@@ -157,9 +157,9 @@ async def test_a_cancel_names_its_change_and_never_weakens_an_earlier_one(rig):
         await controller.cancel(num=3)
     controller.records.store.before(NEXT_CHANGE_KEY, lost)
     controller.records.store.written.clear()
-    for wanted in (Cancel.ACCEPT_LOSS, Cancel.ACCEPT_LOSS, Cancel.YES):
+    for wanted in (CancelMode.ACCEPT_LOSS, CancelMode.ACCEPT_LOSS, CancelMode.YES):
         assert await controller.cancel(wanted, num=2) == 2
-        assert (await controller.read_state()).running.cancelled is Cancel.ACCEPT_LOSS
+        assert (await controller.read_state()).running.cancelled is CancelMode.ACCEPT_LOSS
     assert controller.records.store.written == [NEXT_CHANGE_KEY]
     assert (await controller.status()).cancelled
 

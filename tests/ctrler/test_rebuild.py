@@ -14,11 +14,11 @@ from shardkv.ctrler.repairs import Repairs
 from shardkv.errors import Maybe, Refused, Unavailable
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.shards import State
-from shardkv.peer.standing import Standing, StoredHistory
+from shardkv.peer.standing import ControllerCheckIn, StoredEpochAndShardUse
 from shardkv.peer.tokens import TokenWatch
 from shardkv.raftlog.codec import CodecError, loads
 from shardkv.raftlog.machine import AppliedAt
-from shardkv.raftlog.net.access import Access, Role, Token, token_id
+from shardkv.raftlog.net.access import AcceptedTokens, Role, Token, token_id
 from shardkv.raftlog.types import LogId
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.tools.simulate.phases.controller_rebuild import group_addresses, with_new_controllers
@@ -223,17 +223,17 @@ def test_empty_controllers_hide_no_keys_and_take_no_tokens_away(tmp_path):
             await new.client(deadline_s=1).get(b"k0")
         with pytest.raises(Refused, match="group 1 has had shards"):
             await control.init({1: old._servers(1)})
-        await standing_of(new, 3, StoredHistory()).ask(taken.append, 5)
+        await standing_of(new, 3, StoredEpochAndShardUse()).ask(taken.append, 5)
         with pytest.raises(Refused, match="no configuration"):
-            await standing_of(new, 2, StoredHistory(0, True)).ask(taken.append, 5)
+            await standing_of(new, 2, StoredEpochAndShardUse(0, True)).ask(taken.append, 5)
         assert not taken
         old.start_group(3)
         with pytest.raises(Refused, match="group 2 has had shards"):
             await control.join({3: old._servers(3)})
         await api.rebuild(control, {1: group_addresses(old)[1]}, [])  # group 2 has called
-        await standing_of(new, 3, StoredHistory(), tmp_path).ask(taken.append, 5)
+        await standing_of(new, 3, StoredEpochAndShardUse(), tmp_path).ask(taken.append, 5)
         with pytest.raises(Refused, match="older than the last"):
-            await standing_of(old, 3, StoredHistory(), tmp_path).ask(taken.append, 5)
+            await standing_of(old, 3, StoredEpochAndShardUse(), tmp_path).ask(taken.append, 5)
         assert taken == [[]]
         await check_has_all_keys(new)
 
@@ -242,14 +242,14 @@ def test_empty_controllers_hide_no_keys_and_take_no_tokens_away(tmp_path):
 
 def test_a_peer_whose_group_has_seen_a_rebuild_drops_the_old_tokens(tmp_path):
     async def body(old):
-        token, access, past = Token(bytes(32)), Access({}), [StoredHistory(0, True)]
+        token, access, past = Token(bytes(32)), AcceptedTokens({}), [StoredEpochAndShardUse(0, True)]
         await old.controller_client().grant("app", token, Role.READ)
-        standing = Standing(old.controller_client()._group, 1, {}, lambda: past[0], tmp_path)
+        standing = ControllerCheckIn(old.controller_client()._group, 1, {}, lambda: past[0], tmp_path)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(TokenWatch(access, standing, tmp_path, lambda: None).run, print)
             await trio.sleep(1)
             assert access.find(token_id(token.verifier))
-            past[0] = StoredHistory(7, True)  # it reaches only the old controllers
+            past[0] = StoredEpochAndShardUse(7, True)  # it reaches only the old controllers
             await trio.sleep(5)
             assert not access.find(token_id(token.verifier))
             nursery.cancel_scope.cancel()

@@ -11,11 +11,11 @@ from shardkv.ctrler import api
 from shardkv.ctrler.controller import Controller
 from shardkv.errors import KvError, Maybe, Refused, Unavailable
 from shardkv.machine.shards import State
-from shardkv.peer.standing import Retired, StoredHistory, refuse_if_retired
+from shardkv.peer.standing import Retired, StoredEpochAndShardUse, refuse_if_retired
 from shardkv.raftlog.storage import read_hard
 from shardkv.store.memory_engine import MemoryEngine
 from shardkv.tools.backup.file import Header, open_backup
-from shardkv.tools.backup.floor import FLOOR_EPOCH_MS, floor_for
+from shardkv.tools.backup.floor import FLOOR_EPOCH_MS, version_floor_for_restore
 from shardkv.tools.backup.take import ClusterBackup
 from shardkv.tools.cli.backup import format_totals
 from shardkv.tools.recovery.copies import TargetCluster, open_sources
@@ -96,7 +96,7 @@ def test_no_version_comes_twice_and_nobody_returns_to_the_old_group(tmp_path):
         with pytest.raises(Unavailable):
             await kv.get(IN[1], deadline_s=10)
         with pytest.raises(Retired):
-            await standing_of(cluster, 2, StoredHistory(0, True), tmp_path).ask(print, 5)
+            await standing_of(cluster, 2, StoredEpochAndShardUse(0, True), tmp_path).ask(print, 5)
         with pytest.raises(Retired):
             refuse_if_retired(2, tmp_path)
         with pytest.raises(Refused, match="group 2 was given up"):
@@ -243,7 +243,7 @@ def test_a_recovery_is_killed_cancelled_and_run_again_on_a_bad_network(seed):
 def test_the_controllers_pass_on_only_what_a_recovery_needs():
     async def body(cluster, stack):
         for command in (Freeze(0, 2, 2, ("a",)), DeleteShard(1, 2), InstallChunk(1, 2, b"", b"")):
-            reply = await api.pass_on(cluster.controller_client(), 1, encode_command(command), 5, 1)
+            reply = await api.forward_command_to_group(cluster.controller_client(), 1, encode_command(command), 5, 1)
             assert reply[0] == Code.REFUSED
 
     run_with_filled_cluster(body)
@@ -363,9 +363,8 @@ def test_a_second_disaster_repeats_no_version_of_the_first(tmp_path):
             await recover(cluster, [lost], sources, new=[lost + 1])
             versions += [await cluster.client().put(IN[1], b"again") for _ in range(2)]
         assert versions == sorted(set(versions))
-        assert versions[-1] < floor_for(
-            1, 0, FLOOR_EPOCH_MS + int(trio.current_time() * 1000)
-        )  # a restore of that backup
+        # A restore of that backup.
+        assert versions[-1] < version_floor_for_restore(1, 0, FLOOR_EPOCH_MS + int(trio.current_time() * 1000))
 
     run_with_filled_cluster(body)
 

@@ -17,7 +17,7 @@ from shardkv.errors import Refused
 from shardkv.raftlog import features
 from shardkv.raftlog.types import HIGHEST_LEVEL
 from shardkv.tools.cluster.remote.unfinished import Situation, unfinished
-from shardkv.tools.common.recovery_text import BegunRecovery
+from shardkv.tools.common.recovery_text import UnfinishedRecoveryRequest
 from shardkv.tools.recovery.copies import ShardCopy
 from shardkv.tools.recovery.recovery import Recovery
 from shardkv.tools.simulate.phases.controller_rebuild import group_addresses, with_new_controllers
@@ -264,7 +264,7 @@ def test_a_group_that_comes_back_while_a_rebuild_waits_is_not_left_out():
 
 
 def test_status_advises_the_same_request_or_a_cancel_if_more_groups_are_lost():
-    begun = BegunRecovery.of(RecoveryRequest(b"\xab", (2,), (3,), ((b"digest", "a backup"),), True))
+    begun = UnfinishedRecoveryRequest.of(RecoveryRequest(b"\xab", (2,), (3,), ((b"digest", "a backup"),), True))
     known = {"num": 1, "members": frozenset((1, 2, 3)), "retired": frozenset({2}), "recoveries": [begun]}
     (step,) = unfinished(Situation(**known))
     assert "recovery of group 2 from a backup and --empty to group 3" in step.text

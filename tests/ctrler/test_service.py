@@ -11,7 +11,7 @@ import trio
 from shardkv.client.api import make_group_client
 from shardkv.ctrler import api
 from shardkv.ctrler.config_store import CURRENT_CONFIG_KEY
-from shardkv.ctrler.methods import Control
+from shardkv.ctrler.methods import ControllerMethod
 from shardkv.ctrler.service import MAX_ACTIVE_REQUESTS_PER_TOKEN, describe_configuration
 from shardkv.errors import KvError, Maybe, NoKey, Refused
 from shardkv.raftlog.codec import dumps
@@ -154,13 +154,17 @@ def test_a_program_that_asks_too_much_does_not_hold_up_the_operator() -> None:
         assert server is not None
         program, replies = world._host("program"), list[Any]()
         program.role = Role.READ
-        server.on_requests([SimRequest(Control.QUERY, [None], replies.append, program) for _ in range(100)])
-        server.on_requests([SimRequest(Control.QUERY, [None], lambda _: replies.append("op"), world._host("operator"))])
+        server.on_requests([SimRequest(ControllerMethod.QUERY, [None], replies.append, program) for _ in range(100)])
+        server.on_requests(
+            [SimRequest(ControllerMethod.QUERY, [None], lambda _: replies.append("op"), world._host("operator"))]
+        )
         await trio.sleep(1)
         assert replies.index("op") < 3
         for _ in range(2):
             replies.clear()
-            server.on_requests([SimRequest(Control.HISTORY, [1, None], replies.append, program) for _ in range(100)])
+            server.on_requests(
+                [SimRequest(ControllerMethod.HISTORY, [1, None], replies.append, program) for _ in range(100)]
+            )
             await trio.sleep(1)
             assert [reply[0] for reply in replies] == [Code.LATER] * (100 - MAX_ACTIVE_REQUESTS_PER_TOKEN) + [
                 Code.OK
@@ -189,7 +193,7 @@ def test_the_repeats_of_a_waiting_change_do_not_count_against_their_token() -> N
         assert server is not None
         for _ in range(100):
             Counted.unanswered += 1
-            server.on_requests([Counted(Control.LEAVE, [b"id", [2]], lambda body: None, operator)])
+            server.on_requests([Counted(ControllerMethod.LEAVE, [b"id", [2]], lambda body: None, operator)])
         await trio.sleep(1)
         assert Counted.unanswered == 0
         await cluster.controller_client().cancel(b"id")
@@ -208,7 +212,7 @@ def test_a_controller_that_stops_leading_answers_all_that_it_was_asked() -> None
         assert server is not None
         world.net.isolate(group.names[leader])
         server.on_requests(
-            [SimRequest(Control.STATUS, [], replies.append, world._host(f"operator{n}")) for n in range(20)]
+            [SimRequest(ControllerMethod.STATUS, [], replies.append, world._host(f"operator{n}")) for n in range(20)]
         )
         await trio.sleep(10)
         assert [reply[0] for reply in replies] == [Code.MAYBE] * 20

@@ -8,10 +8,10 @@ import trio
 from shardkv.config import ShardConfig
 from shardkv.ctrler.attempt import MAX_CONCURRENT_MOVES
 from shardkv.ctrler.cleanup import CLEANUP_TASK_TIMEOUT_S, MAX_CONCURRENT_DELETES
-from shardkv.ctrler.config_store import CLEANUP_KEY, NEXT_CHANGE_KEY, Cancel, CleanupTask
+from shardkv.ctrler.config_store import CLEANUP_KEY, NEXT_CHANGE_KEY, CancelMode, CleanupTask
 from shardkv.ctrler.move_calls import NO_SPACE_RETRY_S, NOT_YET_FROZEN_RETRY_S, SILENT_TARGET_TIMEOUT_S
 from shardkv.ctrler.move_types import UnexpectedReply
-from shardkv.ctrler.moves import ACCEPT_LOSS_TIMEOUT_S
+from shardkv.ctrler.moves import TARGET_WAIT_AFTER_LOSSY_CANCEL_S
 from shardkv.ctrler.shard_sizes import SIZE_CACHE_TTL_S, ShardSizes
 from shardkv.errors import KvError, Refused
 from shardkv.raftlog import features
@@ -193,7 +193,7 @@ async def test_the_next_controller_gives_a_frozen_shard_back_only_if_no_install_
 @on_fakes
 async def test_a_controller_says_so_if_only_its_predecessor_knew_why_a_change_was_given_up(rig):
     controller = await rig.cluster(1, 2)
-    await rig.post((await rig.config()).move(0, 2), request=b"r", cancelled=Cancel.SILENCE)
+    await rig.post((await rig.config()).move(0, 2), request=b"r", cancelled=CancelMode.SILENCE)
     with pytest.raises(Refused, match="only the previous leading controller knew why"):
         await controller.move(0, 2, b"r")
 
@@ -204,10 +204,10 @@ async def test_an_accepted_loss_waits_once_for_a_target_and_revokes_its_shards_w
     controller = await rig.cluster(1, cleans=False)
     await controller.directory.report(2, {"server-2-0": "at-2"})
     second = (await rig.config()).join({2: ["server-2-0"]})
-    await rig.post(second, installs=frozenset(second.shards_of(2)), cancelled=Cancel.ACCEPT_LOSS)
+    await rig.post(second, installs=frozenset(second.shards_of(2)), cancelled=CancelMode.ACCEPT_LOSS)
     rig[2].box.do(Install(second.shards_of(2)[0], 2, EMPTY_SUMMARY))
     rig[2].down = True
-    with trio.fail_after(ACCEPT_LOSS_TIMEOUT_S + 1):
+    with trio.fail_after(TARGET_WAIT_AFTER_LOSSY_CANCEL_S + 1):
         await controller.init_controller()
     rig[2].down = False
     assert await controller.cleaner.clean()
@@ -246,7 +246,7 @@ async def test_a_refusal_that_no_cleanup_cures_is_shown_until_the_next_attempt(r
 @on_fakes
 async def test_a_cancelled_change_does_not_end_while_a_group_refuses_its_part(rig, call):
     controller = await rig.cluster(1, 2)
-    await rig.post((await rig.config()).move(0, 2), installs=frozenset([0]), cancelled=Cancel.YES)
+    await rig.post((await rig.config()).move(0, 2), installs=frozenset([0]), cancelled=CancelMode.YES)
     rig[1 if call is Keep else 2].before(call, NO, NO)
     with pytest.raises(UnexpectedReply, match="REFUSED: no"):
         await controller.init_controller()
@@ -256,7 +256,7 @@ async def test_a_cancelled_change_does_not_end_while_a_group_refuses_its_part(ri
 @on_fakes
 async def test_an_accepted_loss_ends_the_change_although_the_source_refuses_to_keep(rig):
     controller = await rig.cluster(1, 2)
-    await rig.post((await rig.config()).move(0, 2), cancelled=Cancel.ACCEPT_LOSS)
+    await rig.post((await rig.config()).move(0, 2), cancelled=CancelMode.ACCEPT_LOSS)
     rig[1].before(Keep, NO, NO, NO)
     await controller.init_controller()
     assert (await controller.cleaner.read_cleanup())[0] == (2, {CleanupTask(1, 0, 2, keep=True)})
@@ -265,7 +265,7 @@ async def test_an_accepted_loss_ends_the_change_although_the_source_refuses_to_k
 @on_fakes
 async def test_a_target_that_knows_no_identities_is_asked_again_to_withdraw(rig):
     controller = await rig.cluster(1, 2)
-    await rig.post((await rig.config()).move(0, 2), installs=frozenset([0]), cancelled=Cancel.YES)
+    await rig.post((await rig.config()).move(0, 2), installs=frozenset([0]), cancelled=CancelMode.YES)
     rig[2].before(DeleteShard, *[error(Code.BAD_REQUEST, "unknown command 32")] * 25)
     job = await rig.begin(controller.init_controller, wait_s=SILENT_TARGET_TIMEOUT_S + 0.5)
     assert job.result is None
@@ -477,11 +477,11 @@ async def test_a_refusal_is_no_trouble_if_another_controller_has_cancelled_the_c
 @on_fakes
 async def test_an_emptied_target_counts_as_silent_when_it_is_to_withdraw_a_shard(rig):
     controller = await rig.cluster(1, 2)
-    await rig.post((await rig.config()).move(0, 2), installs=frozenset([0]), cancelled=Cancel.YES)
+    await rig.post((await rig.config()).move(0, 2), installs=frozenset([0]), cancelled=CancelMode.YES)
     rig[2].wipe()
     job = await rig.begin(controller.init_controller, wait_s=SILENT_TARGET_TIMEOUT_S + 2)
     assert "may already serve shard 0" in (await controller.status()).trouble
-    await rig.controller().cancel(Cancel.ACCEPT_LOSS)
+    await rig.controller().cancel(CancelMode.ACCEPT_LOSS)
     assert (await job.end()).current.shards == (1, 2, 1, 2)
 
 

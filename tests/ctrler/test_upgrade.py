@@ -3,10 +3,10 @@
 import pytest
 import trio
 
-from shardkv.ctrler.api import upgrade
-from shardkv.ctrler.upgrade import admit_group
+from shardkv.ctrler.api import upgrade_cluster_level
+from shardkv.ctrler.upgrade import check_and_raise_joiner_level
 from shardkv.errors import Maybe, NotANumber, Refused
-from shardkv.raftlog.levels import GroupLevel
+from shardkv.raftlog.levels import GroupLevelControl
 from shardkv.raftlog.types import HIGHEST_LEVEL
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.group import SimPeer
@@ -44,7 +44,7 @@ def test_an_upgrade_raises_all_members_and_a_later_group_follows():
     async def main(world):
         cluster, control, kv = await old_cluster(world)
         for _ in range(2):
-            await upgrade(control, 2)
+            await upgrade_cluster_level(control, 2)
             assert levels(cluster) == [2, 2, 2, 1]
         with pytest.raises(NotANumber, match="b'key1' is not an integer"):
             await kv.add("key1", 1)
@@ -62,7 +62,7 @@ def test_a_group_that_missed_the_upgrade_is_named_and_is_raised_before_a_shard_m
         cluster, control, kv = await old_cluster(world)
         cluster.group(2).crash()
         with pytest.raises(Refused, match="group 2 did not answer"):
-            await upgrade(control, 2)
+            await upgrade_cluster_level(control, 2)
         cluster.group(2).start()
         await all_keys_are_there(kv)
         assert levels(cluster) == [2, 2, 1, 1]
@@ -82,13 +82,15 @@ def test_a_group_is_raised_although_the_controllers_lack_the_address_of_its_lead
         leader = await group.wait_leader()
         followers = tuple(name for peer, name in group.names.items() if peer != leader)
         if raised_by == "join":
-            await upgrade(control, 2)
-            await admit_group(cluster._controller().controller.directory._group_of(3, followers), 2, 5.0, 1.0)
+            await upgrade_cluster_level(control, 2)
+            await check_and_raise_joiner_level(
+                cluster._controller().controller.directory._group_of(3, followers), 2, 5.0, 1.0
+            )
         else:
             await control.join({3: followers})
             cluster.group(0).crash()  # so they forget the leader that the moves have found
             cluster.group(0).start()
-            await upgrade(control, 2)
+            await upgrade_cluster_level(control, 2)
         assert (levels(cluster), group.leaders()) == ([2, 2, 2, 2], [leader])
 
     simulate(main)
@@ -126,10 +128,10 @@ def test_an_upgrade_waits_for_the_change_that_runs():
         with pytest.raises(Maybe):
             await control.leave([1], deadline_s=2)
         with pytest.raises(Maybe):
-            await upgrade(control, 2, 5)
+            await upgrade_cluster_level(control, 2, 5)
         assert levels(cluster) == [1, 1, 0, 1]
         cluster.group(2).start()
-        await upgrade(control, 2)
+        await upgrade_cluster_level(control, 2)
         assert (levels(cluster)[::2], list((await control.query()).groups)) == ([2, 2], [2])
         await all_keys_are_there(kv)
 
@@ -162,8 +164,8 @@ def test_a_group_that_is_ahead_of_the_cluster_gets_no_shard():
 def test_a_group_with_an_old_peer_cannot_join_an_upgraded_cluster(monkeypatch):
     async def main(world):
         cluster, control, _ = await old_cluster(world)
-        await upgrade(control, 2)
-        monkeypatch.setattr(SimPeer, "level", property(lambda peer: GroupLevel(peer.node, lambda other: 1)))
+        await upgrade_cluster_level(control, 2)
+        monkeypatch.setattr(SimPeer, "level", property(lambda peer: GroupLevelControl(peer.node, lambda other: 1)))
         with pytest.raises(Refused, match="group 3 cannot take the cluster's level 2: the program of peer"):
             await control.join({3: cluster._servers(3)})
         assert list((await control.query()).groups) == [1, 2]
@@ -175,7 +177,7 @@ def test_a_level_that_the_controllers_do_not_offer_is_refused():
     async def main(world):
         cluster, control, _ = await old_cluster(world)
         with pytest.raises(Refused, match=f"offers levels up to {HIGHEST_LEVEL}, not {HIGHEST_LEVEL + 1}"):
-            await upgrade(control, HIGHEST_LEVEL + 1)
+            await upgrade_cluster_level(control, HIGHEST_LEVEL + 1)
         assert levels(cluster) == [1, 1, 1, 1]
 
     simulate(main)

@@ -13,7 +13,7 @@ import trio
 from shardkv.ctrler import api, directory
 from shardkv.ctrler.api import ControllerClient
 from shardkv.ctrler.config_store import LocalStore
-from shardkv.ctrler.methods import Control
+from shardkv.ctrler.methods import ControllerMethod
 from shardkv.ctrler.request_types import RecoveryOrder, RecoveryRequest
 from shardkv.errors import NoKey, Refused
 from shardkv.raftlog.codec import dumps, loads
@@ -51,7 +51,9 @@ class Wire:
         request = self.peer.send(method, *loads(dumps(args)))
         while request.body is None:
             await trio.sleep(0.1)
-        self.lines.append(f"{Control(method).name} {int(method)} {dumps(args).hex()} {dumps(request.body).hex()}")
+        self.lines.append(
+            f"{ControllerMethod(method).name} {int(method)} {dumps(args).hex()} {dumps(request.body).hex()}"
+        )
         return loads(dumps(request.body))
 
 
@@ -61,7 +63,7 @@ async def usual_calls(wire):
     await client.join(at(2, 3))
     await client.move(0, 2, request=b"move")
     await client.leave([3])
-    await api.upgrade(client, 8)
+    await api.upgrade_cluster_level(client, 8)
     await client.routing()
     await client.routing(1)
     await client.history(2, 3)
@@ -69,10 +71,10 @@ async def usual_calls(wire):
     await client.forget(3)
     await client.grant("web", Token(bytes(32)), Role.WRITE)
     await client.tokens()
-    await wire.call(Control.STANDING, [1, peers(1)[1]])
+    await wire.call(ControllerMethod.STANDING, [1, peers(1)[1]])
     await client.withdraw("web")
     await client.report(1, peers(1)[1])
-    await wire.call(Control.MEMBERS, [1, peers(1)[1], [0], 1])
+    await wire.call(ControllerMethod.MEMBERS, [1, peers(1)[1], [0], 1])
     await api.overview(client)
 
 
@@ -80,7 +82,7 @@ async def refused_calls(wire):
     for call in (wire.client.routing(99), wire.client.leave([9]), wire.client.withdraw("x"), wire.client.cancel(b"x")):
         with suppress(NoKey, Refused):
             await call
-    for method in Control:
+    for method in ControllerMethod:
         for args in ([], ["x"], [b"", "x"], [None] * 3, [None] * 7):
             await wire.call(method, args)
 
@@ -108,7 +110,9 @@ async def repairs(rig, wire):
     recovery = await rig.begin(api.recover, client, RecoveryOrder([1], peers(5), 4, {}, "text"), b"recover")
     num = (await client.status())["next"]
     for shard in lost_shards:
-        await api.pass_on(client, 5, encode_command(Install(shard, num, EMPTY_SUMMARY, PINNED_LEVEL)), None, 1.0)
+        await api.forward_command_to_group(
+            client, 5, encode_command(Install(shard, num, EMPTY_SUMMARY, PINNED_LEVEL)), None, 1.0
+        )
     assert await recovery.end() == num
     await api.repairs(client)
 
@@ -134,4 +138,6 @@ async def test_requests_replies_and_records_keep_their_bytes(rig, monkeypatch):
 
 def test_each_method_has_a_pinned_call_that_succeeds():
     calls = [line.split() for line in PINNED.read_text(encoding="ascii").splitlines() if not line.startswith("record")]
-    assert {name for name, _, _, reply in calls if loads(bytes.fromhex(reply))[0] == 0} == set(Control.__members__)
+    assert {name for name, _, _, reply in calls if loads(bytes.fromhex(reply))[0] == 0} == set(
+        ControllerMethod.__members__
+    )

@@ -69,5 +69,5 @@ def _disk_in(engines):
 
 def new_disk(me, incarnation, fill, *args):
     """Return the disk of a new peer, whose log/ is written by `fill(txn, *args)`."""
-    disk = _disk_with(()).after("state", storage.fill_state).after("log", fill, *args)
+    disk = _disk_with(()).after("state", storage.init_empty_state).after("log", fill, *args)
     return disk.after("log", write_stamp, Stamp("log", bytes(16), 1, me, incarnation))

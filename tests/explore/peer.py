@@ -14,10 +14,10 @@ from typing import NamedTuple
 from shardkv.raftlog import invariants, member_rules, storage
 from shardkv.raftlog.config import RaftConfig
 from shardkv.raftlog.core import RaftCore
-from shardkv.raftlog.incarnations import Sender, refusal
+from shardkv.raftlog.incarnations import Sender, reason_to_ignore_sender
 from shardkv.raftlog.messages import Envelope, Request, SnapshotChunk, SnapshotReply
-from shardkv.raftlog.state import LOST_PROBE, Candidate, Follower, Leader
-from shardkv.raftlog.types import HIGHEST_LEVEL, Addition, LogId, Member, Mode, Proposal
+from shardkv.raftlog.state import PROBE_PRESUMED_LOST, Candidate, Follower, Leader
+from shardkv.raftlog.types import HIGHEST_LEVEL, Addition, LogId, Member, Proposal, VotingMode
 from tests.explore.disk import new_disk
 from tests.explore.frozen import NotModelled, freeze, thaw
 
@@ -76,7 +76,7 @@ class Node:
     def receive(self, sender, message):
         state, request = self._state, isinstance(message.body, Request)
         sender = sender._replace(yields=False) if self.is_older else sender
-        if refusal(state.committed_membership, state.membership, sender, request=request, first=FIRST):
+        if reason_to_ignore_sender(state.committed_membership, state.membership, sender, request=request, first=FIRST):
             return False
         return self.core.step(Envelope(sender.id, self.me, message.body), NOW)
 
@@ -216,7 +216,7 @@ class Node:
             one.heard, one.lease_from, one.took_s, one.no_space, one.goal = NOW, LONG_AGO, 0.0, False, (0, LONG_AGO)
             one.context, one.released, one.check = rank(one.context), 0, None
             one.inflight = deque(sent._replace(at=-1.0, context=0) for sent in one.inflight)
-            if one.probe_sent not in (None, LOST_PROBE):
+            if one.probe_sent not in (None, PROBE_PRESUMED_LOST):
                 one.probe_sent = one.probe_sent._replace(at=-1.0, context=0)
 
     # --- effects -----------------------------------------------------------------------------------------------------
@@ -242,7 +242,7 @@ class Node:
         core, state, sent = self.core, self._state, []
         for _ in range(100):
             invariants.check(core)
-            before = invariants.check_step(before, core)
+            before = invariants.check_transition(before, core)
             assert not state.forked, state.forked
             if effects := core.take_effects():
                 invariants.check_effects(core, effects)
@@ -282,13 +282,13 @@ class Node:
         if at.index <= self._state.commit:
             self.core.acknowledge_snapshot(sender, SnapshotReply(self._state.term, chunk.snapshot, 1, installed=True))
         elif self._state.durability.in_flight is None and self.core.begin_install(at):
-            self.disk = self.disk.after("log", storage.write_intent, at, chunk.membership)
+            self.disk = self.disk.after("log", storage.write_snapshot_install_intent, at, chunk.membership)
             self.disk = self.disk.after("state", storage.write_slot_switch, 0, at, chunk.membership, b"")
             self.installing = sender, chunk
 
     def _finish_installing(self):
         (sender, chunk), self.installing = self.installing, None
-        self.disk = self.disk.after("log", storage.write_reset, chunk.snapshot[1], chunk.membership)
+        self.disk = self.disk.after("log", storage.write_log_reset_to_snapshot, chunk.snapshot[1], chunk.membership)
         self.core.installed(chunk.snapshot[1], chunk.membership)
         self._install(sender, chunk)
 
@@ -323,7 +323,7 @@ class Peer:
         self.entries = _shared(state.log.slice(self.base.index + 1, self.last.index, invariants.NO_BYTE_LIMIT))
         self.members, self.agreed = _shared(state.membership), _shared(state.committed_membership)
         self.leads, self.campaigns = isinstance(role, Leader), isinstance(role, Candidate)
-        self.votes, self.went_back = state.mode is Mode.VOTER, state.times_gone_back > 0
+        self.votes, self.went_back = state.mode is VotingMode.VOTER, state.times_gone_back > 0
         self.hands_over = self.leads and role.transfer_to is not None
         self.has_reads = node.reads > 0
 
@@ -347,7 +347,7 @@ class Peer:
             done = (), None
         if done is None:
             return None
-        made = done[1] and start(*done[1][1:], node.config, storage.fill_log_recovering, done[1][0])
+        made = done[1] and start(*done[1][1:], node.config, storage.init_log_of_recovering_peer, done[1][0])
         return Outcome(peer_of(node), tuple((one.to, message_of(one.message)) for one in done[0]), made)
 
     def rested(self):

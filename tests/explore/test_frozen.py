@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.pure, pytest.mark.virtual]
 
 def leader():
     members = Membership((Member(0, FIRST),), (Member(1, FIRST),))
-    node = Node(0, FIRST, new_disk(0, FIRST, storage.fill_log, members), config_with(False), alone=False)
+    node = Node(0, FIRST, new_disk(0, FIRST, storage.init_log_of_new_voter, members), config_with(False), alone=False)
     node.run("time_out")
     return node
 

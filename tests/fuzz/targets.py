@@ -19,10 +19,10 @@ from unittest.mock import patch
 from shardkv.client.router import Routing, decode_routing, encode_routing
 from shardkv.config import ShardConfig, shard_of
 from shardkv.machine.group_machine import GroupMachine
-from shardkv.machine.versioned import HASH_MODULUS, VERSION_BYTES, encode_row, is_row, row_hash
+from shardkv.machine.versioned import HASH_MODULUS, VERSION_BYTES, encode_row, is_valid_row_payload, row_hash
 from shardkv.peer.metrics import parse_request_line
 from shardkv.peer.tokens import checked_grants
-from shardkv.raftlog.codec import CodecError, array, dumps, loads
+from shardkv.raftlog.codec import CodecError, checked_array, dumps, loads
 from shardkv.raftlog.machine import AppliedAt, Operation, decode_operations, encode_operations, operation_of
 from shardkv.raftlog.messages import AppendEntries, Heartbeat, RequestVote
 from shardkv.raftlog.net import frames
@@ -34,10 +34,10 @@ from shardkv.raftlog.storage import HARD_STATE_COPY_KEY, LOG_TABLES, index_key, 
 from shardkv.raftlog.types import HIGHEST_LEVEL, Entry, EntryKind, LogId
 from shardkv.redis.actions import RedisError, build_replies, join_steps, split_results
 from shardkv.redis.commands import key_commands
-from shardkv.redis.patterns import glob
+from shardkv.redis.patterns import compile_glob
 from shardkv.redis.protocol import MAX_REDIS_COMMAND_BYTES, CommandReader, encode
 from shardkv.redis.scripts import KNOWN_SCRIPTS_BY_SHA1
-from shardkv.store.data_file import check_pages, verify_pages
+from shardkv.store.data_file import check_pages_if_truncated, verify_pages
 from shardkv.store.directory import DATA_FILE
 from shardkv.store.engine import StoreError, WriteTxn
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
@@ -45,7 +45,7 @@ from shardkv.store.stamp import Stamp, read_stamp
 from shardkv.tools.backup import file as backup
 from shardkv.tools.backup import frames as file_frames
 from shardkv.tools.backup.source import checked_rows
-from shardkv.tools.backup.spool import Spool
+from shardkv.tools.backup.spool import BackupSortedByShard
 from shardkv.tools.cluster.files.settings import GroupSpec, Manifest, read_manifest, read_settings, write_manifest
 from shardkv.tools.cluster.files.toml_file import SettingsError
 from shardkv.tools.inspect.copies import export
@@ -81,7 +81,7 @@ from shardkv.wire.protocol import (
     decode_command,
     encode_command,
 )
-from shardkv.wire.replies import decode_reply, number_of, outcome_of
+from shardkv.wire.replies import decode_reply, outcome_of, version_number_of
 from shardkv.wire.shard_copy import decode_entries, encode_entries, summary_without_source
 
 ENTRY = Entry(LogId(2, 7), EntryKind.COMMAND, b"data", 1234)
@@ -198,7 +198,7 @@ def _machine(data: bytes) -> None:
                 machine.settle(txn)
                 continue
             try:
-                args = METHODS[call[0]].arguments(array(loads(call[1:])))
+                args = METHODS[call[0]].arguments(checked_array(loads(call[1:])))
             except CodecError:
                 continue
             machine.read(txn, call[0], args, at.time_ms)
@@ -238,14 +238,14 @@ def _redis_reply(machine: GroupMachine, txn: WriteTxn, name: bytes, words: list[
     """Do a command on keys, or a script. Any other first word is used as a pattern."""
     entry = REDIS_COMMANDS.get(name)
     if entry is None:
-        return list(filter(glob(name)[1], words))
+        return list(filter(compile_glob(name)[1], words))
     entry.check(name, words)
     action = entry.do(*words)
     command = join_steps(action.steps)
     reply = decode_reply(machine.apply(txn, encode_command(command), AT, None), 1)
     if reply.code is not Code.OK:
         return None
-    result = number_of(reply) if isinstance(command, Put) else outcome_of(command, reply)
+    result = version_number_of(reply) if isinstance(command, Put) else outcome_of(command, reply)
     return build_replies([action], split_results(action.steps, result))
 
 
@@ -289,20 +289,20 @@ def _backup(data: bytes) -> None:
         else:
             writer._frame(kind, dumps([writer._sha.digest()]) if (kind, body) == (b"Z", b"") else body)
     file.seek(0)
-    with closing(Spool(backup.BackupReader(file, "it"), 3, lambda: AT.time_ms)) as keys:
+    with closing(BackupSortedByShard(backup.BackupReader(file, "it"), 3, lambda: AT.time_ms)) as keys:
         for shard in range(keys.shards):
             summary, rows = (
                 keys.summary(shard),
                 [row for rows in checked_rows(keys, shard, 3) for row in zip(*rows, strict=True)],
             )
             assert summary.rows == len(rows)
-            assert all(is_row(row, MAX_VALUE_BYTES) for _, row in rows), "a group would refuse this row"
+            assert all(is_valid_row_payload(row, MAX_VALUE_BYTES) for _, row in rows), "a group would refuse this row"
             decode_command(encode_command(Install(shard, 1, summary)))
 
 
 def _with_totals(head: bytes, pages: list[bytes]) -> bytes:
     try:
-        shard, _, _, _, *rest = array(loads(head), 7)
+        shard, _, _, _, *rest = checked_array(loads(head), 7)
         rows = [(position[1:], row) for page in pages for position, row in decode_entries(page)]
     except CodecError:
         return head
@@ -332,7 +332,7 @@ def _data_file(data: bytes) -> None:
     """What checks a file of LMDB before LMDB opens it."""
     with TemporaryDirectory() as folder:
         Path(folder, DATA_FILE).write_bytes(data)
-        check_pages(Path(folder))
+        check_pages_if_truncated(Path(folder))
         verify_pages(Path(folder))
 
 

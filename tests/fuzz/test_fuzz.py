@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from shardkv.raftlog.codec import MAX_STORED_ITEMS, dumps, encode_head
+from shardkv.raftlog.codec import MAX_CBOR_ITEMS_FROM_DISK, dumps, encode_head
 from tests.fuzz import odd_values
 from tests.fuzz.targets import FINDINGS, NEXT, RECORDS, TARGETS, check
 from tests.support.pages import ROOT
@@ -46,7 +46,7 @@ def test_values_of_wrong_types_are_refused() -> None:
 
 @pytest.mark.parametrize("wide", RECORDS, ids=str)
 def test_a_start_decodes_no_record_of_too_many_items(wide: object) -> None:
-    items = encode_head(4, MAX_STORED_ITEMS) + b"\x80" * MAX_STORED_ITEMS
+    items = encode_head(4, MAX_CBOR_ITEMS_FROM_DISK) + b"\x80" * MAX_CBOR_ITEMS_FROM_DISK
     data = NEXT.join(items if key == wide else dumps(value) for key, value in RECORDS.items())
     tracemalloc.start()
     try:

@@ -15,7 +15,7 @@ import pytest
 
 import shardkv
 from shardkv.store.data_file import online_copy, open_to_read, verify_pages
-from shardkv.store.directory import has_writer, hold_directory, locked_directory, sync_file
+from shardkv.store.directory import has_writer, locked_directory, sync_file, try_hold_directory_exclusively
 from shardkv.store.semaphores import remove_unused, remove_unused_below
 from tests.macos.named import semaphores, value_of
 
@@ -201,7 +201,11 @@ def test_the_removal_finds_names_that_were_made_just_before_it_took_the_lock(sta
 
 
 def test_a_directory_has_one_holder_who_can_still_lock_it(tmp_path):
-    with hold_directory(tmp_path) as first, locked_directory(tmp_path), hold_directory(tmp_path) as second:
+    with (
+        try_hold_directory_exclusively(tmp_path) as first,
+        locked_directory(tmp_path),
+        try_hold_directory_exclusively(tmp_path) as second,
+    ):
         assert (first, second) == (True, False)
 
 

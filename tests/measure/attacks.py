@@ -52,10 +52,10 @@ from shardkv.raftlog.net.frames import (
     frame,
 )
 from shardkv.raftlog.net.tcp_link import CONNECT_TIMEOUT_S, HandshakeRefused, dial
-from shardkv.raftlog.net.tls import server_name
+from shardkv.raftlog.net.tls import sni_name_for_token
 from shardkv.redis.protocol import encode
 from shardkv.tools.cluster import Layout
-from shardkv.tools.cluster.files.settings import certificate_files, new_token, read_settings, write_manifest
+from shardkv.tools.cluster.files.settings import generate_certificate_files, new_token, read_settings, write_manifest
 from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.remote.peer_calls import controller_client, network, peer_status
 from shardkv.wire.protocol import AppendStep, GetStep, Method, Put, Transact, encode_command
@@ -153,7 +153,7 @@ class Attacker:
 
     async def own_handshakes(self) -> None:
         """A program: the same, in the name of its token."""
-        await self.handshakes(server_name(token_id(self.token.verifier)))
+        await self.handshakes(sni_name_for_token(token_id(self.token.verifier)))
 
     async def empty_arrays(self) -> None:
         """A program: frames of 8 MiB full of empty arrays."""
@@ -387,7 +387,7 @@ async def in_new_cluster(folder: Path, name: str, seconds: float) -> tuple[float
     cluster, layout = LocalCluster(folder), Layout(ctrl_peers=1, groups=1, shards=1, redis=REDIS_PORT)
     try:
         manifest = layout.local_manifest()
-        for file, text in certificate_files(manifest.names()).items():
+        for file, text in generate_certificate_files(manifest.names()).items():
             (folder / file).write_text(text)
         write_manifest(folder, manifest)
         with cluster.locked():

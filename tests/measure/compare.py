@@ -23,7 +23,7 @@ from typing import NamedTuple
 import trio
 
 from shardkv.tools.bench import report
-from shardkv.tools.bench.etcd import etcd_members
+from shardkv.tools.bench.etcd import running_etcd_members
 from shardkv.tools.bench.generator import BenchError
 
 PARTS = ("cluster", "folder", "shared", "bulk")
@@ -99,7 +99,7 @@ def need_aetcd() -> None:
 
 def beside_etcd(place: Path, running: ExitStack) -> Iterator[Pair]:
     need_aetcd()
-    port = trio.run(running.enter_context(etcd_members(place / "etcd")).leader).port
+    port = trio.run(running.enter_context(running_etcd_members(place / "etcd")).leader).port
     ours = running.enter_context(cluster(place, "cluster"))
     Turn("etcd", port, 0).rates(place, 0)
     Turn("fill", ours).rates(place, 0)

@@ -27,7 +27,7 @@ import trio
 import shardkv
 from shardkv.config import NSHARDS, ShardConfig, shard_of
 from shardkv.places import pid_file
-from shardkv.tools.bench.etcd import ETCD_MEMBER_COUNT, TXN_PUTS_MAX, etcd_members, start_member
+from shardkv.tools.bench.etcd import ETCD_MEMBER_COUNT, TXN_PUTS_MAX, running_etcd_members, start_member
 from shardkv.tools.bench.generator import BenchError
 from shardkv.tools.bench.report import Usage, usage
 from shardkv.tools.cluster.processes import free_ports
@@ -242,7 +242,7 @@ def etcd(place: Path, rows: Rows) -> Steps:
         with ThreadPoolExecutor(ETCD_MEMBER_COUNT) as pool:
             list(pool.map(one, peers))
 
-    with etcd_members(place / "etcd") as system:
+    with running_etcd_members(place / "etcd") as system:
         leader = trio.run(system.leader).port
         asyncio.run(load_and_scan(leader, rows, steps))
         with timed(steps, "backup"):
@@ -250,7 +250,7 @@ def etcd(place: Path, rows: Rows) -> Steps:
         until(add_member)
     steps["a move"] = steps["a new peer"]
     with ExitStack() as stack, timed(steps, "restore"):
-        wait_for_data(stack.enter_context(etcd_members(place / "restored", prepare=restore)).members[0].port)
+        wait_for_data(stack.enter_context(running_etcd_members(place / "restored", prepare=restore)).members[0].port)
     return steps
 
 

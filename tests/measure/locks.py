@@ -16,7 +16,7 @@ from time import perf_counter
 import trio
 
 import shardkv
-from shardkv.tools.bench.etcd import etcd_members
+from shardkv.tools.bench.etcd import running_etcd_members
 from tests.measure.compare import cluster, need_aetcd
 from tests.measure.figures import markdown
 
@@ -76,7 +76,11 @@ async def etcd(port: int, waiters: int, seconds: float) -> float:
 def main(seconds: float = 2.0) -> None:
     need_aetcd()
     found: dict[int, list[tuple[float, ...]]] = {waiters: [] for waiters in WAITERS}
-    with TemporaryDirectory() as place, etcd_members(Path(place, "etcd")) as members, cluster(Path(place), "c") as at:
+    with (
+        TemporaryDirectory() as place,
+        running_etcd_members(Path(place, "etcd")) as members,
+        cluster(Path(place), "c") as at,
+    ):
         for waiters in WAITERS * ROUNDS:
             theirs = asyncio.run(etcd(trio.run(members.leader).port, waiters, seconds))
             found[waiters].append((*asyncio.run(ours(at, waiters, seconds)), theirs))

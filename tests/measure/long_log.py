@@ -12,7 +12,14 @@ from pathlib import Path
 
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.raftlog.machine import Operation, encode_operations
-from shardkv.raftlog.storage import LOG_TABLES, append_entries, fill_log, fill_state, state_tables, write_hard
+from shardkv.raftlog.storage import (
+    LOG_TABLES,
+    append_entries,
+    init_empty_state,
+    init_log_of_new_voter,
+    state_tables,
+    write_hard,
+)
 from shardkv.raftlog.types import Entry, EntryKind, HardState, LogId, Member, Membership
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.stamp import Stamp
@@ -28,9 +35,11 @@ def make_long_log(directory: Path, count: int) -> None:
     """Make `directory`, with so many entries behind the first. Raises `CannotOpen` if it exists."""
     cluster = bytes(16)
     LmdbEngine.create(
-        directory / "state", state_tables(GroupMachine().tables), Stamp("state", cluster, 1, 0, 1), fill_state
+        directory / "state", state_tables(GroupMachine().tables), Stamp("state", cluster, 1, 0, 1), init_empty_state
     )
-    LmdbEngine.create(directory / "log", LOG_TABLES, Stamp("log", cluster, 1, 0, 1), lambda txn: fill_log(txn, MEMBERS))
+    LmdbEngine.create(
+        directory / "log", LOG_TABLES, Stamp("log", cluster, 1, 0, 1), lambda txn: init_log_of_new_voter(txn, MEMBERS)
+    )
     engine = LmdbEngine.open(directory / "log", LOG_TABLES, None)
     try:
         made = entries(2, count)

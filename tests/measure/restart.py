@@ -19,8 +19,8 @@ from typing import Any
 
 import trio
 
-from shardkv.peer.members import members_at
-from shardkv.tools.bench.etcd import EtcdSystem, etcd_members
+from shardkv.peer.members import ask_peers_for_members
+from shardkv.tools.bench.etcd import EtcdSystem, running_etcd_members
 from shardkv.tools.bench.generator import BenchError
 from shardkv.tools.cluster.files.manifest import Manifest
 from shardkv.tools.cluster.files.settings import need_manifest
@@ -68,7 +68,7 @@ class Controllers:
         address = self.manifest.controllers[peer]
         socket.create_connection(("127.0.0.1", int(address.rpartition(":")[2]))).close()  # cheaper than a failing call
         async with self.network() as rpc:  # a new one has no backoff from earlier failures
-            return max((told.commit for told in (await members_at(rpc, 0, [address])).values()), default=0)
+            return max((told.commit for told in (await ask_peers_for_members(rpc, 0, [address])).values()), default=0)
 
 
 class Etcd:
@@ -116,7 +116,7 @@ def main(rounds: int = 9) -> None:
         peers = [start(command(sys.executable, "serve", file)) for file in sorted(folder.glob("server-*.toml"))]
         for peer in peers:
             cleanup.callback(kill, peer)
-        etcd = cleanup.enter_context(etcd_members(Path(name, "etcd")))
+        etcd = cleanup.enter_context(running_etcd_members(Path(name, "etcd")))
         times: dict[Controllers | Etcd, list[tuple[float, float]]] = {
             Controllers(need_manifest(folder), peers): [],
             Etcd(etcd): [],

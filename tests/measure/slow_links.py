@@ -28,7 +28,7 @@ import shardkv
 from shardkv.tools.backup.file import Header
 from shardkv.tools.backup.take import ClusterBackup
 from shardkv.tools.cluster import Layout
-from shardkv.tools.cluster.files.settings import share_token
+from shardkv.tools.cluster.files.settings import set_token_env_for_new_clusters
 from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.procedures import members
 from shardkv.tools.cluster.processes import free_ports
@@ -134,7 +134,7 @@ async def costs(folder: Path, values: str, conditions: Conditions) -> dict[str, 
 
 def both_costs(values: str) -> tuple[dict[str, Cost], dict[str, Cost]]:
     """Without a limit, and on slow links."""
-    share_token()
+    set_token_env_for_new_clusters()
     with tempfile.TemporaryDirectory() as folder:
         return trio.run(costs, Path(folder, "free"), values, PERFECT), trio.run(
             costs, Path(folder, "limited"), values, SLOW

@@ -16,7 +16,7 @@ from tempfile import TemporaryDirectory
 
 import trio
 
-from shardkv.tools.bench.recovery import restart_group
+from shardkv.tools.bench.recovery import measure_group_restart
 from shardkv.tools.bench.scale import OVERWRITTEN_KEY_COUNT, peer_sizes
 from shardkv.tools.bench.system import our_system
 from shardkv.tools.bench.workload import BASE_WORKLOAD, Workload
@@ -34,7 +34,7 @@ async def steady(folder: Path, minutes: int, puts_per_s: float, minute_s: float,
     load = replace(BASE_WORKLOAD, operation="put", keys_max=OVERWRITTEN_KEY_COUNT, rate_per_s=puts_per_s)
     async with our_system(folder, Layout(ctrl_peers=1, groups=1, replicas=3), "shardkv") as system:
         await system.fill_keys(Workload("put"), 0, OVERWRITTEN_KEY_COUNT)
-        tell(f"restart before: {(await restart_group(system, 1))['first_get_s']:.2f} s")
+        tell(f"restart before: {(await measure_group_restart(system, 1))['first_get_s']:.2f} s")
         tell("  ".join(head.rjust(9) for head in HEADS))
         puts = 0
         for minute in range(1, minutes + 1):
@@ -42,7 +42,7 @@ async def steady(folder: Path, minutes: int, puts_per_s: float, minute_s: float,
             puts += sample.operations
             row = [minute, puts, *(await peer_sizes(system)).values()]
             tell("  ".join(f"{value:9.1f}" if isinstance(value, float) else f"{value:9}" for value in row))
-        tell(f"restart after: {(await restart_group(system, 2))['first_get_s']:.2f} s")
+        tell(f"restart after: {(await measure_group_restart(system, 2))['first_get_s']:.2f} s")
 
 
 def main(minutes: int = MINUTES, puts_per_s: float = PUTS_PER_S, minute_s: float = MINUTE_S) -> None:

@@ -46,7 +46,7 @@ MACHINES = (
         (
             Edit(
                 "shardkv.raftlog.sessions",
-                "            if seq == op.seq:\n                return SessionRefusal.EXPIRED if reply == DROPPED_REPLY_LENGTH else Replay(reply)",
+                "            if seq == op.seq:\n                return SessionRefusal.EXPIRED if reply == DROPPED_REPLY_LENGTH else StoredReply(reply)",
                 "            pass",
             ),
         ),
@@ -74,9 +74,9 @@ MACHINES = (
         (
             Edit(
                 "shardkv.machine.kv_machine",
-                "        if record.state is not _SERVING:\n            return wrong_group(record)\n"
+                "        if record.state is not _SERVING:\n            return wrong_group_reply(record)\n"
                 "        return versioned.get(",
-                "        if record.state not in (State.SERVING, State.FROZEN):\n            return wrong_group(record)\n"
+                "        if record.state not in (State.SERVING, State.FROZEN):\n            return wrong_group_reply(record)\n"
                 "        return versioned.get(",
             ),
         ),
@@ -261,7 +261,13 @@ MACHINES = (
     Mutant(
         "a-watch-reset-by-others",
         "a watch is reset whenever a peer does not remember its position",
-        (Edit("shardkv.client.watch", "elif shard.is_whole and is_continuous(", "elif False and is_continuous("),),
+        (
+            Edit(
+                "shardkv.client.watch",
+                "elif shard.is_whole and is_without_counter_jump(",
+                "elif False and is_without_counter_jump(",
+            ),
+        ),
     ),
     Mutant(
         "a-watch-compares-no-deletes",
@@ -292,7 +298,7 @@ MACHINES = (
         (
             Edit(
                 "shardkv.machine.kv_machine",
-                "        if recent is None or (recent.scope, recent.last) != (scope_of(shard, record), record.changes):",
+                "        if recent is None or (recent.scope, recent.last) != (shard_key_prefix(shard, record), record.changes):",
                 "        if recent is None:",
             ),
             Edit(
@@ -380,8 +386,8 @@ CONTROLLERS = (
         (
             Edit(
                 "shardkv.machine.shards",
-                "    return Relation.LOWER if num < stored else Relation.HIGHER",
-                "    return Relation.HIGHER",
+                "    return ConfigNumComparison.LOWER if num < stored else ConfigNumComparison.HIGHER",
+                "    return ConfigNumComparison.HIGHER",
             ),
         ),
     ),
@@ -419,9 +425,9 @@ CONTROLLERS = (
             Edit(
                 "shardkv.ctrler.move_calls",
                 "        return summary\n",
-                "        from shardkv.ctrler.cleanup import CleanupTask, finish_cleanup\n"
+                "        from shardkv.ctrler.cleanup import CleanupTask, try_cleanup_task\n"
                 "        with trio.move_on_after(GROUP_CALL_TIMEOUT_S):\n"
-                "            await finish_cleanup(self.source, CleanupTask(self.source.gid, self.shard, self._num), float('inf'))\n"
+                "            await try_cleanup_task(self.source, CleanupTask(self.source.gid, self.shard, self._num), float('inf'))\n"
                 "        return summary\n",
             ),
         ),
@@ -553,8 +559,8 @@ CONTROLLERS = (
             ),
             Edit(
                 "shardkv.ctrler.cleanup",
-                "            now = Cleanup(max(cleanup.num, current), tasks)\n",
-                "            if tasks:\n                return False\n            now = Cleanup(min(cleanup.num + 1, current), frozenset())\n",
+                "            now = CleanupRecord(max(cleanup.num, current), tasks)\n",
+                "            if tasks:\n                return False\n            now = CleanupRecord(min(cleanup.num + 1, current), frozenset())\n",
             ),
         ),
     ),

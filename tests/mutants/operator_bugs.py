@@ -10,7 +10,7 @@ OPERATORS = (
     Mutant(
         "recover-confirms-a-stale-plan",
         "a group that has come back during the question is given up, with the writes that it has taken",
-        (Edit(RECOVERY, "await with_each(self._lost, self._require_silent)", "pass"),),
+        (Edit(RECOVERY, "await for_all_groups_joining_errors(self._lost, self._require_silent)", "pass"),),
     ),
     Mutant(
         "two-recoveries-both-succeed",

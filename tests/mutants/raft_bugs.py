@@ -437,7 +437,7 @@ RAFT = (
         (
             Edit(
                 "shardkv.raftlog.state",
-                "return self.mode is Mode.VOTER and not self.stalled",
+                "return self.mode is VotingMode.VOTER and not self.stalled",
                 "return not self.stalled",
             ),
         ),
@@ -448,7 +448,7 @@ RAFT = (
         (
             Edit(
                 "shardkv.raftlog.recovery",
-                "    return replace(hard, mode=Mode.RECOVERING, recover_to=to, highest=to)",
+                "    return replace(hard, mode=VotingMode.RECOVERING, recover_to=to, highest=to)",
                 "    return replace(hard, highest=to)",
             ),
         ),
@@ -480,7 +480,7 @@ RAFT = (
         "nobody notices that a peer lacks what it had acknowledged: it never catches up, and goes on voting",
         (
             Edit("shardkv.raftlog.rollback", "    if message.received < progress.acknowledged.index:", "    if False:"),
-            Edit("shardkv.raftlog.follower", "        rollback.enter_rollback(state)", "        pass"),
+            Edit("shardkv.raftlog.follower", "        rollback.enter_rolled_back_mode(state)", "        pass"),
         ),
     ),
     Mutant(
@@ -489,7 +489,7 @@ RAFT = (
         (
             Edit(
                 "shardkv.raftlog.rollback",
-                "        state.mode, state.recover_to = Mode.RECOVERING, ZERO_LOG_ID",
+                "        state.mode, state.recover_to = VotingMode.RECOVERING, ZERO_LOG_ID",
                 "        pass",
             ),
         ),

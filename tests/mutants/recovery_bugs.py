@@ -77,7 +77,13 @@ LIFE_BUGS = [
     Mutant(
         "slot",
         "a start opens the first slot of state/, also after a snapshot went into the second",
-        (Edit(RSM, "self.slot = read_slot(txn)", "self.slot = read_slot(txn) if hasattr(self, 'slot') else 0"),),
+        (
+            Edit(
+                RSM,
+                "self.slot = read_live_slot(txn)",
+                "self.slot = read_live_slot(txn) if hasattr(self, 'slot') else 0",
+            ),
+        ),
     ),
     Mutant(
         "members",

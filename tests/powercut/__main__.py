@@ -123,7 +123,7 @@ def _campaign(
     folder: Path, shown: Path, states: int | None, jobs: int | None, keep: Path | None, name: str | None, as_json: bool
 ) -> bool:
     """Judge the states of a recording and tell about it."""
-    from shardkv.tools.testkit.powercut.campaign import CrashState, run_campaign
+    from shardkv.tools.testkit.powercut.campaign import CrashStateId, run_campaign
     from shardkv.tools.testkit.powercut.recording import BadTrace
     from tests.powercut.one_state import one_state
     from tests.powercut.targets import STATES, read
@@ -132,7 +132,7 @@ def _campaign(
         recorded, planted = read(folder)
         kept = None if keep is None else keep / f"{recorded.target}-states"
         if name is not None:
-            report = one_state(recorded, seed=recorded.seed, state=CrashState.parse(name), keep=kept)
+            report = one_state(recorded, seed=recorded.seed, state=CrashStateId.parse(name), keep=kept)
         else:
             wanted = states or STATES[recorded.target]
             report = run_campaign(

@@ -5,15 +5,15 @@ from time import monotonic
 
 from shardkv.tools.testkit.powercut.campaign import (
     CampaignReport,
-    CrashState,
+    CrashStateId,
     RecordedProgram,
-    _Batch,
     _count_by_kind,
+    _CrashStateBuildPass,
     open_checker_pool,
 )
 
 
-def one_state(recorded: RecordedProgram, *, seed: int, state: CrashState, keep: Path | None = None) -> CampaignReport:
+def one_state(recorded: RecordedProgram, *, seed: int, state: CrashStateId, keep: Path | None = None) -> CampaignReport:
     """Recover one state. `ValueError` if there is no such state."""
     began = monotonic()
     recording = recorded.recording
@@ -22,7 +22,7 @@ def one_state(recorded: RecordedProgram, *, seed: int, state: CrashState, keep: 
         raise ValueError(f"{state}: the recording has {len(recording.steps)} steps")
     contents: set[str] = set()
     with open_checker_pool(recorded.make_check, recording.root, 1) as working:
-        work = _Batch(recording, recorded.make_tracker(), seed, report, keep, working)
+        work = _CrashStateBuildPass(recording, recorded.make_tracker(), seed, report, keep, working)
         work.run([state], set(), contents, lambda: None)
     report.distinct = len(contents)
     report.seconds = round(monotonic() - began, 2)

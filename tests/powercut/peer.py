@@ -44,7 +44,7 @@ from shardkv.client.api import make_group_client
 from shardkv.client.group_caller import GroupCaller
 from shardkv.errors import KvError
 from shardkv.machine.group_machine import GroupMachine
-from shardkv.peer.raft_replica import RaftReplica, create_peer
+from shardkv.peer.raft_replica import RaftReplica, create_peer_directory
 from shardkv.peer.settings import PeerSettings
 from shardkv.peer.status import PeerStatus
 from shardkv.raftlog.codec import CodecError
@@ -70,7 +70,7 @@ from shardkv.raftlog.net.frames import (
     decode_replies,
     decode_requests,
 )
-from shardkv.raftlog.storage import read_applied, read_base, read_boot, read_entries, read_hard
+from shardkv.raftlog.storage import read_applied, read_base, read_entries, read_hard, read_start_count
 from shardkv.raftlog.types import HardState, LogId
 from shardkv.store.engine import StoreError
 from shardkv.tools.cluster.processes import free_ports
@@ -78,7 +78,7 @@ from shardkv.tools.cluster.remote.peer_calls import network, peer_status, peer_s
 from shardkv.tools.inspect.disk.peer_directory import open_peer
 from shardkv.tools.inspect.disk.stored_state import open_overlay_replayer
 from shardkv.tools.inspect.disk.verify import verify_peer
-from shardkv.tools.testkit.powercut.disk import BEGIN, Mark, SocketData, Step
+from shardkv.tools.testkit.powercut.disk import BEGIN, ProgramOutputMark, SocketData, Step
 from shardkv.tools.testkit.powercut.recording import BadTrace, strace_command
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Install, Method, Put, decode_command, encode_command
@@ -137,7 +137,7 @@ class PeerWitness:
         if step.moment is not BEGIN:
             return
         match step.action:
-            case Mark(text):
+            case ProgramOutputMark(text):
                 self._mark(*text.rstrip("\n").partition(" ")[::2])
             case SocketData(socket, _, b""):
                 self._connections[socket] = _Connection()
@@ -520,7 +520,7 @@ def check(root: Path, owed: dict[str, Any], setup: dict[str, Any]) -> list[str]:
         if not (spec.directory / "log").is_dir():
             if owed["created"]:
                 return ["the peer's log is gone: its creation was acknowledged"]
-            create_peer(spec)
+            create_peer_directory(spec)
         found = trio.run(_start, spec)
     except StoreError as error:
         return [f"recovery failed: {error}"]
@@ -550,8 +550,8 @@ def _missing(directory: Path, owed: dict[str, Any], numbers: dict[str, int]) -> 
         entries = list(read_entries(view.log))
         applied = read_applied(view.meta)[0]
         wrong = _hard(read_hard(view.log), owed)
-        if read_boot(view.log) <= owed["boot"]:
-            wrong.append(f"start {owed['boot']} was reported, this is called start {read_boot(view.log)}")
+        if read_start_count(view.log) <= owed["boot"]:
+            wrong.append(f"start {owed['boot']} was reported, this is called start {read_start_count(view.log)}")
         wrong += _promise(base, [entry.id for entry in entries], owed["promised"])
         with open_overlay_replayer(view) as player:
             for entry in entries[applied.index - base.index :]:

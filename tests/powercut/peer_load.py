@@ -94,7 +94,7 @@ def main(plan: Plan) -> None:
     import trio
 
     from shardkv.machine.group_machine import GroupMachine
-    from shardkv.peer.raft_replica import RaftReplica, create_peer
+    from shardkv.peer.raft_replica import RaftReplica, create_peer_directory
     from shardkv.store.failpoints import FAILPOINTS
     from shardkv.tools.serve import GIL_SWITCH_INTERVAL_S
 
@@ -113,7 +113,7 @@ def main(plan: Plan) -> None:
     print(json.dumps({"event": "begun", "pid": os.getpid()}), flush=True)
     spec = spec_of(Path(plan.directory), plan.peer, plan.ports)
     if not (spec.directory / "log").exists():
-        create_peer(spec)
+        create_peer_directory(spec)
         mark("created")
     for name, place in FAILPOINTS.items():
         if name.endswith(".done"):

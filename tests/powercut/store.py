@@ -14,7 +14,7 @@ from typing import Any
 
 from shardkv.store.engine import StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
-from shardkv.tools.testkit.powercut.disk import BEGIN, Mark, Step
+from shardkv.tools.testkit.powercut.disk import BEGIN, ProgramOutputMark, Step
 from tests.powercut.store_load import TABLES, WHERE, Rows, contents, fill, stamp
 
 MAP_BYTES = 64 << 20
@@ -28,7 +28,7 @@ class StoreWitness:
 
     def apply_step(self, step: Step) -> None:
         """See one step of the recording."""
-        if step.moment is BEGIN and isinstance(step.action, Mark):
+        if step.moment is BEGIN and isinstance(step.action, ProgramOutputMark):
             verb, *number = step.action.text.split()
             self._owed[verb] = int(number[0]) if number else True
 

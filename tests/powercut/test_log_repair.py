@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from shardkv.peer import cut_entries
-from shardkv.raftlog.types import Mode
+from shardkv.raftlog.types import VotingMode
 from shardkv.testing import check_crashes
 from tests.support.cut_log import (
     BEHIND,
@@ -39,7 +39,7 @@ def check() -> None:
     ), "entries are destroyed"
     hard = open_initial_state(PEER).hard
     assert (hard.mode, hard.recover_to, entries_after_damage(PEER), saved_cut_entries(PEER)) == (
-        Mode.RECOVERING,
+        VotingMode.RECOVERING,
         PUTS[-1].id,
         [],
         AFTER,

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from shardkv.peer.raft_replica import create_peer
+from shardkv.peer.raft_replica import create_peer_directory
 from shardkv.raftlog.messages import (
     AppendEntries,
     AppendReply,
@@ -145,7 +145,7 @@ SETUP: dict[str, Any] = {"name": "server-1-0", "peer": ME, "ports": [20101, 2010
 @pytest.fixture
 def new_peer(tmp_path: Path) -> Path:
     """A peer that was just made."""
-    create_peer(spec_of(tmp_path / SETUP["name"], ME, SETUP["ports"]))
+    create_peer_directory(spec_of(tmp_path / SETUP["name"], ME, SETUP["ports"]))
     return tmp_path
 
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from shardkv.raftlog.codec import dumps, loads
 from shardkv.raftlog.core import RaftCore
-from shardkv.raftlog.invariants import CoreCapture, capture_core, check, check_effects, check_step
+from shardkv.raftlog.invariants import CoreCapture, capture_core, check, check_effects, check_transition
 from shardkv.raftlog.messages import Envelope, SnapshotChunk, SnapshotReply
 from shardkv.raftlog.state import Effects, EntriesWanted, Save
 from shardkv.raftlog.types import ZERO_LOG_ID, Entry, LogId, Membership, PeerId
@@ -164,7 +164,7 @@ class Peer:
     def look(self) -> None:
         self.world.steps += 1
         check(self.up)
-        self.seen = check_step(self.seen, self.up)
+        self.seen = check_transition(self.seen, self.up)
         self.world.witness.observe(self.up)
 
     def carry_out(self, core: RaftCore, effects: Effects) -> None:

@@ -16,7 +16,7 @@ from typing import Any
 
 from shardkv.raftlog.codec import decode_message, dumps, encode_message, loads
 from shardkv.raftlog.config import RaftConfig
-from shardkv.raftlog.invariants import GroupWitness
+from shardkv.raftlog.invariants import GroupHistoryChecker
 from shardkv.raftlog.messages import Envelope
 from shardkv.raftlog.state import Leader
 from shardkv.raftlog.types import Entry, LogId, PeerId, Proposal
@@ -40,7 +40,7 @@ class World:
         self.steps = 0
         self.queue: list[tuple[float, int, Callable[..., Any], tuple[Any, ...]]] = []
         self.events = 0
-        self.witness = GroupWitness()
+        self.witness = GroupHistoryChecker()
         self.cut: set[tuple[PeerId, PeerId]] = set()
         self.marks: dict[str, int] = {}
         self.acked = 0

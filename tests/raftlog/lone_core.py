@@ -5,7 +5,7 @@ from random import Random
 
 from shardkv.raftlog.config import RaftConfig
 from shardkv.raftlog.core import RaftCore
-from shardkv.raftlog.incarnations import Sender, refusal
+from shardkv.raftlog.incarnations import Sender, reason_to_ignore_sender
 from shardkv.raftlog.invariants import check, check_effects
 from shardkv.raftlog.messages import AppendReply, Envelope, HeartbeatReply, VoteReply
 from shardkv.raftlog.state import Leader
@@ -18,8 +18,8 @@ from shardkv.raftlog.types import (
     HardState,
     InitialState,
     LogId,
-    Mode,
     Proposal,
+    VotingMode,
 )
 from tests.raftlog.core_disk import membership_of
 
@@ -162,10 +162,12 @@ class LoneCore:
 
 
 def recovering(to):
-    return HardState(1, commit=1, mode=Mode.RECOVERING, recover_to=to)
+    return HardState(1, commit=1, mode=VotingMode.RECOVERING, recover_to=to)
 
 
 def needed_incarnation(state, peer):
     """The lowest incarnation of `peer` whose replies are taken in this state; None if none are."""
     committed, latest = state.committed_membership, state.membership
-    return next((n for n in range(200) if not refusal(committed, latest, Sender(peer, n), request=False)), None)
+    return next(
+        (n for n in range(200) if not reason_to_ignore_sender(committed, latest, Sender(peer, n), request=False)), None
+    )

@@ -27,7 +27,7 @@ from shardkv.raftlog.messages import (
 from shardkv.raftlog.node import Node
 from shardkv.raftlog.recovery import recover
 from shardkv.raftlog.rsm import Rsm
-from shardkv.raftlog.storage import LOG_TABLES, fill_log, fill_state, read_journal, state_tables
+from shardkv.raftlog.storage import LOG_TABLES, init_empty_state, init_log_of_new_voter, read_journal, state_tables
 from shardkv.raftlog.types import HIGHEST_LEVEL, LogId
 from shardkv.store.engine import StoreError
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
@@ -133,8 +133,8 @@ class LoneNode:
         self.log, self.store = map(HeldWriter, self.disks, (1e-6, 1.37e-6))  # commits then have a fixed order
         if not disks:
             with self.log.engine.write() as log, self.store.engine.write() as state:
-                fill_log(log, self.members)
-                fill_state(state)
+                init_log_of_new_voter(log, self.members)
+                init_empty_state(state)
         self.puppets, self.has = set(), dict.fromkeys(range(1, 9), 1)
         self.ignored = None
         """A kind of message that no puppet gets."""

@@ -33,7 +33,7 @@ from random import Random
 
 from shardkv.raftlog.config import RaftConfig
 from shardkv.raftlog.core import RaftCore
-from shardkv.raftlog.invariants import GroupWitness, check
+from shardkv.raftlog.invariants import GroupHistoryChecker, check
 from shardkv.raftlog.messages import Envelope, Message
 from shardkv.raftlog.state import Save
 from shardkv.raftlog.storage import EMPTY_MEMBERSHIP, bootstrap_entry
@@ -46,8 +46,8 @@ from shardkv.raftlog.types import (
     LogId,
     Member,
     Membership,
-    Mode,
     Proposal,
+    VotingMode,
 )
 
 
@@ -84,7 +84,7 @@ class Script:
         self.wires: dict[tuple[int, int], list[Envelope]] = {}
         self.auto = True
         self.out: list[str] = []
-        self.witness = GroupWitness()
+        self.witness = GroupHistoryChecker()
         self.watched = self.printing = True
         self.delayed: dict[tuple[int, int], list[Envelope]] = {}
         self.copies: dict[int, Peer] = {}
@@ -243,7 +243,7 @@ class Script:
                 continue
             s = peer.core.state
             log = " ".join(str(s.log.term_at(i)) for i in range(1, s.log.last.index + 1))
-            mode = " went back" if s.went_back else "" if s.mode is Mode.VOTER else f" {s.mode.name.lower()}"
+            mode = " went back" if s.went_back else "" if s.mode is VotingMode.VOTER else f" {s.mode.name.lower()}"
             self.say(
                 f"{peer.me}: {s.role_name.name.lower()} term {s.term} vote {s.vote} log [{log}] stable "
                 f"{s.durability.stable} commit {s.commit} applied {s.applied}{mode}{s.forked and ': '}{s.forked}"

@@ -18,8 +18,8 @@ from shardkv.raftlog.codec import (
     CodecError,
     decode_message,
     dumps,
+    dumps_interrupt_safe,
     dumps_numbers,
-    dumps_plain,
     encode_message,
     loads,
     pack_entry,
@@ -44,7 +44,7 @@ from shardkv.raftlog.messages import (
     TransferNow,
     VoteReply,
 )
-from shardkv.raftlog.types import MAX_ENTRY_BYTES, Entry, EntryKind, HardState, LogId, Member, Membership, Mode
+from shardkv.raftlog.types import MAX_ENTRY_BYTES, Entry, EntryKind, HardState, LogId, Member, Membership, VotingMode
 from tests.support.strategies import CHARACTERS
 
 NUMBERS = st.integers(0, MAX_INT - 1)
@@ -73,7 +73,7 @@ def memberships(draw: st.DrawFn) -> Membership:
     )
 
 
-HARD_STATES = st.builds(HardState, NUMBERS, st.none() | NUMBERS, NUMBERS, st.sampled_from(Mode), LOG_IDS)
+HARD_STATES = st.builds(HardState, NUMBERS, st.none() | NUMBERS, NUMBERS, st.sampled_from(VotingMode), LOG_IDS)
 
 MESSAGES: st.SearchStrategy[Message] = st.one_of(
     st.builds(RequestVote, NUMBERS, LOG_IDS, st.booleans(), st.booleans()),
@@ -319,4 +319,4 @@ def test_an_error_shows_little_of_a_large_value() -> None:
     st.recursive(st.none() | st.booleans() | st.integers() | st.binary(max_size=300) | st.text(CHARACTERS), st.lists)
 )
 def test_plain_values_are_encoded_like_all_others(value: object) -> None:
-    assert dumps_plain(value) == dumps(value)
+    assert dumps_interrupt_safe(value) == dumps(value)

@@ -20,7 +20,7 @@ from shardkv.raftlog.messages import (
 )
 from shardkv.raftlog.state import CoreState
 from shardkv.raftlog.storage import bootstrap_entry
-from shardkv.raftlog.types import Entry, EntryKind, LogId, Member, Membership, Mode, Proposal, RaftRole
+from shardkv.raftlog.types import Entry, EntryKind, LogId, Member, Membership, Proposal, RaftRole, VotingMode
 from tests.raftlog.script_runner import Script
 from tests.support.raft_scripts import run_script, script_after_election
 
@@ -62,7 +62,7 @@ def test_what_an_old_leader_is_told_counts_no_recovering_peer_and_ends_no_alarm(
     """The old leader may lead the present term too: the answer to its old request would be one to its newest round."""
     played = script_after_election()
     peer = state(played, 1)
-    peer.mode, peer.no_space = Mode.RECOVERING, True
+    peer.mode, peer.no_space = VotingMode.RECOVERING, True
     assert send(played, 1, 0, Heartbeat(1, 0)) == [HeartbeatReply(2, 0, 0, counts=False, no_space=True)]
 
 

@@ -16,7 +16,7 @@ from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.membership import admit_replacement
 from shardkv.raftlog.state import Progress
 from shardkv.raftlog.storage import HARD_STATE_COPY_KEY, index_key
-from shardkv.raftlog.types import Mode, ReplacementRefused
+from shardkv.raftlog.types import ReplacementRefused, VotingMode
 from shardkv.store.engine import EngineFenced
 from shardkv.tools.testkit.sim_cluster.group import SimGroup, server_name
 from shardkv.tools.testkit.sim_cluster.invariants import InvariantMonitor
@@ -57,7 +57,7 @@ def test_a_lost_entry_is_got_back_before_the_peer_votes_or_counts() -> None:
         disk(world, follower, "log").corrupt("entries", above_applied(world, group, follower))
         group.start(follower)
         state = group.peers[follower].node.core.state
-        assert state.mode is Mode.RECOVERING and not state.electable and group._repaired
+        assert state.mode is VotingMode.RECOVERING and not state.electable and group._repaired
         await wait_until_recovered(group, follower)
         await put_some(kv)
 
@@ -97,7 +97,7 @@ def test_a_crash_in_the_middle_of_recovering_forgets_nothing() -> None:
         for _ in range(3):
             group.start(peer)
             await trio.sleep(1.0)
-            assert group.peers[peer].node.core.state.mode is Mode.RECOVERING
+            assert group.peers[peer].node.core.state.mode is VotingMode.RECOVERING
             group.crash(peer)
         group.start()
         await wait_until_recovered(group, peer)
@@ -270,7 +270,7 @@ def test_the_successor_of_a_lost_disk_is_refilled_and_counts_again(limits: NodeL
         for peer in range(3):  # each in turn, the leader too
             assert await group._replace(peer)
             state = group.peers[peer].node.core.state
-            assert state.mode is Mode.RECOVERING and not state.electable
+            assert state.mode is VotingMode.RECOVERING and not state.electable
             await wait_until_recovered(group, peer)
         await put_some(kv, 5)
         memberships = {p.node.core.state.membership for p in group.peers.values()}

@@ -7,7 +7,7 @@ import pytest
 from shardkv.raftlog import features, storage
 from shardkv.raftlog.codec import dumps, pack_entry, pack_hard_state
 from shardkv.raftlog.group_clock import StoredTime
-from shardkv.raftlog.membership import fill_log_forming
+from shardkv.raftlog.membership import init_log_of_forming_peer
 from shardkv.raftlog.recovery import recover
 from shardkv.raftlog.start_facts import MAX_REPAIR_NOTES, START_FACTS_LINE_PREFIX, StartFacts, parse_start_facts
 from shardkv.raftlog.storage import (
@@ -20,19 +20,19 @@ from shardkv.raftlog.storage import (
     bootstrap_entry,
     index_key,
     read_batch,
-    read_clock,
     read_entries,
-    read_intent,
+    read_group_and_wall_time,
     read_journal,
+    read_snapshot_install_intent,
     write_applied,
-    write_clock,
     write_compaction,
+    write_group_and_wall_time,
     write_hard,
-    write_intent,
     write_journal,
-    write_reset,
+    write_log_reset_to_snapshot,
+    write_snapshot_install_intent,
 )
-from shardkv.raftlog.types import HIGHEST_LEVEL, ZERO_LOG_ID, LogId, Member, Membership, Mode
+from shardkv.raftlog.types import HIGHEST_LEVEL, ZERO_LOG_ID, LogId, Member, Membership, VotingMode
 from shardkv.store import failpoints
 from shardkv.store.engine import CorruptRecord
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
@@ -96,7 +96,7 @@ def facts(disk):
 
 BAD_BOOT, BAD_BASE, TORN = flipped("meta", b"boot"), flipped("meta", b"base"), put("meta", b"intent", "torn")
 BAD_8, END = flipped("entries", index_key(8)), LogId(4, 10)
-OTHER_6, INTENT = LogId(2, 6), written(write_intent, LogId(6, 20), MEMBERS)
+OTHER_6, INTENT = LogId(2, 6), written(write_snapshot_install_intent, LogId(6, 20), MEMBERS)
 
 # The base before, and what happens to the disk. Then the base, the last entry, the position that is owed, and the report.
 REPAIRS = {
@@ -117,9 +117,16 @@ REPAIRS = {
     "another last entry": (0, [hard(log_end=LogId(5, 10))], 0, 10, None, "it had reached"),
     "commit beyond the log": (0, [hard(commit=11)], 0, 10, None, "commit 11 is past"),
     "format 1": (0, [hard(highest=ZERO_LOG_ID, log_end=ZERO_LOG_ID), BAD_8], 0, 7, LogId(5, 10), "record 8"),
-    "a recovering peer": (0, [hard(mode=Mode.RECOVERING, recover_to=LogId(5, 20)), BAD_8], 0, 7, LogId(5, 20), "8"),
-    "an old copy": (0, [hard(mode=Mode.RECOVERING), BAD_8], 0, 7, ZERO_LOG_ID, "record 8"),
-    "a new peer": (0, [hard(mode=Mode.FORMING), BAD_8], 0, 7, None, "record 8"),
+    "a recovering peer": (
+        0,
+        [hard(mode=VotingMode.RECOVERING, recover_to=LogId(5, 20)), BAD_8],
+        0,
+        7,
+        LogId(5, 20),
+        "8",
+    ),
+    "an old copy": (0, [hard(mode=VotingMode.RECOVERING), BAD_8], 0, 7, ZERO_LOG_ID, "record 8"),
+    "a new peer": (0, [hard(mode=VotingMode.FORMING), BAD_8], 0, 7, None, "record 8"),
     "a torn intent, not installed": (3, [TORN], 3, 10, None, "corrupt"),
     "a torn intent, installed": (0, [TORN, state_at(LogId(5, 10)), BAD_BOOT], 10, 10, None, "boot"),
     "an intent and no base, installed": (0, [INTENT, state_at(LogId(6, 20)), BAD_BASE], 20, 20, None, "corrupt"),
@@ -132,11 +139,11 @@ def test_a_start_repairs_and_the_next_one_finds_nothing(case):
     base_before, steps, base, end, owed, said = REPAIRS[case]
     disk = after(*steps, base=base_before)
     initial = disk.recover()
-    aim = initial.hard.recover_to if initial.hard.mode is Mode.RECOVERING else None
+    aim = initial.hard.recover_to if initial.hard.mode is VotingMode.RECOVERING else None
     assert (initial.base.index, last(initial), aim) == (base, end, owed)
     assert len(initial.repaired) == 1 and said in initial.repaired[0] and said in journal(disk)[-1].name
     with MemoryEngine(disk.log).read() as txn:
-        assert ([*read_entries(txn, 1)], read_intent(txn)) == ([*initial.entries], None)
+        assert ([*read_entries(txn, 1)], read_snapshot_install_intent(txn)) == ([*initial.entries], None)
     again = disk.recover()
     assert (again.repaired, again.hard, again.boot) == ((), initial.hard, initial.boot + 1)
 
@@ -197,9 +204,9 @@ def test_a_start_refuses_and_changes_nothing(case):
 @pytest.mark.parametrize(
     ("fill", "mode", "end"),
     [
-        (written(storage.fill_log, MEMBERS), Mode.VOTER, 1),
-        (written(fill_log_forming, MEMBERS, 0, 7), Mode.FORMING, 1),
-        (written(storage.fill_log_recovering, END), Mode.RECOVERING, 0),
+        (written(storage.init_log_of_new_voter, MEMBERS), VotingMode.VOTER, 1),
+        (written(init_log_of_forming_peer, MEMBERS, 0, 7), VotingMode.FORMING, 1),
+        (written(storage.init_log_of_recovering_peer, END), VotingMode.RECOVERING, 0),
     ],
 )
 def test_a_new_disk_needs_no_repair(fill, mode, end):
@@ -224,13 +231,13 @@ def test_a_state_with_an_impossible_record_is_lost(key, value):
 
 
 def test_of_two_hard_states_each_field_is_the_safer_one():
-    older = replace(HARD, term=4, commit=9, mode=Mode.RECOVERING, recover_to=LogId(4, 12), highest=LogId(4, 12))
+    older = replace(HARD, term=4, commit=9, mode=VotingMode.RECOVERING, recover_to=LogId(4, 12), highest=LogId(4, 12))
     assert after(put("journal", HARD_STATE_COPY_KEY, pack_hard_state(older))).recover().hard == replace(older, term=5)
 
 
 @pytest.mark.parametrize(("at", "base", "said"), [(LogId(3, 6), 6, "finished"), (LogId(3, 7), 0, "dropped")])
 def test_a_start_ends_an_interrupted_installation_without_a_repair_and_says_so(at, base, said):
-    disk = after(written(write_intent, at, MEMBERS))
+    disk = after(written(write_snapshot_install_intent, at, MEMBERS))
     initial = disk.recover()
     assert (initial.base.index, last(initial), initial.repaired) == (base, 10, ())
     assert facts(disk).repaired == (f"the interrupted installation of a snapshot was {said}",)
@@ -253,10 +260,10 @@ def test_each_write_of_a_start_has_a_crash_point_before_it_before_its_commit_and
 
 
 def test_a_snapshot_beyond_the_log_is_its_new_end_and_damage_there_is_not_taken_for_that_of_the_state():
-    disk = after(written(write_reset, LogId(5, 20), MEMBERS))
+    disk = after(written(write_log_reset_to_snapshot, LogId(5, 20), MEMBERS))
     assert disk.hard() == replace(HARD, log_end=LogId(5, 20), highest=LogId(5, 20))
     with pytest.raises(CorruptLog):
-        after(BAD_8, written(write_reset, LogId(3, 8), MEMBERS))
+        after(BAD_8, written(write_log_reset_to_snapshot, LogId(3, 8), MEMBERS))
 
 
 def test_a_start_tells_what_it_will_replay_and_a_failing_report_does_not_stop_it():
@@ -290,13 +297,16 @@ def test_the_facts_of_a_start_are_short_and_other_lines_are_none():
 def test_a_crash_is_dated_by_the_last_entry_on_the_own_wall_clock(entry_ms, clock_boot, line, alive):
     disk = after(
         stored(9, entry(9)._replace(time_ms=entry_ms)),
-        written(write_clock, StoredTime(5000, 20), clock_boot),
+        written(write_group_and_wall_time, StoredTime(5000, 20), clock_boot),
         written(write_journal, [JournalRecord(20, 0, line, 5, None)]),
     )
     disk.recover()
     assert [record.time_ms for record in journal(disk) if record.name == "alive"] == alive
     with MemoryEngine(disk.log).read() as txn:
-        assert (read_clock(txn, 1), read_clock(txn, 7)) == (None if clock_boot else (5000, 20), None)
+        assert (read_group_and_wall_time(txn, 1), read_group_and_wall_time(txn, 7)) == (
+            None if clock_boot else (5000, 20),
+            None,
+        )
 
 
 @pytest.mark.parametrize("row", [[0, 0, 7, 0, None], [0, 0, "vote", 0, "peer"]])
@@ -348,7 +358,7 @@ def test_a_long_compaction_takes_several_transactions(monkeypatch):
 @pytest.mark.parametrize(
     "write",
     [
-        lambda txn, members: write_intent(txn, END, members),
+        lambda txn, members: write_snapshot_install_intent(txn, END, members),
         lambda txn, members: write_compaction(txn, END, members),
         lambda txn, members: write_applied(txn, END, members, b""),
         lambda txn, members: append_entries(txn, [bootstrap_entry(members)], append=False),

@@ -9,7 +9,7 @@ import pytest
 from shardkv.raftlog import features
 from shardkv.raftlog.messages import Envelope, Heartbeat, LeaderLost, RequestVote
 from shardkv.raftlog.state import Follower
-from shardkv.raftlog.types import LogId, Mode
+from shardkv.raftlog.types import LogId, VotingMode
 from tests.raftlog.script_runner import Script
 from tests.support.raft_scripts import leaders, script_after_heartbeat
 
@@ -162,7 +162,7 @@ def test_learners_and_strangers_make_no_majority() -> None:
 def test_a_peer_that_would_not_vote_does_not_count(why: str) -> None:
     script = script_after_heartbeat()
     if why == "recovering":
-        script.peers[2].hard = replace(script.peers[2].hard, mode=Mode.RECOVERING, recover_to=LogId(9, 9))
+        script.peers[2].hard = replace(script.peers[2].hard, mode=VotingMode.RECOVERING, recover_to=LogId(9, 9))
     script.run(f"crash 2\nrestart 2\ntick 0\ndeliver all\ncrash 0\n{BOTH_LOSE}")
     wait(script, 0.2)
     assert not asked(script)

@@ -19,11 +19,11 @@ from shardkv.raftlog.messages import (
     VoteReply,
 )
 from shardkv.raftlog.rollback import FORKED_JOURNAL_LINE, ROLLBACK_JOURNAL_LINE
-from shardkv.raftlog.types import HIGHEST_LEVEL, ZERO_LOG_ID, HardState, LogId, Mode, RaftRole
+from shardkv.raftlog.types import HIGHEST_LEVEL, ZERO_LOG_ID, HardState, LogId, RaftRole, VotingMode
 from tests.raftlog.lone_core import LoneCore, entry, recovering
 
 FIRST = LogId(1, 1)
-FORMING = HardState(1, commit=1, mode=Mode.FORMING)
+FORMING = HardState(1, commit=1, mode=VotingMode.FORMING)
 
 
 def role(lone):
@@ -167,7 +167,7 @@ def test_a_peer_that_is_formed_saves_that_and_waits_a_whole_timeout():
     lone = LoneCore(hard=FORMING)
     lone.now = 50.0
     lone.call("formed")
-    assert (lone.saved.mode, lone.notes) == (Mode.VOTER, ["formed"]) and lone.core.deadline() >= 50.5
+    assert (lone.saved.mode, lone.notes) == (VotingMode.VOTER, ["formed"]) and lone.core.deadline() >= 50.5
 
 
 def test_a_new_peer_that_lacks_what_it_has_acknowledged_is_an_old_copy_once_it_is_formed():
@@ -408,19 +408,19 @@ def test_that_a_snapshot_is_not_needed_is_said_only_when_its_entries_are_durable
 def test_a_recovering_peer_counts_when_its_aim_is_committed_and_does_not_vote_in_that_term():
     lone = LoneCore(hard=recovering(LogId(1, 2)))
     lone.hear(1, AppendEntries(1, FIRST, (entry(1, 2),), 1))
-    assert lone.state.mode is Mode.RECOVERING
+    assert lone.state.mode is VotingMode.RECOVERING
     lone.hear(1, Heartbeat(1, 2))
-    assert (lone.saved.mode, lone.saved.vote, lone.notes) == (Mode.VOTER, 0, ["recovered"])
+    assert (lone.saved.mode, lone.saved.vote, lone.notes) == (VotingMode.VOTER, 0, ["recovered"])
 
 
 def test_a_recovering_peer_does_not_count_without_a_state_or_during_an_installation():
     lone = LoneCore(terms=(1,), base=2, stateless=True, hard=recovering(LogId(1, 2)))
-    assert lone.state.mode is Mode.RECOVERING
+    assert lone.state.mode is VotingMode.RECOVERING
     lone = LoneCore(terms=(1,), hard=recovering(LogId(1, 2)))
     lone.state.commit = 2
     lone.core.begin_install(LogId(1, 5))
     lone.settle()
-    assert lone.state.mode is Mode.RECOVERING
+    assert lone.state.mode is VotingMode.RECOVERING
 
 
 @pytest.mark.parametrize(
@@ -428,7 +428,7 @@ def test_a_recovering_peer_does_not_count_without_a_state_or_during_an_installat
     [
         (recovering(LogId(1, 5)), LogId(1, 5), False),
         (recovering(LogId(1, 5)), LogId(1, 6), True),
-        (replace(recovering(LogId(1, 5)), mode=Mode.VOTER), LogId(1, 5), True),
+        (replace(recovering(LogId(1, 5)), mode=VotingMode.VOTER), LogId(1, 5), True),
         (FORMING, LogId(1, 5), False),
     ],
 )
@@ -446,14 +446,14 @@ def test_an_old_copy_is_noted_once_and_only_a_release_gives_it_an_aim():
     lone.hear(1, AppendEntries(1, LogId(1, 2), (entry(1, 3),), 2))
     assert (lone.state.went_back, lone.state.times_gone_back) == (True, 1)
     lone.hear(1, AppendEntries(1, LogId(1, 2), (), 2))
-    assert (lone.saved.mode, lone.saved.recover_to) == (Mode.RECOVERING, LogId(1, 3))
+    assert (lone.saved.mode, lone.saved.recover_to) == (VotingMode.RECOVERING, LogId(1, 3))
 
 
 def test_a_release_means_nothing_to_a_peer_that_recovers_from_damage():
     lone = LoneCore(hard=recovering(LogId(1, 5)))
     lone.hear(1, AppendEntries(1, FIRST, (), 1))
     lone.hear(1, Heartbeat(1, 4))
-    assert (lone.state.mode, lone.state.recover_to) == (Mode.RECOVERING, LogId(1, 5))
+    assert (lone.state.mode, lone.state.recover_to) == (VotingMode.RECOVERING, LogId(1, 5))
 
 
 @pytest.mark.parametrize(

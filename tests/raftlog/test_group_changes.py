@@ -4,7 +4,7 @@ import pytest
 import trio
 
 from shardkv.raftlog.codec import MAX_INT
-from shardkv.raftlog.levels import GroupLevel, NotRaised
+from shardkv.raftlog.levels import GroupLevelControl, NotRaised
 from shardkv.raftlog.member_changes import NOT_LEADER_REFUSAL, add_member, remove_member
 from shardkv.raftlog.member_rules import CHANGE_IN_PROGRESS_REFUSAL
 from shardkv.raftlog.membership import (
@@ -12,12 +12,12 @@ from shardkv.raftlog.membership import (
     DiskWasLost,
     Formation,
     admit_replacement,
-    next_disk_ids,
-    refuse_if_outgrown,
+    disk_ids_after_answers,
+    refuse_if_called_by_unknown_member,
 )
 from shardkv.raftlog.messages import AppendEntries, Heartbeat, TransferNow
 from shardkv.raftlog.net.base import CallFailed
-from shardkv.raftlog.types import HIGHEST_LEVEL, Addition, LogId, Member, Mode
+from shardkv.raftlog.types import HIGHEST_LEVEL, Addition, LogId, Member, VotingMode
 from tests.raftlog.lone_core import LoneCore
 from tests.raftlog.lone_node import LoneNode
 
@@ -33,7 +33,7 @@ async def without_peer_2(**options):
 
 async def raised(node):
     try:
-        await GroupLevel(node, lambda peer: HIGHEST_LEVEL).raise_to(HIGHEST_LEVEL)
+        await GroupLevelControl(node, lambda peer: HIGHEST_LEVEL).raise_to(HIGHEST_LEVEL)
     except NotRaised as error:
         error.why = str(error)
         return error
@@ -123,7 +123,7 @@ async def test_a_second_disk_of_a_learner_is_admitted_in_one_call(autojump_clock
 async def test_a_level_that_a_program_does_not_offer_is_refused_for_good(autojump_clock, level, offered):
     peer = await LoneNode(level=HIGHEST_LEVEL - 1).leading()
     with pytest.raises(NotRaised, match="offer") as caught:
-        await GroupLevel(peer.node, lambda member: offered).raise_to(level)
+        await GroupLevelControl(peer.node, lambda member: offered).raise_to(level)
     assert not caught.value.later and peer.state.log.last.index == 2
 
 
@@ -154,9 +154,9 @@ def new(peer):
 def test_a_new_peer_gets_the_list_then_is_formed_and_is_refused_if_another_disk_was_there(mine, answers, then):
     if then is None:
         with pytest.raises(DiskWasLost):
-            next_disk_ids(0, mine, (0, 1, 2), answers)
+            disk_ids_after_answers(0, mine, (0, 1, 2), answers)
     else:
-        assert next_disk_ids(0, mine, (0, 1, 2), answers) == then
+        assert disk_ids_after_answers(0, mine, (0, 1, 2), answers) == then
 
 
 async def test_a_new_peer_waits_for_members_that_are_silent_or_answer_nonsense(autojump_clock):
@@ -166,7 +166,7 @@ async def test_a_new_peer_waits_for_members_that_are_silent_or_answer_nonsense(a
         return answer
 
     peer = LoneNode()
-    peer.state.mode = Mode.FORMING
+    peer.state.mode = VotingMode.FORMING
     formation, answers = Formation(peer.node, ALONE, ask), {1: new(1).encode()}
     async with trio.open_nursery() as nursery:
         nursery.start_soon(formation.run)
@@ -179,23 +179,23 @@ async def test_a_new_peer_waits_for_members_that_are_silent_or_answer_nonsense(a
         await peer.log.go_on()
         assert (formation.disk_ids, peer.log.steps) == (LISTED, ["form"])
         answers[2] = FORMED.encode()
-    assert peer.state.mode is Mode.VOTER and peer.log.steps.count("form") == 1
+    assert peer.state.mode is VotingMode.VOTER and peer.log.steps.count("form") == 1
 
 
 @pytest.mark.parametrize(
     ("learners", "ids", "mode", "lost"),
     [
-        (0, {0: 10}, Mode.VOTER, True),
-        (1, {0: 10}, Mode.VOTER, False),
-        (0, {}, Mode.VOTER, False),
-        (0, {0: 10}, Mode.RECOVERING, False),
+        (0, {0: 10}, VotingMode.VOTER, True),
+        (1, {0: 10}, VotingMode.VOTER, False),
+        (0, {}, VotingMode.VOTER, False),
+        (0, {0: 10}, VotingMode.RECOVERING, False),
     ],
 )
 def test_a_peer_that_has_formed_alone_is_a_second_disk_if_a_member_calls_that_it_never_added(learners, ids, mode, lost):
     state = LoneCore(1, learners).state
     state.mode = mode
     try:
-        refuse_if_outgrown(state, DiskIds(ids, True), 1)
+        refuse_if_called_by_unknown_member(state, DiskIds(ids, True), 1)
     except DiskWasLost:
         assert lost
     else:

@@ -16,7 +16,7 @@ from shardkv.raftlog.group_clock import (
     GroupClock,
     StoredTime,
     StoreThreshold,
-    VoterTime,
+    VoterClockOffsets,
 )
 
 DAY_MS = 86_400_000
@@ -37,9 +37,9 @@ class Host:
         self.wall_ms += round(seconds * 1000)
 
 
-def walls(*ahead_ms: int) -> list[VoterTime]:
+def walls(*ahead_ms: int) -> list[VoterClockOffsets]:
     """Voters that have heard no leader."""
-    return [VoterTime(None, ahead) for ahead in ahead_ms]
+    return [VoterClockOffsets(None, ahead) for ahead in ahead_ms]
 
 
 @pytest.mark.parametrize(
@@ -134,7 +134,7 @@ def test_the_time_is_stored_again_only_for_a_reason() -> None:
 
 def test_a_leader_that_has_just_started_asks_its_voters() -> None:
     clock = Host(2 * DAY_MS).clock()
-    clock.begin(DAY_MS, [VoterTime(-DAY_MS + 70_000, 0), VoterTime(None, 0)])
+    clock.begin(DAY_MS, [VoterClockOffsets(-DAY_MS + 70_000, 0), VoterClockOffsets(None, 0)])
     assert clock.time_ms() == DAY_MS + 70_000
 
 

@@ -22,7 +22,7 @@ from shardkv.raftlog.machine import plain
 from shardkv.raftlog.messages import SnapshotChunk
 from shardkv.raftlog.net.frames import decode_messages
 from shardkv.raftlog.reads import MAX_READS_PER_TURN, READ_TIME_PER_TURN_S
-from shardkv.raftlog.storage import read_slot
+from shardkv.raftlog.storage import read_live_slot
 from shardkv.tools.testkit.sim_cluster.disk import DiskConditions
 from shardkv.tools.testkit.sim_cluster.group import SimGroup, SimPeer, server_name
 from shardkv.tools.testkit.sim_cluster.network import SimRequest
@@ -407,7 +407,7 @@ def test_a_snapshot_goes_on_where_it_was_cut_off() -> None:
 def spare_rows(peer: SimPeer) -> list[bytes]:
     """The keys in the slot of state/ that is not live."""
     with peer.node.rsm.writer.engine.read() as txn:
-        spare = 1 - read_slot(txn)
+        spare = 1 - read_live_slot(txn)
         return [key for table in peer.node.rsm.machine.tables for key, _ in txn.scan(f"{table}@{spare}")]
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from shardkv.raftlog.incarnations import Sender, refusal
+from shardkv.raftlog.incarnations import Sender, reason_to_ignore_sender
 from shardkv.raftlog.leadership import membership_proposal, with_incarnation
 from shardkv.raftlog.messages import AppendEntries, RequestVote, TransferNow
 from shardkv.raftlog.types import Entry, EntryKind, LogId
@@ -30,7 +30,10 @@ def test_an_uncommitted_replacement_shuts_out_only_replies_and_older_programs(
     committed, incarnation, yields, requests, replies
 ):
     sender = Sender(0, incarnation, yields)
-    assert [not refusal(committed, AFTER, sender, request=kind) for kind in (True, False)] == [requests, replies]
+    assert [not reason_to_ignore_sender(committed, AFTER, sender, request=kind) for kind in (True, False)] == [
+        requests,
+        replies,
+    ]
 
 
 def test_a_disk_does_not_campaign_while_its_log_names_its_successor():

@@ -5,11 +5,18 @@ from dataclasses import replace
 
 import pytest
 
-from shardkv.raftlog.invariants import GroupWitness, InvariantBroken, capture_core, check, check_effects, check_step
-from shardkv.raftlog.leadership import membership_proposal, refresh_members
+from shardkv.raftlog.invariants import (
+    GroupHistoryChecker,
+    InvariantBroken,
+    capture_core,
+    check,
+    check_effects,
+    check_transition,
+)
+from shardkv.raftlog.leadership import membership_proposal, sync_progress_with_membership
 from shardkv.raftlog.messages import AppendEntries, AppendReply, Envelope, Heartbeat, HeartbeatReply, SnapshotReply
-from shardkv.raftlog.state import Candidate, Effects, Promise, ReadRound, Save, SendMode, SentAppend
-from shardkv.raftlog.types import HardState, LogId, Member, Mode, RaftRole
+from shardkv.raftlog.state import Candidate, Effects, MessageAwaitingDurability, ReadRound, Save, SendMode, SentAppend
+from shardkv.raftlog.types import HardState, LogId, Member, RaftRole, VotingMode
 from tests.raftlog.lone_core import LoneCore, entry
 
 
@@ -50,10 +57,10 @@ BROKEN_CORES = [
     ("disk", {"stable": 4, "dirty": 6}, "neither durable"),
     ("disk", {"stable": 4, **saving(6, 1)}, "neither durable"),
     ("disk", {"stable": 4, **saving(5, 1)}, "neither durable"),
-    ("disk", {"promises": [Promise(2, 0, 7, None)]}, "beyond the log"),
-    ("disk", {"promises": [Promise(3, 0, 0, None)]}, "beyond the log"),
+    ("disk", {"promises": [MessageAwaitingDurability(2, 0, 7, None)]}, "beyond the log"),
+    ("disk", {"promises": [MessageAwaitingDurability(3, 0, 0, None)]}, "beyond the log"),
     ("state", {"vote": 1}, "voted for 1"),
-    ("state", {"mode": Mode.RECOVERING}, "not electable"),
+    ("state", {"mode": VotingMode.RECOVERING}, "not electable"),
     ("role", {"term_start": 3}, "its term starts at 3"),
     ("role", {"term_start": 7}, "its term starts at 7"),
     ("role", {"progress": {}}, "the progress of peers"),
@@ -150,7 +157,7 @@ def test_a_step_that_raft_rules_out_is_found(before, said):
     lone.saves = False
     lone.propose()
     with pytest.raises(InvariantBroken, match=said):
-        check_step(capture_core(lone.core)._replace(**before), lone.core)
+        check_transition(capture_core(lone.core)._replace(**before), lone.core)
 
 
 def test_a_committed_entry_that_is_no_longer_durable_is_found():
@@ -158,7 +165,7 @@ def test_a_committed_entry_that_is_no_longer_durable_is_found():
     before = capture_core(lone.core)
     lone.state.durability.stable = 3
     with pytest.raises(InvariantBroken, match="no longer durable"):
-        check_step(before, lone.core)
+        check_transition(before, lone.core)
 
 
 def test_an_old_entry_that_is_committed_by_counting_is_found():
@@ -166,7 +173,7 @@ def test_an_old_entry_that_is_committed_by_counting_is_found():
     before = capture_core(lone.core)
     lone.state.commit = 3
     with pytest.raises(InvariantBroken, match="by counting"):
-        check_step(before, lone.core)
+        check_transition(before, lone.core)
 
 
 def test_a_leader_that_counts_its_own_copy_before_it_is_durable_is_found():
@@ -177,19 +184,19 @@ def test_a_leader_that_counts_its_own_copy_before_it_is_durable_is_found():
     one, other = lone.state.role.progress.values()
     one.match = lone.state.commit = 7
     with pytest.raises(InvariantBroken, match="no majority has on disk"):
-        check_step(before, lone.core)
+        check_transition(before, lone.core)
     other.match = 7  # two followers are a majority without the leader
-    check_step(before, lone.core)
+    check_transition(before, lone.core)
 
 
 def test_a_step_may_span_terms_in_which_another_leader_has_replaced_entries():
     lone = leader()
     before = capture_core(lone.core)
     lone.hear(1, AppendEntries(3, LogId(2, 4), (entry(3, 5),), 5))
-    assert check_step(before, lone.core).commit == LogId(3, 5)
+    assert check_transition(before, lone.core).commit == LogId(3, 5)
     lone.saves = True
     lone.elected()
-    assert check_step(before, lone.core).term == 4
+    assert check_transition(before, lone.core).term == 4
 
 
 def sending(message):
@@ -231,7 +238,7 @@ def another(lone):
     """The same core as peer 1."""
     lone.state.me = 1
     if lone.leads:
-        refresh_members(lone.state, lone.state.role, lone.now)
+        sync_progress_with_membership(lone.state, lone.state.role, lone.now)
     return lone
 
 
@@ -251,21 +258,21 @@ def forked():
     ],
 )
 def test_a_core_that_contradicts_its_group_is_found(second, said):
-    witness = GroupWitness()
+    witness = GroupHistoryChecker()
     witness.observe(LoneCore(terms=(1,)).leading().core)
     with pytest.raises(InvariantBroken, match=said):
         witness.observe(another(second()).core)
 
 
 def test_a_leader_need_not_have_what_a_later_term_has_committed():
-    witness = GroupWitness()
+    witness = GroupHistoryChecker()
     witness.observe(LoneCore(terms=(2, 2)).leading().core)
     witness.observe(another(LoneCore().elected()).core)
     assert witness.leaders == {3: 0, 2: 1}
 
 
 def test_a_peer_that_went_back_is_found_if_nobody_put_it_back_or_if_it_still_votes():
-    lone, witness = LoneCore(), GroupWitness()
+    lone, witness = LoneCore(), GroupHistoryChecker()
     lone.state.times_gone_back = 1
     with pytest.raises(InvariantBroken, match="nobody has put it back"):
         witness.observe(lone.core)
@@ -280,6 +287,6 @@ def test_a_peer_that_went_back_is_found_if_nobody_put_it_back_or_if_it_still_vot
 
 def test_logs_that_agree_at_one_position_and_differ_before_it_are_found():
     one, two, three = LoneCore(terms=(1, 2)), LoneCore(terms=(1, 1, 3)), LoneCore(terms=(2, 2))
-    GroupWitness().check_logs([one.core, two.core])
+    GroupHistoryChecker().check_logs([one.core, two.core])
     with pytest.raises(InvariantBroken, match="agree at 3, but differ before"):
-        GroupWitness().check_logs([one.core, two.core, three.core])
+        GroupHistoryChecker().check_logs([one.core, two.core, three.core])

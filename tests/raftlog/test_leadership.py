@@ -3,7 +3,7 @@
 import pytest
 
 from shardkv.raftlog import features, member_rules
-from shardkv.raftlog.leadership import ASK_ALL_PEERS_READ_ROUNDS, HANDOVER_RETRY_ELECTION_TIMEOUTS, ProposalRefusal
+from shardkv.raftlog.leadership import ASK_ALL_ROUNDS_AFTER_SLOW_READ, HANDOVER_RETRY_ELECTION_TIMEOUTS, ProposalRefusal
 from shardkv.raftlog.messages import (
     AppendEntries,
     AppendReply,
@@ -442,7 +442,7 @@ def test_after_a_late_read_the_next_ones_ask_all_peers_but_not_after_a_late_appe
     assert len(lone.wait(1 / 32)) == 2 and asked() == 1
     lone.call("read", "late")
     assert len(lone.wait(1 / 32)) == 2 and not lone.wait(1 / 32)
-    assert [asked() for _ in range(ASK_ALL_PEERS_READ_ROUNDS + 1)] == [2] * ASK_ALL_PEERS_READ_ROUNDS + [1]
+    assert [asked() for _ in range(ASK_ALL_ROUNDS_AFTER_SLOW_READ + 1)] == [2] * ASK_ALL_ROUNDS_AFTER_SLOW_READ + [1]
 
 
 def test_a_leader_without_a_state_serves_nobody_and_hands_over_to_a_peer_that_has_one():

@@ -7,7 +7,7 @@ import trio
 
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.raftlog.codec import CodecError, dumps, loads, pack_entry, pack_membership, unpack_entry, unpack_membership
-from shardkv.raftlog.levels import GroupLevel, NotRaised
+from shardkv.raftlog.levels import GroupLevelControl, NotRaised
 from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.machine import AppliedAt, Operation
 from shardkv.raftlog.messages import AppendEntries, Envelope, SnapshotChunk
@@ -17,13 +17,13 @@ from shardkv.raftlog.storage import (
     UnknownLevel,
     append_entries,
     bootstrap_entry,
-    fill_log,
-    fill_state,
+    init_empty_state,
+    init_log_of_new_voter,
     read_entries,
     state_tables,
     write_applied,
     write_base,
-    write_intent,
+    write_snapshot_install_intent,
 )
 from shardkv.raftlog.types import HIGHEST_LEVEL, Entry, EntryKind, LogId, Member, Membership
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
@@ -64,7 +64,7 @@ def test_the_time_of_an_entry_still_unpacks_into_two():
     [
         lambda txn, members: append_entries(txn, [bootstrap_entry(members)]),
         lambda txn, members: write_base(txn, LogId(1, 1), members),
-        lambda txn, members: write_intent(txn, LogId(1, 1), members),
+        lambda txn, members: write_snapshot_install_intent(txn, LogId(1, 1), members),
         lambda txn, members: write_applied(txn, LogId(1, 1), members, b""),
     ],
     ids=["entry", "base", "intent", "applied"],
@@ -82,9 +82,9 @@ def test_the_stamp_rises_with_the_first_record_of_a_level_and_not_before(write, 
 def test_a_start_does_not_take_an_unknown_level_for_damage():
     log, state = MemoryEngine(MemoryDisk(LOG_TABLES)), MemoryEngine(MemoryDisk(state_tables(())))
     with log.write() as txn, state.write() as other:
-        fill_log(txn, Membership((Member(0, 1), Member(1, 1))))
+        init_log_of_new_voter(txn, Membership((Member(0, 1), Member(1, 1))))
         append_entries(txn, [Entry(LogId(1, 2), EntryKind.MEMBERSHIP, b"of a later form", 0, HIGHEST_LEVEL + 1)])
-        fill_state(other)
+        init_empty_state(other)
     with pytest.raises(
         UnknownLevel, match=f"entry 1:2 has level {HIGHEST_LEVEL + 1}, but this program offers levels up to"
     ):
@@ -176,7 +176,7 @@ def test_a_leader_needs_a_majority_that_offers_the_level_and_no_member_that_does
     async def main(world):
         group = start_group(world, KvMachine, level=1)
         node = group.peers[await group.wait_leader()].node
-        level = GroupLevel(node, dict(zip(node.core.state.peers(), offers, strict=True)).get)
+        level = GroupLevelControl(node, dict(zip(node.core.state.peers(), offers, strict=True)).get)
         if why:
             with pytest.raises(NotRaised, match=why):
                 await level.raise_to(2)

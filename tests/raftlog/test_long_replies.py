@@ -94,7 +94,7 @@ def test_a_long_reply_has_a_row_of_its_own_until_it_is_acknowledged_and_moves_wi
         apply_operation(machine, txn, first, at(2))
         exported = list(export_sessions(txn, SCOPE))
         sessions.import_sessions(txn, b"moved", exported)
-        assert len(exported) == rows and sessions.lookup(txn, b"moved", first) == (bytes(size),)
+        assert len(exported) == rows and sessions.preview_operation_outcome(txn, b"moved", first) == (bytes(size),)
         assert recount_sessions(txn, b"moved") == (1, counters(txn, b"moved").hash) == (1, counters(txn, SCOPE).hash)
         apply_operation(machine, txn, Operation(7, 2, 2, 0, b"1"), at(2))
         assert kept_bytes(txn) == 0 and recount_sessions(txn, SCOPE) == (1, counters(txn, SCOPE).hash)
@@ -119,7 +119,7 @@ def test_a_reply_whose_row_is_missing_is_damage():
     machine, operation = Talker(), Operation(7, 1, 1, 0, b"2000")
     with MemoryEngine(MemoryDisk(machine.tables)).write() as txn:
         apply_operation(machine, txn, operation, at(2))
-        txn.delete(sessions.SESSIONS_TABLE, SCOPE + sessions.last_session(txn, SCOPE))
+        txn.delete(sessions.SESSIONS_TABLE, SCOPE + sessions.last_exported_row_name(txn, SCOPE))
         with pytest.raises(CorruptRecord, match="a reply is missing"):
             apply_operation(machine, txn, operation, at(2))
 
@@ -144,10 +144,10 @@ def test_a_session_is_read_again_if_its_row_has_changed_and_counted_only_if_it_i
         books = Sessions(machine, txn)
         books.apply(first, at(2))
         books.settle()
-        assert sessions.lookup(txn, SCOPE, second) is None
+        assert sessions.preview_operation_outcome(txn, SCOPE, second) is None
         apply_operation(machine, txn, second, at(2))
         assert (books.apply(second, at(2)), machine.applied) == (bytes(2), 2)
-        txn.put(sessions.SESSIONS_TABLE, SCOPE + sessions.last_session(txn, SCOPE), b"cut off")
+        txn.put(sessions.SESSIONS_TABLE, SCOPE + sessions.last_exported_row_name(txn, SCOPE), b"cut off")
         with pytest.raises(CorruptRecord):
             recount_sessions(txn, SCOPE)
 

@@ -210,9 +210,11 @@ def test_what_can_never_be_removed_is_named(members, peer, why):
 def test_a_removal_needs_new_answers_from_a_majority_of_those_that_stay():
     lone = LoneCore().leading()
     state, leader = lone.state, lone.state.role
-    assert not member_rules.is_confirmed(state, leader, 0)
+    assert not member_rules.is_leadership_confirmed(state, leader, 0)
     lone.beats(1, 1)
-    assert member_rules.is_confirmed(state, leader, 0) and not member_rules.is_confirmed(state, leader, 1)
+    assert member_rules.is_leadership_confirmed(state, leader, 0) and not member_rules.is_leadership_confirmed(
+        state, leader, 1
+    )
     assert not member_rules.quorum_loss_refusal(state, leader, 2, 0)
     assert "only 1 of 2 voters would work" in member_rules.quorum_loss_refusal(state, leader, 1, 0)
 

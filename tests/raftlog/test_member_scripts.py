@@ -7,7 +7,7 @@ import pytest
 from shardkv.raftlog import member_rules
 from shardkv.raftlog.codec import decode_message, encode_message
 from shardkv.raftlog.state import Leader
-from shardkv.raftlog.types import HardState, Member, Membership, Mode
+from shardkv.raftlog.types import HardState, Member, Membership, VotingMode
 from tests.raftlog.script_runner import Peer, Script
 
 
@@ -26,7 +26,7 @@ class Changing(Script):
         state = self.core(0).state
         at = member_rules.add_learner(state, state.role, Member(len(self.peers), 1), 0, self.now)
         peer = Peer(len(self.peers), state.membership, [])
-        peer.entries, peer.hard = [], HardState(mode=Mode.RECOVERING, recover_to=at)
+        peer.entries, peer.hard = [], HardState(mode=VotingMode.RECOVERING, recover_to=at)
         self.peers.append(peer)
         self.settle(0)
         self.deliver("all")

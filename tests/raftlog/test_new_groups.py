@@ -11,8 +11,8 @@ import trio
 from shardkv.client.api import Client, make_group_client
 from shardkv.errors import Unavailable
 from shardkv.machine.kv_machine import KvMachine
-from shardkv.raftlog.membership import DiskIds, DiskWasLost, next_disk_ids
-from shardkv.raftlog.types import Mode
+from shardkv.raftlog.membership import DiskIds, DiskWasLost, disk_ids_after_answers
+from shardkv.raftlog.types import VotingMode
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
 
@@ -22,7 +22,7 @@ def client_of(world: SimWorld, group: SimGroup, name: str = "client") -> Client:
     return make_group_client(world.net.rpc(world._host(name)), group._addresses, rng=world.rng(name))
 
 
-def modes(group: SimGroup) -> dict[int, Mode]:
+def modes(group: SimGroup) -> dict[int, VotingMode]:
     """Of the peers that run."""
     return {number: peer.node.core.state.mode for number, peer in sorted(group.peers.items())}
 
@@ -34,11 +34,11 @@ def test_peers_that_are_started_one_by_one_vote_when_the_last_one_is_there() -> 
         for peer in range(2):
             group.start(peer)
             await trio.sleep(60)
-            assert set(modes(group).values()) == {Mode.FORMING} and not group.leaders()
+            assert set(modes(group).values()) == {VotingMode.FORMING} and not group.leaders()
         group.start(2)
         await group.wait_leader()
         await trio.sleep(1)
-        assert set(modes(group).values()) == {Mode.VOTER}
+        assert set(modes(group).values()) == {VotingMode.VOTER}
         assert await client_of(world, group).put("k", b"v") == 1
 
     simulate(body, limit_s=1e4)
@@ -95,7 +95,7 @@ def test_two_emptied_disks_wait_for_the_third_member_and_are_refused_by_it() -> 
         for peer in others:
             group._start_new(peer)
         await trio.sleep(60)
-        assert set(modes(group).values()) == {Mode.FORMING} and not group._died
+        assert set(modes(group).values()) == {VotingMode.FORMING} and not group._died
         group.start(leader)
         await trio.sleep(5)
         assert sorted(peer for peer, _ in group._died) == others
@@ -158,7 +158,7 @@ def test_no_disk_is_formed_after_another_one_was_in_its_place(size: int) -> None
                 if len(disk.answers) < size - 1 and rng.random() < 0.7:
                     continue
                 try:
-                    disk.disk_ids = next_disk_ids(peer, disk.disk_ids, range(size), disk.answers)
+                    disk.disk_ids = disk_ids_after_answers(peer, disk.disk_ids, range(size), disk.answers)
                 except DiskWasLost:
                     disk.refused = True
                     refused += 1

@@ -7,7 +7,7 @@ import trio
 
 from shardkv.raftlog import features, member_rules
 from shardkv.raftlog import rsm as rsm_module
-from shardkv.raftlog.authors import leader_operation
+from shardkv.raftlog.authors import operation_authored_by_leader
 from shardkv.raftlog.backlog import MAX_BACKLOG_AGE_S
 from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.machine import (
@@ -35,12 +35,12 @@ from shardkv.raftlog.messages import (
     StateHash,
     TransferNow,
 )
-from shardkv.raftlog.node import DEDUPLICATE_FROM_ENTRIES, FOLLOWER_APPLY_DELAY_S, StorageStalled
+from shardkv.raftlog.node import FOLLOWER_APPLY_DELAY_S, MIN_BACKLOG_TO_DEDUPLICATE_RETRIES, StorageStalled
 from shardkv.raftlog.node_time import ALARM_RETRY_MS
 from shardkv.raftlog.rsm import MAX_REQUESTS_PER_OPERATION, InFlightOperations
-from shardkv.raftlog.storage import index_key, read_clock
+from shardkv.raftlog.storage import index_key, read_group_and_wall_time
 from shardkv.raftlog.submissions import in_batches
-from shardkv.raftlog.types import HIGHEST_LEVEL, LogId, Member, Mode, Shortage
+from shardkv.raftlog.types import HIGHEST_LEVEL, LogId, Member, Shortage, VotingMode
 from tests.raftlog.lone_core import entry
 from tests.raftlog.lone_node import LoneNode, commands
 
@@ -151,9 +151,9 @@ async def test_an_entry_that_cannot_be_decoded_has_no_effect_and_stops_nothing(a
 @pytest.mark.parametrize(
     ("waiting", "client", "idempotent", "entries"),
     [
-        (DEDUPLICATE_FROM_ENTRIES, 7, False, 1),
-        (DEDUPLICATE_FROM_ENTRIES, 0, True, 1),
-        (DEDUPLICATE_FROM_ENTRIES, 0, False, 2),
+        (MIN_BACKLOG_TO_DEDUPLICATE_RETRIES, 7, False, 1),
+        (MIN_BACKLOG_TO_DEDUPLICATE_RETRIES, 0, True, 1),
+        (MIN_BACKLOG_TO_DEDUPLICATE_RETRIES, 0, False, 2),
         (1, 7, False, 2),
     ],
 )
@@ -255,7 +255,7 @@ async def test_a_leader_without_space_hands_over_at_once_also_from_an_idle_group
 
 async def test_a_new_peer_is_a_voter_on_disk_as_soon_as_it_is_formed(autojump_clock):
     peer = LoneNode()
-    peer.state.mode = Mode.FORMING
+    peer.state.mode = VotingMode.FORMING
     await peer.wait()
     peer.node.formed()
     await peer.wait()
@@ -404,7 +404,7 @@ async def test_a_leader_proposes_what_its_machine_waits_for_at_its_time_once_and
 async def test_the_time_of_the_group_is_stored_with_saves_and_at_a_stop(autojump_clock):
     def stored():
         with peer.log.engine.read() as txn:
-            return read_clock(txn, 1)
+            return read_group_and_wall_time(txn, 1)
 
     peer = LoneNode()
     await peer.hear(1, Heartbeat(1, 0, time_ms=5000))
@@ -687,7 +687,7 @@ async def test_a_wall_clock_that_is_set_is_stored_without_a_save_and_makes_an_en
     peer.wall_ahead_ms = 5000
     await peer.wait(0.5)
     with peer.log.engine.read() as txn:
-        stored = read_clock(txn, 1)
+        stored = read_group_and_wall_time(txn, 1)
     assert peer.rows == [A, b"ring"] and stored.wall_ms - stored.time_ms > 4000
 
 
@@ -696,7 +696,7 @@ async def test_a_wall_clock_that_is_set_is_stored_without_a_save_and_makes_an_en
 )
 async def test_an_entry_names_its_sender_from_the_level_on(autojump_clock, level, token):
     peer = await LoneNode(1, level=level).leading()
-    at = peer.node.start(leader_operation(A))
+    at = peer.node.start(operation_authored_by_leader(A))
     assert decode_operations(peer.state.log.slice(at.index, at.index, 0)[0].data)[0].token == token
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from shardkv.raftlog.invariants import InvariantBroken, capture_core, check_step
+from shardkv.raftlog.invariants import InvariantBroken, capture_core, check_transition
 from shardkv.raftlog.messages import Envelope, HeartbeatReply
 from tests.support.raft_scripts import script_after_election
 
@@ -26,12 +26,12 @@ def test_a_voter_may_cease_to_count_after_it_has_confirmed_a_round(in_one_step):
     core, reply = waiting_read()
     seen = capture_core(core)
     reply(counts=True)
-    seen = seen if in_one_step else check_step(seen, core)
+    seen = seen if in_one_step else check_transition(seen, core)
     reply(counts=False)
-    seen = check_step(seen, core)
+    seen = check_transition(seen, core)
     assert not core.take_effects().reads
     core.applied(core.state.commit)
-    check_step(seen, core)
+    check_transition(seen, core)
     assert [read.ready for read in core.take_effects().reads] == [True]
 
 
@@ -43,7 +43,7 @@ def test_a_round_that_no_counting_voter_has_answered_must_not_be_confirmed(repli
     seen, leader = capture_core(core), core.state.role
     leader.confirmed.append(leader.rounds.popleft())
     with pytest.raises(InvariantBroken, match="a quorum has acknowledged"):
-        check_step(seen, core)
+        check_transition(seen, core)
 
 
 def test_a_confirmed_round_must_wait_for_the_state_machine():
@@ -52,4 +52,4 @@ def test_a_confirmed_round_must_wait_for_the_state_machine():
     seen = capture_core(core)
     core.state.role.confirmed.clear()
     with pytest.raises(InvariantBroken, match="applied 2"):
-        check_step(seen, core)
+        check_transition(seen, core)

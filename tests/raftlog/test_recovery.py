@@ -21,13 +21,13 @@ from shardkv.raftlog.storage import (
     write_applied,
     write_base,
     write_hard,
-    write_intent,
     write_journal,
+    write_last_applied_time,
     write_save,
-    write_time,
+    write_snapshot_install_intent,
 )
 from shardkv.raftlog.storage import JournalRecord as Line
-from shardkv.raftlog.types import ZERO_LOG_ID, HardState, LogId, Member, Membership, Mode
+from shardkv.raftlog.types import ZERO_LOG_ID, HardState, LogId, Member, Membership, VotingMode
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.store.stamp import Stamp, write_stamp
 from tests.raftlog.used_disk import HARD, MEMBERS, Disk, last
@@ -56,7 +56,7 @@ def test_a_page_of_an_older_commit_that_came_back_takes_no_vote_back() -> None:
         write_hard(txn, HardState(term=4, vote=1, commit=3, highest=LogId(3, 8), log_end=LogId(3, 8)))
     disk.log.tables["meta"].records[b"hard"] = old.tables["meta"].records[b"hard"]
     initial = disk.recover()
-    assert (initial.hard.term, initial.hard.vote, initial.hard.mode) == (5, 2, Mode.VOTER)
+    assert (initial.hard.term, initial.hard.vote, initial.hard.mode) == (5, 2, VotingMode.VOTER)
     assert "differ" in initial.repaired[0]
 
 
@@ -66,10 +66,10 @@ def test_a_page_of_an_older_commit_does_not_end_the_wait_of_a_peer_that_went_bac
         write_hard(txn, replace(HARD, recover_to=LogId(3, 5)))  # it has recovered from damage once
     old = disk.log.tables["meta"].records[b"hard"]
     with disk.writing() as txn:
-        write_hard(txn, replace(HARD, mode=Mode.RECOVERING))
+        write_hard(txn, replace(HARD, mode=VotingMode.RECOVERING))
     disk.log.tables["meta"].records[b"hard"] = old
     hard = disk.recover().hard
-    assert (hard.mode, hard.recover_to) == (Mode.RECOVERING, ZERO_LOG_ID)
+    assert (hard.mode, hard.recover_to) == (VotingMode.RECOVERING, ZERO_LOG_ID)
 
 
 def test_without_a_readable_hard_state_the_peer_does_not_start() -> None:
@@ -104,7 +104,9 @@ def test_a_damaged_entry_above_applied_makes_the_peer_recover_up_to_its_highest(
     disk.log.corrupt("entries", index_key(8))
     initial = disk.recover()
     assert last(initial) == 7
-    assert initial.hard == replace(HARD, commit=7, mode=Mode.RECOVERING, recover_to=LogId(4, 10), log_end=LogId(3, 7))
+    assert initial.hard == replace(
+        HARD, commit=7, mode=VotingMode.RECOVERING, recover_to=LogId(4, 10), log_end=LogId(3, 7)
+    )
     again = disk.recover()
     assert (again.hard, again.repaired) == (initial.hard, ())  # a crash in the middle forgets nothing
 
@@ -122,7 +124,7 @@ def test_a_log_whose_end_is_missing_without_a_trace_is_found() -> None:
     with disk.writing() as txn:
         txn.delete_range("entries", index_key(9), None)
     initial = disk.recover()
-    assert (initial.hard.mode, initial.hard.recover_to, last(initial)) == (Mode.RECOVERING, LogId(4, 10), 8)
+    assert (initial.hard.mode, initial.hard.recover_to, last(initial)) == (VotingMode.RECOVERING, LogId(4, 10), 8)
     assert "it had reached 10" in initial.repaired[0]
 
 
@@ -139,7 +141,7 @@ def test_a_hole_in_the_log_is_found() -> None:
     with disk.writing() as txn:
         txn.delete("entries", index_key(8))
     initial = disk.recover()
-    assert (initial.hard.mode, last(initial)) == (Mode.RECOVERING, 7)
+    assert (initial.hard.mode, last(initial)) == (VotingMode.RECOVERING, 7)
 
 
 def test_a_damaged_base_is_replaced_by_the_applied_position() -> None:
@@ -166,7 +168,7 @@ def test_without_base_and_state_the_log_is_emptied_and_owed() -> None:
     disk.log.corrupt("meta", b"base")
     initial = disk.recover()
     assert (initial.base, last(initial), initial.needs_snapshot) == (ZERO_LOG_ID, 0, False)
-    assert (initial.hard.mode, initial.hard.recover_to) == (Mode.RECOVERING, LogId(4, 10))
+    assert (initial.hard.mode, initial.hard.recover_to) == (VotingMode.RECOVERING, LogId(4, 10))
     assert (initial.hard.term, initial.hard.vote) == (5, 2)
 
 
@@ -180,19 +182,19 @@ def test_a_damaged_boot_number_goes_on_from_the_journal() -> None:
 def test_a_damaged_intent_is_finished_if_its_snapshot_is_in_place(at: LogId) -> None:
     disk = Disk()
     with disk.writing() as txn:
-        write_intent(txn, at, MEMBERS)
+        write_snapshot_install_intent(txn, at, MEMBERS)
     with MemoryEngine(disk.state).write() as txn:
         write_applied(txn, at, MEMBERS, b"hash")
     disk.log.corrupt("meta", b"intent")
     initial = disk.recover()
-    assert (initial.applied, initial.hard.mode) == (at, Mode.VOTER)
+    assert (initial.applied, initial.hard.mode) == (at, VotingMode.VOTER)
     assert at.index == 7 or (initial.base, initial.entries) == (at, ())
 
 
 def test_a_damaged_intent_of_a_snapshot_that_is_not_in_place_is_dropped() -> None:
     disk = Disk()
     with disk.writing() as txn:
-        write_intent(txn, LogId(6, 20), MEMBERS)
+        write_snapshot_install_intent(txn, LogId(6, 20), MEMBERS)
     disk.log.corrupt("meta", b"intent")
     initial = disk.recover()
     assert (initial.applied, last(initial), initial.hard) == (LogId(3, 6), 10, HARD)
@@ -267,7 +269,7 @@ def test_only_the_disk_that_the_last_readable_members_leave_alone_refuses_to_hea
             disk.recover()
     else:
         initial = disk.recover()
-        assert (last(initial), initial.hard.mode, initial.hard.recover_to) == (1, Mode.RECOVERING, LogId(4, 10))
+        assert (last(initial), initial.hard.mode, initial.hard.recover_to) == (1, VotingMode.RECOVERING, LogId(4, 10))
 
 
 @pytest.mark.parametrize(
@@ -298,7 +300,7 @@ def test_members_on_the_disk_count_more_than_the_settings() -> None:
 def test_a_state_without_its_marks_is_lost(key: bytes) -> None:
     disk = Disk()
     with MemoryEngine(disk.state).write() as txn:
-        write_time(txn, 1)
+        write_last_applied_time(txn, 1)
     disk.state.corrupt("meta", key)
     with pytest.raises(StateLost):
         disk.recover()

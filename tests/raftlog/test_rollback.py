@@ -18,7 +18,7 @@ from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.rollback import FORKED_JOURNAL_LINE, ROLLBACK_JOURNAL_LINE
 from shardkv.raftlog.state import CoreState
 from shardkv.raftlog.storage import CorruptLog, read_journal
-from shardkv.raftlog.types import FIRST_LEVEL, HIGHEST_LEVEL, Mode
+from shardkv.raftlog.types import FIRST_LEVEL, HIGHEST_LEVEL, VotingMode
 from shardkv.store.engine import StoreError
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
@@ -146,7 +146,7 @@ def test_a_copy_of_a_recovering_peer_does_not_stop_at_its_old_aim() -> None:
         await scene.write(3)
         assert ROLLBACK_JOURNAL_LINE not in scene.state.marks, "damage is no old copy"
         scene.put_back(**copy)
-        assert scene.state.mode is Mode.RECOVERING
+        assert scene.state.mode is VotingMode.RECOVERING
         await scene.counts_again()
 
     run(body, limits=NodeLimits(flush_idle_s=60.0))
@@ -155,9 +155,9 @@ def test_a_copy_of_a_recovering_peer_does_not_stop_at_its_old_aim() -> None:
 def test_a_copy_of_a_new_peer_does_not_vote_when_it_is_formed() -> None:
     played = Script()
     played.run("cluster 3\ntimeout 0\ndeliver all\ncopy 1\npropose 0 x\ndeliver all")
-    played.copies[1].hard = replace(played.copies[1].hard, mode=Mode.FORMING)
+    played.copies[1].hard = replace(played.copies[1].hard, mode=VotingMode.FORMING)
     played.run("put_back 1\ntick 0\ndeliver all")
-    assert played.core(1).state.mode is Mode.FORMING
+    assert played.core(1).state.mode is VotingMode.FORMING
     played.core(1).formed(played.now)
     assert played.core(1).state.went_back
 

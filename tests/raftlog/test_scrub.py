@@ -8,8 +8,14 @@ import trio
 from shardkv.raftlog.integrity import Scrub, ScrubPace, StateDiffers
 from shardkv.raftlog.membership import read_disk_ids, write_disk_ids
 from shardkv.raftlog.messages import Heartbeat, StateHash
-from shardkv.raftlog.storage import HARD_STATE_COPY_KEY, CorruptLog, format_of, index_key, write_intent
-from shardkv.raftlog.types import HIGHEST_LEVEL, LogId, Mode
+from shardkv.raftlog.storage import (
+    HARD_STATE_COPY_KEY,
+    CorruptLog,
+    format_version_for_level,
+    index_key,
+    write_snapshot_install_intent,
+)
+from shardkv.raftlog.types import HIGHEST_LEVEL, LogId, VotingMode
 from shardkv.store.engine import CorruptRecord, StoreError
 from shardkv.store.stamp import STAMP_KEY, Stamp, write_stamp
 from tests.raftlog.lone_node import LoneNode, commands
@@ -26,9 +32,9 @@ async def used():
         peer.node.compact_to(2, False)
         await peer.wait()
     with peer.log.engine.write() as txn:
-        write_stamp(txn, replace(STAMP, version=format_of(HIGHEST_LEVEL)))
+        write_stamp(txn, replace(STAMP, version=format_version_for_level(HIGHEST_LEVEL)))
         write_disk_ids(txn, {0: 7})
-        write_intent(txn, LogId(1, 9), peer.members)
+        write_snapshot_install_intent(txn, LogId(1, 9), peer.members)
     return peer
 
 
@@ -176,8 +182,8 @@ async def test_the_scrub_hurries_once_rests_between_rounds_and_ends_with_its_pee
 
 async def test_the_next_start_of_a_forming_peer_still_sees_that_its_disk_ids_are_damaged(autojump_clock):
     peer = await used()
-    peer.state.mode = Mode.FORMING
+    peer.state.mode = VotingMode.FORMING
     peer.log.disk.corrupt("meta", b"disks")
     await scrubbed(peer)
     with peer.log.engine.read() as txn, pytest.raises(CorruptLog, match="a new peer may not vote"):
-        read_disk_ids(txn, Mode.FORMING)
+        read_disk_ids(txn, VotingMode.FORMING)

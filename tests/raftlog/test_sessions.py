@@ -25,7 +25,7 @@ from shardkv.raftlog.sessions import (
     export_sessions,
     finish_import,
     import_sessions,
-    last_session,
+    last_exported_row_name,
 )
 from shardkv.raftlog.types import LogId
 from shardkv.store.engine import CorruptRecord, ReadTxn, WriteTxn
@@ -229,13 +229,13 @@ def test_a_scope_moves_with_its_replies_tick_and_horizon() -> None:
         rows = list(export_sessions(txn, b"scope-a"))
         assert [int.from_bytes(client, "big") for client, _ in rows] == [2, 3]
         assert list(export_sessions(txn, b"scope-a", rows[0][0])) == rows[1:]
-        assert last_session(txn, b"scope-a") == rows[1][0]
+        assert last_exported_row_name(txn, b"scope-a") == rows[1][0]
         import_sessions(txn, b"scope-b", rows[:1])
         import_sessions(txn, b"scope-b", rows[1:])
         source = counters(txn, b"scope-a")
         finish_import(txn, b"scope-b", source.tick, source.horizon)
         assert counters(txn, b"scope-b") == counters(txn, b"scope-a")
-        assert last_session(txn, b"scope-c") is None
+        assert last_exported_row_name(txn, b"scope-c") is None
     rig.check(b"scope-b")
     assert rig.send(2, 1, b"b") == b"aa@2"
     assert rig.send(1, 1, b"b") == b"EXPIRED@3"

@@ -6,9 +6,9 @@ import trio
 from shardkv.raftlog import snapshot
 from shardkv.raftlog.codec import dumps
 from shardkv.raftlog.messages import Envelope, Heartbeat, HeartbeatReply, SnapshotChunk, SnapshotReply, SnapshotSpace
-from shardkv.raftlog.snapshot import DISK_FULL_RETRY_S, row_name, unpack_chunk
+from shardkv.raftlog.snapshot import DISK_FULL_RETRY_S, encode_row_cursor, unpack_chunk
 from shardkv.raftlog.storage import UnknownLevel
-from shardkv.raftlog.types import HIGHEST_LEVEL, LogId, Membership, Mode
+from shardkv.raftlog.types import HIGHEST_LEVEL, LogId, Membership, VotingMode
 from shardkv.store import failpoints
 from tests.raftlog.lone_node import LoneNode, Rows, commands, hash_of
 
@@ -39,7 +39,7 @@ async def test_a_snapshot_replaces_the_state_in_its_steps_and_the_old_rows_go_in
     peer.store.steps.clear()
     await peer.chunk(0, [A])
     await peer.chunk(1, [])
-    assert {reply.after for reply in peer.sent(SnapshotReply)} == {row_name(Rows.tables, "rows", A)}
+    assert {reply.after for reply in peer.sent(SnapshotReply)} == {encode_row_cursor(Rows.tables, "rows", A)}
     await peer.chunk(2, [B], [A, B])
     assert (wanted(peer), peer.rows, peer.spare_rows, peer.stored) == (["installed"], [A, B], [], [])
     assert len(peer.store.disk.readers) == 1 and peer.node.compact_to(9, False)[0]
@@ -210,7 +210,7 @@ async def test_a_snapshot_that_outgrows_its_estimate_is_given_up_and_needs_more_
     assert (wanted(peer), peer.spare_rows) == ([1], [])
     await peer.chunk(0, [A], size_bytes=1000)
     assert peer.sent(SnapshotReply)[0].space is SnapshotSpace.IF_STATE_DROPPED
-    peer.state.mode = Mode.FORMING  # so that it does not campaign meanwhile
+    peer.state.mode = VotingMode.FORMING  # so that it does not campaign meanwhile
     await peer.wait(DISK_FULL_RETRY_S + 1)
     await peer.chunk(0, [A], [A], size_bytes=1000)
     assert peer.rows == [A]
@@ -252,7 +252,7 @@ async def ask(peer, sender=1):
 
 async def reply(peer, chunk, wanted, key=None, sender=1, **fields):
     """Returns the keys in the chunks that come then."""
-    after = row_name(Rows.tables, "rows", key) if key else b""
+    after = encode_row_cursor(Rows.tables, "rows", key) if key else b""
     await peer.hear(sender, SnapshotReply(2, fields.pop("name", chunk.snapshot), wanted, after=after, **fields))
     return [[int(row[1]) for row in unpack_chunk(one.data, Rows.tables)[2]] for one in peer.sent(SnapshotChunk)]
 

@@ -19,8 +19,8 @@ from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.machine import NotLeader, Operation
 from shardkv.raftlog.messages import Envelope, HeartbeatReply, SnapshotChunk
 from shardkv.raftlog.net.frames import decode_messages
-from shardkv.raftlog.snapshot import DISK_FULL_RETRY_S, SnapshotReader, _ReadAhead, row_name, unpack_chunk
-from shardkv.raftlog.storage import fill_state, read_slot, state_tables
+from shardkv.raftlog.snapshot import DISK_FULL_RETRY_S, SnapshotReader, _ReadAhead, encode_row_cursor, unpack_chunk
+from shardkv.raftlog.storage import init_empty_state, read_live_slot, state_tables
 from shardkv.raftlog.types import HIGHEST_LEVEL
 from shardkv.store.engine import NumberedReadTxn, WriteTxn
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
@@ -120,7 +120,7 @@ def test_a_snapshot_is_not_resumed_in_a_snapshot_from_which_rows_were_removed_me
 def spare_rows(world: SimWorld, name: str) -> int:
     """How many records the slot that is not live holds on the disk of a peer."""
     with MemoryEngine(world._disks[name, "state"]).read() as txn:
-        spare = 1 - read_slot(txn)
+        spare = 1 - read_live_slot(txn)
         return sum(len(list(txn.scan(f"{table}@{spare}"))) for table in KvMachine().tables)
 
 
@@ -419,7 +419,7 @@ def test_a_chunk_is_read_without_those_before_it() -> None:
     tables = KvMachine().tables
     engine = MemoryEngine(MemoryDisk(state_tables(tables)))
     with engine.write() as txn:
-        fill_state(txn)
+        init_empty_state(txn)
         for number in range(100):
             txn.put("rows@0", b"%03d" % number, bytes(50_000))
     looked = 0
@@ -441,9 +441,9 @@ def test_a_chunk_is_read_without_those_before_it() -> None:
 
     with engine.read() as snapshot:
         reader = SnapshotReader(Counting(snapshot), tables, 1)
-        data, end = reader.chunk(row_name(tables, "rows", b"089"))
+        data, end = reader.chunk(encode_row_cursor(tables, "rows", b"089"))
         found = [key for _, key, _ in unpack_chunk(data, tables)[2]]
-        assert (found[0], end) == (b"090", row_name(tables, "rows", found[-1])) and looked == len(found) + 1
+        assert (found[0], end) == (b"090", encode_row_cursor(tables, "rows", found[-1])) and looked == len(found) + 1
         assert data == dumps([reader.state_hash, reader.time_ms, [["rows", key, bytes(50_000)] for key in found]])
 
 

@@ -18,22 +18,22 @@ from shardkv.raftlog.storage import (
     JournalRecord,
     StateLost,
     append_entries,
-    fill_log,
-    fill_state,
     index_key,
+    init_empty_state,
+    init_log_of_new_voter,
     read_applied,
     read_entries,
-    read_intent,
     read_journal,
+    read_snapshot_install_intent,
     state_tables,
     write_applied,
     write_compaction,
     write_hard,
-    write_intent,
     write_journal,
-    write_reset,
+    write_log_reset_to_snapshot,
     write_save,
     write_slot_switch,
+    write_snapshot_install_intent,
 )
 from shardkv.raftlog.types import Entry, EntryKind, HardState, InitialState, LogId, Member, Membership
 from shardkv.store.engine import CorruptRecord, WriteTxn
@@ -52,8 +52,8 @@ class Peer:
     def __init__(self) -> None:
         self.disks = MemoryDisk(LOG_TABLES), MemoryDisk(state_tables(("t",)))
         self.log, self.state = (MemoryEngine(disk) for disk in self.disks)
-        self.write_log(lambda txn: fill_log(txn, THREE))
-        self.write_state(fill_state)
+        self.write_log(lambda txn: init_log_of_new_voter(txn, THREE))
+        self.write_state(init_empty_state)
         self.write_log(lambda txn: append_entries(txn, [entry(2, index) for index in range(2, 10)]))
         self.write_log(lambda txn: write_hard(txn, HardState(term=2, vote=0, commit=7)))
         self.write_state(lambda txn: write_applied(txn, LogId(2, 6), THREE, b"hash"))
@@ -112,11 +112,11 @@ def test_a_save_cuts_the_overwritten_tail_in_the_same_step() -> None:
 
 def test_an_intent_without_its_flip_is_dropped() -> None:
     peer = Peer()
-    peer.write_log(lambda txn: write_intent(txn, LogId(3, 20), THREE))
+    peer.write_log(lambda txn: write_snapshot_install_intent(txn, LogId(3, 20), THREE))
     found = peer.start()
     assert (found.applied, found.base.index, peer.indexes()[-1]) == (LogId(2, 6), 0, 9)
     with peer.log.read() as txn:
-        assert read_intent(txn) is None
+        assert read_snapshot_install_intent(txn) is None
 
 
 @pytest.mark.parametrize(
@@ -126,7 +126,7 @@ def test_an_intent_without_its_flip_is_dropped() -> None:
 )
 def test_an_intent_with_its_flip_is_finished(at: LogId, kept: list[int]) -> None:
     peer = Peer()
-    peer.write_log(lambda txn: write_intent(txn, at, THREE))
+    peer.write_log(lambda txn: write_snapshot_install_intent(txn, at, THREE))
     peer.write_state(lambda txn: write_slot_switch(txn, 1, at, THREE, b"hash"))
     found = peer.start()
     assert (found.base, found.applied, peer.indexes()) == (at, at, kept)
@@ -137,10 +137,10 @@ def test_a_snapshot_of_where_the_log_begins_leaves_what_follows() -> None:
     """The peer has lost its state and not its log; what it acknowledged behind its base is not in the snapshot."""
     peer, at = Peer(), LogId(2, 6)
     peer.write_log(lambda txn: write_compaction(txn, at, THREE))
-    peer.write_log(lambda txn: write_intent(txn, at, THREE))
-    peer.write_log(lambda txn: write_reset(txn, at, THREE))
+    peer.write_log(lambda txn: write_snapshot_install_intent(txn, at, THREE))
+    peer.write_log(lambda txn: write_log_reset_to_snapshot(txn, at, THREE))
     assert peer.indexes() == [7, 8, 9]
-    peer.write_log(lambda txn: write_intent(txn, at, THREE))
+    peer.write_log(lambda txn: write_snapshot_install_intent(txn, at, THREE))
     peer.write_state(lambda txn: write_slot_switch(txn, 1, at, THREE, b"hash"))
     found = peer.start()
     assert (found.base, found.applied, peer.indexes()) == (at, at, [7, 8, 9]), "nor does a start that finishes it"

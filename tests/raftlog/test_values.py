@@ -12,7 +12,7 @@ from shardkv.raftlog.codec import (
     CodecError,
     decode_message,
     dumps,
-    dumps_plain,
+    dumps_interrupt_safe,
     find_end,
     loads,
     pack_entry,
@@ -39,7 +39,7 @@ from shardkv.raftlog.types import (
     LogId,
     Member,
     Membership,
-    Mode,
+    VotingMode,
 )
 from shardkv.raftlog.window import Window
 from shardkv.store.engine import EngineFenced
@@ -146,7 +146,7 @@ def test_a_decoder_takes_the_last_right_value_and_none_of_its_wrong_neighbours(d
 )
 def test_the_fast_encoder_and_the_reader_of_heads_agree_with_cbor_at_each_width(number):
     value = [number, *([bytes(number), [None] * number] if 0 <= number <= 256 else [])]
-    assert dumps_plain(value) == cbor2.dumps(value) and dumps_plain(number) == cbor2.dumps(number)
+    assert dumps_interrupt_safe(value) == cbor2.dumps(value) and dumps_interrupt_safe(number) == cbor2.dumps(number)
     if 0 <= number < 1 << 64:
         assert read_head(cbor2.dumps(number), 0) == (0, number, len(cbor2.dumps(number)))
 
@@ -184,9 +184,9 @@ def test_an_error_shows_that_a_value_goes_on():
 def test_only_a_new_peer_needs_its_disk_ids():
     with MemoryEngine(MemoryDisk(LOG_TABLES)).write() as txn:
         txn.put("meta", b"disks", b"damaged")
-        assert read_disk_ids(txn, Mode.VOTER) == DiskIds({}, formed=True)
+        assert read_disk_ids(txn, VotingMode.VOTER) == DiskIds({}, formed=True)
         with pytest.raises(CorruptLog, match="may not vote"):
-            read_disk_ids(txn, Mode.FORMING)
+            read_disk_ids(txn, VotingMode.FORMING)
 
 
 def log_view():

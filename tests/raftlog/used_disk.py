@@ -6,8 +6,8 @@ from shardkv.raftlog.recovery import recover
 from shardkv.raftlog.storage import (
     LOG_TABLES,
     append_entries,
-    fill_log,
-    fill_state,
+    init_empty_state,
+    init_log_of_new_voter,
     read_hard,
     state_tables,
     write_applied,
@@ -29,12 +29,12 @@ class Disk:
     def __init__(self, applied: int = 6, base: int = 0, members: Membership = MEMBERS) -> None:
         self.log, self.state = MemoryDisk(LOG_TABLES), MemoryDisk(state_tables(("rows",)))
         with self.writing() as txn:
-            fill_log(txn, members)
+            init_log_of_new_voter(txn, members)
             append_entries(txn, [entry(i) for i in range(2, 11)])
             write_hard(txn, HARD)
             write_journal(txn, [Line(0, 3, "start", 4, None), Line(1, 3, "vote", 5, 2)])
         with MemoryEngine(self.state).write() as txn:
-            fill_state(txn)
+            init_empty_state(txn)
             if applied:
                 write_applied(txn, entry(applied).id, members, b"hash")
         if base:

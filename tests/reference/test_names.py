@@ -10,12 +10,12 @@ import click
 import pytest
 
 from shardkv.ctrler.methods import METHODS as CONTROLLER_METHODS
-from shardkv.ctrler.methods import Control
+from shardkv.ctrler.methods import ControllerMethod
 from shardkv.raftlog.net.frames import PROTOCOL_VERSION_RANGE, HandshakeStatus
 from shardkv.raftlog.net.server_limits import ServerLimits
 from shardkv.raftlog.types import HIGHEST_LEVEL, EntryKind
 from shardkv.store.stamp import FORMAT_VERSION
-from shardkv.tools.cluster.files.setting_table import SETTINGS_BY_FILE_KIND, FileKind, variable_name
+from shardkv.tools.cluster.files.setting_table import SETTINGS_BY_FILE_KIND, FileKind, env_var_name
 from shardkv.tools.cluster.files.settings import read_manifest, read_settings
 from shardkv.wire.codes import Code
 from shardkv.wire.methods import METHODS
@@ -153,7 +153,7 @@ def test_the_table_has_the_variables_of_the_code_and_no_page_has_others() -> Non
     folders = ("store", "raftlog", "shardkv", "ctrler", "tools")
     files = [ROOT / "setup.py", *(file for folder in folders for file in (ROOT / folder).rglob("*.py"))]
     used = {name for file in files for name in VARIABLE.findall(file.read_text(encoding="utf-8"))} - NOT_OFFERED
-    of_options = {variable_name(row.key) for row in SETTINGS_BY_FILE_KIND[FileKind.OPTIONS]}
+    of_options = {env_var_name(row.key) for row in SETTINGS_BY_FILE_KIND[FileKind.OPTIONS]}
     assert defaults("Environment variables").keys() == used - (of_options - {"SHARDKV_CA"})
     assert set(VARIABLE.findall(section("settings.md", "A peer without a file"))) == of_options
     for name, text in TODAY.items():
@@ -192,7 +192,7 @@ def test_the_protocol_has_each_answer_code_command_and_method() -> None:
     assert numbered("Calls") == Code.__members__
     assert numbered("Commands") == Tag.__members__
     assert numbered("Calls of a shard group") | numbered("Calls about a peer") == Method.__members__
-    assert numbered("Calls of the controllers") == Control.__members__
+    assert numbered("Calls of the controllers") == ControllerMethod.__members__
 
 
 def test_the_protocol_has_the_role_of_each_method() -> None:

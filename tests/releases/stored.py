@@ -11,7 +11,7 @@ import trio
 from click.testing import CliRunner
 
 from shardkv.ctrler.service import describe_configuration
-from shardkv.machine.shards import State, scope_of
+from shardkv.machine.shards import State, shard_key_prefix
 from shardkv.machine.versioned import decode_row, rows_from
 from shardkv.store.records import prefix_stop
 from shardkv.tools.cli.main import cli
@@ -71,7 +71,7 @@ def on_disk(folder):
             view = views[gid]
             record = view.machine.record(view.state, shard)
             assert record.state is State.SERVING
-            scope = scope_of(shard, record)
+            scope = shard_key_prefix(shard, record)
             for key, payload in rows_from(view.state, scope, scope, prefix_stop(scope)):
                 version, value, _ = decode_row(scope, key, payload)
                 assert view.machine.get(view.state, key)[1:] == [value, version]

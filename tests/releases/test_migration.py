@@ -13,13 +13,13 @@ import pytest
 
 import shardkv
 from shardkv.machine.versioned import row_hash
-from shardkv.peer.first_format import MIGRATION_WORK_DIR_NAME, state_tables_of
+from shardkv.peer.first_format import MIGRATION_WORK_DIR_NAME, first_release_state_tables
 from shardkv.raftlog import storage
 from shardkv.raftlog.codec import dumps
 from shardkv.raftlog.machine import Operation, decode_operations, encode_operations
 from shardkv.raftlog.net.address import parse_address
 from shardkv.raftlog.net.frames import MAGIC, FrameError, decode_welcome
-from shardkv.raftlog.types import HIGHEST_LEVEL, Entry, EntryKind, LogId, Mode
+from shardkv.raftlog.types import HIGHEST_LEVEL, Entry, EntryKind, LogId, VotingMode
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools import migration
 from shardkv.tools.cluster.errors import ClusterError
@@ -28,7 +28,7 @@ from shardkv.tools.cluster.files.toml_file import TomlTable
 from shardkv.tools.cluster.procedures.rolling_upgrade import stored_level
 from shardkv.tools.cluster.processes import free_ports
 from shardkv.tools.inspect.copies.export import restore_peer
-from shardkv.tools.inspect.disk.peer_directory import structure_findings
+from shardkv.tools.inspect.disk.peer_directory import lmdb_page_findings
 from shardkv.tools.inspect.verdict.run_checks import judge
 from shardkv.tools.migration import new_peers, old_cluster
 from shardkv.tools.migration.old_rules import OldMachine, old_shard_of
@@ -226,14 +226,14 @@ def test_what_a_group_survives_is_migrated(top):
 def test_a_state_that_ends_inside_a_long_value_is_passed_over(top):
     state = top / "cluster/server-1-0/state"
     os.truncate(state / "data.mdb", 72_203)
-    assert "cut off" in structure_findings(state)[0]
+    assert "cut off" in lmdb_page_findings(state)[0]
     call("upgrade", "--dir", top / "cluster")
     assert on_disk(top / "cluster") == of_part(top)
 
 
 def recovering(directory):
     def change(txn):
-        storage.write_hard(txn, replace(storage.read_hard(txn), mode=Mode.RECOVERING, recover_to=LogId(99, 999)))
+        storage.write_hard(txn, replace(storage.read_hard(txn), mode=VotingMode.RECOVERING, recover_to=LogId(99, 999)))
 
     change_log(directory, change)
 
@@ -428,7 +428,7 @@ def test_an_old_directory_does_not_replace_an_upgraded_cluster(cases):
 
 
 def test_a_running_peer_is_refused(cases):
-    tables = state_tables_of(0, with_log=False)
+    tables = first_release_state_tables(0, with_log=False)
     with closing(LmdbEngine.open(cases / "kvsrv/server-0-0/state", tables, None)):
         assert "server-0-0 is running" in refused(cases / "kvsrv")
 

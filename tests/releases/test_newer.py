@@ -10,10 +10,10 @@ from click.testing import CliRunner
 import shardkv
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.kv_machine import KvMachine, kvsrv_tables
-from shardkv.peer.raft_replica import create_peer
+from shardkv.peer.raft_replica import create_peer_directory
 from shardkv.raftlog.storage import LOG_TABLES, state_tables
 from shardkv.store.lmdb_engine import LmdbEngine
-from shardkv.store.stamp import FORMAT_VERSION, Stamp, raise_stamp
+from shardkv.store.stamp import FORMAT_VERSION, Stamp, raise_format_version
 from shardkv.tools.cli.main import cli
 from shardkv.tools.cluster.files.settings import read_settings, settings_text, write_manifest
 from shardkv.tools.cluster.layout import Layout
@@ -31,7 +31,7 @@ READS = ["info", "log", "get key", "scan", "sessions", "history key", "replay --
 def make_newer(path, tables):
     engine = LmdbEngine.open(path, tables, None)
     with engine.write() as txn:
-        raise_stamp(txn, NEWER)
+        raise_format_version(txn, NEWER)
     engine.close()
 
 
@@ -52,7 +52,7 @@ def files(tmp_path, monkeypatch):
 @pytest.mark.parametrize("kind", ["log", "state"])
 @pytest.mark.parametrize("words", [*READS, "export new", "copy new", "repair new", "repair new --unsafe"])
 def test_inspect_refuses_a_peer_of_which_one_half_is_newer(files, kind, words):
-    create_peer(read_settings(files / f"{PEER}.toml"))
+    create_peer_directory(read_settings(files / f"{PEER}.toml"))
     make_newer(files / PEER / kind, LOG_TABLES if kind == "log" else state_tables(GroupMachine().tables))
     before = contents(files)
     verb, *rest = words.split()

@@ -86,7 +86,7 @@ WRITES = {
 
 @pytest.mark.parametrize("how", WRITES)
 def test_a_handler_passes_a_long_put_many_unless_they_share_a_key(tmp_path: Path, how: str, monkeypatch) -> None:
-    monkeypatch.setattr("shardkv.client.write_order.BULK_WAIT_DEADLINE_FRACTION", 0.001)
+    monkeypatch.setattr("shardkv.client.write_order.WAIT_FOR_BULK_DEADLINE_FRACTION", 0.001)
 
     def handler() -> None:
         WRITES[how](kv, "other", 30)

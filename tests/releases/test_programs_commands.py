@@ -92,7 +92,7 @@ def test_each_old_failpoint_and_planted_bug_has_a_successor() -> None:
 
     steps = ("purge", "start.mend", *(f"image.{step}" for step in ("clear", "stage", "intent", "flip", "reset")))
     for name in ("image.send", *(f"{step}.{when}" for step in steps for when in ("begin", "commit", "done"))):
-        assert names.failpoint_setting(name) in FAILPOINTS
+        assert names.translate_old_failpoint_setting(name) in FAILPOINTS
     assert set(commands.RENAMED_PLANTED_BUGS.values()) <= set(MUTANTS)
 
 

@@ -11,7 +11,7 @@ import trio
 import shardkv
 from shardkv.peer.replica import wall_ms
 from shardkv.raftlog.types import RESTORED_GROUP_BASE
-from shardkv.tools.backup.floor import floor_for
+from shardkv.tools.backup.floor import version_floor_for_restore
 from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.procedures import backups
 from shardkv.tools.inspect.copies.export import restore_peer
@@ -121,7 +121,11 @@ def test_a_backup_becomes_a_folder(top):
 @pytest.mark.parametrize("top", WITH_A_BACKUP, indirect=True)
 def test_a_backup_becomes_the_same_cluster_through_raft_and_directly(top, monkeypatch):
     now_ms = wall_ms()
-    monkeypatch.setattr(backups, "floor_for", lambda num, changes, _, above: floor_for(num, changes, now_ms, above))
+    monkeypatch.setattr(
+        backups,
+        "version_floor_for_restore",
+        lambda num, changes, _, above: version_floor_for_restore(num, changes, now_ms, above),
+    )
 
     def restore(name, *, is_direct):
         cluster = LocalCluster(upgraded(top, name, monkeypatch))
@@ -135,7 +139,7 @@ def test_a_backup_becomes_the_same_cluster_through_raft_and_directly(top, monkey
 
     with ExitStack() as stack:
         with monkeypatch.context() as patch:
-            patch.delattr(backups.Restore, "create_group")
+            patch.delattr(backups.BackupKeySource, "create_group")
             _, through_raft = restore("through-raft", is_direct=False)
         cluster, direct = restore("restored", is_direct=True)
         assert direct == through_raft

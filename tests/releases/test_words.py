@@ -5,8 +5,8 @@ import pytest
 from shardkv.client.session import failure_of
 from shardkv.ctrler import refusals
 from shardkv.failures import REQUEST_FAILED_PREFIX
-from shardkv.machine.reasons import Reason, impossible_txn_reply, with_reason_text
-from shardkv.raftlog.codec import too_many_items
+from shardkv.machine.reasons import ImpossibleTxnReason, impossible_txn_reply, with_reason_text
+from shardkv.raftlog.codec import too_many_items_message
 from shardkv.raftlog.node import StorageStalled
 from shardkv.raftlog.refusals import NO_MAJORITY_WITHOUT_PEER_TEXT
 from shardkv.raftlog.types import REPAIR_LINE_PREFIX, LogId
@@ -14,15 +14,15 @@ from shardkv.redis.actions import error_of
 from shardkv.tools.common.recovery_text import (
     NO_COPY_SOURCE_NAME,
     ShardOrigin,
-    backup_source,
+    backup_source_name,
     format_shard_source,
     may_include_shard,
-    peer_source,
     source_of,
+    surviving_peer_source_name,
 )
 from shardkv.tools.inspect.disk.token_names import token_name
 from shardkv.tools.inspect.text.fixed_phrases import STORED_STATE_PHRASE, format_token_author, is_token_or_operator
-from shardkv.wire.codes import is_unknown_method, unknown_method
+from shardkv.wire.codes import is_unknown_method, unknown_method_reply
 from shardkv.wire.limits import MAX_CBOR_ITEMS_PER_COMMAND
 from shardkv.wire.replies import decode_reply
 
@@ -33,17 +33,33 @@ MANY = "shards 0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18,
 
 
 def test_the_reply_to_an_unknown_method():
-    assert unknown_method(99) == [12, "unknown method 99"]
+    assert unknown_method_reply(99) == [12, "unknown method 99"]
     assert is_unknown_method("unknown method 99") and not is_unknown_method("no operation: 99")
 
 
 @pytest.mark.parametrize(
     ("written", "released", "told"),
     [
-        (impossible_txn_reply(Reason.SUM, b"n"), [18, "b'n' would not fit into 64 bits"], "would overflow"),
-        (impossible_txn_reply(Reason.LONG_INTEGER, b"n"), [18, "b'n' is not an integer of 64 bits"], "or out of range"),
-        (impossible_txn_reply(Reason.VALUE, b"n", 2000000), [10, "b'n' would have 2000000 bytes"], "; at most 1048576"),
-        ([12, too_many_items(MAX_CBOR_ITEMS_PER_COMMAND)], [12, "a value of more than 4096 items"], "200 always fit"),
+        (
+            impossible_txn_reply(ImpossibleTxnReason.SUM, b"n"),
+            [18, "b'n' would not fit into 64 bits"],
+            "would overflow",
+        ),
+        (
+            impossible_txn_reply(ImpossibleTxnReason.LONG_INTEGER, b"n"),
+            [18, "b'n' is not an integer of 64 bits"],
+            "or out of range",
+        ),
+        (
+            impossible_txn_reply(ImpossibleTxnReason.VALUE, b"n", 2000000),
+            [10, "b'n' would have 2000000 bytes"],
+            "; at most 1048576",
+        ),
+        (
+            [12, too_many_items_message(MAX_CBOR_ITEMS_PER_COMMAND)],
+            [12, "a value of more than 4096 items"],
+            "200 always fit",
+        ),
     ],
 )
 def test_the_reasons_that_clients_and_the_redis_port_tell_apart(written, released, told):
@@ -56,13 +72,13 @@ def test_the_reasons_that_clients_and_the_redis_port_tell_apart(written, release
     [
         (
             [21, 0],
-            peer_source(1, 2, LogId(3, 17)),
+            surviving_peer_source_name(1, 2, LogId(3, 17)),
             "shards 0, 21 from server-1-2 up to entry 3:17",
             ShardOrigin(1, LogId(3, 17)),
         ),
         (
             [21],
-            backup_source(BACKUP_MS),
+            backup_source_name(BACKUP_MS),
             "shard 21 from the backup of 2026-01-02 03:04:05 UTC",
             ShardOrigin(backup_ms=BACKUP_MS),
         ),

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from time import process_time
 from typing import Any
 
-from shardkv.errors import leaves
+from shardkv.errors import flatten_exception_group
 from shardkv.tools.testkit.sim_cluster.world import SimWorld
 from tests.scenarios import kvraft, kvsrv, raft, rsm
 from tests.scenarios.availability import LAB_5D
@@ -171,5 +171,5 @@ def play(title: str, seed: int) -> Result:
 
 
 def _text(error: BaseException) -> str:
-    first = leaves(error)[0]
+    first = flatten_exception_group(error)[0]
     return f"{type(first).__name__}: {first}"

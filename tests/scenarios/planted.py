@@ -51,7 +51,7 @@ OWN = (
                 "            DEAD.append(at)\n"
                 "            raise CorruptRecord('rows', b'k', 'planted')\n" + _APPLY,
             ),
-            Edit("shardkv.machine.kv_machine", "def _too_new_reason(", _DEAD + "def _too_new_reason("),
+            Edit("shardkv.machine.kv_machine", "def _command_too_new_reason(", _DEAD + "def _command_too_new_reason("),
         ),
     ),
     Mutant(

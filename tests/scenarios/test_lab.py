@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import trio
 
-from shardkv.errors import leaves
+from shardkv.errors import flatten_exception_group
 from shardkv.store.engine import CorruptRecord
 from shardkv.tools.testkit.sim_cluster.world import SimWorld
 from tests.scenarios.kvsrv import SrvLab
@@ -20,7 +20,7 @@ def failure(scenario: object) -> str:
     """What a scenario fails by, as the innermost error says it."""
     with pytest.raises(BaseExceptionGroup) as caught:
         play_in_world(scenario, seed=1)  # type: ignore[arg-type]
-    (found,) = leaves(caught.value)
+    (found,) = flatten_exception_group(caught.value)
     assert isinstance(found, ScenarioFailed)
     return str(found)
 

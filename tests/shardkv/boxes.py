@@ -3,7 +3,7 @@
 from typing import Any
 
 from shardkv.machine.kv_machine import VersionedMachine
-from shardkv.raftlog.codec import CodecError, array, loads
+from shardkv.raftlog.codec import CodecError, checked_array, loads
 from shardkv.raftlog.machine import AppliedAt, Operation, plain
 from shardkv.raftlog.sessions import MAX_SESSIONS_PER_SCOPE, apply_operation
 from shardkv.raftlog.types import HIGHEST_LEVEL, LogId
@@ -87,7 +87,7 @@ def move(source: Box, target: Box, shard: int, num: int, *, page: int = 1 << 20)
 def checked_read(machine: VersionedMachine, txn: ReadTxn, method: int, args: Any, now_ms: int = 0) -> list[Any]:
     """The reply of a server: the method's row checks the arguments, and the machine reads."""
     try:
-        args = METHODS[method].arguments(array(args))
+        args = METHODS[method].arguments(checked_array(args))
     except CodecError as problem:
         return bad_request(problem)
     return machine.read(txn, method, args, now_ms)

@@ -17,9 +17,9 @@ from shardkv.client.router import Routing, encode_routing
 from shardkv.config import ShardConfig
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.reasons import with_reason_text
-from shardkv.peer.calls import Gate
+from shardkv.peer.calls import PermissionFilter
 from shardkv.raftlog.machine import Operation
-from shardkv.raftlog.net.access import Access, Role
+from shardkv.raftlog.net.access import AcceptedTokens, Role
 from shardkv.raftlog.net.base import Request, RequestSink
 from shardkv.raftlog.net.server_limits import ServerLimits
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
@@ -72,7 +72,7 @@ class Cluster:
         async with trio.open_nursery() as nursery:
             token = find_token()  # the one that clients in tests take, too
             assert token is not None
-            self.access = access = Access({token.verifier: Role.WRITE})
+            self.access = access = AcceptedTokens({token.verifier: Role.WRITE})
             self._token, self._scope = trio.lowlevel.current_trio_token(), nursery.cancel_scope
             group = await nursery.start(self._server(1, self._from_network).serve, ("127.0.0.1", 0))
             names = (":".join(map(str, group)),)
@@ -117,7 +117,7 @@ class Cluster:
 
     def _from_network(self, requests: Sequence[Request]) -> None:
         self.last_token = requests[0].token
-        Gate(self._serve, METHODS)(requests)
+        PermissionFilter(self._serve, METHODS)(requests)
 
     def _serve(self, requests: Sequence[Request]) -> None:
         for request in requests:

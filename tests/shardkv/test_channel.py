@@ -7,13 +7,13 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from shardkv import channel
-from shardkv.channel import Channel, receive
+from shardkv.channel import SocketPair, receive
 
 
 @pytest.fixture
 def stream(monkeypatch):
     monkeypatch.setattr(channel, "HAS_SEQPACKET_SOCKETS", False)
-    made = Channel()
+    made = SocketPair()
     with made.ours, made.theirs:
         yield made
 

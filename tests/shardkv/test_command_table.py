@@ -8,11 +8,11 @@ import pytest
 from shardkv.machine import versioned
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.raftlog.machine import Operation
-from shardkv.tools.inspect.disk.entry_text import EntryFormatter, has_written
+from shardkv.tools.inspect.disk.entry_text import EntryFormatter, did_txn_write
 from shardkv.wire import protocol as p
 from shardkv.wire.codes import Code
-from shardkv.wire.protocol import COMMANDS, STEPS, Sender, Tag, decode_command, encode_command
-from shardkv.wire.replies import decode_reply, ok_fields, outcome_of
+from shardkv.wire.protocol import COMMANDS, STEPS, ProposerKind, Tag, decode_command, encode_command
+from shardkv.wire.replies import decode_reply, ok_field_count, outcome_of
 from shardkv.wire.shard_copy import EMPTY_SUMMARY
 from tests.reference.pages import section
 from tests.shardkv.boxes import Box, install_empty
@@ -65,7 +65,7 @@ def serving() -> Box:
 
 def test_the_types_and_the_tags_are_those_of_the_table():
     assert set(get_args(p.Command)) == set(COMMANDS) and set(get_args(p.Step)) == set(STEPS)
-    of_clients = {kind.cls for kind in COMMANDS.values() if kind.sender is Sender.CLIENTS}
+    of_clients = {kind.cls for kind in COMMANDS.values() if kind.sender is ProposerKind.CLIENTS}
     assert set(get_args(p.KeyCommand)) == set(versioned.APPLY_BY_COMMAND_TYPE) == of_clients
     assert {kind.code for kind in COMMANDS.values()} == set(Tag) - {Tag.IN_EPOCH, Tag.FOR_GROUP}
 
@@ -75,7 +75,7 @@ def test_a_command_is_applied_and_put_into_words(kind):
     command, words = WORDS[kind.cls]
     data = encode_command(command)
     assert decode_command(data) == command and type(decode_command(data)) is kind.cls
-    reply = decode_reply(serving().do(command), ok_fields(command))
+    reply = decode_reply(serving().do(command), ok_field_count(command))
     assert (reply.code, reply.tick) == (Code.OK, None)
     assert EntryFormatter().format_encoded(data) == words
 
@@ -90,7 +90,7 @@ def test_a_command_is_known_by_its_first_bytes(kind):
         ] == [kind.cls]
         assert p.moves_shards(data) == (kind.cls not in (p.Put, p.Delete, p.Transact))
         assert p.grows(data) == (kind.cls in (p.Put, p.Transact, p.InstallChunk, p.LiveChunk))
-        if kind.sender is Sender.CONTROLLERS:
+        if kind.sender is ProposerKind.CONTROLLERS:
             assert p.moves_shards(p.wrap_with_epoch(7, data)) and p.grows(p.wrap_with_epoch(7, data)) == p.grows(data)
 
 
@@ -102,7 +102,7 @@ def test_a_step_is_applied_and_put_into_words(kind):
     assert type(decode_command(data).steps[0]) is kind.cls and decode_command(data) == command
     reply = decode_reply(box.do(command), 1)
     assert outcome_of(command, reply).held and type(reply.fields[0][1]) is kind.result
-    assert has_written(command, reply.fields[0]) == (box.hash != before)
+    assert did_txn_write(command, reply.fields[0]) == (box.hash != before)
     assert p.grows(data) == (kind.cls not in (p.DeleteStep, p.ExpireStep, p.ExpireIfStep))
     assert EntryFormatter().format_encoded(data) == f"transact: {words}"
 

@@ -32,7 +32,7 @@ from shardkv.wire.protocol import (
     decode_command,
     encode_command,
 )
-from shardkv.wire.replies import Hint, Reply, decode_reply, hint_of, ok_fields
+from shardkv.wire.replies import Hint, Reply, decode_reply, ok_field_count, wrong_group_hint_of
 from shardkv.wire.shard_copy import EMPTY_SUMMARY, decode_entries, encode_entries
 
 GOLDEN: list[tuple[Command, str]] = [
@@ -179,13 +179,13 @@ def test_every_error_has_its_number_of_fields() -> None:
 
 
 def test_hints_are_checked() -> None:
-    assert hint_of(Reply(Code.WRONG_GROUP, (4, 2, ["a:1"]))) == Hint(4, 2, ("a:1",))
-    assert hint_of(Reply(Code.WRONG_GROUP, (0, None, None))) == Hint(0, None, None)
+    assert wrong_group_hint_of(Reply(Code.WRONG_GROUP, (4, 2, ["a:1"]))) == Hint(4, 2, ("a:1",))
+    assert wrong_group_hint_of(Reply(Code.WRONG_GROUP, (0, None, None))) == Hint(0, None, None)
     for fields in [(-1, None, None), (1, "2", None), (1, 2, "ab")]:
         with pytest.raises(CodecError):
-            hint_of(Reply(Code.WRONG_GROUP, fields))
+            wrong_group_hint_of(Reply(Code.WRONG_GROUP, fields))
 
 
 def test_ok_fields_of_commands() -> None:
-    assert [ok_fields(command) for command, _ in GOLDEN] == [1, 1, 1, 1, 1, 1, 1, 0, 1, 1, 1, 0, 0]
+    assert [ok_field_count(command) for command, _ in GOLDEN] == [1, 1, 1, 1, 1, 1, 1, 0, 1, 1, 1, 0, 0]
     assert loads(encode_command(GOLDEN[0][0]))[0] == 1

@@ -13,10 +13,10 @@ from shardkv import txn
 from shardkv.client.api import make_client, make_group_client
 from shardkv.config import ShardConfig
 from shardkv.ctrler.api import ControllerClient
-from shardkv.ctrler.methods import Control
+from shardkv.ctrler.methods import ControllerMethod
 from shardkv.errors import Maybe, Refused, VersionMismatch
 from shardkv.raftlog.codec import CodecError
-from shardkv.redis.calls import KeyCalls
+from shardkv.redis.calls import MultiCallCommandHandlers
 from shardkv.redis.jobs import read_watched_versions
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Check, ExpireStep, GetStep, Method, SetStep, Transact
@@ -156,7 +156,7 @@ CALLS = {
 
 async def _dbsize(kv: Any) -> int:
     kv._router.owner = lambda shard: 1  # a single group has no number
-    return await KeyCalls().dbsize(kv)
+    return await MultiCallCommandHandlers().dbsize(kv)
 
 
 @pytest.mark.parametrize("name", CALLS)
@@ -188,22 +188,22 @@ def test_a_key_of_another_format_among_many_refuses_the_read(one: Any) -> None:
 
 def test_a_configuration_of_another_format_refuses_the_call() -> None:
     for bad in ([], *spoiled([0, CONFIG, None, [[1, ["a:1"]]]])):
-        assert type(run(make_client, lambda kv: kv.get("k"), {Control.QUERY: bad})) is Refused, bad
+        assert type(run(make_client, lambda kv: kv.get("k"), {ControllerMethod.QUERY: bad})) is Refused, bad
 
 
 ABOUT = {"current": 1, "next": 1, "cleaned": 1, "left": {}, "steps": [], "waiting": []}
 CONTROLS = {
-    Control.JOIN: (lambda control: control.join({1: ["a:1"]}), [0, 2]),
-    Control.CANCEL: (lambda control: control.cancel(b"id"), [0, 2]),
-    Control.REQUEST: (lambda control: control.request_state(b"id"), [0, "done", 2, ""]),
-    Control.STATUS: (lambda control: control.status(), [0, ABOUT]),
-    Control.HISTORY: (lambda control: control.history(1, 1), [0, [[1, CONFIG, b"id", 5, 6]]]),
-    Control.TOKENS: (lambda control: control.tokens(), [0, [["name", bytes(32), 1, 5]]]),
+    ControllerMethod.JOIN: (lambda control: control.join({1: ["a:1"]}), [0, 2]),
+    ControllerMethod.CANCEL: (lambda control: control.cancel(b"id"), [0, 2]),
+    ControllerMethod.REQUEST: (lambda control: control.request_state(b"id"), [0, "done", 2, ""]),
+    ControllerMethod.STATUS: (lambda control: control.status(), [0, ABOUT]),
+    ControllerMethod.HISTORY: (lambda control: control.history(1, 1), [0, [[1, CONFIG, b"id", 5, 6]]]),
+    ControllerMethod.TOKENS: (lambda control: control.tokens(), [0, [["name", bytes(32), 1, 5]]]),
 }
 
 
 @pytest.mark.parametrize("method", CONTROLS)
-def test_a_controllers_reply_of_another_format_is_a_codec_error(method: Control) -> None:
+def test_a_controllers_reply_of_another_format_is_a_codec_error(method: ControllerMethod) -> None:
     call, good = CONTROLS[method]
     assert not isinstance(run(ControllerClient, call, {method: good}), Exception)
     for bad in spoiled(good):

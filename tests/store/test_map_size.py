@@ -7,7 +7,7 @@ from contextlib import closing
 
 import pytest
 
-from shardkv.peer.disk import open_shrunk
+from shardkv.peer.disk import open_shrinking_if_needed
 from shardkv.store import map_size as sizes
 from shardkv.store.engine import CannotOpen, StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
@@ -39,7 +39,7 @@ def test_the_setting_beats_the_variable_and_neither_goes_below_the_file(tmp_path
     LmdbEngine.create(tmp_path / "state", TABLES, STAMP, lambda txn: None)
     monkeypatch.setenv(MAP_SIZE_ENV_VAR, f" {GIB} ")
     for setting, size in ((None, GIB), (40 * GIB, 40 * GIB)):
-        with closing(open_shrunk(tmp_path / "state", TABLES, STAMP, map_bytes=setting)) as engine:
+        with closing(open_shrinking_if_needed(tmp_path / "state", TABLES, STAMP, map_bytes=setting)) as engine:
             assert engine.info().map_size_bytes == size
     assert map_size(5 * GIB) == map_size(5 * GIB, 2 * GIB) == 5 * GIB + MAP_HEADROOM_BYTES
 

@@ -12,7 +12,7 @@ import pytest
 from shardkv.store.engine import FormatMismatch
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
-from shardkv.store.stamp import BASE_FORMAT_VERSION, FORMAT_VERSION, STAMP_KEY, Stamp, raise_stamp, read_stamp
+from shardkv.store.stamp import BASE_FORMAT_VERSION, FORMAT_VERSION, STAMP_KEY, Stamp, raise_format_version, read_stamp
 from tests.store.boxes import STAMP, TABLES, nothing
 
 OTHERS = {
@@ -79,7 +79,7 @@ def test_an_older_format_is_read_and_raised_in_the_transaction_that_makes_it_tru
     with engine.read() as txn:
         assert read_stamp(txn, "somewhere") == old
     with engine.write() as txn:
-        raise_stamp(txn, BASE_FORMAT_VERSION)
-        raise_stamp(txn, BASE_FORMAT_VERSION)
+        raise_format_version(txn, BASE_FORMAT_VERSION)
+        raise_format_version(txn, BASE_FORMAT_VERSION)
     with engine.read() as txn:
         assert read_stamp(txn, "somewhere") == STAMP

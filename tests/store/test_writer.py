@@ -169,10 +169,8 @@ async def test_a_commit_that_hangs_on_the_loops_thread_is_fatal_though_the_loop_
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("shardkv.store.writer.STALL_POLL_S", 0.02)
-    for limit in (
-        "FAST_COMMIT_S",
-        "SLOW_COMMIT_S",
-    ):  # a pause of this process must not send the next commit to the thread
+    # A pause of this process must not send the next commit to the thread.
+    for limit in ("FAST_COMMIT_S", "SLOW_COMMIT_S"):
         monkeypatch.setattr(f"shardkv.store.writer.{limit}", 60.0)
     told = threading.Event()
     fatal: list[tuple[BaseException, int]] = []

@@ -4,7 +4,7 @@ from contextlib import closing
 from pathlib import Path
 
 from shardkv.machine.group_machine import GroupMachine
-from shardkv.peer.cut_entries import cut_files, read_cut_entries
+from shardkv.peer.cut_entries import list_cut_entry_files, read_cut_entries
 from shardkv.peer.disk import open_disk
 from shardkv.raftlog import storage
 from shardkv.raftlog.machine import encode_operations, plain
@@ -31,12 +31,12 @@ def make_damaged(directory: Path) -> Path:
     """Make a voter of two with an empty state. Its damaged entry might have removed the other voter."""
 
     def fill(txn: WriteTxn) -> None:
-        storage.fill_log(txn, PAIR)
+        storage.init_log_of_new_voter(txn, PAIR)
         storage.append_entries(txn, PUTS)
         storage.write_hard(txn, HardState(1, 0, 1, highest=PUTS[-1].id, log_end=PUTS[-1].id))
 
     tables = storage.state_tables(GroupMachine().tables)
-    LmdbEngine.create(directory / "state", tables, Stamp("state", CLUSTER, 1, 0, 7), storage.fill_state)
+    LmdbEngine.create(directory / "state", tables, Stamp("state", CLUSTER, 1, 0, 7), storage.init_empty_state)
     LmdbEngine.create(directory / "log", storage.LOG_TABLES, STAMP, fill)
     damage_entry(directory, DAMAGED)
     return directory
@@ -59,4 +59,4 @@ def entries_after_damage(directory: Path) -> list[Entry]:
 
 
 def saved_cut_entries(directory: Path) -> dict[str, list[Entry]]:
-    return {file.name: list(read_cut_entries(file).entries) for file in cut_files(directory)}
+    return {file.name: list(read_cut_entries(file).entries) for file in list_cut_entry_files(directory)}

@@ -9,7 +9,7 @@ import trio.testing
 
 from shardkv.client.router import QUERY_METHOD, Routing, encode_routing
 from shardkv.config import ShardConfig
-from shardkv.ctrler.methods import Control
+from shardkv.ctrler.methods import ControllerMethod
 from shardkv.peer.members import GroupMembers
 from shardkv.peer.status import PeerStatus
 from shardkv.raftlog.net.base import CallFailed, Denied, WrongServer
@@ -93,9 +93,12 @@ class FakePeers:
             return [0, *GroupMembers(said["peer"], said["commit"], members, addresses, frozenset()).encode()]
         return {
             QUERY_METHOD: [0, *encode_routing(self.routing)],
-            Control.OVERVIEW: [0, self.due, "", [], []],
-            Control.REPAIRS: [0, list(self.repairs), list(self.retired)],
-            Control.STATUS: [0, {"current": 1, "next": 1, "cleaned": 1, "left": {}, "steps": [], "waiting": []}],
+            ControllerMethod.OVERVIEW: [0, self.due, "", [], []],
+            ControllerMethod.REPAIRS: [0, list(self.repairs), list(self.retired)],
+            ControllerMethod.STATUS: [
+                0,
+                {"current": 1, "next": 1, "cleaned": 1, "left": {}, "steps": [], "waiting": []},
+            ],
             Method.SCAN: [0, [], False],
         }[method]
 

@@ -7,7 +7,7 @@ import trio
 from shardkv.client.api import Client, make_group_client
 from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.storage import read_entries
-from shardkv.raftlog.types import EntryKind, Mode
+from shardkv.raftlog.types import EntryKind, VotingMode
 from shardkv.store.memory_engine import MemoryDisk
 from shardkv.tools.testkit.sim_cluster.group import SimGroup, server_name
 from shardkv.tools.testkit.sim_cluster.world import SimWorld
@@ -39,7 +39,7 @@ async def wait_until_recovered(group: SimGroup, peer: int, within_s: float = 10.
                 continue
             state, leading = alive.node.core.state, group.peers[leaders[0]].node
             done = alive.node.rsm.applied == leading.rsm.applied and leading.core.state.commit == state.commit
-            if state.mode is Mode.VOTER and not state.needs_snapshot and done:
+            if state.mode is VotingMode.VOTER and not state.needs_snapshot and done:
                 assert alive.node.rsm.state_hash() == leading.rsm.state_hash()
                 return
 

@@ -14,7 +14,7 @@ from shardkv.client.api import Client
 from shardkv.ctrler.api import ControllerClient
 from shardkv.ctrler.controller import Controller
 from shardkv.ctrler.groups import ShardGroup
-from shardkv.ctrler.methods import Control
+from shardkv.ctrler.methods import ControllerMethod
 from shardkv.ctrler.move_calls import MoveCalls
 from shardkv.errors import KvError, Refused
 from shardkv.machine.group_machine import GroupMachine
@@ -44,7 +44,7 @@ class Operator:
         other = self.cluster.controller_client()
         await self.begin(partial(other.join, {gid: self.cluster._servers(gid)}, request=request))
 
-    def lose_replies(self, method: Control) -> None:
+    def lose_replies(self, method: ControllerMethod) -> None:
         """For a second, each time the client calls this method."""
         call = self.client._call
 

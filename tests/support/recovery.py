@@ -8,12 +8,12 @@ import trio
 
 from shardkv.config import shard_of
 from shardkv.machine.group_machine import GroupMachine
-from shardkv.peer.standing import Standing
-from shardkv.raftlog.storage import SlotReadTxn, read_slot
+from shardkv.peer.standing import ControllerCheckIn
+from shardkv.raftlog.storage import SlotReadTxn, read_live_slot
 from shardkv.store.memory_engine import MemoryEngine
 from shardkv.tools.backup.floor import FLOOR_EPOCH_MS
 from shardkv.tools.inspect.disk.peer_directory import PeerView
-from shardkv.tools.recovery.copies import survivor_source
+from shardkv.tools.recovery.copies import source_from_surviving_peer
 from shardkv.tools.recovery.recovery import Recovery
 from shardkv.tools.simulate.phases.controller_rebuild import group_addresses, with_new_controllers
 from shardkv.tools.testkit.sim_cluster.cluster import start_cluster
@@ -45,7 +45,7 @@ async def lose_controllers_while(cluster, holds, shard, gid):
 
 def standing_of(cluster, gid, past, directory=None):
     caller = cluster.controller_client()._group
-    return Standing(caller, gid, {f"server-{gid}-0": f"server-{gid}-0"}, lambda: past, directory)
+    return ControllerCheckIn(caller, gid, {f"server-{gid}-0": f"server-{gid}-0"}, lambda: past, directory)
 
 
 IN = {shard: next(key for key in KEYS if shard_of(key, SHARDS) == shard) for shard in range(SHARDS)}
@@ -66,8 +66,12 @@ def source_from_disk(cluster, stack, gid, peer=0):
     """The source that a copy of the peer's disk is now."""
     world, machine, name = cluster._world, GroupMachine(SHARDS), cluster.group(gid).names[peer]
     log, meta = (stack.enter_context(MemoryEngine(world._disks[name, kind].copy()).read()) for kind in ("log", "state"))
-    state = SlotReadTxn(meta, {"meta": "meta", **{table: f"{table}@{read_slot(meta)}" for table in machine.tables}})
-    return survivor_source(stack, gid, peer, PeerView(log, meta, state, machine), lambda: world._wall_ms(name))
+    state = SlotReadTxn(
+        meta, {"meta": "meta", **{table: f"{table}@{read_live_slot(meta)}" for table in machine.tables}}
+    )
+    return source_from_surviving_peer(
+        stack, gid, peer, PeerView(log, meta, state, machine), lambda: world._wall_ms(name)
+    )
 
 
 async def recover(cluster, lost, sources, new=(), **options):

@@ -11,11 +11,11 @@ from shardkv.peer.disk import open_disk
 from shardkv.peer.replica import wall_ms
 from shardkv.raftlog.storage import SlotEngine, read_base
 from shardkv.raftlog.types import RESTORED_GROUP_BASE, LogId
-from shardkv.tools.backup.spool import Spool
+from shardkv.tools.backup.spool import BackupSortedByShard
 from shardkv.tools.cluster.files.settings import read_manifest
 from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.local import LocalCluster
-from shardkv.tools.cluster.procedures.backups import Restore
+from shardkv.tools.cluster.procedures.backups import BackupKeySource
 from shardkv.tools.inspect.disk.peer_directory import open_peer
 from shardkv.tools.inspect.disk.stored_state import open_overlay_replayer
 from tests.support.backups import ROWS, backup_bytes, reader
@@ -26,8 +26,8 @@ def prepare(
 ) -> LocalCluster:
     """What `shardkv restore` does before it starts the peers. It may be repeated."""
     cluster = LocalCluster(folder)
-    with closing(Spool(reader(data or backup_bytes()), 3, wall_ms)) as keys, cluster.locked():
-        source = Restore(keys, read_manifest(folder), **options)
+    with closing(BackupSortedByShard(reader(data or backup_bytes()), 3, wall_ms)) as keys, cluster.locked():
+        source = BackupKeySource(keys, read_manifest(folder), **options)
         cluster.prepare(Layout(ctrl_peers=1, groups=groups, replicas=replicas, shards=3, source=source))
     return cluster
 

@@ -33,7 +33,7 @@ from shardkv.ctrler.api import ControllerClient
 from shardkv.peer.status import PeerStatus
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.tools.cluster import processes
-from shardkv.tools.cluster.files.token_files import share_token
+from shardkv.tools.cluster.files.token_files import set_token_env_for_new_clusters
 from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.procedures.members import add_peer, remove_peer
@@ -170,7 +170,7 @@ class _History:
 
 
 async def _main(folder: Path) -> None:
-    share_token()
+    set_token_env_for_new_clusters()
     processes.PEER_PORT_RANGE = PORTS
     cluster = _ShortLogCluster(folder)
     try:

@@ -15,17 +15,24 @@ from dataclasses import dataclass
 
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.pages import Rows, store_rows
-from shardkv.machine.shards import ShardRecord, State, recorded_shards, scope_of
+from shardkv.machine.shards import ShardRecord, State, recorded_shards, shard_key_prefix
 from shardkv.machine.versioned import HASH_MODULUS, ROWS_TABLE, SHARD_KEY_PREFIX_BYTES, row_hashes
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.machine import AppliedAt
-from shardkv.raftlog.storage import SlotEngine, SlotWriteTxn, fill_log, write_hard, write_reset, write_slot_switch
+from shardkv.raftlog.storage import (
+    SlotEngine,
+    SlotWriteTxn,
+    init_log_of_new_voter,
+    write_hard,
+    write_log_reset_to_snapshot,
+    write_slot_switch,
+)
 from shardkv.raftlog.types import RESTORED_GROUP_BASE, HardState, Membership
 from shardkv.store.engine import Engine, ReadTxn, StoreError, WriteTxn
 from shardkv.store.records import prefix_stop
 from shardkv.tools.backup.file import Progress, no_progress
-from shardkv.tools.backup.floor import min_config_number
-from shardkv.tools.backup.source import OldShards
+from shardkv.tools.backup.floor import min_config_number_for_changes
+from shardkv.tools.backup.source import ReadOnlyShardRows
 from shardkv.wire.codes import Code
 from shardkv.wire.limits import MAX_PAGE_BYTES
 from shardkv.wire.protocol import Install, InstallChunk
@@ -47,14 +54,14 @@ class _AppendingTxn(SlotWriteTxn):
 
 
 @dataclass(frozen=True)
-class FirstState:
+class RestoredGroupState:
     """The initial state of a restored group, which can be written to a database and verified.
 
     The group serves the shards `owned` (in ascending order) out of the cluster's `shards`, with the rows in `keys`. New
     versions begin above `floor`.
     """
 
-    keys: OldShards
+    keys: ReadOnlyShardRows
     shards: int
     owned: Sequence[int]
     floor: int
@@ -74,7 +81,7 @@ class FirstState:
         store them, but without a chunk's checks and hashes: the backup's reader has done those, and `verify` finds any
         change since.
         """
-        machine, num = GroupMachine(self.shards), min_config_number(self.floor)
+        machine, num = GroupMachine(self.shards), min_config_number_for_changes(self.floor)
         slot = SlotEngine(engine, machine.tables, 0)
 
         def apply(txn: WriteTxn, command: InstallChunk | Install, time_ms: int = 0) -> None:
@@ -107,7 +114,7 @@ class FirstState:
             try:
                 while (page := self.keys.page(shard, after, MAX_PAGE_BYTES)).entries:
                     positions, payloads = split_entries(page.entries)
-                    yield scope_of(shard, record), Rows([position[1:] for position in positions], payloads)
+                    yield shard_key_prefix(shard, record), Rows([position[1:] for position in positions], payloads)
                     self.progress("writing", len(page.entries))
                     after = page.last
             except CodecError as error:
@@ -131,7 +138,7 @@ class FirstState:
                 raise StoreError("the state has other shards than its group is to get")
             for shard in self.owned:
                 record, wanted = machine.record(txn, shard), self.keys.summary(shard)
-                found = self._hash(txn, scope_of(shard, record))
+                found = self._hash(txn, shard_key_prefix(shard, record))
                 if record.state is not State.SERVING or not found == record.digest == wanted.hash:
                     raise StoreError(f"shard {shard} was read back with other keys than the backup has")
             for table in sorted({*machine.tables} - {ROWS_TABLE}):
@@ -155,7 +162,7 @@ class FirstState:
 
 
 def fill_restored_log(txn: WriteTxn, membership: Membership) -> None:
-    """Initialize the empty log/ of a restored peer to match its `FirstState`, so that the peer may vote at once."""
-    fill_log(txn, membership)
+    """Initialize the empty log/ of a restored peer to match its `RestoredGroupState`, so that the peer may vote at once."""
+    init_log_of_new_voter(txn, membership)
     write_hard(txn, HardState(term=RESTORED_GROUP_BASE.term, commit=RESTORED_GROUP_BASE.index))
-    write_reset(txn, RESTORED_GROUP_BASE, membership)
+    write_log_reset_to_snapshot(txn, RESTORED_GROUP_BASE, membership)

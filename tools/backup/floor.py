@@ -9,7 +9,7 @@ and the copy may have been restored before, and neither can be asked. Two facts 
 * No shard makes a million changes a second. So the floor adds the time in microseconds, which puts a later restore
   above all versions that an earlier restore has given out since.
 
-The new cluster's configurations begin at `min_config_number(floor)`, so the first point holds there, too.
+The new cluster's configurations begin at `min_config_number_for_changes(floor)`, so the first point holds there, too.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ range that JSON readers keep exact."""
 _VERSIONS_PER_CONFIG = counter_base_of_config(3) - counter_base_of_config(2)
 
 
-def floor_for(num: int, changes: int, wall_ms: int, above: int = 0) -> int:
+def version_floor_for_restore(num: int, changes: int, wall_ms: int, above: int = 0) -> int:
     """Return the version floor for restoring, at the time `wall_ms`, a copy that was made at configuration `num`.
 
     `changes` is the highest count of changes of any shard in the copy. `above` is a version that is known to have been
@@ -38,23 +38,25 @@ def floor_for(num: int, changes: int, wall_ms: int, above: int = 0) -> int:
     if wall_ms < FLOOR_EPOCH_MS:
         raise Refused("this machine's clock shows a year before 2025: set it, because new versions depend on it")
     # Rounded, so that copies of one cluster nearly always have the same base, and the clock orders their restores.
-    base = (max(num, min_config_number(max(changes, above))) // SKIPPED_CONFIG_NUMBERS + 2) * SKIPPED_CONFIG_NUMBERS
+    base = (
+        max(num, min_config_number_for_changes(max(changes, above))) // SKIPPED_CONFIG_NUMBERS + 2
+    ) * SKIPPED_CONFIG_NUMBERS
     floor = counter_base_of_config(base) + (wall_ms - FLOOR_EPOCH_MS) * 1000
-    if min_config_number(floor) > MAX_CONFIG_NUM - SKIPPED_CONFIG_NUMBERS:
+    if min_config_number_for_changes(floor) > MAX_CONFIG_NUM - SKIPPED_CONFIG_NUMBERS:
         raise Refused(f"versions above {floor} leave no room for changes of the configuration")
     return floor
 
 
-def floor_after(num: int, wall_ms: int) -> int:
+def version_floor_for_recovery(num: int, wall_ms: int) -> int:
     """Return the version floor for shards that are recovered by configuration `num` at the time `wall_ms`.
 
-    Controllers that were rebuilt twice may reach the same `num` through `floor_for`. So the floor includes a part from
-    the clock that orders the two, within the first half of that configuration's range of versions.
+    Controllers that were rebuilt twice may reach the same `num` through `version_floor_for_restore`. So the floor
+    includes a part from the clock that orders the two, within the first half of that configuration's range of versions.
     """
     return counter_base_of_config(num) + 1000 * (wall_ms - FLOOR_EPOCH_MS) % _VERSIONS_PER_CONFIG // 2
 
 
-def min_config_number(count: int) -> int:
+def min_config_number_for_changes(count: int) -> int:
     """Return the lowest configuration number under which a shard whose count of changes is `count` has room for 2^40
     more changes."""
     return count // _VERSIONS_PER_CONFIG + 1

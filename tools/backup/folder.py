@@ -14,21 +14,21 @@ from shardkv.embedded import EMBEDDED_STORE_STAMP, STATE_DIR_NAME, is_store
 from shardkv.errors import Refused
 from shardkv.machine.kv_machine import KvMachine, kvsrv_tables
 from shardkv.machine.pages import Rows, store_rows
-from shardkv.machine.shards import scope_of
-from shardkv.machine.versioned import ShardContents
-from shardkv.peer.kvsrv import time_at_start
+from shardkv.machine.shards import shard_key_prefix
+from shardkv.machine.versioned import PendingShardCounts
+from shardkv.peer.kvsrv import group_time_if_started_at
 from shardkv.peer.replica import wall_ms
 from shardkv.peer.shard_views import rows_page
 from shardkv.raftlog import features
 from shardkv.raftlog.codec import CodecError
-from shardkv.raftlog.storage import mark_level
-from shardkv.store.directory import locked_directory, make_directory, names_in_use, sync_directory
+from shardkv.raftlog.storage import raise_format_version_to_level
+from shardkv.store.directory import list_non_ignored_names, locked_directory, make_directory, sync_directory
 from shardkv.store.engine import CannotOpen, ReadTxn, WriteTxn
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.read_guard import ReadGuard
 from shardkv.store.stamp import check_stamp, read_stamp
 from shardkv.tools.backup.file import CheckingWriter, Header, Progress, ShardHead, Totals, no_progress
-from shardkv.tools.backup.source import OldShards, checked_rows
+from shardkv.tools.backup.source import ReadOnlyShardRows, checked_rows
 from shardkv.tools.backup.target import BackupTarget, new_backup
 from shardkv.wire.limits import MAX_PAGE_BYTES
 
@@ -47,7 +47,7 @@ def back_up_folder(folder: Path, file: BackupTarget, progress: Progress = no_pro
     """Back up the embedded store in `folder` to the new `file`, and return the backup's totals. A program may have the
     store open meanwhile.
 
-    Raises `Refused`, `StoreError`, and what `NewBackup` raises.
+    Raises `Refused`, `StoreError`, and what `AtomicBackupFile` raises.
     """
     if not is_store(folder):
         raise Refused(f"{folder} is not a folder that shardkv.open has made")
@@ -84,11 +84,11 @@ def _write_backup(view: ReadTxn, stream: IO[bytes], now_ms: int, progress: Progr
     machine = KvMachine()
     record = machine.record(view, 0)
     writer = CheckingWriter(stream, Header(b"", 1, 0, now_ms))
-    time_ms = time_at_start(machine, view, now_ms)
+    time_ms = group_time_if_started_at(machine, view, now_ms)
     writer.begin(ShardHead(0, record.rows, record.size, record.digest, record.changes, time_ms, now_ms))
     after, more = b"", True
     while more:
-        entries, after, more = rows_page(view, scope_of(0, record), after, MAX_PAGE_BYTES)
+        entries, after, more = rows_page(view, shard_key_prefix(0, record), after, MAX_PAGE_BYTES)
         writer.page(entries)
         progress("reading", len(entries))
     return writer.end()
@@ -101,11 +101,11 @@ def must_be_empty(folder: Path) -> None:
         return
     if not folder.is_dir():
         raise Refused(f"{folder} is a file: give the name of a new folder")
-    if others := [name for name in names_in_use(folder) if name != RESTORING_DIR_NAME and name[0] != "."]:
+    if others := [name for name in list_non_ignored_names(folder) if name != RESTORING_DIR_NAME and name[0] != "."]:
         raise Refused(f"{folder} has {others[0]!r:.60} already: nothing is overwritten, give a new folder")
 
 
-def restore_folder(keys: OldShards, folder: Path, floor: int, progress: Progress = no_progress) -> None:
+def restore_folder(keys: ReadOnlyShardRows, folder: Path, floor: int, progress: Progress = no_progress) -> None:
     """Create an embedded store in `folder` with the rows of shard 0 of `keys`. Its new versions begin above `floor`.
 
     A crash leaves no partial store, and the call can then be repeated. Raises `Refused`, `StoreError` and `OSError`.
@@ -118,7 +118,12 @@ def restore_folder(keys: OldShards, folder: Path, floor: int, progress: Progress
         make_directory(unfinished)
         shutil.rmtree(path, ignore_errors=True)
         try:
-            LmdbEngine.create(path, tables, EMBEDDED_STORE_STAMP, partial(mark_level, level=features.VERSION_FLOORS))
+            LmdbEngine.create(
+                path,
+                tables,
+                EMBEDDED_STORE_STAMP,
+                partial(raise_format_version_to_level, level=features.VERSION_FLOORS),
+            )
             with closing(LmdbEngine.open(path, tables, EMBEDDED_STORE_STAMP)) as engine:
                 _fill_store(engine, keys, floor, progress)
             path.rename(folder / STATE_DIR_NAME)
@@ -128,10 +133,10 @@ def restore_folder(keys: OldShards, folder: Path, floor: int, progress: Progress
         unfinished.rmdir()
 
 
-def _fill_store(engine: LmdbEngine, keys: OldShards, floor: int, progress: Progress) -> None:
+def _fill_store(engine: LmdbEngine, keys: ReadOnlyShardRows, floor: int, progress: Progress) -> None:
     machine, summary = KvMachine(), keys.summary(0)
     record = machine.default_record()._replace(changes=floor, removed=floor, floor=floor, time_ms=summary.time_ms)
-    contents, pages = ShardContents(0, record), checked_rows(keys, 0, 1)
+    contents, pages = PendingShardCounts(0, record), checked_rows(keys, 0, 1)
     more = True
     with suppress(CodecError):  # then rows are missing
         while more:
@@ -144,7 +149,7 @@ def _fill_store(engine: LmdbEngine, keys: OldShards, floor: int, progress: Progr
         raise CannotOpen("the keys have changed in their temporary file: run the command again")
 
 
-def _store_next_batch(txn: WriteTxn, contents: ShardContents, pages: Iterator[Rows]) -> bool:
+def _store_next_batch(txn: WriteTxn, contents: PendingShardCounts, pages: Iterator[Rows]) -> bool:
     """Store rows from `pages` in `txn`, up to about `MAX_TRANSACTION_BYTES`, and add them to `contents`. Return False
     if `pages` is exhausted."""
     size = 0

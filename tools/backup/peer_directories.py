@@ -21,9 +21,16 @@ from threading import Event
 
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.peer.settings import PeerSettings
-from shardkv.raftlog.storage import LOG_TABLES, fill_state, read_applied, state_tables
+from shardkv.raftlog.storage import LOG_TABLES, init_empty_state, read_applied, state_tables
 from shardkv.raftlog.types import RESTORED_GROUP_BASE
-from shardkv.store.directory import DATA_FILE, InUse, inheriting_owner, make_directory, sync_descriptor, sync_directory
+from shardkv.store.directory import (
+    DATA_FILE,
+    InUse,
+    chown_new_paths_like_parent,
+    make_directory,
+    sync_descriptor,
+    sync_directory,
+)
 from shardkv.store.engine import StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.map_size import map_size
@@ -31,7 +38,7 @@ from shardkv.store.semaphores import remove_unused
 from shardkv.store.space import DISK_ALARM_THRESHOLD_BYTES, disk_free
 from shardkv.store.stamp import read_stamp, write_stamp
 from shardkv.tools.backup.file import drop_from_cache
-from shardkv.tools.backup.first_state import FirstState, fill_restored_log
+from shardkv.tools.backup.first_state import RestoredGroupState, fill_restored_log
 from shardkv.tools.common.failure import warn
 
 RESTORING_DIR_NAME = "state.restoring"
@@ -42,7 +49,7 @@ DISK_SPACE_POLL_S = 0.1
 _STATE_TABLES = state_tables(GroupMachine().tables)
 
 
-def create_restored_group(peers: Sequence[PeerSettings], state: FirstState, deadline_s: float) -> None:
+def create_restored_group(peers: Sequence[PeerSettings], state: RestoredGroupState, deadline_s: float) -> None:
     """Durably create the state/ and log/ of each of `peers` from `state`, skipping those that exist already.
 
     Raises `StoreError` and `OSError`, after which it can be called again. Each wait for disk space may take up to
@@ -75,7 +82,7 @@ def _remove_unfinished(peer: PeerSettings) -> None:
     shutil.rmtree(path, ignore_errors=True)  # what stays makes the next step fail
 
 
-def _is_restored(peer: PeerSettings, state: FirstState) -> bool:
+def _is_restored(peer: PeerSettings, state: RestoredGroupState) -> bool:
     """Verify the state/ that an earlier attempt left for `peer`, and return True. Return False if it belongs to a peer
     that was created empty. Raises `StoreError` if it is damaged."""
     map_size(0, peer.map_bytes)  # raises for a wrong setting, which is no reason to give up the state
@@ -92,13 +99,15 @@ def _is_restored(peer: PeerSettings, state: FirstState) -> bool:
     return True
 
 
-def _create_states(peers: Sequence[PeerSettings], source: Path | None, state: FirstState, deadline_s: float) -> None:
+def _create_states(
+    peers: Sequence[PeerSettings], source: Path | None, state: RestoredGroupState, deadline_s: float
+) -> None:
     copies = peers
     if source is None:
         first, *copies = peers
         source, stamp = first.directory / RESTORING_DIR_NAME, first.stamp("state")
         map_bytes = map_size(state.estimated_bytes(), first.map_bytes)
-        LmdbEngine.create(source, _STATE_TABLES, stamp, fill_state, map_size_bytes=map_bytes)
+        LmdbEngine.create(source, _STATE_TABLES, stamp, init_empty_state, map_size_bytes=map_bytes)
         with closing(LmdbEngine.open(source, _STATE_TABLES, stamp, map_size_bytes=map_bytes)) as engine:
             state.write(engine, first.membership, partial(_wait_for_space, source, deadline_s, Event()))
     _copy_and_verify(source, [peer.directory / RESTORING_DIR_NAME for peer in copies], state, deadline_s)
@@ -127,7 +136,7 @@ def _wait_for_space(path: Path, deadline_s: float, cancelled: Event) -> None:
             raise StoreError(f"{path.parent} is short of disk space, with {free >> 20} MiB left: make room")
 
 
-def _copy_and_verify(source: Path, targets: Sequence[Path], state: FirstState, deadline_s: float) -> None:
+def _copy_and_verify(source: Path, targets: Sequence[Path], state: RestoredGroupState, deadline_s: float) -> None:
     """Verify the state in `source` against the backup's hashes, while a thread copies its file to `targets` and
     compares the copies with the original."""
     with (source / DATA_FILE).open("rb") as file:
@@ -147,7 +156,7 @@ def _copy_and_verify(source: Path, targets: Sequence[Path], state: FirstState, d
 
 def _copy(source: Path, targets: Sequence[Path], deadline_s: float, cancelled: Event) -> None:
     with ExitStack() as stack, source.open("rb") as original:
-        with inheriting_owner(*targets):
+        with chown_new_paths_like_parent(*targets):
             copies = [stack.enter_context(target.open("x+b")) for target in targets]
         while not cancelled.is_set() and (block := original.read(COPY_BLOCK_BYTES)):
             for copy in copies:

@@ -26,7 +26,7 @@ from shardkv.ctrler.config_store import (
     config_key,
     pack_change,
     pack_config,
-    pack_past,
+    pack_past_config,
 )
 from shardkv.ctrler.controller import Controller
 from shardkv.ctrler.directory import server_names
@@ -35,9 +35,9 @@ from shardkv.ctrler.groups import ShardGroup
 from shardkv.ctrler.move_types import ChangeOver, Move, MoveStep, UnexpectedReply
 from shardkv.ctrler.moves import Mover
 from shardkv.ctrler.repairs import Repairs
-from shardkv.errors import Maybe, NoKey, Refused, Unavailable, VersionMismatch, leaves
+from shardkv.errors import Maybe, NoKey, Refused, Unavailable, VersionMismatch, flatten_exception_group
 from shardkv.raftlog.types import HIGHEST_LEVEL
-from shardkv.tools.backup.floor import min_config_number
+from shardkv.tools.backup.floor import min_config_number_for_changes
 from shardkv.wire.codes import Code
 from shardkv.wire.limits import MAX_PAGE_BYTES
 from shardkv.wire.protocol import RaiseFloor, encode_command
@@ -64,7 +64,7 @@ class Installer:
     """An installer of the shards of a first configuration into their groups. Each step of an install may take up to
     `deadline_s`.
 
-    It acts as the `StoredChange` of its own `Mover`. No controller knows about this change, so none can end or cancel
+    It acts as the `RunningChangeRecord` of its own `Mover`. No controller knows about this change, so none can end or cancel
     it.
     """
 
@@ -105,7 +105,7 @@ class Installer:
                 for _ in range(MAX_CONCURRENT_SHARD_COPIES):
                     nursery.start_soon(work)
         except* (Refused, Unavailable) as errors:
-            error = leaves(errors)[0]
+            error = flatten_exception_group(errors)[0]
         if error is not None:
             raise error
 
@@ -120,7 +120,7 @@ class Installer:
 
     async def check(self, group: ShardGroup) -> None:
         """Raise `Unavailable` if any step has reported a problem, or has taken longer than the deadline. This
-        implements `StoredChange.check`."""
+        implements `RunningChangeRecord.check`."""
         for step in self._steps.values():
             if step.trouble:
                 raise Unavailable(step.trouble)
@@ -188,7 +188,7 @@ async def raise_version_floor(group: ShardGroup, floor: int) -> None:
         raise Refused(f"group {group.gid} does not take its floor of versions: {reason_of(reply)}")
 
 
-async def end_import(
+async def finish_import_from_exports(
     controller: Controller, groups: Sequence[ShardGroup], exported: int, floor: int, wall_ms: Callable[[], int]
 ) -> None:
     """Finish an import from exports: skip to a configuration number that fits `floor`, and raise the floor of each of
@@ -199,7 +199,7 @@ async def end_import(
     state = await controller.read_state()
     if exported and not state.current.num and state.running is None:
         raise Refused("the controllers are not the imported ones: run `shardkv ctrl rebuild`, then `shardkv up` again")
-    num = min_config_number(floor)
+    num = min_config_number_for_changes(floor)
     await _skip_to_config_number(
         controller, num, lambda current: replace(current, num=num), "imported from exports", wall_ms
     )
@@ -227,7 +227,7 @@ async def _skip_to_config_number(
             elif change.config.num == num and not change.cancelled:
                 past = PastConfig(change.config, b"", change.time_ms, wall_ms())
                 with suppress(VersionMismatch):
-                    await store.put(config_key(num), pack_past(past), 0)
+                    await store.put(config_key(num), pack_past_config(past), 0)
                 past = await controller.records.past(num)
                 await store.put(CURRENT_CONFIG_KEY, pack_config(past.config), state.current_version)
             else:

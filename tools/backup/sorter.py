@@ -144,7 +144,7 @@ class Sorter:
         return EMPTY_SUMMARY._replace(rows=kept.rows, size=kept.size, hash=digest, last=kept.last)
 
     def page(self, shard: int, after: bytes, max_bytes: int) -> Page:
-        """Return the next page of `shard` after the position `after`, as `OldShards.page` describes.
+        """Return the next page of `shard` after the position `after`, as `ReadOnlyShardRows.page` describes.
 
         If possible, the page ends where a stored page ends, so that the next stored page can be sent unchanged.
         """

@@ -1,11 +1,11 @@
-"""Shards from an old copy, for a `Mover` (`shardkv.ctrler.moves`): `ShardSource` acts as the source group of a move,
+"""Shards from an old copy, for a `Mover` (`shardkv.ctrler.moves`): `FrozenGroupStandIn` acts as the source group of a move,
 which has already frozen them.
 
     source = ShardSource(StoredShards(view.machine, view.state, time_ms), floor=first_count(num))
     await Mover(change, stored, report, now, level=level).move(Move(shard, source, target))
 
-The keys come from a peer's state (`StoredShards`), from a backup (`shardkv.tools.backup.spool`), or there are none
-(`NoKeys`). They keep their values, versions and expiry. Sessions are left behind.
+The keys come from a peer's state (`PeerStateShardRows`), from a backup (`shardkv.tools.backup.spool`), or there are none
+(`EmptyShards`). They keep their values, versions and expiry. Sessions are left behind.
 
 **The rule**: the floor must be above every version that the shard has ever given out, even after the copy was made
 (`shardkv.wire.shard_copy.with_floor`). The target must be at level 4. A move that was interrupted can be repeated with
@@ -23,8 +23,8 @@ from shardkv.client.group_caller import ATTEMPT_TIMEOUT_S
 from shardkv.machine import versioned
 from shardkv.machine.group_machine import summary_of
 from shardkv.machine.kv_machine import VersionedMachine
-from shardkv.machine.pages import ROW_POSITION_PREFIX, Page, Rows, checked_page, read_page, shard_reply
-from shardkv.machine.shards import scope_of
+from shardkv.machine.pages import ROW_POSITION_PREFIX, Page, Rows, checked_page, read_page, read_shard_page_reply
+from shardkv.machine.shards import shard_key_prefix
 from shardkv.store.engine import ReadTxn
 from shardkv.wire.codes import Code
 from shardkv.wire.limits import MAX_PAGE_BYTES
@@ -32,7 +32,7 @@ from shardkv.wire.protocol import Freeze, Method, decode_command
 from shardkv.wire.shard_copy import EMPTY_SUMMARY, Summary, pack_summary, with_floor
 
 
-class OldShards(Protocol):
+class ReadOnlyShardRows(Protocol):
     """A read-only source of the rows of some shards, such as a backup or a peer's old state. The rows never change."""
 
     def summary(self, shard: int) -> Summary:
@@ -46,7 +46,7 @@ class OldShards(Protocol):
         ...
 
 
-def checked_rows(keys: OldShards, shard: int, shards: int) -> Iterator[Rows]:
+def checked_rows(keys: ReadOnlyShardRows, shard: int, shards: int) -> Iterator[Rows]:
     """Yield all rows of `shard` (out of `shards` shards) from `keys`, one validated page at a time. Raises
     `CodecError`."""
     after = b""
@@ -55,8 +55,8 @@ def checked_rows(keys: OldShards, shard: int, shards: int) -> Iterator[Rows]:
         yield rows
 
 
-class NoKeys:
-    """An `OldShards` in which every shard is empty."""
+class EmptyShards:
+    """An `ReadOnlyShardRows` in which every shard is empty."""
 
     def summary(self, shard: int) -> Summary:
         """Return the summary of an empty shard."""
@@ -67,8 +67,8 @@ class NoKeys:
         return Page(b"", b"")
 
 
-class StoredShards:
-    """An `OldShards` that reads from a `view` of a peer's state.
+class PeerStateShardRows:
+    """An `ReadOnlyShardRows` that reads from a `view` of a peer's state.
 
     Ask only for shards that the peer serves or has frozen, and keep the view open. `time_ms` returns the current time
     by the clock of the peer's group.
@@ -80,21 +80,22 @@ class StoredShards:
         self._time_ms = time_ms
 
     def summary(self, shard: int) -> Summary:
-        """Return the `Summary` of `shard` in the view, as `OldShards.summary` describes."""
+        """Return the `Summary` of `shard` in the view, as `ReadOnlyShardRows.summary` describes."""
         record = self._machine.record(self._view, shard)
-        key = versioned.last_key(self._view, scope_of(shard, record))
+        key = versioned.last_key(self._view, shard_key_prefix(shard, record))
         time_ms = record.time_ms and max(record.time_ms, self._time_ms() + record.ahead_ms)
         return summary_of(self._view, shard, record)._replace(
             last=b"" if key is None else ROW_POSITION_PREFIX + key, time_ms=time_ms
         )
 
     def page(self, shard: int, after: bytes, max_bytes: int) -> Page:
-        """Return the next page of the rows of `shard` in the view, without sessions, as `OldShards.page` describes."""
-        scope = scope_of(shard, self._machine.record(self._view, shard))
+        """Return the next page of the rows of `shard` in the view, without sessions, as `ReadOnlyShardRows.page`
+        describes."""
+        scope = shard_key_prefix(shard, self._machine.record(self._view, shard))
         return read_page(self._view, scope, after, max_bytes, with_sessions=False)
 
 
-class ShardSource:
+class FrozenGroupStandIn:
     """A stand-in for a `ShardGroup` that serves `shards` to a `Mover` as if it had frozen them. `sent` is called with
     the size of each page that is read.
 
@@ -105,7 +106,9 @@ class ShardSource:
     gid = 0
     addresses: tuple[str, ...] = ()
 
-    def __init__(self, shards: OldShards, floor: int | None, sent: Callable[[int], None] = lambda size: None) -> None:
+    def __init__(
+        self, shards: ReadOnlyShardRows, floor: int | None, sent: Callable[[int], None] = lambda size: None
+    ) -> None:
         self.wrong_servers: dict[str, str] = {}
         self._shards = shards
         self._floor = floor
@@ -127,7 +130,7 @@ class ShardSource:
         shard, _, after, max_bytes = args
         page = self._shards.page(shard, after, max_bytes)
         self._sent(len(page.entries))
-        return shard_reply(self.summary(shard), page, after)
+        return read_shard_page_reply(self.summary(shard), page, after)
 
     async def command(
         self, command: bytes, *, deadline_s: float | None, attempt_s: float = ATTEMPT_TIMEOUT_S

@@ -1,4 +1,4 @@
-"""The keys of a backup, sorted into any number of shards: `OldShards` for a `ShardSource`.
+"""The keys of a backup, sorted into any number of shards: `ReadOnlyShardRows` for a `FrozenGroupStandIn`.
 
     with open_backup(file) as reader, closing(Spool(reader, shards, wall_ms, only={3, 7})) as keys:
         source = ShardSource(keys, floor)
@@ -18,7 +18,7 @@ from shardkv.tools.backup.sorter import Sorter
 from shardkv.wire.shard_copy import Summary
 
 
-class Spool(Sorter):
+class BackupSortedByShard(Sorter):
     """The keys of a backup, sorted into `shards` shards in a temporary file. The constructor reads and validates the
     whole backup, and raises what `BackupReader` raises.
 
@@ -59,7 +59,7 @@ class Spool(Sorter):
         return HashedPage(b"", rows, hashes)
 
     def summary(self, shard: int) -> Summary:
-        """Return the `Summary` of `shard`, as `OldShards.summary` describes, with the backup's highest count of
+        """Return the `Summary` of `shard`, as `ReadOnlyShardRows.summary` describes, with the backup's highest count of
         changes."""
         time_ms = self._times_ms.get(shard, 0)
         time_ms = time_ms and max(time_ms, self._wall_ms())

@@ -34,7 +34,7 @@ import trio
 import shardkv
 from shardkv.client.api import find_token
 from shardkv.ctrler.api import ControllerClient
-from shardkv.errors import KvError, leaves
+from shardkv.errors import KvError, flatten_exception_group
 from shardkv.raftlog.net.base import NetworkError, RpcClient
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.tools.bench.report import (
@@ -46,18 +46,18 @@ from shardkv.tools.bench.report import (
     summarize_rounds,
 )
 from shardkv.tools.cluster.errors import ClusterError
-from shardkv.tools.cluster.files.settings import share_token
+from shardkv.tools.cluster.files.settings import set_token_env_for_new_clusters
 from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.processes import ProcessError
 from shardkv.tools.cluster.remote.peer_calls import controller_client, network, peer_statuses
-from shardkv.tools.common.cuts import between
+from shardkv.tools.common.cuts import links_between
 from shardkv.tools.common.page import Bars, Chart, Grid
-from shardkv.tools.demos.demo import DemoFailed, DemoResult, DemoRun, join_and_leave, spread_puts
+from shardkv.tools.demos.demo import DemoFailed, DemoResult, DemoRun, join_and_leave, put_and_check_demo_keys
 from shardkv.tools.proxy import UNRELIABLE, behind_proxy
 
 STORES_AND_PEER_COUNTS = (("kvsrv", 1), ("kvraft", 1), ("kvraft", 3), ("kvraft", 5), ("kvraft", 7))
-FAULT_CHOICES = ("nobody", "follower", "leader", "rolling")
+KILLED_PEER_CHOICES = ("nobody", "follower", "leader", "rolling")
 NETWORKS = ("reliable", "unreliable")
 OUTAGE_THRESHOLD_S = {"reliable": 0.05, "unreliable": 0.5}
 """For each kind of network, the longest gap between two answered queries that does not count as downtime. A lost frame
@@ -113,7 +113,7 @@ class Plan:
 
 def cases(
     stores: Sequence[tuple[str, int]] = STORES_AND_PEER_COUNTS,
-    down: Sequence[str] = FAULT_CHOICES,
+    down: Sequence[str] = KILLED_PEER_CHOICES,
     networks: Sequence[str] = NETWORKS,
 ) -> tuple[Case, ...]:
     """Return a `Case` for each combination of `stores`, `down` and `networks`."""
@@ -136,7 +136,7 @@ network, and the most informative ones on the unreliable one."""
 def filter_plan(plan: Plan, networks: Sequence[str], down: Sequence[str], rounds: int | None = None) -> Plan:
     """Return `plan` with only the cases on `networks` and with the faults `down`; an empty list selects all. If
     `rounds` is given, it replaces the plan's numbers of rounds."""
-    wanted = [c for c in plan.cases if c.network in (networks or NETWORKS) and c.down in (down or FAULT_CHOICES)]
+    wanted = [c for c in plan.cases if c.network in (networks or NETWORKS) and c.down in (down or KILLED_PEER_CHOICES)]
     plan = replace(plan, cases=tuple(wanted))
     return plan if rounds is None else replace(plan, rounds=rounds, unreliable_rounds=rounds)
 
@@ -245,7 +245,7 @@ async def _cluster_with_clients(
 ) -> AsyncIterator[tuple[DemoRun, ControllerClient]]:
     """Start the cluster for `case`, and yield a `DemoRun` with its clients, and a second client of the controllers. All
     processes are killed at the end."""
-    share_token()
+    set_token_env_for_new_clusters()
     cluster = LocalCluster(folder)
     try:
         if case.network == "reliable":
@@ -256,7 +256,7 @@ async def _cluster_with_clients(
         async with behind_proxy(cluster, layout) as proxy:
             await cluster.up(layout)
             routes = await proxy.join("client")
-            proxy.set_all(between(cluster.addresses(0), proxy.hosts), UNRELIABLE)
+            proxy.set_all(links_between(cluster.addresses(0), proxy.hosts), UNRELIABLE)
             async with _connect_clients(cluster, routes, case) as found:
                 yield found
             await cluster.kill_all()
@@ -286,7 +286,7 @@ async def _run_scenario(at: DemoRun, faults: ControllerFaults) -> dict[str, floa
     before = sum((await at.request_counts()).values()) - at.kv.requests_sent - at.ctl.requests_sent
     began = time.monotonic()
     async with trio.open_nursery() as nursery:
-        await spread_puts(at)
+        await put_and_check_demo_keys(at)
         await faults.inject(nursery)
         await join_and_leave(at)
         seconds = time.monotonic() - began
@@ -358,7 +358,7 @@ async def run_controllers(folder: Path, plan: Plan, tell: ProgressCallback) -> R
             try:
                 figures = await run_case(place, case, watch_s)
             except* CASE_ERRORS as group:
-                errors[case] = f"round {number + 1}: {leaves(group)[0]}"
+                errors[case] = f"round {number + 1}: {flatten_exception_group(group)[0]}"
                 tell(f"{case.name()}: {errors[case]}")
             else:
                 found[case].append(figures)
@@ -396,7 +396,7 @@ def _store_label(result: dict[str, Any]) -> str:
     return "kvsrv" if result["store"] == "kvsrv" else f"kvraft of {result['peers']}"
 
 
-def controllers_grids(report: Report) -> Sequence[Grid]:
+def controllers_tables(report: Report) -> Sequence[Grid]:
     """Return the report's results as tables, one for each kind of network."""
     grids = []
     for net in dict.fromkeys(result["network"] for result in report.results):

@@ -107,7 +107,7 @@ def to_base64(data: bytes) -> str:
     return b64encode(data).decode()
 
 
-def go_workload(workload: Workload, rng: Random) -> str:
+def workload_json_for_go_generator(workload: Workload, rng: Random) -> str:
     """Return `workload` as the JSON that `etcd_load.go` reads from its standard input."""
     picked = draw_key_numbers(workload.choice, workload.keys, rng)
     found = {
@@ -226,7 +226,7 @@ class Member:
     def syncs(self) -> int:
         """Return how many fsyncs this member has done so far, according to its metrics."""
         _, answer = self._call("GET", "/metrics", "")
-        return syncs_of(answer)
+        return fsync_count_in_metrics(answer)
 
     def _call(self, method: str, path: str, body: str) -> tuple[int, str]:
         connection = HTTPConnection("127.0.0.1", self.port, timeout=HTTP_CALL_TIMEOUT_S)
@@ -240,7 +240,7 @@ class Member:
             connection.close()
 
 
-def syncs_of(metrics: str) -> int:
+def fsync_count_in_metrics(metrics: str) -> int:
     """Return the number of fsyncs that `metrics`, the text of etcd's /metrics page, reports."""
     total = 0.0
     for line in metrics.splitlines():
@@ -307,7 +307,7 @@ class EtcdSystem:
         """See `System.measure`."""
         leader = await self.leader()
         file = self._folder / "workload"
-        text = (lua_script if self._load is None else go_workload)(workload, Random(seed))
+        text = (lua_script if self._load is None else workload_json_for_go_generator)(workload, Random(seed))
         file.write_text(text, encoding="utf-8")
         await self._run_load(leader, file, workload.clients, warm_up_s)
         before, syncs = self._resource_usage(), await trio.to_thread.run_sync(self._syncs)
@@ -396,13 +396,13 @@ async def etcd_system(folder: Path) -> AsyncIterator[EtcdSystem]:
     need_programs()
     folder.mkdir(parents=True)
     load = await trio.to_thread.run_sync(build_load_generator, folder)
-    with etcd_members(folder, load) as system:
+    with running_etcd_members(folder, load) as system:
         await system.leader()
         yield system
 
 
 @contextmanager
-def etcd_members(
+def running_etcd_members(
     folder: Path, load: Path | None = None, prepare: Callable[[dict[str, str]], None] | None = None
 ) -> Iterator[EtcdSystem]:
     """Start three members in `folder`, and kill them at the end of the block. Raises `BenchError` if etcd is not

@@ -29,7 +29,7 @@ from shardkv.client.api import Client, find_token, make_client
 from shardkv.client.group_caller import GroupCaller
 from shardkv.client.router import QUERY_METHOD, decode_routing
 from shardkv.config import shard_of
-from shardkv.errors import KvError, leaves
+from shardkv.errors import KvError, flatten_exception_group
 from shardkv.raftlog.net.base import NetworkError
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.tools.bench.report import Histogram
@@ -153,7 +153,7 @@ async def _run(task_status: trio.TaskStatus[trio.Process]) -> None:
     )
 
 
-async def client_load(
+async def run_load_via_python_client(
     controllers: Sequence[str],
     workload: Workload,
     rng: Random,
@@ -265,7 +265,9 @@ def run_job(job: Job) -> GeneratorResult | None:
     gc.freeze()
     times: LoadTimings | None = None
     if job.workload.driver == "client" and job.fill is None:
-        times = trio.run(client_load, job.controllers, job.workload, rng, job.warm_up_s, job.measure_s, on_measuring)
+        times = trio.run(
+            run_load_via_python_client, job.controllers, job.workload, rng, job.warm_up_s, job.measure_s, on_measuring
+        )
     else:
         load = WireLoad(job.workload, routes, rng)
         try:
@@ -288,7 +290,7 @@ def main() -> int:
     try:
         measured = run_job(Job.read(json.loads(sys.stdin.readline())))
     except (LoadError, KvError, NetworkError, BaseExceptionGroup) as error:
-        if not isinstance(first := leaves(error)[0], LoadError | KvError | NetworkError):
+        if not isinstance(first := flatten_exception_group(error)[0], LoadError | KvError | NetworkError):
             raise
         print_event("error", text=str(first))
         return 1

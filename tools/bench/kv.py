@@ -97,7 +97,7 @@ async def run_kv(
             PointSamples(point, other) for point in plan.points if other is not None and _is_comparable(point, other)
         ]
         entries.sort(key=lambda entry: plan.points.index(entry.point))
-        turns = SystemSwitcher(systems)
+        turns = IdleSystemPauser(systems)
         for system in systems:
             await turns.switch_to(system)
             tell(f"{system.name}: writing the keys")
@@ -164,7 +164,7 @@ def _with_ratios(entries: list[PointSamples], other: System | None) -> list[dict
     return results
 
 
-class SystemSwitcher:
+class IdleSystemPauser:
     """A switch that lets one of `systems` run at a time, and pauses the processes of the others. If there is only one
     system, it is never paused."""
 

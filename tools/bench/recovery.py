@@ -69,7 +69,7 @@ POLL_S = 0.005
 LARGE_VALUE_BYTES, LARGE_VALUE_KEYS = 4 << 10, 6 << 10
 """The size and number of the large values. Together they are 24 MiB, more than the leader's log keeps, so a follower
 that missed them needs a snapshot."""
-BRIEF_ABSENCE_KEYS = 5_000
+KEYS_PUT_DURING_BRIEF_OUTAGE = 5_000
 
 
 @asynccontextmanager
@@ -88,7 +88,7 @@ async def under_load(system: OurSystem, workload: Workload) -> AsyncIterator[Non
         nursery.cancel_scope.cancel()
 
 
-async def restart_group(system: OurSystem, keys: int) -> dict[str, float | None]:
+async def measure_group_restart(system: OurSystem, keys: int) -> dict[str, float | None]:
     """Kill all peers of group 1 under load, restart them, and return the figures: the times until they listen and
     answer a get, and their memory. The cluster must already hold `keys` keys."""
     cluster = system.cluster
@@ -138,7 +138,7 @@ async def measure_restarts(
             written = count
             found = []
             for number in range(rounds):
-                found.append(await restart_group(system, count))
+                found.append(await measure_group_restart(system, count))
                 tell(
                     f"restart {number + 1} of {rounds}, {replicas} peers, {count:,} keys: {found[-1]['first_get_s']:.2f} s"
                 )
@@ -183,7 +183,7 @@ async def measure_catch_ups(folder: Path, keys: int, rounds: int, tell: Progress
         for how, missed, times in (
             ("it has nothing", ((small, keys), (large, LARGE_VALUE_KEYS)), 1),
             ("it is far behind", ((large, LARGE_VALUE_KEYS),), rounds),
-            ("it was away for a moment", ((small, min(keys, BRIEF_ABSENCE_KEYS)),), rounds),
+            ("it was away for a moment", ((small, min(keys, KEYS_PUT_DURING_BRIEF_OUTAGE)),), rounds),
         ):
             found, by = [], ""
             size = sum(workload.value_bytes * count for workload, count in missed)
@@ -460,13 +460,13 @@ async def measure_move_pauses(
             await _put_all(system, [b"move-%08d" % number for number in range(written, count)], MOVE_PAUSE_VALUE_BYTES)
             written, found = count, []
             for _ in range(rounds):
-                found.append({"pause_s": await _pause_during_move(system)})
+                found.append({"pause_s": await _longest_stall_during_move(system)})
                 tell(f"a shard of {size / 1e6:.0f} MB moves: its client waits {found[-1]['pause_s']:.2f} s")
             results.append({"kind": "pause", "bytes": size, "figures": summarize_rounds(found)})
     return results
 
 
-async def _pause_during_move(system: OurSystem) -> float:
+async def _longest_stall_during_move(system: OurSystem) -> float:
     """Move shard 0 to the other group, and return the longest pause, in seconds, of a client that keeps putting into
     it."""
     async with network(b"", find_token()) as rpc:

@@ -23,7 +23,7 @@ from typing import Any
 import trio
 
 from shardkv.tools.bench.kv import run_kv
-from shardkv.tools.bench.recovery import restart_group
+from shardkv.tools.bench.recovery import measure_group_restart
 from shardkv.tools.bench.report import (
     ProgressCallback,
     Report,
@@ -179,7 +179,7 @@ async def _measure_at_size(system: OurSystem, by: str, count: int, plan: Plan) -
             found = (await system.measure(load, plan.warm_up_s, plan.measure_s, count)).figures()
             figures[f"{operation}_per_s"] = found["ops_per_s"]
             figures[f"{operation}_cpu_us"] = (found["leader_cpu_us"] or 0.0) + (found["follower_cpu_us"] or 0.0)
-        figures["restart_s"] = (await restart_group(system, count))["first_get_s"]
+        figures["restart_s"] = (await measure_group_restart(system, count))["first_get_s"]
     return {"kind": "growth", "by": by, "count": count, "figures": summarize_rounds([figures])}
 
 

@@ -21,7 +21,7 @@ from shardkv.raftlog.net.base import RpcClient
 from shardkv.tools.bench.generator import BenchError, CombinedResult, run_jobs
 from shardkv.tools.bench.report import Histogram, Usage, cpu_between, usages
 from shardkv.tools.bench.workload import GET_SHARE_BY_OPERATION, Job, Workload
-from shardkv.tools.cluster.files.settings import share_token
+from shardkv.tools.cluster.files.settings import set_token_env_for_new_clusters
 from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.remote.peer_calls import network, peer_statuses
@@ -127,7 +127,7 @@ FILL_MIN_KEYS_PER_S = 200
 """The slowest acceptable rate of filling in keys, per second. The fill's time limit is derived from it."""
 STATUS_TIMEOUT_S = 5.0
 """How long a peer under load may take to answer a status request."""
-LEADERS_AFTER_RESUME_S = 15.0
+LEADER_WAIT_AFTER_RESUME_S = 15.0
 FSYNCS_PER_COMMIT = 2
 """The number of fsyncs in one synced LMDB commit: one for its data pages, and one for its meta page."""
 
@@ -235,11 +235,11 @@ class OurSystem:
         for name in self._paused:
             self.cluster.resume(name)
         self._paused = []
-        with trio.move_on_after(LEADERS_AFTER_RESUME_S):
+        with trio.move_on_after(LEADER_WAIT_AFTER_RESUME_S):
             gids = [gid for gid, group in self.cluster.manifest.groups.items() if group.active]
             await self.cluster.wait_leaders(self._rpc, gids)
             return
-        raise BenchError(f"{self.name}: not every group has a leader {LEADERS_AFTER_RESUME_S:.0f} s after a pause")
+        raise BenchError(f"{self.name}: not every group has a leader {LEADER_WAIT_AFTER_RESUME_S:.0f} s after a pause")
 
 
 def _sample(combined: CombinedResult, before: UsageSnapshot, after: UsageSnapshot) -> Sample:
@@ -267,7 +267,7 @@ def _sample(combined: CombinedResult, before: UsageSnapshot, after: UsageSnapsho
 async def our_system(folder: Path, layout: Layout, name: str, generators: int = 1) -> AsyncIterator[OurSystem]:
     """Start a fresh shardkv cluster of real processes in `folder`, and kill them all at the end of the block.
     `generators` is the number of load generator processes to use."""
-    share_token()
+    set_token_env_for_new_clusters()
     cluster = LocalCluster(folder)
     try:
         await cluster.up(layout)

@@ -132,7 +132,7 @@ class _Connection:
             self._selector.modify(self.socket, wanted, self)
 
 
-class _Session:
+class _SimulatedClient:
     """The state of one simulated client: its outstanding request, when that began, and its write session for each
     shard."""
 
@@ -162,13 +162,13 @@ class WireLoad:
         self._servers = {gid: list(servers) for gid, servers in routes.servers.items()}
         self._connections: dict[tuple[int, int], _Connection] = {}
         self._needs_flush: set[_Connection] = set()
-        self._retries: list[tuple[float, _Session]] = []
+        self._retries: list[tuple[float, _SimulatedClient]] = []
         self._times = LoadTimings()
         self._measuring = False
         self._keys_to_fill: Iterator[int] | None = None
         self._pace = 1 / workload.rate_per_s if workload.rate_per_s else 0.0
         self._due = 0.0
-        self._idle: list[_Session] = []
+        self._idle: list[_SimulatedClient] = []
         self._value = value = value_of(rng, workload.value_bytes)
         self._keys = [key_of(number, workload.value_bytes) for number in range(workload.keys)]
         self._shards = [routes.shard_of(key) for key in self._keys]
@@ -180,7 +180,7 @@ class WireLoad:
         lanes = workload.connections or workload.clients
         ids = SystemRandom()  # not seeded: servers remember session ids, so no two loads may share one
         self._sessions = [
-            _Session(number, number % lanes, ids.getrandbits(63) | 1, rng.randrange(len(self._draws)))
+            _SimulatedClient(number, number % lanes, ids.getrandbits(63) | 1, rng.randrange(len(self._draws)))
             for number in range(workload.clients)
         ]
 
@@ -252,7 +252,7 @@ class WireLoad:
             if session.call == call and session.request:
                 self._on_reply(session, body, now, connection)
 
-    def _on_reply(self, session: _Session, body: Any, now: float, connection: _Connection) -> None:
+    def _on_reply(self, session: _SimulatedClient, body: Any, now: float, connection: _Connection) -> None:
         if type(body) is bytes:
             body = loads(body)
         code = body[0]
@@ -278,7 +278,7 @@ class WireLoad:
         else:
             raise LoadError(f"{connection.address} answered {Code(code).name} {body[1:]!r:.80}")
 
-    def _on_not_leader(self, session: _Session, connection: _Connection, hint: Any, now: float) -> None:
+    def _on_not_leader(self, session: _SimulatedClient, connection: _Connection, hint: Any, now: float) -> None:
         """Retry the request of `session`, which the server could not complete as leader: at once at the leader `hint`
         if there is one, and otherwise at the next server after a pause."""
         self._times.repeated += 1
@@ -299,7 +299,7 @@ class WireLoad:
         for session in due:
             self._send(session)
 
-    def _on_session_idle(self, session: _Session, now: float) -> None:
+    def _on_session_idle(self, session: _SimulatedClient, now: float) -> None:
         """Start the next request of `session`, whose previous one has ended. With a fixed rate, queue the session until
         a request is due."""
         session.request = []
@@ -322,14 +322,14 @@ class WireLoad:
         if not self._idle:
             self._due = max(self._due, now)
 
-    def _fill_next(self, session: _Session, now: float) -> None:
+    def _fill_next(self, session: _SimulatedClient, now: float) -> None:
         assert self._keys_to_fill is not None
         number = next(self._keys_to_fill, None)
         if number is not None:
             key = key_of(number, self._workload.value_bytes)
             self._put(session, self._routes.shard_of(key), encode_command(Put(key, self._value, None)), now)
 
-    def _next(self, session: _Session, now: float) -> None:
+    def _next(self, session: _SimulatedClient, now: float) -> None:
         """Have a session begin its next request."""
         at = session.draw = (session.draw + 1) % len(self._draws)
         number = self._draws[at]
@@ -340,26 +340,26 @@ class WireLoad:
         session.request = [session.call, int(Method.GET), [self._keys[number]]]
         self._send(session)
 
-    def _put(self, session: _Session, shard: int, command: bytes, now: float) -> None:
+    def _put(self, session: _SimulatedClient, shard: int, command: bytes, now: float) -> None:
         self._begin(session, shard, now)
         session.request = [session.call, int(Method.WRITE), [0, 0, 0, 0, command]]
         self._set_session_header(session)
         self._send(session)
 
-    def _begin(self, session: _Session, shard: int, now: float) -> None:
+    def _begin(self, session: _SimulatedClient, shard: int, now: float) -> None:
         session.shard = shard
         session.gid = self._routes.owners[shard]
         session.call += len(self._sessions)
         session.began = now
 
-    def _set_session_header(self, session: _Session) -> None:
+    def _set_session_header(self, session: _SimulatedClient) -> None:
         shard = session.shards.get(session.shard)
         if shard is None:
             shard = session.shards[session.shard] = ShardSession(session.client)
         shard.open.clear()
         session.request[2][:4] = shard.begin(session)
 
-    def _send(self, session: _Session) -> None:
+    def _send(self, session: _SimulatedClient) -> None:
         address = self._servers[session.gid][0]
         connection = self._connections.get((session.gid, session.lane))
         if connection is None or connection.address != address:

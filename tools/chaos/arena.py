@@ -14,7 +14,7 @@ from random import Random
 
 import trio
 
-from shardkv.errors import leaves
+from shardkv.errors import flatten_exception_group
 from shardkv.tools.chaos.places import Place, SmallDisk
 from shardkv.tools.chaos.system import Member, Process, System, call
 from shardkv.tools.cluster.processes import ProcessError
@@ -45,7 +45,7 @@ def is_unexpected_exit(member: Member, expected: bool) -> bool:
 
 
 @dataclass
-class Arena:
+class RunningSystemUnderTest:
     """The running system under test, with the methods by which faults kill, stop, start and query its members.
 
     `dead` names the members that a fault may have killed. `findings` collects the problems that fail the run. `tell` is
@@ -217,4 +217,4 @@ class Arena:
         try:
             return "" if await call(self.system.ready) else "it is not ready"
         except Exception as error:  # noqa: BLE001  # tidy: a user's method may raise anything while members are down
-            return str(leaves(error)[0]) or repr(error)
+            return str(flatten_exception_group(error)[0]) or repr(error)

@@ -14,14 +14,14 @@ from random import Random
 import trio
 
 from shardkv.errors import Refused
-from shardkv.places import RUN_FOLDER, peer_name, settings_file, split_name
+from shardkv.places import RUN_FOLDER, parse_peer_name, peer_name, settings_file
 from shardkv.raftlog.net.base import CallFailed, RpcClient
 from shardkv.raftlog.node import StorageStalled
 from shardkv.raftlog.rollback import FORKED_JOURNAL_LINE
-from shardkv.tools.chaos.arena import Arena, NotConverged
+from shardkv.tools.chaos.arena import NotConverged, RunningSystemUnderTest
 from shardkv.tools.chaos.places import Place, PowerLossDisk, SmallDisk
 from shardkv.tools.chaos.system import Member, System
-from shardkv.tools.cluster.files.settings import Manifest, share_token
+from shardkv.tools.cluster.files.settings import Manifest, set_token_env_for_new_clusters
 from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.processes import child_environment
@@ -70,7 +70,8 @@ class ChaosCluster(LocalCluster):
 
 
 class ShardkvSystem(System):
-    """A running cluster of shardkv, for `Arena`. Its groups are those of the cluster, with the controllers as group 0."""
+    """A running cluster of shardkv, for `RunningSystemUnderTest`. Its groups are those of the cluster, with the
+    controllers as group 0."""
 
     def __init__(self, cluster: ChaosCluster, rpc: RpcClient) -> None:
         self.cluster = cluster
@@ -138,7 +139,7 @@ class ShardkvSystem(System):
     async def set_failpoints(self, name: str, *specs: str) -> bool:
         """Set failpoints of a peer. Returns whether it accepted them."""
         try:
-            await peer_calls.failpoints(self.rpc, self.cluster.address(name), specs)
+            await peer_calls.set_and_list_failpoints(self.rpc, self.cluster.address(name), specs)
         except (CallFailed, Refused):
             return False
         return True
@@ -147,19 +148,19 @@ class ShardkvSystem(System):
         """Return whether the peer `name` has reached the failpoint `place`. A peer that does not answer within
         `timeout_s`, or refuses, counts as having reached it."""
         try:
-            rows = await peer_calls.failpoints(self.rpc, self.cluster.address(name), [], timeout_s)
+            rows = await peer_calls.set_and_list_failpoints(self.rpc, self.cluster.address(name), [], timeout_s)
         except (CallFailed, Refused):
             return True
         return any(row[0] == place and row[3] > 0 for row in rows)
 
 
-def as_shardkv_system(arena: Arena) -> ShardkvSystem:
+def as_shardkv_system(arena: RunningSystemUnderTest) -> ShardkvSystem:
     """Return the system of `arena`, asserting that it is a `ShardkvSystem`."""
     assert isinstance(arena.system, ShardkvSystem), "the fault is for shardkv only"
     return arena.system
 
 
-async def clear_failpoints(arena: Arena, name: str, *places: str) -> None:
+async def clear_failpoints(arena: RunningSystemUnderTest, name: str, *places: str) -> None:
     """Turn off the failpoints `places` of the peer `name`. Kill the peer if it does not confirm, because they could
     otherwise trigger much later."""
     off = [f"{place}=off" for place in places]
@@ -178,7 +179,7 @@ async def open_cluster(
     make: MakeCluster = ChaosCluster,
     make_system: type[ShardkvSystem] = ShardkvSystem,
     disks: tuple[type[Place], ...] | None = None,
-) -> AsyncIterator[Arena]:
+) -> AsyncIterator[RunningSystemUnderTest]:
     """Start a cluster in an empty folder, behind a proxy and with failpoints. The peers get the kinds of places in
     `disks` in turn; the default is a normal directory, a small disk and a power-loss disk, as far as this machine
     supports them. At the end of the block the processes are killed, and all places become normal directories."""
@@ -189,7 +190,7 @@ async def open_cluster(
         kinds = disks or (here if size > 1 else [Place])
         return kinds[(peer + offset) % len(kinds)](folder / name)
 
-    share_token()
+    set_token_env_for_new_clusters()
     cluster = make(folder, place_of)
     try:
         await cluster.mount(layout)
@@ -208,7 +209,7 @@ async def open_cluster(
             await cluster.unmount()
 
 
-def _new_arena(system: ShardkvSystem, proxy: Proxy, rng: Random) -> Arena:
+def _new_arena(system: ShardkvSystem, proxy: Proxy, rng: Random) -> RunningSystemUnderTest:
     def is_finding(member: Member, expected: bool) -> bool:
         code = member.process.exit_code()
         if code == STORAGE_ERROR_EXIT_CODE and StorageStalled.WORDS in member.process.last_words():
@@ -217,7 +218,7 @@ def _new_arena(system: ShardkvSystem, proxy: Proxy, rng: Random) -> Arena:
         # An internal error is a bug even in a peer that a fault was allowed to kill.
         return code == INTERNAL_ERROR_EXIT_CODE or not expected
 
-    arena = Arena(system, system.cluster.folder, proxy, rng, system.cluster.places, is_finding)
+    arena = RunningSystemUnderTest(system, system.cluster.folder, proxy, rng, system.cluster.places, is_finding)
     return arena
 
 
@@ -232,9 +233,9 @@ def _prepare_environments(cluster: ChaosCluster) -> None:
         process.program = ("-m", "shardkv.tools.chaos.clocked_peer", clock, *process.program[1:])
 
 
-def is_first_peer(name: str) -> bool:
+def is_peer_zero(name: str) -> bool:
     """Return whether `name` is the name of peer 0 of a group."""
-    numbers = split_name(name)
+    numbers = parse_peer_name(name)
     return numbers is not None and numbers[1] == 0
 
 

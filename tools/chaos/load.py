@@ -22,7 +22,7 @@ import trio
 
 import shardkv
 from shardkv.client.api import find_token
-from shardkv.errors import KvError, Maybe, NoKey, Refused, Unavailable, VersionMismatch, leaves
+from shardkv.errors import KvError, Maybe, NoKey, Refused, Unavailable, VersionMismatch, flatten_exception_group
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.tools.chaos.servers import USER_CODE_BUG_ERRORS, SystemClient
@@ -32,8 +32,8 @@ from shardkv.tools.testkit.history.linearizability import judge
 from shardkv.tools.testkit.history.search import Model, Verdict
 from shardkv.tools.testkit.history.watch_and_lock_checks import (
     WATCHED_KEY_PREFIX,
-    LockHolders,
     MirroringWatcher,
+    MutualExclusionChecker,
     RecipeBroken,
     overflow_watch_history,
     replace_watched_key,
@@ -419,7 +419,7 @@ def default_workload(system: type[System] | None, file: TextIO | None = None) ->
     return KvWorkload(file=file) if system is None or system.model is None else ModelWorkload(system, file)
 
 
-FLOOD_EVERY_S = 10.0
+UNWATCHED_WRITE_FLOOD_EVERY_S = 10.0
 """The mean time between two floods of writes that nobody watches."""
 
 
@@ -429,7 +429,7 @@ class WatchLockWorkload:
     def __init__(self) -> None:
         self.watcher = MirroringWatcher()
         # Faults may change the peers' wall clocks, so a lock may expire early.
-        self._holders = LockHolders(clocks_agree=False)
+        self._holders = MutualExclusionChecker(clocks_agree=False)
         self._wrong: list[str] = []
 
     async def work(self, client: LoadClient) -> None:
@@ -447,12 +447,12 @@ class WatchLockWorkload:
                 self.watcher.connect(other)
                 nursery.start_soon(self.watcher.follow, rng)
                 nursery.start_soon(again_and_again, 0.2, lambda: replace_watched_key(kv, rng))
-                nursery.start_soon(again_and_again, FLOOD_EVERY_S, lambda: overflow_watch_history(kv))
+                nursery.start_soon(again_and_again, UNWATCHED_WRITE_FLOOD_EVERY_S, lambda: overflow_watch_history(kv))
                 shared, own = (one.lock(WATCHED_KEY_PREFIX + b"lock", ttl=3) for one in (kv, other))
                 for lock in (shared, shared, own):
                     nursery.start_soon(again_and_again, 0.5, partial(self._holders.hold, kv, lock, 0.1))
         except* (RecipeBroken, KvError) as group:
-            self._wrong += map(str, leaves(group))
+            self._wrong += map(str, flatten_exception_group(group))
 
     async def judge(self, client: LoadClient) -> list[str]:
         """Check the lock holders' records, and resume the watcher until its copy matches the stored data. Return a line

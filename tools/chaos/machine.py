@@ -16,7 +16,7 @@ from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.testkit.state_machines.machine_cluster import LocalMachineCluster, compare_state_hashes
 
 
-class MachineCluster(LocalMachineCluster, ChaosCluster):
+class UserStateMachineCluster(LocalMachineCluster, ChaosCluster):
     """A `ChaosCluster` with a single group, whose peers run the user's state machine `machine`."""
 
     def __init__(self, folder: Path, place_of: Callable[[str, int, int], Place], machine: type[StateMachine]) -> None:
@@ -28,7 +28,7 @@ class MachineCluster(LocalMachineCluster, ChaosCluster):
         return {0: layout.ctrl_peers}
 
 
-class MachineSystem(ShardkvSystem):
+class UserStateMachineSystem(ShardkvSystem):
     """The `System` for a cluster that runs a user's own state machine."""
 
     async def check(self) -> list[str]:

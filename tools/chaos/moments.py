@@ -8,7 +8,7 @@ from typing import Any
 
 from shardkv.tools.chaos.nemesis import FaultInterval
 from shardkv.tools.testkit.history.history import FOREVER
-from shardkv.tools.testkit.history.search import MAX_KEYS_WITH_CONFLICT, Verdict, format_headline
+from shardkv.tools.testkit.history.search import MAX_KEYS_TO_MINIMIZE, Verdict, format_headline
 
 MAX_FAULT_STEPS_SHOWN = 5
 
@@ -58,9 +58,9 @@ class Moment:
 
 
 def locate_violations(verdict: Verdict, answered_by: Mapping[tuple[str, float], str]) -> Iterator[Moment]:
-    """Yield a `Moment` for each of the first `MAX_KEYS_WITH_CONFLICT` keys that are not linearizable. `answered_by`
+    """Yield a `Moment` for each of the first `MAX_KEYS_TO_MINIMIZE` keys that are not linearizable. `answered_by`
     maps (client, start time) to the member that answered."""
-    for key in [key for key in verdict.failed if key.verdict == "illegal"][:MAX_KEYS_WITH_CONFLICT]:
+    for key in [key for key in verdict.failed if key.verdict == "illegal"][:MAX_KEYS_TO_MINIMIZE]:
         if ops := key.conflict or (*key.order[-1:], *key.stuck):
             members = {answered_by.get((op.client, op.start), "") for op in ops} - {""}
             end_s = max(op.start if op.end == FOREVER else op.end for op in ops)

@@ -17,8 +17,8 @@ from random import Random
 
 import trio
 
-from shardkv.errors import leaves
-from shardkv.tools.chaos.arena import Arena, NotConverged
+from shardkv.errors import flatten_exception_group
+from shardkv.tools.chaos.arena import NotConverged, RunningSystemUnderTest
 from shardkv.tools.chaos.fault import PAIRABLE_FAULT_KINDS, ChaosFault, FaultKind
 from shardkv.tools.chaos.faults import FaultSkipped
 
@@ -86,7 +86,7 @@ class ChaosNemesis:
 
     def __init__(
         self,
-        arena: Arena,
+        arena: RunningSystemUnderTest,
         faults: Sequence[ChaosFault],
         seed: int,
         now: Callable[[], float],
@@ -133,11 +133,11 @@ class ChaosNemesis:
             try:
                 await self._inject(interval, faults, rng)
             except* FaultSkipped as group:
-                interval.missed = str(leaves(group)[0])
+                interval.missed = str(flatten_exception_group(group)[0])
             interval.ended = self._now()
             await self.arena.converge()
         except* NotConverged as group:
-            error = leaves(group)[0]
+            error = flatten_exception_group(group)[0]
         finally:
             interval.back = self._now()
             interval.ended = interval.ended or interval.back

@@ -16,8 +16,8 @@ from random import Random
 
 import trio
 
-from shardkv.errors import leaves
-from shardkv.tools.chaos.arena import CLIENT_HOST, Arena, NotConverged
+from shardkv.errors import flatten_exception_group
+from shardkv.tools.chaos.arena import CLIENT_HOST, NotConverged, RunningSystemUnderTest
 from shardkv.tools.chaos.cluster import ShardkvSystem, open_cluster
 from shardkv.tools.chaos.fault import ChaosFault, FaultKind
 from shardkv.tools.chaos.faults import FaultSkipped, parse_fault_names
@@ -31,7 +31,7 @@ from shardkv.tools.chaos.load import (
     Workload,
     default_workload,
 )
-from shardkv.tools.chaos.machine import MachineCluster, MachineSystem
+from shardkv.tools.chaos.machine import UserStateMachineCluster, UserStateMachineSystem
 from shardkv.tools.chaos.moments import Moment, locate_violations
 from shardkv.tools.chaos.nemesis import STEP_PAUSE_S, USER_SYSTEM_STEP_PAUSE_S, ChaosNemesis, FaultInterval
 from shardkv.tools.chaos.outcome import NO_CONVERGENCE, PASSED, VIOLATION, ChaosOutcome, ChaosPlan, summary
@@ -54,7 +54,7 @@ MEAN_MOVE_INTERVAL_S = 2.0
 @dataclass
 class _ChaosRun:
     plan: ChaosPlan
-    arena: Arena
+    arena: RunningSystemUnderTest
     outcome: ChaosOutcome
     workload: Workload
     meter: Meter
@@ -178,7 +178,7 @@ async def run_chaos(
     folder: Path,
     workload: Workload | None = None,
     tell: Callable[[str], None] = lambda line: None,
-    watch: Callable[[Meter, Arena], None] = lambda meter, arena: None,
+    watch: Callable[[Meter, RunningSystemUnderTest], None] = lambda meter, arena: None,
 ) -> ChaosOutcome:
     """Start real processes, inject faults while the clients of `workload` use them, and judge the result.
 
@@ -210,7 +210,7 @@ async def run_chaos(
             await this.judge()
         except* (NotConverged, ProcessError) as group:
             outcome.verdict = NO_CONVERGENCE
-            outcome.findings += map(str, leaves(group))
+            outcome.findings += map(str, flatten_exception_group(group))
             outcome.lasted_s = outcome.lasted_s or meter.now()
             this.record_finding_times(outcome.bands[-1].begun if outcome.bands else 0.0)
         outcome.findings += arena.findings
@@ -222,7 +222,9 @@ async def run_chaos(
     return outcome
 
 
-def _open_system(plan: ChaosPlan, home: Path, faults: Sequence[ChaosFault]) -> AbstractAsyncContextManager[Arena]:
+def _open_system(
+    plan: ChaosPlan, home: Path, faults: Sequence[ChaosFault]
+) -> AbstractAsyncContextManager[RunningSystemUnderTest]:
     """Return a context manager that starts the system under test in `home`: the user's servers, the user's state
     machine, or shardkv itself."""
     rng = Random(f"{plan.seed} places")
@@ -230,8 +232,8 @@ def _open_system(plan: ChaosPlan, home: Path, faults: Sequence[ChaosFault]) -> A
         needed = tuple(dict.fromkeys(fault.place for fault in faults if fault.place))
         return open_servers(home, plan.system(), rng, plan.disks or needed or (Place,))
     if plan.machine is not None:
-        make = partial(MachineCluster, machine=plan.machine)
-        return open_cluster(home, plan.layout, rng, make, MachineSystem, plan.disks)
+        make = partial(UserStateMachineCluster, machine=plan.machine)
+        return open_cluster(home, plan.layout, rng, make, UserStateMachineSystem, plan.disks)
     return open_cluster(home, plan.layout, rng, disks=plan.disks)
 
 

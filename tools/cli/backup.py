@@ -17,28 +17,28 @@ from shardkv.tools.cli.common import (
     dir_option,
     interrupt_on_sigterm,
     json_option,
-    known_peers,
     location_options,
     print_json,
     print_progress,
     refuse_copied_folder,
+    resolve_addresses_and_token,
     run,
     with_cluster,
 )
-from shardkv.tools.cli.data import has_store
-from shardkv.tools.cli.parameters import add_cluster_options
+from shardkv.tools.cli.data import has_embedded_store
+from shardkv.tools.cli.parameters import add_dir_to_suggested_commands
 from shardkv.tools.cli.streams import others_may_read_output
-from shardkv.tools.cluster.fork_server import load_peer_program
+from shardkv.tools.cluster.fork_server import preload_peer_modules
 from shardkv.tools.common.failure import EXIT_USAGE, fail, warn
 
 if TYPE_CHECKING:
     from shardkv.tools.backup.file import Progress, Totals
-    from shardkv.tools.backup.spool import Spool
+    from shardkv.tools.backup.spool import BackupSortedByShard
     from shardkv.tools.backup.target import BackupTarget
     from shardkv.tools.cluster.files.settings import Manifest
 
 PROGRESS_REFRESH_S = 0.2
-MAX_CLOCK_LAG_MS = 60_000
+MAX_CLOCK_BEHIND_BACKUP_MS = 60_000
 """How far this machine's clock may be behind the time of the backup before a restore warns about it."""
 CLEAR_TERMINAL_LINE = "\r\x1b[K"
 CLUSTER_SIZE_OPTIONS = ("ctrl_peers", "groups", "replicas", "shards")
@@ -157,7 +157,7 @@ def backup(
     keep_freed_memory()
     # `folder` is --dir and `store` is --folder. As for `get` and `put`, --dir may also be a folder of `shardkv.open`.
     # It has a default, so it counts only if no other source is named.
-    in_folder = not disks and store is None and connect is None and has_store(folder)
+    in_folder = not disks and store is None and connect is None and has_embedded_store(folder)
     if without and (in_folder or store is not None):
         fail("--without is for a cluster: a folder has no groups", EXIT_USAGE)
     if (piped := file == STDIO_PATH) and sys.stdout.isatty():
@@ -172,7 +172,7 @@ def backup(
         elif in_folder:
             totals = _back_up_folder(folder, target, progress)
         elif store is None:
-            known = known_peers(folder, connect)
+            known = resolve_addresses_and_token(folder, connect)
             totals = with_cluster(known, lambda cluster: back_up(cluster, target, deadline, progress, without))
         # Only the command line can contradict --folder, which overrides defaults and the environment.
         elif others := _given_options("folder", "connect"):
@@ -201,7 +201,7 @@ def _print_summary(file: Path, totals: Totals, as_json: bool) -> None:
     if as_json:
         row = {"file": str(file), "keys": totals.keys, "shards": totals.header.shards, "bytes": totals.file_bytes}
         click.echo(json.dumps(row), err=piped)
-        _warn_of_gaps(totals)  # the text names the missing shards, but this row does not
+        _warn_of_missing_shards(totals)  # the text names the missing shards, but this row does not
     else:
         click.echo(f"{'standard output' if piped else file}: {format_totals(totals)}, verified", err=piped)
     if piped and others_may_read_output():
@@ -224,7 +224,7 @@ def _back_up_folder(folder: Path, file: BackupTarget, progress: Progress) -> Tot
     return back_up_folder(folder, file, progress)
 
 
-def _warn_of_gaps(totals: Totals) -> None:
+def _warn_of_missing_shards(totals: Totals) -> None:
     if totals.header.missing:
         warn(f"the backup has {format_totals(totals)}")
 
@@ -232,11 +232,11 @@ def _warn_of_gaps(totals: Totals) -> None:
 def format_totals(totals: Totals) -> str:
     """Return a one-line summary of a backup: its numbers of keys and shards, any missing shards, its start time and its
     size."""
-    from shardkv.tools.inspect.text.formatting import format_numbered, pluralize
+    from shardkv.tools.inspect.text.formatting import format_noun_with_numbers, pluralize
 
     header = totals.header
     what = f"in {pluralize(header.shards, 'shard')}" if header.cluster else "of a folder"
-    what += f", WITHOUT {format_numbered('shard', header.missing)}" if header.missing else ""
+    what += f", WITHOUT {format_noun_with_numbers('shard', header.missing)}" if header.missing else ""
     return f"{pluralize(totals.keys, 'key')} {what}, begun at {header.begun}, {totals.file_bytes:,} bytes"
 
 
@@ -282,7 +282,7 @@ def restore(file: Path, store: Path | None, above: int, folder: Path, as_json: b
     if file == STDIO_PATH and sys.stdin.isatty():
         fail("a backup is not read from a terminal: redirect standard input, or name a file", EXIT_USAGE)
     if store is None:
-        load_peer_program()
+        preload_peer_modules()
     from shardkv.tools.serve import keep_freed_memory
 
     interrupt_on_sigterm()
@@ -299,7 +299,7 @@ def restore(file: Path, store: Path | None, above: int, folder: Path, as_json: b
         print_json(
             {"keys": keys.totals.keys - keys.expired, "expired": keys.expired, "shards": keys.shards, "floor": floor}
         )
-        _warn_of_gaps(keys.totals)
+        _warn_of_missing_shards(keys.totals)
     else:
         expired = f"; {keys.expired:,} expired, {keys.totals.keys - keys.expired:,} left" * bool(keys.expired)
         click.echo(
@@ -309,22 +309,22 @@ def restore(file: Path, store: Path | None, above: int, folder: Path, as_json: b
     if floor >= 1 << 53:
         warn("versions are above 2^53 now: programs that read them as floating point numbers lose their last digits")
     for line in access:
-        warn(add_cluster_options(line))
+        warn(add_dir_to_suggested_commands(line))
 
 
 def _warn_of_clock(began_ms: int) -> None:
     from shardkv.peer.replica import wall_ms
 
-    if (behind_ms := began_ms - wall_ms()) > MAX_CLOCK_LAG_MS:
+    if (behind_ms := began_ms - wall_ms()) > MAX_CLOCK_BEHIND_BACKUP_MS:
         warn(
             f"this machine's clock is {behind_ms / 60_000:,.0f} min behind the time of the backup: keys may expire late, and "
             "an earlier restore may have given out higher versions (see --above)"
         )
 
 
-def _read_backup(file: Path, shards: int | None, progress: Progress) -> Spool:
-    """Read and verify the backup `file`, and return its keys in a `Spool` with `shards` shards. Fail if the file is
-    missing or invalid.
+def _read_backup(file: Path, shards: int | None, progress: Progress) -> BackupSortedByShard:
+    """Read and verify the backup `file`, and return its keys in a `BackupSortedByShard` with `shards` shards. Fail if
+    the file is missing or invalid.
 
     If `shards` is None, the backup's own number of shards is used, or the default number for the backup of an embedded
     store.
@@ -335,7 +335,7 @@ def _read_backup(file: Path, shards: int | None, progress: Progress) -> Spool:
     from shardkv.store.engine import FormatMismatch
     from shardkv.tools.backup.file import BackupReader
     from shardkv.tools.backup.frames import BadFile
-    from shardkv.tools.backup.spool import Spool
+    from shardkv.tools.backup.spool import BackupSortedByShard
 
     try:
         with (
@@ -343,7 +343,7 @@ def _read_backup(file: Path, shards: int | None, progress: Progress) -> Spool:
             ThreadPoolExecutor(1) as hasher,
         ):
             reader = BackupReader(stream, "standard input" if file == STDIO_PATH else str(file), progress, hasher)
-            return Spool(
+            return BackupSortedByShard(
                 reader, shards or (reader.header.shards if reader.header.cluster else DEFAULT_CLUSTER_SIZES[3]), wall_ms
             )
     except (BadFile, FormatMismatch) as error:
@@ -352,21 +352,21 @@ def _read_backup(file: Path, shards: int | None, progress: Progress) -> Spool:
         fail(f"{file}: there is no such file", EXIT_USAGE)
 
 
-def _restore_into_folder(file: Path, store: Path, above: int, progress: Progress) -> tuple[Spool, int]:
+def _restore_into_folder(file: Path, store: Path, above: int, progress: Progress) -> tuple[BackupSortedByShard, int]:
     from shardkv.peer.replica import wall_ms
-    from shardkv.tools.backup.floor import floor_for
+    from shardkv.tools.backup.floor import version_floor_for_restore
     from shardkv.tools.backup.folder import must_be_empty, restore_folder
 
     must_be_empty(store)
     with closing(_read_backup(file, 1, progress)) as keys:
-        floor = floor_for(keys.totals.header.num, keys.totals.changes, wall_ms(), above)
+        floor = version_floor_for_restore(keys.totals.header.num, keys.totals.changes, wall_ms(), above)
         restore_folder(keys, store, floor, progress)
     return keys, floor
 
 
 def _restore_into_cluster(
     file: Path, folder: Path, above: int, options: dict[str, Any], progress: Progress
-) -> tuple[Spool, int, list[str]]:
+) -> tuple[BackupSortedByShard, int, list[str]]:
     """Restore the backup `file` into the cluster in `folder`, which is created if there is none.
 
     Return the restored keys, the version floor, and the warnings to print, such as those about tokens and TLS.
@@ -374,8 +374,8 @@ def _restore_into_cluster(
     from shardkv.tools.cluster.files.settings import read_manifest
     from shardkv.tools.cluster.layout import Layout
     from shardkv.tools.cluster.local import LocalCluster
-    from shardkv.tools.cluster.old_keys import access_lines
-    from shardkv.tools.cluster.procedures.backups import Restore, restore_served
+    from shardkv.tools.cluster.old_keys import token_and_tls_notice_lines
+    from shardkv.tools.cluster.procedures.backups import BackupKeySource, restore_into_running_cluster
 
     sizes_by_option = {name: options[name] for name in CLUSTER_SIZE_OPTIONS[:3] if options[name] is not None}
     Layout(**sizes_by_option)  # wrong numbers are refused before the file is read
@@ -389,11 +389,11 @@ def _restore_into_cluster(
             fail(f"{folder} has changed while the backup was read. Nothing was restored", EXIT_USAGE)
         if manifest is not None:
             _check_cluster(folder, manifest, options)
-        source = Restore(
+        source = BackupKeySource(
             keys, manifest, above=above, tokens=options["tokens"], deadline_s=deadline_s, progress=progress
         )
         if manifest is not None and not manifest.local:
-            run(lambda: restore_served(cluster, source, deadline_s))
+            run(lambda: restore_into_running_cluster(cluster, source, deadline_s))
         else:
             sizes = (
                 size or usual for size, usual in zip(keys.totals.header.shape, DEFAULT_CLUSTER_SIZES, strict=False)
@@ -403,7 +403,7 @@ def _restore_into_cluster(
             for text in report.troubles.values():
                 warn(text)
     left_out = len(keys.totals.header.tokens) - len(source.grants)
-    lines = access_lines(folder, cluster.manifest, source.grants, left_out)
+    lines = token_and_tls_notice_lines(folder, cluster.manifest, source.grants, left_out)
     if manifest is None:  # perhaps because of a typo in --dir
         lines.insert(
             0,

@@ -266,7 +266,7 @@ def controllers(
     long nobody answered. --json: one object; its keys are in docs/reference/performance.md. Exit code 1 if a case failed.
     """
     from shardkv.tools.bench import controllers as bench_controllers
-    from shardkv.tools.bench.controllers import controllers_charts, controllers_grids
+    from shardkv.tools.bench.controllers import controllers_charts, controllers_tables
 
     plans = {
         "quick": bench_controllers.QUICK_PLAN,
@@ -278,7 +278,7 @@ def controllers(
         fail("this form has no such cases", EXIT_USAGE)
     report = run_in_temp_folder(parent, lambda folder: bench_controllers.run_controllers(folder, plan, print_progress))
     print_report(
-        report, OutputOptions(as_json, markdown, picture), controllers_grids(report), controllers_charts(report)
+        report, OutputOptions(as_json, markdown, picture), controllers_tables(report), controllers_charts(report)
     )
     failed = [result for result in report.results if result["error"]]
     for result in failed:

@@ -88,9 +88,9 @@ def check(
     except (ValueError, TypeError, LookupError) as error:
         fail(f"{history}: model {name}: {error}", EXIT_USAGE)
     if not answers and verdict.verdict == "ok":
-        _fail_without_answers(history, ops, is_own=":" in name)
+        _fail_if_no_op_answered(history, ops, is_own=":" in name)
     if verdict.verdict != "ok" and name == "versioned" and not strict:
-        verdict = _legacy_verdict(ops, model, verdict, steps)
+        verdict = _recheck_with_old_version_rule(ops, model, verdict, steps)
     sums = {"verdict": verdict.verdict, "operations": len(ops), "answers": answers, "keys": len(verdict.keys)}
     seconds = time.monotonic() - began
     if html is not None:
@@ -105,7 +105,7 @@ def check(
     sys.exit({"ok": 0, "illegal": EXIT_NEGATIVE}.get(verdict.verdict, EXIT_UNKNOWN_VERDICT))
 
 
-def _fail_without_answers(history: Path, ops: list[Op], *, is_own: bool) -> None:
+def _fail_if_no_op_answered(history: Path, ops: list[Op], *, is_own: bool) -> None:
     """Fail for a history in which no operation has an answer, because such a history always passes.
 
     Only warn if the model is the user's own (`is_own`) and some operations succeeded, because such a model may also
@@ -155,7 +155,7 @@ def _print_verdict(verdict: Verdict, ops: list[Op], model: Model, answers: int, 
     click.echo(f"{verdict.verdict}: {checked}{more}, {seconds:.2f} s")
 
 
-def _legacy_verdict(ops: list[Op], model: Any, today: Verdict, steps: int) -> Verdict:
+def _recheck_with_old_version_rule(ops: list[Op], model: Any, today: Verdict, steps: int) -> Verdict:
     """Check the history again under the first release's rule for versions. Return that verdict, with a warning, if it
     is "ok", and otherwise the verdict `today`."""
     from shardkv.tools.legacy.versions import judge_by_old_rule

@@ -23,10 +23,10 @@ from shardkv.tools.cli.common import (
     refuse_copied_folder,
     run,
 )
-from shardkv.tools.cli.parameters import add_cluster_options
+from shardkv.tools.cli.parameters import add_dir_to_suggested_commands
 from shardkv.tools.cli.serve import checked_addresses, setting_options
 from shardkv.tools.cluster.files.setting_table import TUNING_SETTINGS, fields_of, option_name
-from shardkv.tools.cluster.fork_server import load_peer_program
+from shardkv.tools.cluster.fork_server import preload_peer_modules
 from shardkv.tools.common.failure import EXIT_UNREACHABLE, EXIT_USAGE, fail, warn
 
 
@@ -87,16 +87,16 @@ def up(
               shardkv up --from notes --detach
     --json: started [name], running [name], troubles {name: text}.
     """
-    load_peer_program()
+    preload_peer_modules()
     from shardkv.tools.cluster.layout import Layout
-    from shardkv.tools.cluster.old_keys import access_lines
+    from shardkv.tools.cluster.old_keys import token_and_tls_notice_lines
 
     with one_line_errors():
         settings |= _checked_existing_tuning(folder)
         _warn_of_odd_options(folder, redis, settings["shards"], source)
 
     async def work(cluster: Any) -> None:
-        with _open_key_source(source, folder, settings["shards"]) as keys:
+        with _open_store_to_start_from(source, folder, settings["shards"]) as keys:
             layout = Layout(
                 ctrl_peers=1 if settings["store"] == "kvsrv" and not _is_option_given("ctrl_peers") else ctrl_peers,
                 groups=groups,
@@ -110,9 +110,9 @@ def up(
             print_json({"started": report.started, "running": report.running, "troubles": report.troubles})
         else:
             click.echo(f"{folder}: {len(report.started)} peers started, {len(report.running)} were running already")
-        access = access_lines(folder, cluster.manifest) if source else ()
+        access = token_and_tls_notice_lines(folder, cluster.manifest) if source else ()
         for text in (*access, *report.troubles.values(), *steps):
-            warn(add_cluster_options(text))
+            warn(add_dir_to_suggested_commands(text))
         if not detach and not report.running:
             await _stop_on_interrupt(cluster)
         elif report.troubles:
@@ -127,11 +127,11 @@ async def _up(cluster: Any, layout: Any) -> tuple[Any, list[str]]:
     that is still unfinished."""
     from shardkv.tools.cluster.errors import ClusterError, TooFewPeers
     from shardkv.tools.cluster.remote.running import open_cluster
-    from shardkv.tools.cluster.remote.survey import left_to_do
+    from shardkv.tools.cluster.remote.survey import operator_steps_after_up
 
     async def left(*, is_up: bool) -> list[str]:
         async with open_cluster(cluster._known()) as remote:
-            return [str(step) for step in await left_to_do(remote, cluster._situation(), is_up=is_up)]
+            return [str(step) for step in await operator_steps_after_up(remote, cluster._situation(), is_up=is_up)]
 
     is_new = not (cluster.folder / MANIFEST_FILE).exists()
     try:
@@ -143,13 +143,13 @@ async def _up(cluster: Any, layout: Any) -> tuple[Any, list[str]]:
 
 def _warn_of_odd_options(folder: Path, redis: int, shards: int, source: Path | None) -> None:
     """Warn about options of `up` that may not do what the user intends, before anything is created."""
-    from shardkv.tools.cluster.files.claim import other_files, refuse_other_data
+    from shardkv.tools.cluster.files.claim import non_cluster_file_names, refuse_other_data
     from shardkv.tools.cluster.files.settings import read_manifest
 
     manifest = read_manifest(folder)
     if manifest is None:
         refuse_other_data(folder)
-        if others := other_files(folder):
+        if others := non_cluster_file_names(folder):
             warn(
                 f"{folder} has other files, such as {others[0]!r:.60}: they stay, and the cluster's are put beside them"
             )
@@ -169,7 +169,7 @@ def _warn_of_odd_options(folder: Path, redis: int, shards: int, source: Path | N
         )
 
 
-def _open_key_source(source: Path | None, folder: Path, shards: int) -> AbstractContextManager[Any]:
+def _open_store_to_start_from(source: Path | None, folder: Path, shards: int) -> AbstractContextManager[Any]:
     """Open the embedded store `source` as the initial keys for the cluster in `folder`. The context manager yields None
     if there is no `source`.
 
@@ -257,16 +257,16 @@ def peer() -> None:
 
 async def _stop(cluster: Any, name: str) -> None:
     """Stop a peer, and warn once if its group cannot serve without it."""
-    from shardkv.tools.cluster.procedures.members import stop_warning
+    from shardkv.tools.cluster.procedures.members import quorum_warning_for_stop
 
-    if warned := await stop_warning(cluster, name):
+    if warned := await quorum_warning_for_stop(cluster, name):
         warn(warned)
     await cluster.stop(name)
-    if not warned and (line := await stop_warning(cluster, name, is_stopped=True)):
+    if not warned and (line := await quorum_warning_for_stop(cluster, name, is_stopped=True)):
         warn(line)
 
 
-def _peer_command(name: str, text: str, example: str) -> None:
+def _define_peer_command(name: str, text: str, example: str) -> None:
     usage = f"shardkv peer {name} {example}"  # tidy: both are fixed texts
 
     @peer.command(name, help=f"{text}\n\n\b\nExample: {usage}\n--json: name, done.")
@@ -285,11 +285,13 @@ def _peer_command(name: str, text: str, example: str) -> None:
         print_json({"name": peer_name, "done": name}) if as_json else click.echo(f"{peer_name}: {name} done")
 
 
-_peer_command("kill", "Kill the peer with SIGKILL.", "server-0-1")
-_peer_command("stop", "Stop the peer after a leadership transfer. Warns if its group loses quorum.", "server-1-0")
-_peer_command("start", "Start the peer from its data directory, and wait until it listens.", "server-0-1")
-_peer_command("pause", "Suspend the peer with SIGSTOP. Its connections stay open.", "server-2-0")
-_peer_command("resume", "Continue a paused peer (SIGCONT).", "server-2-0")
+_define_peer_command("kill", "Kill the peer with SIGKILL.", "server-0-1")
+_define_peer_command(
+    "stop", "Stop the peer after a leadership transfer. Warns if its group loses quorum.", "server-1-0"
+)
+_define_peer_command("start", "Start the peer from its data directory, and wait until it listens.", "server-0-1")
+_define_peer_command("pause", "Suspend the peer with SIGSTOP. Its connections stay open.", "server-2-0")
+_define_peer_command("resume", "Continue a paused peer (SIGCONT).", "server-2-0")
 
 
 @peer.command("replace")
@@ -322,7 +324,7 @@ def replace(peer_name: str, folder: Path, as_json: bool) -> None:
     if as_json:
         print_json({"name": peer_name, "done": "replace", "recover_to": list(at)})
     else:
-        see = add_cluster_options("see `shardkv status`")
+        see = add_dir_to_suggested_commands("see `shardkv status`")
         click.echo(f"{peer_name} has a new disk, and recovers up to {at.term}:{at.index}: {see}")
 
 
@@ -348,7 +350,7 @@ def add_member(peer_name: str, address: str | None, wait: bool, folder: Path, as
     --json: name, done, votes.
     """
     if address is None:  # as in a cluster of `shardkv up`
-        load_peer_program()
+        preload_peer_modules()
     from shardkv.tools.cluster.procedures.members import add_peer
 
     given = () if address is None else checked_addresses("--address", address)
@@ -415,7 +417,7 @@ def add(gid: int, replicas: int, address: str | None, folder: Path, as_json: boo
     --json: gid, done, joined.
     """
     if address is None:  # as in a cluster of `shardkv up`
-        load_peer_program()
+        preload_peer_modules()
     from shardkv.tools.cluster.procedures.added_peer_files import add_remote_group
 
     given = () if address is None else checked_addresses("--address", address)

@@ -26,10 +26,10 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from shardkv.errors import Maybe, NoKey, Refused, Unavailable, VersionMismatch, leaves
+from shardkv.errors import Maybe, NoKey, Refused, Unavailable, VersionMismatch, flatten_exception_group
 from shardkv.places import DEFAULT_CLUSTER_DIR, MANIFEST_FILE, TOKEN_FILE, pid_file
-from shardkv.tools.cli.parameters import add_cluster_options, apply_rules
-from shardkv.tools.cli.streams import OutputLost, allow_key_in_errors, rich_console
+from shardkv.tools.cli.parameters import add_dir_to_suggested_commands, add_parameter_checks
+from shardkv.tools.cli.streams import OutputLost, exempt_key_from_redaction, rich_console
 from shardkv.tools.common.failure import (
     EXIT_NEGATIVE,
     EXIT_OUTCOME_UNKNOWN,
@@ -55,7 +55,7 @@ class _ClickFailure(click.ClickException):
     """A `Failure` wrapped as a click exception, so that click prints its message and exits with its code."""
 
     def __init__(self, failure: Failure) -> None:
-        super().__init__(add_cluster_options(failure.message))
+        super().__init__(add_dir_to_suggested_commands(failure.message))
         self.exit_code = failure.exit_code  # type: ignore[misc]  # each failure has its own
 
     def show(self, file: Any = None) -> None:
@@ -72,7 +72,7 @@ def one_line_errors() -> Iterator[None]:
     try:
         yield
     except (Exception, BaseExceptionGroup) as error:  # tidy: to look into groups; the unknown goes on
-        leaf = leaves(error)[0]
+        leaf = flatten_exception_group(error)[0]
         if isinstance(leaf, KeyboardInterrupt | OutputLost | Failure | click.ClickException | click.exceptions.Exit):
             raise leaf from leaf.__cause__
         if (code := _exit_code(leaf)) is None:
@@ -224,7 +224,7 @@ class LazyGroup(click.Group):
         module, _, function = self._places[cmd_name].partition(":")
         command = getattr(import_module(f".{module}", self.package), function)
         assert isinstance(command, click.Command)
-        apply_rules(command)
+        add_parameter_checks(command)
         return command
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
@@ -288,20 +288,20 @@ def _token(folder: Path | None) -> Token | None:
         fail(str(error), EXIT_USAGE)
 
 
-async def _why_silent(cluster: RunningCluster, source: str) -> str:
+async def _why_no_peer_answers(cluster: RunningCluster, source: str) -> str:
     """Return a message that explains why no peer of `cluster` answers, or "" if a peer does answer. `source` is
     `Manifest.source`."""
     from shardkv.raftlog.net.base import Denied
-    from shardkv.tools.cluster.remote.unfinished import unfinished_copy
+    from shardkv.tools.cluster.remote.unfinished import unfinished_restore_advice
 
-    advice = "none of its peers runs: " + (unfinished_copy(source) or "`shardkv up --detach` starts them")
+    advice = "none of its peers runs: " + (unfinished_restore_advice(source) or "`shardkv up --detach` starts them")
     try:
         return "" if any("role" in row for row in await cluster.peers()) else advice
     except Denied as why:
         return f"{why}. The token is SHARDKV_TOKEN or {TOKEN_FILE}. If the peers at its addresses are others, {advice}"
 
 
-def known_peers(folder: Path | None, connect: str | None) -> KnownPeers:
+def resolve_addresses_and_token(folder: Path | None, connect: str | None) -> KnownPeers:
     """Return the peer addresses and the token of the cluster that `--dir` (`folder`) or `--connect` (`connect`) names.
 
     `folder` may be None only if `connect` is given. Fail if the cluster was made by `shardkv up` and is not running.
@@ -325,7 +325,7 @@ def known_peers(folder: Path | None, connect: str | None) -> KnownPeers:
         manifest = need_manifest(folder)
         known = replace(KnownPeers.of(manifest), token=_token(folder))
         if manifest.local and not any(is_locked(pid_file(folder, name)) for name in manifest.names()):
-            if why := with_cluster(known, lambda cluster: _why_silent(cluster, manifest.source)):
+            if why := with_cluster(known, lambda cluster: _why_no_peer_answers(cluster, manifest.source)):
                 fail(f"{folder}: {why}", EXIT_UNREACHABLE)
             refuse_copied_folder(folder, only_calls=True)
     return known
@@ -404,7 +404,7 @@ def argument_bytes(text: str) -> bytes:
 def key_of(text: str) -> str | bytes:
     """Convert the command-line argument `text` to a key. It stays a `str` if it is printable, so that messages show it
     as text, and otherwise becomes bytes."""
-    allow_key_in_errors(text)
+    exempt_key_from_redaction(text)
     return text if text.isprintable() else argument_bytes(text)
 
 

@@ -16,13 +16,13 @@ from shardkv.tools.cli.change_progress import progress_bar, shard_lines
 from shardkv.tools.cli.common import (
     FullHelpGroup,
     client_options,
-    known_peers,
     one_line_errors,
     print_json,
+    resolve_addresses_and_token,
     run,
     with_cluster,
 )
-from shardkv.tools.cli.parameters import add_cluster_options
+from shardkv.tools.cli.parameters import add_dir_to_suggested_commands
 from shardkv.tools.cli.rebuild import rebuild, renew
 from shardkv.tools.common.failure import EXIT_OUTCOME_UNKNOWN, EXIT_USAGE, fail, warn
 
@@ -46,7 +46,9 @@ PROGRESS_REFRESH_S = 0.5
 def ask_controllers(folder: Path, connect: str | None, work: Callable[[ControllerClient], Awaitable[T]]) -> T:
     """Connect to the controllers of the cluster that `folder` or `connect` names, and return the result of
     `work(client)`."""
-    return with_cluster(known_peers(folder, connect), lambda cluster: work(cluster.controllers), blocks=False)
+    return with_cluster(
+        resolve_addresses_and_token(folder, connect), lambda cluster: work(cluster.controllers), blocks=False
+    )
 
 
 @click.group(cls=FullHelpGroup)
@@ -132,7 +134,7 @@ def status(folder: Path, connect: str | None, deadline: float | None, as_json: b
             f"  moves that fell back to a frozen copy: {found['fallbacks']} (the leading controller's log says why)"
         )
     if found["trouble"]:
-        click.echo(f"  trouble: {add_cluster_options(found['trouble'])}")
+        click.echo(f"  trouble: {add_dir_to_suggested_commands(found['trouble'])}")
     for request in found["waiting"]:
         click.echo(f"  request {request.hex()} waits")
     for asked, _, done in recoveries_in(found):
@@ -141,7 +143,7 @@ def status(folder: Path, connect: str | None, deadline: float | None, as_json: b
         hint = "" if int(gid) in members else f"; if it never comes back: `{command('shardkv ctrl forget', gid)}`"
         what = "cleaned up there" if int(gid) in members else "deleted there"
         why = f"group {gid} does not answer, or runs on empty disks"
-        click.echo(f"  {why}: {count} shards are still to be {what}{add_cluster_options(hint)}")
+        click.echo(f"  {why}: {count} shards are still to be {what}{add_dir_to_suggested_commands(hint)}")
 
 
 @ctrl.command()
@@ -195,14 +197,14 @@ def _run_change(
         import trio
 
         from shardkv.errors import Maybe, Refused, Unavailable
-        from shardkv.tools.cluster.remote.changes import carry_out, was_rebalance_cancelled
+        from shardkv.tools.cluster.remote.changes import request_change_and_wait, was_rebalance_cancelled
 
         wanted, limit = goal(client), deadline or CHANGE_DEADLINE_S
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_show_progress, client)
             try:
-                num = await carry_out(wanted, limit)
+                num = await request_change_and_wait(wanted, limit)
             except Maybe as late:
                 fail(str(late), EXIT_OUTCOME_UNKNOWN)
             except Refused as refusal:
@@ -393,12 +395,16 @@ def cancel(
     elif not num:
         click.echo("cancelled before it began")
     elif over:
-        click.echo(add_cluster_options(f"change {num} is over: `shardkv ctrl query` shows who has which shard"))
+        click.echo(
+            add_dir_to_suggested_commands(f"change {num} is over: `shardkv ctrl query` shows who has which shard")
+        )
     else:
         click.echo(f"change {num} is cancelled, and waits:")
         for shard, step, gid, _ in found["steps"]:
             click.echo(f"  shard {shard}: {step} at group {gid}")
-        click.echo(add_cluster_options("if such a group never comes back: `shardkv ctrl cancel --accept-loss`"))
+        click.echo(
+            add_dir_to_suggested_commands("if such a group never comes back: `shardkv ctrl cancel --accept-loss`")
+        )
 
 
 def _parse_request_id(text: str | None) -> bytes | None:

@@ -18,11 +18,11 @@ from shardkv.tools.cli.common import (
     confirm,
     json_option,
     key_of,
-    known_peers,
     location_options,
     print_json,
     print_progress,
     printable,
+    resolve_addresses_and_token,
     run,
     status_line,
 )
@@ -47,7 +47,7 @@ _IF_VERSION_OPTION = click.option(
 T = TypeVar("T")
 
 
-def has_store(folder: Path) -> bool:
+def has_embedded_store(folder: Path) -> bool:
     """Return whether `folder` holds an embedded store: a directory `state` with an LMDB file in it. A `state` directory
     without one belongs to something else."""
     return any((folder / "state").glob("*.mdb"))
@@ -56,7 +56,7 @@ def has_store(folder: Path) -> bool:
 def with_client(folder: Path, connect: str | None, deadline: float | None, work: Callable[[Client], Awaitable[T]]) -> T:
     """Run `work` with a `Client`, and return its result. The client opens the embedded store in `folder` if there is
     one and `connect` is None, and otherwise connects to the cluster."""
-    if connect is None and has_store(folder):
+    if connect is None and has_embedded_store(folder):
 
         async def here() -> T:
             import shardkv
@@ -68,7 +68,7 @@ def with_client(folder: Path, connect: str | None, deadline: float | None, work:
                 return await work(kv)
 
         return run(here, blocks=False)
-    known = known_peers(folder, connect)
+    known = resolve_addresses_and_token(folder, connect)
 
     async def go() -> T:
         import shardkv
@@ -90,7 +90,7 @@ def _json_fields(name: str, data: bytes) -> dict[str, str]:
 
 
 def _report_key_write(as_json: bool, key: str, fields: dict[str, int], text: str) -> None:
-    report_write(as_json, {**_json_fields("key", argument_bytes(key)), **fields} if as_json else {}, text)
+    print_write_result(as_json, {**_json_fields("key", argument_bytes(key)), **fields} if as_json else {}, text)
 
 
 def wall_ms() -> int:
@@ -108,7 +108,7 @@ def print_row(row: Row, as_json: bool) -> None:
         click.echo(f"{printable(row.key)}\t{row.version}\t{printable(row.value)}")
 
 
-def report_write(as_json: bool, fields: dict[str, Any], text: str) -> None:
+def print_write_result(as_json: bool, fields: dict[str, Any], text: str) -> None:
     """Print the result of a successful write: `fields` as JSON, or else `text`.
 
     If printing fails, exit with the code `EXIT_OUTCOME_UNKNOWN`, because the exit code must not suggest that nothing
@@ -236,7 +236,7 @@ def delete(
     elif prefix is not None and key is None and version is None:
         confirm(f"The prefix is empty. Delete all keys in {connect or folder}?", yes=yes or prefix != "")
         count = _delete_prefix(argument_bytes(prefix), folder, connect, deadline)
-        report_write(as_json, {"deleted": count}, f"deleted {count:,} key{'s' * (count != 1)}")
+        print_write_result(as_json, {"deleted": count}, f"deleted {count:,} key{'s' * (count != 1)}")
     else:
         raise click.UsageError("give either KEY or --prefix; --version needs KEY")
 
@@ -261,7 +261,7 @@ def _delete_prefix(prefix: bytes, folder: Path, connect: str | None, deadline: f
         show(f"deleted {deleted:,} keys")
 
     async def work(kv: Client) -> None:
-        keys, budget = [], None if connect is None and has_store(folder) else UndoBudget(kv._router)
+        keys, budget = [], None if connect is None and has_embedded_store(folder) else UndoBudget(kv._router)
         async for row in kv.scan(prefix=prefix):
             if budget is not None:
                 await budget.count(row.key, row.value)

@@ -123,7 +123,7 @@ def _run_once(
         shutil.rmtree(folder / "cluster", ignore_errors=True)
         with suppress(OSError):  # then the copy stays where it is, and so does its folder
             if not as_json:  # with --json no copy was made
-                disk = _replace_last_copy(disk, peers)
+                disk = _keep_killed_peer_disk_copy(disk, peers)
             folder.rmdir()
     if as_json:
         print_json({k: round(v, 4) if isinstance(v, float) else v for k, v in asdict(outcome).items()})
@@ -163,7 +163,7 @@ def _print_result(outcome: DemoResult, peers: int, disk: Path) -> None:
         click.echo("  " + command([*_shardkv_command(), "inspect", "info"], disk))
 
 
-def _replace_last_copy(disk: Path, peers: int) -> Path:
+def _keep_killed_peer_disk_copy(disk: Path, peers: int) -> Path:
     """Move `disk`, the copy of the killed peer's directory, to a fixed place, and return the new path. Raises
     `OSError`.
 

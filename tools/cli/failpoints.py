@@ -1,5 +1,5 @@
-"""`shardkv failpoints`, which lists and arms a running peer's failpoints: named points in the code at which it can be
-made to exit, sleep or fail."""
+"""`shardkv set_and_list_failpoints`, which lists and arms a running peer's failpoints: named points in the code at
+which it can be made to exit, sleep or fail."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 import click
 
 from shardkv.tools.cli.common import dir_option, json_option, print_json, print_table, refuse_copied_folder, run
-from shardkv.tools.legacy.names import failpoint_setting
+from shardkv.tools.legacy.names import translate_old_failpoint_setting
 
 
 @click.command()
@@ -29,13 +29,13 @@ def failpoints(peer: str, specs: tuple[str, ...], folder: Path, as_json: bool) -
     --json: one object per place: name what armed reached.
     """
     from shardkv.tools.cluster.local import LocalCluster
-    from shardkv.tools.cluster.remote.peer_calls import failpoints as ask
     from shardkv.tools.cluster.remote.peer_calls import network
+    from shardkv.tools.cluster.remote.peer_calls import set_and_list_failpoints as ask
 
     async def work() -> list[list[Any]]:
         cluster = LocalCluster(folder)
         async with network(cluster.manifest.cluster, cluster.manifest.token) as rpc:
-            return await ask(rpc, cluster.address(peer), [failpoint_setting(spec) for spec in specs])
+            return await ask(rpc, cluster.address(peer), [translate_old_failpoint_setting(spec) for spec in specs])
 
     refuse_copied_folder(folder, only_calls=True)
     rows = run(work)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 _OUTCOME_UNKNOWN_PHRASE = "it is not known whether"
 _RERUN_ADVICE = "it may be partly done: `shardkv status` shows the state, and a rerun finishes it"
-_MESSAGE_BY_COMMAND_GROUP = {
+_MESSAGE_BY_COMMAND_NAMES = {
     (
         "put",
         "add",
@@ -36,7 +36,7 @@ _MESSAGE_BY_COMMAND_GROUP = {
     ("backup",): "the backup does not continue: its file exists only if it is complete, and a stream may be cut short",
     ("inspect export", "inspect import", "inspect copy", "inspect repair"): "the copy exists only if it is complete",
 }
-INTERRUPT_MESSAGE_BY_COMMAND = {name: text for names, text in _MESSAGE_BY_COMMAND_GROUP.items() for name in names}
+INTERRUPT_MESSAGE_BY_COMMAND = {name: text for names, text in _MESSAGE_BY_COMMAND_NAMES.items() for name in names}
 
 COMMANDS_EXPLAINED_ON_TIMEOUT = ("token add", "token remove", "ctrl forget", "restore")
 """The commands whose interruption message is also shown after a timeout, because the `Unavailable` that their calls

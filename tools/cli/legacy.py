@@ -35,11 +35,11 @@ class RenamedOption(click.Option):
         return click.Option.get_error_hint(self._shown, ctx)
 
 
-LEGACY_FIRST_OPTION = click.option("--first", "old_first", type=click.IntRange(0), hidden=True)
-"""The hidden option `--first` of `inspect log`, an old name of `--from`. `log_options` translates it."""
+LEGACY_ALIAS_OF_FROM_OPTION = click.option("--first", "old_first", type=click.IntRange(0), hidden=True)
+"""The hidden option `--first` of `inspect log`, an old name of `--from`. `translate_old_log_options` translates it."""
 
 
-def log_options(options: dict[str, Any]) -> dict[str, Any]:
+def translate_old_log_options(options: dict[str, Any]) -> dict[str, Any]:
     """Translate old uses of the `options` of `inspect log` into their current form.
 
     `--last` was an index before commit 68f5d17, and is a number of entries since then. It is still read as an index in

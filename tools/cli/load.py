@@ -16,7 +16,7 @@ import trio
 
 import shardkv
 from shardkv.client.api import Client
-from shardkv.errors import leaves
+from shardkv.errors import flatten_exception_group
 from shardkv.store.multi_process import why_not_shareable
 from shardkv.tools.cli.common import (
     client_options,
@@ -26,9 +26,9 @@ from shardkv.tools.cli.common import (
     printable,
     status_line,
 )
-from shardkv.tools.cli.data import has_store, print_row, report_write, wall_ms, with_client
+from shardkv.tools.cli.data import has_embedded_store, print_row, print_write_result, wall_ms, with_client
 from shardkv.tools.common.failure import EXIT_OUTCOME_UNKNOWN, EXIT_USAGE, Failure, fail, warn
-from shardkv.tools.loading.csv_rows import Columns
+from shardkv.tools.loading.csv_rows import KeyValueColumnNames
 from shardkv.tools.loading.duplicates import check_file
 from shardkv.tools.loading.preview import Preview
 from shardkv.tools.loading.reader import read_batches
@@ -96,7 +96,7 @@ def load(
     """
     if create and (connect is not None or dry_run):
         raise click.UsageError("--create cannot be combined with --connect, SHARDKV_CONNECT or --dry-run")
-    columns = Columns(options["key_column"], options["value_column"])
+    columns = KeyValueColumnNames(options["key_column"], options["value_column"])
     preview = Preview(wall_ms, partial(print_row, as_json=as_json), _print_key_note)
     writer = Writer(wall_ms, options["keep_existing"], options["skip_locks"], preview if dry_run else None)
     counts, notes = writer.counts, InputWarnings()
@@ -110,7 +110,7 @@ def load(
         ):
             read = partial(read_batches, stream, columns, quoting=options["quoting"], encoding=options["encoding"])
             total = _check_and_count(stream, read, show) if stream.seekable() else None
-            if create and not has_store(folder):
+            if create and not has_embedded_store(folder):
                 with shardkv.open_sync(folder, shared=not why_not_shareable(folder / "state")) as new:
                     new.get(b"", None)  # the first call creates it
             batches = read(notes if total is None else InputWarnings())
@@ -126,7 +126,7 @@ def load(
     if dry_run:
         warn(f"dry run: {_summary(counts, 'would be written')}; {preview.summary()}")
     else:
-        report_write(as_json, asdict(counts), _summary(counts))
+        print_write_result(as_json, asdict(counts), _summary(counts))
 
 
 def _print_key_note(key: bytes, what: str) -> None:
@@ -200,7 +200,7 @@ def _partial_summary(counts: Counts) -> str:
 
 
 def _fail(failure: Failure, file: str, counts: Counts) -> None:
-    if failure.__cause__ is not None and isinstance(leaves(failure.__cause__)[0], BadText):
+    if failure.__cause__ is not None and isinstance(flatten_exception_group(failure.__cause__)[0], BadText):
         fail(f"{'standard input' if file == '-' else file}: {failure.message}; {_partial_summary(counts)}", EXIT_USAGE)
     fail(
         f"{failure.message}; {_partial_summary(counts)}",

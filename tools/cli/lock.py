@@ -18,7 +18,7 @@ import trio
 
 from shardkv.errors import LockLost
 from shardkv.tools.cli.common import argument_bytes, json_option, location_options
-from shardkv.tools.cli.data import has_store, with_client
+from shardkv.tools.cli.data import has_embedded_store, with_client
 from shardkv.tools.cluster.processes import open_pidfd
 from shardkv.tools.common.failure import EXIT_UNREACHABLE, EXIT_USAGE, fail, warn
 
@@ -91,7 +91,7 @@ def lock(
 
     if ttl > MAX_TTL_MS / 1000:
         fail(f"--ttl {ttl:g}: this is too long", EXIT_USAGE)
-    if connect is None and has_store(folder):
+    if connect is None and has_embedded_store(folder):
         fail(f"{folder}: a lock needs a cluster. On a single machine, flock(1) does the same", EXIT_USAGE)
 
     async def work(kv: Client) -> int:

@@ -7,7 +7,7 @@ loads, so a new command gets them automatically.
 * On Ctrl-C, a command says what state it has left behind (`interruptions`).
 * A number is never `nan`, and the number of a group, a shard or a configuration is below 2**63.
 * `--dir` on the command line overrides SHARDKV_CONNECT.
-* Advice in an error names the cluster that the command was for (`add_cluster_options`).
+* Advice in an error names the cluster that the command was for (`add_dir_to_suggested_commands`).
 * An HTML or SVG output never overwrites an input, or a file that is not HTML or SVG.
 """
 
@@ -25,7 +25,7 @@ from weakref import WeakSet
 import click
 from click.core import ParameterSource
 
-from shardkv.errors import Unavailable, leaves
+from shardkv.errors import Unavailable, flatten_exception_group
 from shardkv.places import MANIFEST_FILE, TOKEN_FILE
 from shardkv.tools.common.failure import EXIT_USAGE, Failure, fail, warn
 from shardkv.user_files import user_path
@@ -43,7 +43,7 @@ accepts --connect; `ctrl renew`, `ctrl rebuild` and `recover` need `cluster.toml
 _commands_with_rules: WeakSet[click.Command] = WeakSet()
 
 
-def apply_rules(command: click.Command) -> None:
+def add_parameter_checks(command: click.Command) -> None:
     """Apply this module's rules to `command` and to its loaded subcommands. Calling it again for the same command does
     nothing."""
     if command in _commands_with_rules:
@@ -54,7 +54,7 @@ def apply_rules(command: click.Command) -> None:
             parameter.type = _UserPath(parameter.type)
     if isinstance(command, click.Group):
         for below in command.commands.values():
-            apply_rules(below)
+            add_parameter_checks(below)
     elif command.callback is not None:
         command.callback = _with_checks(command.callback)
 
@@ -91,7 +91,9 @@ def _with_checks(callback: Callable[..., Any]) -> Callable[..., Any]:
             if parameter.name in INT64_PARAMETER_NAMES and isinstance(value, int) and value >> 63:
                 raise click.BadParameter("it is too large", context, parameter)
             if parameter.opts[0] in HTML_OUTPUT_OPTIONS and isinstance(value, Path):
-                _check_page_path(parameter.opts[0], value, {k: v for k, v in values.items() if k != parameter.name})
+                _check_html_output_path(
+                    parameter.opts[0], value, {k: v for k, v in values.items() if k != parameter.name}
+                )
         if _dir_overrides_connect(context):
             values["connect"] = context.params["connect"] = None
         context.meta[__name__] = context  # its errors are shown when its own context has ended
@@ -105,7 +107,7 @@ def _with_checks(callback: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _explain_interruption(name: str, error: KeyboardInterrupt | Failure) -> None:
-    if isinstance(error, Failure) and not isinstance(leaves(error.__cause__ or error)[0], Unavailable):
+    if isinstance(error, Failure) and not isinstance(flatten_exception_group(error.__cause__ or error)[0], Unavailable):
         return
     from shardkv.tools.cli.interruptions import (  # `get` and `put` start without it
         COMMANDS_EXPLAINED_ON_TIMEOUT,
@@ -115,10 +117,10 @@ def _explain_interruption(name: str, error: KeyboardInterrupt | Failure) -> None
     if isinstance(error, Failure):
         error.message += f"; {INTERRUPT_MESSAGE_BY_COMMAND[name]}" if name in COMMANDS_EXPLAINED_ON_TIMEOUT else ""
     elif text := str(error) or INTERRUPT_MESSAGE_BY_COMMAND.get(name):
-        warn(f"interrupted; {add_cluster_options(text)}")
+        warn(f"interrupted; {add_dir_to_suggested_commands(text)}")
 
 
-def add_cluster_options(text: str) -> str:
+def add_dir_to_suggested_commands(text: str) -> str:
     """Return `text` with the running command's --dir and --connect added to each `shardkv` command that it suggests in
     backticks.
 
@@ -154,7 +156,7 @@ def _dir_overrides_connect(context: click.Context) -> bool:
     return not (folder / TOKEN_FILE).exists() or any((folder / name).exists() for name in (MANIFEST_FILE, "state"))
 
 
-def _check_page_path(option: str, page: Path, others: dict[str, Any]) -> None:
+def _check_html_output_path(option: str, page: Path, others: dict[str, Any]) -> None:
     """Fail if the output file `page` is in a missing folder, is one of the input files in `others`, or would overwrite
     a file that is not HTML or SVG.
 

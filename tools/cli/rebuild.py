@@ -15,15 +15,15 @@ from shardkv.tools.cli.common import (
     confirm,
     dir_option,
     json_option,
-    known_peers,
     print_json,
     print_progress,
     refuse_copied_folder,
+    resolve_addresses_and_token,
     run,
     with_cluster,
     yes_option,
 )
-from shardkv.tools.cli.parameters import add_cluster_options
+from shardkv.tools.cli.parameters import add_dir_to_suggested_commands
 from shardkv.tools.common.failure import EXIT_UNREACHABLE, fail
 
 if TYPE_CHECKING:
@@ -65,15 +65,15 @@ def rebuild(lost: tuple[int, ...], folder: Path, connect: str | None, deadline: 
     Example: shardkv ctrl rebuild
     --json: num, shards [gid per shard], lost [gid of each group that waits for `shardkv recover`], note.
     """
-    from shardkv.tools.cluster.procedures.renewal import note_repair
+    from shardkv.tools.cluster.procedures.renewal import record_repair_in_manifest
 
     groups = {} if connect is not None else run(lambda: _prepare(folder))
-    known = known_peers(folder, connect)
+    known = resolve_addresses_and_token(folder, connect)
     config, made, retired = with_cluster(
         known, lambda cluster: _rebuild(cluster.controllers, groups, lost, deadline), blocks=False
     )
     if connect is None:
-        note_repair(folder, retired)
+        record_repair_in_manifest(folder, retired)
     if as_json:
         print_json({"num": config.num, "shards": config.shards, "lost": made.lost, "note": made.text})
         return
@@ -83,9 +83,9 @@ def rebuild(lost: tuple[int, ...], folder: Path, connect: str | None, deadline: 
     if made.lost:
         waiting = (str(shard) for shard, gid in enumerate(config.shards) if gid in made.lost)
         click.echo(f"  lost group {' or '.join(map(str, made.lost))}: shards {' '.join(waiting)}")
-    click.echo(add_cluster_options(LOST_WITH_CONTROLLERS_NOTE))
+    click.echo(add_dir_to_suggested_commands(LOST_WITH_CONTROLLERS_NOTE))
     if made.lost:
-        click.echo(add_cluster_options("Next comes a recovery: `shardkv status` names the commands"))
+        click.echo(add_dir_to_suggested_commands("Next comes a recovery: `shardkv status` names the commands"))
 
 
 async def _prepare(folder: Path) -> Addresses:
@@ -169,17 +169,17 @@ def renew(addresses: tuple[str, ...], yes: bool, folder: Path, as_json: bool) ->
     """
     from shardkv.tools.cli.serve import checked_addresses
     from shardkv.tools.cluster.local import LocalCluster
-    from shardkv.tools.cluster.procedures.renewal import refuse_if_working, renew_controllers
+    from shardkv.tools.cluster.procedures.renewal import refuse_if_controllers_work, renew_controllers
 
     new = checked_addresses("--ctrl", ",".join(addresses)) if addresses else ()
     cluster = LocalCluster(folder, print_progress)
     refuse_copied_folder(folder)
     if not yes:
-        run(lambda: refuse_if_working(cluster.manifest))
+        run(lambda: refuse_if_controllers_work(cluster.manifest))
     confirm(f"{LOST_WITH_CONTROLLERS_NOTE}\nGive up the old controllers?", yes=yes)
-    files = run(lambda: renew_controllers(cluster, new, lambda: refuse_if_working(cluster.manifest)))
+    files = run(lambda: renew_controllers(cluster, new, lambda: refuse_if_controllers_work(cluster.manifest)))
     if yes:
-        click.echo(add_cluster_options(LOST_WITH_CONTROLLERS_NOTE), err=True)
+        click.echo(add_dir_to_suggested_commands(LOST_WITH_CONTROLLERS_NOTE), err=True)
     if as_json:
         print_json({"files": [str(file) for file in files]})
         return
@@ -195,4 +195,4 @@ def renew(addresses: tuple[str, ...], yes: bool, folder: Path, as_json: bool) ->
             f"It is set in their files in {folder}: edit those on other machines"
         )
     when = "Then" if files else "The new controllers run. Next"
-    click.echo(add_cluster_options(f"{when}: `shardkv ctrl rebuild`, as `shardkv status` says"))
+    click.echo(add_dir_to_suggested_commands(f"{when}: `shardkv ctrl rebuild`, as `shardkv status` says"))

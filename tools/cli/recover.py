@@ -11,14 +11,14 @@ from typing import TYPE_CHECKING
 import click
 
 from shardkv.config import MAX_GID
-from shardkv.errors import Maybe, Unavailable, leaves
+from shardkv.errors import Maybe, Unavailable, flatten_exception_group
 from shardkv.tools.cli.common import (
     client_options,
     confirm,
-    known_peers,
     print_json,
     print_progress,
     refuse_copied_folder,
+    resolve_addresses_and_token,
     with_cluster,
     yes_option,
 )
@@ -79,7 +79,7 @@ def recover(
               shardkv recover 1 2 --from nightly.backup --to 3
     --json: num, shards [gid per shard], may_be_lost [text].
     """
-    from shardkv.tools.cluster.procedures.renewal import note_repair
+    from shardkv.tools.cluster.procedures.renewal import record_repair_in_manifest
 
     if not paths and not empty:
         fail("say where the keys come from: --from a survivor's directory or a backup, or --empty", EXIT_USAGE)
@@ -91,9 +91,11 @@ def recover(
         sorted(set(gids)), paths, empty, sorted(set(targets)), yes, None if connect else folder, deadline
     )
     with ExitStack() as stack:
-        config, losses = with_cluster(known_peers(folder, connect), lambda remote: _recover(options, remote, stack))
+        config, losses = with_cluster(
+            resolve_addresses_and_token(folder, connect), lambda remote: _recover(options, remote, stack)
+        )
     if connect is None:
-        note_repair(folder, gids)
+        record_repair_in_manifest(folder, gids)
     if as_json:
         print_json({"num": config.num, "shards": config.shards, "may_be_lost": losses})
         return
@@ -169,7 +171,7 @@ def _report_stage_on_interrupt(recovery: Recovery) -> Iterator[None]:
         yield
     except (Maybe, Unavailable, KeyboardInterrupt, BaseExceptionGroup) as error:  # tidy: it goes on, with a text
         stage = f"{recovery.stage or 'this run has given up no group'}: see `shardkv ctrl status`"
-        if isinstance(cause := leaves(error)[0], KeyboardInterrupt):
+        if isinstance(cause := flatten_exception_group(error)[0], KeyboardInterrupt):
             raise KeyboardInterrupt(stage) from None
         if isinstance(cause, Maybe | Unavailable):
             raise (Maybe if isinstance(cause, Maybe) else Unavailable)(f"{cause}; {stage}") from error

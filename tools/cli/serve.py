@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from shardkv.places import CA_FILE, MANIFEST_FILE, SECRET_FILE, TOKEN_FILE, settings_file
-from shardkv.store.directory import inheriting_owner
+from shardkv.store.directory import chown_new_paths_like_parent
 from shardkv.tools.cli.common import json_option, one_line_errors, print_json
 from shardkv.tools.cli.legacy import OLD_OPTION_NAMES, RenamedOption
 from shardkv.tools.cluster.files.setting_table import (
@@ -111,7 +111,13 @@ def init(
     JSON keys: cluster, files [path].
     """
     from shardkv.raftlog.net.address import is_loopback, parse_address
-    from shardkv.tools.cluster.files.settings import GroupSpec, Manifest, new_cluster_id, new_token, operators_token
+    from shardkv.tools.cluster.files.settings import (
+        GroupSpec,
+        Manifest,
+        new_cluster_id,
+        new_token,
+        operator_token_for_new_cluster,
+    )
 
     if tls and insecure:
         fail("--tls and --insecure are opposites", EXIT_USAGE)
@@ -136,7 +142,7 @@ def init(
         specs,
         local=False,
         secret=new_token(encrypt),
-        token=replace(operators_token(), encrypt=encrypt),
+        token=replace(operator_token_for_new_cluster(), encrypt=encrypt),
         **settings,
     )
     far = not all(is_loopback(parse_address(address)[0]) for address in everywhere)
@@ -164,7 +170,7 @@ def _write_cluster_files(folder: Path, manifest: Manifest, certificates: dict[st
                 fail(
                     f"{folder / name} exists already: use another --out, and put your own files there later", EXIT_USAGE
                 )
-        with inheriting_owner(*reversed(folder.parents), folder):
+        with chown_new_paths_like_parent(*reversed(folder.parents), folder):
             folder.mkdir(parents=True, exist_ok=True)
         ignore_in_git(folder, quietly=True)
         try:
@@ -179,10 +185,10 @@ def _write_cluster_files(folder: Path, manifest: Manifest, certificates: dict[st
 
 
 def _certificates(names: list[str]) -> dict[str, str]:
-    from shardkv.tools.cluster.files.settings import certificate_files
+    from shardkv.tools.cluster.files.settings import generate_certificate_files
 
     try:
-        return certificate_files(names)
+        return generate_certificate_files(names)
     except ImportError:
         fail('to encrypt what other machines can read, first: pip install "shardkv[tls]" (or --insecure)', EXIT_USAGE)
 

@@ -14,8 +14,15 @@ from typing import TYPE_CHECKING
 import click
 
 from shardkv.shell import wrap_paragraph
-from shardkv.tools.cli.common import dir_option, json_option, known_peers, print_progress, run, with_cluster
-from shardkv.tools.cli.parameters import add_cluster_options
+from shardkv.tools.cli.common import (
+    dir_option,
+    json_option,
+    print_progress,
+    resolve_addresses_and_token,
+    run,
+    with_cluster,
+)
+from shardkv.tools.cli.parameters import add_dir_to_suggested_commands
 from shardkv.tools.common.failure import warn
 from shardkv.tools.legacy.names import with_old_keys
 
@@ -51,18 +58,18 @@ def status(connect: str | None, folder: Path, as_json: bool) -> None:
     pending_bytes shards map_used_bytes no_space health diverged agreed recover_to needs_snapshot repaired scrub port version
     past level level_max members followers controllers_unheard_s refusal free_bytes leftovers.
     """
-    from shardkv.tools.cluster.copied_directory import format_copy_warning, running_elsewhere
+    from shardkv.tools.cluster.copied_directory import format_copy_warning, peers_running_from_other_copy
     from shardkv.tools.cluster.local import LocalCluster
     from shardkv.tools.cluster.remote.survey import survey
     from shardkv.tools.cluster.remote.unfinished import Situation
 
     if connect is None:
         local = LocalCluster(folder, print_progress)
-        if elsewhere := run(lambda: running_elsewhere(local)):
+        if elsewhere := run(lambda: peers_running_from_other_copy(local)):
             warn(format_copy_warning(local, elsewhere))
         known, situation = replace(local._known(), elsewhere=frozenset(elsewhere.values())), local._situation()
     else:
-        known, situation = known_peers(folder, connect), Situation()
+        known, situation = resolve_addresses_and_token(folder, connect), Situation()
     health = with_cluster(known, lambda cluster: survey(cluster, situation))
     for line in _json_objects(health) if as_json else _text_lines(health):
         click.echo(line)
@@ -105,17 +112,17 @@ def _text_lines(health: Health) -> Iterator[str]:
             if role == "learner" and "role" not in row and not waits:
                 waits = "`shardkv peer add` has asked for it: start it, or give it up with `shardkv peer remove`"
             for warning in (*group.problems.get(row["peer"], {}).values(), waits, *_warnings(row)):
-                yield from wrap_paragraph(add_cluster_options(warning), 78, "    ", "    ")
+                yield from wrap_paragraph(add_dir_to_suggested_commands(warning), 78, "    ", "    ")
     yield ""
     groups = [_group_text(group, gid in health.unused) for gid, group in health.groups.items()]
     for text in (_level_text([row for group in health.used for row in group.rows]), *groups, *_shard_texts(health)):
-        yield from wrap_paragraph(add_cluster_options(text), 80, rest="    ")
+        yield from wrap_paragraph(add_dir_to_suggested_commands(text), 80, rest="    ")
     for step in health.steps:
         yield ""
         text = f"{'UNFINISHED' if step.is_due else 'next'}: {step.text}{':' * bool(step.commands)}"
         yield from wrap_paragraph(text, 80, rest="    ")
         for command in step.commands:
-            yield _wrap_shell_command(add_cluster_options(f"`{command}`").strip("`"))
+            yield _wrap_shell_command(add_dir_to_suggested_commands(f"`{command}`").strip("`"))
     if any(step.commands for step in health.steps):
         yield "Then run this status command again."
 
@@ -214,9 +221,9 @@ def _why_the_owner_does_not_serve(gid: int, state: str) -> str:
 
 def _level_text(rows: list[PeerRow]) -> str:
     """Return the line that gives the cluster's feature level, and says whether an upgrade is unfinished or possible."""
-    from shardkv.tools.cluster.remote.peer_calls import group_levels
+    from shardkv.tools.cluster.remote.peer_calls import group_feature_levels
 
-    levels = group_levels(rows)
+    levels = group_feature_levels(rows)
     if 0 not in levels:
         refused = any(row["denied"] for row in rows if row["gid"] == 0)
         return f"level: unknown, {'the controllers have refused' if refused else 'no controller answers'}"

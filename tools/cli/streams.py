@@ -53,7 +53,7 @@ def escaped(text: str) -> str:
     return _CONTROL_CHAR_PATTERN.sub(lambda found: f"\\u{ord(found[0]):04x}", text)
 
 
-class _FailOnceOutput(io.FileIO):
+class _OutputRaisingFirstErrorOnly(io.FileIO):
     """A raw output file that raises `OutputLost` for the first failed write to standard output, and ignores all other
     write errors.
 
@@ -93,7 +93,7 @@ class _SanitizingWriter(io.TextIOWrapper):
 def _guarded_stream(old: Any, number: int) -> _SanitizingWriter:
     encoding = "utf-8" if old is None or codecs.lookup(old.encoding).name == "ascii" else old.encoding  # as click does
     by_line = old is None or old.line_buffering or old.write_through
-    buffer = io.BufferedWriter(_FailOnceOutput(number, "w", closefd=False))
+    buffer = io.BufferedWriter(_OutputRaisingFirstErrorOnly(number, "w", closefd=False))
     stream = _SanitizingWriter(buffer, encoding, "backslashreplace", line_buffering=by_line, write_through=True)
     stream.unescaped = io.TextIOWrapper(buffer, encoding, "backslashreplace", write_through=True)
     return stream
@@ -114,10 +114,10 @@ def guard_streams() -> None:
         sys.stdout = _guarded_stream(sys.stdout, 1)
     if sys.stderr is sys.__stderr__:
         sys.stderr = errors = _guarded_stream(sys.stderr, 2)
-        errors.secrets = _given_tokens()
+        errors.secrets = _token_like_args_and_env()
 
 
-def _given_tokens() -> str:
+def _token_like_args_and_env() -> str:
     """Return everything that looks like a token in the command-line arguments and the SHARDKV_ variables, separated by
     spaces, unless it is the name of an existing path.
 
@@ -128,7 +128,7 @@ def _given_tokens() -> str:
     return " ".join(digits.lower() for path, digits in found if not os.path.lexists(path))
 
 
-def allow_key_in_errors(argument: str) -> None:
+def exempt_key_from_redaction(argument: str) -> None:
     """Allow error messages to show `argument`, a key that may look like a token (such as a SHA-256). It stays hidden if
     it was also given as a token."""
     if isinstance(sys.stderr, _SanitizingWriter):

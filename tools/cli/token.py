@@ -8,7 +8,13 @@ from typing import TYPE_CHECKING
 
 import click
 
-from shardkv.tools.cli.common import FullHelpGroup, client_options, known_peers, print_json, with_cluster
+from shardkv.tools.cli.common import (
+    FullHelpGroup,
+    client_options,
+    print_json,
+    resolve_addresses_and_token,
+    with_cluster,
+)
 from shardkv.tools.cli.ctrl import ask_controllers
 from shardkv.tools.cli.streams import OutputLost, others_may_read_output
 from shardkv.tools.common.failure import EXIT_OUTCOME_UNKNOWN, fail, warn
@@ -53,7 +59,7 @@ def add(name: str, role: str, folder: Path, connect: str | None, deadline: float
     from shardkv.tools.cluster.files.settings import new_token
     from shardkv.tools.cluster.remote.peer_calls import running, wait_until_token_accepted
 
-    known = known_peers(folder, connect)
+    known = resolve_addresses_and_token(folder, connect)
     made = new_token(None if known.token is None else known.token.encrypt)
 
     async def work(cluster: RunningCluster) -> None:

@@ -8,7 +8,7 @@ from contextlib import suppress
 
 from shardkv.client.router import Router
 from shardkv.errors import KvError
-from shardkv.peer.settings import DEFAULT_PAST_BYTES
+from shardkv.peer.settings import DEFAULT_UNDO_LOG_BYTES
 from shardkv.tools.cluster.remote.peer_calls import peer_statuses
 from shardkv.tools.common.failure import warn
 
@@ -54,4 +54,4 @@ class UndoBudget:
         with suppress(KvError):
             found = await peer_statuses(self._router.rpc, {at: at for at in group.addresses}) if group else {}
             budgets = [status["past"]["budget_bytes"] for status in found.values() if "past" in status]
-        return max(budgets, default=DEFAULT_PAST_BYTES)
+        return max(budgets, default=DEFAULT_UNDO_LOG_BYTES)

@@ -9,13 +9,13 @@ import click
 from shardkv.tools.cli.common import (
     dir_option,
     json_option,
-    known_peers,
     one_line_errors,
     print_json,
     print_progress,
+    resolve_addresses_and_token,
     with_cluster,
 )
-from shardkv.tools.cli.parameters import add_cluster_options
+from shardkv.tools.cli.parameters import add_dir_to_suggested_commands
 from shardkv.tools.common.failure import EXIT_NEGATIVE, EXIT_UNREACHABLE, Failure, fail, warn
 
 
@@ -70,7 +70,7 @@ def _raise_level(connect: str | None, folder: Path) -> tuple[int, bool]:
 
     try:
         level, raised, unchecked = with_cluster(
-            known_peers(folder, connect), lambda peers: raise_level(peers, print_progress)
+            resolve_addresses_and_token(folder, connect), lambda peers: raise_level(peers, print_progress)
         )
         if unchecked:
             click.echo(f"shardkv: not every peer's version was checked: {unchecked}", err=True)
@@ -86,7 +86,11 @@ def _raise_level(connect: str | None, folder: Path) -> tuple[int, bool]:
         click.echo("shardkv: the cluster does not answer, so the level was read from its files", err=True)
         if by_settings:
             groups = ", ".join(f"group {gid}" for gid in by_settings)
-            warn(add_cluster_options(f"no data here shows it for {groups}, only settings: check with `shardkv status`"))
+            warn(
+                add_dir_to_suggested_commands(
+                    f"no data here shows it for {groups}, only settings: check with `shardkv status`"
+                )
+            )
     return level, raised
 
 

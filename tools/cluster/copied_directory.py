@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from shardkv.places import split_name
+from shardkv.places import parse_peer_name
 from shardkv.raftlog.net.base import Denied
 from shardkv.store.directory import has_owner
 from shardkv.tools.cluster.errors import ClusterError
@@ -22,13 +22,13 @@ PEER_STATUS_TIMEOUT_S = 2.0
 """How long a peer may take to answer."""
 
 
-async def running_elsewhere(cluster: LocalCluster, *, without_data: bool = False) -> dict[str, str]:
+async def peers_running_from_other_copy(cluster: LocalCluster, *, without_data: bool = False) -> dict[str, str]:
     """Return the address, by name, of each peer that answers although no process uses its data in this directory. Peers
     that have no data here are included only with `without_data`, and only if no peer at all runs from here."""
     manifest = read_manifest(cluster.folder)
     if manifest is None or not manifest.local:
         return {}
-    idle = {name: address for name, address in manifest.addresses().items() if _is_idle(cluster, name)}
+    idle = {name: address for name, address in manifest.addresses().items() if _is_not_running_from_here(cluster, name)}
     if not without_data or len(idle) < len(manifest.addresses()):
         idle = {name: address for name, address in idle.items() if has_data(cluster.folder / name)}
     answers = {}
@@ -40,11 +40,11 @@ async def running_elsewhere(cluster: LocalCluster, *, without_data: bool = False
         name: idle[name]
         for name, status in answers.items()
         # It may have been started meanwhile.
-        if (status["gid"], status["peer"]) == split_name(name) and _is_idle(cluster, name)
+        if (status["gid"], status["peer"]) == parse_peer_name(name) and _is_not_running_from_here(cluster, name)
     }
 
 
-def _is_idle(cluster: LocalCluster, name: str) -> bool:
+def _is_not_running_from_here(cluster: LocalCluster, name: str) -> bool:
     """Return whether no process runs the peer `name` from this directory. The databases are checked too, because a peer
     started with `shardkv serve` has no locked pid file."""
     directory = cluster.folder / name
@@ -57,7 +57,7 @@ def _is_idle(cluster: LocalCluster, name: str) -> bool:
 
 
 def format_copy_warning(cluster: LocalCluster, elsewhere: dict[str, str]) -> str:
-    """Return a one-line warning for `elsewhere`, a non-empty result of `running_elsewhere`."""
+    """Return a one-line warning for `elsewhere`, a non-empty result of `peers_running_from_other_copy`."""
     name, address = next(iter(elsewhere.items()))
     return (
         f"{cluster.folder}: {name} runs at {address} from another copy of this directory: name that one with --dir, or "
@@ -68,5 +68,5 @@ def format_copy_warning(cluster: LocalCluster, elsewhere: dict[str, str]) -> str
 async def refuse_copy(cluster: LocalCluster, *, only_calls: bool = False) -> None:
     """Raise `ClusterError` if a peer runs from another copy of the directory. With `only_calls`, for commands that only
     send requests, a folder without the peers' data does not count as a copy: it just says where the cluster is."""
-    if elsewhere := await running_elsewhere(cluster, without_data=not only_calls):
+    if elsewhere := await peers_running_from_other_copy(cluster, without_data=not only_calls):
         raise ClusterError(format_copy_warning(cluster, elsewhere))

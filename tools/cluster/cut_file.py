@@ -31,7 +31,7 @@ from shardkv.tools.cluster.processes import is_locked, take_lock
 FAULTS_FILE, FAULTS_LOCK_FILE = f"{RUN_FOLDER}/cuts", f"{RUN_FOLDER}/cuts.lock"
 DISK_ERROR_EVENT = "disk_error"
 """The event that a peer logs when the test's fault makes one of its commits fail."""
-LONG_LOG_FLUSH_DELAY_S = 0.08
+FLUSH_DELAY_UNDER_LONG_LOG_FAULT_S = 0.08
 """The extra time that each flush takes under `DiskFaults.has_long_log`. Only with slow flushes can a compaction
 overtake the flush that it should have waited for."""
 _READ_CHUNK_BYTES = 1 << 14
@@ -64,7 +64,7 @@ class DiskFaults(NamedTuple):
     """What is wrong with the disk of one peer. Each commit takes `delay_s` longer.
 
     With `has_long_log`, the peer behaves as if its log were over its size limit: it compacts the log after each flush, and
-    each flush takes `LONG_LOG_FLUSH_DELAY_S` longer.
+    each flush takes `FLUSH_DELAY_UNDER_LONG_LOG_FAULT_S` longer.
     """
 
     delay_s: float = 0.0
@@ -78,7 +78,7 @@ class DiskFaults(NamedTuple):
 
     def flush_delay_s(self) -> float:
         """Return how much longer a flush takes."""
-        return self.delay_s + (LONG_LOG_FLUSH_DELAY_S if self.has_long_log else 0.0)
+        return self.delay_s + (FLUSH_DELAY_UNDER_LONG_LOG_FAULT_S if self.has_long_log else 0.0)
 
 
 class CutFile:
@@ -139,7 +139,7 @@ def _parse_faults(contents: bytes) -> _Faults:
     return _Faults(Cuts(*found["cuts"]), disks, found["silent"], found["names"])
 
 
-def obey_cuts(folder: Path, me: str, report: Callable[[dict[str, Any]], None]) -> bool:
+def obey_fault_file(folder: Path, me: str, report: Callable[[dict[str, Any]], None]) -> bool:
     """Make this process, the peer `me`, obey the fault file in `folder` if a test holds its lock. Return whether a test
     does. `report` logs an event."""
 

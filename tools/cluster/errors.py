@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from shardkv.errors import leaves
+from shardkv.errors import flatten_exception_group
 
 
 class ClusterError(Exception):
@@ -28,12 +28,12 @@ ProgressCallback = Callable[[str], None]
 
 
 @contextmanager
-def if_interrupted(fate: Callable[[], str]) -> Iterator[None]:
+def explain_outcome_on_interrupt(fate: Callable[[], str]) -> Iterator[None]:
     """Attach the message `fate()`, which says what becomes of the command's change, to a `KeyboardInterrupt` in this
     block that has no message yet."""
     try:
         yield
     except (KeyboardInterrupt, BaseExceptionGroup) as error:  # tidy: Ctrl-C goes on, with a text
-        if not isinstance(cause := leaves(error)[0], KeyboardInterrupt) or cause.args:
+        if not isinstance(cause := flatten_exception_group(error)[0], KeyboardInterrupt) or cause.args:
             raise
         raise KeyboardInterrupt(fate()) from None

@@ -36,21 +36,26 @@ from shardkv.places import (
     PEER_PREFIX,
     RUN_FOLDER,
     lost_majority_advice,
+    parse_peer_name,
     rescued_copy,
     settings_file,
-    split_name,
 )
 from shardkv.raftlog.config import MAX_ELECTION_TIMEOUT_MS
 from shardkv.raftlog.net.address import is_loopback, parse_address
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.raftlog.types import FIRST_LEVEL, HIGHEST_LEVEL
 from shardkv.shell import command
-from shardkv.store.directory import inheriting_owner, names_in_use, sync_directory
+from shardkv.store.directory import chown_new_paths_like_parent, list_non_ignored_names, sync_directory
 from shardkv.store.engine import StoreError
 from shardkv.store.space import DISK_ALARM_THRESHOLD_BYTES, RESERVE_BYTES
 from shardkv.systems import need_linux
 from shardkv.tools.cluster.errors import ClusterError, DirectoryBusy, ProgressCallback, TooFewPeers, WrongCall
-from shardkv.tools.cluster.files.claim import check_found_files, ignore_in_git, other_owner_hint, refuse_other_data
+from shardkv.tools.cluster.files.claim import (
+    check_existing_token_and_ca_files,
+    ignore_in_git,
+    other_owner_hint,
+    refuse_other_data,
+)
 from shardkv.tools.cluster.files.manifest import ManifestCache
 from shardkv.tools.cluster.files.setting_table import TUNING_SETTINGS, fields_of
 from shardkv.tools.cluster.files.settings import (
@@ -64,7 +69,7 @@ from shardkv.tools.cluster.files.settings import (
 from shardkv.tools.cluster.files.toml_file import SettingsError
 from shardkv.tools.cluster.fork_server import PEER_MODULES, fork_server
 from shardkv.tools.cluster.layout import Layout
-from shardkv.tools.cluster.old_keys import Exports, KeySource
+from shardkv.tools.cluster.old_keys import ImportedExportsSource, KeySource
 from shardkv.tools.cluster.port_locks import PortLocks
 from shardkv.tools.cluster.processes import (
     LockHeld,
@@ -78,25 +83,31 @@ from shardkv.tools.cluster.processes import (
     last_error,
     take_lock,
 )
-from shardkv.tools.cluster.remote.changes import finish_rebalancing, join_goal, leave_goal, reach_goal, require_reached
+from shardkv.tools.cluster.remote.changes import (
+    finish_rebalancing,
+    join_goal,
+    leave_goal,
+    reach_goal,
+    require_goal_not_undone,
+)
 from shardkv.tools.cluster.remote.known_peers import KnownPeers
 from shardkv.tools.cluster.remote.peer_calls import (
-    REPEATED_STATUS_TIMEOUT_S,
+    POLLING_STATUS_TIMEOUT_S,
     PeerRow,
     controller_client,
-    group_levels,
+    fetch_file_rescue_message,
+    group_feature_levels,
     leader_among,
     network,
     peer_row,
     peer_status,
     peer_statuses,
     shut_down,
-    why_rescuing,
 )
-from shardkv.tools.cluster.remote.refresh import refresh_manifest, refuse_unlisted
+from shardkv.tools.cluster.remote.refresh import refresh_manifest, refuse_files_of_unlisted_group
 from shardkv.tools.cluster.remote.running import open_cluster
-from shardkv.tools.cluster.remote.tokens import wait_for_tokens
-from shardkv.tools.cluster.remote.unfinished import Situation, unfinished, unfinished_copy
+from shardkv.tools.cluster.remote.tokens import wait_until_peers_know_tokens
+from shardkv.tools.cluster.remote.unfinished import Situation, unfinished, unfinished_restore_advice
 from shardkv.tools.common.failure import warn
 
 CLUSTER_START_TIMEOUT_S = 60.0
@@ -180,7 +191,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         return replace(self.manifest.settings(self.folder, *self._gid_and_peer(name)), routes=self.routes.get(name, {}))
 
     def _gid_and_peer(self, name: str) -> tuple[int, int]:
-        numbers = split_name(name)
+        numbers = parse_peer_name(name)
         manifest = self.manifest
         if numbers is None or name not in manifest.names():
             raise WrongCall(f"there is no peer {name!r}: the peers are {', '.join(manifest.names())}")
@@ -208,11 +219,13 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         stopped = [name for name in manifest.names() if manifest.local and not self.process(name).is_running()]
         stopped = [name for name in stopped if manifest.published and name not in rescued]
         lost = frozenset(
-            name for name in stopped if lacks_database(self.folder / name, _last_created_path(manifest, name))
+            name for name in stopped if lacks_database(self.folder / name, _peer_subfolder_created_last(manifest, name))
         )
         failures = {name: self.process(name).failure() for name in stopped if name not in lost}
         down = (gid for gid, names in active.items() if 2 * len(on_disk.keys() - lost & set(names)) <= len(names))
-        without_state = {name for name in stopped if name not in lost and _needs_snapshot(self.folder / name)}
+        without_state = {
+            name for name in stopped if name not in lost and _has_lost_state_beyond_log(self.folder / name)
+        }
         stateless = frozenset(
             gid for gid, names in active.items() if without_state & set(names) and set(names) <= without_state | lost
         )
@@ -247,7 +260,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
             need_manifest(self.folder)
         elif not (self.folder / MANIFEST_FILE).exists():
             refuse_other_data(self.folder)
-        with inheriting_owner(*reversed(self.folder.parents), self.folder):
+        with chown_new_paths_like_parent(*reversed(self.folder.parents), self.folder):
             self.folder.mkdir(parents=True, exist_ok=True)
         try:
             lock = take_lock(self.folder / LOCK_FILE)
@@ -278,7 +291,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         """Hold the flock `name` in `mode` for one long task, without keeping others from starting or stopping peers.
         Raises `ClusterError`, with the text `refusal`, if it is taken."""
         path = self.folder / RUN_FOLDER / f"{name}.lock"
-        with inheriting_owner(path.parent, path):
+        with chown_new_paths_like_parent(path.parent, path):
             path.parent.mkdir(exist_ok=True)
             path.touch()
         with path.open("r+") as file:
@@ -315,7 +328,9 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         for gid in missing:
             level = HIGHEST_LEVEL if new else self._first_level(manifest, gid)
             if gid and layout.source is not None:
-                layout.source.create_group(self._new_peers(manifest, gid, level), _first_groups(manifest))
+                layout.source.create_group(
+                    self._new_peers(manifest, gid, level), _first_config_group_addresses(manifest)
+                )
             self._create_data(manifest, gid, level)
             manifest = manifest.with_group(gid, replace(manifest.groups[gid], created=True))
         if missing:
@@ -354,12 +369,12 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
                 f"{self.folder}: only {free >> 20} MiB are free on its disk; peers need {needed >> 20} MiB to accept puts"
             )
         if taken := min((path for path in self.folder.glob(f"{PEER_PREFIX}*") if not is_vacant(path)), default=None):
-            name = f"{taken.name}/{names_in_use(taken)[0]}" if has_data(taken) else taken.name
+            name = f"{taken.name}/{list_non_ignored_names(taken)[0]}" if has_data(taken) else taken.name
             raise ClusterError(
                 f"{self.folder}: there are peers' files, such as {name!r}, but no cluster.toml: put it back, or use "
                 "another directory"
             )
-        check_found_files(self.folder)
+        check_existing_token_and_ca_files(self.folder)
         return self._planned(layout)
 
     def _planned(self, layout: Layout) -> Manifest:
@@ -370,13 +385,13 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
 
     def _create_data(self, manifest: Manifest, gid: int, level: int) -> None:
         """Create the directories of a group that has never run. If some exist, they are from an `up` that was killed."""
-        from shardkv.ctrler.process import create_controller
-        from shardkv.peer.raft_replica import create_peer
+        from shardkv.ctrler.process import create_controller_directory
+        from shardkv.peer.raft_replica import create_peer_directory
 
         for settings in self._new_peers(manifest, gid, level):
-            if not (settings.directory / _last_created_path(manifest, settings.name)).exists():
+            if not (settings.directory / _peer_subfolder_created_last(manifest, settings.name)).exists():
                 self.tell(f"making {settings.name}")
-                (create_peer if gid else create_controller)(settings)
+                (create_peer_directory if gid else create_controller_directory)(settings)
 
     def _first_level(self, manifest: Manifest, gid: int) -> int:
         """Return the feature level that the new group `gid` begins with. Its peers must agree, and an older program may
@@ -384,7 +399,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         from shardkv.tools.cluster.files.stored_level import stamped_level
 
         for name in (*manifest.names(gid), *(() if manifest.published else manifest.names(0))):
-            if (self.folder / name / _last_created_path(manifest, name)).exists():
+            if (self.folder / name / _peer_subfolder_created_last(manifest, name)).exists():
                 return stamped_level(self.folder / name)
         return FIRST_LEVEL if manifest.published else HIGHEST_LEVEL
 
@@ -419,7 +434,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
                 manifest = self.prepare(layout)
                 gids = [gid for gid, group in manifest.groups.items() if group.active]
                 await trio.lowlevel.wait_readable(loaded)
-            source = Exports(limit_s) if manifest.origin.kind == "import" else layout.source
+            source = ImportedExportsSource(limit_s) if manifest.origin.kind == "import" else layout.source
             token = manifest.token if source is None else manifest.secret  # only peers may move shards
             async with network(manifest.cluster, token) as rpc:
                 try:
@@ -445,7 +460,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
 
     async def _wait_for_tokens(self, rpc: RpcClient, manifest: Manifest, names: Sequence[str]) -> None:
         """Wait until these peers accept the cluster's tokens. A cluster without controllers overrides it."""
-        await wait_for_tokens(rpc, manifest, names)
+        await wait_until_peers_know_tokens(rpc, manifest, names)
 
     async def _start_shards(self, rpc: RpcClient, gids: Sequence[int], report: UpReport) -> list[int]:
         """Start the shard groups, wait for a leader in each that has a running majority, and return those gids. The
@@ -502,7 +517,8 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
                     self._note_started(report, starting)
                     # A peer without its log is about to end, and only then counts as lost.
                     while any(
-                        lacks_database(self.folder / name, _last_created_path(manifest, name)) for name in starting
+                        lacks_database(self.folder / name, _peer_subfolder_created_last(manifest, name))
+                        for name in starting
                     ):
                         await trio.sleep(POLL_INTERVAL_S)
                         self._note_started(report, starting)
@@ -519,7 +535,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         for name in situation.lost & situation.on_disk.keys() & report.troubles.keys():
             if self._gid_and_peer(name)[0] in situation.down:
                 report.troubles[name] = (
-                    f"{name}: {self.folder / name / _last_created_path(manifest, name)}/ is missing or empty"
+                    f"{name}: {self.folder / name / _peer_subfolder_created_last(manifest, name)}/ is missing or empty"
                 )
 
     def _note_started(self, report: UpReport, starting: set[str]) -> None:
@@ -534,7 +550,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
 
     async def leader_of(self, rpc: RpcClient, manifest: Manifest, gid: int) -> str | None:
         """Ask the peers of group `gid` once, and return the name of their leader, or None if no leader answers."""
-        return await leader_among(rpc, manifest.addresses(gid), REPEATED_STATUS_TIMEOUT_S)
+        return await leader_among(rpc, manifest.addresses(gid), POLLING_STATUS_TIMEOUT_S)
 
     async def leader(self, gid: int, limit_s: float = 10.0) -> str:
         """Wait until group `gid` has a leader, and return its name. Raises `ClusterError` after `limit_s`."""
@@ -549,8 +565,8 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
     async def _copy_source_keys(self, rpc: RpcClient, source: KeySource, manifest: Manifest) -> Manifest:
         """Fill the groups with the keys of `source`, and return the manifest with its source cleared. Clients may write
         as soon as there is a configuration, so from then on nobody may be told to start over."""
-        level = max(group_levels(await self.status()).values(), default=HIGHEST_LEVEL)
-        await source.fill(rpc, manifest, _first_groups(manifest), level, self.tell)
+        level = max(group_feature_levels(await self.status()).values(), default=HIGHEST_LEVEL)
+        await source.fill(rpc, manifest, _first_config_group_addresses(manifest), level, self.tell)
         is_restored = manifest.origin.kind == "restore"  # that includes the first configuration
         async with self._wait_for_lock():
             manifest = replace(self.manifest, source="", published=manifest.published or is_restored)
@@ -562,7 +578,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         if manifest.published:
             return
         client = controller_client(rpc, manifest.controllers)
-        groups = _first_groups(manifest)
+        groups = _first_config_group_addresses(manifest)
         if (await client.query()).num == 0:
             await self._need_space(rpc, manifest)
             self.tell(
@@ -625,7 +641,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
                 return
             for number in (signal.SIGTERM, signal.SIGKILL):
                 # Ask before SIGTERM too: it ends a peer at once if an earlier command has told that peer to stop.
-                if not (why := await why_rescuing(rpc, addresses[name])):
+                if not (why := await fetch_file_rescue_message(rpc, addresses[name])):
                     process.signal(number)
                 if await process.wait_ended(EXIT_AFTER_SIGNAL_TIMEOUT_S):
                     self.tell(f"{name} ended" if why else f"{name} ended by {number.name}")
@@ -656,7 +672,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
             answers = await peer_statuses(remote.rpc, asked, denied=denied)
         found = []
         for name, address in addresses.items():
-            gid, peer = split_name(name) or self._gid_and_peer(name)
+            gid, peer = parse_peer_name(name) or self._gid_and_peer(name)
             row = peer_row(gid, peer, address, answers.get(name), denied.get(name))
             row["pid"] = self.process(name).pid()
             if row["pid"] is None:
@@ -809,13 +825,13 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         """Start the peers of a group, which is created if there is none. The caller must hold the lock."""
         manifest = self.manifest
         if not manifest.local or not manifest.published:
-            advice = unfinished_copy(manifest.source) or "run `shardkv up`"
+            advice = unfinished_restore_advice(manifest.source) or "run `shardkv up`"
             raise ClusterError(f"{self.folder}: not a running cluster on this machine: {advice}")
         if gid in manifest.groups and manifest.groups[gid].active:
             self._check_version_floor(manifest.names(gid))
         if gid not in manifest.groups:
             Layout(replicas=replicas)
-            refuse_unlisted(self.folder, manifest, gid)
+            refuse_files_of_unlisted_group(self.folder, manifest, gid)
             used = {parse_address(a)[1] for group in manifest.groups.values() for a in group.addresses}
             ports = free_ports(replicas, frozenset(used), self._port_locks)
             manifest = manifest.with_group(gid, GroupSpec.fresh(tuple(f"127.0.0.1:{port}" for port in ports)))
@@ -850,7 +866,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
             async with self._wait_for_lock():
                 adding = f"adds group {gid} again, so its peers keep running"
                 with self._task_lock(f"group-{gid}", fcntl.LOCK_EX, adding) if manifest.local else ExitStack():
-                    await require_reached(leave_goal(client, gid), DIRECTORY_LOCK_TIMEOUT_S / 2)
+                    await require_goal_not_undone(leave_goal(client, gid), DIRECTORY_LOCK_TIMEOUT_S / 2)
                     manifest = self.manifest
                     write_manifest(self.folder, manifest.with_group(gid, replace(manifest.groups[gid], active=False)))
                     await self._stop_peers(self.running(gid))
@@ -861,13 +877,13 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
             return await peer_status(rpc, self.address(name))
 
 
-def _last_created_path(manifest: Manifest, name: str) -> str:
+def _peer_subfolder_created_last(manifest: Manifest, name: str) -> str:
     """Return the subfolder of the peer's directory that is created last, and without which it never starts: "state" for
     a kvsrv, or else "log"."""
     return "state" if manifest.store == "kvsrv" and name in manifest.names(0) else "log"
 
 
-def _needs_snapshot(directory: Path) -> bool:
+def _has_lost_state_beyond_log(directory: Path) -> bool:
     """Return whether a stopped peer has certainly lost its state, and cannot rebuild it from its log."""
     if not lacks_database(directory, "state"):
         return False
@@ -878,7 +894,7 @@ def _needs_snapshot(directory: Path) -> bool:
     return False
 
 
-def _first_groups(manifest: Manifest) -> dict[int, tuple[str, ...]]:
+def _first_config_group_addresses(manifest: Manifest) -> dict[int, tuple[str, ...]]:
     """Return the addresses of the first configuration's groups, by gid. If that configuration is already published,
     return all active shard groups."""
     groups = {gid: group.addresses for gid, group in manifest.groups.items() if gid and group.active}

@@ -55,7 +55,9 @@ class KeySource:
         """Install the shards in these groups, which are at `level`. All groups have a leader."""
 
 
-def access_lines(folder: Path, manifest: Manifest, kept: Sequence[Grant] | None = (), left_out: int = 0) -> list[str]:
+def token_and_tls_notice_lines(
+    folder: Path, manifest: Manifest, kept: Sequence[Grant] | None = (), left_out: int = 0
+) -> list[str]:
     """Return the lines that tell the operator which tokens work in the copied cluster in `folder`, and whether it uses
     TLS. `kept` are the tokens taken over from the source, and `left_out` counts the source's other tokens. TLS is
     always mentioned, because no source records whether its cluster used it."""
@@ -90,11 +92,11 @@ def restored_tokens_text(kept: Sequence[Grant] | None) -> str:
 def refuse_half_restored(manifest: Manifest) -> None:
     """Raise `Refused` if a restore into this cluster is unfinished. Call this before anything but the restore creates
     the first configuration."""
-    from shardkv.ctrler.first_change import PENDING_WORK_TEXT
+    from shardkv.ctrler.first_change import REBUILD_OR_RESTORE_ADVICE
     from shardkv.errors import Refused
 
     if manifest.origin.kind == "restore":
-        raise Refused(PENDING_WORK_TEXT["restore"])
+        raise Refused(REBUILD_OR_RESTORE_ADVICE["restore"])
 
 
 def in_process_controller(rpc: RpcClient, manifest: Manifest, *, waits_for_space: bool = False) -> Controller:
@@ -104,15 +106,15 @@ def in_process_controller(rpc: RpcClient, manifest: Manifest, *, waits_for_space
     from shardkv.client.api import make_group_client
     from shardkv.ctrler.config_store import RemoteStore
     from shardkv.ctrler.controller import Controller
-    from shardkv.ctrler.process import group_clients
+    from shardkv.ctrler.process import caching_group_client_factory
     from shardkv.peer.replica import wall_ms
-    from shardkv.tools.cluster.patient_store import PatientStore
+    from shardkv.tools.cluster.patient_store import DiskSpaceWaitingStore
 
     rng = SystemRandom()
-    store_type = PatientStore if waits_for_space else RemoteStore
+    store_type = DiskSpaceWaitingStore if waits_for_space else RemoteStore
     return Controller(
         store_type(make_group_client(rpc, manifest.controllers, rng)),
-        group_clients(rpc),
+        caching_group_client_factory(rpc),
         nonce=rng.randbytes(12),
         shards=manifest.shards,
         wall_ms=wall_ms,
@@ -120,7 +122,7 @@ def in_process_controller(rpc: RpcClient, manifest: Manifest, *, waits_for_space
     )
 
 
-class Exports(KeySource):
+class ImportedExportsSource(KeySource):
     """The key source for peers that `shardkv inspect import` has already filled. `limit_s` is the timeout of `fill`."""
 
     def __init__(self, limit_s: float) -> None:
@@ -129,18 +131,17 @@ class Exports(KeySource):
     async def before_controllers(self, rpc: RpcClient, manifest: Manifest, start_groups: StartGroups) -> None:
         """Start the groups and raise their version floor. Raises `Refused` and `Unavailable`, and may wait forever."""
         from shardkv.client.group_caller import GroupCaller
-        from shardkv.ctrler.upgrade import GROUP_UPGRADE_TIMEOUT_S, raise_group
+        from shardkv.ctrler.upgrade import GROUP_UPGRADE_TIMEOUT_S, raise_group_level
         from shardkv.peer.replica import wall_ms
-        from shardkv.tools.backup.floor import floor_for
+        from shardkv.tools.backup.floor import version_floor_for_restore
         from shardkv.tools.backup.restore import raise_version_floor
 
         gids = await start_groups()
-        self._floor = floor_for(manifest.origin.number, 0, wall_ms())
+        self._floor = version_floor_for_restore(manifest.origin.number, 0, wall_ms())
         for gid in gids:
             group = GroupCaller(rpc, gid, manifest.groups[gid].addresses, rng=SystemRandom())
-            await raise_group(
-                group, features.VERSION_FLOORS, GROUP_UPGRADE_TIMEOUT_S
-            )  # it may be behind its controllers
+            # It may be behind its controllers.
+            await raise_group_level(group, features.VERSION_FLOORS, GROUP_UPGRADE_TIMEOUT_S)
             await raise_version_floor(group, self._floor)
 
     async def fill(
@@ -151,9 +152,9 @@ class Exports(KeySource):
         import trio
 
         from shardkv.peer.replica import wall_ms
-        from shardkv.tools.backup.restore import end_import
+        from shardkv.tools.backup.restore import finish_import_from_exports
 
         controller = in_process_controller(rpc, manifest)
         active = [controller.directory.group_at(gid, tuple(addresses)) for gid, addresses in groups.items()]
         with trio.fail_after(self._limit_s):
-            await end_import(controller, active, manifest.origin.number, self._floor, wall_ms)
+            await finish_import_from_exports(controller, active, manifest.origin.number, self._floor, wall_ms)

@@ -1,4 +1,5 @@
-"""`PatientStore`, through which a restore writes the controllers' records. It waits if they are short of disk space."""
+"""`DiskSpaceWaitingStore`, through which a restore writes the controllers' records. It waits if they are short of disk
+space."""
 
 from __future__ import annotations
 
@@ -10,7 +11,7 @@ from shardkv.errors import Unavailable
 from shardkv.tools.common.failure import warn
 
 
-class PatientStore(RemoteStore):
+class DiskSpaceWaitingStore(RemoteStore):
     """A `RemoteStore` whose puts also wait for disk space, as the copy of a shard does. The caller sets the deadline."""
 
     _has_warned = False

@@ -15,14 +15,14 @@ import trio
 _STEP_COUNTS_ATTRIBUTE = "_shardkv_steps_before"
 
 
-def note_next_step(steps: Sized) -> None:
+def mark_step_count_on_active_error(steps: Sized) -> None:
     """If an exception is being handled, record on it how many `steps` came before it. Call this before appending a
     step."""
     if (error := sys.exception()) is not None:
-        note_error(steps, error)
+        mark_step_count_on_error(steps, error)
 
 
-def note_error(steps: Sized, error: BaseException) -> None:
+def mark_step_count_on_error(steps: Sized, error: BaseException) -> None:
     """Record on `error` how many `steps` came before it, unless that is already recorded."""
     for leaf in _leaves(error):  # a group may be unwrapped or split on its way
         vars(leaf).setdefault(_STEP_COUNTS_ATTRIBUTE, {}).setdefault(id(steps), len(steps))

@@ -43,7 +43,7 @@ class Cut:
     draw: Callable[[Hosts, Random], set[Link]]
 
 
-def between(some: Iterable[str], others: Iterable[str]) -> set[Link]:
+def links_between(some: Iterable[str], others: Iterable[str]) -> set[Link]:
     """Return all links between a host in `some` and a host in `others`, in both directions."""
     others = list(others)
     return {link for a in some for b in others if a != b for link in ((a, b), (b, a))}
@@ -94,7 +94,7 @@ class CutLinks(set[Link]):
 def links_across(sides: Iterable[Iterable[str]]) -> set[Link]:
     """Return all links between hosts on different `sides`."""
     parts = [list(side) for side in sides]
-    return {link for one, other in combinations(parts, 2) for link in between(one, other)}
+    return {link for one, other in combinations(parts, 2) for link in links_between(one, other)}
 
 
 def partition_links(sides: Iterable[Iterable[str]], everybody: Iterable[str], others: str) -> set[Link]:
@@ -108,22 +108,22 @@ def partition_links(sides: Iterable[Iterable[str]], everybody: Iterable[str], ot
 
 
 def _isolate(hosts: Hosts, rng: Random) -> set[Link]:
-    return between([hosts.peer], hosts.everybody if rng.random() < 0.4 else hosts.group)
+    return links_between([hosts.peer], hosts.everybody if rng.random() < 0.4 else hosts.group)
 
 
 def _minority(hosts: Hosts, rng: Random) -> set[Link]:
     others = [name for name in hosts.group if name != hosts.peer]
     near = rng.sample(others, max(len(hosts.group) // 2 - 1, 0))
-    return between([hosts.peer, *near], [name for name in others if name not in near])
+    return links_between([hosts.peer, *near], [name for name in others if name not in near])
 
 
 def _ring(hosts: Hosts, rng: Random) -> set[Link]:
     names = list(hosts.group)
     if len(names) == 3:
-        return between(names[:1], names[1:2])
+        return links_between(names[:1], names[1:2])
     reach = (len(names) // 2 + 1) // 2  # with this many neighbours on each side a peer reaches a majority
     near = {(a, names[(i + n) % len(names)]) for i, a in enumerate(names) for n in range(-reach, reach + 1)}
-    return between(names, names) - near
+    return links_between(names, names) - near
 
 
 def _one_way(hosts: Hosts, rng: Random) -> set[Link]:
@@ -134,7 +134,7 @@ def _one_way(hosts: Hosts, rng: Random) -> set[Link]:
 
 def _random_split(hosts: Hosts, rng: Random) -> set[Link]:
     side = [name for name in hosts.everybody if rng.random() < 0.5]
-    return between(side, [name for name in hosts.everybody if name not in side])
+    return links_between(side, [name for name in hosts.everybody if name not in side])
 
 
 def _cut_off_clients(hosts: Hosts, rng: Random) -> set[Link]:

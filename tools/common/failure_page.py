@@ -42,7 +42,7 @@ def _axis_position(axis: Axis, time_ms: float) -> float:
     return min(max((time_ms - axis.zero_ms) / 1000, 0.0), axis.end)
 
 
-def _with_ends(steps: Sequence[Step], depth: int, axis: Axis) -> Iterator[tuple[Step, float, float]]:
+def _steps_with_start_and_end(steps: Sequence[Step], depth: int, axis: Axis) -> Iterator[tuple[Step, float, float]]:
     """Yield each step of the given `depth` with its start and end on `axis`. A step ends where the next step that is
     not nested in it begins."""
     outer = [step for step in steps if step.depth <= depth]
@@ -58,16 +58,16 @@ def _short_source(step: Step, main_file: str) -> str:
     return f"line {number}" if file and file == main_file else step.source
 
 
-def _main_file(steps: Sequence[Step]) -> str:
+def _test_source_file(steps: Sequence[Step]) -> str:
     return next((step.source.rpartition(":")[0] for step in steps if step.source), "")
 
 
 def step_lanes(steps: Sequence[Step], axis: Axis) -> Iterator[Lane]:
     """Yield a lane for the test's own calls, and one for the episodes of its churns."""
-    main_file = _main_file(steps)
+    main_file = _test_source_file(steps)
     for depth, name in enumerate(("step", "churn episode")):
         spans = []
-        for number, (step, begin, end) in enumerate(_with_ends(steps, depth, axis), 1):
+        for number, (step, begin, end) in enumerate(_steps_with_start_and_end(steps, depth, axis), 1):
             if depth:
                 spans.append(Span("step", begin, end, step.text, step.text))
             else:
@@ -82,12 +82,12 @@ def step_lanes(steps: Sequence[Step], axis: Axis) -> Iterator[Lane]:
 def step_cards(steps: Sequence[Step], axis: Axis, failed: Step | None = None) -> dict[str, Sequence[Card]]:
     """Return a heading mapped to the cards of the last steps and churn episodes. The episode `failed` is
     highlighted."""
-    main_file, cards = _main_file(steps), []
-    for number, (step, begin, end) in enumerate(_with_ends(steps, 0, axis), 1):
+    main_file, cards = _test_source_file(steps), []
+    for number, (step, begin, end) in enumerate(_steps_with_start_and_end(steps, 0, axis), 1):
         when = _short_source(step, main_file) or f"{number}."
         details = [("Source", step.source)] if step.source else []
         cards.append(Card(step.text, when=when, during=(begin, end), details=details, tab=EVENTS_TAB))
-    for step, begin, end in _with_ends(steps, 1, axis):
+    for step, begin, end in _steps_with_start_and_end(steps, 1, axis):
         tone = "bad" if step is failed else ""
         cards.append(Card(step.text, tone=tone, during=(begin, end), tab=EVENTS_TAB))
     cards.sort(key=lambda card: (card.during or (0,))[0])

@@ -186,7 +186,7 @@ class Lane(NamedTuple):
     entries: int = 0
 
 
-class Rates(NamedTuple):
+class WriteRates(NamedTuple):
     """The write rates of each group of lanes. `counts` holds (n, keys written, keys deleted) for the n-th interval of
     length `step` after `begin` on the axis."""
 
@@ -207,7 +207,7 @@ class Lanes:
     axis: Axis
     text: str = ""
     timed: bool = False
-    rates: Rates | None = None
+    rates: WriteRates | None = None
     folds: bool = False
     tab: str = ""
 

@@ -79,7 +79,7 @@ class ProgressLine:
             ProgressLine.write(ANSI_ERASE_BELOW)
 
 
-class StopReport(str):
+class InterruptedWorkNote(str):
     """A note on a `KeyboardInterrupt` or a timeout: what the interrupted work had found, and what it had not tried."""
 
     __slots__ = ()

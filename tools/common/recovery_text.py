@@ -5,7 +5,7 @@
 
 **The rule**: these words are on disk, so they never change. A part names at most 20 shards, and a long text is cut off.
 
-`BegunRecovery` is what `status` and `inspect` know about an unfinished recovery.
+`UnfinishedRecoveryRequest` is what `status` and `inspect` know about an unfinished recovery.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ _SHARD_SOURCE_PATTERN = re.compile(
 )
 
 
-def peer_source(gid: int, peer: int, last: LogId) -> str:
+def surviving_peer_source_name(gid: int, peer: int, last: LogId) -> str:
     """Return the source name for the copy on a surviving peer whose log ends at `last`."""
     return f"server-{gid}-{peer} up to entry {last.term}:{last.index}"
 
 
-def backup_source(began_ms: int) -> str:
+def backup_source_name(began_ms: int) -> str:
     """Return the source name for a backup that began at the wall time `began_ms`. Callers may append more words."""
     return time.strftime("the backup of %Y-%m-%d %H:%M:%S UTC", time.gmtime(min(began_ms / 1000, 1e11)))
 
@@ -65,7 +65,7 @@ def may_include_shard(text: str, shard: int) -> bool:
     return any(one["more"] or str(shard) in one["shards"].split(", ") for one in _SHARD_SOURCE_PATTERN.finditer(text))
 
 
-def named_shards(text: str) -> list[int]:
+def shards_recovered_from_lost_groups(text: str) -> list[int]:
     """Return the shards that the recovery's `text` names as coming from a survivor, a backup or no copy."""
     return [int(shard) for one in _SHARD_SOURCE_PATTERN.finditer(text) for shard in one["shards"].split(", ")]
 
@@ -92,7 +92,7 @@ def source_of(text: str, shard: int) -> ShardOrigin | None:
     return ShardOrigin(int(found["gid"]), LogId(int(found["term"]), int(found["index"])))
 
 
-class BegunRecovery(NamedTuple):
+class UnfinishedRecoveryRequest(NamedTuple):
     """The stored request of an unfinished recovery, with its id in hex, and the number of its copies."""
 
     id: str
@@ -103,6 +103,6 @@ class BegunRecovery(NamedTuple):
     empty: bool
 
     @classmethod
-    def of(cls, asked: RecoveryRequest) -> BegunRecovery:
+    def of(cls, asked: RecoveryRequest) -> UnfinishedRecoveryRequest:
         """Summarize the request that the controllers have stored."""
         return cls(asked.id.hex(), str(asked), asked.lost, asked.targets, len(asked.sources), asked.empty)

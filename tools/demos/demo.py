@@ -37,11 +37,11 @@ import trio
 
 import shardkv
 from shardkv.ctrler.api import ControllerClient
-from shardkv.errors import leaves
+from shardkv.errors import flatten_exception_group
 from shardkv.peer.admin import STATUS_CACHE_S
 from shardkv.places import peer_directories
 from shardkv.raftlog.net.base import RpcClient
-from shardkv.tools.cluster.files.settings import share_token
+from shardkv.tools.cluster.files.settings import set_token_env_for_new_clusters
 from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.remote.peer_calls import controller_client, network, peer_statuses
@@ -189,7 +189,7 @@ async def run_demo(
     """
     outcome = DemoResult(peers=peers, store=store, down=down, lease_reads=lease_reads)
     began = time.monotonic()
-    share_token()
+    set_token_env_for_new_clusters()
     layout = Layout(ctrl_peers=peers, groups=2, replicas=3, store=store, join=False, lease_reads=lease_reads)
     try:
         tell(f"Starting {peers} controller{'s' * (peers > 1)}, and groups 1 and 2 with 3 processes each.")
@@ -207,7 +207,7 @@ async def run_demo(
         _verify_disks(folder, outcome, tell)
         outcome.passed = not outcome.findings and outcome.recovered
     except* (DemoFailed, Exception) as group:  # noqa: BLE001  # tidy: every error is a part of the result
-        outcome.error = "; ".join(f"{type(e).__name__}: {e}" for e in leaves(group))
+        outcome.error = "; ".join(f"{type(e).__name__}: {e}" for e in flatten_exception_group(group))
     outcome.total_seconds = time.monotonic() - began
     return outcome
 
@@ -302,7 +302,7 @@ async def _pause_measuring(demo: DemoRun) -> AsyncIterator[None]:
     demo.uncounted_s += time.monotonic() - began
 
 
-async def spread_puts(demo: DemoRun) -> None:
+async def put_and_check_demo_keys(demo: DemoRun) -> None:
     """Put the demo's 60 new keys, and then get and check each of them."""
     for number in range(DEMO_KEY_COUNT):
         if await demo.kv.put(f"k{number}", value_of(number), 0) != 1:
@@ -346,7 +346,7 @@ async def join_and_leave(demo: DemoRun) -> None:
     tell(f"Group 1 left, so group 2 has all {config.shards.count(2)} shards (configuration {config.num}).")
 
 
-async def _snapshot_and_change(demo: DemoRun) -> None:
+async def _snapshot_then_commit_config(demo: DemoRun) -> None:
     """Make the controllers write a snapshot, and then commit one more configuration, so that a recovery needs both the
     snapshot and the log."""
     await snapshot_processes(demo.cluster, 0)
@@ -362,9 +362,9 @@ async def _raft_scenario(demo: DemoRun) -> None:
     outcome, cluster, tell = demo.outcome, demo.cluster, demo.tell
     victim, leader = await choose_victim(demo)
     ready = await Baseline.now(demo)
-    await spread_puts(demo)
+    await put_and_check_demo_keys(demo)
     async with _pause_measuring(demo):
-        await _snapshot_and_change(demo)
+        await _snapshot_then_commit_config(demo)
     last_count = (await peer_statuses(demo.rpc, {victim: cluster.address(victim)}))[victim]["requests_sent"]
     await demo.kill(victim)
     outcome.killed = victim
@@ -372,7 +372,7 @@ async def _raft_scenario(demo: DemoRun) -> None:
     tell(f"Killed {victim} with kill -9. It was {role}.")
     await join_and_leave(demo)
     await ready.record_totals(demo, last_count)
-    await _recover(demo, victim)
+    await _restart_and_check_recovery(demo, victim)
 
 
 async def _read_dead_disk(demo: DemoRun) -> dict[str, Any]:
@@ -384,7 +384,7 @@ async def _read_dead_disk(demo: DemoRun) -> dict[str, Any]:
     return await trio.to_thread.run_sync(peer_info, directory)
 
 
-async def _recover(demo: DemoRun, victim: str) -> None:
+async def _restart_and_check_recovery(demo: DemoRun, victim: str) -> None:
     """Restart the killed peer `victim`, and check that it recovers from its own disk. Then kill other controllers, so
     that the majority needs it, and check that the cluster still works."""
     cluster, tell = demo.cluster, demo.tell
@@ -395,7 +395,7 @@ async def _recover(demo: DemoRun, victim: str) -> None:
     for key in ("last", "term", "applied", "config"):
         if said.get(key) != dead.get(key):
             raise DemoFailed(f"{victim} recovered {key} {said.get(key)}, its dead directory had {dead.get(key)}")
-    note_recovery(demo.outcome, dead)
+    record_recovered_disk_state(demo.outcome, dead)
     tell(demo.outcome.recovery())
     await _check_same_state(demo)
     demo.outcome.recovery_seconds = time.monotonic() - began
@@ -417,7 +417,7 @@ async def _recover(demo: DemoRun, victim: str) -> None:
     demo.outcome.recovered = True
 
 
-def note_recovery(outcome: DemoResult, dead: dict[str, Any]) -> None:
+def record_recovered_disk_state(outcome: DemoResult, dead: dict[str, Any]) -> None:
     """Record in `outcome` what the killed peer recovers. `dead` is what `inspect info` has read from its directory."""
     outcome.recovered_config = dead["config_committed"]["num"]
     outcome.snapshot_index, outcome.replayed_entries = dead["recovers"]["snapshot"], dead["recovers"]["entries"]
@@ -463,7 +463,7 @@ async def _kvsrv_scenario(demo: DemoRun) -> None:
     outcome, cluster, tell = demo.outcome, demo.cluster, demo.tell
     (victim,) = cluster.addresses(0)
     ready = await Baseline.now(demo)
-    await spread_puts(demo)
+    await put_and_check_demo_keys(demo)
     last_count = (await peer_statuses(demo.rpc, {victim: cluster.address(victim)}))[victim]["requests_sent"]
     await demo.kill(victim)
     outcome.killed = victim
@@ -481,7 +481,7 @@ async def _kvsrv_scenario(demo: DemoRun) -> None:
             raise DemoFailed(
                 f"{victim} recovered configuration {said['config']}, its dead directory had {dead['config']}"
             )
-        note_recovery(outcome, dead)
+        record_recovered_disk_state(outcome, dead)
         tell(outcome.recovery())
 
     async with trio.open_nursery() as nursery:

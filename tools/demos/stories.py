@@ -24,7 +24,7 @@ from shardkv.raftlog.storage import LOG_TABLES, index_key, read_entries
 from shardkv.raftlog.types import EntryKind
 from shardkv.store.directory import DATA_FILE, sync_descriptor
 from shardkv.store.lmdb_engine import LmdbEngine
-from shardkv.store.records import seal
+from shardkv.store.records import add_checksum_header
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.directories import write_directories
 from shardkv.tools.testkit.sim_cluster.group import SimGroup, server_name
@@ -40,7 +40,7 @@ def flip_bit(environment: Path, table: str, key: bytes, payload: bytes) -> int:
     Raises `LookupError` unless the record occurs exactly once in the file.
     """
     file = environment / DATA_FILE
-    record = seal(table, key, payload)
+    record = add_checksum_header(table, key, payload)
     data = file.read_bytes()
     if data.count(record) != 1:
         raise LookupError(f"{file} has the record {data.count(record)} times, not once")

@@ -217,17 +217,17 @@ def _parse_entry(row: Row, peer: PeerWithSiblings) -> Entry:
 
 
 def _parse_operation(row: Row) -> Operation:
-    keys = tuple(dict.fromkeys(_keys_in_parts([row])))
+    keys = tuple(dict.fromkeys(_keys_in_txn_parts([row])))
     value = bytes.fromhex(row["value"]) if row["command"] == "put" else None
     return Operation(row["command"], keys, value, row.get("client"), row.get("seq"), row.get("token"), row["text"])
 
 
-def _keys_in_parts(parts: Iterable[Row]) -> Iterator[bytes]:
+def _keys_in_txn_parts(parts: Iterable[Row]) -> Iterator[bytes]:
     for part in parts:
         if "key" in part:
             yield bytes.fromhex(part["key"])
         for name in ("checks", "steps", "otherwise"):
-            yield from _keys_in_parts(part.get(name, ()))
+            yield from _keys_in_txn_parts(part.get(name, ()))
 
 
 def _parse_configurations(records: Mapping[bytes, tuple[bytes, int]]) -> tuple[ShardConfig | None, ShardConfig | None]:

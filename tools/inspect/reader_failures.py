@@ -23,9 +23,8 @@ def is_resource_error(error: BaseException | None) -> bool:
     or permission, and not that the disk is damaged."""
     while error is not None:
         number = error.errno if isinstance(error, OSError) else getattr(error, "code", None)  # LMDB's have a code
-        if (
-            isinstance(error, MemoryError | CommitFailed) or number in _RESOURCE_ERRNOS
-        ):  # a reader commits only to its copies
+        # A reader commits only to its copies.
+        if isinstance(error, MemoryError | CommitFailed) or number in _RESOURCE_ERRNOS:
             return True
         error = error.__cause__
     return False

@@ -44,7 +44,7 @@ from shardkv.tools.inspect.text.formatting import Row
 
 MAX_IN_MEMORY_ANSWER_BYTES = 4 << 20
 """How much of a complete answer is kept in memory. The rest goes to a temporary file."""
-VIEWER_NICE_INCREMENT = 5
+REMOTE_QUERY_NICE_INCREMENT = 5
 """How much a reader lowers its priority when it runs for a remote caller, so that the peer itself goes first."""
 
 
@@ -174,7 +174,7 @@ def _write_when_complete(objects: Iterable[Row]) -> None:
 def answer_remote_caller(words: list[str]) -> int:
     """Answer a caller over the network, who may name no file and no code: `words` are verb, options and the peer's
     directory. Returns the exit code."""
-    os.nice(VIEWER_NICE_INCREMENT)
+    os.nice(REMOTE_QUERY_NICE_INCREMENT)
     signal.signal(signal.SIGTERM, _exit_on_signal)
     if len(words) != 3 or words[0] not in VERBS or not VERBS[words[0]].over_network:
         return write_error(

@@ -15,7 +15,7 @@ from shardkv.tools.chaos.load import LoadClient
 from shardkv.tools.chaos.outcome import ChaosPlan
 from shardkv.tools.chaos.system import System
 from shardkv.tools.cluster import layout
-from shardkv.tools.legacy.names import layout_fields
+from shardkv.tools.legacy.names import translate_old_layout_fields
 from shardkv.tools.testkit.state_machines.client import CommandClient
 
 
@@ -31,7 +31,7 @@ class Layout(layout.Layout):
     """A `Layout` that also takes `retain_bases`."""
 
     def __init__(self, *values: Any, **fields: Any) -> None:
-        super().__init__(*values, **layout_fields(fields))
+        super().__init__(*values, **translate_old_layout_fields(fields))
 
 
 class TcpRpcClient(tcp_client.TcpRpcClient):

@@ -84,7 +84,7 @@ OLD_SUBMIT_METHOD = 1
 current replies carry only part of it."""
 
 
-def old_reply(outcome: OperationOutcome) -> list[Any]:
+def encode_old_submit_reply(outcome: OperationOutcome) -> list[Any]:
     """Encode `outcome` as the reply to an `OLD_SUBMIT_METHOD` request."""
     match outcome:
         case Applied(reply, at):
@@ -97,7 +97,7 @@ def old_reply(outcome: OperationOutcome) -> list[Any]:
             return [3, why]
 
 
-def old_outcome(reply: list[Any]) -> OperationOutcome:
-    """Decode the reply to an `OLD_SUBMIT_METHOD` request. This is the inverse of `old_reply`."""
+def decode_old_submit_reply(reply: list[Any]) -> OperationOutcome:
+    """Decode the reply to an `OLD_SUBMIT_METHOD` request. This is the inverse of `encode_old_submit_reply`."""
     kind, value, *at = reply
     return Applied(value, LogId(*at)) if at else {1: NotLeader, 2: NotTaken, 3: Unknown}[kind](value)

@@ -15,9 +15,9 @@ Row = dict[str, Any]
 
 
 def _set_between(proxy: Any, some: Iterable[str], others: Iterable[str], conditions: Any) -> None:
-    from shardkv.tools.common.cuts import between
+    from shardkv.tools.common.cuts import links_between
 
-    proxy.set_all(sorted(between(some, others)), conditions)
+    proxy.set_all(sorted(links_between(some, others)), conditions)
 
 
 def _split(proxy: Any, sides: Sequence[Iterable[str]]) -> None:
@@ -70,7 +70,7 @@ def with_old_members(cls: C) -> C:
     return cls
 
 
-def layout_fields(fields: Mapping[str, Any]) -> dict[str, Any]:
+def translate_old_layout_fields(fields: Mapping[str, Any]) -> dict[str, Any]:
     """Return the keyword arguments `fields` of a `Layout`, with old names replaced by current ones."""
     found = dict(fields)
     if "retain_bases" in found:
@@ -91,7 +91,7 @@ OLD_FAILPOINT_PREFIXES = {"image.": "snapshot.", "purge.": "compact.", "start.me
 """The old prefixes of failpoint names, mapped to the current ones."""
 
 
-def failpoint_setting(text: str) -> str:
+def translate_old_failpoint_setting(text: str) -> str:
     """Return the failpoint setting `text` (NAME=ACTION) with an old name replaced by the current one."""
     for old, new in OLD_FAILPOINT_PREFIXES.items():
         if text.strip().startswith(old):
@@ -125,7 +125,7 @@ def with_old_keys(command: str, row: Row) -> Row:
 # --- child processes -------------------------------------------------------------------------------------------------
 
 
-def legacy_options(option: str) -> tuple[str, ...]:
+def child_options_for_old_imports(option: str) -> tuple[str, ...]:
     """Return the options that give a child process the old import names, if this process has them. `option` is "-m" for
     Python, before its own "-m", and "-p" for pytest."""
     return (option, "shardkv.legacy") if "shardkv.legacy" in sys.modules else ()

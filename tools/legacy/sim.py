@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from shardkv.raftlog.machine import OperationOutcome, plain
-from shardkv.tools.common.cuts import Cut, between
-from shardkv.tools.legacy.machine import OLD_SUBMIT_METHOD, adapted, old_outcome
+from shardkv.tools.common.cuts import Cut, links_between
+from shardkv.tools.legacy.machine import OLD_SUBMIT_METHOD, adapted, decode_old_submit_reply
 from shardkv.tools.testkit.sim_cluster import checks, client, faults
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster, start_cluster
 from shardkv.tools.testkit.sim_cluster.group import SimGroup, start_group
@@ -15,12 +15,12 @@ from shardkv.tools.testkit.sim_cluster.world import Simulation as Simulation
 from shardkv.tools.testkit.sim_cluster.world import SimWorld
 
 _ISOLATE_FROM_ALL_CUT = Cut(
-    "cut", "one peer is cut off from everybody", lambda hosts, rng: between([hosts.peer], hosts.everybody)
+    "cut", "one peer is cut off from everybody", lambda hosts, rng: links_between([hosts.peer], hosts.everybody)
 )
 _OLD_FAULT_KINDS = {
     "crash": faults.FAULTS["crash"],
     "crash all": faults.FAULTS["crash-group"],
-    "cut": faults.cut_fault(_ISOLATE_FROM_ALL_CUT),
+    "cut": faults.make_link_cut_fault(_ISOLATE_FROM_ALL_CUT),
     "split": faults.FAULTS["split"],
     "pause": faults.FAULTS["pause"],
     "loss": faults.FAULTS["loss"],
@@ -52,7 +52,7 @@ class GroupClient(client.GroupClient):
             self._method = OLD_SUBMIT_METHOD
 
     def _decode_reply(self, reply: Any) -> OperationOutcome:
-        return old_outcome(reply) if self._method == OLD_SUBMIT_METHOD else super()._decode_reply(reply)
+        return decode_old_submit_reply(reply) if self._method == OLD_SUBMIT_METHOD else super()._decode_reply(reply)
 
     async def once(self, command: bytes) -> OperationOutcome:  # type: ignore[override]
         """Send `command` once to one peer, and return `Applied`, `NotLeader`, `NotTaken` or `Unknown`."""

@@ -33,7 +33,7 @@ _OPEN_HEADER_QUOTE_WARNING = (
 )
 
 
-class Columns(NamedTuple):
+class KeyValueColumnNames(NamedTuple):
     """The names of the key column and the value column."""
 
     key: str = "key"
@@ -58,7 +58,7 @@ class _Header(NamedTuple):
 
 
 def csv_rows(
-    lines: Iterator[str], first: int, columns: Columns, quoting: str | None, notes: InputWarnings
+    lines: Iterator[str], first: int, columns: KeyValueColumnNames, quoting: str | None, notes: InputWarnings
 ) -> Iterator[InputRow]:
     """Find the header in `lines`, and yield the rows below it. `lines` include their line endings, and the first has
     the number `first`. Raises `BadText`."""
@@ -215,7 +215,7 @@ class _TableParser:
     def _check_quotes(self, text: str, cells: list[str]) -> None:
         """Warn about quotes in `text` that were treated as CSV quoting, but may be data."""
         # With --quoting, the user has already said what quotes mean. `raw` has the lines of this row.
-        if len(self.raw) > 1 and not self.quoting and _may_hide_rows(cells, self.header):
+        if len(self.raw) > 1 and not self.quoting and _cell_may_have_swallowed_rows(cells, self.header):
             self._note("quotes join several lines into one row: check them, and use --quoting csv to confirm")
         if not self.may_be_plain:
             return
@@ -240,7 +240,7 @@ def _unescaped(found: re.Match[str]) -> str:
     return "" if found[1] == "N" else "\\" + _BACKSLASH_ESCAPES[found[1]]
 
 
-def _may_hide_rows(cells: list[str], header: _Header) -> bool:
+def _cell_may_have_swallowed_rows(cells: list[str], header: _Header) -> bool:
     """Return whether a multi-line cell may really be several rows. Two stray quotes in a column, such as ditto marks,
     turn everything between them into one field."""
     # Such a field has a whole row's delimiters for each line break. Some files end their lines with a lone \r.
@@ -292,7 +292,7 @@ def _has_open_quote(text: str) -> bool:
 
 
 def _find_header(
-    lines: Iterator[str], first: int, columns: Columns, quoting: str | None, notes: InputWarnings
+    lines: Iterator[str], first: int, columns: KeyValueColumnNames, quoting: str | None, notes: InputWarnings
 ) -> _Header:
     above: list[tuple[int, str]] = []
     numbered = enumerate(islice(lines, MAX_HEADER_SEARCH_LINES), first)
@@ -302,7 +302,7 @@ def _find_header(
         for delimiter in DELIMITERS:
             names = [*map(_column_name, _split_cells(line, delimiter))]
             if all(set(_column_spellings(name)) & set(names) for name in columns):
-                _check_titles(above, number, delimiter, notes)
+                _check_lines_above_header(above, number, delimiter, notes)
                 if not quoting and _has_open_quote(line):
                     notes.add(number, _OPEN_HEADER_QUOTE_WARNING)
                 spaces = sum(unquoted.count(f"{delimiter} ") for unquoted in line.split('"')[::2])
@@ -314,7 +314,9 @@ def _find_header(
     )
 
 
-def _check_titles(above: list[tuple[int, str]], header_line: int, delimiter: str, notes: InputWarnings) -> None:
+def _check_lines_above_header(
+    above: list[tuple[int, str]], header_line: int, delimiter: str, notes: InputWarnings
+) -> None:
     """Check the lines `above` the header. Warn about a line with one filled cell, which is taken for a title.
 
     Raise `BadText` for a line with more, because it may be data: sorting a sheet can move its header down.

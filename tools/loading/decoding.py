@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from typing import BinaryIO, cast
 
 from shardkv.tools.loading.rows import MAX_LINE_CHARS, InputWarnings
-from shardkv.user_files import BadLine, exact_lines
+from shardkv.user_files import BadLine, lines_with_endings
 
 _COMPRESSION_BY_MAGIC = {
     b"\x1f\x8b": "gzip",
@@ -39,7 +39,7 @@ def decoded_lines(stream: BinaryIO, encoding: str | None, notes: InputWarnings) 
     """Yield the lines of `stream` as text, with their line endings. `encoding` must extend ASCII, and None means a
     Unicode encoding. Raises `BadLine` and `OSError`."""
     source = _SniffingStream(stream, encoding is not None)
-    lines = exact_lines(cast(BinaryIO, source), MAX_LINE_CHARS)
+    lines = lines_with_endings(cast(BinaryIO, source), MAX_LINE_CHARS)
     try:
         yield from lines if encoding is None else _recoded(lines, encoding, notes)
     except BadLine as error:

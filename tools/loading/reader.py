@@ -8,14 +8,18 @@ from itertools import chain
 from typing import BinaryIO
 
 from shardkv.tools.common.json_rows import parse_row
-from shardkv.tools.loading.csv_rows import Columns, csv_rows
+from shardkv.tools.loading.csv_rows import KeyValueColumnNames, csv_rows
 from shardkv.tools.loading.decoding import decoded_lines
 from shardkv.tools.loading.rows import BLANK_CHARACTERS, InputRow, InputWarnings, batches_of
 from shardkv.user_files import BadText
 
 
 def read_batches(
-    stream: BinaryIO, columns: Columns, notes: InputWarnings, quoting: str | None = None, encoding: str | None = None
+    stream: BinaryIO,
+    columns: KeyValueColumnNames,
+    notes: InputWarnings,
+    quoting: str | None = None,
+    encoding: str | None = None,
 ) -> Iterator[list[InputRow]]:
     """Parse `stream` as JSON Lines or CSV, and yield its rows in batches.
 
@@ -31,7 +35,7 @@ def read_batches(
         raise BadText(f"line {number}: remove the lines with ```, which are Markdown")
     if sign == "[":
         raise BadText(f"line {number}: a JSON array, not one object per line: convert it with `jq -c '.[]'`")
-    if sign == "{" and (quoting or columns != Columns()):
+    if sign == "{" and (quoting or columns != KeyValueColumnNames()):
         raise BadText(f"line {number}: this is JSON, and --key-column, --value-column and --quoting are only for CSV")
     if sign == "{":
         yield from batches_of(_json_rows(lines, number))

@@ -11,7 +11,7 @@ from shardkv.errors import KvError, Maybe
 from shardkv.tools.loading.preview import Preview
 from shardkv.tools.loading.rows import InputRow
 from shardkv.wire.limits import MAX_TTL_MS
-from shardkv.wire.methods import TICKET_BYTES
+from shardkv.wire.methods import BACKUP_OR_LOCK_TICKET_BYTES
 from shardkv.wire.protocol import Check, SetStep, Step, Transact
 
 
@@ -33,7 +33,7 @@ class Counts:
 def looks_like_a_lock(value: bytes, expires_ms: int | None) -> bool:
     """Return whether a row looks like a lock: it expires, and its value has the length of a lock's ticket and is not
     printable ASCII. Nothing else marks a key as a lock."""
-    is_candidate = expires_ms is not None and len(value) == TICKET_BYTES
+    is_candidate = expires_ms is not None and len(value) == BACKUP_OR_LOCK_TICKET_BYTES
     return is_candidate and not (value.isascii() and value.decode().isprintable())
 
 

@@ -34,13 +34,13 @@ from shardkv.peer.first_format import MIGRATION_WORK_DIR_NAME, is_old_peer, need
 from shardkv.places import LOGS_FOLDER, MANIFEST_FILE, TOKEN_FILE, pid_file
 from shardkv.raftlog.net.address import address_text
 from shardkv.shell import command
-from shardkv.store.directory import OWNER_FILE, inheriting_owner, sync_directory, sync_file
+from shardkv.store.directory import OWNER_FILE, chown_new_paths_like_parent, sync_directory, sync_file
 from shardkv.tools.cluster.errors import ClusterError, ProgressCallback
 from shardkv.tools.cluster.files.settings import Manifest, write_manifest, write_peer_settings
 from shardkv.tools.cluster.files.toml_file import write_durably
 from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.processes import is_locked
-from shardkv.tools.inspect.disk.peer_directory import structure_findings
+from shardkv.tools.inspect.disk.peer_directory import lmdb_page_findings
 from shardkv.tools.migration.new_peers import verify, write_peers
 from shardkv.tools.migration.old_cluster import read_cluster
 from shardkv.tools.migration.old_settings import (
@@ -52,7 +52,7 @@ from shardkv.tools.migration.old_settings import (
     with_groups_from_data,
 )
 
-ORIGINAL_FOLDER_NAME = "before-upgrade"
+PRE_MIGRATION_DATA_FOLDER_NAME = "before-upgrade"
 """The folder inside the cluster's directory in which the original data is kept after the migration."""
 LISTEN_PROBE_TIMEOUT_S = 1.0
 """The connect timeout when probing whether an old peer still listens at an address."""
@@ -130,7 +130,7 @@ def _prepare(folder: Path, tell: ProgressCallback, accept_loss: bool) -> None:
     _check_folder(folder, manifest, directories)
     work, new = folder / MIGRATION_WORK_DIR_NAME, folder / MIGRATION_WORK_DIR_NAME / "new"
     for path in (work, work / "old", new):
-        with inheriting_owner(path):
+        with chown_new_paths_like_parent(path):
             path.mkdir(0o700)
         sync_directory(path.parent)
     if manifest is not None and not (manifest.groups[0].created if manifest.local else directories):
@@ -160,7 +160,7 @@ def _check_folder(folder: Path, manifest: Manifest | None, directories: list[Pat
     format."""
     for directory in directories:
         state = directory / "state"
-        if not is_old_peer(directory) and state.is_dir() and not structure_findings(state):
+        if not is_old_peer(directory) and state.is_dir() and not lmdb_page_findings(state):
             raise ClusterError(
                 f"{directory} has the current format, but other files in {folder} have that of the first release: "
                 f"remove those that do not belong to this cluster"
@@ -204,7 +204,10 @@ def _commit(folder: Path) -> None:
     moved = [path for path in (*peer_paths(folder), folder / LOGS_FOLDER) if os.path.lexists(path)]
     links = _make_links_absolute(folder, moved)
     _move(moved, old)
-    names = (ORIGINAL_FOLDER_NAME if number == 1 else f"{ORIGINAL_FOLDER_NAME}-{number}" for number in count(1))
+    names = (
+        PRE_MIGRATION_DATA_FOLDER_NAME if number == 1 else f"{PRE_MIGRATION_DATA_FOLDER_NAME}-{number}"
+        for number in count(1)
+    )
     kept = next(folder / name for name in names if not os.path.lexists(folder / name))
     result = "\n".join([(work / "result").read_text(encoding="utf-8"), *links])
     write_durably(work / "result", f"{result}\nthe original is in {kept}: delete it when you no longer need it")

@@ -11,11 +11,11 @@ from pathlib import Path
 from shardkv.config import ShardConfig, shard_of
 from shardkv.ctrler import config_store
 from shardkv.ctrler.api import PastConfig
-from shardkv.ctrler.process import create_controller
+from shardkv.ctrler.process import create_controller_directory
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.kv_machine import KvMachine, VersionedMachine, kvsrv_tables
-from shardkv.machine.versioned import ShardContents, encode_row
-from shardkv.peer.raft_replica import create_peer
+from shardkv.machine.versioned import PendingShardCounts, encode_row
+from shardkv.peer.raft_replica import create_peer_directory
 from shardkv.peer.settings import PeerSettings
 from shardkv.raftlog import storage
 from shardkv.raftlog.machine import AppliedAt
@@ -28,7 +28,7 @@ from shardkv.tools.inspect.disk.verify import verify_peer
 from shardkv.tools.migration.old_cluster import OldCluster
 from shardkv.tools.migration.old_rules import (
     Row,
-    Totals,
+    RowCountAndHash,
 )
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Install
@@ -45,7 +45,7 @@ class _NewPeer:
 
     def __init__(self, stack: ExitStack, settings: PeerSettings) -> None:
         self._settings = settings
-        (create_peer if settings.gid else create_controller)(settings)
+        (create_peer_directory if settings.gid else create_controller_directory)(settings)
         self._machine: VersionedMachine = GroupMachine(settings.shards) if settings.gid else KvMachine()
         self._kvsrv = settings.is_kvsrv
         tables = kvsrv_tables(self._machine) if self._kvsrv else storage.state_tables(self._machine.tables)
@@ -66,7 +66,7 @@ class _NewPeer:
         that no version is issued twice."""
         with self._state.write() as txn:
             for shard, some in rows.items():
-                contents = ShardContents(shard, self._machine.record(txn, shard))
+                contents = PendingShardCounts(shard, self._machine.record(txn, shard))
                 for key, payload in some:
                     contents.replace(txn, key, None, payload)
                     contents.changes = max(contents.changes, int.from_bytes(payload[:8]))
@@ -81,20 +81,22 @@ class _NewPeer:
         with closing(LmdbEngine.open(settings.directory / "log", storage.LOG_TABLES, settings.stamp("log"))) as log:
             with log.write() as txn:
                 *_, last = storage.read_entries(txn)
-                storage.write_reset(txn, last.id, settings.membership)
+                storage.write_log_reset_to_snapshot(txn, last.id, settings.membership)
         with self._state.write() as txn:
             storage.write_applied(txn, last.id, settings.membership, self._machine.state_hash(txn))
 
 
 def _controller_rows(manifest: Manifest, history: list[PastConfig]) -> list[Row]:
-    records = {config_store.config_key(past.config.num): config_store.pack_past(past) for past in history}
+    records = {config_store.config_key(past.config.num): config_store.pack_past_config(past) for past in history}
     if history:
         config, request, begun_ms, _ = history[-1]
         records[config_store.NEXT_CHANGE_KEY] = config_store.pack_change(
             config_store.Change(config, request, b"", begun_ms)
         )
         records[config_store.CURRENT_CONFIG_KEY] = config_store.pack_config(config)
-        records[config_store.CLEANUP_KEY] = config_store.pack_cleanup(config_store.Cleanup(config.num, frozenset()))
+        records[config_store.CLEANUP_KEY] = config_store.pack_cleanup(
+            config_store.CleanupRecord(config.num, frozenset())
+        )
     for gid, group in manifest.groups.items():
         if gid:
             addresses = dict(zip(manifest.names(gid), group.addresses, strict=True))
@@ -143,10 +145,10 @@ def write_peers(new: Path, manifest: Manifest, old: OldCluster, tell: ProgressCa
                 peer.finish()
 
 
-def verify(new: Path, manifest: Manifest, wanted: Totals, tell: ProgressCallback) -> None:
+def verify(new: Path, manifest: Manifest, wanted: RowCountAndHash, tell: ProgressCallback) -> None:
     """Read back the peers in the folder `new`. Raise `ClusterError` unless they are intact and their row count and hash
     equal `wanted`."""
-    groups: dict[int, set[Totals]] = {}
+    groups: dict[int, set[RowCountAndHash]] = {}
     for gid in manifest.groups:
         for name in manifest.names(gid):
             tell(f"verifying {name}")
@@ -154,7 +156,7 @@ def verify(new: Path, manifest: Manifest, wanted: Totals, tell: ProgressCallback
                 raise ClusterError(f"the new {name} is damaged, so nothing was changed: {finding}")
             with open_peer(new / name) as peer, peer.view() as view:
                 records = view.machine.records(view.state, slice(None))
-            groups.setdefault(gid, set()).add(Totals.of((record.rows, record.hash) for record in records))
-    found = Totals.of(totals for gid, each in groups.items() if gid for totals in each)
+            groups.setdefault(gid, set()).add(RowCountAndHash.of((record.rows, record.hash) for record in records))
+    found = RowCountAndHash.of(totals for gid, each in groups.items() if gid for totals in each)
     if found != wanted or any(len(each) != 1 for each in groups.values()):
         raise ClusterError(f"the new peers do not have the {wanted.rows} keys of the old ones, so nothing was changed")

@@ -14,12 +14,12 @@ from typing import NamedTuple
 from shardkv.config import NO_OWNER_GID, ShardConfig
 from shardkv.ctrler.api import PastConfig
 from shardkv.ctrler.directory import server_names
-from shardkv.peer.first_format import state_tables_of
-from shardkv.places import MANIFEST_FILE, peer_name, split_name
+from shardkv.peer.first_format import first_release_state_tables
+from shardkv.places import MANIFEST_FILE, parse_peer_name, peer_name
 from shardkv.raftlog import storage
-from shardkv.raftlog.codec import CodecError, array, loads, loads_stored, unpack_membership
+from shardkv.raftlog.codec import CodecError, checked_array, loads, loads_stored, unpack_membership
 from shardkv.raftlog.machine import decode_operations
-from shardkv.raftlog.types import ZERO_LOG_ID, EntryKind, LogId, Member, Membership, Mode
+from shardkv.raftlog.types import ZERO_LOG_ID, EntryKind, LogId, Member, Membership, VotingMode
 from shardkv.store.engine import ReadTxn, StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.stamp import Stamp, read_stamp
@@ -32,8 +32,8 @@ from shardkv.tools.migration.old_rules import (
     SHARD_SERVING,
     OldMachine,
     OldShard,
-    Totals,
-    checked_shards,
+    RowCountAndHash,
+    require_supported_shard_count,
 )
 
 _DAMAGE_ERRORS = (StoreError, CodecError, struct.error, OSError)
@@ -75,7 +75,7 @@ class _OldPeer:
 def read_peer(stack: ExitStack, directory: Path, cluster: bytes | None) -> _OldPeer:
     """Open the readable parts of the old peer in `directory`. They stay open until `stack` is closed."""
     peer = _OldPeer(directory.name)
-    gid, number = split_name(directory.name) or (0, 0)
+    gid, number = parse_peer_name(directory.name) or (0, 0)
 
     def opened(kind: str, tables: tuple[str, ...]) -> ReadTxn:
         path = directory / kind
@@ -94,7 +94,7 @@ def read_peer(stack: ExitStack, directory: Path, cluster: bytes | None) -> _OldP
     with suppress(*_DAMAGE_ERRORS):
         # Controllers whose store is a single server (kvsrv) have no log.
         if gid == 0 and not (directory / "log").exists():
-            peer.state, peer.kvsrv = opened("state", state_tables_of(0, with_log=False)), True
+            peer.state, peer.kvsrv = opened("state", first_release_state_tables(0, with_log=False)), True
             assert peer.stamp is not None
             peer.membership = Membership((Member(number, peer.stamp.incarnation),))
             return peer
@@ -103,10 +103,10 @@ def read_peer(stack: ExitStack, directory: Path, cluster: bytes | None) -> _OldP
     except _DAMAGE_ERRORS as error:
         peer.trouble = str(error)
     try:
-        tables = state_tables_of(gid, with_log=True)
+        tables = first_release_state_tables(gid, with_log=True)
         meta = opened("state", tables)
         peer.applied, peer.membership, _ = storage.read_applied(meta)
-        slot = f"@{storage.read_slot(meta)}"
+        slot = f"@{storage.read_live_slot(meta)}"
         peer.state = storage.SlotReadTxn(meta, {name.removesuffix(slot): name for name in tables})
     except _DAMAGE_ERRORS as error:
         peer.trouble = peer.trouble or str(error)
@@ -126,7 +126,7 @@ def _read_log(txn: ReadTxn) -> _OldLog:
     if (reached := max(hard.log_end.index, hard.commit)) > last.index:
         raise StoreError(f"the log ends at entry {last.index}, but had reached {reached}")
     # A recovering peer has lost entries that it had acknowledged, until its log reaches `recover_to` again.
-    return _OldLog(txn, base, last, membership, hard.mode is Mode.VOTER or last >= hard.recover_to)
+    return _OldLog(txn, base, last, membership, hard.mode is VotingMode.VOTER or last >= hard.recover_to)
 
 
 class _OldGroup(NamedTuple):
@@ -206,9 +206,9 @@ class OldCluster:
     doubts: list[str]
 
     @property
-    def totals(self) -> Totals:
+    def totals(self) -> RowCountAndHash:
         """The row count and hash of all the cluster's keys."""
-        return Totals.of(copy.totals for copy in self.copies)
+        return RowCountAndHash.of(copy.totals for copy in self.copies)
 
 
 def read_cluster(
@@ -243,7 +243,7 @@ def read_cluster(
     # The controllers' store was either a single server or a Raft group.
     store = "kvsrv" if any(peer.kvsrv for peer in peers[0]) else "kvraft"
     cluster = OldCluster(_group_sizes(groups, configs), store, shards, history, [copy for copy, _ in chosen], doubts)
-    _finish_change(cluster, running)
+    _append_final_configuration(cluster, running)
     return cluster
 
 
@@ -258,7 +258,7 @@ def _read_peers(
         peer = read_peer(stack, directory, cluster_id)
         if peer.stamp is not None:
             cluster_id = peer.stamp.cluster
-        gid, _ = split_name(peer.name) or (0, 0)
+        gid, _ = parse_peer_name(peer.name) or (0, 0)
         peers.setdefault(gid, []).append(peer)
     return peers
 
@@ -285,12 +285,12 @@ def _count_shards(peers: Mapping[int, list[_OldPeer]], configs: list[ShardConfig
     for peer in (peer for gid, some in peers.items() if gid for peer in some):
         with suppress(*_DAMAGE_ERRORS):
             if peer.state is not None and (stored := peer.state.get("group", b"format")) is not None:
-                counts.setdefault(array(loads_stored(stored), 2)[1], peer.name)
+                counts.setdefault(checked_array(loads_stored(stored), 2)[1], peer.name)
     if len(counts) > 1:
         listed = ", ".join(f"{where} has {number}" for number, where in counts.items())
         raise ClusterError(f"the numbers of shards differ, so nothing was changed: {listed}")
     if counts:
-        return checked_shards(*counts)
+        return require_supported_shard_count(*counts)
     if manifest is None:
         raise ClusterError(
             f"the number of shards is not known, so nothing was changed: put {MANIFEST_FILE}, the controllers, or a "
@@ -300,14 +300,14 @@ def _count_shards(peers: Mapping[int, list[_OldPeer]], configs: list[ShardConfig
 
 
 def _parse_configuration(text: str | bytes) -> ShardConfig:
-    checked_shards(len(json.loads(text)["Shards"]))
+    require_supported_shard_count(len(json.loads(text)["Shards"]))
     return ShardConfig.from_json(text)
 
 
 def _read_configurations(store: OldShard) -> tuple[list[PastConfig], list[PastConfig]]:
     """Return two lists from the controllers' `store`: the configurations that have taken effect, and the target of a
     running change, if any."""
-    records = {key.decode(): array(loads_stored(row[8:]))[1:] for key, row in store.rows()}
+    records = {key.decode(): checked_array(loads_stored(row[8:]))[1:] for key, row in store.rows()}
     current = _parse_configuration(records["current"][0]).num if "current" in records else 0
     pasts = [
         PastConfig(_parse_configuration(record[0]), *record[1:])
@@ -349,7 +349,7 @@ def _newest_copy(number: int, groups: Mapping[int, _OldGroup], configs: list[Sha
     return copy, in_force and not moved_on
 
 
-def _finish_change(old: OldCluster, running: list[PastConfig]) -> None:
+def _append_final_configuration(old: OldCluster, running: list[PastConfig]) -> None:
     """End the history with a configuration in which every key has an owner."""
     keys = old.totals.rows
     # A running change counts as finished, unless it might leave keys without an owner.

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from shardkv.config import NO_OWNER_GID
 from shardkv.machine.versioned import HASH_MODULUS, row_hash
-from shardkv.raftlog.codec import CodecError, array, loads, loads_stored
+from shardkv.raftlog.codec import CodecError, checked_array, loads, loads_stored
 from shardkv.raftlog.machine import Operation
 from shardkv.store.engine import ReadTxn, StoreError
 from shardkv.store.records import prefix_stop, u64
@@ -41,14 +41,14 @@ _SHARD_RECORD_STRUCT = struct.Struct(">BB6s8sQQ16s")
 position of a staging shard, or the target of a frozen one."""
 
 
-class Totals(NamedTuple):
+class RowCountAndHash(NamedTuple):
     """How many rows there are, and the sum of their hashes. It does not matter in which shards they are."""
 
     rows: int = 0
     hash: int = 0
 
     @classmethod
-    def of(cls, parts: Iterable[tuple[int, int]]) -> Totals:
+    def of(cls, parts: Iterable[tuple[int, int]]) -> RowCountAndHash:
         """Add up (row count, hash) pairs."""
         rows = total = 0
         for more, its_hash in parts:
@@ -64,7 +64,7 @@ def old_shard_of(key: bytes, shards: int) -> int:
     return found % shards
 
 
-def checked_shards(shards: int) -> int:
+def require_supported_shard_count(shards: int) -> int:
     """Return `shards` unchanged, or raise `ClusterError` if it exceeds `MAX_SHARDS`, as the first release allowed."""
     if shards > MAX_SHARDS:
         raise ClusterError(
@@ -98,7 +98,7 @@ class OldShard:
 
     state: int = SHARD_ABSENT
     num: int = 0
-    totals: Totals = field(default_factory=Totals)
+    totals: RowCountAndHash = field(default_factory=RowCountAndHash)
     stored: ReadTxn | None = None
     scope: bytes = b""
     position: bytes = b""
@@ -107,7 +107,7 @@ class OldShard:
     tick: int = 0
     horizon: int = 0
     sessions: dict[int, _Session] = field(default_factory=dict)
-    arrived: Totals = field(default_factory=Totals)
+    arrived: RowCountAndHash = field(default_factory=RowCountAndHash)
     """The count and hash of the sessions as they were added, which an install command verifies."""
 
     def rows(self) -> Iterator[Row]:
@@ -126,14 +126,16 @@ class OldShard:
     def set(self, key: bytes, new: bytes | None) -> None:
         """Store `new` as the row of `key`, or delete the row if `new` is None, and update `totals`."""
         rows = ((1, new), (-1, self.get(key)))
-        self.totals = Totals.of([self.totals, *((n, n * row_hash(key, row)) for n, row in rows if row is not None)])
+        self.totals = RowCountAndHash.of(
+            [self.totals, *((n, n * row_hash(key, row)) for n, row in rows if row is not None)]
+        )
         self.changed[key] = new
 
     def add_session(self, client: bytes, payload: bytes) -> None:
         """Add a session as it was stored."""
         self.sessions[int.from_bytes(client)] = _Session.decode(payload)
         digest = blake2b(client + payload, digest_size=16).digest()
-        self.arrived = Totals.of([self.arrived, (1, int.from_bytes(digest))])
+        self.arrived = RowCountAndHash.of([self.arrived, (1, int.from_bytes(digest))])
 
     def add_chunk(self, items: list[Any]) -> None:
         """Take the items of a move, in which positions and payloads alternate."""
@@ -209,7 +211,7 @@ class OldMachine:
         """Apply a command that moves shard `number` for configuration `num`. Ignore one that does not fit its state."""
         shard = self.shards.setdefault(number, OldShard())
         # A chunk is [the position that it follows, its encoded items]. A move begins with an empty one, as a probe.
-        items = array(loads(rest[1])) if tag == _TAG_CHUNK and len(rest) == 2 and rest[1] else []
+        items = checked_array(loads(rest[1])) if tag == _TAG_CHUNK and len(rest) == 2 and rest[1] else []
         if num < shard.num:  # a late command of an earlier change
             return
         if items and items[0] <= rest[0]:  # a chunk must advance the position
@@ -255,15 +257,18 @@ def _stored_shard(state: ReadTxn, key: bytes, payload: bytes) -> OldShard:
     if kind == SHARD_DELETED:
         return OldShard(SHARD_DELETED, int.from_bytes(num))
     scope, tail = key + incarnation, payload[_SHARD_RECORD_STRUCT.size :]
-    shard = OldShard(kind, int.from_bytes(num), Totals(rows, int.from_bytes(digest)), state, scope)
+    shard = OldShard(kind, int.from_bytes(num), RowCountAndHash(rows, int.from_bytes(digest)), state, scope)
     shard.position = tail if kind == SHARD_STAGING else b""
-    shard.target = array(loads_stored(tail), 2)[0] if kind == SHARD_FROZEN else NO_OWNER_GID
+    shard.target = checked_array(loads_stored(tail), 2)[0] if kind == SHARD_FROZEN else NO_OWNER_GID
     sessions = 0
     for name, record in state.scan("sessions", scope, prefix_stop(scope)):
         if name == scope:
             shard.tick, shard.horizon, sessions = struct.unpack_from(">QQQ", record)
         else:
             shard.add_session(name[len(scope) :], record)
-    if Totals.of((1, row_hash(*row)) for row in shard.rows()) != shard.totals or len(shard.sessions) != sessions:
+    if (
+        RowCountAndHash.of((1, row_hash(*row)) for row in shard.rows()) != shard.totals
+        or len(shard.sessions) != sessions
+    ):
         raise StoreError(f"the rows or sessions of shard {int.from_bytes(key)} are not those that its record counts")
     return shard

@@ -6,7 +6,15 @@ from dataclasses import replace
 from pathlib import Path
 
 from shardkv.peer.settings import PeerSettings
-from shardkv.places import MANIFEST_FILE, PEER_PATTERN, SECRET_FILE, TOKEN_FILE, peer_name, settings_file, split_name
+from shardkv.places import (
+    MANIFEST_FILE,
+    PEER_PATTERN,
+    SECRET_FILE,
+    TOKEN_FILE,
+    parse_peer_name,
+    peer_name,
+    settings_file,
+)
 from shardkv.raftlog.net.address import Address, address_text, is_loopback, parse_address
 from shardkv.tools.cluster.files.settings import (
     CLUSTER_ID_BYTES,
@@ -18,21 +26,21 @@ from shardkv.tools.cluster.files.settings import (
     Manifest,
     new_cluster_id,
     new_token,
-    operators_token,
+    operator_token_for_new_cluster,
     read_token,
 )
 from shardkv.tools.cluster.files.toml_file import SettingsError, TomlTable
 from shardkv.tools.cluster.processes import free_ports
 from shardkv.tools.migration.old_cluster import OldCluster
 from shardkv.tools.migration.old_rules import (
-    checked_shards,
+    require_supported_shard_count,
 )
 
 
 def peer_paths(folder: Path, suffix: str = "") -> list[Path]:
     """Return the paths in `folder` that are named after peers: their directories, or their settings files if `suffix`
     is ".toml"."""
-    return sorted(path for path in folder.glob(PEER_PATTERN) if path.suffix == suffix and split_name(path.stem))
+    return sorted(path for path in folder.glob(PEER_PATTERN) if path.suffix == suffix and parse_peer_name(path.stem))
 
 
 def read_old_manifest(folder: Path) -> Manifest | None:
@@ -65,15 +73,15 @@ def read_old_manifest(folder: Path) -> Manifest | None:
     return Manifest(
         found.hex("cluster", CLUSTER_ID_BYTES),
         dict(sorted(groups.items())),
-        checked_shards(found.integer("shards", 1, 1 << 16)),
+        require_supported_shard_count(found.integer("shards", 1, 1 << 16)),
         found.choice("store", CONFIG_STORE_KINDS, CONFIG_STORE_KINDS[0]),
         local=local,
         published=found.boolean("published", False),
         join=found.boolean("join", True),
         lease_reads=found.boolean("lease_reads", False),
-        keep_exports=_read_keep_exports(found, 0),
+        keep_exports=_read_exports_to_keep(found, 0),
         secret=read_token(folder / SECRET_FILE) or new_token(encrypt),
-        token=read_token(folder / TOKEN_FILE) or replace(operators_token(), encrypt=encrypt),
+        token=read_token(folder / TOKEN_FILE) or replace(operator_token_for_new_cluster(), encrypt=encrypt),
     )
 
 
@@ -104,7 +112,7 @@ def data_directories(folder: Path) -> dict[str, Path]:
     return {path.stem: folder / TomlTable.read(path).text("data") for path in peer_paths(folder, ".toml")}
 
 
-def _read_keep_exports(found: TomlTable, default: int) -> int:
+def _read_exports_to_keep(found: TomlTable, default: int) -> int:
     return found.integer("retain_bases" if "retain_bases" in found else "keep_exports", 0, MAX_EXPORTS, default)
 
 
@@ -146,7 +154,7 @@ def peer_settings(manifest: Manifest, folder: Path, gid: int, peer: int) -> Peer
         controllers=old.addresses("controllers"),
         routes=old.routes("routes"),
         lease_reads=old.boolean("lease_reads", False),
-        keep_exports=_read_keep_exports(old, 0),
+        keep_exports=_read_exports_to_keep(old, 0),
     )
     if settings.cert is None and settings.secret is not None and not is_loopback(settings.listen[0]):
         return replace(settings, secret=replace(settings.secret, encrypt=False))

@@ -21,7 +21,7 @@ from typing import Any
 import pytest
 
 from shardkv.tools.pytest_plugin.bytecode import use_installed_bytecode
-from shardkv.tools.pytest_plugin.failure_pages import add_failure_pages, note_failure, stop_timeout
+from shardkv.tools.pytest_plugin.failure_pages import add_failure_pages, cancel_pytest_timeout, save_failure_for_page
 from shardkv.tools.pytest_plugin.fixtures import FIXTURE_NAMES, add_fixtures
 from shardkv.tools.pytest_plugin.fixtures import shardkv_both as shardkv_both
 from shardkv.tools.pytest_plugin.fixtures import shardkv_cluster as shardkv_cluster
@@ -129,11 +129,11 @@ def pytest_runtest_makereport(item: pytest.Item, call: Any) -> Generator[None, A
     if report.failed and state.reported:
         is_over = not state.is_in_call
         if is_over and call.excinfo is not None:
-            stop_timeout(item)
+            cancel_pytest_timeout(item)
         if state.notes:
             report.sections.append(("shardkv", "\n".join(line for lines in state.notes for line in lines())))
         if is_over and is_soft_failure(report):  # which a strict XPASS is not
-            note_failure(item, call, report)
+            save_failure_for_page(item, call, report)
     if report.when == "teardown":
         # They keep whole worlds in memory.
         state.notes.clear()

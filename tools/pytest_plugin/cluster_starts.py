@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 BOTH_FIXTURE_NAME = "shardkv_both"
 
 
-class _Names(NamedTuple):
+class _NamesReadAndCalled(NamedTuple):
     """The names that a function's body reads, and those among them that it calls."""
 
     read: set[str]
@@ -42,11 +42,11 @@ def cluster_starters(functions: Mapping[str, Iterable[Any]], run_in_trio: Collec
     return starters
 
 
-def _names_in(functions: Iterable[Any]) -> _Names:
+def _names_in(functions: Iterable[Any]) -> _NamesReadAndCalled:
     """Return the names in the bodies of these functions."""
-    names = _Names(set(), set(), set())
+    names = _NamesReadAndCalled(set(), set(), set())
     for definition in filter(None, map(_parse_function, functions)):
-        names.entered.update(_entered_names(definition))
+        names.entered.update(_async_with_function_names(definition))
         for node in ast.walk(definition):
             match node:
                 case ast.Name(id=name, ctx=ast.Load()):
@@ -58,7 +58,7 @@ def _names_in(functions: Iterable[Any]) -> _Names:
     return names
 
 
-def _entered_names(parent: ast.AST) -> Iterator[str]:
+def _async_with_function_names(parent: ast.AST) -> Iterator[str]:
     """Yield each `name` of `async with name(...)` or `enter_async_context(name(...))`, but not from nested functions."""
     for node in ast.iter_child_nodes(parent):
         match node:
@@ -68,7 +68,7 @@ def _entered_names(parent: ast.AST) -> Iterator[str]:
                 yield name
             case ast.Call(func=ast.Attribute(attr="enter_async_context"), args=[ast.Call(func=ast.Name(id=name))]):
                 yield name
-        yield from _entered_names(node)
+        yield from _async_with_function_names(node)
 
 
 def _parse_function(function: Any) -> ast.AST | None:

@@ -37,7 +37,7 @@ SECRET_FRAGMENT_DIGITS = 8
 dozen characters at each end."""
 
 
-class Secrets:
+class TokenRedactor:
     """A redactor for the tokens of a test's clusters. If there are real clusters (`folders`), they may have issued
     further tokens, so everything that looks like a token is redacted. Fragments of the tokens in the error's `message`
     are then redacted too."""
@@ -51,7 +51,7 @@ class Secrets:
         texts += [os.environ.get("SHARDKV_TOKEN", ""), message if self._hides_all else ""]
         self._tokens = {token.lower() for text in texts for token in TOKEN_PATTERN.findall(text)}
         # The tokens of a simulation repeat one byte, and so do many innocent numbers.
-        self._parts = {part for token in self._tokens for part in _parts(token) if len(set(part)) > 2}
+        self._parts = {part for token in self._tokens for part in _secret_fragments(token) if len(set(part)) > 2}
 
     def hide(self, text: str) -> str:
         """Replace each token in a text, and each part of a known one. JSON stays valid."""
@@ -61,14 +61,14 @@ class Secrets:
             # A short number may be a time in the page's data, which must stay a number.
             if digits is None or (digits.isdecimal() and len(digits) <= 14):
                 return match[0]
-            is_known = digits.lower() in self._tokens or not self._parts.isdisjoint(_parts(digits))
+            is_known = digits.lower() in self._tokens or not self._parts.isdisjoint(_secret_fragments(digits))
             return REDACTED_TOKEN if is_known or (self._hides_all and TOKEN_PATTERN.match(digits)) else digits
 
         # The first two alternatives step over an escape, whose digits are no part of what follows it.
         return re.sub(rf"\\u[0-9a-f]{{4}}|\\.|(?P<digits>[0-9a-fA-F]{{{SECRET_FRAGMENT_DIGITS},}})", checked, text)
 
 
-def _parts(digits: str) -> Iterator[str]:
+def _secret_fragments(digits: str) -> Iterator[str]:
     return (digits[at : at + SECRET_FRAGMENT_DIGITS].lower() for at in range(len(digits) - SECRET_FRAGMENT_DIGITS + 1))
 
 
@@ -81,7 +81,7 @@ def prepare_page(
     error = call.excinfo.value if call.excinfo is not None else None
     errors = [] if error is None else _chain_to_first_leaf(error)
     message = report.longreprtext if error is None else _message_of(error)
-    secrets = Secrets([folder for folder, record, _ in clusters if not record.is_virtual], message)
+    secrets = TokenRedactor([folder for folder, record, _ in clusters if not record.is_virtual], message)
     test = _failed_test(item, error, secrets.hide(message), subjects[-1])
     draw: Callable[[], Page] = partial(show_failure, Page("", []), test, "no cluster", [], FailureMoment(0))
     if (world := subjects[-1].world) is not None:
@@ -92,9 +92,9 @@ def prepare_page(
     last_step_ms = 0.0
     for number, (folder, record, lines) in enumerate(clusters, 1):
         from shardkv.tools.inspect.cluster.scenario_record import RECORD_FILE
-        from shardkv.tools.testkit.harness.scenario import with_failure
+        from shardkv.tools.testkit.harness.scenario import add_failure_to_record
 
-        record = with_failure(record, test, first_cleanup_step(lines, errors))
+        record = add_failure_to_record(record, test, first_cleanup_step(lines, errors))
         if len(clusters) > 1:
             record = replace(record, run=f"{record.run}, cluster {number} of {len(clusters)}")
         write_private(folder / RECORD_FILE, secrets.hide(record.as_json()))
@@ -104,7 +104,7 @@ def prepare_page(
     return lambda: secrets.hide(draw().html())
 
 
-def _cluster_page(folder: Path, record: ScenarioRecord, secrets: Secrets) -> Page:
+def _cluster_page(folder: Path, record: ScenarioRecord, secrets: TokenRedactor) -> Page:
     from shardkv.tools.inspect.report.verdict_page import Report, traces_of
     from shardkv.tools.inspect.verdict.run_checks import judge
     from shardkv.tools.testkit.harness.disk_verdict import was_injected
@@ -128,9 +128,9 @@ def _chain_to_first_leaf(error: BaseException) -> list[BaseException]:
 
 def _message_of(error: BaseException) -> str:
     """Return the text of the first error with its notes, and a line for each other error of its group."""
-    from shardkv.errors import leaves
+    from shardkv.errors import flatten_exception_group
 
-    first, *others = leaves(error)
+    first, *others = flatten_exception_group(error)
     notes = [str(note) for one in _chain_to_first_leaf(error) for note in getattr(one, "__notes__", ())]
     return "\n".join([str(first), *notes, *(f"Also raised: {other!r}" for other in others)])
 
@@ -141,8 +141,10 @@ def _failed_test(item: pytest.Item, error: BaseException | None, message: str, s
     chain = [] if error is None else _chain_to_first_leaf(error)
     frames = [frame for one in chain for frame in walk_tb(one.__traceback__)]
     # A bug of a simulated peer does not pass through the test, but cancels it.
-    in_test = _last_in_test(item, subject.interrupted_at()) or _last_in_test(item, frames)
-    raised_at = _file_and_line(frames[-1]) if frames and _is_worth_naming(frames[-1][0]) else ""
+    in_test = _innermost_frame_in_test_file(item, subject.interrupted_at()) or _innermost_frame_in_test_file(
+        item, frames
+    )
+    raised_at = _file_and_line(frames[-1]) if frames and _is_frame_error_source(frames[-1][0]) else ""
     source = _file_and_line(in_test) if in_test else ""
     return FailedTest(
         item.nodeid,
@@ -155,7 +157,9 @@ def _failed_test(item: pytest.Item, error: BaseException | None, message: str, s
     )
 
 
-def _last_in_test(item: pytest.Item, frames: Sequence[tuple[FrameType, int]]) -> tuple[FrameType, int] | None:
+def _innermost_frame_in_test_file(
+    item: pytest.Item, frames: Sequence[tuple[FrameType, int]]
+) -> tuple[FrameType, int] | None:
     """Return the innermost frame in the test's file, or in that of its function if the test is inherited or imported."""
     code = getattr(getattr(item, "function", None), "__code__", None)
     files = {str(file_of(item))}
@@ -164,7 +168,7 @@ def _last_in_test(item: pytest.Item, frames: Sequence[tuple[FrameType, int]]) ->
     return next((frame for frame in reversed(frames) if frame[0].f_code.co_filename in files), None)
 
 
-def _is_worth_naming(frame: FrameType) -> bool:
+def _is_frame_error_source(frame: FrameType) -> bool:
     """Return whether the `frame` that raised an error is the source of the problem, rather than library code that only
     reports it."""
     module = str(frame.f_globals.get("__name__"))

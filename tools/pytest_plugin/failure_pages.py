@@ -1,6 +1,6 @@
 """One HTML page for a failed test, in the folder `shardkv-pages` of pytest's temporary directory.
 
-    1. `note_failure` keeps what a page needs, while the test's cluster or world still exists.
+    1. `save_failure_for_page` keeps what a page needs, while the test's cluster or world still exists.
     2. The process that ran the test draws the page when it logs the report. Sweeps and `--shrink` log few of their runs.
     3. The page travels on the report, and the process in which pytest was started writes it.
 
@@ -48,14 +48,14 @@ def add_failure_pages(config: pytest.Config) -> None:
     config.pluginmanager.register(_FailurePages(config), _PLUGIN_NAME)
 
 
-def stop_timeout(item: pytest.Item) -> None:
+def cancel_pytest_timeout(item: pytest.Item) -> None:
     """Stop pytest-timeout for a test that has raised. That plugin does so itself, but only after the report, and a timeout
     that strikes in a report's hook ends all of pytest."""
     if (cancel := getattr(item.config.hook, "pytest_timeout_cancel_timer", None)) is not None:
         cancel(item=item)
 
 
-def note_failure(item: pytest.Item, call: Any, report: pytest.TestReport) -> None:
+def save_failure_for_page(item: pytest.Item, call: Any, report: pytest.TestReport) -> None:
     """Write the records of a failed test's clusters, and keep what its page needs."""
     state, pages = state_of(item), item.config.pluginmanager.get_plugin(_PLUGIN_NAME)
     # The first failure has the page: one in the teardown would only replace it.
@@ -79,7 +79,7 @@ def _catching_page_errors(page: dict[str, str]) -> Iterator[None]:
     except _TooSlow:
         page["problem"] = f"it took more than {PAGE_RENDER_TIMEOUT_S:g} s"
     except (Exception, pytest.fail.Exception) as error:  # noqa: BLE001  # tidy: see the module's rule
-        page["problem"] = _sendable(" ".join(f"{type(error).__name__}: {error}".split())[:300])
+        page["problem"] = _escape_lone_surrogates(" ".join(f"{type(error).__name__}: {error}".split())[:300])
 
 
 @contextmanager
@@ -105,12 +105,12 @@ def _time_limit() -> Iterator[None]:
         signal.setitimer(signal.ITIMER_REAL, *other_timer)
 
 
-def _sendable(text: str) -> str:
+def _escape_lone_surrogates(text: str) -> str:
     """Escape lone surrogates, as in a file name that is no UTF-8. With one in a report, xdist would end the whole run."""
     return text.encode(errors="backslashreplace").decode()
 
 
-def _over_limit() -> str:
+def _too_many_pages_message() -> str:
     return f"a run makes at most {MAX_PAGES_PER_RUN}"
 
 
@@ -143,11 +143,11 @@ class _FailurePages:
     def _draw(self, draw: Callable[[], str], page: dict[str, str]) -> None:
         # Attempts count, not pages, so that the limit also bounds the time.
         if len(self._drawn) >= MAX_PAGES_PER_RUN:
-            page["problem"] = _over_limit()
+            page["problem"] = _too_many_pages_message()
             return
         self._drawn.add(page["key"])
         with _catching_page_errors(page):
-            page["html"] = _sendable(draw())
+            page["html"] = _escape_lone_surrogates(draw())
 
     def _publish(self, test: str, page: dict[str, str]) -> str:
         """Write a page if it is within the limits, and return the line for its report."""
@@ -162,7 +162,7 @@ class _FailurePages:
         if key in self._written:
             return f"no page: an earlier failure of this test has {self._written[key]}"
         if len(self._written) >= MAX_PAGES_PER_RUN:
-            return f"no page: {_over_limit()}"
+            return f"no page: {_too_many_pages_message()}"
         return "no page: that of an earlier failure of this test could not be made"
 
     def _write(self, test: str, html: str) -> Path:

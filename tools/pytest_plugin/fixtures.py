@@ -48,7 +48,7 @@ def shardkv_seed(request: pytest.FixtureRequest) -> int:
 @pytest.fixture
 def shardkv_sim(request: pytest.FixtureRequest, shardkv_seed: int) -> Iterator[Simulation]:
     """`shardkv_sim(body)` runs `await body(world)` in a simulated world. For tests without `async`."""
-    _check_trio()
+    _require_supported_trio_version()
     from shardkv.tools.testkit.sim_cluster.world import Simulation
 
     if inspect.iscoroutinefunction(request.function):
@@ -104,7 +104,7 @@ def shardkv_both(
     item, state = request.node, state_of(request.node)
     if why := both_fixture_error(item):
         pytest.fail(why, False)
-    _check_trio()
+    _require_supported_trio_version()
     _start_fork_server(real_or_sim_case(item).kind)
     from shardkv.tools.testkit.sim_cluster.both import ClusterFactory
 
@@ -124,9 +124,8 @@ def shardkv_both(
         from shardkv.tools.testkit.sim_cluster.tcp import TOKENS_BY_ROLE
 
         with closing(_new_world(item, shardkv_seed)) as made, pytest.MonkeyPatch.context() as patch:
-            patch.setenv(
-                "SHARDKV_TOKEN", TOKENS_BY_ROLE[Role.ADMIN].text
-            )  # where clients of a real cluster find theirs
+            # Where clients of a real cluster find theirs.
+            patch.setenv("SHARDKV_TOKEN", TOKENS_BY_ROLE[Role.ADMIN].text)
             factory._world = made
             state.notes.append(lambda: [made.report()[0], format_repro_hint(item, shardkv_seed)])
             yield factory
@@ -138,10 +137,12 @@ def shardkv_both(
 @pytest.fixture
 def world(request: pytest.FixtureRequest, shardkv_seed: int) -> Iterator[World]:
     """A simulated network. An `async def` test with this fixture runs in it; in a `def` test call `world.run(main)`."""
-    _check_trio()
+    _require_supported_trio_version()
     item = request.node
     with closing(_new_world(item, shardkv_seed)) as made:
-        state_of(item).notes.append(lambda: [*_peers_down(made), *made.report(), format_repro_hint(item, shardkv_seed)])
+        state_of(item).notes.append(
+            lambda: [*_down_peer_report_lines(made), *made.report(), format_repro_hint(item, shardkv_seed)]
+        )
         state_of(item).remarks.append(lambda: _cluster_remarks(made._cluster_state))
         state_of(item).page_subjects.append(PageSubject(shardkv_seed, world=made, sweep_run=state_of(item).sweep_run))
         yield made
@@ -154,11 +155,11 @@ def world(request: pytest.FixtureRequest, shardkv_seed: int) -> Iterator[World]:
 
 def _start_fork_server(half: str) -> None:
     """Let the fork server import what this half of a test needs, while this process imports the test kit."""
-    from shardkv.tools.cluster.fork_server import fork_server, load_peer_program
+    from shardkv.tools.cluster.fork_server import fork_server, preload_peer_modules
 
     with suppress(OSError):  # the call that needs the server tries again, and reports the error
         if half == "real":
-            load_peer_program()
+            preload_peer_modules()
         elif sys.platform in ("linux", "darwin"):  # simulated peers need no process, but the check of their disks does
             fork_server().load("shardkv.tools.inspect.verbs", "shardkv.tools.inspect.disk.verify").close()
 
@@ -186,7 +187,7 @@ def _cluster_remarks(cluster_world: Any) -> list[str]:
     return [] if cluster_world is None else list(cluster_world._faults.remarks)
 
 
-def _peers_down(world: World) -> list[str]:
+def _down_peer_report_lines(world: World) -> list[str]:
     """Return report lines about the peers that are down in the world's simulated cluster, if it has one."""
     cluster_world: Any = world._cluster_state
     return [] if cluster_world is None else cluster_world._format_down_peers(world.limit_s)
@@ -201,7 +202,7 @@ def _plan_from_marker(item: pytest.Item) -> Plan | None:
     return Plan(tuple(Fault(*fault) for fault in marker.args[1:]), tuple(marker.kwargs.get("off", ())))
 
 
-def _check_trio() -> None:
+def _require_supported_trio_version() -> None:
     """Fail the test with one line if this release of Trio cannot be simulated. Call it before importing a simulator."""
     from shardkv.tools.common.scheduler import UnknownTrio, seeded_scheduler
 

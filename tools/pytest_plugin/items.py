@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from shardkv import shell
-from shardkv.tools.legacy.names import legacy_options
+from shardkv.tools.legacy.names import child_options_for_old_imports
 from shardkv.tools.pytest_plugin.options import DEFAULT_VIRTUAL_LIMIT_S, option_name, option_value
 
 if TYPE_CHECKING:
@@ -204,7 +204,7 @@ def repro_argv(item: pytest.Item, seed: int, points: str = "") -> list[str]:
     path = os.path.relpath(file_of(item), config.invocation_params.dir)
     path = f"./{path}" if path.startswith(("-", "@")) else path  # or pytest reads it as an option, or a file of options
     name = str(item.nodeid).partition("::")[2]
-    words = ["pytest", f"{path}::{without_seed(name, seed)}", option_name(config, "--sim-seed"), str(seed)]
+    words = ["pytest", f"{path}::{strip_seed_from_test_name(name, seed)}", option_name(config, "--sim-seed"), str(seed)]
     if (limit := option_value(config, "--sim-limit")) is not None:
         words += [option_name(config, "--sim-limit"), f"{limit:g}"]
     if option_value(config, "--sim-strict"):
@@ -217,7 +217,7 @@ def repro_argv(item: pytest.Item, seed: int, points: str = "") -> list[str]:
         words += [option_name(config, "--sim-crash"), str(run.crash)]
     elif run is not None and points:
         words += [option_name(config, "--sim-points"), points]
-    return [*words, *legacy_options("-p")]
+    return [*words, *child_options_for_old_imports("-p")]
 
 
 def seed_id(seed: int) -> str:
@@ -225,7 +225,7 @@ def seed_id(seed: int) -> str:
     return f"seed={seed}"
 
 
-def without_seed(name: str, seed: int) -> str:
+def strip_seed_from_test_name(name: str, seed: int) -> str:
     """Return the test `name` without the part for `seed`, which is its name when only one seed is run."""
     ours = seed_id(seed)
     for with_it, without in ((f"[{ours}]", ""), (f"[{ours}-", "["), (f"-{ours}]", "]"), (f"-{ours}-", "-")):

@@ -43,7 +43,7 @@ HOST_SPAN_KINDS = (
 )
 
 
-def render_page(test: str, world: World, events: Sequence[Event]) -> str:
+def render_sim_events_page(test: str, world: World, events: Sequence[Event]) -> str:
     """Return the page of `--sim-events`, as text. `events` are those of the world's trace."""
     axis = Axis(0.0, max(world.now(), 0.001), unit="s")
     chart = Lanes("Hosts", _host_lanes(world, events, world.now()), HOST_SPAN_KINDS, axis, timed=True)
@@ -58,7 +58,7 @@ def failure_page(test: FailedTest, errors: Sequence[BaseException], world: World
     axis = Axis(0.0, max(end_s, 0.001), unit="s", is_virtual=True)
     sourced = zip(world._story[:note_count], world._story_sources, strict=False)
     notes = [
-        Step(1000 * at_s, text, _source_in_program(line), is_cleanup=index >= cleanup)
+        Step(1000 * at_s, text, _format_user_source_line(line), is_cleanup=index >= cleanup)
         for index, ((at_s, text), line) in enumerate(sourced)
     ]
     steps = sorted([*notes, *_cluster_steps(world, errors)], key=lambda step: step.time_ms)
@@ -81,7 +81,7 @@ def failure_page(test: FailedTest, errors: Sequence[BaseException], world: World
     return show_failure(page, test, f"simulated, seed {world.seed}", steps, moment)
 
 
-def _source_in_program(line: SourceLine | None) -> str:
+def _format_user_source_line(line: SourceLine | None) -> str:
     if line is None or is_installed(line.code.co_filename):
         return ""
     return f"{PurePath(line.code.co_filename).name}:{line.number}"
@@ -92,9 +92,9 @@ def _cluster_steps(world: World, errors: Sequence[BaseException]) -> list[Step]:
     cluster_world: Any = world._cluster_state
     if cluster_world is None:
         return []
-    from shardkv.tools.testkit.harness.scenario import steps_of
+    from shardkv.tools.testkit.harness.scenario import page_steps_from_fault_log
 
-    steps = steps_of(cluster_world._faults.lines, errors)
+    steps = page_steps_from_fault_log(cluster_world._faults.lines, errors)
     return [replace(step, time_ms=step.time_ms - 1000 * START_WALL_TIME_S) for step in steps]
 
 
@@ -114,9 +114,8 @@ def _describe_faults(
         in_force.append(f"the cut {describe(world.net._blocked)}")
     healed = (step.text for step in steps if step.is_cleanup and step.text.startswith(CUT_ENDED_NOTE_PREFIX))
     in_force += (f"the cut {text.removeprefix(CUT_ENDED_NOTE_PREFIX)}" for text in healed)
-    in_force += (
-        step.describe() for step in steps if step.until_ms > 1000 * (START_WALL_TIME_S + failed_s)
-    )  # of a cluster
+    # Of a cluster.
+    in_force += (step.describe() for step in steps if step.until_ms > 1000 * (START_WALL_TIME_S + failed_s))
     in_force += (
         f"the random fault {kind} of {host}" for kind, host, since, until in world.faults if since <= failed_s < until
     )

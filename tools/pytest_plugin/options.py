@@ -113,13 +113,13 @@ OPTIONS: dict[str, dict[str, Any]] = {
 }
 
 
-def fallback_name(option: str) -> str:
+def shardkv_prefixed_option_name(option: str) -> str:
     """Return the `--shardkv-...` name of `option`, which works even if the project has its own option of the usual
     name."""
     return f"--shardkv-{option.removeprefix('--')}"
 
 
-OPTION_BY_NAME = {name: option for option in OPTIONS for name in (option, fallback_name(option))}
+OPTION_BY_NAME = {name: option for option in OPTIONS for name in (option, shardkv_prefixed_option_name(option))}
 """The option that each name stands for."""
 
 
@@ -140,7 +140,7 @@ class PluginOptions:
     def value(self, option: str) -> Any:
         """Return the value given for `option` under either of its names, or its default."""
         default = OPTIONS[option].get("default")
-        for name in (fallback_name(option), option):
+        for name in (shardkv_prefixed_option_name(option), option):
             if (found := self._value_under(name)) != default:
                 return found
         return default
@@ -153,7 +153,7 @@ class PluginOptions:
     def name(self, option: str) -> str:
         """Return the name under which `option` is available in this project: its usual name, or else its fallback
         name."""
-        return option if option in self._held else fallback_name(option)
+        return option if option in self._held else shardkv_prefixed_option_name(option)
 
     def hide_values_from_pytest(self, args: Sequence[str]) -> None:
         """Keep pytest from mistaking the values of our options in `args` for test paths. It does not know our options
@@ -269,7 +269,7 @@ def option_value(config: pytest.Config, option: str) -> Any:
     option of the same name."""
     if (options := options_of(config)) is not None:
         return options.value(option)
-    found = config.getoption(fallback_name(option))
+    found = config.getoption(shardkv_prefixed_option_name(option))
     return config.getoption(option) if found == OPTIONS[option].get("default") else found
 
 

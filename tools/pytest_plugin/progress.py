@@ -14,8 +14,8 @@ from typing import Any
 
 import pytest
 
-from shardkv.tools.common.progress_line import ProgressLine, StopReport
-from shardkv.tools.pytest_plugin.items import is_simulated, real_or_sim_case, without_seed
+from shardkv.tools.common.progress_line import InterruptedWorkNote, ProgressLine
+from shardkv.tools.pytest_plugin.items import is_simulated, real_or_sim_case, strip_seed_from_test_name
 
 
 @pytest.hookimpl(trylast=True)  # the terminal and xdist have registered their plugins by then
@@ -122,11 +122,11 @@ class _SessionProgress:
         if not isinstance(error := excinfo.value, KeyboardInterrupt) or isinstance(error, pytest.Session.Interrupted):
             return
         if notes := getattr(error, "__notes__", None):
-            self._stop_reports += [note for note in notes if isinstance(note, StopReport)]
-            notes[:] = [note for note in notes if not isinstance(note, StopReport)]
+            self._stop_reports += [note for note in notes if isinstance(note, InterruptedWorkNote)]
+            notes[:] = [note for note in notes if not isinstance(note, InterruptedWorkNote)]
         seeds: dict[str, list[int]] = defaultdict(list)
         for nodeid, seed in self._untried.items():
-            seeds[without_seed(nodeid, seed)].append(seed)
+            seeds[strip_seed_from_test_name(nodeid, seed)].append(seed)
         self._stop_reports += [f"{test}: seeds not finished: {_format_seeds(seeds[test])}" for test in seeds]
 
     def pytest_terminal_summary(self, terminalreporter: Any) -> None:

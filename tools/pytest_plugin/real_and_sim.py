@@ -118,7 +118,7 @@ def _run_real_or_simulated(item: Any, main: Any, *, clock: Any, instruments: Any
     __tracebackhide__ = True
     import trio
 
-    from shardkv.tools.common.cleanup_steps import note_error
+    from shardkv.tools.common.cleanup_steps import mark_step_count_on_error
     from shardkv.tools.common.exception_groups import unwrap_single
 
     if clock is not None or instruments:
@@ -132,7 +132,7 @@ def _run_real_or_simulated(item: Any, main: Any, *, clock: Any, instruments: Any
     try:
         with pytest.MonkeyPatch.context() as patch, factory._faults.awaits.watching():
             patch_pytest_trio(patch, list(further.values()))
-            watch_failures(patch, partial(note_error, factory._faults.lines))
+            watch_failures(patch, partial(mark_step_count_on_error, factory._faults.lines))
             patch.setattr(
                 warnings, "showwarning", partial(_record_missing_await, factory._faults.missed, warnings.showwarning)
             )

@@ -19,19 +19,19 @@ from typing import Any
 
 import pytest
 
-from shardkv.tools.legacy.names import legacy_options
+from shardkv.tools.legacy.names import child_options_for_old_imports
 from shardkv.tools.pytest_plugin.items import is_simulated
-from shardkv.tools.pytest_plugin.options import fallback_name, option_value, seeds_of
+from shardkv.tools.pytest_plugin.options import option_value, seeds_of, shardkv_prefixed_option_name
 
 TESTS_PER_TASK = 5
 """The number of tests in one remote task. Tests are batched because starting pytest takes a second."""
 
-Reports = tuple[list[dict[str, Any]], str]
+ReportsAndOutput = tuple[list[dict[str, Any]], str]
 """The reports of some tests, and what pytest printed."""
-RemoteRuns = tuple[Executor, dict[str, Future[Reports]]]
+ExecutorAndFutures = tuple[Executor, dict[str, Future[ReportsAndOutput]]]
 """The executor, and the future of each test's task by node id."""
 _REMOTE_RUNS_CONFIG_ATTR = "_shardkv_elsewhere"
-"""The attribute of pytest's config object that holds the `RemoteRuns`."""
+"""The attribute of pytest's config object that holds the `ExecutorAndFutures`."""
 
 
 # --- where pytest was started ------------------------------------------------------------------------------------------
@@ -49,7 +49,7 @@ def pytest_collection_finish(session: pytest.Session) -> None:
     # They come first. A test that runs here keeps fixtures for the next one, which therefore has to run here too.
     session.items.sort(key=lambda item: not is_simulated(item))
     executor, options = _load_executor(name), _worker_options(config)
-    tasks: dict[str, Future[Reports]] = {}
+    tasks: dict[str, Future[ReportsAndOutput]] = {}
     for first in range(0, len(tests), TESTS_PER_TASK):
         part = tests[first : first + TESTS_PER_TASK]
         tasks |= dict.fromkeys(part, executor.submit(run_tests, str(config.rootpath), options, part))
@@ -72,22 +72,22 @@ def _load_executor(name: str) -> Executor:
 def _worker_options(config: pytest.Config) -> list[str]:
     """Return the pytest options that give a worker the same seeds, limits, checks and import names as this run."""
     seeds = seeds_of(config)
-    found = [f"{fallback_name('--sim-seeds')}={seeds[0]}-{seeds[-1]}"]
+    found = [f"{shardkv_prefixed_option_name('--sim-seeds')}={seeds[0]}-{seeds[-1]}"]
     if (limit := option_value(config, "--sim-limit")) is not None:
-        found += [f"{fallback_name('--sim-limit')}={limit:g}"]
+        found += [f"{shardkv_prefixed_option_name('--sim-limit')}={limit:g}"]
     if (crash := option_value(config, "--sim-crash")) is not None:
-        found += [f"{fallback_name('--sim-crash')}={crash}"]
+        found += [f"{shardkv_prefixed_option_name('--sim-crash')}={crash}"]
     if (points := option_value(config, "--sim-points")) is not None:
-        found += [f"{fallback_name('--sim-points')}={points}"]
+        found += [f"{shardkv_prefixed_option_name('--sim-points')}={points}"]
     if option_value(config, "--sim-strict"):
-        found += [fallback_name("--sim-strict")]
-    return [*found, *legacy_options("-p")]
+        found += [shardkv_prefixed_option_name("--sim-strict")]
+    return [*found, *child_options_for_old_imports("-p")]
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_protocol(item: pytest.Item) -> bool | None:
     """Wait for the reports of a test that runs elsewhere."""
-    elsewhere: RemoteRuns | None = getattr(item.config, _REMOTE_RUNS_CONFIG_ATTR, None)
+    elsewhere: ExecutorAndFutures | None = getattr(item.config, _REMOTE_RUNS_CONFIG_ATTR, None)
     if elsewhere is None or item.nodeid not in elsewhere[1]:
         return None
     item.ihook.pytest_runtest_logstart(nodeid=item.nodeid, location=item.location)
@@ -120,13 +120,18 @@ def pytest_sessionfinish(session: pytest.Session) -> None:
 # --- the worker --------------------------------------------------------------------------------------------------------
 
 
-def run_tests(directory: str, options: Sequence[str], tests: Sequence[str]) -> Reports:
+def run_tests(directory: str, options: Sequence[str], tests: Sequence[str]) -> ReportsAndOutput:
     """Run `tests` with pytest in a subprocess in `directory`, and return their serialized reports and pytest's
     output."""
     with TemporaryDirectory() as folder:
         file = Path(folder, "reports")
         file.touch()
-        own = ["-p", "no:cacheprovider", f"--rootdir={directory}", f"{fallback_name('--sim-reports')}={file}"]
+        own = [
+            "-p",
+            "no:cacheprovider",
+            f"--rootdir={directory}",
+            f"{shardkv_prefixed_option_name('--sim-reports')}={file}",
+        ]
         done = subprocess.run(
             [sys.executable, "-m", "pytest", *own, *options, *tests],
             cwd=directory,
@@ -138,7 +143,7 @@ def run_tests(directory: str, options: Sequence[str], tests: Sequence[str]) -> R
         return [json.loads(line) for line in file.read_text().splitlines()], done.stdout.decode(errors="replace")
 
 
-class _Reporter:
+class _ReportFileWriter:
     """Writes each report to the file of `--sim-reports`."""
 
     def __init__(self, config: pytest.Config, file: str) -> None:
@@ -155,4 +160,4 @@ class _Reporter:
 def pytest_configure(config: pytest.Config) -> None:
     """Write reports if this is a worker."""
     if file := option_value(config, "--sim-reports"):
-        config.pluginmanager.register(_Reporter(config, file))
+        config.pluginmanager.register(_ReportFileWriter(config, file))

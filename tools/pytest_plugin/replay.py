@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from shardkv.tools.common.progress_line import ProgressLine, StopReport
+from shardkv.tools.common.progress_line import InterruptedWorkNote, ProgressLine
 from shardkv.tools.pytest_plugin.items import state_of
 
 if TYPE_CHECKING:
@@ -70,7 +70,7 @@ def reporting_interruption(
     try:
         yield
     except KeyboardInterrupt as error:
-        error.add_note(StopReport("\n".join([f"{item.nodeid}: {sweep.summary()}", *failures()])))
+        error.add_note(InterruptedWorkNote("\n".join([f"{item.nodeid}: {sweep.summary()}", *failures()])))
         raise
     except pytest.fail.Exception as error:
         if not is_timeout(error):

@@ -36,7 +36,7 @@ SUMMARY_REPORT_ATTR = "shardkv_sweep"
 """The report attribute that holds the sweep's summary of what was tried. Workers send it along with the report."""
 CHECK_CRASHES_REPORT_ATTR = "shardkv_check_crashes"
 """The report attribute that is set if the report's summary comes from `check_crashes`."""
-CHECK_CRASHES_GAP_MESSAGE = (
+CHECK_CRASHES_UNTRIED_MESSAGE = (
     'check_crashes has left out: a kill and a restart, and then a power cut (sim_sweep tries that with "kill")'
 )
 UNSWEPT_WORLD_MESSAGE = (
@@ -61,7 +61,7 @@ def pytest_runtest_protocol(item: pytest.Item) -> None:
         )
     else:
         try:
-            kinds = _kinds_of(marker)
+            kinds = _expanded_fault_kinds(marker)
         except ValueError as error:
             verdict = SweepVerdict(problem=f"sim_sweep: {error}.")
         else:
@@ -79,23 +79,23 @@ def _marker_of(item: pytest.Item) -> Any:
     hosts = [name for mark in marks for name in mark.args] if all(mark.args for mark in marks) else []
     options = {key: value for mark in marks[::-1] for key, value in mark.kwargs.items()}
     if "kinds" in options:
-        options["kinds"] = [kind for mark in marks for kind in _named_kinds(mark)]
+        options["kinds"] = [kind for mark in marks for kind in _fault_kinds_as_written(mark)]
     return pytest.mark.sim_sweep(*hosts, **options)
 
 
-def _named_kinds(marker: Any) -> list[Any]:
+def _fault_kinds_as_written(marker: Any) -> list[Any]:
     kinds = marker.kwargs.get("kinds")
     if kinds is None:
         return ["crash"]
     return list(kinds) if isinstance(kinds, list | tuple) else [kinds]
 
 
-def _kinds_of(marker: Any) -> tuple[str, ...]:
+def _expanded_fault_kinds(marker: Any) -> tuple[str, ...]:
     """Return the kinds of fault that a `sim_sweep` marker asks for. A name such as "connections" is expanded into the kinds
     that it stands for. Raises `ValueError` if the marker's `kinds` are invalid."""
     from shardkv.tools.testkit.world.sweeps.sweep_run import swept_kinds
 
-    if not (named := _named_kinds(marker)) or not all(isinstance(kind, str) for kind in named):
+    if not (named := _fault_kinds_as_written(marker)) or not all(isinstance(kind, str) for kind in named):
         raise ValueError('`kinds` is a list of names, such as ["connections", "cancel"]')
     kinds = swept_kinds(named)
     if marker.kwargs.get("recovery") and "crash" not in kinds:
@@ -123,7 +123,7 @@ def _run_sweep(item: pytest.Item, marker: Any, kinds: Sequence[str]) -> SweepVer
         state.sweep_run = SweepRun(marker.args, cuts, kinds=kinds)
         state.sweep_run.copies, state.sweep_run.alone = True, not cuts
         return SweepVerdict(f"{'only ' + points if cuts else 'no point'} was tried, as asked for")
-    sweep = Sweep(marker.args, **{**marker.kwargs, "kinds": _named_kinds(marker)})
+    sweep = Sweep(marker.args, **{**marker.kwargs, "kinds": _fault_kinds_as_written(marker)})
     if points == "all":
         sweep.most = sweep.most_failures = None
         sweep.takes_shortcuts = False
@@ -185,7 +185,7 @@ def _run_unreported(
     return outcome
 
 
-def _active_world() -> Any:
+def _process_wide_world_state() -> Any:
     """Return the state that all worlds of this process share, or None if no test has imported the simulator."""
     return getattr(sys.modules.get("shardkv.tools.testkit.world.base.current"), "active", None)
 
@@ -193,7 +193,7 @@ def _active_world() -> Any:
 def _check_crashes_summary() -> str:
     """Return a summary of what this test's calls of `check_crashes` tried, or "" if there were none, and forget those
     calls. Under Hypothesis there are many."""
-    if (active := _active_world()) is None or not (calls := list(active.summaries)):
+    if (active := _process_wide_world_state()) is None or not (calls := list(active.summaries)):
         return ""
     active.summaries.clear()
     if len(calls) == 1:
@@ -230,7 +230,7 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None, Any, None]:
 
     The marker of a class or module may be meant for its other tests, so an inherited marker causes only a warning.
     """
-    before = getattr(_active_world(), "unswept_worlds", 0)
+    before = getattr(_process_wide_world_state(), "unswept_worlds", 0)
     failed_subtests: list[BaseException] = []
     with _raising_subtests_in_a_sweep(item, failed_subtests):
         outcome = yield
@@ -238,7 +238,7 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None, Any, None]:
     if failed_subtests and outcome.excinfo is None and hasattr(outcome, "force_exception"):
         outcome.force_exception(failed_subtests[0])
     if (
-        getattr(_active_world(), "unswept_worlds", 0) != before
+        getattr(_process_wide_world_state(), "unswept_worlds", 0) != before
         and item.get_closest_marker("sim_sweep")
         and not uses_fixture(item, "world")
     ):
@@ -321,4 +321,4 @@ def pytest_terminal_summary(terminalreporter: Any) -> None:
     for report in sorted(reports, key=lambda report: report.nodeid):
         terminalreporter.line(f"{report.nodeid}: {getattr(report, SUMMARY_REPORT_ATTR)}")
     if any(hasattr(report, CHECK_CRASHES_REPORT_ATTR) for report in reports):  # true of every call, so it is said once
-        terminalreporter.line(CHECK_CRASHES_GAP_MESSAGE)
+        terminalreporter.line(CHECK_CRASHES_UNTRIED_MESSAGE)

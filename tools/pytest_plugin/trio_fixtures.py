@@ -26,7 +26,7 @@ NOT_AN_ARGUMENT_REASON = (
 SECOND_CLUSTER_REASON = f"it would start a second cluster, and a test with {BOTH_FIXTURE_NAME} can have only one"
 
 
-class LeftOutFixture(NamedTuple):
+class FixtureSkippedByPytestTrio(NamedTuple):
     """A fixture that pytest-trio would not run. `obstacle` says why we do not run it either, and is empty if we do."""
 
     name: str
@@ -34,7 +34,7 @@ class LeftOutFixture(NamedTuple):
     obstacle: str
 
 
-def left_out_fixtures(item: Any) -> list[LeftOutFixture]:
+def left_out_fixtures(item: Any) -> list[FixtureSkippedByPytestTrio]:
     """List the fixtures that pytest has set up for a cluster test, and that its arguments do not lead to. They are in
     pytest's order. A fixture that is there only because another one of them needs it is not listed."""
     has_cluster = real_or_sim_case(item).kind or uses_fixture(item, "shardkv_cluster")
@@ -63,7 +63,7 @@ def left_out_fixtures(item: Any) -> list[LeftOutFixture]:
         else:
             obstacle = ""
             running |= added
-        left_out.append(LeftOutFixture(name, placeholder, obstacle))
+        left_out.append(FixtureSkippedByPytestTrio(name, placeholder, obstacle))
     # One that we do not run for its own sake still runs if another one needs it.
     return [fixture for fixture in left_out if not fixture.obstacle or fixture.placeholder not in running]
 
@@ -87,12 +87,12 @@ def _dependency_names(item: Any, name: str) -> set[str]:
         if (current := pending.pop()) in names:
             continue
         names.add(current)
-        for definition in _definitions(item, current):
+        for definition in _fixture_and_overridden_defs(item, current):
             pending += definition.argnames
     return names
 
 
-def _definitions(item: Any, name: str) -> Iterator[Any]:
+def _fixture_and_overridden_defs(item: Any, name: str) -> Iterator[Any]:
     """Yield the definition of a fixture, and then those that it overrides and uses."""
     for definition in reversed(item._request._arg2fixturedefs.get(name, ())):
         yield definition
@@ -103,10 +103,13 @@ def _definitions(item: Any, name: str) -> Iterator[Any]:
 def _would_start_second_cluster(item: Any, values: dict[str, Any], running: set[Any], added: set[Any]) -> bool:
     """Return whether the test has a cluster of its own, while the `added` fixtures start another one. That is usual for a
     test with a special layout in a file whose other tests share a fixture, and it must not begin to fail."""
-    functions = {name: [one.func for one in _definitions(item, name)] for name in values if name != BOTH_FIXTURE_NAME}
-    functions[TEST_FUNCTION_KEY] = [
-        getattr(item.parent.obj, item.originalname, None)
-    ]  # pytest-trio has replaced `item.obj`
+    functions = {
+        name: [one.func for one in _fixture_and_overridden_defs(item, name)]
+        for name in values
+        if name != BOTH_FIXTURE_NAME
+    }
+    # Pytest-trio has replaced `item.obj`.
+    functions[TEST_FUNCTION_KEY] = [getattr(item.parent.obj, item.originalname, None)]
     placeholders = {name: value for name, value in values.items() if _is_placeholder(value)}
     starters = cluster_starters(functions, {TEST_FUNCTION_KEY, *placeholders})
     starting = {placeholders[name] for name in starters - {TEST_FUNCTION_KEY}}
@@ -124,7 +127,7 @@ def patch_pytest_trio(patch: pytest.MonkeyPatch, further_fixtures: Sequence[Any]
     def in_order(fixture: Any) -> Any:
         if not fixture._is_test:
             return collect(fixture)
-        _run_before(patch, further_fixtures, fixture)
+        _set_up_fixtures_first(patch, further_fixtures, fixture)
         # An override has the same name as the fixture that it uses, but more dependencies.
         ordered = sorted(collect(fixture), key=lambda other: (other.name, len(collect(other))))
         for used in ordered:
@@ -149,7 +152,7 @@ def watch_failures(patch: pytest.MonkeyPatch, on_failure: Callable[[BaseExceptio
     patch.setattr(kind, "crash", watched_crash)
 
 
-def _run_before(patch: pytest.MonkeyPatch, placeholders: Sequence[Any], test: Any) -> None:
+def _set_up_fixtures_first(patch: pytest.MonkeyPatch, placeholders: Sequence[Any], test: Any) -> None:
     """Set up each of these fixtures, in this order, before the test and all other fixtures that it does not need.
 
     That is pytest's order for `autouse`. pytest-trio would set them up concurrently, so a workload would race with a fixture

@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from shardkv.tools.pytest_plugin.items import is_plugin_fixture, repro_argv, state_if_any, state_of, uses_fixture
-from shardkv.tools.pytest_plugin.options import fallback_name, option_value
+from shardkv.tools.pytest_plugin.options import option_value, shardkv_prefixed_option_name
 from shardkv.tools.pytest_plugin.real_and_sim import REMARKS_REPORT_ATTR
 
 if TYPE_CHECKING:
@@ -257,9 +257,9 @@ def _write_events(file: Path, test: str, world: World, events: list[Event]) -> N
     from shardkv.user_files import write_private
 
     if file.suffix == ".html":
-        from shardkv.tools.pytest_plugin.network_page import render_page
+        from shardkv.tools.pytest_plugin.network_page import render_sim_events_page
 
-        write_private(file, render_page(test, world, events))
+        write_private(file, render_sim_events_page(test, world, events))
     else:
         write_private(file, "".join(f"{_event_text(*event)}\n" for event in events))
 
@@ -275,7 +275,7 @@ def _rerun_in_subprocess(item: pytest.Item, seed: int) -> list[str]:
     with TemporaryDirectory() as folder:
         file = Path(folder, "events")
         words = repro_argv(item, seed, str(state_of(item).sweep_run or "") or "none")  # this run, not a whole sweep
-        command = [sys.executable, "-m", *words, fallback_name("--sim-events"), str(file)]
+        command = [sys.executable, "-m", *words, shardkv_prefixed_option_name("--sim-events"), str(file)]
         command.append(f"--basetemp={folder}/tmp")  # or each such run displaces the kept files of an earlier one
         done = subprocess.run(
             command, cwd=item.config.invocation_params.dir, env=env, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
@@ -346,7 +346,7 @@ async def _nursery() -> AsyncIterator[Any]:
 
 
 @asynccontextmanager
-async def _with_teardown(fixture: Any) -> AsyncIterator[Any]:
+async def _hiding_failure_from_fixture(fixture: Any) -> AsyncIterator[Any]:
     """Enter the context manager `fixture`, and hide the test's failure from it as pytest does, so that its code after
     `yield` runs."""
     __tracebackhide__ = True
@@ -379,9 +379,13 @@ async def _run_with_fixtures(world: World, test: Callable[..., Any], arguments: 
         if later not in made or later.func is _nursery:  # each user has a nursery of its own
             func, kwargs = later.func, {name: await value(argument) for name, argument in later.arguments.items()}
             if inspect.isasyncgenfunction(func):
-                made[later] = await stack.enter_async_context(_with_teardown(asynccontextmanager(func)(**kwargs)))
+                made[later] = await stack.enter_async_context(
+                    _hiding_failure_from_fixture(asynccontextmanager(func)(**kwargs))
+                )
             elif inspect.isgeneratorfunction(func):
-                made[later] = await stack.enter_async_context(_with_teardown(contextmanager(func)(**kwargs)))
+                made[later] = await stack.enter_async_context(
+                    _hiding_failure_from_fixture(contextmanager(func)(**kwargs))
+                )
             else:
                 found = func(**kwargs)
                 made[later] = await found if inspect.isawaitable(found) else found

@@ -17,18 +17,18 @@ from typing import NamedTuple
 from shardkv.ctrler.rebuild import format_numbers
 from shardkv.machine.shards import State, arrival_config_num
 from shardkv.machine.versioned import HASH_MODULUS
-from shardkv.peer.cut_entries import cut_files, format_omitted_note
-from shardkv.places import peer_name, split_name
+from shardkv.peer.cut_entries import format_omitted_note, list_cut_entry_files
+from shardkv.places import parse_peer_name, peer_name
 from shardkv.raftlog.codec import CodecError, dumps
-from shardkv.raftlog.storage import read_boot, read_clock, read_hard, read_time
-from shardkv.raftlog.types import ZERO_LOG_ID, LogId, Mode
+from shardkv.raftlog.storage import read_group_and_wall_time, read_hard, read_last_applied_time, read_start_count
+from shardkv.raftlog.types import ZERO_LOG_ID, LogId, VotingMode
 from shardkv.shell import command
 from shardkv.store.engine import StoreError
 from shardkv.tools.backup.file import open_backup, utc_text
-from shardkv.tools.backup.source import OldShards, StoredShards, checked_rows
-from shardkv.tools.backup.spool import Spool
+from shardkv.tools.backup.source import PeerStateShardRows, ReadOnlyShardRows, checked_rows
+from shardkv.tools.backup.spool import BackupSortedByShard
 from shardkv.tools.common.failure import EXIT_USAGE, fail
-from shardkv.tools.common.recovery_text import backup_source, peer_source
+from shardkv.tools.common.recovery_text import backup_source_name, surviving_peer_source_name
 from shardkv.tools.inspect.cluster.discovery import discover_peers
 from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask
 from shardkv.tools.inspect.cluster.sibling_peers import read_peer_summary
@@ -59,30 +59,32 @@ class RecoverySource:
     loss: str
     shards: Mapping[int, ShardCopy]
     highest: int
-    keys: Callable[[Collection[int]], OldShards]
+    keys: Callable[[Collection[int]], ReadOnlyShardRows]
     digest: bytes = b""
     gid: int = 0
     last: LogId = ZERO_LOG_ID
 
 
-def config_number_in(changes: int) -> int:
+def config_number_of_change_counter(changes: int) -> int:
     """Return the number of the configuration that last raised a shard's change counter, given that counter
     (`shardkv.wire.shard_copy.counter_base_of_config`)."""
     return changes // (counter_base_of_config(3) - counter_base_of_config(2))
 
 
-def survivor_source(
+def source_from_surviving_peer(
     stack: ExitStack, gid: int, peer: int, view: PeerView, wall_ms: Callable[[], int]
 ) -> RecoverySource:
     """Build a recovery source from a surviving peer's `view`, with its whole log applied. It is valid until `stack` is
     closed. Raises `StoreError`."""
     assert view.log is not None, "a peer of a shard group has a log"
-    time_ms = read_time(view.meta)
+    time_ms = read_last_applied_time(view.meta)
     replayer = stack.enter_context(open_overlay_replayer(view))
     for entry in replayer.catch_up(view.log):
         time_ms = max(time_ms, entry.time_ms)
-    clock = read_clock(view.log, read_boot(view.log))
-    keys = StoredShards(view.machine, replayer.view, lambda: max(time_ms, 0 if clock is None else clock.at(wall_ms())))
+    clock = read_group_and_wall_time(view.log, read_start_count(view.log))
+    keys = PeerStateShardRows(
+        view.machine, replayer.view, lambda: max(time_ms, 0 if clock is None else clock.at(wall_ms()))
+    )
     records = dict(enumerate(view.machine.records(replayer.view, slice(None))))
     shards = {
         shard: ShardCopy(record.changes, arrival_config_num(record) if record.state is State.SERVING else 0)
@@ -93,24 +95,26 @@ def survivor_source(
     contents = [[shard, *copy, records[shard].hash.to_bytes(16, "big")] for shard, copy in shards.items()]
     when = f", whose last entry is from {utc_text(time_ms)}" if time_ms else ""
     with suppress(StoreError):  # the shards can be read without the hard state
-        if (acknowledged := (hard := read_hard(view.log)).recover_to) > replayer.at and hard.mode is Mode.RECOVERING:
+        if (
+            acknowledged := (hard := read_hard(view.log)).recover_to
+        ) > replayer.at and hard.mode is VotingMode.RECOVERING:
             when += (
                 f". ALSO the writes up to entry {acknowledged.term}:{acknowledged.index}, which this disk lacks: "
                 "it is still recovering"
             )
     return RecoverySource(
-        peer_source(gid, peer, replayer.at),
+        surviving_peer_source_name(gid, peer, replayer.at),
         f"writes that never reached {name}{when}",
         shards,
-        max(max(record.num, config_number_in(record.changes)) for record in records.values()),
-        lambda wanted: _checked_shards(keys, wanted, len(records), name),
+        max(max(record.num, config_number_of_change_counter(record.changes)) for record in records.values()),
+        lambda wanted: _verify_shard_hashes(keys, wanted, len(records), name),
         blake2b(dumps([gid, contents]), digest_size=16).digest(),
         gid,
         replayer.at,
     )
 
 
-def _checked_shards(keys: StoredShards, wanted: Iterable[int], shards: int, name: str) -> StoredShards:
+def _verify_shard_hashes(keys: PeerStateShardRows, wanted: Iterable[int], shards: int, name: str) -> PeerStateShardRows:
     for shard in wanted:
         try:
             total = sum(sum(rows.hashes()) for rows in checked_rows(keys, shard, shards)) % HASH_MODULUS
@@ -153,14 +157,14 @@ def newer_copy_warnings(
     `Plan.changes`.
     """
     for path in dict.fromkeys(given):
-        yield from map(format_omitted_note, cut_files(path))
+        yield from map(format_omitted_note, list_cut_entry_files(path))
     scope = discover_peers([*([folder] if folder else []), *(path.absolute().parent for path in given)])
     seen = {path.resolve() for path in given}
     for place in (*scope.places, *scope.aside):
         if place.resolve() in seen:
             continue
         seen.add(place.resolve())
-        named = split_name(place.name.partition(".")[0])
+        named = parse_peer_name(place.name.partition(".")[0])
         is_ours = named is not None and named[0] in cluster.lost
         try:  # in another process: a damaged file that nobody has named must not end the recovery
             head = read_peer_summary(place)
@@ -175,7 +179,7 @@ def newer_copy_warnings(
                 yield f"{place} may have a newer copy, but it cannot be read: {error.why}"
             found = []
         if is_ours:
-            yield from map(format_omitted_note, cut_files(place))
+            yield from map(format_omitted_note, list_cut_entry_files(place))
         if newer := [shard for shard, changes in found if changes > max(taken.get(shard, changes), 0)]:
             option = command("", from_=place)
             yield f"{place} has a NEWER copy of {format_numbers('shard', newer)}. To keep it, add `{option}`"
@@ -192,7 +196,7 @@ def _open_directory_source(
     if peer.running:
         fail(f"{peer.name} still runs on {path}: stop it first", EXIT_USAGE)
     try:
-        return survivor_source(
+        return source_from_surviving_peer(
             stack, peer.stamp.gid, peer.stamp.peer, stack.enter_context(peer.view(cluster.shards)), wall_ms
         )
     except StoreError as error:
@@ -206,9 +210,9 @@ def _open_backup_source(
         changes = {head.shard: head.changes for head, _ in reader.pages()}
     totals, header = reader.totals, reader.header
 
-    def keys(wanted: Collection[int]) -> OldShards:
+    def keys(wanted: Collection[int]) -> ReadOnlyShardRows:
         with open_backup(path) as again:
-            spool = stack.enter_context(closing(Spool(again, cluster.shards, wall_ms, wanted)))
+            spool = stack.enter_context(closing(BackupSortedByShard(again, cluster.shards, wall_ms, wanted)))
         if spool.totals.digest != totals.digest:
             fail(f"{path} has changed while it was read", EXIT_USAGE)
         return spool
@@ -217,10 +221,10 @@ def _open_backup_source(
     alike = header.shards == cluster.shards
     shards = [shard for shard in range(cluster.shards) if not (alike and shard in header.missing)]
     return RecoverySource(
-        backup_source(header.began_ms) + (", of ANOTHER cluster or a folder" if not own else ""),
+        backup_source_name(header.began_ms) + (", of ANOTHER cluster or a folder" if not own else ""),
         "all writes since that backup" + (", and the KEYS THAT IT LEAVES OUT" if header.missing and not alike else ""),
         {shard: ShardCopy(changes[shard] if own else -1) for shard in shards},
-        max(header.num, config_number_in(totals.changes)),
+        max(header.num, config_number_of_change_counter(totals.changes)),
         keys,
         totals.digest,
     )

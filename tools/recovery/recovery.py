@@ -1,8 +1,8 @@
 """One recovery, from the operator's side: choose the last copy of each shard, retire the lost groups, and copy.
 
-**The rule**: `plan` changes nothing. `carry_out` keeps no state of its own: after an interruption, a new plan resumes
-with the shards that are not served yet. It resumes only the same request, which it recognizes by the stored record or,
-if there is none, by the sources that the history names.
+**The rule**: `plan` changes nothing. `request_change_and_wait` keeps no state of its own: after an interruption, a new
+plan resumes with the shards that are not served yet. It resumes only the same request, which it recognizes by the
+stored record or, if there is none, by the sources that the history names.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from shardkv.config import ShardConfig
 from shardkv.ctrler import api
 from shardkv.ctrler.api import ControllerClient, RecordedRecovery, Repair
 from shardkv.ctrler.config_store import Change
-from shardkv.ctrler.fan_out import with_each
+from shardkv.ctrler.fan_out import for_all_groups_joining_errors
 from shardkv.ctrler.groups import ShardGroup
 from shardkv.ctrler.methods import MAX_DESCRIPTION_CHARS
 from shardkv.ctrler.move_types import ChangeOver, Move, UnexpectedReply
@@ -30,25 +30,30 @@ from shardkv.ctrler.rebuild import (
     fetch_holdings,
     format_numbers,
     has_shards,
-    require_repair_level,
+    require_feature_level_for_repair,
 )
-from shardkv.ctrler.recovery import OtherRecovery, require_all_left_out
+from shardkv.ctrler.recovery import OtherRecovery, require_all_or_no_left_out_groups
 from shardkv.ctrler.repairs import RECOVERY_KIND, Repairs
 from shardkv.ctrler.request_types import Addresses, RecoveryOrder, RecoveryRequest
 from shardkv.errors import Maybe, Refused, Unavailable
 from shardkv.machine.shards import State
 from shardkv.peer.replica import wall_ms
 from shardkv.raftlog import features
-from shardkv.tools.backup.floor import SKIPPED_CONFIG_NUMBERS, floor_after, floor_for, min_config_number
-from shardkv.tools.backup.source import NoKeys, OldShards, ShardSource
+from shardkv.tools.backup.floor import (
+    SKIPPED_CONFIG_NUMBERS,
+    min_config_number_for_changes,
+    version_floor_for_recovery,
+    version_floor_for_restore,
+)
+from shardkv.tools.backup.source import EmptyShards, FrozenGroupStandIn, ReadOnlyShardRows
 from shardkv.tools.common.recovery_text import (
     NO_COPY_SOURCE_NAME,
     format_shard_source,
-    named_shards,
     shards_from_live_groups,
+    shards_recovered_from_lost_groups,
     source_of,
 )
-from shardkv.tools.recovery.copies import RecoverySource, ShardCopy, config_number_in
+from shardkv.tools.recovery.copies import RecoverySource, ShardCopy, config_number_of_change_counter
 from shardkv.wire.codes import Code, error
 from shardkv.wire.replies import Holdings
 
@@ -56,7 +61,7 @@ NO_PROGRESS_TIMEOUT_S = 60.0
 """How long a recovery may go without progress before it gives up."""
 ROUTING_POLL_S = 0.1
 
-EMPTY_SOURCE = RecoverySource(NO_COPY_SOURCE_NAME, "ALL THEIR KEYS", {}, 0, lambda shards: NoKeys())
+EMPTY_SOURCE = RecoverySource(NO_COPY_SOURCE_NAME, "ALL THEIR KEYS", {}, 0, lambda shards: EmptyShards())
 
 
 class NoMember(Refused):
@@ -108,7 +113,7 @@ class Plan:
             raise Refused("the shards of the lost groups have changed meanwhile: run this again")
 
 
-class _RelayedGroup:
+class _GroupReachedViaControllers:
     """A `ShardGroup` whose commands the controllers pass on."""
 
     addresses: tuple[str, ...] = ()
@@ -128,7 +133,7 @@ class _RelayedGroup:
         self, command: bytes, *, deadline_s: float | None, attempt_s: float = ATTEMPT_TIMEOUT_S
     ) -> list[Any]:
         """Send `command` to the group by way of the controllers, and return the group's reply."""
-        return await api.pass_on(self._client, self.gid, command, deadline_s, attempt_s)
+        return await api.forward_command_to_group(self._client, self.gid, command, deadline_s, attempt_s)
 
 
 class Recovery:
@@ -181,7 +186,7 @@ class Recovery:
         Raises `Refused` and `Unavailable`."""
         client = self._client
         lost = set(self._lost)
-        require_repair_level(await api.cluster_level(client), "a recovery")
+        require_feature_level_for_repair(await api.cluster_level(client), "a recovery")
         routing = await client.routing()
         made, retired = await api.repairs(client)
         current, following = routing.current, routing.next
@@ -201,7 +206,7 @@ class Recovery:
             return None
 
         repairs = Repairs(retired=frozenset(retired), made=tuple(made))
-        require_all_left_out(lost, current, repairs)
+        require_all_or_no_left_out_groups(lost, current, repairs)
         is_posted = self._is_posted(routing, made)
         plan = Plan(posted=following if is_posted else None)
         # Groups that an earlier repair has retired or left out (`repairs.lost`) are not waited for either. A posted
@@ -217,7 +222,8 @@ class Recovery:
             seen = [record.num for member in members.values() for record in member.shards.values()]
             # One margin less than a restore skips, so that a later restore is above this recovery.
             plan.highest = (
-                min_config_number(floor_for(max([plan.highest, *seen]), 0, self._wall_ms())) - SKIPPED_CONFIG_NUMBERS
+                min_config_number_for_changes(version_floor_for_restore(max([plan.highest, *seen]), 0, self._wall_ms()))
+                - SKIPPED_CONFIG_NUMBERS
             )
         return plan
 
@@ -282,7 +288,7 @@ class Recovery:
             return False  # the survivor's copy may be later than the member's was
         return all(
             source_of(text, n) == source_of(format_shard_source([n], self._best_source(n).name), n)
-            for n in named_shards(text)
+            for n in shards_recovered_from_lost_groups(text)
         )
 
     def _follow_moves(
@@ -308,7 +314,7 @@ class Recovery:
         found = {}
         for gid in sorted(gids):
             try:
-                found[gid] = await fetch_holdings(_RelayedGroup(self._client, gid))
+                found[gid] = await fetch_holdings(_GroupReachedViaControllers(self._client, gid))
             except Unavailable as silence:
                 raise Unavailable(f"group {gid} does not answer either: start it, or name it as lost, too") from silence
         return found
@@ -321,12 +327,16 @@ class Recovery:
     def _choose_sources(self, plan: Plan, shards: Sequence[int], members: dict[int, Holdings]) -> None:
         records = [record for found in members.values() for record in found.shards.values()]
         plan.highest = max(
-            [0, *(one.highest for one in self._sources), *(config_number_in(one.changes) for one in records)]
+            [
+                0,
+                *(one.highest for one in self._sources),
+                *(config_number_of_change_counter(one.changes) for one in records),
+            ]
         )
         missing = []
         for shard in shards:
             best = self._best_source(shard)
-            holder, changes = _newest_holder(shard, members, plan.posted)
+            holder, changes = _group_with_newest_copy(shard, members, plan.posted)
             # Once the recovery is posted, a holder already serves the shard, which must not be copied again. Before, a
             # member's copy is taken only if it is later than every source's.
             if holder and (plan.posted is not None or changes > best.shards.get(shard, ShardCopy(-1)).changes):
@@ -349,7 +359,7 @@ class Recovery:
         other members. `last_check` may raise just before the groups are retired. Returns the configuration afterwards.
         Raises `Refused`, `Unavailable`, `Maybe`, and whatever `RecoverySource.keys` raises."""
         self._tell("checking the keys")
-        keys: dict[int, OldShards] = {}
+        keys: dict[int, ReadOnlyShardRows] = {}
         for source, shards in plan.by_source():
             keys |= dict.fromkeys(shards, source.keys(shards))
         config, lost = plan.posted, format_numbers("group", self._lost)
@@ -381,7 +391,8 @@ class Recovery:
         if (plan := await self.plan()) is None or plan.posted:
             return
         plan.require_agreed_losses(agreed)
-        await with_each(self._lost, self._require_silent)  # after the plan, which has waited for the controllers
+        # After the plan, which has waited for the controllers.
+        await for_all_groups_joining_errors(self._lost, self._require_silent)
         await last_check()
         if level >= features.STORED_ADMIN_REQUESTS:
             self._request = self._request._replace(id=self._request_id())
@@ -394,7 +405,7 @@ class Recovery:
     async def _require_silent(self, gid: int) -> None:
         """Raise `Refused` if the lost group `gid` answers and has shards. The question goes through the controllers,
         which may reach a group that the operator's machine cannot."""
-        if await has_shards(_RelayedGroup(self._client, gid), self._silence_s):
+        if await has_shards(_GroupReachedViaControllers(self._client, gid), self._silence_s):
             raise Refused(f"group {gid} answers, and has shards, so it was not given up: see `shardkv status`")
 
     async def _wait(self, holds: Callable[[Routing], bool], what: str) -> Routing:
@@ -447,23 +458,25 @@ class Recovery:
         await self._wait(lambda now: now.current.num > routing.current.num, "another change still runs")
         return await self._wait_until_posted()
 
-    async def _copy(self, shard: int, keys: OldShards, config: ShardConfig) -> None:
+    async def _copy(self, shard: int, keys: ReadOnlyShardRows, config: ShardConfig) -> None:
         gid = config.shards[shard]
         self._tell(f"copying shard {shard} to group {gid}")
         self._extend_deadline(0)
-        source = ShardSource(keys, floor_after(config.num, self._wall_ms()), self._extend_deadline)
+        source = FrozenGroupStandIn(
+            keys, version_floor_for_recovery(config.num, self._wall_ms()), self._extend_deadline
+        )
         mover = Mover(
             Change(config), self, lambda *step: None, trio.current_time, level=await api.cluster_level(self._client)
         )
         try:
-            await mover.move(Move(shard, source, _RelayedGroup(self._client, gid)))
+            await mover.move(Move(shard, source, _GroupReachedViaControllers(self._client, gid)))
         except UnexpectedReply as reply:
             raise Refused(str(reply)) from reply
 
     def _extend_deadline(self, size: int) -> None:
         self._until = trio.current_time() + self._deadline_s
 
-    # --- as `StoredChange` -------------------------------------------------------------------------------------------
+    # --- as `RunningChangeRecord` -------------------------------------------------------------------------------------------
 
     async def check(self, group: ShardGroup) -> None:
         """Raise `ChangeOver` if the recovery's change has finished or was cancelled, and `Unavailable` if copying to
@@ -483,7 +496,7 @@ class Recovery:
         """Do nothing, so that the mover keeps waiting for the unresponsive target group."""
 
 
-def _newest_holder(shard: int, members: dict[int, Holdings], posted: ShardConfig | None) -> tuple[int, int]:
+def _group_with_newest_copy(shard: int, members: dict[int, Holdings], posted: ShardConfig | None) -> tuple[int, int]:
     """Return the gid of the running group with the newest copy of `shard` and that copy's change counter, or (0, 0) if
     there is none. Once the recovery is `posted`, only the shard's new group counts."""
     copies = [

@@ -25,19 +25,19 @@ from shardkv.machine.versioned import StoredRow, decode_row
 from shardkv.raftlog.storage import LOG_TABLES
 from shardkv.store.memory_engine import MemoryEngine
 from shardkv.tools.backup.file import BackupReader, Header
-from shardkv.tools.backup.first_state import FirstState, fill_restored_log
-from shardkv.tools.backup.floor import FLOOR_EPOCH_MS, floor_for, min_config_number
+from shardkv.tools.backup.first_state import RestoredGroupState, fill_restored_log
+from shardkv.tools.backup.floor import FLOOR_EPOCH_MS, min_config_number_for_changes, version_floor_for_restore
 from shardkv.tools.backup.frames import BadFile
 from shardkv.tools.backup.restore import Installer, first_config, publish_config
-from shardkv.tools.backup.source import ShardSource
-from shardkv.tools.backup.spool import Spool
+from shardkv.tools.backup.source import FrozenGroupStandIn
+from shardkv.tools.backup.spool import BackupSortedByShard
 from shardkv.tools.backup.take import ClusterBackup
 from shardkv.tools.simulate.clients import key_name
 from shardkv.tools.simulate.ledger import Ledger
 from shardkv.tools.simulate.nemesis import Nemesis
 from shardkv.tools.testkit.history.history import History, Op
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
-from shardkv.tools.testkit.sim_cluster.hardware import empty_state
+from shardkv.tools.testkit.sim_cluster.hardware import new_empty_state_database
 from shardkv.tools.testkit.sim_cluster.world import sub_rng
 from shardkv.wire.limits import MAX_PAGE_BYTES
 
@@ -137,8 +137,10 @@ class BackupOperator:
         """Restore the chosen backup into a new cluster, check its keys and versions, and shut it down. `name` is the
         suffix of its host names. Raises `BackupBroken`."""
         taken, cluster = self._chosen, self._new_cluster(name)
-        with closing(Spool(BackupReader(BytesIO(taken.data), "a backup"), cluster._shards, self._wall_ms)) as keys:
-            floor = floor_for(keys.totals.header.num, keys.totals.changes, self._wall_ms())
+        with closing(
+            BackupSortedByShard(BackupReader(BytesIO(taken.data), "a backup"), cluster._shards, self._wall_ms)
+        ) as keys:
+            floor = version_floor_for_restore(keys.totals.header.num, keys.totals.changes, self._wall_ms())
             # The second restore tests the other way in: the state is written to the disks before the peers start.
             if self._has_restored:
                 self._write_disks(cluster, keys, floor)
@@ -176,27 +178,27 @@ class BackupOperator:
             group._watched, group._controllers = False, cluster.store._addresses
         return cluster
 
-    def _write_disks(self, cluster: SimCluster, keys: Spool, floor: int) -> None:
+    def _write_disks(self, cluster: SimCluster, keys: BackupSortedByShard, floor: int) -> None:
         config = first_config(
-            keys.shards, {gid: cluster._servers(gid) for gid in cluster._groups}, min_config_number(floor)
+            keys.shards, {gid: cluster._servers(gid) for gid in cluster._groups}, min_config_number_for_changes(floor)
         )
         for gid, group in cluster._groups.items():
-            state = FirstState(keys, keys.shards, config.shards_of(gid), floor, self._wall_ms)
+            state = RestoredGroupState(keys, keys.shards, config.shards_of(gid), floor, self._wall_ms)
             for name in group.names.values():  # no simulated time passes, so their states are equal
-                disk = self._world._disks[name, "state"] = empty_state(group._machine())
+                disk = self._world._disks[name, "state"] = new_empty_state_database(group._machine())
                 with closing(MemoryEngine(disk)) as engine:
                     state.write(engine, group._membership)
                     state.verify(engine)
                 with MemoryEngine(self._world._disk(name, "log", LOG_TABLES)[0]).write() as txn:
                     fill_restored_log(txn, group._membership)
 
-    async def _install_backup(self, cluster: SimCluster, keys: Spool, floor: int) -> None:
+    async def _install_backup(self, cluster: SimCluster, keys: BackupSortedByShard, floor: int) -> None:
         groups = {gid: cluster._servers(gid) for gid in cluster._groups}
-        config = first_config(keys.shards, groups, min_config_number(floor))
+        config = first_config(keys.shards, groups, min_config_number_for_changes(floor))
         operator = cluster._controller()
         rpc = self._world.net.rpc(cluster._client_host())
         targets = {gid: GroupCaller(rpc, gid, at, rng=self._rng) for gid, at in groups.items()}
-        await Installer(config, page_bytes=self._small_page).install_all(ShardSource(keys, floor), targets)
+        await Installer(config, page_bytes=self._small_page).install_all(FrozenGroupStandIn(keys, floor), targets)
         await publish_config(operator.controller, config, groups, self._wall_ms)
 
     async def _check_restored_cluster(self, cluster: SimCluster, taken: CompletedBackup) -> None:

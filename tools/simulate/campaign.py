@@ -105,11 +105,11 @@ def campaign(
 
 def _compare_traces(outcome: SeedOutcome, report: CampaignReport) -> None:
     report.compared += 1
-    if trace_in_subprocess(outcome.seed, hash_seed=1 + outcome.seed % 1000) != outcome.trace:
+    if trace_hash_from_subprocess(outcome.seed, hash_seed=1 + outcome.seed % 1000) != outcome.trace:
         report.differing.append(outcome.seed)
 
 
-def trace_in_subprocess(seed: int, hash_seed: int) -> str:
+def trace_hash_from_subprocess(seed: int, hash_seed: int) -> str:
     """Run `seed` in a new process with PYTHONHASHSEED set to `hash_seed`, and return the hash of its trace."""
     return subprocess.run(
         [sys.executable, "-m", "shardkv.tools.simulate.campaign", str(seed)],

@@ -23,7 +23,7 @@ from shardkv.tools.simulate.parameters import SimParameters
 from shardkv.tools.testkit.history.history import History
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import (
-    CONTROL_METHODS,
+    CONTROLLER_METHOD_NUMBERS,
     AddStep,
     Check,
     Delete,
@@ -113,7 +113,7 @@ class FuzzClient:
         Without a token, every call is forbidden. With one, every call about the keys of group 0 is: even "no such key"
         would reveal too much. And a command that moves shards must never be accepted as a write.
         """
-        forbidden = self.role is Role.NOBODY or (gid == 0 and method < CONTROL_METHODS.start)
+        forbidden = self.role is Role.NOBODY or (gid == 0 and method < CONTROLLER_METHOD_NUMBERS.start)
         if forbidden and body[0] != Code.DENIED:
             raise RightsBroken(f"group {gid} answered method {method} for the role {self.role.name}: {body!r:.80}")
         if method == Method.WRITE and body[0] == Code.OK and loads(args[4])[0] >= Tag.FREEZE:

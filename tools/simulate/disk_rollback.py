@@ -13,13 +13,13 @@ import trio
 from shardkv.raftlog.invariants import InvariantBroken
 from shardkv.raftlog.state import CoreState, Leader
 from shardkv.raftlog.storage import read_hard
-from shardkv.raftlog.types import HardState, LogId, Mode
+from shardkv.raftlog.types import HardState, LogId, VotingMode
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
-from shardkv.tools.common.cuts import between
+from shardkv.tools.common.cuts import links_between
 from shardkv.tools.simulate.nemesis import Nemesis
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
 
-MAX_UNDETECTED_HEARTBEATS = 30
+MAX_HEARTBEATS_TO_DETECT_ROLLBACK = 30
 """In how many heartbeat intervals the leader may hear from a rolled-back peer before the peer must have detected the
 rollback. The leader sends a check in each, and no link loses more than half of them."""
 
@@ -73,7 +73,7 @@ class DiskRollback:
         acknowledged = self._group.peers[self._peer].node.core.state.highest
         old = self._hard_state(self._copy)
         # There is something to detect only if the copy would vote, and lacks an entry that the peer has acknowledged.
-        if old.mode is not Mode.VOTER or old.highest >= acknowledged:
+        if old.mode is not VotingMode.VOTER or old.highest >= acknowledged:
             return False
         real, noticed = self._disks(), False
         others = [name for peer, name in self._group.names.items() if peer != leader.me]
@@ -81,7 +81,7 @@ class DiskRollback:
         self._swap_disks(self._copy)
         try:
             # Until the rollback is detected, the peer could help to elect a leader that lacks committed entries.
-            with self._world.cut(between([self._name], others)):
+            with self._world.cut(links_between([self._name], others)):
                 self._nemesis.start(self._group, self._peer)
                 noticed = await self._wait_until_detected(leader, acknowledged)
         finally:
@@ -105,7 +105,7 @@ class DiskRollback:
 
         def saved() -> bool:
             hard = self._hard_state(self._disks())
-            return hard.mode is Mode.RECOVERING or hard.highest >= acknowledged
+            return hard.mode is VotingMode.RECOVERING or hard.highest >= acknowledged
 
         def over() -> bool:
             alive = self._group.peers.get(leader.me)
@@ -117,8 +117,8 @@ class DiskRollback:
             with trio.move_on_after(self._group._config.heartbeat_s):
                 await self._world._until(over, 0.005)
             peer = self._group.peers.get(self._peer)
-            answers += progress.context > context and peer is not None and peer.node.core.state.mode is Mode.VOTER
-            if answers > MAX_UNDETECTED_HEARTBEATS:
+            answers += progress.context > context and peer is not None and peer.node.core.state.mode is VotingMode.VOTER
+            if answers > MAX_HEARTBEATS_TO_DETECT_ROLLBACK:
                 raise InvariantBroken(f"{self._name} lacks {acknowledged}, which it acknowledged, and nobody notices")
         return saved()
 

@@ -23,7 +23,7 @@ from shardkv.machine.shards import State
 from shardkv.raftlog.integrity import Scrub
 from shardkv.raftlog.node import Node
 from shardkv.raftlog.state import Leader
-from shardkv.raftlog.types import Mode
+from shardkv.raftlog.types import VotingMode
 from shardkv.store.engine import EngineFenced
 from shardkv.store.memory_engine import MemoryDisk
 from shardkv.tools.common.cuts import (
@@ -33,7 +33,7 @@ from shardkv.tools.common.cuts import (
     RANDOM_SPLIT_CUT,
     RING_CUT,
     Link,
-    between,
+    links_between,
 )
 from shardkv.tools.simulate.config_changes import RandomReconfigurer
 from shardkv.tools.simulate.disk_rollback import DiskRollback
@@ -110,7 +110,7 @@ async def crash_a_leader(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
 
 
 @register_fault("cut the power of a leader", 1.5)
-async def cut_the_power(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
+async def crash_a_leader_silently(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """Crash a leader so that no connection is closed: its followers notice only that it is silent."""
     peers = nemesis.leader(rng)
     for group, peer in peers:
@@ -317,7 +317,7 @@ async def isolate_leader_past_compaction(nemesis: Nemesis, rng: Random, seconds:
         if len(group.names) < 3:
             return False
         others = [other for other in group.names.values() if other != name]
-        cuts = between([name, *nemesis.clients()], others)
+        cuts = links_between([name, *nemesis.clients()], others)
         over = trio.Event()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(nemesis.cut, seconds + 3.0, cuts, over)
@@ -351,7 +351,7 @@ async def depose_leader_during_save(nemesis: Nemesis, rng: Random, seconds: floa
         writer.conditions = replace(writer.conditions, stall=1.0, stall_s=(0.3, 0.9))
         over = trio.Event()
         async with trio.open_nursery() as nursery:
-            cuts = between([group.names[old]], group.names.values())
+            cuts = links_between([group.names[old]], group.names.values())
             nursery.start_soon(nemesis.cut, seconds + 3.0, cuts, over)
             await nemesis.world._until(partial(_is_deposed, group, old, over), 0.01)
             over.set()
@@ -391,7 +391,7 @@ async def cut_a_group(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     groups = nemesis.groups()
     one = rng.choice(groups)
     other = rng.choice([*(list(group.names.values()) for group in groups if group is not one), nemesis.clients()])
-    return await nemesis.cut(seconds, between(one.names.values(), other))
+    return await nemesis.cut(seconds, links_between(one.names.values(), other))
 
 
 @register_fault("bad link", 2.0)
@@ -416,7 +416,7 @@ def _choose_peer_links(nemesis: Nemesis, rng: Random) -> tuple[TcpNetwork, list[
     net, peers = nemesis.world.net, nemesis.leader(rng) if rng.random() < 0.6 else nemesis.random_peers(rng)
     assert isinstance(net, TcpNetwork)
     names, ends = [group.names[peer] for group, peer in peers], rng.choice(((0,), (1,), (0, 1)))
-    return net, sorted(link for link in between(names, net.hosts) if any(link[end] in names for end in ends))
+    return net, sorted(link for link in links_between(names, net.hosts) if any(link[end] in names for end in ends))
 
 
 @register_fault("narrow links", 1.5, tcp=True)
@@ -503,9 +503,8 @@ async def no_space(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """Make the disk of a leader, or the disks of a majority, nearly full. Half of the time another program then takes
     the remaining space."""
     peers = nemesis.random_majority(rng) if rng.random() < 0.5 else nemesis.leader(rng)
-    if (
-        peers and rng.random() < 0.5
-    ):  # drop the replies first, so that clients retry applied writes while the disk is full
+    # Drop the replies first, so that clients retry applied writes while the disk is full.
+    if peers and rng.random() < 0.5:
         answers = {(name, client) for name in peers[0][0].names.values() for client in nemesis.clients()}
         await nemesis.cut(rng.uniform(0.1, 0.5), answers)
     # Another fault may have crashed some of them during the cut.
@@ -639,7 +638,7 @@ async def corrupt_entry_of_bare_majority(nemesis: Nemesis, group: SimGroup, peer
     behind = [group.names[other] for other in others[: len(group.names) - group._membership.quorum]]
     if not leaders or not behind:
         return False
-    with nemesis.world.cut(between(behind, [name for name in group.names.values() if name not in behind])):
+    with nemesis.world.cut(links_between(behind, [name for name in group.names.values() if name not in behind])):
         await trio.sleep(seconds)
         group.crash(peer, *leaders)
         log = nemesis.world._disks[group.names[peer], "log"]
@@ -675,7 +674,7 @@ async def _wait_until_repaired(nemesis: Nemesis, group: SimGroup, peer: int) -> 
         if alive is None:
             continue
         state = alive.node.core.state
-        if state.mode is Mode.RECOVERING:
+        if state.mode is VotingMode.RECOVERING:
             nemesis.count_event("healing: recovering")
         elif state.needs_snapshot:
             nemesis.count_event("healing: waits for a snapshot")
@@ -714,7 +713,7 @@ async def roll_back_a_disk(nemesis: Nemesis, rng: Random, seconds: float) -> boo
         return False
     group, peer = chosen
     if peer in group.leaders():  # depose it first, so that its copy has entries that never commit
-        await nemesis.cut(3 * group._config.election_max_s, between([group.names[peer]], group.names.values()))
+        await nemesis.cut(3 * group._config.election_max_s, links_between([group.names[peer]], group.names.values()))
     copy = DiskRollback(nemesis, group, peer)
     await trio.sleep(0.2 + seconds)
     if not await copy.roll_back():
@@ -750,7 +749,7 @@ async def compact(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
 # --- controllers -----------------------------------------------------------------------------------------------------
 
 
-def _controllers(nemesis: Nemesis) -> dict[str, RandomReconfigurer]:
+def _client_side_reconfigurers(nemesis: Nemesis) -> dict[str, RandomReconfigurer]:
     """Return the reconfigurers whose controller is running on a client's host, by host name."""
     controllers = [(changer.controller, changer) for changer in nemesis.reconfigurers]
     return {found.host.name: changer for found, changer in controllers if found is not None and found.host.alive}
@@ -759,7 +758,7 @@ def _controllers(nemesis: Nemesis) -> dict[str, RandomReconfigurer]:
 @register_fault("crash a controller", 1.5)
 async def crash_a_controller(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """Crash a controller in the middle of whatever it does."""
-    alive = _controllers(nemesis)
+    alive = _client_side_reconfigurers(nemesis)
     if alive:
         rng.choice(list(alive.values())).crash()
     return bool(alive)
@@ -768,21 +767,21 @@ async def crash_a_controller(nemesis: Nemesis, rng: Random, seconds: float) -> b
 @register_fault("cut a controller", 1.5)
 async def cut_a_controller(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """Cut a controller off from everybody."""
-    names = list(_controllers(nemesis))
-    return bool(names) and await nemesis.cut(seconds, between([rng.choice(names)], nemesis.world.net.hosts))
+    names = list(_client_side_reconfigurers(nemesis))
+    return bool(names) and await nemesis.cut(seconds, links_between([rng.choice(names)], nemesis.world.net.hosts))
 
 
 @register_fault("slow a controller", 2.0)
 async def slow_a_controller(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """Delay or lose what a controller sends to some groups, and their answers. Meanwhile other controllers finish its
     change and begin the next one."""
-    names, net = list(_controllers(nemesis)), nemesis.world.net
+    names, net = list(_client_side_reconfigurers(nemesis)), nemesis.world.net
     if not names:
         return False
     loss = rng.choice((0.0, 0.5))
     slow = replace(net.conditions, delay_s=(0.01, 0.9), request_loss=loss, reply_loss=loss)
     groups = [group for group in nemesis.groups() if rng.random() < 0.7]
-    links = between([rng.choice(names)], [peer for group in groups for peer in group.names.values()])
+    links = links_between([rng.choice(names)], [peer for group in groups for peer in group.names.values()])
     net.links |= dict.fromkeys(sorted(links), slow)
     await trio.sleep(2 * seconds)
     for link in links:
@@ -810,7 +809,7 @@ async def lose_a_group(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     state = rng.choice((State.STAGING, State.FROZEN))
 
     def found() -> list[SimGroup]:
-        return [group for group in nemesis.groups() if _serves_no_shards(nemesis, group, state)]
+        return [group for group in nemesis.groups() if _is_safe_to_lose_group(nemesis, group, state)]
 
     with trio.move_on_after(20 * seconds):
         while not (groups := found()):  # check again: much may happen before this task runs
@@ -825,7 +824,7 @@ async def lose_a_group(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     return False
 
 
-def _serves_no_shards(nemesis: Nemesis, group: SimGroup, state: State) -> bool:
+def _is_safe_to_lose_group(nemesis: Nemesis, group: SimGroup, state: State) -> bool:
     """Return whether `group` can be lost safely: it has a shard in `state`, serves none, and is not in the current
     configuration. Also return False if it has a down or damaged peer, or is the last shard group."""
     store, peers = nemesis.cluster.store, list(group.peers.values())

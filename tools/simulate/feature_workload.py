@@ -15,8 +15,8 @@ from shardkv.client.api import Client
 from shardkv.client.lock import Lock
 from shardkv.errors import KvError, Maybe
 from shardkv.tools.testkit.history.watch_and_lock_checks import (
-    LockHolders,
     MirroringWatcher,
+    MutualExclusionChecker,
     overflow_watch_history,
     replace_watched_key,
     require,
@@ -49,7 +49,7 @@ class FeatureWorkload:
         self._watcher = MirroringWatcher()
         self._brief_watchers: list[MirroringWatcher] = []
         self._returned: set[bytes] = set()
-        self._holders = LockHolders(clocks_agree)
+        self._holders = MutualExclusionChecker(clocks_agree)
 
     def _client(self) -> Client:
         return self._cluster.client(deadline_s=self._deadline_s)

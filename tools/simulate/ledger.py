@@ -16,8 +16,8 @@ from typing import Any
 from shardkv.machine import versioned
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.kv_machine import VersionedMachine
-from shardkv.machine.move_refusals import is_wrong_copy
-from shardkv.machine.shards import State, scope_of
+from shardkv.machine.move_refusals import is_copy_mismatch_reply
+from shardkv.machine.shards import State, shard_key_prefix
 from shardkv.raftlog import sessions
 from shardkv.raftlog.codec import CodecError, loads
 from shardkv.raftlog.machine import AppliedAt
@@ -193,7 +193,7 @@ class RecordingMachine(GroupMachine):
                 self._ledger.record_handover(self._gid, found.shard, found.num, at.level)
             self._ledger.record_ownership(self._gid, position, self._replica, lambda: served_shards(self, txn))
             if self._ledger.wrong_pages and isinstance(found, InstallChunk | LiveChunk):
-                self._ledger.copies.add((self._gid, scope_of(found.shard, self.record(txn, found.shard))))
+                self._ledger.copies.add((self._gid, shard_key_prefix(found.shard, self.record(txn, found.shard))))
             self._check_copy(txn, found, loads(reply))
         return reply
 
@@ -209,7 +209,7 @@ class RecordingMachine(GroupMachine):
         if not isinstance(command, Install):
             return
         move, where = (command.shard, command.num), f"group {self._gid}, change {command.num}"
-        if is_wrong_copy(body):
+        if is_copy_mismatch_reply(body):
             ledger._require(move in ledger.damaged, f"{where}: {body[1]}")
         elif body[0] == Code.OK and command.summary.rows:
             ledger.moved.add(move)
@@ -264,7 +264,7 @@ def _shard_inconsistencies(machine: VersionedMachine, view: ReadTxn, shard: int)
     record = machine.record(view, shard)
     if record.state not in (State.SERVING, State.FROZEN):
         return
-    scope = scope_of(shard, record)
+    scope = shard_key_prefix(shard, record)
     rows = list(versioned.rows_from(view, scope, scope, prefix_stop(scope)))
     total = sum(versioned.row_hash(key, payload) for key, payload in rows) % versioned.HASH_MODULUS
     if (len(rows), total) != (record.rows, record.hash):

@@ -208,11 +208,11 @@ def draw_parameters(seed: int) -> SimParameters:
     def of(trait: str) -> Random:
         return sub_rng(seed, "trait", trait)
 
-    params = _draw_from_streams(seed, of, tcp=of("tcp").random() < 0.27)
+    params = _draw_with_rng_per_property(seed, of, tcp=of("tcp").random() < 0.27)
     return _scale_down_for_tcp(params) if params.tcp else params
 
 
-def _draw_from_streams(seed: int, of: RngByProperty, *, tcp: bool) -> SimParameters:
+def _draw_with_rng_per_property(seed: int, of: RngByProperty, *, tcp: bool) -> SimParameters:
     # Over TCP, group 0 must be the controller peers, as in production.
     store = "kvsrv" if of("store").random() < 0.12 and not tcp else "kvraft"
     sessions = of("sessions").random() < 0.75

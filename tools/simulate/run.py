@@ -19,9 +19,9 @@ from time import process_time
 import trio
 
 from shardkv.config import ShardConfig
-from shardkv.ctrler.config_store import Cancel
+from shardkv.ctrler.config_store import CancelMode
 from shardkv.ctrler.controller import Controller
-from shardkv.errors import KvError, leaves
+from shardkv.errors import KvError, flatten_exception_group
 from shardkv.machine.kv_machine import VersionedMachine
 from shardkv.machine.shards import State
 from shardkv.raftlog.net.access import Role
@@ -52,8 +52,8 @@ FAULT_PHASE_MIN_S = 15.0
 FAULT_PHASE_MAX_S = 300.0
 FAULT_PHASE_MIN_OPERATIONS = 200
 RECOVERY_LIMIT_S = 40.0
-"""The basic time limit in virtual seconds for each step after the faults. See also `RECOVERY_EXTRA_COMMITS`."""
-RECOVERY_EXTRA_COMMITS = 200
+"""The basic time limit in virtual seconds for each step after the faults. See also `RECOVERY_LIMIT_EXTRA_COMMIT_TIMES`."""
+RECOVERY_LIMIT_EXTRA_COMMIT_TIMES = 200
 """How many commit times are added to `RECOVERY_LIMIT_S`. Shards move in small pages, and on slow disks each page takes 0.4
 s."""
 RUN_MAX_VIRTUAL_S = 600.0
@@ -142,7 +142,7 @@ def _cpu_time_limit(cpu_s: float) -> Iterator[None]:
 def record_failure(outcome: SeedOutcome, error: BaseException) -> None:
     """Store in `outcome` the verdict and message for the exception `error` that ended a run. Of several exceptions, a
     failed assertion takes priority."""
-    errors = leaves(error)
+    errors = flatten_exception_group(error)
     worst = next((e for e in errors if isinstance(e, AssertionError)), errors[0])
     outcome.text = f"{type(worst).__name__}: {worst}"
     outcome.check = type(worst).__name__
@@ -223,7 +223,7 @@ class SeedRun:
         for group in cluster._raft_groups():
             group._mixes_timeouts = params.mixed_timeouts
         if params.wrong_addresses:
-            cluster._wrong_addresses = wrong_addresses(cluster, sub_rng(params.seed, "wrong addresses"))
+            cluster._wrong_addresses = addresses_with_one_wrong_peer(cluster, sub_rng(params.seed, "wrong addresses"))
         for name in [name for group in (*cluster._groups.values(), cluster.store) for name in group.names.values()]:
             if params.drift:
                 self.world._clocks[name] = drifting_clock(
@@ -409,7 +409,8 @@ class SeedRun:
 
     def _reset_deadline(self) -> None:
         self._step_s = (
-            RECOVERY_LIMIT_S + (RECOVERY_EXTRA_COMMITS + 2 * self._max_uncommitted()) * self.params.disk.commit_s[1]
+            RECOVERY_LIMIT_S
+            + (RECOVERY_LIMIT_EXTRA_COMMIT_TIMES + 2 * self._max_uncommitted()) * self.params.disk.commit_s[1]
         )
         self._step_limit.deadline = trio.current_time() + self._step_s
 
@@ -486,7 +487,7 @@ class SeedRun:
         """Cancel changes that wait for a group that is down for good. A cancel that fails is tried again: the controllers'
         leader may still be short of space."""
         controller = self.cluster._controller().controller
-        steps = [Cancel.YES, Cancel.ACCEPT_LOSS]
+        steps = [CancelMode.YES, CancelMode.ACCEPT_LOSS]
         while steps:
             await trio.sleep(3.0)
             change = (await controller.read_state()).running
@@ -562,7 +563,7 @@ class SeedRun:
         require([c.num for c in history] == list(range(1, current.num + 1)), f"numbers {[c.num for c in history]}")
         require(not history or history[-1] == current, f"the last of the history is not the one in force: {current}")
         for before, after in pairwise(history):
-            require(is_valid_successor(before, after), f"{after} does not follow from {before}")
+            require(is_valid_next_config(before, after), f"{after} does not follow from {before}")
         for request, num in (answer for changer in self.reconfigurers for answer in changer.answers):
             made = [past.config.num for past in pasts if past.request == request]
             require(
@@ -618,7 +619,7 @@ class ConfigurationsBroken(AssertionError):
     """A configuration does not follow from the one before."""
 
 
-def is_valid_successor(before: ShardConfig, after: ShardConfig) -> bool:
+def is_valid_next_config(before: ShardConfig, after: ShardConfig) -> bool:
     """Return whether one join, leave or move leads from `before` to `after`. A cancelled change may have been carried
     out only in part."""
     joined = {gid: names for gid, names in after.groups.items() if gid not in before.groups}
@@ -636,7 +637,7 @@ def is_valid_successor(before: ShardConfig, after: ShardConfig) -> bool:
     return after in (made, made.keeping(before, stay))
 
 
-def wrong_addresses(cluster: SimCluster, rng: Random) -> dict[int, tuple[str, ...]]:
+def addresses_with_one_wrong_peer(cluster: SimCluster, rng: Random) -> dict[int, tuple[str, ...]]:
     """Return address lists by gid in which one address is replaced by that of a peer of another group. The remaining
     addresses suffice, because each peer knows its leader."""
     listed = {}

@@ -7,7 +7,7 @@ from random import Random
 
 import trio
 
-from shardkv.ctrler.api import upgrade
+from shardkv.ctrler.api import upgrade_cluster_level
 from shardkv.errors import KvError
 from shardkv.raftlog.types import HIGHEST_LEVEL
 from shardkv.tools.simulate.nemesis import Nemesis
@@ -37,7 +37,7 @@ class UpgradeOperator:
         while True:
             await trio.sleep(rng.uniform(0, within_s / 2))
             with suppress(KvError):
-                await upgrade(client, HIGHEST_LEVEL, rng.choice((0.05, 1.0, 20.0)))
+                await upgrade_cluster_level(client, HIGHEST_LEVEL, rng.choice((0.05, 1.0, 20.0)))
                 self._nemesis.record_event("an upgrade during the faults")
                 return
             if not persistent:
@@ -52,7 +52,7 @@ class UpgradeOperator:
                 before = await client.query()
                 if self._nemesis.gone & before.groups.keys():
                     return
-                await upgrade(client, HIGHEST_LEVEL)
+                await upgrade_cluster_level(client, HIGHEST_LEVEL)
                 # If the configuration has changed meanwhile, `before` may list groups that the upgrade did not cover.
                 if await client.query() == before:
                     break

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from shardkv.raftlog.codec import dumps
 from shardkv.raftlog.net.access import (
-    Access,
+    AcceptedTokens,
     Role,
     Token,
     caller_proof,
@@ -73,7 +73,7 @@ def test_a_token_comes_back_from_its_text_and_no_error_shows_it() -> None:
 
 
 def test_granted_tokens_come_and_go_and_never_make_a_peer() -> None:
-    access = Access({PEER.verifier: Role.PEER})
+    access = AcceptedTokens({PEER.verifier: Role.PEER})
     access.grant({USER.verifier: Role.PEER, PEER.verifier: Role.READ})
     assert access.find(token_id(USER.verifier)) == (USER.verifier, Role.ADMIN)
     assert access.find(token_id(PEER.verifier)) == (PEER.verifier, Role.PEER)
@@ -99,7 +99,7 @@ class Door:
 
     def __init__(self) -> None:
         self.troubles: list[str] = []
-        access = Access({PEER.verifier: Role.PEER, USER.verifier: Role.WRITE})
+        access = AcceptedTokens({PEER.verifier: Role.PEER, USER.verifier: Role.WRITE})
         self.server = TcpServer(
             CLUSTER, 1, 0, self.answer, lambda envelopes: None, lambda *_: "", self.troubles.append, access=access
         )

@@ -19,12 +19,12 @@ import trio.testing
 from shardkv.client.api import make_group_client
 from shardkv.errors import Refused
 from shardkv.raftlog.codec import dumps
-from shardkv.raftlog.incarnations import refusal
+from shardkv.raftlog.incarnations import reason_to_ignore_sender
 from shardkv.raftlog.messages import AppendReply, Heartbeat, VoteReply
 from shardkv.raftlog.net import tcp_link
-from shardkv.raftlog.net.access import Access, Role, Token
+from shardkv.raftlog.net.access import AcceptedTokens, Role, Token
 from shardkv.raftlog.net.base import Request, TooLong, WrongServer
-from shardkv.raftlog.net.client_connection import FAULTY_TOKEN_PAUSE_S, Quota
+from shardkv.raftlog.net.client_connection import TOKEN_PAUSE_AFTER_CLIENT_FAULT_S, Quota
 from shardkv.raftlog.net.frames import (
     KEEPALIVE_CALL_ID,
     MAX_FRAME_BYTES,
@@ -166,7 +166,7 @@ async def test_an_old_disk_that_speaks_version_6_may_ask_but_not_reply_while_its
         PEER.to,
         Requests(),
         inbox,
-        lambda sender, request: refusal(before, after, sender, request=request),
+        lambda sender, request: reason_to_ignore_sender(before, after, sender, request=request),
     )
     with trio.fail_after(LIMIT_S):
         async with trio.open_nursery() as nursery:
@@ -371,7 +371,7 @@ def calls(method: int, count: int = 1, *args: object) -> bytes:
 async def shared_port(limits: ServerLimits) -> AsyncIterator[tuple[Callable[[Token], Awaitable[Stream]], Requests]]:
     """A port for two programs: a function that connects with a token, and the requests, which are kept unanswered."""
     requests = Requests(answer=None)
-    access = Access({GREEDY.verifier: Role.WRITE, MODEST.verifier: Role.WRITE, OPERATOR.verifier: Role.ADMIN})
+    access = AcceptedTokens({GREEDY.verifier: Role.WRITE, MODEST.verifier: Role.WRITE, OPERATOR.verifier: Role.ADMIN})
     server = TcpServer(CLUSTER, GID, 0, requests, access=access, limits=limits)
     with trio.fail_after(LIMIT_S):
         async with trio.open_nursery() as nursery, AsyncExitStack() as stack:
@@ -435,7 +435,7 @@ async def test_a_token_waits_after_a_fault_and_others_do_not(mock_clock: trio.te
         await requests.wait_count(2)
         await trio.testing.wait_all_tasks_blocked(0.01)
         assert [request.method for request in requests.taken] == [6, 6]
-        mock_clock.jump(2 * FAULTY_TOKEN_PAUSE_S)
+        mock_clock.jump(2 * TOKEN_PAUSE_AFTER_CLIENT_FAULT_S)
         await requests.wait_count(3)
 
 
@@ -523,7 +523,7 @@ async def test_programs_cannot_take_the_last_places_from_the_operator() -> None:
 async def test_the_operator_can_ask_a_full_port_about_the_peer() -> None:
     """Also if programs have used the operator's token."""
     limits = ServerLimits(clients_max=1, clients_of_token_max=1, connections_max=5)
-    access = Access({OPERATOR.verifier: Role.ADMIN, MODEST.verifier: Role.WRITE})
+    access = AcceptedTokens({OPERATOR.verifier: Role.ADMIN, MODEST.verifier: Role.WRITE})
     requests = Requests()
     server = TcpServer(CLUSTER, GID, 0, requests, about_peer=requests, access=access, limits=limits)
     async with trio.open_nursery() as nursery, AsyncExitStack() as streams:
@@ -577,7 +577,7 @@ async def test_who_says_nothing_keeps_nobody_out() -> None:
 @pytest.mark.medium
 @pytest.mark.parametrize("flooder", [None, GREEDY], ids=["stranger", "program"])
 async def test_a_flood_does_not_close_a_slow_handshake_of_another_token(flooder: Token | None) -> None:
-    access = Access({GREEDY.verifier: Role.WRITE, OPERATOR.verifier: Role.PEER})
+    access = AcceptedTokens({GREEDY.verifier: Role.WRITE, OPERATOR.verifier: Role.PEER})
     limits = ServerLimits(clients_max=2, connections_max=8, handshake_s=LIMIT_S)
     server = TcpServer(CLUSTER, GID, 0, Requests(), access=access, limits=limits)
     with trio.fail_after(LIMIT_S):
@@ -823,7 +823,7 @@ async def test_who_names_no_group_is_only_told_about_the_server() -> None:
 async def test_lower_limits_of_frames_are_told_to_clients_and_do_not_hold_for_peers() -> None:
     requests, troubles = Requests(), list[str]()
     limits = ServerLimits(frame_bytes_max=20_000, frame_requests_max=3)
-    access = Access({MODEST.verifier: Role.WRITE, OPERATOR.verifier: Role.PEER})
+    access = AcceptedTokens({MODEST.verifier: Role.WRITE, OPERATOR.verifier: Role.PEER})
     server = TcpServer(CLUSTER, GID, 0, requests, on_trouble=troubles.append, limits=limits, access=access)
     with trio.fail_after(LIMIT_S):
         async with trio.open_nursery() as nursery, TcpRpcClient(token=MODEST) as rpc:

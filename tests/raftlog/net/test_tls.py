@@ -22,14 +22,14 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from shardkv.raftlog.net import pending_connections, server_handshake, tls
-from shardkv.raftlog.net.access import Access, Role, Token, token_id
+from shardkv.raftlog.net.access import AcceptedTokens, Role, Token, token_id
 from shardkv.raftlog.net.base import CallFailed, Untrusted
 from shardkv.raftlog.net.frames import ConnectionKind, Hello, encode_batch, encode_request
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.net.tcp_link import dial
 from shardkv.raftlog.net.tcp_server import TcpServer
-from shardkv.raftlog.net.tls import Certificate, TlsStream, encrypt_if_wanted, server_name
-from shardkv.tools.cluster.files.settings import certificate_files
+from shardkv.raftlog.net.tls import Certificate, TlsStream, encrypt_if_wanted, sni_name_for_token
+from shardkv.tools.cluster.files.settings import generate_certificate_files
 from tests.raftlog.net.worlds import CLUSTER, GID, SECRET, Requests, certificate, certificate_text, signed
 
 PROGRAM = Token(bytes([9]) * 32)
@@ -37,7 +37,7 @@ VALUE = b"a value that nobody else may read " * 40_000
 
 
 def server(own: Certificate | None, *, encrypt: bool | None = False, troubles: list[str] | None = None) -> TcpServer:
-    access = Access({SECRET.verifier: Role.PEER, PROGRAM.verifier: Role.WRITE})
+    access = AcceptedTokens({SECRET.verifier: Role.PEER, PROGRAM.verifier: Role.WRITE})
     tell = [] if troubles is None else troubles
     return TcpServer(
         CLUSTER, GID, 0, Requests(), on_trouble=tell.append, access=access, certificate=own, encrypt=encrypt
@@ -107,7 +107,9 @@ async def test_many_handshakes_at_once_do_not_hold_the_event_loop(monkeypatch: p
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("name", ["anybody", server_name(token_id(PROGRAM.verifier))], ids=["stranger", "program"])
+@pytest.mark.parametrize(
+    "name", ["anybody", sni_name_for_token(token_id(PROGRAM.verifier))], ids=["stranger", "program"]
+)
 async def test_a_peer_gets_through_a_flood_of_handshakes(
     mock_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
@@ -168,7 +170,12 @@ async def test_a_broken_record_ends_one_connection_and_nothing_else() -> None:
         async with trio.open_nursery() as nursery:
             taken = Requests(answer=None)
             own = TcpServer(
-                CLUSTER, GID, 0, taken, access=Access({SECRET.verifier: Role.PEER}), certificate=certificate("server")
+                CLUSTER,
+                GID,
+                0,
+                taken,
+                access=AcceptedTokens({SECRET.verifier: Role.PEER}),
+                certificate=certificate("server"),
             )
             address = await nursery.start(own.serve, ("127.0.0.1", 0))
             stream, _ = await dial(address, Hello(ConnectionKind.CLIENT, CLUSTER, GID), SECRET)
@@ -213,7 +220,7 @@ async def test_other_machines_must_encrypt(monkeypatch: pytest.MonkeyPatch) -> N
 def authority(folder: Path) -> tuple[Path, Path, Path]:
     """Write the files of `shardkv init` for one server. Returns its certificate, its key, and the authority."""
     folder.mkdir(exist_ok=True)
-    for name, text in certificate_files(["server"]).items():
+    for name, text in generate_certificate_files(["server"]).items():
         (folder / name).write_text(text)
     return folder / "server.crt", folder / "server.key", folder / "ca.crt"
 

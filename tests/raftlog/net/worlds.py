@@ -19,9 +19,9 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 
-from shardkv.raftlog.incarnations import Sender, refusal
+from shardkv.raftlog.incarnations import Sender, reason_to_ignore_sender
 from shardkv.raftlog.messages import Envelope, Message
-from shardkv.raftlog.net.access import Access, Role, Token
+from shardkv.raftlog.net.access import AcceptedTokens, Role, Token
 from shardkv.raftlog.net.address import Address
 from shardkv.raftlog.net.base import EnvelopeSink, Request, RequestSink, RpcClient, Transport
 from shardkv.raftlog.net.server_limits import ServerLimits
@@ -30,7 +30,7 @@ from shardkv.raftlog.net.tcp_server import TcpServer
 from shardkv.raftlog.net.tcp_transport import TcpTransport
 from shardkv.raftlog.net.tls import Certificate
 from shardkv.raftlog.types import Member, Membership
-from shardkv.tools.cluster.files.settings import certificate_files
+from shardkv.tools.cluster.files.settings import generate_certificate_files
 from shardkv.tools.testkit.sim_cluster.network import RELIABLE, NetConditions, SimHost, SimNetwork
 from shardkv.tools.testkit.world.base.virtual_time import run_virtual
 
@@ -43,7 +43,7 @@ SECRET = Token(b"the secret of the tests' cluster", encrypt=True)
 
 def certificate_text(name: str) -> str:
     """A new certificate and its key, for one file."""
-    files = certificate_files([name])
+    files = generate_certificate_files([name])
     return files[f"{name}.key"] + files[f"{name}.crt"]
 
 
@@ -181,7 +181,7 @@ class TcpWorld:
             lambda sender, request: refusal_by(self.incarnations, sender, request),
             self.troubles.append,
             self.limits,
-            access=None if self.token is None else Access({SECRET.verifier: Role.PEER}),
+            access=None if self.token is None else AcceptedTokens({SECRET.verifier: Role.PEER}),
             certificate=None if self.token is None else certificate(f"peer {peer}"),
         )
         transport = TcpTransport(CLUSTER, GID, peer, INCARNATION, self.addresses, Random(peer), self.token)
@@ -297,4 +297,4 @@ def play(kind: str, body: Callable[[World], Awaitable[None]]) -> None:
 def refusal_by(incarnations: dict[int, int], sender: Sender, request: bool) -> str:
     """Judge a sender as a peer does whose committed members have these incarnations, and which has removed all others."""
     members = Membership(tuple(Member(*one) for one in sorted(incarnations.items())), next_id=99)
-    return refusal(members, members, sender, request=request)
+    return reason_to_ignore_sender(members, members, sender, request=request)

@@ -22,7 +22,7 @@ from shardkv.client.api import find_token
 from shardkv.client.in_flight import InFlightBytes
 from shardkv.client.router import Router
 from shardkv.client.session import MAX_OPEN_WRITES_PER_SHARD, ShardSession
-from shardkv.raftlog.codec import dumps, dumps_plain
+from shardkv.raftlog.codec import dumps, dumps_interrupt_safe
 from shardkv.raftlog.net import tcp_shared
 from shardkv.raftlog.net.client_connection import ClientConnection
 from shardkv.raftlog.net.frames import encode_request
@@ -50,7 +50,7 @@ def patient(monkeypatch):
     """No reply is late, however slow the machine is. A caller that nobody wakes ends the test."""
     for name in ("INITIAL_RESEND_DELAY_S", "MIN_RESEND_DELAY_S"):
         monkeypatch.setattr(group_caller, name, 2 * LIMIT_S)
-    monkeypatch.setattr("shardkv.client.session.TICK_VALID_FOR_S", 2 * LIMIT_S)
+    monkeypatch.setattr("shardkv.client.session.SESSION_TICK_FRESH_FOR_S", 2 * LIMIT_S)
 
 
 def ready(kv):
@@ -165,7 +165,7 @@ def test_a_late_write_without_a_session_is_waited_for_and_not_sent_again(cluster
 
 @everywhere
 def test_a_lost_connection_is_a_maybe_only_for_a_write_that_was_on_it(cluster, connect, monkeypatch):
-    monkeypatch.setattr(tcp_shared, "RESUME_WATCHING_AFTER_S", LIMIT_S)
+    monkeypatch.setattr(tcp_shared, "LOOP_WATCHES_IDLE_SOCKET_AFTER_S", LIMIT_S)
     with connect(cluster.address, sessions=False) as kv:
         for version in range(1, 9):
             assert kv.put("k", b"v") == version
@@ -657,7 +657,7 @@ def test_a_request_is_encoded_as_cbor2_does_it_but_without_python_calls_that_los
         )
     finally:
         sys.setprofile(None)
-    assert request == dumps([1, 2, items[:-5]]) and dumps_plain(items) == dumps(items)
+    assert request == dumps([1, 2, items[:-5]]) and dumps_interrupt_safe(items) == dumps(items)
     assert "__instancecheck__" not in calls
 
 

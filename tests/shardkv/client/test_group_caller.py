@@ -19,7 +19,7 @@ from shardkv.client.group_caller import (
 )
 from shardkv.errors import Maybe, NotANumber, Refused, Unavailable
 from shardkv.machine.kv_machine import KvMachine
-from shardkv.raftlog.net.access import Access, Role, Token
+from shardkv.raftlog.net.access import AcceptedTokens, Role, Token
 from shardkv.raftlog.net.base import Request, RequestSink
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.net.tcp_server import TcpServer
@@ -282,7 +282,7 @@ TOKEN = Token(bytes(32))
 @pytest.mark.parametrize("by_client", [True, False])
 async def test_a_write_whose_token_is_removed_on_its_way_may_have_happened(by_client: bool) -> None:
     """`Refused` would mean that nothing was written."""
-    access = Access({})
+    access = AcceptedTokens({})
     access.grant({TOKEN.verifier: Role.WRITE})
 
     def take(requests: Sequence[Request]) -> None:
@@ -301,7 +301,7 @@ async def test_a_write_whose_token_is_removed_on_its_way_may_have_happened(by_cl
 
 async def test_a_refusal_of_the_token_that_comes_late_is_no_group_of_exceptions() -> None:
     """It comes late on a slow network. Nobody catches a group, so it could end a peer."""
-    server = TcpServer(bytes(16), 0, 0, lambda requests: None, access=Access({}))
+    server = TcpServer(bytes(16), 0, 0, lambda requests: None, access=AcceptedTokens({}))
 
     async def late(stream: trio.SocketStream) -> None:
         await trio.sleep(1.5 * INITIAL_RESEND_DELAY_S)

@@ -11,7 +11,7 @@ from shardkv import txn
 from shardkv.client import group_caller
 from shardkv.client.api import Client, make_group_client
 from shardkv.client.in_flight import InFlightBytes, call_each
-from shardkv.client.session import MAX_OPEN_WRITES_PER_SHARD, TICK_VALID_FOR_S
+from shardkv.client.session import MAX_OPEN_WRITES_PER_SHARD, SESSION_TICK_FRESH_FOR_S
 from shardkv.errors import Refused, Unavailable
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.raftlog.net.base import Request, TooLong
@@ -44,7 +44,7 @@ def test_new_and_idle_clients_get_a_sure_answer_after_sessions_were_dropped() ->
         await idle.add("runs")
         for number in range(8):
             await client_of(world, f"early{number}", group._addresses).add("runs")
-        await trio.sleep(TICK_VALID_FOR_S)
+        await trio.sleep(SESSION_TICK_FRESH_FOR_S)
         world.net.conditions = NetConditions(delay_s=(0.03, 0.031))
         assert await idle.add("runs") == 10
         for number in range(5):

@@ -292,7 +292,7 @@ def test_the_event_loop_runs_while_a_folder_opens_and_closes(
             pass
         assert not has_owner(tmp_path / "state")
 
-    monkeypatch.setattr(database, "open_for_keys", after_a_turn(database.open_for_keys))
+    monkeypatch.setattr(database, "open_and_upgrade_store", after_a_turn(database.open_and_upgrade_store))
     monkeypatch.setattr(ThreadWriter, "close", after_a_turn(ThreadWriter.close))
     trio.run(main) if on_trio else asyncio.run(main())
     assert turns == [True, True]

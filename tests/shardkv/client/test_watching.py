@@ -236,7 +236,7 @@ def test_a_request_that_waits_keeps_up_with_other_keys(end: str) -> None:
 
 
 def test_a_peer_continues_at_the_present_position_after_a_snapshot() -> None:
-    recent = watches.RecentKeys(b"scope", 0)
+    recent = watches.RecentlyChangedKeys(b"scope", 0)
     recent.add((1, b"k"))
     assert recent.between(9, 9) == [] and recent.between(1, 9) is None
 

@@ -15,7 +15,7 @@ from shardkv.client.router import QUERY_LINGER_S, QUERY_METHOD, Routing
 from shardkv.config import ShardConfig, shard_of
 from shardkv.ctrler.api import ControllerClient
 from shardkv.errors import Maybe, Unavailable
-from shardkv.redis.calls import KeyCalls
+from shardkv.redis.calls import MultiCallCommandHandlers
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster, start_cluster
 from shardkv.tools.testkit.sim_cluster.network import NetConditions
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
@@ -183,7 +183,7 @@ def test_the_keys_are_counted_for_redis_without_the_controllers() -> None:
         await cluster.controller_client().move(0, 3 - kv._router.owner(0))
         stop_controllers(cluster)
         began = trio.current_time()
-        assert await KeyCalls().dbsize(kv) == 20
+        assert await MultiCallCommandHandlers().dbsize(kv) == 20
         assert trio.current_time() - began < 0.5
 
     simulate(body)

@@ -88,8 +88,8 @@ async def test_on_trio_keys_expire_by_the_clock_of_the_program(tmp_path, mock_cl
 
 @pytest.mark.parametrize("while_opening", [True, False])
 async def test_cancelling_the_first_opener_harms_no_other(tmp_path, monkeypatch, shared, while_opening):
-    go, opening, ended = threading.Event(), database.open_for_keys, trio.Event()
-    monkeypatch.setattr(database, "open_for_keys", lambda folder: go.wait(60) and opening(folder))
+    go, opening, ended = threading.Event(), database.open_and_upgrade_store, trio.Event()
+    monkeypatch.setattr(database, "open_and_upgrade_store", lambda folder: go.wait(60) and opening(folder))
     scope = trio.CancelScope()
 
     async def first():
@@ -145,9 +145,8 @@ def test_a_store_that_was_deleted_is_created_anew_beside_its_old_client(tmp_path
 
 
 def test_a_client_stops_using_a_store_that_was_replaced_by_a_copy(tmp_path, monkeypatch, shared):
-    monkeypatch.setattr(
-        "shardkv.embedded.server.DISK_CHECK_INTERVAL_S", 3600 if shared else 0.01
-    )  # a sharer checks at each write
+    # A sharer checks at each write.
+    monkeypatch.setattr("shardkv.embedded.server.DISK_CHECK_INTERVAL_S", 3600 if shared else 0.01)
     with shardkv.open_sync(tmp_path, shared=shared) as kv:
         kv.add("n")
         (tmp_path / "state").rename(tmp_path / "old")

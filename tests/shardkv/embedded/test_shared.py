@@ -150,7 +150,7 @@ def test_a_process_that_starts_after_a_step_of_the_wall_clock_has_the_same_time(
 
 
 def test_a_process_that_releases_a_lock_gives_way_to_a_waiter_of_another(kv, other, monkeypatch):
-    monkeypatch.setattr("shardkv.embedded.shared_lock_queues.YIELD_LOCK_FOR_S", 3600)
+    monkeypatch.setattr("shardkv.embedded.shared_lock_queues.YIELD_TO_OTHER_PROCESS_FOR_S", 3600)
     with kv.lock("job", ttl=3600):
         other.send("(lock := kv.lock('job', ttl=3600)).__enter__(), kv.add('n'), lock.__exit__(None, None, None)")
         until(lambda: locked_by_others(store_of(kv)._engine.owner, 1 << 40, 0))
@@ -233,6 +233,6 @@ def test_sharing_is_refused_where_it_is_not_safe(folder, other, monkeypatch):
             patch.setattr("shardkv.store.directory.lock_range", lambda *args: None)
             kv.add("n")
         assert other("kv.add('n')") == 1
-        monkeypatch.setattr(multi_process, "_system_identity", lambda: "another")
+        monkeypatch.setattr(multi_process, "_boot_and_pid_namespace_id", lambda: "another")
         with pytest.raises(shardkv.Unavailable, match="in another container"):
             kv.add("n")

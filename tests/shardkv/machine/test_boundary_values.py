@@ -35,7 +35,7 @@ from shardkv.wire.protocol import (
     SetStep,
     Transact,
 )
-from shardkv.wire.shard_copy import live_position
+from shardkv.wire.shard_copy import encode_live_copy_position
 from tests.shardkv.boxes import Box, install_empty
 
 SCOPE = bytes(versioned.SHARD_KEY_PREFIX_BYTES)
@@ -71,7 +71,7 @@ def test_an_append_may_fill_a_value_and_reads_may_fill_a_reply():
 
 @pytest.mark.parametrize("checks", [(), (Check(b"k", 0),)])
 def test_the_work_of_a_transaction_may_reach_its_limit(monkeypatch, checks):
-    monkeypatch.setattr(versioned, "MAX_WORK_BYTES", 100)
+    monkeypatch.setattr(versioned, "MAX_TXN_READ_WRITE_BYTES", 100)
     for size, result in ((100, [1]), (101, Code.TOO_LARGE)):
         assert do(Box(KvMachine()), SetStep(b"k", bytes(size)), checks=checks) == result
 
@@ -184,7 +184,7 @@ def test_no_read_is_answered_for_a_shard_that_is_not_served(call):
 
 def test_a_live_copy_starts_again_only_so_often_and_not_from_a_frozen_position(monkeypatch):
     monkeypatch.setattr("shardkv.machine.group_machine.MAX_COPY_RESTARTS", 2)
-    box, live = Box(GroupMachine(1)), live_position(b"", 1)
+    box, live = Box(GroupMachine(1)), encode_live_copy_position(b"", 1)
     codes = []
     for _ in range(3):
         box.do(LiveChunk(0, 2, b"", live, b"", b""))

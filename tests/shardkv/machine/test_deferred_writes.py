@@ -10,7 +10,7 @@ import pytest
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.raftlog.machine import Operation, encode_operations, plain
 from shardkv.raftlog.rsm import Rsm
-from shardkv.raftlog.storage import fill_state, state_tables, write_slot_switch
+from shardkv.raftlog.storage import init_empty_state, state_tables, write_slot_switch
 from shardkv.raftlog.types import Entry, EntryKind, LogId
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.wire.protocol import DeleteShard, Freeze, Install, Put, encode_command
@@ -23,7 +23,7 @@ def new() -> tuple[Rsm, MemoryEngine]:
     tables = state_tables(machine.tables)
     engine = MemoryEngine(MemoryDisk(tables), tables)
     with engine.write() as txn:
-        fill_state(txn)
+        init_empty_state(txn)
     return Rsm(machine, cast(Any, SimpleNamespace(engine=engine))), engine
 
 

@@ -6,7 +6,7 @@ from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.shards import ShardRecord, State, decode_record, encode_record
 from shardkv.raftlog.codec import loads
 from shardkv.raftlog.machine import AppliedAt, Operation
-from shardkv.tools.backup.source import NoKeys, ShardSource, StoredShards
+from shardkv.tools.backup.source import EmptyShards, FrozenGroupStandIn, PeerStateShardRows
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import (
     Delete,
@@ -40,7 +40,7 @@ def used() -> Box:
     return box
 
 
-async def filled(source: ShardSource) -> Box:
+async def filled(source: FrozenGroupStandIn) -> Box:
     box, after, more = group(), b"", True
     while more:
         _, _, entries, last, more = await source.call(Method.READ_SHARD, [0, 7, after, 1], deadline_s=None)
@@ -54,7 +54,7 @@ async def filled(source: ShardSource) -> Box:
 async def restored() -> Box:
     old = used()
     with old.engine.read() as view:
-        return await filled(ShardSource(StoredShards(old.machine, view, lambda: 0), FLOOR))
+        return await filled(FrozenGroupStandIn(PeerStateShardRows(old.machine, view, lambda: 0), FLOOR))
 
 
 async def test_keys_keep_their_versions_and_go_on_from_the_floor():
@@ -82,7 +82,7 @@ async def test_the_floor_moves_with_its_shard():
 
 
 async def test_a_shard_can_come_back_empty():
-    assert (await filled(ShardSource(NoKeys(), FLOOR))).do(Put(b"a", b"new")) == [Code.OK, FLOOR + 1]
+    assert (await filled(FrozenGroupStandIn(EmptyShards(), FLOOR))).do(Put(b"a", b"new")) == [Code.OK, FLOOR + 1]
 
 
 def test_a_floor_can_be_raised_and_never_falls():

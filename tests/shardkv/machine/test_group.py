@@ -6,7 +6,7 @@ import pytest
 
 from shardkv.config import MAX_CONFIG_NUM, ShardConfig, shard_of
 from shardkv.machine import versioned
-from shardkv.machine.group_machine import MAX_COPY_RESTARTS, GroupMachine, stored_shards
+from shardkv.machine.group_machine import MAX_COPY_RESTARTS, GroupMachine, stored_shard_count
 from shardkv.machine.shards import State
 from shardkv.raftlog.codec import dumps
 from shardkv.raftlog.machine import Operation, StateMachine
@@ -465,10 +465,10 @@ def test_an_abandoned_staging_is_removed() -> None:
 def test_the_number_of_shards_goes_to_disk_with_the_first_shard() -> None:
     box = Box(GroupMachine(shards=5))
     with box.engine.read() as txn:
-        assert stored_shards(txn) is None
+        assert stored_shard_count(txn) is None
     install_empty(box, shards=5)
     with box.engine.read() as txn:
-        assert stored_shards(txn) == 5
+        assert stored_shard_count(txn) == 5
         with pytest.raises(FormatMismatch, match="5 shards; this peer is started with 12"):
             GroupMachine().shard_count(txn)
         assert GroupMachine(shards=5).read(txn, Method.GET, [b"k"]) == [Code.NO_KEY]
@@ -476,6 +476,6 @@ def test_the_number_of_shards_goes_to_disk_with_the_first_shard() -> None:
         with box.engine.write() as txn:
             txn.put("group", b"format", payload)
             with pytest.raises(wrong):
-                stored_shards(txn)
+                stored_shard_count(txn)
     with pytest.raises(ValueError, match="0 shards"):
         GroupMachine(shards=0)

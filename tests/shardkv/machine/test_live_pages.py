@@ -7,7 +7,7 @@ import pytest
 
 from shardkv.machine import notes
 from shardkv.machine.group_machine import GroupMachine
-from shardkv.machine.shards import scope_of
+from shardkv.machine.shards import shard_key_prefix
 from shardkv.machine.versioned import encode_row
 from shardkv.raftlog.machine import Operation, plain
 from shardkv.store.records import prefix_stop
@@ -33,7 +33,13 @@ from shardkv.wire.protocol import (
     wrap_with_epoch,
     wrap_with_identity,
 )
-from shardkv.wire.shard_copy import decode_entries, encode_entries, is_live_position, live_position, unpack_summary
+from shardkv.wire.shard_copy import (
+    decode_entries,
+    encode_entries,
+    encode_live_copy_position,
+    is_live_position,
+    unpack_summary,
+)
 from tests.shardkv.boxes import Box, install_empty
 
 FREEZE, ROW = Freeze(0, 2, 2, ("b",)), encode_row(1, b"v")
@@ -87,7 +93,7 @@ class Copy:
 
 def tables(box):
     with box.engine.read() as txn:
-        scope = scope_of(0, box.machine.record(txn, 0))
+        scope = shard_key_prefix(0, box.machine.record(txn, 0))
         return {
             table: [
                 (key[len(scope) :], value)
@@ -228,8 +234,8 @@ def test_notes_end_with_their_move_or_when_nobody_renews_them(later_ms, end):
         {"patches": encode_entries([(b"\0a", b"short")])},
         {"entries": encode_entries([(b"\0a", ROW)])},
         {"entries": encode_entries([(b"\0z", ROW)])},
-        {"reached": live_position(b"\0z", 1)},
-        {"reached": live_position(b"\1session", 1)},
+        {"reached": encode_live_copy_position(b"\0z", 1)},
+        {"reached": encode_live_copy_position(b"\1session", 1)},
         {"reached": b"\2"},
         {"reached": b"\3" * 20},
         {"after": b"\0a"},

@@ -3,7 +3,7 @@
 import pytest
 
 from shardkv.machine.group_machine import GroupMachine
-from shardkv.machine.move_refusals import is_data_lost_reply, is_wrong_copy
+from shardkv.machine.move_refusals import is_copy_mismatch_reply, is_data_lost_reply
 from shardkv.raftlog.machine import plain
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import DeleteShard, Freeze, Identify, Install, encode_command, wrap_with_identity
@@ -34,4 +34,4 @@ def test_a_group_sends_the_released_words_and_they_are_understood(commands, text
     box = Box(GroupMachine(1))
     *_, body = [box.run(plain(command)) for command in commands]
     assert body == [Code.REFUSED, text]
-    assert (is_data_lost_reply(decode_reply(body, 0)), is_wrong_copy(body)) == (lost, text == DIFFERS)
+    assert (is_data_lost_reply(decode_reply(body, 0)), is_copy_mismatch_reply(body)) == (lost, text == DIFFERS)

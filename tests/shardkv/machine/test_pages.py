@@ -15,7 +15,14 @@ from shardkv.machine.pages import (
     store_rows,
 )
 from shardkv.machine.shards import ABSENT_SHARD_RECORD
-from shardkv.machine.versioned import EXPIRY_TABLE, ROWS_TABLE, ShardContents, encode_row, is_row, row_hash
+from shardkv.machine.versioned import (
+    EXPIRY_TABLE,
+    ROWS_TABLE,
+    PendingShardCounts,
+    encode_row,
+    is_valid_row_payload,
+    row_hash,
+)
 from shardkv.raftlog.codec import CodecError
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.wire.limits import MAX_COPY_ROWS, MAX_KEY_BYTES, MAX_VALUE_BYTES
@@ -40,7 +47,7 @@ def test_keys_are_in_a_shard_if_each_is(keys: list[bytes], shard: int) -> None:
 @given(st.dictionaries(KEYS, VALID | ODD, max_size=3), st.integers(1, 2))
 def test_a_page_is_refused_for_its_first_wrong_row(rows: dict[bytes, bytes], shards: int) -> None:
     keys = sorted(rows)
-    wrong = [key for key in keys if shard_of(key, shards) or not is_row(rows[key], MAX_VALUE_BYTES)]
+    wrong = [key for key in keys if shard_of(key, shards) or not is_valid_row_payload(rows[key], MAX_VALUE_BYTES)]
     if wrong:
         with pytest.raises(CodecError) as caught:
             checked_page(encoded(rows), b"", 0, shards)
@@ -62,7 +69,7 @@ def test_the_limits_of_keys_and_values_are_exact(expires_ms: int) -> None:
 @given(st.dictionaries(KEYS, VALID))
 def test_a_page_is_stored_and_counted_like_its_rows(found: dict[bytes, bytes]) -> None:
     rows = Rows(sorted(found), [found[key] for key in sorted(found)])
-    contents = ShardContents(0, ABSENT_SHARD_RECORD)
+    contents = PendingShardCounts(0, ABSENT_SHARD_RECORD)
     first, second = (MemoryEngine(MemoryDisk((ROWS_TABLE, EXPIRY_TABLE))) for _ in range(2))
     with first.write() as one, second.write() as other:
         store_rows(one, contents.scope, rows)

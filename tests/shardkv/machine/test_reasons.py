@@ -3,7 +3,7 @@
 import pytest
 
 from shardkv.machine.kv_machine import KvMachine
-from shardkv.machine.reasons import Reason
+from shardkv.machine.reasons import ImpossibleTxnReason
 from shardkv.raftlog.codec import loads
 from shardkv.raftlog.machine import AppliedAt, Operation, plain
 from shardkv.raftlog.sessions import apply_operation
@@ -14,12 +14,20 @@ from shardkv.wire.protocol import AddStep, AppendStep, GetStep, Put, SetStep, Tr
 LONG = b"\xff" * 40
 ROWS = {b"word": b"abc", LONG: b"abc", b"most": b"%d" % (2**63 - 1), b"more": b"%d" % 2**63, b"big": bytes(1 << 20)}
 CASES = {
-    Reason.WORK: ([AppendStep(b"big", b"")] * 4, 10, "a transaction reads and writes at most 4194304 bytes"),
-    Reason.RESULT: ([GetStep(b"big")] * 2, 10, "a transaction returns at most 1049600 bytes"),
-    Reason.VALUE: ([AppendStep(b"big", b"!")], 10, "b'big' would have 1048577 bytes"),
-    Reason.SUM: ([AddStep(b"most", 1)], 18, "b'most' would not fit into 64 bits"),
-    Reason.NO_INTEGER: ([SetStep(b"new", b""), AddStep(LONG, 1)], 18, "b'" + "\\xff" * 14 + "\\x is not an integer"),
-    Reason.LONG_INTEGER: ([AddStep(b"more", 1)], 18, "b'more' is not an integer of 64 bits"),
+    ImpossibleTxnReason.WORK: (
+        [AppendStep(b"big", b"")] * 4,
+        10,
+        "a transaction reads and writes at most 4194304 bytes",
+    ),
+    ImpossibleTxnReason.RESULT: ([GetStep(b"big")] * 2, 10, "a transaction returns at most 1049600 bytes"),
+    ImpossibleTxnReason.VALUE: ([AppendStep(b"big", b"!")], 10, "b'big' would have 1048577 bytes"),
+    ImpossibleTxnReason.SUM: ([AddStep(b"most", 1)], 18, "b'most' would not fit into 64 bits"),
+    ImpossibleTxnReason.NO_INTEGER: (
+        [SetStep(b"new", b""), AddStep(LONG, 1)],
+        18,
+        "b'" + "\\xff" * 14 + "\\x is not an integer",
+    ),
+    ImpossibleTxnReason.LONG_INTEGER: ([AddStep(b"more", 1)], 18, "b'more' is not an integer of 64 bits"),
 }
 
 
@@ -29,14 +37,14 @@ def played(level):
     with MemoryEngine(MemoryDisk(machine.tables)).write() as txn:
         for key, value in ROWS.items():
             apply_operation(machine, txn, plain(encode_command(Put(key, value))), at)
-        commands = [encode_command(Transact((), tuple(CASES[reason][0]))) for reason in Reason]
+        commands = [encode_command(Transact((), tuple(CASES[reason][0]))) for reason in ImpossibleTxnReason]
         kept = [apply_operation(machine, txn, Operation(7, seq, 0, 0, one), at) for seq, one in enumerate(commands)]
         return [*map(loads, kept)], [loads(machine.for_client(one)) for one in kept], machine.state_hash(txn).hex()
 
 
 @pytest.mark.parametrize("level", [1, 2])
 def test_clients_get_the_same_words_at_both_levels(level):
-    assert played(level)[1] == [[*CASES[reason][1:], tick] for tick, reason in enumerate(Reason, 1)]
+    assert played(level)[1] == [[*CASES[reason][1:], tick] for tick, reason in enumerate(ImpossibleTxnReason, 1)]
 
 
 def test_level_1_has_the_state_hash_of_the_second_release():
@@ -45,5 +53,5 @@ def test_level_1_has_the_state_hash_of_the_second_release():
 
 def test_level_2_keeps_no_text():
     kept = played(2)[0]
-    assert [reply[1][0] for reply in kept] == list(Reason)
+    assert [reply[1][0] for reply in kept] == list(ImpossibleTxnReason)
     assert {type(detail) for reply in kept for detail in reply[1]} == {int, bytes}

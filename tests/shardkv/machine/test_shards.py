@@ -10,16 +10,16 @@ from shardkv.machine.shards import (
     ABSENT_SHARD_RECORD,
     TRANSITION_TABLE,
     Action,
+    ConfigNumComparison,
     Event,
-    Relation,
     ShardRecord,
     State,
+    compare_config_nums,
     copy_restart_count,
     decode_record,
     encode_record,
     format_transitions,
     incarnation_of,
-    relation,
 )
 from shardkv.raftlog.codec import loads
 from shardkv.store.engine import CorruptRecord, FormatMismatch
@@ -30,9 +30,9 @@ from tests.shardkv.boxes import Box
 
 POSSIBLE = [
     (state, event, how)
-    for state, event, how in product(State, Event, Relation)
+    for state, event, how in product(State, Event, ConfigNumComparison)
     # An absent shard has num 0, and events count from 1.
-    if state is not State.ABSENT or how is Relation.HIGHER
+    if state is not State.ABSENT or how is ConfigNumComparison.HIGHER
 ]
 
 
@@ -41,18 +41,18 @@ def test_the_table_is_total_over_what_can_be_and_nothing_else() -> None:
 
 
 def test_a_lower_num_is_always_stale() -> None:
-    assert {TRANSITION_TABLE[key] for key in POSSIBLE if key[2] is Relation.LOWER} == {Action.STALE}
-    assert all(TRANSITION_TABLE[key] is not Action.STALE for key in POSSIBLE if key[2] is not Relation.LOWER)
+    assert {TRANSITION_TABLE[key] for key in POSSIBLE if key[2] is ConfigNumComparison.LOWER} == {Action.STALE}
+    assert all(TRANSITION_TABLE[key] is not Action.STALE for key in POSSIBLE if key[2] is not ConfigNumComparison.LOWER)
 
 
 def test_only_what_is_served_is_frozen_and_only_at_a_higher_num() -> None:
     found = [key for key in POSSIBLE if TRANSITION_TABLE[key] is Action.FREEZE]
-    assert found == [(State.SERVING, Event.FREEZE, Relation.HIGHER)]
+    assert found == [(State.SERVING, Event.FREEZE, ConfigNumComparison.HIGHER)]
 
 
 def test_a_delete_never_takes_what_is_served_and_a_revoke_only_what_its_own_num_brought() -> None:
     found = {key for key in POSSIBLE if TRANSITION_TABLE[key] is Action.DELETE and key[0] is State.SERVING}
-    assert found == {(State.SERVING, Event.REVOKE, Relation.SAME)}
+    assert found == {(State.SERVING, Event.REVOKE, ConfigNumComparison.SAME)}
 
 
 @pytest.mark.parametrize("state", [state for state in State if state is not State.SERVING])
@@ -80,12 +80,12 @@ def test_nothing_overwrites_what_is_served() -> None:
 
 def test_an_install_replaces_every_dead_incarnation() -> None:
     for state in (State.ABSENT, State.STAGING, State.FROZEN, State.DELETED):
-        assert TRANSITION_TABLE[state, Event.INSTALL, Relation.HIGHER] is Action.INSTALL_ANEW
-        assert TRANSITION_TABLE[state, Event.CHUNK, Relation.HIGHER] is Action.STAGE
+        assert TRANSITION_TABLE[state, Event.INSTALL, ConfigNumComparison.HIGHER] is Action.INSTALL_ANEW
+        assert TRANSITION_TABLE[state, Event.CHUNK, ConfigNumComparison.HIGHER] is Action.STAGE
 
 
 def test_the_answers_at_the_same_num() -> None:
-    same = Relation.SAME
+    same = ConfigNumComparison.SAME
     assert TRANSITION_TABLE[State.FROZEN, Event.FREEZE, same] is Action.AGAIN
     assert TRANSITION_TABLE[State.DELETED, Event.FREEZE, same] is Action.GONE
     assert TRANSITION_TABLE[State.DELETED, Event.DELETE, same] is Action.AGAIN
@@ -101,7 +101,7 @@ def test_only_an_owner_keeps_and_only_under_the_change_that_took_it_away() -> No
         for (s, event, how), action in TRANSITION_TABLE.items()
         if event is Event.KEEP and action is Action.KEEP
     }
-    assert keeps == {(State.SERVING, Relation.HIGHER), (State.FROZEN, Relation.SAME)}
+    assert keeps == {(State.SERVING, ConfigNumComparison.HIGHER), (State.FROZEN, ConfigNumComparison.SAME)}
 
 
 STEPS: dict[State, list[Command]] = {
@@ -136,11 +136,11 @@ OUTCOMES: dict[Action, tuple[Code, State | None]] = {
 
 
 @pytest.mark.parametrize(("state", "event", "how"), POSSIBLE)
-def test_the_machine_does_what_the_table_says(state: State, event: Event, how: Relation) -> None:
+def test_the_machine_does_what_the_table_says(state: State, event: Event, how: ConfigNumComparison) -> None:
     box = Box(GroupMachine())
     for step in STEPS[state]:
         assert box.do(step)[0] == Code.OK
-    num = {Relation.LOWER: 4, Relation.SAME: 5, Relation.HIGHER: 6}[how]
+    num = {ConfigNumComparison.LOWER: 4, ConfigNumComparison.SAME: 5, ConfigNumComparison.HIGHER: 6}[how]
     command: Command = {
         Event.FREEZE: Freeze(0, num, 3, ("c",)),
         Event.CHUNK: InstallChunk(0, num, b"", b""),
@@ -180,7 +180,11 @@ def test_the_drawing_has_every_cell() -> None:
 
 
 def test_relation() -> None:
-    assert [relation(num, 5) for num in (4, 5, 6)] == [Relation.LOWER, Relation.SAME, Relation.HIGHER]
+    assert [compare_config_nums(num, 5) for num in (4, 5, 6)] == [
+        ConfigNumComparison.LOWER,
+        ConfigNumComparison.SAME,
+        ConfigNumComparison.HIGHER,
+    ]
 
 
 RECORDS = [

@@ -16,14 +16,19 @@ from shardkv.client.api import Client
 from shardkv.machine.shards import State
 from shardkv.raftlog.group_clock import StoredTime
 from shardkv.raftlog.integrity import Scrub
-from shardkv.raftlog.storage import LOG_TABLES, carry_clock, read_clock, write_clock
+from shardkv.raftlog.storage import (
+    LOG_TABLES,
+    carry_clock_over_restart,
+    read_group_and_wall_time,
+    write_group_and_wall_time,
+)
 from shardkv.raftlog.types import FIRST_LEVEL, HIGHEST_LEVEL
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.tools.cluster.procedures.folder_source import open_source
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
-from shardkv.tools.testkit.state_machines.machine_peer import HostedMachine
+from shardkv.tools.testkit.state_machines.machine_peer import UserMachineAdapter
 from tests.support.systems import BOOT_CLOCK
 
 HOUR_S = 3600.0
@@ -151,7 +156,7 @@ def test_a_correction_does_not_ring_the_alarm_of_another_machine_early(monkeypat
         await trio.sleep(3)
         assert log.last == before
 
-    assert not HostedMachine._alarm_checks_time
+    assert not UserMachineAdapter._alarm_checks_time
     monkeypatch.setattr("shardkv.machine.kv_machine.VersionedMachine._alarm_checks_time", False)
     simulate(body)
 
@@ -209,7 +214,7 @@ def test_without_keys_that_expire_a_correction_is_stored_at_once_and_when_it_is_
         for peer, commits in zip(group.peers.values(), before, strict=True):
             assert peer.log.commits == commits + 2
             with peer.log.engine.read() as log:
-                stored = read_clock(log, peer.node.core.state.boot)
+                stored = read_group_and_wall_time(log, peer.node.core.state.boot)
             assert stored.at(peer.node.wall_ms()) == pytest.approx(peer.node.time_ms(), abs=200)
 
     simulate(body)
@@ -217,13 +222,13 @@ def test_without_keys_that_expire_a_correction_is_stored_at_once_and_when_it_is_
 
 def test_a_stored_time_counts_only_if_no_other_program_has_run_since() -> None:
     with MemoryEngine(MemoryDisk(LOG_TABLES)).write() as log:
-        write_clock(log, StoredTime(5, 7), boot=1)
-        carry_clock(log, boot=2)
-        assert read_clock(log, boot=2) == (5, 7)
-        carry_clock(log, boot=4)
+        write_group_and_wall_time(log, StoredTime(5, 7), boot=1)
+        carry_clock_over_restart(log, boot=2)
+        assert read_group_and_wall_time(log, boot=2) == (5, 7)
+        carry_clock_over_restart(log, boot=4)
         assert log.get("meta", b"clock") is None
         log.put("meta", b"clock", b"damaged")
-        assert read_clock(log, boot=4) is None
+        assert read_group_and_wall_time(log, boot=4) is None
 
 
 def test_the_scrub_writes_a_damaged_time_again() -> None:
@@ -237,7 +242,7 @@ def test_the_scrub_writes_a_damaged_time_again() -> None:
         Scrub(node, None).scrub_all()
         await node.log.drain()
         with node.log.engine.read() as log:
-            stored = read_clock(log, node.core.state.boot)
+            stored = read_group_and_wall_time(log, node.core.state.boot)
         assert stored is not None and stored.time_ms == pytest.approx(node.time_ms(), abs=100)
 
     simulate(body)

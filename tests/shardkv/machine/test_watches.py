@@ -13,7 +13,7 @@ from shardkv.machine.watches import (
     MAX_RECENT_CHANGES,
     WAKEUPS_PER_YIELD,
     BufferedNotifications,
-    RecentKeys,
+    RecentlyChangedKeys,
     WaitingRequest,
     Watch,
     Watchers,
@@ -52,7 +52,7 @@ class Peer:
 
 
 def test_changes_are_known_from_the_oldest_that_is_remembered_to_the_last():
-    recent = RecentKeys(b"", 5)
+    recent = RecentlyChangedKeys(b"", 5)
     assert [recent.between(*span) for span in ((9, 9), (4, 5), (5, 6))] == [[], None, None]
     last = 6 + MAX_RECENT_CHANGES
     recent.add_all((number, b"k") for number in range(6, last + 1))

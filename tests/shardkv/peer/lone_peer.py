@@ -8,8 +8,8 @@ from pathlib import Path
 import trio
 import trio.testing
 
-from shardkv.ctrler.process import create_controller, run_controller
-from shardkv.errors import leaves
+from shardkv.ctrler.process import create_controller_directory, run_controller
+from shardkv.errors import flatten_exception_group
 from shardkv.store.engine import StoreError
 from shardkv.tools import serve
 from shardkv.tools.cluster.layout import Layout
@@ -24,13 +24,13 @@ class Peer:
         self.settings = self.manifest.settings(folder, 0, 0)
         self.directory, self.address = self.settings.directory, self.manifest.controllers[0]
         self.events, self.stop, self.error = [], trio.Event(), None
-        create_controller(self.settings)
+        create_controller_directory(self.settings)
 
     async def run(self) -> None:
         try:
             await serve._start(run_controller, None, self.settings, on_event=self.events.append, stop=self.stop)
         except* StoreError as errors:
-            self.error = str(leaves(errors)[0])
+            self.error = str(flatten_exception_group(errors)[0])
 
     def starts(self) -> list[dict]:
         return [event for event in self.events if event["event"] == "recovered"]

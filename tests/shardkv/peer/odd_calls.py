@@ -13,19 +13,19 @@ from unittest.mock import patch
 
 import trio
 
-from shardkv.ctrler.methods import Control
-from shardkv.ctrler.process import create_controller, run_controller
+from shardkv.ctrler.methods import ControllerMethod
+from shardkv.ctrler.process import create_controller_directory, run_controller
 from shardkv.peer.host import host, run_peer
-from shardkv.peer.raft_replica import RaftReplica, create_peer
+from shardkv.peer.raft_replica import RaftReplica, create_peer_directory
 from shardkv.peer.settings import PeerSettings
 from shardkv.raftlog.codec import dumps
-from shardkv.raftlog.net.access import Access, Role, Token
+from shardkv.raftlog.net.access import AcceptedTokens, Role, Token
 from shardkv.raftlog.net.address import address_text
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.types import HIGHEST_LEVEL
 from shardkv.store.engine import WriteTxn
 from shardkv.tools.cluster.processes import free_ports
-from shardkv.tools.testkit.state_machines.machine_peer import HostedMachine
+from shardkv.tools.testkit.state_machines.machine_peer import UserMachineAdapter
 from shardkv.tools.testkit.state_machines.simple_machine import SimpleMachine
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Method, Tag
@@ -87,7 +87,13 @@ def examples(address: str) -> dict[int, list[list[Any]]]:
         **{method: [b"k"] for method in (Method.GET, Method.TTL, Method.EXPIRY)},
         **{
             method: []
-            for method in (Method.STATUS, Method.IDENTITY, Control.STATUS, Control.OVERVIEW, *WITHOUT_ARGUMENTS)
+            for method in (
+                Method.STATUS,
+                Method.IDENTITY,
+                ControllerMethod.STATUS,
+                ControllerMethod.OVERVIEW,
+                *WITHOUT_ARGUMENTS,
+            )
         },
         Method.GET_MANY: [[b"k", b"l"]],
         Method.SCAN: [0, b"", b"z", 10, 1000],
@@ -109,37 +115,43 @@ def examples(address: str) -> dict[int, list[list[Any]]]:
         Method.PEER_ADD: [1, 1],
         Method.PEER_REMOVE: [1],
         Method.PEER_UPGRADE: [HIGHEST_LEVEL],
-        Control.QUERY: [1],
-        Control.HISTORY: [1, 2],
-        Control.REQUEST: [request],
-        Control.FORGET: [9],
-        Control.GRANT: ["name", bytes(32), 1],
-        Control.WITHDRAW: ["name"],
-        Control.RETIRE: [[9], [[0, 1]]],
-        Control.PASS_ON: [1, dumps([int(Tag.LIST_SHARDS)])],
-        Control.REPORT: [1, names],
-        Control.MEMBERS: [1, names, [0], 1],
-        Control.STANDING: [1, names],
-        Control.INIT: [b"", [[1, [address]]]],
-        Control.JOIN: [b"", [[1, [address]]]],
-        Control.LEAVE: [b"", [9]],
-        Control.MOVE: [b"", 0, 1],
-        Control.UPGRADE: [b"", HIGHEST_LEVEL],
-        Control.REBUILD: [b"", [[1, names]], [9]],
-        Control.RECOVER: [b"", [9], [[1, names]], 1, [[0, 1]], "text"],
+        ControllerMethod.QUERY: [1],
+        ControllerMethod.HISTORY: [1, 2],
+        ControllerMethod.REQUEST: [request],
+        ControllerMethod.FORGET: [9],
+        ControllerMethod.GRANT: ["name", bytes(32), 1],
+        ControllerMethod.WITHDRAW: ["name"],
+        ControllerMethod.RETIRE: [[9], [[0, 1]]],
+        ControllerMethod.PASS_ON: [1, dumps([int(Tag.LIST_SHARDS)])],
+        ControllerMethod.REPORT: [1, names],
+        ControllerMethod.MEMBERS: [1, names, [0], 1],
+        ControllerMethod.STANDING: [1, names],
+        ControllerMethod.INIT: [b"", [[1, [address]]]],
+        ControllerMethod.JOIN: [b"", [[1, [address]]]],
+        ControllerMethod.LEAVE: [b"", [9]],
+        ControllerMethod.MOVE: [b"", 0, 1],
+        ControllerMethod.UPGRADE: [b"", HIGHEST_LEVEL],
+        ControllerMethod.REBUILD: [b"", [[1, names]], [9]],
+        ControllerMethod.RECOVER: [b"", [9], [[1, names]], 1, [[0, 1]], "text"],
     }
     several: dict[int, list[list[Any]]] = {
         Method.PEER_VIEW: [["open", ["info"]], ["more", 1], ["close", 1]],
-        Control.CANCEL: [[request, False], [1, False]],
+        ControllerMethod.CANCEL: [[request, False], [1, False]],
     }
     return {method: [args] for method, args in one.items()} | several
 
 
 WITHOUT_ARGUMENTS = (
     *(Method.PEER_INFO, Method.PEER_STATUS, Method.PEER_MEMBERS, Method.PEER_DISK_IDS, Method.PEER_SHUTDOWN),
-    *(Control.REPAIRS, Control.TOKENS),
+    *(ControllerMethod.REPAIRS, ControllerMethod.TOKENS),
 )
-LENIENT = (*WITHOUT_ARGUMENTS, Method.PEER_TRANSFER, Method.PEER_FAILPOINTS, Control.CANCEL, Control.STANDING)
+LENIENT = (
+    *WITHOUT_ARGUMENTS,
+    Method.PEER_TRANSFER,
+    Method.PEER_FAILPOINTS,
+    ControllerMethod.CANCEL,
+    ControllerMethod.STANDING,
+)
 """Earlier releases have taken some missing, extra or wrongly typed arguments of these."""
 
 
@@ -208,14 +220,14 @@ class Peer:
 
 
 async def run_machine(settings: PeerSettings, *, on_event: Any, stop: trio.Event) -> None:
-    await host(RaftReplica(settings, HostedMachine(Echo()), on_event), stop)
+    await host(RaftReplica(settings, UserMachineAdapter(Echo()), on_event), stop)
 
 
 KINDS: dict[str, tuple[dict[str, Any], Callable[[PeerSettings], None], Callable[..., Awaitable[None]]]] = {
-    "group": ({}, create_peer, run_peer),
-    "controller": ({"gid": 0}, create_controller, run_controller),
-    "kvsrv": ({"gid": 0, "store": "kvsrv"}, create_controller, run_controller),
-    "machine": ({}, partial(create_peer, machine=HostedMachine(Echo())), run_machine),
+    "group": ({}, create_peer_directory, run_peer),
+    "controller": ({"gid": 0}, create_controller_directory, run_controller),
+    "kvsrv": ({"gid": 0, "store": "kvsrv"}, create_controller_directory, run_controller),
+    "machine": ({}, partial(create_peer_directory, machine=UserMachineAdapter(Echo())), run_machine),
 }
 
 
@@ -228,10 +240,10 @@ async def running(kind: str, folder: Path, **changes: Any) -> AsyncIterator[Peer
         settings, controllers=(address_text(at),), failpoints=True, view_command=("true",), **differences, **changes
     )
     create(settings)
-    access, stop = Access({token.verifier: role for role, token in TOKENS.items()}), trio.Event()
+    access, stop = AcceptedTokens({token.verifier: role for role, token in TOKENS.items()}), trio.Event()
     async with trio.open_nursery() as nursery, TcpRpcClient(settings.cluster, token=settings.secret) as rpc:
         peer = Peer(settings, {role: rpc.with_secret(token.secret) for role, token in TOKENS.items()}, [])
-        with patch("shardkv.peer.host.access_of", lambda _: access), trio.fail_after(LIMIT_S):
+        with patch("shardkv.peer.host.builtin_token_roles", lambda _: access), trio.fail_after(LIMIT_S):
             nursery.start_soon(partial(run, settings, on_event=peer.events.append, stop=stop))
             while not any(event["event"] == "leader" for event in peer.events):
                 await trio.sleep(0.01)

@@ -24,7 +24,7 @@ from shardkv.tools.testkit.sim_cluster.disk import DiskConditions
 from shardkv.tools.testkit.sim_cluster.group import SimGroup, SimPeer
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
 from shardkv.wire.codes import Code
-from shardkv.wire.limits import MAX_WORK_BYTES
+from shardkv.wire.limits import MAX_TXN_READ_WRITE_BYTES
 from shardkv.wire.protocol import (
     Check,
     Command,
@@ -61,7 +61,7 @@ def test_a_transaction_stops_loading_at_its_limit() -> None:
         for key in keys:
             machine.apply(txn, encode_command(Put(key, bytes(MIB))), AT, None)
         command = encode_command(Transact(tuple(map(Check, keys)), ()))
-        assert peak_bytes(lambda: machine.apply(txn, command, AT, None)) < 4 * MAX_WORK_BYTES
+        assert peak_bytes(lambda: machine.apply(txn, command, AT, None)) < 4 * MAX_TXN_READ_WRITE_BYTES
         assert loads(machine.apply(txn, command, AT, None))[0] == Code.TOO_LARGE
 
 

@@ -8,7 +8,7 @@ import pytest
 from shardkv.peer import cut_entries
 from shardkv.peer.cut_entries import read_cut_entries, save_cut_entries
 from shardkv.raftlog.storage import index_key
-from shardkv.raftlog.types import Mode
+from shardkv.raftlog.types import VotingMode
 from shardkv.store import failpoints
 from shardkv.store.engine import DamagedFile, StoreError
 from shardkv.store.stamp import TooNew
@@ -34,7 +34,7 @@ def peer(tmp_path):
 def test_a_start_saves_what_it_cuts_and_says_where(peer):
     initial = open_initial_state(peer)
     assert (initial.hard.mode, entries_after_damage(peer), saved_cut_entries(peer)) == (
-        Mode.RECOVERING,
+        VotingMode.RECOVERING,
         [],
         {"cut-entries.1": BEHIND},
     )
@@ -55,7 +55,7 @@ def test_a_flipped_bit_in_a_key_hides_no_other_entry(peer, index, wrong):
     initial = open_initial_state(peer)
     readable = [entry for entry in PUTS if entry.index not in (index, DAMAGED)]
     assert [*initial.entries[1:], *saved_cut_entries(peer).get("cut-entries.1", ())] == readable
-    assert (initial.hard.mode, initial.hard.recover_to) == (Mode.RECOVERING, PUTS[-1].id)
+    assert (initial.hard.mode, initial.hard.recover_to) == (VotingMode.RECOVERING, PUTS[-1].id)
 
 
 def test_each_later_repair_that_cuts_a_readable_entry_has_its_own_file(peer):

@@ -12,8 +12,14 @@ import trio
 import trio.testing
 
 from shardkv.machine.kv_machine import KvMachine
-from shardkv.peer.disk import DISK_CHECK_INTERVAL_S, MIN_LOG_SHRINK_GAIN_BYTES, open_disk, open_shrunk, watch_disk
-from shardkv.raftlog.storage import LOG_TABLES, fill_log
+from shardkv.peer.disk import (
+    DISK_CHECK_INTERVAL_S,
+    MIN_LOG_SHRINK_GAIN_BYTES,
+    open_disk,
+    open_shrinking_if_needed,
+    watch_disk,
+)
+from shardkv.raftlog.storage import LOG_TABLES, init_log_of_new_voter
 from shardkv.raftlog.types import Member, Membership
 from shardkv.store.engine import WriteTxn
 from shardkv.store.lmdb_engine import LmdbEngine
@@ -96,7 +102,7 @@ def test_a_state_is_shrunk_at_its_opening_where_that_helps_the_disk(tmp_path: Pa
     engine.close()
     before = (path / "data.mdb").stat().st_size
     for free_mib, helps in ((500, False), (3, False), (60, True)):  # enough; no room for the copy; short
-        engine = open_shrunk(path, tables, stamp, {path: free_mib << 20}.__getitem__)
+        engine = open_shrinking_if_needed(path, tables, stamp, {path: free_mib << 20}.__getitem__)
         with engine.read() as txn:
             assert txn.get("rows", b"kept") == b"v"
         engine.close()
@@ -108,7 +114,9 @@ def test_a_state_is_shrunk_at_its_opening_where_that_helps_the_disk(tmp_path: Pa
 def test_a_log_that_was_long_is_shrunk_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kept_bytes: int) -> None:
     """Otherwise a group would have less room for good after a follower was away."""
     stamp, machine = Stamp("log", b"c" * 16, 0, 0, 1), KvMachine()
-    LmdbEngine.create(tmp_path / "log", LOG_TABLES, stamp, lambda txn: fill_log(txn, Membership((Member(0, 1),))))
+    LmdbEngine.create(
+        tmp_path / "log", LOG_TABLES, stamp, lambda txn: init_log_of_new_voter(txn, Membership((Member(0, 1),)))
+    )
     with closing(LmdbEngine.open(tmp_path / "log", LOG_TABLES, stamp)) as log:
         with log.write() as txn:
             txn.put("entries", bytes(8), bytes(kept_bytes))

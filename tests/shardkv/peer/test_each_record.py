@@ -15,13 +15,13 @@ import trio
 import shardkv
 from shardkv.config import shard_of
 from shardkv.ctrler.api import ControllerClient
-from shardkv.ctrler.process import create_controller, run_controller
-from shardkv.errors import leaves
+from shardkv.ctrler.process import create_controller_directory, run_controller
+from shardkv.errors import flatten_exception_group
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.peer.hardware import Hardware
 from shardkv.peer.host import run_peer
-from shardkv.peer.raft_replica import create_peer
+from shardkv.peer.raft_replica import create_peer_directory
 from shardkv.peer.settings import PeerSettings
 from shardkv.raftlog.net.address import address_text
 from shardkv.raftlog.net.base import CallFailed
@@ -74,7 +74,7 @@ def addresses(group):
 
 
 def create(peer, **options):
-    (create_peer if peer.gid else create_controller)(peer, **options)
+    (create_peer_directory if peer.gid else create_controller_directory)(peer, **options)
 
 
 async def serve(peer, stop, events):
@@ -238,7 +238,7 @@ async def heal(group, place, check_answers):
             async with running([victim], events):
                 await until_it_serves(rpc, group, check_answers)
         except* StoreError as errors:
-            refusal = str(leaves(errors)[0])
+            refusal = str(flatten_exception_group(errors)[0])
         assert bool(refusal) == (place == ("log", "meta", b"format")), refusal
         if refusal:
             assert f"`shardkv peer replace {victim.name} " in refusal

@@ -10,13 +10,13 @@ from pathlib import Path
 import pytest
 import trio
 
-from shardkv.peer.exports import ExportKeeper, kept_exports
+from shardkv.peer.exports import PreCompactionExporter, kept_exports
 
 MAKES = "import json, sys; open(sys.argv[2], 'x').write('base'); print(json.dumps({'applied': len(sys.argv[1])}))"
 """A keeper whose base is as of an index that is the length of the directory's name."""
 
 
-async def compact(exports: ExportKeeper, applied: int) -> None:
+async def compact(exports: PreCompactionExporter, applied: int) -> None:
     done = trio.Event()
     exports.before_compaction(applied, done.set)
     with trio.fail_after(30):
@@ -31,7 +31,7 @@ async def test_the_newest_bases_stay_each_named_by_the_index_that_it_is_as_of(tm
     script += "open(sys.argv[2], 'x').close(); print(json.dumps({'applied': int(p.read_text())}))"
     (tmp_path / "index").write_text("0")
     troubles: list[str] = []
-    exports = ExportKeeper(tmp_path, (sys.executable, "-c", script), 2, troubles.append)
+    exports = PreCompactionExporter(tmp_path, (sys.executable, "-c", script), 2, troubles.append)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(exports.run)
         for applied in (3, 13, 23):
@@ -46,7 +46,7 @@ async def test_the_newest_bases_stay_each_named_by_the_index_that_it_is_as_of(tm
 async def test_a_base_that_cannot_be_made_is_told_and_the_log_is_compacted(tmp_path: Path) -> None:
     troubles: list[str] = []
     for script in ("import sys; print('no room'); sys.exit(3)", "print('{}')", "print('x')"):
-        exports = ExportKeeper(tmp_path, (sys.executable, "-c", script), 2, troubles.append)
+        exports = PreCompactionExporter(tmp_path, (sys.executable, "-c", script), 2, troubles.append)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(exports.run)
             await compact(exports, 3)
@@ -59,7 +59,7 @@ async def test_what_a_crash_left_of_a_base_is_removed(tmp_path: Path) -> None:
     (tmp_path / "exports").mkdir()
     for name in ("making.skv", "making.skv.77.new"):
         (tmp_path / "exports" / name).write_text("half")
-    exports = ExportKeeper(tmp_path, (sys.executable, "-c", MAKES), 2, lambda text: None)
+    exports = PreCompactionExporter(tmp_path, (sys.executable, "-c", MAKES), 2, lambda text: None)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(exports.run)
         await compact(exports, 1)

@@ -8,7 +8,7 @@ import trio
 
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.peer.host import host
-from shardkv.peer.raft_replica import RaftReplica, create_peer
+from shardkv.peer.raft_replica import RaftReplica, create_peer_directory
 from shardkv.peer.settings import PeerSettings
 from shardkv.raftlog.config import RaftConfig
 from shardkv.tools.cluster.processes import free_ports
@@ -27,7 +27,7 @@ def test_the_followers_of_a_leader_whose_port_is_closed_elect_another_one(tmp_pa
         for peer, address in addresses.items()
     ]
     for spec in specs:
-        create_peer(spec)
+        create_peer_directory(spec)
 
     async def main() -> None:
         replicas = [RaftReplica(spec, GroupMachine(1), lambda event: None) for spec in specs]

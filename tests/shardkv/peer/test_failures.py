@@ -14,7 +14,7 @@ import trio
 
 import shardkv
 from shardkv.client.api import find_token
-from shardkv.ctrler.methods import Control
+from shardkv.ctrler.methods import ControllerMethod
 from shardkv.failures import REQUEST_FAILED_PREFIX
 from shardkv.machine import versioned
 from shardkv.machine.kv_machine import KvMachine
@@ -46,7 +46,7 @@ def bug(*args: Any, **options: Any) -> Any:
 @pytest.mark.parametrize(
     ("kind", "broken", "method", "args", "code"),
     [
-        ("group", "shardkv.wire.methods.array", Method.GET_MANY, [[b"k"]], Code.REFUSED),
+        ("group", "shardkv.wire.methods.checked_array", Method.GET_MANY, [[b"k"]], Code.REFUSED),
         ("group", "shardkv.wire.methods.operation_of", Method.WRITE, PUT, Code.REFUSED),
         ("group", f"{MACHINE}.get", Method.GET, [b"k"], Code.REFUSED),
         ("group", f"{MACHINE}.for_client", Method.WRITE, PUT, Code.MAYBE),
@@ -57,17 +57,17 @@ def bug(*args: Any, **options: Any) -> Any:
         ("group", "shardkv.peer.shard_views.ShardViews._open_reply", Method.BACKUP_OPEN, [0, bytes(16)], Code.REFUSED),
         ("kvsrv", f"{MACHINE}.scan", Method.SCAN, [0, b"", None, 1, 1], Code.REFUSED),
         ("kvsrv", f"{MACHINE}.for_client", Method.WRITE, PUT, Code.MAYBE),
-        ("controller", f"{SERVICE}.encode_routing", Control.QUERY, [None], Code.REFUSED),
-        ("controller", f"{SERVICE}.Controller.history", Control.HISTORY, [1, None], Code.REFUSED),
-        ("controller", "shardkv.ctrler.cleanup.Cleaner.forget", Control.FORGET, [9], Code.MAYBE),
-        ("controller", f"{SERVICE}.Controller.leave", Control.LEAVE, [b"", [9]], Code.MAYBE),
+        ("controller", f"{SERVICE}.encode_routing", ControllerMethod.QUERY, [None], Code.REFUSED),
+        ("controller", f"{SERVICE}.Controller.history", ControllerMethod.HISTORY, [1, None], Code.REFUSED),
+        ("controller", "shardkv.ctrler.cleanup.Cleaner.forget", ControllerMethod.FORGET, [9], Code.MAYBE),
+        ("controller", f"{SERVICE}.Controller.leave", ControllerMethod.LEAVE, [b"", [9]], Code.MAYBE),
     ],
 )
 async def test_a_bug_fails_only_its_request_and_is_logged_once(
     kind: str, broken: str, method: int, args: list[Any], code: Code, tmp_path: Path
 ) -> None:
     async with running(kind, tmp_path) as peer:
-        while kind == "controller" and reply_code(await peer.call(Control.STATUS, [])) != Code.OK:
+        while kind == "controller" and reply_code(await peer.call(ControllerMethod.STATUS, [])) != Code.OK:
             await trio.sleep(0.01)
         with pytest.MonkeyPatch.context() as patch, failed_requests() as failed:
             patch.setattr(broken, bug)
@@ -121,7 +121,7 @@ async def test_a_controller_is_unhealthy_while_a_bug_stops_its_own_work(broken: 
         with trio.fail_after(LIMIT_S):
             while (await peer.call(Method.PEER_STATUS, []))[1]["health"] != text:
                 await trio.sleep(0.02)
-        assert (await peer.call(Control.STATUS, []))[1]["trouble"] == ("" if text == "ok" else text)
+        assert (await peer.call(ControllerMethod.STATUS, []))[1]["trouble"] == ("" if text == "ok" else text)
 
     with pytest.MonkeyPatch.context() as patch, failed_requests():
         patch.setattr(f"shardkv.ctrler.{broken}", bug)
@@ -207,7 +207,7 @@ async def test_a_bug_closes_only_the_connection_of_a_monitor(tmp_path: Path, mon
         (0, "actions.CommandSpec.check", b"GET k", b"-ERR the server has a bug"),
         (0, "server.build_replies", b"GET k", b"-ERR the server has a bug"),
         (0, "server.build_replies", b"SET k v", b"-MAYBE "),
-        (1, "jobs.Job.replies", b"SET k v", b"-MAYBE "),
+        (1, "jobs.ActionBatch.replies", b"SET k v", b"-MAYBE "),
         (1, "server._TokenQuota.run", b"KEYS *", b"-MAYBE "),
         (0, "protocol.CommandReader.feed", b"GET k", b""),
         (0, "server._finish_actions", b"GET k", b""),

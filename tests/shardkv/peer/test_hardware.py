@@ -7,7 +7,7 @@ import pytest
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.peer.hardware import Hardware
 from shardkv.peer.settings import PeerSettings
-from shardkv.raftlog.storage import LOG_TABLES, append_entries, fill_log, index_key
+from shardkv.raftlog.storage import LOG_TABLES, append_entries, index_key, init_log_of_new_voter
 from shardkv.raftlog.types import Member, Membership
 from shardkv.store.engine import StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
@@ -21,7 +21,7 @@ def test_a_log_that_has_lost_its_members_is_repaired_only_if_the_settings_name_o
     members = Membership(tuple(Member(*pair) for pair in settings.incarnations.items()))
 
     def fill(txn):
-        fill_log(txn, members)
+        init_log_of_new_voter(txn, members)
         append_entries(txn, [entry(2), entry(3)])
         txn.put("entries", index_key(1), b"damaged")  # it had the members
 

@@ -12,7 +12,7 @@ import pytest
 import trio
 
 from shardkv.ctrler.methods import METHODS as CONTROLLER_METHODS
-from shardkv.ctrler.methods import Control
+from shardkv.ctrler.methods import ControllerMethod
 from shardkv.embedded.connection import Connection
 from shardkv.failures import REQUEST_FAILED_PREFIX
 from shardkv.machine.group_machine import GroupMachine
@@ -61,16 +61,16 @@ async def send(peer: Peer, method: int, odd: OddArguments, role: Role, *, named:
     if method == Method.PEER_SHUTDOWN and not denied:
         return
     waits = row is not None and (
-        row.way in (Dispatch.WATCH, Dispatch.CHANGE, Dispatch.MEMBERS) or method == Control.PASS_ON
+        row.way in (Dispatch.WATCH, Dispatch.CHANGE, Dispatch.MEMBERS) or method == ControllerMethod.PASS_ON
     )
     with trio.move_on_after(WAIT_S if waits and not (odd.wrong or denied) else float("inf")):
         code = reply_code(await peer.call(method, odd.args, role, named=named))
         assert (code == Code.DENIED) == denied, what
         if odd.wrong and not denied and method not in LENIENT:
-            assert code in REFUSALS or (method, code) == (Control.WITHDRAW, Code.REFUSED), what
+            assert code in REFUSALS or (method, code) == (ControllerMethod.WITHDRAW, Code.REFUSED), what
         return
     if row is not None and row.way is Dispatch.CHANGE:  # or the next changes would only wait behind it
-        await peer.call(Control.CANCEL, [(await peer.call(Control.STATUS, []))[1]["next"], True])
+        await peer.call(ControllerMethod.CANCEL, [(await peer.call(ControllerMethod.STATUS, []))[1]["next"], True])
 
 
 async def send_methods(peer: Peer, group: Peer, methods: list[int], rng: Random) -> None:
@@ -91,7 +91,7 @@ async def send_methods(peer: Peer, group: Peer, methods: list[int], rng: Random)
 
 def test_each_method_has_a_row_and_each_of_them_and_each_command_an_example() -> None:
     assert set(METHODS) == set(Method)
-    assert set(CONTROLLER_METHODS) == {*Method, *Control} == set(examples(""))
+    assert set(CONTROLLER_METHODS) == {*Method, *ControllerMethod} == set(examples(""))
     assert set(COMMANDS) == set(Tag)
     _, steps, otherwise = COMMANDS[Tag.TRANSACT]
     assert {step[0] for step in (*steps, *otherwise)} == {kind.code for kind in STEPS.values()}
@@ -110,9 +110,9 @@ async def test_a_peer_outlives_odd_arguments(kind: str, seed: int, tmp_path: Pat
             await send_methods(group, group, methods, rng)
         else:
             async with running(kind, tmp_path) as peer:
-                await peer.call(Control.INIT, examples(group.address)[Control.INIT][0])
+                await peer.call(ControllerMethod.INIT, examples(group.address)[ControllerMethod.INIT][0])
                 await send_methods(peer, group, methods, rng)
-                assert reply_code(await peer.call(Control.QUERY, [None])) == Code.OK
+                assert reply_code(await peer.call(ControllerMethod.QUERY, [None])) == Code.OK
         assert reply_code(await group.call(Method.TICK, [0])) in (Code.OK, Code.WRONG_GROUP)
 
 

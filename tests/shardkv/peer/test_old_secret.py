@@ -6,9 +6,9 @@ from functools import partial
 import pytest
 import trio
 
-from shardkv.ctrler.process import create_controller, run_controller
+from shardkv.ctrler.process import create_controller_directory, run_controller
 from shardkv.peer.host import run_peer
-from shardkv.peer.raft_replica import create_peer
+from shardkv.peer.raft_replica import create_peer_directory
 from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.remote.peer_calls import network, peer_statuses
 from tests.support.waiting import LIMIT_S, eventually
@@ -21,9 +21,9 @@ async def test_a_peer_names_its_secret_if_only_its_group_has_dropped_that(tmp_pa
     controller = replace(manifest.settings(tmp_path, 0, 0), secret=replace(manifest.secret, second=new))
     rotated = replace(manifest.settings(tmp_path, 1, 0), secret=replace(manifest.secret, secret=new))
     late = manifest.settings(tmp_path, 1, 1)
-    create_controller(controller)
-    create_peer(rotated)
-    create_peer(late)
+    create_controller_directory(controller)
+    create_peer_directory(rotated)
+    create_peer_directory(late)
     stop, events = trio.Event(), []
     async with trio.open_nursery() as peers, network(manifest.cluster, manifest.token) as rpc:
         peers.start_soon(partial(run_controller, controller, on_event=lambda event: None, stop=stop))

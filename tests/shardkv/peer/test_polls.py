@@ -6,13 +6,13 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from shardkv.client.controller_caller import ASK_ALL_TIMEOUT_S, ControllerCaller, digest_of
+from shardkv.client.controller_caller import ASK_ALL_TIMEOUT_S, ControllerCaller, hash_addresses
 from shardkv.client.router import GROUP_STANDING_METHOD
-from shardkv.peer.address_report import AddressReport
+from shardkv.peer.address_report import AddressReporter
 from shardkv.peer.followers import RECENT_REPLY_WINDOW_S
-from shardkv.peer.standing import Retired, Standing, StoredHistory
+from shardkv.peer.standing import ControllerCheckIn, Retired, StoredEpochAndShardUse
 from shardkv.peer.tokens import TOKEN_POLL_INTERVAL_S, TokenWatch
-from shardkv.raftlog.net.access import Access
+from shardkv.raftlog.net.access import AcceptedTokens
 from shardkv.raftlog.net.base import CallFailed
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.types import HIGHEST_LEVEL
@@ -25,7 +25,7 @@ FOLLOWER = [int(Code.NOT_LEADER), 0, "a:1"]
 
 
 def leader(*, epoch=0, retired=False, tokens=(), hears=ALL):
-    return [int(Code.OK), epoch, 1, retired, list(tokens), *([digest_of(hears)] if hears else [])]
+    return [int(Code.OK), epoch, 1, retired, list(tokens), *([hash_addresses(hears)] if hears else [])]
 
 
 class Peer:
@@ -35,7 +35,7 @@ class Peer:
         self.replies = {"a:1": leader(), "b:1": FOLLOWER, "c:1": FOLLOWER}
         self.members, self.asked, self.tokens, self.delays = ALL, [], [], {}
         self.caller = ControllerCaller(self, ALL, rng=Random(1))
-        self.standing = Standing(self.caller, 1, {}, StoredHistory, None)
+        self.standing = ControllerCheckIn(self.caller, 1, {}, StoredEpochAndShardUse, None)
 
     async def call(self, address, method, args, **_):
         self.asked.append(address)
@@ -105,7 +105,7 @@ async def test_a_peer_does_not_flood_controllers_that_hold_an_election(autojump_
     peer = Peer()
     peer.start_soon = nursery.start_soon
     peer.replies["a:1"] = FOLLOWER
-    await nursery.start(TokenWatch(Access({}), peer.standing, tmp_path, lambda: None).run, print)
+    await nursery.start(TokenWatch(AcceptedTokens({}), peer.standing, tmp_path, lambda: None).run, print)
     peer.asked.clear()
     await trio.sleep(0.5)
     assert 0 < peer.asked.count("b:1") <= 12, "with the pauses of a client it would be twice as many"
@@ -115,7 +115,7 @@ async def test_addresses_are_asked_for_as_soon_as_they_change(autojump_clock, id
     stored = []
     book = SimpleNamespace(controllers=ALL, set_controllers=stored.append)
     replica = SimpleNamespace(book=book, rpc=idle, level=SimpleNamespace(committed=lambda: HIGHEST_LEVEL))
-    nursery.start_soon(AddressReport(replica)._poll_controller_addresses, idle.caller)
+    nursery.start_soon(AddressReporter(replica)._poll_controller_addresses, idle.caller)
     await trio.sleep(10.5)
     assert not stored
     idle.members = [*ALL[:2], "moved:1"]

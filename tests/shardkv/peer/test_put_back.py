@@ -15,7 +15,7 @@ import pytest
 
 from shardkv.peer import rescue_marker
 from shardkv.peer.leftovers import list_leftovers
-from shardkv.peer.put_back import find_disk, put_back
+from shardkv.peer.put_back import find_disk, put_back_rescued_copy
 from shardkv.peer.rescue_marker import consume_marker, write_marker
 from shardkv.raftlog.codec import dumps
 from shardkv.raftlog.storage import LOG_TABLES, write_hard
@@ -26,7 +26,7 @@ from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.stamp import Stamp
 from shardkv.testing import check_crashes
 from shardkv.tools.cluster.files.peer_directory import set_aside_path
-from shardkv.tools.inspect.disk.peer_directory import NothingToRead, environments
+from shardkv.tools.inspect.disk.peer_directory import NothingToRead, lmdb_paths_by_kind
 from tests.support.waiting import until
 
 COPY = "rescued-20260102T030405Z"
@@ -87,8 +87,8 @@ HARMLESS = {
 def test_a_marked_copy_is_the_disk_for_readers_and_for_the_start(peer, there):
     HARMLESS[there](peer)
     before = contents(peer)
-    assert labels(environments(peer).values()) == [b"saved"] * 2 and contents(peer) == before
-    assert COPY in put_back(peer) and put_back(peer) == ""
+    assert labels(lmdb_paths_by_kind(peer).values()) == [b"saved"] * 2 and contents(peer) == before
+    assert COPY in put_back_rescued_copy(peer) and put_back_rescued_copy(peer) == ""
     assert labels(peer / kind for kind in KINDS) == [b"saved"] * 2
     assert sorted(contents(peer).values()) == sorted(before.values())
 
@@ -134,17 +134,17 @@ def test_in_doubt_nothing_is_moved_or_read(peer, doubt):
     happen(peer)
     before = contents(peer)
     with pytest.raises(CannotOpen, match=f"{words}.*{COPY}"):
-        put_back(peer)
+        put_back_rescued_copy(peer)
     with pytest.raises(NothingToRead, match=words):
-        environments(peer)
+        lmdb_paths_by_kind(peer)
     assert contents(peer) == before
 
 
 def test_readers_go_past_a_copy_that_the_log_has_outgrown(peer):
     make_disk(peer, b"newer", boot=4)
-    assert labels(environments(peer).values()) == [b"newer"] * 2
+    assert labels(lmdb_paths_by_kind(peer).values()) == [b"newer"] * 2
     with pytest.raises(CannotOpen, match=f"is newer .*: move .*{COPY} out of"):
-        put_back(peer)
+        put_back_rescued_copy(peer)
 
 
 def test_a_server_without_a_log_replaces_no_data_file(tmp_path):
@@ -152,7 +152,7 @@ def test_a_server_without_a_log_replaces_no_data_file(tmp_path):
     write_marker(tmp_path / COPY)
     make_disk(tmp_path, b"other", kinds=["state"])
     with pytest.raises(CannotOpen, match="without a log"):
-        put_back(tmp_path)
+        put_back_rescued_copy(tmp_path)
 
 
 def test_an_open_database_is_not_moved_even_without_its_lock_file(peer):
@@ -160,14 +160,14 @@ def test_an_open_database_is_not_moved_even_without_its_lock_file(peer):
     with closing(LmdbEngine.open(peer / "state", LOG_TABLES, None)):
         (peer / "state/owner.lock").unlink()
         with pytest.raises(CannotOpen, match="state is in use"):
-            put_back(peer)
+            put_back_rescued_copy(peer)
     assert labels(peer / kind for kind in KINDS) == [b"old"] * 2
 
 
 def test_a_link_to_another_disk_is_not_replaced(peer):
     (peer / "log").symlink_to(peer.with_name("not mounted"))
     with pytest.raises(CannotOpen, match="a link or a mount point"):
-        put_back(peer)
+        put_back_rescued_copy(peer)
 
 
 @pytest.mark.system
@@ -179,7 +179,7 @@ def test_a_bind_mount_from_the_same_disk_is_refused_before_anything_is_moved(pee
     subprocess.run(["mount", "--bind", volume, peer / "state"], check=True)
     try:
         with pytest.raises(CannotOpen, match="state is a link or a mount point"):
-            put_back(peer)
+            put_back_rescued_copy(peer)
         assert set_aside_path(peer / "state").parent == peer / "state"
     finally:
         subprocess.run(["umount", peer / "state"], check=True)
@@ -207,7 +207,7 @@ def leftovers(peer: Path) -> list[str]:
 def test_of_the_source_of_a_copy_only_the_data_file_and_the_lock_files_are_deleted(tmp_path):
     rescue_intact_disk(tmp_path)
     (tmp_path / "state/notes.txt").write_text("mine")
-    assert put_back(tmp_path).endswith("kept as state.leftover-1, which you can delete")
+    assert put_back_rescued_copy(tmp_path).endswith("kept as state.leftover-1, which you can delete")
     assert leftovers(tmp_path) == ["state.leftover-1/notes.txt"] and list(list_leftovers(tmp_path)) == [
         "state.leftover-1"
     ]
@@ -229,7 +229,7 @@ def link_to_it(file: Path) -> None:
 def test_a_leftover_that_may_not_be_the_source_is_kept(tmp_path, change):
     rescue_intact_disk(tmp_path)
     change(tmp_path / "state/data.mdb")
-    put_back(tmp_path)
+    put_back_rescued_copy(tmp_path)
     assert labels(tmp_path.glob("*.leftover-*")) == [b"saved"] and "state.leftover-1/owner.lock" in leftovers(tmp_path)
 
 
@@ -246,7 +246,7 @@ def spoil_the_pages(copy: Path) -> None:
 @pytest.mark.parametrize("harm", [spoil_a_record, spoil_the_pages])
 def test_the_sources_of_a_damaged_copy_are_kept(tmp_path, harm):
     rescue_intact_disk(tmp_path, harm)
-    put_back(tmp_path)
+    put_back_rescued_copy(tmp_path)
     assert labels(tmp_path.glob("*.leftover-*")) == [b"saved"] * 2
 
 
@@ -254,9 +254,9 @@ def test_a_start_that_was_killed_while_it_checked_the_copy_does_not_check_it_aga
     rescue_intact_disk(tmp_path)
     monkeypatch.setattr("shardkv.peer.leftovers._is_sound", sys.exit)
     with pytest.raises(SystemExit):
-        put_back(tmp_path)
+        put_back_rescued_copy(tmp_path)
     (tmp_path / "leftovers-aB3x").mkdir()
-    assert put_back(tmp_path) == ""
+    assert put_back_rescued_copy(tmp_path) == ""
     assert list(list_leftovers(tmp_path)) == ["leftovers-aB3x", "log.leftover-1", "state.leftover-1"]
 
 
@@ -286,7 +286,7 @@ def test_a_crash_or_a_full_disk_at_any_step_of_putting_back_is_harmless(tmp_path
         write_marker(tmp_path / COPY, {"state": rescue_marker._fingerprint(tmp_path / "state/data.mdb")})
 
     def start():
-        put_back(tmp_path)
+        put_back_rescued_copy(tmp_path)
         consume_marker(tmp_path)
 
     def check(returned):

@@ -28,7 +28,7 @@ from shardkv.peer.replica import FATAL_EXIT_CODE
 from shardkv.places import UNFINISHED_RESCUE_PREFIX, log_file, lost_disk_advice, pid_file, rescued_copy
 from shardkv.store import rescue as copying
 from shardkv.store.data_file import read_file_sizes
-from shardkv.store.directory import end_ownership, hold_directory, locked_directory, take_ownership
+from shardkv.store.directory import end_ownership, locked_directory, take_ownership, try_hold_directory_exclusively
 from shardkv.store.engine import StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.space import SIMULATED_DISK_FULL_CHECKS
@@ -152,7 +152,7 @@ def test_a_start_does_not_wait_for_an_flock_on_its_directory(tmp_path):
     """As in `flock DIRECTORY_ARGUMENT shardkv serve`."""
 
     def hold_twice():
-        with hold_directory(tmp_path) as first, hold_directory(tmp_path) as second:
+        with try_hold_directory_exclusively(tmp_path) as first, try_hold_directory_exclusively(tmp_path) as second:
             return first, second
 
     with ThreadPoolExecutor() as threads, locked_directory(tmp_path):
@@ -161,9 +161,9 @@ def test_a_start_does_not_wait_for_an_flock_on_its_directory(tmp_path):
 
 def test_two_starts_that_meet_do_not_both_give_up(tmp_path, monkeypatch):
     with ExitStack() as rival:
-        assert rival.enter_context(hold_directory(tmp_path))
+        assert rival.enter_context(try_hold_directory_exclusively(tmp_path))
         monkeypatch.setattr("time.sleep", lambda seconds: rival.close())
-        with hold_directory(tmp_path) as is_held:
+        with try_hold_directory_exclusively(tmp_path) as is_held:
             assert is_held
 
 

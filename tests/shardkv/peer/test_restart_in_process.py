@@ -12,7 +12,7 @@ import trio
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.peer.disk import DAMAGED_STATE_DIR_NAME
 from shardkv.peer.host import host
-from shardkv.peer.raft_replica import MAX_STATE_REBUILDS, RaftReplica, create_peer, run_replicas
+from shardkv.peer.raft_replica import MAX_STATE_REBUILDS, RaftReplica, create_peer_directory, run_replica_with_restarts
 from shardkv.peer.status import WRITES_LOST_HEALTH_PREFIX
 from shardkv.raftlog import rollback
 from shardkv.raftlog.types import LogId
@@ -43,7 +43,7 @@ async def lived(times: int) -> list[str]:
         starts.append(damage)
         return Replica(times, starts)
 
-    await run_replicas(make, Replica.run)  # type: ignore[arg-type]  # all that it needs of a replica
+    await run_replica_with_restarts(make, Replica.run)  # type: ignore[arg-type]  # all that it needs of a replica
     return starts
 
 
@@ -73,7 +73,7 @@ async def test_after_one_that_ends_for_a_shrinking_another_goes_on_and_does_not_
         if len(replicas) == 1:
             replica.shrink.set()
 
-    await run_replicas(make, run)  # type: ignore[arg-type]
+    await run_replica_with_restarts(make, run)  # type: ignore[arg-type]
     assert [at > trio.current_time() for at in not_before] == [False, True]
 
 
@@ -85,7 +85,7 @@ DAMAGE = CorruptRecord("meta", b"applied", "wrong checksum")
 async def starts_of(folder: Path, happens: Callable[[RaftReplica], Any]) -> int:
     """Run a real peer. When it leads, `happens` is called with its first replica, and then the peer is stopped."""
     spec, stop, replicas = single_peer_settings(folder), trio.Event(), []
-    create_peer(spec, KvMachine())
+    create_peer_directory(spec, KvMachine())
 
     def make(**after: Any) -> RaftReplica:
         replicas.append(RaftReplica(spec, KvMachine(), lambda event: None, **after))
@@ -101,7 +101,7 @@ async def starts_of(folder: Path, happens: Callable[[RaftReplica], Any]) -> int:
                 happens(self.replica)
             stop.set()
 
-    await run_replicas(make, lambda replica: host(replica, stop, Meanwhile))
+    await run_replica_with_restarts(make, lambda replica: host(replica, stop, Meanwhile))
     return len(replicas)
 
 
@@ -148,7 +148,7 @@ async def test_a_fork_outlasts_restarts_until_its_file_is_deleted(tmp_path: Path
             stop.set()
 
     spec, stop = single_peer_settings(tmp_path), trio.Event()
-    create_peer(spec, KvMachine())
+    create_peer_directory(spec, KvMachine())
     await host(RaftReplica(spec, KvMachine(), lambda event: None), stop, Meanwhile)
     for _ in range(2):
         said = health_after_a_start()

@@ -3,7 +3,7 @@
 import pytest
 import trio
 
-from shardkv.ctrler.process import create_controller, run_controller
+from shardkv.ctrler.process import create_controller_directory, run_controller
 from shardkv.peer.status import LEVELS_OF_OLD_PEERS, HostStatus, PeerStatus, PortStatus, decode_status
 from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.remote.peer_calls import network, shut_down
@@ -15,7 +15,7 @@ from shardkv.wire.protocol import Method
 async def test_a_peer_tells_the_keys_of_the_type_and_ends_when_asked(tmp_path, store):
     manifest = Layout(ctrl_peers=1, store=store).local_manifest()
     settings = manifest.settings(tmp_path, 0, 0)
-    create_controller(settings)
+    create_controller_directory(settings)
     events, listening = [], trio.Event()
 
     def on_event(event):

@@ -8,14 +8,14 @@ import pytest
 import trio
 
 from shardkv.machine.group_machine import GroupMachine
-from shardkv.peer.raft_replica import RaftReplica, create_peer
+from shardkv.peer.raft_replica import RaftReplica, create_peer_directory
 from shardkv.peer.settings import PeerSettings
 
 
 @pytest.mark.medium
 def test_a_replica_that_has_stopped_can_be_read_until_it_is_closed(tmp_path: Path) -> None:
     settings = PeerSettings(bytes(16), 1, 0, tmp_path / "peer", ("127.0.0.1", 1), {0: ("127.0.0.1", 1)}, {0: 1})
-    create_peer(settings)
+    create_peer_directory(settings)
 
     async def play() -> None:
         replica = RaftReplica(settings, GroupMachine(settings.shards), lambda event: None)

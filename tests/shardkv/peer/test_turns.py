@@ -11,7 +11,7 @@ import trio
 
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.peer.host import host
-from shardkv.peer.raft_replica import RaftReplica, create_peer
+from shardkv.peer.raft_replica import RaftReplica, create_peer_directory
 from shardkv.raftlog.backlog import MAX_BACKLOG_AGE_S
 from shardkv.raftlog.machine import Operation
 from shardkv.raftlog.net import access
@@ -64,7 +64,7 @@ async def test_after_a_turn_that_raised_there_is_no_other_and_nothing_is_flushed
     """A part of an entry may be applied by then: a flush would store it under a position that does not cover it, and after
     the next start the entry were applied a second time."""
     spec = single_peer_settings(tmp_path)
-    create_peer(spec, KvMachine())
+    create_peer_directory(spec, KvMachine())
     apply = Sessions.apply
 
     def dies(self: Sessions, op: Operation, at: LogId) -> bytes:

@@ -18,7 +18,7 @@ import trio
 import trio.testing
 
 from shardkv.peer import disk_views
-from shardkv.peer.calls import Checker
+from shardkv.peer.calls import ArgumentChecker
 from shardkv.peer.disk_views import MAX_OPEN_VIEWS, MAX_OUTPUT_PAGE_BYTES, DiskViews
 from shardkv.wire.codes import Code
 from shardkv.wire.methods import METHODS
@@ -59,7 +59,7 @@ async def viewing(script: str, directory: Path) -> AsyncIterator[DiskViews]:
 
 async def ask(found: DiskViews, *args: Any) -> Any:
     request = Asked(list(args))
-    Checker(found.on_request, METHODS).on_requests([request])
+    ArgumentChecker(found.on_request, METHODS).on_requests([request])
     with trio.fail_after(30):
         await request.answered.wait()
     return request.body
@@ -161,7 +161,7 @@ async def test_views_that_are_opened_at_once_start_one_reader(tmp_path: Path) ->
     others = children(os.getpid())
     async with viewing(TELLS, tmp_path) as found:
         requests = [Asked(["open", ["info"]]) for _ in range(3)]
-        Checker(found.on_request, METHODS).on_requests(requests)
+        ArgumentChecker(found.on_request, METHODS).on_requests(requests)
         assert [(await told(found, request.body[1]))[1] for request in requests] == [0, 0, 0]
         assert len(children(os.getpid()) - others) == 1
 

@@ -14,7 +14,7 @@ import pytest
 
 from shardkv.client.api import find_token
 from shardkv.redis import commands
-from shardkv.redis.patterns import glob
+from shardkv.redis.patterns import compile_glob
 from tests.shardkv.redis.differential import FORMS, Wire, compare, real_redis
 from tests.shardkv.served import Cluster
 from tests.support.campaigns import CAMPAIGN
@@ -78,7 +78,7 @@ def test_patterns_match_the_same_keys(tmp_path: Path) -> None:
         theirs.ask(*(["SET", key, "1"] for key in keys))
         for _ in range(10_000):
             pattern = "".join(rng.choices("**?ac[[]]^--\\", k=rng.randrange(8)))
-            prefix, matches = glob(pattern.encode())
+            prefix, matches = compile_glob(pattern.encode())
             ours = {key for key in map(str.encode, keys) if key.startswith(prefix) and matches(key)}
             assert ours == {key for _, key in theirs.ask(["KEYS", pattern])[0][1]}, pattern
 

@@ -28,12 +28,12 @@ from shardkv.redis import calls as redis_calls
 from shardkv.redis import connection as redis_connection
 from shardkv.redis import jobs, multi
 from shardkv.redis.actions import RedisError
-from shardkv.redis.calls import KeyCalls
+from shardkv.redis.calls import MultiCallCommandHandlers
 from shardkv.redis.commands import key_commands
 from shardkv.redis.connection import MAX_COMMANDS_BEFORE_AUTH, BufferLimit, Connection
 from shardkv.redis.connection_commands import MAX_CLIENT_NAME_BYTES
-from shardkv.redis.jobs import KEYS_PER_READ_BATCH, MAX_STEPS_PER_TRANSACTION, Job
-from shardkv.redis.patterns import MAX_PATTERN_BYTES, glob
+from shardkv.redis.jobs import KEYS_PER_READ_BATCH, MAX_STEPS_PER_TRANSACTION, ActionBatch
+from shardkv.redis.patterns import MAX_PATTERN_BYTES, compile_glob
 from shardkv.redis.protocol import (
     MAX_COMMAND_BYTES_BEFORE_AUTH,
     MAX_INLINE_COMMAND_BYTES,
@@ -258,14 +258,14 @@ def test_a_transaction_ends_between_two_commands() -> None:
     table = key_commands(int)
     actions = [table[b"GETDEL"].do(b"%d" % number) for number in range(62)]
     actions += [table[b"DEL"].do(b"a", b"b", b"c"), table[b"GETDEL"].do(b"job")]
-    assert trio.run(Job(client, actions).replies) == [None] * 62 + [3, None]
+    assert trio.run(ActionBatch(client, actions).replies) == [None] * 62 + [3, None]
     assert [len(command.steps) for command in client.written] == [127, 2]
 
 
 def test_a_delete_that_is_partly_done_does_not_say_that_nothing_was() -> None:
     client: Any = OneShard(lasts=1)
     action = key_commands(int)[b"DEL"].do(*(b"%d" % number for number in range(MAX_STEPS_PER_TRANSACTION + 1)))
-    [reply] = trio.run(Job(client, [action]).replies)
+    [reply] = trio.run(ActionBatch(client, [action]).replies)
     assert str(reply).startswith("MAYBE ")
 
 
@@ -394,15 +394,15 @@ GLOBS = [
 
 @pytest.mark.parametrize(("pattern", "fits", "others"), GLOBS)
 def test_patterns(pattern: str, fits: str, others: str) -> None:
-    prefix, matches = glob(pattern.encode())
+    prefix, matches = compile_glob(pattern.encode())
     assert all(matches(key.encode()) and key.encode().startswith(prefix) for key in fits.split())
     assert not any(matches(key.encode()) and key.encode().startswith(prefix) for key in others.split())
 
 
 def test_no_pattern_takes_for_ever() -> None:
-    assert not glob(b"*a" * 150 + b"b")[1](b"a" * 400)  # with backtracking this would never end
+    assert not compile_glob(b"*a" * 150 + b"b")[1](b"a" * 400)  # with backtracking this would never end
     with pytest.raises(RedisError, match="a pattern has at most"):
-        glob(b"?" * (MAX_PATTERN_BYTES + 1))
+        compile_glob(b"?" * (MAX_PATTERN_BYTES + 1))
 
 
 # --- errors and limits -----------------------------------------------------------------------------------------------------
@@ -431,7 +431,17 @@ def test_an_unknown_outcome_is_an_error_and_the_connection_stays() -> None:
 WORDS = st.sampled_from(
     ["a", "b", "", "0", "1", "-1", "5", "*", "x{a}", "NX", "GET", "EX", "PX", "KEEPTTL", "IFEQ", "MATCH", "COUNT"]
 )
-NAMES = [*key_commands(int), *KeyCalls().table, b"HELLO", b"CLIENT", b"CONFIG", b"COMMAND", b"INFO", b"SCRIPT", b"TIME"]
+NAMES = [
+    *key_commands(int),
+    *MultiCallCommandHandlers().table,
+    b"HELLO",
+    b"CLIENT",
+    b"CONFIG",
+    b"COMMAND",
+    b"INFO",
+    b"SCRIPT",
+    b"TIME",
+]
 NAMES += [b"MULTI", b"EXEC", b"WATCH", b"DISCARD", b"UNWATCH", b"EVAL"]
 SCRIPT_CALLS = st.tuples(
     st.just(b"EVALSHA"), st.sampled_from(sorted(KNOWN_SCRIPTS_BY_SHA1)), st.sampled_from(["0", "1"])

@@ -25,7 +25,7 @@ from shardkv.raftlog.net.server_limits import ServerLimits
 from shardkv.redis import connection as redis_connection
 from shardkv.redis import server as redis_server
 from shardkv.redis.actions import RedisError
-from shardkv.redis.calls import KeyCalls
+from shardkv.redis.calls import MultiCallCommandHandlers
 from shardkv.redis.connection import READABLE, BufferLimit, Connection, UnreadReplyLimit
 from shardkv.redis.protocol import (
     MAX_REDIS_COMMAND_BYTES,
@@ -34,7 +34,7 @@ from shardkv.redis.protocol import (
     _split_inline_command,
     encode,
 )
-from shardkv.redis.server import MAX_LARGE_COMMAND_BYTES, MAX_LARGE_COMMANDS_PER_TOKEN, _TokenQuota
+from shardkv.redis.server import MAX_MULTI_KEY_BYTES_PER_TOKEN, MAX_MULTI_KEY_COMMANDS_PER_TOKEN, _TokenQuota
 from shardkv.tools.cluster.files.settings import new_token
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Method
@@ -130,7 +130,7 @@ class LongKeys:
 @pytest.mark.parametrize("words", [[b"KEYS"], [b"SCAN", b"0", b"MATCH"]])
 def test_the_peer_goes_on_while_a_slow_pattern_is_matched(words: list[bytes]) -> None:
     turns, pattern = Turns(), b"*" + b"[^xz]" * 200 + b"x*"
-    trio.run(KeyCalls().table[words[0]].do, LongKeys(), *words[1:], pattern, instruments=[turns])
+    trio.run(MultiCallCommandHandlers().table[words[0]].do, LongKeys(), *words[1:], pattern, instruments=[turns])
     assert turns.count >= 50
 
 
@@ -160,7 +160,7 @@ def test_keys_are_read_alone_if_their_shard_has_moved(cluster: Cluster, monkeypa
 
 
 def test_commands_on_many_keys_need_a_place(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(redis_server, "MAX_LARGE_COMMAND_BYTES", 0)
+    monkeypatch.setattr(redis_server, "MAX_MULTI_KEY_BYTES_PER_TOKEN", 0)
     with redis_client(cluster, OTHER) as client:
         for line in ("MGET a b", "EXISTS a b", "WATCH a b", "KEYS *", "SCAN 0", "DEL" + " a" * 200):
             assert "too many commands" in raw_reply(client, *line.split())
@@ -171,13 +171,13 @@ def test_a_token_has_few_places_and_gets_them_back() -> None:
     async def main() -> None:
         share, end = _TokenQuota(), trio.Event()
         async with trio.open_nursery() as nursery:
-            for _ in range(MAX_LARGE_COMMANDS_PER_TOKEN):
+            for _ in range(MAX_MULTI_KEY_COMMANDS_PER_TOKEN):
                 nursery.start_soon(share.run, 1, end.wait)
             await wait_all_tasks_blocked()
             with pytest.raises(RedisError, match="TRYAGAIN"):
                 await share.run(1, trio.lowlevel.checkpoint)
             end.set()
-        await share.run(MAX_LARGE_COMMAND_BYTES, end.wait)
+        await share.run(MAX_MULTI_KEY_BYTES_PER_TOKEN, end.wait)
 
     trio.run(main, clock=MockClock(autojump_threshold=0))
 
@@ -235,7 +235,7 @@ def test_a_command_that_was_given_back_counts(cluster: Cluster) -> None:
 
 def test_few_long_commands_are_read_at_once(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise 150 clients that set values of 1 MiB would take hundreds of megabytes."""
-    monkeypatch.setattr(redis_connection, "LONG_COMMAND_ARRIVAL_S", LIMIT_S)
+    monkeypatch.setattr(redis_connection, "LONG_COMMAND_MAX_SLOT_HOLD_S", LIMIT_S)
     monkeypatch.setattr(redis_connection, "LONG_COMMAND_SLOT_WAIT_S", LIMIT_S)
     places, command = ServerLimits().held_bytes_max // MAX_REDIS_COMMAND_BYTES, encode([b"SET", b"a", bytes(70_000)], 2)
     with ExitStack() as stack, redis_client(cluster) as client:

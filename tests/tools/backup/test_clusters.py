@@ -25,15 +25,15 @@ from shardkv.raftlog.storage import LOG_TABLES, read_applied, write_compaction
 from shardkv.store.engine import CannotOpen
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.backup.file import open_backup
-from shardkv.tools.backup.floor import floor_for, min_config_number
+from shardkv.tools.backup.floor import min_config_number_for_changes, version_floor_for_restore
 from shardkv.tools.backup.restore import announce_restore
-from shardkv.tools.backup.spool import Spool
+from shardkv.tools.backup.spool import BackupSortedByShard
 from shardkv.tools.cluster.errors import ClusterError
 from shardkv.tools.cluster.files.settings import read_manifest, write_manifest
 from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.local import LocalCluster
-from shardkv.tools.cluster.old_keys import Exports, in_process_controller
-from shardkv.tools.cluster.procedures.backups import Restore
+from shardkv.tools.cluster.old_keys import ImportedExportsSource, in_process_controller
+from shardkv.tools.cluster.procedures.backups import BackupKeySource
 from shardkv.tools.cluster.processes import free_ports
 from shardkv.tools.cluster.remote.peer_calls import network
 from shardkv.tools.inspect.copies.export import export_peer, restore_peer
@@ -227,7 +227,7 @@ async def test_the_floor_of_a_restored_folder_goes_into_a_cluster_and_tokens_com
         )
         assert "No other token was taken over" in said and "TLS of the new cluster is off" in said
         assert (await do("put", "k1", "x", "--dir", a.folder, "--json"))["version"] > floor
-        assert str(min_config_number(floor)) in await do("ctrl", "query", "--dir", a.folder)
+        assert str(min_config_number_for_changes(floor)) in await do("ctrl", "query", "--dir", a.folder)
         token = (await do("token", "add", "shop", "--dir", a.folder, "--json"))["token"]
         await do("backup", tmp_path / "with-token", "--dir", a.folder)
         assert "left out: 1" in await do("restore", tmp_path / "with-token", "--dir", c.folder)
@@ -254,9 +254,9 @@ async def test_each_put_of_a_restore_waits_for_the_controllers_disk_space(
 
     monkeypatch.setattr(RemoteStore, "put", put)
     async with ended(tmp_path / "new") as new:
-        with closing(Spool(reader(backup_bytes()), 3, wall_ms)) as keys:
+        with closing(BackupSortedByShard(reader(backup_bytes()), 3, wall_ms)) as keys:
             layout = Layout(
-                ctrl_peers=1, groups=1, replicas=1, shards=3, source=Restore(keys, None, deadline_s=deadline_s)
+                ctrl_peers=1, groups=1, replicas=1, shards=3, source=BackupKeySource(keys, None, deadline_s=deadline_s)
             )
             if refusals == 1:
                 await new.up(layout)
@@ -280,7 +280,7 @@ async def test_a_cluster_of_init_is_restored_once(tmp_path):
             command = [sys.executable, "-m", "shardkv.tools.serve", "--new", settings]
             stack.callback(stack.enter_context(subprocess.Popen(command, stdout=subprocess.DEVNULL)).kill)
         await do("restore", file, "--dir", folder, "--shards", 5, code=2)
-        manifest, floor = read_manifest(folder), floor_for(0, 0, wall_ms())
+        manifest, floor = read_manifest(folder), version_floor_for_restore(0, 0, wall_ms())
         async with network(manifest.cluster, manifest.secret) as rpc:  # one was begun from another copy of the files
             with open_backup(file) as backup:
                 name = f"restore:{backup.verify().digest.hex()}:{floor}"
@@ -311,7 +311,7 @@ async def test_only_exports_that_fit_together_are_imported_and_each_import_has_i
     for mix in range(1, 7):
         with pytest.raises(CannotOpen, match="does not fit"):
             imported(f"mix{mix}", *(("before", "after")[mix >> bit & 1] for bit in range(3)))
-    before_controllers = Exports.before_controllers
+    before_controllers = ImportedExportsSource.before_controllers
 
     async def with_late_controllers(*arguments):
         """The groups have then just asked for the tokens in vain, and pause before they ask again."""
@@ -320,7 +320,9 @@ async def test_only_exports_that_fit_together_are_imported_and_each_import_has_i
 
     for folder in ("first", "second"):
         monkeypatch.setattr(
-            Exports, "before_controllers", with_late_controllers if folder == "first" else before_controllers
+            ImportedExportsSource,
+            "before_controllers",
+            with_late_controllers if folder == "first" else before_controllers,
         )
         await trio.to_thread.run_sync(partial(imported, folder, *["after"] * 3))
         async with ended(tmp_path / folder) as new:
@@ -330,7 +332,9 @@ async def test_only_exports_that_fit_together_are_imported_and_each_import_has_i
                 assert await kv.get("a") == (b"v", 1)
                 versions = [await kv.put(key, b"w") for key in "abcd"]
             assert min(versions) > highest and not new.manifest.source
-            assert str(min_config_number(highest := max(versions))) in await do("ctrl", "history", "--dir", new.folder)
+            assert str(min_config_number_for_changes(highest := max(versions))) in await do(
+                "ctrl", "history", "--dir", new.folder
+            )
             await new.down()
     peer = tmp_path / "second" / names[2]  # it has both shards
     assert "row by row" in await do("inspect", "replay", peer, "--to-index", "applied")

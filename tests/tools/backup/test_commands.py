@@ -17,8 +17,13 @@ from shardkv.peer import replica
 from shardkv.store import lmdb_engine
 from shardkv.store.directory import end_ownership, take_ownership
 from shardkv.tools.backup import folder as backup_folder
-from shardkv.tools.backup.floor import FLOOR_EPOCH_MS, SKIPPED_CONFIG_NUMBERS, floor_for, min_config_number
-from shardkv.tools.backup.spool import Spool
+from shardkv.tools.backup.floor import (
+    FLOOR_EPOCH_MS,
+    SKIPPED_CONFIG_NUMBERS,
+    min_config_number_for_changes,
+    version_floor_for_restore,
+)
+from shardkv.tools.backup.spool import BackupSortedByShard
 from shardkv.tools.cli.main import cli
 from shardkv.tools.cluster.remote.unfinished import Situation, unfinished
 from shardkv.wire.shard_copy import counter_base_of_config
@@ -144,18 +149,20 @@ def test_an_interrupted_restore_leaves_no_store_and_can_be_repeated(file, tmp_pa
 @pytest.mark.parametrize("num", [0, 1, SKIPPED_CONFIG_NUMBERS - 1, SKIPPED_CONFIG_NUMBERS, 5000])
 def test_the_floor_is_above_what_the_original_and_earlier_restores_reach(num):
     now = FLOOR_EPOCH_MS + 10**9
-    floor = floor_for(num, 7, now)
+    floor = version_floor_for_restore(num, 7, now)
     assert floor > counter_base_of_config(num + SKIPPED_CONFIG_NUMBERS)
-    assert floor_for(num, 7, now + 1000) >= floor + 10**6
-    assert counter_base_of_config(min_config_number(floor) + 1) - floor >= 1 << 40
+    assert version_floor_for_restore(num, 7, now + 1000) >= floor + 10**6
+    assert counter_base_of_config(min_config_number_for_changes(floor) + 1) - floor >= 1 << 40
     # A restored folder has no number.
-    assert floor_for(0, floor + 5, now) > counter_base_of_config(min_config_number(floor) + SKIPPED_CONFIG_NUMBERS)
+    assert version_floor_for_restore(0, floor + 5, now) > counter_base_of_config(
+        min_config_number_for_changes(floor) + SKIPPED_CONFIG_NUMBERS
+    )
 
 
 def test_there_is_no_floor_without_a_clock_or_without_room():
     for wall_ms, above in ((0, 0), (FLOOR_EPOCH_MS, (1 << 63) - 1)):
         with pytest.raises(Refused):
-            floor_for(1, 0, wall_ms, above)
+            version_floor_for_restore(1, 0, wall_ms, above)
 
 
 def test_no_backup_gets_the_name_of_an_unfinished_one(file, tmp_path):
@@ -296,6 +303,6 @@ def test_expired_keys_do_not_count_as_restored(file, tmp_path, monkeypatch):
 def test_a_restore_leaves_alone_what_appears_while_it_reads(file, tmp_path, monkeypatch, where, told):
     do("init", "--out", tmp_path / "other", *INIT)
     before = file_names(tmp_path / "other")
-    monkeypatch.setattr(Spool, "merge", lambda self: (tmp_path / "other").rename(tmp_path / "new"))
+    monkeypatch.setattr(BackupSortedByShard, "merge", lambda self: (tmp_path / "other").rename(tmp_path / "new"))
     assert told in do("restore", file, where, tmp_path / "new", code=2)
     assert file_names(tmp_path / "new") == before

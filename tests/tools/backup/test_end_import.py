@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 
 from shardkv.errors import Maybe, Refused
-from shardkv.tools.backup.floor import FLOOR_EPOCH_MS, floor_for, min_config_number
-from shardkv.tools.backup.restore import end_import, raise_version_floor
+from shardkv.tools.backup.floor import FLOOR_EPOCH_MS, min_config_number_for_changes, version_floor_for_restore
+from shardkv.tools.backup.restore import finish_import_from_exports, raise_version_floor
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.world import simulate
 
-FLOOR = floor_for(1, 0, FLOOR_EPOCH_MS)
+FLOOR = version_floor_for_restore(1, 0, FLOOR_EPOCH_MS)
 
 
 def with_controllers(body):
@@ -33,8 +33,8 @@ def test_shards_that_an_unfinished_change_creates_get_the_floor():
         cluster.group(1).start()
         await raise_version_floor(group, FLOOR)
         cluster.store.start()
-        await end_import(controller, [group], 1, FLOOR, lambda: FLOOR_EPOCH_MS)
-        assert (await cluster.controller_client().query()).num == min_config_number(FLOOR)
+        await finish_import_from_exports(controller, [group], 1, FLOOR, lambda: FLOOR_EPOCH_MS)
+        assert (await cluster.controller_client().query()).num == min_config_number_for_changes(FLOOR)
         assert await cluster.client().put(b"key", b"value") > FLOOR
 
     with_controllers(body)
@@ -43,7 +43,7 @@ def test_shards_that_an_unfinished_change_creates_get_the_floor():
 def test_renewed_controllers_get_no_empty_configuration():
     async def body(cluster, controller, group):
         with pytest.raises(Refused, match="shardkv ctrl rebuild"):
-            await end_import(controller, [group], 1, FLOOR, lambda: FLOOR_EPOCH_MS)
+            await finish_import_from_exports(controller, [group], 1, FLOOR, lambda: FLOOR_EPOCH_MS)
         assert (await cluster.controller_client().query()).num == 0
 
     with_controllers(body)

@@ -9,13 +9,13 @@ import pytest
 from shardkv.config import MAX_CONFIG_NUM
 from shardkv.machine.versioned import HASH_MODULUS, decode_row, encode_row, row_hash
 from shardkv.peer.tokens import MAX_TOKEN_NAME_CHARS, TOKENS_MAX, Grant
-from shardkv.raftlog.codec import MAX_STORED_ITEMS, encode_head
+from shardkv.raftlog.codec import MAX_CBOR_ITEMS_FROM_DISK, encode_head
 from shardkv.raftlog.net.access import Role
 from shardkv.store.engine import FormatMismatch
 from shardkv.tools.backup import file as backup_file
-from shardkv.tools.backup.file import MAGIC, BackupWriter, CheckingWriter, Header, NewBackup
+from shardkv.tools.backup.file import MAGIC, AtomicBackupFile, BackupWriter, CheckingWriter, Header
 from shardkv.tools.backup.frames import BadFile, FrameReader, FrameWriter
-from shardkv.tools.backup.spool import Spool
+from shardkv.tools.backup.spool import BackupSortedByShard
 from shardkv.tools.common.failure import Failure
 from shardkv.wire.limits import MAX_COPY_ROWS, MAX_KEY_BYTES, MAX_TTL_MS, MAX_VALUE_BYTES
 from shardkv.wire.shard_copy import encode_entries
@@ -24,7 +24,7 @@ from tests.support.backups import ROWS, WALL_MS, backup_bytes, reader, rows_in_s
 
 @pytest.mark.parametrize("shards", [1, 2, 3, 50])
 def test_the_keys_come_out_in_any_number_of_shards(shards):
-    with closing(Spool(reader(backup_bytes()), shards, lambda: WALL_MS)) as spool:
+    with closing(BackupSortedByShard(reader(backup_bytes()), shards, lambda: WALL_MS)) as spool:
         assert (spool.totals.keys, spool.totals.changes) == (len(ROWS), 22)
         for shard in range(shards):
             wanted = rows_in_shard(ROWS, shard, shards)
@@ -40,7 +40,7 @@ def test_keys_of_shards_with_different_clocks_keep_their_time_to_live():
             key = rows_in_shard(ROWS, shard, 2)[0][0]
             write_shard(writer, shard, [(key, encode_row(1, b"v", time_ms + 700))], time_ms)
 
-    with closing(Spool(reader(backup_bytes(write, 2)), 1, lambda: WALL_MS + 200)) as spool:
+    with closing(BackupSortedByShard(reader(backup_bytes(write, 2)), 1, lambda: WALL_MS + 200)) as spool:
         left = [decode_row(b"", *row).expires_ms - spool.summary(0).time_ms for row in rows_of(spool, 0)]
     assert left == [500, 500]
 
@@ -146,8 +146,8 @@ def test_a_frame_of_too_many_items_is_not_decoded(kind):
     writer = FrameWriter(stream, MAGIC)
     while (frame := frames._frame())[0] != kind:
         writer._frame(*frame)
-    writer._frame(kind, encode_head(4, MAX_STORED_ITEMS) + b"\x80" * MAX_STORED_ITEMS)
-    with pytest.raises(BadFile, match=f"more than {MAX_STORED_ITEMS} items"):
+    writer._frame(kind, encode_head(4, MAX_CBOR_ITEMS_FROM_DISK) + b"\x80" * MAX_CBOR_ITEMS_FROM_DISK)
+    with pytest.raises(BadFile, match=f"more than {MAX_CBOR_ITEMS_FROM_DISK} items"):
         reader(stream.getvalue()).verify()
 
 
@@ -163,7 +163,7 @@ DIGEST = reader(backup_bytes()).verify().digest
 
 
 def save(file, data, digest=DIGEST):
-    with NewBackup(file) as new:
+    with AtomicBackupFile(file) as new:
         new.stream.write(data)
         new.finish(digest)
 
@@ -188,7 +188,7 @@ def test_no_other_file_is_overwritten(tmp_path, name):
 
 
 def test_two_backups_do_not_share_a_name(tmp_path):
-    with NewBackup(tmp_path / "b") as first:
+    with AtomicBackupFile(tmp_path / "b") as first:
         with pytest.raises(Failure, match="another command"):
             save(tmp_path / "b", backup_bytes())
         first.stream.write(backup_bytes())

@@ -11,7 +11,7 @@ from hashlib import blake2b, sha256
 import cbor2
 
 from shardkv.tools.backup.file import BackupReader, BackupWriter
-from shardkv.tools.backup.spool import Spool
+from shardkv.tools.backup.spool import BackupSortedByShard
 from tests.support.backups import rows_of
 
 SHARDS, SHARD_MS, DAY_MS = 5, 7000, 1_800_000_000_000
@@ -55,7 +55,7 @@ FILE = written()
 
 
 def test_a_file_made_from_the_page_is_restored():
-    with closing(Spool(BackupReader(io.BytesIO(FILE), "it"), 1, lambda: DAY_MS)) as keys:
+    with closing(BackupSortedByShard(BackupReader(io.BytesIO(FILE), "it"), 1, lambda: DAY_MS)) as keys:
         assert dict(rows_of(keys, 0)) == ROWS | {b"{a}b": row(3, b"\xff", DAY_MS + 2000)}
         assert keys.totals.header[:6] == (
             bytes(range(16)),

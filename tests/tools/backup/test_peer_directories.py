@@ -16,13 +16,13 @@ from shardkv.machine.versioned import encode_row
 from shardkv.raftlog.types import HIGHEST_LEVEL, ZERO_LOG_ID
 from shardkv.tools.backup import first_state, peer_directories
 from shardkv.tools.backup.file import BackupReader
-from shardkv.tools.backup.spool import Spool
+from shardkv.tools.backup.spool import BackupSortedByShard
 from shardkv.tools.cli.main import cli
 from shardkv.tools.cluster import local
 from shardkv.tools.cluster.errors import ClusterError, DirectoryBusy
 from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.procedures import backups
-from shardkv.tools.cluster.procedures.backups import Restore
+from shardkv.tools.cluster.procedures.backups import BackupKeySource
 from shardkv.tools.inspect.disk.peer_directory import open_peer
 from shardkv.tools.inspect.disk.stored_state import open_overlay_replayer
 from tests.support import restores
@@ -95,7 +95,7 @@ def test_a_later_attempt_gives_the_other_peers_the_same_times(tmp_path, last):
 @pytest.mark.parametrize("last", ["server-1-0/state", "server-1-0/log"])
 def test_a_group_that_an_earlier_release_has_begun_stays_empty(tmp_path, monkeypatch, last):
     with monkeypatch.context() as earlier:
-        earlier.delattr(Restore, "create_group")
+        earlier.delattr(BackupKeySource, "create_group")
         interrupt(tmp_path, lambda path: path.match(last))
     cluster = prepare(tmp_path)
     assert [started(cluster, name)[0] for name in cluster.manifest.names(1)] == [ZERO_LOG_ID, ZERO_LOG_ID]
@@ -109,13 +109,13 @@ def test_a_cluster_of_an_older_level_stays_empty(tmp_path, monkeypatch):
 
 
 def change_a_value(patch):
-    page = Spool.page
+    page = BackupSortedByShard.page
 
     def changed(*arguments):
         found = page(*arguments)
         return found._replace(entries=found.entries.replace(b"empty", b"other"))
 
-    patch.setattr(Spool, "page", changed)
+    patch.setattr(BackupSortedByShard, "page", changed)
 
 
 def change_a_copy(patch):

@@ -11,8 +11,8 @@ from shardkv.machine.versioned import encode_row
 from shardkv.store.engine import CannotOpen
 from shardkv.tools.backup import runs, sorter
 from shardkv.tools.backup.restore import Installer, first_config
-from shardkv.tools.backup.source import NoKeys, ShardSource
-from shardkv.tools.backup.spool import Spool
+from shardkv.tools.backup.source import EmptyShards, FrozenGroupStandIn
+from shardkv.tools.backup.spool import BackupSortedByShard
 from shardkv.wire.codes import Code
 from shardkv.wire.limits import MAX_COPY_ROWS, MAX_PAGE_BYTES
 from shardkv.wire.shard_copy import decode_entries, encode_entries
@@ -30,7 +30,7 @@ def spool_of(rows, old, new, per_page, only=None):
             for first in range(0, len(own), per_page):
                 writer.page(encode_entries([(b"\0" + key, row) for key, row in own[first : first + per_page]]))
 
-    return closing(Spool(reader(backup_bytes(write, old)), new, lambda: WALL_MS, only))
+    return closing(BackupSortedByShard(reader(backup_bytes(write, old)), new, lambda: WALL_MS, only))
 
 
 def pages_of(spool, shard, max_bytes, after=b""):
@@ -134,7 +134,7 @@ async def test_a_copy_that_waits_for_space_says_so_once(autojump_clock):
     told = []
     with trio.move_on_after(30):
         await Installer(first_config(2, {1: ["here"]}, 1)).install_all(
-            ShardSource(NoKeys(), None), {1: Full()}, told.append
+            FrozenGroupStandIn(EmptyShards(), None), {1: Full()}, told.append
         )
     assert [line for line in told if "space" in line] == [
         "group 1 is short of disk space: the copy waits until there is more"

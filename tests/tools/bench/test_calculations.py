@@ -16,11 +16,11 @@ from shardkv.tools.bench import redis
 from shardkv.tools.bench.etcd import (
     RESULT_LINE_PREFIX,
     BadOutput,
-    go_workload,
+    fsync_count_in_metrics,
     lua_script,
     put_transactions,
     read_output,
-    syncs_of,
+    workload_json_for_go_generator,
 )
 from shardkv.tools.bench.kv import measurement_warnings
 from shardkv.tools.bench.report import (
@@ -234,11 +234,11 @@ def test_the_barriers_of_etcd_are_those_of_its_log_and_twice_the_commits_of_its_
         "# HELP etcd_disk_wal_fsync_duration_seconds x\netcd_disk_wal_fsync_duration_seconds_count 10\n"
         "etcd_disk_backend_commit_duration_seconds_count 3\netcd_disk_wal_fsync_duration_seconds_sum 0.5\n"
     )
-    assert syncs_of(metrics) == 16
+    assert fsync_count_in_metrics(metrics) == 16
 
 
 def test_the_go_client_of_etcd_is_given_keys_a_value_and_a_mix() -> None:
-    load = json.loads(go_workload(Workload("95/5", 8, 16, keys_max=10), Random(1)))
+    load = json.loads(workload_json_for_go_generator(Workload("95/5", 8, 16, keys_max=10), Random(1)))
     assert len(load["keys"]) == 10 and len(load["draws"]) == len(load["gets"]) > load["start"] >= 0
     assert set(load["draws"]) == set(range(10))
     assert 0.9 < sum(load["gets"]) / len(load["gets"]) < 1

@@ -14,7 +14,7 @@ from shardkv.tools.bench.controllers import (
     LoadObservations,
     cases,
     controllers_charts,
-    controllers_grids,
+    controllers_tables,
     downtime_s,
     filter_plan,
     run_controllers,
@@ -90,7 +90,7 @@ async def test_controllers_are_compared_and_a_case_that_is_none_is_told(tmp_path
     assert (none["case"], none["figures"], found["error"]) == (False, {}, None)
     figures = {name: one["median"] for name, one in found["figures"].items()}
     assert figures["rpcs"] > figures["ops"] > 100 and figures["seconds"] > 0
-    (grid,) = controllers_grids(report)
+    (grid,) = controllers_tables(report)
     assert grid.rows[0].cells[2:] == ("n/a",) * 8 and "n/a" not in grid.rows[1].cells
     assert len(controllers_charts(report)) == 2
     json.dumps(report.as_json(), allow_nan=False)

@@ -13,7 +13,7 @@ from click.testing import CliRunner
 
 from shardkv.tools.cli import cluster as cluster_commands
 from shardkv.tools.cli.main import cli
-from shardkv.tools.cluster.files.settings import share_token, write_manifest
+from shardkv.tools.cluster.files.settings import set_token_env_for_new_clusters, write_manifest
 from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.processes import free_ports
@@ -37,7 +37,7 @@ def stopped_cluster(folder, **changes):
 
 @pytest.fixture
 def cluster(tmp_path):
-    share_token()
+    set_token_env_for_new_clusters()
     made = LocalCluster(tmp_path / "cluster")
     yield made
     made.running()

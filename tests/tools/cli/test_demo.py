@@ -14,7 +14,7 @@ import pytest
 from click.testing import CliRunner
 
 from shardkv.tools.cli.main import cli
-from shardkv.tools.demos.demo import DemoResult, note_recovery
+from shardkv.tools.demos.demo import DemoResult, record_recovered_disk_state
 
 
 @pytest.fixture
@@ -73,7 +73,9 @@ def test_a_reader_that_leaves_early_gets_no_cluster_left_behind(tmp_path):
 )
 def test_it_says_what_was_recovered(snapshot, entries, words):
     outcome = DemoResult(killed="server-0-2")
-    note_recovery(outcome, {"recovers": {"snapshot": snapshot, "entries": entries}, "config_committed": {"num": 7}})
+    record_recovered_disk_state(
+        outcome, {"recovers": {"snapshot": snapshot, "entries": entries}, "config_committed": {"num": 7}}
+    )
     assert (
         f"server-0-2 restarted, and recovered configuration 7 from its own disk: it loaded {words}"
         in outcome.recovery()

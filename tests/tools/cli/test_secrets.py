@@ -22,8 +22,8 @@ from shardkv.raftlog.net.base import CallFailed, Denied, Untrusted, was_turned_a
 from shardkv.redis.actions import RedisError
 from shardkv.redis.protocol import encode
 from shardkv.tools.cli.top import Sample, build_frame, render_frame
-from shardkv.tools.cluster.files.settings import GroupSpec, Manifest, certificate_files, need_manifest
-from shardkv.tools.cluster.old_keys import access_lines
+from shardkv.tools.cluster.files.settings import GroupSpec, Manifest, generate_certificate_files, need_manifest
+from shardkv.tools.cluster.old_keys import token_and_tls_notice_lines
 from shardkv.tools.cluster.remote.peer_calls import peer_row
 from shardkv.tools.inspect.copies.export import BadFile, ExportReader
 from shardkv.user_files import without_secrets
@@ -148,11 +148,13 @@ def test_an_import_names_the_tokens_that_work_again(stopped, tmp_path):
     ],
 )
 def test_a_copy_says_whether_it_has_tls(tmp_path, encrypt, host, said):
-    assert said in access_lines(tmp_path, one_peer_each(f"{host}:1", secret=Token(TOKEN.secret, encrypt)))[1]
+    assert (
+        said in token_and_tls_notice_lines(tmp_path, one_peer_each(f"{host}:1", secret=Token(TOKEN.secret, encrypt)))[1]
+    )
 
 
 def test_an_old_token_that_becomes_the_operators_is_not_told_with_its_old_role(tmp_path):
-    said = access_lines(
+    said = token_and_tls_notice_lines(
         tmp_path, one_peer_each("127.0.0.1:1", token=TOKEN), [Grant("app", TOKEN.verifier, Role.READ, 0)]
     )
     assert "old token app, which may now do everything" in said[0] and "(read)" not in said[0]
@@ -245,7 +247,7 @@ def test_a_wrong_authority_and_a_weak_token_are_told_as_refusals(tmp_path, monke
         for name in ("cluster.toml", "ca.crt"):
             shutil.copy(own / name, other)
         assert "role admin" in run_command("peer", "stop", "server-0-0", "--dir", other, token=weak).stderr
-        (other / "ca.crt").write_text(certificate_files([])["ca.crt"])
+        (other / "ca.crt").write_text(generate_certificate_files([])["ca.crt"])
         for line in ("get k --deadline 2", "ctrl query --deadline 2", "upgrade", "status", "ctrl rebuild --deadline 2"):
             done = run_command(*line.split(), "--dir", other, token=weak)
             assert done.exit_code == 3 and "certificate is not accepted" in done.stderr, (line, done.output)

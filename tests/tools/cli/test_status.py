@@ -14,12 +14,12 @@ from click.testing import CliRunner
 from shardkv.client.router import Routing
 from shardkv.errors import Refused
 from shardkv.peer.status import PROBLEM_GRACE_PERIOD_S, WRITES_LOST_HEALTH_PREFIX
-from shardkv.places import split_name
+from shardkv.places import parse_peer_name
 from shardkv.raftlog.net.base import Unresolved
 from shardkv.tools.cli import common
 from shardkv.tools.cli import status as command
 from shardkv.tools.cluster.files.settings import GroupSpec, Manifest, write_manifest
-from shardkv.tools.cluster.procedures.member_change import refuse_if_quorum_needs
+from shardkv.tools.cluster.procedures.member_change import refuse_if_quorum_needs_peer
 from shardkv.tools.cluster.remote import running, survey
 from shardkv.tools.cluster.remote.known_peers import KnownPeers
 from shardkv.tools.cluster.remote.running import RunningCluster
@@ -46,7 +46,7 @@ def status(monkeypatch, tmp_path):
         as_json = CliRunner().invoke(command.status, [*words, "--json"], catch_exceptions=False)
         done = CliRunner().invoke(command.status, words, catch_exceptions=False)
         assert max(map(len, done.stdout.splitlines())) <= 80 and as_json.exit_code == done.exit_code
-        rows = {split_name(row["name"]): row for row in map(json.loads, as_json.stdout.splitlines())}
+        rows = {parse_peer_name(row["name"]): row for row in map(json.loads, as_json.stdout.splitlines())}
         problems = {peer: row["problems"] for peer, row in rows.items() if row["problems"]}
         return SimpleNamespace(
             code=done.exit_code, text=" ".join(done.stdout.replace("\\\n", "").split()), rows=rows, problems=problems
@@ -278,8 +278,8 @@ def test_no_peer_is_removed_while_another_that_must_stay_is_behind():
     peers.said[1, 0]["followers"] = [[1, None, 0], [2, "behind", 9000]]
     group = settled(peers, KnownPeers([address(0, 0)]), 1).groups[1]
     with pytest.raises(Refused, match=r"only 1 of 2 voters .* server-1-2 \(behind\)"):
-        refuse_if_quorum_needs(group, 1)
-    refuse_if_quorum_needs(group, 2)
+        refuse_if_quorum_needs_peer(group, 1)
+    refuse_if_quorum_needs_peer(group, 2)
 
 
 @pytest.mark.parametrize("retired", [frozenset(), frozenset({1})])

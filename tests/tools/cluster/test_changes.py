@@ -12,12 +12,12 @@ from shardkv.ctrler.api import ControllerClient
 from shardkv.ctrler.change_queue import ABANDONED_AFTER_S
 from shardkv.errors import Maybe, Refused
 from shardkv.tools.cluster.remote.changes import (
-    carry_out,
     finish_rebalancing,
     join_goal,
     leave_goal,
     move_goal,
     reach_goal,
+    request_change_and_wait,
 )
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster, start_cluster
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
@@ -60,8 +60,8 @@ async def test_a_group_that_is_added_twice_while_it_leaves_is_a_member_in_the_en
 @while_group_2_leaves
 async def test_a_rerun_waits_for_the_change_of_the_first_run(cluster, client) -> None:
     with pytest.raises(Maybe, match="change 2 continues"):
-        await carry_out(leave_goal(client, 2), 1)
-    await together(cluster, partial(carry_out, leave_goal(client, 2)))
+        await request_change_and_wait(leave_goal(client, 2), 1)
+    await together(cluster, partial(request_change_and_wait, leave_goal(client, 2)))
     config = await client.query()
     assert (config.num, set(config.groups)) == (2, {1})
 
@@ -107,7 +107,7 @@ async def test_without_controllers_the_outcome_is_not_known(cluster, client) -> 
         cluster.group(0).crash(0)
 
     with pytest.RaisesGroup(pytest.RaisesExc(Maybe, match="not known whether")):
-        await together(cluster, partial(carry_out, move_goal(client, 0, 2), 2), crash)
+        await together(cluster, partial(request_change_and_wait, move_goal(client, 0, 2), 2), crash)
 
 
 def test_a_change_that_is_just_beginning_at_the_deadline_continues() -> None:
@@ -115,7 +115,7 @@ def test_a_change_that_is_just_beginning_at_the_deadline_continues() -> None:
         cluster = await start_cluster(world, ctrl_peers=1, groups=1, replicas=1, shards=2)
         client = cluster.controller_client()
         with pytest.raises(Maybe, match="change 2 continues"):  # the controller is still calling the silent group
-            await carry_out(join_goal(client, 2, cluster._servers(2)), 0.3)
+            await request_change_and_wait(join_goal(client, 2, cluster._servers(2)), 0.3)
         assert not (await client.status())["cancelled"]
 
     simulate(body)

@@ -12,7 +12,7 @@ import pytest
 
 import shardkv.peer.raft_replica
 from shardkv.peer.settings import PeerSettings
-from shardkv.places import MANIFEST_FILE, peer_name, split_name
+from shardkv.places import MANIFEST_FILE, parse_peer_name, peer_name
 from shardkv.store.engine import StoreError
 from shardkv.tools.cluster.errors import ClusterError, WrongCall
 from shardkv.tools.cluster.files.settings import (
@@ -127,9 +127,9 @@ def test_up_is_not_advised_for_a_folder_that_it_would_refuse(tmp_path: Path, par
 
 def test_names() -> None:
     assert manifest().names() == ["server-0-0", "server-1-0", "server-1-1"]
-    assert split_name(peer_name(12, 3)) == (12, 3)
+    assert parse_peer_name(peer_name(12, 3)) == (12, 3)
     for strange in ("server-1", "server-01-0", "server-1-x", "peer-1-0", "server-1-0-0", "server--1-0"):
-        assert split_name(strange) is None
+        assert parse_peer_name(strange) is None
 
 
 # --- making a cluster ------------------------------------------------------------------------------------------------
@@ -172,7 +172,7 @@ def test_a_first_up_that_was_killed_is_finished_by_the_next(
 ) -> None:
     cluster = LocalCluster(tmp_path / "data")
     made: list[str] = []
-    create = shardkv.peer.raft_replica.create_peer
+    create = shardkv.peer.raft_replica.create_peer_directory
 
     def create_some(spec: PeerSettings, *machine: object, **options: object) -> None:
         if len(made) == survivors:
@@ -181,8 +181,8 @@ def test_a_first_up_that_was_killed_is_finished_by_the_next(
         create(spec, *machine, **options)  # type: ignore[arg-type]
 
     with monkeypatch.context() as patch:
-        patch.setattr("shardkv.peer.raft_replica.create_peer", create_some)
-        patch.setattr("shardkv.ctrler.process.create_peer", create_some)
+        patch.setattr("shardkv.peer.raft_replica.create_peer_directory", create_some)
+        patch.setattr("shardkv.ctrler.process.create_peer_directory", create_some)
         with cluster.locked(), pytest.raises(Killed):
             cluster.prepare(SMALL)
     cut_short = cluster.manifest
@@ -233,7 +233,7 @@ def test_a_peer_that_exists_is_not_bootstrapped_again(tmp_path: Path) -> None:
     with cluster.locked():
         made = cluster.prepare(SMALL)
     with pytest.raises(StoreError):
-        shardkv.peer.raft_replica.create_peer(made.settings(cluster.folder, 1, 0))
+        shardkv.peer.raft_replica.create_peer_directory(made.settings(cluster.folder, 1, 0))
 
 
 def test_data_without_its_manifest_is_left_alone(tmp_path: Path) -> None:

@@ -8,7 +8,7 @@ import pytest
 
 from shardkv.tools.cluster.errors import ClusterError
 from shardkv.tools.cluster.files.settings import (
-    MANAGED_KEY_COMMENT,
+    AUTO_UPDATED_SETTING_COMMENT,
     GroupSpec,
     need_manifest,
     new_token,
@@ -58,7 +58,7 @@ def test_comments_stay_when_values_change(file):
 
 def test_what_up_has_written_follows_the_manifest_until_its_comment_is_removed(tmp_path):
     prepare_cluster(tmp_path, lease_reads=True, keep_exports=2)
-    edit(tmp_path / "server-1-1.toml", f"lease_reads = true # {MANAGED_KEY_COMMENT}", "lease_reads = true")
+    edit(tmp_path / "server-1-1.toml", f"lease_reads = true # {AUTO_UPDATED_SETTING_COMMENT}", "lease_reads = true")
     edit(tmp_path / "cluster.toml", "lease_reads = true", "lease_reads = false")
     edit(tmp_path / "cluster.toml", "keep_exports = 2", "keep_exports = 3")
     prepare_cluster(tmp_path)

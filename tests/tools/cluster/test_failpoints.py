@@ -12,7 +12,7 @@ import pytest
 import trio
 
 import shardkv
-from shardkv.ctrler.api import ControllerClient, upgrade
+from shardkv.ctrler.api import ControllerClient, upgrade_cluster_level
 from shardkv.errors import KvError
 from shardkv.raftlog.net.base import CallFailed, RpcClient
 from shardkv.raftlog.storage import LOG_TABLES
@@ -21,7 +21,7 @@ from shardkv.store.failpoints import EXIT_CODE, FAILPOINTS
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.local import LocalCluster
-from shardkv.tools.cluster.remote.peer_calls import failpoints, group_levels, peer_statuses
+from shardkv.tools.cluster.remote.peer_calls import group_feature_levels, peer_statuses, set_and_list_failpoints
 from shardkv.tools.inspect.cluster.reader_client import peer_info
 from shardkv.tools.inspect.verdict.run_checks import findings
 from shardkv.tools.serve import main as serve
@@ -98,7 +98,7 @@ class Bench:
 
     async def kill_at(self, name: str, point: str, load: Callable[[], Awaitable[None]]) -> None:
         with suppress(CallFailed):  # it may come there before its answer has left: that it ends is asserted below
-            await failpoints(self.rpc, self.cluster.address(name), [f"{point}=kill"])
+            await set_and_list_failpoints(self.rpc, self.cluster.address(name), [f"{point}=kill"])
         await self.ended(name, load)
         self.hit.add(point)
 
@@ -210,7 +210,7 @@ async def test_a_controller_killed_at_every_place_of_an_upgrade(
         async def upgrades() -> None:
             while True:
                 with suppress(KvError):
-                    await upgrade(it.ctl, HIGHEST_LEVEL)
+                    await upgrade_cluster_level(it.ctl, HIGHEST_LEVEL)
                 await trio.sleep(0.1)
 
         async def joins_without_a_leader() -> None:
@@ -227,24 +227,24 @@ async def test_a_controller_killed_at_every_place_of_an_upgrade(
         it.acknowledged["k"] = b"v"
         for point in (f"upgrade.{step}.{at}" for step in ("controllers", "group") for at in ASKED):
             await it.strike(await it.role(0, "leader"), point, upgrades)
-        await upgrade(it.ctl, HIGHEST_LEVEL)
-        assert group_levels(await it.cluster.status()) == {0: HIGHEST_LEVEL, 1: HIGHEST_LEVEL, 2: FIRST_LEVEL}
+        await upgrade_cluster_level(it.ctl, HIGHEST_LEVEL)
+        assert group_feature_levels(await it.cluster.status()) == {0: HIGHEST_LEVEL, 1: HIGHEST_LEVEL, 2: FIRST_LEVEL}
         name = await it.role(0, "leader")
         for peer in it.cluster.addresses(0).keys() - {name}:  # the next leader goes on with the change at once
-            await failpoints(it.rpc, it.cluster.address(peer), ["move.upgrade.done=kill"])
+            await set_and_list_failpoints(it.rpc, it.cluster.address(peer), ["move.upgrade.done=kill"])
         await it.kill_at(name, "move.upgrade.begin", joins_without_a_leader)
         with trio.fail_after(30):
             while len(it.cluster.running(0)) > 1:
                 await trio.sleep(0.02)
         it.hit.add("move.upgrade.done")
         for peer in it.cluster.running(0):
-            await failpoints(it.rpc, it.cluster.address(peer), ["move.upgrade.done=off"])
+            await set_and_list_failpoints(it.rpc, it.cluster.address(peer), ["move.upgrade.done=off"])
         for peer in it.cluster.addresses(0).keys() - it.cluster.running(0):
             await it.cluster.start(peer)
         with trio.fail_after(30):
             while 2 not in (await it.ctl.query(deadline_s=20)).groups:
                 await trio.sleep(0.02)
-        assert group_levels(await it.cluster.status()) == {0: HIGHEST_LEVEL, 1: HIGHEST_LEVEL, 2: HIGHEST_LEVEL}
+        assert group_feature_levels(await it.cluster.status()) == {0: HIGHEST_LEVEL, 1: HIGHEST_LEVEL, 2: HIGHEST_LEVEL}
         await it.check()
         assert it.hit == {name for name in FAILPOINTS if name.startswith(UPGRADE)}
 
@@ -256,7 +256,7 @@ async def test_a_controller_killed_while_it_gives_a_change_up(tmp_path: Path, mo
     async with bench(tmp_path / "c", Layout(ctrl_peers=1, groups=1, replicas=1), monkeypatch) as it:
         await it.kv.put("to know the way", b"")
         await it.kv.delete("to know the way")
-        await failpoints(it.rpc, it.cluster.address(name), ["config.next.done=kill"])
+        await set_and_list_failpoints(it.rpc, it.cluster.address(name), ["config.next.done=kill"])
 
         async def leave() -> None:
             with suppress(KvError):
@@ -325,7 +325,7 @@ async def killed_in_the_last_moment(it: Bench, gid: int) -> None:
     """While it writes the last words of a graceful end, and while it counts its start."""
     name = await it.role(gid, "follower")
     for point in of("last"):
-        await failpoints(it.rpc, it.cluster.address(name), [f"{point}=kill"])
+        await set_and_list_failpoints(it.rpc, it.cluster.address(name), [f"{point}=kill"])
         await it.cluster.stop(name)
         it.hit.add(point)
         await it.cluster.start(name)
@@ -352,7 +352,7 @@ async def snapshots(it: Bench) -> None:
                 await it.strike_start(name, redo)
     await fall_behind(it, name)
     leader = await it_leads(it, name)
-    await failpoints(it.rpc, it.cluster.address(leader), ["snapshot.send=kill"])
+    await set_and_list_failpoints(it.rpc, it.cluster.address(leader), ["snapshot.send=kill"])
     await it.cluster.start(name)
     assert await it.cluster.process(leader).wait_ended(30), f"{leader} sends no snapshot"
     it.hit.add("snapshot.send")
@@ -416,18 +416,18 @@ async def test_a_kvsrv_killed_at_every_place(tmp_path: Path, monkeypatch: pytest
 async def test_what_is_armed_acts_as_it_says(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with bench(tmp_path / "c", Layout(ctrl_peers=1, groups=1, replicas=1), monkeypatch) as it:
         name, address = "server-1-0", it.cluster.address("server-1-0")
-        await failpoints(it.rpc, address, ["save.begin=exit@3"])
+        await set_and_list_failpoints(it.rpc, address, ["save.begin=exit@3"])
         assert await it.ended(name, it.puts) == EXIT_CODE and len(it.acknowledged) >= 2
         await it.cluster.start(name)
-        await failpoints(it.rpc, address, ["save.commit=error"])
+        await set_and_list_failpoints(it.rpc, address, ["save.commit=error"])
         assert await it.ended(name, it.puts) == 3 and "save.commit" in it.cluster.process(name).last_words()
         await it.cluster.start(name)
-        rows = await failpoints(it.rpc, address, ["reply=sleep:0.3*2", "flush.done=sleep:0.1%50"])
+        rows = await set_and_list_failpoints(it.rpc, address, ["reply=sleep:0.3*2", "flush.done=sleep:0.1%50"])
         assert [row[2] for row in rows if row[2]] == ["sleep:0.1%50", "sleep:0.3*2"]
         began = trio.current_time()
         await it.kv.put("slow", b"1")
         assert trio.current_time() - began >= 0.3
-        rows = await failpoints(it.rpc, address, ["reply=off", "flush.done=off"])
+        rows = await set_and_list_failpoints(it.rpc, address, ["reply=off", "flush.done=off"])
         assert not [row for row in rows if row[2]]
 
 
@@ -435,7 +435,7 @@ async def test_nothing_is_armed_in_a_peer_that_was_not_started_for_it(tmp_path: 
     async with running_cluster(tmp_path / "c", Layout(ctrl_peers=1, groups=1, replicas=1)) as cluster:
         async with clients(cluster) as (kv, _, rpc):
             with pytest.raises(shardkv.Refused, match="not started with --failpoints"):
-                await failpoints(rpc, cluster.address("server-1-0"), ["save.done=kill"])
+                await set_and_list_failpoints(rpc, cluster.address("server-1-0"), ["save.done=kill"])
             await kv.put("k", b"v")
         assert controller_addresses(cluster)
 
@@ -448,8 +448,8 @@ async def test_what_cannot_be_armed_is_refused_and_then_nothing_is(
         address = it.cluster.address("server-1-0")
         for wrong in ("nosuch=kill", "save.done", "save.done=kill%0", "save.done=kill@0", "save.done=sleep", 7, None):
             with pytest.raises((shardkv.Refused, CallFailed)):
-                await failpoints(it.rpc, address, ["reply=kill", wrong])  # type: ignore[list-item]
-        assert not [row for row in await failpoints(it.rpc, address, []) if row[2]]
+                await set_and_list_failpoints(it.rpc, address, ["reply=kill", wrong])  # type: ignore[list-item]
+        assert not [row for row in await set_and_list_failpoints(it.rpc, address, []) if row[2]]
         await it.kv.put("k", b"v")
         file = it.cluster.folder / "server-1-0.toml"
         assert serve([str(file), "--failpoints=nosuch=kill"]) == 2

@@ -21,7 +21,7 @@ from shardkv.machine.group_machine import GroupMachine
 from shardkv.store.engine import StoreError
 from shardkv.tools.backup import runs
 from shardkv.tools.backup.restore import Installer
-from shardkv.tools.backup.source import ShardSource, checked_rows
+from shardkv.tools.backup.source import FrozenGroupStandIn, checked_rows
 from shardkv.tools.cli.lock import GRACE_FRACTION_OF_TTL
 from shardkv.tools.cluster.errors import ClusterError
 from shardkv.tools.cluster.layout import Layout
@@ -250,7 +250,7 @@ async def test_a_key_does_not_live_longer_because_its_folder_was_closed(
     time_ns = time.time_ns
     monkeypatch.setattr(time, "time_ns", lambda: time_ns() + 3601 * 10**9)
     with open_source(tmp_path, 1) as source:
-        page = await ShardSource(source, None).call(Method.READ_SHARD, [0, 1, b"", 1 << 20], deadline_s=None)
+        page = await FrozenGroupStandIn(source, None).call(Method.READ_SHARD, [0, 1, b"", 1 << 20], deadline_s=None)
     _, summary, entries, last, _ = page
     box = Box(GroupMachine(1))
     assert box.do(InstallChunk(0, 1, b"", b"")) == [0, b""]

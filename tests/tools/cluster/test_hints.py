@@ -13,7 +13,7 @@ import pytest
 import trio
 
 import shardkv
-from shardkv.places import read_contact
+from shardkv.places import read_controllers_and_cluster_id
 from shardkv.tools.cluster.files.settings import need_manifest, read_settings
 from shardkv.tools.cluster.processes import child_environment, free_ports, serve_command
 from tests.support.cli import call
@@ -143,6 +143,8 @@ def test_an_operator_who_only_follows_the_hints_gets_all_surviving_keys_back(mac
     assert "group 1 was given up" in log and "listening" not in log
     status = call("status", "--dir", "b")
     assert status.exit_code == 1 and "given up answer: server-0-1 at" in " ".join(status.stdout.split()), status.stdout
-    with shardkv.connect_sync(read_contact(Path("b"))[0][::-1], token=Path("b/admin.token").read_text().strip()) as kv:
+    with shardkv.connect_sync(
+        read_controllers_and_cluster_id(Path("b"))[0][::-1], token=Path("b/admin.token").read_text().strip()
+    ) as kv:
         kv.put("order", b"paid")
     assert call("get", "order", "--dir", "a").stdout.strip() == "paid"

@@ -18,8 +18,8 @@ import pytest
 import shardkv
 from shardkv.client.api import _resolve_cluster, find_token
 from shardkv.raftlog.net.access import Token
-from shardkv.tools.cli.common import known_peers
-from shardkv.tools.cluster.files.settings import certificate_files, need_manifest
+from shardkv.tools.cli.common import resolve_addresses_and_token
+from shardkv.tools.cluster.files.settings import generate_certificate_files, need_manifest
 from shardkv.tools.cluster.processes import serve_command
 from tests.raftlog.net.worlds import signed
 from tests.support.cluster_files import run_command, running_controller
@@ -72,7 +72,7 @@ def test_status_warns_before_a_certificate_expires_and_callers_check_the_authori
         assert "it still uses its old certificate" in status_once("problem", bool)
 
         other = tmp_path / "other.crt"
-        other.write_text(certificate_files([])["ca.crt"])
+        other.write_text(generate_certificate_files([])["ca.crt"])
         token = (tmp_path / "admin.token").read_text()
         kv = shardkv.connect_sync(f"127.0.0.1:{port}", token=token, ca=other, deadline_s=1.5)
         with kv, pytest.raises(shardkv.Unavailable, match="certificate is not accepted"):
@@ -102,7 +102,7 @@ def test_the_authority_is_found_wherever_the_token_is_from(tmp_path: Path, monke
         return token.ca
 
     monkeypatch.setenv("SHARDKV_TOKEN", text)
-    assert authority(known_peers(tmp_path, "127.0.0.1:1").token) == ca
+    assert authority(resolve_addresses_and_token(tmp_path, "127.0.0.1:1").token) == ca
     monkeypatch.setenv("SHARDKV_DIR", str(tmp_path))
     assert authority(find_token()) == authority(find_token(text=text)) == ca
     assert _resolve_cluster("127.0.0.1:1", {"ca": None})[1]["ca"] == ca

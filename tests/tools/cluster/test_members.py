@@ -17,11 +17,11 @@ import pytest
 import trio
 
 import shardkv
-from shardkv.errors import Refused, leaves
+from shardkv.errors import Refused, flatten_exception_group
 from shardkv.peer.members import find_members
-from shardkv.peer.raft_replica import create_peer
+from shardkv.peer.raft_replica import create_peer_directory
 from shardkv.tools.cluster.errors import ClusterError
-from shardkv.tools.cluster.files.settings import share_token
+from shardkv.tools.cluster.files.settings import set_token_env_for_new_clusters
 from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.local import LocalCluster, UpReport
 from shardkv.tools.cluster.procedures import replacement
@@ -41,7 +41,7 @@ pytestmark = pytest.mark.process
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
-    share_token()
+    set_token_env_for_new_clusters()
     made = LocalCluster(tmp_path / "shardkv-data")
     yield made
     if (made.folder / "cluster.toml").exists():
@@ -214,10 +214,10 @@ async def test_an_interrupted_add_says_so_is_shown_and_is_finished(
 
     async def interrupted(change: MemberChange, *arguments: object) -> None:
         settings, at = await admit(change, *arguments)
-        create_peer(settings, recover_to=at)
+        create_peer_directory(settings, recover_to=at)
         shutil.rmtree(settings.directory / "log")  # which is made last
         with cluster.locked(), pytest.raises(ClusterError, match="adds or replaces server-1-1 now"):
-            replacement.disk_lock(cluster, change.name).__enter__()
+            replacement.disk_creation_lock(cluster, change.name).__enter__()
         raise KeyboardInterrupt
 
     await cluster.up(Layout(ctrl_peers=1, groups=1, replicas=1))
@@ -225,7 +225,7 @@ async def test_an_interrupted_add_says_so_is_shown_and_is_finished(
         patch.setattr(MemberChange, "admit", interrupted)
         with pytest.raises((KeyboardInterrupt, BaseExceptionGroup)) as raised:
             await add_peer(cluster, "server-1-1")
-    assert "server-1-1 stays a learner" in str(leaves(raised.value)[0])
+    assert "server-1-1 stays a learner" in str(flatten_exception_group(raised.value)[0])
     status = shell.run("shardkv status", 1)
     assert await add_peer(cluster, "server-1-1")
     address = cluster.address("server-1-1")

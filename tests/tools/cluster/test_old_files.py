@@ -14,14 +14,14 @@ from pathlib import Path
 import pytest
 import trio
 
-from shardkv.peer.raft_replica import create_peer
+from shardkv.peer.raft_replica import create_peer_directory
 from shardkv.raftlog.types import HIGHEST_LEVEL, MAX_INCARNATION_DISTANCE
 from shardkv.store.engine import CannotOpen
 from shardkv.tools.cluster.files.peer_directory import refuse_existing, with_disk_incarnation
 from shardkv.tools.cluster.files.settings import need_manifest, read_settings
 from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.local import LocalCluster
-from shardkv.tools.cluster.procedures.renewal import note_repair, renew_controllers
+from shardkv.tools.cluster.procedures.renewal import record_repair_in_manifest, renew_controllers
 from shardkv.tools.cluster.processes import child_environment, free_ports, serve_command
 from shardkv.tools.cluster.remote.peer_calls import controller_client, network, peer_status
 from tests.support.cli import call
@@ -263,7 +263,7 @@ def test_commands_find_the_controllers_through_the_other_peers_of_an_old_file(si
 )
 def test_the_directory_says_which_disk_a_peer_is(tmp_path, gid, in_file, start, first_start):
     made = replace(Layout().local_manifest().settings(tmp_path, gid, 0), incarnations={0: 1 << 40})
-    create_peer(made)
+    create_peer_directory(made)
     told = replace(made, incarnations={0: made.incarnation + in_file})
     with pytest.raises(CannotOpen, match=first_start):
         refuse_existing(told)
@@ -301,5 +301,5 @@ def test_after_a_renewal_status_offers_to_start_the_controllers_until_they_are_r
         assert f"--incarnations {read_settings(desk / 'server-0-0.toml').incarnation}`" in after
         verdict = ("inspect", desk)
         assert f"`shardkv serve {desk}/server-0-0.toml --new`" in call(*verdict).output
-        note_repair(desk, ())
+        record_repair_in_manifest(desk, ())
         assert "shardkv serve" not in call(*verdict).output

@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.places import read_contact
-from shardkv.tools.cluster.files.peer_file import read_settings, refuse_other_shards
+from shardkv.places import read_controllers_and_cluster_id
+from shardkv.tools.cluster.files.peer_file import read_settings, refuse_shard_count_mismatch
 from shardkv.tools.cluster.files.setting_table import SETTINGS_BY_FILE_KIND, FileKind
 from shardkv.tools.cluster.files.settings import GroupSpec, Manifest, read_manifest, write_manifest
 from shardkv.tools.cluster.files.toml_file import SettingsError
-from shardkv.tools.inspect.cluster.discovery import _describe_folder
+from shardkv.tools.inspect.cluster.discovery import _build_cluster_folder
 
 DIGITS = sha256(b"pasted").hexdigest()
 BASE64 = "MIGHAgEAMBMGByqGSM49/gEGCCqGSM49AwEHBG0w+wIBAQQgq7Zt0XkLp3RmVw1u"
@@ -98,10 +98,10 @@ def test_in_the_file_of_the_cluster(folder: Path) -> None:
     file, peer = folder / "cluster.toml", read_settings(folder / "server-0-0.toml")
     for text in mistakes(file.read_text(), FileKind.MANIFEST):
         file.write_text(text)
-        words = said(lambda: read_manifest(folder)) + said(lambda: read_contact(folder))
+        words = said(lambda: read_manifest(folder)) + said(lambda: read_controllers_and_cluster_id(folder))
         words += (
-            said(lambda: refuse_other_shards(folder / "server-0-0.toml", peer))
-            + _describe_folder(folder, []).unreadable
+            said(lambda: refuse_shard_count_mismatch(folder / "server-0-0.toml", peer))
+            + _build_cluster_folder(folder, []).unreadable
         )
         assert not shows_a_secret(words), (text, words)
 

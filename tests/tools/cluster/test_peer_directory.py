@@ -7,9 +7,9 @@ import pytest
 import trio
 
 import shardkv
-from shardkv.errors import leaves
+from shardkv.errors import flatten_exception_group
 from shardkv.peer.host import run_peer
-from shardkv.peer.raft_replica import create_peer
+from shardkv.peer.raft_replica import create_peer_directory
 from shardkv.store.engine import CannotOpen, FormatMismatch
 from shardkv.tools.cluster.files.peer_directory import refuse_foreign, set_aside
 from shardkv.tools.cluster.layout import Layout
@@ -25,7 +25,7 @@ def settings(tmp_path):
 
 def test_a_plain_directory_is_renamed_and_older_copies_are_kept(settings, tmp_path, capsys):
     for number in "123":
-        create_peer(settings)
+        create_peer_directory(settings)
         (settings.directory / "epoch").write_text(number)
         set_aside(settings.directory)
     settings.directory.mkdir()
@@ -37,7 +37,7 @@ def test_a_plain_directory_is_renamed_and_older_copies_are_kept(settings, tmp_pa
 
 @pytest.mark.parametrize("moved", [[], ["log"]])
 def test_an_interrupted_move_into_the_directory_is_finished(settings, moved):
-    create_peer(settings)
+    create_peer_directory(settings)
     (settings.directory / "replaced").mkdir()
     for name in moved:
         (settings.directory / name).rename(settings.directory / "replaced" / name)
@@ -55,21 +55,21 @@ def test_a_link_and_a_directory_with_other_files_stay(settings, tmp_path, other)
         (settings.directory / other).mkdir(parents=True)
     assert has_data(settings.directory) == (other == "photos")
     for older in (None, "1.replaced"):
-        create_peer(settings)
+        create_peer_directory(settings)
         set_aside(settings.directory)
         assert set(file_names(settings.directory)) == {"replaced", older, other} - {None}
         assert file_names(settings.directory / "replaced") == ["log", "state"]
 
 
 def test_what_only_has_the_name_of_old_data_is_not_removed(settings, tmp_path):
-    create_peer(settings)
+    create_peer_directory(settings)
     (tmp_path / "server-1-0.replaced" / "photos").mkdir(parents=True)
     with pytest.raises(CannotOpen, match="is not the old data"):
         set_aside(settings.directory)
 
 
 def test_the_data_of_others_is_refused_and_damaged_data_is_not(settings, tmp_path):
-    create_peer(settings)
+    create_peer_directory(settings)
     with shardkv.open_sync(tmp_path / "notes") as kv:
         kv.put("k", b"v")
     (tmp_path / "link").symlink_to("unmounted")
@@ -93,7 +93,7 @@ async def test_other_shards_than_on_the_disk_or_at_the_controllers_end_a_peer(tm
     async def ends(settings, told):
         with trio.fail_after(30), pytest.raises((FormatMismatch, ExceptionGroup)) as caught:
             await run_peer(replace(settings, shards=5), on_event=lambda event: None, stop=trio.Event())
-        assert told in str(leaves(caught.value)[0])
+        assert told in str(flatten_exception_group(caught.value)[0])
 
     cluster = LocalCluster(tmp_path / "data")
     try:
@@ -104,7 +104,7 @@ async def test_other_shards_than_on_the_disk_or_at_the_controllers_end_a_peer(tm
         old, address = cluster.settings("server-1-0"), ("127.0.0.1", free_ports(1)[0])
         await ends(old, "made with 12 shards")
         new = replace(old, gid=2, directory=tmp_path / "new", listen=address, peers={0: address})
-        create_peer(new)
+        create_peer_directory(new)
         await ends(new, "the controllers have 12 shards")
     finally:
         with trio.CancelScope(shield=True):

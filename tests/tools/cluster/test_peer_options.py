@@ -15,18 +15,18 @@ from click.testing import CliRunner
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.peer import raft_replica
 from shardkv.peer.disk import open_disk
-from shardkv.peer.ports import access_of
-from shardkv.peer.waiting import Waiting
+from shardkv.peer.ports import builtin_token_roles
+from shardkv.peer.waiting import NotServingStandIn
 from shardkv.raftlog.net.access import Role, Token, token_id
 from shardkv.raftlog.net.base import Denied
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
-from shardkv.raftlog.types import LogId, Mode
+from shardkv.raftlog.types import LogId, VotingMode
 from shardkv.store.engine import StoreError
 from shardkv.tools import serve
 from shardkv.tools.cli.main import cli
 from shardkv.tools.cluster.files.peer_directory import is_empty, with_disk_incarnation
 from shardkv.tools.cluster.files.peer_options import read_options
-from shardkv.tools.cluster.files.setting_table import SETTINGS_BY_FILE_KIND, FileKind, variable_name
+from shardkv.tools.cluster.files.setting_table import SETTINGS_BY_FILE_KIND, FileKind, env_var_name
 from shardkv.tools.cluster.files.token_files import read_token
 from shardkv.tools.cluster.files.toml_file import SettingsError
 from shardkv.tools.cluster.procedures import empty_peer
@@ -47,7 +47,7 @@ def variables(tmp_path: Path) -> dict[str, str]:
     controller, *peers = (f"127.0.0.1:{port}" for port in free_ports(4))
     given = {"cluster": "12" * 16, "gid": "1", "peers": ",".join(peers), "controllers": controller}
     given |= {"data": f"{tmp_path}/data", "secret_file": f"{tmp_path}/secret", "admin_file": f"{tmp_path}/admin"}
-    return {variable_name(key): value for key, value in given.items()}
+    return {env_var_name(key): value for key, value in given.items()}
 
 
 def test_all_peers_come_to_the_same_members_and_an_option_overrides_its_variable(variables) -> None:
@@ -79,7 +79,7 @@ def test_an_added_peer_accepts_the_incarnations_of_its_group_though_a_founder_is
     settings = read_options({"peers": peers, "controllers": peers}, variables, "kv-2")[0]
     assert (settings.name, settings.listen[1], settings.controllers[2]) == ("server-1-5", 3, "127.0.0.1:3")
     assert settings.ancestors.is_near(given) and settings.lowest_incarnation(6) <= given
-    raft_replica.create_peer(replace(settings, incarnations={5: given}), recover_to=LogId(2, 9))
+    raft_replica.create_peer_directory(replace(settings, incarnations={5: given}), recover_to=LogId(2, 9))
     assert with_disk_incarnation(settings).incarnation == given
     with pytest.raises(StoreError, match="two groups"):
         with_disk_incarnation(read_options({"peers": peers, "incarnations": "1,2,3,3"}, variables, "kv-2")[0])
@@ -89,7 +89,7 @@ def test_no_variable_looks_like_one_that_kubernetes_sets_for_a_service() -> None
     assert not [
         row
         for row in SETTINGS_BY_FILE_KIND[FileKind.OPTIONS]
-        if re.search(r"_PORT(_|$)|_SERVICE_HOST$", variable_name(row.key))
+        if re.search(r"_PORT(_|$)|_SERVICE_HOST$", env_var_name(row.key))
     ]
 
 
@@ -163,8 +163,12 @@ async def test_a_waiting_peer_takes_both_secrets_and_tells_inspect_why(
     (tmp_path / "two").chmod(0o644)
     settings, warnings = read_options({"secret_file": f"{tmp_path}/two"}, variables, "kv-0")
     assert "other users may read it" in warnings[0]
-    assert {access_of(settings).find(token_id(one.verifier))[1] for one in (OLD, NEW)} == {Role.PEER}
-    waiting, address, empty = Waiting(replace(settings, secret=NEW), lambda event: None), settings.address_of(0), {}
+    assert {builtin_token_roles(settings).find(token_id(one.verifier))[1] for one in (OLD, NEW)} == {Role.PEER}
+    waiting, address, empty = (
+        NotServingStandIn(replace(settings, secret=NEW), lambda event: None),
+        settings.address_of(0),
+        {},
+    )
     await waiting.open(nursery)
     waiting.set_reason("of this")
     async with TcpRpcClient(token=settings.secret) as rpc:
@@ -197,15 +201,15 @@ async def test_a_peer_that_is_killed_while_it_makes_its_disk_is_empty_or_starts_
             raise StoreError("killed")
 
     with monkeypatch.context() as patched, pytest.RaisesGroup(StoreError):
-        patched.setattr(empty_peer, "wait_for_disk", agreed)
+        patched.setattr(empty_peer, "wait_until_may_create_data", agreed)
         patched.setattr(raft_replica.LmdbEngine, "create", dies)
-        await empty_peer.make_disk(settings, print, trio.Event())
+        await empty_peer.create_data_when_allowed(settings, print, trio.Event())
     assert is_empty(settings.directory) == (not databases)
     if databases:
         disk = open_disk(settings.directory, with_disk_incarnation(settings).stamp("log"), GroupMachine(12), 0)
         disk.log.close()
         disk.state.close()
-        assert disk.initial.hard.mode is (Mode.RECOVERING if at else Mode.FORMING)
+        assert disk.initial.hard.mode is (VotingMode.RECOVERING if at else VotingMode.FORMING)
 
 
 @pytest.mark.parametrize("answer", [None, LogId(2, 9)])
@@ -218,9 +222,9 @@ async def test_a_disk_that_is_put_back_while_the_peer_waits_is_not_touched(varia
             raise empty_peer._MustWait("no majority")
         return settings, answer
 
-    monkeypatch.setattr(empty_peer, "_decide_disk", meanwhile)
+    monkeypatch.setattr(empty_peer, "_decide_how_to_create_data", meanwhile)
     with trio.fail_after(60):
-        assert not await empty_peer.make_disk(
+        assert not await empty_peer.create_data_when_allowed(
             settings, lambda e: e["text"] == empty_peer.DIRECTORY_FILLED_MESSAGE and stop.set(), stop
         )
     assert len(asked) == 1 and [one.name for one in settings.directory.rglob("*")] == ["state"]
@@ -229,10 +233,12 @@ async def test_a_disk_that_is_put_back_while_the_peer_waits_is_not_touched(varia
 @pytest.mark.parametrize("left", ["state", "notes.txt", ".old", "lost+found"])
 async def test_a_directory_with_anything_in_it_is_not_healed(variables, left) -> None:
     settings = read_options({"heal": "1", "found": "group"}, variables, "kv-0")[0]
-    raft_replica.create_peer(settings)
+    raft_replica.create_peer_directory(settings)
     shutil.rmtree(settings.directory / "log")
     (settings.directory / "state").rename(settings.directory / left)
-    run = partial(serve._start, serve._peer_kind(settings)[0], None, settings, on_event=lambda event: None)
+    run = partial(
+        serve._start, serve._peer_run_and_create_functions(settings)[0], None, settings, on_event=lambda event: None
+    )
     with trio.fail_after(60), pytest.raises(StoreError, match=f"not empty: it has .*{re.escape(left)}"):
         await run(stop=trio.Event())
     assert [one.name for one in settings.directory.iterdir()] == [left]

@@ -30,9 +30,9 @@ from shardkv.store.stamp import STAMP_KEY
 from shardkv.tools.cli.main import cli
 from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.local import LocalCluster
-from shardkv.tools.cluster.remote.peer_calls import failpoints, network
+from shardkv.tools.cluster.remote.peer_calls import network, set_and_list_failpoints
 from shardkv.tools.demos.demo import DemoRun, run_demo, write_page
-from shardkv.tools.demos.demo import spread_puts as demo_spread
+from shardkv.tools.demos.demo import put_and_check_demo_keys as demo_spread
 from shardkv.tools.inspect.text.formatting import format_time
 from shardkv.tools.inspect.verdict.run_checks import findings
 from shardkv.wire.protocol import Method
@@ -89,10 +89,10 @@ async def test_a_peer_that_dies_of_itself_fails_the_demo(tmp_path: Path, monkeyp
         await demo_spread(at)
         leader = await at.cluster.leader(1)
         follower = next(name for name in at.cluster.addresses(1) if name != leader)
-        await failpoints(at.rpc, at.cluster.address(follower), ["save.commit=error"])
+        await set_and_list_failpoints(at.rpc, at.cluster.address(follower), ["save.commit=error"])
 
     monkeypatch.setenv("SHARDKV_FAILPOINTS", "")
-    monkeypatch.setattr("shardkv.tools.demos.demo.spread_puts", spread_and_break)
+    monkeypatch.setattr("shardkv.tools.demos.demo.put_and_check_demo_keys", spread_and_break)
     outcome = await run_demo(tmp_path / "c", peers=3, store="kvraft", down="follower", tell=lambda line: None)
     assert outcome.recovered and not outcome.passed
     assert len(outcome.findings) == 1 and "died of its own error: fatal: " in outcome.findings[0]

@@ -5,7 +5,7 @@ from pathlib import Path
 
 from shardkv.peer.settings import PeerSettings, Tuning
 from shardkv.raftlog.net.access import Token
-from shardkv.tools.cluster.files.peer_file import MANAGED_KEY_COMMENT, read_settings, settings_text
+from shardkv.tools.cluster.files.peer_file import AUTO_UPDATED_SETTING_COMMENT, read_settings, settings_text
 from shardkv.tools.cluster.files.setting_table import CLUSTER_WIDE_SETTINGS, REQUIRED, TUNING_SETTINGS
 from shardkv.tools.cluster.files.settings import GroupSpec, Manifest, read_manifest, write_manifest
 from shardkv.tools.cluster.layout import Layout
@@ -67,8 +67,8 @@ def test_the_files_of_up_with_every_option(tmp_path: Path) -> None:
     )
     assert peer == (
         f'format = 1\n{WHO}data = "server-1-2"\ncontrollers = ["127.0.0.1:1"]\nstore = "kvsrv"\nshards = 7\n'
-        f"lease_reads = true # {MANAGED_KEY_COMMENT}\nkeep_exports = 3 # {MANAGED_KEY_COMMENT}\n"
-        f'redis = "127.0.0.1:7002" # {MANAGED_KEY_COMMENT}\n{PEERS}'
+        f"lease_reads = true # {AUTO_UPDATED_SETTING_COMMENT}\nkeep_exports = 3 # {AUTO_UPDATED_SETTING_COMMENT}\n"
+        f'redis = "127.0.0.1:7002" # {AUTO_UPDATED_SETTING_COMMENT}\n{PEERS}'
     )
 
 

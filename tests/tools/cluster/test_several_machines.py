@@ -22,21 +22,21 @@ from prometheus_client.openmetrics.parser import text_string_to_metric_families 
 import shardkv
 from shardkv.client.group_caller import GroupCaller
 from shardkv.ctrler.api import ControllerClient
-from shardkv.ctrler.upgrade import raise_group
+from shardkv.ctrler.upgrade import raise_group_level
 from shardkv.raftlog.net.base import WrongServer
 from shardkv.tools.cluster.files.settings import (
     GroupSpec,
     Manifest,
-    certificate_files,
+    generate_certificate_files,
     new_cluster_id,
     new_token,
-    operators_token,
+    operator_token_for_new_cluster,
     write_manifest,
 )
 from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.procedures.replacement import replace_peer
 from shardkv.tools.cluster.processes import child_environment, free_ports, serve_command
-from shardkv.tools.cluster.remote.peer_calls import admit_replacement, network, peer_status
+from shardkv.tools.cluster.remote.peer_calls import network, peer_status, request_disk_replacement
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Method
 
@@ -59,9 +59,9 @@ class Machines:
             groups,
             local=False,
             secret=new_token(True),
-            token=replace(operators_token(), encrypt=True),
+            token=replace(operator_token_for_new_cluster(), encrypt=True),
         )
-        for name, text in certificate_files(PEERS).items():
+        for name, text in generate_certificate_files(PEERS).items():
             (folder / name).write_text(text)
         self.addresses = dict(zip(PEERS, addresses, strict=True))
         self.folders = {name: folder / f"machine-{name}" for name in PEERS}
@@ -154,7 +154,7 @@ async def test_a_lost_disk_is_refused_as_a_new_one_and_replaced_over_the_network
                 assert await watched(there.monitored[name], "/readyz") == (200, "ok\n")
             async with network(there.manifest.cluster, there.manifest.token) as rpc:  # another group's must not take it
                 with pytest.raises(WrongServer):
-                    await admit_replacement(rpc, there.addresses["server-1-0"], 2, 2, 9)
+                    await request_disk_replacement(rpc, there.addresses["server-1-0"], 2, 2, 9)
                 answer = await rpc.call(there.addresses["server-1-0"], Method.PEER_REPLACE, [2, 9])
                 assert answer[0] == Code.BAD_REQUEST
             there.kill([LOST])
@@ -190,5 +190,5 @@ async def test_the_address_of_one_follower_is_enough_to_raise_the_level_of_its_g
         while (leader := (await there.until(group[0]))["leader"]) is None:
             await trio.sleep(0.05)
         async with network(there.manifest.cluster, there.manifest.secret) as rpc:
-            await raise_group(GroupCaller(rpc, 1, [there.addresses[group[leader - 1]]], rng=Random(0)), 2, 60)
+            await raise_group_level(GroupCaller(rpc, 1, [there.addresses[group[leader - 1]]], rng=Random(0)), 2, 60)
         await there.until(group[leader], level=2)

@@ -6,8 +6,8 @@ from dataclasses import replace
 import pytest
 from click.testing import CliRunner
 
-from shardkv.ctrler.process import create_controller
-from shardkv.peer.raft_replica import create_peer
+from shardkv.ctrler.process import create_controller_directory
+from shardkv.peer.raft_replica import create_peer_directory
 from shardkv.places import settings_file
 from shardkv.raftlog.types import FIRST_LEVEL, HIGHEST_LEVEL
 from shardkv.store.directory import DATA_FILE
@@ -23,7 +23,7 @@ def make(folder, level=HIGHEST_LEVEL, store="kvraft"):
     """A stopped cluster of two peers. Its settings name the first level."""
     manifest = Layout(ctrl_peers=1, groups=1, replicas=1, store=store).local_manifest()
     write_manifest(folder, manifest)
-    for gid, create in enumerate((create_controller, create_peer)):
+    for gid, create in enumerate((create_controller_directory, create_peer_directory)):
         manifest.write_settings(folder, gid)
         create(replace(manifest.settings(folder, gid, 0), level=level))
     return manifest

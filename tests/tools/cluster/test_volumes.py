@@ -12,10 +12,10 @@ import pytest
 
 import shardkv
 from shardkv.embedded import open_folder
-from shardkv.peer.raft_replica import create_peer
-from shardkv.store.directory import inheriting_owner, make_directory, take_ownership
+from shardkv.peer.raft_replica import create_peer_directory
+from shardkv.store.directory import chown_new_paths_like_parent, make_directory, take_ownership
 from shardkv.tools.backup.folder import must_be_empty
-from shardkv.tools.cluster.files.claim import other_files
+from shardkv.tools.cluster.files.claim import non_cluster_file_names
 from shardkv.tools.cluster.files.peer_directory import is_empty, set_aside
 from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.processes import has_data
@@ -44,7 +44,7 @@ def test_a_new_volume_is_empty_for_peers_clusters_restores_and_stores(tmp_path: 
         (tmp_path / name).mkdir(parents=True)
     for name in (".bashrc", ".ash_history", ".DS_Store", "nohup.out", "aquota.user"):
         (tmp_path / name).touch()
-    assert is_empty(tmp_path) and not has_data(tmp_path) and not other_files(tmp_path)
+    assert is_empty(tmp_path) and not has_data(tmp_path) and not non_cluster_file_names(tmp_path)
     must_be_empty(tmp_path)
     open_folder(tmp_path).close()
 
@@ -78,7 +78,7 @@ def test_root_gives_away_only_what_it_has_just_created(tmp_path: Path) -> None:
     shared.chmod(0o1777)
     give_to_the_service(tmp_path)
     old.touch()
-    with inheriting_owner(old, link, tmp_path / "missing"):
+    with chown_new_paths_like_parent(old, link, tmp_path / "missing"):
         link.symlink_to(old)
     os.chown(shared, 0, 0)
     make_directory(shared / "like", like=tmp_path)
@@ -102,10 +102,10 @@ def test_a_store_that_root_creates_shrinks_backs_up_and_restores(tmp_path: Path)
 @pytest.mark.slow
 def test_a_peers_directory_keeps_its_owner_in_a_folder_of_root(tmp_path: Path) -> None:
     settings = Layout().local_manifest().settings(tmp_path, 1, 0)
-    create_peer(settings)
+    create_peer_directory(settings)
     give_to_the_service(settings.directory)
     set_aside(settings.directory)
-    create_peer(settings)
+    create_peer_directory(settings)
     run("inspect", "repair", settings.directory, tmp_path / "repaired")
     assert of_others(settings.directory) == of_others(tmp_path / "repaired") == []
 

@@ -22,9 +22,9 @@ from shardkv.tools.common.cuts import (
     CutLinks,
     Hosts,
     Link,
-    between,
     describe,
     links_across,
+    links_between,
 )
 
 CLIENT_HOSTS = ["client-1", "client-2"]
@@ -108,9 +108,9 @@ def test_clients_lose_requests_replies_or_both_of_at_least_all_peers_but_one() -
 
 
 def test_a_cut_in_words() -> None:
-    assert describe(between(["b"], ["a", "c"])) == "a, c | b"
+    assert describe(links_between(["b"], ["a", "c"])) == "a, c | b"
     assert describe({("a", "b"), ("c", "b")}) == "a, c cannot reach b"
-    assert describe(between(["a"], ["b"]) | {("a", "c")}) == "a cannot reach b, c; b cannot reach a"
+    assert describe(links_between(["a"], ["b"]) | {("a", "c")}) == "a cannot reach b, c; b cannot reach a"
     assert describe(set()) == ""
 
 
@@ -119,7 +119,7 @@ def test_cut_links_say_what_has_changed() -> None:
     assert links.cut([("a", "b")]) == {("a", "b")}
     assert links.cut(links_across(["a", "bc"])) == {("b", "a"), ("a", "c"), ("c", "a")}
     assert links.mend([("b", "c"), *links.of_host("c")]) == {("a", "c"), ("c", "a")}
-    assert links == between("a", "b")
+    assert links == links_between("a", "b")
 
 
 @pytest.mark.medium
@@ -128,7 +128,7 @@ def test_a_host_on_no_side_reaches_all_in_one_simulated_network_and_nobody_in_th
         for name in "abcd":
             world.net.host(name)
         world.net.partition(["a"], ["b"])
-        assert not any(world.net.reaches(*link) for link in between("abcd", "abcd"))
+        assert not any(world.net.reaches(*link) for link in links_between("abcd", "abcd"))
 
     async def sockets() -> None:
         a, b, c = (world.host(name, trio.sleep_forever) for name in "abc")

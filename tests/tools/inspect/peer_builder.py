@@ -15,8 +15,8 @@ from shardkv.raftlog.storage import (
     JournalRecord,
     append_entries,
     bootstrap_entry,
-    fill_log,
-    fill_state,
+    init_empty_state,
+    init_log_of_new_voter,
     state_tables,
     write_applied,
     write_compaction,
@@ -74,8 +74,8 @@ class PeerBuilder:
         incarnation = self.incarnation or 100 + self.peer
         stamps = [Stamp(kind, self.cluster, self.gid, self.peer, incarnation) for kind in ("log", "state")]
         tables = (KvMachine() if self.gid == 0 else GroupMachine()).tables
-        LmdbEngine.create(directory / "state", state_tables(tables), stamps[1], fill_state)
-        LmdbEngine.create(directory / "log", LOG_TABLES, stamps[0], lambda txn: fill_log(txn, MEMBERS))
+        LmdbEngine.create(directory / "state", state_tables(tables), stamps[1], init_empty_state)
+        LmdbEngine.create(directory / "log", LOG_TABLES, stamps[0], lambda txn: init_log_of_new_voter(txn, MEMBERS))
         last = self.entries[-1].id if self.entries else bootstrap_entry(MEMBERS).id
         log = LmdbEngine.open(directory / "log", LOG_TABLES, None)
         try:

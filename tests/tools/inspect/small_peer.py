@@ -10,8 +10,8 @@ from shardkv.raftlog.storage import (
     JournalRecord,
     SlotEngine,
     append_entries,
-    fill_log,
-    fill_state,
+    init_empty_state,
+    init_log_of_new_voter,
     read_applied,
     state_tables,
     write_applied,
@@ -33,8 +33,8 @@ def stamp(kind: str) -> Stamp:
 
 def make_peer(directory: Path) -> Path:
     """Entry 1 of term 1, the others of term 2; voted for peer 2 in term 5; committed up to entry 8."""
-    LmdbEngine.create(directory / "state", STATE_TABLES, stamp("state"), fill_state)
-    LmdbEngine.create(directory / "log", LOG_TABLES, stamp("log"), lambda txn: fill_log(txn, MEMBERS))
+    LmdbEngine.create(directory / "state", STATE_TABLES, stamp("state"), init_empty_state)
+    LmdbEngine.create(directory / "log", LOG_TABLES, stamp("log"), lambda txn: init_log_of_new_voter(txn, MEMBERS))
     log = LmdbEngine.open(directory / "log", LOG_TABLES, None)
     with log.write() as txn:
         append_entries(txn, [entry(index) for index in range(2, LAST + 1)])
@@ -73,9 +73,9 @@ def damage_record(directory: Path, kind: str, table: str, key: bytes) -> None:
         payload = txn.get(table, key)
     engine.close()
     assert payload is not None
-    from shardkv.store.records import seal
+    from shardkv.store.records import add_checksum_header
 
-    record = seal(table, key, payload)
+    record = add_checksum_header(table, key, payload)
     data = file.read_bytes()
     if (found := key + record) not in data:
         found = record  # a long one lies in pages of its own, apart from its key

@@ -14,14 +14,14 @@ from shardkv.machine.versioned import encode_row
 from shardkv.raftlog.group_clock import StoredTime
 from shardkv.raftlog.membership import write_disk_ids
 from shardkv.raftlog.recovery import recover
-from shardkv.raftlog.storage import LOG_TABLES, append_entries, write_clock, write_hard
-from shardkv.raftlog.types import HardState, Mode
+from shardkv.raftlog.storage import LOG_TABLES, append_entries, write_group_and_wall_time, write_hard
+from shardkv.raftlog.types import HardState, VotingMode
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.inspect.checks.findings import Finding, Verdict
 from shardkv.tools.inspect.report.verdict_page import verdict_page
 from shardkv.tools.inspect.verdict.run_checks import judge
 from shardkv.wire import protocol as p
-from shardkv.wire.shard_copy import encode_entries, live_position, summary_without_source
+from shardkv.wire.shard_copy import encode_entries, encode_live_copy_position, summary_without_source
 from tests.tools.inspect.helpers import run
 from tests.tools.inspect.modelled_peer import TABLES
 from tests.tools.inspect.peer_builder import NOON_MS, PeerBuilder, command, journal_record, noop
@@ -61,7 +61,7 @@ def test_a_follower_lived_until_the_last_entry_that_it_had_before_its_restart(tm
         LmdbEngine.open(directory / "state", TABLES, None),
     )
     with log.write() as txn:
-        write_clock(txn, StoredTime(NOON_MS, NOON_MS + 300))
+        write_group_and_wall_time(txn, StoredTime(NOON_MS, NOON_MS + 300))
     for now_ms in (60_000, 70_000):
         recover(log, state, NOON_MS + now_ms)
     with log.write() as txn:
@@ -142,7 +142,9 @@ def test_python_keeps_directories_of_one_name_apart(tmp_path: Path) -> None:
 
 def test_a_history_is_about_its_key_and_a_live_copy_stands_where_it_happened(tmp_path: Path) -> None:
     peer_with(tmp_path, p.Put(b"k", b"x"), p.Delete(b"k"), p.Freeze(0, 2, 2, ()))
-    page = p.LiveChunk(0, 2, b"", live_position(b"\0k", 1), b"", encode_entries([(b"\0k", encode_row(1, b"x"))]))
+    page = p.LiveChunk(
+        0, 2, b"", encode_live_copy_position(b"\0k", 1), b"", encode_entries([(b"\0k", encode_row(1, b"x"))])
+    )
     PeerBuilder(0, [command(2, 2, p.Identify(7, b""), page, time_ms=NOON_MS - 5)], 2, gid=2).write(tmp_path)
     asked = ("history", tmp_path, "k", "--shards", 1)
     assert [row["command"] for row in rows(*asked)[1:-1]] == [
@@ -163,7 +165,7 @@ def test_a_new_disk_of_an_old_member_is_a_fault(tmp_path: Path, ids: dict[int, i
     places = [PeerBuilder(peer).write(tmp_path) for peer in range(3)]
     log = LmdbEngine.open(places[2] / "log", LOG_TABLES, None)
     with log.write() as txn:
-        write_hard(txn, HardState(1, None, 1, mode=Mode.FORMING))
+        write_hard(txn, HardState(1, None, 1, mode=VotingMode.FORMING))
         write_disk_ids(txn, ids)
     log.close()
     (found,) = (one for one in judge(places).findings if one.place == str(places[2]))

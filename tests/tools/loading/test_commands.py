@@ -151,7 +151,7 @@ def test_a_pipe_gets_its_warnings_even_if_it_fails(monkeypatch, end, code):
 
 @pytest.mark.linux("shared=True")
 def test_a_store_is_created_although_another_load_has_just_opened_it(monkeypatch):
-    monkeypatch.setattr(load, "has_store", lambda folder: False)  # the other one came after this look
+    monkeypatch.setattr(load, "has_embedded_store", lambda folder: False)  # the other one came after this look
     with shardkv.open_sync("store", shared=True) as kv:
         kv.put("theirs", b"1")
         run("load - --dir store --create", "key,value\nours,2\n")

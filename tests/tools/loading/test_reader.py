@@ -12,7 +12,7 @@ import zipfile
 import pytest
 
 from shardkv.tools.loading import duplicates, rows
-from shardkv.tools.loading.csv_rows import Columns
+from shardkv.tools.loading.csv_rows import KeyValueColumnNames
 from shardkv.tools.loading.reader import read_batches
 from shardkv.tools.loading.rows import InputWarnings
 from shardkv.user_files import BadText
@@ -29,7 +29,7 @@ class Dripping(io.BytesIO):
 def read(data, columns=("key", "value"), **options):
     """The keys and values, and the warnings."""
     notes, stream = InputWarnings(), io.BytesIO(data) if isinstance(data, bytes) else data
-    batches = read_batches(stream, Columns(*columns), notes, **options)
+    batches = read_batches(stream, KeyValueColumnNames(*columns), notes, **options)
     return [row[1:3] for batch in batches for row in batch], notes.take()
 
 
@@ -38,7 +38,7 @@ def pairs(*arguments, **options):
 
 
 def checked(data: bytes) -> int:
-    return duplicates.check_file(lambda: read_batches(io.BytesIO(data), Columns(), InputWarnings()))
+    return duplicates.check_file(lambda: read_batches(io.BytesIO(data), KeyValueColumnNames(), InputWarnings()))
 
 
 @pytest.mark.parametrize(
@@ -76,7 +76,7 @@ def test_values_are_exact_and_what_is_ignored_is_named():
 
 def test_an_expiry_may_be_written_as_pandas_writes_it():
     for data in (b"key,value,expires_ms\na,,1893456000000.0", b'{"key":"a","value":"","expires_ms":1893456000000.0}'):
-        (((*_, expires_ms),),) = read_batches(io.BytesIO(data), Columns(), InputWarnings())
+        (((*_, expires_ms),),) = read_batches(io.BytesIO(data), KeyValueColumnNames(), InputWarnings())
         assert repr(expires_ms) == "1893456000000"
 
 

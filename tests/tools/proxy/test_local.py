@@ -8,7 +8,7 @@ import trio
 import shardkv
 from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.local import LocalCluster
-from shardkv.tools.common.cuts import between
+from shardkv.tools.common.cuts import links_between
 from shardkv.tools.proxy import CUT, behind_proxy
 
 LAYOUT = Layout(ctrl_peers=1, groups=1, replicas=3, shards=2)
@@ -26,7 +26,7 @@ def test_a_leader_that_is_cut_off_is_replaced_and_what_it_had_is_there(tmp_path:
             async with shardkv.connect(cluster.manifest.controllers, routes=routes, deadline_s=30.0) as kv:
                 await kv.put("key", b"before")
                 before = await cluster.leader(1)
-                proxy.set_all(between([before], proxy.hosts), CUT)
+                proxy.set_all(links_between([before], proxy.hosts), CUT)
                 assert await kv.get("key") == (b"before", 1)
                 await kv.put("key", b"during", version=1)
                 after = await cluster.leader(1)

@@ -13,7 +13,7 @@ from shardkv.raftlog.messages import Envelope, TransferNow
 from shardkv.raftlog.net.address import parse_address
 from shardkv.raftlog.net.base import CallFailed
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
-from shardkv.tools.common.cuts import between
+from shardkv.tools.common.cuts import links_between
 from shardkv.tools.proxy import CUT, PERFECT, Conditions, Proxy, open_proxy
 from tests.raftlog.net.worlds import CLUSTER, GID, Inbox, Requests, TcpWorld, play_tcp
 from tests.support.waiting import eventually
@@ -94,7 +94,7 @@ def test_a_cut_there_loses_the_request_a_cut_back_the_reply_and_the_connection_s
 
 def test_a_connection_begun_during_a_cut_is_made_when_it_is_repaired() -> None:
     async def body(net: Net) -> None:
-        net.proxy.set_all(between(["a", "b"], ["c"]), CUT)
+        net.proxy.set_all(links_between(["a", "b"], ["c"]), CUT)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(net.call, "a", "patient")
             await net.fails("b", "impatient", timeout_s=SHORT_S)

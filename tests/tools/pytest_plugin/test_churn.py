@@ -8,7 +8,7 @@ import trio
 
 from shardkv.client.group_caller import BACKOFF_RANGE_S, initial_backoff_s
 from shardkv.testing import ClusterError, start_cluster
-from shardkv.tools.testkit.audit.running import RunningAudit
+from shardkv.tools.testkit.audit.running import RunningPeerAuditor
 from shardkv.tools.testkit.harness import churn
 from shardkv.tools.testkit.harness.churn_group import CRASH_POINT_GRACE_S, ChurnedGroup
 
@@ -27,8 +27,8 @@ ALWAYS = [churn.EVENT_CRASH_OF_ALL, churn.EVENT_COMPACTION, churn.EVENT_MEMBERSH
     ],
 )
 def test_it_reports_what_the_peers_have_gone_through(shardkv_sim, monkeypatch, gid, layout, expected):
-    seen, committed = set(), RunningAudit.committed
-    begin_audit = RunningAudit.__init__
+    seen, committed = set(), RunningPeerAuditor.committed
+    begin_audit = RunningPeerAuditor.__init__
     pauses_of_peers = set()
 
     def note(audit, step):
@@ -47,8 +47,8 @@ def test_it_reports_what_the_peers_have_gone_through(shardkv_sim, monkeypatch, g
         assert not any(one.recovering for one in (await cluster._progress(list(before))).values())
         assert ("did not happen" in cluster._faults.remarks[-1]) == (expected != churn.CHURN_EVENTS)
 
-    monkeypatch.setattr(RunningAudit, "committed", note)
-    monkeypatch.setattr(RunningAudit, "__init__", note_start)
+    monkeypatch.setattr(RunningPeerAuditor, "committed", note)
+    monkeypatch.setattr(RunningPeerAuditor, "__init__", note_start)
     shardkv_sim(body)
     assert pauses_of_peers == {BACKOFF_RANGE_S[0]}  # no peer has inherited the slow retries of the churn's own calls
     evidence = {

@@ -14,7 +14,7 @@ import pytest
 import shardkv.disks
 from shardkv.tools.inspect.cluster.scenario_record import RECORD_FILE, read_record
 from shardkv.tools.inspect.verdict.run_checks import judge
-from shardkv.tools.pytest_plugin.failure_facts import Secrets
+from shardkv.tools.pytest_plugin.failure_facts import TokenRedactor
 from tests.support.chromium import chromium
 from tests.support.inner_pytest import failure_reports, run_test_file
 from tests.tools.page_contents import PageContents
@@ -215,10 +215,10 @@ def test_the_page_of_real_processes_has_no_secret(tmp_path):
 def test_parts_of_a_token_are_hidden_and_other_numbers_stay(tmp_path):
     token = "0123456789abcdef" * 4
     text = f"'{token[:12]}...{token[-13:]}' {'7e' * 32} at 1800000002099 in cluster feedbeef01"
-    hide = Secrets([tmp_path], token).hide
+    hide = TokenRedactor([tmp_path], token).hide
     assert hide(text) == "'(hidden)...(hidden)' (hidden) at 1800000002099 in cluster feedbeef01"
     assert json.loads(hide(json.dumps([f"é{token}", f"\f{token}"]))) == ["é(hidden)", "\f(hidden)"]
-    assert Secrets([], token).hide(text) == text  # without real peers, these can only be hashes
+    assert TokenRedactor([], token).hide(text) == text  # without real peers, these can only be hashes
 
 
 WORLDS = """

@@ -32,7 +32,7 @@ from shardkv.testing import (
 )
 from shardkv.tools.cluster.processes import is_locked
 from shardkv.tools.pytest_plugin import fixtures
-from shardkv.tools.pytest_plugin.items import without_seed
+from shardkv.tools.pytest_plugin.items import strip_seed_from_test_name
 from shardkv.tools.pytest_plugin.options import parse_seed_range
 from shardkv.tools.testkit.sim_cluster.faults import FAULTS
 from shardkv.tools.testkit.sim_cluster.invariants import InvariantMonitor
@@ -236,7 +236,7 @@ def test_ranges_of_seeds() -> None:
     ],
 )
 def test_a_name_without_its_seed(name: str, plain: str) -> None:
-    assert without_seed(name, 3) == plain
+    assert strip_seed_from_test_name(name, 3) == plain
 
 
 class Counter(SimpleMachine):

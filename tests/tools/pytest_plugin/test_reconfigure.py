@@ -112,10 +112,12 @@ async def test_success_after_the_block_is_only_a_remark(world, reconfigure):
 
 
 async def test_empty_controllers_are_a_step_back_unless_a_rebuild_follows(world, monkeypatch):
-    async def lose_the_configuration(next_epoch, routing_of=workload.routing_of):
+    async def lose_the_configuration(next_epoch, routing_of=workload.decode_routing_reply):
         async with cluster.workload():
             for fields in {"current": ShardConfig.initial(2)}, {"_epoch": next_epoch}:
-                monkeypatch.setattr(workload, "routing_of", lambda reply, new=fields: replace(routing_of(reply), **new))
+                monkeypatch.setattr(
+                    workload, "decode_routing_reply", lambda reply, new=fields: replace(routing_of(reply), **new)
+                )
                 await trio.sleep(0.3)
 
     cluster = await start_cluster(world, **SMALL)

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from shardkv.errors import leaves
+from shardkv.errors import flatten_exception_group
 from shardkv.raftlog import features
 from shardkv.raftlog.config import RaftConfig
 from shardkv.raftlog.limits import NodeLimits
@@ -27,7 +27,7 @@ def add_a_peer(monkeypatch, raft: RaftConfig, new_disk: DiskConditions) -> float
     params = replace(params, limits=NodeLimits(batch_operations=1), upgrade=False, forming=False, wrong_addresses=False)
     monkeypatch.setattr(swarm, "draw_parameters", lambda seed: params)
     monkeypatch.setattr(swarm, "RECOVERY_LIMIT_S", LIMIT_S)
-    monkeypatch.setattr(swarm, "RECOVERY_EXTRA_COMMITS", 0)
+    monkeypatch.setattr(swarm, "RECOVERY_LIMIT_EXTRA_COMMIT_TIMES", 0)
 
     async def body(world: SimWorld) -> float:
         run = swarm.SeedRun(world, swarm.SeedOutcome(1), invariants=False)
@@ -56,4 +56,4 @@ def test_a_new_peer_may_need_a_commit_for_each_entry(monkeypatch, raft):
 def test_a_new_peer_that_is_slower_than_it_must_be_runs_out_of_time(monkeypatch):
     with pytest.raises(BaseExceptionGroup) as caught:
         add_a_peer(monkeypatch, RaftConfig(effects_bytes_max=1), replace(DISK, commit_s=(0.29, 0.3)))
-    assert [type(error) for error in leaves(caught.value)] == [swarm.NoConvergence]
+    assert [type(error) for error in flatten_exception_group(caught.value)] == [swarm.NoConvergence]

@@ -9,7 +9,7 @@ import pytest
 
 from shardkv.raftlog import leadership
 from shardkv.raftlog.messages import SnapshotChunk
-from shardkv.raftlog.net.keepalive import Silence
+from shardkv.raftlog.net.keepalive import ServerSilenceDetector
 from shardkv.raftlog.node import Node
 from shardkv.raftlog.snapshot import SnapshotReceiver
 from shardkv.tools.simulate.parameters import draw_parameters
@@ -46,7 +46,13 @@ def test_a_group_gets_through_each_drill_and_many_seeds_over_tcp_have_it(what: s
     ("what", "owner", "name", "instead", "found"),
     [
         (NARROW, Node, "_on_partial_message", lambda node, peer: None, "no end of writes"),
-        (SILENT, Silence, "heard", property(lambda silence: True, lambda silence, heard: None), "went silent"),
+        (
+            SILENT,
+            ServerSilenceDetector,
+            "heard",
+            property(lambda silence: True, lambda silence, heard: None),
+            "went silent",
+        ),
         (SPACE, leadership, "_quorum_lacks_space", lambda state, leader: False, "a put was accepted"),
         (STATE, Node, "_hand_over_to_next_voter", lambda node, now: None, "has not handed over"),
     ],

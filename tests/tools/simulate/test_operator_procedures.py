@@ -55,7 +55,7 @@ def test_a_twin_that_rebuilt_controllers_list_is_found(monkeypatch):
         return set()
 
     assert play_operations(9, (DUPLICATE_GROUP_ROUND, LOSE_CONTROLLERS_ROUND))[f"operations: {LOSE_CONTROLLERS_ROUND}"]
-    monkeypatch.setattr("shardkv.ctrler.directory.foreign_peers", nobody)
+    monkeypatch.setattr("shardkv.ctrler.directory.peers_of_another_group", nobody)
     with pytest.raises(DuplicateGroupAccepted):
         play_operations(9, (DUPLICATE_GROUP_ROUND, LOSE_CONTROLLERS_ROUND))
 

@@ -34,7 +34,7 @@ def no_commit_when_a_peer_counts_again(monkeypatch):
 
 
 def no_requests_from_the_old_disk(monkeypatch):
-    monkeypatch.setattr(tcp_server, "NO_STALE_CAMPAIGN_PROTOCOL", 99)
+    monkeypatch.setattr(tcp_server, "NO_STALE_DISK_CAMPAIGN_VERSION", 99)
 
 
 @pytest.mark.medium

@@ -18,14 +18,14 @@ import trio
 from click.testing import CliRunner
 
 from shardkv.config import ShardConfig
-from shardkv.ctrler.config_store import Cancel
+from shardkv.ctrler.config_store import CancelMode
 from shardkv.errors import Refused
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.raftlog.net.base import CallFailed
 from shardkv.raftlog.types import LogId
 from shardkv.store.engine import CorruptRecord
 from shardkv.tools.cli.main import cli
-from shardkv.tools.simulate.campaign import campaign, trace_in_subprocess
+from shardkv.tools.simulate.campaign import campaign, trace_hash_from_subprocess
 from shardkv.tools.simulate.faults import FAULTS, draw_faults
 from shardkv.tools.simulate.ledger import Ledger, LedgerBroken
 from shardkv.tools.simulate.nemesis import SimFault, describe_cuts
@@ -38,7 +38,7 @@ from shardkv.tools.simulate.run import (
     NoConvergence,
     SeedOutcome,
     SeedRun,
-    is_valid_successor,
+    is_valid_next_config,
     record_failure,
     run_seed,
 )
@@ -85,7 +85,7 @@ def test_a_seed_passes_and_plays_the_same_in_another_process_with_another_hash_s
         and outcome.operations >= FAULT_PHASE_MIN_OPERATIONS
         and outcome.steps > 1000
     )
-    assert outcome.trace == trace_in_subprocess(18, hash_seed=123)
+    assert outcome.trace == trace_hash_from_subprocess(18, hash_seed=123)
 
 
 @pytest.mark.slow
@@ -222,11 +222,11 @@ def test_one_join_leave_or_move_makes_the_next_configuration() -> None:
     one = ShardConfig.initial(4).join({1: ["a"]})
     two = one.join({2: ["b"]})
     assert (
-        is_valid_successor(one, two)
-        and is_valid_successor(two, two.leave([1]))
-        and is_valid_successor(two, two.move(0, 1))
+        is_valid_next_config(one, two)
+        and is_valid_next_config(two, two.leave([1]))
+        and is_valid_next_config(two, two.move(0, 1))
     )
-    assert not is_valid_successor(one, two.move(3, 1).move(2, 1)) and not is_valid_successor(two, one)
+    assert not is_valid_next_config(one, two.move(3, 1).move(2, 1)) and not is_valid_next_config(two, one)
 
 
 @pytest.mark.parametrize(
@@ -323,20 +323,20 @@ def test_a_postponed_read_of_a_damaged_record_ends_its_peer_and_not_the_world() 
 
 
 async def test_the_operator_repeats_a_cancel_that_was_refused(autojump_clock: trio.abc.Clock) -> None:
-    asked: list[Cancel] = []
+    asked: list[CancelMode] = []
 
     class ShortOfSpace:
         async def read_state(self) -> SimpleNamespace:
             return SimpleNamespace(running=SimpleNamespace(config=ShardConfig.initial(1).join({1: ["a"]})))
 
-        async def cancel(self, how: Cancel, num: int) -> None:
+        async def cancel(self, how: CancelMode, num: int) -> None:
             asked.append(how)
             if asked.count(how) == 1:
                 raise Refused("the leader is short of space")
 
     cluster = SimpleNamespace(_controller=lambda: SimpleNamespace(controller=ShortOfSpace()))
     await SeedRun._cancel_stuck_changes(SimpleNamespace(cluster=cluster, nemesis=SimpleNamespace(gone={1})))
-    assert asked == [Cancel.YES, Cancel.YES, Cancel.ACCEPT_LOSS, Cancel.ACCEPT_LOSS]
+    assert asked == [CancelMode.YES, CancelMode.YES, CancelMode.ACCEPT_LOSS, CancelMode.ACCEPT_LOSS]
 
 
 @pytest.mark.medium

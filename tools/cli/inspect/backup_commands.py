@@ -17,7 +17,13 @@ from shardkv.tools.common.json_rows import text_fields
 from shardkv.tools.inspect.messages.time_query import KeyRange, format_iso_time
 from shardkv.tools.inspect.point_in_time.backup_diff import KeyChange, KeyChangeKind, compare_backups
 from shardkv.tools.inspect.point_in_time.cluster_state import KeyAt, cluster_at
-from shardkv.tools.inspect.text.formatting import Row, escape_unprintable, format_numbered, pluralize, quote_bytes
+from shardkv.tools.inspect.text.formatting import (
+    Row,
+    escape_unprintable,
+    format_noun_with_numbers,
+    pluralize,
+    quote_bytes,
+)
 
 
 def backup_info(file: Path, as_json: bool) -> int:
@@ -59,7 +65,7 @@ def _info_text(found: Row) -> str:
         )
         lines.append(f"  access tokens: {', '.join(found['tokens']) or 'none'}")
     if found["missing_shards"]:
-        lines.append(f"  INCOMPLETE: it was made without {format_numbered('shard', found['missing_shards'])}")
+        lines.append(f"  INCOMPLETE: it was made without {format_noun_with_numbers('shard', found['missing_shards'])}")
     return "\n".join(map(escape_unprintable, lines))
 
 

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from shardkv.errors import Unavailable
-from shardkv.tools.cli.common import LazyGroup, known_peers, print_json, with_cluster
+from shardkv.tools.cli.common import LazyGroup, print_json, resolve_addresses_and_token, with_cluster
 from shardkv.tools.cli.streams import rich_console
 from shardkv.tools.common.failure import EXIT_UNREACHABLE, EXIT_USAGE, fail, warn
 from shardkv.tools.inspect.cluster.discovery import discover_peers
@@ -159,7 +159,7 @@ def key_hex(key: str, in_hex: bool) -> str:
     return found.hex()
 
 
-def path_arguments(command: Callable[..., None]) -> Callable[..., None]:
+def dirs_and_connect_arguments(command: Callable[..., None]) -> Callable[..., None]:
     """Add the arguments DIR... and the option --connect to `command`.
 
     `command` receives the list `directories`: the paths as they were given, followed by the addresses of the running
@@ -176,7 +176,9 @@ def path_arguments(command: Callable[..., None]) -> Callable[..., None]:
     def with_paths(directories: tuple[Path, ...], connect: str | None, **rest: Any) -> None:
         if not directories and connect is None:
             raise click.UsageError("Missing argument 'DIR...': directories or addresses of peers, or --connect")
-        running, complete = ([], True) if connect is None else with_cluster(known_peers(None, connect), _peer_addresses)
+        running, complete = (
+            ([], True) if connect is None else with_cluster(resolve_addresses_and_token(None, connect), _peer_addresses)
+        )
         try:
             command(directories=[*directories, *running], **rest)
         except SystemExit as end:
@@ -189,10 +191,10 @@ def path_arguments(command: Callable[..., None]) -> Callable[..., None]:
 
 
 def peer_arguments(command: Callable[..., None]) -> Callable[..., None]:
-    """Add DIR... and --connect to `command` like `path_arguments`, but expand a cluster's directory into the
+    """Add DIR... and --connect to `command` like `dirs_and_connect_arguments`, but expand a cluster's directory into the
     directories of its peers. Skipped directories are named on standard error."""
 
-    @path_arguments
+    @dirs_and_connect_arguments
     @wraps(command)
     def with_places(directories: list[Path], **rest: Any) -> None:
         command(directories=expand_to_peers(directories), **rest)
@@ -210,11 +212,11 @@ def expand_to_peers(given: list[Path], *, reads_old: bool = False) -> list[Path]
     scope = discover_peers(given)
     for path in scope.lost:
         warn(f"{path} is missing or empty: this answer is without it")
-    warn_of_unread([*(() if reads_old else scope.aside), *scope.beside])
+    warn_of_unread_directories([*(() if reads_old else scope.aside), *scope.beside])
     return list(scope.places or given)
 
 
-def warn_of_unread(unread: Sequence[Path]) -> None:
+def warn_of_unread_directories(unread: Sequence[Path]) -> None:
     """Warn that the directories `unread`, which are below the given ones, were not read."""
     if unread:
         warn(f"not read, unless you name them: {', '.join(map(str, unread))}")

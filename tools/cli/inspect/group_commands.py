@@ -17,8 +17,8 @@ from shardkv.places import peer_name
 from shardkv.tools.cli.common import json_option, print_json
 from shardkv.tools.cli.inspect.commands import (
     REDACT_VALUES_OPTION,
+    dirs_and_connect_arguments,
     expand_to_peers,
-    path_arguments,
     print_rows,
     progress_bar,
     write_page,
@@ -45,7 +45,7 @@ from shardkv.tools.inspect.text.formatting import (
     Row,
     escape_unprintable,
     format_duration,
-    format_numbered,
+    format_noun_with_numbers,
     format_ranges,
     format_time,
     no_log_message,
@@ -59,7 +59,7 @@ from shardkv.tools.legacy.names import with_old_keys
 
 
 @click.command()
-@path_arguments
+@dirs_and_connect_arguments
 @click.option("--group", "gid", type=click.IntRange(0), help="Only the peers of this group.")
 @click.option("--merge", is_flag=True, help="Also show the log that a majority of the peers has.")
 @json_option
@@ -237,7 +237,7 @@ def _read_traces_or_exit(
 
 
 @click.command(name="config-history")
-@path_arguments
+@dirs_and_connect_arguments
 @json_option
 def config_history(directories: Sequence[Path], as_json: bool) -> None:
     """Show each configuration: when it was posted, by which request, which shards moved where, and how long each step
@@ -274,7 +274,7 @@ def _config_lines(config: Configuration) -> Iterator[str]:
         yield f"  {config.note}"
     if config.cancelled:
         when = f" {format_time(config.cancelled_ms)}" if config.cancelled_ms else ""
-        stayed = f"; {format_numbered('shard', config.stayed)} did not move" if config.stayed else ""
+        stayed = f"; {format_noun_with_numbers('shard', config.stayed)} did not move" if config.stayed else ""
         yield f"  cancelled{when}: {escape_unprintable(config.cancelled)}{stayed}"
     if not config.finished and config.committed:
         yield "  the change is not finished: the controllers go on with it while they run"
@@ -316,7 +316,7 @@ def _step_text(step: ShardMove, config: Configuration) -> str:
 
 
 @click.command()
-@path_arguments
+@dirs_and_connect_arguments
 @click.option(
     "--html",
     "html_file",
@@ -389,7 +389,7 @@ def _event_line(event: Row) -> str:
 
 
 @click.command(name="shiviz")
-@path_arguments
+@dirs_and_connect_arguments
 @json_option
 def causality(directories: Sequence[Path], as_json: bool) -> None:
     """Write a log for the viewer ShiViz, which shows what happened before what without using clocks.

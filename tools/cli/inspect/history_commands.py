@@ -13,7 +13,7 @@ import click
 from shardkv.shell import command
 from shardkv.tools.cli.common import json_option
 from shardkv.tools.cli.inspect.commands import DIRECTORY_ARGUMENT, HEX_OPTION, key_hex, print_rows, progress_bar
-from shardkv.tools.cli.inspect.state_commands import EXPORT_OPTION, SHARDS_OPTION, key_line
+from shardkv.tools.cli.inspect.state_commands import SHARDS_OPTION, START_FROM_EXPORT_OPTION, key_line
 from shardkv.tools.cli.inspect.time_options import resolve_time_option
 from shardkv.tools.common.failure import EXIT_NEGATIVE, EXIT_USAGE, fail, warn
 from shardkv.tools.inspect.cluster.discovery import discover_peers
@@ -62,7 +62,7 @@ NEEDS_CLUSTER_DIR_HINT = (
 )
 @click.option("--until", metavar="TIME", help="Without KEY: only runs that begin at or before this time.")
 @click.option("--group", "gid", type=click.IntRange(0), help="Without KEY: only runs with a write in this group.")
-@EXPORT_OPTION
+@START_FROM_EXPORT_OPTION
 @HEX_OPTION
 @SHARDS_OPTION
 @json_option
@@ -133,7 +133,7 @@ def history(
 # --- the list of all writes ------------------------------------------------------------------------------------------
 
 
-class _RunFilter(NamedTuple):
+class _WriteRunFilter(NamedTuple):
     """The conditions --since, --until and --group, which select runs of writes. A field that is None sets no
     condition."""
 
@@ -150,7 +150,7 @@ class _RunFilter(NamedTuple):
         return not is_too_early and (self.until_ms is None or time_ms <= self.until_ms + MAX_PAUSE_IN_RUN_MS)
 
 
-def _parse_run_filter(directory: Path, since: str | None, until: str | None, gid: int | None) -> _RunFilter:
+def _parse_run_filter(directory: Path, since: str | None, until: str | None, gid: int | None) -> _WriteRunFilter:
     if gid == 0:
         fail(
             "group 0 are the controllers, which store no keys: `inspect log --group 0` shows their entries", EXIT_USAGE
@@ -159,11 +159,11 @@ def _parse_run_filter(directory: Path, since: str | None, until: str | None, gid
     until_ms = resolve_time_option("--until", until, [directory], bound=True)
     if since_ms is not None and until_ms is not None and since_ms > until_ms:
         fail("--since is after --until", EXIT_USAGE)
-    return _RunFilter(since_ms, until_ms, gid)
+    return _WriteRunFilter(since_ms, until_ms, gid)
 
 
 def _show_recent_writes(
-    directory: Path, prefix: bytes, selection: _RunFilter, shards: int | None, in_hex: bool, as_json: bool
+    directory: Path, prefix: bytes, selection: _WriteRunFilter, shards: int | None, in_hex: bool, as_json: bool
 ) -> bool:
     """Print the output of `shardkv inspect history` without a key: the recent writes to keys that begin with `prefix`, with
     the commands that help to undo them. Return whether corrupt data on a disk has made the list incomplete.
@@ -172,7 +172,7 @@ def _show_recent_writes(
     With `in_hex`, keys are shown in hex, and with `as_json` the output is JSON.
     """
     from shardkv.tools.inspect.checks.doubts import AvailableDisks  # which takes long to load
-    from shardkv.tools.inspect.history.recent_writes import limits_of_list, list_recent_writes
+    from shardkv.tools.inspect.history.recent_writes import caveats_of_run_list, list_recent_writes
 
     disks = AvailableDisks(discover_peers([directory]))
     with progress_bar("replaying") as progress:
@@ -181,7 +181,7 @@ def _show_recent_writes(
         fail(f"there is no peer of group {selection.gid} here", EXIT_USAGE)
     left_out = sum(not selection.has(run) for run in found.runs)
     found.runs = [run for run in found.runs if selection.has(run)]
-    found.limits += limits_of_list(found, disks, prefix, selection.is_near)
+    found.limits += caveats_of_run_list(found, disks, prefix, selection.is_near)
     if not in_hex and parse_displayed_key(prefix) != prefix:
         found.limits.append("the writes to binary keys that are shown like this prefix: give --hex for them")
     is_cluster = bool(disks.scope.folders)
@@ -197,12 +197,16 @@ def _show_recent_writes(
     for run in found.runs:
         click.echo(
             "\n".join(
-                [*run_heading(run, in_hex), *_shared_lines(run), *_undo_lines(run, undo_command(run, source, prefix))]
+                [
+                    *write_run_heading_lines(run, in_hex),
+                    *_shared_client_warning_lines(run),
+                    *_undo_lines(run, undo_command(run, source, prefix)),
+                ]
             )
         )
         # Only for a prefix that the user has chosen: the common prefix of a run's keys may cover the whole store.
         if prefix and (saving := _save_keys_command(run, source, prefix)):
-            click.echo(f"    {_format_whole_prefix(prefix, in_hex)}\n{saving}")
+            click.echo(f"    {_whole_prefix_revert_intro(prefix, in_hex)}\n{saving}")
     if any(run.lowest != run.highest for run in found.runs):
         click.echo("-- a key counts each time that it is written")
     if left_out:
@@ -231,7 +235,7 @@ def _undo_fields(run: WriteRun, directory: Path, prefix: bytes = b"") -> Row:
     return {"run": str(RunName.of(run)), "undo": undo_command(run, directory, prefix)}
 
 
-def _format_amount(run: WriteRun, count: int) -> str:
+def _format_key_count(run: WriteRun, count: int) -> str:
     if count == 1:
         return "1 key"
     return f"1 key {count:,} times" if run.lowest == run.highest else f"{count:,} keys"
@@ -246,10 +250,10 @@ def _format_changes(runs: Sequence[WriteRun]) -> str:
     return ", ".join(f"{verb} {count:,} {'key' if count == 1 else 'keys'}" for verb, count in counts.items() if count)
 
 
-def run_heading(run: WriteRun, in_hex: bool, mark: str = "") -> Iterator[str]:
+def write_run_heading_lines(run: WriteRun, in_hex: bool, mark: str = "") -> Iterator[str]:
     """Yield the lines that say what a run did, when, and by whom."""
     counts = {"removed": run.removed, "overwrote": run.overwritten, "created": run.created}
-    did = ", ".join(f"{verb} {_format_amount(run, count)}" for verb, count in counts.items() if count)
+    did = ", ".join(f"{verb} {_format_key_count(run, count)}" for verb, count in counts.items() if count)
     ends = (format_key(bytes.fromhex(end), in_hex) for end in dict.fromkeys((run.lowest, run.highest)))
     took = f", until {format_time(run.last_ms)[11:]} ({format_duration(run.last_ms - run.first_ms)})" * (
         run.last_ms > run.first_ms
@@ -261,13 +265,13 @@ def run_heading(run: WriteRun, in_hex: bool, mark: str = "") -> Iterator[str]:
         yield "    it may have begun earlier, or have more writes: the list is not complete for this time"
 
 
-def _shared_lines(run: WriteRun) -> Iterator[str]:
+def _shared_client_warning_lines(run: WriteRun) -> Iterator[str]:
     if run.is_shared:
         advice = SHARED_RUN_WARNING if run.destroyed else "the log cannot tell them apart"
         yield f"    it may be the work of several programs: {advice}"
 
 
-def describe_parts(parts: Sequence[WriteRun]) -> str:
+def describe_related_runs(parts: Sequence[WriteRun]) -> str:
     """Return the sentences that introduce the command which also undoes `parts`, the neighbouring runs of the same
     client or token (see `related_runs`)."""
     who = "The same token" if any(is_shared_client(run.client) for run in parts) else "The same client"
@@ -288,7 +292,7 @@ def _undo_lines(run: WriteRun, undo: str | None) -> list[str]:
     )
 
 
-def _format_whole_prefix(prefix: bytes, in_hex: bool) -> str:
+def _whole_prefix_revert_intro(prefix: bytes, in_hex: bool) -> str:
     keys = f"ALL {_keys_text(prefix, in_hex)}" if prefix else "the whole store"
     return f"To revert everybody's later writes too, this saves {keys} from before it:"
 
@@ -372,7 +376,7 @@ def _show_key_history(directory: Path, query: KeyQuery, as_json: bool) -> bool:
     for line in _state_lines(found):
         click.echo(screen.text(line))
     if around and found.writes:
-        for line in _accident_lines(around, found.writes, directory, query.in_hex):
+        for line in _overwriting_run_lines(around, found.writes, directory, query.in_hex):
             click.echo(line)
     for lines in _operation_lines(found):
         click.echo(screen.text(lines))
@@ -381,23 +385,23 @@ def _show_key_history(directory: Path, query: KeyQuery, as_json: bool) -> bool:
     return found.damaged
 
 
-def _accident_lines(around: RunsAroundKey, writes: RunList, directory: Path, in_hex: bool) -> Iterator[str]:
+def _overwriting_run_lines(around: RunsAroundKey, writes: RunList, directory: Path, in_hex: bool) -> Iterator[str]:
     """Yield lines about the runs that overwrote or deleted the key, with their undo commands, and about other runs that
     may belong to the same accident."""
-    from shardkv.tools.inspect.history.related_runs import names_of_parts
+    from shardkv.tools.inspect.history.related_runs import run_names_for_undo_command
 
     for run in around.suspects:
-        yield from run_heading(run, in_hex, "  [this key]")
-        yield from _shared_lines(run)
+        yield from write_run_heading_lines(run, in_hex, "  [this key]")
+        yield from _shared_client_warning_lines(run)
         yield from _undo_lines(run, undo_command(run, directory))
         if parts := around.parts[run]:
-            names = names_of_parts(parts, [other for other in writes.runs if other is not run])
-            yield f"    {describe_parts(parts)}"
+            names = run_names_for_undo_command(parts, [other for other in writes.runs if other is not run])
+            yield f"    {describe_related_runs(parts)}"
             yield undo_command(run, directory, others=names) or ""
     if around.related:
         yield "-- these runs may belong to the same accident. Add the name of each one that does to the undo command:"
     for run in around.related:
-        what, *_ = run_heading(run, in_hex, "  [this key]" * bool(run.to_key))
+        what, *_ = write_run_heading_lines(run, in_hex, "  [this key]" * bool(run.to_key))
         shared = ", perhaps the work of several programs" if run.is_shared else ""
         yield what
         yield escape_unprintable(f"    by {run.by}{shared}: {RunName.of(run)}")
@@ -413,7 +417,7 @@ def _further_command_lines(around: RunsAroundKey, directory: Path, in_hex: bool)
     for run in around.mass_writes:
         # Released recipes search for this description, and take the command in the next line.
         if saving := _save_keys_command(run, directory):
-            yield f"-- The key was part of {MassWrite.of(run).text}. {_format_whole_prefix(run.prefix, in_hex)}"
+            yield f"-- The key was part of {MassWrite.of(run).text}. {_whole_prefix_revert_intro(run.prefix, in_hex)}"
             yield saving
     text, is_hex = key_argument(around.prefix)
     hidden = f", of which {around.hidden:,} more may belong to the accident" if around.hidden else ""

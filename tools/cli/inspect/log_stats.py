@@ -30,9 +30,9 @@ def show_stats(directory: Path, gid: int | None, wanted: Row, *, as_json: bool) 
     stats = LogStats(bytes.fromhex(wanted["prefix"] or ""))
     with progress_bar("entries"):
         if discover_peers([directory]).folders:
-            code, limits = _add_cluster(stats, directory, gid, wanted)
+            code, limits = _add_cluster_entries_to_stats(stats, directory, gid, wanted)
         else:
-            code, limits = _add_peer(stats, PeerWithSiblings(directory), wanted)
+            code, limits = _add_peer_entries_to_stats(stats, PeerWithSiblings(directory), wanted)
     summary = stats.summary(bytes.hex if wanted["in_hex"] else partial(_key_text, as_json=as_json))
     summary["limits"] = limits
     if as_json:
@@ -47,7 +47,9 @@ def _key_text(key: bytes, *, as_json: bool) -> str:
     return format_bytes(key, len(key)) if as_json else quote_bytes(key, len(key))
 
 
-def _add_cluster(stats: LogStats, directory: Path, gid: int | None, wanted: Row) -> tuple[int, list[str]]:
+def _add_cluster_entries_to_stats(
+    stats: LogStats, directory: Path, gid: int | None, wanted: Row
+) -> tuple[int, list[str]]:
     """Add the entries of the cluster in `directory` to `stats`. Return the exit code, and sentences that say what may
     be missing."""
     disks = AvailableDisks(discover_peers([directory]))
@@ -64,7 +66,7 @@ def _add_cluster(stats: LogStats, directory: Path, gid: int | None, wanted: Row)
     return log.worst_exit_code, limits + log.limits + [doubt.sentence for doubt in disks.log_doubts(gid, wanted)]
 
 
-def _add_peer(stats: LogStats, peer: PeerWithSiblings, wanted: Row) -> tuple[int, list[str]]:
+def _add_peer_entries_to_stats(stats: LogStats, peer: PeerWithSiblings, wanted: Row) -> tuple[int, list[str]]:
     """Add the entries of `peer` to `stats`. Return the exit code, and sentences that say what may be missing."""
     reach, limits = peer.log_range_options(wanted["first"])
     limits += unknown_author_warning(wanted["by"], peer.token_names)

@@ -14,7 +14,7 @@ from typing import Any, get_args
 
 import click
 
-from shardkv.peer.cut_entries import cut_files, is_cut_file
+from shardkv.peer.cut_entries import is_cut_file, list_cut_entry_files
 from shardkv.raftlog.types import EntryKind
 from shardkv.shell import command
 from shardkv.tools.cli.common import json_option, print_json, print_table
@@ -22,20 +22,20 @@ from shardkv.tools.cli.inspect.commands import (
     DIRECTORY_ARGUMENT,
     HEX_OPTION,
     SHARD_OPTION,
+    dirs_and_connect_arguments,
     expand_to_peers,
     key_hex,
-    path_arguments,
     peer_caveats,
     progress_bar,
 )
 from shardkv.tools.cli.inspect.state_commands import SHARDS_OPTION, LogIndexType, parse_session_label
 from shardkv.tools.cli.inspect.time_options import resolve_time_option
-from shardkv.tools.cli.legacy import LEGACY_FIRST_OPTION, log_options
+from shardkv.tools.cli.legacy import LEGACY_ALIAS_OF_FROM_OPTION, translate_old_log_options
 from shardkv.tools.common.failure import EXIT_NEGATIVE, warn
 from shardkv.tools.inspect.cluster.discovery import discover_peers
 from shardkv.tools.inspect.cluster.reader_client import ask, is_address, log_lines, peer_info, read_each
 from shardkv.tools.inspect.cluster.sibling_peers import PeerWithSiblings, unknown_author_warning
-from shardkv.tools.inspect.messages.configs import shard_config_in
+from shardkv.tools.inspect.messages.configs import shard_config_from_peer_info
 from shardkv.tools.inspect.text import time_parser
 from shardkv.tools.inspect.text.controller_records import shard_owner_lines
 from shardkv.tools.inspect.text.fixed_phrases import CUSTOM_STATE_MACHINE_NOTE
@@ -54,7 +54,7 @@ LOG_OUTPUT_FORMATS = ("table", "jsonl", "json", "diag")
 
 
 @click.command()
-@path_arguments
+@dirs_and_connect_arguments
 @json_option
 def info(directories: list[Path], as_json: bool) -> None:
     """Show what a peer would recover from its disk, then term, vote, positions in its log, configuration or shards,
@@ -171,7 +171,7 @@ def _info_lines(key: str, value: Any) -> list[str]:
             "none"
         ]
     if key in ("config", "config_committed"):
-        config = shard_config_in(value)
+        config = shard_config_from_peer_info(value)
         owners = () if config is None else shard_owner_lines(config)
         following = "" if value["next"] is None else f", changing to {value['next']}"
         return [f"{value['num']}{following}", *filter(None, [value.get("damaged")]), *owners]
@@ -205,7 +205,7 @@ def _parse_session(context: click.Context, parameter: click.Parameter, value: st
 @click.command()
 @DIRECTORY_ARGUMENT
 @click.option("--from", "first", default=0, type=LogIndexType(0), help="From this index on.")
-@LEGACY_FIRST_OPTION
+@LEGACY_ALIAS_OF_FROM_OPTION
 @click.option("--to", "last", type=LogIndexType(0), help="Up to this index.")
 @click.option("--last", "--tail", "tail", type=click.IntRange(0), metavar="N", help="Only the last N entries.")
 @click.option("--limit", type=click.IntRange(1), metavar="N", help="Only the first N entries.")
@@ -299,7 +299,7 @@ def log(
         exit_code, limits = _print_cluster_log(directory, gid, listing_form, wanted, counts)
     elif is_cut_file(directory):
         limits = []
-        _print_cut_entries(directory, listing_form, wanted, counts)
+        _print_entries_saved_by_repair(directory, listing_form, wanted, counts)
     else:
         limits = _print_peer_log(PeerWithSiblings(directory), listing_form, wanted, counts)
 
@@ -351,7 +351,7 @@ _WRITES_SENT_AS_TRANSACTIONS = {
 def _filter_options(options: Row, directory: Path) -> Row:
     """Convert the command-line `options` of `inspect log` into the options of `dump_log`: resolve the times, and encode
     the key and the prefix in hex."""
-    found = log_options(options)
+    found = translate_old_log_options(options)
     found |= found.pop("session")
     for name in ("since", "until"):
         found[f"{name}_ms"] = resolve_time_option(f"--{name}", found[f"{name}_ms"], [directory], bound=True)
@@ -370,7 +370,7 @@ def _print_peer_log(peer: PeerWithSiblings, form: str, wanted: Row, counts: Coun
         limits += unknown_author_warning(wanted["by"], peer.token_names)
     shown = sys.stdout.isatty() and form != "count"  # then a bar would be in the way
     with nullcontext(lambda done, total: None) if shown else progress_bar("entries") as progress:
-        blocks = _count_blocks(log_lines(peer.place, form, **wanted), counts, progress)
+        blocks = _count_entry_kinds_in_blocks(log_lines(peer.place, form, **wanted), counts, progress)
         terminal_filter = TerminalFilter(whole=wanted["in_hex"] or wanted["raw"])
         _write_blocks(
             _table_lines(blocks, peer, terminal_filter) if form == "table" else (block["text"] for block in blocks),
@@ -383,12 +383,12 @@ def _print_peer_log(peer: PeerWithSiblings, form: str, wanted: Row, counts: Coun
     limits += peer_caveats(peer, wanted["last"])
     for limit in limits:
         warn(limit)
-    for file in cut_files(peer.place):
+    for file in list_cut_entry_files(peer.place):
         warn(f"a repair has cut entries from this log: `{command('shardkv inspect log', file)}` shows them")
     return limits
 
 
-def _print_cut_entries(file: Path, form: str, wanted: Row, counts: Counter[str]) -> None:
+def _print_entries_saved_by_repair(file: Path, form: str, wanted: Row, counts: Counter[str]) -> None:
     """Print the entries that a repair has saved in this file."""
     options = dict(wanted)
     if options.pop("outcomes"):
@@ -441,7 +441,9 @@ def _print_cluster_log(
     return whole.worst_exit_code, whole.limits
 
 
-def _count_blocks(blocks: Iterable[Row], counts: Counter[str], progress: Callable[[int, int], None]) -> Iterator[Row]:
+def _count_entry_kinds_in_blocks(
+    blocks: Iterable[Row], counts: Counter[str], progress: Callable[[int, int], None]
+) -> Iterator[Row]:
     for block in blocks:
         counts.update(block["counts"])
         progress(block["through"] - block["first"] + 1, block["last"] - block["first"] + 1)

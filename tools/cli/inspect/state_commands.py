@@ -14,7 +14,7 @@ from typing import Any
 import click
 
 from shardkv.config import MAX_SHARDS
-from shardkv.places import PEER_PREFIX, example_peer, peer_directories
+from shardkv.places import PEER_PREFIX, peer_directories, peer_directory_to_suggest
 from shardkv.tools.cli.common import json_option
 from shardkv.tools.cli.inspect.commands import (
     DIRECTORY_ARGUMENT,
@@ -31,7 +31,7 @@ from shardkv.tools.common.failure import EXIT_NEGATIVE, EXIT_UNREACHABLE, EXIT_U
 from shardkv.tools.inspect.cluster.discovery import is_folder
 from shardkv.tools.inspect.cluster.reader_client import ask
 from shardkv.tools.inspect.cluster.sibling_peers import PeerWithSiblings
-from shardkv.tools.inspect.messages.configs import shard_config_in
+from shardkv.tools.inspect.messages.configs import shard_config_from_peer_info
 from shardkv.tools.inspect.text.controller_records import format_record, shard_owner_lines
 from shardkv.tools.inspect.text.fixed_phrases import STORED_STATE_PHRASE
 from shardkv.tools.inspect.text.formatting import (
@@ -53,7 +53,7 @@ SHARDS_OPTION = click.option(
     type=click.IntRange(1, MAX_SHARDS),
     help="The cluster's number of shards, if nothing at hand says it.",
 )
-THROUGH_LOG_OPTION = click.option(
+APPLY_REST_OF_LOG_OPTION = click.option(
     "--through-log", is_flag=True, help="Apply the committed rest of the log, in memory. Nothing is written."
 )
 AT_TIME_OPTION = click.option(
@@ -61,7 +61,7 @@ AT_TIME_OPTION = click.option(
     metavar="TIME",
     help=f"Read a whole cluster as of this time: {TIME_FORMATS_HELP}.",
 )
-EXPORT_OPTION = click.option(
+START_FROM_EXPORT_OPTION = click.option(
     "--export",
     cls=RenamedOption,
     type=click.Path(path_type=Path),
@@ -160,7 +160,7 @@ def _is_for_a_cluster(paths: tuple[Path, ...], at: str | None) -> bool:
 
         return is_backup(paths[0])
     if peers := _peers_in(paths[0]):
-        way = f"add --at end or --at TIME, or give that of one peer, such as {example_peer(peers)}"
+        way = f"add --at end or --at TIME, or give that of one peer, such as {peer_directory_to_suggest(peers)}"
         fail(f"{paths[0]} is the directory of a cluster: {way}", EXIT_UNREACHABLE)
     return False
 
@@ -171,7 +171,7 @@ def _is_for_a_cluster(paths: tuple[Path, ...], at: str | None) -> bool:
 @click.argument("rest", nargs=-1, metavar="")
 @AT_TIME_OPTION
 @HEX_OPTION
-@THROUGH_LOG_OPTION
+@APPLY_REST_OF_LOG_OPTION
 @SHARDS_OPTION
 @json_option
 def get(
@@ -197,7 +197,7 @@ def get(
         get_at(paths, at, bytes.fromhex(key_hex(key, in_hex)), options["shards"], in_hex, as_json)
         return
     answer = _query_state("get", directory, key=key_hex(key, in_hex), in_hex=in_hex, **options)
-    print_rows(answer, as_json, lambda row: f"{state_heading(row)}\n{key_text(row)}")
+    print_rows(answer, as_json, lambda row: f"{state_heading(row)}\n{key_line_with_value(row)}")
 
 
 def key_line(row: Row) -> str:
@@ -219,7 +219,7 @@ def _format_expiry(row: Row) -> str:
     return f", expires at {format_time(row['expires_ms'])}" if row.get("expires_ms") else ""
 
 
-def key_text(row: Row) -> str:
+def key_line_with_value(row: Row) -> str:
     """Return the `key_line` of `row`, followed by the complete value on the next line if the key was found."""
     value = (
         unhex_multiline_text(row["value"], row["bytes"]) if isinstance(row["value"], str) else json.dumps(row["value"])
@@ -238,7 +238,7 @@ def key_text(row: Row) -> str:
 @LIMIT_OPTION
 @SHARD_OPTION
 @HEX_OPTION
-@THROUGH_LOG_OPTION
+@APPLY_REST_OF_LOG_OPTION
 @SHARDS_OPTION
 @json_option
 def scan(
@@ -345,7 +345,7 @@ def _parse_client(context: click.Context, parameter: click.Parameter, value: str
     "--client", default="", callback=_parse_client, help="Only clients whose number, in hex, begins with this."
 )
 @LIMIT_OPTION
-@THROUGH_LOG_OPTION
+@APPLY_REST_OF_LOG_OPTION
 @SHARDS_OPTION
 @json_option
 def sessions(directory: Path, as_json: bool, **options: Any) -> None:
@@ -397,7 +397,7 @@ def _parse_index(context: click.Context, parameter: click.Parameter, value: str)
 @click.command()
 @DIRECTORY_ARGUMENT
 @click.option("--to-index", "to", required=True, callback=_parse_index, help="An index, or: applied, commit.")
-@EXPORT_OPTION
+@START_FROM_EXPORT_OPTION
 @click.option("--uncommitted", is_flag=True, help="Allow an index that is not known to be committed.")
 @click.option("--key", help="Also show this key, as `get`.")
 @click.option("--scan", "scanned", is_flag=True, help="Also show the rows, as `scan`.")
@@ -443,7 +443,7 @@ def _config_lines(found: Row) -> Iterator[str]:
         return
     unfinished = "" if found["next"] is None else f" with change {found['next']} unfinished"
     yield f"configuration {found['num']}{unfinished}"
-    if (config := shard_config_in(found)) is not None:
+    if (config := shard_config_from_peer_info(found)) is not None:
         yield from (f"  {line}" for line in shard_owner_lines(config))
 
 
@@ -461,7 +461,7 @@ def _format_totals(rows: int, size: int, sessions: int) -> str:
 def _replay_text(row: Row, complete: bool) -> str:
     if "found" in row:
         words = format_record(row["key"], row["value"])
-        return f"{key_line(row)}\n{words}" if words else key_text(row)
+        return f"{key_line(row)}\n{words}" if words else key_line_with_value(row)
     if "findings" not in row:
         return row_line(row, complete)
     term, index = row["at"]

@@ -20,7 +20,7 @@ from shardkv.store.directory import sync_descriptor
 from shardkv.tools.cli.common import json_option, print_json
 from shardkv.tools.cli.data import wall_ms
 from shardkv.tools.cli.inspect.commands import DIRECTORY_ARGUMENT, key_hex, progress_bar
-from shardkv.tools.cli.inspect.history_commands import describe_parts, format_key, run_heading
+from shardkv.tools.cli.inspect.history_commands import describe_related_runs, format_key, write_run_heading_lines
 from shardkv.tools.cli.inspect.state_commands import SHARDS_OPTION
 from shardkv.tools.cli.inspect.time_options import resolve_time_option
 from shardkv.tools.common.failure import EXIT_NEGATIVE, EXIT_UNREACHABLE, EXIT_USAGE, fail
@@ -124,12 +124,12 @@ def undo(
         else:
             click.echo("\n".join(map(escape_unprintable, _report_lines(found, request, output, in_hex))))
         if found.other_parts:  # they may be good writes, so they are neither a gap nor a limit
-            click.echo(f"-- {describe_parts(found.other_parts)}", err=as_json)
-            click.echo(_command_for_all_parts(found, request, directory, shards, output), err=as_json)
+            click.echo(f"-- {describe_related_runs(found.other_parts)}", err=as_json)
+            click.echo(_undo_command_with_related_runs(found, request, directory, shards, output), err=as_json)
     sys.exit(EXIT_NEGATIVE if found.gaps else 0)
 
 
-def _command_for_all_parts(
+def _undo_command_with_related_runs(
     found: UndoPlan, request: UndoRequest, directory: Path, shards: int | None, output: Path | None
 ) -> str:
     prefix, in_hex = key_argument(request.prefix)
@@ -190,7 +190,7 @@ def _json_rows(found: UndoPlan) -> Iterator[Row]:
 
 def _report_lines(found: UndoPlan, request: UndoRequest, file: Path | None, in_hex: bool) -> Iterator[str]:
     for run in found.runs:
-        yield from run_heading(run, in_hex)
+        yield from write_run_heading_lines(run, in_hex)
     if request.since_ms or request.until_ms < inf:
         requests = pluralize(sum(run.requests for run in found.runs), "request")
         yield f"-- the chosen time has {found.requests} of their {requests}"

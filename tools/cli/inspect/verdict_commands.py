@@ -12,7 +12,12 @@ import click
 
 from shardkv.shell import command, wrap_paragraph
 from shardkv.tools.cli.common import json_option, print_json
-from shardkv.tools.cli.inspect.commands import REDACT_VALUES_OPTION, path_arguments, progress_bar, write_page
+from shardkv.tools.cli.inspect.commands import (
+    REDACT_VALUES_OPTION,
+    dirs_and_connect_arguments,
+    progress_bar,
+    write_page,
+)
 from shardkv.tools.common.failure import EXIT_NEGATIVE, EXIT_UNREACHABLE, Failure
 from shardkv.tools.inspect.checks.findings import Verdict
 from shardkv.tools.inspect.checks.incident import MASS_WRITE_KINDS
@@ -23,7 +28,7 @@ from shardkv.tools.inspect.verdict.run_checks import judge, verify_places
 
 
 @click.command()
-@path_arguments
+@dirs_and_connect_arguments
 @click.option(
     "--html",
     "html_file",
@@ -138,7 +143,7 @@ def _exit_code(found: Verdict, directories: list[Path]) -> int:
 
 
 @click.command()
-@path_arguments
+@dirs_and_connect_arguments
 @json_option
 def verify(directories: list[Path], as_json: bool) -> None:
     """Check every page and record, compare log and state, and compare the peers and groups.
@@ -162,7 +167,7 @@ def verify(directories: list[Path], as_json: bool) -> None:
         for gap in gaps:
             click.echo(gap, err=True)
     has_faults = any(report["findings"] for report in reports)
-    listed = [report for report in reports if _is_listed(report, directories)]
+    listed = [report for report in reports if _should_appear_in_output(report, directories)]
     if as_json:
         _show_as_json(reports, listed)
     else:
@@ -173,7 +178,7 @@ def verify(directories: list[Path], as_json: bool) -> None:
     sys.exit(EXIT_NEGATIVE if has_faults else 0)
 
 
-def _is_listed(report: Row, given: list[Path]) -> bool:
+def _should_appear_in_output(report: Row, given: list[Path]) -> bool:
     """Return whether the place of `report` gets a result in the output of `verify`.
 
     A place that was not fully checked and has no findings would look fine, so it is listed only if it is among the

@@ -9,7 +9,7 @@ from typing import Any
 from shardkv.places import CA_FILE
 
 
-def certificate_files(names: Iterable[str], authority: tuple[bytes, bytes] | None = None) -> dict[str, str]:
+def generate_certificate_files(names: Iterable[str], authority: tuple[bytes, bytes] | None = None) -> dict[str, str]:
     """Generate a certificate authority and a certificate for each peer in `names`, none of which expire. Return the
     texts of `ca.crt`, `ca.key`, `NAME.crt` and `NAME.key` by file name. Raises `ImportError` without the package
     `cryptography`.

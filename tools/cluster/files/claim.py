@@ -19,7 +19,7 @@ from shardkv.places import (
     TOKEN_FILE,
 )
 from shardkv.raftlog.net.access import Token
-from shardkv.store.directory import DATA_FILE, names_in_use, wrong_owner_hint
+from shardkv.store.directory import DATA_FILE, list_non_ignored_names, wrong_owner_hint
 from shardkv.tools.cluster.files.toml_file import SettingsError, as_settings_errors, write_durably
 from shardkv.tools.common.failure import warn
 from shardkv.user_files import MAX_TOKEN_FILE_BYTES, read_text
@@ -28,7 +28,7 @@ REPLACED_PEER_SUFFIX = ".replaced"
 """The suffix that `shardkv peer replace` appends to a peer's old directory."""
 REMOVED_PEER_SUFFIX = ".removed"
 """The suffix that `shardkv peer remove` appends to a removed peer's directory."""
-INNER_REPLACED_FOLDER = "replaced"
+REPLACED_DATA_SUBFOLDER = "replaced"
 """The subfolder of a peer's directory that receives the old data if the directory itself cannot be renamed."""
 GITIGNORE_FILE = ".gitignore"
 CLUSTER_FILE_PATTERNS = (
@@ -69,7 +69,7 @@ def refuse_other_data(folder: Path) -> None:
         )
 
 
-def check_found_files(folder: Path) -> None:
+def check_existing_token_and_ca_files(folder: Path) -> None:
     """Check the existing token and CA files in `folder` that `up` would adopt for a new cluster, such as those of
     another cluster's client. Warn about adopted tokens, and raise `SettingsError` if no peer could start with these
     files."""
@@ -82,9 +82,9 @@ def check_found_files(folder: Path) -> None:
             warn(f"{path} was there already, and is now the {role} of this cluster")
 
 
-def other_files(folder: Path) -> list[str]:
+def non_cluster_file_names(folder: Path) -> list[str]:
     """Return the names in `folder` that do not belong to a cluster, ignoring hidden files."""
-    names = names_in_use(folder) if folder.is_dir() else ()
+    names = list_non_ignored_names(folder) if folder.is_dir() else ()
     return [name for name in names if not any(fnmatchcase(name, pattern) for pattern in (*CLUSTER_FILE_PATTERNS, ".*"))]
 
 

@@ -27,7 +27,7 @@ from shardkv.places import (
     PEER_PATTERN,
     SECRET_FILE,
     TOKEN_FILE,
-    Origin,
+    InitialDataSource,
     peer_name,
     settings_file,
 )
@@ -50,11 +50,11 @@ from shardkv.tools.cluster.files.setting_table import (
     FileKind,
     fields_of,
     read_fields,
-    written_values,
+    toml_values_to_write,
 )
 from shardkv.tools.cluster.files.token_files import (
     new_token,
-    operators_token,
+    operator_token_for_new_cluster,
     path_if_exists,
     read_tokens,
     write_tokens,
@@ -128,16 +128,16 @@ class Manifest(Tuning):
     secret: Token | None = field(default_factory=new_token)
     """The cluster's secret, with which peers authenticate to each other. It is None on a machine that only runs
     commands."""
-    token: Token | None = field(default_factory=operators_token)
+    token: Token | None = field(default_factory=operator_token_for_new_cluster)
     """The operator's token."""
     token_is_own: bool = field(default=True, compare=False)
     """Whether `token` came from `admin.token`. If not, it is the one in SHARDKV_TOKEN, and may be used only for
     calls."""
 
     @property
-    def origin(self) -> Origin:
+    def origin(self) -> InitialDataSource:
         """The parsed form of `source`."""
-        return Origin.parse(self.source)
+        return InitialDataSource.parse(self.source)
 
     @property
     def controllers(self) -> tuple[str, ...]:
@@ -302,7 +302,7 @@ def write_manifest(folder: Path, manifest: Manifest) -> None:
     `SettingsError` if the folder has other data."""
     values = {
         "format": SETTINGS_FORMAT,
-        **written_values(FileKind.MANIFEST, manifest, folder),
+        **toml_values_to_write(FileKind.MANIFEST, manifest, folder),
         "groups": {
             str(gid): {
                 "created": group.created,

@@ -12,24 +12,24 @@ from pathlib import Path
 
 from shardkv.peer.first_format import refuse_old_peer
 from shardkv.peer.settings import PeerSettings
-from shardkv.places import RESCUE_MARKER_FILE, RESCUED_PREFIX, peer_name, scan_advice
+from shardkv.places import PUT_BACK_MARKER_FILE, RESCUED_PREFIX, peer_name, read_remaining_keys_advice
 from shardkv.raftlog.types import MAX_INCARNATION_DISTANCE
 from shardkv.store.directory import (
     DATA_FILE,
     InUse,
+    chown_new_paths_like_parent,
     end_ownership,
     has_owner,
-    hold_directory,
-    inheriting_owner,
     is_mount_point,
-    names_in_use,
+    list_non_ignored_names,
     sync_directory,
     take_ownership,
+    try_hold_directory_exclusively,
 )
 from shardkv.store.engine import CannotOpen, StoreError
 from shardkv.store.lmdb_engine import TEMPORARY_SUFFIX, LmdbEngine
 from shardkv.store.stamp import Stamp, read_stamp
-from shardkv.tools.cluster.files.claim import INNER_REPLACED_FOLDER, REPLACED_PEER_SUFFIX
+from shardkv.tools.cluster.files.claim import REPLACED_DATA_SUBFOLDER, REPLACED_PEER_SUFFIX
 from shardkv.tools.common.failure import warn
 
 PEER_DIRECTORY_ENTRIES = (
@@ -44,7 +44,7 @@ PEER_DIRECTORY_ENTRIES = (
     "exports",
     "past",
     "repair",
-    RESCUE_MARKER_FILE,
+    PUT_BACK_MARKER_FILE,
     "cut-entries",
 )
 """The names of the files and folders that a peer creates in its directory, without suffixes. The log comes first."""
@@ -71,14 +71,14 @@ def refuse_foreign(settings: PeerSettings) -> None:
 def is_empty(directory: Path) -> bool:
     """Return whether `directory` holds no peer data: it is missing, or has only what a new file system has and an
     unfinished log/."""
-    return not directory.exists() or set(names_in_use(directory)) <= {f"log{TEMPORARY_SUFFIX}"}
+    return not directory.exists() or set(list_non_ignored_names(directory)) <= {f"log{TEMPORARY_SUFFIX}"}
 
 
 @contextmanager
 def single_process_lock(directory: Path) -> Iterator[None]:
     """Keep other processes of this peer from starting during the block, whatever happens to the lock files of its
     databases. Raises `InUse` if one runs already."""
-    with hold_directory(directory) as is_held:
+    with try_hold_directory_exclusively(directory) as is_held:
         if not is_held:
             for database in filter(has_owner, (directory / "log", directory / "state")):
                 end_ownership(take_ownership(database))  # this refusal has the process's id
@@ -91,10 +91,12 @@ def require_database(settings: PeerSettings) -> None:
     directory that is not empty."""
     directory, database = settings.directory, "state" if settings.is_kvsrv else "log"
     if not (directory / database).is_dir():
-        names = ["files in lost+found" if name == "lost+found" else repr(name) for name in names_in_use(directory)]
+        names = [
+            "files in lost+found" if name == "lost+found" else repr(name) for name in list_non_ignored_names(directory)
+        ]
         listed = ", ".join(names[:5]) + f" and {len(names) - 5} more" * (len(names) > 5)
         has_keys = settings.gid and (directory / "state" / DATA_FILE).exists()
-        keep = f"{scan_advice(directory)}. " if has_keys else ""
+        keep = f"{read_remaining_keys_advice(directory)}. " if has_keys else ""
         raise CannotOpen(
             f"{directory / database}/ does not exist, but {directory} is not empty: it has {listed}. Put the peer's data "
             "back as it was. If the peer has never run, move these away and start it again. Otherwise its disk is lost. "
@@ -164,7 +166,7 @@ def set_aside_path(directory: Path) -> Path:
     stays = stays or not os.access(directory.parent, os.W_OK)
     if not stays and os.geteuid() == 0 and directory.exists():  # a new directory would have another owner
         stays = directory.stat().st_uid not in (0, directory.parent.stat().st_uid)
-    place = directory / INNER_REPLACED_FOLDER if stays else directory.with_name(directory.name + REPLACED_PEER_SUFFIX)
+    place = directory / REPLACED_DATA_SUBFOLDER if stays else directory.with_name(directory.name + REPLACED_PEER_SUFFIX)
     if os.path.lexists(place) and (place.is_symlink() or not place.is_dir() or not _has_only_own_entries(place)):
         raise CannotOpen(f"{place} is not the old data of a peer: move it away")
     return place
@@ -182,7 +184,7 @@ def set_aside(directory: Path) -> None:
     if place.parent != directory:
         directory.rename(place)
     else:
-        with inheriting_owner(place):
+        with chown_new_paths_like_parent(place):
             place.mkdir(0o700, exist_ok=True)
         for entry in entries:
             entry.rename(place / entry.name)

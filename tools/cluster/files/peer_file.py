@@ -18,9 +18,9 @@ from shardkv.tools.cluster.files.setting_table import (
     MAX_INCARNATION,
     SETTINGS_BY_FILE_KIND,
     FileKind,
-    check_relations,
+    check_tuning_conflicts,
     read_fields,
-    written_values,
+    toml_values_to_write,
 )
 from shardkv.tools.cluster.files.toml_edit import TomlEdit
 from shardkv.tools.cluster.files.toml_file import SettingsError, TomlTable, format_value, toml_text, write_durably
@@ -30,7 +30,7 @@ SETTINGS_FORMAT = 1
 """The format number of `cluster.toml`, and of a peer's file that names no feature level."""
 SETTINGS_FORMAT_WITH_LEVEL = 2
 """The format number of a peer's file that names a feature level."""
-MANAGED_KEY_COMMENT = "kept up to date by shardkv; remove this comment to set your own"
+AUTO_UPDATED_SETTING_COMMENT = "kept up to date by shardkv; remove this comment to set your own"
 """The comment that marks a value of `OVERRIDABLE_KEYS` as written by `up` rather than by the operator."""
 OVERRIDABLE_KEYS = tuple(row.key for row in SETTINGS_BY_FILE_KIND[FileKind.PEER] if row.follows)
 """The keys that `up` keeps up to date in a peer's file, unless the operator has set another value."""
@@ -82,7 +82,7 @@ def settings_of(
     return settings
 
 
-def refuse_other_shards(path: Path, settings: PeerSettings) -> None:
+def refuse_shard_count_mismatch(path: Path, settings: PeerSettings) -> None:
     """Raise `SettingsError` if the manifest of the same cluster is beside a peer's file, and has another number of shards."""
     try:
         found = read_toml(path.with_name(MANIFEST_FILE))
@@ -122,7 +122,7 @@ def settings_text(settings: PeerSettings, base: Path) -> str:
 
 def _toml_values(settings: PeerSettings, base: Path) -> dict[str, Any]:
     assert settings.secret is not None, "a file always has a secret"
-    values = written_values(FileKind.PEER, settings, base)
+    values = toml_values_to_write(FileKind.PEER, settings, base)
     if settings.listen == settings.peers[settings.peer]:
         del values["listen"]
     return {
@@ -167,16 +167,16 @@ def update_from_manifest(path: Path, settings: PeerSettings, overrule: Container
             continue
         differs = before.get(key) != value
         if key in OVERRIDABLE_KEYS:
-            is_own = there is not None and key not in overrule and file.comment(key) != MANAGED_KEY_COMMENT
+            is_own = there is not None and key not in overrule and file.comment(key) != AUTO_UPDATED_SETTING_COMMENT
             if is_own and (differs or value is None or file.comment(key)):
                 continue
-            file.set(key, value, MANAGED_KEY_COMMENT if local else "")
+            file.set(key, value, AUTO_UPDATED_SETTING_COMMENT if local else "")
         elif differs:
             file.set(key, value)
         if differs and there is not None and key not in overrule and key not in ("format", "routes"):
             was = "" if key in ("secret", "admin", "peers") else f" (it was {format_value(there)})"
             replaced.append(f"{path}: `{key}` is set from the cluster's files{was}: to change it, edit those")
-    check_relations(TomlTable(path, file.values))  # the operator's own values may not fit the cluster's
+    check_tuning_conflicts(TomlTable(path, file.values))  # the operator's own values may not fit the cluster's
     file.save(secret=True)
     return replaced
 

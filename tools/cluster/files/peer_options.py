@@ -27,9 +27,9 @@ from shardkv.tools.cluster.files.setting_table import (
     SETTINGS_BY_FILE_KIND,
     FileKind,
     Setting,
+    env_var_name,
     option_name,
     read_fields,
-    variable_name,
 )
 from shardkv.tools.cluster.files.toml_file import (
     SettingsError,
@@ -51,7 +51,7 @@ class _OptionTable(TomlTable):
 
     def key_error(self, key: str, why: str) -> SettingsError:
         """Return an error that names the option and the environment variable for `key`."""
-        return SettingsError(f"{option_name(key)} (or {variable_name(key)}): {why}")
+        return SettingsError(f"{option_name(key)} (or {env_var_name(key)}): {why}")
 
     def table(self, key: str) -> TomlTable:
         """Return the KEY=VALUE pairs of the option `key` as a table whose errors name that option."""
@@ -74,7 +74,7 @@ def read_options(
     counts as unset. Raises `SettingsError`."""
     found = _OptionTable(Path("options"), {})
     texts = {
-        row.key: given.get(row.key, variables.get(variable_name(row.key), ""))
+        row.key: given.get(row.key, variables.get(env_var_name(row.key), ""))
         for row in SETTINGS_BY_FILE_KIND[FileKind.OPTIONS]
     }
     for row in SETTINGS_BY_FILE_KIND[FileKind.OPTIONS]:

@@ -17,7 +17,7 @@ from enum import Enum
 from pathlib import Path
 from typing import Any
 
-from shardkv.peer.settings import BOOTSTRAP_MODES, DEFAULT_PAST_BYTES
+from shardkv.peer.settings import BOOTSTRAP_MODES, DEFAULT_UNDO_LOG_BYTES
 from shardkv.raftlog.config import (
     DEFAULT_ELECTION_TIMEOUT_MS,
     DEFAULT_HEARTBEAT_MS,
@@ -222,7 +222,7 @@ TUNING_SETTINGS = (
     Setting(
         "past_bytes",
         integer(0, 1 << 40),
-        DEFAULT_PAST_BYTES,
+        DEFAULT_UNDO_LOG_BYTES,
         follows=True,
         up="Bytes of its recent past that each peer of a new cluster keeps for `inspect`; 0 for none.",
         init="Bytes of its recent past that each peer keeps for `inspect`; 0 for none.",
@@ -313,11 +313,11 @@ def read_fields(file: FileKind, table: TomlTable) -> dict[str, Any]:
     """Read all settings of this kind of `file` from `table`, and return them by attribute name. Raises
     `SettingsError`."""
     values = {row.name: row.read(table) for row in SETTINGS_BY_FILE_KIND[file]}
-    check_relations(table)
+    check_tuning_conflicts(table)
     return values
 
 
-def check_relations(table: TomlTable) -> None:
+def check_tuning_conflicts(table: TomlTable) -> None:
     """Raise `SettingsError` if the values of a file for `TUNING_SETTINGS` do not fit together."""
     if found := _find_conflict({row.key: row.read(table) for row in TUNING_SETTINGS}, str):
         raise table.key_error(*found)
@@ -335,7 +335,7 @@ def _find_conflict(values: Mapping[str, Any], named: Callable[[str], str]) -> tu
     return None
 
 
-def written_values(file: FileKind, source: object, folder: Path) -> dict[str, Any]:
+def toml_values_to_write(file: FileKind, source: object, folder: Path) -> dict[str, Any]:
     """Return the TOML values, by key, that a `file` in `folder` stores for the attributes of `source`. Defaults are
     left out, unless the setting is always written."""
     values = fields_of(source, SETTINGS_BY_FILE_KIND[file])
@@ -356,7 +356,7 @@ def option_name(key: str) -> str:
     return f"--{key.replace('_', '-')}"
 
 
-def variable_name(key: str) -> str:
+def env_var_name(key: str) -> str:
     """Return the environment variable for the `serve` option `key`."""
     return f"SHARDKV_{key.upper()}"
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from shardkv.peer.first_format import refuse_old_peer
 from shardkv.places import peer_name
-from shardkv.raftlog.storage import LOG_TABLES, level_of, read_base, read_entries, read_hard
+from shardkv.raftlog.storage import LOG_TABLES, level_of_format_version, read_base, read_entries, read_hard
 from shardkv.store.engine import ReadTxn
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.stamp import Stamp, read_stamp
@@ -20,7 +20,7 @@ from shardkv.store.stamp import Stamp, read_stamp
 def stamped_level(directory: Path) -> int:
     """Return the highest feature level at which the peer has stored anything. Its group may not have committed that
     level."""
-    return level_of(max(stamp.version for stamp in _read_stamps(directory)))
+    return level_of_format_version(max(stamp.version for stamp in _read_stamps(directory)))
 
 
 def committed_level(directory: Path, cluster: bytes, name: str) -> int | None:
@@ -31,7 +31,7 @@ def committed_level(directory: Path, cluster: bytes, name: str) -> int | None:
     if (stamp.cluster, peer_name(stamp.gid, stamp.peer)) != (cluster, name):
         return None
     if stamp.kind != "log":  # state/ has only what is committed
-        return level_of(stamp.version)
+        return level_of_format_version(stamp.version)
     with _read_txn(directory / "log", LOG_TABLES) as log:
         base, membership = read_base(log)
         committed = read_entries(log, base.index + 1, read_hard(log).commit)

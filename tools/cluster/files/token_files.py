@@ -30,7 +30,7 @@ def _token_from_environment() -> Token | None:
         raise SettingsError(f"SHARDKV_TOKEN: {error}") from None
 
 
-def operators_token() -> Token:
+def operator_token_for_new_cluster() -> Token:
     """Return the operator's token for a new cluster: the one in SHARDKV_TOKEN, or else a random one. Its TLS prefix is
     dropped, because the new cluster decides about TLS. Raises `SettingsError` if the variable is not a valid token."""
     return replace(_token_from_environment() or new_token(), encrypt=None)
@@ -40,7 +40,7 @@ _self_exported_tokens: set[bytes] = set()
 """The tokens that this process has put into SHARDKV_TOKEN itself."""
 
 
-def share_token() -> None:
+def set_token_env_for_new_clusters() -> None:
     """Give all clusters that this process and its children make from now on the same operator's token, so that a client
     of them need not be told which one it is. This sets SHARDKV_TOKEN, unless it is set already."""
     if not os.environ.get("SHARDKV_TOKEN"):
@@ -63,7 +63,7 @@ def read_token(path: Path, ca: str | None = None) -> Token | None:
         text = read_text(path, MAX_TOKEN_FILE_BYTES)
         has_two = path.name == SECRET_FILE and [len(word) >= 2 * TOKEN_BYTES for word in text.split()] == [True, True]
         first, *_ = map(Token.parse, text.split() if has_two else [text])
-        return _with_authority(first, path.parent, ca)
+        return _with_ca_file(first, path.parent, ca)
 
 
 def _token_if_readable(path: Path, ca: str | None = None) -> Token | None:
@@ -77,7 +77,7 @@ def _token_if_readable(path: Path, ca: str | None = None) -> Token | None:
         raise
 
 
-def _with_authority(token: Token | None, folder: Path, ca: str | None) -> Token | None:
+def _with_ca_file(token: Token | None, folder: Path, ca: str | None) -> Token | None:
     try:
         return token and replace(token, ca=user_path(ca).absolute() if ca else path_if_exists(folder, CA_FILE))
     except ValueError as error:
@@ -91,7 +91,7 @@ def read_tokens(folder: Path) -> tuple[Token | None, Token | None, bool]:
     own = _token_if_readable(folder / TOKEN_FILE, ca)
     return (
         _token_if_readable(folder / SECRET_FILE),
-        own or _with_authority(_token_from_environment(), folder, ca),
+        own or _with_ca_file(_token_from_environment(), folder, ca),
         own is not None,
     )
 

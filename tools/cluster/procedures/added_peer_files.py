@@ -20,7 +20,7 @@ from shardkv.tools.cluster.errors import WrongCall
 from shardkv.tools.cluster.files.settings import (
     GroupSpec,
     Manifest,
-    certificate_files,
+    generate_certificate_files,
     need_manifest,
     read_settings,
     write_manifest,
@@ -31,7 +31,7 @@ from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.old_keys import refuse_half_restored
 from shardkv.tools.cluster.remote.changes import finish_rebalancing, is_reached, join_goal, reach_goal
 from shardkv.tools.cluster.remote.peer_calls import leader_among, running
-from shardkv.tools.cluster.remote.refresh import current_addresses, refresh_manifest, refuse_unlisted
+from shardkv.tools.cluster.remote.refresh import current_addresses, refresh_manifest, refuse_files_of_unlisted_group
 from shardkv.tools.cluster.remote.running import open_cluster
 from shardkv.tools.common.failure import warn
 
@@ -60,7 +60,7 @@ def certificates_for(folder: Path, manifest: Manifest, addresses: Mapping[str, s
     if not names:
         return {}
     try:
-        return certificate_files(names, ((folder / CA_FILE).read_bytes(), (folder / CA_KEY_FILE).read_bytes()))
+        return generate_certificate_files(names, ((folder / CA_FILE).read_bytes(), (folder / CA_KEY_FILE).read_bytes()))
     except ImportError:
         raise WrongCall('to make the certificate of a new peer, first: pip install "shardkv[tls]"') from None
     except (OSError, ValueError, TypeError) as error:
@@ -191,7 +191,7 @@ def _write_group(folder: Path, manifest: Manifest, gid: int, addresses: tuple[st
         raise WrongCall(f"there is a group {gid} already, at {', '.join(known.addresses)}")
     if known is None:
         check_addresses_free(manifest, addresses)
-        refuse_unlisted(folder, manifest, gid)
+        refuse_files_of_unlisted_group(folder, manifest, gid)
     group = known or replace(GroupSpec.fresh(addresses), active=False)
     manifest = manifest.with_group(gid, group)
     if group.active:

@@ -16,31 +16,31 @@ import trio
 
 from shardkv.client.group_caller import GroupCaller
 from shardkv.ctrler.api import overview
-from shardkv.ctrler.fan_out import with_each
+from shardkv.ctrler.fan_out import for_all_groups_joining_errors
 from shardkv.ctrler.tokens import change_tokens, read_tokens
 from shardkv.ctrler.upgrade import GROUP_UPGRADE_TIMEOUT_S
 from shardkv.errors import Refused
 from shardkv.peer.replica import wall_ms
 from shardkv.peer.settings import PeerSettings
-from shardkv.places import SECRET_FILE, Origin
+from shardkv.places import SECRET_FILE, InitialDataSource
 from shardkv.raftlog import features
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.raftlog.types import HIGHEST_LEVEL
 from shardkv.store.engine import StoreError
 from shardkv.tools.backup.file import Progress, no_progress
-from shardkv.tools.backup.first_state import FirstState
-from shardkv.tools.backup.floor import floor_for, min_config_number
+from shardkv.tools.backup.first_state import RestoredGroupState
+from shardkv.tools.backup.floor import min_config_number_for_changes, version_floor_for_restore
 from shardkv.tools.backup.peer_directories import create_restored_group
 from shardkv.tools.backup.restore import GroupAddresses, Installer, announce_restore, first_config, publish_config
-from shardkv.tools.backup.source import ShardSource
-from shardkv.tools.backup.spool import Spool
+from shardkv.tools.backup.source import FrozenGroupStandIn
+from shardkv.tools.backup.spool import BackupSortedByShard
 from shardkv.tools.backup.take import SHARD_PROGRESS_TIMEOUT_S
 from shardkv.tools.cluster.errors import ClusterError, WrongCall
 from shardkv.tools.cluster.files.settings import Manifest, write_manifest
 from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.old_keys import KeySource, in_process_controller
 from shardkv.tools.cluster.remote.peer_calls import controller_client, network
-from shardkv.tools.cluster.remote.tokens import wait_for_tokens
+from shardkv.tools.cluster.remote.tokens import wait_until_peers_know_tokens
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Method
 from shardkv.wire.replies import OK_FIELD_COUNT_BY_METHOD, decode_reply, level_in, reason_of, statuses_of
@@ -48,13 +48,13 @@ from shardkv.wire.replies import OK_FIELD_COUNT_BY_METHOD, decode_reply, level_i
 CLUSTER_NOT_NEW_MESSAGE = "a group has joined this cluster, and a restore is for a new one: nothing is overwritten"
 
 
-class Restore(KeySource):
+class BackupKeySource(KeySource):
     """The keys of a backup, as the `source` of a `Layout`. `manifest` is the target cluster's, if it exists. With
     `tokens`, the backup's tokens are restored too. Raises `Refused` and `WrongCall`."""
 
     def __init__(
         self,
-        keys: Spool,
+        keys: BackupSortedByShard,
         manifest: Manifest | None,
         *,
         above: int = 0,
@@ -74,12 +74,16 @@ class Restore(KeySource):
         """Reuse the version floor of the unfinished restore that `source` names, if it is of the same backup. Otherwise
         compute a new floor."""
         totals, above = self._keys.totals, self._above
-        origin, name = Origin.parse(source), totals.digest.hex()
+        origin, name = InitialDataSource.parse(source), totals.digest.hex()
         has_begun = (origin.kind, origin.name) == ("restore", name)
-        self.floor = origin.number if has_begun else floor_for(totals.header.num, totals.changes, wall_ms(), above)
+        self.floor = (
+            origin.number
+            if has_begun
+            else version_floor_for_restore(totals.header.num, totals.changes, wall_ms(), above)
+        )
         if self.floor < above:
             raise WrongCall(f"--above {above}: this restore has begun with {self.floor}; use a new cluster")
-        self.hash = str(Origin("restore", name, self.floor))
+        self.hash = str(InitialDataSource("restore", name, self.floor))
 
     def create_group(self, peers: Sequence[PeerSettings], groups: GroupAddresses) -> None:
         """Create the directories of one group's `peers` with the backup's keys, so that `fill` finds these shards
@@ -87,8 +91,8 @@ class Restore(KeySource):
         if peers[0].level != HIGHEST_LEVEL:  # an earlier release has begun this cluster
             return
         gid = peers[0].gid
-        owned = first_config(self.shards, groups, min_config_number(self.floor)).shards_of(gid)
-        state = FirstState(self._keys, self.shards, owned, self.floor, wall_ms, self._progress)
+        owned = first_config(self.shards, groups, min_config_number_for_changes(self.floor)).shards_of(gid)
+        state = RestoredGroupState(self._keys, self.shards, owned, self.floor, wall_ms, self._progress)
         try:
             create_restored_group(peers, state, self._deadline_s)
         except (StoreError, OSError) as error:
@@ -113,13 +117,13 @@ class Restore(KeySource):
         Raises `Unavailable` and `Refused`."""
         _need_level(level)
         groups = await self.announce(rpc, manifest, groups, level)
-        config = first_config(self.shards, groups, min_config_number(self.floor))
+        config = first_config(self.shards, groups, min_config_number_for_changes(self.floor))
         routing = await controller_client(rpc, manifest.controllers).routing(deadline_s=self._deadline_s)
         if 0 < (routing.next or routing.current).num < config.num:
             raise WrongCall(CLUSTER_NOT_NEW_MESSAGE)
         if unfinished := routing.current.num < config.num:
             targets = {gid: GroupCaller(rpc, gid, at, rng=SystemRandom()) for gid, at in groups.items()}
-            source = ShardSource(self._keys, self.floor, lambda size: self._progress("writing", size))
+            source = FrozenGroupStandIn(self._keys, self.floor, lambda size: self._progress("writing", size))
             await Installer(config, level, self._deadline_s).install_all(source, targets)
         controller = in_process_controller(rpc, manifest, waits_for_space=True)
         with trio.move_on_after(self._deadline_s) as waiting:
@@ -138,7 +142,9 @@ class Restore(KeySource):
                 trio.move_on_after(GROUP_UPGRADE_TIMEOUT_S),
                 suppress(Refused),
             ):  # the controllers would do it, but only when they next look
-                await with_each(sorted(groups), lambda gid: controller.directory.identify(gid, GROUP_UPGRADE_TIMEOUT_S))
+                await for_all_groups_joining_errors(
+                    sorted(groups), lambda gid: controller.directory.identify(gid, GROUP_UPGRADE_TIMEOUT_S)
+                )
 
 
 def _need_level(level: int) -> None:
@@ -148,7 +154,9 @@ def _need_level(level: int) -> None:
         )
 
 
-async def restore_served(cluster: LocalCluster, restore: Restore, deadline_s: float = SHARD_PROGRESS_TIMEOUT_S) -> None:
+async def restore_into_running_cluster(
+    cluster: LocalCluster, restore: BackupKeySource, deadline_s: float = SHARD_PROGRESS_TIMEOUT_S
+) -> None:
     """Restore into a cluster of `shardkv init`, whose peers run and which no group has joined. Raises `WrongCall`,
     `Refused`, `Unavailable`."""
     with cluster.locked(there=True):
@@ -171,7 +179,7 @@ async def restore_served(cluster: LocalCluster, restore: Restore, deadline_s: fl
                 write_manifest(cluster.folder, replace(manifest, source=restore.hash))
             await restore.fill(rpc, manifest, groups, level, cluster.tell)
             write_manifest(cluster.folder, replace(manifest, source=""))
-            await wait_for_tokens(rpc, manifest, manifest.names())
+            await wait_until_peers_know_tokens(rpc, manifest, manifest.names())
 
 
 async def _must_be_new(rpc: RpcClient, manifest: Manifest, groups: GroupAddresses, deadline_s: float) -> None:

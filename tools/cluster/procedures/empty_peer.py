@@ -32,15 +32,15 @@ from shardkv.ctrler import api
 from shardkv.ctrler.first_change import is_renewed
 from shardkv.errors import KvError
 from shardkv.machine.kv_machine import KvMachine
-from shardkv.peer.members import FIND_MEMBERS_TIMEOUT_S, GroupMembers, admit_disk, find_members
-from shardkv.peer.raft_replica import create_peer
+from shardkv.peer.members import FIND_MEMBERS_TIMEOUT_S, GroupMembers, find_members, request_disk_admission
+from shardkv.peer.raft_replica import create_peer_directory
 from shardkv.peer.replica import Event
 from shardkv.peer.settings import PeerSettings
-from shardkv.peer.status import empty_peer_in
+from shardkv.peer.status import decode_diskless_peer_refusal
 from shardkv.peer.tokens import TOKEN_POLL_INTERVAL_S
-from shardkv.peer.waiting import Waiting
+from shardkv.peer.waiting import NotServingStandIn
 from shardkv.places import peer_name
-from shardkv.raftlog.codec import CodecError, array
+from shardkv.raftlog.codec import CodecError, checked_array
 from shardkv.raftlog.membership import decode_disk_ids
 from shardkv.raftlog.net.address import address_text
 from shardkv.raftlog.net.base import CallFailed, RpcClient, TurnedAway
@@ -82,7 +82,7 @@ class _AddressUnreachable(_MustWait):
     """Nobody answers at an address of the peer."""
 
 
-async def make_disk(settings: PeerSettings, on_event: Callable[[Event], None], stop: trio.Event) -> bool:
+async def create_data_when_allowed(settings: PeerSettings, on_event: Callable[[Event], None], stop: trio.Event) -> bool:
     """Wait until the empty peer may create its data, and create it. Return False if `stop` was set first. Raises
     `CannotListen`, `OSError` and `StoreError`."""
     make_directory(settings.directory)
@@ -90,8 +90,8 @@ async def make_disk(settings: PeerSettings, on_event: Callable[[Event], None], s
         raise CannotOpen(f"{settings.directory}: this user may not write there")
 
     async def wait() -> None:
-        made, at = await wait_for_disk(settings, on_event, lambda: is_empty(settings.directory))
-        create_peer(made, None if made.gid else KvMachine(), at, forming=at is None, log_first=True)
+        made, at = await wait_until_may_create_data(settings, on_event, lambda: is_empty(settings.directory))
+        create_peer_directory(made, None if made.gid else KvMachine(), at, forming=at is None, log_first=True)
         stopping.cancel()
 
     async with trio.open_nursery() as nursery:
@@ -102,20 +102,20 @@ async def make_disk(settings: PeerSettings, on_event: Callable[[Event], None], s
     return not stop.is_set()
 
 
-async def wait_for_disk(
+async def wait_until_may_create_data(
     settings: PeerSettings, on_event: Callable[[Event], None], still_empty: Callable[[], bool] = lambda: True
 ) -> tuple[PeerSettings, LogId | None]:
     """Wait until the empty peer may have a disk. Returns the settings for it, and the position up to which it must
     recover. The position is None if the peer is bootstrapping a new group. The ports that it opens while waiting are
     closed on return. Raises `CannotListen`."""
-    waiting = Waiting(settings, on_event)
+    waiting = NotServingStandIn(settings, on_event)
     async with network(settings.cluster, settings.secret) as rpc, trio.open_nursery() as ports:
         await waiting.open(ports)
         while True:
             try:
                 # Somebody may put the old disk back meanwhile. Then the group must not give it up.
                 if still_empty():
-                    disk = await _decide_disk(rpc, settings, waiting)
+                    disk = await _decide_how_to_create_data(rpc, settings, waiting)
                     if still_empty():
                         break
                 waiting.set_reason(DIRECTORY_FILLED_MESSAGE, is_empty=False)
@@ -126,7 +126,9 @@ async def wait_for_disk(
     return disk
 
 
-async def _decide_disk(rpc: RpcClient, settings: PeerSettings, waiting: Waiting) -> tuple[PeerSettings, LogId | None]:
+async def _decide_how_to_create_data(
+    rpc: RpcClient, settings: PeerSettings, waiting: NotServingStandIn
+) -> tuple[PeerSettings, LogId | None]:
     await _require_own_address(rpc, settings, waiting, address_text(settings.peers[settings.peer]), "--peers")
     others = await _ask_others(rpc, settings)
     if PEER_HAS_DATA_TEXT in others.values():
@@ -145,14 +147,14 @@ async def _decide_disk(rpc: RpcClient, settings: PeerSettings, waiting: Waiting)
     ]:
         raise _MustWait(f"it founds its group only if all other peers are new, but {', and '.join(unsure)}")
     if settings.gid:
-        await _require_free_number(rpc, settings)
+        await _require_unused_gid(rpc, settings)
     elif not is_renewed(settings.incarnation):
-        await _require_no_history(waiting)
+        await _require_no_group_had_shards(waiting)
     return settings, None
 
 
 async def _require_own_address(
-    rpc: RpcClient, settings: PeerSettings, waiting: Waiting, address: str, source: str
+    rpc: RpcClient, settings: PeerSettings, waiting: NotServingStandIn, address: str, source: str
 ) -> None:
     place = f"{address}, which {source} names for peer {settings.peer}"
     try:
@@ -160,7 +162,7 @@ async def _require_own_address(
     except CallFailed as failed:
         why = f" ({failed})" * isinstance(failed, TurnedAway)
         raise _AddressUnreachable(f"it does not reach itself at {place}{why}") from None
-    if (empty := empty_peer_in(reply)) is None or empty.nonce != waiting.nonce:
+    if (empty := decode_diskless_peer_refusal(reply)) is None or empty.nonce != waiting.nonce:
         raise _MustWait(f"another process answers at {place}: give each peer its own --peer")
 
 
@@ -182,9 +184,9 @@ async def _ask_member(rpc: RpcClient, settings: PeerSettings, peer: int) -> str:
     address = address_text(settings.peers[peer])
     try:
         reply = await rpc.call(address, Method.PEER_DISK_IDS, [], gid=settings.gid, timeout_s=FIND_MEMBERS_TIMEOUT_S)
-        if (empty := empty_peer_in(reply)) is not None:
+        if (empty := decode_diskless_peer_refusal(reply)) is not None:
             known_peers = {empty.peer}
-        elif (disks := decode_disk_ids(*array(reply, 3)[1:])).formed:
+        elif (disks := decode_disk_ids(*checked_array(reply, 3)[1:])).formed:
             return PEER_HAS_DATA_TEXT
         else:
             known_peers = set(disks.ids)
@@ -198,7 +200,7 @@ async def _ask_member(rpc: RpcClient, settings: PeerSettings, peer: int) -> str:
     return PEER_IS_NEW_TEXT if known_peers == {peer} else f"is not at {address}"
 
 
-async def _require_free_number(rpc: RpcClient, settings: PeerSettings) -> None:
+async def _require_unused_gid(rpc: RpcClient, settings: PeerSettings) -> None:
     gid, client = settings.gid, controller_client(rpc, settings.controllers)
     try:
         members = (await client.routing(deadline_s=FIND_MEMBERS_TIMEOUT_S)).addresses
@@ -214,7 +216,7 @@ async def _require_free_number(rpc: RpcClient, settings: PeerSettings) -> None:
         raise _MustWait(f"the controllers wait for a rebuild, and cannot say that group {gid} is new")
 
 
-async def _require_no_history(waiting: Waiting) -> None:
+async def _require_no_group_had_shards(waiting: NotServingStandIn) -> None:
     """Raise `_MustWait` if a group that has had shards contacts this controller within `LISTEN_FOR_GROUPS_S`. New
     controllers with the old incarnations would mistake a returning old disk for one of their own."""
     if waiting.group_with_shards is None:
@@ -232,7 +234,7 @@ def _require_startable_incarnation(settings: PeerSettings, incarnation: int) -> 
 
 
 async def _join_as_learner(
-    rpc: RpcClient, settings: PeerSettings, group: GroupMembers, waiting: Waiting
+    rpc: RpcClient, settings: PeerSettings, group: GroupMembers, waiting: NotServingStandIn
 ) -> tuple[PeerSettings, LogId]:
     """Have the group accept a learner's disk. The learner is committed, so its number is used up: the call cannot add it
     again after a removal. The leader also refuses the call if the peer has become a voter."""
@@ -255,12 +257,14 @@ async def _join_as_learner(
     learner = replace(settings, incarnations={**settings.incarnations, peer: incarnation})
     others = [at for other, at in group.addresses.items() if other != peer]
     try:
-        return await admit_disk(rpc, learner, others, HEAL_ATTEMPT_TIMEOUT_S)
+        return await request_disk_admission(rpc, learner, others, HEAL_ATTEMPT_TIMEOUT_S)
     except KvError as why:
         raise _MustWait(f"it is a learner, and its group has not accepted its disk yet: {why}") from None
 
 
-async def _replace_lost_disk(rpc: RpcClient, settings: PeerSettings, waiting: Waiting) -> tuple[PeerSettings, LogId]:
+async def _replace_lost_disk(
+    rpc: RpcClient, settings: PeerSettings, waiting: NotServingStandIn
+) -> tuple[PeerSettings, LogId]:
     current = await with_current_members(rpc, settings, settings.controllers)
     _require_startable_incarnation(settings, current.incarnation)
     if not waiting.awaits_replacement:  # or the log would get two lines for each try
@@ -274,7 +278,7 @@ async def _replace_lost_disk(rpc: RpcClient, settings: PeerSettings, waiting: Wa
     return replace(settings, incarnations={**settings.incarnations, settings.peer: agreed.incarnation}), at
 
 
-async def join_first(settings: PeerSettings, on_event: Callable[[Event], None]) -> None:
+async def create_first_config_when_leader(settings: PeerSettings, on_event: Callable[[Event], None]) -> None:
     """Create the cluster's first configuration, with all shards in this peer's group, once this peer is the group's
     leader. Run this alongside a peer of a shard group. Return as soon as a configuration exists, or if the group has
     had shards."""

@@ -26,9 +26,9 @@ from shardkv.embedded import is_store, open_folder
 from shardkv.errors import Refused
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.machine.pages import Page, checked_page, read_page
-from shardkv.machine.shards import State, scope_of
+from shardkv.machine.shards import State, shard_key_prefix
 from shardkv.machine.versioned import decode_row
-from shardkv.peer.kvsrv import time_at_start
+from shardkv.peer.kvsrv import group_time_if_started_at
 from shardkv.peer.replica import wall_ms
 from shardkv.places import MANIFEST_FILE
 from shardkv.raftlog import features
@@ -36,10 +36,10 @@ from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.store.engine import ReadTxn, StoreError
 from shardkv.tools.backup.file import HashedPage
-from shardkv.tools.backup.floor import min_config_number
+from shardkv.tools.backup.floor import min_config_number_for_changes
 from shardkv.tools.backup.restore import GroupAddresses, Installer, first_config, publish_config
 from shardkv.tools.backup.sorter import Sorter
-from shardkv.tools.backup.source import ShardSource
+from shardkv.tools.backup.source import FrozenGroupStandIn
 from shardkv.tools.backup.take import SHARD_PROGRESS_TIMEOUT_S
 from shardkv.tools.cluster.errors import ClusterError
 from shardkv.tools.cluster.files.settings import Manifest
@@ -50,9 +50,9 @@ from shardkv.wire.limits import MAX_PAGE_BYTES
 from shardkv.wire.shard_copy import Summary
 
 
-class FolderSource(KeySource):
-    """The keys of an embedded store, split into the shards of a new cluster. It serves as the `OldShards` of a
-    `ShardSource`."""
+class EmbeddedStoreKeySource(KeySource):
+    """The keys of an embedded store, split into the shards of a new cluster. It serves as the `ReadOnlyShardRows` of a
+    `FrozenGroupStandIn`."""
 
     def __init__(self, view: ReadTxn, sorter: Sorter) -> None:
         """Read the store through `view`. `sorter` must be empty, and have as many shards as the cluster."""
@@ -63,12 +63,12 @@ class FolderSource(KeySource):
         record = machine.record(view, 0)
         self.hash = machine.state_hash(view).hex()
         if record.time_ms:  # it has had keys that expire, and their time went on while the folder was closed
-            record = record._replace(time_ms=time_at_start(machine, view, wall_ms()))
+            record = record._replace(time_ms=group_time_if_started_at(machine, view, wall_ms()))
         self._record = record
         self._opened = time.monotonic()
 
     def _folder_page(self, after: bytes, max_bytes: int) -> Page:
-        return read_page(self._view, scope_of(0, self._record), after, max_bytes, with_sessions=False)
+        return read_page(self._view, shard_key_prefix(0, self._record), after, max_bytes, with_sessions=False)
 
     @cached_property
     def _sort_into_shards(self) -> Sorter:
@@ -98,9 +98,11 @@ class FolderSource(KeySource):
         """Install the store's keys in `groups`, waiting for groups that do not answer. If the store was itself
         restored, also publish a first configuration whose number fits its version floor. Raises `StoreError`,
         `ClusterError` and `Unavailable`."""
-        config = first_config(self.shards, groups, min_config_number(self._record.changes) if self._record.floor else 1)
+        config = first_config(
+            self.shards, groups, min_config_number_for_changes(self._record.changes) if self._record.floor else 1
+        )
         targets = {gid: GroupCaller(rpc, gid, addresses, rng=SystemRandom()) for gid, addresses in groups.items()}
-        await Installer(config, level).install_all(ShardSource(self, None), targets, tell)
+        await Installer(config, level).install_all(FrozenGroupStandIn(self, None), targets, tell)
         if self._record.floor:
             await publish_config(in_process_controller(rpc, manifest), config, groups, wall_ms)
             return
@@ -145,7 +147,7 @@ class FolderSource(KeySource):
         return False
 
     def summary(self, shard: int) -> Summary:
-        """Return the totals of `shard`, with the store's change counter, time and version floor. See `OldShards`."""
+        """Return the totals of `shard`, with the store's change counter, time and version floor. See `ReadOnlyShardRows`."""
         summary = self._sort_into_shards.summary(shard)
         record, since_ms = self._record, int((time.monotonic() - self._opened) * 1000)
         return summary._replace(
@@ -156,7 +158,7 @@ class FolderSource(KeySource):
         )
 
     def page(self, shard: int, after: bytes, max_bytes: int) -> Page:
-        """Return the next page of `shard`'s rows after the position `after`. See `OldShards`."""
+        """Return the next page of `shard`'s rows after the position `after`. See `ReadOnlyShardRows`."""
         return (
             self._folder_page(after, max_bytes)
             if self.shards == 1
@@ -165,7 +167,7 @@ class FolderSource(KeySource):
 
 
 @contextmanager
-def open_source(folder: Path, shards: int, cluster: Path | None = None) -> Iterator[FolderSource]:
+def open_source(folder: Path, shards: int, cluster: Path | None = None) -> Iterator[EmbeddedStoreKeySource]:
     """Open the embedded store in `folder` as the key source for a cluster with `shards` shards. Nobody else can write
     to it meanwhile.
 
@@ -177,6 +179,6 @@ def open_source(folder: Path, shards: int, cluster: Path | None = None) -> Itera
     engine = open_folder(folder)
     try:
         with engine.read() as view, closing(Sorter(shards, folder=cluster)) as sorter:
-            yield FolderSource(view, sorter)
+            yield EmbeddedStoreKeySource(view, sorter)
     finally:
         engine.close()

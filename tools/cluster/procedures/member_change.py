@@ -13,14 +13,14 @@ from contextlib import contextmanager
 import trio
 
 from shardkv.errors import Refused, Unavailable
-from shardkv.peer.members import GroupMembers, admit_disk, change_members
+from shardkv.peer.members import GroupMembers, change_members, request_disk_admission
 from shardkv.peer.settings import PeerSettings
 from shardkv.places import peer_name
 from shardkv.raftlog import features
 from shardkv.raftlog.member_rules import format_already_added
 from shardkv.raftlog.refusals import NEEDS_UPGRADE_TEXT
 from shardkv.raftlog.types import LogId
-from shardkv.tools.cluster.errors import ClusterError, ProgressCallback, WrongCall, if_interrupted
+from shardkv.tools.cluster.errors import ClusterError, ProgressCallback, WrongCall, explain_outcome_on_interrupt
 from shardkv.tools.cluster.remote.health import PROBLEMS_THAT_STILL_VOTE, GroupHealth
 from shardkv.tools.cluster.remote.peer_calls import peer_status, peer_statuses
 from shardkv.tools.cluster.remote.running import RunningCluster
@@ -51,7 +51,7 @@ class MemberChange:
     def explain_interruption(self) -> Iterator[None]:
         """Add `fate`, which says what becomes of the change, to a Ctrl-C or an `Unavailable` error in this block."""
         try:
-            with if_interrupted(lambda: self.fate):
+            with explain_outcome_on_interrupt(lambda: self.fate):
                 yield
         except Unavailable as error:
             raise ClusterError(f"{error}; {self.fate}") from error
@@ -112,8 +112,8 @@ class MemberChange:
 
     async def admit(self, found: GroupMembers, settings: PeerSettings) -> tuple[PeerSettings, LogId]:
         """Ask the group to accept the new peer's disk. Return the peer's settings and the log position up to which it
-        must recover (see `admit_disk`)."""
-        return await admit_disk(self.remote.rpc, settings, list(found.addresses.values()), COMMIT_TIMEOUT_S)
+        must recover (see `request_disk_admission`)."""
+        return await request_disk_admission(self.remote.rpc, settings, list(found.addresses.values()), COMMIT_TIMEOUT_S)
 
     async def wait_until_voter(self, found: GroupMembers, check: Callable[[], None] = lambda: None) -> None:
         """Wait until the new peer has caught up and is a voter. There is no timeout, because a large state takes a long
@@ -136,7 +136,7 @@ class MemberChange:
     async def remove(self, found: GroupMembers) -> GroupMembers:
         """Remove the peer, unless that is done. Returns the members afterwards."""
         if not found.membership.has_removed(self.peer):
-            refuse_if_quorum_needs(await survey_group(self.remote, self.gid), self.peer)
+            refuse_if_quorum_needs_peer(await survey_group(self.remote, self.gid), self.peer)
             self._tell(f"group {self.gid} removes {self.name}")
             self.fate = f"it is not known whether {self.name} is removed: {RERUN_ADVICE}"
             found = await self._commit(found, Method.PEER_REMOVE)
@@ -144,7 +144,7 @@ class MemberChange:
         return found
 
 
-def refuse_if_quorum_needs(group: GroupHealth, peer: int) -> None:
+def refuse_if_quorum_needs_peer(group: GroupHealth, peer: int) -> None:
     """Raise `Refused` if `group` would have no working majority without `peer`. The leader checks this too, at the
     moment of the change, but it also counts voters that answer while they are far behind or have diverged."""
     staying = group.voters - {peer}

@@ -17,15 +17,15 @@ import trio
 from shardkv.errors import KvError, Unavailable
 from shardkv.peer.members import FIND_MEMBERS_TIMEOUT_S, GroupMembers
 from shardkv.peer.settings import PeerSettings
-from shardkv.peer.status import EmptyPeer
-from shardkv.places import MANIFEST_FILE, peer_name, settings_file, split_name
+from shardkv.peer.status import DisklessPeerStatus
+from shardkv.places import MANIFEST_FILE, parse_peer_name, peer_name, settings_file
 from shardkv.raftlog import features
 from shardkv.raftlog.member_rules import format_already_added
 from shardkv.raftlog.net.address import parse_address
 from shardkv.raftlog.net.base import Denied
 from shardkv.shell import command
 from shardkv.store.directory import sync_directory
-from shardkv.tools.cluster.errors import ClusterError, WrongCall, if_interrupted
+from shardkv.tools.cluster.errors import ClusterError, WrongCall, explain_outcome_on_interrupt
 from shardkv.tools.cluster.files.claim import REMOVED_PEER_SUFFIX
 from shardkv.tools.cluster.files.peer_directory import own_incarnation, refuse_foreign, rotate_old_copies, set_aside
 from shardkv.tools.cluster.files.settings import Manifest, write_manifest
@@ -37,7 +37,7 @@ from shardkv.tools.cluster.procedures.added_peer_files import (
     write_new_peer_settings,
 )
 from shardkv.tools.cluster.procedures.member_change import MEMBERS_POLL_S, MemberChange
-from shardkv.tools.cluster.procedures.replacement import disk_lock
+from shardkv.tools.cluster.procedures.replacement import disk_creation_lock
 from shardkv.tools.cluster.processes import PeerProcess, free_ports, is_vacant
 from shardkv.tools.cluster.remote.health import GroupHealth
 from shardkv.tools.cluster.remote.peer_calls import peer_status, peer_statuses, running
@@ -54,7 +54,7 @@ class _MemberAndFileChange(MemberChange):
     """A `MemberChange` that also updates the cluster's files."""
 
     def __init__(self, cluster: LocalCluster, remote: RunningCluster, name: str) -> None:
-        numbers, manifest = split_name(name), cluster.manifest
+        numbers, manifest = parse_peer_name(name), cluster.manifest
         if numbers is None:
             raise WrongCall(f"{name!r:.60} is not the name of a peer: that is server-GROUP-NUMBER")
         super().__init__(remote, *numbers, cluster.tell, warn)
@@ -102,13 +102,13 @@ class _MemberAndFileChange(MemberChange):
             for gid in [self.gid] if self.gid else manifest.groups:
                 manifest.write_settings(folder, gid, cluster.routes)
             for name in {path.stem for path in folder.glob(f"{peer_name(self.gid, 0)[:-1]}*.toml")}:
-                if (numbers := split_name(name)) is not None and _is_removed(found, numbers[1]):
+                if (numbers := parse_peer_name(name)) is not None and _is_removed(found, numbers[1]):
                     _archive_peer_files(folder, name)
 
 
 @asynccontextmanager
 async def _open_change(cluster: LocalCluster, name: str) -> AsyncIterator[_MemberAndFileChange]:
-    with if_interrupted(lambda: "nothing was changed"):
+    with explain_outcome_on_interrupt(lambda: "nothing was changed"):
         async with cluster._wait_for_lock():
             await refresh_manifest(cluster.folder)
     async with open_cluster(cluster._known()) as remote:
@@ -144,7 +144,7 @@ async def add_peer(cluster: LocalCluster, name: str, address: str | None = None,
     """
     async with _open_change(cluster, name) as change:
         manifest = cluster.manifest
-        with disk_lock(cluster, name) if manifest.local else nullcontext():
+        with disk_creation_lock(cluster, name) if manifest.local else nullcontext():
             found = await change.members()
             address = _address_for(change, found, address)
             manifest.settings(cluster.folder, change.gid, manifest.groups[change.gid].peers[0])  # the secrets are here
@@ -188,10 +188,10 @@ def _address_for(change: _MemberAndFileChange, found: GroupMembers, given: str |
     return address
 
 
-async def _runs_without_files(change: _MemberAndFileChange, address: str) -> bool:
+async def _is_running_without_settings_file(change: _MemberAndFileChange, address: str) -> bool:
     """Return whether the new peer is already running at `address` without a settings file from here: waiting with an
     empty directory, or catching up."""
-    empty: dict[str, EmptyPeer] = {}
+    empty: dict[str, DisklessPeerStatus] = {}
     with suppress(Denied):
         if status := (
             await peer_statuses(change.remote.rpc, {address: address}, FIND_MEMBERS_TIMEOUT_S, empty=empty)
@@ -204,7 +204,7 @@ async def _runs_without_files(change: _MemberAndFileChange, address: str) -> boo
 
 async def _add_remote_peer(change: _MemberAndFileChange, found: GroupMembers, address: str) -> GroupMembers:
     folder = change.cluster.folder
-    needs_files = not await _runs_without_files(change, address)
+    needs_files = not await _is_running_without_settings_file(change, address)
     if needs_files:
         certificates_for(folder, change.cluster.manifest, {change.name: address})  # raises before the group is asked
     async with change.lock_files((await change.add(found, address)).commit) as found:
@@ -217,8 +217,8 @@ async def _add_remote_peer(change: _MemberAndFileChange, found: GroupMembers, ad
 
 
 async def _add_local_peer(change: _MemberAndFileChange, found: GroupMembers, address: str) -> GroupMembers:
-    from shardkv.ctrler.process import create_controller
-    from shardkv.peer.raft_replica import create_peer
+    from shardkv.ctrler.process import create_controller_directory
+    from shardkv.peer.raft_replica import create_peer_directory
 
     cluster, name, own = change.cluster, change.name, {change.peer: address}
     if not is_vacant(cluster.folder / name) and change.peer >= found.membership.next_id:
@@ -233,7 +233,7 @@ async def _add_local_peer(change: _MemberAndFileChange, found: GroupMembers, add
         if at is not None:
             await cluster._stop_peers([name] if PeerProcess(name, cluster.folder).is_running() else [])
             set_aside(settings.directory)
-            (create_peer if change.gid else create_controller)(settings, recover_to=at)
+            (create_peer_directory if change.gid else create_controller_directory)(settings, recover_to=at)
         await change.write(manifest, found)
         cluster.start_one(name, UpReport(), fork=True)
     return found
@@ -262,13 +262,13 @@ async def _wait_until_discoverable(change: _MemberAndFileChange, found: GroupMem
     Otherwise removing peers one after another could leave somebody with no valid address."""
     staying = {found.addresses[peer] for peer in found.reached & {*found.membership.voting} - {change.peer}}
     with trio.move_on_after(DISCOVERY_TIMEOUT_S):
-        while not await _are_addresses_known(change, staying):
+        while not await _cluster_knows_group_addresses(change, staying):
             await trio.sleep(MEMBERS_POLL_S)
         return
     change.cluster.tell(f"not everybody knows yet where the other peers of group {change.gid} are")
 
 
-async def _are_addresses_known(change: _MemberAndFileChange, addresses: Collection[str]) -> bool:
+async def _cluster_knows_group_addresses(change: _MemberAndFileChange, addresses: Collection[str]) -> bool:
     """Return whether the rest of the cluster knows all of the group's `addresses`. One known address would be enough,
     but that peer might fail."""
     if change.gid:
@@ -282,14 +282,14 @@ async def _are_addresses_known(change: _MemberAndFileChange, addresses: Collecti
 # --- a majority without the peer -------------------------------------------------------------------------------------
 
 
-async def stop_warning(cluster: LocalCluster, name: str, *, is_stopped: bool = False) -> str:
+async def quorum_warning_for_stop(cluster: LocalCluster, name: str, *, is_stopped: bool = False) -> str:
     """Return a one-line warning if the group of the peer `name` has no majority without it, or if that cannot be
     determined. Otherwise return "".
 
     Call this again with `is_stopped` after stopping the peer, because another command may have stopped another peer at
     the same time.
     """
-    numbers = split_name(name)
+    numbers = parse_peer_name(name)
     if numbers is None or (cluster.manifest.local and numbers[0] not in cluster.manifest.groups):
         return ""
     gid, peer = numbers

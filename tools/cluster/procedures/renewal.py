@@ -72,7 +72,7 @@ def are_controllers_lost(cluster: LocalCluster) -> bool:
     )
 
 
-async def refuse_if_working(manifest: Manifest) -> None:
+async def refuse_if_controllers_work(manifest: Manifest) -> None:
     """Raise `WrongCall` if the controllers answer with a configuration."""
     async with open_cluster(manifest) as remote:
         view = (await remote.search(0)).view
@@ -261,7 +261,7 @@ async def _require_stopped(manifest: Manifest, here: Sequence[PeerSettings], add
             await trio.sleep(10 * POLL_INTERVAL_S)
 
 
-def note_repair(folder: Path, retired: Collection[int]) -> None:
+def record_repair_in_manifest(folder: Path, retired: Collection[int]) -> None:
     """After a rebuild or a recovery, note in cluster.toml that the controllers have run, and that these groups are retired.
     `up` and `status` then leave them out."""
     manifest = need_manifest(folder)

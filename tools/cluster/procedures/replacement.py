@@ -37,7 +37,7 @@ from shardkv.raftlog.refusals import NO_MAJORITY_WITHOUT_PEER_TEXT
 from shardkv.raftlog.types import LogId
 from shardkv.shell import command
 from shardkv.store.directory import has_owner, make_directory
-from shardkv.tools.cluster.errors import ClusterError, WrongCall, if_interrupted
+from shardkv.tools.cluster.errors import ClusterError, WrongCall, explain_outcome_on_interrupt
 from shardkv.tools.cluster.files.peer_directory import own_incarnation, refuse_foreign, set_aside, set_aside_path
 from shardkv.tools.cluster.files.settings import (
     MAX_INCARNATION,
@@ -50,7 +50,12 @@ from shardkv.tools.cluster.files.settings import (
 from shardkv.tools.cluster.local import LocalCluster, UpReport
 from shardkv.tools.cluster.procedures.added_peer_files import with_group
 from shardkv.tools.cluster.remote.known_peers import KnownPeers
-from shardkv.tools.cluster.remote.peer_calls import admit_replacement, leader_among, network, why_rescuing
+from shardkv.tools.cluster.remote.peer_calls import (
+    fetch_file_rescue_message,
+    leader_among,
+    network,
+    request_disk_replacement,
+)
 from shardkv.tools.cluster.remote.refresh import merge_members
 from shardkv.tools.cluster.remote.running import RunningCluster
 
@@ -78,10 +83,10 @@ async def replace_peer(
         raise ClusterError(f"{name} is a kvsrv: it has no group that could fill a new disk")
     if manifest is not None and local and not manifest.groups[settings.gid].created:
         raise ClusterError(f"{name} is not made yet: run `shardkv up`")
-    await _require_not_rescuing(settings)
+    await _refuse_if_saving_deleted_files(settings)
     fate = "nothing was changed"
     # Where `peer start` works, the directory's lock is free while the group is asked: it may need that command.
-    with disk_lock(cluster, name) if local else cluster.locked(), if_interrupted(lambda: fate):
+    with disk_creation_lock(cluster, name) if local else cluster.locked(), explain_outcome_on_interrupt(lambda: fate):
         async with cluster._wait_for_lock() if local else nullcontext():
             _require_unused(cluster, settings, local)
             if local:  # a mistake in a file raises now, before the group is asked
@@ -115,16 +120,16 @@ def _token_of_caller(manifest: Manifest | None, settings: PeerSettings) -> Token
     return token if token is not None and token.verifier == settings.admin else settings.secret
 
 
-def disk_lock(cluster: LocalCluster, name: str) -> AbstractContextManager[None]:
+def disk_creation_lock(cluster: LocalCluster, name: str) -> AbstractContextManager[None]:
     """Return a lock that lets only one command at a time create a disk for the peer `name` of a `shardkv up` cluster. A
     second command's incarnation would shut out the first one's disk."""
     return cluster._task_lock(f"disk-{name}", fcntl.LOCK_EX, f"adds or replaces {name} now")
 
 
-async def _require_not_rescuing(settings: PeerSettings) -> None:
+async def _refuse_if_saving_deleted_files(settings: PeerSettings) -> None:
     """Raise if the peer is saving its deleted files. Ending it, or renaming its directory, may destroy the last copy."""
     async with network(settings.cluster, settings.secret) as rpc:
-        why = await why_rescuing(rpc, address_text(settings.peers[settings.peer]))
+        why = await fetch_file_rescue_message(rpc, address_text(settings.peers[settings.peer]))
     if why:
         raise WrongCall(f"{settings.name} still runs: {why}. Run this command again when the peer has exited by itself")
 
@@ -200,7 +205,7 @@ async def negotiate_incarnation(
             settings = _with_next_incarnation(settings, tried)
             tried = settings.incarnation
             try:
-                at = await admit_replacement(rpc, others[leader], gid, peer, settings.incarnations[peer])
+                at = await request_disk_replacement(rpc, others[leader], gid, peer, settings.incarnations[peer])
                 return settings, LogId(*at)
             except Refused as refused:
                 why = str(refused)
@@ -213,8 +218,8 @@ async def negotiate_incarnation(
 
 
 def _create_new_disk(cluster: LocalCluster, manifest: Manifest | None, settings: PeerSettings, at: LogId) -> None:
-    from shardkv.ctrler.process import create_controller
-    from shardkv.peer.raft_replica import create_peer
+    from shardkv.ctrler.process import create_controller_directory
+    from shardkv.peer.raft_replica import create_peer_directory
 
     folder, gid = cluster.folder, settings.gid
     set_aside(settings.directory)
@@ -230,5 +235,5 @@ def _create_new_disk(cluster: LocalCluster, manifest: Manifest | None, settings:
     # The owner of the settings chooses this path, and must not get a directory wherever root can make one.
     is_inside = settings.directory.resolve().is_relative_to(folder.resolve())
     make_directory(settings.directory, like=settings_file(folder, settings.name) if is_inside else None)
-    (create_peer if gid else create_controller)(settings, recover_to=at)
+    (create_peer_directory if gid else create_controller_directory)(settings, recover_to=at)
     cluster.tell(f"{settings.name} has a new directory, and will recover up to {at.term}:{at.index}")

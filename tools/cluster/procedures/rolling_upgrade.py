@@ -1,6 +1,7 @@
-"""The last step of a rolling upgrade: raise the level of a running cluster (`shardkv upgrade`).
+"""The last step of a rolling upgrade: raise the level of a running cluster (`shardkv upgrade_cluster_level`).
 
-This module makes sure that every member offers the level. The controllers do the rest (`shardkv.ctrler.upgrade`).
+This module makes sure that every member offers the level. The controllers do the rest
+(`shardkv.ctrler.upgrade_cluster_level`).
 
 **The rule**: it keeps no state of its own, so it can be killed and run again.
 """
@@ -13,7 +14,7 @@ from typing import NamedTuple
 
 import trio
 
-from shardkv.ctrler.api import CHANGE_DEADLINE_S, overview, upgrade
+from shardkv.ctrler.api import CHANGE_DEADLINE_S, overview, upgrade_cluster_level
 from shardkv.errors import Maybe, Refused
 from shardkv.peer.first_format import old_directory_advice
 from shardkv.places import settings_file
@@ -22,7 +23,7 @@ from shardkv.store.engine import FormatMismatch
 from shardkv.tools.cluster.files.settings import Manifest, read_settings
 from shardkv.tools.cluster.files.stored_level import committed_level
 from shardkv.tools.cluster.processes import has_data
-from shardkv.tools.cluster.remote.peer_calls import PeerRow, group_levels, running
+from shardkv.tools.cluster.remote.peer_calls import PeerRow, group_feature_levels, running
 from shardkv.tools.cluster.remote.running import RunningCluster
 
 FOLLOWER_LEVEL_TIMEOUT_S = 5.0
@@ -46,7 +47,7 @@ async def raise_level(cluster: RunningCluster, tell: Callable[[str], None]) -> U
     """Raise the controllers and all groups of the configuration to this program's feature level. Raises `NotUpgraded`,
     `Refused` if the controllers do not begin, and `Unavailable` if they do not answer."""
     rows = await cluster.serving_peers()
-    levels = group_levels(rows)
+    levels = group_feature_levels(rows)
     if levels.get(0, 0) >= HIGHEST_LEVEL and (
         old := [row for row in running(rows) if row["level_max"] < HIGHEST_LEVEL]
     ):
@@ -62,14 +63,14 @@ async def raise_level(cluster: RunningCluster, tell: Callable[[str], None]) -> U
         raise NotUpgraded(f"level {HIGHEST_LEVEL} needs every peer: {obstacles}. Nothing was changed")
     tell(f"all {len(rows)} peers offer level {HIGHEST_LEVEL}: raising it")
     try:
-        await upgrade(cluster.controllers, HIGHEST_LEVEL)
+        await upgrade_cluster_level(cluster.controllers, HIGHEST_LEVEL)
     except Maybe:
         raise NotUpgraded(
             f"no end after {CHANGE_DEADLINE_S:g} s. If it was waiting for a change (`shardkv ctrl status`), it is dropped. "
             "Otherwise it may continue: `shardkv status` shows the level, and a rerun finishes it"
         ) from None
     except Refused as refused:
-        if group_levels(await cluster.serving_peers()).get(0, HIGHEST_LEVEL) < HIGHEST_LEVEL:
+        if group_feature_levels(await cluster.serving_peers()).get(0, HIGHEST_LEVEL) < HIGHEST_LEVEL:
             raise Refused(f"{refused}. Nothing was changed") from refused
         raise NotUpgraded(f"not finished: {refused}") from refused
     with trio.move_on_after(FOLLOWER_LEVEL_TIMEOUT_S):

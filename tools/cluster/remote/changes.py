@@ -18,7 +18,7 @@ from shardkv.client.router import Routing
 from shardkv.config import ShardConfig
 from shardkv.ctrler.api import CHANGE_DEADLINE_S, ControllerClient, RequestState
 from shardkv.ctrler.refusals import cancelled_text, is_cancelled_refusal
-from shardkv.errors import KvError, Maybe, Refused, Unavailable, leaves
+from shardkv.errors import KvError, Maybe, Refused, Unavailable, flatten_exception_group
 from shardkv.shell import command
 
 CHANGE_POLL_S = 0.2
@@ -64,26 +64,26 @@ def is_reached(goal: Goal, routing: Routing) -> bool:
 
 async def reach_goal(goal: Goal, deadline_s: float = CHANGE_DEADLINE_S) -> None:
     """Request the change for `goal` if necessary, and wait until it `is_reached`, whoever asked for it. This is safe to
-    repeat. Raises the same errors as `carry_out`."""
+    repeat. Raises the same errors as `request_change_and_wait`."""
     if is_reached(goal, await goal.client.routing(deadline_s=deadline_s)):
         return
     try:
-        await carry_out(goal, deadline_s)
+        await request_change_and_wait(goal, deadline_s)
     except Refused as refusal:  # a change before this one may have done it
         if is_cancelled_refusal(str(refusal)) or not is_reached(goal, await goal.client.routing(deadline_s=deadline_s)):
             raise
     else:
-        await require_reached(goal, deadline_s)
+        await require_goal_not_undone(goal, deadline_s)
 
 
 async def finish_rebalancing(client: ControllerClient, gid: int, deadline_s: float = CHANGE_DEADLINE_S) -> None:
     """Give a member its share of the shards, if a cancelled change has left it with fewer. Each shard moves in a change
     of its own, which may take `deadline_s`. This is safe to repeat or to run concurrently. Raises the same errors as
-    `carry_out`."""
+    `request_change_and_wait`."""
     try:
         config = await client.query(deadline_s=deadline_s)
         if await was_rebalance_cancelled(client, gid, config, deadline_s):
-            while _lacks_shards(config, gid):
+            while _has_less_than_fair_share(config, gid):
                 fullest = max(map(config.shards_of, config.groups), key=len)
                 await reach_goal(move_goal(client, fullest[0], gid), deadline_s)
                 config = await client.query(deadline_s=deadline_s)
@@ -95,27 +95,27 @@ async def finish_rebalancing(client: ControllerClient, gid: int, deadline_s: flo
 async def was_rebalance_cancelled(client: ControllerClient, gid: int, config: ShardConfig, deadline_s: float) -> bool:
     """Return whether group `gid` has had less than its share of the shards ever since a cancelled join or leave, up to
     `config`. It is False if an operator has moved the shards away on purpose."""
-    if not _lacks_shards(config, gid):
+    if not _has_less_than_fair_share(config, gid):
         return False
     history = await client.history(1, config.num, deadline_s=deadline_s)
-    since = list(takewhile(lambda past: _lacks_shards(past.config, gid), reversed(history)))
+    since = list(takewhile(lambda past: _has_less_than_fair_share(past.config, gid), reversed(history)))
     if not since or not since[-1].request:
         return False
     state, _, _ = await client.request_state(since[-1].request, deadline_s=deadline_s)
     return state is RequestState.CANCELLED
 
 
-def _lacks_shards(config: ShardConfig, gid: int) -> bool:
+def _has_less_than_fair_share(config: ShardConfig, gid: int) -> bool:
     return gid in config.groups and len(config.shards_of(gid)) < len(config.shards) // len(config.groups)
 
 
-async def require_reached(goal: Goal, deadline_s: float) -> None:
+async def require_goal_not_undone(goal: Goal, deadline_s: float) -> None:
     """Raise `Refused` if another change undoes a goal that was reached."""
     if not is_reached(goal, await goal.client.routing(deadline_s=deadline_s)):
         raise Refused(f"a later change undoes this one for group {goal.gid}: see `shardkv ctrl query`")
 
 
-async def carry_out(goal: Goal, deadline_s: float = CHANGE_DEADLINE_S) -> int:
+async def request_change_and_wait(goal: Goal, deadline_s: float = CHANGE_DEADLINE_S) -> int:
     """Ask for the change, or wait for the running one if it has this goal. Returns the number of its configuration.
 
     Raises `Refused`. At the deadline it raises `Dropped` if the change will never begin, and otherwise `Maybe`.
@@ -127,7 +127,7 @@ async def carry_out(goal: Goal, deadline_s: float = CHANGE_DEADLINE_S) -> int:
             return await _wait_for_change(goal, running, deadline_s)
         return await goal.ask(request=request, deadline_s=deadline_s)
     except (Maybe, KeyboardInterrupt, BaseExceptionGroup) as error:  # tidy: Ctrl-C goes on, with a text
-        if not isinstance(cause := leaves(error)[0], Maybe | KeyboardInterrupt):
+        if not isinstance(cause := flatten_exception_group(error)[0], Maybe | KeyboardInterrupt):
             raise
         fate = _still_running_error(running) if running else await _abandon_request(client, request)
         if isinstance(cause, KeyboardInterrupt):

@@ -20,7 +20,7 @@ from shardkv.peer.status import (
     Follower,
     Member,
     Problem,
-    failures_survived,
+    further_failures_tolerated,
 )
 from shardkv.tools.cluster.remote.peer_calls import AnsweredRow, PeerRow, running, state_word
 from shardkv.tools.cluster.remote.unfinished import OperatorStep
@@ -79,13 +79,15 @@ class GroupHealth:
         that has all writes, or that knows of its own promotion."""
         answering = running(self.members)
         names = [row["name"] for row in answering if row["peer"] in self.voters and row["mode"] == "recovering"]
-        is_stuck = self.leader is None and failures_survived(len(self.voters), len(self.voters) - len(names)) < 0
+        is_stuck = (
+            self.leader is None and further_failures_tolerated(len(self.voters), len(self.voters) - len(names)) < 0
+        )
         return names if is_stuck and len(answering) == len(self.members) and len(self.voters) > 1 else []
 
     def needs_one_of(self, names: Container[str]) -> bool:
         """Return whether the voters other than the peers in `names` are too few for a majority."""
         others = sum(row["peer"] in self.voters and row["name"] not in names for row in self.members)
-        return failures_survived(len(self.voters), others) < 0
+        return further_failures_tolerated(len(self.voters), others) < 0
 
     def is_stateless(self, lost: Container[str]) -> bool:
         """Return whether the group's peers are waiting for a snapshot that none of them can send. The peers named in
@@ -96,7 +98,7 @@ class GroupHealth:
     def survives(self, *, stopped: int | None = None, removed: int | None = None) -> int:
         """Return how many more voters may fail before the group loses its working majority, or a negative number if it
         has none. Assume that the peer `stopped` has stopped, and that the peer `removed` has left the group."""
-        return failures_survived(len(self.voters - {removed}), len(self.working - {stopped, removed}))
+        return further_failures_tolerated(len(self.voters - {removed}), len(self.working - {stopped, removed}))
 
     def may_settle(self) -> bool:
         """Return whether the group has a problem that may go away by itself shortly, such as a running election."""
@@ -126,7 +128,7 @@ def reported_members(rows: Iterable[PeerRow], listed: Iterable[int]) -> list[Mem
 
 
 def _is_majority(rows: Iterable[AnsweredRow], voters: frozenset[int]) -> bool:
-    return failures_survived(len(voters), sum(row["peer"] in voters for row in rows)) >= 0
+    return further_failures_tolerated(len(voters), sum(row["peer"] in voters for row in rows)) >= 0
 
 
 def judge_group(gid: int, rows: Sequence[PeerRow], goal: int | None = None) -> GroupHealth:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, TypedDict, final
 import trio
 
 from shardkv.errors import Refused
-from shardkv.peer.status import EmptyPeer, PeerStatus, Problem, decode_status, empty_peer_in
+from shardkv.peer.status import DisklessPeerStatus, PeerStatus, Problem, decode_diskless_peer_refusal, decode_status
 from shardkv.places import peer_name
 from shardkv.raftlog.net.base import CallFailed, Denied, RpcClient, TurnedAway, Unresolved
 from shardkv.wire.codes import Code
@@ -28,7 +28,7 @@ TOKEN_PROPAGATION_TIMEOUT_S = 6.0
 """How long to wait for the peers to learn of a new token, in seconds. They ask every 2 seconds."""
 STATUS_TIMEOUT_S = 2.0
 """How long a peer may take to report its state. It may be in another region, and a first call takes several round trips."""
-REPEATED_STATUS_TIMEOUT_S = 0.5
+POLLING_STATUS_TIMEOUT_S = 0.5
 """The shorter status timeout for a caller that polls through the same client, which keeps connecting between the
 calls."""
 
@@ -114,7 +114,7 @@ def controller_client(rpc: RpcClient, controllers: Sequence[str]) -> ControllerC
 
 
 class _PeerIsEmpty(CallFailed):
-    def __init__(self, peer: EmptyPeer) -> None:
+    def __init__(self, peer: DisklessPeerStatus) -> None:
         super().__init__(peer.why, sent=True)
         self.peer = peer
 
@@ -123,7 +123,7 @@ async def _ask(rpc: RpcClient, address: str, method: Method, timeout_s: float, *
     """Call `method` on the peer at `address`, and return the reply without its status code. Raises `CallFailed`, even
     if the peer answers with a refusal."""
     body = await rpc.call(address, int(method), [*args], timeout_s=timeout_s)
-    if (empty := empty_peer_in(body)) is not None:
+    if (empty := decode_diskless_peer_refusal(body)) is not None:
         raise _PeerIsEmpty(empty)
     if isinstance(body, list):
         if not body or body[0] != int(Code.OK):
@@ -139,7 +139,7 @@ async def peer_status(rpc: RpcClient, address: str, timeout_s: float = STATUS_TI
     return None
 
 
-async def why_rescuing(rpc: RpcClient, address: str) -> str:
+async def fetch_file_rescue_message(rpc: RpcClient, address: str) -> str:
     """Return the message of the peer at `address` if it is saving its deleted files (`shardkv.peer.rescue`), or else
     ""."""
     try:
@@ -179,7 +179,7 @@ async def peer_statuses(
     addresses: Mapping[str, str],
     timeout_s: float = STATUS_TIMEOUT_S,
     denied: dict[str, str] | None = None,
-    empty: dict[str, EmptyPeer] | None = None,
+    empty: dict[str, DisklessPeerStatus] | None = None,
     *,
     held: bool = False,
     unresolved: dict[str, str] | None = None,
@@ -213,7 +213,7 @@ async def peer_statuses(
     return {name: found[name] for name in addresses if name in found}
 
 
-def group_levels(rows: Sequence[PeerRow]) -> dict[int, int]:
+def group_feature_levels(rows: Sequence[PeerRow]) -> dict[int, int]:
     """Return the feature level of each group that has an answering peer in `rows`. Group 0's level is the cluster's."""
     answering = running(rows)
     return {
@@ -230,7 +230,9 @@ async def leader_among(rpc: RpcClient, addresses: Mapping[str, str], timeout_s: 
     return max(leading, key=lambda name: leading[name]["term"], default=None)
 
 
-async def failpoints(rpc: RpcClient, address: str, specs: Sequence[str], timeout_s: float = 2.0) -> list[list[Any]]:
+async def set_and_list_failpoints(
+    rpc: RpcClient, address: str, specs: Sequence[str], timeout_s: float = 2.0
+) -> list[list[Any]]:
     """Set the failpoints `specs` on the peer at `address`, and return all its failpoints: [name, what, spec, how often
     reached] each. Raises `CallFailed`, and `Refused` if a spec is wrong or the peer was not started for this."""
     body = await rpc.call(address, int(Method.PEER_FAILPOINTS), list(specs), timeout_s=timeout_s)
@@ -242,7 +244,7 @@ async def failpoints(rpc: RpcClient, address: str, specs: Sequence[str], timeout
     return found
 
 
-async def admit_replacement(
+async def request_disk_replacement(
     rpc: RpcClient, address: str, gid: int, peer: int, incarnation: int, timeout_s: float = 8.0
 ) -> tuple[int, int]:
     """Ask the leader of a group to accept a new disk of a peer. Returns the position (term, index) up to which the

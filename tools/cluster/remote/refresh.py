@@ -41,7 +41,7 @@ def merge_members(found: GroupMembers, listed: Mapping[int, str], own: Mapping[i
     return GroupSpec(tuple(addresses[peer] for peer in peers), incarnations, numbers=peers)
 
 
-def refuse_unlisted(folder: Path, manifest: Manifest, gid: int) -> None:
+def refuse_files_of_unlisted_group(folder: Path, manifest: Manifest, gid: int) -> None:
     """Raise `SettingsError` if `folder` has files of a group `gid` that `cluster.toml` does not list. Call this before
     creating a group."""
     if gid not in manifest.groups:

@@ -15,8 +15,8 @@ import trio
 from shardkv.client.router import Routing
 from shardkv.ctrler import api
 from shardkv.errors import Unavailable
-from shardkv.peer.members import GroupMembers, members_at
-from shardkv.peer.status import EmptyPeer, PeerStatus
+from shardkv.peer.members import GroupMembers, ask_peers_for_members
+from shardkv.peer.status import DisklessPeerStatus, PeerStatus
 from shardkv.raftlog.net.base import Denied, RpcClient
 from shardkv.tools.cluster.remote.health import judge_group, reported_members
 from shardkv.tools.cluster.remote.known_peers import KnownPeers
@@ -72,7 +72,7 @@ class PeerSearch:
         self._cluster: str | None = None
         self.old: dict[str, PeerStatus] = {}
         """The statuses of outdated controllers that still answer although they were renewed, by address."""
-        self.empty: dict[tuple[int, int], tuple[str, EmptyPeer]] = {}
+        self.empty: dict[tuple[int, int], tuple[str, DisklessPeerStatus]] = {}
         """The address and the reply of each peer that has no disk, by (gid, peer number)."""
         self._committed: dict[tuple[int, str], GroupMembers | None] = {}
         """The committed members that a peer reported, by (gid, address), or None if it reported none. See
@@ -103,7 +103,7 @@ class PeerSearch:
         new = {address: address for address in addresses if address not in self._asked}
         self._asked.update(new)
         denied: dict[str, str] = {}
-        empty: dict[str, EmptyPeer] = {}
+        empty: dict[str, DisklessPeerStatus] = {}
         with suppress(Denied):
             statuses = await peer_statuses(
                 self._rpc, new, STATUS_TIMEOUT_S, denied, empty, held=self._quick, unresolved=self.unresolved
@@ -161,7 +161,7 @@ class PeerSearch:
         Return whether any peer had to be asked."""
 
         async def ask(at: tuple[int, str]) -> None:
-            self._committed[at] = (await members_at(self._rpc, at[0], [at[1]], STATUS_TIMEOUT_S)).get(at[1])
+            self._committed[at] = (await ask_peers_for_members(self._rpc, at[0], [at[1]], STATUS_TIMEOUT_S)).get(at[1])
 
         new = [at for at in map(self._most_committed_peer, gids) if at[1] and at not in self._committed]
         async with trio.open_nursery() as nursery:

@@ -27,8 +27,8 @@ from shardkv.tools.cluster.remote.health import GroupHealth, Health, judge_group
 from shardkv.tools.cluster.remote.peer_calls import STATUS_TIMEOUT_S, running, state_word
 from shardkv.tools.cluster.remote.running import RunningCluster
 from shardkv.tools.cluster.remote.search import ROUTING_TIMEOUT_S, ControllerView, fetch_controller_view
-from shardkv.tools.cluster.remote.unfinished import OperatorStep, Situation, gid_in, unfinished
-from shardkv.tools.common.recovery_text import BegunRecovery
+from shardkv.tools.cluster.remote.unfinished import OperatorStep, Situation, gid_from_peer_name, unfinished
+from shardkv.tools.common.recovery_text import UnfinishedRecoveryRequest
 
 FIRST_POLL_BACKOFF_S = 0.1
 """The pause between the first two polls. It doubles after each poll, up to half of `STATUS_TIMEOUT_S`."""
@@ -42,7 +42,7 @@ async def survey(cluster: RunningCluster, situation: Situation) -> Health:
     return await _probe_shard_reads(cluster.rpc, found if cluster.known.seeds else cluster.known.contacts, health)
 
 
-async def left_to_do(cluster: RunningCluster, situation: Situation, *, is_up: bool) -> list[OperatorStep]:
+async def operator_steps_after_up(cluster: RunningCluster, situation: Situation, *, is_up: bool) -> list[OperatorStep]:
     """Return the steps that are left for the operator after `shardkv up`. `is_up` says that every group has a leader.
     Only the controllers are asked, unless they do not answer."""
     with suppress(KvError):  # then only the directory's information is used
@@ -118,7 +118,7 @@ async def _with_controller_view(situation: Situation, view: ControllerView) -> S
         members=frozenset(view.routing.addresses),
         left_out=Repairs(made=tuple(made)).left_out,
         retired=frozenset(retired),
-        recoveries=[BegunRecovery.of(one.asked) for one in api.recoveries_in(status) if not one.done],
+        recoveries=[UnfinishedRecoveryRequest.of(one.asked) for one in api.recoveries_in(status) if not one.done],
         nameless=view.overview.groups_without_identity,
     )
 
@@ -194,7 +194,7 @@ def _with_group_states(situation: Situation, health: Health, groups: Mapping[int
     # `shardkv up` can start a local group again, unless the directory too shows it without a majority, or it has tried.
     failing = {gid for gid in down if groups[gid].needs_one_of(situation.lost | situation.refused)}
     maybe_lost = (situation.down | failing) & down if situation.local else down
-    blocking = _blocking_voters(health, groups)
+    blocking = _recovering_voters_blocking_quorum(health, groups)
     stateless = (situation.stateless & down) | {
         gid for gid, group in groups.items() if group.is_stateless(situation.lost)
     }
@@ -207,7 +207,7 @@ def _with_group_states(situation: Situation, health: Health, groups: Mapping[int
         # Don't advise starting a group that may be lost, was given up, or was left out by a rebuild.
         stopped=frozenset(with_dead_peers - situation.down - stateless - situation.retired - situation.left_out),
         # Starting peers does not help a group that recovering voters block, or that has no state, even a local one.
-        down=maybe_lost | set(map(gid_in, blocking)) | stateless,
+        down=maybe_lost | set(map(gid_from_peer_name, blocking)) | stateless,
         blocking=blocking,
         stateless=stateless,
         # A learner that does not run may never have had a disk, and its row says what to do.
@@ -227,7 +227,7 @@ def _has_dead_peer(group: GroupHealth) -> bool:
     return any(row["state"] == "dead" for row in group.rows)
 
 
-def _blocking_voters(health: Health, groups: Mapping[int, GroupHealth]) -> frozenset[str]:
+def _recovering_voters_blocking_quorum(health: Health, groups: Mapping[int, GroupHealth]) -> frozenset[str]:
     """Name the recovering voters of groups whose other voters are no majority."""
     addresses = health.routing.addresses if health.routing else {}
     # If the controllers know more members than were seen, those may still make a majority.

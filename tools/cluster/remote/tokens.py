@@ -16,7 +16,7 @@ from shardkv.tools.cluster.remote.peer_calls import controller_client, peer_stat
 from shardkv.tools.common.failure import warn
 
 
-async def wait_for_tokens(rpc: RpcClient, manifest: Manifest, names: Sequence[str]) -> None:
+async def wait_until_peers_know_tokens(rpc: RpcClient, manifest: Manifest, names: Sequence[str]) -> None:
     """Wait until the peers called `names` know the cluster's access tokens, so that they do not refuse a client that
     has one. `manifest` describes the cluster and gives the peers' addresses, and `rpc` makes the calls.
 

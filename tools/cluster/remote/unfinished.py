@@ -16,9 +16,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from shardkv.peer.rescue_marker import put_back_advice
-from shardkv.places import Origin, scan_advice, settings_file, split_name
+from shardkv.places import InitialDataSource, parse_peer_name, read_remaining_keys_advice, settings_file
 from shardkv.shell import Word, command
-from shardkv.tools.common.recovery_text import BegunRecovery
+from shardkv.tools.common.recovery_text import UnfinishedRecoveryRequest
 
 NEW_ADDRESS_PLACEHOLDER = "HOST:PORT"
 
@@ -45,7 +45,7 @@ class Situation:
     left_out: frozenset[int] = frozenset()
     retired: frozenset[int] = frozenset()
     """The groups that were given up for good (see `shardkv.ctrler.repairs`)."""
-    recoveries: Sequence[BegunRecovery] = ()
+    recoveries: Sequence[UnfinishedRecoveryRequest] = ()
     nameless: Sequence[int] = ()
     """The groups that have no identity yet (see `shardkv.ctrler.api.Overview`)."""
     groups: frozenset[int] = frozenset()
@@ -136,7 +136,7 @@ def unfinished(situation: Situation) -> list[OperatorStep]:
         )
         return [*steps, OperatorStep("rescuing", text, is_due=False)]
     for name, copy in sorted(situation.rescued.items()):
-        if gid_in(name) not in situation.retired:  # those must stay off
+        if gid_from_peer_name(name) not in situation.retired:  # those must stay off
             text = f"files of {name} were deleted or replaced. {put_back_advice(copy)}"
             steps.append(OperatorStep("rescued", text, is_due=False))
     if (first := _initial_data_advice(situation)) is not None:
@@ -195,24 +195,28 @@ def _lost_log_advice(situation: Situation) -> Iterator[OperatorStep]:
     names = _peers_of(situation.down - situation.retired, set(situation.lost))
     if not names:
         return
-    has_kvsrv = situation.has_kvsrv and gid_in(names[0]) == 0
+    has_kvsrv = situation.has_kvsrv and gid_from_peer_name(names[0]) == 0
     what = "log" if not has_kvsrv else "state" if len(names) == 1 else "state or log"
     who = f"{names[0]} has lost its {what}" if len(names) == 1 else f"{', '.join(names)} have each lost their {what}"
     texts = [f"{who}. If you can, put it back as it was, or mount its disk"]
     # A rebuild needs nothing of a controller's state.
-    texts += [scan_advice(situation.on_disk[name]) for name in names if name in situation.with_state and gid_in(name)]
+    texts += [
+        read_remaining_keys_advice(situation.on_disk[name])
+        for name in names
+        if name in situation.with_state and gid_from_peer_name(name)
+    ]
     yield OperatorStep("lost", ". ".join(texts), is_due=False)
 
 
 def _next_repair(situation: Situation) -> OperatorStep | None:
     """Return the first repair that is needed. A rebuild needs controllers, and a recovery needs a configuration."""
     if 0 in situation.down:
-        return _renewed_start_advice(situation) or _renewal_step(situation)
+        return _start_renewed_controllers_advice(situation) or _renew_controllers_step(situation)
     is_empty = situation.num == 0 and not situation.members
     has_lost_configuration = is_empty and (situation.due or situation.has_a_past)  # a new cluster is empty, too
     came_back = situation.leading & situation.members & (situation.left_out - situation.retired)
     if has_lost_configuration or came_back:
-        return _rebuild_step(situation)
+        return _rebuild_controllers_step(situation)
     if lost := situation.members & (situation.left_out | situation.retired | situation.down):
         return _recovery_advice(situation, lost)
     return None
@@ -237,7 +241,7 @@ def _upgrade_advice(situation: Situation) -> OperatorStep | None:
 
 
 def _empty_peer_steps(situation: Situation) -> Iterator[OperatorStep]:
-    if lost := frozenset(map(gid_in, situation.empty)) & situation.down - situation.retired:
+    if lost := frozenset(map(gid_from_peer_name, situation.empty)) & situation.down - situation.retired:
         text = f"{_format_groups(lost)}: too many peers are empty to heal. If you have their disks, put them back. "
         have_run = lost <= situation.members | ({0} if situation.has_a_past else set())
         text += "Otherwise: " if have_run else "If they have never run, start them with --found. Otherwise do not: "
@@ -256,7 +260,7 @@ def _empty_peer_steps(situation: Situation) -> Iterator[OperatorStep]:
 def _initial_data_advice(situation: Situation) -> OperatorStep | None:
     """Advise how to finish an interrupted restore or `up --from`, or return None if there is none. Once the controllers
     have a configuration, `source` is trusted only in a `shardkv up` cluster, which has a single manifest."""
-    kind = Origin.parse(situation.source).kind if situation.local or situation.num == 0 else ""
+    kind = InitialDataSource.parse(situation.source).kind if situation.local or situation.num == 0 else ""
     if situation.due == "restore" or kind == "restore":
         text = "the restore was interrupted, or still runs. Finish it with the same backup"
         return OperatorStep("restore", text, [command("shardkv restore BACKUP", dir=situation.folder)])
@@ -266,13 +270,13 @@ def _initial_data_advice(situation: Situation) -> OperatorStep | None:
     return None
 
 
-def unfinished_copy(source: str) -> str:
+def unfinished_restore_advice(source: str) -> str:
     """Say how to finish the restore or the `up --from` of a cluster of `shardkv up` with this `Manifest.source`. A plain
     `shardkv up` is refused until then. Returns "" if there is no such work."""
     return str(_initial_data_advice(Situation(local=True, source=source)) or "")
 
 
-def _renewed_start_advice(situation: Situation) -> OperatorStep | None:
+def _start_renewed_controllers_advice(situation: Situation) -> OperatorStep | None:
     """Advise how to start the controllers that `ctrl renew` has just made, or return None if there are none. The text
     also covers controllers that have already run, because the rebuild may have used another copy of the files."""
     if not situation.unstarted:
@@ -295,7 +299,7 @@ def _renewed_start_advice(situation: Situation) -> OperatorStep | None:
     return OperatorStep("start", text + ". For the others" * bool(starts), starts, is_due=False)
 
 
-def _renewal_step(situation: Situation) -> OperatorStep:
+def _renew_controllers_step(situation: Situation) -> OperatorStep:
     """Advise `shardkv ctrl renew` for controllers without a majority. A surviving controller keeps its address, so that
     clients and returning machines can find the new controllers."""
     blocked = _why_blocked(situation, 0)
@@ -320,7 +324,7 @@ def lost_groups_for_rebuild(situation: Situation) -> list[int]:
     return sorted(situation.down - situation.retired - {0})
 
 
-def _rebuild_step(situation: Situation) -> OperatorStep:
+def _rebuild_controllers_step(situation: Situation) -> OperatorStep:
     text = "the controllers have no configuration, and wait for a rebuild"
     if situation.num:
         text = (
@@ -386,7 +390,7 @@ def _recovery_sources(situation: Situation, lost: frozenset[int]) -> tuple[list[
     """Return the values of `recover --from`, and sentences about those that are not at hand."""
     survivors = _peers_of(lost - situation.stateless, {*situation.running, *situation.on_disk} - situation.lost)
     sources: list[Word] = [situation.on_disk.get(name) or (situation.folder or Path()) / name for name in survivors]
-    without_survivor = lost - {gid_in(name) for name in survivors}
+    without_survivor = lost - {gid_from_peer_name(name) for name in survivors}
     texts = []
     if without_survivor:
         sources.append("SURVIVOR_OR_BACKUP")
@@ -398,9 +402,8 @@ def _recovery_sources(situation: Situation, lost: frozenset[int]) -> tuple[list[
     elsewhere = [name for name in survivors if name not in situation.on_disk]
     if not elsewhere:
         return sources, texts
-    what = (
-        "the directory (--data)" if situation.empty else "the directory"
-    )  # such peers have options, not settings files
+    # Such peers have options, not settings files.
+    what = "the directory (--data)" if situation.empty else "the directory"
     return sources, [
         *texts,
         f"A recovery needs a copy of {what} of {', '.join(elsewhere)} here, made when it has ended",
@@ -445,12 +448,12 @@ def _stop_commands(situation: Situation, gids: frozenset[int] | set[int]) -> Ite
 
 
 def _peers_of(gids: frozenset[int] | set[int], names: set[str]) -> list[str]:
-    return sorted(name for name in names if gid_in(name) in gids)
+    return sorted(name for name in names if gid_from_peer_name(name) in gids)
 
 
-def gid_in(name: str) -> int:
+def gid_from_peer_name(name: str) -> int:
     """Return the gid in the peer name `name`, or -1 if it is not a peer name."""
-    return (split_name(name) or (-1,))[0]
+    return (parse_peer_name(name) or (-1,))[0]
 
 
 def _format_groups(gids: frozenset[int] | Sequence[int]) -> str:

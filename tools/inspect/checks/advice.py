@@ -5,10 +5,15 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
-from shardkv.places import split_name
+from shardkv.places import parse_peer_name
 from shardkv.shell import command
 from shardkv.tools.inspect.checks.findings import join_words
-from shardkv.tools.inspect.cluster.discovery import canonical_peer_path, is_run_by_serve, replace_command, start_command
+from shardkv.tools.inspect.cluster.discovery import (
+    canonical_peer_path,
+    is_run_by_serve,
+    replace_disk_command_text,
+    start_command,
+)
 from shardkv.tools.inspect.messages.disk_facts import InspectedDisk
 
 OLD_COPY_CAUSE = (
@@ -24,10 +29,12 @@ def replace_disk_command(disk: InspectedDisk) -> str:
     if disk.owner is not None and not disk.place.is_dir():
         return f"`{command('shardkv peer replace', disk.owner.name, dir='DIR')}`"
     place = canonical_peer_path(disk.place)
-    return replace_command(place, place.name if split_name(place.name) or disk.owner is None else disk.owner.name)
+    return replace_disk_command_text(
+        place, place.name if parse_peer_name(place.name) or disk.owner is None else disk.owner.name
+    )
 
 
-def start_group_command(place: Path) -> str:
+def start_peer_command(place: Path) -> str:
     """Return the command that starts the peer whose directory is `place`. In a cluster made by `shardkv up`, that
     command also starts the rest of its group."""
     return start_command(place) if is_run_by_serve(place) else START_CLUSTER_COMMAND
@@ -46,7 +53,7 @@ def new_controllers_advice(place: Path) -> str:
     )
 
 
-def exclude_lost_groups(advice: str, lost: Sequence[int]) -> str:
+def add_lost_option_to_advice(advice: str, lost: Sequence[int]) -> str:
     """Return `advice` (from `new_controllers_advice`) with `--lost` added to its rebuild command, so that the rebuild
     does not wait for the groups in `lost`."""
     if not lost:

@@ -14,7 +14,7 @@ from shardkv.tools.inspect.checks.replica_group import ReplicaGroup
 from shardkv.tools.inspect.cluster.discovery import ClusterFolder
 from shardkv.tools.inspect.consistency_rules import RequiredMoveStep
 from shardkv.tools.inspect.messages.disk_facts import ControllerRecords
-from shardkv.tools.inspect.text.formatting import escape_unprintable, format_numbered
+from shardkv.tools.inspect.text.formatting import escape_unprintable, format_noun_with_numbers
 
 GROUP_ROLLBACK_CAUSE = "the directories of the whole group were put back from old copies"
 RESTORE_NEWEST_ADVICE = "Do not start the cluster. Keep copies. Put the newest directories of {0} back"
@@ -30,9 +30,9 @@ def stale_group(group: ReplicaGroup, missed: list[tuple[int, RequiredMoveStep]],
         done = "gave it" if gains else "took from it"
         why = f"since change {num}, group {other} serves its" if other else f"change {num} is in force, and {done}"
         reasons.setdefault(why, []).append(shard)
-    evidence = [f"{why} {format_numbered('shard', shards)}" for why, shards in reasons.items()]
+    evidence = [f"{why} {format_noun_with_numbers('shard', shards)}" for why, shards in reasons.items()]
     evidence.append(f"no state and no log of {join_words(disk.label for disk in group.disks)} has that step")
-    moved = format_numbered("shard", [shard for shard, _ in missed])
+    moved = format_noun_with_numbers("shard", [shard for shard, _ in missed])
     text = f"it is older than the other groups: it has missed the moves of {moved}"
     cause = GROUP_ROLLBACK_CAUSE + ("" if with_controllers else ", or a change was cancelled with --accept-loss")
     suspects = tuple(disk.label for disk in group.disks)
@@ -78,10 +78,10 @@ def unfinished_change(place: str, records: ControllerRecords, progress: Mapping[
     """Report a configuration change that has begun but is not finished. `progress` lists its shards by (gid, shard
     state)."""
     evidence = tuple(
-        f"in the stored state of group {gid}: {format_numbered('shard', shards)} {state}"
+        f"in the stored state of group {gid}: {format_noun_with_numbers('shard', shards)} {state}"
         for (gid, state), shards in progress.items()
     )
-    moves = f": it moves {format_numbered('shard', records.open)}" if records.open else ""
+    moves = f": it moves {format_noun_with_numbers('shard', records.open)}" if records.open else ""
     text = f"change {records.posted} is {'cancelled, but not over' if records.cancelled else 'not finished'}{moves}"
     advice = "Nothing is lost. The controllers finish it when all groups run: see `shardkv ctrl status --dir DIR`."
     if records.retired & records.groups.keys():  # a recovery waits for the operator
@@ -92,7 +92,7 @@ def unfinished_change(place: str, records: ControllerRecords, progress: Mapping[
 def cancelled_change(place: str, records: ControllerRecords) -> Finding:
     """Report that the last configuration change was cancelled, and that the cancellation is complete."""
     stayed = (
-        f": {format_numbered('shard', records.open)} did not move"
+        f": {format_noun_with_numbers('shard', records.open)} did not move"
         if records.open
         else ", after all its shards had moved"
     )
@@ -120,7 +120,7 @@ def unserved_shards(shards: Sequence[int], outage: UnservedReason) -> Finding:
     """Report that `shards` cannot be served, for the reason `outage`."""
     why = UNSERVED_REASON_TEXTS[outage.why].format(number=outage.number)
     return Finding(
-        "note", "not-served", WHOLE_CLUSTER_PLACE, f"{format_numbered('shard', shards)} cannot be served {why}"
+        "note", "not-served", WHOLE_CLUSTER_PLACE, f"{format_noun_with_numbers('shard', shards)} cannot be served {why}"
     )
 
 
@@ -163,7 +163,7 @@ def group_not_compared(group: ReplicaGroup) -> Finding:
     return Finding("unchecked", "not-compared", group.place, text, advice="Start the group, and ask again.")
 
 
-def compacted_gap(group: ReplicaGroup, last: int) -> str:
+def entries_not_compared_warning(group: ReplicaGroup, last: int) -> str:
     """Return a warning that the entries up to index `last` were not compared, because some peers have compacted
     them."""
     return f"{group.place}: entries 1..{last} are compacted on some peers, so a fork among them may go unseen"

@@ -15,12 +15,12 @@ from pathlib import Path
 from typing import Literal, NamedTuple
 
 from shardkv.config import NO_OWNER_GID, shard_of
-from shardkv.places import split_name
+from shardkv.places import parse_peer_name
 from shardkv.raftlog.types import LogId
 from shardkv.tools.common.failure import EXIT_UNREACHABLE
 from shardkv.tools.inspect.checks.findings import Finding
 from shardkv.tools.inspect.checks.member_check import ClassifiedDisks, classify_disks
-from shardkv.tools.inspect.checks.old_disks import OldDiskWrites, UnsharedWrite, compare_old_disk
+from shardkv.tools.inspect.checks.old_disks import OldDiskWrites, WriteOnlyOnOldDisk, compare_old_disk
 from shardkv.tools.inspect.checks.peer_check import event_log_findings, stale_disk_starts
 from shardkv.tools.inspect.checks.replica_check import compare_replicas, have_forked
 from shardkv.tools.inspect.checks.replica_group import PeerLog, ReplicaGroup
@@ -237,7 +237,7 @@ class AvailableDisks(PeerCache):
         return [compare_old_disk(place, self) for place in self.scope.aside]
 
     def old_disk_doubts(
-        self, matters: Callable[[UnsharedWrite], bool], *, lacks_past: bool, shard: int | None = None
+        self, matters: Callable[[WriteOnlyOnOldDisk], bool], *, lacks_past: bool, shard: int | None = None
     ) -> Iterator[Doubt]:
         """Yield a doubt for each old disk that could change an answer about all keys, or about those of a `shard`.
 
@@ -284,9 +284,8 @@ class AvailableDisks(PeerCache):
         """Yield a doubt if the known configurations may omit a group: any group, or with `shard`, a group that has
         owned that shard."""
         if not self._moves.last:
-            if all(
-                head.without_state == CUSTOM_STATE_MACHINE_NOTE for head in self.heads.values()
-            ):  # such a group has no cluster
+            # Such a group has no cluster.
+            if all(head.without_state == CUSTOM_STATE_MACHINE_NOTE for head in self.heads.values()):
                 return
             why = "no controller was read"
             if 0 in self.gids:
@@ -422,7 +421,7 @@ def _doubt_from_first_finding(
 
 
 def _gid_of(place: Path) -> int | None:
-    name = split_name(place.name)
+    name = parse_peer_name(place.name)
     return name[0] if name else None
 
 
@@ -456,7 +455,7 @@ def doubts_of_peer(peer: PeerWithSiblings, last: int | None = None) -> list[Doub
     proof = history.commitment(*(name for name, at in history.places.items() if not disks.is_renewed_since(at)))
     has = proof.committed_through(own)
     wanted = proof.last.index if last is None else min(last, proof.last.index)
-    is_behind = has < wanted and _keeps_lacking_entry(peer.place, peer.summary.cluster, gid, own, proof.last)
+    is_behind = has < wanted and _lacks_entry_after_waiting(peer.place, peer.summary.cluster, gid, own, proof.last)
     # The first peer to stop in an orderly shutdown misses an election, which changes no key.
     if is_behind and _may_have_commands(history, has + 1, wanted):
         text = (
@@ -478,7 +477,7 @@ def _may_have_commands(history: GroupHistory, first: int, last: int) -> bool:
     return True
 
 
-def _keeps_lacking_entry(place: Path, cluster: str, gid: int, log: LogShape, entry: LogId) -> bool:
+def _lacks_entry_after_waiting(place: Path, cluster: str, gid: int, log: LogShape, entry: LogId) -> bool:
     """Return whether the peer at `place` lacks the committed `entry`. A running peer is read again after each of
     `CATCH_UP_PAUSES_S`, in case it is about to receive the entry."""
     for pause in CATCH_UP_PAUSES_S:

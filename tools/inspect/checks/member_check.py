@@ -10,9 +10,9 @@ from itertools import product
 from pathlib import Path
 from typing import Literal, NamedTuple
 
-from shardkv.places import MANIFEST_FILE, peer_name, split_name
+from shardkv.places import MANIFEST_FILE, parse_peer_name, peer_name
 from shardkv.raftlog.types import MAX_INCARNATION_DISTANCE
-from shardkv.tools.cluster.remote.unfinished import gid_in
+from shardkv.tools.cluster.remote.unfinished import gid_from_peer_name
 from shardkv.tools.inspect.checks import member_findings
 from shardkv.tools.inspect.checks.findings import Finding
 from shardkv.tools.inspect.checks.replica_check import fork_between
@@ -182,7 +182,7 @@ def _misplaced_disks(owned: DisksWithOwners, lost: Sequence[Path]) -> Iterator[F
         home = disk.place.parent / owner.name
         # A copy may have any name except another peer's, unless its own peer's directory is missing. If that directory
         # holds the peer's disk, `disk` is either that disk or a copy, which `_duplicate_disks` reports.
-        if (split_name(disk.place.name) or home in lost) and owner not in at_home:
+        if (parse_peer_name(disk.place.name) or home in lost) and owner not in at_home:
             yield member_findings.misplaced_disk(disk, owner, home)
 
 
@@ -319,11 +319,15 @@ def absent_members(
         # All peers belong in this folder, so none can be elsewhere. A group that `cluster.toml` calls removed is needed
         # only while the configuration still has it.
         needed = sizes.keys() - (whole.removed - configured.keys())
-        lost |= {whole.path / name: name for name in unseen if gid_in(name) in needed}
+        lost |= {whole.path / name: name for name in unseen if gid_from_peer_name(name) in needed}
         unseen = []
     for path, name in sorted(lost.items()):
         yield member_findings.lost_disk(
-            path, name, groups.get(gid_in(name)), sizes.get(gid_in(name), 0), whole=whole is not None
+            path,
+            name,
+            groups.get(gid_from_peer_name(name)),
+            sizes.get(gid_from_peer_name(name), 0),
+            whole=whole is not None,
         )
 
     # Every cluster has controllers, even if nothing that was read names them. But only a disk of a shard group shows
@@ -331,7 +335,9 @@ def absent_members(
     # itself.
     lacks_controllers = bool(groups) and 0 not in groups
     # A controller that is unreadable or lost has a finding of its own.
-    controllers_unseen = lacks_controllers and not any(gid_in(name) == 0 for name in (*present, *lost.values()))
+    controllers_unseen = lacks_controllers and not any(
+        gid_from_peer_name(name) == 0 for name in (*present, *lost.values())
+    )
     if unseen or controllers_unseen:
         yield member_findings.peers_not_seen(unseen, controllers=controllers_unseen)
 
@@ -363,9 +369,11 @@ def _expected_names(gid: int, size: int, groups: Mapping[int, ReplicaGroup], sco
     # removes.
     if gid in groups and groups[gid].stable_voters:
         return [peer_name(gid, peer) for peer in sorted(groups[gid].stable_voters)]
-    if in_manifests := [name for folder in scope.folders for name in folder.incarnations if gid_in(name) == gid]:
+    if in_manifests := [
+        name for folder in scope.folders for name in folder.incarnations if gid_from_peer_name(name) == gid
+    ]:
         return in_manifests
-    if in_settings := [name for name, _ in scope.expected.values() if gid_in(name) == gid]:
+    if in_settings := [name for name, _ in scope.expected.values() if gid_from_peer_name(name) == gid]:
         return in_settings
     return [peer_name(gid, peer) for peer in range(size)]  # as it was when it joined: nothing here knows better
 
@@ -382,7 +390,7 @@ def _lost_directories(
     lost = {
         path: path.name
         for path in scope.lost
-        if path.name not in present and gid_in(path.name) not in retired and _may_vote(path.name, groups)
+        if path.name not in present and gid_from_peer_name(path.name) not in retired and _may_vote(path.name, groups)
     }
     # `scope.expected` are missing although settings files name them, and those files may be outdated. Several files may
     # name one peer, which is reported once.
@@ -395,7 +403,7 @@ def _lost_directories(
 def _may_vote(name: str, groups: Mapping[int, ReplicaGroup], incarnation: int | None = None) -> bool:
     """Return whether the peer `name`, which a file lists, may still be a voter. False if its group's disks show that it
     is removed or a learner, or that its `incarnation` was replaced."""
-    gid, peer = split_name(name) or (-1, -1)
+    gid, peer = parse_peer_name(name) or (-1, -1)
     # No disk names the voters, so nothing contradicts the file.
     if gid not in groups or not groups[gid].stable_voters:
         return True
@@ -418,7 +426,7 @@ def recreated_disks(group: ReplicaGroup) -> Iterator[Finding]:
 
 def _peer_refusing_disk(log: PeerLog, group: ReplicaGroup) -> PeerLog | None:
     """Return the log of a peer that bootstrapped the group without the new disk `log`, or None. The rule is that of
-    `membership.next_disk_ids`."""
+    `membership.disk_ids_after_answers`."""
     peer = log.shape.peer
     ids = log.facts.disk_ids
     # A new disk stays "forming" until its group accepts it. A peer of an older release reports no ids.

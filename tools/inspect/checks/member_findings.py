@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from shardkv.places import MANIFEST_FILE, peer_name, split_name
-from shardkv.tools.cluster.remote.unfinished import gid_in
+from shardkv.places import MANIFEST_FILE, parse_peer_name, peer_name
+from shardkv.tools.cluster.remote.unfinished import gid_from_peer_name
 from shardkv.tools.inspect.checks.advice import MOVED_BY_HAND_CAUSE, lost_disk_advice, replace_disk_command
 from shardkv.tools.inspect.checks.findings import WHOLE_CLUSTER_PLACE, Finding, join_words
 from shardkv.tools.inspect.checks.peer_check import usable_voters
 from shardkv.tools.inspect.checks.replica_group import PeerLog, ReplicaGroup
-from shardkv.tools.inspect.cluster.discovery import replace_command
+from shardkv.tools.inspect.cluster.discovery import replace_disk_command_text
 from shardkv.tools.inspect.messages.disk_facts import DiskOwner, InspectedDisk
 from shardkv.tools.inspect.text.formatting import pluralize
 
@@ -47,7 +47,7 @@ def duplicate_disks(
     """Report two copies of one disk. `advice` says which to keep."""
     first, second = sorted((original.place, copy.place))
     text = f"{first} and {second} are copies of one disk, of peer {owner.peer} of group {owner.gid}"
-    if split_name(copy.label):
+    if parse_peer_name(copy.label):
         text += ": one of them replaces another peer's"
     advice = f"Never run both: the peer would vote twice. {advice}"
     return Finding("fault", "copy", WHOLE_CLUSTER_PLACE, text, suspects, (), MOVED_BY_HAND_CAUSE, advice)
@@ -98,9 +98,14 @@ def lost_disk(path: Path, name: str, group: ReplicaGroup | None, size: int, *, w
     text = f"the directory of {name} is {'empty' if path.is_dir() else 'missing'}"
     left = [] if group is None else group.intact_voters
     voters = f" has {pluralize(size, 'voter')}" if size else ""
-    evidence = f"group {gid_in(name)}{voters}; intact: {join_words(left) or 'no peer'}"
+    evidence = f"group {gid_from_peer_name(name)}{voters}; intact: {join_words(left) or 'no peer'}"
     if_lost = lost_disk_advice(
-        gid_in(name), path, replace_command(path, name), usable_voters(group) if group else (), size, whole=whole
+        gid_from_peer_name(name),
+        path,
+        replace_disk_command_text(path, name),
+        usable_voters(group) if group else (),
+        size,
+        whole=whole,
     )
     advice = f"If you have it, put it back as it was. {if_lost}"
     cause = "it was deleted or moved, or its disk is not mounted"

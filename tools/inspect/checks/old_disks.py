@@ -7,19 +7,19 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from shardkv.places import split_name
-from shardkv.store.directory import names_in_use
+from shardkv.places import parse_peer_name
+from shardkv.store.directory import list_non_ignored_names
 from shardkv.tools.inspect.cluster.group_history import TAIL_ENTRIES_TO_COMPARE, GroupHistory, first_kept_index
 from shardkv.tools.inspect.cluster.peer_cache import PeerCache
 from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask, ask_each_or_empty, ask_or_empty
 from shardkv.tools.inspect.messages.commit_proof import LogShape
 from shardkv.tools.inspect.text.formatting import Row
 
-MAX_UNSHARED_KEYS = 100_000
+MAX_KEYS_ONLY_ON_OLD_DISK = 100_000
 """The most key changes to keep in memory for one old disk. If its unshared writes have more, they count as unknown."""
 
 
-class UnsharedWrite(NamedTuple):
+class WriteOnlyOnOldDisk(NamedTuple):
     """A write that an old disk has, and its group does not."""
 
     time_ms: int
@@ -36,7 +36,7 @@ class OldDiskWrites(NamedTuple):
 
     place: Path
     gid: int | None
-    unshared: Sequence[UnsharedWrite] | None
+    unshared: Sequence[WriteOnlyOnOldDisk] | None
     extends_past: bool = False
 
 
@@ -45,7 +45,7 @@ def compare_old_disk(place: Path, peers: PeerCache) -> OldDiskWrites:
     disk has."""
     # The shape needs no state/, and a disk is often replaced for damage there.
     survey = ask_or_empty("shape", place)
-    named = split_name(place.name.partition(".")[0]) or split_name(place.parent.name)
+    named = parse_peer_name(place.name.partition(".")[0]) or parse_peer_name(place.parent.name)
     gid = survey.get("gid", named[0] if named else None)
     is_foreign = bool(survey) and all(survey["cluster"] != head.cluster for head in peers.heads.values())
     # Controllers store no keys.
@@ -66,7 +66,7 @@ def compare_old_disk(place: Path, peers: PeerCache) -> OldDiskWrites:
 
 def _is_empty(place: Path) -> bool:
     try:
-        return not names_in_use(place)
+        return not list_non_ignored_names(place)
     except OSError:
         return False
 
@@ -100,9 +100,9 @@ def _last_shared_index(place: Path, old: LogShape, group: GroupHistory, kept_fro
     return end if compared or is_earlier or has_only_position else 0
 
 
-def _writes_between(place: Path, after: int, last: int, shards: int | None) -> list[UnsharedWrite] | None:
+def _writes_between(place: Path, after: int, last: int, shards: int | None) -> list[WriteOnlyOnOldDisk] | None:
     """Replay the entries of the old disk at `place` from `after` + 1 to `last`, and return their writes. Return None if
-    some cannot be read, or if they have more than `MAX_UNSHARED_KEYS` key changes."""
+    some cannot be read, or if they have more than `MAX_KEYS_ONLY_ON_OLD_DISK` key changes."""
     writes = []
     count = 0
     question: Row = {"shards": shards, "names": {}, "prefix": "", "key": None, "around": None, "values_of": []}
@@ -112,9 +112,9 @@ def _writes_between(place: Path, after: int, last: int, shards: int | None) -> l
                 return None
             for time_ms, kind, _, client, *_, changes, _, _ in page.get("rows", ()):
                 if kind != "election":
-                    writes.append(UnsharedWrite(time_ms, client, [bytes.fromhex(key) for key, _, _ in changes]))
+                    writes.append(WriteOnlyOnOldDisk(time_ms, client, [bytes.fromhex(key) for key, _, _ in changes]))
                     count += len(changes)
-            if count > MAX_UNSHARED_KEYS:
+            if count > MAX_KEYS_ONLY_ON_OLD_DISK:
                 return None
     except Unreadable:
         return None

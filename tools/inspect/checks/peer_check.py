@@ -6,18 +6,18 @@ import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
-from shardkv.peer.cut_entries import cut_files
+from shardkv.peer.cut_entries import list_cut_entry_files
 from shardkv.peer.rescue_marker import is_marked
-from shardkv.places import peer_name, rescued_copy, split_name
+from shardkv.places import parse_peer_name, peer_name, rescued_copy
 from shardkv.raftlog.types import REPAIR_LINE_PREFIX, ZERO_LOG_ID
 from shardkv.store.directory import DATA_FILE
-from shardkv.tools.cluster.remote.unfinished import gid_in
+from shardkv.tools.cluster.remote.unfinished import gid_from_peer_name
 from shardkv.tools.inspect.checks import peer_findings
 from shardkv.tools.inspect.checks.advice import (
     lost_disk_advice,
     new_controllers_advice,
     replace_disk_command,
-    start_group_command,
+    start_peer_command,
 )
 from shardkv.tools.inspect.checks.findings import Finding, Kind
 from shardkv.tools.inspect.checks.replica_group import PeerLog, ReplicaGroup
@@ -37,7 +37,7 @@ def damage_findings(disk: InspectedDisk, group: ReplicaGroup | None, whole: bool
     # These are a half-installed snapshot, or an empty state behind a compacted log. The peer repairs both when it runs.
     left_by_crash = [text for text in disk.problems if text not in damages]
     yield from (Finding("note", "needs-snapshot", place, text) for text in left_by_crash)
-    yield from _cut_entry_notes(disk, group)
+    yield from _notes_on_entries_cut_by_repair(disk, group)
     # past/ keeps compacted entries. Damage there is only a note: a power cut can cause it, and the peer needs none of it.
     if disk.facts and disk.facts.past_damage:
         yield peer_findings.corrupt_undo_log(disk, disk.facts.past_damage)
@@ -69,14 +69,14 @@ def _undamaged_disk_warnings(disk: InspectedDisk) -> Iterator[Finding]:
         yield peer_findings.custom_state_machine(disk)
 
 
-def _cut_entry_notes(disk: InspectedDisk, group: ReplicaGroup | None) -> Iterator[Finding]:
+def _notes_on_entries_cut_by_repair(disk: InspectedDisk, group: ReplicaGroup | None) -> Iterator[Finding]:
     """Report each file in which a repair has saved the entries that it cut off the log."""
     # A peer whose log was cut is recovering until a leader has filled it, and only then a voter again.
     caught_up = disk.facts is not None and disk.facts.mode == "voter" and not disk.damage
-    for file in cut_files(disk.place):
+    for file in list_cut_entry_files(disk.place):
         # No check reads the file, so the cluster is not fine while acknowledged writes may be only there.
         only_copy = group is not None and _are_cut_entries_unreplicated(disk, group)
-        yield peer_findings.cut_entries(disk, file, caught_up=caught_up, only_copy=only_copy)
+        yield peer_findings.entries_cut_by_repair(disk, file, caught_up=caught_up, only_copy=only_copy)
 
 
 def _are_cut_entries_unreplicated(disk: InspectedDisk, group: ReplicaGroup) -> bool:
@@ -96,7 +96,7 @@ def _missing_databases(disk: InspectedDisk) -> list[str]:
     be opened. Otherwise return an empty list."""
     folders = [name for name in ("log", "state") if is_folder(disk.place / name)]
     # A directory that has lost both databases is still known by a peer's name, server-GID-PEER.
-    is_peer = folders or (split_name(disk.place.name) and is_folder(disk.place))
+    is_peer = folders or (parse_peer_name(disk.place.name) and is_folder(disk.place))
     if disk.opened or not is_peer:
         return []
     if not all(os.access(disk.place / name, os.X_OK) for name in (".", *folders)):
@@ -109,7 +109,7 @@ def _missing_databases(disk: InspectedDisk) -> list[str]:
 
 def _choose_advice(disk: InspectedDisk, group: ReplicaGroup | None, kind: Kind, whole: bool) -> str:
     """Return the advice for a damaged disk, which depends on where else its data may still exist."""
-    has_peer_name = split_name(canonical_peer_path(disk.place).name) is not None
+    has_peer_name = parse_peer_name(canonical_peer_path(disk.place).name) is not None
     # The peer saved this copy when its files were deleted or replaced, so it may have everything.
     if copy := rescued_copy(disk.place):
         return peer_findings.restore_copy_advice(copy)
@@ -154,7 +154,7 @@ def _is_controller(disk: InspectedDisk) -> bool:
     if disk.owner is not None:
         # A folder of `shardkv.open` has group 0 too, and a cluster id of zeros.
         return disk.owner.gid == 0 and any(bytes.fromhex(disk.owner.cluster))
-    return gid_in(canonical_peer_path(disk.place).name) == 0
+    return gid_from_peer_name(canonical_peer_path(disk.place).name) == 0
 
 
 def _choose_advice_in_group(disk: InspectedDisk, group: ReplicaGroup, kind: Kind, whole: bool) -> str:
@@ -168,7 +168,7 @@ def _choose_advice_in_group(disk: InspectedDisk, group: ReplicaGroup, kind: Kind
         if is_compacted and all(_needs_snapshot(log) for log in group.logs):
             otherwise = "" if group.gid else f" Otherwise {new_controllers_advice(disk.place)}"
             return peer_findings.RESTORE_STATE_ADVICE + otherwise
-        return f"{peer_findings.START_TO_REBUILD_STATE_ADVICE} {start_group_command(disk.place)}."
+        return f"{peer_findings.START_TO_REBUILD_STATE_ADVICE} {start_peer_command(disk.place)}."
     # A start can repair corrupt records, but not the other kinds: missing files, or log/ and state/ that do not match.
     if kind == "damaged":
         return f"{peer_findings.START_TO_REPAIR_ADVICE} {if_lost}"
@@ -202,7 +202,7 @@ def _needs_snapshot(log: PeerLog) -> bool:
     return log.facts.base > 0 and unusable and is_only_state_damaged(log.disk)
 
 
-def no_state_left(group: ReplicaGroup) -> Iterator[Finding]:
+def no_usable_state_findings(group: ReplicaGroup) -> Iterator[Finding]:
     """Report a group in which each peer waits for a snapshot that none can send."""
     stateless = [log.label for log in group.reread_logs if _needs_snapshot(log)]
     if group.size and len(stateless) >= max(group.size, len(group.reread_logs)):
@@ -249,7 +249,7 @@ def _older_than_event_log(disk: InspectedDisk, events: EventLogSummary) -> Itera
     if not facts.shape.counts or not facts.boot:
         return
     if events.boot > facts.boot:
-        yield peer_findings.forgotten_starts(disk, facts.boot, events)
+        yield peer_findings.starts_missing_from_disk(disk, facts.boot, events)
     # A copy made during the last run has the right `boot`. With a greater one, the disk is newer than the log of events.
     elif events.boot == facts.boot and events.term > facts.shape.term:
         yield peer_findings.term_behind_event_log(disk, facts.shape.term, events)
@@ -330,7 +330,7 @@ def crash_notes(
         yield peer_findings.crashed(crashed, places)
 
 
-def allow_for_live_copy(fault: Finding, groups: Iterable[ReplicaGroup]) -> Finding:
+def hint_if_maybe_live_copy(fault: Finding, groups: Iterable[ReplicaGroup]) -> Finding:
     """Return `fault`, with a hint added if it is a rollback and none of its suspects stopped cleanly: the disks may
     just be copies of running peers, taken at different times.
 

@@ -10,7 +10,7 @@ from shardkv.peer.rescue_marker import put_back_advice
 from shardkv.places import log_file
 from shardkv.raftlog.types import ZERO_LOG_ID, LogId
 from shardkv.shell import command
-from shardkv.tools.cluster.remote.unfinished import gid_in
+from shardkv.tools.cluster.remote.unfinished import gid_from_peer_name
 from shardkv.tools.inspect.checks import replica_findings
 from shardkv.tools.inspect.checks.advice import (
     MOVED_BY_HAND_CAUSE,
@@ -83,7 +83,7 @@ def sole_copy_advice(disk: InspectedDisk, *, is_controller: bool, state_only: bo
     """Return the advice that loses the least data, for a damaged disk whose data no other peer has."""
     if is_controller:  # the data that matters can be rebuilt from the shard groups
         return f"If you have its newest files, put them back. Otherwise {new_controllers_advice(disk.place)}"
-    gid = disk.owner.gid if disk.owner else gid_in(canonical_peer_path(disk.place).name)
+    gid = disk.owner.gid if disk.owner else gid_from_peer_name(canonical_peer_path(disk.place).name)
     return f"First see what is left here: {salvage_command(disk, state_only=state_only)} {recover_group_advice(gid)}"
 
 
@@ -123,7 +123,7 @@ def custom_state_machine(disk: InspectedDisk) -> Finding:
     return Finding("unchecked", "not-compared", str(disk.place), text)
 
 
-def cut_entries(disk: InspectedDisk, file: Path, *, caught_up: bool, only_copy: bool) -> Finding:
+def entries_cut_by_repair(disk: InspectedDisk, file: Path, *, caught_up: bool, only_copy: bool) -> Finding:
     """Report a `file` in which a repair saved the entries that it cut off the log. `caught_up` says that the peer has
     since caught up, and `only_copy` that no log that was read has those entries."""
     if caught_up:
@@ -185,20 +185,20 @@ def died(disk: InspectedDisk, place: Path, events: EventLogSummary) -> Finding:
     return Finding("fault", "died", str(disk.place), text, (disk.label,), evidence, advice=advice)
 
 
-def forgotten_starts(disk: InspectedDisk, starts: int, events: EventLogSummary) -> Finding:
+def starts_missing_from_disk(disk: InspectedDisk, starts: int, events: EventLogSummary) -> Finding:
     """Report a rolled-back disk that records only `starts` starts, fewer than the peer's event log."""
     text = f"it went back in time: its disk knows only {pluralize(starts, 'start')} of {events.boot}"
-    return replica_findings.peer_rolled_back(disk, text, _last_start(events))
+    return replica_findings.peer_rolled_back(disk, text, _describe_last_logged_start(events))
 
 
 def term_behind_event_log(disk: InspectedDisk, term: int, events: EventLogSummary) -> Finding:
     """Report a disk that is in an earlier term than the log of events."""
     return replica_findings.forgotten_term(
-        disk, term, events.term, f"{_last_start(events)}, and term {events.term} after that"
+        disk, term, events.term, f"{_describe_last_logged_start(events)}, and term {events.term} after that"
     )
 
 
-def _last_start(events: EventLogSummary) -> str:
+def _describe_last_logged_start(events: EventLogSummary) -> str:
     return f"{events.file} has its start number {events.boot} at {format_time(events.time_ms)}"
 
 

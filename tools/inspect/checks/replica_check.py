@@ -50,7 +50,7 @@ def compare_replicas(group: ReplicaGroup) -> Iterator[Finding]:
         yield from _forgotten_election(group)
 
 
-def group_lost_entries_of(group: ReplicaGroup, old: InspectedDisk) -> bool:
+def has_lost_entries_of_old_disk(group: ReplicaGroup, old: InspectedDisk) -> bool:
     """Return whether `old`, a disk that no member uses, has a committed entry that `group` has lost."""
     shape = old.facts.shape if old.facts else None
     # Without a readable log it proves nothing, and a new peer commits entry 1 by itself.
@@ -81,7 +81,7 @@ def _stored_commits(group: ReplicaGroup) -> list[tuple[LogId, PeerLog]]:
     return sorted(commits, key=lambda commit: commit[0], reverse=True)
 
 
-def _is_recovering_entry(log: PeerLog, at: LogId) -> bool:
+def _may_still_recover_entry(log: PeerLog, at: LogId) -> bool:
     """Return whether the peer may have lost the entry `at`, and will not vote until it has that entry again."""
     facts = log.facts
     if facts.mode == "recovering":
@@ -97,7 +97,7 @@ def _lost_entries(group: ReplicaGroup) -> Iterator[Finding]:
     for at, witness in _stored_commits(group):
         # `holds` is None if the entry is compacted, which proves no loss.
         lacking = [
-            log for log in group.reread_logs if log.shape.holds(at) is False and not _is_recovering_entry(log, at)
+            log for log in group.reread_logs if log.shape.holds(at) is False and not _may_still_recover_entry(log, at)
         ]
         # A recovering peer that is still among them has never had the entry, so it was not part of its majority.
         suspects = [log for log in lacking if log.shape.counts]  # neither recovering nor forming
@@ -121,10 +121,10 @@ def _proven_terms(group: ReplicaGroup, log: PeerLog) -> Iterator[tuple[int, str]
     for other in group.logs:
         for term, leader in other.facts.leaders:
             if leader == peer:
-                yield term, replica_findings.proof_by_entry(other, term)
+                yield term, replica_findings.leadership_proof_from_entry(other, term)
         for line in other.facts.journal:
             if line.peer == peer and line.name in proving_lines:
-                yield line.term, replica_findings.proof_by_journal(other, line)
+                yield line.term, replica_findings.term_proof_from_journal(other, line)
 
 
 def _forgotten_terms(group: ReplicaGroup) -> Iterator[Finding]:
@@ -220,9 +220,9 @@ def _restarts_in_old_term(group: ReplicaGroup) -> Iterator[tuple[str, str]]:
                 if (start := _start_in_older_term(log, election)) is None:
                     continue
                 # Such a start alone is normal for a peer that was down during the election.
-                had_two_leaders = len(_leaders_of(group).get(election.term, ())) > 1
+                had_two_leaders = len(_leaders_by_term(group).get(election.term, ())) > 1
                 if had_two_leaders and _chose_other_leader(log, election.term, leader):
-                    yield log.label, replica_findings.proof_by_restart(log, start, leader, election.term)
+                    yield log.label, replica_findings.rollback_proof_from_restart(log, start, leader, election.term)
 
 
 def _start_in_older_term(log: PeerLog, election: JournalLine) -> JournalLine | None:
@@ -238,7 +238,7 @@ def _chose_other_leader(log: PeerLog, term: int, leader: PeerLog) -> bool:
     return any(line.peer != leader.shape.peer for line in votes)
 
 
-def _leaders_of(group: ReplicaGroup) -> dict[int, dict[int, str]]:
+def _leaders_by_term(group: ReplicaGroup) -> dict[int, dict[int, str]]:
     """Return {term: {leader: source}} for all leaders that the group's journals and logs record. `source` names the
     journal or log."""
     leaders: dict[int, dict[int, str]] = {}
@@ -254,7 +254,7 @@ def _leaders_of(group: ReplicaGroup) -> dict[int, dict[int, str]]:
 
 def _two_leaders(group: ReplicaGroup) -> Iterator[Finding]:
     """Report the first term that had two leaders."""
-    for term, leaders in sorted(_leaders_of(group).items()):
+    for term, leaders in sorted(_leaders_by_term(group).items()):
         if len(leaders) > 1:
             yield _fork_finding(group, group.labels, replica_findings.two_leaders(term, leaders))
             return

@@ -30,7 +30,7 @@ def lost_entries(
     first = 1 + max(witness.shape.last_common_index(log.shape) for log in lacking)
     entries = f"entries {first} to {at.index} are" if first < at.index else f"entry {at.index} is"
     if any(log.shape.last > at for log in lacking):  # a peer has already gone on without these entries
-        advice = _rescue_advice(group, witness)
+        advice = _save_forked_writes_advice(group, witness)
     elif len(names) == 1:
         advice = f"Do not start {names[0]} alone: it lacks these entries. {_staged_start_advice(group, holders)}"
     else:
@@ -108,19 +108,19 @@ def _proof_by_commit(witness: PeerLog, at: LogId) -> str:
     return f"{witness.label} has stored that {format_position(at)} is committed"
 
 
-def proof_by_entry(witness: PeerLog, term: int) -> str:
+def leadership_proof_from_entry(witness: PeerLog, term: int) -> str:
     """Return a line of evidence that a peer led `term`: the log of `witness` has that leader's first entry."""
     return f"the log of {witness.label} has the first entry that it wrote as the leader of term {term}"
 
 
-def proof_by_journal(witness: PeerLog, line: JournalLine) -> str:
+def term_proof_from_journal(witness: PeerLog, line: JournalLine) -> str:
     """Return a line of evidence that a peer has been in a term: `witness` followed it or voted for it, according to the
     journal `line`."""
     deed = "followed" if line.name == "follow" else "voted for"
     return f"{witness.label} {deed} it in term {line.term}, at {format_time(line.time_ms)}"
 
 
-def proof_by_restart(log: PeerLog, start: JournalLine, leader: PeerLog, term: int) -> str:
+def rollback_proof_from_restart(log: PeerLog, start: JournalLine, leader: PeerLog, term: int) -> str:
     """Return a line of evidence that the peer of `log` started in an old term after `leader` was elected in `term`, and
     then voted in `term`."""
     when = f"at {format_time(start.time_ms)}, after {leader.label} was elected in term {term}"
@@ -144,7 +144,14 @@ def forked_group(
     the writes in the log `witness`."""
     evidence = (*sign.evidence, *proofs)
     return Finding(
-        "fault", "forked", group.place, sign.text, suspects, evidence, FORK_CAUSE, _rescue_advice(group, witness)
+        "fault",
+        "forked",
+        group.place,
+        sign.text,
+        suspects,
+        evidence,
+        FORK_CAUSE,
+        _save_forked_writes_advice(group, witness),
     )
 
 
@@ -156,7 +163,7 @@ def merge_forks(forks: Sequence[Finding]) -> Finding:
     return replace(forks[0], evidence=tuple(dict.fromkeys(evidence)))
 
 
-def _rescue_advice(group: ReplicaGroup, log: PeerLog | None) -> str:
+def _save_forked_writes_advice(group: ReplicaGroup, log: PeerLog | None) -> str:
     diff = command("shardkv inspect diff --group", group.gid, "DIR")
     writes = command("shardkv inspect log", "DIR" if log is None else log.disk.place)
     return (

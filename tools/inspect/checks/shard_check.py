@@ -41,7 +41,7 @@ def committed_config(controllers: ReplicaGroup | None) -> CommittedConfig | None
     return max(committed, key=lambda records: records.records.at, default=None)
 
 
-def read_quorum(group: ReplicaGroup) -> list[DiskFacts]:
+def facts_if_quorum_readable(group: ReplicaGroup) -> list[DiskFacts]:
     """Return the facts of the group's peers that have a usable state, if they include enough voters to overlap every
     majority. At least one of them then has each committed entry. Otherwise return an empty list."""
     # `later` is the last reading of a disk. A usable state gives `shards` in a shard group, and `stages` in a controller.
@@ -101,7 +101,7 @@ def shard_check(
 def _missed_steps(group: ReplicaGroup, required: Mapping[int, RequiredMoveStep]) -> list[tuple[int, RequiredMoveStep]]:
     """Return (shard, step) for each `required` move step that is missing from the group's disks. Empty if too few disks
     were read to prove that."""
-    peers = read_quorum(group)
+    peers = facts_if_quorum_readable(group)
     if not peers:
         return []  # the peers at hand may only lag
     return [
@@ -120,7 +120,7 @@ def knows_shard(peers: list[DiskFacts], shard: int) -> bool:
 def _possibly_committed_records(controllers: ReplicaGroup) -> list[ControllerRecords]:
     """Return all versions of their records that the controllers may have committed, or an empty list if too few
     controllers were read to know."""
-    return [records for facts in read_quorum(controllers) for records in facts.stages or ()]
+    return [records for facts in facts_if_quorum_readable(controllers) for records in facts.stages or ()]
 
 
 def _stale_controllers(controllers: ReplicaGroup, shards: Mapping[int, Mapping[int, ShardFacts]]) -> Iterator[Finding]:
@@ -171,7 +171,7 @@ def frozen_shards(groups: Mapping[int, ReplicaGroup], known: CommittedConfig) ->
 
 def shards_left_frozen(group: ReplicaGroup, known: CommittedConfig) -> set[int]:
     """Return the shards that the group owns, but still holds frozen for a change that has ended."""
-    peers = read_quorum(group)
+    peers = facts_if_quorum_readable(group)
     newest = max(peers, key=lambda facts: facts.applied or (0, 0), default=None)
     if newest is None or newest.applied is None:
         return set()  # the peers at hand may only lag
@@ -185,7 +185,7 @@ def shards_left_frozen(group: ReplicaGroup, known: CommittedConfig) -> set[int]:
     return (stuck & owned) - may_be_kept
 
 
-def has_a_stray_copy(group: ReplicaGroup, known: CommittedConfig) -> bool:
+def may_have_stray_shard_copy(group: ReplicaGroup, known: CommittedConfig) -> bool:
     """Return whether the group may have served a shard that the configurations assign to another group, outside an
     ordinary move, or has had its copy of a shard revoked by `--accept-loss`."""
     peers = [log.facts for log in group.logs]

@@ -12,10 +12,17 @@ from itertools import count
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from shardkv.places import MANIFEST_FILE, RESCUE_MARKER_FILE, RESCUED_PREFIX, peer_name, settings_file, split_name
+from shardkv.places import (
+    MANIFEST_FILE,
+    PUT_BACK_MARKER_FILE,
+    RESCUED_PREFIX,
+    parse_peer_name,
+    peer_name,
+    settings_file,
+)
 from shardkv.shell import command
-from shardkv.store.directory import names_in_use
-from shardkv.tools.cluster.files.claim import INNER_REPLACED_FOLDER, REMOVED_PEER_SUFFIX, REPLACED_PEER_SUFFIX
+from shardkv.store.directory import list_non_ignored_names
+from shardkv.tools.cluster.files.claim import REMOVED_PEER_SUFFIX, REPLACED_DATA_SUBFOLDER, REPLACED_PEER_SUFFIX
 from shardkv.user_files import read_toml, without_secrets
 
 MAX_MACHINE_FOLDER_DEPTH = 2
@@ -113,12 +120,12 @@ class _ScopeBuilder:
             self.places[data if _is_peer(data) else path] = None
             return
 
-        folders = [_describe_folder(path, peers)]
+        folders = [_build_cluster_folder(path, peers)]
         if peers or folders[0].local:  # the peers belong right here, so those further down are not read
             # A folder with only settings has no disk that would be left unread.
             self.beside += [machine for machine in machines if _peers_in(machine)]
         else:
-            folders += [_describe_machine_folder(machine) for machine in machines]
+            folders += [_build_machine_folder(machine) for machine in machines]
             peers = [peer for machine in machines for peer in _peers_in(machine)]
         self.folders += folders
 
@@ -141,7 +148,7 @@ class _ScopeBuilder:
         present = [peer for peer in peers if peer not in self.aside and peer not in self.lost]
         for peer in present:  # an old disk may also be inside its successor's directory
             self.aside += filter(
-                _is_peer, (peer / INNER_REPLACED_FOLDER, *sorted(peer.glob(f"*{REPLACED_PEER_SUFFIX}")))
+                _is_peer, (peer / REPLACED_DATA_SUBFOLDER, *sorted(peer.glob(f"*{REPLACED_PEER_SUFFIX}")))
             )
         return present
 
@@ -157,7 +164,9 @@ class _ScopeBuilder:
             aside=tuple(disk for disk in _deduplicate(self.aside) if disk not in self.places),
             beside=tuple(folder for folder in self.beside if os.path.realpath(folder) not in read),
             # The `cluster.toml` of a local cluster says who must be there. Elsewhere only the settings do.
-            expected=dict(peer for folder in self.folders if not folder.local for peer in _missing_by_settings(folder)),
+            expected=dict(
+                peer for folder in self.folders if not folder.local for peer in _missing_dirs_named_in_settings(folder)
+            ),
             given=given,
         )
 
@@ -177,18 +186,20 @@ def _find_machine_folders(path: Path, depth: int) -> Iterator[Path]:
     `cluster.toml`."""
     for folder in _children(path) if depth else ():
         if is_folder(folder) and not _is_peer(folder) and not _has_peer_name(folder):
-            is_one = _peers_in(folder) or _settings_in(folder) or os.access(folder / MANIFEST_FILE, os.F_OK)
+            is_one = (
+                _peers_in(folder) or _peer_names_with_settings(folder) or os.access(folder / MANIFEST_FILE, os.F_OK)
+            )
             yield from [folder] if is_one else _find_machine_folders(folder, depth - 1)
 
 
-def _describe_machine_folder(path: Path) -> ClusterFolder:
+def _build_machine_folder(path: Path) -> ClusterFolder:
     """Describe one of several machines' folders. It is the whole cluster only if its `cluster.toml` says so."""
-    folder = _describe_folder(path, [])
+    folder = _build_cluster_folder(path, [])
     return folder if folder.local else replace(folder, whole=False)
 
 
-def _settings_in(folder: Path) -> list[str]:
-    return [one.stem for one in _children(folder) if one.suffix == ".toml" and split_name(one.stem)]
+def _peer_names_with_settings(folder: Path) -> list[str]:
+    return [one.stem for one in _children(folder) if one.suffix == ".toml" and parse_peer_name(one.stem)]
 
 
 class _PeerSettings(NamedTuple):
@@ -206,7 +217,7 @@ class _PeerSettings(NamedTuple):
 
 def _read_settings(folder: Path) -> list[_PeerSettings]:
     """Read the peers' settings in a folder, and skip the files that cannot be used."""
-    names = _settings_in(folder)
+    names = _peer_names_with_settings(folder)
     peers = []
     for name in names:
         with suppress(OSError, ValueError, KeyError, TypeError, AttributeError):
@@ -219,7 +230,7 @@ def _read_settings(folder: Path) -> list[_PeerSettings]:
     return peers
 
 
-def _missing_by_settings(folder: ClusterFolder) -> Iterator[tuple[Path, tuple[str, int]]]:
+def _missing_dirs_named_in_settings(folder: ClusterFolder) -> Iterator[tuple[Path, tuple[str, int]]]:
     """Yield (directory, (peer name, incarnation)) for each data directory that is missing although a settings file in
     `folder` names it, and its peer appears to run on this machine."""
     peers = _read_settings(folder.path)
@@ -246,7 +257,7 @@ def has_settings(place: Path) -> bool:
 def is_run_by_serve(place: Path) -> bool:
     """Return whether the peer at `place` is started with `shardkv serve`: its settings file is next to it, and
     `shardkv up` does not run its cluster."""
-    return has_settings(place) and not _describe_folder(canonical_peer_path(place).parent, []).local
+    return has_settings(place) and not _build_cluster_folder(canonical_peer_path(place).parent, []).local
 
 
 def start_command(place: Path) -> str:
@@ -257,7 +268,7 @@ def start_command(place: Path) -> str:
     return f"`{command('shardkv peer start', place.name, dir=place.parent)}`"
 
 
-def replace_command(place: Path, name: str) -> str:
+def replace_disk_command_text(place: Path, name: str) -> str:
     """Return the command, or commands, that give the peer `name` a new disk in the directory `place`, as text for
     advice."""
     replace = f"`{command('shardkv peer replace', name, dir=place.parent)}`"
@@ -268,11 +279,11 @@ def _deduplicate(places: list[Path]) -> tuple[Path, ...]:
     """Return `places` without symlinks to, and other spellings of, a listed directory. If one directory appears under
     two peers' names, both stay, because that is a fault to report."""
     real = {place: os.path.realpath(place) for place in places}
-    named = {real[place] for place in places if split_name(place.name)}
+    named = {real[place] for place in places if parse_peer_name(place.name)}
     found: dict[tuple[str, object], Path] = {}
     for place in places:
         # Of the spellings of one directory, that with a peer's name wins.
-        if (name := split_name(place.name)) or real[place] not in named:
+        if (name := parse_peer_name(place.name)) or real[place] not in named:
             found.setdefault((real[place], name), place)
     return tuple(found.values())
 
@@ -281,7 +292,7 @@ def canonical_peer_path(place: Path) -> Path:
     """Return the real path of `place` if only that ends in a peer's name, as for `.` or a symlink. Otherwise return
     `place`."""
     real = Path(os.path.realpath(place))
-    return real if split_name(real.name) and not split_name(place.name) else place
+    return real if parse_peer_name(real.name) and not parse_peer_name(place.name) else place
 
 
 def is_folder(path: Path) -> bool:
@@ -298,16 +309,16 @@ def _children(path: Path) -> list[Path]:
 
 def _is_peer(path: Path) -> bool:
     # With the marker, log/ and state/ may be gone: the next start puts a rescued copy of them back.
-    return is_folder(path / "log") or is_folder(path / "state") or os.access(path / RESCUE_MARKER_FILE, os.F_OK)
+    return is_folder(path / "log") or is_folder(path / "state") or os.access(path / PUT_BACK_MARKER_FILE, os.F_OK)
 
 
 def _has_peer_name(path: Path) -> bool:
-    return split_name(path.name) is not None and is_folder(path)
+    return parse_peer_name(path.name) is not None and is_folder(path)
 
 
 def _is_empty(path: Path) -> bool:
     try:
-        return not names_in_use(path)
+        return not list_non_ignored_names(path)
     except OSError:  # what cannot be listed is not known to be lost
         return False
 
@@ -315,7 +326,7 @@ def _is_empty(path: Path) -> bool:
 def _is_being_created(peer: Path, folder: ClusterFolder) -> bool:
     """Return whether the directory `peer` is still being created and has no log/ yet, so that it must not count as
     lost. A restore can take a long time to write the state."""
-    numbers = split_name(peer.name)
+    numbers = parse_peer_name(peer.name)
     is_unfilled = peer.parent == folder.path and numbers is not None and numbers[0] in folder.unfilled
     return is_unfilled and not is_folder(peer / "log")
 
@@ -324,7 +335,7 @@ def _absent_peer_directories(folder: ClusterFolder) -> Iterator[Path]:
     return (folder.path / name for name in folder.incarnations if not is_folder(folder.path / name))
 
 
-def _describe_folder(path: Path, inside: list[Path]) -> ClusterFolder:
+def _build_cluster_folder(path: Path, inside: list[Path]) -> ClusterFolder:
     """Build the `ClusterFolder` for `path` from its `cluster.toml`, or without that file from the peer directories
     `inside` it.
 
@@ -333,7 +344,7 @@ def _describe_folder(path: Path, inside: list[Path]) -> ClusterFolder:
     try:
         return _from_manifest(path, read_toml(path / MANIFEST_FILE))
     except FileNotFoundError:  # copies that somebody has gathered, or one machine's peers with their settings
-        group_sizes = Counter(name[0] for peer in inside if (name := split_name(peer.name)))
+        group_sizes = Counter(name[0] for peer in inside if (name := parse_peer_name(peer.name)))
         # A group's replicas run on different machines. So several in one folder, without settings, were gathered.
         are_gathered = max(group_sizes.values(), default=0) > 1 and not any(path.glob("*.toml"))
         return ClusterFolder(path, whole=are_gathered)

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from itertools import pairwise
 from pathlib import Path
 
-from shardkv.places import log_file, split_name
+from shardkv.places import log_file, parse_peer_name
 from shardkv.tools.common.failure import EXIT_USAGE
 from shardkv.tools.inspect.cluster.discovery import canonical_peer_path
 from shardkv.tools.inspect.messages.disk_facts import InspectedDisk
@@ -81,7 +81,7 @@ def read_event_log(directory: Path) -> EventLogSummary | None:
     """Read the event log of the peer whose data is in `directory`. Return None if the cluster's directory has no event
     log for that peer."""
     directory = canonical_peer_path(directory)
-    if split_name(directory.name) is None:
+    if parse_peer_name(directory.name) is None:
         return None
     file = log_file(directory.parent, directory.name)
     try:

@@ -31,7 +31,7 @@ ENTRIES_SHOWN_BEFORE_FORK, ENTRIES_SHOWN_AFTER_FORK = 2, 20
 TAIL_ENTRIES_TO_COMPARE = 64
 """How many of their last entries two logs are compared in. This many nearly always include a command, whose timestamp
 makes it unique to one history."""
-RECENT_PAST_TERM = 0
+PLACEHOLDER_TERM_FOR_UNDO_LOG = 0
 """The placeholder term of an `EntryRange` that exists only in the recent past. Those entries were applied, so they are
 committed."""
 
@@ -63,7 +63,7 @@ class EntryRange(NamedTuple):
     names: tuple[str, ...]
 
 
-def count_later_renewals(head: PeerSummary, heads: Iterable[PeerSummary]) -> int:
+def count_later_controller_renewals(head: PeerSummary, heads: Iterable[PeerSummary]) -> int:
     """Return how many renewals of the controllers `heads` show after the disk `head`, or 0 if it is not a controller's.
     Renewed controllers begin a new log, which is not a fork."""
     same = {one.incarnation for one in heads if one.gid == head.gid == 0 and one.peer == head.peer}
@@ -338,7 +338,7 @@ class GroupHistory:
             if sides:
                 runs += sides
             elif keepers:
-                runs.append(EntryRange(first, last, RECENT_PAST_TERM, keepers))
+                runs.append(EntryRange(first, last, PLACEHOLDER_TERM_FOR_UNDO_LOG, keepers))
         return [run._replace(names=tuple(sorted(run.names))) for run in runs]
 
     @cached_property
@@ -384,7 +384,7 @@ class GroupHistory:
         An uncommitted tail that lost to other entries counts as forked, but the winning entries do not.
         """
         # Pasts whose checksums differ are decoded, and their runs have real terms. So no rival of a KEPT run is known.
-        if run.term == RECENT_PAST_TERM:
+        if run.term == PLACEHOLDER_TERM_FOR_UNDO_LOG:
             return {"fate": "yes", "forked": False}
         holders = set(run.names)
         own_side_lost = False

@@ -14,7 +14,7 @@ from shardkv.tools.inspect.cluster.scenario_record import EXIT_AT_CRASH_POINT, E
 
 
 @dataclass(frozen=True)
-class KnownEnd:
+class KnownProcessExit:
     """The end of one of a peer's processes, at the wall time `time_ms`.
 
     `how` is "error" if the peer logged one, "kill" if a test killed it as a fault, and "teardown" if it still ran when
@@ -32,24 +32,24 @@ class KnownEnd:
     """Whether the process is known to have read its disk."""
 
 
-def known_ends(place: Path, events: EventLogSummary | None) -> list[KnownEnd]:
+def known_ends(place: Path, events: EventLogSummary | None) -> list[KnownProcessExit]:
     """Return the recorded ends of the processes of the peer at `place`: the fatal errors in its event log summary
     `events`, and the ends that a failed test has recorded."""
     deaths = events.deaths if events else ()
-    logged = [KnownEnd("error", one.time_ms, one.why, one.is_exact, one.launched_ms, one.ran) for one in deaths]
-    return [*logged, *_recorded_ends(canonical_peer_path(place))]
+    logged = [KnownProcessExit("error", one.time_ms, one.why, one.is_exact, one.launched_ms, one.ran) for one in deaths]
+    return [*logged, *_exits_recorded_by_test(canonical_peer_path(place))]
 
 
-def _recorded_ends(place: Path) -> Iterator[KnownEnd]:
+def _exits_recorded_by_test(place: Path) -> Iterator[KnownProcessExit]:
     """Yield the ends in the record that a failed test has left beside the directory."""
     if (record := read_record(place.parent)) is None:
         return
     for known in record.exits:
         if known.peer == place.name and known.how in (EXIT_ORDERED, EXIT_AT_CRASH_POINT):
-            yield KnownEnd("kill", known.time_ms, f"is down: {known.why}")
+            yield KnownProcessExit("kill", known.time_ms, f"is down: {known.why}")
         elif (
             known.peer == place.name and known.how == EXIT_BY_ERROR and record.is_virtual
         ):  # a real peer logs its errors
-            yield KnownEnd("error", known.time_ms, known.why.removeprefix("it ended with "))
+            yield KnownProcessExit("error", known.time_ms, known.why.removeprefix("it ended with "))
     if place.name in record.running:
-        yield KnownEnd("teardown", record.end_ms, "still runs when its test ends")
+        yield KnownProcessExit("teardown", record.end_ms, "still runs when its test ends")

@@ -94,7 +94,7 @@ def _append_range(ranges: list[RangeT], found: RangeT) -> None:
         ranges.append(found)
 
 
-def _trace_after_restart(trace: PeerTrace) -> PeerTrace:
+def _predict_trace_after_restart(trace: PeerTrace) -> PeerTrace:
     """Return `trace` as the peer's next start would leave it. That start finishes installing a pending snapshot, and
     drops the log if the log lacks the snapshot's last entry."""
     term, index = applied = trace.head.applied
@@ -108,7 +108,7 @@ def _trace_after_restart(trace: PeerTrace) -> PeerTrace:
 def compare_logs(history: GroupHistory, proof: CommitProof) -> tuple[list[DiffRange], list[MergedRange], DiffSummary]:
     """Compare the logs in `history`. Return the ranges of the diff table, the merged log that a majority has (up to its
     first "short" range), and the summary. `proof` proves which entries are committed."""
-    history.traces = {name: _trace_after_restart(log) for name, log in history.traces.items()}
+    history.traces = {name: _predict_trace_after_restart(log) for name, log in history.traces.items()}
     logs = history.traces
     lasts = {name: _last_index(log) for name, log in logs.items()}
     summary = DiffSummary(lasts=lasts, copies=_duplicate_disks(logs))
@@ -146,7 +146,8 @@ def _range_boundaries(logs: Mapping[str, PeerTrace], lasts: Mapping[str, int], p
     """Return the indexes at which the result may change, so that a range can be judged by its first index."""
     cuts = {index for shape in proof.logs for index in (shape.first.index, proof.committed_through(shape) + 1)}
     for name, log in logs.items():
-        # Of the entry at `base`, only the term is left. `durable_commit` and `commit` are the bounds in `_committed_by_term`.
+        # Of the entry at `base`, only the term is left. `durable_commit` and `commit` are the bounds in
+        # `_commit_term_upper_bound`.
         cuts |= {log.base, log.durable_commit + 1, log.head.commit + 1, lasts[name] + 1}
         cuts.update(index for gap in log.gaps for index in (gap["index"], gap["last"] + 1))
         cuts.update(entry.index for entry in log.entry_events if isinstance(entry, MembersChanged))
@@ -199,7 +200,7 @@ def _compare_range(
     """Compare the logs in one range. `sides` are the different entries that they have there."""
     versions: dict[str, EntryVersion] = {name: (run.term, run) for name in logs for run in sides if name in run.names}
     lacking = {name: log for name, log in logs.items() if name not in versions}
-    missing, compacted, gaps = _why_lacking(first, lacking, lasts)
+    missing, compacted, gaps = _classify_logs_lacking_entry(first, lacking, lasts)
     for name in compacted:
         if first == logs[name].base:  # the entry is gone, but its term can still conflict
             versions[name] = logs[name].head.base.term, None
@@ -213,7 +214,9 @@ def _compare_range(
         line.diverged = _diverged_peers(versions)
         # `durable_commit` is the last index that a peer has stored as committed.
         line.committed = [name for name, log in logs.items() if log.durable_commit >= first]
-        broken_rule = _broken_rule(versions, {name: _committed_by_term(logs[name], first) for name in line.committed})
+        broken_rule = _broken_rule(
+            versions, {name: _commit_term_upper_bound(logs[name], first) for name in line.committed}
+        )
     elif gaps:
         line.state = "gap"
     elif not sides:
@@ -229,7 +232,7 @@ def _compare_range(
     return line
 
 
-def _why_lacking(
+def _classify_logs_lacking_entry(
     index: int, logs: Mapping[str, PeerTrace], lasts: Mapping[str, int]
 ) -> tuple[list[str], list[str], dict[str, str]]:
     """Classify the `logs` that lack the entry at `index`. Return the names of those that end before it, the names of
@@ -248,7 +251,7 @@ def _why_lacking(
     return missing, compacted, gaps
 
 
-def _committed_by_term(log: PeerTrace, index: int) -> float:
+def _commit_term_upper_bound(log: PeerTrace, index: int) -> float:
     """Return a term in or before which the entry at `index` was committed, or infinity if none is known. A running
     peer's state was read later than its term, so for such a peer only the stored commit index counts."""
     # `commit` is stored with the term, whereas `durable_commit` also counts what the state has applied. Infinity: no

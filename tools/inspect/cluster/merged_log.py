@@ -21,7 +21,12 @@ from typing import IO
 from shardkv.tools.common.failure import EXIT_USAGE, fail, warn
 from shardkv.tools.inspect.cluster.collect_facts import short_labels
 from shardkv.tools.inspect.cluster.discovery import InspectScope
-from shardkv.tools.inspect.cluster.group_history import RECENT_PAST_TERM, EntryRange, GroupHistory, count_later_renewals
+from shardkv.tools.inspect.cluster.group_history import (
+    PLACEHOLDER_TERM_FOR_UNDO_LOG,
+    EntryRange,
+    GroupHistory,
+    count_later_controller_renewals,
+)
 from shardkv.tools.inspect.cluster.peer_cache import PeerCache
 from shardkv.tools.inspect.cluster.peer_traces import PeerTrace, check_same_cluster, read_trace
 from shardkv.tools.inspect.cluster.quick_compare import traces_if_logs_agree
@@ -106,7 +111,7 @@ class ClusterLog:
         groups: dict[tuple[int, int], dict[Path, PeerSummary]] = {}
         for place, head in self._heads.items():
             if self._gid in (None, head.gid):
-                generation = -count_later_renewals(head, self._heads.values())
+                generation = -count_later_controller_renewals(head, self._heads.values())
                 groups.setdefault((head.gid, generation), {})[place] = head
         if all(wanted[name] is None for name in ("key", "prefix", "shard")):
             return groups
@@ -160,7 +165,7 @@ class ClusterLog:
             if still_needed > 0:
                 entries = list(self._read_ranges(logs[name], share, form, options | {"tail": still_needed}, problems))
                 shares.append(entries)
-                tail_indexes += (row["index"] for row, _ in entries for _ in range(_tail_weight(row)))
+                tail_indexes += (row["index"] for row, _ in entries for _ in range(_count_toward_tail_limit(row)))
         for row, run in merge(*shares, key=lambda entry: (entry[0]["index"], entry[1].names)):
             yield (
                 row
@@ -182,7 +187,9 @@ class ClusterLog:
         begins_before_log = not first_in_log or first < first_in_log.index
         # Compacted entries are in KEPT runs, unless the pasts differed and were decoded: then they have real terms, and
         # only the index shows them. A past is never decoded over the network, and a peer before 0.7.0 fails on "kept".
-        needs_past = any(run.term == RECENT_PAST_TERM for run in runs) or (not is_address(place) and begins_before_log)
+        needs_past = any(run.term == PLACEHOLDER_TERM_FOR_UNDO_LOG for run in runs) or (
+            not is_address(place) and begins_before_log
+        )
         if first > last:
             return
         options = wanted | {"first": first, "last": last, "kept": needs_past}
@@ -198,7 +205,7 @@ class ClusterLog:
                     run = runs[bisect_right(runs, row["index"], key=attrgetter("first")) - 1]
                     # A running peer may have replaced the entry since the logs were compared. A KEPT run has no term to
                     # compare, and its entries are committed.
-                    if run.term in (row["term"], RECENT_PAST_TERM):
+                    if run.term in (row["term"], PLACEHOLDER_TERM_FOR_UNDO_LOG):
                         yield row, run
         except Unreadable as error:
             problems.setdefault(place, error)
@@ -274,7 +281,7 @@ def _last_committed_unforked(history: GroupHistory, run: EntryRange) -> int:
     return run.first + bisect_left(range(run.first, run.last + 1), True, key=is_in_doubt) - 1
 
 
-def _tail_weight(row: Row) -> int:
+def _count_toward_tail_limit(row: Row) -> int:
     """Return how much the entry `row` counts toward the `tail` limit: in the "page" form its number of keys, and
     otherwise 1."""
     # The reader counts its tail in the same way, so that large batches cannot overfill the page.

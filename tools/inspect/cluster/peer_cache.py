@@ -9,7 +9,7 @@ from pathlib import Path
 from shardkv.tools.inspect.cluster.collect_facts import read_disk_facts, short_labels
 from shardkv.tools.inspect.cluster.discovery import InspectScope
 from shardkv.tools.inspect.cluster.event_log import read_event_log
-from shardkv.tools.inspect.cluster.group_history import GroupHistory, count_later_renewals
+from shardkv.tools.inspect.cluster.group_history import GroupHistory, count_later_controller_renewals
 from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask_each
 from shardkv.tools.inspect.cluster.reading_order import ReplicaCoverage, reading_order
 from shardkv.tools.inspect.cluster.sibling_peers import PeerWithSiblings, token_names_of
@@ -68,7 +68,7 @@ class PeerCache:
     def is_renewed_since(self, place: Path) -> bool:
         """Return whether `place` holds a controller's disk from before a renewal, after which the new controllers began
         a new log."""
-        return count_later_renewals(self.heads[place], self.heads.values()) > 0
+        return count_later_controller_renewals(self.heads[place], self.heads.values()) > 0
 
     @cached_property
     def shards(self) -> int | None:
@@ -93,10 +93,10 @@ class PeerCache:
 
     def peer(self, place: Path) -> PeerWithSiblings:
         """Return a `PeerWithSiblings` for the readable peer at `place` that reuses this cache's answers."""
-        return _CachedPeer(place, self)
+        return _CacheBackedPeer(place, self)
 
 
-class _CachedPeer(PeerWithSiblings):
+class _CacheBackedPeer(PeerWithSiblings):
     """A `PeerWithSiblings` that takes its answers from a `PeerCache` instead of querying the sibling directories."""
 
     def __init__(self, place: Path, peers: PeerCache) -> None:

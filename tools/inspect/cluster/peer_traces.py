@@ -12,7 +12,7 @@ from pathlib import Path
 from shardkv.raftlog.types import RESTORED_GROUP_BASE
 from shardkv.tools.common.failure import EXIT_NEGATIVE, EXIT_USAGE, fail, warn
 from shardkv.tools.inspect.cluster.event_log import read_event_log
-from shardkv.tools.inspect.cluster.known_ends import KnownEnd, known_ends
+from shardkv.tools.inspect.cluster.known_ends import KnownProcessExit, known_ends
 from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask, ask_or_empty, is_address, read_each
 from shardkv.tools.inspect.messages.entry_digests import Digests
 from shardkv.tools.inspect.messages.json_lines import (
@@ -43,7 +43,7 @@ class PeerTrace:
     stored: list[ConfigRecord] = field(default_factory=list)
     current: list[Row] = field(default_factory=list)
     gaps: list[Row] = field(default_factory=list)
-    known_ends: Sequence[KnownEnd] = ()
+    known_ends: Sequence[KnownProcessExit] = ()
     place: Path = Path()
     kept: list[Row] = field(default_factory=list)
     first: int = 1

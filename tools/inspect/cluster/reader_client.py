@@ -20,7 +20,7 @@ from tempfile import mkdtemp
 from typing import Any, TextIO, TypeVar
 
 from shardkv.store.directory import owner_fingerprint
-from shardkv.store.held_files import WriterFiles, writer_files
+from shardkv.store.held_files import WriterLockFileStatus, writer_lock_file_status
 from shardkv.store.semaphores import remove_unused_below
 from shardkv.systems import need_linux_or_macos, widen_pipe
 from shardkv.tools.cluster.fork_server import StartRequest, child_environment, fork_server
@@ -72,7 +72,7 @@ def ask(verb: str, *places: str | Path, **options: Any) -> Generator[Row, None, 
     folder = ""
     with suppress(OSError):  # most questions need no temporary files
         folder = mkdtemp(prefix="shardkv-inspect-")  # the process may die and leave them
-    starts = [_start_fingerprint(place) for place in places]
+    starts = [_fingerprint_of_last_peer_start(place) for place in places]
     answer_pipe, stdout = _open_pipe()
     stderr_pipe, stderr = _open_pipe()
     start = StartRequest([f"shardkv.tools.inspect.{module}"], words)
@@ -111,8 +111,8 @@ def ask(verb: str, *places: str | Path, **options: Any) -> Generator[Row, None, 
     if (code := int(status)) < 0:  # killed by a signal
         for place, before in zip(places, starts, strict=True):
             # A peer that did not know of the reader may have overwritten the pages that were being read.
-            if _start_fingerprint(place) != before or WriterFiles.OTHER in (
-                writer_files(Path(place, kind)) for kind in _DATABASE_FOLDERS
+            if _fingerprint_of_last_peer_start(place) != before or WriterLockFileStatus.OTHER in (
+                writer_lock_file_status(Path(place, kind)) for kind in _DATABASE_FOLDERS
             ):
                 raise Unreadable(place, PeerStarted(Path(place)).message, EXIT_UNREACHABLE)
         raise Unreadable(places[0], *explain_signal(-code))
@@ -158,7 +158,7 @@ def ask_each_or_empty(verb: str, places: Iterable[Path], **options: Any) -> dict
     return {place: {} if isinstance(answer, Unreadable) else answer for place, answer in answers.items()}
 
 
-def _start_fingerprint(place: str | Path) -> list[object]:
+def _fingerprint_of_last_peer_start(place: str | Path) -> list[object]:
     """Return a value that is different after each start of the peer in this directory."""
     return [owner_fingerprint(Path(place, kind)) for kind in _DATABASE_FOLDERS]
 

@@ -13,7 +13,7 @@ from typing import Any
 import trio
 
 from shardkv.client.api import find_token
-from shardkv.errors import leaves
+from shardkv.errors import flatten_exception_group
 from shardkv.raftlog.net.base import NetworkError, RpcClient, TurnedAway
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.tools.inspect.messages.json_lines import EXIT_NOTHING_TO_READ, write_error
@@ -63,13 +63,13 @@ def main(arguments: list[str]) -> int:
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         code = 0
     except* TurnedAway as group:  # its text begins with the address
-        code = write_error(str(leaves(group)[0]), EXIT_NOTHING_TO_READ)
+        code = write_error(str(flatten_exception_group(group)[0]), EXIT_NOTHING_TO_READ)
     except* (NetworkError, OSError) as group:
-        code = write_error(f"{address} does not answer: {leaves(group)[0]}", EXIT_NOTHING_TO_READ)
+        code = write_error(f"{address} does not answer: {flatten_exception_group(group)[0]}", EXIT_NOTHING_TO_READ)
     except* ValueError as group:  # SHARDKV_TOKEN is not a valid token
-        code = write_error(str(leaves(group)[0]), EXIT_NOTHING_TO_READ)
+        code = write_error(str(flatten_exception_group(group)[0]), EXIT_NOTHING_TO_READ)
     except* ViewRefused as group:
-        code = write_error(f"{address}: {leaves(group)[0]}", EXIT_NOTHING_TO_READ)
+        code = write_error(f"{address}: {flatten_exception_group(group)[0]}", EXIT_NOTHING_TO_READ)
     return code
 
 

@@ -16,7 +16,7 @@ from functools import cached_property
 from pathlib import Path
 
 from shardkv.peer.cut_entries import is_cut_file
-from shardkv.places import peer_directories, split_name
+from shardkv.places import parse_peer_name, peer_directories
 from shardkv.raftlog.types import RESTORED_GROUP_BASE
 from shardkv.tools.inspect.cluster.discovery import discover_peers
 from shardkv.tools.inspect.cluster.group_history import GroupHistory, describe_gaps
@@ -29,7 +29,7 @@ from shardkv.tools.inspect.cluster.reader_client import (
     log_lines,
 )
 from shardkv.tools.inspect.messages.commit_proof import CommitStatus
-from shardkv.tools.inspect.messages.configs import shard_config_in
+from shardkv.tools.inspect.messages.configs import shard_config_from_peer_info
 from shardkv.tools.inspect.messages.peer_summary import PeerSummary
 from shardkv.tools.inspect.text.formatting import Row
 
@@ -71,7 +71,7 @@ class PeerWithSiblings:
         """The other peer directories in the same folder, each with the gid in its name."""
         own = Path(os.path.normpath(self.place.absolute()))  # a link stays among the directories beside it
         found = [] if is_address(self.place) else peer_directories(own.parent)
-        return {path: name[0] for path in found if path != own and (name := split_name(path.name))}
+        return {path: name[0] for path in found if path != own and (name := parse_peer_name(path.name))}
 
     @cached_property
     def shards(self) -> int | None:
@@ -82,7 +82,7 @@ class PeerWithSiblings:
             return self.summary.shard_count
         for path, gid in sorted(self.siblings.items(), key=lambda other: other[1] == 0):
             other = ask_or_empty("heading" if gid else "info", path)
-            config = shard_config_in(other.get("config_committed"))
+            config = shard_config_from_peer_info(other.get("config_committed"))
             count = len(config.shards) if config else other.get("shard_count")
             if count and other["cluster"] == self.summary.cluster:
                 return int(count)

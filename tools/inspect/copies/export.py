@@ -26,16 +26,16 @@ from operator import itemgetter
 from pathlib import Path
 from typing import IO, Any
 
-from shardkv.peer.first_format import MAX_OLD_STAMP_VERSION, OLD_SHARD_RECORD_PREFIX, state_tables_of
-from shardkv.places import Origin, peer_name
+from shardkv.peer.first_format import MAX_OLD_STAMP_VERSION, OLD_SHARD_RECORD_PREFIX, first_release_state_tables
+from shardkv.places import InitialDataSource, peer_name
 from shardkv.raftlog import features
-from shardkv.raftlog.codec import CodecError, array, dumps, find_end, loads, unpack_membership
-from shardkv.raftlog.storage import level_of, read_applied, read_base, read_entries
+from shardkv.raftlog.codec import CodecError, checked_array, dumps, find_end, loads, unpack_membership
+from shardkv.raftlog.storage import level_of_format_version, read_applied, read_base, read_entries
 from shardkv.raftlog.types import EntryKind, Member, Membership
 from shardkv.store.data_file import LMDB_MAJOR_VERSION
 from shardkv.store.directory import (
+    chown_new_paths_like_parent,
     has_owner,
-    inheriting_owner,
     locked_directory,
     make_directory,
     sync_descriptor,
@@ -52,9 +52,9 @@ from shardkv.tools.inspect.disk.peer_directory import (
     NothingToRead,
     OpenPeer,
     PeerView,
-    environments,
+    lmdb_page_findings,
+    lmdb_paths_by_kind,
     open_peer,
-    structure_findings,
     tables_of,
 )
 from shardkv.tools.inspect.disk.verify import verify_peer
@@ -119,10 +119,10 @@ class ExportReader(FrameReader):
         self.tables: list[list[str]] = []
         body = self._header()
         try:
-            version, rows = array(loads(body, MAX_CBOR_ITEMS), 2)
+            version, rows = checked_array(loads(body, MAX_CBOR_ITEMS), 2)
             if version not in range(1, EXPORT_FORMAT_VERSION + 1):
                 raise too_new_error(name, "export format", version, EXPORT_FORMAT_VERSION)
-            self.stamps = [_unpack_stamp(row) for row in array(rows)]
+            self.stamps = [_unpack_stamp(row) for row in checked_array(rows)]
         except CodecError as error:
             raise self._bad(f"has an unreadable header: {error}", len(EXPORT_MAGIC)) from error
         if (newest := max((stamp.version for stamp in self.stamps), default=0)) > FORMAT_VERSION:
@@ -144,7 +144,7 @@ class ExportReader(FrameReader):
                     case b"T" if in_table is None:  # a table begins
                         in_table = 0
                         last_key = b""
-                        kind, table = map(_expect_text, array(loads(body, MAX_CBOR_ITEMS), 2))
+                        kind, table = map(_expect_text, checked_array(loads(body, MAX_CBOR_ITEMS), 2))
                         self.tables.append([kind, table])
                     case b"R" if in_table is not None:  # a record: the length of its key, the key, the payload
                         key_end = 2 + int.from_bytes(body[:2], "big")
@@ -193,7 +193,7 @@ def _pack_stamp(stamp: Stamp) -> list[Any]:
 
 
 def _unpack_stamp(value: Any) -> Stamp:
-    row = array(value, len(_STAMP_FIELD_TYPES))
+    row = checked_array(value, len(_STAMP_FIELD_TYPES))
     if not all(type(item) is kind for item, kind in zip(row, _STAMP_FIELD_TYPES, strict=True)) or len(row[1]) != 16:
         raise CodecError(f"not a stamp: {row!r:.80}")
     return Stamp(*row)
@@ -214,14 +214,14 @@ Record = tuple[str, bytes, bytes]
 
 
 @contextmanager
-def new_directory(
+def create_directory_atomically(
     path: Path, *, check: bool = True, admit: Callable[[Path], None] = lambda made: None, like: Path | None = None
 ) -> Iterator[Path]:
     """Yield a temporary directory to fill. If the block succeeds, verify it (with `check`), sync it, and rename it to
     `path`. After an error nothing is left.
 
     Raises `CannotOpen` if `path` exists, or if verification finds damage. `admit` is called with the verified directory
-    before the rename, and may raise to reject it. For `like`, see `inheriting_owner`.
+    before the rename, and may raise to reject it. For `like`, see `chown_new_paths_like_parent`.
     """
     check_path_unused(path)
     try:
@@ -232,7 +232,7 @@ def new_directory(
     with locked_directory(path.parent):
         try:
             shutil.rmtree(temporary, ignore_errors=True)
-            with inheriting_owner(temporary, like=like):
+            with chown_new_paths_like_parent(temporary, like=like):
                 temporary.mkdir(0o700)
             yield temporary
             if check and (findings := verify_peer(temporary).findings):
@@ -307,8 +307,8 @@ def _write_batch(txn: WriteTxn, source: Iterator[Record]) -> tuple[int, bool]:
 
 
 def _check_intact(directory: Path) -> None:
-    for path in environments(directory).values():
-        for finding in structure_findings(path):
+    for path in lmdb_paths_by_kind(directory).values():
+        for finding in lmdb_page_findings(path):
             raise CannotOpen(f"{directory}: {finding}")
 
 
@@ -323,7 +323,7 @@ def export_peer(directory: Path, file: Path) -> Row:
     _check_intact(directory)
     temporary = file.with_name(f"{file.name}.{os.getpid()}{TEMPORARY_SUFFIX}")
     try:
-        with inheriting_owner(temporary):
+        with chown_new_paths_like_parent(temporary):
             temporary.touch(0o600, exist_ok=False)
         with temporary.open("wb") as stream:
             with open_peer(directory) as peer, peer.view() as view:
@@ -351,8 +351,8 @@ def import_peer(
     file: Path, directory: Path, cluster: bytes | None = None, admit: Callable[[Path], None] = lambda made: None
 ) -> Row:
     """Create `directory` from the export `file`, as a peer of `cluster` (None keeps the export's cluster). Return
-    {directory, records}. See `new_directory` for `admit`. Raises `NothingToRead`, `BadFile` or `StoreError`, and then
-    leaves no directory."""
+    {directory, records}. See `create_directory_atomically` for `admit`. Raises `NothingToRead`, `BadFile` or
+    `StoreError`, and then leaves no directory."""
     old = _is_old_export(file)
     with _open_export(file) as stream:
         reader = ExportReader(stream, str(file))
@@ -361,15 +361,17 @@ def import_peer(
         count = 0
         expected: list[list[str]] = []
         # `verify_peer` refuses the format of the first release, which also had other tables.
-        with new_directory(directory, check=not old, admit=admit) as made:
+        with create_directory_atomically(directory, check=not old, admit=admit) as made:
             for stamp in reader.stamps:
                 tables = tables_of(stamp, with_log=with_log)
                 if old and stamp.kind == "state":
-                    tables = state_tables_of(stamp.gid, with_log=with_log)
+                    tables = first_release_state_tables(stamp.gid, with_log=with_log)
                 expected += [[stamp.kind, table] for table in tables]
                 stamp = replace(stamp, cluster=cluster or stamp.cluster)
                 _, rows = next(kinds, ("", iter(())))
-                count += make_environment(made, stamp, tables, _known_tables(file, stamp.kind, tables, rows))
+                count += make_environment(
+                    made, stamp, tables, _records_checked_for_known_table(file, stamp.kind, tables, rows)
+                )
             for kind, _ in kinds:
                 raise BadFile(f"{file} has more records of {kind}/ at its end")
             if sorted(reader.tables) != sorted(expected):
@@ -405,7 +407,7 @@ def _is_old_export(file: Path) -> bool:
             if table.partition("@")[0] == "shards":
                 return payload[:1] == OLD_SHARD_RECORD_PREFIX
         tables = {table for kind, table in reader.tables if kind == "state"}
-        return tables == set(state_tables_of(stamp.gid, with_log=len(reader.stamps) == 2))
+        return tables == set(first_release_state_tables(stamp.gid, with_log=len(reader.stamps) == 2))
 
 
 @contextmanager
@@ -418,7 +420,7 @@ def _open_export(file: Path) -> Iterator[IO[bytes]]:
         yield stream
 
 
-def _known_tables(
+def _records_checked_for_known_table(
     file: Path, kind: str, tables: tuple[str, ...], rows: Iterable[tuple[str, str, bytes, bytes]]
 ) -> Iterator[Record]:
     for found, table, key, payload in rows:
@@ -432,7 +434,7 @@ def copy_peer(directory: Path, new: Path) -> Row:
     there is no `new`."""
     _check_intact(directory)
     count = 0
-    with new_directory(new) as made, open_peer(directory) as peer, peer.view() as view:
+    with create_directory_atomically(new) as made, open_peer(directory) as peer, peer.view() as view:
         for kind, txn in _txns_by_environment(view).items():
             tables = peer.engines[kind].tables
             records = ((table, key, payload) for table in tables for key, payload in txn.scan(table))
@@ -442,7 +444,7 @@ def copy_peer(directory: Path, new: Path) -> Row:
 
 # --- a cluster from exports ------------------------------------------------------------------------------------------
 
-NO_VERSION_FLOOR_WARNING = (
+NO_KEY_VERSION_FLOOR_WARNING = (
     f"is from a cluster below level {features.VERSION_FLOORS} (`shardkv upgrade`): "
     "the new one will give out again the versions "
     "and lock tokens that came after the export, and it is not checked that the exports fit together"
@@ -462,7 +464,7 @@ def restore_peer(file: Path, directory: Path) -> Row:
         stamp = ExportReader(stream, str(file)).stamps[0]
     # A folder of `shardkv.open` has a cluster id of zeros.
     if (is_old := _is_old_export(file)) or not any(stamp.cluster):
-        warning = f"{file} {NO_VERSION_FLOOR_WARNING if is_old else EMBEDDED_STORE_WARNING}"
+        warning = f"{file} {NO_KEY_VERSION_FLOOR_WARNING if is_old else EMBEDDED_STORE_WARNING}"
         return {**import_peer(file, directory), "cluster": stamp.cluster.hex(), "warning": warning}
     folder = directory.parent
     name = peer_name(stamp.gid, stamp.peer)
@@ -471,7 +473,7 @@ def restore_peer(file: Path, directory: Path) -> Row:
         raise CannotOpen(f"{file} is an export of {name}: its directory must have that name ({folder / name})")
     manifest = _manifest_for(file, folder, stamp)
     # The controllers' level is the cluster's. They are imported first, and leave this origin if it has floors.
-    has_floor = manifest.origin.kind == "import" or level_of(stamp.version) >= features.VERSION_FLOORS
+    has_floor = manifest.origin.kind == "import" or level_of_format_version(stamp.version) >= features.VERSION_FLOORS
     if has_floor:
         _check_stopped(folder, manifest)
 
@@ -488,7 +490,7 @@ def restore_peer(file: Path, directory: Path) -> Row:
     return {
         **imported,
         "cluster": manifest.cluster.hex(),
-        "warning": "" if has_floor else f"{file} {NO_VERSION_FLOOR_WARNING}",
+        "warning": "" if has_floor else f"{file} {NO_KEY_VERSION_FLOOR_WARNING}",
     }
 
 
@@ -546,7 +548,9 @@ def _manifest_after_import_check(file: Path, manifest: Manifest, stamp: Stamp, m
     # would if `fit` knows none.
     num = max(fit.num, manifest.origin.number if manifest.origin.kind == "import" else 0)
     return replace(
-        manifest, source=str(Origin("import", stamp.cluster.hex(), num)), shards=fit.shards or manifest.shards
+        manifest,
+        source=str(InitialDataSource("import", stamp.cluster.hex(), num)),
+        shards=fit.shards or manifest.shards,
     )
 
 

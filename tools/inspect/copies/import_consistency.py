@@ -53,8 +53,8 @@ def compare_imported_peers(directories: Mapping[int, Sequence[Path]]) -> Consist
         return ConsistencyResult("", 0, 0)
     shards = len({shard for _, shard, _, _ in newest.changes})
     records = newest.stages[-1]
-    happened = {gid: _shards(peer, shards) for gid, (peer, _) in ends.items() if peer}
-    certainly_has = {gid: _shards(peer, shards) for gid, (_, peer) in ends.items() if peer}
+    happened = {gid: _shard_facts_at_log_end(peer, shards) for gid, (peer, _) in ends.items() if peer}
+    certainly_has = {gid: _shard_facts_at_log_end(peer, shards) for gid, (_, peer) in ends.items() if peer}
     # The groups must have the steps of each change that may be in force.
     misfits = [*_stale_group_problems(newest.changes, records, {}, certainly_has)]
     # While too few controllers are imported to elect one, nothing is certain about them.
@@ -93,7 +93,7 @@ def _first_usable_peer(peers: Sequence[_ImportedPeer]) -> _ImportedPeer | None:
     return next((peer for peer in peers if peer.facts.shards is not None or peer.facts.stages), None)
 
 
-def _shards(peer: _ImportedPeer, shards: int) -> Mapping[int, ShardFacts]:
+def _shard_facts_at_log_end(peer: _ImportedPeer, shards: int) -> Mapping[int, ShardFacts]:
     with open_peer(peer.directory) as opened, opened.view(shards or None) as view:
         with open_overlay_replayer(view, to_the_end=True) as replayer:
             return {row[0]: ShardFacts(*row[1:]) for row in shards_in(view.machine, replayer.view)}

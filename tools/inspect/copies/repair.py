@@ -38,29 +38,29 @@ from shardkv.raftlog.group_clock import StoredTime
 from shardkv.raftlog.storage import (
     EMPTY_MEMBERSHIP,
     JournalRecord,
-    fill_state,
+    awaits_release_after_rollback,
+    init_empty_state,
     read_applied,
     read_base,
-    read_boot,
-    read_clock,
+    read_group_and_wall_time,
     read_hard,
-    read_intent,
     read_journal,
-    read_slot,
-    went_back,
+    read_live_slot,
+    read_snapshot_install_intent,
+    read_start_count,
     write_base,
-    write_clock,
+    write_group_and_wall_time,
     write_hard,
     write_journal,
 )
-from shardkv.raftlog.types import REPAIR_LINE_PREFIX, ZERO_LOG_ID, HardState, LogId, Membership, Mode
+from shardkv.raftlog.types import REPAIR_LINE_PREFIX, ZERO_LOG_ID, HardState, LogId, Membership, VotingMode
 from shardkv.store.data_file import check_meta_pages, read_file_sizes
-from shardkv.store.directory import DATA_FILE, has_owner, inheriting_owner, sync_file
+from shardkv.store.directory import DATA_FILE, chown_new_paths_like_parent, has_owner, sync_file
 from shardkv.store.engine import CannotOpen, DamagedFile, StoreError, WriteTxn
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.stamp import Stamp, TooNew, read_stamp
-from shardkv.tools.inspect.copies.export import Record, check_path_unused, make_environment, new_directory
-from shardkv.tools.inspect.disk.peer_directory import environments, structure_findings, tables_of
+from shardkv.tools.inspect.copies.export import Record, check_path_unused, create_directory_atomically, make_environment
+from shardkv.tools.inspect.disk.peer_directory import lmdb_page_findings, lmdb_paths_by_kind, tables_of
 from shardkv.tools.inspect.disk.verify import record_name, verify_peer
 from shardkv.tools.inspect.messages.disk_facts import EMPTY_STATE_FINDING_TEXT
 from shardkv.tools.inspect.stopped_peer_guard import PeerStarted, guard_against_start
@@ -124,7 +124,7 @@ def repair_peer(directory: Path, new: Path, unsafe: bool) -> Row:
     Raises `CannotOpen`, and leaves no `new`, if the peer cannot be repaired, or if the repair may lose entries and
     `unsafe` is false.
     """
-    paths = environments(directory)
+    paths = lmdb_paths_by_kind(directory)
     if "log" not in paths:
         raise CannotOpen(f"{directory} has no log, and so no group to get its data from: restore a copy")
     if any(has_owner(path) for path in paths.values()):
@@ -139,7 +139,7 @@ def repair_peer(directory: Path, new: Path, unsafe: bool) -> Row:
             # An older commit may have an older term and vote, with which the peer could vote twice.
             if unclear := _meta_page_problems(paths["log"]):
                 raise CannotOpen(f"{directory}: {unclear[0]}: term and vote are unknown, use `shardkv peer replace`")
-            page_damage = {kind: structure_findings(path) for kind, path in paths.items()}
+            page_damage = {kind: lmdb_page_findings(path) for kind, path in paths.items()}
             # Unlike term and vote, a state can be filled again. So here an unclear commit is only a loss.
             unclear_state = _meta_page_problems(paths["state"])
             envs = _open_environment_copies(stack, paths, new.absolute().parent)
@@ -190,7 +190,7 @@ def _stamp_of(copy: Path, path: Path) -> Stamp | None:
 def _open_environment_copies(stack: ExitStack, paths: dict[str, Path], beside: Path) -> dict[str, DamagedEnvironment]:
     """Copy log/ and state/ to temporary directories in `beside`, and open the copies. A truncated file is padded to the
     size that its meta pages give."""
-    with inheriting_owner(*reversed(beside.parents), beside):
+    with chown_new_paths_like_parent(*reversed(beside.parents), beside):
         beside.mkdir(0o700, parents=True, exist_ok=True)
     engines: dict[str, LmdbEngine] = {}
     stamps: dict[str, Stamp] = {}
@@ -224,7 +224,7 @@ def _open_environment_copies(stack: ExitStack, paths: dict[str, Path], beside: P
                 ) from error
             # A state can be filled again. An empty one stands in, so that the survey can go on.
             bad["meta"] = [f"state/ cannot be opened: {error}"]
-            LmdbEngine.create(path / "empty", tables, stamp, fill_state)
+            LmdbEngine.create(path / "empty", tables, stamp, init_empty_state)
             engines[kind] = LmdbEngine.open_readonly(path / "empty", tables)
         stack.callback(engines[kind].close)
         envs[kind] = DamagedEnvironment(kind, engines[kind], stamp, bad)
@@ -248,11 +248,15 @@ def _survey_damage(directory: Path, envs: dict[str, DamagedEnvironment]) -> Dama
             raise CannotOpen(f"{directory}: term and vote are unknown ({error}): use `shardkv peer replace`") from error
         base = _read_or_none(lambda: read_base(txn))
         applied = _read_or_none(lambda: read_applied(meta)[:2])
-        slot = _read_or_none(lambda: read_slot(meta))
+        slot = _read_or_none(lambda: read_live_slot(meta))
         survey = DamageSurvey(
-            hard, _read_or_none(lambda: read_boot(txn)) or 0, base, applied, _read_or_none(lambda: read_intent(txn))
+            hard,
+            _read_or_none(lambda: read_start_count(txn)) or 0,
+            base,
+            applied,
+            _read_or_none(lambda: read_snapshot_install_intent(txn)),
         )
-        survey.clock = _read_or_none(lambda: read_clock(txn, survey.boot))
+        survey.clock = _read_or_none(lambda: read_group_and_wall_time(txn, survey.boot))
         # The intent is the position of a snapshot that is being installed. If the state is already there, only the log's
         # base is left to move, as the peer's next start would do.
         if survey.intent is not None and applied is not None and survey.intent[0] == applied[0]:
@@ -346,8 +350,8 @@ def _candidate_plans(
         yield RepairPlan("drop-state", base, survey.good.index, False, hard, dropped)
 
     # The other ways may drop committed entries, so the peer must not vote until it has them again.
-    to = _recovery_target(survey, is_broken="entries" in envs["log"].broken)
-    recovering = replace(hard, mode=Mode.RECOVERING, recover_to=to)
+    to = _position_needed_before_voting(survey, is_broken="entries" in envs["log"].broken)
+    recovering = replace(hard, mode=VotingMode.RECOVERING, recover_to=to)
     if not envs["state"].bad and survey.applied is not None:
         yield _truncation_plan(survey, survey.applied, recovering)
     # Only a log that was never compacted, and has entries, can rebuild the state alone.
@@ -360,11 +364,11 @@ def _candidate_plans(
     yield RepairPlan("empty", (ZERO_LOG_ID, EMPTY_MEMBERSHIP), 0, False, replace(recovering, commit=0), dropped)
 
 
-def _recovery_target(survey: DamageSurvey, *, is_broken: bool) -> LogId:
+def _position_needed_before_voting(survey: DamageSurvey, *, is_broken: bool) -> LogId:
     """Return the log position that the repaired peer must reach before it votes again. `is_broken` says that its log
     cannot be read to the end."""
     hard = survey.hard
-    if went_back(hard):  # only its leader can name the position
+    if awaits_release_after_rollback(hard):  # only its leader can name the position
         return ZERO_LOG_ID
     stored = [record[0] for record in (survey.base, survey.applied) if record]
     index = max(survey.last, hard.commit, hard.recover_to.index, *(at.index for at in stored))
@@ -400,7 +404,7 @@ def _truncation_plan(survey: DamageSurvey, applied: tuple[LogId, Membership], re
 def _summary(
     directory: Path, plan: RepairPlan, survey: DamageSurvey, losses: list[str], found: dict[str, list[str]]
 ) -> Row:
-    marked = plan.hard.mode is Mode.RECOVERING
+    marked = plan.hard.mode is VotingMode.RECOVERING
     return {
         "source": directory.name,
         "time_ms": time.time_ns() // 1_000_000,
@@ -427,18 +431,18 @@ def _summary(
 def _write_repaired_peer(
     envs: dict[str, DamagedEnvironment], survey: DamageSurvey, plan: RepairPlan, new: Path, summary: Row, like: Path
 ) -> None:
-    with new_directory(new, check=False, like=like) as made:
+    with create_directory_atomically(new, check=False, like=like) as made:
         log, state = envs["log"], envs["state"]
         base, _ = plan.base
         kept = _kept_log(log, base.index + 1, plan.last)
         make_environment(made, log.stamp, log.engine.tables, kept, lambda txn: _finish_log(txn, plan, survey, summary))
         rows: Iterator[Record] = _kept_state(state) if plan.state else iter(())
-        make_environment(made, state.stamp, state.engine.tables, rows, None if plan.state else fill_state)
+        make_environment(made, state.stamp, state.engine.tables, rows, None if plan.state else init_empty_state)
         findings = verify_peer(made).findings
         # NO_STATE is an empty state beside a compacted log. "drop-state" intends that: the group sends a snapshot.
         if findings and not (plan.way == "drop-state" and findings == [EMPTY_STATE_FINDING_TEXT]):
             raise CannotOpen(f"the result would be damaged: {findings[0]}")
-        with inheriting_owner(made / REPAIR_SUMMARY_FILE):
+        with chown_new_paths_like_parent(made / REPAIR_SUMMARY_FILE):
             (made / REPAIR_SUMMARY_FILE).write_text(json.dumps(summary, indent=2) + "\n")
         sync_file(made / REPAIR_SUMMARY_FILE)
 
@@ -463,7 +467,7 @@ def _finish_log(txn: WriteTxn, plan: RepairPlan, survey: DamageSurvey, summary: 
     # If the number of starts cannot be read, the journal still has it in its lines.
     boot = survey.boot or max((record.boot for record in read_journal(txn)), default=0)
     txn.put("meta", b"boot", dumps(boot))
-    write_clock(txn, survey.clock, boot)
+    write_group_and_wall_time(txn, survey.clock, boot)
     write_journal(
         txn, [JournalRecord(summary["time_ms"], boot, f"{REPAIR_LINE_PREFIX}{plan.way}", plan.hard.term, None)]
     )
@@ -475,7 +479,7 @@ def _kept_state(env: DamagedEnvironment) -> Iterator[Record]:
     The other slot has at most a part of a snapshot, which is sent again.
     """
     with env.engine.read() as txn:
-        slot = read_slot(txn)
+        slot = read_live_slot(txn)
     for table in env.engine.tables:
         if not table.endswith(f"@{1 - slot}"):
             yield from _intact_records(env, table)

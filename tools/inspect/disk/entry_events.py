@@ -14,7 +14,7 @@ from shardkv.ctrler.config_store import (
     config_key,
     unpack_change,
     unpack_config,
-    unpack_past,
+    unpack_past_config,
 )
 from shardkv.ctrler.repairs import REPAIRS_KEY, unpack_repairs
 from shardkv.machine.kv_machine import ShardMoveCommand
@@ -131,7 +131,7 @@ def controller_record_event(key: bytes, value: bytes) -> EntryEvent | None:
         }
         return config_record_of(change.config, "next", request=change.request.hex(), begun_ms=change.time_ms, **steps)
     if key.startswith(PAST_CONFIG_KEY_PREFIX):
-        past = unpack_past(value)
+        past = unpack_past_config(value)
         return config_record_of(
             past.config, "past", request=past.request.hex(), time_ms=past.begun_ms, end_ms=past.in_force_ms
         )

@@ -20,7 +20,7 @@ from shardkv.raftlog.types import Entry, EntryKind
 from shardkv.tools.inspect.disk.entry_text import EntryFormatter
 from shardkv.tools.inspect.disk.peer_directory import NothingToRead
 from shardkv.tools.inspect.disk.readable_entries import leader_in, members_in
-from shardkv.tools.inspect.disk.token_names import without_verifiers
+from shardkv.tools.inspect.disk.token_names import mask_token_verifiers
 from shardkv.tools.inspect.text.formatting import Row, escape_unprintable, format_bytes
 from shardkv.wire.protocol import Command, KeyCommand, Put, Transact, decode_command, keys_of
 
@@ -112,11 +112,11 @@ def hide_token_verifiers(entry: Entry, style: DisplayStyle) -> Entry:
     with suppress(CodecError):
         for _, command, _ in decode_entry_operations(entry):
             if isinstance(command, Put):
-                data = data.replace(command.value, without_verifiers(command.value))
+                data = data.replace(command.value, mask_token_verifiers(command.value))
     return entry._replace(data=data)
 
 
-def entry_heading(entry: Entry) -> Row:
+def common_entry_fields(entry: Entry) -> Row:
     """Return the fields that the JSON object of every entry has: index, term, kind, time_ms and bytes."""
     return {
         "index": entry.id.index,
@@ -131,7 +131,7 @@ def describe_entry(entry: Entry, style: DisplayStyle, formatter: EntryFormatter)
     """Return the JSON object for `entry`. It has either a `text` or `operations` that each have one. In the raw style
     it has only `data` in hex instead."""
     entry = hide_token_verifiers(entry, style)
-    row = entry_heading(entry)
+    row = common_entry_fields(entry)
     if style.raw:
         return {**row, "data": entry.data.hex()}
     try:

@@ -21,7 +21,7 @@ from shardkv.tools.inspect.text.formatting import (
     Row,
     escape_unprintable,
     format_duration,
-    format_numbered,
+    format_noun_with_numbers,
     is_text,
     pluralize,
     quote_bytes,
@@ -64,7 +64,7 @@ from shardkv.wire.protocol import (
 from shardkv.wire.shard_copy import decode_entries, is_live_position
 
 BytesFormatter = Callable[[bytes], str]
-LOCK_HOLDER_BYTES = 16
+LOCK_HOLDER_ID_BYTES = 16
 """The length of the random value with which a client takes a lock."""
 _EXPIRE_CONDITION_TEXTS = {
     IF_NO_EXPIRY: "it has no ttl",
@@ -109,11 +109,13 @@ class EntryFormatter:
             if entry.kind is EntryKind.MEMBERSHIP:
                 members = members_in(entry)
                 learners = (
-                    f", {format_numbered('learner', (one.id for one in members.learners))}" if members.learners else ""
+                    f", {format_noun_with_numbers('learner', (one.id for one in members.learners))}"
+                    if members.learners
+                    else ""
                 )
                 change = f"{text}; now " if self._members and (text := self._members(entry)) else ""
                 return [
-                    f"membership: {change}{format_numbered('voter', members.voting)}{learners}, level {entry.level}"
+                    f"membership: {change}{format_noun_with_numbers('voter', members.voting)}{learners}, level {entry.level}"
                 ]
             lines = [self.format_encoded(operation.command) for operation in decode_operations(entry.data)]
             return lines or ["empty entry: a snapshot was requested"]
@@ -147,7 +149,7 @@ class EntryFormatter:
         Return None if the description of the whole command is good enough.
         """
         return (
-            _format_live_row(command, key)
+            _format_live_copy_row(command, key)
             if isinstance(command, LiveChunk)
             else self.format_for_keys(command, key.__eq__)
         )
@@ -195,11 +197,11 @@ class EntryFormatter:
         name = self._key(command.key)
         match command:
             case ((Check(_, 0, None),), (SetStep(_, holder, int(ttl)),), (GetStep(),)):
-                if _is_lock_holder(holder) and ttl > 0:
+                if _looks_like_lock_holder_id(holder) and ttl > 0:
                     return f"lock {name} = {self._value(holder)} for {format_duration(ttl)} if it is free"
             case ((Check(_, int(version), None),), (ExpireStep(_, int(ttl)),), ()) if version:
                 return f"renew {name} for {format_duration(ttl)} if it has version {version}"
-            case ((Check(_, None, bytes(holder)),), (DeleteStep(),), ()) if _is_lock_holder(holder):
+            case ((Check(_, None, bytes(holder)),), (DeleteStep(),), ()) if _looks_like_lock_holder_id(holder):
                 return f"unlock {name} if it is {self._value(holder)}"
         return ""
 
@@ -300,8 +302,8 @@ def _is_conditional_batch(command: Transact) -> bool:
     )
 
 
-def _is_lock_holder(value: bytes) -> bool:
-    return len(value) == LOCK_HOLDER_BYTES and not is_text(value)
+def _looks_like_lock_holder_id(value: bytes) -> bool:
+    return len(value) == LOCK_HOLDER_ID_BYTES and not is_text(value)
 
 
 def _format_condition(version: int | None) -> str:
@@ -320,7 +322,7 @@ def _format_move(command: Command) -> str:
         case Note(shard, num):
             return f"note which keys of shard {shard} change, while it is copied and served (change {num})"
         case LiveChunk(shard, num):
-            return f"copy shard {shard} live: {_format_live_chunk(command)} (change {num})"
+            return f"copy shard {shard} live: {_format_live_copy_chunk(command)} (change {num})"
         case Install(shard, num, summary):
             return f"install shard {shard} with {pluralize(summary.rows, 'key')} (change {num})"
         case DeleteShard(shard, num):
@@ -353,7 +355,7 @@ def _format_chunk(entries: bytes) -> str:
     return f"{pluralize(keys, 'key')} and {pluralize(len(names) - keys, 'record')} of sessions"
 
 
-def _format_live_row(chunk: LiveChunk, key: bytes) -> str | None:
+def _format_live_copy_row(chunk: LiveChunk, key: bytes) -> str | None:
     from shardkv.machine.versioned import version_of
 
     try:
@@ -366,7 +368,7 @@ def _format_live_row(chunk: LiveChunk, key: bytes) -> str | None:
     )
 
 
-def _format_live_chunk(chunk: LiveChunk) -> str:
+def _format_live_copy_chunk(chunk: LiveChunk) -> str:
     # `reached` is the position to which the chunk brings the copy. An empty one is the order to drop the copy.
     if not chunk.reached:
         return "drop what has arrived, and start again"
@@ -423,16 +425,16 @@ class _ControllerRecordFormatter:
     def _format_record(self, key: str, value: bytes) -> str:
         store = self._store
         kind, _, rest = key.partition("/")
-        if key == store.NEXT:
+        if key == store.NEXT_CHANGE_KEY:
             return self._format_next_config(value)
-        if key == store.CURRENT:
+        if key == store.CURRENT_CONFIG_KEY:
             config = self._current = store.unpack_config(value)
             return f"change {config.num} ends, configuration {config.num} is in force: {_format_owners(config)}"
-        if key == store.CLEANED:
+        if key == store.CLEANUP_KEY:
             num, tasks = store.unpack_cleanup(value)
-            left = f", except for {format_numbered('shard', {task.shard for task in tasks})}" if tasks else ""
+            left = f", except for {format_noun_with_numbers('shard', {task.shard for task in tasks})}" if tasks else ""
             return f"change {num} cleaned up{left}"
-        if key == store.TOKENS:
+        if key == store.TOKENS_KEY:
             grants = (f"{grant.name} ({grant.role.name.lower()})" for grant in store.unpack_grants(value))
             return f"tokens are now: {', '.join(grants) or 'none'}"
         if key == self._repairs.REPAIRS_KEY:
@@ -441,13 +443,14 @@ class _ControllerRecordFormatter:
             return f"a restore begins: {escape_unprintable(self._first.unpack_restoring(value)[0])}"
         # The other records exist once for each change, request or group: "config/NUM", "request/ID", "addresses/GID".
         if kind == "config":
-            return f"change {store.unpack_past(value).config.num} recorded in the history"
+            return f"change {store.unpack_past_config(value).config.num} recorded in the history"
         if kind == "request":
             num, why = store.unpack_outcome(value)
             # `why` is empty unless the change was cancelled.
             return f"change {num}: request {rest[:8]} " + (f"failed: {why}" if why else "succeeded")
         if kind == "addresses":
-            addresses, identity = store.unpack_group(value, None)  # None: whichever cluster has written it
+            # None: whichever cluster has written it.
+            addresses, identity = store.unpack_addresses_and_identity(value, None)
             # The identity is 0 if none is recorded.
             known = f"; its identity is {identity:016x}" if identity else ""
             return f"addresses of group {int(rest)}: {', '.join(addresses.values()) or 'none'}{known}"
@@ -455,7 +458,7 @@ class _ControllerRecordFormatter:
 
     def _format_repair(self, value: bytes) -> str:
         epoch, retired, _, made, asked = self._repairs.unpack_repairs(value)
-        text = f"repairs: epoch {epoch}, given up: {format_numbered('group', retired)}"
+        text = f"repairs: epoch {epoch}, given up: {format_noun_with_numbers('group', retired)}"
         if made:
             text += f"; the last one is change {made[-1].num}, {made[-1].text}"
         if asked:
@@ -479,7 +482,7 @@ class _ControllerRecordFormatter:
         if change.installs:
             # The controller adds a shard to this set before it sends the INSTALL, so only the new ones are named.
             new = change.installs - (before.installs if before else frozenset())
-            return f"change {num}: {format_numbered('shard', new)} may now be installed"
+            return f"change {num}: {format_noun_with_numbers('shard', new)} may now be installed"
         # Moves can be named only if the preceding configuration is known. Its entry may be compacted, or not read.
         old = ShardConfig.initial(len(change.config.shards)) if num == 1 else self._current
         if old is not None and old.num == num - 1:
@@ -489,7 +492,9 @@ class _ControllerRecordFormatter:
 
 def _format_owners(config: ShardConfig) -> str:
     gids = sorted({*config.groups, *config.shards})
-    return "; ".join(f"{_format_group(gid)} has {format_numbered('shard', config.shards_of(gid))}" for gid in gids)
+    return "; ".join(
+        f"{_format_group(gid)} has {format_noun_with_numbers('shard', config.shards_of(gid))}" for gid in gids
+    )
 
 
 def _format_moves(old: ShardConfig, new: ShardConfig) -> str:
@@ -501,7 +506,8 @@ def _format_moves(old: ShardConfig, new: ShardConfig) -> str:
             ways.setdefault((source, target), []).append(shard)
     for (source, target), shards in sorted(ways.items()):
         parts.append(
-            f"{format_numbered('shard', shards)}{f' from group {source}' if source else ''} to {_format_group(target)}"
+            f"{format_noun_with_numbers('shard', shards)}{f' from group {source}' if source else ''} to "
+            f"{_format_group(target)}"
         )
     return "; ".join(parts) or "no shard moves"
 
@@ -549,9 +555,12 @@ def outcome_for_keys(command: Command | None, outcome: Row | None, wanted: Calla
     reply = outcome["fields"][0]
     if not isinstance(reply, list):  # of a long reply, a session shows only the length
         return outcome
-    # `steps_done` also yields the steps inside each one-key transaction. Only those transactions are parts of the batch.
+    # `executed_txn_steps` also yields the steps inside each one-key transaction. Only those transactions are parts of
+    # the batch.
     own = [
-        (step, result) for step, result in steps_done(command, reply) if isinstance(step, Transact) and wanted(step.key)
+        (step, result)
+        for step, result in executed_txn_steps(command, reply)
+        if isinstance(step, Transact) and wanted(step.key)
     ]
     # A single part is worded as a transaction of its own: "check failed", and not "inner check 1 failed".
     if len(own) == 1:
@@ -573,7 +582,7 @@ def _format_txn_outcome(command: Transact, reply: Any, effect: str | None) -> st
         return "answered, the reply is no longer known"
     # The effect is "none" if a replay saw no change in the shard, which outranks what the steps have replied. It is None for
     # a reply that a session remembers, and then the reply alone decides.
-    wrote = effect != "none" and has_written(command, reply)
+    wrote = effect != "none" and did_txn_write(command, reply)
     checks_held = reply[0]
     if checks_held:
         text = "done" if wrote else "no change"
@@ -581,20 +590,22 @@ def _format_txn_outcome(command: Transact, reply: Any, effect: str | None) -> st
         # After a failed check the steps of `otherwise` run, and they may write too.
         text = "check failed, else done" if wrote else "check failed"
     # An inner transaction can fail its checks while the outer one goes on. Only those with checks are numbered.
-    inner = [result[0] for step, result in steps_done(command, reply) if isinstance(step, Transact) and step.checks]
+    inner = [
+        result[0] for step, result in executed_txn_steps(command, reply) if isinstance(step, Transact) and step.checks
+    ]
     failed = [number for number, held in enumerate(inner, 1) if not held]
-    return f"{text}, but {format_numbered('inner check', failed)} failed" if failed else text
+    return f"{text}, but {format_noun_with_numbers('inner check', failed)} failed" if failed else text
 
 
-def steps_done(command: Transact, reply: list[Any]) -> Iterator[tuple[Step, Any]]:
+def executed_txn_steps(command: Transact, reply: list[Any]) -> Iterator[tuple[Step, Any]]:
     """Yield the steps that a transaction has done, each with its result. Those of inner transactions are among them."""
     held, *results = reply
     for step, result in zip(command.steps if held else command.otherwise, results, strict=False):
         yield step, result
         if isinstance(step, Transact):
-            yield from steps_done(step, result)
+            yield from executed_txn_steps(step, result)
 
 
-def has_written(command: Transact, reply: list[Any]) -> bool:
+def did_txn_write(command: Transact, reply: list[Any]) -> bool:
     """Return whether any step of the transaction `command` wrote something, judging by its `reply`."""
-    return any(STEPS[type(step)].writes(result) for step, result in steps_done(command, reply))
+    return any(STEPS[type(step)].writes(result) for step, result in executed_txn_steps(command, reply))

@@ -12,7 +12,7 @@ from shardkv.raftlog.machine import Operation
 from shardkv.raftlog.storage import CorruptLog
 from shardkv.raftlog.types import Entry
 from shardkv.tools.inspect.disk.entry_json import decoded_operation
-from shardkv.tools.inspect.disk.stored_state import Replayer, check_applicable
+from shardkv.tools.inspect.disk.stored_state import Replayer, check_entry_can_be_applied
 from shardkv.tools.inspect.disk.undo_window import UndoWindow
 from shardkv.wire.protocol import Command, Expire, Freeze, KeyCommand
 
@@ -79,7 +79,7 @@ class Replay:
         self._replayer.flush()
 
 
-class SkippingReplay(Replay):
+class DeferredReplay(Replay):
     """A `Replay` that applies no entry until a later state is requested. Call `close` at the end.
 
     On such a request it jumps to the last flushed state of `window` before the requested one, if that is faster. It
@@ -119,7 +119,7 @@ class SkippingReplay(Replay):
 
     def advance_past(self, entry: Entry) -> None:
         """Go past the next entry. Raises `StoreError` if it could not be applied."""
-        check_applicable(entry, self.at)
+        check_entry_can_be_applied(entry, self.at)
         self.at = entry.id
 
     def _checkpoint_to_skip_to(self, reached: int, wanted: int) -> int | None:

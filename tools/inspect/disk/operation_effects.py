@@ -7,15 +7,15 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from shardkv.config import shard_of
-from shardkv.machine.shards import ShardRecord, scope_of
+from shardkv.machine.shards import ShardRecord, shard_key_prefix
 from shardkv.machine.versioned import ROWS_TABLE, StoredRow, decode_row
 from shardkv.raftlog.machine import Operation
 from shardkv.tools.inspect.disk.entry_json import keys_in
-from shardkv.tools.inspect.disk.entry_text import format_outcome, has_written
+from shardkv.tools.inspect.disk.entry_text import did_txn_write, format_outcome
 from shardkv.tools.inspect.disk.stored_state import Replayer, reply_row
 from shardkv.tools.inspect.text.formatting import Row
 from shardkv.wire.protocol import Command, Expire, GroupCommand, Identify, KeyCommand, RaiseFloor, Transact
-from shardkv.wire.replies import ok_fields
+from shardkv.wire.replies import ok_field_count
 
 
 class AppliedOperation(NamedTuple):
@@ -44,10 +44,10 @@ class AppliedOperation(NamedTuple):
         """Return the operation's outcome as in `inspect history --json`: {effect, code, fields, tick, told_by,
         text}."""
         command, changed = self.command, self.has_changed
-        reply = reply_row(self.reply, 1 if command is None else ok_fields(command))
+        reply = reply_row(self.reply, 1 if command is None else ok_field_count(command))
         if changed and isinstance(command, KeyCommand):  # the change may only be that it has found a key expired
             changed = reply["code"] == "OK" and (
-                not isinstance(command, Transact) or has_written(command, reply["fields"][0])
+                not isinstance(command, Transact) or did_txn_write(command, reply["fields"][0])
             )
         outcome = {"effect": self.by_session or ("applied" if changed else "none"), **reply, "told_by": "replay"}
         outcome["text"] = format_outcome(command, outcome)
@@ -76,7 +76,7 @@ def apply(
     view, machine = replayer.view, replayer.machine
     # All keys of a command are in one shard. No write changes its scope, so its record need not be settled.
     shard = shard_of(keys[0], machine.shard_count(view))
-    scope = scope_of(shard, machine.record(view, shard))
+    scope = shard_key_prefix(shard, machine.record(view, shard))
     names = [scope + key for key in keys]
     before = replayer.load_rows(names)
     reply = replayer.apply_operation(operation)

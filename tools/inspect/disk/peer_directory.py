@@ -23,13 +23,13 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from shardkv.config import NSHARDS
-from shardkv.machine.group_machine import GroupMachine, stored_shards
+from shardkv.machine.group_machine import GroupMachine, stored_shard_count
 from shardkv.machine.kv_machine import KvMachine, VersionedMachine, kvsrv_tables
 from shardkv.peer.first_format import refuse_old_peer
 from shardkv.peer.put_back import find_disk
-from shardkv.places import example_peer, peer_directories, peer_name
+from shardkv.places import peer_directories, peer_directory_to_suggest, peer_name
 from shardkv.raftlog.codec import CodecError
-from shardkv.raftlog.storage import LOG_TABLES, CorruptLog, SlotReadTxn, read_slot, state_tables
+from shardkv.raftlog.storage import LOG_TABLES, CorruptLog, SlotReadTxn, read_live_slot, state_tables
 from shardkv.store.data_file import (
     check_meta_pages,
     check_structure,
@@ -66,7 +66,7 @@ class LogMissing(NothingToRead):
     """log/ is gone, and state/ shows that there was one."""
 
 
-def environments(directory: Path) -> dict[str, Path]:
+def lmdb_paths_by_kind(directory: Path) -> dict[str, Path]:
     """Return the environments of a peer's directory, by kind: "log" and "state".
 
     Raises `NothingToRead`, and `FormatMismatch` for a directory of the first release.
@@ -78,7 +78,7 @@ def environments(directory: Path) -> dict[str, Path]:
 
 
 def _environment_paths(directory: Path) -> dict[str, Path]:
-    """Return what `environments` returns, without checking that the paths exist."""
+    """Return what `lmdb_paths_by_kind` returns, without checking that the paths exist."""
     if not directory.is_dir():
         if not directory.exists():
             raise NothingToRead(f"{directory} does not exist")
@@ -92,7 +92,7 @@ def _environment_paths(directory: Path) -> dict[str, Path]:
     # A directory with a state/ of its own is read as a peer, whatever else it contains.
     if "state" not in present and (peers := peer_directories(directory)):
         raise NothingToRead(
-            f"{directory} is the directory of a cluster: give that of one peer, such as {example_peer(peers)}"
+            f"{directory} is the directory of a cluster: give that of one peer, such as {peer_directory_to_suggest(peers)}"
         )
     # There is a rescued copy, and it is in doubt which files are the peer's disk.
     if not disk.databases:
@@ -133,11 +133,11 @@ def _check_lock_writable(path: Path) -> None:
         )
 
 
-def structure_findings(path: Path) -> list[str]:
+def lmdb_page_findings(path: Path) -> list[str]:
     """List what is wrong with the pages of an environment.
 
     The list is empty if a peer is running on it, because the file changes during the check: see
-    `live_structure_findings`.
+    `running_peer_page_findings`.
     """
     with guard_against_start([path]) as stopped:
         return _truncate_findings(path, _page_problems(path)) if stopped else []
@@ -159,7 +159,7 @@ def _page_problems(path: Path) -> list[str]:
     return problems
 
 
-def live_structure_findings(path: Path) -> list[str]:
+def running_peer_page_findings(path: Path) -> list[str]:
     """List what is wrong with the pages of an environment that a peer uses.
 
     Checks an online copy in the directory for temporary files. Raises `NothingToRead` if there is no room for it.
@@ -275,10 +275,10 @@ class OpenPeer:
             machine = _state_machine_for(self.stamps["state"])
             state = meta
             if not self.is_kvsrv:
-                slot = read_slot(meta)
+                slot = read_live_slot(meta)
                 state = SlotReadTxn(meta, {"meta": "meta", **{t: f"{t}@{slot}" for t in machine.tables}})
             if isinstance(machine, GroupMachine):
-                stored = stored_shards(state)
+                stored = stored_shard_count(state)
                 if shards is not None and stored not in (None, shards):
                     raise FormatMismatch(f"the state has {stored} shards, not {shards} as --shards says")
                 machine = GroupMachine(stored or shards or NSHARDS)
@@ -361,7 +361,7 @@ def open_state(directory: Path) -> AbstractContextManager[OpenPeer]:
     return _open(directory, ("state",), cut=True)
 
 
-def open_either(directory: Path) -> AbstractContextManager[OpenPeer]:
+def open_peer_with_log_or_state(directory: Path) -> AbstractContextManager[OpenPeer]:
     """Open a peer like `open_peer`, if at least one environment can be used."""
     return _open(directory, ())
 
@@ -484,7 +484,7 @@ def _open_environment(
 def probe_records(path: Path, tables: list[str]) -> dict[str, int]:
     """Read every record of a stopped environment. If this process survives that, another one can read it too. Returns
     {damaged}: how many records fail their check. Raises `StoreError` if its pages are damaged."""
-    for finding in structure_findings(path):
+    for finding in lmdb_page_findings(path):
         raise StoreError(finding)
     with (
         guard_against_start([path]),

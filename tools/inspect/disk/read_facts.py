@@ -17,14 +17,14 @@ from shardkv.config import NO_OWNER_GID
 from shardkv.ctrler.config_store import (
     CURRENT_CONFIG_KEY,
     NEXT_CHANGE_KEY,
-    Cancel,
+    CancelMode,
     config_key,
     request_key,
     unpack_change,
     unpack_config,
-    unpack_past,
+    unpack_past_config,
 )
-from shardkv.ctrler.first_change import RESTORE_IN_PROGRESS_KEY, is_renewed, pending_work
+from shardkv.ctrler.first_change import RESTORE_IN_PROGRESS_KEY, awaited_rebuild_or_restore, is_renewed
 from shardkv.ctrler.repairs import REPAIRS_KEY, Repairs, unpack_repairs
 from shardkv.machine.group_machine import stored_epoch
 from shardkv.machine.kv_machine import VersionedMachine
@@ -36,16 +36,16 @@ from shardkv.raftlog.storage import (
     index_key,
     read_applied,
     read_base,
-    read_boot,
     read_entries,
     read_hard,
-    read_intent,
     read_journal,
+    read_snapshot_install_intent,
+    read_start_count,
 )
-from shardkv.raftlog.types import ZERO_LOG_ID, Entry, EntryKind, LogId, Membership, Mode
-from shardkv.store.data_file import FAILED_COMMIT_FILE, failed_commit
+from shardkv.raftlog.types import ZERO_LOG_ID, Entry, EntryKind, LogId, Membership, VotingMode
+from shardkv.store.data_file import FAILED_COMMIT_FILE, read_failed_commit_txnid
 from shardkv.store.engine import ReadTxn, StoreError
-from shardkv.tools.common.recovery_text import BegunRecovery
+from shardkv.tools.common.recovery_text import UnfinishedRecoveryRequest
 from shardkv.tools.inspect.disk.entry_events import COPY_ONLY_MOVE_STEPS, events_of
 from shardkv.tools.inspect.disk.peer_directory import OpenPeer, PeerView, open_log
 from shardkv.tools.inspect.disk.readable_entries import members_in
@@ -56,7 +56,7 @@ from shardkv.tools.inspect.messages.json_lines import Elected, Move
 from shardkv.tools.inspect.text.formatting import Row
 
 
-class UnappliedEntries:
+class UnappliedMembershipsAndMoves:
     """The membership changes and shard moves in the log entries after the stored state.
 
     `members` has the memberships by index. `moves` maps each shard to (number of the last change with a step here,
@@ -110,7 +110,7 @@ def read_facts(directory: Path, with_state: bool = True) -> Row:
             return {**_identity(peer), **_log_facts(peer, log, (ZERO_LOG_ID, EMPTY_MEMBERSHIP), None)}
 
 
-def peer_facts(peer: OpenPeer, view: PeerView, unapplied: UnappliedEntries | None = None) -> Row:
+def peer_facts(peer: OpenPeer, view: PeerView, unapplied: UnappliedMembershipsAndMoves | None = None) -> Row:
     """Return the facts of a peer. `unapplied` saves reading the end of the log, if the caller has done that in this view."""
     found, applied = _identity(peer), ZERO_LOG_ID
     if view.log is not None:
@@ -127,7 +127,9 @@ def peer_facts(peer: OpenPeer, view: PeerView, unapplied: UnappliedEntries | Non
     return found
 
 
-def custom_machine_facts(peer: OpenPeer, log: ReadTxn, meta: ReadTxn, unapplied: UnappliedEntries | None) -> Row:
+def custom_machine_facts(
+    peer: OpenPeer, log: ReadTxn, meta: ReadTxn, unapplied: UnappliedMembershipsAndMoves | None
+) -> Row:
     """Return the facts of a peer with a user's state machine: those of its log, and the last position that its state
     has applied."""
     applied, members, _ = read_applied(meta)
@@ -152,7 +154,7 @@ def _failed_commit_databases(peer: OpenPeer) -> Iterator[str]:
     """Yield the databases ("log", "state") whose last commit failed. The marker file survives a restart of the peer, so
     an outdated marker is ignored."""
     for kind, engine in peer.engines.items():
-        if (number := failed_commit(engine.path)) is None or number < (last := engine.info().last_txnid):
+        if (number := read_failed_commit_txnid(engine.path)) is None or number < (last := engine.info().last_txnid):
             continue
         if "log" not in peer.engines:
             if number > last:
@@ -167,25 +169,25 @@ def _failed_commit_databases(peer: OpenPeer) -> Iterator[str]:
 # --- the log ---------------------------------------------------------------------------------------------------------
 
 
-def _disk_ids(log: ReadTxn) -> list[tuple[int, int]]:
+def _known_member_disk_ids(log: ReadTxn) -> list[tuple[int, int]]:
     from shardkv.raftlog.membership import read_disk_ids  # which loads Trio
 
     with suppress(CorruptLog):
-        return list(read_disk_ids(log, Mode.FORMING).ids.items())
+        return list(read_disk_ids(log, VotingMode.FORMING).ids.items())
     return []
 
 
 def _log_facts(
-    peer: OpenPeer, log: ReadTxn, applied: tuple[LogId, Membership], unapplied: UnappliedEntries | None
+    peer: OpenPeer, log: ReadTxn, applied: tuple[LogId, Membership], unapplied: UnappliedMembershipsAndMoves | None
 ) -> Row:
     found, agreed, latest, unapplied = _shape_and_members(peer, log, applied, unapplied)
     hard = read_hard(log)
     return {
         "shape": asdict(found),
         "base": read_base(log)[0].index,
-        "boot": read_boot(log),
+        "boot": read_start_count(log),
         "mode": hard.mode.name.lower(),
-        "disk_ids": _disk_ids(log) if hard.mode is Mode.FORMING else [],
+        "disk_ids": _known_member_disk_ids(log) if hard.mode is VotingMode.FORMING else [],
         "recover_to": hard.recover_to,
         "highest": hard.highest,
         "members": agreed.voters,
@@ -202,12 +204,12 @@ def _log_facts(
 
 
 def _shape_and_members(
-    peer: OpenPeer, log: ReadTxn, stored: tuple[LogId, Membership], unapplied: UnappliedEntries | None
-) -> tuple[LogShape, Membership, Membership, UnappliedEntries]:
+    peer: OpenPeer, log: ReadTxn, stored: tuple[LogId, Membership], unapplied: UnappliedMembershipsAndMoves | None
+) -> tuple[LogShape, Membership, Membership, UnappliedMembershipsAndMoves]:
     """Return the log's shape, the membership at its commit index, the membership at its end, and the summary of the
     entries after the stored state."""
     hard = read_hard(log)
-    intent = read_intent(log)
+    intent = read_snapshot_install_intent(log)
     applied = stored[0]
     base, members = read_base(log)
     first, ends = _term_boundaries(log, base)
@@ -220,13 +222,13 @@ def _shape_and_members(
         base, members = stored
         first = applied
         ends = (applied,)
-        unapplied = UnappliedEntries()
+        unapplied = UnappliedMembershipsAndMoves()
     elif applied > base and in_log:
         # The state has the membership up to there, so fewer entries must be read. A state that the log does not lead to,
         # as when log/ is an old copy, says nothing about this log.
         base, members = stored
     if unapplied is None:
-        unapplied = UnappliedEntries()
+        unapplied = UnappliedMembershipsAndMoves()
         for entry in read_entries(log, base.index + 1):
             unapplied.add_entry(entry)
     # What is applied or compacted is committed, even if the stored commit index lags.
@@ -237,7 +239,7 @@ def _shape_and_members(
     # Only the stamp says which disk this is. A replaced one may have the entry that names its successor.
     incarnation = peer.stamp.incarnation
     # A recovering or forming peer does not count toward a majority.
-    counts = hard.mode is Mode.VOTER
+    counts = hard.mode is VotingMode.VOTER
     result = LogShape(peer.stamp.peer, incarnation, hard.term, commit, first, ends, latest.voters, counts, peer.running)
     return result, agreed, latest, unapplied
 
@@ -301,7 +303,7 @@ def _configurations(view: PeerView, applied: LogId, renewed: bool) -> Row:
     """Return a controller's {stages, changes}.
 
     "stages" has a version of the controllers' records for the stored state, and for each later entry that changes them,
-    committed or not. "changes" has the result of `_shard_moves`.
+    committed or not. "changes" has the result of `_past_owner_changes`.
     """
     with open_overlay_replayer(view) as replayer:
         value = partial(controller_record, view.machine, replayer.view)
@@ -319,8 +321,8 @@ def _configurations(view: PeerView, applied: LogId, renewed: bool) -> Row:
                 stages.append({"at": entry.id, **_decode_controller_records(records, renewed)})
         last = stages[-1]["current"]
         past = ((num, value(config_key(num))) for num in range(max(last - MAX_CONFIGS_COMPARED, 1), last + 1))
-        owners = ((num, unpack_past(record).config.shards) for num, record in past if record is not None)
-        return {"stages": stages, "changes": list(_shard_moves(owners, unpack_repairs(records[2])))}
+        owners = ((num, unpack_past_config(record).config.shards) for num, record in past if record is not None)
+        return {"stages": stages, "changes": list(_past_owner_changes(owners, unpack_repairs(records[2])))}
 
 
 def _decode_controller_records(records: tuple[bytes | None, ...], renewed: bool) -> Row:
@@ -346,25 +348,25 @@ def _decode_controller_records(records: tuple[bytes | None, ...], renewed: bool)
         ],
         "groups": [[gid, len(names)] for gid, names in groups.items()],
         "owners": owners,
-        "accepts_loss": change is not None and change.cancelled is Cancel.ACCEPT_LOSS,
+        "accepts_loss": change is not None and change.cancelled is CancelMode.ACCEPT_LOSS,
         "epoch": repairs.epoch,
         "retired": sorted(repairs.retired),
         "repairs": [[repair.kind, repair.num, repair.text] for repair in repairs_in_force.made],
         # A recovery is unfinished while it has no outcome, and one of its lost groups is still in the configuration.
         "recoveries": [
-            BegunRecovery.of(request)
+            UnfinishedRecoveryRequest.of(request)
             for request, outcome in zip(repairs.asked, outcomes, strict=True)
             if outcome is None and groups.keys() & request.lost
         ],
         "left_out": sorted(repairs_in_force.left_out),
         # Only controllers without a configuration can be waiting for a rebuild or a restore.
-        "due": "" if num else pending_work(renewed, repairs.epoch, restoring),
+        "due": "" if num else awaited_rebuild_or_restore(renewed, repairs.epoch, restoring),
         # The record `next` stays after its change has come into force.
         "targets": sorted(change.config.groups) if change is not None and change.config.num > num else [],
     }
 
 
-def _shard_moves(
+def _past_owner_changes(
     owners: Iterator[tuple[int, tuple[int, ...]]], repairs: Repairs
 ) -> Iterator[tuple[int, int, int, int]]:
     """Yield (change number, shard, old group, new group) for each move between the configurations in `owners`.

@@ -7,7 +7,7 @@ from contextlib import suppress
 from hashlib import blake2b
 from typing import NamedTuple
 
-from shardkv.raftlog.codec import array, loads, unpack_membership
+from shardkv.raftlog.codec import checked_array, loads, unpack_membership
 from shardkv.raftlog.storage import read_base, read_entries, read_hard
 from shardkv.raftlog.types import Entry, EntryKind, LogId, Membership
 from shardkv.store.engine import CorruptRecord, Engine, ReadTxn, StoreError
@@ -95,7 +95,7 @@ def members_in(entry: Entry) -> Membership:
 
 def leader_in(entry: Entry) -> list[int]:
     """Return [peer, start number] of the leader that appended the no-op `entry`. Raises `CodecError`."""
-    return array(loads(entry.data), 2)
+    return checked_array(loads(entry.data), 2)
 
 
 def members_before(engine: Engine, index: int) -> Membership | None:

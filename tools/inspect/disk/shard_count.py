@@ -6,7 +6,7 @@ from __future__ import annotations
 from contextlib import suppress
 
 from shardkv.config import MAX_SHARDS
-from shardkv.machine.group_machine import stored_shards
+from shardkv.machine.group_machine import stored_shard_count
 from shardkv.places import MANIFEST_FILE
 from shardkv.raftlog.codec import CodecError
 from shardkv.store.engine import StoreError
@@ -28,7 +28,7 @@ def shard_count(peer: OpenPeer, given: int | None = None) -> int | None:
         return given
     if peer.stamp.gid and not peer.without_state:
         with suppress(StoreError, CodecError), peer.view() as view:
-            if (stored := stored_shards(view.state)) is not None:
+            if (stored := stored_shard_count(view.state)) is not None:
                 return stored
     directory = peer.directory.absolute()
     for name in (f"{directory.name}.toml", MANIFEST_FILE):

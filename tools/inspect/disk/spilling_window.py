@@ -10,7 +10,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory, TemporaryFile
 from typing import cast
 
-from shardkv.peer.past_format import Checkpoint, FlushRecord
+from shardkv.peer.past_format import Checkpoint, FlushUndoRecord
 from shardkv.store.engine import ReadTxn, WriteTxn
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.overlay import Overlay, Readable, merge_layers
@@ -51,7 +51,7 @@ class SpillingWindow(UndoWindow):
         self._changes: _ChangesOnDisk | None = None
         self._database = stack.enter_context(ExitStack())
 
-    def _stash_piece(self, record: FlushRecord) -> FlushRecord:
+    def _stash_piece(self, record: FlushUndoRecord) -> FlushUndoRecord:
         places = self._places[record.after] = []
         try:
             for kind, payload in record.frames:
@@ -62,11 +62,11 @@ class SpillingWindow(UndoWindow):
             raise NothingToRead(f"the temporary file cannot be written ({error.strerror}): set TMPDIR") from error
         return record._replace(frames=[])
 
-    def _load_piece(self, record: FlushRecord) -> FlushRecord:
+    def _load_piece(self, record: FlushUndoRecord) -> FlushUndoRecord:
         places = self._places[record.after]
         return record._replace(frames=[(kind, os.pread(self._file.fileno(), size, at)) for kind, size, at in places])
 
-    def _old_rows(self, pieces: list[FlushRecord]) -> Iterator[tuple[str, list[tuple[bytes, bytes | None]]]]:
+    def _old_rows(self, pieces: list[FlushUndoRecord]) -> Iterator[tuple[str, list[tuple[bytes, bytes | None]]]]:
         for record in pieces:
             yield from self._load_piece(record).rows()
 

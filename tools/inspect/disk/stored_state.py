@@ -19,10 +19,18 @@ from shardkv.config import shard_of
 from shardkv.machine import versioned
 from shardkv.machine.kv_machine import VersionedMachine
 from shardkv.machine.reasons import encoded_with_reason_text
-from shardkv.machine.shards import ShardRecord, State, scope_of
+from shardkv.machine.shards import ShardRecord, State, shard_key_prefix
 from shardkv.raftlog.codec import CodecError, loads_stored
 from shardkv.raftlog.machine import AppliedAt, Operation, decode_operations
-from shardkv.raftlog.sessions import SESSIONS_TABLE, BadSession, Replay, Session, Sessions, counters, decode_session
+from shardkv.raftlog.sessions import (
+    SESSIONS_TABLE,
+    BadSession,
+    Session,
+    Sessions,
+    StoredReply,
+    counters,
+    decode_session,
+)
 from shardkv.raftlog.storage import (
     CorruptLog,
     SlotEngine,
@@ -31,8 +39,8 @@ from shardkv.raftlog.storage import (
     read_base,
     read_entries,
     read_hard,
-    read_intent,
-    read_time,
+    read_last_applied_time,
+    read_snapshot_install_intent,
 )
 from shardkv.raftlog.types import FIRST_LEVEL, ZERO_LOG_ID, Entry, EntryKind, LogId
 from shardkv.store.engine import CorruptRecord, ReadTxn, StoreError, WriteTxn
@@ -42,7 +50,7 @@ from shardkv.tools.inspect.disk.entry_json import to_json_value
 from shardkv.tools.inspect.disk.peer_directory import NothingToRead, OpenPeer, PeerView, open_state
 from shardkv.tools.inspect.disk.readable_entries import DamageSkippingTxn, index_range
 from shardkv.tools.inspect.disk.shard_count import ShardsUnknown, shard_count
-from shardkv.tools.inspect.disk.token_names import without_verifiers
+from shardkv.tools.inspect.disk.token_names import mask_token_verifiers
 from shardkv.tools.inspect.text.formatting import (
     CLIENT_ID_HEX_DIGITS,
     Row,
@@ -77,7 +85,7 @@ class SingleTxnEngine:
         yield self._txn
 
 
-def check_applicable(entry: Entry, at: LogId) -> None:
+def check_entry_can_be_applied(entry: Entry, at: LogId) -> None:
     """Raise `StoreError` unless `entry` directly follows the position `at`, and this release supports its feature
     level."""
     if entry.id.index != at.index + 1 or entry.id.term < at.term:
@@ -109,7 +117,7 @@ class Replayer:
         self._overlay = engine if isinstance(engine, Overlay) else Overlay(engine)
         self._bounded = bounded
         self._sessions = Sessions(machine, self._overlay)  # a new one would count all long replies again
-        self.time_ms = read_time(self._overlay)
+        self.time_ms = read_last_applied_time(self._overlay)
         self._level = FIRST_LEVEL
         self._spill = spill
 
@@ -121,7 +129,7 @@ class Replayer:
     def begin_entry(self, entry: Entry) -> list[Operation]:
         """Begin to apply `entry`, and return its operations for `apply_operation`. Raises `CorruptLog` if it is not the
         next entry."""
-        check_applicable(entry, self.at)
+        check_entry_can_be_applied(entry, self.at)
         self.at, self._level = entry.id, entry.level
         if entry.kind is not EntryKind.COMMAND:
             return []
@@ -158,7 +166,7 @@ class Replayer:
         verdict = self._sessions.verdict(operation)
         if verdict is None:
             return None
-        return "duplicate" if isinstance(verdict, Replay) else "refused"
+        return "duplicate" if isinstance(verdict, StoredReply) else "refused"
 
     def apply_operations(self, operations: Sequence[Operation]) -> None:
         """Apply operations without their replies. Then write the records and the sessions."""
@@ -224,7 +232,7 @@ def log_continues_state(log: ReadTxn, applied: LogId) -> bool:
         in_log = base
     if in_log == applied:
         return True
-    intent = read_intent(log)
+    intent = read_snapshot_install_intent(log)
     if intent is not None and intent[0] == applied:
         return False
     found = "nothing" if in_log is None else format_position(in_log)
@@ -296,7 +304,7 @@ def require_shard_count(peer: OpenPeer, shards: int | None, entry: Entry) -> Non
 
 def controller_record(machine: VersionedMachine, txn: ReadTxn, key: str) -> bytes | None:
     """Return a record in the state of a controller, or None if it is missing."""
-    row = versioned.live_row(txn, scope_of(0, machine.record(txn, 0)), key.encode(), 0)
+    row = versioned.live_row(txn, shard_key_prefix(0, machine.record(txn, 0)), key.encode(), 0)
     return None if row is None else row.value
 
 
@@ -306,11 +314,11 @@ def controller_record(machine: VersionedMachine, txn: ReadTxn, key: str) -> byte
 def get(directory: Path, key: str, in_hex: bool, exact: bool = False, **options: Any) -> Row:
     """Look up `key` (in hex) in the state of the peer in `directory`.
 
-    The result has the fields of `StateView.heading` and of `resolve_key_row`, or with `exact` those of `key_row`.
+    The result has the fields of `StateView.heading` and of `key_row_for_typed_key`, or with `exact` those of `key_row`.
     `options` are passed to `open_state_view`.
     """
     with open_state(directory) as peer, open_state_view(peer, **options) as state_view:
-        row = (key_row if exact else resolve_key_row)(state_view, bytes.fromhex(key), in_hex)
+        row = (key_row if exact else key_row_for_typed_key)(state_view, bytes.fromhex(key), in_hex)
         return {**state_view.heading(), **peer.warning(), **row}
 
 
@@ -330,7 +338,7 @@ def key_text(key: bytes, in_hex: bool) -> str:
     return key.hex() if in_hex else format_bytes(key, MAX_KEY_BYTES)
 
 
-def resolve_key_row(state_view: StateView, key: bytes, in_hex: bool) -> Row:
+def key_row_for_typed_key(state_view: StateView, key: bytes, in_hex: bool) -> Row:
     """Return the `key_row` of `key`. If that key is missing, but a binary key exists that is displayed as this text
     (such as "0xff"), return the row of the binary key."""
     row = key_row(state_view, key, in_hex)
@@ -351,7 +359,7 @@ def key_row(state_view: StateView, key: bytes, in_hex: bool) -> Row:
         **_shard_row(shard, record),
         "shard": shard if state_view.shards_known else None,
     }
-    scope = scope_of(shard, record)
+    scope = shard_key_prefix(shard, record)
     found = (
         versioned.live_row(state_view.txn, scope, key, record.time_ms)
         if record.state in SHARD_STATES_WITH_DATA
@@ -379,9 +387,9 @@ def scan_rows(
     """
     if not in_hex:
         prefix, start, stop = (
-            _resolve_prefix(state_view, prefix),
-            _resolve_bound(state_view, start),
-            stop and _resolve_bound(state_view, stop),
+            _interpret_typed_prefix(state_view, prefix),
+            _interpret_typed_bound(state_view, start),
+            stop and _interpret_typed_bound(state_view, stop),
         )
     txn = DamageSkippingTxn(state_view.txn)
     state_view = replace(state_view, txn=txn)
@@ -407,14 +415,14 @@ def scan_rows(
     yield {"shown": count, "next": following, **_unreadable_records_row(txn)}
 
 
-def _resolve_prefix(state_view: StateView, typed: str) -> str:
+def _interpret_typed_prefix(state_view: StateView, typed: str) -> str:
     """Return the prefix that the user meant by `typed`: the text itself if any key begins with it, and otherwise the
     binary prefix that is displayed as this text. Both are in hex."""
     meant = parse_displayed_key(bytes.fromhex(typed)).hex()
     return typed if meant == typed or "key" in next(scan_rows(state_view, typed, limit=1, in_hex=True)) else meant
 
 
-def _resolve_bound(state_view: StateView, typed: str) -> str:
+def _interpret_typed_bound(state_view: StateView, typed: str) -> str:
     """Return the range bound that the user meant by `typed`: the binary key that is displayed as this text if only that
     key exists, and otherwise the text itself. Both are in hex."""
 
@@ -432,7 +440,7 @@ def _unreadable_records_row(txn: DamageSkippingTxn) -> Row:
 def _scan_shard(
     state_view: StateView, shard: int, record: ShardRecord, start: bytes, stop: bytes | None
 ) -> Iterator[tuple[bytes, int, versioned.StoredRow]]:
-    scope = scope_of(shard, record)
+    scope = shard_key_prefix(shard, record)
     if stop is not None and stop <= start:
         return
     end = prefix_stop(scope) if stop is None else scope + stop
@@ -465,7 +473,7 @@ def _shard_row(shard: int, record: ShardRecord) -> Row:
 
 def _value_row(state_view: StateView, row: versioned.StoredRow, in_hex: bool) -> Row:
     version, data, expires_ms = row
-    data = without_verifiers(data) if state_view.is_controller else data
+    data = mask_token_verifiers(data) if state_view.is_controller else data
     value: Any = data.hex() if in_hex else format_bytes(data, len(data))
     if state_view.is_controller and not in_hex:
         with suppress(CodecError):
@@ -488,7 +496,7 @@ def sessions(directory: Path, shard: int | None, client: str, limit: int, **opti
         yield state_view.heading() | peer.warning()
         count, more, txn = 0, False, DamageSkippingTxn(state_view.txn)
         for number, record in held_shards(state_view, shard):
-            scope = scope_of(number, record)
+            scope = shard_key_prefix(number, record)
             found = counters(state_view.txn, scope)
             yield {
                 **_shard_row(number, record),

@@ -41,7 +41,7 @@ def token_name(token: bytes | None, directory: Path, earlier: Mapping[str, str] 
     return format_token_author(token.hex(), name)
 
 
-def without_verifiers(value: bytes) -> bytes:
+def mask_token_verifiers(value: bytes) -> bytes:
     """Return the controllers' record `value` in a form that is safe to display.
 
     In a list of tokens, each verifier is replaced by a text of the same length with the token's id, because anyone who

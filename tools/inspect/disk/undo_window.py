@@ -14,14 +14,14 @@ from pathlib import Path
 from shardkv.peer.past_format import (
     PAST_DIR_NAME,
     Checkpoint,
-    FlushRecord,
+    FlushUndoRecord,
     FrameKind,
-    checkpoint,
+    compute_checkpoint,
     corrupt_files,
-    flushes_before,
+    undo_records_leading_to,
 )
 from shardkv.raftlog.codec import CodecError
-from shardkv.raftlog.storage import CorruptLog, read_applied, read_base, read_entries, read_time
+from shardkv.raftlog.storage import CorruptLog, read_applied, read_base, read_entries, read_last_applied_time
 from shardkv.raftlog.types import ZERO_LOG_ID, Entry, LogId
 from shardkv.store.engine import CorruptRecord, ReadTxn, WriteTxn
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
@@ -67,26 +67,26 @@ class UndoWindow:
         self.view, self._peer, self._shards = view, peer, shards
         self._log: ReadTxn = view.log
         self._tables = ("meta", *view.machine.tables)
-        self._stored = Checkpoint(read_applied(view.meta)[0], read_time(view.meta), b"")
+        self._stored = Checkpoint(read_applied(view.meta)[0], read_last_applied_time(view.meta), b"")
         self.stored_index = self._stored.at.index
         self._base = read_base(view.log)[0]
-        self._pieces: list[FlushRecord] = []  # the newest first
+        self._pieces: list[FlushUndoRecord] = []  # the newest first
         self._older = self._read_pieces({*kinds})
 
-    def _read_pieces(self, kinds: Container[int]) -> Iterator[FlushRecord]:
+    def _read_pieces(self, kinds: Container[int]) -> Iterator[FlushUndoRecord]:
         with suppress(OSError, CorruptRecord):
-            stored = checkpoint(self.view.state, self.view.machine.tables)
-            for record in flushes_before(DiskFiles(self._peer.directory / PAST_DIR_NAME), stored):
+            stored = compute_checkpoint(self.view.state, self.view.machine.tables)
+            for record in undo_records_leading_to(DiskFiles(self._peer.directory / PAST_DIR_NAME), stored):
                 yield self._stash_piece(record._replace(frames=[frame for frame in record.frames if frame[0] in kinds]))
 
-    def _stash_piece(self, record: FlushRecord) -> FlushRecord:
+    def _stash_piece(self, record: FlushUndoRecord) -> FlushUndoRecord:
         """Return the form in which a piece is kept until `_load_piece` needs its frames. `SpillingWindow` overrides both."""
         return record
 
-    def _load_piece(self, record: FlushRecord) -> FlushRecord:
+    def _load_piece(self, record: FlushUndoRecord) -> FlushUndoRecord:
         return record
 
-    def _old_rows(self, pieces: list[FlushRecord]) -> Iterator[tuple[str, list[tuple[bytes, bytes | None]]]]:
+    def _old_rows(self, pieces: list[FlushUndoRecord]) -> Iterator[tuple[str, list[tuple[bytes, bytes | None]]]]:
         """Yield the rows to restore in order to undo these pieces, with their tables."""
         # An overlay takes each key once much faster than again and again.
         oldest: dict[str, dict[bytes, bytes | None]] = {}
@@ -102,14 +102,14 @@ class UndoWindow:
         """Do nothing here: `SpillingWindow` overrides it to move changes to disk. Call it between entries, with a
         replayer's view."""
 
-    def _pieces_to_undo(self, index: int) -> list[FlushRecord]:
+    def _pieces_to_undo(self, index: int) -> list[FlushUndoRecord]:
         """Return the flush records, newest first, that must be undone to reach a state at or before `index`. Return all
         of them if none reaches back that far."""
         while self._checkpoint_before(self._pieces).at.index > index and (record := next(self._older, None)):
             self._pieces.append(record)
         return [record for record in self._pieces if record.after.at.index > index]
 
-    def _checkpoint_before(self, pieces: list[FlushRecord]) -> Checkpoint:
+    def _checkpoint_before(self, pieces: list[FlushUndoRecord]) -> Checkpoint:
         return pieces[-1].before if pieces else self._stored
 
     def checkpoint_for_index(self, index: int) -> LogId:
@@ -189,7 +189,7 @@ class UndoWindow:
             self.view.machine, self._overlay(MemoryEngine(MemoryDisk(self._tables))), ZERO_LOG_ID, bounded=False
         )
 
-    def _replayer_after_undo(self, pieces: list[FlushRecord]) -> Replayer:
+    def _replayer_after_undo(self, pieces: list[FlushUndoRecord]) -> Replayer:
         machine, at = self.view.machine, self._checkpoint_before(pieces).at
         state = self._overlay(SingleTxnEngine(self.view.state, self._tables))
         with _translate_decode_errors():

@@ -17,9 +17,9 @@ from pathlib import Path
 from typing import Literal
 
 from shardkv.machine import versioned
-from shardkv.machine.group_machine import GroupMachine, stored_shards
-from shardkv.machine.shards import scope_of
-from shardkv.peer.past_format import PAST_DIR_NAME, FrameKind, checkpoint, flushes_before
+from shardkv.machine.group_machine import GroupMachine, stored_shard_count
+from shardkv.machine.shards import shard_key_prefix
+from shardkv.peer.past_format import PAST_DIR_NAME, FrameKind, compute_checkpoint, undo_records_leading_to
 from shardkv.raftlog.codec import MAX_INT, CodecError, loads_stored, unpack_entry
 from shardkv.raftlog.sessions import counters, recount_sessions
 from shardkv.raftlog.storage import (
@@ -27,11 +27,11 @@ from shardkv.raftlog.storage import (
     CorruptLog,
     read_applied,
     read_base,
-    read_boot,
     read_entries,
     read_hard,
-    read_intent,
     read_journal,
+    read_snapshot_install_intent,
+    read_start_count,
 )
 from shardkv.raftlog.types import RESTORED_GROUP_BASE, ZERO_LOG_ID, Entry, HardState, LogId
 from shardkv.store.directory import has_owner
@@ -44,13 +44,13 @@ from shardkv.tools.inspect.disk.peer_directory import (
     NothingToRead,
     OpenPeer,
     PeerView,
-    environments,
-    live_structure_findings,
+    lmdb_page_findings,
+    lmdb_paths_by_kind,
     open_peer,
+    running_peer_page_findings,
     stamp_mismatch,
-    structure_findings,
 )
-from shardkv.tools.inspect.disk.read_facts import UnappliedEntries, custom_machine_facts, peer_facts
+from shardkv.tools.inspect.disk.read_facts import UnappliedMembershipsAndMoves, custom_machine_facts, peer_facts
 from shardkv.tools.inspect.disk.readable_entries import digest, index_range
 from shardkv.tools.inspect.disk.stored_state import SHARD_STATES_WITH_DATA
 from shardkv.tools.inspect.disk.undo_window import undo_log_damage
@@ -136,8 +136,8 @@ def verify_peer(
     """
     try:
         report = VerifyReport()
-        for name, path in environments(directory).items():
-            report.add(_damage_of(name), structure_findings(path))
+        for name, path in lmdb_paths_by_kind(directory).items():
+            report.add(_problem_kind_for_database(name), lmdb_page_findings(path))
         if report.findings:
             return report
         for _ in range(RUNNING_PEER_VERIFY_ATTEMPTS):
@@ -150,7 +150,7 @@ def verify_peer(
         return VerifyReport([str(error)], opened, log_missing=isinstance(error, LogMissing))
 
 
-def _damage_of(database: str) -> ProblemKind:
+def _problem_kind_for_database(database: str) -> ProblemKind:
     return "state" if database == "state" else "log"
 
 
@@ -159,15 +159,15 @@ def _verify_once(
 ) -> tuple[VerifyReport, bool]:
     """Check a directory once. Return the report, and whether the peer runs."""
     report = VerifyReport()
-    for name, path in environments(directory).items():
-        report.add(_damage_of(name), live_structure_findings(path) if has_owner(path) else ())
+    for name, path in lmdb_paths_by_kind(directory).items():
+        report.add(_problem_kind_for_database(name), running_peer_page_findings(path) if has_owner(path) else ())
     with open_peer(directory, mixed=True) as peer:
         stamp = peer.stamp
         report.owner = (stamp.cluster.hex(), stamp.gid, stamp.peer, stamp.incarnation)
         report.add("two-peers", filter(None, [stamp_mismatch(peer.stamps)]))
         progress = _Progress(peer, emit)
         for name in peer.engines:
-            report.add(_damage_of(name), damaged_records(peer, progress.add, name))
+            report.add(_problem_kind_for_database(name), damaged_records(peer, progress.add, name))
         if not report.findings:
             check = _check_custom_machine if peer.has_custom_machine else _check_contents
             try:
@@ -262,12 +262,12 @@ def _describe_damaged_record(kind: str, table: str, record: bytes) -> str:
 
 def _check_log(
     log: ReadTxn, meta: ReadTxn, report: VerifyReport, progress: _Progress, compared: ComparisonDataWanted
-) -> UnappliedEntries | None:
+) -> UnappliedMembershipsAndMoves | None:
     """Add the log's findings and digests to `report`. Return what follows the stored state, or None if that was not read."""
-    read_boot(log)  # raises if the record is damaged
+    read_start_count(log)  # raises if the record is damaged
     _check_journal(log, report)
     applied, _, _ = read_applied(meta)
-    intent = read_intent(log)
+    intent = read_snapshot_install_intent(log)
     # An intent names a snapshot whose installation has begun. If the state is already the snapshot's, the log is still the
     # old one, so they cannot be compared.
     if intent is not None and intent[0] == applied:
@@ -279,7 +279,7 @@ def _check_log(
     base, _ = read_base(log)
     report.first = base.index + 1
     digests = bytearray()
-    unapplied = UnappliedEntries()
+    unapplied = UnappliedMembershipsAndMoves()
     last = base
     # What the log has at the applied index, and at the end that the hard state remembers. A compacted end is not a
     # fault, so the base stands in for it. A state from before the base is a fault.
@@ -351,7 +351,9 @@ def _undo_log_facts(directory: Path, view: PeerView, revokes: bool) -> Row:
     first = low if high else base + 1
     reaches_restore = False
     with suppress(OSError, StoreError, CodecError):
-        for piece in flushes_before(DiskFiles(directory / PAST_DIR_NAME), checkpoint(view.state, view.machine.tables)):
+        for piece in undo_records_leading_to(
+            DiskFiles(directory / PAST_DIR_NAME), compute_checkpoint(view.state, view.machine.tables)
+        ):
             first = min(first, piece.before.at.index + 1)
             reaches_restore = piece.before.at == RESTORED_GROUP_BASE
             frames = (payload for kind, payload in piece.frames if kind == FrameKind.ENTRIES)
@@ -418,7 +420,7 @@ def _state_hash_problems(view: PeerView) -> Iterator[str]:
     applied, membership, stored = read_applied(view.meta)
     if membership == EMPTY_MEMBERSHIP and not stored:
         return  # no state was written yet
-    if isinstance(view.machine, GroupMachine) and stored_shards(view.state) is None:
+    if isinstance(view.machine, GroupMachine) and stored_shard_count(view.state) is None:
         return  # the group has never had a shard: the hash covers only their number, which the state does not say
     found = view.machine.state_hash(view.state)
     if found != stored:
@@ -431,7 +433,7 @@ def _shard_problems(view: PeerView) -> Iterator[str]:
         record = view.machine.record(view.state, shard)
         if record.state not in SHARD_STATES_WITH_DATA:
             continue
-        scope = scope_of(shard, record)
+        scope = shard_key_prefix(shard, record)
         rows = size = total = 0
         for key, payload in versioned.rows_from(view.state, scope, scope, prefix_stop(scope)):
             rows += 1

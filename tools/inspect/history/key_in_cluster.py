@@ -59,14 +59,14 @@ def key_history(path: Path, query: KeyQuery, progress: Progress = no_progress) -
     found = answer(query)
     if not query.in_hex and parse_displayed_key(query.key) != query.key:
         other = answer(replace(query, key=parse_displayed_key(query.key)))
-        if _has_the_key(other) and not _has_the_key(found):
+        if _shows_any_trace_of_key(other) and not _shows_any_trace_of_key(found):
             return other
-        if _has_the_key(other):
+        if _shows_any_trace_of_key(other):
             found.limits.append("the history of the binary key that is shown like this text: give --hex for it")
     return found
 
 
-def _has_the_key(found: KeyHistory) -> bool:
+def _shows_any_trace_of_key(found: KeyHistory) -> bool:
     return found.present["found"] or any(row["command"] in _KEY_COMMAND_NAMES for row in found.operations)
 
 
@@ -168,7 +168,7 @@ def _merge_groups(owner: KeyHistory, holders: Sequence[KeyHistory], errors: Sequ
         all_limits += group.limits
     placed = merge(*map(_with_sort_keys, holders), key=itemgetter(0))
     operations = list(_drop_repeated_expiries(row for _, row in placed))
-    _reorder_live_copies(operations)
+    _reorder_live_shard_copy_steps(operations)
     # A peer that is only out of reach may be intact. Any other error is damage.
     damaged = any(error.exit_code != EXIT_UNREACHABLE for error in errors) or any(group.damaged for group in holders)
     borrowed = any(group.is_borrowed for group in holders)
@@ -191,7 +191,7 @@ def _is_delete_or_batch(operation: Row) -> bool:
     return len(steps) > 1 or "delete" in (operation["command"], *steps)
 
 
-def _reorder_live_copies(operations: list[Row]) -> None:
+def _reorder_live_shard_copy_steps(operations: list[Row]) -> None:
     """Move each live-copy step in `operations` ahead of the writes that have a later time, in place. Such a copy runs
     while the old group still accepts writes."""
     copies = [(position, row) for position, row in enumerate(operations) if row["command"] == "livechunk"]

@@ -71,7 +71,7 @@ def peer_history(
     newer = {} if is_address(peer.place) else {"known_from": twin and twin.replays_from, "progress": True}
     head, *rows, end = consume_progress(ask("history", peer.place, export=export, **options, **newer), progress)
     head["peer"] = label or head["peer"]
-    _complete_operations(rows, peer, head["peer"])
+    _add_peer_details_to_operations(rows, peer, head["peer"])
 
     # Without `in_hex`, `get` may take a text such as "0xff" for the binary key that is shown so. The history is of the
     # literal key. The option is sent only where it matters, because a running peer may be too old to know it.
@@ -96,7 +96,7 @@ def peer_history(
     return history
 
 
-def _complete_operations(operations: list[Row], peer: PeerWithSiblings, name: str) -> None:
+def _add_peer_details_to_operations(operations: list[Row], peer: PeerWithSiblings, name: str) -> None:
     """Add the peer's name, and what only the peers beside it know: later commits, and the names of tokens."""
     for row in operations:
         fate = "yes" if row["committed"] else peer.commit_status(row["term"], row["index"])

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from shardkv.tools.inspect.history.write_runs import MAX_PAUSE_IN_RUN_MS, HistoriesByGroup, WriteRun, list_runs
 from shardkv.tools.inspect.messages.time_query import KeyRange, format_iso_time
-from shardkv.tools.inspect.text.formatting import format_numbered
+from shardkv.tools.inspect.text.formatting import format_noun_with_numbers
 
 MASS_DELETE_MIN_KEYS = 100
 """The number of single deletes from which a run counts as a mass delete, even though it has no batch."""
@@ -43,7 +43,8 @@ class MassWrite:
         """Its description for the user."""
         doubt = "" if self.whole else " (it may have begun earlier: not all entries before it are at hand)"
         return (
-            f"a mass {self.kind} of {self.keys:,} keys in {format_numbered('group', self.groups)} by client {self.client}, "
+            f"a mass {self.kind} of {self.keys:,} keys in {format_noun_with_numbers('group', self.groups)} by "
+            f"client {self.client}, "
             f"from {format_iso_time(self.first_ms)} to {format_iso_time(self.last_ms)}{doubt}"
         )
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from shardkv.tools.common.failure import EXIT_UNREACHABLE, fail
 from shardkv.tools.inspect.checks.doubts import AvailableDisks, Doubt, doubts_of_peer
-from shardkv.tools.inspect.checks.old_disks import UnsharedWrite
+from shardkv.tools.inspect.checks.old_disks import WriteOnlyOnOldDisk
 from shardkv.tools.inspect.cluster.discovery import discover_peers
 from shardkv.tools.inspect.cluster.peer_traces import check_same_cluster
 from shardkv.tools.inspect.cluster.reader_client import Unreadable, is_address
@@ -42,7 +42,7 @@ def list_recent_writes(
     group that stores keys can be read there.
 
     The result's `limits` omit the warnings about individual writes, which matter only to some answers: see
-    `limits_of_list`.
+    `caveats_of_run_list`.
     """
     disks = disks or AvailableDisks(discover_peers([path]))
     heads, errors = disks.heads, list(disks.errors.values())
@@ -71,14 +71,14 @@ def list_recent_writes(
     return listing
 
 
-def limits_of_list(
+def caveats_of_run_list(
     listing: RunList, disks: AvailableDisks, prefix: bytes, is_selected: Callable[[int], bool]
 ) -> list[str]:
     """Return the warnings about individual writes that could change the runs in `listing`: writes that may be
     uncommitted, and writes to `prefix` that only an old disk has. `is_selected(time_ms)` says whether a write at that
     time matters."""
 
-    def matters(write: UnsharedWrite) -> bool:
+    def matters(write: WriteOnlyOnOldDisk) -> bool:
         return is_selected(write.time_ms) and any(key.startswith(prefix) for key in write.keys)
 
     doubts = disks.old_disk_doubts(matters, lacks_past=any(ms != 0 for ms in listing.complete_after.values()))
@@ -95,7 +95,7 @@ def write_runs_on_disks(
     observer: WriteObserver | None = None,
 ) -> RunList:
     """Return the recent runs of writes on the disks of one cluster. The other arguments are those of `list_runs`."""
-    groups = shard_groups(disks)
+    groups = shard_group_histories(disks)
     listing = list_runs(
         groups,
         shards or disks.shards,
@@ -113,7 +113,7 @@ def write_runs_on_disks(
     return listing
 
 
-def shard_groups(disks: AvailableDisks) -> HistoriesByGroup:
+def shard_group_histories(disks: AvailableDisks) -> HistoriesByGroup:
     """Return the history of each readable shard group, by gid. Other groups that own shards in the last configuration
     map to None."""
     owners = disks.configurations[-1].shards if disks.configurations else ()

@@ -21,7 +21,7 @@ from shardkv.wire.limits import is_shared_client
 
 MAX_PAUSE_IN_ACCIDENT_MS = 600_000
 """The longest pause within one accident: enough for a stalled download, or for somebody to run a command again."""
-LATEST_RUNS_WITH_UNDO = 2
+LATEST_RUNS_GIVEN_UNDO_COMMAND = 2
 """Besides its mass writes, this many of the latest runs that wrote a key get an undo command in its history."""
 MAX_SMALL_RUNS_SHOWN = 20
 """Of the related runs that consist of single writes, a key's history shows only this many."""
@@ -29,7 +29,7 @@ MAX_RUN_NAMES_IN_COMMAND = 10
 """If an undo command would name more runs than this, it uses one name for each series of them where possible."""
 
 
-def other_parts(given: Sequence[WriteRun], runs: Sequence[WriteRun]) -> list[WriteRun]:
+def other_runs_of_same_accident(given: Sequence[WriteRun], runs: Sequence[WriteRun]) -> list[WriteRun]:
     """Return the other parts of the `given` runs, in the order of `runs`.
 
     A part that has only created keys counts too: a later part may have overwritten them, and their values are not old.
@@ -40,7 +40,9 @@ def other_parts(given: Sequence[WriteRun], runs: Sequence[WriteRun]) -> list[Wri
     parts: set[WriteRun] = set()
     for run in given:
         if run not in parts:
-            parts |= _chained_to([run], (other for other in by_sender[_sender(run)] if _is_same_work(run, other)))
+            parts |= _runs_chained_in_time(
+                [run], (other for other in by_sender[_sender(run)] if _is_same_work(run, other))
+            )
     parts -= {*given}
     return [run for run in runs if run in parts]
 
@@ -59,16 +61,16 @@ def _is_same_work(run: WriteRun, other: WriteRun) -> bool:
     is_concurrent = run.writer != other.writer and other.overlaps(
         run.first_ms - MAX_PAUSE_IN_RUN_MS, run.last_ms + MAX_PAUSE_IN_RUN_MS
     )
-    return has_same_kind and (is_concurrent or _reaches_into(other, trim_to_separator(run.prefix)))
+    return has_same_kind and (is_concurrent or _overlaps_key_prefix(other, trim_to_separator(run.prefix)))
 
 
-def _reaches_into(run: WriteRun, prefix: bytes) -> bool:
+def _overlaps_key_prefix(run: WriteRun, prefix: bytes) -> bool:
     """Return whether the run's span of keys overlaps the keys with a prefix."""
     # `lowest` is cut, since it may itself begin with the prefix.
     return bytes.fromhex(run.lowest)[: len(prefix)] <= prefix <= bytes.fromhex(run.highest)
 
 
-def _chained_to(given: Sequence[WriteRun], candidates: Iterable[WriteRun]) -> set[WriteRun]:
+def _runs_chained_in_time(given: Sequence[WriteRun], candidates: Iterable[WriteRun]) -> set[WriteRun]:
     """Return the `given` runs, and the `candidates` that are linked to one of them by a chain of runs with no pause
     longer than `MAX_PAUSE_IN_ACCIDENT_MS`."""
     chains: list[set[WriteRun]] = []
@@ -81,7 +83,7 @@ def _chained_to(given: Sequence[WriteRun], candidates: Iterable[WriteRun]) -> se
     return {run for chain in chains if not chain.isdisjoint(given) for run in chain}
 
 
-def names_of_parts(parts: Sequence[WriteRun], runs: Sequence[WriteRun]) -> list[RunName]:
+def run_names_for_undo_command(parts: Sequence[WriteRun], runs: Sequence[WriteRun]) -> list[RunName]:
     """Return run names for an undo command that select `parts` and none of the other `runs`. Many parts are merged into
     one name for each kind and writer, if that selects nothing else."""
     names = list(map(RunName.of, parts))
@@ -121,7 +123,7 @@ def runs_around_key(runs: Sequence[WriteRun], key: bytes) -> RunsAroundKey:
     # `to_key` has what a run did to the key: "created", or "destroyed" if it overwrote or removed it.
     wrote = [run for run in runs if run.to_key]
     mass_writes = mass_runs_of_key(wrote)
-    own = {*mass_writes, *wrote[-LATEST_RUNS_WITH_UNDO:]}
+    own = {*mass_writes, *wrote[-LATEST_RUNS_GIVEN_UNDO_COMMAND:]}
     # If no run has destroyed a value of the key, one that created it may still have destroyed others.
     anchors = [run for run in wrote if run in own and "destroyed" in run.to_key] or [run for run in wrote if run in own]
     ranges = {trim_to_separator(run.prefix) for run in anchors} or {trim_to_separator(key)}
@@ -131,9 +133,9 @@ def runs_around_key(runs: Sequence[WriteRun], key: bytes) -> RunsAroundKey:
     in_parts: set[WriteRun] = set()
     for run in reversed(anchors):
         # An application that loads the key again and again gets one command for all its earlier loads.
-        if run.destroyed and (run not in in_parts or len(suspects) < LATEST_RUNS_WITH_UNDO):
+        if run.destroyed and (run not in in_parts or len(suspects) < LATEST_RUNS_GIVEN_UNDO_COMMAND):
             suspects.append(run)
-            parts[run] = [] if run in in_parts else other_parts([run], runs)
+            parts[run] = [] if run in in_parts else other_runs_of_same_accident([run], runs)
             in_parts.update(parts[run])
 
     related = [run for run in _related_runs(anchors, ranges, runs) if run not in parts and run not in in_parts]
@@ -154,10 +156,10 @@ def _related_runs(anchors: Sequence[WriteRun], ranges: set[bytes], runs: Sequenc
         run
         for run in runs
         if run.destroyed
-        and (run.to_key or _sender(run) in senders or any(_reaches_into(run, prefix) for prefix in ranges))
+        and (run.to_key or _sender(run) in senders or any(_overlaps_key_prefix(run, prefix) for prefix in ranges))
     ]
     # Only batches prolong an accident. The single writes of a busy cluster would connect everything.
-    batches = _chained_to(anchors, (run for run in candidates if run.is_batch))
+    batches = _runs_chained_in_time(anchors, (run for run in candidates if run.is_batch))
     return [
         run
         for run in candidates

@@ -363,7 +363,7 @@ def _read_spooled_writes(file: IO[str], gid: int, listing: RunList) -> Iterator[
             yield LoggedWrite._make((*row[:at], gid, token, index, index <= listing.committed[gid], changes))
 
 
-def _series(writes: LoggedWrite | WriteRun) -> tuple[Writer, str]:
+def _run_grouping_key(writes: LoggedWrite | WriteRun) -> tuple[Writer, str]:
     """Return what the writes of a run have in common, besides their kind."""
     # A running peer of 0.11.0 reports only the name of the token.
     return writes.writer, writes.by if writes.writer.lacks_token else ""
@@ -378,7 +378,7 @@ def _group_into_runs(writes: Iterable[LoggedWrite], observer: WriteObserver | No
         if one.kind == "election":
             elected_ms = one.time_ms
             continue
-        run = latest.get(series := (one.kind, _series(one)))
+        run = latest.get(series := (one.kind, _run_grouping_key(one)))
         # An election since the load's last batch may have held up its client, so the longer pause applies then.
         is_hasty = run and one.kind == "load" and elected_ms <= run.last_ms
         if run is None or one.time_ms - run.last_ms > (MAX_PAUSE_IN_LOAD_MS if is_hasty else MAX_PAUSE_IN_RUN_MS):
@@ -398,11 +398,11 @@ def _absorb_puts_into_loads(
     loads: dict[tuple[Writer, str], list[tuple[int, int, WriteRun]]] = {}
     for run in runs:
         if run.kind == "load":
-            loads.setdefault(_series(run), []).append(
+            loads.setdefault(_run_grouping_key(run), []).append(
                 (run.first_ms - PUT_NEAR_LOAD_MS, run.last_ms + PUT_NEAR_LOAD_MS, run)
             )
     for one in singles:
-        spans = loads.get(_series(one), []) if one.kind == "put" else []
+        spans = loads.get(_run_grouping_key(one), []) if one.kind == "put" else []
         if (at := bisect_right(spans, one.time_ms, key=lambda span: span[0])) and one.time_ms <= spans[at - 1][1]:
             spans[at - 1][2].add(one)
             if observer:

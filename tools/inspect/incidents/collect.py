@@ -7,9 +7,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from math import inf
 from pathlib import Path
 
-from shardkv.places import peer_name, split_name
+from shardkv.places import parse_peer_name, peer_name
 from shardkv.raftlog.journal_lines import Cause
-from shardkv.tools.inspect.checks.disk_runs import old_logs
+from shardkv.tools.inspect.checks.disk_runs import replaced_and_removed_disk_logs
 from shardkv.tools.inspect.checks.findings import Finding, Kind, join_words
 from shardkv.tools.inspect.checks.incident import Incident, rank_incidents
 from shardkv.tools.inspect.checks.member_check import ClassifiedDisks
@@ -38,7 +38,9 @@ def collect_incidents(
     runs: Mapping[Path, Sequence[PeerRun]],
 ) -> tuple[Incident, ...]:
     """Return the incidents in the journals and among the findings, the worst first."""
-    groups = [GroupJournals(group, old_logs(group, members), runs) for group in members.groups.values()]
+    groups = [
+        GroupJournals(group, replaced_and_removed_disk_logs(group, members), runs) for group in members.groups.values()
+    ]
     found = [_fault_incident(finding, members) for finding in findings if finding.severity == "fault"]
     found += _unserved_shard_incidents(findings)
     # A group that has left may be stopped for good.
@@ -64,7 +66,7 @@ def _fault_incident(finding: Finding, members: ClassifiedDisks) -> Incident:
     gids = {
         gid for gid, group in members.groups.items() if group.place == name or {*group.labels} & {*finding.suspects}
     }
-    gids |= {parts[0] for parts in map(split_name, finding.suspects) if parts}
+    gids |= {parts[0] for parts in map(parse_peer_name, finding.suspects) if parts}
     return Incident(
         "fault",
         _FAULT_TITLES.get(finding.kind, "A fault in {}").format(name if gids or finding.suspects else "the cluster"),

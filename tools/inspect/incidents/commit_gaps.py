@@ -61,7 +61,7 @@ def commit_gaps(group: GroupJournals, end_ms: int) -> Iterator[CommitGap]:
     served_ms = 0.0
     for number, following in pairwise([*led, 0]):
         term = group.terms[number]
-        served_ms = max(served_ms, _served_until(group, number))
+        served_ms = max(served_ms, _earliest_outage_start(group, number))
         if not _are_adjacent_terms(group, number, following):
             continue
         until_ms, latest_ms, end = _first_commit_bounds(group, following) if following else (end_ms, inf, "")
@@ -89,10 +89,12 @@ def commit_gaps(group: GroupJournals, end_ms: int) -> Iterator[CommitGap]:
         if not following and (bounds := _first_commit_bounds(group, number))[1] < inf:
             first_ms = max(first_ms, int(bounds[0]))
         earliest_ms = min(max(served_ms, first_ms), onset.time_ms)
-        yield CommitGap(onset, until_ms, earliest_ms, latest_ms, end, term.leader, _vanished_leader_ms(term, number))
+        yield CommitGap(
+            onset, until_ms, earliest_ms, latest_ms, end, term.leader, _vanished_leader_last_alive_ms(term, number)
+        )
 
 
-def _vanished_leader_ms(term: TermRecord, number: int) -> float:
+def _vanished_leader_last_alive_ms(term: TermRecord, number: int) -> float:
     """Return when the leader of term `number` was last known to be alive, if it crashed while leading or its journal is
     missing. Otherwise, or if no such time is known, return infinity."""
     if term.run is None:
@@ -141,7 +143,7 @@ def _pauses(term: TermRecord) -> Iterator[tuple[int, int]]:
             yield line.time_ms - numbers[0], line.time_ms
 
 
-def _served_until(group: GroupJournals, number: int) -> float:
+def _earliest_outage_start(group: GroupJournals, number: int) -> float:
     """Return the earliest time at which the outage after term `number` can have begun, or 0 if nothing is known."""
     term = group.terms[number]
     led_ms = term.lines[-1].time_ms if term.lines else 0
@@ -196,7 +198,7 @@ def _last_follower_loss(group: GroupJournals, number: int, *, trusts_crashes: bo
     left_ms = max(since_ms for since_ms, _ in absences.values())
     if not trusts_crashes:
         # A leader that went on for longer has had followers whose disks are not here.
-        is_refuted = _served_until(group, number) > left_ms
+        is_refuted = _earliest_outage_start(group, number) > left_ms
         return _OutageStart(
             inf if is_refuted else left_ms,
             f"no peer followed a leader from {format_time(known_time_or_none(left_ms))} on",
@@ -206,9 +208,8 @@ def _last_follower_loss(group: GroupJournals, number: int, *, trusts_crashes: bo
     if term.run and not (term.run.has_crashed and term.lines[-1] is term.run.lines[-1]):
         return _OutageStart(inf)
     alive_ms = term.run.alive_ms if term.run else term.heartbeat_ms
-    if (
-        alive_ms > asked_ms + MAX_LEADER_LOSS_DETECTION_MS and left_ms > asked_ms
-    ):  # the others went on without that witness
+    # The others went on without that witness.
+    if alive_ms > asked_ms + MAX_LEADER_LOSS_DETECTION_MS and left_ms > asked_ms:
         return _OutageStart(inf)
     evidence = f"{witness} asked for votes in vain from {format_time(known_time_or_none(asked_ms))} on"
     doubt = f"The peers that crashed may have run for longer, idle and cut off from {witness}."

@@ -55,14 +55,14 @@ def find_outages(
     if sum(not run.is_up for run in last_runs) < group.blocking_voters:
         end_ms = min(end_ms, max(run.alive_ms for run in group.runs))
     for gap in commit_gaps(group, end_ms):
-        pending = _pending_shutdowns(group, gap, shutdowns)
-        proven = list(_spans_outside(pending, gap))
+        pending = _shutdowns_that_may_explain_gap(group, gap, shutdowns)
+        proven = list(_gap_spans_outside_shutdowns(pending, gap))
         if not gap.end and state != "down" and _is_down_at_the_end(group, gap, last_runs):
             # A shutdown divides the outage, and only the part after it still lasts.
             restarts = (start_ms - MAX_LEADER_LOSS_DETECTION_MS for _, start_ms in pending if start_ms < inf)
             restart_ms = max(restarts, default=0)
             yield from (_proven_outage(group, gap, *span) for span in proven if span[1] <= restart_ms)
-            yield _lasting_outage(group, gap, last_runs, state, restart_ms)
+            yield _ongoing_outage(group, gap, last_runs, state, restart_ms)
             continue
         yield from (_proven_outage(group, gap, *span) for span in proven)
         # A group that has left was still needed only if it took entries afterwards.
@@ -71,7 +71,7 @@ def find_outages(
             yield from _unproven_outage(group, gap, pending)
 
 
-def _pending_shutdowns(
+def _shutdowns_that_may_explain_gap(
     group: GroupJournals, gap: CommitGap, shutdowns: Sequence[tuple[float, float]]
 ) -> Sequence[tuple[float, float]]:
     """Return the `shutdowns` that may explain `gap`. A shutdown is left out if the group had a leader after it that
@@ -82,7 +82,7 @@ def _pending_shutdowns(
     return [(stop_ms, start_ms) for stop_ms, start_ms in shutdowns if stop_ms > started_ms]
 
 
-def _spans_outside(shutdowns: Sequence[tuple[float, float]], gap: CommitGap) -> Iterator[tuple[int, int]]:
+def _gap_spans_outside_shutdowns(shutdowns: Sequence[tuple[float, float]], gap: CommitGap) -> Iterator[tuple[int, int]]:
     """Yield the long parts of a gap in which the cluster was not shut down."""
     since_ms = gap.onset.time_ms
     for stop_ms, start_ms in (*shutdowns, (inf, inf)):
@@ -161,7 +161,7 @@ def _crashes_began_ms(group: GroupJournals, gap: CommitGap, down: Sequence[PeerR
 # --- in words ---------------------------------------------------------------------------------------------------------
 
 
-def _subject(group: GroupJournals) -> str:
+def _group_was_phrase(group: GroupJournals) -> str:
     return f"{group_title(group.gid)} {'was' if group.gid else 'were'}"
 
 
@@ -190,7 +190,7 @@ def _describe_cause(group: GroupJournals, down: Sequence[PeerRun], earlier: Sequ
     return "; ".join(filter(None, causes))
 
 
-def _advice_afterwards(down: Sequence[PeerRun]) -> str:
+def _advice_for_ended_outage(down: Sequence[PeerRun]) -> str:
     is_explained = bool(down) and all(run.ending != "unknown" for run in down)
     return "It is over." if is_explained else "It is over. The peers' logs may say why they failed."
 
@@ -199,7 +199,7 @@ def _proven_outage(group: GroupJournals, gap: CommitGap, since_ms: int, until_ms
     """Describe an outage that the journals show, or make probable, from `since_ms` to `until_ms`."""
     down = _runs_down_in(group, gap, since_ms, until_ms)
     lasted = format_duration(until_ms - since_ms)
-    title = f"{_subject(group)} {'probably ' * bool(gap.onset.doubt)}down for at least {lasted}"
+    title = f"{_group_was_phrase(group)} {'probably ' * bool(gap.onset.doubt)}down for at least {lasted}"
     earliest_ms = gap.earliest_ms
     began_ms = _crashes_began_ms(group, gap, down)
     end = gap.end
@@ -211,7 +211,7 @@ def _proven_outage(group: GroupJournals, gap: CommitGap, since_ms: int, until_ms
     elif began_ms and since_ms - began_ms >= max(MIN_OUTAGE_MS, (until_ms - since_ms) / 4):
         earliest_ms = began_ms
         most = format_duration((known_time_or_none(gap.latest_ms) or until_ms) - began_ms)
-        title = f"{_subject(group)} down for up to {most}" if gap.onset.doubt else f"{title}, and up to {most}"
+        title = f"{_group_was_phrase(group)} down for up to {most}" if gap.onset.doubt else f"{title}, and up to {most}"
     return Incident(
         "outage",
         title,
@@ -223,7 +223,7 @@ def _proven_outage(group: GroupJournals, gap: CommitGap, since_ms: int, until_ms
         known_time_or_none(earliest_ms),
         known_time_or_none(gap.latest_ms),
         ongoing=not gap.end,
-        advice=_advice_afterwards(down) if gap.end else _ONGOING_OUTAGE_ADVICE,
+        advice=_advice_for_ended_outage(down) if gap.end else _ONGOING_OUTAGE_ADVICE,
         doubt=gap.onset.doubt,
         evidence=(gap.onset.evidence, end),
         cause=_describe_cause(group, down),
@@ -246,24 +246,26 @@ def _unproven_outage(
     lasted = format_duration((latest_ms or int(until_ms)) - began_ms)
     outage = Incident(
         "outage",
-        f"{_subject(group)} down for up to {lasted}",
+        f"{_group_was_phrase(group)} down for up to {lasted}",
         _describe_peers(group, down),
         (group.gid,),
         _names(down),
         earliest_ms=began_ms,
         latest_ms=latest_ms or int(until_ms) + MIN_OUTAGE_MS,
-        advice=_advice_afterwards(down),
+        advice=_advice_for_ended_outage(down),
         doubt="A crash writes nothing, so the group may have run for most of that time, with nothing to write.",
         evidence=(f"its leader's last sign of life is at {format_time(int(gap.last_seen_ms))}", gap.end),
         cause=_describe_cause(group, down),
     )
     if stop_ms < gap.until_ms:
         lasted = format_duration(int(stop_ms) - began_ms)
-        outage = replace(outage, title=f"{_subject(group)} down for up to {lasted}, until the cluster was stopped")
+        outage = replace(
+            outage, title=f"{_group_was_phrase(group)} down for up to {lasted}, until the cluster was stopped"
+        )
     yield outage
 
 
-def _lasting_outage(
+def _ongoing_outage(
     group: GroupJournals, gap: CommitGap, last_runs: Sequence[PeerRun], state: ClusterState, restart_ms: float
 ) -> Incident:
     """Describe an outage that still lasts, or lasted until a test's teardown. `restart_ms` is when the cluster was last
@@ -291,7 +293,7 @@ def _lasting_outage(
     title = f"{group_title(group.gid)} {'is' if group.gid else 'are'} down now"
     return Incident(
         "outage",
-        title if state == "running" else f"{_subject(group)} down when the test ended",
+        title if state == "running" else f"{_group_was_phrase(group)} down when the test ended",
         " ".join(sentences),
         (group.gid,),
         _names(down),

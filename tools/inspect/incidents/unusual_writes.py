@@ -36,7 +36,13 @@ from shardkv.tools.inspect.history.write_runs import (
 )
 from shardkv.tools.inspect.history.writers import Writer
 from shardkv.tools.inspect.incidents.correlated_stops import split_at_pauses
-from shardkv.tools.inspect.text.formatting import format_duration, format_numbered, format_time, pluralize, quote_bytes
+from shardkv.tools.inspect.text.formatting import (
+    format_duration,
+    format_noun_with_numbers,
+    format_time,
+    pluralize,
+    quote_bytes,
+)
 
 MIN_KEYS_FOR_INCIDENT = 100
 """The smallest number of deleted or overwritten values that counts as an incident."""
@@ -45,7 +51,7 @@ ROUTINE_MIN_REPEATS = 4
 MIN_STEADY_BURST_MS, MIN_SLOW_BURST_MS = 5000, 30_000
 """A burst shorter than `MIN_STEADY_BURST_MS` never counts as steady work. One that lasts `MIN_SLOW_BURST_MS`, with
 fewer than `MIN_KEYS_FOR_INCIDENT` keys per second, does."""
-MIN_PACED_PAUSE_MS = 500
+MIN_PAUSE_OF_ROUTINE_WORK_MS = 500
 """A pause between requests of at least this length suggests paced application work: a bulk command does not wait that
 long."""
 SPIKE_RATE_FACTOR = 10
@@ -109,10 +115,9 @@ class _Burst:
         times = sorted({time_ms for time_ms, _ in self.requests})
         if lasted_ms < MIN_STEADY_BURST_MS or len(times) < ROUTINE_MIN_REPEATS:
             return False
-        is_paced = sum(b - a for a, b in pairwise(times) if b - a >= MIN_PACED_PAUSE_MS) > 0.8 * lasted_ms
-        is_paced &= (
-            sum(b - a >= MIN_PACED_PAUSE_MS for a, b in pairwise(times)) >= ROUTINE_MIN_REPEATS - 1
-        )  # one pause may be an election
+        is_paced = sum(b - a for a, b in pairwise(times) if b - a >= MIN_PAUSE_OF_ROUTINE_WORK_MS) > 0.8 * lasted_ms
+        # One pause may be an election.
+        is_paced &= sum(b - a >= MIN_PAUSE_OF_ROUTINE_WORK_MS for a, b in pairwise(times)) >= ROUTINE_MIN_REPEATS - 1
         is_slow = lasted_ms >= MIN_SLOW_BURST_MS and 1000 * self.keys < MIN_KEYS_FOR_INCIDENT * lasted_ms
         # Fast deletes cannot go on forever unless keys are created too, which the replay will show.
         return is_paced or is_slow or (self.kind == "load" and whole_ms is not None and lasted_ms > 0.75 * whole_ms)
@@ -291,7 +296,7 @@ def mass_write_incidents(
     # Across several prefixes, the keys that were created meanwhile may have nothing to do with the deleted ones.
     large = (burst for burst in suspects if burst.run and burst.run.removed >= MIN_KEYS_FOR_INCIDENT)
     queues += (burst for burst in large if burst.is_queue() and burst.spans_prefixes())
-    limits += map(_describe_passed_over, queues)
+    limits += map(_describe_burst_taken_for_queue, queues)
     if usual := len(accidents) - len(unusual):
         history = command("shardkv inspect history", directory)
         limits.append(f"taken for usual work: {pluralize(usual, 'repeated mass write')}, which `{history}` lists")
@@ -309,7 +314,7 @@ def _samples_of_steady_deletes(suspects: Sequence[_Burst], activity: WriteActivi
     return {burst: sample for burst in steady if (sample := burst.sample(written))}
 
 
-def _describe_passed_over(burst: _Burst) -> str:
+def _describe_burst_taken_for_queue(burst: _Burst) -> str:
     where = f" under {quote_bytes(burst.range)}" if burst.range else ""
     return (
         f"taken for usual work, because it looks like a queue: {burst.keys:,} delete requests{where} "
@@ -326,7 +331,7 @@ def _batch_bursts_for_replay(suspects: Sequence[_Burst]) -> Iterator[list[_Burst
 
 def _make_incident(run: WriteRun, directory: Path, known_ms: int) -> Incident:
     prefix = trim_to_separator(run.prefix)
-    where = f"all under {quote_bytes(prefix)}" if prefix else f"in {format_numbered('group', run.groups)}"
+    where = f"all under {quote_bytes(prefix)}" if prefix else f"in {format_noun_with_numbers('group', run.groups)}"
     writer = f"client {run.writer}" if run.client else "writers without a session"
     verb = "deleted" if run.kind == "delete" else "overwrote"
     # Several programs may write with one token and no session, or through one client of the Redis port.

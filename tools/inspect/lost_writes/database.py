@@ -316,8 +316,8 @@ class SegmentDatabase:
     # --- results -----------------------------------------------------------------------------------------------------
 
     def add_result(self, pile: str, key: bytes, segment: HistorySegment, since: str) -> None:
-        """Add `key` of the segment `segment` to the result list named `pile`. `since` is a `lineage.WrittenSince`, or
-        `LOSS_UNPROVEN`."""
+        """Add `key` of the segment `segment` to the result list named `pile`. `since` is a
+        `lineage.KeyRewrittenSinceLoss`, or `LOSS_UNPROVEN`."""
         self._db.execute("INSERT INTO piles VALUES (?, ?, ?, ?)", (pile, key, segment.number, since))
 
     def results(self, pile: str) -> Iterator[tuple[bytes, HistorySegment, str]]:

@@ -34,12 +34,12 @@ from shardkv.tools.inspect.lost_writes.database import (
     SegmentDatabase,
     ShardCheckpoint,
 )
-from shardkv.wire.shard_copy import counter_base_of_config, is_continuous
+from shardkv.wire.shard_copy import counter_base_of_config, is_without_counter_jump
 
-WrittenSince = Literal["yes", "no", "unknown"]
+KeyRewrittenSinceLoss = Literal["yes", "no", "unknown"]
 LOSS_UNPROVEN = "unsure"
-"""The result used instead of a `WrittenSince` when a key differs from the mainline, but it is not known whether a write was
-lost."""
+"""The result used instead of a `KeyRewrittenSinceLoss` when a key differs from the mainline, but it is not known
+whether a write was lost."""
 
 MainlinePosition = tuple[int, int]
 """A position on a `Mainline`: (index into its `parts`, step within that part)."""
@@ -106,7 +106,7 @@ class Mainline:
         # `counter_base_of_config`. 0 is not a jump: every shard begins there, and it is also the floor of one that has
         # none.
         floors = (segment.end.floor for segment, _ in self.parts)
-        return count > 0 and (count in floors or not is_continuous(count - 1, count))
+        return count > 0 and (count in floors or not is_without_counter_jump(count - 1, count))
 
     def merge_base(self, segment: HistorySegment) -> tuple[int, MainlinePosition] | None:
         """Return the last step of `segment` that is also on the mainline, and its position there. Return None if they
@@ -142,10 +142,10 @@ class Mainline:
         """Return whether `key` ever had the value and version of `key_state` on the mainline."""
         return any(self.database.has_had(part, key, key_state, until) for part, until in self.parts)
 
-    def written_after(self, key: bytes, place: MainlinePosition) -> WrittenSince:
+    def written_after(self, key: bytes, place: MainlinePosition) -> KeyRewrittenSinceLoss:
         """Return whether the mainline writes `key` after `place`: "yes", "no", or "unknown" if it does, but no such
         write is known to be committed."""
-        found: WrittenSince = "no"
+        found: KeyRewrittenSinceLoss = "no"
         for number, (part, until) in list(enumerate(self.parts))[place[0] :]:
             after = place[1] if number == place[0] else 0
             if self.database.key_state(part, key, until).step > after:
@@ -170,10 +170,10 @@ def has_expired(key_state: KeyState, segment: HistorySegment) -> bool:
 def has_recovery_between(before: int, after: int) -> bool:
     """Return whether a recovery or a cancelled move happened between the change counts `before` and `after` of a
     shard."""
-    return before < after and not is_continuous(before, after)
+    return before < after and not is_without_counter_jump(before, after)
 
 
-def _has_put(hints: Sequence[PossibleWrite], key_state: KeyState) -> bool:
+def _newest_possible_write_matches(hints: Sequence[PossibleWrite], key_state: KeyState) -> bool:
     """Return whether the newest of the possible writes `hints` is a put of the value in `key_state`, judging by its
     checksum."""
     return bool(hints) and key_state.value is not None and hints[0].crc == crc32(key_state.value)
@@ -262,7 +262,9 @@ class Branch:
         # If the move that brought this copy is cancelled, its source jumps to this count. A copy that has reached it
         # itself, as a recovered one has, was not left behind by that jump.
         count_if_cancelled = counter_base_of_config(segment.end.brought_by)
-        move_was_cancelled = self.last.changes < count_if_cancelled and is_continuous(count_if_cancelled, first.changes)
+        move_was_cancelled = self.last.changes < count_if_cancelled and is_without_counter_jump(
+            count_if_cancelled, first.changes
+        )
         # The target may not have heard of the cancellation. Then only the mainline's count, which has jumped, shows it.
         if segment.end.how == "revoked" or move_was_cancelled:
             # The mainline went on without this move, so all that was written here since the install is off it. An
@@ -277,7 +279,7 @@ class Branch:
         if self.jumped:
             # On the mainline, the fork point is the entry with which its group began to serve the shard after the jump.
             self._line_after = self._database.served_from(self.mainline.parts[0][0], self._ending_change)
-            line_begins_at_our_jump = self.mainline.begins_at_recovery and is_continuous(
+            line_begins_at_our_jump = self.mainline.begins_at_recovery and is_without_counter_jump(
                 counter_base_of_config(self._ending_change), first.changes
             )
             # A backup has no index in this log. But if the mainline begins with its very state, the keys show the step.
@@ -313,7 +315,8 @@ class Branch:
 
     def lost_keys(self) -> Iterator[tuple[bytes, str]]:
         """Yield (key, result) for each key whose last committed state on this branch is or may be lost. The result is a
-        `WrittenSince` (whether the mainline has written the key since) for a proven loss, and otherwise `LOSS_UNPROVEN`."""
+        `KeyRewrittenSinceLoss` (whether the mainline has written the key since) for a proven loss, and otherwise
+        `LOSS_UNPROVEN`."""
         segment, keys = self.segment, self._database.keys
         if self._met or (self._after is not None and self.cut >= 0):
             yield from (
@@ -340,7 +343,9 @@ class Branch:
         since_parting = self._possible_writes(key)
         hints = since_parting or self._database.possible_writes(self.segment, key, 0)
         # A hint may be a write that failed. It counts if it has this very value, or if no other can have written the key.
-        is_known = _has_put(hints, key_state) or (since_parting is not None and len(since_parting) == 1)
+        is_known = _newest_possible_write_matches(hints, key_state) or (
+            since_parting is not None and len(since_parting) == 1
+        )
         return key_state._replace(time_ms=hints[0].time_ms, author=hints[0].author) if is_known else key_state
 
     def _possible_writes(self, key: bytes) -> list[PossibleWrite] | None:
@@ -400,7 +405,7 @@ class Branch:
         if not ours.same(theirs) and self.mainline.has_had(key, ours):
             return False
         line_got_no_entry = self._after == 0  # the shard was recovered empty
-        if _has_put(hints or (), ours) or (line_got_no_entry and ours.value is not None):
+        if _newest_possible_write_matches(hints or (), ours) or (line_got_no_entry and ours.value is not None):
             return True
         if not line_left_it_alone:  # the difference may be the mainline's own write
             return None
@@ -411,7 +416,7 @@ class Branch:
             return True
         return None
 
-    def _written_since_fork(self, key: bytes) -> WrittenSince:
+    def _written_since_fork(self, key: bytes) -> KeyRewrittenSinceLoss:
         """Return whether the mainline has written the lost `key` since the fork point: "yes", "no" or "unknown"."""
         after = self.mainline.written_after(key, self._place)
         if after != "no":
@@ -425,7 +430,9 @@ class Branch:
             # it. No stored version is 0: that test is defensive.
             theirs_is_newer = both_exist and theirs.version >= ours.version > 0 and not theirs.same(ours)
             return (
-                "yes" if theirs_is_newer or _has_put(self._mainline_possible_writes(key) or (), theirs) else "unknown"
+                "yes"
+                if theirs_is_newer or _newest_possible_write_matches(self._mainline_possible_writes(key) or (), theirs)
+                else "unknown"
             )
         # `had_noop_delete_after` sees deletes without effect from `_place` on. Before it, a hint that left the key
         # missing may be one.
@@ -465,7 +472,9 @@ class Branch:
         if self._mainline_possible_writes(key) == [] or never_existed:
             return True
         # Only the jump right after this segment counts: the key may have been written between two of them.
-        follows_our_jump = self.jumped and is_continuous(counter_base_of_config(self._ending_change), first.changes)
+        follows_our_jump = self.jumped and is_without_counter_jump(
+            counter_base_of_config(self._ending_change), first.changes
+        )
         if theirs.value is None:
             return follows_our_jump and mainline.is_recovery_count(first.removed)  # nothing was removed since the jump
         if self._after is not None and self.cut >= 0:

@@ -20,11 +20,11 @@ from functools import cached_property
 from itertools import groupby
 from pathlib import Path
 
-from shardkv.peer.cut_entries import cut_files, format_omitted_note
+from shardkv.peer.cut_entries import format_omitted_note, list_cut_entry_files
 from shardkv.places import peer_name
 from shardkv.shell import command
 from shardkv.tools.cluster.files.claim import REMOVED_PEER_SUFFIX, REPLACED_PEER_SUFFIX
-from shardkv.tools.cluster.remote.unfinished import gid_in
+from shardkv.tools.cluster.remote.unfinished import gid_from_peer_name
 from shardkv.tools.common.failure import EXIT_UNREACHABLE, fail
 from shardkv.tools.common.recovery_text import may_include_shard, source_of
 from shardkv.tools.inspect.checks.doubts import mismatch_doubts
@@ -44,17 +44,17 @@ from shardkv.tools.inspect.lost_writes.disk_outline import DiskOutline, read_out
 from shardkv.tools.inspect.lost_writes.lineage import (
     LOSS_UNPROVEN,
     Branch,
+    KeyRewrittenSinceLoss,
     Mainline,
     RecoverySource,
-    WrittenSince,
     has_expired,
     has_recovery_between,
 )
 from shardkv.tools.inspect.lost_writes.precheck import OutlinedDisk, shards_in, suspect_shards, was_running_at
 from shardkv.tools.inspect.messages.commit_proof import CommitProof
 from shardkv.tools.inspect.messages.disk_facts import InspectedDisk
-from shardkv.tools.inspect.text.formatting import format_numbered, pluralize, quote_bytes
-from shardkv.wire.shard_copy import counter_base_of_config, is_continuous
+from shardkv.tools.inspect.text.formatting import format_noun_with_numbers, pluralize, quote_bytes
+from shardkv.wire.shard_copy import counter_base_of_config, is_without_counter_jump
 
 
 @dataclass(frozen=True)
@@ -71,7 +71,7 @@ class LostWrite:
     """Who wrote it, in words. None if only a snapshot has the write."""
     time_ms: int | None
     """When it was written, in ms since 1970. None if only a snapshot has the write."""
-    written_since: WrittenSince
+    written_since: KeyRewrittenSinceLoss
     """Whether the cluster has written or deleted the key since the histories parted: ``"yes"``, ``"no"`` or ``"unknown"``."""
     current_value: bytes | None
     """What the cluster has instead. None if the key is missing."""
@@ -163,7 +163,7 @@ class _LostWriteSearch:
         self.records = known and known.records
         self.retired = self.records.retired if self.records else frozenset()
         # `_choose_representatives` says what is missing of retired groups.
-        gone = (path for path in scope.lost if gid_in(path.name) not in self.retired)
+        gone = (path for path in scope.lost if gid_from_peer_name(path.name) not in self.retired)
         self.limits += [f"{path} is missing or empty" for path in gone]
 
         self.logs = {log.disk.place: log for log in self._logs(disks)}
@@ -172,7 +172,7 @@ class _LostWriteSearch:
         """The groups whose representative log is confirmed by a majority."""
         self._choose_representatives()
         for disk in filter(self._may_miss_cut_entries, disks):
-            self.limits += map(format_omitted_note, cut_files(disk.place))
+            self.limits += map(format_omitted_note, list_cut_entry_files(disk.place))
 
         self.outlines: dict[Path, DiskOutline] = {}
         self.past: set[Path] = set()
@@ -270,7 +270,7 @@ class _LostWriteSearch:
                 unserved.append(shard)
         if unserved:
             self.limits.append(
-                f"no group at hand serves {format_numbered('shard', unserved)}, so nothing there was compared"
+                f"no group at hand serves {format_noun_with_numbers('shard', unserved)}, so nothing there was compared"
             )
         self.limits += [
             *lost.doubts(),
@@ -659,7 +659,7 @@ class _LostWriteCollection(Collection[LostWrite]):
             # before this branch began.
             ours = [branch for branch, _ in by_state[state]]
             rivals = [(branch, writes[other]) for other in by_state if other != state for branch, _ in by_state[other]]
-            if any(_has_written_after(key, rival, ours) for rival, _ in rivals):
+            if any(_wrote_key_after_earlier_losses(key, rival, ours) for rival, _ in rivals):
                 yield replace(write, written_since="yes")  # although the cluster has lost that later write too
             elif write.written_since == "no" and any(theirs or not rival.precedes(ours[0]) for rival, theirs in rivals):
                 yield replace(write, written_since="unknown")  # of several states, none is the one to bring back
@@ -684,7 +684,7 @@ class _LostWriteCollection(Collection[LostWrite]):
             )
 
     def _by_key(self) -> Iterator[tuple[bytes, list[tuple[Branch, str]]]]:
-        """Yield each key with the branches that name it, and the `WrittenSince` or `LOSS_UNPROVEN` of each.
+        """Yield each key with the branches that name it, and the `KeyRewrittenSinceLoss` or `LOSS_UNPROVEN` of each.
 
         Leave out the states that a later part of the same lost history has overwritten, or only seen expire.
         """
@@ -712,7 +712,8 @@ class _LostWriteCollection(Collection[LostWrite]):
                 return point.step < other.segment.committed
             # Without a shared checkpoint, a later segment of the same group follows unless their logs are forked.
             behind_a_gap = other.segment.gid == segment.gid and other.first.changes > end.changes
-            behind_a_gap &= is_continuous(end.changes, other.first.changes)  # after a jump, it went on without this one
+            # After a jump, it went on without this one.
+            behind_a_gap &= is_without_counter_jump(end.changes, other.first.changes)
             return behind_a_gap and not have_forked(logs[segment.disk.place], logs[other.segment.disk.place])
 
         if segment not in self._later:
@@ -735,7 +736,7 @@ class _LostWriteCollection(Collection[LostWrite]):
             return None
         # "yes" and "no" each rest on a proof, so one branch is enough. A proved write outweighs the rest.
         words = {word for _, word in results}
-        since: WrittenSince = "unknown"
+        since: KeyRewrittenSinceLoss = "unknown"
         if "yes" in words:
             since = "yes"
         elif (
@@ -749,7 +750,7 @@ class _LostWriteCollection(Collection[LostWrite]):
         return LostWrite(key, *written, now.value, now.version, segment.shard, segment.gid, peers)
 
 
-def _has_written_after(key: bytes, branch: Branch, earlier: Iterable[Branch]) -> bool:
+def _wrote_key_after_earlier_losses(key: bytes, branch: Branch, earlier: Iterable[Branch]) -> bool:
     """Return whether a branch has written a key after the cluster had given up all the `earlier` ones."""
     return bool(branch.key_state(key).step) and all(other.precedes(branch) for other in earlier)
 
@@ -763,7 +764,7 @@ def _expired_between(key: bytes, branch: Branch, later: Branch) -> bool:
     """Return whether `key` had expired by the end of `branch`, and the branch `later` begins after that, without the
     key."""
     return (
-        is_continuous(branch.last.changes, later.first.changes)
+        is_without_counter_jump(branch.last.changes, later.first.changes)
         and later.key_state(key) == KeyState()
         and has_expired(branch.key_state(key), branch.segment)
     )

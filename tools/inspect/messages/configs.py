@@ -80,7 +80,7 @@ def config_record_of(config: ShardConfig, record: str, **more: Any) -> ConfigRec
     return ConfigRecord(config.num, list(config.shards), groups, record, **more)
 
 
-def configuration_of(record: ConfigRecord, committed: bool = True) -> Configuration:
+def configuration_from_record(record: ConfigRecord, committed: bool = True) -> Configuration:
     """Create a `Configuration` from a single record.
 
     The caller fills in what the record does not say, such as the moves. `committed` says that it is certainly committed.
@@ -96,6 +96,6 @@ def shard_config_of(config: Configuration) -> ShardConfig:
     )
 
 
-def shard_config_in(info: Row | None) -> ShardConfig | None:
+def shard_config_from_peer_info(info: Row | None) -> ShardConfig | None:
     """Return the configuration in the field `config` or `config_committed` of `inspect info`, or None if it has none."""
     return ShardConfig.from_json(info["json"]) if info and info.get("json") else None

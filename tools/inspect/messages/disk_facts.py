@@ -9,7 +9,7 @@ from typing import Literal, NamedTuple
 
 from shardkv.places import peer_name
 from shardkv.raftlog.types import ZERO_LOG_ID, LogId
-from shardkv.tools.common.recovery_text import BegunRecovery
+from shardkv.tools.common.recovery_text import UnfinishedRecoveryRequest
 from shardkv.tools.inspect.messages.commit_proof import LogShape
 from shardkv.tools.inspect.messages.entry_digests import Digests
 from shardkv.tools.inspect.messages.json_lines import from_json
@@ -86,7 +86,7 @@ class ControllerRecords(NamedTuple):
     """The group of each shard in the current configuration."""
     accepts_loss: bool = False
     """Whether the last change was cancelled with `--accept-loss`."""
-    recoveries: tuple[BegunRecovery, ...] = ()
+    recoveries: tuple[UnfinishedRecoveryRequest, ...] = ()
 
 
 @dataclass(frozen=True)

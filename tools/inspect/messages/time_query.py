@@ -60,7 +60,7 @@ class DiskEnd:
 
 
 @dataclass(frozen=True)
-class ControllersAt:
+class ControllerStateAtTime:
     """The configuration at the time asked for (`num`, `owners`). The rest is as of the end of a controller's log: the highest
     configuration number, the size of each group, and the record `tokens` in hex."""
 
@@ -74,7 +74,7 @@ class ControllersAt:
     """The owner of each shard in the oldest known configuration, if the requested time is before that configuration."""
 
 
-class ShardAt(NamedTuple):
+class ShardAtTime(NamedTuple):
     """A shard's record in group `gid`. `arrived` is the change that brought it, and `target` the group it was frozen for.
     Its own clock showed `time_ms` at `wall_ms`. Its rows are between the offsets `start` and `end` of the row file."""
 
@@ -95,7 +95,7 @@ class ShardAt(NamedTuple):
 
 
 @dataclass(frozen=True)
-class GroupAt:
+class GroupStateAtTime:
     """A group's state at a requested time, which is the state after the entry at `index`.
 
     `passed` says that a committed entry after that time proves that no entry is missing. `undecided` counts the
@@ -106,7 +106,7 @@ class GroupAt:
     index: int = 0
     passed: bool = False
     undecided: int = 0
-    shards: tuple[ShardAt, ...] = ()
+    shards: tuple[ShardAtTime, ...] = ()
     earliest_ms: int | None = None
     is_before_restore: bool = False
     """Whether `earliest_ms` is the time of the restore that has created the group."""

@@ -32,16 +32,16 @@ from shardkv.tools.inspect.history.mass_writes import mass_writes_at
 from shardkv.tools.inspect.messages.json_lines import from_json
 from shardkv.tools.inspect.messages.row_spool import iter_payload_offsets, write_rows
 from shardkv.tools.inspect.messages.time_query import (
-    ControllersAt,
+    ControllerStateAtTime,
     DiskEnd,
-    GroupAt,
+    GroupStateAtTime,
     KeyRange,
-    ShardAt,
+    ShardAtTime,
     format_iso_time,
 )
-from shardkv.tools.inspect.point_in_time.group_state import GroupDisks, TimeQuery
+from shardkv.tools.inspect.point_in_time.group_state import GroupStateReader, TimeQuery
 from shardkv.tools.inspect.point_in_time.shard_owners import MissingShard, authoritative_copy
-from shardkv.tools.inspect.text.formatting import format_numbered
+from shardkv.tools.inspect.text.formatting import format_noun_with_numbers
 
 
 class KeyAt(NamedTuple):
@@ -64,11 +64,11 @@ class ClusterAt:
 
     file: IO[bytes]
     header: Header
-    copies: dict[int, ShardAt] = field(default_factory=dict)
+    copies: dict[int, ShardAtTime] = field(default_factory=dict)
     limits: list[str] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
 
-    def stored_rows(self, copy: ShardAt) -> Iterator[tuple[bytes, bytes]]:
+    def stored_rows(self, copy: ShardAtTime) -> Iterator[tuple[bytes, bytes]]:
         """Yield a shard's keys and payloads in order, including expired ones."""
         for key, length, offset in iter_payload_offsets(self.file, copy.start, copy.end):
             yield key, os.pread(self.file.fileno(), length, offset)
@@ -123,14 +123,14 @@ def _read_backup(path: Path, keys: KeyRange, file: IO[bytes]) -> ClusterAt:
             found, wanted = ClusterAt(file, reader.header), set(_wanted_shards(keys, reader.header.shards))
             for head, page in reader.pages():
                 if head.shard in wanted:
-                    new = ShardAt(head.shard, time_ms=head.time_ms, wall_ms=head.wall_ms, start=file.tell())
+                    new = ShardAtTime(head.shard, time_ms=head.time_ms, wall_ms=head.wall_ms, start=file.tell())
                     write_rows(file, (row for row in zip(*page.rows, strict=True) if keys.has(row[0])))
                     found.copies[head.shard] = found.copies.get(head.shard, new)._replace(end=file.tell())
     except (BadFile, FormatMismatch) as error:
         fail(str(error), EXIT_UNREACHABLE)
     file.flush()
     if missing := wanted & found.header.missing:
-        found.limits.append(f"the backup was made without {format_numbered('shard', missing)}")
+        found.limits.append(f"the backup was made without {format_noun_with_numbers('shard', missing)}")
     if missing == wanted:
         fail(found.limits[0], EXIT_UNREACHABLE)
     return found
@@ -149,14 +149,14 @@ class _ClusterQuery:
                 fail(f"{path} does not exist", EXIT_UNREACHABLE)
         self._available = AvailableDisks(discover_peers(paths))
         self._disks = self._read_disk_ends()
-        self._group_0 = GroupDisks(0, self._disks_of_group(0), query) if self._disks_of_group(0) else None
+        self._group_0 = GroupStateReader(0, self._disks_of_group(0), query) if self._disks_of_group(0) else None
         self._controllers = self._read_controllers(query.at_ms)
         counts = [self._controllers.shard_count, *(disk.shard_count for disk in self._disks.values()), query.shards]
         if not any(counts):
             fail("no directory says how many shards the cluster has: add that of a controller", EXIT_UNREACHABLE)
         self._query = replace(query, shards=next(filter(None, counts)))
         gids = sorted({disk.gid for disk in self._disks.values()} - {0})
-        self._groups = {gid: GroupDisks(gid, self._disks_of_group(gid), self._query) for gid in gids}
+        self._groups = {gid: GroupStateReader(gid, self._disks_of_group(gid), self._query) for gid in gids}
         for gid in sorted(set(self._available.gids) - without):
             for pair in self._available.forks(gid):
                 one, other = (self._available.group(gid).places[name] for name in pair)
@@ -193,14 +193,14 @@ class _ClusterQuery:
             fail("; ".join(self._unread), EXIT_UNREACHABLE)
         return disks
 
-    def _read_controllers(self, at_ms: int | None) -> ControllersAt:
+    def _read_controllers(self, at_ms: int | None) -> ControllerStateAtTime:
         for place in self._group_0.disks if self._group_0 else ():
             try:
                 (row,) = ask("controllers", place, at_ms=at_ms)
-                return from_json(ControllersAt, row)
+                return from_json(ControllerStateAtTime, row)
             except Unreadable as error:
                 self._unread.append(error.message)
-        return ControllersAt()
+        return ControllerStateAtTime()
 
     def read(self, file: IO[bytes]) -> ClusterAt:
         """Read the wanted shards into `file`, and choose the copy of each that counts. Raise `Failure` if one is missing."""
@@ -209,7 +209,7 @@ class _ClusterQuery:
         chosen = {shard: authoritative_copy(shard, self._groups, self._controllers) for shard in wanted}
         missing = {shard: copy.gid for shard, copy in chosen.items() if isinstance(copy, MissingShard)}
         self._fail_for_missing_shards(missing)
-        copies = {shard: copy for shard, copy in chosen.items() if isinstance(copy, ShardAt)}
+        copies = {shard: copy for shard, copy in chosen.items() if isinstance(copy, ShardAtTime)}
         # `_fail_for_missing_shards` has passed, so every shard belongs to a group that the user has left out.
         if not copies:
             fail("--without: no shard is left to back up", EXIT_USAGE)
@@ -242,7 +242,7 @@ class _ClusterQuery:
             if any(disk.nums.keys() & shards for disk in group.disks.values()):
                 group.read()
             else:  # it has never had these shards
-                group.found = GroupAt()
+                group.found = GroupStateAtTime()
 
     def _add_remarks_of_groups(self, cluster: ClusterAt) -> None:
         """Add the problems of all groups, and the limits and notes of those on which the answer depends."""
@@ -257,7 +257,7 @@ class _ClusterQuery:
                 cluster.notes += group.notes(cluster.header.began_ms)
                 self._add_doubts(cluster, group)
 
-    def _add_doubts(self, cluster: ClusterAt, group: GroupDisks) -> None:
+    def _add_doubts(self, cluster: ClusterAt, group: GroupStateReader) -> None:
         if group.found is None or group.gid not in self._available.gids:
             return
         owned = {shard for shard, gid in enumerate(self._controllers.owners) if gid == group.gid}
@@ -296,7 +296,10 @@ class _ClusterQuery:
         if unexcused:
             reasons = self._why_missing(unexcused, unread)
             when = f" as of {format_iso_time(self._query.at_ms)}" if self._query.at_ms else ""
-            fail(f"{format_numbered('shard', unexcused)} cannot be read{when}: {'; '.join(reasons)}", EXIT_UNREACHABLE)
+            fail(
+                f"{format_noun_with_numbers('shard', unexcused)} cannot be read{when}: {'; '.join(reasons)}",
+                EXIT_UNREACHABLE,
+            )
 
     def _why_missing(self, missing: Mapping[int, int | None], unread: set[int]) -> list[str]:
         """Say why shards are missing, and what to do. `unread` are the groups whose disks could not answer."""
@@ -307,7 +310,7 @@ class _ClusterQuery:
 
         reasons = []
         if not_given := holders - self._groups.keys():
-            reasons.append(f"no directory of {format_numbered('group', not_given)} was read")
+            reasons.append(f"no directory of {format_noun_with_numbers('group', not_given)} was read")
         if any(group.is_before_restore for group in unread_holders):
             reasons.append("the past begins with a restore from a backup")
         later_times = self._earliest_times(missing, unread_holders)
@@ -327,7 +330,7 @@ class _ClusterQuery:
             reasons.append(f"{options} saves the other shards")
         return reasons
 
-    def _earliest_times(self, shards: Collection[int], unread: Sequence[GroupDisks]) -> list[int]:
+    def _earliest_times(self, shards: Collection[int], unread: Sequence[GroupStateReader]) -> list[int]:
         """Return times such that `shards` can be read from the latest of them on. Return an empty list if no such time
         is known."""
         # A group has `earliest_ms` only if the time lies before its window.

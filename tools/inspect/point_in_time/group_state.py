@@ -7,13 +7,13 @@ from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 
-from shardkv.peer.cut_entries import cut_files, format_omitted_note
+from shardkv.peer.cut_entries import format_omitted_note, list_cut_entry_files
 from shardkv.tools.inspect.cluster.group_history import GroupHistory
 from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask
 from shardkv.tools.inspect.cluster.reading_order import ReplicaCoverage, reading_order
 from shardkv.tools.inspect.messages.commit_proof import LogShape
 from shardkv.tools.inspect.messages.json_lines import Move, from_json
-from shardkv.tools.inspect.messages.time_query import DiskEnd, GroupAt, KeyRange, ShardAt, format_iso_time
+from shardkv.tools.inspect.messages.time_query import DiskEnd, GroupStateAtTime, KeyRange, ShardAtTime, format_iso_time
 from shardkv.tools.inspect.text.formatting import pluralize
 
 STOP_TIME_TOLERANCE_MS = 1000
@@ -35,7 +35,7 @@ class TimeQuery:
     with_undecided: bool
 
 
-class GroupDisks:
+class GroupStateReader:
     """A reader of one group's state at a point in time, from the given disks of that group. After `read`, `found` is
     the state. If it is None, `problems` and `earliest_ms` say why."""
 
@@ -56,8 +56,8 @@ class GroupDisks:
             for disk in reversed(self.disks.values())
             if disk.shape.counts and disk.shape.incarnation >= self.voters.get(disk.shape.peer, 1 << 64)
         }
-        self.found: GroupAt | None = None
-        self.shards: dict[int, ShardAt] = {}
+        self.found: GroupStateAtTime | None = None
+        self.shards: dict[int, ShardAtTime] = {}
         self.problems: list[str] = []
         self.earliest_ms: int | None = None
         self.is_before_restore = False
@@ -94,7 +94,7 @@ class GroupDisks:
     def _applies_undecided(self) -> bool:
         return self._query.with_undecided and bool(self._newest.holds(self._log_shape.last))
 
-    def _query_state(self, keys: KeyRange, index: int | None = None) -> GroupAt:
+    def _query_state(self, keys: KeyRange, index: int | None = None) -> GroupStateAtTime:
         (row,) = ask(
             "group_at",
             self._place,
@@ -106,7 +106,7 @@ class GroupDisks:
             file=self._query.file,
             index=index,
         )
-        return from_json(GroupAt, row)
+        return from_json(GroupStateAtTime, row)
 
     @cached_property
     def shard_handovers(self) -> list[Move]:
@@ -116,7 +116,7 @@ class GroupDisks:
         last = max(self.found.index, self._commitment.committed_through(self._log_shape))
         return [from_json(Move, row) for row in ask("handovers", self._place, shards=self._query.shards, last=last)]
 
-    def shard_after_steps(self, step: str, shard: int, nums: range) -> Iterator[ShardAt]:
+    def shard_after_steps(self, step: str, shard: int, nums: range) -> Iterator[ShardAtTime]:
         """Yield the state of `shard` just after each `step` ("freeze" or "install") whose change number is in `nums`.
         Raises `Unreadable`."""
         for move in self.shard_handovers:
@@ -167,7 +167,9 @@ class GroupDisks:
         # Half of the voters are not enough here: the damaged entry may have removed one of two.
         if 2 * len(self._voting) > len(self.voters):
             return []
-        return [file for place, disk in self.disks.items() if not disk.shape.counts for file in cut_files(place)]
+        return [
+            file for place, disk in self.disks.items() if not disk.shape.counts for file in list_cut_entry_files(place)
+        ]
 
     def _early_end_warning(self) -> str:
         return (

@@ -12,8 +12,8 @@ from typing import NamedTuple
 
 from shardkv.config import NO_OWNER_GID
 from shardkv.machine.shards import State
-from shardkv.tools.inspect.messages.time_query import ControllersAt, ShardAt
-from shardkv.tools.inspect.point_in_time.group_state import GroupDisks
+from shardkv.tools.inspect.messages.time_query import ControllerStateAtTime, ShardAtTime
+from shardkv.tools.inspect.point_in_time.group_state import GroupStateReader
 
 
 class MissingShard(NamedTuple):
@@ -22,7 +22,7 @@ class MissingShard(NamedTuple):
     gid: int | None
 
 
-def _rank_copy(copy: ShardAt) -> tuple[int, int]:
+def _rank_copy(copy: ShardAtTime) -> tuple[int, int]:
     """Rank a copy by its change, and by its step within that change."""
     frozen, installed, kept_by_cancellation = range(3)
     if copy.state == State.DELETED:  # it counts by its install, because cancelled changes raise its number
@@ -33,8 +33,8 @@ def _rank_copy(copy: ShardAt) -> tuple[int, int]:
 
 
 def authoritative_copy(
-    shard: int, groups: Mapping[int, GroupDisks], controllers: ControllersAt
-) -> ShardAt | MissingShard:
+    shard: int, groups: Mapping[int, GroupStateReader], controllers: ControllerStateAtTime
+) -> ShardAtTime | MissingShard:
     """Return the copy of `shard` that was authoritative at the requested time, or a `MissingShard` with the group that
     should have it. Raises `Unreadable`."""
     # None: no controller says who owned the shard then. NOBODY, which is 0: they say that no group did.
@@ -44,7 +44,7 @@ def authoritative_copy(
     served_or_sent = (record for record in records if record.state == State.SERVING or record.target is not None)
     copy = max(served_or_sent, key=_rank_copy, default=None)
     if copy is None:  # a shard that no group owns is empty, not missing
-        return ShardAt(shard) if owner == NO_OWNER_GID else MissingShard(owner)
+        return ShardAtTime(shard) if owner == NO_OWNER_GID else MissingShard(owner)
     # An owner that was not read may have newer rows. Only a copy from a later change than the controllers' overrules
     # it.
     if owner and not _was_read(owner, groups) and copy.num <= controllers.num:
@@ -65,11 +65,13 @@ def authoritative_copy(
     return copy if copy.state == State.FROZEN else _copy_in_transit(copy, groups[copy.gid], target)
 
 
-def _was_read(gid: int, groups: Mapping[int, GroupDisks]) -> bool:
+def _was_read(gid: int, groups: Mapping[int, GroupStateReader]) -> bool:
     return gid in groups and groups[gid].found is not None
 
 
-def _copy_unless_outdated(copy: ShardAt, groups: Mapping[int, GroupDisks], owner: int | None) -> ShardAt | MissingShard:
+def _copy_unless_outdated(
+    copy: ShardAtTime, groups: Mapping[int, GroupStateReader], owner: int | None
+) -> ShardAtTime | MissingShard:
     """Return `copy`, which shows no pending move, or a `MissingShard` if the shard may have moved to a group that could
     not be read."""
     holder = groups[copy.gid]
@@ -86,7 +88,9 @@ def _copy_unless_outdated(copy: ShardAt, groups: Mapping[int, GroupDisks], owner
     return copy
 
 
-def _copy_in_transit(deleted: ShardAt, source: GroupDisks, target: GroupDisks) -> ShardAt | MissingShard:
+def _copy_in_transit(
+    deleted: ShardAtTime, source: GroupStateReader, target: GroupStateReader
+) -> ShardAtTime | MissingShard:
     """Find a shard that the source has deleted and the target has not installed: its clock is ahead, or its disk lags.
 
     A frozen shard cannot change, so either end of the move has its rows.

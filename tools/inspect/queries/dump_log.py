@@ -27,9 +27,9 @@ from shardkv.tools.inspect.disk.entry_json import (
     DecodedOperation,
     DisplayStyle,
     cbor_diagnostic,
+    common_entry_fields,
     decode_entry_operations,
     describe_entry,
-    entry_heading,
     hide_token_verifiers,
     keys_in,
 )
@@ -160,7 +160,7 @@ class EntryFilter:
         if self.command in COMMAND_NAMES.values():
             if self.command != COMMAND_NAMES[type(command)]:
                 return False
-        elif self.command and self.command != _first_word(one, style):
+        elif self.command and self.command != _operation_verb(one, style):
             return False
 
         if not isinstance(command, KeyCommand):  # a step of a move names its shard, a command for the whole group none
@@ -174,7 +174,7 @@ class EntryFilter:
         return self.shard is None or (style.shards is not None and shard_of(command.key, style.shards) == self.shard)
 
 
-def _first_word(one: DecodedOperation, style: DisplayStyle) -> str:
+def _operation_verb(one: DecodedOperation, style: DisplayStyle) -> str:
     return EntryFormatter(controller=style.controller).format_encoded(one.operation.command).split()[0].rstrip(":")
 
 
@@ -333,7 +333,7 @@ def _raise_for_damage(gaps: list[Gap]) -> None:
         raise CorruptLog(f"log/entries: {damage[0].text}{more}")
 
 
-def _follows_restore(peer: OpenPeer) -> bool:
+def _log_begins_at_restore(peer: OpenPeer) -> bool:
     try:
         with peer.log.read() as txn:
             return read_base(txn)[0] == RESTORED_GROUP_BASE
@@ -351,7 +351,7 @@ def _heading(peer: OpenPeer, style: DisplayStyle, wanted: EntryFilter, low: int,
     if gone and wanted.first <= gone and wanted.tail is None:
         lines.append(
             "-- the log begins with a restore from a backup"
-            if _follows_restore(peer)
+            if _log_begins_at_restore(peer)
             else f"-- entries up to {gone} are compacted"
         )
     # The controllers' keys and the commands of a user's state machine are in no shard anyway.
@@ -461,7 +461,7 @@ class BlockFormatter:
             for one in operations
             if wanted.matches_operation(one, style)
         ]
-        return entry_heading(entry) | {"sizes": sizes}
+        return common_entry_fields(entry) | {"sizes": sizes}
 
     def text(self, entry: Entry, outcomes: list[Row | None] | None) -> str:
         """Return the text of `entry` in the output format that was given as `form`."""

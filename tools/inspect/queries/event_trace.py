@@ -27,7 +27,7 @@ from pathlib import Path
 from shardkv.ctrler.config_store import CURRENT_CONFIG_KEY, NEXT_CHANGE_KEY, request_key, unpack_config, unpack_outcome
 from shardkv.ctrler.repairs import REPAIRS_KEY
 from shardkv.machine import versioned
-from shardkv.machine.shards import scope_of
+from shardkv.machine.shards import shard_key_prefix
 from shardkv.raftlog.codec import CodecError, pack_membership
 from shardkv.raftlog.storage import CorruptLog, read_applied, read_base, read_journal
 from shardkv.raftlog.types import ZERO_LOG_ID, Entry, EntryKind
@@ -228,7 +228,7 @@ def _stored_config_rows(peer: OpenPeer) -> Iterator[Row]:
         if repairs := record(REPAIRS_KEY):
             # The state does not say which entry wrote the record, so it gets the state's position. A kvsrv has none.
             yield repairs | (ZERO_LOG_ID if peer.is_kvsrv else read_applied(view.meta)[0])._asdict()
-        scope = scope_of(0, view.machine.record(view.state, 0))
+        scope = shard_key_prefix(0, view.machine.record(view.state, 0))
         for key, _ in versioned.rows_from(
             view.state, scope, scope + PAST_CONFIG_KEY_PREFIX, prefix_stop(scope + PAST_CONFIG_KEY_PREFIX)
         ):

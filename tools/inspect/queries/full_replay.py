@@ -18,19 +18,19 @@ from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
 from shardkv.config import shard_of
-from shardkv.machine.shards import scope_of
+from shardkv.machine.shards import shard_key_prefix
 from shardkv.peer.first_format import is_old_peer
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.machine import Operation
 from shardkv.raftlog.storage import (
     CorruptLog,
     SlotEngine,
-    fill_state,
+    init_empty_state,
     read_applied,
     read_base,
     read_entries,
     read_hard,
-    read_slot,
+    read_live_slot,
     state_tables,
 )
 from shardkv.raftlog.types import RESTORED_GROUP_BASE, Entry, EntryKind, LogId
@@ -39,7 +39,7 @@ from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.inspect.copies.export import import_peer
 from shardkv.tools.inspect.disk.entry_json import DecodedOperation, decode_entry_operations
 from shardkv.tools.inspect.disk.entry_text import format_outcome
-from shardkv.tools.inspect.disk.lazy_replay import Replay, SkippingReplay
+from shardkv.tools.inspect.disk.lazy_replay import DeferredReplay, Replay
 from shardkv.tools.inspect.disk.operation_effects import apply
 from shardkv.tools.inspect.disk.peer_directory import NothingToRead, OpenPeer, PeerView, open_peer
 from shardkv.tools.inspect.disk.readable_entries import Gap, index_range, readable_entries
@@ -107,10 +107,10 @@ def open_scratch_state(peer: OpenPeer, shards: int | None, folder: Path | None =
     with ExitStack() as stack:
         if folder is None:
             folder = Path(stack.enter_context(TemporaryDirectory(prefix="shardkv-inspect-")))
-            LmdbEngine.create(folder / "state", tables, peer.stamps["state"], fill_state)
+            LmdbEngine.create(folder / "state", tables, peer.stamps["state"], init_empty_state)
         engine = stack.enter_context(closing(LmdbEngine.open(folder / "state", tables, None)))
         with engine.read() as txn:
-            slot = SlotEngine(engine, machine.tables, read_slot(txn))
+            slot = SlotEngine(engine, machine.tables, read_live_slot(txn))
             player = Replayer(machine, slot, read_applied(txn)[0], slot)
         yield stack.enter_context(closing(player))
 
@@ -131,7 +131,7 @@ def import_export_file(peer: OpenPeer, export: Path, folder: Path) -> PeerExtent
         return read_extent(there)
 
 
-def check_export_meets_log(export: Path, there: PeerExtent, here: PeerExtent) -> None:
+def check_no_gap_after_export(export: Path, there: PeerExtent, here: PeerExtent) -> None:
     """Raise `NothingToRead` if entries are missing between the end of `export` (extent `there`) and the start of the
     peer's log (extent `here`)."""
     if there.committed < here.base.index:
@@ -165,7 +165,7 @@ class FullReplay:
 
     Entries before `since` may be left out. `shards` is the number of shards, or None if it is unknown. With
     `whole_log`, a log that a snapshot is replacing is followed to its end, and not only as far as it is committed. With
-    `skips`, a `SkippingReplay` is used where possible. For `shard`, see `Replay`.
+    `skips`, a `DeferredReplay` is used where possible. For `shard`, see `Replay`.
 
     While `steps` runs, `start` is set to a description of the first state that is used, and `limits` collects what
     could not be replayed. `damaged` says whether damage is among the reasons, and `unknown` counts the entries that are
@@ -250,7 +250,7 @@ class FullReplay:
         with TemporaryDirectory(prefix="shardkv-inspect-") as folder:
             there = import_export_file(self._peer, export, Path(folder) / "peer")
             if self._export is not None:
-                check_export_meets_log(export, there, here)
+                check_no_gap_after_export(export, there, here)
             with open_peer(Path(folder) / "peer") as source:
                 yield source
 
@@ -281,9 +281,8 @@ class FullReplay:
         self._is_restored |= there.base == RESTORED_GROUP_BASE or (
             kept == RESTORED_GROUP_BASE.index and window.first == RESTORED_GROUP_BASE
         )
-        if (
-            self._since > kept > self._last_index_done
-        ):  # the entries up to there are not wanted, so skipping them is no limit
+        # The entries up to there are not wanted, so skipping them is no limit.
+        if self._since > kept > self._last_index_done:
             self._last_index_done, self._replay = kept, None
         elif self._last_index_done == 0 and low == 1:  # the log is complete, so it needs no stored state
             self._replay = self._start_from_empty(source, window, there)
@@ -318,7 +317,7 @@ class FullReplay:
         # The flushed states belong to this log only if it leads to the stored one. `_continues` reports if it does not.
         with suppress(CorruptRecord, CorruptLog):
             if self._skips and source is self._peer and log_continues_state(log, there.stored):
-                replay = SkippingReplay(player, window, partial(read_entries, log), self._shard)
+                replay = DeferredReplay(player, window, partial(read_entries, log), self._shard)
                 return self._held.enter_context(closing(replay))
         return Replay(player, self._shard)
 
@@ -348,7 +347,7 @@ class FullReplay:
                 yield player
                 replay = Replay(player, self._shard)
                 if self._skips:
-                    replay = stack.enter_context(closing(SkippingReplay(player, window, entries, self._shard)))
+                    replay = stack.enter_context(closing(DeferredReplay(player, window, entries, self._shard)))
                 for entry in entries(self._last_index_done + 1):
                     yield ReplayStep(entry, replay, window.view)
                     replay.advance_past(entry)
@@ -470,7 +469,7 @@ def outcome_from_session(later: PeerView, operation: Operation, command: Command
     shard = shard_of(command.key, later.machine.shard_count(later.state))
     record = later.machine.record(later.state, shard)
     session = (
-        session_of(later.state, scope_of(shard, record), operation.client)
+        session_of(later.state, shard_key_prefix(shard, record), operation.client)
         if record.state in SHARD_STATES_WITH_DATA
         else None
     )

@@ -12,7 +12,7 @@ from shardkv.raftlog.codec import CodecError, loads_stored
 from shardkv.tools.inspect.disk.entry_json import DisplayStyle, redacted, to_json_value
 from shardkv.tools.inspect.disk.operation_effects import AppliedOperation, apply
 from shardkv.tools.inspect.disk.stored_state import Replayer
-from shardkv.tools.inspect.disk.token_names import without_verifiers
+from shardkv.tools.inspect.disk.token_names import mask_token_verifiers
 from shardkv.tools.inspect.queries.full_replay import ReplayStep, operations_of, outcomes_of
 from shardkv.tools.inspect.text.controller_records import format_record
 from shardkv.tools.inspect.text.formatting import BROWSER_VALUE_MAX_BYTES, Row, format_multiline
@@ -63,7 +63,7 @@ def _format_value(key: bytes, value: bytes, style: DisplayStyle) -> str:
     if style.salt is not None:
         return redacted(value, style.salt)
     if style.controller:
-        value = without_verifiers(value)
+        value = mask_token_verifiers(value)
         with suppress(CodecError):
             fields = to_json_value(loads_stored(value))
             value = (format_record(key.decode(errors="replace"), fields) or json.dumps(fields)).encode()

@@ -11,10 +11,10 @@ from pathlib import Path
 from shardkv.config import shard_of
 from shardkv.ctrler.config_store import TOKENS_KEY, unpack_grants
 from shardkv.machine import versioned
-from shardkv.machine.shards import scope_of
+from shardkv.machine.shards import shard_key_prefix
 from shardkv.peer.exports import kept_exports
 from shardkv.peer.tokens import Grant
-from shardkv.raftlog.authors import leader_operation
+from shardkv.raftlog.authors import operation_authored_by_leader
 from shardkv.raftlog.codec import CodecError, loads
 from shardkv.raftlog.net.access import token_id
 from shardkv.raftlog.storage import CorruptLog
@@ -22,7 +22,7 @@ from shardkv.raftlog.types import Entry, EntryKind
 from shardkv.store.engine import CorruptRecord, StoreError
 from shardkv.tools.inspect.disk.entry_json import DecodedOperation, DisplayStyle, decoded_operation, describe_operation
 from shardkv.tools.inspect.disk.entry_source import EntrySource
-from shardkv.tools.inspect.disk.entry_text import CHUNK_ROW_PREFIX, EntryFormatter, outcome_for_keys, steps_done
+from shardkv.tools.inspect.disk.entry_text import CHUNK_ROW_PREFIX, EntryFormatter, executed_txn_steps, outcome_for_keys
 from shardkv.tools.inspect.disk.lazy_replay import NeedsAllShards, Replay
 from shardkv.tools.inspect.disk.operation_effects import apply, shard_for
 from shardkv.tools.inspect.disk.peer_directory import OpenPeer, open_log, open_peer
@@ -35,7 +35,7 @@ from shardkv.tools.inspect.disk.stored_state import (
     key_text,
     open_state_view,
 )
-from shardkv.tools.inspect.disk.token_names import token_name, without_verifiers
+from shardkv.tools.inspect.disk.token_names import mask_token_verifiers, token_name
 from shardkv.tools.inspect.disk.undo_window import undo_log_damage
 from shardkv.tools.inspect.messages.progress import progress_reports
 from shardkv.tools.inspect.queries.full_replay import (
@@ -201,7 +201,7 @@ def describe_access(directory: Path, same_cluster: bool) -> Row:
     log.
     """
     from shardkv.tools.cluster.files.settings import need_manifest
-    from shardkv.tools.cluster.old_keys import access_lines, restored_tokens_text
+    from shardkv.tools.cluster.old_keys import restored_tokens_text, token_and_tls_notice_lines
 
     with open_peer(directory) as peer:
         if not peer.is_controller or not peer.stamp.incarnation:  # a folder has no tokens
@@ -210,7 +210,7 @@ def describe_access(directory: Path, same_cluster: bool) -> Row:
     if same_cluster:
         text = restored_tokens_text(kept)
         return {"lines": [f"{text} (unless other controllers have a newer log)"] if text else []}
-    return {"lines": access_lines(directory.parent, need_manifest(directory.parent), kept)}
+    return {"lines": token_and_tls_notice_lines(directory.parent, need_manifest(directory.parent), kept)}
 
 
 def _last_grants(peer: OpenPeer) -> tuple[Grant, ...] | None:
@@ -224,7 +224,7 @@ def _last_grants(peer: OpenPeer) -> tuple[Grant, ...] | None:
     return None
 
 
-def _is_from_clients(entry: Entry) -> bool:
+def _has_only_client_commands(entry: Entry) -> bool:
     """Return True if `entry` certainly holds only client commands and EXPIREs. The commands themselves are not
     decoded."""
     try:
@@ -265,7 +265,7 @@ class _KeyTracker:
         if entry.kind is not EntryKind.COMMAND:
             return False
         # A command has its keys as plain bytes, because the codec refuses strings in several parts.
-        return self.key in entry.data or entry.time_ms >= self.due_ms or not _is_from_clients(entry)
+        return self.key in entry.data or entry.time_ms >= self.due_ms or not _has_only_client_commands(entry)
 
     def replay_entry(self, replay: Replay, entry: Entry) -> Iterator[Row]:
         """Apply `entry`, and yield a history row for each operation that touches the key, and for the key's expiry."""
@@ -343,7 +343,8 @@ class _KeyTracker:
         if after is None or (before is not None and before.version == after.version):
             return ""
         reply = outcome["fields"][0]
-        done = steps_done(command, reply) if isinstance(reply, list) else ()  # a text stands in for a long reply
+        # A text stands in for a long reply.
+        done = executed_txn_steps(command, reply) if isinstance(reply, list) else ()
         has_added = any(isinstance(step, AddStep) and step.key == self.key for step, _ in done)
         return f", version {after.version}" + (f", now {quote_bytes(after.value)}" if has_added else "")
 
@@ -360,7 +361,7 @@ class _KeyTracker:
         record = player.record(self.shard)
         if record.state not in SHARD_STATES_WITH_DATA:
             return None
-        return versioned.live_row(player.view, scope_of(self.shard, record), self.key, record.time_ms)
+        return versioned.live_row(player.view, shard_key_prefix(self.shard, record), self.key, record.time_ms)
 
     def _expiry_row(self, entry: Entry, number: int) -> Row:
         outcome: Row = {
@@ -372,7 +373,7 @@ class _KeyTracker:
             "text": "done",
         }
         row = self._operation_row(
-            entry, number, DecodedOperation(leader_operation(b""), Expire()), outcome | {"version_after": 0}
+            entry, number, DecodedOperation(operation_authored_by_leader(b""), Expire()), outcome | {"version_after": 0}
         )
         name = self.key.hex() if self.style.in_hex else quote_bytes(self.key, len(self.key))
         return row | {"text": f"expire {name}: its time is over"}
@@ -381,7 +382,7 @@ class _KeyTracker:
         index = entry.id.index
         if self.style.controller and isinstance(one.command, Put):
             # The controllers' list of tokens has their verifiers, which are never shown.
-            one = one._replace(command=one.command._replace(value=without_verifiers(one.command.value)))
+            one = one._replace(command=one.command._replace(value=mask_token_verifiers(one.command.value)))
         said = describe_operation(one, self.style, self.formatter)
         # A transaction or a live page may have many keys, so its description is narrowed to this key.
         if text := self.formatter.format_for_key(one.command, self.key):

@@ -14,27 +14,27 @@ from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.storage import (
     EMPTY_MEMBERSHIP,
     CorruptLog,
-    hard_copies,
     read_applied,
     read_base,
-    read_boot,
     read_hard,
-    read_intent,
+    read_hard_state_copies,
     read_journal,
-    read_slot,
+    read_live_slot,
+    read_snapshot_install_intent,
+    read_start_count,
 )
-from shardkv.raftlog.types import Mode
+from shardkv.raftlog.types import VotingMode
 from shardkv.store.data_file import read_file_sizes
 from shardkv.store.engine import CorruptRecord, ReadTxn, StoreError
 from shardkv.store.segments import DiskFiles
-from shardkv.tools.inspect.disk.peer_directory import OpenPeer, open_either, open_log
+from shardkv.tools.inspect.disk.peer_directory import OpenPeer, open_log, open_peer_with_log_or_state
 from shardkv.tools.inspect.disk.readable_entries import index_range, readable_bounds
 from shardkv.tools.inspect.disk.shard_count import shard_count
 from shardkv.tools.inspect.disk.stored_state import StateView, controller_record, log_continues_state, open_state_view
 from shardkv.tools.inspect.disk.undo_window import open_window
 from shardkv.tools.inspect.disk.verify import damaged_records, record_count
 from shardkv.tools.inspect.messages.peer_starts import starts_in_journal
-from shardkv.tools.inspect.text.formatting import Row, format_numbered, pluralize
+from shardkv.tools.inspect.text.formatting import Row, format_noun_with_numbers, pluralize
 
 MAX_DAMAGED_RECORDS_LISTED = 10
 """The maximum number of damaged records that `inspect info` lists by name."""
@@ -55,15 +55,15 @@ def info(directory: Path) -> Row:
 
     Fields that do not apply to this kind of peer are null. Positions are [term, index].
 
-    `highest` is the greatest position that was ever stored in log/, and `hard_copies` is how many of the two copies of
-    the hard state can be read. `state_hash` is stored with the state, and `state_hash_now` is computed from it.
-    `config` is the configuration in the stored state, and `config_committed` the one after applying the log up to the
-    durable commit index. `without_state` says why state/ cannot be used, in which case nothing else is reported about
-    the state; `without_log` does the same for log/. Each database has three sizes: its memory map, the used part of the
-    map, and the freed pages within that part. `first` and `last` are the outermost readable entries. For `recovers`,
-    see `predict_recovery`, and for `past`, see `_undo_log_info`.
+    `highest` is the greatest position that was ever stored in log/, and `read_hard_state_copies` is how many of the two
+    copies of the hard state can be read. `state_hash` is stored with the state, and `state_hash_now` is computed from
+    it. `config` is the configuration in the stored state, and `config_committed` the one after applying the log up to
+    the durable commit index. `without_state` says why state/ cannot be used, in which case nothing else is reported
+    about the state; `without_log` does the same for log/. Each database has three sizes: its memory map, the used part
+    of the map, and the freed pages within that part. `first` and `last` are the outermost readable entries. For
+    `recovers`, see `predict_recovery`, and for `past`, see `_undo_log_info`.
     """
-    with open_either(directory) as peer:
+    with open_peer_with_log_or_state(directory) as peer:
         wrong = list(damaged_records(peer))
         row: Row = {
             **dict.fromkeys(INFO_JSON_KEYS),
@@ -144,7 +144,7 @@ def peer_summary(peer: OpenPeer) -> Row:
     if not peer.without_state:
         with peer.view() as view:
             applied, applied_members, state_hash = read_applied(view.meta)
-            row |= {"applied": list(applied), "slot": read_slot(view.meta), "state_hash": state_hash.hex()}
+            row |= {"applied": list(applied), "slot": read_live_slot(view.meta), "state_hash": state_hash.hex()}
             if applied_members.voters:  # an empty state has no membership, and then that of the log's base counts
                 members = applied_members
     # These are the members that `peer add` has added, with the address in each request. Null if there are none.
@@ -153,17 +153,17 @@ def peer_summary(peer: OpenPeer) -> Row:
 
 
 def _log_summary(log: ReadTxn) -> Row:
-    hard, base, intent = read_hard(log), read_base(log)[0], read_intent(log)
+    hard, base, intent = read_hard(log), read_base(log)[0], read_snapshot_install_intent(log)
     first, last = readable_bounds(log) or (None, base)
     return {
-        "boot": read_boot(log),
+        "boot": read_start_count(log),
         "term": hard.term,
         "vote": hard.vote,
         "mode": hard.mode.name.lower(),
         # A recovering peer may vote again when its log reaches this position. In other modes it means nothing.
-        "recover_to": list(hard.recover_to) if hard.mode is Mode.RECOVERING else None,
+        "recover_to": list(hard.recover_to) if hard.mode is VotingMode.RECOVERING else None,
         "highest": list(hard.highest),
-        "hard_copies": len(hard_copies(log)[0]),
+        "hard_copies": len(read_hard_state_copies(log)[0]),
         "commit": hard.commit,
         "base": list(base),
         "first": first and list(first),
@@ -180,7 +180,7 @@ def _state_info(peer: OpenPeer) -> Row:
             table = now.machine.shard_table(now.txn) if now.shards_known else []
             return found | {"shards": [list(row) for row in table]}
         committed = None if peer.without_log else committed_configuration(peer)
-        return found | {"config": configuration_at(now, shards), "config_committed": committed}
+        return found | {"config": configuration_fields_of_state(now, shards), "config_committed": committed}
 
 
 def _group_addresses(peer: OpenPeer) -> list[tuple[int, list[str]]] | None:
@@ -191,15 +191,16 @@ def _group_addresses(peer: OpenPeer) -> list[tuple[int, list[str]]] | None:
     from shardkv.ctrler.config_store import (  # which loads Trio
         CURRENT_CONFIG_KEY,
         addresses_key,
+        unpack_addresses_and_identity,
         unpack_config,
-        unpack_group,
     )
 
     with suppress(StoreError, CodecError), open_state_view(peer, through_log="log" in peer.engines) as now:
         record = partial(controller_record, now.machine, now.txn)
         groups = unpack_config(current).groups if (current := record(CURRENT_CONFIG_KEY)) else {}
         return [
-            (gid, list(unpack_group(record(addresses_key(gid)), None)[0] or names)) for gid, names in groups.items()
+            (gid, list(unpack_addresses_and_identity(record(addresses_key(gid)), None)[0] or names))
+            for gid, names in groups.items()
         ]
     return None
 
@@ -224,12 +225,12 @@ def committed_configuration(peer: OpenPeer) -> Row:
     """
     shards = shard_count(peer)
     with suppress(CorruptLog, CorruptRecord), open_state_view(peer, through_log="log" in peer.engines) as now:
-        return configuration_at(now, shards)
+        return configuration_fields_of_state(now, shards)
     with open_state_view(peer) as now:
-        return configuration_at(now, shards)
+        return configuration_fields_of_state(now, shards)
 
 
-def configuration_at(now: StateView, shards: int | None) -> Row:
+def configuration_fields_of_state(now: StateView, shards: int | None) -> Row:
     """Return {num, next, json} for the controller state `now`: the number of the current configuration, the number of
     an unfinished change, and the configuration as JSON."""
     from shardkv.ctrler.service import describe_configuration  # which imports all of a peer
@@ -304,7 +305,7 @@ def _describe_state_at(peer: OpenPeer, index: int) -> str:
 def _describe_state(now: StateView) -> str:
     """Describe a state: a controller's configuration, or a group's keys and shards."""
     if now.is_controller:
-        config = configuration_at(now, None)
+        config = configuration_fields_of_state(now, None)
         # There is no number if the records cannot be decoded.
         if config["num"] is None:
             return f"a damaged configuration ({config['damaged']})"
@@ -314,11 +315,11 @@ def _describe_state(now: StateView) -> str:
     served = [row for row in table if row.state == "serving"]
     if served:
         keys = pluralize(sum(row.rows for row in served), "key")
-        text = f"{keys} in {format_numbered('shard', (row.shard for row in served))}"
+        text = f"{keys} in {format_noun_with_numbers('shard', (row.shard for row in served))}"
     else:
         text = "no shard that it serves"
     # These are in the middle of a move: frozen in the old group, staging in the new one.
     for state, word in (("frozen", "frozen"), ("staging", "arriving")):
         if numbers := [row.shard for row in table if row.state == state]:
-            text += f", {format_numbered('shard', numbers)} {word}"
+            text += f", {format_noun_with_numbers('shard', numbers)} {word}"
     return text

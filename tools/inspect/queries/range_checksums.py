@@ -10,8 +10,8 @@ from itertools import pairwise
 from pathlib import Path
 from zlib import crc32
 
-from shardkv.peer.past_format import PAST_DIR_NAME, FrameKind, checkpoint, flushes_before
-from shardkv.raftlog.codec import dumps_plain, loads_stored, pack_entry
+from shardkv.peer.past_format import PAST_DIR_NAME, FrameKind, compute_checkpoint, undo_records_leading_to
+from shardkv.raftlog.codec import dumps_interrupt_safe, loads_stored, pack_entry
 from shardkv.raftlog.types import Entry
 from shardkv.store.segments import DiskFiles
 from shardkv.tools.inspect.disk.peer_directory import OpenPeer, open_log, open_peer
@@ -28,7 +28,7 @@ def range_checksums(directory: Path, edges: list[int], log_only: bool = False) -
     """
     counts, crcs = [0] * (len(edges) + 1), [0] * (len(edges) + 1)
     with (open_log if log_only else open_peer)(directory) as peer:
-        for index, count, data in (_logged_ranges if log_only else _encoded_ranges)(peer, edges):
+        for index, count, data in (_encoded_entries_from_log_only if log_only else _encoded_ranges)(peer, edges):
             at = bisect_right(edges, index)
             counts[at] += count
             crcs[at] = crc32(data[::-1], crcs[at])  # backwards, so it does not matter where the frames end
@@ -38,10 +38,10 @@ def range_checksums(directory: Path, edges: list[int], log_only: bool = False) -
 def _encoded_entries(peer: OpenPeer, first: int, last: int) -> Iterator[tuple[int, int, bytes]]:
     entries = entries_backwards(peer.log, first, last)
     # A gap is left out. Then the count of its range falls short, and the sum is null.
-    return ((entry.index, 1, dumps_plain(pack_entry(entry))) for entry in entries if isinstance(entry, Entry))
+    return ((entry.index, 1, dumps_interrupt_safe(pack_entry(entry))) for entry in entries if isinstance(entry, Entry))
 
 
-def _logged_ranges(peer: OpenPeer, edges: list[int]) -> Iterator[tuple[int, int, bytes]]:
+def _encoded_entries_from_log_only(peer: OpenPeer, edges: list[int]) -> Iterator[tuple[int, int, bytes]]:
     with peer.log.read() as txn:
         low, high = index_range(txn)
     return _encoded_entries(peer, max(low, edges[0]), min(high, edges[-1]))
@@ -52,7 +52,7 @@ def _encoded_ranges(peer: OpenPeer, edges: list[int]) -> Iterator[tuple[int, int
     first. No run crosses an index in `edges`."""
     with peer.view() as view:
         assert view.log is not None
-        stored = checkpoint(view.state, view.machine.tables)
+        stored = compute_checkpoint(view.state, view.machine.tables)
         low, high = index_range(view.log)
 
     def logged(first: int, last: int) -> Iterator[tuple[int, int, bytes]]:
@@ -63,7 +63,7 @@ def _encoded_ranges(peer: OpenPeer, edges: list[int]) -> Iterator[tuple[int, int
     yield from logged(last + 1, high)
     # If past/ cannot be read, the log gives what it has.
     with suppress(OSError):
-        for piece in flushes_before(DiskFiles(peer.directory / PAST_DIR_NAME), stored):
+        for piece in undo_records_leading_to(DiskFiles(peer.directory / PAST_DIR_NAME), stored):
             # The other frames of a piece, such as its old rows, hold no entries.
             for payload in (payload for kind, payload in reversed(piece.frames) if kind == FrameKind.ENTRIES):
                 head_bytes, count = _parse_cbor_array_head(payload)
@@ -71,7 +71,9 @@ def _encoded_ranges(peer: OpenPeer, edges: list[int]) -> Iterator[tuple[int, int
                 if bisect_right(edges, first) == bisect_right(edges, last):
                     yield first, count, payload[head_bytes:]
                 else:  # an edge divides the frame, so it must be decoded
-                    yield from ((packed[1], 1, dumps_plain(packed)) for packed in reversed(loads_stored(payload)))
+                    yield from (
+                        (packed[1], 1, dumps_interrupt_safe(packed)) for packed in reversed(loads_stored(payload))
+                    )
                 last -= count
                 # No older entry was asked for.
                 if last < edges[0]:

@@ -12,7 +12,7 @@ from pathlib import Path
 from zlib import crc32
 
 from shardkv.machine import versioned
-from shardkv.machine.shards import ShardRecord, State, arrival_config_num, scope_of
+from shardkv.machine.shards import ShardRecord, State, arrival_config_num, shard_key_prefix
 from shardkv.raftlog.types import Entry
 from shardkv.store.records import prefix_stop
 from shardkv.tools.inspect.disk.entry_json import decoded_operation
@@ -240,7 +240,7 @@ class _OpenSegments:
             return
         self._open[shard] = record
         yield {"shard": shard, "begin": _checkpoint_row(player, record), "installed": installed}
-        scope, page, size = scope_of(shard, record), [], 0
+        scope, page, size = shard_key_prefix(shard, record), [], 0
         for key, payload in versioned.rows_from(player.view, scope, scope, prefix_stop(scope)):
             page.append(_key_row(key, versioned.decode_row(scope, key, payload)))
             size += len(key) + len(payload)

@@ -22,7 +22,7 @@ from tempfile import TemporaryDirectory
 
 from shardkv.machine import versioned
 from shardkv.machine.kv_machine import VersionedMachine
-from shardkv.machine.shards import ShardRecord, scope_of
+from shardkv.machine.shards import ShardRecord, shard_key_prefix
 from shardkv.raftlog import sessions
 from shardkv.raftlog.storage import (
     LOG_TABLES,
@@ -40,25 +40,25 @@ from shardkv.tools.inspect.disk.stored_state import (
     SHARD_STATES_WITH_DATA,
     Replayer,
     StateView,
+    key_row_for_typed_key,
     key_text,
     log_continues_state,
     open_overlay_replayer,
     require_shard_count,
-    resolve_key_row,
     scan_rows,
 )
-from shardkv.tools.inspect.disk.token_names import without_verifiers
+from shardkv.tools.inspect.disk.token_names import mask_token_verifiers
 from shardkv.tools.inspect.queries.full_replay import (
     FullReplay,
     PeerExtent,
     ReplayStep,
-    check_export_meets_log,
+    check_no_gap_after_export,
     extent_in_view,
     import_export_file,
     open_scratch_state,
     read_extent,
 )
-from shardkv.tools.inspect.queries.peer_info import configuration_at
+from shardkv.tools.inspect.queries.peer_info import configuration_fields_of_state
 from shardkv.tools.inspect.text.fixed_phrases import STORED_STATE_PHRASE
 from shardkv.tools.inspect.text.formatting import Row, format_bytes, format_position
 
@@ -114,7 +114,7 @@ def replay(
     with open_peer(directory) as peer, open_replayed_state(peer, target) as (then, summary):
         yield summary
         if key is not None:
-            yield resolve_key_row(then, bytes.fromhex(key), in_hex)
+            yield key_row_for_typed_key(then, bytes.fromhex(key), in_hex)
         if prefix is not None:
             yield from scan_rows(then, prefix, limit=limit, in_hex=in_hex)
 
@@ -134,7 +134,7 @@ def open_replayed_state(peer: OpenPeer, target: ReplayTarget) -> Iterator[tuple[
     # beyond the end of the log.
     log_suffices = here.base.index == 0 and index <= here.last and not is_replaced
     if target.export is None and not log_suffices:
-        target = replace(target, export=_export_to_check_with(peer, here, index))
+        target = replace(target, export=_export_for_verifying_state(peer, here, index))
     from_stored = target.export is None and not log_suffices
     # A replay from an empty state or an export comes first, because only that can check the stored state.
     if not from_stored:
@@ -161,11 +161,11 @@ def open_replayed_state(peer: OpenPeer, target: ReplayTarget) -> Iterator[tuple[
         )
         summary = _summary(then, reached, max(here.committed, target.committed))
         if peer.is_controller:
-            summary["config"] = configuration_at(then, target.shards)
+            summary["config"] = configuration_fields_of_state(then, target.shards)
         yield then, {**summary, **_compare_with_stored(peer, here, player, from_stored)}
 
 
-def _export_to_check_with(peer: OpenPeer, here: PeerExtent, index: int) -> Path | None:
+def _export_for_verifying_state(peer: OpenPeer, here: PeerExtent, index: int) -> Path | None:
     """Return the newest kept export from which the log can be replayed up to `index`, in order to verify the stored
     state.
 
@@ -245,7 +245,7 @@ def _replay_from_start(peer: OpenPeer, target: ReplayTarget) -> Iterator[_Replay
             there = import_export_file(peer, target.export, folder)
             text = f"{target.export}, as of index {there.stored.index}"
             if there.stored.index < here.base.index:  # the entries between them are in the export's log
-                check_export_meets_log(target.export, there, here)
+                check_no_gap_after_export(target.export, there, here)
                 log = stack.enter_context(closing(LmdbEngine.open_readonly(folder / "log", LOG_TABLES)))
                 logs.insert(0, (log, min(to, here.base.index)))
                 joint = next(readable_entries(log, here.base.index, here.base.index), None)
@@ -358,7 +358,7 @@ def differences(machine: VersionedMachine, replayed: ReadTxn, stored: ReadTxn) -
             yield f"shard {shard}: stored is {_shard_text(b)}, the log gives {_shard_text(a)}"
         if a.state not in SHARD_STATES_WITH_DATA or b.state not in SHARD_STATES_WITH_DATA:
             continue
-        scopes = scope_of(shard, a), scope_of(shard, b)
+        scopes = shard_key_prefix(shard, a), shard_key_prefix(shard, b)
         for key, ours, theirs in _differing_rows(versioned.ROWS_TABLE, (replayed, stored), scopes):
             texts = [_row_text(scope, key, row) for scope, row in zip(scopes, (ours, theirs), strict=True)]
             yield f"shard {shard}, key {key_text(key, False)}: stored is {texts[1]}, the log gives {texts[0]}"
@@ -402,4 +402,4 @@ def _row_text(scope: bytes, key: bytes, payload: bytes | None) -> str:
     if payload is None:
         return "nothing"
     row = versioned.decode_row(scope, key, payload)
-    return f"version {row.version}, {format_bytes(without_verifiers(row.value))}"
+    return f"version {row.version}, {format_bytes(mask_token_verifiers(row.value))}"

@@ -16,16 +16,16 @@ from shardkv.ctrler.config_store import (
     TOKENS_KEY,
     unpack_change,
     unpack_config,
-    unpack_past,
+    unpack_past_config,
 )
 from shardkv.machine import versioned
-from shardkv.machine.shards import State, arrival_config_num, recorded_shards, scope_of
+from shardkv.machine.shards import State, arrival_config_num, recorded_shards, shard_key_prefix
 from shardkv.raftlog.codec import CodecError
-from shardkv.raftlog.storage import read_boot, read_clock, read_entries, read_time
+from shardkv.raftlog.storage import read_entries, read_group_and_wall_time, read_last_applied_time, read_start_count
 from shardkv.raftlog.types import RESTORED_GROUP_BASE, EntryKind
 from shardkv.store.engine import StoreError
 from shardkv.store.records import prefix_stop
-from shardkv.tools.backup.floor import min_config_number
+from shardkv.tools.backup.floor import min_config_number_for_changes
 from shardkv.tools.inspect.disk.entry_events import PAST_CONFIG_KEY_PREFIX, events_of
 from shardkv.tools.inspect.disk.peer_directory import NothingToRead, open_log, open_peer
 from shardkv.tools.inspect.disk.read_facts import log_shape
@@ -34,7 +34,13 @@ from shardkv.tools.inspect.disk.stored_state import Replayer, controller_record,
 from shardkv.tools.inspect.disk.undo_window import UndoWindow, open_window
 from shardkv.tools.inspect.messages.json_lines import Move
 from shardkv.tools.inspect.messages.row_spool import write_rows
-from shardkv.tools.inspect.messages.time_query import ControllersAt, DiskEnd, GroupAt, KeyRange, ShardAt
+from shardkv.tools.inspect.messages.time_query import (
+    ControllerStateAtTime,
+    DiskEnd,
+    GroupStateAtTime,
+    KeyRange,
+    ShardAtTime,
+)
 from shardkv.tools.inspect.queries.full_replay import extent_in_view
 from shardkv.tools.inspect.text.formatting import Row
 
@@ -53,23 +59,23 @@ def disk_end(directory: Path) -> Row:
             for shard in recorded_shards(view.state) if gid else ():
                 record = view.machine.record(view.state, shard)
                 nums[shard], changes = record.num, max(changes, record.changes)
-            written_ms, stored = read_time(view.meta), extent_in_view(view).stored.index
+            written_ms, stored = read_last_applied_time(view.meta), extent_in_view(view).stored.index
         with peer.log.read() as log:
             for entry in read_entries(log, max(stored, shape.first.index) + 1):
                 written_ms = max(written_ms, entry.time_ms)
                 for move in events_of(entry):
                     if isinstance(move, Move):
                         nums[move.shard] = max(move.num, nums.get(move.shard, 0))
-            clock = read_clock(log, read_boot(log))
+            clock = read_group_and_wall_time(log, read_start_count(log))
         alive_ms = max(written_ms, clock.time_ms if clock else 0)
-        highest = max([min_config_number(changes), *nums.values()])
+        highest = max([min_config_number_for_changes(changes), *nums.values()])
         end = DiskEnd(peer.stamp.cluster.hex(), gid, shape, written_ms, alive_ms, shard_count(peer), highest)
         return asdict(end) | {"nums": list(nums.items())}
 
 
 def controllers_at(directory: Path, at_ms: int | None) -> Row:
     """Return the configuration that was in force at `at_ms` (the newest if that is None), as the fields of
-    `ControllersAt`.
+    `ControllerStateAtTime`.
 
     The controller's state holds the history of configurations, so no undo window is needed.
     """
@@ -80,7 +86,7 @@ def controllers_at(directory: Path, at_ms: int | None) -> Row:
             return {}
         latest = unpack_config(current)
         change = value(NEXT_CHANGE_KEY)
-        scope = scope_of(0, view.machine.record(player.view, 0))
+        scope = shard_key_prefix(0, view.machine.record(player.view, 0))
         # The search goes from the newest configuration back. If none was in force yet, `past` ends as the oldest one.
         # It stays None only if the history is empty.
         in_force = past = None
@@ -90,13 +96,13 @@ def controllers_at(directory: Path, at_ms: int | None) -> Row:
             prefix_stop(scope + PAST_CONFIG_KEY_PREFIX),
             reverse=True,
         ):
-            past = unpack_past(versioned.decode_row(scope, key, payload).value)
+            past = unpack_past_config(versioned.decode_row(scope, key, payload).value)
             # Without a time, the newest one is wanted.
             if at_ms is None or past.in_force_ms <= at_ms:
                 in_force = past.config
                 break
         return asdict(
-            ControllersAt(
+            ControllerStateAtTime(
                 num=in_force.num if in_force else 0,
                 owners=in_force.shards if in_force else (),
                 shard_count=len(latest.shards),
@@ -131,28 +137,30 @@ def group_at(
     index: int | None = None,
 ) -> Row:
     """Read a group's shards as of the time `at_ms`, or as of `index` if that is given, and return the fields of a
-    `GroupAt`.
+    `GroupStateAtTime`.
 
     The rows in `keys`, a `KeyRange` in hex, are appended to `file`. Entries after the index `committed` are applied
     only if `with_undecided` is true.
     """
     wanted = KeyRange(bytes.fromhex(keys[0]), None if keys[1] is None else bytes.fromhex(keys[1]), keys[2])
     with open_peer(directory) as peer, open_window(peer, shards) as window:
-        found = _position_at_time(window, at_ms, committed, with_undecided) if index is None else GroupAt(index)
+        found = (
+            _position_at_time(window, at_ms, committed, with_undecided) if index is None else GroupStateAtTime(index)
+        )
         if found.earliest_ms is not None:
             return asdict(found)
         try:
             with window.replayer_at(found.index) as player, Path(file).open("ab") as out:
                 here = sorted({*recorded_shards(player.view)} & {*wanted.shards(shards)})
-                copies = [_dump_shard(player, ShardAt(shard, peer.stamp.gid), at_ms, wanted, out) for shard in here]
+                copies = [_dump_shard(player, ShardAtTime(shard, peer.stamp.gid), at_ms, wanted, out) for shard in here]
         except OSError as error:
             raise NothingToRead(f"the temporary file cannot be written ({error.strerror}): set TMPDIR") from error
         return asdict(found) | {"shards": copies}
 
 
-def _position_at_time(window: UndoWindow, at_ms: int, committed: int, with_undecided: bool) -> GroupAt:
-    """Return a `GroupAt` with the index of the last entry at or before `at_ms`. If `window` begins after that time, the
-    result has its `earliest_ms` instead."""
+def _position_at_time(window: UndoWindow, at_ms: int, committed: int, with_undecided: bool) -> GroupStateAtTime:
+    """Return a `GroupStateAtTime` with the index of the last entry at or before `at_ms`. If `window` begins after that
+    time, the result has its `earliest_ms` instead."""
     reach = extent_in_view(window.view)
     # The caller knows from other peers what is committed, but this disk may know more.
     committed = max(committed, reach.committed)
@@ -170,25 +178,25 @@ def _position_at_time(window: UndoWindow, at_ms: int, committed: int, with_undec
             # If no entry has one either, nothing shows that the state is too late.
             times = (entry.time_ms for entry in window.entries(index + 1, last) if entry.time_ms)
             if (earliest_ms := start.time_ms or next(times, 0)) > at_ms:
-                return GroupAt(earliest_ms=earliest_ms, is_before_restore=start.at == RESTORED_GROUP_BASE)
+                return GroupStateAtTime(earliest_ms=earliest_ms, is_before_restore=start.at == RESTORED_GROUP_BASE)
         else:
             index = 0  # the whole history is there, so the search can begin with the empty state
     for entry in window.entries(index + 1, last):
         if entry.time_ms > at_ms:
             # Only if this later entry is committed does it prove that none up to `at_ms` is missing.
-            return GroupAt(index, passed=entry.index <= committed, undecided=undecided)
+            return GroupStateAtTime(index, passed=entry.index <= committed, undecided=undecided)
         # Noops and memberships change no keys, so their fate does not matter.
         if entry.index > committed and entry.kind is EntryKind.COMMAND:
             undecided += 1
         if entry.index <= committed or with_undecided:
             index = entry.index
-    return GroupAt(index, passed=False, undecided=undecided)
+    return GroupStateAtTime(index, passed=False, undecided=undecided)
 
 
-def _dump_shard(player: Replayer, copy: ShardAt, at_ms: int, wanted: KeyRange, out: IO[bytes]) -> ShardAt:
+def _dump_shard(player: Replayer, copy: ShardAtTime, at_ms: int, wanted: KeyRange, out: IO[bytes]) -> ShardAtTime:
     record, start = player.machine.record(player.view, copy.shard), out.tell()
     if record.state in (State.SERVING, State.FROZEN) and wanted.has(wanted.start):
-        scope = scope_of(copy.shard, record)
+        scope = shard_key_prefix(copy.shard, record)
         stop = prefix_stop(scope) if wanted.stop is None else scope + wanted.stop
         count = write_rows(out, versioned.rows_from(player.view, scope, scope + wanted.start, stop))
         if not wanted.start and wanted.stop is None and count != record.rows:

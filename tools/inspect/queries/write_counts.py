@@ -17,7 +17,7 @@ from shardkv.raftlog.machine import Operation
 from shardkv.raftlog.storage import check_level
 from shardkv.raftlog.types import RESTORED_GROUP_BASE, Entry
 from shardkv.tools.inspect.disk.entry_json import decoded_operation, keys_in
-from shardkv.tools.inspect.disk.lazy_replay import SkippingReplay
+from shardkv.tools.inspect.disk.lazy_replay import DeferredReplay
 from shardkv.tools.inspect.disk.operation_effects import apply
 from shardkv.tools.inspect.disk.peer_directory import open_peer
 from shardkv.tools.inspect.disk.spilling_window import open_spilling_window
@@ -72,9 +72,8 @@ def write_counts(
         times = (entry.time_ms for entry in window.entries(start + 1, last) if entry.time_ms)
         # The time matters only if the window begins later than the caller has asked for, and a quick scan does not
         # claim to be complete. If the first state has no time, that of the next entry stands in.
-        follows_restore = (
-            start == RESTORED_GROUP_BASE.index and window.first == RESTORED_GROUP_BASE
-        )  # nobody could write earlier
+        # Nobody could write earlier.
+        follows_restore = start == RESTORED_GROUP_BASE.index and window.first == RESTORED_GROUP_BASE
         start_ms = 0 if start == after or around or follows_restore else window.time_ms or next(times, None)
         end = start
         replay = None
@@ -127,9 +126,9 @@ def put_batch_times(directory: Path, after: int, since_ms: int, until_ms: int) -
 
 
 @contextmanager
-def _replay_from(window: UndoWindow, first: int, last: int) -> Iterator[SkippingReplay]:
+def _replay_from(window: UndoWindow, first: int, last: int) -> Iterator[DeferredReplay]:
     entries = partial(window.entries, last=last)
-    with window.replayer_at(first - 1) as player, closing(SkippingReplay(player, window, entries)) as replay:
+    with window.replayer_at(first - 1) as player, closing(DeferredReplay(player, window, entries)) as replay:
         yield replay
 
 

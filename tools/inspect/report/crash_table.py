@@ -16,7 +16,7 @@ MAX_CRASHES_SHOWN = 20
 """The maximum number of crashes in the table. The most recent ones are shown."""
 
 
-class Crashes:
+class CrashesWithContext:
     """The crashes in an ordered list of timeline events, with the surrounding events that are needed to describe each
     crash."""
 
@@ -43,7 +43,7 @@ class Crashes:
 
 def crash_table(found: Sequence[Event]) -> Grid:
     """Build the table of crashes and recoveries from the ordered timeline events `found`."""
-    crashes = Crashes(found)
+    crashes = CrashesWithContext(found)
     title = "Crashes and recoveries"
     if len(crashes.events) > MAX_CRASHES_SHOWN:
         title += f": the last {MAX_CRASHES_SHOWN} of {len(crashes.events)}"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
-from shardkv.places import split_name
+from shardkv.places import parse_peer_name
 from shardkv.tools.common.failure_page import CLEANUP_BEGINS_TEXT, FailureMoment
 from shardkv.tools.common.page import group_name
 from shardkv.tools.inspect.cluster.scenario_record import EXIT_BY_ERROR, ScenarioRecord
@@ -20,7 +20,7 @@ def failure_moment(record: ScenarioRecord, events: Sequence[Event]) -> FailureMo
     the merged timeline.
     """
     causes = sorted((check for check in record.checks if check.is_cause), key=lambda check: check.time_ms)
-    of_peers = [(check, parts[0]) for check in causes if (parts := split_name(check.who))]
+    of_peers = [(check, parts[0]) for check in causes if (parts := parse_peer_name(check.who))]
     moment = FailureMoment(record.raised_ms, since_ms=record.ready_ms)
     if any(step.is_cleanup for step in record.steps):
         moment = replace(moment, what=CLEANUP_BEGINS_TEXT)
@@ -57,7 +57,7 @@ def _down_peers(
     by_reason: dict[str, list[str]] = {}
     for peer, end in sorted(ends.items()):
         if end.kind != "start" and peer not in failed and peer not in removed:
-            by_reason.setdefault(_reason(record, end), []).append(peer)
+            by_reason.setdefault(_why_peer_was_down(record, end), []).append(peer)
     for reason, peers in by_reason.items():
         if len(peers) == 1:
             yield f"{peers[0]} is down: {reason}"
@@ -65,7 +65,7 @@ def _down_peers(
             yield f"{', '.join(peers)} are down, each for this reason: {reason}"
 
 
-def _reason(record: ScenarioRecord, end: Event) -> str:
+def _why_peer_was_down(record: ScenarioRecord, end: Event) -> str:
     if end.kind == "stop":
         return "stopped cleanly"
     exits = (known for known in record.exits if known.peer == peer_of_disk(end.peer) and known.time_ms <= end.time_ms)

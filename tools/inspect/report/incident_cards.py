@@ -15,8 +15,8 @@ from shardkv.tools.inspect.cluster.discovery import discover_peers
 from shardkv.tools.inspect.history.write_run_names import UNDO_OUTPUT_FILE
 from shardkv.tools.inspect.messages.configs import Configuration
 from shardkv.tools.inspect.messages.time_query import format_iso_time
-from shardkv.tools.inspect.report.crash_table import Crashes, time_of_day
-from shardkv.tools.inspect.text.formatting import format_duration, format_numbered, format_time, pluralize
+from shardkv.tools.inspect.report.crash_table import CrashesWithContext, time_of_day
+from shardkv.tools.inspect.text.formatting import format_duration, format_noun_with_numbers, format_time, pluralize
 from shardkv.tools.inspect.timeline.event import Event
 from shardkv.tools.inspect.timeline.event_reasons import NO_MAJORITY_CAUSE
 
@@ -121,7 +121,7 @@ class CardBuilder:
         if one.kind not in ("outage", "no-space") or not in_force or not one.groups[0]:
             return ""
         shards = [shard for shard, gid in enumerate(in_force[-1].shards) if gid in one.groups]
-        return f"{len(shards)} of {len(in_force[-1].shards)}: {format_numbered('shard', shards)}"
+        return f"{len(shards)} of {len(in_force[-1].shards)}: {format_noun_with_numbers('shard', shards)}"
 
     def _suggested_commands(self, one: Incident) -> Iterator[tuple[str, str]]:
         if one.undo:
@@ -159,7 +159,7 @@ class CardBuilder:
         )
 
     def _crash_cards(self, incidents: Sequence[Incident]) -> Iterator[Card]:
-        crashes = Crashes(self.events)
+        crashes = CrashesWithContext(self.events)
         damaged = {name for one in incidents if one.finding == "damaged" for name in one.peers}
         for event in crashes.events:
             # The verdict may have no journal of a damaged disk, and then cannot name it among those that ended together.

@@ -17,7 +17,7 @@ from shardkv.shell import command
 from shardkv.tools.cluster.files.claim import REMOVED_PEER_SUFFIX
 from shardkv.tools.common.page import Widget, group_name
 from shardkv.tools.inspect.checks.incident import Incident
-from shardkv.tools.inspect.cluster.group_history import count_later_renewals
+from shardkv.tools.inspect.cluster.group_history import count_later_controller_renewals
 from shardkv.tools.inspect.cluster.peer_traces import PeerTrace
 from shardkv.tools.inspect.messages.configs import Configuration
 from shardkv.tools.inspect.messages.json_lines import MembersChanged
@@ -115,7 +115,7 @@ def _encode_disk(trace: PeerTrace, traces: Sequence[PeerTrace]) -> Row:
         "label": escape_unprintable(Path(head.directory).name)
         if head.directory.endswith(REMOVED_PEER_SUFFIX)
         else trace.name,
-        "log": f"{head.gid}/{count_later_renewals(head, (other.head for other in traces))}",
+        "log": f"{head.gid}/{count_later_controller_renewals(head, (other.head for other in traces))}",
         "base": head.base.index,
         "last": head.last.index,
         # A log that was never compacted has no voters at its base.

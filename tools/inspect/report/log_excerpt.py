@@ -66,7 +66,9 @@ def read_excerpt(
     # Only the shard groups divide the budget. The controllers, group 0, get one more share, or all if they are alone.
     chars = MAX_EXCERPT_JSON_CHARS // (len({trace.gid for trace in traces} - {0}) or 1)
     log = ClusterLog(list(names), None, names, found.limits.append, disks)
-    rows = _newest_entries(log.entries("page", options | {"tail": _tail_lengths(activity)}, _encode_entry), chars)
+    rows = _newest_entries(
+        log.entries("page", options | {"tail": _operations_to_read_per_group(activity)}, _encode_entry), chars
+    )
     found.forks = {gid: list(history.forks(hidden)) for gid, history in log.histories.items()}
     firsts = {row["gid"]: row["index"] for row in reversed(rows)}
     older: list[Row] = []
@@ -91,7 +93,7 @@ def read_excerpt(
     return found
 
 
-def _tail_lengths(activity: WriteActivity) -> int:
+def _operations_to_read_per_group(activity: WriteActivity) -> int:
     """Return how many operations to read from the end of each group's log so that the cluster's
     `NEWEST_OPERATIONS_LISTED` newest operations are all included."""
     groups = (

@@ -28,7 +28,7 @@ from shardkv.tools.inspect.messages.json_lines import ConfigRecord, MembersChang
 from shardkv.tools.inspect.text.formatting import format_time
 from shardkv.tools.inspect.timeline.journal_events import journal_events
 from shardkv.tools.inspect.timeline.merge_events import LEADERSHIP_ENDING_EVENTS
-from shardkv.tools.inspect.timeline.peer_runs import DiskRecord, find_runs
+from shardkv.tools.inspect.timeline.peer_runs import DiskRunEvidence, find_runs
 
 SHIVIZ_PARSER_REGEX = r"(?<host>\S+) (?<clock>\{.*\})\n(?<event>.*)"
 """The regular expression with which ShiViz parses the events. It is the first line of the file."""
@@ -74,7 +74,7 @@ def causal_graph(groups: Collection[GroupHistory]) -> list[HostEvent]:
 
 
 def _peer_events(trace: PeerTrace, group: GroupHistory) -> list[HostEvent]:
-    disks = {name: DiskRecord.of_trace(one) for name, one in group.traces.items()}
+    disks = {name: DiskRunEvidence.of_trace(one) for name, one in group.traces.items()}
     found = journal_events(trace.gid, find_runs(list(disks.values())).by_disk[disks[trace.name]])
     return [HostEvent(trace.name, f"{format_time(e.time_ms)} {e.text}", e.kind, e.term, e.other) for e in found]
 

@@ -23,10 +23,10 @@ from shardkv.tools.common.page import (
     Lane,
     Lanes,
     Page,
-    Rates,
     Span,
     SpanKind,
     Widget,
+    WriteRates,
     group_name,
     role_spans,
 )
@@ -43,7 +43,7 @@ from shardkv.tools.inspect.report.incident_cards import FORK_TAB_TITLE
 from shardkv.tools.inspect.text.formatting import (
     escape_unprintable,
     format_duration,
-    format_numbered,
+    format_noun_with_numbers,
     format_ranges,
     format_time,
     pluralize,
@@ -56,12 +56,12 @@ from shardkv.tools.inspect.timeline.scenario_events import (
     STEP_EVENT_KIND,
     TEST_ACTOR_NAME,
     WIPE_EVENT_KIND,
-    was_started_again,
+    was_any_peer_started_after_test,
 )
 
 MAX_CONFIG_LANES = 50
 """The maximum number of configurations that get a lane in the chart of shard owners. The most recent ones are shown."""
-OPEN_CRASH_CHART_FRACTION = 0.08
+CHART_FRACTION_AFTER_FINAL_CRASH = 0.08
 """The minimum fraction of the timeline that is drawn after a crash with no later start, so that the crash's open-ended
 bar is visible."""
 FOLLOWER_NOTICE_DELAY_S = 1.0
@@ -222,15 +222,15 @@ def time_axis(found: Sequence[Event], traces: Sequence[PeerTrace], record: Scena
     ends at the last event or entry, with extra room for a crash that no start follows if no peer is running.
     """
     begin, end = _time_range(found, traces)
-    if record and not was_started_again(found, record):
+    if record and not was_any_peer_started_after_test(found, record):
         return Axis(0.0, max(record.end_ms - begin, 1) / 1000, unit="s", zero_ms=begin, is_virtual=record.is_virtual)
     open_ms = max((event.time_ms for event in found if event.is_interval and event.until_ms is None), default=0)
     is_running = any(trace.head.running for trace in traces)  # then a longer chart would show the future
-    edge = end if is_running else max(end, open_ms + round(OPEN_CRASH_CHART_FRACTION * (end - begin)))
+    edge = end if is_running else max(end, open_ms + round(CHART_FRACTION_AFTER_FINAL_CRASH * (end - begin)))
     return Axis(0.0, max(edge - begin, 1) / 1000, unit="s", zero_ms=begin)
 
 
-def _write_rates(activity: WriteActivity, begin: int) -> Rates:
+def _write_rates(activity: WriteActivity, begin: int) -> WriteRates:
     step_ms = TIME_BUCKET_MS
     while (
         sum(len({tick.time_ms // step_ms for tick in ticks}) for ticks in activity.ticks.values())
@@ -244,7 +244,7 @@ def _write_rates(activity: WriteActivity, begin: int) -> Rates:
         counts[group_name(gid)] = [
             (n, sum(tick.written for tick in some), sum(tick.deleted for tick in some)) for n, some in steps
         ]
-    return Rates((zero_ms - begin) / 1000, step_ms / 1000, counts)
+    return WriteRates((zero_ms - begin) / 1000, step_ms / 1000, counts)
 
 
 def _uncounted_writes_note(activity: WriteActivity | None) -> str:
@@ -255,7 +255,7 @@ def _uncounted_writes_note(activity: WriteActivity | None) -> str:
     sentences = [f"{escape_unprintable(limit[0].upper() + limit[1:])}." for limit in activity.limits]
     if gids := activity.compacted:
         sentences.append(
-            f"The writes of {format_numbered('group', gids)} before the first bar are compacted, and not known."
+            f"The writes of {format_noun_with_numbers('group', gids)} before the first bar are compacted, and not known."
         )
     return " ".join(sentences)
 
@@ -399,9 +399,8 @@ def _lifetime_spans(events: Sequence[Event], step_down_times: Mapping[int, int],
         if event.kind == "deposed":
             bars.append(Span("deposed", since, until, event.text, (event.cause or "deposed").replace("-", " ")))
         elif event.cause == NO_MAJORITY_CAUSE:
-            if (
-                stops.get(event.boot, inf) - event.time_ms > SAME_SHUTDOWN_WINDOW_MS
-            ):  # or else its whole group was being stopped
+            # Or else its whole group was being stopped.
+            if stops.get(event.boot, inf) - event.time_ms > SAME_SHUTDOWN_WINDOW_MS:
                 marks.append(Span(NO_MAJORITY_CAUSE, since, None, event.text))
         elif event.kind == "crash" and event.is_interval:
             # A crash leaves no record. It probably happened between the last sign of life and when the peer was missed
@@ -423,13 +422,15 @@ def _lifetime_spans(events: Sequence[Event], step_down_times: Mapping[int, int],
     # An empty lane would look like a peer that never ran.
     if not role_changes:
         bars.append(Span("silent", 0.0, end, "has no journal of its starts and votes"))
-    for since, until, term in _silences(role_changes, {term: at(ms) for term, ms in step_down_times.items()}, end):
+    for since, until, term in _spans_following_former_leader(
+        role_changes, {term: at(ms) for term, ms in step_down_times.items()}, end
+    ):
         insort(role_changes, (since, "", term), key=itemgetter(0))
         bars.append(Span("unknown", since, until, "has not missed its leader: it may be paused", "silent"))
     return [*role_spans(role_changes, end, begin), *bars, *marks]
 
 
-def _silences(
+def _spans_following_former_leader(
     role_changes: Sequence[tuple[float, str, int]], step_down_times: Mapping[int, float], end: float
 ) -> list[tuple[float, float, int]]:
     """Return (start, end, term) for each period in which a peer still appears to follow a leader that has stepped down,

@@ -34,7 +34,7 @@ from shardkv.tools.inspect.report.verdict_text import (
     headline,
     peer_table_row,
     short_headline,
-    unseen_outage_warning,
+    unrecorded_outage_caveat,
 )
 from shardkv.tools.inspect.text.formatting import escape_unprintable
 from shardkv.tools.inspect.timeline.merge_events import Event, configurations, timeline_events
@@ -120,7 +120,7 @@ class Report:
             text=f"{headline(verdict)}\n{describe_coverage(replace(verdict, gaps=()))} {whole.text}",
             doubts=[
                 *whole.doubts,
-                *unseen_outage_warning(verdict),
+                *unrecorded_outage_caveat(verdict),
                 *map(escape_unprintable, self.limits),
                 *(f"In {gap}." for gap in verdict.gaps),
             ],

@@ -144,7 +144,7 @@ def _incident_lines(verdict: Verdict) -> Iterator[str]:
         yield f"incident  and {more} more, which --json and --html list"
 
 
-def unseen_outage_warning(verdict: Verdict) -> list[str]:
+def unrecorded_outage_caveat(verdict: Verdict) -> list[str]:
     """Return a list with a warning that an ongoing outage may not be on the disks yet, or [] if no peer with a log is
     running.
 
@@ -159,7 +159,7 @@ def verdict_lines(verdict: Verdict, further: str | None = None) -> Iterator[str]
     to suggest for that."""
     yield headline(verdict)
     yield from _incident_lines(verdict)
-    yield from unseen_outage_warning(verdict)
+    yield from unrecorded_outage_caveat(verdict)
     if further:
         yield f"Not looked for: mass deletes and overwriting loads. `{further}` finds them."
     needs_space = True

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 
 from shardkv.config import ShardConfig
-from shardkv.tools.inspect.text.formatting import escape_unprintable, format_numbered
+from shardkv.tools.inspect.text.formatting import escape_unprintable, format_noun_with_numbers
 
 
 def shard_owner_lines(config: ShardConfig) -> Iterator[str]:
@@ -14,7 +14,7 @@ def shard_owner_lines(config: ShardConfig) -> Iterator[str]:
     because they date from the group's join."""
     for gid in sorted(config.groups):
         shards = config.shards_of(gid)
-        yield f"group {gid} has {format_numbered('shard', shards) if shards else 'no shard'}"
+        yield f"group {gid} has {format_noun_with_numbers('shard', shards) if shards else 'no shard'}"
 
 
 def format_record(key: str, fields: object) -> str:
@@ -24,7 +24,7 @@ def format_record(key: str, fields: object) -> str:
             case "current" | "config", [_, str(config), *_]:
                 return _format_configuration(config)
             case "next", [_, str(config), _, _, _, list(installs), cancelled, *_]:
-                steps = f"; {format_numbered('shard', installs)} may be installed" if installs else ""
+                steps = f"; {format_noun_with_numbers('shard', installs)} may be installed" if installs else ""
                 return f"the {'cancelled' if cancelled else 'latest'} change, to {_format_configuration(config)}{steps}"
             case "addresses", [_, dict(addresses), *_]:
                 return escape_unprintable(", ".join(f"{name} at {address}" for name, address in addresses.items()))

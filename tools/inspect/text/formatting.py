@@ -95,7 +95,7 @@ def pluralize(number: int, one: str, several: str = "") -> str:
     return f"{number} {one if number == 1 else several or one + 's'}"
 
 
-def format_numbered(noun: str, numbers: Iterable[int]) -> str:
+def format_noun_with_numbers(noun: str, numbers: Iterable[int]) -> str:
     """Name numbered things: "shard 1", "shards 1 and 3", "shards 0-3, 7 and 9", "no shard"."""
     found = sorted(numbers)
     if len(found) < 2:
@@ -115,7 +115,7 @@ def quote_bytes(data: bytes, longest: int = 64) -> str:
     Text that looks like binary data in hex is quoted too, and text with line breaks or tabs is escaped, as in $'...'.
     """
     text = format_bytes(data, longest)
-    if text.startswith("0x") and (lines := _text_with_breaks(data, longest)):
+    if text.startswith("0x") and (lines := _as_text_if_multiline(data, longest)):
         return "$'" + lines.translate(_SHELL_ESCAPES) + "'"
     # A value that was cut has a space, and finding that is much faster than the pattern.
     bare = (
@@ -126,7 +126,7 @@ def quote_bytes(data: bytes, longest: int = 64) -> str:
     return text if bare else "'" + text.replace("'", "'\\''") + "'"
 
 
-def _text_with_breaks(data: bytes, longest: int) -> str:
+def _as_text_if_multiline(data: bytes, longest: int) -> str:
     """Return the data as text, cut as by `format_bytes`, if only line breaks and tabs make it unprintable. Otherwise
     return ""."""
     with suppress(UnicodeDecodeError):
@@ -141,7 +141,7 @@ def format_multiline(data: bytes, longest: int) -> str:
     text = format_bytes(data, longest)
     if data.startswith(b"0x") and parse_displayed_key(data) != data:
         return f"'{text}'"
-    return (text.startswith("0x") and _text_with_breaks(data, longest)) or text
+    return (text.startswith("0x") and _as_text_if_multiline(data, longest)) or text
 
 
 def unhex_multiline_text(text: str, size: int) -> str:

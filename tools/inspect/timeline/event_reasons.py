@@ -25,7 +25,7 @@ _ELECTION_CAUSES = {
     Cause.HAND_OVER.value: ("hand-over", "a hand-over by peer {peer}"),
     Cause.START.value: ("start", "a start, it has known no leader since"),
 }
-REASON_LINE_NAMES = {*_ELECTION_CAUSES, NO_MAJORITY_HEARD}
+REASON_ONLY_JOURNAL_LINES = {*_ELECTION_CAUSES, NO_MAJORITY_HEARD}
 """The names of the journal lines that give the reason for another event, and so do not become events themselves."""
 NO_MAJORITY_CAUSE = "no-majority"
 """The `cause` of a leader's step-down when too few followers answered it."""

@@ -21,14 +21,14 @@ from shardkv.tools.inspect.messages.peer_starts import starts_in_journal
 from shardkv.tools.inspect.text.formatting import Row, format_time
 from shardkv.tools.inspect.timeline.event import Event
 from shardkv.tools.inspect.timeline.event_reasons import (
-    REASON_LINE_NAMES,
+    REASON_ONLY_JOURNAL_LINES,
     Reason,
     describe_journal_note,
     election_reasons,
     parse_line_numbers,
     step_down_reason,
 )
-from shardkv.tools.inspect.timeline.peer_runs import DiskRecord, PeerRun, StrayError
+from shardkv.tools.inspect.timeline.peer_runs import DiskRunEvidence, PeerRun, StrayError
 
 IMMEDIATE_STEP_DOWN_MS = 100
 """The time within which a leader's step-down counts as an immediate reaction to another event, such as the end of a
@@ -91,7 +91,7 @@ def _end_event(gid: int, run: PeerRun) -> Event:
     )
 
 
-def _run_events(gid: int, disk: DiskRecord, run: Sequence[Row]) -> Iterator[Event]:
+def _run_events(gid: int, disk: DiskRunEvidence, run: Sequence[Row]) -> Iterator[Event]:
     """Yield the events for the journal lines of one run of a peer. Details from neighbouring lines, such as reasons,
     are merged into each event."""
     elections = election_reasons(run, disk.peer)
@@ -130,12 +130,12 @@ def _run_events(gid: int, disk: DiskRecord, run: Sequence[Row]) -> Iterator[Even
 
 
 def _belongs_to_another_event(name: str) -> bool:
-    # "alive", `PEER_UNREACHABLE` and the last heartbeat or answer date a crash. `REASON_LINE_NAMES` lines give the
+    # "alive", `PEER_UNREACHABLE` and the last heartbeat or answer date a crash. `REASON_ONLY_JOURNAL_LINES` lines give the
     # cause of an election or a step-down, `START_FACTS_LINE_PREFIX` describe a start, and the rest an installed
     # snapshot. `LEADERLESS` repeats what the requests for votes show.
     if (
         name in ("alive", PEER_UNREACHABLE, LEADERLESS)
-        or name in REASON_LINE_NAMES
+        or name in REASON_ONLY_JOURNAL_LINES
         or name.startswith(START_FACTS_LINE_PREFIX)
     ):
         return True

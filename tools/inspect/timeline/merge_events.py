@@ -25,10 +25,10 @@ from itertools import accumulate, pairwise, product
 
 from shardkv.ctrler.refusals import parse_cancel_cause
 from shardkv.places import peer_name
-from shardkv.tools.inspect.cluster.group_history import GroupHistory, count_later_renewals, group_histories
+from shardkv.tools.inspect.cluster.group_history import GroupHistory, count_later_controller_renewals, group_histories
 from shardkv.tools.inspect.cluster.peer_traces import PeerTrace
 from shardkv.tools.inspect.messages.commit_proof import CommitStatus
-from shardkv.tools.inspect.messages.configs import Configuration, ShardMove, configuration_of
+from shardkv.tools.inspect.messages.configs import Configuration, ShardMove, configuration_from_record
 from shardkv.tools.inspect.messages.json_lines import (
     ConfigRecord,
     Elected,
@@ -39,11 +39,16 @@ from shardkv.tools.inspect.messages.json_lines import (
     Repaired,
     from_json,
 )
-from shardkv.tools.inspect.text.formatting import escape_unprintable, format_duration, format_numbered, format_ranges
+from shardkv.tools.inspect.text.formatting import (
+    escape_unprintable,
+    format_duration,
+    format_noun_with_numbers,
+    format_ranges,
+)
 from shardkv.tools.inspect.timeline.event import Event as Event
 from shardkv.tools.inspect.timeline.event_reasons import NO_MAJORITY_CAUSE
 from shardkv.tools.inspect.timeline.journal_events import IMMEDIATE_STEP_DOWN_MS, journal_events, stray_error_event
-from shardkv.tools.inspect.timeline.peer_runs import DiskRecord, find_runs
+from shardkv.tools.inspect.timeline.peer_runs import DiskRunEvidence, find_runs
 
 # --- events ----------------------------------------------------------------------------------------------------------
 
@@ -60,7 +65,10 @@ def timeline_events(traces: Sequence[PeerTrace], old: Sequence[PeerTrace] = ()) 
         else:
             peers = list(group.traces.values())
             entries = _in_log_order(peers, _entry_events(group, disks, journals), journals)
-            found += [*_add_entry_events(_with_configurations(group, journals), entries), *_clock_skew_events(peers)]
+            found += [
+                *_add_entry_events(_add_config_to_caught_up_events(group, journals), entries),
+                *_clock_skew_events(peers),
+            ]
         found += _deposed_leader_events(journals)
     if 0 in groups:
         found += _unlogged_config_events(groups, max((event.time_ms for event in found), default=0))
@@ -86,7 +94,7 @@ def _disks_by_raft_group(
     for trace in old:
         # Renewed controllers start their terms again. A removed controller has no later disk, but the other members do.
         members = [replace(trace.head, peer=peer, incarnation=disk) for peer, disk in trace.head.membership]
-        renewals = max(count_later_renewals(head, heads) for head in (trace.head, *members))
+        renewals = max(count_later_controller_renewals(head, heads) for head in (trace.head, *members))
         disks.setdefault((trace.gid, renewals), []).append(trace)
     for (gid, renewals), some in disks.items():
         yield None if renewals else groups.get(gid), some
@@ -101,7 +109,7 @@ def _merged_journals(disks: Sequence[PeerTrace]) -> list[Event]:
 
     The later sort by time preserves this order among events of the same millisecond.
     """
-    records = {DiskRecord.of_trace(disk): disk.gid for disk in disks}
+    records = {DiskRunEvidence.of_trace(disk): disk.gid for disk in disks}
     runs = find_runs(list(records))
     staged: list[tuple[tuple[int, int], Event]] = []
     for disk, gid in records.items():
@@ -131,7 +139,7 @@ def _add_entry_events(journals: Sequence[Event], entries: Sequence[Event]) -> li
     return found + [event for event in entries if event.kind != "leader"]
 
 
-def _with_configurations(group: GroupHistory, journals: Sequence[Event]) -> list[Event]:
+def _add_config_to_caught_up_events(group: GroupHistory, journals: Sequence[Event]) -> list[Event]:
     """Return `journals`, with each "caught-up" event of a controller extended by the configuration that it had then, if
     the available entries show that."""
     # A configuration comes into force when its put of the record `current` is committed.
@@ -222,11 +230,13 @@ def _unlogged_config_events(groups: Mapping[int, GroupHistory], end_ms: int) -> 
     # `_entry_events` has an event for each of these puts, also for one that is not committed.
     logged_in_force = {put.num for put, _ in _config_writes(groups[0]) if put.record == "current"}
     for config in configurations(groups):
-        for time_ms, kind, text in _unlogged_steps(config, logged_in_force, end_ms):
+        for time_ms, kind, text in _change_steps_not_in_log(config, logged_in_force, end_ms):
             yield Event(time_ms, _unknown_leader_name(groups[0]), 0, kind, 0, text)
 
 
-def _unlogged_steps(config: Configuration, logged_in_force: set[int], end_ms: int) -> Iterator[tuple[int, str, str]]:
+def _change_steps_not_in_log(
+    config: Configuration, logged_in_force: set[int], end_ms: int
+) -> Iterator[tuple[int, str, str]]:
     """Yield (time, kind, text) for the steps of a change that `_entry_events` does not show. Steps without a time are
     placed at `end_ms`."""
     num = config.num
@@ -327,9 +337,8 @@ def _entry_events(group: GroupHistory, disks: Sequence[PeerTrace], journals: Seq
             shown.add((kind, text))
         leader = leaders.get(entry.term)
         name = _unknown_leader_name(group) if leader is None else peer_name(gid, leader)
-        doubt = (
-            "" if isinstance(entry, Elected) else _COMMIT_STATUS_SUFFIXES[committed]
-        )  # an election is a fact without a commit
+        # An election is a fact without a commit.
+        doubt = "" if isinstance(entry, Elected) else _COMMIT_STATUS_SUFFIXES[committed]
         # A promotion's entry has no time, so it is placed where its learner had caught up.
         order_ms = promotions.get((entry.term, entry.index), 0)
         yield Event(entry.time_ms, name, gid, kind, entry.term, text + doubt, index=entry.index, order_ms=order_ms)
@@ -475,7 +484,7 @@ CANCEL_REASON_TEXTS = {
     "accept_loss": "by an operator, who accepts that writes are lost",
     "silence": "a group did not accept its new shards, or has lost its old ones",
 }
-"""The description of each reason for cancelling a configuration change, keyed by the names in `config_store.Cancel`."""
+"""The description of each reason for cancelling a configuration change, keyed by the names in `config_store.CancelMode`."""
 
 
 def _describe_config_write(record: ConfigRecord, before: ConfigRecord | None) -> tuple[str, str] | None:
@@ -488,7 +497,7 @@ def _describe_config_write(record: ConfigRecord, before: ConfigRecord | None) ->
     asked, installs = (before.shards, before.installs) if before and before.num == num else ([], [])
     if record.record == "current":
         without = (
-            f", without moving {format_numbered('shard', stayed)}"
+            f", without moving {format_noun_with_numbers('shard', stayed)}"
             if (stayed := _unmoved_shards(asked, record.shards))
             else ""
         )
@@ -502,7 +511,8 @@ def _describe_config_write(record: ConfigRecord, before: ConfigRecord | None) ->
     if record.installs:
         return (
             "move",
-            f"configuration {num}: {format_numbered('shard', {*record.installs} - {*installs})} may now be installed",
+            f"configuration {num}: {format_noun_with_numbers('shard', {*record.installs} - {*installs})} may "
+            "now be installed",
         )
     return "config", f"configuration {num} is posted: {_format_shard_owners(record.shards)}"
 
@@ -545,7 +555,9 @@ def _add_logged_changes(configs: dict[int, Configuration], controllers: GroupHis
         if record.record == "next":
             _add_posted_config(record, configs, committed == "yes")
         elif record.record == "current" and committed == "yes":
-            _add_current_config(record, configs.setdefault(record.num, replace(configuration_of(record), source="log")))
+            _add_current_config(
+                record, configs.setdefault(record.num, replace(configuration_from_record(record), source="log"))
+            )
 
 
 def _add_stored_next_config(configs: dict[int, Configuration], traces: Sequence[PeerTrace]) -> None:
@@ -555,7 +567,7 @@ def _add_stored_next_config(configs: dict[int, Configuration], traces: Sequence[
         for state in trace.current:
             if state.get("next"):  # there is none before the first change
                 change = from_json(ConfigRecord, state["next"])
-                config = configs.setdefault(change.num, configuration_of(change))
+                config = configs.setdefault(change.num, configuration_from_record(change))
                 config.stayed = config.stayed or _unmoved_shards(change.shards, config.shards)
                 config.cancelled = config.cancelled or CANCEL_REASON_TEXTS.get(change.cancelled, "")
 
@@ -614,7 +626,7 @@ def _stored_configs(traces: Sequence[PeerTrace]) -> Iterator[Configuration]:
         for record in trace.stored:
             finished = record.num <= in_force  # a configuration is stored in the history before it comes into force
             # A stored time of 0 is unknown.
-            config = replace(configuration_of(record), posted_ms=record.time_ms or None, finished=finished)
+            config = replace(configuration_from_record(record), posted_ms=record.time_ms or None, finished=finished)
             config.in_force_ms = (record.end_ms or None) if finished else None
             # `why` is empty unless the change was cancelled. It names no cause if an operator did that.
             config.cancelled = parse_cancel_cause(record.why) or (CANCEL_REASON_TEXTS["yes"] if record.why else "")
@@ -624,7 +636,7 @@ def _stored_configs(traces: Sequence[PeerTrace]) -> Iterator[Configuration]:
 def _add_posted_config(record: ConfigRecord, configs: dict[int, Configuration], committed: bool) -> None:
     """Update `configs` for a write of the record `next`, which either posts a change or records a later step of it. The
     log may begin after the post."""
-    config = configs.setdefault(record.num, configuration_of(record, committed))
+    config = configs.setdefault(record.num, configuration_from_record(record, committed))
     # `next` is written again to allow installs, and to cancel the change. A repair may allow installs in its post already,
     # which then passes for a later step: the time of its post comes from the record, and not from the entry.
     is_post = not record.installs and not record.cancelled

@@ -20,7 +20,7 @@ from typing import Literal, NamedTuple
 
 from shardkv.raftlog.config import MAX_ELECTION_TIMEOUT_MS, RaftConfig
 from shardkv.raftlog.journal_lines import LAST_HEARTBEAT, LAST_HEARTBEAT_ANSWER, PEER_UNREACHABLE, Cause
-from shardkv.tools.inspect.cluster.known_ends import KnownEnd
+from shardkv.tools.inspect.cluster.known_ends import KnownProcessExit
 from shardkv.tools.inspect.cluster.peer_traces import PeerTrace
 from shardkv.tools.inspect.messages.disk_facts import JournalLine
 from shardkv.tools.inspect.timeline.event_reasons import parse_line_numbers
@@ -33,7 +33,7 @@ has survived the error."""
 
 
 @dataclass(frozen=True, eq=False)
-class DiskRecord:
+class DiskRunEvidence:
     """The evidence on one disk from which its peer's runs are worked out. `name` is the disk's display name, and
     `running` says that a peer has it open."""
 
@@ -44,10 +44,10 @@ class DiskRecord:
     journal: Sequence[JournalLine]
     entry_times: Mapping[int, int]
     """The time of the last entry of each term on this disk, keyed by term."""
-    known_ends: Sequence[KnownEnd] = ()
+    known_ends: Sequence[KnownProcessExit] = ()
 
     @classmethod
-    def of_trace(cls, trace: PeerTrace) -> DiskRecord:
+    def of_trace(cls, trace: PeerTrace) -> DiskRunEvidence:
         """Build the record of a disk from its `trace`."""
         journal = [JournalLine(*(row[key] for key in JournalLine._fields)) for row in trace.journal]
         entry_times: dict[int, int] = {}
@@ -70,7 +70,7 @@ class PeerRun:
     """One run of a peer's process, from a start to its end. Times are wall times in ms, and infinite if the event has
     not happened."""
 
-    disk: DiskRecord
+    disk: DiskRunEvidence
     lines: Sequence[JournalLine]
     restart_ms: float
     """The time of the next start on the same disk."""
@@ -78,7 +78,7 @@ class PeerRun:
     """How the run ended. "error", "kill" and "teardown" come from `known_end`."""
     alive_ms: int
     """The time of the run's last sign of life on any disk."""
-    known_end: KnownEnd | None = None
+    known_end: KnownProcessExit | None = None
     estimated_alive_ms: int = 0
     """An estimate of the last time at which the peer ran. It is only for a leader of a release before 0.10.0, whose
     followers recorded no heartbeats."""
@@ -132,19 +132,19 @@ class StrayError(NamedTuple):
     is lost.
     """
 
-    disk: DiskRecord
-    error: KnownEnd
+    disk: DiskRunEvidence
+    error: KnownProcessExit
     survived: bool
 
 
 class GroupRuns(NamedTuple):
     """The result of `find_runs`: the runs of each disk in order, and the logged errors that do not end any run."""
 
-    by_disk: Mapping[DiskRecord, Sequence[PeerRun]]
+    by_disk: Mapping[DiskRunEvidence, Sequence[PeerRun]]
     stray_errors: Sequence[StrayError]
 
 
-def find_runs(disks: Sequence[DiskRecord]) -> GroupRuns:
+def find_runs(disks: Sequence[DiskRunEvidence]) -> GroupRuns:
     """Work out each run of a peer's process, from its start to its stop or crash, on the `disks` of one Raft group,
     including old disks."""
     evidence = _LifeEvidence(disks)
@@ -154,17 +154,17 @@ def find_runs(disks: Sequence[DiskRecord]) -> GroupRuns:
         # A peer's log of events goes on when its disk is replaced, so an end may belong to a run on an old disk.
         own_disks = [other for other in disks if other.peer == disk.peer]
         for end in disk.known_ends:
-            run = _run_that_had(end, (run for other in own_disks for run in by_disk[other]))
-            survived = run is not None and _has_survived(run, end)
+            run = _run_for_known_exit(end, (run for other in own_disks for run in by_disk[other]))
+            survived = run is not None and _ran_on_after_error(run, end)
             if run is not None and run.known_end is None and not survived:
                 runs = by_disk[run.disk]
-                runs[runs.index(run)] = _with_known_end(run, end)
+                runs[runs.index(run)] = _run_with_known_exit(run, end)
             elif end.how == "error":
                 stray_errors.append(StrayError(disk, end, survived))
     return GroupRuns(by_disk, stray_errors)
 
 
-def _split_at_starts(disk: DiskRecord) -> Iterator[PeerRun]:
+def _split_at_starts(disk: DiskRunEvidence) -> Iterator[PeerRun]:
     """Split the journal of `disk` into runs at its "start" lines, without using evidence from other disks."""
     journal = disk.journal
     starts = [at for at, line in enumerate(journal) if line.name == "start" or not at]
@@ -183,7 +183,7 @@ def _split_at_starts(disk: DiskRecord) -> Iterator[PeerRun]:
 # --- known ends -------------------------------------------------------------------------------------------------------
 
 
-def _run_that_had(end: KnownEnd, runs: Iterable[PeerRun]) -> PeerRun | None:
+def _run_for_known_exit(end: KnownProcessExit, runs: Iterable[PeerRun]) -> PeerRun | None:
     """Return the run to which the known end `end` belongs: the last of `runs` that started between that process's
     launch and its end, or None."""
 
@@ -196,13 +196,13 @@ def _run_that_had(end: KnownEnd, runs: Iterable[PeerRun]) -> PeerRun | None:
     return max(filter(is_its_run, runs), key=lambda run: (run.started_ms, run.restart_ms), default=None)
 
 
-def _has_survived(run: PeerRun, end: KnownEnd) -> bool:
+def _ran_on_after_error(run: PeerRun, end: KnownProcessExit) -> bool:
     if run.ending in ("running", "stop"):
         return True
     return end.is_exact and run.lines[-1].time_ms > end.time_ms + MAX_EXIT_DELAY_MS
 
 
-def _with_known_end(run: PeerRun, end: KnownEnd) -> PeerRun:
+def _run_with_known_exit(run: PeerRun, end: KnownProcessExit) -> PeerRun:
     if not end.is_exact:
         return replace(run, ending=end.how, known_end=end, alive_ms=max(run.alive_ms, end.time_ms))
     # What the others have noticed, by other clocks, adds nothing to an exact time.
@@ -220,7 +220,7 @@ class _LifeEvidence:
     """The evidence that the `disks` of one group hold about when the other peers were alive, and when they were found
     to be gone."""
 
-    def __init__(self, disks: Sequence[DiskRecord]) -> None:
+    def __init__(self, disks: Sequence[DiskRunEvidence]) -> None:
         self._disks = disks
         self._led_until: dict[int, int] = defaultdict(int)
         """For each term, the last time at which its leader is known to have been running."""
@@ -238,7 +238,7 @@ class _LifeEvidence:
                 self._led_until[term] = max(self._led_until[term], time_ms)
             self._read_journal(disk)
 
-    def _read_journal(self, disk: DiskRecord) -> None:
+    def _read_journal(self, disk: DiskRunEvidence) -> None:
         """Collect the evidence in the journal of `disk` about when other peers were alive or gone."""
         followed = None
         started_ms = 0
@@ -300,7 +300,7 @@ class _LifeEvidence:
         terms = (term for term in terms_led if term < self._heartbeats_from)
         return max((self._given_up.get(term, 0) - MAX_LEADER_LOSS_DETECTION_MS for term in terms), default=0)
 
-    def _replaced_at(self, disk: DiskRecord) -> float:
+    def _replaced_at(self, disk: DiskRunEvidence) -> float:
         """Return the time at which a later disk of the same peer was first used, or infinity. Evidence about the peer
         after that time does not concern `disk`."""
         later = (one for one in self._disks if one.peer == disk.peer and one.incarnation > disk.incarnation)

@@ -6,7 +6,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from shardkv.places import split_name
+from shardkv.places import parse_peer_name
 from shardkv.tools.inspect.cluster.scenario_record import EXIT_ORDERED, KnownExit, ScenarioRecord
 from shardkv.tools.inspect.timeline.event import Event
 from shardkv.tools.inspect.timeline.peer_runs import MAX_EXIT_DELAY_MS, PeerRun
@@ -27,19 +27,21 @@ def merge_scenario(disk_events: Sequence[Event], record: ScenarioRecord) -> list
     Within one millisecond, the steps come first and keep their order: the rest is their effect.
     """
     events = list(disk_events)
-    if not was_started_again(events, record):
+    if not was_any_peer_started_after_test(events, record):
         # The teardown kills one peer after the other, and the last ones may still react to that.
         events = [event for event in events if event.time_ms <= record.end_ms and not is_teardown(event)]
     _explain_crashes(events, record.exits)
     steps = [
         Event(round(step.time_ms), TEST_ACTOR_NAME, NO_GROUP, STEP_EVENT_KIND, 0, step.text) for step in record.steps
     ]
-    events += (_record_event(wipe.time_ms, wipe.peer, WIPE_EVENT_KIND, wipe.why) for wipe in record.wipes)
-    events += (_record_event(check.time_ms, check.who, FAILED_CHECK_EVENT_KIND, check.text) for check in record.checks)
+    events += (_make_scenario_event(wipe.time_ms, wipe.peer, WIPE_EVENT_KIND, wipe.why) for wipe in record.wipes)
+    events += (
+        _make_scenario_event(check.time_ms, check.who, FAILED_CHECK_EVENT_KIND, check.text) for check in record.checks
+    )
     return sorted([*steps, *events], key=Event.sort_time)
 
 
-def was_started_again(events: Sequence[Event], record: ScenarioRecord) -> bool:
+def was_any_peer_started_after_test(events: Sequence[Event], record: ScenarioRecord) -> bool:
     """Return whether any peer was started after the test in `record` had ended."""
     return any(event.kind == "start" and event.time_ms > record.end_ms for event in events)
 
@@ -54,8 +56,8 @@ def peer_of_disk(name: str) -> str:
     return name.partition(".")[0]
 
 
-def _record_event(time_ms: int, who: str, kind: str, text: str) -> Event:
-    gid, _ = split_name(who) or (NO_GROUP, 0)
+def _make_scenario_event(time_ms: int, who: str, kind: str, text: str) -> Event:
+    gid, _ = parse_peer_name(who) or (NO_GROUP, 0)
     return Event(time_ms, who, gid, kind, 0, text)
 
 
@@ -71,7 +73,7 @@ def _explain_crashes(events: list[Event], exits: Sequence[KnownExit]) -> None:
         crashes = unmatched.get(known.peer, [])
         crash = next((crash for crash in crashes if _may_end_at(crash[1], known.time_ms)), None)
         if crash is None:  # its journal is wiped, or it is a kvsrv, which keeps none
-            events.append(replace(_record_event(known.time_ms, known.peer, "crash", text), cause=cause))
+            events.append(replace(_make_scenario_event(known.time_ms, known.peer, "crash", text), cause=cause))
             continue
         crashes.remove(crash)
         if cause:

@@ -27,7 +27,7 @@ class ResolvedRunName(NamedTuple):
     is_certain: bool = True
 
 
-class OldNameResolver:
+class TokenlessRunNameResolver:
     """A `WriteObserver` that works out which token's run is meant by each run name that has no token.
 
     It must see the writes to all keys, because the undo's `prefix` may hide the writes at a name's first and last time.

@@ -20,11 +20,11 @@ from typing import Literal, NamedTuple
 from shardkv.machine.versioned import StoredRow
 from shardkv.tools.common.failure import EXIT_UNREACHABLE, EXIT_USAGE, fail
 from shardkv.tools.inspect.checks.doubts import AvailableDisks
-from shardkv.tools.inspect.checks.old_disks import UnsharedWrite
+from shardkv.tools.inspect.checks.old_disks import WriteOnlyOnOldDisk
 from shardkv.tools.inspect.cluster.discovery import discover_peers
 from shardkv.tools.inspect.cluster.reader_client import ask_each_or_empty
 from shardkv.tools.inspect.history.recent_writes import list_recent_writes
-from shardkv.tools.inspect.history.related_runs import names_of_parts, other_parts
+from shardkv.tools.inspect.history.related_runs import other_runs_of_same_accident, run_names_for_undo_command
 from shardkv.tools.inspect.history.write_run_names import SHARED_RUN_WARNING, RunName
 from shardkv.tools.inspect.history.write_runs import MAX_PAUSE_IN_RUN_MS, RunList, WriteRun
 from shardkv.tools.inspect.messages.configs import Configuration
@@ -32,8 +32,8 @@ from shardkv.tools.inspect.messages.progress import Progress
 from shardkv.tools.inspect.messages.time_query import format_iso_time
 from shardkv.tools.inspect.point_in_time.group_state import STOP_TIME_TOLERANCE_MS
 from shardkv.tools.inspect.text.formatting import Row, escape_unprintable
-from shardkv.tools.inspect.undo.old_names import OldNameResolver
-from shardkv.tools.inspect.undo.writes_by_key import KeyWrite, KeyWrites
+from shardkv.tools.inspect.undo.old_names import TokenlessRunNameResolver
+from shardkv.tools.inspect.undo.writes_by_key import KeyWrite, KeyWriteCollector
 
 KeyUndoOutcome = Literal["saved", "changed", "overwritten", "created", "expired", "absent", "unproven"]
 
@@ -71,11 +71,11 @@ class KeyUndo(NamedTuple):
 def plan_undo(directory: Path, request: UndoRequest, shards: int | None, progress: Progress) -> Iterator[UndoPlan]:
     """Read the disks in `directory`, and yield the `UndoPlan` for `request`. The plan is valid only inside the `with`
     block. Raises `Failure`."""
-    resolver = OldNameResolver(request.names, request.prefix, request.since_ms, request.until_ms)
+    resolver = TokenlessRunNameResolver(request.names, request.prefix, request.since_ms, request.until_ms)
     if any(name.writer.lacks_token for name in request.names):
         list_recent_writes(directory, b"", shards, observer=resolver)
     try:
-        with closing(KeyWrites(resolver.meanings(), request.since_ms, request.until_ms)) as writes:
+        with closing(KeyWriteCollector(resolver.meanings(), request.since_ms, request.until_ms)) as writes:
             disks = AvailableDisks(discover_peers([directory]))
             # Before the writes, so that running peers show no later end than was read.
             ends = {gid: [*ask_each_or_empty("disk_end", disks.places_of(gid)).values()] for gid in disks.gids if gid}
@@ -90,14 +90,15 @@ class UndoPlan:
     be proven.
 
     `gaps` say why some writes of the runs may be missing from the plan, and `limits` say what else is unknown. Other
-    clients' writes were seen up to `seen_until_ms`. `requests` counts the write requests that are undone. `other_parts`
-    are runs that may belong to the same accident (see `related_runs`), and `names_of_parts` are their names.
+    clients' writes were seen up to `seen_until_ms`. `requests` counts the write requests that are undone.
+    `other_runs_of_same_accident` are runs that may belong to the same accident (see `related_runs`), and
+    `run_names_for_undo_command` are their names.
     """
 
     def __init__(
         self,
         request: UndoRequest,
-        writes: KeyWrites,
+        writes: KeyWriteCollector,
         listing: RunList,
         disks: AvailableDisks,
         ends: Mapping[int, list[Row]],
@@ -105,7 +106,7 @@ class UndoPlan:
         self._request, self._writes, self._listing = request, writes, listing
         self._ends = ends
         self._start_ms = max(request.since_ms, min(name.first_ms for name in request.names))
-        self._configs = _in_force_since(disks.configurations, self._start_ms)
+        self._configs = _configs_in_force_since(disks.configurations, self._start_ms)
         self._doubts = disks.write_doubts()
         self._forked = {doubt.gid for doubt in self._doubts if doubt.kind in ("fork", "diverged")}
         # As an owner, 0 is no group.
@@ -114,8 +115,10 @@ class UndoPlan:
         self._named = writes.named
         selected = [run for run in listing.runs if run in writes.spans]
         self.runs = [run for run in selected if run in self._named]
-        self.other_parts = other_parts(self.runs, selected)
-        self.names_of_parts = names_of_parts(self.other_parts, [run for run in selected if run not in self._named])
+        self.other_parts = other_runs_of_same_accident(self.runs, selected)
+        self.names_of_parts = run_names_for_undo_command(
+            self.other_parts, [run for run in selected if run not in self._named]
+        )
         self.requests = writes.requests.total()
         self._refuse_strays()
         self.gaps = list(self._gaps_of_groups())
@@ -126,7 +129,7 @@ class UndoPlan:
         self.gaps += gaps_of_runs
         self.limits += self._limits_of_shared_runs()
         # A group that has left takes no writes, however early its disks end.
-        owners = {gid for config in _in_force_since(self._configs, inf) for gid in config.shards}
+        owners = {gid for config in _configs_in_force_since(self._configs, inf) for gid in config.shards}
         self.seen_until_ms = min(map(self._seen_until_ms, owners & writes.groups.keys() or writes.groups))
 
     def outcomes(self) -> Iterator[KeyUndo]:
@@ -185,7 +188,7 @@ class UndoPlan:
             uncommitted.update(write.gid for write in writes if not write.committed)
             contested.update({key} & unshared_keys)
 
-        def matters(write: UnsharedWrite) -> bool:
+        def matters(write: WriteOnlyOnOldDisk) -> bool:
             may_be_named = any(
                 name.writer.client == write.client
                 and name.first_ms - MAX_PAUSE_IN_RUN_MS <= write.time_ms <= name.last_ms + MAX_PAUSE_IN_RUN_MS
@@ -323,7 +326,7 @@ class UndoPlan:
         return max(last_write_ms, *(int(end.get(field, 0)) for end in self._ends[gid]))
 
 
-def _in_force_since(known: Sequence[Configuration], time_ms: float) -> list[Configuration]:
+def _configs_in_force_since(known: Sequence[Configuration], time_ms: float) -> list[Configuration]:
     """Return the configurations of `known` that may have been in force at or after `time_ms`."""
     return [
         config

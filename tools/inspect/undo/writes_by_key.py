@@ -35,7 +35,7 @@ class KeyWrite(NamedTuple):
     to mean the write's token. `committed` is false unless the disks prove that the write is committed.
 
     `arrived` is the number of the configuration that brought the shard to group `gid`. `remains` is false if the write
-    deleted the key. `old` is a row id for `KeyWrites.old_row`, or None if the key was missing or the write is neither
+    deleted the key. `old` is a row id for `KeyWriteCollector.old_row`, or None if the key was missing or the write is neither
     chosen nor a stray.
     """
 
@@ -51,7 +51,7 @@ class KeyWrite(NamedTuple):
     old: int | None
 
 
-class KeyWrites:
+class KeyWriteCollector:
     """A `WriteObserver` that stores writes in a temporary database, and marks those of the named runs between
     `since_ms` and `until_ms` as chosen for the undo.
 

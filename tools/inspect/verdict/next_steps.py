@@ -10,11 +10,11 @@ from collections import Counter, defaultdict
 from collections.abc import Container, Iterator, Sequence
 from dataclasses import replace
 
-from shardkv.places import split_name
+from shardkv.places import parse_peer_name
 from shardkv.raftlog.types import HIGHEST_LEVEL
-from shardkv.tools.cluster.remote.unfinished import Situation, gid_in, lost_groups_for_rebuild, unfinished
+from shardkv.tools.cluster.remote.unfinished import Situation, gid_from_peer_name, lost_groups_for_rebuild, unfinished
 from shardkv.tools.inspect.checks import cluster_findings
-from shardkv.tools.inspect.checks.advice import exclude_lost_groups
+from shardkv.tools.inspect.checks.advice import add_lost_option_to_advice
 from shardkv.tools.inspect.checks.cluster_findings import UnservedReason
 from shardkv.tools.inspect.checks.findings import WHOLE_CLUSTER_PLACE, Finding
 from shardkv.tools.inspect.checks.member_check import ClassifiedDisks, DisksWithOwners
@@ -43,7 +43,9 @@ def add_next_steps(
         for step in unfinished(now)
     ]
     # Each of them was made from one group, and could not take into account that other groups are lost too.
-    revised = [replace(one, advice=exclude_lost_groups(one.advice, lost_groups_for_rebuild(now))) for one in earlier]
+    revised = [
+        replace(one, advice=add_lost_option_to_advice(one.advice, lost_groups_for_rebuild(now))) for one in earlier
+    ]
     return [*revised, *steps, *_unserved_findings(now, members, known), *_old_feature_level(now)]
 
 
@@ -89,7 +91,7 @@ def _situation_from_disks(usable: DisksWithOwners, members: ClassifiedDisks, ear
         has_a_past=any(finding.kind == "old-group" and finding.place == "group 0" for finding in earlier),
         members=frozenset(members.groups.keys() - {0}),
         groups=frozenset(members.groups),
-        down=_groups_without_majority(members, earlier) | set(map(gid_in, blocking)) | stateless,
+        down=_groups_without_majority(members, earlier) | set(map(gid_from_peer_name, blocking)) | stateless,
         stateless=stateless,
         blocking=blocking,
         running=frozenset(owner.name for _, owner in _running_disks(usable)),
@@ -142,7 +144,7 @@ def _with_unstarted_controllers(now: Situation, incarnations: Sequence[int], usa
     """Return `now` with the controllers marked as down, and without the disks of their predecessors, which have the
     same names."""
     new = {owner.name for _, owner in usable if owner.incarnation in incarnations}
-    on_disk = {name: place for name, place in now.on_disk.items() if gid_in(name) != 0 or name in new}
+    on_disk = {name: place for name, place in now.on_disk.items() if gid_from_peer_name(name) != 0 or name in new}
     return replace(now, unstarted=incarnations, down=now.down | {0}, on_disk=on_disk)
 
 
@@ -161,7 +163,7 @@ def _groups_without_majority(members: ClassifiedDisks, earlier: Sequence[Finding
     groups = members.groups
     lost_voters: Counter[int] = Counter()
     # An unreadable directory without a peer's name cannot be counted for any group.
-    for gid, peer in filter(None, map(split_name, _lost_logs(members, earlier))):
+    for gid, peer in filter(None, map(parse_peer_name, _lost_logs(members, earlier))):
         is_learner = gid in groups and groups[gid].is_non_voter(peer)
         if not is_learner:
             lost_voters[gid] += 1
@@ -191,12 +193,12 @@ def _blocking_recovering_voters(members: ClassifiedDisks) -> Iterator[str]:
         recovering = [
             log for log in group.logs if log.facts.mode == "recovering" and not group.is_non_voter(log.shape.peer)
         ]
-        if _has_certain_members(group) and group.lacks_majority_without(recovering):
+        if _is_membership_fully_known(group) and group.lacks_majority_without(recovering):
             # Each disk of a group has an owner: the test is for the type checker.
             yield from (log.disk.owner.name for log in recovering if log.disk.owner)
 
 
-def _has_certain_members(group: ReplicaGroup) -> bool:
+def _is_membership_fully_known(group: ReplicaGroup) -> bool:
     """Return whether the logs of all members of `group` were read, so that no unread log can know of other voters. A
     group with a single voter gives False."""
     newest = group.newest

@@ -11,12 +11,12 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from itertools import groupby
 
-from shardkv.places import split_name
+from shardkv.places import parse_peer_name
 from shardkv.tools.inspect.checks.findings import Finding
 from shardkv.tools.inspect.checks.member_check import ClassifiedDisks, OldDisk
-from shardkv.tools.inspect.checks.replica_check import group_lost_entries_of
+from shardkv.tools.inspect.checks.replica_check import has_lost_entries_of_old_disk
 from shardkv.tools.inspect.checks.replica_group import ReplicaGroup
-from shardkv.tools.inspect.checks.shard_check import CommittedConfig, has_a_stray_copy
+from shardkv.tools.inspect.checks.shard_check import CommittedConfig, may_have_stray_shard_copy
 from shardkv.tools.inspect.cluster.discovery import InspectScope
 from shardkv.tools.inspect.cluster.reader_client import is_address
 from shardkv.tools.inspect.messages.disk_facts import InspectedDisk
@@ -26,7 +26,7 @@ from shardkv.tools.inspect.verdict import old_disk_findings
 def gid_of(disk: InspectedDisk, cluster: str | None) -> int | None:
     """Return the gid of `disk`, from its directory name, or else from its owner if that belongs to `cluster`. Return
     None if neither gives one."""
-    if (name := split_name(disk.place.name)) is not None:
+    if (name := parse_peer_name(disk.place.name)) is not None:
         return name[0]
     return disk.owner.gid if disk.owner and disk.owner.cluster == cluster else None
 
@@ -56,7 +56,7 @@ def _group_of(old: OldDisk, members: ClassifiedDisks) -> ReplicaGroup | None:
 def _rolled_back_group(old: OldDisk, members: ClassifiedDisks) -> ReplicaGroup | None:
     """Return the group of the old disk `old` if that group has lost entries that the disk has, and otherwise None."""
     group = _group_of(old, members)
-    return group if group is not None and group_lost_entries_of(group, old.disk) else None
+    return group if group is not None and has_lost_entries_of_old_disk(group, old.disk) else None
 
 
 def _is_replaced_or_removed(old: OldDisk, group: ReplicaGroup) -> bool:
@@ -122,13 +122,13 @@ def _former_shard_owners(
     """Return the groups in which a finished recovery or a cancelled move may have left writes behind."""
     # A retired group leaves the configuration when its recovery is finished.
     recovered = {disk.owner.gid for disk in retired if disk.owner and disk.owner.gid not in known.records.groups}
-    return recovered | {gid for gid, group in members.groups.items() if has_a_stray_copy(group, known)}
+    return recovered | {gid for gid, group in members.groups.items() if may_have_stray_shard_copy(group, known)}
 
 
-def _count_lost_keys(scope: InspectScope, gids: set[int], *, has_faults: bool) -> old_disk_findings.LostKeys:
+def _count_lost_keys(scope: InspectScope, gids: set[int], *, has_faults: bool) -> old_disk_findings.LostKeyCount:
     """Count the keys that `lost_writes` lists for the accepted losses of these groups."""
     if not gids - {0}:  # counting replays the logs, so it is skipped unless a group with shards may have such keys
-        return old_disk_findings.LostKeys(0, set(), ())
+        return old_disk_findings.LostKeyCount(0, set(), ())
     from shardkv.tools.inspect.lost_writes.search import lost_writes  # slow to load, and seldom needed
 
     lost = lost_writes(scope.given)
@@ -140,4 +140,4 @@ def _count_lost_keys(scope: InspectScope, gids: set[int], *, has_faults: bool) -
     for _, writes in groupby(accepted, key=lambda write: write.key):  # they come in the order of their keys
         total += 1
         holders |= {write.gid for write in writes}
-    return old_disk_findings.LostKeys(total, holders, limits)
+    return old_disk_findings.LostKeyCount(total, holders, limits)

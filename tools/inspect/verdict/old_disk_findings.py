@@ -10,7 +10,7 @@ from shardkv.tools.inspect.checks.findings import WHOLE_CLUSTER_PLACE, Finding, 
 from shardkv.tools.inspect.checks.member_check import OldDisk
 from shardkv.tools.inspect.checks.replica_group import ReplicaGroup
 from shardkv.tools.inspect.messages.disk_facts import ControllerRecords, InspectedDisk
-from shardkv.tools.inspect.text.formatting import format_numbered, pluralize
+from shardkv.tools.inspect.text.formatting import format_noun_with_numbers, pluralize
 
 LIST_LOST_KEYS_ADVICE = "`shardkv inspect lost DIR` lists the keys."
 OLD_DISK_DESCRIPTIONS = {
@@ -21,7 +21,7 @@ OLD_DISK_DESCRIPTIONS = {
 }
 
 
-class LostKeys(NamedTuple):
+class LostKeyCount(NamedTuple):
     """The result of counting lost keys: their `total`, the groups whose disks still hold the lost writes (`holders`),
     and what the search could not cover (`limits`)."""
 
@@ -75,12 +75,12 @@ def loss_accepting_actions(records: ControllerRecords | None, abandoned: Sequenc
     return changes + [f"giving up {disk.label}" for disk in abandoned]
 
 
-def accepted_loss(actions: Sequence[str], keys: LostKeys, *, over_network: bool) -> Finding:
+def accepted_loss(actions: Sequence[str], keys: LostKeyCount, *, over_network: bool) -> Finding:
     """Return the note that the operator accepted a loss by the actions `actions`, with the number of lost keys if that is
     known."""
     text = f"a loss was accepted by {join_words(actions) or 'giving up a copy of a shard'}: "
     if keys.total:
-        holders = format_numbered("group", keys.holders)
+        holders = format_noun_with_numbers("group", keys.holders)
         text += f"the cluster lacks writes of {pluralize(keys.total, 'key')}, which disks of {holders} have"
     elif over_network:  # running peers cannot replay their logs for a caller
         text += "the lost keys cannot be counted over the network, only from the peers' directories"

@@ -11,10 +11,10 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import get_args
 
-from shardkv.places import Origin, split_name
+from shardkv.places import InitialDataSource, parse_peer_name
 from shardkv.raftlog.types import RESTORED_GROUP_BASE
 from shardkv.tools.inspect.checks import cluster_findings, member_check, peer_check, shard_check
-from shardkv.tools.inspect.checks.disk_runs import runs_by_place
+from shardkv.tools.inspect.checks.disk_runs import process_runs_by_disk_path
 from shardkv.tools.inspect.checks.findings import Finding, InspectedPeer, Result, Severity, Verdict
 from shardkv.tools.inspect.checks.member_check import ClassifiedDisks
 from shardkv.tools.inspect.checks.replica_check import compare_replicas, revise_rollback_advice
@@ -140,7 +140,14 @@ def _read_inputs(scope: InspectScope, progress: ProgressCallback) -> _CheckInput
     old_places = {old.disk.place for old in members.old}
     disks = [disk for disk in disks if disk.place not in old_places]
     return _CheckInputs(
-        scope, event_logs, members, known, all_disks, retired, disks, runs_by_place(all_disks, members, event_logs)
+        scope,
+        event_logs,
+        members,
+        known,
+        all_disks,
+        retired,
+        disks,
+        process_runs_by_disk_path(all_disks, members, event_logs),
     )
 
 
@@ -154,7 +161,7 @@ def _confirmed_mismatches(inputs: _CheckInputs) -> list[Finding]:
     if mismatches and any(disk.facts and disk.facts.running for disk in inputs.disks):
         refresh_facts(inputs.disks)  # a running peer may lack something only because it was read early
         mismatches = list(_mismatches(inputs))
-    return [peer_check.allow_for_live_copy(fault, inputs.groups) for fault in mismatches]
+    return [peer_check.hint_if_maybe_live_copy(fault, inputs.groups) for fault in mismatches]
 
 
 def _mismatches(inputs: _CheckInputs) -> Iterator[Finding]:
@@ -162,9 +169,11 @@ def _mismatches(inputs: _CheckInputs) -> Iterator[Finding]:
     members = inputs.members
     for group in members.groups.values():
         yield from _with_fork_of_duplicate(list(compare_replicas(group)), members.forks.get(group.gid))
-        yield from peer_check.no_state_left(group)
+        yield from peer_check.no_usable_state_findings(group)
         yield from member_check.recreated_disks(group)
-    has_restore = any(one.local and Origin.parse(one.source).kind == "restore" for one in inputs.scope.folders)
+    has_restore = any(
+        one.local and InitialDataSource.parse(one.source).kind == "restore" for one in inputs.scope.folders
+    )
     yield from shard_check.shard_check(members.groups, inputs.known, has_restore=has_restore)
 
 
@@ -221,7 +230,7 @@ def _unchecked_notes(scope: InspectScope, members: ClassifiedDisks, earlier: Seq
     # A lone group has none to be compared with. And these findings only serve to keep a verdict from being "fine".
     if len(members.groups) > 1 and looks_fine:
         for group in members.groups.values():
-            if not shard_check.read_quorum(group):
+            if not shard_check.facts_if_quorum_readable(group):
                 unchecked.append(cluster_findings.group_not_compared(group))
     return unchecked
 
@@ -266,7 +275,7 @@ def _uncompared_ranges(group: ReplicaGroup) -> Iterator[str]:
     """Yield sentences that say which entries of `group` could not be compared between its peers."""
     # A single log is compared with nothing, so its compacted entries do not count as a gap.
     if len(group.logs) > 1 and (last := max(map(_last_unavailable_index, group.logs))):
-        yield cluster_findings.compacted_gap(group, last)
+        yield cluster_findings.entries_not_compared_warning(group, last)
     if not any(disk.problems for disk in group.disks):  # otherwise a finding says so
         yield from group.history.uncompared_warnings()
 
@@ -286,7 +295,7 @@ def _last_unavailable_index(log: PeerLog) -> int:
 def _group_of(disk: InspectedDisk, members: ClassifiedDisks) -> ReplicaGroup | None:
     """Find a disk's group by the name of its directory, or else by its owner."""
     # The name also serves for an unreadable disk, which has no owner.
-    if gid_and_peer := split_name(disk.place.name):
+    if gid_and_peer := parse_peer_name(disk.place.name):
         return members.groups.get(gid_and_peer[0])
     return members.groups.get(disk.owner.gid) if disk.owner else None
 
@@ -342,7 +351,7 @@ def verify_places(
     # The verdict repeats a disk's own problems as findings.
     already_listed = {(str(disk.place), text) for disk in disks for text in disk.problems}
     for finding in verdict.findings:
-        if _concerns_verify(finding) and (finding.place, finding.text) not in already_listed:
+        if _is_reported_by_verify(finding) and (finding.place, finding.text) not in already_listed:
             # A place without a row, such as a group or a lost directory, counts as opened. Otherwise `verify` would
             # exit as if it could not reach the place, and not with the code for a fault.
             row = rows.setdefault(finding.place, {"findings": [], "opened": True, "unchecked": []})
@@ -350,7 +359,7 @@ def verify_places(
     return [{"place": place, **row} for place, row in rows.items()], verdict.gaps
 
 
-def _concerns_verify(finding: Finding) -> bool:
+def _is_reported_by_verify(finding: Finding) -> bool:
     if finding.severity == "note":
         return finding.kind == "unreadable"  # a corrupt past/ is not a fault, but it was not checked
     return finding.kind != "died"  # an exit with an error is neither damage nor a loss

@@ -22,11 +22,11 @@ from shardkv.ctrler.api import rebuild
 from shardkv.ctrler.config_store import (
     CLEANUP_KEY,
     CURRENT_CONFIG_KEY,
-    Cleanup,
+    CleanupRecord,
     config_key,
     pack_cleanup,
     pack_config,
-    pack_past,
+    pack_past_config,
 )
 from shardkv.ctrler.controller import Controller
 from shardkv.ctrler.directory import server_names
@@ -36,7 +36,7 @@ from shardkv.errors import KvError, Refused
 from shardkv.machine.group_machine import stored_epoch
 from shardkv.machine.kv_machine import KvMachine, VersionedMachine
 from shardkv.machine.shards import State
-from shardkv.peer.standing import Standing, read_own_past
+from shardkv.peer.standing import ControllerCheckIn, read_stored_epoch_and_shard_use
 from shardkv.raftlog.types import HIGHEST_LEVEL
 from shardkv.tools.simulate.clients import RandomClient
 from shardkv.tools.simulate.ledger import served_shards
@@ -53,7 +53,7 @@ REBUILT_EVENT, REBUILT_MID_MOVE_EVENT = (
 )
 OLD_CONTROLLERS_BACK_EVENT = "old controllers come back after a rebuild"
 REBUILD_SEED_SHARE = 0.4
-OLD_CONTROLLERS_MOVE_S = 3.0
+OLD_CONTROLLERS_MOVE_ATTEMPT_S = 3.0
 """How long the old controllers try to move a shard."""
 
 
@@ -179,13 +179,13 @@ class RebuildPhase:
         """Let the leader of `group` ask the controllers of the cluster `of` for tokens, and return the token lists that
         it accepts: one, or none. Raises `RebuildBroken` if it accepts those of empty controllers."""
         peer = await group.wait_leader(float("inf"))
-        past = read_own_past(group.view(peer))
+        past = read_stored_epoch_and_shard_use(group.view(peer))
         controllers = ControllerCaller(self._world.net.rpc(of._client_host()), of.store._addresses, rng=self._rng)
         name = server_names(group._gid, len(group.names))[peer]
         address = group._address_of(peer) or ""
         taken: list[Any] = []
         with suppress(Refused):
-            await Standing(controllers, group._gid, {name: address}, lambda: past, None).ask(taken.append, 1e6)
+            await ControllerCheckIn(controllers, group._gid, {name: address}, lambda: past, None).ask(taken.append, 1e6)
         if taken and past.had_shards and not stored_epoch(group.view(peer)):
             raise RebuildBroken(f"group {group._gid} takes the tokens of empty controllers")
         return taken
@@ -246,7 +246,7 @@ class RebuildPhase:
         ahead = await self._inflate_config_number(controller, config)
         shard = self._rng.randrange(len(config.shards))
         targets = [gid for gid in ahead.groups if gid != ahead.shards[shard]]
-        with trio.move_on_after(OLD_CONTROLLERS_MOVE_S), suppress(KvError, UnexpectedReply):
+        with trio.move_on_after(OLD_CONTROLLERS_MOVE_ATTEMPT_S), suppress(KvError, UnexpectedReply):
             await (controller.move(shard, self._rng.choice(targets)) if targets else controller.init_controller())
         router._adopt_routing(await controller.query())
         if (await router.config()).num == ahead.num or await self._has_any_shard_moved(config):
@@ -261,7 +261,10 @@ class RebuildPhase:
         past = (await controller.records.past(1))._replace(config=ahead)
         for gid, addresses in group_addresses(self._old).items():
             await controller.directory.report(gid, addresses)
-        records = {CLEANUP_KEY: pack_cleanup(Cleanup(ahead.num, frozenset())), config_key(ahead.num): pack_past(past)}
+        records = {
+            CLEANUP_KEY: pack_cleanup(CleanupRecord(ahead.num, frozenset())),
+            config_key(ahead.num): pack_past_config(past),
+        }
         for key, value in {**records, CURRENT_CONFIG_KEY: pack_config(ahead)}.items():
             while (stored := await controller.records.get(key))[0] != value:
                 with suppress(KvError):

@@ -20,12 +20,12 @@ from shardkv.machine.kv_machine import KvMachine
 from shardkv.places import peer_name
 from shardkv.raftlog.codec import unpack_log_id
 from shardkv.raftlog.refusals import NO_MAJORITY_TEXT
-from shardkv.raftlog.storage import SlotReadTxn, read_slot
+from shardkv.raftlog.storage import SlotReadTxn, read_live_slot
 from shardkv.raftlog.types import HIGHEST_LEVEL, Member, Membership
 from shardkv.store.engine import CannotOpen
 from shardkv.store.memory_engine import MemoryEngine
 from shardkv.tools.inspect.disk.peer_directory import PeerView
-from shardkv.tools.recovery.copies import RecoverySource, survivor_source
+from shardkv.tools.recovery.copies import RecoverySource, source_from_surviving_peer
 from shardkv.tools.simulate.phases.members import MembersBroken
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
@@ -36,13 +36,17 @@ from shardkv.wire.replies import code_in, reason_in
 POLL_S = 0.05
 
 
-def recovery_source(group: SimGroup, peer: int, shards: int, stack: ExitStack) -> RecoverySource:
+def recovery_source_from_peer_disk(group: SimGroup, peer: int, shards: int, stack: ExitStack) -> RecoverySource:
     """Return what `shardkv recover` would read from a copy of the current disk of `peer`. The result is valid until
     `stack` is closed."""
     world, machine, name = group._world, GroupMachine(shards), group.names[peer]
     log, meta = (stack.enter_context(MemoryEngine(world._disks[name, kind].copy()).read()) for kind in ("log", "state"))
-    state = SlotReadTxn(meta, {"meta": "meta", **{table: f"{table}@{read_slot(meta)}" for table in machine.tables}})
-    return survivor_source(stack, group._gid, peer, PeerView(log, meta, state, machine), lambda: world._wall_ms(name))
+    state = SlotReadTxn(
+        meta, {"meta": "meta", **{table: f"{table}@{read_live_slot(meta)}" for table in machine.tables}}
+    )
+    return source_from_surviving_peer(
+        stack, group._gid, peer, PeerView(log, meta, state, machine), lambda: world._wall_ms(name)
+    )
 
 
 class Deployment:

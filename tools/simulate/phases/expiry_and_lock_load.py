@@ -17,7 +17,7 @@ from shardkv.client.api import Client
 from shardkv.errors import LockHeld
 from shardkv.machine import versioned
 from shardkv.machine.kv_machine import VersionedMachine
-from shardkv.machine.shards import scope_of
+from shardkv.machine.shards import shard_key_prefix
 from shardkv.store.records import u64
 from shardkv.tools.simulate.parameters import SimParameters
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
@@ -32,7 +32,7 @@ KEYS_PER_BATCH, CACHE_FILL_BATCHES = 2000, 4
 MASS_EXPIRY_DISK = DiskConditions(commit_s=(0.03, 0.04))
 """The disk for the mass expiry. Computation takes no virtual time, so with fast disks the whole cache would be filled
 before the second EXPIRE is due."""
-MAX_LOST_WAITER_DELAY_S = 2.2
+MAX_LOCK_IDLE_FOR_LOST_WAITERS_S = 2.2
 """The longest total time for which waiters that were cut off may leave the lock unused."""
 LOCK_TURNS_PER_CLIENT = 3
 
@@ -52,7 +52,7 @@ def expired_row_count(group: SimGroup, peer: int) -> int:
     assert isinstance(machine, VersionedMachine)
     rows = 0
     for shard, record in enumerate(machine.records(node.view, slice(None))):
-        scope = scope_of(shard, record)
+        scope = shard_key_prefix(shard, record)
         rows += sum(1 for _ in node.view.scan(versioned.EXPIRY_TABLE, scope, scope + u64(record.time_ms + 1)))
     return rows
 
@@ -126,7 +126,7 @@ async def _contended_lock(cluster: SimCluster, group: SimGroup, rng: Random) -> 
         f"waiters came in the order {wanted}, and got the lock in the order {order}",
     )
     unused_s = sum(max(later - at - 0.2, 0) for at, later in pairwise([released, *(at for _, at in turns)]))
-    allowed_s = MAX_LOST_WAITER_DELAY_S if "is cut off" in fates else 0  # tidy: a name in a list
+    allowed_s = MAX_LOCK_IDLE_FOR_LOST_WAITERS_S if "is cut off" in fates else 0  # tidy: a name in a list
     _require(unused_s <= allowed_s, f"a lock was unused for {unused_s:.1f} s, with the waiters {fates}")
 
 

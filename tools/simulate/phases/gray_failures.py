@@ -159,7 +159,7 @@ async def _blackholed_connections(drill_group: DrillGroup) -> None:
     assert written == version + 1, f"a write on a silent connection made version {written} of version {version}"
 
 
-async def _two_snapshots(drill_group: DrillGroup) -> None:
+async def _voter_and_learner_need_snapshots(drill_group: DrillGroup) -> None:
     """Check that a voter gets a snapshot while a learner with a slow disk is still receiving one. Other peers crash, so
     that no write can commit without that voter."""
     group = drill_group.group
@@ -221,7 +221,7 @@ async def _slow_state_commits(drill_group: DrillGroup) -> None:
 Drill = Callable[[DrillGroup], Awaitable[None]]
 
 DRILLS_FOR_ANY_NETWORK: dict[str, tuple[Drill, NodeLimits]] = {
-    "a voter and a learner need snapshots": (_two_snapshots, SHORT_LOG_LIMITS),
+    "a voter and a learner need snapshots": (_voter_and_learner_need_snapshots, SHORT_LOG_LIMITS),
     "a peer is short of space beside a dead one": (_short_of_space, NodeLimits()),
     "only the state/ of a leader is slow": (_slow_state_commits, SMALL_FLUSH_BACKLOG_LIMITS),
 }

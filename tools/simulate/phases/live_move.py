@@ -54,7 +54,7 @@ class _DuplicatingCaller(GroupCaller):
 
 class LiveMovePhase:
     """The phase that moves one shard between two new groups under writes and crashes, with one or two controllers at a
-    time. It also serves as their `StoredChange`, which does nothing because nobody cancels."""
+    time. It also serves as their `RunningChangeRecord`, which does nothing because nobody cancels."""
 
     def __init__(self, world: SimWorld, rng: Random, count: Callable[[str], None], *, strict: bool = True) -> None:
         self._world, self._rng, self._count = world, rng, count
@@ -154,10 +154,10 @@ class LiveMovePhase:
         await mover.move(Move(0, *self._group_callers(name)))
 
     async def check(self, group: ShardGroup) -> None:
-        """See `StoredChange`."""
+        """See `RunningChangeRecord`."""
 
     async def record_install(self, shard: int) -> None:
-        """See `StoredChange`."""
+        """See `RunningChangeRecord`."""
 
     async def target_is_silent(self, shard: int, why: str) -> None:
-        """See `StoredChange`."""
+        """See `RunningChangeRecord`."""

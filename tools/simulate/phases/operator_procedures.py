@@ -34,7 +34,7 @@ from shardkv.tools.simulate.duplicate_group import (
 from shardkv.tools.simulate.nemesis import Nemesis
 from shardkv.tools.simulate.parameters import SimParameters
 from shardkv.tools.simulate.phases.counter_clients import CounterClient, connect
-from shardkv.tools.simulate.phases.deployment import POLL_S, Deployment, recovery_source
+from shardkv.tools.simulate.phases.deployment import POLL_S, Deployment, recovery_source_from_peer_disk
 from shardkv.tools.testkit.sim_cluster.disk import DiskConditions
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
 from shardkv.tools.testkit.sim_cluster.network import RELIABLE
@@ -224,7 +224,7 @@ class ProceduresPhase:
         for group in map(site.cluster.group, lost):
             group.crash()
             copies = [
-                recovery_source(group, peer, site.cluster._shards, self._stack)
+                recovery_source_from_peer_disk(group, peer, site.cluster._shards, self._stack)
                 for peer in self._peers_with_state(group)
             ]
             self._copies[group._gid] = max(copies, key=lambda copy: copy.last)

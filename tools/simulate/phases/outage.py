@@ -16,7 +16,7 @@ import trio
 from shardkv.client.api import Client, make_client
 from shardkv.client.group_caller import INITIAL_RESEND_DELAY_S
 from shardkv.client.in_flight import call_each
-from shardkv.client.watch import LEADER_PROBE_TIMEOUT_S, REQUEST_DEADLINE_S
+from shardkv.client.watch import LEADER_PROBE_TIMEOUT_S, NON_POLL_REQUEST_DEADLINE_S
 from shardkv.config import shard_of
 from shardkv.ctrler.controller import Controller
 from shardkv.errors import Maybe
@@ -27,16 +27,16 @@ from shardkv.tools.simulate.parameters import SimParameters
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
 from shardkv.tools.testkit.sim_cluster.world import sub_rng
 
-KNOWN_CTRL_LOST_SCENARIO = "the only controller that a client was given is gone"
+ONLY_KNOWN_CTRL_LOST_SCENARIO = "the only controller that a client was given is gone"
 ALL_CTRLS_DOWN_SCENARIO = "a group loses its leader while all controllers are down"
 EVICTED_SESSIONS_SCENARIO = "a new client writes to a shard that has forgotten sessions"
 OUTAGE_SEED_SHARE = 0.5
 """The probability of each outage, in a world that allows it."""
 
 TEST_KEY, TEST_LOCK_KEY = b"{outage}key", b"{outage}lock"
-LEADER_DOWNTIMES_S = (0.1, 2.0, LEADER_PROBE_TIMEOUT_S + REQUEST_DEADLINE_S + 1)
+LEADER_DOWNTIMES_S = (0.1, 2.0, LEADER_PROBE_TIMEOUT_S + NON_POLL_REQUEST_DEADLINE_S + 1)
 """The choices for how long the leader stays down. The longest makes the requests of a watch time out once."""
-MAX_SESSIONS_TO_OVERFLOW = 50
+MAX_SESSION_LIMIT_FOR_EVICTION = 50
 """The largest session limit for which the `EVICTED_SESSIONS_SCENARIO` outage runs. Overflowing a larger one would take
 too long."""
 
@@ -48,9 +48,9 @@ class ClientBroken(AssertionError):
 def choose_outages(params: SimParameters) -> list[str]:
     """Return the names of the outages that the world `params` runs. There are none if a disk may be nearly full."""
     possible = {
-        KNOWN_CTRL_LOST_SCENARIO: params.service,
+        ONLY_KNOWN_CTRL_LOST_SCENARIO: params.service,
         ALL_CTRLS_DOWN_SCENARIO: True,
-        EVICTED_SESSIONS_SCENARIO: params.sessions_max <= MAX_SESSIONS_TO_OVERFLOW,
+        EVICTED_SESSIONS_SCENARIO: params.sessions_max <= MAX_SESSION_LIMIT_FOR_EVICTION,
     }
     if params.ends_nearly_full:
         return []
@@ -75,7 +75,7 @@ class OutagePhase:
     async def run(self, what: str) -> None:
         """Run the outage named `what`. Raises `ClientBroken`, or the error of a client's call."""
         phases: dict[str, Callable[[], Awaitable[bool]]] = {
-            KNOWN_CTRL_LOST_SCENARIO: self._lose_only_known_controller,
+            ONLY_KNOWN_CTRL_LOST_SCENARIO: self._lose_only_known_controller,
             ALL_CTRLS_DOWN_SCENARIO: self._lose_all_controllers,
             EVICTED_SESSIONS_SCENARIO: self._overflow_sessions,
         }

@@ -9,9 +9,9 @@ import trio
 
 from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.membership import admit_replacement
-from shardkv.raftlog.types import Mode
+from shardkv.raftlog.types import VotingMode
 from shardkv.store.engine import StoreError
-from shardkv.tools.common.cuts import between
+from shardkv.tools.common.cuts import links_between
 from shardkv.tools.simulate.parameters import SimParameters
 from shardkv.tools.simulate.phases.gray_failures import Drill, DrillGroup, run_on_new_group
 from shardkv.tools.simulate.phases.operator_procedures import has_procedures_phase
@@ -25,7 +25,7 @@ STEP_DOWN_S = 2.0
 """After this many seconds of silence, a leader considers a peer gone, and steps down if it has no majority left."""
 
 
-async def _failed_replacement(drill_group: DrillGroup) -> None:
+async def _failed_disk_replacement_drill(drill_group: DrillGroup) -> None:
     """Check that a group still serves after the replacement of a peer's disk has failed halfway.
 
     A leader that is cut off appends the replacement, so no other peer gets that entry. The peer returns with its old disk
@@ -40,7 +40,7 @@ async def _failed_replacement(drill_group: DrillGroup) -> None:
     await drill_group.kv.put("small", b"before")
     async with drill_group.time_limit(30, "the peers without the replacement have not elected the old disk"):
         with drill_group.world.cut(
-            between([group.names[old_leader]], [*group.names.values(), drill_group.client.name])
+            links_between([group.names[old_leader]], [*group.names.values(), drill_group.client.name])
         ):
             await admit_replacement(group.peers[old_leader].node, returning, group._incarnations[returning] + 1, 0.5)
             group.start(returning)
@@ -82,7 +82,7 @@ async def _crash_while_healing(drill_group: DrillGroup) -> None:
         await drill_group.world._until(lambda: bool(group.leaders()), 0.01)
     group.crash(*doomed)
     await trio.sleep(STEP_DOWN_S)
-    if group.peers[damaged].node.core.state.mode is Mode.RECOVERING:  # not yet healed, so there is no majority
+    if group.peers[damaged].node.core.state.mode is VotingMode.RECOVERING:  # not yet healed, so there is no majority
         group.start()
     async with drill_group.time_limit(20, "a majority with a healed peer has not answered a get"):
         await drill_group.kv.get("small")
@@ -132,7 +132,7 @@ async def _deleted_files(drill_group: DrillGroup) -> None:
 
 DRILLS: dict[str, Drill] = {
     "voters crash while a peer heals": _crash_while_healing,
-    "the old disk returns after a failed replacement": _failed_replacement,
+    "the old disk returns after a failed replacement": _failed_disk_replacement_drill,
     "files of running peers are deleted": _deleted_files,
 }
 DRILL_SEED_SHARE = 0.5

@@ -23,7 +23,7 @@ from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.machine import Applied, OperationOutcome, plain
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.types import HIGHEST_LEVEL
-from shardkv.tools.common.cuts import between
+from shardkv.tools.common.cuts import links_between
 from shardkv.tools.simulate.disk_rollback import DiskRollback
 from shardkv.tools.simulate.faults import corrupt_entry_of_bare_majority
 from shardkv.tools.simulate.ledger import CORRUPTIBLE_VALUE, Ledger, RecordingMachine
@@ -94,7 +94,7 @@ async def cancel_after_the_install(context: DrillContext) -> None:
     assert await has_key(context.cluster, "drill")
 
 
-class _DelayedConfigStore:
+class _FirstWriteStallingConfigStore:
     """A `ConfigStore` that stalls the first write of a pending change (its *post*) until `meanwhile` has finished.
 
     With `arrives`, the post takes effect first, and only its reply is late. Otherwise it is lost, and is sent again as
@@ -143,7 +143,7 @@ async def race_two_controllers(context: DrillContext, *, arrives: bool) -> None:
         await context.controller.move(shard, source)
 
     slow = context.cluster._controller().controller
-    slow.records.store = _DelayedConfigStore(slow.records.store, there_and_back, arrives=arrives)
+    slow.records.store = _FirstWriteStallingConfigStore(slow.records.store, there_and_back, arrives=arrives)
     num = await slow.move(shard, target)
     config, _ = await context.controller.current()
     assert config.shards[shard] == (source if arrives else target), (
@@ -195,7 +195,7 @@ async def snapshot_before_a_flush(context: DrillContext) -> None:
     node.maintenance.due = None
     await create_key(cluster, "{drill}before")
     await caught_up()
-    with group._world.cut(between([follower.host.name], group.names.values())):
+    with group._world.cut(links_between([follower.host.name], group.names.values())):
         leader.limits = replace(leader.limits, log_bytes=1, keep_bytes=0)
         await create_key(cluster, "{drill}after")
         # Keep the cut until the leader has compacted past the follower's log, which forces a snapshot.
@@ -206,7 +206,7 @@ async def snapshot_before_a_flush(context: DrillContext) -> None:
         context.ledger.check_state_hash(group._gid, peer.node.rsm.applied, peer.node.rsm.state_hash())
 
 
-async def roll_back_past_a_write(context: DrillContext) -> None:
+async def roll_back_disk_past_a_write(context: DrillContext) -> None:
     """Restart a follower from a copy of its disks that lacks an acknowledged write. Check that it detects the rollback
     and catches up."""
     group, _, peer = await _group_leader_follower(context)
@@ -245,11 +245,11 @@ async def send_freeze_as_client(context: DrillContext) -> None:
     assert await has_key(context.cluster, "drill")
 
 
-async def write_before_the_last_leave(context: DrillContext) -> None:
+async def write_before_all_groups_leave(context: DrillContext) -> None:
     """Ask all groups to leave while they are empty, but write a key just before the change is posted. Check that a
     group stays, and keeps the key."""
     slow = context.cluster._controller().controller
-    slow.records.store = _DelayedConfigStore(
+    slow.records.store = _FirstWriteStallingConfigStore(
         slow.records.store, partial(create_key, context.cluster, "drill"), arrives=False
     )
     with suppress(Refused):
@@ -284,7 +284,7 @@ async def overwrite_waiting_writes(context: DrillContext) -> None:
     group, old, _ = await _group_leader_follower(context)
     node = group.peers[old].node
     outcomes: list[OperationOutcome] = []
-    with group._world.cut(between([group.names[old]], group.names.values())):
+    with group._world.cut(links_between([group.names[old]], group.names.values())):
         for _ in range(WRITES_AT_CUT_OFF_LEADER):
             node.submit(plain(encode_command(Put(b"{drill}lost", b"", None))), outcomes.append)
             await trio.sleep(0.01)
@@ -305,7 +305,7 @@ async def read_at_a_new_leader(context: DrillContext) -> None:
     with ExitStack() as stack:
 
         def cut(outcome: OperationOutcome) -> None:
-            stack.enter_context(world.cut(between([group.names[old]], group.names.values())))
+            stack.enter_context(world.cut(links_between([group.names[old]], group.names.values())))
             written.set()
 
         group.peers[old].node.submit(plain(encode_command(Put(b"drill", CORRUPTIBLE_VALUE, 0))), cut)
@@ -325,7 +325,7 @@ Race = Callable[[DrillContext], Awaitable[object]]
 
 THREE_PEER_RACES: dict[str, Race] = {
     "a snapshot comes before a flush": snapshot_before_a_flush,
-    "a follower is put back behind a write": roll_back_past_a_write,
+    "a follower is put back behind a write": roll_back_disk_past_a_write,
     "the only copy of a write is damaged": damage_the_only_copy,
     "waiting writes are overwritten": overwrite_waiting_writes,
     "a new leader is asked at once": read_at_a_new_leader,
@@ -341,7 +341,7 @@ RACES: dict[str, Race] = {
     "a writer sends a freeze": send_freeze_as_client,
     "wrong pages are copied without controller peers": send_corrupt_pages,
     "a waiting change is cancelled without controller peers": cancel_a_waiting_change,
-    "a key is written while the last group leaves": write_before_the_last_leave,
+    "a key is written while the last group leaves": write_before_all_groups_leave,
     "a reply is lost before a move": lose_a_reply_before_a_move,
     **THREE_PEER_RACES,
     **THREE_GROUP_DRILLS,

@@ -21,7 +21,7 @@ from shardkv.tools.cluster.remote.changes import Dropped, Goal, join_goal, leave
 from shardkv.tools.recovery.copies import RecoverySource
 from shardkv.tools.recovery.recovery import Recovery
 from shardkv.tools.simulate.phases.counter_clients import CounterClient
-from shardkv.tools.simulate.phases.deployment import POLL_S, Deployment, recovery_source
+from shardkv.tools.simulate.phases.deployment import POLL_S, Deployment, recovery_source_from_peer_disk
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.disk import DiskConditions
 from shardkv.tools.testkit.sim_cluster.world import sub_rng
@@ -97,7 +97,7 @@ class TwoOperators:
             group.start()
             self._written += b"+"
             await self._kv.put_many(dict.fromkeys(ONE_KEY_PER_SHARD, self._written), check=True)
-            copies.append((recovery_source(group, 0, SHARDS, stack), self._written))
+            copies.append((recovery_source_from_peer_disk(group, 0, SHARDS, stack), self._written))
 
         await write_and_copy()
         group.crash()

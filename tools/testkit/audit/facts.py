@@ -13,18 +13,18 @@ from shardkv.ctrler.service import describe_configuration
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.kv_machine import KvMachine, VersionedMachine
 from shardkv.raftlog.machine import StateMachine
-from shardkv.raftlog.types import Entry, HardState, LogId, Member, Membership, Mode
+from shardkv.raftlog.types import Entry, HardState, LogId, Member, Membership, VotingMode
 from shardkv.store.engine import ReadTxn
 from shardkv.tools.inspect.text.formatting import format_position
 
 Facts = dict[str, str]
 MAX_UNABRIDGED_CHARS = 50
-"""The length up to which `contrast` leaves values unabridged, because they can be compared at a glance."""
+"""The length up to which `abridge_to_differences` leaves values unabridged, because they can be compared at a glance."""
 _BRACKETED_LIST_PATTERN = re.compile(r"(?P<name>\w+ \[|\()(?P<items>(?:'[^']*'|[^]')])*)")
 """A list in brackets with the word before it, or one in parentheses. A quoted address may have brackets of its own."""
 
 
-class RaftFields(NamedTuple):
+class InitialRaftCoreState(NamedTuple):
     """What a Raft core begins with. `snapshot` is the position of the stored state, or None if the peer needs a new one."""
 
     hard: HardState
@@ -61,7 +61,9 @@ def vote_facts(hard: HardState) -> Facts:
 def format_voting_mode(hard: HardState) -> str:
     """Say whether the peer may vote."""
     return (
-        f"recovering to {format_position(hard.recover_to)}" if hard.mode is Mode.RECOVERING else hard.mode.name.lower()
+        f"recovering to {format_position(hard.recover_to)}"
+        if hard.mode is VotingMode.RECOVERING
+        else hard.mode.name.lower()
     )
 
 
@@ -115,7 +117,7 @@ def _format_peers(members: Sequence[Member]) -> str:
     return f"[{', '.join(f'{one.id} on disk {one.incarnation}' for one in members)}]"
 
 
-def contrast(first: str, second: str) -> tuple[str, str]:
+def abridge_to_differences(first: str, second: str) -> tuple[str, str]:
     """Shorten two long descriptions to what differs: "..." replaces the items that both have in the same list."""
     if min(len(first), len(second)) <= MAX_UNABRIDGED_CHARS:
         return first, second

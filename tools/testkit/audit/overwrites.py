@@ -21,7 +21,7 @@ LMDB_META_PAGE_USED_BYTES = 152
 """The used part of a meta page. It ends with the number of the commit; see `shardkv.store.data_file`."""
 
 
-class OverwriteDetector:
+class OutsideOverwriteDetector:
     """The detector for one database. Create it while no write transaction is open.
 
     It takes the place of the engine's `write`, because it must see every commit: two of them on top of an old copy leave no

@@ -18,21 +18,21 @@ from shardkv.raftlog.machine import StateMachine
 from shardkv.raftlog.node import Node
 from shardkv.raftlog.rsm import Rsm
 from shardkv.raftlog.sessions import MAX_SESSIONS_PER_SCOPE
-from shardkv.raftlog.storage import went_back
-from shardkv.raftlog.types import ZERO_LOG_ID, HardState, LogId, Mode
+from shardkv.raftlog.storage import awaits_release_after_rollback
+from shardkv.raftlog.types import ZERO_LOG_ID, HardState, LogId, VotingMode
 from shardkv.store.engine import Engine
 from shardkv.tools.inspect.text.formatting import format_position
 from shardkv.tools.testkit.audit.facts import (
     Facts,
-    RaftFields,
-    contrast,
+    InitialRaftCoreState,
+    abridge_to_differences,
     format_voting_mode,
     new_machine_like,
     state_facts,
     vote_facts,
 )
-from shardkv.tools.testkit.audit.results import LiveCheck, ReportResult, RestartResult
-from shardkv.tools.testkit.audit.running import RunningAudit, TrialStart
+from shardkv.tools.testkit.audit.results import LiveCheck, ReportResultCallback, RestartResult
+from shardkv.tools.testkit.audit.running import RunningPeerAuditor, StartOnDiskCopyFunction
 from shardkv.tools.testkit.audit.stored import (
     DISK_READ_ERRORS,
     DiskContents,
@@ -52,8 +52,8 @@ def begin_audit(
     log: Engine | None,
     state: Engine | None,
     machine: StateMachine,
-    report: ReportResult,
-    trial_start: TrialStart | None = None,
+    report: ReportResultCallback,
+    trial_start: StartOnDiskCopyFunction | None = None,
 ) -> NodeStartedCallback:
     """Read the disk of a peer that is about to start, and return the function to call with its node.
 
@@ -63,13 +63,13 @@ def begin_audit(
 
     def started(node: Node) -> None:
         compare(node)
-        node.observe(RunningAudit(peer, node, report, trial_start))
+        node.observe(RunningPeerAuditor(peer, node, report, trial_start))
 
     return started
 
 
 def _read_before_start(
-    peer: str, log: Engine | None, state: Engine | None, machine: StateMachine, report: ReportResult
+    peer: str, log: Engine | None, state: Engine | None, machine: StateMachine, report: ReportResultCallback
 ) -> NodeStartedCallback:
     stored = None
     with suppress(*DISK_READ_ERRORS):
@@ -78,16 +78,16 @@ def _read_before_start(
         report(RestartResult(peer, "not", GAP_LOG_UNREADABLE, is_update=False))
         return no_audit
     if stored.starts == 0:  # a new disk has nothing to recover, so this counts as no restart
-        return partial(_check_first_start, peer, report)
+        return partial(_check_empty_peer_cannot_vote, peer, report)
     report(RestartResult(peer, "not", GAP_PEER_EXITED, is_update=False))
     return _RestartAudit(peer, stored, _expected_states(stored, state, machine), report).compare
 
 
-def _check_first_start(peer: str, report: ReportResult, node: Node) -> None:
+def _check_empty_peer_cannot_vote(peer: str, report: ReportResultCallback, node: Node) -> None:
     """Check that a peer on an empty disk does not vote yet. Each founder of a group begins with an entry, so this peer has
     joined later, and may stand in for a disk that has voted and acknowledged entries."""
     state = node.core.state
-    if state.log.last == ZERO_LOG_ID and state.mode is Mode.VOTER:
+    if state.log.last == ZERO_LOG_ID and state.mode is VotingMode.VOTER:
         report(
             LiveCheck(peer, "promises", difference="it starts on an empty disk, but may vote before it has caught up")
         )
@@ -96,7 +96,9 @@ def _check_first_start(peer: str, report: ReportResult, node: Node) -> None:
 class _RestartAudit:
     """The audit of one restart. It is created after the disk has been read, and before the peer opens it."""
 
-    def __init__(self, peer: str, before: DiskContents, states: dict[LogId, Facts], report: ReportResult) -> None:
+    def __init__(
+        self, peer: str, before: DiskContents, states: dict[LogId, Facts], report: ReportResultCallback
+    ) -> None:
         self._peer = peer
         self._before = before
         self._states = states
@@ -125,7 +127,7 @@ class _RestartAudit:
             self._report_result(GAP_REPLAY_UNFINISHED)
             self._await_replay(rsm, running.last)
 
-    def _compare_with_old_disk(self, running: RaftFields, was_emptied: bool) -> None:
+    def _compare_with_old_disk(self, running: InitialRaftCoreState, was_emptied: bool) -> None:
         before = self._before
         if before.starts is not None:
             self._record_differences({"earlier starts": str(before.starts)}, {"earlier starts": str(self._start - 1)})
@@ -141,20 +143,20 @@ class _RestartAudit:
             expected = before.raft.facts()
         self._record_differences(expected, running.facts())
 
-    def _check_lost_entries(self, running: RaftFields) -> None:
+    def _check_lost_entries(self, running: InitialRaftCoreState) -> None:
         """Check that a peer whose repair has cut entries will not vote before it has them again."""
         reached, hard = self._before.hard.log_end, running.hard
         may_be_replaced = self._before.is_installing is not False
         if may_be_replaced or running.last.index >= reached.index:
             return
-        waits_for_them = hard.mode is Mode.RECOVERING and hard.recover_to >= reached
-        if not (waits_for_them or went_back(hard) or hard.mode is Mode.FORMING):
+        waits_for_them = hard.mode is VotingMode.RECOVERING and hard.recover_to >= reached
+        if not (waits_for_them or awaits_release_after_rollback(hard) or hard.mode is VotingMode.FORMING):
             self._differences["lost entries"] = (
                 f"the log had reached {format_position(reached)}, but the peer's ends at {format_position(running.last)}, "
                 f"and its mode is {format_voting_mode(hard)}"
             )
 
-    def _compare_with_new_disk(self, running: RaftFields, after: DiskContents) -> None:
+    def _compare_with_new_disk(self, running: InitialRaftCoreState, after: DiskContents) -> None:
         if after.raft is not None:
             self._record_differences(after.raft.facts(), running.facts(), "after the start the disk has")
         elif after.is_installing is not None:  # a start does not need the damaged record of a dropped installation
@@ -180,7 +182,7 @@ class _RestartAudit:
     def _record_differences(self, disk: Facts, peer: Facts, disk_has: str = "the disk had") -> None:
         for name, words in disk.items():
             if peer[name] != words:
-                stored, recovered = contrast(words, peer[name])
+                stored, recovered = abridge_to_differences(words, peer[name])
                 self._differences.setdefault(name, f"{disk_has} {stored}, but the peer has {recovered}")
 
     def _report_result(self, gap: str = "") -> None:
@@ -189,9 +191,9 @@ class _RestartAudit:
         self._report(RestartResult(self._peer, "partly" if gap else "fully", gap, differences, self._start))
 
 
-def _live_raft_fields(node: Node) -> RaftFields:
+def _live_raft_fields(node: Node) -> InitialRaftCoreState:
     core, log = node.core.state, node.core.state.log
-    return RaftFields(
+    return InitialRaftCoreState(
         HardState(core.term, core.vote, core.commit, core.mode, core.recover_to, core.highest),
         log.base,
         log.slice(log.base.index + 1, log.last.index, sys.maxsize) if log.last != log.base else (),

@@ -40,7 +40,7 @@ class LiveCheck(NamedTuple):
     time_ms: int = 0
 
 
-ReportResult = Callable[[RestartResult | LiveCheck], None]
+ReportResultCallback = Callable[[RestartResult | LiveCheck], None]
 
 
 class AuditResults:

@@ -28,17 +28,17 @@ from shardkv.store.engine import Engine, EngineFenced, StoreError
 from shardkv.store.failpoints import DurableStep
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.testkit.audit.differences import (
-    core_differences,
     entries_between,
     fact_differences,
-    record_differences,
+    log_record_differences,
+    raft_core_differences,
 )
 from shardkv.tools.testkit.audit.facts import Facts, new_machine_like, snapshot_facts
-from shardkv.tools.testkit.audit.overwrites import OverwriteDetector
-from shardkv.tools.testkit.audit.results import CheckSubject, LiveCheck, ReportResult
-from shardkv.tools.testkit.audit.votes import wrong_votes
+from shardkv.tools.testkit.audit.overwrites import OutsideOverwriteDetector
+from shardkv.tools.testkit.audit.results import CheckSubject, LiveCheck, ReportResultCallback
+from shardkv.tools.testkit.audit.votes import vote_rule_violations
 
-TrialStart = Callable[[Engine, Engine], InitialState]
+StartOnDiskCopyFunction = Callable[[Engine, Engine], InitialState]
 """A function that runs the real startup code on a copy of log/ and state/. A real peer has none, because it would hit
 the failpoints of `crash_at`."""
 
@@ -60,10 +60,12 @@ class _PendingWrite(NamedTuple):
     rows: Sequence[tuple[str, bytes, bytes | None]] = ()
 
 
-class RunningAudit:
+class RunningPeerAuditor:
     """The `Observer` of one node. It reports each check, and stops after the first difference."""
 
-    def __init__(self, peer: str, node: Node, report: ReportResult, trial_start: TrialStart | None) -> None:
+    def __init__(
+        self, peer: str, node: Node, report: ReportResultCallback, trial_start: StartOnDiskCopyFunction | None
+    ) -> None:
         self._peer, self._node, self._report, self._trial_start = peer, node, report, trial_start
         self._live = live = node.core.state
         self._has_stopped = self._is_damaged = self._was_long = False
@@ -74,7 +76,7 @@ class RunningAudit:
         self._storing: dict[DurableStep, _PendingWrite] = {}
         self._situation: object = None
         self._counts: Counter[str] = Counter()
-        log, state = _detectors(node.log.engine), _detectors(node.rsm.writer.engine)
+        log, state = _overwrite_detectors(node.log.engine), _overwrite_detectors(node.rsm.writer.engine)
         self._detectors = {"promises": log, "logs": log + state, "states": state}
         """For each subject, the detectors of the databases that its checks read."""
 
@@ -226,9 +228,9 @@ class RunningAudit:
             restarted = CoreState(live.me, live.config, initial, Random(0), 0.0)
             yield from self._lost_vote(restarted)
             if live.installing is None:  # meanwhile the disk is ahead of the core
-                yield from core_differences(restarted, live)
-                yield from record_differences(log_txn, live, self._highest)
-                yield from wrong_votes(live.me, live.config, initial)
+                yield from raft_core_differences(restarted, live)
+                yield from log_record_differences(log_txn, live, self._highest)
+                yield from vote_rule_violations(live.me, live.config, initial)
 
     def _state_differences(self, storing: _PendingWrite) -> Iterator[str]:
         live = self._node.rsm
@@ -252,9 +254,9 @@ class RunningAudit:
                 yield from fact_differences(_rsm_facts(restarted, restarted.state_hash()), expected)
 
 
-def _detectors(engine: Engine) -> list[OverwriteDetector]:
+def _overwrite_detectors(engine: Engine) -> list[OutsideOverwriteDetector]:
     """Return a detector for a real database, and none for a simulated one, which has no file to overwrite."""
-    return [OverwriteDetector(engine)] if isinstance(engine, LmdbEngine) else []
+    return [OutsideOverwriteDetector(engine)] if isinstance(engine, LmdbEngine) else []
 
 
 def _rsm_facts(rsm: Rsm, state_hash: bytes | None) -> Facts:

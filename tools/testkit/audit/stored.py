@@ -14,17 +14,17 @@ from shardkv.raftlog.storage import (
     SlotEngine,
     read_applied,
     read_base,
-    read_boot,
     read_entries,
     read_hard,
-    read_intent,
-    read_slot,
-    read_time,
+    read_last_applied_time,
+    read_live_slot,
+    read_snapshot_install_intent,
+    read_start_count,
 )
 from shardkv.raftlog.types import ZERO_LOG_ID, Entry, EntryKind, HardState, LogId, Membership
 from shardkv.store.engine import Engine, ReadTxn, StoreError
 from shardkv.tools.inspect.disk.stored_state import Replayer
-from shardkv.tools.testkit.audit.facts import Facts, RaftFields, state_facts
+from shardkv.tools.testkit.audit.facts import Facts, InitialRaftCoreState, state_facts
 
 DISK_READ_ERRORS = (StoreError, CodecError, OSError)
 
@@ -39,7 +39,7 @@ class DiskContents:
     """The log position up to which state/ has applied entries."""
     is_installing: bool | None = None
     """Whether log/ records an unfinished installation of a snapshot."""
-    raft: RaftFields | None = None
+    raft: InitialRaftCoreState | None = None
 
 
 def read_stored(log: Engine, state: Engine | None) -> DiskContents:
@@ -50,14 +50,14 @@ def read_stored(log: Engine, state: Engine | None) -> DiskContents:
             with suppress(*DISK_READ_ERRORS), state.read() as meta:
                 stored.applied = read_applied(meta)[0]
         with suppress(*DISK_READ_ERRORS):
-            stored.starts = read_boot(txn)
+            stored.starts = read_start_count(txn)
         with suppress(*DISK_READ_ERRORS):
-            stored.is_installing = read_intent(txn) is not None
+            stored.is_installing = read_snapshot_install_intent(txn) is not None
             stored.raft = _raft_fields(txn, stored.hard, stored.applied or ZERO_LOG_ID)
     return stored
 
 
-def _raft_fields(log: ReadTxn, hard: HardState, applied: LogId) -> RaftFields:
+def _raft_fields(log: ReadTxn, hard: HardState, applied: LogId) -> InitialRaftCoreState:
     """Return what the Raft core must begin with. Raise `StoreError` if the log needs a repair first."""
     (base, members), entries = read_base(log), list(read_entries(log))
     positions = [base, *(entry.id for entry in entries)]
@@ -65,7 +65,7 @@ def _raft_fields(log: ReadTxn, hard: HardState, applied: LogId) -> RaftFields:
     has_lost_its_end = hard.log_end.index > base.index and hard.log_end not in positions
     if has_gap or has_lost_its_end:
         raise CorruptLog("entries are missing")
-    if (intent := read_intent(log)) is not None and intent[0] == applied:
+    if (intent := read_snapshot_install_intent(log)) is not None and intent[0] == applied:
         # state/ has the new snapshot already. Only entries that continue it stay.
         base, members = intent
         entries = entries[positions.index(base) :] if base in positions else []
@@ -73,7 +73,7 @@ def _raft_fields(log: ReadTxn, hard: HardState, applied: LogId) -> RaftFields:
     commit = max(hard.commit, applied.index, base.index)
     if commit > last.index:
         raise CorruptLog("committed entries are missing")
-    return RaftFields(
+    return InitialRaftCoreState(
         replace(hard_state_for_log_end(hard, last), commit=commit, highest=max(hard.highest, last)),
         base,
         entries,
@@ -93,10 +93,10 @@ def _members_after(members: Membership, entries: Sequence[Entry]) -> Membership:
     return unpack_membership(loads(changes[-1].data)) if changes else members
 
 
-def replay(raft: RaftFields, state: Engine, machine: VersionedMachine) -> dict[LogId, Facts]:
+def replay(raft: InitialRaftCoreState, state: Engine, machine: VersionedMachine) -> dict[LogId, Facts]:
     """Apply the log in memory, as `shardkv inspect` does. Describe the state at the commit index and at the last entry."""
     with state.read() as meta:
-        slot, time_ms, applied = read_slot(meta), read_time(meta), read_applied(meta)[0]
+        slot, time_ms, applied = read_live_slot(meta), read_last_applied_time(meta), read_applied(meta)[0]
     states = {}
     with closing(Replayer(machine, SlotEngine(state, machine.tables, slot), applied)) as replayer:
         for index, members in ((raft.hard.commit, raft.committed_members), (raft.last.index, raft.members)):

@@ -13,10 +13,10 @@ from random import Random
 from shardkv.raftlog.config import RaftConfig
 from shardkv.raftlog.core import RaftCore
 from shardkv.raftlog.messages import Envelope, RequestVote, VoteReply
-from shardkv.raftlog.types import InitialState, LogId, Mode, PeerId
+from shardkv.raftlog.types import InitialState, LogId, PeerId, VotingMode
 
 
-def wrong_votes(me: PeerId, config: RaftConfig, initial: InitialState) -> Iterator[str]:
+def vote_rule_violations(me: PeerId, config: RaftConfig, initial: InitialState) -> Iterator[str]:
     """Simulate vote requests to the peer `me` as restarted from `initial`, and yield a description of each answer that
     breaks Raft's election rules (sections 5.1, 5.2 and 5.4.1)."""
     voter = _TrialVoter(me, config, initial)
@@ -29,7 +29,7 @@ def wrong_votes(me: PeerId, config: RaftConfig, initial: InitialState) -> Iterat
         yield from voter.expect(False, candidate, last, "right after its start")
     voter.now = 2 * config.election_max_s
 
-    if state.mode is not Mode.VOTER:
+    if state.mode is not VotingMode.VOTER:
         yield from voter.expect(False, candidate, last, "although it has not caught up yet")
         return
     if last.index > 1:

@@ -49,7 +49,7 @@ class WritePoint(NamedTuple):
     line: str
 
 
-class BufferedWrites:
+class BufferedWriteHooks:
     """The `write` hooks of one forked process.
 
     They announce interrupt points by writing to the descriptor `marks`: only the point `chosen`, or all points if that
@@ -128,13 +128,13 @@ class _WriteHook:
     both hooks end by unpacking an iterator.
     """
 
-    def __init__(self, kind: type, writes: BufferedWrites) -> None:
+    def __init__(self, kind: type, writes: BufferedWriteHooks) -> None:
         self._kind, self._writes, self._original = kind, writes, vars(kind)["write"]
         self._function: Any = update_wrapper(partial(self._write), self._original)
-        _set_write(kind, self)
+        _set_builtin_write_method(kind, self)
 
     def remove(self) -> None:
-        _set_write(self._kind, self._original)
+        _set_builtin_write_method(self._kind, self._original)
         self._function.__setstate__((self._original, (), None, vars(self._function)))  # `csv` keeps the bound method
 
     def __get__(self, file: object, owner: type | None = None) -> Any:
@@ -150,7 +150,7 @@ class _WriteHook:
         return written
 
 
-def _set_write(kind: type, method: object) -> None:
+def _set_builtin_write_method(kind: type, method: object) -> None:
     """Set `write` in a built-in class, which `setattr` refuses. A subclass would miss the files that C code opens."""
     (attributes,) = gc.get_referents(vars(kind))
     attributes["write"] = method

@@ -24,24 +24,24 @@ from shardkv.tools.testkit.check_crashes.functions import (
     UserFunction,
     call,
     has_busy_threads,
+    has_required_positional_at,
     refusal_error,
-    requires_argument,
 )
 from shardkv.tools.testkit.check_crashes.inherited_state import InheritedState
 from shardkv.tools.testkit.check_crashes.injector import Injector
-from shardkv.tools.testkit.check_crashes.replay import Acknowledged, Replay
+from shardkv.tools.testkit.check_crashes.replay import AcknowledgedProgress, Replay
 from shardkv.tools.testkit.check_crashes.side_effects import CROSS_FOLDER_RENAME_HINT
-from shardkv.tools.testkit.check_crashes.source_lines import mark_lines
+from shardkv.tools.testkit.check_crashes.source_lines import start_marking_source_lines
 from shardkv.tools.testkit.check_crashes.strace_parser import (
     ACKNOWLEDGED_MARK,
     READY_MARK,
     RETURNED_MARK,
     SOURCE_LINE_MARK,
-    CheckTraceParser,
+    CheckFileAccessParser,
     TraceParser,
     open_files_mark,
 )
-from shardkv.tools.testkit.powercut.disk import BEGIN, Mark
+from shardkv.tools.testkit.powercut.disk import BEGIN, ProgramOutputMark
 from shardkv.tools.testkit.powercut.recording import MMAPPED_FILE_SUFFIXES, BadTrace
 from shardkv.tools.testkit.world.in_process_check import NOT_STRICT_HINT, CleanExit, takes_returned_flag
 
@@ -62,7 +62,7 @@ class StateAfterFault(NamedTuple):
     """
 
     tree: Tree
-    promised: Acknowledged
+    promised: AcknowledgedProgress
     values: list[object]
 
 
@@ -131,7 +131,7 @@ class CrashTest:
         """The folder before `setup`, after it, and after the action. Files take their times from these."""
         self._inherited, self._random = InheritedState(self.check), random.getstate()
         self._arguments = (
-            2 if requires_argument(self.check, 1, "acknowledged") else int(takes_returned_flag(self.check))
+            2 if has_required_positional_at(self.check, 1, "acknowledged") else int(takes_returned_flag(self.check))
         )
         self._written, self._opened, self._exits = set[str](), set[str](), set[str]()
         self._changed_by_checks, self._checks, self._has_looked = set[int](), 0, False
@@ -154,11 +154,17 @@ class CrashTest:
                 call(self.runner, self.setup)
                 times = {} if injector and injector.fault else read_times(self.forks.folder)
             changed = self._inherited.changed(self._inherited.initial_fingerprints)
-            arguments = [partial(_acknowledge, handle.mark)] if requires_argument(self.action, 0, "acknowledge") else []
+            arguments = (
+                [partial(_acknowledge, handle.mark)]
+                if has_required_positional_at(self.action, 0, "acknowledge")
+                else []
+            )
             function = partial(call, self.runner, self.action, *arguments)
         handle.mark(READY_MARK)
         if names_lines:
-            mark_lines(handle.trace, handle.marks.fileno(), lambda text: handle.mark(SOURCE_LINE_MARK + text))
+            start_marking_source_lines(
+                handle.trace, handle.marks.fileno(), lambda text: handle.mark(SOURCE_LINE_MARK + text)
+            )
         raised, gaps = "", list[str]()
         if injector:
             raised, gaps = injector.run(function, self.runner)
@@ -171,7 +177,7 @@ class CrashTest:
             gaps += ["what threads do after the action returns (join them in it)"] if has_busy_threads() else []
         return [changed, raised, gaps, times, injector.coverage_gaps() if injector else []]
 
-    def _check(self, promised: Acknowledged, values: list[object]) -> list[int | str]:
+    def _check(self, promised: AcknowledgedProgress, values: list[object]) -> list[int | str]:
         """Run the user's recovery, if any, and then the check. This is called inside the fork.
 
         Return the indexes of the variables that the check has changed, followed by a remark if it ended with
@@ -196,12 +202,12 @@ class CrashTest:
         __tracebackhide__ = True
         if self._arguments == 2 and list(inspect.signature(self.check).parameters)[1:2] == ["returned"]:
             raise TypeError(f"check_crashes: the check's arguments are in the wrong order. {ACKNOWLEDGE_USAGE_HINT}")
-        run = self._record(ACTION_LABEL, StateAfterFault(self.before, Acknowledged(), []), kinds)
+        run = self._record(ACTION_LABEL, StateAfterFault(self.before, AcknowledgedProgress(), []), kinds)
         if not run.end.has_changed:
             raise refusal_error(f"the action changed no file in {self.forks.folder}, so no power cut can harm it")
         if run.times:
-            ready = next(at for at, step in enumerate(run.parser.steps) if step.action == Mark(READY_MARK))
-            tree = Replay(run.parser, Acknowledged(), set()).advance_to(ready).tree()
+            ready = next(at for at, step in enumerate(run.parser.steps) if step.action == ProgramOutputMark(READY_MARK))
+            tree = Replay(run.parser, AcknowledgedProgress(), set()).advance_to(ready).tree()
             self.real_trees.append({name: one._replace(times_ns=run.times.get(name)) for name, one in tree.items()})
         self.real_trees.append(read_tree(self.forks.folder))
         if bool(run.values) != (self._arguments == 2):
@@ -261,7 +267,9 @@ class CrashTest:
         is_struck = bool(injector and injector.faulted_call)
         if isinstance(result, ForkFailure) and not (is_struck and result.cause in (CAUSE_PROCESS_DIED, CAUSE_TIMEOUT)):
             raise _error_without_a_fault(who, result, injector)
-        marks = [one.action.text for one in parser.steps if one.moment is BEGIN and isinstance(one.action, Mark)]
+        marks = [
+            one.action.text for one in parser.steps if one.moment is BEGIN and isinstance(one.action, ProgramOutputMark)
+        ]
         values = [*start.values, *(literal_eval(text[1:]) for text in marks if text[0] == ACKNOWLEDGED_MARK)]
         run = RecordedRun(
             who, start, Replay(parser, start.promised, set()).advance_to(len(parser.steps)), values, injector
@@ -326,7 +334,7 @@ class CrashTest:
         if self._has_looked or self._checks > MAX_TRACED_CHECKS:
             result = self.forks.run(check)
         else:
-            result, parser = self._run_traced(lambda _: check(), state.tree, CheckTraceParser, "the check")
+            result, parser = self._run_traced(lambda _: check(), state.tree, CheckFileAccessParser, "the check")
             self._has_looked, self._opened = parser.has_looked, parser.opened
         if isinstance(result, ForkFailure):
             if result.ends_test:

@@ -18,7 +18,7 @@ import sniffio
 import trio
 
 from shardkv.tools.common.scheduler import check_private_names
-from shardkv.tools.testkit.check_crashes.side_effects import explain_side_effect
+from shardkv.tools.testkit.check_crashes.side_effects import explain_harness_caused_error
 from shardkv.tools.testkit.world.base.current import NotSimulated
 from shardkv.tools.testkit.world.in_process_check import as_clean_exit, is_failure
 from shardkv.tools.testkit.world.sweeps.sweep import RunOutcome
@@ -48,7 +48,7 @@ def refusal_error(text: str) -> NotSimulated:
     return NotSimulated(f"check_crashes: {text}")
 
 
-def requires_argument(function: UserFunction, position: int, name: str) -> bool:
+def has_required_positional_at(function: UserFunction, position: int, name: str) -> bool:
     """Return whether `function` has a required positional parameter at index `position`.
 
     A decorator may supply arguments itself, so a parameter of a wrapped function counts only if it is called `name`.
@@ -146,7 +146,9 @@ class ForkFailure(NamedTuple):
         classes = [_class_id(kind) for kind in type(error).__mro__]
         ends_test = isinstance(error, NotSimulated | Misuse) or not is_failure(error)
         stack = "".join(trace.format()).removesuffix(f"AssertionError: {error}\n")  # or pytest's details come twice
-        return cls(ending.error, ending.cause, stack, str(error), classes, ends_test, explain_side_effect(error))
+        return cls(
+            ending.error, ending.cause, stack, str(error), classes, ends_test, explain_harness_caused_error(error)
+        )
 
     def error(self) -> BaseException:
         """Rebuild the exception in the test's process, with the fork's traceback as a note.

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from shardkv.tools.testkit.check_crashes.source_lines import is_user_code
 from shardkv.tools.testkit.world.base.module_state import ModuleState, _names_in_code
 from shardkv.tools.testkit.world.base.user_code import is_stdlib_or_tool
-from shardkv.tools.testkit.world.files.cache_detection import can_cache
+from shardkv.tools.testkit.world.files.cache_detection import could_cache_file_contents
 
 
 class Variable(NamedTuple):
@@ -44,7 +44,7 @@ class InheritedState(ModuleState):
                 seen[id(value)] = value
                 self.variables += self._variables_of(value, variable)
         own = [one for one in seen.values() if type(one) is FunctionType and self._is_user_module(one.__module__)]
-        self.can_cache = can_cache(*(function.__code__ for function in own))
+        self.can_cache = could_cache_file_contents(*(function.__code__ for function in own))
         caches = [one for one in (*gc.get_objects(), *seen.values()) if type(one) is _lru_cache_wrapper]
         self.caches = [one for one in caches if one.cache_info().currsize and not _is_tool_cache(one)]
         self.variables = [one for one in self.variables if type(one.read()) not in (FunctionType, ModuleType)]

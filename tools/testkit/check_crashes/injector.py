@@ -22,7 +22,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from shardkv.tools.testkit.check_crashes.buffered import WRITE_POINT_MARK_PREFIX, BufferedWrites, WritePoint
+from shardkv.tools.testkit.check_crashes.buffered import WRITE_POINT_MARK_PREFIX, BufferedWriteHooks, WritePoint
 from shardkv.tools.testkit.check_crashes.exit_handlers import ExitHandlers
 from shardkv.tools.testkit.check_crashes.folder import is_in_folder
 from shardkv.tools.testkit.check_crashes.functions import Misuse, thread_and_subtest_errors
@@ -131,7 +131,7 @@ class Injector:
         self.due_handlers: ExitHandlers | None = None
         """In the fork: the program's `atexit` handlers, if the fault ends the program."""
         self._lists_writes = lists_writes
-        self._writes: BufferedWrites | None = None
+        self._writes: BufferedWriteHooks | None = None
         self.faulted_call: FileCall | None = None
         self.gaps: set[str] = set()
         self._count, self._listener, self._fails_next = 0, -1, ""
@@ -157,15 +157,13 @@ class Injector:
         os.close(listener)
         handler = signal.getsignal(signal.SIGINT)
         package = str(getattr(getattr(handler, "func", handler), "__module__", "")).partition(".")[0]
-        if handler in (signal.SIG_IGN, None) or package in (
-            *TEST_TOOL_PACKAGES,
-            "asyncio",
-        ):  # the test's, and not the program's
+        # The test's, and not the program's.
+        if handler in (signal.SIG_IGN, None) or package in (*TEST_TOOL_PACKAGES, "asyncio"):
             signal.signal(signal.SIGINT, signal.default_int_handler)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGINT])
         point = self.fault.point if self.fault else None
         if point or self._lists_writes:  # in other runs, a signal could find the hooks in place
-            self._writes = BufferedWrites(self._folder, marks, point)
+            self._writes = BufferedWriteHooks(self._folder, marks, point)
 
     def coverage_gaps(self) -> list[str]:
         """Return remarks on the buffered writes that were not tried as interrupt points. Call this in the fork, after
@@ -226,7 +224,7 @@ class Injector:
     def _parse_file_call(self, request: InterceptedCall, position: int) -> FileCall | None:
         name, arguments, size_bytes = request.name, request.arguments, 0
         if name in _PATH_CALL_ARGUMENTS:
-            verb, path = _PATH_CALL_ARGUMENTS[name][0], _path(request)
+            verb, path = _PATH_CALL_ARGUMENTS[name][0], _path_of_intercepted_call(request)
             flags = _open_flags(request) if verb == "open" else 0
             is_new = not os.path.lexists(path) and os.path.isdir(os.path.dirname(path))  # noqa: PTH112, PTH120
             if (flags & os.O_CREAT and is_new) or flags & os.O_TMPFILE == os.O_TMPFILE:  # type: ignore[attr-defined, unused-ignore]
@@ -239,9 +237,9 @@ class Injector:
                 os.readlink(f"/proc/{request.thread}/fd/{arguments[0]}"),
             )
             if name == "write" and path == os.devnull:
-                return _announced_write(request, position)
+                return _decode_buffered_write_mark(request, position)
             if (is_inside := is_in_folder(self._folder, path)) and verb == "write":
-                size_bytes = sum(size for _, size in _buffers(request))
+                size_bytes = sum(size for _, size in _write_buffer_addresses(request))
             needs_space = verb in ("fsync", "allocate") or size_bytes > 0
         if not is_inside:
             return None
@@ -286,7 +284,7 @@ class Injector:
         return result
 
 
-def _announced_write(request: InterceptedCall, position: int) -> FileCall | None:
+def _decode_buffered_write_mark(request: InterceptedCall, position: int) -> FileCall | None:
     """Return the buffered write that an intercepted write to /dev/null announces, or None if it is not an
     announcement."""
     _, address, size_bytes, *_ = request.arguments
@@ -297,7 +295,7 @@ def _announced_write(request: InterceptedCall, position: int) -> FileCall | None
     return FileCall(f"buffered write {point.turn} to", path, False, 0, request.thread, position, point)
 
 
-def _path(request: InterceptedCall) -> str:
+def _path_of_intercepted_call(request: InterceptedCall) -> str:
     """Return the real, absolute path that an intercepted system call refers to. Only `open` and `truncate` follow a
     symbolic link at the end of the path."""
     verb, directory, path_argument = _PATH_CALL_ARGUMENTS[request.name]
@@ -317,7 +315,7 @@ def _open_flags(request: InterceptedCall) -> int:
     return os.O_CREAT if request.name == "creat" else request.arguments[1 if request.name == "open" else 2]
 
 
-def _buffers(request: InterceptedCall) -> list[tuple[int, int]]:
+def _write_buffer_addresses(request: InterceptedCall) -> list[tuple[int, int]]:
     """Return the address and size of each buffer that an intercepted write wants to store, in the memory of the calling
     process."""
     _, address, count, *_ = request.arguments
@@ -327,7 +325,7 @@ def _buffers(request: InterceptedCall) -> list[tuple[int, int]]:
 
 
 def _write_a_part(request: InterceptedCall, size_bytes: int) -> int:
-    data = b"".join(request.read_memory(*buffer) for buffer in _buffers(request))[:size_bytes]
+    data = b"".join(request.read_memory(*buffer) for buffer in _write_buffer_addresses(request))[:size_bytes]
     offset = ctypes.c_long(request.arguments[3]).value if request.name.startswith("p") else -1
     descriptor = request.duplicate_fd()
     try:

@@ -28,12 +28,12 @@ from shardkv.tools.testkit.world.disk.model import (
     Node,
     Symlink,
 )
-from shardkv.tools.testkit.world.disk.states import DiskState, DiskStates, UnsyncedChanges
+from shardkv.tools.testkit.world.disk.states import DiskCrashState, DiskStates, UnsyncedChanges
 
 FILE_CHANGE_ACTIONS = (tape.Write, tape.Resize, tape.NameChanges, tape.Chmod)
 
 
-class Acknowledged(NamedTuple):
+class AcknowledgedProgress(NamedTuple):
     """Whether the action had returned, and how many values it had acknowledged."""
 
     returned: bool = False
@@ -47,7 +47,7 @@ def crash_points(parser: TraceParser) -> list[int]:
     many lines.
     """
     steps = parser.steps
-    first = steps.index(next(step for step in steps if step.action == tape.Mark(READY_MARK))) + 1
+    first = steps.index(next(step for step in steps if step.action == tape.ProgramOutputMark(READY_MARK))) + 1
     cuts = [at for at in range(first, len(steps)) if _is_sync_or_ack(steps[at]) or _is_change(steps[at])]
     Random(0).shuffle(cuts)
     seen, turn = Counter[tuple[str, type]](), {}
@@ -67,7 +67,7 @@ def _is_sync_or_ack(step: tape.Step) -> bool:
     A change only adds to the possible crash states, so it is enough to list all states just before these steps.
     """
     if step.moment is tape.BEGIN:
-        return isinstance(step.action, tape.Mark)
+        return isinstance(step.action, tape.ProgramOutputMark)
     return isinstance(step.action, tape.Sync) or (isinstance(step.action, tape.Write) and step.action.synced)
 
 
@@ -78,7 +78,7 @@ class Replay:
     to `gaps`.
     """
 
-    def __init__(self, parser: TraceParser, promised: Acknowledged, gaps: set[str]) -> None:
+    def __init__(self, parser: TraceParser, promised: AcknowledgedProgress, gaps: set[str]) -> None:
         self.parser, self.promised, self.cut, self._gaps = parser, promised, 0, gaps
         self.has_changed = self._is_ready = False
         self.written: set[int] = set()
@@ -125,17 +125,17 @@ class Replay:
                 began = self._when[step.call, tape.BEGIN]
                 self._log_call(step, f"fsync {self._paths[node]}")
                 self._sync(self._nodes[node], lambda call: self._when.get((call, tape.END), began) < began)
-            case tape.Mark(text) if begins and text == READY_MARK:
+            case tape.ProgramOutputMark(text) if begins and text == READY_MARK:
                 for file in list(self._since_sync):
                     self._sync(file, lambda _: True)
                 self._names.sync_all()
                 self._log, self._is_ready, self.written = CallLog(), True, set()
-            case tape.Mark(text) if begins and text[0] == ACKNOWLEDGED_MARK:
+            case tape.ProgramOutputMark(text) if begins and text[0] == ACKNOWLEDGED_MARK:
                 self._log_call(step, f"acknowledge {text[1:41]}")
-                self.promised = Acknowledged(self.promised.returned, self.promised.acknowledged + 1)
-            case tape.Mark() if begins:
+                self.promised = AcknowledgedProgress(self.promised.returned, self.promised.acknowledged + 1)
+            case tape.ProgramOutputMark() if begins:
                 self._log.add("return", None)
-                self.promised = Acknowledged(True, self.promised.acknowledged)
+                self.promised = AcknowledgedProgress(True, self.promised.acknowledged)
 
     def _log_call(self, step: tape.Step, text: str) -> None:
         self._log.add(text if text.isprintable() else repr(text), self.parser.lines.get(step.call))
@@ -221,7 +221,7 @@ class Replay:
         yield from (state for _, state in states)
         self._gaps.update([] if states.exact else [TOO_MANY_STATES_REMARK])
 
-    def tree(self, state: DiskState | None = None) -> Tree:
+    def tree(self, state: DiskCrashState | None = None) -> Tree:
         """Return the files that are left in the crash state `state`. With None, nothing is lost."""
         files = self._unsynced.surviving_content(state) if state else {}
         names = {node: dict(node.durable) for node in self._unsynced.nodes if isinstance(node, Directory)}
@@ -242,7 +242,7 @@ class Replay:
             tree[path] = Entry(content, id(node), self._modes[node])
         return tree
 
-    def explain(self, state: DiskState | None) -> tuple[int, list[str]]:
+    def explain(self, state: DiskCrashState | None) -> tuple[int, list[str]]:
         """Return the number of calls that `state` loses, and the report's lines for the file calls up to the power
         cut."""
         left = self._unsynced.surviving_content(state) if state else {}
@@ -263,7 +263,7 @@ class KillReplay(Replay):
     Here a state is the number of bytes of that write that were stored, or None.
     """
 
-    def __init__(self, parser: TraceParser, promised: Acknowledged, gaps: set[str]) -> None:
+    def __init__(self, parser: TraceParser, promised: AcknowledgedProgress, gaps: set[str]) -> None:
         super().__init__(parser, promised, set())  # the limits of the disk model do not matter here
 
     def _next_write(self) -> tape.Write | None:

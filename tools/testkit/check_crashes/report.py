@@ -6,19 +6,25 @@ from __future__ import annotations
 import tempfile
 from pathlib import Path
 
-from shardkv.tools.common.progress_line import ProgressLine, StopReport
+from shardkv.tools.common.progress_line import InterruptedWorkNote, ProgressLine
 from shardkv.tools.testkit.check_crashes.crash_test import CrashTest, RecordedRun
 from shardkv.tools.testkit.check_crashes.folder import write_tree
-from shardkv.tools.testkit.check_crashes.sweeps import BaseSweep, FaultSweep, InterruptSweep, KillSweep, PowerCutSweep
+from shardkv.tools.testkit.check_crashes.sweeps import (
+    BaseSweep,
+    InterruptOrDiskFullSweep,
+    InterruptSweep,
+    KillSweep,
+    PowerCutSweep,
+)
 from shardkv.tools.testkit.world.base.current import active
-from shardkv.tools.testkit.world.in_process_check import MAX_CAUSES_SHOWN, replace_kept_folder
+from shardkv.tools.testkit.world.in_process_check import MAX_CAUSES_SHOWN, keep_latest_failure_folder
 from shardkv.tools.testkit.world.sweeps.sweep import is_interruption
 
 SWEEPS_BY_FAULT_KIND: dict[str, tuple[type[BaseSweep], str]] = {
     "crash": (PowerCutSweep, "a power cut"),
     "kill": (KillSweep, "a kill"),
     "interrupt": (InterruptSweep, "an interrupt (Ctrl-C)"),
-    "disk-full": (FaultSweep, "a full disk"),
+    "disk-full": (InterruptOrDiskFullSweep, "a full disk"),
 }
 """For each kind of fault: the class of its sweep, and its name in reports."""
 KINDS_NOT_COMBINED_REMARK = "left out: a kill and a restart, and then a power cut"
@@ -44,11 +50,13 @@ def run_sweeps(test: CrashTest, kinds: tuple[str, ...]) -> str:
             return _summarize_or_fail(test, sweeps, action, progress)
     except BaseException as error:  # tidy: it is raised again
         if is_interruption(error):
-            error.add_note(_stop_report(test, sweeps, unfinished))
+            error.add_note(_format_interrupted_sweeps(test, sweeps, unfinished))
         raise
 
 
-def _stop_report(test: CrashTest, sweeps: dict[str, BaseSweep], unfinished: list[BaseSweep]) -> StopReport:
+def _format_interrupted_sweeps(
+    test: CrashTest, sweeps: dict[str, BaseSweep], unfinished: list[BaseSweep]
+) -> InterruptedWorkNote:
     """Return a report of what the sweeps had found when Ctrl-C or a timeout stopped them. `unfinished[0]` was
     running."""
     if unfinished:
@@ -59,7 +67,7 @@ def _stop_report(test: CrashTest, sweeps: dict[str, BaseSweep], unfinished: list
     for sweep in sweeps.values():
         if sweep.failures:
             lines += ["", *_format_failures(test, sweep)]
-    return StopReport("\n".join(lines).rstrip())
+    return InterruptedWorkNote("\n".join(lines).rstrip())
 
 
 def _summarize_or_fail(
@@ -85,7 +93,7 @@ def _summarize_or_fail(
             try:
                 if "kill" not in sweeps:
                     kill.run(action)
-                lines += [_format_kill_result(kill), ""]
+                lines += [_format_kill_survived_hint(kill), ""]
             except Exception as error:  # noqa: BLE001  # tidy: the advice must not replace the verdict
                 lines += [f'A kill could not be tried ({type(error).__name__}). To see why, pass kinds="kill".', ""]
     raise AssertionError("\n".join([*lines, summary])) from failed[0].causes()[0].failure.error()
@@ -94,7 +102,7 @@ def _summarize_or_fail(
 def _format_failures(test: CrashTest, sweep: BaseSweep) -> list[str]:
     causes, lines = sweep.causes(), []
     for failed in causes[:MAX_CAUSES_SHOWN]:
-        replace_kept_folder(copy := tempfile.mkdtemp(prefix="crash-"), f"{sweep.kind} {failed.failure.cause}")
+        keep_latest_failure_folder(copy := tempfile.mkdtemp(prefix="crash-"), f"{sweep.kind} {failed.failure.cause}")
         write_tree(Path(copy, "folder"), failed.tree, *test.real_trees)
         lines += [failed.failure.title, *(f"  {line}" for line in failed.calls)]
         lines += [f"  a copy of that folder: {copy}/folder", ""]
@@ -102,7 +110,7 @@ def _format_failures(test: CrashTest, sweep: BaseSweep) -> list[str]:
     return [*lines, *(f"also: {failed.failure.title}" for failed in causes[MAX_CAUSES_SHOWN:])]
 
 
-def _format_kill_result(kill: BaseSweep) -> str:
+def _format_kill_survived_hint(kill: BaseSweep) -> str:
     if kill.failures:
         title = kill.causes()[0].failure.title
         return f'The program does not survive a kill either ({title}). Fix that first; kinds="kill" tests only that.'

@@ -20,7 +20,7 @@ EINTR_HINT = (
 )
 
 
-def explain_side_effect(error: BaseException) -> str:
+def explain_harness_caused_error(error: BaseException) -> str:
     """Return an explanation if `check_crashes` itself may have caused `error` or an exception that led to it, or else
     ""."""
     errors = [error]

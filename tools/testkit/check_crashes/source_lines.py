@@ -35,9 +35,8 @@ def _is_traced(module: str, file: str) -> bool:
 
 
 def _is_harness_file(file: str) -> bool:
-    return (
-        file.startswith(OWN_SOURCE_DIRECTORY) and file != f"{OWN_SOURCE_DIRECTORY}buffered.py"
-    )  # the program itself calls those hooks
+    # The program itself calls those hooks.
+    return file.startswith(OWN_SOURCE_DIRECTORY) and file != f"{OWN_SOURCE_DIRECTORY}buffered.py"
 
 
 def source_line(frame: FrameType | None, number: int) -> str:
@@ -56,7 +55,7 @@ def source_line(frame: FrameType | None, number: int) -> str:
     return ", from ".join(map(str, lines))
 
 
-def mark_lines(trace: Path, marks: int, mark: Callable[[str], None]) -> None:
+def start_marking_source_lines(trace: Path, marks: int, mark: Callable[[str], None]) -> None:
     """Start marking source lines in the file `trace`, in this thread and in threads that start later.
 
     `mark` writes a mark to the descriptor `marks`. A mark consists of a position in the trace and a source line, and

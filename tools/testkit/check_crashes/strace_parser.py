@@ -14,7 +14,16 @@ from dataclasses import replace
 from pathlib import Path
 
 from shardkv.tools.testkit.check_crashes.folder import Tree, open_descriptors
-from shardkv.tools.testkit.powercut.disk import Action, CallPhase, Chmod, Mark, NewNode, Resize, Step, Write
+from shardkv.tools.testkit.powercut.disk import (
+    Action,
+    CallPhase,
+    Chmod,
+    NewNode,
+    ProgramOutputMark,
+    Resize,
+    Step,
+    Write,
+)
 from shardkv.tools.testkit.powercut.program import MAX_FOLDER_BYTES
 from shardkv.tools.testkit.powercut.recording import (
     MMAPPED_FILE_SUFFIXES,
@@ -137,7 +146,7 @@ class TraceParser(_RecordingBuilder):
             self.add_call(begins, call)
             if begins and len(self.steps) > count:
                 threads[call.number] = call.thread
-                if self.steps[-1].action not in (Mark(READY_MARK), Mark(RETURNED_MARK)):
+                if self.steps[-1].action not in (ProgramOutputMark(READY_MARK), ProgramOutputMark(RETURNED_MARK)):
                     self.threads.add(call.thread)
         self.end()
         self._marked[0].sort()
@@ -263,7 +272,7 @@ class TraceParser(_RecordingBuilder):
             self.notes[text[1:]] = None
         elif text == EXITING_MARK:
             self._before_exit = set(self.outside), list(self._escapes)
-        return [Mark(text)] if text[0] in (READY_MARK, ACKNOWLEDGED_MARK, RETURNED_MARK) else []
+        return [ProgramOutputMark(text)] if text[0] in (READY_MARK, ACKNOWLEDGED_MARK, RETURNED_MARK) else []
 
     _on_symlinkat = _on_symlink
     _on_unlinkat = _on_unlink
@@ -273,7 +282,7 @@ class TraceParser(_RecordingBuilder):
     _on_writev = _on_sendto = _on_sendmsg = _on_write
 
 
-class CheckTraceParser(TraceParser):
+class CheckFileAccessParser(TraceParser):
     """A trace parser that finds out which files the user's check looks at.
 
     No faults are injected into a check, so it may make calls that the disk model does not support.

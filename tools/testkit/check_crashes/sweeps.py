@@ -20,7 +20,7 @@ from shardkv.tools.testkit.check_crashes.folder import Tree, read_tree
 from shardkv.tools.testkit.check_crashes.forks import CAUSE_TIMEOUT
 from shardkv.tools.testkit.check_crashes.functions import ForkFailure, refusal_error
 from shardkv.tools.testkit.check_crashes.injector import FileCall, FileCallFault, Injector, calls_affected_by
-from shardkv.tools.testkit.check_crashes.replay import Acknowledged, KillReplay, Replay, crash_points
+from shardkv.tools.testkit.check_crashes.replay import AcknowledgedProgress, KillReplay, Replay, crash_points
 from shardkv.tools.testkit.check_crashes.side_effects import CHILD_KILLED_HINT
 from shardkv.tools.testkit.world.sweeps.sweep import RUNS_AFTER_FAILURE
 
@@ -211,7 +211,7 @@ class KillSweep(PowerCutSweep):
     replay = KillReplay
 
 
-class FaultSweep(BaseSweep):
+class InterruptOrDiskFullSweep(BaseSweep):
     """A sweep of interrupts or full disks. It runs the program again for each fault, so that its error handlers run."""
 
     unit = "run"
@@ -258,7 +258,7 @@ class FaultSweep(BaseSweep):
                 self.test.recover and not earlier and (key := _state_key(state.tree, state.promised)) not in self._seen
             ):
                 self._seen.add(key)
-                self._passed.append(partial(_stored_state, state, _format_calls(faulted_run, line)))
+                self._passed.append(partial(_return_prebuilt_state, state, _format_calls(faulted_run, line)))
 
     def _planned_line(self, run: RecordedRun, faulted_run: RecordedRun, fault: FileCallFault) -> str:
         """Return the source line of the call that `fault` targets in the fault-free recording `run`.
@@ -323,7 +323,7 @@ class FaultSweep(BaseSweep):
         return FailedState(failed.size, failure, [*earlier, *_format_calls(faulted_run, line)], state.tree)
 
 
-class InterruptSweep(FaultSweep):
+class InterruptSweep(InterruptOrDiskFullSweep):
     """A sweep of SIGINT, first at system calls and then, with the runs that are left over, at buffered writes."""
 
     def __init__(self, test: CrashTest, kind: str, progress: ProgressLine) -> None:
@@ -368,7 +368,7 @@ def _side_effect_notes(run: RecordedRun) -> list[str]:
     return [f"{note}." for note in run.parser.notes if note != CHILD_KILLED_HINT or is_interrupted]
 
 
-def _stored_state(state: StateAfterFault, calls: list[str]) -> tuple[StateAfterFault, list[str]]:
+def _return_prebuilt_state(state: StateAfterFault, calls: list[str]) -> tuple[StateAfterFault, list[str]]:
     return state, calls
 
 
@@ -398,7 +398,7 @@ def _format_calls(run: RecordedRun, line: str) -> list[str]:
     return [*lines, *_side_effect_notes(run)]
 
 
-def _state_key(tree: Tree, promised: Acknowledged) -> bytes:
+def _state_key(tree: Tree, promised: AcknowledgedProgress) -> bytes:
     """Return a hash that identifies one state after a fault. It covers the files (`tree`) and how far the program under
     test had reported success (`promised`: whether it had returned, and how many values it had acknowledged). States that the
     user's check cannot tell apart have the same hash, so that only one of them is checked."""

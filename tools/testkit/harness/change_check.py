@@ -27,8 +27,8 @@ CLEANUP_WAIT_S = 1.0
 CHECK_SKIPPED_REMARK = "the workload did not check where the shards are"
 
 
-class CheckedCluster(Protocol):
-    """The parts of `Cluster` that `ChangeCheck` needs."""
+class ChangeCheckClusterProtocol(Protocol):
+    """The parts of `Cluster` that `ConfigChangeCheck` needs."""
 
     def addresses(self, gid: int | None = None) -> dict[str, str]: ...
 
@@ -44,16 +44,16 @@ class CheckedCluster(Protocol):
 
 
 class ChangeFindings(NamedTuple):
-    """The result of a `ChangeCheck`: the `violations` that fail the test, and the `remarks` for its summary."""
+    """The result of a `ConfigChangeCheck`: the `violations` that fail the test, and the `remarks` for its summary."""
 
     violations: list[str]
     remarks: list[str]
 
 
-class ChangeCheck:
+class ConfigChangeCheck:
     """The check of the changes after configuration `first`, in the controllers' generation `epoch`."""
 
-    def __init__(self, cluster: CheckedCluster, rpc: RpcClient, first: int, epoch: int) -> None:
+    def __init__(self, cluster: ChangeCheckClusterProtocol, rpc: RpcClient, first: int, epoch: int) -> None:
         self._cluster, self._rpc, self._first, self._epoch = cluster, rpc, first, epoch
         self._with_outcome: set[int] = set()
 
@@ -67,13 +67,13 @@ class ChangeCheck:
                 await trio.sleep(2 * STATUS_CACHE_S)
                 return await self._collect_findings()
             except KvError as error:
-                return _skipped_check(f"the controllers did not answer ({error})")
-        return _skipped_check(f"the cluster did not answer within {CHECK_TIMEOUT_S:g} s")
+                return _findings_for_skipped_check(f"the controllers did not answer ({error})")
+        return _findings_for_skipped_check(f"the cluster did not answer within {CHECK_TIMEOUT_S:g} s")
 
     async def _collect_findings(self) -> ChangeFindings:
         addresses = self._cluster.addresses(0)
         if not (running := [addresses[name] for name in self._cluster._running(0)]):
-            return _skipped_check("no controller runs")
+            return _findings_for_skipped_check("no controller runs")
         control = ControllerClient(self._rpc, running, Random(0))
         current, pending = await self._wait_for_cleanup(control)
         try:
@@ -83,7 +83,7 @@ class ChangeCheck:
         # A repair skips configuration numbers, and leaves old copies at the groups that it has given up.
         has_gap = bool(history) and len(history) != current - self._first + 1
         if has_gap or current < self._first or (await control.routing())._epoch != self._epoch:
-            return _skipped_check("a rebuild or a recovery came between")
+            return _findings_for_skipped_check("a rebuild or a recovery came between")
         if not history:
             return ChangeFindings(["a configuration is missing from the controllers' history"], [])
         missing = [
@@ -91,9 +91,9 @@ class ChangeCheck:
             for past in history[1:]
             if not await self._has_outcome(control, past)
         ]
-        found = _skipped_check(pending) if pending else await self._check_groups(history)
+        found = _findings_for_skipped_check(pending) if pending else await self._check_groups(history)
         if not pending and (await control.status())["next"] != current:
-            found = _skipped_check("another change began")
+            found = _findings_for_skipped_check("another change began")
         return ChangeFindings(missing + found.violations, found.remarks)
 
     async def _wait_for_cleanup(self, control: ControllerClient) -> tuple[int, str]:
@@ -154,5 +154,5 @@ class ChangeCheck:
         return None
 
 
-def _skipped_check(why: str) -> ChangeFindings:
+def _findings_for_skipped_check(why: str) -> ChangeFindings:
     return ChangeFindings([], [f"{CHECK_SKIPPED_REMARK}: {why}"])

@@ -18,10 +18,10 @@ import trio
 
 from shardkv.client.group_caller import initial_backoff_s
 from shardkv.config import ShardConfig
-from shardkv.errors import leaves
+from shardkv.errors import flatten_exception_group
 from shardkv.peer.admin import STATUS_CACHE_S
 from shardkv.tools.cluster.errors import ClusterError, WrongCall
-from shardkv.tools.testkit.harness.churn_group import EPISODE_TIMEOUT_S, ChurnedGroup, ChurnTarget
+from shardkv.tools.testkit.harness.churn_group import EPISODE_TIMEOUT_S, ChurnClusterProtocol, ChurnedGroup
 from shardkv.tools.testkit.harness.shard_mover import MoveRequest, ShardMover
 from shardkv.tools.testkit.harness.workload import CheckingClients, checking_clients
 
@@ -54,7 +54,7 @@ Episode = Callable[[str], Awaitable[None]]
 """One fault scenario of a churn: an async function that takes the name of the group's leader."""
 
 
-async def churn(cluster: ChurnTarget, gid: int, seed: int) -> list[str]:
+async def churn(cluster: ChurnClusterProtocol, gid: int, seed: int) -> list[str]:
     """Implement `Cluster.churn`: run the fault episodes on group `gid` under a workload, and return the events that
     were observed."""
     __tracebackhide__ = True
@@ -76,7 +76,7 @@ async def churn(cluster: ChurnTarget, gid: int, seed: int) -> list[str]:
 
 
 class _Churn:
-    def __init__(self, cluster: ChurnTarget, gid: int, rng: Random, load: CheckingClients) -> None:
+    def __init__(self, cluster: ChurnClusterProtocol, gid: int, rng: Random, load: CheckingClients) -> None:
         self._cluster, self._gid, self._rng, self._load = cluster, gid, rng, load
         self._control = cluster.controller_client()
         self._mover = ShardMover(self._control, rng, lambda: False)
@@ -133,7 +133,7 @@ class _Churn:
             try:
                 yield
             except ExceptionGroup as errors:
-                raise leaves(errors)[0] from None
+                raise flatten_exception_group(errors)[0] from None
             self._cluster._check_audit()  # now, so that the report's last events are those that led to it
             return
         peers = [f"{peer}: {progress}" for peer, progress in self.group.progress.items()]

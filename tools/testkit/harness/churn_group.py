@@ -17,8 +17,8 @@ from shardkv.peer.admin import STATUS_CACHE_S
 from shardkv.tools.cluster.cut_file import DiskFaults
 from shardkv.tools.testkit.harness.crash_points import POLL_S, CrashTrap
 from shardkv.tools.testkit.harness.progress import Progress, leader_with_quorum
-from shardkv.tools.testkit.harness.snapshots import Compact
-from shardkv.tools.testkit.harness.workload import WorkloadTarget
+from shardkv.tools.testkit.harness.snapshots import CompactFunction
+from shardkv.tools.testkit.harness.workload import WorkloadClusterProtocol
 
 EPISODE_TIMEOUT_S = 60.0
 """The timeout for one episode, which usually takes a few seconds."""
@@ -29,7 +29,7 @@ SLOW_DISK_DELAY_S = 0.15
 than an election timeout."""
 
 
-class ChurnTarget(WorkloadTarget, Protocol):
+class ChurnClusterProtocol(WorkloadClusterProtocol, Protocol):
     """The parts of `Cluster` that a churn needs."""
 
     _disk_faults: dict[str, DiskFaults]
@@ -56,14 +56,14 @@ class ChurnTarget(WorkloadTarget, Protocol):
     def _arm_crash_point(self, name: str, point: str, occurrence: int) -> AbstractAsyncContextManager[CrashTrap]: ...
     def _check_audit(self) -> None: ...
     def _repairs_state(self) -> bool: ...
-    def _compacting(self, gid: int) -> AbstractAsyncContextManager[Compact]: ...
+    def _compacting(self, gid: int) -> AbstractAsyncContextManager[CompactFunction]: ...
 
 
 class ChurnedGroup:
     """The group that a churn acts on, with the steps for crashing, restarting and waiting for its peers. `rng` chooses
     the victims."""
 
-    def __init__(self, cluster: ChurnTarget, gid: int, rng: Random) -> None:
+    def __init__(self, cluster: ChurnClusterProtocol, gid: int, rng: Random) -> None:
         self._cluster, self._gid, self._rng = cluster, gid, rng
         self.peers = sorted(cluster.addresses(gid))
         """The names of the group's peers, which are the same before and after the churn."""

@@ -23,13 +23,13 @@ from shardkv.config import ShardConfig
 from shardkv.ctrler.api import ControllerClient
 from shardkv.errors import KvError
 from shardkv.peer.admin import STATUS_CACHE_S
-from shardkv.places import peer_name, split_name
+from shardkv.places import parse_peer_name, peer_name
 from shardkv.store.engine import CorruptRecord
 from shardkv.tools.cluster.cut_file import Cuts, DiskFaults
 from shardkv.tools.cluster.errors import ClusterError, WrongCall
 from shardkv.tools.cluster.local import CLUSTER_START_TIMEOUT_S
 from shardkv.tools.cluster.procedures.replacement import REPLACE_TIMEOUT_S
-from shardkv.tools.common.cuts import between
+from shardkv.tools.common.cuts import links_between
 from shardkv.tools.inspect.api import Disks, Peer
 from shardkv.tools.testkit.harness.awaits import explain_wrong_loop
 from shardkv.tools.testkit.harness.churn import churn
@@ -51,7 +51,7 @@ from shardkv.tools.testkit.harness.damage import (
 )
 from shardkv.tools.testkit.harness.fault_log import FaultLog
 from shardkv.tools.testkit.harness.progress import Progress, leader_with_quorum
-from shardkv.tools.testkit.harness.snapshots import SNAPSHOT_TIMEOUT_S, Compact
+from shardkv.tools.testkit.harness.snapshots import SNAPSHOT_TIMEOUT_S, CompactFunction
 from shardkv.tools.testkit.harness.workload import CheckingClients, checking_clients
 
 State = Literal["running", "paused", "down"]
@@ -436,7 +436,7 @@ class Cluster(ABC):
         with self._injecting_fault(
             f"slow_link {', '.join(first_side)} | {', '.join(second_side)} by {delay_s:g} s", first_side[0], named=False
         ):
-            self._add_link_delays([(*link, delay_s) for link in sorted(between(first_side, second_side))])
+            self._add_link_delays([(*link, delay_s) for link in sorted(links_between(first_side, second_side))])
 
     def _add_link_delays(self, delays: Sequence[tuple[str, str, float]]) -> None:
         slowed = {(source, target) for source, target, _ in self._cuts.delays}
@@ -664,7 +664,7 @@ class Cluster(ABC):
 
     def _next_peer(self, gid: int) -> str:
         """Return the name that the next new peer of a group will get."""
-        used = filter(None, map(split_name, (*self.addresses(gid), *self._removed)))
+        used = filter(None, map(parse_peer_name, (*self.addresses(gid), *self._removed)))
         return peer_name(gid, 1 + max((peer for group, peer in used if group == gid), default=-1))
 
     async def remove_peer(self, name: str, limit_s: float = CLUSTER_START_TIMEOUT_S) -> None:
@@ -853,8 +853,8 @@ class Cluster(ABC):
     async def _snapshot(self, gid: int, limit_s: float, left_out: Sequence[str]) -> None: ...
 
     @abstractmethod
-    def _compacting(self, gid: int) -> AbstractAsyncContextManager[Compact]:
-        """Provide the `Compact` function of this group's peers for a block."""
+    def _compacting(self, gid: int) -> AbstractAsyncContextManager[CompactFunction]:
+        """Provide the `CompactFunction` function of this group's peers for a block."""
 
     @abstractmethod
     def _check_audit(self) -> None:

@@ -6,9 +6,9 @@ from collections.abc import Callable
 
 from shardkv.ctrler.config_store import CURRENT_CONFIG_KEY
 from shardkv.machine.kv_machine import KvMachine
-from shardkv.machine.shards import scope_of
+from shardkv.machine.shards import shard_key_prefix
 from shardkv.machine.versioned import ROWS_TABLE
-from shardkv.raftlog.storage import SlotReadTxn, read_applied, read_slot
+from shardkv.raftlog.storage import SlotReadTxn, read_applied, read_live_slot
 from shardkv.store.engine import ReadTxn
 
 Record = tuple[str, bytes]
@@ -31,7 +31,7 @@ def choose_applied_position(state: ReadTxn) -> Record:
 
 def choose_stored_config(state: ReadTxn) -> Record:
     """Choose a controller's current configuration in state/, or `choose_applied_position` if none is stored yet."""
-    machine, slot = KvMachine(), read_slot(state)
+    machine, slot = KvMachine(), read_live_slot(state)
     tables = {table: f"{table}@{slot}" for table in machine.tables}
-    key = scope_of(0, machine.record(SlotReadTxn(state, tables), 0)) + CURRENT_CONFIG_KEY.encode()
+    key = shard_key_prefix(0, machine.record(SlotReadTxn(state, tables), 0)) + CURRENT_CONFIG_KEY.encode()
     return choose_applied_position(state) if state.get(tables[ROWS_TABLE], key) is None else (tables[ROWS_TABLE], key)

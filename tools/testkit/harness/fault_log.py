@@ -13,7 +13,7 @@ from types import FrameType
 from typing import TypeVar
 
 from shardkv.tools.cluster.errors import WrongCall
-from shardkv.tools.common.cleanup_steps import note_next_step
+from shardkv.tools.common.cleanup_steps import mark_step_count_on_active_error
 from shardkv.tools.inspect.cluster.scenario_record import EXIT_ORDERED, KnownExit
 from shardkv.tools.testkit.harness.awaits import ForgottenAwaits
 
@@ -57,7 +57,7 @@ class TimedLines(list[str]):
 
     def append(self, line: str) -> None:
         """Add a line, with the current time and the test's place."""
-        note_next_step(self)
+        mark_step_count_on_active_error(self)
         super().append(line)
         self.times_ms.append(now_ms())
         self.sources.append(calling_source())

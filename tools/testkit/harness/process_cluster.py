@@ -24,7 +24,7 @@ from shardkv.errors import KvError
 from shardkv.peer.members import find_members
 from shardkv.peer.settings import PeerSettings
 from shardkv.peer.status import PeerStatus
-from shardkv.places import MANIFEST_FILE, PEER_PREFIX, peer_name, settings_file, split_name
+from shardkv.places import MANIFEST_FILE, PEER_PREFIX, parse_peer_name, peer_name, settings_file
 from shardkv.raftlog.net.address import parse_address
 from shardkv.raftlog.net.base import CallFailed, RpcClient
 from shardkv.store.data_file import table_names
@@ -35,7 +35,7 @@ from shardkv.tools.cluster.cut_file import DISK_ERROR_EVENT, CutFile, Cuts, Disk
 from shardkv.tools.cluster.errors import ClusterError, WrongCall
 from shardkv.tools.cluster.files.claim import REMOVED_PEER_SUFFIX as REMOVED_SUFFIX
 from shardkv.tools.cluster.files.peer_file import write_peer_settings
-from shardkv.tools.cluster.files.settings import share_token
+from shardkv.tools.cluster.files.settings import set_token_env_for_new_clusters
 from shardkv.tools.cluster.fork_server import fork_server
 from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.local import CLUSTER_START_TIMEOUT_S, EXIT_AFTER_SIGNAL_TIMEOUT_S, LocalCluster, UpReport
@@ -43,12 +43,12 @@ from shardkv.tools.cluster.port_locks import PortLocks
 from shardkv.tools.cluster.procedures.members import add_peer, remove_peer
 from shardkv.tools.cluster.procedures.replacement import replace_peer
 from shardkv.tools.cluster.processes import PeerProcess, ProcessError, has_data
-from shardkv.tools.cluster.remote.peer_calls import REPEATED_STATUS_TIMEOUT_S, network, peer_statuses
+from shardkv.tools.cluster.remote.peer_calls import POLLING_STATUS_TIMEOUT_S, network, peer_statuses
 from shardkv.tools.cluster.traps import ProcessTrap, armed_trap, fatal_failpoint
 from shardkv.tools.inspect.api import Disks, Peer, open_peer
 from shardkv.tools.inspect.api import open as open_disks
 from shardkv.tools.inspect.cluster.scenario_record import ScenarioRecord
-from shardkv.tools.legacy.names import layout_fields, with_old_members
+from shardkv.tools.legacy.names import translate_old_layout_fields, with_old_members
 from shardkv.tools.testkit.audit.processes import AUDIT_MODULE, AuditFile
 from shardkv.tools.testkit.harness.awaits import explain_wrong_loop
 from shardkv.tools.testkit.harness.cluster import Cluster, State, removed_peer_error
@@ -67,8 +67,8 @@ from shardkv.tools.testkit.harness.fault_log import now_ms
 from shardkv.tools.testkit.harness.kept_connections import connections_to, keeping_connections
 from shardkv.tools.testkit.harness.peer_exits import PeerExit, unexpected_exits
 from shardkv.tools.testkit.harness.progress import Progress
-from shardkv.tools.testkit.harness.scenario import complete_record
-from shardkv.tools.testkit.harness.snapshots import Compact, compacting, snapshot_processes
+from shardkv.tools.testkit.harness.scenario import add_calls_and_exits_to_record
+from shardkv.tools.testkit.harness.snapshots import CompactFunction, open_compact_function, snapshot_processes
 from shardkv.tools.testkit.harness.stored_config import read_stored_config
 from shardkv.tools.testkit.harness.watchdog import KILL_TIMEOUT_S, Watchdog, kill_peers, peers_in
 from shardkv.wire.protocol import Method
@@ -94,7 +94,7 @@ class ProcessCluster(Cluster):
         cuts, and slow, full or failing disks need `cuts=True`, which makes the peers a little slower.
         """
         super().__init__()
-        share_token()
+        set_token_env_for_new_clusters()
         self._local = LocalCluster(folder)
         self._local.failpoints = self._failpoints
         self._port_locks = self._local._port_locks = PortLocks()
@@ -117,7 +117,7 @@ class ProcessCluster(Cluster):
         end."""
         self.folder = self._local.folder
         """The cluster's directory. Pass it to the option `--dir` of a `shardkv` command."""
-        self.layout = Layout(**layout_fields(layout))
+        self.layout = Layout(**translate_old_layout_fields(layout))
         """The `Layout` that the cluster was created with. Pass it to `up` to start the peers that are down."""
 
     @property
@@ -138,8 +138,8 @@ class ProcessCluster(Cluster):
     async def _snapshot(self, gid: int, limit_s: float, left_out: Sequence[str]) -> None:
         await snapshot_processes(self._local, gid, limit_s, left_out)
 
-    def _compacting(self, gid: int) -> AbstractAsyncContextManager[Compact]:
-        return compacting(self._local)
+    def _compacting(self, gid: int) -> AbstractAsyncContextManager[CompactFunction]:
+        return open_compact_function(self._local)
 
     def _keeping_connections(self) -> AbstractAsyncContextManager[None]:
         return keeping_connections(self._local.manifest)
@@ -257,11 +257,11 @@ class ProcessCluster(Cluster):
 
         async def ask(rpc: RpcClient, name: str) -> None:
             with suppress(CallFailed):
-                await rpc.call(addresses[name], Method.PEER_FLUSH, [], timeout_s=REPEATED_STATUS_TIMEOUT_S)
+                await rpc.call(addresses[name], Method.PEER_FLUSH, [], timeout_s=POLLING_STATUS_TIMEOUT_S)
 
         if self._service:
             with suppress(KvError):  # controllers without a leader change nothing
-                status = await self._status_client.status(deadline_s=REPEATED_STATUS_TIMEOUT_S)
+                status = await self._status_client.status(deadline_s=POLLING_STATUS_TIMEOUT_S)
                 if status["next"] != status["cleaned"] or status["left"]:
                     return
         manifest, addresses = self._local.manifest, self.addresses()
@@ -410,9 +410,9 @@ class ProcessCluster(Cluster):
             logged = (unexpected_exits(process, self._ended_by_test) for process in self._local.processes.values())
             exits = [end for end in chain.from_iterable(logged) if end.is_planned]
         running = [folder.name for folder in self.folder.glob(f"{PEER_PREFIX}*") if folder.name not in down]
-        running = [name for name in running if split_name(name)]
+        running = [name for name in running if parse_peer_name(name)]
         record = ScenarioRecord(self._end_ms or now_ms(), self._ready_ms, sorted(running), run="real processes")
-        return complete_record(record, self._faults, exits, self._audit.results())
+        return add_calls_and_exits_to_record(record, self._faults, exits, self._audit.results())
 
     def _check_audit(self) -> None:
         __tracebackhide__ = True

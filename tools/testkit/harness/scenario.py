@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
-from shardkv.places import split_name
+from shardkv.places import parse_peer_name
 from shardkv.tools.common.cleanup_steps import first_cleanup_step
 from shardkv.tools.common.failed_test import FailedTest, Step
 from shardkv.tools.inspect.cluster.scenario_record import (
@@ -47,7 +47,7 @@ _SWEEP_LINE_PREFIX, _NOT_REACHED_SUFFIX = "the sweep: ", "(not reached)"
 _EXIT_ERROR_PREFIX, _BUG_EXIT_PREFIX = "it ended with ", "dies of a bug: "
 
 
-def complete_record(
+def add_calls_and_exits_to_record(
     record: ScenarioRecord, faults: FaultLog, exits: Sequence[PeerExit], audit: AuditResults | None
 ) -> ScenarioRecord:
     """Add the test's calls, the `exits` that it has not ordered, and all failed checks to a record."""
@@ -63,7 +63,7 @@ def complete_record(
     return replace(
         record,
         steps=steps,
-        exits=[*faults.kills, *map(_known_exit, exits)],
+        exits=[*faults.kills, *map(_classify_peer_exit, exits)],
         wipes=[
             KnownExit(round(step.time_ms), _call_and_peer(step.text)[1], "loses its disk", EXIT_ORDERED)
             for step in wipes
@@ -72,7 +72,7 @@ def complete_record(
     )
 
 
-def with_failure(record: ScenarioRecord, failure: FailedTest, cleanup: int) -> ScenarioRecord:
+def add_failure_to_record(record: ScenarioRecord, failure: FailedTest, cleanup: int) -> ScenarioRecord:
     """Add the test's error to its record, mark the checks that the error quotes, and prepare the steps for the page.
     `cleanup` is the index of the first step after the error was raised."""
 
@@ -91,13 +91,13 @@ def format_bug_exit(peer: str, traceback: str = "") -> str:
     return f"{peer} died of a bug:\n{traceback}"
 
 
-def steps_of(lines: TimedLines, errors: Sequence[BaseException] = ()) -> list[Step]:
+def page_steps_from_fault_log(lines: TimedLines, errors: Sequence[BaseException] = ()) -> list[Step]:
     """Return the lines of a fault log as the steps of a page. The test has failed with the `errors`."""
     calls = [Step(*call) for call in zip(lines.times_ms, lines, lines.sources, strict=True)]
     return _annotate_steps(calls, first_cleanup_step(lines, errors))
 
 
-def _known_exit(end: PeerExit) -> KnownExit:
+def _classify_peer_exit(end: PeerExit) -> KnownExit:
     if end.is_planned:
         return KnownExit(end.time_ms, end.peer, end.why, EXIT_AT_CRASH_POINT)
     return KnownExit(
@@ -112,14 +112,14 @@ def _call_and_peer(line: str) -> tuple[str, str]:
     return call, peer
 
 
-def _ends(step: Step, fault: Step) -> bool:
+def _step_ends_fault(step: Step, fault: Step) -> bool:
     """Return whether a step ends an earlier fault."""
     call, target = _call_and_peer(step.text)
     fault_call, peer = _call_and_peer(fault.text)
     if fault_call not in _FAULTS_ENDED_BY_CALL.get(call, ()):
         return False
     if call == "crash_group":
-        return (parts := split_name(peer)) is not None and str(parts[0]) == target
+        return (parts := parse_peer_name(peer)) is not None and str(parts[0]) == target
     return call in ("heal", "partition") or peer in (target, "")
 
 
@@ -127,12 +127,12 @@ def _annotate_steps(calls: Sequence[Step], cleanup: int) -> list[Step]:
     """Return `calls` with each step marked: whether it belongs to a churn or to the cleanup (from the index `cleanup`
     on), whether it is a fault, and until when that fault lasted. A fault that only the cleanup ends counts as never
     ending."""
-    steps = list(_with_depths(calls))
+    steps = list(_nest_steps_under_episodes(calls))
     steps[cleanup:] = [replace(step, is_cleanup=True) for step in steps[cleanup:]]
     lasting: list[int] = []
     for position, step in enumerate(steps[:cleanup]):
         call, _ = _call_and_peer(step.text)
-        for earlier in [earlier for earlier in lasting if _ends(step, steps[earlier])]:
+        for earlier in [earlier for earlier in lasting if _step_ends_fault(step, steps[earlier])]:
             steps[earlier] = replace(steps[earlier], until_ms=step.time_ms)
             lasting.remove(earlier)
         if call in (*_LINK_FAULT_CALLS, *_DISK_FAULT_CALLS, *_DATA_LOSS_CALLS, "pause"):
@@ -145,7 +145,7 @@ def _annotate_steps(calls: Sequence[Step], cleanup: int) -> list[Step]:
     return steps
 
 
-def _with_depths(calls: Sequence[Step]) -> Iterator[Step]:
+def _nest_steps_under_episodes(calls: Sequence[Step]) -> Iterator[Step]:
     """Number the episodes of each churn, and put the calls that it makes below them."""
     churn: Step | None = None
     episodes = 0

@@ -19,7 +19,7 @@ from shardkv.client.router import Routing
 from shardkv.config import ShardConfig
 from shardkv.ctrler.api import ControllerClient, PastConfig, RequestState
 from shardkv.errors import Maybe, NoKey, Refused, Unavailable
-from shardkv.tools.inspect.text.formatting import format_numbered
+from shardkv.tools.inspect.text.formatting import format_noun_with_numbers
 
 T = TypeVar("T")
 
@@ -54,10 +54,10 @@ class MoveRequest:
         numbers = {config.num for config in recorded}
         promised = {*self.acknowledged_as, self.begun_as} - {0}
         if len(numbers) > 1:
-            return f"is in the history more than once, as {format_numbered('configuration', sorted(numbers))}"
+            return f"is in the history more than once, as {format_noun_with_numbers('configuration', sorted(numbers))}"
         if missing := sorted(promised - numbers):
             verb = "was acknowledged" if self.acknowledged_as else "had begun"
-            return f"{verb} as {format_numbered('configuration', missing)}, but the history does not have it there"
+            return f"{verb} as {format_noun_with_numbers('configuration', missing)}, but the history does not have it there"
         if self.acknowledged_as and self.refusal:
             return f"was both acknowledged and refused: {self.refusal}"
         if self.acknowledged_as and (owner := recorded[0].shards[self.shard]) != self.gid:
@@ -185,7 +185,7 @@ class ShardMover:
         self.obstacle = "the controllers did not return their history"
         moves = [move for move in self._moves if move.epoch == self._epoch]
         try:
-            self.violations += contradictions(moves, await self._retry_read(self._control.history))
+            self.violations += replies_contradicting_history(moves, await self._retry_read(self._control.history))
         except NoKey:
             self.violations.append("a configuration is missing from the controllers' history")
         if not checkable:
@@ -198,7 +198,7 @@ class ShardMover:
             )
 
 
-def contradictions(moves: Sequence[MoveRequest], history: Sequence[PastConfig]) -> list[str]:
+def replies_contradicting_history(moves: Sequence[MoveRequest], history: Sequence[PastConfig]) -> list[str]:
     """Describe the first few moves whose replies do not agree with the controllers' history."""
     recorded = defaultdict(list)
     for past in history:

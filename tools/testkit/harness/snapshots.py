@@ -17,12 +17,12 @@ from shardkv.wire.protocol import Method
 SNAPSHOT_TIMEOUT_S = 30.0
 POLL_S = 0.01
 
-Compact = Callable[[str, int, bool], Awaitable[tuple[bool, int]]]
+CompactFunction = Callable[[str, int, bool], Awaitable[tuple[bool, int]]]
 """A function of this type calls `Node.compact_to(index, prepare)` on the peer with the given name. It returns whether the
 peer is done, and the index of the peer's last log entry."""
 
 
-async def snapshot_group(gid: int, running: Callable[[], list[str]], compact: Compact, limit_s: float) -> None:
+async def snapshot_group(gid: int, running: Callable[[], list[str]], compact: CompactFunction, limit_s: float) -> None:
     """Make each running peer of group `gid` write a snapshot and compact its log, and wait until all have done so.
 
     `running()` returns the names of the group's peers that are neither down nor paused, and `compact(name, index,
@@ -65,13 +65,13 @@ async def snapshot_processes(
     def running() -> list[str]:
         return [name for name in cluster.running(gid) if name not in left_out and not cluster.process(name).is_paused()]
 
-    async with compacting(cluster) as compact:
+    async with open_compact_function(cluster) as compact:
         await snapshot_group(gid, running, compact, limit_s)
 
 
 @asynccontextmanager
-async def compacting(cluster: LocalCluster) -> AsyncIterator[Compact]:
-    """Provide the `Compact` function of real peers for a block."""
+async def open_compact_function(cluster: LocalCluster) -> AsyncIterator[CompactFunction]:
+    """Provide the `CompactFunction` function of real peers for a block."""
 
     async def compact(name: str, index: int, prepare: bool) -> tuple[bool, int]:
         try:

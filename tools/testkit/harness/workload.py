@@ -21,14 +21,14 @@ import trio
 
 from shardkv.client.api import Client
 from shardkv.client.group_caller import ATTEMPT_TIMEOUT_S, BACKOFF_RANGE_S, initial_backoff_s
-from shardkv.client.router import QUERY_METHOD, QUERY_REPLY_FIELDS, Routing, routing_of
+from shardkv.client.router import QUERY_METHOD, QUERY_REPLY_FIELDS, Routing, decode_routing_reply
 from shardkv.config import shard_of
 from shardkv.ctrler.api import ControllerClient
-from shardkv.errors import Maybe, NoKey, Refused, Unavailable, leaves
+from shardkv.errors import Maybe, NoKey, Refused, Unavailable, flatten_exception_group
 from shardkv.raftlog.net.base import CallFailed
 from shardkv.tools.cluster.errors import ClusterError, WrongCall
-from shardkv.tools.inspect.text.formatting import format_numbered, format_time
-from shardkv.tools.testkit.harness.change_check import ChangeCheck, ChangeFindings, CheckedCluster
+from shardkv.tools.inspect.text.formatting import format_noun_with_numbers, format_time
+from shardkv.tools.testkit.harness.change_check import ChangeCheckClusterProtocol, ChangeFindings, ConfigChangeCheck
 from shardkv.tools.testkit.harness.fault_log import FaultLog
 from shardkv.tools.testkit.harness.shard_mover import ShardMover
 from shardkv.tools.testkit.history.history import FOREVER, History, Op
@@ -47,7 +47,7 @@ POLL_AND_RETRY_PAUSE_S = 0.1
 NO_SUCCESS_MESSAGE = "no operation of the workload succeeded"
 
 
-class WorkloadTarget(CheckedCluster, Protocol):
+class WorkloadClusterProtocol(ChangeCheckClusterProtocol, Protocol):
     """The parts of `Cluster` that `checking_clients` needs."""
 
     _faults: FaultLog
@@ -68,7 +68,7 @@ class CheckingClients:
     A test gets them from `async with cluster.workload() as load`.
     """
 
-    def __init__(self, cluster: WorkloadTarget, clients: dict[str, Client]) -> None:
+    def __init__(self, cluster: WorkloadClusterProtocol, clients: dict[str, Client]) -> None:
         self.succeeded = 0
         """The number of gets and puts that have succeeded inside the block so far. If none has when the block ends, those
         that began in it and succeed later count, unless the test has ended a fault in the block."""
@@ -90,7 +90,7 @@ class CheckingClients:
         """The first pair of reads in which the later one found no configuration at all. That is legitimate if a rebuild
         follows."""
         self._mover: ShardMover | None = None
-        self._change_check: ChangeCheck | None = None
+        self._change_check: ConfigChangeCheck | None = None
         self._findings = ChangeFindings([], [])
         self._pace = 1.0
         """The share of their usual rate at which the clients work."""
@@ -145,7 +145,7 @@ class CheckingClients:
                     QUERY_REPLY_FIELDS,
                 )
                 if reply.code is Code.OK:
-                    answers.append(routing := routing_of(reply))
+                    answers.append(routing := decode_routing_reply(reply))
                     description = f"configuration {routing.current.num}"
                     read = Op(
                         "reader", "query", name.encode(), start=start, end=self._now(), result="ok", answer=description
@@ -159,7 +159,7 @@ class CheckingClients:
 
     def _note_configuration(self, routing: Routing, read: Op, before: tuple[Routing, Op] | None) -> None:
         """Compare the answer to `read` with `before`, the newest answer that was known when the read began."""
-        if before is not None and _contradicts(routing, before[0]):
+        if before is not None and _contradicts_earlier_config(routing, before[0]):
             if routing.current.num:
                 self._went_back = self._went_back or (before[1], read)
             else:
@@ -234,7 +234,7 @@ class CheckingClients:
         await self._retry_until_answered(None, self._read_configuration)
         assert self._newest is not None
         routing, rpc = self._newest[0], self._clients["reader"]._router.rpc
-        self._change_check = ChangeCheck(self._cluster, rpc, routing.current.num, routing._epoch)
+        self._change_check = ConfigChangeCheck(self._cluster, rpc, routing.current.num, routing._epoch)
         shards, numbers = len(routing.current.shards), count()
         keys: dict[int, bytes] = {}
         while len(keys) < shards:
@@ -316,13 +316,13 @@ class CheckingClients:
         The check is needed because the test may still pass: it may catch the error, or be cancelling a task.
         """
         __tracebackhide__ = True
-        is_cancelled = all(isinstance(leaf, trio.Cancelled) for leaf in leaves(error))
+        is_cancelled = all(isinstance(leaf, trio.Cancelled) for leaf in flatten_exception_group(error))
         wrong = self._violations()
         if is_cancelled and not self._answered:
             wrong.append(f"{NO_SUCCESS_MESSAGE} before it was cancelled")
         if wrong:
             raise AssertionError("\n".join(wrong)) from (None if is_cancelled else error)
-        how = f"{type(leaves(error)[0]).__name__} ended the workload after {self.succeeded} operations"
+        how = f"{type(flatten_exception_group(error)[0]).__name__} ended the workload after {self.succeeded} operations"
         # No word about the answers being right: `error` may be another check's finding that the cluster is wrong.
         self._cluster._faults.remarks.append(f"{how}, so the keys were not read again at the end")
         if self._mover is not None and not self._mover.finished.is_set():
@@ -336,7 +336,7 @@ class CheckingClients:
         shards = [shard for shard in self._waits_for if shard is not None]
         parts = ["the controllers"] if None in self._waits_for else []
         if shards:
-            parts.append(format_numbered("shard", shards))
+            parts.append(format_noun_with_numbers("shard", shards))
         return f"{' and '.join(parts)} did not serve the clients within {limit_s:g} s" if parts else ""
 
     def _violations(self) -> list[str]:
@@ -367,7 +367,7 @@ class CheckingClients:
         return violations
 
 
-def _debug_hint(cluster: WorkloadTarget) -> str:
+def _debug_hint(cluster: WorkloadClusterProtocol) -> str:
     """Say where to look for the reason why the cluster does not serve."""
     if faults := cluster._active_faults():
         return f"Still in force: {', '.join(faults)}. If that is the cause, end it inside the block"
@@ -378,7 +378,7 @@ def _last_event_time(op: Op) -> float:
     return op.start if op.end == FOREVER else op.end
 
 
-def _contradicts(later: Routing, earlier: Routing) -> bool:
+def _contradicts_earlier_config(later: Routing, earlier: Routing) -> bool:
     """Return whether the configuration that was read `later` is older than the one read `earlier`, or differs from it
     under the same number.
 
@@ -392,7 +392,7 @@ def _contradicts(later: Routing, earlier: Routing) -> bool:
 
 @asynccontextmanager
 async def checking_clients(
-    cluster: WorkloadTarget, limit_s: float, reconfigure: bool, pace: float = 1.0
+    cluster: WorkloadClusterProtocol, limit_s: float, reconfigure: bool, pace: float = 1.0
 ) -> AsyncIterator[CheckingClients]:
     """Run the clients of `Cluster.workload` during the `async with` block.
 

@@ -100,10 +100,10 @@ def parse_history(text: str, model: Model, *, by_key: bool = False) -> ParsedHis
         except ValueError as error:
             raise BadHistory(f"{place}: {error}") from error
     notes = ["--by-key is for histories of Jepsen: here the field key counts"] if by_key else []
-    return ParsedHistory(ops, notes + _unchecked_notes(ops, model))
+    return ParsedHistory(ops, notes + _notes_on_unchecked_details(ops, model))
 
 
-def _unchecked_notes(ops: list[Op], model: Model) -> list[str]:
+def _notes_on_unchecked_details(ops: list[Op], model: Model) -> list[str]:
     return [f"not checked: {words}" for words in dict.fromkeys(map(model._unchecked_detail, ops)) if words]
 
 
@@ -119,7 +119,7 @@ def _normalize_op(op: Op, model: Model) -> Op:
 
 
 def _from_jepsen(events: EventConverter, model: Model) -> ParsedHistory:
-    notes = _unchecked_notes(events.ops, model)
+    notes = _notes_on_unchecked_details(events.ops, model)
     if events.left_out:
         notes.append(
             f"not checked: the events of {_format_names(events.left_out)}, which are no operations of this model"
@@ -170,8 +170,7 @@ def _json_value(text: str, begin: int, line: int) -> tuple[Any, int]:
         raise BadHistory(f"line {error.lineno if may_span_lines else line}: no JSON: {error.msg}") from error
     except RecursionError as error:
         raise BadHistory(f"line {line}: {TOO_DEEP_MESSAGE}") from error
-    except (
-        ValueError
-    ) as error:  # such as the `BadHistory` of `STRICT_JSON_DECODER` and `check_depth`, which names no line
+    # Such as the `BadHistory` of `STRICT_JSON_DECODER` and `check_depth`, which names no line.
+    except ValueError as error:
         raise BadHistory(f"line {line}: {error}") from error
     return value, end

@@ -29,7 +29,7 @@ RESULT_BY_EVENT_TYPE = {"invoke": "", "ok": "ok", "fail": "failed", "info": "may
 """For each `:type` of a Jepsen event, the result that it gives the operation."""
 KNOWN_EVENT_FIELDS = frozenset(("type", "f", "value", "process", "time", "key", "index", "error", "exception", "node"))
 """The fields of an event that are either read or known to be irrelevant. Any other field is reported as unused."""
-NATIVE_OUTCOME_FIELDS = frozenset(("answer", "result", "version", "now", "happened"))
+REFUSED_SHARDKV_OUTCOME_FIELDS = frozenset(("answer", "result", "version", "now", "happened"))
 """The fields that hold an outcome in shardkv's own format. An `:ok` event with one is refused, because it would be
 ignored."""
 
@@ -73,9 +73,9 @@ class EventConverter:
         self._by_key = by_key
         self._running: dict[str, int] = {}
         """For each client with an unfinished operation, the index of that operation in `ops`."""
-        self._clients = _UniqueNames()
-        self._keys = _UniqueNames()
-        self._values = _UniqueNames()
+        self._clients = _DistinctStringsForValues()
+        self._keys = _DistinctStringsForValues()
+        self._values = _DistinctStringsForValues()
         numbered = _without_nemesis(forms)
         times = _event_times([event for _, event in numbered])
         for (number, event), time in zip(numbered, times, strict=True):
@@ -101,7 +101,7 @@ class EventConverter:
             return
         name = check_operation_name(name, ops)
         # Only an :ok has an answer that could be missed. On other events, such a field is only listed as unused.
-        if event["type"] == "ok" and (ours := NATIVE_OUTCOME_FIELDS.intersection(event)):
+        if event["type"] == "ok" and (ours := REFUSED_SHARDKV_OUTCOME_FIELDS.intersection(event)):
             raise BadHistory(f":{min(ours)} would not be checked: in a history of Jepsen the answer is in :value")
         self.unused.update(map(format_value, event.keys() - KNOWN_EVENT_FIELDS))
         key, value = self._key_and_value(event, name)
@@ -191,7 +191,7 @@ class EventConverter:
         return replace(op, result="no key") if value is None else replace(op, value=self._value_bytes(value))
 
 
-class _UniqueNames:
+class _DistinctStringsForValues:
     """A mapping of values to distinct strings, so that the number 1 and the string "1" remain different keys."""
 
     def __init__(self) -> None:

@@ -32,9 +32,9 @@ from shardkv.tools.testkit.history.history import (
 from shardkv.tools.testkit.history.search import (
     IMPOSSIBLE,
     MAX_SEARCH_STEPS_PER_KEY,
+    CertainlyHappenedOp,
     ClassifiedOps,
     Impossible,
-    KnownOp,
     Model,
     Search,
     SearchFrame,
@@ -43,7 +43,7 @@ from shardkv.tools.testkit.history.search import (
 )
 from shardkv.tools.testkit.history.search import Verdict as Verdict
 
-UNREAD_VALUE = b"\0opaque"
+NEVER_READ_VALUE_PLACEHOLDER = b"\0opaque"
 """The placeholder for all values that nobody has read."""
 
 
@@ -250,7 +250,7 @@ class VersionedModel(Model):
         """Divide `ops` into those that certainly happened and those that may have, using what gets have read to settle
         unknown puts."""
         reads, writers = self._uses_of_values(ops)
-        known: list[KnownOp] = []
+        known: list[CertainlyHappenedOp] = []
         unknown: dict[Hashable, list[Op]] = defaultdict(list)
         for op in ops:
             # Leave out what has neither an effect nor an answer. `happened` is what the servers' logs tell, if anything.
@@ -262,21 +262,21 @@ class VersionedModel(Model):
             witnesses = readers if readers and writers[op.value] == 1 else []
             if op.result == "ok" and _is_put(op):
                 # The more versions are known, the less the search must try: see `VersionedSearch.lazy`.
-                known.append(KnownOp(_with_inferred_version(op, witnesses, self._jumps), op))
+                known.append(CertainlyHappenedOp(_with_inferred_version(op, witnesses, self._jumps), op))
             elif op.result != "maybe":
-                known.append(KnownOp(op, op))
+                known.append(CertainlyHappenedOp(op, op))
             elif witnesses:
                 # It happened before the first of these gets ended. If that was before its own start, `max` keeps the put
                 # possible, so that the search blames the get.
                 first_seen = min(get.end for get in witnesses)
                 done = replace(op, result="ok", now=None, end=max(first_seen, op.start))
-                known.append(KnownOp(_with_inferred_version(done, witnesses, self._jumps), op))
+                known.append(CertainlyHappenedOp(_with_inferred_version(done, witnesses, self._jumps), op))
             elif op.happened and op.now is not None:
                 # The logs tell its version, but not its time.
-                known.append(KnownOp(replace(op, result="ok", end=FOREVER), op))
+                known.append(CertainlyHappenedOp(replace(op, result="ok", end=FOREVER), op))
             else:
                 # No answer can tell unread values apart, so their puts share a class.
-                unknown[op.op, op.version, op.value if readers else UNREAD_VALUE].append(op)
+                unknown[op.op, op.version, op.value if readers else NEVER_READ_VALUE_PLACEHOLDER].append(op)
         return ClassifiedOps.sorted_by_start(known, unknown.values())
 
     def _uses_of_values(self, ops: Sequence[Op]) -> tuple[dict[bytes | None, list[Op]], dict[bytes | None, int]]:
@@ -357,7 +357,7 @@ def apply_write(state: State, op: Op, jumps: bool = False) -> State | Impossible
 
 
 @dataclass(slots=True)
-class _NeededStates:
+class _StatesEnablingNextOps:
     """The states in which one of the next known operations would be possible: a missing key (`gone`), or one of
     `versions`."""
 
@@ -400,7 +400,7 @@ class VersionedSearch(Search):
         puts = [op for op in known if _is_put(op) and op.result == "ok"]
         versions_are_known = all(op.now is not None for op in puts)
         samples = [ops[0] for ops in self.classes]  # all of a class have the same effect
-        # `_NeededStates` looks only at versions, so it would miss a put that is needed for its value.
+        # `_StatesEnablingNextOps` looks only at versions, so it would miss a put that is needed for its value.
         self.lazy = versions_are_known and all(op.value not in self.read for op in samples)
         """Whether unknown operations can be postponed until a known one needs them.
 
@@ -422,8 +422,8 @@ class VersionedSearch(Search):
             self.by_version[op.version].append(number)
 
     def step(self, state: State, op: Op) -> State | Impossible:
-        """Return the state after the known operation `op`, with an unread value replaced by `UNREAD_VALUE`, or
-        `IMPOSSIBLE`."""
+        """Return the state after the known operation `op`, with an unread value replaced by
+        `NEVER_READ_VALUE_PLACEHOLDER`, or `IMPOSSIBLE`."""
         after = apply_known_op(state, op, self.jumps)
         # An unchanged state has no new value to replace.
         return after if after is IMPOSSIBLE or after is state else self._mask_unread_value(after)
@@ -436,7 +436,7 @@ class VersionedSearch(Search):
     def next_unknown_ops(self, frame: SearchFrame) -> list[tuple[Op, SearchNode]]:
         """Return the unknown operations that are worth trying next at `frame`, each with the node to which it leads."""
         low, bits, counts, state = frame.node
-        wanted = _NeededStates()
+        wanted = _StatesEnablingNextOps()
         for index in self.next_known_ops(low, bits)[0]:
             wanted.add(state, self.known[index].op)
         if wanted.gone or any(version > state.version for version in wanted.versions):
@@ -466,5 +466,9 @@ class VersionedSearch(Search):
         return found
 
     def _mask_unread_value(self, state: State) -> State:
-        """Replace a value that nobody reads by `UNREAD_VALUE`, so that such states count as the same."""
-        return state if state.value is None or state.value in self.read else state._replace(value=UNREAD_VALUE)
+        """Replace a value that nobody reads by `NEVER_READ_VALUE_PLACEHOLDER`, so that such states count as the same."""
+        return (
+            state
+            if state.value is None or state.value in self.read
+            else state._replace(value=NEVER_READ_VALUE_PLACEHOLDER)
+        )

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 from shardkv.tools.testkit.history.history import FOREVER, NOT_TOLD, Op, format_value, to_hashable
 from shardkv.tools.testkit.history.linearizability import VersionedModel
-from shardkv.tools.testkit.history.search import IMPOSSIBLE, ClassifiedOps, Impossible, KnownOp, Model
+from shardkv.tools.testkit.history.search import IMPOSSIBLE, CertainlyHappenedOp, ClassifiedOps, Impossible, Model
 from shardkv.tools.testkit.history.transactions import AppendModel
 
 
@@ -27,7 +27,7 @@ def _null_as_unknown(op: Op) -> Op:
     return replace(op, answer=NOT_TOLD) if op.answer is None else op
 
 
-def _check_no_answer(op: Op) -> Op:
+def _reject_unexpected_answer(op: Op) -> Op:
     """Return `op`. Raises `ValueError` if it succeeded with an answer other than null or False, which means refused."""
     if op.result == "ok" and not any(op.answer is known for known in (NOT_TOLD, None, False)):
         raise ValueError(f"{op.op} returns nothing, so its answer cannot be checked: leave it out")
@@ -62,7 +62,7 @@ class RegisterModel(Model):
 
     def _normalize_file_op(self, op: Op) -> Op:
         if op.op == "write":
-            return _check_no_answer(op)
+            return _reject_unexpected_answer(op)
         if op.op == "cas":
             return _null_as_unknown(op)
         return op
@@ -83,7 +83,7 @@ class RegisterModel(Model):
         writers, first_seen = self._uses_of_values(ops)
         # A refused cas shows that the register had another value than expected, but not which.
         any_refused = any(op.result == "refused" or (op.op == "cas" and op.answer is False) for op in ops)
-        known: list[KnownOp] = []
+        known: list[CertainlyHappenedOp] = []
         rest: list[Op] = []
         for op in ops:
             # If the servers' logs tell whether it `happened`, the base class settles it.
@@ -93,7 +93,7 @@ class RegisterModel(Model):
             elif writers[op.value] == 1 and first_seen.get(op.value, FOREVER) < FOREVER:
                 # Nothing else wrote this value, so the write happened before the value was seen. If that was before its
                 # own start, `max` keeps the write possible, so that the search blames the reader.
-                known.append(KnownOp(replace(op, result="ok", end=max(op.start, first_seen[op.value])), op))
+                known.append(CertainlyHappenedOp(replace(op, result="ok", end=max(op.start, first_seen[op.value])), op))
             elif op.value in first_seen or any_refused:
                 # A value that nobody has seen can only explain a refusal. Without one, the write is dropped.
                 rest.append(op)
@@ -205,7 +205,7 @@ class SetModel(Model):
         added."""
         adds = Counter(op.value for op in ops if op.op == "add")
         pairs, first_seen = self._encode_reads(ops)
-        known: list[KnownOp] = []
+        known: list[CertainlyHappenedOp] = []
         rest: list[Op] = []
         for encoded, op in pairs:
             is_only_add = op.op == "add" and adds[op.value] == 1
@@ -216,9 +216,10 @@ class SetModel(Model):
             # A member that was there from the beginning proves no add.
             if is_unknown and number in first_seen and not self.initial >> number & 1:
                 # If the member was seen before the add began, `max` keeps the add possible, so the search blames the read.
-                known.append(KnownOp(replace(op, result="ok", end=max(op.start, first_seen[number])), op))
+                known.append(CertainlyHappenedOp(replace(op, result="ok", end=max(op.start, first_seen[number])), op))
             elif encoded is not op:
-                known.append(KnownOp(encoded, op))  # the search compares bits, but the verdict shows members
+                # The search compares bits, but the verdict shows members.
+                known.append(CertainlyHappenedOp(encoded, op))
             else:
                 rest.append(op)
         others = super()._classify_ops(rest)
@@ -275,7 +276,7 @@ class QueueModel(Model):
         return (state[1:], state[0]) if state else (state, None)
 
     def _normalize_file_op(self, op: Op) -> Op:
-        return _check_no_answer(op) if op.op == "enqueue" else op
+        return _reject_unexpected_answer(op) if op.op == "enqueue" else op
 
     def _has_answer(self, op: Op) -> bool:
         return (op.op == "dequeue" or op.result != "ok") and super()._has_answer(op)
@@ -296,21 +297,23 @@ class QueueModel(Model):
             return super()._classify_ops(ops)  # the rules below take the answer null for an empty queue
         # Initial values count too: an enqueue of the same value is then not its only source.
         added = Counter(op.value for op in ops if op.op == "enqueue") + Counter(self.initial)
-        # `_unknown_enqueues` sorts those out. One that `happened` according to the servers' logs is known.
+        # `_sort_out_uncertain_enqueues` sorts those out. One that `happened` according to the servers' logs is known.
         without_unknown_enqueues = [op for op in ops if op.op == "dequeue" or op.result != "maybe" or op.happened]
         plain = super()._classify_ops(without_unknown_enqueues)
         # A refused dequeue is known too, but has removed nothing.
         dequeues = [op for op, _, _ in plain.known if op.op == "dequeue" and op.result == "ok"]
         # A dequeue can be matched with its enqueue only if the value is unique.
         removed_by = {op.answer: op for op in dequeues if added[op.answer] == 1}
-        intervals, known = _known_enqueues(plain, added, removed_by)
-        proven_stays, unknown = _unknown_enqueues(ops, added, removed_by)
+        intervals, known = _split_certain_enqueues(plain, added, removed_by)
+        proven_stays, unknown = _sort_out_uncertain_enqueues(ops, added, removed_by)
         intervals += proven_stays
-        possible = _dequeues_possible(intervals, added, removed_by)
+        possible = _make_dequeue_feasibility_test(intervals, added, removed_by)
         for op, recorded, _ in plain.known:
             if op.op == "dequeue":
                 # An operation that ends before it begins fails the search at once. The lowest `rank` is tried first.
-                known.append(KnownOp(op if possible(op) else replace(op, end=-FOREVER), recorded, rank=-FOREVER))
+                known.append(
+                    CertainlyHappenedOp(op if possible(op) else replace(op, end=-FOREVER), recorded, rank=-FOREVER)
+                )
         return ClassifiedOps.sorted_by_start([*_narrow_enqueue_times(intervals), *known], plain.unknown + unknown)
 
 
@@ -336,9 +339,9 @@ def _enqueues_null(op: Op) -> bool:
     return op.op == "enqueue" and op.value is None
 
 
-def _known_enqueues(
+def _split_certain_enqueues(
     plain: ClassifiedOps, added: Counter[Any], removed_by: Mapping[Any, Op]
-) -> tuple[list[QueuedInterval], list[KnownOp]]:
+) -> tuple[list[QueuedInterval], list[CertainlyHappenedOp]]:
     """Divide the known enqueues into those for which it is known when (or that never) their value was dequeued, and the
     others.
 
@@ -347,7 +350,7 @@ def _known_enqueues(
     has_unknown_dequeue = any(ops[0].op == "dequeue" for ops in plain.unknown)
     may_leave_unseen = has_unknown_dequeue or any(_dequeues_unknown_value(one.op) for one in plain.known)
     intervals: list[QueuedInterval] = []
-    others: list[KnownOp] = []
+    others: list[CertainlyHappenedOp] = []
     for op, recorded, _ in plain.known:
         if op.op != "enqueue":
             continue
@@ -358,11 +361,11 @@ def _known_enqueues(
             intervals.append(QueuedInterval(op, recorded, FOREVER, FOREVER))  # no dequeue can have taken it
         else:
             # Nobody knows when its value left, so it is tried after those whose order is known.
-            others.append(KnownOp(op, recorded, rank=FOREVER))
+            others.append(CertainlyHappenedOp(op, recorded, rank=FOREVER))
     return intervals, others
 
 
-def _unknown_enqueues(
+def _sort_out_uncertain_enqueues(
     ops: Sequence[Op], added: Counter[Any], removed_by: Mapping[Any, Op]
 ) -> tuple[list[QueuedInterval], list[list[Op]]]:
     """Sort out the enqueues whose outcome is unknown.
@@ -391,7 +394,7 @@ def _unknown_enqueues(
     return intervals, classes
 
 
-def _narrow_enqueue_times(intervals: Sequence[QueuedInterval]) -> Iterator[KnownOp]:
+def _narrow_enqueue_times(intervals: Sequence[QueuedInterval]) -> Iterator[CertainlyHappenedOp]:
     """Yield the enqueues of `intervals` with their time spans narrowed by the FIFO rule.
 
     A value was enqueued after all values that were dequeued before it, and before all values that were dequeued after
@@ -409,7 +412,7 @@ def _narrow_enqueue_times(intervals: Sequence[QueuedInterval]) -> Iterator[Known
         start = max(interval.enqueue.start, latest_start[left_before - 1] if left_before else -FOREVER)
         narrow = replace(interval.enqueue, start=start, end=min(interval.enqueue.end, deadlines[interval.recorded]))
         # The search first tries the enqueues in the order in which their values left.
-        yield KnownOp(narrow, interval.recorded, rank=interval.out_end)
+        yield CertainlyHappenedOp(narrow, interval.recorded, rank=interval.out_end)
 
 
 def _enqueue_deadlines(intervals: Sequence[QueuedInterval]) -> dict[Op, float]:
@@ -425,7 +428,7 @@ def _enqueue_deadlines(intervals: Sequence[QueuedInterval]) -> dict[Op, float]:
     return deadlines
 
 
-def _dequeues_possible(
+def _make_dequeue_feasibility_test(
     intervals: Sequence[QueuedInterval], added: Mapping[Any, int], left: Mapping[Any, Op]
 ) -> Callable[[Op], bool]:
     """Return a quick test that is False for a dequeue that is impossible in any order of the operations.

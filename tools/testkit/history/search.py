@@ -124,7 +124,7 @@ def format_reasons(key: KeyVerdict) -> Iterator[str]:
 
 MAX_CONFLICT_OPS_SHOWN = 20
 """How many operations of a conflict are printed."""
-MAX_KEYS_WITH_CONFLICT = 3
+MAX_KEYS_TO_MINIMIZE = 3
 """The maximum number of keys with a violation for which a minimal conflict is searched."""
 
 
@@ -171,7 +171,7 @@ class Model:
         failed = 0
         for key, ops in sorted(by_key.items()):
             verdict = self._new_search(key, ops, steps_max).run()
-            if verdict.verdict == "illegal" and failed < MAX_KEYS_WITH_CONFLICT:
+            if verdict.verdict == "illegal" and failed < MAX_KEYS_TO_MINIMIZE:
                 failed += 1
                 verdict = replace(verdict, conflict=ConflictMinimizer(self, key, ops).smallest(verdict.stuck))
             found.append(verdict)
@@ -266,15 +266,15 @@ class Model:
 
     def _classify_ops(self, ops: Sequence[Op]) -> ClassifiedOps:
         """Divide the operations into those that did happen, and those that may have happened."""
-        known: list[KnownOp] = []
+        known: list[CertainlyHappenedOp] = []
         unknown: dict[Hashable, list[Op]] = defaultdict(list)
         for op in ops:
             if op.result == "failed" or op.happened is False:
                 continue
             if op.result != "maybe":
-                known.append(KnownOp(op, op))
+                known.append(CertainlyHappenedOp(op, op))
             elif op.happened:
-                known.append(KnownOp(replace(op, result="ok", end=FOREVER), op))
+                known.append(CertainlyHappenedOp(replace(op, result="ok", end=FOREVER), op))
             elif op.op not in self.reads:
                 unknown[self._equivalence_key(op)].append(op)
         return ClassifiedOps.sorted_by_start(known, unknown.values())
@@ -288,7 +288,7 @@ class Model:
         return format_value(state)
 
 
-class KnownOp(NamedTuple):
+class CertainlyHappenedOp(NamedTuple):
     """An operation that certainly happened.
 
     `op` is the form that the search uses, whose time span may have been narrowed. If it ends before it begins, the
@@ -307,11 +307,11 @@ class ClassifiedOps(NamedTuple):
     The latter are grouped into classes of operations with the same effect.
     """
 
-    known: list[KnownOp]
+    known: list[CertainlyHappenedOp]
     unknown: list[list[Op]]
 
     @classmethod
-    def sorted_by_start(cls, known: Iterable[KnownOp], unknown: Iterable[Iterable[Op]]) -> ClassifiedOps:
+    def sorted_by_start(cls, known: Iterable[CertainlyHappenedOp], unknown: Iterable[Iterable[Op]]) -> ClassifiedOps:
         """Sort the operations and the classes by their start."""
         classes = [sorted(ops, key=lambda op: op.start) for ops in unknown]
         return cls(
@@ -370,7 +370,8 @@ class Search:
         """Search until a valid order is found, all orders have failed, or the steps are used up. Return the key's
         verdict."""
         total = len(self.known)
-        impossible = [known.recorded for known in self.known if known.op.start > known.op.end]  # see `KnownOp`
+        # See `CertainlyHappenedOp`.
+        impossible = [known.recorded for known in self.known if known.op.start > known.op.end]
         if impossible:
             return KeyVerdict(self.model, self.key, "illegal", total, stuck=tuple(impossible))
         path: list[Op] = []

@@ -144,7 +144,7 @@ class AppendModel(Model):
 
     def _judge(self, history: Iterable[Op], *, steps_max: int = MAX_SEARCH_STEPS_PER_KEY) -> Verdict:
         """Check all transactions together. Raises `ValueError` if an element was appended twice."""
-        transactions = _Transactions([*map(_with_logged_outcome, history)], self.initial)
+        transactions = _Transactions([*map(_with_outcome_from_server_logs, history)], self.initial)
         forbidden = FORBIDDEN_ANOMALIES.get(self._rule)
         count = len(transactions.ops)
         found = [
@@ -159,7 +159,7 @@ def _appends(steps: Iterable[Step]) -> list[Step]:
     return [step for step in steps if step.found is None]
 
 
-def _with_logged_outcome(op: Op) -> Op:
+def _with_outcome_from_server_logs(op: Op) -> Op:
     """Return `op` with an unknown outcome replaced by what the servers' logs show (`op.happened`), if they show
     anything.
 

@@ -16,7 +16,7 @@ from shardkv.client.lock import Lock
 from shardkv.client.watch import Watch
 from shardkv.machine.watches import MAX_RECENT_CHANGES
 from shardkv.wire.replies import Change
-from shardkv.wire.shard_copy import is_continuous
+from shardkv.wire.shard_copy import is_without_counter_jump
 
 WATCHED_KEY_PREFIX = b"{r}"
 ITEM_KEY_PREFIX = WATCHED_KEY_PREFIX + b"a-"
@@ -83,7 +83,7 @@ class MirroringWatcher:
         self.position = self._watch.position
         if self._before_reset and (now := _change_numbers(self.position)):
             before, self._before_reset = self._before_reset, {}
-            cancelled = not all(is_continuous(before[shard], now[shard]) for shard in now)
+            cancelled = not all(is_without_counter_jump(before[shard], now[shard]) for shard in now)
             require(cancelled, f"a watch was reset between {before} and {now}, though no move was cancelled")
 
     def _apply(self, change: Change) -> None:
@@ -119,7 +119,7 @@ def _change_numbers(position: str) -> dict[int, int]:
     return {} if (1 << 64) - 1 in numbers.values() else numbers
 
 
-class LockHolders:
+class MutualExclusionChecker:
     """A checker of mutual exclusion and fencing tokens for the clients of one lock.
 
     `clocks_agree` says that no peer's clock is wrong. Only then can the lock not expire early, so only then are two

@@ -39,8 +39,8 @@ from shardkv.tools.testkit.powercut.disk import (
     END,
     Disk,
     LossUnit,
-    Mark,
     NameChanges,
+    ProgramOutputMark,
     Recording,
     Resize,
     SocketData,
@@ -155,7 +155,7 @@ _STATE_NAME_PATTERN = re.compile(r"(\d+):(all|none|lost|only|torn|short|mixed|ev
 
 
 @dataclass(frozen=True, slots=True, order=True)
-class CrashState:
+class CrashStateId:
     """The name of one crash state: the power is cut after `cut` steps, and `kind` and `number` select what is lost."""
 
     cut: int
@@ -166,7 +166,7 @@ class CrashState:
         return f"{self.cut}:{self.kind}" + (f":{self.number}" if self.kind not in ("all", "none") else "")
 
     @classmethod
-    def parse(cls, text: str) -> CrashState:
+    def parse(cls, text: str) -> CrashStateId:
         """Parse a name such as "12:lost:3", as `str` writes it. Raises `ValueError` if it is malformed."""
         found = _STATE_NAME_PATTERN.fullmatch(text)
         if found is None:
@@ -198,7 +198,7 @@ class CrashState:
                 written = disk.units_of_call(recording.steps[self.cut - 1].call)
                 return dict(list(written.items())[self.number :])
             case "short":
-                if self.number >= len(between := _intermediate_lengths(disk)):
+                if self.number >= len(between := _intermediate_file_length_states(disk)):
                     raise ValueError(f"{self}: there were only {len(between)} such lengths then")
                 return between[self.number]
             case "every":
@@ -211,7 +211,7 @@ class CrashState:
                 }
 
 
-def _intermediate_lengths(disk: Disk) -> list[SurvivingVersions]:
+def _intermediate_file_length_states(disk: Disk) -> list[SurvivingVersions]:
     return [{LossUnit(node, "size"): at} for node, file in disk.files.items() for at in range(1, len(file.sizes))]
 
 
@@ -222,7 +222,7 @@ def _is_crash_point(step: Step) -> bool:
             return step.moment is END
         case Write(synced=True):
             return True
-        case Write() | Resize() | NameChanges() | Mark():
+        case Write() | Resize() | NameChanges() | ProgramOutputMark():
             return step.moment is BEGIN
         case SocketData(out=out):
             return out and step.moment is BEGIN
@@ -244,7 +244,9 @@ def exhaustive_cuts(recording: Recording, most: int) -> dict[int, int]:
     disk, found, total = Disk(), {}, 0
     for at, step in enumerate((*recording.steps, None)):
         is_due = (
-            step is None or _is_barrier(step) or (isinstance(step.action, Mark | SocketData) and _is_crash_point(step))
+            step is None
+            or _is_barrier(step)
+            or (isinstance(step.action, ProgramOutputMark | SocketData) and _is_crash_point(step))
         )
         if at >= recording.before and is_due:
             found[at] = disk.count(most + 1)
@@ -255,7 +257,7 @@ def exhaustive_cuts(recording: Recording, most: int) -> dict[int, int]:
     return found
 
 
-def model_gaps(recording: Recording) -> list[str]:
+def describe_unmodelled_states(recording: Recording) -> list[str]:
     """Return descriptions of the crash states of `recording` that the disk model does not try."""
     disk = Disk()
     for step in recording.steps[: recording.before]:
@@ -268,7 +270,7 @@ def model_gaps(recording: Recording) -> list[str]:
     return sorted(disk.gaps | {ONE_SIDED_RENAME_REMARK} if disk.unsynced_targets else disk.gaps)
 
 
-def candidate_states(recording: Recording) -> Iterator[CrashState]:
+def candidate_states(recording: Recording) -> Iterator[CrashStateId]:
     """Yield the crash states that are worth checking, in the order of the recording. The kind "every" is not
     included."""
     disk = Disk()
@@ -282,30 +284,30 @@ def candidate_states(recording: Recording) -> Iterator[CrashState]:
         is_half = following and (following[0].call, following[0].moment) == (step.call, step.moment)
         if not _is_crash_point(step) or (is_half and isinstance(step.action, NameChanges)):
             continue
-        yield CrashState(at + 1, "all")
+        yield CrashStateId(at + 1, "all")
         if isinstance(step.action, Write) and step.moment is BEGIN:
-            yield from (CrashState(at + 1, "torn", n) for n in range(1, len(disk.units_of_call(step.call))))
-        if isinstance(step.action, Mark | SocketData):
+            yield from (CrashStateId(at + 1, "torn", n) for n in range(1, len(disk.units_of_call(step.call))))
+        if isinstance(step.action, ProgramOutputMark | SocketData):
             yield from _lossy_states_at(at + 1, disk)
     yield from _lossy_states_at(len(recording.steps), disk)
 
 
-def _lossy_states_at(cut: int, disk: Disk) -> Iterator[CrashState]:
+def _lossy_states_at(cut: int, disk: Disk) -> Iterator[CrashStateId]:
     """Yield the states at `cut` in which some unsynced data is lost. `disk` must have been replayed up to `cut`."""
     count = len(disk.loss_units())
     if not count:
         return
-    yield CrashState(cut, "none")
-    yield from (CrashState(cut, "short", number) for number in range(len(_intermediate_lengths(disk))))
+    yield CrashStateId(cut, "none")
+    yield from (CrashStateId(cut, "short", number) for number in range(len(_intermediate_file_length_states(disk))))
     for kind in ("lost", "only") if count > 1 else ():
-        yield from (CrashState(cut, kind, number) for number in range(count))
+        yield from (CrashStateId(cut, kind, number) for number in range(count))
     if count > 2:
-        yield from (CrashState(cut, "mixed", number) for number in range(RANDOM_STATES_PER_CUT))
+        yield from (CrashStateId(cut, "mixed", number) for number in range(RANDOM_STATES_PER_CUT))
 
 
 def prioritize_states(
     recording: Recording, seed: int, promise_cuts: Mapping[str, Sequence[int]] | None = None
-) -> list[CrashState]:
+) -> list[CrashStateId]:
     """Return all candidate states in the order in which to check them, shuffled by `seed`.
 
     Each round takes one state of each kind, but `LOSSLESS_STATES_PER_ROUND` of the kind "all" (a prefix of the
@@ -314,7 +316,7 @@ def prioritize_states(
     `promise_cuts` lists, for each kind of promise, the cuts at which the program makes it. Each round also takes one
     "all" or "none" state from each of those lists.
     """
-    kinds: dict[str, list[CrashState]] = {}
+    kinds: dict[str, list[CrashStateId]] = {}
     for one in candidate_states(recording):
         kinds.setdefault(one.kind, []).append(one)
     rng = Random(seed)
@@ -430,7 +432,7 @@ def run_campaign(
     covered, promise_cuts = _scan_recording(recorded)
     plan = prioritize_states(recording, seed, promise_cuts)
     every = exhaustive_cuts(recording, states)
-    rest = [CrashState(cut, "every", number) for cut, count in every.items() for number in range(count)]
+    rest = [CrashStateId(cut, "every", number) for cut, count in every.items() for number in range(count)]
     report = CampaignReport(recorded.target, seed, len(recording.steps), _count_by_kind(plan + rest), covered=covered)
     seen: set[tuple[str, str]] = set()
     contents: set[str] = set()
@@ -438,13 +440,13 @@ def run_campaign(
     with open_checker_pool(recorded.make_check, recording.root, jobs) as pool:
         for left in (iter(plan), iter(rest)):
             while (every or len(contents) < states) and (batch := list(islice(left, max(64, states - len(contents))))):
-                work = _Batch(recording, recorded.make_tracker(), seed, report, keep, pool)
+                work = _CrashStateBuildPass(recording, recorded.make_tracker(), seed, report, keep, pool)
                 work.run(sorted(batch), seen, contents, lambda: on_progress(len(contents)))
                 cuts.update(state.cut for state in batch)
-    report.gaps = [*model_gaps(recording), *recorded.gaps]
+    report.gaps = [*describe_unmodelled_states(recording), *recorded.gaps]
     report.points, report.complete = len(cuts), bool(every) and not report.gaps
     report.distinct = len(contents)
-    report.failures.sort(key=lambda failure: CrashState.parse(failure.state))
+    report.failures.sort(key=lambda failure: CrashStateId.parse(failure.state))
     report.seconds = round(monotonic() - began, 2)
     return report
 
@@ -459,22 +461,22 @@ def _scan_recording(recorded: RecordedProgram) -> tuple[dict[str, int], dict[str
     promise_cuts: dict[str, list[int]] = {}
     for cut, step in enumerate(recorded.recording.steps, 1):
         tracker.apply_step(step)
-        if isinstance(step.action, Mark | SocketData):
+        if isinstance(step.action, ProgramOutputMark | SocketData):
             owed = tracker.owed()
             for name in owed:
                 if owed[name] != before[name]:
                     promise_cuts.setdefault(name, []).append(cut)
             before = owed
-        if isinstance(step.action, Mark) and step.moment is BEGIN:
+        if isinstance(step.action, ProgramOutputMark) and step.moment is BEGIN:
             promise_cuts.setdefault(step.action.text.rstrip(" 0123456789\n"), []).append(cut)
     return tracker.covered(), promise_cuts
 
 
-def _count_by_kind(states: Sequence[CrashState]) -> dict[str, int]:
+def _count_by_kind(states: Sequence[CrashStateId]) -> dict[str, int]:
     return dict(sorted(Counter(state.kind for state in states).items()))
 
 
-class _Batch:
+class _CrashStateBuildPass:
     """One pass over the recording, which builds a sorted batch of crash states and queues them for checking."""
 
     def __init__(
@@ -497,7 +499,7 @@ class _Batch:
 
     def run(
         self,
-        batch: Sequence[CrashState],
+        batch: Sequence[CrashStateId],
         seen: set[tuple[str, str]],
         contents: set[str],
         on_progress: Callable[[], None],
@@ -528,7 +530,7 @@ class _Batch:
         self.report.kinds = dict(sorted(kinds.items()))
 
     def _result_callback(
-        self, state: CrashState, choice: SurvivingVersions, tree: Tree, owed: dict[str, Any]
+        self, state: CrashStateId, choice: SurvivingVersions, tree: Tree, owed: dict[str, Any]
     ) -> Callable[[list[str]], None]:
         lost = self._format_losses(choice)
 

@@ -4,7 +4,7 @@ I/O.
 A `Recording` is what a program did to the files in one folder, as a list of steps. A system call has two steps. `BEGIN`
 is when the program made the call. From then on, a power cut may leave the write, or some of its sectors, on the disk.
 `END` is when the call returned. Only then is a write certain to precede a later sync, and only then is a sync complete.
-The program's output (a `Mark`, or bytes to a socket) may be seen by others from `BEGIN` on.
+The program's output (a `ProgramOutputMark`, or bytes to a socket) may be seen by others from `BEGIN` on.
 
 docs/reference/disk-model.md has the rules.
 
@@ -30,7 +30,7 @@ from shardkv.tools.testkit.powercut.rules import (
     TOO_MANY_STATES_REMARK,
     calls_made_durable,
     lengths_to_try,
-    unsynced_targets,
+    rename_dirs_still_needing_sync,
 )
 
 ROOT_NODE = 0
@@ -107,7 +107,7 @@ class Sync:
 
 
 @dataclass(frozen=True, slots=True)
-class Mark:
+class ProgramOutputMark:
     """Text that the recorded program wrote to its standard output or to its marks file. It may end with a newline."""
 
     text: str
@@ -123,7 +123,7 @@ class SocketData:
     data: bytes
 
 
-Action = NewNode | Chmod | Write | Resize | NameChanges | Sync | Mark | SocketData
+Action = NewNode | Chmod | Write | Resize | NameChanges | Sync | ProgramOutputMark | SocketData
 
 
 @dataclass(frozen=True, slots=True)
@@ -391,7 +391,7 @@ class Disk:
     def _make_names_durable(self, node: int, concurrent: frozenset[int], call: int) -> None:
         synced = {at: names for at, names in self.directories[node].pending if at < call and at not in concurrent}
         targets = (one.other for one in synced.values() if one.other is not None and one.names[-1][1] is None)
-        self.unsynced_targets = unsynced_targets(self.unsynced_targets, node, targets)
+        self.unsynced_targets = rename_dirs_still_needing_sync(self.unsynced_targets, node, targets)
         about: dict[int, set[tuple[int, str]]] = {}
         for directory in self.directories.values():
             for at, names in directory.pending:

@@ -18,7 +18,17 @@ from typing import Any
 
 from shardkv.tools.cluster.processes import last_line
 from shardkv.tools.testkit.powercut.campaign import CHECK_TIMEOUT_S, RecordedProgram
-from shardkv.tools.testkit.powercut.disk import BEGIN, Disk, Mark, NameChanges, Recording, Resize, Step, Tree, Write
+from shardkv.tools.testkit.powercut.disk import (
+    BEGIN,
+    Disk,
+    NameChanges,
+    ProgramOutputMark,
+    Recording,
+    Resize,
+    Step,
+    Tree,
+    Write,
+)
 from shardkv.tools.testkit.powercut.recording import MMAPPED_FILE_SUFFIXES, BadTrace, read_recording, record
 
 MAX_FOLDER_BYTES = 16 << 20
@@ -38,7 +48,7 @@ class OutputTracker:
 
     def apply_step(self, step: Step) -> None:
         """Append the text that `step` prints, if any."""
-        if step.moment is BEGIN and isinstance(step.action, Mark):
+        if step.moment is BEGIN and isinstance(step.action, ProgramOutputMark):
             self._text += step.action.text
 
     def owed(self) -> dict[str, Any]:
@@ -198,14 +208,14 @@ def _copy(folder: Path, root: Path) -> None:
         else:
             os.link(other, target)
 
-    shutil.copytree(folder, root, symlinks=True, ignore=_tool_folders, copy_function=copy)
+    shutil.copytree(folder, root, symlinks=True, ignore=_folder_names_not_to_copy, copy_function=copy)
 
 
 def _walk(folder: Path) -> Iterator[tuple[str, set[str], list[str]]]:
     """Walk `folder` without its tool folders. Yield each directory, the names of its skipped subfolders, and its file
     names."""
     for place, folders, names in os.walk(folder):
-        left_out = _tool_folders(place, folders)
+        left_out = _folder_names_not_to_copy(place, folders)
         folders[:] = [name for name in folders if name not in left_out]
         yield place, left_out, names
 
@@ -215,7 +225,7 @@ def _files(folder: Path) -> Iterator[Path]:
         yield from (path for name in names if (path := Path(place, name)).is_file())
 
 
-def _tool_folders(place: str, names: list[str]) -> set[str]:
+def _folder_names_not_to_copy(place: str, names: list[str]) -> set[str]:
     """Return those of `names` in the directory `place` that are not copied: hidden folders, `__pycache__` and
     virtualenvs."""
     folders = [name for name in names if Path(place, name).is_dir()]

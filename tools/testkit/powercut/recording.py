@@ -30,9 +30,9 @@ from shardkv.tools.testkit.powercut.disk import (
     Action,
     Chmod,
     Contents,
-    Mark,
     NameChanges,
     NewNode,
+    ProgramOutputMark,
     Recording,
     Resize,
     SocketData,
@@ -272,7 +272,7 @@ def _write_flags(call: Syscall) -> set[str]:
     return set(re.findall(r"\w+", call.arguments.rpartition(", ")[2])) if call.name == "pwritev2" else set()
 
 
-def _appends(opened: _OpenFile, call: Syscall) -> bool:
+def _is_append_write(opened: _OpenFile, call: Syscall) -> bool:
     flags = _write_flags(call)
     return "RWF_APPEND" in flags or (opened.append and not flags & {"RWF_NOAPPEND", "0x20"})
 
@@ -703,10 +703,10 @@ class _RecordingBuilder:
             return []
         data = b"".join(call.strings())[: call.result]
         if opened.marks:
-            return [Mark(line) for line in data.decode(errors="replace").splitlines(keepends=True)]
+            return [ProgramOutputMark(line) for line in data.decode(errors="replace").splitlines(keepends=True)]
         if opened.socket is not None:
             return [SocketData(opened.socket, True, data)]
-        at = self._sizes[opened.node or 0] if _appends(opened, call) else opened.offset
+        at = self._sizes[opened.node or 0] if _is_append_write(opened, call) else opened.offset
         opened.offset = at + len(data)
         return self._write_actions(opened, at, data, call)
 
@@ -718,7 +718,8 @@ class _RecordingBuilder:
         opened = self._process.files.get(call.descriptor())
         if opened is None or opened.node is None:
             return []
-        at = self._sizes[opened.node] if _appends(opened, call) else offset  # Linux appends, whatever the offset
+        # Linux appends, whatever the offset.
+        at = self._sizes[opened.node] if _is_append_write(opened, call) else offset
         return self._write_actions(opened, at, b"".join(call.strings())[: call.result], call)
 
     _on_pwritev = _on_pwritev2 = _on_pwrite64

@@ -52,7 +52,7 @@ def calls_made_durable(synced: Collection[int], newest_first: Iterable[tuple[int
     return stored
 
 
-def unsynced_targets(before: set[T], synced: T, targets: Iterable[T]) -> set[T]:
+def rename_dirs_still_needing_sync(before: set[T], synced: T, targets: Iterable[T]) -> set[T]:
     """Return the directories that still need an fsync to complete a rename, after the directory `synced` has been
     synced.
 

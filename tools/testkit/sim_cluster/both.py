@@ -28,7 +28,7 @@ from shardkv.tools.testkit.harness.fault_log import FaultLog, now_ms
 from shardkv.tools.testkit.harness.peer_exits import PeerExit, unexpected_exits
 from shardkv.tools.testkit.harness.process_cluster import ProcessCluster
 from shardkv.tools.testkit.harness.progress import Progress, format_stored_progress
-from shardkv.tools.testkit.harness.scenario import complete_record, format_bug_exit
+from shardkv.tools.testkit.harness.scenario import add_calls_and_exits_to_record, format_bug_exit
 from shardkv.tools.testkit.harness.timeline import format_test_timeline
 
 if TYPE_CHECKING:
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from shardkv.tools.testkit.world import World
 
 
-class _RealHalf(AwaitCheckedCluster, ProcessCluster):
+class _RealProcessFixtureCluster(AwaitCheckedCluster, ProcessCluster):
     """The cluster of `shardkv_both` for the run on real processes."""
 
 
@@ -123,7 +123,7 @@ class ClusterFactory:
     @asynccontextmanager
     async def _run_real_cluster(self, layout: Layout) -> AsyncIterator[Cluster]:
         __tracebackhide__ = True
-        cluster = self._cluster = _RealHalf(self._folder, cuts=True)
+        cluster = self._cluster = _RealProcessFixtureCluster(self._folder, cuts=True)
         cluster.layout, cluster._faults, cluster._seed = layout, self._faults, self._seed
         async with cluster:
             await cluster.settle()
@@ -179,7 +179,7 @@ class ClusterFactory:
         exits = [*self._exits, *filter(None, [self._simulated_half._fatal_bug])]
         running = [name for name in self._simulated_half.addresses() if name not in self._down]
         record = ScenarioRecord(end_ms, self._ready_ms, running, is_virtual=True, run=f"simulated, seed {self._seed}")
-        return complete_record(record, self._faults, exits, self._simulated_half._world._audit)
+        return add_calls_and_exits_to_record(record, self._faults, exits, self._simulated_half._world._audit)
 
     def _report(self) -> list[str]:
         """Return the lines about the cluster for the report of a failed test: timeline, peer states, and where the

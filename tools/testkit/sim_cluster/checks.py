@@ -9,7 +9,7 @@ import trio
 
 from shardkv.machine.kv_machine import VersionedMachine
 from shardkv.raftlog.codec import CodecError
-from shardkv.raftlog.invariants import GroupWitness, check
+from shardkv.raftlog.invariants import GroupHistoryChecker, check
 from shardkv.raftlog.machine import AppliedAt, StateMachine, decode_operations
 from shardkv.raftlog.sessions import apply_operation
 from shardkv.raftlog.types import EntryKind, LogId
@@ -74,7 +74,7 @@ def _check_group(group: SimGroup, rows: bool) -> None:
     for peer, error in group._died:
         assert not isinstance(error, AssertionError), f"{group.names[peer]} broke a rule and ended: {error}"
     watch, cores = group._world._watch, [peer.node.core for peer in group.peers.values()]
-    witness = GroupWitness() if watch is None else watch.groups.setdefault(group._gid, GroupWitness())
+    witness = GroupHistoryChecker() if watch is None else watch.groups.setdefault(group._gid, GroupHistoryChecker())
     for core in cores:
         check(core)
         witness.observe(core)
@@ -106,7 +106,7 @@ def _check_states_equal(who: str, one: MachineState, two: MachineState) -> None:
     assert one[0] == two[0], f"{who} have different state hashes: {one[0]} and {two[0]}"
 
 
-def _replayed_state(group: SimGroup, witness: GroupWitness, upto: LogId, rows: bool) -> MachineState | None:
+def _replayed_state(group: SimGroup, witness: GroupHistoryChecker, upto: LogId, rows: bool) -> MachineState | None:
     """Replay the committed log up to `upto` on a new state machine, and return its state. Return None if `witness` has
     not seen all of those entries."""
     entries = [witness.committed.get(index) for index in range(1, upto.index + 1)]

@@ -16,10 +16,10 @@ from shardkv.raftlog.machine import Applied, Operation, OperationOutcome, StateM
 from shardkv.raftlog.net.base import Request
 from shardkv.raftlog.node import Node
 from shardkv.raftlog.types import ZERO_LOG_ID
-from shardkv.tools.legacy.machine import OLD_SUBMIT_METHOD, old_reply
+from shardkv.tools.legacy.machine import OLD_SUBMIT_METHOD, encode_old_submit_reply
 from shardkv.tools.testkit.sim_cluster.world import SimWorld
 from shardkv.tools.testkit.state_machines.client import CommandClient
-from shardkv.tools.testkit.state_machines.machine_peer import HostedMachine
+from shardkv.tools.testkit.state_machines.machine_peer import UserMachineAdapter
 from shardkv.wire.codes import Code
 
 
@@ -29,7 +29,7 @@ class CommandServer:
 
     def __init__(self, node: Node, machine: StateMachine, address_of: Callable[[int], str | None]) -> None:
         self._node = node
-        self._encode = GroupServer(node, HostedMachine(machine), address_of).encode
+        self._encode = GroupServer(node, UserMachineAdapter(machine), address_of).encode
 
     def on_requests(self, requests: Iterable[Request]) -> None:
         """See `RequestSink`."""
@@ -38,7 +38,7 @@ class CommandServer:
 
     def _reply(self, request: Request, outcome: OperationOutcome) -> None:
         if request.method == OLD_SUBMIT_METHOD:
-            request.reply(old_reply(outcome))
+            request.reply(encode_old_submit_reply(outcome))
         elif isinstance(outcome, Applied) and type(outcome.reply) is not bytes:
             # The client would take it for an error, and send the command again and again.
             request.reply([int(Code.OK), outcome.reply])
@@ -46,7 +46,7 @@ class CommandServer:
             request.reply(self._encode(outcome))
 
 
-class _AddressedGroup(Protocol):
+class _GroupProtocolForClient(Protocol):
     """What a client needs of a `SimGroup`."""
 
     _world: SimWorld
@@ -62,7 +62,7 @@ class GroupClient(CommandClient):
     The client can be cut off, and its commands and their replies can be lost.
     """
 
-    def __init__(self, group: _AddressedGroup) -> None:
+    def __init__(self, group: _GroupProtocolForClient) -> None:
         world = group._world
         name = next(name for n in count(1) if (name := f"client-{n}") not in world.net.hosts)
         self.host = world._host(name)

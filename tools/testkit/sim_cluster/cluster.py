@@ -33,7 +33,7 @@ from shardkv.errors import Refused
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.peer.admin import STATUS_CACHE_S
-from shardkv.peer.calls import Gate, refuse_unknown
+from shardkv.peer.calls import PermissionFilter, refuse_unknown_method
 from shardkv.peer.kvsrv import KvServer
 from shardkv.peer.members import MEMBER_CHANGE_RESEND_S
 from shardkv.peer.server import GroupServer
@@ -49,7 +49,7 @@ from shardkv.tools.cluster.procedures.members import DISCOVERY_TIMEOUT_S
 from shardkv.tools.legacy.names import with_old_members
 from shardkv.tools.testkit.harness.controller_clients import pinned_controller_client
 from shardkv.tools.testkit.harness.crash_points import DOWN_REASON_REMOVED, format_crash_reason
-from shardkv.tools.testkit.sim_cluster.crashable import CrashableGroups
+from shardkv.tools.testkit.sim_cluster.crashable import SimClusterFaultsBase
 from shardkv.tools.testkit.sim_cluster.directories import DiskCopies
 from shardkv.tools.testkit.sim_cluster.disk import SimWriter
 from shardkv.tools.testkit.sim_cluster.group import (
@@ -68,7 +68,7 @@ from shardkv.tools.testkit.world import World
 from shardkv.tools.testkit.world.base.current import active
 from shardkv.wire.codes import Code
 from shardkv.wire.limits import MAX_PAGE_BYTES
-from shardkv.wire.protocol import CONTROL_METHODS, Method
+from shardkv.wire.protocol import CONTROLLER_METHOD_NUMBERS, Method
 from shardkv.wire.replies import code_in, reason_in
 
 
@@ -107,7 +107,8 @@ class SimKvServer:
         self._writer = self.world._writer(host, "state", disk, lambda error: self.crash())
         self.server = KvServer(machine, self._writer, partial(self.world._wall_ms, name), clock=self.world._clock(name))
         host.serve(
-            self._gid, Gate(GroupServer(self.server, machine, self.names.get).on_requests, rpc_methods_for(self._gid))
+            self._gid,
+            PermissionFilter(GroupServer(self.server, machine, self.names.get).on_requests, rpc_methods_for(self._gid)),
         )
 
     def crash(self, *peers: int) -> None:
@@ -123,7 +124,7 @@ class SimKvServer:
 
 
 @with_old_members
-class SimCluster(CrashableGroups):
+class SimCluster(SimClusterFaultsBase):
     """A simulated `Cluster`. `start_group` starts a group, which has no shards until a controller gives it some."""
 
     def __init__(
@@ -209,7 +210,9 @@ class SimCluster(CrashableGroups):
         if alive.replica is not None:
             alive.service = service
             return
-        server.extra = lambda call: service.on_request(call) if call.method in CONTROL_METHODS else refuse_unknown(call)
+        server.extra = lambda call: (
+            service.on_request(call) if call.method in CONTROLLER_METHOD_NUMBERS else refuse_unknown_method(call)
+        )
         alive.tasks.append(service.run)
 
     def _group_caller_factory(self, rpc: RpcClient, name: str) -> Any:

@@ -15,8 +15,8 @@ import trio
 
 from shardkv.config import ShardConfig
 from shardkv.peer.followers import followers_short_of_space
-from shardkv.places import split_name
-from shardkv.raftlog.types import Mode
+from shardkv.places import parse_peer_name
+from shardkv.raftlog.types import VotingMode
 from shardkv.store.engine import StoreError
 from shardkv.store.memory_engine import MemoryEngine
 from shardkv.tools.cluster.cut_file import Cuts, DiskFaults
@@ -32,7 +32,7 @@ from shardkv.tools.testkit.harness.crash_points import (
 )
 from shardkv.tools.testkit.harness.damage import RecordChooser
 from shardkv.tools.testkit.harness.progress import Progress
-from shardkv.tools.testkit.harness.snapshots import Compact, snapshot_group
+from shardkv.tools.testkit.harness.snapshots import CompactFunction, snapshot_group
 from shardkv.tools.testkit.harness.stored_config import read_stored_config
 from shardkv.tools.testkit.sim_cluster.crash_points import SimCrashTrap, kill, watching_points
 from shardkv.tools.testkit.sim_cluster.directories import DiskCopies, cluster_id, open_copies, write_copies
@@ -42,7 +42,7 @@ from shardkv.tools.testkit.sim_cluster.world import SimWorld
 from shardkv.tools.testkit.world.base.current import unpatched
 
 
-class CrashableGroups(Cluster):
+class SimClusterFaultsBase(Cluster):
     """The base class of `SimCluster`, which carries out the faults of `Cluster` (kill, pause, cut, wipe and so on) on
     simulated groups."""
 
@@ -99,7 +99,7 @@ class CrashableGroups(Cluster):
             short = ([peer] if group.peers[peer].node.no_space else []) + followers_short_of_space(
                 group.peers[peer].node
             )
-            recovering, no_space = its.mode is Mode.RECOVERING, tuple(group.names.get(one, "") for one in short)
+            recovering, no_space = its.mode is VotingMode.RECOVERING, tuple(group.names.get(one, "") for one in short)
             found[name] = Progress(
                 its.role.name.lower(),
                 its.term,
@@ -247,7 +247,7 @@ class CrashableGroups(Cluster):
 
         await snapshot_group(gid, running, partial(_compact, group), limit_s)
 
-    def _compacting(self, gid: int) -> AbstractAsyncContextManager[Compact]:
+    def _compacting(self, gid: int) -> AbstractAsyncContextManager[CompactFunction]:
         return nullcontext(partial(_compact, self._group(gid)))
 
     def _check_audit(self) -> None:
@@ -260,7 +260,7 @@ class CrashableGroups(Cluster):
 
     @asynccontextmanager
     async def _arm_crash_point(self, name: str, point: str, occurrence: int) -> AsyncIterator[CrashTrap]:
-        if name not in self.addresses() and (numbers := split_name(name)):  # `add_peer` will start it
+        if name not in self.addresses() and (numbers := parse_peer_name(name)):  # `add_peer` will start it
             group, peer = self._group(numbers[0]), numbers[1]
         else:
             group, peer = self._find(name)

@@ -16,7 +16,7 @@ from typing import Any
 from shardkv.peer.cut_entries import save_cut_entries
 from shardkv.peer.past_format import PAST_DIR_NAME as PAST_FOLDER
 from shardkv.places import MANIFEST_FILE
-from shardkv.raftlog.storage import format_of
+from shardkv.raftlog.storage import format_version_for_level
 from shardkv.raftlog.types import HIGHEST_LEVEL
 from shardkv.store.directory import DATA_FILE
 from shardkv.store.engine import StoreError
@@ -53,7 +53,7 @@ def write_directories(groups: Iterable[SimGroup], folder: Path) -> list[Path]:
                         group._gid,
                         peer,
                         group._incarnations[peer],
-                        version=format_of(HIGHEST_LEVEL),
+                        version=format_version_for_level(HIGHEST_LEVEL),
                     )
                     LmdbEngine.create(folder / name / kind, tuple(disk.tables), stamp, partial(_copy_records, disk))
                     made.add(folder / name)

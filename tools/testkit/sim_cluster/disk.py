@@ -43,7 +43,7 @@ class DiskConditions:
 
 
 _WriteJob = tuple[Callable[[WriteTxn], Any], Callable[[Any], Any], float, DurableStep]
-RESERVE_HELD_BACK_COMMITS = 8
+COMMITS_RESERVED_ON_FULL_DISK = 8
 """How many commits of a simulated reserve are held back for votes and for work already in progress."""
 
 
@@ -109,7 +109,7 @@ class SimWriter:
 
     def missing_bytes(self) -> int:
         """See `Writer.missing_bytes`."""
-        return int(self.room is not None and self.room <= RESERVE_HELD_BACK_COMMITS)
+        return int(self.room is not None and self.room <= COMMITS_RESERVED_ON_FULL_DISK)
 
     def stuck(self) -> bool:
         """Return whether the disk counts as hanging: the running commit needs more than another 0.5 s."""

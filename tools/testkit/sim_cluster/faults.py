@@ -15,8 +15,8 @@ from typing import Any
 
 import trio
 
-from shardkv.raftlog.types import Mode
-from shardkv.tools.common.cuts import CUTS, Cut, between, describe
+from shardkv.raftlog.types import VotingMode
+from shardkv.tools.common.cuts import CUTS, Cut, describe, links_between
 from shardkv.tools.common.fault_names import resolve_fault_kinds
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
@@ -69,7 +69,7 @@ async def _cut_links(cut: Cut, group: SimGroup, peer: int, rng: Random) -> Async
         yield describe(links)
 
 
-def cut_fault(cut: Cut) -> GroupFault:
+def make_link_cut_fault(cut: Cut) -> GroupFault:
     """Return a `GroupFault` that cuts network links in the pattern `cut`."""
     return partial(_cut_links, cut)
 
@@ -96,7 +96,7 @@ async def _force_snapshot(group: SimGroup, peer: int, rng: Random) -> AsyncItera
     for node in nodes:
         node.limits = replace(node.limits, log_bytes=1, keep_bytes=0, behind_bytes=0, flush_idle_s=0.05)
     try:
-        with group._world.cut(between([group.names[peer]], group.names.values())):
+        with group._world.cut(links_between([group.names[peer]], group.names.values())):
             yield group.names[peer]
     finally:
         for node, limits in zip(nodes, before, strict=True):
@@ -112,7 +112,7 @@ async def _lose_disk(group: SimGroup, peer: int, rng: Random) -> AsyncIterator[s
     yield group.names[peer]
     while not await group._replace(peer):
         pass  # the group has no leader yet
-    while peer in group.peers and group.peers[peer].node.core.state.mode is Mode.RECOVERING:
+    while peer in group.peers and group.peers[peer].node.core.state.mode is VotingMode.RECOVERING:
         await trio.sleep(0.05)
 
 
@@ -125,7 +125,7 @@ FAULTS: dict[str, GroupFault] = {
     "disk-errors": partial(_degrade_disk, error=0.3),
     "disk-lost": _lose_disk,
     "snapshot": _force_snapshot,
-    **{name: cut_fault(cut) for name, cut in CUTS.items()},
+    **{name: make_link_cut_fault(cut) for name, cut in CUTS.items()},
 }
 """All kinds of fault, by name. `docs/reference/faults.md` says what each of them does."""
 ALL_KINDS = tuple(FAULTS)

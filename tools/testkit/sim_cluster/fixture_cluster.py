@@ -12,8 +12,8 @@ from types import FrameType
 
 import trio
 
-from shardkv.errors import leaves
-from shardkv.places import split_name
+from shardkv.errors import flatten_exception_group
+from shardkv.places import parse_peer_name
 from shardkv.store.errors import StoreError
 from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.testkit.harness.await_checks import AwaitCheckedCluster
@@ -84,8 +84,8 @@ class SimulatedHalf(AwaitCheckedCluster, SimCluster):  # type: ignore[misc]  # t
         self._peer_exits.append(PeerExit(int(time.time() * 1000), name, str(why), text, is_planned=not died))
 
     def _record_fatal_bug(self, test: trio.lowlevel.Task, host: str, error: Exception) -> None:
-        if self._fatal_bug is None and split_name(host):
-            bug = leaves(error)[0]
+        if self._fatal_bug is None and parse_peer_name(host):
+            bug = flatten_exception_group(error)[0]
             why = f"it ended with {type(bug).__name__}: {bug}".partition("\n")[0]
             self._fatal_bug = PeerExit(int(time.time() * 1000), host, why, "".join(traceback.format_exception(bug)))
             self._test_was_at = list(test.iter_await_frames())

@@ -15,15 +15,15 @@ import trio
 
 from shardkv.config import NSHARDS
 from shardkv.ctrler.methods import METHODS as CONTROLLERS_METHODS
-from shardkv.ctrler.start_config import config_after
-from shardkv.errors import leaves
+from shardkv.ctrler.start_config import config_nums_after_replay
+from shardkv.errors import flatten_exception_group
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.kv_machine import KvMachine, VersionedMachine
-from shardkv.peer.address_report import AddressReport
-from shardkv.peer.admin import answer_change, answer_upgrade, levels_of
-from shardkv.peer.calls import Call, Checker, Gate, refuse_unknown
+from shardkv.peer.address_report import AddressReporter
+from shardkv.peer.admin import answer_add_or_remove_member, answer_upgrade, level_info_fields
+from shardkv.peer.calls import ArgumentChecker, Call, PermissionFilter, refuse_unknown_method
 from shardkv.peer.host import Service
-from shardkv.peer.past import PastKeeper
+from shardkv.peer.past import UndoLogWriter
 from shardkv.peer.raft_replica import RaftReplica
 from shardkv.peer.replica import Replica
 from shardkv.peer.server import GroupServer
@@ -38,21 +38,21 @@ from shardkv.raftlog.config import (
     RaftConfig,
     scale_timeouts,
 )
-from shardkv.raftlog.levels import GroupLevel, Level
+from shardkv.raftlog.levels import FeatureLevelControl, GroupLevelControl
 from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.machine import StateMachine
 from shardkv.raftlog.membership import (
     FORMATION_REPLY_TIMEOUT_S,
     Formation,
     admit_replacement,
-    fill_log_forming,
+    init_log_of_forming_peer,
     read_disk_ids,
 )
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.net.base import Request, RequestSink
 from shardkv.raftlog.node import Node
 from shardkv.raftlog.sessions import MAX_SESSIONS_PER_SCOPE
-from shardkv.raftlog.storage import LOG_TABLES, fill_log, fill_log_recovering
+from shardkv.raftlog.storage import LOG_TABLES, init_log_of_new_voter, init_log_of_recovering_peer
 from shardkv.raftlog.types import HIGHEST_LEVEL, MAX_VOTERS, InitialState, LogId, Member, Membership
 from shardkv.store.engine import CannotOpen, CorruptRecord, ReadTxn, StoreError
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
@@ -61,7 +61,7 @@ from shardkv.tools.common.cuts import Hosts
 from shardkv.tools.testkit.harness.crash_points import DOWN_REASON_STOPPED
 from shardkv.tools.testkit.sim_cluster.client import CommandServer, GroupClient
 from shardkv.tools.testkit.sim_cluster.disk import SimWriter
-from shardkv.tools.testkit.sim_cluster.hardware import SimHardware, empty_state, restore_rescued_copy
+from shardkv.tools.testkit.sim_cluster.hardware import SimHardware, new_empty_state_database, restore_rescued_copy
 from shardkv.tools.testkit.sim_cluster.network import SimHost
 from shardkv.tools.testkit.sim_cluster.node import SimNode
 from shardkv.tools.testkit.sim_cluster.real_peer import clear_peer_files, start_real_peer
@@ -102,9 +102,9 @@ class SimPeer:
     """The service that a real peer runs next to Raft if it is a controller."""
 
     @property
-    def level(self) -> Level:
+    def level(self) -> FeatureLevelControl:
         """The feature level of the peer's group. All simulated peers run the same version of the program."""
-        return GroupLevel(self.node, lambda peer: HIGHEST_LEVEL) if self.replica is None else self.replica.level
+        return GroupLevelControl(self.node, lambda peer: HIGHEST_LEVEL) if self.replica is None else self.replica.level
 
     def _fill_disk(self, commits: int | None) -> None:
         """Simulate another program filling the peer's disk: each database's reserve lasts for `commits` more commits.
@@ -120,13 +120,13 @@ class SimPeer:
         self.scope.cancel()
 
 
-def _with_admin_requests(forming: Formation, peer: Callable[[Call], None], sink: RequestSink) -> RequestSink:
+def _sink_handling_admin_requests(forming: Formation, peer: Callable[[Call], None], sink: RequestSink) -> RequestSink:
     def on_requests(requests: Sequence[Request]) -> None:
         (request,) = requests  # the simulated network delivers one at a time
         if request.method == Method.PEER_DISK_IDS:
             request.reply(forming.disk_ids.encode())
         elif request.method in (Method.PEER_INFO, Method.PEER_UPGRADE, Method.PEER_ADD, Method.PEER_REMOVE):
-            Checker(peer, METHODS).on_requests(requests)
+            ArgumentChecker(peer, METHODS).on_requests(requests)
         else:
             sink(requests)
 
@@ -309,7 +309,7 @@ class SimGroup:
         machine = self._machine()
         if (name, "state") not in world._disks or peer in self._damaged:
             self._damaged.discard(peer)
-            world._disks[name, "state"] = empty_state(machine)
+            world._disks[name, "state"] = new_empty_state_database(machine)
         watched = self._gid if self._watched else None
         hardware = SimHardware(world, host, watched, self._sessions_max, partial(self._die, peer))
         if isinstance(host, TcpHost):
@@ -389,7 +389,7 @@ class SimGroup:
             self._start_service_once(peer)
             for task in alive.tasks:
                 host.run(task)
-            return alive.service or AddressReport(replica)
+            return alive.service or AddressReporter(replica)
 
         def ended(error: BaseException | None) -> None:
             if error is not None:
@@ -416,7 +416,7 @@ class SimGroup:
         world, fatal = self._world, partial(self._die, peer)
         is_controller = self._gid == 0 and isinstance(machine, KvMachine)
         audit = hardware.audit(None, machine)
-        disk = hardware.recover(machine, "", None, config_after if is_controller else None)
+        disk = hardware.recover(machine, "", None, config_nums_after_replay if is_controller else None)
         initial = disk.initial
         self._repaired += [(peer, note) for note in initial.repaired]
         log, state = hardware.writer(disk.log, "log", fatal), hardware.writer(disk.state, "state", fatal)
@@ -443,12 +443,14 @@ class SimGroup:
         forming = self._new_formation(host, node, initial)
         server = None
         if isinstance(machine, VersionedMachine):
-            PastKeeper(hardware.past_files(), machine.tables, world._past_bytes).attach(rsm)
+            UndoLogWriter(hardware.past_files(), machine.tables, world._past_bytes).attach(rsm)
             server = GroupServer(node, machine, self._address_of, methods=rpc_methods_for(self._gid))
             server.extra = partial(self._handle_backup_call, peer, ShardViews(node, server))
             turn = node.at_once(server.on_requests, alone=True) if world._turns_at_once else server.on_requests
-            sink = _with_admin_requests(forming, partial(self._handle_peer_request, peer), turn)
-            host.serve(self._gid, Gate(self._catching_store_errors(sink, fatal), rpc_methods_for(self._gid)))
+            sink = _sink_handling_admin_requests(forming, partial(self._handle_peer_request, peer), turn)
+            host.serve(
+                self._gid, PermissionFilter(self._catching_store_errors(sink, fatal), rpc_methods_for(self._gid))
+            )
         else:
             host.serve(
                 self._gid,
@@ -468,7 +470,7 @@ class SimGroup:
     def _handle_backup_call(self, peer: int, views: ShardViews, call: Call) -> None:
         alive = self.peers.get(peer)
         if call.row.way is not Dispatch.BACKUP:
-            refuse_unknown(call)
+            refuse_unknown_method(call)
         elif alive is not None and alive.nursery is not None:
             views.on_request(call, alive.nursery)
 
@@ -484,11 +486,11 @@ class SimGroup:
     def _handle_peer_request(self, peer: int, request: Call) -> None:
         alive = self.peers.get(peer)
         if alive is not None and request.method == Method.PEER_INFO:
-            request.reply([int(Code.OK), {**levels_of(alive.level), "controllers": list(self._controllers)}])
+            request.reply([int(Code.OK), {**level_info_fields(alive.level), "controllers": list(self._controllers)}])
         elif alive is not None and alive.nursery is not None and request.method == Method.PEER_UPGRADE:
             alive.nursery.start_soon(answer_upgrade, alive.level, alive.node, self._address_of, request)
         elif alive is not None and alive.nursery is not None:
-            alive.nursery.start_soon(answer_change, alive.node, self._address_of, request)
+            alive.nursery.start_soon(answer_add_or_remove_member, alive.node, self._address_of, request)
 
     def _die(self, peer: int, error: BaseException) -> None:
         if isinstance(error, CorruptRecord):
@@ -502,9 +504,9 @@ class SimGroup:
         disk_id = self._world.rng("disk_id", self.names[peer], self._world.now()).getrandbits(32)
         with MemoryEngine(disk).write() as txn:
             if forming:
-                fill_log_forming(txn, self._membership, peer, disk_id)
+                init_log_of_forming_peer(txn, self._membership, peer, disk_id)
             else:
-                fill_log(txn, self._membership)
+                init_log_of_new_voter(txn, self._membership)
 
     def _new_formation(self, host: SimHost, node: Node, initial: InitialState) -> Formation:
         rpc = self._world.net.rpc(host)
@@ -553,7 +555,7 @@ class SimGroup:
         world, name = self._world, self.names[peer]
         log_disk, _ = world._disk(name, "log", LOG_TABLES)
         with MemoryEngine(log_disk).write() as txn:
-            fill_log_recovering(txn, at)
+            init_log_of_recovering_peer(txn, at)
         self._known.pop(name, None)
         if world._watch is not None:
             world._watch.forget(self._gid, peer)
@@ -573,7 +575,7 @@ class SimGroup:
                     nursery.cancel_scope.cancel()
         except* StoreError as errors:
             if peer.host.alive:  # ignore the error of a dead peer: its disks are fenced, so its last step may fail
-                peer.died(leaves(errors)[0])
+                peer.died(flatten_exception_group(errors)[0])
 
     def _catching_store_errors(
         self, work: Callable[[T], None], fatal: Callable[[BaseException], None]

@@ -19,9 +19,9 @@ from shardkv.peer.settings import PeerSettings
 from shardkv.raftlog.config import RaftConfig
 from shardkv.raftlog.core import RaftCore
 from shardkv.raftlog.machine import StateMachine
-from shardkv.raftlog.recovery import ConfigAfterReplay, recover
+from shardkv.raftlog.recovery import ConfigNumsAfterReplayReader, recover
 from shardkv.raftlog.rsm import Rsm
-from shardkv.raftlog.storage import fill_state, state_tables
+from shardkv.raftlog.storage import init_empty_state, state_tables
 from shardkv.raftlog.types import Entry, InitialState
 from shardkv.store.engine import CannotOpen, Engine, StoreError, Writer
 from shardkv.store.failpoints import FAILPOINT_OBSERVERS
@@ -33,11 +33,11 @@ from shardkv.tools.testkit.sim_cluster.network import SimHost
 from shardkv.tools.testkit.sim_cluster.world import SimWorld
 
 
-def empty_state(machine: StateMachine) -> MemoryDisk:
+def new_empty_state_database(machine: StateMachine) -> MemoryDisk:
     """Return a new, empty `state/` database with the tables of `machine`."""
     disk = MemoryDisk(state_tables(machine.tables))
     with MemoryEngine(disk).write() as txn:
-        fill_state(txn)
+        init_empty_state(txn)
     return disk
 
 
@@ -136,7 +136,11 @@ class SimHardware(Hardware):
             FAILPOINT_OBSERVERS[:] = observers
 
     def open(
-        self, settings: PeerSettings, machine: StateMachine, damage: str, config_after: ConfigAfterReplay | None
+        self,
+        settings: PeerSettings,
+        machine: StateMachine,
+        damage: str,
+        config_after: ConfigNumsAfterReplayReader | None,
     ) -> PeerDisk:
         """See `Hardware`."""
         return self.recover(machine, damage, settings.directory, config_after, len(settings.peers) == 1)
@@ -146,7 +150,7 @@ class SimHardware(Hardware):
         machine: StateMachine,
         damage: str,
         directory: Path | None = None,
-        config_after: ConfigAfterReplay | None = None,
+        config_after: ConfigNumsAfterReplayReader | None = None,
         alone: bool = False,
     ) -> PeerDisk:
         """Open and recover this host's simulated disks, as a peer does at startup. Without a `directory` the peer has
@@ -161,7 +165,7 @@ class SimHardware(Hardware):
             )
 
         def renew() -> None:
-            disks[name, "state"] = empty_state(machine)
+            disks[name, "state"] = new_empty_state_database(machine)
 
         return PeerDisk(log, *open_or_renew_state(log, directory, damage, opened, renew))
 

@@ -16,12 +16,12 @@ from shardkv.raftlog.config import RaftConfig
 from shardkv.raftlog.core import RaftCore
 from shardkv.raftlog.invariants import (
     NO_BYTE_LIMIT,
-    GroupWitness,
+    GroupHistoryChecker,
     InvariantBroken,
     capture_core,
     check,
     check_effects,
-    check_step,
+    check_transition,
 )
 from shardkv.raftlog.leadership import ProposalRefusal
 from shardkv.raftlog.messages import (
@@ -36,10 +36,10 @@ from shardkv.raftlog.messages import (
 )
 from shardkv.raftlog.state import NO_EFFECTS, Effects, Follower, Leader
 from shardkv.raftlog.storage import CorruptLog, index_key, read_base, read_entries
-from shardkv.raftlog.types import HardState, InitialState, LogId, Membership, Mode, PeerId
+from shardkv.raftlog.types import HardState, InitialState, LogId, Membership, PeerId, VotingMode
 from shardkv.store.engine import CorruptRecord
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
-from shardkv.store.records import open_record
+from shardkv.store.records import verify_and_unwrap_record
 from shardkv.tools.testkit.sim_cluster.election_causes import ElectionCauseChecker
 
 
@@ -52,7 +52,7 @@ class InvariantMonitor:
 
     def __init__(self, *, invariants: bool = True) -> None:
         self.invariants = invariants
-        self.groups: dict[int, GroupWitness] = {}
+        self.groups: dict[int, GroupHistoryChecker] = {}
         self.cores: list[tuple[int, MonitoredCore]] = []
         self.latest: dict[tuple[int, PeerId], MonitoredCore] = {}
         """The current or most recent core of each peer, by (gid, peer)."""
@@ -70,7 +70,7 @@ class InvariantMonitor:
     ) -> Callable[[PeerId, RaftConfig, InitialState, Random, float], RaftCore]:
         """Return a function that creates monitored Raft cores for one peer of group `gid`. `disk` is the peer's log,
         and `clock` the clock of its node."""
-        witness = self.groups.setdefault(gid, GroupWitness())
+        witness = self.groups.setdefault(gid, GroupHistoryChecker())
 
         def make(me: PeerId, config: RaftConfig, initial: InitialState, rng: Random, now: float) -> RaftCore:
             core = MonitoredCore(self, gid, witness, disk, clock, me, config, initial, rng, now)
@@ -125,18 +125,18 @@ class InvariantMonitor:
 
 @lru_cache(maxsize=256)
 def _decode_hard_state(record: bytes) -> HardState:
-    return unpack_hard_state(loads(open_record("meta", b"hard", record)))
+    return unpack_hard_state(loads(verify_and_unwrap_record("meta", b"hard", record)))
 
 
 @lru_cache(maxsize=256)
 def _decode_log_base(record: bytes) -> LogId:
-    return unpack_log_id(loads(open_record("meta", b"base", record))[0])
+    return unpack_log_id(loads(verify_and_unwrap_record("meta", b"base", record))[0])
 
 
 @lru_cache(maxsize=256)
 def _decode_entry_term(key: bytes, record: bytes) -> int:
     """Return the term of the log entry that is stored as `record` under `key`."""
-    return unpack_entry(loads(open_record("entries", key, record))).term
+    return unpack_entry(loads(verify_and_unwrap_record("entries", key, record))).term
 
 
 class MonitoredCore(RaftCore):
@@ -146,7 +146,7 @@ class MonitoredCore(RaftCore):
         self,
         watch: InvariantMonitor,
         gid: int,
-        witness: GroupWitness,
+        witness: GroupHistoryChecker,
         disk: MemoryDisk,
         clock: Callable[[], float],
         me: PeerId,
@@ -166,7 +166,7 @@ class MonitoredCore(RaftCore):
         self._before = capture_core(self)
         self._causes = ElectionCauseChecker(self.state)
         promised = watch.promised.get((gid, me), 0)
-        if watch.invariants and initial.hard.mode is not Mode.FORMING and initial.hard.term < promised:
+        if watch.invariants and initial.hard.mode is not VotingMode.FORMING and initial.hard.term < promised:
             raise InvariantBroken(f"peer {me} starts in term {initial.hard.term}, and has promised in term {promised}")
 
     def _check_step(self) -> None:
@@ -179,7 +179,7 @@ class MonitoredCore(RaftCore):
             self._watch.on_role(self._gid, self.state.me, *now)
         if self._watch.invariants:
             check(self)
-            self._before = check_step(self._before, self)
+            self._before = check_transition(self._before, self)
             self._witness.observe(self)
             self._check_lease()
             if isinstance(self.state.role, Leader) and self._last_led_term < self.state.term:
@@ -280,8 +280,8 @@ class MonitoredCore(RaftCore):
             self.check_log_on_disk()
 
     def drop_state(self) -> bool:
-        """See `RaftCore.drop_state`. Raise `InvariantBroken` if the peer has all committed entries, because its group
-        may depend on them."""
+        """See `RaftCore.drop_state_for_snapshot_space`. Raise `InvariantBroken` if the peer has all committed entries,
+        because its group may depend on them."""
         state, committed = self.state, self._witness.committed
         if self._watch.invariants and committed and not state.needs_snapshot:
             last = committed[max(committed)]
@@ -381,7 +381,7 @@ class MonitoredCore(RaftCore):
         """Check that the current term and the entry at `index` are on disk as the core has them, since `message`
         acknowledges them.
 
-        Earlier entries were checked when they were acknowledged, and `check_step` makes sure that they stay.
+        Earlier entries were checked when they were acknowledged, and `check_transition` makes sure that they stay.
         """
         self._record_promised_term()
         self._require(self._stored_hard_state().term >= self.state.term, message)
@@ -414,7 +414,7 @@ class MonitoredCore(RaftCore):
                 raise InvariantBroken(f"peer {self.state.me} counts {at} as durable, its disk has no such entry")
 
     def _record_promised_term(self) -> None:
-        if self.state.mode is not Mode.FORMING:  # a bootstrapping peer marks its messages as not binding
+        if self.state.mode is not VotingMode.FORMING:  # a bootstrapping peer marks its messages as not binding
             self._watch.promised[self._gid, self.state.me] = self.state.term
 
     def _stored_hard_state(self) -> HardState:

@@ -42,7 +42,7 @@ from shardkv.raftlog.net.base import (
 )
 from shardkv.raftlog.net.frames import MAX_ITEM_BYTES, encode_message_bytes, encode_reply, encode_request
 from shardkv.raftlog.net.tcp_transport import REDIAL_BACKOFF_RANGE_S
-from shardkv.tools.common.cuts import CutLinks, between, partition_links
+from shardkv.tools.common.cuts import CutLinks, links_between, partition_links
 from shardkv.tools.testkit.world.base.seeds import sub_rng
 from shardkv.tools.testkit.world.base.virtual_time import VirtualClock
 
@@ -327,7 +327,7 @@ class SimNetwork:
     def isolate(self, name: str, others: Iterable[str] | None = None) -> None:
         """Cut a host off from others, or from all that exist now. Earlier cuts stay."""
         self._named.update([name], hosts := list(self.hosts if others is None else others))
-        self._blocked.cut(between([name], hosts))
+        self._blocked.cut(links_between([name], hosts))
         if others is None:
             self._blocked.isolated[name] = frozenset(hosts)
 

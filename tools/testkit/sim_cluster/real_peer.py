@@ -13,11 +13,11 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from shardkv.ctrler.start_config import config_after
-from shardkv.errors import leaves
+from shardkv.ctrler.start_config import config_nums_after_replay
+from shardkv.errors import flatten_exception_group
 from shardkv.machine.kv_machine import KvMachine, VersionedMachine
 from shardkv.peer.host import MakeService, host
-from shardkv.peer.raft_replica import RaftReplica, run_replicas
+from shardkv.peer.raft_replica import RaftReplica, run_replica_with_restarts
 from shardkv.peer.replica import Replica
 from shardkv.peer.settings import PeerSettings
 from shardkv.peer.standing import refuse_if_retired
@@ -27,12 +27,12 @@ from shardkv.store.engine import StoreError
 from shardkv.tools.testkit.sim_cluster.hardware import SimHardware
 from shardkv.tools.testkit.sim_cluster.tcp import TcpHost
 from shardkv.tools.testkit.sim_cluster.world import CrashedDuringStart
-from shardkv.tools.testkit.state_machines.machine_peer import HostedMachine
+from shardkv.tools.testkit.state_machines.machine_peer import UserMachineAdapter
 from shardkv.wire.codes import Code
 from shardkv.wire.methods import Methods
 
 
-class _SimHostedMachine(HostedMachine):
+class _SimHostedMachine(UserMachineAdapter):
     def for_client(self, reply: bytes) -> Any:
         """Return `reply` as it is if it is bytes, and otherwise wrapped as a success. The client would mistake a bare
         value of another type for an error, and retry forever."""
@@ -75,7 +75,7 @@ def start_real_peer(
     def make(**after: Any) -> RaftReplica:
         own = machine()
         hosted = own if isinstance(own, VersionedMachine) else _SimHostedMachine(own)
-        config = config_after if settings.gid == 0 and isinstance(own, KvMachine) else None
+        config = config_nums_after_replay if settings.gid == 0 and isinstance(own, KvMachine) else None
         replica = _FailFastReplica(
             settings, hosted, lambda event: None, hardware=hardware, config_after=config, **after
         )
@@ -89,11 +89,13 @@ def start_real_peer(
     async def run(first: Replica) -> None:
         stop, error = on.stop, None
         try:
-            await run_replicas(make_again, lambda replica: host(replica, stop, make_service, methods), first)
+            await run_replica_with_restarts(
+                make_again, lambda replica: host(replica, stop, make_service, methods), first
+            )
         except* CrashedDuringStart:
             on._crash_peer()
         except* StoreError as errors:
-            error = leaves(errors)[0]
+            error = flatten_exception_group(errors)[0]
         if on.alive:  # ignore the error of a dead peer: its disks are fenced, so its last step may fail
             on._powered = True
             ended(error)

@@ -21,7 +21,7 @@ import trio
 
 from shardkv.client.drivers import Call, TrioDriver
 from shardkv.places import PEER_PREFIX
-from shardkv.raftlog.net.access import TOKEN_BYTES, Access, Role, Token
+from shardkv.raftlog.net.access import TOKEN_BYTES, AcceptedTokens, Role, Token
 from shardkv.raftlog.net.base import DEFAULT_CALL_TIMEOUT_S, CallFailed, RequestSink
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.net.tcp_server import TcpServer
@@ -32,7 +32,9 @@ from shardkv.tools.testkit.world.base.current import HOST, active, unpatched
 SIM_CLUSTER_ID = bytes(16)
 PEER_PORT = 7000
 TOKENS_BY_ROLE = {role: Token(bytes([role]) * TOKEN_BYTES, encrypt=False) for role in Role}
-SIM_ACCESS_RULES = Access({token.verifier: role for role, token in TOKENS_BY_ROLE.items() if role is not Role.NOBODY})
+SIM_ACCESS_RULES = AcceptedTokens(
+    {token.verifier: role for role, token in TOKENS_BY_ROLE.items() if role is not Role.NOBODY}
+)
 
 
 @lru_cache
@@ -42,7 +44,7 @@ def _link_conditions(delay_s: tuple[float, float], loss: float, bytes_per_s: flo
     return LinkConditions(latency_s=delay_s, bytes_per_s=bytes_per_s, loss=loss / 20, split=0.3)
 
 
-class PeerMachine(Host):
+class PeerWorldHost(Host):
     """The `World` host behind a `TcpHost`. It passes its crashes, pauses and starts on to its peer, unless the peer
     caused them."""
 
@@ -134,7 +136,7 @@ class TcpHost(SimHost):
     def died(self) -> None:
         """See `SimHost.died`."""
         powered = self._rng.random() >= 0.5 if self._powered is None else self._powered
-        with self.machine.syncing_state() if isinstance(self.machine, PeerMachine) else nullcontext(True) as first:
+        with self.machine.syncing_state() if isinstance(self.machine, PeerWorldHost) else nullcontext(True) as first:
             if first:
                 (self.machine.kill if powered else self.machine.crash)()
 
@@ -250,7 +252,7 @@ class TcpNetwork(SimNetwork):
     def _without_effect(self) -> Iterator[str]:
         """See `SimNetwork._without_effect`."""
         for name, machine in self.wire.net.hosts.items():
-            if isinstance(machine, PeerMachine):
+            if isinstance(machine, PeerWorldHost):
                 machine.detect_deleted_folder()
                 if machine.lost_folder:
                     yield f"the deleted folder of the host {name} does not hold that peer's log and state: use `cluster.wipe`"
@@ -262,8 +264,8 @@ class TcpNetwork(SimNetwork):
         """See `SimNetwork.host`."""
         self.crash(name)
         machine = self.wire.net.hosts.get(name)
-        if not isinstance(machine, PeerMachine):
-            machine = self.wire._new_host(name, (), PeerMachine)
+        if not isinstance(machine, PeerWorldHost):
+            machine = self.wire._new_host(name, (), PeerWorldHost)
         with machine.syncing_state():
             machine.start()
         host = self.hosts[name] = TcpHost(name, machine, self.rng)

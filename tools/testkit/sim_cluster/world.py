@@ -13,8 +13,8 @@ from typing import Any, TypeVar
 
 import trio
 
-from shardkv.errors import leaves
-from shardkv.peer.settings import DEFAULT_PAST_BYTES
+from shardkv.errors import flatten_exception_group
+from shardkv.peer.settings import DEFAULT_UNDO_LOG_BYTES
 from shardkv.raftlog.types import Entry
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.store.segments import MemoryFiles
@@ -38,7 +38,7 @@ T = TypeVar("T")
 START_WALL_TIME_MS = 1_800_000_000_000
 """The wall time at virtual time 0, in ms."""
 
-HANG_REPORT_LIMIT_SHARE = 1 - 1e-9
+HANG_REPORT_AT_TIME_LIMIT_SHARE = 1 - 1e-9
 """The share of a test's time limit at which its waiting tasks are recorded for the report. At the limit itself they are
 cancelled."""
 
@@ -62,9 +62,9 @@ class SimWorld:
         self._disk_conditions = disk
         self._disks: dict[tuple[str, str], MemoryDisk] = {}
         self._cut_entries: dict[str, list[Sequence[Entry]]] = {}
-        """For each host, the entries that each repair has cut from its log (`shardkv.peer.cut_entries`)."""
+        """For each host, the entries that each repair has cut from its log (`shardkv.peer.entries_cut_by_repair`)."""
         self._pasts: dict[str, MemoryFiles] = {}
-        self._past_bytes = DEFAULT_PAST_BYTES
+        self._past_bytes = DEFAULT_UNDO_LOG_BYTES
         self._clocks: dict[str, Callable[[], float]] = {}
         """The monotonic clocks of hosts whose clock runs too fast or too slow."""
         self.wall_offsets_s: dict[str, float] = {}
@@ -300,7 +300,7 @@ class Simulation:
             world._watch, world._audit = InvariantMonitor(), self._audit
             root = trio.lowlevel.current_task()
             world.net.later(
-                self.limit_s * HANG_REPORT_LIMIT_SHARE, lambda: places.extend(hangs.format_waiting_tasks(root))
+                self.limit_s * HANG_REPORT_AT_TIME_LIMIT_SHARE, lambda: places.extend(hangs.format_waiting_tasks(root))
             )
             try:
                 result = await body(world)
@@ -316,7 +316,7 @@ class Simulation:
         except trio.TooSlowError:  # the world's own limit: the test's would arrive in an exception group
             error = hangs.time_limit_error(self.limit_s, places)
         except BaseExceptionGroup as group:
-            errors = leaves(group)
+            errors = flatten_exception_group(group)
             error = errors[0] if len(errors) == 1 else group
         raise error
 

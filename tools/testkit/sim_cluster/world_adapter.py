@@ -12,14 +12,14 @@ from dataclasses import replace
 from random import Random
 from typing import Literal
 
-from shardkv.places import split_name
+from shardkv.places import parse_peer_name
 from shardkv.raftlog.net.access import Role
-from shardkv.tools.common.cuts import between
+from shardkv.tools.common.cuts import links_between
 from shardkv.tools.testkit.audit.results import AuditResults
 from shardkv.tools.testkit.sim_cluster.disk import DiskConditions
 from shardkv.tools.testkit.sim_cluster.invariants import InvariantMonitor
 from shardkv.tools.testkit.sim_cluster.network import RELIABLE
-from shardkv.tools.testkit.sim_cluster.tcp import TOKENS_BY_ROLE, PeerMachine, TcpHost, TcpNetwork
+from shardkv.tools.testkit.sim_cluster.tcp import TOKENS_BY_ROLE, PeerWorldHost, TcpHost, TcpNetwork
 from shardkv.tools.testkit.sim_cluster.world import SimWorld
 from shardkv.tools.testkit.world import Host, LinkConditions, World
 from shardkv.tools.testkit.world.base.current import host_or_none, this_host
@@ -41,11 +41,11 @@ class NetworkAdapter(TcpNetwork):
 
     def _host_and_client_names(self) -> tuple[list[str], list[str]]:
         hosts = self.wire.net.hosts
-        return sorted(hosts), sorted(name for name, host in hosts.items() if not isinstance(host, PeerMachine))
+        return sorted(hosts), sorted(name for name, host in hosts.items() if not isinstance(host, PeerWorldHost))
 
     def host(self, name: str) -> TcpHost:
         """See `SimNetwork.host`."""
-        if split_name(name) is not None:
+        if parse_peer_name(name) is not None:
             return super().host(name)
         host = self.hosts[name] = TcpHost(name, self.wire.net.hosts[this_host().name], self.rng)
         return host
@@ -64,7 +64,7 @@ class NetworkAdapter(TcpNetwork):
 
     def isolate(self, name: str, others: Iterable[str] | None = None) -> None:
         """See `SimNetwork.isolate`."""
-        self.wire.net.cut(between([name], self.wire.net.hosts if others is None else others))
+        self.wire.net.cut(links_between([name], self.wire.net.hosts if others is None else others))
 
     def rejoin(self, name: str) -> None:
         """See `SimNetwork.rejoin`."""

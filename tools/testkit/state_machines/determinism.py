@@ -29,13 +29,13 @@ from shardkv.raftlog.machine import AppliedAt, StateMachine, plain
 from shardkv.raftlog.sessions import apply_operation
 from shardkv.raftlog.types import HIGHEST_LEVEL, LogId
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
-from shardkv.tools.legacy.names import legacy_options
+from shardkv.tools.legacy.names import child_options_for_old_imports
 
 SUBPROCESS_CLOCK_AHEAD_S = 86400
 """How far the wall clock of the subprocess is set ahead, to reveal a state machine that reads the clock."""
 MAX_CHARS_SHOWN = 80
 """The maximum number of characters of a command or a reply in an error message."""
-MISSED_COMMAND_PERIOD = 7
+SNAPSHOT_SKIPS_EVERY_NTH_COMMAND = 7
 """In some runs an object misses every 7th command, so seven runs let it miss each command once. It is a prime,
 so that a run does not miss the same command of a short round each time."""
 MAX_COMMANDS_IN_SNAPSHOT_RUN = 100
@@ -62,20 +62,20 @@ def check_machine(machine: Callable[[], StateMachine], commands: Iterable[bytes]
     _check_same_outcomes(
         found, once, restarted, "after a restart", "it must remember everything in its tables, not in attributes"
     )
-    _check_snapshots(machine, found, once)
+    _check_with_missed_commands(machine, found, once)
     elsewhere = _execute_in_subprocess(machine, found)
     why = "it must not depend on the order of a set, on the clock, on random numbers or on the process"
     _check_same_outcomes(found, once, elsewhere, "in another process", why)
 
 
-def _check_snapshots(
+def _check_with_missed_commands(
     machine: Callable[[], StateMachine], commands: Sequence[bytes], once: list[CommandOutcome]
 ) -> None:
     """Check that the commands give the outcomes `once` even if each machine object misses some of them, as after a
     snapshot."""
     __tracebackhide__ = True
     rule = "a snapshot replaces the tables under a running object, so it must not rely on a copy of them in attributes"
-    for executors in _snapshot_runs(commands):
+    for executors in _executor_plans_missing_commands(commands):
         try:
             outcomes = execute_commands(machine, commands, executors)
         except AssertionError as error:
@@ -83,15 +83,15 @@ def _check_snapshots(
         _check_same_outcomes(commands, once[: len(executors)], outcomes, "after a snapshot", rule)
 
 
-def _snapshot_runs(commands: Sequence[bytes]) -> Iterator[Sequence[Hashable]]:
+def _executor_plans_missing_commands(commands: Sequence[bytes]) -> Iterator[Sequence[Hashable]]:
     """Yield the `executors` of each run in which objects miss commands; see `execute_commands`."""
     # A stale cache needs one command to fill it, one to be missed, and one to show it.
     if len(commands) < 3:
         return
     places = range(min(len(commands), MAX_COMMANDS_IN_SNAPSHOT_RUN))
     # One object misses single commands, and sees all those around them.
-    for first in places[1:-1][:MISSED_COMMAND_PERIOD]:
-        missed = places[first::MISSED_COMMAND_PERIOD]
+    for first in places[1:-1][:SNAPSHOT_SKIPS_EVERY_NTH_COMMAND]:
+        missed = places[first::SNAPSHOT_SKIPS_EVERY_NTH_COMMAND]
         yield ["other" if place in missed else "main" for place in places]
     # Several objects take turns, so each misses a stretch. A cache that every write drops is stale only if all writes between
     # two reads are missed.
@@ -164,7 +164,7 @@ def _execute_in_subprocess(machine: Callable[[], StateMachine], commands: Sequen
     done = subprocess.run(
         [
             sys.executable,
-            *legacy_options("-m"),
+            *child_options_for_old_imports("-m"),
             "-m",
             "shardkv.tools.testkit.state_machines.determinism",
             f"{module}:{name}",

@@ -26,7 +26,7 @@ from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.processes import SHARDKV_IMPORT_ROOT, PeerProcess, free_ports
 from shardkv.tools.cluster.remote.peer_calls import peer_statuses
-from shardkv.tools.legacy.names import legacy_options
+from shardkv.tools.legacy.names import child_options_for_old_imports
 from shardkv.tools.testkit.harness.awaits import explain_wrong_loop
 from shardkv.tools.testkit.harness.process_cluster import ProcessCluster
 from shardkv.tools.testkit.state_machines.client import CommandClient
@@ -51,7 +51,7 @@ class LocalMachineCluster(LocalCluster):
             return process
         module = self.machine.__module__
         peer = ("-m", "shardkv.tools.testkit.state_machines.machine_peer", f"{module}:{self.machine.__qualname__}")
-        process.program = (*legacy_options("-m"), *peer)
+        process.program = (*child_options_for_old_imports("-m"), *peer)
         home = Path(inspect.getfile(self.machine)).absolute().parents[module.count(".")]
         process.environment["PYTHONPATH"] = os.pathsep.join((str(SHARDKV_IMPORT_ROOT), str(home)))
         return process

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 
 from shardkv.machine.kv_machine import VersionedMachine
 from shardkv.peer.host import host
-from shardkv.peer.raft_replica import RaftReplica, create_peer, run_replicas
+from shardkv.peer.raft_replica import RaftReplica, create_peer_directory, run_replica_with_restarts
 from shardkv.peer.replica import Event
 from shardkv.peer.settings import PeerSettings
 from shardkv.raftlog.machine import Alarm, AppliedAt, SessionRefusal, StateMachine
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 MachineFactory = Callable[[], StateMachine]
 
 
-class HostedMachine(VersionedMachine):
+class UserMachineAdapter(VersionedMachine):
     """An adapter that lets a peer run a user-defined state machine instead of the key/value store.
 
     It supports commands, but no reads, versions or shards.
@@ -122,8 +122,8 @@ def load_machine_class(name: str) -> MachineFactory:
 
 
 def create_machine_peer(spec: PeerSettings, machine: MachineFactory, *, forming: bool = False) -> None:
-    """Create the data directory of a peer that runs the user's `machine`. See `create_peer`."""
-    create_peer(spec, HostedMachine(machine()), forming=forming)
+    """Create the data directory of a peer that runs the user's `machine`. See `create_peer_directory`."""
+    create_peer_directory(spec, UserMachineAdapter(machine()), forming=forming)
 
 
 def main(arguments: list[str]) -> int:
@@ -132,8 +132,8 @@ def main(arguments: list[str]) -> int:
     machine = load_machine_class(name)
 
     async def run(spec: PeerSettings, *, on_event: Callable[[Event], None], stop: trio.Event) -> None:
-        await run_replicas(
-            lambda **after: RaftReplica(spec, HostedMachine(machine()), on_event, **after),
+        await run_replica_with_restarts(
+            lambda **after: RaftReplica(spec, UserMachineAdapter(machine()), on_event, **after),
             lambda replica: host(replica, stop),
         )
 

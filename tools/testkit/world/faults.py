@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 MIN_SHRUNK_FAULT_S = 0.1
 """The shortest duration to which a fault is reduced when a failing plan is shrunk."""
-AIMED_CRASH_PROBABILITY = 0.8
+WAIT_FOR_CRASH_POINT_PROBABILITY = 0.8
 """The fraction of crashes and kills that wait for a crash point: a file call or a send. The others strike at their
 scheduled time."""
 CRASH_IN_RESTART_PROBABILITY = 0.25
@@ -265,10 +265,10 @@ def draw_overlapping(
             add(rng.choice(downs), [rng.choice(hosts)], during_s, length_s)
         if other not in HOST_DOWN_KINDS:
             add(other, [rng.choice(hosts)], during_s, length_s)
-    return _separate_conflicts(fault for fault in faults if fault.begin_s < until_s)
+    return _trim_conflicting_faults(fault for fault in faults if fault.begin_s < until_s)
 
 
-def _separate_conflicts(faults: Iterable[Fault]) -> Iterator[Fault]:
+def _trim_conflicting_faults(faults: Iterable[Fault]) -> Iterator[Fault]:
     """Return `faults` in order of time, shortened or dropped so that two faults that change the same setting never
     overlap."""
     kept: list[Fault] = []
@@ -327,7 +327,9 @@ async def _crash_or_kill(world: World, fault: Fault, rng: Random) -> None:
         length_s / 2 if crash_points.uses_files else min(length_s / 2, SHORT_CRASH_POINT_WAIT_S) * crash_points.has_sent
     )
     try:
-        await _inject_at_next_point(host, strike, rng, timeout_s if rng.random() < AIMED_CRASH_PROBABILITY else 0.0)
+        await _inject_at_next_point(
+            host, strike, rng, timeout_s if rng.random() < WAIT_FOR_CRASH_POINT_PROBABILITY else 0.0
+        )
         if crash_points.uses_files and rng.random() < CRASH_IN_RESTART_PROBABILITY:
             await trio.sleep_until(fault.end_s - length_s / 4)
             host.start()
@@ -362,7 +364,7 @@ async def _crash_or_kill_repeatedly(world: World, fault: Fault, group: list[Host
                 else rng.random() * SHORT_CRASH_POINT_WAIT_S
             )
             await _inject_at_next_point(
-                host, act, rng, min(timeout_s, fault.end_s - world.now()), _choose_crash_target(kind, before, rng)
+                host, act, rng, min(timeout_s, fault.end_s - world.now()), _make_crash_point_chooser(kind, before, rng)
             )
             back_s = (
                 fault.end_s
@@ -379,13 +381,13 @@ async def _crash_or_kill_repeatedly(world: World, fault: Fault, group: list[Host
         host.start()
 
 
-def _choose_crash_target(kind: str, before: str, rng: Random) -> CrashPointChooser | None:
+def _make_crash_point_chooser(kind: str, before: str, rng: Random) -> CrashPointChooser | None:
     """Return an `CrashPointChooser` that picks the most harmful crash point for a strike of this `kind`, after one of
     the kind `before`.
 
     None means that any crash point will do.
     """
-    if rng.random() >= AIMED_CRASH_PROBABILITY:
+    if rng.random() >= WAIT_FOR_CRASH_POINT_PROBABILITY:
         return None
     if (before, kind) == ("kill", "crash"):  # crash once it has reported data that may be unsynced
         return lambda what, weight: what == POINT_AFTER_SEND

@@ -1,4 +1,4 @@
-"""A simulated host: its programs, and what can happen to it. It joins a `System`, `HostFiles` and `Ports`."""
+"""A simulated host: its programs, and what can happen to it. It joins a `HostCoreState`, `HostFiles` and `Ports`."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from outcome import Outcome, acapture
 from shardkv.tools.testkit.world.base import tasks
 from shardkv.tools.testkit.world.base.current import HOST, HostCrashed, refuse
 from shardkv.tools.testkit.world.base.fidelity_warnings import FidelityWarnings
-from shardkv.tools.testkit.world.base.system import System
+from shardkv.tools.testkit.world.base.system import HostCoreState
 from shardkv.tools.testkit.world.disk.model import MAX_PAGE_VERSIONS, MAX_PAGE_VERSIONS_IN_SWEEP
 from shardkv.tools.testkit.world.files.folder import HostFolder
 from shardkv.tools.testkit.world.files.host_files import HostFiles
 from shardkv.tools.testkit.world.net.ports import PortBinding, Ports
-from shardkv.tools.testkit.world.sweeps.late_errors import run_excusing_late_errors
+from shardkv.tools.testkit.world.sweeps.late_errors import run_excusing_test_end_errors
 
 if TYPE_CHECKING:
-    from shardkv.tools.testkit.world.asyncio.process import LoopProcess
+    from shardkv.tools.testkit.world.asyncio.process import HostLoopDriver
     from shardkv.tools.testkit.world.world import World
 
 T = TypeVar("T")
@@ -54,7 +54,7 @@ class Host:
         self._world = world
         self.name = name
         self.addresses = addresses
-        self._system = System(world._simulation, name, len(world.net.hosts), self)
+        self._system = HostCoreState(world._simulation, name, len(world.net.hosts), self)
         self._system.has_current_folder = self._has_current_folder
         self._files = self._system.parts[HostFiles] = HostFiles(self._system, world._disks)
         self._crash_points = self._files.crash_points
@@ -67,8 +67,8 @@ class Host:
         """The history of the host's state, for reports, as (time, state). The states are "up", "killed", "off" and
         "paused"."""
         self._programs: list[partial[Awaitable[Any]]] = []
-        self._new_process: type[LoopProcess] | None = None
-        self._process: LoopProcess | None = None
+        self._new_process: type[HostLoopDriver] | None = None
+        self._process: HostLoopDriver | None = None
         """The driver of the asyncio loop while this is a running asyncio host, and otherwise None."""
         self._has_run = False
         self._recovers = False
@@ -133,7 +133,7 @@ class Host:
     def _start_program(self, nursery: trio.Nursery, program: AsyncFn) -> None:
         run, sweep_run = program, self._world._sweep
         if sweep_run is not None and sweep_run.cuts:
-            run = partial(run_excusing_late_errors, sweep_run, self.name, program)
+            run = partial(run_excusing_test_end_errors, sweep_run, self.name, program)
         if self._process is None:
             nursery.start_soon(run, name=program)
         else:

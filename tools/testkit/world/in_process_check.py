@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 
 import trio
 
-from shardkv.tools.common.progress_line import ProgressLine, StopReport
+from shardkv.tools.common.progress_line import InterruptedWorkNote, ProgressLine
 from shardkv.tools.testkit.world.asyncio.patches import NEEDS_ASYNCIO_HINT
 from shardkv.tools.testkit.world.base.current import HostCrashed, NotSimulated, active, unpatched
 from shardkv.tools.testkit.world.base.module_state import ModuleState
@@ -39,7 +39,7 @@ NO_FILE_CHANGED_MESSAGE = (
 )
 USE_FOLDER_HINT = "`check_crashes(..., folder=tmp_path)` records a real process, and checks each state in a new one."
 EMPTY_FOLDER_HINT = "check_crashes: each run begins in a new, empty folder. Create files in `setup`, or pass `folder=`."
-TEST_ONLY_KILLS_HINT = 'test a kill alone, with `folder=` and kinds="kill".'
+TRY_KILLS_ALONE_HINT = 'test a kill alone, with `folder=` and kinds="kill".'
 MAX_WATCHED_MODULE_OBJECTS = 5000
 """The number of objects above which watching module variables is too slow, and is done only in the run without a power
 cut."""
@@ -98,11 +98,11 @@ def check_in_process(
     failure = AssertionError("the check fails after a power cut: " + "\n".join([*lines, sweep.summary()]))
     if all(any(crash.result for crash in cause.run.crashes) for cause in causes):
         failure.add_note(
-            f"A kill was not tried. If the program promises no more than to survive that, {TEST_ONLY_KILLS_HINT}"
+            f"A kill was not tried. If the program promises no more than to survive that, {TRY_KILLS_ALONE_HINT}"
         )
     else:
         failure.add_note(
-            f"The program does not survive a kill either, since it fails with no write lost. So {TEST_ONLY_KILLS_HINT}"
+            f"The program does not survive a kill either, since it fails with no write lost. So {TRY_KILLS_ALONE_HINT}"
         )
     raise failure from errors[0]
 
@@ -180,7 +180,9 @@ class _CrashTest:
         except BaseException as error:  # tidy: it is raised again
             if is_interruption(error):
                 lines = [line for cause in sweep.causes() for line in ("", *cause.lines())]
-                error.add_note(StopReport("\n".join([f"check_crashes was stopped: {sweep.summary()}", *lines])))
+                error.add_note(
+                    InterruptedWorkNote("\n".join([f"check_crashes was stopped: {sweep.summary()}", *lines]))
+                )
             raise
 
     def _has_mtime_cache(self) -> bool:
@@ -208,7 +210,7 @@ class _CrashTest:
             world.run(self._main, world.host("program"), run)
             ending = RunOutcome() if self.error is None else RunOutcome.of(self.error)
             if run.copies:
-                replace_kept_folder(world._keep_folder(), ending.cause)
+                keep_latest_failure_folder(world._keep_folder(), ending.cause)
         except NotSimulated as error:
             if error._is_doubt:
                 if error._is_about_memory:
@@ -402,7 +404,7 @@ def raising_subtests(failures: list[BaseException]) -> Iterator[None]:
         yield
 
 
-def replace_kept_folder(folder: str, cause: str) -> None:
+def keep_latest_failure_folder(folder: str, cause: str) -> None:
     """Register `folder` as the saved evidence for `cause` in the current pytest test, and delete the one that it
     replaces."""
     if test := os.environ.get("PYTEST_CURRENT_TEST"):

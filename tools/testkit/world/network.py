@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable
 from random import Random
 from typing import Literal
 
-from shardkv.tools.common.cuts import CutLinks, Link, between, describe, partition_links
+from shardkv.tools.common.cuts import CutLinks, Link, describe, links_between, partition_links
 from shardkv.tools.testkit.world.base.seeds import Trace
 from shardkv.tools.testkit.world.base.virtual_time import VirtualClock
 from shardkv.tools.testkit.world.host import Host
@@ -65,7 +65,7 @@ class Network(Links):
 
     def isolate(self, name: str) -> None:
         """Cut a host off from all hosts that exist now, in both directions."""
-        self.cut(between([self._check_host_name(name)], self.hosts))
+        self.cut(links_between([self._check_host_name(name)], self.hosts))
         self._blocked.isolated[name] = frozenset(self.hosts)
 
     def rejoin(self, name: str) -> None:

@@ -21,7 +21,7 @@ from typing import Any, Literal, TypeVar
 
 import trio
 
-from shardkv.tools.common.cleanup_steps import note_next_step
+from shardkv.tools.common.cleanup_steps import mark_step_count_on_active_error
 from shardkv.tools.common.exception_groups import unwrap_single
 from shardkv.tools.common.fault_names import CONNECTION_FAULTS, resolve_fault_kinds
 from shardkv.tools.common.scheduler import seeded_scheduler
@@ -30,7 +30,7 @@ from shardkv.tools.testkit.world.asyncio import patches as asyncio_standins
 from shardkv.tools.testkit.world.base import hangs, import_hooks, patches, tasks
 from shardkv.tools.testkit.world.base.current import HOST, active
 from shardkv.tools.testkit.world.base.seeds import Trace, sub_rng
-from shardkv.tools.testkit.world.base.system import Simulation, System
+from shardkv.tools.testkit.world.base.system import HostCoreState, Simulation
 from shardkv.tools.testkit.world.base.time_calls import patch_datetime
 from shardkv.tools.testkit.world.base.user_code import SourceLine, calling_line
 from shardkv.tools.testkit.world.base.virtual_time import VirtualClock, run_virtual
@@ -96,7 +96,7 @@ class _Clock(VirtualClock):
     def __init__(self) -> None:
         super().__init__()
         self.on_standstill: Callable[[trio.lowlevel.Task], None] = lambda task: None
-        self.at_host: System | None = None
+        self.at_host: HostCoreState | None = None
         """The host whose working directory is currently that of the process."""
         self._moved_s = 0.0
         self._turns = 0
@@ -224,7 +224,7 @@ class World:
 
     def note(self, text: str) -> None:
         """Add `text`, with the current time, to the report that a failure shows."""
-        note_next_step(self._story)
+        mark_step_count_on_active_error(self._story)
         self._story.append((self._clock.now, text))
         self._story_sources.append(calling_line(sys._getframe(1)))
         self._trace.add("note", self._clock.now, text, "")
@@ -248,9 +248,9 @@ class World:
             raise ValueError(f'backend must be "trio" or "asyncio", not {backend!r}')
         host = self._new_host(name, addresses, Host)
         if backend == "asyncio":
-            from shardkv.tools.testkit.world.asyncio.process import LoopProcess  # it checks private names of asyncio
+            from shardkv.tools.testkit.world.asyncio.process import HostLoopDriver  # it checks private names of asyncio
 
-            host._new_process, host._system.on_asyncio = LoopProcess, True
+            host._new_process, host._system.on_asyncio = HostLoopDriver, True
         self._made.append(name)
         self._has_asyncio_host |= backend == "asyncio"
         if program is not None:

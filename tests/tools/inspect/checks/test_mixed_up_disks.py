@@ -11,12 +11,12 @@ from typing import Any
 import pytest
 
 from shardkv.ctrler.api import PastConfig
-from shardkv.ctrler.config_store import config_key, pack_past
+from shardkv.ctrler.config_store import config_key, pack_past_config
 from shardkv.machine import versioned
 from shardkv.machine.kv_machine import KvMachine
-from shardkv.machine.shards import ShardRecord, State, scope_of
+from shardkv.machine.shards import ShardRecord, State, shard_key_prefix
 from shardkv.raftlog.storage import LOG_TABLES, read_hard, state_tables, write_hard
-from shardkv.raftlog.types import LogId, Mode
+from shardkv.raftlog.types import LogId, VotingMode
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.records import u64
 from tests.support.disks import FIRST, SECOND, put_current_config, put_next_config
@@ -56,7 +56,9 @@ def test_the_verdict_says_when_recovering_voters_block_every_election(tmp_path: 
     for directory in peers[:recovering]:
         log = LmdbEngine.open(directory / "log", LOG_TABLES, None)
         with log.write() as txn:
-            write_hard(txn, replace(read_hard(txn), mode=Mode.RECOVERING, recover_to=LOG[-1].id, highest=LOG[-1].id))
+            write_hard(
+                txn, replace(read_hard(txn), mode=VotingMode.RECOVERING, recover_to=LOG[-1].id, highest=LOG[-1].id)
+            )
         log.close()
     out = run(tmp_path)[1]
     is_blocked = "can elect no leader: server-1-0 and server-1-1 " in out
@@ -125,10 +127,10 @@ def test_a_change_that_was_recorded_and_not_in_force_is_told_so(tmp_path: Path) 
     directory = PeerBuilder(0, log, 5, gid=0).write(tmp_path)
     tables = state_tables(KvMachine().tables)
     state = LmdbEngine.open(directory / "state", tables, None)
-    scope = scope_of(0, ShardRecord(State.SERVING))
+    scope = shard_key_prefix(0, ShardRecord(State.SERVING))
     with state.write() as txn:
         for config in (FIRST, SECOND):
-            row = versioned.encode_row(1, pack_past(PastConfig(config, b"", NOON_MS, NOON_MS + 500)))
+            row = versioned.encode_row(1, pack_past_config(PastConfig(config, b"", NOON_MS, NOON_MS + 500)))
             txn.put("rows@0", scope + config_key(config.num).encode(), row)
     state.close()
     configs = [json.loads(line) for line in run("config-history", "--json", directory)[1].splitlines()]

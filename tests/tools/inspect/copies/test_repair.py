@@ -20,18 +20,18 @@ from shardkv.raftlog.storage import (
     HARD_STATE_COPY_KEY,
     LOG_TABLES,
     append_entries,
-    read_boot,
-    read_clock,
+    read_group_and_wall_time,
     read_journal,
-    write_clock,
+    read_start_count,
+    write_group_and_wall_time,
     write_hard,
-    write_intent,
+    write_snapshot_install_intent,
 )
-from shardkv.raftlog.types import HardState, InitialState, LogId, Mode
+from shardkv.raftlog.types import HardState, InitialState, LogId, VotingMode
 from shardkv.store.engine import CannotOpen
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.inspect.copies.repair import repair_peer
-from shardkv.tools.inspect.disk.peer_directory import structure_findings
+from shardkv.tools.inspect.disk.peer_directory import lmdb_page_findings
 from shardkv.tools.inspect.stopped_peer_guard import PeerStarted
 from shardkv.tools.inspect.verdict.run_checks import findings
 from tests.support.systems import LMDB_PAGE_BYTES
@@ -63,7 +63,7 @@ def test_a_stale_intent_is_dropped_and_nothing_else(peer: Path, tmp_path: Path) 
     before = all_records(peer)
     log = LmdbEngine.open(peer / "log", LOG_TABLES, None)
     with log.write() as txn:
-        write_intent(txn, LogId(4, 40), MEMBERS)
+        write_snapshot_install_intent(txn, LogId(4, 40), MEMBERS)
     log.close()
     audit = repair_peer(peer, tmp_path / "new", unsafe=False)
     assert (audit["way"], audit["intent"], audit["mode"]) == ("whole", [4, 40], "voter")
@@ -77,7 +77,7 @@ def test_a_stale_intent_is_dropped_and_nothing_else(peer: Path, tmp_path: Path) 
 def test_a_peer_that_went_back_in_time_goes_on_waiting_for_its_release(peer: Path, tmp_path: Path) -> None:
     log = LmdbEngine.open(peer / "log", LOG_TABLES, None)
     with log.write() as txn:
-        write_hard(txn, HardState(5, 2, 8, Mode.RECOVERING, highest=LogId(2, 10)))
+        write_hard(txn, HardState(5, 2, 8, VotingMode.RECOVERING, highest=LogId(2, 10)))
     log.close()
     damage_record(peer, "log", "entries", (8).to_bytes(8, "big"))
     audit = repair_peer(peer, tmp_path / "new", unsafe=True)
@@ -93,13 +93,13 @@ def test_a_peer_that_went_back_in_time_goes_on_waiting_for_its_release(peer: Pat
 )
 def test_the_stored_time_is_kept_and_is_no_loss_if_it_is_damaged(peer: Path, tmp_path: Path, damage, way, kept) -> None:
     with closing(LmdbEngine.open(peer / "log", LOG_TABLES, None)) as log, log.write() as txn:
-        write_clock(txn, StoredTime(5, 7), read_boot(txn))
+        write_group_and_wall_time(txn, StoredTime(5, 7), read_start_count(txn))
     damage_record(peer, *damage)
     audit = repair_peer(peer, tmp_path / "new", unsafe=False)
     assert (audit["way"], audit["mode"]) == (way, "voter")
     boot = started(tmp_path / "new").boot
     with closing(LmdbEngine.open(tmp_path / "new" / "log", LOG_TABLES, None)) as log, log.read() as txn:
-        assert read_clock(txn, boot) == kept
+        assert read_group_and_wall_time(txn, boot) == kept
 
 
 def test_a_bad_entry_needs_unsafe_and_then_marks_the_peer(peer: Path, tmp_path: Path) -> None:
@@ -114,7 +114,7 @@ def test_a_bad_entry_needs_unsafe_and_then_marks_the_peer(peer: Path, tmp_path: 
     assert (audit["way"], audit["last"], audit["recover_to"]) == ("cut", 7, [2, 10])
     assert not findings([tmp_path / "new"])
     initial = started(tmp_path / "new")
-    hard = HardState(5, 2, 7, Mode.RECOVERING, LogId(2, 10), highest=LogId(2, 10), log_end=LogId(2, 7))
+    hard = HardState(5, 2, 7, VotingMode.RECOVERING, LogId(2, 10), highest=LogId(2, 10), log_end=LogId(2, 7))
     assert initial.hard == hard
     assert [e.id.index for e in initial.entries] == list(range(1, 8))
     log = LmdbEngine.open(tmp_path / "new" / "log", LOG_TABLES, None)
@@ -156,7 +156,7 @@ def test_without_log_and_state_only_the_promises_stay(peer: Path, tmp_path: Path
     audit = repair_peer(peer, tmp_path / "new", unsafe=True)
     assert audit["way"] == "empty"
     initial = started(tmp_path / "new")
-    hard = HardState(5, 2, 0, Mode.RECOVERING, LogId(5, 10), highest=LogId(5, 10))
+    hard = HardState(5, 2, 0, VotingMode.RECOVERING, LogId(5, 10), highest=LogId(5, 10))
     assert initial.hard == hard and not initial.entries
 
 
@@ -214,7 +214,7 @@ def test_a_repaired_peer_neither_votes_nor_campaigns_until_it_has_everything_aga
     append = AppendEntries(20, LogId(2, 7), (entry(8), entry(9), entry(10), entry(11, 20)), 11)
     core.step(Envelope(1, 0, append), now)
     sent_by(core, now)
-    assert core.state.mode is Mode.VOTER
+    assert core.state.mode is VotingMode.VOTER
     now += 60.0
     core.on_time(now)
     assert [m for m in sent_by(core, now) if isinstance(m, RequestVote)]
@@ -252,10 +252,10 @@ def test_a_start_between_the_check_of_the_pages_and_the_copy_is_noticed(
 ) -> None:
     def while_it_runs(path: Path) -> list[str]:
         with closing(LmdbEngine.open(path, ("meta",), None)):
-            return structure_findings(path)  # which checks nothing now
+            return lmdb_page_findings(path)  # which checks nothing now
 
     os.utime(peer / "log/owner.lock", ns=(0, 0))
-    monkeypatch.setattr("shardkv.tools.inspect.copies.repair.structure_findings", while_it_runs)
+    monkeypatch.setattr("shardkv.tools.inspect.copies.repair.lmdb_page_findings", while_it_runs)
     with pytest.raises(PeerStarted):
         repair_peer(peer, tmp_path / "new", unsafe=False)
     assert not (tmp_path / "new").exists()

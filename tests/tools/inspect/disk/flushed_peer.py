@@ -8,10 +8,17 @@ from random import Random
 
 from shardkv.config import shard_of
 from shardkv.machine.group_machine import GroupMachine
-from shardkv.peer.past import PastKeeper
+from shardkv.peer.past import UndoLogWriter
 from shardkv.peer.past_format import PAST_DIR_NAME
 from shardkv.raftlog.machine import Operation, encode_operations, plain
-from shardkv.raftlog.storage import LOG_TABLES, SlotEngine, bootstrap_entry, write_applied, write_compaction, write_time
+from shardkv.raftlog.storage import (
+    LOG_TABLES,
+    SlotEngine,
+    bootstrap_entry,
+    write_applied,
+    write_compaction,
+    write_last_applied_time,
+)
 from shardkv.raftlog.types import Entry, EntryKind, LogId
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.overlay import Overlay
@@ -80,7 +87,7 @@ class LoggingGroup(Box):
             entries.append(Entry(LogId(2, index), EntryKind.COMMAND, encode_operations(operations), time_ms))
         directory = PeerBuilder(0, entries[1:], len(entries)).write(folder)
         machine = GroupMachine(SHARDS)
-        keeper = PastKeeper(DiskFiles(directory / PAST_DIR_NAME), machine.tables, 1 << 24)
+        keeper = UndoLogWriter(DiskFiles(directory / PAST_DIR_NAME), machine.tables, 1 << 24)
         with closing(LmdbEngine.open(directory / "state", TABLES, None)) as state:
             live, time_ms = SlotEngine(state, machine.tables, 0), 0
             for done, last in zip([0, *flushes], flushes, strict=False):
@@ -96,14 +103,16 @@ class LoggingGroup(Box):
         return directory
 
 
-def _flush(live: SlotEngine, changes: Overlay, entries: list[Entry], time_ms: int, keeper: PastKeeper | None) -> None:
+def _flush(
+    live: SlotEngine, changes: Overlay, entries: list[Entry], time_ms: int, keeper: UndoLogWriter | None
+) -> None:
     job = changes.freeze()
     with live.write() as txn:
 
         def write() -> None:
             job(txn)
             write_applied(txn, entries[-1].id, MEMBERS, GroupMachine(SHARDS).state_hash(txn))
-            write_time(txn, time_ms)
+            write_last_applied_time(txn, time_ms)
 
         if keeper is None:
             write()

@@ -12,11 +12,11 @@ import pytest
 from click.testing import CliRunner
 
 from shardkv.machine.group_machine import GroupMachine
-from shardkv.raftlog.storage import LOG_TABLES, SlotEngine, fill_log, fill_state, write_applied
+from shardkv.raftlog.storage import LOG_TABLES, SlotEngine, init_empty_state, init_log_of_new_voter, write_applied
 from shardkv.raftlog.types import LogId
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.cli.inspect.commands import inspect
-from shardkv.tools.inspect.disk.peer_directory import environments, open_peer
+from shardkv.tools.inspect.disk.peer_directory import lmdb_paths_by_kind, open_peer
 from shardkv.tools.inspect.verdict.run_checks import findings, verify_places
 from tests.support.systems import LMDB_PAGE_BYTES
 from tests.tools.inspect.helpers import all_records
@@ -97,7 +97,7 @@ def test_damaged_files_are_never_fine_and_never_fatal(
     for seed in range(damaged_files):
         rng = random.Random(seed)
         directory = tmp_path / f"{seed}"
-        for path in environments(whole).values():
+        for path in lmdb_paths_by_kind(whole).values():
             (directory / path.name).mkdir(parents=True)
             shutil.copy(path / "data.mdb", directory / path.name)
         damage = DAMAGES[seed % len(DAMAGES)]
@@ -228,8 +228,8 @@ def open_tables(peer: Path, kind: str) -> list[str]:
 def test_a_group_that_no_shard_came_to_yet_is_fine_whatever_number_of_shards_the_cluster_has(tmp_path: Path) -> None:
     """Its tables do not say the number, and the hash that is stored with them is of nothing else."""
     machine = GroupMachine(3)
-    LmdbEngine.create(tmp_path / "p" / "log", LOG_TABLES, stamp("log"), lambda txn: fill_log(txn, MEMBERS))
-    LmdbEngine.create(tmp_path / "p" / "state", STATE_TABLES, stamp("state"), fill_state)
+    LmdbEngine.create(tmp_path / "p" / "log", LOG_TABLES, stamp("log"), lambda txn: init_log_of_new_voter(txn, MEMBERS))
+    LmdbEngine.create(tmp_path / "p" / "state", STATE_TABLES, stamp("state"), init_empty_state)
     engine = LmdbEngine.open(tmp_path / "p" / "state", STATE_TABLES, None)
     with SlotEngine(engine, machine.tables, 0).write() as txn:
         write_applied(txn, LogId(1, 1), MEMBERS, machine.state_hash(txn))

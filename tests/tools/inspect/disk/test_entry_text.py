@@ -12,7 +12,7 @@ from rich.cells import cell_len
 
 from shardkv.config import ShardConfig
 from shardkv.ctrler import config_store as records
-from shardkv.ctrler.config_store import Cancel, Change, ChangeOutcome
+from shardkv.ctrler.config_store import CancelMode, Change, ChangeOutcome
 from shardkv.raftlog import sessions
 from shardkv.raftlog.machine import Operation, encode_operations
 from shardkv.raftlog.types import Entry, EntryKind, LogId
@@ -44,7 +44,7 @@ def peer(past: ModelledLog, tmp_path_factory: pytest.TempPathFactory) -> Path:
     return past.write(tmp_path_factory.mktemp("words"), 20, 28)
 
 
-def following(version: int, *installs: int, cancelled: Cancel = Cancel.NO) -> p.Put:
+def following(version: int, *installs: int, cancelled: CancelMode = CancelMode.NO) -> p.Put:
     return p.Put(b"next", records.pack_change(Change(TWO, installs=frozenset(installs), cancelled=cancelled)), version)
 
 
@@ -63,7 +63,7 @@ def test_each_step_of_a_change_is_told_once(tmp_path: Path) -> None:
         "change 2: shard 1 may now be installed": following(2, 1),
         "change 2: too late, another write of next was first": following(2, 3),
         "change 2: shard 3 may now be installed": following(3, 1, 3),
-        "change 2 cancelled": following(4, 1, 3, cancelled=Cancel.YES),
+        "change 2 cancelled": following(4, 1, 3, cancelled=CancelMode.YES),
         "change 2: request ab failed: no": p.Put(b"request/ab", records.pack_outcome(ChangeOutcome(2, "no")), 0),
         "put next = damaged": p.Put(b"next", b"damaged"),
     }

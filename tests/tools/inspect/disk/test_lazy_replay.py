@@ -11,8 +11,8 @@ import pytest
 
 from shardkv.config import NO_OWNER_GID
 from shardkv.machine.group_machine import GroupMachine
-from shardkv.peer.past_format import FlushRecord
-from shardkv.tools.inspect.disk.lazy_replay import Replay, SkippingReplay
+from shardkv.peer.past_format import FlushUndoRecord
+from shardkv.tools.inspect.disk.lazy_replay import DeferredReplay, Replay
 from shardkv.tools.inspect.disk.stored_state import Replayer
 from shardkv.tools.inspect.queries import key_operations
 from shardkv.tools.inspect.queries.key_operations import _KeyTracker
@@ -53,7 +53,7 @@ def test_each_key_of_a_seeded_history_has_the_same_answer(tmp_path: Path, monkey
     assert operations > 80
     rare = [keys[-1] for keys in KEYS]
     found = [counts(peer, key) for key in rare]
-    monkeypatch.setattr(SkippingReplay, "_checkpoint_to_skip_to", lambda *_: None)
+    monkeypatch.setattr(DeferredReplay, "_checkpoint_to_skip_to", lambda *_: None)
     assert found == [counts(peer, key) for key in rare]
 
 
@@ -177,5 +177,5 @@ def test_only_the_entries_since_the_flush_before_a_write_are_applied(tmp_path: P
 
 def test_a_complete_log_answers_although_the_past_cannot_be_undone(tmp_path: Path, monkeypatch) -> None:
     peer = rarely_written(tmp_path, 0)
-    monkeypatch.setattr(FlushRecord, "rows", lambda piece: ())
+    monkeypatch.setattr(FlushUndoRecord, "rows", lambda piece: ())
     assert skipping(peer, KEY) == full(peer, KEY)

@@ -13,7 +13,7 @@ import pytest
 import trio
 
 from shardkv.peer import past_format
-from shardkv.peer.past import MIN_FREE_DISK_BYTES, PastKeeper
+from shardkv.peer.past import MIN_FREE_DISK_BYTES, UndoLogWriter
 from shardkv.store.segments import DiskFiles, MemoryFiles
 from shardkv.tools.demos.stories import STORY_NODE_LIMITS
 from shardkv.tools.inspect.disk.peer_directory import NothingToRead, open_peer
@@ -197,7 +197,7 @@ def test_the_past_gives_way_when_the_disk_is_short_of_space(tmp_path, monkeypatc
     for number in (1, 2, 3):
         files.append(number, bytes(1000))
     assert not any(path.stat().st_mode & 0o077 for path in tmp_path.rglob("*"))
-    keeper = PastKeeper(files, (), 1 << 20)
+    keeper = UndoLogWriter(files, (), 1 << 20)
     for free, left in ((MIN_FREE_DISK_BYTES, [1, 2, 3]), (MIN_FREE_DISK_BYTES - 1, [2, 3]), (0, [])):
         monkeypatch.setattr(files, "free_bytes", lambda free=free: free)
         keeper.trim()

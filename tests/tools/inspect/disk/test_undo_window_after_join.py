@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from shardkv import disks
-from shardkv.peer.past import TARGET_FRAME_BYTES, _read_frame
+from shardkv.peer.past import TARGET_FRAME_BYTES, _read_old_rows_for_frame
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.tools.inspect.disk.peer_directory import open_peer
 from shardkv.tools.inspect.disk.undo_window import open_window
@@ -94,7 +94,7 @@ def test_old_rows_are_those_that_single_reads_find():
         keys = sorted(rng.sample(names, rng.randrange(1, 60)))
         with MemoryEngine(MemoryDisk(("t",))).write() as txn:
             txn._put_rows("t", list(stored.items()))
-            found = _read_frame(txn, "t", keys)
+            found = _read_old_rows_for_frame(txn, "t", keys)
         assert found == [stored.get(key) for key in keys[: len(found)]]
         assert (
             len(found) == len(keys)

@@ -15,7 +15,7 @@ import pytest
 import trio
 
 from shardkv import disks
-from shardkv.peer.past_format import FlushRecord
+from shardkv.peer.past_format import FlushUndoRecord
 from shardkv.raftlog.net.access import Role, Token
 from shardkv.tools.cli.inspect.commands import INSPECT_COMMAND_SECTIONS
 from shardkv.tools.demos.stories import STORY_NODE_LIMITS
@@ -239,7 +239,7 @@ def test_equal_pasts_are_not_decoded(played, monkeypatch: pytest.MonkeyPatch) ->
     shutil.copytree(played[0] / "before/server-1-0", mixed / "server-1-0", ignore=shutil.ignore_patterns("past"))
     first, second = (range_checksums(mixed / f"server-1-{peer}", [1, 4, 5, 10, 99])["sums"] for peer in (0, 1))
     assert first == second and len(set(first)) == 4 and first[-1] is None
-    monkeypatch.setattr(FlushRecord, "entries", lambda piece: 1 / 0)
+    monkeypatch.setattr(FlushUndoRecord, "entries", lambda piece: 1 / 0)
     assert run("verdict", mixed)[0] == run("diff", mixed, "--group", 1)[0] == 0
 
 

@@ -26,7 +26,7 @@ from shardkv.tools.inspect.disk.peer_directory import open_peer
 from shardkv.tools.inspect.disk.stored_state import open_state_view
 from shardkv.tools.inspect.history import key_in_cluster, key_on_peer
 from shardkv.wire import protocol as p
-from shardkv.wire.shard_copy import encode_entries, live_position, summary_without_source
+from shardkv.wire.shard_copy import encode_entries, encode_live_copy_position, summary_without_source
 from tests.support.disks import FIRST, put_current_config, put_next_config
 from tests.tools.inspect.helpers import run
 from tests.tools.inspect.modelled_peer import ModelledLog, make_modelled_log
@@ -291,7 +291,7 @@ def test_a_key_that_expires_in_a_move_expires_once(tmp_path: Path) -> None:
 
 def test_a_key_is_followed_through_the_patches_of_a_live_copy(tmp_path: Path) -> None:
     first, second, gone = (encode_entries([(b"\0k", row)]) for row in (encode_row(1, b"x"), encode_row(2, b"y"), b""))
-    one, two = (live_position(b"\0k", mark) for mark in (1, 2))
+    one, two = (encode_live_copy_position(b"\0k", mark) for mark in (1, 2))
     pages = [(b"", one, b"", first), (one, two, second, b""), (two, b"\0k", gone, b"")]
     target = PeerBuilder(0, log(*(p.LiveChunk(0, 2, *page) for page in pages)), 5, gid=2).write(tmp_path)
     assert [(row["text"], row["outcome"]["version_after"]) for row in told(target, "k", "--shards", 1)[0]] == [

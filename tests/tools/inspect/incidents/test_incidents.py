@@ -20,7 +20,7 @@ from shardkv.raftlog.types import Membership
 from shardkv.tools.cli.inspect import verdict_commands
 from shardkv.tools.common.failure import fail
 from shardkv.tools.demos.stories import write_story
-from shardkv.tools.inspect.checks.disk_runs import runs_by_place
+from shardkv.tools.inspect.checks.disk_runs import process_runs_by_disk_path
 from shardkv.tools.inspect.checks.incident import Incident, rank_incidents
 from shardkv.tools.inspect.checks.member_check import classify_disks
 from shardkv.tools.inspect.cluster.collect_facts import read_disk_facts
@@ -323,7 +323,7 @@ def outages_while(folder, journals, running):
     for peer in running:
         disks[peer].facts = replace(disks[peer].facts, running=True)
     members = classify_disks(disks, scope)
-    incidents = collect_incidents(members, None, [], runs_by_place(disks, members, {}))
+    incidents = collect_incidents(members, None, [], process_runs_by_disk_path(disks, members, {}))
     return [one for one in incidents if one.kind == "outage"]
 
 

@@ -13,8 +13,8 @@ import pytest
 import trio
 
 from shardkv import disks
-from shardkv.ctrler.api import upgrade
-from shardkv.ctrler.start_config import config_after
+from shardkv.ctrler.api import upgrade_cluster_level
+from shardkv.ctrler.start_config import config_nums_after_replay
 from shardkv.errors import KvError, Refused
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.peer.disk import open_disk
@@ -43,7 +43,7 @@ STEPS = [
 LOG = [noop(2, 2, 0), *(command(3 + n, 2, one) for n, one in enumerate(STEPS))]
 
 
-def start(directory: Path, gather=config_after) -> disks.Start:
+def start(directory: Path, gather=config_nums_after_replay) -> disks.Start:
     disk = open_disk(directory, Stamp("log", CLUSTER, 0, 0, 100), KvMachine(), NOON_MS + 999, config_after=gather)
     disk.log.close()
     disk.state.close()
@@ -165,8 +165,8 @@ async def the_rare_steps(it: Crashes) -> None:
     """Forming, an upgrade, a cancelled change, a clean stop, and repairs."""
     world, names = it.cluster._world, it.group.names
     await it.fill()
-    await it.until("upgrade.group.done", partial(upgrade, it.ctrl, HIGHEST_LEVEL))
-    await upgrade(it.ctrl, HIGHEST_LEVEL)
+    await it.until("upgrade.group.done", partial(upgrade_cluster_level, it.ctrl, HIGHEST_LEVEL))
+    await upgrade_cluster_level(it.ctrl, HIGHEST_LEVEL)
 
     def cut_off(peer: int, point: str) -> None:
         if point == "config.next.done" and not installing.is_set():  # now its first shard raises its level

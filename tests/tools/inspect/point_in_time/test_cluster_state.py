@@ -25,7 +25,12 @@ from shardkv.machine.shards import State
 from shardkv.peer.tokens import Grant
 from shardkv.raftlog.net.access import Role
 from shardkv.tools.backup.file import open_backup
-from shardkv.tools.inspect.messages.time_query import ControllersAt, GroupAt, ShardAt, format_iso_time
+from shardkv.tools.inspect.messages.time_query import (
+    ControllerStateAtTime,
+    GroupStateAtTime,
+    ShardAtTime,
+    format_iso_time,
+)
 from shardkv.tools.inspect.point_in_time import shard_owners
 from shardkv.tools.inspect.text.formatting import format_time
 from shardkv.tools.inspect.text.time_parser import parse_time
@@ -72,9 +77,10 @@ COPIES = {
 @pytest.mark.parametrize("case", COPIES)
 def test_group_1_has_the_copy_that_counts(case):
     groups = {
-        gid: SimpleNamespace(found=GroupAt(), shards={0: ShardAt(0, gid, *COPIES[case][gid - 1])}) for gid in (2, 1)
+        gid: SimpleNamespace(found=GroupStateAtTime(), shards={0: ShardAtTime(0, gid, *COPIES[case][gid - 1])})
+        for gid in (2, 1)
     }
-    assert shard_owners.authoritative_copy(0, groups, ControllersAt()) == groups[1].shards[0]
+    assert shard_owners.authoritative_copy(0, groups, ControllerStateAtTime()) == groups[1].shards[0]
 
 
 @pytest.fixture(scope="module")

@@ -11,11 +11,11 @@ import pytest
 from shardkv.ctrler.api import PastConfig
 from shardkv.ctrler.config_store import (
     NEXT_CHANGE_KEY,
-    Cancel,
+    CancelMode,
     Change,
     config_key,
     pack_change,
-    pack_past,
+    pack_past_config,
 )
 from shardkv.machine.kv_machine import KvMachine, ShardMoveCommand, kvsrv_tables
 from shardkv.raftlog.machine import AppliedAt, plain
@@ -118,7 +118,7 @@ def test_a_change_that_is_cancelled_is_told_so_and_each_of_its_steps_once(tmp_pa
     steps = [
         *(
             Put(NEXT_CHANGE_KEY.encode(), pack_change(one), 2 + n)
-            for n, one in enumerate((installs, installs._replace(cancelled=Cancel.YES)))
+            for n, one in enumerate((installs, installs._replace(cancelled=CancelMode.YES)))
         ),
         lost_race,
         put_current_config(decided, 1),
@@ -210,7 +210,7 @@ def test_a_kvsrv_tells_its_history_and_is_not_in_the_way_of_the_peers_that_have_
     with state.write() as txn:
         for number, config in enumerate((FIRST, SECOND), 1):
             past = PastConfig(config, b"\x0a", NOON_MS + 1000 * number, NOON_MS + 1000 * number + 500)
-            put = Put(config_key(config.num).encode(), pack_past(past))
+            put = Put(config_key(config.num).encode(), pack_past_config(past))
             for one in (put, put_current_config(config, None)):
                 apply_operation(machine, txn, plain(encode_command(one)), AppliedAt(LogId(0, number)))
     state.close()

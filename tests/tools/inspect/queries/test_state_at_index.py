@@ -11,7 +11,14 @@ import pytest
 
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.versioned import ROWS_TABLE
-from shardkv.raftlog.storage import LOG_TABLES, SlotEngine, index_key, read_applied, write_applied, write_intent
+from shardkv.raftlog.storage import (
+    LOG_TABLES,
+    SlotEngine,
+    index_key,
+    read_applied,
+    write_applied,
+    write_snapshot_install_intent,
+)
 from shardkv.raftlog.types import LogId
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.cluster.fork_server import StartRequest
@@ -133,7 +140,7 @@ def test_a_snapshot_whose_installation_is_unfinished_is_the_state(past: Modelled
     log = LmdbEngine.open(directory / "log", LOG_TABLES, None)
     with log.write() as txn:
         txn.delete_range("entries", index_key(10), None)
-        write_intent(txn, past.id_at(past.last), MEMBERS)
+        write_snapshot_install_intent(txn, past.id_at(past.last), MEMBERS)
     log.close()
     code, (row,), _ = replay(directory, "--to-index", "applied")
     assert (code, row["at"], row["compared"]) == (0, [2, past.last], "hash")

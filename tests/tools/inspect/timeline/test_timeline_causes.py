@@ -6,7 +6,7 @@ import json
 import pytest
 import trio
 
-from shardkv.ctrler.methods import METHODS, Control
+from shardkv.ctrler.methods import METHODS, ControllerMethod
 from shardkv.peer.change_authors import CHANGE_DESCRIBER_BY_METHOD
 from shardkv.raftlog.journal_lines import NO_MAJORITY_HEARD, PAUSED_LINE_PREFIX, REPEATED_COMPACTION_PREFIX, Cause
 from shardkv.testing import ProcessCluster
@@ -185,8 +185,8 @@ def test_the_verdict_counts_the_crashes_that_the_timeline_lists(tmp_path):
 
 
 def test_each_call_that_changes_the_configuration_has_words():
-    changes = {method for method, row in METHODS.items() if row.way is Dispatch.CHANGE} | {Control.CANCEL}
-    assert {method for method in CHANGE_DESCRIBER_BY_METHOD if method in set(Control)} == changes
+    changes = {method for method, row in METHODS.items() if row.way is Dispatch.CHANGE} | {ControllerMethod.CANCEL}
+    assert {method for method in CHANGE_DESCRIBER_BY_METHOD if method in set(ControllerMethod)} == changes
 
 
 @pytest.mark.medium

@@ -16,7 +16,7 @@ import trio
 from shardkv.errors import KvError
 from shardkv.raftlog.codec import loads
 from shardkv.raftlog.storage import read_applied, read_base, read_entries, read_hard
-from shardkv.raftlog.types import EntryKind, Mode
+from shardkv.raftlog.types import EntryKind, VotingMode
 from shardkv.store.memory_engine import MemoryEngine
 from shardkv.tools.demos.stories import STORY_NODE_LIMITS, isolate_peer, put_keys
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
@@ -165,5 +165,5 @@ class _FaultScript:
         led = {entry.term: loads(entry.data)[0] for entry in entries if entry.kind is EntryKind.NOOP}
         incarnation = self.cluster.group(int(gid))._incarnations[int(peer)]
         return StoredPeer(
-            incarnation, hard.term, hard.mode is Mode.VOTER, hard.commit, base.index, applied.index, terms, led
+            incarnation, hard.term, hard.mode is VotingMode.VOTER, hard.commit, base.index, applied.index, terms, led
         )

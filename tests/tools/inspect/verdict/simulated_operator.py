@@ -27,16 +27,16 @@ from shardkv.errors import NoKey
 from shardkv.places import peer_name
 from shardkv.raftlog.limits import NodeLimits
 from shardkv.tools.backup.file import BackupReader, Header
-from shardkv.tools.backup.floor import floor_for, min_config_number
+from shardkv.tools.backup.floor import min_config_number_for_changes, version_floor_for_restore
 from shardkv.tools.backup.restore import Installer, announce_restore, first_config, publish_config
-from shardkv.tools.backup.source import ShardSource
-from shardkv.tools.backup.spool import Spool
+from shardkv.tools.backup.source import FrozenGroupStandIn
+from shardkv.tools.backup.spool import BackupSortedByShard
 from shardkv.tools.backup.take import ClusterBackup
 from shardkv.tools.cluster.files.settings import GroupSpec, Manifest, write_manifest
 from shardkv.tools.cluster.procedures.renewal import INCARNATION_GAP
 from shardkv.tools.recovery.copies import RecoverySource, TargetCluster, open_sources
 from shardkv.tools.recovery.recovery import Recovery
-from shardkv.tools.simulate.phases.deployment import Deployment, recovery_source
+from shardkv.tools.simulate.phases.deployment import Deployment, recovery_source_from_peer_disk
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.directories import write_directories
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
@@ -259,16 +259,18 @@ class _Operator:
         self.old, self.wiped, self.changed, site.cluster._replicas = [], set(), set(), 3
         groups = {gid: site.cluster._servers(gid) for gid in [site.add_group() for _ in range(2)]}
         keys = self.stack.enter_context(
-            closing(Spool(BackupReader(BytesIO(data), ""), site.cluster._shards, self.wall_ms))
+            closing(BackupSortedByShard(BackupReader(BytesIO(data), ""), site.cluster._shards, self.wall_ms))
         )
-        floor = floor_for(keys.totals.header.num, keys.totals.changes, self.wall_ms())
+        floor = version_floor_for_restore(keys.totals.header.num, keys.totals.changes, self.wall_ms())
         config, controller = (
-            first_config(keys.shards, groups, min_config_number(floor)),
+            first_config(keys.shards, groups, min_config_number_for_changes(floor)),
             site.cluster._controller().controller,
         )
         await announce_restore(controller, "the backup", groups)
         targets = {gid: GroupCaller(site._rpc, gid, at, rng=self.rng) for gid, at in groups.items()}
-        await self.until_killed(killed, 0.1, partial(Installer(config).install_all, ShardSource(keys, floor), targets))
+        await self.until_killed(
+            killed, 0.1, partial(Installer(config).install_all, FrozenGroupStandIn(keys, floor), targets)
+        )
         if killed:
             self.truth.waits, self.truth.faults = "restore", {"unfinished"}
             await trio.sleep(REST_S)
@@ -310,7 +312,7 @@ class _Operator:
             return open_sources(self.stack, [file], cluster, self.wall_ms)[0]
         await trio.sleep(REST_S)
         group.crash(peer := self.rng.choice(sorted(group.names)))
-        return recovery_source(group, peer, self.site.cluster._shards, self.stack)
+        return recovery_source_from_peer_disk(group, peer, self.site.cluster._shards, self.stack)
 
     async def recover(self, killed: bool) -> bool:
         site, truth = self.site, self.truth

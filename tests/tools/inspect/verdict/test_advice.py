@@ -17,7 +17,7 @@ import shardkv
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.shards import SHARDS_TABLE, encode_record
 from shardkv.raftlog.storage import SlotEngine, read_applied, write_applied
-from shardkv.raftlog.types import LogId, Mode
+from shardkv.raftlog.types import LogId, VotingMode
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.records import u16
 from shardkv.tools.cluster.processes import free_ports
@@ -385,10 +385,10 @@ def test_what_is_asked_for_is_brought(tmp_path: Path) -> None:
     (folder / "logs").rename(tmp_path / "logs")
     assert "went-back" not in advice()
     for peer in peers[:2]:
-        set_hard_state(peer, mode=Mode.FORMING)
+        set_hard_state(peer, mode=VotingMode.FORMING)
     assert "Start the group" in advice(folder, *controllers)["not-compared"]
     for peer in peers[:2]:
-        set_hard_state(peer, mode=Mode.VOTER)
+        set_hard_state(peer, mode=VotingMode.VOTER)
     assert "not-compared" not in advice(folder, *controllers)
     for peer in peers:
         (peer / "state").rename(tmp_path / peer.name)

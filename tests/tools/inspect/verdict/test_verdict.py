@@ -15,7 +15,7 @@ import pytest
 import shardkv
 from shardkv.raftlog.codec import dumps
 from shardkv.raftlog.storage import LOG_TABLES, append_entries
-from shardkv.raftlog.types import LogId, Mode
+from shardkv.raftlog.types import LogId, VotingMode
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.inspect.checks.replica_check import compare_replicas
 from shardkv.tools.inspect.checks.replica_group import ReplicaGroup
@@ -78,7 +78,7 @@ def test_the_advice_starts_the_copy_that_it_means(tmp_path: Path) -> None:
 
 def test_a_peer_that_knows_its_loss_is_no_suspect(tmp_path: Path) -> None:
     peers = write_peers(tmp_path, PeerBuilder(0, LOG, 9), PeerBuilder(1, LOG[:3], 4), PeerBuilder(2, LOG[:4], 4))
-    set_hard_state(peers[1], mode=Mode.RECOVERING, recover_to=LogId(2, 9), highest=LogId(2, 9))
+    set_hard_state(peers[1], mode=VotingMode.RECOVERING, recover_to=LogId(2, 9), highest=LogId(2, 9))
     assert fault_findings(tmp_path) == []
     set_hard_state(peers[1], recover_to=LogId(2, 7), highest=LogId(2, 7))
     assert fault_findings(tmp_path) == [("rolled-back", ("server-1-2",))]

@@ -12,7 +12,7 @@ import pytest
 
 from shardkv.tools.inspect.lost_writes.search import lost_writes
 from shardkv.tools.inspect.report.verdict_text import headline, verdict_lines
-from shardkv.tools.inspect.text.formatting import format_numbered
+from shardkv.tools.inspect.text.formatting import format_noun_with_numbers
 from shardkv.tools.inspect.verdict.run_checks import judge
 from tests.tools.inspect.verdict.simulated_operator import OPERATIONS, GroundTruth, run_operator_case
 
@@ -33,7 +33,7 @@ def check(folder: Path, truth: GroundTruth) -> Counter[str]:
         assert kinds["unfinished"].severity == "fault" and f"`shardkv {truth.waits} " in kinds["unfinished"].advice, (
             told
         )
-        unserved = format_numbered("shard", truth.unserved) if truth.unserved else "no shard"
+        unserved = format_noun_with_numbers("shard", truth.unserved) if truth.unserved else "no shard"
         assert f"{unserved} can" in headline(verdict).lower(), told
     elif not truth.gone and "unfinished-change" not in kinds:
         assert not kinds.keys() & {"unfinished", "not-served"}, told

@@ -2,7 +2,7 @@
 
 from shardkv.raftlog.types import Member, Membership
 from shardkv.tools.testkit.audit.differences import fact_differences
-from shardkv.tools.testkit.audit.facts import contrast, format_membership
+from shardkv.tools.testkit.audit.facts import abridge_to_differences, format_membership
 
 PEERS = tuple(Member(peer, 10**12 + peer) for peer in range(4))
 
@@ -16,8 +16,8 @@ def test_two_lists_of_members_are_shortened_to_their_difference():
 
 
 def test_short_values_and_those_that_differ_only_in_order_stay_whole():
-    assert contrast("[1, 2]", "[1, 3]") == ("[1, 2]", "[1, 3]")
+    assert abridge_to_differences("[1, 2]", "[1, 3]") == ("[1, 2]", "[1, 3]")
     first, second = (
         f"the voters [{', '.join(str(peer.incarnation) for peer in peers)}]" for peers in (PEERS, PEERS[::-1])
     )
-    assert contrast(first, second) == (first, second)
+    assert abridge_to_differences(first, second) == (first, second)

@@ -8,7 +8,7 @@ from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.stamp import Stamp
 from shardkv.testing import Simulation, start_cluster
 from shardkv.tools.testkit.audit import running
-from shardkv.tools.testkit.audit.overwrites import OverwriteDetector
+from shardkv.tools.testkit.audit.overwrites import OutsideOverwriteDetector
 from tests.support.waiting import eventually
 
 STAMP = Stamp("log", bytes(16), 1, 0, 1)
@@ -33,7 +33,7 @@ def overwrite(file, contents):
 
 
 def test_the_engines_own_transactions_are_no_overwrite(engine):
-    detector = OverwriteDetector(engine)
+    detector = OutsideOverwriteDetector(engine)
     commit(engine, 5)
     with engine.write():
         assert not detector.is_overwritten()
@@ -49,7 +49,7 @@ def test_the_engines_own_transactions_are_no_overwrite(engine):
 @pytest.mark.parametrize("age", [1, 2])
 @pytest.mark.parametrize("later_commits", [0, 1, 2])
 def test_an_old_copy_is_noticed_also_after_further_commits(engine, age, later_commits):
-    detector, file = OverwriteDetector(engine), engine.path / "data.mdb"
+    detector, file = OutsideOverwriteDetector(engine), engine.path / "data.mdb"
     commit(engine, 3)
     old = file.read_bytes()
     commit(engine, age)
@@ -59,7 +59,7 @@ def test_an_old_copy_is_noticed_also_after_further_commits(engine, age, later_co
 
 
 def test_an_old_copy_is_noticed_if_it_arrives_during_a_transaction(engine):
-    detector, file = OverwriteDetector(engine), engine.path / "data.mdb"
+    detector, file = OutsideOverwriteDetector(engine), engine.path / "data.mdb"
     old = file.read_bytes()
     commit(engine, 1)
     with engine.write() as txn:
@@ -74,8 +74,8 @@ def test_an_overwritten_log_does_not_excuse_a_wrong_state(monkeypatch):
         def __init__(self, engine):
             self.is_overwritten = lambda: "entries" in engine.tables
 
-    monkeypatch.setattr(running, "_detectors", lambda engine: [Detector(engine)])
-    monkeypatch.setattr("shardkv.raftlog.rsm.write_time", lambda *_: None)
+    monkeypatch.setattr(running, "_overwrite_detectors", lambda engine: [Detector(engine)])
+    monkeypatch.setattr("shardkv.raftlog.rsm.write_last_applied_time", lambda *_: None)
 
     async def body(world):
         await (await start_cluster(world, ctrl_peers=1, groups=1, replicas=1, shards=1)).settle()

@@ -7,7 +7,7 @@ import trio
 
 from shardkv.raftlog.recovery import recover
 from shardkv.raftlog.storage import write_hard
-from shardkv.raftlog.types import LogId, Member, Mode
+from shardkv.raftlog.types import LogId, Member, VotingMode
 from shardkv.store.engine import StoreError
 from shardkv.testing import Simulation, start_cluster
 from shardkv.tools.testkit.audit import restart
@@ -45,7 +45,7 @@ def vote_not_stored(initial, log):
 
 def promise_forgotten(initial, log):
     with log.write() as txn:
-        write_hard(txn, hard := replace(initial.hard, mode=Mode.VOTER))
+        write_hard(txn, hard := replace(initial.hard, mode=VotingMode.VOTER))
     return replace(initial, hard=hard)
 
 

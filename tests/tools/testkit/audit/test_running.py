@@ -64,7 +64,7 @@ def other_rows(txn, table, rows, put=storage.SlotWriteTxn._put_rows, **more):
         (saving(log_end=ZERO_LOG_ID), "save.done, a repair would not know that its log has reached"),
         ((CoreState, "promise", promise_at_once), r"as it acknowledges entry \d+, it would lack that entry"),
         ((node, "write_save", one_copy), "save.done, it would not have two equal copies"),
-        ((rsm, "write_time", lambda *_: None), "flush.done, its state's time would be 0 ms"),
+        ((rsm, "write_last_applied_time", lambda *_: None), "flush.done, its state's time would be 0 ms"),
         ((storage.SlotWriteTxn, "_put_rows", other_rows), "flush.done, state/ would lack the last change of row"),
         (
             (maintenance, "write_compaction", compaction_without_members),
@@ -137,7 +137,7 @@ def test_a_follower_that_takes_its_match_into_a_new_term_is_found(monkeypatch):
 
 
 def test_the_simulation_finds_a_wrong_start_without_a_crash(monkeypatch):
-    monkeypatch.setattr(recovery, "write_reset", lambda *_: None)
+    monkeypatch.setattr(recovery, "write_log_reset_to_snapshot", lambda *_: None)
     with pytest.raises(AssertionError, match=r"after a crash at snapshot\.flip\.done, its start would repair"):
         Simulation(1, 60)(install_a_snapshot)
 

@@ -13,9 +13,9 @@ import pytest
 
 from shardkv.testing import NotSimulated
 from shardkv.tools.testkit.check_crashes.forks import ForkRunner
-from shardkv.tools.testkit.check_crashes.replay import Acknowledged, Replay
+from shardkv.tools.testkit.check_crashes.replay import AcknowledgedProgress, Replay
 from shardkv.tools.testkit.check_crashes.strace_parser import READY_MARK, TraceParser
-from shardkv.tools.testkit.powercut.disk import BEGIN, END, Mark, NameChanges, NewNode, Step, Sync, Write
+from shardkv.tools.testkit.powercut.disk import BEGIN, END, NameChanges, NewNode, ProgramOutputMark, Step, Sync, Write
 from tests.support.pages import ROOT
 from tests.tools.testkit.check_crashes.corpus import CASES, sync
 from tests.tools.testkit.world.brute_force import do, files_in, prepare, random_program
@@ -56,7 +56,7 @@ def test_the_states_are_those_of_the_brute_force_model(sweep, folder, monkeypatc
 )
 def test_a_sync_does_not_cover_a_call_that_is_made_while_it_runs(node, late, left):
     actions = [
-        Mark(READY_MARK),
+        ProgramOutputMark(READY_MARK),
         NewNode(1, False),
         NameChanges(0, (("f", 1),)),
         Sync(0),
@@ -66,7 +66,9 @@ def test_a_sync_does_not_cover_a_call_that_is_made_while_it_runs(node, late, lef
     ]
     steps = [Step(call, moment, action) for call, action in enumerate(actions) for moment in (BEGIN, END)]
     steps.append(steps.pop(-3))
-    replay = Replay(SimpleNamespace(steps=steps, lines={}, targets={}), Acknowledged(), set()).advance_to(len(steps))
+    replay = Replay(SimpleNamespace(steps=steps, lines={}, targets={}), AcknowledgedProgress(), set()).advance_to(
+        len(steps)
+    )
     assert {replay.tree(state).get("f", [None])[0] for state in replay.states()} == left
 
 
@@ -81,7 +83,7 @@ def test_overlapping_appends_get_the_order_that_the_file_has(folder, tmp_path, r
         "1 <... write resumed>) = 1\n"
     )
     (watcher := TraceParser(folder, {}, -1)).read(trace)
-    assert Replay(watcher, Acknowledged(), set()).advance_to(len(watcher.steps)).tree()["f"].content == real
+    assert Replay(watcher, AcknowledgedProgress(), set()).advance_to(len(watcher.steps)).tree()["f"].content == real
 
 
 @pytest.mark.system

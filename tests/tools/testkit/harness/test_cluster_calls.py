@@ -137,7 +137,7 @@ def test_the_last_delay_of_a_link_counts_and_faults_end_with_the_lock_of_their_t
     file = cut_file.CutFile(tmp_path)
     cuts = cut_file.Cuts(delays=[(A, B, 0.2), (A, B, 0.1), (B, A, inf), (B, A, 0.1)])
     file.write(cuts, {A: cut_file.DiskFaults(is_full=True)}, {})
-    assert cut_file.obey_cuts(tmp_path, A, print)
+    assert cut_file.obey_fault_file(tmp_path, A, print)
     (rule,), (seems_full,) = cut_file.LINK_FAULT_RULES, cut_file.SIMULATED_DISK_FULL_CHECKS
     assert (rule(B, False), rule(B, True), seems_full()) == (0.1, inf, True)
     os.close(file._lock)  # as when the test's process dies

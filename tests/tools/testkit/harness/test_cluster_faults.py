@@ -97,7 +97,7 @@ async def test_a_stop_is_orderly_a_kill_is_not_and_a_power_cut_is_silent(shardkv
         monkeypatch.setattr(cut_file, "FAILPOINT_OBSERVERS", [])
         monkeypatch.setattr(cut_file, "NODE_STARTED_HOOKS", [])
         monkeypatch.setattr(cut_file, "SIMULATED_DISK_FULL_CHECKS", [])
-        assert cut_file.obey_cuts(cluster.folder, "server-0-0", print)
+        assert cut_file.obey_fault_file(cluster.folder, "server-0-0", print)
         return rules[0](cluster.addresses()[A], False) == inf
 
     async with shardkv_both(**ONE) as cluster, cluster.client(deadline_s=60) as kv:
@@ -191,7 +191,7 @@ def test_cuts_of_a_test_that_is_gone_are_not_obeyed(tmp_path):
     cuts.write(cut_file.Cuts([A]), {A: cut_file.DiskFaults(1.0, True, True)}, {})
     shutil.copytree(tmp_path / "tested", tmp_path / "left")
     cuts.close()
-    assert not cut_file.obey_cuts(tmp_path / "left", A, print)
+    assert not cut_file.obey_fault_file(tmp_path / "left", A, print)
     assert not (cut_file.LINK_FAULT_RULES or cut_file.FAILPOINT_OBSERVERS or cut_file.SIMULATED_DISK_FULL_CHECKS)
 
 

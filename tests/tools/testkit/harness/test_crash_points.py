@@ -27,7 +27,7 @@ from shardkv.testing import (
     inject_faults,
     start_cluster,
 )
-from shardkv.tools.cluster.remote.peer_calls import failpoints, network
+from shardkv.tools.cluster.remote.peer_calls import network, set_and_list_failpoints
 from shardkv.tools.inspect.cluster.reader_client import log_lines
 from shardkv.tools.inspect.verdict.run_checks import findings
 from shardkv.tools.testkit.harness.crash_points import crash_point_descriptions
@@ -340,7 +340,7 @@ def test_real_and_simulated_controllers_reach_the_same_points(tmp_path: Path, mo
             async with network(manifest.cluster, manifest.token) as rpc:
                 with trio.move_on_after(30):  # the snapshot is written later
                     while not real >= simulated:
-                        rows = await failpoints(rpc, cluster.controllers[0], [], 10)
+                        rows = await set_and_list_failpoints(rpc, cluster.controllers[0], [], 10)
                         real.update(name for name, _, _, reached in rows if reached)
                         await trio.sleep(0.05)
 

@@ -8,7 +8,7 @@ from shardkv.tools.common.failed_test import FailedTest
 from shardkv.tools.common.failure_page import FailureMoment, show_failure
 from shardkv.tools.common.page import Page
 from shardkv.tools.testkit.harness.fault_log import TimedLines
-from shardkv.tools.testkit.harness.scenario import steps_of
+from shardkv.tools.testkit.harness.scenario import page_steps_from_fault_log
 
 
 def card_after(*calls, source="test_a.py:1"):
@@ -19,7 +19,11 @@ def card_after(*calls, source="test_a.py:1"):
     lines.times_ms = [1000 * second for second in range(len(calls))]
     lines.sources = ["" if isinstance(call, str) else call[1] for call in calls]
     test = FailedTest("test_a", "AssertionError", "wrong", "pytest", source)
-    return show_failure(Page("", []), test, "", steps_of(lines), FailureMoment(1000 * len(calls))).incidents[0].text
+    return (
+        show_failure(Page("", []), test, "", page_steps_from_fault_log(lines), FailureMoment(1000 * len(calls)))
+        .incidents[0]
+        .text
+    )
 
 
 @pytest.mark.parametrize(

@@ -8,9 +8,9 @@ from shardkv.tools.testkit.powercut.disk import (
     ROOT_NODE,
     Action,
     Disk,
-    Mark,
     NameChanges,
     NewNode,
+    ProgramOutputMark,
     Recording,
     Resize,
     SocketData,
@@ -63,7 +63,7 @@ class ManualRecording:
         self.call(NameChanges(directory, ((old, None), (new, node))))
 
     def mark(self, text: str) -> None:
-        self.call(Mark(text))
+        self.call(ProgramOutputMark(text))
 
     def socket_data(self, socket: int, data: bytes, *, out: bool = True) -> None:
         self.call(SocketData(socket, out, data))

@@ -11,8 +11,8 @@ from shardkv.tools.testkit.powercut.disk import (
     END,
     Contents,
     Disk,
-    Mark,
     NameChanges,
+    ProgramOutputMark,
     Resize,
     SocketData,
     Step,
@@ -156,7 +156,12 @@ def test_marks_and_sockets_are_told() -> None:
         f"1 read(9, {hexed('more')}, 65536) = 4",
     )
     told = [step.action for step in found if step.moment is BEGIN]
-    assert told[:4] == [Mark("one\n"), Mark("two\n"), SocketData(1, True, b""), SocketData(1, True, b"he")]
+    assert told[:4] == [
+        ProgramOutputMark("one\n"),
+        ProgramOutputMark("two\n"),
+        SocketData(1, True, b""),
+        SocketData(1, True, b"he"),
+    ]
     assert told[4:] == [SocketData(1, False, b"back"), SocketData(1, False, b"more")]
 
 
@@ -183,7 +188,7 @@ def test_what_a_program_prints_is_a_mark_unless_its_output_goes_elsewhere() -> N
         f"2 write(1, {hexed('to a pipe')}, 9) = 9",
     )
     found = parse_recording(lines, ROOT).steps
-    assert [step.action for step in found if step.moment is BEGIN] == [Mark("saved\n")]
+    assert [step.action for step in found if step.moment is BEGIN] == [ProgramOutputMark("saved\n")]
 
 
 def test_reading_moves_the_place_of_the_next_write_and_a_relative_path_begins_in_the_folder() -> None:

@@ -6,15 +6,15 @@ import pytest
 
 from shardkv.tools.testkit.powercut.campaign import (
     LOSSLESS_STATES_PER_ROUND,
-    CrashState,
+    CrashStateId,
     RecordedProgram,
     candidate_states,
+    describe_unmodelled_states,
     exhaustive_cuts,
-    model_gaps,
     prioritize_states,
     run_campaign,
 )
-from shardkv.tools.testkit.powercut.disk import BEGIN, ROOT_NODE, Disk, Mark, NameChanges, Recording, Tree
+from shardkv.tools.testkit.powercut.disk import BEGIN, ROOT_NODE, Disk, NameChanges, ProgramOutputMark, Recording, Tree
 from shardkv.tools.testkit.powercut.program import OutputTracker
 from shardkv.tools.testkit.powercut.rules import MAX_TORN_LENGTHS, TOO_MANY_STATES_REMARK
 from tests.tools.testkit.powercut.manual_recording import SECTOR, ManualRecording, sector
@@ -39,7 +39,7 @@ def saver(*, file_synced: bool = True, name_synced: bool = True, marked_last: bo
     return tape.recording()
 
 
-def broken(recording: Recording, seed: int = 1) -> list[CrashState]:
+def broken(recording: Recording, seed: int = 1) -> list[CrashStateId]:
     """The states in which the document is torn, or older than what was said to be saved."""
     disk, at, said, found = Disk(), 0, "", []
     for state in sorted(prioritize_states(recording, seed)):
@@ -102,11 +102,11 @@ def test_every_prefix_and_every_single_loss_is_among_the_candidates() -> None:
     for at, step in enumerate(recording.steps):
         disk.apply_step(step)
         if step.action.__class__.__name__ == "Write" and step.moment.name == "BEGIN":
-            assert CrashState(at + 1, "all") in found
-            assert {CrashState(at + 1, "torn", 1), CrashState(at + 1, "torn", 2)} <= found
+            assert CrashStateId(at + 1, "all") in found
+            assert {CrashStateId(at + 1, "torn", 1), CrashStateId(at + 1, "torn", 2)} <= found
         if step.action.__class__.__name__ == "Sync" and step.moment.name == "BEGIN" and len(disk.loss_units()) > 1:
             assert {
-                CrashState(at + 1, kind, n) for n in range(len(disk.loss_units())) for kind in ("lost", "only")
+                CrashStateId(at + 1, kind, n) for n in range(len(disk.loss_units())) for kind in ("lost", "only")
             } <= found
 
 
@@ -115,14 +115,18 @@ def test_the_seed_decides_the_order_and_names_say_the_state() -> None:
     assert prioritize_states(recording, 5) == prioritize_states(recording, 5) != prioritize_states(recording, 6)
     assert sorted(prioritize_states(recording, 5)) == sorted(candidate_states(recording))
     for state in candidate_states(recording):
-        assert CrashState.parse(str(state)) == state
+        assert CrashStateId.parse(str(state)) == state
     with pytest.raises(ValueError, match="names no state"):
-        CrashState.parse("12:gone:3")
+        CrashStateId.parse("12:gone:3")
 
 
 def test_the_moments_at_which_something_is_owed_come_in_the_first_turns() -> None:
     recording = saver()
-    cuts = [at for at, step in enumerate(recording.steps, 1) if isinstance(step.action, Mark) and step.moment is BEGIN]
+    cuts = [
+        at
+        for at, step in enumerate(recording.steps, 1)
+        if isinstance(step.action, ProgramOutputMark) and step.moment is BEGIN
+    ]
     first = prioritize_states(recording, 1, {f"mark {cut}": [cut] for cut in cuts})
     assert {state.cut for state in first[: LOSSLESS_STATES_PER_ROUND + 6 + len(cuts)]} >= set(cuts)
     assert sorted(first) == sorted(candidate_states(recording))
@@ -163,8 +167,10 @@ def test_a_small_sample_cuts_a_large_append_short_and_the_lengths_are_bounded() 
     state = next(state for state in prioritize_states(recording, 1)[:12] if state.kind == "short")
     data, size_bytes = disk.surviving_tree(state.surviving_versions(disk, recording, 1)).entries["log"]
     assert data == b"a" * size_bytes and 0 < size_bytes < 4 * MAX_TORN_LENGTHS * SECTOR
-    assert max(disk.loss_units().values()) < 2 * MAX_TORN_LENGTHS and model_gaps(recording) == [TOO_MANY_STATES_REMARK]
-    assert model_gaps(Recording("disk", recording.steps, before=len(recording.steps))) == []
+    assert max(disk.loss_units().values()) < 2 * MAX_TORN_LENGTHS and describe_unmodelled_states(recording) == [
+        TOO_MANY_STATES_REMARK
+    ]
+    assert describe_unmodelled_states(Recording("disk", recording.steps, before=len(recording.steps))) == []
 
 
 def test_sectors_beyond_the_end_of_a_file_do_not_use_up_the_limit() -> None:

@@ -14,7 +14,7 @@ import trio
 from shardkv.errors import KvError, NoKey
 from shardkv.peer.members import change_members
 from shardkv.raftlog.net.access import Role
-from shardkv.raftlog.types import LogId, Mode
+from shardkv.raftlog.types import LogId, VotingMode
 from shardkv.tools.cluster.procedures import empty_peer
 from shardkv.tools.cluster.remote import survey
 from shardkv.tools.cluster.remote.health import Health
@@ -59,7 +59,7 @@ async def start_empty(group: SimGroup, peer: int, *, found: str = "", heal: bool
         settings = group._settings(peer, host, group._machine())
         settings = replace(settings, incarnations={**settings.incarnations, peer: 1}, found=found, heal=heal)
         try:
-            made, at = await host.machine.run(empty_peer.wait_for_disk, settings, lambda event: None)
+            made, at = await host.machine.run(empty_peer.wait_until_may_create_data, settings, lambda event: None)
             break
         except HostCrashed:
             await trio.sleep(1.0)
@@ -73,7 +73,13 @@ async def start_empty(group: SimGroup, peer: int, *, found: str = "", heal: bool
     if group._gid and found == "cluster":
         host = world.net.hosts[name]
         assert isinstance(host, TcpHost)
-        host.run(partial(empty_peer.join_first, group._settings(peer, host, group._machine()), lambda event: None))
+        host.run(
+            partial(
+                empty_peer.create_first_config_when_leader,
+                group._settings(peer, host, group._machine()),
+                lambda event: None,
+            )
+        )
 
 
 @asynccontextmanager
@@ -103,7 +109,7 @@ async def read(cluster: SimCluster) -> bytes | str:
 
 
 def votes(group: SimGroup, *peers: int) -> bool:
-    return all(peer in group.peers and group.peers[peer].node.core.state.mode is Mode.VOTER for peer in peers)
+    return all(peer in group.peers and group.peers[peer].node.core.state.mode is VotingMode.VOTER for peer in peers)
 
 
 async def one_is_lost(cluster: SimCluster) -> None:
@@ -291,7 +297,9 @@ def test_a_peer_that_was_added_at_another_address_joins_unless_that_is_taken(tak
         await change_members(world.net.rpc(desk), 1, group._addresses, Method.PEER_ADD, [3, 77, asked, 0], 10)
         group.names[3], group._incarnations[3], host = "server-1-3", 1, world._host("server-1-3")
         with trio.move_on_after(8) as waiting:
-            await host.machine.run(empty_peer.wait_for_disk, group._settings(3, host, group._machine()), told.append)
+            await host.machine.run(
+                empty_peer.wait_until_may_create_data, group._settings(3, host, group._machine()), told.append
+            )
         assert waiting.cancelled_caught == taken
         assert f"{'another process answers' if taken else 'not reach itself'} at {asked}" in told[-1]["text"]
 
@@ -327,7 +335,7 @@ async def the_options_are_copied(cluster: SimCluster) -> None:
     settings = replace(group._settings(0, host, group._machine()), found="group", heal=True)
 
     async def copy() -> None:
-        made.append(await host.machine.run(empty_peer.wait_for_disk, settings, told.append))
+        made.append(await host.machine.run(empty_peer.wait_until_may_create_data, settings, told.append))
 
     async def reason() -> str:
         await trio.sleep(4)
@@ -415,9 +423,9 @@ async def heals_without_its_group(rpc, settings, waiting):
 @pytest.mark.parametrize(
     ("name", "broken", "story"),
     [
-        ("_decide_disk", founds_unasked, all_is_lost),
-        ("_require_free_number", asks_nobody, STORIES["all"]),
-        ("_require_no_history", asks_nobody, the_controllers_are_lost),
+        ("_decide_how_to_create_data", founds_unasked, all_is_lost),
+        ("_require_unused_gid", asks_nobody, STORIES["all"]),
+        ("_require_no_group_had_shards", asks_nobody, the_controllers_are_lost),
         ("_require_own_address", asks_nobody, the_options_are_copied),
         ("_replace_lost_disk", heals_without_its_group, only_one_has_the_write),
     ],

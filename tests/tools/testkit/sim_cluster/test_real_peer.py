@@ -117,7 +117,7 @@ def test_a_bug_in_a_request_fails_the_simulation(monkeypatch: pytest.MonkeyPatch
         await group.wait_leader()
         await world.net.rpc(world._host("client")).call(group._addresses[0], Method.PEER_INFO, [], gid=1)
 
-    monkeypatch.setattr("shardkv.peer.admin.levels_of", lambda level: 1 / 0)
+    monkeypatch.setattr("shardkv.peer.admin.level_info_fields", lambda level: 1 / 0)
     with pytest.raises(ZeroDivisionError):
         simulate(body, tcp=True, limit_s=30)
 

@@ -16,14 +16,14 @@ from shardkv.peer.hardware import Hardware
 from shardkv.peer.host import run_peer
 from shardkv.peer.settings import PeerSettings
 from shardkv.raftlog.machine import StateMachine
-from shardkv.raftlog.recovery import ConfigAfterReplay, recover
-from shardkv.raftlog.storage import LOG_TABLES, fill_log, fill_log_recovering
+from shardkv.raftlog.recovery import ConfigNumsAfterReplayReader, recover
+from shardkv.raftlog.storage import LOG_TABLES, init_log_of_new_voter, init_log_of_recovering_peer
 from shardkv.raftlog.types import LogId
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.store.segments import MemoryFiles
-from shardkv.tools.cluster.files.settings import operators_token
+from shardkv.tools.cluster.files.settings import operator_token_for_new_cluster
 from shardkv.tools.testkit.sim_cluster.disk import SimWriter
-from shardkv.tools.testkit.sim_cluster.hardware import empty_state
+from shardkv.tools.testkit.sim_cluster.hardware import new_empty_state_database
 from shardkv.tools.testkit.world import Host, World
 from tests.raftlog.net.worlds import certificate_text
 
@@ -38,12 +38,21 @@ class InMemory(Hardware):
     def __init__(self, world: World, spec: PeerSettings, recover_to: LogId | None, writers: list[SimWriter]) -> None:
         super().__init__()
         self._world, self._writers = world, writers
-        self._disks = MemoryDisk(LOG_TABLES), empty_state(GroupMachine(spec.shards) if spec.gid else KvMachine())
+        self._disks = (
+            MemoryDisk(LOG_TABLES),
+            new_empty_state_database(GroupMachine(spec.shards) if spec.gid else KvMachine()),
+        )
         with MemoryEngine(self._disks[0]).write() as txn:
-            fill_log(txn, spec.membership) if recover_to is None else fill_log_recovering(txn, recover_to)
+            init_log_of_new_voter(txn, spec.membership) if recover_to is None else init_log_of_recovering_peer(
+                txn, recover_to
+            )
 
     def open(
-        self, settings: PeerSettings, machine: StateMachine, damage: str, config_after: ConfigAfterReplay | None
+        self,
+        settings: PeerSettings,
+        machine: StateMachine,
+        damage: str,
+        config_after: ConfigNumsAfterReplayReader | None,
     ) -> PeerDisk:
         log, state = map(MemoryEngine, self._disks)
         return PeerDisk(log, state, recover(log, state, self.wall_ms(), "", config_after))
@@ -84,7 +93,7 @@ class OwnPeers:
             peers={other: (f"server-{gid}-{other}", PORT) for other in range(count)},
             incarnations={other: other + 1 for other in range(count)},
             controllers=CONTROLLERS,
-            secret=operators_token(),
+            secret=operator_token_for_new_cluster(),
             added=recover_to is not None,
             **self._options,
         )

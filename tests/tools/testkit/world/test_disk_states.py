@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from shardkv.testing import HostCrashed, check_crashes
-from shardkv.tools.testkit.powercut.campaign import model_gaps
+from shardkv.tools.testkit.powercut.campaign import describe_unmodelled_states
 from shardkv.tools.testkit.powercut.rules import ONE_SIDED_RENAME_REMARK
 from tests.support.inner_pytest import run_sweep
 from tests.tools.testkit.world.brute_force import after, do, files_in, prepare, random_program
@@ -31,7 +31,7 @@ def test_a_sweep_tries_the_states_of_a_brute_force_model_and_of_powercut(seed) -
         program, setup=lambda: prepare(Path()), check=lambda: tried[len(done)].add(files_in(Path()))
     )
     assert ("only the source was synced" if seed == 14 else ", all ") in summary  # that program has such a rename
-    assert summary.split("; not tried: ")[1:] == model_gaps(after(calls).tape.recording())
+    assert summary.split("; not tried: ")[1:] == describe_unmodelled_states(after(calls).tape.recording())
     for count, (found, (of_the_model, of_powercut)) in enumerate(zip(tried, expected, strict=True)):
         assert found == of_the_model, calls[:count]
         assert found == of_powercut != set(), calls[:count]
@@ -56,7 +56,9 @@ def test_the_models_agree_on_growth_and_on_renames_between_folders(calls, has_ga
     )
     assert tried[True] == model.states() == model.states_of_powercut()
     assert (
-        summary.split("; not tried: ")[1:] == model_gaps(model.tape.recording()) == [ONE_SIDED_RENAME_REMARK] * has_gap
+        summary.split("; not tried: ")[1:]
+        == describe_unmodelled_states(model.tape.recording())
+        == [ONE_SIDED_RENAME_REMARK] * has_gap
     )
 
 
@@ -94,7 +96,12 @@ def test_a_sample_begins_with_all_lost_all_kept_and_single_names() -> None:
 
 @pytest.mark.medium
 @pytest.mark.parametrize(
-    "limit", ["host.MAX_PAGE_VERSIONS_IN_SWEEP", "disk.model.MAX_DELETED_FILE_PAGES", "disk.states.MAX_PAGES_TO_TEAR"]
+    "limit",
+    [
+        "host.MAX_PAGE_VERSIONS_IN_SWEEP",
+        "disk.model.MAX_DELETED_FILE_PAGES",
+        "disk.states.MAX_UNSYNCED_PAGES_FOR_TEARING",
+    ],
 )
 def test_a_limit_of_the_model_is_named(limit, monkeypatch) -> None:
     def program():

@@ -9,7 +9,7 @@ import pytest
 import shardkv
 from shardkv.ctrler.api import ControllerClient
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
-from shardkv.tools.cluster.files.settings import operators_token
+from shardkv.tools.cluster.files.settings import operator_token_for_new_cluster
 from shardkv.tools.testkit.world import Host, LinkConditions, World
 from tests.tools.testkit.world.own_peers import CLUSTER, CONTROLLERS, PORT, OwnPeers
 
@@ -25,7 +25,7 @@ def peers(world: World, tmp_path: Path) -> list[Host]:
 
 @pytest.mark.slow
 async def test_a_cluster_survives_crashes_and_cuts(world: World, peers: list[Host]) -> None:
-    async with TcpRpcClient(CLUSTER, token=operators_token()) as rpc:
+    async with TcpRpcClient(CLUSTER, token=operator_token_for_new_cluster()) as rpc:
         await ControllerClient(rpc, CONTROLLERS).init({1: [f"{host.name}:{PORT}" for host in peers]})
     async with shardkv.connect(CONTROLLERS) as kv:
         stored = 0

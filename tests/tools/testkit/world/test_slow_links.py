@@ -24,7 +24,7 @@ from shardkv.raftlog.node_snapshots import NodeSnapshots
 from shardkv.raftlog.snapshot import SnapshotSender
 from shardkv.tools.backup.file import Header
 from shardkv.tools.backup.take import ClusterBackup
-from shardkv.tools.cluster.files.settings import operators_token
+from shardkv.tools.cluster.files.settings import operator_token_for_new_cluster
 from shardkv.tools.testkit.sim_cluster.disk import DiskConditions
 from shardkv.tools.testkit.world import LinkConditions, World
 from shardkv.wire.protocol import Method
@@ -81,7 +81,7 @@ def begin(world: World, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Begi
     async def begin(data: dict[str, bytes] | None = None, **options: Any) -> AsyncIterator[Trial]:
         peers = OwnPeers(world, tmp_path, **options)
         peers.start_group(1)
-        async with TcpRpcClient(CLUSTER, token=operators_token()) as rpc:
+        async with TcpRpcClient(CLUSTER, token=operator_token_for_new_cluster()) as rpc:
             await ControllerClient(rpc, CONTROLLERS).init({1: addresses(1)})
             async with shardkv.connect(CONTROLLERS) as other:
                 await other.put_many(data or {}, check=True)

@@ -10,7 +10,7 @@ import trio
 from shardkv.testing import HostCrashed
 from shardkv.tools.testkit.world.sweeps import sweep as sweeps
 from shardkv.tools.testkit.world.sweeps.sweep_run import (
-    NO_LOSS_NEEDED,
+    FAILS_WITHOUT_DATA_LOSS_MESSAGE,
     PAUSE_DURATION_S,
     POINT_AT_TESTS_OWN_CRASH,
     PlannedFault,
@@ -140,7 +140,7 @@ def test_the_losses_after_a_fault_are_reported_only_if_the_failure_needs_them(ki
     assert any(crash.result for crash in cause.run.crashes) and repeat(cause.run, test).error
     report = "\n".join(cause.lines())
     assert ("after the crash: log" in report) == needs_loss
-    assert (NO_LOSS_NEEDED in report) != needs_loss
+    assert (FAILS_WITHOUT_DATA_LOSS_MESSAGE in report) != needs_loss
 
 
 def test_without_crash_the_own_power_cut_is_no_point_but_the_summary_suspects_it() -> None:
@@ -148,7 +148,7 @@ def test_without_crash_the_own_power_cut_is_no_point_but_the_summary_suspects_it
         return run_sweep(keeps_records, NO_DIRECTORY_SYNC, kinds=["kill"], most_failures=1, seed=seed)
 
     sweep = next(sweep for sweep in map(sweep_with, range(1, 20)) if not sweep.first.error)
-    assert sweep.causes()[0].run.fault and sweeps.OWN_CRASH_ALONE_REMARK in sweep.summary()
+    assert sweep.causes()[0].run.fault and sweeps.UNTRIED_TEST_CRASH_ALONE_REMARK in sweep.summary()
 
 
 async def logs_a_request(world, size, left):

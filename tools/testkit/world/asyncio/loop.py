@@ -24,7 +24,7 @@ from shardkv.tools.testkit.world.asyncio.selector import Selector
 from shardkv.tools.testkit.world.asyncio.threads import SimThreadPool, resolve_future
 from shardkv.tools.testkit.world.base.current import HOST, active, refuse
 from shardkv.tools.testkit.world.base.patches import NO_PROCESSES_HINT
-from shardkv.tools.testkit.world.base.system import System
+from shardkv.tools.testkit.world.base.system import HostCoreState
 from shardkv.tools.testkit.world.base.tasks import hide_current_task
 from shardkv.tools.testkit.world.net.ports import Ports
 
@@ -70,7 +70,7 @@ def _refusing_method(what: str, instead: str) -> Any:
 class Loop(internals.SteppedLoop):
     """The simulated asyncio event loop of one host. It lasts from a start of the host to its next crash."""
 
-    def __init__(self, host: System, life: int, threads: trio.Nursery) -> None:
+    def __init__(self, host: HostCoreState, life: int, threads: trio.Nursery) -> None:
         self.host, self._threads = host, threads
         self.rng, self.hashes = (host.simulation.rng(what, host.name, life) for what in ("asyncio", "hashes"))
         self.selector = Selector(host.part(Ports).net._sockets, self.rng, self._wake)

@@ -49,7 +49,7 @@ def add_backend_hint(error: BaseException) -> None:
         error.add_note(NEEDS_ASYNCIO_HINT)
 
 
-_hashes: dict[int, tuple[int, object]] = {}
+_seeded_hashes_by_object_id: dict[int, tuple[int, object]] = {}
 """For the id of each object that has a seeded hash: that hash, and a weak reference whose callback removes the
 entry."""
 
@@ -59,13 +59,13 @@ def seeded_hash(self: object) -> int:
 
     This is used as `__hash__`, so that sets of tasks and connections have the same order in every run.
     """
-    if (key := id(self)) not in _hashes:
+    if (key := id(self)) not in _seeded_hashes_by_object_id:
         if host_or_none() is None or not type(self).__weakrefoffset__:
             return object.__hash__(self)
         loop: Any = self.get_loop() if isinstance(self, asyncio.Future) else active.loop
         number = object.__hash__(self) if loop is None else loop.hashes.getrandbits(60)
-        _hashes[key] = number, weakref.ref(self, partial(_hashes.pop, key))
-    return _hashes[key][0]
+        _seeded_hashes_by_object_id[key] = number, weakref.ref(self, partial(_seeded_hashes_by_object_id.pop, key))
+    return _seeded_hashes_by_object_id[key][0]
 
 
 for _class in (asyncio.StreamWriter, asyncio.Queue, asyncio.Event, asyncio.BaseProtocol, asyncio.BaseTransport):
@@ -92,9 +92,8 @@ def _refuse_other_loop(what: str, /, *args: object, **options: object) -> NoRetu
     for coroutine in filter(inspect.iscoroutine, args):
         coroutine.close()  # or Python would add a warning
     if (host := host_or_none()) is not None and not host.on_asyncio:
-        error = OSError(
-            errno.EBADF, f"{what} is not simulated: {USE_HOST_LOOP_HINT}"
-        )  # programs of 0.6.0 may catch this
+        # Programs of 0.6.0 may catch this.
+        error = OSError(errno.EBADF, f"{what} is not simulated: {USE_HOST_LOOP_HINT}")
         error.add_note(NEEDS_ASYNCIO_HINT)
         raise error
     raise refuse(what, USE_HOST_LOOP_HINT)

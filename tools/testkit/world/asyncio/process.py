@@ -21,7 +21,7 @@ from shardkv.tools.testkit.world.asyncio.internals import as_current_task
 from shardkv.tools.testkit.world.asyncio.loop import Loop
 from shardkv.tools.testkit.world.base import hangs
 from shardkv.tools.testkit.world.base.current import HostDown, active
-from shardkv.tools.testkit.world.base.system import System
+from shardkv.tools.testkit.world.base.system import HostCoreState
 from shardkv.tools.testkit.world.base.tasks import MAX_AWAITS_WHILE_DYING, UnkillableTask, as_dead_host
 
 T = TypeVar("T")
@@ -37,7 +37,7 @@ MAX_SPINS_WITHOUT_WAIT = 1_000_000
 """The number of loop iterations without a wait after which the world fails with a busy-loop error."""
 
 
-class LoopProcess:
+class HostLoopDriver:
     """The driver of one host's asyncio loop, from a start of the host to its next crash.
 
     `ends_turn` returns True when the loop must yield to Trio before it runs its next callback.
@@ -45,7 +45,7 @@ class LoopProcess:
 
     loop: Loop
 
-    def __init__(self, host: System, life: int, ends_turn: Callable[[], bool]) -> None:
+    def __init__(self, host: HostCoreState, life: int, ends_turn: Callable[[], bool]) -> None:
         self._host, self._life, self._ends_turn = host, life, ends_turn
         self._lateness = host.simulation.rng("lateness", host.name, life)
         self._scope = trio.CancelScope(shield=True)

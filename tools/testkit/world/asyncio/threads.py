@@ -18,7 +18,7 @@ from outcome import Error, Outcome, Value, acapture, capture
 
 from shardkv.tools.testkit.world.asyncio.internals import no_running_loop
 from shardkv.tools.testkit.world.base.current import host_or_none, this_host
-from shardkv.tools.testkit.world.base.system import System
+from shardkv.tools.testkit.world.base.system import HostCoreState
 
 THREAD_HANDOFF_RANGE_S = (0.00005, 0.001)
 """The range of the delay before a thread starts a job, and again before the loop gets its result.
@@ -27,7 +27,7 @@ Without these delays no packet could arrive in between, and races would stay hid
 """
 
 
-class _Once(partial[Any]):
+class _RunOnceJob(partial[Any]):
     """A job that runs only once: in its thread or in a waiting `shutdown`, whichever calls it first. Both get the
     result."""
 
@@ -50,17 +50,17 @@ class SimThreadPool:
 
     def __init__(self, size: int, initializer: Callable[[], object], start: Callable[..., None], rng: Random) -> None:
         self._size, self._start, self._rng = size, start, rng
-        self._initializer, self._is_new = _Once(initializer), True
+        self._initializer, self._is_new = _RunOnceJob(initializer), True
         """Whether no job has started yet. The initializer runs only once, because all simulated threads share their
         `threading.local`."""
-        self._jobs: deque[tuple[_Once, asyncio.Future[Any]]] = deque()
-        self._taken: dict[_Once, asyncio.Future[Any]] = {}
+        self._jobs: deque[tuple[_RunOnceJob, asyncio.Future[Any]]] = deque()
+        self._taken: dict[_RunOnceJob, asyncio.Future[Any]] = {}
         self.working = 0
 
     def submit(self, function: Callable[[], Any], future: asyncio.Future[Any]) -> None:
         """Queue `function`, whose result goes to `future`. Once a thread has taken the job, it runs even if the future
         is cancelled."""
-        self._jobs.append((_Once(function), future))
+        self._jobs.append((_RunOnceJob(function), future))
         if self.working < self._size:
             self.working += 1
             self._start(self._run_worker)
@@ -70,7 +70,7 @@ class SimThreadPool:
         for _, future in list(self._jobs)[self.working - len(self._taken) :]:
             future.cancel()
 
-    def join(self, host: System) -> None:
+    def join(self, host: HostCoreState) -> None:
         """Finish all pending jobs of the pool on `host`, as `shutdown(wait=True)` does.
 
         Nothing else can run while the caller blocks. So the caller runs the jobs itself, and is then charged the
@@ -98,7 +98,7 @@ class SimThreadPool:
         self._jobs.clear()
         pace.wait_until(max(free_s, default=now))
 
-    def _run_now(self, job: _Once, future: asyncio.Future[Any]) -> None:
+    def _run_now(self, job: _RunOnceJob, future: asyncio.Future[Any]) -> None:
         if isinstance(result := capture(self._initializer), Value):
             result = capture(job)
         future.get_loop().call_soon(resolve_future, future, result)
@@ -111,7 +111,7 @@ class SimThreadPool:
                 await self._run(*self._jobs.popleft())
         self.working -= 1
 
-    async def _run(self, job: _Once, future: asyncio.Future[Any]) -> None:
+    async def _run(self, job: _RunOnceJob, future: asyncio.Future[Any]) -> None:
         __tracebackhide__ = True
         limiter = trio.CapacityLimiter(1)  # all hosts share Trio's default one
         is_first, self._is_new = self._is_new, False

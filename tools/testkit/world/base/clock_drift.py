@@ -14,7 +14,7 @@ from typing import Any
 from trio._core._run import GLOBAL_RUN_CONTEXT, CancelScope, CancelStatus, Deadlines
 
 from shardkv.tools.testkit.world.base.current import HOST
-from shardkv.tools.testkit.world.base.system import System
+from shardkv.tools.testkit.world.base.system import HostCoreState
 
 
 class DriftingClock:
@@ -42,7 +42,7 @@ class DriftingClock:
         return world_s
 
 
-def _host_of_scope(status: CancelStatus | None) -> System | None:
+def _host_of_scope(status: CancelStatus | None) -> HostCoreState | None:
     """Return the host whose tasks run in the cancel scope with this Trio `status`, or None if there is none."""
     if status is None:
         return None
@@ -66,7 +66,7 @@ class HostDeadlines(Deadlines):
             if deadline == scope._registered_deadline:
                 self._push(deadline, scope, _host_of_scope(scope._cancel_status))
 
-    def _push(self, deadline: float, scope: CancelScope, host: System | None) -> None:
+    def _push(self, deadline: float, scope: CancelScope, host: HostCoreState | None) -> None:
         self._number += 1
         at = deadline if host is None or host.speed is None else host.speed.to_world_time(deadline)
         heappush(self._heap, (at, self._number, scope, deadline, host))
@@ -97,7 +97,7 @@ class HostDeadlines(Deadlines):
                 scope.cancel()
         return did_something
 
-    def speed_changed(self, host: System) -> None:
+    def speed_changed(self, host: HostCoreState) -> None:
         """Recompute the world times of the pending deadlines after the clock speed of `host` has changed."""
         entries, self._heap = self._heap, []
         for _, _, scope, deadline, owner in sorted(entries, key=lambda entry: entry[1]):
@@ -106,7 +106,7 @@ class HostDeadlines(Deadlines):
         heapify(self._heap)
 
 
-def set_speed(host: System, speed: float) -> None:
+def set_speed(host: HostCoreState, speed: float) -> None:
     """Make all clocks of `host` run at `speed` times the world's rate from now on. Call this only while the world
     runs."""
     runner, clock = GLOBAL_RUN_CONTEXT.runner, host.simulation.clock

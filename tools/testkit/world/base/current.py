@@ -19,9 +19,9 @@ from typing import TYPE_CHECKING, NoReturn
 if TYPE_CHECKING:
     import trio
 
-    from shardkv.tools.testkit.world.base.system import EventLoop, Simulation, System
+    from shardkv.tools.testkit.world.base.system import EventLoop, HostCoreState, Simulation
 
-HOST: ContextVar[System | None] = ContextVar("simulated_host", default=None)
+HOST: ContextVar[HostCoreState | None] = ContextVar("simulated_host", default=None)
 DEBUGGER_MODULE_PREFIXES = ("pydevd", "_pydev", "debugpy")
 """The name prefixes of the modules of the debuggers of PyCharm and VS Code."""
 ASYNCIO_EQUIVALENTS = {
@@ -58,7 +58,7 @@ class _ActiveWorld:
 
 
 active = _ActiveWorld()
-_this_thread = threading.get_ident
+_current_thread_id = threading.get_ident
 
 
 class NotSimulated(RuntimeError):
@@ -78,10 +78,10 @@ class HostDown(BaseException):
     """Raised at every await of a task whose host has crashed, to unwind it. It never propagates out of that host."""
 
     def __new__(cls) -> HostDown:
-        return super().__new__(cls if active.loop is None else _LoopDown)
+        return super().__new__(cls if active.loop is None else _AsyncioHostDown)
 
 
-class _LoopDown(HostDown, SystemExit):
+class _AsyncioHostDown(HostDown, SystemExit):
     """The `HostDown` for asyncio hosts.
 
     It is also a `SystemExit`, because asyncio's transports catch every other exception, and the line after a fatal
@@ -89,11 +89,11 @@ class _LoopDown(HostDown, SystemExit):
     """
 
 
-def host_or_none() -> System | None:
+def host_or_none() -> HostCoreState | None:
     """Return the host that the running code belongs to. Return None outside of a world, in another thread, or in a
     debugger."""
     world = active.world
-    if world is None or _this_thread() != active.thread or ("pydevd" in sys.modules and _is_called_by_debugger()):
+    if world is None or _current_thread_id() != active.thread or ("pydevd" in sys.modules and _is_called_by_debugger()):
         return None
     return HOST.get() or (world.test_host if active.loop is None else active.loop.host)
 
@@ -113,7 +113,7 @@ def _is_called_by_debugger() -> bool:
     return False
 
 
-def this_host() -> System:
+def this_host() -> HostCoreState:
     """Return the host that the running code belongs to. Raises `NotSimulated` outside of a world.
 
     Raises `HostDown` if the host has crashed, so that none of its `finally` blocks can reach the network.

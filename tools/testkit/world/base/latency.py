@@ -84,13 +84,13 @@ class HostLatency:
         """
         return (
             self._rng.choice((0.0, self._rng.uniform(*STALL_AFTER_SEND_RANGE_S)))
-            if function_name(function) in self._syncing
+            if thread_function_name(function) in self._syncing
             else 0.0
         )
 
     def on_thread_start(self, function: Any) -> None:
         """Note that `function` runs in a thread now."""
-        self._thread_function = function_name(function)
+        self._thread_function = thread_function_name(function)
 
     def wait_until(self, end_s: float) -> None:
         """Block the running simulated thread, or else the whole host, until the world time `end_s`."""
@@ -104,7 +104,7 @@ class HostLatency:
 
     def defer_task(self, task: trio.lowlevel.Task) -> None:
         """Skip the step of `task` that Trio is about to run, and reschedule it for when the host is no longer busy."""
-        tasks.skip_turn(task, partial(self._park_task, task))
+        tasks.sleep_instead_of_next_step(task, partial(self._park_task, task))
 
     def _park_task(self, task: trio.lowlevel.Task, next_send: Any) -> None:
         if not self._waiting:
@@ -122,9 +122,9 @@ class HostLatency:
             trio.lowlevel.reschedule(task, next_send)
 
 
-def function_name(function: Any) -> str:
+def thread_function_name(function: Any) -> str:
     """Return the name of the function that a thread was given, without its wrappers."""
     while isinstance(function, partial):
-        is_wrapper = function.args and function_name(function.func) == "Context.run"  # as in `asyncio.to_thread`
+        is_wrapper = function.args and thread_function_name(function.func) == "Context.run"  # as in `asyncio.to_thread`
         function = function.args[0] if is_wrapper else function.func
     return str(getattr(function, "__qualname__", type(function).__qualname__))

@@ -56,7 +56,7 @@ _SharedObjectsById = dict[int, tuple[int, Any]]
 object."""
 
 
-class _CodeNames(NamedTuple):
+class _NamesUsedByCode(NamedTuple):
     """The names that a function and its nested functions use: globals (`variables`), `others`, and those that they
     assign to."""
 
@@ -67,8 +67,8 @@ class _CodeNames(NamedTuple):
 
 
 @cache
-def _names_in_code(code: CodeType) -> _CodeNames:
-    found = _CodeNames(set(), set(), set())
+def _names_in_code(code: CodeType) -> _NamesUsedByCode:
+    found = _NamesUsedByCode(set(), set(), set())
     for step in dis.get_instructions(code):
         if step.opcode in dis.hasname:
             (found.variables if step.opname.endswith(("_GLOBAL", "D_NAME")) else found.others).add(step.argval)
@@ -80,7 +80,7 @@ def _names_in_code(code: CodeType) -> _CodeNames:
     return found
 
 
-def _write_marker(thing: Any) -> Any:
+def _fingerprint_of_writes(thing: Any) -> Any:
     """Return a value that changes when the open file, SQLite connection or LMDB environment `thing` is written to.
 
     Return None for any other object. This detects writes through handles that a module opened when it was imported.
@@ -310,7 +310,7 @@ class ModuleState:
             if hasattr(thing, "__dict__"):  # CPython makes it when it is first asked for
                 return kind, [vars(thing)]
             return kind, gc.get_referents(thing)
-        return (id(thing), _write_marker(thing)), ()
+        return (id(thing), _fingerprint_of_writes(thing)), ()
 
     def _mutable_cached_results(self, function: Any) -> Iterator[Any]:
         """Yield the mutable results in the cache of the user's `functools.cache` function `function`.

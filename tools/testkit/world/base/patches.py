@@ -32,8 +32,8 @@ import trio.testing
 
 from shardkv.tools.testkit.world.base.cpython_patching import BuiltinRedirect, copy_builtin
 from shardkv.tools.testkit.world.base.current import host_or_none, refuse
-from shardkv.tools.testkit.world.base.latency import function_name
-from shardkv.tools.testkit.world.base.system import System
+from shardkv.tools.testkit.world.base.latency import thread_function_name
+from shardkv.tools.testkit.world.base.system import HostCoreState
 from shardkv.tools.testkit.world.base.user_code import SIMULATOR_PACKAGE
 
 HostHandler = Callable[..., Any]
@@ -43,7 +43,7 @@ REPLACED_FUNCTIONS: dict[int, tuple[Any, Any]] = {}
 stand-in."""
 
 
-def patch_function(real: Any, part: type = System) -> Callable[[HostHandler], HostHandler]:
+def patch_function(real: Any, part: type = HostCoreState) -> Callable[[HostHandler], HostHandler]:
     """Return a decorator that registers a function as the replacement of `real` for programs on a simulated host.
 
     The replacement gets an extra first argument: the calling host's component of the class `part`.
@@ -65,7 +65,7 @@ def patch_function(real: Any, part: type = System) -> Callable[[HostHandler], Ho
 BUILTIN_REDIRECTS: list[BuiltinRedirect] = []
 
 
-def intercept(function: Any, on_host: HostHandler, part: type = System) -> None:
+def intercept(function: Any, on_host: HostHandler, part: type = HostCoreState) -> None:
     """Register `on_host` to handle calls of the built-in `function` from a simulated host, through whatever reference
     they are made.
 
@@ -120,7 +120,7 @@ patch_function(random.seed)(lambda host, a=None, version=2: _random_seed(random.
 
 @patch_function(trio.to_thread.run_sync)
 async def _run_sync(
-    host: System,
+    host: HostCoreState,
     sync_fn: Callable[..., Any],
     *args: Any,
     thread_name: str | None = None,
@@ -138,7 +138,7 @@ async def _run_sync(
             with trio.CancelScope(shield=True):
                 await trio.sleep(waits_s)
         if (watcher := host.simulation.threads) is not None:
-            await watcher.before_call(host, function_name(sync_fn), can_be_abandoned=abandon_on_cancel)
+            await watcher.before_call(host, thread_function_name(sync_fn), can_be_abandoned=abandon_on_cancel)
         host.latency.on_thread_start(sync_fn)
         context = contextvars.copy_context()
         context.run(sniffio.current_async_library_cvar.set, None)
@@ -159,12 +159,12 @@ async def _run_sync(
 
 
 @patch_function(trio.from_thread.run_sync)
-def _from_thread_run_sync(host: System, fn: Callable[..., Any], *args: Any, trio_token: Any = None) -> Any:
+def _from_thread_run_sync(host: HostCoreState, fn: Callable[..., Any], *args: Any, trio_token: Any = None) -> Any:
     return fn(*args)
 
 
 @patch_function(trio.from_thread.run)
-def _from_thread_run(host: System, afn: Callable[..., Any], *args: Any, trio_token: Any = None) -> Any:
+def _from_thread_run(host: HostCoreState, afn: Callable[..., Any], *args: Any, trio_token: Any = None) -> Any:
     raise refuse("trio.from_thread.run()", "threads do not run beside Trio here; call only functions without async")
 
 
@@ -172,7 +172,7 @@ patch_function(trio.from_thread.check_cancelled)(lambda host: None)
 
 
 @patch_function(trio.testing.wait_all_tasks_blocked)
-async def _wait_until_idle(host: System, cushion: float = 0.0) -> None:
+async def _wait_until_idle(host: HostCoreState, cushion: float = 0.0) -> None:
     await host.simulation.clock.wait_until_idle()
     if cushion:
         await trio.sleep(cushion)
@@ -199,14 +199,24 @@ _NO_THREADS_HINT = (
     "To test only the files of a threaded program, call check_crashes(..., folder=tmp_path) outside of a world"
 )
 NO_PROCESSES_HINT = "run the other program as a host of its own, or start it before the world"
-_start: Any
-for _start in (_thread.start_new_thread, os.fork, os.forkpty, os.posix_spawn, os.posix_spawnp, os.system):
-    _instead = _NO_THREADS_HINT if _start is _thread.start_new_thread else NO_PROCESSES_HINT
-    REPLACED_FUNCTIONS[id(_start)] = (_start, refusing_stub(_start, f"{_start.__name__}()", _instead))
-_start = trio.lowlevel.start_thread_soon  # it may have an idle thread, and start none
-REPLACED_FUNCTIONS[id(_start)] = (
-    _start,
-    refusing_stub(_start, "a real thread", "write trio.to_thread.run_sync where it is called"),
+_thread_or_process_starter: Any
+for _thread_or_process_starter in (
+    _thread.start_new_thread,
+    os.fork,
+    os.forkpty,
+    os.posix_spawn,
+    os.posix_spawnp,
+    os.system,
+):
+    _refusal_hint = _NO_THREADS_HINT if _thread_or_process_starter is _thread.start_new_thread else NO_PROCESSES_HINT
+    REPLACED_FUNCTIONS[id(_thread_or_process_starter)] = (
+        _thread_or_process_starter,
+        refusing_stub(_thread_or_process_starter, f"{_thread_or_process_starter.__name__}()", _refusal_hint),
+    )
+_thread_or_process_starter = trio.lowlevel.start_thread_soon  # it may have an idle thread, and start none
+REPLACED_FUNCTIONS[id(_thread_or_process_starter)] = (
+    _thread_or_process_starter,
+    refusing_stub(_thread_or_process_starter, "a real thread", "write trio.to_thread.run_sync where it is called"),
 )
 
 REPLACED_ATTRIBUTES: tuple[tuple[Any, str, Any], ...] = (

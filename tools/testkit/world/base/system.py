@@ -1,4 +1,4 @@
-"""`Simulation` and `System`: the core state of a world and of a host, which all parts of the simulator share."""
+"""`Simulation` and `HostCoreState`: the core state of a world and of a host, which all parts of the simulator share."""
 
 from __future__ import annotations
 
@@ -35,11 +35,11 @@ class Simulation:
     trace: Trace
     rng: Callable[..., Random]
     note: Callable[[str], None]
-    test_host: System = field(init=False)
+    test_host: HostCoreState = field(init=False)
     """The host on which the test function itself runs."""
     nursery: trio.Nursery | None = None
     errors: list[BaseException] = field(default_factory=list)
-    threads: ThreadWatcher | None = None
+    threads: ThreadCallHook | None = None
     """The hook that can pause simulated threads. It is None except in a sweep of pauses."""
 
     @property
@@ -54,15 +54,15 @@ class Simulation:
             self.nursery.cancel_scope.cancel()
 
 
-class ThreadWatcher(Protocol):
+class ThreadCallHook(Protocol):
     """A hook around the calls in simulated threads, which may pause one. `sweeps.thread_points.ThreadPoints` implements
     it."""
 
-    async def before_call(self, host: System, name: str, *, can_be_abandoned: bool) -> None:
+    async def before_call(self, host: HostCoreState, name: str, *, can_be_abandoned: bool) -> None:
         """Register a sweep point just before a thread of `host` calls the function `name`, and wait if this run pauses
         there."""
 
-    def after_call(self, host: System) -> None:
+    def after_call(self, host: HostCoreState) -> None:
         """Record that the function which a thread of `host` was running has ended."""
 
 
@@ -85,7 +85,7 @@ class PowerSwitch(Protocol):
 class EventLoop(Protocol):
     """The asyncio loop of a host."""
 
-    host: System
+    host: HostCoreState
 
     def tasks(self) -> list[Any]:
         """Return the loop's unfinished asyncio tasks."""
@@ -97,7 +97,7 @@ class EventLoop(Protocol):
         """Run the Trio function `work` and return its result. Await this from a task of this asyncio loop."""
 
 
-class System:
+class HostCoreState:
     """The core state of one host: its tasks, clocks and random generator. Tasks and patched functions identify their
     host by it."""
 
@@ -122,7 +122,7 @@ class System:
         self.loop: EventLoop | None = None
         self.after_a_step: list[Callable[[], None]] = []
         """In a sweep, these are called after each turn of a Trio task, and after each callback of the asyncio loop."""
-        self.parts: dict[type, Any] = {System: self}
+        self.parts: dict[type, Any] = {HostCoreState: self}
         """The host's components from the higher layers, such as its ports and its files, by their class."""
 
     def part(self, kind: type[T]) -> T:

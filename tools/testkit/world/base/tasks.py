@@ -86,7 +86,7 @@ def _replace_coroutine(task: trio.lowlevel.Task, coro: Any) -> None:
         task._next_send_fn = coro.send
 
 
-def skip_turn(task: trio.lowlevel.Task, keep: Callable[[Any], None]) -> None:
+def sleep_instead_of_next_step(task: trio.lowlevel.Task, keep: Callable[[Any], None]) -> None:
     """Make the step of `task` that Trio is about to run put the task to sleep instead. A dying task is left alone.
 
     `keep` receives the outcome that Trio was about to send to the task, and must reschedule the task with it later.
@@ -167,7 +167,7 @@ class _DyingCoroutine(_CoroutineProxy):
             elif (message := self._unwind(succeeded=isinstance(next_send, Value))) is not None:
                 return message
             while self._too_late:
-                _release_acquired(self._too_late.pop())
+                _release_interrupted_acquire(self._too_late.pop())
         finally:
             active.dying = False
         if self._is_root:
@@ -210,7 +210,7 @@ def _abort_wait(message: Any) -> bool:
     return not hasattr(message, "abort_func") or message.abort_func(_raise_host_down) is trio.lowlevel.Abort.SUCCEEDED
 
 
-def _release_acquired(down: HostDown) -> None:
+def _release_interrupted_acquire(down: HostDown) -> None:
     """Release the Trio lock, semaphore or limiter whose successful `acquire` was interrupted by the exception `down`,
     if any.
 
@@ -227,7 +227,7 @@ def _release_acquired(down: HostDown) -> None:
                     names["self"].release()
 
 
-class _SpawnWatcher(trio.abc.Instrument):
+class _DeadHostSpawnKiller(trio.abc.Instrument):
     """A Trio instrument that kills the tasks which a crashed program starts in a `finally` block, before their first
     step."""
 
@@ -242,7 +242,7 @@ class _SpawnWatcher(trio.abc.Instrument):
 def watch_spawns() -> None:
     """Track the tasks and asynchronous generators that programs start, for the rest of this Trio run, so that a crash
     can end them."""
-    trio.lowlevel.add_instrument(_SpawnWatcher())
+    trio.lowlevel.add_instrument(_DeadHostSpawnKiller())
     tell_trio = sys.get_asyncgen_hooks().firstiter
     assert tell_trio is not None
 

@@ -15,7 +15,12 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import NamedTuple
 
-from shardkv.tools.testkit.powercut.rules import SECTOR_BYTES, calls_made_durable, torn_lengths, unsynced_targets
+from shardkv.tools.testkit.powercut.rules import (
+    SECTOR_BYTES,
+    calls_made_durable,
+    rename_dirs_still_needing_sync,
+    torn_lengths,
+)
 
 PAGE_BYTES = 4096
 MAX_PAGE_VERSIONS = 8
@@ -23,7 +28,7 @@ MAX_PAGE_VERSIONS = 8
 recent ones."""
 MAX_PAGE_VERSIONS_IN_SWEEP = 128
 """The value that replaces `MAX_PAGE_VERSIONS`, the limit on the older versions kept of a page or a length, during a sweep."""
-MAX_PAGES_TO_TEAR = 64
+MAX_UNSYNCED_PAGES_FOR_TEARING = 64
 """The most unsynced pages that a file may have for a crash to tear them by sector. With more, each page is lost or kept
 whole."""
 MAX_TEAR_ATTEMPTS = 8
@@ -174,7 +179,7 @@ class File:
             elif not only_shorter:
                 page = (
                     _tear_page([*versions, newest], rng)
-                    if len(older) <= MAX_PAGES_TO_TEAR
+                    if len(older) <= MAX_UNSYNCED_PAGES_FOR_TEARING
                     else rng.choice((*versions, newest))
                 )
             pages[number] = page[: max(size_bytes - number * PAGE_BYTES, 0)]
@@ -296,7 +301,7 @@ class DirectoryTree:
         if name is None:
             self._forgotten.discard(directory)
             targets = (self.pending[call][-1].directory for call in calls)
-            self.unsynced_targets = unsynced_targets(self.unsynced_targets, directory, targets)
+            self.unsynced_targets = rename_dirs_still_needing_sync(self.unsynced_targets, directory, targets)
         self._make_durable(
             calls if name is None else [call for call in calls if self._touches_name(call, directory, name)]
         )

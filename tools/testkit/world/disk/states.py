@@ -1,6 +1,6 @@
 """Enumeration of every state in which a power cut can leave a disk, by the rules in `model`. No I/O.
 
-A `DiskState` consists of indexes, not of objects or bytes. So a state that was listed in one run of a test can be
+A `DiskCrashState` consists of indexes, not of objects or bytes. So a state that was listed in one run of a test can be
 reproduced in a later run.
 """
 
@@ -12,13 +12,20 @@ from random import Random
 from typing import NamedTuple
 
 from shardkv.tools.testkit.powercut.rules import SECTOR_BYTES, lengths_to_try
-from shardkv.tools.testkit.world.disk.model import MAX_PAGES_TO_TEAR, PAGE_BYTES, Directory, DirectoryTree, File, Node
+from shardkv.tools.testkit.world.disk.model import (
+    MAX_UNSYNCED_PAGES_FOR_TEARING,
+    PAGE_BYTES,
+    Directory,
+    DirectoryTree,
+    File,
+    Node,
+)
 
 MAX_DUPLICATES_IN_A_ROW = 20_000
 """The number of consecutive combinations without a new state after which the enumeration gives up."""
 
 
-class FileState(NamedTuple):
+class FileCrashState(NamedTuple):
     """The crash state of one file: the index of its length, and the index of each unsynced block's version. 0 is the
     durable one."""
 
@@ -26,12 +33,12 @@ class FileState(NamedTuple):
     versions: tuple[int, ...]
 
 
-class DiskState(NamedTuple):
+class DiskCrashState(NamedTuple):
     """The crash state of a disk: the positions of the unsynced directory changes that are lost, and each unsynced
     file's state by node number."""
 
     lost: frozenset[int]
-    files: dict[int, FileState]
+    files: dict[int, FileCrashState]
 
 
 class _UnsyncedFile:
@@ -40,7 +47,7 @@ class _UnsyncedFile:
 
     def __init__(self, file: File) -> None:
         older, sizes = file.unsynced()
-        self.block_bytes = SECTOR_BYTES if len(older) <= MAX_PAGES_TO_TEAR else PAGE_BYTES
+        self.block_bytes = SECTOR_BYTES if len(older) <= MAX_UNSYNCED_PAGES_FOR_TEARING else PAGE_BYTES
         self.exact = self.block_bytes == SECTOR_BYTES and not file.has_dropped_versions
         self.pages = {number: [*older[number], file.pages.get(number, b"")] for number in sorted(older)}
         self.starts = [page * PAGE_BYTES + at for page in self.pages for at in range(0, PAGE_BYTES, self.block_bytes)]
@@ -61,7 +68,7 @@ class _UnsyncedFile:
         latest = {data: version for version, data in enumerate(found)}
         return tuple(latest[data] for data in found)
 
-    def surviving_content(self, state: FileState) -> tuple[int, dict[int, bytes]]:
+    def surviving_content(self, state: FileCrashState) -> tuple[int, dict[int, bytes]]:
         """Return the file's length and the contents of its unsynced pages in the crash state `state`."""
         size_bytes, pages = self.lengths[state.length], dict.fromkeys(self.pages, b"")
         for start, version in zip(self.starts, state.versions, strict=True):
@@ -89,14 +96,14 @@ class UnsyncedChanges:
         """False if there are so many unsynced changes that the model omits some crash states."""
 
     def shape(self) -> int:
-        """Return a hash of the structure of the unsynced changes. If two disks have the same, a `DiskState` of one
+        """Return a hash of the structure of the unsynced changes. If two disks have the same, a `DiskCrashState` of one
         applies to the other."""
         files = (
             (self.nodes[node], len(file.lengths), *map(len, file.pages.values())) for node, file in self.files.items()
         )
         return hash((len(self.calls), *files))
 
-    def surviving_content(self, state: DiskState) -> dict[File, tuple[int, dict[int, bytes]]]:
+    def surviving_content(self, state: DiskCrashState) -> dict[File, tuple[int, dict[int, bytes]]]:
         """Return the surviving length and unsynced pages of each file that `state` has an entry for."""
         chosen = ((node, state.files.get(self.nodes[node])) for node in self.files)
         return {node: self.files[node].surviving_content(left) for node, left in chosen if left is not None}
@@ -114,8 +121,8 @@ class _FileStates:
             for size in file.lengths
             if size % block and size // PAGE_BYTES in file.pages
         }
-        self.lost = FileState(0, (0,) * len(self._whole))
-        self.kept = FileState(len(file.lengths) - 1, tuple(len(equals) - 1 for equals in self._whole))
+        self.lost = FileCrashState(0, (0,) * len(self._whole))
+        self.kept = FileCrashState(len(file.lengths) - 1, tuple(len(equals) - 1 for equals in self._whole))
         self.changed = [block for block, equals in enumerate(self._whole) if len(set(equals)) > 1]
 
     def _versions_within(self, size: int) -> list[tuple[int, ...]]:
@@ -123,30 +130,30 @@ class _FileStates:
         blocks = zip(self._starts, self._whole, strict=True)
         return [self._tails.get((start, size), equals) for start, equals in blocks if start < size]
 
-    def key(self, state: FileState) -> tuple[int, ...]:
+    def key(self, state: FileCrashState) -> tuple[int, ...]:
         """Return a key for `state` that is equal for states which leave the same file contents."""
         size = self._lengths[state.length]
         return size, *(
             equals[version] for equals, version in zip(self._versions_within(size), state.versions, strict=False)
         )
 
-    def all_states(self) -> Iterator[FileState]:
+    def all_states(self) -> Iterator[FileCrashState]:
         """Yield each crash state of the file with distinct contents once."""
         for size, length in {size: length for length, size in enumerate(self._lengths)}.items():
             for versions in product(*(sorted(set(equals), reverse=True) for equals in self._versions_within(size))):
-                yield FileState(length, versions + self.kept.versions[len(versions) :])
+                yield FileCrashState(length, versions + self.kept.versions[len(versions) :])
 
-    def with_one_block(self, block: int, usual: FileState, other: FileState) -> FileState:
+    def with_one_block(self, block: int, usual: FileCrashState, other: FileCrashState) -> FileCrashState:
         """Return the state with the newest length, in which `block` is as in `other` and all other blocks are as in
         `usual`."""
         versions = (*usual.versions[:block], other.versions[block], *usual.versions[block + 1 :])
-        return FileState(self.kept.length, versions)
+        return FileCrashState(self.kept.length, versions)
 
-    def random_state(self, rng: Random) -> FileState:
+    def random_state(self, rng: Random) -> FileCrashState:
         """Return a random crash state of the file."""
         share, newest = rng.choice((0.0, 0.5, 0.9)), (self.kept.length, *self.kept.versions)
         length, *versions = (last if rng.random() < share else rng.randint(0, last) for last in newest)
-        return FileState(length, tuple(versions))
+        return FileCrashState(length, tuple(versions))
 
 
 class DiskStates:
@@ -179,10 +186,10 @@ class DiskStates:
             for where in number
             if isinstance(where, Directory)
         }
-        self._lost = DiskState(self._lost_if_keeping(()), {at: file.lost for at, file in self._files.items()})
-        self._kept = DiskState(self._with_dependents(()), {at: file.kept for at, file in self._files.items()})
+        self._lost = DiskCrashState(self._lost_if_keeping(()), {at: file.lost for at, file in self._files.items()})
+        self._kept = DiskCrashState(self._with_dependents(()), {at: file.kept for at, file in self._files.items()})
 
-    def __iter__(self) -> Iterator[tuple[str, DiskState]]:
+    def __iter__(self) -> Iterator[tuple[str, DiskCrashState]]:
         """Yield each distinct state with its name: lost, kept, state3, state4 and so on."""
         seen = set()
         repeats = 0
@@ -204,7 +211,7 @@ class DiskStates:
                 self.exact = False
                 return
 
-    def coarse_states(self) -> Iterator[tuple[str, DiskState]]:
+    def coarse_states(self) -> Iterator[tuple[str, DiskCrashState]]:
         """Yield the states in which no file is torn, and at most one file or one directory change differs from the
         rest: all lost, all kept, each file lost, and each call lost or kept alone. They have the same names as in
         `__iter__`.
@@ -213,9 +220,9 @@ class DiskStates:
         """
         lost, kept, calls = self._lost, self._kept, range(len(self._calls))
         states = [lost, kept]
-        states += [DiskState(kept.lost, {**kept.files, at: file.lost}) for at, file in self._files.items()]
-        states += [DiskState(self._with_dependents([call]), kept.files) for call in calls]
-        states += [DiskState(self._lost_if_keeping([call]), lost.files) for call in calls]
+        states += [DiskCrashState(kept.lost, {**kept.files, at: file.lost}) for at, file in self._files.items()]
+        states += [DiskCrashState(self._with_dependents([call]), kept.files) for call in calls]
+        states += [DiskCrashState(self._lost_if_keeping([call]), lost.files) for call in calls]
         missing = set(map(self._key, states))
         # A name is a position among all states. These come in the first turns of `_single_change_states`.
         for name, state in self:
@@ -261,11 +268,11 @@ class DiskStates:
     def _files_in(self, tree: frozenset[tuple[int, str, int]]) -> list[int]:
         return sorted({node for _, _, node in tree} & self._files.keys())
 
-    def _key(self, state: DiskState) -> tuple[object, ...]:
+    def _key(self, state: DiskCrashState) -> tuple[object, ...]:
         tree = self._surviving_names(state.lost)
         return tree, *(self._files[at].key(state.files[at]) for at in self._files_in(tree))
 
-    def _single_change_states(self) -> Iterator[DiskState]:
+    def _single_change_states(self) -> Iterator[DiskCrashState]:
         """Yield the states in which only one change is lost, or only one is kept.
 
         The kinds of change alternate, so that the sectors of a large file do not crowd out the directory changes.
@@ -277,36 +284,36 @@ class DiskStates:
         self._rng.shuffle(blocks)
         self._rng.shuffle(lengths)
 
-        def only_lost(at: int, left: FileState) -> DiskState:
-            return DiskState(kept.lost, {**kept.files, at: left})
+        def only_lost(at: int, left: FileCrashState) -> DiskCrashState:
+            return DiskCrashState(kept.lost, {**kept.files, at: left})
 
-        def only_kept(at: int, left: FileState) -> DiskState:
+        def only_kept(at: int, left: FileCrashState) -> DiskCrashState:
             naming = (call for call in calls if any(node == at for _, _, node in self._calls[call]))
-            return DiskState(self._lost_if_keeping(naming), {**lost.files, at: left})
+            return DiskCrashState(self._lost_if_keeping(naming), {**lost.files, at: left})
 
         turns = zip_longest(
             (only_lost(at, file.lost) for at, file in files.items()),
-            (DiskState(self._with_dependents([call]), kept.files) for call in calls),
+            (DiskCrashState(self._with_dependents([call]), kept.files) for call in calls),
             (only_lost(at, files[at].with_one_block(block, files[at].kept, files[at].lost)) for at, block in blocks),
             (only_lost(at, files[at].kept._replace(length=length)) for at, length in lengths),
             (only_kept(at, file.kept) for at, file in files.items()),
-            (DiskState(self._lost_if_keeping([call]), lost.files) for call in calls),
+            (DiskCrashState(self._lost_if_keeping([call]), lost.files) for call in calls),
             (only_kept(at, files[at].with_one_block(block, files[at].lost, files[at].kept)) for at, block in blocks),
         )
         return (state for turn in turns for state in turn if state is not None)
 
-    def _random_state(self) -> DiskState:
+    def _random_state(self) -> DiskCrashState:
         some = [at for at in range(len(self._calls)) if self._rng.random() < 2 / (len(self._calls) + 2)]
         lost = self._rng.choice((self._with_dependents, self._lost_if_keeping))(some)
-        return DiskState(lost, {at: file.random_state(self._rng) for at, file in self._files.items()})
+        return DiskCrashState(lost, {at: file.random_state(self._rng) for at, file in self._files.items()})
 
-    def _all_states(self) -> Iterator[DiskState]:
+    def _all_states(self) -> Iterator[DiskCrashState]:
         waiting: list[tuple[int, frozenset[int]]] = [(0, frozenset())]
         while waiting:
             at, lost = waiting.pop()
             if at == len(self._calls):
                 yield from (
-                    DiskState(lost, files)
+                    DiskCrashState(lost, files)
                     for files in self._file_combinations(self._files_in(self._surviving_names(lost)))
                 )
                 continue
@@ -316,7 +323,7 @@ class DiskStates:
             if can_be_kept:
                 waiting.append((at + 1, lost))
 
-    def _file_combinations(self, files: list[int]) -> Iterator[dict[int, FileState]]:
+    def _file_combinations(self, files: list[int]) -> Iterator[dict[int, FileCrashState]]:
         """Lazily yield every combination of crash states of the `files`.
 
         `itertools.product` would first list the states of each file, of which there can be billions.

@@ -29,7 +29,7 @@ FILE_READING_FUNCTION_NAMES = frozenset(
 STORE_OPCODES = frozenset({"STORE_ATTR", "STORE_SUBSCR", "STORE_GLOBAL"})
 
 
-def can_cache(*codes: CodeType) -> bool:
+def could_cache_file_contents(*codes: CodeType) -> bool:
     """Return whether these code objects both call a file-reading function and store a value, and so could cache a
     file's contents."""
     reads = any(FILE_READING_FUNCTION_NAMES.intersection(code.co_names) for code in codes)

@@ -33,7 +33,7 @@ POINT_AFTER_SEND = "after a send"
 POINT_AFTER_FILE_CALL = "after its file call"
 POINTS_AROUND_SYNC = ("in fsync", "in fdatasync", "in sync", POINT_AFTER_FILE_CALL)
 """The names of the crash points at which the syncs that follow a rename may still be in progress, or come next."""
-POINT_AFTER_UNSYNCED_RUN = " after `host.run` has returned without any sync"
+POINT_AFTER_HOST_RUN_WITHOUT_SYNC = " after `host.run` has returned without any sync"
 
 
 class _PendingCrash(NamedTuple):
@@ -203,8 +203,8 @@ class CrashPoints:
         host, run = self._host, self._active_sweep()
         if run is None or run.struck or run.owns_last_cut or host.disk is None or host.system.root is None:
             return
-        if not host.disk.is_synced() and run.offer_crash(host, POINT_AFTER_UNSYNCED_RUN):
-            self._cut_from_outside(host.system.root, POINT_AFTER_UNSYNCED_RUN)
+        if not host.disk.is_synced() and run.offer_crash(host, POINT_AFTER_HOST_RUN_WITHOUT_SYNC):
+            self._cut_from_outside(host.system.root, POINT_AFTER_HOST_RUN_WITHOUT_SYNC)
 
     def _cut_from_outside(self, task: trio.lowlevel.Task, where: str) -> None:
         with suppress(HostDown):

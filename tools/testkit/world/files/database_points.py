@@ -17,7 +17,7 @@ from shardkv.tools.testkit.world.base.current import active, refuse, unpatched
 from shardkv.tools.testkit.world.base.fidelity_warnings import FidelityWarning
 from shardkv.tools.testkit.world.files.crash_points import CrashPoints
 from shardkv.tools.testkit.world.files.databases import lmdb, pragma, real_execute, sqlite3
-from shardkv.tools.testkit.world.files.host_files import HostFiles, files_or_none
+from shardkv.tools.testkit.world.files.host_files import HostFiles, current_host_files_or_none
 from shardkv.tools.testkit.world.files.locations import locate_file
 
 SQL_COMMIT_PATTERN = re.compile(r"\b(COMMIT|END|RELEASE)\b", re.IGNORECASE)
@@ -29,7 +29,7 @@ SQLITE_EXECUTE_METHODS = ("execute", "executemany", "executescript")
 Method = Callable[..., Any]
 
 
-def _run_uninterrupted(crash_points: CrashPoints, real: Method, /, *args: Any, **options: Any) -> Any:
+def _run_without_crash_points(crash_points: CrashPoints, real: Method, /, *args: Any, **options: Any) -> Any:
     """Call `real` with crash points disabled, because a database cannot be closed while it is calling back into
     Python."""
     __tracebackhide__ = True
@@ -59,7 +59,7 @@ def _execute_by_row(crash_points: CrashPoints, real: Method, cursor: Any, sql: s
                 crash_points.log_call(f"SQLite: the same for row {number}")
             yield row
 
-    _run_uninterrupted(crash_points, real, cursor, sql, until_the_cut())
+    _run_without_crash_points(crash_points, real, cursor, sql, until_the_cut())
     if where:
         crash_points.cut_power(where)
     return cursor
@@ -72,7 +72,7 @@ def _execute_by_statement(crash_points: CrashPoints, real: Method, cursor: Any, 
     if not isinstance(script, str) or "\0" in script:
         return real(cursor, script)  # which raises the right error
     connection, commits = cursor.connection, cursor.connection.in_transaction
-    _run_uninterrupted(crash_points, real, cursor, "")  # it commits an open transaction
+    _run_without_crash_points(crash_points, real, cursor, "")  # it commits an open transaction
     for number, statement in enumerate(_split_statements(script), 1):
         # The call's own point covers the first statement, unless a commit has come in between. Inside a transaction, all
         # crashes before the commit leave the same data.
@@ -80,9 +80,9 @@ def _execute_by_statement(crash_points: CrashPoints, real: Method, cursor: Any, 
             crash_points.before_change(f"in executescript of SQLite, before statement {number}")
         crash_points.log_call(f"SQLite: {_shorten_sql(statement)}")
         if connection.in_transaction:
-            _run_uninterrupted(crash_points, _run_in_transaction, connection, statement)
+            _run_without_crash_points(crash_points, _run_in_transaction, connection, statement)
         else:
-            _run_uninterrupted(crash_points, real, cursor, statement)
+            _run_without_crash_points(crash_points, real, cursor, statement)
     return cursor
 
 
@@ -171,7 +171,7 @@ def _note_untracked_database(host: HostFiles, database: str, written: str = "") 
         host.warn([FidelityWarning(f"{text}: open it in `setup`, and again in `check`")])
 
 
-def _note_connection(host: HostFiles, owner: Any, sql: object = "", *args: object) -> None:
+def _note_connection_if_untracked(host: HostFiles, owner: Any, sql: object = "", *args: object) -> None:
     __tracebackhide__ = True
     connection = owner.connection if isinstance(owner, sqlite3.Cursor) else owner
     if getattr(connection, "_simulated_host", None) is not host:
@@ -194,7 +194,7 @@ def _lmdb_begin(
     environment: Any, db: Any = None, parent: Any = None, write: bool = False, *args: Any, **more: Any
 ) -> Any:
     __tracebackhide__ = True
-    host = files_or_none() if write and not active.dying else None
+    host = current_host_files_or_none() if write and not active.dying else None
     if host is not None and host.crash_points.is_swept and environment not in host.handles.databases:
         _note_untracked_database(host, "LMDB", environment.path())
     return _real_begin(environment, db, parent, write, *args, **more)
@@ -210,7 +210,7 @@ def _wrap_method(database: str, cls: type, name: str) -> Method:
     @wraps(real)
     def method(*args: Any, **options: Any) -> Any:
         __tracebackhide__ = True
-        host = files_or_none()
+        host = current_host_files_or_none()
         # Nothing is simulated outside of a host, on the test's own host (which has no `disk`), or in the `finally` blocks
         # of a dead one (`dying`). Otherwise a thread needs the time of a sync, and a sweep or trap needs points
         # (`is_watched`).
@@ -247,7 +247,7 @@ def _wrap_method(database: str, cls: type, name: str) -> Method:
             return real(*args, **options)
         # A sweep must report a connection that this host has not opened, since no crash closes it.
         if database == "SQLite" and crash_points.is_swept:
-            _note_connection(host, *args)
+            _note_connection_if_untracked(host, *args)
         # The host has no database open, so this one is somebody else's, and gets no points.
         if not host.handles.databases:
             _note_untracked_database(host, database)
@@ -261,10 +261,9 @@ def _wrap_method(database: str, cls: type, name: str) -> Method:
             crash_points.note_uncovered_calls(
                 f"points inside {database}, and the loss of its commits (use `check_crashes(..., folder=)`)"
             )
-        may_crash_inside = (
-            crash_points.is_swept and not crash_points.callbacks
-        )  # a database cannot be closed while it calls back
-        run = in_parts.get(name, _run_uninterrupted) if may_crash_inside else _run_uninterrupted
+        # A database cannot be closed while it calls back.
+        may_crash_inside = crash_points.is_swept and not crash_points.callbacks
+        run = in_parts.get(name, _run_without_crash_points) if may_crash_inside else _run_without_crash_points
         return run(crash_points, real, *args, **options)
 
     return method

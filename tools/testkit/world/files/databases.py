@@ -19,7 +19,7 @@ from typing import Any
 from shardkv.tools.testkit.world.base.cpython_patching import with_metaclass
 from shardkv.tools.testkit.world.base.current import active, this_host, unpatched
 from shardkv.tools.testkit.world.files.crash_points import CrashPoints
-from shardkv.tools.testkit.world.files.host_files import HostFiles, files_or_none, intercept
+from shardkv.tools.testkit.world.files.host_files import HostFiles, current_host_files_or_none, intercept
 from shardkv.tools.testkit.world.files.locations import locate_file, note_written
 from shardkv.tools.testkit.world.files.wrong_folder import record_read
 
@@ -46,7 +46,7 @@ sqlite3, lmdb = import_optional("sqlite3"), import_optional("lmdb")
 real_execute = sqlite3 and sqlite3.Cursor.execute
 
 
-def _register_files(host: HostFiles, file: str, *others: str, writes: bool = True) -> None:
+def _exclude_files_from_disk_model(host: HostFiles, file: str, *others: str, writes: bool = True) -> None:
     """Mark a database's main `file`, and the `others` that it may create, as trusted files that the disk model does not
     track.
 
@@ -100,11 +100,11 @@ def _inspect_before_close(host: HostFiles, connection: Any) -> None:
         databases = [database for database in pragma(connection, "database_list") if database[2]]
         for number, _, file in databases:
             if number:
-                _register_files(
+                _exclude_files_from_disk_model(
                     host, *_sqlite_files(file), writes=bool(connection.total_changes) or _is_in_host_folder(host, file)
                 )
         for _, name, file in databases if connection.total_changes else ():
-            if how := _unsafe_setting(connection, name):
+            if how := _crash_unsafe_sqlite_setting(connection, name):
                 host.fidelity_warnings.unsynced[f"{locate_file(host, file).path} with {how}"] = None
 
 
@@ -112,7 +112,7 @@ def _is_in_host_folder(host: HostFiles, file: str) -> bool:
     return locate_file(host, os.path.realpath(file)).folder is host.disk
 
 
-def _unsafe_setting(connection: Any, database: str) -> str:
+def _crash_unsafe_sqlite_setting(connection: Any, database: str) -> str:
     """Return the SQLite setting of `database` with which a real crash may lose commits or corrupt the file, or "" if
     there is none."""
     quoted = '"' + database.replace('"', '""') + '"'
@@ -159,7 +159,7 @@ class _TrackedConnection:
 
     def __del__(self) -> None:
         host = vars(self).get("_simulated_host")
-        if host is not None and host.system.simulation is active.world and files_or_none() is not None:
+        if host is not None and host.system.simulation is active.world and current_host_files_or_none() is not None:
             _inspect_before_close(host, self)
 
 
@@ -242,7 +242,9 @@ def _connect(host: HostFiles, call: Any, *args: Any, **options: Any) -> Any:
     if file := pragma(connection, "database_list")[0][2]:
         record_read(host, file)  # its name may have been a URI
         name = os.fsdecode(args[0] if args else options["database"])
-        _register_files(host, *_sqlite_files(file), writes="mode=ro" not in name and "immutable=1" not in name)
+        _exclude_files_from_disk_model(
+            host, *_sqlite_files(file), writes="mode=ro" not in name and "immutable=1" not in name
+        )
     if host.disk is not None and hasattr(connection, "__dict__"):
         connection._simulated_host = host
         _register_database(host, connection, _drop_connection)
@@ -263,14 +265,14 @@ class _LmdbEnvironmentMeta(type):
 
     def __call__(cls, *args: Any, **options: Any) -> Any:
         __tracebackhide__ = True
-        if (host := files_or_none()) is None:
+        if (host := current_host_files_or_none()) is None:
             return super().__call__(*args, **options)
         this_host()
         record_read(host, args[0] if args else options.get("path"))
         environment = super().__call__(*args, **options)
         flags, path = environment.flags(), environment.path()
         files = (f"{path}/data.mdb", f"{path}/lock.mdb") if flags["subdir"] else (path, f"{path}-lock")
-        _register_files(host, *files, writes=not flags["readonly"])
+        _exclude_files_from_disk_model(host, *files, writes=not flags["readonly"])
         if not flags["readonly"] and (not flags["sync"] or not flags["metasync"] or flags["map_async"]):
             host.fidelity_warnings.unsynced[
                 f"{locate_file(host, path).path} without sync or metasync, or with map_async"

@@ -13,13 +13,13 @@ from typing import Any
 
 from shardkv.tools.testkit.world.base.current import raise_os_error, this_host
 from shardkv.tools.testkit.world.files.descriptors import unpatched_builtin
-from shardkv.tools.testkit.world.files.file_calls import RealCall, after_name_change, before_change
+from shardkv.tools.testkit.world.files.file_calls import RealCall, after_name_change, crash_point_before_change
 from shardkv.tools.testkit.world.files.host_files import HostFiles, intercept, patch_function
 from shardkv.tools.testkit.world.files.locations import (
     FileLocation,
     locate_file,
     note_removed,
-    note_scratch,
+    note_temporary_file,
     note_written,
 )
 from shardkv.tools.testkit.world.files.wrong_folder import record_read
@@ -30,10 +30,10 @@ _real_utime = unpatched_builtin(os.utime)
 def _create_entry(host: HostFiles, place: FileLocation, name: str, call: RealCall, *, linked: bool = False) -> None:
     __tracebackhide__ = True
     folder, path = place
-    if before_change(host, folder, name, path) and folder is not None and folder.node_at(path) is None:
+    if crash_point_before_change(host, folder, name, path) and folder is not None and folder.node_at(path) is None:
         folder.reserve_space(1, 0)
     call()
-    note_scratch(host, place)
+    note_temporary_file(host, place)
     if name != "mkdir":  # the files put into a directory are reported instead
         note_written(host, place)
     if folder is not None and not path:  # the host's folder itself, which was removed
@@ -84,7 +84,7 @@ def _check_same_disk(old: FileLocation, new: FileLocation) -> None:
 def _remove(host: HostFiles, call: RealCall, path: Any, *, dir_fd: int | None = None) -> None:
     __tracebackhide__ = True
     folder, inside = place = locate_file(host, path, dir_fd)
-    before_change(host, folder, call.__name__, inside)
+    crash_point_before_change(host, folder, call.__name__, inside)
     if folder is not None:
         folder.rescan_database_files(inside)
         folder.before_removal(inside)
@@ -100,7 +100,7 @@ def _remove(host: HostFiles, call: RealCall, path: Any, *, dir_fd: int | None = 
 def _rename(host: HostFiles, call: RealCall, src: Any, dst: Any, **options: Any) -> None:
     __tracebackhide__ = True
     old, new = locate_file(host, src, options.get("src_dir_fd")), locate_file(host, dst, options.get("dst_dir_fd"))
-    before_change(host, old.folder, call.__name__, old.path, new.path)
+    crash_point_before_change(host, old.folder, call.__name__, old.path, new.path)
     _check_same_disk(old, new)
     if new.folder is not None and new.folder.node_at(new.path) is not new.folder.node_at(old.path):
         new.folder.before_removal(new.path)
@@ -116,11 +116,11 @@ def _rename(host: HostFiles, call: RealCall, src: Any, dst: Any, **options: Any)
 intercept(os.mkdir, _mkdir)
 intercept(os.symlink, _symlink)
 intercept(os.link, _link)
-_function: Any
-for _function in (os.unlink, os.remove, os.rmdir):
-    intercept(_function, _remove)
-for _function in (os.rename, os.replace):
-    intercept(_function, _rename)
+_os_function_to_patch: Any
+for _os_function_to_patch in (os.unlink, os.remove, os.rmdir):
+    intercept(_os_function_to_patch, _remove)
+for _os_function_to_patch in (os.rename, os.replace):
+    intercept(_os_function_to_patch, _rename)
 
 
 # --- modes, owners and times: durable at once ------------------------------------------------------------------------------

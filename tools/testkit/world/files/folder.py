@@ -31,7 +31,7 @@ from shardkv.tools.testkit.world.disk.model import (
     Node,
     Symlink,
 )
-from shardkv.tools.testkit.world.disk.states import DiskState, UnsyncedChanges
+from shardkv.tools.testkit.world.disk.states import DiskCrashState, UnsyncedChanges
 
 
 class HostFolder:
@@ -303,7 +303,7 @@ class HostFolder:
                 "`shardkv powercut`, which sees all writes except those through mmap",
             )
 
-    def crash(self, rng: Random, loss: str = "", state: DiskState | None = None) -> list[str]:
+    def crash(self, rng: Random, loss: str = "", state: DiskCrashState | None = None) -> list[str]:
         """Apply a power cut to the model and to the real folder. Return lines that describe what has changed.
 
         What survives of the unsynced changes is given by `state`, or else by the key `loss` of `NAMED_CRASH_LOSSES`, or

@@ -11,7 +11,7 @@ from typing import Any, Protocol
 from shardkv.tools.testkit.world.base import patches
 from shardkv.tools.testkit.world.base.current import NotSimulated, active, host_or_none
 from shardkv.tools.testkit.world.base.fidelity_warnings import FidelityWarning
-from shardkv.tools.testkit.world.base.system import System
+from shardkv.tools.testkit.world.base.system import HostCoreState
 from shardkv.tools.testkit.world.files.cache_detection import ReadLog
 from shardkv.tools.testkit.world.files.crash_points import CrashPoints
 from shardkv.tools.testkit.world.files.folder import HostFolder
@@ -91,7 +91,7 @@ class WorldDisks:
 class HostFiles:
     """The file-related state of one host: its disk, its open handles and its crash points."""
 
-    def __init__(self, system: System, disks: WorldDisks) -> None:
+    def __init__(self, system: HostCoreState, disks: WorldDisks) -> None:
         self.system, self.disks, self.name, self.fidelity_warnings = (
             system,
             disks,
@@ -121,7 +121,7 @@ class HostFiles:
             warnings.warn(text, stacklevel=3)
 
 
-def files_or_none() -> HostFiles | None:
+def current_host_files_or_none() -> HostFiles | None:
     """Return the `HostFiles` of the host that the running code belongs to, or None outside of a world."""
     return None if (host := host_or_none()) is None else host.part(HostFiles)
 

@@ -63,7 +63,7 @@ def locate_file(host: HostFiles, path: Any, folder_fd: int | None = None) -> Fil
     return FileLocation(None, whole) if owner is None or owner.disk is None else FileLocation(owner.disk, inside)
 
 
-def _outside_data_path(host: HostFiles, place: FileLocation) -> str | None:
+def _path_if_outside_host_folder(host: HostFiles, place: FileLocation) -> str | None:
     """Return the absolute path of `place` if it is a data file outside of the folder of `host`, and otherwise None.
 
     System files, bytecode, deleted files and tracked temporary files do not count as data.
@@ -78,7 +78,7 @@ def _outside_data_path(host: HostFiles, place: FileLocation) -> str | None:
     return path if is_data and not path.endswith(DELETED_PATH_SUFFIX) and "/__pycache__" not in path else None
 
 
-def note_scratch(host: HostFiles, place: FileLocation) -> None:
+def note_temporary_file(host: HostFiles, place: FileLocation) -> None:
     """Track the newly created `place` as a temporary file, which a crash removes.
 
     This applies only in a strict sweep, and only if `tempfile` has created it outside of the hosts' folders.
@@ -87,7 +87,7 @@ def note_scratch(host: HostFiles, place: FileLocation) -> None:
         host.disks.sweep is None
         or not host.disks.is_strict()
         or place.folder is not None
-        or not _outside_data_path(host, place)
+        or not _path_if_outside_host_folder(host, place)
     ):
         return
     frame: FrameType | None = sys._getframe(1)
@@ -100,8 +100,8 @@ def note_scratch(host: HostFiles, place: FileLocation) -> None:
 def note_written(host: HostFiles, place: FileLocation) -> None:
     """Record that code on `host` has created or changed the file at `place`, in order to warn if that is outside of its
     folder."""
-    if (path := _outside_data_path(host, place)) is not None:
-        _note_shared(host, path)
+    if (path := _path_if_outside_host_folder(host, place)) is not None:
+        _note_if_written_by_other_host(host, path)
         host.fidelity_warnings.written[path] = host.fidelity_warnings.not_yet_reported[path] = None
     elif host.disk is None and (run := host.disks.sweep) is not None:
         run.relative_paths.of_the_test.add(place.path)
@@ -112,7 +112,10 @@ def note_removed(host: HostFiles, place: FileLocation) -> None:
 
     An outside file that the host had written itself counts as temporary, and needs no warning any more.
     """
-    if host.handles.temp_files.pop(place.path, None) is None and (path := _outside_data_path(host, place)) is not None:
+    if (
+        host.handles.temp_files.pop(place.path, None) is None
+        and (path := _path_if_outside_host_folder(host, place)) is not None
+    ):
         if path in host.fidelity_warnings.written:
             del host.fidelity_warnings.written[path]
             host.fidelity_warnings.not_yet_reported.pop(path, None)
@@ -126,15 +129,15 @@ def note_read(host: HostFiles, place: FileLocation) -> None:
     if place.folder is host.disk:
         host.crash_points.uses_files = True
     elif (
-        (path := _outside_data_path(host, place)) is not None
+        (path := _path_if_outside_host_folder(host, place)) is not None
         and not path.startswith(PYTHON_LIB_PREFIXES)
         and not path.endswith(".py")
     ):
-        _note_shared(host, path)
+        _note_if_written_by_other_host(host, path)
         host.fidelity_warnings.read[path] = None
 
 
-def _note_shared(host: HostFiles, path: str) -> None:
+def _note_if_written_by_other_host(host: HostFiles, path: str) -> None:
     for other in host.disks.hosts.values():
         if other is not host and path in other.fidelity_warnings.written:
             host.fidelity_warnings.shared.setdefault(path, other.name)

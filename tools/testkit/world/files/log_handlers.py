@@ -6,7 +6,7 @@ from __future__ import annotations
 import logging
 
 from shardkv.tools.testkit.world.base.patches import patch_class_attribute
-from shardkv.tools.testkit.world.files.host_files import files_or_none
+from shardkv.tools.testkit.world.files.host_files import current_host_files_or_none
 
 _real_add = logging.Logger.addHandler
 
@@ -14,7 +14,7 @@ _real_add = logging.Logger.addHandler
 def _add_handler(self: logging.Logger, hdlr: logging.Handler) -> None:
     """Add `hdlr` as `Logger.addHandler` does, and register it so that `OpenHandles` can remove it when the program
     ends."""
-    if (host := files_or_none()) is not None and host.disk is not None:
+    if (host := current_host_files_or_none()) is not None and host.disk is not None:
         host.handles.log_handlers.append((self, hdlr))
     _real_add(self, hdlr)
 

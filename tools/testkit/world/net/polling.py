@@ -10,7 +10,7 @@ from typing import Any
 
 from shardkv.tools.testkit.world.base.current import host_or_none, raise_os_error, refuse
 from shardkv.tools.testkit.world.base.patches import patch_function
-from shardkv.tools.testkit.world.base.system import System
+from shardkv.tools.testkit.world.base.system import HostCoreState
 from shardkv.tools.testkit.world.base.time_calls import block_thread
 from shardkv.tools.testkit.world.net.ports import Ports
 from shardkv.tools.testkit.world.net.sockets import FIRST_SIMULATED_FD
@@ -25,13 +25,15 @@ def _fileno(file: Any) -> int:
     return file if isinstance(file, int) else int(file.fileno())
 
 
-def _poll_events(host: System, fd: int) -> int:
+def _poll_events(host: HostCoreState, fd: int) -> int:
     """Return the `poll` event mask of the simulated socket `fd`, or POLLNVAL if it is not open."""
     sock = host.part(Ports).net._sockets.get(fd)
     return select.POLLNVAL if sock is None else sock.events()
 
 
-def _wait_or_refuse(host: System, what: str, fds: list[int], seconds: float | None, really: Callable[[], Any]) -> Any:
+def _wait_or_refuse(
+    host: HostCoreState, what: str, fds: list[int], seconds: float | None, really: Callable[[], Any]
+) -> Any:
     """Handle a `select` or `poll` on `fds` that has found nothing ready and wants to wait for `seconds`.
 
     Waiting for a simulated socket, or forever for nothing, raises `NotSimulated`. Real descriptors are waited for by
@@ -46,7 +48,9 @@ def _wait_or_refuse(host: System, what: str, fds: list[int], seconds: float | No
 
 
 @patch_function(select.select)
-def _select(host: System, read: Iterable[Any], write: Iterable[Any], odd: Iterable[Any], timeout: Any = None) -> Any:
+def _select(
+    host: HostCoreState, read: Iterable[Any], write: Iterable[Any], odd: Iterable[Any], timeout: Any = None
+) -> Any:
     asked = list(read), list(write), list(odd)
     real = [[file for file in files if _fileno(file) < FIRST_SIMULATED_FD] for files in asked]
     ready = _real_select(real[0], real[1], real[2], 0)

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from shardkv.tools.testkit.world.base.current import raise_os_error
-from shardkv.tools.testkit.world.base.system import System
+from shardkv.tools.testkit.world.base.system import HostCoreState
 from shardkv.tools.testkit.world.net.links import Address, Links
 from shardkv.tools.testkit.world.net.tcp import Listener, SocketOptions, TcpEndpoint
 from shardkv.tools.testkit.world.net.udp import UdpPort
@@ -66,7 +66,7 @@ class SendWatcher(Protocol):
 class Ports:
     """The network stack of one host: its IP addresses, its bound ports and its TCP connections."""
 
-    def __init__(self, system: System, net: Links, addresses: tuple[str, ...], watcher: SendWatcher) -> None:
+    def __init__(self, system: HostCoreState, net: Links, addresses: tuple[str, ...], watcher: SendWatcher) -> None:
         self.name, self.power, self.latency, self._rng = system.name, system.power, system.latency, system.rng
         self.net, self.addresses, self.watcher = net, addresses, watcher
         self.ends: dict[TcpEndpoint, None] = {}

@@ -19,13 +19,13 @@ from shardkv.tools.testkit.world.base.patches import (
     patch_function,
     refusing_stub,
 )
-from shardkv.tools.testkit.world.base.system import System
+from shardkv.tools.testkit.world.base.system import HostCoreState
 from shardkv.tools.testkit.world.net.dns import SimResolver
 from shardkv.tools.testkit.world.net.ports import Ports
 from shardkv.tools.testkit.world.net.sockets import FIRST_SIMULATED_FD, RealSocket, Socket, TrioSocket, socket_pair
 
 
-def _resolver(host: System) -> SimResolver:
+def _resolver(host: HostCoreState) -> SimResolver:
     return SimResolver(host.part(Ports).net)
 
 
@@ -34,12 +34,12 @@ def _new_socket(cls: Any, *args: Any, **kwargs: Any) -> Any:
     return _socket.socket.__new__(Socket if cls is RealSocket and host_or_none() else cls)
 
 
-def _host_by_name(host: System, name: str) -> tuple[str, list[str], list[str]]:
+def _host_by_name(host: HostCoreState, name: str) -> tuple[str, list[str], list[str]]:
     found = _resolver(host).resolve(name, 0, socket.AF_INET, socket.SOCK_STREAM)
     return name, [], [entry[4][0] for entry in found]
 
 
-def _host_by_address(host: System, name: str) -> tuple[str, list[str], list[str]]:
+def _host_by_address(host: HostCoreState, name: str) -> tuple[str, list[str], list[str]]:
     try:
         ip = _resolver(host).resolve(name, 0)[0][4][0]
         return _resolver(host).reverse_lookup((ip, 0), socket.NI_NAMEREQD)[0], [], [ip]
@@ -64,7 +64,7 @@ patch_function(platform.node)(lambda host: host.name)
 
 
 @patch_function(trio.socket.from_stdlib_socket)
-def _from_stdlib_socket(host: System, sock: socket.socket) -> Any:
+def _from_stdlib_socket(host: HostCoreState, sock: socket.socket) -> Any:
     return TrioSocket(sock) if isinstance(sock, Socket) else real_from_stdlib_socket(sock)
 
 
@@ -72,19 +72,19 @@ real_from_stdlib_socket = trio.socket.from_stdlib_socket
 
 
 @patch_function(trio.socket.socketpair)
-def _trio_socketpair(host: System, *args: Any, **kwargs: Any) -> tuple[TrioSocket, TrioSocket]:
+def _trio_socketpair(host: HostCoreState, *args: Any, **kwargs: Any) -> tuple[TrioSocket, TrioSocket]:
     one, two = socket_pair(*args, **kwargs)
     return TrioSocket(one), TrioSocket(two)
 
 
-def _socket_of(host: System, sock: Any) -> Socket | None:
+def _socket_of(host: HostCoreState, sock: Any) -> Socket | None:
     """Return the simulated socket for `sock`, which is a socket object or a descriptor, or None if it is not
     simulated."""
     return host.part(Ports).net._sockets.get(sock if isinstance(sock, int) else sock.fileno())
 
 
 def _patch_wait(real: Callable[..., Any], name: str) -> None:
-    async def on_host(host: System, sock: Any) -> None:
+    async def on_host(host: HostCoreState, sock: Any) -> None:
         found = _socket_of(host, sock)
         await (real(sock) if found is None else getattr(found.waits, name)())
 
@@ -97,7 +97,7 @@ _real_notify_closing = trio.lowlevel.notify_closing
 
 
 @patch_function(trio.lowlevel.notify_closing)
-def _notify_closing(host: System, sock: Any) -> None:
+def _notify_closing(host: HostCoreState, sock: Any) -> None:
     found = _socket_of(host, sock)
     _real_notify_closing(sock) if found is None else found.waits.wake_for_close()
 
@@ -106,7 +106,7 @@ def _patch_fd_call(real: Callable[..., Any], name: str) -> HostHandler:
     """Patch `real`, such as `os.read`, to call the socket's method `name` if it is given the descriptor of a simulated
     socket."""
 
-    def on_host(host: System, fd: int, *args: Any) -> Any:
+    def on_host(host: HostCoreState, fd: int, *args: Any) -> Any:
         if fd < FIRST_SIMULATED_FD:
             return real(fd, *args)
         found = host.part(Ports).net._sockets.get(fd)

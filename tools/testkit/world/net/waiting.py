@@ -109,6 +109,6 @@ class Waitable:
             trio.lowlevel.reschedule(task, Error(trio.ClosedResourceError("another task closed this socket")))
 
 
-def would_block() -> NoReturn:
+def raise_would_block() -> NoReturn:
     """Raise the `BlockingIOError` of a non-blocking call that would have to wait."""
     raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))

@@ -60,9 +60,8 @@ class FileKillPoints:
                 run.left_unsynced = None
             elif what == POINT_AFTER_SEND:  # it may have confirmed what it found
                 run.gaps.add(UNTRIED_CUTS_AFTER_KILL_REMARK)
-        if what == POINT_AFTER_SEND or not run.is_counting_points(
-            series=FILE_CALL_POINT_SERIES
-        ):  # the packet has points of its own
+        # The packet has points of its own.
+        if what == POINT_AFTER_SEND or not run.is_counting_points(series=FILE_CALL_POINT_SERIES):
             return ""
         if not self._can_kill(host) or not run.offer_fault(
             host.name, where := format_with_line(what), ("kill",), series=FILE_CALL_POINT_SERIES

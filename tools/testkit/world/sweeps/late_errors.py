@@ -26,7 +26,7 @@ NETWORK_ERRNOS = (errno.ETIMEDOUT, errno.ENOTCONN, errno.EHOSTUNREACH, errno.ENE
 TASK_ENDING_EXCEPTIONS = (trio.Cancelled, HostDown, KeyboardInterrupt, GeneratorExit)
 
 
-async def run_excusing_late_errors(run: SweepRun, host: str, program: Callable[[], Awaitable[object]]) -> None:
+async def run_excusing_test_end_errors(run: SweepRun, host: str, program: Callable[[], Awaitable[object]]) -> None:
     """Run a host's program, and turn an exception that the test's end may have caused into a remark."""
     __tracebackhide__ = True
     try:

@@ -17,7 +17,7 @@ from shardkv.tools.testkit.world.net.links import Links
 from shardkv.tools.testkit.world.net.ports import Ports
 from shardkv.tools.testkit.world.net.tcp import TcpEndpoint
 from shardkv.tools.testkit.world.sweeps.cancellable import MarkedCalls
-from shardkv.tools.testkit.world.sweeps.retry_limit import RetryLimit
+from shardkv.tools.testkit.world.sweeps.retry_limit import RetryLimiterDuringPause
 from shardkv.tools.testkit.world.sweeps.sweep_run import (
     FINE_POINT_SERIES,
     KILL_AND_PAUSE_KINDS,
@@ -195,7 +195,9 @@ class PacketPoints:
             afterwards()
         else:
             processes.pause()
-            self._net._packet_watchers.append(RetryLimit(self._run, host, self._net._clock.now + PAUSE_DURATION_S))
+            self._net._packet_watchers.append(
+                RetryLimiterDuringPause(self._run, host, self._net._clock.now + PAUSE_DURATION_S)
+            )
             self._net._clock.later(PAUSE_DURATION_S, partial(self._end_pause, processes, afterwards))
 
     def _end_pause(self, processes: ProcessControl, afterwards: Callable[[], None]) -> None:

@@ -25,7 +25,7 @@ ends."""
 
 
 @dataclass
-class RetryLimit:
+class RetryLimiterDuringPause:
     """The packet watcher that enforces `SweepRun.most_retries` for a pause that ends at `end_s`."""
 
     run: SweepRun

@@ -24,7 +24,7 @@ from shardkv.tools.testkit.world.base.current import HostCrashed
 from shardkv.tools.testkit.world.base.seeds import sub_rng
 from shardkv.tools.testkit.world.base.user_code import is_installed, is_stdlib_or_tool
 from shardkv.tools.testkit.world.disk.model import NAMED_CRASH_LOSSES
-from shardkv.tools.testkit.world.disk.states import DiskState, DiskStates
+from shardkv.tools.testkit.world.disk.states import DiskCrashState, DiskStates
 from shardkv.tools.testkit.world.sweeps.sweep_run import (
     FILE_CALL_POINT_SERIES,
     FINE_POINT_SERIES,
@@ -42,7 +42,7 @@ DEFAULT_MAX_POINTS = 500
 DEFAULT_MAX_FAILED_POINTS = 20
 DEFAULT_RUN_BUDGET = 1000
 RUNS_PER_POINT = len(NAMED_CRASH_LOSSES)
-RUNS_PER_CUT_AFTER_KILL = 20
+RUNS_PER_POWER_CUT_AFTER_KILL = 20
 """The run budget for each power cut that follows a kill or a pause.
 
 It is enough for the coarse states of a few unsynced files and names. Most such power cuts have three.
@@ -57,8 +57,12 @@ MAX_RETRIES_IN_REPEATED_PAUSE = 4
 later power cut."""
 HELD_RETRIES_REMARK = "all retries during a pause (some clients were held back)"
 UNTRIED_TORN_FILES_REMARK = "most torn files and combined losses after a kill or pause"
-OWN_CRASH_ALONE_REMARK = 'the test\'s own power cut without another fault, which may be enough (add "crash" to `kinds`)'
-MORE_OWN_CRASH_STATES_REMARK = "further states of the test's own power cut, which may be enough without another fault"
+UNTRIED_TEST_CRASH_ALONE_REMARK = (
+    'the test\'s own power cut without another fault, which may be enough (add "crash" to `kinds`)'
+)
+UNTRIED_TEST_CRASH_STATES_REMARK = (
+    "further states of the test's own power cut, which may be enough without another fault"
+)
 UNCAUGHT_CRASH_HINT = (
     "The sweep crashes what `host.run` runs. Put the call inside `with contextlib.suppress(HostCrashed):`. "
     "If it is a check, call the function itself, inside `with contextlib.chdir(host.folder):`."
@@ -268,7 +272,7 @@ class Sweep:
         self.problem = _explain_no_points(first) or self._kinds_without_points(first)
         if self.problem:
             return
-        names = dict.fromkeys(self.hosts or [point.host for point in _main_points(first)])
+        names = dict.fromkeys(self.hosts or [point.host for point in _points_without_fine_ones(first)])
         self._stages = [_Stage(f"points of {', '.join(names)}")]
         if self.recovery:
             self._stages.append(_Stage("points of the recoveries, each up to its first send"))
@@ -291,7 +295,7 @@ class Sweep:
                 step(run_test)
             raise
         if self.failures and first.has_unswept_own_cut:
-            self.gaps.add(OWN_CRASH_ALONE_REMARK)
+            self.gaps.add(UNTRIED_TEST_CRASH_ALONE_REMARK)
         if self._faults["pause"] and not self._outlasts_a_pause and not self.failures and not self._is_interrupted:
             self.gaps.add(f"late replies (the test never outlasts a pause, which takes {PAUSE_DURATION_S:g} s)")
 
@@ -313,7 +317,9 @@ class Sweep:
         __tracebackhide__ = True
         later_cuts = _Stage("power cuts after a kill or pause")
         later_cuts.choose(self._later_cuts[::-1], most)  # those after a fault at a file call come first
-        self._try_final_stage(later_cuts, RUNS_PER_CUT_AFTER_KILL if self.takes_shortcuts else RUNS_PER_POINT, run_test)
+        self._try_final_stage(
+            later_cuts, RUNS_PER_POWER_CUT_AFTER_KILL if self.takes_shortcuts else RUNS_PER_POINT, run_test
+        )
 
     def _try_pending_points(self, most: int | None, run_test: Callable[[SweepRun], RunOutcome]) -> None:
         """Try the test's waiting points, and those of their recoveries, until the runs are used up."""
@@ -396,11 +402,11 @@ class Sweep:
             self._runs += 1
             if ending.stops:  # a timeout strikes only once, and the failures are known already
                 return
-            is_same_failure = (run, _without_folder(ending, lossless)) in self.failures
+            is_same_failure = (run, _strip_folder_from_error(ending, lossless)) in self.failures
             run.needs_no_loss = is_same_failure and not lossless.crashes and not lossless.miss_reason()
 
     def _kinds_without_points(self, first: SweepRun) -> str:
-        found = {kind for point in _main_points(first) for kind in point.kinds or ["crash"]}
+        found = {kind for point in _points_without_fine_ones(first) for kind in point.kinds or ["crash"]}
         for kind in (kind for kind in first.kinds if kind not in found):
             why = NO_POINT_REASONS.get(kind, "no connection between two hosts has a point for it")
             if kind == "cancel" or kind in self.kinds:
@@ -528,7 +534,7 @@ class Sweep:
         point.skipped |= ending.skipped
         point.loses_later |= this.loses_later
         if ending.error:
-            self.failures.append((this, _without_folder(ending, this)))
+            self.failures.append((this, _strip_folder_from_error(ending, this)))
             self._failed_points += not point.failed_at
             point.failed_at = point.failed_at or len(point.tried)
         if len(point.tried) == 1 and this.cuts[-1].is_power_cut:
@@ -540,7 +546,7 @@ class Sweep:
             self.gaps.add("the disk states of crashes that cannot be simulated")
             return
         is_bounded = self.takes_shortcuts and bool(point.before.fault)
-        yield from self._few_states(point, states) if is_bounded else _planned_cuts(point, states, states)
+        yield from self._few_states(point, states) if is_bounded else _power_cuts_for_states(point, states, states)
         if not states.exact:
             self.gaps.add(TOO_MANY_STATES_REMARK)
         point.repeats = True
@@ -556,10 +562,10 @@ class Sweep:
         coarse = list(states.coarse_states())
         first_states = list(islice(states, len(coarse) + 2))
         if len(first_states) <= len(coarse) + 1:
-            return list(_planned_cuts(point, states, first_states))
+            return list(_power_cuts_for_states(point, states, first_states))
         self.gaps.add(UNTRIED_TORN_FILES_REMARK)
         # This loss tears every unsynced file, so a log cannot draw the only tear away from the file that matters.
-        return [*_planned_cuts(point, states, coarse), PlannedFault(point.number, "torn1")]
+        return [*_power_cuts_for_states(point, states, coarse), PlannedFault(point.number, "torn1")]
 
     def causes(self) -> list[FailureCause]:
         """Return one `FailureCause` for each distinct way in which the test has failed, the simplest first."""
@@ -618,7 +624,7 @@ class Sweep:
             parts.append("stopped early")
         untried = [*self._unfinished_points(), *sorted(self.gaps)]
         if self._suspected_own_cut():
-            untried.insert(0, MORE_OWN_CRASH_STATES_REMARK)
+            untried.insert(0, UNTRIED_TEST_CRASH_STATES_REMARK)
         gaps = [f"not tried: {gap}" for gap in untried]
         return "; ".join([*parts, *self._kinds_left_out(), *self.remarks, *gaps])
 
@@ -655,13 +661,13 @@ class Sweep:
         return [f"left out unless `kinds` names them: {', '.join(left_out)}"] if left_out and names_a_group else []
 
 
-def _without_folder(ending: RunOutcome, run: SweepRun) -> RunOutcome:
+def _strip_folder_from_error(ending: RunOutcome, run: SweepRun) -> RunOutcome:
     """Remove the hosts' folder from the error's text, since each run has another one."""
     return ending._replace(error=ending.error.replace(f"{run.folder}/", ""))
 
 
-def _planned_cuts(
-    point: _PointProgress, states: DiskStates, chosen: Iterable[tuple[str, DiskState]]
+def _power_cuts_for_states(
+    point: _PointProgress, states: DiskStates, chosen: Iterable[tuple[str, DiskCrashState]]
 ) -> Iterator[PlannedFault]:
     """Yield a power cut for each `chosen` one of the point's `states`, except for "lost", with which each point begins."""
     return (PlannedFault(point.number, name, (states.shape, state)) for name, state in chosen if name != "lost")
@@ -671,7 +677,7 @@ def _pluralize(count: int, thing: str) -> str:
     return f"{count} {thing}{'' if count == 1 else 's'}"
 
 
-def _main_points(first: SweepRun) -> list[FaultPoint]:
+def _points_without_fine_ones(first: SweepRun) -> list[FaultPoint]:
     """Return the points of the first run without the fine ones, which add no host and no kind of fault."""
     return [*first.found, *first.points(FILE_CALL_POINT_SERIES)]
 
@@ -697,7 +703,7 @@ def _explain_no_traffic(first: SweepRun) -> str:
     A call that is marked for cancellation counts on any host."""
     if set(first.kinds) == {"cancel"}:
         return ""
-    busy = first.active | {point.host for point in _main_points(first) if point.kinds != ("cancel",)}
+    busy = first.active | {point.host for point in _points_without_fine_ones(first) if point.kinds != ("cancel",)}
     idle = [name for name in first.hosts if name not in busy]
     if busy and not idle:
         return ""

@@ -26,10 +26,10 @@ from shardkv.tools.testkit.world.base.current import HOST
 from shardkv.tools.testkit.world.base.system import Simulation
 from shardkv.tools.testkit.world.disk.call_log import CallLog
 from shardkv.tools.testkit.world.disk.model import NAMED_CRASH_LOSSES
-from shardkv.tools.testkit.world.disk.states import DiskState, DiskStates
+from shardkv.tools.testkit.world.disk.states import DiskCrashState, DiskStates
 from shardkv.tools.testkit.world.files.crash_points import (
+    POINT_AFTER_HOST_RUN_WITHOUT_SYNC,
     POINT_AFTER_SEND,
-    POINT_AFTER_UNSYNCED_RUN,
     POINTS_AROUND_SYNC,
 )
 from shardkv.tools.testkit.world.files.folder import HostFolder
@@ -52,7 +52,7 @@ UNTRIED_CUTS_AFTER_KILL_REMARK = (
     "power cuts at every point after a kill (only a `host.crash()` of the test is sure to be tried)"
 )
 POINT_AT_TESTS_OWN_CRASH = " at the test's own power cut"
-NO_LOSS_NEEDED = "The test also fails in this way if its power cuts after that fault lose nothing."
+FAILS_WITHOUT_DATA_LOSS_MESSAGE = "The test also fails in this way if its power cuts after that fault lose nothing."
 MAX_FOLDER_COPIES = 3
 FINE_POINT_SERIES, FILE_CALL_POINT_SERIES = "f", "k"
 """The prefixes of the numbers of fine points and of points at file calls, as in "f2". Ordinary points have no
@@ -94,8 +94,8 @@ class PlannedFault(NamedTuple):
 
     number: int
     loss: str
-    known: tuple[int, DiskState] | None = None
-    """The disk's `shape` at this point and the `DiskState` that `loss` names, if an earlier run has found them."""
+    known: tuple[int, DiskCrashState] | None = None
+    """The disk's `shape` at this point and the `DiskCrashState` that `loss` names, if an earlier run has found them."""
     series: str = ""
 
     @classmethod
@@ -363,7 +363,9 @@ class SweepRun(trio.abc.Instrument):
             return [at for at in range(1, len(self.points(series)) + 1) if at not in idle]
         last = {point.host: point for point in self.found if not point.kinds}
         return [
-            at for at, one in enumerate(self.found, 1) if one.where != POINT_AFTER_UNSYNCED_RUN or one is last[one.host]
+            at
+            for at, one in enumerate(self.found, 1)
+            if one.where != POINT_AFTER_HOST_RUN_WITHOUT_SYNC or one is last[one.host]
         ]
 
     def lose_files(self, host: HostFiles, disk: HostFolder, life: int) -> list[str]:
@@ -411,8 +413,8 @@ class SweepRun(trio.abc.Instrument):
         loss = self.cuts[len(self.struck) - 1].loss
         return loss if loss == "lost" or host.name == self.struck[-1].host else ""
 
-    def _state_of(self, cut: PlannedFault, host: HostFiles, disk: HostFolder) -> DiskState | None:
-        """Return the `DiskState` that `cut` names. Return None if its loss is one of `NAMED_CRASH_LOSSES`, or if there
+    def _state_of(self, cut: PlannedFault, host: HostFiles, disk: HostFolder) -> DiskCrashState | None:
+        """Return the `DiskCrashState` that `cut` names. Return None if its loss is one of `NAMED_CRASH_LOSSES`, or if there
         is no such state."""
         rng = host.system.simulation.rng("states", cut.number)
         if cut.loss in NAMED_CRASH_LOSSES:
@@ -440,7 +442,11 @@ class SweepRun(trio.abc.Instrument):
         last = {point.host: point.where for point in self.found if not point.kinds}
         for host in filter(self.has_points_now, () if self.cuts else disks.hosts.values()):
             self._check_renames(host)
-            if host.disk is not None and not host.disk.is_synced() and last.get(host.name) != POINT_AFTER_UNSYNCED_RUN:
+            if (
+                host.disk is not None
+                and not host.disk.is_synced()
+                and last.get(host.name) != POINT_AFTER_HOST_RUN_WITHOUT_SYNC
+            ):
                 self.gaps.add(
                     f"whether the last changes of {host.name} are durable (they are not synced when the test ends: "
                     "add `host.crash()` before its checks)"
@@ -477,7 +483,7 @@ class SweepRun(trio.abc.Instrument):
             yield self.fault
         yield from self.advice
         if self.needs_no_loss:
-            yield NO_LOSS_NEEDED
+            yield FAILS_WITHOUT_DATA_LOSS_MESSAGE
             return
         for crash in self.crashes:
             yield f"{crash.title}. Its file calls until then:{'' if crash.calls else ' none'}"

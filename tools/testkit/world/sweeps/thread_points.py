@@ -11,7 +11,7 @@ import sys
 import trio
 
 from shardkv.tools.testkit.world.base.latency import STALL_AFTER_SEND_RANGE_S
-from shardkv.tools.testkit.world.base.system import System
+from shardkv.tools.testkit.world.base.system import HostCoreState
 from shardkv.tools.testkit.world.base.user_code import calling_line
 from shardkv.tools.testkit.world.files.host_files import HostFiles
 from shardkv.tools.testkit.world.sweeps.packets import PacketPoints
@@ -24,7 +24,7 @@ ABANDONABLE_THREAD_REMARK = "pauses of a thread that syncs with `abandon_on_canc
 
 
 class ThreadPoints:
-    """The world's `ThreadWatcher`, which offers the calls in simulated threads to the sweep run `run` as points for a
+    """The world's `ThreadCallHook`, which offers the calls in simulated threads to the sweep run `run` as points for a
     pause."""
 
     def __init__(self, run: SweepRun, packets: PacketPoints) -> None:
@@ -38,7 +38,7 @@ class ThreadPoints:
         `_syncs` is the same for its syncs, and `_point` is the number of the function's point, or 0 if it has none.
         """
 
-    async def before_call(self, host: System, name: str, *, can_be_abandoned: bool) -> None:
+    async def before_call(self, host: HostCoreState, name: str, *, can_be_abandoned: bool) -> None:
         """Offer a pause before a thread of `host` calls the function `name`, if a client is waiting for a reply from
         that host.
 
@@ -71,7 +71,7 @@ class ThreadPoints:
             self._point = len(run.points(FILE_CALL_POINT_SERIES))
             run.replies[self._point] = None
 
-    def after_call(self, host: System) -> None:
+    def after_call(self, host: HostCoreState) -> None:
         """Mark the thread's point as worth trying if the function that has just ended on `host` has synced or
         committed."""
         if self._reply is None:
